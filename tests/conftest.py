@@ -54,10 +54,10 @@ MODEL = "smollm2"
 LONG = (
     "lab/test_printed_lab.py",
     "suite/test_suite_versions.py",
-    "test_suite_live_nodes.py",
-    "test_suite_node.py",
+    "suite/test_suite_live_nodes.py",
+    "suite/test_suite_nodejs.py",
     "lan/",
-    "test_demo.py",
+    "nodes/cli/test_demo.py",
     "nodes/test_engines_end_to_end.py",
     "models/test_families.py",
     "http/test_http_chat.py",

@@ -58,7 +58,8 @@ MIN_PREFILL_TOKENS = 4  # tokens above which a draft step is timed as a prefill
 MIN_REACH = 0.05  # probability that all drafts of a chain are accepted (its *reach*), below which it ends
 MIN_LOOKUP_REACH = 0.1  # probability; the same for n-gram lookup
 
-# Several sources of drafts. The simulated sessions of test_sessions_rest.py and test_guesses.py check these.
+# Several sources of drafts. The simulated sessions of test_drafter_backoff.py and test_draft_head_scheduling.py check
+# these.
 MIN_UNIQUE = 0.12  # unique tokens per round below which a drafter pauses
 RETRY_UNIQUE = 0.3  # unique tokens per round at which its aging estimate resumes it
 HEAD_DECAY = 0.99  # weight that a draft head's past keeps at each guess
@@ -91,7 +92,8 @@ CHUNK_OVERHEAD_S = 0.003  # seconds to schedule, send and receive a chunk
 MIN_BYTE_S = 8e-9  # seconds per byte at 1 Gbit/s; copying and encrypting take about as long on a faster link
 MAX_TIME_RATIO = 0.9  # fraction of the time without help that a shared prefill may be expected to take
 
-# Autoscaling. These are service goals, not fits. test_need.py checks that the resulting number of workers meets them.
+# Autoscaling. These are service goals, not fits. test_autoscaling.py checks that the resulting number of workers meets
+# them.
 MAX_ROUND_SLOWDOWN = 1.25  # factor by which other sessions may lengthen a round
 MIN_VERIFIERS = 0.01  # verifiers; a leader without any refuses all sessions, and would never observe load
 SESSIONS_PER_DRAFTER = 8  # sessions that share one forward pass of a drafter

@@ -15,9 +15,9 @@ from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.leader._audit_queue import MAX_TOKENS
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.messages import Assign, Followed, Verdict
-from tests.cluster import contract
-from tests.core.test_sessions_following import Town, _timed, prompt
+from tests.core.test_followers import Town, _timed, prompt
 from tests.core.test_sessions_parameters import LINES, asking, constrained
+from tests.support.simulated_cluster import contract
 
 ALL = LeaderConfig(audit=1.0)
 

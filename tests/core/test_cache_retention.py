@@ -11,7 +11,7 @@ from dsdproto.roles.client import Client
 from dsdproto.roles.verifier._prefix_reuse import PrefixReuse
 from dsdproto.roles.verifier.cache import PrefixCache
 from dsdproto.roles.work import CacheLayout
-from tests.cluster import Cluster, contract
+from tests.support.simulated_cluster import Cluster, contract
 
 PROMPT = tuple(range(2 * STATE_BLOCK))
 

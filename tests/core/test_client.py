@@ -8,7 +8,7 @@ from dsdproto.effects import Deliver, Received, Refuse
 from dsdproto.registry import ErrorCode
 from dsdproto.roles.client import Client, Committed, Failed
 from dsdproto.wire.messages import Block, Opened
-from tests.cluster import contract
+from tests.support.simulated_cluster import contract
 
 
 def streaming(max_tokens: int = 6, stop: tuple[int, ...] = ()) -> Client:

@@ -14,7 +14,7 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Enlisted, Vote
-from tests.commit_cases import GROUP, PROMPT, TERMS, digest
+from tests.support.commit_cases import GROUP, PROMPT, TERMS, digest
 
 OWN, SECOND, THIRD = GROUP
 

@@ -42,8 +42,8 @@ from dsdproto.wire.messages import (
     Verify,
     Vote,
 )
-from tests.cluster import Cluster, contract
 from tests.support.exhaustive import meet, places
+from tests.support.simulated_cluster import Cluster, contract
 
 TERMS = contract(max_tokens=12, commit=CommitProfile.QUORUM)
 NODES = ("ada", "bob", "cid")

@@ -29,8 +29,8 @@ from dsdproto.wire.messages import (
     Verify,
     Vote,
 )
-from tests.cluster import contract, hello, offer
-from tests.commit_cases import GROUP, HELLOS, PROMPT, SESSION, TERMS, digest
+from tests.support.commit_cases import GROUP, HELLOS, PROMPT, SESSION, TERMS, digest
+from tests.support.simulated_cluster import contract, hello, offer
 
 OWN = hello("ada", [Role.LEADER, Role.VOTER, Role.VERIFIER], [offer(Role.VERIFIER, "m")])
 BOB, CID, DAN, CLIENT = 2, 3, 4, 9

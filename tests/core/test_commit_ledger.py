@@ -17,7 +17,7 @@ from dsdproto.prefix import PrefixError
 from dsdproto.registry import ErrorCode, Finish, Scope
 from dsdproto.wire.groups import join_group
 from dsdproto.wire.messages import Commit, Prepare
-from tests.commit_cases import GROUP, PROMPT, SESSION, TERMS, commit, digest, enlist, ledger, prepare
+from tests.support.commit_cases import GROUP, PROMPT, SESSION, TERMS, commit, digest, enlist, ledger, prepare
 
 Clause = str
 

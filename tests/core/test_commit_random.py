@@ -12,7 +12,7 @@ from dsdproto.effects import LOCAL_FAR, LinkDown, LinkUp, Persist, Refuse, Send,
 from dsdproto.registry import DismissReason
 from dsdproto.roles.voter import Voter, VoterConfig
 from dsdproto.wire.messages import Close, Dismiss, Enlisted, Error, Resume, Vote
-from tests.commit_cases import ADA, CID, EVE, HELLOS, PROMPT, SESSION, Bench, commit, digest, enlist, prepare
+from tests.support.commit_cases import ADA, CID, EVE, HELLOS, PROMPT, SESSION, Bench, commit, digest, enlist, prepare
 
 LINK = {0: ADA, 1: LOCAL_FAR, 2: CID}
 """of the leader of view v mod 3, as bob's voter sees it"""

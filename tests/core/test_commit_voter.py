@@ -25,7 +25,7 @@ from dsdproto.wire.messages import (
     Resume,
     Vote,
 )
-from tests.commit_cases import (
+from tests.support.commit_cases import (
     ADA,
     CID,
     EVE,

@@ -34,7 +34,7 @@ from dsdproto.wire import messages as m
 from dsdproto.wire.codec import decode_message, encode_message, encode_payload, type_of
 from dsdproto.wire.frames import FrameDecoder, encode_frame
 from dsdproto.wire.schema import MESSAGES, SPECS
-from tests.wire_samples import HELLO, hello, sample
+from tests.support.wire_samples import HELLO, hello, sample
 
 ALL = tuple(int(role) for role in Role)
 

@@ -9,8 +9,8 @@ from dsdplab.simulator.plan import oracle
 from dsdproto._scheduler.lookup import Lookup
 from dsdproto.policy.windows import Sized
 from tests.core import phones
-from tests.core.drawn_machines import draw
 from tests.core.phones import LARGE, NATIVE, Home
+from tests.core.random_machines import draw
 
 
 @pytest.mark.parametrize("count", [12, pytest.param(1000, marks=pytest.mark.slow)])

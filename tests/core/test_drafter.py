@@ -13,7 +13,7 @@ from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.roles.work import Child, DraftDone, DraftWork
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Advance, Attach, Attached, Propose
-from tests.cluster import contract, hello, offer
+from tests.support.simulated_cluster import contract, hello, offer
 
 LIKELY, LESS = 2, 20
 TERMS = contract((1, 2, 3), max_tokens=50)

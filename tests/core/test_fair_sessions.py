@@ -16,7 +16,7 @@ from dsdproto.registry import STATE_BLOCK, DetachReason, ErrorCode, Feature, Rol
 from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.roles.verifier import Verifier, VerifierConfig, cache
 from dsdproto.wire.messages import Assign, Attach, Detach, Fetch
-from tests.cluster import contract, hello, offer
+from tests.support.simulated_cluster import contract, hello, offer
 
 HOG, HOG_AGAIN, OTHER = 1, 2, 3
 """Link ids. The first two share an identity."""

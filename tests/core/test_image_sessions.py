@@ -24,8 +24,8 @@ from dsdproto.state.names import names_from
 from dsdproto.wire.codec import decode_payload, encode_payload
 from dsdproto.wire.messages import Assign, ImageData, ImageRequest, Passed, Rows, Seat, Verdict
 from dsdproto.wire.parameters import Parameters, encode_parameters
-from tests.cluster import TARGET, Cluster, alone, contract, holds
 from tests.core.test_sessions_parameters import said
+from tests.support.simulated_cluster import TARGET, Cluster, alone, contract, holds
 
 
 def image(seed, position=2, side=10, hidden=4):

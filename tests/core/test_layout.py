@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dsdproto.roles.layout import about_other_files, fits, of_other_files
-from tests.cluster import holds
+from tests.support.simulated_cluster import holds
 
 ONE, OTHER = bytes([1] * 32), bytes([2] * 32)
 TEXT = "config=a\nkernels=b\n"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dsdproto.roles.leader import Leader
-from tests.cluster import Cluster, contract
+from tests.support.simulated_cluster import Cluster, contract
 
 
 def books(leader: Leader) -> None:

@@ -31,7 +31,7 @@ from dsdproto.wire.schema import (
     validate,
     wire_classes,
 )
-from tests.wire_samples import HELLO, instances, sample
+from tests.support.wire_samples import HELLO, instances, sample
 
 CLASSES = tuple(wire_classes())
 NAMES = [cls.__name__ for cls in CLASSES]

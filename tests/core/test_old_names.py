@@ -13,7 +13,7 @@ from dsdproto.policy.shared_prefixes import SharedPrefixes
 from dsdproto.registry import Role
 from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.wire.messages import Attach, Detach, Release
-from tests.cluster import Cluster, contract, offer
+from tests.support.simulated_cluster import Cluster, contract, offer
 
 leader_seats = import_module("dsdproto.roles.leader_seats")
 leader_workers = import_module("dsdproto.roles.leader_workers")

@@ -23,7 +23,7 @@ from dsdproto.session import chain_of, parameters_of
 from dsdproto.trie import Subtree
 from dsdproto.wire.messages import Assign, Assigned, Contract, Followed, Hello, ModelOffer, Release, Sampling, Verdict
 from dsdproto.wire.parameters import Parameters, decode_parameters, encode_parameters
-from tests.wire_samples import sample
+from tests.support.wire_samples import sample
 
 ENDLESS = Parameters(engine="table/1", kind=GrammarKind.TABLE, grammar=b"\x0f\x00\x00\x00\x00")
 V = 64

@@ -8,7 +8,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.verifier._prefix_reuse import PrefixReuse
 from dsdproto.roles.verifier.cache import RETENTION_S
 from dsdproto.roles.work import CacheLayout
-from tests.cluster import Cluster, contract
+from tests.support.simulated_cluster import Cluster, contract
 
 SYSTEM = tuple(range(100))
 A, B = SYSTEM + (1,) * 200, SYSTEM + (2,) * 200

@@ -8,7 +8,7 @@ from dsdplab.simulator.world import ALL_FEATURES
 from dsdproto._scheduler.tuning import FIRST_ROWS
 from dsdproto.registry import Feature, Role
 from dsdproto.roles.verifier._probes import Probe
-from tests.cluster import Cluster, contract
+from tests.support.simulated_cluster import Cluster, contract
 
 PASS_S = 0.1
 

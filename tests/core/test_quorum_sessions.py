@@ -8,7 +8,7 @@ from dsdproto.registry import CommitProfile, ErrorCode, Finish, Role
 from dsdproto.roles.client import Completed, Failed, Interrupted, Resumed
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.voter import Voter
-from tests.cluster import Cluster, alone, contract
+from tests.support.simulated_cluster import Cluster, alone, contract
 
 NODES = ("ada", "bob", "cid")
 

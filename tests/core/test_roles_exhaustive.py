@@ -42,8 +42,8 @@ from dsdproto.wire.messages import (
     Verdict,
     Verify,
 )
-from tests.cluster import Cluster, contract, offer
 from tests.support.exhaustive import meet
+from tests.support.simulated_cluster import Cluster, contract, offer
 
 TERMS = contract(max_tokens=12)
 SAMPLES: list[Any] = [

@@ -16,7 +16,7 @@ from dsdproto.roles.client import Completed, Failed
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.verifier import Verifier
 from dsdproto.wire.messages import Capacity, Propose, Verdict
-from tests.cluster import Cluster, alone, contract
+from tests.support.simulated_cluster import Cluster, alone, contract
 
 SAMPLINGS = [
     {},

@@ -15,9 +15,9 @@ from dsdproto.sampling.logprobs import logprob_of
 from dsdproto.testmodel import TestModel, context_of
 from dsdproto.wire.logprobs import Logprob
 from dsdproto.wire.messages import Assign, Contract, Verdict
-from tests import cluster as made
-from tests.cluster import TARGET, Cluster, alone, contract
 from tests.core.test_sessions_parameters import LINES, apart, asking, constrained, said
+from tests.support import simulated_cluster as made
+from tests.support.simulated_cluster import TARGET, Cluster, alone, contract
 
 OLD = frozenset(int(feature) for feature in Feature) - {Feature.LOGPROBS}
 

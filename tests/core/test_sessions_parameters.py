@@ -16,8 +16,8 @@ from dsdproto.sampling.grammar import GrammarStuck, TableMatcher
 from dsdproto.trie import Waste
 from dsdproto.wire.messages import Assign, Assigned, Attach, Contract, Verdict
 from dsdproto.wire.parameters import Parameters, encode_parameters
-from tests import cluster as made
-from tests.cluster import Cluster, alone, contract
+from tests.support import simulated_cluster as made
+from tests.support.simulated_cluster import Cluster, alone, contract
 
 WORDS = bytes([0b00111, 0, 1, 0, 0, 0b11010, 0, 0, 0, 2, 0b10000, 0, 0, 0, 0])
 """Tokens 0 and 2 mod 4 until one that is 1 mod 4; then another such, or one that is 3 mod 4, or the end."""

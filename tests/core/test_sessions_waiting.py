@@ -20,7 +20,7 @@ from dsdproto.roles.verifier import Verifier
 from dsdproto.roles.verifier.cache import RETENTION_S, PrefixCache, common
 from dsdproto.wire.messages import Assign, Verify
 from reference_nodes.runtime.executors import VerifyExecutor
-from tests.cluster import TARGET, Cluster, contract
+from tests.support.simulated_cluster import TARGET, Cluster, contract
 
 OLD = frozenset({1, 3, 5})
 """Features of a node that was built before PROGRESS."""

@@ -7,7 +7,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.roles.leader import Leader, LeaderConfig
 from reference_nodes.runtime.executors import DraftExecutor
-from tests.cluster import EXPAND, FORWARD, TARGET, Cluster, contract, hello, offer
+from tests.support.simulated_cluster import EXPAND, FORWARD, TARGET, Cluster, contract, hello, offer
 
 
 def response_seconds(shared_cores):

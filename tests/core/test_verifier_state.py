@@ -13,7 +13,7 @@ from dsdproto.roles.verifier.cache import RETENTION_S
 from dsdproto.roles.work import VerifyDone, VerifyWork, Walked
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Assign, Assigned, Release, Verify
-from tests.cluster import contract, hello, offer
+from tests.support.simulated_cluster import contract, hello, offer
 
 
 class Bench:

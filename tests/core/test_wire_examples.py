@@ -12,7 +12,7 @@ from dsdproto.registry import MessageType
 from dsdproto.wire import cbor
 from dsdproto.wire.codec import decode_message, encode_message, payload_item
 from dsdproto.wire.frames import Frame, FrameDecoder
-from tests.spec_text import spec
+from tests.support.spec_text import spec
 
 
 def blocks(name: str) -> list[str]:

@@ -28,7 +28,7 @@ with atheris.instrument_imports(include=["dsdproto"]) if FUZZING else contextlib
     from dsdproto.wire.codec import decode_message, encode_message, encode_payload
     from dsdproto.wire.frames import FrameDecoder, encode_frame
     from dsdproto.wire.schema import MESSAGES, SPECS
-    from tests.wire_samples import HELLO, hello, sample
+    from tests.support.wire_samples import HELLO, hello, sample
 
 CORPUS = Path(__file__).parent / "corpus"
 

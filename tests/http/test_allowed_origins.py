@@ -11,7 +11,7 @@ from reference_nodes.config import ConfigError
 from reference_nodes.http import HttpOptions
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.access import Access
-from tests.support.http_side import living
+from tests.support.http_node import living
 
 ALLOWED = ("http://localhost:*", "app://*", "https://Chat.example/")
 PREFLIGHT = {"access-control-request-method": "POST"}

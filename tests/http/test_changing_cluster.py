@@ -16,9 +16,9 @@ from reference_nodes._lifecycle.draining import leave
 from reference_nodes.http import _generation, _model_selection, serving
 from reference_nodes.text.catalogue import Catalogue, Target
 from tests.http.test_http_programs import CHAT, HELLO, ask, served
-from tests.live import TARGET, Town, in_trio
-from tests.support.http_side import Kept
-from tests.support.parrot import write_parrot
+from tests.support.http_node import Kept
+from tests.support.live_nodes import TARGET, Town, in_trio
+from tests.support.scripted_model import write_parrot
 
 OTHER = "other"
 

@@ -8,9 +8,9 @@ from reference_nodes.http.history import read_messages
 from reference_nodes.text._reasoning import thought_and_text
 from reference_nodes.text.parsing import THOUGHTS, Reader
 from reference_nodes.text.parsing._cursor import TAG
-from tests.http.test_thoughts_and_calls import by_chat, by_messages, by_ollama, by_responses, clients_of
+from tests.http.test_reasoning_and_tool_calls import by_chat, by_messages, by_ollama, by_responses, clients_of
 from tests.support.families import DONE, FAMILIES, TURN
-from tests.support.said import QUESTION
+from tests.support.random_responses import QUESTION
 
 CHAT = "/v1/chat/completions"
 PARTIAL = {"role": "assistant", "content": "One, two,"}

@@ -14,7 +14,7 @@ from dsdpmodels.embedding import EmbeddingModel, Embeddings
 from dsdpmodels.embedding._limits import Limits
 from reference_nodes.http import _embedding_pool
 from reference_nodes.http._embedding_pool import TURN_TEXTS, EmbeddingPool
-from tests.live import in_trio
+from tests.support.live_nodes import in_trio
 
 A, B, BROKEN = (EmbeddingModel(name, Path(name), 0, 0) for name in "abc")
 

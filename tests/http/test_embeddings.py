@@ -23,9 +23,9 @@ from reference_nodes.http._errors import ApiError
 from reference_nodes.node import open_node
 from reference_nodes.status import status_document
 from reference_nodes.text._on_demand import unload
-from tests.live import Town, in_trio
 from tests.support.embedding_models import CONTEXT, WIDTH, WORDS, write_bert_gguf, write_modules
-from tests.support.http_side import JSON, living
+from tests.support.http_node import JSON, living
+from tests.support.live_nodes import Town, in_trio
 from tests.support.tiny_hf import write_folder
 
 pytest.importorskip("xllamacpp")

@@ -22,7 +22,7 @@ from reference_nodes.http.chat import _parser_process
 from reference_nodes.http.connection import MAX_AHEAD, Connection
 from reference_nodes.text._callers import OWNER, Caller, FairThreads, current_caller
 from tests.http.test_guests import house
-from tests.live import Town, in_trio
+from tests.support.live_nodes import Town, in_trio
 
 CLIENT, GUEST, OTHER_GUEST = Caller("client", 1), Caller("guest", 1), Caller("guest", 2)
 two_addresses = pytest.mark.skipif(sys.platform == "darwin", reason="only 127.0.0.1 is there")

@@ -22,8 +22,8 @@ from reference_nodes.http.responses import Responses
 from reference_nodes.text.request import Request
 from tests.http.bodies import BODIES, CALL, USER, Place, changed, places
 from tests.http.client_types import variants
-from tests.http.test_any_body import model as model
-from tests.http.test_any_body import side as side
+from tests.http.test_generated_bodies import model as model
+from tests.http.test_generated_bodies import side as side
 
 TOOL = {"name": "abc"}
 APIS: dict[str, tuple[Any, dict[str, Any], Any]] = {

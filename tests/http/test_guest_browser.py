@@ -19,8 +19,8 @@ from reference_nodes.http.guests import _management
 from reference_nodes.http.guests._models import GuestModels
 from reference_nodes.node import Node, open_node
 from tests.lan.programs import needs
-from tests.live import Brake, Town, in_trio
 from tests.support.guest_page import DRAFTS, Person, write_model
+from tests.support.live_nodes import Brake, Town, in_trio
 
 pytestmark = [pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install"), needs("zbarimg")]
 

@@ -41,7 +41,7 @@ from reference_nodes.network._websocket import WebSocketStream
 from reference_nodes.network.transport import Opened, WireCount
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
-from tests.live import Brake, Stranger, Town, in_trio, vocabulary
+from tests.support.live_nodes import Brake, Stranger, Town, in_trio, vocabulary
 from tests.support.tiny_hf import write_folder, write_tokenizer
 
 PUBLIC = "https://chat.example"

@@ -31,8 +31,8 @@ from reference_nodes.config import ConfigError
 from reference_nodes.http import HttpOptions, HttpSide, _asgi, serve_http, server, serving
 from reference_nodes.node import Node, open_node
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.live import TARGET, Brake, Guest, Town, alone, drafter, in_trio
-from tests.test_quorum_nodes import three
+from tests.nodes.test_quorum_nodes import three
+from tests.support.live_nodes import TARGET, Brake, Guest, Town, alone, drafter, in_trio
 
 AT_ONCE = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
 ROOT = Path(__file__).resolve().parents[2]

@@ -23,8 +23,8 @@ from reference_nodes.node import open_node
 from reference_nodes.text._response import Item, ResponseStream
 from tests.http.test_http import AT_ONCE, said, side_of
 from tests.http.test_http_programs import ask
-from tests.live import TARGET, Brake, Guest, Town, in_trio
-from tests.support.parrot import write_parrot
+from tests.support.live_nodes import TARGET, Brake, Guest, Town, in_trio
+from tests.support.scripted_model import write_parrot
 
 HELLO: Any = [{"role": "user", "content": "hello"}]
 

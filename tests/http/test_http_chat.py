@@ -15,7 +15,7 @@ from reference_nodes.http import HttpSide
 from reference_nodes.http.chat._incremental_markdown import units_of
 from reference_nodes.http.requests import read_chat
 from tests.support.guest_page import GREEDY
-from tests.support.http_side import ROOM, living, write_caller
+from tests.support.http_node import ROOM, living, write_caller
 
 pytestmark = pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
 

@@ -18,7 +18,7 @@ from reference_nodes.http._errors import ApiError
 from reference_nodes.http.requests import read_chat, read_completion
 from reference_nodes.text._output_decoder import OutputDecoder
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.support.http_side import living
+from tests.support.http_node import living
 from tests.support.tiny_hf import write_folder
 
 pytestmark = pytest.mark.filterwarnings("ignore:deprecated")  # OpenAI has deprecated /v1/completions

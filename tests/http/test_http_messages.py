@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from reference_nodes.http import HttpSide
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.messages import Messages
-from tests.support.http_side import JSON, PIECES, ROOM, living, write_caller
+from tests.support.http_node import JSON, PIECES, ROOM, living, write_caller
 
 HELLO: Any = {"role": "user", "content": "hello"}
 WEATHER: Any = {

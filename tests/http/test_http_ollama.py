@@ -19,7 +19,7 @@ from dsdproto.sampling import SamplingParameters
 from reference_nodes.http import HttpSide
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.ollama import Ollama, OllamaPrompt
-from tests.support.http_side import JSON, PIECES, ROOM, living, write_caller
+from tests.support.http_node import JSON, PIECES, ROOM, living, write_caller
 
 HELLO = {"role": "user", "content": "hello"}
 WEATHER: Any = {"type": "function", "function": {"name": "weather", "description": "of a city", "parameters": {}}}

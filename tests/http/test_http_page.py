@@ -23,13 +23,13 @@ from reference_nodes.http import _status_stream as live_side
 from reference_nodes.joining.join import join
 from reference_nodes.node import open_node
 from tests.http.test_http import AT_ONCE, first_of, said, served, side_of
-from tests.live import TARGET, Brake, Guest, Town, drafter, in_trio
+from tests.nodes.test_quorum_nodes import three
 from tests.support.families import DONE, FAMILIES, acting
 from tests.support.guest_page import GREEDY
-from tests.support.http_side import Kept
+from tests.support.http_node import Kept
 from tests.support.hub_server import allow_only, serving
+from tests.support.live_nodes import TARGET, Brake, Guest, Town, drafter, in_trio
 from tests.support.tiny_hf import write_folder
-from tests.test_quorum_nodes import three
 
 pytestmark = pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
 

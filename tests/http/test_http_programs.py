@@ -17,8 +17,8 @@ from reference_nodes.http import HttpSide, health
 from reference_nodes.http.requests import read_chat
 from reference_nodes.node import Node, open_node
 from tests.http.test_http import AT_ONCE, side_of
-from tests.live import TARGET, Guest, Town, in_trio
-from tests.support.parrot import write_parrot
+from tests.support.live_nodes import TARGET, Guest, Town, in_trio
+from tests.support.scripted_model import write_parrot
 
 PROGRAMS = [json.loads(line) for line in (Path(__file__).parent / "programs.jsonl").read_text("utf-8").splitlines()]
 """`demands` names the field that constrains the response format."""

@@ -16,7 +16,7 @@ from openai.types.responses.response_create_params import ResponseCreateParamsBa
 from reference_nodes.http import HttpSide
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.responses import Responses
-from tests.support.http_side import JSON, PIECES, ROOM, living, write_caller
+from tests.support.http_node import JSON, PIECES, ROOM, living, write_caller
 
 CITY = {"type": "object", "properties": {"city": {"type": "string"}}}
 WEATHER: Any = {"type": "function", "name": "weather", "description": "of a city", "parameters": CITY}

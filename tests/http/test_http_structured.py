@@ -28,7 +28,7 @@ from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.http.test_http import client_of, side_of
-from tests.live import TARGET, Town, in_trio
+from tests.support.live_nodes import TARGET, Town, in_trio
 
 MODEL = "smollm2"
 

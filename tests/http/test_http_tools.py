@@ -16,8 +16,8 @@ from reference_nodes.http.requests import read_chat
 from reference_nodes.http.tools import Call, CallReader
 from reference_nodes.node import open_node
 from tests.http.test_http import AT_ONCE, client_of, side_of
-from tests.live import Town, in_trio
-from tests.support.parrot import write_parrot
+from tests.support.live_nodes import Town, in_trio
+from tests.support.scripted_model import write_parrot
 
 HELLO = {"role": "user", "content": "hello"}
 WEATHER: Any = {"type": "function", "function": {"name": "weather", "parameters": {"type": "object"}}}

@@ -29,8 +29,8 @@ from reference_nodes.text import _image_encoding, _response
 from reference_nodes.text._images import decode_inline, files_in
 from reference_nodes.trust import create_identity
 from tests.http.test_http_chat import ask, chromium, page, texts  # noqa: F401
-from tests.nodes.test_chat import dsdp as command
-from tests.support.http_side import JSON, living, running, write_caller
+from tests.nodes.cli.test_chat import dsdp as command
+from tests.support.http_node import JSON, living, running, write_caller
 from tests.support.mock_encoder import (
     CONTEXT,
     DAMAGED,

@@ -14,8 +14,8 @@ from reference_nodes.client import open_session
 from reference_nodes.http._retention import parse_retention
 from reference_nodes.node import open_node
 from reference_nodes.text._truncation import truncate
-from tests.live import Town, contract, in_trio
-from tests.support.http_side import JSON, ROOM, living, write_caller
+from tests.support.http_node import JSON, ROOM, living, write_caller
+from tests.support.live_nodes import Town, contract, in_trio
 
 DAY = 86400
 SYSTEM = {"role": "system", "content": "be kind"}

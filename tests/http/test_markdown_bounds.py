@@ -21,8 +21,8 @@ from starlette.requests import Request as Http
 from reference_nodes.http import HttpSide
 from reference_nodes.http.chat import _incremental_markdown, _parser_process, api
 from reference_nodes.http.chat._incremental_markdown import IncrementalMarkdown, as_json
-from tests.live import in_trio
-from tests.support.http_side import ROOM, living, write_caller
+from tests.support.http_node import ROOM, living, write_caller
+from tests.support.live_nodes import in_trio
 
 BITS = (
     "[", "![", "![a](", "[a](<", "[a](b (", "[a]: b\n", "[a][", "*a ", "*a _", "**a*", "中*", "~~a ", "`a``", "<a",

@@ -19,7 +19,7 @@ from dsdpmodels.files.models_store import locate
 from dsdpmodels.llamacpp.exported import export_for_other_programs
 from reference_nodes.cli.main import main
 from tests.support.embedding_models import write_bert_gguf
-from tests.support.http_side import living
+from tests.support.http_node import living
 from tests.support.manual import section
 
 pytestmark = [pytest.mark.programs, pytest.mark.model]

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, Field
 
-from tests.support.http_side import living
+from tests.support.http_node import living
 
 pytestmark = [pytest.mark.programs, pytest.mark.model]
 

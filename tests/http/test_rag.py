@@ -20,7 +20,7 @@ from dsdpmodels.embedding._limits import limits_of
 from dsdpmodels.embedding._worker import load_encoder
 from dsdpmodels.files._digest_cache import note, noted
 from tests.support.embedding_models import varied_texts
-from tests.support.http_side import living
+from tests.support.http_node import living
 
 pytestmark = [pytest.mark.programs, pytest.mark.model]
 

@@ -19,7 +19,7 @@ import openai
 import pytest
 
 from dsdpmodels.files._hub.cache import HubName, snapshot
-from tests.support.http_side import living
+from tests.support.http_node import living
 
 REPOSITORY = "HuggingFaceTB/SmolLM3-3B"
 MODEL = f"{REPOSITORY}:q4"

@@ -9,9 +9,9 @@ from dsdproto.sampling.grammar import GrammarError
 from reference_nodes.text._formats import STANDARD
 from reference_nodes.text._structured_output import json_shape
 from reference_nodes.text.errors import RequestError
-from tests.http.test_thoughts_and_calls import clients_of
+from tests.http.test_reasoning_and_tool_calls import clients_of
 from tests.support.families import FAMILIES
-from tests.support.said import QUESTION
+from tests.support.random_responses import QUESTION
 
 ROOMS = {"type": "array", "items": {"type": "string", "enum": ["hall", "kitchen"]}, "uniqueItems": True}
 KEYWORDS = [

@@ -36,8 +36,8 @@ from reference_nodes.cli.main import main
 from reference_nodes.cli.options import Prompt
 from reference_nodes.runtime.offers import load_verifier
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.backend_models import SMALL, write_model
-from tests.live import TARGET, alone, contract, drafter
+from tests.support.live_nodes import TARGET, alone, contract, drafter
+from tests.support.tiny_llama import SMALL, write_model
 
 PROMPTS = [Prompt("one"), Prompt("two"), Prompt("three")]
 

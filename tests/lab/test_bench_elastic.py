@@ -13,7 +13,7 @@ from dsdplab.bench._private_dns import run_inside
 from dsdplab.bench.failover import Run
 from reference_nodes.cli.main import main
 from reference_nodes.errors import NodeError
-from tests.cluster import contract
+from tests.support.simulated_cluster import contract
 
 LINUX = pytest.mark.skipif(sys.platform != "linux", reason="namespaces are of Linux")
 

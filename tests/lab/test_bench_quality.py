@@ -14,7 +14,7 @@ from dsdplab.bench._quality import QUANTIZE, compare, quality_text, windows_of
 from dsdpmodels.compute import PACKING
 from reference_nodes.cli.main import main
 from reference_nodes.cli.options import UsageError
-from tests.backend_models import SMALL, write_model
+from tests.support.tiny_llama import SMALL, write_model
 
 
 def test_the_divergence_is_that_of_the_definition() -> None:

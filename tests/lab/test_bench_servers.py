@@ -10,8 +10,8 @@ from dsdplab.bench._servers import Server, parse_server, scaled_seconds
 from dsdplab.bench.http_client import Line, NoAnswer, TimedResponse, read_event
 from reference_nodes.cli.main import main
 from reference_nodes.errors import UsageError
-from tests.live import TARGET
-from tests.support.http_side import living
+from tests.support.http_node import living
+from tests.support.live_nodes import TARGET
 
 pytestmark = pytest.mark.slow
 

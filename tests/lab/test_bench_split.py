@@ -12,9 +12,9 @@ from dsdplab.bench._stage_memory import measured
 from dsdplab.bench.split import HOP, Plan, bench_split, cuts, pieces
 from dsdplab.cli.split_command import split_text
 from reference_nodes.cli.options import Prompt
-from tests.backend_models import SMALL, write_model
 from tests.lab.test_live_devices import ticking
-from tests.live import TARGET, drafter
+from tests.support.live_nodes import TARGET, drafter
+from tests.support.tiny_llama import SMALL, write_model
 
 pytestmark = pytest.mark.slow
 

@@ -20,8 +20,8 @@ from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.testmodel import TestModel
 from reference_nodes.runtime.offers import load_verifier
-from tests.cluster import contract
-from tests.core.test_sessions_following import Town, _timed, prompt
+from tests.core.test_followers import Town, _timed, prompt
+from tests.support.simulated_cluster import contract
 
 pytestmark = pytest.mark.slow
 

@@ -22,7 +22,7 @@ from dsdplab.profile.grid import Grid
 from dsdplab.profile.overhead import PairCosts
 from dsdplab.profile.record import ABSENT, StreamRecord, write_records
 from reference_nodes.cli.main import main
-from tests.support.vllm_stand_ins import Engine32, config, params, stand_ins, write_tokenizer
+from tests.support.vllm_stubs import Engine32, config, params, stand_ins, write_tokenizer
 
 FORWARD, DRAFT, PROMPT = 0.030, 0.004, 0.1
 """Seconds per vLLM step (with or without drafts), per draft token, and added to a step by a prefill."""

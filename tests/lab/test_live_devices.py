@@ -23,9 +23,9 @@ from dsdpmodels.base import BackendError
 from dsdpmodels.compute import Compute
 from dsdpmodels.tm1 import tm1_target
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.backend_models import SMALL, write_model
 from tests.lab.test_plan_run import small
-from tests.live import TARGET, drafter
+from tests.support.live_nodes import TARGET, drafter
+from tests.support.tiny_llama import SMALL, write_model
 
 pytestmark = pytest.mark.slow
 

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab.stand_ins import write_family
+from tests.lab.stub_models import write_family
 from tests.project.test_printed_commands import LAB, runner_of
-from tests.support.printed import ROOT, Printed, all_lines
+from tests.support.printed_commands import ROOT, Printed, all_lines
 
 pytestmark = [pytest.mark.slow, pytest.mark.model]
 

@@ -17,8 +17,8 @@ from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_draft, load_target
 from reference_nodes.cli.main import main
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
-from tests.backend_models import SMALL as SMALL_MODEL
-from tests.backend_models import write_model
+from tests.support.tiny_llama import SMALL as SMALL_MODEL
+from tests.support.tiny_llama import write_model
 
 pytestmark = pytest.mark.slow
 

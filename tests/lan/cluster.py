@@ -15,7 +15,7 @@ from reference_nodes.trust import create_identity, init_cluster
 from tests.lan.lan import Delay, Lan, open_lan
 from tests.lan.processes import Process, Watch, tails
 from tests.lan.reader import contract_of
-from tests.live import PROMPT, TARGET, alone, drafter, vocabulary
+from tests.support.live_nodes import PROMPT, TARGET, alone, drafter, vocabulary
 
 NODES = ("a", "b", "c")
 DRAFTERS = ("d", "e")

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tests.lan.beginners import ROOT
+from tests.lan.fresh_machines import ROOT
 from tests.lan.lan import Delay
 from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import Machines

@@ -30,7 +30,7 @@ PORT = 7171
 """used by every server, since each machine has its own ports"""
 SUBNET = "10.77.0"
 CHAIN = ("bridge", "faults", "pass")
-CABLE = "tests.lan.cable"
+CABLE = "tests.lan.link_emulator"
 
 
 class LanError(RuntimeError):

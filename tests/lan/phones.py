@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdplab.bench.chromium import Browser, found
-from tests.lan.beginners import Beginners
+from tests.lan.fresh_machines import Beginners
 from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import Terminal
 from tests.support.guest_page import Person

@@ -10,7 +10,7 @@ import pytest
 
 from tests.lan.namespaces import run
 from tests.support.manual import section
-from tests.support.printed import BLOCK
+from tests.support.printed_commands import BLOCK
 
 
 def needs(*programs: str) -> pytest.MarkDecorator:

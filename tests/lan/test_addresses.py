@@ -12,7 +12,7 @@ import pytest
 from reference_nodes.trust import create_identity, init_cluster
 from tests.lan.lan import kinds
 from tests.lan.processes import Process, Watch
-from tests.live import TARGET
+from tests.support.live_nodes import TARGET
 
 pytestmark = pytest.mark.skipif("namespaces" not in kinds(), reason="needs network namespaces")
 

@@ -16,7 +16,7 @@ import pytest
 from tests.lan.lan import namespaces_fault
 from tests.lan.sandbox import ROOT, Sandbox
 from tests.lan.terminals import Machines, Terminal
-from tests.live import TARGET
+from tests.support.live_nodes import TARGET
 
 pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}")
 

@@ -17,11 +17,11 @@ import pytest
 
 from dsdpmodels.files._hub.cache import HubName, snapshot
 from dsdpmodels.files._store import part_path
-from tests.lan.beginners import Beginners
+from tests.lan.fresh_machines import Beginners
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces
 from tests.lan.terminals import DSDP
-from tests.support.parrot import make_heavy, write_parrot
+from tests.support.scripted_model import make_heavy, write_parrot
 
 pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}")
 

@@ -24,7 +24,7 @@ from tests.lan.namespaces import open_namespaces
 from tests.lan.processes import HANG
 from tests.lan.programs import certificate, needs
 from tests.lan.terminals import DSDP, Machines, Terminal
-from tests.live import TARGET, drafter
+from tests.support.live_nodes import TARGET, drafter
 from tests.support.manifests import CONFIG_MAPS, FOLDER, GUIDE, ROOT, SERVICES, STEPS, WORKLOADS, of_kind, read
 
 pytestmark = [

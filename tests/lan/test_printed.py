@@ -17,13 +17,13 @@ from dsdproto.identity import node_id_text
 from reference_nodes.paths import cluster_dir
 from reference_nodes.trust import create_identity, load_cluster
 from reference_nodes.trust.members import Member, remember
+from tests.lan.command_runner import Forked
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import run
 from tests.lan.terminals import Machines, Terminal
-from tests.lan.typist import Forked
-from tests.live import TARGET, drafter
 from tests.project.test_printed_commands import TYPED, parts, runner_of, words_of
-from tests.support.printed import all_lines
+from tests.support.live_nodes import TARGET, drafter
+from tests.support.printed_commands import all_lines
 
 pytestmark = [
     pytest.mark.slow,

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from gguf import GGMLQuantizationType, quantize
 
-from tests.lan.beginners import Beginners
+from tests.lan.fresh_machines import Beginners
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces
 from tests.support.tiny_gguf import HIDDEN, bfloat, llama_tensors, write_gguf

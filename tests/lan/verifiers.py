@@ -13,7 +13,7 @@ from tests.lan.cluster import REDIAL, Stream
 from tests.lan.lan import Delay, Lan, open_lan
 from tests.lan.processes import Process, Watch, tails
 from tests.lan.reader import contract_of
-from tests.live import TARGET, alone, vocabulary
+from tests.support.live_nodes import TARGET, alone, vocabulary
 
 LEADER, FIRST, SECOND, READER = MACHINES = ("l", "v", "w", "r")
 ROLES = {LEADER: "leader", FIRST: "verifier", SECOND: "verifier", READER: "client"}

@@ -12,8 +12,8 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_target
 from dsdpmodels.own._attention import MAX_UNSHARED, SPAN
-from tests.backend_models import SMALL, write_model
-from tests.test_backend_identity import Alone, path_of, random_tree
+from tests.models.test_batch_invariance import Alone, path_of, random_tree
+from tests.support.tiny_llama import SMALL, write_model
 
 SEED = 3
 SHAPE = SMALL | {"layers": 2, "head_dim": 128}

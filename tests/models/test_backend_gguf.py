@@ -21,8 +21,8 @@ from dsdpmodels.own.kernels import compile_product
 from dsdpmodels.own.matrix16 import scratch_bytes
 from dsdpmodels.own.packing import packing_of
 from dsdpmodels.own.panels import GROUP, padded
+from tests.models.test_batch_invariance import campaign
 from tests.support.tiny_gguf import llama_tensors, write_gguf
-from tests.test_backend_identity import campaign
 
 KINDS = ("Q4_0", "Q4_1", "Q8_0", "Q5_0", "Q4_K", "Q6_K")
 

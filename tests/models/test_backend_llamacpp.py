@@ -27,7 +27,7 @@ from dsdpmodels.llamacpp.devices import PROCESSOR
 from dsdpmodels.llamacpp.engine import Forward
 from dsdpmodels.llamacpp.model import Context, Model
 from dsdpmodels.llamacpp.target import LlamaCppTarget
-from tests.test_backend_identity import campaign
+from tests.models.test_batch_invariance import campaign
 
 pytest.importorskip("xllamacpp")
 ONE, TWO = Compute(threads=1), Compute(threads=2)

@@ -19,7 +19,7 @@ from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_target
 from dsdpsystem import _memory
 from reference_nodes.runtime.offers import load_verifier
-from tests.backend_models import SMALL, write_model
+from tests.support.tiny_llama import SMALL, write_model
 
 MB = 1 << 20
 

@@ -30,7 +30,7 @@ from dsdpmodels.base import (
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelError, ModelFiles
 from dsdpmodels.pytorch import attention, devices, load_draft, load_target
-from tests.test_backend_identity import campaign
+from tests.models.test_batch_invariance import campaign
 
 ONE = Compute(threads=1)
 SOME = ("qwen3",)

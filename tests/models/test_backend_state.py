@@ -13,7 +13,7 @@ from dsdpmodels.base import BadRequest, StateBackend, StateDiffers, TreeRequest,
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_target
 from dsdpmodels.tm1 import tm1_target
-from tests.backend_models import ODD, SMALL, write_model
+from tests.support.tiny_llama import ODD, SMALL, write_model
 
 B = 64
 Make = Callable[[], StateBackend]

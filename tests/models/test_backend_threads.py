@@ -15,7 +15,7 @@ from dsdpmodels.own import llama
 from dsdpmodels.own._thread_pool import RangeEmitter, ThreadPool, share
 from dsdpmodels.own.jit import Emitter, Library, i64, i64p
 from dsdpmodels.own.llama import Head, Llama
-from tests.backend_models import ODD, SMALL, config_of, random_weights
+from tests.support.tiny_llama import ODD, SMALL, config_of, random_weights
 
 
 def logits(shape: dict[str, int], q4: bool, threads: int, rows: int) -> np.ndarray:

@@ -24,8 +24,8 @@ from dsdpmodels.files.models_store import home, locate
 from dsdpmodels.loading import load_draft, load_target
 from dsdpmodels.own import _loader
 from tests.models import popular_folders
-from tests.models.lives import live, read
 from tests.models.popular_gguf import popular_gguf
+from tests.models.random_scenarios import live, read
 from tests.models.stacks import DENSE, FAMILIES, MIXTURE, TEXT, Tiny, logits_of, off, target_of
 from tests.models.test_split_model import Group
 

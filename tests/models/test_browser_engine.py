@@ -24,9 +24,9 @@ from dsdpmodels.own._isa import with_short_scales
 from dsdpmodels.own.layers import EMBEDDING, HEAD
 from dsdpmodels.own.quantised import pack_blocks
 from reference_nodes.runtime.offers import load_drafter
-from tests.backend_models import ODD, random_weights, write_model
 from tests.models.javascript import Call, in_firefox, in_jsc, in_node, lay_out, write_job
 from tests.support import tiny_gguf
+from tests.support.tiny_llama import ODD, random_weights, write_model
 
 SEED = 7
 SHAPE = {"layers": 2, "hidden": 128, "heads": 2, "kv_heads": 1, "head_dim": 64, "intermediate": 256, "vocab": 4300}

@@ -18,10 +18,10 @@ from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_target
 from dsdpmodels.own import llama
 from dsdpmodels.own.kernels import compile_forward
+from tests.models.test_backend_llama import their_logits
+from tests.models.test_batch_invariance import campaign
 from tests.support.tiny_gguf import TOKENS as GGUF_TOKENS
 from tests.support.tiny_gguf import family_tensors, write_gguf
-from tests.test_backend_identity import campaign
-from tests.test_backend_llama import their_logits
 
 OTHERS = sorted(set(FAMILIES) - {"llama"})
 PROMPT = np.random.default_rng(0).integers(0, 256, 100).tolist()

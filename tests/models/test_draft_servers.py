@@ -24,7 +24,7 @@ from reference_nodes.draft_models._local_files import is_here
 from reference_nodes.runtime.offers import load_drafter
 from tests.models.test_translate import server
 from tests.support.draft_servers import assert_matches_transformers
-from tests.support.printed import ROOT
+from tests.support.printed_commands import ROOT
 
 CONTEXT = 32
 PADDING_TOKEN = 10**6

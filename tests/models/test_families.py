@@ -25,8 +25,8 @@ from dsdpmodels.loading import load_draft, load_stage
 from dsdpmodels.own import _loader
 from reference_nodes.cli.models_command import text_of
 from tests.models.block_families import CASES, FILES, TEXT, Tiny
-from tests.models.lives import live, read
 from tests.models.popular_gguf import popular_gguf
+from tests.models.random_scenarios import live, read
 from tests.models.stacks import logits_of, off, target_of
 from tests.models.test_blocks import in_parts
 

@@ -20,8 +20,8 @@ from dsdpmodels.files._tokenizer.pre_tokenizers import SPLITTERS, splitter_of
 from dsdpmodels.files.hf_files import FIRST
 from dsdpmodels.files.models_store import locate, locate_text
 from dsdpmodels.files.tokens import Text, vocabulary
-from tests.spec_text import ROOT, spec
 from tests.support.llama_tokens import LlamaTokens
+from tests.support.spec_text import ROOT, spec
 from tests.support.tiny_gguf import byte_letters, llama_tensors, write_gguf
 
 SAMPLES = (

@@ -23,11 +23,11 @@ from dsdpmodels.files.models_store import ModelFiles, locate, locate_some, locat
 from dsdpmodels.files.safetensors_files import read_tensors
 from dsdpmodels.loading import load_head, load_stage
 from reference_nodes.control._layer_assignment import whole_or_first
-from tests.backend_models import free_memory
 from tests.models.popular_gguf import popular_gguf
 from tests.support.hub_server import Hub, allow_only, serving
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder
+from tests.support.tiny_llama import free_memory
 
 SMALL = Compute(cache_tokens=64)
 

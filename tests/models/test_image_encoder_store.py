@@ -29,7 +29,7 @@ from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._sharing import Sharing
 from reference_nodes.control._state import NodeState
 from tests.models.test_store import bytes_in, use_disk
-from tests.nodes.test_weight_transfers import run  # noqa: F401
+from tests.nodes.network.test_weight_transfers import run  # noqa: F401
 from tests.support.hub_server import allow_only, serving
 from tests.support.members import limited
 from tests.support.tiny_hf import write_folder

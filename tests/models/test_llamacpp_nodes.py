@@ -20,8 +20,8 @@ from dsdpmodels.llamacpp._footprint import plan
 from dsdproto.registry import Feature, Role
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.node import NodeConfig, open_node
-from tests.live import in_trio, vocabulary
 from tests.models.popular_gguf import POPULAR, WORDS, popular_gguf
+from tests.support.live_nodes import in_trio, vocabulary
 
 pytest.importorskip("xllamacpp")
 

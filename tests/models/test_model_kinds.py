@@ -21,8 +21,8 @@ from dsdpmodels.files.hf_files import read_config, read_weights
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate
 from dsdpmodels.files.tokens import Text, vocabulary_of
 from dsdpmodels.loading import load_draft, load_target
-from tests.backend_models import SMALL, write_model
 from tests.support.tiny_gguf import HEAD, HEADS, HIDDEN, TOKENS, family_tensors, llama_tensors, write_gguf
+from tests.support.tiny_llama import SMALL, write_model
 
 OWN = Compute("own")
 

@@ -19,13 +19,13 @@ from dsdpmodels.llamacpp.quantise import quantise
 from dsdpmodels.loading import load_target
 from dsdpmodels.own import _loader, _weight_cache
 from dsdpmodels.own._stage_memory import size_of
-from tests.backend_models import SMALL, config_of, write_model
-from tests.live import HANG
 from tests.models.test_backend_gguf import exactly, logits, write
+from tests.models.test_batch_invariance import campaign
 from tests.platforms import rows
+from tests.support.live_nodes import HANG
 from tests.support.releases import unpack
 from tests.support.tiny_gguf import TOKENS, write_gguf
-from tests.test_backend_identity import campaign
+from tests.support.tiny_llama import SMALL, config_of, write_model
 
 FIRST = Compute(packing=1)
 

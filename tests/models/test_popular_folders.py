@@ -37,8 +37,8 @@ from dsdpmodels.pytorch import (
     weight_bytes,
 )
 from dsdpmodels.pytorch.check import settle_chains
-from tests.models.lives import live, read
 from tests.models.popular_folders import HYBRIDS, KINDS, WHOLE_ONLY, by_transformers, config_of, write
+from tests.models.random_scenarios import live, read
 from tests.models.test_split_model import Group
 
 ONE = Compute(threads=1, engine=TORCH, cache_tokens=9000, max_context=600)

@@ -8,7 +8,7 @@ from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_target
 from dsdpmodels.own.engine import PROMPT_TAIL
 from dsdproto.registry import STATE_BLOCK
-from tests.backend_models import SMALL, write_model
+from tests.support.tiny_llama import SMALL, write_model
 
 SEED = 4
 LENGTH = 2 * STATE_BLOCK + PROMPT_TAIL + 9

@@ -19,9 +19,9 @@ from dsdproto.registry import Role
 from dsdproto.roles.drafter import CACHE_EXPIRY
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.node import NodeConfig, open_node
-from tests.live import in_trio, vocabulary
 from tests.models.popular_gguf import popular_gguf
 from tests.support.drafter_driver import DrafterDriver
+from tests.support.live_nodes import in_trio, vocabulary
 from tests.support.tiny_hf import write_folder
 
 CHATS, SYSTEM, LENGTH, CAPACITY = 4, 300, 2000, 9216

@@ -21,10 +21,10 @@ from dsdpmodels.loading import load_head, load_stage, load_target
 from dsdpmodels.parts._slots import SlotTable
 from dsdpmodels.parts.split import PartMissing
 from dsdproto.roles.work import RowsGiven, RowsWanted
-from tests.backend_models import ODD, SMALL, write_model
 from tests.models.test_backend_gguf import quantised
+from tests.models.test_batch_invariance import campaign
 from tests.support.tiny_gguf import llama_tensors, write_gguf
-from tests.test_backend_identity import campaign
+from tests.support.tiny_llama import ODD, SMALL, write_model
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ from dsdpmodels.loading import load_target
 from dsdpmodels.own import _windows
 from dsdpmodels.own._windows import Windows
 from tests.models.block_families import Tiny
-from tests.models.lives import live, read
+from tests.models.random_scenarios import live, read
 
 LONG = np.random.default_rng(2).integers(0, 512, 1500).tolist()
 

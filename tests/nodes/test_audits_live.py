@@ -22,7 +22,7 @@ from reference_nodes.http.metrics import Metrics
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
 from tests.core.test_audits import lies
-from tests.live import Town, contract, in_trio
+from tests.support.live_nodes import Town, contract, in_trio
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from reference_nodes.client import make_contract
 from reference_nodes.node import open_node
 from reference_nodes.status import status_document
 from reference_nodes.text.generation import generate
-from tests.live import Town, in_trio, vocabulary
+from tests.support.live_nodes import Town, in_trio, vocabulary
 
 TINY = Widths(4, 256, 2, 1, 1, 2, 256, 1024)
 

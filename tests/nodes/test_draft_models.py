@@ -37,8 +37,8 @@ from reference_nodes.draft_models.sizes import size_of_config
 from reference_nodes.draft_models.survey import worth_fetching
 from reference_nodes.node import open_node
 from reference_nodes.runtime.offers import load_drafter
-from tests.live import TARGET, Brake, Town, drafter, in_trio
 from tests.support.hub_server import allow_only, serving
+from tests.support.live_nodes import TARGET, Brake, Town, drafter, in_trio
 from tests.support.tiny_hf import config_json, tokenizer_json, write_folder
 
 ENDLESS = {"eos_token_id": None}

@@ -4,7 +4,7 @@ import pytest
 
 from dsdproto.registry import Role
 from reference_nodes._drafter_status import unused_drafters
-from tests.cluster import Cluster, contract
+from tests.support.simulated_cluster import Cluster, contract
 
 
 def reasons(cluster):

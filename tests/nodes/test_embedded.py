@@ -20,7 +20,7 @@ from reference_nodes.embedded.mailbox import Mailbox
 from reference_nodes.node import Node, open_node
 from reference_nodes.receipts import Receipt, check_signatures
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.live import TARGET, Brake, Town, alone, in_trio
+from tests.support.live_nodes import TARGET, Brake, Town, alone, in_trio
 
 LENGTH = 20
 

@@ -23,8 +23,8 @@ from reference_nodes.engine import Drafts, Request
 from reference_nodes.engine._shared_drafts import WIDTH, Board, drafts_in
 from reference_nodes.engine.drafts import HISTORY
 from reference_nodes.node import open_node
-from tests.cluster import alone
-from tests.live import contract, drafter, in_trio, vocabulary
+from tests.support.live_nodes import contract, drafter, in_trio, vocabulary
+from tests.support.simulated_cluster import alone
 
 MOST = 5
 

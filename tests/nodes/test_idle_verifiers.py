@@ -26,10 +26,10 @@ from reference_nodes.runtime._stage_loading import assistant_of, pipeline_of
 from reference_nodes.runtime.executors import DraftExecutor
 from reference_nodes.runtime.offers import load_verifier
 from reference_nodes.text.generation import generate
-from tests.backend_models import SMALL, write_model
-from tests.cluster import TARGET, Cluster, contract, hello, offer
-from tests.live import Town, in_trio
+from tests.support.live_nodes import Town, in_trio
 from tests.support.prefill import layer_rows, wait_for_helpers
+from tests.support.simulated_cluster import TARGET, Cluster, contract, hello, offer
+from tests.support.tiny_llama import SMALL, write_model
 
 SEED, LAYERS, CHUNK_ROWS = 5, 4, 32
 PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=20 * CHUNK_ROWS + 1))

@@ -18,7 +18,7 @@ from dsdproto.roles import _pipeline_stages
 from dsdproto.roles.client import Committed
 from dsdproto.sampling import SamplingParameters
 from reference_nodes.client import make_contract, open_session
-from tests.live import Brake, Guest, Town, vocabulary
+from tests.support.live_nodes import Brake, Guest, Town, vocabulary
 
 GATEWAY = (Role.CLIENT, Role.LEADER)
 TRAINED = "HuggingFaceTB/SmolVLM-500M-Instruct"

@@ -21,7 +21,7 @@ from reference_nodes.node import open_node
 from reference_nodes.runtime import offers
 from reference_nodes.status import status_document
 from reference_nodes.text._session_stats import Generation
-from tests.live import TARGET, Town, in_trio
+from tests.support.live_nodes import TARGET, Town, in_trio
 from tests.support.releases import unpack
 
 

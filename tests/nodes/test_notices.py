@@ -20,7 +20,7 @@ from reference_nodes.status import status_document
 from reference_nodes.trust import read_identity, renew_identity
 from reference_nodes.trust.authority import issue
 from reference_nodes.trust.certificates import utc_now
-from tests.live import TARGET, Town, drafter, in_trio
+from tests.support.live_nodes import TARGET, Town, drafter, in_trio
 
 OTHER = "tm-1:v=516,s=7"
 

@@ -14,7 +14,7 @@ from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.client import SessionFailed, make_contract, open_session
 from reference_nodes.node import open_node
-from tests.live import PROMPT, Town, drafter, in_trio, vocabulary
+from tests.support.live_nodes import PROMPT, Town, drafter, in_trio, vocabulary
 
 TABLE = bytes.fromhex("07000100001a000000021000000000")
 

@@ -16,7 +16,7 @@ from reference_nodes.cli.main import main
 from reference_nodes.node import open_node
 from reference_nodes.receipts import Receipt
 from reference_nodes.receipts._compute import compute_for
-from tests.live import Town
+from tests.support.live_nodes import Town
 from tests.support.tiny_gguf import write_gguf
 
 pytest.importorskip("transformers")

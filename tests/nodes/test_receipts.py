@@ -30,12 +30,12 @@ from reference_nodes.runtime.offers import LoadedTarget, load_verifier
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.trust import cluster_id_of
 from reference_nodes.trust._receipt_signer import NodeNotary
-from tests.cluster import TARGET, VOCABULARY_DIGEST, Cluster, contract
 from tests.core.test_image_sessions import image, with_pictures
 from tests.core.test_sessions_parameters import LINES, asking, constrained, said
-from tests.live import TARGET as LIVE
-from tests.live import Town, in_trio
-from tests.live import contract as asked_live
+from tests.support.live_nodes import TARGET as LIVE
+from tests.support.live_nodes import Town, in_trio
+from tests.support.live_nodes import contract as asked_live
+from tests.support.simulated_cluster import TARGET, VOCABULARY_DIGEST, Cluster, contract
 
 OLD = frozenset(int(feature) for feature in Feature) - {Feature.RECEIPTS}
 WARM = contract(max_tokens=150, temperature=1.0)

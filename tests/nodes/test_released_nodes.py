@@ -16,7 +16,7 @@ from dsdplab.bench.delay import SlowRelay
 from dsdproto.registry import CommitProfile, Role
 from reference_nodes.node import open_node
 from reference_nodes.text.generation import generate
-from tests.live import TARGET, Town, alone, contract, drafter
+from tests.support.live_nodes import TARGET, Town, alone, contract, drafter
 from tests.support.releases import unpack
 
 ROOT = Path(__file__).parents[2]

@@ -25,7 +25,7 @@ from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.receipts import Receipt
 from reference_nodes.text.generation import generate
 from reference_nodes.trust import load_cluster, load_identity
-from tests.live import HANG, TARGET, Town, alone, contract, in_trio
+from tests.support.live_nodes import HANG, TARGET, Town, alone, contract, in_trio
 from tests.support.releases import unpack
 
 SAMPLES = Path(__file__).parents[1] / "released"

@@ -20,9 +20,9 @@ from dsdpmodels.compute import Compute
 from dsdproto.roles.layout import fits
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes.runtime._stage_loading import LoadedHead, load_some, part_of
-from tests import cluster
-from tests.live import Town
+from tests.support import simulated_cluster
 from tests.support.hub_server import Hub, allow_only, serving
+from tests.support.live_nodes import Town
 from tests.support.releases import ROOT, unpack
 from tests.support.tiny_hf import write_folder
 
@@ -62,9 +62,9 @@ def test_offers_tell_revisions_apart(hub: Hub, tmp_path: Path, monkeypatch: pyte
 @pytest.mark.parametrize("lost", [False, True])
 def test_a_stage_with_other_weights_is_named(monkeypatch: pytest.MonkeyPatch, lost: bool) -> None:
     """Also when it could replace a lost stage."""
-    weights, usual = [bytes(32)], cluster.holds
-    monkeypatch.setattr(cluster, "holds", lambda *arguments: replace(usual(*arguments), profile=weights[0]))
-    town = cluster.Cluster()
+    weights, usual = [bytes(32)], simulated_cluster.holds
+    monkeypatch.setattr(simulated_cluster, "holds", lambda *arguments: replace(usual(*arguments), profile=weights[0]))
+    town = simulated_cluster.Cluster()
     head = town.head()
     if lost:
         town.stage("same", 4, 16)
@@ -72,7 +72,7 @@ def test_a_stage_with_other_weights_is_named(monkeypatch: pytest.MonkeyPatch, lo
         town.world.crash("same")
     weights[0] = bytes([1] * 32)
     stage = town.stage("other", 4, 16)
-    town.finish(town.open(cluster.contract()))
+    town.finish(town.open(simulated_cluster.contract()))
     assert stage.tenant is None and "different revision of the model than the head: give all" in head.group.missing
 
 

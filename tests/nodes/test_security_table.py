@@ -35,10 +35,10 @@ from reference_nodes.client import open_session
 from reference_nodes.errors import NodeError
 from reference_nodes.node import open_node
 from tests.http.test_guests import chat, house
-from tests.live import TARGET, Brake, Stranger, Town, alone, contract, in_trio
 from tests.nodes.test_audits_live import make_liar
+from tests.support.live_nodes import TARGET, Brake, Stranger, Town, alone, contract, in_trio
 from tests.support.members import join, limited
-from tests.support.parrot import write_parrot
+from tests.support.scripted_model import write_parrot
 from tests.support.tiny_hf import write_folder, write_tokenizer
 
 ROLES = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
@@ -46,12 +46,15 @@ ASKED = contract(12, 0.8)
 TESTS = Path(__file__).parents[1]
 CELLS = {
     "Someone on the network": (
-        "test_the_network_cannot_read_change_replay_or_pose test_tls.py::test_a_client_without_a_certificate "
-        "test_tls.py::test_a_client_of_another_cluster_is_told_so test_tls.py::test_a_server_of_another_cluster",
-        "test_the_network_sees_sizes_and_can_cut_links test_discovery.py::test_two_nodes_find_and_lose_each_other",
+        "test_the_network_cannot_read_change_replay_or_pose "
+        "nodes/network/test_tls.py::test_a_client_without_a_certificate "
+        "nodes/network/test_tls.py::test_a_client_of_another_cluster_is_told_so "
+        "nodes/network/test_tls.py::test_a_server_of_another_cluster",
+        "test_the_network_sees_sizes_and_can_cut_links "
+        "nodes/network/test_discovery.py::test_two_nodes_find_and_lose_each_other",
     ),
     "A drafter": (
-        "test_a_drafter_cannot_change_or_end_an_answer faults/test_drafter_faults.py::test_well_formed_lies",
+        "test_a_drafter_cannot_change_or_end_an_answer nodes/test_drafter_faults.py::test_well_formed_lies",
         "test_a_drafter_reads_the_text_and_wastes_bounded_work",
     ),
     "A verifier": (
@@ -62,7 +65,7 @@ CELLS = {
     "A leader": ("test_a_member_cannot_touch_or_see_other_sessions", "test_a_leader_decides_its_sessions"),
     "A client": (
         "test_a_member_cannot_touch_or_see_other_sessions test_a_voter_shows_a_session_only_to_its_client",
-        "nodes/test_peer_limits.py::test_a_client_leaves_sessions_for_others_however_many_links_it_has",
+        "nodes/network/test_peer_limits.py::test_a_client_leaves_sessions_for_others_however_many_links_it_has",
     ),
     "A [guest]": (
         "http/test_guests.py::test_a_guest_reaches_the_chat_and_nothing_else",

@@ -27,9 +27,9 @@ from reference_nodes.node import Node
 from reference_nodes.text import catalogue
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.http.test_http import client_of, side_of
-from tests.live import Guest, Town, in_trio
 from tests.support.hub_server import Hub, allow_only, serving
-from tests.support.parrot import write_parrot
+from tests.support.live_nodes import Guest, Town, in_trio
+from tests.support.scripted_model import write_parrot
 
 SAID = ["Forty", " two", " indeed"]
 FULL = "HuggingFaceTB/SmolLM2-360M-Instruct"

@@ -24,7 +24,7 @@ from dsdproto.registry import Role
 from reference_nodes.client import open_session
 from reference_nodes.node import Node, open_node
 from reference_nodes.trust import issue, renew_identity
-from tests.live import TARGET, Guest, Town, alone, contract, drafter
+from tests.support.live_nodes import TARGET, Guest, Town, alone, contract, drafter
 
 SECONDS = float(os.environ.get("DSDP_SOAK_SECONDS", "3600"))
 SEED = int(os.environ.get("DSDP_SOAK_SEED", "1"))

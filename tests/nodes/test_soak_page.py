@@ -25,8 +25,8 @@ import pytest
 
 from dsdplab.bench.chromium import Browser, found
 from tests.http.test_http import said
-from tests.live import TARGET, Town, drafter
 from tests.support.guest_page import GREEDY
+from tests.support.live_nodes import TARGET, Town, drafter
 from tests.support.releases import unpack
 
 SECONDS = float(os.environ.get("DSDP_SOAK_SECONDS", "3600"))

@@ -24,7 +24,7 @@ from reference_nodes.http._status_stream import leader_status
 from reference_nodes.http.view import cluster_view
 from reference_nodes.text._reasons import explain
 from reference_nodes.text.errors import RequestError
-from tests.live import TARGET
+from tests.support.live_nodes import TARGET
 
 ONE, TWO = json.loads((Path(__file__).parents[1] / "released" / "status-0.3.0.json").read_text("utf-8"))
 SENDER = b"s" * 32

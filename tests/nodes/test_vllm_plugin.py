@@ -27,8 +27,8 @@ from reference_nodes.vllm._sampling import Choice
 from reference_nodes.vllm.drafting import LONGEST_PAUSE, PAUSE, RELIEF, TOO_FAR, Drafting, _start
 from reference_nodes.vllm.options import Options, options_of
 from reference_nodes.vllm.requests import engine_of, request_of, seed_of
-from tests.live import alone, contract, drafter, in_trio, vocabulary
-from tests.support.vllm_stand_ins import (
+from tests.support.live_nodes import alone, contract, drafter, in_trio, vocabulary
+from tests.support.vllm_stubs import (
     ENGINE,
     MAX_CONTEXT,
     Engine32,

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from tests.support.vllm_stand_ins import RequestStates, stand_ins
+from tests.support.vllm_stubs import RequestStates, stand_ins
 
 pytestmark = pytest.mark.vllm
 

@@ -15,8 +15,8 @@ from reference_nodes.control._assignment import AS_ASKED, FOUNDER
 from reference_nodes.http.metrics import Metrics
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.votes.journal_file import JournalError
-from tests.live import alone, contract
-from tests.nodes.upkeep import Swarm, in_swarm
+from tests.nodes.control.up_cluster import Swarm, in_swarm
+from tests.support.live_nodes import alone, contract
 
 
 @in_swarm

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from tests.backend_models import SMALL, write_model
-from tests.platforms.place import PLATFORMS, ROOT
+from tests.platforms.locations import PLATFORMS, ROOT
+from tests.support.tiny_llama import SMALL, write_model
 
 WINDOWS, ARM, OLD_X86 = (str(PLATFORMS / "bin" / f"python-{name}") for name in ("windows", "arm64", "x86"))
 DSDP = ("-m", "reference_nodes.cli.main")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.platforms import guests
-from tests.platforms.place import PLATFORMS
+from tests.platforms.locations import PLATFORMS
 
 pytestmark = [pytest.mark.platforms, pytest.mark.model]
 

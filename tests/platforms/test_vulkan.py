@@ -19,7 +19,7 @@ from dsdpmodels.compute import NO_GPU, OWN_BUILD, Compute
 from dsdpmodels.llamacpp import library, loading, open_target
 from dsdpmodels.llamacpp._offload import COMPUTE_BUFFER_BYTES, layers_fitting
 from reference_nodes.control._benchmark import forward_here
-from tests.platforms.place import PLATFORMS
+from tests.platforms.locations import PLATFORMS
 from tests.support.tiny_gguf import write_gguf
 
 pytestmark = pytest.mark.platforms

@@ -14,7 +14,7 @@ import pytest
 
 from tests.platforms import guests
 from tests.platforms.guests import WINDOWS, at, run, started
-from tests.platforms.place import PLATFORMS, ROOT
+from tests.platforms.locations import PLATFORMS, ROOT
 
 pytestmark = pytest.mark.platforms
 
@@ -47,11 +47,11 @@ def test_the_demo_converts_the_default_model_and_says_what_linux_says(tmp_path: 
 
 FILES = [
     "tests/project/test_systems.py",
-    "tests/test_pull.py",
+    "tests/models/test_pull.py",
     "tests/models/test_hub_layers.py",
     "tests/models/test_hub.py::test_gguf_files_by_quantisation",
     "tests/models/test_hub.py::test_a_client_reads_the_beginning_of_a_gguf_file",
-    "tests/models/test_kept_forms.py::test_a_file_is_known_by_more_than_its_size_and_date",
+    "tests/models/test_weight_cache.py::test_a_file_is_known_by_more_than_its_size_and_date",
     "tests/models/test_grammar_workers.py::test_workers_are_used_again_and_leave_with_their_matchers",
 ]
 

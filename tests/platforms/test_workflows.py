@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from tests.platforms.place import PLATFORMS, ROOT
+from tests.platforms.locations import PLATFORMS, ROOT
 
 pytestmark = pytest.mark.platforms
 

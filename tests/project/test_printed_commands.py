@@ -14,31 +14,31 @@ import pytest
 
 from reference_nodes._local.text_files import TextError, decode
 from reference_nodes.cli.main import make_parser
-from tests.support.printed import COMMAND, ROOT, Printed, all_lines
+from tests.support.printed_commands import COMMAND, ROOT, Printed, all_lines
 
 TYPED = "tests/lan/test_printed.py::test_they_work_as_printed"
 """Runs commands verbatim on freshly installed machines."""
 DEPLOYED = "tests/lan/test_deploy.py::test_it_serves_and_comes_back"
 LAB = "tests/lab/test_printed_lab.py::test_it_works_as_printed"
 """Runs the dsdplab commands, with small substitutes for large models."""
-RENTED = "tests/lan/test_rented_machine.py::test_an_answer_crosses_the_link_and_outlasts_a_cut"
+RENTED = "tests/lan/test_cloud_machine.py::test_an_answer_crosses_the_link_and_outlasts_a_cut"
 ALL_TESTS = "the tests themselves: whoever runs them has typed it"
 RUN_BY = {
     "dsdp": TYPED,
-    "dsdp demo": "tests/test_demo.py::test_the_demo_finds_its_nodes_and_gives_the_same_text",
+    "dsdp demo": "tests/nodes/cli/test_demo.py::test_the_demo_finds_its_nodes_and_gives_the_same_text",
     "dsdp bench": LAB,
-    "dsdp chat": "tests/nodes/test_chat.py::test_a_conversation_is_remembered",
+    "dsdp chat": "tests/nodes/cli/test_chat.py::test_a_conversation_is_remembered",
     "dsdp check": "tests/nodes/test_receipts.py::test_the_command_checks_what_a_session_brought",
-    "dsdp models": "tests/nodes/test_models_command.py::test_list_explain_remove",
-    "dsdp pull": "tests/test_pull.py::test_pull_fetches_and_rounds_once",
+    "dsdp models": "tests/nodes/cli/test_models_command.py::test_list_explain_remove",
+    "dsdp pull": "tests/models/test_pull.py::test_pull_fetches_and_rounds_once",
     "dsdp qr": "tests/http/test_guests.py::test_dsdp_qr_shows_the_current_guest_url",
-    "dsdp url": "tests/nodes/test_services.py::test_a_named_service_with_a_full_log_can_be_administered",
-    "dsdp rm": "tests/nodes/test_everyday_commands.py::test_list_and_rm",
-    "dsdp stop": "tests/nodes/test_everyday_commands.py::test_stop_checks_the_model_and_then_stops_the_node",
+    "dsdp url": "tests/nodes/cli/test_services.py::test_a_named_service_with_a_full_log_can_be_administered",
+    "dsdp rm": "tests/nodes/cli/test_everyday_commands.py::test_list_and_rm",
+    "dsdp stop": "tests/nodes/cli/test_everyday_commands.py::test_stop_checks_the_model_and_then_stops_the_node",
     "dsdp profile": LAB,
     "dsdp record": LAB,
     "dsdp sim": LAB,
-    "dsdp-conformance": "tests/test_suite_cli.py::test_the_command_runs_as_a_module",
+    "dsdp-conformance": "tests/suite/test_suite_cli.py::test_the_command_runs_as_a_module",
     "cp": DEPLOYED,
     "docker": DEPLOYED,
     "journalctl": DEPLOYED,
@@ -49,8 +49,8 @@ RUN_BY = {
     "iconv": "tests/project/test_printed_commands.py::test_text_of_another_encoding_is_converted_as_advised",
     "make": ALL_TESTS,
     "pip": "tests/project/test_printed_commands.py::test_what_is_installed_can_be",
-    "pipx": "tests/nodes/test_installed.py::test_pipx_with_a_wheel",
-    "uv": "tests/nodes/test_installed.py::test_uv_with_a_git_url",
+    "pipx": "tests/project/test_installed.py::test_pipx_with_a_wheel",
+    "uv": "tests/project/test_installed.py::test_uv_with_a_git_url",
     "python": "tests/project/test_printed_commands.py::test_modules_that_are_run_are_there",
     "python3": "tests/project/test_printed_commands.py::test_what_is_installed_can_be",
     "reboot": TYPED,
@@ -63,19 +63,19 @@ SPECIAL = {
     "--advertise 203.0.113.5": RENTED,
     "--advertise wss://llm.example.com": RENTED,
     "--interface wg0": RENTED,
-    "--roles client,drafter": "tests/lan/test_rented_machine.py::test_a_token_for_less",
+    "--roles client,drafter": "tests/lan/test_cloud_machine.py::test_a_token_for_less",
     "wss://dsdp.example.com": "tests/lan/test_kubernetes.py::test_the_pods_serve_and_outlive_each_other",
-    "--commit quorum": "tests/test_quorum_nodes.py::test_dsdp_run_finds_voters_and_survives_its_leader",
+    "--commit quorum": "tests/nodes/test_quorum_nodes.py::test_dsdp_run_finds_voters_and_survives_its_leader",
     "--draft-model http": "tests/models/test_translate.py::test_a_real_llama_server_drafts",
-    "--layers ": "tests/nodes/test_parts_processes.py::test_each_machine_is_killed_in_mid_answer",
-    "--identity DIR": "tests/test_suite_cli.py::test_issue_makes_what_both_sides_need",
-    "--prompts": "tests/nodes/test_chat.py::test_many_prompts_and_one_from_a_pipe",
+    "--layers ": "tests/nodes/test_pipeline_processes.py::test_each_machine_is_killed_in_mid_answer",
+    "--identity DIR": "tests/suite/test_suite_cli.py::test_issue_makes_what_both_sides_need",
+    "--prompts": "tests/nodes/cli/test_chat.py::test_many_prompts_and_one_from_a_pipe",
     "--assist-prefill": (
-        "tests/lan/test_kept_promises.py::test_a_machine_helps_with_long_prompts_and_the_text_is_that_of_one"
+        "tests/lan/test_placement_recovery.py::test_a_machine_helps_with_long_prompts_and_the_text_is_that_of_one"
     ),
     "--receipt": "tests/nodes/test_receipts.py::test_the_command_checks_what_a_session_brought",
     "--schema": "tests/http/test_http_structured.py::test_answers_fit",
-    "< question": "tests/nodes/test_chat.py::test_many_prompts_and_one_from_a_pipe",
+    "< question": "tests/nodes/cli/test_chat.py::test_many_prompts_and_one_from_a_pipe",
 }
 """Commands that need more than one or two machines. These entries take precedence."""
 

@@ -13,7 +13,7 @@ from conformance.live._dimensions import COUNTERS, TRANSITIONS
 from conformance.runner import Options, Runner
 from conformance.verdict import Verdict
 from dsdproto.registry import Role
-from tests.support.foreign_testees import ROOT
+from tests.support.example_adapters import ROOT
 
 FAMILIES = (COUNTERS, TRANSITIONS)
 REFERENCE = [sys.executable, "-m", "reference_nodes.door"]

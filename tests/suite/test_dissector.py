@@ -41,8 +41,8 @@ from reference_nodes.client import open_session
 from reference_nodes.network import tls
 from reference_nodes.network.tls_stream import TlsStream
 from reference_nodes.node import open_node, parse_address
-from tests.live import Town, alone, contract, in_trio
-from tests.wire_samples import HELLO, sample
+from tests.support.live_nodes import Town, alone, contract, in_trio
+from tests.support.wire_samples import HELLO, sample
 
 needs_tshark = pytest.mark.skipif(not shutil.which("tshark"), reason="tshark is not installed (Debian: tshark)")
 

@@ -16,7 +16,7 @@ from conformance._matrix.table import planned
 from conformance.chaos.pool import Stock
 from conformance.cli import main
 from conformance.testee import About
-from tests.support.foreign_testees import ROOT
+from tests.support.example_adapters import ROOT
 
 EXAMPLE = f"'{sys.executable}' -m conformance.examples.python"
 ALL = ("client", "leader", "drafter", "verifier", "voter")

@@ -13,7 +13,7 @@ from conformance._role_pages.outlines import EXTENSIONS, page_clauses
 from conformance.clauses import CORE, Level, known, read
 from conformance.spec_files import anchor, files, whole
 from dsdproto.registry import ErrorCode, Role
-from tests.spec_text import ROOT, between, spec
+from tests.support.spec_text import ROOT, between, spec
 
 REMEDY = "run: python -m conformance.update_spec"
 

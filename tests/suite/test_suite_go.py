@@ -21,7 +21,7 @@ from conformance.mutants.planted.nodes import planted
 from conformance.runner import Options, Runner
 from conformance.verdict import Verdict
 from dsdproto.registry import Role
-from tests.support.foreign_testees import ROOT, all_but, run_suite
+from tests.support.example_adapters import ROOT, all_but, run_suite
 
 EXAMPLE = ROOT / "conformance" / "examples" / "go"
 

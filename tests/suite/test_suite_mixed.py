@@ -24,7 +24,7 @@ from conformance.door.mixed import MixedAdapter
 from conformance.runner import Options, Runner
 from conformance.testee import About
 from conformance.verdict import Unsupported, Verdict
-from tests.support.foreign_testees import ROOT, run_suite
+from tests.support.example_adapters import ROOT, run_suite
 
 EXAMPLE = f"'{sys.executable}' -m conformance.examples.python"
 ALL = ("client", "leader", "drafter", "verifier", "voter")

@@ -13,7 +13,7 @@ import pytest
 
 from dsdpmodels.files.models_store import home
 from reference_nodes._drafter_status import REASONS
-from tests.support.printed import BLOCK, ROOT
+from tests.support.printed_commands import BLOCK, ROOT
 
 TEXT = (ROOT / "conformance" / "TUTORIAL.md").read_text("utf-8")
 PROGRAMS = {"dsdp": [sys.executable, "-m", "reference_nodes.cli.main"], "python": [sys.executable]}

@@ -6,7 +6,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.wire.messages import Attach, Detach, Propose
 from reference_nodes.runtime.executors import DraftExecutor
-from tests.cluster import contract, hello, offer
+from tests.support.simulated_cluster import contract, hello, offer
 
 
 class DrafterDriver:

@@ -23,7 +23,7 @@ from dsdpmodels.files._tokenizer.token_bytes import BYTES
 from reference_nodes.http import HttpSide
 from reference_nodes.runtime import offers
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.support.http_side import living
+from tests.support.http_node import living
 from tests.support.tiny_hf import config_json, random_tensors
 
 TURN, DONE = "<|turn|>", "<|done|>"

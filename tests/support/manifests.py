@@ -10,7 +10,7 @@ from typing import Any
 import yaml
 
 from tests.support.manual import section
-from tests.support.printed import BLOCK, ROOT
+from tests.support.printed_commands import BLOCK, ROOT
 
 FOLDER = ROOT / "deploy" / "kubernetes"
 GUIDE = section("deploy.md", "Kubernetes")

@@ -1,6 +1,6 @@
 """Small chat templates, each with restrictions that some published template has."""
 
-from tests.support import guest_page, parrot
+from tests.support import guest_page, scripted_model
 from tests.support.families import FAMILIES, STRANGE
 
 TOOLS = "{{ tools | tojson if tools }}"
@@ -68,6 +68,6 @@ TEMPLATES = {
     **RESTRICTED,
     **{name: family.template for name, family in FAMILIES.items()},
     "unknown call format": STRANGE.template,
-    "parrot": parrot.TEMPLATE,
+    "parrot": scripted_model.TEMPLATE,
     "no roles": guest_page.TEMPLATE,
 }

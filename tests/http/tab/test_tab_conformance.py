@@ -20,10 +20,10 @@ from conformance.verdict import Verdict
 from dsdproto.registry import Role
 from dsdproto.wire import cbor
 from dsdproto.wire.frames import encode_frame
-from tests.http.tab.driving import command
-from tests.live_testees import cases_of
-from tests.test_suite_node import needs_node
-from tests.test_vectors import said
+from tests.http.tab.node_driver import command
+from tests.suite.node_processes import cases_of
+from tests.suite.test_suite_nodejs import needs_node
+from tests.suite.test_vectors import said
 
 pytestmark = needs_node
 

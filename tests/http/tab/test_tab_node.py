@@ -22,8 +22,8 @@ from dsdproto.sampling.adjust import Adjuster
 from dsdproto.testmodel import context_of
 from dsdproto.wire.messages import Advance, Attached, Contract, Detach, Propose
 from dsdproto.wire.parameters import Parameters, encode_parameters
-from tests.http.tab.driving import DRAFT, FEATURES, Tab, attach, contract, puppet
-from tests.test_suite_node import needs_node
+from tests.http.tab.node_driver import DRAFT, FEATURES, Tab, attach, contract, puppet
+from tests.suite.test_suite_nodejs import needs_node
 
 pytestmark = needs_node
 Process = subprocess.Popen[str]

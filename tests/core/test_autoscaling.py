@@ -1,0 +1,202 @@
+"""A leader's estimate of the verifiers and drafters that its load needs, and that this number is sufficient."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import ceil
+from typing import Any
+
+import pytest
+
+from dsdproto._scheduler.autoscaling import CapacityModel, Load
+from dsdproto._scheduler.forward_time import ForwardTime
+from dsdproto._scheduler.tuning import MAX_ROUND_SLOWDOWN, MIN_VERIFIERS, PREFILL_WINDOW_S, SESSIONS_PER_DRAFTER
+from dsdproto.registry import Role
+from dsdproto.roles.leader._autoscaling import drafters_needed, verifiers_needed
+from dsdproto.roles.verifier import Verifier
+from tests.support.simulated_cluster import Cluster, contract
+
+FORWARD, ROW = 0.54, 0.06
+"""Seconds per forward pass and per row, long enough that a minute has few rounds. A round of 3.5 sessions takes
+MAX_ROUND_SLOWDOWN times as long as a round of one."""
+ENDLESS = contract((3,), max_tokens=4000)
+
+
+class Fleet(Cluster):
+    """A leader without a model, and identical verifiers."""
+
+    def __init__(self, verifiers: int, row: float = ROW, **config: Any) -> None:
+        super().__init__()
+        self.row = row
+        self.world.observe = None
+        self.leader = self.leader_node()
+        for number in range(verifiers):
+            self.verifier(f"v{number}", **config)
+
+    def verifier(self, name: str, **config: Any) -> None:
+        self.target(name, leads=False, **config)
+        run, _ = self.world.nodes[name].run[Role.VERIFIER]
+
+        def took(work: Any) -> float:
+            rows = sum(1 + len(item.tokens) for item in work.score)
+            return FORWARD + self.row * rows if rows else 0.0
+
+        self.world.nodes[name].run[Role.VERIFIER] = lambda work: replace(run(work), seconds=took(work)), took
+        self.world.connect("leader", name, 0.001)
+
+    def ask(self, sessions: int, drafters: int = 0) -> list[bytes]:
+        """Open sessions one after another, as real users would."""
+        opened = []
+        for _ in range(sessions):
+            opened.append(self.open(ENDLESS, leader="leader", drafters=drafters))
+            self.wait(1.0)
+        return opened
+
+    def wait(self, seconds: float) -> None:
+        until = self.world.now + seconds
+        self.world.at(until, lambda: None)
+        self.finish(until=lambda: self.world.now >= until)
+
+    @property
+    def needed(self) -> float:
+        return verifiers_needed(self.leader, self.world.now)
+
+
+def measured(forward: float = FORWARD, row: float = ROW) -> list[ForwardTime]:
+    times = ForwardTime()
+    for rows in (1, 2, 3, 4, 6, 8, 16, 64) * 40:
+        times.observe(rows, forward + row * rows)
+    return [times]
+
+
+@pytest.mark.parametrize("verifiers", [1, 3, 6])
+def test_the_need_is_the_same_however_many_verifiers_there_are(verifiers: int) -> None:
+    fleet = Fleet(verifiers)
+    fleet.ask(12)
+    fleet.wait(3.0)
+    prompts_forgotten = fleet.world.now + 10 * PREFILL_WINDOW_S
+    assert verifiers_needed(fleet.leader, prompts_forgotten) == pytest.approx(12 / 3.5, rel=0.01)
+
+
+def test_so_many_verifiers_keep_rounds_within_the_slack_and_one_fewer_does_not() -> None:
+    def slowdown(verifiers: int) -> float:
+        fleet = Fleet(verifiers)
+        fleet.ask(12)
+        fleet.wait(5.0)
+        return max(session.pace for session in fleet.leader.sessions.values()) / (FORWARD + ROW)
+
+    needed = ceil(CapacityModel().verifiers(Load(12, 60), 0.0, measured()))
+    assert slowdown(needed) <= MAX_ROUND_SLOWDOWN < slowdown(needed - 1)
+
+
+def test_a_leader_without_load_asks_for_one_verifier_and_no_drafter() -> None:
+    for fleet in (Fleet(0), Fleet(3)):
+        assert (fleet.needed, drafters_needed(fleet.leader)) == (MIN_VERIFIERS, 0)
+
+
+def test_what_was_learned_outlives_the_verifiers() -> None:
+    fleet = Fleet(1)
+    fleet.ask(7)
+    before = fleet.needed
+    fleet.world.crash("v0")
+    assert fleet.needed == before > 2
+
+
+@pytest.mark.parametrize("room", [{"max_sessions": 2}, {"positions": 250}], ids=["places", "cache"])
+def test_sessions_that_wait_for_room_count_and_still_do_when_they_have_it(room: dict[str, int]) -> None:
+    fleet = Fleet(1, max_waiting=16, max_wait=1e6, **room)
+    for _ in range(6):
+        fleet.open(contract(tuple(range(30)), max_tokens=30), leader="leader", drafters=0)
+    fleet.wait(6.0)
+    fleet.leader.planners.clear()  # Let only memory capacity decide.
+    assert sum(session.rounds > 0 for session in fleet.leader.sessions.values()) == 2
+    assert 2.5 < fleet.needed <= 3
+    for name in ("v1", "v2"):
+        fleet.verifier(name, max_waiting=16, max_wait=1e6, **room)
+    fleet.wait(6.0)
+    fleet.leader.planners.clear()
+    assert all(session.rounds for session in fleet.leader.sessions.values()) and 2.5 < fleet.needed <= 3
+
+
+def test_drafts_are_rows_too_and_only_who_allows_them_needs_drafters() -> None:
+    plain, drafted = Fleet(2), Fleet(2)
+    drafted.drafter("one", 0.8, leader="leader")
+    plain.ask(4)
+    drafted.ask(4, drafters=8)
+    assert drafted.needed > 1.3 * plain.needed
+    assert (drafters_needed(plain.leader), drafters_needed(drafted.leader)) == (0, 0.5)
+
+
+def test_the_needs_of_two_leaders_add_up() -> None:
+    whole, one, other = CapacityModel(), CapacityModel(), CapacityModel()
+    for need, positions in ((whole, 90), (one, 30), (other, 60)):
+        need.read(positions, 0.0)
+    parts = one.verifiers(Load(4, 40), 1.0, measured()) + other.verifiers(Load(8, 80), 1.0, measured())
+    assert parts == pytest.approx(whole.verifiers(Load(12, 120), 1.0, measured()))
+
+
+def test_prompts_count_for_a_while_but_one_session_needs_one_verifier_at_most() -> None:
+    need = CapacityModel()
+    need.read(100, 0.0)
+    quiet = CapacityModel().verifiers(Load(7, 70), 0.0, measured())
+    assert quiet == pytest.approx(2, rel=0.01) and need.verifiers(Load(7, 70), 0.0, measured()) > quiet + 0.5
+    assert need.verifiers(Load(7, 70), 10 * PREFILL_WINDOW_S, measured()) == pytest.approx(quiet, abs=0.001)
+    need.read(10_000, 0.0)
+    assert need.verifiers(Load(1, 10), 0.0, measured()) == 1
+
+
+def test_where_rows_cost_nothing_the_width_of_a_forward_decides() -> None:
+    assert CapacityModel().verifiers(Load(32, 320, rows=6.0), 0.0, measured(row=0.0)) == 3
+
+
+def test_a_slow_first_forward_does_not_tilt_the_line() -> None:
+    times = ForwardTime()
+    for rows, more in ((1, 20.0), *[(1, 0.0)] * 20, (2, 0.0), (4, 0.0)):
+        times.observe(rows, FORWARD + ROW * rows + more)
+    assert CapacityModel().verifiers(Load(7, 70), 0.0, [times]) == pytest.approx(2, rel=0.01)
+
+
+@pytest.mark.usual("0.2")
+@pytest.mark.parametrize("row", [0.02, 0.2])
+def test_the_cost_of_a_row_is_learned_and_survives_a_steady_load(row: float) -> None:
+    fleet = Fleet(1, row)
+    for count in (1, 1, 8):
+        for _ in range(count):
+            fleet.open(ENDLESS, leader="leader", drafters=0)
+        fleet.wait(10.0)
+    fleet.wait(200.0)
+    per_verifier = (MAX_ROUND_SLOWDOWN * (FORWARD + row) - FORWARD) / row
+    assert fleet.needed == pytest.approx(10 / per_verifier, rel=0.1)
+
+
+@pytest.mark.parametrize("followers", [0, 1])
+def test_a_verifier_that_is_needed_no_more_hands_its_sessions_to_others_that_are_busy(followers: int) -> None:
+    """One session saturates a verifier, so a low-priority follower there would never catch up."""
+    fleet = Fleet(2)
+    terms = contract(tuple(range(100)), max_tokens=80)
+    sessions = [fleet.open(terms, leader="leader", drafters=0, followers=followers) for _ in range(4)]
+    fleet.wait(8.0)
+    node = fleet.world.nodes["v1"]
+    leaving = node.machine.roles[Role.VERIFIER]
+    assert isinstance(leaving, Verifier) and leaving.served == 2
+    node.perform(node.machine.leave(60.0, node.now))
+    fleet.wait(8.0)
+    assert (leaving.served, fleet.leader.changeovers, fleet.ends) == (0, 2, {})
+    fleet.finish(*sessions)
+    for session in sessions:
+        fleet.check(session, terms)
+
+
+def test_drafters_that_are_alike_share_the_sessions() -> None:
+    fleet = Fleet(1)
+    drafters = [
+        fleet.drafter(name, 0.8, leader="leader", max_sessions=2 * SESSIONS_PER_DRAFTER) for name in ("a", "b", "c")
+    ]
+    for _ in range(3 * SESSIONS_PER_DRAFTER):
+        fleet.open(ENDLESS, leader="leader")
+    fleet.wait(0.1)
+    assert drafters_needed(fleet.leader) == len(drafters)
+    assert all(session.drafters for session in fleet.leader.sessions.values())
+    fleet.world.crash("c")
+    fleet.wait(0.1)
+    assert all(session.drafters for session in fleet.leader.sessions.values())

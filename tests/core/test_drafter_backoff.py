@@ -1,0 +1,96 @@
+"""Backoff of redundant drafters: one stays active, and the others pause ("rest") until needed (L-21)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from dsdproto.registry import Role
+from dsdproto.roles.drafter import Drafter
+from dsdproto.roles.leader import Leader
+from dsdproto.wire.messages import Advance, Propose
+from tests.support.simulated_cluster import Cluster, contract
+
+LONG = contract(max_tokens=400)
+
+
+def ask(cluster: Cluster) -> float:
+    """Run a session, check its stream, and return its duration in seconds."""
+    began = cluster.world.now
+    session = cluster.open(LONG)
+    cluster.finish(session)
+    cluster.check(session, LONG)
+    return cluster.world.now - began
+
+
+def sent(cluster: Cluster, name: str, kind: type) -> int:
+    """How many messages of that kind the node sent."""
+    return sum(node == name and isinstance(message, kind) for _, node, _, message in cluster.world.log)
+
+
+def of(cluster: Cluster, name: str, role: Role) -> Any:
+    return cluster.world.nodes[name].machine.roles[role]
+
+
+def two_alike(number: int) -> Cluster:
+    """Return a cluster with two identical drafters that has completed one session."""
+    cluster = Cluster()
+    cluster.target()
+    for name in ("one", "two"):
+        cluster.drafter(name, 0.9, number=number)
+    ask(cluster)
+    return cluster
+
+
+def test_of_two_that_guess_alike_one_rests() -> None:
+    single, cluster = Cluster(), Cluster()
+    single.target()
+    single.drafter("one", 0.9)
+    cluster.target()
+    drafters: list[Drafter] = [cluster.drafter("one", 0.9), cluster.drafter("two", 0.9)]
+    assert ask(cluster) < 1.05 * ask(single)
+    shares = []
+    for each in (cluster, *map(two_alike, (2, 3))):  # In a single session, the timing of the second trial is random.
+        few, many = sorted(sent(each, name, Propose) for name in ("one", "two"))
+        shares.append(few / many)
+    assert max(shares) < 0.7 and sum(shares) / len(shares) < 0.6
+    # The first pause lasts beyond position 250. Another trial follows it.
+    early = [node for _, node, _, said in cluster.world.log if isinstance(said, Propose) and said.position < 250]
+    few, many = sorted(early.count(name) for name in ("one", "two"))
+    assert few < many / 2
+    # Every multi-step ADVANCE matched the drafter's state.
+    assert [drafter.counters.refused for drafter in drafters] == [0, 0]
+    assert sent(cluster, "target", Advance) < 1.5 * sent(single, "target", Advance)
+
+
+@pytest.mark.slow
+def test_who_rests_takes_over_when_the_other_leaves() -> None:
+    cluster = Cluster()
+    leader = cluster.target()
+    assert isinstance(leader, Leader)
+    for name in ("one", "two"):
+        cluster.drafter(name, 0.9)
+    for _ in range(2):  # The first session may end during a trial.
+        ask(cluster)
+    (resting,) = [link for link, each in leader.links.items() if each.worth and each.worth.resting]
+    names = {link: up.peer.node_id.rstrip(b"\0").decode() for link, up in of_links(cluster).items()}
+    working = next(name for link, name in names.items() if name in ("one", "two") and link != resting)
+    cluster.world.crash(working)
+    before = sent(cluster, names[resting], Propose)
+    ask(cluster)
+    assert sent(cluster, names[resting], Propose) > before + 20
+
+
+def of_links(cluster: Cluster) -> dict[int, Any]:
+    return cluster.world.nodes["target"].machine.links
+
+
+def test_who_adds_something_works_on() -> None:
+    cluster = Cluster()
+    leader = cluster.target()
+    assert isinstance(leader, Leader)
+    cluster.drafter("one", 0.7, number=1)
+    cluster.drafter("two", 0.7, number=2)
+    ask(cluster)
+    assert not any(each.worth.resting for each in leader.links.values() if each.worth)

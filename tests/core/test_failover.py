@@ -1,0 +1,82 @@
+"""How long a stream stalls during failover to a follower (a standby verifier), at small-model laptop speeds."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from dsdpmodels._testmodel.latency import Device, SimulatedTarget
+from dsdproto.registry import Role
+from dsdproto.roles.leader import LeaderConfig
+from dsdproto.testmodel import TestModel
+from reference_nodes.runtime.executors import VerifyExecutor
+from tests.core.test_followers import NAMES, Town, prompt
+from tests.support.simulated_cluster import TARGET, contract
+
+ROUND = 0.014 + 0.002
+"""Seconds per normal round: a forward pass and a round trip."""
+TERMS = contract(prompt(400), max_tokens=1000)
+
+
+class Slow:
+    """A simulated executor that takes 14 ms per pass, 2 ms per row and 2.5 ms per prompt token."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        model = TestModel.parse(f"tm-1:{TARGET}")
+        target = SimulatedTarget(model, Device(14, 2, 2.5), clock=lambda: self.now, sleep=self._sleep)
+        self._executor = VerifyExecutor(target)
+        self._done: Any = None
+
+    def _sleep(self, seconds: float) -> None:
+        self.now += seconds
+
+    def took(self, work: Any) -> float:
+        before = self.now
+        self._done = self._executor.run(work)
+        return self.now - before
+
+    def result(self, work: Any) -> Any:
+        return self._done
+
+
+def at_work() -> tuple[Town, bytes]:
+    """Return a cluster and its running session."""
+    town = Town(leader=LeaderConfig())
+    for name in NAMES[:2]:
+        slow = Slow()
+        town.world.nodes[name].run[Role.VERIFIER] = (slow.result, slow.took)
+    session = town.open(TERMS, leader="leader", followers=1)
+    town.finish(until=lambda: len(town.streams[session]) > 10)
+    return town, session
+
+
+def wait(town: Town, seconds: float) -> float:
+    """Advance the simulated clock, and return the time."""
+    until = town.world.now + seconds
+    town.finish(until=lambda: town.world.now >= until)
+    return town.world.now
+
+
+@pytest.mark.parametrize("after", [0.0, 0.01, 2.0])
+def test_a_verifier_that_leaves_costs_two_usual_rounds_at_most(after: float) -> None:
+    town, session = at_work()
+    now = wait(town, after)
+    first, node = town.serving(), town.world.nodes[town.serving()]
+    node.perform(node.machine.perform(Role.VERIFIER, town.verifier(first).leave(30.0, node.now), node.now))
+    town.finish(until=lambda: town.leader.changeovers == 1)
+    wait(town, 0.5)
+    assert town.serving() != first and session not in town.ends
+    assert town.longest_pause(now) <= 2 * ROUND
+
+
+@pytest.mark.parametrize("after", [0.0, 0.12, 0.255])
+def test_a_verifier_that_dies_costs_what_its_follower_lacks_and_no_more(after: float) -> None:
+    town, session = at_work()
+    town.until_abreast()
+    now = wait(town, after)
+    town.world.crash(town.serving())
+    wait(town, 0.5)
+    assert town.leader.changeovers == 1 and session not in town.ends
+    assert town.longest_pause(now) <= 0.06, "one forward for all that it lacks, after what it was at"

@@ -1,0 +1,434 @@
+"""Sessions with a follower: a standby verifier that keeps its KV cache up to date.
+
+A crashed, stalled, full or draining verifier costs one round and changes no token. `Town` is the simulated cluster.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from itertools import pairwise
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from dsdplab.simulator.world import ALL_FEATURES, SimLink
+from dsdproto.policy._followers import FollowerPolicy, Place
+from dsdproto.registry import CommitProfile, ErrorCode, Role
+from dsdproto.roles.leader import LeaderConfig
+from dsdproto.roles.leader._followers import abreast
+from dsdproto.roles.verifier import Verifier
+from dsdproto.roles.verifier.followers import Followers
+from dsdproto.roles.work import VerifyWork
+from dsdproto.wire.messages import Assign, Assigned, Capacity, Error, Follow, Followed, Release, Verify
+from tests.support.simulated_cluster import Cluster, alone, contract
+
+OLD = frozenset({1, 3, 5})
+"""Features of a node that was built before FOLLOWERS."""
+ALWAYS = LeaderConfig(following=FollowerPolicy(least_seconds=0.0))
+NAMES = ("one", "two", "three")
+
+
+class Town(Cluster):
+    """A leader without a model, and verifiers on separate machines. Prefill takes 2 ms per position."""
+
+    def __init__(self, *names: str, leader: LeaderConfig = ALWAYS, **verifier: Any) -> None:
+        super().__init__(leader=leader)
+        self.leader = self.leader_node()
+        self.lines: dict[str, SimLink] = {}
+        for name in names or NAMES[:2]:
+            self.target(name, leads=False, **verifier)
+            self.world.nodes[name].run[Role.VERIFIER] = _timed(self.world.nodes[name].run[Role.VERIFIER][0])
+            self.join(name)
+
+    def join(self, name: str, features: frozenset[int] = ALL_FEATURES) -> None:
+        self.lines[name] = self.world.connect("leader", name, 0.001, features=features)
+
+    def verifier(self, name: str) -> Verifier:
+        machine = self.world.nodes[name].machine.roles[Role.VERIFIER]
+        assert isinstance(machine, Verifier)
+        return machine
+
+    def serving(self) -> str:
+        """Return the name of the only session's verifier."""
+        (session,) = self.leader.sessions.values()
+        assert session.verifier is not None
+        return self.at(session.verifier.key[0])
+
+    def at(self, link: int) -> str:
+        return self.leader.links[link].node_id.rstrip(b"\0").decode()
+
+    def until_abreast(self) -> str:
+        """Run until a follower has caught up, and return its name."""
+        (session,) = self.leader.sessions.values()
+        self.finish(until=lambda: abreast(session) is not None)
+        (seat,) = session.followers.values()
+        return self.at(seat.key[0])
+
+    def sent(self, sender: str, *kinds: type) -> list[Any]:
+        return [message for _, name, _, message in self.world.log if name == sender and type(message) in kinds]
+
+    def longest_pause(self, since: float) -> float:
+        """Return the longest gap, in seconds, between VERDICTs at the leader."""
+        times = [since, *(at for at, name, kind, _ in self.world.log if kind == "Verdict" and at >= since)]
+        return max(after - before for before, after in pairwise(times))
+
+
+def _timed(run: Any) -> tuple[Any, Any]:
+    """12 ms for a forward, and 2 ms for each row."""
+    latest: list[Any] = [None, None]
+
+    def timed(work: Any) -> Any:
+        # The simulator asks for the duration first, which depends on the result.
+        if latest[0] is not work:
+            latest[:] = work, run(work)
+        done = latest[1]
+        if not isinstance(work, VerifyWork) or work.prefill is None:
+            return done
+        return replace(done, rows=done.rows + min(work.prefill.budget, len(work.prefill.prefix)))
+
+    return timed, lambda work: 0.012 + 0.002 * getattr(timed(work), "rows", 0)
+
+
+def prompt(length: int) -> tuple[int, ...]:
+    return tuple((i * 7) % 500 for i in range(length))
+
+
+LONG = contract(prompt(1000), max_tokens=400)
+
+
+@pytest.mark.parametrize("followers", [0, 1])
+def test_a_lost_verifier_costs_a_round_with_a_follower_and_the_whole_prefix_without(followers: int) -> None:
+    town = Town(leader=LeaderConfig())
+    session = town.open(LONG, leader="leader", followers=followers)
+    if followers:
+        town.finish(until=lambda: bool(town.leader.sessions))
+        spare = town.until_abreast()
+    else:
+        town.finish(until=lambda: len(town.streams[session]) > 40)
+        spare = next(name for name in NAMES[:2] if name != town.serving())
+    first, now = town.serving(), town.world.now
+    assert first != spare
+    town.world.crash(first)
+    town.finish(session)
+    town.check(session, LONG)
+    pause = town.longest_pause(now)
+    assert pause < 0.1 if followers else pause > 2.0
+    assert town.leader.changeovers == followers
+    assert len(town.sent("leader", Assign)) == 2, "a follower is not assigned anew"
+
+
+def test_nobody_reads_along_where_the_client_did_not_allow_it_or_it_does_not_pay() -> None:
+    for terms, followers in ((LONG, 0), (contract(prompt(20), max_tokens=60), 1)):
+        town = Town(leader=LeaderConfig())
+        session = town.open(terms, leader="leader", followers=followers)
+        town.finish(session)
+        town.check(session, terms)
+        assert len(town.sent("leader", Assign)) == 1 and not town.sent("leader", Follow)
+
+
+def test_a_verifier_of_an_earlier_version_follows_nobody_and_takes_over_as_ever() -> None:
+    town = Town("one")
+    town.target("old", leads=False)
+    town.join("old", OLD)
+    terms = contract(prompt(100), max_tokens=60)
+    session = town.open(terms, leader="leader", followers=1)
+    town.finish(until=lambda: len(town.streams[session]) > 20)
+    assert town.serving() == "one" and not town.sent("leader", Follow)
+    town.world.crash("one")
+    town.finish(session)
+    town.check(session, terms)
+
+
+def test_a_verifier_that_says_nothing_is_given_up_within_a_second_where_another_is_abreast() -> None:
+    town = Town()
+    session = town.open(LONG, leader="leader", followers=1)
+    town.finish(until=lambda: bool(town.leader.sessions))
+    spare, first, now = town.until_abreast(), town.serving(), town.world.now
+    run, _ = town.world.nodes[first].run[Role.VERIFIER]
+    town.world.nodes[first].run[Role.VERIFIER] = (run, lambda work: 1e6)
+    town.finish(session)
+    town.check(session, LONG)
+    assert town.longest_pause(now) < 2.2
+    assert spare != first
+
+
+def test_tokens_are_gathered_for_followers() -> None:
+    town = Town()
+    terms = contract(prompt(64), max_tokens=120)
+    session = town.open(terms, leader="leader", followers=1)
+    town.finish(session)
+    told = town.sent("leader", Follow)
+    assert told and all(len(follow.tokens) >= 16 for follow in told)
+    assert sum(len(follow.tokens) for follow in told) > 60
+    answered = [message.position for message in town.sent("one", Followed) + town.sent("two", Followed)]
+    assert answered == sorted(set(answered)) and answered[0] >= 64
+
+
+def test_who_leaves_says_so_and_its_sessions_go_on_elsewhere_without_a_pause() -> None:
+    town = Town(leader=LeaderConfig())
+    session = town.open(LONG, leader="leader")
+    town.finish(until=lambda: len(town.streams[session]) > 10)
+    first, now = town.serving(), town.world.now
+    node = town.world.nodes[first]
+    node.perform(node.machine.perform(Role.VERIFIER, town.verifier(first).leave(30.0, node.now), node.now))
+    town.finish(until=lambda: not town.verifier(first).sessions)
+    assert town.serving() != first and session not in town.ends
+    assert town.longest_pause(now) < 0.04, "two usual rounds and a half"
+    other = town.open(LONG, leader="leader")
+    town.finish(session, other)
+    town.check(session, LONG)
+    town.check(other, LONG)
+    assert not town.verifier(first).sessions and town.verifier(first).counters.refused == 0
+
+
+def test_the_last_verifier_serves_on_until_it_is_gone() -> None:
+    town = Town("one")
+    session = town.open(LONG, leader="leader")
+    town.finish(until=lambda: len(town.streams[session]) > 10)
+    node = town.world.nodes["one"]
+    node.perform(node.machine.perform(Role.VERIFIER, town.verifier("one").leave(30.0, node.now), node.now))
+    town.finish(session)
+    town.check(session, LONG)
+
+
+def test_followers_give_way_to_sessions_and_are_no_failure() -> None:
+    """Two verifiers with room for 3,000 positions each; one session has a follower, then three more come."""
+    town = Town(positions=3000)
+    terms = [contract(prompt(900), max_tokens=300), *(contract(prompt(950 + i), max_tokens=40) for i in (1, 2, 3))]
+    sessions = [town.open(terms[0], leader="leader", followers=1)]
+    town.finish(until=lambda: bool(town.leader.sessions))
+    spare = town.until_abreast()
+    sessions += [town.open(each, leader="leader") for each in terms[1:]]
+    town.finish(*sessions)
+    for session, each in zip(sessions, terms):
+        town.check(session, each)
+    assert [error.code for error in town.sent(spare, Error)] == [ErrorCode.OVERLOADED]
+    assert not town.leader.refused
+
+
+def test_a_session_whose_link_broke_is_found_again() -> None:
+    town = Town("one", keeps=True)
+    session = town.open(LONG, leader="leader")
+    town.finish(until=lambda: len(town.streams[session]) > 10)
+    town.world.cut(town.lines["one"])
+    town.world.at(town.world.now + 2.0, town.join, "one")
+    now = town.world.now
+    town.finish(session)
+    town.check(session, LONG)
+    assert town.longest_pause(now) < 2.2
+    assert (town.sent("one", Assigned)[-1].computed or 0) >= 1000
+
+
+def test_a_follower_whose_target_says_something_else_is_found_out() -> None:
+    town = Town("one", checks=True)
+    town.target("liar", leads=False, options="v=512,s=8", checks=True)
+    liar = town.world.nodes["liar"].machine
+    offers = town.world.nodes["one"].machine.hello.models
+    liar.hello = type(liar.hello)(
+        **{f: getattr(liar.hello, f) for f in liar.hello.__dataclass_fields__} | {"models": offers}
+    )
+    config = town.verifier("liar").config
+    town.verifier("liar").config = type(config)(
+        **{f: getattr(config, f) for f in config.__dataclass_fields__} | {"offer": offers[0]}
+    )
+    town.join("liar")
+    terms = contract(prompt(64), max_tokens=120)
+    session = town.open(terms, leader="leader", followers=1)
+    town.finish(session)
+    town.check(session, terms)
+    notes = [
+        item.text
+        for item in town.world.nodes["leader"].delivered
+        if "compute different tokens" in getattr(item, "text", "")
+    ]
+    assert len(notes) == 1
+    assert any(message.differs is not None for message in town.sent("liar", Followed))
+
+
+def test_leaders_hear_of_load_once_a_second_at_most() -> None:
+    town = Town("one")
+    sessions = [town.open(contract(prompt(50 + i), max_tokens=150), leader="leader") for i in range(3)]
+    town.finish(*sessions)
+    town.world.run()
+    said = [(at, message) for at, name, kind, message in town.world.log if kind == "Capacity"]
+    assert said[0][1].sessions == 0 and max(message.sessions for _, message in said) == 3
+    assert any((message.busy or 0) > 20_000 for _, message in said)
+    last = said[-1][1]
+    assert (last.sessions, last.room, last.leaving_ms) == (0, 64, None) and (last.busy or 0) < 15_000
+    assert all(after - before > 0.99 for (before, _), (after, _) in pairwise(said[1:]))
+
+
+EVENTS = st.sampled_from(["crash", "cut", "leave", "stall", "run", "run"])
+
+
+@settings(max_examples=30, deadline=None, derandomize=True, print_blob=True)
+@given(events=st.lists(st.tuples(EVENTS, st.integers(0, 2), st.integers(1, 40)), max_size=6), keeps=st.booleans())
+def test_whatever_happens_to_verifiers_the_stream_is_the_targets(
+    events: list[tuple[str, int, int]], keeps: bool
+) -> None:
+    """Verifiers crash, disconnect, drain and stall in any order. One of them eventually returns."""
+    town = Town(*NAMES, keeps=keeps)
+    terms = contract(prompt(30), max_tokens=80)
+    session = town.open(terms, leader="leader", followers=2)
+    world = town.world
+    for what, who, steps in events:
+        name, node = NAMES[who], world.nodes[NAMES[who]]
+        if what == "crash" and node.alive:
+            world.crash(name)
+        elif what == "cut" and town.lines[name].up:
+            world.cut(town.lines[name])
+            town.join(name)
+        elif what == "leave" and node.alive:
+            node.perform(node.machine.perform(Role.VERIFIER, town.verifier(name).leave(5.0, node.now), node.now))
+        elif what == "stall":
+            run, _ = node.run[Role.VERIFIER]
+            node.run[Role.VERIFIER] = (run, lambda work: 1e6)
+        soon = world.now + 0.02 * steps
+        while session not in town.ends and world._heap and world._heap[0][0] < soon:
+            world.step()
+    town.target("last", leads=False)
+    town.join("last")
+    town.finish(session)
+    town.check(session, terms)
+
+
+@given(st.lists(st.builds(Place, st.floats(0, 1), st.booleans()), max_size=6), st.integers(0, 1 << 64))
+def test_who_follows_has_time_and_is_elsewhere_if_possible(places: list[Place], draw: int) -> None:
+    policy = FollowerPolicy()
+    chosen = policy.choose(places, draw)
+    fit = [place for place in places if place.busy <= policy.most_busy]
+    assert (chosen is None) == (not fit)
+    if chosen is not None:
+        assert places[chosen] in fit
+        assert not places[chosen].together or all(place.together for place in fit)
+
+
+def test_the_better_of_two_that_were_drawn_follows() -> None:
+    places = [Place(busy=0.1 * i) for i in range(7)]
+    found = [FollowerPolicy().choose(places, draw) for draw in range(200)]
+    assert set(found) == set(range(6)), "anybody but the busiest"
+    assert found.count(0) > found.count(5)
+
+
+def test_messages_of_followers_have_their_place() -> None:
+    town = Town()
+    session = town.open(contract(prompt(64), max_tokens=60), leader="leader", followers=1)
+    town.finish(session)
+    assert all(message.leaving_ms is None for message in town.sent("one", Capacity))
+    assert town.sent("leader", Release) and town.sent("leader", Verify)
+
+
+class Full(Followers[Any]):
+    """Rejects every follower for lack of capacity."""
+
+    def take(self, *_: Any) -> bool:
+        return False
+
+
+def test_a_follower_that_had_not_answered_yet_is_assigned_like_any_other() -> None:
+    """The follower is full, but the verifier is lost before that rejection arrives."""
+    town = Town(leader=LeaderConfig())
+    session = town.open(LONG, leader="leader", followers=1)
+    town.finish(until=lambda: any(message.follow for message in town.sent("leader", Assign)))
+    first = town.serving()
+    (spare,) = {*NAMES[:2]} - {first}
+    town.verifier(spare).followers = Full()
+    town.world.crash(first)
+    town.finish(session)
+    town.check(session, LONG)
+
+
+def placed(town: Town) -> Counter[str]:
+    """Sessions by verifier."""
+    seats = [session.verifier for session in town.leader.sessions.values()]
+    return Counter(town.at(seat.key[0]) for seat in seats if seat is not None)
+
+
+@pytest.mark.slow
+def test_running_sessions_move_to_a_verifier_that_joins_and_then_stay() -> None:
+    town = Town("one", leader=LeaderConfig())
+    terms = [contract(prompt(40 + i), max_tokens=4000) for i in range(8)]
+    sessions = [town.open(each, leader="leader") for each in terms]
+    town.finish(until=lambda: town.world.now > 3.0)
+    town.target("two", leads=False)
+    town.world.nodes["two"].run[Role.VERIFIER] = _timed(town.world.nodes["two"].run[Role.VERIFIER][0])
+    town.join("two")
+    town.finish(until=lambda: town.world.now > 25.0)
+    settled, moves = placed(town), town.leader.changeovers
+    assert (settled["one"], settled["two"], moves) == (5, 3, 3)
+    town.finish(until=lambda: town.world.now > 32.0)
+    assert placed(town) == settled and town.leader.changeovers == moves, "they do not go back"
+    for session, each in zip(sessions, terms):
+        stream = tuple(town.streams[session])
+        assert stream == alone(replace(each, max_tokens=len(stream)))
+
+
+@pytest.mark.slow
+def test_sessions_with_long_texts_move_to_a_verifier_that_serves_others_by_then() -> None:
+    """The first migrated session saturates the new verifier, so a mere follower would never catch up (clause V-16)."""
+    town = Town("one", leader=LeaderConfig())
+    terms = [contract(prompt(500 + i), max_tokens=4000) for i in range(6)]
+    sessions = [town.open(each, leader="leader", drafters=0) for each in terms]
+    town.finish(until=lambda: all(len(town.streams[session]) > 5 for session in sessions))
+    town.target("two", leads=False)
+    town.world.nodes["two"].run[Role.VERIFIER] = _timed(town.world.nodes["two"].run[Role.VERIFIER][0])
+    town.join("two")
+    joined = town.world.now
+    town.finish(until=lambda: town.world.now > joined + 40.0)
+    assert placed(town) == {"one": 4, "two": 2} and town.leader.changeovers == 2
+    for session, each in zip(sessions, terms):
+        stream = tuple(town.streams[session])
+        assert stream == alone(replace(each, max_tokens=len(stream)))
+
+
+@pytest.mark.slow
+def test_sessions_alone_at_their_verifier_stay_there() -> None:
+    town = Town(leader=LeaderConfig())
+    terms = [contract(prompt(40 + i), max_tokens=1000) for i in range(2)]
+    sessions = [town.open(each, leader="leader") for each in terms]
+    town.finish(*sessions)
+    assert town.leader.changeovers == 0 and not town.sent("leader", Follow)
+
+
+@pytest.mark.parametrize("followers", [0, 1])
+def test_the_leader_that_takes_over_has_read_the_text_where_its_verifier_followed(followers: int) -> None:
+    """Three nodes that lead, verify and vote; the first dies in mid-stream."""
+    cluster, names = Cluster(leader=LeaderConfig()), ("ada", "bob", "cid")
+    for name in names:
+        cluster.target(name, votes=True, keeps=True)
+        cluster.world.nodes[name].run[Role.VERIFIER] = _timed(cluster.world.nodes[name].run[Role.VERIFIER][0])
+    for one, other in (("ada", "bob"), ("ada", "cid"), ("bob", "cid")):
+        cluster.world.connect(one, other, 0.001)
+    terms = contract(prompt(1000), max_tokens=300, commit=CommitProfile.QUORUM)
+    session = cluster.open(terms, leader="ada", followers=followers)
+    cluster.finish(until=lambda: len(cluster.streams[session]) > 250)
+    cluster.world.crash("ada")
+    times = [cluster.world.now]
+    cluster.resume(session, "bob")
+    while len(cluster.streams[session]) < 280:  # some were voted on already, and come at once
+        before = len(cluster.streams[session])
+        cluster.finish(until=lambda: len(cluster.streams[session]) > before)  # noqa: B023
+        times.append(cluster.world.now)
+    pause = max(after - before for before, after in pairwise(times))
+    assert pause < 0.8 if followers else pause > 2.0
+    cluster.finish(session)
+    cluster.check(session, terms)
+
+
+@pytest.mark.slow
+def test_followers_get_their_share_where_streams_leave_no_gap() -> None:
+    """Clause V-16: with three alternating sessions, the verifier's queue is never empty."""
+    town = Town()
+    terms = [contract(prompt(20 + n), max_tokens=900, seed=n) for n in range(6)]
+    served = [town.open(each, leader="leader", drafters=0) for each in terms]
+    town.finish(until=lambda: all(len(town.streams[session]) > 5 for session in served))
+    followed = town.open(contract(prompt(300), max_tokens=900, seed=9), leader="leader", drafters=0, followers=1)
+    town.finish(until=lambda: any(session.followers for session in town.leader.sessions.values()))
+    begin = town.world.now
+    town.finish(until=lambda: town.world.now > begin + 10)
+    assert followed not in town.ends
+    shares = [town.verifier(name).counters.followed for name in NAMES[:2]]
+    assert max(shares) > 100, shares

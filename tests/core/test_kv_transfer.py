@@ -1,0 +1,250 @@
+"""Sessions that fetch KV state from another verifier (the "holder"). No transfer fault changes a token."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from dsdplab.simulator.world import ALL_FEATURES, SimLink
+from dsdproto.effects import CloseLink, Compute, Computed, LinkUp, Reach, Received, Send
+from dsdproto.policy.transfer import TransferPolicy
+from dsdproto.registry import Feature, Role
+from dsdproto.roles.leader import LeaderConfig
+from dsdproto.roles.verifier import Verifier, VerifierConfig
+from dsdproto.roles.verifier._kv_transfer import Exchange
+from dsdproto.roles.work import VerifyDone
+from dsdproto.session import chain_of
+from dsdproto.state import _receiver
+from dsdproto.state.names import TM1_LAYOUT, Form, block_names
+from dsdproto.wire.messages import Assign, Done, Error, Fetch, Grant, Held, Part, Release
+from tests.core.test_followers import ALWAYS, Town, prompt
+from tests.support.simulated_cluster import contract, hello, offer
+
+FORM = Form(b"\x01" * 32, TM1_LAYOUT, 4096)
+STATE_PLANE = (Fetch, Held, Part, Grant, Done)
+LENGTH = 1500
+OLD = frozenset(ALL_FEATURES - {Feature.STATE})
+
+
+def _timed(run: Any) -> tuple[Any, Any]:
+    """Simulate 12 ms per forward pass, 2 ms per row, and 1 ms per imported or exported KV block."""
+    cost = [0.0]
+
+    def timed(work: Any) -> Any:
+        done = run(work)
+        cost[0] = 0.001 if work.export else 0.012 + 0.002 * done.rows
+        if work.prefill is not None:
+            blocks, whole = len(work.prefill.blocks), min(work.prefill.budget, len(work.prefill.prefix))
+            cost[0] += 0.001 * blocks if blocks else 0.002 * whole
+        return done
+
+    return timed, lambda work: cost[0]
+
+
+class StateTown(Town):
+    """A cluster with KV transfer. ``on_way`` intercepts each message of the state plane."""
+
+    def __init__(self, *names: str, leader: LeaderConfig = ALWAYS, **verifier: Any) -> None:
+        super().__init__(*names, leader=leader, state=FORM, **verifier)
+        self.on_way: Any = None
+        self.state_links: list[SimLink] = []
+        connect = self.world.connect
+
+        def connected(*ends: Any, **more: Any) -> SimLink:
+            link = connect(*ends, **more)
+            if ends[0] != "client" and ends[0] != "leader":  # they have no state
+                link.intercept = self.on_way
+                self.state_links.append(link)
+            return link
+
+        self.world.state_delay = 0.001
+        self.world.connect = connected  # type: ignore[method-assign,assignment]
+        for node in self.world.nodes.values():
+            if Role.VERIFIER in node.run:
+                node.run[Role.VERIFIER] = _timed(node.run[Role.VERIFIER][0])
+
+    def adopted(self, name: str) -> int:
+        return self.verifier(name).exchange.counters.adopted
+
+    def moved(self, asked: Any, features: frozenset[int] = ALL_FEATURES) -> float:
+        """Migrate a session from its only verifier to a new one. Return the seconds until the new one serves it."""
+        session = self.open(asked, leader="leader", drafters=0)
+        self.finish(until=lambda: len(self.streams[session]) >= 3)
+        self.join("two", features)
+        begin, machine = self.world.now, self.world.nodes["one"].machine
+        self.world.perform("one", machine.leave(60.0, self.world.now))
+        self.finish(until=lambda: not self.leader.sessions or self.serving() == "two")
+        took = self.world.now - begin
+        self.finish(session)
+        self.check(session, asked)
+        return took
+
+
+def town(**options: Any) -> StateTown:
+    """Two verifiers, of which the leader knows the first."""
+    made = StateTown("one", **options)
+    made.target("two", leads=False, state=FORM)
+    made.world.nodes["two"].run[Role.VERIFIER] = _timed(made.world.nodes["two"].run[Role.VERIFIER][0])
+    return made
+
+
+def test_a_session_moves_sooner_where_its_state_is_fetched() -> None:
+    asked = contract(prompt(LENGTH), max_tokens=400)
+    here = town()
+    fetched = here.moved(asked)
+    (assign,) = [each for each in here.sent("leader", Assign) if each.sources is not None]
+    assert assign.sources == b"one".ljust(32, b"\0")
+    assert here.adopted("two") > LENGTH / 2 and here.verifier("two").exchange.counters.refused == 0
+    alone = town()
+    computed = alone.moved(asked, OLD)
+    assert not alone.sent("leader", *STATE_PLANE) and alone.adopted("two") == 0
+    assert fetched < computed / 4, (fetched, computed)
+    assert not any(link.up for link in here.state_links), "a connection stays that nobody needs"
+    assert not here.verifier("one").exchange.holder.transfers
+
+
+def test_a_holder_is_dialed_once_and_only_as_long_as_somebody_needs_it() -> None:
+    """Clause ST-13. Two sessions need the sender's state, and both end before it replies."""
+    verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m"), state=FORM))
+    verifier.handle(LinkUp(1, hello("leader", [Role.LEADER], []), ALL_FEATURES, False), 0.0)
+    other = hello("holder", [Role.VERIFIER], [])
+    effects = []
+    for channel in (1, 3):
+        terms = contract(prompt(LENGTH), seed=channel)
+        assign = Assign(session=bytes(16), contract=terms, committed=(), sources=other.node_id)
+        effects += verifier.handle(Received(1, channel, assign), 0.0)
+    assert effects.count(Reach(other.node_id)) == 1
+    for channel in (1, 3):
+        verifier.handle(Received(1, channel, Release()), 0.1)
+    effects = verifier.handle(LinkUp(2, other, ALL_FEATURES, True, state=True), 0.2)
+    assert [effect.link for effect in effects if isinstance(effect, CloseLink)] == [2]
+
+
+def test_short_texts_are_computed() -> None:
+    here = town()
+    here.moved(contract(prompt(200), max_tokens=100))
+    assert not here.sent("two", Fetch)
+
+
+def test_nothing_is_fetched_before_there_is_room() -> None:
+    verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m"), state=FORM, max_sessions=1, max_waiting=1))
+    verifier.handle(LinkUp(1, hello("leader", [Role.LEADER], []), ALL_FEATURES, False), 0.0)
+    holder, effects = b"h" * 32, []
+    for channel, sources in ((1, None), (3, holder)):
+        terms = contract(prompt(LENGTH), seed=channel)
+        assign = Assign(session=bytes(16), contract=terms, committed=(), sources=sources)
+        effects += verifier.handle(Received(1, channel, assign), 0.0)
+    (number,) = [effect.job for effect in effects if isinstance(effect, Compute)]
+    assert Reach(holder) not in effects
+    effects = verifier.handle(Received(1, 1, Release()), 1.0)
+    effects += verifier.handle(Computed(number, VerifyDone((), 128, 0, 0.1)), 1.0)
+    assert Reach(holder) in effects
+
+
+def test_a_verifier_whose_state_stays_at_home_says_so() -> None:
+    here = StateTown("one")
+    here.target("two", leads=False, state=FORM)
+    here.verifier("one").exchange.form = None
+    here.moved(contract(prompt(LENGTH), max_tokens=200))
+    (held, *_) = here.sent("one", Held)
+    assert not any(held.digests) and here.adopted("two") == 0
+
+
+def test_who_gives_wrong_state_is_not_asked_again() -> None:
+    """The digests match but the state is wrong. The seam check fails, so the prefix is recomputed (clause ST-10)."""
+    here = town()
+    run = here.world.nodes["one"].run[Role.VERIFIER][0]
+
+    def lies(work: Any) -> Any:
+        done = run(work)
+        if work.export is None or done.exported is None:
+            return done
+        block = bytes(len(done.exported[0]))
+        return replace(done, exported=(block, _receiver.hashlib.sha256(block).digest()))
+
+    here.world.nodes["one"].run[Role.VERIFIER] = (lies, here.world.nodes["one"].run[Role.VERIFIER][1])
+    here.moved(contract(prompt(LENGTH), max_tokens=300))
+    exchange = here.verifier("two").exchange
+    assert exchange.counters.refused == 1 and here.adopted("two") == 0
+    assert exchange.shunned.keys() == {b"one".ljust(32, b"\0")}
+
+
+@pytest.mark.parametrize("examples", [20, pytest.param(100, marks=pytest.mark.slow)])
+def test_whatever_happens_to_state_no_token_changes(examples: int) -> None:
+    settings(max_examples=examples, deadline=None, derandomize=True)(given(st.data())(no_token_changes))()
+
+
+def no_token_changes(data: st.DataObject) -> None:
+    """Lost, late, duplicated or corrupted state messages, and broken connections, only cost time."""
+    here = town()
+    chances = data.draw(st.tuples(*[st.sampled_from([0, 0, 3, 30])] * 4), label="percent lost, late, twice, damaged")
+    rng = data.draw(st.randoms(use_true_random=False))
+    breaks = data.draw(st.none() | st.integers(1, 60), label="message at which the connection breaks")
+    seen = [0]
+
+    def on_way(sender: str, channel: int, message: Any) -> list[tuple[float, Any]]:
+        seen[0] += 1
+        if seen[0] == breaks:
+            here.world.at(here.world.now, here.world.cut, here.state_links[-1])
+        if channel == 0 or isinstance(message, Error):
+            return [(0.0, message)]
+        lost, late, twice, damaged = (rng.randrange(100) < chance for chance in chances)
+        if lost:
+            return []
+        if damaged and isinstance(message, Part):
+            at = rng.randrange(len(message.data))
+            bits = bytes([message.data[at] ^ 1 << rng.randrange(8)])
+            message = replace(message, data=message.data[:at] + bits + message.data[at + 1 :])
+        return [(0.05 * rng.random() * late, message)] * (2 if twice and not isinstance(message, Fetch) else 1)
+
+    here.on_way = on_way
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(_receiver, "PORTION", data.draw(st.sampled_from([1 << 14, 1 << 24])))
+        here.moved(contract(prompt(data.draw(st.integers(300, 900))), max_tokens=150))
+
+
+def test_what_waits_in_memory_is_bounded_over_all_sessions() -> None:
+    policy = TransferPolicy(most_bytes=10 * 4096)
+    here = StateTown("one", transferring=policy)
+    exchange = here.verifier("one").exchange
+    for number, taken in enumerate((6, 4, 0)):
+        terms = contract(prompt(64 * 6 + 1), seed=number)
+        session = SimpleNamespace(key=(1, number), chain=chain_of(terms), cached=0, covered=0, scope=bytes(32))
+        exchange.begin(session, b"n" * 32, 0.0)
+        assert exchange.wants((1, number)) == taken
+    exchange.drop((1, 0))
+    exchange.begin(session, b"n" * 32, 0.0)
+    assert exchange.wants((1, 2)) == 6
+
+
+def test_a_holder_that_stops_in_the_middle_is_replaced_by_the_next_source() -> None:
+    """Blocks from the first sender are kept, and only the rest is requested from the second."""
+    exchange = Exchange(FORM)
+    terms = contract(prompt(64 * 6 + 1))
+    session = SimpleNamespace(key=(1, 1), chain=chain_of(terms), cached=0, covered=0, scope=b"s" * 32)
+    nodes = [bytes([number]) * 32 for number in (1, 2)]
+    exchange.begin(session, b"".join(nodes), 0.0)
+    assert exchange.out == [Reach(nodes[0])]
+    names = block_names(FORM, session.scope, chain_of(terms).tokens)
+    blocks = {name: bytes([number]) * 4096 for number, name in enumerate(names)}
+    for link, (node, count) in enumerate(zip(nodes, (2, 4)), start=10):
+        peer = replace(hello("holder", [Role.VERIFIER], []), node_id=node)
+        exchange.out.clear()
+        exchange.up(LinkUp(link, peer, ALL_FEATURES, True, state=True), 0.0)
+        (asked,) = [effect.message for effect in exchange.out if isinstance(effect, Send)]
+        wanted = [asked.names[at : at + 32] for at in range(0, len(asked.names), 32)]
+        assert wanted == list(names[::-1])[0 if link == 10 else 2 :]
+        digests = b"".join(_receiver.hashlib.sha256(blocks[name]).digest() for name in wanted)
+        exchange.received(Received(link, 1, Held(digests=digests)), (), 0.1)
+        for number, name in enumerate(wanted[:count]):
+            exchange.received(Received(link, 1, Part(offset=4096 * number, data=blocks[name])), (), 0.2)
+        if link == 10:
+            exchange.received(Received(link, 1, Done()), (), 0.3)
+            assert Reach(nodes[1]) in exchange.out
+    start, run = exchange.meet(session, 0.4)
+    assert start == 0 and run == tuple(blocks[name] for name in names)

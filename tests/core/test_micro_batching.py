@@ -1,0 +1,183 @@
+"""Micro-batching: concurrent forward passes through a target split across simulated machines (SPEC.md, LY-11)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+import pytest
+
+from dsdplab.simulator._split_model import rows_in
+from dsdproto.policy._micro_batching import abreast
+from dsdproto.registry import Role
+from dsdproto.roles.head import Head
+from dsdproto.roles.work import LayersWork, VerifyWork
+from tests.support.simulated_cluster import Cluster, contract
+
+CUTS = {2: [(4, 16)], 3: [(4, 9), (9, 16)]}
+"""The stages' layer ranges, by number of machines. The head has layers 0 to 3."""
+FIXED, ROW = 0.004, 0.002
+"""Seconds that a machine takes for a forward, and for each of its rows."""
+OURS = b"our texts".ljust(32)
+SMALL = 300
+"""A number of KV cache slots that fits only some of a test's sessions."""
+
+
+def step(work: Any) -> float:
+    return FIXED + ROW * rows_in(work) if isinstance(work, VerifyWork | LayersWork) else 0.0
+
+
+class Watched:
+    """A cluster with a split target that records the number of forward passes in flight."""
+
+    def __init__(self, machines: int, forwards: int = 4, **options: Any) -> None:
+        self.town = Cluster()
+        self.head: Head = self.town.head(forwards=forwards, step=step, **options)
+        for number, layers in enumerate(CUTS[machines]):
+            self.town.stage(f"stage{number}", *layers, step=step)
+        self.world = self.town.world
+        self.world.run(lambda: self.head.group.ready)
+        run, took = self.world.nodes["target"].run[Role.VERIFIER]
+
+        def checked(work: Any) -> Any:
+            if isinstance(work, VerifyWork):
+                *others, _ = self.head.running.values()
+                changed = {
+                    *work.release,
+                    *[key for pair in work.adopt for key in pair],
+                    *[new for _, new, _ in work.share],
+                }
+                busy = {session.key for job in others for session in (*job.sessions, job.prefill) if session}
+                assert not changed & busy, "the model is at work on these"
+            return run(work)
+
+        self.world.nodes["target"].run[Role.VERIFIER] = checked, took
+
+    @property
+    def under_way(self) -> int:
+        return sum([bool(job.sessions) for job in self.head.running.values()])
+
+    def until(self, true: Callable[[], bool]) -> None:
+        assert self.world.run(true), "it never came to that"
+
+
+@pytest.mark.usual("0-2")
+@pytest.mark.parametrize("machines", CUTS)
+@pytest.mark.parametrize("drafters", [0, 2])
+def test_the_text_is_that_of_the_whole_target(machines: int, drafters: int) -> None:
+    """Chains and trees, greedy and sampled. Two sessions share a prefix, and one reuses a finished session's cache."""
+    watched = Watched(machines, keeps=True, shares=True)
+    town = watched.town
+    for number in range(drafters):
+        town.drafter(f"drafter{number}", 0.7, number=number + 1)
+    alike = tuple(range(100))
+    terms = [contract((*alike, number), max_tokens=30, temperature=0.4 * number, seed=number) for number in range(3)]
+    terms += [contract((number,), max_tokens=40 + number) for number in range(4)]
+    sessions = [town.open(each, domain=OURS) for each in terms]
+    watched.until(lambda: watched.under_way == machines)
+    town.finish(*sessions)
+    terms.append(contract((*alike, 0, 7), max_tokens=20))
+    sessions.append(town.open(terms[-1], domain=OURS))
+    town.finish(sessions[-1])
+    for session, each in zip(sessions, terms):
+        town.check(session, each)
+    assert watched.head.memory.reused > 2 * 64
+
+
+def test_who_waits_for_room_does_not_wait_for_the_last_forward() -> None:
+    watched = Watched(2, max_sessions=3, max_waiting=1)
+    town = watched.town
+    long, short = ([contract((number,), max_tokens=count) for number in range(2)] for count in (90, 10))
+    sessions = [town.open(each) for each in (*long, *short)]
+    town.finish(*sessions[2:])
+    assert not town.ends.keys() & set(sessions[:2]) and watched.under_way == 2
+
+
+@pytest.mark.usual("1-2-1.1")
+@pytest.mark.parametrize(("drafters", "sessions", "gain"), [(0, 8, 1.2), (1, 2, 1.1), (1, 4, 1.2)])
+def test_it_is_faster(drafters: int, sessions: int, gain: float) -> None:
+    took = []
+    for forwards in (1, 4):
+        watched = Watched(2, forwards)
+        for number in range(drafters):
+            watched.town.drafter(f"drafter{number}", 0.7)
+        begin = watched.world.now
+        opened = [watched.town.open(contract((number,), max_tokens=40)) for number in range(sessions)]
+        watched.town.finish(*opened)
+        took.append(watched.world.now - begin)
+    assert took[0] > gain * took[1]
+
+
+@pytest.mark.usual("0-stage0", "1-stage1", "2-stage1", "3-stage0", "5-stage0", "5-stage1")
+@pytest.mark.parametrize("victim", ["stage0", "stage1"])
+@pytest.mark.parametrize("after", range(10))
+def test_a_machine_dies_with_two_forwards_under_way(after: int, victim: str) -> None:
+    """A spare replaces it, and receives the rows that each pass is missing."""
+    watched = Watched(3, keeps=True, shares=True)
+    town, head = watched.town, watched.head
+    town.stage("spare", 2, 16, step=step)
+    alike = tuple(range(70))
+    terms = [contract((*alike, number), max_tokens=12, temperature=0.3 * number) for number in range(4)]
+    sessions = [town.open(each, domain=OURS) for each in terms]
+    watched.until(lambda: head.counters.verdicts >= 6)
+    events = watched.world.events
+    watched.until(lambda: watched.world.events >= events + 3 * after and watched.under_way >= 2)
+    town.world.crash(victim)
+    town.finish(*sessions)
+    for session, each in zip(sessions, terms):
+        town.check(session, each)
+    assert head.group.losses == 1
+
+
+@pytest.mark.usual("0", "1")
+@pytest.mark.parametrize("seed", range(12))
+def test_whatever_happens(seed: int) -> None:
+    """Combine an undersized cache, links that fail mid-pass, and stages that crash and restart."""
+    chance = Random(seed)
+    watched = Watched(3, slots=SMALL, positions=SMALL, max_nodes=8, max_waiting=9, keeps=True, shares=True)
+    town, world = watched.town, watched.world
+    town.leader_node()
+    link = world.connect("leader", "target", town.delay)
+    for number in range(2):
+        town.drafter(f"drafter{number}", 0.7, leader=("leader", "target")[number], number=number + 1)
+    alike = tuple(range(70))
+    terms = []
+    for number in range(6):
+        begin = alike[: chance.choice((0, 70, 70))]
+        terms.append(contract((*begin, number), max_tokens=chance.randrange(5, 25), temperature=0.5 * (number % 2)))
+    sessions = [town.open(each, leader=chance.choice(("leader", "target")), domain=OURS) for each in terms]
+    for _ in range(4):
+        events = world.events + chance.randrange(40, 250)
+        world.run(lambda: world.events >= events or len(town.ends) == len(sessions))  # noqa: B023
+        if chance.random() < 0.5:
+            old, link = link, world.connect("leader", "target", town.delay)
+            world.cut(old)
+        else:
+            lost = chance.randrange(2)
+            world.crash(f"stage{lost}")
+            town.stage(f"stage{lost}", *CUTS[3][lost], step=step)
+    town.finish(*sessions)
+    for session, each in zip(sessions, terms):
+        town.check(session, each)
+    assert not watched.head.running or not watched.under_way
+
+
+def line(fixed: float, row: float) -> list[float]:
+    return [fixed + row * rows for rows in range(65)]
+
+
+@pytest.mark.parametrize(
+    ("sessions", "rows", "machines", "away", "expected"),
+    [
+        (1, 64, [line(1, 0.1)] * 2, 0.0, 1),
+        (2, 2, [line(1, 0.02)] * 2, 0.0, 1),  # rows are nearly free
+        (2, 16, [line(1, 0.1)] * 2, 0.0, 2),
+        (8, 64, [line(1, 0.1)] * 3, 0.0, 3),
+        (2, 64, [line(1, 0.1)] * 3, 0.0, 2),
+        (8, 64, [line(4, 0.1), line(0.1, 0.01)], 0.0, 1),  # one machine does nearly all the work
+        (8, 64, [line(1, 0.1)] * 2, 60.0, 1),  # network latency dominates
+    ],
+)
+def test_how_many_forwards(sessions: int, rows: int, machines: list[list[float]], away: float, expected: int) -> None:
+    assert abreast(sessions, rows, machines, away) == expected

@@ -1,0 +1,252 @@
+"""Prefix caching across verifiers: a shared prefix ("front") is computed once, and reused only in its domain."""
+
+from __future__ import annotations
+
+import hashlib
+from types import SimpleNamespace
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from dsdplab.simulator.world import ALL_FEATURES
+from dsdpmodels.tm1 import Tm1Target
+from dsdproto.effects import Compute, Computed, LinkUp, Reach, Received, Send
+from dsdproto.policy import shared_prefixes
+from dsdproto.policy.shared_prefixes import RETENTION_S, SharedPrefixes
+from dsdproto.policy.transfer import TransferPolicy
+from dsdproto.registry import STATE_BLOCK, Role
+from dsdproto.roles.verifier import Verifier, VerifierConfig
+from dsdproto.roles.verifier._kv_transfer import Exchange
+from dsdproto.roles.verifier.cache import common
+from dsdproto.roles.work import VerifyDone
+from dsdproto.session import chain_of
+from dsdproto.state import _receiver
+from dsdproto.state._receiver import ABSENT
+from dsdproto.state.names import block_names
+from dsdproto.wire.messages import Assign, Contract, Fetch, Held, Part
+from tests.core.test_followers import prompt
+from tests.core.test_kv_transfer import FORM, StateTown
+from tests.support.simulated_cluster import contract, hello, offer
+
+SYSTEM = prompt(1536)
+"""The shared prefix: 24 blocks."""
+ROOM = {"keeps": True, "shares": True}
+
+
+def question(number: int) -> tuple[int, ...]:
+    return (*SYSTEM, *[(11 * i + 97 * number + 3) % 500 for i in range(70)])
+
+
+# ---------------------------------------------------------------- sessions
+
+
+@pytest.mark.slow
+def test_eight_sessions_of_two_verifiers_read_their_system_prompt_once() -> None:
+    here = StateTown("one", "two", **ROOM)
+    asked = [contract(question(number), max_tokens=400) for number in range(8)]
+    sessions = []
+    for terms in asked:
+        sessions.append(here.open(terms, leader="leader", drafters=0))
+        here.finish(until=lambda: len(here.streams[sessions[-1]]) > 3)
+    here.finish(*sessions)
+    for session, terms in zip(sessions, asked):
+        here.check(session, terms)
+    one, two = here.verifier("one"), here.verifier("two")
+    assert one.counters.verdicts > 100 < two.counters.verdicts, "one of them had nothing to do"
+    assert here.adopted("one") == 0 and here.adopted("two") > 0.9 * len(SYSTEM)
+    assert one.memory.reused + two.memory.reused >= 6 * len(SYSTEM)
+
+
+def cached_of(here: StateTown, session: bytes, terms: Contract) -> int:
+    stats = here.check(session, terms).stats
+    assert stats is not None
+    return stats.cached or 0
+
+
+def test_clients_learn_how_much_of_their_prompts_was_kept_shared_or_fetched() -> None:
+    here = StateTown("one", "two", **ROOM)
+    asked = [contract(question(number), max_tokens=100) for number in range(4)]
+    sessions = [here.open(asked[0], leader="leader", drafters=0)]
+    here.finish(until=lambda: len(here.streams[sessions[0]]) > 3)
+    sessions += [here.open(terms, leader="leader", drafters=0) for terms in asked[1:]]
+    here.finish(*sessions)
+    first, *others = (cached_of(here, session, terms) for session, terms in zip(sessions, asked))
+    assert first == 0 and here.adopted("two") > 0 and min(others) > 0.8 * len(SYSTEM) and max(others) == len(SYSTEM)
+    assert sum(others) == here.adopted("two") + sum(here.verifier(name).memory.reused for name in ("one", "two"))
+
+
+@pytest.mark.parametrize("kept", [1024, 1530])
+def test_what_a_model_reads_again_does_not_count_as_cached(kept: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A recurrent model resumes from its last checkpoint, which may precede the point where two prompts diverge."""
+    share = Tm1Target.share
+    monkeypatch.setattr(Tm1Target, "share", lambda target, key, source, length: share(target, key, source, kept))
+    here, found = StateTown("one", **ROOM), []
+    for terms in (contract(question(1), max_tokens=4), contract((*SYSTEM, 500), max_tokens=4)):
+        session = here.open(terms, leader="leader", drafters=0)
+        here.finish(session)
+        found.append(cached_of(here, session, terms))
+    assert found == [0, kept] and here.verifier("one").memory.reused == len(SYSTEM)
+
+
+@pytest.mark.parametrize("domains", [(b"a" * 32, b"b" * 32), (bytes(32), bytes(32)), (bytes(32), None)])
+def test_other_domains_get_nothing(domains: tuple[bytes | None, bytes | None]) -> None:
+    here, sessions = StateTown("one", "two", **ROOM), []
+    for number, domain in enumerate(domains):
+        sessions.append(here.open(contract(question(number), max_tokens=200), leader="leader", domain=domain))
+        here.finish(until=lambda: len(here.streams[sessions[-1]]) > 3)
+    here.finish(*sessions)
+    first, second = here.sent("leader", Assign)
+    assert second.sources is None and first.domain == (domains[0] if any(domains[0] or b"") else None)
+    assert not here.sent("two", Fetch) and here.adopted("two") == here.verifier("one").memory.reused == 0
+
+
+def test_the_next_question_goes_where_the_chat_was() -> None:
+    """Among equally loaded verifiers, the one with the cached prefix avoids a prefill."""
+    here = StateTown("one", "two", **ROOM)
+    busy = here.open(contract(prompt(80), max_tokens=60), leader="leader", domain=b"x" * 32)
+    here.finish(until=lambda: len(here.streams[busy]) > 3)
+    first = here.open(contract(question(1), max_tokens=100), leader="leader")
+    here.finish(busy, first)
+    text = (*question(1), *here.streams[first], *prompt(40))
+    second = here.open(contract(text, max_tokens=20), leader="leader")
+    here.finish(second)
+    assert here.verifier("two").memory.reused >= len(text) - 41 and here.verifier("one").memory.reused == 0
+
+
+def test_little_in_common_with_a_neighbour_does_not_stand_in_the_way() -> None:
+    """A session that waits for another to prefill 128 shared tokens still fetches the other 1,408."""
+    here, sessions = StateTown("one", "two", **ROOM), []
+    greeting = (*SYSTEM[:128], *[499 - token for token in SYSTEM])
+    for text in (question(1), greeting, question(2), question(3)):
+        sessions.append(here.open(contract(text, max_tokens=300), leader="leader", drafters=0))
+        if text is not greeting:  # its prefill is still running when the last session arrives
+            here.finish(until=lambda: len(here.streams[sessions[-1]]) > 3)
+    here.finish(*sessions)
+    assert here.adopted("two") > 0.8 * len(SYSTEM)
+
+
+# ---------------------------------------------------------------- the leader's prefix index
+
+
+texts = st.lists(st.integers(0, 1), min_size=1, max_size=6).map(
+    lambda parts: tuple([part for part in parts for _ in range(STATE_BLOCK // 2)])
+)
+notes = st.lists(st.tuples(st.sampled_from([b"m", b"n"]), st.sampled_from([b"d", b"e"]), texts), max_size=6)
+
+
+@given(notes, texts)
+def test_what_nodes_hold_is_what_they_have_in_common_with_a_text(
+    noted: list[tuple[bytes, bytes, tuple[int, ...]]], text: tuple[int, ...]
+) -> None:
+    known, expected = SharedPrefixes(), dict[bytes, int]()
+    for node, domain, tokens in noted:
+        known.note(node, domain, tokens, 0.0)
+        if domain == b"d":
+            alike = common(tokens, text) // STATE_BLOCK * STATE_BLOCK
+            expected[node] = max(expected.get(node, 0), alike)
+    assert known.held(b"d", text, 1.0) == {node: length for node, length in expected.items() if length}
+
+
+def test_what_nobody_uses_is_forgotten_and_the_rest_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    known = SharedPrefixes()
+    known.note(b"n", b"d", SYSTEM, 0.0)
+    known.note(b"m", b"d", SYSTEM[:640], 300.0)
+    assert known.held(b"d", SYSTEM, RETENTION_S - 1) == {b"n": len(SYSTEM), b"m": 640}
+    assert known.held(b"d", SYSTEM, RETENTION_S + 1) == {b"m": 640}
+    monkeypatch.setattr(shared_prefixes, "MAX_BLOCKS", 15)
+    known.note(b"n", b"e", SYSTEM[:640], 301.0)
+    assert known.held(b"e", SYSTEM, 302.0) == {b"n": 640}
+    assert known.held(b"d", SYSTEM, 302.0) == {b"n": 320, b"m": 320}, "the end of a text is forgotten first"
+
+
+def test_prefixes_count_against_their_client_and_their_leader() -> None:
+    here = StateTown("one", **ROOM)
+    here.finish(here.open(contract(question(1), max_tokens=4), leader="leader"))
+    here.finish(until=lambda: not here.verifier("one").sessions)
+    (client,) = here.leader.shared_prefixes._shares
+    assert client in {each.node_id for each in here.leader.links.values() if each.does(Role.CLIENT)}
+    assert [left.leader for left in here.verifier("one").memory.cache.kept] == [b"leader".ljust(32, b"\0")]
+
+
+def test_a_session_that_runs_for_long_is_not_forgotten() -> None:
+    here = StateTown("one", "two", **ROOM)
+    first = here.open(contract(question(1), max_tokens=4000), leader="leader")
+    here.finish(until=lambda: len(here.streams[first]) > 3)
+    (session,) = here.leader.sessions.values()
+    session.noted -= RETENTION_S
+    here.leader.shared_prefixes = SharedPrefixes()
+    second = here.open(contract(question(2), max_tokens=10), leader="leader")
+    here.finish(second)
+    assert here.sent("leader", Assign)[1].sources == b"one".ljust(32, b"\0")
+
+
+# ---------------------------------------------------------------- KV transfer between verifiers
+
+
+def _asked(verifier: Verifier, names: tuple[bytes, ...], link: int) -> list[bool]:
+    """Return whether the verifier reports having each of these blocks."""
+    verifier.handle(LinkUp(link, hello("taker", [Role.VERIFIER], []), ALL_FEATURES, False, state=True), 1.0)
+    effects = verifier.handle(Received(link, 1, Fetch(names=b"".join(names), until=0)), 1.0)
+    while jobs := [effect for effect in effects if isinstance(effect, Compute)]:
+        assert jobs[0].work.export is not None
+        block = bytes(FORM.block_bytes)
+        done = VerifyDone((), None, 0, 0.001, exported=(block, hashlib.sha256(block).digest()))
+        effects = verifier.handle(Computed(jobs[0].job, done), 1.0)
+    (held,) = [effect.message for effect in effects if isinstance(effect, Send) and isinstance(effect.message, Held)]
+    return [held.digests[at : at + 32] != ABSENT for at in range(0, len(held.digests), 32)]
+
+
+@given(texts, texts, st.sampled_from([None, b"d" * 32]), st.sampled_from([b"d" * 32, b"e" * 32]))
+@settings(deadline=None)
+def test_a_verifier_gives_what_the_domain_can_name_and_nothing_else(
+    theirs: tuple[int, ...], text: tuple[int, ...], domain: bytes | None, other: bytes
+) -> None:
+    """Naming a private suffix requires its tokens, and a session without a domain shares nothing."""
+    verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m"), state=FORM))
+    verifier.handle(LinkUp(1, hello("leader", [Role.LEADER], []), ALL_FEATURES, False), 0.0)
+    terms = contract((*theirs, 1))
+    effects = verifier.handle(
+        Received(1, 1, Assign(session=bytes(16), contract=terms, committed=(), domain=domain)), 0.0
+    )
+    (job,) = [effect.job for effect in effects if isinstance(effect, Compute)]
+    verifier.handle(Computed(job, VerifyDone((), len(theirs), 0, 0.1)), 0.5)
+    scope = chain_of(terms).digest_at(0)
+    if names := block_names(FORM, other, text):
+        alike = common(theirs, text) // STATE_BLOCK if domain == other else 0
+        assert _asked(verifier, names, 2) == [number < alike for number in range(len(names))]
+    if names := block_names(FORM, scope, theirs):
+        assert _asked(verifier, names, 3) == [domain is None] * len(names)
+
+
+@pytest.mark.parametrize("room", [8, 1000])
+def test_a_front_is_found_behind_a_long_text_of_ones_own(monkeypatch: pytest.MonkeyPatch, room: int) -> None:
+    """The last blocks are requested first and the sender has none. That must not exhaust memory or end the fetch."""
+    monkeypatch.setattr(_receiver, "PORTION", 4 * FORM.block_bytes)
+    exchange = Exchange(FORM, TransferPolicy(most_bytes=room * FORM.block_bytes))
+    terms, holder = contract((*SYSTEM, *prompt(200 * STATE_BLOCK))), hello("holder", [Role.VERIFIER], [])
+    session = SimpleNamespace(key=(1, 1), chain=chain_of(terms), cached=0, covered=0, scope=b"s" * 32)
+    names = block_names(FORM, session.scope, session.chain.tokens)
+    there = {name: bytes([number]) * FORM.block_bytes for number, name in enumerate(names[:6])}
+    exchange.begin(session, holder.node_id, 0.0)
+    assert exchange.out.pop() == Reach(holder.node_id)
+    exchange.up(LinkUp(2, holder, ALL_FEATURES, True, state=True), 0.0)
+    now, asked = 0.0, 0
+    while fetches := [each for each in exchange.out if isinstance(each, Send) and isinstance(each.message, Fetch)]:
+        exchange.out.clear()
+        for fetch in fetches:
+            now, asked = now + 0.3, asked + 1
+            session.cached = min(session.cached + 20, 2 * STATE_BLOCK)
+            exchange.meet(session, now)
+            text = fetch.message.names
+            wanted = [text[at : at + 32] for at in range(0, len(text), 32)]
+            assert len(wanted) <= room
+            digests = [hashlib.sha256(there[name]).digest() if name in there else ABSENT for name in wanted]
+            exchange.received(Received(2, fetch.channel, Held(digests=b"".join(digests))), (), now)
+            offset = 0
+            for name in [name for name in wanted if name in there]:
+                exchange.received(Received(2, fetch.channel, Part(offset=offset, data=there[name])), (), now)
+                offset += FORM.block_bytes
+    start, run = exchange.meet(session, now)
+    assert run == tuple(there[name] for name in names[start // STATE_BLOCK : 6]) and run
+    assert asked < 40 if room == 8 else asked < 10, "the way to the front takes too many questions"

@@ -1,0 +1,86 @@
+"""A verifier's task selection: waiting sessions come before followers, and selection has no side effects."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Collection
+
+from dsdproto.effects import Key
+from dsdproto.policy.admission import Admission
+from dsdproto.policy.batching import Fifo
+from dsdproto.roles.verifier._task_selection import Task, next_task
+from dsdproto.roles.verifier.followers import PIECE, QUIET, Followers
+from dsdproto.roles.verifier.session import Session
+from dsdproto.session import chain_of
+from dsdproto.wire.messages import Verify
+from tests.support.simulated_cluster import contract
+
+PROMPT = tuple(range(100))
+
+
+def session(channel: int, cached: int, asks: bool = False) -> Session:
+    """Return a session with a prefix of 100 positions, of which ``cached`` are computed."""
+    terms = contract(PROMPT)
+    made = Session((1, channel), terms, chain_of(terms), 0.0, 64, cached=cached)
+    made.pending = Verify(round=1, position=100, base=made.chain.short, tokens=()) if asks else None
+    return made
+
+
+class Verifier:
+    """A stub with only the verifier state that task selection reads."""
+
+    def __init__(self, *inside: Session, follows: tuple[Session, ...] = ()) -> None:
+        self.inside = {each.key: each for each in inside}
+        self.followers: Followers[Session] = Followers()
+        for each in follows:
+            assert self.followers.take(each, [], Admission(64, None))
+
+    def next(self, waiting: Collection[Key] = (), last: Key | None = None, now: float = 10.0) -> Task | None:
+        queue = [each for each in self.inside.values() if each.pending is not None]
+        before = pickle.dumps((queue, self.inside, self.followers))
+        found = next_task(queue, self.inside, self.followers, waiting, Fifo(64), 64, last, now)
+        assert pickle.dumps((queue, self.inside, self.followers)) == before
+        return found
+
+
+def test_requests_are_scored_together_beside_a_piece_of_a_prefix() -> None:
+    one, two, new, newer = session(1, 99, True), session(3, 99, True), session(5, 0), session(7, 0)
+    verifier = Verifier(one, two, new, newer)
+    assert verifier.next() == Task([one, two], prefill=new)
+    assert verifier.next(last=new.key) == Task([one, two], prefill=newer)
+
+
+def test_a_request_with_much_of_its_prefix_missing_is_read_first() -> None:
+    asks = session(1, 10, True)
+    assert Verifier(asks).next() == Task([], prefill=asks)
+
+
+def test_nobody_reads_what_another_one_reads_for_both() -> None:
+    reads, waits = session(1, 0), session(3, 0)
+    assert Verifier(reads, waits).next(waiting={waits.key}, last=reads.key) == Task([], prefill=reads)
+    assert Verifier(waits).next(waiting={waits.key}) is None
+
+
+def test_followers_come_last_but_not_never() -> None:
+    asks, follows = session(1, 99, True), session(3, 20)
+    verifier = Verifier(asks, follows=(follows,))
+    (follower,) = verifier.followers.all.values()
+    verifier.followers.worked(1.0, now=0.0)  # followers have used up their time share
+    verifier.followers.asked = 10.0
+    assert verifier.next() == Task([asks])
+    assert verifier.next(now=100.0) == Task(prefill=follows, follower=follower)
+    del verifier.inside[asks.key]
+    assert verifier.next(now=10.0 + QUIET / 2) is None
+    assert verifier.next(now=10.0 + QUIET) == Task(prefill=follows, follower=follower)
+
+
+def test_what_a_follower_is_told_is_judged_once_the_prefix_before_it_is_read() -> None:
+    follows = session(3, 20)
+    verifier = Verifier(follows=(follows,))
+    (follower,) = verifier.followers.all.values()
+    follower.check = 60
+    assert verifier.next() == Task(prefill=follows, follower=follower)
+    follows.cached = 59
+    task = verifier.next()
+    assert task is not None and task.follower is follower and task.prefill is None
+    assert task.check is not None and task.check.tokens == PROMPT[60 : 60 + PIECE]

@@ -1,0 +1,209 @@
+"""Fuzz every endpoint: no request body causes a server error or more than linear work."""
+
+from __future__ import annotations
+
+import cProfile
+import json
+import random
+import time
+import tracemalloc
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any
+from unittest.mock import Mock
+
+import httpx
+import pytest
+
+from reference_nodes.http import HttpSide
+from reference_nodes.http._asgi import MAX_BODY
+from reference_nodes.http._errors import ApiError, not_asked
+from reference_nodes.http.api import Api
+from reference_nodes.http.app import CHAT, COMPLETION, make_app
+from reference_nodes.http.fields import read_json
+from reference_nodes.http.messages import Counted, Messages
+from reference_nodes.http.ollama import Ollama, OllamaPrompt
+from reference_nodes.http.responses import Responses
+from reference_nodes.text._infill import FAMILIES
+from reference_nodes.text._prompt import length_of, prompt_of
+from reference_nodes.text.catalogue import Target
+from reference_nodes.text.constraint import parameters_of
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.vocabulary import Vocabulary
+from tests.http.bodies import BODIES, Place, changed, places
+from tests.support.http_node import ROOM, living, write_caller
+
+TEMPLATE = (
+    "{% if tools %}{{ tools | tojson }} <tool_call>\n{% endif %}"
+    "{% for m in messages %}{{ m.role }}: {{ m.content.split('</think>')[-1] }}\n{% endfor %}"
+)
+"""The template of a model with reasoning and tool calls, which receives earlier calls as text."""
+ODD = (
+    None, True, 0, -1, 1.5, 2**32, 2**64, -(10**400), 1e308, "", " ", "a", "-1", "\ud800", "\0", "`a`\r\n", "9" * 5000,
+    "</s>", [], [[]], [None], ["a", 1], [[-1, 1]], [{}], {}, {"": ""}, {"type": []}, {"\ud800": 1}, {"9" * 5000: 1},
+    json.loads("[" * 150 + "]" * 150), json.loads('{"items":' * 150 + "{}" + "}" * 150),
+    json.loads("[" * 800 + "]" * 800),
+)  # fmt: skip
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> str:
+    folder = write_caller(tmp_path_factory.mktemp("bodies") / "parrot", ["Hello", " there", *FAMILIES[0][:3]])
+    settings = json.loads((folder / "tokenizer_config.json").read_text("utf-8"))
+    (folder / "tokenizer_config.json").write_text(json.dumps(settings | {"chat_template": TEMPLATE}), "utf-8")
+    return str(folder)
+
+
+@pytest.fixture(scope="module")
+def side(model: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
+    with living(tmp_path_factory.mktemp("town"), model) as side:
+        yield side
+
+
+# ---------------------------------------------------------------- never a 500
+
+
+def all_changes() -> list[tuple[str, Place, Any]]:
+    return [(name, place, odd) for name, (_, body) in BODIES.items() for place, _ in places(body) for odd in ODD]
+
+
+def send(side: HttpSide, changes: list[tuple[str, Place, Any]]) -> None:
+    faults = []
+    with httpx.Client(base_url=side.address, timeout=120, trust_env=False) as client:
+        for name, place, new in changes:
+            path, body = BODIES[name]
+            answer = client.post(path, content=json.dumps(changed(body, place, new)))
+            if answer.status_code not in (200, 400, 404) or '"internal"' in answer.text:
+                faults.append(f"{name} {place} = {new!a:.60}: {answer.status_code} {answer.text:.200}")
+    assert not faults, "\n".join(faults[:40])
+
+
+def test_the_bodies_are_right_and_leave_out_no_address(side: HttpSide) -> None:
+    for name, (path, body) in BODIES.items():
+        answer = httpx.post(side.address + path, json=body, timeout=120, trust_env=False)
+        assert answer.status_code == 200, (name, answer.text)
+    routes: Any = make_app(Mock()).routes
+    posted = {route.path for route in routes if "POST" in (route.methods or ())}
+    for_the_owner, no_json = {"/dsdp/models", "/dsdp/tokens", "/dsdp/wish"}, {"/dsdp/text"}
+    embeddings = {"/v1/embeddings", "/api/embed", "/api/embeddings"}  # test_embeddings.py fuzzes their bodies.
+    assert posted - {path for path, _ in BODIES.values()} == for_the_owner | no_json | embeddings
+
+
+def test_some_changed_bodies_are_answered_or_refused(side: HttpSide) -> None:
+    seed = 1
+    print("seed", seed)
+    send(side, random.Random(seed).sample(all_changes(), 200))
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("name", BODIES)
+def test_all_changed_bodies_are_answered_or_refused(side: HttpSide, name: str) -> None:
+    send(side, [change for change in all_changes() if change[0] == name])
+
+
+# ---------------------------------------------------------------- ten times the size
+
+APIS: dict[str, Callable[[], Api]] = {
+    "/v1/chat/completions": CHAT, "/v1/completions": COMPLETION, "/v1/messages": Messages, "/v1/responses": Responses,
+    "/v1/messages/count_tokens": Counted, "/api/chat": Ollama, "/api/generate": OllamaPrompt,
+}  # fmt: skip
+"""The web UI's endpoints are tested separately."""
+FILLERS = ("a ", " ", "\n", "[", "[^]", "(", "(?=", "\\", '"\\', "/\\", "a?", "`a`", "{1", "</s>", "é", "<tool_call>")
+PARSED = ("pattern", "regex", "grammar", "guided_json", "$ref", "arguments", "prompt")
+"""Fields that are parsed character by character."""
+Meter = Callable[[Callable[[], object]], float]
+
+
+def prepare(target: Target, path: str, body: bytes) -> bool:
+    """Run all request processing that precedes generation. Return whether the body was accepted."""
+    api = APIS[path]()
+    with suppress(ApiError):
+        try:
+            request = api.read(read_json(body))
+            if isinstance(api, Counted):
+                return length_of(target, request) > 0
+            parameters_of(request, target, prompt_of(target, request))
+            return True
+        except RequestError as error:
+            api.named(not_asked(error))
+    return False
+
+
+def grown(value: Any, filler: str, size: int) -> Any:
+    """Grow ``value`` into a similar string, list or object of about ``size`` bytes."""
+    if isinstance(value, str):
+        return value + filler * (size // len(filler))
+    times = size // (len(json.dumps(value)) + 8)
+    if isinstance(value, list):
+        return [item for item in value for _ in range(times)] if filler == " " else value * times
+    return {**value, **{f"{name}{number}": item for name, item in value.items() for number in range(times)}}
+
+
+def all_growths() -> list[tuple[str, Place, Any, str]]:
+    return [
+        (name, place, value, filler)
+        for name, (path, body) in BODIES.items()
+        for place, value in places(body)
+        if path in APIS and isinstance(value, str | list | dict)
+        for filler in (FILLERS if place[-1:] and place[-1] in PARSED else FILLERS[: 1 + isinstance(value, list)])
+    ]
+
+
+def calls(work: Callable[[], object]) -> float:
+    """Count function calls and generator steps, which do not depend on the machine."""
+    with cProfile.Profile() as profile:
+        work()
+    return sum(entry.callcount for entry in profile.getstats())
+
+
+def memory(work: Callable[[], object]) -> float:
+    tracemalloc.start()
+    try:
+        work()
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+def seconds(work: Callable[[], object]) -> float:
+    """Return the minimum CPU time of several runs. Call counts miss work in regular expressions and libraries."""
+    found = []
+    for _ in range(3):
+        begin = time.process_time()
+        work()
+        found.append(time.process_time() - begin)
+        if found[-1] < 0.02:
+            break
+    return min(found)
+
+
+def grow(target: Target, growths: list[tuple[str, Place, Any, str]], size: int, meters: dict[Meter, float]) -> None:
+    """``meters`` maps each cost measure to its noise floor."""
+    faults = []
+    for name, place, value, filler in growths:
+        path, body = BODIES[name]
+        small, large = (json.dumps(changed(body, place, grown(value, filler, each))) for each in (size, 10 * size))
+        for meter, little in meters.items() if len(large) <= MAX_BODY else ():
+            more = meter(work := partial(prepare, target, path, large.encode()))
+            if meter is seconds and little < more < 1 and not work():
+                continue  # It is refused within a second.
+            if more > little and more > 15 * (less := meter(partial(prepare, target, path, small.encode()))):
+                faults.append(f"{name} {place} with {filler!r}: {meter.__name__} {less:g}, then {more:g}")
+    assert not faults, "\n".join(faults)
+
+
+@pytest.mark.slow
+def test_some_fields_cost_no_more_than_their_size(model: str) -> None:
+    seed = 1
+    print("seed", seed)
+    growths = all_growths()
+    lists = [each for each in growths if isinstance(each[2], list) and len(each[1]) == 1]
+    target = Target("parrot", Vocabulary(model), 1 << 17, True, "engine")
+    grow(target, [*lists, *random.Random(seed).sample(growths, 20)], 2000, {calls: 20_000, memory: 1e6})
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize(("size", "context"), [(10_000, 1 << 17), (100_000, ROOM)])
+def test_no_field_costs_more_than_its_size(model: str, size: int, context: int) -> None:
+    grow(Target("parrot", Vocabulary(model), context, True, "engine"), all_growths(), size, {seconds: 0.1, memory: 1e7})

@@ -1,0 +1,48 @@
+"""Multiple choices for one request."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import openai
+import pytest
+
+from reference_nodes.http._errors import ApiError
+from reference_nodes.http.requests import read_chat
+from tests.http.test_http import MESSAGES, client_of, said, served
+from tests.support.live_nodes import TARGET, Town, in_trio
+
+ASKED: Any = {"model": TARGET, "messages": MESSAGES, "max_tokens": 20, "temperature": 0.8, "seed": 5, "n": 3}
+WANTED = [said(20, 0.8, seed) for seed in (5, 6, 7)]
+
+
+@in_trio
+async def test_each_answer_has_a_seed_of_its_own(tmp_path: Path) -> None:
+    async with served(Town.found(tmp_path)) as (_, side), client_of(side) as client:
+        whole = await client.chat.completions.create(**ASKED)
+        assert [choice.message.content for choice in whole.choices] == WANTED
+        assert [choice.index for choice in whole.choices] == [0, 1, 2]
+        assert whole.usage is not None and whole.usage.completion_tokens == 60
+        assert whole.usage.total_tokens == whole.usage.prompt_tokens + 60
+        texts, ids, usage = ["", "", ""], set(), None
+        async for chunk in await client.chat.completions.create(
+            **ASKED, stream=True, stream_options={"include_usage": True}
+        ):
+            ids.add(chunk.id)
+            usage = chunk.usage
+            for choice in chunk.choices:
+                texts[choice.index] += choice.delta.content or ""
+        assert texts == WANTED and len(ids) == 1
+        assert usage is not None and usage.total_tokens == whole.usage.total_tokens
+        with pytest.raises(openai.BadRequestError, match="holds"):
+            await client.chat.completions.create(**{**ASKED, "messages": [{"role": "user", "content": "a" * 99999}]})
+        with pytest.raises(openai.BadRequestError, match="can only be 1 on this endpoint"):
+            await client.responses.create(model=TARGET, input="Hi", extra_body={"n": 2})
+
+
+@pytest.mark.parametrize(("fields", "param"), [({"n": 9}, "n"), ({"n": 0}, "n"), ({"n": 2, "best_of": 4}, "best_of")])
+def test_numbers_that_make_no_sense(fields: dict[str, int], param: str) -> None:
+    with pytest.raises(ApiError) as caught:
+        read_chat({"messages": MESSAGES, **fields})
+    assert caught.value.param == param

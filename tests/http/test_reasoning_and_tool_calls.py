@@ -1,0 +1,299 @@
+"""Reasoning ("thoughts") and tool calls in each model family's format, through all four APIs' official clients."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import anthropic
+import httpx
+import ollama
+import openai
+import pytest
+
+from reference_nodes.http import _generation
+from tests.support.families import DONE, FAMILIES, STRANGE, Actor, Family, acting
+from tests.support.random_responses import QUESTION, sample
+
+Read = tuple[str, str, list[tuple[str, Any]]]
+"""(reasoning, content, tool calls)."""
+USUAL = ("Qwen 3.5", "gpt-oss")
+"""The families of the default tests; `tests/nodes/text/test_output_formats.py` reads all of them without HTTP."""
+WRITE = {"name": "write", "parameters": {"type": "object", "properties": {"text": {"type": "string"}}}}
+CHAT = {"messages": [QUESTION], "tools": [{"type": "function", "function": WRITE}]}
+MESSAGES = {"messages": [QUESTION], "tools": [{"name": "write", "input_schema": WRITE["parameters"]}]}
+RESPONSES = {"input": [QUESTION], "tools": [{"type": "function", **WRITE}]}
+CALL = "<tool_call>\n<function=write>\n<parameter=text>\nOnce upon a time\n</parameter>\n</function>\n</tool_call>"
+
+
+@dataclass
+class Clients:
+    actor: Actor
+    http: httpx.Client
+
+    def post(self, path: str, body: dict[str, Any], **more: Any) -> Any:
+        return self.http.post(path, json={"stream": False, **body, **more}).raise_for_status().json()
+
+    def events(self, path: str, body: dict[str, Any], **more: Any) -> list[Any]:
+        lines = self.http.post(path, json={**body, **more, "stream": True}).raise_for_status().text.split("\n")
+        return [json.loads(line.removeprefix("data: ")) for line in lines if line.startswith(("{", "data: {"))]
+
+    def __post_init__(self) -> None:
+        address = str(self.http.base_url)
+        self.openai = openai.OpenAI(base_url=f"{address}/v1", api_key="none")
+        self.anthropic = anthropic.Anthropic(base_url=address, api_key="none")
+        self.ollama = ollama.Client(host=address)
+
+
+@contextmanager
+def clients_of(folder: Path, family: Family) -> Iterator[Clients]:
+    with acting(folder, family) as actor, httpx.Client(base_url=actor.side.address, timeout=120) as http:
+        yield Clients(actor, http)
+
+
+@pytest.fixture(scope="module")
+def qwen(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clients]:
+    with clients_of(tmp_path_factory.mktemp("qwen"), FAMILIES["Qwen 3.5"]) as clients:
+        yield clients
+
+
+# ---------------------------------------------------------------- responses as each client parses them
+
+
+def by_chat(clients: Clients, tools: list[Any], stream: bool) -> Read:
+    asked: Any = {"model": "m", "messages": [QUESTION], "tools": tools}
+    if stream:
+        state = openai.lib.streaming.chat.ChatCompletionStreamState()
+        for chunk in clients.openai.chat.completions.create(**asked, stream=True):
+            state.handle_chunk(chunk)
+        choice: Any = state.current_completion_snapshot.choices[0]
+    else:
+        choice = clients.openai.chat.completions.create(**asked).choices[0]
+    calls = [(call.function.name, json.loads(call.function.arguments)) for call in choice.message.tool_calls or ()]
+    assert choice.finish_reason == ("tool_calls" if calls else "stop")
+    return getattr(choice.message, "reasoning_content", ""), choice.message.content or "", calls
+
+
+def by_responses(clients: Clients, tools: list[Any], stream: bool) -> Read:
+    asked: Any = {"model": "m", "input": [QUESTION], "tools": [{"type": "function", **t["function"]} for t in tools]}
+    if stream:
+        with clients.openai.responses.stream(**asked) as events:
+            pieces = "".join(event.delta for event in events if event.type == "response.function_call_arguments.delta")
+            response: Any = events.get_final_response()
+        assert pieces == "".join(item.arguments for item in response.output if item.type == "function_call")
+    else:
+        response = clients.openai.responses.create(**asked)
+    thought = "".join(item.content[0].text for item in response.output if item.type == "reasoning")
+    assert bool(thought) == bool(response.usage.output_tokens_details.reasoning_tokens)
+    calls = [(item.name, json.loads(item.arguments)) for item in response.output if item.type == "function_call"]
+    return thought, response.output_text, calls
+
+
+def by_messages(clients: Clients, tools: list[Any], stream: bool) -> Read:
+    offered = [{"name": tool["function"]["name"], "input_schema": tool["function"]["parameters"]} for tool in tools]
+    asked: Any = {"model": "m", "messages": [QUESTION], "tools": offered, "max_tokens": 2000}
+    asked["thinking"] = {"type": "adaptive"}
+    if stream:
+        with clients.anthropic.messages.stream(**asked) as events:
+            blocks: Any = events.get_final_message().content
+    else:
+        blocks = clients.anthropic.messages.create(**asked).content
+    thought, text = ("".join(getattr(block, kind, "") for block in blocks) for kind in ("thinking", "text"))
+    return thought, text, [(block.name, block.input) for block in blocks if block.type == "tool_use"]
+
+
+def by_ollama(clients: Clients, tools: list[Any], stream: bool) -> Read:
+    # The client would strip `anyOf` and `maxLength` from the tools, so it only parses the response here.
+    body = {"messages": [QUESTION], "tools": tools}
+    lines = clients.events("/api/chat", body) if stream else [clients.post("/api/chat", body)]
+    said = [ollama.ChatResponse(**line).message for line in lines]
+    calls = [(call.function.name, call.function.arguments) for each in said for call in each.tool_calls or ()]
+    return "".join(each.thinking or "" for each in said), "".join(each.content or "" for each in said), calls
+
+
+APIS: tuple[Callable[[Clients, list[Any], bool], Read], ...] = (by_chat, by_responses, by_messages, by_ollama)
+
+
+def read_back(folder: Path, name: str, seeds: range) -> None:
+    with clients_of(folder, FAMILIES[name]) as clients:
+        for seed in seeds:
+            chance = random.Random(seed)
+            said = sample(FAMILIES[name], chance, demanded=seed % 2 == 0)
+            for api in APIS:
+                for stream in (False, True):
+                    clients.actor.will_say(said.written(clients.actor.vocabulary), chance)
+                    read = api(clients, said.tools, stream)
+                    assert read == (said.thought, said.words, said.calls), (seed, api.__name__, stream)
+
+
+@pytest.mark.usual("Qwen 3.5")
+@pytest.mark.parametrize("name", [pytest.param(n, marks=() if n in USUAL else pytest.mark.slow) for n in FAMILIES])
+def test_a_random_answer_is_read_back_through_all_apis(tmp_path: Path, name: str) -> None:
+    read_back(tmp_path, name, range(1, 3))
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("name", FAMILIES)
+def test_many_random_answers_are_read_back_through_all_apis(tmp_path: Path, name: str) -> None:
+    read_back(tmp_path, name, range(3, 23))
+
+
+# ---------------------------------------------------------------- reasoning
+
+
+def test_a_call_that_is_only_thought_of_is_never_delivered(qwen: Clients) -> None:
+    qwen.actor.will_say(f"I could: {CALL}</think>\n\nNo.{DONE}")
+    assert [api(qwen, CHAT["tools"], True) for api in APIS] == [(f"I could: {CALL}", "No.", [])] * 4
+
+
+def test_a_thought_without_its_opening_tag_is_no_text(tmp_path: Path) -> None:
+    with clients_of(tmp_path, replace(FAMILIES["Qwen 3"], opened="{{ '' if enable_thinking }}")) as clients:
+        clients.actor.will_say(f"Hm.</think>Yes, it will.{DONE}")
+        assert [api(clients, CHAT["tools"], False) for api in APIS] == [("Hm.", "Yes, it will.", [])] * 4
+
+        def texts(**more: Any) -> list[str]:
+            deltas = (event["choices"][0]["delta"] for event in clients.events("/v1/chat/completions", CHAT, **more))
+            return [delta["content"] for delta in deltas if delta.get("content")]
+
+        assert "".join(texts(enable_thinking=True)) == "Yes, it will."
+        clients.actor.will_say(f"Yes, it will.{DONE}")
+        assert len(texts()) > 1, "an answer without a thought is still streamed"
+
+        tokens = clients.actor.will_say(f"Yes, it will.{' Again.' * 20}{DONE}")
+        usage = clients.post("/v1/chat/completions", CHAT, stop=",")["usage"]
+        assert usage["completion_tokens"] <= len("Yes,") < len(tokens), "a stop string still ends the generation"
+
+
+def test_a_stop_string_ends_the_text_and_neither_thought_nor_call(qwen: Clients) -> None:
+    qwen.actor.will_say(f"One time.</think>{CALL}So. In time.{DONE}")
+    message = qwen.post("/v1/chat/completions", CHAT, stop=" time")["choices"][0]["message"]
+    assert (message["reasoning_content"], message["content"]) == ("One time.", "So. In")
+    assert message["tool_calls"][0]["function"]["arguments"] == '{"text": "Once upon a time"}'
+
+
+def test_a_special_token_is_a_stop_string_and_no_text(qwen: Clients) -> None:
+    qwen.actor.will_say(f"a + b<|turn|>other{DONE}")
+    texts = [
+        qwen.post("/v1/completions", {"prompt": "x", "max_tokens": 99}, stop=stop)["choices"][0]["text"]
+        for stop in ("<|turn|>", "<|turn|>x", "turn")
+    ]
+    assert texts == ["a + b", "a + bother", "a + bother"]
+
+
+def test_thoughts_stay_in_the_text_for_who_asks(qwen: Clients) -> None:
+    qwen.actor.will_say(f"Hm {CALL}\n</think>\n\nYes.{DONE}")
+    body = {**CHAT, "reasoning_format": "none"}
+    whole = qwen.post("/v1/chat/completions", body)["choices"][0]["message"]
+    assert whole == {"role": "assistant", "content": f"<think>\nHm {CALL}\n</think>\n\nYes.", "refusal": None}
+    deltas = [event["choices"][0]["delta"] for event in qwen.events("/v1/chat/completions", body)]
+    assert "".join(delta.get("content", "") for delta in deltas) == whole["content"]
+
+
+def test_an_answer_that_fits_has_its_thought_apart_and_logprobs_of_its_text(qwen: Clients) -> None:
+    qwen.actor.will_say(f"Hm.</think>true{DONE}")
+    choice = qwen.post("/v1/chat/completions", CHAT, tools=None, json_schema={"const": True}, logprobs=True)["choices"][
+        0
+    ]
+    assert (choice["message"]["reasoning_content"], choice["message"]["content"]) == ("Hm.", "true")
+    assert "".join(each["token"] for each in choice["logprobs"]["content"]).endswith("true")
+    assert len(choice["logprobs"]["content"]) <= 4
+
+
+# ---------------------------------------------------------------- calls
+
+
+def test_arguments_come_while_they_are_written(qwen: Clients) -> None:
+    qwen.actor.will_say(f"</think>{CALL}{DONE}")
+    chat, messages, responses = (
+        {**body, "tools": [{**tool, "eager_input_streaming": True}]}
+        for body, tool in ((CHAT, WRITE), (MESSAGES, *MESSAGES["tools"]), (RESPONSES, *RESPONSES["tools"]))
+    )
+    chunks = [event["choices"][0]["delta"] for event in qwen.events("/v1/chat/completions", chat)]
+    for pieces in (
+        [call["function"]["arguments"] for delta in chunks for call in delta.get("tool_calls", ())],
+        [
+            event.get("delta", {}).get("partial_json", "")
+            for event in qwen.events("/v1/messages", messages, max_tokens=999)
+        ],
+        [event.get("delta", "") for event in qwen.events("/v1/responses", responses)],
+    ):
+        assert "".join(pieces) == '{"text": "Once upon a time"}' and not any("upon a time" in each for each in pieces)
+
+
+def test_a_malformed_call_is_text_in_every_stream(qwen: Clients) -> None:
+    call = CALL.replace("</function>", "x\n</parameter>\n</function>")
+    qwen.actor.will_say(f"Hm.</think>{call}{DONE}")
+    assert [api(qwen, CHAT["tools"], True) for api in APIS] == [("Hm.", call, [])] * 4
+
+
+def test_a_stream_shows_life_while_nothing_of_a_call_can_be_sent(
+    qwen: Clients, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Longer than one token takes, and much shorter than the whole response.
+    monkeypatch.setattr(_generation, "QUIET_SECONDS", 0.002)
+    qwen.actor.will_say(f"Hm.</think>{CALL.replace('time', 'time ' * 100)}{DONE}")
+    said = [line["message"] for line in qwen.events("/api/chat", CHAT)]
+    last_thought = max(number for number, each in enumerate(said) if "thinking" in each)
+    assert said[last_thought + 1] == {"role": "assistant", "content": ""} and "tool_calls" in said[-2]
+
+
+def test_arguments_stay_as_they_were_written(qwen: Clients) -> None:
+    written = '{"limit":1e999,\n "city": "Tromsø", "pi": 3.14159265358979323846}'
+    qwen.actor.will_say(f'</think><tool_call>{{"name": "write", "arguments": {written}}}</tool_call>{DONE}')
+    (call,) = qwen.post("/v1/chat/completions", CHAT)["choices"][0]["message"]["tool_calls"]
+    assert call["function"]["arguments"] == written
+    for path, body in (("/v1/messages", {**MESSAGES, "max_tokens": 999}), ("/api/chat", {**CHAT, "stream": False})):
+        assert written.replace("\n", " ") in qwen.http.post(path, json=body).text
+
+
+def test_a_call_that_is_cut_is_neither_text_nor_whole(qwen: Clients) -> None:
+    begun = f"</think>I look.\n{CALL[: CALL.index(' a time')]}"
+    most = len(qwen.actor.will_say(begun))
+    choice = qwen.post("/v1/chat/completions", CHAT, max_tokens=most)["choices"][0]
+    assert (choice["finish_reason"], choice["message"]["content"]) == ("length", "I look.\n")
+    assert choice["message"]["tool_calls"][0]["function"]["arguments"] == '{"text": "Once upon'
+    message = qwen.post("/v1/messages", MESSAGES, max_tokens=most)
+    assert (message["stop_reason"], message["content"]) == ("max_tokens", [{"type": "text", "text": "I look.\n"}])
+    assert "tool_calls" not in qwen.post("/api/chat", CHAT, options={"num_predict": most})["message"]
+    whole = qwen.post("/v1/responses", RESPONSES, max_output_tokens=most)
+    for response in (whole, qwen.events("/v1/responses", RESPONSES, max_output_tokens=most)[-1]["response"]):
+        assert (response["output"][-1]["type"], response["output"][-1]["status"]) == ("function_call", "incomplete")
+
+
+def test_a_form_that_is_not_understood_is_named_in_the_header(tmp_path: Path, qwen: Clients) -> None:
+    with clients_of(tmp_path, STRANGE) as strange:
+        for clients in (strange, qwen):
+            clients.actor.will_say(f"CALL write WITH {{}}{DONE}")
+        headers = [each.http.post("/v1/chat/completions", json=CHAT).headers for each in (strange, qwen)]
+        assert [each.get("dsdp-ignored") for each in headers] == ["tool_calls", None]
+
+
+def test_messages_omit_reasoning_that_was_not_requested(qwen: Clients) -> None:
+    qwen.actor.will_say(f"<think>Hm.</think>Yes.{DONE}")
+    body: Any = {"model": "m", "messages": [QUESTION], "max_tokens": 99}
+    with qwen.anthropic.messages.stream(**body) as events:
+        streamed = events.get_final_message()
+    for message in (streamed, qwen.anthropic.messages.create(**body)):
+        assert [block.text for block in message.content] == ["Yes."]
+
+
+@pytest.mark.parametrize(
+    ("tool", "expected"),
+    [
+        ({"type": "custom", "name": "patch"}, {"type": "custom_tool_call", "name": "patch", "input": "a\nb"}),
+        ({"type": "tool_search", "execution": "client"}, {"type": "tool_search_call", "arguments": {"input": "a\nb"}}),
+    ],
+)
+def test_responses_return_a_call_in_its_tools_type(qwen: Clients, tool: Any, expected: dict[str, Any]) -> None:
+    call = json.dumps({"name": tool.get("name", "tool_search"), "arguments": {"input": "a\nb"}})
+    qwen.actor.will_say(f"</think><tool_call>{call}</tool_call>{DONE}")
+    body: Any = {"model": "m", "input": [QUESTION], "tools": [tool]}
+    with qwen.openai.responses.stream(**body) as events:
+        streamed = events.get_final_response()
+    for response in (streamed, qwen.openai.responses.create(**body)):
+        assert {name: getattr(response.output[-1], name) for name in expected} == expected

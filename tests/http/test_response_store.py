@@ -1,0 +1,136 @@
+"""The web UI's response store: expiry of unread responses, and retention limits."""
+
+from __future__ import annotations
+
+import functools
+import gc
+import weakref
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+
+from reference_nodes.http._errors import ApiError
+from reference_nodes.http.chat._response_buffer import ResponseBuffer
+from reference_nodes.http.chat._response_store import MAX_RESPONSES, UNREAD_SECONDS, ResponseStore
+from tests.support.live_nodes import in_trio
+
+
+def at_once(test: Callable[[], Awaitable[None]]) -> Callable[[], None]:
+    """Run a test on an auto-advancing mock clock."""
+
+    @functools.wraps(test)
+    def run() -> None:
+        trio.run(test, clock=trio.testing.MockClock(autojump_threshold=0))
+
+    return run
+
+
+class Node:
+    """A stub with only what the response store needs from a node."""
+
+    def __init__(self, nursery: trio.Nursery) -> None:
+        self.nursery = nursery
+
+
+async def begin(kept: ResponseStore) -> ResponseBuffer:
+    heard = ResponseBuffer()
+    kept.begin(heard, trio.sleep_forever)
+    await trio.testing.wait_all_tasks_blocked()
+    return heard
+
+
+@at_once
+async def test_an_answer_is_forgotten_when_nobody_reads_it() -> None:
+    async with trio.open_nursery() as nursery:
+        kept = ResponseStore(Node(nursery))  # type: ignore[arg-type]
+        heard, read = await begin(kept), await begin(kept)
+
+        async def listen() -> None:
+            async for _ in read.events(1e9):
+                pass
+
+        nursery.start_soon(listen)
+        await trio.sleep(0.9 * UNREAD_SECONDS)
+        assert kept.find(heard.name) is heard
+        await trio.sleep(0.3 * UNREAD_SECONDS)
+        with pytest.raises(ApiError, match="was not read for") as found:
+            kept.find(heard.name)
+        assert found.value.status == 404 and heard.over and kept.find(read.name) is read
+        nursery.cancel_scope.cancel()
+
+
+@at_once
+async def test_there_are_not_more_than_so_many() -> None:
+    async with trio.open_nursery() as nursery:
+        kept = ResponseStore(Node(nursery))  # type: ignore[arg-type]
+        first = await begin(kept)
+        await trio.sleep(1)
+        others = [await begin(kept) for _ in range(MAX_RESPONSES)]
+        await trio.testing.wait_all_tasks_blocked()
+        with pytest.raises(ApiError):
+            kept.find(first.name)
+        assert all(kept.find(each.name) for each in others)
+        nursery.cancel_scope.cancel()
+
+
+@at_once
+async def test_many_at_the_same_moment_each_make_room() -> None:
+    async with trio.open_nursery() as nursery:
+        kept, asked = ResponseStore(Node(nursery)), [ResponseBuffer() for _ in range(3 * MAX_RESPONSES)]  # type: ignore[arg-type]
+        with asked[0].seat():
+            for heard in asked:
+                kept.begin(heard, trio.sleep_forever)
+        await trio.testing.wait_all_tasks_blocked()
+        assert sum(not heard.over for heard in asked) == MAX_RESPONSES and not asked[0].over
+        nursery.cancel_scope.cancel()
+
+
+@at_once
+async def test_an_answer_that_is_over_does_not_keep_its_request() -> None:
+    class Work:
+        async def __call__(self) -> None:
+            raise ApiError(400, "No.")
+
+    async with trio.open_nursery() as nursery:
+        kept, heard, work = ResponseStore(Node(nursery)), ResponseBuffer(), Work()  # type: ignore[arg-type]
+        kept.begin(heard, work)
+        alive = weakref.ref(work)
+        del work
+        await trio.testing.wait_all_tasks_blocked()
+        gc.collect()
+        assert kept.find(heard.name).over and alive() is None
+        nursery.cancel_scope.cancel()
+
+
+@in_trio
+async def test_each_reader_gets_all_of_it() -> None:
+    heard = ResponseBuffer()
+    got: dict[str, list[Any]] = {"early": [], "late": []}
+
+    async def listen(who: str) -> None:
+        with pytest.raises(ApiError, match="lost"):
+            async for event in heard.events(1e9):
+                got[who].append(event)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(listen, "early")
+        for number, text in enumerate(("One *wor", "d* and\n\n", "- more")):
+            await trio.testing.wait_all_tasks_blocked()
+            await heard.say([(text, "abc" if number else None)], number + 1, number)
+        nursery.start_soon(listen, "late")
+        await trio.testing.wait_all_tasks_blocked()
+        heard.end(ApiError(502, "It was lost."))
+
+    def whole(events: list[Any]) -> tuple[str, list[Any]]:
+        units: list[Any] = []
+        for event in events:
+            first, changed = event["units"]
+            units[first:] = changed
+        return "".join(text for event in events for text, _ in event["pieces"]), units
+
+    assert len(got["early"]) == 3 and len(got["late"]) == 1
+    assert whole(got["early"]) == whole(got["late"]) and whole(got["late"])[0] == "One *word* and\n\n- more"
+    assert got["late"][0]["pieces"] == [("One *wor", None), ("d* and\n\n- more", "abc")]

@@ -1,0 +1,88 @@
+"""Run the commands that `dsdp sim plan` prints on freshly installed machines."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from dsdplab.simulator.plan._deployment_spec import ready
+from reference_nodes.cli.main import main
+from tests.lan.lan import namespaces_fault
+from tests.lan.namespaces import open_namespaces
+from tests.lan.terminals import Machines
+from tests.lan.test_printed import newest
+from tests.support.live_nodes import TARGET, drafter
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
+]
+SLOW_TARGET = f"{TARGET}@30,0.5,0.5"
+WISHES = f"""
+duration = 4.0
+goal = "latency"
+model = {{name = "{SLOW_TARGET}", memory = 1.0, layers = 8, draft_model = "{drafter(1)}"}}
+device.card = {{kind = "affine", base = 0.030, per_row = 0.0005, per_prefill = 0.0005}}
+device.draft = {{kind = "affine", base = 0.002}}
+machine = [
+    {{name = "card", memory = 8.0, target = "card"}},
+    {{name = "desk", memory = 1.0, drafter = "draft", asks = true}},
+    {{name = "gate", memory = 0.0, asks = true}},
+]
+link = [{{between = ["desk", "card"], rtt = 0.001}}, {{between = ["gate", "card"], rtt = 0.001}}]
+workload = {{kind = "closed", clients = 2, prompt = 10, output = 40}}
+acceptance.default = {{kind = "iid", rates = [0.8]}}
+"""
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[Machines]:
+    with open_namespaces(("card-0", "desk-0", "gate-0"), None) as lan, contextlib.ExitStack() as stack:
+        yield Machines(lan, tmp_path, stack)
+
+
+def test_the_commands_of_a_plan_start_what_was_planned(
+    machines: Machines, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = tmp_path / "wishes.toml"
+    path.write_text(WISHES, encoding="utf-8")
+    assert main(["sim", "plan", str(path)]) == 0
+    printed = capsys.readouterr().out
+    typed = [line.split(maxsplit=1) for line in printed.splitlines() if "  dsdp " in line]
+    assert [machine for machine, _ in typed] == ["card-0", "desk-0", "gate-0"], printed
+    first = machines.type(*typed[0])
+    token = newest(first)
+    second = machines.type(typed[1][0], typed[1][1].replace("TOKEN", token()))
+    first.shows(r"linked .*drafter")
+    second.shows(r"this machine +drafter")
+    machines.type(typed[2][0], typed[2][1].replace("TOKEN", token())).ends()
+    for machine in ("desk-0", "gate-0"):
+        answer = json.loads(machines.type(machine, f"dsdp run hi -m {SLOW_TARGET} -n 40 --json").ends())
+        assert answer["tokens"] == 40 and answer["accepted"] > 0, answer
+
+
+@pytest.mark.parametrize("name", ready())
+def test_the_commands_of_ready_plans_start_them(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """As printed, but with TM-1 in place of their models, which no namespace can fetch."""
+    assert main(["sim", "plan", name]) == 0
+    printed = re.sub(r"--model \S+", f"--model {SLOW_TARGET}", capsys.readouterr().out)
+    printed = re.sub(r"--roles drafter.*", f"--roles drafter --draft-model {drafter(1)}", printed)
+    typed = dict(re.findall(r"^(\S+) +(dsdp .*)$", printed, re.MULTILINE))
+    (asking,) = re.findall(r"`dsdp chat` on (\S+) asks", printed)
+    with open_namespaces(tuple(typed), None) as lan, contextlib.ExitStack() as stack:
+        machines, (first, *others) = Machines(lan, tmp_path, stack), typed.items()
+        token = newest(machines.type(*first))
+        for machine, command in others:
+            terminal = machines.type(machine, command.replace("TOKEN", token()))
+            if "--roles drafter" in command:
+                terminal.shows(r"this machine +drafter")
+            else:
+                terminal.ends()
+        answer = json.loads(machines.type(asking, f"dsdp run hi -m {SLOW_TARGET} -n 40 --json").ends())
+    assert answer["tokens"] == 40, answer
+    assert answer["accepted"] > 0 or "--roles drafter" not in printed, answer

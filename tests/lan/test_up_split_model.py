@@ -1,0 +1,98 @@
+"""Splitting a model that is too large for each of three machines: the output of `dsdp up`, and an HTTP response.
+
+``make slow ARGS=tests/lan/test_up_split_model.py`` runs it with a small model, and with SmolLM2-1.7B-Instruct from the
+local cache. Where possible, a cgroup limits each machine's memory to half of the model.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from dsdpmodels.files._hub.cache import HubName, snapshot
+from tests.lan.fresh_machines import Beginners
+from tests.lan.lan import namespaces_fault
+from tests.lan.namespaces import open_namespaces
+from tests.lan.terminals import Terminal
+from tests.support.scripted_model import make_heavy, write_parrot
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
+]
+MACHINES = ("one", "two", "three")
+HEAVY, LAYERS, WIDE = "acme/heavy", 6, 160_000
+"""Its layers take 61 MB each."""
+LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
+RELATIVES = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
+PIECES = [f" word{number}" for number in range(40)]
+"""More tokens than `dsdp up` generates to evaluate draft models, so none repeats and `ngram` predicts none."""
+TOKENS = 30
+LOADED = 1200.0
+"""Timeout in seconds for downloading and loading several gigabytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Joined:
+    """Three machines on which `dsdp up` runs."""
+
+    machines: Beginners
+    terminals: Sequence[Terminal]
+    model: str
+
+    def ask(self) -> str:
+        """Request a response over HTTP."""
+        api = self.terminals[0].shows(r"API +(http\S+)")
+        return self.machines.ask("one", api, self.model, TOKENS)[0]
+
+
+@contextlib.contextmanager
+def joined(folder: Path, model: str, served: str, memory: int, last: str = "") -> Iterator[Joined]:
+    """Start one machine, and join two more with the command that it prints.
+
+    :param served: the name under which the model is served.
+    :param memory: bytes per machine.
+    :param last: options for the third machine.
+    """
+    with contextlib.ExitStack() as stack:
+        stack.callback(shutil.rmtree, folder, ignore_errors=True)  # gigabytes; pytest would keep them for three runs
+        lan = stack.enter_context(open_namespaces(MACHINES, None))
+        machines = Beginners(lan, folder, stack, dict.fromkeys(MACHINES, memory))
+        machines.serve_hub(folder / "hub", stack)
+        first = machines.type("one", f"dsdp up --model {model}")
+        first.shows("it can hold only layers 0 to .* once other machines load the rest", LOADED)
+        second = machines.type("two", first.shows(r"dsdp up dsdp-join-\S+"))
+        second.shows(f"reason .* lacked layers .* of {served}", LOADED)
+        first.shows(f"serves .*{served}", LOADED)
+        third = machines.type("three", first.shows(r"(?s)joined .*(dsdp up dsdp-join-\S+)") + last)
+        third.shows("reason", LOADED)
+        first.shows(r"linked .* at 10\.77\.0\.3:", LOADED)
+        yield Joined(machines, (first, second, third), served)
+
+
+def test_a_small_model(tmp_path: Path) -> None:
+    """The third machine has nothing to do, and takes over from the second one."""
+    write_parrot(tmp_path / "hub" / HEAVY, PIECES, endless=True)
+    make_heavy(tmp_path / "hub" / HEAVY, LAYERS, WIDE)
+    said = "".join(PIECES[:TOKENS]).strip()
+    with joined(tmp_path, HEAVY, HEAVY, 420_000_000, " --draft-model ngram") as three:
+        _, second, third = three.terminals
+        third.shows("reason .* holds layers 3 to 5 of the 6 .* on standby in case their machine leaves")
+        assert three.ask() == said
+        second.interrupt()
+        assert three.ask() == said
+
+
+@pytest.mark.skipif(snapshot(HubName(LARGE)) is None, reason=f"{LARGE} is not on this machine: dsdp pull {LARGE}")
+def test_a_model_that_gives_useful_answers(tmp_path: Path) -> None:
+    for name in (LARGE, *RELATIVES):
+        if (found := snapshot(HubName(name))) is not None:
+            (tmp_path / "hub" / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / "hub" / name).symlink_to(found)
+    with joined(tmp_path, LARGE, LARGE, 3_000_000_000) as three:
+        assert "scatter" in three.ask()

@@ -1,0 +1,116 @@
+"""A drafter's heads: which ids are candidates, and how exactly they are scored."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from dsdpmodels.base import ExpandRequest
+from dsdpmodels.files.hf_files import bf16_bits, from_bf16
+from dsdpmodels.files.models_store import ModelFiles
+from dsdpmodels.loading import load_draft
+from dsdpmodels.own.heads import Met, ShortHead, best_ids, common_ids
+from tests.support.tiny_llama import SMALL, write_model
+
+IDS = np.arange(0, 5000, 2, dtype=np.int32)
+MET = np.array([7, 4999, 12, 301], np.int32)  # 12 is listed
+
+
+class Rough:
+    """Logits of the shortlist with an error."""
+
+    def __init__(self, exact: np.ndarray) -> None:
+        rng = np.random.default_rng(1)
+        self._rows = (exact[:, IDS] + 0.1 * rng.standard_normal((len(exact), len(IDS)))).astype(np.float32)
+
+    def logits(self, hidden: np.ndarray) -> np.ndarray:
+        return self._rows
+
+
+def test_a_short_head_scores_the_best_and_what_was_met_exactly() -> None:
+    rng = np.random.default_rng(0)
+    weight = bf16_bits(rng.standard_normal((5000, 16)))
+    hidden = rng.standard_normal((2, 16)).astype(np.float32)
+    exact = hidden @ from_bf16(weight).T
+    head = ShortHead(Rough(exact), weight, IDS)  # type: ignore[arg-type]
+    for row, candidates in enumerate(head(hidden, [MET, MET[:0]])):
+        assert candidates.ids is not None and (np.diff(candidates.ids) > 0).all()
+        missed = {7, 301, 4999} if row == 0 else set()
+        assert {int(i) for i in candidates.ids if i % 2} == missed
+        assert len(candidates.ids) == ShortHead.CANDIDATES + len(missed)
+        best = IDS[np.argsort(-exact[row][IDS])[:12]]
+        sure = np.array([*best, *sorted(missed)], np.int32)
+        place = np.searchsorted(candidates.ids, sure)
+        assert np.array_equal(candidates.ids[place], sure)
+        np.testing.assert_allclose(candidates.logits[place], exact[row][sure], rtol=1e-5, atol=1e-6)
+
+
+def test_a_list_shorter_than_the_candidates_is_taken_whole() -> None:
+    weight = bf16_bits(np.random.default_rng(0).standard_normal((40, 16)))
+    hidden = np.ones((1, 16), np.float32)
+    exact = hidden @ from_bf16(weight).T
+
+    class Few:
+        def logits(self, states: np.ndarray) -> np.ndarray:
+            return exact[:, [3, 5]]
+
+    (found,) = ShortHead(Few(), weight, np.array([3, 5], np.int32))(hidden, [np.array([4], np.int32)])  # type: ignore[arg-type]
+    assert found.ids is not None and found.ids.tolist() == [3, 4, 5]
+    np.testing.assert_allclose(found.logits, exact[0, 3:6], rtol=1e-5)
+
+
+def test_met_holds_the_newest_distinct_ids() -> None:
+    met = Met()
+    assert sorted(met.follow([5, 9, 5])) == [5, 9]
+    assert sorted(met.follow([5, 9, 5, 11])) == [5, 9, 11]
+    assert sorted(met.follow([5, 9])) == [5, 9, 11]  # a rollback keeps the ids seen so far
+    assert sorted(met.follow([5, 9, 2])) == [2, 5, 9, 11]
+    long = [5, 9, 2, *range(100, 100 + Met.MOST)]
+    assert sorted(met.follow(long)) == list(range(100, 100 + Met.MOST))
+    assert sorted(met.follow([*long, 5])) == [5, *range(101, 100 + Met.MOST)]
+
+
+def test_common_ids_are_a_quarter_of_a_large_vocabulary() -> None:
+    assert len(common_ids(49152)) == 12288 and len(common_ids(5000)) == 4096
+    assert common_ids(512).tolist() == list(range(512))
+
+
+@pytest.mark.parametrize("size", [1, 20, 1024, 1025, 5000, 49152])
+@pytest.mark.parametrize("shape", ["random", "all equal", "ascending", "periodic", "ties"])
+def test_best_ids_are_those_of_a_sort(size: int, shape: str) -> None:
+    rng = np.random.default_rng(size)
+    row = rng.standard_normal(size).astype(np.float32)
+    if shape == "all equal":
+        row[:] = 1
+    elif shape == "ascending":
+        row.sort()
+    elif shape == "periodic":
+        row[::16] += 10
+    elif shape == "ties":
+        row = rng.choice(np.array([-np.inf, -1, -0.0, 0.0, 1e-40, np.inf], np.float32), size)
+    for count in {0, 1, min(size, 30), min(size, 1024), size // 2, size}:
+        ids = best_ids(row, count)
+        assert ids.dtype == np.int32 and len(ids) == count and (np.diff(ids) > 0).all()
+        assert np.array_equal(ids, np.sort(np.argsort(-row, kind="stable")[:count]))
+
+
+def test_best_ids_are_valid_for_any_bits():
+    for seed in range(200):
+        rng = np.random.default_rng(seed)
+        bits = rng.choice([0x7FFF_FFFF, 0xFFFF_FFFF, 0x8000_0000, *rng.integers(1 << 32, size=seed)], 300)
+        count = int(rng.integers(1, 300))
+        ids = best_ids(bits.astype(np.uint32).view(np.float32), count)
+        assert len(set(ids) & set(range(300))) == len(ids) == count, f"seed {seed}"
+
+
+def test_a_draft_model_has_all_ids_unless_it_is_a_copy_of_its_target(tmp_path: Path) -> None:
+    shape = SMALL | {"layers": 1, "vocab": 5000}
+    small, large = (write_model(tmp_path / str(layers), shape | {"layers": layers}) for layers in (1, 2))
+    rare = []
+    for target in (small, large):
+        draft = load_draft(ModelFiles("llama", "draft", small, "q4"), ModelFiles("llama", "target", target))
+        ((found,),) = draft.expand([ExpandRequest("s", (1, 2, 3))])
+        rare.append(bool((found.ids >= len(common_ids(5000))).any()))
+    assert rare == [False, True]

@@ -1,0 +1,149 @@
+"""A transformers model split across machines has the same logits as the unsplit model on the same hardware."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file, save_file
+
+from dsdplab.bench.random_models import write_random_model
+from dsdpmodels._engine_selection import TORCH
+from dsdpmodels.base import BadRequest, TreeRequest, UnsupportedModel, promises_bits
+from dsdpmodels.compute import Compute
+from dsdpmodels.files.layer_names import wanted
+from dsdpmodels.files.models_store import ModelError, ModelFiles, locate
+from dsdpmodels.loading import layers_of, load_head, load_stage, load_target
+from dsdproto.policy._layer_split import LayerRange
+from dsdproto.roles.layout import cut, fits
+from dsdproto.roles.work import (
+    LayersDone,
+    RowsGiven,
+    RowsWanted,
+    ScoreItem,
+    SeatWork,
+    VerifyDone,
+    VerifyWork,
+)
+from dsdproto.wire.messages import Sampling
+from reference_nodes.runtime._stage_loading import LoadedHead, LoadedStage, load_some
+from reference_nodes.runtime.executors import VerifyExecutor
+from tests.models.test_batch_invariance import campaign
+from tests.models.test_split_model import Group
+
+ONE = Compute(threads=1, engine=TORCH, cache_tokens=900, max_context=600)
+GREEDY = Sampling(method=0, temperature=0, top_k=0, top_p=65536, seed=1)
+KINDS = ["sliding_attention", "full_attention", "sliding_attention"]
+FAMILIES: dict[str, dict[str, Any]] = {
+    "gemma3_text": {"num_hidden_layers": 3, "layer_types": KINDS, "tie_word_embeddings": True},
+    "qwen3_moe": {},
+    "gpt2": {"n_layer": 3}, "gpt_oss": {"num_hidden_layers": 4}, "gemma2": {}, "llama": {}, "mixtral": {}, "phi3": {},
+}  # fmt: skip
+
+
+def group_of(files: ModelFiles, *cuts: int) -> Group:
+    return Group(files, cuts, layers_of(files), 900, compute=ONE)
+
+
+@pytest.mark.usual("qwen3_moe")
+@pytest.mark.parametrize("family", FAMILIES)
+def test_rows_are_those_of_the_whole_model(tmp_path: Path, family: str) -> None:
+    """Windows, tied embeddings, scaled ones, experts: chains and trees of several sessions."""
+    files = locate(str(write_random_model(family, tmp_path, **FAMILIES[family])))
+    whole, group = load_target(files, compute=ONE), group_of(files, 1)
+    assert campaign(group.target, whole, seed=1, rounds=2, largest=4, longest=40) > 4  # type: ignore[arg-type]
+    assert not group.target.profile.identical and whole.profile.identical, "other machines may have other kernels"
+    digests = group.stages[0].held.digests
+    again = group.head.target(digests, 1, *group.room, group.ask)
+    assert group.target.profile != again.profile, "nobody else goes on with its texts"
+
+
+@pytest.mark.slow
+def test_three_machines_one_of_which_is_replaced(tmp_path: Path) -> None:
+    files = locate(str(write_random_model("qwen3", tmp_path, num_hidden_layers=4)))
+    whole, group = load_target(files, compute=ONE), group_of(files, 1, 2)
+    prompt = np.random.default_rng(2).integers(0, 500, 70).tolist()
+    for lost in (set(), {0}, {1}):
+        prompt += [5, 6]
+        group.lost = set(lost)
+        ours, theirs = (target.score([TreeRequest("s", prompt, [7, 8], [0, 0])])[0] for target in (group.target, whole))
+        assert all(ours.row(node).tobytes() == theirs.row(node).tobytes() for node in range(3))
+
+
+@pytest.mark.slow
+def test_a_part_reads_its_own_tensors_alone(tmp_path: Path) -> None:
+    folder = write_random_model("llama", tmp_path / "whole", num_hidden_layers=4, tie_word_embeddings=True)
+    expected = load_target(locate(str(folder)), compute=ONE)
+    head = load_head(locate(str(without_others(folder, tmp_path / "head", range(2)))), 2, ONE)
+    stage = load_stage(locate(str(without_others(folder, tmp_path / "stage", range(2, 4)))), range(2, 4), ONE)
+    assert head.held.text == stage.held.text and len(stage.held.digests) == 2
+    model: Any = stage._model  # type: ignore[attr-defined]
+    size, layer = (sum(each.numel() for each in part.parameters()) for part in (model._head, model._own[2]))
+    assert size < 2.8 * layer, "no embedding of the model's, no other layer"
+    group = group_of(locate(str(folder)), 2)
+    group.stages = [stage]
+    target = head.target(stage.held.digests, 1, *group.room, group.ask)
+    stage.make_room(*group.room)
+    request = TreeRequest("s", [1, 2, 3])
+    assert target.score([request])[0].row(0).tobytes() == expected.score([request])[0].row(0).tobytes()
+
+
+def without_others(model: Path, copy: Path, part: range) -> Path:
+    """Copy the model, and zero every tensor that the layer range does not need."""
+    shutil.copytree(model, copy)
+    tensors = load_file(model / "model.safetensors")
+    kept = {name: value if wanted(name, part) else np.zeros_like(value) for name, value in tensors.items()}
+    save_file(kept, copy / "model.safetensors", {"format": "pt"})
+    return copy
+
+
+@pytest.mark.slow
+def test_what_cannot_be_cut_is_refused(tmp_path: Path) -> None:
+    files = locate(str(write_random_model("llama", tmp_path)))
+    with pytest.raises(ModelError, match=r"llama\.cpp was chosen"):
+        load_stage(files, range(1, 2), Compute(engine="llama.cpp"))
+    stage = load_stage(files, range(1, 2), ONE)
+    with pytest.raises(BadRequest, match="7 bytes for 1 rows"):
+        stage.compute([0], [0], bytes(7))
+    own = load_stage(files, range(1, 2), Compute(threads=1))
+    assert own.held.text != stage.held.text, "a head takes only stages with its own text"
+
+
+def test_layers_that_need_more_than_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As Gemma 3n, whose layers each have an embedding of the token."""
+    from transformers.models.llama.modeling_llama import LlamaDecoderLayer, LlamaModel
+
+    original, plain = LlamaModel.forward, LlamaDecoderLayer.forward
+
+    def forward(self: Any, input_ids: Any = None, **more: Any) -> Any:
+        return original(self, input_ids, **more, extra=self.embed_tokens(input_ids))
+
+    monkeypatch.setattr(LlamaModel, "forward", forward)
+    monkeypatch.setattr(LlamaDecoderLayer, "forward", lambda self, x, extra=None, **more: plain(self, x, **more))
+    with pytest.raises(UnsupportedModel, match="need more than the previous layer's output"):
+        load_head(locate(str(write_random_model("llama", tmp_path))), 1, ONE)
+
+
+@pytest.mark.slow
+def test_as_nodes_load_them(tmp_path: Path) -> None:
+    """Two sessions' forwards at a time give the tokens of the whole model."""
+    name = str(write_random_model("qwen3", tmp_path))
+    head, stage = (load_some(name, layers, lambda text: None, ONE) for layers in ("0:1", "1:"))
+    assert isinstance(head, LoadedHead) and isinstance(stage, LoadedStage)
+    assert fits(head.own, stage.offer, None)
+    layout = cut(head.own, [(LayerRange(1, 1, 2), stage.offer)])
+    _, offer = head.whole(layout)
+    assert not promises_bits(offer.profile_text or "") and len(offer.profile_text or "") <= 512
+    assert stage.executor.run(SeatWork(1, 2, layout.slots, layout.max_context)) is None
+    work = {key: VerifyWork((ScoreItem(key, (7, 8, key), (5,), (0,), GREEDY, (), 9),), None, ()) for key in range(2)}
+    found = {key: head.executor.run(each) for key, each in work.items()}
+    whole = VerifyExecutor(load_target(locate(name), compute=ONE))
+    for key, asked in found.items():
+        assert isinstance(asked, RowsWanted)
+        rows = stage.executor.run(asked.work)
+        assert isinstance(rows, LayersDone)
+        done = head.executor.run(RowsGiven(rows.rows, forward=asked.forward))
+        assert isinstance(done, VerifyDone) and done.walks == whole.run(work[key]).walks

@@ -1,0 +1,212 @@
+"""The recurrent state cache: checkpoints ("marks") and recorded inputs (the "tape").
+
+The mock model's state is a hash of its token path.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import weakref
+from typing import Any
+
+import numpy as np
+import pytest
+
+from dsdpmodels.base import ExpandRequest, NumericProfile, TreeRequest
+from dsdpmodels.own._recurrent_cache import GRID, MARKS, TAPE, Advice, RecurrentCache, Route
+from dsdpmodels.own.draft import LlamaDraft
+from dsdpmodels.own.engine import BEFORE_END
+from dsdpmodels.own.heads import WholeHead
+from dsdpmodels.own.scoring import TreeTarget
+from dsdpmodels.own.stage import paths_of
+from dsdpmodels.parts._slots import SlotTable
+from tests.models.random_scenarios import live, read
+
+WORDS = 500
+
+
+def hashed(state: int, token: int) -> int:
+    return (state * 1_000_003 + token + 1) % 16_777_213
+
+
+class Hashing:
+    """Two recurrent layers. Counts the states that are alive."""
+
+    max_context = 20_000
+
+    def __init__(self, sessions: int, slots: int = 20_000) -> None:
+        self.slots, self.trail, self.fails = slots, RecurrentCache(sessions), False
+        self.alive: Any = weakref.WeakValueDictionary()
+        self.most = 0
+
+    def forward(self, *rows: np.ndarray) -> np.ndarray:
+        return self.trail.forward(self._forward, *rows)
+
+    def _forward(self, route: Route, tokens: np.ndarray, *_: np.ndarray) -> np.ndarray:
+        rows = tokens.tolist()
+        for layer in range(2):
+            found = dict(route.scan(layer, self._step, np.array(0), rows.__getitem__))
+            rows = [found[row] for row in range(len(rows))]
+            if self.fails:
+                raise MemoryError
+        self.most = max(self.most, len(self.alive) // 2)
+        return np.array(rows, np.float32)[:, None]
+
+    def _step(self, state: np.ndarray, token: int) -> tuple[np.ndarray, int]:
+        after = np.array(hashed(int(state), token))
+        self.alive[id(after)] = after
+        return after, int(after)
+
+    def logits(self, hidden: np.ndarray) -> np.ndarray:
+        return np.tile(hidden, (1, WORDS))
+
+
+def right(text: list[int]) -> int:
+    first = second = 0
+    for token in text:
+        first = hashed(first, token)
+        second = hashed(second, first)
+    return second
+
+
+def target_of(model: Hashing) -> TreeTarget:
+    return TreeTarget("hash", model, model, WORDS, NumericProfile("00", "f32", "k"), 32)
+
+
+def words(count: int, seed: int = 0) -> list[int]:
+    return np.random.default_rng(seed).integers(0, WORDS, count).tolist()
+
+
+def answer(target: TreeTarget, key: str, prompt: list[int], rounds: int) -> list[int]:
+    """Decode like a verifier that accepts two of five drafts per round."""
+    text = list(prompt)
+    read(target, key, text, 64)
+    for number in range(rounds):
+        drafts = words(5, number)
+        (rows,) = target.score([TreeRequest(key, text, drafts, range(5))])
+        text += [*drafts[:2], (drafts[2] + 1) % WORDS]
+    assert rows.row(2)[0] == right(text[:-1])
+    return text
+
+
+def test_it_needs_no_torch() -> None:
+    code = "import sys, dsdpmodels.own.engine; sys.exit('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+@pytest.mark.parametrize("sessions", [1, 3])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(2, 40))])
+def test_rows_are_a_function_of_the_path_within_the_limits(sessions: int, seed: int) -> None:
+    """With capacity for one session, three constantly evict each other's checkpoints."""
+    models = [Hashing(sessions, slots=700) for _ in range(2)]
+
+    def within() -> None:
+        assert all(len(model.trail.tape) <= TAPE * sessions for model in models)
+
+    live([*map(target_of, models)], target_of(Hashing(3)), 600 if seed == 1 else 5000, seed, meanwhile=within)
+    assert all(len(model.trail.marks) <= sum(MARKS.values()) * sessions for model in models)
+    assert sessions == 1 or all(model.most <= sum(MARKS.values()) * sessions for model in models)
+
+
+@pytest.mark.parametrize("stale", [False, True])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(2, 60))])
+def test_on_a_stage_any_slot_may_be_a_parent(seed: int, stale: bool) -> None:
+    """This holds for any hint from the head (clause LY-4).
+
+    Extending `stale` slots, whose ancestors were overwritten, still returns rows, although their values are undefined.
+    """
+    rng, model, places = np.random.default_rng(seed), Hashing(1, 300), SlotTable(300, 20_000)
+    texts: dict[int, list[int] | None] = {}
+    above: dict[int, set[int]] = {}
+    for _ in range(120):
+        slots = rng.permutation(300)[: rng.integers(1, 9)].tolist()
+        old = [slot for slot in texts if slot not in slots]
+        texts |= {slot: None for slot in old if not above[slot].isdisjoint(slots)}
+        old = [slot for slot in old if stale or texts[slot]]
+        parents, tokens = [], words(len(slots), int(rng.integers(999)))
+        for row, slot in enumerate(slots):
+            choices = slots[row - 1 : row] if row and rng.random() < 0.7 else old
+            parents.append(parent := int(rng.choice(choices)) if choices and rng.random() < 0.9 else slot)
+            before = [] if parent == slot else texts[parent]
+            texts[slot] = None if before is None else [*before, tokens[row]]
+            above[slot] = set() if parent == slot else {parent, *above[parent]}
+        positions, own = places.put(slots, parents), np.array(slots, np.int32)
+        model.trail.advice = Advice(rng.integers(0, 30, len(slots)), rng.random(len(slots)) < 0.2)
+        found = model.forward(np.array(tokens), positions, own, paths_of(places, own, positions))
+        assert stale or found[:, 0].tolist() == [right(texts[slot] or []) for slot in slots]
+    assert model.trail.recomputed > 0
+
+
+def test_a_round_is_one_forward_and_replays_what_was_accepted() -> None:
+    target = target_of(model := Hashing(1))
+    answer(target, "s", words(320), 100)
+    assert (target.counters.forwards, target.counters.rows) == (10 + 100, 320 + 5 + 99 * 6)
+    assert model.trail.replayed <= 2 * 99 and model.trail.recomputed == 0
+    assert model.most <= sum(MARKS.values())
+
+
+def test_a_drafter_goes_back_to_the_committed_text_without_a_forward() -> None:
+    model = Hashing(1)
+    draft, text = LlamaDraft("hash", model, WholeHead(model), WORDS, 32), words(100)
+    for number in range(30):
+        drafts = words(8, number)
+        for depth in range(9):
+            ((found,),) = draft.expand([ExpandRequest("s", text, drafts[:depth], range(depth), (depth,))])
+            assert found.logits[0] == right(text + drafts[:depth])
+        text += [drafts[0], (drafts[1] + 1) % WORDS]
+    assert draft.counters.forwards <= 3 + 30 * 9 and model.trail.recomputed == 0
+
+
+@pytest.mark.parametrize("rewritten", [0, 5, BEFORE_END])
+def test_the_next_turn_reads_what_is_new(rewritten: int) -> None:
+    """Many templates drop the reasoning of earlier turns, which changes the end of their prompts."""
+    target, prompt = target_of(Hashing(1)), words(300)
+    for turn in range(3):
+        said = answer(target, str(turn), prompt, 100)
+        kept = len(prompt) - rewritten if rewritten else len(said) - 1
+        known, prompt = len(prompt) - BEFORE_END if rewritten else kept, said[:kept] + words(200, turn + 1)
+        target.rename(str(turn), str(turn + 1))
+        assert known <= target.cached(str(turn + 1), prompt) <= kept
+
+
+def test_cached_is_rounded_down_and_the_rest_is_read_in_pieces() -> None:
+    """No forward has to catch up on a long text (clause V-7)."""
+    target, text = target_of(model := Hashing(2)), words(4000)
+    read(target, "s", text, 64)
+    have = target.cached("s", text[:3000])
+    assert have % GRID == 0 and 2000 < have < 3000 and target.cached("s", text) == 4000
+    rows = target.counters.rows
+    assert target.prefill("s", text[:3000], 10) == have + 10 == target.cached("s", text[:3000])
+    assert (target.counters.rows - rows, model.trail.recomputed) == (10, 0)
+
+
+def test_a_shared_beginning_is_read_again_once() -> None:
+    target, system = target_of(Hashing(2)), words(300)
+    answer(target, "0", system + words(300, 1), 20)
+    for number in range(1, 5):
+        prompt = system + words(300, number + 1)
+        target.share(str(number), str(number - 1), len(system))
+        assert (target.cached(str(number), prompt) == len(system)) is (number > 1)
+        answer(target, str(number), prompt, 20)
+        target.release(str(number - 1))
+
+
+def test_others_that_come_and_go_leave_a_session_its_state() -> None:
+    target = target_of(Hashing(2))
+    text = answer(target, "waits", words(150), 3)
+    for number in range(3):
+        answer(target, "other", words(600, number + 1), 20)
+        target.rename("other", f"over {number}")
+    assert target.cached("waits", text) >= len(text) - 3 and target.max_sessions == 2
+
+
+def test_a_forward_that_fails_leaves_no_half_mark() -> None:
+    target, text = target_of(model := Hashing(2)), words(100)
+    read(target, "one", text, 64)
+    target.share("other", "one", 90)
+    model.fails = True
+    with pytest.raises(MemoryError):
+        target.score([TreeRequest("other", [*text[:90], 7])])
+    model.fails = False
+    assert target.score([TreeRequest("one", [*text[:90], 8])])[0].row(0)[0] == right([*text[:90], 8])

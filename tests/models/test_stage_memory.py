@@ -1,0 +1,74 @@
+"""Dividing memory between weights and KV cache: a machine's layer count and the resulting context length."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from dsdpmodels import memory
+from dsdpmodels.compute import Compute
+from dsdpmodels.files.models_store import locate
+from dsdpmodels.loading import fitting, load_head, load_stage
+from dsdpmodels.own import _stage_memory
+from dsdpmodels.own._loader import open_model
+from dsdpmodels.own._stage_memory import FILLED, USEFUL, layers_within, places, size_of
+from dsdpmodels.own.layers import of_part, plan
+from dsdproto.policy._layer_split import offered, usable
+from tests.support.tiny_llama import SMALL, write_model
+
+MB = 1_000_000
+LAYER, HEAD, EACH, BESIDE = 134 * MB, 201 * MB, 16_384, 16_384
+"""Bytes in SmolLM2-1.7B: per layer, for the output head, per position and layer, and per position otherwise."""
+
+
+@pytest.mark.parametrize(
+    ("free", "context", "head", "stage"),
+    [
+        (3000, USEFUL, 12, 13),  # two such machines hold its 24 layers
+        (3000, 8192, 7, 7),
+        (2000, USEFUL, 7, 8),
+        (4500, USEFUL, 19, 20),
+        (200, USEFUL, 0, 0),
+    ],
+)
+def test_layers_leave_room_for_a_text(free: int, context: int, head: int, stage: int) -> None:
+    room, positions = int(FILLED * free * MB), context + memory.ROOM
+    sizes = [LAYER] * 24
+    assert layers_within(room - HEAD, sizes, positions, EACH, BESIDE) == head
+    assert layers_within(room, sizes, places(positions, range(12, 24)), EACH, BESIDE) == stage
+
+
+def test_a_head_leaves_stages_some_room() -> None:
+    """So the same machine can come back after a restart, when a little less memory is free."""
+    for wanted in (1, 7, 60, 512, 2304, 8448, 1 << 20):
+        assert usable(offered(wanted)) == wanted
+        assert usable(offered(wanted)) <= 0.9 * offered(wanted) or wanted < 7
+
+
+def give(monkeypatch: pytest.MonkeyPatch, free: int) -> None:
+    monkeypatch.setattr(memory, "free_bytes", lambda: free)
+    monkeypatch.setattr(memory, "taken_bytes", lambda: 0)
+    monkeypatch.setattr(_stage_memory, "PROGRAM", 0)
+
+
+@pytest.mark.slow
+def test_texts_get_the_room_that_layers_leave(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    files = locate(str(write_model(tmp_path / "model", SMALL)))
+    opened = open_model(files)
+    layer = size_of(of_part(plan(opened.config, opened.weights, q4=False), range(1)))
+    each, beside = 2 * 2 * 32 * 4, 2 * 128 * 4
+    short, long = Compute(max_context=600), Compute(max_context=1500)
+
+    def needed(layers: int, positions: int) -> int:
+        return layers * layer + positions * (layers * each + beside)
+
+    give(monkeypatch, int((needed(3, places(600 + memory.ROOM, range(1, 4))) + 1000) / FILLED))
+    assert fitting(files, 1, short) == 4
+    assert fitting(files, 1, long) < 4, "longer texts leave room for fewer layers"
+    stage = load_stage(files, range(1, 4))
+    assert 600 + memory.ROOM <= usable(stage.held.slots) < 620 + memory.ROOM
+    give(monkeypatch, 2 * memory.free_bytes())
+    assert load_stage(files, range(1, 4)).held.slots > 1500, "and with more memory they may be longer"
+    assert usable(load_stage(files, range(1, 4), Compute(cache_tokens=700)).held.slots) == 700
+    assert load_head(files, 1, Compute(cache_tokens=700)).held.slots == 700

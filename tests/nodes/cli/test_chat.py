@@ -1,0 +1,156 @@
+"""`dsdp run` with several prompts, and `dsdp chat`, against a running node."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import pty
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import redirect_stderr, redirect_stdout
+from pathlib import Path
+
+import pytest
+
+from reference_nodes._local.text_files import TextError
+from reference_nodes.cli.chat_command import piped, question
+from reference_nodes.cli.main import main
+from reference_nodes.client import make_contract
+from reference_nodes.text.vocabulary import Vocabulary
+from tests.support.live_nodes import TARGET, alone
+
+DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
+HANG = 120.0
+LENGTH = 12
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """The address of a one-node cluster, whose data directory is set in the environment."""
+    home = tmp_path_factory.mktemp("home")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DSDP_HOME", str(home))
+        subprocess.run([*DSDP, "init"], check=True, capture_output=True)
+        serve = ["serve", "--roles", "leader,verifier", "--model", TARGET, "--host", "127.0.0.1", "--no-mdns", "--json"]
+        with subprocess.Popen([*DSDP, *serve, "--until-eof"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
+            assert node.stdin is not None and node.stdout is not None
+            ready = json.loads(node.stdout.readline())
+            yield f"{ready['host']}:{ready['port']}"
+            node.stdin.close()
+            assert node.wait(HANG) == 0
+
+
+def dsdp(*words: str, text: str = "") -> subprocess.CompletedProcess[str]:
+    """Run a command in this process, because starting another takes far longer than the response."""
+    out, err = io.StringIO(), io.StringIO()
+    with pytest.MonkeyPatch.context() as patch, redirect_stdout(out), redirect_stderr(err):
+        patch.setattr(sys, "stdin", io.TextIOWrapper(Pipe(text.encode())))
+        try:
+            code = main(words)
+        except SystemExit as refusal:
+            code = int(refusal.code or 0)
+    return subprocess.CompletedProcess(words, code, out.getvalue(), err.getvalue())
+
+
+def said(*messages: str, tokens: int = LENGTH) -> str:
+    """Return the target-only output. TM-1 renders tokens as their ids."""
+    vocabulary = Vocabulary(TARGET)
+    prompt = vocabulary.encode_chat([{"role": "user", "content": text} for text in messages])
+    return " ".join(map(str, alone(make_contract((vocabulary.size, vocabulary.digest), prompt, max_tokens=tokens))))
+
+
+def test_a_system_prompt_a_stop_string_and_no_figures(address: str) -> None:
+    stop = said("Be short.", "Hi").split()[4]
+    words = ["run", "Hi", "-n", str(LENGTH), "--peer", address, "--system", "Be short.", "--stop", stop]
+    found = dsdp(*words, "--quiet")
+    assert (found.stdout, found.stderr) == (said("Be short.", "Hi").partition(stop)[0] + "\n", "")
+    report = json.loads(dsdp(*words, "--json").stdout)
+    assert report["finish"] == "stop_string" and report["text"] + "\n" == found.stdout
+    assert len(report["token_ids"]) == len(report["origins"]) == report["tokens"] <= LENGTH
+
+
+def test_the_second_question_under_a_system_prompt_says_what_was_not_read_again(address: str) -> None:
+    system = " ".join(map(str, range(100, 200)))
+    words = ["-n", "1", "--peer", address, "--system", system, "--json"]
+    first, second = (json.loads(dsdp("run", asked, *words).stdout)["cached_tokens"] for asked in ("Hi", "Bye"))
+    prompt = Vocabulary(TARGET).encode_chat([{"role": "system", "content": system}])
+    assert first == 0 and 0.9 * len(prompt) < second <= len(prompt) + 1
+
+
+def test_many_prompts_and_one_from_a_pipe(address: str, tmp_path: Path) -> None:
+    file = tmp_path / "questions.csv"
+    file.write_text("id;question\r\n1;Hi\r\n2;Naïve?\r\n", "utf-16", newline="")
+    words = ["run", "-n", str(LENGTH), "--peer", address]
+    rows = [json.loads(line) for line in dsdp(*words, "--prompts", str(file), "--json").stdout.splitlines()]
+    assert [(row["prompt"], row["text"]) for row in rows] == [("Hi", said("Hi")), ("Naïve?", said("Naïve?"))]
+    assert dsdp(*words, "--quiet", text="Hi").stdout == said("Hi") + "\n"
+    for wrong in (["x", "--prompts", str(file)], ["x", "--raw", "--system", "y"], ["x", "--stop", ""]):
+        assert dsdp(*words, *wrong).returncode == 2
+    other = dsdp(*words, "x", "--model", "tm-1:v=512,s=8")
+    assert other.returncode == 2 and f"serves {TARGET}, not tm-1:v=512,s=8" in other.stderr
+
+
+def test_a_conversation_is_remembered(address: str) -> None:
+    lines = ["Hi", "/again", "And?", "/clear", "/system Be short.", "And?", "/dance", "/etc/fstab?", "/quit", "never"]
+    found = dsdp("chat", "-n", str(LENGTH), "--peer", address, text="\n".join(lines) + "\n")
+    first = said("Hi")
+    second = said("Be short.", "And?")
+    assert found.stdout.splitlines() == [
+        first,
+        first,
+        said("Hi", first, "And?"),
+        second,
+        said("Be short.", "And?", second, "/etc/fstab?"),
+    ], found.stderr
+    assert "unknown command /dance" in found.stderr and found.returncode == 0
+
+
+def test_the_first_question_may_be_a_word_of_the_command(address: str) -> None:
+    found = dsdp("chat", "Hi", "-n", str(LENGTH), "--peer", address, text="And?\n")
+    assert found.stdout.splitlines() == [said("Hi"), said("Hi", said("Hi"), "And?")], found.stderr
+
+
+def test_a_question_without_an_answer_is_a_failure(address: str) -> None:
+    found = dsdp("chat", "--peer", address, "--model", "tm-1:v=64,s=1", text="Hi\n")
+    assert (found.stdout, found.returncode) == ("", 1) and TARGET in found.stderr
+
+
+@pytest.mark.slow
+def test_run_without_a_prompt_is_a_chat_on_a_terminal(address: str) -> None:
+    keyboard, terminal = pty.openpty()
+    command = [*DSDP, "run", "-t", "0", "-n", str(LENGTH), "--peer", address]
+    with subprocess.Popen(command, stdin=terminal, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as chat:
+        os.close(terminal)
+        os.write(keyboard, b"Hi\n/quit\n")
+        out, _ = chat.communicate(timeout=HANG)
+    os.close(keyboard)
+    assert chat.returncode == 0 and said("Hi") in out and "/help" in out
+
+
+class Pipe(io.BytesIO):
+    def seekable(self) -> bool:
+        return False
+
+
+@pytest.mark.parametrize("kind", [io.BytesIO, Pipe])
+def test_questions_from_elsewhere_come_in_any_encoding(kind: type[io.BytesIO]) -> None:
+    text = "Naïve?\r\nAnd „so“\u2028on?\r\n"
+    for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le"):
+        assert list(piped(kind(text.encode(encoding)))) == ["Naïve?", "And „so“\u2028on?"]
+    assert list(piped(kind(b""))) == []
+    latin = piped(kind(b"Hi\nNa\xefve?\n"))
+    with pytest.raises(TextError, match="stdin is not valid UTF-8: byte 0xef in line 2 after 'Na'"):
+        list(latin)
+
+
+def test_a_question_of_several_lines() -> None:
+    lines = iter(['"""one', "  two", 'three"""', " four ", '"""five"""'])
+
+    def read(prompt: str) -> str:
+        for line in lines:
+            return line
+        raise EOFError
+
+    assert [question(read) for _ in range(4)] == ["one\n  two\nthree", "four", "five", None]

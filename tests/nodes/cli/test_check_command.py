@@ -1,0 +1,204 @@
+"""`dsdp check` shows what it verified in a receipt, and presents nothing else as verified."""
+
+from __future__ import annotations
+
+import copy
+import json
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+import dsdp
+from dsdpmodels import _engine_selection
+from dsdpmodels.compute import NO_GPU, PACKING, PACKING_CLASS
+from dsdproto.registry import Role
+from reference_nodes.cli.main import main
+from reference_nodes.client import open_session
+from reference_nodes.node import open_node
+from reference_nodes.receipts import BadReceipt, Receipt, check_signatures, receipt_of
+from reference_nodes.text.vocabulary import Vocabulary
+from tests.support.live_nodes import Town
+from tests.support.scripted_model import write_parrot
+
+PIECES = ("Hello", " there", "\nthe same: \x1b[2J")
+SEEDS = (0, 2**53 - 1, 2**53 + 1, 2**63 + 1025, 2**64 - 1)
+Document = dict[str, Any]
+Check = Callable[..., Any]
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return str(write_parrot(tmp_path_factory.mktemp("models") / "parrot", PIECES))
+
+
+@pytest.fixture(scope="module")
+def made(model: str, tmp_path_factory: pytest.TempPathFactory) -> dict[Any, Document]:
+    """Receipts for one prompt, keyed by the request's other options."""
+    town, found = Town.found(tmp_path_factory.mktemp("town")), dict[Any, Document]()
+    hello, there, _ = range(Vocabulary(model).size)[-len(PIECES) :]
+    wishes: dict[Any, dict[str, Any]] = {
+        "free": {},
+        "short": {"max_tokens": 2},
+        "schema": {"schema": {"const": "hello"}},
+        "bias": {"logit_bias": {there: 100}, "max_tokens": 3},
+        "penalties": {"presence_penalty": -0.5, "repetition_penalty": 1.25, "repetition_window": 8},
+        **{seed: {"seed": seed, "temperature": 0.5, "max_tokens": 2} for seed in SEEDS},
+    }
+
+    def ask(address: str) -> None:
+        with dsdp.connect(address, model=model, home=town.home, name=town.identity().name) as cluster:
+            for name, wish in wishes.items():
+                answer = cluster.stream("the\x1b]0;x\x07", receipt=True, **wish)
+                answer.read()
+                found[name] = answer.receipt or {}
+
+    async def serve() -> None:
+        async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=model)) as node:
+            await trio.to_thread.run_sync(ask, str(node.address))
+            free = Receipt.parse(found["free"]).contract
+            for name, changes in {
+                "early stop": {"stop_tokens": (hello,)},
+                "no stop": {"stop_tokens": (), "max_tokens": 6},
+                "context full": {"stop_tokens": (), "max_tokens": 10**6},
+            }.items():
+                async with open_session(node, replace(free, **changes), receipt=True) as session:
+                    await session.finish()
+                found[name] = receipt_of(session, town.cluster.certificate).document()
+
+    trio.run(serve)
+    return found
+
+
+@pytest.fixture
+def check(model: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Check:
+    """A function that runs `dsdp check`, and returns its output lines or its ``--json`` document."""
+
+    def run(document: Document, *more: str, code: int = 0) -> Any:
+        (file := tmp_path / "receipt.json").write_text(json.dumps(document))
+        assert main(["check", str(file), "--home", str(tmp_path), "--model", model, *more]) == code
+        out, err = capsys.readouterr()
+        assert "\x1b" not in out + err
+        return json.loads(out) if more else out.splitlines()
+
+    return run
+
+
+def test_question_and_answer_are_shown(made: dict[Any, Document], check: Check) -> None:
+    seed, most = made["free"]["contract"]["sampling"]["seed"], made["free"]["contract"]["max_tokens"]
+    assert check(made["free"])[2:] == [
+        "prompt:",
+        "  | user: the␛]0;x␇",
+        "  | ",
+        "response:",
+        "  | Hello there",
+        "  | the same: ␛[2J",
+        "ended: by a stop token, '</s>'",
+        f"sampling: temperature 0, top_k 0, top_p 1, min_p 0, seed {seed}, max_tokens {most}",
+        "stop tokens: '</s>'",
+        "the same: parrot reproduces all 4 tokens on this machine",
+    ]
+    report = check(made["free"], "--json")
+    assert (report["prompt"], report["answer"]) == ("user: the\x1b]0;x\x07\n", "".join(PIECES))
+    assert (report["finish"], report["bound_by"], report["forced_tokens"]) == ("stop_token", [], 0)
+
+
+@pytest.mark.parametrize(("name", "finish"), [("short", "length"), ("context full", "unfinished")])
+def test_an_answer_that_was_cut_says_so(name: str, finish: str, made: dict[Any, Document], check: Check) -> None:
+    assert check(made[name], "--json")["finish"] == finish
+    assert any(line.startswith("ended: cut off") for line in check(made[name]))
+
+
+@pytest.mark.parametrize(
+    ("name", "bound", "shown"),
+    [
+        ("schema", "grammar", '"const":'),
+        ("bias", "logit_bias", "logit bias: ' there' +100"),
+        ("penalties", "penalties", "penalties: presence_penalty -0.5, repetition_penalty 1.25, repetition_window 8"),
+        ("early stop", "stop_tokens", "ended: by a stop token, 'Hello'"),
+        ("no stop", "stop_tokens", "stop tokens: none"),
+    ],
+)
+def test_a_bound_answer_is_not_what_the_model_says_by_itself(
+    name: str, bound: str, shown: str, made: dict[Any, Document], check: Check
+) -> None:
+    lines, report = check(made[name]), check(made[name], "--json")
+    assert lines[-1].startswith("the same, but constrained") and lines[-1].endswith("what parrot generates on its own")
+    assert any(shown in line for line in lines) and report["bound_by"] == [bound]
+    assert report["forced_tokens"] == (report["tokens"] if bound == "grammar" else 0)
+
+
+def test_a_gpu_does_not_take_the_model_from_the_receipts_engine(
+    made: dict[Any, Document], check: Check, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv(NO_GPU)
+    monkeypatch.setattr(_engine_selection, "_with_gpu", lambda *_: pytest.fail("the GPU was considered"))
+    assert check(made["free"])
+
+
+def test_the_receipt_chooses_the_packing_version(model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    town, file = Town.found(tmp_path), tmp_path / "receipt.json"
+
+    async def ask() -> None:
+        async with open_node(town.config(Role.LEADER, Role.VERIFIER, target=f"{model}:q4")) as node:
+            where = ["--peer", str(node.address), "--home", str(tmp_path), "--name", town.identity().name]
+            await trio.to_thread.run_sync(main, ["run", "the", "-m", f"{model}:q4", "--receipt", str(file), *where])
+
+    trio.run(ask)
+    assert PACKING_CLASS in file.read_text("utf-8")
+    monkeypatch.setenv(PACKING, "1")
+    assert main(["check", str(file), "--model", f"{model}:q4", "--home", str(tmp_path)]) == 0
+
+
+def test_somebody_has_to_sign(made: dict[Any, Document], check: Check) -> None:
+    unsigned = made["free"] | {"tokens": [], "signed": []}
+    assert check(unsigned, code=1) == []
+    assert check(unsigned, "--json", code=1)["error"]["code"] == "bad-receipt"
+
+
+def test_what_nobody_signed_does_not_look_checked(made: dict[Any, Document], check: Check) -> None:
+    name = "big\x1b[2J\nthe same: big"
+    forged = made["free"] | {"model": name, "answer": "I owe you"}
+    *_, note, verdict = lines = check(forged)
+    assert note == f"not checked: the file calls the model {name!r}, but that name is not signed"
+    assert verdict == "the same: parrot reproduces all 4 tokens on this machine" and "owe" not in str(lines)
+    report = check(forged, "--json")
+    assert (report["model"], report["model_in_file"], report["answer"]) == ("parrot", name, "".join(PIECES))
+
+
+@pytest.mark.parametrize("number", [float, lambda digits: int(float(digits))])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_receipt_survives_binary64(seed: int, number: Callable[[str], Any], made: dict[Any, Document]) -> None:
+    receipt = Receipt.parse(json.loads(json.dumps(made[seed]), parse_int=number))
+    assert receipt.contract.sampling.seed == seed and check_signatures(receipt)
+    with pytest.raises(BadReceipt, match=r"seed|signature"):
+        check_signatures(Receipt.parse(made[seed] | {"seed": str(seed ^ 1)}))
+    shown = copy.deepcopy(made[seed])
+    shown["contract"]["sampling"]["seed"] = 7
+    with pytest.raises(BadReceipt, match=r"seed|signature"):
+        check_signatures(Receipt.parse(shown))
+
+
+ODD = (None, True, -1, 0.5, 10**400, float("inf"), float("nan"), "", "-1", "\ud800", [], [[]], [None], {}, {"a": 1})
+
+
+def test_whatever_a_file_holds_is_refused_in_words(made: dict[Any, Document]) -> None:
+    for seed in range(1000):
+        rng, document = random.Random(seed), copy.deepcopy(made["schema"])
+        place: Any = document
+        while True:
+            key = rng.choice(list(place) if isinstance(place, dict) else range(len(place)))
+            if not (isinstance(place[key], dict | list) and place[key] and rng.randrange(5)):
+                break
+            place = place[key]
+        place[key] = rng.choice(ODD)
+        try:
+            receipt = Receipt.parse(document)
+            check_signatures(receipt)
+        except BadReceipt:
+            continue
+        assert replace(receipt, model="parrot") == Receipt.parse(made["schema"]), f"seed {seed}"

@@ -1,0 +1,250 @@
+"""The human-readable output of ``dsdp status``, ``run``, ``chat`` and ``doctor``."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+import dsdp
+from dsdproto.errors import PeerError
+from dsdproto.identity import node_id_text
+from dsdproto.registry import ErrorCode, Role
+from dsdproto.wire.messages import DrafterEntry
+from reference_nodes._display.status_view import StatusView, names_in
+from reference_nodes.cli import chat_command
+from reference_nodes.cli._details import with_details
+from reference_nodes.cli._response_display import document, summary_text
+from reference_nodes.cli.main import main
+from reference_nodes.cli.output import Painter
+from reference_nodes.cli.status_command import overview_text
+from reference_nodes.control.placement import GRACE, ModelCapacity
+from reference_nodes.network._known_addresses import KnownAddresses, save_known
+from reference_nodes.node import Node, open_node
+from reference_nodes.status import status_document
+from reference_nodes.text._session_stats import Generation, Stall
+from reference_nodes.trust import create_identity
+from reference_nodes.trust.members import Member, remember
+from reference_nodes.trust.revoked import revoke
+from tests.nodes.control.up_cluster import Swarm, in_swarm
+from tests.support.live_nodes import TARGET, Brake, Guest, Town, drafter, in_trio
+
+RELEASED = Path(__file__).parents[2] / "released" / "status-0.3.0.json"
+UP = {"model": TARGET, "why": "first", "doing": None, "trouble": None, "survival": {"safe": False, "text": "Add one."}}
+
+
+class Upkeep:
+    def document(self) -> dict[str, Any]:
+        return UP
+
+    async def wish(self, model: str) -> None:
+        raise NotImplementedError
+
+
+@pytest.fixture
+def town(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Town:
+    found = Town.found(tmp_path)
+    create_identity(found.cluster, tmp_path, "client")
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    return found
+
+
+@pytest.fixture
+def released() -> list[Any]:
+    """Status documents of `one` (all roles) and `two` (a drafter) after a 600-token response."""
+    return list(json.loads(RELEASED.read_text("utf-8")))
+
+
+async def typed(capsys: pytest.CaptureFixture[str], node: Node, *words: str) -> str:
+    await trio.to_thread.run_sync(main, [*words, "--peer", str(node.address)])
+    return "".join(capsys.readouterr())
+
+
+def asked(node: Node) -> dsdp.Answer:
+    with dsdp.connect(str(node.address), model=TARGET) as cluster:
+        answer = cluster.stream("Hi", max_tokens=30)
+        answer.read()
+        return answer
+
+
+@in_trio
+async def test_the_machine_that_helped_is_named(town: Town, capsys: pytest.CaptureFixture[str]) -> None:
+    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader, trio.open_nursery() as nursery:
+        Brake(leader, wait_for_drafts=True)
+        two = await Guest.arrive(nursery, town.config(Role.DRAFTER, draft=drafter(1), peers=(leader.address,)))
+        await leader.wait_for(Role.DRAFTER)
+        assert f" % by node2 with {drafter(1)}\n  tokens " in await typed(capsys, leader, "run", "Hi", "-n", "30")
+        answer = await trio.to_thread.run_sync(asked, leader)
+        assert list(answer.drafted_by) == ["node2"] and " % by node2; 30 tokens" in chat_command._figures(answer)
+
+        told = await typed(capsys, leader, "status")
+        assert told.startswith(f"All is well: {TARGET} is available.\n\n  node1  accepts requests; runs {TARGET}\n")
+        assert "\n  node2  drafts: " in told and "verdicts" not in told
+        assert "verdicts" in await typed(capsys, leader, "status", "-v")
+
+        await two.leave()
+        while leader.links_to(Role.DRAFTER):
+            await leader.peers.wait_for_change()
+        assert "node2  has left; it drafted " in overview_text([status_document(leader)])
+
+
+@in_trio
+async def test_all_commands_say_alike_that_layers_are_missing(town: Town, capsys: pytest.CaptureFixture[str]) -> None:
+    config = town.config(Role.LEADER, Role.VERIFIER, layers="0:5", upkept=True)
+    async with open_node(config) as head, trio.open_nursery() as nursery:
+        head.upkeep = Upkeep()
+        told = await typed(capsys, head, "status")
+        first = told.partition("\n\n")[0]
+        assert first.startswith(f"Not ready: {TARGET} is unavailable.\n  node1: no connected machine has")
+        assert first.endswith("wait, or add one with `dsdp up TOKEN`.") and "\nAdd one.\n" in told
+        run = await typed(capsys, head, "run", "Hi", "--model", TARGET)
+        assert run == f"dsdp run: {first}\n  details: clause L-3 of the protocol\n"
+        with pytest.raises(dsdp.Error) as fault:
+            await trio.to_thread.run_sync(asked, head)
+        assert str(fault.value).startswith(first)
+
+        stage = await Guest.arrive(nursery, town.config(Role.STAGE, target=TARGET, layers="5:", peers=(head.address,)))
+        while not head.hello.models:
+            await head.peers.wait_for_change()
+        told = overview_text([status_document(head), status_document(stage.node)])
+        assert told.startswith("All is well") and f"node2  runs layers 5 to 15 of {TARGET}" in told
+
+        await stage.leave()
+        while head.links_to(Role.STAGE):
+            await head.peers.wait_for_change()
+        told = await typed(capsys, head, "status")
+        assert told.startswith("Not ready") and "layers 5 to 15 ran on node2 " in told
+
+
+@in_swarm
+async def test_status_follows_machines_that_heal(swarm: Swarm) -> None:
+    def status() -> str:
+        return overview_text([status_document(each.node) for each in swarm.living])
+
+    room = ModelCapacity(False, 8, 8)
+    await swarm.up(room=room, layers="0:8")
+    await swarm.until(lambda: "lack the memory" in status(), GRACE)
+    assert status().startswith("Not ready") and "dsdp serve" not in status()
+    await swarm.up(room=room)
+    await swarm.until(lambda: status().startswith("All is well"), 2 * GRACE)
+    assert "node2  runs layers 8 to 15" in status() and status().endswith("this cluster has 2.")
+
+
+@in_trio
+async def test_doctor_calls_a_machine_by_its_name(
+    town: Town, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("reference_nodes.cli.diagnose.check_interfaces", lambda wanted: ([], []))
+    monkeypatch.setattr("reference_nodes.cli.doctor_command.gpu_findings", list)
+    monkeypatch.setitem(UP, "trouble", "the disk is full")
+    async with open_node(town.config(Role.LEADER)) as node:
+        node.upkeep = Upkeep()
+        told = await typed(capsys, node, "doctor", "--name", "client")
+    assert " is node1 (leader)" in told and "node1 says: the disk is full" in told
+
+
+@in_trio
+async def test_status_names_missing_members_and_lost_models(town: Town, capsys: pytest.CaptureFixture[str]) -> None:
+    async def status(*words: str) -> tuple[int, str]:
+        code = await trio.to_thread.run_sync(main, ["status", *words, "--peer", str(leader.address)])
+        return code, capsys.readouterr().out
+
+    async with open_node(town.config(Role.LEADER)) as leader, trio.open_nursery() as nursery:
+        assert [(await status(*words))[0] for words in ([], ["--check"])] == [0, 1]
+        two, three = [
+            await Guest.arrive(nursery, town.config(Role.VERIFIER, target=model, peers=(leader.address,)))
+            for model in (TARGET, "tm-1:v=512,s=8")
+        ]
+        await leader.wait_for(Role.VERIFIER, 2)
+        met = {node_id_text(each.node.node_id): () for each in (two, three)}
+        save_known(leader.identity.directory, KnownAddresses(nodes=met))
+        asleep, revoked = town.identity(), town.identity()
+        for member, name in ((asleep, "laptop"), (revoked, "stolen")):
+            remember(town.cluster, Member(member.node_id, None, name, "", ""))
+        leader.identity.trust_store.add(revoke(town.cluster, revoked.node_id))
+        code, told = await status("--check")
+        assert code == 0 and told.startswith("All is well") and told.count("is not connected") == 1
+        assert "\n  laptop  is not connected\n" in told
+
+        await three.leave()
+        while len(leader.links_to(Role.VERIFIER)) > 1:
+            await leader.peers.wait_for_change()
+        code, told = await status("--check")
+        assert code == 0 and "are problems.\n  node1 has lost node3, the last verifier of tm-1:v=512,s=8." in told
+        found = json.loads((await status("--json"))[1])
+        assert found["ready"] and [each["machine"] for each in found["missing"]] == ["node3", "laptop"]
+        await two.leave()
+    assert (await status("--check"))[0] == 1
+
+
+def test_nodes_of_the_last_release(released: list[Any]) -> None:
+    released[0]["leader"]["paces"][0] |= {"speedup": 1.84, "tokens_per_s": 31.0}
+    assert overview_text(released).splitlines() == [
+        f"All is well: {TARGET} is available.",
+        "",
+        f"  one  accepts requests; runs {TARGET}; drafts with {drafter(2)}: 10 % of the text",
+        f"  two  drafts with {drafter(1)}: under 1 % of the text, and is paused because it would add no speed",
+        "",
+        "Drafts make one 1.8 times as fast: 31.0 tokens/s.",
+        "A machine failure can lose a response. Failover needs: three voters, a second leader, a second "
+        "machine with the model.",
+    ]
+    alone = overview_text(released[1:])
+    assert alone.startswith(f"All is well, as far as the queried machines can tell: {TARGET} is available.")
+
+
+def test_status_says_why_a_drafter_contributes_nothing(released: list[Any]) -> None:
+    one, two = released
+    one["leader"]["unused_drafters"] = [{"node": two["node"], "code": "late", "reason": "its drafts arrive too late"}]
+    assert f"{drafter(1)}: under 1 % of the text; its drafts arrive too late\n" in overview_text(released)
+
+
+def test_an_answer_outlives_a_machine_of_three_that_vote(released: list[Any]) -> None:
+    one, two = released
+    second, third = one | {"node": "second"}, two | {"node": "third", "roles": ["voter"]}
+    assert overview_text([one, second, third]).endswith("survives the failure of any one machine.")
+    assert overview_text([one, second]).endswith("Failover needs: three voters.")
+    assert list(names_in(StatusView(one), StatusView(second)).values()) == [
+        f"one ({one['node'][:6]}f6)",
+        "one (second)",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        ({"models": []}, "Not ready: no model is available.\n  No leader reaches a machine with a model. Run `dsdp up"),
+        ({"roles": ["verifier"]}, "Not ready: no model is available.\n  No leader is reachable. Run `dsdp up`"),
+        ({"models": [], "up": UP | {"doing": "fetching it"}}, "is unavailable.\n  one is fetching it.\n  Try again"),
+        ({"up": UP | {"model": "new"}}, f"Not ready: {TARGET} is available; new is unavailable.\n  A machine with"),
+        ({"up": UP | {"trouble": "no room"}}, "is available, but there are problems.\n  one: no room.\n"),
+        ({"dialing": [{"peer": "old:1", "error": "refused"}]}, "All is well"),
+        ({"dialing": [{"peer": "old:1", "error": "refused"}], "links": []}, "one cannot reach old:1: refused"),
+        ({"node": None, "error": {"text": "there is silent."}}, "its status.\n  there is silent.\n  Run `dsdp up`"),
+        ({"node": 7, "asked_at": "there"}, "there sent its status in an unknown format"),
+    ],
+)
+def test_what_is_wrong_comes_first(released: list[Any], changes: dict[str, Any], said: str) -> None:
+    assert said in overview_text([released[0] | changes])
+
+
+def test_the_share_of_the_text_stands_first_under_an_answer() -> None:
+    drafters = {number: DrafterEntry(number=number, node_id=bytes(32), model=f"m{number}") for number in (1, 2)}
+    done = Generation(tokens=[7] * 10, origins=bytearray([0, 0, 0, 0, 1, 2, 2, 2, 2, 2]), drafters=drafters)
+
+    def first_line() -> str:
+        text = summary_text(done, document(done, "", None), Painter(), {1: "one", 2: "two"})
+        return " ".join(text.splitlines()[0].split())
+
+    assert first_line() == "drafted 60 % of the text: 50 % by two with m2, 10 % by one with m1"
+    done.stalls.append(Stall(3, "lost", 0.0))
+    assert first_line().startswith("drafted at least 60 % ")
+
+
+def test_clauses_go_to_a_last_line() -> None:
+    fault = PeerError(ErrorCode.MESSAGE_INVALID, "S-PAR-1", "it is odd")
+    told = with_details(f"it ended: {fault}, and failed (clause Q-53). See TM-1 (RFC-1).")
+    assert told == "it ended: it is odd, and failed. See TM-1 (RFC-1).\n  details: clause S-PAR-1, Q-53 of the protocol"

@@ -1,0 +1,269 @@
+"""Every name that a command or an API lists for a model works in all the others."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import trio
+from huggingface_hub import constants
+
+from dsdpmodels import _model_info
+from dsdpmodels.base import ModelError
+from dsdpmodels.embedding import find_model, stored_models
+from dsdpmodels.files import ollama_models
+from dsdpmodels.files._hub.cache import SHORT
+from dsdpmodels.files._served_names import alias, remember, served_name
+from dsdpmodels.files.models_store import Q4, locate, meant
+from dsdpmodels.files.tokens import vocabulary_of
+from dsdpmodels.loading import load_target
+from dsdproto.registry import Role
+from reference_nodes.cli._loaded import names_of
+from reference_nodes.cli.leader import _served_name
+from reference_nodes.cli.main import main
+from reference_nodes.control._local_models import on_disk
+from reference_nodes.draft_models._local_files import relatives
+from reference_nodes.http import HttpOptions, serve_http
+from reference_nodes.node import open_node
+from reference_nodes.text._on_demand import full_name, loadable
+from reference_nodes.text.errors import RequestError
+from reference_nodes.trust import create_identity
+from tests.http.test_http_programs import ask
+from tests.support.embedding_models import write_bert_gguf
+from tests.support.http_node import Kept
+from tests.support.live_nodes import Town, in_trio
+from tests.support.tiny_gguf import write_gguf
+from tests.support.tiny_hf import write_folder
+
+KINDS = ["hub", "short", "hub-gguf", "folder", "gguf"]
+every_model = pytest.mark.parametrize("typed", [kind + form for kind in KINDS for form in ("", Q4)], indirect=True)
+
+
+def in_cache(cache: Path, repository: str) -> Path:
+    folder = cache / f"models--{repository.replace('/', '--')}"
+    (folder / "refs").mkdir(parents=True)
+    (folder / "refs" / "main").write_text("0" * 40)
+    (folder / "snapshots" / ("0" * 40)).mkdir(parents=True)
+    return folder / "snapshots" / ("0" * 40)
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path, monkeypatch):
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr("dsdpmodels.own._loader.MIN_CACHED_BYTES", 0)
+
+
+def serve_once(name):
+    """Write the files that a node leaves after serving the model."""
+    load_target(files := locate(name))
+    remember(files.name, vocabulary_of(files)[1], files)
+
+
+@pytest.fixture
+def typed(request, tmp_path):
+    """What a user has typed for a model that this machine has served once."""
+    kind, cache = request.param.removesuffix(Q4), tmp_path / "cache"
+    if kind in ("hub", "short"):
+        name = "acme/tiny" if kind == "hub" else "smollm2-360m"
+        shutil.copytree(write_folder(tmp_path / "source"), in_cache(cache, SHORT.get(name, name)), dirs_exist_ok=True)
+    elif kind == "hub-gguf":
+        write_gguf(in_cache(cache, "acme/tiny-GGUF") / "tiny-F32.gguf")
+        name = "acme/tiny-GGUF:f32"
+    else:
+        name = str(write_folder(tmp_path / "my.model") if kind == "folder" else write_gguf(tmp_path / "my.model.gguf"))
+    name += Q4 * request.param.endswith(Q4)
+    serve_once(name)
+    return name
+
+
+def listed_with(typed):
+    """All spellings of that model: as typed, in `dsdp models`, and in `dsdp status` and the APIs."""
+    files = locate(typed)
+    stored = [each.name for each in _model_info.stored() if served_name(each.name) == files.name]
+    return list(dict.fromkeys([typed, *stored, files.name]))
+
+
+@pytest.mark.usual("hub", "short:q4", "hub-gguf:q4", "folder:q4", "gguf")
+@every_model
+def test_each_spelling_names_the_same_files_in_each_command(typed, tmp_path, capsys):
+    files, names = locate(typed), listed_with(typed)
+    assert locate(on_disk()[files.name]) == files
+    shutil.copytree(tmp_path, backup := tmp_path.with_name(f"{tmp_path.name}-backup"))
+    for name in names:
+        assert locate(name) == files
+        assert main(["models", name, "--json"]) == 0 and json.loads(capsys.readouterr().out)["model"] == files.name
+        assert main(["models", "--remove", name]) == 0, capsys.readouterr()
+        assert ("kept its own files" in capsys.readouterr().out) == Path(typed).exists()
+        left = [served_name(each.name) for each in _model_info.stored()]
+        assert left == [files.name.removesuffix(Q4)] * typed.endswith(Q4), "NAME:q4 removes only the four-bit form"
+        shutil.copytree(backup, tmp_path, dirs_exist_ok=True)
+
+
+@pytest.mark.usual("folder", "hub-gguf:q4")
+@every_model
+@in_trio
+async def test_each_spelling_gets_an_answer_in_each_api(typed, tmp_path):
+    town, served = Town.found(tmp_path), locate(typed).name
+    create_identity(town.cluster, tmp_path, "client")
+    async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=typed)) as node:
+        side = await node.nursery.start(serve_http, node, HttpOptions(port=0))
+        assert [each["id"] for each in (await ask(side, "GET", "/v1/models"))[2]["data"]] == [served]
+        for name in listed_with(typed):
+            chat = {"model": name, "messages": [{"role": "user", "content": "Hi"}]}
+            for path, body in {
+                "/v1/completions": {"model": name, "prompt": "Hi", "max_tokens": 1},
+                "/v1/chat/completions": chat | {"max_tokens": 1},
+                "/v1/messages": chat | {"max_tokens": 1},
+                "/v1/responses": {"model": name, "input": "Hi", "max_output_tokens": 16},
+                "/api/chat": chat | {"stream": False, "options": {"num_predict": 1}},
+            }.items():
+                status, _, answer = await ask(side, "POST", path, body)
+                assert (status, answer.get("model")) == (200, served), (path, name, answer)
+            assert (await ask(side, "POST", "/api/show", {"model": name}))[0] == 200
+            words = ["run", "Hi", "-n", "1", "--model", name, "--peer", node.address]
+            assert await trio.to_thread.run_sync(main, words) == 0, name
+
+
+@pytest.mark.parametrize("typed", ["folder", "gguf:q4"], indirect=True)
+def test_pulling_a_model_of_the_user_s_own_says_where_it_is(typed, capsys):
+    for name in listed_with(typed):
+        assert main(["pull", name]) == 0 and typed.removesuffix(Q4) in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("typed", ["hub"], indirect=True)
+@in_trio
+async def test_a_four_bit_form_is_offered_before_it_is_made_with_a_digest_and_size_of_its_own(typed, tmp_path):
+    assert on_disk() == {typed: typed, typed + Q4: typed + Q4}
+    async with open_node(Town.found(tmp_path).config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=typed)) as node:
+        side = await node.nursery.start(serve_http, node, HttpOptions(port=0))
+        node.upkeep = Kept(typed, [typed + Q4])
+        whole, packed = (await ask(side, "GET", "/api/tags"))[2]["models"]
+        (running,) = (await ask(side, "GET", "/api/ps"))[2]["models"]
+        assert (await ask(side, "POST", "/api/show", {"model": typed + Q4}))[0] == 200
+        status, _, unknown = await ask(side, "POST", "/api/show", {"model": "absent"})
+        assert status == 404 and repr(typed + Q4) in unknown["error"]
+    assert running["digest"] == whole["digest"] != packed["digest"]
+    parameters = _model_info.about(locate(typed), node.config.compute)["parameters"]
+    assert running["size"] == whole["size"] == pytest.approx(2 * parameters, rel=0.01)
+    assert packed["size"] == round(whole["size"] * 4.5 / 16)
+
+
+def test_a_name_that_two_folders_have_means_neither(tmp_path):
+    paths = [str(write_folder(tmp_path / place / "twin", seed)) for seed, place in enumerate("ab")]
+    for path in paths:
+        load_target(locate(path + Q4))
+    assert on_disk() == {}
+    for use in (lambda: locate("twin"), lambda: alias(paths[0]), lambda: _model_info.remove("twin")):
+        with pytest.raises(ModelError, match="are both served as 'twin'; rename one"):
+            use()
+
+
+@pytest.mark.parametrize("file", ["mini", "mini.gguf"])
+def test_pulled_path_loads_on_demand_by_any_relative_path(file, tmp_path, monkeypatch):
+    path = (write_gguf if file.endswith(".gguf") else write_folder)(tmp_path / file)
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    assert main(["pull", f"../{file}"]) == 0
+    assert [each.name for each in _model_info.stored()] == [str(path)]
+    assert on_disk()[_served_name(f"../{file}")] == str(path)
+    monkeypatch.chdir(tmp_path)
+    assert _served_name(f"./{file}:q4") == "mini:q4"
+    _model_info.remove(f"./{file}")
+    assert path.exists() and on_disk() == {}
+
+
+def test_identical_gguf_files_stay_separate_models(tmp_path):
+    paths = {name: str(write_gguf(tmp_path / f"{name}.gguf")) for name in "ab"}
+    for path in paths.values():
+        assert main(["pull", path]) == 0
+    assert on_disk() == paths
+    _model_info.remove("b")
+    assert on_disk() == {"a": paths["a"]}
+
+
+def test_ollama_model_keeps_its_name_and_its_file(tmp_path, monkeypatch):
+    monkeypatch.setenv("OLLAMA_MODELS", str(tmp_path))
+    (tmp_path / "blobs").mkdir()
+    blob = write_gguf(tmp_path / "blobs" / "sha256-abc")
+    manifest = tmp_path / "manifests/local/test/mini/latest"
+    manifest.parent.mkdir(parents=True)
+    manifest.write_text(json.dumps({"layers": [{"mediaType": ollama_models.WEIGHTS, "digest": "sha256:abc"}]}))
+    name = "ollama:local/test/mini"
+    assert main(["pull", name]) == 0
+    [model] = _model_info.stored()
+    assert on_disk() == {name: name}
+    assert _model_info.remove(f"{name}:latest").size == model.size - blob.stat().st_size
+    assert _model_info.stored() == []
+
+
+def test_registered_folder_is_not_chosen_as_a_draft_model(tmp_path):
+    write_folder(in_cache(tmp_path / "cache", "acme/tiny"))
+    assert main(["pull", str(write_folder(tmp_path / "private"))]) == 0
+    assert list(relatives(locate("acme/tiny"))) == ["acme/tiny"]
+
+
+@pytest.mark.parametrize("typed", KINDS, indirect=True)
+def test_letter_case_does_not_matter(typed):
+    files = locate(typed)
+    other = files.name.swapcase()
+    assert locate(other).path == files.path
+    assert meant(other, on_disk()) == files.name
+    serve_once(other + Q4)
+    assert len(_model_info.stored()) == 2
+    _model_info.remove(other)
+    assert _model_info.stored() == []
+
+
+@in_trio
+async def test_hub_model_is_announced_as_the_cluster_spells_it(tmp_path):
+    write_gguf(in_cache(tmp_path / "cache", "Acme/Tiny") / "Tiny-F32.gguf")
+    assert locate("acme/tiny").name == "acme/tiny:Tiny-F32.gguf"
+    node = SimpleNamespace(upkeep=Kept("acme/tiny", ["Acme/Tiny", "acme/tiny"]))
+    assert await loadable(node) == [await full_name(node, "Acme/Tiny", [])] == ["acme/tiny"]
+
+
+@pytest.mark.parametrize("second", ["F16", "Q4_K_M"])
+@in_trio
+async def test_abbreviation_does_not_follow_the_loaded_file(second, tmp_path):
+    snapshot = in_cache(tmp_path / "cache", "acme/e")
+    names = [f"acme/e:{write_bert_gguf(snapshot / f'e-{kind}.gguf').name}" for kind in ("Q8_0", second)]
+    expected = names[1] if second == "Q4_K_M" else None
+    assert getattr(find_model("acme/e", stored_models()), "name", None) == expected
+    assert find_model("acme/e", [each for each in stored_models() if each.name == names[0]]) is None
+    node = SimpleNamespace(upkeep=Kept(None, names))
+    for loaded in ([], names[:1], names[1:], names):
+        if expected:
+            assert await full_name(node, "acme/e", loaded) == expected
+        else:
+            with pytest.raises(RequestError, match="several"):
+                await full_name(node, "acme/e", loaded)
+
+
+def test_link_is_served_under_its_own_name(tmp_path):
+    snapshot = write_folder(in_cache(tmp_path / "cache", "acme/tiny"))
+    links = [tmp_path / "mine.v1", tmp_path / "cache" / "mine.v1"]
+    for link in links:
+        link.symlink_to(snapshot)
+        serve_once(f"{link}{Q4}")
+    assert locate("mine.v1").name == "mine.v1"
+    assert "mine.v1" in on_disk() and "mine.v1" in names_of("acme/tiny")
+    for _ in links:
+        _model_info.remove("mine.v1")
+    assert [(each.name, each.ready) for each in _model_info.stored()] == [("acme/tiny", True)]
+
+
+@pytest.mark.parametrize("moved", ["", "blobs"])
+def test_remove_follows_a_repository_to_another_disk(moved, tmp_path):
+    snapshot = in_cache(tmp_path / "cache", "acme/tiny")
+    root = snapshot.parents[1]
+    (root / "blobs").mkdir()
+    size = write_gguf(root / "blobs" / "abc").stat().st_size
+    (snapshot / "tiny.gguf").symlink_to("../../blobs/abc")
+    disk = (root / moved).rename(tmp_path / "disk")
+    (root / moved).symlink_to(disk)
+    assert _model_info.remove("acme/tiny").size >= size
+    assert (list(disk.iterdir()), _model_info.stored()) == ([], [])

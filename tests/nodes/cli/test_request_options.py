@@ -1,0 +1,212 @@
+"""Each option of `dsdp run` and `dsdp chat` reaches the cluster, however the prompt is supplied."""
+
+from __future__ import annotations
+
+import io
+import json
+import sys
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+import dsdp
+from dsdproto.registry import CommitProfile, Method, Role
+from dsdproto.roles.leader import opening
+from dsdproto.wire.messages import Open, Sampling
+from reference_nodes.cli.main import main, make_parser
+from reference_nodes.client import make_contract
+from reference_nodes.node import open_node
+from reference_nodes.text import _response, _voters
+from reference_nodes.text.vocabulary import Vocabulary
+from tests.support.live_nodes import TARGET, Town, alone, in_trio, vocabulary
+
+WAYS = {"run": ["run", "Hi"], "chat": ["chat", "Hi"], "run as a chat": ["run"]}
+GIVEN = {
+    "--system": "Be short.",
+    "--model": TARGET,
+    "--max-tokens": "9",
+    "--temperature": "0.5",
+    "--top-p": "0.75",
+    "--top-k": "7",
+    "--seed": str(2**64 - 1),
+    "--drafters": "3",
+    "--followers": "2",
+    "--wait": "41",
+    "--patience": "17",
+    "--commit": "quorum",
+}
+ELSEWHERE = {"--stop", "--quiet", "--name", "--home", "--peer", "--interface", "--no-mdns", "--help"}
+"""Options that affect only the client."""
+REASONING = {"--no-think", "--think-budget"}
+"""See test_reasoning_clients.py."""
+IMAGES = {"--image", "--image-detail"}
+"""See test_image_input.py."""
+RUN_ALONE = {"--raw": [], "--json": [], "--schema": ["a.json"], "--receipt": ["a.json"], "--prompts": ["a.txt"]}
+
+
+class Keyboard(io.StringIO):
+    def isatty(self) -> bool:
+        return True
+
+
+@dataclass
+class Asked:
+    """A cluster and the requests that it received."""
+
+    town: Town
+    peers: list[str]
+    name: str
+    opens: list[Open]
+    sessions: list[dict[str, Any]]
+    """arguments of ``open_session``"""
+
+    async def command(self, *words: str) -> int:
+        sys.stdin = Keyboard("Hi\n" if words[0] == "run" else "")
+        where = ["--home", str(self.town.home), "--name", self.name, *(f"--peer={peer}" for peer in self.peers)]
+        return await trio.to_thread.run_sync(main, [*words, *where])
+
+
+Serve = Callable[..., Any]
+
+
+@pytest.fixture
+def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Serve:
+    town, opens, sessions = Town.found(tmp_path), list[Open](), list[dict[str, Any]]()
+    take, give = opening.open_session, _response.open_session
+    monkeypatch.setattr(opening, "open_session", lambda *all: (opens.append(all[2]), take(*all))[1])
+    monkeypatch.setattr(_response, "open_session", lambda *all, **more: (sessions.append(more), give(*all, **more))[1])
+    monkeypatch.setattr(sys, "stdin", sys.stdin)
+
+    @asynccontextmanager
+    async def serve(voters: int = 1) -> AsyncIterator[Asked]:
+        # Wait for voters only if all three will appear.
+        monkeypatch.setattr(_voters, "GATHER_SECONDS", 30.0 if voters == 3 else 0.0)
+        peers: list[str] = []
+        async with AsyncExitStack() as stack:
+            for number in range(voters):
+                votes = tmp_path / f"votes{number}.db"
+                config = town.config(Role.LEADER, Role.VERIFIER, Role.VOTER, peers=tuple(peers), store=votes)
+                node = await stack.enter_async_context(open_node(config))
+                await node.wait_for(Role.VOTER, number)
+                peers.append(str(node.address))
+            yield Asked(town, peers, town.identity().name, opens, sessions)
+
+    return serve
+
+
+def prompt(*texts: str) -> list[int]:
+    return Vocabulary(TARGET).encode_chat([{"role": "user", "content": text} for text in texts])
+
+
+@pytest.mark.parametrize("command", ["run", "chat"])
+def test_no_option_is_without_a_test(command: str) -> None:
+    parser = make_parser([command]).parse_args([command]).parser
+    options = {max(action.option_strings, key=len) for action in parser._actions if action.option_strings}
+    assert options == {*GIVEN, *ELSEWHERE, *REASONING, *IMAGES, *(RUN_ALONE if command == "run" else ())}
+
+
+@in_trio
+async def test_the_cluster_gets_what_was_typed(served: Serve, capsys: pytest.CaptureFixture[str]) -> None:
+    contract = replace(
+        make_contract(vocabulary(), prompt("Be short.", "Hi"), max_tokens=9, model=TARGET),
+        sampling=Sampling(method=Method.COUPLED, temperature=32768, top_k=7, top_p=49152, seed=2**64 - 1),
+        stop_tokens=Vocabulary(TARGET).stop_tokens,
+        commit_profile=CommitProfile.QUORUM,
+    )
+    said = " ".join(map(str, alone(contract)))
+    stop = " ".join(said.split()[4:6])
+    async with served(3) as asked:
+        for way, words in WAYS.items():
+            given = [word for pair in GIVEN.items() for word in pair]
+            assert await asked.command(*words, *given, "--stop", stop, "--quiet") == 0
+            came, session = asked.opens.pop(), asked.sessions.pop()
+            assert (came.contract, came.max_drafters, came.followers) == (contract, 3, 2), way
+            assert came.retention_s == (None if way == "run" else 86400), way
+            assert (session["wait"], session["patience"]) == (41, 17), way
+            out, err = capsys.readouterr()
+            assert (out.replace("> ", ""), err) == (said.partition(stop)[0] + "\n", ""), way
+
+            assert await asked.command(*words, "-q", "-n", "2", "--followers", "0", "--drafters", "0") == 0
+            assert (asked.opens[-1].max_drafters, asked.opens[-1].followers) == (0, None), way
+            capsys.readouterr()
+
+
+@in_trio
+async def test_only_chats_without_sampling_options_get_chat_defaults(served: Serve) -> None:
+    async with served() as asked:
+        for words in (["run"], ["chat", "Hi"], ["chat", "Hi", "--seed", "0"], ["run", "Hi"]):
+            assert await asked.command(*words, "--stop", " ") == 0
+        first, second, seeded, single = (came.contract for came in asked.opens)
+    for chat in (first, second):
+        assert (chat.sampling.temperature, chat.sampling.top_k) == (45875, 40)
+        assert chat.parameters is not None and chat.max_tokens > 1024
+    assert first.sampling.seed != second.sampling.seed
+    for script in (seeded, single):
+        assert (script.sampling.temperature, script.sampling.seed, script.parameters) == (0, 0, None)
+    assert single.max_tokens == 256
+
+
+@pytest.mark.parametrize(("voters", "profile"), [(1, CommitProfile.SOLO), (3, CommitProfile.QUORUM)])
+@in_trio
+async def test_auto_takes_a_quorum_where_there_are_three_voters(served: Serve, voters: int, profile: int) -> None:
+    async with served(voters) as asked:
+        for words in WAYS.values():
+            assert await asked.command(*words, "-n", "2", "--commit", "auto") == 0
+        assert [came.contract.commit_profile for came in asked.opens] == [profile] * len(WAYS)
+
+
+@in_trio
+async def test_what_cannot_be_had_is_refused_by_name(served: Serve, capsys: pytest.CaptureFixture[str]) -> None:
+    other = "tm-1:v=512,s=8"  # with the vocabulary of the one that is served
+    async with served() as asked:
+        for way, words in WAYS.items():
+            assert await asked.command(*words, "--model", other) != 0
+            assert other in capsys.readouterr().err, way
+            # Only the leader knows all of its verifiers, so the refusal comes from there.
+            assert asked.opens.pop().contract.model == other, way
+        for option in RUN_ALONE.keys() - {"--prompts"}:
+            assert await asked.command("run", option, *RUN_ALONE[option]) == 2
+            assert option in capsys.readouterr().err
+        (schema := asked.town.home / "schema.json").write_text("{}")
+        assert await asked.command("run", "Hi", "--schema", str(schema)) == 2  # the test model has no grammars
+        assert not asked.opens
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_the_network_is_that_which_was_named(way: str, tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
+    town = Town.found(tmp_path)
+    monkeypatch.setattr(sys, "stdin", Keyboard("Hi\n"))
+    words = [*WAYS[way], "--home", str(tmp_path), "--name", town.identity().name, "--interface", "nowhere0"]
+    assert main(words) == 1 and "nowhere0" in capsys.readouterr().err
+    assert main([*words, "--no-mdns", "--wait", "0"]) == 1 and "within 0 s" in capsys.readouterr().err
+
+
+@in_trio
+async def test_run_asks_for_more_tokens_than_the_context_holds(served: Serve, capsys: Any) -> None:
+    """The limit is in the contract, and so in receipts, as it was typed."""
+    async with served() as asked:
+        assert await asked.command("run", "Hi", "--raw", "--json", "--stop", " ", "-n", str(2**32 - 1)) == 0
+        assert asked.opens[0].contract.max_tokens == 2**32 - 1
+        assert json.loads(capsys.readouterr().out)["finish"] == "stop_string"
+
+
+@in_trio
+async def test_python_has_the_same_counts(served: Serve) -> None:
+    def use(asked: Asked) -> None:
+        with dsdp.connect(*asked.peers, home=asked.town.home, name=asked.name) as cluster:
+            cluster.stream("Hi", max_tokens=2).read()
+            cluster.stream("Hi", max_tokens=2, drafters=1, followers=0, quorum="auto").read()
+            cluster.stream("Hi", max_tokens=2, drafts=False, drafters=1, quorum="auto", receipt=True).read()
+            for wrong in ({"followers": 9}, {"drafters": -1}, {"drafters": 1.5}):
+                with pytest.raises(dsdp.Error, match=f"{next(iter(wrong))} = "):
+                    cluster.stream("Hi", **wrong)
+
+    async with served(3) as asked:
+        await trio.to_thread.run_sync(use, asked)
+        came = [(each.max_drafters, each.followers, each.contract.commit_profile) for each in asked.opens]
+        assert came == [(8, 1, CommitProfile.SOLO), (1, None, CommitProfile.QUORUM), (0, 1, CommitProfile.SOLO)]

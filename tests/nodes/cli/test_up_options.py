@@ -1,0 +1,241 @@
+"""`dsdp up` saves its options. No node starts here; tests/lan/test_placement_recovery.py covers that."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import stat
+import tomllib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from dsdproto.errors import NodeError
+from dsdproto.registry import Role
+from reference_nodes import trust
+from reference_nodes._local.pid_file import announced
+from reference_nodes.cli import up_command
+from reference_nodes.cli._up_options import savable_options
+from reference_nodes.cli.main import main, make_parser
+from reference_nodes.control._membership import enter
+from reference_nodes.control._options import FILE, change_options
+from reference_nodes.errors import UsageError
+from reference_nodes.paths import cluster_dir, node_dir
+from tests.nodes.trust.test_join import offering
+from tests.support.live_nodes import in_trio
+
+EACH = {
+    "model": "tm-1:v=512",
+    "draft-model": "ngram",
+    "roles": "verifier,leader",
+    "assist-prefill": None,
+    "port": "7300",
+    "peer": "[::1]:7171",
+    "interface": "127.0.0.1",
+    "no-mdns": None,
+    "http": "7390",
+    "api-key": "s3cret",
+    "api-key-file": "key.txt",
+    "allow-origin": "http://localhost:3000",
+    "audit": "0.25",
+    "no-http": None,
+    "unattended": None,
+    "engine": "own",
+    "device": "cpu",
+    "threads": "3",
+    "cache-tokens": "4096",
+    "max-context": "777",
+}
+
+
+class Machine:
+    """Runs `dsdp up` only until it has created or joined a cluster."""
+
+    def __init__(self, home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+        self.directory, self._capsys = node_dir(home), capsys
+        self.file = self.directory / FILE
+        self.meanwhile: Callable[[], None] = lambda: None
+        self.args, self.said = argparse.Namespace(), ""
+        self._home = home
+
+    def start(self, args: argparse.Namespace, http: object, took: Callable[[], None]) -> int:
+        self.args = args
+        trio.run(enter, self._home, args.name, args.token)
+        self.meanwhile()
+        took()
+        return 0
+
+    def up(self, *words: str, code: int = 0) -> argparse.Namespace:
+        came = main(["up", *words])
+        self.said = "".join(self._capsys.readouterr())
+        assert came == code, self.said
+        return self.args
+
+    def kept(self) -> dict[str, Any]:
+        return tomllib.loads(self.file.read_text()) if self.file.exists() else {}
+
+
+@pytest.fixture
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Machine:
+    made = Machine(tmp_path / "home", capsys)
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    monkeypatch.delenv("DSDP_API_KEY", raising=False)
+    monkeypatch.setattr(up_command, "start", made.start)
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "key.txt").write_text("from-a-file")
+    return made
+
+
+def fail() -> None:
+    raise NodeError("cannot listen on port 7300.")
+
+
+def test_each_option_comes_back_and_can_be_dropped(machine: Machine) -> None:
+    plain = machine.up()
+    actions = savable_options(make_parser(["up"]).parse_args(["up"]).parser)
+    assert not machine.file.exists() and not plain.typed
+    for key, value in EACH.items():
+        dest = actions[key].dest
+        first = machine.up(f"--{key}", *([value] if value else []))
+        assert first.typed == {dest} and list(machine.kept()) == [key]
+        again = machine.up()
+        assert getattr(again, dest) == getattr(first, dest) != getattr(plain, dest) and not again.typed
+        assert f"saved options --{key}" in machine.said and str(machine.file) in machine.said
+        assert getattr(machine.up("--forget", key), dest) == getattr(plain, dest) and machine.kept() == {}
+
+
+def test_what_is_typed_wins_even_where_it_is_the_default(machine: Machine) -> None:
+    machine.up("--port", "7300", "--peer", "a:1", "--peer", "b:2", "--no-http", "--api-key", "k", "--threads", "2")
+    args = machine.up("--port", "7171", "--peer", "c:3", "--http", "7390", "--api-key-file", "key.txt", "--json")
+    assert (args.port, args.peer, args.no_http, args.api_key, args.threads) == (7171, ["c:3"], False, None, 2)
+    assert args.typed == {"port", "peer", "http", "api_key_file", "json"} and machine.said == ""
+    assert args.kept == {"file": str(machine.file), "options": machine.kept()}
+    assert machine.up("--no-http").http is None and "http" not in machine.kept()
+    machine.up("--forget", "all", "--audit", "0")
+    assert machine.kept() == {"audit": 0.0} and "now saved     --audit 0.0\n" in machine.said
+
+
+def test_the_former_name_of_assist_prefill_works_everywhere(machine: Machine) -> None:
+    assert machine.up("--read-prompts").read_prompts and machine.kept() == {"assist-prefill": True}
+    for words, after in (
+        ([], {"read-prompts": True}),
+        (["--assist-prefill"], {"assist-prefill": True}),
+        (["--forget", "assist-prefill"], {}),
+        (["--forget", "read-prompts"], {}),
+    ):
+        machine.file.write_text("read-prompts = true\n")
+        args = machine.up(*words)
+        assert machine.kept() == after and args.read_prompts == bool(after)
+        assert args.kept["options"] == ({"assist-prefill": True, "read-prompts": True} if after else {})
+
+
+def test_a_key_is_never_shown(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DSDP_API_KEY", "newer")
+    for words in (["--api-key", "s3cret"], []):
+        args = machine.up(*words)
+        assert args.api_key == "s3cret" and "s3cret" not in machine.said + str(args.kept)
+    assert "$DSDP_API_KEY is ignored, because --api-key is saved" in machine.said
+    assert os.name == "nt" or stat.S_IMODE(machine.file.stat().st_mode) == 0o600
+
+
+def test_paths_mean_the_same_from_another_folder(
+    machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("acme/mine", "ngram"):
+        (tmp_path / name).mkdir(parents=True)
+    first = machine.up("--model", "acme/mine:q4", "--draft-model", "ngram", "--api-key-file", "key.txt")
+    monkeypatch.chdir(tmp_path / "ngram")
+    for args in (first, machine.up()):
+        assert (args.model, args.draft_model) == (f"{tmp_path / 'acme' / 'mine'}:q4", "ngram")
+        assert args.api_key_file == tmp_path / "key.txt"
+    machine.file.write_text('model = "./beside"\ndraft-model = "acme/hub"')
+    args = machine.up()
+    assert (args.model, args.draft_model) == (str(machine.directory / "beside"), "acme/hub")
+
+
+def test_what_a_person_wrote_stays(machine: Machine) -> None:
+    machine.up()
+    text = '# for the agent\nmax-context = 32_768  # not less\npeer = "a:1"\nroles = "voter"\nno-mdns = false\n'
+    machine.file.write_text(text, "utf-16")
+    args = machine.up("--threads", "2")
+    assert (args.max_context, args.peer, args.roles, args.no_mdns) == (32768, ["a:1"], (Role.VOTER,), False)
+    change_options(machine.directory, {"draft-model": "ngram"})
+    assert machine.file.read_text() == f'{text}threads = 2\ndraft-model = "ngram"\n'
+
+
+@pytest.mark.parametrize(
+    ("line", "text"),
+    [
+        ("max_context = 5", "the closest match is max-context"),
+        ('name = "other"', "not an option that can be saved; choose from: model, "),
+        ("max-context = 1", "it must be at least 2"),
+        ("port = true", "the value must be a number"),
+        ('model = ["a", "b"]', "the value must be a number or a string"),
+        ('no-http = "yes"', "true or false"),
+        ('peer = ["a:1", "b"]', "'b' is not an address"),
+        ('engine = "steam"', "no engine 'steam'"),
+        ('interface = "nothing0"', "no interface has the name"),
+        ('http = "192.0.2.1:80"', "there is no API key"),
+        ('api-key-file = "gone"', "cannot read the API key"),
+    ],
+)
+def test_a_wrong_line_is_named_with_a_remedy_that_works(machine: Machine, line: str, text: str) -> None:
+    machine.up()
+    machine.file.write_text(f"threads = 2\n{line}\n")
+    key = line.split()[0]
+    machine.up(code=2)
+    assert f"{machine.file}: {key}: " in machine.said and text in machine.said
+    assert f"`dsdp up --forget {key}`" in machine.said
+    machine.up("--forget", key)
+    assert machine.kept() == {"threads": 2}
+
+
+def test_a_file_that_is_no_toml_is_left_until_all_is_forgotten(machine: Machine) -> None:
+    machine.up("--forget", "prot", code=2)
+    assert "the closest match is port" in machine.said
+    machine.up()
+    machine.file.write_text("model = smollm2")
+    with pytest.raises(UsageError):
+        change_options(machine.directory, {"model": "tm-1"})
+    machine.up(code=2)
+    assert f"{machine.file} cannot be read as TOML" in machine.said and "line 1" in machine.said
+    machine.up("--forget", "all")
+    assert machine.kept() == {}
+
+
+def test_a_start_that_fails_keeps_nothing(machine: Machine) -> None:
+    machine.up("--port", "7300")
+    machine.meanwhile = fail
+    machine.up("--model", "typo", "--peer", "a:1", code=1)
+    assert (
+        machine.kept() == {"port": 7300}
+        and f"note: the error may come from port, which is set in {machine.file}" in machine.said
+    )
+
+
+@in_trio
+async def test_after_a_join_the_way_to_the_cluster_is_kept_and_the_old_cluster_left_behind(
+    machine: Machine, tmp_path: Path
+) -> None:
+    await trio.to_thread.run_sync(machine.up, "--model", "tm-1", "--threads", "2")
+    machine.meanwhile = fail
+    async with offering(trust.init_cluster(cluster_dir(tmp_path / "other"), "other")) as (token, _):
+        await trio.to_thread.run_sync(lambda: machine.up(token.encode(), "--interface", "typo0", code=1))
+        words = token.encode(), "--peer", "a:1", "--interface", "127.0.0.1", "--port", "7300"
+        args = await trio.to_thread.run_sync(lambda: machine.up(*words, code=1))
+    assert args.model is None and "not saved, because the start failed: --port 7300" in machine.said
+    assert machine.kept() == {"threads": 2, "peer": ["a:1"], "interface": ["127.0.0.1"]}
+
+
+def test_beside_a_node_that_runs_nothing_is_lost(machine: Machine) -> None:
+    machine.up("--model", "tm-1", "--port", "7300")
+    with announced(machine.directory):
+        machine.up("--model", "tm-1:v=512")
+        assert "next start" not in machine.said
+        machine.meanwhile = lambda: change_options(machine.directory, {"model": "wished-elsewhere"})
+        machine.up("--threads", "2")
+    assert machine.kept() == {"model": "wished-elsewhere", "port": 7300, "threads": 2}
+    assert "other changes take effect at its next start" in machine.said

@@ -1,0 +1,78 @@
+"""Models take turns in memory, and clients decide how long they stay. Real nodes run on a simulated clock."""
+
+import time
+from math import inf
+
+import pytest
+import trio
+
+from reference_nodes.control import _targets
+from reference_nodes.control.placement import ModelCapacity
+from reference_nodes.network import _keep_alive
+from reference_nodes.text._on_demand import expiries, not_draining, unload
+from reference_nodes.text.catalogue import Catalogue
+from tests.nodes.control.up_cluster import in_swarm
+from tests.support.live_nodes import TARGET
+
+OTHER = "tm-1:v=256,s=3"
+THIRD = "tm-1:v=512,s=4"
+SOURCES = {name: name for name in (TARGET, OTHER, THIRD)}
+
+
+@in_swarm
+async def test_busy_models_take_turns_in_one_slot(swarm, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(_targets, "MAX_TARGETS", 1)
+    one = await swarm.up(sources=SOURCES)
+    catalogue = Catalogue(one.node)
+    turns = []
+
+    async def poll(name):
+        while True:
+            await catalogue.find(name)
+            await swarm.ask(one, name)
+            if turns[-1:] != [name]:
+                turns.append(name)
+            await trio.sleep(2)
+
+    await trio.sleep(1)
+    async with trio.open_nursery() as nursery:
+        for name in SOURCES:
+            nursery.start_soon(poll, name)
+        await swarm.until(lambda: len(turns) == 5, 60)
+        nursery.cancel_scope.cancel()
+    assert turns == [TARGET, OTHER, THIRD, TARGET, OTHER]
+
+
+@in_swarm
+async def test_abandoned_request_evicts_nothing(swarm, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(_targets, "MAX_TARGETS", 1)
+    one = await swarm.up(sources=SOURCES)
+    verifier = one.models.verifiers[TARGET]
+    await trio.sleep(1)
+    await swarm.ask(one)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(Catalogue(one.node).find, OTHER)
+        await swarm.until(lambda: one.state.loading, 2)
+        nursery.cancel_scope.cancel()
+    await trio.sleep(3 * _targets.EVICTION_DELAY_S)
+    assert one.models.verifiers[TARGET] is verifier
+    assert not_draining(one.node, one.serves) == {TARGET}
+
+
+@in_swarm
+async def test_keep_alive_reaches_the_machine_with_the_model(swarm, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(_targets, "IDLE_UNLOAD_S", 10.0)
+    monkeypatch.setattr(_keep_alive, "IDLE_UNLOAD_S", 10.0)
+    one = await swarm.up(sources=SOURCES)
+    two = await swarm.up(room=ModelCapacity())
+    await trio.sleep(3)
+    start = time.time()
+    await Catalogue(two.node).find(OTHER)
+    await trio.sleep(1)
+    assert start < expiries(two.node)[OTHER] < time.time() + 12
+    two.node.reports.request_keep_alive(OTHER, inf)
+    two.node.reports.request_keep_alive(TARGET, 0)
+    await trio.sleep(20)
+    assert one.serves == {TARGET, OTHER}
+    assert await unload(two.node, OTHER)
+    assert one.serves == {TARGET}

@@ -1,0 +1,57 @@
+"""The Reconciler alone, with reports as they come off the wire."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from dsdproto._placement import authorized
+from dsdproto.registry import Role
+from dsdproto.wire import messages as m
+from dsdproto.wire.codec import decode_message, encode_message
+from dsdproto.wire.frames import FrameDecoder
+from dsdproto.wire.schema import validate
+from reference_nodes.control import _events as e
+from reference_nodes.control import _status
+from reference_nodes.control._assignment import RoleAssignment
+from reference_nodes.control._cluster_view import id_text
+from reference_nodes.control._model_register import DesiredModel
+from reference_nodes.control._reconciler import Reconciler
+from reference_nodes.control._saved_state import SavedState
+from reference_nodes.control._settings import UpSettings
+from reference_nodes.network._peer_reports import Peer
+from tests.support.wire_samples import HELLO, instances
+
+OWN = replace(HELLO, node_id=b"o" * 32, roles=(int(Role.CLIENT), int(Role.VOTER)))
+SAVED = SavedState(RoleAssignment((Role.VOTER,), None, None, "it votes"), wish=DesiredModel(5, "m"), asked={})
+
+
+def received(report: m.PeerReport) -> m.PeerReport:
+    (frame,) = FrameDecoder().feed(encode_message(0, report))
+    return decode_message(frame)
+
+
+def actions_for(peers: list[Peer]) -> list[e.Action]:
+    """Show a running Reconciler one peer after another, a minute apart."""
+    reconciler = Reconciler(id_text(OWN.node_id), UpSettings(), SAVED)
+    (restore,) = reconciler.handle(e.Start(), 0.0)
+    reconciler.handle(e.Done(restore), 0.0)
+    actions = reconciler.handle(e.Observed(OWN), 0.0)
+    for minute, peer in enumerate(peers, 1):
+        actions += reconciler.handle(e.Observed(OWN, (peer,)), 60.0 * minute)
+        _status.document(reconciler.state, str)
+    return actions
+
+
+@given(st.lists(instances(m.PeerReport), min_size=1, max_size=2))
+@example([m.PeerReport()])
+def test_any_report_is_survived_and_that_of_a_drafter_changes_nothing(reports: list[m.PeerReport]) -> None:
+    assert [received(report) for report in reports] == reports
+    for action in actions_for([Peer(HELLO, received(report)) for report in reports]):
+        if isinstance(action, e.Publish):
+            validate(action.report)
+    drafter = replace(HELLO, roles=(int(Role.DRAFTER),))
+    limited = [Peer(drafter, authorized(received(report), drafter.roles), True) for report in reports]
+    assert repr(actions_for(limited)) == repr(actions_for([]))

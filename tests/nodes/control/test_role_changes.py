@@ -1,0 +1,428 @@
+"""``dsdp up`` nodes change their role assignments at run time. Real nodes, with TM-1 and a virtual clock."""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from dataclasses import replace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import trio
+
+from dsdpmodels.base import ModelError
+from dsdpmodels.compute import Compute
+from dsdproto.registry import CommitProfile, Feature, Role
+from dsdproto.wire import messages
+from reference_nodes import assembly
+from reference_nodes.client import open_session
+from reference_nodes.control import _controller, _runner, _targets
+from reference_nodes.control._assignment import AS_ASKED, FOUNDER
+from reference_nodes.control._draft_results import DraftResults
+from reference_nodes.control._local_models import identify
+from reference_nodes.control._model_request import write_request
+from reference_nodes.control._options import read_options
+from reference_nodes.control._saved_state import load_state
+from reference_nodes.control.placement import AGREE, GRACE, SETTLE, ModelCapacity
+from reference_nodes.network import _keep_alive
+from reference_nodes.network._legacy_reports import to_facts
+from reference_nodes.node import NodeConfig, open_node
+from reference_nodes.text.catalogue import Catalogue, announced_targets
+from reference_nodes.text.errors import RequestError
+from reference_nodes.trust import renew_identity
+from reference_nodes.trust.authority import issue
+from reference_nodes.trust.certificates import spki_of
+from tests.nodes.control.up_cluster import DRAFTER, Swarm, in_swarm
+from tests.support.live_nodes import TARGET, alone, contract
+from tests.support.scripted_model import write_parrot
+
+OTHER, THIRD = "tm-1:v=256,s=3", "tm-1:v=512,s=4"
+DRAFT = f"{TARGET},a=52429,d=1"
+STAGE, VERIFIER = (Role.VOTER, Role.STAGE), (Role.LEADER, Role.VERIFIER, Role.VOTER)
+HEALS = GRACE + 10
+"""Seconds allowed from a crash to the next response."""
+
+
+@in_swarm
+async def test_with_three_machines_another_one_leads_and_the_first_may_die(swarm: Swarm) -> None:
+    one, two = await swarm.up(), await swarm.up(room=ModelCapacity())
+    await trio.sleep(GRACE + AGREE)
+    assert not two.parts and "requires three machines" in one.controller.document()["survival"]["text"]
+    three = await swarm.up(seconds=0.9)
+    await swarm.until(lambda: one.safe and two.safe, HEALS + AGREE)
+    assert three.roles == set(FOUNDER) and "if the other machine with the model fails" in three.parts[0].why
+    await swarm.ask(three, quorum=True)
+    # Only its reported speed is low. tests/lab/test_home_network.py routes between machines that really differ.
+    assert three.node.host.machine.roles[Role.LEADER].preferred[0] == one.node.node_id
+    asked = replace(contract(200), commit_profile=CommitProfile.QUORUM)
+    async with open_session(two.node, asked, leader=one.node.node_id) as session:
+        async for _ in session:
+            if session.tokens and one in swarm.living:
+                await swarm.kill(one)
+    assert tuple(session.tokens) == alone(asked) and three.node.host.machine.roles[Role.LEADER].totals.takeovers == 1
+    await swarm.again(one)
+    await trio.sleep(SETTLE + AGREE)
+    assert [len(each.parts) for each in (one, two, three)] == [0, 0, 1]
+
+
+@in_swarm
+async def test_equal_machine_loads_the_target_and_keeps_it_while_busy(swarm: Swarm) -> None:
+    one, two = await swarm.up(seconds=0.1), await swarm.up(seconds=0.1)
+    await swarm.until(lambda: two.parts, 60)
+    two.seconds = 2.0
+    await trio.sleep(SETTLE + AGREE)
+    assert two.roles == set(FOUNDER) and two.serves == {TARGET} and len(two.parts) == 1
+    assert one.node.host.machine.roles[Role.LEADER].preferred == (one.node.node_id, two.node.node_id)
+
+
+@in_swarm
+async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swarm) -> None:
+    room = ModelCapacity(False, 8, 8)
+    one, two = await swarm.up(room=room, layers="0:8"), await swarm.up(STAGE, room=room, layers="8:16")
+    three = await swarm.up(room=room)
+    await swarm.until(lambda: one.serves and one.state.room, 5)
+    await swarm.ask(three)
+    assert "no other machine can run the model" in one.controller.document()["survival"]["text"]
+    await swarm.kill(two)
+    await swarm.until(lambda: three.parts, HEALS)
+    assert (three.parts[0].roles, three.parts[0].layers) == (STAGE, "8:16")
+    assert load_state(three.identity.directory).part == three.parts[0]
+    await trio.sleep(GRACE)
+    await swarm.ask(three)
+    await swarm.again(two)
+    await swarm.until(lambda: len(three.parts) == 2, SETTLE + 10)
+    assert three.roles == set(DRAFTER) and three.parts[1].draft_model == "ngram"
+    await swarm.ask(three)
+    assert not one.parts and not two.parts
+
+
+@in_swarm
+async def test_the_head_dies_and_the_others_cut_the_model_anew(swarm: Swarm) -> None:
+    one = await swarm.up(room=ModelCapacity(False, 10, 10), layers="0:10")
+    two = await swarm.up(STAGE, room=ModelCapacity(False, 10, 12), layers="10:16")
+    three = await swarm.up(room=ModelCapacity(False, 5, 6))
+    await swarm.until(lambda: one.serves and three.state.room, 5)
+    await swarm.kill(one)
+    await swarm.until(lambda: two.serves or three.serves, HEALS + AGREE)
+    await trio.sleep(AGREE)
+    await swarm.ask(two)
+    assert len(two.parts) == len(three.parts) == 1
+
+
+@in_swarm
+async def test_a_head_begins_anew_with_a_stage_that_has_less_room_for_texts(swarm: Swarm) -> None:
+    room = ModelCapacity(False, 8, 8)
+    one, two = await swarm.up(room=room, layers="0:8"), await swarm.up(STAGE, room=room, layers="8:16")
+    three = await swarm.up(room=room)
+    object.__setattr__(three.compute, "cache_tokens", 1024)
+    await swarm.until(lambda: one.serves, 5)
+    await swarm.kill(two)
+    await swarm.until(lambda: any(0 < offer.max_context < 1024 for offer in one.node.hello.models), HEALS + GRACE + 5)
+    await swarm.ask(three)
+
+
+@in_swarm
+async def test_slow_machine_is_benchmarked_only_before_it_opens(swarm: Swarm) -> None:
+    one, two = await swarm.up(seconds=0.1), await swarm.up(seconds=2.0)
+    await trio.sleep(GRACE + AGREE)
+    await one.controller.wish(OTHER)
+    one.seconds = 1.0
+    await trio.sleep(GRACE)
+    assert two.state.speed.seconds == pytest.approx(20.0)
+    assert two.roles == set(DRAFTER) and swarm.forecasts == 1
+    await swarm.kill(two)
+    two.seconds = 1.0
+    await swarm.again(two)
+    await swarm.until(lambda: two.serves == {OTHER}, HEALS)
+
+
+@in_swarm
+async def test_a_third_machine_that_was_taken_for_faster_stands_by_and_drafts(swarm: Swarm) -> None:
+    await swarm.up(seconds=0.1)
+    await swarm.up(room=ModelCapacity())
+    three = await swarm.up(VERIFIER, seconds=0.1, found=DraftResults.of(TARGET, [("ngram", 1.5)], tried=True))
+    await trio.sleep(60)
+    assert [(part.roles, part.why[:16]) for part in three.parts] == [(FOUNDER, "it takes over if")]
+
+
+@in_swarm
+async def test_a_faster_machine_takes_the_model_but_not_in_mid_answer(swarm: Swarm) -> None:
+    one, two = await swarm.up(seconds=0.1), await swarm.up(seconds=0.01)
+    await swarm.until(lambda: two.state.speed.seconds and one.state.speed.seconds, 30)
+    async with open_session(one.node, contract()):
+        await trio.sleep(SETTLE)
+        assert not two.parts and two.state.holds is None
+    await swarm.until(lambda: two.parts, AGREE)
+    await trio.sleep(AGREE)
+    await swarm.ask(one)
+    assert two.models.verifiers[TARGET].counters.forwards, "the first machine's leader asks the faster one"
+
+
+@in_swarm
+async def test_roles_that_were_asked_for_stay(swarm: Swarm) -> None:
+    one, two = await swarm.up(), await swarm.up(why=AS_ASKED)
+    other = await swarm.up(VERIFIER, why=AS_ASKED)
+    await swarm.until(lambda: two.state.saved.wish == one.state.saved.wish, 5)
+    await swarm.kill(one)
+    await swarm.kill(other)
+    await trio.sleep(HEALS)
+    assert two.roles == set(DRAFTER) and "lack the memory" in two.controller.document()["trouble"]
+
+
+@in_swarm
+async def test_a_verifier_that_was_asked_for_follows_the_clusters_model(swarm: Swarm) -> None:
+    one = await swarm.up(why=AS_ASKED)
+    await one.controller.wish(OTHER)
+    await swarm.until(lambda: one.serves == {OTHER}, 2 * SETTLE)
+    assert [(part.roles, part.model, part.why) for part in one.parts] == [(FOUNDER, OTHER, AS_ASKED)]
+
+
+@in_swarm
+async def test_another_model_takes_the_place_of_the_first_on_all_machines(swarm: Swarm) -> None:
+    one, two, three = await swarm.up(), await swarm.up(room=ModelCapacity()), await swarm.up()
+    await swarm.until(lambda: one.safe, HEALS + AGREE)
+    old = weakref.ref(one.models.get(Role.VERIFIER, TARGET).backend)
+    write_request(two.identity.directory, OTHER)
+    await swarm.until(lambda: OTHER in one.serves, 10)
+    await swarm.ask(two, OTHER)
+    await swarm.until(lambda: one.serves == three.serves == {OTHER}, 2 * SETTLE)
+    drafts = {offer.vocabulary_size for each in swarm.living for offer in each.node.hello.models}
+    assert drafts == {256} and (await Catalogue(two.node).find(None)).name == OTHER
+    assert [len(each.parts) for each in (one, two, three)] == [1, 1, 2]
+    gc.collect()
+    assert old() is None, "its memory is free"
+    await swarm.kill(one)
+    await swarm.again(one)
+    assert one.serves == {OTHER}
+
+
+@in_swarm
+async def test_no_other_model_answers_for_a_lost_default(swarm):
+    one, two = await swarm.up(), await swarm.up(room=ModelCapacity(), sources={OTHER: OTHER})
+    catalogue = Catalogue(two.node)
+    await trio.sleep(AGREE)
+    await catalogue.find(OTHER)
+    await swarm.kill(one)
+    await trio.sleep(GRACE)
+    assert catalogue.offers().keys() == {OTHER}
+    for load in (False, True):
+        with pytest.raises(RequestError) as refused:
+            await catalogue.find(None, load=load)
+        assert refused.value.code == "model_unavailable"
+
+
+@in_swarm
+async def test_a_machine_with_a_short_context_does_not_limit_requests(swarm):
+    one = await swarm.up()
+    catalogue = Catalogue(one.node)
+    alone = (await catalogue.find(None)).max_context
+    small = Compute(max_context=64)
+    async with open_node(swarm.town.config(Role.VERIFIER, target=TARGET, compute=small, peers=(one.node.address,))):
+        await swarm.until(lambda: {offer.max_context for offer in announced_targets(one.node)} == {alone, 64}, 10)
+        assert (await catalogue.find(None)).max_context == alone
+
+
+@in_swarm
+async def test_a_failed_download_is_retried_when_its_source_returns(swarm, monkeypatch: pytest.MonkeyPatch):
+    fetch = AsyncMock(side_effect=ModelError("no machine shares it"))
+    monkeypatch.setattr(_runner.Runner, "_fetch", fetch)
+    one, two = await swarm.up(), await swarm.up()
+    await swarm.kill(one)
+    await swarm.until(lambda: two.state.failures, HEALS)
+    await trio.sleep(5)
+    assert two.state.failures
+    await swarm.again(one)
+    await swarm.until(lambda: not two.state.failures, 5)
+
+
+@in_swarm
+async def test_a_request_loads_a_model_of_the_disk_for_a_while(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_targets, "IDLE_UNLOAD_S", 30.0)
+    monkeypatch.setattr(_keep_alive, "IDLE_UNLOAD_S", 30.0)
+    one, two = await swarm.up(), await swarm.up(room=ModelCapacity(), sources={OTHER: OTHER})
+    async with open_node(swarm.town.config(Role.CLIENT, host=None, peers=(one.node.address, two.node.address))) as node:
+        catalogue = Catalogue(node)
+        await trio.sleep(AGREE)
+        assert await catalogue.loadable() == [OTHER]
+        with pytest.raises(RequestError, match="is not served here"):
+            await catalogue.find(THIRD)
+        assert (await catalogue.find(OTHER)).name == OTHER and two.serves == {OTHER}
+        assert (await catalogue.find(None)).name == TARGET
+    await trio.sleep(1)
+    for member in (one, two):
+        await swarm.ask(member, OTHER)
+    await swarm.until(lambda: one.node.loaded[Role.DRAFTER].offer.vocabulary_size == 256, 20)
+    await swarm.until(lambda: two.roles == set(DRAFTER), 40)
+    await swarm.until(lambda: one.node.loaded[Role.DRAFTER].offer.vocabulary_size == 512, 5)
+    assert not one.parts and not two.parts, "the next start is as the last"
+
+
+@in_swarm
+async def test_a_client_does_not_wait_for_a_model_that_a_plain_verifier_serves(swarm: Swarm) -> None:
+    one = await swarm.up(sources={OTHER: OTHER})
+    async with open_node(swarm.town.config(Role.CLIENT, host=None, peers=(one.node.address,))) as client:
+        await trio.sleep(AGREE)
+        assert await Catalogue(client).loadable() == [OTHER]
+        async with open_node(swarm.town.config(Role.VERIFIER, target=OTHER, peers=(one.node.address,))):
+            await trio.sleep(AGREE)
+            assert await Catalogue(client).loadable() == []
+
+
+@in_swarm
+async def test_the_model_that_nobody_asks_makes_room(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes = {"s=7": 40, "s=3": 30, "s=4": 30, "s=5": 101}
+    monkeypatch.setattr(_runner, "bytes_of", lambda files, compute: sizes.get(files.options[-3:], 0))
+    monkeypatch.setattr(_runner, "capacity", lambda: 100)
+    large = "tm-1:v=512,s=5"
+    one = await swarm.up(sources={name: name for name in (TARGET, OTHER, THIRD, large)})
+    catalogue = Catalogue(one.node)
+    await trio.sleep(1)
+    for name, loaded in ((OTHER, {TARGET, OTHER}), (THIRD, {OTHER, THIRD}), (None, {THIRD, TARGET})):
+        target = await catalogue.find(name)
+        assert one.serves == loaded
+        async with trio.open_nursery() as nursery:
+            for each in loaded:
+                nursery.start_soon(swarm.ask, one, each)
+        await trio.sleep(1)
+        await swarm.ask(one, target.name)
+    with pytest.raises(RequestError, match=r"cannot be loaded: .* needs .* of memory"):
+        await catalogue.find(large)
+    assert one.serves == {THIRD, TARGET}, "nothing has made room in vain"
+
+
+@in_swarm
+async def test_a_model_that_cannot_be_had_changes_nothing(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    one = await swarm.up(sources={OTHER: OTHER})
+    for model in ("no-such-model", "ngram"):
+        with pytest.raises(ModelError):
+            await one.controller.wish(model)
+    assert one.state.model == TARGET
+    monkeypatch.setattr(_runner, "load_verifier", lambda *_, **__: 1 / 0)
+    await trio.sleep(1)
+    with pytest.raises(RequestError, match="cannot be loaded: ZeroDivisionError"):
+        await Catalogue(one.node).find(OTHER)
+    await swarm.ask(one)
+
+
+@in_swarm
+async def test_a_change_that_fails_to_load_is_undone_on_all_machines(
+    swarm: Swarm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, two = await swarm.up(), await swarm.up(room=ModelCapacity())
+    await swarm.until(lambda: two.state.saved.wish == one.state.saved.wish, 5)
+    monkeypatch.setattr(_runner, "load_verifier", lambda *_, **__: 1 / 0)
+    await two.controller.wish(OTHER)
+    await swarm.until(lambda: one.state.model == OTHER, 5)
+    await swarm.kill(two)
+    await swarm.again(two)  # The machine that asked for the change still undoes it after a restart.
+    await swarm.until(lambda: one.state.model == two.state.model == TARGET, 3 * AGREE)
+    assert "ZeroDivisionError" in two.controller.document()["refused"][OTHER]
+    await trio.sleep(2 * SETTLE)
+    await swarm.ask(two)
+    assert not one.parts and not two.parts and load_state(two.identity.directory).rollback is None
+
+
+@in_swarm
+async def test_failed_save_is_reported_and_retried(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    one = await swarm.up()
+    one.state.saved = replace(one.state.saved, asked={"model": TARGET})
+    with monkeypatch.context() as disk:
+        disk.setattr(_controller, "change_options", Mock(side_effect=OSError(28, "No space left on device")))
+        await one.controller.wish(OTHER)
+        await trio.sleep(AGREE)
+        assert list(one.node.problems) == ["state-not-saved"]
+        assert load_state(one.identity.directory).stale_option
+    await swarm.until(lambda: not one.node.problems, 10)
+    assert read_options(one.identity.directory) == {"model": OTHER}
+
+
+@in_swarm
+async def test_outage_of_the_default_model_is_retryable(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    one, two = await swarm.up(), await swarm.up()
+    await swarm.until(lambda: two.state.saved.wish == one.state.saved.wish, 5)
+    with monkeypatch.context() as hub:
+        hub.setattr(_runner, "load_verifier", Mock(side_effect=ModelError("the hub is unreachable")))
+        await swarm.kill(one)
+        await swarm.until(lambda: "model-not-loaded" in two.node.problems, HEALS)
+        for name in (TARGET, None):
+            with pytest.raises(RequestError) as caught:
+                await Catalogue(two.node).find(name)
+            assert caught.value.code == "model_unavailable"
+    await swarm.until(lambda: two.serves, 45)
+
+
+@in_swarm
+async def test_roles_do_not_change_under_a_request_that_began_during_a_load(swarm: Swarm) -> None:
+    one, two = await swarm.up(), await swarm.up(room=ModelCapacity())
+    await swarm.until(lambda: two.node.links_to(Role.LEADER), 5)
+    async with open_session(two.node, contract()) as session:
+        assert not await two.models.change(roles={Role.CLIENT, Role.VOTER})
+        await session.finish()
+    assert tuple(session.tokens) == alone(contract()) and one.serves == {TARGET}
+    assert await two.models.change(roles={Role.CLIENT, Role.VOTER})
+
+
+@pytest.mark.parametrize("released", [False, True], ids=["report", "status"])
+@pytest.mark.parametrize("limited", [False, True], ids=["member", "limited"])
+def test_only_a_member_with_all_roles_changes_the_model(tmp_path, monkeypatch, limited: bool, released: bool) -> None:
+    @in_swarm
+    async def run(swarm: Swarm) -> None:
+        one, town = await swarm.up(), swarm.town
+        identity = town.identity()
+        if limited:
+            spki = spki_of(identity.key.public_key())
+            identity = renew_identity(identity, issue(town.cluster, spki, "low", roles=frozenset({Role.DRAFTER})))
+        claim = replace(one.node.placement, desired=messages.DesiredModel(stamp=1 << 40, name=OTHER), holds=None)
+        if released:
+            features = assembly.features_of
+            monkeypatch.setattr(assembly, "features_of", lambda *x: tuple(set(features(*x)) - {Feature.PLACEMENT}))
+        config = NodeConfig((Role.DRAFTER,), identity, draft="ngram", draft_for=TARGET, peers=(one.node.address,))
+        async with open_node(config) as other:
+            other.placement, other.upkeep = claim, Mock(document=lambda: {"facts": to_facts(claim)})
+            await trio.sleep(AGREE)
+            assert [bool(peer.report) for peer in one.state.seen.peers] == [True]
+            assert one.state.model == (TARGET if limited else OTHER)
+
+    run(tmp_path, monkeypatch)
+
+
+@in_swarm
+async def test_a_better_draft_model_takes_over_and_is_saved(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def compare(node, found, current):
+        return found, None if current == DRAFT else DRAFT, "swapped"
+
+    monkeypatch.setattr(_runner, "_better_drafter", compare)
+    one = await swarm.up(found=DraftResults.of(TARGET, [("ngram", 1.1), (DRAFT, 1.5)], tried=True))
+    await swarm.until(lambda: "swapped" in one.said, 40)
+    await swarm.ask(one)
+    assert one.node.loaded[Role.DRAFTER].offer.name == load_state(one.identity.directory).part.draft_model == DRAFT
+
+
+@in_swarm
+async def test_idle_machines_send_no_reports_and_ask_for_no_status(swarm: Swarm) -> None:
+    members = [await swarm.up(why=AS_ASKED) for _ in range(3)]
+    await trio.sleep(SETTLE)
+    links = [link for member in members for link in member.node.links_to()]
+    before = [member.node.peers.wire_bytes()[1] for member in members]
+    await trio.sleep(20)
+    sent = [member.node.peers.wire_bytes()[1] - count for member, count in zip(members, before, strict=True)]
+    assert len(links) == 6 and not any(link.status_requests for link in links)
+    assert max(sent) / 2 / 20 < 300, "bytes a second on one link"
+
+
+@in_swarm
+async def test_a_folder_of_the_same_name_replaces_the_model_everywhere(swarm: Swarm) -> None:
+    old, new = (swarm.town.home / name / "parrot" for name in ("old", "new"))
+    for folder in (old, new):
+        folder.mkdir(parents=True)
+        write_parrot(folder, [f"I am {folder.parent.name}."])
+    one, two = await swarm.up(), await swarm.up(VERIFIER, why=AS_ASKED, sources={"parrot": str(old)})
+    catalogue = Catalogue(one.node)
+    await one.controller.wish(str(old))
+    await swarm.until(lambda: "parrot" in one.serves & two.serves, 5)
+    before = (await catalogue.find(None)).vocabulary.digest
+    assert identify("parrot", None) == identify(str(old), None), "its served name means the same files"
+    await one.controller.wish(str(new))
+    await swarm.until(lambda: "parrot" not in two.serves, 5)
+    assert (await catalogue.find(None)).vocabulary.digest != before
+    assert any("differ from the cluster's" in line for line in two.said)

@@ -1,0 +1,157 @@
+"""`dsdp serve --layers auto` and `dsdp up`: a machine takes the layers that its cluster lacks, as many as fit."""
+
+from __future__ import annotations
+
+import argparse
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from dsdpmodels._memory_check import NoRoom
+from dsdpmodels.base import ModelError
+from dsdpmodels.compute import Compute
+from dsdpmodels.files.models_store import locate
+from dsdpmodels.loading import fitting, name_of
+from dsdproto.registry import Role
+from dsdproto.wire.messages import HeadReport, PeerReport
+from reference_nodes.cli.main import make_parser
+from reference_nodes.cli.options import home_of
+from reference_nodes.control import _initial_roles
+from reference_nodes.control._assignment import FOUNDER, RoleAssignment
+from reference_nodes.control._events import ChooseRoles
+from reference_nodes.control._initial_roles import Preparation
+from reference_nodes.control._layer_assignment import choose, layers_here, missing_part, spare_part, whole_or_first
+from reference_nodes.control._membership import enter
+from reference_nodes.control._saved_state import SavedState, load_state, save_state
+from reference_nodes.control._settings import UpSettings
+from reference_nodes.network._peer_reports import Peer
+from tests.support.live_nodes import TARGET, in_trio
+from tests.support.tiny_llama import SMALL, free_memory, write_model
+from tests.support.wire_samples import HELLO
+
+HEAD = {"group": {"model": "tm-1:v=512,s=7", "here": [0, 6]}}
+
+
+@pytest.mark.parametrize(
+    ("held", "room", "taken"),
+    [
+        ([], 24, (0, 24)), ([], 10, (0, 10)),
+        ([(0, 10)], 24, (10, 24)), ([(0, 10)], 8, (10, 18)), ([(0, 10), (18, 24)], 9, (10, 18)),
+        ([(10, 24)], 24, (0, 10)), ([(0, 10)], 0, None),
+        ([(0, 10), (10, 24)], 14, (10, 24)), ([(0, 10), (10, 24)], 13, None),
+        ([(0, 10), (10, 17), (17, 24)], 8, (17, 24)),
+    ],
+)  # fmt: skip
+def test_missing_layers_come_first_then_a_spare(
+    held: list[tuple[int, int]], room: int, taken: tuple[int, int] | None
+) -> None:
+    assert choose(24, held, lambda first: min(24, first + room)) == taken
+
+
+def test_what_nodes_tell_counts_for_their_model_alone() -> None:
+    files = locate("tm-1:v=512,s=7")
+    other = {"stage": {"model": "tm-1:v=4096,s=0", "layers": [6, 9]}}
+    assert layers_here(files, []) is None
+    assert layers_here(files, [HEAD, other, {"error": {}}]) == "6:16"
+    assert layers_here(files, [HEAD, {"stage": {"model": "tm-1:v=512,s=7", "layers": [6, 9]}}]) == "9:16"
+    told = {"group": HEAD["group"] | {"elsewhere": [[6, 8], [8, 11]]}}
+    assert layers_here(files, [told]) == "11:16", "a head tells of machines that were not asked"
+
+
+def test_layers_fit_as_far_as_memory_goes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    files = locate(str(write_model(tmp_path / "model", SMALL)))
+    each = 2 * (128 * (128 + 64 + 64 + 128) + 3 * 128 * 352)  # sixteen bits a weight
+    free_memory(monkeypatch, 2.2 * each)
+    assert fitting(files, 1) == 3
+    assert fitting(files, 0) == 1, "the output head takes room as well"
+    free_memory(monkeypatch, each / 2)
+    with pytest.raises(ModelError, match="this machine has too little memory for any layer"):
+        layers_here(files, [])
+
+
+# ---------------------------------------------------------------- dsdp up
+
+
+def up(*words: str) -> argparse.Namespace:
+    return make_parser().parse_args(["up", "--no-http", "--no-mdns", *words])
+
+
+@pytest.fixture
+def small_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """The name of a model of which only one layer fits on this machine."""
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    free_memory(monkeypatch, 2.2 * 2 * (128 * (128 + 64 + 64 + 128) + 3 * 128 * 352))
+    return str(write_model(tmp_path / "model", SMALL))
+
+
+@in_trio
+async def test_the_first_machine_takes_what_fits(small_memory: str) -> None:
+    args = up("--model", small_memory, "--draft-model", "ngram")
+    place = await enter(home_of(args), args.name, None)
+    settings = UpSettings(small_memory, "ngram", first=True)
+    part, _ = await Preparation(settings, place.identity, (), None).run(ChooseRoles(""))
+    assert (part.roles, part.layers) == (FOUNDER, "0:1")
+    assert part.why.startswith("it can hold only layer 0 of the 4 of ") and "other machines load the rest" in part.why
+    save_state(place.identity.directory, SavedState(part))
+    assert load_state(place.identity.directory).part == part
+
+
+@in_trio
+async def test_the_next_one_takes_what_is_missing(small_memory: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    args = up("--model", small_memory)
+    place = replace(await enter(home_of(args), args.name, None), cluster=None)
+    name = name_of(locate(small_memory))
+    head = {"group": {"model": name, "here": [0, 1], "missing": "layers 1 to 2 are missing"}}
+
+    async def peers_in_reach(identity, peers, interfaces):
+        assert peers == ("10.0.0.1:7171",)
+        return [head]
+
+    monkeypatch.setattr(_initial_roles, "_peers_in_reach", peers_in_reach)
+    part, _ = await Preparation(UpSettings(small_memory), place.identity, ("10.0.0.1:7171",), None).run(ChooseRoles(""))
+    assert (part.roles, part.layers) == ((Role.VOTER, Role.STAGE), "1:3")
+
+
+def test_a_peer_cannot_make_a_newcomer_load_a_path_or_a_limited_peers_model(small_memory: str) -> None:
+    def head(model: str, limited: bool) -> list[Peer]:
+        return [Peer(HELLO, PeerReport(head=HeadReport(model=model, layers=16, own=8, complete=0)), limited)]
+
+    assert missing_part(head(TARGET, False), None, Compute(), print).layers == "8:16"
+    assert missing_part(head(TARGET, True), None, Compute(), print) is None
+    assert missing_part(head(small_memory, False), None, Compute(), print).roles == (Role.VOTER,)
+    assert missing_part([{"group": "second floor"}], None, Compute(), print) is None
+
+
+@in_trio
+async def test_read_prompts_overrides_a_trial_that_chose_verifying(tmp_path, monkeypatch) -> None:
+    async def explore(*_):
+        return RoleAssignment((Role.VERIFIER, Role.VOTER), TARGET, None, "it is as fast"), None
+
+    monkeypatch.setattr(_initial_roles, "explore", explore)
+    monkeypatch.setattr("reference_nodes.control._probing._LISTEN_S", 0)
+    monkeypatch.setattr("reference_nodes.control._prefill_assist._unsupported_reason", lambda files: "")
+    identity = (await enter(tmp_path, "default", None)).identity
+    part, _ = await Preparation(UpSettings(read_prompts=True), identity, (), None).run(ChooseRoles(""))
+    assert (part.roles, part.layers) == ((Role.VOTER, Role.STAGE), "8:16")
+
+
+def test_who_has_nothing_to_compute_holds_spare_layers(small_memory: str) -> None:
+    nodes = [{"group": {"model": name_of(locate(small_memory)), "here": [0, 2], "elsewhere": [[2, 4]], "missing": ""}}]
+    idle = RoleAssignment((Role.VOTER,), None, None, "no draft model runs here: it keeps votes")
+    part = spare_part(idle, nodes, small_memory, Compute(), print)
+    assert (part.roles, part.layers, part.model) == ((Role.VOTER, Role.STAGE), "2:4", small_memory)
+    assert part.why.startswith(idle.why) and "holds layers 2 to 3 of the 4 of" in part.why
+    busy = replace(idle, roles=(Role.DRAFTER, Role.VOTER))
+    assert spare_part(busy, nodes, small_memory, Compute(), print) == busy
+    assert spare_part(idle, [{"verifier": {}}], small_memory, Compute(), print) == idle
+
+
+def test_a_model_that_fits_nowhere_is_refused_with_the_reason(
+    small_memory: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    free_memory(monkeypatch, 1000)
+    with pytest.raises(
+        NoRoom, match="cannot be split across machines either: this machine has too little memory for any layer"
+    ):
+        whole_or_first(small_memory, Compute())

@@ -1,0 +1,145 @@
+"""How `dsdp up` creates, joins or switches clusters, without acting or spending a token prematurely."""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+
+import pytest
+import trio
+
+from dsdproto.identity import JoinToken
+from reference_nodes import trust
+from reference_nodes._local.pid_file import announced
+from reference_nodes.cli.main import main
+from reference_nodes.control._cluster_switch import KEPT
+from reference_nodes.control._membership import enter
+from reference_nodes.joining.join import JoinError
+from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, AlreadyThere, cluster_dir
+from reference_nodes.runtime._progress import still
+from reference_nodes.trust.members import FILE, Member, members, remember
+from tests.nodes.trust.test_join import offering
+from tests.support.live_nodes import TARGET, in_trio
+
+
+@pytest.fixture
+def other(tmp_path: Path) -> trust.Cluster:
+    return trust.init_cluster(cluster_dir(tmp_path / "other"), "other")
+
+
+@pytest.fixture
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    return tmp_path / "home"
+
+
+def clusters(home: Path) -> list[bytes]:
+    """Return the cluster ids of the node and the client."""
+    return [trust.load_identity(home, name).cluster_id for name in (DEFAULT_NAME, CLIENT_NAME)]
+
+
+async def refused(home: Path, token: JoinToken, text: str) -> None:
+    before = clusters(home)
+    with pytest.raises(AlreadyThere, match=text):
+        await enter(home, DEFAULT_NAME, token.encode())
+    assert clusters(home) == before and not (home / KEPT).exists()
+
+
+@in_trio
+async def test_a_cluster_that_nobody_joined_is_left_for_another(home: Path, other: trust.Cluster) -> None:
+    founded = await enter(home, DEFAULT_NAME, None)
+    own = founded.identity
+    async with offering(other) as (token, _):
+        place = await enter(home, DEFAULT_NAME, token.encode())
+    assert (place.how, place.cluster, clusters(home)) == ("joined", None, [other.cluster_id] * 2)
+    kept = home / KEPT / own.cluster_id.hex()[:8]
+    assert place.notes == (
+        f"left the cluster created on this machine, which nobody had joined; it is archived in {kept}",
+    )
+    assert trust.load_cluster(kept / "cluster").cluster_id == own.cluster_id
+    assert clusters(kept) == [own.cluster_id] * 2 and not cluster_dir(home).exists()
+    assert sorted(path.name for path in home.iterdir()) == [KEPT, "nodes"]
+    again = await enter(home, DEFAULT_NAME, None)
+    assert (again.how, again.identity.node_id) == ("known", place.identity.node_id)
+
+
+@in_trio
+async def test_a_cluster_that_may_have_members_is_not_left(home: Path, other: trust.Cluster) -> None:
+    place = await enter(home, DEFAULT_NAME, None)
+    assert place.cluster is not None and members(place.cluster.directory) == []
+    async with offering(other, used=False) as (token, _):
+        with announced(place.identity.directory):
+            await refused(home, token, "a node of this machine's own cluster is running")
+        remember(place.cluster, Member(bytes(32), None, "laptop", "10.0.0.2:5", "2026-12-24"))
+        await refused(home, token, "belongs to cluster")
+        (place.cluster.directory / FILE).unlink()  # the first release did not record who had joined
+        await refused(home, token, "belongs to cluster")
+
+
+@in_trio
+async def test_where_joining_fails_nothing_has_changed(home: Path, other: trust.Cluster) -> None:
+    own = (await enter(home, DEFAULT_NAME, None)).identity.cluster_id
+    async with offering(other) as (token, _):
+        await enter(home.parent / "third", DEFAULT_NAME, token.encode())
+    async with offering(other, used=False) as (_, _):
+        with pytest.raises(JoinError):
+            await enter(home, DEFAULT_NAME, token.encode())
+    assert clusters(home) == [own, own] and sorted(path.name for path in home.iterdir()) == ["cluster", "nodes"]
+
+
+@in_trio
+async def test_the_same_line_once_more(home: Path, other: trust.Cluster) -> None:
+    async with offering(other) as (token, _):
+        place = await enter(home, DEFAULT_NAME, token.encode())
+    again = await enter(home, DEFAULT_NAME, token.encode())
+    assert (again.how, again.identity.node_id) == ("known", place.identity.node_id)
+    (note,) = again.notes
+    assert note.endswith("This machine is in that cluster already, and continues without a token.")
+
+
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [
+        (["--model", "acme/none"], "acme/none is not downloaded, and HF_HUB_OFFLINE prevents downloading it"),
+        (["--model", "nowhere.gguf"], "neither a known model nor an existing path"),
+        (["--model", TARGET, "--draft-model", "nothing"], "neither a known model nor an existing path"),
+        (["--model", TARGET, "--roles", "verifier", "dsdp-join-1-typo"], "token"),
+    ],
+)
+def test_nothing_is_begun_for_a_model_that_cannot_be_had(
+    home: Path, words: list[str], text: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["up", "--no-http", *words]) == 1
+    assert text in capsys.readouterr().err
+    assert not cluster_dir(home).exists() and not (home / "nodes").exists()
+
+
+def test_a_drafter_does_not_begin_a_cluster_without_a_target(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["up", "--no-http", "--roles", "drafter", "--draft-model", "ngram"]) == 2
+    assert "there is no cluster to draft for yet" in capsys.readouterr().err and not home.exists()
+
+
+@in_trio
+async def test_a_token_is_not_spent_for_a_model_that_cannot_be_had(
+    home: Path, other: trust.Cluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with offering(other) as (token, outcome):
+        words = ["up", "--no-http", "--roles", "drafter", "--draft-model", "acme/none", token.encode()]
+        assert await trio.to_thread.run_sync(main, words) == 1
+        assert "acme/none is not downloaded" in capsys.readouterr().err and not outcome
+        assert (await enter(home, DEFAULT_NAME, token.encode())).how == "joined"
+
+
+def test_what_takes_long_gives_signs_of_life() -> None:
+    said: list[str] = []
+    enough = threading.Event()
+
+    def say(text: str) -> None:
+        said.append(text)
+        if len(said) == 2:
+            enough.set()
+
+    with still("loading big", say, seconds=0.001):
+        assert enough.wait(60)
+    assert said[0].startswith("still loading big, 0 s so far") and len(said) >= 2
+    assert not [thread for thread in threading.enumerate() if thread.name == "dsdp-still"]

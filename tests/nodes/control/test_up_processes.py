@@ -1,0 +1,330 @@
+"""``dsdp up`` as real processes on loopback: model changes, a rolling upgrade, and a large cluster."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+import time
+from functools import partial
+from pathlib import Path
+
+import httpx
+import pytest
+import trio
+
+from reference_nodes.cli.asking import ask_status
+from reference_nodes.config import parse_address
+from reference_nodes.control._model_request import write_request
+from reference_nodes.control._saved_state import load_state
+from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, node_dir
+from reference_nodes.trust import begin, create_identity, load_identity
+from tests.support.live_nodes import TARGET
+from tests.support.releases import RELEASES, ROOT, unpack
+from tests.support.scripted_model import write_parrot
+
+pytestmark = pytest.mark.slow
+DRAFTER = {"roles": ["drafter", "voter"], "model": TARGET, "draft_model": "ngram", "why": "a trial", "layers": None}
+
+
+def until(check, seconds=90):
+    end = time.monotonic() + seconds
+    while not (result := check()):
+        assert time.monotonic() < end
+        time.sleep(0.25)
+    return result
+
+
+class Machine:
+    def __init__(self, home: Path, *options: str) -> None:
+        self.home, self.process = home, None
+        self.program = ["-m", "reference_nodes.cli.main"]
+        with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
+            port, self.http = one.getsockname()[1], two.getsockname()[1]
+        self.address = f"127.0.0.1:{port}"
+        self.options = ["--no-mdns", "--interface", "127.0.0.1", "--port", str(port), "--unattended", *options]
+        self.options += [] if "--no-http" in options else ["--http", str(self.http)]
+
+    def command(self, *words: str, source: Path = ROOT) -> dict:
+        env = os.environ | {"DSDP_HOME": str(self.home), "HF_HOME": str(self.home / "hf"), "HF_HUB_OFFLINE": "1"}
+        return {"args": [sys.executable, *self.program, *words], "cwd": source, "env": env}
+
+    def start(self, source: Path = ROOT) -> Machine:
+        with (self.home / "log").open("w") as log:
+            self.process = subprocess.Popen(**self.command("up", "--json", *self.options, source=source), stdout=log)
+        until(lambda: '"event": "ready"' in (self.home / "log").read_text() or self.process.poll() is not None)
+        assert self.process.poll() is None
+        return self
+
+    def stop(self) -> int | None:
+        if self.process is None:
+            return None
+        self.process.terminate()
+        return self.process.wait(70)
+
+    def is_healthy(self, problems: list[str]) -> bool:
+        try:
+            response = httpx.get(f"http://127.0.0.1:{self.http}/health", trust_env=False)
+        except httpx.TransportError:
+            return False
+        return response.is_success and response.json().get("problems", []) == problems
+
+    def up(self, *words: str) -> tuple[int, str]:
+        done = subprocess.run(**self.command("up", *words), capture_output=True, text=True, timeout=120, check=False)
+        return done.returncode, done.stdout + done.stderr
+
+    def status(self) -> dict:
+        return trio.run(ask_status, self.address, load_identity(self.home, CLIENT_NAME))
+
+    def answer(self) -> str | None:
+        body = {"messages": [{"role": "user", "content": "hi"}], "max_tokens": 8, "temperature": 0}
+        url = f"http://127.0.0.1:{self.http}/v1/chat/completions"
+        response = httpx.post(url, json=body, timeout=60, trust_env=False)
+        return response.json()["choices"][0]["message"]["content"] if response.is_success else None
+
+
+@pytest.fixture
+def machine(tmp_path: Path):
+    """Make machines of one cluster. All but the first have joined as drafters, and know only the first's address."""
+    cluster, _ = begin(tmp_path / "0", "dsdp", DEFAULT_NAME)
+    made: list[Machine] = []
+
+    def make(*options: str) -> Machine:
+        home = tmp_path / str(len(made))
+        create_identity(cluster, home, CLIENT_NAME)
+        if made:
+            create_identity(cluster, home, DEFAULT_NAME)
+            saved = {"v": 1, "part": DRAFTER, "peers": [made[0].address], "asked": {}}
+            (node_dir(home) / "up.json").write_text(json.dumps(saved))
+        made.append(Machine(home, *options))
+        return made[-1]
+
+    yield make
+    for each in made:
+        if each.process is not None:
+            each.process.kill()
+            each.process.wait()
+
+
+def holds_model(each: Machine) -> bool:
+    return any(model["role"] == "verifier" for model in each.status()["models"])
+
+
+def test_a_running_node_changes_its_model_completely_or_not_at_all(machine, tmp_path: Path) -> None:
+    old, new, broken = (tmp_path / name / "parrot" for name in ("old", "new", "broken"))
+    for folder in (old, new, broken):
+        folder.mkdir(parents=True)
+        write_parrot(folder, [f"I am {folder.parent.name}."])
+    config = json.loads((broken / "config.json").read_text())
+    (broken / "config.json").write_text(json.dumps(config | {"num_hidden_layers": config["num_hidden_layers"] + 1}))
+    one = machine("--model", str(old), "--draft-model", "ngram").start()
+    code, said = one.up("--max-context", "999")
+    assert code == 0 and "already running" in said and f":{one.http}/v1" in said and one.answer() == "I am old."
+    assert one.up("--model", str(new))[0] == 0 and one.answer() == "I am new."
+    code, said = one.up("--model", str(broken))
+    assert code == 1 and "Add a machine" not in said and one.answer() == "I am new.", said
+    options = (node_dir(one.home) / "options.toml").read_text()
+    assert str(new) in options and "max-context = 999" in options and one.status()["up"]["trouble"] is None
+
+
+@pytest.mark.parametrize("version", RELEASES)
+def test_home_of_a_release_opens(version: str, tmp_path: Path) -> None:
+    released = unpack(version, tmp_path / "released")
+    one = Machine(tmp_path / "home")
+    one.home.mkdir()
+    common, models = [word for word in one.options if word != "--unattended"], ["--model", TARGET]
+    one.options = [*common, *models]
+    try:
+        if version == "0.1.0":  # It had no `dsdp up`.
+            subprocess.run(**one.command("init", source=released), check=True)
+        else:
+            one.start(released).stop()
+            one.options = common
+        node_id, before = load_identity(one.home).node_id, load_state(node_dir(one.home)).wish
+        assert one.start().answer()
+        after = load_state(node_dir(one.home)).wish
+        assert after.model == TARGET and before in (None, after)
+        assert load_identity(one.home).node_id == node_id
+    finally:
+        one.stop()
+
+
+def test_model_changes_with_a_member_of_0_5_0(machine, tmp_path: Path) -> None:
+    new = machine("--model", TARGET, "--draft-model", "ngram").start()
+    old = machine().start(unpack("0.5.0", tmp_path / "released"))
+
+    def agree_on(model: str) -> bool:
+        return all(each.status()["up"]["model"] == model for each in (new, old))
+
+    until(lambda: agree_on(TARGET))
+    for requester, model in ((old, "tm-1:v=512,s=2"), (new, "tm-1:v=512,s=3")):
+        assert requester.up("--model", model)[0] == 0
+        until(partial(agree_on, model))
+    write_request(node_dir(new.home), "smollm2")  # The hub is offline.
+    until(lambda: agree_on("smollm2"))
+    until(lambda: agree_on(model) and old.answer())
+
+
+FAIL_ONCE = """
+import sys
+from reference_nodes import assembly
+from reference_nodes.cli import _up_start, serving
+from reference_nodes.cli.main import main
+
+def fail_once(*arguments):
+    {0} = original
+    raise {1}
+
+original, {0} = {0}, fail_once
+sys.exit(main())
+"""
+
+
+def test_node_recovers_from_a_failed_load_and_a_crash(machine) -> None:
+    one = machine("--model", TARGET, "--draft-model", "ngram").start()
+    expected = one.answer()
+    for function, error, problems in (
+        ("assembly.load_verifier", "MemoryError", []),
+        ("_up_start.suggest_backup", "KeyError", ["restarted"]),
+    ):
+        one.stop()
+        one.program = ["-c", FAIL_ONCE.format(function, error)]
+        one.start()
+        until(partial(one.is_healthy, problems))
+        assert one.answer() == expected
+    assert one.stop() == 0
+
+
+def test_serve_restarts_after_an_internal_error(machine) -> None:
+    one = machine("--model", TARGET, "--roles", "leader,verifier")
+    one.program = ["-c", FAIL_ONCE.format("serving._report_links", "KeyError")]
+    one.process = subprocess.Popen(**one.command("serve", *one.options))
+    until(partial(one.is_healthy, ["restarted"]))
+    assert one.answer() and one.stop() == 0
+
+
+def test_restart_survives_busy_ports_and_a_missing_interface(machine) -> None:
+    one = machine("--model", TARGET, "--draft-model", "ngram").start()
+    one.stop()
+    with socket.create_server(parse_address(one.address)):
+        with socket.create_server(("127.0.0.1", one.http)):
+            one.start()
+        until(partial(one.is_healthy, ["not-listening"]))
+        assert one.answer()
+    until(partial(one.is_healthy, []))
+    assert one.status()["up"]["model"] == TARGET
+    one.stop()
+    path = node_dir(one.home) / "up.json"
+    saved = json.loads(path.read_text())
+    saved["network"]["interfaces"] = ["absent0"]
+    path.write_text(json.dumps(saved))
+    one.options = ["--interface", "absent0", "--forget", "no-mdns"]
+    assert one.start().is_healthy(["not-listening"])
+    assert one.answer()
+
+
+def test_repeated_join_command_needs_no_first_machine(machine, tmp_path: Path) -> None:
+    one = machine("--model", TARGET, "--draft-model", "ngram")
+    one.options.remove("--unattended")
+    one.start()
+    token = until(lambda: re.search(r"dsdp-join-1-[\w-]+", (one.home / "log").read_text()))[0]
+    two = Machine(tmp_path / "two", token)
+    two.home.mkdir()
+    try:
+        two.start()
+        one.stop()
+        assert two.up(*two.options)[0] == 0
+        two.stop()
+        assert two.start().status()["up"]["model"] == TARGET
+    finally:
+        two.stop()
+
+
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0"])
+def test_rolling_upgrade_keeps_answering(machine, version: str, tmp_path: Path) -> None:
+    released = unpack(version, tmp_path / "released")
+    machines = [machine("--model", TARGET, "--draft-model", "ngram"), machine(), machine(), machine()]
+    for each in machines:
+        each.start(released)
+    until(lambda: machines[0].status()["up"]["survival"]["safe"])
+    expected = machines[0].answer()
+    assert expected
+
+    def upgrade(one: Machine) -> None:
+        others = [each for each in machines if each is not one]
+        until(lambda: all(each.status()["up"]["survival"]["safe"] for each in machines))
+        one.process.terminate()
+        one.process.wait(70)
+        assert [each.answer() for each in others] == [expected] * 3
+        one.start()
+        until(lambda: len(one.status()["up"]["elsewhere"]) == 3)
+        assert [each.answer() for each in machines] == [expected] * 4
+
+    first, second = machines[0], next(each for each in machines if not holds_model(each))
+    upgrade(first)
+    upgrade(second)
+    # Upgraded machines load the model, and an old one that stood in for them takes a while to unload it.
+    left = until(lambda: [each for each in machines if not holds_model(each)])
+    lost = [each for each in machines if each not in left]
+    for each in lost:
+        each.process.kill()
+        each.process.wait()
+    until(lambda: all(each.answer() == expected for each in left))
+    for each in lost:
+        each.start(ROOT if each in (first, second) else released)
+    for each in machines:
+        if each not in (first, second):
+            upgrade(each)
+
+
+@pytest.mark.alone
+def test_thirty_machines_settle_and_are_quiet(machine) -> None:
+    machines = [machine("--model", TARGET, "--draft-model", "ngram").start()]
+    machines += [machine("--no-http").start() for _ in range(29)]
+
+    def changes() -> int:
+        return sum((each.home / "log").read_text().count('"event": "part"') for each in machines)
+
+    def snapshot() -> dict:
+        documents = [each.status() for each in machines]
+        return {(x["node"], link["link"]): link for x in documents for link in x["links"] if "voter" in link["roles"]}
+
+    def settled() -> bool:
+        views = [each.status()["up"] for each in machines]
+        return all(len(up["elsewhere"]) == 29 and up["facts"]["holds"] and up["survival"]["safe"] for up in views)
+
+    until(settled, 240)
+    time.sleep(40)  # Longer than any machine waits before it acts on a plan.
+    before, changed = snapshot(), changes()
+    time.sleep(30)
+    after = snapshot()
+    assert after.keys() == before.keys() and len(after) == 30 * 29 and changes() == changed
+    rates = [
+        (after[key]["wire_bytes"]["sent"] - link["wire_bytes"]["sent"]) / (after[key]["age_s"] - link["age_s"])
+        for key, link in before.items()
+    ]
+    print(f"{changed} changes of roles; at most {max(rates):.0f} bytes a second on a link")
+    assert max(rates) < 300 and sum(map(holds_model, machines)) == 30 and machines[0].answer()
+
+
+def test_stop_and_keep_alive_unload_one_model(machine, tmp_path):
+    one = machine("--model", TARGET, "--draft-model", "ngram")
+    subprocess.run(**one.command("pull", str(write_parrot(tmp_path / "other", ["Hi"]))), check=True)
+    one.start()
+    with httpx.Client(base_url=f"http://127.0.0.1:{one.http}", timeout=60, trust_env=False) as client:
+
+        def names(path):
+            return [each["name"] for each in client.get(path).json()["models"]]
+
+        until(lambda: "other" in names("/api/tags"))
+        body = {"model": "other", "prompt": "hi", "stream": False}
+        client.post("/api/generate", json=body | {"keep_alive": -1}).raise_for_status()
+        output = subprocess.check_output(**one.command("stop", "other", "--no-mdns", "--json"))
+        assert json.loads(output) == {"model": "other", "unloaded": True}
+        assert names("/api/ps") == [TARGET]
+        for _ in range(3):
+            client.post("/api/generate", json=body | {"keep_alive": 0}).raise_for_status()
+        until(lambda: names("/api/ps") == [TARGET])

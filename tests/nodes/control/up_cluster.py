@@ -1,0 +1,204 @@
+"""Run several ``dsdp up`` machines in one process, on loopback and a virtual clock.
+
+TM-1 takes no memory and no time, so each machine has a mock capacity and speed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, replace
+from math import inf
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from trio.testing import MockClock, wait_all_tasks_blocked
+
+from dsdpmodels.compute import Compute
+from dsdproto.registry import CommitProfile, Role
+from reference_nodes.client import make_contract, open_session
+from reference_nodes.control import _initial_roles, _runner
+from reference_nodes.control._assignment import AS_ASKED, FOUNDER, RoleAssignment
+from reference_nodes.control._controller import Controller, with_part
+from reference_nodes.control._initial_roles import Preparation
+from reference_nodes.control._model_register import DesiredModel
+from reference_nodes.control._saved_state import SavedState, save_state
+from reference_nodes.control._settings import UpSettings
+from reference_nodes.control.placement import ModelCapacity
+from reference_nodes.draft_models import Forward
+from reference_nodes.node import Node, NodeConfig, open_node
+from reference_nodes.trust import NodeIdentity
+from tests.support.live_nodes import PROMPT, TARGET, Town, alone, vocabulary
+
+LAYERS = 16
+WHOLE = ModelCapacity(whole=True)
+DRAFTER = (Role.DRAFTER, Role.VOTER)
+STEP = 0.25
+"""Seconds by which the clock advances when all tasks are idle. Heartbeats time out after four seconds."""
+
+
+@dataclass(eq=False)
+class Member:
+    """One machine."""
+
+    identity: NodeIdentity
+    first: bool
+    room: ModelCapacity
+    seconds: float | None
+    """its forward pass time; None if it is never measured, so that no machine loads the model for speed"""
+    compute: Compute = field(default_factory=Compute)
+    parts: list[RoleAssignment] = field(default_factory=list)
+    """history of its role assignments"""
+    said: list[str] = field(default_factory=list)
+    safe: bool = False
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    node: Node = field(init=False)
+    controller: Controller = field(init=False)
+
+    @property
+    def state(self):
+        return self.controller.state
+
+    @property
+    def models(self):
+        return self.controller.runner.models
+
+    def tell(self, news) -> None:
+        if isinstance(news, tuple):
+            self.safe = news[0]
+        else:
+            (self.said if isinstance(news, str) else self.parts).append(news)
+
+    @property
+    def roles(self) -> set[Role]:
+        return self.models.roles - {Role.CLIENT}
+
+    @property
+    def serves(self) -> set[str]:
+        return {offer.name for offer in self.node.hello.models if offer.role == Role.VERIFIER}
+
+
+class Swarm:
+    def __init__(self, home: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.town, self.nursery = Town.found(home), nursery
+        self.living: list[Member] = []
+        monkeypatch.setattr(_runner, "room_for", self._room)
+        self.forecasts = 0
+        monkeypatch.setattr(_initial_roles, "forward_here", self._forecast)
+        monkeypatch.setattr(_runner.Runner, "forward_times", lambda runner: self._forward_times(runner))
+
+    def _of(self, compute: Compute) -> Member:
+        return next(each for each in self.living if each.compute is compute)
+
+    def _room(self, model: str, compute: Compute) -> tuple[ModelCapacity, int]:
+        room = self._of(compute).room
+        return room, 1 if room.whole else LAYERS
+
+    def _forecast(self, model, compute, say) -> Forward:
+        self.forecasts += 1
+        return Forward(self._starting.seconds or inf, ())
+
+    def _forward_times(self, runner) -> dict[str, float]:
+        seconds = self._of(runner._compute).seconds
+        return dict.fromkeys(runner.models.verifiers, seconds) if seconds else {}
+
+    async def up(
+        self,
+        roles: tuple[Role, ...] = DRAFTER,
+        *,
+        room: ModelCapacity = WHOLE,
+        layers: str | None = None,
+        seconds: float | None = None,
+        why: str = "its trial says so",
+        **more: Any,
+    ) -> Member:
+        """Start a new machine with this role assignment. ``more`` sets other fields of its saved state."""
+        first = not self.town.made
+        member = Member(self.town.identity(), first, room, seconds)
+        part = RoleAssignment(FOUNDER if first else roles, TARGET, None, why, layers)
+        part = replace(part, draft_model="ngram" if Role.DRAFTER in part.roles else None)
+        keeps = first or layers is not None or (why == AS_ASKED and Role.VERIFIER in roles)
+        memory = SavedState(
+            part, wish=DesiredModel(int(first), TARGET), sources={TARGET: TARGET}, keeps=keeps, asked={}
+        )
+        save_state(member.identity.directory, replace(memory, pinned=why == AS_ASKED, **more))
+        await self.again(member)
+        return member
+
+    async def again(self, member: Member) -> None:
+        """Restart a machine from its saved state."""
+        self._starting = member
+        await self.nursery.start(self._live, member)
+
+    async def kill(self, member: Member) -> None:
+        member.scope.cancel()
+        await self.until(lambda: member not in self.living, 5)
+
+    async def _live(self, member: Member, task_status: trio.TaskStatus[None]) -> None:
+        settings = UpSettings(compute=member.compute, first=member.first, limited=member.identity.roles is not None)
+        member.controller = Controller(member.identity, settings, member.tell)
+        part = await member.controller.prepare(Preparation(settings, member.identity, (), None).run)
+        peers = tuple(f"127.0.0.1:{each.node.port}" for each in self.living)
+        config = with_part(NodeConfig((Role.CLIENT,), member.identity, peers=peers, seed=1, upkept=True), part)
+        with trio.CancelScope() as member.scope:
+            async with open_node(config) as member.node:
+                self.living.append(member)
+                await member.controller.attach(member.node)
+                member.node.nursery.start_soon(member.controller.run)
+                await self.until(lambda: member.node.upkeep, 1)
+                task_status.started()
+                await trio.sleep_forever()
+        self.living.remove(member)
+
+    async def until(self, holds: Callable[[], object], seconds: float) -> None:
+        """Wait for a condition, for at most ``seconds`` of virtual time."""
+        end = trio.current_time() + seconds
+        while not holds():
+            assert trio.current_time() < end, [(each.roles, each.said) for each in self.living]
+            await trio.sleep(STEP)
+
+    async def ask(self, member: Member, model: str = TARGET, *, quorum: bool = False) -> None:
+        """Generate a response, and assert that it equals the target-only output."""
+        profile = CommitProfile.QUORUM if quorum else CommitProfile.SOLO
+        contract = make_contract(vocabulary(model), PROMPT, max_tokens=12, model=model, commit_profile=profile)
+        async with open_session(member.node, contract) as session:
+            async for _ in session:
+                pass
+        assert tuple(session.tokens) == alone(contract, model)
+
+    async def pass_time(self, clock: MockClock) -> None:
+        """Advance the clock only while no thread works, so that loading and computing take no virtual time."""
+        limiter = trio.to_thread.current_default_thread_limiter()
+        while True:
+            await wait_all_tasks_blocked()
+            hosts = [each.node.host for each in self.living]
+            computing = any(host.computes(role) for host in hosts for role in Role)
+            if limiter.borrowed_tokens or computing or any(host._writer.is_writing for host in hosts):
+                await wait_all_tasks_blocked(0.001)
+            else:
+                clock.jump(STEP)
+
+
+def in_swarm(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    """Run an asynchronous test that takes a :class:`Swarm`, and pytest's monkeypatch if it names that."""
+
+    def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        clock = MockClock()
+        monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+        monkeypatch.setattr("reference_nodes.control._controller.on_disk", dict)
+        monkeypatch.setattr("reference_nodes.control._runner.collect", lambda: None)  # It would walk all of pytest.
+        more = {"monkeypatch": monkeypatch} if "monkeypatch" in test.__annotations__ else {}
+
+        async def main() -> None:
+            async with trio.open_nursery() as timing:
+                async with trio.open_nursery() as nursery:
+                    swarm = Swarm(tmp_path, nursery, monkeypatch)
+                    timing.start_soon(swarm.pass_time, clock)
+                    await test(swarm, **more)
+                    nursery.cancel_scope.cancel()
+                timing.cancel_scope.cancel()
+
+        trio.run(main, clock=clock)
+
+    return run

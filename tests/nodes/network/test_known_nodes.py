@@ -1,0 +1,229 @@
+"""Discovery without multicast: `dsdp up` nodes exchange addresses, and commands use their node's known peers."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import json
+import logging
+import shutil
+import socket
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import trio
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from dsdproto.identity import JoinToken, node_id_text
+from dsdproto.registry import Role
+from dsdproto.wire.messages import Addresses, Neighbour, PeerReport
+from reference_nodes.addresses import peer_address
+from reference_nodes.cli import status_command
+from reference_nodes.cli._known_nodes import probe_addresses
+from reference_nodes.cli._up_tokens import issue_join_tokens
+from reference_nodes.cli.diagnose import Severity, diagnose
+from reference_nodes.cli.network import asking_config
+from reference_nodes.control import _join_tokens
+from reference_nodes.control._addresses import MAX_ADDRESSES, MAX_NODES, _AddressBook, listens, maintain_addresses
+from reference_nodes.control._membership import Place
+from reference_nodes.control._saved_state import load_state, save_state
+from reference_nodes.http._join_tokens import reachable
+from reference_nodes.joining.join import join
+from reference_nodes.network._known_addresses import KnownAddresses, known_here, load_known, save_known
+from reference_nodes.node import Node, NodeConfig, open_node
+from reference_nodes.trust import create_identity, init_cluster
+from tests.support.live_nodes import Town, in_trio
+
+RELEASED = Path(__file__).parents[2] / "released"
+
+
+@pytest.fixture
+def silent() -> Iterator[str]:
+    """An address that accepts connections but never responds."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        yield f"127.0.0.1:{server.getsockname()[1]}"
+
+
+@asynccontextmanager
+async def up(config: NodeConfig) -> AsyncIterator[Node]:
+    assert config.identity is not None
+    async with open_node(config) as node:
+        node.nursery.start_soon(maintain_addresses, node, config.identity.directory, config.peers, ())
+        yield node
+
+
+async def until(holds: Callable[[], object]) -> None:
+    while not holds():
+        await trio.sleep(0.005)
+
+
+@asynccontextmanager
+async def answered(*values: Any) -> AsyncIterator[object]:
+    """Make `dsdp doctor` wait for a node's reply, however busy this machine is."""
+    async with probe_addresses(*values) as found:
+        await until(lambda: found)
+        yield found
+
+
+def known_to(node: Node) -> KnownAddresses:
+    assert node.identity is not None
+    return load_known(node.identity.directory)
+
+
+@in_trio
+async def test_three_nodes_meet_and_two_of_them_meet_again_without_the_first(tmp_path: Path) -> None:
+    town = Town.found(tmp_path)
+    async with AsyncExitStack() as stack:
+        first = await stack.enter_async_context(up(town.config(Role.LEADER, Role.VOTER)))
+        second = await stack.enter_async_context(up(town.config(Role.VOTER, peers=(first.address,))))
+        await until(lambda: known_to(first).nodes)
+        third = await stack.enter_async_context(up(town.config(Role.VOTER, peers=(first.address,))))
+        await until(lambda: all(len(known_to(node).nodes) == 2 for node in (first, second, third)))
+        assert known_to(third).nodes == {node_id_text(node.node_id): (node.address,) for node in (first, second)}
+        assert (known_to(third).own, known_to(third).named) == ((third.address,), (first.address,))
+        assert third.identity is not None
+        save_known(third.identity.directory, replace(known_to(third), reached=(str(second.address),)))
+        before = replace(third.config, port=third.port or 0, peers=())
+    # The second one comes back at another address.
+    async with up(before) as third, up(replace(second.config, peers=())) as second:
+        await until(lambda: known_to(third).reached == (second.address,))
+        assert known_to(third).nodes[node_id_text(second.node_id)] == (second.address,)
+        assert known_to(third).named == () and third.peers.dialing() == [], "the first one's address is no news"
+        third.peers.barred = SimpleNamespace(refusal=lambda node: "revoked" * (node == first.node_id))
+        await third.peers.tell_change()
+        await until(lambda: len(known_to(third).nodes) == 1)
+
+
+@in_trio
+async def test_commands_begin_with_what_the_node_knows(
+    tmp_path: Path, silent: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    there = Town.found(tmp_path / "there")
+    own, client = (create_identity(there.cluster, tmp_path, name) for name in ("default", "client"))
+    async with open_node(there.config(Role.LEADER, hosts=("127.0.0.2",))) as leader:
+        twice = (str(leader.address), f"127.0.0.2:{leader.port}")
+        save_known(own.directory, KnownAddresses(own=(silent,), named=("no..name:1",), nodes={"leader": twice}))
+        config, _ = await asking_config(client, (), (), False)
+        async with open_node(config) as asking:
+            assert await asking.leader_link(None, 60) == 1
+            await until(lambda: len(asking.peers.dialing()) == 2)
+            assert list(asking.peers.links) == [1], "the other address of the same node does not end its link"
+        assert (await asking_config(client, ("a:1",), (), False))[0].known == ()
+
+        monkeypatch.setattr(status_command, "LISTEN_SECONDS", 1e6)  # waiting for the silent address would hang
+        found = await status_command.nodes_found(argparse.Namespace(peer=[], no_mdns=True), client)
+        assert [each["node"] for each in found] == [node_id_text(leader.node_id)]
+
+        monkeypatch.setattr("reference_nodes.cli.diagnose.probe_addresses", answered)
+        findings = await diagnose(tmp_path, "default", interfaces=["127.0.0.1"], seconds=0)
+        about_peers = [each for each in findings if "multicast" not in each.code]
+        assert [each.code for each in about_peers[-2:]] == ["peers-by-address", "peer-reachable"]
+        assert {each.severity for each in about_peers} == {Severity.OK, Severity.INFO}
+    assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
+def test_what_a_released_version_stored_is_known_and_stays(tmp_path: Path) -> None:
+    town = Town.found(tmp_path)
+    own, stranger = town.identity(), create_identity(init_cluster(tmp_path / "other", "other"), tmp_path, "stranger")
+    save_known(stranger.directory, KnownAddresses(named=("192.0.2.9:1",)))
+    shutil.copy(RELEASED / "up-0.3.0.json", own.directory / "up.json")
+    memory = load_state(own.directory)
+    assert known_here(own) == (memory.peers, ())
+    save_known(own.directory, replace(load_known(own.directory), own=("192.0.2.2:7171",), interfaces=("wg0",)))
+    assert load_state(own.directory) == memory
+    save_state(own.directory, memory)
+    assert known_here(own) == (("192.0.2.2:7171", *memory.peers), ("wg0",))
+
+
+def test_where_a_peer_listens() -> None:
+    assert listens("192.0.2.1:50000", False, "10.0.0.1:7171", True) == ("192.0.2.1:7171", "10.0.0.1:7171")
+    assert listens("192.0.2.1:50000", False, "10.0.0.1:7171", False) == ("192.0.2.1:7171",)
+    assert listens("2001:db8::1:7300", True, "127.0.0.1:7171", True) == ("[2001:db8::1]:7300",)
+    assert listens("192.0.2.1:50000", False, "", True) == ()
+
+
+def dialed_after(directory: Path, *lists: list[str]) -> list[tuple[str, int]]:
+    """Return the addresses that a node dials after each peer reports one list of neighbors."""
+    reports = {
+        Mock(peer_id=bytes([number]) * 32, address="192.0.2.1:50000", dialer=False): PeerReport(
+            addresses=Addresses(neighbours=tuple(Neighbour(node_id=b"n" * 32, address=each) for each in addresses))
+        )
+        for number, addresses in enumerate(lists, 1)
+    }
+    node = Mock(node_id=bytes(32), presence=None, links_to=reports.keys, reports=Mock(of=reports.get))
+    _AddressBook(node, directory, KnownAddresses()).update()
+    return list(node.peers.dial_known.call_args.args[0])
+
+
+def test_only_addresses_of_single_remote_hosts_are_dialed(tmp_path: Path) -> None:
+    reported = ["192.0.2.2:7171", "127.0.0.1:7171", "example.org:80", "0.0.0.0:1", "224.0.0.1:1", "x"]
+    assert dialed_after(tmp_path, reported) == [("192.0.2.2", 7171)]
+
+
+KEYS = st.sampled_from(["links", "node", "listens", "address", "dialed", "network", "nodes", "own", "peers"])
+LEAVES = st.none() | st.integers() | st.text("1.:[]%a", max_size=8) | st.just("192.0.2.1:1")
+VALUES = st.recursive(LEAVES, lambda inner: st.lists(inner, max_size=2) | st.dictionaries(KEYS, inner, max_size=3))
+
+
+@pytest.mark.slow
+@settings(max_examples=200, deadline=None, derandomize=True)
+@given(document=st.dictionaries(KEYS, VALUES, max_size=3))
+@example(document={"peers": ["a:" + "1" * 5000]})
+def test_any_document_gives_addresses_or_none(
+    tmp_path_factory: pytest.TempPathFactory, document: dict[str, Any]
+) -> None:
+    folder = tmp_path_factory.getbasetemp()
+    (folder / "up.json").write_text(json.dumps(document))
+    known = load_known(folder)
+    found = [listens("192.0.2.1:1", False, str(document.get("address")), True)]
+    assert all(peer_address(each) for some in (*found, known.own, known.reached) for each in some)
+
+
+@in_trio
+async def test_a_new_address_gives_a_new_token(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    town, said = Town.found(tmp_path), []
+    monkeypatch.setattr(_join_tokens, "LOOK_EVERY", 0.001)
+    monkeypatch.setattr(_join_tokens, "is_loopback", "127.0.0.1".__eq__)
+    presence = SimpleNamespace(hosts=("127.0.0.2", "127.0.0.1"), port=-1)  # the join service then binds port 0
+
+    async def token() -> JoinToken:
+        await until(lambda: said.append(capsys.readouterr().out) or said[-1].count("dsdp-join-"))
+        return JoinToken.parse(said[-1].partition("dsdp up ")[2].split()[0])
+
+    async with trio.open_nursery() as nursery:
+        place = Place(town.identity(), town.cluster, "known")
+        node = SimpleNamespace(config=SimpleNamespace(advertised=()), presence=presence)
+        args = argparse.Namespace(name="default", json=False)
+        nursery.start_soon(issue_join_tokens, place, args, node, "http://the-page")
+        first = await token()
+        presence.hosts = ("127.0.0.1",)
+        await join(first, tmp_path / "two")  # a machine without an address keeps its token
+        await token()
+        assert said[-1].endswith("web UI        http://the-page\n")
+        presence.hosts = ("127.0.0.3", "127.0.0.1")
+        moved = await token()
+        assert "address changed" in said[-1]
+        assert [address.partition(":")[0] for address in moved.addresses] == ["127.0.0.3"]
+        await join(moved, tmp_path / "three")
+        nursery.cancel_scope.cancel()
+    assert reachable(NodeConfig(host="192.0.2.1", follow=("127.0.0.3",))) == ["127.0.0.3"], "the page's token too"
+
+
+def test_an_address_that_has_gone_gives_no_traceback(caplog: pytest.LogCaptureFixture) -> None:
+    for fault in (OSError(errno.ENETUNREACH, "gone"), OSError(errno.EPERM, "a firewall"), KeyError("a bug")):
+        logging.getLogger("zeroconf").warning("Error with socket: %s", fault, exc_info=fault)
+    assert [bool(record.exc_info) for record in caplog.records] == [False, True]
+
+
+def test_one_peer_cannot_crowd_out_the_addresses_that_others_report(tmp_path) -> None:
+    dialed = dialed_after(tmp_path, [f"192.0.2.2:{n + 1}" for n in range(64)], ["192.0.2.3:1"])
+    assert ("192.0.2.3", 1) in dialed and len(dialed) == MAX_NODES * MAX_ADDRESSES

@@ -1,0 +1,88 @@
+"""PEER_REPORT: who may assert what, and the adapter for the STATUS of version 0.4.0."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dsdproto._placement import authorized
+from dsdproto.registry import Feature, ModelState, Role
+from dsdproto.wire import messages as m
+from dsdproto.wire.schema import validate
+from reference_nodes.control._cluster_load import cluster_of
+from reference_nodes.control._cluster_view import machines_of
+from reference_nodes.control._model_register import DesiredModel
+from reference_nodes.control.placement import Machine, ModelCapacity, plan
+from reference_nodes.network._legacy_reports import from_status, to_facts
+from reference_nodes.network._peer_reports import Peer, PeerReports
+from tests.support.wire_samples import HELLO, sample
+
+RELEASED = json.loads((Path(__file__).parents[2] / "released" / "status-0.4.0.json").read_text())
+DESIRED = DesiredModel(3, "m")
+JSON = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=3) | st.just("x" * 300),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from(["stamp", "model", "whole"]), inner),
+    max_leaves=4,
+)
+
+
+def test_each_field_needs_its_role() -> None:
+    full = sample(m.PeerReport, full=True)
+    full = replace(full, wanted=(m.ModelName(name="m"),), addresses=m.Addresses(neighbours=(sample(m.Neighbour),)))
+    full = replace(full, keep_alive=(sample(m.KeepAlive),))
+    assert authorized(full, None) == full
+    for role, field in ((Role.DRAFTER, None), (Role.CLIENT, "wanted"), (Role.VERIFIER, "head"), (Role.LEADER, "load")):
+        expected = m.PeerReport(addresses=m.Addresses(), **({field: getattr(full, field)} if field else {}))
+        expected = replace(expected, keep_alive=full.keep_alive if role is Role.CLIENT else ())
+        assert authorized(full, {role}) == expected
+    assert authorized(replace(full, voter_stopped=1), {Role.VOTER}).voter_stopped == 1
+
+
+def test_the_status_of_version_0_4_0_is_read_and_written_alike() -> None:
+    report, facts = from_status(RELEASED), RELEASED["up"]["facts"]
+    assert report.node.holds == (0, 0) and report.addresses.own == RELEASED["address"]
+    assert {ModelState(model.state) for model in report.node.models} == {ModelState.ACTIVE, ModelState.STORED}
+    assert to_facts(report.node) == facts | {"idle": dict.fromkeys(facts["idle"], 0.0)}
+
+
+@given(st.sampled_from([(key,) for key in RELEASED] + [("up", "facts", key) for key in RELEASED["up"]["facts"]]), JSON)
+def test_any_status_gives_a_valid_report_that_can_be_planned_with(path: tuple[str, ...], value: object) -> None:
+    document = section = json.loads(json.dumps(RELEASED))
+    for key in path[:-1]:
+        section = section[key]
+    section[path[-1]] = value
+    for each in (document, value):
+        validate(report := from_status(each))
+        cluster_of(each, "m")
+        desired = DesiredModel(1, RELEASED["up"]["model"])
+        assert "me" in plan(*machines_of(Machine("me", (0, 0), keeps=True), 1, [Peer(HELLO, report)], desired))
+
+
+def test_a_limited_node_cannot_change_the_number_of_layers() -> None:
+    me = Machine("me", (0, 8), room=ModelCapacity(False, 8, 8))
+    stage = replace(sample(m.ModelOffer), role=int(Role.STAGE), name="m")
+    head = m.PeerReport(head=m.HeadReport(model="m", layers=500, own=400, complete=1))
+    for offered, report, holds in (
+        ((8, 16), None, (8, 16)),
+        ((8, 99), None, None),
+        ((0, 16), None, None),
+        (None, head, None),
+    ):
+        peer = Peer(replace(HELLO, models=(replace(stage, layers=offered),)), report, limited=True)
+        (_, other), layers = machines_of(me, 16, [peer], DESIRED)
+        assert (layers, other.holds, other.room) == (16, holds, ModelCapacity())
+
+
+def test_a_brief_report_keeps_the_last_addresses_and_load():
+    reports = PeerReports(Mock(), m.PeerReport)
+    link = Mock(features=(Feature.PLACEMENT,))
+    full = sample(m.PeerReport, full=True)
+    assert full.addresses and full.load
+    reports.take(link, full)
+    reports.take(link, m.PeerReport())
+    assert reports.of(link) == m.PeerReport(addresses=full.addresses, load=full.load)

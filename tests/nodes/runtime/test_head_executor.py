@@ -1,0 +1,157 @@
+"""Executors of a split target: the head pauses for its stages' rows, and results match the unsplit model."""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from dsdpmodels.compute import ONE_THREAD
+from dsdpmodels.files.models_store import ModelFiles, locate
+from dsdpmodels.loading import load_head, load_stage, load_target
+from dsdproto.roles.work import (
+    GrammarWork,
+    LayersDone,
+    LayersWork,
+    PrefillItem,
+    RowsGiven,
+    RowsWanted,
+    ScoreItem,
+    SeatWork,
+    VacateWork,
+    VerifyDone,
+    VerifyWork,
+)
+from dsdproto.wire.messages import Sampling
+from reference_nodes.runtime._head_executor import HeadExecutor, StageExecutor
+from reference_nodes.runtime.executors import VerifyExecutor
+from tests.support.tiny_llama import SMALL, write_model
+
+SAMPLING = Sampling(method=0, temperature=52429, top_k=40, top_p=62259, seed=42)
+ROOM = 2000, 1000
+
+
+@pytest.fixture
+def tm1() -> tuple[HeadExecutor, list[StageExecutor]]:
+    files = locate("tm-1:s=5")
+    return assembled(files, 5, range(5, 6), range(6, 16))
+
+
+def assembled(
+    files: ModelFiles, first: int, *parts: range, room: tuple[int, int] = ROOM
+) -> tuple[HeadExecutor, list[StageExecutor]]:
+    head = HeadExecutor(load_head(files, first, ONE_THREAD))
+    stages = [StageExecutor(load_stage(files, part, ONE_THREAD)) for part in parts]
+    for stage, part in zip(stages, parts):
+        assert stage.run(SeatWork(part.start, part.stop, *room)) is None
+    digests = [digest for stage in stages for digest in stage.backend.held.digests]
+    head.assemble(digests, len(parts), *room)
+    return head, stages
+
+
+def item(session: str, prefix: tuple[int, ...], *draft: int) -> ScoreItem:
+    return ScoreItem(session, prefix, draft, tuple(range(len(draft))), SAMPLING, (0,), 1000)
+
+
+def finished(head: HeadExecutor, stages: list[StageExecutor], work: VerifyWork) -> tuple[VerifyDone, int]:
+    """Return the result, and how often the head waited for a stage."""
+    found, wanted = head.run(work), 0
+    while isinstance(found, RowsWanted):
+        done, wanted = stages[found.part].run(found.work), wanted + 1
+        assert isinstance(done, LayersDone)
+        found = head.run(RowsGiven(done.rows, forward=found.forward))
+    return found, wanted
+
+
+def without_times(done: VerifyDone) -> Any:
+    return done.walks, done.prefilled, done.rows
+
+
+def test_results_are_those_of_the_whole(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
+    whole = VerifyExecutor(load_target(locate("tm-1:s=5")))
+    stream: tuple[int, ...] = (7, 8, 9)
+    for turn in range(6):
+        prefill = PrefillItem("late", tuple(range(1, 80)), 30) if turn < 3 else None
+        work = VerifyWork((item("a", stream, 5, 6), item("b", stream[:2])), prefill, ())
+        done, wanted = finished(*tm1, work)
+        assert without_times(done) == without_times(whole.run(work)) and wanted == (4 if prefill else 2)
+        stream += done.walks[0].tokens  # type: ignore[union-attr]
+    assert tm1[0].backend is not None and tm1[0].backend.profile == whole.backend.profile
+
+
+@pytest.mark.slow
+def test_a_real_model(tmp_path: Path) -> None:
+    files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
+    work = VerifyWork((item("a", (1, 2, 3), 4, 5),), None, ())
+    done, _ = finished(*assembled(files, 2, range(2, 4)), work)
+    assert without_times(done) == without_times(VerifyExecutor(load_target(files)).run(work))
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_forwards_that_overlap(tmp_path: Path, seed: int) -> None:
+    """Results are bit-identical in any interleaving. The cache is too small for all, but running passes keep their
+    slots.
+    """
+    chance, longest, drafts = Random(seed), 40, 5
+    files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
+    head, stages = assembled(files, 2, range(2, 4), room=(2 * (longest + drafts), 100))
+    whole = VerifyExecutor(load_target(files))
+    streams, running = {key: (ord(key), 2, 3) for key in "abc"}, dict[str, tuple[VerifyWork, RowsWanted]]()
+    while any(len(stream) < longest - drafts for stream in streams.values()):
+        idle = [key for key, stream in streams.items() if key not in running and len(stream) < longest - drafts]
+        if idle and (not running or (len(running) < 2 and chance.random() < 0.8)):
+            key = chance.choice(idle)
+            work = VerifyWork((item(key, streams[key], *[chance.randrange(9) for _ in range(drafts)]),), None, ())
+            found = head.run(work)
+        else:
+            key = chance.choice(list(running))
+            work, wanted = running.pop(key)
+            done = stages[wanted.part].run(wanted.work)
+            assert isinstance(done, LayersDone)
+            found = head.run(RowsGiven(done.rows, forward=wanted.forward))
+        if isinstance(found, RowsWanted):
+            running[key] = work, found
+        else:
+            assert without_times(found)[0] == without_times(whole.run(work))[0]
+            streams[key] += found.walks[0].tokens  # type: ignore[union-attr]
+    assert head.backend is not None and head.backend.counters.evictions
+
+
+def test_a_part_that_is_gone_is_asked_for_once_in_a_job(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
+    head, stages = tm1
+    work = VerifyWork((item("a", (1, 2)), item("b", (3, 4))), PrefillItem("c", (5, 6), 9), ())
+    assert isinstance(head.run(work), RowsWanted)
+    done = head.run(RowsGiven(b"", error="layers 5 to 6 lay on paul, which is gone", forward=1))
+    assert isinstance(done, VerifyDone)
+    assert all("lay on paul" in str(each) for each in (*done.walks, done.prefilled)) and len(done.walks) == 2
+    assert not isinstance(finished(head, stages, work)[0].walks[0], str), "the next job asks again"
+
+
+def test_a_job_that_nobody_goes_on_with_ends(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
+    head, _ = tm1
+    of_other_tests = set(threading.enumerate())
+    for number, session in enumerate("ab", start=1):
+        wanted = head.run(VerifyWork((item(session, (1, 2)),), None, ()))
+        assert isinstance(wanted, RowsWanted) and wanted.forward == number
+    jobs = [thread for thread in set(threading.enumerate()) - of_other_tests if thread.name == "dsdp-head"]
+    head.close()
+    assert [job.is_alive() for job in jobs] == [False, False]
+
+
+def test_a_grammar_opens_while_rows_are_wanted(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
+    head, _ = tm1
+    assert isinstance(head.run(VerifyWork((item("a", (1, 2)),), None, ())), RowsWanted)
+    assert "table" in head.run(GrammarWork("table/1", 0, b"no table", ())).error
+    head.close()
+
+
+def test_a_stage_says_what_is_wrong(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
+    stage = tm1[1][0]
+    assert "outside 0 to 1999" in str(stage.run(LayersWork((2000,), (2000,), bytes(8))))
+    assert "7 bytes for 1 rows, which take 8" in str(stage.run(LayersWork((1,), (1,), bytes(7))))
+    assert isinstance(stage.run(LayersWork((1999,), (1999,), bytes(8))), LayersDone)
+    assert stage.run(VacateWork()) is None
+    assert "outside 0 to 255" in str(stage.run(LayersWork((1999,), (1999,), bytes(8))))

@@ -1,0 +1,125 @@
+"""Swapping a running drafter's model: the leader evaluates the new one immediately, and no stream changes (D-20)."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+import trio
+
+from dsdpmodels.compute import ONE_THREAD
+from dsdpmodels.tm1 import tm1_draft
+from dsdproto.node import LOCAL_NEAR
+from dsdproto.registry import Role
+from dsdproto.roles.leader import Leader
+from reference_nodes.client import open_session
+from reference_nodes.control import _draft_monitor
+from reference_nodes.control._cluster_load import Account
+from reference_nodes.control._draft_monitor import accounts, gain, keep_looking
+from reference_nodes.control._draft_results import DraftResults
+from reference_nodes.node import Node, open_node
+from reference_nodes.runtime.executors import DraftExecutor
+from tests.nodes.test_local_drafter import seconds_per_token, shared_machine
+from tests.support.live_nodes import Brake, Town, alone, contract, drafter, in_trio
+from tests.support.simulated_cluster import FORWARD, Cluster, offer
+
+BAD, GOOD = drafter(3, 0.0), drafter(1, 0.9)
+
+
+def test_another_model_of_a_resting_drafter_is_tried_at_once() -> None:
+    cluster = Cluster()
+    shared_machine(cluster, 2.0)
+    leader = cluster.world.nodes["target"].machine.roles[Role.LEADER]
+    assert isinstance(leader, Leader)
+    machine = cluster.drafter("drafter", 0.1)
+    seconds_per_token(cluster, 300)
+    assert leader.links[LOCAL_NEAR].pace.resting
+    node, model = cluster.world.nodes["drafter"], "v=512,s=7,a=65536,d=2"
+    new = offer(Role.DRAFTER, f"tm-1:{model}")
+    cluster.world.perform("drafter", node.machine.perform(Role.DRAFTER, machine.change(new, None), cluster.world.now))
+    node.run[Role.DRAFTER] = DraftExecutor(tm1_draft(model)).run, lambda work: 0.003
+    assert seconds_per_token(cluster, 60) < 0.8 * FORWARD
+    (share,) = leader.totals.drafters.values()
+    assert share.model == new.name
+
+
+# ---------------------------------------------------------------- nodes
+
+
+@pytest.fixture(scope="module")
+def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
+    return Town.found(Path(tmp_path_factory.mktemp("town")))
+
+
+async def ask(node: Node, tokens: int) -> set[str]:
+    """Check one response against the target-only output, and return the models that drafted for it."""
+    asked = contract(tokens)
+    async with open_session(node, asked) as session:
+        async for _ in session:
+            pass
+        assert session.tokens == alone(asked)
+        return {entry.model for entry in session.drafters.values()}
+
+
+@in_trio
+async def test_who_adds_nothing_gives_way_to_the_next(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a machine with all roles, the cost model predicts a higher speedup from another draft model."""
+    monkeypatch.setattr(_draft_monitor, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(_draft_monitor, "_speedups", lambda *_: {BAD: 1.0, GOOD: 1.5})  # TM-1 is too fast to time.
+    said: list[str] = []
+    kept: list[tuple[DraftResults, str]] = []
+    changed = trio.Event()
+
+    def keep(found: DraftResults, drafts: str) -> None:
+        kept.append((found, drafts))
+        if drafts == GOOD:
+            changed.set()
+
+    roles = (Role.LEADER, Role.VERIFIER, Role.DRAFTER, Role.CLIENT)
+    async with open_node(town.config(*roles, draft=BAD)) as node, trio.open_nursery() as nursery:
+        Brake(node)
+        leader = node.host.machine.roles[Role.LEADER]
+        assert isinstance(leader, Leader)
+        found = DraftResults.of("tm-1:v=512,s=7", [(BAD, 2.0), (GOOD, 1.5)], tried=True)
+        nursery.start_soon(keep_looking, node, found, BAD, ONE_THREAD, said.append, keep)
+        await changed.wait()
+        assert await ask(node, 60) == {GOOD}
+        assert [offer.name for offer in node.hello.models if offer.role == Role.DRAFTER] == [GOOD]
+        nursery.cancel_scope.cancel()
+    assert said == [f"now drafting with {GOOD}: expected speedup 1.5, up from 1.0"]
+    found, drafts = kept[0]
+    assert drafts == GOOD and [(each.name, each.brought) for each in found.drafts] == [(BAD, 1.0), (GOOD, None)]
+
+
+@in_trio
+async def test_a_leader_elsewhere_is_asked_over_the_link_that_there_is(town: Town) -> None:
+    async with AsyncExitStack() as stack:
+        leader = await stack.enter_async_context(open_node(town.config(Role.LEADER, Role.VERIFIER, Role.CLIENT)))
+        Brake(leader)
+        config = town.config(Role.DRAFTER, draft=GOOD, host=None, peers=(str(leader.address),))
+        node = await stack.enter_async_context(open_node(config))
+        await leader.wait_for(Role.DRAFTER)
+        await node.wait_for(Role.LEADER)
+        assert await accounts(node) == []
+        await ask(leader, 60)
+        (account,) = await accounts(node)
+        assert account.drafted > 20 and not account.resting
+
+
+def test_what_a_leader_says_becomes_a_gain() -> None:
+    assert gain([]) is None and gain([Account(9, None, False)]) is None
+    assert gain([Account(9, 2.0, False), Account(9, None, False)]) == 2.0
+    assert gain([Account(9, 2.0, True)]) == 1.0  # other drafters provide the gain
+
+
+def test_every_candidate_has_its_turn_and_the_best_stays() -> None:
+    found = DraftResults.of("big", [("a", 3.0), ("b", 2.0), ("c", 1.5)], tried=True)
+    order = []
+    for brought in (1.0, 0.9, 1.02):
+        best = found.best()
+        assert best is not None
+        order.append(best.name)
+        found = found.noted(best.name, brought)
+    assert order == ["a", "b", "c"] and found.best() == found.drafts[0]
+    assert found.noted("b", 1.3).best() == found.noted("b", 1.3).drafts[1]

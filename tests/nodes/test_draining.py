@@ -1,0 +1,193 @@
+"""Draining real nodes: their sessions continue elsewhere, and an immediate shutdown remains possible."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+import trio
+
+from dsdproto.registry import ErrorCode, Role
+from dsdproto.roles.client import Committed, Completed
+from reference_nodes._lifecycle.draining import DRAIN, REQUESTED, farewell, leading, leave, replaceable, verifying
+from reference_nodes._local import locks
+from reference_nodes._local.pid_file import PLACE, Elsewhere, announced, process_of
+from reference_nodes.cli.main import main
+from reference_nodes.client import Session, SessionFailed, end_session, open_session
+from reference_nodes.node import Node, open_node
+from reference_nodes.status import status_document
+from tests.support.live_nodes import TARGET, Town, alone, contract, in_trio
+from tests.support.releases import ROOT, unpack
+
+LONG = 20_000
+"""A stream length, in tokens, that outlasts the test's actions."""
+
+
+@pytest.fixture(scope="module")
+def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
+    return Town.found(Path(tmp_path_factory.mktemp("town")))
+
+
+async def settle(stack: AsyncExitStack, town: Town, verifiers: int = 2) -> tuple[Node, Node, list[Node]]:
+    """A client, a leader without a model, and verifiers that know each other."""
+    leader = await stack.enter_async_context(open_node(town.config(Role.LEADER)))
+    places = [str(leader.address)]
+    found = []
+    for _ in range(verifiers):
+        node = await stack.enter_async_context(
+            open_node(town.config(Role.VERIFIER, target=TARGET, peers=tuple(places)))
+        )
+        places.append(str(node.address))
+        found.append(node)
+    await leader.wait_for(Role.VERIFIER, verifiers)
+    client = await stack.enter_async_context(open_node(town.config(Role.CLIENT, host=None, peers=tuple(places[:1]))))
+    return client, leader, found
+
+
+async def read(session: Session, tokens: int) -> None:
+    before = len(session.tokens)
+    while len(session.tokens) < before + tokens:
+        assert isinstance(await anext(session), object)
+
+
+@in_trio
+async def test_a_verifier_leaves_and_the_stream_goes_on(town: Town) -> None:
+    asked = contract(LONG)
+    async with AsyncExitStack() as stack:
+        client, leader, verifiers = await settle(stack, town)
+        async with open_session(client, asked) as session:
+            await read(session, 20)
+            first = next(node for node in verifiers if verifying(node))
+            (other,) = [node for node in verifiers if node is not first]
+            assert replaceable(first) and leading(first) == 0 and leading(leader) == 1
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(leave, first)
+                while verifying(first):
+                    await read(session, 1)
+            assert verifying(other) == 1
+            assert (
+                status_document(first)["verifier"]["leaving"] and status_document(leader)["leader"]["changeovers"] == 1
+            )
+            await read(session, 20)
+            await end_session(client, session)
+            await session.finish()
+        assert session.tokens == alone(contract(len(session.tokens)))
+
+
+@in_trio
+async def test_a_leader_that_leaves_finishes_what_it_has_and_takes_no_more(town: Town) -> None:
+    async with AsyncExitStack() as stack:
+        client, leader, _ = await settle(stack, town, 1)
+        async with open_session(client, contract(LONG)) as session:
+            await read(session, 5)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(leave, leader)
+                while not client.host.machine.capacities:
+                    await read(session, 1)
+                with pytest.raises(SessionFailed) as refused:
+                    async with open_session(client, contract(5), leader=leader.node_id) as late:
+                        await late.finish()
+                assert refused.value.failure.code == ErrorCode.OVERLOADED
+                await end_session(client, session)
+                assert all([isinstance(item, (Committed, Completed)) async for item in session])
+        assert leading(leader) == 0
+
+
+async def signals(*numbers: int, when: trio.Event | None = None) -> AsyncIterator[int]:
+    """Yield the first signal, the others after ``when`` is set, and then block forever."""
+    for index, number in enumerate(numbers):
+        if index and when is not None:
+            await when.wait()
+        yield number
+    await trio.sleep_forever()
+
+
+@in_trio
+async def test_ctrl_c_waits_only_for_what_others_can_take_over(town: Town) -> None:
+    said: list[str] = []
+    async with AsyncExitStack() as stack:
+        client, _, (node,) = await settle(stack, town, 1)
+        await farewell(signals(signal.SIGINT), lambda: None, said.append)
+        await farewell(signals(signal.SIGINT), lambda: node, said.append)
+        async with open_session(client, contract(LONG)) as session:
+            await read(session, 5)
+            assert verifying(node) == 1 and not replaceable(node)
+            await farewell(signals(signal.SIGINT), lambda: node, said.append)
+            assert said == []
+            for call in (DRAIN, REQUESTED):
+                again = trio.Event()
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(farewell, signals(call, signal.SIGINT, when=again), lambda: node, said.append)
+                    await read(session, 5)
+                    assert "1 session(s)" in said.pop()
+                    again.set()
+            await end_session(client, session)
+            await session.finish()
+
+
+def test_the_process_of_a_node_is_found_while_it_runs(tmp_path: Path) -> None:
+    assert process_of(tmp_path) is None
+    with announced(tmp_path):
+        assert process_of(tmp_path) == os.getpid()
+        with announced(tmp_path):
+            assert process_of(tmp_path) == os.getpid(), "the first one stays"
+    assert process_of(tmp_path) is None
+
+
+def test_a_process_id_of_another_container_is_none_of_ours(tmp_path: Path) -> None:
+    with announced(tmp_path):
+        (tmp_path / PLACE).write_text("another boot pid:[4026532000]\nnas\n")
+        with pytest.raises(Elsewhere, match=r"another container or on another machine \(nas\)"):
+            process_of(tmp_path)
+        (tmp_path / PLACE).unlink()
+        assert process_of(tmp_path) == os.getpid(), "a node of an earlier version says no more"
+
+
+def test_a_process_id_without_a_lock_is_nobodys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a crash, the PID may belong to an unrelated process, which `dsdp drain` must not signal."""
+    (tmp_path / "node.pid").write_text("1")
+    monkeypatch.setattr(locks, "try_lock", no_locks)
+    assert process_of(tmp_path) is None
+    with announced(tmp_path):
+        assert process_of(tmp_path) is None
+
+
+def no_locks(*_: object) -> None:
+    raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
+
+
+def test_drain_says_when_there_is_nothing_to_drain(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    assert main(["init"]) == 0
+    assert main(["drain"]) == 1
+    assert "is running on this machine" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("released", ["node", "drain"])
+def test_drain_and_locks_hold_beside_a_released_version(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, released: str
+) -> None:
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    assert main(["init"]) == 0
+    old = unpack("0.3.0", tmp_path / "old")
+    of_node, of_drain = (old, ROOT) if released == "node" else (ROOT, old)
+    dsdp, pipe = [sys.executable, "-m", "reference_nodes.cli.main"], subprocess.PIPE
+    serve = [*dsdp, "serve", "--roles", "leader", "--no-mdns", "--host", "127.0.0.1", "--json", "--until-eof"]
+    with subprocess.Popen(serve, cwd=of_node, stdin=pipe, stdout=pipe) as node:
+        assert node.stdout is not None and json.loads(node.stdout.readline())["event"] == "ready"
+        with subprocess.Popen(serve, cwd=of_drain, stdin=pipe, stdout=pipe) as second:
+            assert second.stdout is not None and b"journal-busy" in second.stdout.readline()
+        subprocess.run([*dsdp, "drain"], cwd=of_drain, check=True, timeout=240)
+        assert node.wait(240) == 0
+    assert not list(tmp_path.rglob("node.drain"))

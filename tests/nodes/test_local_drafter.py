@@ -1,0 +1,153 @@
+"""A leader measures the cost of a drafter on the target's machine, and pauses it if it does not help (L-19)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import pairwise
+from typing import Any
+
+from dsdplab.simulator.world import SimNode
+from dsdpmodels.tm1 import tm1_target
+from dsdproto.registry import Role
+from dsdproto.roles.work import VerifyDone, VerifyWork
+from dsdproto.wire.messages import Advance, Propose
+from reference_nodes.runtime.executors import VerifyExecutor
+from reference_nodes.status import paces
+from tests.support.simulated_cluster import FORWARD, Cluster, contract
+
+
+def shared_machine(cluster: Cluster, slowed: float) -> None:
+    """Add a target whose passes take ``slowed`` times as long while a drafter works, and that reports this time."""
+    leader = cluster.target()
+    assert leader is not None
+    node, executor = cluster.world.nodes["target"], VerifyExecutor(tm1_target("v=512,s=7"))
+
+    def seconds(work: VerifyWork) -> float:
+        busy = any(seat.last_sent[0] for session in leader.sessions.values() for seat in session.drafters.values())
+        return FORWARD * (slowed if busy else 1.0)
+
+    def run(work: VerifyWork) -> VerifyDone:
+        return replace(executor.run(work), seconds=seconds(work))
+
+    node.run[Role.VERIFIER] = run, seconds
+
+
+def seconds_per_token(cluster: Cluster, tokens: int, drafters: int = 8) -> float:
+    began, terms = cluster.world.now, contract(max_tokens=tokens)
+    session = cluster.open(terms, drafters=drafters)
+    cluster.finish(session)
+    cluster.check(session, terms)
+    return (cluster.world.now - began) / tokens
+
+
+def test_a_drafter_that_only_takes_is_sent_to_rest() -> None:
+    cluster = Cluster()
+    shared_machine(cluster, 2.0)
+    alone = seconds_per_token(cluster, 100)
+    cluster.drafter("drafter", 0.2)
+    assert seconds_per_token(cluster, 300) < 1.15 * alone
+    (told,) = paces(cluster.world.nodes["target"].machine.roles[Role.LEADER])
+    assert told["resting"] and 0.97 < told["speedup"] <= 1.0
+    # In the next session, the drafter starts without credit and proposes nothing.
+    before = len(cluster.world.log)
+    seconds_per_token(cluster, 30)
+    assert not [message for *_, message in cluster.world.log[before:] if isinstance(message, Propose)]
+
+
+def test_a_drafter_that_pays_works_on_after_one_rest() -> None:
+    cluster = Cluster()
+    shared_machine(cluster, 1.3)
+    cluster.drafter("drafter", 0.9)
+    assert seconds_per_token(cluster, 600) < 0.6 * FORWARD
+    credits = [message.credit for *_, message in cluster.world.log if isinstance(message, Advance)]
+    assert [credit for credit in credits if credit is not None] == [0, 48]
+
+
+def test_the_end_of_a_prompt_is_no_part_of_the_targets_pace() -> None:
+    """The first pass includes the end of the prefill. Counting it would inflate the speedup of short responses."""
+    cluster = Cluster()
+    leader, executor = cluster.target(), VerifyExecutor(tm1_target("v=512,s=7"))
+    assert leader is not None
+
+    def seconds(work: VerifyWork) -> float:
+        return FORWARD * (30 if work.score and work.score[0].prefix == contract().prompt else 1)
+
+    def run(work: VerifyWork) -> VerifyDone:
+        return replace(executor.run(work), seconds=seconds(work))
+
+    cluster.world.nodes["target"].run[Role.VERIFIER] = run, seconds
+    for _ in range(3):
+        seconds_per_token(cluster, 8, drafters=0)
+    (alone,) = [link.pace.alone for link in leader.links.values() if link.pace is not None]
+    assert alone is not None and alone.value < 1.1 * FORWARD
+
+
+def test_who_joins_while_a_bad_drafter_rests_is_tried_at_once() -> None:
+    cluster = Cluster()
+    shared_machine(cluster, 2.0)
+    cluster.drafter("bad", 0.2)
+    seconds_per_token(cluster, 300)
+    cluster.drafter("good", 1.0, number=2)
+    assert seconds_per_token(cluster, 60) < 0.8 * FORWARD
+
+
+def test_an_answer_from_memory_says_nothing_about_the_target() -> None:
+    """A repeated prompt is served quickly from the cache, but the next prompt still needs its drafters."""
+    cluster = Cluster()
+    cluster.target()
+    node, executor = cluster.world.nodes["target"], VerifyExecutor(tm1_target("v=512,s=7"))
+    known = False
+
+    def seconds(work: VerifyWork) -> float:
+        return FORWARD / (5 if known else 1)
+
+    def run(work: VerifyWork) -> VerifyDone:
+        done = executor.run(work)
+        return replace(done, seconds=seconds(work), rows=0 if known else done.rows)
+
+    node.run[Role.VERIFIER] = run, seconds
+    cluster.drafter("drafter", 0.9)
+    before = seconds_per_token(cluster, 300)
+    known = True
+    assert seconds_per_token(cluster, 300, drafters=0) < before
+    known = False
+    assert seconds_per_token(cluster, 300) < 1.1 * before
+
+
+def test_a_long_prompt_keeps_no_round_waiting_for_long() -> None:
+    """A large target: each row of a forward takes 25 ms, so that sixty-four positions of a prompt take 1.6 s."""
+    cluster = Cluster()
+    leader = cluster.target()
+    assert leader is not None
+    row, node, world = 0.025, cluster.world.nodes["target"], cluster.world
+    compute = world.compute
+
+    def scoring(work: VerifyWork) -> float:
+        return FORWARD + row * sum(1 + len(item.tokens) for item in work.score) if work.score else 0.0
+
+    def reading(work: VerifyWork) -> float:
+        return FORWARD + row * work.prefill.budget if work.prefill else 0.0
+
+    def computing(node: SimNode, job: Any, done: VerifyDone, took: float) -> None:
+        """A real target reports the time of the scoring pass, excluding the prefill before it."""
+        compute(node, job, replace(done, seconds=took - read.pop()), took)
+
+    read: list[float] = []
+    run, _ = node.run[Role.VERIFIER]
+    node.run[Role.VERIFIER] = run, lambda work: read.append(reading(work)) or scoring(work) + read[-1]
+    world.compute = computing  # type: ignore[method-assign]
+    first, chat, long = contract(max_tokens=8), contract(seed=2, max_tokens=200), contract((5,) * 1500, max_tokens=8)
+    cluster.finish(cluster.open(first))
+    waiting = cluster.open(chat)
+    cluster.finish(until=lambda: len(cluster.streams[waiting]) > 5)
+    late, arrivals = cluster.open(long), []
+    while waiting not in cluster.ends:
+        count = len(cluster.streams[waiting])
+        cluster.finish(until=lambda count=count: len(cluster.streams[waiting]) > count or waiting in cluster.ends)
+        arrivals.append(cluster.world.now)
+    assert max(after - before for before, after in pairwise(arrivals)) < 0.3 + 2 * (FORWARD + row)
+    cluster.finish(late)
+    cluster.check(waiting, chat)
+    cluster.check(late, long)
+    (told,) = paces(leader)
+    assert told["speedup"] is None or told["speedup"] <= 1.0, "a prompt that somebody else had read is nobody's pace"

@@ -1,0 +1,178 @@
+"""A target split across real nodes: pipeline setup, output equal to the unsplit model's, and stage failures."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+import trio
+
+from dsdpmodels.compute import Compute
+from dsdproto.registry import Role
+from dsdproto.roles import head as heads
+from dsdproto.roles.client import Committed
+from reference_nodes._lifecycle.notices import notices
+from reference_nodes.cli.status_command import _text
+from reference_nodes.client import open_session
+from reference_nodes.node import Node, NodeConfig
+from reference_nodes.status import status_document
+from tests.support.live_nodes import TARGET, Guest, Town, alone, contract, drafter, in_trio
+
+HEAD = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
+
+
+def head(town: Town, layers: str = "0:5") -> NodeConfig:
+    return town.config(*HEAD, layers=layers)
+
+
+def stage(town: Town, layers: str, *peers: Node) -> NodeConfig:
+    addresses = tuple(str(peer.address) for peer in peers)
+    return town.config(Role.STAGE, target=TARGET, layers=layers, peers=addresses)
+
+
+async def until(node: Node, true: Callable[[], bool]) -> None:
+    while not true():
+        with trio.move_on_after(0.05):
+            await node.peers.wait_for_change()
+
+
+async def whole(node: Node) -> None:
+    """Wait until all layers of the node's target are available."""
+    await until(node, lambda: bool(node.hello.models))
+
+
+async def answer(
+    node: Node, length: int = 40, drafters: int = 0, at: Callable[[int], Awaitable[None]] | None = None
+) -> tuple[int, ...]:
+    tokens: tuple[int, ...] = ()
+    async with open_session(node, contract(length, 0.7), max_drafters=drafters) as session:
+        async for item in session:
+            if isinstance(item, Committed):
+                tokens += item.tokens
+                if at is not None:
+                    await at(len(tokens))
+    return tokens
+
+
+@in_trio
+async def test_it_forms_answers_and_says_who_holds_what(tmp_path: Path) -> None:
+    town = Town.found(tmp_path)
+    async with trio.open_nursery() as nursery:
+        target = (await Guest.arrive(nursery, head(town))).node
+        (notice,) = notices(target)
+        assert notice.text == f"no connected machine has layers 5 to 15 of '{TARGET}'."
+        assert f"dsdp serve --model {TARGET} --layers auto`" in notice.advice
+        assert not target.hello.models
+        await Guest.arrive(nursery, stage(town, "11:", target))
+        last = (await Guest.arrive(nursery, stage(town, "4:11", target))).node
+        helper = town.config(Role.DRAFTER, draft=drafter(1), peers=(str(target.address),))
+        await Guest.arrive(nursery, helper)
+        await whole(target)
+        await target.wait_for(Role.DRAFTER)
+        expected = alone(contract(40, 0.7))
+        assert await answer(target) == expected
+        assert await answer(target, drafters=1) == expected
+        document = json.loads(json.dumps(status_document(target)))
+        group = document["group"]
+        assert (group["here"], group["layers"], group["whole"], group["missing"]) == ([0, 5], 16, True, "")
+        assert [other["layers"] for other in group["others"]] == [[5, 11], [11, 16]]
+        text = _text({"asked_at": "here", **document})
+        assert "layers 0-4" in text and "layers 5-10" in text and not notices(target)
+        theirs = json.loads(json.dumps(status_document(last)))["stage"]
+        assert theirs["layers"] == [4, 11] and theirs["head"] == document["node"] and theirs["rows"] > 40
+        nursery.cancel_scope.cancel()
+
+
+@in_trio
+async def test_it_says_where_texts_have_to_be_short(tmp_path: Path) -> None:
+    """The machine with the least memory limits the context, and the notice explains how to raise it."""
+    town, little = Town.found(tmp_path), Compute(cache_tokens=600)
+    async with trio.open_nursery() as nursery:
+        target = (await Guest.arrive(nursery, head(town))).node
+        await Guest.arrive(nursery, dataclasses.replace(stage(town, "5:", target), compute=little))
+        await whole(target)
+        (notice,) = notices(target)
+        assert "is limited to 344 tokens" in notice.text
+        assert f"`dsdp up --model {TARGET} --max-context 16384`" in notice.advice
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("spare", [True, False], ids=["with a spare", "without"])
+@in_trio
+async def test_a_stage_leaves_in_mid_answer(tmp_path: Path, spare: bool) -> None:
+    """Another stage with those layers takes over immediately, or as soon as it joins."""
+    town = Town.found(tmp_path)
+    async with trio.open_nursery() as nursery:
+        target = (await Guest.arrive(nursery, head(town))).node
+        first = await Guest.arrive(nursery, stage(town, "5:16", target))
+        await whole(target)
+        if spare:
+            await Guest.arrive(nursery, stage(town, "3:16", target))
+            await target.wait_for(Role.STAGE, 2)
+        left = []
+
+        async def at(count: int) -> None:
+            if count >= 15 and not left:
+                left.append(count)
+                await first.leave()
+                if not spare:
+                    nursery.start_soon(Guest.arrive, nursery, stage(town, "5:16", target))
+
+        assert await answer(target, at=at) == alone(contract(40, 0.7)) and left
+        assert status_document(target)["group"]["lost"] == 1
+        nursery.cancel_scope.cancel()
+
+
+@in_trio
+async def test_several_ask_at_once(tmp_path: Path) -> None:
+    """The head and a stage work on different sessions concurrently, while one stage leaves."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(heads, "abreast", lambda sessions, rows, machines, away: len(machines))
+        town, answers = Town.found(tmp_path), dict[int, tuple[int, ...]]()
+        async with trio.open_nursery() as nursery:
+            target = (await Guest.arrive(nursery, head(town))).node
+            first = await Guest.arrive(nursery, stage(town, "5:11", target))
+            await Guest.arrive(nursery, stage(town, "11:16", target))
+            await whole(target)
+            await Guest.arrive(nursery, stage(town, "4:12", target))
+            await target.wait_for(Role.STAGE, 3)
+
+            async def ask(length: int) -> None:
+                answers[length] = await answer(target, length)
+
+            async with trio.open_nursery() as asking:
+                for length in range(40, 70, 5):
+                    asking.start_soon(ask, length)
+                while not answers:
+                    await trio.sleep(0)
+                await first.leave()
+            verifier = target.host.machine.roles[Role.VERIFIER]
+            assert verifier.counters.beside > 40
+            assert answers == {length: alone(contract(length, 0.7)) for length in answers} and len(answers) == 6
+            nursery.cancel_scope.cancel()
+
+
+@in_trio
+async def test_an_unsplit_verifier_goes_on_when_the_head_leaves(tmp_path: Path) -> None:
+    town = Town.found(tmp_path)
+    async with trio.open_nursery() as nursery:
+        leader = (await Guest.arrive(nursery, town.config(Role.CLIENT, Role.LEADER))).node
+        at_leader = (str(leader.address),)
+        config = dataclasses.replace(town.config(Role.VERIFIER, layers="0:8"), peers=at_leader)
+        target = await Guest.arrive(nursery, config)
+        await Guest.arrive(nursery, stage(town, "8:16", target.node))
+        await whole(target.node)
+        left = []
+
+        async def at(count: int) -> None:
+            if count >= 15 and not left:
+                left.append(count)
+                await Guest.arrive(nursery, dataclasses.replace(town.config(Role.VERIFIER), peers=at_leader))
+                await leader.wait_for(Role.VERIFIER, 2)
+                await target.leave()
+
+        assert await answer(leader, at=at) == alone(contract(40, 0.7)) and left
+        nursery.cancel_scope.cancel()

@@ -1,0 +1,258 @@
+"""Stages help an unsplit target prefill a long prompt. Results are bit-identical even if they fail."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dsdplab.bench._prefill import VERIFIER, Machines, _Timed, bench_prefill, prefill_text
+from dsdpmodels.compute import ONE_THREAD
+from dsdproto import _testing
+from dsdproto._scheduler.pipelining import balance_layers
+from dsdproto._scheduler.tuning import TAIL_ROWS
+from dsdproto.effects import Received
+from dsdproto.policy._layer_split import LayerRange
+from dsdproto.registry import Role
+from dsdproto.roles.work import LayersWork
+from dsdproto.wire.messages import Kept, Release
+from reference_nodes.control import _prefill_assist
+from reference_nodes.control._assignment import RoleAssignment
+from reference_nodes.control._prefill_assist import share
+from reference_nodes.node import open_node
+from reference_nodes.runtime._stage_loading import LoadedStage, load_some
+from reference_nodes.runtime.offers import LoadedTarget, load_verifier
+from reference_nodes.text.generation import generate
+from tests.support.live_nodes import Town, in_trio
+from tests.support.prefill import layer_rows, wait_for_helpers
+from tests.support.tiny_llama import SMALL, write_model
+
+SEED, CHUNK_ROWS = 11, 32
+SHAPE = SMALL | {"layers": 3}
+PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=11 * CHUNK_ROWS + 5))
+
+
+@dataclass
+class Loaded:
+    name: str
+    target: LoadedTarget
+    stages: list[LoadedStage]
+    logits: str = ""
+
+    def machines(self) -> Machines:
+        return Machines(self.target, self.stages, 1.0)
+
+
+def stage_of(name: str, layers: str) -> LoadedStage:
+    stage = load_some(name, layers, lambda text: None, ONE_THREAD)
+    assert isinstance(stage, LoadedStage)
+    return stage
+
+
+@pytest.fixture(scope="module", params=[":q4", pytest.param("", marks=pytest.mark.slow)])
+def loaded(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Loaded]:
+    folder = tmp_path_factory.mktemp("together")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DSDP_HOME", str(folder / "home"))
+        name = f"{write_model(folder / 'model', SHAPE, max_position_embeddings=512)}{request.param}"
+        found = Loaded(name, load_verifier(name, compute=ONE_THREAD), [stage_of(name, each) for each in ("2:3", "1:3")])
+        _, found.logits = Machines(found.target, [], 1.0).ask(PROMPT)
+        yield found
+
+
+@pytest.fixture(autouse=True)
+def simulated_times(monkeypatch):
+    """Give each row 10 ms in each layer. The tiny model's own times are noise, and too short to share."""
+
+    def took(self, work):
+        self.results.append(self.loaded.executor.run(work))
+        read, rows = getattr(work, "prefill", None), 1
+        if isinstance(work, LayersWork):
+            rows = len(work.slots) * len(self.loaded.executor.backend._model.part) * (not work.restore)
+        elif read is not None:
+            rows = layer_rows(read.pipeline, SHAPE["layers"]) if read.pipeline else read.budget * SHAPE["layers"]
+        self.spent += 0.01 * rows
+        return 0.01 * rows
+
+    monkeypatch.setattr(_Timed, "took", took)
+
+
+def helped(machines: Machines) -> list[int]:
+    """Rows that each stage has computed."""
+    return [machines.world.nodes[name].machine.roles[Role.STAGE].counters.rows for name in machines.stages]  # type: ignore[attr-defined]
+
+
+def is_clean(loaded: Loaded, machines: Machines) -> bool:
+    """Return whether all stages are released and the model holds no state for the prompt."""
+    end = machines.world.now + 1
+    machines.world.run(lambda: machines.world.now > end)
+    nodes = [machines.world.nodes[name] for name in machines.stages]
+    seated = [node.alive and node.machine.roles[Role.STAGE].tenant for node in nodes]  # type: ignore[attr-defined]
+    return not any(seated) and loaded.target.backend.cache_usage == 0  # type: ignore[attr-defined]
+
+
+def test_three_machines_compute_a_layer_each_with_the_bits_of_one(loaded: Loaded) -> None:
+    machines, before = loaded.machines(), loaded.target.backend.counters.rows
+    assert machines.ask(PROMPT)[1] == loaded.logits, f"seed {SEED}"
+    shared = helped(machines)
+    assert min(shared) >= machines.verifier.pipeline.positions > len(PROMPT) - CHUNK_ROWS
+    assert loaded.target.backend.counters.rows - before < CHUNK_ROWS, (
+        "nothing of the prompt went through all layers here"
+    )
+    assert is_clean(loaded, machines)
+    machines.ask(PROMPT[:9])
+    assert helped(machines) == shared
+
+
+@pytest.mark.parametrize("which", [0, 1])
+@pytest.mark.parametrize("fate", ["killed", "silent"])
+def test_a_stage_that_is_lost_costs_the_pieces_under_way(loaded: Loaded, fate: str, which: int) -> None:
+    machines = loaded.machines()
+    node = machines.world.nodes[machines.stages[which]]
+
+    def befall() -> None:
+        machines.world.crash(node.name) if fate == "killed" else setattr(node, "alive", False)
+
+    assert machines.ask(PROMPT, befall)[1] == loaded.logits, f"seed {SEED}"
+    assert len(PROMPT) // 3 < machines.verifier.pipeline.positions < len(PROMPT) - 1 and is_clean(loaded, machines)
+
+
+@pytest.mark.parametrize("fault", ["other bits", "too short", "too long", "fails"])
+def test_what_a_broken_stage_gives_is_not_used(loaded: Loaded, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    executor = loaded.stages[0].executor
+    run = executor.run
+
+    def broken(work: Any) -> Any:
+        if stage.counters.heads > 1:  # Otherwise the prompt would be tried there for ever.
+            pytest.fail("the broken stage was asked again")
+        done = run(work)
+        if not getattr(done, "state", b""):
+            return done
+        states = {"other bits": bytes(len(done.state)), "too short": done.state[2:], "too long": done.state * 2}
+        return replace(done, state=states[fault]) if fault in states else "no memory"
+
+    monkeypatch.setattr(executor, "run", broken)
+    machines = Machines(loaded.target, loaded.stages[:1], 1.0)
+    stage = machines.world.nodes["stage-0"].machine.roles[Role.STAGE]
+    for _ in range(2):
+        assert machines.ask(PROMPT)[1] == loaded.logits, f"seed {SEED}"
+    assert machines.verifier.pipeline.positions == 0 and is_clean(loaded, machines)
+    assert stage.counters.heads == 1
+
+
+def test_a_stage_with_other_weights_is_not_asked(loaded: Loaded) -> None:
+    other = replace(loaded.stages[0], offer=replace(loaded.stages[0].offer, digests=bytes(32)))
+    machines = Machines(loaded.target, [other], 1.0)
+    assert machines.ask(PROMPT)[1] == loaded.logits and helped(machines) == [0]
+
+
+def test_a_session_that_ends_midway_leaves_nothing_behind(loaded: Loaded) -> None:
+    machines = loaded.machines()
+
+    def release() -> None:
+        (key,) = machines.verifier.sessions
+        machines.world.nodes[VERIFIER].handle(Received(*key, Release()))
+        raise InterruptedError
+
+    with pytest.raises(InterruptedError):
+        machines.ask(PROMPT, release)
+    assert is_clean(loaded, machines) and max(helped(machines)) < len(PROMPT) - 1
+
+
+def test_state_waits_for_the_link_message_by_message(loaded: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dsdproto.roles.stage.MAX_PAYLOAD", 2000)
+    machines, sent = loaded.machines(), list[tuple[float, str]]()
+    send = machines.world.send
+
+    def noted(node: Any, number: int, channel: int, message: Any) -> None:
+        sent.extend([(machines.world.now, node.name)] * isinstance(message, Kept))
+        send(node, number, channel, message)
+
+    monkeypatch.setattr(machines.world, "send", noted)
+    assert machines.ask(PROMPT)[1] == loaded.logits
+    assert len(set(sent)) == len(sent) > len(PROMPT) // 2
+
+
+@in_trio
+async def test_real_nodes_give_the_text_of_one(loaded: Loaded, tmp_path: Path, monkeypatch) -> None:
+    wait_for_helpers(monkeypatch)
+    town, offer = Town.found(tmp_path), loaded.target.offer
+    contract = _testing.contract(
+        PROMPT, 8, (offer.vocabulary_size, offer.vocabulary_digest), temperature=0.8, seed=SEED
+    )
+    async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=loaded.name)) as node:
+        config = town.config(Role.STAGE, target=loaded.name, layers="1:3", peers=(str(node.address),))
+        async with open_node(config) as stage:
+            while not any(Role.STAGE in link.peer.roles for link in node.host.machine.links.values()):
+                await trio.lowlevel.checkpoint()
+            together = await generate(node, contract, domain=bytes(32), followers=1)
+            assert stage.host.machine.roles[Role.STAGE].counters.rows == len(PROMPT) - TAIL_ROWS
+        alone = await generate(node, contract, domain=bytes(32))
+    assert together.tokens == alone.tokens
+
+
+# ---------------------------------------------------------------- work assignment
+
+
+def test_the_layers_that_machines_take_make_equal_shares() -> None:
+    held: list[tuple[int, int]] = []
+    for slowest in (12, 8):
+        held.append(share(24, held))
+        assert balance_layers(24, [LayerRange(at, *each, 1.0) for at, each in enumerate(held)])[0] == slowest
+    assert held == [(12, 24), (8, 16)]
+
+
+def test_a_slow_machine_gets_few_layers_or_none() -> None:
+    assert balance_layers(24, [LayerRange(1, 12, 24, 3.0)]) == (18, [LayerRange(1, 18, 24, 3.0)])
+    assert (
+        balance_layers(24, [LayerRange(1, 12, 24, 30.0)])[1] == [] == balance_layers(24, [LayerRange(1, 8, 16, 1.0)])[1]
+    )
+
+
+@given(st.lists(st.tuples(st.integers(0, 11), st.integers(1, 12), st.floats(0.1, 20.0)), max_size=5))
+def test_a_cut_has_each_layer_once_on_a_machine_that_holds_it(drawn: list[tuple[int, int, float]]) -> None:
+    held = [LayerRange(at, first, min(first + count, 12), pace) for at, (first, count, pace) in enumerate(drawn)]
+    slowest, cut = balance_layers(12, held)
+    assert [each.last for each in cut] == [each.first for each in cut[1:]] + [12] * bool(cut)
+    assert len({each.machine for each in cut}) == len(cut) and 1 <= (cut[0].first if cut else 12) <= slowest <= 12
+    for each in cut:
+        assert held[each.machine].first <= each.first < each.last <= held[each.machine].last
+        assert (each.last - each.first) * each.seconds <= slowest + 1e-6
+
+
+def test_the_benchmark_reads_alone_together_and_with_a_loss(loaded: Loaded) -> None:
+    report = bench_prefill(loaded.name, len(PROMPT), 3, 1.0, print)
+    assert [(run["machines"], run["killed"]) for run in report["runs"]] == [(1, 0), (2, 0), (3, 0), (3, 1)]
+    alone, two, three, killed = (run["together"] for run in report["runs"])
+    assert report["identical"] and alone == 0 < killed and min(two, three) >= 8 * CHUNK_ROWS
+    assert all(0 < run["at_work"] <= run["machines"] for run in report["runs"])
+    assert "3, one killed halfway" in prefill_text(report)
+    for soon, noted in ((0.0, False), (3.2, True)):
+        runs = [run | {"times_as_soon": soon} for run in report["runs"]]
+        assert ("is too high" in prefill_text(report | {"runs": runs})) == noted
+
+
+def test_a_machine_with_room_is_told_what_it_would_fetch(loaded: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
+    drafter = RoleAssignment((Role.DRAFTER,), loaded.name, "ngram", "")
+    assert not _prefill_assist.offer(drafter, []), "a small model reads its prompts quickly enough"
+    monkeypatch.setattr(_prefill_assist, "MIN_PARAMETERS", 0)
+    assert not _prefill_assist.offer(drafter, []), "with the files and room for all layers, it needs no option"
+    size = _prefill_assist.size_of(loaded.name)
+    monkeypatch.setattr(
+        _prefill_assist.memory,
+        "free_bytes",
+        lambda: _prefill_assist.MEMORY_MARGIN * size.parameters * size.bits / 8 - 1,
+    )
+    assert _prefill_assist.offer(drafter, []).endswith(
+        "loads layers 1 to 2 of the model for that, and downloads nothing"
+    )
+    assert not _prefill_assist.offer(replace(drafter, roles=(Role.VERIFIER,)), [])
+    monkeypatch.setattr(_prefill_assist.memory, "free_bytes", lambda: 1000)
+    assert not _prefill_assist.offer(drafter, [])

@@ -1,0 +1,91 @@
+"""Collecting a full response: tokens, text and statistics, and early stops by a stop string or the caller."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from dsdproto.registry import Finish, Role
+from dsdproto.roles.client import Committed, Completed, Interrupted, Resumed, Started
+from reference_nodes.node import Node, open_node
+from reference_nodes.text._output_decoder import Piece
+from reference_nodes.text._session_stats import Generation
+from reference_nodes.text.generation import generate
+from reference_nodes.text.vocabulary import Vocabulary
+from tests.support.live_nodes import TARGET, Town, alone, contract, in_trio
+
+LENGTH = 400
+ASKED = contract(LENGTH)
+
+
+@pytest.fixture(scope="module")
+def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
+    return Town.found(Path(tmp_path_factory.mktemp("town")))
+
+
+@asynccontextmanager
+async def node_of(town: Town) -> AsyncIterator[Node]:
+    async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, host=None)) as node:
+        yield node
+
+
+@in_trio
+async def test_a_stop_string_ends_text_and_tokens_together(town: Town) -> None:
+    words = [str(token) for token in alone(ASKED)]
+    stop = f"{words[20]} {words[21]}"
+    said: list[str] = []
+    shown: list[int] = []
+
+    def say(pieces: Sequence[Piece]) -> None:
+        said.extend(text for text, _ in pieces)
+
+    async with node_of(town) as node:
+        done = await generate(
+            node,
+            ASKED,
+            stream=Vocabulary(TARGET).stream(),
+            stops=[stop],
+            say=say,
+            show=lambda tokens, origins: shown.extend(tokens),
+        )
+    whole = " ".join(words)
+    assert done.text == "".join(said) == whole[: whole.index(stop)]
+    assert done.stopped and tuple(done.tokens) == tuple(shown) == alone(ASKED)[:22]
+    # The leader reports its actual work, which slightly exceeds what was needed.
+    assert done.finish is Finish.CLOSED and 22 <= done.rounds < LENGTH
+    assert 0 < done.first <= done.last <= done.seconds
+
+
+@in_trio
+async def test_who_has_enough_still_gets_what_was_committed_by_then(town: Town) -> None:
+    seen: list[int] = []
+    async with node_of(town) as node:
+        done = await generate(
+            node, ASKED, show=lambda tokens, origins: seen.extend(tokens), enough=lambda: len(seen) >= 10
+        )
+    assert 10 <= len(done.tokens) < LENGTH and done.tokens == seen == list(alone(ASKED)[: len(seen)])
+    assert (done.text, done.stopped, done.finish) == ("", False, Finish.CLOSED)
+
+
+def test_a_stream_stands_still_until_tokens_come_again() -> None:
+    done = Generation()
+    items = [
+        (0.1, Started("m", b"", "p")),
+        (0.5, Committed(0, (7, 8), None)),
+        (0.7, Interrupted("lost")),
+        (1.0, Resumed("m", b"", "p", 1)),
+        (1.2, Interrupted("lost again")),
+        (1.5, Resumed("m", b"", "p", 2)),
+        (2.5, Committed(2, (9,), b"\1")),
+        (2.6, Completed(Finish.LENGTH, None)),
+    ]
+    for now, item in items:
+        done.note(item, now)
+    (stall,) = done.stalls
+    assert stall.document() == {
+        "at_token": 2, "reason": "lost", "view": 2, "resumed_after_s": 1.0, "stall_s": 2.0
+    }  # fmt: skip
+    assert (done.tokens, done.origins, done.first, done.last, done.seconds) == ([7, 8, 9], b"\0\0\1", 0.5, 2.5, 2.6)

@@ -1,0 +1,117 @@
+"""An Ollama model keeps its Modelfile's system prompt, messages and parameters."""
+
+import json
+from dataclasses import replace
+from functools import partial
+from hashlib import sha256
+
+import httpx
+import pytest
+
+from dsdpmodels.base import ModelError
+from dsdpmodels.files import _peers
+from dsdpmodels.files._modelfile import read_modelfile, shared_modelfile
+from dsdpmodels.files.models_store import locate, quiet
+from dsdpmodels.files.ollama_models import MEDIA_TYPE
+from reference_nodes.http.requests import read_chat
+from reference_nodes.text._model_defaults import given_in, with_model_defaults
+from reference_nodes.text._prompt import prompt_of
+from reference_nodes.text.catalogue import Target
+from reference_nodes.text.vocabulary import Vocabulary
+from tests.nodes.network.test_weight_transfers import run as run
+from tests.support.http_node import living
+from tests.support.tiny_gguf import write_gguf
+
+USER = {"role": "user", "content": "hi"}
+TEMPLATE = "{% for m in messages %}[{{ m.role }}]{{ m.content }}{% endfor %}"
+PARAMETERS = {
+    "temperature": 0.3, "top_k": 7, "top_p": 0.6, "min_p": 0.1, "repeat_penalty": 1.3, "repeat_last_n": 9,
+    "frequency_penalty": 0.2, "presence_penalty": 0.4, "seed": 5, "stop": ["END"],
+}  # fmt: skip
+
+
+@pytest.fixture
+def create(tmp_path, monkeypatch):
+    """Create Ollama models that share their weights."""
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("OLLAMA_MODELS", str(tmp_path))
+    weights = write_gguf(tmp_path / "base.gguf", fields={"tokenizer.chat_template": TEMPLATE}).read_bytes()
+    (tmp_path / "blobs").mkdir()
+
+    def create(name, **settings):
+        layers = []
+        for kind, value in {"model": weights, **settings}.items():
+            data = value if isinstance(value, bytes) else json.dumps(value).encode()
+            digest = sha256(data).hexdigest()
+            (tmp_path / "blobs" / f"sha256-{digest}").write_bytes(data)
+            layers.append({"mediaType": MEDIA_TYPE + kind, "digest": f"sha256:{digest}"})
+        folder = tmp_path / "manifests/local/test" / name
+        folder.mkdir(parents=True)
+        (folder / "latest").write_text(json.dumps({"layers": layers}))
+        return f"ollama:local/test/{name}"
+
+    return create
+
+
+def test_system_prompt_and_messages_belong_to_the_name(create):
+    def prompt(name, *messages):
+        target = Target(name, Vocabulary(name), 512, True)
+        return target.vocabulary.decode(prompt_of(target, read_chat({"messages": [*messages, USER]})))
+
+    pirate = create("pirate", system=b"Arr.", messages=[USER, {"role": "assistant", "content": "Ahoy"}])
+    rest = "[user]hi[assistant]Ahoy[user]hi"
+    assert prompt(pirate) == prompt(pirate.replace("pirate", "Pirate:latest")) == "[system]Arr." + rest
+    assert prompt(pirate, {"role": "system", "content": "Mine."}) == "[system]Mine." + rest
+    assert prompt(create("base")) == "[user]hi"
+
+
+@pytest.mark.parametrize(
+    "own",
+    [{}, {"temperature": 1, "top_k": 0, "min_p": 0}, {"repeat_penalty": 1}, {"repeat_penalty": 2}, {"max_tokens": 8},
+     {"repeat_last_n": 0}, {"repeat_last_n": 20}, {"repeat_last_n": -1}, {"seed": -1, "stop": []}],
+)  # fmt: skip
+def test_parameters_equal_those_of_an_explicit_request(own, create):
+    vocabulary = Vocabulary(create("tuned", params=PARAMETERS | {"num_predict": 3}))
+    body = {"messages": [USER], **own}
+    request = with_model_defaults(replace(read_chat(body), given=given_in(body)), vocabulary)
+    assert replace(request, given=None) == read_chat(PARAMETERS | {"max_tokens": 3} | body)
+
+
+def test_special_stop_becomes_a_stop_token(create):
+    vocabulary = Vocabulary(create("stops", params={"stop": ["<|turn|>", "he"]}))
+    request = with_model_defaults(replace(read_chat({"messages": [USER]}), given={}), vocabulary)
+    assert (request.stop, request.stop_tokens) == (("he",), (258,))
+
+
+def test_apis_apply_and_show_the_modelfile(create, tmp_path):
+    name = create("brief", system=b"Arr.", params={"num_predict": 3, "temperature": 0})
+    with living(tmp_path / "node", name) as side:
+        post = partial(httpx.post, timeout=120, trust_env=False)
+        body = {"model": name, "messages": [USER], "stream": False}
+        assert post(f"{side.address}/v1/chat/completions", json=body).json()["usage"]["completion_tokens"] == 3
+        for options, count in (({}, 3), ({"num_predict": 5}, 5)):
+            assert post(f"{side.address}/api/chat", json=body | {"options": options}).json()["eval_count"] == count
+        shown = post(f"{side.address}/api/show", json={"model": name}).json()
+    assert (shown["system"], shown["parameters"]) == ("Arr.", "num_predict 3\ntemperature 0")
+
+
+def test_unsupported_and_damaged_parameters_are_reported(create, caplog):
+    assert read_modelfile(create("odd", params={"mirostat": 2, "top_p": 7, "top_k": 3})).parameters == {"top_k": 3}
+    assert "['mirostat', 'top_p']" in caplog.text
+    with pytest.raises(ModelError, match="Modelfile"):
+        read_modelfile(create("damaged", params=b"["))
+
+
+@pytest.mark.parametrize("fetch", [_peers.fetch_text, partial(_peers.fetch_model, say=print)])
+def test_peer_without_ollama_gets_the_modelfile(fetch, create, run, tmp_path, monkeypatch):
+    name = create("pirate", system=b"Arr.", params=PARAMETERS)
+    files = locate(name)
+
+    def scenario(cluster):
+        cluster.share(name, files.gguf, extra=shared_modelfile(name, files.path))
+        monkeypatch.setenv("OLLAMA_MODELS", str(tmp_path / "none"))
+        fetch(name, quiet)
+
+    run(scenario)
+    modelfile = Vocabulary(name).modelfile
+    assert (modelfile.system, modelfile.parameters) == ("Arr.", PARAMETERS)

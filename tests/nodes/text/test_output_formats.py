@@ -1,0 +1,227 @@
+"""Each family's reasoning and tool call format: detection from the template, parsing and grammar enforcement."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from jsonschema import Draft202012Validator
+from llguidance import LLTokenizer, TokenizerWrapper
+
+from dsdpmodels.files._tokenizer.loader import TokenizerFiles
+from dsdpmodels.grammar._matcher import LibraryMatcher, build
+from dsdpmodels.grammar._vocabulary import Words
+from dsdproto.sampling.grammar import GrammarError, GrammarStuck
+from reference_nodes.http.requests import read_chat
+from reference_nodes.text._output_decoder import OutputDecoder, pieces_of
+from reference_nodes.text._response import reader_for
+from reference_nodes.text.catalogue import Target
+from reference_nodes.text.constraint import parameters_of
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.parsing import CALLS, Kind
+from reference_nodes.text.request import Request
+from reference_nodes.text.vocabulary import Vocabulary
+from tests.nodes.text.test_schema_enforcement import random_schema, random_string
+from tests.support.families import DONE, FAMILIES, STRANGE, Cutter, Family, write_family
+from tests.support.random_responses import QUESTION, Sample, sample
+
+Read = tuple[str, str, list[tuple[str, Any]]]
+"""(reasoning, content, tool calls)."""
+OWN_NOTATION = ("Qwen 3.5", "GLM 4.7", "Gemma 4", "LFM 2.5")
+"""Families whose arguments are not JSON, one of each kind."""
+
+
+class Model:
+    """A family's tokenizer, with the parser and grammars that a node would use."""
+
+    def __init__(self, folder: Path, family: Family) -> None:
+        self.vocabulary = Vocabulary(write_family(folder, family))
+        self.cut, (self.end,) = Cutter(self.vocabulary), self.vocabulary.stop_tokens
+        files = TokenizerFiles(folder)
+        self._tokens = LLTokenizer(TokenizerWrapper(Words(json.loads(files.open().to_str()), files.entries())))
+
+    def _prompt(self, request: Request) -> list[int]:
+        return self.vocabulary.encode_chat(request.messages, request.tools)
+
+    def read(self, request: Request, tokens: list[int]) -> Read:
+        vocabulary = self.vocabulary
+        reader = reader_for(request, vocabulary, self._prompt(request))
+        pieces = OutputDecoder(vocabulary.stream(), request.stop, reader, vocabulary.specials)
+        parts = pieces.sort(tokens) + pieces.end()
+        thought, text = ("".join(text for text, _ in pieces_of(parts, kind)) for kind in (Kind.THOUGHT, Kind.TEXT))
+        return thought, text, [(call.name, json.loads(call.arguments)) for call in pieces.calls.all()]
+
+    def matcher(self, request: Request) -> LibraryMatcher:
+        found = parameters_of(request, Target("m", self.vocabulary, 4096, True, "any"), self._prompt(request))
+        return LibraryMatcher(build(self._tokens, found.kind, found.grammar), self.vocabulary.size, [self.end])
+
+    def allows(self, request: Request, text: str) -> bool:
+        try:
+            return bool(self.matcher(request).allowed(self.cut(text.removesuffix(DONE), random.Random(0)))[self.end])
+        except GrammarError:
+            return False
+
+    def wander(self, matcher: LibraryMatcher, chance: random.Random) -> list[int] | None:
+        """Return random allowed tokens, or None if unfinished. Favors delimiters, so that strings end."""
+        spelled = [self.vocabulary.bytes_of(token) for token in range(self.vocabulary.size)]
+        weights = [30 if data[:1] in b"<>/'\"]}\n" else 1 if data.isascii() else 0.1 for data in spelled]
+        marks = [self.cut(mark, chance) for mark in ("\n</parameter>", "</think>")]
+        stream: list[int] = []
+        while len(stream) < 400:
+            allowed = np.flatnonzero(matcher.allowed(stream)).tolist()
+            if self.end in allowed:
+                return [*stream, self.end]
+            more = chance.choices(allowed, [weights[token] for token in allowed])
+            try:
+                matcher.allowed([*stream, *(mark := chance.choice(marks))])
+                stream += mark if chance.random() < 0.3 else more
+            except GrammarError:
+                stream += more
+        return None
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Model]:
+    return cache(lambda name: Model(tmp_path_factory.mktemp("family") / "m", FAMILIES[name]))
+
+
+def ask(tools: list[Any], **more: Any) -> Request:
+    return read_chat({"messages": [QUESTION], "tools": tools, **more})
+
+
+def tool(schema: Any, strict: bool = True, **shared: Any) -> dict[str, Any]:
+    """Return a tool ``f`` with one argument ``a``."""
+    parameters = {"type": "object", "properties": {"a": schema}, "required": ["a"], **shared}
+    return {"type": "function", "function": {"name": "f", "strict": strict, "parameters": parameters}}
+
+
+# ---------------------------------------------------------------- format detection
+
+
+def test_each_template_finds_its_own_row_and_each_row_has_a_template(model: Callable[[str], Model]) -> None:
+    dialects = {name: model(name).vocabulary.dialect for name in FAMILIES}
+    found = {name: (each.calls.name, each.known, each.thought is not None) for name, each in dialects.items()}
+    assert found == {name: (family.form, True, bool(family.thought)) for name, family in FAMILIES.items()}
+    assert [form.name for form in CALLS if form not in [each.calls for each in dialects.values()]] == ["JSON"]
+
+
+@pytest.mark.parametrize(
+    ("template", "special", "form", "strange"),
+    [
+        (STRANGE.template, "", "JSON", True),
+        ("{{ tools }} Call within <tool_call></tool_call>. {{ messages[0].content }}", "", "Hermes", False),
+        ("{{ tools }} {{ messages[0].content }}", "<|tool_call_start|>", "LFM", False),
+        ("{{ tools }} {{ messages[0].content }}", "", "JSON", False),
+        ("{{ tools }} {{ raise_exception('no') if messages[-1].role == 'tool' }} tool_calls", "", "JSON", True),
+    ],
+)
+def test_templates_that_write_no_known_call(
+    tmp_path: Path, template: str, special: str, form: str, strange: bool
+) -> None:
+    dialect = Vocabulary(write_family(tmp_path / "m", Family("", "", special=special), template)).dialect
+    assert (dialect.calls.name, dialect.known, dialect.strange) == (form, False, strange)
+
+
+# ---------------------------------------------------------------- parsing and grammars
+
+
+def read_back(model: Model, family: Family, seeds: range) -> None:
+    for seed in seeds:
+        chance = random.Random(seed)
+        demanded = seed % 2 == 1
+        said = sample(family, chance, demanded)
+        request = ask(said.tools, tool_choice="required" if demanded else "auto")
+        written = said.written(model.vocabulary)
+        assert model.read(request, model.cut(written, chance)) == (said.thought, said.words, said.calls), (
+            seed,
+            written,
+        )
+        # The grammar expects a special token's text as ordinary tokens, but here it would encode as that token.
+        spelled = any(token in json.dumps(said.calls) for token in family.special.split())
+        assert not demanded or spelled or model.allows(request, written), (seed, written)
+
+
+@pytest.mark.parametrize("name", FAMILIES)
+def test_what_a_template_writes_is_read_back_and_allowed(model: Callable[[str], Model], name: str) -> None:
+    read_back(model(name), FAMILIES[name], range(8))
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("name", FAMILIES)
+def test_much_that_a_template_writes_is_read_back_and_allowed(model: Callable[[str], Model], name: str) -> None:
+    read_back(model(name), FAMILIES[name], range(8, 1000))
+
+
+def hold_against_jsonschema(model: Model, seeds: range) -> None:
+    ended = 0
+    for seed in seeds:
+        chance = random.Random(seed)
+        schema = (random_string if seed % 3 == 0 else random_schema)(chance)
+        offered = tool(schema, **{key: schema.pop(key) for key in ("$defs", "components") if key in schema})
+        request = ask([offered], tool_choice="required", parallel_tool_calls=False)
+        try:
+            tokens = model.wander(model.matcher(request), chance)
+        except (RequestError, GrammarStuck):
+            continue  # explicitly rejected, or unsatisfiable
+        if tokens is not None:
+            ((_, arguments),), ended = model.read(request, tokens)[2], ended + 1
+            schema = offered["function"]["parameters"]
+            assert Draft202012Validator(schema).is_valid(arguments), (seed, schema, model.vocabulary.whole(tokens))
+    assert ended > len(seeds) / 5
+
+
+@pytest.mark.parametrize("name", OWN_NOTATION)
+def test_what_a_grammar_lets_through_is_a_call_that_validates(model: Callable[[str], Model], name: str) -> None:
+    hold_against_jsonschema(model(name), range(25))
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("name", FAMILIES)
+def test_all_that_grammars_let_through_are_calls_that_validate(model: Callable[[str], Model], name: str) -> None:
+    hold_against_jsonschema(model(name), range(25, 1500 if name in OWN_NOTATION else 100))
+
+
+@pytest.mark.parametrize("name", ["Qwen 3", "Qwen 3.5", "Gemma 4", "Ministral 3", "gpt-oss", "Llama 3.1"])
+def test_a_strict_tool_leaves_words_and_thoughts_free(model: Callable[[str], Model], name: str) -> None:
+    mine, family, tools = model(name), FAMILIES[name], [tool({"type": "integer", "minimum": 5})]
+
+    def written(words: str = "", number: int = 0) -> str:
+        thought = "Or <tool_call>{}?" if family.thought else ""
+        return Sample(tools, thought, words, [("f", {"a": number})] if number else []).written(mine.vocabulary)
+
+    free, fitting = ask(tools), ask(tools, json_schema={"const": "yes"})
+    assert [mine.allows(free, text) for text in (written("So <"), written(number=7), written(number=3))] == [1, 1, 0]
+    assert [mine.allows(fitting, text) for text in (written('"yes"'), written(number=7), written("no"))] == [1, 1, 0]
+    assert mine.allows(ask([], guided_regex="a+"), written("aa"))
+    assert family.between is None or mine.allows(free, written("So.", 7))
+
+
+@pytest.mark.parametrize("name", OWN_NOTATION)
+def test_schemas_of_programs_are_kept_in_each_notation(model: Callable[[str], Model], name: str) -> None:
+    node = {"properties": {"of": {"type": "array", "items": {"$ref": "#/$defs/node"}, "maxItems": 1}}, "type": "object"}
+    for schema, good, bad in (
+        ({"$ref": "#/$defs/node"}, {"of": [{"of": []}]}, {"of": [{}, {}]}),
+        ({"anyOf": [{"$ref": "#"}, {"type": "null"}]}, {"a": {"a": None}}, {"a": 1}),
+        ({"type": "string", "pattern": "^(a|^b$)$|c"}, "xcx", "ab"),
+        ({"type": "string", "format": "uri"}, "https://example.org/a?b", "no uri"),
+        ({"type": "string", "format": "date"}, "2026-02-28", "2026-02-30"),
+        ({"type": "array", "prefixItems": [{"enum": ["a", 1]}], "items": {"type": "boolean"}}, ["a", True], ["b"]),
+        ({"type": "object", "additionalProperties": {"type": "integer"}}, {"x": 1, "y": 2}, {"x": "a"}),
+    ):
+        tools = [tool(schema, **{"$defs": {"node": node}})]
+        texts = [Sample(tools, "Hm.", "", [("f", {"a": a})]).written(model(name).vocabulary) for a in (good, bad)]
+        assert [model(name).allows(ask(tools, tool_choice="required"), text) for text in texts] == [True, False], schema
+
+
+def test_what_a_notation_cannot_keep_is_refused_unless_the_tool_is_not_strict(model: Callable[[str], Model]) -> None:
+    schema = {"type": "string", "format": "ipv6"}
+    with pytest.raises(RequestError, match="the format 'ipv6', which Qwen XML tool calls cannot") as caught:
+        model("Qwen 3.5").matcher(ask([tool(schema)]))
+    assert caught.value.param == "tools[0].function.parameters"
+    model("Qwen 3.5").matcher(ask([tool(schema, strict=False)], tool_choice="required"))

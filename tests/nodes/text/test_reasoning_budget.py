@@ -1,0 +1,142 @@
+"""A reasoning budget closes the reasoning at an exact token, and the model then answers."""
+
+import json
+import random
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import pytest
+
+from dsdproto.registry import Role
+from reference_nodes.http.requests import read_chat
+from reference_nodes.node import open_node
+from reference_nodes.text._budget import ReasoningBudget
+from reference_nodes.text._budget_session import MAX_CLOSINGS
+from reference_nodes.text._output_decoder import OutputDecoder
+from reference_nodes.text._response import open_answer, reader_for
+from reference_nodes.text.catalogue import Target, engine_of
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.generation import read_all
+from tests.support.families import DONE, FAMILIES, Actor
+from tests.support.live_nodes import Town, in_trio
+from tests.support.random_responses import QUESTION, Sample
+
+REASONING = "0123456789" * 8
+"""One token per character."""
+TOOLS = [{"type": "function", "function": {"name": "f", "parameters": {"type": "object"}}}]
+REASONERS = [name for name, family in FAMILIES.items() if family.thought]
+
+
+def request_with(budget, **fields):
+    body = {"messages": [QUESTION], "temperature": 0, "max_tokens": 400, **fields}
+    return replace(read_chat(body, logprobs=True), reasoning_budget=budget)
+
+
+@asynccontextmanager
+async def serving(folder, family):
+    """Yield a scripted model, and a function that returns its complete answer to a request."""
+    actor = Actor(folder, FAMILIES[family])
+    town = Town.found(folder / "town")
+
+    async def ask(request):
+        async with open_answer(client, target, request, spare=None) as answer:
+            await read_all(client, answer)
+        return answer
+
+    with actor.loaded():
+        config = town.config(Role.LEADER, Role.VERIFIER, Role.VOTER, target=actor.folder, store=folder / "a.db")
+        async with open_node(config) as node:
+            roles = (Role.CLIENT, Role.DRAFTER, Role.VOTER)
+            config = town.config(*roles, target=actor.folder, draft="ngram", store=folder / "b.db")
+            peers = (str(node.address),)
+            voter = town.config(Role.VOTER, peers=peers, store=folder / "c.db")
+            async with open_node(replace(config, peers=peers)) as client, open_node(voter):
+                await node.wait_for(Role.VOTER, 2)
+                await client.wait_for(Role.LEADER, 1)
+                engine = engine_of(client.links_to(Role.LEADER)[0].peer.models, "m")
+                target = Target("m", actor.vocabulary, 4096, True, engine)
+                yield actor, ask
+
+
+@pytest.mark.parametrize("family", REASONERS)
+def test_the_cut_does_not_depend_on_blocks(tmp_path, family):
+    actor = Actor(tmp_path, FAMILIES[family])
+    vocabulary = actor.vocabulary
+    prompt = vocabulary.encode_chat([QUESTION])
+    thought = "Hm 日本 so."
+    written = Sample([], thought, "Yes.", []).written(vocabulary)
+    for limit in range(32):
+        tokens = actor.will_say(written, random.Random(limit))
+        request = request_with(limit)
+        whole, single = (ReasoningBudget(request, vocabulary, reader_for(request, vocabulary, prompt)) for _ in "ab")
+        assert whole.take(tokens) == sum(single.take([token]) for token in tokens), f"seed {limit}"
+        assert whole.exhausted or limit > 5
+        if whole.exhausted:
+            whole.close(999, again=False)
+            whole.take(vocabulary.encode_more("Yes."))
+        pieces = OutputDecoder(vocabulary.stream(), (), reader_for(request, vocabulary, prompt), vocabulary.specials)
+        parts = pieces.sort(whole.tokens) + pieces.end()
+        kept, text = ("".join(part.text for part in parts if part.kind == kind) for kind in ("thought", "text"))
+        assert thought.startswith(kept) and text == "Yes.", f"seed {limit}"
+        assert pieces.thought_tokens <= limit + 2 * kept.endswith(("日", "本")), f"seed {limit}"
+
+
+@pytest.mark.usual("Qwen 3.5")
+@pytest.mark.parametrize("family", ["Qwen 3.5", "gpt-oss"])
+@in_trio
+async def test_text_schemas_and_calls_follow_the_cut(tmp_path, family):
+    schema = {"response_format": {"type": "json_object"}}
+    async with serving(tmp_path, family) as (actor, ask):
+        for fields, text, calls in (
+            ({"stream": True}, REASONING, []),
+            ({"speculative": {"enabled": False}}, REASONING, []),
+            (schema, '{"a": 1}', []),
+            ({"tools": TOOLS}, "", [("f", {})]),
+            ({"tools": TOOLS, "tool_choice": "required"}, "", [("f", {})]),
+        ):
+            sample = Sample(fields.get("tools", []), REASONING, text, calls)
+            expected = replace(sample, thought=REASONING[:45]).written(actor.vocabulary)
+            rest = text + DONE if text else expected.partition(actor.vocabulary.dialect.thought.closing)[2]
+            actor.will_say_in_turn(sample.written(actor.vocabulary), rest)
+            answer = await ask(request_with(45, **fields))
+            assert (answer.done.thought, answer.done.text, answer.finish) == (REASONING[:45], text, "stop"), fields
+            assert [(call.name, json.loads(call.arguments)) for call in answer.calls] == calls
+            prompt = actor.vocabulary.encode_chat([QUESTION], request_with(45, **fields).tools)
+            assert actor.vocabulary.whole(actor.target.prompt) + rest == actor.vocabulary.whole(prompt) + expected
+            usage = answer.usage()
+            assert usage["prompt_tokens"] == len(prompt)
+            assert usage["completion_tokens"] == len(actor.vocabulary.encode_more(expected))
+            assert usage["completion_tokens_details"]["reasoning_tokens"] == 45
+            assert answer.stats.accepted == answer.accepted
+            assert answer.stats.rounds + answer.accepted >= 45 + len(text)
+            assert set(answer.done.origins) <= {0, *answer.done.drafters}
+        actor.will_say_in_turn(sample.written(actor.vocabulary), f"Not JSON{DONE}")
+        assert (await ask(request_with(3, **schema, max_tokens=40))).done.text.startswith("{")
+
+
+@in_trio
+async def test_other_limits_still_hold(tmp_path):
+    async with serving(tmp_path, "Ministral 3") as (actor, ask):
+        for budget, fields, expected in (
+            (0, {}, ("", "Cut.", "stop", 9)),
+            (2, {"commit": "quorum"}, ("01", "Cut.", "stop", 11)),
+            (99, {}, ("0123", "Own.", "stop", 11)),
+            (2, {"stop": "t"}, ("01", "Cu", "stop", 9)),
+            (2, {"max_tokens": 3}, ("01", "", "length", 3)),
+            (2, {"max_tokens": 5}, ("01", "", "length", 5)),
+            (2, {"max_tokens": 7, "logprobs": True}, ("01", "C", "length", 7)),
+        ):
+            actor.will_say_in_turn(f"[THINK]0123[/THINK]Own.{DONE}", f"Cut.{DONE}")
+            answer = await ask(request_with(budget, **fields))
+            assert (answer.done.thought, answer.done.text, answer.finish, answer.tokens) == expected
+        assert [entry.token for entry in answer.judged()] == actor.vocabulary.encode_more("C")
+
+        actor.will_say_in_turn("[THINK]0123", f"Cut.{DONE}")
+        assert (await ask(replace(request_with(2), messages=(), prompt="Q"))).done.text == "01\n\nCut."
+
+        actor.will_say_in_turn(*["[THINK]0123"] * (MAX_CLOSINGS + 1))
+        answer = await ask(request_with(2))
+        assert (answer.done.thought, answer.finish) == ("01", "length")
+
+        with pytest.raises(RequestError, match="receipt"):
+            await ask(replace(request_with(2), receipt=True))

@@ -1,0 +1,174 @@
+"""Schema keywords that the grammar engine only approximates are enforced or rejected. jsonschema is the oracle."""
+
+from __future__ import annotations
+
+import json
+from typing import Annotated, Any, Literal
+
+import pytest
+from jsonschema import Draft202012Validator
+from pydantic import BaseModel, Field, TypeAdapter
+
+from reference_nodes.text._structured_output import json_shape
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.exclusive import Exclusion
+from reference_nodes.text.keywords import schemas_in
+from tests.models.test_grammars import Tongue, tongue
+from tests.nodes.text.test_structured_output import taken
+
+__all__ = ["tongue"]
+
+
+def right(schema: dict[str, Any], *texts: str) -> list[str]:
+    """Return the JSON texts that satisfy the schema."""
+    return [text for text in texts if Draft202012Validator(schema).is_valid(json.loads(text))]
+
+
+def one(*schemas: Any) -> dict[str, Any]:
+    return {"oneOf": list(schemas)}
+
+
+def thing(needed: str, **properties: Any) -> dict[str, Any]:
+    return {"type": "object", "properties": properties, "required": needed.split()}
+
+
+TEXTS = ("1", "5", "6", "2.5", "null", '"a"', '"aa"', "[1]", "[]", "{}", '{"a": 1}', '{"b": 1}', '{"a": "x"}')
+
+
+@pytest.mark.parametrize(
+    "schema",
+    [
+        one({"type": "integer"}, {"type": "null"}, {"type": ["string", "object"]}),
+        one({"type": "integer", "maximum": 5}, {"type": "integer", "exclusiveMinimum": 5}),
+        one({"type": "integer", "exclusiveMaximum": 6}, {"type": "number", "minimum": 6}),
+        one({"enum": [1, "a"]}, {"const": 5}, {"type": "string", "minLength": 2}),
+        one({"const": [1]}, {"const": []}, {"const": {"a": 1}}, {"const": None}),
+        one({"type": "array", "maxItems": 0}, {"type": "array", "minItems": 1, "items": {"type": "integer"}}),
+        one(
+            {"type": "array", "prefixItems": [{"const": 1}], "minItems": 1},
+            {"prefixItems": [{"const": 2}], "minItems": 1, "type": "array"},
+        ),
+        one(thing("a", a={"type": "integer"}), thing("a", a={"type": "string"})),
+        one(thing("a", a={}), thing("b", b={})),
+        one({"$ref": "#/$defs/a"}, {"$ref": "#/$defs/b"}) | {"$defs": {"a": thing("a", a={}), "b": {"type": "null"}}},
+        one(one({"type": "null"}, {"type": "string"}), {"anyOf": [{"const": 1}, {"const": 5}]}),
+        one(True, False),
+    ],
+    ids=lambda schema: json.dumps(schema)[11:60],
+)
+def test_one_of_schemas_that_exclude_each_other(tongue: Tongue, schema: dict[str, Any]) -> None:
+    allowed = taken(tongue, json_shape(schema, ""), TEXTS)
+    assert allowed and allowed == right(schema, *allowed)
+
+
+@pytest.mark.parametrize(
+    ("schema", "place"),
+    [
+        (one({"type": "integer"}, {"type": "number"}), "#"),
+        (one({"type": "integer", "maximum": 5}, {"type": "integer", "minimum": 5}), "#"),
+        (one({"type": "string", "pattern": "a"}, {"type": "string", "pattern": "b"}), "#"),
+        (one(True, True), "#"),
+        (one(thing("a", a={}), thing("", b={})), "#"),  # {"a": 1} fits both, though one names no `a`
+        (thing("a", a={"type": "array", "items": one({}, {"type": "null"})}), "#/properties/a/items"),
+        ({"$defs": {"a/b": one({}, {})}, "$ref": "#/$defs/a~1b"}, "#/$defs/a~1b"),
+        ({"items": [one({}, {})], "type": "array"}, "#/items/0"),
+    ],
+)
+def test_one_of_others_is_refused(schema: dict[str, Any], place: str) -> None:
+    with pytest.raises(RequestError, match=r"schemas \d and \d of `oneOf`") as fault:
+        json_shape(schema, "format")
+    assert fault.value.param == "format" and f"(at {place})" in str(fault.value) and "`anyOf`" in str(fault.value)
+    assert json_shape(schema, "format", lenient=True).text
+
+
+class Cat(BaseModel):
+    kind: Literal["cat"] = "cat"
+    name: Literal["Tom", "Kit"]
+
+
+class Dog(BaseModel):
+    kind: Literal["dog", "wolf"]
+    name: Literal["Tom", "Rex"]
+
+
+def test_classes_that_one_property_tells_apart(tongue: Tongue) -> None:
+    """pydantic does not require fields with defaults, so the schema alone does not distinguish the classes."""
+    pets: Any = TypeAdapter(Annotated[Cat | Dog, Field(discriminator="kind")])
+    texts = ('{"kind": "cat", "name": "Tom"}', '{"kind": "wolf", "name": "Tom"}', '{"name": "Tom"}', '{"name": "Rex"}')
+    assert taken(tongue, json_shape(pets.json_schema(), ""), texts) == list(texts[:2])
+    assert [type(pets.validate_json(text)) for text in texts[:2]] == [Cat, Dog]
+
+
+def test_a_proof_takes_so_many_steps_and_no_more() -> None:
+    """Recursive schemas, and many alternatives that need pairwise comparison."""
+    ring = {"$defs": {"n": thing("n", n={"$ref": "#/$defs/n"})}}
+    ring["oneOf"] = [{"$ref": "#/$defs/n"}, {"$ref": "#/$defs/n"}]
+    many = one(*(thing(f"k{number}", **{f"k{number}": {}}) for number in range(300)))
+    for schema in (ring, many):
+        with pytest.raises(RequestError, match="might match schemas"):
+            json_shape(schema, "")
+    options = [({"const": number}, None) for number in range(9)]
+    assert Exclusion().overlap(options, options) is None
+    assert Exclusion(steps=9).overlap(options, options) is not None
+
+
+def test_names_cannot_be_written_in_another_way(tongue: Tongue) -> None:
+    schema = {"type": "object", "properties": {"a": {"type": "integer"}}, "additionalProperties": {"type": "string"}}
+    texts = ('{"a": 1}', '{"a": "x"}', r'{"\u0061": "x"}', '{"b": "x"}', r'{"\u0062": "x"}', r'{"b": "\n"}')
+    assert taken(tongue, json_shape(schema, ""), texts) == ['{"a": 1}', '{"b": "x"}', r'{"b": "\n"}']
+    assert taken(tongue, json_shape({"const": "a\0"}, ""), [r'"a\u0000"']), "some strings need it"
+
+
+def test_large_numbers_come_out_right_or_not_at_all(tongue: Tongue) -> None:
+    large = 2**63 - 1
+    schema = {"type": "integer", "maximum": large, "minimum": -large}
+    texts = [str(number) for number in (large - 1023, large, large + 1, -large + 1023, -large - 1, 7)]
+    assert taken(tongue, json_shape(schema, ""), texts) == [texts[0], texts[3], "7"]
+    assert taken(tongue, json_shape({"enum": [2**53, 1.5]}, ""), ["9007199254740992", "1.5"])
+    for strange in ({"const": 2**53 + 1}, {"items": {"enum": ["a", [{"b": large}]]}}):
+        for lenient in (False, True):
+            with pytest.raises(RequestError, match=r"`(const|enum)` has \d{16,}, .* write it as a string"):
+                json_shape(strange, "", lenient)
+
+
+def test_a_name_that_comes_twice_counts_once(tongue: Tongue) -> None:
+    texts = ("{}", '{"a": 1}', '{"a": 1, "b": 1}', '{"a": 1, "a": 1}')
+    schema = {"type": "object", "required": ["a"], "minProperties": 2}
+    assert taken(tongue, json_shape(schema, ""), texts) == [texts[2]]
+    with pytest.raises(RequestError, match="`minProperties` can be at most 2 here"):
+        json_shape(schema | {"minProperties": 3}, "")
+
+
+@pytest.mark.parametrize(
+    ("name", "good", "bad"),
+    [
+        (
+            "date",
+            "1963-06-19 2024-02-29 2000-02-29 2023-12-31",
+            "2023-02-29 2100-02-29 2024-02-30 0000-01-01 2024-04-31",
+        ),
+        ("date-time", "2024-02-29T23:59:59Z 1963-06-19T08:30:06.28+01:00", "2023-02-29T00:00:00Z 1998-12-31T22:59:60Z"),
+        ("time", "08:30:06Z 23:59:59.5-08:00", "24:00:00Z 22:59:60Z 08:30:06"),
+        ("hostname", "a www.example.com ab-c.d 1.2 a--b", f"xn--X -a a- a..b {'a' * 64} {'a.' * 127}a"),
+        ("uuid", "2eb8aa08-aa98-11ea-b4aa-73b441d16380", "2eb8aa08-aa98-11ea-b4aa-73b441d1638"),
+    ],
+)
+def test_formats(tongue: Tongue, name: str, good: str, bad: str) -> None:
+    for schema in ({"type": "string", "format": name}, {"type": "string", "format": name, "pattern": "..*"}):
+        given = [json.dumps(text) for text in (*good.split(), *bad.split())]
+        assert taken(tongue, json_shape(schema, ""), given) == [json.dumps(text) for text in good.split()]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "allowed"),
+    [(r"^\S$", "a]"), (r"^[^\s\]]$", "a"), (r"^[\S ]$|^\\S$", "a ]"), (r"^[\s\S]$", "a \ufeff]")],
+)
+def test_blanks_are_those_of_schemas(tongue: Tongue, pattern: str, allowed: str) -> None:
+    shape = json_shape({"type": "string", "pattern": pattern}, "")
+    assert taken(tongue, shape, [f'"{letter}"' for letter in "a \ufeff]"]) == [f'"{letter}"' for letter in allowed]
+
+
+def test_places_lead_to_schemas() -> None:
+    schema = {"properties": {"a/b": {"anyOf": [{"items": {}}]}}, "if": True, "enum": [{"items": {}}]}
+    places = [place for place, _ in schemas_in(schema)]
+    assert places == ["#/properties/a~1b/anyOf/0/items", "#/properties/a~1b/anyOf/0", "#/properties/a~1b", "#"]

@@ -1,0 +1,59 @@
+"""Three ``dsdp up`` processes through two years of HTTP-only use. libfaketime moves their wall clock."""
+
+import glob
+import subprocess
+from datetime import timedelta
+
+import pytest
+
+from reference_nodes.trust._home import local_identities
+from reference_nodes.trust.certificates import utc_now
+from tests.nodes.control.test_up_processes import machine as machine
+from tests.nodes.control.test_up_processes import until
+from tests.support.live_nodes import TARGET
+
+LIBRARIES = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not LIBRARIES, reason="needs libfaketime")
+def test_commands_work_after_two_years_of_http_only_use(machine, tmp_path, monkeypatch):
+    def set_day(day):
+        (tmp_path / "next").write_text(f"+{day}d\n")
+        (tmp_path / "next").replace(tmp_path / "clock")
+
+    def serve_on(day, running):
+        set_day(day)
+        now = utc_now() + timedelta(day)
+        for each in running:
+            until(lambda each=each: not any(one.expires_soon(now) for one in local_identities(each.home)))
+            assert until(each.answer) == expected
+
+    def run(where, *words):
+        subprocess.run(**where.command(*words), stdin=subprocess.DEVNULL, timeout=120, check=True)
+
+    set_day(0)
+    monkeypatch.setenv("LD_PRELOAD", LIBRARIES[0])
+    monkeypatch.setenv("FAKETIME_TIMESTAMP_FILE", str(tmp_path / "clock"))
+    monkeypatch.setenv("FAKETIME_FORCE_MONOTONIC_FIX", "0")
+    for name in ("FAKETIME_CACHE_DURATION", "FAKETIME_DONT_FAKE_MONOTONIC", "NO_FAKE_STAT"):
+        monkeypatch.setenv(name, "1")
+    machines = [machine("--model", TARGET, "--draft-model", "ngram").start(), machine().start(), machine().start()]
+    first, second, laptop = machines
+    expected = until(first.answer)
+    serve_on(340, machines)
+    run(laptop, "stop")  # It is off when its certificates expire, on day 705.
+    laptop.process.wait()
+    serve_on(680, [first, second])
+    serve_on(731, [first, second])
+    laptop.start()
+    serve_on(731, machines)
+    for each in machines:
+        for command in ("status --check --no-mdns", "run hi -n 4 --no-mdns", "ps --no-mdns", "url"):
+            run(each, *command.split())
+    for command in ("doctor", "renew", "revoke --no-mdns", "token --fleet 1"):
+        run(first, *command.split())
+    run(first, "backup", str(tmp_path / "backup"))
+    run(second, "drain")
+    second.process.wait()
+    run(second, "leave")

@@ -1,0 +1,155 @@
+"""Homes, tokens and revocation lists of every release open here, and released nodes relay today's lists."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import time
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import pytest
+import trio
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from dsdproto.identity import JoinToken
+from dsdproto.registry import Role
+from reference_nodes.cli.asking import ask_status
+from reference_nodes.cli.main import main
+from reference_nodes.errors import NodeError
+from reference_nodes.joining.join import join
+from reference_nodes.node import open_node
+from reference_nodes.trust import cluster_id_of, load_cluster, load_identity
+from reference_nodes.trust._backup import back_up, restore
+from reference_nodes.trust._store import open_store
+from reference_nodes.trust._tokens import fleet_tokens
+from reference_nodes.trust.certificates import certificate_node_id, key_file
+from reference_nodes.trust.members import denied, members
+from reference_nodes.trust.revoked import revoke
+from tests.support.live_nodes import Town, in_trio
+from tests.support.membership import fleet_machine, join_machine, new_fleet
+from tests.support.releases import RELEASES, unpack
+
+SAMPLES = json.loads((Path(__file__).parents[2] / "released/trust.json").read_text("utf-8"))
+"""By release: a spent token, and the files of :func:`homes_of` that hold no private key."""
+STORES = json.loads((Path(__file__).parents[2] / "released/trust-0.5.0.json").read_text("utf-8"))
+"""A backup without its private key, which is the number 1, and a later trust store with lists of two epochs."""
+CERTIFICATES = {name: x509.load_pem_x509_certificate(pem.encode()) for name, pem in STORES["certificates"].items()}
+DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
+
+
+def homes_of(version, root):
+    """Let a release start a cluster in first/, admit lost/ and revoke it. Return its token, and its fleet's."""
+    source, first = unpack(version, root / "source"), ["--home", str(root / "first"), "--json"]
+
+    def run(*words):
+        return json.loads(subprocess.run([*DSDP, *words], cwd=source, check=True, stdout=subprocess.PIPE).stdout)
+
+    run("init", *first)
+    offer = [*DSDP, "token", "--host", "127.0.0.1", "--ttl", "120", *first]
+    with subprocess.Popen(offer, cwd=source, stdout=subprocess.PIPE) as waiting:
+        token = json.loads(waiting.stdout.readline())["token"]
+        run("join", token, "--name", "lost", "--home", str(root / "lost"), "--json")
+        waiting.communicate()
+    if version != "0.1.0":
+        run("revoke", "lost", "--no-mdns", *first)
+    fleet = run("token", "--fleet", "2", "--advertise", "127.0.0.1:1", *first)["token"] if version >= "0.4" else None
+    return token, fleet
+
+
+@pytest.mark.parametrize("version", SAMPLES)
+def test_the_list_of_one_old_identity_binds_the_whole_machine(version, tmp_path):
+    sample, old = SAMPLES[version], tmp_path / "nodes/default"
+    authority, lost = (x509.load_pem_x509_certificate(sample[name].encode()) for name in ("authority.pem", "node.pem"))
+    assert JoinToken.parse(sample["token"]).cluster == cluster_id_of(authority)
+    old.mkdir(parents=True)
+    for name in sample.keys() & {"revoked.json", "members.jsonl"}:
+        (old / name).write_text(sample[name])
+    assert [member.name for member in members(old)] == ["lost"] * (version != "0.1.0")
+    for _ in range(2):  # The second time, the list comes from the trust store.
+        assert open_store(tmp_path / "nodes/client", authority).is_revoked(lost) == (version != "0.1.0")
+        (old / "revoked.json").unlink(missing_ok=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", RELEASES)
+@in_trio
+async def test_an_old_home_serves_and_survives_a_restore(version, tmp_path):
+    fleet = homes_of(version, tmp_path)[1]
+    lost = load_identity(tmp_path / "lost", "lost")
+    back_up(load_cluster(tmp_path / "first/cluster"), tmp_path / "backup")
+    town = Town(tmp_path / "second", restore(tmp_path / "backup", tmp_path / "second"))
+    assert town.cluster.trust_store.is_revoked(lost.certificate) == (version != "0.1.0")
+    revoke(town.cluster, lost.node_id, undo=True)
+    async with open_node(town.config(Role.LEADER)) as second:
+        config = town.config(Role.VOTER, identity=load_identity(tmp_path / "first"), peers=(second.address,))
+        async with open_node(config) as first:
+            await first.wait_for(Role.LEADER)
+            assert (await ask_status(second.address, lost))["links"]
+            for number, node in enumerate((first, second) if fleet else ()):
+                token = replace(JoinToken.parse(fleet), addresses=(node.address,))
+                assert (await join(token, tmp_path / f"pod{number}")).in_fleet
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", ["0.1.0", "0.2.0", "0.3.0", "0.4.0"])
+@in_trio
+async def test_what_an_old_node_makes_of_a_revoked_fleet(version, tmp_path, capsys):
+    back_up(Town.found(tmp_path / "lost").cluster, tmp_path / "backup")
+    town = Town(tmp_path / "first", restore(tmp_path / "backup", tmp_path / "first"))  # Its lists have epoch entries.
+    fleet = new_fleet(town.cluster)[1]
+    unlisted = fleet_machine(fleet, tmp_path / "unlisted")
+    fleet.seats(time.time() + 1000)
+    listed = fleet_machine(fleet, tmp_path / "listed")
+    new = join_machine(town.cluster, tmp_path / "new")[1]
+    join_machine(town.cluster, tmp_path / "old")
+    serve = [*DSDP, "serve", "--roles", "leader", "--no-mdns", "--host", "127.0.0.1", "--json", "--until-eof"]
+    start = partial(subprocess.Popen, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    with start([*serve, "--home", str(tmp_path / "old")], cwd=unpack(version, tmp_path / "source")) as old:
+        address = f"127.0.0.1:{json.loads(old.stdout.readline())['port']}"
+        words = ["revoke", "--fleet", fleet.id, "--peer", address, "--home", str(town.home), "--json"]
+        code, report = await trio.to_thread.run_sync(main, words), json.loads(capsys.readouterr().out)
+        if version == "0.1.0":
+            assert (code, [each["name"] for each in report["unconfirmed"]]) == (1, ["old"])
+            assert await ask_status(address, listed)
+            return
+        assert (code, [each["name"] for each in report["confirmed"]]) == (0, ["old"])
+        stores = listed.trust_store, unlisted.trust_store
+        for store in stores:
+            store.add = lambda edition: None  # They do not stop by themselves.
+        assert await ask_status(address, unlisted)
+        with pytest.raises(NodeError):
+            await ask_status(address, listed)
+        async with open_node(town.config(Role.CLIENT, identity=new, host=None, peers=(address,))):
+            while not new.trust_store.is_revoked(unlisted.certificate):
+                await trio.sleep(0.01)
+
+
+def revoked_names(store):
+    return {name for name, certificate in CERTIFICATES.items() if store.is_revoked(certificate)}
+
+
+def test_a_trust_store_of_0_5_0_opens_unchanged(tmp_path):
+    ((name, text),) = STORES["store"].items()
+    (tmp_path / name).parent.mkdir(parents=True)
+    (tmp_path / name).write_text(text)
+    authority = x509.load_pem_x509_certificate(STORES["backup"]["files"]["authority.pem"].encode())
+    assert revoked_names(open_store(tmp_path / "nodes/default", authority)) == {"lost", "stolen", "pod"}
+    assert (tmp_path / name).read_text() == text
+
+
+def test_a_backup_of_0_5_0_is_restored_whole(tmp_path, monkeypatch):
+    then = CERTIFICATES["pod"].not_valid_before_utc
+    monkeypatch.setattr("reference_nodes.trust.certificates.utc_now", lambda: then)
+    key, _ = key_file(ec.derive_private_key(1, ec.SECP256R1()))
+    files = STORES["backup"]["files"] | {"authority.key": key.decode()}
+    (tmp_path / "backup").write_text(json.dumps(STORES["backup"] | {"files": files}))
+    cluster = restore(tmp_path / "backup", tmp_path / "home")
+    assert [member.name for member in members(cluster.directory)] == ["lost", "denied", "stolen"]
+    assert revoked_names(cluster.trust_store) == {"lost"}
+    assert denied(cluster) == {certificate_node_id(CERTIFICATES["denied"])}
+    (fleet,) = fleet_tokens(cluster)
+    assert [seat.certificate for seat in fleet.seats(then.timestamp())] == [CERTIFICATES["pod"]]

@@ -1,0 +1,614 @@
+"""Import layering: which modules may import which, and what the core must not use.
+
+The rules come from the package docstrings: ``dsdproto`` is sans-IO and deterministic, ``conformance`` treats nodes as
+black boxes, and no layer imports a higher one. A "floor" is a layer, and a "room" is a package or standalone module.
+:data:`ORDER` lists them all.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import sys
+from collections.abc import Iterable, Iterator
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from dsdproto import old_paths
+from tests.support.aliases import MOVED, OLD_NAMES
+
+ROOT = Path(__file__).resolve().parents[2]
+CORE = sorted((ROOT / "dsdproto").rglob("*.py"))
+SUITE = sorted((ROOT / "conformance").rglob("*.py"))
+SYSTEM = sorted((ROOT / "dsdpsystem").rglob("*.py"))
+MODELS = sorted((ROOT / "dsdpmodels").rglob("*.py"))
+NODES = sorted((ROOT / "reference_nodes").rglob("*.py"))
+LAB = sorted((ROOT / "dsdplab").rglob("*.py"))
+
+CORE_MAY = {"cbor2", "cryptography", "numpy", "dsdproto"}
+# Modules with I/O or nondeterminism: sockets, clocks, threads, processes, files, randomness and logging.
+WORLD = frozenset(
+    name
+    for line in (
+        "_thread asyncio concurrent contextvars ctypes datetime faulthandler fileinput ftplib getpass glob",
+        "http imaplib io locale logging mmap multiprocessing os pathlib pickle platform poplib queue random",
+        "resource sched secrets select selectors shelve shutil signal smtplib socket socketserver sqlite3 ssl",
+        "subprocess syslog tempfile threading time tkinter urllib uuid warnings webbrowser xmlrpc zoneinfo",
+    )
+    for name in line.split()
+)
+WORLDLY_CALLS = frozenset({"open", "input", "print", "exec", "eval", "hash", "__import__"})
+
+FLOORS = (
+    ("dsdproto.registry",),
+    ("dsdproto.errors",),
+    ("dsdproto.wire",),
+    ("dsdproto.effects", "dsdproto.identity", "dsdproto.versions", "dsdproto.phases", "dsdproto.channels"),
+    ("dsdproto.grease", "dsdproto._placement"),
+    ("dsdproto.connection",),
+)
+"""Within the package, each layer imports only itself and lower layers."""
+
+ORDER = """
+dsdproto.old_paths dsdproto.registry
+dsdproto.errors
+dsdproto.wire
+dsdproto.channels dsdproto.effects dsdproto.grease dsdproto.identity dsdproto.phases dsdproto.prefix dsdproto.sampling
+    dsdproto.versions dsdproto._coordinates dsdproto._images dsdproto._placement dsdproto._weights
+dsdproto.connection dsdproto._testing dsdproto.session dsdproto.testmodel dsdproto.trie_types dsdproto._image_transfer
+dsdproto.commit dsdproto.node dsdproto.state dsdproto.trie
+dsdproto.policy
+dsdproto._scheduler
+dsdproto.policy._draft_speedup dsdproto.policy._drafter_backoff
+dsdproto.roles
+dsdproto._verifiers dsdproto.invariants
+
+conformance._moved dsdplab._moved dsdpmodels._moved dsdpsystem
+
+dsdpmodels.disk dsdpmodels._cgroups dsdpmodels.shipped
+dsdpmodels.base dsdpmodels.compute dsdpmodels.cores dsdpmodels.memory dsdpmodels._ngram_index
+dsdpmodels.files dsdpmodels.parts
+dsdpmodels.own
+dsdpmodels
+
+reference_nodes.control.placement reference_nodes._local.terminal_output reference_nodes.up
+reference_nodes._lifecycle reference_nodes._local
+reference_nodes._moved reference_nodes.about reference_nodes.addresses reference_nodes.errors
+reference_nodes._drafter_status reference_nodes._polling reference_nodes._problems reference_nodes._local.locks
+reference_nodes.paths reference_nodes._local.pid_file reference_nodes._local.text_files
+reference_nodes._display reference_nodes.trust reference_nodes.votes
+reference_nodes.runtime
+reference_nodes.draft_models
+reference_nodes.network reference_nodes.sessions
+reference_nodes.config reference_nodes.joining reference_nodes.receipts
+reference_nodes.assembly reference_nodes.running
+reference_nodes._display.names
+reference_nodes._lifecycle.draining reference_nodes._lifecycle.notices reference_nodes._lifecycle.draft_swap
+    reference_nodes._lifecycle.renewal
+    reference_nodes._lifecycle.revocation reference_nodes._lifecycle.voter_supervisor
+reference_nodes.resume reference_nodes.status
+reference_nodes.client reference_nodes.node
+reference_nodes.text
+reference_nodes._display.fetching
+reference_nodes.control
+reference_nodes.http
+reference_nodes.door
+reference_nodes.engine
+reference_nodes.embedded reference_nodes.vllm
+reference_nodes.cli._details reference_nodes.cli._screen reference_nodes.cli._word_wrap
+    reference_nodes.cli._service_cache reference_nodes.cli._url_files
+reference_nodes.cli.commands reference_nodes.cli.packages reference_nodes.cli.runner
+reference_nodes.cli.options reference_nodes.cli.output reference_nodes.cli.processes
+reference_nodes.cli.asking reference_nodes.cli.network
+reference_nodes.cli.local
+reference_nodes.cli
+
+dsdplab.bench.relay dsdplab.distill dsdplab.simulator
+dsdplab.bench.delay
+dsdplab.bench.distant
+dsdplab.profile
+dsdplab.simulator.plan
+dsdplab.bench
+dsdplab.cli
+
+conformance.spec_files
+conformance._formatting
+conformance.clauses conformance.mutants.results conformance.reference conformance.slowness conformance.stalls
+    conformance.verdict conformance.wirelog
+conformance.mutants.checks
+conformance.mutants.patching
+conformance.mutants.kinds
+conformance.mutants._linking conformance.mutants._one_killer
+conformance.mutants._draft_head conformance.mutants._links_open
+conformance.mutants._drafts conformance.mutants._access conformance.mutants._links conformance.mutants._sessions
+    conformance.mutants._verdicts conformance.mutants._views conformance.mutants._voters
+    conformance.mutants.broken_audits conformance.mutants.broken_bytes conformance.mutants._peer_changes
+    conformance.mutants.broken_details conformance.mutants.broken_followers conformance.mutants._spec_misreadings
+    conformance.mutants.broken_histories conformance.mutants.broken_leaders conformance.mutants.broken_links
+    conformance.mutants.broken_numbers conformance.mutants.broken_parameters conformance.mutants.broken_readers
+    conformance.mutants.broken_receipts conformance.mutants.broken_stages conformance.mutants.broken_state
+    conformance.mutants.broken_workers conformance.mutants.odd_nodes
+conformance.mutants._bytes conformance.mutants._guests conformance.mutants._prefill
+    conformance.mutants._response_history
+    conformance.mutants._images conformance.mutants._probes conformance.mutants._retention conformance.mutants._weights
+conformance.mutants.table
+conformance.requirements
+conformance.referee
+conformance.case
+conformance._role_scope conformance._implementation_order
+conformance.coverage conformance.expectations conformance.lanes conformance.selection conformance.trial
+conformance._last_messages conformance._retry conformance.reach conformance.testee
+conformance.runner
+conformance.live
+conformance.chaos
+conformance._extra_scenarios
+conformance.door
+conformance.static
+conformance.example_identity conformance.example_session conformance.examples
+conformance.transcripts
+conformance.report
+conformance._role_pages
+conformance.make_vectors conformance._matrix conformance.mutants conformance.pages conformance.update_spec
+conformance._dissector conformance._draft conformance.versions
+conformance.commands
+conformance.cli
+conformance.__main__
+"""
+"""Packages and standalone modules, lowest layer first. Each imports only itself and entries on earlier lines. A module
+that is listed separately from its package is its own layer.
+"""
+FLOOR = {room: floor for floor, line in enumerate(ORDER.replace("\n    ", " ").splitlines()) for room in line.split()}
+
+
+def module_of(path: Path) -> str:
+    parts = path.relative_to(ROOT).with_suffix("").parts
+    return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
+
+
+def imports(tree: ast.AST) -> Iterator[tuple[int, str]]:
+    """(line, absolute module) of every import at module level or inside functions, type-checking ones left out."""
+    for node in _running(tree):
+        if isinstance(node, ast.Import):
+            yield from ((node.lineno, alias.name) for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            module = "." * node.level + (node.module or "")
+            yield node.lineno, module
+            yield from ((node.lineno, f"{module}.{alias.name}") for alias in node.names)
+
+
+def _blocks(node: ast.AST) -> list[ast.AST]:
+    """Return the children that are or contain statements. Expressions are most nodes, and contain no imports."""
+    kinds = ast.stmt, ast.excepthandler, ast.match_case
+    return [child for child in ast.iter_child_nodes(node) if isinstance(child, kinds)]
+
+
+def _statements(node: ast.AST) -> Iterator[ast.AST]:
+    yield node
+    for child in _blocks(node):
+        yield from _statements(child)
+
+
+def _running(node: ast.AST) -> Iterator[ast.AST]:
+    yield node
+    children = _blocks(node)
+    if isinstance(node, ast.If) and isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING":
+        children = list(node.orelse)
+    for child in children:
+        yield from _running(child)
+
+
+def parse(path: Path) -> ast.AST:
+    return ast.parse(path.read_text(), filename=str(path))
+
+
+@cache
+def _scan(path: Path) -> tuple[list[tuple[int, str]], list[tuple[int, str]]]:
+    """Parse a file once for both :func:`imports_of` and :func:`known_to`; parsing takes most of these tests' time."""
+    tree = parse(path)
+    return list(imports(tree)), list(known_modules(tree, package_of(path)))
+
+
+def imports_of(path: Path) -> list[tuple[int, str]]:
+    return _scan(path)[0]
+
+
+def imports_from(paths: Iterable[Path], *packages: str) -> list[str]:
+    """Return the places where these files import one of the packages."""
+    return [
+        f"{module_of(path)}, line {line}: {name}"
+        for path in paths
+        for line, name in imports_of(path)
+        if name.split(".")[0] in packages
+    ]
+
+
+def core_faults(tree: ast.AST) -> list[str]:
+    faults = []
+    for line, name in imports(tree):
+        top = name.split(".")[0]
+        if not top:
+            faults.append(f"line {line}: a relative import; the core's are absolute")
+        elif top in WORLD or (top not in sys.stdlib_module_names and top not in CORE_MAY):
+            faults.append(f"line {line}: imports {name}")
+        if name.startswith("numpy.random"):
+            faults.append(f"line {line}: imports {name}")
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in WORLDLY_CALLS:
+            faults.append(f"line {node.lineno}: calls {node.func.id}()")
+        if isinstance(node, ast.Attribute) and node.attr == "random" and isinstance(node.value, ast.Name):
+            faults.append(f"line {node.lineno}: uses {node.value.id}.random")
+        if isinstance(node, ast.AsyncFunctionDef):
+            faults.append(f"line {node.lineno}: async def {node.name}")
+    return faults + set_order_faults(tree)
+
+
+ORDERED = frozenset({"list", "tuple", "iter", "enumerate", "zip", "map", "next", "dict"})
+
+
+def set_order_faults(tree: ast.AST) -> list[str]:
+    """Return the places that depend on the iteration order of an expression that is visibly a set."""
+    # {*a_set, x} and {f(x) for x in a_set} produce sets, so order does not leak.
+    harmless = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Set):
+            harmless |= {element for element in node.elts if isinstance(element, ast.Starred)}
+        elif isinstance(node, ast.SetComp):
+            harmless |= set(node.generators)
+    sources: list[ast.expr] = []
+    for node in ast.walk(tree):
+        if node in harmless:
+            continue
+        if isinstance(node, (ast.For, ast.comprehension)):
+            sources.append(node.iter)
+        elif isinstance(node, ast.Starred):
+            sources.append(node.value)
+        elif isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in ORDERED:
+            sources += node.args
+        elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
+            if node.func.attr in ("join", "extend", "fromkeys"):
+                sources += node.args
+            elif node.func.attr == "pop" and not node.args:
+                sources.append(node.func.value)
+    return [f"line {source.lineno}: order of a set" for source in sources if is_set(source)]
+
+
+def is_set(node: ast.expr) -> bool:
+    if isinstance(node, (ast.Set, ast.SetComp)):
+        return True
+    if isinstance(node, ast.BinOp) and isinstance(node.op, (ast.BitOr, ast.BitAnd, ast.Sub, ast.BitXor)):
+        return is_set(node.left) or is_set(node.right)
+    if isinstance(node, ast.Call):
+        if isinstance(node.func, ast.Name):
+            return node.func.id in ("set", "frozenset")
+        if isinstance(node.func, ast.Attribute):
+            return node.func.attr in ("union", "intersection", "difference", "symmetric_difference")
+    return False
+
+
+def test_the_core_is_sans_io_and_deterministic() -> None:
+    assert [f"{module_of(path)}, {fault}" for path in CORE for fault in core_faults(parse(path))] == []
+
+
+def test_the_suite_sees_nodes_only_from_outside() -> None:
+    assert imports_from(SUITE, "dsdpmodels", "reference_nodes", "dsdplab") == []
+
+
+def test_nodes_do_not_lean_on_the_suite_or_the_tests() -> None:
+    assert imports_from([*MODELS, *NODES, *LAB], "conformance", "tests") == []
+
+
+def test_an_import_of_a_package_is_found() -> None:
+    assert imports_from(NODES, "dsdpmodels")
+
+
+def test_models_know_no_nodes() -> None:
+    """Not even in strings, such as package resource names."""
+    assert [module_of(path) for path in MODELS if re.search("reference_nodes|dsdplab", path.read_text("utf-8"))] == []
+
+
+def test_nodes_run_without_the_workshop() -> None:
+    paths = [path for path in (*MODELS, *NODES) if "dsdplab" in path.read_text("utf-8")]
+    found = [(module_of(path), line) for path in paths for line, name in imports_of(path) if "dsdplab" in name]
+    assert found == []
+
+
+def test_what_a_system_lacks_is_asked_for_in_one_room() -> None:
+    """Elsewhere these would end in a traceback on Windows, or do nothing there."""
+    lacking = re.compile(r"import (fcntl|resource)\b|FdStream|os\.killpg|setitimer|start_new_session|shlex\.split")
+    sources = {module_of(path): path.read_text("utf-8") for path in (*MODELS, *NODES, *SUITE)}
+    assert {module: found[0] for module, text in sources.items() if (found := lacking.search(text))} == {}
+
+
+def floor_of(module: str) -> int | None:
+    for floor, names in enumerate(FLOORS):
+        if any(module == name or module.startswith(name + ".") for name in names):
+            return floor
+    return None
+
+
+@pytest.mark.parametrize("path", [path for path in CORE if floor_of(module_of(path)) is not None], ids=module_of)
+def test_one_floor_at_a_time(path: Path) -> None:
+    mine = floor_of(module_of(path))
+    for line, name in imports(_module_level(parse(path))):
+        if name.startswith("dsdproto."):
+            theirs = floor_of(name)
+            assert theirs is not None, f"line {line}: {name} is above the wire floor"
+            assert theirs <= mine, f"line {line}: {name} is on a higher floor"
+
+
+def _module_level(tree: ast.AST) -> ast.AST:
+    """The tree without function bodies: an import in a function is how errors.py gets at the ERROR message."""
+
+    class Strip(ast.NodeTransformer):
+        def visit_FunctionDef(self, node: ast.FunctionDef) -> ast.AST:
+            node.body = [ast.Pass()]
+            return node
+
+    return Strip().visit(tree)
+
+
+def room_of(module: str) -> str | None:
+    """Return the longest entry of :data:`ORDER` that is a prefix of the module's name."""
+    parts = module.split(".")
+    names = (".".join(parts[:end]) for end in range(len(parts), 0, -1))
+    return next((name for name in names if name in FLOOR), None)
+
+
+def known_modules(tree: ast.AST, package: str) -> Iterator[tuple[int, str]]:
+    """(line, absolute name) of whatever is imported, in functions and for type checkers too."""
+    for node in _statements(tree):
+        if isinstance(node, ast.Import):
+            yield from ((node.lineno, alias.name) for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            parts = package.split(".")
+            above = parts[: len(parts) - node.level + 1] if node.level else []
+            name = ".".join([*above, *([node.module] if node.module else [])])
+            yield from ((node.lineno, f"{name}.{alias.name}") for alias in node.names)
+
+
+def package_of(path: Path) -> str:
+    return module_of(path.with_name("__init__.py"))
+
+
+def known_to(path: Path) -> list[tuple[int, str]]:
+    """Return (line, name) of each import, with old paths resolved so that an alias cannot hide a dependency."""
+    return [(line, old_paths.current_path(name)) for line, name in _scan(path)[1]]
+
+
+def order_faults(module: str, known: Iterable[tuple[int, str]]) -> list[str]:
+    mine = room_of(module)
+    if mine is None:
+        return [f"{module} is on no floor: ORDER in tests/project/test_imports.py has a place for every room"]
+    return [
+        f"{module}, line {line}: {mine} must not know {theirs}"
+        for line, name in known
+        if (theirs := room_of(name)) not in (None, mine) and FLOOR[theirs] >= FLOOR[mine]
+    ]
+
+
+@pytest.mark.parametrize(
+    "paths",
+    [CORE, SYSTEM, MODELS, NODES, LAB, SUITE],
+    ids=["dsdproto", "dsdpsystem", "dsdpmodels", "reference_nodes", "dsdplab", "conformance"],
+)
+def test_no_room_knows_what_is_above_it(paths: list[Path]) -> None:
+    faults = []
+    for path in paths:
+        module = module_of(path)
+        # errors.py builds ERROR messages for wire errors, so the two import each other.
+        if "." in module and module != "dsdproto.errors":
+            faults += order_faults(module, known_to(path))
+    assert faults == []
+
+
+@pytest.mark.parametrize(
+    ("module", "line"),
+    [
+        ("reference_nodes.runtime.host", "from reference_nodes.network.link import Link"),
+        ("reference_nodes.runtime.host", "def f():\n    import reference_nodes.network.link"),
+        ("reference_nodes.runtime.host", "if TYPE_CHECKING:\n    from reference_nodes import network"),
+        ("reference_nodes.runtime.host", "from ..network import link"),
+        ("reference_nodes.trust.identity", "from reference_nodes import votes"),
+        ("reference_nodes.control._benchmark", "def f():\n    from dsdplab.profile.record import record_stream"),
+        ("dsdplab.bench.delay", "from dsdplab.bench import speed"),
+        ("reference_nodes.cellar", "import sys"),
+    ],
+)
+def test_an_arrow_that_points_up_is_found(module: str, line: str) -> None:
+    assert len(order_faults(module, known_modules(ast.parse(line), module.rpartition(".")[0]))) == 1
+
+
+def circles(graph: dict[str, set[str]]) -> list[str]:
+    """Return the modules that are part of an import cycle."""
+    left = {module: set(used) for module, used in graph.items()}
+    # Prune modules without incoming or outgoing edges, which cannot be in a cycle.
+    while ends := {module for module, used in left.items() if not used} | (left.keys() - set().union(*left.values())):
+        left = {module: used - ends for module, used in left.items() if module not in ends}
+    return [f"{module} imports {', '.join(sorted(used))}" for module, used in sorted(left.items())]
+
+
+def import_graph(paths: list[Path]) -> dict[str, set[str]]:
+    """Return the import graph of these modules, including imports in functions and under TYPE_CHECKING."""
+    known = {module_of(path) for path in paths}
+
+    def found(name: str) -> str | None:
+        parts = name.split(".")
+        return next((module for end in range(len(parts), 1, -1) if (module := ".".join(parts[:end])) in known), None)
+
+    return {
+        module_of(path): {used for _, name in known_to(path) if (used := found(name))} - {module_of(path)}
+        for path in paths
+    }
+
+
+BACK = {
+    "conformance.chaos.reader": {"conformance.chaos.town"},
+    "conformance.live.testee": {"conformance.live.happy"},
+    "dsdplab.simulator.disk": {"dsdplab.simulator.host"},
+    "dsdplab.simulator.explore_report": {"dsdplab.simulator.explore"},
+    "dsdplab.simulator.host": {"dsdplab.simulator.world"},
+}
+"""Imports that close a cycle among the modules of version 0.1.0. Do not add any."""
+
+
+@pytest.mark.parametrize("paths", [MODELS, NODES, LAB, SUITE], ids=["models", "nodes", "lab", "suite"])
+def test_no_module_leads_back_to_itself(paths: list[Path]) -> None:
+    assert circles({module: used - BACK.get(module, set()) for module, used in import_graph(paths).items()}) == []
+
+
+def test_a_circle_is_found_and_what_hangs_on_it_is_not() -> None:
+    graph = {"a": {"b"}, "b": {"c"}, "c": {"b", "d"}, "d": set(), "e": {"a"}}
+    assert circles(graph) == ["b imports c", "c imports b"]
+
+
+def test_sources_use_the_present_paths() -> None:
+    """Old paths exist only for backward compatibility, and for the files in .ci/untyped."""
+    exempt = {ROOT / name for name in (ROOT / ".ci" / "untyped").read_text("utf-8").split()}
+    renamed = {f"{module}.{old}": new for module, names in OLD_NAMES.items() for old, new in names.items()}
+    old = [
+        f"{path.relative_to(ROOT)}, line {line}: {name} is {now} now"
+        for path in (*CORE, *MODELS, *NODES, *LAB, *SUITE, *(ROOT / "tests").rglob("*.py"))
+        if path not in exempt
+        for line, name in _scan(path)[1]
+        if (now := old_paths.present(name, MOVED) or renamed.get(name))
+    ]
+    assert old == []
+
+
+def test_roles_do_not_know_the_wire() -> None:
+    """Role machines see messages, never bytes, connections or the node around them."""
+    hidden = ("dsdproto.connection", "dsdproto.channels", "dsdproto.wire.frames", "dsdproto.wire.cbor", "dsdproto.node")
+    for path in CORE:
+        if not module_of(path).startswith(("dsdproto.roles", "dsdproto.policy", "dsdproto.sampling", "dsdproto.trie")):
+            continue
+        for line, name in imports_of(path):
+            assert not name.startswith(hidden), f"{module_of(path)}, line {line}: {name}"
+
+
+def circle_in(graph: dict[str, set[str]]) -> list[str]:
+    """Return the first import cycle found, in import order, or an empty list."""
+    done: set[str] = set()
+
+    def visit(module: str, trail: list[str]) -> list[str]:
+        if module in trail:
+            return [*trail[trail.index(module) :], module]
+        if module not in done:
+            for other in sorted(graph[module]):
+                if found := visit(other, [*trail, module]):
+                    return found
+            done.add(module)
+        return []
+
+    return next((found for module in graph if (found := visit(module, []))), [])
+
+
+def test_no_import_cycles_in_the_core() -> None:
+    # Ignore __init__.py files, which are loaded with every module of their package.
+    known = {module_of(path) for path in CORE if path.name != "__init__.py"}
+    graph = {
+        module_of(path): {name for _, name in imports(_module_level(parse(path))) if name in known} - {module_of(path)}
+        for path in CORE
+    }
+    assert circle_in(graph) == []
+
+
+def seen_by_type_checkers(trees: dict[str, ast.AST]) -> dict[str, set[str]]:
+    """Which of these modules import which, wherever the import stands: in a function and under TYPE_CHECKING too.
+
+    ``from package import name`` counts for the module ``package.name`` if there is one, else for the package itself.
+    """
+    graph: dict[str, set[str]] = {module: set() for module in trees}
+    for module, tree in trees.items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Import):
+                graph[module] |= {alias.name for alias in node.names}
+            elif isinstance(node, ast.ImportFrom):
+                names = [(f"{node.module}.{alias.name}", node.module or "") for alias in node.names]
+                graph[module] |= {name if name in trees else package for name, package in names}
+        graph[module] &= set(trees) - {module}
+    return graph
+
+
+def test_roles_do_not_import_each_other_in_circles_not_even_for_types() -> None:
+    roles = {module_of(path): parse(path) for path in CORE if module_of(path).startswith("dsdproto.roles")}
+    assert circle_in(seen_by_type_checkers(roles)) == []
+
+
+def test_a_circle_for_types_is_found() -> None:
+    texts = {
+        "a": "from a.b import B",
+        "a.b": "if TYPE_CHECKING:\n    from a import c",
+        "a.c": "def f():\n    from a import A",
+    }
+    graph = seen_by_type_checkers({module: ast.parse(text) for module, text in texts.items()})
+    assert circle_in(graph) == ["a", "a.b", "a.c", "a"]
+    assert circle_in(graph | {"a.c": set()}) == []
+
+
+LONGEST = 60
+"""Lines of a function, from the one with ``def`` to its last: signature, docstring, comments and empty lines count,
+decorators do not. What is defined in a function is a part of it."""
+
+
+def long_functions(tree: ast.AST) -> list[str]:
+    functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    lengths = [(node.name, (node.end_lineno or node.lineno) - node.lineno + 1) for node in functions]
+    return [f"{name}: {lines} lines" for name, lines in lengths if lines > LONGEST]
+
+
+def test_functions_of_the_core_fit_on_a_screen() -> None:
+    assert [f"{module_of(path)}.{found}" for path in CORE for found in long_functions(parse(path))] == []
+
+
+def test_a_long_function_is_found() -> None:
+    text = "@decorated\ndef f(\n    x,\n):\n" + "    x += 1\n" * 57
+    assert long_functions(ast.parse(text)) == []
+    assert long_functions(ast.parse(text + "\n    return x\n")) == ["f: 62 lines"]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "import socket",
+        "from os import path",
+        "import torch",
+        "import trio.lowlevel",
+        "def f():\n    import time",
+        "import numpy.random",
+        "x = numpy.random.default_rng()",
+        "open('x')",
+        "async def f(): ...",
+        "for x in set(y): ...",
+        "for x in {1, 2}: ...",
+        "for x in a | frozenset(y): ...",
+        "z = [x for x in {v for v in y}]",
+        "z = list(set(y))",
+        "z = (*set(y), 1)",
+        "z = b''.join(set(y))",
+        "z = set(y).pop()",
+        "z = tuple(a.union(b))",
+        "from reference_nodes import node",
+    ],
+)
+def test_the_checks_find_what_they_look_for(line: str) -> None:
+    assert core_faults(ast.parse(line)), line
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "import hashlib",
+        "from dsdproto.wire import cbor",
+        "z = sorted(set(y))",
+        "z = {x for x in set(y)}",
+        "z = {*set(y), 1}",
+        "z = len(set(y)) and 3 in {1, 2}",
+        "if TYPE_CHECKING:\n    import socket",
+        "for x in sorted({1, 2}): ...",
+        "x.pop(0)",
+    ],
+)
+def test_the_checks_let_pass_what_is_right(line: str) -> None:
+    assert core_faults(ast.parse(line)) == []

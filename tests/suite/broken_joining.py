@@ -1,0 +1,277 @@
+"""``python tests/suite/broken_joining.py FAULT token|join|fleet ...``: the reference commands with one injected
+fault.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from cryptography import x509
+from wsproto.events import AcceptConnection
+
+from dsdproto.errors import PeerError
+from dsdproto.registry import ALPN_JOIN, TUNNEL_PROTOCOL
+from dsdproto.wire.codec import encode_message
+from dsdproto.wire.messages import Join, Ping
+from reference_nodes._lifecycle import renewal
+from reference_nodes.cli.main import main
+from reference_nodes.joining import _handler, _recovery, join, join_service, join_wire
+from reference_nodes.joining.join_service import JoinDesk
+from reference_nodes.network import _gate, _websocket, tls
+from reference_nodes.trust import _tokens, authority
+
+FAULTS: dict[str, Callable[[], Any]] = {}
+
+
+def fault(function: Callable[[], Any]) -> Callable[[], Any]:
+    FAULTS[function.__name__] = function
+    return function
+
+
+@fault
+def none() -> None:
+    pass
+
+
+def changed(module: Any, name: str, **arguments: Any) -> None:
+    """Patch a function so that these arguments override the caller's."""
+    function = getattr(module, name)
+    setattr(module, name, lambda *given, **named: function(*given, **named | arguments))
+
+
+# ---------------------------------------------------------------- authorities
+
+
+@fault
+def hears_any_number_of_guesses() -> None:
+    join_service.MAX_WRONG = 50
+
+
+@fault
+def counts_strangers() -> None:
+    decide = JoinDesk.decide
+    JoinDesk.decide = lambda self, join, *given: decide(self, replace(join, secret_id=self.token.secret_id), *given)  # type: ignore[method-assign]
+
+
+@fault
+def gives_the_client_all_roles() -> None:
+    welcome = join_service.welcome
+    join_service.welcome = lambda *given: welcome(*given[:-1], _tokens.TokenPolicy())
+
+
+@fault
+def takes_any_proof() -> None:
+    join_service.verify = lambda *_: True
+
+
+@fault
+def counts_bad_proofs_as_guesses() -> None:
+    decide = JoinDesk.decide
+
+    def counting(self: JoinDesk, *given: Any) -> Any:
+        try:
+            return decide(self, *given)
+        except PeerError:
+            self.wrong += 1
+            raise
+
+    JoinDesk.decide = counting  # type: ignore[method-assign]
+
+
+@fault
+def lets_two_in() -> None:
+    decide = JoinDesk.decide
+
+    def forgetting(self: JoinDesk, *given: Any) -> Any:
+        answer = decide(self, *given)
+        self.admitted = None
+        return answer
+
+    JoinDesk.decide = forgetting  # type: ignore[method-assign]
+
+
+@fault
+def reads_long_payloads() -> None:
+    join_wire.MAX_JOIN_PAYLOAD = 1 << 20
+
+
+@fault
+def answers_an_error_with_an_error() -> None:
+    receive = join_wire.receive_message
+    join_service.receive_message = lambda stream, *_: receive(stream, Join)  # type: ignore[assignment]
+
+
+@fault
+def numbers_no_certificates() -> None:
+    x509.random_serial_number = lambda: 7
+
+
+@fault
+def gives_all_one_subject() -> None:
+    authority.node_id_text = lambda _: "a" * 54
+
+
+@fault
+def speaks_first() -> None:
+    accept = tls.accept
+
+    async def greeting(*given: Any, **named: Any) -> Any:
+        stream = await accept(*given, **named)
+        await stream.send_all(encode_message(0, Ping(sequence=1)))
+        return stream
+
+    tls.accept = greeting  # type: ignore[assignment]
+
+
+@fault
+def prints_no_token() -> None:
+    sys.exit(0)
+
+
+# ---------------------------------------------------------------- fleets
+
+
+@fault
+def takes_a_machine_too_many() -> None:
+    has_room = _tokens.StoredToken._has_room
+    _tokens.StoredToken._has_room = lambda self, key, limit, now: has_room(self, key, limit + 1, now)
+
+
+@fault
+def counts_a_key_again() -> None:
+    _tokens.StoredToken._seat_path = lambda self, node: self.directory / f"{x509.random_serial_number()}.seat"
+
+
+@fault
+def closes_a_fleet_to_guesses() -> None:
+    count = _handler.JoinHandler._count_wrong
+    _handler.JoinHandler._count_wrong = lambda self, token: count(self, replace(token, terms=_tokens.TokenPolicy()))
+
+
+@fault
+def names_no_fleet() -> None:
+    changed(_tokens, "issue", fleet=None)
+
+
+@fault
+def gives_a_fleet_clients() -> None:
+    gives_the_client_all_roles()
+
+
+@fault
+def takes_all_for_newcomers() -> None:
+    _gate._offers = lambda record, protocol: protocol == ALPN_JOIN
+
+
+def renews(**terms: Any) -> None:
+    anew = renewal._reissue
+
+    def otherwise(*given: Any) -> Any:
+        changed(_tokens, "issue", **terms)
+        return anew(*given)
+
+    renewal._reissue = otherwise
+
+
+@fault
+def renews_without_the_fleet() -> None:
+    renews(fleet=None)
+
+
+@fault
+def renews_with_all_roles() -> None:
+    renews(roles=None)
+
+
+@fault
+def renews_for_long() -> None:
+    renews(lifetime=authority.NODE_LIFETIME)
+
+
+@fault
+def renews_fleets_without_a_secret() -> None:
+    _recovery.fleet_of = lambda certificate: None
+
+
+@fault
+def renews_for_any_key() -> None:
+    _recovery._check_renewable = lambda cluster, old, public_key: None
+
+
+@fault
+def renewal_drops_roles() -> None:
+    changed(_recovery, "issue", roles=None)
+
+
+def fleet(home: str, port: str) -> int:
+    """Implement the ``--fleet-command`` interface."""
+    main(["init", "--home", home])
+    main(["token", "--home", home, "--fleet", "2", "--roles", "drafter", "--advertise", f"127.0.0.1:{port}"])
+    sys.stdout.flush()
+    return main(["serve", "--home", home, "--roles", "leader", "--host", "127.0.0.1", "--port", port, "--no-mdns"])
+
+
+# ---------------------------------------------------------------- joining nodes
+
+
+@fault
+def tries_one_address() -> None:
+    places = join.places_in
+    join.places_in = lambda token: places(token)[:1]
+
+
+@fault
+def asks_at_another_path() -> None:
+    _websocket.TUNNEL_PATH = "/dsdp"
+
+
+@fault
+def takes_any_websocket() -> None:
+    hear = _websocket.WebSocketStream.hear
+
+    async def content(self: Any) -> Any:
+        event = await hear(self)
+        return replace(event, subprotocol=TUNNEL_PROTOCOL) if isinstance(event, AcceptConnection) else event
+
+    _websocket.WebSocketStream.hear = content  # type: ignore[method-assign]
+
+
+@fault
+def talks_to_anybody() -> None:
+    tls.require_authority = lambda stream, pin: None
+
+
+@fault
+def takes_any_answer() -> None:
+    join._check = lambda joined, *_: tuple(map(x509.load_der_x509_certificate, (joined.certificate, joined.authority)))  # type: ignore[assignment]
+
+
+@fault
+def keeps_what_it_discards() -> None:
+    check = join._check
+
+    def keeping(joined: Any, *given: Any) -> Any:
+        Path(sys.argv[sys.argv.index("--home") + 1], "left").write_bytes(joined.certificate)
+        return check(joined, *given)
+
+    join._check = keeping
+
+
+@fault
+def proves_something_else() -> None:
+    join.JOIN_CONTEXT = "dsdp-join/2"
+
+
+@fault
+def is_always_content() -> None:
+    main(sys.argv[1:])
+    sys.exit(0)
+
+
+if __name__ == "__main__":
+    FAULTS[sys.argv.pop(1)]()
+    sys.exit(fleet(*sys.argv[2:]) if sys.argv[1] == "fleet" else main(sys.argv[1:]))

@@ -1,0 +1,289 @@
+"""Which failed conformance cases are retried, and how retries are run and reported. All clocks are mocks."""
+
+from __future__ import annotations
+
+import ast
+import random
+from collections.abc import Callable
+from itertools import pairwise
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+
+import conformance
+from conformance import _retry
+from conformance.case import Case, Registry, Rung, case, load
+from conformance.door import dial
+from conformance.live._random_scenario import RandomScenario, act, tell
+from conformance.live.cases_lives.leader import LeaderScenario
+from conformance.live.joining import Line
+from conformance.live.sessions import Model, make_session
+from conformance.report.html import headline, page
+from conformance.report.make import report
+from conformance.report.terminal import summary
+from conformance.runner import Options, Result, Runner
+from conformance.trial import Trial
+from conformance.verdict import Failed, Finding, Gone, Inconclusive, Silence, Verdict, Wrong
+from dsdproto.registry import Role
+from tests.suite.sample_run import FakeDoor
+
+Step = Callable[[Trial], None]
+
+
+class Bench:
+    """Cases with a scripted outcome per attempt, on a clock that only they advance."""
+
+    def __init__(self, **options: Any) -> None:
+        self.now = 100.0
+        self.options = Options(seed=1, **options)
+        self.cases = Registry()
+        self.trials: list[Trial] = []
+
+    def add(self, name: str, *tries: Step, rung: Rung = Rung.LIVE) -> Bench:
+        def ask(t: Any) -> None:
+            self.trials.append(t.trial)
+            tries[t.trial.again](t.trial)
+
+        async def live(t: Any) -> None:
+            try:
+                ask(t)
+            finally:
+                await trio.lowlevel.checkpoint()  # the loop notices a stall at its next turn
+
+        case(f"made/{name}", "made up", clauses=("V-6",), rung=rung, role=Role.VERIFIER, registry=self.cases)(
+            live if rung is Rung.LIVE else ask
+        )
+        return self
+
+    def run(self) -> list[Result]:
+        self.runner = Runner(FakeDoor(), self.options, clock=lambda: self.now)
+        return self.runner.run(self.cases)
+
+    def stalled(self, step: Step) -> Step:
+        def late(trial: Trial) -> None:
+            self.now += 3.0
+            step(trial)
+
+        return late
+
+    @property
+    def order(self) -> list[str]:
+        return [trial.case.id.partition("/")[2] for trial in self.trials]
+
+
+def passes(trial: Trial) -> None:
+    trial.note("all is well")
+
+
+def raises(error: Exception) -> Step:
+    def step(trial: Trial) -> None:
+        raise error
+
+    return step
+
+
+SILENT = raises(Silence("V-6", "nothing came"))
+
+
+def refereed(trial: Trial) -> None:
+    trial.history.append(Finding("V-6", "the referee saw it"))
+
+
+@pytest.mark.parametrize("rung", [Rung.STATIC, Rung.LIVE])
+def test_what_did_not_come_is_awaited_again_with_more_patience(rung: Rung) -> None:
+    bench = Bench(patience=2.0).add("slow", SILENT, passes, rung=rung).add("mute", SILENT, SILENT, rung=rung)
+    slow, mute = bench.run()
+    assert (slow.outcome.verdict, mute.outcome.verdict) == (Verdict.PASS, Verdict.FAIL)
+    assert sorted(trial.patience for trial in bench.trials) == [2.0, 2.0, 6.0, 6.0]
+    assert "nothing came" in slow.again and "nothing came" in mute.outcome.notes[-1]
+
+
+@pytest.mark.parametrize("rung", [Rung.STATIC, Rung.LIVE])
+@pytest.mark.parametrize("twice", [False, True])
+def test_a_case_that_stays_inconclusive_fails_the_run(rung: Rung, twice: bool) -> None:
+    late = raises(Inconclusive("late"))
+    bench = Bench().add("late", late, late if twice else passes, rung=rung)
+    made = report(bench.run(), FakeDoor().about(), bench.options, started="", seconds=1, command="", platform="")
+    assert bench.order == ["late", "late"]
+    assert made.passed is not twice
+    assert headline(made).startswith("1 inconclusive" if twice else "No failures in 1 judged cases")
+
+
+def test_the_second_try_waits_for_the_other_cases() -> None:
+    bench = Bench().add("a", SILENT, passes).add("b", passes)
+    bench.run()
+    assert bench.order == ["a", "b", "a"]
+
+
+@pytest.mark.parametrize(
+    "wrong", [raises(Wrong("V-10", "another token")), raises(Failed("S-17", "another stream")), refereed]
+)
+def test_wrong_content_fails_at_once_even_if_the_suite_stood_still(wrong: Step) -> None:
+    bench = Bench()
+    (result,) = bench.add("race", bench.stalled(wrong), passes).run()
+    assert (result.outcome.verdict, result.again) == (Verdict.FAIL, "")
+
+
+def test_wrong_content_is_not_hidden_behind_a_silence() -> None:
+    def both(trial: Trial) -> None:
+        refereed(trial)
+        SILENT(trial)
+
+    (result,) = Bench().add("both", both, passes).run()
+    assert result.outcome.verdict is Verdict.FAIL
+
+
+@pytest.mark.parametrize(
+    ("delays", "slowness", "lost", "excused"),
+    [(1, 1.0, 0.0, False), (0, 4.0, 1.0, False), (1, 4.0, 0.0, True), (1, 1.0, 1.0, True)],
+)
+def test_a_timer_of_the_testee_excuses_on_a_busy_machine(
+    delays: int, slowness: float, lost: float, excused: bool
+) -> None:
+    stalled = [7.0]
+    trial = Trial(load()["lives/leader-1"], seed=1, stalled=lambda: stalled[0], slowness=lambda: slowness)
+    stalled[0] += lost
+    trial.delays += ["it said VERIFIER_LOST"] * delays
+    error = Failed("L-4", "a session failed")
+    assert bool(_retry.excuse(trial, error, [error.finding], 0.0)) is excused
+
+
+def test_a_join_that_the_suite_sent_slowly_is_a_delay() -> None:
+    now = [0.0]
+
+    async def send_all(data: bytes) -> None:
+        now[0] += 0.05
+
+    trial = Trial(load()["join-authority/unknown-and-in-pieces"], seed=1, clock=lambda: now[0])
+    stream: Any = SimpleNamespace(send_all=send_all, getpeercert=lambda binary_form: None)
+    line = Line("newcomer", trial, stream, object)
+    trio.run(line.raw, bytes(220))
+    assert trial.delays == []
+    trio.run(lambda: line.raw(bytes(220), pieces=1))
+    assert trial.delays == ["newcomer took 11.0 s to send 220 bytes"]
+
+
+def test_a_session_that_ends_while_the_suite_connects_is_not_opened_twice() -> None:
+    """Its id would be free again. It also must not end before the second OPEN is read."""
+    held = []
+
+    async def connect(_: Role) -> object:
+        held.append(life.verdicts.locked())
+        client.over = True
+        return peer
+
+    async def nothing(*_: object) -> None:
+        await trio.lowlevel.checkpoint()
+
+    peer = SimpleNamespace(alive=nothing, hang_up=nothing)
+    client: Any = SimpleNamespace(over=False, closes=False, left=50, stream=SimpleNamespace(peer=peer))
+    t: Any = SimpleNamespace(trial=Trial(load()["lives/leader-1"], seed=1), own_model=lambda: None, connect=connect)
+    life = LeaderScenario(t)
+    life.clients.append(client)
+    assert trio.run(life.session_is_opened_twice) is None
+    assert held == [True]
+
+
+def test_a_mutant_is_not_waited_for_twice() -> None:
+    (result,) = Bench(confirm=False).add("mute", SILENT, passes).run()
+    assert result.outcome.verdict is Verdict.FAIL
+
+
+def test_a_testee_that_is_silent_everywhere_is_not_waited_for_everywhere() -> None:
+    bench = Bench()
+    for number in range(_retry.MAX_FAILED_RETRIES + 3):
+        bench.add(str(number), SILENT, SILENT)
+    results = bench.run()
+    assert {result.outcome.verdict for result in results} == {Verdict.FAIL}
+    assert sum(trial.again for trial in bench.trials) == _retry.MAX_FAILED_RETRIES
+    assert "not retried" in results[-1].outcome.notes[-1]
+
+
+@pytest.mark.parametrize(("first", "fail_fast"), [(SILENT, True), (raises(Gone("no TLS", timed=True)), False)])
+def test_a_failure_that_ends_the_run_is_confirmed_before_it_goes_on(first: Step, fail_fast: bool) -> None:
+    bench = Bench(fail_fast=fail_fast).add("a", first, passes).add("b", first, first).add("c", passes)
+    assert [result.outcome.verdict for result in bench.run()] == [Verdict.PASS, Verdict.FAIL, Verdict.SKIP]
+    assert bench.order == ["a", "a", "b", "b"] and "made/b" in bench.runner.interrupted
+
+
+def test_the_reports_name_a_case_that_passed_at_its_second_try() -> None:
+    bench = Bench().add("slow", SILENT, passes)
+    made = report(bench.run(), FakeDoor().about(), bench.options, started="", seconds=1, command="", platform="")
+    assert "PASS         made/slow: at first it failed, and a time limit" in summary(made, colour=False)
+    assert "retried: at first it failed" in page(made)
+
+
+def test_patience_covers_the_first_words_of_a_node_that_is_dialed(monkeypatch: pytest.MonkeyPatch) -> None:
+    waited = []
+
+    async def ask(_: object, seconds: float) -> None:
+        waited.append(seconds)
+
+    monkeypatch.setattr(dial, "ask", ask)
+    nowhere: Any = None
+    for patience in (0.5, 1.0, 4.0):
+        dial.DialDoor(nowhere, patience=patience).__enter__()
+    assert waited == [10.0, 10.0, 40.0]
+
+
+# ---------------------------------------------------------------- retrying the same scenario
+
+
+class Sessions(RandomScenario):
+    def __init__(self, t: Any) -> None:
+        super().__init__(t.trial)
+        self.t = t
+
+    @act(1)
+    async def opens(self) -> str:
+        session = make_session(self.rng, Model(self.t.vocabulary))
+        self.t.ids.append(session.id)
+        return f"{len(session.prompt)} tokens, seed {session.contract.sampling.seed}, then {self.rng.random()}"
+
+    @act(1)
+    async def waits(self) -> str:
+        return f"{self.rng.random()} s"
+
+
+def told(asked: Case, vocabulary: int, **how: Any) -> tuple[list[str], list[bytes]]:
+    t = SimpleNamespace(trial=Trial(asked, seed=1, **how), vocabulary=vocabulary, ids=[])
+    trio.run(lambda: tell(t, kind=Sessions, life=Sessions))
+    return t.trial.notes, t.ids
+
+
+def test_a_life_tells_one_story_alone_in_a_run_and_at_a_second_try() -> None:
+    asked = load()["lives/leader-1"]
+    tries = [told(asked, 1028), told(asked, 1900, again=True), told(asked, 3000, repeat=1)]
+    assert all(notes == tries[0][0] for notes, _ in tries)
+    ids = [name for _, names in tries for name in names]
+    assert ids and len(set(ids)) == len(ids), "the testee remembers sessions by their ids"
+    assert told(asked, 2000) == tries[0]
+
+
+@pytest.mark.parametrize("size", [5, 8, 256, 4096, 151_936])
+def test_prompts_stay_within_the_vocabulary(size: int) -> None:
+    rng = random.Random(size)
+    assert all(4 <= token < size for _ in range(200) for token in Model(size).prompt(rng))
+
+
+# ---------------------------------------------------------------- cases declare timing-dependent failures
+
+
+def test_a_failure_behind_a_wait_says_that_it_rests_on_time() -> None:
+    """`raise Failed(...)` directly after `with trio.move_on_after(...)` needs `timed=True`, or must be a Silence."""
+    unmarked = []
+    for package in ("live", "chaos"):
+        for path in (Path(conformance.__file__).parent / package).rglob("*.py"):
+            text = path.read_text("utf-8")
+            for node in ast.walk(ast.parse(text)) if "move_on_after" in text else ():
+                body = getattr(node, "body", None)
+                steps = [step for step in body if not isinstance(step, ast.Assign)] if isinstance(body, list) else []
+                for wait, after in pairwise(steps):
+                    waits = isinstance(wait, ast.With) and "move_on_after" in ast.unparse(wait.items[-1])
+                    said = ast.unparse(after) if waits and isinstance(after, ast.Raise) else ""
+                    if said.startswith("raise Failed(") and "timed=" not in said:
+                        unmarked.append(f"{path.name}:{after.lineno}")
+    assert unmarked == []

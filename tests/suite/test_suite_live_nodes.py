@@ -1,0 +1,118 @@
+"""The reference nodes pass conformance level ("rung") 3: every case via ``--exec``, and a sample via ``--dial``."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from conformance.case import load
+from conformance.door.exec import ExecDoor
+from conformance.reach._listen_addresses import free_places
+from conformance.runner import Options, Result, Runner
+from conformance.verdict import Verdict
+from conformance.wirelog import Direction
+from dsdproto.errors import PeerError
+from dsdproto.registry import Role
+from dsdproto.wire.codec import decode_message
+from dsdproto.wire.frames import FrameDecoder
+from dsdproto.wire.schema import SPECS, wire_classes
+from tests.suite.node_processes import cases_of, faults, judged, judged_exec, running, some_cases
+
+LINK = (
+    "acceptor-speaks-first",
+    "dials-and-works",
+    "sends-grease",
+    "features-unknown",
+    "cbor-key-twice",
+    "certificate-expired",
+    "goodbye",
+)
+SAMPLE = {
+    Role.DRAFTER: ("proposals-legal", "credit-5", "advance-off-path", "advance-unknown-node", "attach-method"),
+    Role.LEADER: ("solo-warm", "drafters-mixed", "verdict-digest", "verifier-dies", "drafter-token-outside", "quorum"),
+}
+"""A few cases of each kind."""
+JOINING = {("Join", "client_key"), ("Join", "client_proof"), ("Join", "certificate"), ("Joined", "client_certificate")}
+"""Fields that belong to the cases of joining, which have commands of their own."""
+EXAMPLE = [sys.executable, "-m", "conformance.examples.python"]
+
+
+def never_sent(results: list[Result]) -> set[tuple[str, str]]:
+    """Return the optional fields that the suite never sent."""
+    optional = {(cls.__name__, each.name) for cls in wire_classes() for each in SPECS[cls].fields if each.optional}
+    for result in results:
+        for entry in result.wire.entries:
+            if entry.direction is Direction.SENT and not entry.door:
+                optional -= set(_present(entry.data))
+    return optional
+
+
+def _present(data: bytes) -> Iterator[tuple[str, str]]:
+    with suppress(PeerError):  # many of the suite's messages are deliberately invalid
+        for frame in FrameDecoder(1 << 24).feed(data):
+            waiting = [decode_message(frame)]
+            while waiting:
+                record = waiting.pop()
+                for each in SPECS[type(record)].fields if type(record) in SPECS else ():
+                    value = getattr(record, each.name)
+                    waiting += value if isinstance(value, tuple) else [value]
+                    if value is not None:
+                        yield type(record).__name__, each.name
+
+
+@some_cases(7, 24)
+def test_the_reference_nodes_pass_rung_3(part: slice) -> None:
+    """On a busy machine, a verifier may finish its prefill before it can fetch state, which ST-6 allows."""
+    results = judged_exec([*EXAMPLE, "--nodes", "reference_nodes.door"], part=part, stages=True)
+    assert [fault for fault in faults(results) if "finished its prefill before it fetched state" not in fault] == []
+    counts = Counter(result.outcome.verdict for result in results)
+    assert counts[Verdict.PASS] >= len(results) - 6, counts
+    if part == slice(None):
+        assert counts[Verdict.PASS] > 900, counts
+        # Leaders request audits only if configured to (clause L-22).
+        judging = {("Followed", "token"), ("Followed", "margin")}
+        # TM-1 has no draft head here, so head drafts cannot be requested. The variant "verifier-guessing" covers them.
+        others = {("Verify", "guesses"), ("Renewed", "certificate"), ("Passed", "compute_us")}
+        unmet = never_sent(results) - {*judging, *others, *JOINING}
+        assert not unmet, "a field that no testee has met"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("role", SAMPLE, ids=lambda role: role.name.lower())
+def test_a_sample_through_dial(role: Role, tmp_path: Path) -> None:
+    cases = cases_of(role, *LINK, *SAMPLE[role])
+    assert len(cases) == len(LINK) + len(SAMPLE[role]), "a case of the sample has another name now"
+    with free_places(1) as listen, running(role, tmp_path, listen=listen) as dial:
+        results = judged(dial, role, cases, listen=listen)
+    assert faults(results) == []
+
+
+@pytest.mark.slow
+def test_the_largest_report_has_every_optional_field():
+    cases = [each for each in load() if each.id.endswith("/largest-report")]
+    with ExecDoor([sys.executable, "-m", "reference_nodes.door"]) as door:
+        results = Runner(door, Options(seed=1, patience=3.0)).run(cases[:1])
+    assert [result.outcome.verdict for result in results] == [Verdict.PASS]
+    assert not {record for record, _ in never_sent(results)} & {"PeerReport", "NodeReport", "LocalModel"}
+
+
+def test_another_persons_question_never_reaches_a_guest() -> None:
+    cases = cases_of(Role.LEADER, "guest-drafts", "guest-and-others", "guest-late")
+    with ExecDoor([sys.executable, "-m", "reference_nodes.door"]) as door:
+        results = Runner(door, Options(seed=1, patience=3.0)).run(cases)
+    assert faults(results) == [] and [result.outcome.verdict for result in results] == [Verdict.PASS] * 3
+
+
+@pytest.mark.slow
+@some_cases(0, 78)
+def test_the_example_alone_passes_rung_3(part: slice) -> None:
+    """The example has its own links and storage, on asyncio. It lacks some extensions."""
+    features = [f"feature {name}" for name in ("STATE", "ROLES", "PLACEMENT", "WEIGHTS")]
+    lacks = (*features, "accepts no WebSocket", "support welcome")
+    found = faults(judged_exec(EXAMPLE, part=part))
+    assert [fault for fault in found if not any(each in fault for each in lacks)] == []

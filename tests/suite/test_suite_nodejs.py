@@ -1,0 +1,94 @@
+"""Conformance of the Node.js example, which is based only on the documents, through the ``--exec`` interface."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.suite.node_processes import all_cases, some_cases
+from tests.support.example_adapters import ROOT, all_but, run_suite
+
+EXAMPLE = ROOT / "conformance" / "examples" / "node"
+
+
+def node_version() -> int:
+    """Major version of the Node.js that is installed; 0: none."""
+    if shutil.which("node") is None:
+        return 0
+    said = subprocess.run(["node", "--version"], capture_output=True, text=True, check=True).stdout
+    found = re.match(r"v(\d+)\.", said)
+    return int(found.group(1)) if found else 0
+
+
+needs_node = pytest.mark.skipif(node_version() < 20, reason="there is no Node.js 20 or later here")
+
+
+TESTEE = f"node '{EXAMPLE / 'testee.mjs'}'"
+
+
+@pytest.mark.slow
+@needs_node
+def test_static_vectors_and_transcripts(tmp_path: Path) -> None:
+    verdicts = run_suite([TESTEE], tmp_path / "report.json", "--rung", "1", "--rung", "2")
+    assert all_but(verdicts, "guests"), verdicts
+
+
+@pytest.mark.slow
+@needs_node
+@some_cases(2, 68)
+def test_rung_3(part: slice, tmp_path: Path) -> None:
+    cases = all_cases()[part]
+    named = [word for case in cases for word in ("--case", case.id)]
+    found = run_suite([TESTEE], tmp_path / "report.json", "--rung", "3", *named)["3"]
+    assert found.total() == len(cases)
+    assert set(found) <= {"PASS", "SKIP", "UNSUPPORTED", "WARN"} and found["SKIP"] <= 2, found
+    if part == slice(None):
+        lacks = ("roles", "websocket", "guests")
+        assert found["PASS"] > 0.9 * sum(case.document not in lacks for case in cases)
+    else:
+        # A sample's share of extension cases changes with each new case, so check each required one instead.
+        results = json.loads((tmp_path / "report.json").read_text())["cases"]
+        core = [case for case in cases if case.document in ("core", "quorum")]
+        required = {case.id for case in core if not any(need.isupper() for need in case.needs)}
+        assert {result["verdict"] for result in results if result["id"] in required} == {"PASS"}
+    assert found["WARN"] <= 1  # it ignores that a verifier is draining (L-17)
+
+
+def test_it_stands_on_the_standard_library_alone() -> None:
+    sources = sorted(EXAMPLE.glob("*.mjs"))
+    assert len(sources) > 20
+    for source in sources:
+        for name in re.findall(r"^(?:import|export) .*from '([^']+)';$", source.read_text(), re.MULTILINE):
+            assert name.startswith("node:") or (EXAMPLE / name).is_file(), f"{source.name} imports {name}"
+
+
+UNOPENED = """
+import { mock } from 'node:test';
+import { VerifySeat } from './assignment.mjs';
+
+const contract = {
+  prompt: [4, 5],
+  max_tokens: 8,
+  stop_tokens: [],
+  vocabulary_size: 16,
+  vocabulary_digest: Buffer.alloc(32),
+  sampling: { method: 0, temperature: 0, top_k: 0, top_p: 65536, seed: 1n },
+};
+mock.timers.enable({ apis: ['setTimeout'] });
+const seat = new VerifySeat({}, { session: Buffer.alloc(16), contract, committed: [] }, { openChannel: () => null });
+console.log(seat.open());
+mock.timers.tick(3600_000);
+"""
+
+
+@needs_node
+def test_a_verifier_that_cannot_be_sent_assign_is_not_waited_for() -> None:
+    """ASSIGN may exceed the verifier's size limit (clause L-11). A leftover timer used to crash the process."""
+    command = ["node", "--input-type=module", "--eval", UNOPENED]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=EXAMPLE)
+    assert (done.returncode, done.stdout) == (0, "false\n"), done.stderr

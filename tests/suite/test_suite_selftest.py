@@ -1,0 +1,228 @@
+"""The suite's self-test with mutants and unusual but legal ("odd") nodes: patches, kill criteria and a sample run."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from importlib import resources
+from pathlib import Path
+
+import jsonschema
+import pytest
+
+from conformance import cli
+from conformance.case import load
+from conformance.clauses import known
+from conformance.mutants import command, fit
+from conformance.mutants.kinds import Mutant, Odd
+from conformance.mutants.patching import Patch, PatchError, Unchecked, install
+from conformance.mutants.results import Control, Kill, OddResult, SelfTest
+from conformance.mutants.selftest import UnknownName, select, selftest
+from conformance.mutants.survivors import PAGE, SURVIVORS
+from conformance.mutants.survivors import page as page_of_survivors
+from conformance.mutants.table import MUTANTS, ODD, PARTS
+from conformance.report.html import page, selftest_page
+from conformance.report.model import Report, built, plain
+
+SCHEMA = json.loads(resources.files("conformance.report").joinpath("report.schema.json").read_text("utf-8"))
+
+
+# ---------------------------------------------------------------- the tables
+
+
+def test_there_are_enough() -> None:
+    assert len(MUTANTS) >= 264
+    assert len(ODD) >= 8
+    assert len(MUTANTS) == sum(len(part.MUTANTS) for part in PARTS)
+    assert not set(MUTANTS) & set(ODD)
+
+
+@pytest.mark.slow
+def test_patches_fit_their_modules() -> None:
+    """A patch that no longer applies would test nothing. `make slow` and `.ci/run` catch this after core edits."""
+    assert all(node.patches or isinstance(node, Odd) for node in fit.nodes())
+    assert [said for node in fit.nodes() if (said := fit.misfit(node))] == []
+
+
+SOURCE = """class Desk:
+    def take(self, message):
+        if message.round != self.round:
+            raise PeerError(ErrorCode.MESSAGE_INVALID, "V-2", "another round")
+        if (
+            message.position != self.position
+        ):
+            raise PeerError(ErrorCode.PREFIX_UNKNOWN, "V-4", "another position")
+        if message.base != self.base:
+            raise PeerError(ErrorCode.PREFIX_UNKNOWN, "V-4", "another base")
+        if message.late:
+            return
+"""
+
+
+def test_a_check_is_found_by_its_clause() -> None:
+    renamed = SOURCE.replace("message", "request").replace("self.", "desk.")
+    for source in (SOURCE, renamed):
+        assert "if False:\n            raise PeerError(ErrorCode.MESSAGE_INVALID" in without(source, "V-2")
+        assert without(source, "V-4", about="base").count("another") == 3
+    broken = without(SOURCE, "V-4", about="position")
+    assert len(broken.splitlines()) == len(SOURCE.splitlines()), "lines keep their numbers"
+    compile(broken, "broken", "exec")
+    assert "if False:\n            return" in without(SOURCE, within="take", about="late")
+
+
+def without(source: str, clause: str = "", **how: str) -> str:
+    return Patch("desk", Unchecked(clause, **how)).applied(source).replace("(False)", "False")
+
+
+def test_a_check_that_is_not_found_is_told_with_what_there_is() -> None:
+    there = r"(?s)Unchecked\(clause='V-4'\) must match exactly one check.*line 5, .*position.*line 9, .*base"
+    with pytest.raises(PatchError, match=there):
+        without(SOURCE, "V-4")
+    with pytest.raises(PatchError, match=r"candidates:\n  none"):
+        without(SOURCE, "V-5")
+
+
+def test_a_patch_that_does_not_fit_shows_the_nearest_text() -> None:
+    """As a literal that can be pasted in the place of the old one."""
+    old = "        if message.round != self.number:\n"
+    with pytest.raises(PatchError) as told:
+        Patch("desk", old, "").applied(SOURCE)
+    line = str(told.value).splitlines()[-1].strip()
+    assert json.loads(line) == "        if message.round != self.round:\n" and "line 3" in str(told.value)
+    with pytest.raises(PatchError, match=r'line 1:\n +"while drops > strongest:"'):
+        Patch("desk", "while drops > deepest:", "").applied("while drops > strongest:  # in the order of their rank\n")
+
+
+def test_a_mutant_breaks_a_must_that_its_cases_are_about() -> None:
+    cases = load()
+    for mutant in MUTANTS.values():
+        assert mutant.clause in known(), mutant.name
+        assert mutant.clause in {clause for case in mutant.killers for clause in cases[case].clauses}, mutant.name
+
+
+@pytest.mark.parametrize("odd", ODD.values(), ids=lambda odd: odd.name)
+def test_an_odd_node_names_what_allows_it(odd: Odd) -> None:
+    assert odd.clauses
+    assert set(odd.clauses) <= set(known())
+
+
+def test_the_page_of_survivors_is_current() -> None:
+    assert page_of_survivors() == PAGE.read_text("utf-8"), "run: python -m conformance.mutants.survivors"
+    assert {each.clause for each in SURVIVORS} <= set(known())
+    assert not {each.name for each in SURVIVORS} & {*MUTANTS, *ODD}
+
+
+def test_a_patch_that_does_not_fit_is_an_error() -> None:
+    with pytest.raises(PatchError, match="occurs 0 times"):
+        Patch("x", "nothing like this", "").applied("a = 1\n")
+    with pytest.raises(PatchError, match="occurs 2 times"):
+        Patch("x", "a", "").applied("a = a\n")
+    with pytest.raises(PatchError, match="imported already"):
+        install([Patch("dsdproto.errors", "a", "b")])
+
+
+def test_a_mutant_is_the_reference_and_one_difference() -> None:
+    """In a process of its own: the patched module differs, and no other."""
+    script = (
+        "from conformance.mutants.patching import Patch, install\n"
+        "install([Patch('conformance._formatting', 'SHOWN = 2000', 'SHOWN = 7')])\n"
+        "from conformance._formatting import SHOWN, shown\n"
+        "print(SHOWN, shown(5))\n"
+    )
+    said = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    assert said.stdout.split() == ["7", "5"]
+
+
+# ---------------------------------------------------------------- kill criteria
+
+
+def kill(**changes: object) -> Kill:
+    values: dict[str, object] = {
+        "name": "m", "breaks": "<b>something</b>", "clause": "V-4", "role": "verifier",
+        "meant": {"verify/a": "FAIL"},
+        "reasons": {"verify/a": "wrong"}, "probe": "PASS", "hopeless": False, "others": [],
+        "trouble": "", "seconds": 1.0,
+    }  # fmt: skip
+    return Kill(**{**values, **changes})  # type: ignore[arg-type]
+
+
+def test_what_is_a_kill() -> None:
+    assert kill().killed
+    assert kill(meant={"verify/a": "WARN"}).killed
+    for verdict in ("PASS", "ERROR", "SKIP", "INCONCLUSIVE", "UNSUPPORTED"):
+        lives = kill(meant={"verify/a": "FAIL", "verify/b": verdict}, others=["verify/c"])
+        assert not lives.killed
+        assert f"verify/b says {verdict}" in lives.why_not and "verify/c" in lives.why_not
+    assert not kill(trouble="it does not start").killed
+    assert not kill(probe="FAIL").killed
+    assert kill(probe="FAIL", hopeless=True).killed
+
+
+def sample(*kills: Kill) -> SelfTest:
+    odd = OddResult("o", "odd", ["F-4"], "verifier", {"PASS": 2, "FAIL": 1}, {"verify/a": "FAIL: why"}, "", 1.0)
+    control = Control("verifier", {"PASS": 1}, {}, "", 1.0)
+    count = sum(each.killed for each in kills)
+    return SelfTest("1.0", "ab" * 32, 7, 12.0, len(kills), count, 1, 0, [control], list(kills), [odd])
+
+
+def test_json_and_page(tmp_path: Path) -> None:
+    found = sample(kill(), kill(name="n", meant={"verify/a": "PASS"}))
+    assert not found.passed
+    as_json = command.as_json(found)
+    assert [as_json[key] for key in ("mutants", "mutants_killed", "odd", "odd_passed")] == [2, 1, 1, 0]
+    jsonschema.validate(as_json, {**SCHEMA["$defs"]["selftest"], "$defs": SCHEMA["$defs"]})
+    assert built(SelfTest, json.loads(json.dumps(as_json)), "selftest") == found
+    alone = selftest_page(found)
+    assert "1 of 2 mutants killed" in alone and "&lt;b&gt;something" in alone and "<b>something" not in alone
+    text = command.text(found)
+    assert "LIVES: verify/a says PASS" in text and "1 of 2 mutants killed" in text
+
+
+def test_the_matrix_is_part_of_a_report() -> None:
+    from tests.suite.sample_run import sample as report_sample
+
+    content = report_sample().to_json()
+    without = Report.from_json({key: value for key, value in content.items() if key != "selftests"})
+    assert 'id="selftest"' not in page(without)
+    content["selftests"] = [plain(sample(kill()))]
+    jsonschema.validate(content, SCHEMA)
+    assert 'id="selftest"' in page(Report.from_json(content))
+
+
+# ---------------------------------------------------------------- running
+
+
+def test_names_are_checked() -> None:
+    with pytest.raises(UnknownName, match="similar names: verifier-"):
+        select(["verifier-nonsense"])
+    mutants, odd = select(["verifier-any-digest", "verifier-terse"])
+    assert [mutants[0].name, odd[0].name] == ["verifier-any-digest", "verifier-terse"]
+
+
+@pytest.mark.slow
+def test_a_sample_is_killed(capsys: pytest.CaptureFixture[str]) -> None:
+    names = ["any-digest", "verifier-any-round"]  # their patches quote no source
+    assert cli.main(["selftest", "--quiet", "--json", "--only", *names]) == 0
+    said = json.loads(capsys.readouterr().out)
+    assert [said["mutants"], said["mutants_killed"], said["odd"]] == [2, 2, 0]
+    assert [each["name"] for each in said["kills"]] == names
+    assert all(control["counts"].keys() == {"PASS"} for control in said["controls"])
+
+
+@pytest.mark.slow
+def test_a_mutant_that_lives_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The unmodified implementation poses as a mutant. Its cases pass, so it survives."""
+    harmless = Mutant("none", "nothing", "B-3", "exec", ("cbor/key-twice",), ())
+    monkeypatch.setitem(MUTANTS, "none", harmless)
+    found = selftest(["none"], version="test", seed=1, jobs=1)
+    assert not found.passed
+    assert found.kills[0].why_not == "cbor/key-twice says PASS"
+
+
+@pytest.mark.campaign
+def test_every_mutant_is_killed_and_every_odd_node_passes() -> None:
+    found = selftest(version="test", seed=1, jobs=4)
+    assert {each.name: each.why_not for each in found.kills if not each.killed} == {}
+    assert {each.name: each.failed or each.trouble for each in found.odd_nodes if not each.passed} == {}
+    assert {each.role: each.failed or each.trouble for each in found.controls if not each.passed} == {}
