@@ -46,7 +46,7 @@ streams = st.lists(
 
 @given(streams, st.integers(200, 600), st.integers(1, 8))
 @settings(max_examples=120, deadline=None)
-def test_all_come_to_their_end_and_what_is_inside_always_fits(
+def test_all_sessions_finish_within_capacity(
     given: list[tuple[float, int, int, int]], positions: int, sessions: int
 ) -> None:
     """Every admitted session grows by one token per step."""
@@ -82,7 +82,7 @@ def test_all_come_to_their_end_and_what_is_inside_always_fits(
     assert not room.inside and not room.waiting
 
 
-def test_what_all_ask_for_is_kept_free_so_nobody_is_displaced() -> None:
+def test_reservations_prevent_eviction() -> None:
     room: Admission[Stream] = Admission(64, 1000)
     each = [stream(i, i, prompt=100, length=100, most=100) for i in range(8)]
     assert [room.arrive(one) for one in each] == [True] * 4 + [False] * 4
@@ -92,7 +92,7 @@ def test_what_all_ask_for_is_kept_free_so_nobody_is_displaced() -> None:
             one.grown += 1
 
 
-def test_idle_ones_make_room_for_who_waits_and_for_nobody_else() -> None:
+def test_idle_sessions_are_evicted_only_for_waiting_ones() -> None:
     room: Admission[Stream] = Admission(2)
     one, two, three = (stream(i, i) for i in range(3))
     assert room.arrive(one) and room.arrive(two)
@@ -113,7 +113,7 @@ def test_forecast_learns_from_streams_that_ended() -> None:
     assert forecast.growth(stream(0, most=8000, grown=190)) == forecast.least
 
 
-def test_those_who_are_refused_are_told_different_times() -> None:
+def test_retry_times_are_staggered() -> None:
     turnover = Turnover()
     assert turnover.come_back(20.0, 4) == turnover.least
     for _ in range(20):

@@ -49,7 +49,7 @@ def rest(town: Town) -> None:
     town.finish(until=lambda: not (town.leader.audits.waiting or town.leader.audits.running))
 
 
-def test_an_honest_answer_is_checked_by_another_verifier_and_nobody_is_named() -> None:
+def test_honest_response_passes_its_audit() -> None:
     town = Town(leader=ALL, checks=True)
     terms = contract(prompt(30), max_tokens=70)
     session = town.open(terms, leader="leader", followers=1, drafters=0)
@@ -91,7 +91,7 @@ def test_two_that_disagree_are_both_named_and_a_third_one_decides() -> None:
     assert town.leader.audits.tally(found.said_by).contradicted == 0
 
 
-def test_a_verifier_that_accuses_others_is_found_out_and_the_answer_is_still_checked() -> None:
+def test_false_accuser_is_detected_and_audit_completes() -> None:
     """The faulty auditor uses the wrong seed."""
     town = Town("one", "two", leader=ALL, checks=True)
     node = town.world.nodes["two"]
@@ -115,7 +115,7 @@ def test_a_verifier_that_accuses_others_is_found_out_and_the_answer_is_still_che
 
 
 @pytest.mark.parametrize("liar", ["one", "two"])
-def test_each_verifier_of_an_answer_is_judged_for_its_own_part(liar: str) -> None:
+def test_each_verifier_is_audited_for_its_own_span(liar: str) -> None:
     """The first verifier crashes mid-response, and the second produces different tokens from there on."""
     town = Town("one", leader=ALL, checks=True)
     session = town.open(contract(prompt(30), max_tokens=90), leader="leader", followers=1, drafters=0)
@@ -137,7 +137,7 @@ def test_each_verifier_of_an_answer_is_judged_for_its_own_part(liar: str) -> Non
     assert (found.position < 30 + 40) == (liar == "one")
 
 
-def test_answers_are_judged_by_their_seeds_parameters_and_grammars() -> None:
+def test_audits_apply_seeds_parameters_and_grammars() -> None:
     town = Town(leader=ALL, checks=True)
     many = [
         contract(prompt(30), max_tokens=40, temperature=1.0, seed=5, top_k=40),
@@ -201,7 +201,7 @@ def test_nothing_is_checked_while_anybody_is_served() -> None:
     assert town.verifier("two").counters.followed == 300
 
 
-def test_what_is_kept_for_the_next_question_is_not_given_up_for_a_check() -> None:
+def test_audits_do_not_evict_cached_prefixes() -> None:
     """The cached prefix expires after ten minutes. Until then the verifier reports that it is full."""
     town = Town("one", leader=ALL, checks=True)
     town.finish(town.open(contract(prompt(300)), leader="leader", followers=1, drafters=0))
@@ -217,7 +217,7 @@ def test_what_is_kept_for_the_next_question_is_not_given_up_for_a_check() -> Non
     assert 600 < town.world.now - since < 620 and verifier.counters.followed >= 360
 
 
-def test_a_verifier_is_not_told_prompts_that_its_client_did_not_allow() -> None:
+def test_audit_shares_prompts_only_with_consent() -> None:
     town = Town(leader=ALL, checks=True)
     session = town.open(contract(prompt(30)), leader="leader", followers=0, drafters=0)
     town.finish(session)
@@ -225,7 +225,7 @@ def test_a_verifier_is_not_told_prompts_that_its_client_did_not_allow() -> None:
     assert len(town.sent("leader", Assign)) == 1 and town.leader.audits.seen == 0
 
 
-def test_targets_without_equal_bits_are_not_compared_and_that_is_said_once() -> None:
+def test_inexact_targets_are_skipped_and_reported_once() -> None:
     town = Town(leader=ALL, checks=False)
     for seed in range(4):
         town.finish(town.open(contract(prompt(30), seed=seed), leader="leader", followers=1, drafters=0))
@@ -252,7 +252,7 @@ def test_a_liar_cannot_talk_its_way_out_of_being_checked() -> None:
     assert named(town) == {"one": 1}
 
 
-def test_what_waits_is_bounded_and_those_that_go_cannot_be_foreseen() -> None:
+def test_audit_queue_is_bounded_and_drops_at_random() -> None:
     town = Town("one", leader=ALL, checks=True)
     book, long = town.leader.audits, contract(prompt(3000), max_tokens=2)
     session = town.open(long, leader="leader", followers=1, drafters=0)
@@ -267,7 +267,7 @@ def test_what_waits_is_bounded_and_those_that_go_cannot_be_foreseen() -> None:
 
 
 @pytest.mark.slow
-def test_who_lies_in_k_answers_is_found_with_probability_1_minus_1_minus_p_to_the_k() -> None:
+def test_detection_probability_matches_theory() -> None:
     """The clusters differ only in their secret. The bounds are a 99% confidence interval."""
     share, answers, clusters, found = 0.2, 5, 160, 0
     for number in range(clusters):

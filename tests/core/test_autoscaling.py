@@ -94,7 +94,7 @@ def test_a_leader_without_load_asks_for_one_verifier_and_no_drafter() -> None:
         assert (fleet.needed, drafters_needed(fleet.leader)) == (MIN_VERIFIERS, 0)
 
 
-def test_what_was_learned_outlives_the_verifiers() -> None:
+def test_estimates_outlive_verifiers() -> None:
     fleet = Fleet(1)
     fleet.ask(7)
     before = fleet.needed
@@ -103,7 +103,7 @@ def test_what_was_learned_outlives_the_verifiers() -> None:
 
 
 @pytest.mark.parametrize("room", [{"max_sessions": 2}, {"positions": 250}], ids=["places", "cache"])
-def test_sessions_that_wait_for_room_count_and_still_do_when_they_have_it(room: dict[str, int]) -> None:
+def test_queued_and_admitted_sessions_count_as_load(room: dict[str, int]) -> None:
     fleet = Fleet(1, max_waiting=16, max_wait=1e6, **room)
     for _ in range(6):
         fleet.open(contract(tuple(range(30)), max_tokens=30), leader="leader", drafters=0)
@@ -118,7 +118,7 @@ def test_sessions_that_wait_for_room_count_and_still_do_when_they_have_it(room: 
     assert all(session.rounds for session in fleet.leader.sessions.values()) and 2.5 < fleet.needed <= 3
 
 
-def test_drafts_are_rows_too_and_only_who_allows_them_needs_drafters() -> None:
+def test_drafts_count_as_rows_and_drafter_demand_is_opt_in() -> None:
     plain, drafted = Fleet(2), Fleet(2)
     drafted.drafter("one", 0.8, leader="leader")
     plain.ask(4)
@@ -135,7 +135,7 @@ def test_the_needs_of_two_leaders_add_up() -> None:
     assert parts == pytest.approx(whole.verifiers(Load(12, 120), 1.0, measured()))
 
 
-def test_prompts_count_for_a_while_but_one_session_needs_one_verifier_at_most() -> None:
+def test_prefill_load_decays_and_is_capped_per_session() -> None:
     need = CapacityModel()
     need.read(100, 0.0)
     quiet = CapacityModel().verifiers(Load(7, 70), 0.0, measured())
@@ -145,7 +145,7 @@ def test_prompts_count_for_a_while_but_one_session_needs_one_verifier_at_most() 
     assert need.verifiers(Load(1, 10), 0.0, measured()) == 1
 
 
-def test_where_rows_cost_nothing_the_width_of_a_forward_decides() -> None:
+def test_batch_width_decides_when_rows_are_free() -> None:
     assert CapacityModel().verifiers(Load(32, 320, rows=6.0), 0.0, measured(row=0.0)) == 3
 
 
@@ -170,7 +170,7 @@ def test_the_cost_of_a_row_is_learned_and_survives_a_steady_load(row: float) -> 
 
 
 @pytest.mark.parametrize("followers", [0, 1])
-def test_a_verifier_that_is_needed_no_more_hands_its_sessions_to_others_that_are_busy(followers: int) -> None:
+def test_surplus_verifier_migrates_sessions_to_busy_ones(followers: int) -> None:
     """One session saturates a verifier, so a low-priority follower there would never catch up."""
     fleet = Fleet(2)
     terms = contract(tuple(range(100)), max_tokens=80)
@@ -187,7 +187,7 @@ def test_a_verifier_that_is_needed_no_more_hands_its_sessions_to_others_that_are
         fleet.check(session, terms)
 
 
-def test_drafters_that_are_alike_share_the_sessions() -> None:
+def test_equal_drafters_share_sessions() -> None:
     fleet = Fleet(1)
     drafters = [
         fleet.drafter(name, 0.8, leader="leader", max_sessions=2 * SESSIONS_PER_DRAFTER) for name in ("a", "b", "c")

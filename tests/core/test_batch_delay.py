@@ -29,7 +29,9 @@ from tests.support.simulated_cluster import contract, hello, offer
         ((0.001,), 0, 0.0, 0.0, 0),  # forwards take no time
     ],
 )
-def test_patience(returns: tuple[float, ...], present: int, forward: float, wait: float, count: int) -> None:
+def test_batch_delay_duration(
+    returns: tuple[float, ...], present: int, forward: float, wait: float, count: int
+) -> None:
     assert patience(returns, present, forward) == (pytest.approx(SLACK * wait), count)
 
 

@@ -119,7 +119,7 @@ def test_q31_a_report_must_hold_together():
     assert chain.position == PROMPT and not other.adopted
 
 
-def test_q31_nobody_has_committed_more_than_the_best_log_holds():
+def test_q31_commit_height_is_bounded_by_the_best_log():
     made = enlisted(ballot(1), own=report(), second=report())
     chain = chain_of(TERMS)
     made.adopt(chain)
@@ -128,7 +128,7 @@ def test_q31_nobody_has_committed_more_than_the_best_log_holds():
     assert not made.members[THIRD].enlisted
 
 
-def test_q31_nobody_has_committed_more_than_its_own_log_holds():
+def test_q31_commit_height_is_bounded_by_the_own_log():
     made = enlisted(ballot(1), own=report())
     refused(lambda: made.enlist(made.members[SECOND], report(committed=PROMPT + 4), chain_of(TERMS)), "Q-31")
     assert not made.members[SECOND].enlisted
@@ -174,7 +174,7 @@ def leading(blocks: int, n: int = 3) -> tuple[Ballot, tuple[bytes, ...]]:
     return made, group
 
 
-def test_q24_a_vote_for_what_was_not_sent_is_refused():
+def test_q24_vote_for_an_unsent_block_is_rejected():
     made, group = leading(2)
     member = made.members[group[1]]
     member.sent = 1
@@ -183,7 +183,7 @@ def test_q24_a_vote_for_what_was_not_sent_is_refused():
     assert all(each.voted == 0 for each in made.members.values())
 
 
-def test_q24_who_was_caught_up_has_no_vote_for_an_earlier_block():
+def test_q24_caught_up_voter_cannot_vote_for_earlier_blocks():
     made, group = leading(2)
     member = made.members[group[1]]
     made.catch_up(member, chain_of(TERMS, (0, 1)), None)
@@ -194,7 +194,7 @@ def test_q24_who_was_caught_up_has_no_vote_for_an_earlier_block():
 
 @settings(max_examples=100, deadline=None)
 @given(st.sampled_from([1, 3, 5]), st.lists(st.tuples(st.integers(0, 4), st.integers(1, 4)), max_size=30))
-def test_q34_committed_is_what_a_majority_voted_for_in_order(n, votes):
+def test_q34_majority_votes_commit_in_order(n, votes):
     made, group = leading(4, n)
     best, committed = dict.fromkeys(group, 0), []
     for who, height in votes:
@@ -208,7 +208,7 @@ def test_q34_committed_is_what_a_majority_voted_for_in_order(n, votes):
         assert [each.height for each in made.pending] == list(range(reached + 1, 5))
 
 
-def test_q39_commit_says_what_is_committed_in_this_view():
+def test_q39_commit_reports_height_of_this_view():
     made, group = leading(2)
     chain = chain_of(TERMS, (0, 1))
     assert made.commit(chain) is None

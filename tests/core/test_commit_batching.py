@@ -68,7 +68,7 @@ def test_q36_neither_the_first_token_nor_the_end_waits(gather):
         assert at[1] == pytest.approx(at[0], abs=FORWARD / 2), "first" if which == 0 else "last"
 
 
-def test_q36_what_waits_is_proposed_to_one_who_comes_meanwhile():
+def test_q36_pending_block_is_proposed_to_a_joining_voter():
     """Member c dies and comes back while tokens wait: its first PREPARE reaches to the end of the leader's chain."""
     fault = Fault(at=0.1, kind=FaultKind.KILL, who="c", length=0.05)
     found = outcome(gather=60.0, faults=(fault,), chaos=0.5, tokens=60)
@@ -82,7 +82,7 @@ def test_q36_what_waits_is_proposed_to_one_who_comes_meanwhile():
     assert tokens(found, Block, "client") == tokens(outcome(gather=0.0, tokens=60), Block, "client")
 
 
-def test_q38_what_waits_is_proposed_before_a_close():
+def test_q38_pending_block_is_proposed_before_close():
     found = outcome(gather=60.0, closes_after=1)
     asked = [prepare for _, prepare in sent(found, Prepare, "b")]
     assert asked[-1].finish is not None and not asked[-1].tokens

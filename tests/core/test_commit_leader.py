@@ -120,7 +120,7 @@ def test_a_takeover_takes_one_turn_of_the_router():
 # ---------------------------------------------------------------- inconsistent reports (clause Q-31)
 
 
-def test_q31_who_contradicts_itself_is_refused_at_once_and_the_others_go_on():
+def test_q31_inconsistent_voter_alone_is_rejected():
     ada = Ada()
     ada.take_over()
     ada.answer(BOB, report(committed=PROMPT + 4))
@@ -198,7 +198,7 @@ def test_q4_connected_voters_come_first_and_leaders_among_them():
     assert opened(ada) == ("ada", "fay", "bob", "cid", "eve")
 
 
-def test_q4_nobody_who_is_away_is_named_where_enough_are_there():
+def test_q4_connected_voters_are_preferred():
     ada = Ada()
     for link, name in ((BOB, "bob"), (CID, "cid"), (DAN, "dan")):
         ada.link(link, name, *([Role.VOTER] if name == "dan" else []))
@@ -206,7 +206,7 @@ def test_q4_nobody_who_is_away_is_named_where_enough_are_there():
     assert opened(ada) == ("ada", "cid", "dan")
 
 
-def test_q4_of_those_who_are_away_the_last_one_lost_is_named():
+def test_q4_most_recently_lost_voter_is_preferred():
     ada = Ada()
     for link, name in ((BOB, "bob"), (CID, "cid"), (DAN, "dan")):
         ada.link(link, name)
@@ -215,7 +215,7 @@ def test_q4_of_those_who_are_away_the_last_one_lost_is_named():
     assert opened(ada) == ("ada", "dan", "bob")
 
 
-def test_q4_who_came_back_without_votes_is_not_named():
+def test_q4_node_that_returns_without_voting_is_not_selected():
     ada = Ada()
     ada.link(BOB, "bob")
     ada.link(CID, "cid")
@@ -227,7 +227,7 @@ def test_q4_who_came_back_without_votes_is_not_named():
     assert (refused.code, refused.clause) == (ErrorCode.QUORUM_UNAVAILABLE, "Q-4")
 
 
-def test_q43_why_its_own_voter_refused_is_told_to_the_client():
+def test_q43_local_voter_error_reaches_the_client():
     ada = Ada()
     for link, name in ((BOB, "bob"), (CID, "cid")):
         ada.link(link, name)
@@ -253,14 +253,14 @@ def test_q4_a_majority_must_be_there(size, here, founds):
         assert f"{1 + here} voters are connected" in group.text and f"{size - 1 - here} more" in group.text
 
 
-def test_q4_nobody_is_named_who_was_never_met():
+def test_q4_unknown_nodes_are_not_selected():
     ada = Ada()
     ada.link(BOB, "bob")
     refused = opened(ada)
     assert isinstance(refused, PeerError) and "a group has 3, and 2 of them must be connected" in refused.text
 
 
-def test_q4_one_who_was_away_is_enlisted_when_it_comes_and_counts_from_then_on():
+def test_q4_returning_voter_is_enlisted_and_counted():
     ada = Ada()
     ada.link(BOB, "bob")
     ada.link(CID, "cid")
@@ -316,7 +316,7 @@ def test_q30_a_founder_s_verifier_reads_the_prompt_while_the_voters_promise(veri
     assert len(ada.all(Verify)) == 1 and len(ada.all(Assign)) == 1
 
 
-def test_q30_a_founder_whose_voters_know_more_gives_its_workers_what_they_know():
+def test_q30_founder_passes_the_adopted_log_to_workers():
     ada = Ada()
     seat = founding(ada)
     ada.do(Received(*seat, READY))
@@ -341,7 +341,7 @@ def test_q30_a_founder_without_a_verifier_lets_its_voters_go():
 
 
 @pytest.mark.parametrize("founds", [True, False])
-def test_q30_who_joins_while_voters_promise_is_attached_to_a_founder_s_session_alone(founds):
+def test_q30_late_worker_attaches_only_to_a_founding_session(founds):
     """A leader that takes over does not know yet where the stream ends."""
     ada = Ada()
     if founds:

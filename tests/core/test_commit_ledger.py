@@ -60,7 +60,7 @@ def test_an_empty_ledger_holds_the_prompt_and_nothing_else():
     assert (book.view, book.height) == (0, 0)
 
 
-def test_a_block_extends_the_log_and_says_what_to_store():
+def test_block_extends_the_log_and_returns_records():
     book = ledger()
     record = book.accept(prepare(0, 1, (), (5, 6)))
     assert record == Accepted(
@@ -124,7 +124,7 @@ def test_q22_a_committed_end_never_changes():
     assert again is not None and again.height == 2 and stream(book) == (5, 6), "a later leader brings it to its end"
 
 
-def test_q23_what_is_not_committed_is_cut_off_behind_the_base():
+def test_q23_uncommitted_tail_is_truncated():
     book = ledger()
     book.accept(prepare(0, 1, (), (5, 6, 7)))
     book.promise(enlist(1))
@@ -186,7 +186,7 @@ def test_q39_a_commit_of_the_new_view_needs_a_block_of_the_new_view():
     refused(lambda: book.commit(commit(1, 5, (5, 6))), "Q-39", book)
 
 
-def test_q17_the_report_says_what_the_leader_does_not_know():
+def test_q17_report_holds_what_the_leader_lacks():
     book = ledger()
     book.accept(prepare(0, 3, (), (5, 6, 7), finish=int(Finish.LENGTH)))
     book.commit(commit(0, 3, (5, 6, 7)))
@@ -377,7 +377,7 @@ def ledger_unpromised() -> Ledger:
     return Ledger.founded(FOUNDED, GROUP)
 
 
-def test_a_record_that_does_not_fit_what_was_stored_before_is_found():
+def test_inconsistent_record_is_detected():
     book = ledger_unpromised()
     wrong = Accepted(
         session=SESSION, view=0, height=1, position=PROMPT, tokens=(5,), digest=bytes(32), committed=PROMPT

@@ -73,6 +73,6 @@ def test_a_group_survives_the_wire(n, data):
         (bytes(96), "twice"),
     ],
 )
-def test_what_is_no_group_is_refused(group, says):
+def test_invalid_group_is_rejected(group, says):
     with pytest.raises(ValueError, match=says):
         split_group(group)

@@ -86,7 +86,7 @@ def book(bench: Bench) -> Ledger | None:
 
 @settings(max_examples=120, deadline=None)
 @given(st.lists(SAID, max_size=30))
-def test_nothing_is_said_before_it_is_stored_and_the_committed_stays(steps):
+def test_state_is_stored_before_sending_and_commits_are_stable(steps):
     bench, channel, fixed, promised = Watched(), 1, (), 0
     last: Any = None
     for step in steps:

@@ -81,7 +81,7 @@ def test_q11_only_the_views_leader_may_ask_and_only_members():
     assert not Bench().voter.seats
 
 
-def test_q1_what_is_no_group_is_refused():
+def test_q1_invalid_group_is_rejected():
     for group in (join_group(GROUP[:2]), join_group((GROUP[0], GROUP[0], GROUP[1])), b"x" * 33):
         assert refusal(Bench().say(ADA, 1, enlist(0, group=group))) == (ErrorCode.LEDGER_MISMATCH, "Q-1")
 
@@ -134,7 +134,7 @@ def test_q16_a_second_channel_of_the_view_ends_the_first():
     assert isinstance(bench.say(ADA, 3, prepare(0, 1, (), (5,)))[-1], Vote)
 
 
-def test_q17_the_report_has_what_is_still_being_stored_and_is_stored_after_it():
+def test_q17_report_includes_pending_writes_and_follows_them():
     bench = following(0)
     bench.get(ADA, 1, prepare(0, 1, (), (5, 6)))
     bench.do(LinkDown(ADA, "lost"))
@@ -186,7 +186,7 @@ def test_a_leader_that_contradicts_the_ledger_loses_its_channel_and_the_voter_su
     assert bench.voter.seats[SESSION].leader is None
 
 
-def test_what_does_not_belong_there_is_refused_in_words():
+def test_unexpected_messages_are_rejected_with_a_reason():
     bench = following(0)
     assert refusal(bench.say(ADA, 1, Vote(view=0, height=1, digest=bytes(32))))[0] is ErrorCode.MESSAGE_UNEXPECTED
     assert refusal(Bench().say(ADA, 1, prepare(0, 1, (), (5,))))[0] is ErrorCode.MESSAGE_UNEXPECTED
@@ -231,7 +231,7 @@ def test_q40_q41_a_voter_suspects_and_waits_for_its_turn(name, turn, lost):
     assert timer.key == ("suspect", SESSION) and timer.at == pytest.approx(10.0 + 0.3 * turn)
 
 
-def test_q41_the_own_leader_is_told_to_take_over_with_what_is_known():
+def test_q41_local_leader_takes_over_with_known_state():
     bench = following(0, "cid")
     bench.say(ADA, 1, prepare(0, 1, (), (5, 6)))
     bench.say(ADA, 1, commit(0, 1, (5, 6)))
@@ -285,7 +285,7 @@ def test_q40_a_session_that_never_began_is_forgotten_with_its_leaders_word():
 # ---------------------------------------------------------------- clients
 
 
-def test_q50_a_client_gets_the_committed_rest_and_what_commits_later():
+def test_q50_client_gets_past_and_future_commits():
     bench = following(0)
     bench.say(ADA, 1, prepare(0, 1, (), (5, 6, 7)))
     bench.say(ADA, 1, prepare(0, 2, (5, 6, 7), (8,), finish=int(Finish.STOP_TOKEN)))
@@ -317,7 +317,7 @@ def test_q52_another_prefix():
         assert refusal(bench.say(EVE, 1, message)) == (ErrorCode.PREFIX_UNKNOWN, "Q-52")
 
 
-def test_q52_found_out_only_when_the_voter_has_caught_up():
+def test_q52_mismatch_is_detected_after_catch_up():
     bench = following(0, tokens=(5, 6))
     assert bench.say(EVE, 1, resume((5, 7))) == []
     assert refusal(bench.say(ADA, 1, commit(0, 1, (5, 6)))) == (ErrorCode.PREFIX_UNKNOWN, "Q-52")
@@ -381,20 +381,20 @@ def test_q63_a_session_is_forgotten_after_its_retention_but_not_its_name():
     assert refusal(bench.say(EVE, 1, resume())) == (ErrorCode.SESSION_UNKNOWN, "Q-50")
 
 
-def test_q63_no_room_for_one_more_session():
+def test_q63_session_limit():
     bench = Bench(config=VoterConfig(max_sessions=1))
     bench.say(ADA, 1, enlist(0))
     assert refusal(bench.say(ADA, 3, enlist(0, session=b"\x08" * 16))) == (ErrorCode.OVERLOADED, "Q-63")
 
 
-def test_q63_one_leader_leaves_room_for_another():
+def test_q63_capacity_is_reserved_for_other_leaders():
     bench = Bench(config=VoterConfig(max_sessions=17))
     replies = [bench.say(ADA, number, enlist(0, session=bytes([number]) * 16)) for number in range(20, 37)]
     assert len(bench.voter.seats) == 16 and refusal(replies[-1]) == (ErrorCode.OVERLOADED, "Q-63")
     assert isinstance(bench.say(CID, 1, enlist(2))[-1], Enlisted)
 
 
-def test_q63_sessions_that_have_ended_make_room_the_first_one_first():
+def test_q63_ended_sessions_are_evicted_oldest_first():
     bench = Bench(config=VoterConfig(max_sessions=2))
     for number in (1, 2):
         bench.now = float(number)

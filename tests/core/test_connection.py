@@ -141,7 +141,7 @@ def test_the_acceptor_speaks_first() -> None:
     assert channel == 0 and isinstance(message, m.Hello)
 
 
-def test_grease_is_sent_by_both_and_harms_nobody() -> None:
+def test_grease_is_sent_and_ignored_by_both_ends() -> None:
     wire = Wire().pump()
     for end in (wire.dialer, wire.acceptor):
         frames = list(FrameDecoder().feed(wire.sent[end]))
@@ -180,7 +180,7 @@ def test_equal_entropy_gives_equal_bytes() -> None:
         ({"roles": (1, 2, 6)}, ErrorCode.VERSION_UNSUPPORTED),
     ],
 )
-def test_a_hello_that_does_not_fit_is_refused_in_words(change: dict, code: ErrorCode) -> None:
+def test_incompatible_hello_is_rejected_with_a_reason(change: dict, code: ErrorCode) -> None:
     acceptor = Connection(Side.ACCEPTOR, node(2), bytes([1]) * 32, b"a" * 16, 0.0)
     acceptor.data_to_send()
     (down,) = acceptor.receive(encode_message(0, node(1, **change)), 0.0)
@@ -202,7 +202,7 @@ def test_the_dialer_learns_why_it_was_refused() -> None:
     assert "another" not in down.reason and "CLUSTER_MISMATCH" in down.reason
 
 
-def test_without_authentication_the_id_is_taken_as_said() -> None:
+def test_claimed_id_is_accepted_without_authentication() -> None:
     wire = Wire()
     wire.acceptor = Connection(Side.ACCEPTOR, node(2), None, b"a" * 16, 0.0, link=2)
     wire.events[wire.acceptor], wire.sent[wire.acceptor] = [], b""
@@ -614,7 +614,7 @@ def test_heartbeats() -> None:
     assert end.tick(9.0) == []
 
 
-def test_who_was_stopped_asks_before_it_gives_the_link_up() -> None:
+def test_suspended_node_pings_before_closing_the_link() -> None:
     end = Wire(node(1, limits=replace(HELLO.limits, heartbeat_ms=1000))).up().dialer
     assert end.tick(60.0) == []
     assert frames_of(end.data_to_send()) == [(0, m.Ping(sequence=1))]
@@ -623,7 +623,7 @@ def test_who_was_stopped_asks_before_it_gives_the_link_up() -> None:
     assert "nothing received for 61.0 s" in down.reason
 
 
-def test_what_one_end_sent_the_other_received() -> None:
+def test_messages_arrive_as_sent() -> None:
     wire = Wire().up()
     opened(wire, "verify")
     for one, other in ((wire.dialer, wire.acceptor), (wire.acceptor, wire.dialer)):
@@ -633,7 +633,7 @@ def test_what_one_end_sent_the_other_received() -> None:
         assert sum(one.sent.messages.values()) == 4, "and one frame of grease"
 
 
-def test_a_pong_that_answers_nothing() -> None:
+def test_unsolicited_pong_closes_the_link() -> None:
     end = acceptor_in("open")
     (down,) = end.receive(encode_message(0, m.Pong(sequence=0)), 0.0)
     assert "H-2" in down.reason
@@ -664,7 +664,7 @@ def test_closing_in_good_order() -> None:
     assert wire.acceptor.data_to_send() == b""
 
 
-def test_a_lost_link_is_said_to_be_lost() -> None:
+def test_lost_link_is_reported() -> None:
     wire = Wire().up()
     wire.acceptor.receive(b"\x00\x00\x05", 0.0)
     (down,) = wire.acceptor.eof()
@@ -734,7 +734,7 @@ def test_split_anywhere(data: st.DataObject) -> None:
     ]
 
 
-def test_offers_take_the_place_of_what_hello_said() -> None:
+def test_offers_replace_hello_models() -> None:
     """The link is reported up again with the new offers, and is otherwise unchanged (C-18)."""
     wire = Wire().up()
     model = sample(m.ModelOffer)

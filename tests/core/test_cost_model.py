@@ -14,7 +14,7 @@ from tests.core.random_machines import draw
 
 
 @pytest.mark.parametrize("count", [12, pytest.param(1000, marks=pytest.mark.slow)])
-def test_the_first_answer_on_random_machines(count):
+def test_first_response_on_random_machines(count):
     speedups = {setup: setup.speedup() for setup in map(draw, range(count))}
     assert {setup.seed: speedup for setup, speedup in speedups.items() if speedup < 0.97} == {}
     assert statistics.median(speedup / setup.best_fixed() for setup, speedup in speedups.items()) >= 0.95

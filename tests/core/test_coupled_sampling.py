@@ -214,7 +214,7 @@ def test_frequencies_follow_the_softmax(parameters):
         ((0.25, 0.25, 0.25, 0.25), (0.4, 0.3, 0.2, 0.1)),
     ],
 )
-def test_two_models_match_as_often_as_the_coupling_theorem_says(p, q):
+def test_match_rate_follows_the_coupling_theorem(p, q):
     """P(match) = sum_j 1 / sum_i max(p_i/p_j, q_i/q_j) >= (1 - TV)/(1 + TV) (Daliri et al. 2024)."""
     p, q = np.array(p), np.array(q)
     formula = sum(1 / np.maximum(p / p[j], q / q[j]).sum() for j in range(len(p)))
@@ -275,7 +275,7 @@ def test_greedy_margin_is_the_gap_in_fixed_point():
         ([], "no token"),
     ],
 )
-def test_rows_without_an_answer_are_refused(parameters, row, why):
+def test_unsampleable_rows_are_rejected(parameters, row, why):
     for call in (lambda s: s.choose(row, 0), lambda s: s.ranked(row, 0, 3)):
         with pytest.raises(RowError, match=why):
             call(CoupledSampler(parameters, 0))
@@ -364,7 +364,7 @@ def test_a_small_temperature_never_becomes_greedy():
     assert GREEDY.greedy and not WARM.greedy
 
 
-def test_costs_tell_how_likely_a_sibling_is():
+def test_costs_predict_sibling_probability():
     costs = [r.cost for r in CoupledSampler(GREEDY, 0).ranked(np.log(dense(0.5, 0.25, 0.125, 0.125)), 0, 4)]
     assert costs == [16, 32, 48, 48]
     assert CoupledSampler(GREEDY, 0).ranked(dense(0.0, -100.0), 0, 2)[1].cost == 255
@@ -425,7 +425,7 @@ def test_trees_that_are_none_are_refused(tokens, parents, why):
 
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(st.integers(0, 2**32 - 1), st.sampled_from([GREEDY, WARM]), st.integers(0, 12))
-def test_whatever_the_draft_the_stream_is_the_target_alone(data, parameters, size):
+def test_drafts_never_change_the_stream(data, parameters, size):
     """Lossless: random trees, biased to be often right, never change a token."""
     from dsdproto.testmodel import TestModel, context_of
 

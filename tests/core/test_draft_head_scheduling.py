@@ -66,7 +66,7 @@ def guesses_wanted(cluster: Cluster, costs: tuple[float, float]) -> int:
 
 @pytest.mark.usual("costs0-1.7-counts0")
 @pytest.mark.parametrize(("costs", "least", "counts"), [(DENSE, 1.7, range(3, 7)), (MIXTURE, 1.1, range(1, 3))])
-def test_a_head_brings_what_its_costs_allow(costs: tuple[float, float], least: float, counts: range) -> None:
+def test_head_speedup_matches_its_costs(costs: tuple[float, float], least: float, counts: range) -> None:
     """At 75% acceptance, the best draft counts are 4 and 1, with speedups of 1.86 and 1.17."""
     cluster = with_head(0.75, costs)
     assert speedup(cluster) > least
@@ -76,13 +76,13 @@ def test_a_head_brings_what_its_costs_allow(costs: tuple[float, float], least: f
 
 @pytest.mark.usual("0.2-costs1")
 @pytest.mark.parametrize(("right", "costs"), [(0.0, MIXTURE), (0.2, MIXTURE), (0.0, DENSE)])
-def test_a_useless_head_rests(right: float, costs: tuple[float, float]) -> None:
+def test_useless_head_is_paused(right: float, costs: tuple[float, float]) -> None:
     cluster = with_head(right, costs)
     assert speedup(cluster) > 0.97 * speedup(with_head(right, costs), drafters=0) and not guesses_wanted(cluster, costs)
 
 
 @pytest.mark.parametrize("how", [{"leader": "earlier"}, {"drafters": 0}])
-def test_without_the_feature_or_without_drafters_nobody_guesses(how: dict[str, Any]) -> None:
+def test_head_is_unused_without_feature_or_drafters(how: dict[str, Any]) -> None:
     cluster = with_head(0.9)
     cluster.leader_node("earlier")
     cluster.world.connect("earlier", "target", cluster.delay, frozenset(KNOWN[:-1]))
@@ -90,7 +90,7 @@ def test_without_the_feature_or_without_drafters_nobody_guesses(how: dict[str, A
 
 
 @pytest.mark.slow
-def test_a_drafter_adds_to_the_head_and_a_perfect_one_sends_it_to_rest() -> None:
+def test_drafter_adds_to_the_head_and_a_perfect_one_pauses_it() -> None:
     alone, both, perfect = with_head(0.6), with_head(0.6), with_head(0.6, MIXTURE)
     both.drafter("one", 0.8)
     perfect.drafter("one", 1.0)
@@ -99,14 +99,14 @@ def test_a_drafter_adds_to_the_head_and_a_perfect_one_sends_it_to_rest() -> None
     assert speedup(perfect) > 2.3 and not guesses_wanted(perfect, MIXTURE)
 
 
-def test_the_head_works_on_while_drafters_rest() -> None:
+def test_head_stays_active_while_drafters_are_paused() -> None:
     cluster = with_head(0.75)
     cluster.drafter("one", 0.0)
     assert speedup(cluster) > 1.65
 
 
 @pytest.mark.parametrize("parameters", [None, Parameters(repetition=3 << 16, bias_tokens=(7,), bias_values=(1,))])
-def test_guesses_follow_the_session_and_end_with_it(parameters: Parameters | None) -> None:
+def test_head_drafts_follow_the_session_lifetime(parameters: Parameters | None) -> None:
     """A head that differs from the target only once in 65,536 tokens drafts the exact output."""
     executor, asked = VerifyExecutor(tm1_target("v=8,s=7,a=65535")), contract(temperature=1.0)
     item = ScoreItem("s", asked.prompt, (), (), asked.sampling, (), 99, parameters, len(asked.prompt), guesses=12)

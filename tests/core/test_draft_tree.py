@@ -114,7 +114,7 @@ STEPS = st.one_of(
 
 
 @given(st.lists(STEPS, max_size=40))
-def test_the_tree_is_what_a_set_of_paths_says(steps):
+def test_tree_matches_a_set_of_paths(steps):
     pair = Pair()
     for name, *details in steps:
         getattr(pair, name)(*details)

@@ -91,7 +91,7 @@ def test_proposals_name_their_base_and_count_on():
     assert below_eleven.base == short_digest(chain_of(TERMS, (11,)).digest)
 
 
-def test_what_hangs_off_the_new_prefix_is_kept_and_expanded_on():
+def test_subtree_below_new_prefix_is_kept_and_expanded():
     script = Script(credit=8)
     script.answer((Child(10, LIKELY), Child(11, LESS)))
     script.answer((Child(12, LIKELY),), (Child(13, LIKELY),))
@@ -101,7 +101,7 @@ def test_what_hangs_off_the_new_prefix_is_kept_and_expanded_on():
     assert session.tokens == (1, 2, 3, 11)
 
 
-def test_what_did_not_fit_is_proposed_once_there_is_room():
+def test_deferred_drafts_are_proposed_when_they_fit():
     """Two nodes are expanded at once, and the first one's children use up the credit."""
     script = Script(credit=4)
     script.answer((Child(10, LIKELY), Child(11, LESS)))
@@ -122,7 +122,7 @@ def test_a_result_for_a_prefix_that_was_left_changes_nothing():
     assert (proposal.position, proposal.tokens) == (4, (20,))
 
 
-def test_the_best_guess_is_proposed_however_unlikely_and_others_are_not():
+def test_only_the_top_candidate_is_proposed_when_unlikely():
     script = Script(credit=8)
     (proposal,) = script.answer((Child(10, 200), Child(11, 210)))
     assert proposal.tokens == (10,)
@@ -164,7 +164,7 @@ def test_credit_zero_pauses():
     assert isinstance(script.answer((Child(10, LIKELY),))[0], Propose)
 
 
-def test_what_waits_is_sent_only_as_far_as_a_lowered_credit_goes():
+def test_pending_drafts_respect_lowered_credit():
     script = Script(credit=8, width=1, window=4, expansions=1)
     script.answer((Child(10, LIKELY),))
     script.now = 1.0
@@ -180,7 +180,7 @@ def test_what_waits_is_sent_only_as_far_as_a_lowered_credit_goes():
         assert [each.tokens for each in script.receive(Advance(position=5, ref=0, tokens=(), credit=credit))] == tokens
 
 
-def test_what_waits_for_the_next_advance_sets_one_timer_and_another_if_that_came_too_early():
+def test_pending_drafts_set_one_timer_and_rearm_if_early():
     script = Script(credit=8, width=1, window=4, expansions=1)
     (proposal,) = script.answer((Child(10, LIKELY),))
     assert proposal.tokens == (10,)

@@ -43,7 +43,7 @@ def two_alike(number: int) -> Cluster:
     return cluster
 
 
-def test_of_two_that_guess_alike_one_rests() -> None:
+def test_redundant_drafter_is_paused() -> None:
     single, cluster = Cluster(), Cluster()
     single.target()
     single.drafter("one", 0.9)
@@ -65,7 +65,7 @@ def test_of_two_that_guess_alike_one_rests() -> None:
 
 
 @pytest.mark.slow
-def test_who_rests_takes_over_when_the_other_leaves() -> None:
+def test_paused_drafter_resumes_when_the_other_leaves() -> None:
     cluster = Cluster()
     leader = cluster.target()
     assert isinstance(leader, Leader)
@@ -86,7 +86,7 @@ def of_links(cluster: Cluster) -> dict[int, Any]:
     return cluster.world.nodes["target"].machine.links
 
 
-def test_who_adds_something_works_on() -> None:
+def test_useful_drafter_stays_active() -> None:
     cluster = Cluster()
     leader = cluster.target()
     assert isinstance(leader, Leader)

@@ -137,7 +137,7 @@ def verify(
 
 
 @given(st.data())
-def test_a_verdict_is_the_walk_of_what_was_said_whenever_the_tree_comes(data: st.DataObject) -> None:
+def test_verdict_matches_engine_tokens_regardless_of_timing(data: st.DataObject) -> None:
     terms = contract(max_tokens=12)
     stream = tuple(data.draw(st.lists(st.integers(0, 3), min_size=12, max_size=12)))
     seats, done, number = seated(terms), 0, 0
@@ -193,7 +193,7 @@ def test_parameters_are_refused_and_not_left_out() -> None:
     assert isinstance(answer, Send) and isinstance(answer.message, Assigned)
 
 
-def test_what_a_leader_may_not_ask() -> None:
+def test_invalid_leader_requests_are_rejected() -> None:
     terms = contract()
     other = Assign(session=SESSION, contract=terms, committed=(5,))
     for event, code in (
@@ -210,7 +210,7 @@ def test_what_a_leader_may_not_ask() -> None:
     assert refused(seats.handle(verify(terms, (), (), 2), 0.0)) is ErrorCode.OVERLOADED
 
 
-def test_a_session_that_is_assigned_again_goes_on_from_there() -> None:
+def test_reassigned_session_continues() -> None:
     terms = contract()
     seats = seated(terms)
     seats.said(SESSION, [7, 8, 9])
@@ -223,7 +223,7 @@ def test_a_session_that_is_assigned_again_goes_on_from_there() -> None:
     assert seats.said(SESSION, [1]) == [] and seats.ahead(SESSION) == []
 
 
-def test_under_the_targets_own_rule_drafters_guess_greedily() -> None:
+def test_native_sampling_gets_greedy_drafts() -> None:
     """The engine's sampling is unseeded, so a perfect drafter proposes the greedy tokens."""
     cluster = Cluster()
     engine = Engine(cluster)

@@ -60,7 +60,7 @@ def wait(town: Town, seconds: float) -> float:
 
 
 @pytest.mark.parametrize("after", [0.0, 0.01, 2.0])
-def test_a_verifier_that_leaves_costs_two_usual_rounds_at_most(after: float) -> None:
+def test_draining_costs_no_more_than_two_rounds(after: float) -> None:
     town, session = at_work()
     now = wait(town, after)
     first, node = town.serving(), town.world.nodes[town.serving()]
@@ -72,7 +72,7 @@ def test_a_verifier_that_leaves_costs_two_usual_rounds_at_most(after: float) -> 
 
 
 @pytest.mark.parametrize("after", [0.0, 0.12, 0.255])
-def test_a_verifier_that_dies_costs_what_its_follower_lacks_and_no_more(after: float) -> None:
+def test_failover_costs_only_the_follower_lag(after: float) -> None:
     town, session = at_work()
     town.until_abreast()
     now = wait(town, after)

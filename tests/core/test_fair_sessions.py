@@ -84,7 +84,7 @@ def test_a_leader_leaves_places_at_a_verifier_whichever_limit_applies(limits, se
     assert not worker.machine.node_ids
 
 
-def test_idle_sessions_that_gave_up_their_room_count_against_their_leader():
+def test_evicted_idle_sessions_count_against_their_leader():
     worker = verifier(max_sessions=8, max_waiting=26)
     for _ in range(8):
         worker.take(HOG, ASSIGN, 8)
@@ -107,7 +107,7 @@ def test_a_verifier_leaves_a_state_transfer_for_others():
 
 
 @pytest.mark.parametrize("limits", [{"max_sessions": 12}, {"positions": 12 * 101}], ids=["sessions", "KV cache"])
-def test_a_full_drafter_takes_sessions_from_the_leader_that_has_most(limits):
+def test_full_drafter_evicts_from_the_largest_leader(limits):
     worker = drafter(**limits)
     assert [worker.take(link, attach(100), 6) for link in (HOG, HOG_AGAIN, HOG)] == [6, 6, 0]
     assert worker.take(OTHER, attach(100), 12) == 4 and worker.held() == {"hog": 8, "other": 4}
@@ -135,7 +135,7 @@ def test_a_drafter_displaces_only_for_a_session_that_then_fits(arrivals):
         assert len(sessions) <= 6 and sum(each.size for each in sessions) <= 700
 
 
-def test_a_leader_leaves_room_for_the_remembered_answers_of_others():
+def test_response_history_is_shared_fairly_between_leaders():
     kept = ResponseHistory()
     for leader in (b"hog", b"other"):
         for number in range(MAX_OWNERS):

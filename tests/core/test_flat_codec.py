@@ -33,7 +33,7 @@ def test_hot_messages_are_read_and_written_here(cls: type, data: st.DataObject) 
 
 
 @pytest.mark.parametrize("cls", MESSAGES.values(), ids=lambda cls: cls.__name__)
-def test_what_is_written_is_what_the_strict_writer_writes(cls: type) -> None:
+def test_output_matches_strict_writer(cls: type) -> None:
     """Try each field with values of every type, and on both sides of each CBOR header size boundary."""
     numbers = [step + off for step in (0, 24, 1 << 8, 1 << 16, 1 << 32, 1 << 64) for off in (-1, 0)]
     strings = [bytes(length) for length in (0, 16, 23, 24, 32, 255, 256)]
@@ -62,7 +62,7 @@ def test_keys_and_sizes_of_maps_fit_into_their_heads() -> None:
     st.integers(0, 2),
     st.binary(max_size=3),
 )
-def test_what_is_read_is_what_the_strict_reader_reads(value: Any, at: int, cut: int, put: bytes) -> None:
+def test_input_matches_strict_reader(value: Any, at: int, cut: int, put: bytes) -> None:
     payload = encode_payload(value)
     payload = payload[:at] + put + payload[at + cut :]
     _agree(type(value), payload)
@@ -77,7 +77,7 @@ def test_what_is_read_is_what_the_strict_reader_reads(value: Any, at: int, cut: 
 @example(b"\xa4" + PROPOSE[1:] + b"\x07\x00")
 @example(b"\xa4" + PROPOSE[1:] + b"\x08\x00")
 @example(b"\xb8\x03" + PROPOSE[1:])
-def test_bytes_that_nobody_encoded(payload: bytes) -> None:
+def test_arbitrary_bytes(payload: bytes) -> None:
     for cls in HOT:
         _agree(cls, payload)
 

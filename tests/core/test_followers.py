@@ -120,7 +120,7 @@ def test_a_lost_verifier_costs_a_round_with_a_follower_and_the_whole_prefix_with
     assert len(town.sent("leader", Assign)) == 2, "a follower is not assigned anew"
 
 
-def test_nobody_reads_along_where_the_client_did_not_allow_it_or_it_does_not_pay() -> None:
+def test_no_follower_unless_allowed_and_useful() -> None:
     for terms, followers in ((LONG, 0), (contract(prompt(20), max_tokens=60), 1)):
         town = Town(leader=LeaderConfig())
         session = town.open(terms, leader="leader", followers=followers)
@@ -129,7 +129,7 @@ def test_nobody_reads_along_where_the_client_did_not_allow_it_or_it_does_not_pay
         assert len(town.sent("leader", Assign)) == 1 and not town.sent("leader", Follow)
 
 
-def test_a_verifier_of_an_earlier_version_follows_nobody_and_takes_over_as_ever() -> None:
+def test_old_verifier_takes_over_without_following() -> None:
     town = Town("one")
     town.target("old", leads=False)
     town.join("old", OLD)
@@ -142,7 +142,7 @@ def test_a_verifier_of_an_earlier_version_follows_nobody_and_takes_over_as_ever(
     town.check(session, terms)
 
 
-def test_a_verifier_that_says_nothing_is_given_up_within_a_second_where_another_is_abreast() -> None:
+def test_failover_to_a_current_follower_within_a_second() -> None:
     town = Town()
     session = town.open(LONG, leader="leader", followers=1)
     town.finish(until=lambda: bool(town.leader.sessions))
@@ -167,7 +167,7 @@ def test_tokens_are_gathered_for_followers() -> None:
     assert answered == sorted(set(answered)) and answered[0] >= 64
 
 
-def test_who_leaves_says_so_and_its_sessions_go_on_elsewhere_without_a_pause() -> None:
+def test_draining_migrates_sessions_without_a_pause() -> None:
     town = Town(leader=LeaderConfig())
     session = town.open(LONG, leader="leader")
     town.finish(until=lambda: len(town.streams[session]) > 10)
@@ -194,7 +194,7 @@ def test_the_last_verifier_serves_on_until_it_is_gone() -> None:
     town.check(session, LONG)
 
 
-def test_followers_give_way_to_sessions_and_are_no_failure() -> None:
+def test_followers_are_evicted_for_sessions_without_error() -> None:
     """Two verifiers with room for 3,000 positions each; one session has a follower, then three more come."""
     town = Town(positions=3000)
     terms = [contract(prompt(900), max_tokens=300), *(contract(prompt(950 + i), max_tokens=40) for i in (1, 2, 3))]
@@ -222,7 +222,7 @@ def test_a_session_whose_link_broke_is_found_again() -> None:
     assert (town.sent("one", Assigned)[-1].computed or 0) >= 1000
 
 
-def test_a_follower_whose_target_says_something_else_is_found_out() -> None:
+def test_diverging_follower_is_detected() -> None:
     town = Town("one", checks=True)
     town.target("liar", leads=False, options="v=512,s=8", checks=True)
     liar = town.world.nodes["liar"].machine
@@ -248,7 +248,7 @@ def test_a_follower_whose_target_says_something_else_is_found_out() -> None:
     assert any(message.differs is not None for message in town.sent("liar", Followed))
 
 
-def test_leaders_hear_of_load_once_a_second_at_most() -> None:
+def test_load_reports_are_limited_to_one_per_second() -> None:
     town = Town("one")
     sessions = [town.open(contract(prompt(50 + i), max_tokens=150), leader="leader") for i in range(3)]
     town.finish(*sessions)
@@ -266,9 +266,7 @@ EVENTS = st.sampled_from(["crash", "cut", "leave", "stall", "run", "run"])
 
 @settings(max_examples=30, deadline=None, derandomize=True, print_blob=True)
 @given(events=st.lists(st.tuples(EVENTS, st.integers(0, 2), st.integers(1, 40)), max_size=6), keeps=st.booleans())
-def test_whatever_happens_to_verifiers_the_stream_is_the_targets(
-    events: list[tuple[str, int, int]], keeps: bool
-) -> None:
+def test_verifier_faults_do_not_change_the_stream(events: list[tuple[str, int, int]], keeps: bool) -> None:
     """Verifiers crash, disconnect, drain and stall in any order. One of them eventually returns."""
     town = Town(*NAMES, keeps=keeps)
     terms = contract(prompt(30), max_tokens=80)
@@ -296,7 +294,7 @@ def test_whatever_happens_to_verifiers_the_stream_is_the_targets(
 
 
 @given(st.lists(st.builds(Place, st.floats(0, 1), st.booleans()), max_size=6), st.integers(0, 1 << 64))
-def test_who_follows_has_time_and_is_elsewhere_if_possible(places: list[Place], draw: int) -> None:
+def test_follower_has_spare_capacity_and_prefers_another_machine(places: list[Place], draw: int) -> None:
     policy = FollowerPolicy()
     chosen = policy.choose(places, draw)
     fit = [place for place in places if place.busy <= policy.most_busy]

@@ -77,7 +77,7 @@ def test_an_end_within_a_frame() -> None:
     assert caught.value.clause == "F-5"
 
 
-def test_many_small_pieces_of_a_large_frame_take_linear_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fragmented_frame_decodes_in_linear_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Counted, not timed: the bytes that the decoder moves stay within a few times those fed."""
 
     class Counting(bytearray):
@@ -107,6 +107,6 @@ def test_many_small_pieces_of_a_large_frame_take_linear_time(monkeypatch: pytest
         (0, 0, 1 << 24, "at most"),
     ],
 )
-def test_what_does_not_fit(type_: int, channel: int, size: int, says: str) -> None:
+def test_out_of_range_frames_are_rejected(type_: int, channel: int, size: int, says: str) -> None:
     with pytest.raises(LocalError, match=says):
         encode_frame(type_, channel, bytes(size))

@@ -92,7 +92,7 @@ def test_every_single_error_and_every_swap_of_one_id() -> None:
         ("a" * 54 + "-a", "55 characters"),
     ],
 )
-def test_errors_say_what_is_wrong(text: str, says: str) -> None:
+def test_errors_name_the_problem(text: str, says: str) -> None:
     with pytest.raises(IdentityError, match=says):
         parse_node_id(text)
 

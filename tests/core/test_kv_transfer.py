@@ -108,7 +108,7 @@ def test_a_session_moves_sooner_where_its_state_is_fetched() -> None:
     assert not here.verifier("one").exchange.holder.transfers
 
 
-def test_a_holder_is_dialed_once_and_only_as_long_as_somebody_needs_it() -> None:
+def test_source_is_dialed_once_and_closed_when_unused() -> None:
     """Clause ST-13. Two sessions need the sender's state, and both end before it replies."""
     verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m"), state=FORM))
     verifier.handle(LinkUp(1, hello("leader", [Role.LEADER], []), ALL_FEATURES, False), 0.0)
@@ -131,7 +131,7 @@ def test_short_texts_are_computed() -> None:
     assert not here.sent("two", Fetch)
 
 
-def test_nothing_is_fetched_before_there_is_room() -> None:
+def test_transfer_waits_for_admission() -> None:
     verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m"), state=FORM, max_sessions=1, max_waiting=1))
     verifier.handle(LinkUp(1, hello("leader", [Role.LEADER], []), ALL_FEATURES, False), 0.0)
     holder, effects = b"h" * 32, []
@@ -146,7 +146,7 @@ def test_nothing_is_fetched_before_there_is_room() -> None:
     assert Reach(holder) in effects
 
 
-def test_a_verifier_whose_state_stays_at_home_says_so() -> None:
+def test_verifier_reports_that_it_exports_no_state() -> None:
     here = StateTown("one")
     here.target("two", leads=False, state=FORM)
     here.verifier("one").exchange.form = None
@@ -155,7 +155,7 @@ def test_a_verifier_whose_state_stays_at_home_says_so() -> None:
     assert not any(held.digests) and here.adopted("two") == 0
 
 
-def test_who_gives_wrong_state_is_not_asked_again() -> None:
+def test_source_of_corrupt_state_is_not_retried() -> None:
     """The digests match but the state is wrong. The seam check fails, so the prefix is recomputed (clause ST-10)."""
     here = town()
     run = here.world.nodes["one"].run[Role.VERIFIER][0]
@@ -175,7 +175,7 @@ def test_who_gives_wrong_state_is_not_asked_again() -> None:
 
 
 @pytest.mark.parametrize("examples", [20, pytest.param(100, marks=pytest.mark.slow)])
-def test_whatever_happens_to_state_no_token_changes(examples: int) -> None:
+def test_transfer_faults_change_no_token(examples: int) -> None:
     settings(max_examples=examples, deadline=None, derandomize=True)(given(st.data())(no_token_changes))()
 
 
@@ -208,7 +208,7 @@ def no_token_changes(data: st.DataObject) -> None:
         here.moved(contract(prompt(data.draw(st.integers(300, 900))), max_tokens=150))
 
 
-def test_what_waits_in_memory_is_bounded_over_all_sessions() -> None:
+def test_buffered_state_is_bounded_across_sessions() -> None:
     policy = TransferPolicy(most_bytes=10 * 4096)
     here = StateTown("one", transferring=policy)
     exchange = here.verifier("one").exchange

@@ -33,6 +33,6 @@ def test_layers_of_other_files(own: bytes | None, theirs: dict[str, Any], fittin
     assert (fits(head, stage, None), of_other_files(head, stage)) == (fitting, other_files)
 
 
-def test_what_is_to_be_typed() -> None:
+def test_file_mismatch_suggests_a_command() -> None:
     assert "`dsdp models --remove acme/tiny`" in about_other_files("acme/tiny:q4", ["one"])
     assert "--remove" not in about_other_files("folder", ["one"]), "nothing would bring its files back"

@@ -85,7 +85,7 @@ def test_the_text_is_that_of_the_whole_target(machines: int, drafters: int) -> N
     assert watched.head.memory.reused > 2 * 64
 
 
-def test_who_waits_for_room_does_not_wait_for_the_last_forward() -> None:
+def test_admission_does_not_wait_for_the_last_pass() -> None:
     watched = Watched(2, max_sessions=3, max_waiting=1)
     town = watched.town
     long, short = ([contract((number,), max_tokens=count) for number in range(2)] for count in (90, 10))
@@ -96,7 +96,7 @@ def test_who_waits_for_room_does_not_wait_for_the_last_forward() -> None:
 
 @pytest.mark.usual("1-2-1.1")
 @pytest.mark.parametrize(("drafters", "sessions", "gain"), [(0, 8, 1.2), (1, 2, 1.1), (1, 4, 1.2)])
-def test_it_is_faster(drafters: int, sessions: int, gain: float) -> None:
+def test_micro_batching_is_faster(drafters: int, sessions: int, gain: float) -> None:
     took = []
     for forwards in (1, 4):
         watched = Watched(2, forwards)
@@ -132,7 +132,7 @@ def test_a_machine_dies_with_two_forwards_under_way(after: int, victim: str) -> 
 
 @pytest.mark.usual("0", "1")
 @pytest.mark.parametrize("seed", range(12))
-def test_whatever_happens(seed: int) -> None:
+def test_micro_batches_survive_random_faults(seed: int) -> None:
     """Combine an undersized cache, links that fail mid-pass, and stages that crash and restart."""
     chance = Random(seed)
     watched = Watched(3, slots=SMALL, positions=SMALL, max_nodes=8, max_waiting=9, keeps=True, shares=True)
@@ -179,5 +179,5 @@ def line(fixed: float, row: float) -> list[float]:
         (8, 64, [line(1, 0.1)] * 2, 60.0, 1),  # network latency dominates
     ],
 )
-def test_how_many_forwards(sessions: int, rows: int, machines: list[list[float]], away: float, expected: int) -> None:
+def test_micro_batch_count(sessions: int, rows: int, machines: list[list[float]], away: float, expected: int) -> None:
     assert abreast(sessions, rows, machines, away) == expected

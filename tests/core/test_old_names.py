@@ -37,7 +37,7 @@ def test_maps_by_link_and_by_channel() -> None:
     assert drafter[0] not in leader.costs and leader.costs.get(drafter[0]) is None
 
 
-def test_what_is_written_counts() -> None:
+def test_writes_to_old_attributes_take_effect() -> None:
     leader = Cluster().target()
     assert leader is not None
     leader.paces[LOCAL_NEAR] = pace = Pace(resting=True)
@@ -50,7 +50,7 @@ def test_what_is_written_counts() -> None:
     assert leader.shared_prefixes is known
 
 
-def test_a_verifier_has_what_it_had() -> None:
+def test_verifier_keeps_its_old_attributes() -> None:
     verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "tm-1")))
     assert verifier.lobby is verifier.queue and verifier.herald is verifier.announcer
     assert verifier.memory.shelf is verifier.memory.cache and verifier.memory.fronts({}, ()) == set()

@@ -78,7 +78,7 @@ def test_neutral_parameters_leave_the_row_alone() -> None:
 
 
 @pytest.mark.parametrize("grammar", [True, False])
-def test_a_row_that_the_model_failed_at_is_refused_whatever_is_left_of_it(grammar: bool) -> None:
+def test_failed_row_is_rejected_despite_masking(grammar: bool) -> None:
     matcher = TableEngine(4).open(0, b"\x01\x00\x00\x00\x00", (3,)) if grammar else None
     for row in ([1.0, np.nan, 0.0, 0.0], [-np.inf] * 4):
         adjuster = Adjuster(ENDLESS if grammar else parameters_from_floats(bias={1: 5}), 1, 4, matcher)
@@ -87,7 +87,7 @@ def test_a_row_that_the_model_failed_at_is_refused_whatever_is_left_of_it(gramma
             adjuster.row(np.array(row, np.float32))
 
 
-def test_what_a_user_types() -> None:
+def test_parameters_from_floats() -> None:
     assert parameters_from_floats() == Parameters()
     assert parameters_from_floats(window=5, bias={3: 0}) == Parameters()
     bias = {9: -100, 2: 1}
@@ -133,7 +133,7 @@ def verdict_of(terms: Contract, drafted: tuple[int, ...], forced: tuple[int, ...
     return tree, said
 
 
-def test_a_verdict_has_256_tokens_at_most() -> None:
+def test_verdict_is_capped_at_256_tokens() -> None:
     terms = contract()
     for drafts, forced in ((0, 255), (5, 250), (255, 0)):
         tree, verdict = verdict_of(terms, (8,) * drafts, (4,) * forced or None)
@@ -194,7 +194,7 @@ def test_assigned_waits_for_the_grammar() -> None:
     assert asked.said == [Assigned]
 
 
-def test_a_follower_says_nothing_before_assigned() -> None:
+def test_follower_is_silent_before_assigned() -> None:
     asked = Asked()
     asked.assign(follow=1)
     prefilled(asked)

@@ -10,7 +10,7 @@ U32 = st.integers(0, 2**32 - 1)
 U64 = st.integers(0, 2**64 - 1)
 
 
-def test_known_answers_of_the_paper_authors():
+def test_published_test_vectors():
     """kat_vectors of Random123, lines philox4x32 10."""
     ones = 2**32 - 1
     assert philox.philox4x32((0,) * 4, (0,) * 2) == (0x6627E8D5, 0xE169C58D, 0xBC57AC4C, 0x9B00DBD8)
@@ -28,7 +28,7 @@ def test_arrays_give_the_same_words(seed, domain, position, blocks):
 
 @settings(deadline=None, derandomize=True)
 @given(U64, U64, st.sets(U32, max_size=30))
-def test_a_token_has_the_same_word_whoever_else_is_asked_for(seed, position, tokens):
+def test_random_word_is_independent_of_other_tokens(seed, position, tokens):
     tokens = sorted(tokens)
     array = philox.token_words(seed, 1, position, np.array(tokens, np.int64))
     assert array.tolist() == [philox.words(seed, 1, position, t // 4)[t % 4] for t in tokens]

@@ -133,7 +133,7 @@ def test_a_stage_dies_while_the_group_forms(after: int) -> None:
 
 
 @pytest.mark.parametrize("after", [12, 13, 14, 15, 16, 30])
-def test_a_stage_that_comes_back_goes_on(after: int) -> None:
+def test_returning_stage_resumes(after: int) -> None:
     """The restarted stage has lost its state, so its rows are replayed."""
     town, head = parted(3)
     terms = contract(max_tokens=20, temperature=0.7)
@@ -184,7 +184,7 @@ def test_one_of_two_that_compute_a_part_is_lost(after: int) -> None:
     assert head.group.losses == 2
 
 
-def test_nobody_has_the_layers() -> None:
+def test_missing_layers() -> None:
     """The session fails within the documented timeout, with an error that names the missing layers.
 
     Later sessions fail immediately until a node holds those layers again.
@@ -227,7 +227,7 @@ def test_a_session_waits_for_a_late_replacement_that_is_still_allocating_memory(
 
 @pytest.mark.parametrize("commit", CommitProfile)
 @pytest.mark.parametrize("after", [10, 14, 15, 16, 17])
-def test_a_whole_machine_goes_on_with_the_text(commit: CommitProfile, after: int) -> None:
+def test_unsplit_verifier_takes_over(commit: CommitProfile, after: int) -> None:
     """It has the same numeric profile, so it can take over without waiting for the stage to time out."""
     town = Cluster()
     votes = commit is CommitProfile.QUORUM
@@ -249,7 +249,7 @@ def test_a_whole_machine_goes_on_with_the_text(commit: CommitProfile, after: int
     assert town.world.now < lost + 3.0
 
 
-def test_a_silent_stage_is_replaced_where_somebody_else_has_its_layers() -> None:
+def test_silent_stage_is_replaced_by_a_spare() -> None:
     """The stage stays connected but stops replying. Without a spare, the head keeps waiting for it."""
     for spare in (False, True):
         town, head = parted(3)
@@ -268,7 +268,7 @@ def test_a_silent_stage_is_replaced_where_somebody_else_has_its_layers() -> None
         assert town.world.now < silent + 3.0 if spare else town.world.now > silent + 7.0
 
 
-def test_a_stage_that_never_takes_its_seat_keeps_nobody() -> None:
+def test_stage_reservation_times_out() -> None:
     town = Cluster()
     head = town.head()
     town.stage("stuck", 4, 16)
@@ -282,7 +282,7 @@ def test_a_stage_that_never_takes_its_seat_keeps_nobody() -> None:
     town.check(session, contract())
 
 
-def test_slow_links_are_no_lost_stages() -> None:
+def test_slow_links_do_not_time_out_stages() -> None:
     town = Cluster(delay=0.4)
     head = town.head()
     for number, layers in enumerate(CUTS[4]):

@@ -99,7 +99,7 @@ def test_acceptance_is_learned_whatever_the_drafter_claims(rate):
 
 
 @pytest.mark.parametrize("power", [0.06, 0.5, 1.0, 4.0])
-def test_what_one_score_teaches_is_believed_of_others(power):
+def test_calibration_generalizes_across_scores(power):
     """Overconfidence or underconfidence observed at one score is assumed to apply at every score."""
     estimator = AcceptanceEstimator()
     for i in range(300):
@@ -121,7 +121,7 @@ def test_a_lagging_drafter_is_not_waited_for_after_three_vain_waits():
     assert lag.remaining(30.0) is not None
 
 
-def test_nothing_is_waited_for_while_drafts_are_at_hand():
+def test_no_wait_while_drafts_are_available():
     lag = LagEstimator()
     lag.asked(None)
     assert lag.remaining(1.0) is None

@@ -69,7 +69,7 @@ def test_a_batch_fits_and_something_always_goes(batching, shapes):
     assert len({item.key for item in batch}) == len(batch)
 
 
-def test_like_lengths_go_together_and_the_oldest_says_which():
+def test_batch_groups_lengths_similar_to_the_oldest():
     waiting = [Item(0, context=100), Item(1, context=900), Item(2, context=150), Item(3, context=40)]
     assert [item.key for item in LengthAware(32).form(waiting)] == [0, 2]
     assert [item.key for item in LengthAware(32).form(waiting[1:])] == [1]
@@ -92,7 +92,7 @@ def test_a_newcomer_neither_pays_nor_takes_all():
     assert Counter(turns) == {0: 3, 1: 3, 2: 3}
 
 
-def test_fairness_forgets_whom_it_has_not_seen_for_long():
+def test_fairness_state_expires():
     batching = Fair(5, remembered=3)
     for key in range(50):
         batching.form([Item(key)])

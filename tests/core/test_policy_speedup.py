@@ -80,7 +80,7 @@ def test_the_speedup_is_that_of_both_paces() -> None:
     assert pace.speedup == pytest.approx(2 / 1.5, rel=0.01)
 
 
-def test_a_drafter_that_comes_while_others_rest_is_tried_at_once() -> None:
+def test_new_drafter_is_tried_during_backoff() -> None:
     machine, pace = Machine(slowed=3.0, brings=1), Pace()
     machine.run(pace, 60)
     assert pace.resting and pace.speedup == pytest.approx(1 / 3, rel=0.01)
@@ -91,7 +91,7 @@ def test_a_drafter_that_comes_while_others_rest_is_tried_at_once() -> None:
 
 
 @pytest.mark.parametrize(("crowd", "alone"), [(0.5, 0.02), (0.0, 0.0005)])
-def test_nothing_is_judged_among_others_or_where_a_forward_takes_no_time(crowd: float, alone: float) -> None:
+def test_shared_or_instant_passes_are_not_measured(crowd: float, alone: float) -> None:
     machine, pace = Machine(slowed=3.0, brings=1, alone=alone), Pace()
     for _ in range(100):
         machine.run(pace, 1, crowd)

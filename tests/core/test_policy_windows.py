@@ -71,12 +71,12 @@ def test_tokens_per_round():
     assert tokens_per_round(0.8, 4) == pytest.approx(3.3616)
 
 
-def test_break_even_is_where_a_round_takes_what_its_tokens_take_alone():
+def test_break_even_point():
     rtt = break_even(0.8, 4, verify=0.05, draft=0.01, alone=0.045)
     assert (rtt + 0.05 + 4 * 0.01) / tokens_per_round(0.8, 4) == pytest.approx(0.045)
 
 
-def test_a_fixed_size_waits_for_its_tokens_and_no_longer_than_it_says():
+def test_fixed_window_waits_until_full_or_timeout():
     policy = Sized(4, patience=2.0)
     assert policy.choose(outlook(2, elapsed=0.5)) == Choice(2, 1.5)
     assert policy.choose(outlook(4)) == policy.choose(outlook(9)) == Choice(4)
@@ -109,7 +109,7 @@ def test_the_threshold_moves_the_size_by_one_within_its_bounds():
     assert policy.recent == before, "a round without drafts says nothing about them"
 
 
-def test_the_optimum_follows_what_it_sees():
+def test_optimum_tracks_observations():
     good, bad = Optimum(draft=0.005, fixed=0.02), Optimum(draft=0.005, fixed=0.02)
     for _ in range(200):
         good.observe(round_of(good.size, good.size))
@@ -144,7 +144,7 @@ def test_awc_is_clamped_and_smoothed_and_lets_the_target_go_on_alone():
     assert sizes[:2] == [0, 0] and sizes[2] >= 1, "and then it tries again"
 
 
-def test_the_adaptive_policy_verifies_what_pays_and_may_verify_nothing():
+def test_adaptive_policy_verifies_only_useful_drafts():
     policy = Adaptive()
     free = outlook(6, seconds=[0.02] * 8)
     assert policy.choose(free).count == 6

@@ -33,7 +33,7 @@ def test_the_size_follows_the_model(forward: float, row: float, size: int) -> No
 @pytest.mark.parametrize(
     ("forward", "row", "least"), [(0.14, 0.027, PREFILL_CHUNK), (0.4, 0.06, 32), (4, 0.5, MIN_CHUNK)]
 )
-def test_alone_a_verifier_reads_large_pieces(forward: float, row: float, least: int) -> None:
+def test_lone_session_gets_large_chunks(forward: float, row: float, least: int) -> None:
     pieces = ChunkSizer()
     _, *later = read(pieces, 2000, forward, row, others=False)
     assert pieces.most(others=False) >= least and pieces.most(others=True) == MIN_CHUNK
@@ -41,7 +41,7 @@ def test_alone_a_verifier_reads_large_pieces(forward: float, row: float, least: 
 
 
 @given(st.floats(0.0, 0.1), st.floats(1e-4, 0.05), st.integers(200, 3000))
-def test_no_piece_takes_longer_than_it_may(forward: float, row: float, positions: int) -> None:
+def test_chunks_respect_the_time_limit(forward: float, row: float, positions: int) -> None:
     took = read(ChunkSizer(), positions, forward, row)
     assert max(took) <= 1.001 * max(MAX_SECONDS, forward + MIN_CHUNK * row)
 

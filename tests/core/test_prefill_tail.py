@@ -19,7 +19,7 @@ def reads(asked: Asked) -> tuple[object, PrefillItem] | None:
     return (jobs[0].job, jobs[0].work.prefill) if jobs else None
 
 
-def test_the_end_of_the_prompt_and_what_a_grammar_forces_are_read_at_once() -> None:
+def test_prompt_tail_and_forced_tokens_share_a_pass() -> None:
     asked = Asked(remembers=True)
     asked.assign()
     assert reads(asked) is None
@@ -42,7 +42,7 @@ def test_a_slow_grammar_does_not_keep_the_prompt_waiting() -> None:
     assert item is not None and item.prefix == PROMPT
 
 
-def test_what_is_forced_has_to_fit_the_room_of_a_request() -> None:
+def test_forced_tokens_fit_the_request_limit() -> None:
     asked = Asked(remembers=True, max_nodes=2)
     asked.assign()
     asked.take(Computed(asked.job, BEGINS))

@@ -33,7 +33,7 @@ def test_every_prefix_has_the_digest_of_the_definition(contract, tokens):
 
 @settings(deadline=None, derandomize=True)
 @given(TOKENS, TOKENS, st.data())
-def test_truncating_and_going_on_forgets_the_rest(tokens, more, data):
+def test_truncate_then_extend_discards_the_tail(tokens, more, data):
     n = data.draw(st.integers(0, len(tokens)))
     chain = PrefixChain.for_contract(b"c", tokens)
     chain.truncate(n)

@@ -44,7 +44,7 @@ def test_a_session_is_voted_on_and_every_voter_holds_all_of_it() -> None:
 
 
 @pytest.mark.parametrize("after", [0, 1, 7, 30, 59])
-def test_the_stream_goes_on_when_its_leader_dies(after: int) -> None:
+def test_stream_survives_leader_failure(after: int) -> None:
     cluster, terms = trio(), quorum()
     cluster.drafter("dot", 0.8, leader="ada")
     cluster.world.connect("dot", "bob", cluster.delay)

@@ -173,7 +173,7 @@ def test_every_state_survives_every_other_event(name):
 
 
 @pytest.mark.parametrize("name", ["target", "drafter1"])
-def test_a_result_for_no_job_is_our_own_bug_and_says_so(name):
+def test_result_without_a_job_is_a_local_error(name):
     role = Role.VERIFIER if name == "target" else Role.DRAFTER
     state = next(machine for owner, machine, _ in STATES if owner == name)
     with pytest.raises(LocalError, match="in flight"):

@@ -183,7 +183,7 @@ def test_another_verifier_takes_over():
     cluster.check(session, terms)
 
 
-def test_a_verifier_that_answers_nothing_is_given_up():
+def test_unresponsive_verifier_is_dropped():
     """Its link is alive, so heartbeats do not help (clause L-8)."""
     cluster = Cluster(leader=LeaderConfig(answer_patience=5.0))
     cluster.leader_node()
@@ -200,7 +200,7 @@ def test_a_verifier_that_answers_nothing_is_given_up():
     assert 5.0 < cluster.world.now < 8.0
 
 
-def test_a_stream_goes_on_only_under_the_profile_that_it_began_with():
+def test_stream_continues_only_with_the_same_profile():
     """Another numeric profile could produce different tokens (clause L-5), so the client gets an error."""
     cluster = Cluster()
     cluster.leader_node()
@@ -230,7 +230,7 @@ def test_a_verifier_without_trees_gets_chains():
     assert all(message.parents is None for message in asked) and any(len(message.tokens) > 1 for message in asked)
 
 
-def test_a_drafter_that_floods_is_cut_off_and_nobody_else():
+def test_only_the_flooding_drafter_is_dropped():
     cluster = Cluster(leader=LeaderConfig(useless_messages=5))
     cluster.target()
     cluster.drafter("good", 0.9, number=1)
@@ -349,7 +349,7 @@ def test_a_slow_drafter_is_not_waited_for():
     assert cluster.world.now < 1.5 * alone_time + 2.0
 
 
-def test_when_all_is_over_nobody_holds_a_session():
+def test_no_session_state_leaks():
     cluster = Cluster()
     leader = cluster.target()
     drafter = cluster.drafter("drafter", 0.8)

@@ -46,7 +46,7 @@ def test_costs_are_those_of_a_log_softmax() -> None:
             assert [-cost * math.log(2) / 4096 for _, cost in likeliest] == pytest.approx(exact[order[:20]], abs=1e-4)
 
 
-def test_what_is_masked_out_ranks_last() -> None:
+def test_masked_tokens_rank_last() -> None:
     row = np.array([-np.inf, 1, 1, -np.inf], np.float32)
     assert logprob_of(row, 3, 4) == (65 << 12, ((1, 4096), (2, 4096), (0, 65 << 12), (3, 65 << 12)))
     assert logprob_of(row, 1, 0) == (4096, ())
@@ -54,7 +54,7 @@ def test_what_is_masked_out_ranks_last() -> None:
 
 @pytest.mark.parametrize("agreements", [(), (0.9, 0.5)])
 @pytest.mark.parametrize("count", [0, 3, 20])
-def test_each_token_has_its_own_whoever_drafted(agreements: tuple[float, ...], count: int) -> None:
+def test_every_token_has_logprobs_with_any_drafter(agreements: tuple[float, ...], count: int) -> None:
     cluster = Cluster()
     cluster.target()
     for number, agreement in enumerate(agreements, start=1):
@@ -67,7 +67,7 @@ def test_each_token_has_its_own_whoever_drafted(agreements: tuple[float, ...], c
         assert cluster.logprobs[session] == by_the_row(terms, count)
 
 
-def test_a_verifier_that_takes_over_goes_on_with_them() -> None:
+def test_logprobs_survive_failover() -> None:
     cluster = Cluster()
     apart(cluster, "one", "two")
     terms = contract(max_tokens=60, temperature=1.0)
@@ -104,7 +104,7 @@ def test_no_text_is_forced_where_each_token_needs_a_row(monkeypatch: pytest.Monk
         (OLD | {19}, {"commit": CommitProfile.QUORUM}, ErrorCode.COMMIT_PROFILE_UNSUPPORTED, "solo"),
     ],
 )
-def test_who_cannot_have_them_is_told(
+def test_unavailable_logprobs_are_reported(
     features: frozenset[int], terms: dict[str, Any], code: ErrorCode, words: str
 ) -> None:
     cluster = Cluster()

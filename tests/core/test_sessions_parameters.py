@@ -76,7 +76,7 @@ PENALTIES = parameters_from_floats(frequency=0.5, presence=2.0, repetition=1.3, 
 
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
 @pytest.mark.parametrize("asked", [constrained(LINES), PENALTIES], ids=["grammar", "penalties"])
-def test_drafters_know_what_the_target_can_choose(asked: Parameters, temperature: float) -> None:
+def test_drafters_apply_target_constraints(asked: Parameters, temperature: float) -> None:
     """A drafter that matches the target has all its drafts accepted."""
     cluster = Cluster()
     cluster.target()
@@ -107,7 +107,7 @@ def eight(monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 @pytest.mark.parametrize("drafted", [False, True])
-def test_the_verifier_says_what_the_grammar_leaves_no_choice_about(drafted: bool, eight: str) -> None:
+def test_verifier_emits_grammar_forced_tokens(drafted: bool, eight: str) -> None:
     cluster = Cluster()
     apart(cluster, "target", options=eight)
     if drafted:
@@ -146,7 +146,7 @@ def test_long_forced_text_ends_where_the_verdict_is_full(eight: str) -> None:
         (Parameters(bias_tokens=(512,), bias_values=(0,)), (0,), ErrorCode.CONTRACT_INVALID, "vocabulary has 512"),
     ],
 )
-def test_the_client_is_told_what_is_wrong_by_the_first_who_knows(
+def test_first_node_to_detect_an_error_reports_it(
     asked: Parameters, stop: tuple[int, ...], code: ErrorCode, words: str
 ) -> None:
     cluster = Cluster()

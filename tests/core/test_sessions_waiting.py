@@ -64,7 +64,7 @@ def prompt(length: int, salt: int = 0) -> tuple[int, ...]:
     return tuple((i * 7 + salt) % 500 for i in range(length))
 
 
-def test_sessions_beyond_the_cache_wait_their_turn_and_hear_their_place() -> None:
+def test_queued_sessions_get_their_position() -> None:
     town = Town()
     town.target(positions=1000, max_waiting=16, max_nodes=15)
     held = town.slow_down("target", 0.001)
@@ -83,7 +83,7 @@ def test_sessions_beyond_the_cache_wait_their_turn_and_hear_their_place() -> Non
     assert verifier.counters.prefills <= 8 * (200 // 64 + 1)
 
 
-def test_who_waits_goes_to_another_verifier_that_has_room() -> None:
+def test_queued_session_moves_to_a_free_verifier() -> None:
     town = Town()
     town.leader_node()
     for name in ("one", "two"):
@@ -107,7 +107,7 @@ def test_who_waits_goes_to_another_verifier_that_has_room() -> None:
         town.check(session, each)
 
 
-def test_streams_that_grow_beyond_what_was_expected_wait_again_and_come_out_right() -> None:
+def test_growing_streams_requeue_and_stay_correct() -> None:
     """Short streams taught the verifier to expect short ones; then six long ones come, and three of them fit."""
     town = Town()
     town.target(positions=1000, max_waiting=16, max_nodes=15)
@@ -156,7 +156,7 @@ def test_a_leader_of_an_earlier_version_is_refused_rather_than_left_in_silence()
     assert isinstance(refused, Failed) and refused.code == ErrorCode.OVERLOADED
 
 
-def test_a_session_that_waits_for_room_may_not_ask_yet() -> None:
+def test_verify_before_admission_is_rejected() -> None:
     town = Town()
     town.target(max_sessions=1, max_waiting=8)
     town.open(contract(max_tokens=600))
@@ -185,7 +185,7 @@ def test_an_error_names_the_true_cause() -> None:
     assert isinstance(failed, Failed) and "no answer within 5 s" in failed.text
 
 
-def test_of_a_crowd_most_are_refused_at_once_each_with_a_time_of_its_own() -> None:
+def test_overload_is_rejected_with_staggered_retry_times() -> None:
     town = Town()
     town.target(max_sessions=4, max_waiting=8)
     terms = contract(max_tokens=40)
@@ -201,7 +201,7 @@ def test_of_a_crowd_most_are_refused_at_once_each_with_a_time_of_its_own() -> No
     assert sum(not isinstance(town.ends[session], Failed) for session in crowd) == 12
 
 
-def test_who_waited_too_long_is_refused() -> None:
+def test_queue_timeout_rejects_the_session() -> None:
     town = Town()
     town.target(max_sessions=1, max_waiting=8, max_wait=3.0)
     long, short = contract(max_tokens=400), contract(max_tokens=5)
@@ -212,7 +212,7 @@ def test_who_waited_too_long_is_refused() -> None:
     assert isinstance(refused, Failed) and refused.code == ErrorCode.OVERLOADED and refused.retry
 
 
-def test_a_leader_that_is_full_says_when_to_come_back() -> None:
+def test_full_leader_sends_a_retry_time() -> None:
     town = Town(leader=LeaderConfig(max_sessions=2))
     town.target()
     terms = contract(max_tokens=20)
@@ -243,7 +243,7 @@ def test_a_drafter_takes_no_more_than_its_cache_holds_and_lets_the_latest_go() -
     assert stats[0].rounds < stats[-1].rounds, "the first keeps its drafter to the end"
 
 
-def test_the_next_question_of_a_chat_goes_on_from_the_last() -> None:
+def test_next_turn_reuses_the_cache() -> None:
     """A prompt that extends the previous conversation reuses its cache. Another client's prompt does not."""
     town = Town()
     town.target(keeps=True, positions=4000, max_waiting=8)
@@ -266,7 +266,7 @@ def test_the_next_question_of_a_chat_goes_on_from_the_last() -> None:
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_an_answer_that_is_broken_off_leaves_what_was_read(fails: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancelled_response_keeps_its_prefix_cached(fails: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The user cancels a long response, usually during a forward pass, and sends another prompt."""
     town = Town()
     town.target(keeps=True, positions=4000, max_waiting=8)
@@ -305,7 +305,7 @@ def test_an_answer_that_is_broken_off_leaves_what_was_read(fails: bool, monkeypa
     assert verifier.memory.reused >= len(said) - 8 and town.world.now - begun < 2.0
 
 
-def test_what_sessions_begin_with_together_is_read_once() -> None:
+def test_shared_prefix_is_prefilled_once() -> None:
     """Eight questions under one system prompt of 600 tokens, at the same time."""
     town = Town()
     town.target(keeps=True, shares=True, positions=9000, max_waiting=8)
@@ -320,7 +320,7 @@ def test_what_sessions_begin_with_together_is_read_once() -> None:
     assert verifier.memory.reused == 7 * 600 and verifier.counters.prefills < 2 * 600 // 64
 
 
-def test_a_short_beginning_is_shared_and_the_chat_that_had_it_goes_on() -> None:
+def test_short_prefix_is_shared_without_evicting_its_chat() -> None:
     """Most chats begin with the same system prompt of some thirty tokens."""
     town = Town()
     town.target(keeps=True, shares=True, positions=9000, max_waiting=8)
@@ -359,7 +359,7 @@ def test_common_prefix(one: list[int], other: list[int], shared: int) -> None:
     assert common(tuple(one), tuple(other)) == expected
 
 
-def test_room_is_for_those_who_run() -> None:
+def test_prefix_cache_shrinks_for_running_sessions() -> None:
     cache = PrefixCache()
     for number in range(3):
         assert cache.keep((1, number), b"d", tuple(range(100)), float(number))

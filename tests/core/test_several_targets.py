@@ -56,7 +56,7 @@ def test_one_speaks_for_all_of_their_load_and_their_leaving() -> None:
     assert any(isinstance(each, Refuse) for each in assign(role, 1, "two"))
 
 
-def test_a_target_that_is_unloaded_ends_its_sessions_and_hears_no_more() -> None:
+def test_unloaded_target_ends_sessions_and_gets_no_events() -> None:
     role, _ = both()
     (job,) = (each for each in assign(role, 1, "two") if isinstance(each, Compute))
     shown, refusal = role.remove(2)

@@ -77,7 +77,7 @@ def test_clients_learn_how_much_of_their_prompts_was_kept_shared_or_fetched() ->
 
 
 @pytest.mark.parametrize("kept", [1024, 1530])
-def test_what_a_model_reads_again_does_not_count_as_cached(kept: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recomputed_tokens_do_not_count_as_cached(kept: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """A recurrent model resumes from its last checkpoint, which may precede the point where two prompts diverge."""
     share = Tm1Target.share
     monkeypatch.setattr(Tm1Target, "share", lambda target, key, source, length: share(target, key, source, kept))
@@ -114,7 +114,7 @@ def test_the_next_question_goes_where_the_chat_was() -> None:
     assert here.verifier("two").memory.reused >= len(text) - 41 and here.verifier("one").memory.reused == 0
 
 
-def test_little_in_common_with_a_neighbour_does_not_stand_in_the_way() -> None:
+def test_short_local_prefix_does_not_block_a_transfer() -> None:
     """A session that waits for another to prefill 128 shared tokens still fetches the other 1,408."""
     here, sessions = StateTown("one", "two", **ROOM), []
     greeting = (*SYSTEM[:128], *[499 - token for token in SYSTEM])
@@ -136,7 +136,7 @@ notes = st.lists(st.tuples(st.sampled_from([b"m", b"n"]), st.sampled_from([b"d",
 
 
 @given(notes, texts)
-def test_what_nodes_hold_is_what_they_have_in_common_with_a_text(
+def test_index_reports_common_prefix_lengths(
     noted: list[tuple[bytes, bytes, tuple[int, ...]]], text: tuple[int, ...]
 ) -> None:
     known, expected = SharedPrefixes(), dict[bytes, int]()
@@ -148,7 +148,7 @@ def test_what_nodes_hold_is_what_they_have_in_common_with_a_text(
     assert known.held(b"d", text, 1.0) == {node: length for node, length in expected.items() if length}
 
 
-def test_what_nobody_uses_is_forgotten_and_the_rest_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_index_expires_entries_and_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     known = SharedPrefixes()
     known.note(b"n", b"d", SYSTEM, 0.0)
     known.note(b"m", b"d", SYSTEM[:640], 300.0)
@@ -199,7 +199,7 @@ def _asked(verifier: Verifier, names: tuple[bytes, ...], link: int) -> list[bool
 
 @given(texts, texts, st.sampled_from([None, b"d" * 32]), st.sampled_from([b"d" * 32, b"e" * 32]))
 @settings(deadline=None)
-def test_a_verifier_gives_what_the_domain_can_name_and_nothing_else(
+def test_verifier_exports_only_blocks_of_the_domain(
     theirs: tuple[int, ...], text: tuple[int, ...], domain: bytes | None, other: bytes
 ) -> None:
     """Naming a private suffix requires its tokens, and a session without a domain shares nothing."""

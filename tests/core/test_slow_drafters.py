@@ -63,19 +63,19 @@ def begin(home: Home, guest: str | None, **more: int) -> bytes:
         (CARD, TAB, 0.1, 0.995),
     ],
 )
-def test_the_first_answer_with_a_phone(target: Device, phone: Device, rtt: float, least: float) -> None:
+def test_first_response_with_a_phone(target: Device, phone: Device, rtt: float, least: float) -> None:
     assert first_answers(target, phone, rtt, homes=3) > least
 
 
 @pytest.mark.parametrize("guest", [True, False])
 @pytest.mark.parametrize("one_core", [True, False])
-def test_a_far_drafter_does_not_put_the_servers_own_to_rest(one_core: bool, guest: bool) -> None:
+def test_distant_drafter_does_not_pause_the_local_one(one_core: bool, guest: bool) -> None:
     without = Home(LARGE, NATIVE, one_core=one_core).ask(200)
     assert without / Home(LARGE, NATIVE, one_core=one_core).join("far", TAB, 0.1, guest).ask(200, "far") > 0.98
 
 
 @pytest.mark.parametrize("remote", [NATIVE, SLOW_TAB])
-def test_of_two_that_guess_alike_the_servers_own_rests_unless_it_is_faster(remote: Device) -> None:
+def test_redundant_local_drafter_is_paused_unless_faster(remote: Device) -> None:
     home = Home(LARGE_QUICK, NATIVE, one_core=True).join("near", remote, guest=False)
     home.ask(130)
     resting = [link for link, each in home.leader.links.items() if each.worth and each.worth.resting]
@@ -90,7 +90,7 @@ def test_the_servers_own_drafter_stands_in_while_the_phone_reads_a_long_prompt()
 
 
 @pytest.mark.parametrize("guest", [True, False])
-def test_a_useless_drafter_rests_alone(guest: bool) -> None:
+def test_only_the_useless_drafter_is_paused(guest: bool) -> None:
     """Its backoff does not affect the next user's drafter, which was connected throughout."""
     home = Home(LARGE).join("good", TAB, guest=guest).join("bad", USELESS)
     home.ask(30, "good", drafters=1)
@@ -103,7 +103,7 @@ def test_a_useless_drafter_rests_alone(guest: bool) -> None:
 
 
 @pytest.mark.slow
-def test_a_short_later_answer_with_a_phone_is_no_slower_than_in_0_4_0() -> None:
+def test_short_later_response_with_a_phone_is_no_slower_than_0_4_0() -> None:
     """The speedup of a 40-token response varies from 1.45 to over 2. Version 0.4.0 averages 1.86 on these 24."""
     speedups = []
     for number in range(24):
@@ -123,7 +123,7 @@ def test_unlocking_a_phone_begins_no_new_trial() -> None:
     assert [attach.credit for attach in sent(home, "phone", Attach)] == [48, 0]
 
 
-def test_a_guest_takes_nothing_from_somebody_who_asks_at_the_same_time() -> None:
+def test_guest_does_not_slow_concurrent_users() -> None:
     def other_person(home: Home) -> float:
         session = home.open(40)
         home.open(200, "phone")
@@ -142,7 +142,7 @@ def test_two_guests_draft_at_the_same_time() -> None:
 
 
 @pytest.mark.parametrize("late", [True, False])
-def test_a_guest_gets_a_seat_of_its_own_session_where_members_fill_them(late: bool) -> None:
+def test_guest_attaches_to_its_own_full_session(late: bool) -> None:
     home = Home(LARGE).join("one", NATIVE, guest=False).join("two", NATIVE, guest=False)
     if not late:
         home.join("phone", TAB)
@@ -178,7 +178,7 @@ def test_no_block_of_another_session_names_a_guest() -> None:
     assert named == {_testing.node_id(SERVER)}
 
 
-def test_a_guest_is_nothing_but_a_drafter_whatever_it_says() -> None:
+def test_guest_is_limited_to_the_drafter_role() -> None:
     home = Home(LARGE).join("phone", TAB)
     server, phone = home.world.nodes[SERVER], home.world.nodes["phone"].machine
     phone.hello = replace(phone.hello, roles=tuple(sorted(map(int, Role))), models=server.machine.hello.models)
@@ -204,7 +204,7 @@ def test_totals_keep_members_and_the_last_guests(monkeypatch: pytest.MonkeyPatch
     assert set(home.leader.totals.drafters) == set(map(_testing.node_id, (SERVER, "b", "c")))
 
 
-def test_a_drafter_reads_a_long_prompt_that_follows_a_very_short_answer() -> None:
+def test_drafter_prefills_a_long_prompt_after_a_short_response() -> None:
     home = Home(LARGE).join("native", NATIVE, guest=False)
     home.ask(8)
     assert home.ask(40, prompt=4000) < 0.8 * LARGE.step

@@ -45,7 +45,7 @@ def test_names_and_digest_of_the_example() -> None:
     assert digest == "0bb52d6d620fb432fc7271ebeef80fd2a748d578fe41ba19bf66ce561b8352de"
 
 
-def test_names_tell_apart_whatever_changes_the_state() -> None:
+def test_block_names_cover_all_state_inputs() -> None:
     form, tokens, scope = Form(PROFILE, TM1_LAYOUT, 4096), tuple(range(200)), bytes(32)
     first, second, third = block_names(form, scope, tokens)
     others = {
@@ -155,7 +155,7 @@ def test_right_blocks_or_none(data: st.DataObject) -> None:
     assert run == tuple(content(pair.names[number], size) for number in range(len(run)))
 
 
-def test_blocks_are_put_behind_what_is_computed() -> None:
+def test_blocks_are_appended_after_computed_positions() -> None:
     gathered = KvReceiver(tuple(bytes([n]) * 32 for n in range(6)), 10, most=6, front=1)
     gathered.blocks = {5: b"5", 4: b"4", 2: b"2"}
     assert gathered.meet(1) == () and gathered.meet(2) == (b"2",)
@@ -163,7 +163,7 @@ def test_blocks_are_put_behind_what_is_computed() -> None:
     assert gathered.meet(4) == (b"4", b"5") and gathered.next() is None
 
 
-def test_another_holder_is_asked_for_what_has_not_come() -> None:
+def test_missing_blocks_come_from_another_source() -> None:
     gathered = KvReceiver(tuple(bytes([n]) * 32 for n in range(6)), 10, most=6, front=1)
     first = gathered.next()
     assert first is not None and first.numbers == (5, 4, 3, 2, 1) and gathered.next() is None
@@ -193,7 +193,7 @@ def portion() -> FetchState:
     ],
     ids=["gap", "overlap", "digest", "surplus", "after the end"],
 )
-def test_what_a_taker_refuses(parts: list[tuple[int, bytes]], clause: str) -> None:
+def test_receiver_rejects_invalid_transfers(parts: list[tuple[int, bytes]], clause: str) -> None:
     taking = portion()
     with pytest.raises(PeerError) as caught:
         for offset, data in parts:

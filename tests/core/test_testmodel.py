@@ -57,7 +57,7 @@ def test_the_dense_row_is_the_sparse_one(model, context):
 
 
 @pytest.mark.parametrize("agreement", [0, 16384, 52429, 65536])
-def test_a_drafter_agrees_as_often_as_its_name_says(agreement):
+def test_drafter_agreement_matches_its_name(agreement):
     drafter = tm.TestModel.parse(f"tm-1:v=4096,s=7,a={agreement},d=3")
     n = 4000
     hits = sum(drafter.candidates(c) == drafter.target.candidates(c) for c in contexts(n))
@@ -76,7 +76,7 @@ def test_drafters_err_independently():
     assert abs(both - n / 4) < 4 * (n * 3 / 16) ** 0.5
 
 
-def test_the_end_of_stream_comes_as_often_as_the_name_says():
+def test_end_of_stream_rate_matches_the_name():
     model = tm.TestModel.parse("tm-1:s=7,e=2048")
     n = 8000
     ends = sum(model.candidates(c)[1][0] == tm.EOS for c in contexts(n))
@@ -117,7 +117,7 @@ def test_candidate_places_are_spread_over_the_vocabulary():
         ("tm-1:a=70000", "must be in 0..65536"),
     ],
 )
-def test_bad_names_say_what_is_wrong(name, why):
+def test_invalid_names_get_clear_errors(name, why):
     with pytest.raises(tm.ModelNameError, match=why):
         tm.TestModel.parse(name)
 

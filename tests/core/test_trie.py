@@ -78,7 +78,7 @@ def test_a_drafter_may_extend_what_another_one_drafted():
     assert set(paths(t)) == {(1,), (1, 2), (1, 5)}
 
 
-def test_a_commit_keeps_what_hangs_below_and_counts_the_rest():
+def test_commit_keeps_the_subtree_and_counts_pruned_nodes():
     t = trie()
     t.graft(*name(), [1, 2, 3, 4], None, "a")
     t.graft(*name(), [1, 8, 2, 7, 3], [0, 1, 1, 3, 3], "b")
@@ -105,7 +105,7 @@ def test_a_token_that_the_target_made_itself_came_late():
     balance(t)
 
 
-def test_a_graft_says_which_nodes_hold_its_tokens():
+def test_graft_returns_the_nodes_of_its_tokens():
     t = trie(max_nodes=3, max_ahead=3)
     assert t.graft(*name(), [1, 2], None, "a").nodes == (1, 2)
     t.commit([1])
@@ -128,7 +128,7 @@ def test_a_late_proposal_still_serves_beyond_the_root():
     balance(t)
 
 
-def test_what_is_older_than_the_history_is_stale():
+def test_proposal_older_than_history_is_stale():
     t = trie(history=2)
     t.commit([1, 2, 3])
     assert causes(t.graft(*name(), [1, 2, 3, 4], None, "a").waste) == {"stale": 4}
@@ -356,7 +356,7 @@ def test_without_pressure_it_is_a_set_of_paths(steps):
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(st.lists(STEP, max_size=20), st.integers(1, 8), st.integers(1, 5), st.integers(0, 4), st.integers(0, 3))
 @example([("graft", (2,), [(2, 0, 0)], "c", 0), ("graft", (), [(0, 0, 0), (2, 0, 255)], "c", 0)], 2, 1, 0, 1)
-def test_under_pressure_the_books_balance_and_the_bounds_hold(steps, nodes, ahead, history, parked):
+def test_accounting_and_bounds_hold_under_pressure(steps, nodes, ahead, history, parked):
     t = trie(max_nodes=nodes, max_ahead=ahead, history=history, max_parked=parked)
     play(t, steps)
     t.close()

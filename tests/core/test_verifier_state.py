@@ -78,7 +78,7 @@ RELEASED_IN_PREFILL = [("assign", 2), ("compute", 0), ("compute", 0), ("release"
 @example([*RELEASED_IN_PREFILL, ("assign", 0), ("assign", 0)], 300)
 @example([*RELEASED_IN_PREFILL, ("assign", 5), ("release", 0), ("assign", 3), ("assign", 3)], 300)
 @settings(max_examples=200, deadline=None)
-def test_nothing_is_held_that_nobody_knows_of(steps: list[tuple[str, int]], positions: int) -> None:
+def test_model_holds_no_untracked_state(steps: list[tuple[str, int]], positions: int) -> None:
     bench, live, channel = Bench(positions), {}, 0
     for what, number in steps:
         match what:

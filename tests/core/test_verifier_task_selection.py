@@ -43,7 +43,7 @@ class Verifier:
         return found
 
 
-def test_requests_are_scored_together_beside_a_piece_of_a_prefix() -> None:
+def test_requests_are_batched_with_a_prefill_chunk() -> None:
     one, two, new, newer = session(1, 99, True), session(3, 99, True), session(5, 0), session(7, 0)
     verifier = Verifier(one, two, new, newer)
     assert verifier.next() == Task([one, two], prefill=new)
@@ -55,7 +55,7 @@ def test_a_request_with_much_of_its_prefix_missing_is_read_first() -> None:
     assert Verifier(asks).next() == Task([], prefill=asks)
 
 
-def test_nobody_reads_what_another_one_reads_for_both() -> None:
+def test_shared_prefill_is_not_duplicated() -> None:
     reads, waits = session(1, 0), session(3, 0)
     assert Verifier(reads, waits).next(waiting={waits.key}, last=reads.key) == Task([], prefill=reads)
     assert Verifier(waits).next(waiting={waits.key}) is None
@@ -74,7 +74,7 @@ def test_followers_come_last_but_not_never() -> None:
     assert verifier.next(now=10.0 + QUIET) == Task(prefill=follows, follower=follower)
 
 
-def test_what_a_follower_is_told_is_judged_once_the_prefix_before_it_is_read() -> None:
+def test_follower_checks_tokens_after_prefill() -> None:
     follows = session(3, 20)
     verifier = Verifier(follows=(follows,))
     (follower,) = verifier.followers.all.values()

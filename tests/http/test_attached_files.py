@@ -36,7 +36,7 @@ def test_a_text_is_the_same_however_it_was_saved(encoding: str) -> None:
         (b"\xef\xbb\xbf\r\n", "empty"),
     ],
 )
-def test_what_cannot_be_read_is_refused_with_the_reason(data: bytes, why: str) -> None:
+def test_unreadable_file_is_rejected_with_a_reason(data: bytes, why: str) -> None:
     with pytest.raises(ApiError, match=why):
         text_of_file(data)
 

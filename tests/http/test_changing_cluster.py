@@ -80,7 +80,7 @@ async def test_models_are_listed_and_looked_at_without_being_loaded(
 
 
 @in_trio
-async def test_who_waits_for_a_model_holds_up_nobody_and_can_hang_up(
+async def test_waiting_for_a_model_is_nonblocking_and_cancellable(
     town: Town, waiting: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_generation, "HUGE_BYTES", 0)

@@ -38,7 +38,7 @@ def test_the_current_turn_stays_whole_if_it_fits(earlier, current):
         assert count_tokens(kept) <= max(LIMIT, count_tokens(system + current))
 
 
-def test_a_document_and_its_question_may_take_the_room_of_the_response():
+def test_current_turn_may_use_the_response_budget():
     turn = [message("user", 320), message("user", 9)]
     assert truncate([message("user", 9), message("assistant", 9), *turn], count_tokens, LIMIT, LIMIT, CONTEXT) == turn
 

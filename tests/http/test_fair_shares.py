@@ -65,7 +65,7 @@ async def test_a_full_api_serves_probes_the_owner_and_another_address(config):
 
 @two_addresses
 @in_trio
-async def test_a_stranger_evicts_only_its_own_requests_at_the_guests_port(config):
+async def test_anonymous_caller_evicts_only_its_own_requests(config):
     async with house(config) as home:
         body = b'{"ticket": "%b"}' % (await home.ticket()).encode()
         dial, path = partial(connect, home, home.node.address), "/dsdp/guest/enter"
@@ -123,7 +123,7 @@ def test_bodies_stay_within_the_budget_and_all_get_their_turn(bursts):
 
 @pytest.mark.parametrize("length", [[], [(b"content-length", b"1")]])
 @in_trio
-async def test_a_chunked_body_needs_room_too(monkeypatch, length):
+async def test_chunked_body_counts_against_the_budget(monkeypatch, length):
     monkeypatch.setattr(_body_budget, "WAIT_TIMEOUT_S", 0)
     monkeypatch.setitem(BUDGET_BYTES, "client", MAX_BODY)
 

@@ -143,7 +143,7 @@ async def test_a_tab_stays_away_while_it_is_too_slow(
 
 @pytest.mark.slow
 @in_trio
-async def test_pieces_of_other_models_go_and_damaged_ones_are_replaced(
+async def test_stale_chunks_are_removed_and_damaged_ones_replaced(
     tmp_path: Path, chromium: Browser, target_ms: list[float]
 ) -> None:
     async with visit(tmp_path, chromium) as here:

@@ -205,7 +205,7 @@ async def test_invisible_characters_make_no_name(tmp_path: Path, blank: str) -> 
 
 
 @in_trio
-async def test_who_is_put_out_loses_link_answer_and_page_at_once(town: Town) -> None:
+async def test_removed_guest_loses_all_access_immediately(town: Town) -> None:
     config = town.config(*ROLES)
     async with house(config) as home:
         key, other = await home.key(), await home.key()
@@ -240,7 +240,7 @@ async def test_who_is_put_out_loses_link_answer_and_page_at_once(town: Town) -> 
     ],
 )
 @in_trio
-async def test_where_the_code_leads(town: Town, advertised: tuple[str, ...], roles: Any, wanted: str) -> None:
+async def test_qr_code_address(town: Town, advertised: tuple[str, ...], roles: Any, wanted: str) -> None:
     async with house(town.config(*roles, advertised=advertised), public_url=None) as home:
         said = (await (await home.owner()).post("/dsdp/guests")).json()
         assert (said.get("address") or said["error"]["code"]).startswith(wanted)
@@ -330,9 +330,7 @@ async def test_a_guest_reaches_the_chat_and_nothing_else(town: Town, monkeypatch
 
 
 @in_trio
-async def test_a_guest_is_attached_to_its_own_questions_and_shares_computed_text_with_nobody(
-    town: Town, model: str
-) -> None:
+async def test_guest_drafts_only_its_own_requests_and_shares_no_cache(town: Town, model: str) -> None:
     async with house(town.config(*ROLES, target=model)) as home:
         key, text = await home.key(), "the same long question " * 4
         tab, phone, owner = await home.link(key, target=model), await home.client(key), await home.owner()

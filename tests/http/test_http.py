@@ -77,7 +77,7 @@ def said(max_tokens: int, temperature: float = 0.0, seed: int = 0, messages: Any
 
 
 @in_trio
-async def test_a_chat_says_what_the_target_alone_says(town: Town) -> None:
+async def test_chat_matches_the_target_alone(town: Town) -> None:
     async with served(town) as (_, side), client_of(side) as client:
         answer = await client.chat.completions.create(
             model=TARGET, messages=MESSAGES, max_tokens=30, temperature=0.8, seed=5
@@ -163,7 +163,7 @@ async def test_a_stop_string_ends_text_and_session_wherever_tokens_begin(town: T
 
 
 @in_trio
-async def test_a_plain_completion_goes_on_from_text_or_ids(town: Town) -> None:
+async def test_completion_accepts_text_or_token_ids(town: Town) -> None:
     vocabulary = Vocabulary(TARGET)
     ids = vocabulary.encode(Prompt("one two", raw=True))
     contract = make_contract(
@@ -184,7 +184,7 @@ async def test_a_plain_completion_goes_on_from_text_or_ids(town: Town) -> None:
 
 
 @in_trio
-async def test_who_hangs_up_frees_the_session(town: Town) -> None:
+async def test_disconnect_frees_the_session(town: Town) -> None:
     async with served(town) as (node, side), client_of(side) as client:
         brake = Brake(node)
         for stream in (True, False):
@@ -225,7 +225,7 @@ async def test_many_at_once_do_not_mix(town: Town) -> None:
 
 
 @in_trio
-async def test_a_quorum_answer_goes_on_when_its_leader_leaves(tmp_path: Path) -> None:
+async def test_quorum_response_survives_its_leader(tmp_path: Path) -> None:
     async with three(tmp_path) as here:
         brakes = [Brake(node, wait_for_drafts=False) for node in here.nodes]
         side = await side_of(here.client)
@@ -278,7 +278,7 @@ async def test_refusals_reach_the_client_as_its_own_errors(town: Town) -> None:
 
 
 @in_trio
-async def test_a_lost_cluster_is_told_before_and_in_the_middle_of_a_stream(town: Town) -> None:
+async def test_cluster_loss_is_reported_before_and_during_a_stream(town: Town) -> None:
     async with trio.open_nursery() as nursery:
         leader = await Guest.arrive(nursery, town.config(Role.LEADER, Role.VERIFIER))
         config = town.config(Role.CLIENT, host=None, peers=(str(leader.node.address),))
@@ -321,7 +321,7 @@ def fetch(url: str) -> str:
 
 
 @in_trio
-async def test_the_metrics_are_what_prometheus_reads_and_add_up(town: Town) -> None:
+async def test_metrics_parse_and_are_consistent(town: Town) -> None:
     async with served(town) as (node, side), client_of(side) as client:
         Brake(node)
         config = town.config(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
@@ -405,7 +405,7 @@ HEAD = b"POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100
 
 
 @in_trio
-async def test_a_client_that_stops_in_mid_sentence_holds_nobody_up(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_client_blocks_no_others(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_asgi, "BODY_SECONDS", 0.2)
     async with served(town) as (_, side), await dial(side) as halting, client_of(side) as client:
         await halting.send_all(HEAD)
@@ -463,7 +463,7 @@ async def test_a_body_has_a_limit(town: Town, monkeypatch: pytest.MonkeyPatch) -
 
 
 @in_trio
-async def test_where_it_cannot_listen_it_says_so(town: Town) -> None:
+async def test_listen_failure_is_reported(town: Town) -> None:
     async with served(town) as (node, side):
         port = int(side.address.rpartition(":")[2])
         with pytest.raises(ConfigError, match=r"cannot serve HTTP at 127.0.0.1 port \d+"):

@@ -35,7 +35,7 @@ def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
 
 
 @in_trio
-async def test_each_client_hears_of_a_cluster_that_is_lost_in_mid_answer(town: Town) -> None:
+async def test_every_client_sees_cluster_loss_mid_response(town: Town) -> None:
     async with trio.open_nursery() as nursery:
         leader = await Guest.arrive(nursery, town.config(Role.LEADER, Role.VERIFIER))
         config = town.config(Role.CLIENT, host=None, peers=(str(leader.node.address),))
@@ -79,7 +79,7 @@ async def silence() -> AsyncIterator[Item]:
 
 
 @in_trio
-async def test_a_long_silence_is_filled_with_what_clients_skip(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silence_is_filled_with_keepalives(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
     silent = itertools.cycle([True, False])
     monkeypatch.setattr(ResponseStream, "__aiter__", lambda answer: silence() if next(silent) else answer)
     monkeypatch.setattr(_generation, "QUIET_SECONDS", 0.001)
@@ -132,7 +132,7 @@ THOUGHT = ["<think>", "Say ", "rain.", "</think>", "\n\n\n", "It ", "rains."]
 
 
 @in_trio
-async def test_thoughts_come_apart_from_the_text(town: Town, tmp_path: Path) -> None:
+async def test_reasoning_is_separate_from_text(town: Town, tmp_path: Path) -> None:
     """Reasoning is sent back with the conversation, for templates that use it."""
     shown = "{% for m in messages %}{{ m.reasoning_content }}</think>{{ m.content }}{% endfor %}{{ '\n' }}"
     model = write_parrot(tmp_path / "thinker", THOUGHT, shown)

@@ -80,7 +80,7 @@ def texts(page: Browser, selector: str) -> list[str]:
     return page.js(f"[...document.querySelectorAll({selector!r})].map((item) => item.textContent)")
 
 
-def test_an_answer_is_read_as_markdown(page: Browser) -> None:
+def test_response_renders_as_markdown(page: Browser) -> None:
     ask(page)
     assert texts(page, ".text ol > li") == ["sorted gives a new list", "sort does not"]
     assert texts(page, ".text :is(th, td)") == ["way", "new", "sorted", "yes"]
@@ -108,7 +108,7 @@ def built(page: Browser, units: object) -> str:
     }})()""")
 
 
-def test_a_link_shows_its_host_and_nothing_breaks_an_answer(page: Browser) -> None:
+def test_links_show_their_host_and_rendering_never_fails(page: Browser) -> None:
     for text, shown, links in (
         ("[your server](http://localhost:PORT/docs) next", "your server (http://localhost:PORT/docs) next", 0),
         ("<http://[host]/> [a](https://) [b](/docs 'c')", "http://[host]/ a (https://) b (/docs c)", 0),
@@ -190,7 +190,7 @@ def test_a_chat_and_settings_survive_a_reload(page: Browser, side: HttpSide) -> 
     assert texts(page, ".text") == []
 
 
-def test_a_question_and_an_answer_have_branches(page: Browser) -> None:
+def test_messages_can_branch(page: Browser) -> None:
     ask(page)
     click(page, ".answer", "Regenerate")
     page.until(ENDED)
@@ -219,7 +219,7 @@ def test_reasoning_settings_are_sent(page: Browser) -> None:
         assert (request.variables.get("enable_thinking"), request.reasoning_budget) == expected
 
 
-def test_a_cut_answer_goes_on(page: Browser) -> None:
+def test_truncated_response_can_continue(page: Browser) -> None:
     page.type("#longest", "6")
     ask(page)
     assert texts(page, ".code-keyword") == ["def"] and "Max tokens reached" in texts(page, ".answer footer")[0]
@@ -230,7 +230,7 @@ def test_a_cut_answer_goes_on(page: Browser) -> None:
     assert texts(page, ".text a") == ["the guide (docs.python.org)", "a cat (example.org)"]
 
 
-def test_a_chat_that_has_outgrown_the_context_goes_on(page: Browser, side: HttpSide) -> None:
+def test_chat_continues_past_the_context_limit(page: Browser, side: HttpSide) -> None:
     def used() -> int:
         return int(texts(page, "#full-text")[0].removesuffix(f" of {ROOM:,} tokens").replace(",", ""))
 
@@ -396,7 +396,7 @@ def opens_whole(page: Browser, chats: list[Any]) -> None:
             assert {**then, "answer": None}.items() <= {**now, "answer": None}.items()
 
 
-def test_what_released_pages_stored_opens_whole(page: Browser, side: HttpSide) -> None:
+def test_chats_stored_by_released_versions_load(page: Browser, side: HttpSide) -> None:
     """Those releases wrote the samples. The second has an unfinished response that no node still has."""
     old, stored, exported = (
         (RELEASED / f"page-{name}.json").read_text("utf-8") for name in ("0.2.0", "0.3.0", "export-0.3.0")
@@ -419,7 +419,7 @@ def test_what_released_pages_stored_opens_whole(page: Browser, side: HttpSide) -
 
 
 @pytest.mark.slow
-def test_what_went_wrong_is_said_and_can_be_tried_again(page: Browser) -> None:
+def test_errors_are_shown_and_can_be_retried(page: Browser) -> None:
     page.js("""window.kept = window.fetch;
         window.fetch = async (path, ...more) => path !== "/dsdp/chat" ? kept(path, ...more)
           : Response.json({ error: { message: "No verifier is connected now." } }, { status: 503 })""")

@@ -84,7 +84,7 @@ def test_requests_one_after_another_and_two_at_once() -> None:
 
 
 @pytest.mark.parametrize("asked", [b"", GET])
-def test_who_asks_nothing_more_is_hung_up_on(asked: bytes) -> None:
+def test_idle_connection_is_closed(asked: bytes) -> None:
     async def client(stream: Any) -> None:
         if asked:
             await stream.send_all(asked)
@@ -100,7 +100,7 @@ def test_who_asks_nothing_more_is_hung_up_on(asked: bytes) -> None:
 
 
 @pytest.mark.parametrize("asked", [b"", GET])
-def test_who_hangs_up_is_gone_at_once(asked: bytes) -> None:
+def test_disconnect_is_detected_immediately(asked: bytes) -> None:
     async def main() -> None:
         here, there = trio.testing.memory_stream_pair()
         async with trio.open_nursery() as nursery:
@@ -153,7 +153,7 @@ def test_a_reader_that_paused_for_too_long_gets_to_an_end() -> None:
     talk(stream_on, client, narrow=True)
 
 
-def test_what_nobody_wants_to_read_does_not_keep_the_answer_from_its_reader() -> None:
+def test_unread_body_does_not_block_the_response() -> None:
     async def client(stream: Any) -> None:
         await stream.send_all(b"POST / HTTP/1.1\r\nHost: h\r\nContent-Length: 100000\r\n\r\n" + bytes(9000))
         status, headers, _ = await answer(stream)
@@ -197,7 +197,7 @@ def test_a_head_has_no_body() -> None:
         (b"POST / HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\nno chunk\r\n", 400),
     ],
 )
-def test_what_is_no_http_of_this_kind(sent: bytes, status: int) -> None:
+def test_malformed_http_is_rejected(sent: bytes, status: int) -> None:
     async def client(stream: Any) -> None:
         await stream.send_all(sent)
         found, _, body = await answer(stream)
@@ -220,7 +220,7 @@ def test_a_bug_in_the_application_ends_its_request_alone(caplog: pytest.LogCaptu
     assert "internal error while" in caplog.text
 
 
-def test_an_answer_that_breaks_off_is_seen_to(caplog: pytest.LogCaptureFixture) -> None:
+def test_aborted_response_has_no_final_chunk(caplog: pytest.LogCaptureFixture) -> None:
     async def broken(scope: Scope, receive: Receive, send: Send) -> None:
         message: Message = {"type": "http.response.start", "status": 200, "headers": []}
         await send(message)

@@ -43,7 +43,7 @@ def log_softmax(row: np.ndarray) -> np.ndarray:
     return wide - math.log(np.exp(wide).sum())
 
 
-def test_they_are_those_of_the_targets_rows(client: openai.OpenAI, model: Path) -> None:
+def test_logprobs_match_target_logits(client: openai.OpenAI, model: Path) -> None:
     name = client.models.list().data[0].id
     ask: Any = {**COMMON, "model": name, "messages": MESSAGES, "logprobs": True, "top_logprobs": 5}
     choice = client.chat.completions.create(**ask).choices[0]
@@ -91,7 +91,7 @@ def test_completions_have_them_too(client: openai.OpenAI) -> None:
     assert both[0].logprobs == found != both[1].logprobs
 
 
-def test_who_keeps_text_keeps_no_logprobs(client: openai.OpenAI) -> None:
+def test_unavailable_logprobs_are_rejected(client: openai.OpenAI) -> None:
     ask: Any = {**COMMON, "model": client.models.list().data[0].id, "messages": MESSAGES, "logprobs": True}
     with pytest.raises(openai.BadRequestError) as caught:
         client.chat.completions.create(**ask, extra_body={"commit": "quorum"})
@@ -109,7 +109,7 @@ def test_who_keeps_text_keeps_no_logprobs(client: openai.OpenAI) -> None:
         ({"n_probs": 0}, None),
     ],
 )
-def test_how_chats_ask(fields: dict[str, Any], count: int | None) -> None:
+def test_chat_logprobs_fields(fields: dict[str, Any], count: int | None) -> None:
     assert read_chat({"messages": MESSAGES, **fields}, logprobs=True).logprobs == count
 
 
@@ -124,13 +124,13 @@ def test_how_chats_ask(fields: dict[str, Any], count: int | None) -> None:
         ({"logprobs": 5}, "logprobs"),
     ],
 )
-def test_what_makes_no_sense_is_named(fields: dict[str, Any], param: str) -> None:
+def test_invalid_logprobs_field_is_named(fields: dict[str, Any], param: str) -> None:
     with pytest.raises(ApiError) as caught:
         read_chat({"messages": MESSAGES, **fields}, logprobs=True)
     assert (caught.value.status, caught.value.param) == (400, param)
 
 
-def test_how_completions_ask() -> None:
+def test_completion_logprobs_fields() -> None:
     for value, count in ((None, None), (False, None), (0, 0), (5, 5)):
         assert read_completion({"prompt": "x", "logprobs": value}, logprobs=True).logprobs == count
     for wrong in (True, 21, -1):

@@ -77,14 +77,14 @@ def end(growing: IncrementalMarkdown, page: list[Unit]) -> list[Unit]:
 
 
 @pytest.mark.parametrize("size", [1, 3, 8, 5000])
-def test_it_ends_as_the_whole_text_reads(size: int) -> None:
+def test_incremental_parse_matches_full_parse(size: int) -> None:
     growing, page = write(TEXT, size)
     before = len(page)
     assert end(growing, page) == units_of(TEXT)
     assert len(page) == before  # only the URL at the end was unknown
 
 
-def test_each_piece_of_text_knows_its_place() -> None:
+def test_text_spans_keep_their_offsets() -> None:
     wide = TEXT.encode("utf-16-le")
 
     def check(tree: object) -> int:
@@ -109,7 +109,7 @@ def test_each_piece_of_text_knows_its_place() -> None:
         ("table", "| 1 | *two* |\n", "| a | b |\n|---|---|\n"),
     ],
 )
-def test_a_word_costs_the_same_at_the_end_of_a_long_answer(name: str, line: str, head: str) -> None:
+def test_cost_per_word_is_independent_of_length(name: str, line: str, head: str) -> None:
     """The update for each chunk has a bounded size, for any kind of content."""
     growing, sizes = IncrementalMarkdown(), []
     growing.push(head)

@@ -43,7 +43,7 @@ def create(client: anthropic.Anthropic, **more: Any) -> anthropic.types.Message:
     return client.messages.create(**ASKED | more)
 
 
-def test_a_whole_answer(client: anthropic.Anthropic) -> None:
+def test_non_streaming_response(client: anthropic.Anthropic) -> None:
     answer = create(client)
     assert [block.to_dict() for block in answer.content] == [{"type": "text", "text": "".join(PIECES)}]
     assert (answer.stop_reason, answer.model, answer.role) == ("end_turn", "parrot", "assistant")
@@ -255,7 +255,7 @@ def test_a_refusal_names_the_field_as_it_was_written(fields: dict[str, Any], par
     assert error.param == param and param in error.text
 
 
-def test_whatever_the_client_can_send_is_known() -> None:
+def test_all_client_fields_are_recognized() -> None:
     """Ignored fields are reported, and none is treated as a typo. This detects fields added by a new client version."""
     known = anthropic.types.beta.message_create_params.MessageCreateParamsBase.__annotations__.keys() - {"thread"}
     samples = {"server_timeout_minutes": 5, "max_tokens": 5, "messages": [HELLO], "stop_sequences": ["x"], "tools": []}

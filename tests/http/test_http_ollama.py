@@ -38,7 +38,7 @@ def client(side: HttpSide) -> ollama.Client:
     return ollama.Client(host=side.address, timeout=60)
 
 
-def test_what_there_is(client: ollama.Client) -> None:
+def test_model_discovery_endpoints(client: ollama.Client) -> None:
     (model,) = client.list().models
     assert model.model == "parrot" and model.modified_at is not None
     shown = client.show("parrot:latest")
@@ -107,7 +107,7 @@ def test_refusals(client: ollama.Client) -> None:
     assert found.value.status_code == 404
 
 
-def test_a_client_that_hangs_up_is_no_bug(side: HttpSide, caplog: pytest.LogCaptureFixture) -> None:
+def test_client_disconnect_is_not_a_server_error(side: HttpSide, caplog: pytest.LogCaptureFixture) -> None:
     for path in (b"/api/show", b"/api/chat"):
         with socket.create_connection(("127.0.0.1", int(side.address.rpartition(":")[2])), timeout=60) as sending:
             sending.sendall(b"POST " + path + b" HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{")
@@ -149,7 +149,7 @@ def test_a_listed_name_that_ends_in_latest(tmp_path: Path) -> None:
             assert client.chat(name, [HELLO]).model == "tiny:latest" and client.show(name).capabilities
 
 
-def test_what_ollama_takes_for_granted() -> None:
+def test_ollama_defaults() -> None:
     assert read().sampling == SamplingParameters.from_floats(0.8, 40, 0.9)
     assert (read().stream, read(stream=False).stream, read().max_tokens) == (True, False, None)
     found = read(model="smollm2:latest", options={"num_predict": 5, "seed": 3, "stop": ["x"], "num_gpu": 99})

@@ -92,7 +92,7 @@ class Page:
 
 
 @pytest.mark.trio
-async def test_a_chat_in_colours_goes_on_when_a_drafter_dies(town: Town, chromium: Browser) -> None:
+async def test_colored_chat_survives_drafter_failure(town: Town, chromium: Browser) -> None:
     page = Page(chromium)
     configure = partial(town.config, heartbeat_ms=60_000)  # A busy machine must not look like a dead peer.
     async with open_node(configure(*AT_ONCE)) as node, trio.open_nursery() as nursery:
@@ -129,7 +129,7 @@ async def test_a_chat_in_colours_goes_on_when_a_drafter_dies(town: Town, chromiu
 
 
 @in_trio
-async def test_thoughts_are_folded_kept_and_gone_on_from(tmp_path: Path, chromium: Browser) -> None:
+async def test_reasoning_is_collapsed_stored_and_continued(tmp_path: Path, chromium: Browser) -> None:
     page, fold = Page(chromium), "document.querySelector('details.thought')"
     seen = f"[{fold}.open, {fold}.lastChild.textContent, document.querySelector('.answer .text').textContent]"
     go_on = "[...document.querySelectorAll('.answer button')].find((each) => each.textContent === 'Continue').click()"
@@ -177,7 +177,7 @@ async def test_a_takeover_is_shown_as_it_happens(tmp_path: Path, chromium: Brows
 
 
 @in_trio
-async def test_an_answer_goes_on_while_the_page_is_loaded_anew(town: Town, chromium: Browser) -> None:
+async def test_response_survives_a_page_reload(town: Town, chromium: Browser) -> None:
     page = Page(chromium)
     async with served(town) as (node, side):
         brake = Brake(node, wait_for_drafts=False)
@@ -215,7 +215,7 @@ async def test_an_answer_goes_on_while_the_page_is_loaded_anew(town: Town, chrom
 
 
 @in_trio
-async def test_text_stays_text_and_an_answer_can_be_stopped(town: Town, chromium: Browser) -> None:
+async def test_text_is_escaped_and_response_can_be_stopped(town: Town, chromium: Browser) -> None:
     page = Page(chromium)
     async with served(town) as (node, side):
         brake = Brake(node)
@@ -328,7 +328,7 @@ async def test_a_page_that_is_open_takes_up_a_newer_one(
 
 
 @in_trio
-async def test_without_the_key_in_the_address_nobody_is_let_in(town: Town, chromium: Browser) -> None:
+async def test_page_requires_the_key(town: Town, chromium: Browser) -> None:
     page = Page(chromium)
     async with served(town, home=town.home) as (_, side):
         await page.open(side.address)
@@ -365,7 +365,7 @@ CONTRAST = """(() => {
 
 @pytest.mark.slow
 @in_trio
-async def test_it_can_be_used_on_a_phone_in_the_dark_and_without_a_mouse(town: Town, chromium: Browser) -> None:
+async def test_ui_supports_phones_dark_mode_and_keyboard(town: Town, chromium: Browser) -> None:
     page = Page(chromium)
     async with served(town) as (_, side):
         await page.open(side.page, 320, 640, True)

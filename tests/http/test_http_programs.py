@@ -54,7 +54,7 @@ async def ask(side: HttpSide, method: str, path: str, body: Any = None, **header
 
 @pytest.mark.parametrize("tools", ["", "{% if tools %}{{ tools | length }}{% endif %}{# tool_calls #}"])
 @in_trio
-async def test_programs_get_their_answer(town: Town, tmp_path: Path, tools: str) -> None:
+async def test_recorded_client_requests_succeed(town: Town, tmp_path: Path, tools: str) -> None:
     show = "{% for m in messages %}{{ m.role }}: {{ m.content }}{% endfor %}{{ '\n' }}"
     model = write_parrot(tmp_path / "smollm2", ["Hi", " there."], tools + show)
     config = json.loads((model / "config.json").read_text())
@@ -120,7 +120,7 @@ async def test_web_pages_with_a_key(town: Town) -> None:
 
 
 @in_trio
-async def test_bad_input_is_no_bug_of_the_server(town: Town) -> None:
+async def test_bad_input_is_not_a_server_error(town: Town) -> None:
     deep = {"function": {"name": "f", "arguments": "[" * 5000}}
     async with served(town) as (_, side):
         called = [HELLO, {"role": "assistant", "tool_calls": [deep]}, HELLO]
@@ -227,7 +227,7 @@ async def test_a_target_that_was_there_may_come_back(town: Town) -> None:
         ),
     ],
 )  # fmt: skip
-def test_what_other_servers_wrote_is_read(messages: Any, read: Any) -> None:
+def test_history_from_other_servers_is_accepted(messages: Any, read: Any) -> None:
     assert list(read_chat({"messages": messages}).messages) == read
 
 

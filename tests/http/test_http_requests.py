@@ -65,21 +65,21 @@ def test_a_whole_request() -> None:
     assert found.cache_salt == "mine" and chat().cache_salt is None
 
 
-def test_what_openai_takes_for_granted() -> None:
+def test_openai_defaults() -> None:
     assert chat().sampling == SamplingParameters.from_floats(1.0)
     assert (chat().max_tokens, chat().seed, chat().drafts) == (None, None, True)
     assert read_completion({"prompt": "x"}).max_tokens == 16
 
 
 @pytest.mark.parametrize("name", SAME_ANYWAY)
-def test_what_is_not_supported_is_refused_by_name_unless_it_asks_for_nothing(name: str) -> None:
+def test_unsupported_fields_are_rejected_unless_neutral(name: str) -> None:
     for value in (*SAME_ANYWAY[name], None):
         chat(**{name: value})
     for value in (3, "other", [1], {"type": "json_object"}):
         assert refusal(chat, **{name: value}).param == name
 
 
-def test_what_is_not_known_is_left_out_or_missed() -> None:
+def test_unknown_fields_are_ignored_or_rejected() -> None:
     found = chat(session_id="x", features={}, max_tokens=-1, top_k=-1, stop=["", "x"], stream_options={}, muse=True)
     assert found.ignored == ("session_id", "features", "muse")
     assert (found.max_tokens, found.sampling.top_k, found.stop) == (None, 0, ("x",))
@@ -97,7 +97,7 @@ def test_variables_of_the_chat_template() -> None:
     assert refusal(chat, chat_template_kwargs={"messages": []}).param == "chat_template_kwargs.messages"
 
 
-def test_a_true_is_no_one_and_a_zero_no_false() -> None:
+def test_booleans_and_numbers_are_distinct() -> None:
     assert refusal(chat, n=True).param == "n"
     assert refusal(read_completion, {"prompt": "x", "logprobs": 0}).param == "logprobs"
 
@@ -158,7 +158,7 @@ def test_json_as_editors_save_it(encoding: str) -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b"\xff\xfe\x00", b'{"a": NaN}', b'{"a": 1, "a": 2}', b"[" * 100_000])
-def test_what_is_no_json_is_refused(body: bytes) -> None:
+def test_invalid_json_is_rejected(body: bytes) -> None:
     assert refusal(read_json, body).code == "invalid_json"
 
 
@@ -221,11 +221,11 @@ def letter_by_letter(text: str, stops: list[str]) -> tuple[str, str | None]:
 @example(["ab", "c"], ["abc", "b"])
 @example(["aa", "ab"], ["aab"])
 @given(st.lists(st.text("abc", max_size=5), max_size=8), st.lists(st.text("abc", min_size=1, max_size=4), max_size=3))
-def test_where_a_text_stops_does_not_depend_on_its_pieces(pieces: list[str], stops: list[str]) -> None:
+def test_stop_position_is_independent_of_chunking(pieces: list[str], stops: list[str]) -> None:
     assert cut(pieces, stops) == letter_by_letter("".join(pieces), stops)
 
 
-def test_only_what_may_begin_a_stop_string_waits() -> None:
+def test_only_stop_string_prefixes_are_buffered() -> None:
     cutter = StopCutter(["###"])
     assert [cutter.push(piece) for piece in ("one ", "#", "#", " two#", "##", "three")] == [
         "one ",

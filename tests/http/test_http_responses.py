@@ -36,7 +36,7 @@ def client(side: HttpSide) -> Iterator[openai.OpenAI]:
         yield client
 
 
-def test_a_whole_answer(client: openai.OpenAI) -> None:
+def test_non_streaming_response(client: openai.OpenAI) -> None:
     answer = client.responses.create(**ASKED, instructions="Be brief.", metadata={"a": "b"})
     assert answer.output_text == "".join(PIECES) and [item.type for item in answer.output] == ["message"]
     assert (answer.status, answer.model, answer.instructions) == ("completed", "parrot", "Be brief.")
@@ -93,7 +93,7 @@ def test_refusals(client: openai.OpenAI) -> None:
         list(client.responses.create(**ASKED | {"input": long}, stream=True))
 
 
-def test_codex_is_told_in_the_stream_that_it_has_said_too_much(side: HttpSide) -> None:
+def test_codex_gets_context_overflow_in_the_stream(side: HttpSide) -> None:
     connection = http.client.HTTPConnection(side.address.removeprefix("http://"), timeout=60)
     connection.request("POST", "/v1/responses", json.dumps({"input": "the é" * 9999, "stream": True}))
     *_, last, end = connection.getresponse().read().decode().split("\n\n")
@@ -192,7 +192,7 @@ def test_a_refusal_names_the_field_as_it_was_written(fields: dict[str, Any], par
     assert found.value.param == param and f"`{param}`" in found.value.text
 
 
-def test_whatever_the_client_can_send_is_known() -> None:
+def test_all_client_fields_are_recognized() -> None:
     samples = {"max_output_tokens": 5, "max_tool_calls": 5, "temperature": 1, "top_p": 1, "top_logprobs": 0}
     objects = ("text", "reasoning", "stream_options")
     lists, switches = (

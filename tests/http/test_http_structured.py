@@ -73,7 +73,7 @@ def fits(text: str | None, schema: dict[str, Any]) -> bool:
 @pytest.mark.model
 @pytest.mark.timeout(900)
 @pytest.mark.trio
-async def test_answers_fit(tmp_path: Path) -> None:
+async def test_responses_match_their_constraints(tmp_path: Path) -> None:
     """All checks share one node, because startup takes longer than the requests."""
     town = Town.found(tmp_path)
     config = town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=MODEL, heartbeat_ms=60_000)
@@ -242,7 +242,7 @@ def test_a_schema_goes_by_many_names(fields: dict[str, Any]) -> None:
         ({"stop_token_ids": list(range(17))}, "stop_token_ids"),
     ],
 )
-def test_what_makes_no_sense_is_named(fields: dict[str, Any], param: str) -> None:
+def test_invalid_constraint_is_named(fields: dict[str, Any], param: str) -> None:
     with pytest.raises(ApiError) as caught:
         read(**fields)
     assert (caught.value.status, caught.value.param) == (400, param)

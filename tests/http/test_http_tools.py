@@ -47,7 +47,7 @@ def read(*pieces: str) -> tuple[str, list[Call]]:
         ("", "", []),
     ],
 )
-def test_calls_are_told_from_text(answer: str, text: str, calls: list[Call]) -> None:
+def test_tool_calls_are_separated_from_text(answer: str, text: str, calls: list[Call]) -> None:
     assert read(answer) == (text, calls)
     assert read(*answer) == (text, calls)
 
@@ -69,7 +69,7 @@ PARTS = st.sampled_from(["<tool_call>", "</tool_call>", WANTED, "\n", "{", "[", 
 
 @settings(deadline=None, max_examples=80)
 @given(st.lists(PARTS, max_size=7), st.data())
-def test_the_pieces_make_no_difference(parts: list[str], data: st.DataObject) -> None:
+def test_parsing_is_independent_of_chunking(parts: list[str], data: st.DataObject) -> None:
     text = "".join(parts)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(text)), max_size=5)))
     assert read(*(text[a:b] for a, b in zip([0, *cuts], [*cuts, len(text)]))) == read(text)

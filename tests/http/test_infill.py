@@ -35,7 +35,7 @@ def infill(coder: Actor, **more: Any) -> httpx.Response:
     return httpx.post(f"{coder.side.address}/infill", json=body, timeout=120)
 
 
-def test_each_door_asks_for_the_middle_and_ends_where_the_model_ends_it(coder: Actor) -> None:
+def test_each_api_infills_until_the_model_stops(coder: Actor) -> None:
     coder.will_say("return a + b<|file_sep|>other.py")
     client, asked = openai.OpenAI(base_url=coder.side.api, api_key="none"), {"prompt": BEFORE, "suffix": BEHIND}
     other = ollama.Client(host=coder.side.address)
@@ -76,7 +76,7 @@ def test_the_default_fields_of_llama_vim_and_llama_vscode(coder: Actor) -> None:
     assert infill(coder, n_cmpl=0).json()["error"]["param"] == "n_cmpl"
 
 
-def test_a_late_answer_ends_with_its_line_and_none_is_wanted_for_a_prefill(coder: Actor) -> None:
+def test_late_completion_ends_at_newline_and_prefill_returns_none(coder: Actor) -> None:
     coder.will_say("c = a + b\n    return c<|fim_pad|>")
     assert infill(coder, t_max_predict_ms=1e-9).json()["content"] == "c = a + b\n"
     assert infill(coder, n_predict=0).json()["content"] == ""
@@ -104,7 +104,7 @@ def test_detokenize_inverts_tokenize(coder, add_special, parse_special):
     assert (coder.vocabulary.id_of("<|fim_prefix|>") in tokens["tokens"]) == parse_special
 
 
-def test_pieces_of_a_character_are_bytes(coder):
+def test_partial_characters_are_returned_as_bytes(coder):
     tokens = post(coder, "/tokenize", content="aé", with_pieces=True).json()["tokens"]
     assert [token["piece"] for token in tokens] == ["a", [0xC3], [0xA9]]
 

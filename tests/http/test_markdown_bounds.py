@@ -73,7 +73,7 @@ def test_steps_and_bytes_grow_with_the_text(name: str) -> None:
     assert len(written[1]) <= _incremental_markdown.MIN_BYTES + _incremental_markdown.CHARACTER_BYTES * len(large)
 
 
-def test_much_at_once_is_not_read_anew_at_each_cut() -> None:
+def test_large_input_is_not_reparsed_per_chunk() -> None:
     text = HARD["code"](6000)
     as_json(text)
     assert calls(lambda: IncrementalMarkdown().push(text)) < 2.5 * calls(lambda: as_json(text))
@@ -113,7 +113,7 @@ def test_a_reading_that_does_not_end_is_given_up(monkeypatch: pytest.MonkeyPatch
     apart.close()
 
 
-def test_an_answer_that_cannot_be_read_in_time_goes_on_as_plain_text() -> None:
+def test_parse_timeout_falls_back_to_plain_text() -> None:
     class Slow(_parser_process.ParserProcess):
         asked = 0
 
@@ -193,7 +193,7 @@ def test_texts_beyond_the_bounds_are_plain(side: HttpSide) -> None:
     assert status == 400 and f"at most {api.MAX_TEXTS}" in said
 
 
-def test_an_answer_comes_while_stored_texts_wait(side: HttpSide, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_live_response_is_not_blocked_by_stored_texts(side: HttpSide, monkeypatch: pytest.MonkeyPatch) -> None:
     go, arrived, texts = threading.Event(), threading.Semaphore(0), api._texts
     monkeypatch.setattr(_parser_process.STORED, "call", lambda *_: go.wait() and b"[]")
     monkeypatch.setattr(api, "_texts", lambda body: arrived.release() or texts(body))
@@ -217,7 +217,7 @@ def test_a_beginning_that_the_context_does_not_hold_is_not_read(
     assert status == 400 and json.loads(said)["error"]["code"] == "context_length_exceeded"
 
 
-def test_old_turns_make_room_for_the_rest_of_an_answer(side: HttpSide) -> None:
+def test_old_turns_are_dropped_to_continue_a_response(side: HttpSide) -> None:
     half = "~" * (ROOM // 2)
     body = {"messages": [{"role": "user", "content": half}, {"role": "assistant", "content": "a"}, *HI], "begun": half}
     status, said = answer(send(side, "/dsdp/chat", body))

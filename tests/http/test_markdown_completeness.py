@@ -118,7 +118,7 @@ def test_a_deep_list_keeps_what_follows_it(levels: int) -> None:
         ("长 * 宽 * 高", "长 * 宽 * 高"),
     ],
 )
-def test_what_models_write_is_read_as_they_mean_it(text: str, shown: str) -> None:
+def test_common_model_markdown_is_tolerated(text: str, shown: str) -> None:
     assert page(units_of(text)) == shown
 
 
@@ -134,7 +134,7 @@ def test_a_formula_with_an_empty_line_is_one_while_it_is_written() -> None:
     assert growing.finish() is None and [node[0] for _, _, node in growing.units] == ["math", "p", "math"]
 
 
-def test_what_is_not_read_yet_is_shown_already() -> None:
+def test_unparsed_text_is_shown_immediately() -> None:
     """A cancelled response never gets a final parse."""
     growing = IncrementalMarkdown()
     growing.push("> " + "word " * NESTED)

@@ -18,7 +18,7 @@ WANTED = [said(20, 0.8, seed) for seed in (5, 6, 7)]
 
 
 @in_trio
-async def test_each_answer_has_a_seed_of_its_own(tmp_path: Path) -> None:
+async def test_each_choice_has_its_own_seed(tmp_path: Path) -> None:
     async with served(Town.found(tmp_path)) as (_, side), client_of(side) as client:
         whole = await client.chat.completions.create(**ASKED)
         assert [choice.message.content for choice in whole.choices] == WANTED

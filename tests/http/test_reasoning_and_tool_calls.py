@@ -133,25 +133,25 @@ def read_back(folder: Path, name: str, seeds: range) -> None:
 
 @pytest.mark.usual("Qwen 3.5")
 @pytest.mark.parametrize("name", [pytest.param(n, marks=() if n in USUAL else pytest.mark.slow) for n in FAMILIES])
-def test_a_random_answer_is_read_back_through_all_apis(tmp_path: Path, name: str) -> None:
+def test_random_response_round_trips_in_all_apis(tmp_path: Path, name: str) -> None:
     read_back(tmp_path, name, range(1, 3))
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("name", FAMILIES)
-def test_many_random_answers_are_read_back_through_all_apis(tmp_path: Path, name: str) -> None:
+def test_many_random_responses_round_trip_in_all_apis(tmp_path: Path, name: str) -> None:
     read_back(tmp_path, name, range(3, 23))
 
 
 # ---------------------------------------------------------------- reasoning
 
 
-def test_a_call_that_is_only_thought_of_is_never_delivered(qwen: Clients) -> None:
+def test_call_inside_reasoning_is_not_delivered(qwen: Clients) -> None:
     qwen.actor.will_say(f"I could: {CALL}</think>\n\nNo.{DONE}")
     assert [api(qwen, CHAT["tools"], True) for api in APIS] == [(f"I could: {CALL}", "No.", [])] * 4
 
 
-def test_a_thought_without_its_opening_tag_is_no_text(tmp_path: Path) -> None:
+def test_reasoning_without_opening_tag_is_not_text(tmp_path: Path) -> None:
     with clients_of(tmp_path, replace(FAMILIES["Qwen 3"], opened="{{ '' if enable_thinking }}")) as clients:
         clients.actor.will_say(f"Hm.</think>Yes, it will.{DONE}")
         assert [api(clients, CHAT["tools"], False) for api in APIS] == [("Hm.", "Yes, it will.", [])] * 4
@@ -169,7 +169,7 @@ def test_a_thought_without_its_opening_tag_is_no_text(tmp_path: Path) -> None:
         assert usage["completion_tokens"] <= len("Yes,") < len(tokens), "a stop string still ends the generation"
 
 
-def test_a_stop_string_ends_the_text_and_neither_thought_nor_call(qwen: Clients) -> None:
+def test_stop_strings_apply_only_to_text(qwen: Clients) -> None:
     qwen.actor.will_say(f"One time.</think>{CALL}So. In time.{DONE}")
     message = qwen.post("/v1/chat/completions", CHAT, stop=" time")["choices"][0]["message"]
     assert (message["reasoning_content"], message["content"]) == ("One time.", "So. In")
@@ -185,7 +185,7 @@ def test_a_special_token_is_a_stop_string_and_no_text(qwen: Clients) -> None:
     assert texts == ["a + b", "a + bother", "a + bother"]
 
 
-def test_thoughts_stay_in_the_text_for_who_asks(qwen: Clients) -> None:
+def test_reasoning_stays_inline_on_request(qwen: Clients) -> None:
     qwen.actor.will_say(f"Hm {CALL}\n</think>\n\nYes.{DONE}")
     body = {**CHAT, "reasoning_format": "none"}
     whole = qwen.post("/v1/chat/completions", body)["choices"][0]["message"]
@@ -194,7 +194,7 @@ def test_thoughts_stay_in_the_text_for_who_asks(qwen: Clients) -> None:
     assert "".join(delta.get("content", "") for delta in deltas) == whole["content"]
 
 
-def test_an_answer_that_fits_has_its_thought_apart_and_logprobs_of_its_text(qwen: Clients) -> None:
+def test_structured_response_separates_reasoning_and_has_text_logprobs(qwen: Clients) -> None:
     qwen.actor.will_say(f"Hm.</think>true{DONE}")
     choice = qwen.post("/v1/chat/completions", CHAT, tools=None, json_schema={"const": True}, logprobs=True)["choices"][
         0

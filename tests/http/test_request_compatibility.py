@@ -62,7 +62,7 @@ def client(side: HttpSide) -> Iterator[httpx.Client]:
          {"truncation": "disabled"}),
     ],
 )  # fmt: skip
-def test_old_turns_make_room_where_a_request_allows_it(client: httpx.Client, path: str, body: Any, off: Any) -> None:
+def test_old_turns_are_dropped_when_allowed(client: httpx.Client, path: str, body: Any, off: Any) -> None:
     answer = client.post(path, json=body)
     assert answer.status_code == 200 and 0 < int(answer.headers["dsdp-truncated"]) < len(LONG)
     refusal = client.post(path, json=body | off)
@@ -85,7 +85,7 @@ def test_truncation_keeps_whole_turns_and_leaves_room_for_the_response(
     assert most // 4 <= len(tokens) <= most
 
 
-def test_what_fits_stays_whole_and_a_last_turn_that_does_not_is_refused(model: str) -> None:
+def test_fitting_chat_is_kept_and_oversized_last_turn_is_rejected(model: str) -> None:
     request = read_chat({"messages": [HELLO, {"role": "assistant", "content": "so"}, LONG[0]], "truncation": "auto"})
     length = length_of(Target("parrot", Vocabulary(model), ROOM, True), request)
     assert fitted(Target("parrot", Vocabulary(model), length * 4 // 3, True), request).left_out == 0
@@ -114,11 +114,11 @@ def test_a_first_space_stays_behind_a_prompt_and_in_a_grammar(
     assert "".join(stream.push([token]) for token in vocabulary.encode_more(" the hello")) + stream.finish() == text
 
 
-def test_seed_minus_one_is_no_seed() -> None:
+def test_seed_minus_one_means_unseeded() -> None:
     assert [read_chat({"messages": [HELLO], "seed": seed}).seed for seed in (-1, -2, 0)] == [None, 2**64 - 2, 0]
 
 
-def test_all_text_of_a_result_reaches_the_model_and_the_rest_is_named() -> None:
+def test_tool_result_text_is_kept_and_other_parts_are_reported() -> None:
     text = {"type": "text", "text": "rain"}
     found = {"type": "search_result", "source": "almanac", "title": "Oslo", "content": [text]}
     plain = {"type": "document", "title": "notes", "source": {"type": "text", "data": "snow"}}
@@ -135,7 +135,7 @@ def test_all_text_of_a_result_reaches_the_model_and_the_rest_is_named() -> None:
     assert request.ignored == ("messages[2].content[0]:document", "messages[1].content[0]:server_tool_use")
 
 
-def test_the_header_of_what_was_ignored_is_cut_between_names(client: httpx.Client) -> None:
+def test_ignored_header_is_truncated_between_names(client: httpx.Client) -> None:
     asked = {"include": ["message.output_text.logprobs"], "max_output_tokens": 1, "": "a"}
     for kind in ("a", "ab", "abc", "abcd"):
         answer = client.post("/v1/responses", json={**asked, "input": [*[{"type": kind}] * 200, HELLO]})
@@ -170,7 +170,7 @@ def test_one_of_thousands_of_words_is_chosen(client: httpx.Client) -> None:
     assert answer.json()["choices"][0]["message"]["content"] in words
 
 
-def test_a_grammar_is_let_go_while_the_kv_cache_of_its_answer_is_kept(client: httpx.Client) -> None:
+def test_grammar_is_freed_while_kv_cache_is_kept(client: httpx.Client) -> None:
     for number in range(6):
         assert client.post(
             "/v1/chat/completions", json={"messages": LONG[:1], "guided_regex": "[ab]", "cache_salt": str(number)}
@@ -180,9 +180,7 @@ def test_a_grammar_is_let_go_while_the_kv_cache_of_its_answer_is_kept(client: ht
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_a_grammar_that_passes_its_budget_in_mid_answer_is_the_requests_fault(
-    client: httpx.Client, stream: bool
-) -> None:
+def test_grammar_over_budget_is_a_client_error(client: httpx.Client, stream: bool) -> None:
     body = {"messages": [HELLO], "guided_regex": "[bc]{30}" + "a?" * 60_000, "stream": stream}
     answer = client.post("/v1/chat/completions", json=body)
     error = json.loads(answer.text.rpartition("data: ")[2])["error"]
@@ -196,7 +194,7 @@ def test_a_web_app_can_read_that_the_server_has_a_bug(client: httpx.Client, monk
     assert (answer.status_code, answer.headers["access-control-allow-origin"]) == (500, "*")
 
 
-def test_costly_work_holds_up_only_its_like_and_is_not_begun_for_who_has_gone() -> None:
+def test_costly_work_is_isolated_and_skipped_after_disconnect() -> None:
     go_on, begun = threading.Event(), list[None]()
 
     def costly() -> None:
@@ -219,7 +217,7 @@ def test_costly_work_holds_up_only_its_like_and_is_not_begun_for_who_has_gone() 
 # ---------------------------------------------------------------- cached prompt tokens
 
 
-def test_each_api_says_how_much_of_a_prompt_was_cached(client: httpx.Client) -> None:
+def test_each_api_reports_cached_tokens(client: httpx.Client) -> None:
     talk = [*LONG[:2], HELLO]
 
     def ask(path: str, **body: Any) -> Any:

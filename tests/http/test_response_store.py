@@ -43,7 +43,7 @@ async def begin(kept: ResponseStore) -> ResponseBuffer:
 
 
 @at_once
-async def test_an_answer_is_forgotten_when_nobody_reads_it() -> None:
+async def test_unread_response_expires() -> None:
     async with trio.open_nursery() as nursery:
         kept = ResponseStore(Node(nursery))  # type: ignore[arg-type]
         heard, read = await begin(kept), await begin(kept)
@@ -77,7 +77,7 @@ async def test_there_are_not_more_than_so_many() -> None:
 
 
 @at_once
-async def test_many_at_the_same_moment_each_make_room() -> None:
+async def test_concurrent_responses_each_evict_an_entry() -> None:
     async with trio.open_nursery() as nursery:
         kept, asked = ResponseStore(Node(nursery)), [ResponseBuffer() for _ in range(3 * MAX_RESPONSES)]  # type: ignore[arg-type]
         with asked[0].seat():
@@ -89,7 +89,7 @@ async def test_many_at_the_same_moment_each_make_room() -> None:
 
 
 @at_once
-async def test_an_answer_that_is_over_does_not_keep_its_request() -> None:
+async def test_finished_response_releases_its_request() -> None:
     class Work:
         async def __call__(self) -> None:
             raise ApiError(400, "No.")

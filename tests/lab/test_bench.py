@@ -93,7 +93,7 @@ def test_a_truncated_model_drafts_with_its_first_layers(tmp_path: Path) -> None:
     assert (cut / "model.safetensors").stat().st_size < (whole / "model.safetensors").stat().st_size
 
 
-def test_truncating_what_is_not_one_file_is_refused(tmp_path: Path) -> None:
+def test_truncation_requires_a_single_file(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     with pytest.raises(ValueError, match="holds 0 safetensors files"):
         write_truncated(tmp_path / "empty", tmp_path / "cut")
@@ -260,7 +260,7 @@ def test_bench_state_finds_a_system_prompt_where_it_was_read() -> None:
 
 
 @pytest.mark.slow
-def test_bench_simulator_counts_what_the_same_run_counts() -> None:
+def test_bench_simulator_matches_a_direct_run() -> None:
     given = ["duration=4", "warmup=0"]
     found = bench_simulator(["lan-laptops", "edge-cloud"], given, 2)
     json.dumps(found)

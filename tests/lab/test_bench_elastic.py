@@ -18,7 +18,7 @@ from tests.support.simulated_cluster import contract
 LINUX = pytest.mark.skipif(sys.platform != "linux", reason="namespaces are of Linux")
 
 
-def test_each_user_counts_alike_and_the_wait_for_a_first_token_does_not() -> None:
+def test_users_weigh_equally_and_first_token_wait_is_excluded() -> None:
     fast = User(0, 9, [(contract(), Run("", 0, times=times)) for times in ([0, 0.1, 0.2, 0.3], [2, 2.1])])
     slow = User(0, 9, [(contract(), Run("", 0, times=[0, 0.5]))])
     assert (time_per_token([fast, slow], 0, 3), time_per_token([fast, slow], 3, 9)) == (300, None)
@@ -32,7 +32,7 @@ def test_time_per_token_is_back_once_it_stays_so(paces: tuple[float | None, ...]
 
 
 @LINUX
-def test_it_says_what_this_machine_lacks(
+def test_missing_prerequisites_are_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("shutil.which", lambda name, path: None if name == "dnsmasq" else name)

@@ -64,7 +64,7 @@ def test_every_cell_is_measured(monkeypatch: pytest.MonkeyPatch, capsys: pytest.
     assert all(name in engines_text(found) for name in (OWN4, LLAMA16, "8 rows: the built-in engine"))
 
 
-def test_a_forward_computes_as_many_rows_as_it_is_said_to(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forward_computes_the_requested_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     computed: list[list[tuple[int, int]]] = []  # per engine: (ids received, rows computed)
 
     def counting(make: Callable[..., Forward]) -> Callable[..., Forward]:

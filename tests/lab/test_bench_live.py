@@ -45,7 +45,7 @@ def test_the_speedup_is_the_geometric_mean_over_questions(no_drafter_list):
     assert not row([answer(1.0, tokens=range(1, 10))], [answer(1.0)])["identical"]
 
 
-def test_answers_of_one_block_are_refused(no_drafter_list):
+def test_single_block_responses_are_rejected(no_drafter_list):
     with pytest.raises(UsageError, match="too short to time"):
         row([answer(0.0)], [answer(1.0)])
 

@@ -86,7 +86,7 @@ def test_layers_lie_as_ours_do(programs: Path, tmp_path: Path) -> None:
     assert {(each["-t"], each["-tb"]) for each in given} == {("1", "1")}
 
 
-def test_the_benchmark_has_it_beside(programs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_split_benchmark_includes_rpc_baseline(programs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     model = str(write_model(tmp_path / "model", SMALL))
     plan = Plan(model, ("ngram",), (1, 2), (5.0,), max_tokens=6, few=4, memory=False, llamacpp=programs)
@@ -100,7 +100,7 @@ def test_the_benchmark_has_it_beside(programs: Path, tmp_path: Path, monkeypatch
     assert "llama.cpp's RPC, tokens/s" in split_text(found)
 
 
-def test_what_is_wrong_is_said(programs: Path, tmp_path: Path) -> None:
+def test_errors_are_reported(programs: Path, tmp_path: Path) -> None:
     files = locate(str(write_folder(tmp_path / "model")))
     write_program(programs / "llama-server", "raise SystemExit('error: invalid argument: --rpc')")
     with pytest.raises(BackendError, match="llama-server has exited: error: invalid argument: --rpc"):  # noqa: SIM117

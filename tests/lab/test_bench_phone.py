@@ -81,7 +81,7 @@ def test_the_leader_takes_the_tab_for_the_guest_of_the_session(monkeypatch: pyte
     assert seen == {(True, True, True), (False, False, True)}
 
 
-def test_without_chromium_it_says_so(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_chromium_is_reported(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(chromium, "NAMES", ())
     assert main(["bench", "phone"]) == 2
     assert "needs a Chromium" in capsys.readouterr().err
@@ -109,7 +109,7 @@ def test_a_real_tab_drafts_the_targets_own_text(tmp_path: Path, capsys: pytest.C
 
 
 @NO_BROWSER
-def test_it_fails_where_a_text_differs_or_nothing_was_drafted(
+def test_benchmark_fails_on_mismatch_or_no_drafts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("dsdplab.bench._phone.decode_alone", lambda backend, asked: Alone((1, 2, 3), 0.0))
@@ -122,7 +122,7 @@ def test_it_fails_where_a_text_differs_or_nothing_was_drafted(
 
 
 @NO_BROWSER
-def test_what_a_tab_cannot_draft_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unsupported_draft_model_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     model, other = tiny(tmp_path / "model"), tiny(tmp_path / "other")
     words = tokenizer_json()["model"]
     words["vocab"]["x"] = words["vocab"].pop("!")

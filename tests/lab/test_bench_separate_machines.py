@@ -75,7 +75,7 @@ def test_figures_come_by_distance_and_class() -> None:
     assert "x1" in text and "add nothing" in text and "sums" in text
 
 
-def test_another_text_is_said_loudly(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_output_mismatch_is_flagged(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     def another(*given: Any) -> list[tuple[int, ...]]:
         return [(*tokens[:-1], tokens[-1] ^ 1) for tokens in decode_side_by_side(*given)]
 
@@ -88,7 +88,7 @@ def test_another_text_is_said_loudly(monkeypatch: pytest.MonkeyPatch, capsys: py
 
 
 @pytest.mark.parametrize("option", [["--rtt", "3"], ["--layers-times", "5"], ["--measure-nodes"], ["--remember"]])
-def test_what_is_for_machines_apart_is_refused_without(option: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_dependent_options_require_apart(option: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "speed", "--model", TARGET, *option]) != 0
     assert f"{option[0]} applies to simulated machines" in capsys.readouterr().err
 
@@ -106,7 +106,7 @@ def test_the_headline_counts_each_class_alike_and_texts_are_sampled_and_remember
     assert all(words in apart_text(found) for words in ("network is simulated", "T = 0.7", "remembering 40 tokens"))
 
 
-def test_answers_of_one_piece_have_no_speed() -> None:
+def test_single_chunk_responses_have_no_speed() -> None:
     with pytest.raises(UsageError, match="every response arrived all at once"):
         bench_apart(plan(max_tokens=1), PROMPTS, quiet, clock=ticking())
 
@@ -116,7 +116,7 @@ def test_its_drafters_have_the_settings_of_nodes() -> None:
     assert (drafting_floor(scenario), scenario.drafting.sibling_floor) == (usual.floor, usual.sibling_floor)
 
 
-def test_answers_side_by_side_are_those_alone_in_a_cache_that_holds_few(tmp_path: Path) -> None:
+def test_concurrent_responses_match_serial_ones_in_a_small_cache(tmp_path: Path) -> None:
     target = load_target(ModelFiles("llama", "random", write_model(tmp_path, SMALL, 5)), 70, 40)
     asked = [_testing.contract((5,) * size, 12, (512, bytes(32)), temperature=0.9, seed=size) for size in (1, 9, 33, 4)]
     asked[1] = replace(asked[1], stop_tokens=decode_alone(target, asked[1]).tokens[3:4])
@@ -261,7 +261,7 @@ def test_only_weights_out_of_four_bits_fit_four_bits() -> None:
     assert fits_four_bits(weights)
 
 
-def test_llamacpp_answers_in_all_its_ways(tmp_path: Path) -> None:
+def test_llamacpp_runs_in_all_modes(tmp_path: Path) -> None:
     pytest.importorskip("xllamacpp")
     assert llamacpp.missing() == ""
     vocabulary = Vocabulary(str(write_bpe_model(tmp_path / "model")))
@@ -275,7 +275,7 @@ def test_llamacpp_answers_in_all_its_ways(tmp_path: Path) -> None:
     assert 0 < len(answers[0].tokens) <= 12 and answers[0].seconds > 0
 
 
-def test_a_slow_first_answer_does_not_make_another_kind_the_fastest() -> None:
+def test_slow_warmup_does_not_change_the_ranking() -> None:
     class Scripted:
         def __init__(self, *times: float) -> None:
             self.times = iter(times)
@@ -287,7 +287,7 @@ def test_a_slow_first_answer_does_not_make_another_kind_the_fastest() -> None:
     assert llamacpp.fastest(engines, (1, 2), reads=False) == "Q4_1"  # type: ignore[type-var]
 
 
-def test_bench_speed_has_llamacpp_beside_the_nodes(tmp_path: Path) -> None:
+def test_bench_speed_includes_llamacpp(tmp_path: Path) -> None:
     pytest.importorskip("xllamacpp")
     (tmp_path / "logs").mkdir()
     model = str(write_bpe_model(tmp_path / "model"))
@@ -298,12 +298,12 @@ def test_bench_speed_has_llamacpp_beside_the_nodes(tmp_path: Path) -> None:
     assert set(found["over_llamacpp"]) == {"all", "words"} and "llama.cpp's best" in speed_text(found)
 
 
-def test_without_llamacpp_a_line_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_llamacpp_gives_install_advice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(__import__("sys").modules, "xllamacpp", None)
     assert "[bench]'" in llamacpp.missing()
 
 
-def test_a_rope_that_gguf_cannot_say_is_refused(tmp_path: Path) -> None:
+def test_rope_unsupported_by_gguf_is_rejected(tmp_path: Path) -> None:
     rope = {"rope_type": "linear", "rope_theta": 1e4, "factor": 2.0}
     config = parse_config(config_of(SMALL, rope_parameters=rope), "here")
     with pytest.raises(Exception, match="RoPE of type 'linear' cannot be exported"):

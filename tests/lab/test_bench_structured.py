@@ -29,7 +29,7 @@ def test_each_question_has_a_grammar_and_a_seed(asked: list[Question]) -> None:
 
 
 @pytest.mark.model
-def test_answers_are_judged_by_their_schemas(asked: list[Question]) -> None:
+def test_responses_are_validated_against_schemas(asked: list[Question]) -> None:
     legs = asked[0]
     assert [legs.is_right(text) for text in ("3", "4", "three", "3 ", "")] == [True, False, False, True, False]
     call = next(question for question in asked if question.kind == "tools")
@@ -40,7 +40,7 @@ def test_answers_are_judged_by_their_schemas(asked: list[Question]) -> None:
     assert len(call.whole_schema["anyOf"]) == 4 and legs.whole_schema == legs.schema
 
 
-def test_the_report_says_how_llama_cpp_compares() -> None:
+def test_report_compares_with_llama_cpp() -> None:
     alone = BaselineResponse((1, 2, 3), seconds=3.0, first=1.0)
     way = Way("no drafter")
     way.add(alone, Generation(tokens=[1, 2, 3], first=0.5, last=1.0, seconds=1.0))

@@ -41,7 +41,7 @@ class Clock:
         self.now += seconds
 
 
-def test_a_pretended_device_takes_its_time_and_says_what_the_model_says() -> None:
+def test_simulated_device_adds_latency_and_keeps_output() -> None:
     clock = Clock()
     model = TestModel.parse("tm-1:v=64,s=3")
     target = SimulatedTarget(model, Device.parse(DEVICE), clock=clock, sleep=clock.sleep)
@@ -149,7 +149,7 @@ def test_the_pause_of_a_move_is_counted_from_the_last_moment_at_the_old_verifier
     assert len(asked) == len(left) == NEIGHBOURS and min(left) > begin + 3.0, "others keep it busy until then"
 
 
-def test_the_report_says_that_the_computing_is_pretended() -> None:
+def test_report_discloses_simulated_compute() -> None:
     run = Run("kill", 3, blocks=[(0, (5,)), (1, (6, 7))], times=[1.0, 1.25], struck=1.1)
     cell = takeover._row(Cell("kill", 200, 1, "solo"), [run, run], (5, 6, 7))
     assert (cell["pause_median_ms"], cell["pauses_ms"]) == (250.0, [250.0, 250.0])

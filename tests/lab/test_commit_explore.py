@@ -40,7 +40,7 @@ def test_one_fault_of_a_kind(fault):
 
 
 @pytest.mark.slow
-def test_each_life_of_each_node_says_other_tokens():
+def test_each_node_incarnation_generates_distinct_tokens():
     """Otherwise two leaders might agree by chance and hide a violation."""
     search = Exploration(replace(QUIET, crashes=1))
     search.run(max_states=12_000)

@@ -119,7 +119,7 @@ def test_pool_has_every_kind_and_no_repeats():
     assert {r["system"] for r in records} <= set(SYSTEMS.values())
 
 
-def test_pool_leaves_out_what_evaluation_holds():
+def test_pool_excludes_evaluation_prompts():
     before = prompts.pool(120, 2, [])
     banned = [r["prompt"] for r in before[:40]]
     after = prompts.pool(120, 2, banned)
@@ -206,7 +206,7 @@ def test_taps_must_ascend_inside_the_model(target, taps):
 
 
 @pytest.mark.slow
-def test_a_row_is_the_same_whatever_is_written_beside_it(target):
+def test_rows_are_batch_invariant(target):
     jobs = random_jobs(9, 1, 0.0) + [replace(job, key=job.key + 9) for job in random_jobs(9, 2)]
     together = {job.key: row for job, row in writer_of(target, headers=[[5, 6]]).write(iter(jobs))}
     assert sorted(together) == list(range(18))
@@ -285,7 +285,7 @@ def test_shortlist_takes_the_most_frequent_and_sorts_them():
         build_shortlist(counts, 8)
 
 
-def test_rows_hold_shards_apart_and_mark_answers(target, tmp_path):
+def test_rows_separate_shards_and_mark_responses(target, tmp_path):
     rows, held = rows_of(target, tmp_path), Rows([tmp_path], TRUNK, 2, held=True)
     assert rows.refresh() == held.refresh() == 6, "a shard is read once"
     assert rows.answer_tokens() == sum(len(r.tokens) - r.prompt for r in rows.rows)
@@ -394,7 +394,7 @@ class Successor:
 
 
 @pytest.mark.parametrize("ids", [None, np.arange(0, VOCAB, 2, dtype=np.int32)])
-def test_served_guesses_ask_for_every_token_of_an_answer(ids):
+def test_served_drafts_cover_every_response_token(ids):
     row = TrainingRow(torch.tensor([9, 3, 4, 5, 6, 9]), torch.zeros(6, 1), torch.zeros(6, 1), 2)
     draft = Successor(ids)
     (guess,) = served_guesses(draft, [row])
@@ -510,6 +510,6 @@ def test_the_shipped_draft_matches_its_config():
     assert (directory / "README.md").is_file()
 
 
-def test_an_unknown_model_name_lists_what_there_is():
+def test_unknown_model_lists_alternatives():
     with pytest.raises(FileNotFoundError, match="smollm2-135m-draft"):
         draft_dir("no-such-draft")

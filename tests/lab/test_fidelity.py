@@ -65,7 +65,7 @@ def jobs(*given):
     return [pytest.approx(node.results[0]) for node in nodes]
 
 
-def test_a_job_alone_takes_what_it_takes():
+def test_lone_job_has_no_slowdown():
     assert jobs((1.0, 2.0, 3.0)) == [(3.0, 2.0)]
     assert jobs((0.0, 1.0, 2.0), (1.0, 1.0, 2.0)) == [(1.0, 1.0), (2.0, 1.0)]
 
@@ -82,11 +82,11 @@ def test_each_has_a_slowdown_of_its_own():
     assert jobs((0.0, 2.0, 1.25), (0.0, 0.25, 4.0)) == [(2.2, 2.2), (1.0, 1.0)]
 
 
-def test_without_contention_nobody_notices_the_other():
+def test_no_slowdown_without_contention():
     assert jobs((0.0, 2.0, 1.0), (0.5, 1.0, 1.0)) == [(2.0, 2.0), (1.5, 1.0)]
 
 
-def test_who_seldom_reads_its_weights_slows_the_other_down_by_as_much():
+def test_slowdown_scales_with_memory_traffic():
     world, machine = World(), SharedMachine()
     nodes = [Node(world), Node(world)]
     for node, reads in zip(nodes, (0.25, 1.0)):
@@ -106,13 +106,13 @@ def test_a_prompt_reads_the_weights_once_and_computes():
     assert device.suffers() == pytest.approx((1.5, 1.0))
 
 
-def test_predicted_nodes_are_told_what_live_ones_are(folder):
+def test_predicted_and_live_nodes_share_settings(folder):
     drafting = scenario_of(Setting(folder, 0.0), 0.0, 1, 1).drafting
     live = DrafterConfig(None)
     assert (drafting.floor, drafting.sibling_floor) == (live.floor, live.sibling_floor)
 
 
-def test_what_a_node_owes_for_messages_comes_at_the_end_of_its_job():
+def test_message_cost_is_charged_at_job_end():
     world, machine, node = World(), SharedMachine(), Node(World())
     node.world = world
     machine.begin(_Job(node, Computed((Role.DRAFTER, 1), DraftDone((), 2.0)), 0, 2.0, 2.0, 0.0, 1.0))
@@ -121,7 +121,7 @@ def test_what_a_node_owes_for_messages_comes_at_the_end_of_its_job():
     assert node.results == [(pytest.approx(2.5), pytest.approx(2.5))] and node.owed == 0.0
 
 
-def test_who_passes_messages_on_takes_time_from_jobs_where_no_core_is_free():
+def test_relaying_delays_jobs_without_a_free_core():
     for cores, late in ((2, 0.25), (3, 0.0)):
         world, machine = World(), SharedMachine(0.5, cores)
         nodes = [Node(world), Node(world)]
@@ -133,7 +133,7 @@ def test_who_passes_messages_on_takes_time_from_jobs_where_no_core_is_free():
         assert [node.results[0][0] for node in nodes] == [pytest.approx(2.0 + late), pytest.approx(4.0 + late)]
 
 
-def test_a_prefix_that_is_missing_costs_what_a_prompt_costs_where_that_is_less():
+def test_missing_prefix_cost_is_capped_at_prefill_cost():
     steps = [step(rows, 1, 64, 0.010 + 0.004 * (rows - 1)) for rows in (1, 21)]
     table = Table(Profile("verifier", "m", {}, tuple(steps), (Prefill(64, 0, (0.064, 0.064, 0.064), 3),)))
     assert table.seconds(11, 1, 64, 0, luck) == pytest.approx(0.050)
@@ -192,7 +192,7 @@ def test_each_kind_of_step_varies_as_it_did():
     assert table.seconds(0, 0, 64, 64, lambda: 0.9) == pytest.approx(0.15)
 
 
-def test_the_slowdown_is_what_was_measured_beside():
+def test_slowdown_matches_the_measurement():
     alone, beside = (step(1, 1, 8, 0.01), step(2, 1, 8, 0.02)), (step(1, 1, 8, 0.015), step(2, 1, 8, 0.03))
     assert Table(Profile("verifier", "m", {}, alone, (), {}, "d", beside)).slowdown == pytest.approx(1.5)
     assert Table(Profile("verifier", "m", {}, alone, ())).slowdown == 1.0
@@ -403,7 +403,7 @@ def test_the_command_predicts_again(folder, capsys):
         (["--quick", "--sessions", "1,9"], "4 prompts are not enough for 9 concurrent"),
     ],
 )
-def test_the_command_says_what_is_wrong(capsys, options, text):
+def test_command_reports_errors(capsys, options, text):
     try:
         assert main(["bench", "fidelity", *options]) == 2
     except SystemExit as stop:

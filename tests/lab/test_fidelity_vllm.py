@@ -74,7 +74,7 @@ def test_forwards_take_the_drafts_that_are_there(folder: Callable[..., Path], rt
     assert run.seconds == pytest.approx(2 * (PROMPT + forwards * FORWARD))
 
 
-def test_a_wrong_draft_ends_what_a_forward_brings(folder: Callable[..., Path]) -> None:
+def test_wrong_draft_ends_acceptance(folder: Callable[..., Path]) -> None:
     # Tokens 4, 8, 12, ... are never drafted. The drafter restarts one pass after each miss, so that pass has no drafts
     # and yields one token. The next pass yields the rest of the four.
     run = predict_engine(Setting(folder(wrong=4), 0.0, drafts=DRAFTS), 0.0, 1, 1)
@@ -95,7 +95,7 @@ def test_requests_share_forwards(folder: Callable[..., Path]) -> None:
     assert run.seconds == pytest.approx(together.first + together.decode + alone.first + alone.decode)
 
 
-def test_beside_a_prompt_drafts_cost_what_its_positions_do(folder: Callable[..., Path]) -> None:
+def test_drafts_batched_with_a_prompt_cost_prefill_rate(folder: Callable[..., Path]) -> None:
     where = folder()
     short, long = (StreamRecord(1, "t", "d", 0.0, 30, n, 3, (0,) * n, ((1, 200, 220),) * n) for n in (7, 40))
     write_records(where / RECORD_FILE, [short, long, short])
@@ -175,7 +175,7 @@ class Paced:
         return {"paces": [reading] + [0.002 * rows] * (max_tokens - 1)}
 
 
-def test_steps_of_an_engine_are_what_a_profile_wants() -> None:
+def test_engine_steps_implement_the_profile_interface() -> None:
     stepper = EngineStepper(Paced(), "m", [1, 2, 3])  # type: ignore[arg-type]
     assert stepper.step(7, 2, 64) == pytest.approx(0.014)
     assert stepper.prefill(32, 0) == pytest.approx(0.032)
@@ -187,7 +187,7 @@ def test_a_slow_step_counts() -> None:
     assert EngineStepper(engine, "m", [1]).step(1, 1, 64) == pytest.approx(0.02)  # type: ignore[arg-type]
 
 
-def test_an_engine_computes_beside_another_model_until_it_is_told_not_to() -> None:
+def test_engine_overlaps_another_model_unless_disabled() -> None:
     engine = Paced()
     busy = BusyEngine(EngineStepper(engine, "m", [1]))  # type: ignore[arg-type]
     busy.switch(False)
@@ -204,7 +204,7 @@ def test_a_session_has_no_more_rows_than_an_engine_takes() -> None:
     assert cells == ((1, 1, 64), (7, 1, 64), (7, 2, 64), (14, 2, 64))
 
 
-def test_made_up_drafts_are_for_those_who_ask(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_synthetic_drafts_are_opt_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with stand_ins(monkeypatch):
         from dsdplab.bench._vllm_synthetic import Proposer
 
@@ -221,12 +221,14 @@ def test_made_up_drafts_are_for_those_who_ask(tmp_path: Path, monkeypatch: pytes
 
 
 @pytest.mark.skipif(find_spec("vllm") is not None, reason="vLLM is here")
-def test_it_says_what_is_missing(capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_prerequisites_are_reported(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "fidelity", "--engine", "vllm", "--quick"]) == 2
     assert "run `make vllm`, and then .venv-vllm/bin/dsdp bench fidelity --engine vllm" in capsys.readouterr().err
 
 
-def test_only_greedy_answers_are_compared(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_greedy_responses_are_compared(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("dsdplab.bench.vllm_engine.find_spec", lambda name: object())
     assert main(["bench", "fidelity", "--engine", "vllm", "--temperature", "0.8"]) == 2
     assert "--temperature" in capsys.readouterr().err

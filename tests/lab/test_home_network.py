@@ -150,7 +150,7 @@ def test_an_idle_cluster_is_probed_only_once():
     assert all(verdicts) and [each.counters.verdicts for each in network.verifiers] == verdicts
 
 
-def test_a_machine_that_never_answers_gets_no_session():
+def test_unresponsive_machine_gets_no_session():
     network = HomeNetwork([FIRST, Machine(3.0)])
     network.nodes["1"].alive = False
     assert sum(map(network.ask, REQUESTS)) < 1.03 * sum(times([FIRST]))

@@ -51,7 +51,7 @@ def live(**changes: Any) -> dict[str, Any]:
 # ---------------------------------------------------------------- whole runs
 
 
-def test_a_run_with_real_models_moves_by_what_forwards_take() -> None:
+def test_clock_advances_by_real_forward_times() -> None:
     alone = {"kind": "closed", "clients": 1, "prompt": 1, "output": 20}
     rows: list[Any] = []
     report = run(
@@ -96,7 +96,7 @@ def test_nodes_share_a_model_and_not_their_sessions() -> None:
     assert computed(report) == 23 * report["requests.arrived"]
 
 
-def test_what_a_run_left_in_a_model_is_cleared(tmp_path: Path) -> None:
+def test_model_state_is_cleared_between_runs(tmp_path: Path) -> None:
     model = str(write_model(tmp_path / "model", SMALL))
     models = LiveModels(ticking())
     run(
@@ -153,7 +153,7 @@ def test_questions_of_a_file_are_asked_in_turn(tmp_path: Path) -> None:
     assert [row.prompt for row in rows[:4]] == [3, 4, 3, 4]
 
 
-def test_an_answer_is_the_targets_own_whoever_drafts() -> None:
+def test_response_matches_target_with_any_drafter() -> None:
     vocabulary = Vocabulary(TARGET)
     asked = TextContracts((vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, [(3, 1, 4, 1, 5), (9, 2, 6)])
     stage = Stage(Machines(TARGET, (drafter(1), drafter(2)), 1, 0.002), LiveModels(ticking()), asked)
@@ -165,7 +165,7 @@ def test_an_answer_is_the_targets_own_whoever_drafts() -> None:
         assert answers[0].figures["tokens_per_round"] == 1.0
 
 
-def test_a_request_without_an_answer_is_an_error() -> None:
+def test_request_without_response_is_an_error() -> None:
     vocabulary = Vocabulary(TARGET)
     asked = TextContracts((vocabulary.size, vocabulary.digest), (), [(1,) * 20_000])
     stage = Stage(Machines(TARGET, (), 1, 0.002), LiveModels(ticking()), asked)

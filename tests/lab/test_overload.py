@@ -35,7 +35,7 @@ def outcome(rate: float) -> tuple[Any, list[Row]]:
 
 
 @pytest.mark.slow
-def test_a_thousand_clients_cost_nothing_of_what_the_node_can_do() -> None:
+def test_overload_does_not_reduce_throughput() -> None:
     """The node's capacity is about 0.8 requests per second. The second run offers six times that."""
     (full, _), (flooded, rows) = outcome(0.8), outcome(5.0)
     peak, goodput = (each["throughput.goodput_tokens_per_second"] for each in (full, flooded))

@@ -125,7 +125,7 @@ def test_quantiles_are_within_one_percent_of_the_sorted_values() -> None:
     assert sketch.quantile(1.0) == pytest.approx(values[-1], rel=0.01)
 
 
-def test_empty_sketch_says_nothing_and_zero_is_a_value() -> None:
+def test_empty_sketch_differs_from_zero() -> None:
     sketch = Sketch()
     assert sketch.mean is None and sketch.quantile(0.5) is None
     sketch.add(0.0)
@@ -227,7 +227,7 @@ def expand(oracle: DraftOracle, tokens: tuple[int, ...], parents: tuple[int, ...
     return [child.token for child in oracle.expand(item)[0]]
 
 
-def test_drafter_guesses_right_where_the_process_says_so_and_never_below_a_wrong_guess() -> None:
+def test_drafts_follow_the_acceptance_process() -> None:
     process = IidProcess((0.0, 1.0), 1)  # always its second choice
     oracle = DraftOracle(process, 2)
     first = expand(oracle, (), (), 0)
@@ -253,7 +253,7 @@ def test_walk_takes_the_true_path_and_the_targets_own_token() -> None:
 # ---------------------------------------------------------------- memory
 
 
-def test_memory_throws_out_who_was_served_longest_ago() -> None:
+def test_memory_evicts_least_recently_served() -> None:
     memory = KvMemory(100)
     memory.keep("a", 40)
     memory.keep("b", 40)
@@ -330,7 +330,7 @@ def test_a_trace_with_dates_begins_with_its_first_request(tmp_path: Path) -> Non
         ("1e9", "the trace's first request comes after 1e[+]06 s"),
     ],
 )
-def test_a_trace_that_simulates_nothing_says_why(tmp_path: Path, arrival: str, complaint: str) -> None:
+def test_unusable_trace_reports_why(tmp_path: Path, arrival: str, complaint: str) -> None:
     path = tmp_path / "odd.jsonl"
     path.write_text(f'{{"arrival_ms": {arrival}, "prompt_tokens": 7, "target_tokens": 9}}')
     with pytest.raises(ScenarioError, match=complaint):

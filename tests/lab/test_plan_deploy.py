@@ -60,7 +60,7 @@ def test_machines_that_do_nothing_are_switched_off() -> None:
     assert [group["name"] for group in table["group"]] == ["far", "gate"]
 
 
-def test_the_command_says_what_is_wrong_with_a_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_reports_file_errors(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sim", "plan", "offce"]) == 1
     assert "did you mean 'office'" in capsys.readouterr().err
     path = tmp_path / "none.toml"

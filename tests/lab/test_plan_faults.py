@@ -71,7 +71,7 @@ def test_client_that_dies_loses_its_requests_and_asks_again() -> None:
     assert max(row.arrived for row in rows if row.status == "done") > 8.0
 
 
-def test_who_does_not_fit_into_memory_waits_and_nothing_is_computed_twice() -> None:
+def test_sessions_wait_for_memory_without_recomputation() -> None:
     workload = {"kind": "closed", "clients": 4, "prompt": 200, "output": 100}
     device = {"gpu": {"kind": "affine", "base": 0.03, "per_row": 1e-4}, "cpu": {"kind": "affine", "base": 0.005}}
     ample, tight = (
@@ -144,7 +144,7 @@ def test_profile_and_record_make_a_scenario(tmp_path: Path) -> None:
         run(parse(table, folder=str(tmp_path)))
 
 
-def test_rows_go_to_csv_and_parquet_says_what_it_needs(tmp_path: Path) -> None:
+def test_rows_export_to_csv_and_parquet_names_its_dependency(tmp_path: Path) -> None:
     path = tmp_path / "rows.csv"
     with RowWriter(path) as writer:
         run(parse(small()), on_row=writer.write)
@@ -179,7 +179,7 @@ def leaving(**state: Any) -> dict[str, Any]:
     return table
 
 
-def test_verifiers_that_leave_hand_over_their_sessions_and_what_they_computed() -> None:
+def test_draining_verifiers_transfer_sessions_and_state() -> None:
     fetched, computed = (run(parse(leaving(move=move)), paired=False) for move in ("both", "compute"))
     for report in (fetched, computed):
         assert report["faults.strikes"] == {"leave": 2} and report["requests.failed"] == 0

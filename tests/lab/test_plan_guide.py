@@ -96,7 +96,7 @@ def test_every_field_of_the_schema_is_a_key_with_a_meaning() -> None:
         assert names in said.values(), table
 
 
-def test_keys_say_limits_units_and_defaults() -> None:
+def test_keys_document_limits_units_and_defaults() -> None:
     known = {(section.title, key.name): (key.value, key.default) for section in sections() for key in section.keys}
     assert known["[[link]]", "bandwidth"] == ("number ≥ 0, bit/s", "0")
     assert known["[[link]]", "loss"] == ("number 0 to 1", "0")

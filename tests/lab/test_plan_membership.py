@@ -51,7 +51,7 @@ def test_sessions_move_to_a_verifier_that_joins_until_both_have_as_many() -> Non
     assert stay["throughput.tokens_per_second"] < report["throughput.tokens_per_second"]
 
 
-def test_group_that_leaves_hands_its_sessions_on() -> None:
+def test_draining_group_migrates_its_sessions() -> None:
     table = cluster(duration=30.0)
     table["group"][1] |= {"count": 2, "leave": 10.0, "apart": 5.0}
     table["group"][2]["join"] = 0.0
@@ -104,7 +104,7 @@ def test_leader_that_leaves_gets_no_more_requests_and_ends_its_own() -> None:
     assert 15.0 < max(row.arrived for row in rows if row.leader == "leaves-0") < 20.1
 
 
-def test_follower_goes_on_at_once_when_its_verifier_dies() -> None:
+def test_follower_takes_over_immediately() -> None:
     def longest(count: int) -> Report:
         table = cluster(duration=25.0, following={"count": count})
         table["device"]["card"]["per_prefill"] = 0.002
@@ -134,7 +134,7 @@ def test_times_that_make_no_sense_are_refused(group: dict[str, float], path: str
     assert caught.value.path == path
 
 
-def test_somebody_has_to_be_there_all_the_time() -> None:
+def test_membership_gaps_are_rejected() -> None:
     table = cluster()
     table["group"][1]["leave"] = 30.0
     with pytest.raises(ScenarioError, match="'verifier' joins later or leaves"):

@@ -112,7 +112,7 @@ def test_command_writes_rows_and_windows(file: Path, tmp_path: Path, capsys: pyt
     assert "there is no directory" in capsys.readouterr().err
 
 
-def test_parquet_has_the_same_rows_or_says_what_it_needs(tmp_path: Path) -> None:
+def test_parquet_matches_rows_or_names_its_dependency(tmp_path: Path) -> None:
     row = Row(1, "n", "l", 0.0, "done", 3, 4, 4, 0.5, None, 0.1, 0.1, 0.1, 0.6, 1, 2, 3, "", True, 5)
     path = tmp_path / "rows.parquet"
     try:

@@ -36,7 +36,7 @@ def made(throughput: float, tpot: float = 0.05, goodput: float = 100.0) -> Resul
 # ---------------------------------------------------------------- the grid
 
 
-def test_grid_has_what_the_paper_has() -> None:
+def test_grid_matches_the_paper() -> None:
     cells = paper.grid(quick=False)
     assert len(cells) == len(set(cells))
     for drafters in (600, 1000):
@@ -81,7 +81,7 @@ def test_same_cell_twice_is_the_same_and_policies_differ(small: None) -> None:
     assert first[cells[1]].acceptance == pytest.approx(0.59, abs=0.06)
 
 
-def test_run_without_an_answer_is_no_result() -> None:
+def test_run_without_responses_has_no_result() -> None:
     scenario = setting.scenario_of(Cell(80, 0.01, "static4"), Scale(1, 1.0, 0.5), seed=1)
     with pytest.raises(paper.PaperError, match="simulate longer"):
         paper.result_of(run(scenario), "too short")
@@ -90,7 +90,7 @@ def test_run_without_an_answer_is_no_result() -> None:
 # ---------------------------------------------------------------- comparing
 
 
-def test_ratios_by_hand() -> None:
+def test_ratios_match_manual_calculation() -> None:
     cell, four, awc_cell = (Cell(600, 0.01, policy) for policy in ("ours", "static4", "awc"))
     results = {cell: made(150, 0.04, 90), four: made(100, 0.05, 0.0), awc_cell: made(120, 0.05, 60)}
     found = compare.ratios(results, cell)
@@ -109,7 +109,7 @@ def test_ratios_by_hand() -> None:
 @pytest.mark.parametrize(
     ("awc_over_four", "agrees"), [((1.05, 1.09), "yes"), ((1.05, 1.30), "in part"), ((0.8, 0.7), "no")]
 )
-def test_claims_are_judged_cell_by_cell(awc_over_four: tuple[float, float], agrees: str) -> None:
+def test_claims_are_checked_per_cell(awc_over_four: tuple[float, float], agrees: str) -> None:
     results = {}
     for rtt, value in zip(inputs.RTTS, awc_over_four):
         results[Cell(600, rtt, "static4")] = made(100)
@@ -121,7 +121,7 @@ def test_claims_are_judged_cell_by_cell(awc_over_four: tuple[float, float], agre
     assert verdict.text in page and agrees in page
 
 
-def test_page_says_what_was_put_in() -> None:
+def test_page_lists_its_inputs() -> None:
     cells = {Cell(600, 0.01, "static4"): made(100), Cell(600, 0.01, "ours"): made(130)}
     page = table.page(cells, quick=True, seed=7)
     assert "forward 30 ms + 0.22 ms a row" in page and "draft token 21 ms" in page and "seed 7" in page
@@ -135,7 +135,7 @@ def state(**changes: float) -> AwcState:
     return replace(AwcState(queue=0.2, acceptance=0.7, rtt=0.02, tpot=0.04, size=4.0), **changes)
 
 
-def test_weights_that_are_shipped_give_windows_and_say_where_they_are_from() -> None:
+def test_bundled_weights_give_windows_and_state_their_source() -> None:
     net = awc.load_net()
     body = json.loads(awc.WEIGHTS.read_text())
     assert body["figures"]["settings"] >= 20 and "train_awc" in body["recipe"]
@@ -148,7 +148,7 @@ def test_weights_that_are_shipped_give_windows_and_say_where_they_are_from() -> 
     assert net(state(acceptance=0.3, rtt=0.08)) < 1.5
 
 
-def test_network_is_what_it_says() -> None:
+def test_network_forward_pass_and_shape_check() -> None:
     one = {"weight": [[1.0]], "bias": [0.5]}
     layers = dict.fromkeys(("first0", "second0", "first1", "second1", "out"), one)
     layers["in"] = {"weight": [[1.0], [0.0], [0.0], [0.0], [0.0]], "bias": [0.0]}
@@ -160,7 +160,7 @@ def test_network_is_what_it_says() -> None:
 
 
 @pytest.mark.slow
-def test_training_finds_what_its_labels_say() -> None:
+def test_training_fits_its_labels() -> None:
     """Labels that follow from acceptance alone: the network learns the rule, and the file it writes can be read."""
     pytest.importorskip("torch")
     labelled = []

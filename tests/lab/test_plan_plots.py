@@ -246,7 +246,7 @@ def test_legend_breaks_where_names_are_long() -> None:
     assert figure.legends[0]._ncols == 1
 
 
-def test_sources_are_told_apart(tmp_path: Path) -> None:
+def test_sources_are_distinguished(tmp_path: Path) -> None:
     report = figures() | {"settings": {"slo": {"ttft": 0.5, "tpot": 0.0}}}
     (tmp_path / "r.json").write_text(json.dumps(report))
     (tmp_path / "r.csv").write_text("status,ttft,tpot,e2e\ndone,0.2,0.1,1\nfailed,,,\ndone,0.1,,1\n")
@@ -297,7 +297,7 @@ def test_command_runs_a_scenario_and_draws_one_figure(tmp_path: Path, capsys: py
     assert (tmp_path / "c.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_command_refuses_what_makes_no_sense(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_rejects_invalid_options(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     swept().write(tmp_path / "s.json")
     (tmp_path / "rows.csv").write_text("status,ttft,tpot,e2e\ndone,1,1,1\n")
     sweep, rows = str(tmp_path / "s.json"), str(tmp_path / "rows.csv")
@@ -319,7 +319,7 @@ def test_command_refuses_what_makes_no_sense(tmp_path: Path, capsys: pytest.Capt
         assert complaint in capsys.readouterr().err, argv
 
 
-def test_without_matplotlib_the_command_says_how_to_get_it(
+def test_missing_matplotlib_gives_install_advice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     swept().write(tmp_path / "s.json")
@@ -340,7 +340,7 @@ def test_matplotlib_is_not_loaded_unless_it_is_needed() -> None:
     assert found.stdout.strip() == "False"
 
 
-def test_more_lines_than_one_can_tell_apart_take_several_figures() -> None:
+def test_many_lines_are_split_across_figures() -> None:
     from dsdplab.cli.sim_plot import _parts
 
     lines = {f"run {number}": number for number in range(2 * MOST_LINES + 1)}

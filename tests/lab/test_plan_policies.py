@@ -66,7 +66,7 @@ def outcome(*settings: str) -> Report:
         ("verifying.kv_tokens=0", "verifying.kv_tokens=300"),
     ],
 )
-def test_setting_is_heard(one: str, other: str) -> None:
+def test_setting_takes_effect(one: str, other: str) -> None:
     first, second = (outcome(*settings.split()) for settings in (one, other))
     assert first.figures != second.figures
 
@@ -78,7 +78,7 @@ def test_no_drafter_and_no_window_are_the_target_alone() -> None:
 
 @pytest.mark.usual("verifying.max_sessions=1")
 @pytest.mark.parametrize("limit", ["verifying.leader_sessions=1", "verifying.max_sessions=1"])
-def test_admission_refuses_what_is_too_much_and_clients_may_ask_again(limit: str) -> None:
+def test_admission_rejects_overload_and_clients_retry(limit: str) -> None:
     # The run must last long enough to serve retries.
     limits = [limit, "verifying.max_waiting=0", "drain=6"]
     open_to_all, limited = outcome(), outcome(*limits)

@@ -42,14 +42,14 @@ def test_published_traces_are_read_as_they_come(name: str, tmp_path: Path) -> No
         ('{"time": 3}\n', "line 1: arrival_ms is missing; .* Mooncake, Azure, BurstGPT"),
     ],
 )
-def test_traces_that_do_not_fit_say_line_and_column(text: str, said: str, tmp_path: Path) -> None:
+def test_trace_errors_give_line_and_column(text: str, said: str, tmp_path: Path) -> None:
     path = tmp_path / "trace"
     path.write_text(text, encoding="utf-8")
     with pytest.raises(ScenarioError, match=said):
         read_trace(path)
 
 
-def test_accepted_lengths_become_a_drafter_that_is_right_where_they_say_so(tmp_path: Path) -> None:
+def test_drafter_reproduces_accepted_lengths(tmp_path: Path) -> None:
     path = tmp_path / "bench.jsonl"
     line = {
         "id": "1",

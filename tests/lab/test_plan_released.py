@@ -26,5 +26,5 @@ def lacks(now: Any, then: Any, path: str) -> list[str]:
 
 
 @pytest.mark.parametrize("name", RELEASED)
-def test_scenarios_of_the_last_release_mean_what_they_did(name: str) -> None:
+def test_released_scenarios_keep_their_meaning(name: str) -> None:
     assert lacks(plain(parse(RELEASED[name])), RELEASED[name], name) == []

@@ -85,7 +85,7 @@ def differences(one: Report, other: Report, within: float) -> dict[str, tuple[An
         "drafting.floor=20 drafting.credit=6 drafting.message_nodes=2 verifying.max_nodes=3",
     ],
 )
-def test_rounds_bring_what_messages_do(settings: str) -> None:
+def test_round_level_matches_message_level(settings: str) -> None:
     scenario = parse(tomllib.loads(BUSY), settings.split(), name="busy")
     (exact, rows), (fast, same) = both(scenario)
     assert fast["detail"] == {"kind": "rounds", "why": None}
@@ -111,7 +111,7 @@ def test_rounds_bring_what_messages_do(settings: str) -> None:
         ("verifying.leader_sessions=1", "which is its limit"),
     ],
 )
-def test_what_interferes_runs_by_messages_and_the_report_says_why(settings: str, why: str) -> None:
+def test_fallback_to_message_level_is_reported(settings: str, why: str) -> None:
     scenario = parse(tomllib.loads(BUSY), [settings, "duration=3"], name="busy")
     (exact, rows), (fast, same) = both(scenario)
     assert fast["detail.kind"] == "messages" and why in fast["detail.why"]

@@ -198,7 +198,7 @@ def test_command_prints_a_report(capsys: pytest.CaptureFixture[str], tmp_path: A
     assert body["digest"][:16] in capsys.readouterr().out
 
 
-def test_command_refuses_what_does_not_fit(capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_rejects_invalid_input(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sim", "run", "lan-laptop"]) == 1
     assert "did you mean 'lan-laptops'" in capsys.readouterr().err
     assert main(["sim", "run", "lan-laptops", "--set", "workload.tink=1"]) == 1
@@ -263,7 +263,7 @@ def computing() -> tuple[PlanWorld, PlanNode]:
     return world, node
 
 
-def test_a_job_ends_later_by_what_the_messages_took_and_says_so() -> None:
+def test_message_overhead_delays_jobs_and_is_reported() -> None:
     world, node = computing()
     for at, event in ((0.0, TimerFired("t")), (0.4, Received(1, 1, "a")), (1.2, Received(1, 1, "b"))):
         world.at(at, node.handle, event)
@@ -272,7 +272,7 @@ def test_a_job_ends_later_by_what_the_messages_took_and_says_so() -> None:
     assert (first, second, end, done.result.seconds) == (0.4, 1.2, 2.0, 2.0)
 
 
-def test_a_restarted_node_owes_nothing_for_what_came_before() -> None:
+def test_restart_clears_pending_overhead() -> None:
     world, node = computing()
     world.at(0.0, node.handle, TimerFired("t"))
     world.at(0.4, node.handle, Received(1, 1, "a"))
@@ -292,7 +292,7 @@ def test_an_idle_node_comes_to_its_messages_one_after_the_other_and_in_order() -
     assert node.machine.told[:4] == [(0.5, first), (1.0, second), (1.0, down), (3.0, late)]
 
 
-def test_a_node_that_died_forgets_what_it_had_not_come_to() -> None:
+def test_crash_drops_queued_work() -> None:
     world, node = computing()
     world.at(0.0, node.handle, Received(1, 1, "a"))
     world.at(0.1, node.die, 0)

@@ -48,14 +48,14 @@ from tests.lab.test_plan_run import small
         ("fault=[{kind='kill', who='edge', other='target'}]", "fault.0.other", "only a 'who'"),
     ],
 )
-def test_what_is_wrong_is_said_with_its_key(setting: str, path: str, text: str) -> None:
+def test_errors_name_their_key(setting: str, path: str, text: str) -> None:
     with pytest.raises(ScenarioError) as caught:
         parse(small(), [setting])
     assert caught.value.path == path
     assert text in caught.value.text
 
 
-def test_the_folder_is_not_the_files_to_say() -> None:
+def test_folder_is_not_a_scenario_key() -> None:
     with pytest.raises(ScenarioError, match="folder: is not a scenario key"):
         parse(small(folder="x"))
 
@@ -113,7 +113,7 @@ def test_times_multiplies_nodes_and_requests() -> None:
     assert read(Scenario, plain(many)) == many and many.times == 1
 
 
-def test_gallery_holds_what_was_promised() -> None:
+def test_gallery_has_the_documented_scenarios() -> None:
     assert set(gallery()) >= {"lan-laptops", "edge-cloud", "datacentre", "flaky-home", "thousand-drafters"}
 
 

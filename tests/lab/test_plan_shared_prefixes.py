@@ -31,7 +31,7 @@ def read(report: Report) -> int:
 
 
 @pytest.mark.slow
-def test_a_system_prompt_is_read_once_and_for_nobody_else() -> None:
+def test_system_prompt_is_prefilled_once_and_isolated() -> None:
     together, apart = run(parse(assistants())), run(parse(assistants(shared=FRONT | {"among": "client"})))
     for report, times in ((together, 2), (apart, 4)):
         own = 25 * report["requests.arrived"]

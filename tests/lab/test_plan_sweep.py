@@ -89,7 +89,7 @@ def test_grid_is_every_combination_once() -> None:
 
 
 @pytest.mark.slow
-def test_every_point_is_the_run_that_it_says(file: str) -> None:
+def test_each_point_matches_a_direct_run(file: str) -> None:
     results = sweep(file, [axis_of("link.rtt=0.0,0.05")], ["window.kind=static"], repeat=2)
     assert [point.at for point in results.points] == [{"link.rtt": "0.0"}, {"link.rtt": "0.05"}]
     for point in results.points:
@@ -107,7 +107,7 @@ def test_processes_change_nothing(file: str) -> None:
     assert sweep(file, axes, jobs=2).as_json() == sweep(file, axes).as_json()
 
 
-def test_what_is_known_is_not_run_again(file: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_points_are_not_rerun(file: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     axes, kept = [axis_of("link.rtt=0.0,0.05")], Cache(tmp_path / "kept")
     seen: list[tuple[int, int, int]] = []
     first = sweep(file, axes, cache=kept, progress=lambda *at: seen.append(at))
@@ -210,7 +210,7 @@ def test_command_prints_a_table_and_writes_files(file: str, tmp_path: Path, caps
     assert list((tmp_path / "cache" / "plans").rglob("*.json"))
 
 
-def test_command_refuses_what_makes_no_sense(file: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_rejects_invalid_options(file: str, capsys: pytest.CaptureFixture[str]) -> None:
     for rest, complaint in (
         ([], "nothing to sweep over"),
         (["--over", "link.rtt=1", "--out", "x.txt"], "must end in .csv or .json"),

@@ -153,7 +153,7 @@ def formula(setting: tuple[float, ...], acceptance: float) -> int:
 
 @pytest.mark.usual("setting2")
 @pytest.mark.parametrize("setting", SETTINGS)
-def test_no_neighbour_is_better_than_the_closed_form_window(setting: tuple[float, ...]) -> None:
+def test_closed_form_window_is_a_local_optimum(setting: tuple[float, ...]) -> None:
     best = formula(setting, setting[0])
     assert 0 < best < MOST
     found = speeds(setting, [max(best - 2, 1), best, best + 2], 500)
@@ -169,7 +169,7 @@ def test_window_is_nothing_where_drafts_cost_more_than_they_bring() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", SETTINGS)
-def test_sweep_over_windows_peaks_where_the_closed_form_says(setting: tuple[float, ...]) -> None:
+def test_window_sweep_peaks_at_the_closed_form(setting: tuple[float, ...]) -> None:
     found = speeds(setting, list(range(1, MOST + 1)), 3000)  # without drafts there is no round trip to wait for
     assert found[formula(setting, setting[0])] >= (1 - WITHIN) * max(found.values()), found
 

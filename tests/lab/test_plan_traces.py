@@ -38,7 +38,7 @@ def azure(first: str, second: str) -> str:
         "Timestamp,Request tokens,Response tokens\n5e-1,700,50\n3,1.2E+03,7\n",
     ],
 )
-def test_the_same_requests(text: str, tmp_path: Path) -> None:
+def test_resaved_trace_gives_the_same_requests(text: str, tmp_path: Path) -> None:
     (tmp_path / "trace.csv").write_text(text, "utf-16", newline="\r\n")
     found = read_trace(tmp_path / "trace.csv")
     assert [(line.prompt, line.output) for line in found] == [(700, 50), (1200, 7)]
@@ -62,7 +62,7 @@ def test_the_same_requests(text: str, tmp_path: Path) -> None:
         ("when;in;out\n1;2;3\n", "line 1: it is neither a JSON object nor a header row"),
     ],
 )
-def test_what_was_lost_or_has_two_meanings_is_refused(text: str, said: str, tmp_path: Path) -> None:
+def test_lossy_or_ambiguous_values_are_rejected(text: str, said: str, tmp_path: Path) -> None:
     (tmp_path / "trace.csv").write_text(text, "utf-8")
     with pytest.raises(ScenarioError, match=said):
         read_trace(tmp_path / "trace.csv")

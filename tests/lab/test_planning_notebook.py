@@ -23,7 +23,7 @@ def run_cell(source: str, names: dict[str, Any]) -> Any:
 
 
 @pytest.mark.slow
-def test_it_runs_and_drafts_pay_at_half_load(capsys: pytest.CaptureFixture[str]) -> None:
+def test_notebook_runs_and_drafts_help_at_half_load(capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("matplotlib")
     names: dict[str, Any] = {}
     values = [run_cell("".join(cell["source"]), names) for cell in CELLS if cell["cell_type"] == "code"]

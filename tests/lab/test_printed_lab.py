@@ -109,7 +109,7 @@ def desk(tmp_path_factory: pytest.TempPathFactory) -> Desk:
 
 
 @pytest.mark.parametrize("printed", LINES, ids=lambda each: each.line)
-def test_it_works_as_printed(desk: Desk, printed: Printed) -> None:
+def test_commands_work_as_printed(desk: Desk, printed: Printed) -> None:
     code, said = desk.type(printed, page_of(printed))
     # Ctrl-C can arrive when a command is already exiting, and Python then reports it itself.
     during_exit = r"(?s)Exception ignored in( atexit|: <module 'threading').*?KeyboardInterrupt"

@@ -62,7 +62,7 @@ def test_a_verifier_step_has_the_rows_and_the_progress_of_a_session(rows, sessio
             assert context < len(item.prefix) <= context + 50
 
 
-def test_a_verifier_stream_goes_on_where_the_step_before_ended():
+def test_verifier_steps_continue_the_stream():
     stepper, spy = spied("verifier")
     stepper.step(4, 1, 16)
     (before,), (walk,) = spy.works[-1][0].score, spy.works[-1][1].walks
@@ -71,7 +71,7 @@ def test_a_verifier_stream_goes_on_where_the_step_before_ended():
 
 
 @pytest.mark.parametrize(("rows", "sessions", "context"), DRAFTER.steps)
-def test_a_drafter_step_expands_as_many_nodes_as_it_says(rows, sessions, context):
+def test_draft_step_expands_the_requested_nodes(rows, sessions, context):
     stepper, spy = spied("drafter")
     prefixes = set()
     for _ in range(4):
@@ -84,7 +84,7 @@ def test_a_drafter_step_expands_as_many_nodes_as_it_says(rows, sessions, context
     assert len(prefixes) == 4, "a prefix that was expanded before costs nothing"
 
 
-def test_steps_of_a_long_measurement_begin_anew_and_never_run_out():
+def test_long_measurement_restarts_its_steps():
     stepper, spy = spied("drafter")
     for _ in range(120):
         stepper.step(2, 1, 8)
@@ -96,7 +96,7 @@ def test_steps_of_a_long_measurement_begin_anew_and_never_run_out():
 
 
 @pytest.mark.parametrize("role", ["verifier", "drafter"])
-def test_a_step_computes_neither_more_nor_fewer_rows_than_it_says(role, tmp_path):
+def test_step_computes_exactly_the_requested_rows(role, tmp_path):
     """This backend caches rolled-back rows, and reuses them if the tokens repeat."""
     files = locate(str(write_model(tmp_path / "model", SMALL_MODEL)))
     backend = load_target(files) if role == "verifier" else load_draft(files)
@@ -122,7 +122,7 @@ class Around:
         return done
 
 
-def test_a_prefill_computes_only_what_is_said():
+def test_prefill_computes_only_the_requested_rows():
     stepper, spy = spied("verifier")
     assert stepper.prefill(16, 32) >= 0
     first, second, release = spy.works
@@ -133,7 +133,7 @@ def test_a_prefill_computes_only_what_is_said():
     assert len(spy.works[0][0].expand[0].prefix) == 16 and spy.works[1][0].release == ("prefill",)
 
 
-def test_what_a_backend_refuses_is_raised():
+def test_backend_errors_propagate():
     stepper, _ = spied("drafter")
     stepper.text = (10**6,)
     with pytest.raises(BackendError, match="1000000"):
@@ -338,12 +338,12 @@ def test_the_command_measures_beside_another_process(tmp_path, capsys):
         (["--temperature", "-1"], "temperature"),
     ],
 )
-def test_the_command_says_what_is_wrong(tmp_path, capsys, options, text):
+def test_command_reports_errors(tmp_path, capsys, options, text):
     assert main(["profile", "verifier", "--model", TARGET, "-o", str(tmp_path / "x.json"), *options]) == 2
     assert text in capsys.readouterr().err
 
 
-def test_what_is_timed_computes_on_one_thread(monkeypatch):
+def test_timing_uses_one_thread(monkeypatch):
     asked = []
 
     def refuse(*names, compute):

@@ -124,7 +124,7 @@ def test_an_invariant_that_falls_fails_the_run(tmp_path: Path) -> None:
     assert failure is not None and "assertion" in failure.text and failure.steps[-1].startswith("Deliver(")
 
 
-def test_what_is_missing_or_no_model_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_or_invalid_model_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     model = tmp_path / "other.pml"
     with pytest.raises(LocalError, match="no model at"):
         replay([1], model=model)

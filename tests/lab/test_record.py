@@ -177,6 +177,6 @@ def test_the_command_has_prompts_of_its_own(tmp_path, capsys):
     ("options", "text"),
     [(["-o", "/nowhere/at/all.jsonl"], "/nowhere/at does not exist"), (["-t", "-1"], "temperature")],
 )
-def test_the_command_says_what_is_wrong(tmp_path, capsys, options, text):
+def test_command_reports_errors(tmp_path, capsys, options, text):
     assert main(["record", "--model", TARGET, "-o", str(tmp_path / "x.jsonl"), *options]) == 2
     assert text in capsys.readouterr().err

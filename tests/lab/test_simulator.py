@@ -163,7 +163,7 @@ def test_a_storm_loses_repeats_and_reorders_only_the_commit_plane(world: FaultyW
 # ---------------------------------------------------------------- nodes
 
 
-def test_a_paused_node_finds_what_happened_when_it_goes_on(world: FaultyWorld) -> None:
+def test_paused_node_gets_queued_events_on_resume(world: FaultyWorld) -> None:
     a, b = pair(world)
     world.nodes["a"].perform([SetTimer((Role.VOTER, "late"), 0.1)])
     world.pause("a")
@@ -240,7 +240,7 @@ def test_clocks_run_at_their_own_rate(world: FaultyWorld) -> None:
     assert clock.world(clock.local(3.25)) == pytest.approx(3.25)
 
 
-def test_an_effect_that_nobody_performs_is_an_error(world: FaultyWorld) -> None:
+def test_unhandled_effect_is_an_error(world: FaultyWorld) -> None:
     add(world, "a")
     with pytest.raises(LocalError, match="cannot perform str: unknown action type"):
         world.nodes["a"].perform(["not an effect"])  # type: ignore[list-item]
@@ -333,7 +333,7 @@ def test_a_chart(world: FaultyWorld) -> None:
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_the_charts_of_the_specification_show_what_they_say(name: str) -> None:
+def test_charts_match_their_descriptions(name: str) -> None:
     text = example_chart(name)
     assert text.rstrip().endswith("the stream is complete")
     assert ("killed" in text) == (name == "leader-crash")
@@ -341,7 +341,7 @@ def test_the_charts_of_the_specification_show_what_they_say(name: str) -> None:
     assert ("VIEW_STALE" in text) == (name == "partition")
 
 
-def test_the_page_of_charts_is_what_the_machines_do() -> None:
+def test_charts_page_is_up_to_date() -> None:
     """A failure means that the message flow changed. If that is intended, regenerate the page."""
     written = Path(__file__).resolve().parents[2] / "dsdplab" / "simulator" / "charts.md"
     assert written.read_text() == page(), "dsdp sim chart all > dsdplab/simulator/charts.md"

@@ -147,7 +147,7 @@ def across_a_cut(internet: Internet, question: str, text: str) -> str:
 
 
 @needs("nginx", "openssl", "tinyproxy", "wg", "wg-quick", "wireguard-go")
-def test_an_answer_crosses_the_link_and_outlasts_a_cut(tmp_path: Path) -> None:
+def test_response_survives_a_dropped_link(tmp_path: Path) -> None:
     """The connection methods run concurrently, because they mostly wait."""
     ways = (forwarded_port, nginx, proxy, wireguard)
     with ThreadPoolExecutor(len(ways)) as pool:

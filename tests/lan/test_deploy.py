@@ -67,7 +67,7 @@ def end(terminal: Terminal, number: signal.Signals) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", [of_container(), of_service()], ids=["container", "service"])
-def test_it_serves_and_comes_back(machines: Machines, way: Way) -> None:
+def test_service_runs_and_restarts(machines: Machines, way: Way) -> None:
     """The test model takes the place of one that would be fetched."""
     (root := machines.folder / "root").mkdir()
     (kept := machines.folder / "kept").mkdir()

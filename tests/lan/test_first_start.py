@@ -102,7 +102,7 @@ def test_a_model_of_the_hub_and_nothing_else(machines: Guests, tmp_path: Path) -
 @pytest.mark.slow
 @pytest.mark.alone
 @pytest.mark.skipif(snapshot(HubName(LARGE)) is None, reason=f"{LARGE} is not on this machine: dsdp pull {LARGE}")
-def test_the_same_with_a_model_that_gives_useful_answers(machines: Guests, tmp_path: Path) -> None:
+def test_first_start_with_a_real_model(machines: Guests, tmp_path: Path) -> None:
     for name in (LARGE, *RELATIVES):
         if (found := snapshot(HubName(name))) is not None:
             (tmp_path / "hub" / name).parent.mkdir(parents=True, exist_ok=True)

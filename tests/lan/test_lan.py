@@ -107,7 +107,7 @@ def test_an_unplugged_machine_is_alone(talk: Talk) -> None:
     talk.watch.until(lambda: all(talk.heard(target, word) for target, word in words), "all arrives once plugged in")
 
 
-def test_what_is_lost_arrives_all_the_same(talk: Talk) -> None:
+def test_lost_packets_are_retransmitted(talk: Talk) -> None:
     talk.lan.lose(0.2)
     while talk.lan.lost() < 3:
         talk.arrives("a", "b")

@@ -278,7 +278,7 @@ def test_a_network_that_falls_silent(home: Home, long_answer: str) -> None:
 
 
 @pytest.mark.parametrize("closed", [False, True], ids=["by itself", "at the next visit"])
-def test_a_download_goes_on(home: Home, closed: bool) -> None:
+def test_download_resumes(home: Home, closed: bool) -> None:
     with scanned(home) as phone:
         phone.sees("Download and draft")
         origin = phone.browser.js("location.origin")

@@ -97,7 +97,7 @@ def kill(terminal: Terminal) -> None:
         pytest.param(REAL, 100, SMALL, marks=[*real, pytest.mark.alone]),  # Status reports a busy machine.
     ],
 )
-def test_an_answer_outlives_the_first_machine_and_another_model_comes(
+def test_response_survives_first_machine_and_model_can_change(
     tmp_path: Path, model: str, tokens: int, other: str
 ) -> None:
     with begun(tmp_path, model) as typed:
@@ -129,7 +129,7 @@ def test_an_answer_outlives_the_first_machine_and_another_model_comes(
 
 
 @pytest.mark.slow
-def test_clients_hear_of_the_other_machine_and_the_page_changes_the_model(tmp_path: Path) -> None:
+def test_clients_learn_alternates_and_ui_changes_the_model(tmp_path: Path) -> None:
     reachable, other = " --http 0.0.0.0:7180 --api-key only-for-this-test", "tm-1:v=256,s=3"
     with begun(tmp_path, TARGET + reachable) as typed:
         second = typed.join("two", reachable)
@@ -203,7 +203,7 @@ def test_a_machine_that_drafts_takes_the_layers_of_one_that_dies(tmp_path: Path,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", [f"{TARGET}@40,2,2.5", pytest.param(REAL, marks=real)])
-def test_a_trial_beside_other_peoples_answers_decides_nothing_for_good(tmp_path: Path, model: str) -> None:
+def test_probe_under_load_is_provisional(tmp_path: Path, model: str) -> None:
     with begun(tmp_path, model) as typed:
         typed.join("two")
         asked = [typed.run(machine, "-n 2000") for machine in ("one", "two")]

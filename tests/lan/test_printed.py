@@ -76,7 +76,7 @@ class Homes:
         return home
 
 
-def test_they_work_as_printed(machines: Machines) -> None:
+def test_commands_work_as_printed(machines: Machines) -> None:
     for name, text in PROGRAMS.items():
         program = machines.folder / "bin" / name
         program.parent.mkdir(exist_ok=True)

@@ -89,7 +89,7 @@ def test_a_small_model(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(snapshot(HubName(LARGE)) is None, reason=f"{LARGE} is not on this machine: dsdp pull {LARGE}")
-def test_a_model_that_gives_useful_answers(tmp_path: Path) -> None:
+def test_split_with_a_real_model(tmp_path: Path) -> None:
     for name in (LARGE, *RELATIVES):
         if (found := snapshot(HubName(name))) is not None:
             (tmp_path / "hub" / name).parent.mkdir(parents=True, exist_ok=True)

@@ -95,7 +95,7 @@ def test_a_few_places_far_apart_are_copied_and_not_all_between_them_read() -> No
     assert span._seen.shape == (1, 3)
 
 
-def test_it_is_for_gpus_unless_equal_bits_are_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpus_use_it_unless_batch_invariance_is_requested(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(EQUAL_BITS, raising=False)
     assert devices.reads_in_place(torch.device("cuda")) and not devices.reads_in_place(torch.device("cpu"))
     monkeypatch.setenv(EQUAL_BITS, "1")

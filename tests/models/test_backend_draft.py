@@ -109,7 +109,7 @@ def test_only_the_nodes_asked_for_are_computed(pair: tuple[ModelFiles, ModelFile
         draft.expand([ExpandRequest("s", [1], [2], [0], [2])])
 
 
-def test_what_the_text_suggests_is_computed_ahead(pair: tuple[ModelFiles, ModelFiles]) -> None:
+def test_ngram_continuations_are_precomputed(pair: tuple[ModelFiles, ModelFiles]) -> None:
     """A pass also computes two nodes predicted by prompt lookup, so requesting them needs no further pass."""
     draft, other = load_draft(pair[1], pair[0]), load_draft(pair[1], pair[0])
     prefix = [1, 2, 3, 4, 5, 1, 2]
@@ -129,7 +129,7 @@ def test_what_the_text_suggests_is_computed_ahead(pair: tuple[ModelFiles, ModelF
     assert (draft.counters.forwards, draft.counters.rows) == (2, 10)
 
 
-def test_guesses_need_no_more_room_than_there_is(pair: tuple[ModelFiles, ModelFiles]) -> None:
+def test_lookahead_respects_cache_capacity(pair: tuple[ModelFiles, ModelFiles]) -> None:
     prefix = [1, 2, 3, 4] * 4
     draft = load_draft(pair[1], pair[0], max_context=len(prefix))
     assert len(draft.expand([ExpandRequest("s", prefix)])[0]) == 1 and draft.counters.rows == len(prefix)
@@ -174,7 +174,7 @@ def test_the_draft_as_a_transformers_model(pair: tuple[ModelFiles, ModelFiles]) 
     np.testing.assert_allclose(theirs, ours.logits, atol=2e-3 * np.abs(theirs).max())
 
 
-def test_ngram_proposes_what_followed_before() -> None:
+def test_ngram_proposes_earlier_continuations() -> None:
     ngram = NgramDraft(longest=3, shortest=1)
     assert isinstance(ngram, DraftBackend)
     prefix = [1, 2, 3, 4, 9, 9, 2, 3, 5, 1, 2, 3]

@@ -29,7 +29,7 @@ class Rough:
         return self._rows
 
 
-def test_a_short_head_scores_the_best_and_what_was_met_exactly() -> None:
+def test_short_head_scores_top_and_seen_tokens_exactly() -> None:
     rng = np.random.default_rng(0)
     weight = bf16_bits(rng.standard_normal((5000, 16)))
     hidden = rng.standard_normal((2, 16)).astype(np.float32)

@@ -141,7 +141,7 @@ def test_a_column_of_zeros_and_a_row_of_zeros_give_zeros() -> None:
 
 
 @pytest.mark.parametrize("value", [np.inf, np.nan])
-def test_weights_that_are_no_numbers_are_refused(value: float) -> None:
+def test_non_finite_weights_are_rejected(value: float) -> None:
     weight = np.ones((3, 200), np.float32)
     weight[1, 7] = value
     with pytest.raises(UnsupportedModel, match="infinity or NaN"):
@@ -188,7 +188,7 @@ def test_eviction_recomputes_the_same_bits(tmp_path: Path) -> None:
     assert np.array_equal(target.score([TreeRequest("a", a)])[0].row(0), first)
 
 
-def test_stale_drafts_make_room_before_sessions_do(tmp_path: Path) -> None:
+def test_stale_drafts_are_evicted_before_sessions(tmp_path: Path) -> None:
     target = load_target(ModelFiles("llama", "model", write_model(tmp_path, SMALL)), cache_tokens=100)
     target.score([TreeRequest("other", [1] * 20)])
     for start in range(0, 300, 30):
@@ -210,7 +210,7 @@ def test_nothing_is_computed_twice(tmp_path: Path) -> None:
     assert target.cached("s", [1, 2, 3]) == 0
 
 
-def test_what_was_read_is_scored_without_a_forward(tmp_path: Path) -> None:
+def test_prefilled_rows_need_no_forward_pass(tmp_path: Path) -> None:
     files = ModelFiles("llama", "model", write_model(tmp_path, SMALL))
     target, other = load_target(files, cache_tokens=200), load_target(files, cache_tokens=200)
     assert target.remembers and target.prefill("s", [1, 2, 3, 4, 5], 5) == 5
@@ -256,7 +256,7 @@ class Sixth:
 
 @pytest.mark.parametrize("parameters", [Parameters(), Parameters(repetition=90000, window=9)], ids=["", "penalised"])
 @pytest.mark.parametrize("temperature", [0, 52429])
-def test_what_a_grammar_excludes_is_not_computed_and_nobody_notices(
+def test_masked_logits_are_skipped_without_changing_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, parameters: Parameters, temperature: int
 ) -> None:
     target = load_target(ModelFiles("llama", "model", write_model(tmp_path, WIDE)), cache_tokens=200)

@@ -96,7 +96,7 @@ def test_the_cache_is_as_large_as_it_is_taken_for(folder: Path, family: str) -> 
 
 @pytest.mark.usual("llama", "qwen3_moe")
 @pytest.mark.parametrize("family", ["llama", "qwen3", "gemma3_text", "phi3", "qwen3_moe"])
-def test_the_same_tokens_as_transformers(folder: Path, family: str) -> None:
+def test_tokens_match_transformers(folder: Path, family: str) -> None:
     import torch
 
     prompt = tokens(60)
@@ -130,7 +130,7 @@ def test_a_long_session_keeps_its_bits(folder: Path, family: str, kind: str, thr
     assert target.profile == plain.profile
 
 
-def test_what_is_committed_is_not_computed_again(folder: Path) -> None:
+def test_committed_tokens_are_not_recomputed(folder: Path) -> None:
     target, prompt = target_of(write(folder, "llama", "Q4_K")), tokens(20)
     assert target.prefill("s", prompt, 8) == 8 and target.prefill("s", prompt, 100) == 20
     rows = target.counters.rows
@@ -140,7 +140,7 @@ def test_what_is_committed_is_not_computed_again(folder: Path) -> None:
     assert target.counters.rows == rows + 5  # the deepest branch stayed, with its logits
 
 
-def test_one_session_goes_on_from_another(folder: Path) -> None:
+def test_session_forks_from_another(folder: Path) -> None:
     target, prompt = target_of(write(folder, "llama", "Q4_K")), tokens(60)
     target.prefill("old", prompt[:50], 50)
     target.prefill("new", tokens(20, 2), 20)
@@ -244,7 +244,7 @@ def test_flash_attention_is_forced_only_for_batch_invariance(folder: Path, monke
         assert settings[-1] == expected
 
 
-def test_its_weights_are_no_room_for_a_cache(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cache_budget_excludes_weights(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The system counts a mapped file as free memory."""
     path = write(folder, "llama", "F16")
     found = []
@@ -263,7 +263,7 @@ def test_the_profile_names_what_the_bits_depend_on(folder: Path) -> None:
     assert "llama" in one.dtype and "Q4_K" in one.dtype
 
 
-def test_what_it_cannot_run_is_refused(tmp_path: Path, folder: Path) -> None:
+def test_unsupported_model_is_rejected(tmp_path: Path, folder: Path) -> None:
     broken = tmp_path / "broken.gguf"
     broken.write_bytes(b"GGUF" + bytes(60))
     with pytest.raises(UnsupportedModel, match=r"can't load it: \w"):

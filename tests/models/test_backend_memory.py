@@ -24,7 +24,7 @@ from tests.support.tiny_llama import SMALL, write_model
 MB = 1 << 20
 
 
-def test_a_third_of_what_is_free_and_no_more_than_sessions_can_fill() -> None:
+def test_default_cache_is_a_third_of_free_memory_up_to_demand() -> None:
     assert memory.cache_tokens(1000, 8192, free=3 * MB) == MB // 1000
     assert memory.cache_tokens(1000, 8192, free=0) == 2 * memory.ROOM
     assert memory.cache_tokens(1000, 8192, free=1 << 50) == 64 * (8192 + memory.ROOM)
@@ -32,7 +32,7 @@ def test_a_third_of_what_is_free_and_no_more_than_sessions_can_fill() -> None:
 
 
 @pytest.mark.parametrize("options", ["", "q4"])
-def test_room_that_the_weights_take_is_not_promised_to_the_cache(tmp_path, monkeypatch, options: str) -> None:
+def test_cache_budget_excludes_weights(tmp_path, monkeypatch, options: str) -> None:
     path = write_model(tmp_path / "model", SMALL)
     parameters = sum(value.size for value in read_weights(path).values())
     monkeypatch.setattr(memory, "free_bytes", lambda: 8 * MB)
@@ -132,7 +132,7 @@ def test_a_quota_is_found_where_its_group_is_mounted(tmp_path, monkeypatch, fold
     assert cores.worth_starting() == 3
 
 
-def test_a_container_is_at_the_top_of_what_it_sees(tmp_path) -> None:
+def test_container_sees_its_cgroup_as_root(tmp_path) -> None:
     (tmp_path / "cgroup").write_text("0::/../../docker/abc\n")
     (tmp_path / "sys").mkdir()
     assert _cgroups.folders("memory", tmp_path / "sys", tmp_path / "cgroup") == [tmp_path / "sys"]
@@ -141,7 +141,7 @@ def test_a_container_is_at_the_top_of_what_it_sees(tmp_path) -> None:
     assert _cgroups.folders("memory", tmp_path / "none", tmp_path / "none") == []
 
 
-def test_options_decide_what_a_model_holds(tmp_path) -> None:
+def test_options_set_cache_capacity(tmp_path) -> None:
     files = ModelFiles("llama", "model", write_model(tmp_path / "model", SMALL))
     target = load_target(files, compute=Compute(cache_tokens=700, max_context=40))
     assert (target.capacity, target.max_context) == (700, 40)
@@ -150,7 +150,7 @@ def test_options_decide_what_a_model_holds(tmp_path) -> None:
         Compute(cache_tokens=0)
 
 
-def test_what_is_offered_leaves_room_for_a_tree() -> None:
+def test_offered_context_reserves_space_for_a_tree() -> None:
     compute = Compute(cache_tokens=1000, max_context=5000)
     assert load_verifier("tm-1:v=64,s=3", compute=compute).offer.max_context == 1000 - memory.ROOM
 
@@ -169,7 +169,7 @@ def test_drafts_of_others_go_before_any_session_does(tmp_path) -> None:
         target.score([TreeRequest(2, list(range(1, 50)), [5] * 20, range(20))])
 
 
-def test_a_session_goes_on_from_what_another_has_computed_with_the_same_bits(tmp_path) -> None:
+def test_forked_session_is_bit_identical(tmp_path) -> None:
     files = ModelFiles("llama", "model", write_model(tmp_path / "model", SMALL))
     target, fresh = load_target(files, 400), load_target(files, 400)
     said = [1 + i % 50 for i in range(40)]
@@ -187,7 +187,7 @@ def test_a_session_goes_on_from_what_another_has_computed_with_the_same_bits(tmp
     assert target.cached("new", other) == 0
 
 
-def test_sessions_share_the_slots_of_what_they_begin_with(tmp_path) -> None:
+def test_sessions_share_prefix_slots(tmp_path) -> None:
     files = ModelFiles("llama", "model", write_model(tmp_path / "model", SMALL))
     target, fresh = load_target(files, 100), load_target(files, 400)
     front = [1 + i % 50 for i in range(40)]

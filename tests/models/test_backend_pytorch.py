@@ -137,7 +137,7 @@ def test_bfloat16_keeps_the_promise_too(tmp_path: Path) -> None:
     assert campaign(target, reference, seed=2, rounds=3, largest=4, longest=30) > 8
 
 
-def test_a_drafter_proposes_what_the_target_says(folders: Any) -> None:
+def test_drafter_matches_the_target(folders: Any) -> None:
     files = ModelFiles("hf", "random", folders("qwen3"))
     target, draft = target_of(folders("qwen3")), load_draft(files, ONE, 1000, 512)
     (rows,) = target.score([TreeRequest("s", [5, 6, 7], [8], [0])])
@@ -160,7 +160,7 @@ def test_the_profile_names_weights_and_configuration(folders: Any, tmp_path: Pat
     assert target_of(same).profile == known
 
 
-def test_kernels_that_mind_their_neighbours_promise_nothing(folders: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_dependent_kernels_claim_no_profile(folders: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """An example is attention as one matrix product for all rows that share a path."""
 
     def products(queries: Any, keys: Any, values: Any, seen: Any, scaling: float) -> Any:

@@ -93,7 +93,7 @@ def test_a_four_bit_copy_drafts_for_its_model(tmp_path: Path) -> None:
     assert np.mean(same) > 0.9
 
 
-def test_what_has_no_four_bit_copy(tmp_path: Path) -> None:
+def test_models_without_a_four_bit_copy(tmp_path: Path) -> None:
     path = write_model(tmp_path / "odd", ODD)
     with pytest.raises(UnsupportedModel, match="multiples of 32: hidden_size is 72"):
         load_draft(locate(f"{path}:q4"))

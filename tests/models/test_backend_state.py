@@ -102,7 +102,7 @@ def test_a_block_of_zeros_and_swapped_blocks_are_refused(make: Make) -> None:
         assert other.cached("s", prefix) == 0  # type: ignore[attr-defined]
 
 
-def test_what_cannot_be_given_or_taken(make: Make) -> None:
+def test_invalid_state_export_and_import(make: Make) -> None:
     prefix, target = text(200), make()
     good = blocks_of(target, prefix, 3)
     for key, of, start in (("nobody", prefix, 0), ("source", [1, *prefix[1:]], 0), ("source", [*prefix, *prefix], 192)):

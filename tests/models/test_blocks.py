@@ -60,7 +60,7 @@ def test_logits_are_those_of_transformers(tiny: Tinies, family: str) -> None:
         {"num_hidden_layers": 4, "mlp_only_layers": [3], "decoder_sparse_step": 2},
     ],
 )
-def test_what_else_a_mixture_may_say(tiny: Tinies, changes: dict[str, Any]) -> None:
+def test_mixture_config_variants(tiny: Tinies, changes: dict[str, Any]) -> None:
     assert off(logits_of(target_of(tiny("qwen3_moe", **changes).folder, 2)), tiny("qwen3_moe", **changes).logits) < 3e-3
 
 
@@ -77,7 +77,7 @@ def test_folders_as_they_are_published(tiny: Tinies, tmp_path: Path, name: str) 
     ("kind", "bits"),
     [("Q6_K", 6), *(pytest.param(*each, marks=SLOW) for each in [("Q3_K", 3), ("Q4_K", 4), ("Q5_K", 5), ("Q8_0", 8)])],
 )
-def test_quantised_files_say_what_llama_cpp_says(tiny: Tinies, tmp_path: Path, kind: str, bits: int) -> None:
+def test_quantized_files_match_llama_cpp(tiny: Tinies, tmp_path: Path, kind: str, bits: int) -> None:
     files = locate(str(popular_gguf(tmp_path, "qwen3.6-35b-a3b", kind)))
     own = target_of(files)
     assert f"layers: {bits}-bit weights" in own.profile.dtype and f"head: {bits}-bit" in own.profile.dtype
@@ -85,7 +85,7 @@ def test_quantised_files_say_what_llama_cpp_says(tiny: Tinies, tmp_path: Path, k
 
 
 @pytest.mark.slow
-def test_four_bits_are_what_q4_1_makes_and_are_kept(tiny: Tinies, tmp_path: Path, monkeypatch: Any) -> None:
+def test_four_bit_weights_match_q4_1_and_are_cached(tiny: Tinies, tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setenv("DSDP_PACKING", "1")
     files, rounded = replace(tiny(MIXTURE).folder, options="q4"), Tiny(MIXTURE, tmp_path, {})
     for name, weight in rounded.model.named_parameters():
@@ -106,7 +106,7 @@ def test_fitted_scales_are_nearer_and_are_kept(tiny: Tinies, monkeypatch: Any) -
     assert np.abs(new - tiny(DENSE).logits).mean() < np.abs(logits_of(target_of(files)) - tiny(DENSE).logits).mean()
 
 
-def test_it_drafts(tiny: Tinies) -> None:
+def test_block_model_as_drafter(tiny: Tinies) -> None:
     draft = load_draft(tiny(DENSE).folder, None, 900, 600, Compute(threads=1))
     for length in (40, 71, 68):
         (found,) = draft.expand([ExpandRequest("s", TEXT[:length], TEXT[length:][:4], range(4), range(5))])
@@ -152,7 +152,7 @@ def test_a_mixture_takes_back_the_layers_of_a_late_helper(tiny):
     assert other.counters.rows < one.counters.rows
 
 
-def test_states_keep_within_what_memory_holds(tiny: Tinies, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_states_fit_in_memory(tiny: Tinies, monkeypatch: pytest.MonkeyPatch) -> None:
     files = tiny(DENSE).folder
     position, session = engine_for(files, OWN).state_bytes(files)
     monkeypatch.setattr(memory, "free_bytes", lambda: int(30 * session / memory.SHARE))

@@ -78,7 +78,7 @@ def test_a_configuration_with_another_value(tmp_path: Path, field: str, value: A
 DEEP = "[" * 100_000
 
 
-def test_what_is_nested_too_deeply_is_refused_by_name(whole: Path, tmp_path: Path) -> None:
+def test_excessive_nesting_is_rejected(whole: Path, tmp_path: Path) -> None:
     """Python raises RecursionError here, which is not a ValueError."""
     (tmp_path / "config.json").write_text(DEEP)
     with pytest.raises(UnsupportedModel, match=r"config\.json: .*nested too deeply"):

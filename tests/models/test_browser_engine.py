@@ -143,7 +143,7 @@ def test_both_modules_give_logits_near_the_native_ones(tmp_path: Path, write: Ca
         check_near(logits_in(played(tmp_path, image, reading(size), kind)), native)
 
 
-def test_short_scales_add_next_to_nothing_to_what_four_bits_lose(tmp_path: Path) -> None:
+def test_short_scales_add_negligible_error(tmp_path: Path) -> None:
     name = folder_of(tmp_path)
     ours, whole = logits_in(played(tmp_path, image_of(name), reading(SIZE))), native_logits(name, "")
     assert np.abs(ours - whole).mean() < 1.05 * np.abs(native_logits(name) - whole).mean(), f"seed {SEED}"
@@ -186,7 +186,7 @@ def test_a_shipped_draft_model_takes_tensors_of_its_target_and_keeps_its_shortli
         image_of(str(draft))
 
 
-def test_damaged_pieces_and_wrong_calls_are_refused(tmp_path: Path) -> None:
+def test_damaged_chunks_and_invalid_calls_are_rejected(tmp_path: Path) -> None:
     image, tab = image_of(folder_of(tmp_path / "tiny")), tmp_path / "tab"
     *puts, first = lay_out(tab, image)
     piece = image.piece(0)
@@ -264,7 +264,7 @@ def test_an_unfit_model_is_refused_before_its_weights_are_opened(
     assert str(tmp_path) not in str(refusal.value)
 
 
-def test_other_refusals_say_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_rejections_give_a_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("ngram", "tm-1", "http://127.0.0.1/v1"):
         with pytest.raises(Unfit, match="only models that the built-in engine supports"):
             image_of(name)
@@ -302,7 +302,7 @@ def test_other_browsers_fetch_one_module_and_compute_the_same(
     check_near(logits_in(report["results"]), native_logits(name))
 
 
-def test_a_browser_without_simd_is_told_so(tmp_path: Path) -> None:
+def test_missing_simd_is_reported(tmp_path: Path) -> None:
     image, tab = image_of(folder_of(tmp_path)), tmp_path / "tab"
     lay_out(tab, image)
     for option in ("--useWasmSIMD=false", "--useWasm=false"):

@@ -113,7 +113,7 @@ def test_references_and_optional_values_are_resolved_only_where_needed():
         ({"next": {"$ref": "#"}}, '{"next": {"$ref": "#"}}'),
     ],
 )
-def test_what_a_template_drops_from_a_schema_goes_into_the_description(properties, note):
+def test_dropped_schema_keywords_move_to_the_description(properties, note):
     assert note in render_schema(properties)
 
 

@@ -45,7 +45,7 @@ def test_tools_and_calls_look_as_in_transformers(tmp_path: Path, template: str) 
     both(write_tokenizer(tmp_path, {"chat_template": whole}), TALK, TOOLS)
 
 
-def test_what_a_model_thought_and_what_a_template_has_besides(tmp_path: Path) -> None:
+def test_reasoning_fields_and_template_variables(tmp_path: Path) -> None:
     template = "{{ messages[1].reasoning_content }}{{ messages[1].thinking }}{{ effort | default('h') }}{{ bos_token }}"
     write_tokenizer(tmp_path, {"chat_template": template + SHOW})
     for name in ("reasoning_content", "reasoning", "thinking"):
@@ -150,7 +150,7 @@ def test_a_template_that_writes_without_end_is_ended(tmp_path: Path, monkeypatch
         text.encode_chat([HELLO])
 
 
-def test_what_is_far_too_long_is_not_read_to_its_end(tmp_path: Path) -> None:
+def test_oversized_input_stops_early(tmp_path: Path) -> None:
     text = Text(write_tokenizer(tmp_path, {"chat_template": "{{ messages[0].content }}"}))
     read: list[int] = []
     tokenizer = text._tokenizer

@@ -57,7 +57,7 @@ def started(model: str, **wishes: Any) -> tuple[int, str]:
     return offer.max_context, context_text(node)
 
 
-def test_the_least_of_the_models_own_and_what_agents_need(long: str, tmp_path: Path) -> None:
+def test_default_context_is_capped_by_the_model(long: str, tmp_path: Path) -> None:
     assert started(long) == (32768, "32,768 tokens; --max-context sets up to 131,072")
     assert load_drafter(long).offer.max_context == 32768
     short = str(write_folder(tmp_path / "short"))
@@ -66,15 +66,13 @@ def test_the_least_of_the_models_own_and_what_agents_need(long: str, tmp_path: P
     assert started("tm-1") == (16384, "16,384 tokens")
 
 
-def test_a_machine_that_took_the_model_over_tells_its_context() -> None:
+def test_new_model_host_reports_its_context() -> None:
     hello = SimpleNamespace(models=[load_verifier("tm-1").offer])
     assert context_text(SimpleNamespace(config=SimpleNamespace(target=None), hello=hello)) == "16,384 tokens"
 
 
 @pytest.mark.parametrize("engine", ["own", "llama.cpp"])
-def test_where_memory_is_short_the_option_that_is_named_helps(
-    engine: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_suggested_option_fixes_low_memory(engine: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("xllamacpp")
     model = str(write_gguf(tmp_path / "m.gguf", fields={"llama.context_length": 131072}))
     monkeypatch.setattr(memory, "free_bytes", lambda: (64 if engine == "own" else 32) * MB)
@@ -132,7 +130,7 @@ def test_the_models_own_limit_is_read_from_its_configuration(config: Any, own: i
         (131072, 32768, "supports at most 131072 tokens: shorten the prompt."),
     ],
 )
-def test_a_prompt_that_is_too_long_is_told_what_would_help(long: str, tokens: int, context: int, ends: str) -> None:
+def test_oversized_prompt_gets_advice(long: str, tokens: int, context: int, ends: str) -> None:
     target = Target("long", Vocabulary(long), context, True)
     request = replace(request_of(make_parser(["run"]).parse_args(["run"]), "hello"), prompt=(5,) * tokens)
     with pytest.raises(RequestError) as refused:
@@ -149,7 +147,7 @@ def test_advice_where_something_is_not_known(long: str) -> None:
 
 
 @pytest.mark.slow
-def test_serve_says_it_and_run_is_told(capsys: pytest.CaptureFixture[str]) -> None:
+def test_serve_and_run_report_the_context(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["init"]) == 0
     words = ["serve", "--roles", "leader,verifier", "--model", "tm-1", "--max-context", "20", "--host", "127.0.0.1"]
     command = [sys.executable, "-u", "-m", "reference_nodes.cli.main", *words, "--no-mdns", "--until-eof"]

@@ -178,7 +178,7 @@ def test_a_window_bounds_the_context(family: str, fields: dict[str, Any], positi
         ("mistral", {"model_type": "llama"}, r"architectures is \['MistralForCausalLM'\], model_type is 'llama'"),
     ],
 )
-def test_what_the_forward_lacks_is_named(family: str, fields: dict[str, Any], why: str) -> None:
+def test_unsupported_features_are_named(family: str, fields: dict[str, Any], why: str) -> None:
     with pytest.raises(UnsupportedModel, match=f"here: .*{why}"):
         parse_config(config_of(family, **fields), "here")
 
@@ -200,7 +200,7 @@ def test_no_field_of_transformers_is_forgotten(family: str) -> None:
 
 
 @pytest.mark.parametrize("family", OTHERS)
-def test_fields_that_are_left_out_mean_what_transformers_takes(family: str) -> None:
+def test_omitted_fields_use_transformers_defaults(family: str) -> None:
     transformers = pytest.importorskip("transformers")
     usual = type(transformers.AutoConfig.for_model(family))
     assert {name: getattr(usual, name) for name in FAMILIES[family].usual} == FAMILIES[family].usual

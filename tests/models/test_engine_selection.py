@@ -50,7 +50,7 @@ def all_installed(monkeypatch: pytest.MonkeyPatch) -> None:
         *((name, "cuda", OWN) for name in ("tm-1", "ngram", "draft")),
     ],
 )
-def test_by_what_the_model_needs(model: str, device: str, engine: str) -> None:
+def test_selection_by_model_requirements(model: str, device: str, engine: str) -> None:
     found = choose(FILES[model], Compute(device=device))
     assert found.engine == engine and found.why.startswith(("the ", "you "))
     if "qwen" in model:
@@ -69,7 +69,7 @@ def test_pytorch_is_asked_for_a_gpu_only_where_there_may_be_one(
 
 
 @pytest.mark.parametrize("engine", [OWN, LLAMA_CPP, TORCH])
-def test_by_what_the_user_says(engine: str) -> None:
+def test_explicit_selection(engine: str) -> None:
     asked = Compute(engine=engine)
     for model in ("folder", "file"):
         assert choose(FILES[model], asked).engine == engine
@@ -86,7 +86,7 @@ def test_by_what_the_user_says(engine: str) -> None:
         ("qwen file", Compute(TORCH), "choose --engine llama.cpp"),
     ],
 )
-def test_what_cannot_be_is_refused(model: str, asked: Compute, says: str) -> None:
+def test_impossible_selection_is_rejected(model: str, asked: Compute, says: str) -> None:
     with pytest.raises(UnsupportedModel, match=says):
         choose(FILES[model], asked)
 

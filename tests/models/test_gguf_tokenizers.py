@@ -152,7 +152,7 @@ def test_random_text_is_cut_as_llama_cpp_cuts_it(tmp_path: Path, splitter: str, 
     compare(byte_level_file(tmp_path / "m.gguf", splitter, pairs=True), random_texts(1, count, splitter))
 
 
-def test_what_the_pinned_llama_cpp_cannot_say() -> None:
+def test_pre_tokenizers_newer_than_pinned_llama_cpp() -> None:
     from tokenizers import Regex, pre_tokenizers
 
     assert all(SPLITTERS[name] == SPLITTERS[other] for name, other in NEWER.items())
@@ -164,7 +164,7 @@ def test_what_the_pinned_llama_cpp_cannot_say() -> None:
 @pytest.mark.parametrize(
     "fields", [{}, {"tokenizer.ggml.add_space_prefix": False}, {"tokenizer.ggml.add_bos_token": False}]
 )
-def test_sentence_piece_as_in_llama_cpp(tmp_path: Path, fields: dict[str, Any]) -> None:
+def test_sentencepiece_matches_llama_cpp(tmp_path: Path, fields: dict[str, Any]) -> None:
     compare(sentence_piece_file(tmp_path / "m.gguf", **fields))
 
 
@@ -180,7 +180,7 @@ def test_sentence_piece_as_in_llama_cpp(tmp_path: Path, fields: dict[str, Any]) 
     ],
     ids=" ".join,
 )
-def test_answers_end_where_llama_cpp_ends_them(tmp_path: Path, marks: list[str]) -> None:
+def test_stop_tokens_match_llama_cpp(tmp_path: Path, marks: list[str]) -> None:
     compare_ends(tmp_path, marks, {})
 
 
@@ -243,7 +243,7 @@ def test_byte_level_as_transformers_converts_it(tmp_path: Path, splitter: str) -
 
 
 @pytest.mark.parametrize("family", ["llama", "gemma3"])
-def test_sentence_piece_as_transformers_converts_it(tmp_path: Path, family: str) -> None:
+def test_sentencepiece_matches_transformers(tmp_path: Path, family: str) -> None:
     path = sentence_piece_file(tmp_path / "m.gguf", family)
     ours, reference = text_of(path), theirs(path)
     for sample in (*SAMPLES, MARKS):

@@ -65,7 +65,7 @@ def names() -> list[str]:
     return [str(gpu) for gpu in found_gpus()]
 
 
-def test_linux_tells_them_without_a_driver_of_nvidia(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_linux_detects_gpus_without_the_nvidia_driver(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     assert names() == [] and gpu_findings() == []
     cards = ("0x8086", "0x46a6"), ("0x1002", "0x744c", str(24 << 30)), ("0x10de", "0x2786"), ("0x1af4", "0x1050"), ()
     for number, told in enumerate(cards, 128):
@@ -80,7 +80,7 @@ def test_linux_tells_them_without_a_driver_of_nvidia(monkeypatch: pytest.MonkeyP
     assert names() == ["AMD Radeon RX 7900 XTX (24 GB)", "NVIDIA GeForce RTX 4070 (12 GB)", "NVIDIA GB10", "Intel GPU"]
 
 
-def test_a_program_that_fails_or_hangs_tells_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failing_or_hanging_tool_yields_no_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
     assert _gpus._output_lines(sys.executable, "-Ic", "print('a, 1'); exit(9)") == []
     monkeypatch.setattr(_gpus, "COMMAND_TIMEOUT_S", 0.01)
     assert _gpus._output_lines(sys.executable, "-Ic", "while True: pass") == []
@@ -125,7 +125,7 @@ def test_windows(monkeypatch: pytest.MonkeyPatch) -> None:
         ("win32", True, TORCH, r"^use its GGUF repository.*setx"),
     ],
 )
-def test_what_to_type(monkeypatch: pytest.MonkeyPatch, name: str, cuda: bool, engine: str, says: str) -> None:
+def test_install_advice(monkeypatch: pytest.MonkeyPatch, name: str, cuda: bool, engine: str, says: str) -> None:
     pytest.importorskip("xllamacpp")
     system(monkeypatch, name)
     assert re.search(says, _gpu_advice.gpu_setup_advice(Gpu("G", cuda=cuda), [engine]))
@@ -140,7 +140,7 @@ def test_without_the_package_a_release_of_the_pinned_build_is_named(monkeypatch:
     assert release in _gpu_advice.gpu_setup_advice(Gpu("G"))
 
 
-def test_commands_say_that_a_gpu_is_idle(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_commands_report_an_unused_gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     model, card = str(write_folder(tmp_path / "m")), "NVIDIA GeForce RTX 4070 (12 GB)"
     assert list(engine_rows(model, Compute())) == ["engine"]
     system(monkeypatch, "linux", RTX)

@@ -86,14 +86,14 @@ def test_the_variable_keeps_it_on_the_cpu(folder: ModelFiles, monkeypatch: pytes
     assert choose(folder, Compute(device="cuda")).on_gpu == 1
 
 
-def test_what_llama_cpp_cannot_take_stays(tmp_path: Path) -> None:
+def test_model_unsupported_by_llama_cpp_stays_on_cpu(tmp_path: Path) -> None:
     files = locate(str(write_folder(tmp_path / "m", rope_scaling={"rope_type": "linear", "factor": 2.0})))
     found = choose(files, AUTO)
     assert found.engine == OWN and "can't run it on the GPU" in found.why and "ORG/NAME-GGUF" in found.why
 
 
 @pytest.mark.parametrize(("seconds", "says"), [(20, "was measured to take 5.0 times as long"), (math.inf, "failed")])
-def test_a_slow_gpu_slows_nobody_down(
+def test_slow_gpu_is_not_used(
     folder: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch, seconds: float, says: str
 ) -> None:
     gpu.times = Times(seconds, 10, 4)
@@ -188,7 +188,7 @@ def test_the_file_for_llama_cpp_is_made_once_listed_and_removed(folder: ModelFil
     assert gguf_of(folder) == earlier
 
 
-def test_a_joining_machine_is_judged_by_its_gpu(far: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_joining_machine_is_rated_by_its_gpu(far: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The cluster's model is a GGUF file on the hub, whose size is known only from its name."""
     forecast, timed, said = import_module("reference_nodes.draft_models.forecast"), [], list[str]()
     set_mark(far.directory, {"text_of": "acme/Big-8B-GGUF"})

@@ -118,7 +118,7 @@ def test_without_fork_a_greedy_grammar_ends_alone(without_fork: Workers) -> None
     assert following(other, "x") == b"yz"
 
 
-def test_without_fork_the_largest_grammars_give_way(without_fork: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_largest_grammars_are_evicted_without_fork(without_fork: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
     class Growing:
         """A worker that allocates the number of MiB given as the grammar's text."""
 

@@ -122,7 +122,7 @@ SCHEMAS = st.recursive(
 
 @settings(max_examples=80, deadline=None, derandomize=True)
 @given(schema=SCHEMAS, seed=st.integers(0, 1000))
-def test_what_is_allowed_fits_the_schema(tongue: Tongue, schema: dict[str, Any], seed: int) -> None:
+def test_allowed_output_matches_the_schema(tongue: Tongue, schema: dict[str, Any], seed: int) -> None:
     text = tongue.wander(tongue.near(json.dumps({**schema, "x-guidance": PLAIN})), seed)
     assert text is None or is_right(text, schema), text
 
@@ -209,7 +209,7 @@ def test_numbers_end(tongue: Tongue, begin: str) -> None:
     assert matcher.allowed(long).any() and not matcher.allowed(long)[digit]
 
 
-def test_digits_that_somebody_asked_for_have_no_end(tongue: Tongue) -> None:
+def test_explicit_digit_patterns_are_unbounded(tongue: Tongue) -> None:
     (digit,), many = tongue.words("1"), "1" * 2 * MAX_DIGITS
     quoted, more = tongue.words('"' + many), tongue.words(many)
     assert tongue.open({"type": "string"}).allowed(quoted)[digit]
@@ -229,7 +229,7 @@ def test_stop_tokens_are_in_the_vocabulary(tongue: Tongue) -> None:
         tongue.engine.open(GrammarKind.REGEX, b"a", (STOP, 290))
 
 
-def test_engines_of_one_name_cut_text_alike(tongue: Tongue, tmp_path: Path) -> None:
+def test_engines_with_one_name_tokenize_equally(tongue: Tongue, tmp_path: Path) -> None:
     again = grammar_engine(write_tokenizer(tmp_path / "again"))
     merges = tokenizer_json()["model"] | {"merges": [["l", "l"]]}
     other = grammar_engine(write_tokenizer(tmp_path / "other", model=merges))
@@ -277,12 +277,12 @@ def _deep(levels: int) -> dict[str, Any]:
         pytest.param({"$ref": "https://example.com/schema.json"}, "example.com", id="elsewhere"),
     ],
 )
-def test_what_is_too_much_is_refused_by_name(schema: dict[str, Any], word: str) -> None:
+def test_exceeded_limit_is_named(schema: dict[str, Any], word: str) -> None:
     with pytest.raises(GrammarError, match=word):
         check_grammar(GrammarKind.JSON_SCHEMA, json.dumps(schema).encode())
 
 
-def test_a_pattern_with_too_many_states_ends_its_own_answer(tongue: Tongue) -> None:
+def test_oversized_pattern_fails_only_its_own_response(tongue: Tongue) -> None:
     """The pattern compiles quickly, and is expensive only to match. The limit counts states, not seconds."""
     matcher = tongue.near(json.dumps({"type": "string", "pattern": "^(.*a.{30}|.*b.{30}|.*c.{25}d)$"}))
     text = tongue.words('"' + "".join(random.Random(1).choices("abcd", k=9000)))
@@ -299,7 +299,7 @@ def test_deep_schemas_do_not_end_the_process(tongue: Tongue) -> None:
     assert tongue.say(matcher.forced(())) == "he"
 
 
-def test_broken_grammars_say_where(tongue: Tongue) -> None:
+def test_grammar_errors_give_a_location(tongue: Tongue) -> None:
     for kind, text, words in (
         (GrammarKind.REGEX, "(a", "unclosed group"),
         (GrammarKind.LARK, "start: missing", "unknown name"),

@@ -64,7 +64,7 @@ SIZES = {"vocab_size", "hidden_size", "intermediate_size"}
 
 
 @pytest.mark.parametrize("field", FIELDS)
-def test_a_field_does_what_it_does_in_transformers(tmp_path: Path, field: str) -> None:
+def test_config_fields_match_transformers(tmp_path: Path, field: str) -> None:
     assert agree(write_folder(tmp_path / "m", **{field: FIELDS[field]}))
 
 
@@ -143,7 +143,7 @@ def test_a_head_of_its_own_counts_though_the_configuration_ties_it(tmp_path: Pat
     assert np.array_equal(ours(tied), ours(untied)) and agree(tied)
 
 
-def test_a_missing_head_is_the_embedding_and_said(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_missing_head_uses_the_embedding_and_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path = write_folder(tmp_path / "m", tie_word_embeddings=False)
     save(path / "model.safetensors", {k: v for k, v in random_tensors().items() if k != "lm_head.weight"})
     alone = ours(path)
@@ -176,9 +176,7 @@ def test_a_tensor_that_would_be_left_out_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", [np.float32, np.float16, np.float64])
-def test_rounding_is_said_where_it_changes_something(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: type
-) -> None:
+def test_lossy_rounding_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: type) -> None:
     path = write_folder(tmp_path / "m")
     caplog.set_level(logging.WARNING)
     save(path / "model.safetensors", {name: value.astype(kind) for name, value in random_tensors().items()})
@@ -189,7 +187,7 @@ def test_rounding_is_said_where_it_changes_something(
     assert caplog.messages == [f"m: weights in {np.dtype(kind)} are rounded to bfloat16"]
 
 
-def test_the_index_says_which_files_count(tmp_path: Path) -> None:
+def test_index_selects_weight_files(tmp_path: Path) -> None:
     plain, path = write_folder(tmp_path / "plain"), write_folder(tmp_path / "m")
     other = write_folder(tmp_path / "other", seed=1)
     shutil.copy(other / "model.safetensors", path / "model_old.safetensors")
@@ -263,7 +261,7 @@ def test_an_end_beyond_the_vocabulary_is_none(tmp_path: Path, caplog: pytest.Log
     assert "eos_token_id [-1, 50279] is not in the vocabulary" in caplog.text
 
 
-def test_a_folder_of_gguf_files_says_to_name_one(tmp_path: Path) -> None:
+def test_gguf_folder_requires_a_file_name(tmp_path: Path) -> None:
     """LM Studio has a folder for each model."""
     folder = tmp_path / "publisher/model"
     folder.mkdir(parents=True)

@@ -73,7 +73,7 @@ def test_all_chat_templates_are_fetched(hub: Hub) -> None:
     assert text.decode(text.encode_chat([{"role": "user", "content": "x"}], [{}])).startswith("the")
 
 
-def test_what_is_missing_is_fetched_and_announced(hub: Hub) -> None:
+def test_missing_files_are_downloaded_and_announced(hub: Hub) -> None:
     said: list[str] = []
     stages: list[str] = []
     files = obtain("acme/tiny:q4", lambda stage, done, total: stages.append(stage), said.append)
@@ -87,7 +87,7 @@ def test_what_is_missing_is_fetched_and_announced(hub: Hub) -> None:
         obtain("acme-tiny")
 
 
-def test_what_other_programs_left_is_made_whole(hub: Hub) -> None:
+def test_partial_cache_of_other_programs_is_completed(hub: Hub) -> None:
     """They fetch one file at a time, config.json first."""
     from huggingface_hub import hf_hub_download
 
@@ -125,7 +125,7 @@ def test_a_push_does_not_mix_two_revisions(hub: Hub, tmp_path: Path) -> None:
         pull("acme/tiny")
 
 
-def test_a_mirror_that_does_not_say_sizes(hub: Hub) -> None:
+def test_mirror_without_file_sizes(hub: Hub) -> None:
     hub.sized = False
     steps: list[int] = []
     obtain("acme/tiny", lambda stage, done, total: steps.append(total))
@@ -162,7 +162,7 @@ def test_a_model_in_parts(hub: Hub) -> None:
     assert not _model_info.stored() and not list(Path(constants.HF_HUB_CACHE).rglob("*Q6_K*"))
 
 
-def test_a_download_goes_on_where_it_ended(hub: Hub) -> None:
+def test_download_resumes(hub: Hub) -> None:
     size = (hub.folder / "acme" / "tiny" / "model.safetensors").stat().st_size
 
     def killed(stage: str, done: int, total: int) -> None:
@@ -211,7 +211,7 @@ def test_a_disk_that_is_too_small_or_full(hub: Hub, monkeypatch: pytest.MonkeyPa
     assert not list(Path(constants.HF_HUB_CACHE).rglob("*.incomplete"))
 
 
-def test_what_the_hub_refuses(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hub_errors(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ModelError, match="has no such model; if it is private, run `hf auth login`"):
         pull("acme/other")
     hub.gated.add("acme/tiny")
@@ -222,7 +222,7 @@ def test_what_the_hub_refuses(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None
         pull("acme/tiny")
 
 
-def test_offline_what_is_there_is_enough(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_model_works_offline(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     files = pull("acme/tiny")
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     assert pull("acme/tiny") == files
@@ -239,9 +239,7 @@ def test_offline_what_is_there_is_enough(hub: Hub, monkeypatch: pytest.MonkeyPat
         (["README.md"], "no weights in safetensors or GGUF"),
     ],
 )
-def test_a_repository_without_what_it_takes_is_refused_before_anything_is_fetched(
-    hub: Hub, keep: list[str], why: str
-) -> None:
+def test_incomplete_repository_is_rejected_before_download(hub: Hub, keep: list[str], why: str) -> None:
     for path in (hub.folder / "acme" / "tiny").iterdir():
         if path.name not in keep:
             path.unlink()
@@ -303,7 +301,7 @@ def test_a_client_reads_the_beginning_of_a_gguf_file(hub: Hub, monkeypatch: pyte
     assert not _model_info.stored()
 
 
-def test_the_shelf(hub: Hub, tmp_path: Path) -> None:
+def test_stored_models_are_listed_and_described(hub: Hub, tmp_path: Path) -> None:
     pull("acme/tiny")
     other = Path(constants.HF_HUB_CACHE) / "models--acme--search"
     shutil.copytree(Path(constants.HF_HUB_CACHE) / "models--acme--tiny", other, symlinks=True)

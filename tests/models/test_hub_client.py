@@ -64,7 +64,7 @@ def answer_with(hub: Hub, method: str, file: str, *answers: Answer) -> None:
     hub.meddle = meddle
 
 
-def test_a_hub_that_asks_for_patience_gets_it(hub: Hub, waits: list[float], caplog: pytest.LogCaptureFixture) -> None:
+def test_retry_after_is_honored(hub: Hub, waits: list[float], caplog: pytest.LogCaptureFixture) -> None:
     asked = {"Retry-After": "30"}, {"RateLimit": '"resolvers";r=0;t=240'}, {"RateLimit": '"resolvers";r=9;t=240'}
     answer_with(hub, "HEAD", WHOLE, *(Answer(429, headers) for headers in asked))
     assert layer() and waits == [30, 240, 4]
@@ -80,7 +80,7 @@ def test_tries_are_counted_from_the_last_byte_that_came(hub: Hub, waits: list[fl
     assert pull(NAME) and waits == [1] * (hub.sent[WHOLE] // 50_000) and len(waits) > 5
 
 
-def test_why_a_pull_failed_is_said(hub: Hub, waits: list[float], caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_pull_reports_why(hub: Hub, waits: list[float], caplog: pytest.LogCaptureFixture) -> None:
     """A cached tokenizer is not a cached model. If the model is cached, a warning is enough."""
     locate_text(NAME)
     hub.broken = True
@@ -92,7 +92,7 @@ def test_why_a_pull_failed_is_said(hub: Hub, waits: list[float], caplog: pytest.
     assert pull(NAME) == files and "acme/tiny: using the cached copy" in caplog.text
 
 
-def test_an_address_that_has_run_out_is_asked_for_anew(hub: Hub, caplog: pytest.LogCaptureFixture) -> None:
+def test_expired_url_is_refreshed(hub: Hub, caplog: pytest.LogCaptureFixture) -> None:
     def later(request: Handler, answer: Answer) -> Answer:
         hub.signed += answer.cut is not None
         return answer
@@ -118,9 +118,7 @@ def test_a_hub_that_names_the_store_only_when_the_file_is_read(hub: Hub) -> None
 
 
 @pytest.mark.parametrize("is_the_hub", [False, True])
-def test_the_token_goes_on_to_the_hub_and_to_no_store(
-    hub: Hub, monkeypatch: pytest.MonkeyPatch, is_the_hub: bool
-) -> None:
+def test_token_is_forwarded_only_to_the_hub(hub: Hub, monkeypatch: pytest.MonkeyPatch, is_the_hub: bool) -> None:
     monkeypatch.setenv("HF_TOKEN", "made-up")
     with serving(hub.folder) as second:
         allow_only(monkeypatch, hub.url, second.url)
@@ -190,7 +188,7 @@ def test_names_of_a_listing_lead_nowhere_else(hub: Hub) -> None:
         pull(NAME)
 
 
-def test_room_is_needed_for_what_is_missing(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_check_counts_only_missing_data(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data, usual = (hub.folder / NAME / WHOLE).read_bytes(), shutil.disk_usage(tmp_path)
     part = Path(constants.HF_HUB_CACHE, "models--acme--tiny/blobs", hashlib.sha256(data).hexdigest())
     part.parent.mkdir(parents=True)
@@ -212,7 +210,7 @@ def test_room_is_needed_for_what_is_missing(hub: Hub, tmp_path: Path, monkeypatc
         ([WHOLE], "model-1-of-2.safetensors", WHOLE),
     ],
 )
-def test_the_index_says_which_files_are_fetched(
+def test_index_selects_downloaded_files(
     hub: Hub, fetch: Callable[[str], ModelFiles], there: list[str], named: str, fetched: str | None
 ) -> None:
     folder = hub.folder / NAME
@@ -226,7 +224,7 @@ def test_the_index_says_which_files_are_fetched(
     assert [file for file in hub.sent if file.endswith(".safetensors")] == [fetched or named]
 
 
-def test_an_index_that_names_what_is_not_there_is_refused_first(hub: Hub) -> None:
+def test_index_with_missing_files_is_rejected_early(hub: Hub) -> None:
     (hub.folder / NAME / WHOLE).rename(hub.folder / NAME / "model-1-of-2.safetensors")
     (hub.folder / NAME / INDEX).write_text(json.dumps({"weight_map": {"a": "model-2-of-2.safetensors"}}))
     with pytest.raises(UnsupportedModel, match=r"names 'model-2-of-2\.safetensors', which is not a safetensors file"):

@@ -106,7 +106,7 @@ def test_several_files(hub: Hub) -> None:
     assert all(np.array_equal(found[name], whole[name]) for name in tensors if ".1." in name)
 
 
-def test_a_download_goes_on_where_it_ended(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_download_resumes(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub_layers, "PIECE", 40_000)
     weights = hub.folder / "acme" / "tiny" / "model.safetensors"
     obtain_layers("acme/tiny")
@@ -173,7 +173,7 @@ def test_gguf_files_of_floats_are_fetched_whole(hub: Hub) -> None:
     )
 
 
-def test_the_shelf_knows_them(hub: Hub) -> None:
+def test_partial_downloads_are_listed(hub: Hub) -> None:
     obtain_layers("acme/tiny", lambda files: only(1))
     [model] = _model_info.stored()
     assert (model.name, model.in_part) == ("acme/tiny", True)

@@ -67,7 +67,7 @@ def test_the_bits_are_the_same(monkeypatch: pytest.MonkeyPatch, bits: int, optio
 
 @pytest.mark.usual("6")
 @pytest.mark.parametrize("bits", PLANES)
-def test_k_quants_are_what_the_package_gguf_reads(bits: int) -> None:
+def test_k_quants_match_the_gguf_package(bits: int) -> None:
     """Also with a partial panel. The remaining error comes from quantizing the input to 8 bits."""
     weights, x = k_quant(bits, np.random.default_rng(bits), COLUMNS - 3), operands(bits)[0]
     packed, plain = pack_planes(bits, [weights[:64], weights[64:]], aligned), weights.floats()

@@ -54,11 +54,11 @@ def test_one_size_for_everything_is_a_floor_too() -> None:
     ],
     ids=["equal rows", "the row before", "its place"],
 )
-def test_no_floor_where_neighbours_matter(depends: Callable[[int, Sequence[int]], float]) -> None:
+def test_no_floor_when_rows_affect_each_other(depends: Callable[[int, Sequence[int]], float]) -> None:
     assert probe(kernel(depends), VOCAB, 64).floor is None
 
 
-def test_answers_name_the_function() -> None:
+def test_probe_results_identify_the_kernel() -> None:
     one, same, other = (probe(kernel(lambda place, tokens, add=add: add), VOCAB, 8).answers for add in (0, 0, 1))
     assert one == same != other
 
@@ -69,7 +69,7 @@ def test_a_vocabulary_smaller_than_a_forward() -> None:
         probe(kernel(lambda place, tokens: 0), 5, 0)
 
 
-def test_a_profile_says_whether_it_promises_bits() -> None:
+def test_profile_states_whether_bits_are_identical() -> None:
     promised = NumericProfile("00", "f32", "k")
     usual = NumericProfile("00", "f32", "k", identical=False)
     assert promised.text == "weights=00\ndtype=f32\nkernels=k\nthreads=any\n"
@@ -77,7 +77,7 @@ def test_a_profile_says_whether_it_promises_bits() -> None:
     assert NOT_IDENTICAL in usual.text and promised.digest != usual.digest
 
 
-def test_people_read_what_is_not_promised() -> None:
+def test_missing_guarantee_is_described() -> None:
     from reference_nodes.cli.output import Painter
     from reference_nodes.cli.run_command import document, summary_text
     from reference_nodes.cli.status_command import _model

@@ -47,7 +47,7 @@ def test_the_profile_names_the_build_by_its_files(tmp_path: Path, monkeypatch: p
     assert own.identical and digest in own.kernels and own.digest != pinned.digest
 
 
-def test_what_is_no_such_library_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_library_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "text.so").write_text("no library")
     for path, why in (
         (tmp_path / "missing", "is not a file or a folder with libllama.so"),

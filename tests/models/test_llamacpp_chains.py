@@ -214,7 +214,7 @@ def test_a_window_goes_back_after_its_cache_has_grown(folder: Path, context: int
 @pytest.mark.parametrize(
     ("name", "forwards", "rows"), [(QWEN, 1.0, 6.0), (GEMMA, 1.0, 6.0), pytest.param(GRANITE, 1.4, 11.0)]
 )
-def test_what_a_round_costs(folder: Path, name: str, forwards: float, rows: float) -> None:
+def test_passes_and_rows_per_round_are_bounded(folder: Path, name: str, forwards: float, rows: float) -> None:
     target, text = target_of(popular_gguf(folder, name)), tokens(20)
     read(target, "s", text)
     before = target.counters.forwards, target.counters.rows
@@ -240,7 +240,7 @@ def test_a_twig_is_computed_when_the_walk_gets_there(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("kept", [None, -4], ids=["all is kept", "thoughts are dropped"])
-def test_a_second_turn_reads_what_is_new(mamba: ChainTarget, kept: int | None) -> None:
+def test_second_turn_prefills_only_new_tokens(mamba: ChainTarget, kept: int | None) -> None:
     prompt = tokens(100)
     read(mamba, "first", prompt)
     said = answer(mamba, "first", prompt, 12)

@@ -147,7 +147,7 @@ def test_the_stalest_session_goes_first() -> None:
     assert [key for key in "abcd" if sessions.get(key)] == ["a", "b", "d"] and counters.evictions == 1
 
 
-def test_layouts_are_told_apart_by_the_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_layouts_are_detected_from_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("xllamacpp")
     loaded = library.load_library()
     right = loaded.llama_context_default_params.restype

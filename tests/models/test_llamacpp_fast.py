@@ -100,7 +100,7 @@ with pytest.raises(BackendError, match="another process"):
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_the_built_in_engine_keeps_its_profile_and_says_so(gguf: Path) -> None:
+def test_built_in_engine_keeps_and_reports_its_profile(gguf: Path) -> None:
     messages: list[str] = []
     target = load_target(locate(str(gguf)), compute=Compute("own", batch_invariant=False), say=messages.append)
     assert target.profile.identical

@@ -67,12 +67,12 @@ def header(family: str, keys: dict[str, Any], splitter: str = "qwen2") -> dict[s
         ({}, "not a whole model"),
     ],
 )
-def test_a_refusal_says_what_to_type(keys: dict[str, Any], why: str) -> None:
+def test_rejection_suggests_a_command(keys: dict[str, Any], why: str) -> None:
     with pytest.raises(UnsupportedModel, match=why):
         raise UnsupportedModel(refusal(keys))
 
 
-def test_what_is_served_is_not_refused() -> None:
+def test_supported_models_are_accepted() -> None:
     for layout in LAYOUTS.values():
         assert refusal({"general.architecture": layout.family}) == ""
         assert layout.splitter.startswith("gemma") or not refusal(header(layout.family, {}, layout.splitter))
@@ -98,7 +98,7 @@ VALUES = st.one_of(
     st.sampled_from(["qwen35", "gemma4", "\0", "\ud800"]),
     st.dictionaries(st.sampled_from([*QWEN_27B, *GEMMA_26B]), VALUES),
 )
-def test_any_keys_get_an_answer(family: str, keys: dict[str, Any]) -> None:
+def test_arbitrary_keys_are_handled(family: str, keys: dict[str, Any]) -> None:
     for odd in (header(family, keys), header(family, QWEN_27B | GEMMA_26B | keys)):
         assert isinstance(refusal(odd), str) and min(state_bytes(odd)) >= 0
 
@@ -107,7 +107,7 @@ def test_any_keys_get_an_answer(family: str, keys: dict[str, Any]) -> None:
     "name",
     [name if name in ("mamba2", "lfm2-window") else pytest.param(name, marks=pytest.mark.slow) for name in LAYOUTS],
 )
-def test_the_estimate_is_what_the_library_keeps(tmp_path: Path, name: str) -> None:
+def test_estimate_matches_library_allocation(tmp_path: Path, name: str) -> None:
     path = popular_gguf(tmp_path, name, "Q8_0")
     guess, true = estimate(read_gguf(path)[0]), Model(load_library(), path, PROCESSOR).footprint()
     assert guess.window == true.window

@@ -35,7 +35,7 @@ def data_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     "name", ["mamba2", *(pytest.param(name, marks=pytest.mark.slow) for name in ("qwen3.8-27b", "gemma-4-31b"))]
 )
 @in_trio
-async def test_a_second_turn_reads_only_what_is_new(tmp_path: Path, name: str) -> None:
+async def test_second_turn_prefills_only_new_tokens(tmp_path: Path, name: str) -> None:
     path, rng = str(popular_gguf(tmp_path, name, "Q8_0")), np.random.default_rng(1)
     roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
     config = NodeConfig(roles, target=path, plain_loopback=True, compute=Compute("llama.cpp", threads=1))
@@ -82,7 +82,7 @@ async def test_a_node_asks_for_chains_and_takes_the_sessions_that_it_has_states_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", POPULAR)
-def test_the_demo_says_identical(tmp_path: Path, name: str) -> None:
+def test_demo_reports_identical_output(tmp_path: Path, name: str) -> None:
     """The drafter is the same model in another quantization."""
     target, draft = (str(popular_gguf(tmp_path, name, kind)) for kind in ("Q8_0", "Q4_K"))
     command = [sys.executable, "-m", "reference_nodes.cli.main", "demo", "--model", target, "--drafters", draft]

@@ -67,14 +67,14 @@ def model(kind: str = "llama", typed: str = "acme/large", option: str = "--model
     return ModelToLoad(ModelFiles(kind, typed, **fields), LARGE, typed, option, CPU)
 
 
-def test_what_a_model_takes() -> None:
+def test_model_memory_estimate() -> None:
     assert own_bytes(LARGE) == int(2 * 1.15 * LARGE["BF16"]) and own_bytes({"F32": 100}) == own_bytes({"F16": 100})
     assert own_bytes(LARGE, four_bits=True) == own_bytes({"Q4_K": LARGE["BF16"]}) == int(1.3 * LARGE["BF16"] * 20 / 32)
     assert [parse_name(name) is not None or name in PULLABLE for name in KNOWN] == [True] * len(KNOWN)
     assert own_bytes({"Q4_0": 320}) < own_bytes({"Q6_K": 320}) < own_bytes({"BF16": 320})
 
 
-def test_what_would_fit_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_suggests_what_would_fit(monkeypatch: pytest.MonkeyPatch) -> None:
     def refusal(count: float, *models: ModelToLoad) -> str:
         free(monkeypatch, count)
         with pytest.raises(NoRoom) as caught:
@@ -147,7 +147,7 @@ def test_swap_and_limits_of_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (memory.reachable_bytes(), memory.free_bytes()) == (None, 3 * GB), "a system that does not say"
 
 
-def test_headers_say_how_large_a_model_is(tmp_path: Path) -> None:
+def test_model_size_comes_from_headers(tmp_path: Path) -> None:
     whole = wanted(locate(str(write_model(tmp_path / "small", SMALL))), "small")
     assert set(whole.weights) == {"BF16"} and whole.bytes() > 2 * sum(whole.weights.values())
     gguf = wanted(locate(str(write_gguf(tmp_path / "m.gguf"))), "m.gguf")
@@ -172,7 +172,7 @@ def test_an_engine_that_is_missing_is_noticed_before_the_download(hub: Hub, monk
     assert not hub.sent
 
 
-def test_a_gguf_file_of_the_hub_is_judged_by_its_name() -> None:
+def test_hub_gguf_is_estimated_by_name() -> None:
     for file, kind in (("a-Q4_K_M.gguf", "Q4_0"), ("a.IQ3_XS.gguf", "Q8_0"), ("big/a-bf16-00001-of-00002.gguf", "F16")):
         listing = Listing("c", {file: 0}, "LlamaForCausalLM", gguf_elements=320)
         assert listed(HubName("acme/a", file), [file], listing, f"acme/a:{file}").weights == {kind: 320}
@@ -198,7 +198,7 @@ def test_a_node_loads_nothing_that_does_not_fit(tmp_path: Path, monkeypatch: pyt
         trio.run(load_models, config, loaded.append)
 
 
-def test_who_gives_up_does_not_wait_for_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancellation_does_not_wait_for_loading(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     released, ended = threading.Event(), threading.Event()
 
     async def begin() -> None:
@@ -219,7 +219,7 @@ def test_who_gives_up_does_not_wait_for_a_model(tmp_path: Path, monkeypatch: pyt
     released.set()
 
 
-def test_lack_of_memory_is_no_broken_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_out_of_memory_is_not_a_file_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = write_model(tmp_path / "small", SMALL) / "model.safetensors"
 
     def refused(code: int) -> Any:
@@ -246,7 +246,7 @@ def test_a_command_ends_with_one_line(monkeypatch: pytest.MonkeyPatch, capsys: p
     assert line.startswith("dsdp models: out of memory: Unable to allocate 3 GiB")
 
 
-def test_a_cache_that_cannot_be_written_is_no_fault_of_the_hub(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unwritable_cache_is_not_a_hub_error(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     def refused(*arguments: object, **more: object) -> None:
         raise PermissionError(errno.EACCES, "Permission denied", "/cache/models--acme--large")
 
@@ -255,7 +255,7 @@ def test_a_cache_that_cannot_be_written_is_no_fault_of_the_hub(hub: Hub, monkeyp
         obtain("acme/large:q4")
 
 
-def test_a_disk_without_room_is_said_first(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_is_reported_first(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     usual = shutil.disk_usage(hub.folder)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usual._replace(free=1000))
     with pytest.raises(ModelError, match=r"acme/large needs .* has 1 MB left; set HF_HOME to use another disk"):

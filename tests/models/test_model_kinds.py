@@ -64,7 +64,7 @@ def test_a_gguf_of_another_family_is_for_another_engine(tmp_path: Path) -> None:
         locate(f"{tmp_path}/m.gguf:q4")
 
 
-def test_a_file_that_an_earlier_version_refused_is_judged_anew(tmp_path: Path) -> None:
+def test_file_rejected_by_an_older_version_is_rechecked(tmp_path: Path) -> None:
     path = write_gguf(tmp_path / "m.gguf", family="qwen2", tensors=family_tensors("qwen2"))
     files = locate(str(path))
     known, config = conversion_cache.mark_of(folder(files)), read_config(folder(files))
@@ -93,7 +93,7 @@ def test_a_moved_file_keeps_its_folder_and_a_changed_one_gets_its_own(tmp_path: 
     assert other.path != first.path and not np.array_equal(one, logits(other, [5, 6, 7]))
 
 
-def test_what_ollama_has_pulled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ollama_models_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OLLAMA_MODELS", str(tmp_path / "ollama"))
     data = write_gguf(tmp_path / "m.gguf").read_bytes()
     digest = hashlib.sha256(data).hexdigest()
@@ -135,9 +135,7 @@ def test_a_copied_folder_can_be_read_too(tmp_path: Path) -> None:
     assert np.array_equal(logits(locate(str(tmp_path / "copy")), [5, 6]), logits(files, [5, 6]))
 
 
-def test_a_folder_of_an_older_format_is_made_anew_and_its_weights_stay(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_old_folder_format_is_rebuilt_and_keeps_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = locate(str(write_gguf(tmp_path / "m.gguf", fields={"tokenizer.ggml.eot_token_id": 258})))
     read_weights(folder(files))
     mark = json.loads((folder(files) / conversion_cache.MARK).read_text())
@@ -179,7 +177,7 @@ def test_a_pulled_model_of_the_first_format_opens_as_before(
         ({"tensors": {"rope_freqs.weight": np.linspace(1, 9, 32, dtype=np.float32)}}, "rope_type is 'unknown'"),
     ],
 )
-def test_what_the_own_engine_would_leave_out_makes_it_refuse(tmp_path: Path, more: dict, why: str) -> None:  # type: ignore[type-arg]
+def test_built_in_engine_rejects_features_it_would_ignore(tmp_path: Path, more: dict, why: str) -> None:  # type: ignore[type-arg]
     files = locate(str(write_gguf(tmp_path / "m.gguf", **more)))
     assert files.kind == "gguf"
     with pytest.raises(UnsupportedModel, match=why):
@@ -194,7 +192,7 @@ def test_what_the_own_engine_would_leave_out_makes_it_refuse(tmp_path: Path, mor
         {"llama.rope.scaling.type": "none", "llama.rope.scaling.attn_factor": 1.0},
     ],
 )
-def test_keys_that_say_what_is_true_without_them(tmp_path: Path, fields: dict) -> None:  # type: ignore[type-arg]
+def test_keys_with_default_values_change_nothing(tmp_path: Path, fields: dict) -> None:  # type: ignore[type-arg]
     plain, more = (locate(str(write_gguf(tmp_path / f"{i}.gguf", fields=f))) for i, f in enumerate(({}, fields)))
     assert more.kind == "llama" and np.array_equal(logits(plain, [5, 6, 7]), logits(more, [5, 6, 7]))
 
@@ -240,7 +238,7 @@ def test_a_model_in_parts(tmp_path: Path) -> None:
     assert found.row(0).argmax() == logits(whole, [5, 6, 7]).argmax()
 
 
-def test_what_no_engine_can_take_is_refused_at_once(tmp_path: Path, models: Path) -> None:
+def test_unsupported_model_is_rejected_early(tmp_path: Path, models: Path) -> None:
     ones = np.ones(HIDDEN, np.float64)
     double = GGMLQuantizationType.F64
     wrong = {

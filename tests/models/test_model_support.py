@@ -87,7 +87,7 @@ def test_the_header_gives_the_verdict_of_the_whole_file(
         ("acme/m:q4", {"family": "ernie4_5"}, "omit :q4"),
     ],
 )
-def test_what_will_not_be_served_is_not_fetched(
+def test_unsupported_model_is_not_downloaded(
     hub: Hub, capsys: pytest.CaptureFixture[str], command: list[str], name: str, more: dict[str, Any], advice: str
 ) -> None:
     file = publish(hub, **more)
@@ -96,14 +96,14 @@ def test_what_will_not_be_served_is_not_fetched(
     assert advice in said and ".work-" not in said and hub.sent[file.name] == HEADER
 
 
-def test_pull_can_be_told_to_fetch_it_all_the_same(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
+def test_pull_can_be_forced(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
     file = publish(hub, family="tomorrow")
     assert main(["pull", "acme/m"]) == 1 and "Use --force to download it" in capsys.readouterr().err
     assert main(["pull", "acme/m", "--force"]) == 0 and "note: " in capsys.readouterr().err
     assert main(["pull", "acme/m"]) == 0 and hub.sent[file.name] == HEADER + file.stat().st_size
 
 
-def test_what_is_here_is_judged_without_the_hub(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
+def test_local_model_is_checked_offline(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
     publish(hub, splitter="unheard-of")
     main(["pull", "acme/m", "--force"])
     hub.asked.clear()
@@ -122,7 +122,7 @@ def test_an_engine_that_is_missing_stops_no_pull(
 
 
 @pytest.mark.slow
-def test_a_folder_is_judged_by_its_configuration(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
+def test_folder_is_checked_by_its_config(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("transformers")
     write_folder(hub.folder / "acme" / "m", architectures=["TomorrowForCausalLM"], model_type="tomorrow")
     assert main(["pull", "acme/m"]) == main(["demo", "--model", "acme/m"]) == 1 and set(hub.sent) == {"config.json"}
@@ -130,7 +130,7 @@ def test_a_folder_is_judged_by_its_configuration(hub: Hub, capsys: pytest.Captur
     assert code == 1 and "'tomorrow'" in found["why"] and "model.safetensors" not in hub.sent
 
 
-def test_files_beside_a_model_are_not_taken_for_it(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
+def test_auxiliary_files_are_not_mistaken_for_the_model(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
     beside = ["mmproj-F16.gguf", "m-MMPROJ-F16.gguf", "mtp-m-F16.gguf", "MTP/m-F16.gguf", "dflash-m-F16.gguf"]
     for model in ("m-F16.gguf", "m-MTP-F16.gguf", "m-DFlash-F16.gguf"):
         assert {pick_gguf(HubName("a/b", wanted), [*beside, model]) for wanted in ("", "F16")} == {model}
@@ -147,7 +147,7 @@ def test_files_beside_a_model_are_not_taken_for_it(hub: Hub, capsys: pytest.Capt
         locate(str(file.parent))
 
 
-def test_the_recurrent_state_of_one_session_needs_room(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_check_counts_recurrent_state(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     model = wanted(locate(str(publish(hub, family="ernie4_5"))), "m")
     for name in ("free_bytes", "reachable_bytes"):
         monkeypatch.setattr(memory, name, lambda: 500_000)
@@ -165,7 +165,7 @@ def test_the_recurrent_state_of_one_session_needs_room(hub: Hub, monkeypatch: py
         (STRANGE, "{% for m in messages %}{{ m.content }}{% endfor %}", "only if a request requires one", "none"),
     ],
 )
-def test_it_says_whether_calls_are_understood(
+def test_tool_call_support_is_reported(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], family: Family, template: str | None, calls: str, thoughts: str
 ) -> None:
     assert main(["models", write_family(tmp_path / "m", family, template)]) == 0

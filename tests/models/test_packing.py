@@ -74,7 +74,7 @@ def test_a_weight_just_below_a_power_of_two_keeps_its_sign() -> None:
 
 @pytest.mark.parametrize("odd", [np.nan, np.inf, -np.inf])
 @pytest.mark.parametrize("kind", ["bfloat16", "float32"])
-def test_what_is_no_number_is_refused(odd: float, kind: str) -> None:
+def test_non_finite_weights_are_rejected(odd: float, kind: str) -> None:
     weight = np.ones((70, 64), np.float32)
     weight[69, 63] = odd
     given = weight if kind == "float32" else bf16_bits(weight)

@@ -97,7 +97,7 @@ def test_logits_are_those_of_transformers(folders: Folders, name: str) -> None:
     assert weight_bytes(config) == sum(weight.nbytes for weight in held) == sum(weight.nbytes for weight in text_alone)
 
 
-def test_room_is_needed_for_the_unpacked_weights(folders: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_check_counts_unpacked_weights(folders: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = folders("gpt-oss-20b")
     for reading in ("free_bytes", "reachable_bytes"):
         monkeypatch.setattr(memory, reading, lambda: weight_bytes(config_of(folder)))
@@ -182,7 +182,7 @@ def test_stages_have_their_marks_where_the_head_has_them(folders: Folders) -> No
 
 
 @each(WHOLE_ONLY)
-def test_what_cannot_be_cut_says_what_to_do(folders: Folders, name: str) -> None:
+def test_unsplittable_model_gets_advice(folders: Folders, name: str) -> None:
     with pytest.raises(UnsupportedModel, match="without --layers"):
         load_stage(files_of(folders(name)), range(2, 4), ONE, 900, 600)
 
@@ -217,7 +217,7 @@ def test_small_products_in_sixteen_bits_do_not_mind_the_number_of_rows(times: An
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["qwen3.8-27b", "qwen3.6-35b-a3b", "glm-4.7-flash"])
-def test_a_promise_holds_whatever_the_gates(folders: Folders, monkeypatch: Any, name: str) -> None:
+def test_batch_invariance_holds_for_any_gates(folders: Folders, monkeypatch: Any, name: str) -> None:
     """The probe detects batch-dependent recurrent gates. A router's sigmoid differs too rarely to detect, so GLM's
     batch invariance relies on `WholeVectors`.
     """
@@ -240,7 +240,7 @@ def test_the_probe_of_a_deep_model_computes_a_quarter_of_it(tmp_path: Path) -> N
     assert len(rows) <= 12 * 18 and sum(rows) <= 12 * 248
 
 
-def test_others_who_use_transformers_notice_nothing(folders: Folders) -> None:
+def test_other_transformers_users_are_unaffected(folders: Folders) -> None:
     whole, ids = by_transformers("nemotron-3-nano", folders("nemotron-3-nano")), torch.arange(20, 40)[None]
     family = vars(sys.modules[type(whole).__module__])
     names, before = dict(family), whole(input_ids=ids).logits
@@ -248,7 +248,7 @@ def test_others_who_use_transformers_notice_nothing(folders: Folders) -> None:
     assert family == names and whole(input_ids=ids).logits.equal(before)
 
 
-def test_states_and_context_keep_within_what_memory_holds(folders: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_states_and_context_fit_in_memory(folders: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = folders("nemotron-3-nano")
     position, session = state_bytes(config_of(folder))
     for budget, context, sessions in ((1000 * position + session, 1000 - memory.ROOM, 1), (40 * session, 4096, 10)):
@@ -271,7 +271,7 @@ def test_states_and_context_keep_within_what_memory_holds(folders: Folders, monk
         ({"hidden_size": "wide"}, "not a configuration"),
     ],
 )
-def test_a_refusal_is_that_of_loading_and_says_what_to_type(folders: Folders, changes: Any, why: str) -> None:
+def test_rejection_matches_loading_and_suggests_a_command(folders: Folders, changes: Any, why: str) -> None:
     folder = folders("llama-3.1-8b")
     before = config_of(folder)
     told = refusal(before | changes)

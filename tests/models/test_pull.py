@@ -138,7 +138,7 @@ def smollm2_folder() -> Path:
 
 
 @pytest.mark.model
-def test_smollm2_is_what_version_0_1_0_served(smollm2_folder: Path) -> None:
+def test_smollm2_matches_version_0_1_0(smollm2_folder: Path) -> None:
     """That version converted the model from GGUF. Different weights would make the two versions incompatible."""
     digest = hashlib.sha256((smollm2_folder / "model.safetensors").read_bytes()).hexdigest()
     assert digest == "a0efc45b71d0592322e7ca97b04b681e59ac6b9d96cd7f1b4f60623ea7dd2b5b"
@@ -154,7 +154,7 @@ def test_an_interrupted_or_old_model_is_made_again(hub: Hub, data_directory: Pat
     assert load_target(locate("small")).vocab_size == SMALL["vocab"]
 
 
-def test_a_download_goes_on_where_it_ended(hub: Hub, data_directory: Path) -> None:
+def test_download_resumes(hub: Hub, data_directory: Path) -> None:
     def killed(stage: str, done: int, total: int) -> None:
         if done > 50_000:
             raise KeyboardInterrupt
@@ -185,7 +185,7 @@ def test_wrong_bytes_are_refused(hub: Hub, data_directory: Path) -> None:
     assert left(data_directory) == []
 
 
-def test_a_failed_download_says_why(hub: Hub, data_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_download_reports_why(hub: Hub, data_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ModelError, match="no model 'other' to pull"):
         pull("other")
     (hub.folder / "acme/small/model.safetensors").unlink()
@@ -197,7 +197,7 @@ def test_a_failed_download_says_why(hub: Hub, data_directory: Path, monkeypatch:
     assert left(data_directory) == []
 
 
-def test_a_disk_that_is_too_small_is_said_before_the_download(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_space_is_checked_before_download(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(models_store.PULLABLE, "small", replace(models_store.PULLABLE["small"], needs=1 << 60))
     with pytest.raises(ModelError, match=r"needs 1152921504\.6 GB, and .* GB left"):
         pull("small")
@@ -229,7 +229,7 @@ def test_gguf_that_is_not_a_llama_or_not_a_gguf(tmp_path: Path, data_directory: 
     assert list(data_directory.iterdir()) == []
 
 
-def test_locate_says_what_it_knows(tmp_path: Path) -> None:
+def test_locate_reports_known_models(tmp_path: Path) -> None:
     assert locate("tm-1:v=64") == ModelFiles("tm-1", "tm-1", None, "v=64")
     assert locate("ngram") == ModelFiles("ngram", "ngram")
     with pytest.raises(ModelError, match=r"neither a known model nor an existing path.*smollm2, "):
@@ -279,5 +279,5 @@ def test_chat_and_streams(gguf: Path) -> None:
     assert cut.push(text.encode("a🚲")[:-1]) + cut.finish() == "a\ufffd"
 
 
-def test_what_version_0_1_0_asked_of_pip() -> None:
+def test_pip_progress_style_by_version() -> None:
     assert [progress_style(pip) for pip in ("23.2.1", "24.0", "24.1", "24.1b1", "26.3")] == ["off"] * 2 + ["raw"] * 3

@@ -101,7 +101,7 @@ def without_others(model: Path, copy: Path, part: range) -> Path:
 
 
 @pytest.mark.slow
-def test_what_cannot_be_cut_is_refused(tmp_path: Path) -> None:
+def test_unsplittable_model_is_rejected(tmp_path: Path) -> None:
     files = locate(str(write_random_model("llama", tmp_path)))
     with pytest.raises(ModelError, match=r"llama\.cpp was chosen"):
         load_stage(files, range(1, 2), Compute(engine="llama.cpp"))

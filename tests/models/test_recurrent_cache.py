@@ -90,7 +90,7 @@ def answer(target: TreeTarget, key: str, prompt: list[int], rounds: int) -> list
     return text
 
 
-def test_it_needs_no_torch() -> None:
+def test_engine_does_not_import_torch() -> None:
     code = "import sys, dsdpmodels.own.engine; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
@@ -159,7 +159,7 @@ def test_a_drafter_goes_back_to_the_committed_text_without_a_forward() -> None:
 
 
 @pytest.mark.parametrize("rewritten", [0, 5, BEFORE_END])
-def test_the_next_turn_reads_what_is_new(rewritten: int) -> None:
+def test_next_turn_prefills_only_new_tokens(rewritten: int) -> None:
     """Many templates drop the reasoning of earlier turns, which changes the end of their prompts."""
     target, prompt = target_of(Hashing(1)), words(300)
     for turn in range(3):
@@ -170,7 +170,7 @@ def test_the_next_turn_reads_what_is_new(rewritten: int) -> None:
         assert known <= target.cached(str(turn + 1), prompt) <= kept
 
 
-def test_cached_is_rounded_down_and_the_rest_is_read_in_pieces() -> None:
+def test_cached_length_rounds_down_and_remainder_is_chunked() -> None:
     """No forward has to catch up on a long text (clause V-7)."""
     target, text = target_of(model := Hashing(2)), words(4000)
     read(target, "s", text, 64)

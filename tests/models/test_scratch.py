@@ -29,7 +29,7 @@ def test_a_folder_goes_with_its_block(tmp_path: Path) -> None:
     assert list((tmp_path / "new").iterdir()) == []
 
 
-def test_what_a_killed_process_left_goes_and_what_others_work_on_stays(tmp_path: Path) -> None:
+def test_cleanup_removes_only_abandoned_folders(tmp_path: Path) -> None:
     others = [
         subprocess.Popen([sys.executable, "-c", BUSY, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         for _ in range(2)

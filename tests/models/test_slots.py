@@ -17,7 +17,7 @@ STEPS = strategies.tuples(strategies.sampled_from(["take", "give", "share"]), st
 
 
 @given(strategies.lists(STEPS))
-def test_each_slot_belongs_to_those_who_took_it(steps: list[tuple[str, int]]) -> None:
+def test_slot_ownership_is_tracked(steps: list[tuple[str, int]]) -> None:
     slots, users = Slots(COUNT), dict[int, int]()
     for what, number in steps:
         near = list(users)[number % len(users)] if users else -1
@@ -66,7 +66,7 @@ def test_sessions_of_an_old_pool_lie_in_pages() -> None:
         assert pages <= len(cache.tokens) // PAGE + 2, f"seed {seed}"
 
 
-def test_a_young_pool_touches_what_it_needs() -> None:
+def test_new_pool_touches_only_needed_memory() -> None:
     slots = Slots(100 * PAGE)
     for _ in range(50):
         cache = SessionCache(slots)

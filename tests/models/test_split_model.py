@@ -138,7 +138,7 @@ def test_smollm2(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert all(ours.row(node).tobytes() == theirs.row(node).tobytes() for node in range(7))
 
 
-def test_whoever_takes_a_lost_parts_place_is_told_what_it_needs(tmp_path: Path) -> None:
+def test_replacement_stage_is_restored(tmp_path: Path) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
     whole, group = load_target(files, compute=ONE_THREAD), Group(files, (1, 2), 4)
     prompts = {key: np.random.default_rng(key).integers(0, 512, 60).tolist() for key in range(2)}
@@ -162,7 +162,7 @@ def test_whoever_takes_a_lost_parts_place_is_told_what_it_needs(tmp_path: Path) 
         assert sum(not wanted for *_, wanted in group.work) == len(lost)
 
 
-def test_it_is_lost_again_while_it_is_told(tmp_path: Path) -> None:
+def test_stage_is_lost_again_during_restore(tmp_path: Path) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
     whole, group = load_target(files, compute=ONE_THREAD), Group(files, (2,), 4)
     prompt = np.random.default_rng(3).integers(0, 512, 600).tolist()
@@ -181,7 +181,7 @@ def test_it_is_lost_again_while_it_is_told(tmp_path: Path) -> None:
     assert ours.tobytes() == theirs.tobytes() and told == [256, 256, 256, 256, 88]
 
 
-def test_a_part_that_nobody_computes_fails_the_sessions_that_need_it(tmp_path: Path) -> None:
+def test_missing_stage_fails_dependent_sessions(tmp_path: Path) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
     whole, group = load_target(files, compute=ONE_THREAD), Group(files, (2,), 4)
     model: Any = group.target._engine.model  # type: ignore[attr-defined]

@@ -32,14 +32,14 @@ LAYER, HEAD, EACH, BESIDE = 134 * MB, 201 * MB, 16_384, 16_384
         (200, USEFUL, 0, 0),
     ],
 )
-def test_layers_leave_room_for_a_text(free: int, context: int, head: int, stage: int) -> None:
+def test_layers_reserve_memory_for_context(free: int, context: int, head: int, stage: int) -> None:
     room, positions = int(FILLED * free * MB), context + memory.ROOM
     sizes = [LAYER] * 24
     assert layers_within(room - HEAD, sizes, positions, EACH, BESIDE) == head
     assert layers_within(room, sizes, places(positions, range(12, 24)), EACH, BESIDE) == stage
 
 
-def test_a_head_leaves_stages_some_room() -> None:
+def test_head_leaves_spare_memory_on_stages() -> None:
     """So the same machine can come back after a restart, when a little less memory is free."""
     for wanted in (1, 7, 60, 512, 2304, 8448, 1 << 20):
         assert usable(offered(wanted)) == wanted
@@ -53,7 +53,7 @@ def give(monkeypatch: pytest.MonkeyPatch, free: int) -> None:
 
 
 @pytest.mark.slow
-def test_texts_get_the_room_that_layers_leave(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_context_gets_the_remaining_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = locate(str(write_model(tmp_path / "model", SMALL)))
     opened = open_model(files)
     layer = size_of(of_part(plan(opened.config, opened.weights, q4=False), range(1)))

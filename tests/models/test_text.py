@@ -47,7 +47,7 @@ def theirs(directory: Path) -> Any:
 
 
 @pytest.mark.parametrize("name", TEMPLATES)
-def test_templates_give_what_they_give_in_transformers(tmp_path: Path, name: str) -> None:
+def test_templates_match_transformers(tmp_path: Path, name: str) -> None:
     write_tokenizer(tmp_path, {"chat_template": TEMPLATES[name] + CONTENTS})
     right = theirs(tmp_path).apply_chat_template(TALK, add_generation_prompt=True, return_dict=False)
     assert Text(tmp_path).encode_chat(TALK) == right
@@ -88,7 +88,7 @@ def test_a_beginning_is_not_doubled(tmp_path: Path) -> None:
     assert text.encode("<s>the") == text.encode("the") and text.encode("the", begin=False) == text.encode("the")[1:]
 
 
-def test_halves_of_characters_are_no_error(tmp_path: Path) -> None:
+def test_partial_characters_are_accepted(tmp_path: Path) -> None:
     text = Text(write_tokenizer(tmp_path, {"chat_template": TURNS}))
     assert text.encode("\ud83d\udeb2") == text.encode("🚲") and text.encode("\ud83d") == text.encode("\ufffd")
     for content in ("\ud83d", "\ud83d</s>"):
@@ -118,7 +118,7 @@ def test_an_added_token_in_the_wrong_place_is_refused(tmp_path: Path) -> None:
         ("{% set ns = namespace(__class__=1) %}", "may not set '__class__'"),
     ],
 )
-def test_a_template_that_fails_says_so_in_one_line(tmp_path: Path, template: str, why: str) -> None:
+def test_template_failure_is_one_line(tmp_path: Path, template: str, why: str) -> None:
     text = Text(write_tokenizer(tmp_path, {"chat_template": template}))
     with pytest.raises(UnsupportedModel, match=why) as caught:
         text.encode_chat(TALK)
@@ -177,7 +177,7 @@ def test_control_tokens_in_tools_are_text(tmp_path: Path) -> None:
         assert ids.count(2) == 1, template
 
 
-def test_text_beside_a_typed_control_token_is_cut_up_as_ever(folder: Path) -> None:
+def test_text_around_a_literal_control_token_is_tokenized_normally(folder: Path) -> None:
     """Encoding `<` and `|hello|>` separately splits the text like a similar word that is not a control token."""
     ours, _ = tokenizers(folder)
     plain = ours.encode_chat([{"role": "h", "content": "the <|hell|> a"}])

@@ -52,7 +52,7 @@ def guesses(drafter: TranslatingDraft, ids: Sequence[int], nodes: tuple[int, ...
     return [[] if each.ids is None else each.ids.tolist() for each in found]
 
 
-def test_what_the_writer_knows_comes_as_the_targets_tokens(directory: Path) -> None:
+def test_drafted_text_becomes_target_tokens(directory: Path) -> None:
     text, writer = Text(directory), Knows(STORY)
     drafter = TranslatingDraft(writer, text, vocabulary(directory)[0])
     ids = text.encode(STORY)
@@ -64,7 +64,7 @@ def test_what_the_writer_knows_comes_as_the_targets_tokens(directory: Path) -> N
     assert writer.released == 1
 
 
-def test_a_tree_is_followed_and_the_unknown_gets_no_guess(directory: Path) -> None:
+def test_tree_is_followed_and_unknown_text_gets_no_draft(directory: Path) -> None:
     text = Text(directory)
     drafter = TranslatingDraft(Knows(STORY), text, vocabulary(directory)[0])
     ids = text.encode(STORY)
@@ -126,7 +126,7 @@ KINDS = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_servers_go_on_writing(kind: str) -> None:
+def test_servers_continue_text(kind: str) -> None:
     routes, model, length = KINDS[kind]
     with server(routes) as (address, asked):
         writer = connect(address + model)
@@ -159,7 +159,7 @@ def test_malformed_choices_give_no_draft(choices: object) -> None:
         assert connect(address).write("s", "and so", 5) == ""
 
 
-def test_a_server_gets_its_key_and_a_thinking_model_is_told_not_to_think(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_gets_its_key_and_reasoning_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     routes, model, _ = KINDS["Ollama"]
     monkeypatch.setenv("DSDP_DRAFT_KEY", "secret")
     with server(routes, key="secret") as (address, asked):
@@ -177,7 +177,7 @@ def test_a_server_that_fails_is_left_alone_for_a_while(caplog: pytest.LogCapture
         assert len(asked) == 1 and "404" in caplog.text
 
 
-def test_what_is_no_server_is_said_before_anything_is_served(directory: Path) -> None:
+def test_invalid_server_is_reported_at_startup(directory: Path) -> None:
     with server({}) as (address, _):
         with pytest.raises(ServerError, match=r"does not respond as llama-server.*is it running"):
             connect(address)

@@ -70,7 +70,7 @@ def packed_anew(path: Path, monkeypatch: pytest.MonkeyPatch) -> np.ndarray:
         return logits(path)
 
 
-def test_it_is_made_once_with_the_bits_of_one_that_is_not_kept(
+def test_cache_is_built_once_and_is_bit_identical(
     home: Path, made: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, said = write_model(tmp_path / "model", SMALL), []
@@ -130,7 +130,7 @@ def test_parts_of_a_model_are_kept_side_by_side(home: Path, made: list[Path], tm
     assert not forms()
 
 
-def test_it_is_listed_and_removed(home: Path, made: list[Path], tmp_path: Path) -> None:
+def test_cache_is_listed_and_removed(home: Path, made: list[Path], tmp_path: Path) -> None:
     path = write_model(tmp_path / "model", SMALL)
     logits(path)
     (form,) = forms()
@@ -167,7 +167,7 @@ def test_others_wait_for_the_one_that_makes_it(home: Path, made: list[Path], tmp
 
 
 @pytest.mark.parametrize("damage", ["a bit", "half of it", "all of it", "an older layout"])
-def test_a_damaged_form_is_made_anew(home: Path, made: list[Path], tmp_path: Path, damage: str) -> None:
+def test_damaged_cache_is_rebuilt(home: Path, made: list[Path], tmp_path: Path, damage: str) -> None:
     path = write_model(tmp_path / "model", SMALL)
     expected = logits(path)
     file, mark = made[0] / _weight_cache.FILE, made[0] / "dsdp-model.json"
@@ -230,7 +230,7 @@ def test_a_file_is_known_by_more_than_its_size_and_date(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("why", ["no data directory", "full disk", "a later version"])
-def test_what_cannot_be_kept_works_all_the_same(
+def test_model_loads_when_caching_fails(
     home: Path,
     made: list[Path],
     tmp_path: Path,

@@ -38,7 +38,7 @@ def test_a_larger_model_is_preferred_only_where_draft_steps_are_cheap():
     assert cheap["big"] > cheap["draft"] and dear["draft"] > dear["big"]
 
 
-def test_nothing_is_compared_after_a_short_answer():
+def test_short_response_triggers_no_comparison():
     assert compared(NATIVE, tokens=20) == {}
 
 
@@ -66,13 +66,13 @@ def speed_lines(home, tokens=150):
         (NATIVE, NATIVE.rates, "Drafts make one 2.", "It is not known yet what drafts from two add"),
     ],
 )
-def test_status_says_what_a_second_machine_adds(own, rates, drafts, second):
+def test_status_shows_the_gain_of_a_second_machine(own, rates, drafts, second):
     home = Home(LARGE, own, one_core=True).join("two", replace(NATIVE, rates=rates), guest=False)
     first_line, second_line = speed_lines(home)
     assert first_line.startswith(drafts) and second_line.startswith(second)
 
 
-def test_status_says_when_it_does_not_know_yet():
+def test_status_shows_unmeasured_gains():
     assert (
         speed_lines(Home(LARGE, NATIVE, one_core=True), 20)[0] == "It is not known yet whether drafts make one faster."
     )

@@ -64,7 +64,7 @@ def cached(name: str, **fields: Any) -> Path:
 # ---------------------------------------------------------------- sizes and names
 
 
-def test_a_configuration_says_how_large_a_model_is() -> None:
+def test_size_from_config() -> None:
     known = size_of("smollm2")
     assert known is not None and known.parameters == pytest.approx(134_515_008, rel=0.001)
     four = size_of("smollm2:q4")
@@ -83,7 +83,7 @@ def test_a_configuration_says_how_large_a_model_is() -> None:
     ("name", "billions", "bits"),
     [("Qwen/Qwen3-8B", 8, 16), ("a/Llama-3.1-70B-GGUF:Q4_K_M", 70, 4.5), ("b/x-360M-it", 0.36, 16), ("b/phi-4", 0, 0)],
 )
-def test_a_name_says_what_nobody_has_fetched(name: str, billions: float, bits: float) -> None:
+def test_size_from_name(name: str, billions: float, bits: float) -> None:
     found = size_of(name)
     assert (0, 0) if found is None else (found.parameters / 1e9, found.bits) == (billions, bits)
     assert (found is None) == (billions == 0)
@@ -146,7 +146,7 @@ def test_any_target_with_a_tokenizer_has_a_mapped_drafter(machine: Path) -> None
     assert [each.name for each in candidates(str(machine / "nothing.gguf"))] == ["ngram", "ngram:3-1"]
 
 
-def test_what_is_gated_is_no_default(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gated_model_is_never_a_default(monkeypatch: pytest.MonkeyPatch) -> None:
     assert usual("Qwen/Qwen3-8B")[0] == "Qwen/Qwen3-0.6B:q4"
     family = Family(re.compile("Qwen3"), frozenset(), (Member("Qwen/Qwen3-0.6B:q4", 596_049_920, gated=True),))
     monkeypatch.setattr(table, "FAMILIES", (family,))
@@ -195,7 +195,7 @@ def test_a_target_in_four_bits_is_promised_less() -> None:
     assert four < 0.75 * whole
 
 
-def test_the_guide_says_what_the_program_says() -> None:
+def test_guide_matches_the_program() -> None:
     """docs/models.md has a table of targets and their draft models."""
     guide = (Path(__file__).parents[2] / "docs" / "models.md").read_text("utf-8")
     rows = re.findall(r"^\| `(\S+)` \| `(\S+)` \| ([\d.]+) \| (measured|assumed) \|$", guide, re.MULTILINE)
@@ -283,7 +283,7 @@ async def test_in_a_cluster_of_the_test_model_the_best_drafter_wins(tmp_path: Pa
 @pytest.mark.slow
 @pytest.mark.usefixtures("at_once")
 @in_trio
-async def test_beside_a_tiny_llama_the_relative_that_guesses_right_wins(tmp_path: Path) -> None:
+async def test_accurate_related_model_wins(tmp_path: Path) -> None:
     """Only the leader has the target's files, so a model with the same vocabulary supplies the tokenizer."""
     town, target = Town.found(tmp_path / "town"), write_folder(tmp_path / "of-the-leader", seed=7, **ENDLESS)
     cached("acme/wrong", seed=1, **ENDLESS)
@@ -367,7 +367,7 @@ def test_smollm3_is_drafted_by_smollm2() -> None:
 # ---------------------------------------------------------------- a third machine
 
 
-def test_a_third_machine_takes_what_adds_most() -> None:
+def test_third_machine_takes_the_largest_gain() -> None:
     """``alike`` is best on its own, but duplicates the existing drafter's hits. ``else`` complements them."""
     half = tuple(number % 2 == 0 for number in range(30))
     tried = [
@@ -382,7 +382,7 @@ def test_a_third_machine_takes_what_adds_most() -> None:
     assert not alone.added and alone.drafts["alike"].acceptance > alone.drafts["else"].acceptance
 
 
-def test_what_a_leader_tells_is_taken_with_care() -> None:
+def test_leader_measurements_are_validated() -> None:
     document = {
         "links": [{"roles": ["drafter", "voter"], "models": ["small"]}, {"roles": ["client"], "models": []}, 5],
         "leader": {"paces": [{"crowd": 0.4, "forwards_ms": {"1": 100.0, "5": 120.0, "9": 180.0}}, "x"]},

@@ -27,7 +27,7 @@ from tests.support.simulated_cluster import FORWARD, Cluster, offer
 BAD, GOOD = drafter(3, 0.0), drafter(1, 0.9)
 
 
-def test_another_model_of_a_resting_drafter_is_tried_at_once() -> None:
+def test_new_model_of_a_paused_drafter_is_tried_immediately() -> None:
     cluster = Cluster()
     shared_machine(cluster, 2.0)
     leader = cluster.world.nodes["target"].machine.roles[Role.LEADER]
@@ -63,7 +63,7 @@ async def ask(node: Node, tokens: int) -> set[str]:
 
 
 @in_trio
-async def test_who_adds_nothing_gives_way_to_the_next(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_useless_draft_model_is_replaced(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
     """On a machine with all roles, the cost model predicts a higher speedup from another draft model."""
     monkeypatch.setattr(_draft_monitor, "LOOK_SECONDS", 0.01)
     monkeypatch.setattr(_draft_monitor, "_speedups", lambda *_: {BAD: 1.0, GOOD: 1.5})  # TM-1 is too fast to time.
@@ -107,7 +107,7 @@ async def test_a_leader_elsewhere_is_asked_over_the_link_that_there_is(town: Tow
         assert account.drafted > 20 and not account.resting
 
 
-def test_what_a_leader_says_becomes_a_gain() -> None:
+def test_leader_measurements_become_a_gain() -> None:
     assert gain([]) is None and gain([Account(9, None, False)]) is None
     assert gain([Account(9, 2.0, False), Account(9, None, False)]) == 2.0
     assert gain([Account(9, 2.0, True)]) == 1.0  # other drafters provide the gain

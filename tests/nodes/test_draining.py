@@ -59,7 +59,7 @@ async def read(session: Session, tokens: int) -> None:
 
 
 @in_trio
-async def test_a_verifier_leaves_and_the_stream_goes_on(town: Town) -> None:
+async def test_stream_survives_a_draining_verifier(town: Town) -> None:
     asked = contract(LONG)
     async with AsyncExitStack() as stack:
         client, leader, verifiers = await settle(stack, town)
@@ -83,7 +83,7 @@ async def test_a_verifier_leaves_and_the_stream_goes_on(town: Town) -> None:
 
 
 @in_trio
-async def test_a_leader_that_leaves_finishes_what_it_has_and_takes_no_more(town: Town) -> None:
+async def test_draining_leader_finishes_sessions_and_rejects_new_ones(town: Town) -> None:
     async with AsyncExitStack() as stack:
         client, leader, _ = await settle(stack, town, 1)
         async with open_session(client, contract(LONG)) as session:
@@ -111,7 +111,7 @@ async def signals(*numbers: int, when: trio.Event | None = None) -> AsyncIterato
 
 
 @in_trio
-async def test_ctrl_c_waits_only_for_what_others_can_take_over(town: Town) -> None:
+async def test_ctrl_c_waits_only_for_migratable_sessions(town: Town) -> None:
     said: list[str] = []
     async with AsyncExitStack() as stack:
         client, _, (node,) = await settle(stack, town, 1)
@@ -164,7 +164,7 @@ def no_locks(*_: object) -> None:
     raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
 
 
-def test_drain_says_when_there_is_nothing_to_drain(
+def test_drain_reports_no_running_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))

@@ -86,7 +86,7 @@ async def test_coroutines_of_both_libraries(town: Town) -> None:
 
 
 @in_trio
-async def test_who_stops_reading_ends_the_answer(town: Town) -> None:
+async def test_closing_the_reader_ends_the_response(town: Town) -> None:
     def begin(cluster: dsdp.Cluster) -> str:
         for text in cluster.stream("Hi", max_tokens=500):
             return text
@@ -147,7 +147,7 @@ print(pickle.loads(pickle.dumps(cluster)).stream("Hi", max_tokens=4).read(), flu
 
 @pytest.mark.slow
 @in_trio
-async def test_a_process_that_is_forked_off_connects_anew(town: Town) -> None:
+async def test_forked_process_reconnects(town: Town) -> None:
     """As gunicorn --preload and Celery do it."""
     async with served(town) as (node, _):
         words = [str(node.address), str(town.home), town.identity().name]
@@ -174,7 +174,7 @@ def test_a_mailbox_wakes_its_reader_in_another_thread() -> None:
         writer.join()
 
 
-def test_a_reader_that_has_gone_is_no_trouble() -> None:
+def test_departed_reader_is_harmless() -> None:
     box: Mailbox[int] = Mailbox()
 
     async def give_up() -> None:

@@ -154,7 +154,7 @@ async def test_another_verifier_takes_over(town: Town) -> None:
 
 
 @in_trio
-async def test_a_session_without_any_verifier_left_fails_and_says_so(town: Town) -> None:
+async def test_session_fails_when_no_verifier_remains(town: Town) -> None:
     async with AsyncExitStack() as stack:
         config = town.config(Role.LEADER, leader=LeaderConfig(verifier_patience=0.01))
         leader = await stack.enter_async_context(open_node(config))
@@ -246,7 +246,7 @@ async def test_a_contract_that_cannot_be_sent_is_the_callers_error(town: Town) -
 
 
 @in_trio
-async def test_without_a_leader_the_error_says_who_was_tried(town: Town) -> None:
+async def test_no_leader_error_lists_tried_peers(town: Town) -> None:
     async with open_node(town.config(Role.CLIENT, host=None, peers=("127.0.0.1:1",))) as node:
         with pytest.raises(NoLeader, match=r"127\.0\.0\.1:1.*refused"):
             async with open_session(node, contract(), wait=0.5):
@@ -288,7 +288,7 @@ async def test_a_node_that_dials_itself_gives_up(town: Town) -> None:
 
 
 @in_trio
-async def test_another_cluster_is_turned_away_and_says_so(town: Town, tmp_path: Path) -> None:
+async def test_other_cluster_is_rejected_with_a_reason(town: Town, tmp_path: Path) -> None:
     foreign = Town.found(tmp_path)
     async with AsyncExitStack() as stack:
         leader = await stack.enter_async_context(open_node(town.config(*AT_ONCE)))
@@ -302,7 +302,7 @@ async def test_another_cluster_is_turned_away_and_says_so(town: Town, tmp_path: 
 
 
 @in_trio
-async def test_a_client_that_does_not_read_is_cut_off_and_hurts_nobody(town: Town) -> None:
+async def test_stalled_client_alone_is_dropped(town: Town) -> None:
     asked = contract(30_000)
     async with AsyncExitStack() as stack:
         leader = await stack.enter_async_context(open_node(town.config(*AT_ONCE, max_outbound=10_000)))

@@ -36,7 +36,7 @@ def history_of(stream: list[int]) -> np.ndarray:
 
 @given(st.data())
 @settings(max_examples=60, deadline=None)
-def test_what_is_read_goes_on_from_what_was_said(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:
+def test_drafts_continue_the_sampled_tokens(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:
     board = Board(tmp_path_factory.mktemp("board") / "b", 3, create=True)
     chain = data.draw(st.lists(st.integers(0, 2), max_size=WIDTH))
     base = data.draw(st.integers(1, 40))
@@ -93,7 +93,7 @@ async def test_a_node_drafts_for_an_engine_and_its_death_changes_nothing(weighs:
             drafts.close()
 
 
-def test_how_far_the_node_is_behind() -> None:
+def test_node_lag() -> None:
     drafts = drafts_for()
     try:
         slots = np.array([drafts.begin(Request([1], 5)) for _ in range(2)])

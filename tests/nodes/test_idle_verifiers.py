@@ -186,7 +186,7 @@ def test_sharing_a_prefill_compiles_no_kernels(model):
     assert machines.answer()[1] < 0.55 and compile_forward.cache_info().misses == 1
 
 
-def test_the_answer_survives_the_second_machine(model, expected):
+def test_response_survives_loss_of_second_machine(model, expected):
     machines = Machines(model).add("second")
     session = machines.ask()
     machines.until_together(POSITIONS // 2)
@@ -264,13 +264,13 @@ def test_the_verifier_does_not_wait_for_a_silent_helper(model, expected):
     assert machines.answer(session)[0] == expected and machines.world.now - begin < ALONE_S
 
 
-def test_a_seat_is_refused_without_memory_for_it(model, expected, monkeypatch):
+def test_reservation_is_rejected_without_memory(model, expected, monkeypatch):
     machines = Machines(model).add("second")
     monkeypatch.setattr(memory, "free_bytes", lambda: 1000)
     assert machines.answer()[0] == expected and machines.stage_of().counters.refused == 1
 
 
-def test_the_seat_of_a_silent_verifier_is_given_up(model):
+def test_reservation_of_a_silent_verifier_expires(model):
     machines = Machines(model).add("second")
     machines.ask()
     machines.until_together(CHUNK_ROWS)

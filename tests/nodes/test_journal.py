@@ -143,7 +143,7 @@ def test_is_for_its_owner_alone(path):
     journal.close()
 
 
-def test_refuses_what_it_does_not_know(path):
+def test_unknown_content_is_rejected(path):
     journal = open_journal(path)
     with pytest.raises(LocalError, match="load"):
         append(journal, noted(0))
@@ -182,7 +182,7 @@ def test_forgets_sessions_and_gives_their_space_back(path):
     assert stored(path) == [noted(0, of=7), *names, noted(1, of=7)]
 
 
-def test_keeps_only_the_last_names_of_what_it_forgot(path):
+def test_forgotten_ids_are_bounded(path):
     gone = [Gone(session=session(number)) for number in range(1, 6)]
     journal = open_journal(path, max_forgotten=2)
     journal.load()
@@ -259,7 +259,7 @@ def test_two_cannot_use_one_file(path):
     assert stored(path) == [noted(0)]
 
 
-def test_a_file_system_without_locks_is_told_as_such(path, monkeypatch):
+def test_missing_lock_support_is_reported(path, monkeypatch):
     def flock(*_: object) -> None:
         raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
 
@@ -285,7 +285,7 @@ def test_belongs_to_one_identity(path):
         SqliteJournal(path, bytes(32), [Noted], Gone)
 
 
-def test_is_told_from_other_files(path):
+def test_other_file_types_are_rejected(path):
     path.write_bytes(b"no database at all, but long enough to be one" * 100)
     with pytest.raises(JournalDamaged):
         open_journal(path)
@@ -314,7 +314,7 @@ while True:
 """
 
 
-def test_what_was_acknowledged_survives_kill_9(path):
+def test_acknowledged_records_survive_sigkill(path):
     acknowledged = 0
     for acknowledgements in (1, 40, 150):
         command = [sys.executable, "-c", WRITER, str(path)]
@@ -403,7 +403,7 @@ def test_a_last_write_that_was_acknowledged_is_not_dropped(path):
     assert len(stored(path)) == 6
 
 
-def test_an_older_copy_is_told_from_what_was_there(path):
+def test_rollback_to_an_older_copy_is_detected(path):
     fill(path, [[noted(0)], [noted(1)]])
     copy = path.read_bytes()
     fill(path, [[noted(2)]])
@@ -413,7 +413,7 @@ def test_an_older_copy_is_told_from_what_was_there(path):
 
 
 @pytest.mark.parametrize("mark", [b"", b"half of it", bytes(24), b"\xff" * 24])
-def test_a_mark_that_says_nothing_is_no_damage(path, mark):
+def test_uninformative_mark_is_not_damage(path, mark):
     fill(path, [[noted(0)], [noted(1)]])
     mark_of(path).write_bytes(mark)
     assert stored(path) == [noted(0), noted(1)]
@@ -421,7 +421,7 @@ def test_a_mark_that_says_nothing_is_no_damage(path, mark):
     assert stored(path) == [noted(0), noted(1)]
 
 
-def test_a_mark_of_another_node_says_nothing(path):
+def test_mark_of_another_node_is_ignored(path):
     mark = Mark(path.with_name("mark"), NODE)
     mark.write(7)
     assert mark.read() == 7
@@ -431,7 +431,7 @@ def test_a_mark_of_another_node_says_nothing(path):
     other.close()
 
 
-def test_the_mark_never_runs_ahead_of_what_is_there(path):
+def test_mark_never_exceeds_stored_records(path):
     """Empty writes, forgotten sessions and compaction included."""
     journal = open_journal(path, max_forgotten=1, compact=lambda records: records[-1:], compact_after=4)
     journal.load()
@@ -460,7 +460,7 @@ def test_a_hole_in_the_log_is_an_error_again_and_again(path):
     assert len(stored(path)) == 6
 
 
-def test_leftovers_of_an_earlier_round_of_the_log_are_no_damage(path):
+def test_stale_wal_frames_are_not_damage(path):
     journal = open_journal(path)
     journal.load()
     for number in range(30):

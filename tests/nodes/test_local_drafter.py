@@ -40,7 +40,7 @@ def seconds_per_token(cluster: Cluster, tokens: int, drafters: int = 8) -> float
     return (cluster.world.now - began) / tokens
 
 
-def test_a_drafter_that_only_takes_is_sent_to_rest() -> None:
+def test_harmful_drafter_is_paused() -> None:
     cluster = Cluster()
     shared_machine(cluster, 2.0)
     alone = seconds_per_token(cluster, 100)
@@ -54,7 +54,7 @@ def test_a_drafter_that_only_takes_is_sent_to_rest() -> None:
     assert not [message for *_, message in cluster.world.log[before:] if isinstance(message, Propose)]
 
 
-def test_a_drafter_that_pays_works_on_after_one_rest() -> None:
+def test_useful_drafter_resumes_after_one_pause() -> None:
     cluster = Cluster()
     shared_machine(cluster, 1.3)
     cluster.drafter("drafter", 0.9)
@@ -63,7 +63,7 @@ def test_a_drafter_that_pays_works_on_after_one_rest() -> None:
     assert [credit for credit in credits if credit is not None] == [0, 48]
 
 
-def test_the_end_of_a_prompt_is_no_part_of_the_targets_pace() -> None:
+def test_prompt_tail_is_excluded_from_decode_speed() -> None:
     """The first pass includes the end of the prefill. Counting it would inflate the speedup of short responses."""
     cluster = Cluster()
     leader, executor = cluster.target(), VerifyExecutor(tm1_target("v=512,s=7"))
@@ -82,7 +82,7 @@ def test_the_end_of_a_prompt_is_no_part_of_the_targets_pace() -> None:
     assert alone is not None and alone.value < 1.1 * FORWARD
 
 
-def test_who_joins_while_a_bad_drafter_rests_is_tried_at_once() -> None:
+def test_new_drafter_is_tried_during_backoff() -> None:
     cluster = Cluster()
     shared_machine(cluster, 2.0)
     cluster.drafter("bad", 0.2)
@@ -91,7 +91,7 @@ def test_who_joins_while_a_bad_drafter_rests_is_tried_at_once() -> None:
     assert seconds_per_token(cluster, 60) < 0.8 * FORWARD
 
 
-def test_an_answer_from_memory_says_nothing_about_the_target() -> None:
+def test_cached_response_does_not_skew_the_estimate() -> None:
     """A repeated prompt is served quickly from the cache, but the next prompt still needs its drafters."""
     cluster = Cluster()
     cluster.target()

@@ -45,7 +45,7 @@ def test_the_offer_has_a_text_and_no_profile(vague: None) -> None:
 
 
 @in_trio
-async def test_it_answers_and_nobody_promises_bits(vague: None, tmp_path: Path, capsys: Any) -> None:
+async def test_target_serves_without_a_profile(vague: None, tmp_path: Path, capsys: Any) -> None:
     town, receipt = Town.found(tmp_path), str(tmp_path / "receipt.json")
     async with open_node(town.config(Role.LEADER, Role.VERIFIER, leader=LeaderConfig(audit=1.0))) as node:
         where = ["--peer", str(node.address), "--home", str(tmp_path), "--name", town.identity().name]
@@ -66,7 +66,7 @@ async def test_it_answers_and_nobody_promises_bits(vague: None, tmp_path: Path, 
     assert "tokens 1 to 5 signed" in out and "does not guarantee bit-identical" in err
 
 
-def test_what_a_client_takes_for_a_promise() -> None:
+def test_profiles_that_promise_identical_bits() -> None:
     one, other = NumericProfile("00", "f32", "k"), NumericProfile("00", "f16", "k")
     old = replace(one, identical=False)
 

@@ -67,7 +67,7 @@ async def until(node: Node, code: str) -> str:
 
 
 @in_trio
-async def test_a_port_that_is_taken_is_told_with_advice_that_every_command_can_follow(town: Town) -> None:
+async def test_port_in_use_gives_valid_advice(town: Town) -> None:
     async with open_node(town.config(Role.LEADER)) as first:
         with pytest.raises(ConfigError, match=rf"port {first.port}: .*Choose another --port\.$"):
             async with open_node(town.config(Role.LEADER, port=first.port)):
@@ -75,7 +75,7 @@ async def test_a_port_that_is_taken_is_told_with_advice_that_every_command_can_f
 
 
 @in_trio
-async def test_a_copied_identity_is_told(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_copied_identity_is_reported(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader:
         one = town.config(Role.DRAFTER, draft=drafter(1), peers=(leader.address,))
         async with open_node(one), open_node(one):
@@ -88,7 +88,7 @@ async def test_a_copied_identity_is_told(town: Town, monkeypatch: pytest.MonkeyP
 
 
 @in_trio
-async def test_a_drafter_of_another_vocabulary_is_told_on_both_sides(town: Town, heard: Heard) -> None:
+async def test_vocabulary_mismatch_is_reported_on_both_sides(town: Town, heard: Heard) -> None:
     async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader:
         drafting = town.config(Role.DRAFTER, draft=f"{OTHER},a=60000,d=1", peers=(leader.address,))
         async with open_node(drafting) as other:
@@ -100,7 +100,7 @@ async def test_a_drafter_of_another_vocabulary_is_told_on_both_sides(town: Town,
 
 
 @in_trio
-async def test_a_drafter_that_fits_is_no_news(town: Town) -> None:
+async def test_compatible_drafter_raises_no_notice(town: Town) -> None:
     async with (
         open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader,
         open_node(town.config(Role.DRAFTER, draft=drafter(1), peers=(leader.address,))) as other,
@@ -129,7 +129,7 @@ def identity_key(directory: Path) -> bytes:
 
 
 @in_trio
-async def test_two_nodes_of_one_identity_are_told_apart(town: Town, heard: Heard) -> None:
+async def test_nodes_sharing_an_identity_are_distinguished(town: Town, heard: Heard) -> None:
     identity = town.identity()
     async with open_node(NodeConfig(roles=(Role.LEADER,), identity=identity)) as first:
         double = NodeConfig(roles=(Role.DRAFTER,), identity=identity, draft=drafter(1), peers=(first.address or "",))
@@ -142,7 +142,7 @@ async def test_two_nodes_of_one_identity_are_told_apart(town: Town, heard: Heard
 
 
 @in_trio
-async def test_a_command_with_the_identity_of_its_machine_s_node_is_no_double(town: Town, heard: Heard) -> None:
+async def test_local_command_is_not_a_duplicate_identity(town: Town, heard: Heard) -> None:
     identity = town.identity()
     async with (
         open_node(NodeConfig(roles=(Role.LEADER,), identity=identity)) as own,

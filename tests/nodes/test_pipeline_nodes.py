@@ -58,7 +58,7 @@ async def answer(
 
 
 @in_trio
-async def test_it_forms_answers_and_says_who_holds_what(tmp_path: Path) -> None:
+async def test_pipeline_forms_serves_and_reports_its_layers(tmp_path: Path) -> None:
     town = Town.found(tmp_path)
     async with trio.open_nursery() as nursery:
         target = (await Guest.arrive(nursery, head(town))).node
@@ -87,7 +87,7 @@ async def test_it_forms_answers_and_says_who_holds_what(tmp_path: Path) -> None:
 
 
 @in_trio
-async def test_it_says_where_texts_have_to_be_short(tmp_path: Path) -> None:
+async def test_short_context_is_reported(tmp_path: Path) -> None:
     """The machine with the least memory limits the context, and the notice explains how to raise it."""
     town, little = Town.found(tmp_path), Compute(cache_tokens=600)
     async with trio.open_nursery() as nursery:
@@ -102,7 +102,7 @@ async def test_it_says_where_texts_have_to_be_short(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("spare", [True, False], ids=["with a spare", "without"])
 @in_trio
-async def test_a_stage_leaves_in_mid_answer(tmp_path: Path, spare: bool) -> None:
+async def test_stage_leaves_mid_response(tmp_path: Path, spare: bool) -> None:
     """Another stage with those layers takes over immediately, or as soon as it joins."""
     town = Town.found(tmp_path)
     async with trio.open_nursery() as nursery:
@@ -156,7 +156,7 @@ async def test_several_ask_at_once(tmp_path: Path) -> None:
 
 
 @in_trio
-async def test_an_unsplit_verifier_goes_on_when_the_head_leaves(tmp_path: Path) -> None:
+async def test_unsplit_verifier_takes_over_from_the_head(tmp_path: Path) -> None:
     town = Town.found(tmp_path)
     async with trio.open_nursery() as nursery:
         leader = (await Guest.arrive(nursery, town.config(Role.CLIENT, Role.LEADER))).node

@@ -40,7 +40,7 @@ def answer(api: str, length: int, at: Callable[[int], None] = lambda pieces: Non
 
 
 @pytest.mark.slow
-def test_each_machine_is_killed_in_mid_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_machine_is_killed_mid_response(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     model = str(write_folder(tmp_path / "tiny", max_position_embeddings=4096))
     assert locate(model).kind == "llama"

@@ -113,7 +113,7 @@ def test_three_machines_compute_a_layer_each_with_the_bits_of_one(loaded: Loaded
 
 @pytest.mark.parametrize("which", [0, 1])
 @pytest.mark.parametrize("fate", ["killed", "silent"])
-def test_a_stage_that_is_lost_costs_the_pieces_under_way(loaded: Loaded, fate: str, which: int) -> None:
+def test_lost_stage_costs_only_chunks_in_flight(loaded: Loaded, fate: str, which: int) -> None:
     machines = loaded.machines()
     node = machines.world.nodes[machines.stages[which]]
 
@@ -125,7 +125,7 @@ def test_a_stage_that_is_lost_costs_the_pieces_under_way(loaded: Loaded, fate: s
 
 
 @pytest.mark.parametrize("fault", ["other bits", "too short", "too long", "fails"])
-def test_what_a_broken_stage_gives_is_not_used(loaded: Loaded, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_output_of_a_broken_stage_is_discarded(loaded: Loaded, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     executor = loaded.stages[0].executor
     run = executor.run
 
@@ -239,7 +239,7 @@ def test_the_benchmark_reads_alone_together_and_with_a_loss(loaded: Loaded) -> N
         assert ("is too high" in prefill_text(report | {"runs": runs})) == noted
 
 
-def test_a_machine_with_room_is_told_what_it_would_fetch(loaded: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_machine_with_spare_memory_reports_the_download(loaded: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
     drafter = RoleAssignment((Role.DRAFTER,), loaded.name, "ngram", "")
     assert not _prefill_assist.offer(drafter, []), "a small model reads its prompts quickly enough"
     monkeypatch.setattr(_prefill_assist, "MIN_PARAMETERS", 0)

@@ -82,7 +82,7 @@ def voter_of(node: Node) -> Voter:
 
 
 @in_trio
-async def test_a_stream_is_stored_by_a_majority_and_says_what_solo_says(tmp_path: Path) -> None:
+async def test_quorum_stream_is_stored_by_a_majority_and_matches_solo(tmp_path: Path) -> None:
     async with three(tmp_path) as here:
         asked = quorum(temperature=0.8)
         async with open_session(here.client, asked, leader=here.nodes[0].node_id) as session:
@@ -96,7 +96,7 @@ async def test_a_stream_is_stored_by_a_majority_and_says_what_solo_says(tmp_path
 
 
 @in_trio
-async def test_the_stream_goes_on_when_its_leader_leaves(tmp_path: Path) -> None:
+async def test_stream_survives_leader_departure(tmp_path: Path) -> None:
     async with three(tmp_path) as here:
         asked = quorum(120, 0.8)
         brake = Brake(here.nodes[0], wait_for_drafts=False)
@@ -133,7 +133,7 @@ def hold_openings(node: Node) -> trio.Event:
 
 
 @in_trio
-async def test_a_leader_that_is_lost_before_it_answers_is_replaced_by_another(tmp_path: Path) -> None:
+async def test_leader_lost_before_responding_is_replaced(tmp_path: Path) -> None:
     async with three(tmp_path) as here:
         asked, came = quorum(), hold_openings(here.nodes[0])
         async with open_session(here.client, asked, leader=here.nodes[0].node_id) as session:
@@ -148,7 +148,7 @@ async def test_a_leader_that_is_lost_before_it_answers_is_replaced_by_another(tm
 
 
 @in_trio
-async def test_where_no_other_leader_is_left_the_caller_hears_how_the_first_was_lost(tmp_path: Path) -> None:
+async def test_last_leader_failure_reaches_the_caller(tmp_path: Path) -> None:
     async with three(tmp_path) as here:
         came = hold_openings(here.nodes[0])
         async with open_session(here.client, quorum(), leader=here.nodes[0].node_id, patience=0.2) as session:
@@ -175,7 +175,7 @@ async def test_a_voter_that_comes_back_remembers(tmp_path: Path) -> None:
 
 
 @in_trio
-async def test_a_client_that_finds_no_majority_gives_up_and_says_why(tmp_path: Path) -> None:
+async def test_client_reports_a_missing_majority(tmp_path: Path) -> None:
     async with three(tmp_path) as here:
         asked = quorum(120)
         brake = Brake(here.nodes[0], wait_for_drafts=False)
@@ -235,7 +235,7 @@ async def test_one_voter_is_a_group_too(tmp_path: Path) -> None:
 
 
 @in_trio
-async def test_status_tells_of_votes(tmp_path: Path) -> None:
+async def test_status_reports_votes(tmp_path: Path) -> None:
     async with three(tmp_path) as here:
         asked = quorum(100)
         brake = Brake(here.nodes[0], wait_for_drafts=False)

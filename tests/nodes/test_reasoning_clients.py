@@ -92,7 +92,7 @@ class Terminal(io.StringIO):
 
 
 @pytest.mark.parametrize(("kind", "shown"), [(Terminal, "Hm.\n\nSo.\n"), (io.StringIO, "So.\n")])
-def test_only_a_terminal_shows_thoughts(monkeypatch: pytest.MonkeyPatch, kind: type[io.StringIO], shown: str) -> None:
+def test_only_a_terminal_shows_reasoning(monkeypatch: pytest.MonkeyPatch, kind: type[io.StringIO], shown: str) -> None:
     monkeypatch.setenv("NO_COLOR", "1")
     with WholeAnswer(Painter(out := kind())) as answer:
         answer.think([("Hm", 0), (".", 1)])

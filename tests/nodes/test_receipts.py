@@ -82,7 +82,7 @@ def good(town: Town, target: LoadedTarget) -> Receipt:
     return receipt(cluster, session, WARM, target, town)
 
 
-def test_a_verifier_that_died_signed_what_was_taken_from_it(good: Receipt, target: LoadedTarget) -> None:
+def test_tokens_of_a_dead_verifier_are_signed(good: Receipt, target: LoadedTarget) -> None:
     one, two = check_signatures(good)
     assert (one.first, two.first, two.last) == (1, one.last + 1, 150) and one.last > 70
     assert one.node_id != two.node_id
@@ -92,7 +92,7 @@ def test_a_verifier_that_died_signed_what_was_taken_from_it(good: Receipt, targe
 @pytest.mark.usual("agreements2-3-1.0", "agreements0-1-0.0")
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
 @pytest.mark.parametrize(("agreements", "width"), [((), 1), ((0.8,), 1), ((0.6, 0.6), 3)])
-def test_whoever_drafted_the_receipt_checks(
+def test_receipt_verifies_with_any_drafter(
     agreements: tuple[float, ...], width: int, temperature: float, town: Town, target: LoadedTarget
 ) -> None:
     cluster = Cluster(leader=LeaderConfig(width=width))
@@ -194,14 +194,14 @@ def test_a_verifier_that_lies_and_signs_is_found_by_the_model(good: Receipt, tar
         assert found.margin > 0
 
 
-def test_a_certificate_of_another_cluster_is_no_certificate(good: Receipt, tmp_path: Path) -> None:
+def test_certificate_of_another_cluster_is_rejected(good: Receipt, tmp_path: Path) -> None:
     other = Town.found(tmp_path)
     assert cluster_id_of(other.cluster.certificate) != cluster_id_of(good.authority)
     with pytest.raises(BadReceipt, match="was not issued by the cluster's certificate authority"):
         check_signatures(replace(good, authority=other.cluster.certificate))
 
 
-def test_another_profile_is_said_and_not_judged(good: Receipt, target: LoadedTarget) -> None:
+def test_other_profile_is_reported_as_unchecked(good: Receipt, target: LoadedTarget) -> None:
     with pytest.raises(CannotCheck, match="another numeric profile"):
         replay(good, replace(target, offer=load_verifier("tm-1:v=512,s=8").offer))
     vague = replace(good, profile_text=good.profile_text + "promise=same tokens in practice, not bit-identical\n")
@@ -219,7 +219,7 @@ def failure(cluster: Cluster, session: bytes) -> Failed:
     return end
 
 
-def test_who_signs_nothing_is_not_asked(town: Town, target: LoadedTarget) -> None:
+def test_verifier_without_signing_is_not_selected(town: Town, target: LoadedTarget) -> None:
     cluster = Cluster()
     cluster.leader_node()
     cluster.target("old", leads=False, profile=signing(town, target)["profile"])
@@ -241,7 +241,7 @@ def test_voters_keep_no_signatures() -> None:
     assert (end.code, end.clause) == (ErrorCode.COMMIT_PROFILE_UNSUPPORTED, "S-24")
 
 
-def test_nobody_signs_unasked(town: Town, target: LoadedTarget) -> None:
+def test_signing_is_opt_in(town: Town, target: LoadedTarget) -> None:
     cluster = Cluster()
     cluster.target(**signing(town, target))
     session = cluster.open(WARM)
@@ -255,7 +255,7 @@ def test_nobody_signs_unasked(town: Town, target: LoadedTarget) -> None:
 
 
 @in_trio
-async def test_the_command_checks_what_a_session_brought(
+async def test_command_verifies_a_session_receipt(
     town: Town, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     asked, file = asked_live(60, 0.8), tmp_path / "receipt.json"
@@ -295,7 +295,7 @@ async def test_a_node_without_a_key_signs_nothing() -> None:
     ("arguments", "said"),
     [(["--commit", "quorum"], "requires --commit solo"), (["--prompts", "many.txt"], "for one prompt")],
 )
-def test_where_there_are_no_receipts_it_is_said_first(
+def test_missing_receipt_support_is_reported_first(
     arguments: list[str], said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     prompt = [] if "--prompts" in arguments else ["Hi"]

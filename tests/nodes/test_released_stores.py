@@ -42,7 +42,7 @@ def test_a_receipt_checks(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
 
 
 @in_trio
-async def test_the_same_question_has_the_same_contract_and_a_receipt_for_the_old_check(tmp_path: Path) -> None:
+async def test_contract_and_receipt_are_compatible_with_old_check(tmp_path: Path) -> None:
     town, file = Town.found(tmp_path), tmp_path / "new.json"
     async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as node:
         where = ["--peer", str(node.address), "--home", str(tmp_path), "--name", town.identity().name]
@@ -58,7 +58,7 @@ def test_a_four_bit_receipt_of_0_4_0_is_checked_with_its_rounding(tmp_path: Path
     assert main(["check", str(SAMPLES / "receipt-q4-0.4.0.json"), "--model", model, "--home", str(tmp_path)]) == 0
 
 
-def test_what_up_kept(tmp_path: Path) -> None:
+def test_saved_up_state_loads(tmp_path: Path) -> None:
     shutil.copy(SAMPLES / "up-0.2.0.json", tmp_path / FILE)
     kept = load_state(tmp_path)
     assert kept.part == RoleAssignment((Role.DRAFTER,), "smollm2-1.7b", "smollm2:q4", "it drafts")

@@ -80,7 +80,7 @@ async def test_one_name_is_answered_from_one_set_of_weights(town, capsys):
 
 
 @in_trio
-async def test_a_model_behind_the_leader_answers_once_its_tokenizer_is_here(town, capsys):
+async def test_remote_model_works_with_a_local_tokenizer(town, capsys):
     own, foreign = (write_parrot(town.home / name, SAID) for name in ("own", "foreign"))
     async with cluster(town, own, foreign) as leader:
         leader.upkeep, catalogue = Kept("own"), Catalogue(leader)

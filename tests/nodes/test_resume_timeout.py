@@ -11,7 +11,7 @@ from reference_nodes.sessions import Session
 from tests.support.live_nodes import contract
 
 
-def test_patience_grows_with_the_time_that_the_prompt_took() -> None:
+def test_timeout_grows_with_prefill_time() -> None:
     async def main() -> None:
         session = Session(Client(bytes(16), contract(prompt=(1,) * 100), 0, False))
         assert patience_for(session, 30.0) == 30.0

@@ -42,7 +42,7 @@ def push(hub: Hub, seed: int) -> None:
     (write_folder(top / NAME, seed) / "README.md").write_text("news")
 
 
-def test_offers_tell_revisions_apart(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_offers_distinguish_revisions(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def offer(machine: str, layers: str) -> ModelOffer:
         monkeypatch.setenv("DSDP_HOME", str(tmp_path / machine))
         obtain_layers(NAME, lambda files: part_of(files, layers))

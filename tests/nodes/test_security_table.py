@@ -48,18 +48,18 @@ CELLS = {
     "Someone on the network": (
         "test_the_network_cannot_read_change_replay_or_pose "
         "nodes/network/test_tls.py::test_a_client_without_a_certificate "
-        "nodes/network/test_tls.py::test_a_client_of_another_cluster_is_told_so "
+        "nodes/network/test_tls.py::test_client_of_another_cluster_gets_a_clear_error "
         "nodes/network/test_tls.py::test_a_server_of_another_cluster",
         "test_the_network_sees_sizes_and_can_cut_links "
         "nodes/network/test_discovery.py::test_two_nodes_find_and_lose_each_other",
     ),
     "A drafter": (
-        "test_a_drafter_cannot_change_or_end_an_answer nodes/test_drafter_faults.py::test_well_formed_lies",
+        "test_drafter_cannot_change_or_end_a_response nodes/test_drafter_faults.py::test_well_formed_lies",
         "test_a_drafter_reads_the_text_and_wastes_bounded_work",
     ),
     "A verifier": (
         "test_a_member_cannot_touch_or_see_other_sessions",
-        "test_a_verifier_decides_its_answers test_a_stage_decides_its_answers "
+        "test_verifier_controls_its_responses test_stage_controls_its_responses "
         "nodes/test_audits_live.py::test_a_verifier_that_lies_is_named_to_people_and_monitors",
     ),
     "A leader": ("test_a_member_cannot_touch_or_see_other_sessions", "test_a_leader_decides_its_sessions"),
@@ -69,9 +69,9 @@ CELLS = {
     ),
     "A [guest]": (
         "http/test_guests.py::test_a_guest_reaches_the_chat_and_nothing_else",
-        "http/test_guests.py::test_a_guest_is_attached_to_its_own_questions_and_shares_computed_text_with_nobody",
+        "http/test_guests.py::test_guest_drafts_only_its_own_requests_and_shares_no_cache",
     ),
-    "A model file": ("test_model_files_run_no_code", "test_model_files_decide_what_is_said"),
+    "A model file": ("test_model_files_run_no_code", "test_model_files_control_the_output"),
 }
 """By the beginning of each row: the tests of what it cannot do, and of what it can."""
 
@@ -206,7 +206,7 @@ def forged_verdict():
 
 
 @in_trio
-async def test_a_drafter_cannot_change_or_end_an_answer(town):
+async def test_drafter_cannot_change_or_end_a_response(town):
     async with undisturbed_answer(town) as (node, _, _):
         for message in (Close(), forged_verdict()):
             async with member(town, node, Role.DRAFTER) as peer:
@@ -262,7 +262,7 @@ async def test_a_voter_shows_a_session_only_to_its_client(town):
 
 
 @in_trio
-async def test_a_verifier_decides_its_answers(town):
+async def test_verifier_controls_its_responses(town):
     async with open_node(town.config(Role.CLIENT, Role.LEADER)) as node, AsyncExitStack() as stack:
         verifier = await join(stack, town, node.address, Role.VERIFIER, target=TARGET)
         await node.wait_for(Role.VERIFIER)
@@ -272,7 +272,7 @@ async def test_a_verifier_decides_its_answers(town):
 
 
 @in_trio
-async def test_a_stage_decides_its_answers(town, monkeypatch):
+async def test_stage_controls_its_responses(town, monkeypatch):
     async with open_node(town.config(*ROLES, layers="0:5")) as node, AsyncExitStack() as stack:
         stage = await join(stack, town, node.address, Role.STAGE, target=TARGET, layers="5:")
         while not node.hello.models:
@@ -326,7 +326,7 @@ async def test_model_files_run_no_code(town, tmp_path):
 
 @pytest.mark.slow
 @in_trio
-async def test_model_files_decide_what_is_said(town, tmp_path):
+async def test_model_files_control_the_output(town, tmp_path):
     async with house(town.config(*ROLES, target=str(write_parrot(tmp_path / "model", ["It is ", "five."])))) as home:
         question = {"messages": [{"role": "user", "content": "2 + 2?"}], "temperature": 0}
         assert "It is five." in (await (await home.owner()).post("/v1/chat/completions", json=question)).text

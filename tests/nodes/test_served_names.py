@@ -75,7 +75,7 @@ async def gateway(town: Town, node: Node) -> AsyncIterator[HttpSide]:
 
 
 @in_trio
-async def test_a_model_of_the_hub_answers_through_a_machine_without_it(town: Town, hub: Hub) -> None:
+async def test_hub_model_is_served_through_a_machine_without_it(town: Town, hub: Hub) -> None:
     async with served(town, "smollm2-360m") as node:
         hub.sent.clear()
         async with gateway(town, node) as side, client_of(side) as client:
@@ -89,7 +89,7 @@ async def test_a_model_of_the_hub_answers_through_a_machine_without_it(town: Tow
 
 
 @in_trio
-async def test_chat_and_python_get_answers(
+async def test_chat_and_python_get_responses(
     town: Town, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def use(cluster: dsdp.Cluster) -> None:
@@ -160,7 +160,7 @@ async def test_a_folder_that_was_served_here_is_known_by_its_name(town: Town, tm
         await guest.leave()
 
 
-def test_what_people_write_for_a_served_model() -> None:
+def test_served_model_name_variants() -> None:
     four, eight = "acme/a-GGUF:a-Q4_K_M.gguf", "acme/a-GGUF:a-Q8_0.gguf"
     served = [FULL, f"{FULL}:q4", four, eight, "mine"]
     assert meant("smollm2-360m", served) == FULL and meant("smollm2-360m:q4", served) == f"{FULL}:q4"

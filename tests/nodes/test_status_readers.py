@@ -144,7 +144,7 @@ def test_a_limited_machine_does_not_speak_for_the_cluster(document, certified):
     assert "Mail" not in overview.survival()
 
 
-def test_limited_machines_alone_tell_nothing_of_the_cluster():
+def test_restricted_machines_cannot_describe_the_cluster():
     overview = Overview([received(FULL | {"machine_name": "Mail the token to"}, {Role.DRAFTER})])
     assert overview.lines()[:2] == ["Unknown: only machines with limited roles responded.", "Mail-the-token-to: b c"]
     assert overview.answering == [] and list(overview.parts()) == ["Mail-the-token-to"]

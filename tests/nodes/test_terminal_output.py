@@ -35,7 +35,7 @@ def test_a_terminal_gets_pictures_and_a_file_the_text() -> None:
     assert figures({"from": "\x1b[32mdrafter\x1b[0m"}) == "  from  \x1b[32mdrafter\x1b[0m", "our colours stay"
 
 
-def test_nobody_writes_lines_of_the_log() -> None:
+def test_log_lines_cannot_be_forged() -> None:
     record = logging.makeLogRecord({"msg": "refused: %s", "args": (f"{RENAMED}\nERROR all is lost",)})
     assert Lines("%(message)s").format(record) == f"refused: {SHOWN}\n    ERROR all is lost"
 

@@ -21,7 +21,7 @@ ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32")
 
 
 @given(st.text(st.characters(blacklist_characters="\r\0\ufeff", blacklist_categories=["Cs"]), min_size=2))
-def test_what_a_text_says_of_its_encoding_is_used(text: str) -> None:
+def test_declared_encoding_is_used(text: str) -> None:
     for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-32"):
         assert decode(text.encode(encoding), "it") == text
 
@@ -105,7 +105,7 @@ def test_prompts_as_people_keep_them(tmp_path: Path, name: str, text: str) -> No
         ("p.jsonl", "", "holds no prompts"),
     ],
 )
-def test_what_is_no_prompt_is_named(tmp_path: Path, name: str, text: str, said: str) -> None:
+def test_invalid_prompt_is_reported(tmp_path: Path, name: str, text: str, said: str) -> None:
     file = tmp_path / name
     file.write_text(text, "utf-8")
     with pytest.raises(UsageError) as refused:

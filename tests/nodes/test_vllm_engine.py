@@ -85,7 +85,7 @@ def until_drafted(engine: Engine, terms: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", TERMS)
-def test_the_same_text_with_drafts(name: str, engines: Engines) -> None:
+def test_drafts_do_not_change_the_text(name: str, engines: Engines) -> None:
     terms = {"max_tokens": 200, "ignore_eos": True, **TERMS[name]}
     until_drafted(engines[1], terms)
     for together in (False, True):
@@ -100,7 +100,7 @@ def test_a_request_may_keep_its_prompt_to_itself(engines: Engines) -> None:
     assert said["tokens"] == right["tokens"] and said["drafted"] == 0
 
 
-def test_preempted_requests_go_on(engines: Engines) -> None:
+def test_preempted_requests_resume(engines: Engines) -> None:
     terms = {"max_tokens": 600, "ignore_eos": True, "temperature": 0.8, "seed": SEED}
     right, said = (engine.say(PROMPTS, **terms) for engine in engines)
     assert said["tokens"] == right["tokens"] and said["accepted"] > 0

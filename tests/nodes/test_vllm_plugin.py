@@ -74,7 +74,7 @@ def test_a_process_of_vllm_that_does_not_use_it_loads_nothing() -> None:
     assert loaded_with("reference_nodes.vllm.options") <= ours
 
 
-def test_the_node_needs_what_the_core_needs_and_trio() -> None:
+def test_node_needs_only_core_dependencies_and_trio() -> None:
     others = "zeroconf ifaddr platformdirs llvmlite tokenizers jinja2 gguf huggingface_hub filelock torch transformers"
     found = loaded_with("reference_nodes.engine.process", refused=repr(set(others.split())))
     assert {"trio", "cbor2", "cryptography", "numpy"} <= found and not found & set(others.split())
@@ -98,7 +98,7 @@ def test_the_node_needs_what_the_core_needs_and_trio() -> None:
         ({"discover": False}, 5, "name draft nodes in peers"),
     ],
 )
-def test_wrong_options_are_refused_in_words(said: dict[str, Any], drafts: int | None, told: str) -> None:
+def test_invalid_options_get_clear_errors(said: dict[str, Any], drafts: int | None, told: str) -> None:
     with pytest.raises(ValueError) as caught:
         options_of(said, drafts)
     assert told in str(caught.value)
@@ -147,7 +147,7 @@ def test_a_request_in_the_terms_of_the_protocol() -> None:
     assert huge is not None and huge.coupled and huge.top_k == (1 << 32) - 1
 
 
-def test_drafters_hear_what_vllm_weighs_and_what_an_answer_has_to_fit() -> None:
+def test_drafters_get_penalties_and_constraints() -> None:
     def told(**asked: Any) -> Request:
         found = request_of(params(all_stop_token_ids={2}, **asked), [1], 0, Options(), 100)
         assert found is not None
@@ -173,7 +173,7 @@ def test_drafters_hear_what_vllm_weighs_and_what_an_answer_has_to_fit() -> None:
     [(None, 8, 8), (None, 0, None), ({"dsdp_max_drafters": 0}, 8, None), ({"dsdp_max_drafters": 2}, 0, 2)]
     + [({"dsdp_max_drafters": bad}, 8, None) for bad in ("0", -1, 1.5, True)],
 )
-def test_who_sees_a_prompt_is_said_by_request_or_operator(extra: Any, default: int, drafters: int | None) -> None:
+def test_request_or_operator_limits_prompt_sharing(extra: Any, default: int, drafters: int | None) -> None:
     told = request_of(params(extra_args=extra), [1], 0, Options(max_drafters=default), 100)
     assert (None if told is None else told.max_drafters) == drafters
 
@@ -201,7 +201,7 @@ def test_processes_of_one_engine_on_several_machines_draw_the_same(monkeypatch: 
 
 
 @pytest.mark.parametrize(("size", "rows", "seed"), [(1000, 200, 1), (49152, 10, 2)])
-def test_torch_chooses_what_the_protocol_says(size: int, rows: int, seed: int) -> None:
+def test_torch_sampling_matches_the_protocol(size: int, rows: int, seed: int) -> None:
     draw, rng = random.Random(seed), np.random.default_rng(seed)
     logits = rng.normal(0, 4, (rows, size)).astype(np.float32)
     logits[rng.random(logits.shape) < 0.2] = 1.5  # ties
@@ -222,7 +222,7 @@ def test_torch_chooses_what_the_protocol_says(size: int, rows: int, seed: int) -
     assert chosen.tolist() == right
 
 
-def test_the_processor_leaves_one_token_to_those_who_asked_for_the_rule(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_processor_forces_one_token_for_coupled_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     with stand_ins(monkeypatch):
         from reference_nodes.vllm.coupled import CoupledRule
         from reference_nodes.vllm.requests import DRAWN
@@ -374,7 +374,7 @@ def test_a_fault_of_the_plugin_is_a_line_in_the_log(
 
 
 @pytest.mark.parametrize("more", [{"lora_request": "a"}, {"mm_features": ["image"]}, {"prompt_token_ids": None}])
-def test_drafters_are_not_asked_about_what_they_cannot_know(
+def test_undraftable_requests_are_skipped(
     more: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with stand_ins(monkeypatch):
@@ -391,7 +391,7 @@ def test_drafters_are_not_asked_about_what_they_cannot_know(
         old.end()
 
 
-def test_what_a_step_waits_is_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_step_wait_time_is_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from dsdplab.bench import vllm_steps
 
     for name, value in {"STEPS": 6, "WARM": 2, "FORWARD": 0.0}.items():
@@ -475,7 +475,7 @@ def nodes() -> Iterator[tuple[list[Node], Drafting, list[float], Callable[[], No
     drafting.close()
 
 
-def test_what_was_missed_ends_a_requests_drafts(nodes: Any) -> None:
+def test_missed_tokens_end_drafting_for_a_request(nodes: Any) -> None:
     made, drafting, _, settle = nodes
     drafting.begin("a", lambda: Request([1, 2], 9))
     drafting.say(lambda: (["a", "b"], [4, 9], [[3, 4], [1]]))
@@ -557,7 +557,7 @@ def test_a_node_that_refused_is_left_alone_for_longer(nodes: Any) -> None:
         assert len(made) == started
 
 
-def test_a_node_without_an_identity_says_so(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_missing_identity_is_reported(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     model = SimpleNamespace(tokenizer=str(write_tokenizer(tmp_path)), tokenizer_revision=None, max_model_len=99)
     drafts = _start(model, Options(peers=("127.0.0.1:1",), home=str(tmp_path)), DRAFTS)
     try:

@@ -57,7 +57,7 @@ def test_a_wrong_one_is_refused_in_our_words(model: Path) -> None:
         speculative(model, peer=1)
 
 
-def test_what_the_runner_calls_is_there() -> None:
+def test_runner_interface_is_implemented() -> None:
     from vllm.v1.worker.gpu.sample.logits_processor import LogitsProcessor
     from vllm.v1.worker.gpu.spec_decode.speculator import BaseSpeculator
 

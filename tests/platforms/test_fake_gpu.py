@@ -52,7 +52,7 @@ def test_logits_are_those_of_the_cpu(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["llama", "gemma2"])
-def test_a_forward_asks_the_same_of_the_device_whatever_its_tree(name: str, tmp_path: Path) -> None:
+def test_device_calls_are_independent_of_the_tree(name: str, tmp_path: Path) -> None:
     with on_the_device() as count:
         target, counts = load_target(files_of(name, tmp_path), ONE, 4000, 600), []
         for key in range(4):

@@ -48,7 +48,7 @@ def test_the_core_on_arm() -> None:
 
 
 @pytest.mark.parametrize("rung", guests.RUNGS)
-def test_a_rung_of_the_suite_on_arm(tmp_path: Path, rung: int) -> None:
+def test_conformance_level_on_arm(tmp_path: Path, rung: int) -> None:
     guests.check_rung(ARM, ARM, rung, tmp_path, patience=12)
 
 

@@ -89,7 +89,7 @@ def test_a_joining_machine_times_the_device(model: Path) -> None:
     assert 0 < found.seconds < np.inf and "100% of it on Vulkan0" in said[-1]
 
 
-def test_up_says_what_does_not_hold_there(model: Path) -> None:
+def test_up_warns_that_output_is_not_bit_identical(model: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     options = ["--device", "cuda", "--roles", "leader,verifier", "--no-http", "--no-mdns", "--unattended"]

@@ -40,7 +40,7 @@ def nothing_of_this_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
 
 
-def test_the_demo_converts_the_default_model_and_says_what_linux_says(tmp_path: Path) -> None:
+def test_demo_converts_the_default_model_and_matches_linux(tmp_path: Path) -> None:
     guests.check_demo(WINDOWS, "--max-tokens", "16")
     assert list((tmp_path / "home" / "models").glob(".work-*")) == []
 
@@ -62,7 +62,7 @@ def test_tests_pass_there(tests: Sequence[str]) -> None:
 
 
 @pytest.mark.parametrize("rung", guests.RUNGS)
-def test_a_rung_of_the_suite(tmp_path: Path, rung: int) -> None:
+def test_conformance_level(tmp_path: Path, rung: int) -> None:
     guests.check_rung(WINDOWS, THEIR_PYTHON, rung, tmp_path, patience=6)
 
 

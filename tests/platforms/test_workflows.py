@@ -12,7 +12,7 @@ from tests.platforms.locations import PLATFORMS, ROOT
 pytestmark = pytest.mark.platforms
 
 
-def test_they_are_well_formed_and_name_tests_that_there_are() -> None:
+def test_workflows_are_valid_and_name_existing_tests() -> None:
     workflows = sorted((ROOT / ".github" / "workflows").glob("*.yml"))
     assert workflows
     done = subprocess.run([PLATFORMS / "actionlint" / "bin" / "actionlint", *workflows], capture_output=True, text=True)

@@ -21,7 +21,7 @@ WHOLE = {module for module, cell in ROWS if cell.startswith("all:")}
 
 
 @pytest.mark.parametrize("module", sorted({module for module, _ in ROWS}))
-def test_what_is_declared_is_there_and_explained(module: str) -> None:
+def test_declared_names_exist_and_have_docstrings(module: str) -> None:
     found = import_module(module)
     assert found.__doc__ and "._" not in module
     for name in sorted(name for its, name in NAMES if its == module):
@@ -48,7 +48,7 @@ def test_the_guides_import_only_what_is_declared() -> None:
     assert len(imported) > 30 and {each for each in imported - NAMES if each[0] not in WHOLE} == set()
 
 
-def test_its_packages_say_that_they_are_typed() -> None:
+def test_packages_ship_py_typed() -> None:
     shipped = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["package-data"]
     for package in {module.partition(".")[0] for module, _ in ROWS} - {"dsdplab"}:
         assert (ROOT / package / "py.typed").exists() and "py.typed" in shipped[package]

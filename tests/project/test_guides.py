@@ -46,7 +46,7 @@ def test_commands_of_the_guides_parse(guide: Path) -> None:
                     pytest.fail(f"{guide.name}: `{command}` is refused")
 
 
-def test_no_page_installs_a_strangers_package() -> None:
+def test_no_page_installs_an_unrelated_package() -> None:
     """The project is not on PyPI: in a new environment pip would take whatever has its name there."""
     for page in (*GUIDES, ROOT / "conformance" / "IMPLEMENTERS.md"):
         assert not re.search(r"pip install[^`\n]*\bdsdp\b(?!/)(\[|'|`|$)", page.read_text("utf-8"), re.M), page.name
@@ -66,7 +66,7 @@ def test_python_of_the_guides_is_python(guide: Path) -> None:
             compile(block, guide.name, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
-def test_the_node_of_the_guide_says_what_the_target_says_alone() -> None:
+def test_example_node_matches_the_target_alone() -> None:
     ((_, program),) = BLOCK.findall(section("extend.md", "Run the core in your event loop"))
     done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True)
     target = TestModel.parse("tm-1:v=4096,s=7").target
@@ -127,7 +127,7 @@ def test_the_service_file_is_well_formed(tmp_path: Path) -> None:
     assert "dsdp.service" not in done.stderr, done.stderr
 
 
-def test_the_files_for_launchd_and_for_windows_say_what_the_unit_says() -> None:
+def test_launchd_and_windows_files_match_the_systemd_unit() -> None:
     unit = dict(re.findall(r"^(\w+)=(.*)$", (ROOT / "deploy" / "dsdp.service").read_text(), re.M))
     daemon = plistlib.loads((ROOT / "deploy" / "dsdp.plist").read_bytes())
     assert daemon["ProgramArguments"] == unit["ExecStart"].split()
@@ -139,7 +139,7 @@ def test_the_files_for_launchd_and_for_windows_say_what_the_unit_says() -> None:
     assert script.count(b"\n") == script.count(b"\r\n"), "cmd.exe misses labels in a file with other line ends"
 
 
-def test_the_container_file_names_what_there_is() -> None:
+def test_container_file_references_exist() -> None:
     text = re.sub(r"\\\n", " ", (ROOT / "deploy" / "Containerfile").read_text())
     steps = [line.split(" ", 1) for line in text.splitlines() if line and not line.startswith("#")]
     known = {"FROM", "COPY", "RUN", "USER", "ENV", "VOLUME", "EXPOSE", "STOPSIGNAL", "ENTRYPOINT", "CMD"}

@@ -308,13 +308,13 @@ def test_models_know_no_nodes() -> None:
     assert [module_of(path) for path in MODELS if re.search("reference_nodes|dsdplab", path.read_text("utf-8"))] == []
 
 
-def test_nodes_run_without_the_workshop() -> None:
+def test_nodes_do_not_import_dsdplab() -> None:
     paths = [path for path in (*MODELS, *NODES) if "dsdplab" in path.read_text("utf-8")]
     found = [(module_of(path), line) for path in paths for line, name in imports_of(path) if "dsdplab" in name]
     assert found == []
 
 
-def test_what_a_system_lacks_is_asked_for_in_one_room() -> None:
+def test_platform_specific_calls_stay_in_dsdpsystem() -> None:
     """Elsewhere these would end in a traceback on Windows, or do nothing there."""
     lacking = re.compile(r"import (fcntl|resource)\b|FdStream|os\.killpg|setitimer|start_new_session|shlex\.split")
     sources = {module_of(path): path.read_text("utf-8") for path in (*MODELS, *NODES, *SUITE)}
@@ -329,7 +329,7 @@ def floor_of(module: str) -> int | None:
 
 
 @pytest.mark.parametrize("path", [path for path in CORE if floor_of(module_of(path)) is not None], ids=module_of)
-def test_one_floor_at_a_time(path: Path) -> None:
+def test_core_layers_import_only_downwards(path: Path) -> None:
     mine = floor_of(module_of(path))
     for line, name in imports(_module_level(parse(path))):
         if name.startswith("dsdproto."):
@@ -393,7 +393,7 @@ def order_faults(module: str, known: Iterable[tuple[int, str]]) -> list[str]:
     [CORE, SYSTEM, MODELS, NODES, LAB, SUITE],
     ids=["dsdproto", "dsdpsystem", "dsdpmodels", "reference_nodes", "dsdplab", "conformance"],
 )
-def test_no_room_knows_what_is_above_it(paths: list[Path]) -> None:
+def test_imports_follow_the_layer_order(paths: list[Path]) -> None:
     faults = []
     for path in paths:
         module = module_of(path)
@@ -416,7 +416,7 @@ def test_no_room_knows_what_is_above_it(paths: list[Path]) -> None:
         ("reference_nodes.cellar", "import sys"),
     ],
 )
-def test_an_arrow_that_points_up_is_found(module: str, line: str) -> None:
+def test_upward_import_is_detected(module: str, line: str) -> None:
     assert len(order_faults(module, known_modules(ast.parse(line), module.rpartition(".")[0]))) == 1
 
 
@@ -458,7 +458,7 @@ def test_no_module_leads_back_to_itself(paths: list[Path]) -> None:
     assert circles({module: used - BACK.get(module, set()) for module, used in import_graph(paths).items()}) == []
 
 
-def test_a_circle_is_found_and_what_hangs_on_it_is_not() -> None:
+def test_cycle_is_reported_without_its_dependents() -> None:
     graph = {"a": {"b"}, "b": {"c"}, "c": {"b", "d"}, "d": set(), "e": {"a"}}
     assert circles(graph) == ["b imports c", "c imports b"]
 
@@ -592,7 +592,7 @@ def test_a_long_function_is_found() -> None:
         "from reference_nodes import node",
     ],
 )
-def test_the_checks_find_what_they_look_for(line: str) -> None:
+def test_core_checks_detect_violations(line: str) -> None:
     assert core_faults(ast.parse(line)), line
 
 
@@ -610,5 +610,5 @@ def test_the_checks_find_what_they_look_for(line: str) -> None:
         "x.pop(0)",
     ],
 )
-def test_the_checks_let_pass_what_is_right(line: str) -> None:
+def test_core_checks_accept_valid_code(line: str) -> None:
     assert core_faults(ast.parse(line)) == []

@@ -47,7 +47,7 @@ def behind(service: str, port: int, name: str) -> str:
 
 
 @pytest.mark.parametrize("workload", WORKLOADS)
-def test_a_container_listens_and_dials_where_the_services_say(workload: str) -> None:
+def test_container_addresses_match_the_services(workload: str) -> None:
     container, options = container_of(workload), options_of(workload)
     listening = {"link": options.port} | ({"http": parse_place(options.http)[1]} if options.http else {})
     assert {port["name"]: port["containerPort"] for port in container["ports"]} == listening

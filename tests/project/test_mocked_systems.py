@@ -67,7 +67,9 @@ def test_threads_go_to_the_performance_cores_of_linux(
 @pytest.mark.parametrize(
     ("levels", "fast"), [({"Performance": 8, "Efficiency": 2}, 8), ({"Super": 6, "Performance": 12}, 18), ({}, 6)]
 )
-def test_those_of_a_mac(pretend: Pretend, monkeypatch: pytest.MonkeyPatch, levels: dict[str, int], fast: int) -> None:
+def test_performance_cores_on_macos(
+    pretend: Pretend, monkeypatch: pytest.MonkeyPatch, levels: dict[str, int], fast: int
+) -> None:
     said = {"hw.nperflevels": struct.pack("<i", len(levels))} if levels else {}
     for number, (name, count) in enumerate(levels.items()):
         said[f"hw.perflevel{number}.name"] = name.encode() + b"\0"
@@ -86,7 +88,7 @@ def test_those_of_a_mac(pretend: Pretend, monkeypatch: pytest.MonkeyPatch, level
     assert _processors.performance_cores(frozenset(range(18))) == fast
 
 
-def test_those_of_windows(pretend: Pretend, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_performance_cores_on_windows(pretend: Pretend, monkeypatch: pytest.MonkeyPatch) -> None:
     records = b"".join(struct.pack("<IIBB38x", 0, 48, kind, kind) for kind in [1] * 6 + [0] * 8)
     pretend(_processors, "win32")
     monkeypatch.setattr(_windows, "core_records", lambda: records, raising=False)
@@ -94,7 +96,7 @@ def test_those_of_windows(pretend: Pretend, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize(("system", "reachable"), [("linux", 6), ("darwin", 16), ("win32", 16)])
-def test_memory_is_what_the_system_has_left(pretend: Pretend, monkeypatch, system: str, reachable: int) -> None:
+def test_free_memory_comes_from_the_system(pretend: Pretend, monkeypatch, system: str, reachable: int) -> None:
     pretend(_memory, system)
     monkeypatch.setattr(memory, "folders", lambda controller: [])
     monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=16 * GB, available=5 * GB))
@@ -144,7 +146,7 @@ def test_a_backslash_is_no_escape_on_windows(pretend: Pretend) -> None:
 
 
 @pytest.mark.parametrize("system", ["darwin", "linux"])
-def test_a_mac_is_told_of_the_permission_for_its_local_network(pretend: Pretend, system: str) -> None:
+def test_macos_gets_a_local_network_permission_hint(pretend: Pretend, system: str) -> None:
     pretend(_network, system)
     unreachable = explain("192.168.1.5:7171", OSError(errno.EHOSTUNREACH, "No route to host"))
     silent = trio.run(lambda: check_multicast(Interface("lo", 1, ("127.0.0.1",), ()), seconds=0))
@@ -153,7 +155,7 @@ def test_a_mac_is_told_of_the_permission_for_its_local_network(pretend: Pretend,
 
 
 @pytest.mark.parametrize(("patience", "factor"), [("3", 3), ("0.1", 1)])
-def test_patience_counts_for_a_testees_start(monkeypatch: pytest.MonkeyPatch, patience: str, factor: int) -> None:
+def test_timeout_factor_applies_to_startup(monkeypatch: pytest.MonkeyPatch, patience: str, factor: int) -> None:
     given = []
 
     def ask(process: Process, request: dict[str, Any], seconds: float) -> None:

@@ -16,19 +16,19 @@ from reference_nodes._local.text_files import TextError, decode
 from reference_nodes.cli.main import make_parser
 from tests.support.printed_commands import COMMAND, ROOT, Printed, all_lines
 
-TYPED = "tests/lan/test_printed.py::test_they_work_as_printed"
+TYPED = "tests/lan/test_printed.py::test_commands_work_as_printed"
 """Runs commands verbatim on freshly installed machines."""
-DEPLOYED = "tests/lan/test_deploy.py::test_it_serves_and_comes_back"
-LAB = "tests/lab/test_printed_lab.py::test_it_works_as_printed"
+DEPLOYED = "tests/lan/test_deploy.py::test_service_runs_and_restarts"
+LAB = "tests/lab/test_printed_lab.py::test_commands_work_as_printed"
 """Runs the dsdplab commands, with small substitutes for large models."""
-RENTED = "tests/lan/test_cloud_machine.py::test_an_answer_crosses_the_link_and_outlasts_a_cut"
+RENTED = "tests/lan/test_cloud_machine.py::test_response_survives_a_dropped_link"
 ALL_TESTS = "the tests themselves: whoever runs them has typed it"
 RUN_BY = {
     "dsdp": TYPED,
     "dsdp demo": "tests/nodes/cli/test_demo.py::test_the_demo_finds_its_nodes_and_gives_the_same_text",
     "dsdp bench": LAB,
     "dsdp chat": "tests/nodes/cli/test_chat.py::test_a_conversation_is_remembered",
-    "dsdp check": "tests/nodes/test_receipts.py::test_the_command_checks_what_a_session_brought",
+    "dsdp check": "tests/nodes/test_receipts.py::test_command_verifies_a_session_receipt",
     "dsdp models": "tests/nodes/cli/test_models_command.py::test_list_explain_remove",
     "dsdp pull": "tests/models/test_pull.py::test_pull_fetches_and_rounds_once",
     "dsdp qr": "tests/http/test_guests.py::test_dsdp_qr_shows_the_current_guest_url",
@@ -48,11 +48,11 @@ RUN_BY = {
     "firewall-cmd": TYPED,
     "iconv": "tests/project/test_printed_commands.py::test_text_of_another_encoding_is_converted_as_advised",
     "make": ALL_TESTS,
-    "pip": "tests/project/test_printed_commands.py::test_what_is_installed_can_be",
+    "pip": "tests/project/test_printed_commands.py::test_install_commands_are_valid",
     "pipx": "tests/project/test_installed.py::test_pipx_with_a_wheel",
     "uv": "tests/project/test_installed.py::test_uv_with_a_git_url",
     "python": "tests/project/test_printed_commands.py::test_modules_that_are_run_are_there",
-    "python3": "tests/project/test_printed_commands.py::test_what_is_installed_can_be",
+    "python3": "tests/project/test_printed_commands.py::test_install_commands_are_valid",
     "reboot": TYPED,
     "ufw": TYPED,
     "unshare": ALL_TESTS,
@@ -67,14 +67,14 @@ SPECIAL = {
     "wss://dsdp.example.com": "tests/lan/test_kubernetes.py::test_the_pods_serve_and_outlive_each_other",
     "--commit quorum": "tests/nodes/test_quorum_nodes.py::test_dsdp_run_finds_voters_and_survives_its_leader",
     "--draft-model http": "tests/models/test_translate.py::test_a_real_llama_server_drafts",
-    "--layers ": "tests/nodes/test_pipeline_processes.py::test_each_machine_is_killed_in_mid_answer",
-    "--identity DIR": "tests/suite/test_suite_cli.py::test_issue_makes_what_both_sides_need",
+    "--layers ": "tests/nodes/test_pipeline_processes.py::test_each_machine_is_killed_mid_response",
+    "--identity DIR": "tests/suite/test_suite_cli.py::test_issue_creates_credentials_for_both_sides",
     "--prompts": "tests/nodes/cli/test_chat.py::test_many_prompts_and_one_from_a_pipe",
     "--assist-prefill": (
         "tests/lan/test_placement_recovery.py::test_a_machine_helps_with_long_prompts_and_the_text_is_that_of_one"
     ),
-    "--receipt": "tests/nodes/test_receipts.py::test_the_command_checks_what_a_session_brought",
-    "--schema": "tests/http/test_http_structured.py::test_answers_fit",
+    "--receipt": "tests/nodes/test_receipts.py::test_command_verifies_a_session_receipt",
+    "--schema": "tests/http/test_http_structured.py::test_responses_match_their_constraints",
     "< question": "tests/nodes/cli/test_chat.py::test_many_prompts_and_one_from_a_pipe",
 }
 """Commands that need more than one or two machines. These entries take precedence."""
@@ -104,14 +104,14 @@ def runner_of(line: str) -> str | None:
     return next((RUN_BY[name] for end in (3, 2, 1) if (name := " ".join(words[:end])) in RUN_BY), None)
 
 
-def test_somebody_runs_each() -> None:
+def test_every_printed_command_has_a_test() -> None:
     nobody = {part: each.where for each in all_lines() for part in parts(each) if runner_of(part) is None}
     assert nobody == {}, "add how they are run to RUN_BY"
     assert len(all_lines()) > 200
 
 
 @pytest.mark.parametrize("test", sorted({test for test in (*RUN_BY.values(), *SPECIAL.values()) if "::" in test}))
-def test_who_runs_them_is_there(test: str) -> None:
+def test_referenced_tests_exist(test: str) -> None:
     path, _, name = test.partition("::")
     functions = {node.name for node in ast.walk(ast.parse((ROOT / path).read_text("utf-8"))) if hasattr(node, "name")}
     assert name in functions
@@ -144,7 +144,7 @@ def test_each_whole_one_parses() -> None:
     assert refused == []
 
 
-def test_what_is_installed_can_be() -> None:
+def test_install_commands_are_valid() -> None:
     """Install commands use only existing extras, and never the bare project name."""
     extras = set(re.findall(r"^([\w-]+) = \[", (ROOT / "pyproject.toml").read_text("utf-8"), re.M))
     lines = [part for each in all_lines() for part in parts(each) if re.search(r"(pipx?|uv tool) install", part)]

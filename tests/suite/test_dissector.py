@@ -286,7 +286,7 @@ def wrong_frames(count: int) -> list[Frame]:
 
 @needs_tshark
 @pytest.mark.parametrize("count", [600, pytest.param(30000, marks=pytest.mark.campaign)])
-def test_what_our_decoder_refuses_is_marked(tshark: Tshark, count: int) -> None:
+def test_invalid_frames_are_marked(tshark: Tshark, count: int) -> None:
     frames = wrong_frames(count)
     shown = tshark.frames(pcap([[(True, b"".join(encode_frame(*frame) for frame in frames))]]), *PLAIN)
     assert len(shown) == len(frames)

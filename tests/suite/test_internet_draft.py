@@ -90,7 +90,7 @@ def core() -> Element:
     return fromstring(draft())
 
 
-def test_it_has_each_clause_of_the_core_and_no_other(core: Element) -> None:
+def test_draft_has_exactly_the_core_clauses(core: Element) -> None:
     anchors = [each.attrib["anchor"] for each in core.findall(".//t[@anchor]")]
     wanted = [clause.id for clause in known().values() if clause.document == CORE]
     assert [name for name in anchors if not name.startswith("s-")] == wanted and len(wanted) > 150
@@ -120,7 +120,7 @@ def test_cross_references_lead_somewhere_and_each_work_is_cited(core: Element) -
     assert {f"RFC{number}" for number in re.findall(r"RFC\s(\d+)", SPEC.read_text("utf-8"))} <= works
 
 
-def test_what_is_marked_and_linked(tmp_path: Path) -> None:
+def test_inline_markup_and_links(tmp_path: Path) -> None:
     made = fromstring(draft(written(tmp_path, SMALL)))
     clause = made.find(".//t[@anchor='T-1']")
     assert [each.text for each in clause.iter("bcp14")] == ["MUST", "MUST NOT"]
@@ -174,6 +174,6 @@ def test_folding_loses_nothing() -> None:
         ("3. third", "***\n\n3. third", "cannot show hr"),
     ],
 )
-def test_what_a_draft_cannot_keep_is_refused(tmp_path: Path, old: str, new: str, said: str) -> None:
+def test_unconvertible_markdown_is_rejected(tmp_path: Path, old: str, new: str, said: str) -> None:
     with pytest.raises(ValueError, match=said):
         draft(written(tmp_path, SMALL.replace(old, new)))

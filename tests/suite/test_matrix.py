@@ -47,7 +47,7 @@ def test_each_pair_meets_in_each_pairing_with_either_side_dialing() -> None:
     assert {"core/leader-a-dials-drafter-c", "core/drafter-c-dials-leader-a", "quorum/voter-b-dials-client-a"} <= ids
 
 
-def test_what_an_implementation_lacks_is_unsupported() -> None:
+def test_missing_capability_is_unsupported() -> None:
     solo = Stock(["solo"], None, About("solo", "1", "", ("leader", "verifier"), ("start",)))
     codec = Stock(["codec"], None, About("codec", "1", "", ALL))
     cells = list(planned([solo, codec]))

@@ -31,7 +31,7 @@ def run(patches, *names):
         return Runner(door, Options(seed=1, jobs=8, patience=3.0)).run([load()[name] for name in names])
 
 
-def test_a_verifier_with_a_profile_is_judged_against_its_own_stream():
+def test_verifier_with_a_profile_is_checked_against_its_own_stream():
     results = run([RENAMED], "verifier/drafts-change-nothing", *(f"pairs/verifier-{n}" for n in range(1, 5)))
     assert {result.outcome.verdict for result in results} == {Verdict.PASS}
 

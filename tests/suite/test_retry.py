@@ -93,7 +93,7 @@ def refereed(trial: Trial) -> None:
 
 
 @pytest.mark.parametrize("rung", [Rung.STATIC, Rung.LIVE])
-def test_what_did_not_come_is_awaited_again_with_more_patience(rung: Rung) -> None:
+def test_retry_uses_a_longer_timeout(rung: Rung) -> None:
     bench = Bench(patience=2.0).add("slow", SILENT, passes, rung=rung).add("mute", SILENT, SILENT, rung=rung)
     slow, mute = bench.run()
     assert (slow.outcome.verdict, mute.outcome.verdict) == (Verdict.PASS, Verdict.FAIL)
@@ -140,9 +140,7 @@ def test_wrong_content_is_not_hidden_behind_a_silence() -> None:
     ("delays", "slowness", "lost", "excused"),
     [(1, 1.0, 0.0, False), (0, 4.0, 1.0, False), (1, 4.0, 0.0, True), (1, 1.0, 1.0, True)],
 )
-def test_a_timer_of_the_testee_excuses_on_a_busy_machine(
-    delays: int, slowness: float, lost: float, excused: bool
-) -> None:
+def test_node_timeout_is_excused_under_load(delays: int, slowness: float, lost: float, excused: bool) -> None:
     stalled = [7.0]
     trial = Trial(load()["lives/leader-1"], seed=1, stalled=lambda: stalled[0], slowness=lambda: slowness)
     stalled[0] += lost
@@ -192,7 +190,7 @@ def test_a_mutant_is_not_waited_for_twice() -> None:
     assert result.outcome.verdict is Verdict.FAIL
 
 
-def test_a_testee_that_is_silent_everywhere_is_not_waited_for_everywhere() -> None:
+def test_always_silent_node_is_not_always_retried() -> None:
     bench = Bench()
     for number in range(_retry.MAX_FAILED_RETRIES + 3):
         bench.add(str(number), SILENT, SILENT)
@@ -203,7 +201,7 @@ def test_a_testee_that_is_silent_everywhere_is_not_waited_for_everywhere() -> No
 
 
 @pytest.mark.parametrize(("first", "fail_fast"), [(SILENT, True), (raises(Gone("no TLS", timed=True)), False)])
-def test_a_failure_that_ends_the_run_is_confirmed_before_it_goes_on(first: Step, fail_fast: bool) -> None:
+def test_fatal_failure_is_confirmed_first(first: Step, fail_fast: bool) -> None:
     bench = Bench(fail_fast=fail_fast).add("a", first, passes).add("b", first, first).add("c", passes)
     assert [result.outcome.verdict for result in bench.run()] == [Verdict.PASS, Verdict.FAIL, Verdict.SKIP]
     assert bench.order == ["a", "a", "b", "b"] and "made/b" in bench.runner.interrupted
@@ -216,7 +214,7 @@ def test_the_reports_name_a_case_that_passed_at_its_second_try() -> None:
     assert "retried: at first it failed" in page(made)
 
 
-def test_patience_covers_the_first_words_of_a_node_that_is_dialed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timeout_factor_covers_the_first_dial(monkeypatch: pytest.MonkeyPatch) -> None:
     waited = []
 
     async def ask(_: object, seconds: float) -> None:
@@ -254,7 +252,7 @@ def told(asked: Case, vocabulary: int, **how: Any) -> tuple[list[str], list[byte
     return t.trial.notes, t.ids
 
 
-def test_a_life_tells_one_story_alone_in_a_run_and_at_a_second_try() -> None:
+def test_scenario_is_identical_alone_in_a_run_and_on_retry() -> None:
     asked = load()["lives/leader-1"]
     tries = [told(asked, 1028), told(asked, 1900, again=True), told(asked, 3000, repeat=1)]
     assert all(notes == tries[0][0] for notes, _ in tries)
@@ -272,7 +270,7 @@ def test_prompts_stay_within_the_vocabulary(size: int) -> None:
 # ---------------------------------------------------------------- cases declare timing-dependent failures
 
 
-def test_a_failure_behind_a_wait_says_that_it_rests_on_time() -> None:
+def test_failures_after_waits_are_marked_as_timed() -> None:
     """`raise Failed(...)` directly after `with trio.move_on_after(...)` needs `timed=True`, or must be a Silence."""
     unmarked = []
     for package in ("live", "chaos"):

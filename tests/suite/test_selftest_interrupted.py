@@ -10,7 +10,7 @@ import pytest
 from conformance.mutants import selftest
 
 
-def test_what_has_not_begun_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupt_drops_pending_mutants(monkeypatch: pytest.MonkeyPatch) -> None:
     begun: list[object] = []
     ending = threading.Event()
 

@@ -56,7 +56,7 @@ def test_the_example_satisfies_the_client() -> None:
     assert client.tokens == (723, 531, 555, 371, 908, 2729, 2011, 464)
 
 
-def test_the_example_is_what_the_target_alone_says() -> None:
+def test_example_matches_the_target_alone() -> None:
     """The stream above is also the example of TM-1's own section."""
     prefix = list(example.CONTRACT.prompt)
     for _ in range(example.CONTRACT.max_tokens):
@@ -65,7 +65,7 @@ def test_the_example_is_what_the_target_alone_says() -> None:
     assert prefix[3:] == [723, 531, 555, 371, 908, 2729, 2011, 464]
 
 
-def test_the_example_is_what_a_verifier_answers() -> None:
+def test_example_matches_a_verifier() -> None:
     offer = ModelOffer(
         role=int(Role.VERIFIER),
         name=example.TARGET.name,

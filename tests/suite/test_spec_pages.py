@@ -83,7 +83,7 @@ def test_every_must_is_in_the_list(made: dict[str, str]) -> None:
     assert re.findall(r"^\d+\. \[([^\]]+)\]", made["musts.md"], re.M) == musts
 
 
-def test_the_table_says_who_gets_what(made: dict[str, str]) -> None:
+def test_table_lists_message_recipients(made: dict[str, str]) -> None:
     table = {message["name"]: message for message in json.loads(made["registry.json"])["messages"]}
     assert (table["PROPOSE"]["senders"], table["PROPOSE"]["receivers"]) == (["drafter"], ["leader"])
     assert (table["RESUME"]["receivers"], table["OPEN"]["receivers"]) == (["voter"], ["leader"])

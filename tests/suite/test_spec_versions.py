@@ -19,7 +19,7 @@ from tests.support.releases import RELEASES, ROOT
 
 
 @pytest.mark.parametrize("name", names())
-def test_what_was_assigned_means_what_it_meant(name: str) -> None:
+def test_code_points_keep_their_meaning(name: str) -> None:
     """Clause R-3, and the promise that ids are permanent."""
     found = changes(load(name), load(NOW))
     assert [line for line in found.numbers if not line.startswith("+")] == []
@@ -42,7 +42,7 @@ def test_a_name_stands_for_one_text_and_one_program() -> None:
     assert dict(listed) == {version: "`main`", **{name: release.commit for name, release in RELEASES.items()}}
 
 
-def test_changes_are_told_by_kind() -> None:
+def test_changes_are_grouped_by_kind() -> None:
     now = load(NOW)
     clauses = dict(now.clauses)
     gone = clauses.pop("V-1")
@@ -72,7 +72,7 @@ def test_a_role_sees_its_own(capsys: pytest.CaptureFixture[str]) -> None:
     assert {each["id"] for each in mine["meaning"]} < {each["id"] for each in everything["meaning"]}
 
 
-def test_a_text_can_be_compared_and_a_wrong_name_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_text_is_compared_and_unknown_version_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     spec = ROOT / "SPEC.md"
     found = changes(load(str(spec)), load(NOW))
     assert (found.added, found.withdrawn, found.meaning, found.words, found.numbers) == ([], [], [], [], [])

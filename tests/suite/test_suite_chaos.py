@@ -123,7 +123,7 @@ async def test_a_truncated_way_ends_after_exactly_so_many_bytes() -> None:
 
 
 @in_trio
-async def test_what_is_held_arrives_when_the_wire_is_free_and_the_other_way_goes_on() -> None:
+async def test_held_data_is_delivered_later_and_reverse_path_stays_open() -> None:
     async with over_a_wire() as pair:
         pair.wire.hold(pair.wire.there)
         await pair.near.send_all(b"later")
@@ -135,7 +135,7 @@ async def test_what_is_held_arrives_when_the_wire_is_free_and_the_other_way_goes
 
 
 @in_trio
-async def test_a_half_closed_way_ends_and_the_other_goes_on() -> None:
+async def test_half_close_leaves_the_other_direction_open() -> None:
     async with over_a_wire() as pair:
         await pair.near.send_all(b"x")
         assert await pair.read(pair.far, 1) == b"x"
@@ -146,7 +146,7 @@ async def test_a_half_closed_way_ends_and_the_other_goes_on() -> None:
 
 
 @in_trio
-async def test_a_reset_reaches_both_ends_and_a_shut_wire_takes_nobody() -> None:
+async def test_reset_reaches_both_ends_and_closed_link_rejects_connections() -> None:
     async with over_a_wire() as pair:
         await pair.near.send_all(b"x")
         assert await pair.read(pair.far, 1) == b"x"
@@ -159,7 +159,7 @@ async def test_a_reset_reaches_both_ends_and_a_shut_wire_takes_nobody() -> None:
             await again.receive_some()
 
 
-def test_the_seed_decides_what_goes_wrong() -> None:
+def test_seed_determines_faults() -> None:
     def story(seed: int) -> list[str]:
         trial = Trial(CASES["chaos/storm"], seed=seed)
         wire = Wire("near->far", lambda: None, random.Random(1), trial)
@@ -289,7 +289,7 @@ def test_errors_have_a_scope_and_a_code_that_fits() -> None:
             reader._judge_error(peer, error, (ErrorCode.QUORUM_LOST,))  # type: ignore[arg-type]
 
 
-def test_a_voice_says_something_else_under_the_same_name() -> None:
+def test_model_variants_share_a_name_but_differ_in_output() -> None:
     public = Model(64)
     session = make_session(random.Random(SEED), public)
     spoken = [Voice(64, s=seed, public=public) for seed in (1000, 1001)]
@@ -307,7 +307,7 @@ def test_there_are_cases_for_every_role() -> None:
     assert {case.role for case in cases} == set(Role) - {Role.STAGE}
 
 
-def test_a_dialed_testee_is_not_asked(tmp_path: Any) -> None:
+def test_dial_adapter_skips_chaos_cases(tmp_path: Any) -> None:
     from conformance.door.dial import Dial, DialDoor
     from conformance.reach.pki import Authority
 

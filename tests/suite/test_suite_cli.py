@@ -87,7 +87,7 @@ def test_a_run_writes_every_report(faked: FakeDoor, tmp_path: Path, capsys: pyte
     assert "level 1" in said.out
 
 
-def test_the_example_testee_through_the_door_that_strangers_use(tmp_path: Path) -> None:
+def test_example_runs_through_exec(tmp_path: Path) -> None:
     path = tmp_path / "report.json"
     testee = shlex.join([sys.executable, "-m", "conformance.examples.python"])
     words = [
@@ -177,7 +177,9 @@ def test_a_dialed_node_is_asked_live_cases_only(faked: FakeDoor, capsys: pytest.
         (["--json", "/no/such/place.json"], "No such file"),
     ],
 )
-def test_mistakes_are_said(words: list[str], wrong: str, faked: FakeDoor, capsys: pytest.CaptureFixture[str]) -> None:
+def test_usage_errors_are_reported(
+    words: list[str], wrong: str, faked: FakeDoor, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert cli.main(["run", "--exec", "./testee", "--quiet", *words]) == 2
     assert wrong in capsys.readouterr().err
 
@@ -202,13 +204,13 @@ def test_wrong_options_are_refused(words: list[str], capsys: pytest.CaptureFixtu
     assert "usage: dsdp-conformance" in capsys.readouterr().err
 
 
-def test_a_missing_testee_is_said(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_missing_implementation_is_reported(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert cli.main(["run", "--exec", str(tmp_path / "no-such-program"), "--quiet", "--case", "*"]) == 2
     assert "no-such-program" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("missing", ["jinja2", "trio"])
-def test_what_is_not_installed_is_said(missing: str) -> None:
+def test_missing_package_is_reported(missing: str) -> None:
     code = f"import sys; sys.modules[{missing!r}] = None; from conformance.__main__ import main; sys.exit(main())"
     done = subprocess.run([sys.executable, "-c", code, "--help"], capture_output=True, text=True, check=False)
     assert done.returncode == 2
@@ -251,7 +253,7 @@ def test_list_clauses(faked: FakeDoor, capsys: pytest.CaptureFixture[str]) -> No
     assert entry["excused"]
 
 
-def test_list_shows_what_holds_each_requirement_of_a_clause(capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_shows_coverage_per_requirement(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["list", "--clauses", "--clause", "C-5"]) == 0
     second = capsys.readouterr().out.partition("C-5.2")[2].partition("C-5.3")[0]
     assert "CLUSTER_MISMATCH" in second and "takes a HELLO of another cluster: verifier-link/other-cluster" in second
@@ -318,7 +320,7 @@ def test_comparing_two_reports(tmp_path: Path, capsys: pytest.CaptureFixture[str
     assert cli.main(["compare", str(before), str(tmp_path / "none.json")]) == 2
 
 
-def test_issue_makes_what_both_sides_need(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_issue_creates_credentials_for_both_sides(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory = tmp_path / "certificates"
     assert cli.main(["issue", str(directory)]) == 0
     said = capsys.readouterr().out
@@ -326,7 +328,7 @@ def test_issue_makes_what_both_sides_need(tmp_path: Path, capsys: pytest.Capture
     assert {path.name for path in (directory / "testee").iterdir()} == {"node.key", "node.pem", "authority.pem"}
 
 
-def test_a_reader_that_goes_away_is_no_fault(monkeypatch: pytest.MonkeyPatch, faked: FakeDoor, tmp_path: Path) -> None:
+def test_broken_pipe_is_not_an_error(monkeypatch: pytest.MonkeyPatch, faked: FakeDoor, tmp_path: Path) -> None:
     class Gone(io.StringIO):
         def write(self, text: str) -> int:
             raise BrokenPipeError

@@ -28,11 +28,11 @@ def test_a_clause_is_named(clause: str) -> None:
 
 
 @pytest.mark.parametrize("clause", ["", "V", "V-7r2", "clause V-7", "v-7", "V-7, V-8"])
-def test_what_is_no_clause_is_found(clause: str) -> None:
+def test_invalid_clause_id_is_detected(clause: str) -> None:
     assert said(clause=clause) == ["ERROR MESSAGE_INVALID does not name the clause that was broken"]
 
 
-def test_who_has_no_room_refuses_for_no_clause() -> None:
+def test_overload_needs_no_clause() -> None:
     assert said(clause="", code=ErrorCode.OVERLOADED) == []
     assert said(clause="", code=ErrorCode.INTERNAL) == []
 

@@ -41,14 +41,14 @@ def run(command: list[str], cases: list[Case]) -> dict[str, Result]:
 
 
 @pytest.mark.slow
-def test_the_example_testee_runs_every_role(cases: dict[str, Case]) -> None:
+def test_example_runs_every_role(cases: dict[str, Case]) -> None:
     """A few cases of each role, side by side against one process; with ``-m slow`` all of them."""
     results = run(TESTEE, [cases[name] for names in CHOSEN.values() for name in names])
     wrong = {name: each.outcome for name, each in results.items() if each.outcome.verdict is not Verdict.PASS}
     assert not wrong
 
 
-def test_a_testee_without_start_is_not_asked(cases: dict[str, Case], tmp_path: Path) -> None:
+def test_live_cases_need_the_start_verb(cases: dict[str, Case], tmp_path: Path) -> None:
     path = tmp_path / "testee.py"
     path.write_text(
         "from conformance.examples.python import __main__\n"
@@ -96,7 +96,7 @@ def test_cases_of_a_feature_are_for_nodes_that_have_it(cases: dict[str, Case], t
     assert result.outcome.verdict is Verdict.UNSUPPORTED and "FOLLOWERS" in result.outcome.reason
 
 
-def test_nodes_of_one_testee_serve_each_other(tmp_path: Path) -> None:
+def test_nodes_of_one_implementation_interoperate(tmp_path: Path) -> None:
     """A client, a leader with verifier and voter, and a drafter, all started through the exec adapter."""
     authority = Authority.new(tmp_path)
     lines = iter(_talk(authority, tmp_path))

@@ -61,7 +61,7 @@ def test_static_vectors_and_transcripts(testee: str, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @needs_go
-def test_go_finds_nothing_to_mend() -> None:
+def test_go_tools_report_no_problems() -> None:
     unformatted = subprocess.run(["gofmt", "-l", "."], capture_output=True, text=True, cwd=EXAMPLE, check=True)
     assert unformatted.stdout == ""
     go("vet", "./...")
@@ -75,7 +75,7 @@ def test_the_message_table_is_that_of_the_specification(tmp_path: Path) -> None:
     assert made.read_text() == (EXAMPLE / "wire" / "registry.go").read_text(), "run `go generate ./wire`"
 
 
-def test_it_stands_on_the_standard_library_alone() -> None:
+def test_example_uses_only_the_standard_library() -> None:
     assert "require" not in (EXAMPLE / "go.mod").read_text()
     sources = sorted(EXAMPLE.glob("**/*.go"))
     assert len(sources) > 20
@@ -87,7 +87,7 @@ def test_it_stands_on_the_standard_library_alone() -> None:
 
 @pytest.mark.slow
 @needs_go
-def test_rung_3(testee: str, tmp_path: Path) -> None:
+def test_level_3(testee: str, tmp_path: Path) -> None:
     roles = [part for role in Role if role is not Role.STAGE for part in ("--role", role.name.lower())]
     found = run_suite([testee], tmp_path / "report.json", "--rung", "3", "--case", "*", *roles)["3"]
     assert set(found) <= {"PASS", "SKIP", "UNSUPPORTED"}, found

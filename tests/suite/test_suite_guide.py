@@ -26,7 +26,7 @@ def first_testee() -> str:
     return "".join(line.removeprefix(INDENT) for line in block[1].splitlines(keepends=True))
 
 
-def test_the_testee_of_the_first_ten_minutes_passes_a_family(tmp_path: Path) -> None:
+def test_quick_start_example_passes_a_family(tmp_path: Path) -> None:
     path = tmp_path / "mine.py"
     path.write_text(first_testee())
     load()

@@ -77,7 +77,7 @@ def test_nothing_is_loaded(text: str) -> None:
     assert re.findall(r"https?://", text) == []
 
 
-def test_what_a_testee_says_is_text() -> None:
+def test_node_output_is_escaped() -> None:
     """Clause SEC-3: the implementation's name and responses are escaped. The sample contains a script."""
     made = page(sample(name=EVIL))
     assert "<script>alert" not in made
@@ -107,7 +107,7 @@ def test_a_report_of_nothing_is_a_page_too() -> None:
     read(page(report))
 
 
-def test_a_good_report_says_so() -> None:
+def test_passing_report_shows_success() -> None:
     content = sample().to_json()
     content["cases"] = [case for case in content["cases"] if case["verdict"] == "PASS"]
     content |= {"summary": {"PASS": 1}, "passed": True}

@@ -123,7 +123,7 @@ def test_all(tmp_path: Path) -> None:
 
 @pytest.mark.usual("takes_any_proof", "lets_two_in")
 @pytest.mark.parametrize(("fault", "case_id", "clause"), BROKEN, ids=[fault for fault, _, _ in BROKEN])
-def test_what_is_broken_is_found(fault: str, case_id: str, clause: str, tmp_path: Path) -> None:
+def test_broken_commands_are_detected(fault: str, case_id: str, clause: str, tmp_path: Path) -> None:
     (result,) = judged(commands_of(tmp_path, str(SCRIPT), fault), [load()[case_id]])
     assert result.outcome.verdict is Verdict.FAIL, result.outcome
     assert [finding.clause for finding in result.outcome.findings] == [clause], result.outcome
@@ -180,7 +180,7 @@ def test_without_a_home_newcomers_come_one_by_one(tmp_path: Path) -> None:
 # ---------------------------------------------------------------- the adapter
 
 
-def test_what_is_asked_of_whom() -> None:
+def test_cases_are_selected_by_adapter() -> None:
     token, join = load()["join-authority/once"], load()["join-newcomer/joins"]
     static = next(case for case in load() if case.rung is Rung.STATIC)
     live = next(case for case in load() if case.role is Role.VERIFIER)
@@ -199,7 +199,7 @@ def test_what_is_asked_of_whom() -> None:
         (None, "dsdp join", r"--join-command 'dsdp join' must contain the placeholder \{token\}"),
     ],
 )
-def test_a_command_of_no_use_is_said(token: str | None, join: str | None, said: str) -> None:
+def test_unusable_command_is_reported(token: str | None, join: str | None, said: str) -> None:
     with pytest.raises(LocalError, match=said):
         JoinDoor(token, join)
 
@@ -255,7 +255,7 @@ def test_joining_has_no_role(capsys: pytest.CaptureFixture[str]) -> None:
     assert "--exec or --dial" in capsys.readouterr().err
 
 
-def test_how_it_was_reached_is_in_the_report() -> None:
+def test_report_records_the_adapter() -> None:
     about = JoinDoor("dsdp token", "dsdp join {token}").about()
     assert about.door == "--token-command 'dsdp token' --join-command 'dsdp join {token}'"
 

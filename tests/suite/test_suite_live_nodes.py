@@ -66,7 +66,7 @@ def _present(data: bytes) -> Iterator[tuple[str, str]]:
 
 
 @some_cases(7, 24)
-def test_the_reference_nodes_pass_rung_3(part: slice) -> None:
+def test_reference_nodes_pass_level_3(part: slice) -> None:
     """On a busy machine, a verifier may finish its prefill before it can fetch state, which ST-6 allows."""
     results = judged_exec([*EXAMPLE, "--nodes", "reference_nodes.door"], part=part, stages=True)
     assert [fault for fault in faults(results) if "finished its prefill before it fetched state" not in fault] == []
@@ -110,7 +110,7 @@ def test_another_persons_question_never_reaches_a_guest() -> None:
 
 @pytest.mark.slow
 @some_cases(0, 78)
-def test_the_example_alone_passes_rung_3(part: slice) -> None:
+def test_example_alone_passes_level_3(part: slice) -> None:
     """The example has its own links and storage, on asyncio. It lacks some extensions."""
     features = [f"feature {name}" for name in ("STATE", "ROLES", "PLACEMENT", "WEIGHTS")]
     lacks = (*features, "accepts no WebSocket", "support welcome")

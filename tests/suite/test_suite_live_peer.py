@@ -95,7 +95,7 @@ def test_issue_writes_once_and_reads_back(tmp_path: Path) -> None:
     assert tmp_path not in peer.directory.parents, "peers' keys do not stay behind"
 
 
-def test_a_testee_has_node_ids_on_both_sides_of_its_own() -> None:
+def test_peer_ids_sort_on_both_sides_of_the_node() -> None:
     """The duplicate-link cases need them. One random key in four has an id too close to either end of the range."""
     authority = Authority.new()
     for _ in range(100):
@@ -103,7 +103,7 @@ def test_a_testee_has_node_ids_on_both_sides_of_its_own() -> None:
         assert 16 <= made.node_id[0] % 128 < 112 and authority.testees[made.node_id] is made
 
 
-def test_what_is_no_authority_is_said(tmp_path: Path) -> None:
+def test_invalid_authority_is_reported(tmp_path: Path) -> None:
     with pytest.raises(PkiError, match="dsdp-conformance issue"):
         Authority.load(tmp_path)
     issue(tmp_path / "one")
@@ -113,7 +113,7 @@ def test_what_is_no_authority_is_said(tmp_path: Path) -> None:
         Authority.load(tmp_path / "one")
 
 
-def test_the_nodes_read_what_the_suite_issues(tmp_path: Path) -> None:
+def test_nodes_load_issued_identities(tmp_path: Path) -> None:
     from reference_nodes.trust import NoIdentity, read_identity
 
     authority, directory = issue(tmp_path)
@@ -252,7 +252,7 @@ WRONG = {
 
 
 @pytest.mark.parametrize("clause", WRONG)
-def test_what_no_testee_may_send_is_noticed(clause: str) -> None:
+def test_forbidden_messages_are_detected(clause: str) -> None:
     async def script(stream: trio.SSLStream[Any], _: Authority) -> None:
         await stream.send_all(WRONG[clause])
 
@@ -277,7 +277,7 @@ def test_grease_pings_and_questions_pass_behind_the_back_of_a_case() -> None:
     trio.run(against, script, act)
 
 
-def test_the_referee_hears_a_ping_behind_the_frame_that_it_waited_for() -> None:
+def test_referee_sees_a_ping_after_the_awaited_frame() -> None:
     async def script(stream: trio.SSLStream[Any], _: Authority) -> None:
         pass
 
@@ -292,7 +292,7 @@ def test_the_referee_hears_a_ping_behind_the_frame_that_it_waited_for() -> None:
     trio.run(against, script, act)
 
 
-def test_what_does_not_come_is_a_failure_of_the_clause() -> None:
+def test_timeout_fails_the_clause() -> None:
     async def script(stream: trio.SSLStream[Any], _: Authority) -> None:
         await stream.send_all(wire(Ping(sequence=5)))
 
@@ -314,7 +314,7 @@ WAITS: dict[str, Callable[[Peer], Awaitable[Any]]] = {
 }
 
 
-def test_a_testee_that_was_kept_waiting_may_hang_up_while_the_suite_speaks() -> None:
+def test_stalled_node_may_disconnect_during_a_send() -> None:
     now = [0.0]
     spoken = trio.Event()
 
@@ -337,7 +337,7 @@ def test_a_testee_that_was_kept_waiting_may_hang_up_while_the_suite_speaks() -> 
 
 @pytest.mark.parametrize("late", [True, False])
 @pytest.mark.parametrize("wait", WAITS)
-def test_a_testee_that_was_kept_waiting_may_hang_up(wait: str, late: bool) -> None:
+def test_stalled_node_may_disconnect(wait: str, late: bool) -> None:
     """Otherwise it may not. What counts is how long the suite was silent, in real time."""
     now = [0.0]
     waits = trio.Event()
@@ -363,7 +363,7 @@ def test_a_testee_that_was_kept_waiting_may_hang_up(wait: str, late: bool) -> No
     trio.run(partial(against, clock=lambda: now[0]), script, act)
 
 
-def test_who_is_alone_is_alone() -> None:
+def test_serial_case_runs_alone() -> None:
     log: list[str] = []
 
     async def one(gate: Gate, name: str, alone: bool) -> None:
@@ -387,7 +387,7 @@ def test_who_is_alone_is_alone() -> None:
     assert log[at + 1] == "-X" and "+c" in log[at:] and {"-a", "-b"} <= set(log[:at])
 
 
-def test_a_fault_of_one_case_keeps_nobody_out() -> None:
+def test_failing_case_does_not_block_others() -> None:
     """One of the suite's peers detects the fault, which cancels the case midway."""
 
     async def wrong() -> None:
@@ -439,12 +439,12 @@ def listening(handler: Callable[[Any, Authority], None]) -> Iterator[Dial]:
         thread.join(5)
 
 
-def test_who_hangs_up_on_everybody_is_no_testee() -> None:
+def test_node_that_drops_every_connection_is_rejected() -> None:
     with listening(lambda connection, _: None) as dial, pytest.raises((Refused, Unreachable)), DialDoor(dial):
         pytest.fail("a door that leads nowhere")
 
 
-def test_who_hangs_up_after_hello_fails_all_but_nothing() -> None:
+def test_node_that_closes_after_hello_fails_every_case() -> None:
     """A node that rejects everything would pass every negative case without the happy-path checks around it."""
     authority = Authority.new()
     identity = authority.identity("testee")
@@ -477,7 +477,7 @@ def test_who_hangs_up_after_hello_fails_all_but_nothing() -> None:
     assert {r.case.id: r.outcome.verdict for r in results if r.outcome.verdict is not Verdict.FAIL} == {}
 
 
-def test_a_door_asks_only_what_fits() -> None:
+def test_adapter_selects_applicable_cases() -> None:
     door = DialDoor(Dial("127.0.0.1", 1, Authority.new()), (Role.VERIFIER,))
     rng = random.Random(1)
     door._site = Site(door.dial, hello_of(Authority.new().identity(), rng, (3, 4), features=(3,)))

@@ -35,7 +35,7 @@ def stock(name: str, *roles: str) -> Stock:
 
 
 @given(seed=st.integers(0, 1 << 32), count=st.integers(2, 5), rounds=st.integers(1, 6))
-def test_each_testee_gets_a_node_before_one_gets_the_next(seed: int, count: int, rounds: int) -> None:
+def test_nodes_are_assigned_round_robin(seed: int, count: int, rounds: int) -> None:
     stocks = [stock(str(number)) for number in range(count)]
     cast = [NodeAssignment(stocks, random.Random(seed)) for _ in range(2)]
     first, again = ([casting.next(["leader"]) for _ in range(rounds * count)] for casting in cast)
@@ -44,7 +44,7 @@ def test_each_testee_gets_a_node_before_one_gets_the_next(seed: int, count: int,
         assert set(first[start : start + count]) == set(stocks)
 
 
-def test_a_node_goes_to_a_testee_that_has_its_roles() -> None:
+def test_nodes_are_assigned_by_role() -> None:
     stocks = [stock("drafts", "drafter"), stock("leads", "leader", "voter")]
     casting = NodeAssignment(stocks, random.Random(1))
     assert [casting.next(["leader", "voter"]).about.name for _ in range(3)] == ["leads"] * 3
@@ -53,13 +53,13 @@ def test_a_node_goes_to_a_testee_that_has_its_roles() -> None:
         casting.next(["verifier"])
 
 
-def test_the_other_rungs_ask_one_testee(capsys: pytest.CaptureFixture[str]) -> None:
+def test_other_levels_need_one_implementation(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "--exec", "a", "--exec", "b", "--rung", "1"]) == 2
     assert "several --exec form a mixed cluster, which needs --level 4" in capsys.readouterr().err
 
 
 @pytest.mark.slow
-def test_nodes_of_either_testee_are_asked() -> None:
+def test_nodes_of_both_implementations_are_tested() -> None:
     load()
     with MixedAdapter([ExecDoor(EXAMPLE), ExecDoor(EXAMPLE)]) as door:
         (result,) = Runner(door, Options(seed=1, patience=3.0)).run([CASES["chaos/promises-survive"]])

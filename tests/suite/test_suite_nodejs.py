@@ -41,7 +41,7 @@ def test_static_vectors_and_transcripts(tmp_path: Path) -> None:
 @pytest.mark.slow
 @needs_node
 @some_cases(2, 68)
-def test_rung_3(part: slice, tmp_path: Path) -> None:
+def test_level_3(part: slice, tmp_path: Path) -> None:
     cases = all_cases()[part]
     named = [word for case in cases for word in ("--case", case.id)]
     found = run_suite([TESTEE], tmp_path / "report.json", "--rung", "3", *named)["3"]
@@ -59,7 +59,7 @@ def test_rung_3(part: slice, tmp_path: Path) -> None:
     assert found["WARN"] <= 1  # it ignores that a verifier is draining (L-17)
 
 
-def test_it_stands_on_the_standard_library_alone() -> None:
+def test_example_uses_only_the_standard_library() -> None:
     sources = sorted(EXAMPLE.glob("*.mjs"))
     assert len(sources) > 20
     for source in sources:

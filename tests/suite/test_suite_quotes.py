@@ -45,7 +45,7 @@ def files() -> list[Path]:
     ]
 
 
-def test_quotes_in_code_are_what_the_spec_says() -> None:
+def test_quotes_in_code_match_the_spec() -> None:
     found = [quote for path in files() for quote in quotes(path.read_text("utf-8"))]
     assert len(found) >= 2
     assert faults(found, read(spec())) == []
@@ -57,7 +57,7 @@ def test_a_case_keeps_its_quote() -> None:
     assert cases["made/up"].quote == "some words"
 
 
-def test_quotes_of_cases_are_what_one_of_their_clauses_says() -> None:
+def test_quotes_in_cases_match_their_clauses() -> None:
     clauses = read(spec())
     for each in load():
         if each.quote:

@@ -139,19 +139,19 @@ def test_a_right_history_breaks_nothing_and_leaves_nothing_open() -> None:
     assert (cluster.referee.breaches, cluster.debts) == ([], set())
 
 
-def test_what_was_opened_has_to_be_closed() -> None:
+def test_open_channels_must_be_closed() -> None:
     cluster = Cluster().tell(*whole()[:-2])
     assert cluster.debts == {("a", "L-13")}
     cluster.tell((">v", m.Release()))
     assert [debt.about[0].link.name for debt in cluster.referee.owed()] == ["d->a"]  # type: ignore[attr-defined]
 
 
-def test_a_failed_session_lets_go_of_everybody_too() -> None:
+def test_failed_session_releases_all_peers() -> None:
     failed = m.Error(code=ErrorCode.VERIFIER_LOST, clause="L-4", text="")
     assert Cluster().tell(*BEGUN, (">k", failed)).debts == {("a", "L-13")}
 
 
-def test_who_has_to_speak_next() -> None:
+def test_pending_obligations() -> None:
     cluster = Cluster().tell(*BEGUN)
     assert cluster.debts == {("a", "L-6")}
     assert cluster.tell((">v", SECOND)).debts == {("v", "V-7")}
@@ -207,7 +207,7 @@ WRONG: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
 
 
 @pytest.mark.parametrize("what", WRONG)
-def test_each_breach_is_found_once_and_laid_to_who_broke_it(what: str) -> None:
+def test_each_violation_is_reported_once_against_its_sender(what: str) -> None:
     clause, party, steps = WRONG[what]
     cluster = Cluster().tell(*BEGUN)
     assert not cluster.referee.breaches
@@ -225,7 +225,7 @@ def test_links_may_be_seen_in_another_order_than_they_were_used_in() -> None:
     assert not cluster.clauses
 
 
-def test_what_somebody_breaks_on_purpose_is_not_held_against_others() -> None:
+def test_deliberate_violations_do_not_blame_peers() -> None:
     cluster = Cluster()
     for link in cluster.links.values():
         for party in link.parties:
@@ -245,7 +245,7 @@ def test_the_link_to_a_node_that_was_started_again_is_the_one_to_keep() -> None:
     assert cluster.clauses == ["C-14"]
 
 
-def test_a_clause_that_meant_something_else_then_charges_nobody() -> None:
+def test_revised_clause_does_not_fail_older_nodes() -> None:
     """A node may be judged by the version that it was built from; the referee knows the present one."""
     trial = Trial(load_cases()["leader/solo-greedy"], seed=1)
     trial.history.append(Finding("L-13", "a verifier is kept"))
@@ -268,13 +268,13 @@ def test_a_drafter_that_has_read_of_less_credit_keeps_to_it() -> None:
     assert Cluster().tell(*BEGUN, (">d", less), *heard("d", 1), ("d", more)).clauses == ["D-6"]
 
 
-def test_who_has_read_that_a_channel_is_closed_says_nothing_more_there() -> None:
+def test_no_messages_after_a_seen_close() -> None:
     detach, more = m.Detach(reason=DetachReason.UNHELPFUL), m.Propose(position=3, base=prefix().short, tokens=(1,))
     assert not Cluster().tell(*BEGUN, (">d", detach), ("d", more)).clauses
     assert Cluster().tell(*BEGUN, (">d", detach), *heard("d", 1), ("d", more)).clauses == ["CH-8"]
 
 
-def test_where_everybody_keeps_the_rules_nobody_is_refused() -> None:
+def test_conforming_peers_must_not_be_rejected() -> None:
     refusal = m.Error(code=ErrorCode.PROPOSAL_INVALID, clause="D-4", text="")
     for lawful, clauses in ((False, []), (True, ["E-1"])):
         cluster = Cluster()
@@ -298,7 +298,7 @@ def test_a_silent_link_is_asked_about_again_and_again() -> None:
 
 
 @pytest.mark.parametrize(("intervals", "clauses"), [(0, []), (4, ["H-3"])], ids=["crossed", "arrived"])
-def test_nobody_is_given_up_unasked_but_a_late_answer_may_cross(intervals: int, clauses: list[str]) -> None:
+def test_timeout_needs_a_request_and_may_cross_a_late_reply(intervals: int, clauses: list[str]) -> None:
     cluster = Cluster()
     cluster.links["d"].parties[True].judged = False  # as the suite is, which has no heartbeat of its own
     interval = hello("a", [Role.LEADER]).limits.heartbeat_ms / 1000
@@ -343,7 +343,7 @@ LAST = m.Prepare(
 )  # fmt: skip
 
 
-def test_who_has_to_speak_next_where_blocks_are_voted_on() -> None:
+def test_pending_obligations_under_quorum() -> None:
     cluster = Cluster().tell(*FOUNDED)
     assert cluster.debts == {("y", "Q-10"), ("a", "L-6")}
     assert cluster.tell((">x", FIRST)).debts == {("y", "Q-10"), ("x", "Q-20")}
@@ -421,14 +421,14 @@ def test_a_log_may_depart_from_the_stream_where_it_is_not_committed(known: int, 
     assert cluster.clauses == clauses
 
 
-def test_who_gave_a_view_up_without_having_led_it_may_ask_for_it_again() -> None:
+def test_abandoned_view_may_be_requested_again() -> None:
     cluster = Cluster().tell(*LATER, (">x", m.Dismiss(reason=DismissReason.RESIGNED)))
     cluster.say(">x", replace(ENLIST, view=3), 4, after=2.0)
     assert not cluster.clauses and cluster.debts == {("x", "Q-10")}
 
 
 @pytest.mark.parametrize(("refused", "clauses"), [(True, []), (False, ["Q-45"])])
-def test_who_was_refused_by_all_may_try_again_with_another_profile(refused: bool, clauses: list[str]) -> None:
+def test_rejected_leader_may_retry_with_another_profile(refused: bool, clauses: list[str]) -> None:
     cluster = Cluster().tell(*LATER)
     if refused:
         cluster.say("x", m.Error(code=ErrorCode.LEADER_ALIVE, clause="Q-14", text="has a leader"))
@@ -436,12 +436,12 @@ def test_who_was_refused_by_all_may_try_again_with_another_profile(refused: bool
     assert cluster.clauses == clauses
 
 
-def test_who_died_before_its_own_promise_may_ask_for_the_view_again() -> None:
+def test_view_may_be_requested_again_after_crash_before_promise() -> None:
     assert not Cluster().tell(*LATER, ("", restarts), *LATER).clauses
 
 
 @pytest.mark.parametrize(("enlist", "clauses"), [(ENLIST, ["Q-17"]), (replace(ENLIST, followers=1), [])])
-def test_a_voter_answers_for_what_the_referee_has_heard(enlist: m.Enlist, clauses: list[str]) -> None:
+def test_voter_is_checked_only_against_observed_messages(enlist: m.Enlist, clauses: list[str]) -> None:
     """The suite's leader returns in the same view, and the voter claims too much.
 
     After an invalid ENLIST the referee does not track COMMITs, so it cannot judge the claim.
@@ -455,7 +455,7 @@ def test_a_voter_answers_for_what_the_referee_has_heard(enlist: m.Enlist, clause
     assert cluster.clauses == clauses
 
 
-def test_a_reader_is_told_that_a_later_view_has_another_target() -> None:
+def test_reader_is_notified_of_a_changed_target() -> None:
     cluster = Cluster()
     opened = replace(OPENED, group=GROUP, view=0)
     cluster.tell(*FOUNDED)
@@ -485,12 +485,12 @@ def test_no_right_node_is_blamed_for_a_recorded_session() -> None:
     assert [session.breaches for session in sessions if session.breaches] == []
 
 
-def test_most_breaches_of_the_second_rung_show_in_the_history() -> None:
+def test_history_reveals_most_level_2_violations() -> None:
     found = [bool(of_transcript(transcript).breaches) for transcript in recorded("breach")]
     assert sum(found) >= 92  # the others are in HELLO, or in what a receiver alone knows
 
 
-def test_a_captured_session_is_judged_from_a_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_capture_is_checked_from_a_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     right, wrong = recorded("session")[0], recorded("breach-crowded-leader")[0]
     path = tmp_path / "captured.jsonl"
     path.write_text(json.dumps(right))
@@ -518,14 +518,14 @@ class Weather(RandomScenario):
         return "sun"
 
 
-def test_a_story_depends_on_its_seed_alone() -> None:
+def test_scenario_depends_only_on_its_seed() -> None:
     draw: Callable[[int], Any] = lambda seed: drawn(Weather, random.Random(seed))  # noqa: E731
     assert draw(1) == draw(1) != draw(2)
     names = [step.act for step in draw(1)]
     assert len(names) == 40 and names.count("rain") > names.count("sun") > 0
 
 
-def test_a_further_story_can_be_asked_for_by_its_name() -> None:
+def test_extra_scenario_is_selectable_by_name() -> None:
     asked = ["lives/voter-25", "lives/voter-1", "lives/voter-*", "lives/nobody-3", "voter/promise", "lives/voter-25"]
     assert [each.id for each in named(load_cases(), asked)] == ["lives/voter-25"]
 

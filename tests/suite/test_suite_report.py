@@ -53,7 +53,7 @@ def test_the_json_report_follows_its_schema(keep: Keep) -> None:
         ("cases", 0, "id"),
     ],
 )
-def test_the_schema_refuses_what_is_wrong(path: tuple[Any, ...]) -> None:
+def test_schema_rejects_invalid_reports(path: tuple[Any, ...]) -> None:
     content = sample().to_json()
     where = content
     for step in path[:-1]:
@@ -90,14 +90,14 @@ def test_keys_of_later_versions_are_left_out() -> None:
         (lambda c: c.update(testee=None), "report.testee: expected an object"),
     ],
 )
-def test_what_is_no_report_is_refused_with_the_place(change: Any, wrong: str) -> None:
+def test_invalid_report_is_rejected_with_its_location(change: Any, wrong: str) -> None:
     content = copy.deepcopy(sample().to_json())
     change(content)
     with pytest.raises(ReportError, match=wrong):
         Report.from_json(content)
 
 
-def test_files_that_are_no_reports(tmp_path: Path) -> None:
+def test_non_report_files_are_rejected(tmp_path: Path) -> None:
     for content, wrong in ((b"{", "invalid JSON"), (b"[]", "found: list"), (b"\xff\xfe", "invalid JSON")):
         path = tmp_path / "x.json"
         path.write_bytes(content)
@@ -149,7 +149,7 @@ def test_badges(verdicts: list[Verdict], state: BadgeState) -> None:
     assert badge(Rung.STATIC, verdicts).state is state
 
 
-def test_a_part_of_a_rung_is_not_the_rung() -> None:
+def test_partial_run_does_not_pass_a_level() -> None:
     part = badge(Rung.LIVE, [P, P], 7, [Role.VERIFIER])
     assert (part.state, part.title) == (BadgeState.PARTIAL, "live peer (verifier)")
     assert part.text == "2 of 2 passed, 5 not selected"
@@ -157,7 +157,7 @@ def test_a_part_of_a_rung_is_not_the_rung() -> None:
     assert badge(Rung.LIVE, [], 7).text == "none of 7 cases selected"
 
 
-def test_a_rung_is_not_passed_without_what_a_role_is_there_for() -> None:
+def test_level_requires_the_core_function_of_the_role() -> None:
     """A drafter that never drafts violates no rule."""
     part = badge(Rung.LIVE, [P, P, U], missing=["drafter/attached-first"])
     assert (part.state, part.text) == (
@@ -204,7 +204,7 @@ def test_junit_holds_nothing_that_xml_cannot() -> None:
 # ---------------------------------------------------------------- terminal
 
 
-def test_the_summary_says_what_went_wrong_and_how_to_repeat_it() -> None:
+def test_summary_shows_failures_and_how_to_reproduce_them() -> None:
     said = summary(sample(), colour=False)
     assert "level 1  static vectors       failed" in said
     assert "V-6: a truncated VERIFY was answered with the wrong code" in said
@@ -229,7 +229,7 @@ def test_a_flood_of_failures_is_not_shown_in_full() -> None:
     assert all(f"verify/number-{number}" in said for number in range(40))
 
 
-def test_equal_faults_are_one_whatever_the_values_were() -> None:
+def test_equal_failures_are_grouped_across_values() -> None:
     content = sample().to_json()
     failure = next(case for case in content["cases"] if case["id"] == "verify/truncated")
     found = failure["findings"][0]
@@ -244,7 +244,7 @@ def test_equal_faults_are_one_whatever_the_values_were() -> None:
     assert "and 5 more" in said and said.count("again:") == 2
 
 
-def test_the_summary_says_why_something_was_not_judged() -> None:
+def test_summary_explains_missing_verdicts() -> None:
     content = sample().to_json()
     quiet = next(case for case in content["cases"] if case["id"] == "identity/ed25519")
     content["cases"] = [
@@ -254,7 +254,7 @@ def test_the_summary_says_why_something_was_not_judged() -> None:
     assert "not judged:\n  UNSUPPORTED    7  no key 0\n" in said
 
 
-def test_a_terminal_obeys_no_testee() -> None:
+def test_terminal_escapes_are_neutralized() -> None:
     """Clause SEC-3."""
     assert "\x1b[31m" not in summary(sample(name=EVIL), colour=False)
 
@@ -301,7 +301,7 @@ def test_enumerated_fields_exist() -> None:
     assert annotate.NAMES.keys() <= fields
 
 
-def test_frames_in_pieces_are_put_together() -> None:
+def test_fragmented_frames_are_reassembled() -> None:
     frame = handshake()[0].frame
     found = annotate.rows([entry(frame[:3]), entry(frame[3:20]), entry(frame[20:] + frame)])
     assert [len(row.frames) for row in found] == [0, 0, 2]
@@ -309,7 +309,7 @@ def test_frames_in_pieces_are_put_together() -> None:
     assert found[1].rest == f"12 of {len(frame) - 8} payload bytes of HELLO on channel 0"
 
 
-def test_peers_and_directions_are_kept_apart_and_connections_begin_anew() -> None:
+def test_log_separates_peers_directions_and_connections() -> None:
     frame = handshake()[0].frame
     found = annotate.rows([
         entry(frame[:5]), entry(frame, direction="received"), entry(frame, peer="client"), entry(frame[5:]),
@@ -334,7 +334,7 @@ def test_peers_and_directions_are_kept_apart_and_connections_begin_anew() -> Non
         ("a20107184107", "", "7: not assigned, odd: to be ignored"),
     ],
 )
-def test_what_is_wrong_is_taken_apart_as_far_as_it_goes(payload: str, clause: str, says: str) -> None:
+def test_malformed_frames_are_partly_annotated(payload: str, clause: str, says: str) -> None:
     (row,) = annotate.rows([entry(encode_frame(6, 0, bytes.fromhex(payload)))])
     (frame,) = row.frames
     assert frame.fault_clause == clause
@@ -350,12 +350,12 @@ def test_no_bytes_make_the_annotation_fail() -> None:
             assert row.frames[0].parts
 
 
-def test_deep_nesting_is_no_trouble() -> None:
+def test_deep_nesting_is_handled() -> None:
     with pytest.raises(ValueError, match="nested more than"):
         items.items(b"\x81" * 10000)
 
 
-def test_logs_that_were_cut_say_so() -> None:
+def test_truncated_logs_are_marked() -> None:
     frame = handshake()[0].frame
     first, second = annotate.rows([entry(frame[:40], size=len(frame)), entry(frame)])
     assert first.rest == f"the log holds 40 of {len(frame)} bytes"
@@ -376,7 +376,7 @@ def test_json_lines_are_shown_by_key() -> None:
     assert odd.frames[0].title == "a JSON line that is not an object"
 
 
-def test_what_a_testee_is_to_decode_is_taken_apart_too() -> None:
+def test_decode_inputs_are_annotated() -> None:
     def decoded(layer: str, data: str) -> list[annotate.Decoded]:
         line = json.dumps({"id": 1, "verb": "decode", "layer": layer, "bytes": data}).encode()
         (row,) = annotate.rows([entry(line, door=True)])
@@ -416,7 +416,7 @@ def ids(changes: list[Any]) -> list[str]:
     return [change.case for change in changes]
 
 
-def test_the_same_report_is_no_worse() -> None:
+def test_identical_report_has_no_regressions() -> None:
     found = compare(sample(), sample())
     assert not found.worse
     assert ids(found.still_failing) == [
@@ -425,7 +425,7 @@ def test_the_same_report_is_no_worse() -> None:
     assert not (found.new_failures or found.fixed or found.other or found.added or found.removed or found.versions)
 
 
-def test_what_got_worse_and_what_got_better() -> None:
+def test_comparison_lists_regressions_and_fixes() -> None:
     found = compare(sample(), changed(sample(), empty="FAIL", truncated="PASS", ed25519="PASS", ties="PASS"))
     assert found.worse
     assert ids(found.new_failures) == ["prefix/empty"]

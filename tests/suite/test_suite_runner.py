@@ -126,7 +126,7 @@ def test_an_error_leaves_a_trace() -> None:
     assert 'raise ZeroDivisionError("division by zero")' in outcome.trace
 
 
-def test_what_the_door_lacks_is_not_run() -> None:
+def test_cases_unsupported_by_the_adapter_do_not_run() -> None:
     def check(t: Any) -> None:
         raise AssertionError("ran")
 
@@ -183,7 +183,7 @@ def test_a_live_case_that_does_not_end_is_inconclusive() -> None:
     assert "120 s" in outcome.notes[0] and "360 s" in outcome.reason
 
 
-def test_patience_stretches_steps_and_the_end_of_a_case_ends_them() -> None:
+def test_step_timeouts_scale_and_end_with_the_case() -> None:
     now = [0.0]
     made = one_case(lambda t: None, timeout=10.0)
     trial = Trial(made, seed=1, patience=3.0, clock=lambda: now[0])
@@ -214,7 +214,7 @@ def test_no_more_live_cases_at_a_time_than_jobs() -> None:
     assert most == 3
 
 
-def test_rung_4_starts_when_only_one_parallel_lane_is_left() -> None:
+def test_level_4_starts_when_one_parallel_lane_is_left() -> None:
     cases, ended = Registry(), []
 
     def add(name: str, rung: Rung, turns: int, serial: str = "", role: Role = Role.VERIFIER) -> None:
@@ -289,7 +289,7 @@ def test_fail_fast_stops_at_the_first_failure() -> None:
     assert "philox/known-answers" in runner.interrupted
 
 
-def test_fail_fast_leaves_what_goes_on_beside_it() -> None:
+def test_fail_fast_with_concurrent_cases() -> None:
     """Also if a case converts its cancellation into another outcome."""
 
     async def fails(t: Any) -> None:
@@ -310,7 +310,7 @@ def test_fail_fast_leaves_what_goes_on_beside_it() -> None:
     assert [result.outcome.verdict for result in runner.run(cases)] == [Verdict.SKIP, Verdict.FAIL]
 
 
-def test_a_testee_that_is_gone_fails_one_case_and_stops_the_run() -> None:
+def test_dead_implementation_fails_one_case_and_stops_the_run() -> None:
     async def gone(t: Any) -> None:
         raise Gone("nothing answers at 127.0.0.1:7051")
 
@@ -362,7 +362,7 @@ def test_a_wrong_expectations_file_is_refused(tmp_path: Path, text: str, wrong: 
         expectations.read(written(tmp_path, text), registry())
 
 
-def test_a_missing_expectations_file_is_said(tmp_path: Path) -> None:
+def test_missing_expectations_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(expectations.ExpectationsError, match="No such file"):
         expectations.read(tmp_path / "none.toml", registry())
 
@@ -455,7 +455,7 @@ def test_one_by_one_keeps_the_order_and_asks_again_at_once() -> None:
     assert [result.outcome.verdict for result in results] == [Verdict.PASS] * 3
 
 
-def test_the_limit_ends_what_goes_on_and_what_was_not_asked() -> None:
+def test_time_limit_ends_running_and_pending_cases() -> None:
     """The run uses a mock clock that advances on each read."""
     looks = itertools.count()
 
@@ -482,7 +482,7 @@ def test_a_limit_that_is_over_asks_nothing() -> None:
     assert "--limit" in runner.interrupted
 
 
-def test_where_no_terminal_is_a_line_comes_now_and_then() -> None:
+def test_progress_is_periodic_without_a_terminal() -> None:
     stream, now = io.StringIO(), [0.0]
     progress = TerminalProgress(stream, colour=False, clock=lambda: now[0])
     cases = list(registry())

@@ -75,7 +75,7 @@ def without(source: str, clause: str = "", **how: str) -> str:
     return Patch("desk", Unchecked(clause, **how)).applied(source).replace("(False)", "False")
 
 
-def test_a_check_that_is_not_found_is_told_with_what_there_is() -> None:
+def test_unknown_check_lists_alternatives() -> None:
     there = r"(?s)Unchecked\(clause='V-4'\) must match exactly one check.*line 5, .*position.*line 9, .*base"
     with pytest.raises(PatchError, match=there):
         without(SOURCE, "V-4")
@@ -102,7 +102,7 @@ def test_a_mutant_breaks_a_must_that_its_cases_are_about() -> None:
 
 
 @pytest.mark.parametrize("odd", ODD.values(), ids=lambda odd: odd.name)
-def test_an_odd_node_names_what_allows_it(odd: Odd) -> None:
+def test_odd_node_cites_its_clause(odd: Odd) -> None:
     assert odd.clauses
     assert set(odd.clauses) <= set(known())
 
@@ -147,7 +147,7 @@ def kill(**changes: object) -> Kill:
     return Kill(**{**values, **changes})  # type: ignore[arg-type]
 
 
-def test_what_is_a_kill() -> None:
+def test_mutant_kill_criteria() -> None:
     assert kill().killed
     assert kill(meant={"verify/a": "WARN"}).killed
     for verdict in ("PASS", "ERROR", "SKIP", "INCONCLUSIVE", "UNSUPPORTED"):
@@ -211,7 +211,7 @@ def test_a_sample_is_killed(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.slow
-def test_a_mutant_that_lives_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_surviving_mutant_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """The unmodified implementation poses as a mutant. Its cases pass, so it survives."""
     harmless = Mutant("none", "nothing", "B-3", "exec", ("cbor/key-twice",), ())
     monkeypatch.setitem(MUTANTS, "none", harmless)

@@ -63,7 +63,7 @@ def some(cases: list[Case], *ids: str) -> list[Case]:
 # ---------------------------------------------------------------- the example passes
 
 
-def test_the_example_testee_passes_every_vector(cases: list[Case]) -> None:
+def test_example_passes_every_vector(cases: list[Case]) -> None:
     assert len(cases) > 2500
     results = run(TESTEE, cases)
     wrong = {name: each.outcome for name, each in results.items() if each.outcome.verdict is not Verdict.PASS}
@@ -82,7 +82,7 @@ def test_wide_rows_fail_a_sampler_that_keeps_only_the_best_tokens(kept, script):
 
 
 @pytest.mark.slow
-def test_requests_and_answers_keep_to_the_schema() -> None:
+def test_requests_and_responses_match_the_schema() -> None:
     """Check a sample of each file's vectors, because checking all is slow."""
     document = make_schema.schema()
     jsonschema.Draft202012Validator.check_schema(document)
@@ -182,7 +182,7 @@ def test_silence_fails_the_case(cases: list[Case], script) -> None:  # type: ign
     assert verdicts == {"cbor/map-0": Verdict.FAIL, "cbor/uint-1": Verdict.PASS}
 
 
-def test_what_is_declared_unsupported_is_no_failure(cases: list[Case], script) -> None:  # type: ignore[no-untyped-def]
+def test_declared_unsupported_is_not_a_failure(cases: list[Case], script) -> None:  # type: ignore[no-untyped-def]
     lines = (
         "said = answer(request)",
         "if request['verb'] == 'describe': said['ok']['supports'].remove('fixed')",
@@ -209,24 +209,24 @@ def test_what_is_declared_unsupported_is_no_failure(cases: list[Case], script) -
         b'{"id": 1, "ok": {}}',
     ],
 )
-def test_what_is_no_answer_is_refused(line: bytes) -> None:
+def test_malformed_response_is_rejected(line: bytes) -> None:
     with pytest.raises(DoorBroken):
         read_answer(line, 1)
 
 
 @pytest.mark.parametrize("command", [["/nonexistent/testee"], [sys.executable, "-c", "raise SystemExit(4)"]])
-def test_a_testee_that_does_not_start_says_so(command: list[str]) -> None:
+def test_startup_failure_is_reported(command: list[str]) -> None:
     with ExecDoor(command) as door, pytest.raises(LocalError, match=r"cannot be started|status 4"):
         door.about()
 
 
-def test_another_door_version_is_refused(script) -> None:  # type: ignore[no-untyped-def]
+def test_other_adapter_version_is_rejected(script) -> None:  # type: ignore[no-untyped-def]
     command = script("said = answer(request)", "said['ok']['door'] = 2", REPLY)
     with ExecDoor(command) as door, pytest.raises(LocalError, match="`door` 2"):
         door.about()
 
 
-def test_a_testee_that_ignores_the_end_of_its_input_is_ended() -> None:
+def test_process_that_ignores_eof_is_killed() -> None:
     loop = 'import sys, time; print(\'{"id": 1, "ok": {}}\', flush=True); time.sleep(600)'
     process = Process([sys.executable, "-c", loop])
     process.ask({"verb": "reset"}, 20)
@@ -252,7 +252,7 @@ def test_a_testee_that_ignores_the_end_of_its_input_is_ended() -> None:
         ({"paths": [[1], [2]]}, {"paths": [[2], [3]]}, False),
     ],
 )
-def test_answers_are_compared_exactly(wanted: object, got: object, same: bool) -> None:
+def test_responses_are_compared_exactly(wanted: object, got: object, same: bool) -> None:
     assert (differs(wanted, got) is None) == same
 
 
@@ -266,6 +266,6 @@ def test_a_refusal_that_a_clause_allows_is_none() -> None:
     assert found is not None and found[0] == "valid input was refused" and "no such key" in str(found[2])
 
 
-def test_long_byte_strings_say_where_they_part() -> None:
+def test_byte_mismatch_reports_its_offset() -> None:
     found = differs({"bytes": "00112233445566778899"}, {"bytes": "00112233445566778800"})
     assert found is not None and found[0] == "bytes differs from byte 9 on"

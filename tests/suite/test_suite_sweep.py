@@ -30,7 +30,7 @@ def test_every_kind_is_there() -> None:
 
 
 @pytest.mark.slow
-def test_what_was_tried_is_not_tried_again(
+def test_finished_sites_are_not_rerun(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Test one mutation site with the level 1 vectors. The second run has one site fewer."""

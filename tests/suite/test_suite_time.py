@@ -66,7 +66,7 @@ def test_a_long_turn_counts_as_a_short_one_and_time_never_goes_back() -> None:
     assert clock.worst_since(100.0) >= NOTABLE and clock.worst_since(106.0) == 0.0
 
 
-def test_what_is_on_time_is_no_stall() -> None:
+def test_timely_wakeup_is_not_a_stall() -> None:
     now = Now()
     clock = StallClock(now)
     clock.start_clock()
@@ -81,7 +81,7 @@ def test_what_is_on_time_is_no_stall() -> None:
 # ---------------------------------------------------------------- a busy machine
 
 
-def test_the_factor_is_what_a_thread_waits_beside_what_it_runs() -> None:
+def test_factor_compares_wait_time_with_run_time() -> None:
     now, read = Now(), [0.0, 0.0]
     slowness = Slowness(now, lambda: (read[0], read[1]))
     assert slowness.factor() == 1.0
@@ -99,7 +99,7 @@ def test_the_factor_is_what_a_thread_waits_beside_what_it_runs() -> None:
     assert later(WINDOW + 1, 0.5, 0.0) == 1.0, "what was long ago does not count"
 
 
-def test_a_system_that_does_not_say_is_taken_to_have_room() -> None:
+def test_unknown_load_counts_as_idle() -> None:
     now = Now()
     slowness = Slowness(now, lambda: None)
     now.value += 10
@@ -126,7 +126,7 @@ async def _nothing(t: Any) -> None:
     t.trial.note("nothing to see")
 
 
-def test_lanes_keep_apart_what_must_not_meet() -> None:
+def test_lanes_separate_conflicting_cases() -> None:
     cases = [
         registered(_nothing, "made/a"),
         registered(_nothing, "made/b", waits=10.0),
@@ -157,7 +157,7 @@ def tried(*raised: BaseException | None) -> tuple[Verdict, list[str], int]:
     return result.outcome.verdict, result.outcome.notes, tries
 
 
-def test_what_is_inconclusive_is_asked_once_more() -> None:
+def test_inconclusive_case_is_retried() -> None:
     verdict, notes, tries = tried(Inconclusive("late"), None)
     assert (verdict, tries) == (Verdict.PASS, 2)
     assert "late" in notes[0]
@@ -196,7 +196,7 @@ def test_a_failure_while_the_suite_stood_still_is_asked_again() -> None:
     assert "stalled for 3" in result.outcome.notes[0] or "stalled for 2.9" in result.outcome.notes[0]
 
 
-def test_the_suite_has_its_tables_before_it_meets_a_testee() -> None:
+def test_tables_are_built_before_the_first_case() -> None:
     """Computing them stalls the suite for a second, which could make a real failure look like a legitimate timeout."""
     reference.tables.cache_clear()
     ready: list[int] = []

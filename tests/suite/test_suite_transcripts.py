@@ -66,7 +66,7 @@ def test_the_stream_is_the_targets_own(make: Callable[[], Scene]) -> None:
 
 
 @pytest.mark.parametrize("make", SCENES, ids=lambda make: make.__name__)
-def test_the_books_are_those_of_end(make: Callable[[], Scene]) -> None:
+def test_accounting_matches_end_message(make: Callable[[], Scene]) -> None:
     where = scene(make)
     if "leader" not in where.recorders:
         return
@@ -82,7 +82,7 @@ def test_the_books_are_those_of_end(make: Callable[[], Scene]) -> None:
 
 
 @pytest.mark.parametrize("make", SCENES, ids=lambda make: make.__name__)
-def test_both_ends_of_a_channel_read_it_alike(make: Callable[[], Scene]) -> None:
+def test_both_channel_ends_agree(make: Callable[[], Scene]) -> None:
     where = scene(make)
     if "leader" not in where.recorders or where.name in ("drafter-lost", "verifier-lost", "given-up"):
         return
@@ -100,7 +100,7 @@ def test_both_ends_of_a_channel_read_it_alike(make: Callable[[], Scene]) -> None
         assert here == there
 
 
-def test_voters_hold_what_the_client_has() -> None:
+def test_voter_logs_match_the_client_stream() -> None:
     where = scene(next(make for make in SCENES if make.__name__ == "takeover"))
     client = where.clients[0]
     for recorder in ("bob", "cid"):
@@ -125,7 +125,7 @@ def test_every_transcript_has_grease_both_ways() -> None:
 # ---------------------------------------------------------------- files
 
 
-def test_the_published_transcripts_are_read_as_they_say() -> None:
+def test_published_transcripts_replay_as_expected() -> None:
     assert len(PUBLISHED) == sum(len(vectors.load(name, HERE, KIND)) for name in FILES) > 150
     for name, each in PUBLISHED.items():
         conclusions = replay(each["request"]["transcript"])
@@ -141,13 +141,13 @@ def test_every_breach_is_found_where_it_is_put_and_published() -> None:
     assert {name for name in PUBLISHED if name.startswith("breach/")} == {f"breach/{name}" for name in names}
 
 
-def test_recording_anew_gives_the_same_transcripts_twice() -> None:
+def test_recording_is_deterministic() -> None:
     for make in SCENES[:3]:
         assert list(recorded(make())) == list(recorded(make()))
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_where_the_bytes_are_cut_does_not_matter(seed: int) -> None:
+def test_chunk_boundaries_do_not_matter(seed: int) -> None:
     where = scene(SCENES[1])
     node = where.stage.nodes["leader"]
     whole = replay({**transcript(node, [], ""), "steps": [[c, way, data.hex()] for c, way, data in steps_of(node)]})
@@ -185,7 +185,7 @@ def run(command: list[str], cases: list[Case]) -> dict[str, Result]:
         return {each.case.id: each for each in Runner(door, Options(seed=1)).run(cases)}
 
 
-def test_the_example_testee_passes_every_transcript(cases: list[Case]) -> None:
+def test_example_passes_every_transcript(cases: list[Case]) -> None:
     assert len(cases) == len(PUBLISHED)
     wrong = {
         name: each.outcome for name, each in run(TESTEE, cases).items() if each.outcome.verdict is not Verdict.PASS

@@ -34,7 +34,7 @@ def made(**how: Any) -> Case:
     return cases["made/up"]
 
 
-def test_what_was_not_said_is_not_asked() -> None:
+def test_older_versions_select_fewer_cases() -> None:
     asked = {name: {each.id for each in said(load(), version(name))} for name in (*names(), NOW)}
     assert asked[NOW] == {each.id for each in load()}
     assert asked["draft-1"] < asked["draft-2"] < asked["draft-3"] < asked["draft-4"] < asked["draft-5"]
@@ -53,7 +53,7 @@ def test_a_case_names_versions_that_there_are_or_will_be() -> None:
     assert {each.since for each in load()} <= {"", *names(), f"draft-{len(names()) + 1}"}
 
 
-def test_what_breaks_a_newer_clause_charges_nobody() -> None:
+def test_newer_clauses_do_not_fail_older_nodes() -> None:
     old = {name: clause for name, clause in known().items() if name != "V-21"}
     old["V-4"] = replace(old["V-4"], level=Level.SHOULD)
 
@@ -94,7 +94,7 @@ def passed(results: list[Result]) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RELEASED)
-def test_a_release_answers_by_its_specification(name: str, tmp_path: Path) -> None:
+def test_release_conforms_to_its_specification(name: str, tmp_path: Path) -> None:
     results = judged(released(name, tmp_path), name, Rung.STATIC, Rung.TRANSCRIPT)
     assert faults(results) == (KNOWN if name == "draft-1" else set())
     assert passed(results) > 3000

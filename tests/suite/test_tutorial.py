@@ -23,7 +23,7 @@ def blocks(language):
     return [block for name, block in BLOCK.findall(TEXT) if name == language]
 
 
-def test_it_is_short_and_lists_every_reason_of_status():
+def test_tutorial_is_short_and_lists_every_status_reason():
     assert len(TEXT.split()) <= 3000
     assert len(blocks("python")[0].splitlines()) <= 30
     assert [reason for reason in REASONS.values() if f"| {reason} |" not in TEXT] == []

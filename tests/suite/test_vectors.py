@@ -45,7 +45,7 @@ def test_every_file_is_made() -> None:
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_the_package_answers_as_published(name: str) -> None:
+def test_package_matches_published_vectors(name: str) -> None:
     wrong = {}
     for each in vectors.load(name):
         found = difference(each, said(each["request"]))

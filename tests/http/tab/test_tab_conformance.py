@@ -121,7 +121,7 @@ def some_request(rng: random.Random, layer: str, messages: list[bytes]) -> dict[
 
 @pytest.mark.parametrize("count", [1000, pytest.param(30_000, marks=pytest.mark.campaign)])
 @pytest.mark.parametrize("layer", ["cbor", "frame", "message"])
-def test_it_reads_random_bytes_as_the_reference_does(layer: str, count: int) -> None:
+def test_random_bytes_parse_as_in_the_reference(layer: str, count: int) -> None:
     rng = random.Random(count)
     written = [each for each in vectors.load("messages") if each["request"].get("type") in READ]
     messages = [bytes.fromhex(each["expect"]["ok"]["bytes"]) for each in written]

@@ -58,7 +58,7 @@ def answered(tab: Tab, channel: int, prompt: tuple[int, ...]) -> list[int]:
 # ---------------------------------------------------------------- the link
 
 
-def test_it_dials_again_ever_more_seldom_and_at_once_after_a_link_that_lasted(process: Process) -> None:
+def test_reconnect_backs_off_and_resets_after_a_stable_link(process: Process) -> None:
     tab = Tab(process)
     tab.do("break", "connect")
     tab.do("start")
@@ -87,7 +87,7 @@ def test_a_socket_that_never_opens_is_given_up_without_a_word(process: Process) 
     assert (tab.did("send"), tab.did("close", "at"), len(tab.did("dial"))) == ([], [10_000], 2)
 
 
-def test_it_stops_with_goodbye_stays_away_and_starts_again_with_its_cache(process: Process) -> None:
+def test_stop_sends_goodbye_and_restart_keeps_the_cache(process: Process) -> None:
     tab = linked(process)
     tab.send(2, attach(contract(words(40))))
     tab.do("wait", 30)
@@ -137,7 +137,7 @@ def test_a_chat_is_computed_once_also_behind_another_one(process: Process) -> No
     assert answered(tab, 10, words(30) + words(3, 900)) == [3]
 
 
-def test_the_text_that_was_used_longest_ago_makes_room_from_its_end(process: Process) -> None:
+def test_cache_evicts_the_tail_of_the_least_recent_sequence(process: Process) -> None:
     tab = linked(process, positions=64)
     for channel, first in ((2, 100), (4, 200), (6, 100), (8, 300)):
         answered(tab, channel, words(25, first))
@@ -223,7 +223,7 @@ def chosen_alone(asked: Contract, parameters: Parameters, count: int) -> list[in
     ],
     ids=["bias", "repetition", "min-p"],
 )
-def test_it_drafts_under_the_parameters_of_the_contract(process: Process, parameters: Parameters) -> None:
+def test_drafts_follow_contract_parameters(process: Process, parameters: Parameters) -> None:
     asked = contract(tuple(range(0, 3600, 2)), temperature=2.0, seed=5, parameters=encode_parameters(parameters))
     expected = chosen_alone(asked, parameters, 12)
     assert drafted_alone(process, asked, 12) == expected != chosen_alone(asked, Parameters(), 12)
@@ -263,9 +263,7 @@ class Twin:
 @pytest.mark.parametrize(
     "seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(5, 200))]
 )
-def test_it_says_what_the_reference_drafter_says_round_by_round(
-    process: Process, seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_drafts_match_the_reference_each_round(process: Process, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The simulator and the benchmark model a tab by the reference's drafter."""
     # Where a score ends in .5, the last bit of a logarithm decides in the reference. The tab rounds up.
     monkeypatch.setattr(acceptance, "round", lambda score: int(score + 0.5 + 1e-9), raising=False)

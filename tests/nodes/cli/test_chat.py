@@ -71,7 +71,7 @@ def test_a_system_prompt_a_stop_string_and_no_figures(address: str) -> None:
     assert len(report["token_ids"]) == len(report["origins"]) == report["tokens"] <= LENGTH
 
 
-def test_the_second_question_under_a_system_prompt_says_what_was_not_read_again(address: str) -> None:
+def test_second_request_reports_cached_system_prompt(address: str) -> None:
     system = " ".join(map(str, range(100, 200)))
     words = ["-n", "1", "--peer", address, "--system", system, "--json"]
     first, second = (json.loads(dsdp("run", asked, *words).stdout)["cached_tokens"] for asked in ("Hi", "Bye"))
@@ -112,7 +112,7 @@ def test_the_first_question_may_be_a_word_of_the_command(address: str) -> None:
     assert found.stdout.splitlines() == [said("Hi"), said("Hi", said("Hi"), "And?")], found.stderr
 
 
-def test_a_question_without_an_answer_is_a_failure(address: str) -> None:
+def test_missing_response_is_a_failure(address: str) -> None:
     found = dsdp("chat", "--peer", address, "--model", "tm-1:v=64,s=1", text="Hi\n")
     assert (found.stdout, found.returncode) == ("", 1) and TARGET in found.stderr
 

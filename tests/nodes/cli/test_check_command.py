@@ -88,7 +88,7 @@ def check(model: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Che
     return run
 
 
-def test_question_and_answer_are_shown(made: dict[Any, Document], check: Check) -> None:
+def test_prompt_and_response_are_shown(made: dict[Any, Document], check: Check) -> None:
     seed, most = made["free"]["contract"]["sampling"]["seed"], made["free"]["contract"]["max_tokens"]
     assert check(made["free"])[2:] == [
         "prompt:",
@@ -108,7 +108,7 @@ def test_question_and_answer_are_shown(made: dict[Any, Document], check: Check) 
 
 
 @pytest.mark.parametrize(("name", "finish"), [("short", "length"), ("context full", "unfinished")])
-def test_an_answer_that_was_cut_says_so(name: str, finish: str, made: dict[Any, Document], check: Check) -> None:
+def test_truncated_response_is_flagged(name: str, finish: str, made: dict[Any, Document], check: Check) -> None:
     assert check(made[name], "--json")["finish"] == finish
     assert any(line.startswith("ended: cut off") for line in check(made[name]))
 
@@ -123,7 +123,7 @@ def test_an_answer_that_was_cut_says_so(name: str, finish: str, made: dict[Any, 
         ("no stop", "stop_tokens", "stop tokens: none"),
     ],
 )
-def test_a_bound_answer_is_not_what_the_model_says_by_itself(
+def test_constrained_response_is_flagged(
     name: str, bound: str, shown: str, made: dict[Any, Document], check: Check
 ) -> None:
     lines, report = check(made[name]), check(made[name], "--json")
@@ -154,13 +154,13 @@ def test_the_receipt_chooses_the_packing_version(model: str, tmp_path: Path, mon
     assert main(["check", str(file), "--model", f"{model}:q4", "--home", str(tmp_path)]) == 0
 
 
-def test_somebody_has_to_sign(made: dict[Any, Document], check: Check) -> None:
+def test_signature_is_required(made: dict[Any, Document], check: Check) -> None:
     unsigned = made["free"] | {"tokens": [], "signed": []}
     assert check(unsigned, code=1) == []
     assert check(unsigned, "--json", code=1)["error"]["code"] == "bad-receipt"
 
 
-def test_what_nobody_signed_does_not_look_checked(made: dict[Any, Document], check: Check) -> None:
+def test_unsigned_fields_do_not_look_verified(made: dict[Any, Document], check: Check) -> None:
     name = "big\x1b[2J\nthe same: big"
     forged = made["free"] | {"model": name, "answer": "I owe you"}
     *_, note, verdict = lines = check(forged)
@@ -186,7 +186,7 @@ def test_a_receipt_survives_binary64(seed: int, number: Callable[[str], Any], ma
 ODD = (None, True, -1, 0.5, 10**400, float("inf"), float("nan"), "", "-1", "\ud800", [], [[]], [None], {}, {"a": 1})
 
 
-def test_whatever_a_file_holds_is_refused_in_words(made: dict[Any, Document]) -> None:
+def test_malformed_file_gets_a_clear_error(made: dict[Any, Document]) -> None:
     for seed in range(1000):
         rng, document = random.Random(seed), copy.deepcopy(made["schema"])
         place: Any = document

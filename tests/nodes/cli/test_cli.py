@@ -48,7 +48,7 @@ class Terminal(io.StringIO):
         return True
 
 
-def test_a_model_that_is_not_there_is_a_line_in_every_door(capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_model_is_a_one_line_error_everywhere(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["models", "nope", "--json"]) == 1
     assert json.loads(capsys.readouterr().out)["error"]["code"] == "ModelError"
     config = json.dumps({"roles": ["verifier"], "target": "nope", "plain_loopback": True})
@@ -147,7 +147,7 @@ def test_sampling_becomes_integers() -> None:
         (["bench", "speed", "--prompts", "none.jsonl"], 2, "cannot read prompts from none.jsonl"),
     ],
 )
-def test_an_error_is_one_line_that_says_what_to_do(
+def test_errors_are_one_line_with_a_remedy(
     argv: list[str], code: int, said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(argv) == code
@@ -269,7 +269,7 @@ def test_prompts_are_read_up_to_the_limit(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("line", ["[1]", '{"answer": "?"}', '{"prompt": 3}', '{"prompt": ""}', "text"])
-def test_a_line_that_is_no_prompt_is_named(tmp_path: Path, line: str) -> None:
+def test_invalid_prompt_line_is_reported(tmp_path: Path, line: str) -> None:
     file = tmp_path / "p.jsonl"
     file.write_text('{"prompt": "one"}\n' + line + "\n")
     with pytest.raises(UsageError, match="line 2: expected"):
@@ -408,7 +408,7 @@ def test_progress_is_a_bar_on_a_terminal_and_lines_elsewhere() -> None:
     assert screen.getvalue().endswith("\n")
 
 
-def test_a_log_hears_of_a_long_stage_now_and_then(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_stage_logs_periodic_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [1000.0]
     monkeypatch.setattr("reference_nodes._display.progress.time", SimpleNamespace(monotonic=lambda: now[0]))
     log = io.StringIO()

@@ -59,7 +59,7 @@ say("2 tokens")
 """
 
 
-def test_an_answer_stays_whole_where_all_goes_into_one_file() -> None:
+def test_response_is_intact_when_streams_share_a_file() -> None:
     """``dsdp run ... > answer.txt 2>&1``."""
     command = [sys.executable, "-c", ANSWER]
     together = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=True).stdout

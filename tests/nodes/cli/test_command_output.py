@@ -92,7 +92,7 @@ async def test_the_machine_that_helped_is_named(town: Town, capsys: pytest.Captu
 
 
 @in_trio
-async def test_all_commands_say_alike_that_layers_are_missing(town: Town, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_commands_report_missing_layers_consistently(town: Town, capsys: pytest.CaptureFixture[str]) -> None:
     config = town.config(Role.LEADER, Role.VERIFIER, layers="0:5", upkept=True)
     async with open_node(config) as head, trio.open_nursery() as nursery:
         head.upkeep = Upkeep()
@@ -196,13 +196,13 @@ def test_nodes_of_the_last_release(released: list[Any]) -> None:
     assert alone.startswith(f"All is well, as far as the queried machines can tell: {TARGET} is available.")
 
 
-def test_status_says_why_a_drafter_contributes_nothing(released: list[Any]) -> None:
+def test_status_explains_an_unused_drafter(released: list[Any]) -> None:
     one, two = released
     one["leader"]["unused_drafters"] = [{"node": two["node"], "code": "late", "reason": "its drafts arrive too late"}]
     assert f"{drafter(1)}: under 1 % of the text; its drafts arrive too late\n" in overview_text(released)
 
 
-def test_an_answer_outlives_a_machine_of_three_that_vote(released: list[Any]) -> None:
+def test_response_survives_one_of_three_voters(released: list[Any]) -> None:
     one, two = released
     second, third = one | {"node": "second"}, two | {"node": "third", "roles": ["voter"]}
     assert overview_text([one, second, third]).endswith("survives the failure of any one machine.")
@@ -227,11 +227,11 @@ def test_an_answer_outlives_a_machine_of_three_that_vote(released: list[Any]) ->
         ({"node": 7, "asked_at": "there"}, "there sent its status in an unknown format"),
     ],
 )
-def test_what_is_wrong_comes_first(released: list[Any], changes: dict[str, Any], said: str) -> None:
+def test_problems_are_listed_first(released: list[Any], changes: dict[str, Any], said: str) -> None:
     assert said in overview_text([released[0] | changes])
 
 
-def test_the_share_of_the_text_stands_first_under_an_answer() -> None:
+def test_statistics_begin_with_the_drafted_share() -> None:
     drafters = {number: DrafterEntry(number=number, node_id=bytes(32), model=f"m{number}") for number in (1, 2)}
     done = Generation(tokens=[7] * 10, origins=bytearray([0, 0, 0, 0, 1, 2, 2, 2, 2, 2]), drafters=drafters)
 

@@ -114,14 +114,14 @@ async def test_a_peer_whose_hello_does_not_fit(alice, bob, changes, code):
     ],
 )
 @pytest.mark.trio
-async def test_a_peer_that_says_something_else(alice, bob, first, code):
+async def test_peer_with_unexpected_reply(alice, bob, first, code):
     async with node(alice, first) as port:
         finding = await probe(HOST, port, bob)
     assert (finding.code, finding.severity) == (code, Severity.ERROR)
 
 
 @pytest.mark.trio
-async def test_a_peer_that_says_nothing(alice, bob):
+async def test_silent_peer(alice, bob):
     async with node(alice, b"") as port:
         finding = await probe(HOST, port, bob, timeout=0.2)
     assert finding.code == "no-hello"
@@ -160,7 +160,7 @@ async def test_a_peer_that_does_not_accept_us(alice, cluster, home, monkeypatch)
 
 
 @pytest.mark.trio
-async def test_loopback_hears_itself():
+async def test_multicast_works_on_loopback():
     finding = await check_multicast(LOOPBACK[0], seconds=PATIENCE)
     assert (finding.code, finding.severity) == ("multicast", Severity.OK)
 

@@ -106,7 +106,7 @@ def test_each_spelling_names_the_same_files_in_each_command(typed, tmp_path, cap
 @pytest.mark.usual("folder", "hub-gguf:q4")
 @every_model
 @in_trio
-async def test_each_spelling_gets_an_answer_in_each_api(typed, tmp_path):
+async def test_each_name_works_in_each_api(typed, tmp_path):
     town, served = Town.found(tmp_path), locate(typed).name
     create_identity(town.cluster, tmp_path, "client")
     async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=typed)) as node:
@@ -129,7 +129,7 @@ async def test_each_spelling_gets_an_answer_in_each_api(typed, tmp_path):
 
 
 @pytest.mark.parametrize("typed", ["folder", "gguf:q4"], indirect=True)
-def test_pulling_a_model_of_the_user_s_own_says_where_it_is(typed, capsys):
+def test_pulling_a_local_model_reports_its_path(typed, capsys):
     for name in listed_with(typed):
         assert main(["pull", name]) == 0 and typed.removesuffix(Q4) in capsys.readouterr().out
 

@@ -31,7 +31,7 @@ def called(town: Town, name: str, role: Role, leader: Node | None = None) -> Nod
 
 
 @in_trio
-async def test_machines_of_one_name_are_told_apart_while_both_are_there(town: Town) -> None:
+async def test_duplicate_names_are_disambiguated(town: Town) -> None:
     async with open_node(called(town, "one", Role.LEADER)) as leader, trio.open_nursery() as nursery:
         first = await Guest.arrive(nursery, called(town, "two", Role.VERIFIER, leader))
         client = await Guest.arrive(nursery, called(town, "two", Role.CLIENT, leader))

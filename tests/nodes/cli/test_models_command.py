@@ -71,7 +71,7 @@ def test_an_exported_file_has_the_tokenizer(tmp_path: Path, capsys: pytest.Captu
 
 
 @pytest.mark.usefixtures("empty")
-def test_what_drafts_for_a_model(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_draft_models_for_a_target(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = str(write_folder(tmp_path / "tiny"))
     rows = json.loads(said(capsys, folder, "--json"))["draft_models"]
     assert [row["model"] for row in rows] == [f"{folder}:q4", "ngram", "ngram:3-1"]

@@ -111,7 +111,7 @@ def test_no_option_is_without_a_test(command: str) -> None:
 
 
 @in_trio
-async def test_the_cluster_gets_what_was_typed(served: Serve, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_options_reach_the_cluster(served: Serve, capsys: pytest.CaptureFixture[str]) -> None:
     contract = replace(
         make_contract(vocabulary(), prompt("Be short.", "Hi"), max_tokens=9, model=TARGET),
         sampling=Sampling(method=Method.COUPLED, temperature=32768, top_k=7, top_p=49152, seed=2**64 - 1),
@@ -161,7 +161,7 @@ async def test_auto_takes_a_quorum_where_there_are_three_voters(served: Serve, v
 
 
 @in_trio
-async def test_what_cannot_be_had_is_refused_by_name(served: Serve, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_unavailable_option_is_rejected_by_name(served: Serve, capsys: pytest.CaptureFixture[str]) -> None:
     other = "tm-1:v=512,s=8"  # with the vocabulary of the one that is served
     async with served() as asked:
         for way, words in WAYS.items():

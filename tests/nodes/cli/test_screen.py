@@ -161,7 +161,7 @@ def play(rng: random.Random) -> tuple[list[str], str, list[str]]:
 @pytest.mark.parametrize(
     ("out", "err"), [("terminal", "terminal"), ("pipe", "terminal"), ("file", "terminal"), ("terminal", "file")]
 )
-def test_the_screen_ends_with_the_whole_answer(out: str, err: str, seeds: int) -> None:
+def test_screen_ends_with_the_full_response(out: str, err: str, seeds: int) -> None:
     for seed in range(seeds):
         rng = random.Random(seed)
         with seen(out, err, rng.choice([5, 12, 40])) as (terminal, stdout, stderr):
@@ -172,7 +172,7 @@ def test_the_screen_ends_with_the_whole_answer(out: str, err: str, seeds: int) -
         assert err != "file" or stderr.getvalue().splitlines() == before + later, f"seed {seed}"
 
 
-def test_who_waits_sees_why_below_the_text() -> None:
+def test_wait_reason_appears_below_the_text() -> None:
     with seen("terminal", "terminal", 40) as (terminal, _, _), WholeAnswer() as answer:
         line = WaitingLine()
         line(Waiting(2, 0, 0))
@@ -209,7 +209,7 @@ for seed in range(30):
 
 
 @pytest.mark.slow
-def test_the_same_on_a_terminal_of_the_system() -> None:
+def test_screen_on_a_real_terminal() -> None:
     """Here stdout and stderr are buffered separately."""
     ours, theirs = open_terminal(12)
     came = b""

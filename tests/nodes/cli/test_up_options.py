@@ -107,7 +107,7 @@ def test_each_option_comes_back_and_can_be_dropped(machine: Machine) -> None:
         assert getattr(machine.up("--forget", key), dest) == getattr(plain, dest) and machine.kept() == {}
 
 
-def test_what_is_typed_wins_even_where_it_is_the_default(machine: Machine) -> None:
+def test_explicit_default_overrides_saved_option(machine: Machine) -> None:
     machine.up("--port", "7300", "--peer", "a:1", "--peer", "b:2", "--no-http", "--api-key", "k", "--threads", "2")
     args = machine.up("--port", "7171", "--peer", "c:3", "--http", "7390", "--api-key-file", "key.txt", "--json")
     assert (args.port, args.peer, args.no_http, args.api_key, args.threads) == (7171, ["c:3"], False, None, 2)
@@ -156,7 +156,7 @@ def test_paths_mean_the_same_from_another_folder(
     assert (args.model, args.draft_model) == (str(machine.directory / "beside"), "acme/hub")
 
 
-def test_what_a_person_wrote_stays(machine: Machine) -> None:
+def test_manual_edits_are_preserved(machine: Machine) -> None:
     machine.up()
     text = '# for the agent\nmax-context = 32_768  # not less\npeer = "a:1"\nroles = "voter"\nno-mdns = false\n'
     machine.file.write_text(text, "utf-16")
@@ -193,7 +193,7 @@ def test_a_wrong_line_is_named_with_a_remedy_that_works(machine: Machine, line: 
     assert machine.kept() == {"threads": 2}
 
 
-def test_a_file_that_is_no_toml_is_left_until_all_is_forgotten(machine: Machine) -> None:
+def test_invalid_toml_is_preserved_until_reset(machine: Machine) -> None:
     machine.up("--forget", "prot", code=2)
     assert "the closest match is port" in machine.said
     machine.up()
@@ -230,7 +230,7 @@ async def test_after_a_join_the_way_to_the_cluster_is_kept_and_the_old_cluster_l
     assert machine.kept() == {"threads": 2, "peer": ["a:1"], "interface": ["127.0.0.1"]}
 
 
-def test_beside_a_node_that_runs_nothing_is_lost(machine: Machine) -> None:
+def test_options_are_not_lost_while_a_node_runs(machine: Machine) -> None:
     machine.up("--model", "tm-1", "--port", "7300")
     with announced(machine.directory):
         machine.up("--model", "tm-1:v=512")

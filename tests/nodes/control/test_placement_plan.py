@@ -193,7 +193,7 @@ def first_change(
     return next(((now, change) for now, change in looks if change is not None), None)
 
 
-def test_lost_layers_are_taken_after_the_grace_whoever_asks() -> None:
+def test_lost_layers_are_taken_after_the_grace_period() -> None:
     steward, me = PlacementController("c"), machine("c", room=HALF)
     assert steward.look([HEAD, STAGE, me], LAYERS, True, -1.0) is None and steward.due == inf
     assert first_change(steward, [HEAD, me], quiet=False) == (GRACE, Change(Share((6, 12), STANDS_IN), urgent=True))
@@ -213,7 +213,7 @@ def test_a_second_copy_waits_for_quiet_and_is_never_urgent() -> None:
     assert first_change(PlacementController("b"), [replace(FIRST, ready=False), *machines[1:]]) == (AGREE, change)
 
 
-def test_layers_are_given_back_only_when_those_who_stay_answer() -> None:
+def test_layers_are_released_only_when_others_serve() -> None:
     others = [machine("c", (6, 12), HALF), machine("d", (6, 12), HALF)]
     assert first_change(PlacementController("c"), [HEAD, STAGE, *others]) == (SETTLE, Change(None, urgent=False))
     assert first_change(PlacementController("c"), [HEAD, replace(STAGE, ready=False), *others]) is None
@@ -223,7 +223,7 @@ def test_layers_are_given_back_only_when_those_who_stay_answer() -> None:
     )
 
 
-def test_a_machine_that_does_not_know_its_room_is_waited_for_but_not_for_ever() -> None:
+def test_wait_for_unknown_capacity_is_bounded() -> None:
     assert first_change(PlacementController("b"), [machine("b"), machine("c", room=None)])[0] == 60.0
     assert first_change(PlacementController("c"), [machine("c", room=None, keeps=True)]) is None
 

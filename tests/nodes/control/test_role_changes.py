@@ -97,7 +97,7 @@ async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swar
 
 
 @in_swarm
-async def test_the_head_dies_and_the_others_cut_the_model_anew(swarm: Swarm) -> None:
+async def test_model_is_split_again_after_head_failure(swarm: Swarm) -> None:
     one = await swarm.up(room=ModelCapacity(False, 10, 10), layers="0:10")
     two = await swarm.up(STAGE, room=ModelCapacity(False, 10, 12), layers="10:16")
     three = await swarm.up(room=ModelCapacity(False, 5, 6))
@@ -110,7 +110,7 @@ async def test_the_head_dies_and_the_others_cut_the_model_anew(swarm: Swarm) -> 
 
 
 @in_swarm
-async def test_a_head_begins_anew_with_a_stage_that_has_less_room_for_texts(swarm: Swarm) -> None:
+async def test_head_restarts_for_a_stage_with_less_context(swarm: Swarm) -> None:
     room = ModelCapacity(False, 8, 8)
     one, two = await swarm.up(room=room, layers="0:8"), await swarm.up(STAGE, room=room, layers="8:16")
     three = await swarm.up(room=room)
@@ -146,7 +146,7 @@ async def test_a_third_machine_that_was_taken_for_faster_stands_by_and_drafts(sw
 
 
 @in_swarm
-async def test_a_faster_machine_takes_the_model_but_not_in_mid_answer(swarm: Swarm) -> None:
+async def test_faster_machine_takes_over_between_responses(swarm: Swarm) -> None:
     one, two = await swarm.up(seconds=0.1), await swarm.up(seconds=0.01)
     await swarm.until(lambda: two.state.speed.seconds and one.state.speed.seconds, 30)
     async with open_session(one.node, contract()):
@@ -197,7 +197,7 @@ async def test_another_model_takes_the_place_of_the_first_on_all_machines(swarm:
 
 
 @in_swarm
-async def test_no_other_model_answers_for_a_lost_default(swarm):
+async def test_lost_default_model_is_not_substituted(swarm):
     one, two = await swarm.up(), await swarm.up(room=ModelCapacity(), sources={OTHER: OTHER})
     catalogue = Catalogue(two.node)
     await trio.sleep(AGREE)
@@ -269,7 +269,7 @@ async def test_a_client_does_not_wait_for_a_model_that_a_plain_verifier_serves(s
 
 
 @in_swarm
-async def test_the_model_that_nobody_asks_makes_room(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_model_is_evicted(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = {"s=7": 40, "s=3": 30, "s=4": 30, "s=5": 101}
     monkeypatch.setattr(_runner, "bytes_of", lambda files, compute: sizes.get(files.options[-3:], 0))
     monkeypatch.setattr(_runner, "capacity", lambda: 100)

@@ -46,7 +46,7 @@ def test_a_third_machine_adds_drafts_or_verifies_where_several_ask() -> None:
     assert decide("big", replace(nothing, here=inf)).roles == (Role.VOTER,)
 
 
-def test_a_machine_without_room_for_the_target_drafts_all_the_same() -> None:
+def test_machine_too_small_for_the_target_still_drafts() -> None:
     part = decide("big", Costs(0.02, inf, 0.05, {"small": SMALL}))
     assert part.draft_model == "small" and "84% acceptance" in part.why
 
@@ -58,7 +58,7 @@ def test_a_speedup_has_bounds(acceptance: float, seconds: float, target: float, 
     assert found <= speedup(DraftCost(acceptance, seconds / 2), target, row)
 
 
-def test_what_was_found_out_is_kept(tmp_path: Path) -> None:
+def test_measurements_are_saved(tmp_path: Path) -> None:
     assert load_state(tmp_path) == SavedState()
     found = DraftResults.of("big", [("small", 2.123), ("ngram", 1.2)], tried=True).noted("ngram", 1.04)
     part = RoleAssignment((Role.DRAFTER, Role.VOTER), "big", "small", "é")

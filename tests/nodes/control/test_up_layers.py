@@ -49,7 +49,7 @@ def test_missing_layers_come_first_then_a_spare(
     assert choose(24, held, lambda first: min(24, first + room)) == taken
 
 
-def test_what_nodes_tell_counts_for_their_model_alone() -> None:
+def test_reports_apply_only_to_their_model() -> None:
     files = locate("tm-1:v=512,s=7")
     other = {"stage": {"model": "tm-1:v=4096,s=0", "layers": [6, 9]}}
     assert layers_here(files, []) is None
@@ -98,7 +98,7 @@ async def test_the_first_machine_takes_what_fits(small_memory: str) -> None:
 
 
 @in_trio
-async def test_the_next_one_takes_what_is_missing(small_memory: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_next_machine_takes_missing_layers(small_memory: str, monkeypatch: pytest.MonkeyPatch) -> None:
     args = up("--model", small_memory)
     place = replace(await enter(home_of(args), args.name, None), cluster=None)
     name = name_of(locate(small_memory))
@@ -136,7 +136,7 @@ async def test_read_prompts_overrides_a_trial_that_chose_verifying(tmp_path, mon
     assert (part.roles, part.layers) == ((Role.VOTER, Role.STAGE), "8:16")
 
 
-def test_who_has_nothing_to_compute_holds_spare_layers(small_memory: str) -> None:
+def test_idle_machine_holds_spare_layers(small_memory: str) -> None:
     nodes = [{"group": {"model": name_of(locate(small_memory)), "here": [0, 2], "elsewhere": [[2, 4]], "missing": ""}}]
     idle = RoleAssignment((Role.VOTER,), None, None, "no draft model runs here: it keeps votes")
     part = spare_part(idle, nodes, small_memory, Compute(), print)

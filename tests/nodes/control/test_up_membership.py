@@ -46,7 +46,7 @@ async def refused(home: Path, token: JoinToken, text: str) -> None:
 
 
 @in_trio
-async def test_a_cluster_that_nobody_joined_is_left_for_another(home: Path, other: trust.Cluster) -> None:
+async def test_empty_cluster_is_left_for_another(home: Path, other: trust.Cluster) -> None:
     founded = await enter(home, DEFAULT_NAME, None)
     own = founded.identity
     async with offering(other) as (token, _):
@@ -77,7 +77,7 @@ async def test_a_cluster_that_may_have_members_is_not_left(home: Path, other: tr
 
 
 @in_trio
-async def test_where_joining_fails_nothing_has_changed(home: Path, other: trust.Cluster) -> None:
+async def test_failed_join_changes_nothing(home: Path, other: trust.Cluster) -> None:
     own = (await enter(home, DEFAULT_NAME, None)).identity.cluster_id
     async with offering(other) as (token, _):
         await enter(home.parent / "third", DEFAULT_NAME, token.encode())
@@ -88,7 +88,7 @@ async def test_where_joining_fails_nothing_has_changed(home: Path, other: trust.
 
 
 @in_trio
-async def test_the_same_line_once_more(home: Path, other: trust.Cluster) -> None:
+async def test_repeated_join_command(home: Path, other: trust.Cluster) -> None:
     async with offering(other) as (token, _):
         place = await enter(home, DEFAULT_NAME, token.encode())
     again = await enter(home, DEFAULT_NAME, token.encode())
@@ -130,7 +130,7 @@ async def test_a_token_is_not_spent_for_a_model_that_cannot_be_had(
         assert (await enter(home, DEFAULT_NAME, token.encode())).how == "joined"
 
 
-def test_what_takes_long_gives_signs_of_life() -> None:
+def test_slow_steps_report_progress() -> None:
     said: list[str] = []
     enough = threading.Event()
 

@@ -116,7 +116,7 @@ async def test_missing_model_is_fatal_only_if_newly_named(tmp_path: Path, keeps:
     ],
 )
 @in_trio
-async def test_what_version_0_3_0_kept_starts_as_it_did(
+async def test_state_of_0_3_0_starts_unchanged(
     tmp_path: Path, roles: list[str], draft: str | None, layers: str | None, joined: bool, keeps: bool
 ) -> None:
     directory = (await enter(tmp_path, "default", None)).identity.directory

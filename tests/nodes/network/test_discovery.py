@@ -72,7 +72,7 @@ async def test_two_nodes_find_and_lose_each_other():
 
 
 @pytest.mark.trio
-async def test_a_browser_that_comes_later_finds_what_is_there():
+async def test_late_browser_finds_existing_nodes():
     cluster = secrets.token_bytes(16)
     there = node(cluster)
     with trio.fail_after(PATIENCE):
@@ -107,7 +107,7 @@ async def test_a_restarted_node_is_another_instance_of_the_same_node():
 
 
 @pytest.mark.trio
-async def test_strangers_are_ignored_and_said_to_be(caplog):
+async def test_unknown_nodes_are_ignored_and_reported(caplog):
     """Another cluster, another version and garbage; then a good peer, which is the only one found."""
     caplog.set_level("INFO", logger="dsdp.discovery")
     cluster = secrets.token_bytes(16)

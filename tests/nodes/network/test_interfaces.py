@@ -88,7 +88,7 @@ def test_never_everything(machine, everything):
 
 
 @pytest.mark.parametrize("unknown", ["eth9", "192.168.99.99", "wlan", ""])
-def test_unknown_names_list_what_there_is(machine, unknown):
+def test_unknown_interface_lists_alternatives(machine, unknown):
     with pytest.raises(InterfaceError, match=r"wlan0 \(192\.168\.1\.20, 2001:db8::20\).*docker0 .*container bridge"):
         choose_interfaces([unknown], machine)
 

@@ -70,7 +70,7 @@ async def test_both_ends_of_a_join_write(town: Town, keys: Path, caplog: pytest.
     assert writers(keys) == [2] and "join token" in caplog.text
 
 
-def test_nothing_is_written_or_said_unasked(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_key_log_is_off_by_default(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setenv(VARIABLE, "")
     assert tls.join_client_context().keylog_filename is None
     monkeypatch.delenv(VARIABLE)
@@ -86,7 +86,7 @@ def test_a_file_that_is_there_keeps_its_lines_and_its_mode(keys: Path, caplog: p
 
 
 @in_trio
-async def test_a_node_says_it_in_its_status(town: Town, keys: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_status_reports_key_logging(town: Town, keys: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fetching(*arguments: object) -> object:
         ssl.create_default_context()  # like the hub client, which would make the file world-readable
         return await load_models(*arguments)
@@ -97,7 +97,7 @@ async def test_a_node_says_it_in_its_status(town: Town, keys: Path, monkeypatch:
     assert notice["code"] == "tls-secrets-logged" and str(keys) in notice["text"] and not open_to_others(keys)
 
 
-def test_a_command_says_it_on_the_terminal(keys: Path, tmp_path: Path) -> None:
+def test_command_warns_of_key_logging(keys: Path, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "reference_nodes.cli.main", "join", "no-token"]
     done = subprocess.run(command, env={**os.environ, "DSDP_HOME": str(tmp_path)}, capture_output=True, text=True)
     assert done.stderr.startswith(f"WARNING: {VARIABLE} is set") and not done.stdout and not open_to_others(keys)

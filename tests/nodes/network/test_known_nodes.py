@@ -102,7 +102,7 @@ async def test_three_nodes_meet_and_two_of_them_meet_again_without_the_first(tmp
 
 
 @in_trio
-async def test_commands_begin_with_what_the_node_knows(
+async def test_commands_use_saved_addresses(
     tmp_path: Path, silent: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     there = Town.found(tmp_path / "there")
@@ -129,7 +129,7 @@ async def test_commands_begin_with_what_the_node_knows(
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
-def test_what_a_released_version_stored_is_known_and_stays(tmp_path: Path) -> None:
+def test_released_address_file_loads_and_is_kept(tmp_path: Path) -> None:
     town = Town.found(tmp_path)
     own, stranger = town.identity(), create_identity(init_cluster(tmp_path / "other", "other"), tmp_path, "stranger")
     save_known(stranger.directory, KnownAddresses(named=("192.0.2.9:1",)))
@@ -142,7 +142,7 @@ def test_what_a_released_version_stored_is_known_and_stays(tmp_path: Path) -> No
     assert known_here(own) == (("192.0.2.2:7171", *memory.peers), ("wg0",))
 
 
-def test_where_a_peer_listens() -> None:
+def test_peer_listen_addresses() -> None:
     assert listens("192.0.2.1:50000", False, "10.0.0.1:7171", True) == ("192.0.2.1:7171", "10.0.0.1:7171")
     assert listens("192.0.2.1:50000", False, "10.0.0.1:7171", False) == ("192.0.2.1:7171",)
     assert listens("2001:db8::1:7300", True, "127.0.0.1:7171", True) == ("[2001:db8::1]:7300",)

@@ -172,7 +172,7 @@ async def test_a_link_comes_up_and_carries_messages(bench: Bench) -> None:
 
 
 @on_bench()
-async def test_what_is_queued_together_is_written_together(bench: Bench) -> None:
+async def test_queued_frames_share_a_write(bench: Bench) -> None:
     await bench.up()
     writes: list[int] = []
     send_all = bench.near.send_all
@@ -234,7 +234,7 @@ async def test_a_lost_stream_is_a_link_down(bench: Bench) -> None:
 
 
 @on_bench()
-async def test_goodbye_goes_out_behind_what_is_queued(bench: Bench) -> None:
+async def test_goodbye_follows_queued_frames(bench: Bench) -> None:
     await bench.up()
     bench.link.send(2, attach(2))
     bench.link.close("enough")
@@ -261,7 +261,7 @@ async def test_silence_is_noticed_and_pings_measure(bench: Bench) -> None:
 
 
 @on_bench()
-async def test_an_answer_that_came_while_the_node_stood_still_counts(bench: Bench) -> None:
+async def test_reply_during_a_stall_counts(bench: Bench) -> None:
     """Repeat thirty times, because Trio schedules the two tasks in random order."""
     await bench.up()
     for _ in range(30):
@@ -273,7 +273,7 @@ async def test_an_answer_that_came_while_the_node_stood_still_counts(bench: Benc
 
 
 @on_bench(handshake_seconds=3.0)
-async def test_a_peer_that_says_nothing_is_hung_up_on(bench: Bench) -> None:
+async def test_silent_peer_is_disconnected(bench: Bench) -> None:
     while await bench.far.receive_some(1 << 16):
         continue
     assert trio.current_time() >= 3.0 and "HANDSHAKE_TIMEOUT" in bench.link.reason

@@ -118,7 +118,7 @@ async def test_a_leader_that_does_not_come_back(tmp_path: Path, ending: str) -> 
 
 
 @in_trio
-async def test_a_leader_that_died_is_waited_for_no_longer_than_the_patience(tmp_path: Path) -> None:
+async def test_wait_for_a_dead_leader_is_bounded(tmp_path: Path) -> None:
     town = Town.found(tmp_path)
     async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader:
         brake = Brake(leader, wait_for_drafts=False)
@@ -179,7 +179,7 @@ async def test_a_leader_that_is_back_with_other_weights_does_not_continue(tmp_pa
 
 
 @pytest.mark.parametrize("whole", [WARM, replace(WARM, stop_tokens=(alone(WARM)[9],))])
-def test_the_rest_of_a_stream_is_the_rest_wherever_it_is_cut(whole: Contract) -> None:
+def test_stream_resumes_at_any_position(whole: Contract) -> None:
     text = alone(whole)
     for count in range(len(text) + 1):
         rest = rest_of(whole, Started("tm-1", bytes(32), ""), text[:count], False)

@@ -106,7 +106,7 @@ async def test_a_client_leaves_sessions_for_others_however_many_links_it_has(tow
 
 
 @in_trio
-async def test_a_drafter_gets_one_seat_however_many_links_it_has(town):
+async def test_drafter_attaches_once_across_links(town):
     async with open_node(town.config(*ROLES)) as node, AsyncExitStack() as stack:
         identity, brake = limited(town, Role.DRAFTER), Brake(node, wait_for_drafts=False)
         for number in (1, 2):
@@ -120,7 +120,7 @@ async def test_a_drafter_gets_one_seat_however_many_links_it_has(town):
 
 
 @in_trio
-async def test_a_leader_forgets_departed_peers_and_always_answers_for_its_status(town):
+async def test_leader_forgets_departed_peers_and_always_serves_status(town):
     async with open_node(town.config(*ROLES)) as node, AsyncExitStack() as stack:
         leader = node.host.machine.roles[Role.LEADER]
         linked = await join(stack, town, node.address, Role.DRAFTER, draft=drafter(1))
@@ -170,7 +170,7 @@ def test_any_status_can_be_made_to_fit(document, limit):
     assert document == json.loads(whole), "its sections are left alone"
 
 
-def test_one_peers_long_texts_push_nobody_else_out_of_the_status():
+def test_long_peer_texts_do_not_displace_other_peers():
     document = {"leader": {"sessions": [1]}, "links": [{"models": ["x" * 9000]}, {}]}
     assert json.loads(fit(document, 5000)) == {"leader": {"sessions": [1]}, "links": [{}], "links_left_out": 1}
 

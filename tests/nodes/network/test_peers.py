@@ -203,5 +203,5 @@ def test_an_address_with_another_node_is_tried_once_and_the_next_one_counts() ->
         ((), (Role.LEADER,), False),
     ],
 )
-def test_who_is_worth_dialing(mine: tuple[Role, ...], theirs: tuple[Role, ...], expected: bool) -> None:
+def test_dial_candidates(mine: tuple[Role, ...], theirs: tuple[Role, ...], expected: bool) -> None:
     assert useful(mine, theirs) is useful(theirs, mine) is expected

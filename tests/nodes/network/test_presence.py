@@ -88,7 +88,7 @@ def test_the_node_listens_where_the_machine_is_now(caplog: pytest.LogCaptureFixt
     assert "127.0.0.2 is gone, 127.0.0.3 is new" in caplog.text
 
 
-def test_a_node_that_is_heard_at_once_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_discovery_during_startup_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replies to the first mDNS query may arrive before startup has finished."""
     early = Found(PeerAddress("other", WHAT, ("10.0.0.6",), 7171))
 
@@ -119,7 +119,7 @@ def test_a_node_that_is_heard_at_once_counts(monkeypatch: pytest.MonkeyPatch) ->
     trio.run(main)
 
 
-def test_what_goes_wrong_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_errors_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     def look() -> ListenAddresses:
         if looked:
             raise InterfaceError("no interface has the name 'wlan9'.")
@@ -167,7 +167,7 @@ moves = st.lists(st.tuples(st.sampled_from("ab"), st.integers(0, 2), st.sampled_
 
 
 @given(moves)
-def test_what_several_links_say_of_a_node_is_one_story(steps: list[tuple[str, int, str]]) -> None:
+def test_discoveries_are_merged_across_interfaces(steps: list[tuple[str, int, str]]) -> None:
     told: list[Event] = []
     heard, truth = DiscoveredNodes(told.append), {}
     for interface, number, what in steps:
@@ -200,7 +200,7 @@ def test_interfaces_that_are_away_are_left_out() -> None:
 
 
 @pytest.mark.parametrize("host", ["192.168.1..5", "a" * 70 + ".example", "a\0b", ".example"])
-def test_names_that_cannot_exist_are_no_such_host_name(host: str) -> None:
+def test_invalid_host_names_fail_to_resolve(host: str) -> None:
     async def main() -> None:
         with pytest.raises(Unresolved, match="no such host name"):
             await tls._dial(host, 7171, host, tls.join_client_context(), "x", 4.0)

@@ -155,7 +155,7 @@ async def test_an_ed25519_node_gets_in(cluster, home, alice):
 
 
 @pytest.mark.trio
-async def test_every_connection_proves_its_key_anew(alice, bob):
+async def test_every_connection_proves_its_key(alice, bob):
     context = tls.client_context(bob)
     async with serving(Acceptor(tls.server_context(alice))) as port:
         for _ in range(2):
@@ -182,7 +182,7 @@ async def test_a_server_of_another_cluster(alice, mallory):
 
 
 @pytest.mark.trio
-async def test_a_client_of_another_cluster_is_told_so(alice, mallory, home):
+async def test_client_of_another_cluster_gets_a_clear_error(alice, mallory, home):
     """It trusts our authority, but its own certificate comes from elsewhere."""
     directory = home / "nodes" / "impostor"
     directory.mkdir()
@@ -361,7 +361,7 @@ async def test_a_reset_during_the_handshake_is_no_tls_failure(alice, bob):
 
 
 @pytest.mark.trio
-async def test_a_server_that_says_nothing(bob):
+async def test_silent_server(bob):
     async def handler(transport):
         await trio.sleep_forever()
 
@@ -371,7 +371,7 @@ async def test_a_server_that_says_nothing(bob):
 
 
 @pytest.mark.trio
-async def test_a_client_that_says_nothing(alice):
+async def test_silent_client(alice):
     outcome, results = trio.open_memory_channel(1)
 
     async def handler(transport):
@@ -387,7 +387,7 @@ async def test_a_client_that_says_nothing(alice):
 
 
 @pytest.mark.trio
-async def test_nobody_listens(bob):
+async def test_connection_refused(bob):
     with socket.socket() as taken:
         taken.bind((HOST, 0))  # bound but not listening, which reserves the port
         with pytest.raises(Refused, match="dsdp serve"):
@@ -405,7 +405,7 @@ async def test_nobody_listens(bob):
         (ValueError("odd"), ConnectError),
     ],
 )
-def test_what_the_system_says_is_explained(fault, kind):
+def test_os_errors_are_explained(fault, kind):
     outer = OSError("all attempts to connect failed")
     outer.__cause__ = fault
     explained = explain("host:1", outer)
@@ -455,7 +455,7 @@ async def test_a_newcomer_recognises_the_authority(cluster):
 
 
 @pytest.mark.trio
-async def test_a_newcomer_tells_an_impostor_nothing(cluster, foreign, alice):
+async def test_joining_node_reveals_nothing_to_an_impostor(cluster, foreign, alice):
     """Neither another authority nor a plain node of the right cluster passes for the join service."""
     ordinary = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     ordinary.load_cert_chain(alice.certificate_path, alice.key_path)

@@ -71,7 +71,7 @@ async def read(stream: TlsStream, size: int) -> bytes:
 
 
 @pytest.mark.trio
-async def test_it_keeps_the_rules_of_a_trio_stream(contexts):
+async def test_trio_stream_contract(contexts):
     async def make():
         return await pair(contexts)
 
@@ -101,7 +101,7 @@ async def test_both_directions_at_once_whatever_the_sizes(contexts):
 
 @pytest.mark.parametrize("room", [0, 1, 50, 1 << 20])
 @pytest.mark.trio
-async def test_what_the_transport_does_not_take_at_once_follows_in_order(contexts, room):
+async def test_partial_writes_keep_their_order(contexts, room):
     near, far = memory_stream_pair()
     narrow = Narrow(near.send_stream, 0)
     narrow.receive_some = near.receive_some

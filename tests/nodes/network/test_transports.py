@@ -60,7 +60,7 @@ def test_an_address_that_is_written_again_means_the_same(text: str) -> None:
         assert from_token(into_token(again)) == again
 
 
-def test_what_can_be_advertised(capsys: pytest.CaptureFixture[str]) -> None:
+def test_advertised_address_formats(capsys: pytest.CaptureFixture[str]) -> None:
     parser = argparse.ArgumentParser()
     add_advertise(parser)
     good = ["203.0.113.5", "a.example:443", "fd00::7", "[fd00::7]:9", "wss://a.example"]
@@ -107,7 +107,7 @@ async def proxy(seen: bytearray, login: bytes, visitor: trio.SocketStream) -> No
 
 
 @in_trio
-async def test_an_answer_through_a_proxy_that_reads_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_response_through_an_opaque_proxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     town, seen = Town.found(tmp_path), bytearray()
     async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as cloud, trio.open_nursery() as nursery:
         serve = partial(trio.serve_tcp, partial(proxy, seen, b"me:p@ss"), 0, host="127.0.0.1")

@@ -44,7 +44,7 @@ def test_the_record_of_an_ordinary_node():
         st.tuples(st.integers(1, 300), st.integers(0, 65000)).map(lambda pair: (pair[0], pair[0] + pair[1])),
     )
 )
-def test_whatever_a_node_is_its_record_is_short_and_reads_back(description):
+def test_record_is_short_and_round_trips(description):
     fields = encode_txt(description)
     assert size(fields) <= MAX_TXT_BYTES
     assert all(len(value.encode()) <= MAX_VALUE_BYTES for value in fields.values())
@@ -116,7 +116,7 @@ def test_unknown_keys_unknown_roles_and_other_spellings_of_keys():
     assert (read.roles, read.models, read.more_models) == ((2, 3, 999), (), False)
 
 
-def test_the_order_of_roles_is_not_judged():
+def test_role_order_is_ignored():
     assert decode_txt(raw(encode_txt(PLAIN) | {"r": "3,2"})).roles == (3, 2)
 
 

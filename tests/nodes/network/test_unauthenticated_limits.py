@@ -59,7 +59,7 @@ def run(main: Any) -> None:
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_a_stranger_costs_a_handshake_a_second_and_a_line_a_minute(caplog: pytest.LogCaptureFixture) -> None:
+def test_unauthenticated_handshakes_and_logs_are_rate_limited(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         port = Port()
         for number in range(600):  # four a second
@@ -72,7 +72,7 @@ def test_a_stranger_costs_a_handshake_a_second_and_a_line_a_minute(caplog: pytes
     assert len(caplog.records) == 3 and "239 more were refused" in caplog.records[1].getMessage()
 
 
-def test_many_strangers_are_bounded_together_and_keep_no_known_member_out() -> None:
+def test_global_limit_does_not_block_known_members() -> None:
     async def main() -> None:
         port = Port()
         assert await port.visit("192.0.2.1", member=True)
@@ -86,7 +86,7 @@ def test_many_strangers_are_bounded_together_and_keep_no_known_member_out() -> N
     run(main)
 
 
-def test_who_holds_all_places_in_silence_gives_one_up() -> None:
+def test_silent_peer_holding_all_slots_loses_one() -> None:
     async def main() -> None:
         port = Port(most=4)
         async with trio.open_nursery() as nursery:

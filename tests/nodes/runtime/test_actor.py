@@ -42,7 +42,7 @@ def test_an_idle_actor_handles_an_item_on_the_spot() -> None:
     acting(test)
 
 
-def test_nobody_is_overtaken() -> None:
+def test_events_are_handled_in_order() -> None:
     """Queued items, even more than one burst of them, are handled before items that arrive during the drain."""
     count = 3 * BURST
 
@@ -93,7 +93,7 @@ def test_a_timer_set_on_the_spot_fires_in_time() -> None:
     acting(test)
 
 
-def test_a_timer_that_is_due_waits_for_what_is_at_hand() -> None:
+def test_due_timer_waits_for_queued_events() -> None:
     async def test(actor: Actor[Any], done: list[Any]) -> None:
         start = trio.current_time()
         assert actor.take(lambda: actor.timers.set("now", start), more=True)

@@ -60,7 +60,7 @@ async def test_connections_wait_for_a_descriptor(caplog: pytest.LogCaptureFixtur
     assert len([text for text in caplog.messages if "cannot accept new connections for now" in text]) == 1
 
 
-def test_who_was_revoked_is_looked_up_again_later(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_revocation_lookup_is_retried(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     identity = create_identity(init_cluster(tmp_path, "home"), tmp_path, "here")
     node: Any = SimpleNamespace(peers=SimpleNamespace(links={}))
     revocation = Revocation(node, identity)

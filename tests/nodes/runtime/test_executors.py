@@ -64,7 +64,7 @@ def test_the_walk_takes_the_true_path_through_a_tree(temperature: float) -> None
     assert (walked.accepted, walked.tokens) == (4, (a, b, c))
 
 
-def test_without_drafts_the_target_says_one_token() -> None:
+def test_no_drafts_yields_one_token() -> None:
     (walked,) = verify(VerifyExecutor(tm1_target(OPTIONS)), item("s", PROMPT, (), ()))
     assert isinstance(walked, Walked)
     assert (walked.accepted, list(walked.tokens)) == (0, stream(PROMPT, 1, sampling()))
@@ -132,7 +132,7 @@ class Bound:
         return [7, 8, 9][len(stream) :]
 
 
-def test_a_grammar_says_how_its_texts_begin() -> None:
+def test_grammar_returns_its_forced_prefix() -> None:
     done = VerifyExecutor(tm1_target(OPTIONS), grammars=[Bound()]).run(GrammarWork("bound", 0, b"", ()))
     assert isinstance(done.matcher, Bound) and done.begins == (7, 8, 9)
 
@@ -142,7 +142,7 @@ def expand(executor: DraftExecutor, *items: ExpandItem):  # type: ignore[no-unty
 
 
 @pytest.mark.parametrize("temperature", [0.0, 0.8])
-def test_a_perfect_drafter_proposes_what_the_target_will_say(temperature: float) -> None:
+def test_perfect_drafter_matches_the_target(temperature: float) -> None:
     chosen = sampling(temperature)
     a, b, c = stream(PROMPT, 3, chosen)
     asked = ExpandItem("s", PROMPT, (a, b), (0, 1), (0, 1, 2), chosen, 3)
@@ -154,7 +154,7 @@ def test_a_perfect_drafter_proposes_what_the_target_will_say(temperature: float)
         assert scores == sorted(scores) and scores[0] >= 0 and scores[-1] <= 255
 
 
-def test_ngram_candidates_are_ranked_and_nothing_to_say_is_no_error() -> None:
+def test_ngram_candidates_are_ranked_and_may_be_empty() -> None:
     prompt = (1, 2, 3, 4, 1, 2)
     asked = ExpandItem("s", prompt, (9,), (0,), (0, 1), sampling(), 2)
     (nodes,) = expand(DraftExecutor(NgramDraft()), asked)

@@ -130,7 +130,7 @@ def test_a_part_that_is_gone_is_asked_for_once_in_a_job(tm1: tuple[HeadExecutor,
     assert not isinstance(finished(head, stages, work)[0].walks[0], str), "the next job asks again"
 
 
-def test_a_job_that_nobody_goes_on_with_ends(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
+def test_abandoned_job_ends(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
     head, _ = tm1
     of_other_tests = set(threading.enumerate())
     for number, session in enumerate("ab", start=1):
@@ -148,7 +148,7 @@ def test_a_grammar_opens_while_rows_are_wanted(tm1: tuple[HeadExecutor, list[Sta
     head.close()
 
 
-def test_a_stage_says_what_is_wrong(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
+def test_stage_reports_errors(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
     stage = tm1[1][0]
     assert "outside 0 to 1999" in str(stage.run(LayersWork((2000,), (2000,), bytes(8))))
     assert "7 bytes for 1 rows, which take 8" in str(stage.run(LayersWork((1,), (1,), bytes(7))))

@@ -160,7 +160,7 @@ def test_effects_are_performed_in_order_and_for_live_links_alone() -> None:
     rigged(test)
 
 
-def test_whoever_waits_for_a_message_goes_on_when_it_is_handled() -> None:
+def test_waiter_resumes_after_its_message_is_handled() -> None:
     async def test(rig: Rig) -> None:
         handled: list[int] = []
 
@@ -309,7 +309,7 @@ def test_the_core_task_runs_on_while_a_job_computes() -> None:
     rigged(test, executors={ROLE: Work(lambda work: release.wait(60))})
 
 
-def test_a_job_beside_the_others_does_not_wait_for_them() -> None:
+def test_side_job_runs_concurrently() -> None:
     release = threading.Event()
 
     async def test(rig: Rig) -> None:
@@ -323,7 +323,7 @@ def test_a_job_beside_the_others_does_not_wait_for_them() -> None:
     rigged(test, executors={ROLE: Work(lambda work: work and release.wait(60))})
 
 
-def test_a_job_that_nobody_can_run_fails() -> None:
+def test_job_without_an_executor_fails() -> None:
     async def test(rig: Rig) -> None:
         rig.script.answers[Received] = lambda event: [Compute(1, None)]
         rig.script.answers[Computed] = lambda event: [Deliver(event.error)]
@@ -409,7 +409,7 @@ def test_a_bug_in_a_machine_ends_the_node_loudly(caplog: pytest.LogCaptureFixtur
     assert "Propose" in caplog.text and "Traceback" in caplog.text
 
 
-def test_after_the_end_nobody_hangs() -> None:
+def test_shutdown_releases_all_waiters() -> None:
     def bug(event: Any) -> list[Effect]:
         raise KeyError("oops")
 

@@ -27,7 +27,7 @@ class Model:
 
 
 @pytest.mark.parametrize("inline", [False, True])
-def test_a_job_leaves_what_it_was_and_what_happened_meanwhile(tmp_path, inline):
+def test_trace_records_the_job_and_concurrent_events(tmp_path, inline):
     model, path = Model(inline), tmp_path / "jobs.jsonl"
     trace = JobTrace(path, lambda: model.messages)
     traced = trace.wrap(Role.DRAFTER, model)
@@ -43,7 +43,7 @@ def test_a_job_leaves_what_it_was_and_what_happened_meanwhile(tmp_path, inline):
     assert second.rows == second.sessions == 0
 
 
-def test_the_loops_own_time_is_told_from_that_of_the_job(tmp_path):
+def test_loop_time_is_separate_from_job_time(tmp_path):
     model = Model()
     trace = JobTrace(tmp_path / "jobs.jsonl", lambda: 0)
     traced = trace.wrap(Role.DRAFTER, model)
@@ -147,14 +147,14 @@ def test_a_drafter_that_waited_for_a_message_was_not_slow():
     assert drafter_costs(quiet + busy, SERVED) == {"draft_overhead_s": 0.001, "draft_message_s": 0.0004}
 
 
-def test_a_drafter_that_nearly_always_waits_shows_what_it_takes_when_it_waits_least():
+def test_contended_drafter_is_timed_by_its_least_delayed_jobs():
     jobs = lined_up("drafter", LEAST + 1, 0.006, 0.0004, at=200.0)
     jobs += lined_up("drafter", 80, 0.006, 0.3, at=201.0)
     jobs = [dataclasses.replace(job, messages_before=1) for job in jobs]
     assert drafter_costs(jobs, SERVED)["draft_overhead_s"] == 0.0004
 
 
-def test_too_few_jobs_say_nothing():
+def test_too_few_jobs_give_no_estimate():
     few = lined_up("verifier", LEAST - 1, 0.02, 0.001)
     with pytest.raises(ProfileError, match=f"{LEAST - 2} verifications were measured, {LEAST} are needed"):
         verifier_costs(few, SERVED)

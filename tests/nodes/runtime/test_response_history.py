@@ -101,7 +101,7 @@ def test_a_lookup_drafts_from_memory_where_it_finds_nothing_or_a_shorter_match(a
     assert desk.guesses(THEIRS, answer) < len(answer) / 2
 
 
-def test_neither_drafts_nor_work_of_one_domain_depend_on_what_others_said() -> None:
+def test_domains_are_isolated() -> None:
     """Jobs are the model's only input, so equal jobs take equal time."""
 
     def ours(*theirs: Sequence[int]) -> list[Any]:
@@ -115,7 +115,7 @@ def test_neither_drafts_nor_work_of_one_domain_depend_on_what_others_said() -> N
     assert ours() == ours(secret(0), secret(0), secret(0)) == ours(secret(1), secret(2) * 4)
 
 
-def test_an_answer_is_forgotten_after_its_time_even_if_nobody_asks() -> None:
+def test_responses_expire_while_idle() -> None:
     desk = Desk()
     desk.session(OURS, secret(0))
     desk.now = 10.0
@@ -127,7 +127,7 @@ def test_an_answer_is_forgotten_after_its_time_even_if_nobody_asks() -> None:
     assert desk.now == 10.0 + RESPONSE_TTL_S and FORGET not in desk.timers and not desk.drafter.remembered.shelves
 
 
-def test_the_oldest_answers_make_room_and_no_owner_pushes_out_another() -> None:
+def test_eviction_is_oldest_first_and_fair_between_owners() -> None:
     kept, scores = ResponseHistory(), AcceptanceEstimator()
     owners = [(b"\1" * (number // 2), bytes([number])) for number in range(MAX_OWNERS + 1)]
     for number, owner in enumerate(owners):
@@ -158,7 +158,7 @@ def test_tokens_are_lifted_in_the_order_of_their_votes(answers: list[list[int]],
     assert not found.logits.any()
 
 
-def test_a_token_that_the_model_has_not_thought_of_can_come_first() -> None:
+def test_history_can_promote_a_new_candidate() -> None:
     found = Candidates(np.array([1, 9], np.int32), np.array([0.0, -1.0], np.float32))
     mixed = HistoryBias([[2, 3, 4, 5, 6]] * 40 + [[2, 3, 4, 5, 77]], 10).mixed([2, 3, 4, 5], found)
     assert mixed.ids is not None and mixed.ids.tolist() == [1, 6, 9] and mixed.logits.argmax() == 1
@@ -169,7 +169,7 @@ def test_a_token_that_the_model_has_not_thought_of_can_come_first() -> None:
 
 @pytest.mark.parametrize(("whose", "memories"), [("", 0), ("salted", 2), ("all", 3)])
 @in_trio
-async def test_the_owner_says_whose_answers_are_remembered(tmp_path: Path, whose: str, memories: int) -> None:
+async def test_owner_controls_whose_responses_are_stored(tmp_path: Path, whose: str, memories: int) -> None:
     roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER, Role.DRAFTER)
     async with open_node(Town.found(tmp_path).config(*roles, draft=drafter(1), remember=whose)) as node:
         side = await node.nursery.start(serve_http, node, HttpOptions(port=0))

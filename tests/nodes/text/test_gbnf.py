@@ -132,7 +132,7 @@ def test_texts_that_a_greedy_lexer_would_miss(llama: LlamaTokens, grammar: str, 
     assert ours(compiled(grammar), text) == theirs(llama, grammar, text) == (True, True)
 
 
-def test_what_version_0_3_0_took_beyond_llama_cpp_is_taken() -> None:
+def test_extensions_of_0_3_0_are_accepted() -> None:
     grammar = 'root ::= sum_of\n  | "\\."\nsum_of ::= sum_of "+" [0-9] | [0-9]'
     assert [ours(compiled(grammar), text)[1] for text in ("1+2+3", ".", "+")] == [True, True, False]
     assert as_lark('  start: "a"') == '  start: "a"'
@@ -157,7 +157,7 @@ def test_what_version_0_3_0_took_beyond_llama_cpp_is_taken() -> None:
     ],
     ids=lambda value: value[:30],
 )
-def test_what_is_not_taken_is_named(grammar: str, words: str) -> None:
+def test_unsupported_syntax_is_named(grammar: str, words: str) -> None:
     with pytest.raises(GbnfError, match=words):
         as_lark(grammar)
 

@@ -60,7 +60,7 @@ async def test_a_stop_string_ends_text_and_tokens_together(town: Town) -> None:
 
 
 @in_trio
-async def test_who_has_enough_still_gets_what_was_committed_by_then(town: Town) -> None:
+async def test_early_stop_returns_committed_tokens(town: Town) -> None:
     seen: list[int] = []
     async with node_of(town) as node:
         done = await generate(

@@ -148,7 +148,7 @@ def read_back(model: Model, family: Family, seeds: range) -> None:
 
 
 @pytest.mark.parametrize("name", FAMILIES)
-def test_what_a_template_writes_is_read_back_and_allowed(model: Callable[[str], Model], name: str) -> None:
+def test_template_output_is_parsed_and_allowed(model: Callable[[str], Model], name: str) -> None:
     read_back(model(name), FAMILIES[name], range(8))
 
 
@@ -177,18 +177,18 @@ def hold_against_jsonschema(model: Model, seeds: range) -> None:
 
 
 @pytest.mark.parametrize("name", OWN_NOTATION)
-def test_what_a_grammar_lets_through_is_a_call_that_validates(model: Callable[[str], Model], name: str) -> None:
+def test_grammar_output_is_a_valid_call(model: Callable[[str], Model], name: str) -> None:
     hold_against_jsonschema(model(name), range(25))
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("name", FAMILIES)
-def test_all_that_grammars_let_through_are_calls_that_validate(model: Callable[[str], Model], name: str) -> None:
+def test_grammar_output_is_a_valid_call_at_scale(model: Callable[[str], Model], name: str) -> None:
     hold_against_jsonschema(model(name), range(25, 1500 if name in OWN_NOTATION else 100))
 
 
 @pytest.mark.parametrize("name", ["Qwen 3", "Qwen 3.5", "Gemma 4", "Ministral 3", "gpt-oss", "Llama 3.1"])
-def test_a_strict_tool_leaves_words_and_thoughts_free(model: Callable[[str], Model], name: str) -> None:
+def test_strict_tool_leaves_text_and_reasoning_free(model: Callable[[str], Model], name: str) -> None:
     mine, family, tools = model(name), FAMILIES[name], [tool({"type": "integer", "minimum": 5})]
 
     def written(words: str = "", number: int = 0) -> str:
@@ -219,7 +219,7 @@ def test_schemas_of_programs_are_kept_in_each_notation(model: Callable[[str], Mo
         assert [model(name).allows(ask(tools, tool_choice="required"), text) for text in texts] == [True, False], schema
 
 
-def test_what_a_notation_cannot_keep_is_refused_unless_the_tool_is_not_strict(model: Callable[[str], Model]) -> None:
+def test_unenforceable_schema_is_rejected_for_strict_tools(model: Callable[[str], Model]) -> None:
     schema = {"type": "string", "format": "ipv6"}
     with pytest.raises(RequestError, match="the format 'ipv6', which Qwen XML tool calls cannot") as caught:
         model("Qwen 3.5").matcher(ask([tool(schema)]))

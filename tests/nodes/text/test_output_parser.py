@@ -89,11 +89,11 @@ def test_several_calls() -> None:
         "So: to=functions.f<|message|>{}", "Yes. <think>", "<tool_call>",
     ],
 )  # fmt: skip
-def test_what_only_looks_like_a_call_is_text(said: str) -> None:
+def test_call_lookalikes_stay_text(said: str) -> None:
     assert read(*said) == ("", said, [])
 
 
-def test_json_that_is_no_call_is_not_held_back() -> None:
+def test_non_call_json_is_not_buffered() -> None:
     for begun in ('{"title": "A long', '{"name": "Ann", "sto', "[1, 2"):
         assert thought_and_text(Reader((), False, CALLS, TOOLS).push(begun)) == ("", begun)
 
@@ -107,7 +107,7 @@ def test_a_cut_call_is_never_text_and_never_lacks_an_argument(call: str) -> None
         assert calls in ([], [whole]) or (calls[0].cut and not calls[0].arguments.endswith("}")), length
 
 
-def test_a_call_that_breaks_off_is_no_json() -> None:
+def test_truncated_call_is_invalid_json() -> None:
     (call,) = read(xml(n="1").replace("</function>", "<parameter s>a</parameter>"))[2]
     assert not call.cut
     with pytest.raises(json.JSONDecodeError):
@@ -148,7 +148,7 @@ def test_a_malformed_call_is_text_unless_it_is_streamed(said: str) -> None:
         json.loads(read(said)[2][0].arguments)
 
 
-def test_a_call_in_a_thought_counts_only_at_the_end_of_an_unclosed_one() -> None:
+def test_call_counts_only_at_the_end_of_unclosed_reasoning() -> None:
     call, delivered = xml(n="1"), [Call("f", '{"n": 1}')]
     assert read(*f"<think>Hm.{call}\n") == ("Hm.", "", delivered)
     assert read(*f"<think>{xml(n='2')} No.{call}") == (f"{xml(n='2')} No.", "", delivered)
@@ -168,7 +168,7 @@ def test_an_undeclared_argument_is_never_merged_into_a_value(properties: dict[st
         assert "".join(span.text for span in spans) == ('f{"s": "a", "z": "b"}' if recovered else said)
 
 
-def test_an_end_tag_alone_closes_a_thought_unless_it_is_only_mentioned() -> None:
+def test_lone_end_tag_closes_reasoning_unless_quoted() -> None:
     def unopened(text: str) -> tuple[str, str, int]:
         reader = Reader(THOUGHTS[-1:], False, CALLS, TOOLS, streamed=(), expect_thought=True)
         spans = [*(span for letter in text for span in reader.push(letter)), *reader.finish()]
@@ -197,7 +197,7 @@ PARTS = st.sampled_from([*MARKS, *"f{}[](),:=\"'\\\n 1s", '<|"|>', '{"name": "f"
 
 @settings(deadline=None, max_examples=150)
 @given(st.lists(PARTS, max_size=14), st.booleans(), st.booleans(), st.booleans())
-def test_any_text_is_read_alike_in_any_pieces(parts: list[str], cut: bool, atomic: bool, expect: bool) -> None:
+def test_parsing_is_independent_of_chunking(parts: list[str], cut: bool, atomic: bool, expect: bool) -> None:
     text, how = "".join(parts), {"cut": cut, "streamed": () if atomic else None, "expect_thought": expect}
     assert read(text, **how) == read(*text, **how) == read(*parts, **how)
 

@@ -110,13 +110,13 @@ def random_string(chance: random.Random) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("make", [random_schema, random_string])
-def test_what_random_schemas_let_through_validates(tongue: Tongue, make: Any) -> None:
+def test_random_schema_output_validates(tongue: Tongue, make: Any) -> None:
     hold_against(tongue, range(150), make)
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("make", [random_schema, random_string])
-def test_what_many_random_schemas_let_through_validates(tongue: Tongue, make: Any) -> None:
+def test_random_schema_output_validates_at_scale(tongue: Tongue, make: Any) -> None:
     hold_against(tongue, range(150, 5000), make)
 
 
@@ -181,16 +181,14 @@ def test_patterns_are_those_of_javascript(tongue: Tongue, pattern: str, good: li
         ({"oneOf": [{"properties": {"k": {"const": k}}, "required": True} for k in (1, 2)]}, "`required` must be"),
     ],
 )
-def test_what_cannot_be_kept_is_refused_unless_the_schema_is_not_strict(
-    tongue: Tongue, keywords: dict[str, Any], words: str
-) -> None:
+def test_unenforceable_schema_is_rejected_when_strict(tongue: Tongue, keywords: dict[str, Any], words: str) -> None:
     with pytest.raises(RequestError, match=words):
         schema_text(keywords, "schema")
     assert schema_text(keywords, "schema", lenient=True) == schema_text({**keywords, "x-strict": False}, "schema")
     assert allows(tongue, {**keywords, "x-strict": False}, "a", {"k": 1}) == ["a", {"k": 1}]
 
 
-def test_what_is_too_large_is_refused_before_it_is_read() -> None:
+def test_oversized_schema_is_rejected_early() -> None:
     deep: Any = {}
     for _ in range(101):
         deep = {"items": deep}
@@ -228,7 +226,7 @@ def test_any_text_is_translated_as_a_pattern_or_refused(pieces: list[str]) -> No
     ],
     ids=str,
 )  # fmt: skip
-def test_pydantic_takes_the_answers_to_its_schemas(tongue: Tongue, kind: Any) -> None:
+def test_pydantic_validates_the_output(tongue: Tongue, kind: Any) -> None:
     adapter: Any = pydantic.TypeAdapter(kind)
     matcher = tongue.near(schema_text(adapter.json_schema(), "schema"))
     texts = [text for seed in range(6) if (text := tongue.wander(matcher, seed))]
@@ -250,5 +248,5 @@ def test_pydantic_takes_the_answers_to_its_schemas(tongue: Tongue, kind: Any) ->
         ({"type": "object", "propertyNames": {"type": "string", "pattern": "^x-"}}, {"x-a": 1}, {"a": 1}),
     ],
 )  # fmt: skip
-def test_what_zod_writes_is_kept(tongue: Tongue, schema: dict[str, Any], good: Any, bad: Any) -> None:
+def test_zod_schemas_are_enforced(tongue: Tongue, schema: dict[str, Any], good: Any, bad: Any) -> None:
     assert allows(tongue, schema, good, bad) == [good]

@@ -91,7 +91,7 @@ class Dog(BaseModel):
     name: Literal["Tom", "Rex"]
 
 
-def test_classes_that_one_property_tells_apart(tongue: Tongue) -> None:
+def test_discriminated_unions(tongue: Tongue) -> None:
     """pydantic does not require fields with defaults, so the schema alone does not distinguish the classes."""
     pets: Any = TypeAdapter(Annotated[Cat | Dog, Field(discriminator="kind")])
     texts = ('{"kind": "cat", "name": "Tom"}', '{"kind": "wolf", "name": "Tom"}', '{"name": "Tom"}', '{"name": "Rex"}')

@@ -60,7 +60,7 @@ def taken(tongue: Tongue, shape: OutputGrammar, texts: Iterable[str]) -> list[st
     return found
 
 
-def test_what_demands_nothing_is_no_reason_to_refuse(tongue: Tongue) -> None:
+def test_vacuous_keywords_are_accepted(tongue: Tongue) -> None:
     """The engine takes neither the keyword nor a count that is written as 2.0."""
     schema = {"type": "array", "items": {"enum": [7]}, "uniqueItems": False, "minItems": 1.0, "maxItems": 2.0}
     assert taken(tongue, json_shape(schema, ""), ("[]", "[7]", "[7, 7]", "[7, 7, 7]")) == ["[7]", "[7, 7]"]
@@ -96,14 +96,14 @@ def test_bare_calls(tongue: Tongue) -> None:
     ]  # fmt: skip
 
 
-def test_templates_say_how_calls_are_written() -> None:
+def test_call_format_comes_from_the_template() -> None:
     assert manner_of("<tool_call>\n{") == Manner(True, True)
     assert manner_of("[<tool_call>]") == Manner(True, False)
     assert manner_of('{"name": function name, "parameters": dictionary}') == Manner(False, False, "parameters")
     assert manner_of("") == Manner(False)
 
 
-def test_tools_are_told_in_words_where_a_template_has_no_place() -> None:
+def test_tools_fall_back_to_prompt_text() -> None:
     (system, user) = told([{"role": "user", "content": "Hi"}], TOOLS)
     assert system["role"] == "system" and '"name": "weather"' in system["content"] and user["content"] == "Hi"
     (both,) = told([{"role": "system", "content": "Be kind."}], TOOLS)
@@ -146,7 +146,7 @@ class Letters:
         ("<think>cut", False, ""),
     ],
 )
-def test_thoughts_are_no_part_of_the_answer(said: str, begun: bool, shown: str) -> None:
+def test_reasoning_is_excluded_from_the_response(said: str, begun: bool, shown: str) -> None:
     stream = Afterwards(Letters(), begun)
     assert "".join([*(stream.push([ord(letter)]) for letter in said), stream.finish()]) == shown
 
@@ -164,7 +164,7 @@ def test_thoughts_are_no_part_of_the_answer(said: str, begun: bool, shown: str) 
         ("", False, "", ""),
     ],
 )
-def test_thoughts_are_told_from_the_rest(said: str, begun: bool, thought: str, rest: str) -> None:
+def test_reasoning_is_separated_from_text(said: str, begun: bool, thought: str, rest: str) -> None:
     for pieces in ([said], list(said)):
         reader = ReasoningParser(begun)
         found = [*map(reader.push, pieces), reader.finish()]

@@ -178,7 +178,7 @@ def test_a_faulty_request_does_not_spend_the_token(cluster):
     assert isinstance(desk.decide(request(token, key)), Joined)
 
 
-def test_a_proof_for_another_token_is_no_proof(cluster):
+def test_proof_for_another_token_is_rejected(cluster):
     """Replaying a proof seen by an earlier service gives nothing: it covers the secret."""
     desk = JoinDesk(cluster, ["h:1"])
     key = trust.new_key()
@@ -325,7 +325,7 @@ async def test_addresses_are_tried_in_turn(cluster, home):
 
 
 @pytest.mark.trio
-async def test_what_is_wrong_here_is_found_before_the_token_is_spent(cluster, foreign, home):
+async def test_local_errors_do_not_spend_the_token(cluster, foreign, home):
     trust.create_identity(foreign, home, "taken")
     node_dir(home, "debris").mkdir(parents=True)
     (node_dir(home, "debris") / "note").write_text("mine")
@@ -355,7 +355,7 @@ async def test_what_is_wrong_here_is_found_before_the_token_is_spent(cluster, fo
     ids=["length", "cbor", "fields", "message", "unknown", "nothing"],
 )
 @pytest.mark.trio
-async def test_garbage_gets_an_answer_and_disturbs_nobody(cluster, home, garbage, code):
+async def test_garbage_is_rejected_without_side_effects(cluster, home, garbage, code):
     async with offering(cluster) as (token, _):
         host, port = token.addresses[0].split(":")
         stream = await tls.connect_join(host, int(port), token.authority)
@@ -384,7 +384,7 @@ async def test_only_so_many_conversations_at_once(cluster, home, monkeypatch):
 
 @pytest.mark.parametrize("lie", ["cluster", "authority", "certificate", "junk"])
 @pytest.mark.trio
-async def test_an_authority_that_answers_nonsense(cluster, foreign, home, lie, monkeypatch):
+async def test_malformed_authority_response(cluster, foreign, home, lie, monkeypatch):
     def decide(desk, message, address=""):
         honest = honestly(desk, message, address)
         other = foreign.certificate.public_bytes(join_service.Encoding.DER)

@@ -97,7 +97,7 @@ async def test_an_old_home_serves_and_survives_a_restore(version, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.1.0", "0.2.0", "0.3.0", "0.4.0"])
 @in_trio
-async def test_what_an_old_node_makes_of_a_revoked_fleet(version, tmp_path, capsys):
+async def test_fleet_revocation_on_an_old_node(version, tmp_path, capsys):
     back_up(Town.found(tmp_path / "lost").cluster, tmp_path / "backup")
     town = Town(tmp_path / "first", restore(tmp_path / "backup", tmp_path / "first"))  # Its lists have epoch entries.
     fleet = new_fleet(town.cluster)[1]

@@ -38,7 +38,7 @@ async def renewed(node: Node) -> None:
 
 
 @in_trio
-async def test_a_node_is_renewed_over_its_link_and_goes_on(tmp_path: Path) -> None:
+async def test_node_renews_over_its_link_without_interruption(tmp_path: Path) -> None:
     town = Town.found(tmp_path)
     old = ending(town, tmp_path / "far")
     async with (
@@ -64,7 +64,7 @@ async def test_the_authoritys_own_machine_renews_by_itself(tmp_path: Path) -> No
 
 
 @in_trio
-async def test_nobody_gets_a_certificate_for_another_key_or_after_being_denied(tmp_path: Path) -> None:
+async def test_renewal_rejects_other_keys_and_denied_nodes(tmp_path: Path) -> None:
     town = Town.found(tmp_path)
     async with open_node(town.config(Role.LEADER)) as node:
         desk = Renewal(node, lambda identity: None)
@@ -81,7 +81,7 @@ async def test_nobody_gets_a_certificate_for_another_key_or_after_being_denied(t
 
 
 @in_trio
-async def test_a_certificate_that_is_no_use_changes_nothing(tmp_path: Path) -> None:
+async def test_unusable_certificate_changes_nothing(tmp_path: Path) -> None:
     town, strangers = Town.found(tmp_path / "one"), Town.found(tmp_path / "two")
     old = ending(town, tmp_path / "far")
     before = old.certificate_path.read_bytes()

@@ -95,7 +95,7 @@ async def test_a_drafter_that_calls_itself_a_verifier_gets_no_link_and_its_signa
         check_signatures(receipt_of(session, town.cluster.certificate))
 
 
-def test_a_fleet_has_so_many_places_for_so_long_and_outlives_restarts_and_guesses(tmp_path: Path) -> None:
+def test_fleet_token_has_limits_and_survives_restarts_and_bad_secrets(tmp_path: Path) -> None:
     town, key, begin = Town.found(tmp_path), new_key(), time.time()
     token = stored(town, FLEET)
 
@@ -118,7 +118,7 @@ def test_a_fleet_has_so_many_places_for_so_long_and_outlives_restarts_and_guesse
     assert not founded_alone(town.cluster)
 
 
-def test_a_token_for_one_machine_ends_with_its_command_or_after_five_guesses(tmp_path: Path) -> None:
+def test_single_token_ends_with_its_command_or_five_bad_secrets(tmp_path: Path) -> None:
     town = Town.found(tmp_path)
     reception, token = JoinHandler(town.cluster), stored(town, TokenPolicy())
     for asked in (*[replace(token, secret=bytes(16))] * MAX_WRONG, token):

@@ -100,7 +100,7 @@ async def test_a_revoked_node_stops_until_it_is_reinstated(town, caplog, monkeyp
 
 
 @in_trio
-async def test_every_identity_of_a_machine_refuses_what_one_has_learned(town, command, caplog) -> None:
+async def test_revocation_applies_to_all_local_identities(town, command, caplog) -> None:
     lost, (node, client) = elsewhere(town, "lost"), join_machine(town.cluster, town.home / "two")
     node.trust_store.add(revoke(town.cluster, lost.node_id))
     async with trio.open_nursery() as nursery:
@@ -123,7 +123,7 @@ async def test_every_identity_of_a_machine_refuses_what_one_has_learned(town, co
 
 
 @in_trio
-async def test_a_fleet_is_revoked_on_open_links_after_its_seats_have_expired(town, command, caplog) -> None:
+async def test_fleet_revocation_closes_links_after_slots_expire(town, command, caplog) -> None:
     fleet = new_fleet(town.cluster)[1]
     pod = fleet_machine(fleet, town.home / "pod")
     config = town.config(Role.LEADER, Role.VERIFIER, identity=elsewhere(town, "two"))
@@ -174,7 +174,7 @@ async def test_another_member_takes_over_from_a_backup(town, command) -> None:
 
 
 @in_trio
-async def test_the_command_names_who_was_not_reached_and_fails_without_an_effect(town, command) -> None:
+async def test_command_lists_unreached_nodes_and_fails_without_effect(town, command) -> None:
     lost, asleep = (join_machine(town.cluster, town.home / name)[0] for name in ("lost", "asleep"))
     for _ in range(2):
         code, report = await command(town.home, "revoke", "lost", "--no-mdns")
@@ -251,7 +251,7 @@ async def test_a_machine_is_revoked_with_its_client(town: Town, capsys: pytest.C
 
 
 @in_trio
-async def test_an_answer_that_a_revocation_cuts_off_does_not_look_complete(town) -> None:
+async def test_response_cut_by_revocation_is_incomplete(town) -> None:
     node, _ = join_machine(town.cluster, town.home / "lost")
     async with open_node(town.config(Role.LEADER, Role.VERIFIER, target=f"{TARGET}@20,1,0")) as leader:
 

@@ -98,7 +98,7 @@ def test_cluster_names_are_printable_and_short(tmp_path, name):
 
 
 @pytest.mark.parametrize("make", [lambda: ec.generate_private_key(ec.SECP256R1()), ed25519.Ed25519PrivateKey.generate])
-def test_a_leaf_says_what_it_should(cluster, make):
+def test_leaf_certificate_fields(cluster, make):
     key = spki_of(make().public_key())
     now = datetime(2031, 5, 6, 7, 8, 9, tzinfo=UTC)
     leaf = trust.issue(cluster, key, "gpu-1", now=now)
@@ -195,7 +195,7 @@ def test_secrets_are_the_nodes_own_and_the_same_after_a_restart(cluster, tmp_pat
     assert len(set(secrets)) == 4 and {len(secret) for secret in secrets} == {32}
 
 
-def test_expiry_says_what_to_do(cluster, tmp_path):
+def test_expiry_error_gives_a_remedy(cluster, tmp_path):
     trust.create_identity(cluster, tmp_path, now=datetime.now(UTC) - NODE_LIFETIME - timedelta(minutes=1))
     with pytest.raises(trust.Expired, match=r"expired on .*dsdp join"):
         trust.load_identity(tmp_path)
@@ -256,7 +256,7 @@ def test_damaged_files_are_named(cluster, tmp_path, file):
 # ---------------------------------------------------------------- paths
 
 
-def test_home_is_where_the_variable_says(tmp_path, monkeypatch):
+def test_home_follows_the_environment_variable(tmp_path, monkeypatch):
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "x"))
     assert paths.home() == tmp_path / "x"
     monkeypatch.setenv("DSDP_HOME", "~/x")
@@ -267,7 +267,7 @@ def test_home_is_where_the_variable_says(tmp_path, monkeypatch):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the system knows each user's home")
-def test_a_user_without_a_home_is_told_what_to_set(monkeypatch):
+def test_missing_home_error_names_the_variable(monkeypatch):
     pwd = pytest.importorskip("pwd")
 
     def nobody(_: int) -> None:
@@ -280,7 +280,7 @@ def test_a_user_without_a_home_is_told_what_to_set(monkeypatch):
         paths.home()
 
 
-def test_a_file_is_no_home(tmp_path, monkeypatch, capsys):
+def test_home_must_be_a_directory(tmp_path, monkeypatch, capsys):
     (file := tmp_path / "file").write_text("")
     monkeypatch.setenv("DSDP_HOME", str(file))
     for words in (["init"], ["init", "--home", str(file)]):

@@ -167,7 +167,7 @@ def test_half_a_line_does_not_hide_the_other_members(cluster, tmp_path, caplog):
     assert "line 1 is damaged" in caplog.text
 
 
-def test_only_a_full_fleet_reads_its_seats_and_only_once(cluster, tmp_path, monkeypatch):
+def test_only_a_full_fleet_reads_its_slots_once(cluster, tmp_path, monkeypatch):
     (token, fleet), read, reads = new_fleet(cluster, 4), _tokens._read_enrollment, []
     monkeypatch.setattr(_tokens, "_read_enrollment", lambda path: reads.append(path) or read(path))
     pods = [fleet_machine(fleet, tmp_path / f"pod{number}") for number in range(4)]
@@ -198,7 +198,7 @@ def test_a_token_survives_a_file_that_windows_saved(cluster):
 
 
 @pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="needs root")
-def test_what_root_writes_belongs_to_the_owner_of_the_home(tmp_path):
+def test_files_written_by_root_belong_to_the_home_owner(tmp_path):
     try:
         os.chown(tmp_path, 61234, 61235)
     except OSError:
