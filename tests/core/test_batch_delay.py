@@ -12,7 +12,7 @@ from dsdproto.roles.verifier import BEGIN, Verifier, VerifierConfig
 from dsdproto.roles.work import VerifyDone, Walked
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Assign, Verdict, Verify
-from tests.core.test_followers import Town, prompt
+from tests.core.test_followers import FollowerCluster, prompt
 from tests.support.simulated_cluster import contract, hello, offer
 
 
@@ -37,13 +37,13 @@ def test_batch_delay_duration(
 
 def test_sessions_whose_leader_is_a_link_away_share_their_forwards() -> None:
     """Without the delay they split into two alternating batches: twice as many passes, each half full."""
-    town = Town("one")
+    testbed = FollowerCluster("one")
     terms = [contract(prompt(40 + i), max_tokens=200) for i in range(8)]
-    sessions = [town.open(each, leader="leader", drafters=0) for each in terms]
-    town.finish(*sessions)
+    sessions = [testbed.open(each, leader="leader", drafters=0) for each in terms]
+    testbed.finish(*sessions)
     for session, each in zip(sessions, terms):
-        town.check(session, each)
-    counters = town.verifier("one").counters
+        testbed.check(session, each)
+    counters = testbed.verifier("one").counters
     assert counters.verdicts / counters.forwards > 7
 
 

@@ -51,7 +51,7 @@ def report(tokens: tuple[int, ...] = (), view: int = 0, height: int = 0, **more:
     return Enlisted(**fields | more)
 
 
-class Ada:
+class LeaderHarness:
     """A harness for the leader ``ada``, with a local verifier and voter. Records the messages that it sends."""
 
     def __init__(self, **config: Any) -> None:
@@ -99,7 +99,7 @@ class Ada:
 
 def test_a_takeover_does_not_hash_the_log_again(monkeypatch):
     """Timers start at the event, so hashing would shorten the time that voters have to reply."""
-    chain, ada = chain_of(TERMS, (5, 6)), Ada()
+    chain, ada = chain_of(TERMS, (5, 6)), LeaderHarness()
     for link, name in ((BOB, "bob"), (CID, "cid")):
         ada.do(LinkUp(link, HELLOS[name], frozenset(), True))
     monkeypatch.delattr("dsdproto.prefix.sha256")
@@ -109,7 +109,7 @@ def test_a_takeover_does_not_hash_the_log_again(monkeypatch):
 
 def test_a_takeover_takes_one_turn_of_the_router():
     router = RoundRobin(turn=0)
-    ada = Ada(router=router)
+    ada = LeaderHarness(router=router)
     ada.take_over()
     assert router.turn == 0, "nobody is asked before a majority follows"
     for link in (BOB, LOCAL_NEAR):
@@ -121,7 +121,7 @@ def test_a_takeover_takes_one_turn_of_the_router():
 
 
 def test_q31_inconsistent_voter_alone_is_rejected():
-    ada = Ada()
+    ada = LeaderHarness()
     ada.take_over()
     ada.answer(BOB, report(committed=PROMPT + 4))
     ((key, error),) = ada.refused
@@ -142,7 +142,7 @@ LIES = {
 
 @pytest.mark.parametrize(("lie", "own"), LIES.values(), ids=LIES)
 def test_q31_the_voter_that_cannot_be_right_is_refused_and_nothing_is_proposed(lie, own):
-    ada = Ada()
+    ada = LeaderHarness()
     ada.take_over()
     ada.answer(BOB, lie)
     ada.answer(LOCAL_NEAR, own)
@@ -156,7 +156,7 @@ def test_q31_the_voter_that_cannot_be_right_is_refused_and_nothing_is_proposed(l
 
 
 def test_q31_a_late_voter_that_cannot_be_right_ends_nothing_but_its_channel():
-    ada = Ada()
+    ada = LeaderHarness()
     ada.take_over()
     ada.answer(CID, report((5, 6), 0, 2))
     ada.answer(LOCAL_NEAR, report())
@@ -173,7 +173,7 @@ def test_q31_a_late_voter_that_cannot_be_right_ends_nothing_but_its_channel():
 # ---------------------------------------------------------------- group creation (clauses Q-1, Q-4)
 
 
-def opened(ada: Ada) -> tuple[str, ...] | PeerError:
+def opened(ada: LeaderHarness) -> tuple[str, ...] | PeerError:
     """Open a session, and return the names of its group's members, or the error."""
     ada.link(CLIENT, "client", Role.CLIENT)
     before = len(ada.refused)
@@ -187,7 +187,7 @@ def opened(ada: Ada) -> tuple[str, ...] | PeerError:
 
 
 def test_q4_connected_voters_come_first_and_leaders_among_them():
-    ada = Ada(group_size=5)
+    ada = LeaderHarness(group_size=5)
     ada.link(BOB, "bob", Role.VOTER)
     ada.link(CID, "cid")
     ada.link(DAN, "dan", Role.VERIFIER)
@@ -199,7 +199,7 @@ def test_q4_connected_voters_come_first_and_leaders_among_them():
 
 
 def test_q4_connected_voters_are_preferred():
-    ada = Ada()
+    ada = LeaderHarness()
     for link, name in ((BOB, "bob"), (CID, "cid"), (DAN, "dan")):
         ada.link(link, name, *([Role.VOTER] if name == "dan" else []))
     ada.do(LinkDown(BOB, "gone"))
@@ -207,7 +207,7 @@ def test_q4_connected_voters_are_preferred():
 
 
 def test_q4_most_recently_lost_voter_is_preferred():
-    ada = Ada()
+    ada = LeaderHarness()
     for link, name in ((BOB, "bob"), (CID, "cid"), (DAN, "dan")):
         ada.link(link, name)
     ada.do(LinkDown(CID, "gone"))
@@ -216,7 +216,7 @@ def test_q4_most_recently_lost_voter_is_preferred():
 
 
 def test_q4_node_that_returns_without_voting_is_not_selected():
-    ada = Ada()
+    ada = LeaderHarness()
     ada.link(BOB, "bob")
     ada.link(CID, "cid")
     ada.do(LinkDown(CID, "gone"))
@@ -228,7 +228,7 @@ def test_q4_node_that_returns_without_voting_is_not_selected():
 
 
 def test_q43_local_voter_error_reaches_the_client():
-    ada = Ada()
+    ada = LeaderHarness()
     for link, name in ((BOB, "bob"), (CID, "cid")):
         ada.link(link, name)
     opened(ada)
@@ -240,7 +240,7 @@ def test_q43_local_voter_error_reaches_the_client():
 
 @pytest.mark.parametrize(("size", "here", "founds"), [(3, 0, False), (3, 1, True), (5, 1, False), (5, 2, True)])
 def test_q4_a_majority_must_be_there(size, here, founds):
-    ada = Ada(group_size=size)
+    ada = LeaderHarness(group_size=size)
     for number in range(size - 1):
         ada.link(BOB + number, f"node{number}")
     for number in range(here, size - 1):
@@ -254,14 +254,14 @@ def test_q4_a_majority_must_be_there(size, here, founds):
 
 
 def test_q4_unknown_nodes_are_not_selected():
-    ada = Ada()
+    ada = LeaderHarness()
     ada.link(BOB, "bob")
     refused = opened(ada)
     assert isinstance(refused, PeerError) and "a group has 3, and 2 of them must be connected" in refused.text
 
 
 def test_q4_returning_voter_is_enlisted_and_counted():
-    ada = Ada()
+    ada = LeaderHarness()
     ada.link(BOB, "bob")
     ada.link(CID, "cid")
     ada.do(LinkDown(CID, "gone"))
@@ -277,7 +277,7 @@ def test_q4_returning_voter_is_enlisted_and_counted():
 
 
 def test_q4_memory_has_a_bound_and_the_oldest_goes_first():
-    ada = Ada(group_size=9)
+    ada = LeaderHarness(group_size=9)
     for number in range(MAX_MET + 5):
         ada.link(100, f"node{number}")
         ada.do(LinkDown(100, "gone"))
@@ -291,7 +291,7 @@ def test_q4_memory_has_a_bound_and_the_oldest_goes_first():
 READY = Assigned(model="m", profile=b"\x01" * 32, profile_text="tm-1", max_nodes=16, max_context=4096)
 
 
-def founding(ada: Ada) -> Key:
+def founding(ada: LeaderHarness) -> Key:
     """Request a session with three voters, and return the leader's channel to its verifier."""
     ada.link(BOB, "bob")
     ada.link(CID, "cid")
@@ -299,14 +299,14 @@ def founding(ada: Ada) -> Key:
     return next(key for key, message in ada.sent if isinstance(message, Assign))
 
 
-def promised(ada: Ada) -> None:
+def promised(ada: LeaderHarness) -> None:
     ada.answer(BOB, report())
     ada.answer(LOCAL_NEAR, report())
 
 
 @pytest.mark.parametrize("verifier_first", [True, False])
 def test_q30_a_founder_s_verifier_reads_the_prompt_while_the_voters_promise(verifier_first):
-    ada = Ada()
+    ada = LeaderHarness()
     seat = founding(ada)
     steps = [lambda: ada.do(Received(*seat, READY)), lambda: promised(ada)]
     for step in steps if verifier_first else reversed(steps):
@@ -317,7 +317,7 @@ def test_q30_a_founder_s_verifier_reads_the_prompt_while_the_voters_promise(veri
 
 
 def test_q30_founder_passes_the_adopted_log_to_workers():
-    ada = Ada()
+    ada = LeaderHarness()
     seat = founding(ada)
     ada.do(Received(*seat, READY))
     ada.answer(BOB, report((5, 6), 0, 2))
@@ -329,7 +329,7 @@ def test_q30_founder_passes_the_adopted_log_to_workers():
 
 
 def test_q30_a_founder_without_a_verifier_lets_its_voters_go():
-    ada = Ada()
+    ada = LeaderHarness()
     founding(ada)
     text = "out of memory"
     for _ in (LOCAL_NEAR, LOCAL_FAR):  # both ends of the local link announce a verifier
@@ -343,7 +343,7 @@ def test_q30_a_founder_without_a_verifier_lets_its_voters_go():
 @pytest.mark.parametrize("founds", [True, False])
 def test_q30_late_worker_attaches_only_to_a_founding_session(founds):
     """A leader that takes over does not know yet where the stream ends."""
-    ada = Ada()
+    ada = LeaderHarness()
     if founds:
         ada.link(BOB, "bob")
         ada.link(CID, "cid")
@@ -359,7 +359,7 @@ def test_q30_late_worker_attaches_only_to_a_founding_session(founds):
 
 
 def test_c9_a_member_that_is_no_voter_is_not_enlisted():
-    ada = Ada()
+    ada = LeaderHarness()
     ada.link(BOB, "bob", Role.LEADER)
     ada.link(CID, "cid", Role.VOTER)
     ada.do(TakeOver(SESSION, TERMS, GROUP, 3, (), False, TargetInfo("m", b"\x01" * 32, "tm-1"), 8))

@@ -24,7 +24,7 @@ from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Assign, Assigned, Close, Contract, Release, Verdict, Verify
 from dsdproto.wire.parameters import encode_parameters
-from tests.support.simulated_cluster import TARGET, VOCABULARY, Cluster, alone, contract, hello, offer
+from tests.support.simulated_cluster import TARGET, VOCABULARY, Cluster, contract, hello, offer, target_only
 
 STEP = 0.03
 """Seconds per forward pass of the engine, with or without drafts."""
@@ -56,7 +56,7 @@ class Engine:
         self.seats.expect(session)
         client = Client(session=session, contract=terms, max_drafters=8, origins=True)
         self._perform(Role.CLIENT, self.clients.open(client, LOCAL_NEAR, self.machine.channel(LOCAL_NEAR)))
-        self.cluster.world.at(self.cluster.world.now + STEP, self._step, session, alone(terms), 0)
+        self.cluster.world.at(self.cluster.world.now + STEP, self._step, session, target_only(terms), 0)
         return session
 
     def _step(self, session: bytes, stream: tuple[int, ...], done: int) -> None:
@@ -232,7 +232,7 @@ def test_native_sampling_gets_greedy_drafts() -> None:
     sampling = replace(greedy.sampling, method=int(Method.OWN), temperature=60000, seed=9)
     terms = replace(greedy, sampling=sampling)
     session = len(engine.steps).to_bytes(16, "big")
-    stream = alone(greedy)
+    stream = target_only(greedy)
     engine.steps[session], cluster.streams[session], cluster.origins[session] = 0, [], b""
     engine.seats.expect(session)
     client = Client(session=session, contract=terms, max_drafters=8, origins=True)

@@ -11,7 +11,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.testmodel import TestModel
 from reference_nodes.runtime.executors import VerifyExecutor
-from tests.core.test_followers import NAMES, Town, prompt
+from tests.core.test_followers import NAMES, FollowerCluster, prompt
 from tests.support.simulated_cluster import TARGET, contract
 
 ROUND = 0.014 + 0.002
@@ -41,42 +41,42 @@ class Slow:
         return self._done
 
 
-def at_work() -> tuple[Town, bytes]:
+def at_work() -> tuple[FollowerCluster, bytes]:
     """Return a cluster and its running session."""
-    town = Town(leader=LeaderConfig())
+    testbed = FollowerCluster(leader=LeaderConfig())
     for name in NAMES[:2]:
         slow = Slow()
-        town.world.nodes[name].run[Role.VERIFIER] = (slow.result, slow.took)
-    session = town.open(TERMS, leader="leader", followers=1)
-    town.finish(until=lambda: len(town.streams[session]) > 10)
-    return town, session
+        testbed.world.nodes[name].run[Role.VERIFIER] = (slow.result, slow.took)
+    session = testbed.open(TERMS, leader="leader", followers=1)
+    testbed.finish(until=lambda: len(testbed.streams[session]) > 10)
+    return testbed, session
 
 
-def wait(town: Town, seconds: float) -> float:
+def wait(testbed: FollowerCluster, seconds: float) -> float:
     """Advance the simulated clock, and return the time."""
-    until = town.world.now + seconds
-    town.finish(until=lambda: town.world.now >= until)
-    return town.world.now
+    until = testbed.world.now + seconds
+    testbed.finish(until=lambda: testbed.world.now >= until)
+    return testbed.world.now
 
 
 @pytest.mark.parametrize("after", [0.0, 0.01, 2.0])
 def test_draining_costs_no_more_than_two_rounds(after: float) -> None:
-    town, session = at_work()
-    now = wait(town, after)
-    first, node = town.serving(), town.world.nodes[town.serving()]
-    node.perform(node.machine.perform(Role.VERIFIER, town.verifier(first).leave(30.0, node.now), node.now))
-    town.finish(until=lambda: town.leader.changeovers == 1)
-    wait(town, 0.5)
-    assert town.serving() != first and session not in town.ends
-    assert town.longest_pause(now) <= 2 * ROUND
+    testbed, session = at_work()
+    now = wait(testbed, after)
+    first, node = testbed.serving(), testbed.world.nodes[testbed.serving()]
+    node.perform(node.machine.perform(Role.VERIFIER, testbed.verifier(first).leave(30.0, node.now), node.now))
+    testbed.finish(until=lambda: testbed.leader.changeovers == 1)
+    wait(testbed, 0.5)
+    assert testbed.serving() != first and session not in testbed.ends
+    assert testbed.longest_pause(now) <= 2 * ROUND
 
 
 @pytest.mark.parametrize("after", [0.0, 0.12, 0.255])
 def test_failover_costs_only_the_follower_lag(after: float) -> None:
-    town, session = at_work()
-    town.until_abreast()
-    now = wait(town, after)
-    town.world.crash(town.serving())
-    wait(town, 0.5)
-    assert town.leader.changeovers == 1 and session not in town.ends
-    assert town.longest_pause(now) <= 0.06, "one forward for all that it lacks, after what it was at"
+    testbed, session = at_work()
+    testbed.until_abreast()
+    now = wait(testbed, after)
+    testbed.world.crash(testbed.serving())
+    wait(testbed, 0.5)
+    assert testbed.leader.changeovers == 1 and session not in testbed.ends
+    assert testbed.longest_pause(now) <= 0.06, "one forward for all that it lacks, after what it was at"

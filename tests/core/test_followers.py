@@ -1,6 +1,7 @@
 """Sessions with a follower: a standby verifier that keeps its KV cache up to date.
 
-A crashed, stalled, full or draining verifier costs one round and changes no token. `Town` is the simulated cluster.
+A crashed, stalled, full or draining verifier costs one round and changes no token. `FollowerCluster` is the simulated
+cluster.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from dsdproto.roles.verifier import Verifier
 from dsdproto.roles.verifier.followers import Followers
 from dsdproto.roles.work import VerifyWork
 from dsdproto.wire.messages import Assign, Assigned, Capacity, Error, Follow, Followed, Release, Verify
-from tests.support.simulated_cluster import Cluster, alone, contract
+from tests.support.simulated_cluster import Cluster, contract, target_only
 
 OLD = frozenset({1, 3, 5})
 """Features of a node that was built before FOLLOWERS."""
@@ -31,7 +32,7 @@ ALWAYS = LeaderConfig(following=FollowerPolicy(least_seconds=0.0))
 NAMES = ("one", "two", "three")
 
 
-class Town(Cluster):
+class FollowerCluster(Cluster):
     """A leader without a model, and verifiers on separate machines. Prefill takes 2 ms per position."""
 
     def __init__(self, *names: str, leader: LeaderConfig = ALWAYS, **verifier: Any) -> None:
@@ -101,159 +102,159 @@ LONG = contract(prompt(1000), max_tokens=400)
 
 @pytest.mark.parametrize("followers", [0, 1])
 def test_a_lost_verifier_costs_a_round_with_a_follower_and_the_whole_prefix_without(followers: int) -> None:
-    town = Town(leader=LeaderConfig())
-    session = town.open(LONG, leader="leader", followers=followers)
+    testbed = FollowerCluster(leader=LeaderConfig())
+    session = testbed.open(LONG, leader="leader", followers=followers)
     if followers:
-        town.finish(until=lambda: bool(town.leader.sessions))
-        spare = town.until_abreast()
+        testbed.finish(until=lambda: bool(testbed.leader.sessions))
+        spare = testbed.until_abreast()
     else:
-        town.finish(until=lambda: len(town.streams[session]) > 40)
-        spare = next(name for name in NAMES[:2] if name != town.serving())
-    first, now = town.serving(), town.world.now
+        testbed.finish(until=lambda: len(testbed.streams[session]) > 40)
+        spare = next(name for name in NAMES[:2] if name != testbed.serving())
+    first, now = testbed.serving(), testbed.world.now
     assert first != spare
-    town.world.crash(first)
-    town.finish(session)
-    town.check(session, LONG)
-    pause = town.longest_pause(now)
+    testbed.world.crash(first)
+    testbed.finish(session)
+    testbed.check(session, LONG)
+    pause = testbed.longest_pause(now)
     assert pause < 0.1 if followers else pause > 2.0
-    assert town.leader.changeovers == followers
-    assert len(town.sent("leader", Assign)) == 2, "a follower is not assigned anew"
+    assert testbed.leader.changeovers == followers
+    assert len(testbed.sent("leader", Assign)) == 2, "a follower is not assigned anew"
 
 
 def test_no_follower_unless_allowed_and_useful() -> None:
     for terms, followers in ((LONG, 0), (contract(prompt(20), max_tokens=60), 1)):
-        town = Town(leader=LeaderConfig())
-        session = town.open(terms, leader="leader", followers=followers)
-        town.finish(session)
-        town.check(session, terms)
-        assert len(town.sent("leader", Assign)) == 1 and not town.sent("leader", Follow)
+        testbed = FollowerCluster(leader=LeaderConfig())
+        session = testbed.open(terms, leader="leader", followers=followers)
+        testbed.finish(session)
+        testbed.check(session, terms)
+        assert len(testbed.sent("leader", Assign)) == 1 and not testbed.sent("leader", Follow)
 
 
 def test_old_verifier_takes_over_without_following() -> None:
-    town = Town("one")
-    town.target("old", leads=False)
-    town.join("old", OLD)
+    testbed = FollowerCluster("one")
+    testbed.target("old", leads=False)
+    testbed.join("old", OLD)
     terms = contract(prompt(100), max_tokens=60)
-    session = town.open(terms, leader="leader", followers=1)
-    town.finish(until=lambda: len(town.streams[session]) > 20)
-    assert town.serving() == "one" and not town.sent("leader", Follow)
-    town.world.crash("one")
-    town.finish(session)
-    town.check(session, terms)
+    session = testbed.open(terms, leader="leader", followers=1)
+    testbed.finish(until=lambda: len(testbed.streams[session]) > 20)
+    assert testbed.serving() == "one" and not testbed.sent("leader", Follow)
+    testbed.world.crash("one")
+    testbed.finish(session)
+    testbed.check(session, terms)
 
 
 def test_failover_to_a_current_follower_within_a_second() -> None:
-    town = Town()
-    session = town.open(LONG, leader="leader", followers=1)
-    town.finish(until=lambda: bool(town.leader.sessions))
-    spare, first, now = town.until_abreast(), town.serving(), town.world.now
-    run, _ = town.world.nodes[first].run[Role.VERIFIER]
-    town.world.nodes[first].run[Role.VERIFIER] = (run, lambda work: 1e6)
-    town.finish(session)
-    town.check(session, LONG)
-    assert town.longest_pause(now) < 2.2
+    testbed = FollowerCluster()
+    session = testbed.open(LONG, leader="leader", followers=1)
+    testbed.finish(until=lambda: bool(testbed.leader.sessions))
+    spare, first, now = testbed.until_abreast(), testbed.serving(), testbed.world.now
+    run, _ = testbed.world.nodes[first].run[Role.VERIFIER]
+    testbed.world.nodes[first].run[Role.VERIFIER] = (run, lambda work: 1e6)
+    testbed.finish(session)
+    testbed.check(session, LONG)
+    assert testbed.longest_pause(now) < 2.2
     assert spare != first
 
 
 def test_tokens_are_gathered_for_followers() -> None:
-    town = Town()
+    testbed = FollowerCluster()
     terms = contract(prompt(64), max_tokens=120)
-    session = town.open(terms, leader="leader", followers=1)
-    town.finish(session)
-    told = town.sent("leader", Follow)
+    session = testbed.open(terms, leader="leader", followers=1)
+    testbed.finish(session)
+    told = testbed.sent("leader", Follow)
     assert told and all(len(follow.tokens) >= 16 for follow in told)
     assert sum(len(follow.tokens) for follow in told) > 60
-    answered = [message.position for message in town.sent("one", Followed) + town.sent("two", Followed)]
+    answered = [message.position for message in testbed.sent("one", Followed) + testbed.sent("two", Followed)]
     assert answered == sorted(set(answered)) and answered[0] >= 64
 
 
 def test_draining_migrates_sessions_without_a_pause() -> None:
-    town = Town(leader=LeaderConfig())
-    session = town.open(LONG, leader="leader")
-    town.finish(until=lambda: len(town.streams[session]) > 10)
-    first, now = town.serving(), town.world.now
-    node = town.world.nodes[first]
-    node.perform(node.machine.perform(Role.VERIFIER, town.verifier(first).leave(30.0, node.now), node.now))
-    town.finish(until=lambda: not town.verifier(first).sessions)
-    assert town.serving() != first and session not in town.ends
-    assert town.longest_pause(now) < 0.04, "two usual rounds and a half"
-    other = town.open(LONG, leader="leader")
-    town.finish(session, other)
-    town.check(session, LONG)
-    town.check(other, LONG)
-    assert not town.verifier(first).sessions and town.verifier(first).counters.refused == 0
+    testbed = FollowerCluster(leader=LeaderConfig())
+    session = testbed.open(LONG, leader="leader")
+    testbed.finish(until=lambda: len(testbed.streams[session]) > 10)
+    first, now = testbed.serving(), testbed.world.now
+    node = testbed.world.nodes[first]
+    node.perform(node.machine.perform(Role.VERIFIER, testbed.verifier(first).leave(30.0, node.now), node.now))
+    testbed.finish(until=lambda: not testbed.verifier(first).sessions)
+    assert testbed.serving() != first and session not in testbed.ends
+    assert testbed.longest_pause(now) < 0.04, "two usual rounds and a half"
+    other = testbed.open(LONG, leader="leader")
+    testbed.finish(session, other)
+    testbed.check(session, LONG)
+    testbed.check(other, LONG)
+    assert not testbed.verifier(first).sessions and testbed.verifier(first).counters.refused == 0
 
 
 def test_the_last_verifier_serves_on_until_it_is_gone() -> None:
-    town = Town("one")
-    session = town.open(LONG, leader="leader")
-    town.finish(until=lambda: len(town.streams[session]) > 10)
-    node = town.world.nodes["one"]
-    node.perform(node.machine.perform(Role.VERIFIER, town.verifier("one").leave(30.0, node.now), node.now))
-    town.finish(session)
-    town.check(session, LONG)
+    testbed = FollowerCluster("one")
+    session = testbed.open(LONG, leader="leader")
+    testbed.finish(until=lambda: len(testbed.streams[session]) > 10)
+    node = testbed.world.nodes["one"]
+    node.perform(node.machine.perform(Role.VERIFIER, testbed.verifier("one").leave(30.0, node.now), node.now))
+    testbed.finish(session)
+    testbed.check(session, LONG)
 
 
 def test_followers_are_evicted_for_sessions_without_error() -> None:
     """Two verifiers with room for 3,000 positions each; one session has a follower, then three more come."""
-    town = Town(positions=3000)
+    testbed = FollowerCluster(positions=3000)
     terms = [contract(prompt(900), max_tokens=300), *(contract(prompt(950 + i), max_tokens=40) for i in (1, 2, 3))]
-    sessions = [town.open(terms[0], leader="leader", followers=1)]
-    town.finish(until=lambda: bool(town.leader.sessions))
-    spare = town.until_abreast()
-    sessions += [town.open(each, leader="leader") for each in terms[1:]]
-    town.finish(*sessions)
+    sessions = [testbed.open(terms[0], leader="leader", followers=1)]
+    testbed.finish(until=lambda: bool(testbed.leader.sessions))
+    spare = testbed.until_abreast()
+    sessions += [testbed.open(each, leader="leader") for each in terms[1:]]
+    testbed.finish(*sessions)
     for session, each in zip(sessions, terms):
-        town.check(session, each)
-    assert [error.code for error in town.sent(spare, Error)] == [ErrorCode.OVERLOADED]
-    assert not town.leader.refused
+        testbed.check(session, each)
+    assert [error.code for error in testbed.sent(spare, Error)] == [ErrorCode.OVERLOADED]
+    assert not testbed.leader.refused
 
 
 def test_a_session_whose_link_broke_is_found_again() -> None:
-    town = Town("one", keeps=True)
-    session = town.open(LONG, leader="leader")
-    town.finish(until=lambda: len(town.streams[session]) > 10)
-    town.world.cut(town.lines["one"])
-    town.world.at(town.world.now + 2.0, town.join, "one")
-    now = town.world.now
-    town.finish(session)
-    town.check(session, LONG)
-    assert town.longest_pause(now) < 2.2
-    assert (town.sent("one", Assigned)[-1].computed or 0) >= 1000
+    testbed = FollowerCluster("one", keeps=True)
+    session = testbed.open(LONG, leader="leader")
+    testbed.finish(until=lambda: len(testbed.streams[session]) > 10)
+    testbed.world.cut(testbed.lines["one"])
+    testbed.world.at(testbed.world.now + 2.0, testbed.join, "one")
+    now = testbed.world.now
+    testbed.finish(session)
+    testbed.check(session, LONG)
+    assert testbed.longest_pause(now) < 2.2
+    assert (testbed.sent("one", Assigned)[-1].computed or 0) >= 1000
 
 
 def test_diverging_follower_is_detected() -> None:
-    town = Town("one", checks=True)
-    town.target("liar", leads=False, options="v=512,s=8", checks=True)
-    liar = town.world.nodes["liar"].machine
-    offers = town.world.nodes["one"].machine.hello.models
+    testbed = FollowerCluster("one", checks=True)
+    testbed.target("liar", leads=False, options="v=512,s=8", checks=True)
+    liar = testbed.world.nodes["liar"].machine
+    offers = testbed.world.nodes["one"].machine.hello.models
     liar.hello = type(liar.hello)(
         **{f: getattr(liar.hello, f) for f in liar.hello.__dataclass_fields__} | {"models": offers}
     )
-    config = town.verifier("liar").config
-    town.verifier("liar").config = type(config)(
+    config = testbed.verifier("liar").config
+    testbed.verifier("liar").config = type(config)(
         **{f: getattr(config, f) for f in config.__dataclass_fields__} | {"offer": offers[0]}
     )
-    town.join("liar")
+    testbed.join("liar")
     terms = contract(prompt(64), max_tokens=120)
-    session = town.open(terms, leader="leader", followers=1)
-    town.finish(session)
-    town.check(session, terms)
+    session = testbed.open(terms, leader="leader", followers=1)
+    testbed.finish(session)
+    testbed.check(session, terms)
     notes = [
         item.text
-        for item in town.world.nodes["leader"].delivered
+        for item in testbed.world.nodes["leader"].delivered
         if "compute different tokens" in getattr(item, "text", "")
     ]
     assert len(notes) == 1
-    assert any(message.differs is not None for message in town.sent("liar", Followed))
+    assert any(message.differs is not None for message in testbed.sent("liar", Followed))
 
 
 def test_load_reports_are_limited_to_one_per_second() -> None:
-    town = Town("one")
-    sessions = [town.open(contract(prompt(50 + i), max_tokens=150), leader="leader") for i in range(3)]
-    town.finish(*sessions)
-    town.world.run()
-    said = [(at, message) for at, name, kind, message in town.world.log if kind == "Capacity"]
+    testbed = FollowerCluster("one")
+    sessions = [testbed.open(contract(prompt(50 + i), max_tokens=150), leader="leader") for i in range(3)]
+    testbed.finish(*sessions)
+    testbed.world.run()
+    said = [(at, message) for at, name, kind, message in testbed.world.log if kind == "Capacity"]
     assert said[0][1].sessions == 0 and max(message.sessions for _, message in said) == 3
     assert any((message.busy or 0) > 20_000 for _, message in said)
     last = said[-1][1]
@@ -268,29 +269,29 @@ EVENTS = st.sampled_from(["crash", "cut", "leave", "stall", "run", "run"])
 @given(events=st.lists(st.tuples(EVENTS, st.integers(0, 2), st.integers(1, 40)), max_size=6), keeps=st.booleans())
 def test_verifier_faults_do_not_change_the_stream(events: list[tuple[str, int, int]], keeps: bool) -> None:
     """Verifiers crash, disconnect, drain and stall in any order. One of them eventually returns."""
-    town = Town(*NAMES, keeps=keeps)
+    testbed = FollowerCluster(*NAMES, keeps=keeps)
     terms = contract(prompt(30), max_tokens=80)
-    session = town.open(terms, leader="leader", followers=2)
-    world = town.world
+    session = testbed.open(terms, leader="leader", followers=2)
+    world = testbed.world
     for what, who, steps in events:
         name, node = NAMES[who], world.nodes[NAMES[who]]
         if what == "crash" and node.alive:
             world.crash(name)
-        elif what == "cut" and town.lines[name].up:
-            world.cut(town.lines[name])
-            town.join(name)
+        elif what == "cut" and testbed.lines[name].up:
+            world.cut(testbed.lines[name])
+            testbed.join(name)
         elif what == "leave" and node.alive:
-            node.perform(node.machine.perform(Role.VERIFIER, town.verifier(name).leave(5.0, node.now), node.now))
+            node.perform(node.machine.perform(Role.VERIFIER, testbed.verifier(name).leave(5.0, node.now), node.now))
         elif what == "stall":
             run, _ = node.run[Role.VERIFIER]
             node.run[Role.VERIFIER] = (run, lambda work: 1e6)
         soon = world.now + 0.02 * steps
-        while session not in town.ends and world._heap and world._heap[0][0] < soon:
+        while session not in testbed.ends and world._heap and world._heap[0][0] < soon:
             world.step()
-    town.target("last", leads=False)
-    town.join("last")
-    town.finish(session)
-    town.check(session, terms)
+    testbed.target("last", leads=False)
+    testbed.join("last")
+    testbed.finish(session)
+    testbed.check(session, terms)
 
 
 @given(st.lists(st.builds(Place, st.floats(0, 1), st.booleans()), max_size=6), st.integers(0, 1 << 64))
@@ -312,11 +313,11 @@ def test_the_better_of_two_that_were_drawn_follows() -> None:
 
 
 def test_messages_of_followers_have_their_place() -> None:
-    town = Town()
-    session = town.open(contract(prompt(64), max_tokens=60), leader="leader", followers=1)
-    town.finish(session)
-    assert all(message.leaving_ms is None for message in town.sent("one", Capacity))
-    assert town.sent("leader", Release) and town.sent("leader", Verify)
+    testbed = FollowerCluster()
+    session = testbed.open(contract(prompt(64), max_tokens=60), leader="leader", followers=1)
+    testbed.finish(session)
+    assert all(message.leaving_ms is None for message in testbed.sent("one", Capacity))
+    assert testbed.sent("leader", Release) and testbed.sent("leader", Verify)
 
 
 class Full(Followers[Any]):
@@ -328,67 +329,67 @@ class Full(Followers[Any]):
 
 def test_a_follower_that_had_not_answered_yet_is_assigned_like_any_other() -> None:
     """The follower is full, but the verifier is lost before that rejection arrives."""
-    town = Town(leader=LeaderConfig())
-    session = town.open(LONG, leader="leader", followers=1)
-    town.finish(until=lambda: any(message.follow for message in town.sent("leader", Assign)))
-    first = town.serving()
+    testbed = FollowerCluster(leader=LeaderConfig())
+    session = testbed.open(LONG, leader="leader", followers=1)
+    testbed.finish(until=lambda: any(message.follow for message in testbed.sent("leader", Assign)))
+    first = testbed.serving()
     (spare,) = {*NAMES[:2]} - {first}
-    town.verifier(spare).followers = Full()
-    town.world.crash(first)
-    town.finish(session)
-    town.check(session, LONG)
+    testbed.verifier(spare).followers = Full()
+    testbed.world.crash(first)
+    testbed.finish(session)
+    testbed.check(session, LONG)
 
 
-def placed(town: Town) -> Counter[str]:
+def placed(testbed: FollowerCluster) -> Counter[str]:
     """Sessions by verifier."""
-    seats = [session.verifier for session in town.leader.sessions.values()]
-    return Counter(town.at(seat.key[0]) for seat in seats if seat is not None)
+    seats = [session.verifier for session in testbed.leader.sessions.values()]
+    return Counter(testbed.at(seat.key[0]) for seat in seats if seat is not None)
 
 
 @pytest.mark.slow
 def test_running_sessions_move_to_a_verifier_that_joins_and_then_stay() -> None:
-    town = Town("one", leader=LeaderConfig())
+    testbed = FollowerCluster("one", leader=LeaderConfig())
     terms = [contract(prompt(40 + i), max_tokens=4000) for i in range(8)]
-    sessions = [town.open(each, leader="leader") for each in terms]
-    town.finish(until=lambda: town.world.now > 3.0)
-    town.target("two", leads=False)
-    town.world.nodes["two"].run[Role.VERIFIER] = _timed(town.world.nodes["two"].run[Role.VERIFIER][0])
-    town.join("two")
-    town.finish(until=lambda: town.world.now > 25.0)
-    settled, moves = placed(town), town.leader.changeovers
+    sessions = [testbed.open(each, leader="leader") for each in terms]
+    testbed.finish(until=lambda: testbed.world.now > 3.0)
+    testbed.target("two", leads=False)
+    testbed.world.nodes["two"].run[Role.VERIFIER] = _timed(testbed.world.nodes["two"].run[Role.VERIFIER][0])
+    testbed.join("two")
+    testbed.finish(until=lambda: testbed.world.now > 25.0)
+    settled, moves = placed(testbed), testbed.leader.changeovers
     assert (settled["one"], settled["two"], moves) == (5, 3, 3)
-    town.finish(until=lambda: town.world.now > 32.0)
-    assert placed(town) == settled and town.leader.changeovers == moves, "they do not go back"
+    testbed.finish(until=lambda: testbed.world.now > 32.0)
+    assert placed(testbed) == settled and testbed.leader.changeovers == moves, "they do not go back"
     for session, each in zip(sessions, terms):
-        stream = tuple(town.streams[session])
-        assert stream == alone(replace(each, max_tokens=len(stream)))
+        stream = tuple(testbed.streams[session])
+        assert stream == target_only(replace(each, max_tokens=len(stream)))
 
 
 @pytest.mark.slow
 def test_sessions_with_long_texts_move_to_a_verifier_that_serves_others_by_then() -> None:
     """The first migrated session saturates the new verifier, so a mere follower would never catch up (clause V-16)."""
-    town = Town("one", leader=LeaderConfig())
+    testbed = FollowerCluster("one", leader=LeaderConfig())
     terms = [contract(prompt(500 + i), max_tokens=4000) for i in range(6)]
-    sessions = [town.open(each, leader="leader", drafters=0) for each in terms]
-    town.finish(until=lambda: all(len(town.streams[session]) > 5 for session in sessions))
-    town.target("two", leads=False)
-    town.world.nodes["two"].run[Role.VERIFIER] = _timed(town.world.nodes["two"].run[Role.VERIFIER][0])
-    town.join("two")
-    joined = town.world.now
-    town.finish(until=lambda: town.world.now > joined + 40.0)
-    assert placed(town) == {"one": 4, "two": 2} and town.leader.changeovers == 2
+    sessions = [testbed.open(each, leader="leader", drafters=0) for each in terms]
+    testbed.finish(until=lambda: all(len(testbed.streams[session]) > 5 for session in sessions))
+    testbed.target("two", leads=False)
+    testbed.world.nodes["two"].run[Role.VERIFIER] = _timed(testbed.world.nodes["two"].run[Role.VERIFIER][0])
+    testbed.join("two")
+    joined = testbed.world.now
+    testbed.finish(until=lambda: testbed.world.now > joined + 40.0)
+    assert placed(testbed) == {"one": 4, "two": 2} and testbed.leader.changeovers == 2
     for session, each in zip(sessions, terms):
-        stream = tuple(town.streams[session])
-        assert stream == alone(replace(each, max_tokens=len(stream)))
+        stream = tuple(testbed.streams[session])
+        assert stream == target_only(replace(each, max_tokens=len(stream)))
 
 
 @pytest.mark.slow
 def test_sessions_alone_at_their_verifier_stay_there() -> None:
-    town = Town(leader=LeaderConfig())
+    testbed = FollowerCluster(leader=LeaderConfig())
     terms = [contract(prompt(40 + i), max_tokens=1000) for i in range(2)]
-    sessions = [town.open(each, leader="leader") for each in terms]
-    town.finish(*sessions)
-    assert town.leader.changeovers == 0 and not town.sent("leader", Follow)
+    sessions = [testbed.open(each, leader="leader") for each in terms]
+    testbed.finish(*sessions)
+    assert testbed.leader.changeovers == 0 and not testbed.sent("leader", Follow)
 
 
 @pytest.mark.parametrize("followers", [0, 1])
@@ -419,14 +420,14 @@ def test_the_leader_that_takes_over_has_read_the_text_where_its_verifier_followe
 @pytest.mark.slow
 def test_followers_get_their_share_where_streams_leave_no_gap() -> None:
     """Clause V-16: with three alternating sessions, the verifier's queue is never empty."""
-    town = Town()
+    testbed = FollowerCluster()
     terms = [contract(prompt(20 + n), max_tokens=900, seed=n) for n in range(6)]
-    served = [town.open(each, leader="leader", drafters=0) for each in terms]
-    town.finish(until=lambda: all(len(town.streams[session]) > 5 for session in served))
-    followed = town.open(contract(prompt(300), max_tokens=900, seed=9), leader="leader", drafters=0, followers=1)
-    town.finish(until=lambda: any(session.followers for session in town.leader.sessions.values()))
-    begin = town.world.now
-    town.finish(until=lambda: town.world.now > begin + 10)
-    assert followed not in town.ends
-    shares = [town.verifier(name).counters.followed for name in NAMES[:2]]
+    served = [testbed.open(each, leader="leader", drafters=0) for each in terms]
+    testbed.finish(until=lambda: all(len(testbed.streams[session]) > 5 for session in served))
+    followed = testbed.open(contract(prompt(300), max_tokens=900, seed=9), leader="leader", drafters=0, followers=1)
+    testbed.finish(until=lambda: any(session.followers for session in testbed.leader.sessions.values()))
+    begin = testbed.world.now
+    testbed.finish(until=lambda: testbed.world.now > begin + 10)
+    assert followed not in testbed.ends
+    shares = [testbed.verifier(name).counters.followed for name in NAMES[:2]]
     assert max(shares) > 100, shares

@@ -24,8 +24,8 @@ from dsdproto.state.names import names_from
 from dsdproto.wire.codec import decode_payload, encode_payload
 from dsdproto.wire.messages import Assign, ImageData, ImageRequest, Passed, Rows, Seat, Verdict
 from dsdproto.wire.parameters import Parameters, encode_parameters
-from tests.core.test_sessions_parameters import said
-from tests.support.simulated_cluster import TARGET, Cluster, alone, contract, holds
+from tests.core.test_sessions_parameters import sent_messages
+from tests.support.simulated_cluster import TARGET, Cluster, contract, holds, target_only
 
 
 def image(seed, position=2, side=10, hidden=4):
@@ -59,10 +59,10 @@ def test_stream_survives_verifier_crash(followers):
     terms = with_pictures(image(1), image(2, 120), temperature=0.8)
     session = cluster.open(terms, leader="leader", followers=followers)
     cluster.finish(until=lambda: len(cluster.streams[session]) > 20)
-    cluster.world.crash(said(cluster, Verdict)[-1][0])
+    cluster.world.crash(sent_messages(cluster, Verdict)[-1][0])
     cluster.finish(session)
     cluster.check(session, terms)
-    assert {each[0] for each in said(cluster, ImageRequest)} == {"leader", "one", "two"}
+    assert {each[0] for each in sent_messages(cluster, ImageRequest)} == {"leader", "one", "two"}
 
 
 def test_stream_survives_leader_crash():
@@ -94,11 +94,11 @@ def test_prefix_cache_matches_only_the_same_picture():
     cluster.target(keeps=True, shares=True)
     first = with_pictures(image(1, 20))
     other = with_pictures(image(2, 20))
-    assert alone(first) != alone(other)
+    assert target_only(first) != target_only(other)
     run(cluster, first)
     assert run(cluster, other).stats.cached == 20
     assert run(cluster, replace(first, prompt=(*first.prompt, 8, 9))).stats.cached >= 250
-    assert len(said(cluster, ImageData)) == 2
+    assert len(sent_messages(cluster, ImageData)) == 2
 
 
 def test_penalties_count_placeholders():

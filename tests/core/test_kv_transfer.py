@@ -22,7 +22,7 @@ from dsdproto.session import chain_of
 from dsdproto.state import _receiver
 from dsdproto.state.names import TM1_LAYOUT, Form, block_names
 from dsdproto.wire.messages import Assign, Done, Error, Fetch, Grant, Held, Part, Release
-from tests.core.test_followers import ALWAYS, Town, prompt
+from tests.core.test_followers import ALWAYS, FollowerCluster, prompt
 from tests.support.simulated_cluster import contract, hello, offer
 
 FORM = Form(b"\x01" * 32, TM1_LAYOUT, 4096)
@@ -46,7 +46,7 @@ def _timed(run: Any) -> tuple[Any, Any]:
     return timed, lambda work: cost[0]
 
 
-class StateTown(Town):
+class TransferCluster(FollowerCluster):
     """A cluster with KV transfer. ``on_way`` intercepts each message of the state plane."""
 
     def __init__(self, *names: str, leader: LeaderConfig = ALWAYS, **verifier: Any) -> None:
@@ -85,9 +85,9 @@ class StateTown(Town):
         return took
 
 
-def town(**options: Any) -> StateTown:
+def testbed(**options: Any) -> TransferCluster:
     """Two verifiers, of which the leader knows the first."""
-    made = StateTown("one", **options)
+    made = TransferCluster("one", **options)
     made.target("two", leads=False, state=FORM)
     made.world.nodes["two"].run[Role.VERIFIER] = _timed(made.world.nodes["two"].run[Role.VERIFIER][0])
     return made
@@ -95,12 +95,12 @@ def town(**options: Any) -> StateTown:
 
 def test_a_session_moves_sooner_where_its_state_is_fetched() -> None:
     asked = contract(prompt(LENGTH), max_tokens=400)
-    here = town()
+    here = testbed()
     fetched = here.moved(asked)
     (assign,) = [each for each in here.sent("leader", Assign) if each.sources is not None]
     assert assign.sources == b"one".ljust(32, b"\0")
     assert here.adopted("two") > LENGTH / 2 and here.verifier("two").exchange.counters.refused == 0
-    alone = town()
+    alone = testbed()
     computed = alone.moved(asked, OLD)
     assert not alone.sent("leader", *STATE_PLANE) and alone.adopted("two") == 0
     assert fetched < computed / 4, (fetched, computed)
@@ -126,7 +126,7 @@ def test_source_is_dialed_once_and_closed_when_unused() -> None:
 
 
 def test_short_texts_are_computed() -> None:
-    here = town()
+    here = testbed()
     here.moved(contract(prompt(200), max_tokens=100))
     assert not here.sent("two", Fetch)
 
@@ -147,7 +147,7 @@ def test_transfer_waits_for_admission() -> None:
 
 
 def test_verifier_reports_that_it_exports_no_state() -> None:
-    here = StateTown("one")
+    here = TransferCluster("one")
     here.target("two", leads=False, state=FORM)
     here.verifier("one").exchange.form = None
     here.moved(contract(prompt(LENGTH), max_tokens=200))
@@ -157,7 +157,7 @@ def test_verifier_reports_that_it_exports_no_state() -> None:
 
 def test_source_of_corrupt_state_is_not_retried() -> None:
     """The digests match but the state is wrong. The seam check fails, so the prefix is recomputed (clause ST-10)."""
-    here = town()
+    here = testbed()
     run = here.world.nodes["one"].run[Role.VERIFIER][0]
 
     def lies(work: Any) -> Any:
@@ -181,7 +181,7 @@ def test_transfer_faults_change_no_token(examples: int) -> None:
 
 def no_token_changes(data: st.DataObject) -> None:
     """Lost, late, duplicated or corrupted state messages, and broken connections, only cost time."""
-    here = town()
+    here = testbed()
     chances = data.draw(st.tuples(*[st.sampled_from([0, 0, 3, 30])] * 4), label="percent lost, late, twice, damaged")
     rng = data.draw(st.randoms(use_true_random=False))
     breaks = data.draw(st.none() | st.integers(1, 60), label="message at which the connection breaks")
@@ -210,7 +210,7 @@ def no_token_changes(data: st.DataObject) -> None:
 
 def test_buffered_state_is_bounded_across_sessions() -> None:
     policy = TransferPolicy(most_bytes=10 * 4096)
-    here = StateTown("one", transferring=policy)
+    here = TransferCluster("one", transferring=policy)
     exchange = here.verifier("one").exchange
     for number, taken in enumerate((6, 4, 0)):
         terms = contract(prompt(64 * 6 + 1), seed=number)

@@ -32,11 +32,11 @@ class Watched:
     """A cluster with a split target that records the number of forward passes in flight."""
 
     def __init__(self, machines: int, forwards: int = 4, **options: Any) -> None:
-        self.town = Cluster()
-        self.head: Head = self.town.head(forwards=forwards, step=step, **options)
+        self.testbed = Cluster()
+        self.head: Head = self.testbed.head(forwards=forwards, step=step, **options)
         for number, layers in enumerate(CUTS[machines]):
-            self.town.stage(f"stage{number}", *layers, step=step)
-        self.world = self.town.world
+            self.testbed.stage(f"stage{number}", *layers, step=step)
+        self.world = self.testbed.world
         self.world.run(lambda: self.head.group.ready)
         run, took = self.world.nodes["target"].run[Role.VERIFIER]
 
@@ -68,30 +68,30 @@ class Watched:
 def test_the_text_is_that_of_the_whole_target(machines: int, drafters: int) -> None:
     """Chains and trees, greedy and sampled. Two sessions share a prefix, and one reuses a finished session's cache."""
     watched = Watched(machines, keeps=True, shares=True)
-    town = watched.town
+    testbed = watched.testbed
     for number in range(drafters):
-        town.drafter(f"drafter{number}", 0.7, number=number + 1)
+        testbed.drafter(f"drafter{number}", 0.7, number=number + 1)
     alike = tuple(range(100))
     terms = [contract((*alike, number), max_tokens=30, temperature=0.4 * number, seed=number) for number in range(3)]
     terms += [contract((number,), max_tokens=40 + number) for number in range(4)]
-    sessions = [town.open(each, domain=OURS) for each in terms]
+    sessions = [testbed.open(each, domain=OURS) for each in terms]
     watched.until(lambda: watched.under_way == machines)
-    town.finish(*sessions)
+    testbed.finish(*sessions)
     terms.append(contract((*alike, 0, 7), max_tokens=20))
-    sessions.append(town.open(terms[-1], domain=OURS))
-    town.finish(sessions[-1])
+    sessions.append(testbed.open(terms[-1], domain=OURS))
+    testbed.finish(sessions[-1])
     for session, each in zip(sessions, terms):
-        town.check(session, each)
+        testbed.check(session, each)
     assert watched.head.memory.reused > 2 * 64
 
 
 def test_admission_does_not_wait_for_the_last_pass() -> None:
     watched = Watched(2, max_sessions=3, max_waiting=1)
-    town = watched.town
+    testbed = watched.testbed
     long, short = ([contract((number,), max_tokens=count) for number in range(2)] for count in (90, 10))
-    sessions = [town.open(each) for each in (*long, *short)]
-    town.finish(*sessions[2:])
-    assert not town.ends.keys() & set(sessions[:2]) and watched.under_way == 2
+    sessions = [testbed.open(each) for each in (*long, *short)]
+    testbed.finish(*sessions[2:])
+    assert not testbed.ends.keys() & set(sessions[:2]) and watched.under_way == 2
 
 
 @pytest.mark.usual("1-2-1.1")
@@ -101,10 +101,10 @@ def test_micro_batching_is_faster(drafters: int, sessions: int, gain: float) -> 
     for forwards in (1, 4):
         watched = Watched(2, forwards)
         for number in range(drafters):
-            watched.town.drafter(f"drafter{number}", 0.7)
+            watched.testbed.drafter(f"drafter{number}", 0.7)
         begin = watched.world.now
-        opened = [watched.town.open(contract((number,), max_tokens=40)) for number in range(sessions)]
-        watched.town.finish(*opened)
+        opened = [watched.testbed.open(contract((number,), max_tokens=40)) for number in range(sessions)]
+        watched.testbed.finish(*opened)
         took.append(watched.world.now - begin)
     assert took[0] > gain * took[1]
 
@@ -115,18 +115,18 @@ def test_micro_batching_is_faster(drafters: int, sessions: int, gain: float) -> 
 def test_a_machine_dies_with_two_forwards_under_way(after: int, victim: str) -> None:
     """A spare replaces it, and receives the rows that each pass is missing."""
     watched = Watched(3, keeps=True, shares=True)
-    town, head = watched.town, watched.head
-    town.stage("spare", 2, 16, step=step)
+    testbed, head = watched.testbed, watched.head
+    testbed.stage("spare", 2, 16, step=step)
     alike = tuple(range(70))
     terms = [contract((*alike, number), max_tokens=12, temperature=0.3 * number) for number in range(4)]
-    sessions = [town.open(each, domain=OURS) for each in terms]
+    sessions = [testbed.open(each, domain=OURS) for each in terms]
     watched.until(lambda: head.counters.verdicts >= 6)
     events = watched.world.events
     watched.until(lambda: watched.world.events >= events + 3 * after and watched.under_way >= 2)
-    town.world.crash(victim)
-    town.finish(*sessions)
+    testbed.world.crash(victim)
+    testbed.finish(*sessions)
     for session, each in zip(sessions, terms):
-        town.check(session, each)
+        testbed.check(session, each)
     assert head.group.losses == 1
 
 
@@ -136,30 +136,30 @@ def test_micro_batches_survive_random_faults(seed: int) -> None:
     """Combine an undersized cache, links that fail mid-pass, and stages that crash and restart."""
     chance = Random(seed)
     watched = Watched(3, slots=SMALL, positions=SMALL, max_nodes=8, max_waiting=9, keeps=True, shares=True)
-    town, world = watched.town, watched.world
-    town.leader_node()
-    link = world.connect("leader", "target", town.delay)
+    testbed, world = watched.testbed, watched.world
+    testbed.leader_node()
+    link = world.connect("leader", "target", testbed.delay)
     for number in range(2):
-        town.drafter(f"drafter{number}", 0.7, leader=("leader", "target")[number], number=number + 1)
+        testbed.drafter(f"drafter{number}", 0.7, leader=("leader", "target")[number], number=number + 1)
     alike = tuple(range(70))
     terms = []
     for number in range(6):
         begin = alike[: chance.choice((0, 70, 70))]
         terms.append(contract((*begin, number), max_tokens=chance.randrange(5, 25), temperature=0.5 * (number % 2)))
-    sessions = [town.open(each, leader=chance.choice(("leader", "target")), domain=OURS) for each in terms]
+    sessions = [testbed.open(each, leader=chance.choice(("leader", "target")), domain=OURS) for each in terms]
     for _ in range(4):
         events = world.events + chance.randrange(40, 250)
-        world.run(lambda: world.events >= events or len(town.ends) == len(sessions))  # noqa: B023
+        world.run(lambda: world.events >= events or len(testbed.ends) == len(sessions))  # noqa: B023
         if chance.random() < 0.5:
-            old, link = link, world.connect("leader", "target", town.delay)
+            old, link = link, world.connect("leader", "target", testbed.delay)
             world.cut(old)
         else:
             lost = chance.randrange(2)
             world.crash(f"stage{lost}")
-            town.stage(f"stage{lost}", *CUTS[3][lost], step=step)
-    town.finish(*sessions)
+            testbed.stage(f"stage{lost}", *CUTS[3][lost], step=step)
+    testbed.finish(*sessions)
     for session, each in zip(sessions, terms):
-        town.check(session, each)
+        testbed.check(session, each)
     assert not watched.head.running or not watched.under_way
 
 

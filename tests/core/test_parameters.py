@@ -152,7 +152,7 @@ OFFER = ModelOffer(
 )  # fmt: skip
 
 
-class Asked:
+class VerifierHarness:
     """A harness for a verifier and its pending jobs."""
 
     def __init__(self, **config: Any) -> None:
@@ -180,14 +180,14 @@ class Asked:
 OPENED = GrammarDone(TableEngine(V).open(0, b"\x0f\x00\x00\x00\x00", (0,)))
 
 
-def prefilled(asked: Asked) -> None:
+def prefilled(asked: VerifierHarness) -> None:
     """Complete the prefill job."""
     (job,) = (effect for effect in asked.effects if isinstance(effect, Compute) and isinstance(effect.work, VerifyWork))
     asked.take(Computed(job.job, VerifyDone((), 2, 0, 0.0)))
 
 
 def test_assigned_waits_for_the_grammar() -> None:
-    asked = Asked()
+    asked = VerifierHarness()
     work = asked.assign()
     assert (work.engine, work.kind, work.stop_tokens) == ("table/1", 0, (0,)) and Assigned not in asked.said
     asked.take(Computed(asked.job, OPENED))
@@ -195,7 +195,7 @@ def test_assigned_waits_for_the_grammar() -> None:
 
 
 def test_follower_is_silent_before_assigned() -> None:
-    asked = Asked()
+    asked = VerifierHarness()
     asked.assign(follow=1)
     prefilled(asked)
     assert asked.said == []
@@ -205,7 +205,7 @@ def test_follower_is_silent_before_assigned() -> None:
 
 @pytest.mark.parametrize("error, code", [(None, ErrorCode.GRAMMAR_INVALID), ("broke", ErrorCode.COMPUTE_FAILED)])
 def test_a_grammar_that_cannot_be_opened_ends_the_session(error: str | None, code: ErrorCode) -> None:
-    asked = Asked()
+    asked = VerifierHarness()
     asked.assign()
     asked.take(Computed(asked.job, None if error else GrammarDone(None, "unknown keyword 'x'"), error))
     (refused,) = (effect for effect in asked.effects if isinstance(effect, Refuse))
@@ -214,7 +214,7 @@ def test_a_grammar_that_cannot_be_opened_ends_the_session(error: str | None, cod
 
 
 def test_a_session_that_ended_before_its_grammar_was_open() -> None:
-    asked = Asked()
+    asked = VerifierHarness()
     asked.assign()
     asked.take(Received(1, 2, Release()))
     assert not any(isinstance(effect, Send | Refuse) for effect in asked.take(Computed(asked.job, OPENED)))

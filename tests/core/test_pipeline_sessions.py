@@ -21,12 +21,12 @@ CUTS = {2: [(4, 16)], 3: [(4, 9), (9, 16)], 4: [(4, 8), (8, 12), (12, 16)]}
 
 
 def parted(machines: int, **options) -> tuple[Cluster, Head]:
-    town = Cluster()
-    head = town.head(**options)
+    testbed = Cluster()
+    head = testbed.head(**options)
     for number, layers in enumerate(CUTS[machines]):
-        town.stage(f"stage{number}", *layers)
-    town.world.run(lambda: head.group.ready)
-    return town, head
+        testbed.stage(f"stage{number}", *layers)
+    testbed.world.run(lambda: head.group.ready)
+    return testbed, head
 
 
 @pytest.mark.usual("2-3", "0-2", "0-4")
@@ -34,40 +34,40 @@ def parted(machines: int, **options) -> tuple[Cluster, Head]:
 @pytest.mark.parametrize("drafters", [0, 2])
 def test_the_text_is_that_of_the_whole_target(machines: int, drafters: int) -> None:
     """Chains and trees, greedy and sampled, with several sessions per batch, two of which share a prefix."""
-    town, head = parted(machines)
+    testbed, head = parted(machines)
     for number in range(drafters):
-        town.drafter(f"drafter{number}", 0.7, number=number + 1)
+        testbed.drafter(f"drafter{number}", 0.7, number=number + 1)
     terms = [contract(), contract(temperature=0.8, seed=4), contract((3, 1, 4, 2), max_tokens=30), contract((9,) * 80)]
-    sessions = [town.open(each) for each in terms]
-    town.finish(*sessions)
+    sessions = [testbed.open(each) for each in terms]
+    testbed.finish(*sessions)
     for session, each in zip(sessions, terms):
-        town.check(session, each)
+        testbed.check(session, each)
     assert head.group.losses == 0 and not head.group.missing
     assert head.counters.forwards > 0
-    sent = [message for _, name, kind, message in town.world.log if kind == "Rows"]
+    sent = [message for _, name, kind, message in testbed.world.log if kind == "Rows"]
     assert len(sent) >= (machines - 1) * head.counters.forwards
 
 
 def test_places_are_used_again() -> None:
     """A head with little memory evicts sessions, and reuses their slots on the stages."""
-    town, _ = parted(3, slots=60)
+    testbed, _ = parted(3, slots=60)
     for _ in range(3):
         terms = [contract((number, 5, 9), max_tokens=25, seed=number) for number in range(4)]
         for each in terms:
-            session = town.open(each)
-            town.finish(session)
-            town.check(session, each)
-    assert max(slot for _, _, kind, message in town.world.log if kind == "Rows" for slot in message.slots) < 60
+            session = testbed.open(each)
+            testbed.finish(session)
+            testbed.check(session, each)
+    assert max(slot for _, _, kind, message in testbed.world.log if kind == "Rows" for slot in message.slots) < 60
 
 
 def test_rows_go_in_messages_that_fit() -> None:
     """Rows that exceed one message are split into chunks, which are sent without waiting for replies."""
-    town, _ = parted(3, payload=256)
+    testbed, _ = parted(3, payload=256)
     terms = contract(tuple(range(100)), max_tokens=3)
-    session = town.open(terms)
-    town.finish(session)
-    town.check(session, terms)
-    kinds = [(kind, len(message.slots) if kind == "Rows" else 0) for _, name, kind, message in town.world.log]
+    session = testbed.open(terms)
+    testbed.finish(session)
+    testbed.check(session, terms)
+    kinds = [(kind, len(message.slots) if kind == "Rows" else 0) for _, name, kind, message in testbed.world.log]
     rows = [count for kind, count in kinds if kind == "Rows"]
     assert max(rows) == 16 and sum(rows) >= 2 * 100
     first = [kind for kind, _ in kinds if kind in ("Rows", "Passed")][:4]
@@ -80,107 +80,107 @@ def test_a_long_prompt_is_read_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
     for quick in (True, False):
         if not quick:
             monkeypatch.setattr(Group, "_go_ahead", lambda self: None)
-        town, _ = parted(2)
+        testbed, _ = parted(2)
         terms = contract(tuple(range(400)), max_tokens=2)
-        begin = town.world.now
-        session = town.open(terms)
-        town.finish(session)
-        town.check(session, terms)
-        took.append(town.world.now - begin)
+        begin = testbed.world.now
+        session = testbed.open(terms)
+        testbed.finish(session)
+        testbed.check(session, terms)
+        took.append(testbed.world.now - begin)
     assert took[0] < 0.8 * took[1]
 
 
 # ---------------------------------------------------------------- stage failures
 
 
-def let_happen(town: Cluster, count: int) -> None:
+def let_happen(testbed: Cluster, count: int) -> None:
     """Run until ``count`` messages have been sent on the layers plane."""
     kinds = ("Seat", "Seated", "Rows", "Passed")
-    town.world.run(lambda: sum(kind in kinds for _, _, kind, _ in town.world.log) >= count)
+    testbed.world.run(lambda: sum(kind in kinds for _, _, kind, _ in testbed.world.log) >= count)
 
 
 @pytest.mark.usual("0", "5", "10", "15", "20", "25")
 @pytest.mark.parametrize("after", range(26))
 def test_a_spare_takes_the_place_of_a_stage_that_dies(after: int) -> None:
     """Whenever it dies, no token is lost, repeated or changed."""
-    town, head = parted(3)
-    town.drafter("drafter", 0.8)
-    town.stage("spare", 2, 16)
+    testbed, head = parted(3)
+    testbed.drafter("drafter", 0.8)
+    testbed.stage("spare", 2, 16)
     terms = [contract(max_tokens=12), contract((3, 1, 7), max_tokens=12, temperature=0.9)]
-    sessions = [town.open(each) for each in terms]
-    let_happen(town, 4 + after)
-    town.world.crash("stage0" if after % 2 else "stage1")
-    town.finish(*sessions)
+    sessions = [testbed.open(each) for each in terms]
+    let_happen(testbed, 4 + after)
+    testbed.world.crash("stage0" if after % 2 else "stage1")
+    testbed.finish(*sessions)
     for session, each in zip(sessions, terms):
-        town.check(session, each)
+        testbed.check(session, each)
     assert not head.group.missing
 
 
 @pytest.mark.parametrize("after", range(4))
 def test_a_stage_dies_while_the_group_forms(after: int) -> None:
     """Crash before SEAT arrives, before SEATED is sent, etc. The target is offered once all layers are covered."""
-    town = Cluster()
-    head = town.head()
+    testbed = Cluster()
+    head = testbed.head()
     for name, first, last in (("stage0", 4, 9), ("stage1", 9, 16), ("spare", 4, 12)):
-        town.stage(name, first, last)
-    let_happen(town, after)
-    town.world.crash("stage0")
-    town.world.run(lambda: head.group.ready)
-    assert town.world.now < 1.0
-    session = town.open(contract())
-    town.finish(session)
-    town.check(session, contract())
+        testbed.stage(name, first, last)
+    let_happen(testbed, after)
+    testbed.world.crash("stage0")
+    testbed.world.run(lambda: head.group.ready)
+    assert testbed.world.now < 1.0
+    session = testbed.open(contract())
+    testbed.finish(session)
+    testbed.check(session, contract())
 
 
 @pytest.mark.parametrize("after", [12, 13, 14, 15, 16, 30])
 def test_returning_stage_resumes(after: int) -> None:
     """The restarted stage has lost its state, so its rows are replayed."""
-    town, head = parted(3)
+    testbed, head = parted(3)
     terms = contract(max_tokens=20, temperature=0.7)
-    session = town.open(terms)
-    let_happen(town, after)
-    town.world.crash("stage1")
-    town.world.at(town.world.now + 4.0, town.stage, "stage1", *CUTS[3][1])
-    leader = town.world.nodes["target"].machine.roles[Role.LEADER]
+    session = testbed.open(terms)
+    let_happen(testbed, after)
+    testbed.world.crash("stage1")
+    testbed.world.at(testbed.world.now + 4.0, testbed.stage, "stage1", *CUTS[3][1])
+    leader = testbed.world.nodes["target"].machine.roles[Role.LEADER]
     for waits in (True, False):
-        town.world.run(lambda: head.group.waits == waits)  # noqa: B023
+        testbed.world.run(lambda: head.group.waits == waits)  # noqa: B023
         (running,) = leader.sessions.values()
         assert bool(running.verifier.place) == waits, "its leader knows, and could take it elsewhere"
-    town.finish(session)
-    town.check(session, terms)
-    assert head.group.losses == 1 and town.world.now > 4.0
-    assert any(kind == "Rows" and message.quiet for _, _, kind, message in town.world.log)
+    testbed.finish(session)
+    testbed.check(session, terms)
+    assert head.group.losses == 1 and testbed.world.now > 4.0
+    assert any(kind == "Rows" and message.quiet for _, _, kind, message in testbed.world.log)
 
 
 def test_two_small_machines_take_the_place_of_one() -> None:
-    town, head = parted(2)
+    testbed, head = parted(2)
     terms = contract(max_tokens=20)
-    session = town.open(terms)
-    let_happen(town, 14)
-    town.stage("left", 4, 11)
-    town.stage("right", 8, 16)
-    town.world.crash("stage0")
-    town.finish(session)
-    town.check(session, terms)
+    session = testbed.open(terms)
+    let_happen(testbed, 14)
+    testbed.stage("left", 4, 11)
+    testbed.stage("right", 8, 16)
+    testbed.world.crash("stage0")
+    testbed.finish(session)
+    testbed.check(session, terms)
     assert [(seat.first, seat.last) for seat in head.group.parts[0].seats] in ([(4, 8), (8, 16)], [(4, 11), (11, 16)])
 
 
 @pytest.mark.parametrize("after", range(0, 12, 2))
 def test_one_of_two_that_compute_a_part_is_lost(after: int) -> None:
     """The surviving stage's stale results for the resent rows must be ignored."""
-    town, head = parted(2, payload=128)
+    testbed, head = parted(2, payload=128)
     terms = contract(tuple(range(60)), max_tokens=8)
-    session = town.open(terms)
-    let_happen(town, 14)
-    town.stage("left", 4, 10)
-    town.stage("right", 10, 16)
-    town.world.crash("stage0")
-    town.world.run(lambda: head.group.ready)
-    town.stage("third", 8, 16)
-    let_happen(town, 30 + after)
-    town.world.crash("right")
-    town.finish(session)
-    town.check(session, terms)
+    session = testbed.open(terms)
+    let_happen(testbed, 14)
+    testbed.stage("left", 4, 10)
+    testbed.stage("right", 10, 16)
+    testbed.world.crash("stage0")
+    testbed.world.run(lambda: head.group.ready)
+    testbed.stage("third", 8, 16)
+    let_happen(testbed, 30 + after)
+    testbed.world.crash("right")
+    testbed.finish(session)
+    testbed.check(session, terms)
     assert head.group.losses == 2
 
 
@@ -189,163 +189,165 @@ def test_missing_layers() -> None:
 
     Later sessions fail immediately until a node holds those layers again.
     """
-    town, head = parted(3)
-    session = town.open(contract())
-    let_happen(town, 20)
-    lost = town.world.now
-    town.world.crash("stage1")
-    town.finish(session)
-    end = town.ends[session]
+    testbed, head = parted(3)
+    session = testbed.open(contract())
+    let_happen(testbed, 20)
+    lost = testbed.world.now
+    testbed.world.crash("stage1")
+    testbed.finish(session)
+    end = testbed.ends[session]
     assert isinstance(end, Failed) and "layers 9 to 15 ran on" in end.text and "no other machine holds them" in end.text
-    assert lost + 10 <= town.world.now <= lost + 10 + LeaderConfig().verifier_patience + 1
-    later = town.open(contract())
-    town.finish(later)
-    assert isinstance(town.ends[later], Failed) and "layers 9 to 15" in town.ends[later].text
-    town.stage("stage1", *CUTS[3][1])
-    town.world.run(lambda: head.group.ready)
-    again = town.open(contract())
-    town.finish(again)
-    town.check(again, contract())
+    assert lost + 10 <= testbed.world.now <= lost + 10 + LeaderConfig().verifier_patience + 1
+    later = testbed.open(contract())
+    testbed.finish(later)
+    assert isinstance(testbed.ends[later], Failed) and "layers 9 to 15" in testbed.ends[later].text
+    testbed.stage("stage1", *CUTS[3][1])
+    testbed.world.run(lambda: head.group.ready)
+    again = testbed.open(contract())
+    testbed.finish(again)
+    testbed.check(again, contract())
 
 
 def test_a_session_waits_for_a_late_replacement_that_is_still_allocating_memory() -> None:
     """LY-7: the head accepts sessions once all layers are assigned, which is before the stage sends SEATED."""
-    town, head = parted(2)
-    town.world.crash("stage0")
-    town.world.run(lambda: head.group.given_up)
-    town.stage("late", 4, 16)
-    late = town.world.nodes["late"]
+    testbed, head = parted(2)
+    testbed.world.crash("stage0")
+    testbed.world.run(lambda: head.group.given_up)
+    testbed.stage("late", 4, 16)
+    late = testbed.world.nodes["late"]
     compute, seconds = late.run[Role.STAGE]
     late.run[Role.STAGE] = compute, lambda work: 3.0 if isinstance(work, SeatWork) else seconds(work)
-    town.world.run(lambda: bool(head.group.seats))
-    session = town.open(contract())
-    town.world.run(lambda: bool(head.group.asked) or session in town.ends)
-    assert session not in town.ends and not head.group.ready
-    town.finish(session)
-    town.check(session, contract())
+    testbed.world.run(lambda: bool(head.group.seats))
+    session = testbed.open(contract())
+    testbed.world.run(lambda: bool(head.group.asked) or session in testbed.ends)
+    assert session not in testbed.ends and not head.group.ready
+    testbed.finish(session)
+    testbed.check(session, contract())
 
 
 @pytest.mark.parametrize("commit", CommitProfile)
 @pytest.mark.parametrize("after", [10, 14, 15, 16, 17])
 def test_unsplit_verifier_takes_over(commit: CommitProfile, after: int) -> None:
     """It has the same numeric profile, so it can take over without waiting for the stage to time out."""
-    town = Cluster()
+    testbed = Cluster()
     votes = commit is CommitProfile.QUORUM
-    head = town.head(votes=votes)
+    head = testbed.head(votes=votes)
     for number, layers in enumerate(CUTS[3]):
-        town.stage(f"stage{number}", *layers)
-    town.world.run(lambda: head.group.ready)
+        testbed.stage(f"stage{number}", *layers)
+    testbed.world.run(lambda: head.group.ready)
     for name in ("whole", "third"):
-        town.target(name, votes=votes, max_sessions=4)
-        town.world.connect("target", name, town.delay)
-    town.world.connect("whole", "third", town.delay)
+        testbed.target(name, votes=votes, max_sessions=4)
+        testbed.world.connect("target", name, testbed.delay)
+    testbed.world.connect("whole", "third", testbed.delay)
     terms = contract(max_tokens=30, commit=commit)
-    session = town.open(terms)
-    let_happen(town, after)
-    lost = town.world.now
-    town.world.crash("stage0")
-    town.finish(session)
-    town.check(session, terms)
-    assert town.world.now < lost + 3.0
+    session = testbed.open(terms)
+    let_happen(testbed, after)
+    lost = testbed.world.now
+    testbed.world.crash("stage0")
+    testbed.finish(session)
+    testbed.check(session, terms)
+    assert testbed.world.now < lost + 3.0
 
 
 def test_silent_stage_is_replaced_by_a_spare() -> None:
     """The stage stays connected but stops replying. Without a spare, the head keeps waiting for it."""
     for spare in (False, True):
-        town, head = parted(3)
+        testbed, head = parted(3)
         terms = contract(max_tokens=20)
-        session = town.open(terms)
-        let_happen(town, 20)
-        silent = town.world.now
-        town.world.nodes["stage1"].paused = True
+        session = testbed.open(terms)
+        let_happen(testbed, 20)
+        silent = testbed.world.now
+        testbed.world.nodes["stage1"].paused = True
         if spare:
-            town.stage("spare", 9, 16)
+            testbed.stage("spare", 9, 16)
         else:
-            town.world.at(silent + 7.0, town.world.nodes["stage1"].resume)
-        town.finish(session)
-        town.check(session, terms)
+            testbed.world.at(silent + 7.0, testbed.world.nodes["stage1"].resume)
+        testbed.finish(session)
+        testbed.check(session, terms)
         assert head.group.losses == spare
-        assert town.world.now < silent + 3.0 if spare else town.world.now > silent + 7.0
+        assert testbed.world.now < silent + 3.0 if spare else testbed.world.now > silent + 7.0
 
 
 def test_stage_reservation_times_out() -> None:
-    town = Cluster()
-    head = town.head()
-    town.stage("stuck", 4, 16)
-    stuck = town.world.nodes["stuck"]
+    testbed = Cluster()
+    head = testbed.head()
+    testbed.stage("stuck", 4, 16)
+    stuck = testbed.world.nodes["stuck"]
     stuck.run[Role.STAGE] = stuck.run[Role.STAGE][0], lambda work: 1e6
-    town.world.at(5.0, town.stage, "good", 4, 16)
-    town.world.run(lambda: head.group.ready)
-    assert 10.0 <= town.world.now < 12.0
-    session = town.open(contract())
-    town.finish(session)
-    town.check(session, contract())
+    testbed.world.at(5.0, testbed.stage, "good", 4, 16)
+    testbed.world.run(lambda: head.group.ready)
+    assert 10.0 <= testbed.world.now < 12.0
+    session = testbed.open(contract())
+    testbed.finish(session)
+    testbed.check(session, contract())
 
 
 def test_slow_links_do_not_time_out_stages() -> None:
-    town = Cluster(delay=0.4)
-    head = town.head()
+    testbed = Cluster(delay=0.4)
+    head = testbed.head()
     for number, layers in enumerate(CUTS[4]):
-        town.stage(f"stage{number}", *layers)
-        town.stage(f"spare{number}", *layers)
-    town.world.run(lambda: head.group.ready)
+        testbed.stage(f"stage{number}", *layers)
+        testbed.stage(f"spare{number}", *layers)
+    testbed.world.run(lambda: head.group.ready)
     terms = contract(max_tokens=10)
-    session = town.open(terms)
-    town.finish(session)
-    town.check(session, terms)
+    session = testbed.open(terms)
+    testbed.finish(session)
+    testbed.check(session, terms)
     assert head.group.losses == 0
 
 
 @pytest.mark.parametrize("knows", [True, False])
 def test_leaders_elsewhere_learn_of_a_target_that_is_whole_later(knows: bool) -> None:
     """The head sends OFFERS. A leader without that feature is disconnected, and sees the target in the next HELLO."""
-    town = Cluster()
-    head = town.head(leads=False)
-    town.leader_node()
-    link = town.world.connect("target", "leader", town.delay, ALL_FEATURES - (set() if knows else {Feature.LAYERS}))
-    town.stage("stage", 4, 16)
-    town.world.run(lambda: head.group.ready)
-    town.world.run(lambda: town.world.now > 0.1)
+    testbed = Cluster()
+    head = testbed.head(leads=False)
+    testbed.leader_node()
+    link = testbed.world.connect(
+        "target", "leader", testbed.delay, ALL_FEATURES - (set() if knows else {Feature.LAYERS})
+    )
+    testbed.stage("stage", 4, 16)
+    testbed.world.run(lambda: head.group.ready)
+    testbed.world.run(lambda: testbed.world.now > 0.1)
     assert link.up == knows
     if not knows:
-        town.world.connect("target", "leader", town.delay)
-    session = town.open(contract(), leader="leader")
-    town.finish(session)
-    town.check(session, contract())
+        testbed.world.connect("target", "leader", testbed.delay)
+    session = testbed.open(contract(), leader="leader")
+    testbed.finish(session)
+    testbed.check(session, contract())
 
 
 def test_a_stage_has_one_head() -> None:
     """The second head finds another machine, or waits until the first one is gone."""
-    town, _ = parted(2)
-    second = town.head("second")
-    town.world.connect("stage0", "second", town.delay)
-    town.world.run(lambda: town.world.now > 12.0)
+    testbed, _ = parted(2)
+    second = testbed.head("second")
+    testbed.world.connect("stage0", "second", testbed.delay)
+    testbed.world.run(lambda: testbed.world.now > 12.0)
     assert "another verifier is using these layers" in second.group.missing and not second.group.ready
-    assert not town.world.nodes["second"].machine.hello.models, "it offers nothing yet"
-    town.world.crash("target")
-    town.world.run(lambda: second.group.ready)
-    session = town.open(contract(), leader="second")
-    town.finish(session)
-    town.check(session, contract())
+    assert not testbed.world.nodes["second"].machine.hello.models, "it offers nothing yet"
+    testbed.world.crash("target")
+    testbed.world.run(lambda: second.group.ready)
+    session = testbed.open(contract(), leader="second")
+    testbed.finish(session)
+    testbed.check(session, contract())
 
 
 def test_a_head_with_stages_of_another_model_offers_nothing() -> None:
     """The head does not use layers whose digests differ from those it expects."""
-    town = Cluster()
-    head = town.head()
-    stage = town.stage("other", 2, 16, digest=b"other weights" + bytes(19))
+    testbed = Cluster()
+    head = testbed.head()
+    stage = testbed.stage("other", 2, 16, digest=b"other weights" + bytes(19))
     assert head.group.missing == f"no connected machine has layers 4 to 15 of {head.config.offer.name!r}"
-    session = town.open(contract())
-    town.finish(session)
-    assert isinstance(town.ends[session], Failed) and stage.tenant is None
+    session = testbed.open(contract())
+    testbed.finish(session)
+    assert isinstance(testbed.ends[session], Failed) and stage.tenant is None
 
 
 def test_a_stage_with_another_engine_is_named() -> None:
     """Activations of different engines are incompatible, and the error explains why the stage cannot be used."""
-    town = Cluster()
-    head = town.head()
-    town.stage("other", 4, 16, text="another engine")
+    testbed = Cluster()
+    head = testbed.head()
+    testbed.stage("other", 4, 16, text="another engine")
     assert "layers 4 to 15" in head.group.missing and "uses a different one" in head.group.missing
-    town.stage("same", 4, 16)
-    town.world.run(lambda: head.group.ready)
+    testbed.stage("same", 4, 16)
+    testbed.world.run(lambda: head.group.ready)
     assert not head.group.missing

@@ -8,7 +8,7 @@ from dsdproto.registry import CommitProfile, ErrorCode, Finish, Role
 from dsdproto.roles.client import Completed, Failed, Interrupted, Resumed
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.voter import Voter
-from tests.support.simulated_cluster import Cluster, alone, contract
+from tests.support.simulated_cluster import Cluster, contract, target_only
 
 NODES = ("ada", "bob", "cid")
 
@@ -40,7 +40,7 @@ def test_a_session_is_voted_on_and_every_voter_holds_all_of_it() -> None:
     cluster.check(session, terms)
     for name in NODES:
         ledger = voter(cluster, name).seats[session].ledger
-        assert ledger.chain.tokens_from(5) == alone(terms) and ledger.finished, name
+        assert ledger.chain.tokens_from(5) == target_only(terms) and ledger.finished, name
 
 
 @pytest.mark.parametrize("after", [0, 1, 7, 30, 59])
@@ -114,7 +114,7 @@ def test_two_of_three_found_a_session_that_names_the_third(comes_back: str) -> N
         cluster.resume(session, "bob")
     cluster.finish(session)
     cluster.check(session, terms)
-    assert voter(cluster, "cid").seats[session].ledger.chain.tokens_from(5) == alone(terms)
+    assert voter(cluster, "cid").seats[session].ledger.chain.tokens_from(5) == target_only(terms)
 
 
 def test_a_group_of_one_commits_alone() -> None:

@@ -16,7 +16,7 @@ from dsdproto.roles.client import Completed, Failed
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.verifier import Verifier
 from dsdproto.wire.messages import Capacity, Propose, Verdict
-from tests.support.simulated_cluster import Cluster, alone, contract
+from tests.support.simulated_cluster import Cluster, contract, target_only
 
 SAMPLINGS = [
     {},
@@ -75,7 +75,7 @@ def test_good_drafts_save_forwards():
 
 def test_stop_token_inside_a_draft_ends_the_stream_there():
     terms = contract(max_tokens=200)
-    stream = alone(terms)
+    stream = target_only(terms)
     stop = stream[37]
     first = stream.index(stop)
     terms = contract(max_tokens=200, stop=(stop,))
@@ -260,7 +260,7 @@ def test_without_any_verifier_left_the_client_gets_an_error_not_an_end():
     failed = cluster.ends[session]
     assert isinstance(failed, Failed) and failed.code == ErrorCode.VERIFIER_LOST
     seen = cluster.streams[session]
-    assert tuple(seen) == alone(terms)[: len(seen)]
+    assert tuple(seen) == target_only(terms)[: len(seen)]
 
 
 def test_vocabulary_mismatch_is_refused_with_both_names():
@@ -385,7 +385,7 @@ def test_close_ends_the_stream_in_good_order():
     end = cluster.ends[session]
     assert isinstance(end, Completed) and end.finish is Finish.CLOSED
     seen = cluster.streams[session]
-    assert tuple(seen) == alone(terms)[: len(seen)]
+    assert tuple(seen) == target_only(terms)[: len(seen)]
 
 
 def test_an_advance_does_not_repeat_what_the_drafter_proposed():

@@ -15,9 +15,9 @@ from dsdproto.sampling.logprobs import logprob_of
 from dsdproto.testmodel import TestModel, context_of
 from dsdproto.wire.logprobs import Logprob
 from dsdproto.wire.messages import Assign, Contract, Verdict
-from tests.core.test_sessions_parameters import LINES, apart, asking, constrained, said
+from tests.core.test_sessions_parameters import LINES, apart, constrained, contract_with, sent_messages
 from tests.support import simulated_cluster as made
-from tests.support.simulated_cluster import TARGET, Cluster, alone, contract
+from tests.support.simulated_cluster import TARGET, Cluster, contract, target_only
 
 OLD = frozenset(int(feature) for feature in Feature) - {Feature.LOGPROBS}
 
@@ -26,7 +26,7 @@ def by_the_row(terms: Contract, count: int) -> list[Logprob]:
     """Return the logprobs of target-only decoding, one row at a time."""
     model, text = TestModel.parse(f"tm-1:{TARGET}"), list(terms.prompt)
     found = []
-    for token in alone(terms):
+    for token in target_only(terms):
         found.append(logprob_of(model.row(context_of(text)), token, count))
         text.append(token)
     return found
@@ -60,7 +60,7 @@ def test_every_token_has_logprobs_with_any_drafter(agreements: tuple[float, ...]
     for number, agreement in enumerate(agreements, start=1):
         cluster.drafter(f"drafter{number}", agreement, number=number)
     penalties = parameters_from_floats(presence=2.0, bias={9: 5}, min_p=0.05)
-    for terms in (contract(max_tokens=40, temperature=1.2), asking(penalties, max_tokens=40, temperature=0.7)):
+    for terms in (contract(max_tokens=40, temperature=1.2), contract_with(penalties, max_tokens=40, temperature=0.7)):
         session = cluster.open(terms, logprobs=count)
         cluster.finish(session)
         cluster.check(session, terms)
@@ -73,10 +73,10 @@ def test_logprobs_survive_failover() -> None:
     terms = contract(max_tokens=60, temperature=1.0)
     session = cluster.open(terms, leader="leader", logprobs=2, followers=1)
     cluster.finish(until=lambda: len(cluster.streams[session]) > 20)
-    cluster.world.crash(said(cluster, Verdict)[-1][0])
+    cluster.world.crash(sent_messages(cluster, Verdict)[-1][0])
     cluster.finish(session)
     cluster.check(session, terms)
-    assert len({name for name, _ in said(cluster, Verdict)}) == 2
+    assert len({name for name, _ in sent_messages(cluster, Verdict)}) == 2
     assert cluster.logprobs[session] == by_the_row(terms, 2)
 
 
@@ -87,11 +87,11 @@ def test_no_text_is_forced_where_each_token_needs_a_row(monkeypatch: pytest.Monk
     monkeypatch.setattr(made, "TARGET", eight)
     cluster = Cluster()
     apart(cluster, "target", options=eight)
-    terms = asking(constrained(LINES), stop=(0, 1, 2, 3), max_tokens=20, temperature=1.0, prompt=(4, 5))
+    terms = contract_with(constrained(LINES), stop=(0, 1, 2, 3), max_tokens=20, temperature=1.0, prompt=(4, 5))
     session = cluster.open(terms, leader="leader", logprobs=20)
     cluster.finish(session)
-    assert tuple(cluster.streams[session]) == alone(terms, eight)
-    assert {verdict.forced for _, verdict in said(cluster, Verdict)} == {None}
+    assert tuple(cluster.streams[session]) == target_only(terms, eight)
+    assert {verdict.forced for _, verdict in sent_messages(cluster, Verdict)} == {None}
     found = cluster.logprobs[session]
     assert [len(each.likeliest) for each in found] == [8] * 20, "a vocabulary of eight has no twenty tokens"
     assert all((token, each.cost) in each.likeliest for token, each in zip(cluster.streams[session], found))
@@ -115,4 +115,4 @@ def test_unavailable_logprobs_are_reported(
     cluster.finish(session)
     end = cluster.ends[session]
     assert isinstance(end, Failed) and end.code == code and words in end.text
-    assert not said(cluster, Assign)
+    assert not sent_messages(cluster, Assign)

@@ -17,7 +17,7 @@ from dsdproto.trie import Waste
 from dsdproto.wire.messages import Assign, Assigned, Attach, Contract, Verdict
 from dsdproto.wire.parameters import Parameters, encode_parameters
 from tests.support import simulated_cluster as made
-from tests.support.simulated_cluster import Cluster, alone, contract
+from tests.support.simulated_cluster import Cluster, contract, target_only
 
 WORDS = bytes([0b00111, 0, 1, 0, 0, 0b11010, 0, 0, 0, 2, 0b10000, 0, 0, 0, 0])
 """Tokens 0 and 2 mod 4 until one that is 1 mod 4; then another such, or one that is 3 mod 4, or the end."""
@@ -26,7 +26,7 @@ LINES = bytes([0b00011, 1, 1, 0, 0, 0b00100, 0, 0, 2, 0, 0b01000, 0, 0, 0, 3, 0b
 OLD = frozenset(int(feature) for feature in Feature) - {Feature.PARAMETERS}
 
 
-def asking(parameters: Parameters, stop: tuple[int, ...] = (0,), **more: Any) -> Contract:
+def contract_with(parameters: Parameters, stop: tuple[int, ...] = (0,), **more: Any) -> Contract:
     return contract(parameters=encode_parameters(parameters), stop=stop, **more)
 
 
@@ -34,7 +34,7 @@ def constrained(table: bytes = WORDS, engine: str = "table/1") -> Parameters:
     return Parameters(engine=engine, kind=GrammarKind.TABLE, grammar=table)
 
 
-def said(cluster: Cluster, kind: type) -> list[tuple[str, Any]]:
+def sent_messages(cluster: Cluster, kind: type) -> list[tuple[str, Any]]:
     return [(name, message) for _, name, what, message in cluster.world.log if what == kind.__name__]
 
 
@@ -48,7 +48,7 @@ def test_a_grammar_gives_the_stream_of_the_target_alone(
     cluster.target()
     for number, agreement in enumerate(agreements, start=1):
         cluster.drafter(f"drafter{number}", agreement, number=number)
-    terms = asking(constrained(), temperature=temperature, seed=seed, max_tokens=40, prompt=(3, 1, seed + 4))
+    terms = contract_with(constrained(), temperature=temperature, seed=seed, max_tokens=40, prompt=(3, 1, seed + 4))
     session = cluster.open(terms)
     cluster.finish(session)
     end = cluster.check(session, terms)
@@ -64,11 +64,11 @@ def test_penalties() -> None:
     cluster.drafter("drafter", 0.9)
     asked = parameters_from_floats(frequency=0.5, presence=2.0, repetition=1.3, bias={8: -50, 9: 3.5}, min_p=0.05)
     for temperature in (0.0, 1.0):
-        terms = asking(asked, temperature=temperature, max_tokens=80)
+        terms = contract_with(asked, temperature=temperature, max_tokens=80)
         session = cluster.open(terms)
         cluster.finish(session)
         cluster.check(session, terms)
-        assert alone(terms) != alone(contract(temperature=temperature, max_tokens=80, stop=(0,)))
+        assert target_only(terms) != target_only(contract(temperature=temperature, max_tokens=80, stop=(0,)))
 
 
 PENALTIES = parameters_from_floats(frequency=0.5, presence=2.0, repetition=1.3, bias={8: -50, 9: 3.5}, min_p=0.05)
@@ -81,7 +81,7 @@ def test_drafters_apply_target_constraints(asked: Parameters, temperature: float
     cluster = Cluster()
     cluster.target()
     cluster.drafter("drafter", 1.0, width=1)
-    terms = asking(asked, temperature=temperature, max_tokens=60, prompt=(4, 5), stop=(511,))
+    terms = contract_with(asked, temperature=temperature, max_tokens=60, prompt=(4, 5), stop=(511,))
     session = cluster.open(terms)
     cluster.finish(session)
     end = cluster.check(session, terms)
@@ -112,12 +112,12 @@ def test_verifier_emits_grammar_forced_tokens(drafted: bool, eight: str) -> None
     apart(cluster, "target", options=eight)
     if drafted:
         cluster.drafter("drafter", 0.9, leader="leader")
-    terms = asking(constrained(LINES), stop=(0, 1, 2, 3), max_tokens=50, temperature=1.0, prompt=(4, 5))
+    terms = contract_with(constrained(LINES), stop=(0, 1, 2, 3), max_tokens=50, temperature=1.0, prompt=(4, 5))
     session = cluster.open(terms, leader="leader")
     cluster.finish(session)
     end = cluster.ends[session]
-    assert isinstance(end, Completed) and tuple(cluster.streams[session]) == alone(terms, eight)
-    verdicts = [verdict for _, verdict in said(cluster, Verdict)]
+    assert isinstance(end, Completed) and tuple(cluster.streams[session]) == target_only(terms, eight)
+    verdicts = [verdict for _, verdict in sent_messages(cluster, Verdict)]
     assert len(cluster.streams[session]) == 50 and (6, 7) in [verdict.forced for verdict in verdicts]
     assert end.stats is not None and end.stats.rounds <= 26
     # Forced text costs no forward of its own: it is computed with the next one.
@@ -128,11 +128,11 @@ def test_long_forced_text_ends_where_the_verdict_is_full(eight: str) -> None:
     """A grammar that allows one token for ever."""
     cluster = Cluster()
     apart(cluster, "target", options=eight)
-    terms = asking(constrained(bytes([0b00001, 0, 0, 0, 0])), max_tokens=600, prompt=(4, 5))
+    terms = contract_with(constrained(bytes([0b00001, 0, 0, 0, 0])), max_tokens=600, prompt=(4, 5))
     session = cluster.open(terms, leader="leader")
     cluster.finish(session)
     assert cluster.streams[session] == [4] * 600
-    assert [len(verdict.forced) for _, verdict in said(cluster, Verdict)] == [255, 255, 87]
+    assert [len(verdict.forced) for _, verdict in sent_messages(cluster, Verdict)] == [255, 255, 87]
     end = cluster.ends[session]
     assert isinstance(end, Completed) and end.finish is Finish.LENGTH
 
@@ -151,11 +151,11 @@ def test_first_node_to_detect_an_error_reports_it(
 ) -> None:
     cluster = Cluster()
     apart(cluster, "one", "two")
-    session = cluster.open(asking(asked, stop), leader="leader")
+    session = cluster.open(contract_with(asked, stop), leader="leader")
     cluster.finish(session)
     end = cluster.ends[session]
     assert isinstance(end, Failed) and end.code == code and words in end.text
-    assert len(said(cluster, Assign)) == (code is ErrorCode.GRAMMAR_INVALID)
+    assert len(sent_messages(cluster, Assign)) == (code is ErrorCode.GRAMMAR_INVALID)
 
 
 def test_a_key_that_no_verifier_knows_is_refused() -> None:
@@ -165,7 +165,7 @@ def test_a_key_that_no_verifier_knows_is_refused() -> None:
     cluster.finish(session)
     end = cluster.ends[session]
     assert isinstance(end, Failed) and end.code == ErrorCode.PARAMETERS_UNSUPPORTED and "key 11" in end.text
-    assert len(said(cluster, Assign)) == 2
+    assert len(sent_messages(cluster, Assign)) == 2
 
 
 def test_peers_of_earlier_versions_are_left_out() -> None:
@@ -176,12 +176,12 @@ def test_peers_of_earlier_versions_are_left_out() -> None:
         cluster.world.connect("leader", name, 0.001, features)
         cluster.drafter(f"{name}-drafter", 0.9, leader=name)  # which does not lead
         cluster.world.connect("leader", f"{name}-drafter", 0.001, features)
-    session = cluster.open(asking(constrained()), leader="leader", followers=2)
+    session = cluster.open(contract_with(constrained()), leader="leader", followers=2)
     cluster.finish(session)
-    cluster.check(session, asking(constrained()))
+    cluster.check(session, contract_with(constrained()))
     for kind in (Assign, Attach):
-        assert len(said(cluster, kind)) == 1
-    assert {name for name, _ in said(cluster, Verdict)} == {"new"}
+        assert len(sent_messages(cluster, kind)) == 1
+    assert {name for name, _ in sent_messages(cluster, Verdict)} == {"new"}
 
 
 def test_opening_a_grammar_delays_that_session_alone() -> None:
@@ -190,7 +190,7 @@ def test_opening_a_grammar_delays_that_session_alone() -> None:
     node = cluster.world.nodes["target"]
     run, took = node.run[Role.VERIFIER]
     node.run[Role.VERIFIER] = run, lambda work: 5.0 if isinstance(work, GrammarWork) else took(work)
-    plain, slow = contract(max_tokens=60), asking(constrained(), max_tokens=20, prompt=tuple(range(4, 200)))
+    plain, slow = contract(max_tokens=60), contract_with(constrained(), max_tokens=20, prompt=tuple(range(4, 200)))
     sessions = [cluster.open(terms, leader="leader", drafters=0) for terms in (plain, slow)]
     cluster.finish(sessions[0])
     assert cluster.world.now < 60 * 2 * made.FORWARD and not cluster.streams[sessions[1]]
@@ -199,7 +199,7 @@ def test_opening_a_grammar_delays_that_session_alone() -> None:
         cluster.check(session, terms)
     # The prefill ran in the meantime.
     assert cluster.world.now < 5.1 + 20 * 1.2 * made.FORWARD
-    assert [message.computed for _, message in said(cluster, Assigned) if message.computed] == [195]
+    assert [message.computed for _, message in sent_messages(cluster, Assigned) if message.computed] == [195]
 
 
 @pytest.mark.parametrize("commit", [CommitProfile.SOLO, CommitProfile.QUORUM])
@@ -221,7 +221,7 @@ def test_a_grammar_that_gets_stuck_ends_its_session_at_once(
         cluster.target(name, votes=True)
     for one, other in combinations("abc", 2):
         cluster.world.connect(one, other, cluster.delay)
-    session = cluster.open(asking(constrained(bytes([0b01111, 0, 0, 0, 0])), commit=commit), leader="a")
+    session = cluster.open(contract_with(constrained(bytes([0b01111, 0, 0, 0, 0])), commit=commit), leader="a")
     cluster.finish(session)
     end = cluster.ends[session]
     assert isinstance(end, Failed) and (end.code, end.text) == (ErrorCode.GRAMMAR_INVALID, "too many states")

@@ -26,7 +26,7 @@ OLD = frozenset({1, 3, 5})
 """Features of a node that was built before PROGRESS."""
 
 
-class Town(Cluster):
+class ProgressCluster(Cluster):
     """A cluster that records the progress reports sent to waiting clients."""
 
     def __init__(self, **more: Any) -> None:
@@ -65,104 +65,104 @@ def prompt(length: int, salt: int = 0) -> tuple[int, ...]:
 
 
 def test_queued_sessions_get_their_position() -> None:
-    town = Town()
-    town.target(positions=1000, max_waiting=16, max_nodes=15)
-    held = town.slow_down("target", 0.001)
+    testbed = ProgressCluster()
+    testbed.target(positions=1000, max_waiting=16, max_nodes=15)
+    held = testbed.slow_down("target", 0.001)
     terms = [contract(prompt(200, i), max_tokens=100) for i in range(8)]
-    sessions = [town.open(each) for each in terms]
-    town.finish(*sessions)
+    sessions = [testbed.open(each) for each in terms]
+    testbed.finish(*sessions)
     for session, each in zip(sessions, terms):
-        town.check(session, each)
+        testbed.check(session, each)
     assert max(held) <= 1000
-    assert [session in town.news and town.news[session][0].place for session in sessions[3:]] == [1, 2, 3, 4, 5]
-    places = [item.place for item in town.news[sessions[-1]]]
+    assert [session in testbed.news and testbed.news[session][0].place for session in sessions[3:]] == [1, 2, 3, 4, 5]
+    places = [item.place for item in testbed.news[sessions[-1]]]
     assert places == sorted(places, reverse=True) and places[0] == 5
     # Each prefix was computed once, so no session was preempted.
-    verifier = town.world.nodes["target"].machine.roles[Role.VERIFIER]
+    verifier = testbed.world.nodes["target"].machine.roles[Role.VERIFIER]
     assert isinstance(verifier, Verifier)
     assert verifier.counters.prefills <= 8 * (200 // 64 + 1)
 
 
 def test_queued_session_moves_to_a_free_verifier() -> None:
-    town = Town()
-    town.leader_node()
+    testbed = ProgressCluster()
+    testbed.leader_node()
     for name in ("one", "two"):
-        town.target(name, leads=False, max_sessions=2, max_waiting=8)
-        town.slow_down(name, 0.01)
-    town.world.connect("leader", "one", 0.001)
+        testbed.target(name, leads=False, max_sessions=2, max_waiting=8)
+        testbed.slow_down(name, 0.01)
+    testbed.world.connect("leader", "one", 0.001)
     terms = [contract(prompt(5, i), max_tokens=60) for i in range(4)]
-    sessions = [town.open(each, leader="leader") for each in terms]
-    town.finish(until=lambda: len(town.streams[sessions[0]]) > 10)
-    assert not town.streams[sessions[2]] and not town.streams[sessions[3]]
+    sessions = [testbed.open(each, leader="leader") for each in terms]
+    testbed.finish(until=lambda: len(testbed.streams[sessions[0]]) > 10)
+    assert not testbed.streams[sessions[2]] and not testbed.streams[sessions[3]]
     ages: list[int | None] = []
-    town.world.connect("leader", "two", 0.001).intercept = lambda sender, channel, message: (
+    testbed.world.connect("leader", "two", 0.001).intercept = lambda sender, channel, message: (
         ages.append(message.age_ms) if isinstance(message, Assign) else None,
         [(0.0, message)],
     )[1]
-    town.finish(until=lambda: len(town.streams[sessions[3]]) > 5)
-    assert len(town.streams[sessions[0]]) < 60, "it moved while the first verifier was full"
+    testbed.finish(until=lambda: len(testbed.streams[sessions[3]]) > 5)
+    assert len(testbed.streams[sessions[0]]) < 60, "it moved while the first verifier was full"
     assert len(ages) == 1 and ages[0] and ages[0] > 100, "they keep their place in line"
-    town.finish(*sessions)
+    testbed.finish(*sessions)
     for session, each in zip(sessions, terms):
-        town.check(session, each)
+        testbed.check(session, each)
 
 
 def test_growing_streams_requeue_and_stay_correct() -> None:
     """Short streams taught the verifier to expect short ones; then six long ones come, and three of them fit."""
-    town = Town()
-    town.target(positions=1000, max_waiting=16, max_nodes=15)
-    held = town.slow_down("target", 0.001)
-    short = [town.open(contract(prompt(20, i), max_tokens=5)) for i in range(4)]
-    town.finish(*short)
+    testbed = ProgressCluster()
+    testbed.target(positions=1000, max_waiting=16, max_nodes=15)
+    held = testbed.slow_down("target", 0.001)
+    short = [testbed.open(contract(prompt(20, i), max_tokens=5)) for i in range(4)]
+    testbed.finish(*short)
     terms = [contract(prompt(80, i), max_tokens=250) for i in range(6)]
-    sessions = [town.open(each) for each in terms]
-    town.finish(until=lambda: all(len(town.streams[session]) > 5 for session in sessions))
-    town.finish(*sessions)
+    sessions = [testbed.open(each) for each in terms]
+    testbed.finish(until=lambda: all(len(testbed.streams[session]) > 5 for session in sessions))
+    testbed.finish(*sessions)
     for session, each in zip(sessions, terms):
-        town.check(session, each)
+        testbed.check(session, each)
     assert max(held) <= 1000
-    ends = [town.news.get(session, []) for session in sessions]
+    ends = [testbed.news.get(session, []) for session in sessions]
     assert not ends[0] and ends[-1], "the first goes on, the last gives way"
 
 
 @pytest.mark.parametrize("features", [ALL_FEATURES, OLD], ids=["new", "old"])
 def test_a_prompt_that_fills_the_context_is_answered_on_a_machine_ten_times_slower(features: frozenset[int]) -> None:
     """4,000 positions at 0.1 s take 400 s, but a silent verifier times out after 60 s."""
-    town = Town()
-    town.leader_node()
-    town.target("one", leads=False)
-    town.slow_down("one", 0.1)
-    town.world.connect("leader", "one", 0.001, features=features)
+    testbed = ProgressCluster()
+    testbed.leader_node()
+    testbed.target("one", leads=False)
+    testbed.slow_down("one", 0.1)
+    testbed.world.connect("leader", "one", 0.001, features=features)
     terms = contract(prompt(4000), max_tokens=5)
-    session = town.open(terms, leader="leader")
-    town.finish(session)
-    town.check(session, terms)
-    assert town.world.now > 390
+    session = testbed.open(terms, leader="leader")
+    testbed.finish(session)
+    testbed.check(session, terms)
+    assert testbed.world.now > 390
     if features is ALL_FEATURES:
-        read = [item.computed for item in town.news[session]]
-        assert read == sorted(read) and len(read) > 30 and town.news[session][0].of == 4000
+        read = [item.computed for item in testbed.news[session]]
+        assert read == sorted(read) and len(read) > 30 and testbed.news[session][0].of == 4000
 
 
 def test_a_leader_of_an_earlier_version_is_refused_rather_than_left_in_silence() -> None:
-    town = Town()
-    town.leader_node()
-    town.target("one", leads=False, max_sessions=1, max_waiting=8)
-    town.world.connect("leader", "one", 0.001, features=OLD)
+    testbed = ProgressCluster()
+    testbed.leader_node()
+    testbed.target("one", leads=False, max_sessions=1, max_waiting=8)
+    testbed.world.connect("leader", "one", 0.001, features=OLD)
     terms = contract(max_tokens=60)
-    first, second = town.open(terms, leader="leader"), town.open(terms, leader="leader")
-    town.finish(first, second)
-    town.check(first, terms)
-    refused = town.ends[second]
+    first, second = testbed.open(terms, leader="leader"), testbed.open(terms, leader="leader")
+    testbed.finish(first, second)
+    testbed.check(first, terms)
+    refused = testbed.ends[second]
     assert isinstance(refused, Failed) and refused.code == ErrorCode.OVERLOADED
 
 
 def test_verify_before_admission_is_rejected() -> None:
-    town = Town()
-    town.target(max_sessions=1, max_waiting=8)
-    town.open(contract(max_tokens=600))
-    second = town.open(contract(max_tokens=60))
-    town.finish(until=lambda: second in town.news)
-    verifier = town.world.nodes["target"].machine.roles[Role.VERIFIER]
+    testbed = ProgressCluster()
+    testbed.target(max_sessions=1, max_waiting=8)
+    testbed.open(contract(max_tokens=600))
+    second = testbed.open(contract(max_tokens=60))
+    testbed.finish(until=lambda: second in testbed.news)
+    verifier = testbed.world.nodes["target"].machine.roles[Role.VERIFIER]
     assert isinstance(verifier, Verifier)
     (waiting,) = (each for each in verifier.sessions.values() if not each.assigned)
     early = Verify(round=1, position=waiting.chain.position, base=waiting.chain.digest[:16], tokens=())
@@ -171,172 +171,172 @@ def test_verify_before_admission_is_rejected() -> None:
 
 
 def test_an_error_names_the_true_cause() -> None:
-    town = Town(leader=LeaderConfig(answer_patience=5.0))
-    town.leader_node()
-    town.target("one", leads=False)
-    town.world.connect("leader", "one", 0.001)
+    testbed = ProgressCluster(leader=LeaderConfig(answer_patience=5.0))
+    testbed.leader_node()
+    testbed.target("one", leads=False)
+    testbed.world.connect("leader", "one", 0.001)
     terms = contract(max_tokens=60)
-    session = town.open(terms, leader="leader")
-    town.finish(until=lambda: len(town.streams[session]) > 10)
-    compute, _ = town.world.nodes["one"].run[Role.VERIFIER]
-    town.world.nodes["one"].run[Role.VERIFIER] = (compute, lambda work: 1e6)
-    town.finish(session)
-    failed = town.ends[session]
+    session = testbed.open(terms, leader="leader")
+    testbed.finish(until=lambda: len(testbed.streams[session]) > 10)
+    compute, _ = testbed.world.nodes["one"].run[Role.VERIFIER]
+    testbed.world.nodes["one"].run[Role.VERIFIER] = (compute, lambda work: 1e6)
+    testbed.finish(session)
+    failed = testbed.ends[session]
     assert isinstance(failed, Failed) and "no answer within 5 s" in failed.text
 
 
 def test_overload_is_rejected_with_staggered_retry_times() -> None:
-    town = Town()
-    town.target(max_sessions=4, max_waiting=8)
+    testbed = ProgressCluster()
+    testbed.target(max_sessions=4, max_waiting=8)
     terms = contract(max_tokens=40)
-    first = [town.open(terms) for _ in range(4)]
-    town.finish(*first)
-    before = town.world.now
-    crowd = [town.open(terms) for _ in range(200)]
-    town.finish(until=lambda: len(town.ends) >= 4 + 188)
-    assert town.world.now < before + 0.1
-    times = [end.retry for end in town.ends.values() if isinstance(end, Failed)]
+    first = [testbed.open(terms) for _ in range(4)]
+    testbed.finish(*first)
+    before = testbed.world.now
+    crowd = [testbed.open(terms) for _ in range(200)]
+    testbed.finish(until=lambda: len(testbed.ends) >= 4 + 188)
+    assert testbed.world.now < before + 0.1
+    times = [end.retry for end in testbed.ends.values() if isinstance(end, Failed)]
     assert len(times) == 188 and all(times) and times == sorted(times) and times[-1] > 10 * times[0]
-    town.finish(*crowd)
-    assert sum(not isinstance(town.ends[session], Failed) for session in crowd) == 12
+    testbed.finish(*crowd)
+    assert sum(not isinstance(testbed.ends[session], Failed) for session in crowd) == 12
 
 
 def test_queue_timeout_rejects_the_session() -> None:
-    town = Town()
-    town.target(max_sessions=1, max_waiting=8, max_wait=3.0)
+    testbed = ProgressCluster()
+    testbed.target(max_sessions=1, max_waiting=8, max_wait=3.0)
     long, short = contract(max_tokens=400), contract(max_tokens=5)
-    first, second = town.open(long), town.open(short)
-    town.finish(first, second)
-    town.check(first, long)
-    refused = town.ends[second]
+    first, second = testbed.open(long), testbed.open(short)
+    testbed.finish(first, second)
+    testbed.check(first, long)
+    refused = testbed.ends[second]
     assert isinstance(refused, Failed) and refused.code == ErrorCode.OVERLOADED and refused.retry
 
 
 def test_full_leader_sends_a_retry_time() -> None:
-    town = Town(leader=LeaderConfig(max_sessions=2))
-    town.target()
+    testbed = ProgressCluster(leader=LeaderConfig(max_sessions=2))
+    testbed.target()
     terms = contract(max_tokens=20)
-    sessions = [town.open(dataclasses.replace(terms)) for _ in range(4)]
-    town.finish(*sessions)
-    failures = [town.ends[session] for session in sessions[2:]]
+    sessions = [testbed.open(dataclasses.replace(terms)) for _ in range(4)]
+    testbed.finish(*sessions)
+    failures = [testbed.ends[session] for session in sessions[2:]]
     assert all(isinstance(failed, Failed) and failed.retry is not None and failed.retry > 0 for failed in failures)
 
 
 def test_a_drafter_takes_no_more_than_its_cache_holds_and_lets_the_latest_go() -> None:
-    town = Town()
-    town.target()
-    drafter = town.drafter("drafter", 0.9, positions=600)
-    short = [town.open(contract(prompt(20, i), max_tokens=8)) for i in range(4)]
-    town.finish(*short)
+    testbed = ProgressCluster()
+    testbed.target()
+    drafter = testbed.drafter("drafter", 0.9, positions=600)
+    short = [testbed.open(contract(prompt(20, i), max_tokens=8)) for i in range(4)]
+    testbed.finish(*short)
     terms = [contract(prompt(60, i), max_tokens=300) for i in range(4)]
-    sessions = [town.open(each) for each in terms]
+    sessions = [testbed.open(each) for each in terms]
     seen: list[tuple[int, int]] = []
-    town.world.observe = lambda node, event: seen.append(
+    testbed.world.observe = lambda node, event: seen.append(
         (len(drafter.sessions), sum(each.size for each in drafter.sessions.values()))
     )
-    town.finish(*sessions)
+    testbed.finish(*sessions)
     for session, each in zip(sessions, terms):
-        town.check(session, each)
+        testbed.check(session, each)
     numbers, sizes = zip(*seen)
     assert max(numbers) >= 2 and 500 < max(sizes) <= 600 + 64, "what one ADVANCE adds is noticed at the next forward"
-    stats = [town.ends[session].stats for session in sessions]
+    stats = [testbed.ends[session].stats for session in sessions]
     assert stats[0].rounds < stats[-1].rounds, "the first keeps its drafter to the end"
 
 
 def test_next_turn_reuses_the_cache() -> None:
     """A prompt that extends the previous conversation reuses its cache. Another client's prompt does not."""
-    town = Town()
-    town.target(keeps=True, positions=4000, max_waiting=8)
-    town.slow_down("target", 0.01)
-    verifier = town.world.nodes["target"].machine.roles[Role.VERIFIER]
+    testbed = ProgressCluster()
+    testbed.target(keeps=True, positions=4000, max_waiting=8)
+    testbed.slow_down("target", 0.01)
+    verifier = testbed.world.nodes["target"].machine.roles[Role.VERIFIER]
     assert isinstance(verifier, Verifier)
     terms = contract(prompt(600), max_tokens=50)
-    first = town.open(terms)
-    town.finish(first)
-    said = prompt(600) + tuple(town.streams[first])
-    begun = town.world.now
+    first = testbed.open(terms)
+    testbed.finish(first)
+    said = prompt(600) + tuple(testbed.streams[first])
+    begun = testbed.world.now
     again = contract((*said, 7, 8, 9), max_tokens=20)
-    second = town.open(again)
-    town.finish(second)
-    town.check(second, again)
-    assert verifier.memory.reused == len(said) - 1 and town.world.now - begun < 2.0
+    second = testbed.open(again)
+    testbed.finish(second)
+    testbed.check(second, again)
+    assert verifier.memory.reused == len(said) - 1 and testbed.world.now - begun < 2.0
     # The cache lasts ten minutes, unless the memory is needed earlier.
-    town.finish(until=lambda: not verifier.memory.cache.kept)
-    assert 590 < town.world.now - begun < 620
+    testbed.finish(until=lambda: not verifier.memory.cache.kept)
+    assert 590 < testbed.world.now - begun < 620
 
 
 @pytest.mark.parametrize("fails", [False, True])
 def test_cancelled_response_keeps_its_prefix_cached(fails: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The user cancels a long response, usually during a forward pass, and sends another prompt."""
-    town = Town()
-    town.target(keeps=True, positions=4000, max_waiting=8)
-    town.slow_down("target", 0.01)
-    node, asker = town.world.nodes["target"], town.world.nodes["client"]
+    testbed = ProgressCluster()
+    testbed.target(keeps=True, positions=4000, max_waiting=8)
+    testbed.slow_down("target", 0.01)
+    node, asker = testbed.world.nodes["target"], testbed.world.nodes["client"]
     verifier = node.machine.roles[Role.VERIFIER]
     assert isinstance(verifier, Verifier)
-    first = town.open(contract(prompt(600), max_tokens=500))
+    first = testbed.open(contract(prompt(600), max_tokens=500))
     run, took = node.run[Role.VERIFIER]
     computing: list[bool] = []
 
     def compute(at: SimNode, job: int, result: Any, took: float) -> None:
         done = Computed(job, error="no memory for this forward") if fails and computing else Computed(job, result)
-        town.world.at(town.world.now + took, at.later, at.life, done)
+        testbed.world.at(testbed.world.now + took, at.later, at.life, done)
 
     def computed(work: Any) -> Any:
-        if len(town.streams[first]) > 30 and not computing:
+        if len(testbed.streams[first]) > 30 and not computing:
             computing.append(True)
         return run(work)
 
     node.run[Role.VERIFIER] = (computed, took)
-    monkeypatch.setattr(town.world, "compute", compute)
-    town.finish(until=lambda: bool(computing))
-    close = town.clients.close(first)
-    town.world.perform("client", asker.machine.perform(Role.CLIENT, close, town.world.now))
-    town.finish(until=lambda: not verifier.sessions and verifier.job is None)
+    monkeypatch.setattr(testbed.world, "compute", compute)
+    testbed.finish(until=lambda: bool(computing))
+    close = testbed.clients.close(first)
+    testbed.world.perform("client", asker.machine.perform(Role.CLIENT, close, testbed.world.now))
+    testbed.finish(until=lambda: not verifier.sessions and verifier.job is None)
     if fails:
         assert not verifier.memory.cache.kept, "nobody knows what the model still has"
         return
-    said = prompt(600) + tuple(town.streams[first])
+    said = prompt(600) + tuple(testbed.streams[first])
     again = contract((*said, 7, 8, 9), max_tokens=20)
-    begun = town.world.now
-    second = town.open(again)
-    town.finish(second)
-    town.check(second, again)
-    assert verifier.memory.reused >= len(said) - 8 and town.world.now - begun < 2.0
+    begun = testbed.world.now
+    second = testbed.open(again)
+    testbed.finish(second)
+    testbed.check(second, again)
+    assert verifier.memory.reused >= len(said) - 8 and testbed.world.now - begun < 2.0
 
 
 def test_shared_prefix_is_prefilled_once() -> None:
     """Eight questions under one system prompt of 600 tokens, at the same time."""
-    town = Town()
-    town.target(keeps=True, shares=True, positions=9000, max_waiting=8)
-    town.slow_down("target", 0.01)
-    verifier = town.world.nodes["target"].machine.roles[Role.VERIFIER]
+    testbed = ProgressCluster()
+    testbed.target(keeps=True, shares=True, positions=9000, max_waiting=8)
+    testbed.slow_down("target", 0.01)
+    verifier = testbed.world.nodes["target"].machine.roles[Role.VERIFIER]
     assert isinstance(verifier, Verifier)
     terms = [contract((*prompt(600), *prompt(20 + i, 3 * i + 1)), max_tokens=10) for i in range(8)]
-    sessions = [town.open(each) for each in terms]
-    town.finish(*sessions)
+    sessions = [testbed.open(each) for each in terms]
+    testbed.finish(*sessions)
     for session, each in zip(sessions, terms):
-        town.check(session, each)
+        testbed.check(session, each)
     assert verifier.memory.reused == 7 * 600 and verifier.counters.prefills < 2 * 600 // 64
 
 
 def test_short_prefix_is_shared_without_evicting_its_chat() -> None:
     """Most chats begin with the same system prompt of some thirty tokens."""
-    town = Town()
-    town.target(keeps=True, shares=True, positions=9000, max_waiting=8)
-    verifier = town.world.nodes["target"].machine.roles[Role.VERIFIER]
+    testbed = ProgressCluster()
+    testbed.target(keeps=True, shares=True, positions=9000, max_waiting=8)
+    verifier = testbed.world.nodes["target"].machine.roles[Role.VERIFIER]
     assert isinstance(verifier, Verifier)
     system, reused = prompt(30), 0
 
     def ask(text: tuple[int, ...], known: int) -> tuple[int, ...]:
         nonlocal reused
         terms = contract(text, max_tokens=9)
-        session = town.open(terms)
-        town.finish(session)
-        town.check(session, terms)
+        session = testbed.open(terms)
+        testbed.finish(session)
+        testbed.check(session, terms)
         reused += known
         assert verifier.memory.reused == reused
-        return (*text, *town.streams[session])
+        return (*text, *testbed.streams[session])
 
     ask((*system, 5), 0)
     chat = ask((*system, *prompt(100, 7)), 30)

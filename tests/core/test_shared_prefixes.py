@@ -26,7 +26,7 @@ from dsdproto.state._receiver import ABSENT
 from dsdproto.state.names import block_names
 from dsdproto.wire.messages import Assign, Contract, Fetch, Held, Part
 from tests.core.test_followers import prompt
-from tests.core.test_kv_transfer import FORM, StateTown
+from tests.core.test_kv_transfer import FORM, TransferCluster
 from tests.support.simulated_cluster import contract, hello, offer
 
 SYSTEM = prompt(1536)
@@ -43,7 +43,7 @@ def question(number: int) -> tuple[int, ...]:
 
 @pytest.mark.slow
 def test_eight_sessions_of_two_verifiers_read_their_system_prompt_once() -> None:
-    here = StateTown("one", "two", **ROOM)
+    here = TransferCluster("one", "two", **ROOM)
     asked = [contract(question(number), max_tokens=400) for number in range(8)]
     sessions = []
     for terms in asked:
@@ -58,14 +58,14 @@ def test_eight_sessions_of_two_verifiers_read_their_system_prompt_once() -> None
     assert one.memory.reused + two.memory.reused >= 6 * len(SYSTEM)
 
 
-def cached_of(here: StateTown, session: bytes, terms: Contract) -> int:
+def cached_of(here: TransferCluster, session: bytes, terms: Contract) -> int:
     stats = here.check(session, terms).stats
     assert stats is not None
     return stats.cached or 0
 
 
 def test_clients_learn_how_much_of_their_prompts_was_kept_shared_or_fetched() -> None:
-    here = StateTown("one", "two", **ROOM)
+    here = TransferCluster("one", "two", **ROOM)
     asked = [contract(question(number), max_tokens=100) for number in range(4)]
     sessions = [here.open(asked[0], leader="leader", drafters=0)]
     here.finish(until=lambda: len(here.streams[sessions[0]]) > 3)
@@ -81,7 +81,7 @@ def test_recomputed_tokens_do_not_count_as_cached(kept: int, monkeypatch: pytest
     """A recurrent model resumes from its last checkpoint, which may precede the point where two prompts diverge."""
     share = Tm1Target.share
     monkeypatch.setattr(Tm1Target, "share", lambda target, key, source, length: share(target, key, source, kept))
-    here, found = StateTown("one", **ROOM), []
+    here, found = TransferCluster("one", **ROOM), []
     for terms in (contract(question(1), max_tokens=4), contract((*SYSTEM, 500), max_tokens=4)):
         session = here.open(terms, leader="leader", drafters=0)
         here.finish(session)
@@ -91,7 +91,7 @@ def test_recomputed_tokens_do_not_count_as_cached(kept: int, monkeypatch: pytest
 
 @pytest.mark.parametrize("domains", [(b"a" * 32, b"b" * 32), (bytes(32), bytes(32)), (bytes(32), None)])
 def test_other_domains_get_nothing(domains: tuple[bytes | None, bytes | None]) -> None:
-    here, sessions = StateTown("one", "two", **ROOM), []
+    here, sessions = TransferCluster("one", "two", **ROOM), []
     for number, domain in enumerate(domains):
         sessions.append(here.open(contract(question(number), max_tokens=200), leader="leader", domain=domain))
         here.finish(until=lambda: len(here.streams[sessions[-1]]) > 3)
@@ -103,7 +103,7 @@ def test_other_domains_get_nothing(domains: tuple[bytes | None, bytes | None]) -
 
 def test_the_next_question_goes_where_the_chat_was() -> None:
     """Among equally loaded verifiers, the one with the cached prefix avoids a prefill."""
-    here = StateTown("one", "two", **ROOM)
+    here = TransferCluster("one", "two", **ROOM)
     busy = here.open(contract(prompt(80), max_tokens=60), leader="leader", domain=b"x" * 32)
     here.finish(until=lambda: len(here.streams[busy]) > 3)
     first = here.open(contract(question(1), max_tokens=100), leader="leader")
@@ -116,7 +116,7 @@ def test_the_next_question_goes_where_the_chat_was() -> None:
 
 def test_short_local_prefix_does_not_block_a_transfer() -> None:
     """A session that waits for another to prefill 128 shared tokens still fetches the other 1,408."""
-    here, sessions = StateTown("one", "two", **ROOM), []
+    here, sessions = TransferCluster("one", "two", **ROOM), []
     greeting = (*SYSTEM[:128], *[499 - token for token in SYSTEM])
     for text in (question(1), greeting, question(2), question(3)):
         sessions.append(here.open(contract(text, max_tokens=300), leader="leader", drafters=0))
@@ -161,7 +161,7 @@ def test_index_expires_entries_and_is_bounded(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_prefixes_count_against_their_client_and_their_leader() -> None:
-    here = StateTown("one", **ROOM)
+    here = TransferCluster("one", **ROOM)
     here.finish(here.open(contract(question(1), max_tokens=4), leader="leader"))
     here.finish(until=lambda: not here.verifier("one").sessions)
     (client,) = here.leader.shared_prefixes._shares
@@ -170,7 +170,7 @@ def test_prefixes_count_against_their_client_and_their_leader() -> None:
 
 
 def test_a_session_that_runs_for_long_is_not_forgotten() -> None:
-    here = StateTown("one", "two", **ROOM)
+    here = TransferCluster("one", "two", **ROOM)
     first = here.open(contract(question(1), max_tokens=4000), leader="leader")
     here.finish(until=lambda: len(here.streams[first]) > 3)
     (session,) = here.leader.sessions.values()

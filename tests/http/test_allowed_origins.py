@@ -11,7 +11,7 @@ from reference_nodes.config import ConfigError
 from reference_nodes.http import HttpOptions
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.access import Access
-from tests.support.http_node import living
+from tests.support.http_node import http_server
 
 ALLOWED = ("http://localhost:*", "app://*", "https://Chat.example/")
 PREFLIGHT = {"access-control-request-method": "POST"}
@@ -21,7 +21,9 @@ PREFLIGHT = {"access-control-request-method": "POST"}
 def client(tmp_path_factory):
     args = make_parser().parse_args(["serve", "--http", "0", *(f"--allow-origin={each}" for each in ALLOWED)])
     with (
-        living(tmp_path_factory.mktemp("origins"), "tm-1", allowed_origins=http_options(args).allowed_origins) as side,
+        http_server(
+            tmp_path_factory.mktemp("origins"), "tm-1", allowed_origins=http_options(args).allowed_origins
+        ) as side,
         httpx.Client(base_url=side.address, timeout=120, trust_env=False) as client,
     ):
         yield client

@@ -16,16 +16,16 @@ from reference_nodes._lifecycle.draining import leave
 from reference_nodes.http import _generation, _model_selection, serving
 from reference_nodes.text.catalogue import Catalogue, Target
 from tests.http.test_http_programs import CHAT, HELLO, ask, served
-from tests.support.http_node import Kept
-from tests.support.live_nodes import TARGET, Town, in_trio
-from tests.support.scripted_model import write_parrot
+from tests.support.http_node import ControllerStub
+from tests.support.live_nodes import TARGET, LiveCluster, in_trio
+from tests.support.scripted_model import write_scripted_model
 
 OTHER = "other"
 
 
 @pytest.fixture(scope="module")
-def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
-    return Town.found(Path(tmp_path_factory.mktemp("town")))
+def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
+    return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
 @pytest.fixture
@@ -49,12 +49,12 @@ def waiting(monkeypatch: pytest.MonkeyPatch) -> trio.MemoryReceiveChannel[str]:
 
 @in_trio
 async def test_models_are_listed_and_looked_at_without_being_loaded(
-    town: Town, waiting: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    testbed: LiveCluster, waiting: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = write_parrot(tmp_path / OTHER, ["Hi"])
+    folder = write_scripted_model(tmp_path / OTHER, ["Hi"])
     monkeypatch.setattr(_model_info, "stored", lambda: [_model_info.Stored(str(folder), 0, folder)])
-    async with served(town) as (node, side):
-        node.upkeep = kept = Kept(TARGET, [OTHER, "third"])
+    async with served(testbed) as (node, side):
+        node.upkeep = kept = ControllerStub(TARGET, [OTHER, "third"])
 
         async def names(path: str) -> list[str]:
             return [model["name"] for model in (await ask(side, "GET", path))[2]["models"]]
@@ -81,11 +81,11 @@ async def test_models_are_listed_and_looked_at_without_being_loaded(
 
 @in_trio
 async def test_waiting_for_a_model_is_nonblocking_and_cancellable(
-    town: Town, waiting: Any, monkeypatch: pytest.MonkeyPatch
+    testbed: LiveCluster, waiting: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_generation, "HUGE_BYTES", 0)
-    async with served(town) as (node, side):
-        node.upkeep = Kept(TARGET, [OTHER])
+    async with served(testbed) as (node, side):
+        node.upkeep = ControllerStub(TARGET, [OTHER])
         body = json.dumps({"model": OTHER, "messages": [HELLO]}).encode()
         streams = []
         with trio.fail_after(60):
@@ -101,15 +101,15 @@ async def test_waiting_for_a_model_is_nonblocking_and_cancellable(
 
 
 @in_trio
-async def test_only_the_owner_changes_the_clusters_model(town: Town) -> None:
-    async with served(town, api_key="secret") as (node, side):
+async def test_only_the_owner_changes_the_clusters_model(testbed: LiveCluster) -> None:
+    async with served(testbed, api_key="secret") as (node, side):
 
         async def wish(name: object, key: str = side.page_key) -> tuple[int, str]:
             status, _, answer = await ask(side, "POST", "/dsdp/wish", {"name": name}, x_api_key=key)
             return status, answer and answer["error"]["code"]
 
         assert await wish(OTHER) == (409, "model_fixed")
-        node.upkeep = kept = Kept(TARGET, [OTHER])
+        node.upkeep = kept = ControllerStub(TARGET, [OTHER])
         assert await wish(OTHER, "secret") == (403, "page_key_needed")
         assert [(await wish(name))[0] for name in (" ", 1, "none")] == [400, 400, 409] and kept.model == TARGET
         assert await wish(OTHER) == (202, "") and kept.model == OTHER
@@ -120,15 +120,15 @@ def test_every_short_name_is_suggested() -> None:
 
 
 @in_trio
-async def test_clients_with_the_key_learn_of_the_apis_that_they_can_reach(town: Town) -> None:
+async def test_clients_with_the_key_learn_of_the_apis_that_they_can_reach(testbed: LiveCluster) -> None:
     good = {"two": "http://192.0.2.2:7180/v1", "six": "http://[2001:db8::6]:80/v1", "box": "http://box.example:1/v1"}
     local = ("127.0.0.1", "127.1", "localhost", "LocalHost.", "a.localhost", "[::1]", "[::ffff:127.0.0.1]", "0.0.0.0")
     wrong = (None, 1, "javascript:alert(1)", "http://a.example:1/v1\r\nx: y", "http://a.example:1/v1>", "http://ü:1/v1")
     bad = {str(number): api for number, api in enumerate([*wrong, *(f"http://{host}:7180/v1" for host in local)])}
     link = ", ".join(f'<{api}>; rel="alternate"' for api in good.values())
-    async with served(town, api_key="secret") as (node, side):
+    async with served(testbed, api_key="secret") as (node, side):
         assert node.api == side.api
-        node.upkeep = Kept(TARGET, apis={**bad, **good})
+        node.upkeep = ControllerStub(TARGET, apis={**bad, **good})
         for body, status in (({"messages": [HELLO], "max_tokens": 1, "stream": True}, 200), ({}, 400)):
             found, headers, _ = await ask(side, "POST", CHAT, body, x_api_key="secret", origin="http://app.example")
             assert (found, headers["link"]) == (status, link) and "Link" in headers["access-control-expose-headers"]
@@ -139,19 +139,19 @@ async def test_clients_with_the_key_learn_of_the_apis_that_they_can_reach(town: 
 
 
 @in_trio
-async def test_a_leader_that_drains_sends_load_balancers_away(town: Town) -> None:
-    async with served(town) as (node, side):
+async def test_a_leader_that_drains_sends_load_balancers_away(testbed: LiveCluster) -> None:
+    async with served(testbed) as (node, side):
         assert (await ask(side, "GET", "/health"))[::2] == (200, {"status": "ok"})
         await leave(node)
         assert (await ask(side, "GET", "/health"))[::2] == (503, {"status": "leaving"})
 
 
 @in_trio
-async def test_the_api_of_a_machine_follows_its_address(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_api_of_a_machine_follows_its_address(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     addresses = ["192.0.2.1"]
     monkeypatch.setattr(serving, "EVERYWHERE", ("127.0.0.1",))  # so that the test listens nowhere else
     monkeypatch.setattr(serving, "usual_addresses", lambda: addresses)
-    async with served(town) as (node, side):
+    async with served(testbed) as (node, side):
         addresses[0] = "192.0.2.9"
         with trio.fail_after(60):
             while node.api != side.api.replace("192.0.2.1", "192.0.2.9"):

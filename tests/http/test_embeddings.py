@@ -24,8 +24,8 @@ from reference_nodes.node import open_node
 from reference_nodes.status import status_document
 from reference_nodes.text._on_demand import unload
 from tests.support.embedding_models import CONTEXT, WIDTH, WORDS, write_bert_gguf, write_modules
-from tests.support.http_node import JSON, living
-from tests.support.live_nodes import Town, in_trio
+from tests.support.http_node import JSON, http_server
+from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.tiny_hf import write_folder
 
 pytest.importorskip("xllamacpp")
@@ -42,7 +42,7 @@ def client(tmp_path_factory):
         assert main(["pull", str(write_bert_gguf(folder / "bert.gguf"))]) == 0
         headers = {"Authorization": "Bearer " + "k" * 32}
         with (
-            living(folder / "node", "tm-1", api_key="k" * 32) as side,
+            http_server(folder / "node", "tm-1", api_key="k" * 32) as side,
             httpx.Client(base_url=side.address, headers=headers, timeout=120, trust_env=False) as client,
         ):
             yield client
@@ -143,14 +143,14 @@ def test_loaded_model_is_described_and_protected(client, capsys):
 @in_trio
 async def test_ps_shows_the_model_until_a_peer_unloads_it(client, tmp_path):
     assert main(["pull", str(write_bert_gguf(tmp_path / "brief.gguf"))]) == 0
-    town = Town.found(tmp_path / "town")
-    async with open_node(town.config(Role.CLIENT, Role.LEADER)) as node:
+    testbed = LiveCluster.create(tmp_path / "testbed")
+    async with open_node(testbed.config(Role.CLIENT, Role.LEADER)) as node:
         side = await node.nursery.start(serve_http, node, HttpOptions(port=0))
         async with httpx.AsyncClient(base_url=side.address, timeout=120, trust_env=False) as http:
             await http.post("/api/embed", json={"model": "brief"})
         (row,) = loaded_models([status_document(node)])
         assert (row.model, row.role, row.max_context) == ("brief", "embedding", CONTEXT)
-        async with open_node(town.config(Role.CLIENT, peers=[node.address])) as peer:
+        async with open_node(testbed.config(Role.CLIENT, peers=[node.address])) as peer:
             await peer.leader_link(None, 60)
             while not await unload(peer, "brief"):
                 pass

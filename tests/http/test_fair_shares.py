@@ -22,7 +22,7 @@ from reference_nodes.http.chat import _parser_process
 from reference_nodes.http.connection import MAX_AHEAD, Connection
 from reference_nodes.text._callers import OWNER, Caller, FairThreads, current_caller
 from tests.http.test_guests import house
-from tests.support.live_nodes import Town, in_trio
+from tests.support.live_nodes import LiveCluster, in_trio
 
 CLIENT, GUEST, OTHER_GUEST = Caller("client", 1), Caller("guest", 1), Caller("guest", 2)
 two_addresses = pytest.mark.skipif(sys.platform == "darwin", reason="only 127.0.0.1 is there")
@@ -32,7 +32,7 @@ two_addresses = pytest.mark.skipif(sys.platform == "darwin", reason="only 127.0.
 def config(tmp_path, monkeypatch):
     for name, value in {"MAX_CONNECTIONS": 17, "OWNER_CONNECTIONS": 1, "SPARE_CONNECTIONS": 4}.items():
         monkeypatch.setattr(server, name, value)
-    return Town.found(tmp_path).config(Role.CLIENT, Role.LEADER, Role.VERIFIER)
+    return LiveCluster.create(tmp_path).config(Role.CLIENT, Role.LEADER, Role.VERIFIER)
 
 
 async def connect(home, address, source):

@@ -32,7 +32,7 @@ from reference_nodes.text.constraint import parameters_of
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.http.bodies import BODIES, Place, changed, places
-from tests.support.http_node import ROOM, living, write_caller
+from tests.support.http_node import CONTEXT_LENGTH, http_server, write_tool_model
 
 TEMPLATE = (
     "{% if tools %}{{ tools | tojson }} <tool_call>\n{% endif %}"
@@ -49,7 +49,7 @@ ODD = (
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> str:
-    folder = write_caller(tmp_path_factory.mktemp("bodies") / "parrot", ["Hello", " there", *FAMILIES[0][:3]])
+    folder = write_tool_model(tmp_path_factory.mktemp("bodies") / "parrot", ["Hello", " there", *FAMILIES[0][:3]])
     settings = json.loads((folder / "tokenizer_config.json").read_text("utf-8"))
     (folder / "tokenizer_config.json").write_text(json.dumps(settings | {"chat_template": TEMPLATE}), "utf-8")
     return str(folder)
@@ -57,7 +57,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @pytest.fixture(scope="module")
 def side(model: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
-    with living(tmp_path_factory.mktemp("town"), model) as side:
+    with http_server(tmp_path_factory.mktemp("testbed"), model) as side:
         yield side
 
 
@@ -204,6 +204,6 @@ def test_some_fields_cost_no_more_than_their_size(model: str) -> None:
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize(("size", "context"), [(10_000, 1 << 17), (100_000, ROOM)])
+@pytest.mark.parametrize(("size", "context"), [(10_000, 1 << 17), (100_000, CONTEXT_LENGTH)])
 def test_no_field_costs_more_than_its_size(model: str, size: int, context: int) -> None:
     grow(Target("parrot", Vocabulary(model), context, True, "engine"), all_growths(), size, {seconds: 0.1, memory: 1e7})

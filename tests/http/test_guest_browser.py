@@ -19,8 +19,8 @@ from reference_nodes.http.guests import _management
 from reference_nodes.http.guests._models import GuestModels
 from reference_nodes.node import Node, open_node
 from tests.lan.programs import needs
-from tests.support.guest_page import DRAFTS, Person, write_model
-from tests.support.live_nodes import Brake, Town, in_trio
+from tests.support.guest_page import DRAFTS, BrowserUser, write_model
+from tests.support.live_nodes import LiveCluster, VerdictGate, in_trio
 
 pytestmark = [pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install"), needs("zbarimg")]
 
@@ -33,10 +33,10 @@ KEPT = """(async () => {
 })()"""
 
 
-class Asked:
+class UserThread:
     """Drives a simulated user from a worker thread, because the node runs in the test's thread."""
 
-    def __init__(self, person: Person) -> None:
+    def __init__(self, person: BrowserUser) -> None:
         self._person = person
 
     def __getattr__(self, name: str) -> Any:
@@ -84,9 +84,9 @@ async def visit(folder: Path, browser: Browser, tiny: bool = True) -> AsyncItera
     """Visit a node without a local drafter. With ``tiny`` it has a model that a browser can run; otherwise TM-1."""
     model = str(write_model(folder / "model"))
     models = {"target": model, "draft": model} if tiny else {}
-    async with open_node(Town.found(folder).config(Role.CLIENT, Role.LEADER, Role.VERIFIER, **models)) as node:
+    async with open_node(LiveCluster.create(folder).config(Role.CLIENT, Role.LEADER, Role.VERIFIER, **models)) as node:
         options = HttpOptions(port=0, public_url=f"http://{node.address}")
-        yield Visit(node, await node.nursery.start(serve_http, node, options), Asked(Person(browser)), folder)
+        yield Visit(node, await node.nursery.start(serve_http, node, options), UserThread(BrowserUser(browser)), folder)
         await trio.to_thread.run_sync(browser.visit, "about:blank")
 
 
@@ -95,7 +95,7 @@ async def visit(folder: Path, browser: Browser, tiny: bool = True) -> AsyncItera
 async def test_a_browser_reads_the_code_and_drafts(tmp_path: Path, chromium: Browser, target_ms: list[float]) -> None:
     async with visit(tmp_path, chromium) as here:
         phone = here.person
-        Brake(here.node)  # each verdict waits for the tab's drafts
+        VerdictGate(here.node)  # each verdict waits for the tab's drafts
         await here.scan()
         await phone.sees("a draft model of 1 MB")
         assert "ticket" not in await phone.js("location.href")

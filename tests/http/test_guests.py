@@ -41,7 +41,7 @@ from reference_nodes.network._websocket import WebSocketStream
 from reference_nodes.network.transport import Opened, WireCount
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
-from tests.support.live_nodes import Brake, Stranger, Town, in_trio, vocabulary
+from tests.support.live_nodes import LiveCluster, ScriptedPeer, VerdictGate, in_trio, vocabulary
 from tests.support.tiny_hf import write_folder, write_tokenizer
 
 PUBLIC = "https://chat.example"
@@ -50,8 +50,8 @@ TEMPLATE = "{% for message in messages %}{{ message.content }}\n{% endfor %}"
 
 
 @pytest.fixture
-def town(tmp_path: Path) -> Town:
-    return Town.found(tmp_path)
+def testbed(tmp_path: Path) -> LiveCluster:
+    return LiveCluster.create(tmp_path)
 
 
 @pytest.fixture(scope="module")
@@ -60,7 +60,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @dataclass
-class House:
+class GuestServer:
     """A node with its web UI, and an HTTP client for each way to reach it."""
 
     node: Node
@@ -85,7 +85,7 @@ class House:
     async def key(self, name: str = "phone") -> str:
         return (await self.enter(await self.ticket(), name)).json()["key"]
 
-    async def link(self, key: str, *roles: Role, target: str | None = None) -> Stranger | int:
+    async def link(self, key: str, *roles: Role, target: str | None = None) -> ScriptedPeer | int:
         """Open a guest link up to READY. Return it, or the HTTP status of the rejection."""
         transport = await self.stack.enter_async_context(await trio.open_tcp_stream("127.0.0.1", self.node.port or 0))
         stream = WebSocketStream(transport, WSConnection(ConnectionType.CLIENT))
@@ -98,16 +98,16 @@ class House:
         )
         said = hello("", roles or [Role.DRAFTER], [offer], node_id=guest_id(key), cluster=self.node.hello.cluster)
         said = replace(said, limits=replace(said.limits, heartbeat_ms=60_000))
-        tab = Stranger(None, Opened(stream, WireCount(), None, None), said)
+        tab = ScriptedPeer(None, Opened(stream, WireCount(), None, None), said)
         await tab.event()
         return tab
 
 
 @asynccontextmanager
-async def house(config: NodeConfig, **options: Any) -> AsyncIterator[House]:
+async def house(config: NodeConfig, **options: Any) -> AsyncIterator[GuestServer]:
     async with open_node(config) as node, AsyncExitStack() as stack:
         side = await node.nursery.start(serve_http, node, HttpOptions(port=0, **{"public_url": PUBLIC, **options}))
-        yield House(node, side, stack)
+        yield GuestServer(node, side, stack)
 
 
 async def watch(client: httpx.AsyncClient, enough: Any = lambda event: True) -> dict[str, Any]:
@@ -136,8 +136,8 @@ def code_of(response: httpx.Response) -> tuple[int, str]:
 
 
 @in_trio
-async def test_a_ticket_is_good_once_and_its_key_outlives_the_node_as_a_digest(town: Town) -> None:
-    config = town.config(*ROLES)
+async def test_a_ticket_is_good_once_and_its_key_outlives_the_node_as_a_digest(testbed: LiveCluster) -> None:
+    config = testbed.config(*ROLES)
     async with house(config) as first:
         assert (await (await first.client()).get("/")).status_code == 400, "before any invitation there is no page"
         assert code_of(await (await first.client(at_page=True)).post("/dsdp/guests")) == (403, "page_key_needed")
@@ -153,7 +153,7 @@ async def test_a_ticket_is_good_once_and_its_key_outlives_the_node_as_a_digest(t
     async with house(config) as second:
         assert code_of(await second.enter(unused)) == (403, "bad_ticket")
         assert (await (await second.client(key)).post("/dsdp/guest", json={"name": "Ada"})).status_code == 204
-        assert isinstance(await second.link(key), Stranger)
+        assert isinstance(await second.link(key), ScriptedPeer)
         listed = (await watch(await second.owner(), lambda event: event["guests"][0]["linked"]))["guests"]
         assert [(each["name"], each["linked"]) for each in listed] == [("Ada", True), ("Ada's <b>phone</b> 2", False)]
         assert (await watch(await second.client(at_page=True)))["guests"] is None
@@ -205,11 +205,11 @@ async def test_invisible_characters_make_no_name(tmp_path: Path, blank: str) -> 
 
 
 @in_trio
-async def test_removed_guest_loses_all_access_immediately(town: Town) -> None:
-    config = town.config(*ROLES)
+async def test_removed_guest_loses_all_access_immediately(testbed: LiveCluster) -> None:
+    config = testbed.config(*ROLES)
     async with house(config) as home:
         key, other = await home.key(), await home.key()
-        tab, phone, brake = await home.link(key), await home.client(key), Brake(home.node, wait_for_drafts=False)
+        tab, phone, brake = await home.link(key), await home.client(key), VerdictGate(home.node, wait_for_drafts=False)
         brake.stop(0)
         async with trio.open_nursery() as nursery:
 
@@ -240,8 +240,8 @@ async def test_removed_guest_loses_all_access_immediately(town: Town) -> None:
     ],
 )
 @in_trio
-async def test_qr_code_address(town: Town, advertised: tuple[str, ...], roles: Any, wanted: str) -> None:
-    async with house(town.config(*roles, advertised=advertised), public_url=None) as home:
+async def test_qr_code_address(testbed: LiveCluster, advertised: tuple[str, ...], roles: Any, wanted: str) -> None:
+    async with house(testbed.config(*roles, advertised=advertised), public_url=None) as home:
         said = (await (await home.owner()).post("/dsdp/guests")).json()
         assert (said.get("address") or said["error"]["code"]).startswith(wanted)
 
@@ -252,45 +252,45 @@ def test_a_public_url_is_an_origin(url: str) -> None:
         HttpOptions(port=0, public_url=url)
 
 
-def qr(town, identity, encoding="utf-8"):
+def qr(testbed, identity, encoding="utf-8"):
     """Run `dsdp qr` on a terminal, and return its exit code and output."""
     terminal = io.TextIOWrapper(io.BytesIO(), encoding, write_through=True)
     terminal.isatty = lambda: True
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "stdout", terminal)
         patch.setenv("TERM", "xterm")
-        code = main(["qr", "--home", str(town.home), "--name", identity.name])
+        code = main(["qr", "--home", str(testbed.home), "--name", identity.name])
     return code, terminal.buffer.getvalue().decode()
 
 
 @in_trio
-async def test_dsdp_qr_shows_the_current_guest_url(town: Town, capsys: pytest.CaptureFixture[str]) -> None:
-    config = town.config(*ROLES)
+async def test_dsdp_qr_shows_the_current_guest_url(testbed: LiveCluster, capsys: pytest.CaptureFixture[str]) -> None:
+    config = testbed.config(*ROLES)
     urls = GuestUrls(config.identity.directory, as_json=False)
     options = urls.attach(HttpOptions(port=0))
     with announced(config.identity.directory):
         async with house(config, on_code=options.on_code, on_guest=options.on_guest) as home:
-            code, shown = qr(town, config.identity)
+            code, shown = qr(testbed, config.identity)
             assert code == 0 and shown.split()[-1] == urls.first
             lines = re.findall("\x1b\\[30;107m(.*)\x1b", shown)
             rows = [[BLOCKS.index(each) >> half & 1 for each in line] for line in lines for half in (0, 1)]
             matrix = [*map(list, segno.make_qr(urls.first).matrix)]
             assert [row[MARGIN:-MARGIN] for row in rows[MARGIN : -MARGIN - 1]] == matrix
             assert (await home.enter(urls.first.partition("=")[2], "Ada")).is_success
-            following = qr(town, config.identity)[1].split()[-1]
+            following = qr(testbed, config.identity)[1].split()[-1]
             assert capsys.readouterr().out == f"guest    Ada joined\nnext phone    {following}\n"
             assert (await home.enter(following.partition("=")[2])).is_success
 
 
-def test_the_guest_url_is_private_and_expires_with_the_node(town: Town) -> None:
-    identity = town.identity()
+def test_the_guest_url_is_private_and_expires_with_the_node(testbed: LiveCluster) -> None:
+    identity = testbed.identity()
     urls, file = GuestUrls(identity.directory, as_json=False), identity.directory / GUEST_URL_FILE
     with announced(identity.directory):
-        assert qr(town, identity) == (1, "")
+        assert qr(testbed, identity) == (1, "")
         urls.attach(HttpOptions(port=0)).on_code(Invitation(PUBLIC, [[1]]))
-        assert qr(town, identity, "cp1252")[1].split() == [PUBLIC], "this terminal has no block characters"
+        assert qr(testbed, identity, "cp1252")[1].split() == [PUBLIC], "this terminal has no block characters"
     assert sys.platform == "win32" or file.stat().st_mode & 0o077 == 0
-    assert qr(town, identity) == (1, "")
+    assert qr(testbed, identity) == (1, "")
     urls.close()
     assert not file.exists()
 
@@ -299,10 +299,10 @@ def test_the_guest_url_is_private_and_expires_with_the_node(town: Town) -> None:
 
 
 @in_trio
-async def test_a_guest_reaches_the_chat_and_nothing_else(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_guest_reaches_the_chat_and_nothing_else(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     apps = []
     monkeypatch.setattr("reference_nodes.http.serving.make_app", lambda *args: apps.append(make_app(*args)) or apps[0])
-    async with house(town.config(*ROLES), api_key="secret") as home:
+    async with house(testbed.config(*ROLES), api_key="secret") as home:
         key = await home.key()
         phone, at_page, owner = await home.client(key), await home.client(key, at_page=True), await home.owner()
         routes = [route for route in apps[0].routes if isinstance(route, Route) and route.path != "/"]
@@ -330,8 +330,8 @@ async def test_a_guest_reaches_the_chat_and_nothing_else(town: Town, monkeypatch
 
 
 @in_trio
-async def test_guest_drafts_only_its_own_requests_and_shares_no_cache(town: Town, model: str) -> None:
-    async with house(town.config(*ROLES, target=model)) as home:
+async def test_guest_drafts_only_its_own_requests_and_shares_no_cache(testbed: LiveCluster, model: str) -> None:
+    async with house(testbed.config(*ROLES, target=model)) as home:
         key, text = await home.key(), "the same long question " * 4
         tab, phone, owner = await home.link(key, target=model), await home.client(key), await home.owner()
         askers = [(owner, None), (owner, guest_id(key).hex()), (await home.client(await home.key()), None)]
@@ -346,8 +346,8 @@ async def test_guest_drafts_only_its_own_requests_and_shares_no_cache(town: Town
 
 
 @in_trio
-async def test_a_guest_has_one_link_as_a_drafter_and_is_no_member(town: Town) -> None:
-    async with house(town.config(*ROLES)) as home:
+async def test_a_guest_has_one_link_as_a_drafter_and_is_no_member(testbed: LiveCluster) -> None:
+    async with house(testbed.config(*ROLES)) as home:
         key = await home.key()
         assert await home.link("0" * 32) == 403
         assert "G-3" in await (await home.link(key, Role.CLIENT, Role.DRAFTER)).end()
@@ -360,8 +360,8 @@ async def test_a_guest_has_one_link_as_a_drafter_and_is_no_member(town: Town) ->
 
 
 @in_trio
-async def test_status_names_a_guest_that_has_drafted(town: Town) -> None:
-    async with house(town.config(*ROLES)) as home:
+async def test_status_names_a_guest_that_has_drafted(testbed: LiveCluster) -> None:
+    async with house(testbed.config(*ROLES)) as home:
         key = await home.key("laptop")
         totals = home.node.host.machine.roles[Role.LEADER].totals
         totals.tokens, totals.drafters[guest_id(key)] = 10, Share("tab", drafted=9, accepted=4)
@@ -369,9 +369,9 @@ async def test_status_names_a_guest_that_has_drafted(town: Town) -> None:
 
 
 @in_trio
-async def test_a_guest_has_limits_of_its_own(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_guest_has_limits_of_its_own(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_app, "GUEST_MAX_CONTEXT", 16)
-    async with house(town.config(*ROLES)) as home:
+    async with house(testbed.config(*ROLES)) as home:
         phone, other = await home.client(await home.key()), await home.client(await home.key())
         assert (await chat(phone, "x", max_tokens=999))["done"]["usage"]["total_tokens"] == 16
         error = (await chat(phone, "x" * 20))["error"]
@@ -390,13 +390,13 @@ async def test_a_guest_has_limits_of_its_own(town: Town, monkeypatch: pytest.Mon
 
 @in_trio
 async def test_the_draft_model_is_served_where_there_is_one(
-    town: Town, model: str, monkeypatch: pytest.MonkeyPatch
+    testbed: LiveCluster, model: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("reference_nodes.http._status_stream.LOOK_SECONDS", 0.02)
-    async with house(town.config(*ROLES)) as home:
+    async with house(testbed.config(*ROLES)) as home:
         seen = await watch(await home.client(await home.key()), lambda event: event["guest"]["why"])
         assert seen["guest"]["draft"] is None and "small enough" in seen["guest"]["why"]
-    async with house(town.config(*ROLES, Role.DRAFTER, target=model, draft=f"{model}:q4")) as home:
+    async with house(testbed.config(*ROLES, Role.DRAFTER, target=model, draft=f"{model}:q4")) as home:
         phone = await home.client(await home.key())
         await chat(phone, "the")
         seen = (await watch(phone, lambda event: event["guest"]["draft"]))["guest"]
@@ -409,10 +409,10 @@ async def test_the_draft_model_is_served_where_there_is_one(
 
 
 @in_trio
-async def test_no_request_finds_a_bug_at_the_port(town: Town, caplog: pytest.LogCaptureFixture) -> None:
+async def test_no_request_finds_a_bug_at_the_port(testbed: LiveCluster, caplog: pytest.LogCaptureFixture) -> None:
     print("seed", seed := 49)
     rng = random.Random(seed)
-    async with house(town.config(*ROLES)) as home:
+    async with house(testbed.config(*ROLES)) as home:
         key = await home.key()
         upgrade = "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: a2V5"
         good = [

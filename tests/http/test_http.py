@@ -32,7 +32,7 @@ from reference_nodes.http import HttpOptions, HttpSide, _asgi, serve_http, serve
 from reference_nodes.node import Node, open_node
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.nodes.test_quorum_nodes import three
-from tests.support.live_nodes import TARGET, Brake, Guest, Town, alone, drafter, in_trio
+from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, VerdictGate, drafter, in_trio, target_only
 
 AT_ONCE = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
 ROOT = Path(__file__).resolve().parents[2]
@@ -43,26 +43,26 @@ pytestmark = pytest.mark.filterwarnings("ignore:deprecated")  # OpenAI has depre
 
 
 @pytest.fixture(scope="module")
-def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
-    return Town.found(Path(tmp_path_factory.mktemp("town")))
+def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
+    return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
-async def side_of(node: Node, **options: Any) -> HttpSide:
+async def start_http(node: Node, **options: Any) -> HttpSide:
     return await node.nursery.start(serve_http, node, HttpOptions(port=0, **options))
 
 
 @asynccontextmanager
-async def served(town: Town, **options: Any) -> AsyncIterator[tuple[Node, HttpSide]]:
+async def served(testbed: LiveCluster, **options: Any) -> AsyncIterator[tuple[Node, HttpSide]]:
     """Run a standalone node with its HTTP server."""
-    async with open_node(town.config(*AT_ONCE)) as node:
-        yield node, await side_of(node, **options)
+    async with open_node(testbed.config(*AT_ONCE)) as node:
+        yield node, await start_http(node, **options)
 
 
 def client_of(side: HttpSide, key: str = "none") -> openai.AsyncOpenAI:
     return openai.AsyncOpenAI(base_url=side.api, api_key=key, max_retries=0, timeout=60)
 
 
-def said(max_tokens: int, temperature: float = 0.0, seed: int = 0, messages: Any = MESSAGES) -> str:
+def expected_text(max_tokens: int, temperature: float = 0.0, seed: int = 0, messages: Any = MESSAGES) -> str:
     """Return the target-only output. TM-1 renders tokens as their ids."""
     vocabulary = Vocabulary(TARGET)
     contract = make_contract(
@@ -73,16 +73,16 @@ def said(max_tokens: int, temperature: float = 0.0, seed: int = 0, messages: Any
         seed=seed,
         stop_tokens=vocabulary.stop_tokens,
     )
-    return " ".join(map(str, alone(contract)))
+    return " ".join(map(str, target_only(contract)))
 
 
 @in_trio
-async def test_chat_matches_the_target_alone(town: Town) -> None:
-    async with served(town) as (_, side), client_of(side) as client:
+async def test_chat_matches_the_target_alone(testbed: LiveCluster) -> None:
+    async with served(testbed) as (_, side), client_of(side) as client:
         answer = await client.chat.completions.create(
             model=TARGET, messages=MESSAGES, max_tokens=30, temperature=0.8, seed=5
         )
-        assert answer.choices[0].message.content == said(30, 0.8, 5)
+        assert answer.choices[0].message.content == expected_text(30, 0.8, 5)
         assert answer.choices[0].finish_reason == "length"
         assert answer.usage is not None and answer.usage.completion_tokens == 30
         assert answer.usage.total_tokens == answer.usage.prompt_tokens + 30
@@ -90,7 +90,7 @@ async def test_chat_matches_the_target_alone(town: Town) -> None:
 
 
 @in_trio
-async def test_the_blocking_client_reads_a_stream(town: Town) -> None:
+async def test_the_blocking_client_reads_a_stream(testbed: LiveCluster) -> None:
     def read() -> list[Any]:
         with openai.OpenAI(base_url=side.api, api_key="none", max_retries=0, timeout=60) as client:
             return list(
@@ -100,34 +100,34 @@ async def test_the_blocking_client_reads_a_stream(town: Town) -> None:
                 )
             )  # fmt: skip
 
-    async with served(town) as (_, side):
+    async with served(testbed) as (_, side):
         *chunks, last = await trio.to_thread.run_sync(read)
-    assert "".join(chunk.choices[0].delta.content or "" for chunk in chunks) == said(30)
+    assert "".join(chunk.choices[0].delta.content or "" for chunk in chunks) == expected_text(30)
     assert [chunk.choices[0].finish_reason for chunk in chunks] == [None] * (len(chunks) - 1) + ["length"]
     assert last.choices == [] and last.usage.completion_tokens == 30 and len(chunks) > 3
 
 
 @in_trio
-async def test_drafts_are_used_and_counted_unless_a_request_wants_none(town: Town) -> None:
-    async with served(town) as (node, side), client_of(side) as client:
-        Brake(node)
-        config = town.config(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
+async def test_drafts_are_used_and_counted_unless_a_request_wants_none(testbed: LiveCluster) -> None:
+    async with served(testbed) as (node, side), client_of(side) as client:
+        VerdictGate(node)
+        config = testbed.config(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
         async with open_node(config):
             await node.wait_for(Role.DRAFTER)
             ask = partial(
                 client.chat.completions.create, model=TARGET, messages=MESSAGES, max_tokens=40, temperature=0.0
             )
             drafted, plain = await ask(), await ask(extra_body={"speculative": {"enabled": False}})
-    assert drafted.choices[0].message.content == plain.choices[0].message.content == said(40)
+    assert drafted.choices[0].message.content == plain.choices[0].message.content == expected_text(40)
     details = [answer.usage.completion_tokens_details for answer in (drafted, plain)]
     assert details[0].accepted_prediction_tokens >= 10 and details[0].rejected_prediction_tokens > 0
     assert (details[1].accepted_prediction_tokens, details[1].rejected_prediction_tokens) == (0, 0)
 
 
 @in_trio
-async def test_salted_requests_share_with_those_of_the_same_salt_alone(town: Town) -> None:
+async def test_salted_requests_share_with_those_of_the_same_salt_alone(testbed: LiveCluster) -> None:
     long: Any = [{"role": "user", "content": " ".join(map(str, range(100, 200)))}]
-    async with served(town) as (node, side), client_of(side) as client:
+    async with served(testbed) as (node, side), client_of(side) as client:
         verifier = node.host.machine.roles[Role.VERIFIER]
         reused = []
         for salt in (None, None, "a", "a", "b", None):
@@ -139,12 +139,12 @@ async def test_salted_requests_share_with_those_of_the_same_salt_alone(town: Tow
 
 
 @in_trio
-async def test_a_stop_string_ends_text_and_session_wherever_tokens_begin(town: Town) -> None:
-    whole = said(40)
+async def test_a_stop_string_ends_text_and_session_wherever_tokens_begin(testbed: LiveCluster) -> None:
+    whole = expected_text(40)
     words = whole.split()
     # The end of one token, the space, and the beginning of another.
     stop = f"{words[20][-1]} {words[21][0]}"
-    async with served(town) as (node, side), client_of(side) as client:
+    async with served(testbed) as (node, side), client_of(side) as client:
         for stream in (False, True):
             answer: Any = await client.chat.completions.create(
                 model=TARGET, messages=MESSAGES, temperature=0, stop=[stop], stream=stream
@@ -163,14 +163,14 @@ async def test_a_stop_string_ends_text_and_session_wherever_tokens_begin(town: T
 
 
 @in_trio
-async def test_completion_accepts_text_or_token_ids(town: Town) -> None:
+async def test_completion_accepts_text_or_token_ids(testbed: LiveCluster) -> None:
     vocabulary = Vocabulary(TARGET)
     ids = vocabulary.encode(Prompt("one two", raw=True))
     contract = make_contract(
         (vocabulary.size, vocabulary.digest), ids, max_tokens=9, stop_tokens=vocabulary.stop_tokens
     )
-    expected = " ".join(map(str, alone(contract)))
-    async with served(town) as (_, side), client_of(side) as client:
+    expected = " ".join(map(str, target_only(contract)))
+    async with served(testbed) as (_, side), client_of(side) as client:
         ask = partial(client.completions.create, model=TARGET, max_tokens=9, temperature=0)
         for prompt in ("one two", ids):
             answer = await ask(prompt=prompt)
@@ -184,9 +184,9 @@ async def test_completion_accepts_text_or_token_ids(town: Town) -> None:
 
 
 @in_trio
-async def test_disconnect_frees_the_session(town: Town) -> None:
-    async with served(town) as (node, side), client_of(side) as client:
-        brake = Brake(node)
+async def test_disconnect_frees_the_session(testbed: LiveCluster) -> None:
+    async with served(testbed) as (node, side), client_of(side) as client:
+        brake = VerdictGate(node)
         for stream in (True, False):
             brake.stop(30)
             async with trio.open_nursery() as nursery:
@@ -208,8 +208,8 @@ async def test_disconnect_frees_the_session(town: Town) -> None:
 
 
 @in_trio
-async def test_many_at_once_do_not_mix(town: Town) -> None:
-    async with served(town) as (_, side), client_of(side) as client:
+async def test_many_at_once_do_not_mix(testbed: LiveCluster) -> None:
+    async with served(testbed) as (_, side), client_of(side) as client:
         found: dict[int, str | None] = {}
 
         async def ask(number: int) -> None:
@@ -220,15 +220,15 @@ async def test_many_at_once_do_not_mix(town: Town) -> None:
         async with trio.open_nursery() as nursery:
             for number in range(12):
                 nursery.start_soon(ask, number)
-        expected = {n: said(30, messages=[{"role": "user", "content": f"question {n}"}]) for n in range(12)}
+        expected = {n: expected_text(30, messages=[{"role": "user", "content": f"question {n}"}]) for n in range(12)}
         assert found == expected
 
 
 @in_trio
 async def test_quorum_response_survives_its_leader(tmp_path: Path) -> None:
     async with three(tmp_path) as here:
-        brakes = [Brake(node, wait_for_drafts=False) for node in here.nodes]
-        side = await side_of(here.client)
+        brakes = [VerdictGate(node, wait_for_drafts=False) for node in here.nodes]
+        side = await start_http(here.client)
         async with client_of(side) as client:
             for brake in brakes:
                 brake.stop(40)
@@ -245,7 +245,7 @@ async def test_quorum_response_survives_its_leader(tmp_path: Path) -> None:
             await here.guests[leading].leave()
             for brake in brakes:
                 brake.go()
-            assert "".join([chunk.choices[0].delta.content or "" async for chunk in stream]) == said(60)
+            assert "".join([chunk.choices[0].delta.content or "" async for chunk in stream]) == expected_text(60)
 
 
 async def first_of(*waits: Callable[[], Awaitable[None]]) -> None:
@@ -261,8 +261,8 @@ async def first_of(*waits: Callable[[], Awaitable[None]]) -> None:
 
 
 @in_trio
-async def test_refusals_reach_the_client_as_its_own_errors(town: Town) -> None:
-    async with served(town, api_key="key") as (node, side), client_of(side, "key") as client:
+async def test_refusals_reach_the_client_as_its_own_errors(testbed: LiveCluster) -> None:
+    async with served(testbed, api_key="key") as (node, side), client_of(side, "key") as client:
         ask = partial(client.chat.completions.create, model=TARGET, messages=MESSAGES)
         with pytest.raises(openai.BadRequestError, match="presence_penalty") as bad:
             await ask(presence_penalty=3.0)
@@ -278,13 +278,13 @@ async def test_refusals_reach_the_client_as_its_own_errors(town: Town) -> None:
 
 
 @in_trio
-async def test_cluster_loss_is_reported_before_and_during_a_stream(town: Town) -> None:
+async def test_cluster_loss_is_reported_before_and_during_a_stream(testbed: LiveCluster) -> None:
     async with trio.open_nursery() as nursery:
-        leader = await Guest.arrive(nursery, town.config(Role.LEADER, Role.VERIFIER))
-        config = town.config(Role.CLIENT, host=None, peers=(str(leader.node.address),))
-        async with open_node(config) as node, client_of(await side_of(node)) as client:
+        leader = await BackgroundNode.start(nursery, testbed.config(Role.LEADER, Role.VERIFIER))
+        config = testbed.config(Role.CLIENT, host=None, peers=(str(leader.node.address),))
+        async with open_node(config) as node, client_of(await start_http(node)) as client:
             await node.wait_for(Role.LEADER)
-            brake = Brake(leader.node)
+            brake = VerdictGate(leader.node)
             brake.stop(40)
             ask = partial(client.chat.completions.create, messages=MESSAGES, max_tokens=900, temperature=0)
             stream = await ask(model=TARGET, stream=True)
@@ -301,16 +301,16 @@ async def test_cluster_loss_is_reported_before_and_during_a_stream(town: Town) -
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl")
 @in_trio
-async def test_curl(town: Town, tmp_path: Path) -> None:
+async def test_curl(testbed: LiveCluster, tmp_path: Path) -> None:
     body = tmp_path / "chat.json"
     body.write_text(json.dumps({"messages": MESSAGES, "max_tokens": 5, "temperature": 0, "stream": True}), "utf-16")
-    async with served(town) as (_, side):
+    async with served(testbed) as (_, side):
         run = partial(trio.run_process, capture_stdout=True)
         done = await run(["curl", "-sN", "--noproxy", "*", f"{side.api}/chat/completions", "--data-binary", f"@{body}"])
         lines = done.stdout.decode().split("\n\n")
         assert lines[-2:] == ["data: [DONE]", ""]
         chunks = [json.loads(line.removeprefix("data: "))["choices"][0] for line in lines[:-2]]
-        assert "".join(chunk["delta"].get("content", "") for chunk in chunks) == said(5)
+        assert "".join(chunk["delta"].get("content", "") for chunk in chunks) == expected_text(5)
         done = await run(["curl", "-s", "--noproxy", "*", f"{side.address}/health"])
         assert json.loads(done.stdout) == {"status": "ok"}
 
@@ -321,10 +321,10 @@ def fetch(url: str) -> str:
 
 
 @in_trio
-async def test_metrics_parse_and_are_consistent(town: Town) -> None:
-    async with served(town) as (node, side), client_of(side) as client:
-        Brake(node)
-        config = town.config(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
+async def test_metrics_parse_and_are_consistent(testbed: LiveCluster) -> None:
+    async with served(testbed) as (node, side), client_of(side) as client:
+        VerdictGate(node)
+        config = testbed.config(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
         async with open_node(config):
             await node.wait_for(Role.DRAFTER)
             answer = await client.chat.completions.create(model=TARGET, messages=MESSAGES, max_tokens=40, temperature=0)
@@ -372,10 +372,10 @@ def test_the_benchmark_compares_the_same_text(capsys: pytest.CaptureFixture[str]
 
 
 @in_trio
-async def test_a_full_cluster_asks_to_come_again(town: Town) -> None:
-    async with open_node(town.config(*AT_ONCE, leader=LeaderConfig(max_sessions=1))) as node:
-        side = await side_of(node)
-        brake = Brake(node)
+async def test_a_full_cluster_asks_to_come_again(testbed: LiveCluster) -> None:
+    async with open_node(testbed.config(*AT_ONCE, leader=LeaderConfig(max_sessions=1))) as node:
+        side = await start_http(node)
+        brake = VerdictGate(node)
         brake.stop(30)
         async with client_of(side) as client:
             ask = partial(client.chat.completions.create, model=TARGET, messages=MESSAGES, temperature=0, max_tokens=40)
@@ -387,7 +387,7 @@ async def test_a_full_cluster_asks_to_come_again(town: Town) -> None:
                     await ask()
                 assert full.value.status_code == 503 and full.value.response.headers["retry-after"] == "1"
                 brake.go()
-                assert "".join([chunk.choices[0].delta.content or "" async for chunk in stream]) == said(40)
+                assert "".join([chunk.choices[0].delta.content or "" async for chunk in stream]) == expected_text(40)
 
 
 # ---------------------------------------------------------------- slow clients and oversized requests
@@ -405,25 +405,25 @@ HEAD = b"POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100
 
 
 @in_trio
-async def test_stalled_client_blocks_no_others(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_client_blocks_no_others(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_asgi, "BODY_SECONDS", 0.2)
-    async with served(town) as (_, side), await dial(side) as halting, client_of(side) as client:
+    async with served(testbed) as (_, side), await dial(side) as halting, client_of(side) as client:
         await halting.send_all(HEAD)
         assert (await client.completions.create(model=TARGET, prompt="x", max_tokens=3)).usage is not None
         assert b" 408 " in await halting.receive_some()
 
 
 @in_trio
-async def test_a_client_that_asks_nothing_is_hung_up_on(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_that_asks_nothing_is_hung_up_on(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "IDLE_SECONDS", 0.2)
-    async with served(town) as (_, side), await dial(side) as silent:
+    async with served(testbed) as (_, side), await dial(side) as silent:
         await silent.send_all(HEAD[:20])
         assert await rest_of(silent) == b""
 
 
 @in_trio
 async def test_a_client_that_reads_nothing_does_not_keep_the_node_from_ending(
-    town: Town, monkeypatch: pytest.MonkeyPatch
+    testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def narrow(host: str, port: int) -> list[trio.SocketListener]:
         listeners = await server.open_listeners(host, port)
@@ -436,8 +436,8 @@ async def test_a_client_that_reads_nothing_does_not_keep_the_node_from_ending(
     head = f"POST /v1/chat/completions HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
     with trio.socket.socket() as sending:
         sending.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_RCVBUF, 4096)
-        async with served(town) as (node, side):
-            brake = Brake(node, wait_for_drafts=False)
+        async with served(testbed) as (node, side):
+            brake = VerdictGate(node, wait_for_drafts=False)
             await sending.connect(("127.0.0.1", int(side.address.rpartition(":")[2])))
             await sending.send(head.encode() + body)
             await brake.until(lambda: bool(brake.leader.finished))
@@ -445,9 +445,9 @@ async def test_a_client_that_reads_nothing_does_not_keep_the_node_from_ending(
 
 
 @in_trio
-async def test_a_body_has_a_limit(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_body_has_a_limit(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_asgi, "MAX_BODY", 1000)
-    async with served(town) as (_, side):
+    async with served(testbed) as (_, side):
         for length in (b"Content-Length: 1001", b"Transfer-Encoding: chunked", b"Content-Length: " + b"9" * 19):
             stream = await dial(side)
             await stream.send_all(b"POST /v1/completions HTTP/1.1\r\nHost: localhost\r\n" + length + b"\r\n\r\n")
@@ -463,20 +463,20 @@ async def test_a_body_has_a_limit(town: Town, monkeypatch: pytest.MonkeyPatch) -
 
 
 @in_trio
-async def test_listen_failure_is_reported(town: Town) -> None:
-    async with served(town) as (node, side):
+async def test_listen_failure_is_reported(testbed: LiveCluster) -> None:
+    async with served(testbed) as (node, side):
         port = int(side.address.rpartition(":")[2])
         with pytest.raises(ConfigError, match=r"cannot serve HTTP at 127.0.0.1 port \d+"):
             await serve_http(node, HttpOptions(port=port))
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as node:
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as node:
         with pytest.raises(ConfigError, match="client role"):
             await serve_http(node, HttpOptions(port=0))
 
 
 @pytest.mark.slow
 @in_trio
-async def test_the_command_prints_where_it_is(town: Town) -> None:
-    name = town.identity().name
+async def test_the_command_prints_where_it_is(testbed: LiveCluster) -> None:
+    name = testbed.identity().name
     command = [
         sys.executable,
         "-m",
@@ -487,7 +487,7 @@ async def test_the_command_prints_where_it_is(town: Town) -> None:
         "--model",
         TARGET,
     ]
-    command += ["--http", "0", "--home", str(town.home), "--name", name, "--no-mdns", "--json", "--until-eof"]
+    command += ["--http", "0", "--home", str(testbed.home), "--name", name, "--no-mdns", "--json", "--until-eof"]
     environment = os.environ | {"DSDP_API_KEY": "from-outside"}
     async with trio.open_nursery() as nursery:
         process = await nursery.start(
@@ -496,6 +496,6 @@ async def test_the_command_prints_where_it_is(town: Town) -> None:
         ready = json.loads(await process.stdout.receive_some(1 << 16))
         async with openai.AsyncOpenAI(base_url=ready["api"], api_key="from-outside", max_retries=0) as client:
             answer = await client.chat.completions.create(model=TARGET, messages=MESSAGES, max_tokens=9, temperature=0)
-        assert answer.choices[0].message.content == said(9)
+        assert answer.choices[0].message.content == expected_text(9)
         assert ready["page"].startswith(ready["api"].removesuffix("v1") + "#key=") and "client" in ready["roles"]
         await process.stdin.aclose()

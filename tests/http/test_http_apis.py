@@ -21,28 +21,28 @@ from reference_nodes.http.ollama import Ollama
 from reference_nodes.http.responses import Responses
 from reference_nodes.node import open_node
 from reference_nodes.text._response import Item, ResponseStream
-from tests.http.test_http import AT_ONCE, said, side_of
+from tests.http.test_http import AT_ONCE, expected_text, start_http
 from tests.http.test_http_programs import ask
-from tests.support.live_nodes import TARGET, Brake, Guest, Town, in_trio
-from tests.support.scripted_model import write_parrot
+from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, VerdictGate, in_trio
+from tests.support.scripted_model import write_scripted_model
 
 HELLO: Any = [{"role": "user", "content": "hello"}]
 
 
 @pytest.fixture(scope="module")
-def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
-    return Town.found(Path(tmp_path_factory.mktemp("town")))
+def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
+    return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
 @in_trio
-async def test_every_client_sees_cluster_loss_mid_response(town: Town) -> None:
+async def test_every_client_sees_cluster_loss_mid_response(testbed: LiveCluster) -> None:
     async with trio.open_nursery() as nursery:
-        leader = await Guest.arrive(nursery, town.config(Role.LEADER, Role.VERIFIER))
-        config = town.config(Role.CLIENT, host=None, peers=(str(leader.node.address),))
+        leader = await BackgroundNode.start(nursery, testbed.config(Role.LEADER, Role.VERIFIER))
+        config = testbed.config(Role.CLIENT, host=None, peers=(str(leader.node.address),))
         async with open_node(config) as node:
-            side = await side_of(node)
+            side = await start_http(node)
             await node.wait_for(Role.LEADER)
-            brake = Brake(leader.node)
+            brake = VerdictGate(leader.node)
             brake.stop(40)
             heard: list[Exception] = []
 
@@ -79,20 +79,20 @@ async def silence() -> AsyncIterator[Item]:
 
 
 @in_trio
-async def test_silence_is_filled_with_keepalives(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silence_is_filled_with_keepalives(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     silent = itertools.cycle([True, False])
     monkeypatch.setattr(ResponseStream, "__aiter__", lambda answer: silence() if next(silent) else answer)
     monkeypatch.setattr(_generation, "QUIET_SECONDS", 0.001)
-    expected = said(9, messages=HELLO)
+    expected = expected_text(9, messages=HELLO)
     async with (
-        open_node(town.config(*AT_ONCE)) as node,
-        openai.AsyncOpenAI(base_url=(side := await side_of(node)).api, api_key="none") as first,
+        open_node(testbed.config(*AT_ONCE)) as node,
+        openai.AsyncOpenAI(base_url=(side := await start_http(node)).api, api_key="none") as first,
         anthropic.AsyncAnthropic(base_url=side.address, api_key="none") as second,
     ):
         asked: Any = {"input": "hello", "max_output_tokens": 9, "temperature": 0, "instructions": "Be brief."}
         async with first.responses.stream(model=TARGET, **asked) as events:
             found = [event async for event in events]
-        briefly = said(9, messages=[{"role": "system", "content": "Be brief."}, *HELLO])
+        briefly = expected_text(9, messages=[{"role": "system", "content": "Be brief."}, *HELLO])
         assert "".join(event.delta for event in found if event.type == "response.output_text.delta") == briefly
         assert [event.type for event in found].count("response.in_progress") > 3
         repeating = [event.type for event in found if "Be brief." in event.to_json(warnings=False)]
@@ -109,9 +109,9 @@ async def test_silence_is_filled_with_keepalives(town: Town, monkeypatch: pytest
 
 
 @in_trio
-async def test_addresses_as_programs_put_them_together(town: Town) -> None:
-    async with open_node(town.config(*AT_ONCE)) as node:
-        side = await side_of(node, api_key="k")
+async def test_addresses_as_programs_put_them_together(testbed: LiveCluster) -> None:
+    async with open_node(testbed.config(*AT_ONCE)) as node:
+        side = await start_http(node, api_key="k")
         key = {"X_Api_Key": "k"}
         body = {"messages": HELLO, "max_tokens": 3}
         for path in ("/v1/messages?beta=true", "/v1/v1/messages", "/v1/messages/"):
@@ -125,21 +125,21 @@ async def test_addresses_as_programs_put_them_together(town: Town) -> None:
             assert error in (await ask(side, "GET", path))[2]["error"]
         cold = {"input": "hello", "max_output_tokens": 3, "temperature": 0}
         _, _, answer = await ask(side, "POST", "/responses", cold, **key)
-        assert answer["output"][0]["content"][0]["text"] == said(3, messages=HELLO)
+        assert answer["output"][0]["content"][0]["text"] == expected_text(3, messages=HELLO)
 
 
 THOUGHT = ["<think>", "Say ", "rain.", "</think>", "\n\n\n", "It ", "rains."]
 
 
 @in_trio
-async def test_reasoning_is_separate_from_text(town: Town, tmp_path: Path) -> None:
+async def test_reasoning_is_separate_from_text(testbed: LiveCluster, tmp_path: Path) -> None:
     """Reasoning is sent back with the conversation, for templates that use it."""
     shown = "{% for m in messages %}{{ m.reasoning_content }}</think>{{ m.content }}{% endfor %}{{ '\n' }}"
-    model = write_parrot(tmp_path / "thinker", THOUGHT, shown)
+    model = write_scripted_model(tmp_path / "thinker", THOUGHT, shown)
     asked: Any = {"model": "thinker"}
     async with (
-        open_node(town.config(*AT_ONCE, target=str(model))) as node,
-        openai.AsyncOpenAI(base_url=(side := await side_of(node)).api, api_key="none") as first,
+        open_node(testbed.config(*AT_ONCE, target=str(model))) as node,
+        openai.AsyncOpenAI(base_url=(side := await start_http(node)).api, api_key="none") as first,
         anthropic.AsyncAnthropic(base_url=side.address, api_key="none") as second,
     ):
         async with first.responses.stream(input="hello", temperature=0, **asked) as events:

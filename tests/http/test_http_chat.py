@@ -15,7 +15,7 @@ from reference_nodes.http import HttpSide
 from reference_nodes.http.chat._incremental_markdown import units_of
 from reference_nodes.http.requests import read_chat
 from tests.support.guest_page import GREEDY
-from tests.support.http_node import ROOM, living, write_caller
+from tests.support.http_node import CONTEXT_LENGTH, http_server, write_tool_model
 
 pytestmark = pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
 
@@ -32,9 +32,9 @@ ENDED = "document.querySelector('#now > li.answer:last-child:not(.open)')"
 @pytest.fixture(scope="module")
 def side(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
     home = tmp_path_factory.mktemp("chat")
-    model = write_caller(home / "parrot", PIECES)
+    model = write_tool_model(home / "parrot", PIECES)
     (model / "generation_config.json").write_text('{"temperature": 0.25, "top_k": 1}')
-    with living(home / "town", str(model)) as side:
+    with http_server(home / "testbed", str(model)) as side:
         yield side
 
 
@@ -232,23 +232,26 @@ def test_truncated_response_can_continue(page: Browser) -> None:
 
 def test_chat_continues_past_the_context_limit(page: Browser, side: HttpSide) -> None:
     def used() -> int:
-        return int(texts(page, "#full-text")[0].removesuffix(f" of {ROOM:,} tokens").replace(",", ""))
+        return int(texts(page, "#full-text")[0].removesuffix(f" of {CONTEXT_LENGTH:,} tokens").replace(",", ""))
 
-    half = "~" * (ROOM // 2)  # a token each
+    half = "~" * (CONTEXT_LENGTH // 2)  # a token each
     ask(page, f"One {half}")
-    assert ROOM / 2 < used() < ROOM / 2 + 50
+    assert CONTEXT_LENGTH / 2 < used() < CONTEXT_LENGTH / 2 + 50
     # A message that is too long on its own is not resent, and can be edited.
     ask(page, 2 * half)
     assert texts(page, ".offer button") == ["Edit message"] and "not sent with later" in texts(page, ".offer")[0]
     ask(page, "Never mind.")
-    assert texts(page, "#now .fault") == [] and ROOM / 2 + 30 < used() < ROOM / 2 + 100
+    assert texts(page, "#now .fault") == [] and CONTEXT_LENGTH / 2 + 30 < used() < CONTEXT_LENGTH / 2 + 100
     click(page, ".offer", "Edit message")
     assert page.js("document.querySelector('.editing textarea').value") == 2 * half
     ask(page, f"Two {half}")
     assert texts(page, ".left-out") == []
     click(page, "#now .offer", "Drop old messages")
     page.until(f"{ENDED}?.querySelector('.note')")
-    assert "the first 2 messages" in texts(page, ".note")[0] and ROOM / 2 + 30 < used() < ROOM / 2 + 100
+    assert (
+        "the first 2 messages" in texts(page, ".note")[0]
+        and CONTEXT_LENGTH / 2 + 30 < used() < CONTEXT_LENGTH / 2 + 100
+    )
     # The choice is saved, so the chat does not ask again.
     page.visit(side.address)
     page.until("document.querySelector('.left-out')")

@@ -18,7 +18,7 @@ from reference_nodes.http._errors import ApiError
 from reference_nodes.http.requests import read_chat, read_completion
 from reference_nodes.text._output_decoder import OutputDecoder
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.support.http_node import living
+from tests.support.http_node import http_server
 from tests.support.tiny_hf import write_folder
 
 pytestmark = pytest.mark.filterwarnings("ignore:deprecated")  # OpenAI has deprecated /v1/completions
@@ -34,7 +34,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def client(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[openai.OpenAI]:
-    with living(tmp_path_factory.mktemp("home"), str(model)) as side:
+    with http_server(tmp_path_factory.mktemp("home"), str(model)) as side:
         yield openai.OpenAI(base_url=side.api, api_key="none", max_retries=0, timeout=60)
 
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from reference_nodes.http import HttpSide
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.messages import Messages
-from tests.support.http_node import JSON, PIECES, ROOM, living, write_caller
+from tests.support.http_node import CONTEXT_LENGTH, JSON, PIECES, http_server, write_tool_model
 
 HELLO: Any = {"role": "user", "content": "hello"}
 WEATHER: Any = {
@@ -29,7 +29,7 @@ BILLING = {"type": "text", "text": "x-anthropic-billing-header: cc_version=2.1.3
 @pytest.fixture(scope="module")
 def side(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
     home = tmp_path_factory.mktemp("messages")
-    with living(home / "town", str(write_caller(home / "parrot", PIECES)), api_key="k") as side:
+    with http_server(home / "testbed", str(write_tool_model(home / "parrot", PIECES)), api_key="k") as side:
         yield side
 
 
@@ -103,7 +103,7 @@ def test_tokens_are_counted_as_they_are_read(client: anthropic.Anthropic) -> Non
 
 def test_models_are_listed(client: anthropic.Anthropic) -> None:
     (model,) = client.models.list()
-    assert (model.id, model.type, model.max_input_tokens) == ("parrot", "model", ROOM)
+    assert (model.id, model.type, model.max_input_tokens) == ("parrot", "model", CONTEXT_LENGTH)
     assert client.models.retrieve("parrot").created_at == model.created_at
 
 
@@ -113,7 +113,7 @@ def test_refusals_are_anthropics(side: HttpSide, client: anthropic.Anthropic) ->
         (anthropic.BadRequestError, "`messages[0].content[1].source.data` is empty",
          {"messages": [{"role": "user", "content": [{"type": "text", "text": "x"}, image]}]}),
         (anthropic.BadRequestError, "`stop_sequences` has 17 strings", {"stop_sequences": [*map(str, range(17))]}),
-        (anthropic.BadRequestError, f"prompt is too long: .* holds {ROOM}",
+        (anthropic.BadRequestError, f"prompt is too long: .* holds {CONTEXT_LENGTH}",
          {"messages": [{"role": "user", "content": "the é" * 9999}]}),
         (anthropic.NotFoundError, "Available models: 'parrot'", {"model": "claude-x"}),
     ):  # fmt: skip

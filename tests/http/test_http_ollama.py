@@ -19,7 +19,7 @@ from dsdproto.sampling import SamplingParameters
 from reference_nodes.http import HttpSide
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.ollama import Ollama, OllamaPrompt
-from tests.support.http_node import JSON, PIECES, ROOM, living, write_caller
+from tests.support.http_node import CONTEXT_LENGTH, JSON, PIECES, http_server, write_tool_model
 
 HELLO = {"role": "user", "content": "hello"}
 WEATHER: Any = {"type": "function", "function": {"name": "weather", "description": "of a city", "parameters": {}}}
@@ -29,7 +29,7 @@ ASKED: Any = {"model": "parrot", "messages": [HELLO], "options": {"temperature":
 @pytest.fixture(scope="module")
 def side(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
     home = tmp_path_factory.mktemp("ollama")
-    with living(home / "town", str(write_caller(home / "parrot", PIECES))) as side:
+    with http_server(home / "testbed", str(write_tool_model(home / "parrot", PIECES))) as side:
         yield side
 
 
@@ -43,7 +43,7 @@ def test_model_discovery_endpoints(client: ollama.Client) -> None:
     assert model.model == "parrot" and model.modified_at is not None
     shown = client.show("parrot:latest")
     assert shown.capabilities == ["completion", "tools"]
-    assert shown.modelinfo is not None and shown.modelinfo["dsdp.context_length"] == ROOM
+    assert shown.modelinfo is not None and shown.modelinfo["dsdp.context_length"] == CONTEXT_LENGTH
     assert [item.model for item in client.ps().models] == ["parrot"]
     with pytest.raises(ollama.ResponseError, match="Available models: 'parrot'") as found:
         client.show("llama3")
@@ -142,7 +142,7 @@ def test_a_conversation_of_home_assistant() -> None:
 
 @pytest.mark.skipif(sys.platform == "win32", reason="a folder name cannot contain a colon")
 def test_a_listed_name_that_ends_in_latest(tmp_path: Path) -> None:
-    with living(tmp_path / "town", str(write_caller(tmp_path / "tiny:latest", PIECES))) as tagged:
+    with http_server(tmp_path / "testbed", str(write_tool_model(tmp_path / "tiny:latest", PIECES))) as tagged:
         client = ollama.Client(host=tagged.address, timeout=60)
         assert [model.model for model in client.list().models] == ["tiny:latest"]
         for name in ("tiny:latest", "tiny"):

@@ -22,13 +22,13 @@ from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.http import _status_stream as live_side
 from reference_nodes.joining.join import join
 from reference_nodes.node import open_node
-from tests.http.test_http import AT_ONCE, first_of, said, served, side_of
+from tests.http.test_http import AT_ONCE, expected_text, first_of, served, start_http
 from tests.nodes.test_quorum_nodes import three
 from tests.support.families import DONE, FAMILIES, acting
 from tests.support.guest_page import GREEDY
-from tests.support.http_node import Kept
+from tests.support.http_node import ControllerStub
 from tests.support.hub_server import allow_only, serving
-from tests.support.live_nodes import TARGET, Brake, Guest, Town, drafter, in_trio
+from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, VerdictGate, drafter, in_trio
 from tests.support.tiny_hf import write_folder
 
 pytestmark = pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
@@ -46,8 +46,8 @@ KEPT = """(async () => {
 
 
 @pytest.fixture(scope="module")
-def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
-    return Town.found(Path(tmp_path_factory.mktemp("town")))
+def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
+    return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
 @pytest.fixture(scope="module")
@@ -92,14 +92,14 @@ class Page:
 
 
 @pytest.mark.trio
-async def test_colored_chat_survives_drafter_failure(town: Town, chromium: Browser) -> None:
+async def test_colored_chat_survives_drafter_failure(testbed: LiveCluster, chromium: Browser) -> None:
     page = Page(chromium)
-    configure = partial(town.config, heartbeat_ms=60_000)  # A busy machine must not look like a dead peer.
+    configure = partial(testbed.config, heartbeat_ms=60_000)  # A busy machine must not look like a dead peer.
     async with open_node(configure(*AT_ONCE)) as node, trio.open_nursery() as nursery:
-        side = await side_of(node)
-        brake = Brake(node)
+        side = await start_http(node)
+        brake = VerdictGate(node)
         config = configure(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
-        guest = await Guest.arrive(nursery, config)
+        guest = await BackgroundNode.start(nursery, config)
         await node.wait_for(Role.DRAFTER)
         await page.open(side.page)
         await page.until("document.querySelectorAll('#nodes li').length === 2")
@@ -114,17 +114,21 @@ async def test_colored_chat_survives_drafter_failure(town: Town, chromium: Brows
         await page.until("document.getElementById('events').textContent.includes('disconnected')")
         brake.go()
         await page.until(ENDED)
-        assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
+        assert await page.js(f"{LAST}.textContent") == expected_text(60, messages=ASK)
         assert "% drafted by " in await page.js("document.querySelector('.answer footer').textContent")
         # The chat survives a reload, including its colors, and can be continued.
         await page.load_anew(side.address)
         await page.until(f"{ENDED} && {LAST}?.querySelector('.who-1')")
-        assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
+        assert await page.js(f"{LAST}.textContent") == expected_text(60, messages=ASK)
         assert await page.js("document.querySelectorAll('.answer .who-1').length") > 0
         await page.ask("More.", 20)
         await page.until("document.querySelectorAll('.answer:not(.open)').length === 2")
-        told = [*ASK, {"role": "assistant", "content": said(60, messages=ASK)}, {"role": "user", "content": "More."}]
-        assert await page.js(f"{LAST}.textContent") == said(20, messages=told)
+        told = [
+            *ASK,
+            {"role": "assistant", "content": expected_text(60, messages=ASK)},
+            {"role": "user", "content": "More."},
+        ]
+        assert await page.js(f"{LAST}.textContent") == expected_text(20, messages=told)
         assert page.complaints() == []
 
 
@@ -158,8 +162,8 @@ async def test_reasoning_is_collapsed_stored_and_continued(tmp_path: Path, chrom
 async def test_a_takeover_is_shown_as_it_happens(tmp_path: Path, chromium: Browser) -> None:
     page = Page(chromium)
     async with three(tmp_path) as here:
-        brakes = [Brake(node, wait_for_drafts=False) for node in here.nodes]
-        await page.open((await side_of(here.client)).page)
+        brakes = [VerdictGate(node, wait_for_drafts=False) for node in here.nodes]
+        await page.open((await start_http(here.client)).page)
         for brake in brakes:
             brake.stop(40)
         await page.js("document.getElementById('quorum').checked = true")
@@ -173,14 +177,14 @@ async def test_a_takeover_is_shown_as_it_happens(tmp_path: Path, chromium: Brows
         await page.until(ENDED)
         notes = await page.js("[...document.querySelectorAll('.answer .note')].map((note) => note.textContent)")
         assert "A machine was lost" in notes[0] and notes[-1] == "Resumed."
-        assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
+        assert await page.js(f"{LAST}.textContent") == expected_text(60, messages=ASK)
 
 
 @in_trio
-async def test_response_survives_a_page_reload(town: Town, chromium: Browser) -> None:
+async def test_response_survives_a_page_reload(testbed: LiveCluster, chromium: Browser) -> None:
     page = Page(chromium)
-    async with served(town) as (node, side):
-        brake = Brake(node, wait_for_drafts=False)
+    async with served(testbed) as (node, side):
+        brake = VerdictGate(node, wait_for_drafts=False)
         brake.stop(30)
         await page.open(side.page)
         await page.ask("Count.")
@@ -191,7 +195,7 @@ async def test_response_survives_a_page_reload(town: Town, chromium: Browser) ->
         (before,) = brake.leader.sessions
         brake.go()
         await page.until(ENDED)
-        assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
+        assert await page.js(f"{LAST}.textContent") == expected_text(60, messages=ASK)
         # The user switches to another chat and back.
         brake.stop(30)
         await page.ask("More.", 50)
@@ -205,8 +209,12 @@ async def test_response_survives_a_page_reload(town: Town, chromium: Browser) ->
         await page.until("document.querySelector('.answer.open')")
         brake.go()
         await page.until("document.querySelectorAll('.answer:not(.open)').length === 2")
-        told = [*ASK, {"role": "assistant", "content": said(60, messages=ASK)}, {"role": "user", "content": "More."}]
-        assert await page.js(f"{LAST}.textContent") == said(50, messages=told)
+        told = [
+            *ASK,
+            {"role": "assistant", "content": expected_text(60, messages=ASK)},
+            {"role": "user", "content": "More."},
+        ]
+        assert await page.js(f"{LAST}.textContent") == expected_text(50, messages=told)
         # A response that the server has dropped can be regenerated.
         gone = await page.js(
             "(async () => (await fetch('/dsdp/chat/x')).status + (await (await fetch('/dsdp/chat/x')).text()))()"
@@ -215,10 +223,10 @@ async def test_response_survives_a_page_reload(town: Town, chromium: Browser) ->
 
 
 @in_trio
-async def test_text_is_escaped_and_response_can_be_stopped(town: Town, chromium: Browser) -> None:
+async def test_text_is_escaped_and_response_can_be_stopped(testbed: LiveCluster, chromium: Browser) -> None:
     page = Page(chromium)
-    async with served(town) as (node, side):
-        brake = Brake(node)
+    async with served(testbed) as (node, side):
+        brake = VerdictGate(node)
         brake.stop(60)
         await page.open(side.page)
         question = '<img src=x onerror=alert(1)> & "so on"'
@@ -239,22 +247,22 @@ async def test_text_is_escaped_and_response_can_be_stopped(town: Town, chromium:
 
 
 @in_trio
-async def test_a_machine_is_let_in(town: Town, tmp_path: Path, chromium: Browser) -> None:
+async def test_a_machine_is_let_in(testbed: LiveCluster, tmp_path: Path, chromium: Browser) -> None:
     page = Page(chromium)
-    async with served(town, home=town.home) as (_, side):
+    async with served(testbed, home=testbed.home) as (_, side):
         await page.open(side.page)
         await page.js("document.getElementById('invite').click()")
         await page.until("!document.getElementById('command').hidden")
         command = await page.js("document.getElementById('command').textContent")
         assert command.startswith("dsdp join ")
         identity = await join(command.split()[-1], tmp_path, "laptop")
-        assert identity.cluster_id == town.cluster.cluster_id
+        assert identity.cluster_id == testbed.cluster.cluster_id
         await page.until("document.getElementById('invitation-text').textContent === 'laptop has joined.'")
 
 
 @pytest.mark.trio
 async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
-    town: Town, tmp_path: Path, chromium: Browser, monkeypatch: pytest.MonkeyPatch
+    testbed: LiveCluster, tmp_path: Path, chromium: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     page, news = Page(chromium), "document.getElementById('fetch-news').textContent"
     write_folder(tmp_path / "hub" / "acme" / "tiny")
@@ -262,7 +270,7 @@ async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
     with serving(tmp_path / "hub") as hub:
         allow_only(monkeypatch, hub.url)
-        async with served(town, home=town.home) as (node, side):
+        async with served(testbed, home=testbed.home) as (node, side):
             await page.open(side.page)
             await page.until("document.getElementById('model').textContent")
             await page.js("document.getElementById('model').click()")
@@ -281,7 +289,7 @@ async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
             assert (await page.js(ROWS))[1].endswith("Copy")
             # Under `dsdp up`, one click selects a model or makes it the cluster's default.
             apis = {"two": "http://192.0.2.2:7180/v1", "three": "http://127.0.0.1:7180/v1", "four": None}
-            node.upkeep = kept = Kept(TARGET, ["acme/tiny"], dict(apis))
+            node.upkeep = kept = ControllerStub(TARGET, ["acme/tiny"], dict(apis))
             await page.until(f"{ROWS}[1]?.includes('loads on demand')")
             assert await page.js(TEXT % "quorum-text") == "Try to continue if a machine fails"
             assert await page.js(TEXT % "quorum-needs") == "No other machine has the model."
@@ -311,15 +319,15 @@ async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
 @pytest.mark.slow
 @in_trio
 async def test_a_page_that_is_open_takes_up_a_newer_one(
-    town: Town, chromium: Browser, monkeypatch: pytest.MonkeyPatch
+    testbed: LiveCluster, chromium: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     page = Page(chromium)
-    async with served(town) as (_, side):
+    async with served(testbed) as (_, side):
         port = int(side.address.rpartition(":")[2].rstrip("/"))
         await page.open(side.address)
         await page.js("window.older = true")
     monkeypatch.setattr(live_side, "page_version", lambda: "newer")
-    async with open_node(town.config(*AT_ONCE)) as node:
+    async with open_node(testbed.config(*AT_ONCE)) as node:
         await node.nursery.start(serve_http, node, HttpOptions(port=port))
         while True:
             with suppress(RuntimeError):  # raised by the browser during navigation
@@ -328,13 +336,13 @@ async def test_a_page_that_is_open_takes_up_a_newer_one(
 
 
 @in_trio
-async def test_page_requires_the_key(town: Town, chromium: Browser) -> None:
+async def test_page_requires_the_key(testbed: LiveCluster, chromium: Browser) -> None:
     page = Page(chromium)
-    async with served(town, home=town.home) as (_, side):
+    async with served(testbed, home=testbed.home) as (_, side):
         await page.open(side.address)
         await page.js("document.getElementById('invite').click()")
         await page.until("document.getElementById('invitation-text').textContent.includes('needs the admin key')")
-    async with served(town, api_key="secret") as (_, side):
+    async with served(testbed, api_key="secret") as (_, side):
         await page.size(1200, 800)
         await page.visit(side.address)
         await page.until("document.getElementById('locked').open")
@@ -365,9 +373,9 @@ CONTRAST = """(() => {
 
 @pytest.mark.slow
 @in_trio
-async def test_ui_supports_phones_dark_mode_and_keyboard(town: Town, chromium: Browser) -> None:
+async def test_ui_supports_phones_dark_mode_and_keyboard(testbed: LiveCluster, chromium: Browser) -> None:
     page = Page(chromium)
-    async with served(town) as (_, side):
+    async with served(testbed) as (_, side):
         await page.open(side.page, 320, 640, True)
         await page.ask("Count. " * 30)
         await page.until(ENDED)

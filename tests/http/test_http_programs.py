@@ -16,9 +16,9 @@ from dsdproto.registry import Role
 from reference_nodes.http import HttpSide, health
 from reference_nodes.http.requests import read_chat
 from reference_nodes.node import Node, open_node
-from tests.http.test_http import AT_ONCE, side_of
-from tests.support.live_nodes import TARGET, Guest, Town, in_trio
-from tests.support.scripted_model import write_parrot
+from tests.http.test_http import AT_ONCE, start_http
+from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, in_trio
+from tests.support.scripted_model import write_scripted_model
 
 PROGRAMS = [json.loads(line) for line in (Path(__file__).parent / "programs.jsonl").read_text("utf-8").splitlines()]
 """`demands` names the field that constrains the response format."""
@@ -27,14 +27,14 @@ CHAT = "/v1/chat/completions"
 
 
 @pytest.fixture(scope="module")
-def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
-    return Town.found(Path(tmp_path_factory.mktemp("town")))
+def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
+    return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
 @asynccontextmanager
-async def served(town: Town, target: str = TARGET, **options: Any) -> AsyncIterator[tuple[Node, HttpSide]]:
-    async with open_node(town.config(*AT_ONCE, target=target)) as node:
-        yield node, await side_of(node, **options)
+async def served(testbed: LiveCluster, target: str = TARGET, **options: Any) -> AsyncIterator[tuple[Node, HttpSide]]:
+    async with open_node(testbed.config(*AT_ONCE, target=target)) as node:
+        yield node, await start_http(node, **options)
 
 
 async def ask(side: HttpSide, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any, Any]:
@@ -54,12 +54,12 @@ async def ask(side: HttpSide, method: str, path: str, body: Any = None, **header
 
 @pytest.mark.parametrize("tools", ["", "{% if tools %}{{ tools | length }}{% endif %}{# tool_calls #}"])
 @in_trio
-async def test_recorded_client_requests_succeed(town: Town, tmp_path: Path, tools: str) -> None:
+async def test_recorded_client_requests_succeed(testbed: LiveCluster, tmp_path: Path, tools: str) -> None:
     show = "{% for m in messages %}{{ m.role }}: {{ m.content }}{% endfor %}{{ '\n' }}"
-    model = write_parrot(tmp_path / "smollm2", ["Hi", " there."], tools + show)
+    model = write_scripted_model(tmp_path / "smollm2", ["Hi", " there."], tools + show)
     config = json.loads((model / "config.json").read_text())
     (model / "config.json").write_text(json.dumps(config | {"max_position_embeddings": 4096}))
-    async with served(town, str(model)) as (_, side):
+    async with served(testbed, str(model)) as (_, side):
         for program in PROGRAMS:
             body = program["body"].replace('"model"', '"temperature":0,"model"', "temperature" not in program["body"])
             status, headers, answer = await ask(side, "POST", program["path"], body.encode())
@@ -79,8 +79,8 @@ async def test_recorded_client_requests_succeed(town: Town, tmp_path: Path, tool
 
 
 @in_trio
-async def test_addresses_as_programs_put_them_together(town: Town) -> None:
-    async with served(town) as (_, side):
+async def test_addresses_as_programs_put_them_together(testbed: LiveCluster) -> None:
+    async with served(testbed) as (_, side):
         for path in ("/v1/models", "/models", "//v1/models/", "/v1//models"):
             assert (await ask(side, "GET", path))[2]["data"][0]["id"] == TARGET, path
         body = {"messages": [HELLO], "max_tokens": 2}
@@ -95,10 +95,10 @@ async def test_addresses_as_programs_put_them_together(town: Town) -> None:
 
 
 @in_trio
-async def test_web_pages_with_a_key(town: Town) -> None:
+async def test_web_pages_with_a_key(testbed: LiveCluster) -> None:
     page = {"Origin": "http://localhost:3000", "Sec_Fetch_Site": "cross-site"}
     asks = {"Access_Control_Request_Method": "POST", "Access_Control_Request_Headers": "authorization,content-type"}
-    async with served(town, api_key="k") as (node, side):
+    async with served(testbed, api_key="k") as (node, side):
         local = {"Access_Control_Request_Private_Network": "true"}
         status, headers, _ = await ask(side, "OPTIONS", CHAT, **page, **asks, **local)
         assert status == 200 and headers["access-control-allow-origin"] == "*"
@@ -110,7 +110,7 @@ async def test_web_pages_with_a_key(town: Town) -> None:
             assert (status, headers["access-control-allow-origin"]) == (right, "*")
         for name in ("X_Api_Key", "Api_Key"):
             assert (await ask(side, "GET", "/v1/models", **{name: "k"}))[0] == 200
-        open_side = await side_of(node)
+        open_side = await start_http(node)
         status, headers, answer = await ask(open_side, "GET", "/v1/models", **page)
         assert (status, headers["access-control-allow-origin"]) == (403, None) and "API key" in str(answer)
         assert (await ask(open_side, "OPTIONS", CHAT, **page, **asks))[1]["access-control-allow-origin"] is None
@@ -120,9 +120,9 @@ async def test_web_pages_with_a_key(town: Town) -> None:
 
 
 @in_trio
-async def test_bad_input_is_not_a_server_error(town: Town) -> None:
+async def test_bad_input_is_not_a_server_error(testbed: LiveCluster) -> None:
     deep = {"function": {"name": "f", "arguments": "[" * 5000}}
-    async with served(town) as (_, side):
+    async with served(testbed) as (_, side):
         called = [HELLO, {"role": "assistant", "tool_calls": [deep]}, HELLO]
         assert (await ask(side, "POST", CHAT, {"messages": called, "max_tokens": 2}))[0] == 200
         assert (await ask(side, "GET", "/v1/models", Origin="http://["))[0] == 403
@@ -136,9 +136,9 @@ async def test_bad_input_is_not_a_server_error(town: Town) -> None:
 
 
 @in_trio
-async def test_a_prompt_far_too_long_is_refused(town: Town, tmp_path: Path) -> None:
-    model = write_parrot(tmp_path / "smollm2", ["Hi", " there."])
-    async with served(town, str(model)) as (_, side):
+async def test_a_prompt_far_too_long_is_refused(testbed: LiveCluster, tmp_path: Path) -> None:
+    model = write_scripted_model(tmp_path / "smollm2", ["Hi", " there."])
+    async with served(testbed, str(model)) as (_, side):
         for path, body in (
             (CHAT, {"messages": [{"role": "user", "content": "the é" * 100_000}]}),
             ("/v1/completions", {"prompt": "the é" * 100_000}),
@@ -159,18 +159,20 @@ async def parted(node: Node, role: Role) -> None:
 
 
 @in_trio
-async def test_a_gateway_whose_target_restarts_asks_to_come_again(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_gateway_whose_target_restarts_asks_to_come_again(
+    testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """One gateway knows the model from the cluster alone, the other one from its own files."""
     monkeypatch.setattr(health, "GOOD_SECONDS", 0.0)
     body = {"model": TARGET, "messages": [HELLO], "max_tokens": 2}
     async with trio.open_nursery() as nursery:
-        leader = await Guest.arrive(nursery, town.config(Role.LEADER, Role.VERIFIER))
+        leader = await BackgroundNode.start(nursery, testbed.config(Role.LEADER, Role.VERIFIER))
         there = {"host": None, "peers": (str(leader.node.address),)}
         async with (
-            open_node(town.config(Role.CLIENT, **there)) as plain,
-            open_node(town.config(Role.CLIENT, Role.DRAFTER, draft="ngram", draft_for=TARGET, **there)) as named,
+            open_node(testbed.config(Role.CLIENT, **there)) as plain,
+            open_node(testbed.config(Role.CLIENT, Role.DRAFTER, draft="ngram", draft_for=TARGET, **there)) as named,
         ):
-            sides = [await side_of(node) for node in (plain, named)]
+            sides = [await start_http(node) for node in (plain, named)]
             for node, side in zip((plain, named), sides):
                 await node.wait_for(Role.LEADER)
                 assert (await ask(side, "GET", "/health"))[0] == 200
@@ -185,10 +187,12 @@ async def test_a_gateway_whose_target_restarts_asks_to_come_again(town: Town, mo
 
 
 @in_trio
-async def test_a_target_that_was_there_may_come_back(town: Town) -> None:
+async def test_a_target_that_was_there_may_come_back(testbed: LiveCluster) -> None:
     other = "tm-1:v=512,s=8"
-    async with trio.open_nursery() as nursery, served(town) as (node, side):
-        guest = await Guest.arrive(nursery, town.config(Role.VERIFIER, target=other, peers=(str(node.address),)))
+    async with trio.open_nursery() as nursery, served(testbed) as (node, side):
+        guest = await BackgroundNode.start(
+            nursery, testbed.config(Role.VERIFIER, target=other, peers=(str(node.address),))
+        )
         await node.wait_for(Role.VERIFIER)
         await guest.leave()
         await parted(node, Role.VERIFIER)

@@ -16,7 +16,7 @@ from openai.types.responses.response_create_params import ResponseCreateParamsBa
 from reference_nodes.http import HttpSide
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.responses import Responses
-from tests.support.http_node import JSON, PIECES, ROOM, living, write_caller
+from tests.support.http_node import CONTEXT_LENGTH, JSON, PIECES, http_server, write_tool_model
 
 CITY = {"type": "object", "properties": {"city": {"type": "string"}}}
 WEATHER: Any = {"type": "function", "name": "weather", "description": "of a city", "parameters": CITY}
@@ -26,7 +26,7 @@ ASKED: Any = {"model": "parrot", "input": "hello", "temperature": 0}
 @pytest.fixture(scope="module")
 def side(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
     home = tmp_path_factory.mktemp("responses")
-    with living(home / "town", str(write_caller(home / "parrot", PIECES))) as side:
+    with http_server(home / "testbed", str(write_tool_model(home / "parrot", PIECES))) as side:
         yield side
 
 
@@ -83,13 +83,13 @@ def test_a_stream(client: openai.OpenAI) -> None:
 
 def test_refusals(client: openai.OpenAI) -> None:
     long = "the é" * 9999
-    with pytest.raises(openai.BadRequestError, match=f"holds {ROOM}") as found:
+    with pytest.raises(openai.BadRequestError, match=f"holds {CONTEXT_LENGTH}") as found:
         client.responses.create(**ASKED | {"input": long})
     assert (found.value.param, found.value.code) == ("input", "context_length_exceeded")
     with pytest.raises(openai.NotFoundError, match="Available models: 'parrot'"):
         client.responses.create(**ASKED | {"model": "gpt-5"})
     # When streaming, only `response.failed` makes Codex shorten the conversation.
-    with pytest.raises(openai.APIError, match=f"holds {ROOM}"):
+    with pytest.raises(openai.APIError, match=f"holds {CONTEXT_LENGTH}"):
         list(client.responses.create(**ASKED | {"input": long}, stream=True))
 
 

@@ -27,8 +27,8 @@ from reference_nodes.text._structured_output import json_shape
 from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.http.test_http import client_of, side_of
-from tests.support.live_nodes import TARGET, Town, in_trio
+from tests.http.test_http import client_of, start_http
+from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 
 MODEL = "smollm2"
 
@@ -75,10 +75,10 @@ def fits(text: str | None, schema: dict[str, Any]) -> bool:
 @pytest.mark.trio
 async def test_responses_match_their_constraints(tmp_path: Path) -> None:
     """All checks share one node, because startup takes longer than the requests."""
-    town = Town.found(tmp_path)
-    config = town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=MODEL, heartbeat_ms=60_000)
-    async with open_node(config) as node, client_of(await side_of(node)).with_options(timeout=None) as client:
-        await trio.to_thread.run_sync(_without_http, town, str(node.address))
+    testbed = LiveCluster.create(tmp_path)
+    config = testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=MODEL, heartbeat_ms=60_000)
+    async with open_node(config) as node, client_of(await start_http(node)).with_options(timeout=None) as client:
+        await trio.to_thread.run_sync(_without_http, testbed, str(node.address))
         await _schemas(client)
         await _calls(client)
         await _other_spellings(client)
@@ -86,13 +86,13 @@ async def test_responses_match_their_constraints(tmp_path: Path) -> None:
         await _refusals(client)
 
 
-def _without_http(town: Town, address: str) -> None:
-    with dsdp.connect(address, home=town.home, name=town.identity().name, mdns=False, wait=900) as cluster:
+def _without_http(testbed: LiveCluster, address: str) -> None:
+    with dsdp.connect(address, home=testbed.home, name=testbed.identity().name, mdns=False, wait=900) as cluster:
         said = cluster.stream("What will the weather be in Oslo?", schema=Forecast, max_tokens=150).read()
     assert Forecast.model_validate_json(said)
-    schema = town.home / "schema.json"
+    schema = testbed.home / "schema.json"
     schema.write_text(json.dumps(Forecast.model_json_schema()))
-    place = ["--peer", address, "--home", str(town.home), "--name", town.identity().name, "--no-mdns"]
+    place = ["--peer", address, "--home", str(testbed.home), "--name", testbed.identity().name, "--no-mdns"]
     words = ["run", "What will the weather be in Oslo?", "--schema", str(schema), "--json", "--wait", "900", *place]
     command = [sys.executable, "-m", "reference_nodes.cli.main", *words]
     done = subprocess.run(command, capture_output=True, text=True)
@@ -188,9 +188,9 @@ async def _refusals(client: openai.AsyncOpenAI) -> None:
 
 @in_trio
 async def test_a_target_without_text_has_no_grammars(tmp_path: Path) -> None:
-    town = Town.found(tmp_path)
-    config, form = town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER), {"type": "json_object"}
-    async with open_node(config) as node, client_of(await side_of(node)) as client:
+    testbed = LiveCluster.create(tmp_path)
+    config, form = testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER), {"type": "json_object"}
+    async with open_node(config) as node, client_of(await start_http(node)) as client:
         with pytest.raises(openai.BadRequestError, match="served without grammars") as bad:
             await client.chat.completions.create(model=TARGET, messages=OSLO, extra_body={"response_format": form})
     assert bad.value.param == "response_format"

@@ -15,9 +15,9 @@ from reference_nodes.http._errors import ApiError
 from reference_nodes.http.requests import read_chat
 from reference_nodes.http.tools import Call, CallReader
 from reference_nodes.node import open_node
-from tests.http.test_http import AT_ONCE, client_of, side_of
-from tests.support.live_nodes import Town, in_trio
-from tests.support.scripted_model import write_parrot
+from tests.http.test_http import AT_ONCE, client_of, start_http
+from tests.support.live_nodes import LiveCluster, in_trio
+from tests.support.scripted_model import write_scripted_model
 
 HELLO = {"role": "user", "content": "hello"}
 WEATHER: Any = {"type": "function", "function": {"name": "weather", "parameters": {"type": "object"}}}
@@ -128,14 +128,14 @@ async def test_a_model_calls_a_tool(tmp_path: Path) -> None:
         '"arguments": {"city": "Oslo"}}',
         "</tool_call>",
     ]
-    model = write_parrot(tmp_path / "parrot", pieces)
+    model = write_scripted_model(tmp_path / "parrot", pieces)
     without_tools = "{% for message in messages %}{{ message.content + '\n' }}{% endfor %}"
-    plain = write_parrot(tmp_path / "plain", ["Grüße, ", "日本", "!!"], without_tools)
-    town = Town.found(tmp_path / "town")
+    plain = write_scripted_model(tmp_path / "plain", ["Grüße, ", "日本", "!!"], without_tools)
+    testbed = LiveCluster.create(tmp_path / "testbed")
     for target in (model, plain):
         async with (
-            open_node(town.config(*AT_ONCE, target=str(target))) as node,
-            client_of(await side_of(node)) as client,
+            open_node(testbed.config(*AT_ONCE, target=str(target))) as node,
+            client_of(await start_http(node)) as client,
         ):
             ask: Any = partial(client.chat.completions.create, model=target.name, messages=[HELLO], temperature=0)
             if target is plain:

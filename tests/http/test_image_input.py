@@ -30,7 +30,7 @@ from reference_nodes.text._images import decode_inline, files_in
 from reference_nodes.trust import create_identity
 from tests.http.test_http_chat import ask, chromium, page, texts  # noqa: F401
 from tests.nodes.cli.test_chat import dsdp as command
-from tests.support.http_node import JSON, living, running, write_caller
+from tests.support.http_node import JSON, http_server, running, write_tool_model
 from tests.support.mock_encoder import (
     CONTEXT,
     DAMAGED,
@@ -68,8 +68,8 @@ def home(tmp_path_factory):
 def served(home, shared_encoder):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DSDP_HOME", str(home))
-        with running(home, str(write_vision_model(home / "tiny", TEMPLATE + REASONING))) as (town, node, side):
-            create_identity(town.cluster, home, CLIENT_NAME)
+        with running(home, str(write_vision_model(home / "tiny", TEMPLATE + REASONING))) as (testbed, node, side):
+            create_identity(testbed.cluster, home, CLIENT_NAME)
             yield node.address, side
 
 
@@ -207,7 +207,7 @@ def test_tool_results_have_images(http, contracts):
 
 def test_text_only_model_encodes_nothing(tmp_path, encoder):
     with (
-        living(tmp_path / "town", str(write_caller(tmp_path / "parrot", ["Yes."]))) as side,
+        http_server(tmp_path / "testbed", str(write_tool_model(tmp_path / "parrot", ["Yes."]))) as side,
         httpx.Client(base_url=side.address, timeout=120, trust_env=False) as http,
     ):
         response = chat(http, about(b"a"))

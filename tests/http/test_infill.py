@@ -17,7 +17,7 @@ from reference_nodes.text._infill import FAMILIES, infill_prompt
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import Infill
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.support.families import Actor, Family, acting, write_family
+from tests.support.families import Family, ScriptedModel, acting, write_family
 
 CODER = Family("", "", special="<|fim_prefix|> <|fim_suffix|> <|fim_middle|> <|file_sep|> <|fim_pad|>")
 BEFORE, BEHIND = "def add(a, b):\n    ", "\n\nprint(add(1, 2))"
@@ -25,17 +25,17 @@ PROMPT = f"<|fim_prefix|>{BEFORE}<|fim_suffix|>{BEHIND}<|fim_middle|>"
 
 
 @pytest.fixture(scope="module")
-def coder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Actor]:
+def coder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScriptedModel]:
     with acting(tmp_path_factory.mktemp("coder"), CODER) as actor:
         yield actor
 
 
-def infill(coder: Actor, **more: Any) -> httpx.Response:
+def infill(coder: ScriptedModel, **more: Any) -> httpx.Response:
     body = {"input_prefix": BEFORE[:-2], "prompt": BEFORE[-2:], "input_suffix": BEHIND, **more}
     return httpx.post(f"{coder.side.address}/infill", json=body, timeout=120)
 
 
-def test_each_api_infills_until_the_model_stops(coder: Actor) -> None:
+def test_each_api_infills_until_the_model_stops(coder: ScriptedModel) -> None:
     coder.will_say("return a + b<|file_sep|>other.py")
     client, asked = openai.OpenAI(base_url=coder.side.api, api_key="none"), {"prompt": BEFORE, "suffix": BEHIND}
     other = ollama.Client(host=coder.side.address)
@@ -49,7 +49,7 @@ def test_each_api_infills_until_the_model_stops(coder: Actor) -> None:
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_the_request_of_an_editor(coder: Actor, stream: bool) -> None:
+def test_the_request_of_an_editor(coder: ScriptedModel, stream: bool) -> None:
     coder.will_say("c = a + b\n\n    return c\n\ndef other():<|fim_pad|>")
     answer = infill(
         coder, input_extra=[{"filename": "a.py", "text": "A = 1\n", "time": 7}], n_predict=128, n_indent=4, stop=[],
@@ -64,7 +64,7 @@ def test_the_request_of_an_editor(coder: Actor, stream: bool) -> None:
     assert coder.vocabulary.whole(coder.target.prompt) == f"<|file_sep|>a.py\nA = 1\n<|file_sep|>\n{PROMPT}"
 
 
-def test_the_default_fields_of_llama_vim_and_llama_vscode(coder: Actor) -> None:
+def test_the_default_fields_of_llama_vim_and_llama_vscode(coder: ScriptedModel) -> None:
     coder.will_say("a + b<|fim_pad|>")
     vim = infill(coder, model="", id_slot=0, response_fields=["content", "timings/predicted_n"]).json()
     assert (vim["content"], vim["timings/predicted_n"]) == ("a + b", vim["tokens_predicted"])
@@ -76,7 +76,7 @@ def test_the_default_fields_of_llama_vim_and_llama_vscode(coder: Actor) -> None:
     assert infill(coder, n_cmpl=0).json()["error"]["param"] == "n_cmpl"
 
 
-def test_late_completion_ends_at_newline_and_prefill_returns_none(coder: Actor) -> None:
+def test_late_completion_ends_at_newline_and_prefill_returns_none(coder: ScriptedModel) -> None:
     coder.will_say("c = a + b\n    return c<|fim_pad|>")
     assert infill(coder, t_max_predict_ms=1e-9).json()["content"] == "c = a + b\n"
     assert infill(coder, n_predict=0).json()["content"] == ""

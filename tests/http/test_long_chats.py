@@ -14,8 +14,8 @@ from reference_nodes.client import open_session
 from reference_nodes.http._retention import parse_retention
 from reference_nodes.node import open_node
 from reference_nodes.text._truncation import truncate
-from tests.support.http_node import JSON, ROOM, living, write_caller
-from tests.support.live_nodes import Town, contract, in_trio
+from tests.support.http_node import CONTEXT_LENGTH, JSON, http_server, write_tool_model
+from tests.support.live_nodes import LiveCluster, contract, in_trio
 
 DAY = 86400
 SYSTEM = {"role": "system", "content": "be kind"}
@@ -29,7 +29,7 @@ def user(content):
 
 @pytest.fixture(scope="module")
 def ask(tmp_path_factory):
-    model = write_caller(tmp_path_factory.mktemp("long") / "parrot", ["Hello", " there"])
+    model = write_tool_model(tmp_path_factory.mktemp("long") / "parrot", ["Hello", " there"])
 
     def post(path, messages, **fields):
         body = {"input" if path == "/v1/responses" else "messages": messages, "stream": False, **fields}
@@ -40,7 +40,7 @@ def ask(tmp_path_factory):
         return client.post(path, json=body).raise_for_status()
 
     with (
-        living(tmp_path_factory.mktemp("home"), str(model)) as side,
+        http_server(tmp_path_factory.mktemp("home"), str(model)) as side,
         httpx.Client(base_url=side.address, timeout=120, trust_env=False) as client,
     ):
         yield post
@@ -78,7 +78,7 @@ def test_chat_at_the_context_limit_prefills_at_most_once_in_five_turns(ask):
 
 @pytest.mark.parametrize("path", PATHS)
 def test_chat_that_barely_fits_leaves_room_for_the_response(ask, path):
-    response = ask(path, [user("~" * (ROOM - 200)), REPLY, user("next")])
+    response = ask(path, [user("~" * (CONTEXT_LENGTH - 200)), REPLY, user("next")])
     assert "there" in response.text
     assert response.headers.get("dsdp-truncated") == "2" or '"left_out":2' in response.text
 
@@ -144,10 +144,10 @@ def test_invalid_retention_is_reported(ask, retentions):
 @pytest.mark.parametrize(("client_cap", "verifier_cap"), [(900, DAY), (DAY, 900)])
 @in_trio
 async def test_owner_of_either_node_can_cap_retention(tmp_path, retentions, client_cap, verifier_cap):
-    town = Town.found(tmp_path)
+    testbed = LiveCluster.create(tmp_path)
     async with (
-        open_node(town.config(Role.LEADER, Role.VERIFIER, max_retention_s=verifier_cap)) as target,
-        open_node(town.config(Role.CLIENT, peers=(str(target.address),), max_retention_s=client_cap)) as client,
+        open_node(testbed.config(Role.LEADER, Role.VERIFIER, max_retention_s=verifier_cap)) as target,
+        open_node(testbed.config(Role.CLIENT, peers=(str(target.address),), max_retention_s=client_cap)) as client,
         open_session(client, contract(max_tokens=2), retention_s=DAY) as session,
     ):
         async for _ in session:

@@ -21,7 +21,7 @@ from starlette.requests import Request as Http
 from reference_nodes.http import HttpSide
 from reference_nodes.http.chat import _incremental_markdown, _parser_process, api
 from reference_nodes.http.chat._incremental_markdown import IncrementalMarkdown, as_json
-from tests.support.http_node import ROOM, living, write_caller
+from tests.support.http_node import CONTEXT_LENGTH, http_server, write_tool_model
 from tests.support.live_nodes import in_trio
 
 BITS = (
@@ -166,7 +166,7 @@ async def test_nothing_is_begun_for_a_client_that_has_gone(monkeypatch: pytest.M
 @pytest.fixture(scope="module")
 def side(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
     home = tmp_path_factory.mktemp("bounds")
-    with living(home / "town", str(write_caller(home / "parrot", ["*Hello*", " there"]))) as side:
+    with http_server(home / "testbed", str(write_tool_model(home / "parrot", ["*Hello*", " there"]))) as side:
         yield side
 
 
@@ -208,7 +208,7 @@ def test_live_response_is_not_blocked_by_stored_texts(side: HttpSide, monkeypatc
     assert {answer(link)[0] for link in links} == {200}
 
 
-@pytest.mark.parametrize("size", [ROOM, 1000 * ROOM])
+@pytest.mark.parametrize("size", [CONTEXT_LENGTH, 1000 * CONTEXT_LENGTH])
 def test_a_beginning_that_the_context_does_not_hold_is_not_read(
     side: HttpSide, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -218,7 +218,7 @@ def test_a_beginning_that_the_context_does_not_hold_is_not_read(
 
 
 def test_old_turns_are_dropped_to_continue_a_response(side: HttpSide) -> None:
-    half = "~" * (ROOM // 2)
+    half = "~" * (CONTEXT_LENGTH // 2)
     body = {"messages": [{"role": "user", "content": half}, {"role": "assistant", "content": "a"}, *HI], "begun": half}
     status, said = answer(send(side, "/dsdp/chat", body))
     assert status == 400 and json.loads(said)["error"]["param"] == "truncation"

@@ -10,16 +10,16 @@ import pytest
 
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.requests import read_chat
-from tests.http.test_http import MESSAGES, client_of, said, served
-from tests.support.live_nodes import TARGET, Town, in_trio
+from tests.http.test_http import MESSAGES, client_of, expected_text, served
+from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 
 ASKED: Any = {"model": TARGET, "messages": MESSAGES, "max_tokens": 20, "temperature": 0.8, "seed": 5, "n": 3}
-WANTED = [said(20, 0.8, seed) for seed in (5, 6, 7)]
+WANTED = [expected_text(20, 0.8, seed) for seed in (5, 6, 7)]
 
 
 @in_trio
 async def test_each_choice_has_its_own_seed(tmp_path: Path) -> None:
-    async with served(Town.found(tmp_path)) as (_, side), client_of(side) as client:
+    async with served(LiveCluster.create(tmp_path)) as (_, side), client_of(side) as client:
         whole = await client.chat.completions.create(**ASKED)
         assert [choice.message.content for choice in whole.choices] == WANTED
         assert [choice.index for choice in whole.choices] == [0, 1, 2]

@@ -19,7 +19,7 @@ from dsdpmodels.files.models_store import locate
 from dsdpmodels.llamacpp.exported import export_for_other_programs
 from reference_nodes.cli.main import main
 from tests.support.embedding_models import write_bert_gguf
-from tests.support.http_node import living
+from tests.support.http_node import http_server
 from tests.support.manual import section
 
 pytestmark = [pytest.mark.programs, pytest.mark.model]
@@ -222,7 +222,7 @@ def servers(tmp_path_factory):
         modelfiles = {MODEL: f'FROM {gguf}\nTEMPLATE """{GO_TEMPLATE}"""', EMBEDDER: f"FROM {embedder}"}
         with (
             ollama_server(home, modelfiles) as url,
-            living(home / "cluster", str(gguf)) as side,
+            http_server(home / "cluster", str(gguf)) as side,
             httpx.Client(base_url=url, timeout=120, trust_env=False) as ollama,
             httpx.Client(base_url=side.address, timeout=120, trust_env=False) as node,
         ):

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, Field
 
-from tests.support.http_node import living
+from tests.support.http_node import http_server
 
 pytestmark = [pytest.mark.programs, pytest.mark.model]
 
@@ -53,7 +53,7 @@ TOOL: Any = {
 @pytest.fixture(scope="module")
 def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"  # otherwise it downloads a price list
-    with living(tmp_path_factory.mktemp("programs"), MODEL) as side:
+    with http_server(tmp_path_factory.mktemp("programs"), MODEL) as side:
         yield side.address
 
 

@@ -20,7 +20,7 @@ from dsdpmodels.embedding._limits import limits_of
 from dsdpmodels.embedding._worker import load_encoder
 from dsdpmodels.files._digest_cache import note, noted
 from tests.support.embedding_models import varied_texts
-from tests.support.http_node import living
+from tests.support.http_node import http_server
 
 pytestmark = [pytest.mark.programs, pytest.mark.model]
 
@@ -42,7 +42,7 @@ def folder(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def address(folder, tmp_path_factory):
-    with living(tmp_path_factory.mktemp("rag"), CHAT_MODEL) as side:
+    with http_server(tmp_path_factory.mktemp("rag"), CHAT_MODEL) as side:
         yield side.address
 
 

@@ -17,7 +17,7 @@ import openai
 import pytest
 
 from reference_nodes.http import _generation
-from tests.support.families import DONE, FAMILIES, STRANGE, Actor, Family, acting
+from tests.support.families import DONE, FAMILIES, STRANGE, Family, ScriptedModel, acting
 from tests.support.random_responses import QUESTION, sample
 
 Read = tuple[str, str, list[tuple[str, Any]]]
@@ -33,7 +33,7 @@ CALL = "<tool_call>\n<function=write>\n<parameter=text>\nOnce upon a time\n</par
 
 @dataclass
 class Clients:
-    actor: Actor
+    actor: ScriptedModel
     http: httpx.Client
 
     def post(self, path: str, body: dict[str, Any], **more: Any) -> Any:

@@ -25,7 +25,7 @@ from reference_nodes.text._thread_pools import THREADS, Lane, in_lane
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.support.http_node import ROOM, living, write_caller
+from tests.support.http_node import CONTEXT_LENGTH, http_server, write_tool_model
 
 HELLO = {"role": "user", "content": "hello"}
 SYSTEM = {"role": "system", "content": "be kind"}
@@ -34,12 +34,12 @@ LONG = [{"role": role, "content": "the hello " * 40} for _ in range(30) for role
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> str:
-    return str(write_caller(tmp_path_factory.mktemp("ordinary") / "parrot", ["Hello", " there"]))
+    return str(write_tool_model(tmp_path_factory.mktemp("ordinary") / "parrot", ["Hello", " there"]))
 
 
 @pytest.fixture(scope="module")
 def side(model: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
-    with living(tmp_path_factory.mktemp("town"), model, api_key="k") as side:
+    with http_server(tmp_path_factory.mktemp("testbed"), model, api_key="k") as side:
         yield side
 
 
@@ -66,7 +66,7 @@ def test_old_turns_are_dropped_when_allowed(client: httpx.Client, path: str, bod
     answer = client.post(path, json=body)
     assert answer.status_code == 200 and 0 < int(answer.headers["dsdp-truncated"]) < len(LONG)
     refusal = client.post(path, json=body | off)
-    assert refusal.status_code == 400 and f"holds {ROOM}" in refusal.text
+    assert refusal.status_code == 400 and f"holds {CONTEXT_LENGTH}" in refusal.text
 
 
 @pytest.mark.parametrize("context", [70, 200, 333, 700])
@@ -87,7 +87,7 @@ def test_truncation_keeps_whole_turns_and_leaves_room_for_the_response(
 
 def test_fitting_chat_is_kept_and_oversized_last_turn_is_rejected(model: str) -> None:
     request = read_chat({"messages": [HELLO, {"role": "assistant", "content": "so"}, LONG[0]], "truncation": "auto"})
-    length = length_of(Target("parrot", Vocabulary(model), ROOM, True), request)
+    length = length_of(Target("parrot", Vocabulary(model), CONTEXT_LENGTH, True), request)
     assert fitted(Target("parrot", Vocabulary(model), length * 4 // 3, True), request).left_out == 0
     assert fitted(Target("parrot", Vocabulary(model), length + 1, True), request).left_out == 2
     with pytest.raises(RequestError, match="holds 50"):

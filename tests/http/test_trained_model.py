@@ -19,7 +19,7 @@ import openai
 import pytest
 
 from dsdpmodels.files._hub.cache import HubName, snapshot
-from tests.support.http_node import living
+from tests.support.http_node import http_server
 
 REPOSITORY = "HuggingFaceTB/SmolLM3-3B"
 MODEL = f"{REPOSITORY}:q4"
@@ -157,7 +157,7 @@ APIS = {"chat": Conversation, "responses": Responses, "messages": Messages, "oll
 def address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     # The chat template includes the date, which would change the responses from day to day.
     monkeypatch.setattr("dsdpmodels.files._chat.sandbox.datetime", SimpleNamespace(now=lambda: datetime(2026, 1, 1)))
-    with living(tmp_path, MODEL) as server:
+    with http_server(tmp_path, MODEL) as server:
         yield server.address
 
 

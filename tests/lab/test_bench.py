@@ -36,7 +36,7 @@ from reference_nodes.cli.main import main
 from reference_nodes.cli.options import Prompt
 from reference_nodes.runtime.offers import load_verifier
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.support.live_nodes import TARGET, alone, contract, drafter
+from tests.support.live_nodes import TARGET, contract, drafter, target_only
 from tests.support.tiny_llama import SMALL, write_model
 
 PROMPTS = [Prompt("one"), Prompt("two"), Prompt("three")]
@@ -54,11 +54,11 @@ def test_spread_gives_quartiles() -> None:
 @pytest.mark.parametrize("temperature", [0.0, 0.8])
 def test_decoding_alone_is_the_target_itself(temperature: float) -> None:
     asked = contract(30, temperature)
-    assert decode_alone(tm1_target(TARGET.partition(":")[2]), asked).tokens == alone(asked)
+    assert decode_alone(tm1_target(TARGET.partition(":")[2]), asked).tokens == target_only(asked)
 
 
 def test_decoding_alone_stops_where_a_stream_would() -> None:
-    free = alone(contract(30))
+    free = target_only(contract(30))
     asked = argparse.Namespace(**{name: getattr(contract(30), name) for name in ("prompt", "sampling", "max_tokens")})
     asked.stop_tokens = (free[9],)
     expected = free[: free.index(free[9]) + 1]

@@ -10,7 +10,7 @@ from dsdplab.bench._servers import Server, parse_server, scaled_seconds
 from dsdplab.bench.http_client import Line, NoAnswer, TimedResponse, read_event
 from reference_nodes.cli.main import main
 from reference_nodes.errors import UsageError
-from tests.support.http_node import living
+from tests.support.http_node import http_server
 from tests.support.live_nodes import TARGET
 
 pytestmark = pytest.mark.slow
@@ -18,7 +18,10 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def urls(tmp_path_factory):
-    with living(tmp_path_factory.mktemp("one"), TARGET) as one, living(tmp_path_factory.mktemp("two"), TARGET) as two:
+    with (
+        http_server(tmp_path_factory.mktemp("one"), TARGET) as one,
+        http_server(tmp_path_factory.mktemp("two"), TARGET) as two,
+    ):
         yield one.address, two.address
 
 

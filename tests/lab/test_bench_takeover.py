@@ -20,7 +20,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.testmodel import TestModel
 from reference_nodes.runtime.offers import load_verifier
-from tests.core.test_followers import Town, _timed, prompt
+from tests.core.test_followers import FollowerCluster, _timed, prompt
 from tests.support.simulated_cluster import contract
 
 pytestmark = pytest.mark.slow
@@ -82,26 +82,26 @@ def test_a_session_leaves_a_verifier_that_has_long_texts_to_read(length: int, sl
     :param slowly: seconds per prefill chunk there, in addition to the row cost. No verdict reports this time.
     :param rest: maximum seconds for a few tokens after the migration, including catching up on recent tokens.
     """
-    town = Town("one", leader=LeaderConfig())
-    moved = town.open(contract(prompt(length), max_tokens=2000), leader="leader")
-    town.finish(until=lambda: len(town.streams[moved]) > 100)
-    (session,) = town.leader.sessions.values()
+    testbed = FollowerCluster("one", leader=LeaderConfig())
+    moved = testbed.open(contract(prompt(length), max_tokens=2000), leader="leader")
+    testbed.finish(until=lambda: len(testbed.streams[moved]) > 100)
+    (session,) = testbed.leader.sessions.values()
     longest = 4000  # the limit of simulated targets
     others = NEIGHBOURS * LONG // longest
     for number in range(others):
-        town.open(contract((number, *prompt(longest)), max_tokens=1), leader="leader")
-    town.finish(until=lambda: len(town.leader.sessions) > others)
-    town.target("two", leads=False)
-    run, took = _timed(town.world.nodes["two"].run[Role.VERIFIER][0])
-    town.world.nodes["two"].run[Role.VERIFIER] = run, lambda work: took(work) + slowly * (work.prefill is not None)
-    town.join("two")
-    joined = town.world.now
-    town.finish(until=lambda: town.leader.changeovers > 0)
-    assert session.verifier is not None and town.at(session.verifier.key[0]) == "two"
-    at, said = town.world.now, len(town.streams[moved])
+        testbed.open(contract((number, *prompt(longest)), max_tokens=1), leader="leader")
+    testbed.finish(until=lambda: len(testbed.leader.sessions) > others)
+    testbed.target("two", leads=False)
+    run, took = _timed(testbed.world.nodes["two"].run[Role.VERIFIER][0])
+    testbed.world.nodes["two"].run[Role.VERIFIER] = run, lambda work: took(work) + slowly * (work.prefill is not None)
+    testbed.join("two")
+    joined = testbed.world.now
+    testbed.finish(until=lambda: testbed.leader.changeovers > 0)
+    assert session.verifier is not None and testbed.at(session.verifier.key[0]) == "two"
+    at, said = testbed.world.now, len(testbed.streams[moved])
     assert at < joined + (45.0 if slowly else 15.0)
-    town.finish(until=lambda: len(town.streams[moved]) > said + 5)
-    assert town.world.now < at + rest
+    testbed.finish(until=lambda: len(testbed.streams[moved]) > said + 5)
+    assert testbed.world.now < at + rest
 
 
 def test_the_pause_of_a_move_is_counted_from_the_last_moment_at_the_old_verifier(

@@ -78,7 +78,7 @@ class PromisesTwice(Voter):
         super()._check_promise(seat, message, group, False)
 
 
-class GoesBack(Voter):
+class StaleViewVoter(Voter):
     """Ignores the view of an ENLIST (violates Q-13)."""
 
     def _check_promise(self, seat: Seat, message: Enlist, group: tuple[bytes, ...], own: bool) -> None:
@@ -138,7 +138,7 @@ BUGS: list[tuple[Plant, Bounds, set[str]]] = [
     (VotesFirst, QUIET, {"stored-first"}),
     (PromisesFirst, QUIET, {"stored-first"}),
     (count_one_vote, QUIET, {"durability"}),
-    (GoesBack, replace(QUIET, drops=1), {"promise"}),
+    (StaleViewVoter, replace(QUIET, drops=1), {"promise"}),
     (adopt_the_worst, replace(QUIET, blocks=1, crashes=1), {"durability", "agreement", "honest"}),
     (PromisesTwice, replace(QUIET, blocks=1, crashes=1, opens=2), {"agreement", "durability", "honest"}),
 ]

@@ -162,7 +162,7 @@ def test_so_many_ask_at_a_time(clients: int, batches: list[str]) -> None:
     assert all(0.0 <= first <= last <= said["seconds"] for first, last, _ in said["answers"])
 
 
-class Paced:
+class TimedEngine:
     """An engine whose steps take 2 ms a row, and 1 ms for each further position of a prompt."""
 
     def __init__(self) -> None:
@@ -176,7 +176,7 @@ class Paced:
 
 
 def test_engine_steps_implement_the_profile_interface() -> None:
-    stepper = EngineStepper(Paced(), "m", [1, 2, 3])  # type: ignore[arg-type]
+    stepper = EngineStepper(TimedEngine(), "m", [1, 2, 3])  # type: ignore[arg-type]
     assert stepper.step(7, 2, 64) == pytest.approx(0.014)
     assert stepper.prefill(32, 0) == pytest.approx(0.032)
     assert stepper.prefill(32, 64) == pytest.approx(0.032)
@@ -188,7 +188,7 @@ def test_a_slow_step_counts() -> None:
 
 
 def test_engine_overlaps_another_model_unless_disabled() -> None:
-    engine = Paced()
+    engine = TimedEngine()
     busy = BusyEngine(EngineStepper(engine, "m", [1]))  # type: ignore[arg-type]
     busy.switch(False)
     assert not engine.asked and busy.model == "m"
@@ -234,20 +234,20 @@ def test_only_greedy_responses_are_compared(
     assert "--temperature" in capsys.readouterr().err
 
 
-class Saying:
+class MockVllm:
     """A mock of a running vLLM that emits one token per 10 ms step."""
 
     def __init__(self, log: Path, arguments: dict[str, Any]) -> None:
         self.log = log
         self.peers = arguments["additional_config"]["dsdp"]["peers"]
 
-    def __enter__(self) -> Saying:
+    def __enter__(self) -> MockVllm:
         return self
 
     def __exit__(self, *fault: object) -> None:
         assert len(self.peers) == 1
 
-    def wait(self) -> Saying:
+    def wait(self) -> MockVllm:
         return self
 
     def say(self, prompts: list[Any], max_tokens: int, clients: int = 1, **terms: Any) -> dict[str, Any]:
@@ -267,7 +267,7 @@ def test_the_whole_of_it_with_a_pretended_vllm(
     monkeypatch.setattr("dsdplab.bench.fidelity_vllm.costs_of", lambda *measured: costs)
     monkeypatch.setattr("os.cpu_count", lambda: cores)
     monkeypatch.setattr("dsdplab.bench.vllm_engine.find_spec", lambda name: object())
-    monkeypatch.setattr("dsdplab.bench.fidelity_vllm.Engine", Saying)
+    monkeypatch.setattr("dsdplab.bench.fidelity_vllm.Engine", MockVllm)
     monkeypatch.setattr("dsdplab.bench.fidelity_vllm.vllm_version", lambda: "0.32.0")
     models = ["--model", "tm-1:v=512,s=7", "--draft-model", "tm-1:v=512,s=7,a=52429,d=1"]
     few = ["--rtt", "0,20", "--sessions", "1,2", "--max-prompts", "2", "--max-tokens", "8", "--repeat", "1"]

@@ -242,7 +242,7 @@ def test_messages_take_time_from_the_job_during_which_they_come_in() -> None:
     assert late == pytest.approx(free + 0.002, rel=0.02)
 
 
-class Answers:
+class RecordingMachine:
     """A state machine that records events and their times. A timer starts a one-second job."""
 
     def __init__(self) -> None:
@@ -258,7 +258,9 @@ class Answers:
 
 def computing() -> tuple[PlanWorld, PlanNode]:
     world = PlanWorld(1, Conditions())
-    node = PlanNode("n", Answers(), message=0.5, execute={Role.DRAFTER: lambda work: (DraftDone((), 1.0), 1.0)})
+    node = PlanNode(
+        "n", RecordingMachine(), message=0.5, execute={Role.DRAFTER: lambda work: (DraftDone((), 1.0), 1.0)}
+    )
     world.add(node)
     return world, node
 
@@ -277,7 +279,7 @@ def test_restart_clears_pending_overhead() -> None:
     world.at(0.0, node.handle, TimerFired("t"))
     world.at(0.4, node.handle, Received(1, 1, "a"))
     world.at(0.5, node.die, 0)
-    world.at(2.0, world.restart, "n", Answers())
+    world.at(2.0, world.restart, "n", RecordingMachine())
     world.at(2.0, node.handle, TimerFired("t"))
     world.go(10.0)
     assert [at for at, _ in node.machine.told] == [2.0, 3.0]

@@ -46,7 +46,7 @@ def page_of(printed: Printed) -> str:
     return "help" if printed.where.endswith("--help") else printed.where
 
 
-class Desk:
+class Workspace:
     """The folders and environment in which documented commands run."""
 
     def __init__(self, folder: Path) -> None:
@@ -104,12 +104,12 @@ def _hear_ctrl_c() -> None:
 
 
 @pytest.fixture(scope="module")
-def desk(tmp_path_factory: pytest.TempPathFactory) -> Desk:
-    return Desk(tmp_path_factory.mktemp("printed"))
+def desk(tmp_path_factory: pytest.TempPathFactory) -> Workspace:
+    return Workspace(tmp_path_factory.mktemp("printed"))
 
 
 @pytest.mark.parametrize("printed", LINES, ids=lambda each: each.line)
-def test_commands_work_as_printed(desk: Desk, printed: Printed) -> None:
+def test_commands_work_as_printed(desk: Workspace, printed: Printed) -> None:
     code, said = desk.type(printed, page_of(printed))
     # Ctrl-C can arrive when a command is already exiting, and Python then reports it itself.
     during_exit = r"(?s)Exception ignored in( atexit|: <module 'threading').*?KeyboardInterrupt"

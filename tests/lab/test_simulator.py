@@ -26,8 +26,8 @@ from dsdproto.roles.work import DraftWork, ExpandItem, ScoreItem, VerifyWork
 from dsdproto.testmodel import TestModel
 from dsdproto.wire.messages import Commit, Release, Sampling
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
-from tests.support.simulated_cluster import alone as alone_elsewhere
 from tests.support.simulated_cluster import contract
+from tests.support.simulated_cluster import target_only as alone_elsewhere
 
 DELAY = 0.01
 

@@ -58,7 +58,7 @@ QUICK = {
 """Injected bugs that are caught quickly, with their seeds. ``dsdp sim mutants`` runs all of them."""
 
 
-def said(outcome) -> str:
+def diagnostics(outcome) -> str:
     """Return the diagnostics for a violation."""
     return explain(outcome.scenario.seed, outcome=outcome, last=60)
 
@@ -81,7 +81,7 @@ def test_a_swarm_of_quorum_sessions() -> None:
 def test_a_swarm_of_solo_sessions() -> None:
     for seed in range(1, 61):
         outcome = run(draw(seed, CommitProfile.SOLO))
-        assert outcome.violation is None, said(outcome)
+        assert outcome.violation is None, diagnostics(outcome)
 
 
 def test_a_swarm_whose_texts_have_a_grammar() -> None:
@@ -91,7 +91,7 @@ def test_a_swarm_whose_texts_have_a_grammar() -> None:
         drawn = draw(seed)
         scenario = replace(followed(drawn) if seed % 2 else drawn, constrained=True)
         outcome = run(scenario)
-        assert outcome.violation is None, said(outcome)
+        assert outcome.violation is None, diagnostics(outcome)
         verdicts = [what for _, kind, _, _, what in outcome.trace if isinstance(what, Verdict)]
         forced += sum(verdict.forced is not None for verdict in verdicts)
     assert forced > 10
@@ -263,7 +263,7 @@ def scenarios(draw_from: st.DrawFn) -> Scenario:
 @given(scenarios())
 def test_any_scenario(scenario: Scenario) -> None:
     outcome = run(scenario)
-    assert outcome.violation is None, said(outcome)
+    assert outcome.violation is None, diagnostics(outcome)
 
 
 # ---------------------------------------------------------------- the command

@@ -15,7 +15,7 @@ from reference_nodes.trust import create_identity, init_cluster
 from tests.lan.lan import Delay, Lan, open_lan
 from tests.lan.processes import Process, Watch, tails
 from tests.lan.reader import contract_of
-from tests.support.live_nodes import PROMPT, TARGET, alone, drafter, vocabulary
+from tests.support.live_nodes import PROMPT, TARGET, drafter, target_only, vocabulary
 
 NODES = ("a", "b", "c")
 DRAFTERS = ("d", "e")
@@ -35,7 +35,7 @@ SLOW = 1.5
 @functools.cache
 def plain(seed: int, tokens: int, temperature: float) -> tuple[int, ...]:
     """Return the target-only output."""
-    return alone(contract_of(contract(seed, tokens, temperature)))
+    return target_only(contract_of(contract(seed, tokens, temperature)))
 
 
 def contract(seed: int, tokens: int, temperature: float) -> dict[str, Any]:
@@ -50,7 +50,7 @@ def contract(seed: int, tokens: int, temperature: float) -> dict[str, Any]:
     }
 
 
-class Town(Protocol):
+class LanCluster(Protocol):
     """Processes on a LAN, a client among them."""
 
     watch: Watch
@@ -67,7 +67,7 @@ class Stream:
     :param first: the first position after the prompt.
     """
 
-    def __init__(self, cluster: Town, name: str, expected: tuple[int, ...], first: int = len(PROMPT)) -> None:
+    def __init__(self, cluster: LanCluster, name: str, expected: tuple[int, ...], first: int = len(PROMPT)) -> None:
         self._cluster, self._first = cluster, first
         self._since = len(cluster.reader.lines)
         self.name = name

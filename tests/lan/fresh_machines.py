@@ -20,7 +20,7 @@ LIMITS = ("memory.max", "memory.limit_in_bytes")
 """The memory limit files of cgroup v2 and v1."""
 
 
-class Beginners(Machines):
+class FreshMachines(Machines):
     """Freshly installed machines, each with its own caches and a mock hub on loopback."""
 
     def __init__(

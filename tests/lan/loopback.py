@@ -29,7 +29,7 @@ RETRANSMISSION = 0.2
 """Linux's minimum retransmission timeout, in seconds."""
 
 
-class _Road:
+class _Route:
     """The delay and faults of one direction between two machines."""
 
     def __init__(self, delay: Delay, rng: random.Random) -> None:
@@ -65,7 +65,7 @@ class LoopbackLan(Lan):
         super().__init__(machines)
         rng = random.Random(1)
         self._roads = {
-            (one, other): _Road(delay or Delay(0.0), rng) for one in machines for other in machines if one != other
+            (one, other): _Route(delay or Delay(0.0), rng) for one in machines for other in machines if one != other
         }
         self._listeners: dict[tuple[str, str], socket.socket] = {}
         self._ports: dict[tuple[str, str], int] = {}
@@ -171,13 +171,13 @@ class LoopbackLan(Lan):
                 nursery.start_soon(_carry, far, near, back, nursery.cancel_scope)
 
 
-async def _passable(*roads: _Road) -> None:
+async def _passable(*roads: _Route) -> None:
     while not all(road.open.is_set() for road in roads):
         for road in roads:
             await road.open.wait()
 
 
-async def _carry(source: trio.SocketStream, sink: trio.SocketStream, road: _Road, both: trio.CancelScope) -> None:
+async def _carry(source: trio.SocketStream, sink: trio.SocketStream, road: _Route, both: trio.CancelScope) -> None:
     """Relay one direction until EOF. A broken connection also cancels the other direction."""
     send, receive = trio.open_memory_channel[tuple[float, bytes | None]](BUFFER)
 

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from dsdplab.bench.chromium import Browser, found
-from tests.lan.fresh_machines import Beginners
+from tests.lan.fresh_machines import FreshMachines
 from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import Terminal
-from tests.support.guest_page import Person
+from tests.support.guest_page import BrowserUser
 
 START = """#!/bin/bash
 for word; do [[ $word = --user-data-dir=* ]] && profile=${{word#*=}}/Default; done
@@ -29,11 +29,11 @@ LOADED = 600.0
 """Timeout in seconds for downloading and loading a model."""
 
 
-class Home(Beginners):
+class Home(FreshMachines):
     """The machines "server" and "phone". Models come from the folder ``hub``."""
 
     node: Terminal
-    owner: Person
+    owner: BrowserUser
 
     def up(self, options: str = "") -> None:
         """Start the node, and have its owner open the page that it prints."""
@@ -55,14 +55,14 @@ class Home(Beginners):
         return text
 
     @contextlib.contextmanager
-    def browser(self, machine: str, *flags: str, preferences: Any = None) -> Iterator[Person]:
+    def browser(self, machine: str, *flags: str, preferences: Any = None) -> Iterator[BrowserUser]:
         """Start Chromium on a machine, with a fresh profile."""
         command = shlex.join([*self.command(machine), str(found()), "--no-proxy-server", *flags])
         script = Path(tempfile.mkdtemp(dir=self.folder)) / "start"
         script.write_text(START.format(command=command, preferences=shlex.quote(json.dumps(preferences or {}))))
         script.chmod(0o700)
         with Browser(str(script)) as browser:
-            yield Person(browser)
+            yield BrowserUser(browser)
 
     # ------------------------------------------------------------ phone faults
 

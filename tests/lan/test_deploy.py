@@ -22,7 +22,7 @@ pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network
 
 
 @dataclass(frozen=True)
-class Way:
+class Deployment:
     """How one deployment file runs the program."""
 
     words: Sequence[str]
@@ -31,12 +31,12 @@ class Way:
     stop: signal.Signals
 
 
-def of_container() -> Way:
+def of_container() -> Deployment:
     text = re.sub(r"\\\n", " ", (ROOT / "deploy" / "Containerfile").read_text("utf-8"))
     steps = dict(line.split(" ", 1) for line in text.splitlines() if line and not line.startswith("#"))
     assert ast.literal_eval(steps["ENTRYPOINT"]) == ["dsdp"] and steps["USER"] != "root"
     environment = dict(word.split("=", 1) for word in shlex.split(steps["ENV"]))
-    return Way(
+    return Deployment(
         ast.literal_eval(steps["CMD"]),
         {"HOME": "/home/node", **environment},
         steps["VOLUME"],
@@ -44,14 +44,14 @@ def of_container() -> Way:
     )
 
 
-def of_service() -> Way:
+def of_service() -> Deployment:
     unit = (ROOT / "deploy" / "dsdp.service").read_text("utf-8")
     found = dict(line.split("=", 1) for line in unit.splitlines() if "=" in line and not line.startswith("#"))
     assert found["ProtectSystem"] == "strict" and found["DynamicUser"] == "yes"
     program, *words = shlex.split(found["ExecStart"])
     assert program.endswith("/dsdp")
     environment = dict(word.split("=", 1) for word in shlex.split(found["Environment"]))
-    return Way(
+    return Deployment(
         words, {"HOME": "/", **environment}, f"/var/lib/{found['StateDirectory']}", signal.Signals[found["KillSignal"]]
     )
 
@@ -67,7 +67,7 @@ def end(terminal: Terminal, number: signal.Signals) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", [of_container(), of_service()], ids=["container", "service"])
-def test_service_runs_and_restarts(machines: Machines, way: Way) -> None:
+def test_service_runs_and_restarts(machines: Machines, way: Deployment) -> None:
     """The test model takes the place of one that would be fetched."""
     (root := machines.folder / "root").mkdir()
     (kept := machines.folder / "kept").mkdir()

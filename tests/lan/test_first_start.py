@@ -17,11 +17,11 @@ import pytest
 
 from dsdpmodels.files._hub.cache import HubName, snapshot
 from dsdpmodels.files._store import part_path
-from tests.lan.fresh_machines import Beginners
+from tests.lan.fresh_machines import FreshMachines
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces
 from tests.lan.terminals import DSDP
-from tests.support.scripted_model import make_heavy, write_parrot
+from tests.support.scripted_model import make_heavy, write_scripted_model
 
 pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}")
 
@@ -42,7 +42,7 @@ with dsdp.connect() as cluster:
 """
 
 
-class Guests(Beginners):
+class Guests(FreshMachines):
     little: str | None = None
     """a machine whose memory is full"""
 
@@ -85,7 +85,7 @@ def start(machines: Guests, model: str) -> str:
 
 @pytest.mark.slow
 def test_a_model_of_the_hub_and_nothing_else(machines: Guests, tmp_path: Path) -> None:
-    write_parrot(tmp_path / "hub" / ECHO, PIECES, endless=True)
+    write_scripted_model(tmp_path / "hub" / ECHO, PIECES, endless=True)
     make_heavy(tmp_path / "hub" / ECHO, 2, 160_000)  # so that drafting helps even on a busy machine
     with contextlib.ExitStack() as stack:
         machines.serve_hub(tmp_path / "hub", stack)

@@ -13,7 +13,7 @@ from tests.lan.processes import Process, Watch
 MACHINES = ("a", "b", "c")
 
 
-class Talk:
+class Probes:
     """A probe on each machine."""
 
     def __init__(self, lan: Lan, logs: Path) -> None:
@@ -60,21 +60,21 @@ class Talk:
 
 
 @pytest.fixture(scope="module", params=kinds())
-def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Talk]:
+def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Probes]:
     with open_lan(request.param, MACHINES) as lan:
-        talk = Talk(lan, tmp_path_factory.mktemp("probes"))
+        talk = Probes(lan, tmp_path_factory.mktemp("probes"))
         yield talk
         talk.close()
 
 
 @pytest.fixture
-def talk(shared: Talk) -> Iterator[Talk]:
+def talk(shared: Probes) -> Iterator[Probes]:
     shared.everybody()
     yield shared
     shared.lan.heal()
 
 
-def test_a_cut_is_one_way_and_for_one_pair(talk: Talk) -> None:
+def test_a_cut_is_one_way_and_for_one_pair(talk: Probes) -> None:
     talk.lan.cut("a", "b")
     word = talk.send("a", "b")
     # Later messages on other paths arrive, so the word was blocked and not merely slow.
@@ -87,7 +87,7 @@ def test_a_cut_is_one_way_and_for_one_pair(talk: Talk) -> None:
     talk.watch.until(lambda: talk.heard("b", word), "the word arrives after the heal")
 
 
-def test_a_partition_of_two_leaves_the_third(talk: Talk) -> None:
+def test_a_partition_of_two_leaves_the_third(talk: Probes) -> None:
     talk.lan.part("a", "b")
     words = [talk.send("a", "b"), talk.send("b", "a")]
     for source, target in (("b", "c"), ("c", "b"), ("a", "c"), ("c", "a")):
@@ -97,7 +97,7 @@ def test_a_partition_of_two_leaves_the_third(talk: Talk) -> None:
     talk.watch.until(lambda: talk.heard("b", words[0]) and talk.heard("a", words[1]), "both arrive after the heal")
 
 
-def test_an_unplugged_machine_is_alone(talk: Talk) -> None:
+def test_an_unplugged_machine_is_alone(talk: Probes) -> None:
     talk.lan.unplug("c")
     words = [("a", talk.send("c", "a")), ("c", talk.send("b", "c"))]
     talk.arrives("a", "b")
@@ -107,7 +107,7 @@ def test_an_unplugged_machine_is_alone(talk: Talk) -> None:
     talk.watch.until(lambda: all(talk.heard(target, word) for target, word in words), "all arrives once plugged in")
 
 
-def test_lost_packets_are_retransmitted(talk: Talk) -> None:
+def test_lost_packets_are_retransmitted(talk: Probes) -> None:
     talk.lan.lose(0.2)
     while talk.lan.lost() < 3:
         talk.arrives("a", "b")
@@ -118,7 +118,7 @@ def test_lost_packets_are_retransmitted(talk: Talk) -> None:
 @pytest.mark.parametrize("kind", kinds())
 def test_a_delay_holds_in_each_direction(kind: str, tmp_path: Path) -> None:
     with open_lan(kind, MACHINES, delay=Delay(0.04, 0.01)) as lan:
-        talk = Talk(lan, tmp_path)
+        talk = Probes(lan, tmp_path)
         try:
             talk.everybody()
             assert min(talk.arrives(*pair) for pair in (("a", "b"), ("b", "a")) for _ in range(5)) >= 0.03

@@ -17,7 +17,7 @@ from tests.lan.firefox import Firefox
 from tests.lan.lan import namespaces_fault
 from tests.lan.phones import Home, open_home
 from tests.lan.programs import needs, nginx_of_the_guide
-from tests.support.guest_page import DRAFTS, Person, write_model
+from tests.support.guest_page import DRAFTS, BrowserUser, write_model
 
 pytestmark = [
     pytest.mark.slow,
@@ -55,7 +55,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
 
 
 @contextlib.contextmanager
-def scanned(home: Home, *flags: str, preferences: Any = None) -> Iterator[Person]:
+def scanned(home: Home, *flags: str, preferences: Any = None) -> Iterator[BrowserUser]:
     """A new phone, which has opened a new code."""
     with home.browser("phone", *flags, preferences=preferences) as phone:
         phone.take_phone().open(home.code())
@@ -64,14 +64,14 @@ def scanned(home: Home, *flags: str, preferences: Any = None) -> Iterator[Person
 
 
 @contextlib.contextmanager
-def drafting(home: Home, *flags: str, preferences: Any = None) -> Iterator[Person]:
+def drafting(home: Home, *flags: str, preferences: Any = None) -> Iterator[BrowserUser]:
     with scanned(home, *flags, preferences=preferences) as phone:
         phone.click("Download and draft")
         phone.sees(DRAFTS)
         yield phone
 
 
-def drafts_the_targets_own_text(home: Home, phone: Person, question: str = "hello") -> None:
+def drafts_the_targets_own_text(home: Home, phone: BrowserUser, question: str = "hello") -> None:
     """Greedy and sampled. The planner may have paused the tab, so its first token can take several responses."""
     mine = ""
     for seed in range(32):
@@ -90,7 +90,7 @@ def linked(home: Home, count: int) -> None:
     home.owner.browser.until(f"document.body.innerText.split('available to draft').length === {count + 1}")
 
 
-def in_mid_answer(phone: Person) -> None:
+def in_mid_answer(phone: BrowserUser) -> None:
     phone.ask("the road", LONG, **SAMPLED)
     phone.browser.until("document.querySelector('.answer.open .text p')")
 
@@ -166,7 +166,7 @@ def test_by_https_behind_nginx_after_a_restart(home: Home) -> None:
 @needs("firefox-esr")
 def test_in_firefox(home: Home) -> None:
     with Firefox(home.command("phone"), home.folder / "firefox") as browser:
-        laptop = Person(browser)  # type: ignore[arg-type]
+        laptop = BrowserUser(browser)  # type: ignore[arg-type]
         laptop.open(home.code())
         laptop.click("Download and draft")
         laptop.sees(DRAFTS)

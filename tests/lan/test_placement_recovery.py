@@ -19,12 +19,12 @@ from pathlib import Path
 import pytest
 
 from dsdpmodels.files._hub.cache import HubName, snapshot
-from tests.lan.fresh_machines import Beginners
+from tests.lan.fresh_machines import FreshMachines
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import DSDP, Streaming, Terminal
 from tests.support.live_nodes import TARGET
-from tests.support.scripted_model import make_heavy, write_parrot
+from tests.support.scripted_model import make_heavy, write_scripted_model
 
 pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}")
 
@@ -47,8 +47,8 @@ real = [
 
 
 @dataclass(frozen=True, slots=True)
-class Typed:
-    machines: Beginners
+class CommandRunner:
+    machines: FreshMachines
     first: Terminal
 
     def join(self, machine: str, options: str = "") -> Terminal:
@@ -69,12 +69,12 @@ class Typed:
 
 
 @contextlib.contextmanager
-def begun(folder: Path, model: str, memory: Mapping[str, int] | None = None) -> Iterator[Typed]:
+def begun(folder: Path, model: str, memory: Mapping[str, int] | None = None) -> Iterator[CommandRunner]:
     with contextlib.ExitStack() as stack:
         stack.callback(shutil.rmtree, folder, ignore_errors=True)  # gigabytes; pytest would keep them for three runs
-        machines = Beginners(stack.enter_context(open_namespaces(MACHINES, None)), folder, stack, memory)
+        machines = FreshMachines(stack.enter_context(open_namespaces(MACHINES, None)), folder, stack, memory)
         if model == HEAVY:
-            write_parrot(folder / "hub" / HEAVY, PIECES, endless=True)
+            write_scripted_model(folder / "hub" / HEAVY, PIECES, endless=True)
             make_heavy(folder / "hub" / HEAVY, 6, 160_000)
         if model.startswith(REAL):
             (folder / "hub" / REAL).parent.mkdir(parents=True)
@@ -82,7 +82,7 @@ def begun(folder: Path, model: str, memory: Mapping[str, int] | None = None) -> 
                 (folder / "hub" / name).symlink_to(str(snapshot(HubName(name))))
         if not model.startswith(TARGET):
             machines.serve_hub(folder / "hub", stack)
-        yield Typed(machines, machines.type("one", f"dsdp up --model {model}"))
+        yield CommandRunner(machines, machines.type("one", f"dsdp up --model {model}"))
 
 
 def kill(terminal: Terminal) -> None:

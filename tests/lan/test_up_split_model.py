@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 
 from dsdpmodels.files._hub.cache import HubName, snapshot
-from tests.lan.fresh_machines import Beginners
+from tests.lan.fresh_machines import FreshMachines
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces
 from tests.lan.terminals import Terminal
-from tests.support.scripted_model import make_heavy, write_parrot
+from tests.support.scripted_model import make_heavy, write_scripted_model
 
 pytestmark = [
     pytest.mark.slow,
@@ -41,7 +41,7 @@ LOADED = 1200.0
 class Joined:
     """Three machines on which `dsdp up` runs."""
 
-    machines: Beginners
+    machines: FreshMachines
     terminals: Sequence[Terminal]
     model: str
 
@@ -62,7 +62,7 @@ def joined(folder: Path, model: str, served: str, memory: int, last: str = "") -
     with contextlib.ExitStack() as stack:
         stack.callback(shutil.rmtree, folder, ignore_errors=True)  # gigabytes; pytest would keep them for three runs
         lan = stack.enter_context(open_namespaces(MACHINES, None))
-        machines = Beginners(lan, folder, stack, dict.fromkeys(MACHINES, memory))
+        machines = FreshMachines(lan, folder, stack, dict.fromkeys(MACHINES, memory))
         machines.serve_hub(folder / "hub", stack)
         first = machines.type("one", f"dsdp up --model {model}")
         first.shows("it can hold only layers 0 to .* once other machines load the rest", LOADED)
@@ -77,7 +77,7 @@ def joined(folder: Path, model: str, served: str, memory: int, last: str = "") -
 
 def test_a_small_model(tmp_path: Path) -> None:
     """The third machine has nothing to do, and takes over from the second one."""
-    write_parrot(tmp_path / "hub" / HEAVY, PIECES, endless=True)
+    write_scripted_model(tmp_path / "hub" / HEAVY, PIECES, endless=True)
     make_heavy(tmp_path / "hub" / HEAVY, LAYERS, WIDE)
     said = "".join(PIECES[:TOKENS]).strip()
     with joined(tmp_path, HEAVY, HEAVY, 420_000_000, " --draft-model ngram") as three:

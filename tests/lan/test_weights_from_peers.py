@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from gguf import GGMLQuantizationType, quantize
 
-from tests.lan.fresh_machines import Beginners
+from tests.lan.fresh_machines import FreshMachines
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces
 from tests.support.tiny_gguf import HIDDEN, bfloat, llama_tensors, write_gguf
@@ -40,7 +40,7 @@ def write_model(path, width=256, seed=0):
 def offline_machines(folder, memory=None):
     with contextlib.ExitStack() as stack:
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
-        machines = Beginners(stack.enter_context(open_namespaces(MACHINES, None)), folder, stack, memory)
+        machines = FreshMachines(stack.enter_context(open_namespaces(MACHINES, None)), folder, stack, memory)
         for name in MACHINES:
             # Nothing listens at this address in the machine's own namespace.
             hub = {"HF_HOME": str(folder / name / "hf"), "HF_ENDPOINT": "http://127.0.0.1:1", "HF_HUB_OFFLINE": "0"}

@@ -13,7 +13,7 @@ from tests.lan.cluster import REDIAL, Stream
 from tests.lan.lan import Delay, Lan, open_lan
 from tests.lan.processes import Process, Watch, tails
 from tests.lan.reader import contract_of
-from tests.support.live_nodes import TARGET, alone, vocabulary
+from tests.support.live_nodes import TARGET, target_only, vocabulary
 
 LEADER, FIRST, SECOND, READER = MACHINES = ("l", "v", "w", "r")
 ROLES = {LEADER: "leader", FIRST: "verifier", SECOND: "verifier", READER: "client"}
@@ -76,7 +76,7 @@ class Verifiers:
         size, digest = vocabulary()
         terms = {"vocabulary": [size, digest.hex()], "prompt": PROMPT, "max_tokens": tokens, "seed": 1}
         terms |= {"temperature": 0.8}
-        stream = Stream(self, f"s{next(self._names)}", alone(contract_of(terms)), len(PROMPT))
+        stream = Stream(self, f"s{next(self._names)}", target_only(contract_of(terms)), len(PROMPT))
         leader = self.ids[LEADER]
         self.reader.tell(do="open", name=stream.name, contract=terms, leader=leader, followers=followers)
         return stream

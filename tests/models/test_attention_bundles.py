@@ -12,7 +12,7 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_target
 from dsdpmodels.own._attention import MAX_UNSHARED, SPAN
-from tests.models.test_batch_invariance import Alone, path_of, random_tree
+from tests.models.test_batch_invariance import SequentialDecoder, path_of, random_tree
 from tests.support.tiny_llama import SMALL, write_model
 
 SEED = 3
@@ -31,7 +31,7 @@ def test_sessions_that_share_slots_and_part_anywhere(
     folder = write_model(tmp_path, SHAPE | {"heads": heads, "kv_heads": kv_heads})
     files = ModelFiles("llama", "random", folder, form)
     rng = np.random.default_rng(SEED)
-    target, alone = load_target(files, compute=Compute("own", threads=threads)), Alone(load_target(files))
+    target, alone = load_target(files, compute=Compute("own", threads=threads)), SequentialDecoder(load_target(files))
     text = rng.integers(0, 512, 5 * SPAN + 3).tolist()
     target.prefill("all", text, len(text))
     requests = []

@@ -18,7 +18,7 @@ IDS = np.arange(0, 5000, 2, dtype=np.int32)
 MET = np.array([7, 4999, 12, 301], np.int32)  # 12 is listed
 
 
-class Rough:
+class NoisyHead:
     """Logits of the shortlist with an error."""
 
     def __init__(self, exact: np.ndarray) -> None:
@@ -34,7 +34,7 @@ def test_short_head_scores_top_and_seen_tokens_exactly() -> None:
     weight = bf16_bits(rng.standard_normal((5000, 16)))
     hidden = rng.standard_normal((2, 16)).astype(np.float32)
     exact = hidden @ from_bf16(weight).T
-    head = ShortHead(Rough(exact), weight, IDS)  # type: ignore[arg-type]
+    head = ShortHead(NoisyHead(exact), weight, IDS)  # type: ignore[arg-type]
     for row, candidates in enumerate(head(hidden, [MET, MET[:0]])):
         assert candidates.ids is not None and (np.diff(candidates.ids) > 0).all()
         missed = {7, 301, 4999} if row == 0 else set()

@@ -239,12 +239,12 @@ def test_a_masked_row_has_the_bits_of_the_whole_one(tmp_path: Path, options: str
     assert rows.masked(0, np.arange(4096) % 64 == 0) is None  # type: ignore[attr-defined]
 
 
-class Sixth:
+class AlternatingGrammar:
     """A grammar in which every other token is one of six, and the others are free."""
 
     name = "sixth"
 
-    def open(self, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> Sixth:
+    def open(self, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> AlternatingGrammar:
         return self
 
     def allowed(self, stream: Sequence[int]) -> np.ndarray:
@@ -265,7 +265,7 @@ def test_masked_logits_are_skipped_without_changing_results(
     def say(key: str) -> list[Walked | str]:
         executor, text, said = VerifyExecutor(target), (1, 2, 3), list[Walked | str]()
         while len(text) < 30:
-            item = ScoreItem(key, text, (7,), (0,), sampling, (), 99, parameters, 3, Sixth())
+            item = ScoreItem(key, text, (7,), (0,), sampling, (), 99, parameters, 3, AlternatingGrammar())
             (walked,) = executor.run(VerifyWork((item,), None, ())).walks
             assert isinstance(walked, Walked)
             said.append(walked)

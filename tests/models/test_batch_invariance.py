@@ -19,7 +19,7 @@ from dsdpmodels.own.target import LlamaTarget
 from tests.support.tiny_llama import ODD, SMALL, write_model
 
 
-class Alone:
+class SequentialDecoder:
     """Decodes one token at a time in a session of its own: one row in every forward."""
 
     def __init__(self, target: TargetBackend) -> None:
@@ -57,7 +57,7 @@ def campaign(
 ) -> int:
     """Trees have up to `largest` tokens, prefixes about `longest`. Returns the number of rows compared, all equal."""
     rng = np.random.default_rng(seed)
-    alone = Alone(reference)
+    alone = SequentialDecoder(reference)
     sessions: dict[int, list[int]] = {}
     compared, slots = 0, target.free_slots
     for _ in range(rounds):

@@ -35,7 +35,7 @@ STOP = 2
 PLAIN = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
 
 
-class Tongue:
+class GrammarFixture:
     """A grammar engine and the bytes of each token."""
 
     def __init__(self, directory: Path) -> None:
@@ -82,9 +82,9 @@ class Tongue:
 
 
 @pytest.fixture(scope="module")
-def tongue(tmp_path_factory: pytest.TempPathFactory) -> Tongue:
+def tongue(tmp_path_factory: pytest.TempPathFactory) -> GrammarFixture:
     """A Llama 2 style vocabulary with 290 entries and byte fallback."""
-    return Tongue(write_tokenizer(tmp_path_factory.mktemp("tiny")))
+    return GrammarFixture(write_tokenizer(tmp_path_factory.mktemp("tiny")))
 
 
 def is_right(text: str, schema: Any) -> bool:
@@ -122,13 +122,13 @@ SCHEMAS = st.recursive(
 
 @settings(max_examples=80, deadline=None, derandomize=True)
 @given(schema=SCHEMAS, seed=st.integers(0, 1000))
-def test_allowed_output_matches_the_schema(tongue: Tongue, schema: dict[str, Any], seed: int) -> None:
+def test_allowed_output_matches_the_schema(tongue: GrammarFixture, schema: dict[str, Any], seed: int) -> None:
     text = tongue.wander(tongue.near(json.dumps({**schema, "x-guidance": PLAIN})), seed)
     assert text is None or is_right(text, schema), text
 
 
 @pytest.mark.parametrize("file", SAMPLE)
-def test_public_schemas_are_kept_or_refused_by_name(tongue: Tongue, file: str) -> None:
+def test_public_schemas_are_kept_or_refused_by_name(tongue: GrammarFixture, file: str) -> None:
     for group in SAMPLE[file]:
         schema = group["schema"]
         try:
@@ -145,14 +145,14 @@ def test_public_schemas_are_kept_or_refused_by_name(tongue: Tongue, file: str) -
                 assert not takes(tongue, matcher, json.dumps(test["data"], ensure_ascii=False)), test["description"]
 
 
-def takes(tongue: Tongue, matcher: GrammarMatcher, text: str) -> bool:
+def takes(tongue: GrammarFixture, matcher: GrammarMatcher, text: str) -> bool:
     try:
         return bool(matcher.allowed(tongue.words(text))[STOP])
     except GrammarError:
         return False
 
 
-def test_right_instances_are_taken(tongue: Tongue) -> None:
+def test_right_instances_are_taken(tongue: GrammarFixture) -> None:
     for group in (*SAMPLE["properties"], *SAMPLE["enum"], *SAMPLE["ref"][:2]):
         right = [json.dumps(test["data"], ensure_ascii=False) for test in group["tests"] if test["valid"]]
         matcher = tongue.open(group["schema"])
@@ -162,7 +162,7 @@ def test_right_instances_are_taken(tongue: Tongue) -> None:
 # ---------------------------------------------------------------- matcher states
 
 
-def test_a_place_is_a_function_of_the_stream(tongue: Tongue) -> None:
+def test_a_place_is_a_function_of_the_stream(tongue: GrammarFixture) -> None:
     """The state depends on neither earlier queries nor the node."""
     schema = {"type": "array", "items": {"enum": ["the hello", "the hall", 7]}, "maxItems": 3}
     stream = tongue.words('["the hello", 7, "the hall"]')
@@ -176,14 +176,14 @@ def test_a_place_is_a_function_of_the_stream(tongue: Tongue) -> None:
     assert moved.allowed(stream)[STOP], "a wrong stream does no harm to what comes later"
 
 
-def test_text_that_the_grammar_leaves_no_choice_about_is_forced(tongue: Tongue) -> None:
+def test_text_that_the_grammar_leaves_no_choice_about_is_forced(tongue: GrammarFixture) -> None:
     matcher = tongue.open({"const": "hello"})
     forced = matcher.forced(())
     assert tongue.say(forced) == '"hello"' and forced[-1] == STOP
     assert len(tongue.open({"const": "x" * 1000}).forced(())) == MAX_FORCED
 
 
-def test_forced_text_is_looked_for_once(tongue: Tongue, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forced_text_is_looked_for_once(tongue: GrammarFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     matcher = tongue.near(schema_text({"type": "object", "properties": {"name": {}}, "required": ["name"]}, ""))
     whole, asked = matcher.forced(()), list[int]()
     assert len(whole) > 2
@@ -194,14 +194,14 @@ def test_forced_text_is_looked_for_once(tongue: Tongue, monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("text", ["ends </s> here", "a\u0308", "naïve café", "\U0001f600"])
-def test_text_stays_text(tongue: Tongue, text: str) -> None:
+def test_text_stays_text(tongue: GrammarFixture, text: str) -> None:
     """Neither the text of a control token nor letters that a normalizer would change end up as something else."""
     said = tongue.say(tongue.open({"const": text}).forced(()))
     assert json.loads(said) == text
 
 
 @pytest.mark.parametrize("begin", ["", "-3.", '[{"a": '])
-def test_numbers_end(tongue: Tongue, begin: str) -> None:
+def test_numbers_end(tongue: GrammarFixture, begin: str) -> None:
     """The grammar limits the number of digits."""
     matcher, (digit,) = tongue.open({}), tongue.words("1")
     long = tongue.words(begin + "1" * MAX_DIGITS)
@@ -209,7 +209,7 @@ def test_numbers_end(tongue: Tongue, begin: str) -> None:
     assert matcher.allowed(long).any() and not matcher.allowed(long)[digit]
 
 
-def test_explicit_digit_patterns_are_unbounded(tongue: Tongue) -> None:
+def test_explicit_digit_patterns_are_unbounded(tongue: GrammarFixture) -> None:
     (digit,), many = tongue.words("1"), "1" * 2 * MAX_DIGITS
     quoted, more = tongue.words('"' + many), tongue.words(many)
     assert tongue.open({"type": "string"}).allowed(quoted)[digit]
@@ -217,19 +217,19 @@ def test_explicit_digit_patterns_are_unbounded(tongue: Tongue) -> None:
     assert tongue.open("[0-9]+", GrammarKind.REGEX).allowed(more)[digit]
 
 
-def test_stop_tokens_are_those_of_the_session(tongue: Tongue) -> None:
+def test_stop_tokens_are_those_of_the_session(tongue: GrammarFixture) -> None:
     letter = tongue.words("l")[0]
     matcher = tongue.engine.open(GrammarKind.REGEX, b"(he)+l*", (letter,))
     assert not matcher.allowed(tongue.words("h"))[[letter, STOP]].any()
     assert matcher.allowed(tongue.words("he"))[letter] and not matcher.allowed(tongue.words("he"))[STOP]
 
 
-def test_stop_tokens_are_in_the_vocabulary(tongue: Tongue) -> None:
+def test_stop_tokens_are_in_the_vocabulary(tongue: GrammarFixture) -> None:
     with pytest.raises(GrammarError, match="stop token 290 is not in the vocabulary"):
         tongue.engine.open(GrammarKind.REGEX, b"a", (STOP, 290))
 
 
-def test_engines_with_one_name_tokenize_equally(tongue: Tongue, tmp_path: Path) -> None:
+def test_engines_with_one_name_tokenize_equally(tongue: GrammarFixture, tmp_path: Path) -> None:
     again = grammar_engine(write_tokenizer(tmp_path / "again"))
     merges = tokenizer_json()["model"] | {"merges": [["l", "l"]]}
     other = grammar_engine(write_tokenizer(tmp_path / "other", model=merges))
@@ -249,7 +249,7 @@ def test_a_tokenizer_without_bytes_offers_no_grammars(tmp_path: Path, caplog: py
 def test_byte_level_tokenizers(tmp_path: Path) -> None:
     directory = locate_text("smollm2").path
     assert directory is not None
-    tongue = Tongue(directory)
+    tongue = GrammarFixture(directory)
     schema = {"enum": ["say <|im_end|> now", "naïve"]}
     assert {tongue.wander(tongue.open(schema), seed) for seed in range(12)} == {'"say <|im_end|> now"', '"naïve"'}
     field = "temperature_celsius"
@@ -282,7 +282,7 @@ def test_exceeded_limit_is_named(schema: dict[str, Any], word: str) -> None:
         check_grammar(GrammarKind.JSON_SCHEMA, json.dumps(schema).encode())
 
 
-def test_oversized_pattern_fails_only_its_own_response(tongue: Tongue) -> None:
+def test_oversized_pattern_fails_only_its_own_response(tongue: GrammarFixture) -> None:
     """The pattern compiles quickly, and is expensive only to match. The limit counts states, not seconds."""
     matcher = tongue.near(json.dumps({"type": "string", "pattern": "^(.*a.{30}|.*b.{30}|.*c.{25}d)$"}))
     text = tongue.words('"' + "".join(random.Random(1).choices("abcd", k=9000)))
@@ -291,7 +291,7 @@ def test_oversized_pattern_fails_only_its_own_response(tongue: Tongue) -> None:
             matcher.allowed(text[:length])
 
 
-def test_deep_schemas_do_not_end_the_process(tongue: Tongue) -> None:
+def test_deep_schemas_do_not_end_the_process(tongue: GrammarFixture) -> None:
     """The library recurses, and 1,000 levels would overflow a default stack."""
     assert tongue.say(tongue.open(_deep(1200)).allowed(()).nonzero()[0][:1].tolist()) == "{"
     rules = "\n".join(f"r{n}: r{n + 1}" for n in range(8000))
@@ -299,7 +299,7 @@ def test_deep_schemas_do_not_end_the_process(tongue: Tongue) -> None:
     assert tongue.say(matcher.forced(())) == "he"
 
 
-def test_grammar_errors_give_a_location(tongue: Tongue) -> None:
+def test_grammar_errors_give_a_location(tongue: GrammarFixture) -> None:
     for kind, text, words in (
         (GrammarKind.REGEX, "(a", "unclosed group"),
         (GrammarKind.LARK, "start: missing", "unknown name"),

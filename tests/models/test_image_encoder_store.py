@@ -167,7 +167,7 @@ def test_encoder_comes_from_peers(run, source, kind, get, tmp_path):  # noqa: F8
         assert find_encoder(files).weights.is_relative_to(tmp_path)
         # Released nodes refuse other JSON files, and would count a projector in the model's digest.
         assert not _peers.find_model("my", print)[1].keys() & {*PROCESSOR_FILES, "mmproj.gguf"}
-        cluster.identity = limited(cluster.town, Role.DRAFTER)
+        cluster.identity = limited(cluster.testbed, Role.DRAFTER)
         assert _peers.find_model("my#encoder", print) is None
 
     remove("my")

@@ -67,7 +67,7 @@ def answer(target: LlamaCppTarget, key: str, text: list[int], rounds: int) -> li
     return text
 
 
-class Alone:
+class ReferenceDecoder:
     """The reference: llama.cpp itself, which computes each text from the start without rollbacks."""
 
     def __init__(self, path: Path) -> None:
@@ -99,7 +99,7 @@ class Alone:
                         self.compared += 1
 
 
-def campaign(targets: Sequence[LlamaCppTarget], alone: Alone, seed: int, rows: int, longest: int) -> None:
+def campaign(targets: Sequence[LlamaCppTarget], alone: ReferenceDecoder, seed: int, rows: int, longest: int) -> None:
     """Three sessions verify chains and trees, roll back, fork, and migrate between the targets."""
     rng = np.random.default_rng(seed)
     print("seed", seed)
@@ -160,7 +160,7 @@ def run(folder: Path, name: str, kind: str, threads: int, rows: int, longest: in
     roomy = target_of(path, threads)
     tight = target_of(path, sessions=2) if isinstance(roomy, ChainTarget) else target_of(path)
     assert roomy.profile.identical and roomy.profile == tight.profile
-    campaign([roomy, tight], Alone(path), seed=threads + len(kind), rows=rows, longest=longest)
+    campaign([roomy, tight], ReferenceDecoder(path), seed=threads + len(kind), rows=rows, longest=longest)
 
 
 @pytest.mark.parametrize("name", [QWEN, "mamba2"])
@@ -201,7 +201,7 @@ def test_every_row_at_length(folder: Path, name: str, kind: str, threads: int) -
 @pytest.mark.parametrize("context", [2048, 800], ids=["short cache", "whole cache"])
 def test_a_window_goes_back_after_its_cache_has_grown(folder: Path, context: int) -> None:
     path, text = popular_gguf(folder, GEMMA), tokens(530)
-    target, right = target_of(path, context=context), Alone(path).logits(text)
+    target, right = target_of(path, context=context), ReferenceDecoder(path).logits(text)
     assert isinstance(target, ChainTarget) == (context == 2048)
     read(target, "s", text[:500])
     target.score([TreeRequest("s", text[:500], tokens(9, 2), range(9))])
@@ -281,7 +281,7 @@ def test_states_are_limited_by_memory(folder: Path) -> None:
 )
 def test_a_drafter_goes_back_to_the_committed_text(folder: Path, name: str) -> None:
     path, text, rng = popular_gguf(folder, name, "F32"), tokens(60), np.random.default_rng(3)
-    draft, alone = open_draft(path, "draft", Compute(threads=1), 4096, 2048), Alone(path)
+    draft, alone = open_draft(path, "draft", Compute(threads=1), 4096, 2048), ReferenceDecoder(path)
     draft.expand([ExpandRequest("s", text)])
     for accepted in (0, 3, 1, 4, 2):
         before, drafts = draft.counters.rows, rng.permutation(WORDS)[:5].tolist()

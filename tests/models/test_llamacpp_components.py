@@ -88,27 +88,27 @@ def test_rows_are_cut_into_forwards(quiet: int, asked: int, most: int, bulk: int
         assert len(sizes) == -(-len(rows) // most) and max(sizes, default=0) - min(sizes, default=0) <= 1
 
 
-class Memory:
+class CountingCache:
     """A cache that counts what is open."""
 
     open = 0
 
     def __init__(self, positions: int) -> None:
         self.positions, self.held = positions, 0
-        Memory.open += positions
+        CountingCache.open += positions
 
     def __del__(self) -> None:
-        Memory.open -= self.positions
+        CountingCache.open -= self.positions
 
     def clear(self) -> None:
         self.held = 0
 
-    def copy_from(self, other: Memory, sequence: int) -> None:
+    def copy_from(self, other: CountingCache, sequence: int) -> None:
         assert other.held <= self.positions and self.held == 0 == sequence
         self.held = other.held
 
 
-def state(sessions: Sessions[Memory]) -> dict[int, tuple[int, int]]:
+def state(sessions: Sessions[CountingCache]) -> dict[int, tuple[int, int]]:
     """Which object each session is, and how many positions it has."""
     found = {key: sessions.get(key) for key in range(6)}
     return {key: (id(session), session.context.positions) for key, session in found.items() if session}
@@ -117,8 +117,8 @@ def state(sessions: Sessions[Memory]) -> dict[int, tuple[int, int]]:
 @given(st.lists(st.tuples(st.sets(st.integers(0, 5), min_size=1, max_size=3), st.integers(1, 3000), st.booleans())))
 def test_caches_stay_within_their_memory(steps: list[tuple[set[int], int, bool]]) -> None:
     cells, counters = 4096, Counters()
-    Memory.open = 0
-    sessions = Sessions(Memory, cells, counters)
+    CountingCache.open = 0
+    sessions = Sessions(CountingCache, cells, counters)
     for keys, need, leave in steps:
         before = state(sessions)
         try:
@@ -133,14 +133,14 @@ def test_caches_stay_within_their_memory(steps: list[tuple[set[int], int, bool]]
             assert session.context.held == len(session.chain)
             session.chain = [1] * need
             session.context.held = need
-        assert sessions.free >= 0 and Memory.open <= cells
+        assert sessions.free >= 0 and CountingCache.open <= cells
         if leave:
             sessions.drop(min(keys))
 
 
 def test_the_stalest_session_goes_first() -> None:
     counters = Counters()
-    sessions = Sessions(Memory, 1536, counters)
+    sessions = Sessions(CountingCache, 1536, counters)
     for key in "abcab":
         sessions.reserve({key: 1})
     sessions.reserve({"d": 1})

@@ -22,7 +22,7 @@ from dsdpmodels.own._stage_memory import size_of
 from tests.models.test_backend_gguf import exactly, logits, write
 from tests.models.test_batch_invariance import campaign
 from tests.platforms import rows
-from tests.support.live_nodes import HANG
+from tests.support.live_nodes import HANG_TIMEOUT_S
 from tests.support.releases import unpack
 from tests.support.tiny_gguf import TOKENS, write_gguf
 from tests.support.tiny_llama import SMALL, config_of, write_model
@@ -121,7 +121,9 @@ def test_version_1_has_the_bits_and_maps_the_cache_of_0_4_0(tmp_path: Path, monk
     models = [f"{write_model(tmp_path / 'model', SMALL)}:q4", write_k_quants(tmp_path / "tiny.gguf")]
     script = "from dsdpmodels.own import opening\nopening.WORTH_KEEPING = 0\n" + Path(rows.__file__).read_text("utf-8")
     command = [sys.executable, "-c", script.replace("from __future__ import annotations", ""), "40", *models]
-    old = subprocess.run(command, cwd=unpack("0.4.0", tmp_path / "old"), capture_output=True, check=True, timeout=HANG)
+    old = subprocess.run(
+        command, cwd=unpack("0.4.0", tmp_path / "old"), capture_output=True, check=True, timeout=HANG_TIMEOUT_S
+    )
     released = old.stdout.decode().split()
     monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
     assert not set(released) & {rows.digest_of(model, 40) for model in models}

@@ -25,7 +25,7 @@ STORY = (
 )
 
 
-class Knows:
+class MockWriter:
     """A mock that continues the story a few characters at a time."""
 
     name, max_context = "knows", 4096
@@ -53,7 +53,7 @@ def guesses(drafter: TranslatingDraft, ids: Sequence[int], nodes: tuple[int, ...
 
 
 def test_drafted_text_becomes_target_tokens(directory: Path) -> None:
-    text, writer = Text(directory), Knows(STORY)
+    text, writer = Text(directory), MockWriter(STORY)
     drafter = TranslatingDraft(writer, text, vocabulary(directory)[0])
     ids = text.encode(STORY)
     right = sum(guesses(drafter, ids[:end]) == [[ids[end]]] for end in range(1, len(ids)))
@@ -66,7 +66,7 @@ def test_drafted_text_becomes_target_tokens(directory: Path) -> None:
 
 def test_tree_is_followed_and_unknown_text_gets_no_draft(directory: Path) -> None:
     text = Text(directory)
-    drafter = TranslatingDraft(Knows(STORY), text, vocabulary(directory)[0])
+    drafter = TranslatingDraft(MockWriter(STORY), text, vocabulary(directory)[0])
     ids = text.encode(STORY)
     (found,) = drafter.expand([ExpandRequest("s", ids[:4], ids[4:6], (0, 1), (0, 1, 2))])
     assert [each.ids.tolist() for each in found if each.ids is not None] == [[ids[4]], [ids[5]], [ids[6]]]

@@ -22,12 +22,12 @@ from reference_nodes.http.metrics import Metrics
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
 from tests.core.test_audits import lies
-from tests.support.live_nodes import Town, contract, in_trio
+from tests.support.live_nodes import LiveCluster, contract, in_trio
 
 
 @pytest.fixture
-def town(tmp_path: Path) -> Town:
-    return Town.found(tmp_path)
+def testbed(tmp_path: Path) -> LiveCluster:
+    return LiveCluster.create(tmp_path)
 
 
 def make_liar(node: Node, seeds: set[int]) -> None:
@@ -43,22 +43,22 @@ async def until_named(leader: Node, code: str) -> str:
 
 
 @in_trio
-async def test_a_verifier_that_lies_is_named_to_people_and_monitors(town: Town) -> None:
-    leading = town.config(Role.LEADER, Role.CLIENT, leader=LeaderConfig(audit=1.0))
+async def test_a_verifier_that_lies_is_named_to_people_and_monitors(testbed: LiveCluster) -> None:
+    leading = testbed.config(Role.LEADER, Role.CLIENT, leader=LeaderConfig(audit=1.0))
     async with open_node(leading) as leader:
         verifying = {"peers": (str(leader.address),), "host": None}
-        async with open_node(town.config(Role.VERIFIER, **verifying)) as liar:
+        async with open_node(testbed.config(Role.VERIFIER, **verifying)) as liar:
             make_liar(liar, {11})
             await leader.wait_for(Role.VERIFIER)
             assert "no two verifiers" in await until_named(leader, "answers-not-checked")
             for seed in (10, 11):
                 async with open_session(leader, contract(30, 0.8, seed=seed), followers=1) as session:
                     await session.finish()
-            async with open_node(town.config(Role.VERIFIER, **verifying)):
+            async with open_node(testbed.config(Role.VERIFIER, **verifying)):
                 text = await until_named(leader, "verifiers-disagree")
                 name = machine_name(liar, liar.node_id)
                 assert f"{name} " in text and "position 5 " in text
-                async with open_node(town.config(Role.VERIFIER, **verifying)):
+                async with open_node(testbed.config(Role.VERIFIER, **verifying)):
                     text = await until_named(leader, "verifier-says-other-tokens")
                     assert f"the verifier {name} " in text
                     book = leader.host.machine.roles[Role.LEADER].audits  # type: ignore[attr-defined]

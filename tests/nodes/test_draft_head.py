@@ -15,7 +15,7 @@ from reference_nodes.client import make_contract
 from reference_nodes.node import open_node
 from reference_nodes.status import status_document
 from reference_nodes.text.generation import generate
-from tests.support.live_nodes import Town, in_trio, vocabulary
+from tests.support.live_nodes import LiveCluster, in_trio, vocabulary
 
 TINY = Widths(4, 256, 2, 1, 1, 2, 256, 1024)
 
@@ -28,7 +28,7 @@ async def test_a_node_uses_the_head_of_its_file(tmp_path: Path, monkeypatch: pyt
     model = str(write_qwen(tmp_path / "tiny.gguf", TINY, head=True))
     roles, compute = (Role.CLIENT, Role.LEADER, Role.VERIFIER), Compute(engine, "cpu", 1, 1024, 512)
     asked = make_contract(vocabulary(model), (300, 301), max_tokens=60, sampling=SamplingParameters.from_floats(0.7))
-    async with open_node(Town.found(tmp_path).config(*roles, target=model, compute=compute)) as node:
+    async with open_node(LiveCluster.create(tmp_path).config(*roles, target=model, compute=compute)) as node:
         headed, alone = [await generate(node, asked, max_drafters=drafters) for drafters in (8, 0)]
         (part,) = Overview([status_document(node)]).parts().values()
     assert "drafts with its draft head: " in part

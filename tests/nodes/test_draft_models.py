@@ -38,7 +38,7 @@ from reference_nodes.draft_models.survey import worth_fetching
 from reference_nodes.node import open_node
 from reference_nodes.runtime.offers import load_drafter
 from tests.support.hub_server import allow_only, serving
-from tests.support.live_nodes import TARGET, Brake, Town, drafter, in_trio
+from tests.support.live_nodes import TARGET, LiveCluster, VerdictGate, drafter, in_trio
 from tests.support.tiny_hf import config_json, tokenizer_json, write_folder
 
 ENDLESS = {"eos_token_id": None}
@@ -231,15 +231,17 @@ def test_a_target_is_timed_before_it_is_fetched(machine: Path) -> None:
 
 @in_trio
 async def test_a_drafter_needs_no_weights_of_its_target(tmp_path: Path) -> None:
-    whole, town = write_folder(tmp_path / "whole", **ENDLESS), Town.found(tmp_path / "town")
+    whole, testbed = write_folder(tmp_path / "whole", **ENDLESS), LiveCluster.create(tmp_path / "testbed")
     (cached("acme/served") / "model.safetensors").unlink()  # as a client leaves it
     loaded = load_drafter("ngram", "acme/served")
     assert (loaded.offer.vocabulary_size, loaded.offer.vocabulary_digest) == vocabulary_of(locate(str(whole)))
     async with AsyncExitStack() as stack:
         roles = (Role.LEADER, Role.VERIFIER, Role.CLIENT)
-        leader = await stack.enter_async_context(open_node(town.config(*roles, target=str(whole), compute=ONE_THREAD)))
-        Brake(leader)
-        mine = town.config(
+        leader = await stack.enter_async_context(
+            open_node(testbed.config(*roles, target=str(whole), compute=ONE_THREAD))
+        )
+        VerdictGate(leader)
+        mine = testbed.config(
             Role.DRAFTER, draft=f"{whole}:q4", draft_for="acme/served", host=None, peers=(str(leader.address),)
         )
         await stack.enter_async_context(open_node(mine))
@@ -270,10 +272,10 @@ def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("at_once")
 @in_trio
 async def test_in_a_cluster_of_the_test_model_the_best_drafter_wins(tmp_path: Path) -> None:
-    town = Town.found(tmp_path / "town")
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader:
+    testbed = LiveCluster.create(tmp_path / "testbed")
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader:
         peers = (str(leader.address),)
-        part, found = await explore(town.identity(), peers, None, None, None, ONE_THREAD, drafts_only=True)
+        part, found = await explore(testbed.identity(), peers, None, None, None, ONE_THREAD, drafts_only=True)
     assert (part.model, part.draft_model) == (TARGET, drafter(1, 0.8))
     assert found is not None and [draft.name for draft in found.drafts] == [
         drafter(1, 0.8), drafter(2, 0.6), drafter(3, 0.0)
@@ -285,14 +287,17 @@ async def test_in_a_cluster_of_the_test_model_the_best_drafter_wins(tmp_path: Pa
 @in_trio
 async def test_accurate_related_model_wins(tmp_path: Path) -> None:
     """Only the leader has the target's files, so a model with the same vocabulary supplies the tokenizer."""
-    town, target = Town.found(tmp_path / "town"), write_folder(tmp_path / "of-the-leader", seed=7, **ENDLESS)
+    testbed, target = (
+        LiveCluster.create(tmp_path / "testbed"),
+        write_folder(tmp_path / "of-the-leader", seed=7, **ENDLESS),
+    )
     cached("acme/wrong", seed=1, **ENDLESS)
     cached("acme/right", seed=7, num_hidden_layers=2, rms_norm_eps=1.1e-5, **ENDLESS)
-    config = town.config(Role.LEADER, Role.VERIFIER, target=str(target), compute=ONE_THREAD)
+    config = testbed.config(Role.LEADER, Role.VERIFIER, target=str(target), compute=ONE_THREAD)
     async with open_node(config) as leader:
         shutil.move(target, tmp_path / "gone")
         part, found = await explore(
-            town.identity(), (str(leader.address),), None, None, None, ONE_THREAD, drafts_only=True
+            testbed.identity(), (str(leader.address),), None, None, None, ONE_THREAD, drafts_only=True
         )
     assert part.draft_model == "acme/right:q4"
     assert found is not None and {draft.name for draft in found.drafts} >= {"acme/right:q4", "acme/wrong:q4"}

@@ -21,7 +21,7 @@ from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.node import Node, open_node
 from reference_nodes.runtime.executors import DraftExecutor
 from tests.nodes.test_local_drafter import seconds_per_token, shared_machine
-from tests.support.live_nodes import Brake, Town, alone, contract, drafter, in_trio
+from tests.support.live_nodes import LiveCluster, VerdictGate, contract, drafter, in_trio, target_only
 from tests.support.simulated_cluster import FORWARD, Cluster, offer
 
 BAD, GOOD = drafter(3, 0.0), drafter(1, 0.9)
@@ -48,8 +48,8 @@ def test_new_model_of_a_paused_drafter_is_tried_immediately() -> None:
 
 
 @pytest.fixture(scope="module")
-def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
-    return Town.found(Path(tmp_path_factory.mktemp("town")))
+def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
+    return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
 async def ask(node: Node, tokens: int) -> set[str]:
@@ -58,12 +58,12 @@ async def ask(node: Node, tokens: int) -> set[str]:
     async with open_session(node, asked) as session:
         async for _ in session:
             pass
-        assert session.tokens == alone(asked)
+        assert session.tokens == target_only(asked)
         return {entry.model for entry in session.drafters.values()}
 
 
 @in_trio
-async def test_useless_draft_model_is_replaced(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_useless_draft_model_is_replaced(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """On a machine with all roles, the cost model predicts a higher speedup from another draft model."""
     monkeypatch.setattr(_draft_monitor, "LOOK_SECONDS", 0.01)
     monkeypatch.setattr(_draft_monitor, "_speedups", lambda *_: {BAD: 1.0, GOOD: 1.5})  # TM-1 is too fast to time.
@@ -77,8 +77,8 @@ async def test_useless_draft_model_is_replaced(town: Town, monkeypatch: pytest.M
             changed.set()
 
     roles = (Role.LEADER, Role.VERIFIER, Role.DRAFTER, Role.CLIENT)
-    async with open_node(town.config(*roles, draft=BAD)) as node, trio.open_nursery() as nursery:
-        Brake(node)
+    async with open_node(testbed.config(*roles, draft=BAD)) as node, trio.open_nursery() as nursery:
+        VerdictGate(node)
         leader = node.host.machine.roles[Role.LEADER]
         assert isinstance(leader, Leader)
         found = DraftResults.of("tm-1:v=512,s=7", [(BAD, 2.0), (GOOD, 1.5)], tried=True)
@@ -93,11 +93,11 @@ async def test_useless_draft_model_is_replaced(town: Town, monkeypatch: pytest.M
 
 
 @in_trio
-async def test_a_leader_elsewhere_is_asked_over_the_link_that_there_is(town: Town) -> None:
+async def test_a_leader_elsewhere_is_asked_over_the_link_that_there_is(testbed: LiveCluster) -> None:
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(town.config(Role.LEADER, Role.VERIFIER, Role.CLIENT)))
-        Brake(leader)
-        config = town.config(Role.DRAFTER, draft=GOOD, host=None, peers=(str(leader.address),))
+        leader = await stack.enter_async_context(open_node(testbed.config(Role.LEADER, Role.VERIFIER, Role.CLIENT)))
+        VerdictGate(leader)
+        config = testbed.config(Role.DRAFTER, draft=GOOD, host=None, peers=(str(leader.address),))
         node = await stack.enter_async_context(open_node(config))
         await leader.wait_for(Role.DRAFTER)
         await node.wait_for(Role.LEADER)

@@ -1,7 +1,7 @@
 """Drafters that crash, freeze, disconnect or misbehave mid-generation change no token and affect no other peer.
 
-Faulty drafters are separate processes or scripted peers (`Stranger`). Each fault is injected while `Brake` pauses the
-stream at a known position. Tests wait for observed events, never for a fixed time.
+Faulty drafters are separate processes or scripted peers (`ScriptedPeer`). Each fault is injected while `VerdictGate`
+pauses the stream at a known position. Tests wait for observed events, never for a fixed time.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from reference_nodes.client import Session, open_session
 from reference_nodes.network.transport import TlsTransport
 from reference_nodes.node import Node, open_node
 from reference_nodes.runtime.offers import load_drafter
-from tests.support.live_nodes import Brake, Stranger, Town, alone, contract, drafter, in_trio
+from tests.support.live_nodes import LiveCluster, ScriptedPeer, VerdictGate, contract, drafter, in_trio, target_only
 
 TOKENS = 110
 QUICK = {"heartbeat_ms": 250}
@@ -40,16 +40,16 @@ LATER = 70
 
 
 @pytest.fixture(scope="module")
-def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
-    return Town.found(Path(tmp_path_factory.mktemp("town")))
+def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
+    return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
 @dataclass
-class Scene:
+class PausedSession:
     """A leader with a local verifier and client, a healthy drafter, and a session paused at position ACT."""
 
     leader: Node
-    brake: Brake
+    brake: VerdictGate
     session: Session
     honest: bytes
 
@@ -73,37 +73,37 @@ class Scene:
 
 
 @asynccontextmanager
-async def scene(town: Town, asked: Contract) -> AsyncIterator[Scene]:
-    async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER)) as leader:
-        brake = Brake(leader)
-        honest = town.config(Role.DRAFTER, draft=drafter(1, 0.7), host=None, peers=(str(leader.address),))
+async def scene(testbed: LiveCluster, asked: Contract) -> AsyncIterator[PausedSession]:
+    async with open_node(testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER)) as leader:
+        brake = VerdictGate(leader)
+        honest = testbed.config(Role.DRAFTER, draft=drafter(1, 0.7), host=None, peers=(str(leader.address),))
         assert honest.identity is not None
         async with open_node(honest):
             await leader.wait_for(Role.DRAFTER)
             brake.stop(6)
             async with open_session(leader, asked) as session:
                 await brake.stopped()
-                yield Scene(leader, brake, session, honest.identity.node_id)
+                yield PausedSession(leader, brake, session, honest.identity.node_id)
 
 
-async def finish_equal(scene: Scene, asked: Contract) -> None:
+async def finish_equal(scene: PausedSession, asked: Contract) -> None:
     """Finish the stream, and assert that it is correct and that the healthy drafter contributed."""
     before, number = scene.accepted(), scene.honest_number()
     scene.brake.go()
     result = await scene.session.finish()
-    assert scene.session.tokens == alone(asked)
+    assert scene.session.tokens == target_only(asked)
     assert result.stats is not None and result.stats.accepted > before
     assert number in scene.session.drafters
     assert not scene.gone(scene.honest)
 
 
 @asynccontextmanager
-async def process(town: Town, peers: str, **more: Any) -> AsyncIterator[tuple[trio.Process, bytes]]:
+async def process(testbed: LiveCluster, peers: str, **more: Any) -> AsyncIterator[tuple[trio.Process, bytes]]:
     """Run a drafter in a separate process. Yield the process and its node id."""
-    identity = town.identity()
+    identity = testbed.identity()
     document = {
         "roles": ["drafter"],
-        "home": str(town.home),
+        "home": str(testbed.home),
         "identity": identity.name,
         "draft": drafter(2, 0.9),
         "host": None,
@@ -129,7 +129,7 @@ async def process(town: Town, peers: str, **more: Any) -> AsyncIterator[tuple[tr
                 await child.stdout.aclose()
 
 
-async def attached(scene: Scene, node_id: bytes) -> None:
+async def attached(scene: PausedSession, node_id: bytes) -> None:
     """Wait until this node's drafter is attached to the session and has sent a proposal."""
 
     def works() -> bool:
@@ -146,9 +146,9 @@ async def attached(scene: Scene, node_id: bytes) -> None:
 
 
 @in_trio
-async def test_kill_9(town: Town) -> None:
+async def test_kill_9(testbed: LiveCluster) -> None:
     asked = contract(TOKENS, 0.8)
-    async with scene(town, asked) as here, process(town, str(here.leader.address)) as (child, node_id):
+    async with scene(testbed, asked) as here, process(testbed, str(here.leader.address)) as (child, node_id):
         await attached(here, node_id)
         await here.reach(ACT)
         child.send_signal(signal.SIGKILL)
@@ -158,10 +158,10 @@ async def test_kill_9(town: Town) -> None:
 
 @pytest.mark.slow
 @in_trio
-async def test_sigstop(town: Town) -> None:
+async def test_sigstop(testbed: LiveCluster) -> None:
     """A frozen process keeps its connection open. The stream continues until and after heartbeats detect it."""
     asked = contract(TOKENS)
-    async with scene(town, asked) as here, process(town, str(here.leader.address), **QUICK) as (child, node_id):
+    async with scene(testbed, asked) as here, process(testbed, str(here.leader.address), **QUICK) as (child, node_id):
         await attached(here, node_id)
         await here.reach(ACT)
         child.send_signal(signal.SIGSTOP)
@@ -171,9 +171,9 @@ async def test_sigstop(town: Town) -> None:
 
 
 @in_trio
-async def test_a_drafter_that_wakes_up_is_used_again(town: Town) -> None:
+async def test_a_drafter_that_wakes_up_is_used_again(testbed: LiveCluster) -> None:
     asked = contract(TOKENS)
-    async with scene(town, asked) as here, process(town, str(here.leader.address), **QUICK) as (child, node_id):
+    async with scene(testbed, asked) as here, process(testbed, str(here.leader.address), **QUICK) as (child, node_id):
         await attached(here, node_id)
         await here.reach(ACT)
         child.send_signal(signal.SIGSTOP)
@@ -186,9 +186,9 @@ async def test_a_drafter_that_wakes_up_is_used_again(town: Town) -> None:
 
 @pytest.mark.slow
 @in_trio
-async def test_sigterm_is_a_goodbye(town: Town) -> None:
+async def test_sigterm_is_a_goodbye(testbed: LiveCluster) -> None:
     asked = contract(TOKENS)
-    async with scene(town, asked) as here, process(town, str(here.leader.address)) as (child, node_id):
+    async with scene(testbed, asked) as here, process(testbed, str(here.leader.address)) as (child, node_id):
         await attached(here, node_id)
         await here.reach(ACT)
         child.terminate()
@@ -235,14 +235,14 @@ class Wire:
 
 
 @in_trio
-async def test_a_cut_link_is_dialed_again(town: Town) -> None:
+async def test_a_cut_link_is_dialed_again(testbed: LiveCluster) -> None:
     asked = contract(TOKENS, 0.8)
     async with trio.open_nursery() as nursery:
-        async with scene(town, asked) as here:
+        async with scene(testbed, asked) as here:
             assert here.leader.port is not None
             wire = Wire(here.leader.port)
             await nursery.start(wire.serve)
-            async with process(town, f"127.0.0.1:{wire.port}") as (_, node_id):
+            async with process(testbed, f"127.0.0.1:{wire.port}") as (_, node_id):
                 await attached(here, node_id)
                 await here.reach(ACT)
                 await wire.cut()
@@ -258,12 +258,12 @@ async def test_a_cut_link_is_dialed_again(town: Town) -> None:
 
 
 @in_trio
-async def test_garbage_instead_of_hello(town: Town) -> None:
+async def test_garbage_instead_of_hello(testbed: LiveCluster) -> None:
     asked = contract(TOKENS)
-    async with scene(town, asked) as here:
+    async with scene(testbed, asked) as here:
         await here.reach(ACT)
         links = len(here.leader.peers.links)
-        opened = await TlsTransport(town.identity()).dial("127.0.0.1", here.leader.port or 0)
+        opened = await TlsTransport(testbed.identity()).dial("127.0.0.1", here.leader.port or 0)
         await opened.stream.send_all(random.Random(1).randbytes(4096))
         while await opened.stream.receive_some(4096):
             continue
@@ -271,10 +271,10 @@ async def test_garbage_instead_of_hello(town: Town) -> None:
         await finish_equal(here, asked)
 
 
-async def join(town: Town, here: Scene) -> tuple[Stranger, int, Attach]:
+async def join(testbed: LiveCluster, here: PausedSession) -> tuple[ScriptedPeer, int, Attach]:
     """Run a scripted drafter up to ATTACHED. Return it, its channel and the ATTACH message."""
     offer = load_drafter(drafter(9)).offer
-    liar = await Stranger.connect(town.identity(), here.leader, Role.DRAFTER, (offer,))
+    liar = await ScriptedPeer.connect(testbed.identity(), here.leader, Role.DRAFTER, (offer,))
     attach = await liar.message(Attach)
     await liar.send(attach.channel, Attached(model="liar"))
     return liar, attach.channel, attach.message
@@ -283,10 +283,10 @@ async def join(town: Town, here: Scene) -> tuple[Stranger, int, Attach]:
 @pytest.mark.usual("0", "2")
 @pytest.mark.parametrize("seed", range(4))
 @in_trio
-async def test_garbage_after_the_handshake(town: Town, seed: int) -> None:
+async def test_garbage_after_the_handshake(testbed: LiveCluster, seed: int) -> None:
     asked = contract(TOKENS)
-    async with scene(town, asked) as here:
-        liar, _, _ = await join(town, here)
+    async with scene(testbed, asked) as here:
+        liar, _, _ = await join(testbed, here)
         await here.reach(ACT)
         await liar.raw(random.Random(seed).randbytes(20_000))
         reason = await liar.end()
@@ -296,40 +296,40 @@ async def test_garbage_after_the_handshake(town: Town, seed: int) -> None:
         await trio.aclose_forcefully(liar.stream)
 
 
-Lie = Callable[[Stranger, int, Attach, random.Random], Awaitable[None]]
+Lie = Callable[[ScriptedPeer, int, Attach, random.Random], Awaitable[None]]
 
 
-async def wrong_tokens(liar: Stranger, channel: int, attach: Attach, rng: random.Random) -> None:
+async def wrong_tokens(liar: ScriptedPeer, channel: int, attach: Attach, rng: random.Random) -> None:
     chain = chain_of(attach.contract, attach.committed)
     tokens = tuple(rng.randrange(512) for _ in range(8))
     await liar.frame(channel, Propose(position=chain.position, base=chain.short, tokens=tokens))
 
 
-async def unknown_prefixes(liar: Stranger, channel: int, attach: Attach, rng: random.Random) -> None:
+async def unknown_prefixes(liar: ScriptedPeer, channel: int, attach: Attach, rng: random.Random) -> None:
     for _ in range(20):
         base = short_digest(rng.randbytes(32))
         await liar.frame(channel, Propose(position=rng.randrange(1 << 20), base=base, tokens=(1, 2, 3)))
 
 
-async def ids_outside_the_vocabulary(liar: Stranger, channel: int, attach: Attach, rng: random.Random) -> None:
+async def ids_outside_the_vocabulary(liar: ScriptedPeer, channel: int, attach: Attach, rng: random.Random) -> None:
     chain = chain_of(attach.contract, attach.committed)
     await liar.frame(channel, Propose(position=chain.position, base=chain.short, tokens=(512,)))
 
 
-async def equal_siblings(liar: Stranger, channel: int, attach: Attach, rng: random.Random) -> None:
+async def equal_siblings(liar: ScriptedPeer, channel: int, attach: Attach, rng: random.Random) -> None:
     chain = chain_of(attach.contract, attach.committed)
     twins = Propose(position=chain.position, base=chain.short, tokens=(5, 5), parents=b"\0\0")
     await liar.frame(channel, twins)
 
 
-async def more_than_the_credit(liar: Stranger, channel: int, attach: Attach, rng: random.Random) -> None:
+async def more_than_the_credit(liar: ScriptedPeer, channel: int, attach: Attach, rng: random.Random) -> None:
     chain = chain_of(attach.contract, attach.committed)
     for first in range(0, 240, 8):
         tokens = tuple(range(first, first + 8))
         await liar.frame(channel, Propose(position=chain.position, base=chain.short, tokens=tokens, parents=bytes(8)))
 
 
-async def a_leaders_message(liar: Stranger, channel: int, attach: Attach, rng: random.Random) -> None:
+async def a_leaders_message(liar: ScriptedPeer, channel: int, attach: Attach, rng: random.Random) -> None:
     await liar.frame(channel, Advance(position=1 << 20, ref=0, tokens=(1, 2)))
 
 
@@ -346,10 +346,10 @@ async def a_leaders_message(liar: Stranger, channel: int, attach: Attach, rng: r
     ],
 )
 @in_trio
-async def test_well_formed_lies(town: Town, lie: Lie) -> None:
+async def test_well_formed_lies(testbed: LiveCluster, lie: Lie) -> None:
     asked = contract(TOKENS, 0.8)
-    async with scene(town, asked) as here:
-        liar, channel, attach = await join(town, here)
+    async with scene(testbed, asked) as here:
+        liar, channel, attach = await join(testbed, here)
         await here.reach(ACT)
         known = len(here.brake.seen)
         committed = here.session.tokens

@@ -24,7 +24,7 @@ from reference_nodes.cli.main import main
 from reference_nodes.client import Session, SessionFailed, end_session, open_session
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
-from tests.support.live_nodes import TARGET, Town, alone, contract, in_trio
+from tests.support.live_nodes import TARGET, LiveCluster, contract, in_trio, target_only
 from tests.support.releases import ROOT, unpack
 
 LONG = 20_000
@@ -32,23 +32,23 @@ LONG = 20_000
 
 
 @pytest.fixture(scope="module")
-def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
-    return Town.found(Path(tmp_path_factory.mktemp("town")))
+def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
+    return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
-async def settle(stack: AsyncExitStack, town: Town, verifiers: int = 2) -> tuple[Node, Node, list[Node]]:
+async def settle(stack: AsyncExitStack, testbed: LiveCluster, verifiers: int = 2) -> tuple[Node, Node, list[Node]]:
     """A client, a leader without a model, and verifiers that know each other."""
-    leader = await stack.enter_async_context(open_node(town.config(Role.LEADER)))
+    leader = await stack.enter_async_context(open_node(testbed.config(Role.LEADER)))
     places = [str(leader.address)]
     found = []
     for _ in range(verifiers):
         node = await stack.enter_async_context(
-            open_node(town.config(Role.VERIFIER, target=TARGET, peers=tuple(places)))
+            open_node(testbed.config(Role.VERIFIER, target=TARGET, peers=tuple(places)))
         )
         places.append(str(node.address))
         found.append(node)
     await leader.wait_for(Role.VERIFIER, verifiers)
-    client = await stack.enter_async_context(open_node(town.config(Role.CLIENT, host=None, peers=tuple(places[:1]))))
+    client = await stack.enter_async_context(open_node(testbed.config(Role.CLIENT, host=None, peers=tuple(places[:1]))))
     return client, leader, found
 
 
@@ -59,10 +59,10 @@ async def read(session: Session, tokens: int) -> None:
 
 
 @in_trio
-async def test_stream_survives_a_draining_verifier(town: Town) -> None:
+async def test_stream_survives_a_draining_verifier(testbed: LiveCluster) -> None:
     asked = contract(LONG)
     async with AsyncExitStack() as stack:
-        client, leader, verifiers = await settle(stack, town)
+        client, leader, verifiers = await settle(stack, testbed)
         async with open_session(client, asked) as session:
             await read(session, 20)
             first = next(node for node in verifiers if verifying(node))
@@ -79,13 +79,13 @@ async def test_stream_survives_a_draining_verifier(town: Town) -> None:
             await read(session, 20)
             await end_session(client, session)
             await session.finish()
-        assert session.tokens == alone(contract(len(session.tokens)))
+        assert session.tokens == target_only(contract(len(session.tokens)))
 
 
 @in_trio
-async def test_draining_leader_finishes_sessions_and_rejects_new_ones(town: Town) -> None:
+async def test_draining_leader_finishes_sessions_and_rejects_new_ones(testbed: LiveCluster) -> None:
     async with AsyncExitStack() as stack:
-        client, leader, _ = await settle(stack, town, 1)
+        client, leader, _ = await settle(stack, testbed, 1)
         async with open_session(client, contract(LONG)) as session:
             await read(session, 5)
             async with trio.open_nursery() as nursery:
@@ -111,10 +111,10 @@ async def signals(*numbers: int, when: trio.Event | None = None) -> AsyncIterato
 
 
 @in_trio
-async def test_ctrl_c_waits_only_for_migratable_sessions(town: Town) -> None:
+async def test_ctrl_c_waits_only_for_migratable_sessions(testbed: LiveCluster) -> None:
     said: list[str] = []
     async with AsyncExitStack() as stack:
-        client, _, (node,) = await settle(stack, town, 1)
+        client, _, (node,) = await settle(stack, testbed, 1)
         await farewell(signals(signal.SIGINT), lambda: None, said.append)
         await farewell(signals(signal.SIGINT), lambda: node, said.append)
         async with open_session(client, contract(LONG)) as session:

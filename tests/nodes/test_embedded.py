@@ -20,101 +20,105 @@ from reference_nodes.embedded.mailbox import Mailbox
 from reference_nodes.node import Node, open_node
 from reference_nodes.receipts import Receipt, check_signatures
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.support.live_nodes import TARGET, Brake, Town, alone, in_trio
+from tests.support.live_nodes import TARGET, LiveCluster, VerdictGate, in_trio, target_only
 
 LENGTH = 20
 
 
 @pytest.fixture
-def town(tmp_path: Path) -> Town:
-    return Town.found(tmp_path)
+def testbed(tmp_path: Path) -> LiveCluster:
+    return LiveCluster.create(tmp_path)
 
 
-def said(*messages: str, stop: str = "") -> str:
+def expected_text(*messages: str, stop: str = "") -> str:
     """Return the target-only output. TM-1 renders tokens as their ids."""
     vocabulary = Vocabulary(TARGET)
     prompt = vocabulary.encode_chat([{"role": "user", "content": text} for text in messages])
-    text = " ".join(map(str, alone(make_contract((vocabulary.size, vocabulary.digest), prompt, max_tokens=LENGTH))))
+    text = " ".join(
+        map(str, target_only(make_contract((vocabulary.size, vocabulary.digest), prompt, max_tokens=LENGTH)))
+    )
     return text.partition(stop)[0] if stop else text
 
 
 @asynccontextmanager
-async def served(town: Town) -> AsyncIterator[tuple[Node, dsdp.Cluster]]:
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as node:
-        yield node, dsdp.connect(str(node.address), home=town.home, name=town.identity().name, mdns=False)
+async def served(testbed: LiveCluster) -> AsyncIterator[tuple[Node, dsdp.Cluster]]:
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as node:
+        yield node, dsdp.connect(str(node.address), home=testbed.home, name=testbed.identity().name, mdns=False)
 
 
 @in_trio
-async def test_ordinary_code(town: Town) -> None:
+async def test_ordinary_code(testbed: LiveCluster) -> None:
     def use(cluster: dsdp.Cluster) -> None:
         with cluster:
             answer = cluster.stream("Hi", max_tokens=LENGTH)
-            assert "".join(answer) == answer.text == said("Hi")
+            assert "".join(answer) == answer.text == expected_text("Hi")
             assert (answer.model, answer.finish) == (TARGET, "length")
             assert answer.usage is not None and answer.usage.completion_tokens == LENGTH
             assert list(answer) == [], "an answer comes once"
-            assert cluster.stream("Hi", max_tokens=LENGTH, raw=True).read() == said("Hi")
+            assert cluster.stream("Hi", max_tokens=LENGTH, raw=True).read() == expected_text("Hi")
             talk = [{"role": "user", "content": "b"}]
-            assert cluster.stream(talk, system="a", max_tokens=LENGTH).read() == said("a", "b")
-            stop = said("Hi").split()[5]
+            assert cluster.stream(talk, system="a", max_tokens=LENGTH).read() == expected_text("a", "b")
+            stop = expected_text("Hi").split()[5]
             cut = cluster.stream("Hi", max_tokens=LENGTH, stop=stop)
-            assert cut.read() == said("Hi", stop=stop) and cut.finish == "stop"
+            assert cut.read() == expected_text("Hi", stop=stop) and cut.finish == "stop"
 
-            least = said("Hi").split()[0]
+            least = expected_text("Hi").split()[0]
             other = cluster.stream("Hi", max_tokens=LENGTH, logit_bias={int(least): -100}, presence_penalty=0.5)
             assert other.read().split()[0] != least
             signed = cluster.stream("Hi", max_tokens=LENGTH, stop=stop, receipt=True)
-            assert signed.read() == said("Hi", stop=stop) and cut.receipt is None
+            assert signed.read() == expected_text("Hi", stop=stop) and cut.receipt is None
             assert len(check_signatures(Receipt.parse(signed.receipt))) == 1
             with pytest.raises(dsdp.Error, match=r"presence_penalty = 3: must be in -2..2"):
                 cluster.stream("Hi", presence_penalty=3)
 
-    async with served(town) as (_, cluster):
+    async with served(testbed) as (_, cluster):
         await trio.to_thread.run_sync(use, cluster)
     assert not [thread for thread in threading.enumerate() if thread.name == "dsdp"]
 
 
 @in_trio
-async def test_coroutines_of_both_libraries(town: Town) -> None:
+async def test_coroutines_of_both_libraries(testbed: LiveCluster) -> None:
     async def read(cluster: dsdp.Cluster) -> str:
         async with cluster:
             return "".join([text async for text in cluster.stream("Hi", max_tokens=LENGTH)])
 
-    async with served(town) as (_, cluster):
-        assert await read(cluster) == said("Hi")
-        assert await trio.to_thread.run_sync(lambda: asyncio.run(read(cluster))) == said("Hi")
+    async with served(testbed) as (_, cluster):
+        assert await read(cluster) == expected_text("Hi")
+        assert await trio.to_thread.run_sync(lambda: asyncio.run(read(cluster))) == expected_text("Hi")
 
 
 @in_trio
-async def test_closing_the_reader_ends_the_response(town: Town) -> None:
+async def test_closing_the_reader_ends_the_response(testbed: LiveCluster) -> None:
     def begin(cluster: dsdp.Cluster) -> str:
         for text in cluster.stream("Hi", max_tokens=500):
             return text
         return ""
 
-    async with served(town) as (node, cluster):
-        brake = Brake(node)
+    async with served(testbed) as (node, cluster):
+        brake = VerdictGate(node)
         brake.stop(10)
         first = await trio.to_thread.run_sync(begin, cluster)
-        assert first and said("Hi").startswith(first)
+        assert first and expected_text("Hi").startswith(first)
         brake.go()
         await brake.until(lambda: not brake.leader.sessions)
         await trio.to_thread.run_sync(cluster.close)
 
 
 @in_trio
-async def test_errors_come_out_of_the_iteration(town: Town) -> None:
+async def test_errors_come_out_of_the_iteration(testbed: LiveCluster) -> None:
     def ask(cluster: dsdp.Cluster, **options: Any) -> str:
         with pytest.raises(dsdp.Error) as refused:
             cluster.stream("Hi", **options).read()
         return str(refused.value)
 
-    async with served(town) as (node, cluster):
+    async with served(testbed) as (node, cluster):
         assert "'other' is not served here" in await trio.to_thread.run_sync(lambda: ask(cluster, model="other"))
         await trio.to_thread.run_sync(cluster.close)
-        pathless = dsdp.connect(str(node.address), model="nope", home=town.home, name=town.identity().name, mdns=False)
+        pathless = dsdp.connect(
+            str(node.address), model="nope", home=testbed.home, name=testbed.identity().name, mdns=False
+        )
         assert "'nope' is neither a known model" in await trio.to_thread.run_sync(lambda: ask(pathless))
-    nobody = dsdp.connect("127.0.0.1:1", home=town.home, name=town.identity().name, mdns=False, wait=0.1)
+    nobody = dsdp.connect("127.0.0.1:1", home=testbed.home, name=testbed.identity().name, mdns=False, wait=0.1)
     assert "no leader was reached" in await trio.to_thread.run_sync(lambda: ask(nobody))
     for wrong in ({"temperature": -1}, {"stop": ""}, {"raw": True, "system": "x"}):
         with pytest.raises(dsdp.Error):
@@ -147,15 +151,15 @@ print(pickle.loads(pickle.dumps(cluster)).stream("Hi", max_tokens=4).read(), flu
 
 @pytest.mark.slow
 @in_trio
-async def test_forked_process_reconnects(town: Town) -> None:
+async def test_forked_process_reconnects(testbed: LiveCluster) -> None:
     """As gunicorn --preload and Celery do it."""
-    async with served(town) as (node, _):
-        words = [str(node.address), str(town.home), town.identity().name]
+    async with served(testbed) as (node, _):
+        words = [str(node.address), str(testbed.home), testbed.identity().name]
         done = await trio.run_process([sys.executable, "-W", "ignore", "-c", FORKED, *words], capture_stdout=True)
-    first = " ".join(said("Hi").split()[:4])
+    first = " ".join(expected_text("Hi").split()[:4])
     refused, *texts = done.stdout.decode().splitlines()
     assert "cannot read a response requested before the fork: send a new request" in refused
-    assert texts == [first, said("Hi")[:9], first, first]
+    assert texts == [first, expected_text("Hi")[:9], first, first]
 
 
 def test_a_mailbox_wakes_its_reader_in_another_thread() -> None:

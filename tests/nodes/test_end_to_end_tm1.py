@@ -22,27 +22,37 @@ from reference_nodes.client import NoLeader, Session, SessionFailed, open_sessio
 from reference_nodes.door.verbs import Door
 from reference_nodes.node import ConfigError, Node, NodeConfig, open_node
 from reference_nodes.runtime.host import HostFailed
-from tests.support.live_nodes import PROMPT, Brake, Guest, Stranger, Town, alone, contract, drafter, in_trio
+from tests.support.live_nodes import (
+    PROMPT,
+    BackgroundNode,
+    LiveCluster,
+    ScriptedPeer,
+    VerdictGate,
+    contract,
+    drafter,
+    in_trio,
+    target_only,
+)
 
 AT_ONCE = (Role.LEADER, Role.VERIFIER)
 
 
 @pytest.fixture(scope="module")
-def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
-    return Town.found(Path(tmp_path_factory.mktemp("town")))
+def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
+    return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
-async def client_of(stack: AsyncExitStack, town: Town, leader: Node) -> Node:
+async def client_of(stack: AsyncExitStack, testbed: LiveCluster, leader: Node) -> Node:
     return await stack.enter_async_context(
-        open_node(town.config(Role.CLIENT, host=None, peers=(str(leader.address),)))
+        open_node(testbed.config(Role.CLIENT, host=None, peers=(str(leader.address),)))
     )
 
 
-async def draft_for(stack: AsyncExitStack, town: Town, leader: Node, *models: str) -> None:
+async def draft_for(stack: AsyncExitStack, testbed: LiveCluster, leader: Node, *models: str) -> None:
     before = len(leader.links_to(Role.DRAFTER))
     for model in models:
         await stack.enter_async_context(
-            open_node(town.config(Role.DRAFTER, draft=model, host=None, peers=(str(leader.address),)))
+            open_node(testbed.config(Role.DRAFTER, draft=model, host=None, peers=(str(leader.address),)))
         )
     await leader.wait_for(Role.DRAFTER, before + len(models))
 
@@ -57,19 +67,19 @@ async def committed(session: Session, position: int) -> None:
 @pytest.mark.parametrize("drafters", [0, 1, 3])
 @in_trio
 async def test_the_stream_equals_the_target_alone(
-    town: Town, drafters: int, temperature: float, monkeypatch: pytest.MonkeyPatch
+    testbed: LiveCluster, drafters: int, temperature: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # On a busy machine, TM-1 is slow enough that the leader would measure its drafters and pause them.
     monkeypatch.setattr("dsdproto._scheduler.tuning.MIN_PASS_S", float("inf"))
     asked = contract(60, temperature)
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(town.config(*AT_ONCE)))
-        Brake(leader)
-        await draft_for(stack, town, leader, *(drafter(number + 1, 0.8) for number in range(drafters)))
-        client = await client_of(stack, town, leader)
+        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE)))
+        VerdictGate(leader)
+        await draft_for(stack, testbed, leader, *(drafter(number + 1, 0.8) for number in range(drafters)))
+        client = await client_of(stack, testbed, leader)
         async with open_session(client, asked) as session:
             origins = b"".join([item.origins or b"" async for item in session if isinstance(item, Committed)])
-        assert session.tokens == alone(asked)
+        assert session.tokens == target_only(asked)
         assert session.result is not None and session.result.finish is Finish.LENGTH
         stats = session.result.stats
         assert stats is not None and len(origins) == 60
@@ -82,44 +92,44 @@ async def test_the_stream_equals_the_target_alone(
 
 
 @in_trio
-async def test_trees_are_proposed_and_used(town: Town) -> None:
+async def test_trees_are_proposed_and_used(testbed: LiveCluster) -> None:
     asked = contract(60, 0.8)
     async with AsyncExitStack() as stack:
-        config = town.config(*AT_ONCE, leader=LeaderConfig(width=3, credit=64))
+        config = testbed.config(*AT_ONCE, leader=LeaderConfig(width=3, credit=64))
         leader = await stack.enter_async_context(open_node(config))
-        brake = Brake(leader)
-        await draft_for(stack, town, leader, drafter(1, 0.6), drafter(2, 0.6))
-        client = await client_of(stack, town, leader)
+        brake = VerdictGate(leader)
+        await draft_for(stack, testbed, leader, drafter(1, 0.6), drafter(2, 0.6))
+        client = await client_of(stack, testbed, leader)
         async with open_session(client, asked) as session:
             await session.finish()
-        assert session.tokens == alone(asked)
+        assert session.tokens == target_only(asked)
         proposals = [event.message for event in brake.seen if isinstance(event.message, Propose)]
         assert any(proposal.parents is not None for proposal in proposals)
 
 
 @in_trio
-async def test_a_session_on_the_leader_itself_needs_no_network(town: Town) -> None:
+async def test_a_session_on_the_leader_itself_needs_no_network(testbed: LiveCluster) -> None:
     asked = contract(30)
     async with (
-        open_node(town.config(Role.CLIENT, *AT_ONCE, host=None)) as node,
+        open_node(testbed.config(Role.CLIENT, *AT_ONCE, host=None)) as node,
         open_session(node, asked) as session,
     ):
         await session.finish()
-    assert session.tokens == alone(asked)
+    assert session.tokens == target_only(asked)
 
 
 @in_trio
-async def test_drafters_join_and_leave_in_the_middle(town: Town) -> None:
+async def test_drafters_join_and_leave_in_the_middle(testbed: LiveCluster) -> None:
     asked = contract(120)
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(town.config(*AT_ONCE)))
-        brake = Brake(leader)
-        client = await client_of(stack, town, leader)
+        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE)))
+        brake = VerdictGate(leader)
+        client = await client_of(stack, testbed, leader)
         brake.stop(25)
         session = await stack.enter_async_context(open_session(client, asked))
         await brake.stopped()
         async with AsyncExitStack() as visit:
-            await draft_for(visit, town, leader, drafter(1, 0.9))
+            await draft_for(visit, testbed, leader, drafter(1, 0.9))
             brake.go(75)
             await brake.stopped()
             accepted = next(iter(brake.leader.sessions.values())).accepted
@@ -127,43 +137,43 @@ async def test_drafters_join_and_leave_in_the_middle(town: Town) -> None:
         await brake.until(lambda: not leader.links_to(Role.DRAFTER))
         brake.go()
         result = await session.finish()
-        assert session.tokens == alone(asked)
+        assert session.tokens == target_only(asked)
         assert result.stats is not None and result.stats.accepted >= accepted
 
 
 @in_trio
-async def test_another_verifier_takes_over(town: Town) -> None:
+async def test_another_verifier_takes_over(testbed: LiveCluster) -> None:
     asked = contract(80, 0.8)
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(town.config(Role.LEADER)))
+        leader = await stack.enter_async_context(open_node(testbed.config(Role.LEADER)))
         peers = (str(leader.address),)
         nursery = await stack.enter_async_context(trio.open_nursery())
-        first = await Guest.arrive(nursery, town.config(Role.VERIFIER, host=None, peers=peers))
-        brake = Brake(first.node, leader)
+        first = await BackgroundNode.start(nursery, testbed.config(Role.VERIFIER, host=None, peers=peers))
+        brake = VerdictGate(first.node, leader)
         await leader.wait_for(Role.VERIFIER)
-        await draft_for(stack, town, leader, drafter(1))
-        client = await client_of(stack, town, leader)
+        await draft_for(stack, testbed, leader, drafter(1))
+        client = await client_of(stack, testbed, leader)
         brake.stop(40)
         session = await stack.enter_async_context(open_session(client, asked))
         await brake.stopped()
-        await stack.enter_async_context(open_node(town.config(Role.VERIFIER, host=None, peers=peers)))
+        await stack.enter_async_context(open_node(testbed.config(Role.VERIFIER, host=None, peers=peers)))
         await leader.wait_for(Role.VERIFIER, 2)
         await first.leave()
         await session.finish()
-        assert session.tokens == alone(asked)
+        assert session.tokens == target_only(asked)
 
 
 @in_trio
-async def test_session_fails_when_no_verifier_remains(town: Town) -> None:
+async def test_session_fails_when_no_verifier_remains(testbed: LiveCluster) -> None:
     async with AsyncExitStack() as stack:
-        config = town.config(Role.LEADER, leader=LeaderConfig(verifier_patience=0.01))
+        config = testbed.config(Role.LEADER, leader=LeaderConfig(verifier_patience=0.01))
         leader = await stack.enter_async_context(open_node(config))
         nursery = await stack.enter_async_context(trio.open_nursery())
         peers = (str(leader.address),)
-        first = await Guest.arrive(nursery, town.config(Role.VERIFIER, host=None, peers=peers))
-        brake = Brake(first.node, leader)
+        first = await BackgroundNode.start(nursery, testbed.config(Role.VERIFIER, host=None, peers=peers))
+        brake = VerdictGate(first.node, leader)
         await leader.wait_for(Role.VERIFIER)
-        client = await client_of(stack, town, leader)
+        client = await client_of(stack, testbed, leader)
         brake.stop(20)
         session = await stack.enter_async_context(open_session(client, contract(80)))
         await brake.stopped()
@@ -172,15 +182,15 @@ async def test_session_fails_when_no_verifier_remains(town: Town) -> None:
             await session.finish()
         assert caught.value.failure.code == ErrorCode.VERIFIER_LOST
         assert "stopped at position" in str(caught.value)
-        assert session.tokens == alone(contract(80))[: len(session.tokens)]
+        assert session.tokens == target_only(contract(80))[: len(session.tokens)]
 
 
 @in_trio
-async def test_a_wrong_vocabulary_is_refused_precisely(town: Town) -> None:
+async def test_a_wrong_vocabulary_is_refused_precisely(testbed: LiveCluster) -> None:
     asked = replace(contract(), vocabulary_digest=b"\x17" * 32)
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(town.config(*AT_ONCE)))
-        client = await client_of(stack, town, leader)
+        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE)))
+        client = await client_of(stack, testbed, leader)
         async with open_session(client, asked) as session:
             with pytest.raises(SessionFailed) as caught:
                 await session.finish()
@@ -190,54 +200,54 @@ async def test_a_wrong_vocabulary_is_refused_precisely(town: Town) -> None:
         # The link serves the next session.
         async with open_session(client, contract()) as session:
             await session.finish()
-        assert session.tokens == alone(contract())
+        assert session.tokens == target_only(contract())
 
 
 @in_trio
-async def test_a_drafter_with_another_vocabulary_is_not_used(town: Town) -> None:
+async def test_a_drafter_with_another_vocabulary_is_not_used(testbed: LiveCluster) -> None:
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(town.config(*AT_ONCE)))
-        brake = Brake(leader)
-        await draft_for(stack, town, leader, "tm-1:v=256,s=7,a=60000,d=1")
-        client = await client_of(stack, town, leader)
+        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE)))
+        brake = VerdictGate(leader)
+        await draft_for(stack, testbed, leader, "tm-1:v=256,s=7,a=60000,d=1")
+        client = await client_of(stack, testbed, leader)
         async with open_session(client, contract()) as session:
             result = await session.finish()
-        assert session.tokens == alone(contract())
+        assert session.tokens == target_only(contract())
         assert result.stats is not None and result.stats.drafted == 0
         assert not any(isinstance(event.message, Propose) for event in brake.seen)
 
 
 @in_trio
-async def test_four_sessions_share_verifier_and_drafters(town: Town) -> None:
+async def test_four_sessions_share_verifier_and_drafters(testbed: LiveCluster) -> None:
     asked = [contract(50, 0.8 * (number % 2), seed=number, prompt=(number + 1, 2, 3)) for number in range(4)]
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(town.config(*AT_ONCE)))
-        Brake(leader)
-        await draft_for(stack, town, leader, drafter(1), drafter(2))
-        client = await client_of(stack, town, leader)
+        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE)))
+        VerdictGate(leader)
+        await draft_for(stack, testbed, leader, drafter(1), drafter(2))
+        client = await client_of(stack, testbed, leader)
         sessions = [await stack.enter_async_context(open_session(client, one)) for one in asked]
         async with trio.open_nursery() as nursery:
             for session in sessions:
                 nursery.start_soon(session.finish)
-        assert [session.tokens for session in sessions] == [alone(one) for one in asked]
+        assert [session.tokens for session in sessions] == [target_only(one) for one in asked]
         assert all(session.result and session.result.stats and session.result.stats.accepted for session in sessions)
 
 
 @in_trio
-async def test_leaving_a_session_early_frees_it_everywhere(town: Town) -> None:
+async def test_leaving_a_session_early_frees_it_everywhere(testbed: LiveCluster) -> None:
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(town.config(*AT_ONCE)))
-        brake = Brake(leader)
-        await draft_for(stack, town, leader, drafter(1))
-        client = await client_of(stack, town, leader)
+        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE)))
+        brake = VerdictGate(leader)
+        await draft_for(stack, testbed, leader, drafter(1))
+        client = await client_of(stack, testbed, leader)
         async with open_session(client, contract(100_000)) as session:
             await committed(session, 20)
         await brake.until(lambda: not brake.leader.sessions)
 
 
 @in_trio
-async def test_a_contract_that_cannot_be_sent_is_the_callers_error(town: Town) -> None:
-    async with open_node(town.config(Role.CLIENT, *AT_ONCE, host=None)) as node:
+async def test_a_contract_that_cannot_be_sent_is_the_callers_error(testbed: LiveCluster) -> None:
+    async with open_node(testbed.config(Role.CLIENT, *AT_ONCE, host=None)) as node:
         with pytest.raises(Exception, match="max_tokens"):
             async with open_session(node, replace(contract(), max_tokens=0)):
                 raise AssertionError("not reached")
@@ -246,8 +256,8 @@ async def test_a_contract_that_cannot_be_sent_is_the_callers_error(town: Town) -
 
 
 @in_trio
-async def test_no_leader_error_lists_tried_peers(town: Town) -> None:
-    async with open_node(town.config(Role.CLIENT, host=None, peers=("127.0.0.1:1",))) as node:
+async def test_no_leader_error_lists_tried_peers(testbed: LiveCluster) -> None:
+    async with open_node(testbed.config(Role.CLIENT, host=None, peers=("127.0.0.1:1",))) as node:
         with pytest.raises(NoLeader, match=r"127\.0\.0\.1:1.*refused"):
             async with open_session(node, contract(), wait=0.5):
                 raise AssertionError("not reached")
@@ -257,29 +267,29 @@ async def test_no_leader_error_lists_tried_peers(town: Town) -> None:
 
 
 @in_trio
-async def test_two_nodes_that_dial_each_other_keep_one_link(town: Town) -> None:
+async def test_two_nodes_that_dial_each_other_keep_one_link(testbed: LiveCluster) -> None:
     """Both dial at once, whoever has the lower id; the session runs over the link that stays."""
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(town.config(*AT_ONCE)))
-        Brake(leader)
+        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE)))
+        VerdictGate(leader)
         for number in range(4):
             drafts = await stack.enter_async_context(
-                open_node(town.config(Role.DRAFTER, draft=drafter(number), peers=(str(leader.address),)))
+                open_node(testbed.config(Role.DRAFTER, draft=drafter(number), peers=(str(leader.address),)))
             )
             assert drafts.port is not None
             leader.peers.dial_static("127.0.0.1", drafts.port)
         await leader.wait_for(Role.DRAFTER, 4)
-        client = await client_of(stack, town, leader)
+        client = await client_of(stack, testbed, leader)
         async with open_session(client, contract(60)) as session:
             await session.finish()
-        assert session.tokens == alone(contract(60))
+        assert session.tokens == target_only(contract(60))
         peers = [link.peer_id for link in leader.peers.links.values()]
         assert len(peers) == len(set(peers)) == 5
 
 
 @in_trio
-async def test_a_node_that_dials_itself_gives_up(town: Town) -> None:
-    async with open_node(town.config(*AT_ONCE)) as node:
+async def test_a_node_that_dials_itself_gives_up(testbed: LiveCluster) -> None:
+    async with open_node(testbed.config(*AT_ONCE)) as node:
         assert node.port is not None
         node.peers.dial_static("127.0.0.1", node.port)
         while node.peers.dialing():
@@ -288,10 +298,10 @@ async def test_a_node_that_dials_itself_gives_up(town: Town) -> None:
 
 
 @in_trio
-async def test_other_cluster_is_rejected_with_a_reason(town: Town, tmp_path: Path) -> None:
-    foreign = Town.found(tmp_path)
+async def test_other_cluster_is_rejected_with_a_reason(testbed: LiveCluster, tmp_path: Path) -> None:
+    foreign = LiveCluster.create(tmp_path)
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(town.config(*AT_ONCE)))
+        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE)))
         stranger = await stack.enter_async_context(
             open_node(foreign.config(Role.CLIENT, host=None, peers=(str(leader.address),)))
         )
@@ -302,25 +312,25 @@ async def test_other_cluster_is_rejected_with_a_reason(town: Town, tmp_path: Pat
 
 
 @in_trio
-async def test_stalled_client_alone_is_dropped(town: Town) -> None:
+async def test_stalled_client_alone_is_dropped(testbed: LiveCluster) -> None:
     asked = contract(30_000)
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(town.config(*AT_ONCE, max_outbound=10_000)))
-        brake = Brake(leader, wait_for_drafts=False)
-        lazy = await Stranger.connect(town.identity(), leader, Role.CLIENT)
+        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE, max_outbound=10_000)))
+        brake = VerdictGate(leader, wait_for_drafts=False)
+        lazy = await ScriptedPeer.connect(testbed.identity(), leader, Role.CLIENT)
         (link,) = leader.peers.links.values()
         shrink(link._stream, socket.SO_SNDBUF)
         shrink(lazy.stream, socket.SO_RCVBUF)
         await lazy.send(1, Open(session=b"lazy".ljust(16), contract=asked, max_drafters=0, origins=1))
-        client = await client_of(stack, town, leader)
+        client = await client_of(stack, testbed, leader)
         async with open_session(client, contract(40)) as session:
             await session.finish()
-        assert session.tokens == alone(contract(40))
+        assert session.tokens == target_only(contract(40))
         await brake.until(lambda: not brake.leader.sessions)
         assert "reads too slowly" in link.reason and "10000" in link.reason
         async with open_session(client, contract(40)) as session:
             await session.finish()
-        assert session.tokens == alone(contract(40))
+        assert session.tokens == target_only(contract(40))
         await trio.aclose_forcefully(lazy.stream)
 
 
@@ -333,12 +343,12 @@ def shrink(stream: Any, buffer: int) -> None:
 
 
 @in_trio
-async def test_status_adds_up(town: Town) -> None:
+async def test_status_adds_up(testbed: LiveCluster) -> None:
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(town.config(*AT_ONCE, name="head")))
-        brake = Brake(leader)
-        await draft_for(stack, town, leader, drafter(1))
-        client = await client_of(stack, town, leader)
+        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE, name="head")))
+        brake = VerdictGate(leader)
+        await draft_for(stack, testbed, leader, drafter(1))
+        client = await client_of(stack, testbed, leader)
         brake.stop(30)
         session = await stack.enter_async_context(open_session(client, contract(60)))
         await brake.stopped()
@@ -358,14 +368,14 @@ async def test_status_adds_up(town: Town) -> None:
             assert 1000 < entry["tls_handshake_bytes"]["received"] < wire["received"]
         brake.go()
         await session.finish()
-        assert session.tokens == alone(contract(60))
+        assert session.tokens == target_only(contract(60))
 
 
 # ---------------------------------------------------------------- discovery
 
 
 @in_trio
-async def test_nodes_find_each_other_by_mdns(town: Town) -> None:
+async def test_nodes_find_each_other_by_mdns(testbed: LiveCluster) -> None:
     asked = contract(40)
     async with AsyncExitStack() as stack:
         nodes = []
@@ -375,16 +385,16 @@ async def test_nodes_find_each_other_by_mdns(town: Town) -> None:
             ((Role.DRAFTER,), {"draft": drafter(1)}),
             ((Role.CLIENT,), {"host": None}),
         ):
-            config = town.config(*roles, interfaces=("127.0.0.1",), **more)
+            config = testbed.config(*roles, interfaces=("127.0.0.1",), **more)
             nodes.append(await stack.enter_async_context(open_node(config)))
         leader, verifier, _, client = nodes
-        Brake(verifier, leader)
+        VerdictGate(verifier, leader)
         await leader.wait_for(Role.DRAFTER)
         await leader.wait_for(Role.VERIFIER)
         await client.wait_for(Role.LEADER)
         async with open_session(client, asked) as session:
             result = await session.finish()
-        assert session.tokens == alone(asked)
+        assert session.tokens == target_only(asked)
         assert result.stats is not None and result.stats.accepted > 0
 
 
@@ -392,8 +402,8 @@ async def test_nodes_find_each_other_by_mdns(town: Town) -> None:
 
 
 @in_trio
-async def test_a_bug_in_a_role_ends_the_node_with_one_exception(town: Town, caplog: pytest.LogCaptureFixture) -> None:
-    config = town.config(Role.CLIENT, *AT_ONCE, host=None)
+async def test_a_bug_in_a_role_ends_the_node_with_one_exception(testbed: LiveCluster, caplog: pytest.LogCaptureFixture) -> None:
+    config = testbed.config(Role.CLIENT, *AT_ONCE, host=None)
     with pytest.raises(HostFailed, match="KeyError") as caught:
         async with open_node(config) as node:
 
@@ -418,20 +428,20 @@ async def test_a_bug_in_a_role_ends_the_node_with_one_exception(town: Town, capl
     ],
 )
 @in_trio
-async def test_a_node_that_cannot_be_is_refused_precisely(town: Town, values: dict[str, Any], text: str) -> None:
+async def test_a_node_that_cannot_be_is_refused_precisely(testbed: LiveCluster, values: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=text):
-        async with open_node(NodeConfig(**{"identity": town.identity(), "host": None, **values})):
+        async with open_node(NodeConfig(**{"identity": testbed.identity(), "host": None, **values})):
             raise AssertionError("not reached")
 
 
 @in_trio
 async def test_a_node_starts_from_a_tree_that_was_never_installed(
-    town: Town, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def version(name: str) -> str:
         raise importlib.metadata.PackageNotFoundError(name)
 
     monkeypatch.setattr(importlib.metadata, "version", version)
-    async with open_node(town.config(Role.CLIENT, host=None)) as node, trio.open_nursery() as nursery:
+    async with open_node(testbed.config(Role.CLIENT, host=None)) as node, trio.open_nursery() as nursery:
         assert node.hello.agent == "dsdp-reference/unknown"
         assert Door(nursery, tmp_path).describe()["version"] == "unknown"

@@ -24,7 +24,7 @@ from reference_nodes.engine._shared_drafts import WIDTH, Board, drafts_in
 from reference_nodes.engine.drafts import HISTORY
 from reference_nodes.node import open_node
 from tests.support.live_nodes import contract, drafter, in_trio, vocabulary
-from tests.support.simulated_cluster import alone
+from tests.support.simulated_cluster import target_only
 
 MOST = 5
 
@@ -62,7 +62,7 @@ async def test_a_node_drafts_for_an_engine_and_its_death_changes_nothing(weighs:
     """A drafter that matches the target is never wrong, whatever logit adjustments the engine applies."""
     asked = encode_parameters(parameters_from_floats(**weighs)) if weighs else None
     terms = replace(contract(max_tokens=200), parameters=asked)
-    stream = list(alone(terms))
+    stream = list(target_only(terms))
     config = NodeConfig(roles=(Role.DRAFTER,), draft=drafter(1, 1.0), plain_loopback=True)
     async with open_node(config) as node:
         drafts = drafts_for(peers=[node.address])

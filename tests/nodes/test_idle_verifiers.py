@@ -26,7 +26,7 @@ from reference_nodes.runtime._stage_loading import assistant_of, pipeline_of
 from reference_nodes.runtime.executors import DraftExecutor
 from reference_nodes.runtime.offers import load_verifier
 from reference_nodes.text.generation import generate
-from tests.support.live_nodes import Town, in_trio
+from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.prefill import layer_rows, wait_for_helpers
 from tests.support.simulated_cluster import TARGET, Cluster, contract, hello, offer
 from tests.support.tiny_llama import SMALL, write_model
@@ -336,10 +336,10 @@ def test_a_machine_stops_drafting_while_it_verifies_for_others(model, sessions):
 @in_trio
 async def test_real_nodes_give_the_text_of_one(model, expected, tmp_path, monkeypatch):
     wait_for_helpers(monkeypatch)
-    town = Town.found(tmp_path)
-    async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=model)) as node:
+    testbed = LiveCluster.create(tmp_path)
+    async with open_node(testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=model)) as node:
         node.host.machine.roles[Role.LEADER].preferred = (node.node_id,)
-        async with open_node(town.config(Role.VERIFIER, target=model, peers=(str(node.address),))) as second:
+        async with open_node(testbed.config(Role.VERIFIER, target=model, peers=(str(node.address),))) as second:
             while not any(Role.LEADER not in link.peer.roles for link in node.host.machine.links.values()):
                 await trio.lowlevel.checkpoint()
             digest = node.hello.models[0].vocabulary_digest

@@ -18,7 +18,7 @@ from dsdproto.roles import _pipeline_stages
 from dsdproto.roles.client import Committed
 from dsdproto.sampling import SamplingParameters
 from reference_nodes.client import make_contract, open_session
-from tests.support.live_nodes import Brake, Guest, Town, vocabulary
+from tests.support.live_nodes import BackgroundNode, LiveCluster, VerdictGate, vocabulary
 
 GATEWAY = (Role.CLIENT, Role.LEADER)
 TRAINED = "HuggingFaceTB/SmolVLM-500M-Instruct"
@@ -52,14 +52,14 @@ async def generate(node, contract, drafters=0, interrupt=None):
 
 
 async def check_same_tokens(home, model, prompt, images, draft):
-    town = Town.found(home)
+    testbed = LiveCluster.create(home)
     async with trio.open_nursery() as nursery:
-        leader = (await Guest.arrive(nursery, town.config(*GATEWAY))).node
+        leader = (await BackgroundNode.start(nursery, testbed.config(*GATEWAY))).node
 
         async def start(role, peer=leader, nursery=nursery, **options):
             options["draft_for" if role is Role.DRAFTER else "target"] = model
-            config = town.config(role, peers=(str(peer.address),), compute=COMPUTE, **options)
-            return await Guest.arrive(nursery, config)
+            config = testbed.config(role, peers=(str(peer.address),), compute=COMPUTE, **options)
+            return await BackgroundNode.start(nursery, config)
 
         doomed = await nursery.start(open_inner_nursery)
         whole = await start(Role.VERIFIER, nursery=doomed)
@@ -75,7 +75,7 @@ async def check_same_tokens(home, model, prompt, images, draft):
         expected = await generate(leader, contract)
         assert await generate(leader, replace(contract, images=None)) != expected
 
-        brake = Brake(whole.node, leader)
+        brake = VerdictGate(whole.node, leader)
         await start(Role.DRAFTER, draft=draft)
         await leader.wait_for(Role.DRAFTER)
         drafted = await generate(leader, contract, drafters=1)

@@ -17,15 +17,15 @@ from dsdproto.roles.verifier._kv_transfer import Exchange
 from reference_nodes._lifecycle.draining import leave, verifying
 from reference_nodes.client import end_session, open_session
 from reference_nodes.node import Node, open_node
-from tests.support.live_nodes import TARGET, Town, alone, contract, in_trio
+from tests.support.live_nodes import TARGET, LiveCluster, contract, in_trio, target_only
 
 PROMPT = tuple(token % 500 for token in range(7, 3007))
 LONG = 10_000
 
 
 @pytest.fixture(scope="module")
-def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
-    return Town.found(Path(tmp_path_factory.mktemp("town")))
+def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
+    return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
 def exchange(node: Node) -> Exchange:
@@ -47,18 +47,20 @@ def never_reads(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @in_trio
-async def test_a_session_moves_and_its_state_is_fetched(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_session_moves_and_its_state_is_fetched(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(town.config(Role.LEADER)))
+        leader = await stack.enter_async_context(open_node(testbed.config(Role.LEADER)))
         peers = (str(leader.address),)
-        first = await stack.enter_async_context(open_node(town.config(Role.VERIFIER, target=TARGET, peers=peers)))
-        client = await stack.enter_async_context(open_node(town.config(Role.CLIENT, host=None, peers=peers)))
+        first = await stack.enter_async_context(open_node(testbed.config(Role.VERIFIER, target=TARGET, peers=peers)))
+        client = await stack.enter_async_context(open_node(testbed.config(Role.CLIENT, host=None, peers=peers)))
         await leader.wait_for(Role.VERIFIER)
         async with open_session(client, contract(LONG, prompt=PROMPT)) as session:
             while len(session.tokens) < 20:
                 await anext(session)
             peers = (*peers, str(first.address))
-            second = await stack.enter_async_context(open_node(town.config(Role.VERIFIER, target=TARGET, peers=peers)))
+            second = await stack.enter_async_context(
+                open_node(testbed.config(Role.VERIFIER, target=TARGET, peers=peers))
+            )
             never_reads(second, monkeypatch)
             await leader.wait_for(Role.VERIFIER, 2)
             await second.wait_for(Role.VERIFIER)
@@ -71,33 +73,37 @@ async def test_a_session_moves_and_its_state_is_fetched(town: Town, monkeypatch:
             assert verifying(second) == 1
             await end_session(client, session)
             await session.finish()
-        assert session.tokens == alone(contract(len(session.tokens), prompt=PROMPT))
+        assert session.tokens == target_only(contract(len(session.tokens), prompt=PROMPT))
         assert exchange(second).counters.adopted >= len(PROMPT) // STATE_BLOCK * STATE_BLOCK
         assert exchange(first).counters.given >= len(PROMPT) // STATE_BLOCK * 4096
         assert exchange(second).counters.refused == 0
 
 
 @in_trio
-async def test_a_question_under_the_same_system_prompt_is_fetched(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_question_under_the_same_system_prompt_is_fetched(
+    testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Without an explicit domain, the second verifier fetches what the first computed for another session."""
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(town.config(Role.LEADER)))
+        leader = await stack.enter_async_context(open_node(testbed.config(Role.LEADER)))
         peers = (str(leader.address),)
-        first = await stack.enter_async_context(open_node(town.config(Role.VERIFIER, target=TARGET, peers=peers)))
-        client = await stack.enter_async_context(open_node(town.config(Role.CLIENT, host=None, peers=peers)))
+        first = await stack.enter_async_context(open_node(testbed.config(Role.VERIFIER, target=TARGET, peers=peers)))
+        client = await stack.enter_async_context(open_node(testbed.config(Role.CLIENT, host=None, peers=peers)))
         await leader.wait_for(Role.VERIFIER)
         async with open_session(client, contract(LONG, prompt=(*PROMPT, 7, 8, 9))) as busy:
             while len(busy.tokens) < 20:
                 await anext(busy)
             peers = (*peers, str(first.address))
-            second = await stack.enter_async_context(open_node(town.config(Role.VERIFIER, target=TARGET, peers=peers)))
+            second = await stack.enter_async_context(
+                open_node(testbed.config(Role.VERIFIER, target=TARGET, peers=peers))
+            )
             never_reads(second, monkeypatch)
             await leader.wait_for(Role.VERIFIER, 2)
             await second.wait_for(Role.VERIFIER)
             asked = contract(30, prompt=(*PROMPT, *range(100, 200)))
             async with open_session(client, asked) as session:
                 await session.finish()
-            assert session.tokens == alone(asked)
+            assert session.tokens == target_only(asked)
             assert exchange(second).counters.adopted == len(PROMPT) // STATE_BLOCK * STATE_BLOCK
 
 
@@ -108,14 +114,14 @@ def leading(node: Node) -> Leader:
 
 
 @in_trio
-async def test_a_clients_sessions_share_whichever_leader_they_have(town: Town) -> None:
+async def test_a_clients_sessions_share_whichever_leader_they_have(testbed: LiveCluster) -> None:
     async with AsyncExitStack() as stack:
-        configs = [town.config(Role.LEADER, Role.VERIFIER) for _ in range(2)]
+        configs = [testbed.config(Role.LEADER, Role.VERIFIER) for _ in range(2)]
         leaders = [await stack.enter_async_context(open_node(config)) for config in configs]
         peers = tuple([str(node.address) for node in leaders])
         domains = []
         for _ in range(2):
-            client = await stack.enter_async_context(open_node(town.config(Role.CLIENT, host=None, peers=peers)))
+            client = await stack.enter_async_context(open_node(testbed.config(Role.CLIENT, host=None, peers=peers)))
             for node in leaders:
                 async with open_session(client, contract(LONG), leader=node.node_id) as session:
                     await anext(session)

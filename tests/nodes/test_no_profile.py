@@ -21,7 +21,7 @@ from reference_nodes.node import open_node
 from reference_nodes.runtime import offers
 from reference_nodes.status import status_document
 from reference_nodes.text._session_stats import Generation
-from tests.support.live_nodes import TARGET, Town, in_trio
+from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 from tests.support.releases import unpack
 
 
@@ -46,9 +46,9 @@ def test_the_offer_has_a_text_and_no_profile(vague: None) -> None:
 
 @in_trio
 async def test_target_serves_without_a_profile(vague: None, tmp_path: Path, capsys: Any) -> None:
-    town, receipt = Town.found(tmp_path), str(tmp_path / "receipt.json")
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER, leader=LeaderConfig(audit=1.0))) as node:
-        where = ["--peer", str(node.address), "--home", str(tmp_path), "--name", town.identity().name]
+    testbed, receipt = LiveCluster.create(tmp_path), str(tmp_path / "receipt.json")
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, leader=LeaderConfig(audit=1.0))) as node:
+        where = ["--peer", str(node.address), "--home", str(tmp_path), "--name", testbed.identity().name]
         run = ["run", "Hi", "-n", "5", "--json", *where]
         assert await trio.to_thread.run_sync(main, [*run, "--receipt", receipt]) == 0
         old = await trio.run_process(

@@ -20,17 +20,17 @@ from reference_nodes.status import status_document
 from reference_nodes.trust import read_identity, renew_identity
 from reference_nodes.trust.authority import issue
 from reference_nodes.trust.certificates import utc_now
-from tests.support.live_nodes import TARGET, Town, drafter, in_trio
+from tests.support.live_nodes import TARGET, LiveCluster, drafter, in_trio
 
 OTHER = "tm-1:v=516,s=7"
 
 
 @pytest.fixture
-def town(tmp_path: Path) -> Town:
-    return Town.found(tmp_path)
+def testbed(tmp_path: Path) -> LiveCluster:
+    return LiveCluster.create(tmp_path)
 
 
-class Heard(logging.Handler):
+class LogCapture(logging.Handler):
     """Captures the log records of nodes in this thread."""
 
     def __init__(self) -> None:
@@ -51,8 +51,8 @@ class Heard(logging.Handler):
 
 
 @pytest.fixture
-def heard() -> Iterator[Heard]:
-    handler = Heard()
+def heard() -> Iterator[LogCapture]:
+    handler = LogCapture()
     logging.getLogger("dsdp").addHandler(handler)
     yield handler
     logging.getLogger("dsdp").removeHandler(handler)
@@ -67,17 +67,17 @@ async def until(node: Node, code: str) -> str:
 
 
 @in_trio
-async def test_port_in_use_gives_valid_advice(town: Town) -> None:
-    async with open_node(town.config(Role.LEADER)) as first:
+async def test_port_in_use_gives_valid_advice(testbed: LiveCluster) -> None:
+    async with open_node(testbed.config(Role.LEADER)) as first:
         with pytest.raises(ConfigError, match=rf"port {first.port}: .*Choose another --port\.$"):
-            async with open_node(town.config(Role.LEADER, port=first.port)):
+            async with open_node(testbed.config(Role.LEADER, port=first.port)):
                 pass
 
 
 @in_trio
-async def test_copied_identity_is_reported(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader:
-        one = town.config(Role.DRAFTER, draft=drafter(1), peers=(leader.address,))
+async def test_copied_identity_is_reported(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader:
+        one = testbed.config(Role.DRAFTER, draft=drafter(1), peers=(leader.address,))
         async with open_node(one), open_node(one):
             while len(leader.links_to(Role.DRAFTER)) < 2:
                 await leader.peers.wait_for_change()
@@ -88,9 +88,9 @@ async def test_copied_identity_is_reported(town: Town, monkeypatch: pytest.Monke
 
 
 @in_trio
-async def test_vocabulary_mismatch_is_reported_on_both_sides(town: Town, heard: Heard) -> None:
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader:
-        drafting = town.config(Role.DRAFTER, draft=f"{OTHER},a=60000,d=1", peers=(leader.address,))
+async def test_vocabulary_mismatch_is_reported_on_both_sides(testbed: LiveCluster, heard: LogCapture) -> None:
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader:
+        drafting = testbed.config(Role.DRAFTER, draft=f"{OTHER},a=60000,d=1", peers=(leader.address,))
         async with open_node(drafting) as other:
             assert TARGET in await until(leader, "other-vocabulary")
             assert "does not use this drafter" in await until(other, "other-vocabulary")
@@ -100,10 +100,10 @@ async def test_vocabulary_mismatch_is_reported_on_both_sides(town: Town, heard: 
 
 
 @in_trio
-async def test_compatible_drafter_raises_no_notice(town: Town) -> None:
+async def test_compatible_drafter_raises_no_notice(testbed: LiveCluster) -> None:
     async with (
-        open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader,
-        open_node(town.config(Role.DRAFTER, draft=drafter(1), peers=(leader.address,))) as other,
+        open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader,
+        open_node(testbed.config(Role.DRAFTER, draft=drafter(1), peers=(leader.address,))) as other,
     ):
         await other.wait_for(Role.LEADER)
         await leader.wait_for(Role.DRAFTER)
@@ -111,9 +111,9 @@ async def test_compatible_drafter_raises_no_notice(town: Town) -> None:
 
 
 @in_trio
-async def test_the_end_of_a_certificate_is_announced(town: Town) -> None:
-    identity = town.identity()
-    short = issue(town.cluster, identity_key(identity.directory), "late", lifetime=timedelta(days=10))
+async def test_the_end_of_a_certificate_is_announced(testbed: LiveCluster) -> None:
+    identity = testbed.identity()
+    short = issue(testbed.cluster, identity_key(identity.directory), "late", lifetime=timedelta(days=10))
     renewed = renew_identity(identity, short)
     async with open_node(NodeConfig(roles=(Role.LEADER,), identity=renewed)) as node:
         (notice,) = notices(node)
@@ -129,8 +129,8 @@ def identity_key(directory: Path) -> bytes:
 
 
 @in_trio
-async def test_nodes_sharing_an_identity_are_distinguished(town: Town, heard: Heard) -> None:
-    identity = town.identity()
+async def test_nodes_sharing_an_identity_are_distinguished(testbed: LiveCluster, heard: LogCapture) -> None:
+    identity = testbed.identity()
     async with open_node(NodeConfig(roles=(Role.LEADER,), identity=identity)) as first:
         double = NodeConfig(roles=(Role.DRAFTER,), identity=identity, draft=drafter(1), peers=(first.address or "",))
         async with open_node(double):
@@ -142,8 +142,8 @@ async def test_nodes_sharing_an_identity_are_distinguished(town: Town, heard: He
 
 
 @in_trio
-async def test_local_command_is_not_a_duplicate_identity(town: Town, heard: Heard) -> None:
-    identity = town.identity()
+async def test_local_command_is_not_a_duplicate_identity(testbed: LiveCluster, heard: LogCapture) -> None:
+    identity = testbed.identity()
     async with (
         open_node(NodeConfig(roles=(Role.LEADER,), identity=identity)) as own,
         open_node(NodeConfig(roles=(Role.CLIENT,), identity=identity, host=None)) as command,

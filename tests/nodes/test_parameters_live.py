@@ -14,23 +14,25 @@ from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.client import SessionFailed, make_contract, open_session
 from reference_nodes.node import open_node
-from tests.support.live_nodes import PROMPT, Town, drafter, in_trio, vocabulary
+from tests.support.live_nodes import PROMPT, LiveCluster, drafter, in_trio, vocabulary
 
 TABLE = bytes.fromhex("07000100001a000000021000000000")
 
 
 @in_trio
 async def test_a_grammar_and_penalties_reach_the_target(tmp_path: Path) -> None:
-    town = Town.found(tmp_path)
+    testbed = LiveCluster.create(tmp_path)
     penalties = parameters_from_floats(presence=1.5, repetition=1.2, bias={44: -3.0})
     asked = replace(penalties, engine="table/1", kind=int(GrammarKind.TABLE), grammar=TABLE)
     streams = []
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(town.config(Role.LEADER, Role.VERIFIER)))
+        leader = await stack.enter_async_context(open_node(testbed.config(Role.LEADER, Role.VERIFIER)))
         peers = (str(leader.address),)
-        await stack.enter_async_context(open_node(town.config(Role.DRAFTER, draft=drafter(1), host=None, peers=peers)))
+        await stack.enter_async_context(
+            open_node(testbed.config(Role.DRAFTER, draft=drafter(1), host=None, peers=peers))
+        )
         await leader.wait_for(Role.DRAFTER)
-        client = await stack.enter_async_context(open_node(town.config(Role.CLIENT, host=None, peers=peers)))
+        client = await stack.enter_async_context(open_node(testbed.config(Role.CLIENT, host=None, peers=peers)))
 
         async def ask(parameters: Parameters, drafters: int) -> tuple[int, ...]:
             sampling = SamplingParameters.from_floats(1.2)

@@ -19,18 +19,18 @@ from reference_nodes.cli.status_command import _text
 from reference_nodes.client import open_session
 from reference_nodes.node import Node, NodeConfig
 from reference_nodes.status import status_document
-from tests.support.live_nodes import TARGET, Guest, Town, alone, contract, drafter, in_trio
+from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, contract, drafter, in_trio, target_only
 
 HEAD = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
 
 
-def head(town: Town, layers: str = "0:5") -> NodeConfig:
-    return town.config(*HEAD, layers=layers)
+def head(testbed: LiveCluster, layers: str = "0:5") -> NodeConfig:
+    return testbed.config(*HEAD, layers=layers)
 
 
-def stage(town: Town, layers: str, *peers: Node) -> NodeConfig:
+def stage(testbed: LiveCluster, layers: str, *peers: Node) -> NodeConfig:
     addresses = tuple(str(peer.address) for peer in peers)
-    return town.config(Role.STAGE, target=TARGET, layers=layers, peers=addresses)
+    return testbed.config(Role.STAGE, target=TARGET, layers=layers, peers=addresses)
 
 
 async def until(node: Node, true: Callable[[], bool]) -> None:
@@ -59,20 +59,20 @@ async def answer(
 
 @in_trio
 async def test_pipeline_forms_serves_and_reports_its_layers(tmp_path: Path) -> None:
-    town = Town.found(tmp_path)
+    testbed = LiveCluster.create(tmp_path)
     async with trio.open_nursery() as nursery:
-        target = (await Guest.arrive(nursery, head(town))).node
+        target = (await BackgroundNode.start(nursery, head(testbed))).node
         (notice,) = notices(target)
         assert notice.text == f"no connected machine has layers 5 to 15 of '{TARGET}'."
         assert f"dsdp serve --model {TARGET} --layers auto`" in notice.advice
         assert not target.hello.models
-        await Guest.arrive(nursery, stage(town, "11:", target))
-        last = (await Guest.arrive(nursery, stage(town, "4:11", target))).node
-        helper = town.config(Role.DRAFTER, draft=drafter(1), peers=(str(target.address),))
-        await Guest.arrive(nursery, helper)
+        await BackgroundNode.start(nursery, stage(testbed, "11:", target))
+        last = (await BackgroundNode.start(nursery, stage(testbed, "4:11", target))).node
+        helper = testbed.config(Role.DRAFTER, draft=drafter(1), peers=(str(target.address),))
+        await BackgroundNode.start(nursery, helper)
         await whole(target)
         await target.wait_for(Role.DRAFTER)
-        expected = alone(contract(40, 0.7))
+        expected = target_only(contract(40, 0.7))
         assert await answer(target) == expected
         assert await answer(target, drafters=1) == expected
         document = json.loads(json.dumps(status_document(target)))
@@ -89,10 +89,10 @@ async def test_pipeline_forms_serves_and_reports_its_layers(tmp_path: Path) -> N
 @in_trio
 async def test_short_context_is_reported(tmp_path: Path) -> None:
     """The machine with the least memory limits the context, and the notice explains how to raise it."""
-    town, little = Town.found(tmp_path), Compute(cache_tokens=600)
+    testbed, little = LiveCluster.create(tmp_path), Compute(cache_tokens=600)
     async with trio.open_nursery() as nursery:
-        target = (await Guest.arrive(nursery, head(town))).node
-        await Guest.arrive(nursery, dataclasses.replace(stage(town, "5:", target), compute=little))
+        target = (await BackgroundNode.start(nursery, head(testbed))).node
+        await BackgroundNode.start(nursery, dataclasses.replace(stage(testbed, "5:", target), compute=little))
         await whole(target)
         (notice,) = notices(target)
         assert "is limited to 344 tokens" in notice.text
@@ -104,13 +104,13 @@ async def test_short_context_is_reported(tmp_path: Path) -> None:
 @in_trio
 async def test_stage_leaves_mid_response(tmp_path: Path, spare: bool) -> None:
     """Another stage with those layers takes over immediately, or as soon as it joins."""
-    town = Town.found(tmp_path)
+    testbed = LiveCluster.create(tmp_path)
     async with trio.open_nursery() as nursery:
-        target = (await Guest.arrive(nursery, head(town))).node
-        first = await Guest.arrive(nursery, stage(town, "5:16", target))
+        target = (await BackgroundNode.start(nursery, head(testbed))).node
+        first = await BackgroundNode.start(nursery, stage(testbed, "5:16", target))
         await whole(target)
         if spare:
-            await Guest.arrive(nursery, stage(town, "3:16", target))
+            await BackgroundNode.start(nursery, stage(testbed, "3:16", target))
             await target.wait_for(Role.STAGE, 2)
         left = []
 
@@ -119,9 +119,9 @@ async def test_stage_leaves_mid_response(tmp_path: Path, spare: bool) -> None:
                 left.append(count)
                 await first.leave()
                 if not spare:
-                    nursery.start_soon(Guest.arrive, nursery, stage(town, "5:16", target))
+                    nursery.start_soon(BackgroundNode.arrive, nursery, stage(testbed, "5:16", target))
 
-        assert await answer(target, at=at) == alone(contract(40, 0.7)) and left
+        assert await answer(target, at=at) == target_only(contract(40, 0.7)) and left
         assert status_document(target)["group"]["lost"] == 1
         nursery.cancel_scope.cancel()
 
@@ -131,13 +131,13 @@ async def test_several_ask_at_once(tmp_path: Path) -> None:
     """The head and a stage work on different sessions concurrently, while one stage leaves."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(heads, "abreast", lambda sessions, rows, machines, away: len(machines))
-        town, answers = Town.found(tmp_path), dict[int, tuple[int, ...]]()
+        testbed, answers = LiveCluster.create(tmp_path), dict[int, tuple[int, ...]]()
         async with trio.open_nursery() as nursery:
-            target = (await Guest.arrive(nursery, head(town))).node
-            first = await Guest.arrive(nursery, stage(town, "5:11", target))
-            await Guest.arrive(nursery, stage(town, "11:16", target))
+            target = (await BackgroundNode.start(nursery, head(testbed))).node
+            first = await BackgroundNode.start(nursery, stage(testbed, "5:11", target))
+            await BackgroundNode.start(nursery, stage(testbed, "11:16", target))
             await whole(target)
-            await Guest.arrive(nursery, stage(town, "4:12", target))
+            await BackgroundNode.start(nursery, stage(testbed, "4:12", target))
             await target.wait_for(Role.STAGE, 3)
 
             async def ask(length: int) -> None:
@@ -151,28 +151,28 @@ async def test_several_ask_at_once(tmp_path: Path) -> None:
                 await first.leave()
             verifier = target.host.machine.roles[Role.VERIFIER]
             assert verifier.counters.beside > 40
-            assert answers == {length: alone(contract(length, 0.7)) for length in answers} and len(answers) == 6
+            assert answers == {length: target_only(contract(length, 0.7)) for length in answers} and len(answers) == 6
             nursery.cancel_scope.cancel()
 
 
 @in_trio
 async def test_unsplit_verifier_takes_over_from_the_head(tmp_path: Path) -> None:
-    town = Town.found(tmp_path)
+    testbed = LiveCluster.create(tmp_path)
     async with trio.open_nursery() as nursery:
-        leader = (await Guest.arrive(nursery, town.config(Role.CLIENT, Role.LEADER))).node
+        leader = (await BackgroundNode.start(nursery, testbed.config(Role.CLIENT, Role.LEADER))).node
         at_leader = (str(leader.address),)
-        config = dataclasses.replace(town.config(Role.VERIFIER, layers="0:8"), peers=at_leader)
-        target = await Guest.arrive(nursery, config)
-        await Guest.arrive(nursery, stage(town, "8:16", target.node))
+        config = dataclasses.replace(testbed.config(Role.VERIFIER, layers="0:8"), peers=at_leader)
+        target = await BackgroundNode.start(nursery, config)
+        await BackgroundNode.start(nursery, stage(testbed, "8:16", target.node))
         await whole(target.node)
         left = []
 
         async def at(count: int) -> None:
             if count >= 15 and not left:
                 left.append(count)
-                await Guest.arrive(nursery, dataclasses.replace(town.config(Role.VERIFIER), peers=at_leader))
+                await BackgroundNode.start(nursery, dataclasses.replace(testbed.config(Role.VERIFIER), peers=at_leader))
                 await leader.wait_for(Role.VERIFIER, 2)
                 await target.leave()
 
-        assert await answer(leader, at=at) == alone(contract(40, 0.7)) and left
+        assert await answer(leader, at=at) == target_only(contract(40, 0.7)) and left
         nursery.cancel_scope.cancel()

@@ -30,7 +30,7 @@ from reference_nodes.node import open_node
 from reference_nodes.runtime._stage_loading import LoadedStage, load_some
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
 from reference_nodes.text.generation import generate
-from tests.support.live_nodes import Town, in_trio
+from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.prefill import layer_rows, wait_for_helpers
 from tests.support.tiny_llama import SMALL, write_model
 
@@ -183,12 +183,12 @@ def test_state_waits_for_the_link_message_by_message(loaded: Loaded, monkeypatch
 @in_trio
 async def test_real_nodes_give_the_text_of_one(loaded: Loaded, tmp_path: Path, monkeypatch) -> None:
     wait_for_helpers(monkeypatch)
-    town, offer = Town.found(tmp_path), loaded.target.offer
+    testbed, offer = LiveCluster.create(tmp_path), loaded.target.offer
     contract = _testing.contract(
         PROMPT, 8, (offer.vocabulary_size, offer.vocabulary_digest), temperature=0.8, seed=SEED
     )
-    async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=loaded.name)) as node:
-        config = town.config(Role.STAGE, target=loaded.name, layers="1:3", peers=(str(node.address),))
+    async with open_node(testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=loaded.name)) as node:
+        config = testbed.config(Role.STAGE, target=loaded.name, layers="1:3", peers=(str(node.address),))
         async with open_node(config) as stage:
             while not any(Role.STAGE in link.peer.roles for link in node.host.machine.links.values()):
                 await trio.lowlevel.checkpoint()

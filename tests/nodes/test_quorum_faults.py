@@ -19,7 +19,7 @@ from dsdproto.sampling import SamplingParameters
 from dsdproto.wire.messages import Contract
 from reference_nodes.cli.asking import ask_status
 from reference_nodes.client import make_contract
-from tests.support.live_nodes import PROMPT, TARGET, alone, in_trio, vocabulary
+from tests.support.live_nodes import PROMPT, TARGET, in_trio, target_only, vocabulary
 
 TOKENS = 400
 STRIKE = 60
@@ -42,8 +42,8 @@ async def struck(cluster: VoterCluster, fault: str, leader: int, seed: int) -> R
     contract = asked(seed)
     run = await one_run(cluster, contract, fault, leader, STRIKE, PATIENCE)
     assert run.failure == ""
-    assert run.compare(alone(contract)) == {"lost": 0, "repeated": 0, "changed": 0}
-    assert tuple(token for _, tokens in run.blocks for token in tokens) == alone(contract)
+    assert run.compare(target_only(contract)) == {"lost": 0, "repeated": 0, "changed": 0}
+    assert tuple(token for _, tokens in run.blocks for token in tokens) == target_only(contract)
     return run
 
 

@@ -24,7 +24,7 @@ from reference_nodes.node import ConfigError, Node, NodeConfig, open_node
 from reference_nodes.status import status_document
 from reference_nodes.votes import FILE
 from reference_nodes.votes.journal_file import JournalBusy
-from tests.support.live_nodes import Brake, Guest, Town, alone, contract, in_trio
+from tests.support.live_nodes import BackgroundNode, LiveCluster, VerdictGate, contract, in_trio, target_only
 
 ROLES = (Role.LEADER, Role.VERIFIER, Role.VOTER)
 CALM = 5000
@@ -37,12 +37,12 @@ def quorum(max_tokens: int = 60, temperature: float = 0.0):
 
 
 @dataclass
-class Three:
+class QuorumCluster:
     """Nodes that lead, verify and vote, and a client of all of them."""
 
-    town: Town
+    testbed: LiveCluster
     client: Node
-    guests: list[Guest]
+    guests: list[BackgroundNode]
     configs: list[NodeConfig]
 
     @property
@@ -56,21 +56,21 @@ class Three:
 
 
 @asynccontextmanager
-async def three(tmp_path: Path, voters: int = 3, **more: object) -> AsyncIterator[Three]:
-    town = Town.found(tmp_path)
+async def three(tmp_path: Path, voters: int = 3, **more: object) -> AsyncIterator[QuorumCluster]:
+    testbed = LiveCluster.create(tmp_path)
     configs: list[NodeConfig] = []
-    guests: list[Guest] = []
+    guests: list[BackgroundNode] = []
     async with AsyncExitStack() as stack:
         nursery = await stack.enter_async_context(trio.open_nursery())
         stack.callback(nursery.cancel_scope.cancel)
         for _ in range(voters):
             peers = tuple(str(guest.node.address) for guest in guests)
-            configs.append(town.config(*ROLES, peers=peers, heartbeat_ms=CALM, **more))
-            guests.append(await Guest.arrive(nursery, configs[-1]))
+            configs.append(testbed.config(*ROLES, peers=peers, heartbeat_ms=CALM, **more))
+            guests.append(await BackgroundNode.start(nursery, configs[-1]))
         peers = tuple(str(guest.node.address) for guest in guests)
-        config = town.config(Role.CLIENT, host=None, peers=peers, heartbeat_ms=CALM)
+        config = testbed.config(Role.CLIENT, host=None, peers=peers, heartbeat_ms=CALM)
         client = await stack.enter_async_context(open_node(config))
-        here = Three(town, client, guests, configs)
+        here = QuorumCluster(testbed, client, guests, configs)
         await here.linked()
         yield here
 
@@ -88,7 +88,7 @@ async def test_quorum_stream_is_stored_by_a_majority_and_matches_solo(tmp_path: 
         async with open_session(here.client, asked, leader=here.nodes[0].node_id) as session:
             result = await session.finish()
             assert session.group[0] == here.nodes[0].node_id and set(session.group) == {n.node_id for n in here.nodes}
-        assert session.tokens == alone(asked) and result.finish is Finish.LENGTH and result.stats is not None
+        assert session.tokens == target_only(asked) and result.finish is Finish.LENGTH and result.stats is not None
         kept = [voter_of(node).seats[session.id].ledger for node in here.nodes]
         assert sum(ledger.committed == len(asked.prompt) + 60 for ledger in kept) >= 2
         assert all(node.votes is not None and node.votes.syncs for node in here.nodes)
@@ -99,7 +99,7 @@ async def test_quorum_stream_is_stored_by_a_majority_and_matches_solo(tmp_path: 
 async def test_stream_survives_leader_departure(tmp_path: Path) -> None:
     async with three(tmp_path) as here:
         asked = quorum(120, 0.8)
-        brake = Brake(here.nodes[0], wait_for_drafts=False)
+        brake = VerdictGate(here.nodes[0], wait_for_drafts=False)
         brake.stop(len(asked.prompt) + 30)
         items = []
         async with open_session(here.client, asked, leader=here.nodes[0].node_id) as session:
@@ -109,7 +109,7 @@ async def test_stream_survives_leader_departure(tmp_path: Path) -> None:
                     await brake.stopped()
                     await here.guests[0].leave()
                     brake.go()
-        assert session.tokens == alone(asked)
+        assert session.tokens == target_only(asked)
         kinds = [type(item) for item in items]
         assert kinds.count(Started) == 1 and kinds.index(Interrupted) < kinds.index(Resumed)
         positions = [item.position for item in items if isinstance(item, Committed)]
@@ -141,7 +141,7 @@ async def test_leader_lost_before_responding_is_replaced(tmp_path: Path) -> None
             await came.wait()
             await here.guests[0].leave()
             result = await session.finish()
-            assert result.finish is Finish.LENGTH and session.tokens == alone(asked)
+            assert result.finish is Finish.LENGTH and session.tokens == target_only(asked)
             assert session.id != first and session.group[0] in {node.node_id for node in here.nodes[1:]}
             assert list(here.client.book.sessions) == [session.id]
         assert not here.client.book.sessions
@@ -178,7 +178,7 @@ async def test_a_voter_that_comes_back_remembers(tmp_path: Path) -> None:
 async def test_client_reports_a_missing_majority(tmp_path: Path) -> None:
     async with three(tmp_path) as here:
         asked = quorum(120)
-        brake = Brake(here.nodes[0], wait_for_drafts=False)
+        brake = VerdictGate(here.nodes[0], wait_for_drafts=False)
         brake.stop(len(asked.prompt) + 20)
         with pytest.raises(SessionFailed) as caught:
             async with open_session(here.client, asked, leader=here.nodes[0].node_id, patience=0.6) as session:
@@ -191,7 +191,7 @@ async def test_client_reports_a_missing_majority(tmp_path: Path) -> None:
         text = str(caught.value)
         assert "1 of its 3 voters can be reached" in text and "majority" in text
         assert caught.value.failure.clause == "Q-53"
-        assert session.tokens == alone(asked)[: len(session.tokens)]
+        assert session.tokens == target_only(asked)[: len(session.tokens)]
 
 
 @in_trio
@@ -210,7 +210,7 @@ async def test_a_session_is_founded_while_one_voter_is_away_and_it_joins_when_it
         await here.guests[2].leave()
         while here.nodes[0].link_to(away) is not None:
             await here.nodes[0].peers.wait_for_change()
-        brake = Brake(here.nodes[0], wait_for_drafts=False)
+        brake = VerdictGate(here.nodes[0], wait_for_drafts=False)
         brake.stop(len(asked.prompt) + 30)
         async with open_session(here.client, asked, leader=here.nodes[0].node_id) as session:
             await brake.stopped()
@@ -220,7 +220,7 @@ async def test_a_session_is_founded_while_one_voter_is_away_and_it_joins_when_it
                     await here.nodes[0].peers.wait_for_change()
                 brake.go()
                 await session.finish()
-                assert session.tokens == alone(asked)
+                assert session.tokens == target_only(asked)
                 while not (seat := voter_of(again).seats.get(session.id)) or not seat.ledger.finished:
                     await again.host.call(lambda machine, now: [])
                 assert seat.ledger.chain.tokens_from(len(asked.prompt)) == session.tokens
@@ -231,14 +231,14 @@ async def test_one_voter_is_a_group_too(tmp_path: Path) -> None:
     async with three(tmp_path, voters=1, leader=LeaderConfig(group_size=1)) as here:
         async with open_session(here.client, quorum()) as session:
             await session.finish()
-        assert session.tokens == alone(quorum())
+        assert session.tokens == target_only(quorum())
 
 
 @in_trio
 async def test_status_reports_votes(tmp_path: Path) -> None:
     async with three(tmp_path) as here:
         asked = quorum(100)
-        brake = Brake(here.nodes[0], wait_for_drafts=False)
+        brake = VerdictGate(here.nodes[0], wait_for_drafts=False)
         brake.stop(len(asked.prompt) + 40)
         async with open_session(here.client, asked, leader=here.nodes[0].node_id) as session:
             await brake.stopped()
@@ -262,9 +262,9 @@ async def test_status_reports_votes(tmp_path: Path) -> None:
 
 @in_trio
 async def test_a_leader_without_votes_is_not_asked_for_quorum(tmp_path: Path) -> None:
-    town = Town.found(tmp_path)
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader:
-        client = town.config(Role.CLIENT, host=None, peers=(str(leader.address),))
+    testbed = LiveCluster.create(tmp_path)
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader:
+        client = testbed.config(Role.CLIENT, host=None, peers=(str(leader.address),))
         async with open_node(client) as node:
             await node.wait_for(Role.LEADER)
             with pytest.raises(NoLeader, match="voter role"):
@@ -274,7 +274,7 @@ async def test_a_leader_without_votes_is_not_asked_for_quorum(tmp_path: Path) ->
 
 @in_trio
 async def test_two_nodes_cannot_share_an_identity_s_votes(tmp_path: Path) -> None:
-    config = Town.found(tmp_path).config(Role.VOTER)
+    config = LiveCluster.create(tmp_path).config(Role.VOTER)
     async with open_node(config) as node:
         assert config.identity is not None and (config.identity.directory / FILE).exists()
         assert node.hello.limits.heartbeat_ms == 1000
@@ -303,11 +303,11 @@ async def test_dsdp_run_finds_voters_and_survives_its_leader(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with three(tmp_path) as here:
-        asker = here.town.identity()
+        asker = here.testbed.identity()
         peers = [option for node in here.nodes for option in ("--peer", str(node.address))]
-        where = [*peers, "--home", str(here.town.home), "--name", asker.name]
+        where = [*peers, "--home", str(here.testbed.home), "--name", asker.name]
         run = ["run", "hello", "--raw", "--max-tokens", "40", "--commit", "auto", "--json", "--no-mdns", *where]
-        brakes = [Brake(node, wait_for_drafts=False) for node in here.nodes]
+        brakes = [VerdictGate(node, wait_for_drafts=False) for node in here.nodes]
         codes = []
 
         async def ask() -> None:
@@ -330,7 +330,7 @@ async def test_dsdp_run_finds_voters_and_survives_its_leader(
         captured = capsys.readouterr()
         found = json.loads(captured.out)
         prompt = tuple(4 + byte % 508 for byte in b"hello")
-        assert codes == [0] and tuple(found["token_ids"]) == alone(contract(40, prompt=prompt))
+        assert codes == [0] and tuple(found["token_ids"]) == target_only(contract(40, prompt=prompt))
         assert [stall["at_token"] > 0 for stall in found["interruptions"]] == [True]
         assert "interrupted after" in captured.err and "the response resumed after" in captured.err
 

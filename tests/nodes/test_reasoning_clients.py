@@ -16,8 +16,8 @@ from dsdproto.registry import Role
 from reference_nodes.cli.main import main
 from reference_nodes.cli.output import Painter, WholeAnswer
 from reference_nodes.node import open_node
-from tests.support.families import DONE, FAMILIES, Actor
-from tests.support.live_nodes import Town, in_trio
+from tests.support.families import DONE, FAMILIES, ScriptedModel
+from tests.support.live_nodes import LiveCluster, in_trio
 
 TOOL = {"name": "f", "parameters": {"type": "object", "properties": {"n": {"type": "integer"}}}}
 THOUGHT, CALL = "<|channel>thought\nHm.\n<channel|>", "<|tool_call>call:f{n:1}<tool_call|>"
@@ -26,7 +26,7 @@ THOUGHT, CALL = "<|channel>thought\nHm.\n<channel|>", "<|tool_call>call:f{n:1}<t
 @pytest.mark.slow
 @in_trio
 async def test_python_and_dsdp_run(tmp_path: Path) -> None:
-    actor, town = Actor(tmp_path, FAMILIES["Gemma 4"]), Town.found(tmp_path / "town")
+    actor, testbed = ScriptedModel(tmp_path, FAMILIES["Gemma 4"]), LiveCluster.create(tmp_path / "testbed")
     actor.will_say(f"{THOUGHT}So.{CALL}{DONE}")
 
     def use(cluster: dsdp.Cluster) -> None:
@@ -44,12 +44,12 @@ async def test_python_and_dsdp_run(tmp_path: Path) -> None:
                     cluster.stream("Hi", **wrong)
 
     with actor.loaded():
-        async with open_node(town.config(Role.LEADER, Role.VERIFIER, target=actor.folder)) as node:
-            name, peer = town.identity().name, str(node.address)
-            cluster = dsdp.connect(peer, home=town.home, name=name, mdns=False, model=actor.folder)
+        async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, target=actor.folder)) as node:
+            name, peer = testbed.identity().name, str(node.address)
+            cluster = dsdp.connect(peer, home=testbed.home, name=name, mdns=False, model=actor.folder)
             await trio.to_thread.run_sync(use, cluster)
             actor.will_say(f"{THOUGHT}So.{DONE}")
-            where = ["--home", str(town.home), "--name", name, "--peer", peer, "--no-mdns", "--model", actor.folder]
+            where = ["--home", str(testbed.home), "--name", name, "--peer", peer, "--no-mdns", "--model", actor.folder]
             command = [sys.executable, "-m", "reference_nodes.cli.main", "run", "Hi", "--json", *where]
             report = json.loads((await trio.run_process(command, capture_stdout=True)).stdout)
             assert (report["thought"], report["text"]) == ("Hm.", "So.")
@@ -57,13 +57,13 @@ async def test_python_and_dsdp_run(tmp_path: Path) -> None:
 
 @in_trio
 async def test_reasoning_controls(tmp_path, monkeypatch, capsys) -> None:
-    actor = Actor(tmp_path, replace(FAMILIES["Ministral 3"], opened="{{ enable_thinking }}"))
-    town = Town.found(tmp_path / "town")
+    actor = ScriptedModel(tmp_path, replace(FAMILIES["Ministral 3"], opened="{{ enable_thinking }}"))
+    testbed = LiveCluster.create(tmp_path / "testbed")
     script = (f"[THINK]0123[/THINK]Own.{DONE}", f"Cut.{DONE}")
     with actor.loaded():
-        async with open_node(town.config(Role.LEADER, Role.VERIFIER, target=actor.folder)) as node:
-            name, peer = town.identity().name, str(node.address)
-            where = ["--home", str(town.home), "--name", name, "--peer", peer, "--no-mdns", "--model", actor.folder]
+        async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, target=actor.folder)) as node:
+            name, peer = testbed.identity().name, str(node.address)
+            where = ["--home", str(testbed.home), "--name", name, "--peer", peer, "--no-mdns", "--model", actor.folder]
             for command, typed, prompt, text in (
                 ("run --think", "", "True", "Own."),
                 ("run --no-think", "", "False[THINK][/THINK]", "Cut."),
@@ -79,7 +79,7 @@ async def test_reasoning_controls(tmp_path, monkeypatch, capsys) -> None:
                 assert capsys.readouterr().out.strip() == text
                 assert actor.vocabulary.whole(actor.target.prompt).strip().endswith(f"assistant:{prompt}")
             actor.will_say_in_turn(*script)
-            async with dsdp.connect(peer, home=town.home, name=name, mdns=False, model=actor.folder) as cluster:
+            async with dsdp.connect(peer, home=testbed.home, name=name, mdns=False, model=actor.folder) as cluster:
                 answer = cluster.stream("Hi", reasoning_budget=1)
                 assert (await trio.to_thread.run_sync(answer.read), answer.thought) == ("Cut.", "0")
                 with pytest.raises(dsdp.Error, match="reasoning_budget"):

@@ -16,7 +16,7 @@ from reference_nodes.cli.main import main
 from reference_nodes.node import open_node
 from reference_nodes.receipts import Receipt
 from reference_nodes.receipts._compute import compute_for
-from tests.support.live_nodes import Town
+from tests.support.live_nodes import LiveCluster
 from tests.support.tiny_gguf import write_gguf
 
 pytest.importorskip("transformers")
@@ -34,14 +34,14 @@ def write_receipt(folder: Path, family: str, engine: str) -> Path:
         model = write_random_model(family, folder / name)
     else:
         model = write_gguf(folder / f"{name}.gguf", family=family, layers=4, seed=4)
-    town = Town.found(folder)
+    testbed = LiveCluster.create(folder)
     file = folder / "receipt.json"
 
     async def generate() -> None:
-        config = town.config(Role.LEADER, Role.VERIFIER, target=str(model), compute=Compute(engine=engine))
+        config = testbed.config(Role.LEADER, Role.VERIFIER, target=str(model), compute=Compute(engine=engine))
         async with open_node(config) as node:
             command = ["run", "hello", "--raw", "-m", str(model), "-n", str(NUM_TOKENS), "--receipt", str(file)]
-            command += ["--peer", str(node.address), "--home", str(folder), "--name", town.identity().name]
+            command += ["--peer", str(node.address), "--home", str(folder), "--name", testbed.identity().name]
             assert await trio.to_thread.run_sync(main, command) == 0
 
     trio.run(generate)

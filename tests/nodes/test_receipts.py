@@ -31,9 +31,9 @@ from reference_nodes.sessions import SessionFailed
 from reference_nodes.trust import cluster_id_of
 from reference_nodes.trust._receipt_signer import NodeNotary
 from tests.core.test_image_sessions import image, with_pictures
-from tests.core.test_sessions_parameters import LINES, asking, constrained, said
+from tests.core.test_sessions_parameters import LINES, constrained, contract_with, sent_messages
 from tests.support.live_nodes import TARGET as LIVE
-from tests.support.live_nodes import Town, in_trio
+from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.live_nodes import contract as asked_live
 from tests.support.simulated_cluster import TARGET, VOCABULARY_DIGEST, Cluster, contract
 
@@ -42,8 +42,8 @@ WARM = contract(max_tokens=150, temperature=1.0)
 
 
 @pytest.fixture(scope="module")
-def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
-    return Town.found(Path(tmp_path_factory.mktemp("town")))
+def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
+    return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
 @pytest.fixture(scope="module")
@@ -53,33 +53,35 @@ def target() -> LoadedTarget:
     return replace(loaded, offer=replace(loaded.offer, vocabulary_digest=VOCABULARY_DIGEST))
 
 
-def receipt(cluster: Cluster, session: bytes, terms: Contract, target: LoadedTarget, town: Town) -> Receipt:
+def receipt(cluster: Cluster, session: bytes, terms: Contract, target: LoadedTarget, testbed: LiveCluster) -> Receipt:
     """Return a finished session's receipt, after a round trip through its file format."""
     end = cluster.check(session, terms)
     tokens, offer = tuple(cluster.streams[session]), target.offer
     assert end.receipt is not None and offer.profile is not None and offer.profile_text is not None
-    made = Receipt(terms, tokens, offer.name, offer.profile, offer.profile_text, end.receipt, town.cluster.certificate)
+    made = Receipt(
+        terms, tokens, offer.name, offer.profile, offer.profile_text, end.receipt, testbed.cluster.certificate
+    )
     assert Receipt.parse(made.document()) == made
     return made
 
 
-def signing(town: Town, target: LoadedTarget) -> dict[str, Any]:
-    return {"notary": NodeNotary(town.identity()), "profile": target.offer.profile}
+def signing(testbed: LiveCluster, target: LoadedTarget) -> dict[str, Any]:
+    return {"notary": NodeNotary(testbed.identity()), "profile": target.offer.profile}
 
 
 @pytest.fixture(scope="module")
-def good(town: Town, target: LoadedTarget) -> Receipt:
+def good(testbed: LiveCluster, target: LoadedTarget) -> Receipt:
     """A receipt with two verifiers: the first crashes midway, and its follower takes over."""
     cluster = Cluster()
     cluster.leader_node()
     for name in ("one", "two"):
-        cluster.target(name, leads=False, **signing(town, target))
+        cluster.target(name, leads=False, **signing(testbed, target))
         cluster.world.connect("leader", name, 0.001)
     session = cluster.open(WARM, leader="leader", followers=1, receipt=True)
     cluster.finish(until=lambda: len(cluster.streams[session]) > 70)
-    cluster.world.crash(said(cluster, Verdict)[-1][0])
+    cluster.world.crash(sent_messages(cluster, Verdict)[-1][0])
     cluster.finish(session)
-    return receipt(cluster, session, WARM, target, town)
+    return receipt(cluster, session, WARM, target, testbed)
 
 
 def test_tokens_of_a_dead_verifier_are_signed(good: Receipt, target: LoadedTarget) -> None:
@@ -93,24 +95,24 @@ def test_tokens_of_a_dead_verifier_are_signed(good: Receipt, target: LoadedTarge
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
 @pytest.mark.parametrize(("agreements", "width"), [((), 1), ((0.8,), 1), ((0.6, 0.6), 3)])
 def test_receipt_verifies_with_any_drafter(
-    agreements: tuple[float, ...], width: int, temperature: float, town: Town, target: LoadedTarget
+    agreements: tuple[float, ...], width: int, temperature: float, testbed: LiveCluster, target: LoadedTarget
 ) -> None:
     cluster = Cluster(leader=LeaderConfig(width=width))
-    cluster.target(**signing(town, target))
+    cluster.target(**signing(testbed, target))
     for number, agreement in enumerate(agreements, start=1):
         cluster.drafter(f"drafter{number}", agreement, number=number)
     penalties = parameters_from_floats(presence=1.0, bias={9: 5}, min_p=0.05)
     for terms in (
         contract(max_tokens=80, temperature=temperature),
-        asking(penalties, max_tokens=70, temperature=temperature),
-        asking(constrained(LINES), max_tokens=70, temperature=temperature),
+        contract_with(penalties, max_tokens=70, temperature=temperature),
+        contract_with(constrained(LINES), max_tokens=70, temperature=temperature),
     ):
         session = cluster.open(terms, receipt=True)
         cluster.finish(session)
-        made = receipt(cluster, session, terms, target, town)
+        made = receipt(cluster, session, terms, target, testbed)
         assert len(check_signatures(made)) == 1
         assert replay(made, target) is None
-    assert (width > 1) == any(message.parents is not None for _, message in said(cluster, Propose))
+    assert (width > 1) == any(message.parents is not None for _, message in sent_messages(cluster, Propose))
 
 
 def test_many_tokens_are_checked_in_one_forward(good: Receipt, target: LoadedTarget) -> None:
@@ -175,8 +177,10 @@ def test_no_change_goes_unnoticed(good: Receipt) -> None:
     assert len(tried) == 14
 
 
-def test_a_verifier_that_lies_and_signs_is_found_by_the_model(good: Receipt, target: LoadedTarget, town: Town) -> None:
-    rng, notary = random.Random(3), NodeNotary(town.identity())
+def test_a_verifier_that_lies_and_signs_is_found_by_the_model(
+    good: Receipt, target: LoadedTarget, testbed: LiveCluster
+) -> None:
+    rng, notary = random.Random(3), NodeNotary(testbed.identity())
     for _ in range(12):
         tokens, place = list(good.tokens), rng.randrange(len(good.tokens))
         tokens[place] = (tokens[place] + 1 + rng.randrange(500)) % 512
@@ -195,7 +199,7 @@ def test_a_verifier_that_lies_and_signs_is_found_by_the_model(good: Receipt, tar
 
 
 def test_certificate_of_another_cluster_is_rejected(good: Receipt, tmp_path: Path) -> None:
-    other = Town.found(tmp_path)
+    other = LiveCluster.create(tmp_path)
     assert cluster_id_of(other.cluster.certificate) != cluster_id_of(good.authority)
     with pytest.raises(BadReceipt, match="was not issued by the cluster's certificate authority"):
         check_signatures(replace(good, authority=other.cluster.certificate))
@@ -219,19 +223,19 @@ def failure(cluster: Cluster, session: bytes) -> Failed:
     return end
 
 
-def test_verifier_without_signing_is_not_selected(town: Town, target: LoadedTarget) -> None:
+def test_verifier_without_signing_is_not_selected(testbed: LiveCluster, target: LoadedTarget) -> None:
     cluster = Cluster()
     cluster.leader_node()
-    cluster.target("old", leads=False, profile=signing(town, target)["profile"])
+    cluster.target("old", leads=False, profile=signing(testbed, target)["profile"])
     cluster.world.connect("leader", "old", 0.001, features=OLD)
     end = failure(cluster, cluster.open(WARM, leader="leader", receipt=True))
     assert (end.code, end.clause) == (ErrorCode.PARAMETERS_UNSUPPORTED, "S-24")
-    cluster.target("new", leads=False, **signing(town, target))
+    cluster.target("new", leads=False, **signing(testbed, target))
     cluster.world.connect("leader", "new", 0.001)
     session = cluster.open(WARM, leader="leader", receipt=True)
     cluster.finish(session)
-    assert {name for name, _ in said(cluster, Verdict)} == {"new"}
-    assert replay(receipt(cluster, session, WARM, target, town), target) is None
+    assert {name for name, _ in sent_messages(cluster, Verdict)} == {"new"}
+    assert replay(receipt(cluster, session, WARM, target, testbed), target) is None
 
 
 def test_voters_keep_no_signatures() -> None:
@@ -241,14 +245,14 @@ def test_voters_keep_no_signatures() -> None:
     assert (end.code, end.clause) == (ErrorCode.COMMIT_PROFILE_UNSUPPORTED, "S-24")
 
 
-def test_signing_is_opt_in(town: Town, target: LoadedTarget) -> None:
+def test_signing_is_opt_in(testbed: LiveCluster, target: LoadedTarget) -> None:
     cluster = Cluster()
-    cluster.target(**signing(town, target))
+    cluster.target(**signing(testbed, target))
     session = cluster.open(WARM)
     cluster.finish(session)
     end = cluster.ends[session]
     assert isinstance(end, Completed) and end.receipt is None
-    assert {verdict.signature for _, verdict in said(cluster, Verdict)} <= {None}
+    assert {verdict.signature for _, verdict in sent_messages(cluster, Verdict)} <= {None}
 
 
 # ---------------------------------------------------------------- end to end
@@ -256,17 +260,17 @@ def test_signing_is_opt_in(town: Town, target: LoadedTarget) -> None:
 
 @in_trio
 async def test_command_verifies_a_session_receipt(
-    town: Town, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    testbed: LiveCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     asked, file = asked_live(60, 0.8), tmp_path / "receipt.json"
     async with (
-        open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader,
-        open_node(town.config(Role.CLIENT, host=None, peers=(str(leader.address),))) as client,
+        open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader,
+        open_node(testbed.config(Role.CLIENT, host=None, peers=(str(leader.address),))) as client,
         open_session(client, asked, receipt=True) as session,
     ):
         await session.finish()
         signer = leader.node_id
-    document = receipt_of(session, town.cluster.certificate).document()
+    document = receipt_of(session, testbed.cluster.certificate).document()
     command = ["check", str(file), "--home", str(tmp_path), "--json"]
 
     file.write_text(json.dumps(document))
@@ -303,13 +307,13 @@ def test_missing_receipt_support_is_reported_first(
     assert said in capsys.readouterr().err
 
 
-def test_receipt_includes_image_rows(town, target):
+def test_receipt_includes_image_rows(testbed, target):
     cluster = Cluster()
-    cluster.target(**signing(town, target))
+    cluster.target(**signing(testbed, target))
     terms = with_pictures(image(1), image(2, 120), temperature=1.0)
     session = cluster.open(terms, receipt=True)
     cluster.finish(session)
-    document = json.loads(json.dumps(receipt(cluster, session, terms, target, town).document()))
+    document = json.loads(json.dumps(receipt(cluster, session, terms, target, testbed).document()))
     parsed = Receipt.parse(document)
     assert len(check_signatures(parsed)) == 1
     assert replay(parsed, target) is None

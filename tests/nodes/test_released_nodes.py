@@ -16,7 +16,7 @@ from dsdplab.bench.delay import SlowRelay
 from dsdproto.registry import CommitProfile, Role
 from reference_nodes.node import open_node
 from reference_nodes.text.generation import generate
-from tests.support.live_nodes import TARGET, Town, alone, contract, drafter
+from tests.support.live_nodes import TARGET, LiveCluster, contract, drafter, target_only
 from tests.support.releases import unpack
 
 ROOT = Path(__file__).parents[2]
@@ -34,17 +34,17 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def town(tmp_path: Path) -> Town:
-    return Town.found(tmp_path)
+def testbed(tmp_path: Path) -> LiveCluster:
+    return LiveCluster.create(tmp_path)
 
 
 @pytest.fixture
-def dsdp(released: Path, town: Town) -> Iterator[Start]:
+def dsdp(released: Path, testbed: LiveCluster) -> Iterator[Start]:
     """Start a command of one of the versions, with an identity of its own; whatever still runs at the end is killed."""
     running: list[subprocess.Popen[str]] = []
 
     def start(version: str, *argv: str) -> subprocess.Popen[str]:
-        town.identity()
+        testbed.identity()
         process = subprocess.Popen(
             [
                 sys.executable,
@@ -52,9 +52,9 @@ def dsdp(released: Path, town: Town) -> Iterator[Start]:
                 "reference_nodes.cli.main",
                 *argv,
                 "--home",
-                str(town.home),
+                str(testbed.home),
                 "--name",
-                f"node{town.made}",
+                f"node{testbed.made}",
             ],
             cwd=released if version == OLD else ROOT,  # first on sys.path
             stdin=subprocess.PIPE,
@@ -118,7 +118,7 @@ def test_roles_of_both_versions_make_one_cluster(
 
 @pytest.mark.slow
 def test_the_old_version_joins_with_a_limited_token_is_held_to_it_and_ignores_the_limits_of_others(
-    dsdp: Start, town: Town, released: Path, tmp_path: Path
+    dsdp: Start, testbed: LiveCluster, released: Path, tmp_path: Path
 ) -> None:
     def run(source: Path, home: Path, *words: str) -> str:
         command = [sys.executable, "-m", "reference_nodes.cli.main", *words, "--home", str(home)]
@@ -128,7 +128,7 @@ def test_the_old_version_joins_with_a_limited_token_is_held_to_it_and_ignores_th
     old, old_address = serve(dsdp, OLD, "leader")
     # An address that it cannot parse is skipped.
     places = "--advertise", f"ws://{address}", "--advertise", address
-    token = run(ROOT, town.home, "token", "--fleet", "1", "--roles", "drafter", *places)
+    token = run(ROOT, testbed.home, "token", "--fleet", "1", "--roles", "drafter", *places)
     run(released, tmp_path / "old", "join", token)
     limited = "--identity", str(tmp_path / "old/nodes/default"), "--peer", address, "--peer", old_address
     serve(dsdp, OLD, "verifier", *limited)
@@ -154,7 +154,7 @@ def test_a_leader_of_the_old_version_uses_a_target_in_parts(dsdp: Start) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("leads", [OLD, NEW])
-def test_a_quorum_of_both_versions_outlives_its_leader(dsdp: Start, town: Town, leads: str) -> None:
+def test_a_quorum_of_both_versions_outlives_its_leader(dsdp: Start, testbed: LiveCluster, leads: str) -> None:
     """Whichever version leads, a node of either version can take over."""
     known: tuple[str, ...] = ()
     for version in (OLD, NEW):
@@ -167,7 +167,7 @@ def test_a_quorum_of_both_versions_outlives_its_leader(dsdp: Start, town: Town, 
 
     async def play() -> None:
         peers = (address, *known[1::2])
-        async with open_node(town.config(Role.CLIENT, host=None, peers=peers)) as client:
+        async with open_node(testbed.config(Role.CLIENT, host=None, peers=peers)) as client:
             while len(client.links_to(Role.LEADER)) < len(peers):
                 await client.peers.wait_for_change()
             leader = next(link.peer_id for link in client.links_to(Role.LEADER) if link.address == address)
@@ -180,6 +180,6 @@ def test_a_quorum_of_both_versions_outlives_its_leader(dsdp: Start, town: Town, 
                     process.kill()
 
             done = await generate(client, asked, leader=leader, show=strike)
-            assert tuple(done.tokens) == alone(asked) and done.stalls
+            assert tuple(done.tokens) == target_only(asked) and done.stalls
 
     trio.run(play)

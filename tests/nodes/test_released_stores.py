@@ -25,7 +25,7 @@ from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.receipts import Receipt
 from reference_nodes.text.generation import generate
 from reference_nodes.trust import load_cluster, load_identity
-from tests.support.live_nodes import HANG, TARGET, Town, alone, contract, in_trio
+from tests.support.live_nodes import HANG_TIMEOUT_S, TARGET, LiveCluster, contract, in_trio, target_only
 from tests.support.releases import unpack
 
 SAMPLES = Path(__file__).parents[1] / "released"
@@ -43,9 +43,9 @@ def test_a_receipt_checks(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
 
 @in_trio
 async def test_contract_and_receipt_are_compatible_with_old_check(tmp_path: Path) -> None:
-    town, file = Town.found(tmp_path), tmp_path / "new.json"
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as node:
-        where = ["--peer", str(node.address), "--home", str(tmp_path), "--name", town.identity().name]
+    testbed, file = LiveCluster.create(tmp_path), tmp_path / "new.json"
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as node:
+        where = ["--peer", str(node.address), "--home", str(tmp_path), "--name", testbed.identity().name]
         assert await trio.to_thread.run_sync(main, ["run", *ASKED, "--receipt", str(file), *where]) == 0
     old, new = (json.loads(each.read_text("utf-8")) for each in (RECEIPT, file))
     assert (new["contract"], new["tokens"]) == (old["contract"], old["tokens"])
@@ -108,18 +108,18 @@ async def test_authority_identities_and_votes_of_the_first_version(tmp_path: Pat
     home, source = tmp_path / "home", unpack("0.1.0", tmp_path / "old")
     asked = replace(contract(30, 0.8), commit_profile=CommitProfile.QUORUM)
     command = [sys.executable, "-c", FIRST_VERSION, str(home), encode_payload(asked).hex()]
-    made = subprocess.run(command, cwd=source, stdout=subprocess.PIPE, check=True, timeout=HANG)
+    made = subprocess.run(command, cwd=source, stdout=subprocess.PIPE, check=True, timeout=HANG_TIMEOUT_S)
     cluster_id, node_id, session, code = json.loads(made.stdout)
     assert Path(code).is_relative_to(source)
 
-    town, old = Town(home, load_cluster(home / "cluster")), load_identity(home)
-    assert (town.cluster.cluster_id.hex(), town.cluster.name, old.node_id.hex()) == (cluster_id, "first", node_id)
+    testbed, old = LiveCluster(home, load_cluster(home / "cluster")), load_identity(home)
+    assert (testbed.cluster.cluster_id.hex(), testbed.cluster.name, old.node_id.hex()) == (cluster_id, "first", node_id)
     async with (
         open_node(NodeConfig(roles=(Role.LEADER, Role.VERIFIER, Role.VOTER), identity=old, target=TARGET)) as node,
-        open_node(town.config(Role.CLIENT, host=None, peers=(str(node.address),))) as newcomer,
+        open_node(testbed.config(Role.CLIENT, host=None, peers=(str(node.address),))) as newcomer,
     ):
         ledger = node.host.machine.roles[Role.VOTER].seats[bytes.fromhex(session)].ledger
         assert (ledger.contract, ledger.model) == (asked, TARGET)
-        assert tuple(ledger.chain.tokens) == asked.prompt + alone(asked) and ledger.group == (old.node_id,)
+        assert tuple(ledger.chain.tokens) == asked.prompt + target_only(asked) and ledger.group == (old.node_id,)
         # The old authority issued the new node's certificate, and the old identity accepts it.
-        assert tuple((await generate(newcomer, contract())).tokens) == alone(contract())
+        assert tuple((await generate(newcomer, contract())).tokens) == target_only(contract())

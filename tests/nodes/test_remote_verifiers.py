@@ -20,32 +20,32 @@ from reference_nodes.text.catalogue import Catalogue
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
 from reference_nodes.trust import create_identity
-from tests.support.http_node import Kept
-from tests.support.live_nodes import Town, in_trio
-from tests.support.scripted_model import write_parrot
+from tests.support.http_node import ControllerStub
+from tests.support.live_nodes import LiveCluster, in_trio
+from tests.support.scripted_model import write_scripted_model
 from tests.support.tiny_hf import write_folder
 
 SAID = ["Forty", " two"]
 
 
 @pytest.fixture
-def town(tmp_path, monkeypatch):
-    found = Town.found(tmp_path)
+def testbed(tmp_path, monkeypatch):
+    found = LiveCluster.create(tmp_path)
     create_identity(found.cluster, tmp_path, "client")
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
     return found
 
 
 @asynccontextmanager
-async def cluster(town, own, *others):
+async def cluster(testbed, own, *others):
     """A leader with the target ``own`` or none, and a verifier for each of the others, as if on other machines."""
     async with AsyncExitStack() as stack:
-        config = town.config(Role.CLIENT, Role.LEADER, *[Role.VERIFIER] * bool(own), target=own and str(own))
+        config = testbed.config(Role.CLIENT, Role.LEADER, *[Role.VERIFIER] * bool(own), target=own and str(own))
         leader = await stack.enter_async_context(open_node(config))
         with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("DSDP_HOME", str(town.home / "elsewhere"))
+            patch.setenv("DSDP_HOME", str(testbed.home / "elsewhere"))
             for count, model in enumerate(others, 1):
-                config = town.config(Role.VERIFIER, target=str(model), peers=(leader.address,))
+                config = testbed.config(Role.VERIFIER, target=str(model), peers=(leader.address,))
                 await stack.enter_async_context(open_node(config))
                 await leader.wait_for(Role.VERIFIER, count)
         yield leader
@@ -57,8 +57,8 @@ async def typed(capsys, leader, *words):
 
 
 @in_trio
-async def test_one_name_is_answered_from_one_set_of_weights(town, capsys):
-    first, other = (write_folder(town.home / place / "twin", seed) for seed, place in enumerate("ab"))
+async def test_one_name_is_answered_from_one_set_of_weights(testbed, capsys):
+    first, other = (write_folder(testbed.home / place / "twin", seed) for seed, place in enumerate("ab"))
     vocabulary = Vocabulary(str(first))
     contract = make_contract((vocabulary.size, vocabulary.digest), [5, 6], max_tokens=2, model="twin")
 
@@ -68,7 +68,7 @@ async def test_one_name_is_answered_from_one_set_of_weights(town, capsys):
             sessions = [await stack.enter_async_context(each) for each in asked]
             return {(await anext(each)).profile for each in sessions}
 
-    async with cluster(town, None, first, other, first) as leader:
+    async with cluster(testbed, None, first, other, first) as leader:
         used, unused, copy = (link.peer for link in leader.links_to(Role.VERIFIER))
         assert await profiles() == {used.models[0].profile} == {copy.models[0].profile}
         assert await profiles(profile=unused.models[0].profile) == {unused.models[0].profile}
@@ -80,10 +80,10 @@ async def test_one_name_is_answered_from_one_set_of_weights(town, capsys):
 
 
 @in_trio
-async def test_remote_model_works_with_a_local_tokenizer(town, capsys):
-    own, foreign = (write_parrot(town.home / name, SAID) for name in ("own", "foreign"))
-    async with cluster(town, own, foreign) as leader:
-        leader.upkeep, catalogue = Kept("own"), Catalogue(leader)
+async def test_remote_model_works_with_a_local_tokenizer(testbed, capsys):
+    own, foreign = (write_scripted_model(testbed.home / name, SAID) for name in ("own", "foreign"))
+    async with cluster(testbed, own, foreign) as leader:
+        leader.upkeep, catalogue = ControllerStub("own"), Catalogue(leader)
         await catalogue.name([str(own)])
         with pytest.raises(RequestError, match=r"no tokenizer for it.*dsdp pull PATH"):  # Its vocabulary is the same.
             await catalogue.find("foreign")
@@ -91,7 +91,9 @@ async def test_remote_model_works_with_a_local_tokenizer(town, capsys):
         assert "there are problems.\n  This machine has no tokenizer for foreign. Copy " in told
         assert await typed(capsys, leader, "run", "Hi", "-q", "-m", str(foreign)) == (0, "Forty two\n")
 
-        copy = shutil.copytree(foreign, town.home / "copy" / "foreign", ignore=shutil.ignore_patterns("*.safetensors"))
+        copy = shutil.copytree(
+            foreign, testbed.home / "copy" / "foreign", ignore=shutil.ignore_patterns("*.safetensors")
+        )
         assert main(["pull", str(copy)]) == 0 and capsys.readouterr()
         assert (await typed(capsys, leader, "status"))[1].startswith("All is well: foreign and own are available.")
         assert (await Catalogue(leader).find("foreign")).vocabulary.files.path == copy
@@ -107,9 +109,9 @@ async def test_remote_model_works_with_a_local_tokenizer(town, capsys):
 
 
 @in_trio
-async def test_no_tokenizer_is_assumed_behind_a_leader_without_a_verifier(town, capsys, monkeypatch):
-    usual, foreign = (write_parrot(town.home / name, SAID) for name in ("usual", "foreign"))
-    async with cluster(town, None, foreign) as leader:
+async def test_no_tokenizer_is_assumed_behind_a_leader_without_a_verifier(testbed, capsys, monkeypatch):
+    usual, foreign = (write_scripted_model(testbed.home / name, SAID) for name in ("usual", "foreign"))
+    async with cluster(testbed, None, foreign) as leader:
         monkeypatch.setattr(asked_leader, "DEFAULT_MODEL", "tm-1")
         code, told = await typed(capsys, leader, "run", "Hi")
         assert code == 2 and "specify the leader's model with --model" in told

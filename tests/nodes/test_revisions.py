@@ -22,7 +22,7 @@ from dsdproto.wire.messages import ModelOffer
 from reference_nodes.runtime._stage_loading import LoadedHead, load_some, part_of
 from tests.support import simulated_cluster
 from tests.support.hub_server import Hub, allow_only, serving
-from tests.support.live_nodes import Town
+from tests.support.live_nodes import LiveCluster
 from tests.support.releases import ROOT, unpack
 from tests.support.tiny_hf import write_folder
 
@@ -64,31 +64,31 @@ def test_a_stage_with_other_weights_is_named(monkeypatch: pytest.MonkeyPatch, lo
     """Also when it could replace a lost stage."""
     weights, usual = [bytes(32)], simulated_cluster.holds
     monkeypatch.setattr(simulated_cluster, "holds", lambda *arguments: replace(usual(*arguments), profile=weights[0]))
-    town = simulated_cluster.Cluster()
-    head = town.head()
+    testbed = simulated_cluster.Cluster()
+    head = testbed.head()
     if lost:
-        town.stage("same", 4, 16)
-        town.world.run(lambda: head.group.ready)
-        town.world.crash("same")
+        testbed.stage("same", 4, 16)
+        testbed.world.run(lambda: head.group.ready)
+        testbed.world.crash("same")
     weights[0] = bytes([1] * 32)
-    stage = town.stage("other", 4, 16)
-    town.finish(town.open(simulated_cluster.contract()))
+    stage = testbed.stage("other", 4, 16)
+    testbed.finish(testbed.open(simulated_cluster.contract()))
     assert stage.tenant is None and "different revision of the model than the head: give all" in head.group.missing
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old", ["head", "stage"])
 def test_machines_are_upgraded_one_at_a_time(hub: Hub, tmp_path: Path, old: str) -> None:
-    released, town = unpack("0.3.0", tmp_path / "released"), Town.found(tmp_path)
+    released, testbed = unpack("0.3.0", tmp_path / "released"), LiveCluster.create(tmp_path)
     nodes = ExitStack()
 
     def start(name: str, *words: str) -> subprocess.Popen[str]:
-        town.identity()
+        testbed.identity()
         source, disk = released if name == old else ROOT, str(tmp_path / name / "data")
         here = {"HF_ENDPOINT": hub.url, "HF_HUB_OFFLINE": "0", "HF_HOME": disk, "DSDP_HOME": disk}
         command = [sys.executable, "-m", "reference_nodes.cli.main", *words, "--model", NAME, "--no-mdns", "--json"]
         process = subprocess.Popen(
-            [*command, "--home", str(town.home), "--name", f"node{town.made}"],
+            [*command, "--home", str(testbed.home), "--name", f"node{testbed.made}"],
             cwd=source, env=os.environ | here, stdout=subprocess.PIPE, text=True,
         )  # fmt: skip
         nodes.enter_context(process)

@@ -36,9 +36,9 @@ from reference_nodes.errors import NodeError
 from reference_nodes.node import open_node
 from tests.http.test_guests import chat, house
 from tests.nodes.test_audits_live import make_liar
-from tests.support.live_nodes import TARGET, Brake, Stranger, Town, alone, contract, in_trio
+from tests.support.live_nodes import TARGET, LiveCluster, ScriptedPeer, VerdictGate, contract, in_trio, target_only
 from tests.support.members import join, limited
-from tests.support.scripted_model import write_parrot
+from tests.support.scripted_model import write_scripted_model
 from tests.support.tiny_hf import write_folder, write_tokenizer
 
 ROLES = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
@@ -85,8 +85,8 @@ def test_every_cell_has_a_test():
 
 
 @pytest.fixture
-def town(tmp_path):
-    return Town.found(tmp_path)
+def testbed(tmp_path):
+    return LiveCluster.create(tmp_path)
 
 
 async def answer(client):
@@ -96,10 +96,10 @@ async def answer(client):
 
 
 @asynccontextmanager
-async def undisturbed_answer(town, asked=ASKED, roles=ROLES):
+async def undisturbed_answer(testbed, asked=ASKED, roles=ROLES):
     """Pause a remote client's answer for the block, then check that it ends with the target's own tokens."""
-    async with open_node(town.config(*roles, leader=LeaderConfig(group_size=1))) as node, AsyncExitStack() as stack:
-        client, brake = await join(stack, town, node.address, Role.CLIENT), Brake(node, wait_for_drafts=False)
+    async with open_node(testbed.config(*roles, leader=LeaderConfig(group_size=1))) as node, AsyncExitStack() as stack:
+        client, brake = await join(stack, testbed, node.address, Role.CLIENT), VerdictGate(node, wait_for_drafts=False)
         brake.stop(len(asked.prompt) + 3)
         async with open_session(client, asked) as session:
             try:
@@ -108,14 +108,14 @@ async def undisturbed_answer(town, asked=ASKED, roles=ROLES):
             finally:
                 brake.go()
             await session.finish()
-        assert session.tokens == alone(asked)
+        assert session.tokens == target_only(asked)
 
 
 @asynccontextmanager
-async def member(town, node, role):
+async def member(testbed, node, role):
     """Connect with a certificate for one role. A drafter offers the target's vocabulary."""
     offers = (replace(node.hello.models[0], role=role),) if role == Role.DRAFTER else ()
-    peer = await Stranger.connect(limited(town, role), node, role, offers)
+    peer = await ScriptedPeer.connect(limited(testbed, role), node, role, offers)
     try:
         yield peer
     finally:
@@ -162,11 +162,11 @@ class Relay:
 
 @pytest.mark.parametrize("attack", ["change", "replay"])
 @in_trio
-async def test_the_network_cannot_read_change_replay_or_pose(town, tmp_path, attack):
-    async with open_node(town.config(*ROLES)) as node, AsyncExitStack() as stack:
+async def test_the_network_cannot_read_change_replay_or_pose(testbed, tmp_path, attack):
+    async with open_node(testbed.config(*ROLES)) as node, AsyncExitStack() as stack:
         relay, leader = Relay(node), node.host.machine.roles[Role.LEADER]
-        client = await join(stack, town, await relay.start(node.nursery), Role.CLIENT)
-        assert await answer(client) == alone(ASKED)
+        client = await join(stack, testbed, await relay.start(node.nursery), Role.CLIENT)
+        assert await answer(client) == target_only(ASKED)
         assert ASKED.vocabulary_digest not in relay.sent + relay.received, "HELLO and OPEN both carry it"
 
         async with await trio.open_tcp_stream("127.0.0.1", node.port) as replayed:
@@ -175,7 +175,7 @@ async def test_the_network_cannot_read_change_replay_or_pose(town, tmp_path, att
                 while await replayed.receive_some():
                     pass
         with pytest.raises(NodeError):
-            await ask_status(node.address, Town.found(tmp_path / "other").identity())
+            await ask_status(node.address, LiveCluster.create(tmp_path / "other").identity())
         (link,) = node.links_to()
         assert (leader.finished, leader.sessions) == (1, {})
 
@@ -187,10 +187,10 @@ async def test_the_network_cannot_read_change_replay_or_pose(town, tmp_path, att
 
 
 @in_trio
-async def test_the_network_sees_sizes_and_can_cut_links(town):
-    async with open_node(town.config(*ROLES)) as node, AsyncExitStack() as stack:
+async def test_the_network_sees_sizes_and_can_cut_links(testbed):
+    async with open_node(testbed.config(*ROLES)) as node, AsyncExitStack() as stack:
         relay = Relay(node)
-        client = await join(stack, town, await relay.start(node.nursery), Role.CLIENT)
+        client = await join(stack, testbed, await relay.start(node.nursery), Role.CLIENT)
         (link,), before = client.links_to(), len(relay.received)
         assert len(await link.ask_status()) == pytest.approx(len(relay.received) - before, rel=0.2)
         relay.cut()
@@ -202,22 +202,22 @@ async def test_the_network_sees_sizes_and_can_cut_links(town):
 
 
 def forged_verdict():
-    return Verdict(round=4, accepted=0, token=7, digest=chain_of(ASKED, (*alone(ASKED)[:3], 7)).short, margin=0)
+    return Verdict(round=4, accepted=0, token=7, digest=chain_of(ASKED, (*target_only(ASKED)[:3], 7)).short, margin=0)
 
 
 @in_trio
-async def test_drafter_cannot_change_or_end_a_response(town):
-    async with undisturbed_answer(town) as (node, _, _):
+async def test_drafter_cannot_change_or_end_a_response(testbed):
+    async with undisturbed_answer(testbed) as (node, _, _):
         for message in (Close(), forged_verdict()):
-            async with member(town, node, Role.DRAFTER) as peer:
+            async with member(testbed, node, Role.DRAFTER) as peer:
                 assert await is_refused(peer, (await peer.message(Attach)).channel, message)
 
 
 @in_trio
-async def test_a_drafter_reads_the_text_and_wastes_bounded_work(town):
-    async with undisturbed_answer(town) as (node, _, session), member(town, node, Role.DRAFTER) as peer:
+async def test_a_drafter_reads_the_text_and_wastes_bounded_work(testbed):
+    async with undisturbed_answer(testbed) as (node, _, session), member(testbed, node, Role.DRAFTER) as peer:
         event = await peer.message(Attach)
-        assert (event.message.contract, event.message.committed) == (ASKED, alone(ASKED)[:3])
+        assert (event.message.contract, event.message.committed) == (ASKED, target_only(ASKED)[:3])
         await peer.send(event.channel, Attached(model=TARGET))
         chain = chain_of(ASKED, event.message.committed)
         flood = [Propose(position=chain.position, base=chain.short, tokens=(token,)) for token in range(200)]
@@ -228,14 +228,14 @@ async def test_a_drafter_reads_the_text_and_wastes_bounded_work(town):
 
 @pytest.mark.parametrize("role", [Role.VERIFIER, Role.STAGE, Role.LEADER, Role.CLIENT], ids=lambda role: role.name)
 @in_trio
-async def test_a_member_cannot_touch_or_see_other_sessions(town, role):
-    async with undisturbed_answer(town) as (node, client, session):
-        async with member(town, node, role) as peer:
+async def test_a_member_cannot_touch_or_see_other_sessions(testbed, role):
+    async with undisturbed_answer(testbed) as (node, client, session):
+        async with member(testbed, node, role) as peer:
             await peer.send(0, StatusRequest())
             text = (await peer.message(Status)).message.document
         status = json.loads(text)["leader"]
         assert session.id.hex() not in text and (status["sessions"], status["sessions_left_out"]) == ([], 1)
-        for allowed in (client.identity, town.identity()):
+        for allowed in (client.identity, testbed.identity()):
             assert session.id.hex() in str(await ask_status(node.address, allowed))
 
         # Even the session's id and channel numbers are of no use on another link.
@@ -243,16 +243,16 @@ async def test_a_member_cannot_touch_or_see_other_sessions(town, role):
         reopen = Open(session=session.id, contract=ASKED, max_drafters=0, origins=0)
         attempts = [(held.client, reopen), (held.client, Close())]
         for (_, channel), message in [*attempts, (held.verifier.key, forged_verdict()), (held.verifier.key, Vacate())]:
-            async with member(town, node, role) as peer:
+            async with member(testbed, node, role) as peer:
                 assert await is_refused(peer, channel, message)
 
 
 @in_trio
-async def test_a_voter_shows_a_session_only_to_its_client(town):
+async def test_a_voter_shows_a_session_only_to_its_client(testbed):
     asked = replace(ASKED, commit_profile=int(CommitProfile.QUORUM))
-    async with undisturbed_answer(town, asked, (*ROLES, Role.VOTER)) as (node, client, session):
+    async with undisturbed_answer(testbed, asked, (*ROLES, Role.VOTER)) as (node, client, session):
         assert len((await ask_status(node.address, client.identity))["voter"]["sessions"]) == 1
-        other = limited(town, Role.CLIENT)
+        other = limited(testbed, Role.CLIENT)
         async with open_asker(node.address, other) as asker:
             assert session.id.hex() not in str(await asker.status())
             asker._connection.send(1, Resume(session=session.id, position=len(asked.prompt), digest=bytes(32)))
@@ -262,22 +262,22 @@ async def test_a_voter_shows_a_session_only_to_its_client(town):
 
 
 @in_trio
-async def test_verifier_controls_its_responses(town):
-    async with open_node(town.config(Role.CLIENT, Role.LEADER)) as node, AsyncExitStack() as stack:
-        verifier = await join(stack, town, node.address, Role.VERIFIER, target=TARGET)
+async def test_verifier_controls_its_responses(testbed):
+    async with open_node(testbed.config(Role.CLIENT, Role.LEADER)) as node, AsyncExitStack() as stack:
+        verifier = await join(stack, testbed, node.address, Role.VERIFIER, target=TARGET)
         await node.wait_for(Role.VERIFIER)
-        assert await answer(node) == alone(ASKED)
+        assert await answer(node) == target_only(ASKED)
         make_liar(verifier, {ASKED.sampling.seed})
-        assert await answer(node) != alone(ASKED)
+        assert await answer(node) != target_only(ASKED)
 
 
 @in_trio
-async def test_stage_controls_its_responses(town, monkeypatch):
-    async with open_node(town.config(*ROLES, layers="0:5")) as node, AsyncExitStack() as stack:
-        stage = await join(stack, town, node.address, Role.STAGE, target=TARGET, layers="5:")
+async def test_stage_controls_its_responses(testbed, monkeypatch):
+    async with open_node(testbed.config(*ROLES, layers="0:5")) as node, AsyncExitStack() as stack:
+        stage = await join(stack, testbed, node.address, Role.STAGE, target=TARGET, layers="5:")
         while not node.hello.models:
             await node.peers.wait_for_change()
-        assert await answer(node) == alone(ASKED)
+        assert await answer(node) == target_only(ASKED)
         (link,) = stage.links_to()
         send = link.send
 
@@ -285,15 +285,15 @@ async def test_stage_controls_its_responses(town, monkeypatch):
             send(channel, replace(message, rows=bytes(len(message.rows))) if isinstance(message, Passed) else message)
 
         monkeypatch.setattr(link, "send", zeroed)
-        assert await answer(node) != alone(ASKED)
+        assert await answer(node) != target_only(ASKED)
 
 
 @in_trio
-async def test_a_leader_decides_its_sessions(town):
+async def test_a_leader_decides_its_sessions(testbed):
     other_target = TARGET.replace("s=7", "s=8")
-    async with open_node(town.config(*ROLES, target=other_target)) as node, AsyncExitStack() as stack:
-        client = await join(stack, town, node.address, Role.CLIENT)
-        assert await answer(client) == alone(ASKED, other_target) != alone(ASKED)
+    async with open_node(testbed.config(*ROLES, target=other_target)) as node, AsyncExitStack() as stack:
+        client = await join(stack, testbed, node.address, Role.CLIENT)
+        assert await answer(client) == target_only(ASKED, other_target) != target_only(ASKED)
 
 
 # ---------------------------------------------------------------- a model's files
@@ -301,7 +301,7 @@ async def test_a_leader_decides_its_sessions(town):
 
 @pytest.mark.slow
 @in_trio
-async def test_model_files_run_no_code(town, tmp_path):
+async def test_model_files_run_no_code(testbed, tmp_path):
     marker = tmp_path / "ran"
 
     class Payload:
@@ -315,18 +315,20 @@ async def test_model_files_run_no_code(town, tmp_path):
     (custom / "own.py").write_text(code := f"open({str(marker)!r}, 'w')")
     for folder, why in ((pickled, "pickle"), (custom, "never run")):
         with pytest.raises((ModelError, BackendError), match=why):
-            async with open_node(town.config(*ROLES, target=str(folder))):
+            async with open_node(testbed.config(*ROLES, target=str(folder))):
                 pass
     template = "{{ cycler.__init__.__globals__.__builtins__." + code + " }}"
     model = write_tokenizer(write_folder(tmp_path / "template"), {"chat_template": template})
-    async with house(town.config(*ROLES, target=str(model))) as home:
+    async with house(testbed.config(*ROLES, target=str(model))) as home:
         assert "error" in await chat(await home.owner(), "Hi")
     assert not marker.exists()
 
 
 @pytest.mark.slow
 @in_trio
-async def test_model_files_control_the_output(town, tmp_path):
-    async with house(town.config(*ROLES, target=str(write_parrot(tmp_path / "model", ["It is ", "five."])))) as home:
+async def test_model_files_control_the_output(testbed, tmp_path):
+    async with house(
+        testbed.config(*ROLES, target=str(write_scripted_model(tmp_path / "model", ["It is ", "five."])))
+    ) as home:
         question = {"messages": [{"role": "user", "content": "2 + 2?"}], "temperature": 0}
         assert "It is five." in (await (await home.owner()).post("/v1/chat/completions", json=question)).text

@@ -26,10 +26,10 @@ from reference_nodes.http import HttpSide
 from reference_nodes.node import Node
 from reference_nodes.text import catalogue
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.http.test_http import client_of, side_of
+from tests.http.test_http import client_of, start_http
 from tests.support.hub_server import Hub, allow_only, serving
-from tests.support.live_nodes import Guest, Town, in_trio
-from tests.support.scripted_model import write_parrot
+from tests.support.live_nodes import BackgroundNode, LiveCluster, in_trio
+from tests.support.scripted_model import write_scripted_model
 
 SAID = ["Forty", " two", " indeed"]
 FULL = "HuggingFaceTB/SmolLM2-360M-Instruct"
@@ -38,7 +38,7 @@ HELLO: Any = [{"role": "user", "content": "hello"}]
 
 @pytest.fixture(autouse=True)
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
-    write_parrot(tmp_path / "hub" / FULL, SAID)
+    write_scripted_model(tmp_path / "hub" / FULL, SAID)
     with serving(tmp_path / "hub") as server:
         monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
         allow_only(monkeypatch, server.url)
@@ -47,38 +47,38 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
 
 
 @pytest.fixture
-def town(tmp_path: Path) -> Town:
-    return Town.found(tmp_path / "town")
+def testbed(tmp_path: Path) -> LiveCluster:
+    return LiveCluster.create(tmp_path / "testbed")
 
 
 @asynccontextmanager
-async def served(town: Town, model: str) -> AsyncIterator[Node]:
+async def served(testbed: LiveCluster, model: str) -> AsyncIterator[Node]:
     """Run a node with the model, whose downloads are hidden from the client as if on another machine."""
     from dsdpmodels._download import obtain
 
     await trio.to_thread.run_sync(obtain, model)
     async with trio.open_nursery() as nursery:
-        guest = await Guest.arrive(nursery, town.config(Role.LEADER, Role.VERIFIER, target=model))
-        for folder in (constants.HF_HUB_CACHE, town.home.parent / "home"):
+        guest = await BackgroundNode.start(nursery, testbed.config(Role.LEADER, Role.VERIFIER, target=model))
+        for folder in (constants.HF_HUB_CACHE, testbed.home.parent / "home"):
             shutil.rmtree(folder, ignore_errors=True)
         yield guest.node
         await guest.leave()
 
 
 @asynccontextmanager
-async def gateway(town: Town, node: Node) -> AsyncIterator[HttpSide]:
+async def gateway(testbed: LiveCluster, node: Node) -> AsyncIterator[HttpSide]:
     async with trio.open_nursery() as nursery:
-        guest = await Guest.arrive(nursery, town.config(Role.CLIENT, peers=(str(node.address),)))
+        guest = await BackgroundNode.start(nursery, testbed.config(Role.CLIENT, peers=(str(node.address),)))
         await guest.node.leader_link(None, 60)
-        yield await side_of(guest.node)
+        yield await start_http(guest.node)
         await guest.leave()
 
 
 @in_trio
-async def test_hub_model_is_served_through_a_machine_without_it(town: Town, hub: Hub) -> None:
-    async with served(town, "smollm2-360m") as node:
+async def test_hub_model_is_served_through_a_machine_without_it(testbed: LiveCluster, hub: Hub) -> None:
+    async with served(testbed, "smollm2-360m") as node:
         hub.sent.clear()
-        async with gateway(town, node) as side, client_of(side) as client:
+        async with gateway(testbed, node) as side, client_of(side) as client:
             assert [model.id async for model in client.models.list()] == [FULL]
             for name in (FULL, "smollm2-360m"):
                 answer = await client.chat.completions.create(model=name, messages=HELLO, temperature=0)
@@ -90,7 +90,7 @@ async def test_hub_model_is_served_through_a_machine_without_it(town: Town, hub:
 
 @in_trio
 async def test_chat_and_python_get_responses(
-    town: Town, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def use(cluster: dsdp.Cluster) -> None:
         with cluster:
@@ -104,21 +104,21 @@ async def test_chat_and_python_get_responses(
             chat.take("hello")
             assert chat.unanswered == 0 and capsys.readouterr().out == "".join(SAID) + "\n"
 
-    async with served(town, FULL) as node:
-        name = town.identity().name
+    async with served(testbed, FULL) as node:
+        name = testbed.identity().name
         for model in (None, "smollm2-360m"):
-            cluster = dsdp.connect(str(node.address), home=town.home, name=name, mdns=False, model=model)
+            cluster = dsdp.connect(str(node.address), home=testbed.home, name=name, mdns=False, model=model)
             await trio.to_thread.run_sync(use, cluster)
 
 
 @in_trio
 async def test_a_folder_of_that_name_is_not_read(
-    town: Town, tmp_path: Path, hub: Hub, monkeypatch: pytest.MonkeyPatch
+    testbed: LiveCluster, tmp_path: Path, hub: Hub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with served(town, FULL) as node:
-        write_parrot(tmp_path / "here" / FULL, ["Wrong"])
+    async with served(testbed, FULL) as node:
+        write_scripted_model(tmp_path / "here" / FULL, ["Wrong"])
         monkeypatch.chdir(tmp_path / "here")
-        async with gateway(town, node) as side, client_of(side) as client:
+        async with gateway(testbed, node) as side, client_of(side) as client:
             answer = await client.chat.completions.create(model=FULL, messages=HELLO, temperature=0)
             assert answer.choices[0].message.content == "".join(SAID)
     with pytest.raises(ModelError, match="is not a model name that every machine can resolve"):
@@ -127,30 +127,30 @@ async def test_a_folder_of_that_name_is_not_read(
 
 @in_trio
 async def test_another_model_of_that_name_is_refused_and_looked_for_again(
-    town: Town, hub: Hub, monkeypatch: pytest.MonkeyPatch
+    testbed: LiveCluster, hub: Hub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(catalogue, "AGAIN_SECONDS", 0.0)
-    async with served(town, FULL) as node:
-        write_parrot(hub.folder / FULL, ["Wrong", " altogether"])
-        async with gateway(town, node) as side, client_of(side) as client:
+    async with served(testbed, FULL) as node:
+        write_scripted_model(hub.folder / FULL, ["Wrong", " altogether"])
+        async with gateway(testbed, node) as side, client_of(side) as client:
             with pytest.raises(openai.InternalServerError, match=f"local model {FULL} has a different vocabulary"):
                 await client.chat.completions.create(model=FULL, messages=HELLO)
             shutil.rmtree(constants.HF_HUB_CACHE)
-            write_parrot(hub.folder / FULL, SAID)
+            write_scripted_model(hub.folder / FULL, SAID)
             answer = await client.chat.completions.create(model=FULL, messages=HELLO, temperature=0)
             assert answer.choices[0].message.content == "".join(SAID)
 
 
 @in_trio
-async def test_a_folder_that_was_served_here_is_known_by_its_name(town: Town, tmp_path: Path) -> None:
+async def test_a_folder_that_was_served_here_is_known_by_its_name(testbed: LiveCluster, tmp_path: Path) -> None:
     """This works from any directory. Another machine must specify the folder."""
-    folder = write_parrot(tmp_path / "models" / "mine", SAID)
-    config = town.config(Role.LEADER, Role.VERIFIER, target=str(folder))
+    folder = write_scripted_model(tmp_path / "models" / "mine", SAID)
+    config = testbed.config(Role.LEADER, Role.VERIFIER, target=str(folder))
     async with trio.open_nursery() as nursery:
-        guest = await Guest.arrive(nursery, config)
+        guest = await BackgroundNode.start(nursery, config)
         (offer,) = guest.node.hello.models
         assert offer.name == "mine" and vocabulary_for(None, ["mine"], {"mine": offer.vocabulary_digest}).size
-        async with gateway(town, guest.node) as side, client_of(side) as client:
+        async with gateway(testbed, guest.node) as side, client_of(side) as client:
             answer = await client.chat.completions.create(model="mine", messages=HELLO, temperature=0)
             assert answer.choices[0].message.content == "".join(SAID)
         shutil.rmtree(tmp_path / "home")

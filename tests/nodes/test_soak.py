@@ -24,7 +24,7 @@ from dsdproto.registry import Role
 from reference_nodes.client import open_session
 from reference_nodes.node import Node, open_node
 from reference_nodes.trust import issue, renew_identity
-from tests.support.live_nodes import TARGET, Guest, Town, alone, contract, drafter
+from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, contract, drafter, target_only
 
 SECONDS = float(os.environ.get("DSDP_SOAK_SECONDS", "3600"))
 SEED = int(os.environ.get("DSDP_SOAK_SEED", "1"))
@@ -48,13 +48,13 @@ class Sample:
 class Soak:
     """A cluster that gets a fault between rounds of sessions."""
 
-    town: Town
+    testbed: LiveCluster
     nursery: trio.Nursery
     rng: random.Random
     server: Node
     client: Node
     hosts: list[str]
-    guests: list[Guest] = field(default_factory=list)
+    guests: list[BackgroundNode] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
     done: dict[str, int] = field(default_factory=dict)
     begun: float = field(default_factory=time.monotonic)
@@ -72,18 +72,18 @@ class Soak:
             if self.rng.random() < 0.1:
                 return  # the client abandons the stream
             await session.finish()
-            assert session.tokens == alone(terms), f"another token: DSDP_SOAK_SEED={SEED}, {terms}"
+            assert session.tokens == target_only(terms), f"another token: DSDP_SOAK_SEED={SEED}, {terms}"
 
     async def join(self) -> None:
         if len(self.guests) < 3:
-            config = self.town.config(
+            config = self.testbed.config(
                 Role.DRAFTER,
-                identity=self.town.identity(),
+                identity=self.testbed.identity(),
                 draft=drafter(self.rng.randrange(1, 9)),
                 draft_for=TARGET,
                 peers=(self.server.address,),
             )
-            self.guests.append(await Guest.arrive(self.nursery, config))
+            self.guests.append(await BackgroundNode.start(self.nursery, config))
 
     async def leave(self) -> None:
         if self.guests:
@@ -114,7 +114,7 @@ class Soak:
         identity = self.server.identity
         assert identity is not None
         key = spki_of(identity.key.public_key())
-        renew_identity(identity, issue(self.town.cluster, key, identity.name))
+        renew_identity(identity, issue(self.testbed.cluster, key, identity.name))
         await self.sleep()
 
     def measure(self) -> Sample:
@@ -134,15 +134,15 @@ class Soak:
 
 async def soak(home: Path, seconds: float) -> Soak:
     """Run for ``seconds``. The first tenth is warm-up."""
-    rng, town, hosts = random.Random(SEED), Town.found(home), [HOSTS[0]]
-    config = town.config(Role.LEADER, Role.VERIFIER, host=HOSTS[0], max_verified=4)
+    rng, testbed, hosts = random.Random(SEED), LiveCluster.create(home), [HOSTS[0]]
+    config = testbed.config(Role.LEADER, Role.VERIFIER, host=HOSTS[0], max_verified=4)
     async with trio.open_nursery() as nursery, open_node(config) as server:
         assert server.presence is not None
         look = server.presence._look
         server.presence._look = lambda: type(look())(tuple(hosts), ())
-        async with open_node(town.config(Role.CLIENT, host=None, peers=(server.address,))) as client:
+        async with open_node(testbed.config(Role.CLIENT, host=None, peers=(server.address,))) as client:
             await client.wait_for(Role.LEADER)
-            run = Soak(town, nursery, rng, server, client, hosts)
+            run = Soak(testbed, nursery, rng, server, client, hosts)
             strikes: list[Callable[[], Awaitable[Any]]] = [run.join, run.leave, run.sleep, run.move, run.renew]
             due = 0.0
             while (passed := time.monotonic() - run.begun) < seconds:

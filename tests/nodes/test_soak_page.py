@@ -24,9 +24,9 @@ from typing import Any, ClassVar
 import pytest
 
 from dsdplab.bench.chromium import Browser, found
-from tests.http.test_http import said
+from tests.http.test_http import expected_text
 from tests.support.guest_page import GREEDY
-from tests.support.live_nodes import TARGET, Town, drafter
+from tests.support.live_nodes import TARGET, LiveCluster, drafter
 from tests.support.releases import unpack
 
 SECONDS = float(os.environ.get("DSDP_SOAK_SECONDS", "3600"))
@@ -55,15 +55,15 @@ class Machine:
 
     started: ClassVar[set[Machine]] = set()
 
-    def __init__(self, town: Town, port: int, *words: str) -> None:
-        town.identity()
-        self.name = f"node{town.made}"
+    def __init__(self, testbed: LiveCluster, port: int, *words: str) -> None:
+        testbed.identity()
+        self.name = f"node{testbed.made}"
         self.port = port
         self._words = (
-            *("serve", *words, "--home", str(town.home), "--name", self.name, "--host", "127.0.0.1"),
+            *("serve", *words, "--home", str(testbed.home), "--name", self.name, "--host", "127.0.0.1"),
             *("--port", str(port), "--no-mdns", "--json", "--until-eof"),
         )
-        self._log = town.home / f"{self.name}.log"
+        self._log = testbed.home / f"{self.name}.log"
         self._ready = threading.Event()
         self.page = ""
 
@@ -141,13 +141,13 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
-def machines(town: Town) -> tuple[Machine, list[Machine]]:
+def machines(testbed: LiveCluster) -> tuple[Machine, list[Machine]]:
     """Return the web UI's machine, and two that lead and verify."""
     first, second, third, http = free_ports(4)
-    one = Machine(town, first, *LEADS, "--peer", f"127.0.0.1:{second}")
-    two = Machine(town, second, *LEADS, "--peer", f"127.0.0.1:{first}")
+    one = Machine(testbed, first, *LEADS, "--peer", f"127.0.0.1:{second}")
+    two = Machine(testbed, second, *LEADS, "--peer", f"127.0.0.1:{first}")
     peers = ("--peer", f"127.0.0.1:{first}", "--peer", f"127.0.0.1:{second}")
-    return Machine(town, third, "--roles", "voter", "--http", str(http), *peers), [one, two]
+    return Machine(testbed, third, "--roles", "voter", "--http", str(http), *peers), [one, two]
 
 
 def begin(page: Browser, address: str) -> None:
@@ -168,7 +168,7 @@ def ask(page: Browser, run: Soak) -> str:
         run.asked.append([])
     chat, text = run.asked[-1], f"Question {run.rng.randrange(1 << 30)}?"
     chat.append(["user", text])
-    answer = said(TOKENS, messages=[{"role": role, "content": content} for role, content in chat])
+    answer = expected_text(TOKENS, messages=[{"role": role, "content": content} for role, content in chat])
     chat.append(["assistant", answer])
     page.type("#question", text)
     page.press("Enter")
@@ -189,10 +189,10 @@ def measure(page: Browser, run: Soak, server: Machine, seconds: float) -> None:
     print(json.dumps(sample | {"done": run.done}), flush=True)
 
 
-def soak(browser: Browser, town: Town, released: Path) -> Soak:
+def soak(browser: Browser, testbed: LiveCluster, released: Path) -> Soak:
     run, guests = Soak(random.Random(SEED)), list[tuple[Machine, bool]]()
     numbers = itertools.count(1)
-    server, pair = machines(town)
+    server, pair = machines(testbed)
     everybody = [server, *pair]
     for machine in everybody:
         machine.start(released)
@@ -212,7 +212,7 @@ def soak(browser: Browser, town: Town, released: Path) -> Soak:
     helps = ("--roles", "drafter", "--model", MODEL, "--draft-model")
 
     def join() -> None:
-        guest = Machine(town, free_ports(1)[0], *helps, drafter(next(numbers)), *peers)
+        guest = Machine(testbed, free_ports(1)[0], *helps, drafter(next(numbers)), *peers)
         guest.start(released)
         guests.append((guest, False))
 
@@ -233,7 +233,7 @@ def soak(browser: Browser, town: Town, released: Path) -> Soak:
         """Replace the leading machine with a new one that runs the old version."""
         gone, other = pair
         gone.die()
-        pair[:] = other, Machine(town, gone.port, *LEADS, "--peer", f"127.0.0.1:{other.port}")
+        pair[:] = other, Machine(testbed, gone.port, *LEADS, "--peer", f"127.0.0.1:{other.port}")
         pair[1].start(released)
 
     def renew() -> None:
@@ -273,10 +273,10 @@ def soak(browser: Browser, town: Town, released: Path) -> Soak:
 def test_nothing_is_lost_and_nothing_grows(tmp_path: Path, released: Path) -> None:
     path = found()
     assert path is not None
-    town = Town.found(tmp_path)
+    testbed = LiveCluster.create(tmp_path)
     with Browser(path) as browser:
         try:
-            run = soak(browser, town, released)
+            run = soak(browser, testbed, released)
         finally:
             for machine in Machine.started:
                 machine.die()

@@ -27,7 +27,7 @@ from reference_nodes.vllm._sampling import Choice
 from reference_nodes.vllm.drafting import LONGEST_PAUSE, PAUSE, RELIEF, TOO_FAR, Drafting, _start
 from reference_nodes.vllm.options import Options, options_of
 from reference_nodes.vllm.requests import engine_of, request_of, seed_of
-from tests.support.live_nodes import alone, contract, drafter, in_trio, vocabulary
+from tests.support.live_nodes import contract, drafter, in_trio, target_only, vocabulary
 from tests.support.vllm_stubs import (
     ENGINE,
     MAX_CONTEXT,
@@ -332,7 +332,7 @@ async def test_an_engine_gets_the_drafts_of_a_node(
     release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     terms = contract(max_tokens=2000)
-    truth = list(alone(terms))
+    truth = list(target_only(terms))
     node_config = NodeConfig(roles=(Role.DRAFTER,), draft=drafter(1, 1.0), plain_loopback=True)
     async with open_node(node_config) as node:
         with stand_ins(monkeypatch):

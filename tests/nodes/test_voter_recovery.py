@@ -16,7 +16,7 @@ from reference_nodes.http.metrics import Metrics
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.votes.journal_file import JournalError
 from tests.nodes.control.up_cluster import Swarm, in_swarm
-from tests.support.live_nodes import alone, contract
+from tests.support.live_nodes import contract, target_only
 
 
 @in_swarm
@@ -40,7 +40,7 @@ async def test_voter_stops_on_a_full_disk_and_recovers(swarm: Swarm, monkeypatch
         await swarm.until(lambda: not two.node.current_problems(), 30)
         await swarm.again(three)
         await session.finish()
-    assert tuple(session.tokens) == alone(request)
+    assert tuple(session.tokens) == target_only(request)
     await swarm.until(lambda: len(one.node.links_to()) == 2, 5)
     await swarm.ask(one, quorum=True)
     await swarm.until(lambda: two.node.votes.stored, 5)

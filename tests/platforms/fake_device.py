@@ -24,13 +24,13 @@ count = Counter[str]()
 """"operations" on the device, copies "to device", "waits" of the host, and numbers "gathered" by indices."""
 
 
-class There(torch.Tensor):
+class DeviceTensor(torch.Tensor):
     """A tensor on the mock device."""
 
     __torch_function__ = torch._C._disabled_torch_function_impl
 
     @staticmethod
-    def __new__(cls, real: torch.Tensor) -> There:
+    def __new__(cls, real: torch.Tensor) -> DeviceTensor:
         layout = {"strides": real.stride(), "storage_offset": real.storage_offset(), "dtype": real.dtype}
         with torch.inference_mode(False):
             made = torch.Tensor._make_wrapper_subclass(cls, real.shape, device=DEVICE, **layout)
@@ -41,8 +41,8 @@ class There(torch.Tensor):
         return ["real_"], None
 
     @staticmethod
-    def __tensor_unflatten__(inner: dict[str, torch.Tensor], *_: Any) -> There:
-        return There(inner["real_"])
+    def __tensor_unflatten__(inner: dict[str, torch.Tensor], *_: Any) -> DeviceTensor:
+        return DeviceTensor(inner["real_"])
 
     def tolist(self) -> Any:
         return self.cpu().tolist()
@@ -57,18 +57,18 @@ def _tensors(values: Any) -> list[Any]:
 
 
 def _plain(value: Any) -> Any:
-    return value.real_ if isinstance(value, There) else CPU if isinstance(value, torch.device) else value
+    return value.real_ if isinstance(value, DeviceTensor) else CPU if isinstance(value, torch.device) else value
 
 
 def _run(operation: Any, given: Any, named: Any) -> Any:
     name, tensors = operation.overloadpacket.__name__, _tensors((given, named))
-    known = {id(each.real_): each for each in tensors if isinstance(each, There)}
+    known = {id(each.real_): each for each in tensors if isinstance(each, DeviceTensor)}
     wanted = named.get("device") or next((each for each in given if isinstance(each, torch.device)), None)
     goes = bool(known) if wanted is None else torch.device(wanted).type == DEVICE.type
     if not known and not goes:
         return operation(*given, **named)
-    goes = isinstance(given[0], There) if name == "copy_" else goes
-    here = any(each.ndim and not isinstance(each, There) for each in tensors)
+    goes = isinstance(given[0], DeviceTensor) if name == "copy_" else goes
+    here = any(each.ndim and not isinstance(each, DeviceTensor) for each in tensors)
     if known and here and name not in MIXED:
         raise RuntimeError(f"{operation}: tensors on two devices")
     found = operation(*tree_map(_plain, given), **tree_map(_plain, named))
@@ -82,7 +82,7 @@ def _run(operation: Any, given: Any, named: Any) -> Any:
     def there(value: Any) -> Any:
         if not isinstance(value, torch.Tensor):
             return value
-        return known[id(value)] if id(value) in known and not operation.is_view else There(value)
+        return known[id(value)] if id(value) in known and not operation.is_view else DeviceTensor(value)
 
     return tree_map(there, found) if goes else found
 

@@ -14,7 +14,7 @@ from reference_nodes._lifecycle.draining import LEAVE_SECONDS
 from reference_nodes.cli.main import make_parser
 from reference_nodes.http import parse_place
 from tests.http.test_http_programs import ask, served
-from tests.support.live_nodes import Town, in_trio
+from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.manifests import (
     CONFIG_MAPS,
     FOLDER,
@@ -85,7 +85,7 @@ def test_leaders_are_found_before_they_are_ready_but_get_no_questions() -> None:
 
 @in_trio
 async def test_a_leader_has_the_path_of_the_probe_and_the_metrics_of_the_autoscalers(tmp_path: Path) -> None:
-    async with served(Town.found(tmp_path), api_key="secret") as (_, side):
+    async with served(LiveCluster.create(tmp_path), api_key="secret") as (_, side):
         assert (await ask(side, "GET", container_of("dsdp-leader")["readinessProbe"]["httpGet"]["path"]))[0] == 200
         metrics = (await ask(side, "GET", "/metrics", authorization="Bearer secret"))[2]
     (job,) = read(FOLDER / "metrics" / "prometheus.yaml")[0]["scrape_configs"]

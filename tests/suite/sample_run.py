@@ -39,7 +39,7 @@ class Clock:
 
 
 @dataclass
-class Testee:
+class FakeNode:
     trial: Trial
     broken: bool = False
     happy: list[str] = field(default_factory=list)
@@ -50,12 +50,12 @@ class Testee:
             raise Failed("E-3", "after the refusal a fresh session is not answered", "OPENED", "nothing")
 
 
-class LiveTestee(Testee):
+class LiveTestee(FakeNode):
     async def happy_path(self) -> None:  # type: ignore[override]
-        Testee.happy_path(self)
+        FakeNode.happy_path(self)
 
 
-class FakeDoor:
+class FakeAdapter:
     """:param broken: the happy path fails after each negative case."""
 
     def __init__(self, *, broken: bool = False, name: str = "rusty-dsdp", missing: dict[str, Conclusion] | None = None):
@@ -72,16 +72,16 @@ class FakeDoor:
         return self.missing.get(case.id)
 
     @contextmanager
-    def trial(self, trial: Trial) -> Iterator[Testee]:
+    def trial(self, trial: Trial) -> Iterator[FakeNode]:
         self.trials.append(trial)
-        yield Testee(trial, self.broken, self.happy)
+        yield FakeNode(trial, self.broken, self.happy)
 
     @asynccontextmanager
     async def live_trial(self, trial: Trial) -> AsyncIterator[LiveTestee]:
         self.trials.append(trial)
         yield LiveTestee(trial, self.broken, self.happy)
 
-    def __enter__(self) -> FakeDoor:
+    def __enter__(self) -> FakeAdapter:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -203,7 +203,7 @@ async def chaos(t: Any) -> None:
 
 def sample(keep: Keep = Keep.TROUBLE, name: str = "rusty-dsdp") -> Report:
     """Return the deterministic report of a run over all sample cases."""
-    door = FakeDoor(name=name)
+    door = FakeAdapter(name=name)
     options = Options(seed=4711, expectations=EXPECTED)
     clock = Clock()
     results = Runner(door, options, clock=clock).run(registry())

@@ -41,7 +41,7 @@ from reference_nodes.client import open_session
 from reference_nodes.network import tls
 from reference_nodes.network.tls_stream import TlsStream
 from reference_nodes.node import open_node, parse_address
-from tests.support.live_nodes import Town, alone, contract, in_trio
+from tests.support.live_nodes import LiveCluster, contract, in_trio, target_only
 from tests.support.wire_samples import HELLO, sample
 
 needs_tshark = pytest.mark.skipif(not shutil.which("tshark"), reason="tshark is not installed (Debian: tshark)")
@@ -73,7 +73,7 @@ def pcap(connections: Iterable[Iterable[Piece]], snapshot: int = 65535) -> bytes
 
 
 @dataclass
-class Shown:
+class DissectedFrame:
     """One frame in tshark's tree."""
 
     up: bool
@@ -107,10 +107,10 @@ class Tshark:
         assert re.findall(r"(?:Lua Error|Dissector bug|Exception occurred).*", text) == []
         return text
 
-    def frames(self, capture: bytes, *options: str) -> list[Shown]:
+    def frames(self, capture: bytes, *options: str) -> list[DissectedFrame]:
         packets = ElementTree.fromstring(self.run(capture, "-T", "pdml", *options))
         return [
-            Shown(packet.find(".//field[@name='tcp.dstport']").get("show") == str(PORT), tree)
+            DissectedFrame(packet.find(".//field[@name='tcp.dstport']").get("show") == str(PORT), tree)
             for packet in packets
             for tree in packet.findall("proto[@name='dsdp']")
         ]
@@ -136,7 +136,7 @@ def fields_of(record: Any) -> Iterator[tuple[str, Any]]:
                 yield from fields_of(decode_parameters(each))
 
 
-def assert_same(shown: list[Shown], stream: bytes) -> None:
+def assert_same(shown: list[DissectedFrame], stream: bytes) -> None:
     frames = list(FrameDecoder().feed(stream))
     assert [(one.number("type"), one.number("channel")) for one in shown] == [frame[:2] for frame in frames]
     for one, frame in zip(shown, frames):
@@ -169,7 +169,7 @@ async def relay(target: tuple[str, int], pieces: list[Piece], near: trio.SocketS
 @needs_tshark
 @in_trio
 async def test_a_session_between_reference_nodes(tshark: Tshark, monkeypatch: pytest.MonkeyPatch) -> None:
-    keys, town, pieces = tshark.folder / "keys", Town.found(tshark.folder), []
+    keys, town, pieces = tshark.folder / "keys", LiveCluster.create(tshark.folder), []
     monkeypatch.setenv("SSLKEYLOGFILE", str(keys))
     asked = replace(contract(12, 0.8), prompt=tuple(n % 500 for n in range(6000)))  # more than a TLS record holds
     async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader, trio.open_nursery() as nursery:
@@ -193,7 +193,7 @@ async def test_a_session_between_reference_nodes(tshark: Tshark, monkeypatch: py
     (opening,) = [one.fields() for one in up if one.number("type") == MessageType.OPEN]
     assert [each for each in opening if not each[0].startswith("dsdp.open.")] == list(fields_of(asked))
     tokens = [int(value) for one in down for name, value in one.fields() if name == "dsdp.block.tokens"]
-    assert tuple(tokens) == session.tokens == alone(asked)
+    assert tuple(tokens) == session.tokens == target_only(asked)
     assert [line for one in down for line in one.lines("dsdp.end.finish")] == ["finish: LENGTH (2)"]
 
 
@@ -219,7 +219,7 @@ def every_message() -> bytes:
 @needs_tshark
 @in_trio
 async def test_every_message_under_every_alpn_name(tshark: Tshark, monkeypatch: pytest.MonkeyPatch) -> None:
-    keys, identity, stream = tshark.folder / "keys", Town.found(tshark.folder).identity(), every_message()
+    keys, identity, stream = tshark.folder / "keys", LiveCluster.create(tshark.folder).identity(), every_message()
     monkeypatch.setenv("SSLKEYLOGFILE", str(keys))
     names = [value for name, value in vars(registry).items() if name.startswith("ALPN")]
     connections: list[list[Piece]] = []

@@ -28,7 +28,7 @@ from conformance.runner import Options, Result, Runner
 from conformance.trial import Trial
 from conformance.verdict import Failed, Finding, Gone, Inconclusive, Silence, Verdict, Wrong
 from dsdproto.registry import Role
-from tests.suite.sample_run import FakeDoor
+from tests.suite.sample_run import FakeAdapter
 
 Step = Callable[[Trial], None]
 
@@ -59,7 +59,7 @@ class Bench:
         return self
 
     def run(self) -> list[Result]:
-        self.runner = Runner(FakeDoor(), self.options, clock=lambda: self.now)
+        self.runner = Runner(FakeAdapter(), self.options, clock=lambda: self.now)
         return self.runner.run(self.cases)
 
     def stalled(self, step: Step) -> Step:
@@ -106,7 +106,7 @@ def test_retry_uses_a_longer_timeout(rung: Rung) -> None:
 def test_a_case_that_stays_inconclusive_fails_the_run(rung: Rung, twice: bool) -> None:
     late = raises(Inconclusive("late"))
     bench = Bench().add("late", late, late if twice else passes, rung=rung)
-    made = report(bench.run(), FakeDoor().about(), bench.options, started="", seconds=1, command="", platform="")
+    made = report(bench.run(), FakeAdapter().about(), bench.options, started="", seconds=1, command="", platform="")
     assert bench.order == ["late", "late"]
     assert made.passed is not twice
     assert headline(made).startswith("1 inconclusive" if twice else "No failures in 1 judged cases")
@@ -209,7 +209,7 @@ def test_fatal_failure_is_confirmed_first(first: Step, fail_fast: bool) -> None:
 
 def test_the_reports_name_a_case_that_passed_at_its_second_try() -> None:
     bench = Bench().add("slow", SILENT, passes)
-    made = report(bench.run(), FakeDoor().about(), bench.options, started="", seconds=1, command="", platform="")
+    made = report(bench.run(), FakeAdapter().about(), bench.options, started="", seconds=1, command="", platform="")
     assert "PASS         made/slow: at first it failed, and a time limit" in summary(made, colour=False)
     assert "retried: at first it failed" in page(made)
 

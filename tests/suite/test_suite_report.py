@@ -28,7 +28,7 @@ from conformance.verdict import Verdict
 from dsdproto.registry import Role
 from dsdproto.wire.frames import encode_frame
 from dsdproto.wire.schema import SPECS
-from tests.suite.sample_run import EVIL, VERDICTS, Clock, FakeDoor, registry, sample
+from tests.suite.sample_run import EVIL, VERDICTS, Clock, FakeAdapter, registry, sample
 
 SCHEMA = json.loads(resources.files("conformance.report").joinpath("report.schema.json").read_text("utf-8"))
 
@@ -268,7 +268,7 @@ def test_progress_on_a_terminal_and_in_a_file() -> None:
     live, plain = Terminal(), io.StringIO()
     for stream in (live, plain):
         progress = TerminalProgress(stream, colour=False, clock=Clock())
-        Runner(FakeDoor(), Options(seed=1), progress).run(registry())
+        Runner(FakeAdapter(), Options(seed=1), progress).run(registry())
     assert "11/11" in live.getvalue()
     assert "\r" not in plain.getvalue()
     assert "FAIL         verify/truncated" in plain.getvalue()

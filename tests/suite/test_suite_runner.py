@@ -26,7 +26,7 @@ from conformance.trial import Trial
 from conformance.verdict import Failed, Finding, Gone, Inconclusive, Info, Skipped, Unsupported, Verdict
 from dsdproto.errors import LocalError
 from dsdproto.registry import Role
-from tests.suite.sample_run import EXPECTED, VERDICTS, FakeDoor, registry
+from tests.suite.sample_run import EXPECTED, VERDICTS, FakeAdapter, registry
 
 
 def one_case(check: Any, *, clauses: tuple[str, ...] = ("V-6",), **how: Any) -> Case:
@@ -36,8 +36,8 @@ def one_case(check: Any, *, clauses: tuple[str, ...] = ("V-6",), **how: Any) -> 
     return cases["made/up"]
 
 
-def run_one(made: Case, door: FakeDoor | None = None, **options: Any) -> Result:
-    (result,) = Runner(door or FakeDoor(), Options(seed=1, **options)).run([made])
+def run_one(made: Case, door: FakeAdapter | None = None, **options: Any) -> Result:
+    (result,) = Runner(door or FakeAdapter(), Options(seed=1, **options)).run([made])
     return result
 
 
@@ -45,14 +45,14 @@ def run_one(made: Case, door: FakeDoor | None = None, **options: Any) -> Result:
 
 
 def test_every_verdict_comes_from_the_case_that_gives_it() -> None:
-    results = Runner(FakeDoor(), Options(seed=1, expectations=EXPECTED)).run(registry())
+    results = Runner(FakeAdapter(), Options(seed=1, expectations=EXPECTED)).run(registry())
     assert {result.case.id: result.outcome.verdict for result in results} == VERDICTS
     assert set(VERDICTS.values()) == set(Verdict)
 
 
 def test_the_results_are_in_the_order_of_the_cases() -> None:
     cases = list(registry())[::-1]
-    assert [result.case for result in Runner(FakeDoor(), Options(seed=1, jobs=3)).run(cases)] == cases
+    assert [result.case for result in Runner(FakeAdapter(), Options(seed=1, jobs=3)).run(cases)] == cases
 
 
 def test_two_findings_of_one_case_are_both_kept() -> None:
@@ -130,7 +130,7 @@ def test_cases_unsupported_by_the_adapter_do_not_run() -> None:
     def check(t: Any) -> None:
         raise AssertionError("ran")
 
-    door = FakeDoor(missing={"made/up": Unsupported("no trees")})
+    door = FakeAdapter(missing={"made/up": Unsupported("no trees")})
     assert run_one(one_case(check), door).outcome.verdict is Verdict.UNSUPPORTED
     assert door.trials == []
 
@@ -148,16 +148,16 @@ def test_a_negative_case_counts_only_with_a_happy_path_behind_it(rung: Rung) -> 
 
     how: dict[str, Any] = {"rung": rung, "bracket": True, "role": Role.VERIFIER}
     made = one_case(live if rung is Rung.LIVE else sync, **how)
-    door = FakeDoor()
+    door = FakeAdapter()
     assert run_one(made, door).outcome.verdict is Verdict.PASS
     assert door.happy == ["made/up"]
-    outcome = run_one(made, FakeDoor(broken=True)).outcome
+    outcome = run_one(made, FakeAdapter(broken=True)).outcome
     assert outcome.verdict is Verdict.FAIL
     assert outcome.findings[0].clause == "E-3"
 
 
 def test_without_bracket_there_is_no_happy_path() -> None:
-    door = FakeDoor(broken=True)
+    door = FakeAdapter(broken=True)
     assert run_one(one_case(lambda t: None), door).outcome.verdict is Verdict.PASS
     assert door.happy == []
 
@@ -172,7 +172,7 @@ def test_a_live_case_that_does_not_end_is_inconclusive() -> None:
         await trio.sleep_forever()
 
     made = one_case(check, rung=Rung.LIVE, role=Role.VERIFIER, timeout=60.0)
-    runner = Runner(FakeDoor(), Options(seed=1, patience=2.0))
+    runner = Runner(FakeAdapter(), Options(seed=1, patience=2.0))
 
     async def main() -> None:
         await runner._all_live([made])
@@ -209,7 +209,7 @@ def test_no_more_live_cases_at_a_time_than_jobs() -> None:
     cases = Registry()
     for number in range(7):
         case(f"made/case-{number}", "x", clauses=("V-6",), rung=Rung.LIVE, role=Role.VERIFIER, registry=cases)(check)
-    results = Runner(FakeDoor(), Options(seed=1, jobs=3)).run(cases)
+    results = Runner(FakeAdapter(), Options(seed=1, jobs=3)).run(cases)
     assert [result.outcome.verdict for result in results] == [Verdict.PASS] * 7
     assert most == 3
 
@@ -229,7 +229,7 @@ def test_level_4_starts_when_one_parallel_lane_is_left() -> None:
     add("first", Rung.LIVE, 100)
     add("last", Rung.LIVE, 500, role=Role.LEADER)
     add("chaos", Rung.CHAOS, 1)
-    Runner(FakeDoor(), Options(seed=1)).run(cases)
+    Runner(FakeAdapter(), Options(seed=1)).run(cases)
     assert ended == ["first", "chaos", "last", "serial"]
 
 
@@ -266,7 +266,7 @@ def test_an_interrupt_leaves_a_report_of_what_was_done() -> None:
 
     for name, check in (("first", lambda t: None), ("second", interrupted), ("third", lambda t: None)):
         case(f"made/{name}", "x", clauses=("V-6",), rung=Rung.STATIC, registry=cases)(check)
-    runner = Runner(FakeDoor(), Options(seed=1))
+    runner = Runner(FakeAdapter(), Options(seed=1))
     verdicts = [result.outcome.verdict for result in runner.run(cases)]
     assert verdicts == [Verdict.PASS, Verdict.SKIP, Verdict.SKIP]
     assert runner.interrupted == "interrupted"
@@ -276,13 +276,13 @@ def test_an_interrupt_among_live_cases_too() -> None:
     async def interrupted(t: Any) -> None:
         raise KeyboardInterrupt
 
-    runner = Runner(FakeDoor(), Options(seed=1))
+    runner = Runner(FakeAdapter(), Options(seed=1))
     (result,) = runner.run([one_case(interrupted, rung=Rung.LIVE, role=Role.VERIFIER)])
     assert (result.outcome.verdict, runner.interrupted) == (Verdict.SKIP, "interrupted")
 
 
 def test_fail_fast_stops_at_the_first_failure() -> None:
-    runner = Runner(FakeDoor(), Options(seed=1, fail_fast=True))
+    runner = Runner(FakeAdapter(), Options(seed=1, fail_fast=True))
     results = {result.case.id: result.outcome.verdict for result in runner.run(registry())}
     assert results["philox/known-answers"] is Verdict.FAIL
     assert results["verify/truncated"] is Verdict.SKIP
@@ -306,7 +306,7 @@ def test_fail_fast_with_concurrent_cases() -> None:
     cases = Registry()
     for name, check in (("waits", waits), ("fails", fails)):
         case(f"made/{name}", "x", clauses=("V-6",), rung=Rung.LIVE, role=Role.VERIFIER, registry=cases)(check)
-    runner = Runner(FakeDoor(), Options(seed=1, jobs=2, fail_fast=True))
+    runner = Runner(FakeAdapter(), Options(seed=1, jobs=2, fail_fast=True))
     assert [result.outcome.verdict for result in runner.run(cases)] == [Verdict.SKIP, Verdict.FAIL]
 
 
@@ -320,7 +320,7 @@ def test_dead_implementation_fails_one_case_and_stops_the_run() -> None:
     cases = Registry()
     for name, check in (("first", fine), ("second", gone), ("third", fine)):
         case(f"made/{name}", "x", clauses=("V-6",), rung=Rung.LIVE, role=Role.VERIFIER, registry=cases)(check)
-    runner = Runner(FakeDoor(), Options(seed=1))
+    runner = Runner(FakeAdapter(), Options(seed=1))
     assert [r.outcome.verdict for r in runner.run(cases)] == [Verdict.PASS, Verdict.FAIL, Verdict.SKIP]
     assert runner.interrupted == "the implementation has been unreachable since made/second"
 
@@ -449,7 +449,7 @@ def test_one_by_one_keeps_the_order_and_asks_again_at_once() -> None:
         if t.trial.case.id == "made/b" and asked.count("made/b") == 1:
             raise Inconclusive("late")
 
-    runner = Runner(FakeDoor(), Options(seed=1, jobs=3, one_by_one=True))
+    runner = Runner(FakeAdapter(), Options(seed=1, jobs=3, one_by_one=True))
     results = runner.run(live_cases(check, "c", "b", "a"))
     assert asked == ["made/c", "made/b", "made/b", "made/a"]
     assert [result.outcome.verdict for result in results] == [Verdict.PASS] * 3
@@ -462,7 +462,7 @@ def test_time_limit_ends_running_and_pending_cases() -> None:
     async def hangs(t: Any) -> None:
         await trio.sleep_forever()
 
-    runner = Runner(FakeDoor(), Options(seed=1, limit=0.05), clock=lambda: next(looks) / 1000)
+    runner = Runner(FakeAdapter(), Options(seed=1, limit=0.05), clock=lambda: next(looks) / 1000)
     results = runner.run(live_cases(hangs, "a", "b"))
     assert [result.outcome.verdict for result in results] == [Verdict.SKIP] * 2
     assert runner.interrupted == "stopped after 0 s (--limit)"
@@ -477,7 +477,7 @@ def test_a_limit_that_is_over_asks_nothing() -> None:
     cases = Registry()
     for name in "abc":
         case(f"made/{name}", "x", clauses=("V-6",), rung=Rung.STATIC, registry=cases)(slow)
-    runner = Runner(FakeDoor(), Options(seed=1, limit=10.0), clock=lambda: now[0])
+    runner = Runner(FakeAdapter(), Options(seed=1, limit=10.0), clock=lambda: now[0])
     assert [result.outcome.verdict for result in runner.run(cases)] == [Verdict.PASS, Verdict.PASS, Verdict.SKIP]
     assert "--limit" in runner.interrupted
 

@@ -16,10 +16,10 @@ from conformance.stalls import NOTABLE, TOLERATED, StallClock
 from conformance.trial import Trial
 from conformance.verdict import Failed, Inconclusive, Verdict
 from dsdproto.registry import Role
-from tests.suite.sample_run import FakeDoor
+from tests.suite.sample_run import FakeAdapter
 
 
-class Now:
+class MockClock:
     """A mock of the wall clock."""
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ def registered(check: Any, name: str = "made/up", **how: Any) -> Case:
 
 
 def test_a_loop_that_wakes_up_late_loses_no_time() -> None:
-    now = Now()
+    now = MockClock()
     clock = StallClock(now)
     clock.start_clock()
     begin = clock.current_time()
@@ -52,7 +52,7 @@ def test_a_loop_that_wakes_up_late_loses_no_time() -> None:
 
 
 def test_a_long_turn_counts_as_a_short_one_and_time_never_goes_back() -> None:
-    now = Now()
+    now = MockClock()
     clock = StallClock(now)
     clock.start_clock()
     begin, seen = clock.current_time(), []
@@ -67,7 +67,7 @@ def test_a_long_turn_counts_as_a_short_one_and_time_never_goes_back() -> None:
 
 
 def test_timely_wakeup_is_not_a_stall() -> None:
-    now = Now()
+    now = MockClock()
     clock = StallClock(now)
     clock.start_clock()
     for _ in range(100):
@@ -82,7 +82,7 @@ def test_timely_wakeup_is_not_a_stall() -> None:
 
 
 def test_factor_compares_wait_time_with_run_time() -> None:
-    now, read = Now(), [0.0, 0.0]
+    now, read = MockClock(), [0.0, 0.0]
     slowness = Slowness(now, lambda: (read[0], read[1]))
     assert slowness.factor() == 1.0
 
@@ -100,14 +100,14 @@ def test_factor_compares_wait_time_with_run_time() -> None:
 
 
 def test_unknown_load_counts_as_idle() -> None:
-    now = Now()
+    now = MockClock()
     slowness = Slowness(now, lambda: None)
     now.value += 10
     assert slowness.factor() == 1.0
 
 
 def test_limits_grow_with_slowness_and_stalls() -> None:
-    now, stalled = Now(), [0.0]
+    now, stalled = MockClock(), [0.0]
     made = registered(_nothing, timeout=10.0)
     trial = Trial(made, seed=1, clock=now, stalled=lambda: stalled[0], slowness=lambda: 3.0)
     assert trial.seconds(2.0) == 6.0
@@ -153,7 +153,7 @@ def tried(*raised: BaseException | None) -> tuple[Verdict, list[str], int]:
         if (error := raised[tries - 1]) is not None:
             raise error
 
-    (result,) = Runner(FakeDoor(), Options(seed=1, jobs=4)).run([registered(check)])
+    (result,) = Runner(FakeAdapter(), Options(seed=1, jobs=4)).run([registered(check)])
     return result.outcome.verdict, result.outcome.notes, tries
 
 
@@ -174,12 +174,12 @@ def test_the_second_time_it_makes_up_other_sessions() -> None:
         if len(ids) == 1:
             raise Inconclusive("late")
 
-    Runner(FakeDoor(), Options(seed=1, jobs=4)).run([registered(check)])
+    Runner(FakeAdapter(), Options(seed=1, jobs=4)).run([registered(check)])
     assert len(set(ids)) == 2
 
 
 def test_a_failure_while_the_suite_stood_still_is_asked_again() -> None:
-    now = Now()
+    now = MockClock()
     tries = 0
 
     async def check(t: Any) -> None:
@@ -191,7 +191,7 @@ def test_a_failure_while_the_suite_stood_still_is_asked_again() -> None:
             await trio.lowlevel.checkpoint()
             raise Failed("V-6", "the testee gave up on the suite")
 
-    (result,) = Runner(FakeDoor(), Options(seed=1), clock=now).run([registered(check)])
+    (result,) = Runner(FakeAdapter(), Options(seed=1), clock=now).run([registered(check)])
     assert (result.outcome.verdict, tries) == (Verdict.PASS, 2)
     assert "stalled for 3" in result.outcome.notes[0] or "stalled for 2.9" in result.outcome.notes[0]
 
@@ -204,5 +204,5 @@ def test_tables_are_built_before_the_first_case() -> None:
     async def check(t: Any) -> None:
         ready.append(reference.tables.cache_info().currsize)
 
-    Runner(FakeDoor(), Options(seed=1)).run([registered(check)])
+    Runner(FakeAdapter(), Options(seed=1)).run([registered(check)])
     assert ready == [1]

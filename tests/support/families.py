@@ -23,7 +23,7 @@ from dsdpmodels.files._tokenizer.token_bytes import BYTES
 from reference_nodes.http import HttpSide
 from reference_nodes.runtime import offers
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.support.http_node import living
+from tests.support.http_node import http_server
 from tests.support.tiny_hf import config_json, random_tensors
 
 TURN, DONE = "<|turn|>", "<|done|>"
@@ -237,7 +237,7 @@ def write_family(directory: Path, family: Family, template: str | None = None, c
     return str(directory)
 
 
-class Cutter:
+class RandomTokenizer:
     """Cuts text into the tokens of a vocabulary at random. Special ones stay whole."""
 
     def __init__(self, vocabulary: Vocabulary) -> None:
@@ -302,7 +302,7 @@ class _Rows(list[np.ndarray]):
         return self[node]
 
 
-class Actor:
+class ScriptedModel:
     """A scripted model named `m`."""
 
     side: HttpSide
@@ -310,7 +310,7 @@ class Actor:
     def __init__(self, folder: Path, family: Family) -> None:
         self.folder = write_family(folder / "m", family)
         self.vocabulary = Vocabulary(self.folder)
-        self.target, self._cut = Scripted(self.vocabulary.name, self.vocabulary.size), Cutter(self.vocabulary)
+        self.target, self._cut = Scripted(self.vocabulary.name, self.vocabulary.size), RandomTokenizer(self.vocabulary)
 
     def loaded(self) -> AbstractContextManager[object]:
         """Make this model the target of nodes started within the block."""
@@ -327,10 +327,10 @@ class Actor:
 
 
 @contextmanager
-def acting(folder: Path, family: Family) -> Iterator[Actor]:
+def acting(folder: Path, family: Family) -> Iterator[ScriptedModel]:
     """Yield a scripted model that is served by its own node."""
-    actor = Actor(folder, family)
+    actor = ScriptedModel(folder, family)
     with ExitStack() as stack:
         with actor.loaded():
-            actor.side = stack.enter_context(living(folder / "town", actor.folder))
+            actor.side = stack.enter_context(http_server(folder / "testbed", actor.folder))
         yield actor

@@ -47,13 +47,13 @@ def write_model(directory: Path, wide: int = 128) -> Path:
     return directory
 
 
-class Person:
+class BrowserUser:
     """A simulated browser user, who interacts only with visible elements."""
 
     def __init__(self, browser: Browser) -> None:
         self.browser = browser
 
-    def take_phone(self) -> Person:
+    def take_phone(self) -> BrowserUser:
         self.browser.size(390, 780, mobile=True)
         self.browser.call("Emulation.setUserAgentOverride", userAgent=ANDROID)
         return self

@@ -17,8 +17,8 @@ from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from reference_nodes.http import HttpOptions, HttpSide, serve_http
 from reference_nodes.node import Node, open_node
-from tests.support.live_nodes import Town
-from tests.support.scripted_model import write_parrot
+from tests.support.live_nodes import LiveCluster
+from tests.support.scripted_model import write_scripted_model
 
 PIECES = [
     "I ",
@@ -36,20 +36,20 @@ JSON: Any = st.recursive(
     max_leaves=6,
 )
 """Arbitrary values for a request field."""
-ROOM = 4096
+CONTEXT_LENGTH = 4096
 """The model's context length in tokens."""
 
 
-def write_caller(directory: Path, pieces: list[str]) -> Path:
+def write_tool_model(directory: Path, pieces: list[str]) -> Path:
     """Write a fixed-response model with a long context and a template that supports tools."""
-    model = write_parrot(directory, pieces)
+    model = write_scripted_model(directory, pieces)
     config = json.loads((model / "config.json").read_text("utf-8"))
-    (model / "config.json").write_text(json.dumps(config | {"max_position_embeddings": ROOM}), "utf-8")
+    (model / "config.json").write_text(json.dumps(config | {"max_position_embeddings": CONTEXT_LENGTH}), "utf-8")
     return model
 
 
 @dataclass
-class Kept:
+class ControllerStub:
     """A stub for the ``dsdp up`` controller, which reports preset state and records requests."""
 
     model: str | None
@@ -75,20 +75,20 @@ class Kept:
 
 
 @contextmanager
-def living(home: Path, target: str, **options: Any) -> Iterator[HttpSide]:
+def http_server(home: Path, target: str, **options: Any) -> Iterator[HttpSide]:
     """Run a node within the block, and yield its HTTP server."""
     with running(home, target, **options) as (_, _, side):
         yield side
 
 
 @contextmanager
-def running(home: Path, target: str, **options: Any) -> Iterator[tuple[Town, Node, HttpSide]]:
-    """Like :func:`living`, and also yield the cluster and the node."""
-    town = Town.found(home)
+def running(home: Path, target: str, **options: Any) -> Iterator[tuple[LiveCluster, Node, HttpSide]]:
+    """Like :func:`http_server`, and also yield the cluster and the node."""
+    testbed = LiveCluster.create(home)
     started, found = threading.Event(), {}
 
     async def live() -> None:
-        config = town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=target)
+        config = testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=target)
         async with open_node(config) as node:
             found["side"] = await node.nursery.start(serve_http, node, HttpOptions(port=0, **options))
             found["node"] = node
@@ -108,7 +108,7 @@ def running(home: Path, target: str, **options: Any) -> Iterator[tuple[Town, Nod
     started.wait()
     assert "side" in found, "the node did not start; its traceback is above"
     try:
-        yield town, found["node"], found["side"]
+        yield testbed, found["node"], found["side"]
     finally:
         found["token"].run_sync_soon(found["over"].set)
         thread.join()

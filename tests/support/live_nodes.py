@@ -1,7 +1,7 @@
 """Helpers for tests with real nodes on loopback.
 
-`Town` creates a cluster's identities and configurations, `Stranger` is a scripted peer, `Brake` pauses a verifier, and
-`alone` computes the expected output. Nodes run TM-1, the deterministic test model.
+`LiveCluster` creates a cluster's identities and configurations, `ScriptedPeer` is a scripted peer, `VerdictGate` pauses
+a verifier, and `target_only` computes the expected output. Nodes run TM-1, the deterministic test model.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from reference_nodes.trust import Cluster, NodeIdentity, create_identity, init_c
 
 TARGET = "tm-1:v=512,s=7"
 PROMPT = (3, 1, 4, 1, 5)
-HANG = 60.0
+HANG_TIMEOUT_S = 60.0
 """Timeout in seconds for detecting hangs. It is not a performance bound."""
 GRACE = 0.5
 """Seconds that a verdict waits for drafts."""
@@ -59,7 +59,7 @@ def contract(
     return make_contract(vocabulary(), prompt, max_tokens=max_tokens, sampling=sampling, seed=seed)
 
 
-def alone(contract: Contract, name: str = TARGET) -> tuple[int, ...]:
+def target_only(contract: Contract, name: str = TARGET) -> tuple[int, ...]:
     """Decode with the target only, one token at a time. Every stream must equal this output."""
     sampling = contract.sampling
     sampler = CoupledSampler(SamplingParameters(sampling.temperature, sampling.top_k, sampling.top_p), sampling.seed)
@@ -79,7 +79,7 @@ def in_trio(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     @functools.wraps(test)
     def run(**values: Any) -> None:
         async def main() -> None:
-            with trio.fail_after(HANG):
+            with trio.fail_after(HANG_TIMEOUT_S):
                 await test(**values)
 
         trio.run(main)
@@ -88,7 +88,7 @@ def in_trio(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 
 
 @dataclass
-class Town:
+class LiveCluster:
     """An isolated cluster in a temporary directory."""
 
     home: Path
@@ -96,7 +96,7 @@ class Town:
     made: int = 0
 
     @classmethod
-    def found(cls, home: Path) -> Town:
+    def create(cls, home: Path) -> LiveCluster:
         return cls(home, init_cluster(home / "cluster", "test"))
 
     def identity(self) -> NodeIdentity:
@@ -116,7 +116,7 @@ class Town:
         return NodeConfig(**values)
 
 
-class Guest:
+class BackgroundNode:
     """A node that runs in its own task, so that a test can stop it at any time."""
 
     def __init__(self, node: Node) -> None:
@@ -125,11 +125,11 @@ class Guest:
         self._left = trio.Event()
 
     @classmethod
-    async def arrive(cls, nursery: trio.Nursery, config: NodeConfig) -> Guest:
-        return await nursery.start(cls._stay, config)
+    async def start(cls, nursery: trio.Nursery, config: NodeConfig) -> BackgroundNode:
+        return await nursery.start(cls._run, config)
 
     @classmethod
-    async def _stay(cls, config: NodeConfig, task_status: trio.TaskStatus[Guest]) -> None:
+    async def _run(cls, config: NodeConfig, task_status: trio.TaskStatus[BackgroundNode]) -> None:
         async with open_node(config) as node:
             guest = cls(node)
             task_status.started(guest)
@@ -142,7 +142,7 @@ class Guest:
         await self._left.wait()
 
 
-class Stranger:
+class ScriptedPeer:
     """A scripted peer that completes TLS and HELLO, and then sends whatever the test wants.
 
     A connection validates outgoing messages, so send invalid ones with :meth:`frame` or :meth:`raw`.
@@ -157,7 +157,7 @@ class Stranger:
     @classmethod
     async def connect(
         cls, identity: NodeIdentity, node: Node, role: Role, models: tuple[ModelOffer, ...] = ()
-    ) -> Stranger:
+    ) -> ScriptedPeer:
         """Dial ``node`` and get as far as LinkUp."""
         said = hello(
             "",
@@ -208,7 +208,7 @@ class Stranger:
             await self.stream.send_all(data)
 
 
-class Brake:
+class VerdictGate:
     """Wraps a verifier's executor, and holds each verdict until the test's conditions are met.
 
     With ``wait_for_drafts``, an attached drafter gets to propose for each prefix. TM-1 takes microseconds per pass, so

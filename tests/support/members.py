@@ -5,17 +5,17 @@ from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.trust import issue, new_key, save_identity
 
 
-def limited(town, *roles):
+def limited(testbed, *roles):
     """Return an identity as `dsdp token --roles` and `dsdp join` leave it."""
-    town.made += 1
-    key, name = new_key(), f"member-{town.made:05}"
-    certificate = issue(town.cluster, spki_of(key.public_key()), name, roles=frozenset(roles))
-    return save_identity(town.home / name, "default", key, certificate, town.cluster.certificate)
+    testbed.made += 1
+    key, name = new_key(), f"member-{testbed.made:05}"
+    certificate = issue(testbed.cluster, spki_of(key.public_key()), name, roles=frozenset(roles))
+    return save_identity(testbed.home / name, "default", key, certificate, testbed.cluster.certificate)
 
 
-async def join(stack, town, address, *roles, **options):
+async def join(stack, testbed, address, *roles, **options):
     """Start a node that is limited to ``roles``, and return it once it has a link to ``address``."""
-    identity = options.pop("identity", None) or limited(town, *roles)
+    identity = options.pop("identity", None) or limited(testbed, *roles)
     config = NodeConfig(roles=roles, identity=identity, host=None, peers=(address,), **options)
     node = await stack.enter_async_context(open_node(config))
     while not node.links_to():

@@ -14,7 +14,7 @@ import trio
 
 from dsdplab.bench._up_cluster import DSDP, _free_ports, cores, start_machine, wait_for_event
 from dsdplab.bench.chromium import Browser, found
-from tests.support.guest_page import DRAFTS, Person
+from tests.support.guest_page import DRAFTS, BrowserUser
 
 HOST = "127.0.0.1"
 MODEL = "smollm2-1.7b:q4"
@@ -52,7 +52,7 @@ async def main(directory: Path, homes: Path) -> None:
 def capture_owner(chromium: str, url: str, path: Path) -> None:
     with Browser(chromium) as browser:
         browser.size(1280, 800)
-        owner = Person(browser)
+        owner = BrowserUser(browser)
         owner.open(url)
         owner.sees("laptop")
         ask(owner, QUESTION, max_tokens=160)
@@ -63,7 +63,7 @@ def capture_owner(chromium: str, url: str, path: Path) -> None:
 def capture_guest(chromium: str, url: str, path: Path) -> None:
     with Browser(chromium) as browser:
         browser.size(390, 780)
-        guest = Person(browser)
+        guest = BrowserUser(browser)
         guest.open(url)
         guest.click("Download and draft")
         guest.sees(DRAFTS)
@@ -71,8 +71,8 @@ def capture_guest(chromium: str, url: str, path: Path) -> None:
         save(browser, path)
 
 
-def ask(person: Person, question: str, max_tokens: int) -> None:
-    """Send a message and wait for the response. Unlike ``Person.ask``, keep the default sampling."""
+def ask(person: BrowserUser, question: str, max_tokens: int) -> None:
+    """Send a message and wait for the response. Unlike ``BrowserUser.ask``, keep the default sampling."""
     browser = person.browser
     browser.js(f"document.getElementById('longest').value = {max_tokens}")
     browser.js("document.getElementById('colours').click()")

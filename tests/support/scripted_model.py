@@ -20,7 +20,9 @@ TEMPLATE = (
 END = 2
 
 
-def write_parrot(directory: Path, pieces: Sequence[str], template: str = TEMPLATE, *, endless: bool = False) -> Path:
+def write_scripted_model(
+    directory: Path, pieces: Sequence[str], template: str = TEMPLATE, *, endless: bool = False
+) -> Path:
     """A model directory whose answer to any conversation is ``pieces``, a token each: at most 60, all different,
     and none that :mod:`tiny_hf` has already. ``endless``: over and over.
 

@@ -112,7 +112,7 @@ def contract(
     )
 
 
-def alone(contract: Contract, options: str = TARGET) -> tuple[int, ...]:
+def target_only(contract: Contract, options: str = TARGET) -> tuple[int, ...]:
     """Decode with the target only, one token at a time. Every stream must equal this output."""
     sampling, asked = contract.sampling, parameters_of(contract) or Parameters()
     chosen = SamplingParameters(sampling.temperature, sampling.top_k, sampling.top_p, asked.min_p or 0)
@@ -327,7 +327,7 @@ class Cluster:
         """Assert that the client's stream and the leader's stored stream equal the target-only output."""
         end = self.ends[session]
         assert isinstance(end, Completed), end
-        check_stream(self.streams[session], alone(contract), complete=True)
+        check_stream(self.streams[session], target_only(contract), complete=True)
         for node in self.world.nodes.values():
             check_records([record for role, record in node.stored if role is Role.LEADER and record.session == session])
         return end

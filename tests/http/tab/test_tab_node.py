@@ -229,7 +229,7 @@ def test_drafts_follow_contract_parameters(process: Process, parameters: Paramet
     assert drafted_alone(process, asked, 12) == expected != chosen_alone(asked, Parameters(), 12)
 
 
-class Twin:
+class ReferenceDrafter:
     """The reference drafter with a tab's limits: one node per forward pass, and messages only between passes."""
 
     def __init__(self, step: float) -> None:
@@ -269,7 +269,7 @@ def test_drafts_match_the_reference_each_round(process: Process, seed: int, monk
     monkeypatch.setattr(acceptance, "round", lambda score: int(score + 0.5 + 1e-9), raising=False)
     rng = random.Random(seed)
     step, usual = rng.uniform(5, 40), rng.uniform(30, 300)
-    tab, twin = linked(process, step=step), Twin(step)
+    tab, twin = linked(process, step=step), ReferenceDrafter(step)
     asked = contract(words(5), 200, temperature=rng.choice((0, 0.7, 1.5)), top_p=rng.choice((1, 0.9)), seed=seed)
     sampler, text, trees = models.sampler(asked.sampling), asked.prompt, 0
     message: Any = attach(asked, rng.choice((6, 24, 64)), rng.choice((2, 4, 12)), 1 if seed % 4 == 3 else 4)

@@ -19,7 +19,7 @@ from reference_nodes.cli.chat_command import piped, question
 from reference_nodes.cli.main import main
 from reference_nodes.client import make_contract
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.support.live_nodes import TARGET, alone
+from tests.support.live_nodes import TARGET, target_only
 
 DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
 HANG = 120.0
@@ -54,18 +54,20 @@ def dsdp(*words: str, text: str = "") -> subprocess.CompletedProcess[str]:
     return subprocess.CompletedProcess(words, code, out.getvalue(), err.getvalue())
 
 
-def said(*messages: str, tokens: int = LENGTH) -> str:
+def expected_text(*messages: str, tokens: int = LENGTH) -> str:
     """Return the target-only output. TM-1 renders tokens as their ids."""
     vocabulary = Vocabulary(TARGET)
     prompt = vocabulary.encode_chat([{"role": "user", "content": text} for text in messages])
-    return " ".join(map(str, alone(make_contract((vocabulary.size, vocabulary.digest), prompt, max_tokens=tokens))))
+    return " ".join(
+        map(str, target_only(make_contract((vocabulary.size, vocabulary.digest), prompt, max_tokens=tokens)))
+    )
 
 
 def test_a_system_prompt_a_stop_string_and_no_figures(address: str) -> None:
-    stop = said("Be short.", "Hi").split()[4]
+    stop = expected_text("Be short.", "Hi").split()[4]
     words = ["run", "Hi", "-n", str(LENGTH), "--peer", address, "--system", "Be short.", "--stop", stop]
     found = dsdp(*words, "--quiet")
-    assert (found.stdout, found.stderr) == (said("Be short.", "Hi").partition(stop)[0] + "\n", "")
+    assert (found.stdout, found.stderr) == (expected_text("Be short.", "Hi").partition(stop)[0] + "\n", "")
     report = json.loads(dsdp(*words, "--json").stdout)
     assert report["finish"] == "stop_string" and report["text"] + "\n" == found.stdout
     assert len(report["token_ids"]) == len(report["origins"]) == report["tokens"] <= LENGTH
@@ -84,8 +86,11 @@ def test_many_prompts_and_one_from_a_pipe(address: str, tmp_path: Path) -> None:
     file.write_text("id;question\r\n1;Hi\r\n2;Naïve?\r\n", "utf-16", newline="")
     words = ["run", "-n", str(LENGTH), "--peer", address]
     rows = [json.loads(line) for line in dsdp(*words, "--prompts", str(file), "--json").stdout.splitlines()]
-    assert [(row["prompt"], row["text"]) for row in rows] == [("Hi", said("Hi")), ("Naïve?", said("Naïve?"))]
-    assert dsdp(*words, "--quiet", text="Hi").stdout == said("Hi") + "\n"
+    assert [(row["prompt"], row["text"]) for row in rows] == [
+        ("Hi", expected_text("Hi")),
+        ("Naïve?", expected_text("Naïve?")),
+    ]
+    assert dsdp(*words, "--quiet", text="Hi").stdout == expected_text("Hi") + "\n"
     for wrong in (["x", "--prompts", str(file)], ["x", "--raw", "--system", "y"], ["x", "--stop", ""]):
         assert dsdp(*words, *wrong).returncode == 2
     other = dsdp(*words, "x", "--model", "tm-1:v=512,s=8")
@@ -95,21 +100,23 @@ def test_many_prompts_and_one_from_a_pipe(address: str, tmp_path: Path) -> None:
 def test_a_conversation_is_remembered(address: str) -> None:
     lines = ["Hi", "/again", "And?", "/clear", "/system Be short.", "And?", "/dance", "/etc/fstab?", "/quit", "never"]
     found = dsdp("chat", "-n", str(LENGTH), "--peer", address, text="\n".join(lines) + "\n")
-    first = said("Hi")
-    second = said("Be short.", "And?")
+    first = expected_text("Hi")
+    second = expected_text("Be short.", "And?")
     assert found.stdout.splitlines() == [
         first,
         first,
-        said("Hi", first, "And?"),
+        expected_text("Hi", first, "And?"),
         second,
-        said("Be short.", "And?", second, "/etc/fstab?"),
+        expected_text("Be short.", "And?", second, "/etc/fstab?"),
     ], found.stderr
     assert "unknown command /dance" in found.stderr and found.returncode == 0
 
 
 def test_the_first_question_may_be_a_word_of_the_command(address: str) -> None:
     found = dsdp("chat", "Hi", "-n", str(LENGTH), "--peer", address, text="And?\n")
-    assert found.stdout.splitlines() == [said("Hi"), said("Hi", said("Hi"), "And?")], found.stderr
+    assert found.stdout.splitlines() == [expected_text("Hi"), expected_text("Hi", expected_text("Hi"), "And?")], (
+        found.stderr
+    )
 
 
 def test_missing_response_is_a_failure(address: str) -> None:
@@ -126,7 +133,7 @@ def test_run_without_a_prompt_is_a_chat_on_a_terminal(address: str) -> None:
         os.write(keyboard, b"Hi\n/quit\n")
         out, _ = chat.communicate(timeout=HANG)
     os.close(keyboard)
-    assert chat.returncode == 0 and said("Hi") in out and "/help" in out
+    assert chat.returncode == 0 and expected_text("Hi") in out and "/help" in out
 
 
 class Pipe(io.BytesIO):

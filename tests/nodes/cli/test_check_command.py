@@ -22,8 +22,8 @@ from reference_nodes.client import open_session
 from reference_nodes.node import open_node
 from reference_nodes.receipts import BadReceipt, Receipt, check_signatures, receipt_of
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.support.live_nodes import Town
-from tests.support.scripted_model import write_parrot
+from tests.support.live_nodes import LiveCluster
+from tests.support.scripted_model import write_scripted_model
 
 PIECES = ("Hello", " there", "\nthe same: \x1b[2J")
 SEEDS = (0, 2**53 - 1, 2**53 + 1, 2**63 + 1025, 2**64 - 1)
@@ -33,13 +33,13 @@ Check = Callable[..., Any]
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> str:
-    return str(write_parrot(tmp_path_factory.mktemp("models") / "parrot", PIECES))
+    return str(write_scripted_model(tmp_path_factory.mktemp("models") / "parrot", PIECES))
 
 
 @pytest.fixture(scope="module")
 def made(model: str, tmp_path_factory: pytest.TempPathFactory) -> dict[Any, Document]:
     """Receipts for one prompt, keyed by the request's other options."""
-    town, found = Town.found(tmp_path_factory.mktemp("town")), dict[Any, Document]()
+    testbed, found = LiveCluster.create(tmp_path_factory.mktemp("testbed")), dict[Any, Document]()
     hello, there, _ = range(Vocabulary(model).size)[-len(PIECES) :]
     wishes: dict[Any, dict[str, Any]] = {
         "free": {},
@@ -51,14 +51,14 @@ def made(model: str, tmp_path_factory: pytest.TempPathFactory) -> dict[Any, Docu
     }
 
     def ask(address: str) -> None:
-        with dsdp.connect(address, model=model, home=town.home, name=town.identity().name) as cluster:
+        with dsdp.connect(address, model=model, home=testbed.home, name=testbed.identity().name) as cluster:
             for name, wish in wishes.items():
                 answer = cluster.stream("the\x1b]0;x\x07", receipt=True, **wish)
                 answer.read()
                 found[name] = answer.receipt or {}
 
     async def serve() -> None:
-        async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=model)) as node:
+        async with open_node(testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=model)) as node:
             await trio.to_thread.run_sync(ask, str(node.address))
             free = Receipt.parse(found["free"]).contract
             for name, changes in {
@@ -68,7 +68,7 @@ def made(model: str, tmp_path_factory: pytest.TempPathFactory) -> dict[Any, Docu
             }.items():
                 async with open_session(node, replace(free, **changes), receipt=True) as session:
                     await session.finish()
-                found[name] = receipt_of(session, town.cluster.certificate).document()
+                found[name] = receipt_of(session, testbed.cluster.certificate).document()
 
     trio.run(serve)
     return found
@@ -141,11 +141,11 @@ def test_a_gpu_does_not_take_the_model_from_the_receipts_engine(
 
 
 def test_the_receipt_chooses_the_packing_version(model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    town, file = Town.found(tmp_path), tmp_path / "receipt.json"
+    testbed, file = LiveCluster.create(tmp_path), tmp_path / "receipt.json"
 
     async def ask() -> None:
-        async with open_node(town.config(Role.LEADER, Role.VERIFIER, target=f"{model}:q4")) as node:
-            where = ["--peer", str(node.address), "--home", str(tmp_path), "--name", town.identity().name]
+        async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, target=f"{model}:q4")) as node:
+            where = ["--peer", str(node.address), "--home", str(tmp_path), "--name", testbed.identity().name]
             await trio.to_thread.run_sync(main, ["run", "the", "-m", f"{model}:q4", "--receipt", str(file), *where])
 
     trio.run(ask)

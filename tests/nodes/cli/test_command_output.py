@@ -30,7 +30,7 @@ from reference_nodes.trust import create_identity
 from reference_nodes.trust.members import Member, remember
 from reference_nodes.trust.revoked import revoke
 from tests.nodes.control.up_cluster import Swarm, in_swarm
-from tests.support.live_nodes import TARGET, Brake, Guest, Town, drafter, in_trio
+from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, VerdictGate, drafter, in_trio
 
 RELEASED = Path(__file__).parents[2] / "released" / "status-0.3.0.json"
 UP = {"model": TARGET, "why": "first", "doing": None, "trouble": None, "survival": {"safe": False, "text": "Add one."}}
@@ -45,8 +45,8 @@ class Upkeep:
 
 
 @pytest.fixture
-def town(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Town:
-    found = Town.found(tmp_path)
+def testbed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LiveCluster:
+    found = LiveCluster.create(tmp_path)
     create_identity(found.cluster, tmp_path, "client")
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
     return found
@@ -71,10 +71,12 @@ def asked(node: Node) -> dsdp.Answer:
 
 
 @in_trio
-async def test_the_machine_that_helped_is_named(town: Town, capsys: pytest.CaptureFixture[str]) -> None:
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader, trio.open_nursery() as nursery:
-        Brake(leader, wait_for_drafts=True)
-        two = await Guest.arrive(nursery, town.config(Role.DRAFTER, draft=drafter(1), peers=(leader.address,)))
+async def test_the_machine_that_helped_is_named(testbed: LiveCluster, capsys: pytest.CaptureFixture[str]) -> None:
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader, trio.open_nursery() as nursery:
+        VerdictGate(leader, wait_for_drafts=True)
+        two = await BackgroundNode.start(
+            nursery, testbed.config(Role.DRAFTER, draft=drafter(1), peers=(leader.address,))
+        )
         await leader.wait_for(Role.DRAFTER)
         assert f" % by node2 with {drafter(1)}\n  tokens " in await typed(capsys, leader, "run", "Hi", "-n", "30")
         answer = await trio.to_thread.run_sync(asked, leader)
@@ -92,8 +94,10 @@ async def test_the_machine_that_helped_is_named(town: Town, capsys: pytest.Captu
 
 
 @in_trio
-async def test_commands_report_missing_layers_consistently(town: Town, capsys: pytest.CaptureFixture[str]) -> None:
-    config = town.config(Role.LEADER, Role.VERIFIER, layers="0:5", upkept=True)
+async def test_commands_report_missing_layers_consistently(
+    testbed: LiveCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    config = testbed.config(Role.LEADER, Role.VERIFIER, layers="0:5", upkept=True)
     async with open_node(config) as head, trio.open_nursery() as nursery:
         head.upkeep = Upkeep()
         told = await typed(capsys, head, "status")
@@ -106,7 +110,9 @@ async def test_commands_report_missing_layers_consistently(town: Town, capsys: p
             await trio.to_thread.run_sync(asked, head)
         assert str(fault.value).startswith(first)
 
-        stage = await Guest.arrive(nursery, town.config(Role.STAGE, target=TARGET, layers="5:", peers=(head.address,)))
+        stage = await BackgroundNode.start(
+            nursery, testbed.config(Role.STAGE, target=TARGET, layers="5:", peers=(head.address,))
+        )
         while not head.hello.models:
             await head.peers.wait_for_change()
         told = overview_text([status_document(head), status_document(stage.node)])
@@ -135,36 +141,38 @@ async def test_status_follows_machines_that_heal(swarm: Swarm) -> None:
 
 @in_trio
 async def test_doctor_calls_a_machine_by_its_name(
-    town: Town, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    testbed: LiveCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("reference_nodes.cli.diagnose.check_interfaces", lambda wanted: ([], []))
     monkeypatch.setattr("reference_nodes.cli.doctor_command.gpu_findings", list)
     monkeypatch.setitem(UP, "trouble", "the disk is full")
-    async with open_node(town.config(Role.LEADER)) as node:
+    async with open_node(testbed.config(Role.LEADER)) as node:
         node.upkeep = Upkeep()
         told = await typed(capsys, node, "doctor", "--name", "client")
     assert " is node1 (leader)" in told and "node1 says: the disk is full" in told
 
 
 @in_trio
-async def test_status_names_missing_members_and_lost_models(town: Town, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_status_names_missing_members_and_lost_models(
+    testbed: LiveCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
     async def status(*words: str) -> tuple[int, str]:
         code = await trio.to_thread.run_sync(main, ["status", *words, "--peer", str(leader.address)])
         return code, capsys.readouterr().out
 
-    async with open_node(town.config(Role.LEADER)) as leader, trio.open_nursery() as nursery:
+    async with open_node(testbed.config(Role.LEADER)) as leader, trio.open_nursery() as nursery:
         assert [(await status(*words))[0] for words in ([], ["--check"])] == [0, 1]
         two, three = [
-            await Guest.arrive(nursery, town.config(Role.VERIFIER, target=model, peers=(leader.address,)))
+            await BackgroundNode.start(nursery, testbed.config(Role.VERIFIER, target=model, peers=(leader.address,)))
             for model in (TARGET, "tm-1:v=512,s=8")
         ]
         await leader.wait_for(Role.VERIFIER, 2)
         met = {node_id_text(each.node.node_id): () for each in (two, three)}
         save_known(leader.identity.directory, KnownAddresses(nodes=met))
-        asleep, revoked = town.identity(), town.identity()
+        asleep, revoked = testbed.identity(), testbed.identity()
         for member, name in ((asleep, "laptop"), (revoked, "stolen")):
-            remember(town.cluster, Member(member.node_id, None, name, "", ""))
-        leader.identity.trust_store.add(revoke(town.cluster, revoked.node_id))
+            remember(testbed.cluster, Member(member.node_id, None, name, "", ""))
+        leader.identity.trust_store.add(revoke(testbed.cluster, revoked.node_id))
         code, told = await status("--check")
         assert code == 0 and told.startswith("All is well") and told.count("is not connected") == 1
         assert "\n  laptop  is not connected\n" in told

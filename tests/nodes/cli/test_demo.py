@@ -22,7 +22,7 @@ from reference_nodes.cli.main import main
 from reference_nodes.cli.network import loopback_fault
 from reference_nodes.cli.processes import ChildFailed
 from reference_nodes.text.generation import generate
-from tests.support.live_nodes import TARGET, alone, contract, drafter
+from tests.support.live_nodes import TARGET, contract, drafter, target_only
 
 HANG = 240.0
 DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
@@ -223,7 +223,7 @@ def test_killed_and_stopped_drafters_change_no_token(tmp_path: Path) -> None:
                     os.kill(stopped, signal.SIGSTOP)
 
             done = await generate(cluster.node, asked, leader=cluster.leader, show=strike)
-            assert tuple(done.tokens) == alone(asked)
+            assert tuple(done.tokens) == target_only(asked)
             os.kill(stopped, signal.SIGCONT)
             again = await generate(cluster.node, asked, leader=cluster.leader)
             assert again.tokens == done.tokens

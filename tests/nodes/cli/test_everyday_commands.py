@@ -14,19 +14,19 @@ from reference_nodes.cli._loaded import loaded_models
 from reference_nodes.cli.main import main
 from reference_nodes.node import open_node
 from reference_nodes.trust import create_identity
-from tests.support.live_nodes import TARGET, Town, in_trio
+from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 from tests.support.tiny_gguf import write_gguf
 
 
 @pytest.fixture
-def town(tmp_path, monkeypatch):
+def testbed(tmp_path, monkeypatch):
     from huggingface_hub import constants
 
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-    town = Town.found(tmp_path / "home")
-    create_identity(town.cluster, town.home, "client")
-    return town
+    testbed = LiveCluster.create(tmp_path / "home")
+    create_identity(testbed.cluster, testbed.home, "client")
+    return testbed
 
 
 @pytest.fixture
@@ -42,10 +42,10 @@ def dsdp(capsys):
 
 
 @asynccontextmanager
-async def running(town, target):
+async def running(testbed, target):
     """Run the default node until it is drained, and yield the option that finds it."""
-    identity = create_identity(town.cluster, town.home, "default")
-    config = town.config(Role.VERIFIER, Role.DRAFTER, identity=identity, target=target, draft="ngram")
+    identity = create_identity(testbed.cluster, testbed.home, "default")
+    config = testbed.config(Role.VERIFIER, Role.DRAFTER, identity=identity, target=target, draft="ngram")
 
     async def serve(task_status):
         with announced(identity.directory):
@@ -60,9 +60,9 @@ async def running(town, target):
 
 
 @in_trio
-async def test_ps_lists_the_loaded_models(town, dsdp):
+async def test_ps_lists_the_loaded_models(testbed, dsdp):
     assert "no nodes are reachable" in await dsdp("ps", "--no-mdns", code=1)
-    async with running(town, TARGET) as peer:
+    async with running(testbed, TARGET) as peer:
         rows = json.loads(await dsdp("ps", peer, "--json"))
         lines = [line.split() for line in (await dsdp("ps", peer)).splitlines()]
     assert [(row["model"].partition(":")[0], row["role"]) for row in rows] == [
@@ -81,9 +81,9 @@ def test_odd_status_documents_are_read_safely():
 
 
 @in_trio
-async def test_stop_checks_the_model_and_then_stops_the_node(town, dsdp):
-    directory = town.home / "nodes" / "default"
-    async with running(town, TARGET) as peer:
+async def test_stop_checks_the_model_and_then_stops_the_node(testbed, dsdp):
+    directory = testbed.home / "nodes" / "default"
+    async with running(testbed, TARGET) as peer:
         assert "smollm2 is not loaded" in await dsdp("stop", "smollm2", peer, code=1)
         assert "also serves tm-1" in await dsdp("stop", "ngram", peer, code=1)
         assert "did not respond" in await dsdp("stop", TARGET, "--no-mdns", code=1)
@@ -94,13 +94,13 @@ async def test_stop_checks_the_model_and_then_stops_the_node(town, dsdp):
 
 
 @in_trio
-async def test_stop_needs_no_model(town, dsdp):
-    async with running(town, TARGET):
+async def test_stop_needs_no_model(testbed, dsdp):
+    async with running(testbed, TARGET):
         assert json.loads(await dsdp("stop", "--json"))["drained"]
 
 
 @in_trio
-async def test_list_and_rm(town, dsdp, tmp_path):
+async def test_list_and_rm(testbed, dsdp, tmp_path):
     paths = [str(write_gguf(tmp_path / f"{name}.gguf", seed=seed)) for seed, name in enumerate("ab")]
     for path in paths:
         await dsdp("models", path)  # Converts it.
@@ -112,10 +112,10 @@ async def test_list_and_rm(town, dsdp, tmp_path):
 
 
 @in_trio
-async def test_a_model_in_use_is_not_removed_silently(town, dsdp, tmp_path):
+async def test_a_model_in_use_is_not_removed_silently(testbed, dsdp, tmp_path):
     used, idle = (str(write_gguf(tmp_path / f"{name}.gguf", seed=n)) for n, name in enumerate(("used", "idle")))
     await dsdp("models", idle)
-    async with running(town, used) as peer:
+    async with running(testbed, used) as peer:
         assert f"node 'default' is using {used}" in await dsdp("rm", idle, used, peer, code=1)
         assert json.loads(await dsdp("rm", used, "--no-mdns", "--json", code=1))["error"]["code"] == "model-in-use"
         assert len(json.loads(await dsdp("list", "--json"))) == 2

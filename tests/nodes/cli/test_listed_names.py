@@ -33,8 +33,8 @@ from reference_nodes.text.errors import RequestError
 from reference_nodes.trust import create_identity
 from tests.http.test_http_programs import ask
 from tests.support.embedding_models import write_bert_gguf
-from tests.support.http_node import Kept
-from tests.support.live_nodes import Town, in_trio
+from tests.support.http_node import ControllerStub
+from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder
 
@@ -107,9 +107,9 @@ def test_each_spelling_names_the_same_files_in_each_command(typed, tmp_path, cap
 @every_model
 @in_trio
 async def test_each_name_works_in_each_api(typed, tmp_path):
-    town, served = Town.found(tmp_path), locate(typed).name
-    create_identity(town.cluster, tmp_path, "client")
-    async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=typed)) as node:
+    testbed, served = LiveCluster.create(tmp_path), locate(typed).name
+    create_identity(testbed.cluster, tmp_path, "client")
+    async with open_node(testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=typed)) as node:
         side = await node.nursery.start(serve_http, node, HttpOptions(port=0))
         assert [each["id"] for each in (await ask(side, "GET", "/v1/models"))[2]["data"]] == [served]
         for name in listed_with(typed):
@@ -138,9 +138,11 @@ def test_pulling_a_local_model_reports_its_path(typed, capsys):
 @in_trio
 async def test_a_four_bit_form_is_offered_before_it_is_made_with_a_digest_and_size_of_its_own(typed, tmp_path):
     assert on_disk() == {typed: typed, typed + Q4: typed + Q4}
-    async with open_node(Town.found(tmp_path).config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=typed)) as node:
+    async with open_node(
+        LiveCluster.create(tmp_path).config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=typed)
+    ) as node:
         side = await node.nursery.start(serve_http, node, HttpOptions(port=0))
-        node.upkeep = Kept(typed, [typed + Q4])
+        node.upkeep = ControllerStub(typed, [typed + Q4])
         whole, packed = (await ask(side, "GET", "/api/tags"))[2]["models"]
         (running,) = (await ask(side, "GET", "/api/ps"))[2]["models"]
         assert (await ask(side, "POST", "/api/show", {"model": typed + Q4}))[0] == 200
@@ -222,7 +224,7 @@ def test_letter_case_does_not_matter(typed):
 async def test_hub_model_is_announced_as_the_cluster_spells_it(tmp_path):
     write_gguf(in_cache(tmp_path / "cache", "Acme/Tiny") / "Tiny-F32.gguf")
     assert locate("acme/tiny").name == "acme/tiny:Tiny-F32.gguf"
-    node = SimpleNamespace(upkeep=Kept("acme/tiny", ["Acme/Tiny", "acme/tiny"]))
+    node = SimpleNamespace(upkeep=ControllerStub("acme/tiny", ["Acme/Tiny", "acme/tiny"]))
     assert await loadable(node) == [await full_name(node, "Acme/Tiny", [])] == ["acme/tiny"]
 
 
@@ -234,7 +236,7 @@ async def test_abbreviation_does_not_follow_the_loaded_file(second, tmp_path):
     expected = names[1] if second == "Q4_K_M" else None
     assert getattr(find_model("acme/e", stored_models()), "name", None) == expected
     assert find_model("acme/e", [each for each in stored_models() if each.name == names[0]]) is None
-    node = SimpleNamespace(upkeep=Kept(None, names))
+    node = SimpleNamespace(upkeep=ControllerStub(None, names))
     for loaded in ([], names[:1], names[1:], names):
         if expected:
             assert await full_name(node, "acme/e", loaded) == expected

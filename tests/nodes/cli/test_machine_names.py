@@ -15,33 +15,33 @@ from reference_nodes.config import NodeConfig
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
 from reference_nodes.trust import create_identity
-from tests.support.live_nodes import Guest, Town, in_trio
+from tests.support.live_nodes import BackgroundNode, LiveCluster, in_trio
 
 
 @pytest.fixture
-def town(tmp_path: Path) -> Town:
-    return Town.found(tmp_path)
+def testbed(tmp_path: Path) -> LiveCluster:
+    return LiveCluster.create(tmp_path)
 
 
-def called(town: Town, name: str, role: Role, leader: Node | None = None) -> NodeConfig:
-    identity = create_identity(town.cluster, town.home / f"home{town.made}", name)
+def called(testbed: LiveCluster, name: str, role: Role, leader: Node | None = None) -> NodeConfig:
+    identity = create_identity(testbed.cluster, testbed.home / f"home{testbed.made}", name)
     if leader is None:
-        return town.config(role, Role.VERIFIER, identity=identity)
-    return town.config(role, identity=identity, peers=(leader.address,))
+        return testbed.config(role, Role.VERIFIER, identity=identity)
+    return testbed.config(role, identity=identity, peers=(leader.address,))
 
 
 @in_trio
-async def test_duplicate_names_are_disambiguated(town: Town) -> None:
-    async with open_node(called(town, "one", Role.LEADER)) as leader, trio.open_nursery() as nursery:
-        first = await Guest.arrive(nursery, called(town, "two", Role.VERIFIER, leader))
-        client = await Guest.arrive(nursery, called(town, "two", Role.CLIENT, leader))
+async def test_duplicate_names_are_disambiguated(testbed: LiveCluster) -> None:
+    async with open_node(called(testbed, "one", Role.LEADER)) as leader, trio.open_nursery() as nursery:
+        first = await BackgroundNode.start(nursery, called(testbed, "two", Role.VERIFIER, leader))
+        client = await BackgroundNode.start(nursery, called(testbed, "two", Role.CLIENT, leader))
         await leader.wait_for(Role.VERIFIER)
         await leader.wait_for(Role.CLIENT)
         assert machine_name(leader, leader.node_id) == "one"
         links = status_document(leader)["links"]
         assert {link["machine"] for link in links} == {"two", short_node_id(client.node.node_id)}
 
-        second = await Guest.arrive(nursery, called(town, "two", Role.VERIFIER, leader))
+        second = await BackgroundNode.start(nursery, called(testbed, "two", Role.VERIFIER, leader))
         await leader.wait_for(Role.VERIFIER, 2)
         ids = [first.node.node_id, second.node.node_id]
         apart = [f"two ({short_node_id(each)})" for each in ids]
@@ -59,12 +59,12 @@ async def test_duplicate_names_are_disambiguated(town: Town) -> None:
 
 
 @in_trio
-async def test_the_first_machine_is_asked_for_its_name(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_first_machine_is_asked_for_its_name(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: "kitchen.local")
     monkeypatch.setattr("reference_nodes._display.names.STATUS_TIMEOUT_S", 60.0)
     async with (
-        open_node(called(town, "default", Role.LEADER)) as leader,
-        open_node(called(town, "two", Role.VERIFIER, leader)) as other,
+        open_node(called(testbed, "default", Role.LEADER)) as leader,
+        open_node(called(testbed, "two", Role.VERIFIER, leader)) as other,
     ):
         (link,) = await other.wait_for(Role.LEADER)
         assert machine_name(other, leader.node_id) == short_node_id(leader.node_id)

@@ -26,7 +26,7 @@ def empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
 
 
-def said(capsys: pytest.CaptureFixture[str], *words: str) -> str:
+def run_models(capsys: pytest.CaptureFixture[str], *words: str) -> str:
     assert main(["models", *words]) == 0
     return capsys.readouterr().out
 
@@ -35,14 +35,14 @@ def said(capsys: pytest.CaptureFixture[str], *words: str) -> str:
 def test_list_explain_remove(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert said(capsys).startswith("no models yet: dsdp pull smollm2")
+    assert run_models(capsys).startswith("no models yet: dsdp pull smollm2")
     path = str(write_gguf(tmp_path / "m.gguf"))
-    text = said(capsys, path)
+    text = run_models(capsys, path)
     assert "LlamaForCausalLM" in text and "own: the model is of the Llama type" in text and "F32 100 %" in text
-    assert path in said(capsys) and json.loads(said(capsys, "--json"))[0]["model"] == path
-    assert said(capsys, path, "--remove").startswith(f"unregistered {path} and kept its own files, ")
-    assert said(capsys).startswith("no models yet")
-    assert "tm-1" in said(capsys, "tm-1")
+    assert path in run_models(capsys) and json.loads(run_models(capsys, "--json"))[0]["model"] == path
+    assert run_models(capsys, path, "--remove").startswith(f"unregistered {path} and kept its own files, ")
+    assert run_models(capsys).startswith("no models yet")
+    assert "tm-1" in run_models(capsys, "tm-1")
     folder = write_folder(tmp_path / "olmo2", architectures=["Olmo2ForCausalLM"], model_type="olmo2")
     monkeypatch.setattr("dsdpmodels._engine_selection.find_spec", lambda name: None)
     assert main(["models", str(folder), "--json"]) == 1, "its engine is not installed"
@@ -61,9 +61,9 @@ def test_an_exported_file_has_the_tokenizer(tmp_path: Path, capsys: pytest.Captu
     path = tmp_path / "out" / "tiny.gguf"
     assert main(["models", str(folder), "--export", str(path)]) == 1 and "cannot write" in capsys.readouterr().err
     path.parent.mkdir()
-    assert said(capsys, str(folder), "--export", str(path)).startswith(f"wrote {path}")
+    assert run_models(capsys, str(folder), "--export", str(path)).startswith(f"wrote {path}")
     assert list(path.parent.iterdir()) == [path]
-    source, exported = (json.loads(said(capsys, str(each), "--json")) for each in (folder, path))
+    source, exported = (json.loads(run_models(capsys, str(each), "--json")) for each in (folder, path))
     for key in ("vocabulary", "chat_template", "stop_tokens"):
         assert source[key] and exported[key] == source[key]
     for model, why in ((folder, "exists"), (path, "is a GGUF file already"), ("tm-1", "not a dense Llama-type model")):
@@ -73,13 +73,13 @@ def test_an_exported_file_has_the_tokenizer(tmp_path: Path, capsys: pytest.Captu
 @pytest.mark.usefixtures("empty")
 def test_draft_models_for_a_target(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = str(write_folder(tmp_path / "tiny"))
-    rows = json.loads(said(capsys, folder, "--json"))["draft_models"]
+    rows = json.loads(run_models(capsys, folder, "--json"))["draft_models"]
     assert [row["model"] for row in rows] == [f"{folder}:q4", "ngram", "ngram:3-1"]
     assert all(row["fetched"] and not row["measured"] and row["speedup"] >= 1 for row in rows)
     place = tmp_path / "home" / "nodes" / "default"
     place.mkdir(parents=True)
     save_state(place, SavedState(found=DraftResults.of(folder, [("ngram", 1.7)], tried=True)))
-    text = said(capsys, folder)
+    text = run_models(capsys, folder)
     assert re.search(r"ngram +yes +1\.7 times, measured here", text) and "times, estimated" in text
 
 
@@ -90,8 +90,8 @@ def test_a_model_of_the_hub_is_explained_without_its_weights(
     write_folder(tmp_path / "hub" / "acme" / "tiny")
     with serving(tmp_path / "hub") as hub:
         allow_only(monkeypatch, hub.url)
-        found = json.loads(said(capsys, "acme/tiny", "--json"))
-        text = said(capsys, "acme/tiny")
+        found = json.loads(run_models(capsys, "acme/tiny", "--json"))
+        text = run_models(capsys, "acme/tiny")
     assert (found["fetched"], found["engine"], found["architecture"]) == (False, "own", "LlamaForCausalLM")
     assert found["parameters"] > 0 and found["draft_models"][-1]["model"] == "ngram:3-1"
     assert "no: run `dsdp pull acme/tiny`" in text and "model.safetensors" not in hub.sent
@@ -139,5 +139,5 @@ def test_export_keeps_all_stop_tokens_or_refuses(tmp_path, capsys):
     assert main(["models", str(folder), "--export", path]) == 1
     assert "GGUF holds 3 stop tokens" in capsys.readouterr().err
     (folder / "generation_config.json").write_text(json.dumps({"eos_token_id": [2, 40, 41]}))
-    said(capsys, str(folder), "--export", path)
+    run_models(capsys, str(folder), "--export", path)
     assert {2, 40, 41} <= set(Text(locate(path).path).eos_ids)

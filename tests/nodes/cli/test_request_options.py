@@ -23,7 +23,7 @@ from reference_nodes.client import make_contract
 from reference_nodes.node import open_node
 from reference_nodes.text import _response, _voters
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.support.live_nodes import TARGET, Town, alone, in_trio, vocabulary
+from tests.support.live_nodes import TARGET, LiveCluster, in_trio, target_only, vocabulary
 
 WAYS = {"run": ["run", "Hi"], "chat": ["chat", "Hi"], "run as a chat": ["run"]}
 GIVEN = {
@@ -55,10 +55,10 @@ class Keyboard(io.StringIO):
 
 
 @dataclass
-class Asked:
+class RecordedRequests:
     """A cluster and the requests that it received."""
 
-    town: Town
+    testbed: LiveCluster
     peers: list[str]
     name: str
     opens: list[Open]
@@ -67,7 +67,7 @@ class Asked:
 
     async def command(self, *words: str) -> int:
         sys.stdin = Keyboard("Hi\n" if words[0] == "run" else "")
-        where = ["--home", str(self.town.home), "--name", self.name, *(f"--peer={peer}" for peer in self.peers)]
+        where = ["--home", str(self.testbed.home), "--name", self.name, *(f"--peer={peer}" for peer in self.peers)]
         return await trio.to_thread.run_sync(main, [*words, *where])
 
 
@@ -76,25 +76,25 @@ Serve = Callable[..., Any]
 
 @pytest.fixture
 def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Serve:
-    town, opens, sessions = Town.found(tmp_path), list[Open](), list[dict[str, Any]]()
+    testbed, opens, sessions = LiveCluster.create(tmp_path), list[Open](), list[dict[str, Any]]()
     take, give = opening.open_session, _response.open_session
     monkeypatch.setattr(opening, "open_session", lambda *all: (opens.append(all[2]), take(*all))[1])
     monkeypatch.setattr(_response, "open_session", lambda *all, **more: (sessions.append(more), give(*all, **more))[1])
     monkeypatch.setattr(sys, "stdin", sys.stdin)
 
     @asynccontextmanager
-    async def serve(voters: int = 1) -> AsyncIterator[Asked]:
+    async def serve(voters: int = 1) -> AsyncIterator[RecordedRequests]:
         # Wait for voters only if all three will appear.
         monkeypatch.setattr(_voters, "GATHER_SECONDS", 30.0 if voters == 3 else 0.0)
         peers: list[str] = []
         async with AsyncExitStack() as stack:
             for number in range(voters):
                 votes = tmp_path / f"votes{number}.db"
-                config = town.config(Role.LEADER, Role.VERIFIER, Role.VOTER, peers=tuple(peers), store=votes)
+                config = testbed.config(Role.LEADER, Role.VERIFIER, Role.VOTER, peers=tuple(peers), store=votes)
                 node = await stack.enter_async_context(open_node(config))
                 await node.wait_for(Role.VOTER, number)
                 peers.append(str(node.address))
-            yield Asked(town, peers, town.identity().name, opens, sessions)
+            yield RecordedRequests(testbed, peers, testbed.identity().name, opens, sessions)
 
     return serve
 
@@ -118,7 +118,7 @@ async def test_options_reach_the_cluster(served: Serve, capsys: pytest.CaptureFi
         stop_tokens=Vocabulary(TARGET).stop_tokens,
         commit_profile=CommitProfile.QUORUM,
     )
-    said = " ".join(map(str, alone(contract)))
+    said = " ".join(map(str, target_only(contract)))
     stop = " ".join(said.split()[4:6])
     async with served(3) as asked:
         for way, words in WAYS.items():
@@ -172,16 +172,16 @@ async def test_unavailable_option_is_rejected_by_name(served: Serve, capsys: pyt
         for option in RUN_ALONE.keys() - {"--prompts"}:
             assert await asked.command("run", option, *RUN_ALONE[option]) == 2
             assert option in capsys.readouterr().err
-        (schema := asked.town.home / "schema.json").write_text("{}")
+        (schema := asked.testbed.home / "schema.json").write_text("{}")
         assert await asked.command("run", "Hi", "--schema", str(schema)) == 2  # the test model has no grammars
         assert not asked.opens
 
 
 @pytest.mark.parametrize("way", WAYS)
 def test_the_network_is_that_which_was_named(way: str, tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
-    town = Town.found(tmp_path)
+    testbed = LiveCluster.create(tmp_path)
     monkeypatch.setattr(sys, "stdin", Keyboard("Hi\n"))
-    words = [*WAYS[way], "--home", str(tmp_path), "--name", town.identity().name, "--interface", "nowhere0"]
+    words = [*WAYS[way], "--home", str(tmp_path), "--name", testbed.identity().name, "--interface", "nowhere0"]
     assert main(words) == 1 and "nowhere0" in capsys.readouterr().err
     assert main([*words, "--no-mdns", "--wait", "0"]) == 1 and "within 0 s" in capsys.readouterr().err
 
@@ -197,8 +197,8 @@ async def test_run_asks_for_more_tokens_than_the_context_holds(served: Serve, ca
 
 @in_trio
 async def test_python_has_the_same_counts(served: Serve) -> None:
-    def use(asked: Asked) -> None:
-        with dsdp.connect(*asked.peers, home=asked.town.home, name=asked.name) as cluster:
+    def use(asked: RecordedRequests) -> None:
+        with dsdp.connect(*asked.peers, home=asked.testbed.home, name=asked.name) as cluster:
             cluster.stream("Hi", max_tokens=2).read()
             cluster.stream("Hi", max_tokens=2, drafters=1, followers=0, quorum="auto").read()
             cluster.stream("Hi", max_tokens=2, drafts=False, drafters=1, quorum="auto", receipt=True).read()

@@ -15,10 +15,10 @@ from dsdpsystem._stdin import has_unread_input
 from reference_nodes.cli._word_wrap import WordWrapper
 from reference_nodes.cli.main import main
 from reference_nodes.network._known_addresses import KnownAddresses, save_known
-from tests.nodes.cli.test_chat import DSDP, LENGTH, dsdp, said
+from tests.nodes.cli.test_chat import DSDP, LENGTH, dsdp, expected_text
 from tests.nodes.cli.test_chat import address as address
 from tests.nodes.cli.test_screen import open_terminal
-from tests.support.live_nodes import Town
+from tests.support.live_nodes import LiveCluster
 
 PROMPT_READY = "\x1b[?2004h"
 WIDTH = 30
@@ -61,11 +61,11 @@ def test_paste_history_wrapping_and_help(address):
     with terminal_chat(*options) as type_keys:
         assert "/clear" in type_keys("/?\r")
         type_keys("discarded\x03")
-        assert response_in(type_keys("a\x1b\rb\r")) == said("a\nb")
+        assert response_in(type_keys("a\x1b\rb\r")) == expected_text("a\nb")
         type_keys("/clear\r")
-        assert response_in(type_keys("\x1b[200~one\r  two\rthree\x1b[201~\r")) == said("one\n  two\nthree")
+        assert response_in(type_keys("\x1b[200~one\r  two\rthree\x1b[201~\r")) == expected_text("one\n  two\nthree")
     with terminal_chat(*options) as type_keys:
-        assert response_in(type_keys("\x1b[A\r")) == said("one\n  two\nthree")
+        assert response_in(type_keys("\x1b[A\r")) == expected_text("one\n  two\nthree")
     assert os.stat(os.path.join(os.environ["DSDP_HOME"], "chat-history")).st_mode & 0o077 == 0
 
 
@@ -75,27 +75,27 @@ def test_pasted_text_is_never_a_command_or_a_delimiter(address):
 
     with terminal_chat("--peer", address, "-n", str(LENGTH), "-t", "0") as type_keys:
         for text in ("/usr is full.\nWhat now?", '"""Add."""\ndef add(a, b): ...', "/quit"):
-            assert response_in(type_keys(pasted(text) + "\r")) == said(text)
+            assert response_in(type_keys(pasted(text) + "\r")) == expected_text(text)
             type_keys("/clear\r")
-            assert response_in(type_keys("\x1b[A\x1b[A\r")) == said(text), "recalled from the history"
+            assert response_in(type_keys("\x1b[A\x1b[A\r")) == expected_text(text), "recalled from the history"
             type_keys("/clear\r")
         type_keys('"""' + pasted('x = """a"""') + "\r")
-        assert response_in(type_keys('b"""\r')) == said('x = """a"""\nb')
+        assert response_in(type_keys('b"""\r')) == expected_text('x = """a"""\nb')
         type_keys("/clear\r")
-        assert response_in(type_keys('"""/quit"""\r')) == said("/quit")
+        assert response_in(type_keys('"""/quit"""\r')) == expected_text("/quit")
         assert "/again" in type_keys("/help " + pasted("me") + "\r")
 
 
 def test_overlong_chat_drops_old_turns(address):
     messages = ["a" * 9000, "b" * 9000]
     result = dsdp("chat", "--peer", address, "-n", "2", text="\n".join(messages))
-    assert result.stdout.splitlines() == [said(message, tokens=2) for message in messages]
+    assert result.stdout.splitlines() == [expected_text(message, tokens=2) for message in messages]
     assert "dropped the first 2 messages" in result.stderr
 
 
 def test_dash_appends_stdin(address):
     result = dsdp("run", "Why?", "--peer", address, "-n", str(LENGTH), "-", text="Because.")
-    assert result.stdout == said("Why?\n\nBecause.") + "\n"
+    assert result.stdout == expected_text("Why?\n\nBecause.") + "\n"
     assert f"cut off after {LENGTH} tokens; raise --max-tokens" in result.stderr
     assert dsdp("run", "smollm2", "Why?", "--peer", address).returncode == 2
 
@@ -110,7 +110,7 @@ def test_stdin_without_dash_is_reported_but_not_consumed(address, kind, tmp_path
         monkeypatch.setattr(sys, "stdin", stdin)
         assert main(["run", "Hi", "--peer", address, "-n", str(LENGTH), "--quiet"]) == 0
         out, err = capsys.readouterr()
-        assert out == said("Hi") + "\n"
+        assert out == expected_text("Hi") + "\n"
         assert "standard input was ignored" in err
         assert stdin.read() == "next line\n"
         assert not has_unread_input()
@@ -123,7 +123,7 @@ def pretend_terminal(monkeypatch):
 
 def test_model_name_is_a_prompt_only_in_scripts(address, monkeypatch, capsys):
     options = ["--peer", address, "-n", str(LENGTH), "--quiet"]
-    assert dsdp("run", "smollm2", *options).stdout == said("smollm2") + "\n"
+    assert dsdp("run", "smollm2", *options).stdout == expected_text("smollm2") + "\n"
     pretend_terminal(monkeypatch)
     for command in ("run", "chat"):
         assert main([command, "smollm2", *options]) == 2
@@ -135,7 +135,7 @@ def test_model_name_is_a_prompt_only_in_scripts(address, monkeypatch, capsys):
 @pytest.mark.usual("run")
 @pytest.mark.parametrize("command", ["run", "chat"])
 def test_stopped_node_is_reported_once(command, tmp_path, monkeypatch, capsys):
-    identity = Town.found(tmp_path).identity()
+    identity = LiveCluster.create(tmp_path).identity()
     pretend_terminal(monkeypatch)
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))

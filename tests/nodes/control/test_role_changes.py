@@ -33,8 +33,8 @@ from reference_nodes.trust import renew_identity
 from reference_nodes.trust.authority import issue
 from reference_nodes.trust.certificates import spki_of
 from tests.nodes.control.up_cluster import DRAFTER, Swarm, in_swarm
-from tests.support.live_nodes import TARGET, alone, contract
-from tests.support.scripted_model import write_parrot
+from tests.support.live_nodes import TARGET, contract, target_only
+from tests.support.scripted_model import write_scripted_model
 
 OTHER, THIRD = "tm-1:v=256,s=3", "tm-1:v=512,s=4"
 DRAFT = f"{TARGET},a=52429,d=1"
@@ -59,7 +59,9 @@ async def test_with_three_machines_another_one_leads_and_the_first_may_die(swarm
         async for _ in session:
             if session.tokens and one in swarm.living:
                 await swarm.kill(one)
-    assert tuple(session.tokens) == alone(asked) and three.node.host.machine.roles[Role.LEADER].totals.takeovers == 1
+    assert (
+        tuple(session.tokens) == target_only(asked) and three.node.host.machine.roles[Role.LEADER].totals.takeovers == 1
+    )
     await swarm.again(one)
     await trio.sleep(SETTLE + AGREE)
     assert [len(each.parts) for each in (one, two, three)] == [0, 0, 1]
@@ -217,7 +219,7 @@ async def test_a_machine_with_a_short_context_does_not_limit_requests(swarm):
     catalogue = Catalogue(one.node)
     alone = (await catalogue.find(None)).max_context
     small = Compute(max_context=64)
-    async with open_node(swarm.town.config(Role.VERIFIER, target=TARGET, compute=small, peers=(one.node.address,))):
+    async with open_node(swarm.testbed.config(Role.VERIFIER, target=TARGET, compute=small, peers=(one.node.address,))):
         await swarm.until(lambda: {offer.max_context for offer in announced_targets(one.node)} == {alone, 64}, 10)
         assert (await catalogue.find(None)).max_context == alone
 
@@ -240,7 +242,9 @@ async def test_a_request_loads_a_model_of_the_disk_for_a_while(swarm: Swarm, mon
     monkeypatch.setattr(_targets, "IDLE_UNLOAD_S", 30.0)
     monkeypatch.setattr(_keep_alive, "IDLE_UNLOAD_S", 30.0)
     one, two = await swarm.up(), await swarm.up(room=ModelCapacity(), sources={OTHER: OTHER})
-    async with open_node(swarm.town.config(Role.CLIENT, host=None, peers=(one.node.address, two.node.address))) as node:
+    async with open_node(
+        swarm.testbed.config(Role.CLIENT, host=None, peers=(one.node.address, two.node.address))
+    ) as node:
         catalogue = Catalogue(node)
         await trio.sleep(AGREE)
         assert await catalogue.loadable() == [OTHER]
@@ -260,10 +264,10 @@ async def test_a_request_loads_a_model_of_the_disk_for_a_while(swarm: Swarm, mon
 @in_swarm
 async def test_a_client_does_not_wait_for_a_model_that_a_plain_verifier_serves(swarm: Swarm) -> None:
     one = await swarm.up(sources={OTHER: OTHER})
-    async with open_node(swarm.town.config(Role.CLIENT, host=None, peers=(one.node.address,))) as client:
+    async with open_node(swarm.testbed.config(Role.CLIENT, host=None, peers=(one.node.address,))) as client:
         await trio.sleep(AGREE)
         assert await Catalogue(client).loadable() == [OTHER]
-        async with open_node(swarm.town.config(Role.VERIFIER, target=OTHER, peers=(one.node.address,))):
+        async with open_node(swarm.testbed.config(Role.VERIFIER, target=OTHER, peers=(one.node.address,))):
             await trio.sleep(AGREE)
             assert await Catalogue(client).loadable() == []
 
@@ -358,7 +362,7 @@ async def test_roles_do_not_change_under_a_request_that_began_during_a_load(swar
     async with open_session(two.node, contract()) as session:
         assert not await two.models.change(roles={Role.CLIENT, Role.VOTER})
         await session.finish()
-    assert tuple(session.tokens) == alone(contract()) and one.serves == {TARGET}
+    assert tuple(session.tokens) == target_only(contract()) and one.serves == {TARGET}
     assert await two.models.change(roles={Role.CLIENT, Role.VOTER})
 
 
@@ -367,11 +371,11 @@ async def test_roles_do_not_change_under_a_request_that_began_during_a_load(swar
 def test_only_a_member_with_all_roles_changes_the_model(tmp_path, monkeypatch, limited: bool, released: bool) -> None:
     @in_swarm
     async def run(swarm: Swarm) -> None:
-        one, town = await swarm.up(), swarm.town
-        identity = town.identity()
+        one, testbed = await swarm.up(), swarm.testbed
+        identity = testbed.identity()
         if limited:
             spki = spki_of(identity.key.public_key())
-            identity = renew_identity(identity, issue(town.cluster, spki, "low", roles=frozenset({Role.DRAFTER})))
+            identity = renew_identity(identity, issue(testbed.cluster, spki, "low", roles=frozenset({Role.DRAFTER})))
         claim = replace(one.node.placement, desired=messages.DesiredModel(stamp=1 << 40, name=OTHER), holds=None)
         if released:
             features = assembly.features_of
@@ -412,10 +416,10 @@ async def test_idle_machines_send_no_reports_and_ask_for_no_status(swarm: Swarm)
 
 @in_swarm
 async def test_a_folder_of_the_same_name_replaces_the_model_everywhere(swarm: Swarm) -> None:
-    old, new = (swarm.town.home / name / "parrot" for name in ("old", "new"))
+    old, new = (swarm.testbed.home / name / "parrot" for name in ("old", "new"))
     for folder in (old, new):
         folder.mkdir(parents=True)
-        write_parrot(folder, [f"I am {folder.parent.name}."])
+        write_scripted_model(folder, [f"I am {folder.parent.name}."])
     one, two = await swarm.up(), await swarm.up(VERIFIER, why=AS_ASKED, sources={"parrot": str(old)})
     catalogue = Catalogue(one.node)
     await one.controller.wish(str(old))

@@ -24,7 +24,7 @@ from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, node_dir
 from reference_nodes.trust import begin, create_identity, load_identity
 from tests.support.live_nodes import TARGET
 from tests.support.releases import RELEASES, ROOT, unpack
-from tests.support.scripted_model import write_parrot
+from tests.support.scripted_model import write_scripted_model
 
 pytestmark = pytest.mark.slow
 DRAFTER = {"roles": ["drafter", "voter"], "model": TARGET, "draft_model": "ngram", "why": "a trial", "layers": None}
@@ -117,7 +117,7 @@ def test_a_running_node_changes_its_model_completely_or_not_at_all(machine, tmp_
     old, new, broken = (tmp_path / name / "parrot" for name in ("old", "new", "broken"))
     for folder in (old, new, broken):
         folder.mkdir(parents=True)
-        write_parrot(folder, [f"I am {folder.parent.name}."])
+        write_scripted_model(folder, [f"I am {folder.parent.name}."])
     config = json.loads((broken / "config.json").read_text())
     (broken / "config.json").write_text(json.dumps(config | {"num_hidden_layers": config["num_hidden_layers"] + 1}))
     one = machine("--model", str(old), "--draft-model", "ngram").start()
@@ -312,7 +312,7 @@ def test_thirty_machines_settle_and_are_quiet(machine) -> None:
 
 def test_stop_and_keep_alive_unload_one_model(machine, tmp_path):
     one = machine("--model", TARGET, "--draft-model", "ngram")
-    subprocess.run(**one.command("pull", str(write_parrot(tmp_path / "other", ["Hi"]))), check=True)
+    subprocess.run(**one.command("pull", str(write_scripted_model(tmp_path / "other", ["Hi"]))), check=True)
     one.start()
     with httpx.Client(base_url=f"http://127.0.0.1:{one.http}", timeout=60, trust_env=False) as client:
 

@@ -26,7 +26,7 @@ from reference_nodes.control._saved_state import FILE, SavedState, load_state, s
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.node import open_node
 from reference_nodes.paths import node_dir
-from tests.support.live_nodes import TARGET, Town, in_trio
+from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 
 OTHER = "tm-1:v=256,s=3"
 
@@ -137,14 +137,14 @@ async def test_state_of_0_3_0_starts_unchanged(
 
 @in_trio
 async def test_a_joined_machine_with_pinned_roles_takes_the_clusters_model(tmp_path, monkeypatch):
-    town = Town.found(tmp_path)
+    testbed = LiveCluster.create(tmp_path)
 
     async def model_for(role, peer):
         settings = UpSettings(roles=(Role.LEADER, role), draft_model="ngram", joining=True)
-        part, _ = await Preparation(settings, town.identity(), (peer,), None)._as_asked(TARGET)
+        part, _ = await Preparation(settings, testbed.identity(), (peer,), None)._as_asked(TARGET)
         return part.model
 
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER, target=OTHER)) as first:
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, target=OTHER)) as first:
         assert [await model_for(role, first.address) for role in (Role.VERIFIER, Role.DRAFTER)] == [OTHER] * 2
-    async with open_node(town.config(Role.LEADER)) as without_model:
+    async with open_node(testbed.config(Role.LEADER)) as without_model:
         assert await model_for(Role.VERIFIER, without_model.address) == TARGET

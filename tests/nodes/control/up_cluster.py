@@ -29,7 +29,7 @@ from reference_nodes.control.placement import ModelCapacity
 from reference_nodes.draft_models import Forward
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import NodeIdentity
-from tests.support.live_nodes import PROMPT, TARGET, Town, alone, vocabulary
+from tests.support.live_nodes import PROMPT, TARGET, LiveCluster, target_only, vocabulary
 
 LAYERS = 16
 WHOLE = ModelCapacity(whole=True)
@@ -81,7 +81,7 @@ class Member:
 
 class Swarm:
     def __init__(self, home: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.town, self.nursery = Town.found(home), nursery
+        self.testbed, self.nursery = LiveCluster.create(home), nursery
         self.living: list[Member] = []
         monkeypatch.setattr(_runner, "room_for", self._room)
         self.forecasts = 0
@@ -114,8 +114,8 @@ class Swarm:
         **more: Any,
     ) -> Member:
         """Start a new machine with this role assignment. ``more`` sets other fields of its saved state."""
-        first = not self.town.made
-        member = Member(self.town.identity(), first, room, seconds)
+        first = not self.testbed.made
+        member = Member(self.testbed.identity(), first, room, seconds)
         part = RoleAssignment(FOUNDER if first else roles, TARGET, None, why, layers)
         part = replace(part, draft_model="ngram" if Role.DRAFTER in part.roles else None)
         keeps = first or layers is not None or (why == AS_ASKED and Role.VERIFIER in roles)
@@ -165,7 +165,7 @@ class Swarm:
         async with open_session(member.node, contract) as session:
             async for _ in session:
                 pass
-        assert tuple(session.tokens) == alone(contract, model)
+        assert tuple(session.tokens) == target_only(contract, model)
 
     async def pass_time(self, clock: MockClock) -> None:
         """Advance the clock only while no thread works, so that loading and computing take no virtual time."""

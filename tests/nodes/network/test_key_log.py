@@ -24,12 +24,12 @@ from reference_nodes.network._key_log import VARIABLE, KeyLogError
 from reference_nodes.network.transport import TlsTransport
 from reference_nodes.node import open_node
 from reference_nodes.status import status_document
-from tests.support.live_nodes import Town, in_trio
+from tests.support.live_nodes import LiveCluster, in_trio
 
 
 @pytest.fixture
-def town(tmp_path: Path) -> Town:
-    return Town.found(tmp_path)
+def testbed(tmp_path: Path) -> LiveCluster:
+    return LiveCluster.create(tmp_path)
 
 
 @pytest.fixture
@@ -47,26 +47,28 @@ def writers(keys: Path) -> list[int]:
 
 @pytest.mark.parametrize("alpn", [ALPN, ALPN_STATE])
 @in_trio
-async def test_both_ends_of_a_link_write(town: Town, keys: Path, alpn: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_both_ends_of_a_link_write(
+    testbed: LiveCluster, keys: Path, alpn: str, caplog: pytest.LogCaptureFixture
+) -> None:
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     async with listener, trio.open_nursery() as nursery:
 
         async def dial() -> None:
-            opened = await TlsTransport(town.identity()).dial(*listener.socket.getsockname(), alpn)
+            opened = await TlsTransport(testbed.identity()).dial(*listener.socket.getsockname(), alpn)
             await opened.stream.aclose()
 
         nursery.start_soon(dial)
-        await (await TlsTransport(town.identity()).accept(await listener.accept())).stream.aclose()
+        await (await TlsTransport(testbed.identity()).accept(await listener.accept())).stream.aclose()
     assert writers(keys) == [2] and not open_to_others(keys)
     (warning,) = caplog.messages
     assert str(keys) in warning and "prompts" in warning and "OTHER USERS" not in warning
 
 
 @in_trio
-async def test_both_ends_of_a_join_write(town: Town, keys: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_both_ends_of_a_join_write(testbed: LiveCluster, keys: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with trio.open_nursery() as nursery:
-        come = partial(nursery.start_soon, partial(join, base=town.home / "new"))
-        await offer(town.cluster, ["127.0.0.1"], on_token=come)
+        come = partial(nursery.start_soon, partial(join, base=testbed.home / "new"))
+        await offer(testbed.cluster, ["127.0.0.1"], on_token=come)
     assert writers(keys) == [2] and "join token" in caplog.text
 
 
@@ -86,13 +88,13 @@ def test_a_file_that_is_there_keeps_its_lines_and_its_mode(keys: Path, caplog: p
 
 
 @in_trio
-async def test_status_reports_key_logging(town: Town, keys: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_status_reports_key_logging(testbed: LiveCluster, keys: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fetching(*arguments: object) -> object:
         ssl.create_default_context()  # like the hub client, which would make the file world-readable
         return await load_models(*arguments)
 
     monkeypatch.setattr("reference_nodes.node.load_models", fetching)
-    async with open_node(town.config(Role.LEADER)) as node:
+    async with open_node(testbed.config(Role.LEADER)) as node:
         (notice,) = status_document(node)["notices"]
     assert notice["code"] == "tls-secrets-logged" and str(keys) in notice["text"] and not open_to_others(keys)
 

@@ -39,7 +39,7 @@ from reference_nodes.joining.join import join
 from reference_nodes.network._known_addresses import KnownAddresses, known_here, load_known, save_known
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import create_identity, init_cluster
-from tests.support.live_nodes import Town, in_trio
+from tests.support.live_nodes import LiveCluster, in_trio
 
 RELEASED = Path(__file__).parents[2] / "released"
 
@@ -79,12 +79,12 @@ def known_to(node: Node) -> KnownAddresses:
 
 @in_trio
 async def test_three_nodes_meet_and_two_of_them_meet_again_without_the_first(tmp_path: Path) -> None:
-    town = Town.found(tmp_path)
+    testbed = LiveCluster.create(tmp_path)
     async with AsyncExitStack() as stack:
-        first = await stack.enter_async_context(up(town.config(Role.LEADER, Role.VOTER)))
-        second = await stack.enter_async_context(up(town.config(Role.VOTER, peers=(first.address,))))
+        first = await stack.enter_async_context(up(testbed.config(Role.LEADER, Role.VOTER)))
+        second = await stack.enter_async_context(up(testbed.config(Role.VOTER, peers=(first.address,))))
         await until(lambda: known_to(first).nodes)
-        third = await stack.enter_async_context(up(town.config(Role.VOTER, peers=(first.address,))))
+        third = await stack.enter_async_context(up(testbed.config(Role.VOTER, peers=(first.address,))))
         await until(lambda: all(len(known_to(node).nodes) == 2 for node in (first, second, third)))
         assert known_to(third).nodes == {node_id_text(node.node_id): (node.address,) for node in (first, second)}
         assert (known_to(third).own, known_to(third).named) == ((third.address,), (first.address,))
@@ -105,7 +105,7 @@ async def test_three_nodes_meet_and_two_of_them_meet_again_without_the_first(tmp
 async def test_commands_use_saved_addresses(
     tmp_path: Path, silent: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    there = Town.found(tmp_path / "there")
+    there = LiveCluster.create(tmp_path / "there")
     own, client = (create_identity(there.cluster, tmp_path, name) for name in ("default", "client"))
     async with open_node(there.config(Role.LEADER, hosts=("127.0.0.2",))) as leader:
         twice = (str(leader.address), f"127.0.0.2:{leader.port}")
@@ -130,8 +130,8 @@ async def test_commands_use_saved_addresses(
 
 
 def test_released_address_file_loads_and_is_kept(tmp_path: Path) -> None:
-    town = Town.found(tmp_path)
-    own, stranger = town.identity(), create_identity(init_cluster(tmp_path / "other", "other"), tmp_path, "stranger")
+    testbed = LiveCluster.create(tmp_path)
+    own, stranger = testbed.identity(), create_identity(init_cluster(tmp_path / "other", "other"), tmp_path, "stranger")
     save_known(stranger.directory, KnownAddresses(named=("192.0.2.9:1",)))
     shutil.copy(RELEASED / "up-0.3.0.json", own.directory / "up.json")
     memory = load_state(own.directory)
@@ -190,7 +190,7 @@ def test_any_document_gives_addresses_or_none(
 async def test_a_new_address_gives_a_new_token(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    town, said = Town.found(tmp_path), []
+    testbed, said = LiveCluster.create(tmp_path), []
     monkeypatch.setattr(_join_tokens, "LOOK_EVERY", 0.001)
     monkeypatch.setattr(_join_tokens, "is_loopback", "127.0.0.1".__eq__)
     presence = SimpleNamespace(hosts=("127.0.0.2", "127.0.0.1"), port=-1)  # the join service then binds port 0
@@ -200,7 +200,7 @@ async def test_a_new_address_gives_a_new_token(
         return JoinToken.parse(said[-1].partition("dsdp up ")[2].split()[0])
 
     async with trio.open_nursery() as nursery:
-        place = Place(town.identity(), town.cluster, "known")
+        place = Place(testbed.identity(), testbed.cluster, "known")
         node = SimpleNamespace(config=SimpleNamespace(advertised=()), presence=presence)
         args = argparse.Namespace(name="default", json=False)
         nursery.start_soon(issue_join_tokens, place, args, node, "http://the-page")

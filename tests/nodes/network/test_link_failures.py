@@ -28,7 +28,16 @@ from reference_nodes.client import (
 from reference_nodes.node import Node, open_node
 from reference_nodes.receipts import check_signatures, receipt_of
 from reference_nodes.sessions import rest_of
-from tests.support.live_nodes import PROMPT, Brake, Guest, Town, alone, contract, drafter, in_trio
+from tests.support.live_nodes import (
+    PROMPT,
+    BackgroundNode,
+    LiveCluster,
+    VerdictGate,
+    contract,
+    drafter,
+    in_trio,
+    target_only,
+)
 
 WARM = contract(30, temperature=0.9)
 PENALISED = replace(WARM, parameters=encode_parameters(parameters_from_floats(frequency=1.5, presence=1.0)))
@@ -52,13 +61,13 @@ def reset(node: Node) -> None:
 @pytest.mark.parametrize(("asked", "receipt"), [(WARM, False), (PENALISED, False), (WARM, True)])
 @in_trio
 async def test_the_text_is_the_same_after_two_cuts(tmp_path: Path, asked: Contract, receipt: bool, cut) -> None:
-    town = Town.found(tmp_path)
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as cloud:
-        home = town.config(Role.CLIENT, Role.DRAFTER, draft=drafter(1), peers=(str(cloud.address),))
+    testbed = LiveCluster.create(tmp_path)
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as cloud:
+        home = testbed.config(Role.CLIENT, Role.DRAFTER, draft=drafter(1), peers=(str(cloud.address),))
         async with open_node(home) as laptop:
             async with open_session(laptop, asked, max_drafters=0) as uncut:
                 await uncut.finish()
-            brake, items = Brake(cloud), []
+            brake, items = VerdictGate(cloud), []
             stops = [len(PROMPT) + 8, len(PROMPT) + 20]
             brake.stop(stops.pop(0))
 
@@ -83,18 +92,18 @@ async def test_the_text_is_the_same_after_two_cuts(tmp_path: Path, asked: Contra
     assert session.contract == asked and [each.node_id for each in session.drafters.values()] == [laptop.node_id]
     assert {origin for block in blocks for origin in block.origins or ()} == {0, *session.drafters}
     if receipt:
-        assert check_signatures(receipt_of(session, town.cluster.certificate))
+        assert check_signatures(receipt_of(session, testbed.cluster.certificate))
 
 
 @pytest.mark.parametrize("ending", ["another leader", "nobody", "enough", "goodbye"])
 @in_trio
 async def test_a_leader_that_does_not_come_back(tmp_path: Path, ending: str) -> None:
-    town = Town.found(tmp_path)
+    testbed = LiveCluster.create(tmp_path)
     async with trio.open_nursery() as nursery:
-        first = await Guest.arrive(nursery, town.config(Role.LEADER, Role.VERIFIER))
-        brake = Brake(first.node, wait_for_drafts=False)
+        first = await BackgroundNode.start(nursery, testbed.config(Role.LEADER, Role.VERIFIER))
+        brake = VerdictGate(first.node, wait_for_drafts=False)
         brake.stop(len(PROMPT) + 8)
-        async with open_node(town.config(Role.CLIENT, peers=(str(first.node.address),))) as laptop:
+        async with open_node(testbed.config(Role.CLIENT, peers=(str(first.node.address),))) as laptop:
             seconds = 0.05 if ending == "nobody" else 600
             async with open_session(laptop, WARM, cut_for=seconds) as session:
                 await brake.stopped()
@@ -107,9 +116,9 @@ async def test_a_leader_that_does_not_come_back(tmp_path: Path, ending: str) -> 
                 brake.go()
                 await first.leave()
                 if ending == "another leader":
-                    async with open_node(town.config(Role.LEADER, Role.VERIFIER, peers=(str(laptop.address),))):
+                    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, peers=(str(laptop.address),))):
                         await session.finish()
-                    assert session.tokens == alone(WARM)
+                    assert session.tokens == target_only(WARM)
                     return
                 if ending == "enough":
                     await end_session(laptop, session)
@@ -119,12 +128,12 @@ async def test_a_leader_that_does_not_come_back(tmp_path: Path, ending: str) -> 
 
 @in_trio
 async def test_wait_for_a_dead_leader_is_bounded(tmp_path: Path) -> None:
-    town = Town.found(tmp_path)
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader:
-        brake = Brake(leader, wait_for_drafts=False)
+    testbed = LiveCluster.create(tmp_path)
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader:
+        brake = VerdictGate(leader, wait_for_drafts=False)
         brake.stop(len(PROMPT) + 8)
         async with (
-            open_node(town.config(Role.CLIENT, peers=(str(leader.address),))) as laptop,
+            open_node(testbed.config(Role.CLIENT, peers=(str(leader.address),))) as laptop,
             open_session(laptop, WARM, patience=0.05, cut_for=600) as session,
         ):
             await brake.stopped()
@@ -137,8 +146,8 @@ async def test_wait_for_a_dead_leader_is_bounded(tmp_path: Path) -> None:
 
 @in_trio
 async def test_a_request_that_always_ends_its_link_is_given_up(tmp_path: Path) -> None:
-    town, opened = Town.found(tmp_path), []
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader:
+    testbed, opened = LiveCluster.create(tmp_path), []
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader:
 
         def crash(*event):
             opened.append(event)
@@ -147,7 +156,7 @@ async def test_a_request_that_always_ends_its_link_is_given_up(tmp_path: Path) -
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("dsdproto.roles.leader.opening.open_session", crash)
             async with (
-                open_node(town.config(Role.CLIENT, peers=(str(leader.address),))) as laptop,
+                open_node(testbed.config(Role.CLIENT, peers=(str(leader.address),))) as laptop,
                 open_session(laptop, WARM, cut_for=600) as session,
             ):
                 with pytest.raises(SessionFailed, match="times without a new token"):
@@ -157,12 +166,12 @@ async def test_a_request_that_always_ends_its_link_is_given_up(tmp_path: Path) -
 
 @in_trio
 async def test_a_leader_that_is_back_with_other_weights_does_not_continue(tmp_path: Path) -> None:
-    town = Town.found(tmp_path)
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader:
-        brake = Brake(leader, wait_for_drafts=False)
+    testbed = LiveCluster.create(tmp_path)
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader:
+        brake = VerdictGate(leader, wait_for_drafts=False)
         brake.stop(len(PROMPT) + 8)
         async with (
-            open_node(town.config(Role.CLIENT, peers=(str(leader.address),))) as laptop,
+            open_node(testbed.config(Role.CLIENT, peers=(str(leader.address),))) as laptop,
             open_session(laptop, WARM, cut_for=600) as session,
         ):
             await brake.stopped()
@@ -178,12 +187,12 @@ async def test_a_leader_that_is_back_with_other_weights_does_not_continue(tmp_pa
     assert caught.value.failure.code == ErrorCode.PROFILE_MISMATCH
 
 
-@pytest.mark.parametrize("whole", [WARM, replace(WARM, stop_tokens=(alone(WARM)[9],))])
+@pytest.mark.parametrize("whole", [WARM, replace(WARM, stop_tokens=(target_only(WARM)[9],))])
 def test_stream_resumes_at_any_position(whole: Contract) -> None:
-    text = alone(whole)
+    text = target_only(whole)
     for count in range(len(text) + 1):
         rest = rest_of(whole, Started("tm-1", bytes(32), ""), text[:count], False)
-        assert rest.max_tokens > 0 and rest.prompt + alone(rest) == whole.prompt + text
+        assert rest.max_tokens > 0 and rest.prompt + target_only(rest) == whole.prompt + text
 
 
 @pytest.mark.parametrize(
@@ -220,13 +229,13 @@ async def test_a_stream_moves_to_the_twin_of_its_link(tmp_path, dialer):
 @asynccontextmanager
 async def paused_stream(home):
     """Yield a leader with the lower node ID, its client and a session. Unless that fails, check its whole text."""
-    town = Town.found(home)
-    low, high = sorted((town.identity(), town.identity()), key=lambda each: each.node_id)
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER, identity=low)) as leader:
-        brake = Brake(leader, wait_for_drafts=False)
+    testbed = LiveCluster.create(home)
+    low, high = sorted((testbed.identity(), testbed.identity()), key=lambda each: each.node_id)
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, identity=low)) as leader:
+        brake = VerdictGate(leader, wait_for_drafts=False)
         brake.stop(len(PROMPT) + 8)
         async with (
-            open_node(town.config(Role.CLIENT, identity=high, peers=(leader.address,))) as client,
+            open_node(testbed.config(Role.CLIENT, identity=high, peers=(leader.address,))) as client,
             open_session(client, WARM, cut_for=600) as session,
         ):
             await brake.stopped()
@@ -235,7 +244,7 @@ async def paused_stream(home):
             brake.go()
             if not session.over:
                 await session.finish()
-                assert session.tokens == alone(WARM)
+                assert session.tokens == target_only(WARM)
 
 
 async def next_interruption(session):

@@ -20,7 +20,7 @@ from reference_nodes.network._mdns_cache import MAX_OVERSIZED_RECORDS, Oversized
 from reference_nodes.network.discovery import open_multicast
 from reference_nodes.network.interfaces import choose_interfaces, list_interfaces, listen_addresses
 from reference_nodes.node import open_node
-from tests.support.live_nodes import Town, in_trio
+from tests.support.live_nodes import LiveCluster, in_trio
 
 
 @settings(deadline=None)
@@ -73,10 +73,10 @@ async def test_mdns_receives_only_on_its_interface():
 
 @in_trio
 async def test_status_tries_every_address(tmp_path):
-    town = Town.found(tmp_path)
+    testbed = LiveCluster.create(tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        async with open_node(town.config(Role.VOTER)) as node:
-            document = await _ask((f"127.0.0.1:{silent.getsockname()[1]}", node.address), town.identity())
+        async with open_node(testbed.config(Role.VOTER)) as node:
+            document = await _ask((f"127.0.0.1:{silent.getsockname()[1]}", node.address), testbed.identity())
             assert (document["asked_at"], document["roles"]) == (node.address, ["voter"])
 
 

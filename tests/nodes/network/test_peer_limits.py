@@ -41,15 +41,24 @@ from reference_nodes.text.catalogue import Catalogue
 from reference_nodes.trust import create_identity
 from tests.http.test_guests import house
 from tests.support.http_node import JSON
-from tests.support.live_nodes import TARGET, Brake, Stranger, Town, contract, drafter, in_trio, vocabulary
+from tests.support.live_nodes import (
+    TARGET,
+    LiveCluster,
+    ScriptedPeer,
+    VerdictGate,
+    contract,
+    drafter,
+    in_trio,
+    vocabulary,
+)
 from tests.support.members import join, limited
 
 ROLES = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
 
 
 @pytest.fixture
-def town(tmp_path):
-    return Town.found(tmp_path)
+def testbed(tmp_path):
+    return LiveCluster.create(tmp_path)
 
 
 async def take_links(stack, node, identity):
@@ -63,35 +72,38 @@ async def take_links(stack, node, identity):
 
 
 @in_trio
-async def test_a_drafter_gets_few_links(town):
-    async with open_node(town.config(*ROLES)) as node, AsyncExitStack() as stack:
-        assert await take_links(stack, node, limited(town, Role.DRAFTER)) == _link_limits.MAX_WORKER_LINKS
+async def test_a_drafter_gets_few_links(testbed):
+    async with open_node(testbed.config(*ROLES)) as node, AsyncExitStack() as stack:
+        assert await take_links(stack, node, limited(testbed, Role.DRAFTER)) == _link_limits.MAX_WORKER_LINKS
         for link in node.links_to():
             link._connection.rtt = 0.001
         assert Metrics(node).text().count(b"dsdp_link_round_trip_seconds{") == 1
 
 
 @in_trio
-async def test_a_full_node_serves_probes_guests_and_its_owner(town, monkeypatch):
+async def test_a_full_node_serves_probes_guests_and_its_owner(testbed, monkeypatch):
     monkeypatch.setattr(_link_limits, "RESERVED_LINKS", 1)
-    async with house(town.config(*ROLES)) as home:
+    async with house(testbed.config(*ROLES)) as home:
         home.node.peers._max_links = 8
         take = partial(take_links, home.stack, home.node)
         with monkeypatch.context() as remote:
             remote.setattr(_link_limits, "_is_local", lambda *_: False)
-            assert [await take(limited(town, Role.CLIENT)) for _ in range(5)] == [4, 2, 1, 1, 0]
-            assert [await take(town.identity()) for _ in range(2)] == [1, 0]
+            assert [await take(limited(testbed, Role.CLIENT)) for _ in range(5)] == [4, 2, 1, 1, 0]
+            assert [await take(testbed.identity()) for _ in range(2)] == [1, 0]
         assert (await (await home.client()).get("/dsdp/alive")).status_code == 200
         assert (await home.link(await home.key())).connection.peer.node_id == home.node.node_id
-        assert len((await ask_status(home.node.address, town.identity()))["links"]) == 10
+        assert len((await ask_status(home.node.address, testbed.identity()))["links"]) == 10
 
 
 @in_trio
-async def test_a_client_leaves_sessions_for_others_however_many_links_it_has(town):
-    async with open_node(town.config(*ROLES, leader=LeaderConfig(max_sessions=17))) as node, AsyncExitStack() as stack:
-        first, other = [await join(stack, town, node.address, Role.CLIENT) for _ in range(2)]
-        same = await join(stack, town, node.address, Role.CLIENT, identity=first.identity)
-        brake = Brake(node, wait_for_drafts=False)
+async def test_a_client_leaves_sessions_for_others_however_many_links_it_has(testbed):
+    async with (
+        open_node(testbed.config(*ROLES, leader=LeaderConfig(max_sessions=17))) as node,
+        AsyncExitStack() as stack,
+    ):
+        first, other = [await join(stack, testbed, node.address, Role.CLIENT) for _ in range(2)]
+        same = await join(stack, testbed, node.address, Role.CLIENT, identity=first.identity)
+        brake = VerdictGate(node, wait_for_drafts=False)
         brake.stop(0)
         try:
             for _ in range(16):
@@ -106,11 +118,11 @@ async def test_a_client_leaves_sessions_for_others_however_many_links_it_has(tow
 
 
 @in_trio
-async def test_drafter_attaches_once_across_links(town):
-    async with open_node(town.config(*ROLES)) as node, AsyncExitStack() as stack:
-        identity, brake = limited(town, Role.DRAFTER), Brake(node, wait_for_drafts=False)
+async def test_drafter_attaches_once_across_links(testbed):
+    async with open_node(testbed.config(*ROLES)) as node, AsyncExitStack() as stack:
+        identity, brake = limited(testbed, Role.DRAFTER), VerdictGate(node, wait_for_drafts=False)
         for number in (1, 2):
-            await join(stack, town, node.address, Role.DRAFTER, identity=identity, draft=drafter(number))
+            await join(stack, testbed, node.address, Role.DRAFTER, identity=identity, draft=drafter(number))
         await node.wait_for(Role.DRAFTER, 2)
         brake.stop(0)
         async with open_session(node, contract(2)) as session:
@@ -120,14 +132,14 @@ async def test_drafter_attaches_once_across_links(town):
 
 
 @in_trio
-async def test_leader_forgets_departed_peers_and_always_serves_status(town):
-    async with open_node(town.config(*ROLES)) as node, AsyncExitStack() as stack:
+async def test_leader_forgets_departed_peers_and_always_serves_status(testbed):
+    async with open_node(testbed.config(*ROLES)) as node, AsyncExitStack() as stack:
         leader = node.host.machine.roles[Role.LEADER]
-        linked = await join(stack, town, node.address, Role.DRAFTER, draft=drafter(1))
+        linked = await join(stack, testbed, node.address, Role.DRAFTER, draft=drafter(1))
         for peer in (linked.node_id, *(number.to_bytes(32) for number in range(300))):
             node.peers.names[peer], leader.totals.drafters[peer] = peer.hex(), Share("\0" * 128)
             leader.audits.tally(peer)
-        status = await ask_status(node.address, town.identity())
+        status = await ask_status(node.address, testbed.identity())
         assert status["leader"]["totals"]["drafters_left_out"] == 301 and len(status["links"]) == 2
         async with open_session(node, contract(2)) as session:
             await session.finish()
@@ -139,8 +151,8 @@ async def test_leader_forgets_departed_peers_and_always_serves_status(town):
 
 
 @in_trio
-async def test_model_names_are_bounded(town):
-    async with open_node(town.config(*ROLES)) as node:
+async def test_model_names_are_bounded(testbed):
+    async with open_node(testbed.config(*ROLES)) as node:
         catalogue, metrics, (offer,) = Catalogue(node), Metrics(node), node.hello.models
         answer = SimpleNamespace(tokens=2, stalls=0, done=SimpleNamespace(first=0, last=0))
         answer.session = SimpleNamespace(contract=contract())
@@ -193,11 +205,14 @@ async def draft_over(peer, machine):
 
 @pytest.mark.slow
 @pytest.mark.trio
-async def test_a_leader_is_no_larger_after_5000_drafters_than_after_500(town, monkeypatch):
+async def test_a_leader_is_no_larger_after_5000_drafters_than_after_500(testbed, monkeypatch):
     size, digest = vocabulary()
     offer = ModelOffer(role=Role.DRAFTER, name="draft", vocabulary_size=size, vocabulary_digest=digest, max_context=99)
-    identity, target = create_identity(town.cluster, town.home), f"{TARGET}@5,0.1,0"  # slow enough to be planned for
-    monkeypatch.setenv("DSDP_HOME", str(town.home))
+    identity, target = (
+        create_identity(testbed.cluster, testbed.home),
+        f"{TARGET}@5,0.1,0",
+    )  # slow enough to be planned for
+    monkeypatch.setenv("DSDP_HOME", str(testbed.home))
     command = f"serve --roles leader,verifier --model {target} --interface 127.0.0.1 --no-mdns --port 0 --http 0 --json"
     program = [sys.executable, "-c", "from reference_nodes.cli.main import main; main()", *command.split()]
     async with AsyncExitStack() as outer:
@@ -214,7 +229,7 @@ async def test_a_leader_is_no_larger_after_5000_drafters_than_after_500(town, mo
                 async with trio.open_nursery() as nursery:
                     for machine in machines:
                         models = (machine.config.offer,)
-                        peer = await Stranger.connect(limited(town, Role.DRAFTER), port, Role.DRAFTER, models)
+                        peer = await ScriptedPeer.connect(limited(testbed, Role.DRAFTER), port, Role.DRAFTER, models)
                         stack.push_async_callback(trio.aclose_forcefully, peer.stream)
                         nursery.start_soon(draft_over, peer, machine)
                     question = {"prompt": [1, count % 500], "max_tokens": 12}
@@ -222,7 +237,7 @@ async def test_a_leader_is_no_larger_after_5000_drafters_than_after_500(town, mo
                     nursery.cancel_scope.cancel()
                 drafted += sum(machine.counters.proposed > 0 for machine in machines)
             if count in (500, 5000):
-                status, metrics = await ask_status(address, town.identity()), await http.get("/metrics")
+                status, metrics = await ask_status(address, testbed.identity()), await http.get("/metrics")
                 shares = status["leader"]["totals"]["drafters"]
                 assert len(shares) >= MAX_DEPARTED and any(share["accepted"] for share in shares)
                 sizes.append((len(json.dumps(status)), len(metrics.text), psutil.Process(leader.pid).memory_info().rss))

@@ -25,7 +25,7 @@ from reference_nodes.network import _lookup, _websocket, tls
 from reference_nodes.network.connect_errors import NoTunnel
 from reference_nodes.node import open_node
 from reference_nodes.text.generation import generate
-from tests.support.live_nodes import Town, alone, contract, in_trio
+from tests.support.live_nodes import LiveCluster, contract, in_trio, target_only
 
 
 @pytest.fixture(autouse=True)
@@ -108,27 +108,27 @@ async def proxy(seen: bytearray, login: bytes, visitor: trio.SocketStream) -> No
 
 @in_trio
 async def test_response_through_an_opaque_proxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    town, seen = Town.found(tmp_path), bytearray()
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as cloud, trio.open_nursery() as nursery:
+    testbed, seen = LiveCluster.create(tmp_path), bytearray()
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as cloud, trio.open_nursery() as nursery:
         serve = partial(trio.serve_tcp, partial(proxy, seen, b"me:p@ss"), 0, host="127.0.0.1")
         port = (await nursery.start(serve))[0].socket.getsockname()[1]
         monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{port}")
         with pytest.raises(NoTunnel, match=r"status 407.*USER:PASSWORD"):
-            await tls.connect("ws://localhost", cloud.port or 0, town.identity())
+            await tls.connect("ws://localhost", cloud.port or 0, testbed.identity())
         monkeypatch.setenv("http_proxy", f"http://me:p%40ss@127.0.0.1:{port}")
-        async with open_node(town.config(Role.CLIENT, peers=(f"ws://localhost:{cloud.port}",))) as laptop:
-            assert tuple((await generate(laptop, contract())).tokens) == alone(contract())
+        async with open_node(testbed.config(Role.CLIENT, peers=(f"ws://localhost:{cloud.port}",))) as laptop:
+            assert tuple((await generate(laptop, contract())).tokens) == target_only(contract())
             (link,) = cloud.links_to()
             assert link._place() != "", "whoever comes through a proxy on this machine is not on this machine"
         assert b"dsdp.tls.1" in seen and b"tm-1" not in seen and cloud.node_id not in seen
         before = len(seen)
         monkeypatch.setenv("no_proxy", "localhost")
-        await (await tls.connect("ws://localhost", cloud.port or 0, town.identity())).aclose()
+        await (await tls.connect("ws://localhost", cloud.port or 0, testbed.identity())).aclose()
         assert b"GET" not in seen[before:]
         monkeypatch.setenv("no_proxy", "")
         monkeypatch.setenv("http_proxy", "socks5://me:secret@127.0.0.1:1")
         with pytest.raises(NoTunnel, match="is not an HTTP proxy URL") as refused:
-            await tls.connect("ws://localhost", cloud.port or 0, town.identity())
+            await tls.connect("ws://localhost", cloud.port or 0, testbed.identity())
         assert "secret" not in str(refused.value)
         nursery.cancel_scope.cancel()
 
@@ -159,7 +159,7 @@ async def test_bytes_arrive_however_messages_are_cut_and_text_ends_them(seed: in
 async def test_each_address_of_a_name_gets_a_link_as_the_name_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    town, records = Town.found(tmp_path), list[tuple[str, int]]()
+    testbed, records = LiveCluster.create(tmp_path), list[tuple[str, int]]()
 
     async def resolve(name: str, port: int) -> list[tuple[str, int]]:
         if not records:
@@ -169,9 +169,9 @@ async def test_each_address_of_a_name_gets_a_link_as_the_name_changes(
     monkeypatch.setattr(_lookup, "addresses_of", resolve)
     monkeypatch.setattr(_lookup, "LOOKUP_INTERVAL_S", 0.01)
     async with (
-        open_node(town.config(Role.LEADER, peers=("dns:pods:1",))) as leader,
-        open_node(town.config(Role.VERIFIER)) as one,
-        open_node(town.config(Role.VERIFIER)) as two,
+        open_node(testbed.config(Role.LEADER, peers=("dns:pods:1",))) as leader,
+        open_node(testbed.config(Role.VERIFIER)) as one,
+        open_node(testbed.config(Role.VERIFIER)) as two,
     ):
         assert [(each["peer"], "no such host" in each["error"]) for each in leader.peers.dialing()] == [
             ("dns:pods:1", True)
@@ -186,10 +186,10 @@ async def test_each_address_of_a_name_gets_a_link_as_the_name_changes(
 
 @in_trio
 async def test_a_client_takes_the_near_leader_though_the_far_one_came_first(tmp_path: Path) -> None:
-    town = Town.found(tmp_path)
-    async with open_node(town.config(Role.LEADER)) as far, open_node(town.config(Role.LEADER)) as near:
+    testbed = LiveCluster.create(tmp_path)
+    async with open_node(testbed.config(Role.LEADER)) as far, open_node(testbed.config(Role.LEADER)) as near:
         with SlowRelay(far.port or 0, rtt=0.02) as road:
-            async with open_node(town.config(Role.CLIENT, peers=(f"127.0.0.1:{road.port}",))) as client:
+            async with open_node(testbed.config(Role.CLIENT, peers=(f"127.0.0.1:{road.port}",))) as client:
                 (slow,) = await client.wait_for(Role.LEADER)
                 assert slow.distance > 0.005, "the handshake has told it"
                 client.peers.dial_static("127.0.0.1", near.port or 0)

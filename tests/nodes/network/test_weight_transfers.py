@@ -30,9 +30,9 @@ from reference_nodes.node import open_node
 from reference_nodes.paths import DEFAULT_NAME
 from reference_nodes.trust.revoked import revoke
 from tests.support.hub_server import allow_only, serving
-from tests.support.live_nodes import Town, in_trio
+from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.members import limited
-from tests.support.scripted_model import make_heavy, write_parrot
+from tests.support.scripted_model import make_heavy, write_scripted_model
 from tests.support.tiny_gguf import write_gguf
 
 WEIGHTS = "model.safetensors"
@@ -41,16 +41,18 @@ WEIGHTS = "model.safetensors"
 class Cluster:
     """Source nodes on an event loop, controlled from the test's thread."""
 
-    def __init__(self, town, nursery):
-        self.town = town
-        self.identity = town.identity()
+    def __init__(self, testbed, nursery):
+        self.testbed = testbed
+        self.identity = testbed.identity()
         self.nodes = []
         self._nursery = nursery
 
     def share(self, name, path, *roles, is_target=True, extra=None):
-        folder, gguf = (path, None) if path.is_dir() else (open_gguf(path, self.town.home / "derived")[0], path)
+        folder, gguf = (path, None) if path.is_dir() else (open_gguf(path, self.testbed.home / "derived")[0], path)
         model = server.SharedModel(name, _peers.shared_files(folder, gguf) | (extra or {}), is_target)
-        config = self.town.config(identity=limited(self.town, *roles)) if roles else self.town.config(Role.CLIENT)
+        config = (
+            self.testbed.config(identity=limited(self.testbed, *roles)) if roles else self.testbed.config(Role.CLIENT)
+        )
         node = trio.from_thread.run(self._nursery.start, self._serve, config)
         node.weights.lookup = lambda asked: model
         self.nodes.append(node)
@@ -76,7 +78,7 @@ def run(tmp_path, monkeypatch):
     @in_trio
     async def main(scenario):
         async with trio.open_nursery() as nursery:
-            cluster = Cluster(Town.found(tmp_path / "town"), nursery)
+            cluster = Cluster(LiveCluster.create(tmp_path / "testbed"), nursery)
             with _peers.use_peers(cluster.find):
                 await trio.to_thread.run_sync(scenario, cluster)
             nursery.cancel_scope.cancel()
@@ -87,7 +89,7 @@ def run(tmp_path, monkeypatch):
 @pytest.fixture
 def folder(tmp_path):
     """A model with four layers of three chunks each."""
-    make_heavy(write_parrot(tmp_path / "hub" / "acme" / "my", ["Hello."]), 4, 4096)
+    make_heavy(write_scripted_model(tmp_path / "hub" / "acme" / "my", ["Hello."]), 4, 4096)
     return tmp_path / "hub" / "acme" / "my"
 
 
@@ -211,7 +213,7 @@ def test_the_hub_is_asked_only_if_peers_fail(run, folder, sent, monkeypatch, fai
 
 @pytest.mark.slow
 def test_a_copy_is_replaced_by_the_desired_version(run, folder, tmp_path):
-    new = write_parrot(tmp_path / "new" / "my", ["Goodbye."])
+    new = write_scripted_model(tmp_path / "new" / "my", ["Goodbye."])
 
     @run
     def _(cluster):
@@ -225,7 +227,7 @@ def test_a_copy_is_replaced_by_the_desired_version(run, folder, tmp_path):
 def test_a_drafter_gets_draft_weights_but_only_the_tokenizer_of_a_target(run, folder, tmp_path):
     @run
     def _(cluster):
-        cluster.identity = limited(cluster.town, Role.DRAFTER)
+        cluster.identity = limited(cluster.testbed, Role.DRAFTER)
         cluster.share("target", write_gguf(tmp_path / "target.gguf"))
         assert {path.suffix for path in locate_text("target").path.iterdir()} == {".json"}
         with pytest.raises(ModelError):
@@ -254,7 +256,7 @@ def test_revoked_nodes_exchange_nothing(run, folder, who):
         request = ManifestRequest(model="my", weights=1)
         node = cluster.share("my", folder, Role.VERIFIER)
         assert len(cluster.find(request)) == 1
-        edition = revoke(cluster.town.cluster, node.node_id if who == "source" else cluster.identity.node_id)
+        edition = revoke(cluster.testbed.cluster, node.node_id if who == "source" else cluster.identity.node_id)
         (cluster.identity if who == "source" else node.identity).trust_store.add(edition)
         assert cluster.find(request) == []
 
@@ -361,7 +363,7 @@ def test_revocation_closes_an_idle_connection(run, folder, monkeypatch):
             async with client._connect(cluster.identity, ("127.0.0.1", node.port)) as (_, stream):
                 await stream.send(ManifestRequest(model="my", weights=0))
                 await stream.receive(Manifest)
-                node.identity.trust_store.add(revoke(cluster.town.cluster, cluster.identity.node_id))
+                node.identity.trust_store.add(revoke(cluster.testbed.cluster, cluster.identity.node_id))
                 await stream.receive(Manifest)
 
         with pytest.raises(_peers.SourceFailed):

@@ -28,7 +28,7 @@ from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.node import open_node
 from reference_nodes.runtime._history_bias import BEGIN, MAX_MATCH_TOKENS, HistoryBias
 from reference_nodes.runtime.offers import load_drafter
-from tests.support.live_nodes import TARGET, Town, drafter, in_trio
+from tests.support.live_nodes import TARGET, LiveCluster, drafter, in_trio
 
 SEED = 5
 OURS, THEIRS = b"o" * 32, b"t" * 32
@@ -39,7 +39,7 @@ def secret(number: int) -> tuple[int, ...]:
     return tuple(random.Random(SEED + number).sample(range(4, 250), 20))
 
 
-class Desk:
+class DrafterHarness:
     """A TM-1 drafter with two leaders, on a manual clock."""
 
     def __init__(self, model: str = drafter(1)) -> None:
@@ -84,7 +84,7 @@ class Desk:
 
 
 def test_a_form_is_learned_for_its_leader_and_domain_alone() -> None:
-    desk = Desk()
+    desk = DrafterHarness()
     for _ in range(12):
         desk.session(OURS, secret(0))
         desk.session(None, secret(1))
@@ -95,7 +95,7 @@ def test_a_form_is_learned_for_its_leader_and_domain_alone() -> None:
 
 @pytest.mark.parametrize("answer", [secret(0), (7, 8, 9, 7, 8, 10, 7, 8, 11, 7, 8, 12, 7, 8, 13)])
 def test_a_lookup_drafts_from_memory_where_it_finds_nothing_or_a_shorter_match(answer: tuple[int, ...]) -> None:
-    desk = Desk("ngram")
+    desk = DrafterHarness("ngram")
     assert desk.guesses(OURS, answer) < len(answer) / 2
     assert desk.guesses(OURS, answer) >= len(answer) - 1, f"seed {SEED}"
     assert desk.guesses(THEIRS, answer) < len(answer) / 2
@@ -105,7 +105,7 @@ def test_domains_are_isolated() -> None:
     """Jobs are the model's only input, so equal jobs take equal time."""
 
     def ours(*theirs: Sequence[int]) -> list[Any]:
-        desk = Desk()
+        desk = DrafterHarness()
         desk.session(OURS, secret(0)[:10])
         for answer in theirs:
             desk.session(THEIRS, answer)
@@ -116,7 +116,7 @@ def test_domains_are_isolated() -> None:
 
 
 def test_responses_expire_while_idle() -> None:
-    desk = Desk()
+    desk = DrafterHarness()
     desk.session(OURS, secret(0))
     desk.now = 10.0
     desk.session(OURS, secret(1))
@@ -171,7 +171,7 @@ def test_history_can_promote_a_new_candidate() -> None:
 @in_trio
 async def test_owner_controls_whose_responses_are_stored(tmp_path: Path, whose: str, memories: int) -> None:
     roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER, Role.DRAFTER)
-    async with open_node(Town.found(tmp_path).config(*roles, draft=drafter(1), remember=whose)) as node:
+    async with open_node(LiveCluster.create(tmp_path).config(*roles, draft=drafter(1), remember=whose)) as node:
         side = await node.nursery.start(serve_http, node, HttpOptions(port=0))
         async with httpx.AsyncClient(base_url=side.address, trust_env=False) as client:
             for salt in ({}, {"cache_salt": "one"}, {"cache_salt": "two"}, {}):

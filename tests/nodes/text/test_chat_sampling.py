@@ -10,7 +10,7 @@ import pytest
 
 from dsdpmodels.files.models_store import locate
 from reference_nodes.text._chat_sampling import FALLBACK, ChatSampling, chat_sampling
-from tests.support.http_node import living
+from tests.support.http_node import http_server
 from tests.support.tiny_gguf import write_gguf
 
 PAGE = (resources.files("reference_nodes.http") / "page/index.html").read_text("utf-8")
@@ -47,7 +47,7 @@ def test_web_ui_starts_with_the_fallback():
 def test_sample_prompts_finish(tmp_path):
     prompts = re.findall(r'class="sample">([^<]+)', PAGE)
     assert prompts
-    with living(tmp_path, "smollm2") as side, httpx.Client(timeout=None, trust_env=False) as client:
+    with http_server(tmp_path, "smollm2") as side, httpx.Client(timeout=None, trust_env=False) as client:
         for prompt in prompts:
             body = {"messages": [{"role": "user", "content": prompt}], "seed": 1, "max_tokens": 1000}
             response = client.post(f"{side.api}/chat/completions", json=body | asdict(FALLBACK))

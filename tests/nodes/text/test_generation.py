@@ -15,26 +15,26 @@ from reference_nodes.text._output_decoder import Piece
 from reference_nodes.text._session_stats import Generation
 from reference_nodes.text.generation import generate
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.support.live_nodes import TARGET, Town, alone, contract, in_trio
+from tests.support.live_nodes import TARGET, LiveCluster, contract, in_trio, target_only
 
 LENGTH = 400
 ASKED = contract(LENGTH)
 
 
 @pytest.fixture(scope="module")
-def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
-    return Town.found(Path(tmp_path_factory.mktemp("town")))
+def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
+    return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
 @asynccontextmanager
-async def node_of(town: Town) -> AsyncIterator[Node]:
-    async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, host=None)) as node:
+async def node_of(testbed: LiveCluster) -> AsyncIterator[Node]:
+    async with open_node(testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, host=None)) as node:
         yield node
 
 
 @in_trio
-async def test_a_stop_string_ends_text_and_tokens_together(town: Town) -> None:
-    words = [str(token) for token in alone(ASKED)]
+async def test_a_stop_string_ends_text_and_tokens_together(testbed: LiveCluster) -> None:
+    words = [str(token) for token in target_only(ASKED)]
     stop = f"{words[20]} {words[21]}"
     said: list[str] = []
     shown: list[int] = []
@@ -42,7 +42,7 @@ async def test_a_stop_string_ends_text_and_tokens_together(town: Town) -> None:
     def say(pieces: Sequence[Piece]) -> None:
         said.extend(text for text, _ in pieces)
 
-    async with node_of(town) as node:
+    async with node_of(testbed) as node:
         done = await generate(
             node,
             ASKED,
@@ -53,20 +53,20 @@ async def test_a_stop_string_ends_text_and_tokens_together(town: Town) -> None:
         )
     whole = " ".join(words)
     assert done.text == "".join(said) == whole[: whole.index(stop)]
-    assert done.stopped and tuple(done.tokens) == tuple(shown) == alone(ASKED)[:22]
+    assert done.stopped and tuple(done.tokens) == tuple(shown) == target_only(ASKED)[:22]
     # The leader reports its actual work, which slightly exceeds what was needed.
     assert done.finish is Finish.CLOSED and 22 <= done.rounds < LENGTH
     assert 0 < done.first <= done.last <= done.seconds
 
 
 @in_trio
-async def test_early_stop_returns_committed_tokens(town: Town) -> None:
+async def test_early_stop_returns_committed_tokens(testbed: LiveCluster) -> None:
     seen: list[int] = []
-    async with node_of(town) as node:
+    async with node_of(testbed) as node:
         done = await generate(
             node, ASKED, show=lambda tokens, origins: seen.extend(tokens), enough=lambda: len(seen) >= 10
         )
-    assert 10 <= len(done.tokens) < LENGTH and done.tokens == seen == list(alone(ASKED)[: len(seen)])
+    assert 10 <= len(done.tokens) < LENGTH and done.tokens == seen == list(target_only(ASKED)[: len(seen)])
     assert (done.text, done.stopped, done.finish) == ("", False, Finish.CLOSED)
 
 

@@ -19,7 +19,7 @@ from reference_nodes.text._prompt import prompt_of
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.nodes.network.test_weight_transfers import run as run
-from tests.support.http_node import living
+from tests.support.http_node import http_server
 from tests.support.tiny_gguf import write_gguf
 
 USER = {"role": "user", "content": "hi"}
@@ -85,7 +85,7 @@ def test_special_stop_becomes_a_stop_token(create):
 
 def test_apis_apply_and_show_the_modelfile(create, tmp_path):
     name = create("brief", system=b"Arr.", params={"num_predict": 3, "temperature": 0})
-    with living(tmp_path / "node", name) as side:
+    with http_server(tmp_path / "node", name) as side:
         post = partial(httpx.post, timeout=120, trust_env=False)
         body = {"model": name, "messages": [USER], "stream": False}
         assert post(f"{side.address}/v1/chat/completions", json=body).json()["usage"]["completion_tokens"] == 3

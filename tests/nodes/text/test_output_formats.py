@@ -28,7 +28,7 @@ from reference_nodes.text.parsing import CALLS, Kind
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.nodes.text.test_schema_enforcement import random_schema, random_string
-from tests.support.families import DONE, FAMILIES, STRANGE, Cutter, Family, write_family
+from tests.support.families import DONE, FAMILIES, STRANGE, Family, RandomTokenizer, write_family
 from tests.support.random_responses import QUESTION, Sample, sample
 
 Read = tuple[str, str, list[tuple[str, Any]]]
@@ -42,7 +42,7 @@ class Model:
 
     def __init__(self, folder: Path, family: Family) -> None:
         self.vocabulary = Vocabulary(write_family(folder, family))
-        self.cut, (self.end,) = Cutter(self.vocabulary), self.vocabulary.stop_tokens
+        self.cut, (self.end,) = RandomTokenizer(self.vocabulary), self.vocabulary.stop_tokens
         files = TokenizerFiles(folder)
         self._tokens = LLTokenizer(TokenizerWrapper(Words(json.loads(files.open().to_str()), files.entries())))
 

@@ -17,8 +17,8 @@ from reference_nodes.text._response import open_answer, reader_for
 from reference_nodes.text.catalogue import Target, engine_of
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.generation import read_all
-from tests.support.families import DONE, FAMILIES, Actor
-from tests.support.live_nodes import Town, in_trio
+from tests.support.families import DONE, FAMILIES, ScriptedModel
+from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.random_responses import QUESTION, Sample
 
 REASONING = "0123456789" * 8
@@ -35,8 +35,8 @@ def request_with(budget, **fields):
 @asynccontextmanager
 async def serving(folder, family):
     """Yield a scripted model, and a function that returns its complete answer to a request."""
-    actor = Actor(folder, FAMILIES[family])
-    town = Town.found(folder / "town")
+    actor = ScriptedModel(folder, FAMILIES[family])
+    testbed = LiveCluster.create(folder / "testbed")
 
     async def ask(request):
         async with open_answer(client, target, request, spare=None) as answer:
@@ -44,12 +44,12 @@ async def serving(folder, family):
         return answer
 
     with actor.loaded():
-        config = town.config(Role.LEADER, Role.VERIFIER, Role.VOTER, target=actor.folder, store=folder / "a.db")
+        config = testbed.config(Role.LEADER, Role.VERIFIER, Role.VOTER, target=actor.folder, store=folder / "a.db")
         async with open_node(config) as node:
             roles = (Role.CLIENT, Role.DRAFTER, Role.VOTER)
-            config = town.config(*roles, target=actor.folder, draft="ngram", store=folder / "b.db")
+            config = testbed.config(*roles, target=actor.folder, draft="ngram", store=folder / "b.db")
             peers = (str(node.address),)
-            voter = town.config(Role.VOTER, peers=peers, store=folder / "c.db")
+            voter = testbed.config(Role.VOTER, peers=peers, store=folder / "c.db")
             async with open_node(replace(config, peers=peers)) as client, open_node(voter):
                 await node.wait_for(Role.VOTER, 2)
                 await client.wait_for(Role.LEADER, 1)
@@ -60,7 +60,7 @@ async def serving(folder, family):
 
 @pytest.mark.parametrize("family", REASONERS)
 def test_the_cut_does_not_depend_on_blocks(tmp_path, family):
-    actor = Actor(tmp_path, FAMILIES[family])
+    actor = ScriptedModel(tmp_path, FAMILIES[family])
     vocabulary = actor.vocabulary
     prompt = vocabulary.encode_chat([QUESTION])
     thought = "Hm 日本 so."

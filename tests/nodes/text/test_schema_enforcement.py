@@ -23,7 +23,7 @@ from reference_nodes.text._patterns import Unenforceable, translated
 from reference_nodes.text._strict_schemas import COUNTS
 from reference_nodes.text._structured_output import schema_text
 from reference_nodes.text.errors import RequestError
-from tests.models.test_grammars import Tongue, is_right, takes, tongue
+from tests.models.test_grammars import GrammarFixture, is_right, takes, tongue
 
 __all__ = ["tongue"]
 
@@ -86,7 +86,7 @@ def random_schema(chance: random.Random, depth: int = 0) -> Any:
     return schema
 
 
-def hold_against(tongue: Tongue, seeds: range, make: Any = random_schema) -> None:
+def hold_against(tongue: GrammarFixture, seeds: range, make: Any = random_schema) -> None:
     counts = Counter[str]()
     for seed in seeds:
         schema = make(random.Random(seed))
@@ -110,27 +110,27 @@ def random_string(chance: random.Random) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("make", [random_schema, random_string])
-def test_random_schema_output_validates(tongue: Tongue, make: Any) -> None:
+def test_random_schema_output_validates(tongue: GrammarFixture, make: Any) -> None:
     hold_against(tongue, range(150), make)
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("make", [random_schema, random_string])
-def test_random_schema_output_validates_at_scale(tongue: Tongue, make: Any) -> None:
+def test_random_schema_output_validates_at_scale(tongue: GrammarFixture, make: Any) -> None:
     hold_against(tongue, range(150, 5000), make)
 
 
-def allows(tongue: Tongue, schema: Any, *values: Any) -> list[Any]:
+def allows(tongue: GrammarFixture, schema: Any, *values: Any) -> list[Any]:
     matcher = tongue.near(schema_text(schema, "schema"))
     return [value for value in values if takes(tongue, matcher, json.dumps(value, ensure_ascii=False))]
 
 
-def test_one_of_objects_is_nothing_but_objects(tongue: Tongue) -> None:
+def test_one_of_objects_is_nothing_but_objects(tongue: GrammarFixture) -> None:
     schema = {"oneOf": [{"properties": {"kind": {"const": word}}, "required": ["kind"]} for word in ("cat", "dog")]}
     assert allows(tongue, schema, "x", None, {"kind": "dog"}) == [{"kind": "dog"}]
 
 
-def test_references_into_other_keywords_are_followed(tongue: Tongue) -> None:
+def test_references_into_other_keywords_are_followed(tongue: GrammarFixture) -> None:
     def placed(inner: Any) -> dict[str, Any]:
         return {"$ref": "#/components/schemas/A", "components": {"schemas": {"A": inner}}}
 
@@ -141,7 +141,7 @@ def test_references_into_other_keywords_are_followed(tongue: Tongue) -> None:
     assert allows(tongue, tree, [["2024-02-29"]], [["2023-02-29"]]) == [[["2024-02-29"]]]
 
 
-def test_a_union_may_refer_to_itself_and_leave_its_tag_out(tongue: Tongue) -> None:
+def test_a_union_may_refer_to_itself_and_leave_its_tag_out(tongue: GrammarFixture) -> None:
     union = {"oneOf": [{"$ref": "#/$defs/leaf"}, {"$ref": "#/$defs/node"}]}
     kinds = {"leaf": {"properties": {"k": {"const": 0}}}, "node": {"properties": {"k": {"const": 1}, "more": union}}}
     right = {"k": 1, "more": {"k": 0}}
@@ -165,7 +165,9 @@ def test_a_union_may_refer_to_itself_and_leave_its_tag_out(tongue: Tongue) -> No
         (r"^(?=.*\d)(?=.*[A-Z]).{3,}$", ["aB1"], ["ab1", "aBc", "B1"]),
     ],
 )
-def test_patterns_are_those_of_javascript(tongue: Tongue, pattern: str, good: list[str], bad: list[str]) -> None:
+def test_patterns_are_those_of_javascript(
+    tongue: GrammarFixture, pattern: str, good: list[str], bad: list[str]
+) -> None:
     assert allows(tongue, {"type": "string", "pattern": pattern}, *good, *bad) == good
 
 
@@ -181,7 +183,9 @@ def test_patterns_are_those_of_javascript(tongue: Tongue, pattern: str, good: li
         ({"oneOf": [{"properties": {"k": {"const": k}}, "required": True} for k in (1, 2)]}, "`required` must be"),
     ],
 )
-def test_unenforceable_schema_is_rejected_when_strict(tongue: Tongue, keywords: dict[str, Any], words: str) -> None:
+def test_unenforceable_schema_is_rejected_when_strict(
+    tongue: GrammarFixture, keywords: dict[str, Any], words: str
+) -> None:
     with pytest.raises(RequestError, match=words):
         schema_text(keywords, "schema")
     assert schema_text(keywords, "schema", lenient=True) == schema_text({**keywords, "x-strict": False}, "schema")
@@ -226,7 +230,7 @@ def test_any_text_is_translated_as_a_pattern_or_refused(pieces: list[str]) -> No
     ],
     ids=str,
 )  # fmt: skip
-def test_pydantic_validates_the_output(tongue: Tongue, kind: Any) -> None:
+def test_pydantic_validates_the_output(tongue: GrammarFixture, kind: Any) -> None:
     adapter: Any = pydantic.TypeAdapter(kind)
     matcher = tongue.near(schema_text(adapter.json_schema(), "schema"))
     texts = [text for seed in range(6) if (text := tongue.wander(matcher, seed))]
@@ -248,5 +252,5 @@ def test_pydantic_validates_the_output(tongue: Tongue, kind: Any) -> None:
         ({"type": "object", "propertyNames": {"type": "string", "pattern": "^x-"}}, {"x-a": 1}, {"a": 1}),
     ],
 )  # fmt: skip
-def test_zod_schemas_are_enforced(tongue: Tongue, schema: dict[str, Any], good: Any, bad: Any) -> None:
+def test_zod_schemas_are_enforced(tongue: GrammarFixture, schema: dict[str, Any], good: Any, bad: Any) -> None:
     assert allows(tongue, schema, good, bad) == [good]

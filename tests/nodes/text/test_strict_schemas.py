@@ -13,7 +13,7 @@ from reference_nodes.text._structured_output import json_shape
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.exclusive import Exclusion
 from reference_nodes.text.keywords import schemas_in
-from tests.models.test_grammars import Tongue, tongue
+from tests.models.test_grammars import GrammarFixture, tongue
 from tests.nodes.text.test_structured_output import taken
 
 __all__ = ["tongue"]
@@ -56,7 +56,7 @@ TEXTS = ("1", "5", "6", "2.5", "null", '"a"', '"aa"', "[1]", "[]", "{}", '{"a": 
     ],
     ids=lambda schema: json.dumps(schema)[11:60],
 )
-def test_one_of_schemas_that_exclude_each_other(tongue: Tongue, schema: dict[str, Any]) -> None:
+def test_one_of_schemas_that_exclude_each_other(tongue: GrammarFixture, schema: dict[str, Any]) -> None:
     allowed = taken(tongue, json_shape(schema, ""), TEXTS)
     assert allowed and allowed == right(schema, *allowed)
 
@@ -91,7 +91,7 @@ class Dog(BaseModel):
     name: Literal["Tom", "Rex"]
 
 
-def test_discriminated_unions(tongue: Tongue) -> None:
+def test_discriminated_unions(tongue: GrammarFixture) -> None:
     """pydantic does not require fields with defaults, so the schema alone does not distinguish the classes."""
     pets: Any = TypeAdapter(Annotated[Cat | Dog, Field(discriminator="kind")])
     texts = ('{"kind": "cat", "name": "Tom"}', '{"kind": "wolf", "name": "Tom"}', '{"name": "Tom"}', '{"name": "Rex"}')
@@ -112,14 +112,14 @@ def test_a_proof_takes_so_many_steps_and_no_more() -> None:
     assert Exclusion(steps=9).overlap(options, options) is not None
 
 
-def test_names_cannot_be_written_in_another_way(tongue: Tongue) -> None:
+def test_names_cannot_be_written_in_another_way(tongue: GrammarFixture) -> None:
     schema = {"type": "object", "properties": {"a": {"type": "integer"}}, "additionalProperties": {"type": "string"}}
     texts = ('{"a": 1}', '{"a": "x"}', r'{"\u0061": "x"}', '{"b": "x"}', r'{"\u0062": "x"}', r'{"b": "\n"}')
     assert taken(tongue, json_shape(schema, ""), texts) == ['{"a": 1}', '{"b": "x"}', r'{"b": "\n"}']
     assert taken(tongue, json_shape({"const": "a\0"}, ""), [r'"a\u0000"']), "some strings need it"
 
 
-def test_large_numbers_come_out_right_or_not_at_all(tongue: Tongue) -> None:
+def test_large_numbers_come_out_right_or_not_at_all(tongue: GrammarFixture) -> None:
     large = 2**63 - 1
     schema = {"type": "integer", "maximum": large, "minimum": -large}
     texts = [str(number) for number in (large - 1023, large, large + 1, -large + 1023, -large - 1, 7)]
@@ -131,7 +131,7 @@ def test_large_numbers_come_out_right_or_not_at_all(tongue: Tongue) -> None:
                 json_shape(strange, "", lenient)
 
 
-def test_a_name_that_comes_twice_counts_once(tongue: Tongue) -> None:
+def test_a_name_that_comes_twice_counts_once(tongue: GrammarFixture) -> None:
     texts = ("{}", '{"a": 1}', '{"a": 1, "b": 1}', '{"a": 1, "a": 1}')
     schema = {"type": "object", "required": ["a"], "minProperties": 2}
     assert taken(tongue, json_shape(schema, ""), texts) == [texts[2]]
@@ -153,7 +153,7 @@ def test_a_name_that_comes_twice_counts_once(tongue: Tongue) -> None:
         ("uuid", "2eb8aa08-aa98-11ea-b4aa-73b441d16380", "2eb8aa08-aa98-11ea-b4aa-73b441d1638"),
     ],
 )
-def test_formats(tongue: Tongue, name: str, good: str, bad: str) -> None:
+def test_formats(tongue: GrammarFixture, name: str, good: str, bad: str) -> None:
     for schema in ({"type": "string", "format": name}, {"type": "string", "format": name, "pattern": "..*"}):
         given = [json.dumps(text) for text in (*good.split(), *bad.split())]
         assert taken(tongue, json_shape(schema, ""), given) == [json.dumps(text) for text in good.split()]
@@ -163,7 +163,7 @@ def test_formats(tongue: Tongue, name: str, good: str, bad: str) -> None:
     ("pattern", "allowed"),
     [(r"^\S$", "a]"), (r"^[^\s\]]$", "a"), (r"^[\S ]$|^\\S$", "a ]"), (r"^[\s\S]$", "a \ufeff]")],
 )
-def test_blanks_are_those_of_schemas(tongue: Tongue, pattern: str, allowed: str) -> None:
+def test_blanks_are_those_of_schemas(tongue: GrammarFixture, pattern: str, allowed: str) -> None:
     shape = json_shape({"type": "string", "pattern": pattern}, "")
     assert taken(tongue, shape, [f'"{letter}"' for letter in "a \ufeff]"]) == [f'"{letter}"' for letter in allowed]
 

@@ -23,7 +23,7 @@ from reference_nodes.text._structured_output import (
     schema_text,
 )
 from reference_nodes.text._tool_grammars import Manner, ToolSettings, manner_of, shape_of_calls, told
-from tests.models.test_grammars import STOP, Tongue, tongue
+from tests.models.test_grammars import STOP, GrammarFixture, tongue
 
 __all__ = ["tongue"]
 
@@ -40,7 +40,7 @@ def tool(name: str, parameters: dict[str, Any]) -> dict[str, Any]:
 
 TOOLS = [tool("weather", WEATHER), tool("time", {"type": "object", "properties": {}})]
 RIGHT = '{"name": "weather", "arguments": {"city": "Oslo"}}'
-WRONG = '{"name": "weather", "arguments": {"town": "Oslo"}}'
+WRONG = '{"name": "weather", "arguments": {"testbed": "Oslo"}}'
 TIME = '{"name": "time", "arguments": {}}'
 
 
@@ -48,7 +48,7 @@ def marked(call: str) -> str:
     return f"<tool_call>\n{call}\n</tool_call>"
 
 
-def taken(tongue: Tongue, shape: OutputGrammar, texts: Iterable[str]) -> list[str]:
+def taken(tongue: GrammarFixture, shape: OutputGrammar, texts: Iterable[str]) -> list[str]:
     """Return the texts that the grammar accepts as complete responses."""
     matcher, found = tongue.engine.open(shape.kind, shape.text.encode(), (STOP,)), []
     for text in texts:
@@ -60,7 +60,7 @@ def taken(tongue: Tongue, shape: OutputGrammar, texts: Iterable[str]) -> list[st
     return found
 
 
-def test_vacuous_keywords_are_accepted(tongue: Tongue) -> None:
+def test_vacuous_keywords_are_accepted(tongue: GrammarFixture) -> None:
     """The engine takes neither the keyword nor a count that is written as 2.0."""
     schema = {"type": "array", "items": {"enum": [7]}, "uniqueItems": False, "minItems": 1.0, "maxItems": 2.0}
     assert taken(tongue, json_shape(schema, ""), ("[]", "[7]", "[7, 7]", "[7, 7, 7]")) == ["[7]", "[7, 7]"]
@@ -68,7 +68,7 @@ def test_vacuous_keywords_are_accepted(tongue: Tongue) -> None:
         taken(tongue, json_shape({**schema, "uniqueItems": True}, ""), ())
 
 
-def test_calls_between_marks(tongue: Tongue) -> None:
+def test_calls_between_marks(tongue: GrammarFixture) -> None:
     manner = Manner(marked=True, lines=True)
     one, two, wrong = marked(RIGHT), f"{marked(RIGHT)}\n{marked(TIME)}", marked(WRONG)
     texts = (one, two, wrong, "Hi", f"Hi {one}", f"Hi {wrong}", "a < b", f"{one} and so")
@@ -86,7 +86,7 @@ def test_calls_between_marks(tongue: Tongue) -> None:
     ]  # fmt: skip
 
 
-def test_bare_calls(tongue: Tongue) -> None:
+def test_bare_calls(tongue: GrammarFixture) -> None:
     texts, strict = (RIGHT, WRONG, TIME, "Hi {", '{"name": "yes"}'), ToolSettings(strict=frozenset({"weather"}))
     assert taken(tongue, shape_of_calls(TOOLS, ToolSettings(True), Manner(False), True, None), texts) == [RIGHT, TIME]
     assert taken(tongue, shape_of_calls(TOOLS, strict, Manner(False), True, None), texts) == [RIGHT, TIME, "Hi {"]
@@ -119,7 +119,7 @@ def test_tools_fall_back_to_prompt_text() -> None:
         (OutputGrammar(GrammarKind.LARK, 'start: "a" start? "start"', ""), "aastartstart"),
     ],
 )
-def test_models_may_think_first(tongue: Tongue, shape: OutputGrammar, text: str) -> None:
+def test_models_may_think_first(tongue: GrammarFixture, shape: OutputGrammar, text: str) -> None:
     ways = (text, f"<think>{{ a</think>\n\n{text}", f"hm </think>{text}", f"<think>{text}", f"</think>x{text}")
     assert taken(tongue, shape, ways) == [text]
     assert taken(tongue, behind_thought(shape, begun=False), ways) == list(ways[:2])

@@ -29,7 +29,7 @@ from reference_nodes.trust._tokens import fleet_tokens
 from reference_nodes.trust.certificates import certificate_node_id, key_file
 from reference_nodes.trust.members import denied, members
 from reference_nodes.trust.revoked import revoke
-from tests.support.live_nodes import Town, in_trio
+from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.membership import fleet_machine, join_machine, new_fleet
 from tests.support.releases import RELEASES, unpack
 
@@ -81,11 +81,11 @@ async def test_an_old_home_serves_and_survives_a_restore(version, tmp_path):
     fleet = homes_of(version, tmp_path)[1]
     lost = load_identity(tmp_path / "lost", "lost")
     back_up(load_cluster(tmp_path / "first/cluster"), tmp_path / "backup")
-    town = Town(tmp_path / "second", restore(tmp_path / "backup", tmp_path / "second"))
-    assert town.cluster.trust_store.is_revoked(lost.certificate) == (version != "0.1.0")
-    revoke(town.cluster, lost.node_id, undo=True)
-    async with open_node(town.config(Role.LEADER)) as second:
-        config = town.config(Role.VOTER, identity=load_identity(tmp_path / "first"), peers=(second.address,))
+    testbed = LiveCluster(tmp_path / "second", restore(tmp_path / "backup", tmp_path / "second"))
+    assert testbed.cluster.trust_store.is_revoked(lost.certificate) == (version != "0.1.0")
+    revoke(testbed.cluster, lost.node_id, undo=True)
+    async with open_node(testbed.config(Role.LEADER)) as second:
+        config = testbed.config(Role.VOTER, identity=load_identity(tmp_path / "first"), peers=(second.address,))
         async with open_node(config) as first:
             await first.wait_for(Role.LEADER)
             assert (await ask_status(second.address, lost))["links"]
@@ -98,19 +98,21 @@ async def test_an_old_home_serves_and_survives_a_restore(version, tmp_path):
 @pytest.mark.parametrize("version", ["0.1.0", "0.2.0", "0.3.0", "0.4.0"])
 @in_trio
 async def test_fleet_revocation_on_an_old_node(version, tmp_path, capsys):
-    back_up(Town.found(tmp_path / "lost").cluster, tmp_path / "backup")
-    town = Town(tmp_path / "first", restore(tmp_path / "backup", tmp_path / "first"))  # Its lists have epoch entries.
-    fleet = new_fleet(town.cluster)[1]
+    back_up(LiveCluster.create(tmp_path / "lost").cluster, tmp_path / "backup")
+    testbed = LiveCluster(
+        tmp_path / "first", restore(tmp_path / "backup", tmp_path / "first")
+    )  # Its lists have epoch entries.
+    fleet = new_fleet(testbed.cluster)[1]
     unlisted = fleet_machine(fleet, tmp_path / "unlisted")
     fleet.seats(time.time() + 1000)
     listed = fleet_machine(fleet, tmp_path / "listed")
-    new = join_machine(town.cluster, tmp_path / "new")[1]
-    join_machine(town.cluster, tmp_path / "old")
+    new = join_machine(testbed.cluster, tmp_path / "new")[1]
+    join_machine(testbed.cluster, tmp_path / "old")
     serve = [*DSDP, "serve", "--roles", "leader", "--no-mdns", "--host", "127.0.0.1", "--json", "--until-eof"]
     start = partial(subprocess.Popen, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     with start([*serve, "--home", str(tmp_path / "old")], cwd=unpack(version, tmp_path / "source")) as old:
         address = f"127.0.0.1:{json.loads(old.stdout.readline())['port']}"
-        words = ["revoke", "--fleet", fleet.id, "--peer", address, "--home", str(town.home), "--json"]
+        words = ["revoke", "--fleet", fleet.id, "--peer", address, "--home", str(testbed.home), "--json"]
         code, report = await trio.to_thread.run_sync(main, words), json.loads(capsys.readouterr().out)
         if version == "0.1.0":
             assert (code, [each["name"] for each in report["unconfirmed"]]) == (1, ["old"])
@@ -123,7 +125,7 @@ async def test_fleet_revocation_on_an_old_node(version, tmp_path, capsys):
         assert await ask_status(address, unlisted)
         with pytest.raises(NodeError):
             await ask_status(address, listed)
-        async with open_node(town.config(Role.CLIENT, identity=new, host=None, peers=(address,))):
+        async with open_node(testbed.config(Role.CLIENT, identity=new, host=None, peers=(address,))):
             while not new.trust_store.is_revoked(unlisted.certificate):
                 await trio.sleep(0.01)
 

@@ -18,16 +18,16 @@ from reference_nodes.client import open_session
 from reference_nodes.node import Node, open_node
 from reference_nodes.trust import NodeIdentity, create_identity, issue, new_key, read_identity, save_identity
 from reference_nodes.trust.certificates import utc_now
-from tests.support.live_nodes import PROMPT, Town, contract, in_trio
+from tests.support.live_nodes import PROMPT, LiveCluster, contract, in_trio
 
 
-def ending(town: Town, base: Path, name: str = "old", days: int = 5) -> NodeIdentity:
+def ending(testbed: LiveCluster, base: Path, name: str = "old", days: int = 5) -> NodeIdentity:
     """Return an identity whose certificate expires in ``days`` days."""
     key = new_key()
     begun = utc_now() - timedelta(days=300)
     lifetime = timedelta(days=300 + days)
-    certificate = issue(town.cluster, spki_of(key.public_key()), name, now=begun, lifetime=lifetime)
-    return save_identity(base, name, key, certificate, town.cluster.certificate)
+    certificate = issue(testbed.cluster, spki_of(key.public_key()), name, now=begun, lifetime=lifetime)
+    return save_identity(base, name, key, certificate, testbed.cluster.certificate)
 
 
 async def renewed(node: Node) -> None:
@@ -39,11 +39,11 @@ async def renewed(node: Node) -> None:
 
 @in_trio
 async def test_node_renews_over_its_link_without_interruption(tmp_path: Path) -> None:
-    town = Town.found(tmp_path)
-    old = ending(town, tmp_path / "far")
+    testbed = LiveCluster.create(tmp_path)
+    old = ending(testbed, tmp_path / "far")
     async with (
-        open_node(town.config(Role.LEADER, Role.VERIFIER)) as there,
-        open_node(town.config(Role.CLIENT, identity=old, host=None, peers=(there.address,))) as node,
+        open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as there,
+        open_node(testbed.config(Role.CLIENT, identity=old, host=None, peers=(there.address,))) as node,
     ):
         await node.wait_for(Role.LEADER)
         await renewed(node)
@@ -57,16 +57,16 @@ async def test_node_renews_over_its_link_without_interruption(tmp_path: Path) ->
 
 @in_trio
 async def test_the_authoritys_own_machine_renews_by_itself(tmp_path: Path) -> None:
-    town = Town.found(tmp_path)
-    async with open_node(town.config(Role.LEADER, identity=ending(town, tmp_path))) as node:
+    testbed = LiveCluster.create(tmp_path)
+    async with open_node(testbed.config(Role.LEADER, identity=ending(testbed, tmp_path))) as node:
         await renewed(node)
         assert node.identity is not None and not node.identity.expires_soon()
 
 
 @in_trio
 async def test_renewal_rejects_other_keys_and_denied_nodes(tmp_path: Path) -> None:
-    town = Town.found(tmp_path)
-    async with open_node(town.config(Role.LEADER)) as node:
+    testbed = LiveCluster.create(tmp_path)
+    async with open_node(testbed.config(Role.LEADER)) as node:
         desk = Renewal(node, lambda identity: None)
         mine, other = (spki_of(new_key().public_key()) for _ in range(2))
         from dsdproto.identity import node_id_from_spki
@@ -76,16 +76,16 @@ async def test_renewal_rejects_other_keys_and_denied_nodes(tmp_path: Path) -> No
         assert desk.take(me, Renew(name="me", public_key=other)) == Renewed()
         assert desk.take(me, Renew(name="../x", public_key=mine)) == Renewed()
         assert desk.take(me, Renew(name="me", public_key=b"garbage")) == Renewed()
-        deny(town.cluster, me)
+        deny(testbed.cluster, me)
         assert desk.take(me, Renew(name="me", public_key=mine)) == Renewed()
 
 
 @in_trio
 async def test_unusable_certificate_changes_nothing(tmp_path: Path) -> None:
-    town, strangers = Town.found(tmp_path / "one"), Town.found(tmp_path / "two")
-    old = ending(town, tmp_path / "far")
+    testbed, strangers = LiveCluster.create(tmp_path / "one"), LiveCluster.create(tmp_path / "two")
+    old = ending(testbed, tmp_path / "far")
     before = old.certificate_path.read_bytes()
-    async with open_node(town.config(Role.CLIENT, identity=old, host=None)) as node:
+    async with open_node(testbed.config(Role.CLIENT, identity=old, host=None)) as node:
         desk = Renewal(node, lambda identity: None)
         foreign = create_identity(strangers.cluster, tmp_path / "two", "x").certificate
         from cryptography.hazmat.primitives.serialization import Encoding
@@ -97,8 +97,8 @@ async def test_unusable_certificate_changes_nothing(tmp_path: Path) -> None:
 
 
 def test_dsdp_renew_on_the_authoritys_machine(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    town = Town.found(tmp_path)
-    old = ending(town, tmp_path)
+    testbed = LiveCluster.create(tmp_path)
+    old = ending(testbed, tmp_path)
     assert dsdp(["renew", "--home", str(tmp_path), "--json"]) in (0, None)
     (row,) = json.loads(capsys.readouterr().out)["identities"]
     assert row["name"] == "old" and row["node"] == node_id_text(old.node_id)

@@ -32,47 +32,47 @@ from reference_nodes.trust._tokens import TokenPolicy, load_tokens, new_token, s
 from reference_nodes.trust.certificates import Expired
 from reference_nodes.trust.members import founded_alone
 from reference_nodes.trust.revoked import read_revoked
-from tests.support.live_nodes import Town, contract, drafter, in_trio
+from tests.support.live_nodes import LiveCluster, contract, drafter, in_trio
 from tests.support.membership import join_request as request
 
 DRAFTER = frozenset({Role.DRAFTER})
 FLEET = TokenPolicy(DRAFTER, 2, timedelta(seconds=900))
 
 
-def stored(town: Town, terms: TokenPolicy, address: str = "a:1", ttl: float = 3000) -> JoinToken:
-    token = new_token(town.cluster, [address], time.time() + ttl)
-    store_token(town.cluster, token, terms, time.time())
+def stored(testbed: LiveCluster, terms: TokenPolicy, address: str = "a:1", ttl: float = 3000) -> JoinToken:
+    token = new_token(testbed.cluster, [address], time.time() + ttl)
+    store_token(testbed.cluster, token, terms, time.time())
     return token
 
 
-def limited(town: Town, identity: NodeIdentity, **terms: Any) -> NodeIdentity:
-    return renew_identity(identity, issue(town.cluster, spki_of(identity.key.public_key()), "pod", **terms))
+def limited(testbed: LiveCluster, identity: NodeIdentity, **terms: Any) -> NodeIdentity:
+    return renew_identity(identity, issue(testbed.cluster, spki_of(identity.key.public_key()), "pod", **terms))
 
 
 @pytest.mark.parametrize("way", ["", "ws://"])
 @in_trio
 async def test_one_port_lets_a_drafter_join_once_and_renewal_keeps_it_one(tmp_path: Path, way: str) -> None:
-    town, tokens = Town.found(tmp_path / "first"), list[JoinToken]()
-    async with open_node(town.config(Role.LEADER)) as first:
+    testbed, tokens = LiveCluster.create(tmp_path / "first"), list[JoinToken]()
+    async with open_node(testbed.config(Role.LEADER)) as first:
         async with trio.open_nursery() as nursery:
             address = f"{way}{first.address}"
             nursery.start_soon(
-                lambda: invite(town.cluster, [address], valid_for=60, on_token=tokens.append, roles=DRAFTER)
+                lambda: invite(testbed.cluster, [address], valid_for=60, on_token=tokens.append, roles=DRAFTER)
             )
             await trio.lowlevel.checkpoint()
             await trio.lowlevel.checkpoint()
-            assert tokens[0].secret.hex() not in "".join(path.read_text() for path in town.home.rglob("terms.json"))
+            assert tokens[0].secret.hex() not in "".join(path.read_text() for path in testbed.home.rglob("terms.json"))
             identity = await join(tokens[0].encode(), tmp_path / "new")
             with pytest.raises(JoinRefused, match=r"used already|not known"):
                 await join(tokens[0], tmp_path / "other")
         assert identity.roles == load_identity(tmp_path / "new", CLIENT_NAME).roles == DRAFTER
-        assert not load_tokens(town.cluster)
+        assert not load_tokens(testbed.cluster)
         with pytest.raises(
             RoleNotCertified, match=r"joined as drafter, and cannot be verifier.*--roles drafter,verifier"
         ):
-            await open_node(town.config(Role.VERIFIER, identity=identity)).__aenter__()
-        old = limited(town, identity, roles=DRAFTER, lifetime=timedelta(days=3))
-        async with open_node(town.config(Role.DRAFTER, identity=old, draft=drafter(1), peers=(address,))) as node:
+            await open_node(testbed.config(Role.VERIFIER, identity=identity)).__aenter__()
+        old = limited(testbed, identity, roles=DRAFTER, lifetime=timedelta(days=3))
+        async with open_node(testbed.config(Role.DRAFTER, identity=old, draft=drafter(1), peers=(address,))) as node:
             while node.identity is old:
                 await trio.sleep(0.01)
             assert node.identity.roles == DRAFTER and not node.identity.expires_soon()
@@ -82,31 +82,33 @@ async def test_one_port_lets_a_drafter_join_once_and_renewal_keeps_it_one(tmp_pa
 async def test_a_drafter_that_calls_itself_a_verifier_gets_no_link_and_its_signature_does_not_count(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    town = Town.found(tmp_path)
+    testbed = LiveCluster.create(tmp_path)
     monkeypatch.setattr("reference_nodes.node.check_roles", lambda *_: None)
-    liar = town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, identity=limited(town, town.identity(), roles=DRAFTER))
-    async with open_node(liar) as node, open_node(town.config(Role.LEADER, peers=(str(node.address),))) as leader:
+    liar = testbed.config(
+        Role.CLIENT, Role.LEADER, Role.VERIFIER, identity=limited(testbed, testbed.identity(), roles=DRAFTER)
+    )
+    async with open_node(liar) as node, open_node(testbed.config(Role.LEADER, peers=(str(node.address),))) as leader:
         while "RC-2" not in str(leader.peers.dialing()):
             await leader.peers.wait_for_change()
         assert not leader.links_to() and not node.links_to()
         async with open_session(node, contract(4), receipt=True) as session:
             await session.finish()
     with pytest.raises(BadReceipt, match="not certified as a verifier"):
-        check_signatures(receipt_of(session, town.cluster.certificate))
+        check_signatures(receipt_of(session, testbed.cluster.certificate))
 
 
 def test_fleet_token_has_limits_and_survives_restarts_and_bad_secrets(tmp_path: Path) -> None:
-    town, key, begin = Town.found(tmp_path), new_key(), time.time()
-    token = stored(town, FLEET)
+    testbed, key, begin = LiveCluster.create(tmp_path), new_key(), time.time()
+    token = stored(testbed, FLEET)
 
     def at(seconds: float, asked: Join) -> str:
         try:
-            joined = JoinHandler(town.cluster, lambda: begin + seconds).decide(asked)
+            joined = JoinHandler(testbed.cluster, lambda: begin + seconds).decide(asked)
         except PeerError as refusal:
             return refusal.text
         return "in" if joined.client_certificate is None else "with a client"
 
-    guessed = JoinHandler(town.cluster)
+    guessed = JoinHandler(testbed.cluster)
     for _ in range(2 * MAX_WRONG):
         with pytest.raises(PeerError, match="not known here"):
             guessed.decide(request(replace(token, secret=bytes(16))))
@@ -115,22 +117,22 @@ def test_fleet_token_has_limits_and_survives_restarts_and_bad_secrets(tmp_path: 
     assert at(800, request(token, key)) == at(902, request(token)) == "in"
     assert "limit of 2 machine(s)" in at(903, request(token))
     assert "expired" in at(3001, request(token))
-    assert not founded_alone(town.cluster)
+    assert not founded_alone(testbed.cluster)
 
 
 def test_single_token_ends_with_its_command_or_five_bad_secrets(tmp_path: Path) -> None:
-    town = Town.found(tmp_path)
-    reception, token = JoinHandler(town.cluster), stored(town, TokenPolicy())
+    testbed = LiveCluster.create(tmp_path)
+    reception, token = JoinHandler(testbed.cluster), stored(testbed, TokenPolicy())
     for asked in (*[replace(token, secret=bytes(16))] * MAX_WRONG, token):
         with pytest.raises(PeerError, match="not known here"):
             reception.decide(request(asked))
-    token = stored(town, TokenPolicy())
-    (kept,) = load_tokens(town.cluster)
+    token = stored(testbed, TokenPolicy())
+    (kept,) = load_tokens(testbed.cluster)
     (kept.directory / "held").touch()  # as left by a killed command
     with pytest.raises(PeerError, match="not known here"):
         reception.decide(request(token))
-    token = stored(town, TokenPolicy())
-    (kept,) = load_tokens(town.cluster)
+    token = stored(testbed, TokenPolicy())
+    (kept,) = load_tokens(testbed.cluster)
     (kept.directory / "terms.json").write_text("[]")
     with pytest.raises(PeerError, match="see its log"):
         reception.decide(request(token))
@@ -140,42 +142,44 @@ def test_single_token_ends_with_its_command_or_five_bad_secrets(tmp_path: Path) 
 async def test_a_machine_of_a_fleet_is_renewed_joins_again_and_is_put_out_with_its_token(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    town = Town.found(tmp_path / "first")
-    create_identity(town.cluster, town.home)
+    testbed = LiveCluster.create(tmp_path / "first")
+    create_identity(testbed.cluster, testbed.home)
 
     async def dsdp(*words: str) -> Any:
-        assert await trio.to_thread.run_sync(main, [*words, "--home", str(town.home), "--json"]) == 0
+        assert await trio.to_thread.run_sync(main, [*words, "--home", str(testbed.home), "--json"]) == 0
         return json.loads(capsys.readouterr().out)
 
-    async with open_node(town.config(Role.LEADER)) as first:
+    async with open_node(testbed.config(Role.LEADER)) as first:
         made = await dsdp("token", "--fleet", "2", "--roles", "drafter", "--advertise", str(first.address))
         identity = await join(made["token"], tmp_path / "pod")
         assert identity.in_fleet and identity.renew_before == timedelta(seconds=450) and not identity.expires_soon()
         terms = {"roles": DRAFTER, "fleet": bytes.fromhex(made["fleet"]), "lifetime": timedelta(seconds=900)}
-        ended = limited(town, identity, now=utc_now() - timedelta(hours=1), **terms)
+        ended = limited(testbed, identity, now=utc_now() - timedelta(hours=1), **terms)
         assert not (await rejoined(ended, made["token"])).expires_soon()
-        due = limited(town, identity, now=utc_now() - timedelta(seconds=500), **terms)
-        config = town.config(Role.DRAFTER, identity=due, draft=drafter(1), peers=(str(first.address),))
+        due = limited(testbed, identity, now=utc_now() - timedelta(seconds=500), **terms)
+        config = testbed.config(Role.DRAFTER, identity=due, draft=drafter(1), peers=(str(first.address),))
         async with open_node(config) as node:
             while node.identity is due:
                 await trio.sleep(0.01)
             assert node.identity.renew_before == timedelta(seconds=450) and node.identity.roles == DRAFTER
             listed = await dsdp("revoke")
             assert [(each["id"], each["joined"]) for each in listed["fleets"]] == [(made["fleet"], 1)]
-            (kept,) = load_tokens(town.cluster)
+            (kept,) = load_tokens(testbed.cluster)
             terms_file = (kept.directory / "terms.json").rename(tmp_path / "aside")
             asked = Renew(name="pod", public_key=spki_of(identity.key.public_key()))
             assert Renewal(first, print).take(node.node_id, asked).certificate is None
             terms_file.rename(kept.directory / "terms.json")
         await dsdp("revoke", "--fleet", made["fleet"][:4], "--no-mdns")
-        assert set(read_revoked(town.cluster.directory).nodes) == {identity.node_id, fleet_entry(made["fleet"])}
+        assert set(read_revoked(testbed.cluster.directory).nodes) == {identity.node_id, fleet_entry(made["fleet"])}
         with pytest.raises(JoinRefused, match="not known here"):
             await join(made["token"], tmp_path / "another")
 
 
 @in_trio
 async def test_a_clock_that_outruns_the_certificate_is_named(tmp_path: Path) -> None:
-    town = Town.found(tmp_path / "first")
-    async with open_node(town.config(Role.LEADER)) as first:
+    testbed = LiveCluster.create(tmp_path / "first")
+    async with open_node(testbed.config(Role.LEADER)) as first:
         with pytest.raises(Expired, match=r"clock is 1\d{3} s ahead"):
-            await join(stored(town, FLEET, str(first.address)), tmp_path / "pod", clock=lambda: time.time() + 17 * 60)
+            await join(
+                stored(testbed, FLEET, str(first.address)), tmp_path / "pod", clock=lambda: time.time() + 17 * 60
+            )

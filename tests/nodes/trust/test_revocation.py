@@ -33,19 +33,19 @@ from reference_nodes.trust._limits import fleet_of
 from reference_nodes.trust._store import NodeRevoked
 from reference_nodes.trust.members import Member, members
 from reference_nodes.trust.revoked import FILE, Revoked, genuine, read_revoked, revoke
-from tests.support.live_nodes import TARGET, Town, in_trio
+from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 from tests.support.membership import fleet_machine, join_machine, new_fleet
 
 
 @pytest.fixture
-def town(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Town:
+def testbed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LiveCluster:
     monkeypatch.setattr(revocation, "LOOK_EVERY", 0.02)
-    return Town.found(tmp_path)
+    return LiveCluster.create(tmp_path)
 
 
-def elsewhere(town: Town, machine: str) -> NodeIdentity:
+def elsewhere(testbed: LiveCluster, machine: str) -> NodeIdentity:
     """An identity on a machine without the authority."""
-    return create_identity(town.cluster, town.home / machine, machine)
+    return create_identity(testbed.cluster, testbed.home / machine, machine)
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -76,45 +76,45 @@ async def ignoring_revocation(config, task_status):
 
 
 @in_trio
-async def test_a_revoked_node_stops_until_it_is_reinstated(town, caplog, monkeypatch) -> None:
-    lost, middle = elsewhere(town, "lost"), elsewhere(town, "middle")
+async def test_a_revoked_node_stops_until_it_is_reinstated(testbed, caplog, monkeypatch) -> None:
+    lost, middle = elsewhere(testbed, "lost"), elsewhere(testbed, "middle")
     async with (
-        open_node(town.config(Role.LEADER, identity=middle)) as leader,
-        open_node(town.config(Role.VERIFIER, peers=(leader.address,))),
+        open_node(testbed.config(Role.LEADER, identity=middle)) as leader,
+        open_node(testbed.config(Role.VERIFIER, peers=(leader.address,))),
     ):
-        config = town.config(Role.VOTER, identity=lost, peers=(leader.address,))
+        config = testbed.config(Role.VOTER, identity=lost, peers=(leader.address,))
         with pytest.raises(NodeRevoked, match=r"this machine was revoked.*dsdp leave"):
             async with open_node(config):
                 await leader.wait_for(Role.VOTER)
-                revoke(town.cluster, lost.node_id)
+                revoke(testbed.cluster, lost.node_id)
                 await trio.sleep_forever()
         with monkeypatch.context() as patch, pytest.raises(NodeRevoked):
             patch.setattr(revocation, "REINSTATE_WAIT_S", 0.05)
             async with open_node(config):
                 pytest.fail("a revoked node has started")
-        assert check_identity(town.home / "lost", "lost")[1][0].code == "revoked"
+        assert check_identity(testbed.home / "lost", "lost")[1][0].code == "revoked"
         assert caplog.text.count(f"lost ({short_node_id(lost.node_id)})") == 1
-        revoke(town.cluster, lost.node_id, undo=True)
+        revoke(testbed.cluster, lost.node_id, undo=True)
         async with open_node(config) as back:
             await back.wait_for(Role.LEADER)
 
 
 @in_trio
-async def test_revocation_applies_to_all_local_identities(town, command, caplog) -> None:
-    lost, (node, client) = elsewhere(town, "lost"), join_machine(town.cluster, town.home / "two")
-    node.trust_store.add(revoke(town.cluster, lost.node_id))
+async def test_revocation_applies_to_all_local_identities(testbed, command, caplog) -> None:
+    lost, (node, client) = elsewhere(testbed, "lost"), join_machine(testbed.cluster, testbed.home / "two")
+    node.trust_store.add(revoke(testbed.cluster, lost.node_id))
     async with trio.open_nursery() as nursery:
-        thief = await nursery.start(ignoring_revocation, town.config(Role.LEADER, Role.VERIFIER, identity=lost))
-        async with open_node(town.config(Role.CLIENT, identity=client, host=None, peers=(thief.address,))) as asker:
+        thief = await nursery.start(ignoring_revocation, testbed.config(Role.LEADER, Role.VERIFIER, identity=lost))
+        async with open_node(testbed.config(Role.CLIENT, identity=client, host=None, peers=(thief.address,))) as asker:
             await until(lambda: "revoked" in str(asker.peers.dialing()))
             assert not asker.links_to()
         with pytest.raises(NodeRevoked, match="the node at"):
             await ask_status(thief.address, client)
         assert (await probe("127.0.0.1", thief.port, client)).code == "peer-revoked"
-        code, status = await command(town.home / "two", "status", "--peer", thief.address)
+        code, status = await command(testbed.home / "two", "status", "--peer", thief.address)
         assert (code, [each["error"]["code"] for each in status["nodes"]]) == (1, ["revoked"])
         assert not caplog.messages
-        async with open_node(town.config(Role.VOTER, identity=node)) as voter:
+        async with open_node(testbed.config(Role.VOTER, identity=node)) as voter:
             for _ in range(3):
                 with pytest.raises(NodeError):
                     await ask_status(voter.address, lost)
@@ -123,12 +123,12 @@ async def test_revocation_applies_to_all_local_identities(town, command, caplog)
 
 
 @in_trio
-async def test_fleet_revocation_closes_links_after_slots_expire(town, command, caplog) -> None:
-    fleet = new_fleet(town.cluster)[1]
-    pod = fleet_machine(fleet, town.home / "pod")
-    config = town.config(Role.LEADER, Role.VERIFIER, identity=elsewhere(town, "two"))
+async def test_fleet_revocation_closes_links_after_slots_expire(testbed, command, caplog) -> None:
+    fleet = new_fleet(testbed.cluster)[1]
+    pod = fleet_machine(fleet, testbed.home / "pod")
+    config = testbed.config(Role.LEADER, Role.VERIFIER, identity=elsewhere(testbed, "two"))
     async with open_node(config) as two, trio.open_nursery() as nursery:
-        config = town.config(Role.VERIFIER, identity=pod, peers=(two.address,))
+        config = testbed.config(Role.VERIFIER, identity=pod, peers=(two.address,))
         rented = await nursery.start(ignoring_revocation, config)
         await rented.wait_for(Role.LEADER)
         # By hand, because a node closes a state link that it does not need.
@@ -138,7 +138,7 @@ async def test_fleet_revocation_closes_links_after_slots_expire(town, command, c
         await until(lambda: {link.alpn for link in two.peers.open_links() if link.up} == {ALPN, ALPN_STATE})
         links = two.peers.open_links()
         assert not fleet.seats(time.time() + 1000)
-        code, report = await command(town.home, "revoke", "--fleet", fleet.id, "--peer", two.address)
+        code, report = await command(testbed.home, "revoke", "--fleet", fleet.id, "--peer", two.address)
         assert code == 0 and [each["name"] for each in report["confirmed"]] == ["two"]
         await until(lambda: not any(link.up for link in links))
         assert all("revoked" in link.reason for link in links)
@@ -150,15 +150,17 @@ async def test_fleet_revocation_closes_links_after_slots_expire(town, command, c
 
 
 @in_trio
-async def test_another_member_takes_over_from_a_backup(town, command) -> None:
-    backup, second = town.home / "backup", town.home / "second"
-    heir, early, third = (join_machine(town.cluster, town.home / name)[0] for name in ("second", "early", "third"))
-    token, fleet = new_fleet(town.cluster)
-    revoke(town.cluster, bytes(32))
-    assert (await command(town.home, "backup", backup))[0] == 0
-    late, late_client = join_machine(town.cluster, town.home / "late")
-    third.trust_store.add(revoke(town.cluster, early.node_id))
-    async with open_node(town.config(Role.LEADER, identity=third)) as node:
+async def test_another_member_takes_over_from_a_backup(testbed, command) -> None:
+    backup, second = testbed.home / "backup", testbed.home / "second"
+    heir, early, third = (
+        join_machine(testbed.cluster, testbed.home / name)[0] for name in ("second", "early", "third")
+    )
+    token, fleet = new_fleet(testbed.cluster)
+    revoke(testbed.cluster, bytes(32))
+    assert (await command(testbed.home, "backup", backup))[0] == 0
+    late, late_client = join_machine(testbed.cluster, testbed.home / "late")
+    third.trust_store.add(revoke(testbed.cluster, early.node_id))
+    async with open_node(testbed.config(Role.LEADER, identity=third)) as node:
         assert (await command(second, "restore", backup, "--peer", node.address))[0] == 0
         assert heir.trust_store.is_revoked(early.certificate)
         save_known(heir.directory, KnownAddresses(nodes={node_id_text(late.node_id): ()}))
@@ -167,101 +169,103 @@ async def test_another_member_takes_over_from_a_backup(town, command) -> None:
         for identity in (early, late_client):
             with pytest.raises(NodeRevoked, match="this machine"):
                 await ask_status(node.address, identity)
-        assert (await command(town.home / "late", "status", "--no-mdns"))[1]["error"]["code"] == "revoked"
-    async with open_node(town.config(Role.LEADER, identity=heir)) as node:
-        pod = await join(replace(token, addresses=(node.address,)), town.home / "pod")
+        assert (await command(testbed.home / "late", "status", "--no-mdns"))[1]["error"]["code"] == "revoked"
+    async with open_node(testbed.config(Role.LEADER, identity=heir)) as node:
+        pod = await join(replace(token, addresses=(node.address,)), testbed.home / "pod")
         assert fleet_of(pod.certificate) == fleet.id
 
 
 @in_trio
-async def test_command_lists_unreached_nodes_and_fails_without_effect(town, command) -> None:
-    lost, asleep = (join_machine(town.cluster, town.home / name)[0] for name in ("lost", "asleep"))
+async def test_command_lists_unreached_nodes_and_fails_without_effect(testbed, command) -> None:
+    lost, asleep = (join_machine(testbed.cluster, testbed.home / name)[0] for name in ("lost", "asleep"))
     for _ in range(2):
-        code, report = await command(town.home, "revoke", "lost", "--no-mdns")
+        code, report = await command(testbed.home, "revoke", "lost", "--no-mdns")
         assert (code, report["confirmed"], [each["name"] for each in report["unreached"]]) == (1, [], ["asleep"])
-        assert "no node confirmed" in report["error"]["text"] and town.cluster.trust_store.is_revoked(lost.certificate)
-    async with open_node(town.config(Role.LEADER, identity=asleep)) as awake:
+        assert "no node confirmed" in report["error"]["text"] and testbed.cluster.trust_store.is_revoked(
+            lost.certificate
+        )
+    async with open_node(testbed.config(Role.LEADER, identity=asleep)) as awake:
         for words, expected in ((["asleep", "--undo"], 1), (["lost"], 0), (["lost"], 1)):
-            code, report = await command(town.home, "revoke", *words, "--peer", awake.address)
+            code, report = await command(testbed.home, "revoke", *words, "--peer", awake.address)
             assert (code, report["number"], report["told"]) == (expected, 1, 1)
             assert ("nothing changed" in str(report.get("error"))) == bool(expected)
     assert asleep.trust_store.is_revoked(lost.certificate)
 
 
 @in_trio
-async def test_the_command_needs_no_confirmation_where_no_other_machine_is_left(town, command) -> None:
-    join_machine(town.cluster, town.home / "lost")
-    assert (await command(town.home, "revoke", "lost", "--no-mdns"))[0] == 0
+async def test_the_command_needs_no_confirmation_where_no_other_machine_is_left(testbed, command) -> None:
+    join_machine(testbed.cluster, testbed.home / "lost")
+    assert (await command(testbed.home, "revoke", "lost", "--no-mdns"))[0] == 0
     unknown = "revoke", "--fleet", "0" * 16, "--no-mdns"
-    assert [(await command(town.home, *unknown, *more))[0] for more in ([], ["--force"], [])] == [2, 0, 1]
+    assert [(await command(testbed.home, *unknown, *more))[0] for more in ([], ["--force"], [])] == [2, 0, 1]
 
 
 @in_trio
-async def test_a_backup_is_suggested_once_when_a_second_machine_connects(town, capsys) -> None:
-    async with open_node(town.config(Role.LEADER)) as first, trio.open_nursery() as nursery:
-        nursery.start_soon(suggest_backup, town.cluster, first)
-        for identity, notes in ((town.identity(), 0), (elsewhere(town, "two"), 1)):
-            async with open_node(town.config(Role.CLIENT, identity=identity, peers=(first.address,))):
+async def test_a_backup_is_suggested_once_when_a_second_machine_connects(testbed, capsys) -> None:
+    async with open_node(testbed.config(Role.LEADER)) as first, trio.open_nursery() as nursery:
+        nursery.start_soon(suggest_backup, testbed.cluster, first)
+        for identity, notes in ((testbed.identity(), 0), (elsewhere(testbed, "two"), 1)):
+            async with open_node(testbed.config(Role.CLIENT, identity=identity, peers=(first.address,))):
                 await until(partial(first.link_to, identity.node_id))
             assert capsys.readouterr().err.count("dsdp backup") == notes
-        await suggest_backup(town.cluster, first)
+        await suggest_backup(testbed.cluster, first)
         assert not capsys.readouterr().err
 
 
-def test_only_the_authority_makes_a_list(town: Town, tmp_path: Path) -> None:
+def test_only_the_authority_makes_a_list(testbed: LiveCluster, tmp_path: Path) -> None:
     ids = [bytes([number]) * 32 for number in (2, 1)]
     for node in ids:
-        revoked = revoke(town.cluster, node)
+        revoked = revoke(testbed.cluster, node)
     assert (revoked.number, revoked.nodes) == (2, tuple(sorted(ids)))
-    assert read_revoked(town.cluster.directory) == revoked
-    assert genuine(revoked, town.cluster.certificate)
+    assert read_revoked(testbed.cluster.directory) == revoked
+    assert genuine(revoked, testbed.cluster.certificate)
     for forged in (replace(revoked, number=3), replace(revoked, nodes=ids[:1]), replace(revoked, signature=b"")):
-        assert not genuine(forged, town.cluster.certificate)
+        assert not genuine(forged, testbed.cluster.certificate)
     assert not genuine(revoked, init_cluster(tmp_path / "other", "other").certificate)
-    (town.cluster.directory / FILE).write_text("[]")
+    (testbed.cluster.directory / FILE).write_text("[]")
     with pytest.raises(Exception, match="is damaged"):
-        read_revoked(town.cluster.directory)
+        read_revoked(testbed.cluster.directory)
     assert read_revoked(tmp_path) == Revoked()
 
 
 @in_trio
-async def test_a_machine_is_revoked_with_its_client(town: Town, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_a_machine_is_revoked_with_its_client(testbed: LiveCluster, capsys: pytest.CaptureFixture[str]) -> None:
     """`dsdp revoke` knows who joined."""
     tokens, taken = trio.open_memory_channel[str](1)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(
-            lambda: offer(town.cluster, ["127.0.0.1"], on_token=lambda t: tokens.send_nowait(t.encode()))
+            lambda: offer(testbed.cluster, ["127.0.0.1"], on_token=lambda t: tokens.send_nowait(t.encode()))
         )
-        joined = await join(await taken.receive(), town.home / "far", "laptop")
-    (member,) = members(town.cluster.directory)
+        joined = await join(await taken.receive(), testbed.home / "far", "laptop")
+    (member,) = members(testbed.cluster.directory)
     assert isinstance(member, Member) and (member.node, member.name) == (joined.node_id, "laptop")
 
     def run(*words: str) -> int:
-        return dsdp(["revoke", *words, "--home", str(town.home), "--no-mdns"])
+        return dsdp(["revoke", *words, "--home", str(testbed.home), "--no-mdns"])
 
-    create_identity(town.cluster, town.home, "client")
+    create_identity(testbed.cluster, testbed.home, "client")
     assert await trio.to_thread.run_sync(run, "--json") == 0
     assert json.loads(capsys.readouterr().out)["members"][0]["revoked"] is False
     for wrong in ("nobody", "client"):
         assert await trio.to_thread.run_sync(run, wrong) == 2
     assert await trio.to_thread.run_sync(run, node_id_text(joined.node_id)[:6]) == 0
-    assert set(read_revoked(town.cluster.directory).nodes) == {member.node, member.client}
+    assert set(read_revoked(testbed.cluster.directory).nodes) == {member.node, member.client}
     assert await trio.to_thread.run_sync(run, "laptop", "--undo") == 0
-    assert read_revoked(town.cluster.directory).nodes == ()
+    assert read_revoked(testbed.cluster.directory).nodes == ()
 
 
 @in_trio
-async def test_response_cut_by_revocation_is_incomplete(town) -> None:
-    node, _ = join_machine(town.cluster, town.home / "lost")
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER, target=f"{TARGET}@20,1,0")) as leader:
+async def test_response_cut_by_revocation_is_incomplete(testbed) -> None:
+    node, _ = join_machine(testbed.cluster, testbed.home / "lost")
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, target=f"{TARGET}@20,1,0")) as leader:
 
         def read():
-            with connect(leader.address, home=town.home / "lost") as cluster:
+            with connect(leader.address, home=testbed.home / "lost") as cluster:
                 for _ in cluster.stream("hi", max_tokens=4000):
                     node.trust_store.add(edition)
 
         # The leader must not learn of the revocation, or it would end the session first.
-        back_up(town.cluster, town.home / "backup")
-        edition = revoke(restore(town.home / "backup", town.home / "second"), node.node_id)
+        back_up(testbed.cluster, testbed.home / "backup")
+        edition = revoke(restore(testbed.home / "backup", testbed.home / "second"), node.node_id)
         with pytest.raises(NodeRevoked):
             await trio.to_thread.run_sync(read)
