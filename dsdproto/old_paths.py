@@ -135,6 +135,15 @@ class _Loader(Loader):
         return spec.loader.get_code(self.now)
 
 
+class _AliasedModule(ModuleType):
+    """Module on which assigning to an old name, such as a limit, still takes effect."""
+
+    def __setattr__(self, name: str, value: object) -> None:
+        super().__setattr__(name, value)
+        if new := _FINDER.old_names[self.__name__].get(name):
+            super().__setattr__(new, value)
+
+
 class AliasingLoader(SourceFileLoader):
     """Source loader that also gives a module its old names, and a package its old submodules."""
 
@@ -142,6 +151,8 @@ class AliasingLoader(SourceFileLoader):
         super().exec_module(module)
         for old, new in _FINDER.old_names.get(self.name, {}).items():
             setattr(module, old, getattr(module, new))
+        if self.name in _FINDER.old_names:
+            module.__class__ = _AliasedModule
         if self.name in _FINDER.parents:
             _expose_submodules(module)
 

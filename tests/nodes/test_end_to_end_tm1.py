@@ -402,7 +402,9 @@ async def test_nodes_find_each_other_by_mdns(testbed: LiveCluster) -> None:
 
 
 @in_trio
-async def test_a_bug_in_a_role_ends_the_node_with_one_exception(testbed: LiveCluster, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_bug_in_a_role_ends_the_node_with_one_exception(
+    testbed: LiveCluster, caplog: pytest.LogCaptureFixture
+) -> None:
     config = testbed.config(Role.CLIENT, *AT_ONCE, host=None)
     with pytest.raises(HostFailed, match="KeyError") as caught:
         async with open_node(config) as node:
@@ -428,7 +430,9 @@ async def test_a_bug_in_a_role_ends_the_node_with_one_exception(testbed: LiveClu
     ],
 )
 @in_trio
-async def test_a_node_that_cannot_be_is_refused_precisely(testbed: LiveCluster, values: dict[str, Any], text: str) -> None:
+async def test_a_node_that_cannot_be_is_refused_precisely(
+    testbed: LiveCluster, values: dict[str, Any], text: str
+) -> None:
     with pytest.raises(ConfigError, match=text):
         async with open_node(NodeConfig(**{"identity": testbed.identity(), "host": None, **values})):
             raise AssertionError("not reached")

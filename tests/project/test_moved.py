@@ -285,3 +285,9 @@ from dsdproto.policy.gathering import PATCHED, Gathering
 print(Gathering.__name__)
 """
     assert python("-c", program) == "BatchDelay\n"
+
+
+def test_assigning_to_an_old_constant_takes_effect(monkeypatch):
+    cache = importlib.import_module("dsdproto.roles.verifier.cache")
+    monkeypatch.setattr(cache, "LEAST", 2)
+    assert cache.PrefixCache().keep((0, 1), b"", (5, 6), 0.0)
