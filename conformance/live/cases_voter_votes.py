@@ -91,7 +91,9 @@ async def finish_in_log(t: LiveTestee) -> None:
 )
 async def report_too_long(t: LiveTestee) -> None:
     group, leading, log = await founded(t, max_tokens=100_000)
-    await leading.prepare(log, tuple(4 + n % 500 for n in range(30_000)))
+    half = tuple(4 + n % 500 for n in range(15_000))  # Each block fits into the smallest max_payload.
+    await leading.prepare(log, half)
+    await leading.prepare(log + half, half)
     await leading.peer.hang_up()
     peer = await group.link(0, max_payload=65536)
     channel = await peer.open(group.enlist_of(0))
