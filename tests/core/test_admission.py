@@ -59,7 +59,7 @@ def test_all_sessions_finish_within_capacity(
     now, turns = 0.0, 0
     while len(done) < len(given):
         now, turns = now + 1.0, turns + 1
-        assert turns < 10_000, "somebody waits for ever"
+        assert turns < 10_000, "a session is starved"
         while coming and coming[0].since <= now:
             room.arrive(coming.pop(0))
         entered, gone = room.settle(now)
@@ -69,7 +69,7 @@ def test_all_sessions_finish_within_capacity(
         assert len(room.inside) <= sessions
         assert len(room.inside) == 1 or sum(each.size for each in room.inside.values()) <= positions
         if room.waiting:
-            assert room.inside, "room, and nobody gets it"
+            assert room.inside, "capacity is free, but no session is admitted"
             assert [room.place(each) for each in room.waiting] == list(range(1, len(room.waiting) + 1))
             oldest = min((*room.inside.values(), *room.waiting), key=lambda each: each.since)
             assert oldest.key in room.inside, "the oldest is always served"

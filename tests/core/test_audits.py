@@ -70,7 +70,7 @@ def named(testbed: FollowerCluster) -> dict[str, int]:
     return {node.rstrip(b"\0").decode(): tally.wrong for node, tally in found if tally.wrong}
 
 
-def test_two_that_disagree_are_both_named_and_a_third_one_decides() -> None:
+def test_third_verifier_resolves_a_disagreement() -> None:
     testbed = FollowerCluster("one", leader=ALL, checks=True)
     make_liar(testbed, "one", {0})
     session = testbed.open(contract(prompt(30), seed=0), leader="leader", followers=1, drafters=0)
@@ -154,7 +154,7 @@ def test_audits_apply_seeds_parameters_and_grammars() -> None:
     assert not testbed.leader.audits.contradictions
 
 
-def test_an_end_that_came_too_soon_is_found() -> None:
+def test_premature_end_is_detected() -> None:
     """The audit covers the stop token too."""
     testbed = FollowerCluster("one", leader=ALL, checks=True)
     node = testbed.world.nodes["one"]
@@ -180,7 +180,7 @@ def test_an_end_that_came_too_soon_is_found() -> None:
     assert testbed.leader.audits.contradictions[0].position == 41
 
 
-def test_nothing_is_checked_while_anybody_is_served() -> None:
+def test_audits_run_only_when_idle() -> None:
     """Two alternating sessions leave no idle time, so an earlier audit resumes only after they end."""
     testbed = FollowerCluster("one", leader=ALL, checks=True)
     first = testbed.open(contract(prompt(200), max_tokens=100), leader="leader", followers=1, drafters=0)
@@ -235,7 +235,7 @@ def test_inexact_targets_are_skipped_and_reported_once() -> None:
     assert len([note for note in notes if "is not batch-invariant" in note]) == 1
 
 
-def test_a_liar_cannot_talk_its_way_out_of_being_checked() -> None:
+def test_dishonest_verifier_cannot_evade_audits() -> None:
     """When asked to audit others, it reports a numerics mismatch or does not reply."""
     testbed = FollowerCluster("one", leader=ALL, checks=False)
     make_liar(testbed, "one", {0})

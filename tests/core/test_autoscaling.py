@@ -70,7 +70,7 @@ def measured(forward: float = FORWARD, row: float = ROW) -> list[ForwardTime]:
 
 
 @pytest.mark.parametrize("verifiers", [1, 3, 6])
-def test_the_need_is_the_same_however_many_verifiers_there_are(verifiers: int) -> None:
+def test_demand_is_independent_of_verifier_count(verifiers: int) -> None:
     fleet = Fleet(verifiers)
     fleet.ask(12)
     fleet.wait(3.0)
@@ -78,7 +78,7 @@ def test_the_need_is_the_same_however_many_verifiers_there_are(verifiers: int) -
     assert verifiers_needed(fleet.leader, prompts_forgotten) == pytest.approx(12 / 3.5, rel=0.01)
 
 
-def test_so_many_verifiers_keep_rounds_within_the_slack_and_one_fewer_does_not() -> None:
+def test_estimate_is_the_fewest_verifiers_that_meet_the_latency_goal() -> None:
     def slowdown(verifiers: int) -> float:
         fleet = Fleet(verifiers)
         fleet.ask(12)
@@ -149,7 +149,7 @@ def test_batch_width_decides_when_rows_are_free() -> None:
     assert CapacityModel().verifiers(Load(32, 320, rows=6.0), 0.0, measured(row=0.0)) == 3
 
 
-def test_a_slow_first_forward_does_not_tilt_the_line() -> None:
+def test_warmup_pass_does_not_skew_the_cost_fit() -> None:
     times = ForwardTime()
     for rows, more in ((1, 20.0), *[(1, 0.0)] * 20, (2, 0.0), (4, 0.0)):
         times.observe(rows, FORWARD + ROW * rows + more)

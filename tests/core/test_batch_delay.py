@@ -35,7 +35,7 @@ def test_batch_delay_duration(
     assert patience(returns, present, forward) == (pytest.approx(SLACK * wait), count)
 
 
-def test_sessions_whose_leader_is_a_link_away_share_their_forwards() -> None:
+def test_sessions_of_a_remote_leader_are_batched() -> None:
     """Without the delay they split into two alternating batches: twice as many passes, each half full."""
     testbed = FollowerCluster("one")
     terms = [contract(prompt(40 + i), max_tokens=200) for i in range(8)]

@@ -94,7 +94,7 @@ BAD = [
 
 
 @pytest.mark.parametrize(("data", "clause", "offset", "says"), BAD)
-def test_refused(data: str, clause: str, offset: int, says: str) -> None:
+def test_invalid_cbor_is_rejected(data: str, clause: str, offset: int, says: str) -> None:
     with pytest.raises(PeerError, match=says) as caught:
         cbor.decode(bytes.fromhex(data))
     error = caught.value
@@ -141,7 +141,7 @@ def test_a_small_payload_cannot_ask_for_much_memory() -> None:
     assert peak < 1 << 20
 
 
-def test_a_panic_of_the_compiled_decoder_stays_inside(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compiled_decoder_panic_is_contained(monkeypatch: pytest.MonkeyPatch) -> None:
     class Panic(BaseException):
         pass
 
@@ -202,7 +202,7 @@ def test_bad_tokens(count: int, bad, kind: type) -> None:
         unpack_tokens(bytes(3 * count + 1))
 
 
-def test_the_fuzzer_s_corpus_holds() -> None:
+def test_fuzz_corpus_passes() -> None:
     """Every file of the corpus, through the fuzz target, without atheris."""
     from fuzz.decoder import CORPUS, check
 

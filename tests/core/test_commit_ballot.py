@@ -1,4 +1,7 @@
-"""A leader's ballot: log adoption, vote counting and catch-up messages (clauses Q-30 to Q-35, Q-39)."""
+"""A leader's ballot, its record of one view's promises and votes (clauses Q-30 to Q-35, Q-39).
+
+The tests cover log adoption, vote counting and catch-up messages.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,7 @@ def refused(call: Any, clause: str) -> None:
 
 
 @pytest.mark.parametrize("n", [1, 3, 5, 7])
-def test_q30_the_own_voter_is_asked_once_it_decides(n):
+def test_q30_local_voter_is_asked_when_it_completes_a_majority(n):
     group = tuple(bytes([i]) * 32 for i in range(n))
     made = ballot(group=group)
     for promised in range(n):
@@ -81,7 +84,7 @@ def test_a_lost_member_is_asked_again_and_its_votes_stay():
     made.members[SECOND].voted = 4
     made.lost((1, 1))
     assert SECOND in [member.node_id for member in made.to_ask()]
-    assert made.members[SECOND].voted == 4, "what is stored stays stored (clause Q-34)"
+    assert made.members[SECOND].voted == 4, "votes survive a lost link (clause Q-34)"
     made.lost((77, 1))  # an unknown channel
 
 
@@ -110,7 +113,7 @@ def test_q31_the_end_is_adopted_with_its_log_even_without_tokens():
     assert made.adopt(chain_of(TERMS)) == 6
 
 
-def test_q31_a_report_must_hold_together():
+def test_q31_inconsistent_report_is_rejected():
     short = enlisted(ballot(1), own=report(), second=report((5, 6), 0, 2, position=PROMPT + 3))
     refused(lambda: short.adopt(chain_of(TERMS)), "Q-31")
     other = enlisted(ballot(1), own=report(), second=report((5, 6), 0, 2, digest=digest((5, 7))))

@@ -45,7 +45,7 @@ def test_q36_the_stream_is_the_same_with_a_fraction_of_the_votes():
     assert len(list(sent(alone, Prepare, "b"))) == TOKENS
 
 
-def test_q36_no_token_waits_longer_than_that():
+def test_q36_batching_delay_is_bounded():
     found = outcome(gather=0.1)
     reads = [at for at, _ in sent(found, Block, "client")]
     assert max(after - before for before, after in itertools.pairwise(reads)) < 0.1 + FORWARD
@@ -56,7 +56,7 @@ def test_q36_nothing_waits_for_a_round_that_will_be_too_late():
     found = outcome(gather=0.1, forward=0.06, tokens=10)
     verdicts = [at for at, _ in sent(found, Verdict, "a")]
     prepares = [at for at, _ in sent(found, Prepare, "b")]
-    assert not verdicts, "leader and verifier are one node: what they say does not travel"
+    assert not verdicts, "a leader and verifier on one node need no network"
     assert len(prepares) == 10
 
 
@@ -76,7 +76,7 @@ def test_q36_pending_block_is_proposed_to_a_joining_voter():
     assert len(enlisted) == 2, "once at the start, once after its return"
     at, first = next((at, prepare) for at, prepare in sent(found, Prepare, "c") if at > enlisted[1])
     verified = int((at - 0.02) / FORWARD)
-    assert len(first.tokens) > verified / 2, "not only what had been voted on before"
+    assert len(first.tokens) > verified / 2, "the block includes pending tokens"
     (report,) = [report for when, report in sent(found, Enlisted, "a") if enlisted[1] <= when <= at]
     assert first.position == report.committed, "caught up from its own commit position (Q-33)"
     assert tokens(found, Block, "client") == tokens(outcome(gather=0.0, tokens=60), Block, "client")

@@ -172,10 +172,10 @@ def places_and_local(machine: NodeMachine) -> list[tuple[int, int]]:
 
 @pytest.mark.usual("bob")
 @pytest.mark.parametrize("name", NODES)
-def test_every_state_meets_every_message(name):
+def test_every_state_handles_every_message(name):
     met, refused = meet(STATES, name, SAMPLES, places_and_local)
     assert met > 1000
-    assert refused > met / 20, "nonsense is refused in words, not swallowed"
+    assert refused > met / 20, "invalid messages must get an error"
 
 
 @pytest.mark.usual("ada", "bob")

@@ -111,7 +111,7 @@ def test_a_takeover_takes_one_turn_of_the_router():
     router = RoundRobin(turn=0)
     ada = LeaderHarness(router=router)
     ada.take_over()
-    assert router.turn == 0, "nobody is asked before a majority follows"
+    assert router.turn == 0, "routing waits for a majority"
     for link in (BOB, LOCAL_NEAR):
         ada.answer(link, report())
     assert len(ada.all(Assign)) == router.turn == 1
@@ -141,13 +141,13 @@ LIES = {
 
 
 @pytest.mark.parametrize(("lie", "own"), LIES.values(), ids=LIES)
-def test_q31_the_voter_that_cannot_be_right_is_refused_and_nothing_is_proposed(lie, own):
+def test_q31_inconsistent_report_makes_the_leader_resign(lie, own):
     ada = LeaderHarness()
     ada.take_over()
     ada.answer(BOB, lie)
     ada.answer(LOCAL_NEAR, own)
     ((key, error),) = ada.refused
-    assert key == ada.asked(BOB), "the error is for the one who said it"
+    assert key == ada.asked(BOB), "the error goes to the inconsistent voter"
     assert (error.code, error.clause) == (ErrorCode.LEDGER_MISMATCH, "Q-31")
     assert not ada.all(Prepare) and not ada.leader.sessions
     resigned = Dismiss(reason=int(DismissReason.RESIGNED))
@@ -155,7 +155,7 @@ def test_q31_the_voter_that_cannot_be_right_is_refused_and_nothing_is_proposed(l
     assert not ada.leader.seats
 
 
-def test_q31_a_late_voter_that_cannot_be_right_ends_nothing_but_its_channel():
+def test_q31_late_inconsistent_voter_loses_only_its_channel():
     ada = LeaderHarness()
     ada.take_over()
     ada.answer(CID, report((5, 6), 0, 2))
@@ -239,7 +239,7 @@ def test_q43_local_voter_error_reaches_the_client():
 
 
 @pytest.mark.parametrize(("size", "here", "founds"), [(3, 0, False), (3, 1, True), (5, 1, False), (5, 2, True)])
-def test_q4_a_majority_must_be_there(size, here, founds):
+def test_q4_majority_is_required(size, here, founds):
     ada = LeaderHarness(group_size=size)
     for number in range(size - 1):
         ada.link(BOB + number, f"node{number}")
@@ -276,7 +276,7 @@ def test_q4_returning_voter_is_enlisted_and_counted():
     assert ballot is not None and [member.enlisted for member in ballot.members.values()] == [True] * 3
 
 
-def test_q4_memory_has_a_bound_and_the_oldest_goes_first():
+def test_q4_known_voters_are_evicted_oldest_first():
     ada = LeaderHarness(group_size=9)
     for number in range(MAX_MET + 5):
         ada.link(100, f"node{number}")
@@ -305,7 +305,7 @@ def promised(ada: LeaderHarness) -> None:
 
 
 @pytest.mark.parametrize("verifier_first", [True, False])
-def test_q30_a_founder_s_verifier_reads_the_prompt_while_the_voters_promise(verifier_first):
+def test_q30_prefill_overlaps_group_creation(verifier_first):
     ada = LeaderHarness()
     seat = founding(ada)
     steps = [lambda: ada.do(Received(*seat, READY)), lambda: promised(ada)]

@@ -73,11 +73,11 @@ def test_block_extends_the_log_and_returns_records():
         committed=PROMPT,
     )
     assert stream(book) == (5, 6) and (book.view, book.height) == (0, 1)
-    assert book.committed == PROMPT, "accepted is not committed"
+    assert book.committed == PROMPT, "accepted tokens are not committed yet"
 
 
 @pytest.mark.parametrize("view", [1, 3])
-def test_q21_another_view_than_the_promised_one(view):
+def test_q21_block_of_another_view_is_rejected(view):
     book = ledger(2)
     refused(lambda: book.accept(prepare(view, 1, (), (5,))), "Q-21", book)
     book.accept(prepare(2, 1, (), (5,)))
@@ -121,7 +121,7 @@ def test_q22_a_committed_end_never_changes():
     refused(lambda: book.accept(prepare(1, 2, (5, 6), ())), "Q-22", book)
     refused(lambda: book.accept(prepare(1, 2, (5, 6), (), finish=int(Finish.LENGTH))), "Q-22", book)
     again = book.accept(prepare(1, 2, (5, 6), (), finish=int(Finish.STOP_TOKEN)))
-    assert again is not None and again.height == 2 and stream(book) == (5, 6), "a later leader brings it to its end"
+    assert again is not None and again.height == 2 and stream(book) == (5, 6), "a later leader finishes the session"
 
 
 def test_q23_uncommitted_tail_is_truncated():
@@ -141,7 +141,7 @@ def test_q23_an_uncommitted_end_is_cut_off_too():
     book.accept(prepare(1, 3, (5, 6), (), finish=int(Finish.CLOSED)))
     assert book.finish == Finish.CLOSED and not book.finished
     book.commit(commit(1, 3, (5, 6)))
-    assert book.finished, "the end is a block of its own, at a position that may be committed already"
+    assert book.finished, "the final block commits even though it adds no token"
 
 
 def test_q23_a_duplicate_changes_nothing():
@@ -155,7 +155,7 @@ def test_q23_a_duplicate_changes_nothing():
     assert snapshot(book) == before
 
 
-def test_q23_two_things_at_one_height_are_refused():
+def test_q23_conflicting_blocks_are_rejected():
     book = ledger()
     book.accept(prepare(0, 1, (), (5, 6)))
     refused(lambda: book.accept(prepare(0, 1, (), (5, 7))), "Q-23", book)
@@ -175,7 +175,7 @@ def test_q39_commit_names_what_the_log_holds():
     refused(lambda: book.commit(commit(0, 1, (5, 7))), "Q-39", book)
     refused(lambda: book.commit(commit(0, 1, (5, 6, 7))), "Q-39", book)
     assert book.commit(commit(0, 1, (5, 6))) is True
-    assert book.commit(commit(0, 1, (5, 6))) is False, "said twice"
+    assert book.commit(commit(0, 1, (5, 6))) is False, "a duplicate COMMIT changes nothing"
     assert book.committed == PROMPT + 2
 
 
@@ -271,9 +271,7 @@ def test_any_leaders_against_the_naive_model(steps):
                 base = tuple(naive.tokens[:cut]) if other is None else other
                 if naive.promised + view < 0:
                     continue
-                message = prepare(
-                    naive.promised + view, max(1, naive.label[1] + height), base, tokens, finish=finish
-                )
+                message = prepare(naive.promised + view, max(1, naive.label[1] + height), base, tokens, finish=finish)
                 sent.append((message, base))
                 _both(book, naive, message, base)
             case ("again",) if sent:
@@ -293,7 +291,7 @@ def test_any_leaders_against_the_naive_model(steps):
         assert stream(book) == tuple(naive.tokens)
         assert (book.view, book.height, book.finish) == (*naive.label, naive.finish)
         assert (book.committed, book.finished) == (PROMPT + naive.committed, naive.finished)
-        assert book.chain.digest == digest(naive.tokens), "the chain is what its tokens give"
+        assert book.chain.digest == digest(naive.tokens), "the digest matches the tokens"
         assert stream(book)[: len(fixed)] == fixed, "committed tokens never change"
         fixed = stream(book)[: book.committed - PROMPT]
 
@@ -369,7 +367,7 @@ def test_each_prefix_of_the_records_gives_the_state_that_they_describe(steps):
     for count, expected, committed in states:
         again = replay(records[:count])
         assert durable(again) == expected
-        assert PROMPT <= again.committed <= committed, "nothing is taken for committed that is not"
+        assert PROMPT <= again.committed <= committed, "uncommitted tokens must not be restored as committed"
     assert replay(records).finished == book.finished
 
 

@@ -143,7 +143,7 @@ def test_state_is_stored_before_sending_and_commits_are_stable(steps):
             continue
         now = ledger.chain.tokens_from(PROMPT)
         assert now[: len(fixed)] == fixed, "committed tokens never change"
-        assert ledger.committed - PROMPT >= len(fixed), "nor is less of them committed"
-        assert ledger.promised >= promised, "a promise never goes back"
+        assert ledger.committed - PROMPT >= len(fixed), "the commit position never decreases"
+        assert ledger.promised >= promised, "the promised view never decreases"
         fixed, promised = now[: ledger.committed - PROMPT], ledger.promised
         assert ledger.chain.digest == digest(now)

@@ -104,7 +104,7 @@ def test_q13_an_older_view_is_stale_and_the_promised_one_reconnects():
 def test_q14_a_leader_that_is_connected_is_not_deposed():
     bench = following(0)
     assert refusal(bench.say(CID, 1, enlist(2))) == (ErrorCode.LEADER_ALIVE, "Q-14")
-    assert isinstance(bench.say(ADA, 1, prepare(0, 1, (), (5,)))[-1], Vote), "and goes on"
+    assert isinstance(bench.say(ADA, 1, prepare(0, 1, (), (5,)))[-1], Vote), "the voter keeps voting"
     bench.say(ADA, 1, RESIGNED)
     assert isinstance(bench.say(CID, 3, enlist(2))[-1], Enlisted)
 
@@ -144,7 +144,7 @@ def test_q17_report_includes_pending_writes_and_follows_them():
     assert [type(record) for record in bench.disk[-2:]] == [Accepted, Promised]
 
 
-def test_q17_a_leader_knows_the_prompt_at_least():
+def test_q17_commit_position_inside_the_prompt_is_rejected():
     assert refusal(Bench().say(ADA, 1, enlist(0, committed=PROMPT - 1))) == (ErrorCode.LEDGER_MISMATCH, "Q-17")
 
 
@@ -198,7 +198,7 @@ def test_q39_the_end_is_stored_once_it_is_committed():
     bench.say(ADA, 1, commit(0, 1, (5,)))
     assert bench.disk[-1] == Committed(session=SESSION, height=1, position=PROMPT + 1)
     effects = bench.get(ADA, 1, ENDED)
-    assert not [effect for effect in effects if isinstance(effect, SetTimer)], "nothing to suspect any more"
+    assert not [effect for effect in effects if isinstance(effect, SetTimer)], "failure detection has stopped"
 
 
 def test_q39_commit_and_dismiss_may_come_while_the_block_is_being_stored():
@@ -256,7 +256,7 @@ def test_q42_each_try_waits_longer_and_asks_for_a_later_view():
     assert waits == pytest.approx([0.6, 1.2, 2.4, 4.8, 5.0, 5.0, 5.0])
     assert views == [1, 4, 7, 10, 13, 16, 19]
     assert isinstance(bench.say(CID, 1, enlist(20))[-1], Enlisted)
-    assert bench.voter.seats[SESSION].tries == 7, "a promise alone is no reason to be hasty again"
+    assert bench.voter.seats[SESSION].tries == 7, "a promise alone does not reset the backoff"
     bench.say(CID, 1, prepare(20, 1, (), (5,)))
     assert (bench.voter.seats[SESSION].tries, bench.voter.seats[SESSION].tried) == (0, 0)
 
@@ -275,7 +275,7 @@ def test_q40_after_a_restart_a_voter_suspects():
     assert SetTimer(("suspect", SESSION), 100.3) in again.wake(100.0)
 
 
-def test_q40_a_session_that_never_began_is_forgotten_with_its_leaders_word():
+def test_q40_unstarted_session_is_forgotten_on_dismiss():
     bench = following(0)
     bench.say(ADA, 1, ENDED)
     assert bench.disk[-1] == Forgotten(session=SESSION) and not bench.voter.seats
@@ -305,12 +305,12 @@ def test_q50_an_unknown_session():
 
 def test_q51_a_voter_that_is_behind_waits():
     bench = following(0, tokens=(5, 6))
-    assert bench.say(EVE, 1, resume((5, 6))) == [], "accepted is not committed"
+    assert bench.say(EVE, 1, resume((5, 6))) == [], "accepted tokens are not committed yet"
     (opened,) = bench.say(ADA, 1, commit(0, 1, (5, 6)))
     assert isinstance(opened, Opened) and opened.position == PROMPT + 2
 
 
-def test_q52_another_prefix():
+def test_q52_unknown_prefix_is_rejected():
     bench = following(0, tokens=(5, 6))
     bench.say(ADA, 1, commit(0, 1, (5, 6)))
     for message in (resume((7,)), resume(position=PROMPT - 1), resume((5,), digest=bytes(32))):
@@ -332,7 +332,7 @@ def test_q54_close_ends_the_channel_and_not_the_session():
     assert not bench.voter.readers.at and SESSION in bench.voter.seats
 
 
-def test_q54_another_profile_sends_readers_away():
+def test_q54_profile_change_disconnects_readers():
     bench = following(0, tokens=(5,))
     bench.say(EVE, 1, resume())
     bench.say(ADA, 1, RESIGNED)
@@ -356,11 +356,11 @@ def test_q61_a_restart_takes_up_where_the_records_end():
     seat = again.seats[SESSION]
     assert (seat.ledger.promised, seat.ledger.view, seat.ledger.height) == (2, 0, 2)
     assert seat.ledger.chain.tokens_from(PROMPT) == (5, 6, 7)
-    assert seat.ledger.committed == PROMPT + 2, "as far as it rode along with the last block"
+    assert seat.ledger.committed == PROMPT + 2, "the commit position comes from the last block"
     assert seat.leader is None and seat.number == 1
 
 
-def test_q61_records_that_no_voter_stores_are_our_own_bug():
+def test_q61_invalid_records_are_a_local_error():
     voter = Voter(VoterConfig(), HELLOS["bob"].node_id)
     with pytest.raises(LocalError, match="of unknown session"):
         voter.restore([Committed(session=SESSION, height=1, position=9)])
@@ -368,7 +368,7 @@ def test_q61_records_that_no_voter_stores_are_our_own_bug():
     assert SESSION in voter.forgotten
 
 
-def test_q63_a_session_is_forgotten_after_its_retention_but_not_its_name():
+def test_q63_expired_session_keeps_only_its_id():
     bench = Bench(config=VoterConfig(retention=8.0))
     bench.say(ADA, 1, enlist(0))
     bench.now = 100.0
@@ -402,14 +402,18 @@ def test_q63_ended_sessions_are_evicted_oldest_first():
         bench.say(ADA, number, enlist(0, session=session))
         bench.say(ADA, number, prepare(0, 1, (), (5,), finish=int(Finish.STOP_TOKEN)))
         bench.say(ADA, number, commit(0, 1, (5,)))
-    assert refusal(bench.say(ADA, 3, enlist(0))) == (ErrorCode.OVERLOADED, "Q-63"), "their leader has not let go"
+    assert refusal(bench.say(ADA, 3, enlist(0))) == (ErrorCode.OVERLOADED, "Q-63"), (
+        "their leader has not released the sessions"
+    )
     for number in (1, 2):
         bench.say(ADA, number, ENDED)
     assert isinstance(bench.say(ADA, 3, enlist(0))[-1], Enlisted)
     assert list(bench.voter.seats) == [b"\x02" * 16, SESSION] and list(bench.voter.forgotten) == [b"\x01" * 16]
     assert Forgotten(session=b"\x01" * 16) in bench.disk
     assert isinstance(bench.say(ADA, 4, enlist(0, session=b"\x04" * 16))[-1], Enlisted)
-    assert refusal(bench.say(ADA, 5, enlist(0, session=b"\x05" * 16))) == (ErrorCode.OVERLOADED, "Q-63"), "both go on"
+    assert refusal(bench.say(ADA, 5, enlist(0, session=b"\x05" * 16))) == (ErrorCode.OVERLOADED, "Q-63"), (
+        "both sessions are still active"
+    )
 
 
 def test_q63_names_are_bounded_oldest_first():
@@ -421,7 +425,7 @@ def test_q63_names_are_bounded_oldest_first():
     assert list(bench.voter.forgotten) == [b"\x01" * 16, b"\x02" * 16]
 
 
-def test_q42_two_voters_never_come_to_wait_equally_long():
+def test_q42_voter_timeouts_always_differ():
     """With equal maximum timeouts, two candidates would fence each other on every attempt."""
     waits = []
     for name in ("bob", "cid"):

@@ -270,7 +270,7 @@ def acceptor_in(state: str) -> Connection:
 
 @pytest.mark.parametrize("state", STATES)
 @pytest.mark.parametrize("channel", [0, 1, 2])
-def test_every_state_meets_every_message(state: str, channel: int) -> None:
+def test_every_state_handles_every_message(state: str, channel: int) -> None:
     """On a new channel, a message that the table does not allow causes one typed ERROR and one LinkDown."""
     for cls in MESSAGES.values():
         check_message_in_state(state, cls, channel)
@@ -317,7 +317,7 @@ def check_message_in_state(state: str, cls: type, channel: int) -> None:
 @pytest.mark.parametrize("from_opener", [True, False], ids=["opener", "answerer"])
 @pytest.mark.parametrize("answered", [False, True], ids=["opening", "answered"])
 @pytest.mark.parametrize("plane", PLANES, ids=lambda plane: plane.opening.__name__)
-def test_every_channel_phase_meets_every_message(plane, answered: bool, from_opener: bool) -> None:
+def test_every_channel_phase_handles_every_message(plane, answered: bool, from_opener: bool) -> None:
     """An invalid message on a session channel closes only that channel, and send() refuses to send it."""
     for cls in MESSAGES.values():
         check_message_in_phase(plane, answered, from_opener, cls)
@@ -394,7 +394,7 @@ def test_messages_that_crossed_a_closing_are_dropped() -> None:
     assert wire.dialer.open and wire.acceptor.open
 
 
-def test_garbage_on_a_closed_channel_is_still_garbage() -> None:
+def test_malformed_frame_on_a_closed_channel_is_rejected() -> None:
     wire = Wire().up()
     opened(wire, "draft", by_dialer=False)
     wire.acceptor.send(2, m.Detach(reason=0))
@@ -571,7 +571,7 @@ def test_a_flood_of_refused_openings_is_bounded() -> None:
 
 @settings(deadline=None, derandomize=True)
 @given(st.sampled_from(STATES), st.binary(max_size=200))
-def test_garbage_only_makes_events(state: str, data: bytes) -> None:
+def test_random_bytes_never_raise(state: str, data: bytes) -> None:
     end = acceptor_in(state)
     events = end.receive(data, 1.0)
     assert all(isinstance(event, (Received, LinkDown)) for event in events)
@@ -580,7 +580,7 @@ def test_garbage_only_makes_events(state: str, data: bytes) -> None:
 
 @settings(max_examples=300, deadline=None, derandomize=True)
 @given(st.lists(st.tuples(st.sampled_from(sorted(MESSAGES)), st.integers(0, 5), st.binary(max_size=30)), max_size=8))
-def test_garbage_in_frames_only_makes_events(items: list[tuple[int, int, bytes]]) -> None:
+def test_random_payloads_never_raise(items: list[tuple[int, int, bytes]]) -> None:
     end = acceptor_in("open")
     for code, channel, payload in items:
         for event in end.receive(encode_frame(code, channel, payload), 1.0):
@@ -630,7 +630,7 @@ def test_messages_arrive_as_sent() -> None:
         assert one.sent == other.received and one.sent.bytes > 0
         said = [m.Hello, m.Ready, m.Assign if one is wire.dialer else m.Assigned]
         assert [one.sent.messages[SPECS[kind].type] for kind in said] == [1, 1, 1]
-        assert sum(one.sent.messages.values()) == 4, "and one frame of grease"
+        assert sum(one.sent.messages.values()) == 4, "the count includes one GREASE frame"
 
 
 def test_unsolicited_pong_closes_the_link() -> None:
@@ -652,7 +652,7 @@ def test_status_is_answered_once_for_each_request() -> None:
     assert "C-12" in second.reason
 
 
-def test_closing_in_good_order() -> None:
+def test_graceful_close() -> None:
     wire = Wire().up()
     wire.dialer.send(1, sample(m.Open))
     (down,) = wire.dialer.perform(CloseLink(1, "going home"))
@@ -694,7 +694,7 @@ def test_effects_are_performed() -> None:
 
 
 @pytest.mark.parametrize("message", [m.Ping(sequence=1), m.Pong(sequence=1), m.Goodbye(reason=0), HELLO], ids=repr)
-def test_some_messages_are_the_connections_own(message: Any) -> None:
+def test_callers_cannot_send_connection_level_messages(message: Any) -> None:
     wire = Wire().up()
     with pytest.raises(LocalError, match="by the connection itself"):
         wire.dialer.send(0, message)
@@ -709,7 +709,7 @@ def test_sending_before_the_handshake_is_a_local_error() -> None:
 
 @settings(max_examples=50, deadline=None, derandomize=True)
 @given(st.data())
-def test_split_anywhere(data: st.DataObject) -> None:
+def test_arbitrary_chunk_boundaries(data: st.DataObject) -> None:
     """The events do not depend on how the bytes were cut."""
     wire = Wire().up()
     stream = b"".join(

@@ -1,4 +1,7 @@
-"""The coupled rule: the fast code against the reference, its edges, and the distribution that it promises."""
+"""Coupled sampling, in which a token is a function of the logits, the seed and the position.
+
+The tests compare the fast code with the reference, and check edge cases and the output distribution.
+"""
 
 from __future__ import annotations
 
@@ -59,9 +62,7 @@ PARAMETERS = st.builds(
     st.integers(0, 2**64 - 1),
     st.integers(0, 2**64 - 1),
 )
-def test_every_path_through_the_code_gives_the_tokens_of_the_text(
-    data, size, scale, coarse, parameters, seed, position
-):
+def test_all_code_paths_match_the_specification(data, size, scale, coarse, parameters, seed, position):
     rng = np.random.default_rng(data)
     row = (rng.standard_normal(size) * scale).astype(np.float32)
     if coarse:
@@ -418,7 +419,7 @@ def test_the_walk_stops_at_stop_tokens_and_at_the_limit():
         ([1, 2, 1], [0, 1, 0], "nodes 1 and 3 are siblings"),
     ],
 )
-def test_trees_that_are_none_are_refused(tokens, parents, why):
+def test_invalid_trees_are_rejected(tokens, parents, why):
     with pytest.raises(TreeError, match=why):
         run(tokens, parents)
 

@@ -38,7 +38,7 @@ class Script:
 
     def answer(self, *children: tuple[Child, ...]) -> list[Any]:
         """Complete the job with these children for each expanded node."""
-        assert self.work is not None, "the drafter asked for nothing"
+        assert self.work is not None, "the drafter has no pending job"
         assert len(children) == len(self.work.expand[0].nodes)
         job, self.work = self.job, None
         return self._take(self.drafter.handle(Computed(job, DraftDone((children,), 0.001)), self.now))
@@ -77,7 +77,7 @@ class Script:
         return self._take(self.drafter.handle(TimerFired((1, 1)), self.now))
 
 
-def test_proposals_name_their_base_and_count_on():
+def test_proposals_carry_their_base_digest_and_position():
     script = Script(credit=8)
     assert script.asked() == [()]
     (first,) = script.answer((Child(10, LIKELY), Child(11, LESS)))

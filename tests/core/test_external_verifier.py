@@ -170,7 +170,7 @@ def refused(effects: list) -> ErrorCode:
     return ErrorCode(effect.error.code)
 
 
-def test_only_its_own_engines_sessions() -> None:
+def test_only_sessions_of_the_local_engine_are_served() -> None:
     terms = contract()
     seats = seated(terms)
     assign = Assign(session=bytes(15) + b"\1", contract=terms, committed=())

@@ -79,4 +79,4 @@ def test_failover_costs_only_the_follower_lag(after: float) -> None:
     testbed.world.crash(testbed.serving())
     wait(testbed, 0.5)
     assert testbed.leader.changeovers == 1 and session not in testbed.ends
-    assert testbed.longest_pause(now) <= 0.06, "one forward for all that it lacks, after what it was at"
+    assert testbed.longest_pause(now) <= 0.06, "the current pass, plus one pass to catch up"

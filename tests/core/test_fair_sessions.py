@@ -73,7 +73,7 @@ ASSIGN = Assign(session=bytes(16), contract=contract(), committed=())
     ],
     ids=["sessions", "no queue", "KV cache", "waiting time"],
 )
-def test_a_leader_leaves_places_at_a_verifier_whichever_limit_applies(limits, session_seconds, share, total):
+def test_one_leader_cannot_take_all_verifier_slots(limits, session_seconds, share, total):
     worker, alone = verifier(**limits), verifier(**limits)
     worker.machine.queue.turnover.took = alone.machine.queue.turnover.took = session_seconds
     assert [worker.take(link, ASSIGN, total) for link in (HOG, HOG_AGAIN)] == [share, 0]

@@ -25,7 +25,7 @@ PROPOSE = encode_payload(m.Propose(position=300, base=bytes(16), tokens=(1, 2)))
 @pytest.mark.parametrize("cls", HOT, ids=lambda cls: cls.__name__)
 @settings(deadline=None, derandomize=True)
 @given(data=st.data())
-def test_hot_messages_are_read_and_written_here(cls: type, data: st.DataObject) -> None:
+def test_fast_codec_handles_hot_path_messages(cls: type, data: st.DataObject) -> None:
     value: Any = data.draw(instances(cls))
     if getattr(value, "drafters", None) is None:
         payload = cbor.encode(to_item(value))

@@ -101,7 +101,7 @@ LONG = contract(prompt(1000), max_tokens=400)
 
 
 @pytest.mark.parametrize("followers", [0, 1])
-def test_a_lost_verifier_costs_a_round_with_a_follower_and_the_whole_prefix_without(followers: int) -> None:
+def test_follower_avoids_a_full_prefill_on_failover(followers: int) -> None:
     testbed = FollowerCluster(leader=LeaderConfig())
     session = testbed.open(LONG, leader="leader", followers=followers)
     if followers:
@@ -118,7 +118,7 @@ def test_a_lost_verifier_costs_a_round_with_a_follower_and_the_whole_prefix_with
     pause = testbed.longest_pause(now)
     assert pause < 0.1 if followers else pause > 2.0
     assert testbed.leader.changeovers == followers
-    assert len(testbed.sent("leader", Assign)) == 2, "a follower is not assigned anew"
+    assert len(testbed.sent("leader", Assign)) == 2, "a follower needs no second ASSIGN"
 
 
 def test_no_follower_unless_allowed_and_useful() -> None:
@@ -177,7 +177,7 @@ def test_draining_migrates_sessions_without_a_pause() -> None:
     node.perform(node.machine.perform(Role.VERIFIER, testbed.verifier(first).leave(30.0, node.now), node.now))
     testbed.finish(until=lambda: not testbed.verifier(first).sessions)
     assert testbed.serving() != first and session not in testbed.ends
-    assert testbed.longest_pause(now) < 0.04, "two usual rounds and a half"
+    assert testbed.longest_pause(now) < 0.04, "at most 2.5 normal rounds"
     other = testbed.open(LONG, leader="leader")
     testbed.finish(session, other)
     testbed.check(session, LONG)
@@ -305,14 +305,14 @@ def test_follower_has_spare_capacity_and_prefers_another_machine(places: list[Pl
         assert not places[chosen].together or all(place.together for place in fit)
 
 
-def test_the_better_of_two_that_were_drawn_follows() -> None:
+def test_follower_is_the_better_of_two_random_choices() -> None:
     places = [Place(busy=0.1 * i) for i in range(7)]
     found = [FollowerPolicy().choose(places, draw) for draw in range(200)]
-    assert set(found) == set(range(6)), "anybody but the busiest"
+    assert set(found) == set(range(6)), "any verifier but the busiest can be chosen"
     assert found.count(0) > found.count(5)
 
 
-def test_messages_of_followers_have_their_place() -> None:
+def test_follower_session_sends_expected_messages() -> None:
     testbed = FollowerCluster()
     session = testbed.open(contract(prompt(64), max_tokens=60), leader="leader", followers=1)
     testbed.finish(session)
@@ -359,7 +359,7 @@ def test_running_sessions_move_to_a_verifier_that_joins_and_then_stay() -> None:
     settled, moves = placed(testbed), testbed.leader.changeovers
     assert (settled["one"], settled["two"], moves) == (5, 3, 3)
     testbed.finish(until=lambda: testbed.world.now > 32.0)
-    assert placed(testbed) == settled and testbed.leader.changeovers == moves, "they do not go back"
+    assert placed(testbed) == settled and testbed.leader.changeovers == moves, "sessions do not migrate back"
     for session, each in zip(sessions, terms):
         stream = tuple(testbed.streams[session])
         assert stream == target_only(replace(each, max_tokens=len(stream)))
@@ -393,7 +393,7 @@ def test_sessions_alone_at_their_verifier_stay_there() -> None:
 
 
 @pytest.mark.parametrize("followers", [0, 1])
-def test_the_leader_that_takes_over_has_read_the_text_where_its_verifier_followed(followers: int) -> None:
+def test_new_leader_reuses_the_cache_of_its_follower(followers: int) -> None:
     """Three nodes that lead, verify and vote; the first dies in mid-stream."""
     cluster, names = Cluster(leader=LeaderConfig()), ("ada", "bob", "cid")
     for name in names:

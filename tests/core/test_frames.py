@@ -21,7 +21,7 @@ def test_known_bytes() -> None:
 
 @settings(deadline=None, derandomize=True)
 @given(FRAMES, st.data())
-def test_cut_anywhere(frames: list[Frame], data: st.DataObject) -> None:
+def test_arbitrary_chunk_boundaries(frames: list[Frame], data: st.DataObject) -> None:
     stream = b"".join(encode_frame(*frame) for frame in frames)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=20)))
     decoder, got = FrameDecoder(), []
@@ -50,7 +50,7 @@ def test_frames_before_a_bad_header_are_delivered() -> None:
     assert (caught.value.code, caught.value.clause, caught.value.message_type) == (ErrorCode.FRAME_TOO_LONG, "F-2", 4)
     with pytest.raises(PeerError, match="11 bytes"):
         list(decoder.feed(b"anything"))
-    assert decoder.buffered == 0, "nothing is kept of a stream that cannot be followed"
+    assert decoder.buffered == 0, "the buffer is dropped after a framing error"
 
 
 def test_the_cap_holds_from_the_next_header_on() -> None:
@@ -69,7 +69,7 @@ def test_an_iterator_left_early_loses_nothing() -> None:
     assert [frame.payload for frame in decoder.feed(encode_frame(5, 0, b"c"))] == [b"b", b"c"]
 
 
-def test_an_end_within_a_frame() -> None:
+def test_eof_inside_a_frame() -> None:
     decoder = FrameDecoder()
     assert list(decoder.feed(encode_frame(2, 0, b"payload")[:-1])) == []
     with pytest.raises(PeerError, match="14 bytes into a frame") as caught:

@@ -1,4 +1,4 @@
-"""Node ids, statements and join tokens."""
+"""Encoding and validation of node ids, signed statements and join tokens."""
 
 from __future__ import annotations
 

@@ -104,7 +104,7 @@ def test_a_session_moves_sooner_where_its_state_is_fetched() -> None:
     computed = alone.moved(asked, OLD)
     assert not alone.sent("leader", *STATE_PLANE) and alone.adopted("two") == 0
     assert fetched < computed / 4, (fetched, computed)
-    assert not any(link.up for link in here.state_links), "a connection stays that nobody needs"
+    assert not any(link.up for link in here.state_links), "an unused connection is still open"
     assert not here.verifier("one").exchange.holder.transfers
 
 

@@ -35,4 +35,4 @@ def test_layers_of_other_files(own: bytes | None, theirs: dict[str, Any], fittin
 
 def test_file_mismatch_suggests_a_command() -> None:
     assert "`dsdp models --remove acme/tiny`" in about_other_files("acme/tiny:q4", ["one"])
-    assert "--remove" not in about_other_files("folder", ["one"]), "nothing would bring its files back"
+    assert "--remove" not in about_other_files("folder", ["one"]), "a local folder cannot be downloaded again"

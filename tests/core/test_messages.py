@@ -217,7 +217,7 @@ def test_wrong_python_types_are_local_errors(value: Any, says: str) -> None:
         encode_payload(value)
 
 
-def test_enum_members_are_welcome() -> None:
+def test_enum_members_are_accepted() -> None:
     value = replace(HELLO, roles=(Role.CLIENT, Role.LEADER))
     assert decode_payload(m.Hello, encode_payload(value)) == value
 
@@ -249,7 +249,7 @@ def test_one_changed_byte_gives_a_message_or_a_typed_error(data: st.DataObject) 
     validate(value)
 
 
-def test_the_table_refuses_its_own_mistakes() -> None:
+def test_invalid_message_definitions_are_rejected() -> None:
     with pytest.raises(LocalError, match="ascend"):
 
         @record

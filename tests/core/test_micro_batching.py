@@ -49,7 +49,7 @@ class Watched:
                     *[new for _, new, _ in work.share],
                 }
                 busy = {session.key for job in others for session in (*job.sessions, job.prefill) if session}
-                assert not changed & busy, "the model is at work on these"
+                assert not changed & busy, "sessions changed during their forward pass"
             return run(work)
 
         self.world.nodes["target"].run[Role.VERIFIER] = checked, took
@@ -59,13 +59,13 @@ class Watched:
         return sum([bool(job.sessions) for job in self.head.running.values()])
 
     def until(self, true: Callable[[], bool]) -> None:
-        assert self.world.run(true), "it never came to that"
+        assert self.world.run(true), "the condition was never reached"
 
 
 @pytest.mark.usual("0-2")
 @pytest.mark.parametrize("machines", CUTS)
 @pytest.mark.parametrize("drafters", [0, 2])
-def test_the_text_is_that_of_the_whole_target(machines: int, drafters: int) -> None:
+def test_output_matches_the_unsplit_target(machines: int, drafters: int) -> None:
     """Chains and trees, greedy and sampled. Two sessions share a prefix, and one reuses a finished session's cache."""
     watched = Watched(machines, keeps=True, shares=True)
     testbed = watched.testbed

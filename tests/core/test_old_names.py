@@ -76,7 +76,7 @@ def test_functions_of_the_leader_take_a_list_for_effects() -> None:
     assert link == LOCAL_NEAR and answers.model == "tm-1:v=512,s=7"
 
 
-def test_functions_that_know_no_leader_work_without() -> None:
+def test_old_functions_work_without_a_leader_argument() -> None:
     cluster = Cluster()
     leader = cluster.target()
     assert leader is not None

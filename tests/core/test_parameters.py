@@ -49,7 +49,7 @@ def contract(parameters: Parameters | None = ENDLESS, **changes: Any) -> Contrac
 
 
 @pytest.mark.parametrize("window", [None, 1, 5, 40])
-def test_counts_are_the_same_by_whichever_way_one_came(window: int | None) -> None:
+def test_token_counts_are_path_independent(window: int | None) -> None:
     rng = random.Random(4)
     counts = Counts(16, 3, window)
     text: list[int] = []

@@ -1,3 +1,5 @@
+"""The Philox counter-based random generator: published vectors, independence and uniformity."""
+
 from __future__ import annotations
 
 import numpy as np

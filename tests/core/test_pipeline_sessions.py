@@ -32,7 +32,7 @@ def parted(machines: int, **options) -> tuple[Cluster, Head]:
 @pytest.mark.usual("2-3", "0-2", "0-4")
 @pytest.mark.parametrize("machines", CUTS)
 @pytest.mark.parametrize("drafters", [0, 2])
-def test_the_text_is_that_of_the_whole_target(machines: int, drafters: int) -> None:
+def test_output_matches_the_unsplit_target(machines: int, drafters: int) -> None:
     """Chains and trees, greedy and sampled, with several sessions per batch, two of which share a prefix."""
     testbed, head = parted(machines)
     for number in range(drafters):
@@ -48,7 +48,7 @@ def test_the_text_is_that_of_the_whole_target(machines: int, drafters: int) -> N
     assert len(sent) >= (machines - 1) * head.counters.forwards
 
 
-def test_places_are_used_again() -> None:
+def test_cache_slots_are_reused() -> None:
     """A head with little memory evicts sessions, and reuses their slots on the stages."""
     testbed, _ = parted(3, slots=60)
     for _ in range(3):
@@ -71,7 +71,7 @@ def test_rows_go_in_messages_that_fit() -> None:
     rows = [count for kind, count in kinds if kind == "Rows"]
     assert max(rows) == 16 and sum(rows) >= 2 * 100
     first = [kind for kind, _ in kinds if kind in ("Rows", "Passed")][:4]
-    assert first == ["Rows"] * 4, "four may be on their way"
+    assert first == ["Rows"] * 4, "four messages may be in flight"
 
 
 def test_a_long_prompt_is_read_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -145,7 +145,7 @@ def test_returning_stage_resumes(after: int) -> None:
     for waits in (True, False):
         testbed.world.run(lambda: head.group.waits == waits)  # noqa: B023
         (running,) = leader.sessions.values()
-        assert bool(running.verifier.place) == waits, "its leader knows, and could take it elsewhere"
+        assert bool(running.verifier.place) == waits, "the leader knows that the session is queued"
     testbed.finish(session)
     testbed.check(session, terms)
     assert head.group.losses == 1 and testbed.world.now > 4.0
@@ -297,7 +297,7 @@ def test_slow_links_do_not_time_out_stages() -> None:
 
 
 @pytest.mark.parametrize("knows", [True, False])
-def test_leaders_elsewhere_learn_of_a_target_that_is_whole_later(knows: bool) -> None:
+def test_remote_leaders_learn_when_a_pipeline_completes(knows: bool) -> None:
     """The head sends OFFERS. A leader without that feature is disconnected, and sees the target in the next HELLO."""
     testbed = Cluster()
     head = testbed.head(leads=False)

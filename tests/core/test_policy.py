@@ -36,7 +36,7 @@ def test_best_count_is_the_best(reach, steps, overhead):
     assert rates[best_count(reach, seconds, overhead)] == pytest.approx(max(rates))
 
 
-def test_waiting_pays_when_much_comes_soon():
+def test_waiting_helps_when_many_drafts_are_imminent():
     assert worth_waiting(gain_now=0.0, gain_later=2.0, wait=0.01, round_time=0.03)
     assert not worth_waiting(gain_now=0.0, gain_later=2.0, wait=0.07, round_time=0.03)
     assert not worth_waiting(gain_now=2.0, gain_later=2.0, wait=0.001, round_time=0.03)
@@ -75,7 +75,7 @@ def test_rows_get_a_price_while_requests_queue_and_lose_it_when_none_does():
         model.shared(4, 16, 0.02, 0.02)
     dear = model.price
     assert 0.02 < dear <= 2 * 0.02
-    assert model.crowd == pytest.approx(7 / 8, abs=0.01), "a quarter of the rows of half of the time is its own"
+    assert model.crowd == pytest.approx(7 / 8, abs=0.01), "own load is 1/4 of the rows for 1/2 of the time"
     for _ in range(8000):
         model.shared(4, 4, 0.0, 0.02)
     assert model.price == 0.0 and model.crowd < 0.01
@@ -164,7 +164,7 @@ def test_one_message_a_round_after_the_last_step_that_ends_in_time():
     assert due(2.8, more=2.95) == pytest.approx(2.75)
 
 
-def test_before_the_first_advance_a_message_doubles_what_the_leader_has():
+def test_proposal_size_doubles_before_the_first_advance():
     policy = FlushPolicy(last=0.0)
     sent, unsent, messages = 0, 0, []
     for _ in range(31):
@@ -175,7 +175,7 @@ def test_before_the_first_advance_a_message_doubles_what_the_leader_has():
     assert messages == [1, 1, 2, 4, 8, 8]
 
 
-def test_a_shorter_round_is_believed_sooner_than_a_longer_one():
+def test_round_estimate_falls_faster_than_it_rises():
     shorter, longer = FlushPolicy(last=-1.0), FlushPolicy(last=-1.0)
     for policy, now in ((shorter, 1.05), (longer, 1.2)):
         policy.advanced(0.0)

@@ -48,7 +48,7 @@ def test_goodput_weighs_distance_against_load():
     assert Goodput().choose([Candidate(2), Candidate(1)], 0.0) == 1, "nothing is known but the number of sessions"
 
 
-def test_a_text_is_read_where_its_beginning_was_unless_one_waits_longer_there():
+def test_routing_prefers_a_cached_prefix_unless_the_wait_is_longer():
     """Prefilling 2,000 positions at 2 ms costs as much as 32 rounds that each take 125 ms longer."""
     elsewhere = Candidate(forward=0.03)
     for queue, chosen in ((0.1, 1), (0.15, 0)):
@@ -61,7 +61,7 @@ def test_a_text_is_read_where_its_beginning_was_unless_one_waits_longer_there():
 
 @pytest.mark.parametrize("batching", [Fifo(32), LengthAware(32), Fair(32)])
 @given(st.lists(st.tuples(st.integers(1, 40), st.integers(1, 4000)), max_size=20))
-def test_a_batch_fits_and_something_always_goes(batching, shapes):
+def test_batch_is_within_limits_and_never_empty(batching, shapes):
     waiting = [Item(key, rows, context) for key, (rows, context) in enumerate(shapes)]
     batch = batching.form(waiting)
     assert bool(batch) == bool(waiting)
@@ -84,7 +84,7 @@ def test_fairness_is_counted_in_rows():
     assert batching.form([Item(0, rows=9), Item(7, rows=9)])[0].key in (0, 7)
 
 
-def test_a_newcomer_neither_pays_nor_takes_all():
+def test_new_session_gets_a_fair_share():
     batching = Fair(5)
     for _ in range(100):
         batching.form([Item(0), Item(1)])

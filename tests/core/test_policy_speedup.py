@@ -61,7 +61,7 @@ def test_a_drafter_that_helps_beyond_doubt_pauses_only_to_time_the_target() -> N
     assert 0 < rested <= 4
 
 
-def test_the_rounds_in_which_a_drafter_reads_the_prompt_are_not_held_against_it() -> None:
+def test_drafter_prefill_is_excluded_from_the_speedup() -> None:
     machine, pace = Machine(slowed=1.5, brings=3), Pace()
     machine.run(pace, 100)
     for _ in range(20):
@@ -98,7 +98,7 @@ def test_shared_or_instant_passes_are_not_measured(crowd: float, alone: float) -
         assert not pace.resting
 
 
-def test_drafts_bring_no_more_than_a_round_has_tokens() -> None:
+def test_speedup_is_capped_at_tokens_per_round() -> None:
     """The target-only baseline was measured during another session's long prefill."""
     pace = Pace(drafted=Mean(0.03, 1.5, 20), alone=Mean(0.2, 1.0, 20))
     assert pace.speedup == 1.5

@@ -1,4 +1,7 @@
-"""Window policies: sizes, waiting, limits; the closed form against a search (REFERENCES: Leviathan et al. 2023)."""
+"""Window policies, which choose how many draft tokens to verify in a round and how long to wait for them.
+
+The closed-form optimum is compared with a search (REFERENCES: Leviathan et al. 2023).
+"""
 
 from __future__ import annotations
 
@@ -62,7 +65,7 @@ def test_the_closed_form_is_the_best_of_all_sizes(acceptance, kappa):
 @pytest.mark.parametrize("acceptance", [-0.1, 0.0, 1.0, 1.1])
 def test_the_closed_form_at_its_ends(acceptance):
     assert optimal_window(acceptance, 10.0, 12) == (0 if acceptance <= 0.0 else 12)
-    assert optimal_window(0.8, 0.0, 12) == 0, "a round costs nothing: the target alone is as fast as it gets"
+    assert optimal_window(0.8, 0.0, 12) == 0, "drafts cannot help if a round is free"
 
 
 def test_tokens_per_round():
@@ -82,7 +85,7 @@ def test_fixed_window_waits_until_full_or_timeout():
     assert policy.choose(outlook(4)) == policy.choose(outlook(9)) == Choice(4)
     for reason in ({"elapsed": 2.0}, {"waited": True}, {"drafters": 0}):
         assert policy.choose(outlook(2, **reason)) == Choice(2), reason
-    assert policy.choose(outlook(2, room=2)) == Choice(2), "no more fits"
+    assert policy.choose(outlook(2, room=2)) == Choice(2), "the window is capped by the remaining capacity"
     assert policy.limits(48, 8) == (4, 4)
     assert policy.limits(48, 1) == (4, 4)
     assert Sized(4, ahead=8).limits(48, 8) == (12, 4)
@@ -91,7 +94,7 @@ def test_fixed_window_waits_until_full_or_timeout():
 
 
 @pytest.mark.parametrize("wrong", [{"size": -1}, {"ahead": -1}, {"patience": 0.0}])
-def test_a_size_that_is_none_is_refused(wrong):
+def test_invalid_window_size_is_rejected(wrong):
     with pytest.raises(ValueError, match="window of"):
         Sized(**wrong)
 
@@ -141,7 +144,7 @@ def test_awc_is_clamped_and_smoothed_and_lets_the_target_go_on_alone():
     for _ in range(3):
         policy.observe(round_of(0, 0))
         sizes.append(policy.size)
-    assert sizes[:2] == [0, 0] and sizes[2] >= 1, "and then it tries again"
+    assert sizes[:2] == [0, 0] and sizes[2] >= 1, "drafting resumes after the pause"
 
 
 def test_adaptive_policy_verifies_only_useful_drafts():
@@ -163,7 +166,7 @@ def test_the_adaptive_policy_waits_only_where_that_pays():
     assert policy.choose(outlook(0, arrivals=(soon,), crowd=0.9)) == Choice(0)
 
 
-def test_the_adaptive_policy_takes_less_where_rows_are_dear_to_others():
+def test_adaptive_window_shrinks_under_contention():
     policy = Adaptive()
     counts = [policy.choose(outlook(8, price=price)).count for price in (0.0, 0.002, 0.01, 0.1)]
     assert counts == sorted(counts, reverse=True)

@@ -1,3 +1,5 @@
+"""Prefix digests: the SHA-256 hash chain that identifies each prefix of a session's tokens."""
+
 from __future__ import annotations
 
 from hashlib import sha256

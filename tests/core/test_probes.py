@@ -1,4 +1,7 @@
-"""Probes are shared between leaders, and are not sessions (spec/probes.md)."""
+"""Probes, the short runs that measure a verifier's speed (spec/probes.md).
+
+Leaders share their results, and they do not count as sessions.
+"""
 
 from dataclasses import replace
 

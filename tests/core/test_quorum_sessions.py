@@ -93,7 +93,7 @@ def test_too_few_voters_are_refused_at_once() -> None:
 
 
 @pytest.mark.parametrize("comes_back", ["never", "while it runs", "after its leader died"])
-def test_two_of_three_found_a_session_that_names_the_third(comes_back: str) -> None:
+def test_majority_creates_a_group_that_includes_the_absent_voter(comes_back: str) -> None:
     cluster, terms = trio(), quorum()
     cluster.finish(until=lambda: len(cluster.world.nodes["ada"].machine.links) >= 3)
     cluster.world.crash("cid")

@@ -146,7 +146,7 @@ STATES = harvest()
         pytest.param("leader", 1, marks=pytest.mark.slow),
     ],
 )
-def test_every_state_meets_every_message(name, stride):
+def test_every_state_handles_every_message(name, stride):
     states = [state for state in STATES if state[0] == name]
     met, refused = meet(states[::stride], name, SAMPLES)
     assert met > 200

@@ -127,7 +127,7 @@ def test_four_sessions_share_forwards():
     assert verifier.counters.forwards < 0.6 * rounds
 
 
-def test_sessions_of_a_leader_on_the_very_node_share_every_forward():
+def test_sessions_of_a_local_leader_are_always_batched():
     cluster = Cluster()
     cluster.target()
     terms = [contract((seed, 2, 3), max_tokens=40, seed=seed) for seed in range(1, 5)]
@@ -324,7 +324,7 @@ def test_a_drafter_whose_proposals_never_fit_is_released():
     assert any(kind == "Detach" and len(cluster.streams[session]) == 120 for _, _, kind, _ in cluster.world.log)
 
 
-def test_a_run_is_the_same_twice():
+def test_simulation_is_deterministic():
     """The simulation depends on neither the wall clock nor set iteration order."""
     logs = []
     for _ in range(2):
@@ -373,7 +373,7 @@ def test_a_client_that_leaves_frees_everything():
     assert leader is not None and not leader.sessions and not drafter.sessions
 
 
-def test_close_ends_the_stream_in_good_order():
+def test_close_ends_the_stream_gracefully():
     cluster = Cluster()
     cluster.target()
     terms = contract(max_tokens=2000)
@@ -476,7 +476,9 @@ def _replace(message: Propose, **changes: object) -> Propose:
 
 @pytest.mark.parametrize("followers", [0, 1])
 @pytest.mark.parametrize("second", ["weights=1", "weights=2"])
-def test_without_a_profile_a_stream_stays_with_its_text(second: str, followers: int, monkeypatch: pytest.MonkeyPatch):
+def test_failover_without_a_profile_needs_the_same_profile_text(
+    second: str, followers: int, monkeypatch: pytest.MonkeyPatch
+):
     """Clause L-5: the same name may stand for other weights."""
     cluster, module = Cluster(), sys.modules[Cluster.__module__]
     cluster.leader_node()

@@ -93,7 +93,7 @@ def test_no_text_is_forced_where_each_token_needs_a_row(monkeypatch: pytest.Monk
     assert tuple(cluster.streams[session]) == target_only(terms, eight)
     assert {verdict.forced for _, verdict in sent_messages(cluster, Verdict)} == {None}
     found = cluster.logprobs[session]
-    assert [len(each.likeliest) for each in found] == [8] * 20, "a vocabulary of eight has no twenty tokens"
+    assert [len(each.likeliest) for each in found] == [8] * 20, "the count is capped at the vocabulary size"
     assert all((token, each.cost) in each.likeliest for token, each in zip(cluster.streams[session], found))
 
 

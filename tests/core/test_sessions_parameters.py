@@ -55,7 +55,7 @@ def test_a_grammar_gives_the_stream_of_the_target_alone(
     assert end.finish in (Finish.STOP_TOKEN, Finish.LENGTH)
     cluster.world.run()
     verifier = cluster.world.nodes["target"].machine.roles[Role.VERIFIER]
-    assert isinstance(verifier, Verifier) and verifier.counters.prefills == 1, "read for nobody"
+    assert isinstance(verifier, Verifier) and verifier.counters.prefills == 1, "expected exactly one prefill"
 
 
 def test_penalties() -> None:

@@ -122,7 +122,7 @@ def test_growing_streams_requeue_and_stay_correct() -> None:
         testbed.check(session, each)
     assert max(held) <= 1000
     ends = [testbed.news.get(session, []) for session in sessions]
-    assert not ends[0] and ends[-1], "the first goes on, the last gives way"
+    assert not ends[0] and ends[-1], "the oldest session stays and the newest is evicted"
 
 
 @pytest.mark.parametrize("features", [ALL_FEATURES, OLD], ids=["new", "old"])
@@ -222,7 +222,7 @@ def test_full_leader_sends_a_retry_time() -> None:
     assert all(isinstance(failed, Failed) and failed.retry is not None and failed.retry > 0 for failed in failures)
 
 
-def test_a_drafter_takes_no_more_than_its_cache_holds_and_lets_the_latest_go() -> None:
+def test_full_drafter_evicts_the_newest_session() -> None:
     testbed = ProgressCluster()
     testbed.target()
     drafter = testbed.drafter("drafter", 0.9, positions=600)
@@ -238,7 +238,7 @@ def test_a_drafter_takes_no_more_than_its_cache_holds_and_lets_the_latest_go() -
     for session, each in zip(sessions, terms):
         testbed.check(session, each)
     numbers, sizes = zip(*seen)
-    assert max(numbers) >= 2 and 500 < max(sizes) <= 600 + 64, "what one ADVANCE adds is noticed at the next forward"
+    assert max(numbers) >= 2 and 500 < max(sizes) <= 600 + 64, "the limit may be exceeded by one ADVANCE"
     stats = [testbed.ends[session].stats for session in sessions]
     assert stats[0].rounds < stats[-1].rounds, "the first keeps its drafter to the end"
 
@@ -294,7 +294,7 @@ def test_cancelled_response_keeps_its_prefix_cached(fails: bool, monkeypatch: py
     testbed.world.perform("client", asker.machine.perform(Role.CLIENT, close, testbed.world.now))
     testbed.finish(until=lambda: not verifier.sessions and verifier.job is None)
     if fails:
-        assert not verifier.memory.cache.kept, "nobody knows what the model still has"
+        assert not verifier.memory.cache.kept, "the cache is dropped when the model's state is unknown"
         return
     said = prompt(600) + tuple(testbed.streams[first])
     again = contract((*said, 7, 8, 9), max_tokens=20)
@@ -342,13 +342,13 @@ def test_short_prefix_is_shared_without_evicting_its_chat() -> None:
     chat = ask((*system, *prompt(100, 7)), 30)
     ask((*system, 8, 9), 30)
     ask((*chat, 4), len(chat) - 1)
-    assert [len(left.tokens) for left in verifier.memory.cache.kept] == [39, len(chat) + 9], "one short one is enough"
+    assert [len(left.tokens) for left in verifier.memory.cache.kept] == [39, len(chat) + 9], "one short prefix stays"
 
 
-def test_no_domain_no_memory() -> None:
+def test_cache_domain_derivation_and_opt_out() -> None:
     one = domain_of(None, b"a" * 32, b"secret")
     assert one == domain_of(None, b"a" * 32, b"secret") != domain_of(None, b"b" * 32, b"secret")
-    assert one != domain_of(None, b"a" * 32, b"another"), "who knows the client alone can name its domain"
+    assert one != domain_of(None, b"a" * 32, b"another"), "the domain must depend on the secret"
     assert domain_of(bytes(32), b"a" * 32, b"") is None and domain_of(b"x" * 32, b"a" * 32, b"") == b"x" * 32
 
 
@@ -363,7 +363,7 @@ def test_prefix_cache_shrinks_for_running_sessions() -> None:
     cache = PrefixCache()
     for number in range(3):
         assert cache.keep((1, number), b"d", tuple(range(100)), float(number))
-    assert not cache.keep((1, 9), b"d", tuple(range(10)), 0.0), "too short to be worth it"
+    assert not cache.keep((1, 9), b"d", tuple(range(10)), 0.0), "the prefix is too short to cache"
     assert cache.shrink(250, 3.0) == [(1, 0)]
     assert cache.take(b"e", tuple(range(100))) is None and cache.take(b"d", tuple(range(1, 100))) is None
     assert cache.take(b"d", tuple(range(90))) == ((1, 1), 90)

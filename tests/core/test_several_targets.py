@@ -49,7 +49,7 @@ def test_a_session_goes_to_the_target_that_it_names() -> None:
     assert refusal.error.code == ErrorCode.MODEL_UNAVAILABLE
 
 
-def test_one_speaks_for_all_of_their_load_and_their_leaving() -> None:
+def test_load_and_drain_are_reported_once_for_all_targets() -> None:
     role, effects = both()
     assert len(loads(effects)) == 1
     assert [each.leaving_ms for each in loads(role.leave(5.0, 0.0))] == [5000]

@@ -53,7 +53,7 @@ def test_eight_sessions_of_two_verifiers_read_their_system_prompt_once() -> None
     for session, terms in zip(sessions, asked):
         here.check(session, terms)
     one, two = here.verifier("one"), here.verifier("two")
-    assert one.counters.verdicts > 100 < two.counters.verdicts, "one of them had nothing to do"
+    assert one.counters.verdicts > 100 < two.counters.verdicts, "one verifier was underused"
     assert here.adopted("one") == 0 and here.adopted("two") > 0.9 * len(SYSTEM)
     assert one.memory.reused + two.memory.reused >= 6 * len(SYSTEM)
 
@@ -101,7 +101,7 @@ def test_other_domains_get_nothing(domains: tuple[bytes | None, bytes | None]) -
     assert not here.sent("two", Fetch) and here.adopted("two") == here.verifier("one").memory.reused == 0
 
 
-def test_the_next_question_goes_where_the_chat_was() -> None:
+def test_next_turn_is_routed_to_the_cached_chat() -> None:
     """Among equally loaded verifiers, the one with the cached prefix avoids a prefill."""
     here = TransferCluster("one", "two", **ROOM)
     busy = here.open(contract(prompt(80), max_tokens=60), leader="leader", domain=b"x" * 32)
@@ -157,7 +157,7 @@ def test_index_expires_entries_and_is_bounded(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(shared_prefixes, "MAX_BLOCKS", 15)
     known.note(b"n", b"e", SYSTEM[:640], 301.0)
     assert known.held(b"e", SYSTEM, 302.0) == {b"n": 640}
-    assert known.held(b"d", SYSTEM, 302.0) == {b"n": 320, b"m": 320}, "the end of a text is forgotten first"
+    assert known.held(b"d", SYSTEM, 302.0) == {b"n": 320, b"m": 320}, "the tail of a prefix expires first"
 
 
 def test_prefixes_count_against_their_client_and_their_leader() -> None:
@@ -220,7 +220,7 @@ def test_verifier_exports_only_blocks_of_the_domain(
 
 
 @pytest.mark.parametrize("room", [8, 1000])
-def test_a_front_is_found_behind_a_long_text_of_ones_own(monkeypatch: pytest.MonkeyPatch, room: int) -> None:
+def test_shared_prefix_is_fetched_despite_a_long_unshared_suffix(monkeypatch: pytest.MonkeyPatch, room: int) -> None:
     """The last blocks are requested first and the sender has none. That must not exhaust memory or end the fetch."""
     monkeypatch.setattr(_receiver, "PORTION", 4 * FORM.block_bytes)
     exchange = Exchange(FORM, TransferPolicy(most_bytes=room * FORM.block_bytes))
@@ -249,4 +249,4 @@ def test_a_front_is_found_behind_a_long_text_of_ones_own(monkeypatch: pytest.Mon
                 offset += FORM.block_bytes
     start, run = exchange.meet(session, now)
     assert run == tuple(there[name] for name in names[start // STATE_BLOCK : 6]) and run
-    assert asked < 40 if room == 8 else asked < 10, "the way to the front takes too many questions"
+    assert asked < 40 if room == 8 else asked < 10, "finding the shared prefix took too many requests"

@@ -111,7 +111,7 @@ class Pair:
                     grant = portion.grant()
                     if grant is not None:
                         self.holder.grant(KEY, grant, 0.0)
-            assert not portion.due or cut is not None, "the holder stopped although there was room"
+            assert not portion.due or cut is not None, "the sender stopped with credit left"
             del self.holder.transfers[KEY]
         return None
 
@@ -131,7 +131,7 @@ class Pair:
 
 @given(st.data())
 @settings(max_examples=300, deadline=None)
-def test_right_blocks_or_none(data: st.DataObject) -> None:
+def test_receiver_gets_correct_blocks_or_none(data: st.DataObject) -> None:
     blocks = data.draw(st.integers(1, 12))
     held = data.draw(st.sets(st.integers(0, blocks - 1)))
     size = data.draw(st.sampled_from([100, 4096, 32768, 100_000]))
@@ -242,7 +242,7 @@ def test_digests_alone() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 300), st.binary(min_size=1, max_size=120)), max_size=6))
-def test_a_taker_survives_any_parts(parts: list[tuple[int, bytes]]) -> None:
+def test_receiver_handles_arbitrary_parts(parts: list[tuple[int, bytes]]) -> None:
     taking = portion()
     for offset, data in parts:
         try:

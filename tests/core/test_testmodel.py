@@ -1,3 +1,5 @@
+"""TM-1, the deterministic test model: its names, logits and drafter agreement rates."""
+
 from __future__ import annotations
 
 import numpy as np
@@ -91,7 +93,7 @@ def test_every_token_of_the_prefix_counts():
     base = [5, 6, 7, 8, 9, 10]
     seen = {tm.context_of(base)}
     for n in range(len(base)):
-        seen.add(tm.context_of([*base[:n], base[n] + 1, *base[n + 1:]]))
+        seen.add(tm.context_of([*base[:n], base[n] + 1, *base[n + 1 :]]))
         seen.add(tm.context_of(base[:n] + base[n + 1 :]))
         seen.add(tm.context_of([*base[:n], 0, *base[n:]]))
     assert len(seen) == 1 + 3 * len(base)

@@ -1,4 +1,4 @@
-"""The draft trie against a naive model, and its token accounting for every kind of proposal."""
+"""The draft trie, which merges all drafters' proposals: parity with a naive model, and token accounting."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_commit_keeps_the_subtree_and_counts_pruned_nodes():
     assert causes(t.waste) == {"duplicate": 3, "wrong": 4}
 
 
-def test_a_token_that_the_target_made_itself_came_late():
+def test_draft_of_a_token_the_target_generated_counts_as_late():
     t = trie()
     t.graft(*name(), [1], None, "a")
     t.graft(*name(1), [2, 3], None, "b")
@@ -159,7 +159,7 @@ def test_a_commit_brings_the_base_or_shows_that_it_was_wrong():
     balance(t)
 
 
-def test_few_proposals_may_wait():
+def test_pending_proposals_are_bounded():
     t = trie(max_parked=2)
     for n in range(3):
         t.graft(*name(9, n), [3, 4], None, "a")

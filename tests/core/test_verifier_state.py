@@ -51,10 +51,10 @@ class Bench:
         for key in work.release:
             self.held.pop(key, None)
         for old, new in work.adopt:
-            assert old in self.held, "a state is handed on that is gone"
+            assert old in self.held, "a released state was reused"
             self.held[new] = self.held.pop(old)
         for source, new, length in work.share:
-            assert self.held[source] >= length, "more is shared than there is"
+            assert self.held[source] >= length, "the shared prefix is longer than its source"
             self.held[new] = length
         prefilled = None
         if work.prefill is not None:
@@ -66,7 +66,7 @@ class Bench:
         self.now += 0.1
         for key, session in self.verifier.queue.admission.inside.items():
             planned = {new for _, new in self.verifier.memory.adopt} | {new for _, new, _ in self.verifier.memory.share}
-            assert key in planned or session.cached <= self.held.get(key, 0), "less is computed than it counts on"
+            assert key in planned or session.cached <= self.held.get(key, 0), "the model lacks cached positions"
         self.give(Computed(number, VerifyDone(tuple(Walked(0, (1,), 0) for _ in work.score), prefilled, 1, 0.1)))
 
 

@@ -61,7 +61,7 @@ def test_shared_prefill_is_not_duplicated() -> None:
     assert Verifier(waits).next(waiting={waits.key}) is None
 
 
-def test_followers_come_last_but_not_never() -> None:
+def test_followers_have_low_priority_but_do_not_starve() -> None:
     asks, follows = session(1, 99, True), session(3, 20)
     verifier = Verifier(asks, follows=(follows,))
     (follower,) = verifier.followers.all.values()

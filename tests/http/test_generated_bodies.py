@@ -79,7 +79,7 @@ def send(side: HttpSide, changes: list[tuple[str, Place, Any]]) -> None:
     assert not faults, "\n".join(faults[:40])
 
 
-def test_the_bodies_are_right_and_leave_out_no_address(side: HttpSide) -> None:
+def test_sample_bodies_are_valid_and_cover_every_endpoint(side: HttpSide) -> None:
     for name, (path, body) in BODIES.items():
         answer = httpx.post(side.address + path, json=body, timeout=120, trust_env=False)
         assert answer.status_code == 200, (name, answer.text)

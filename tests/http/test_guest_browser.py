@@ -109,7 +109,7 @@ async def test_a_browser_reads_the_code_and_drafts(tmp_path: Path, chromium: Bro
         assert await phone.answer() == (text, "")
         assert await phone.js("document.documentElement.scrollWidth <= innerWidth")
         told = [event["params"]["entry"] for event in chromium.events if event["method"] == "Log.entryAdded"]
-        assert [entry for entry in told if entry["level"] == "error"] == [], "it asks for nothing that it is refused"
+        assert [entry for entry in told if entry["level"] == "error"] == [], "the page logged errors"
         assert await phone.thrown() == []
 
 

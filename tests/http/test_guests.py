@@ -1,4 +1,4 @@
-"""Guest access over HTTP: admission, reachable endpoints and resource limits."""
+"""HTTP access for guests (invited browsers that are not cluster members): admission, endpoints and limits."""
 
 from __future__ import annotations
 
@@ -136,14 +136,14 @@ def code_of(response: httpx.Response) -> tuple[int, str]:
 
 
 @in_trio
-async def test_a_ticket_is_good_once_and_its_key_outlives_the_node_as_a_digest(testbed: LiveCluster) -> None:
+async def test_ticket_is_single_use_and_its_key_digest_persists(testbed: LiveCluster) -> None:
     config = testbed.config(*ROLES)
     async with house(config) as first:
         assert (await (await first.client()).get("/")).status_code == 400, "before any invitation there is no page"
         assert code_of(await (await first.client(at_page=True)).post("/dsdp/guests")) == (403, "page_key_needed")
         ticket = await first.ticket()
         assert "<title>" in (await (await first.client()).get("/")).text
-        assert code_of(await first.enter(ticket, "\x1b[2J")) == (400, "invalid_value"), "and it is not spent"
+        assert code_of(await first.enter(ticket, "\x1b[2J")) == (400, "invalid_value"), "the ticket stays valid"
         key = (await first.enter(ticket, " Ada's\n<b>phone</b> ")).json()["key"]
         assert code_of(await first.enter(ticket)) == code_of(await first.enter("\ufffd")) == (403, "bad_ticket")
         await first.key("Ada's <b>phone</b>")
@@ -159,7 +159,7 @@ async def test_a_ticket_is_good_once_and_its_key_outlives_the_node_as_a_digest(t
         assert (await watch(await second.client(at_page=True)))["guests"] is None
 
 
-def test_tickets_run_out_and_the_book_has_its_bounds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tickets_expire_and_the_guest_list_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def refusal(book: _registry.GuestRegistry, ticket: str) -> str | None:
         with pytest.raises(ApiError) as raised:
             await book.enter(ticket, "phone")
@@ -340,7 +340,7 @@ async def test_guest_drafts_only_its_own_requests_and_shares_no_cache(testbed: L
                 "cache_n"
             ] == 0
         assert (await chat(phone, text))["done"]["timings"]["cache_n"] > 0
-        assert (await tab.message(Attach)).message.contract.sampling.seed == 1, "the first that reached it is its own"
+        assert (await tab.message(Attach)).message.contract.sampling.seed == 1, "a guest gets only its own session"
         cached = home.node.host.machine.roles[Role.VERIFIER].memory.cache.kept
         assert len({each.domain for each in cached if each.until > each.fresh_until}) == 2, "only the owner's last long"
 
@@ -400,7 +400,7 @@ async def test_the_draft_model_is_served_where_there_is_one(
         phone = await home.client(await home.key())
         await chat(phone, "the")
         seen = (await watch(phone, lambda event: event["guest"]["draft"]))["guest"]
-        assert seen["target_ms"] > 0 and model not in json.dumps(seen), "paths are the owner's matter"
+        assert seen["target_ms"] > 0 and model not in json.dumps(seen), "guests must not see model paths"
         base = f"/dsdp/guest/draft/{seen['draft']['digest']}"
         assert len((await phone.get(f"{base}/0")).content) == (await phone.get(f"{base}/manifest")).json()["bytes"]
         for wrong in (f"{base}/1", f"{base}/-1", f"{base}/{'9' * 5000}", f"{base}0/0"):
@@ -409,7 +409,7 @@ async def test_the_draft_model_is_served_where_there_is_one(
 
 
 @in_trio
-async def test_no_request_finds_a_bug_at_the_port(testbed: LiveCluster, caplog: pytest.LogCaptureFixture) -> None:
+async def test_no_guest_request_causes_a_server_error(testbed: LiveCluster, caplog: pytest.LogCaptureFixture) -> None:
     print("seed", seed := 49)
     rng = random.Random(seed)
     async with house(testbed.config(*ROLES)) as home:

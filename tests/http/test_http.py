@@ -208,7 +208,7 @@ async def test_disconnect_frees_the_session(testbed: LiveCluster) -> None:
 
 
 @in_trio
-async def test_many_at_once_do_not_mix(testbed: LiveCluster) -> None:
+async def test_concurrent_responses_are_isolated(testbed: LiveCluster) -> None:
     async with served(testbed) as (_, side), client_of(side) as client:
         found: dict[int, str | None] = {}
 
@@ -372,7 +372,7 @@ def test_the_benchmark_compares_the_same_text(capsys: pytest.CaptureFixture[str]
 
 
 @in_trio
-async def test_a_full_cluster_asks_to_come_again(testbed: LiveCluster) -> None:
+async def test_full_cluster_tells_clients_to_retry(testbed: LiveCluster) -> None:
     async with open_node(testbed.config(*AT_ONCE, leader=LeaderConfig(max_sessions=1))) as node:
         side = await start_http(node)
         brake = VerdictGate(node)
@@ -414,7 +414,7 @@ async def test_stalled_client_blocks_no_others(testbed: LiveCluster, monkeypatch
 
 
 @in_trio
-async def test_a_client_that_asks_nothing_is_hung_up_on(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_client_is_disconnected(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "IDLE_SECONDS", 0.2)
     async with served(testbed) as (_, side), await dial(side) as silent:
         await silent.send_all(HEAD[:20])
@@ -475,7 +475,7 @@ async def test_listen_failure_is_reported(testbed: LiveCluster) -> None:
 
 @pytest.mark.slow
 @in_trio
-async def test_the_command_prints_where_it_is(testbed: LiveCluster) -> None:
+async def test_command_prints_its_url(testbed: LiveCluster) -> None:
     name = testbed.identity().name
     command = [
         sys.executable,

@@ -109,7 +109,7 @@ async def test_silence_is_filled_with_keepalives(testbed: LiveCluster, monkeypat
 
 
 @in_trio
-async def test_addresses_as_programs_put_them_together(testbed: LiveCluster) -> None:
+async def test_client_url_variants(testbed: LiveCluster) -> None:
     async with open_node(testbed.config(*AT_ONCE)) as node:
         side = await start_http(node, api_key="k")
         key = {"X_Api_Key": "k"}

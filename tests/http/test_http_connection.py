@@ -148,7 +148,7 @@ def test_a_reader_that_paused_for_too_long_gets_to_an_end() -> None:
         await stream.send_all(GET)
         await stream.receive_some()
         await trio.sleep(31)
-        assert not (await rest(stream)).endswith(b"0\r\n\r\n"), "an end, and no good one"
+        assert not (await rest(stream)).endswith(b"0\r\n\r\n"), "the response must end without a final chunk"
 
     talk(stream_on, client, narrow=True)
 
@@ -164,7 +164,7 @@ def test_unread_body_does_not_block_the_response() -> None:
     talk(deaf, client)
 
 
-def test_a_client_that_waits_for_permission_gets_it() -> None:
+def test_expect_100_continue() -> None:
     async def client(stream: Any) -> None:
         await stream.send_all(ASK.replace(b"\r\nContent", b"\r\nExpect: 100-continue\r\nContent")[:-2])
         assert (await stream.receive_some()).startswith(b"HTTP/1.1 100 ")
@@ -174,7 +174,7 @@ def test_a_client_that_waits_for_permission_gets_it() -> None:
     talk(echo, client)
 
 
-def test_a_head_has_no_body() -> None:
+def test_head_response_has_no_body() -> None:
     async def client(stream: Any) -> None:
         await stream.send_all(b"HEAD /v1 HTTP/1.1\r\nHost: h\r\n\r\n")
         await stream.send_eof()

@@ -73,7 +73,7 @@ def test_logprobs_match_target_logits(client: openai.OpenAI, model: Path) -> Non
     assert streamed == choice.logprobs.content and "".join(words) == choice.message.content
 
 
-def test_completions_have_them_too(client: openai.OpenAI) -> None:
+def test_completions_return_logprobs(client: openai.OpenAI) -> None:
     name = client.models.list().data[0].id
     ask: Any = {**COMMON, "model": name, "prompt": "Say anything."}
     choice = client.completions.create(**ask, logprobs=2).choices[0]
@@ -138,7 +138,7 @@ def test_completion_logprobs_fields() -> None:
             read_completion({"prompt": "x", "logprobs": wrong}, logprobs=True)
 
 
-def test_a_stop_string_has_no_place_in_the_text() -> None:
+def test_stop_string_tokens_get_no_text_offset() -> None:
     class Letters:
         def push(self, ids: Any) -> str:
             return "".join("" if token == 9 else "ab-"[token] for token in ids)

@@ -124,7 +124,7 @@ def test_cost_per_word_is_independent_of_length(name: str, line: str, head: str)
     assert "".join(shown(node) for _, _, node in growing.units) == whole.rstrip(" ")
 
 
-def test_text_stays_text_and_links_lead_to_the_web_alone() -> None:
+def test_text_is_escaped_and_only_web_links_are_allowed() -> None:
     text = (
         "<b onclick=x>hey</b> ![cat](https://example.org/cat.png) [a](javascript:alert(1)) [b](data:text/html,x) "
         "[c](/here) <https://example.org>\n\n<script>x</script>\n"
@@ -194,6 +194,6 @@ def test_a_formula_that_cannot_be_read_stays_visible(latex: str) -> None:
     assert latex.lstrip("\\") in "".join(shown(node) for _, _, node in units_of(f"\\({latex}\\)"))
 
 
-def test_formulas_lead_nowhere() -> None:
+def test_formulas_cannot_inject_links_or_styles() -> None:
     told = json.dumps(units_of(r"$\href{javascript:alert(1)}{x} \style{a:url(//b)}{y} \class{c}{z}$"))
     assert not any(word in told for word in ("href", "javascript", "style", "url", "class")) or "code" in told

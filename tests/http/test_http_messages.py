@@ -53,7 +53,7 @@ def test_non_streaming_response(client: anthropic.Anthropic) -> None:
     assert (cut.stop_reason, cut.stop_sequence, cut.content[0].to_dict()["text"]) == ("stop_sequence", "k no", "I loo")
 
 
-def test_a_call_and_its_result(client: anthropic.Anthropic) -> None:
+def test_tool_call_round_trip(client: anthropic.Anthropic) -> None:
     answer = create(client, tools=[WEATHER], tool_choice={"type": "auto"})
     said, use = answer.content
     assert said.type == "text" and said.text == "I look now."
@@ -79,7 +79,7 @@ def test_tools_that_run_by_themselves(client: anthropic.Anthropic) -> None:
     assert asked[0] == "Oslo" and second > first
 
 
-def test_a_stream(client: anthropic.Anthropic) -> None:
+def test_streaming_response(client: anthropic.Anthropic) -> None:
     with client.messages.stream(**ASKED, tools=[WEATHER]) as stream:
         kinds = [event.type for event in stream]
         answer = stream.get_final_message()
@@ -107,7 +107,7 @@ def test_models_are_listed(client: anthropic.Anthropic) -> None:
     assert client.models.retrieve("parrot").created_at == model.created_at
 
 
-def test_refusals_are_anthropics(side: HttpSide, client: anthropic.Anthropic) -> None:
+def test_errors_use_the_anthropic_format(side: HttpSide, client: anthropic.Anthropic) -> None:
     image = {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": ""}}
     for error, text, fields in (
         (anthropic.BadRequestError, "`messages[0].content[1].source.data` is empty",
@@ -199,7 +199,7 @@ def test_a_conversation_of_claude_code() -> None:
     )  # fmt: skip
 
 
-def test_speakers_take_turns() -> None:
+def test_message_roles_alternate() -> None:
     """Anthropic's API and many templates need alternating roles. A late system message keeps its role and position."""
     call = {"type": "tool_use", "id": "1", "name": "weather", "input": {}}
     talk: Any = [

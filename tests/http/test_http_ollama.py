@@ -60,7 +60,7 @@ def test_a_chat(client: ollama.Client) -> None:
     assert (last.done, last.done_reason, last.message.content) == (True, "length", "")
 
 
-def test_a_call_and_its_result(client: ollama.Client) -> None:
+def test_tool_call_round_trip(client: ollama.Client) -> None:
     answer = client.chat(**ASKED, tools=[WEATHER])
     assert answer.message.content == "I look now." and answer.message.tool_calls is not None
     (call,) = answer.message.tool_calls

@@ -247,7 +247,7 @@ async def test_text_is_escaped_and_response_can_be_stopped(testbed: LiveCluster,
 
 
 @in_trio
-async def test_a_machine_is_let_in(testbed: LiveCluster, tmp_path: Path, chromium: Browser) -> None:
+async def test_machine_joins_through_the_web_ui(testbed: LiveCluster, tmp_path: Path, chromium: Browser) -> None:
     page = Page(chromium)
     async with served(testbed, home=testbed.home) as (_, side):
         await page.open(side.page)

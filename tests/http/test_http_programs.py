@@ -79,7 +79,7 @@ async def test_recorded_client_requests_succeed(testbed: LiveCluster, tmp_path: 
 
 
 @in_trio
-async def test_addresses_as_programs_put_them_together(testbed: LiveCluster) -> None:
+async def test_client_url_variants(testbed: LiveCluster) -> None:
     async with served(testbed) as (_, side):
         for path in ("/v1/models", "/models", "//v1/models/", "/v1//models"):
             assert (await ask(side, "GET", path))[2]["data"][0]["id"] == TARGET, path
@@ -159,7 +159,7 @@ async def parted(node: Node, role: Role) -> None:
 
 
 @in_trio
-async def test_a_gateway_whose_target_restarts_asks_to_come_again(
+async def test_gateway_tells_clients_to_retry_while_its_target_restarts(
     testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One gateway knows the model from the cluster alone, the other one from its own files."""

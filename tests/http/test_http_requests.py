@@ -85,7 +85,7 @@ def test_unknown_fields_are_ignored_or_rejected() -> None:
     assert (found.max_tokens, found.sampling.top_k, found.stop) == (None, 0, ("x",))
     for name, value, meant in (("topk", 3, "`top_k`"), ("stops", "x", "`stop`"), ("max_new_tokens", 5, "`max_tokens`")):
         assert meant in str(refusal(chat, **{name: value}))
-    assert refusal(chat, warmth=0.5).param == "warmth", "a number is likely to choose tokens"
+    assert refusal(chat, warmth=0.5).param == "warmth", "an unknown numeric field may affect sampling"
     assert "33 unknown fields" in str(refusal(chat, **{f"x{number}": "y" for number in range(33)}))
     assert refusal(read_completion, {"prompt": "x", "tools": []}).param == "tools"
 
@@ -295,7 +295,7 @@ HERE = {"host": "127.0.0.1:7180"}
         HERE | {"sec-fetch-site": "same-origin"},
     ],
 )
-def test_programs_and_the_own_page_come_in(headers: dict[str, str]) -> None:
+def test_programs_and_same_origin_pages_are_allowed(headers: dict[str, str]) -> None:
     Access().check(headers)
 
 
@@ -314,7 +314,7 @@ def test_programs_and_the_own_page_come_in(headers: dict[str, str]) -> None:
         HERE | {"sec-fetch-site": "cross-site"},
     ],
 )
-def test_pages_from_elsewhere_do_not(headers: dict[str, str]) -> None:
+def test_cross_origin_pages_are_rejected(headers: dict[str, str]) -> None:
     assert refusal(Access(page_key="p").check, headers).status == 403
     Access(page_key="p").check(headers | {"authorization": "Bearer p"})
 
@@ -331,7 +331,7 @@ def test_keys() -> None:
     assert refusal(Access().check_change, bring("")).status == 403
 
 
-def test_beyond_loopback_there_is_a_key() -> None:
+def test_non_loopback_address_needs_a_key() -> None:
     for host in ("0.0.0.0", "::", "192.168.1.5", "somewhere.example"):
         with pytest.raises(ConfigError, match="API key"):
             HttpOptions(port=1, host=host)
@@ -343,7 +343,7 @@ def test_beyond_loopback_there_is_a_key() -> None:
             HttpOptions(port=1, api_key=key)
 
 
-def test_places_and_keys_as_typed(tmp_path: Any) -> None:
+def test_address_and_key_parsing(tmp_path: Any) -> None:
     assert parse_place("7180") == ("127.0.0.1", 7180)
     assert parse_place("0.0.0.0:80") == ("0.0.0.0", 80)
     assert parse_place("[::1]:80") == ("::1", 80)

@@ -47,7 +47,7 @@ def test_non_streaming_response(client: openai.OpenAI) -> None:
     assert cut.incomplete_details is not None and cut.incomplete_details.reason == "max_output_tokens"
 
 
-def test_a_call_and_its_result(client: openai.OpenAI) -> None:
+def test_tool_call_round_trip(client: openai.OpenAI) -> None:
     answer = client.responses.create(**ASKED, tools=[WEATHER])
     said, call = answer.output
     assert answer.output_text == "I look now." and said.type == "message"
@@ -63,7 +63,7 @@ def test_functions_of_a_namespace_keep_it(client: openai.OpenAI) -> None:
     assert len(client.responses.create(**ASKED, tools=[space]).output) == 1
 
 
-def test_a_stream(client: openai.OpenAI) -> None:
+def test_streaming_response(client: openai.OpenAI) -> None:
     with client.responses.stream(**ASKED, tools=[WEATHER]) as stream:
         events = list(stream)
         answer = stream.get_final_response()

@@ -216,7 +216,7 @@ SCHEMA = {"type": "object", "properties": {"a": {"type": "integer"}}}
         {"json_schema": SCHEMA, "grammar": "", "regex": "", "response_format": {"type": "text"}},
     ],
 )
-def test_a_schema_goes_by_many_names(fields: dict[str, Any]) -> None:
+def test_schema_field_aliases(fields: dict[str, Any]) -> None:
     shape = read(**fields).shape
     assert shape is not None and shape.text == json_shape(SCHEMA, "").text
     assert json.loads(shape.text)["additionalProperties"] is False
@@ -248,7 +248,7 @@ def test_invalid_constraint_is_named(fields: dict[str, Any], param: str) -> None
     assert (caught.value.status, caught.value.param) == (400, param)
 
 
-def test_penalties_go_by_many_names() -> None:
+def test_penalty_field_aliases() -> None:
     half = parameters_from_floats(repetition=1.5)
     assert read(repetition_penalty=1.5).parameters == read(repeat_penalty=1.5, repeat_last_n=-1).parameters == half
     assert read(repeat_penalty=1.5).parameters == parameters_from_floats(repetition=1.5, window=64)

@@ -97,7 +97,7 @@ def test_time_and_memory_grow_with_the_text(name: str) -> None:
     assert more_seconds <= 15 * seconds + 0.3 and more_memory <= 15 * memory
 
 
-def test_a_reading_that_does_not_end_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_endless_parse_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
     apart = _parser_process.ParserProcess()
     first = apart.call(0, os.getpid)
     assert first == apart.call(0, os.getpid) != os.getpid()
@@ -209,7 +209,7 @@ def test_live_response_is_not_blocked_by_stored_texts(side: HttpSide, monkeypatc
 
 
 @pytest.mark.parametrize("size", [CONTEXT_LENGTH, 1000 * CONTEXT_LENGTH])
-def test_a_beginning_that_the_context_does_not_hold_is_not_read(
+def test_continuation_beyond_the_context_is_rejected_before_parsing(
     side: HttpSide, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delattr(IncrementalMarkdown, "push")
@@ -226,7 +226,7 @@ def test_old_turns_are_dropped_to_continue_a_response(side: HttpSide) -> None:
     assert status == 200 and '"left_out":2' in said and '"done"' in said
 
 
-def test_no_body_is_a_fault_of_the_server(side: HttpSide) -> None:
+def test_no_body_causes_a_server_error(side: HttpSide) -> None:
     for value in (None, True, 1.5, {"a": 1}, [], [[]], "", "\ud800", "\0\r", "*" * 250 + "a" + "*" * 250):
         asked = [("markdown", body) for body in (value, {"texts": value}, {"texts": [value]})]
         for route, body in (*asked, ("chat", value), ("chat", {"messages": HI, "begun": value, "max_tokens": 1})):

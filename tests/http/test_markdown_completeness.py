@@ -122,7 +122,7 @@ def test_common_model_markdown_is_tolerated(text: str, shown: str) -> None:
     assert page(units_of(text)) == shown
 
 
-def test_markup_has_its_place() -> None:
+def test_text_inside_markup_is_preserved() -> None:
     text = '3. a\n7. [b](http://例.org/é "c") [d](/e)\n\n```py f.py\n$$\n```\n\n$x_1$'
     assert " ".join(page(units_of(text), PLACES).split()) == "3 a 7 http://例.org/é c b /e d py f.py $$ x_1 x1"
 
@@ -141,7 +141,7 @@ def test_unparsed_text_is_shown_immediately() -> None:
     assert growing.push("last") is not None and page(growing.units).endswith("last")
 
 
-def test_much_at_once_is_cut_once() -> None:
+def test_large_code_chunk_is_split_only_once() -> None:
     growing, code = IncrementalMarkdown(), "x = 1\n" * 2 * LONG
     growing.push(f"```\n{code}")
     assert len(growing.units) == 2 and page(growing.units) == code

@@ -1,4 +1,4 @@
-"""Multiple choices for one request."""
+"""Requests for several completions (`n`): each choice has its own seed, and invalid counts are rejected."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def test_each_choice_has_its_own_seed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("fields", "param"), [({"n": 9}, "n"), ({"n": 0}, "n"), ({"n": 2, "best_of": 4}, "best_of")])
-def test_numbers_that_make_no_sense(fields: dict[str, int], param: str) -> None:
+def test_invalid_choice_counts(fields: dict[str, int], param: str) -> None:
     with pytest.raises(ApiError) as caught:
         read_chat({"messages": MESSAGES, **fields})
     assert caught.value.param == param

@@ -162,7 +162,7 @@ def test_reasoning_without_opening_tag_is_not_text(tmp_path: Path) -> None:
 
         assert "".join(texts(enable_thinking=True)) == "Yes, it will."
         clients.actor.will_say(f"Yes, it will.{DONE}")
-        assert len(texts()) > 1, "an answer without a thought is still streamed"
+        assert len(texts()) > 1, "a response without reasoning is still streamed"
 
         tokens = clients.actor.will_say(f"Yes, it will.{' Again.' * 20}{DONE}")
         usage = clients.post("/v1/chat/completions", CHAT, stop=",")["usage"]
@@ -231,9 +231,7 @@ def test_a_malformed_call_is_text_in_every_stream(qwen: Clients) -> None:
     assert [api(qwen, CHAT["tools"], True) for api in APIS] == [("Hm.", call, [])] * 4
 
 
-def test_a_stream_shows_life_while_nothing_of_a_call_can_be_sent(
-    qwen: Clients, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stream_sends_keepalives_while_a_call_is_buffered(qwen: Clients, monkeypatch: pytest.MonkeyPatch) -> None:
     # Longer than one token takes, and much shorter than the whole response.
     monkeypatch.setattr(_generation, "QUIET_SECONDS", 0.002)
     qwen.actor.will_say(f"Hm.</think>{CALL.replace('time', 'time ' * 100)}{DONE}")

@@ -63,7 +63,7 @@ async def test_unread_response_expires() -> None:
 
 
 @at_once
-async def test_there_are_not_more_than_so_many() -> None:
+async def test_full_store_evicts_the_oldest_response() -> None:
     async with trio.open_nursery() as nursery:
         kept = ResponseStore(Node(nursery))  # type: ignore[arg-type]
         first = await begin(kept)
@@ -106,7 +106,7 @@ async def test_finished_response_releases_its_request() -> None:
 
 
 @in_trio
-async def test_each_reader_gets_all_of_it() -> None:
+async def test_each_reader_gets_the_full_response() -> None:
     heard = ResponseBuffer()
     got: dict[str, list[Any]] = {"early": [], "late": []}
 

@@ -232,7 +232,7 @@ def test_bench_state_moves_a_session_and_compares_its_logits() -> None:
     assert moves["read", None]["fetched"] == moves["read", None]["bytes"] == 0
     for rate in (0.1, 10.0):
         assert moves["fetch", rate]["fetched"] == 640 and moves["fetch", rate]["bytes"] > 640 * 64
-    assert moves["fetch", 0.1]["seconds"] > 8 * 640 * 64 / 1e8, "the link has a rate"
+    assert moves["fetch", 0.1]["seconds"] > 8 * 640 * 64 / 1e8, "bandwidth limits the transfer"
     assert "100 % of the logits compared are bit-identical" in state_text(report)
     assert [(front["context"], front["gigabits"]) for front in report["fronts"]] == [(700, 0.1), (700, 10.0)]
     assert "Seconds to the first token of a question of 40 tokens" in state_text(report) and not report["llamacpp"]

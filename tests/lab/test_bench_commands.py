@@ -28,7 +28,7 @@ NO_BROWSER = pytest.mark.skipif(found() is None, reason="there is no Chromium: s
         ),
     ],
 )
-def test_a_short_one(line: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_minimal_command_run_succeeds(line: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(shlex.split(line)) == 0
     said = capsys.readouterr().out
     assert json.loads(said) if "--json" in line else len(said) > 100

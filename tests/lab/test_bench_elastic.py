@@ -27,7 +27,7 @@ def test_users_weigh_equally_and_first_token_wait_is_excluded() -> None:
 @pytest.mark.parametrize(
     ("paces", "back"), [((9, 5, 9, 5, 5), 3), ((5, 5), 0), ((5, None, 5), 2), ((9, 5, 9), None), ((), None)]
 )
-def test_time_per_token_is_back_once_it_stays_so(paces: tuple[float | None, ...], back: float | None) -> None:
+def test_recovery_needs_a_stable_time_per_token(paces: tuple[float | None, ...], back: float | None) -> None:
     assert recovery_time(list(enumerate(paces, 1)), 5) == back
 
 

@@ -1,4 +1,4 @@
-"""`dsdp bench engines`: the same weights in each engine, every cell measured, ratios from rounds."""
+"""`dsdp bench engines` gives each engine the same weights, measures every setting and compares adjacent runs."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def test_both_engines_run_each_family_at_real_widths(monkeypatch, tmp_path, name
     assert found["plain_over_llamacpp"][name] > 0 and not any(tmp_path.iterdir())
 
 
-def test_the_made_head_is_right_three_times_in_four(monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
+def test_synthetic_head_has_75_percent_acceptance(monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
     """Also runs `dsdp bench head`. A round yields 1.75 tokens with one draft, and up to 4 with more."""
     for name, layers in (("TARGET_WIDTHS", 48), ("DRAFTER_WIDTHS", 4)):
         monkeypatch.setattr(_head, name, _random_qwen.Widths(layers, 256, 2, 1, 1, 2, 2048, 2048))

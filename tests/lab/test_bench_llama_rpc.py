@@ -74,14 +74,14 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
-def test_layers_lie_as_ours_do(programs: Path, tmp_path: Path) -> None:
+def test_rpc_layer_split_matches_ours(programs: Path, tmp_path: Path) -> None:
     files = locate(str(write_folder(tmp_path / "model")))
     with open_parted(Programs.find(programs), files, [cuts(24, number) for number in (1, 2, 3)]) as found:
         assert [each.pace([1, 2], 7, 0.0) for each in found] == [20.0] * 3
         assert [[relay.count for relay in each.relays] for each in found] == [[], [14], [14, 14]]
     given = [json.loads(line) for line in (programs / "given").read_text().splitlines()][2:]  # after two trials
     assert {each["--flash-attn"] for each in given} == {"on"}, "the faster setting"
-    assert [each["-ngl"] for each in given] == ["0", "13", "17"], "the last layers, and the output as one more"
+    assert [each["-ngl"] for each in given] == ["0", "13", "17"], "the output head counts as a layer"
     assert [each.get("--tensor-split") for each in given] == [None, "13", "8,9"]
     assert {(each["-t"], each["-tb"]) for each in given} == {("1", "1")}
 

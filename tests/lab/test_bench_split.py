@@ -28,7 +28,9 @@ def test_each_part_costs_its_computing_and_a_round_trip() -> None:
     assert pace[3, 0] == pytest.approx(pace[1, 0] + 2000 * HOP, abs=0.1)
     assert pace[3, 20] == pytest.approx(pace[3, 0] + 40, abs=0.1)
     far = found["cells"][-1]
-    assert far["drafted_tokens_per_s"]["median"] > 1.5 * far["alone_tokens_per_s"]["median"], "drafts pay it back"
+    assert far["drafted_tokens_per_s"]["median"] > 1.5 * far["alone_tokens_per_s"]["median"], (
+        "drafts offset the latency"
+    )
     (lost,) = found["lost"]
     # The replay has three chunks of at most 256 rows, and each takes as long as one forward pass.
     assert lost["pause_s"] - lost["usual_s"] == pytest.approx(3 * HOP, abs=0.002)

@@ -54,20 +54,20 @@ def test_simulated_device_adds_latency_and_keeps_output() -> None:
 
     assert took(lambda: target.prefill("s", text[:-1], 64)) == 14 + 64 * 2.5
     assert took(lambda: target.prefill("s", text[:-1], 64)) == 14 + 35 * 2.5
-    assert took(lambda: target.prefill("s", text[:-1], 64)) == 0, "all is read"
+    assert took(lambda: target.prefill("s", text[:-1], 64)) == 0, "the prompt is already cached"
     request = TreeRequest("s", text, [1, 2, 3], [0, 1, 0])
     assert took(lambda: target.score([request])) == 14 + 3 * 2
     assert took(lambda: target.score([TreeRequest("s", [*text, 1, 2, 3, 4])])) == 14 + 3 * 2, "four rows are missing"
-    assert took(lambda: target.prefill("s", [*text[:90], 5, 6], 64)) == 14 + 2 * 2.5, "goes on from what is common"
+    assert took(lambda: target.prefill("s", [*text[:90], 5, 6], 64)) == 14 + 2 * 2.5, "the shared prefix is reused"
     rows, expected = target.score([request])[0], plain.score([request])[0]
     assert all((rows.row(node) == expected.row(node)).all() for node in range(4))
 
 
-def test_a_device_stands_behind_the_models_name() -> None:
+def test_device_suffix_in_a_model_name_is_parsed() -> None:
     loaded = load_verifier(f"tm-1:v=64,s=3@{DEVICE}")
     plain = load_verifier("tm-1:v=64,s=3")
     assert loaded.offer == plain.offer
-    assert (plain.executor.inline, loaded.executor.inline) == (True, False), "what takes time has a thread"
+    assert (plain.executor.inline, loaded.executor.inline) == (True, False), "a slow device runs in a thread"
     assert state_form(loaded.backend) is None
     assert locate(f"tm-1@{DEVICE}").device == DEVICE
     for wrong in ("14,2", "14,2,x", "-1,2,3", "14,2,2.5,1"):

@@ -45,11 +45,11 @@ def test_each_node_incarnation_generates_distinct_tokens():
     search = Exploration(replace(QUIET, crashes=1))
     search.run(max_states=12_000)
     streams = {prefix for prefix in search.seen if prefix}
-    assert {prefix[0] for prefix in streams} == {1, 2, 4, 5}, "two nodes led, each in either of its lives"
+    assert {prefix[0] for prefix in streams} == {1, 2, 4, 5}, "two nodes led, each before and after a restart"
     assert any(prefix[-1] == END for prefix in streams)
 
 
-def test_a_copy_of_a_node_has_its_name_and_a_life_of_its_own():
+def test_node_copies_are_equal_and_independent():
     search = Exploration(QUIET)
     search.run(max_states=500)
     freezer: Freezer = search.freezer
@@ -149,7 +149,7 @@ BUGS: list[tuple[Plant, Bounds, set[str]]] = [
     ("plant", "bounds", "checks"),
     [pytest.param(*bug, id=bug[0].__name__, marks=pytest.mark.slow if bug[0] is PromisesTwice else ()) for bug in BUGS],
 )
-def test_a_planted_bug_is_found_with_a_shortest_way_to_it(plant, bounds, checks, monkeypatch):
+def test_injected_bug_is_found_with_a_shortest_trace(plant, bounds, checks, monkeypatch):
     makers = Makers()
     if isinstance(plant, type):
         makers = Makers(voter=plant)

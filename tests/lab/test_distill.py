@@ -167,7 +167,9 @@ def test_jobs_mix_prompts_and_turns_and_pass_over_long_prompts():
     assert [job.key for job in jobs] == list(range(30))
     assert 0 < sum(job.turn for job in jobs) < 30 and {job.temperature for job in jobs} == {0.0, 0.8}
     assert all(len(job.ids) <= 150 for job in jobs)
-    assert len(jobs_of(records, lambda text: [ord(c) for c in text], 30, 1, 0.5, 0.0, limits)) == 14, "no more that fit"
+    assert len(jobs_of(records, lambda text: [ord(c) for c in text], 30, 1, 0.5, 0.0, limits)) == 14, (
+        "no more prompts fit"
+    )
 
 
 def test_prose_prompts_for_measuring_are_kept_out_of_the_pool():

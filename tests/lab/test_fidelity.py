@@ -158,7 +158,7 @@ def test_a_table_is_exact_where_it_was_measured_and_linear_in_between():
     table = Table(Profile("verifier", "m", {}, tuple(steps), ()))
     assert table.seconds(1, 1, 64, 0, luck) == pytest.approx(0.010)
     assert table.seconds(3, 1, 64, 0, luck) == pytest.approx(0.014)
-    assert table.seconds(9, 1, 64, 0, luck) == pytest.approx(0.026), "the last slope goes on"
+    assert table.seconds(9, 1, 64, 0, luck) == pytest.approx(0.026), "the last slope is extrapolated"
     assert table.seconds(8, 4, 256, 0, luck) == pytest.approx(0.038)
     # Three of four sessions: two thirds of the way from one session's 0.016 to the four's 0.030.
     assert table.seconds(4, 3, 192, 0, luck) == pytest.approx(0.016 + (0.030 - 0.016) * 2 / 3)
@@ -199,18 +199,18 @@ def test_slowdown_matches_the_measurement():
     assert Table(Profile("verifier", "m", {}, beside, (), {}, "d", alone)).slowdown == 1.0, "never faster"
 
 
-def test_few_rows_may_suffer_more_than_many():
+def test_slowdown_depends_on_row_count():
     alone = (step(1, 1, 8, 0.01), step(9, 1, 8, 0.05))
     beside = (step(1, 1, 8, 0.02), step(9, 1, 8, 0.05))
     table = Table(Profile("verifier", "m", {}, alone, (), {}, "d", beside))
     assert table.slowdown_of(1, 1, 8) == pytest.approx(2.0)
     assert table.slowdown_of(5, 1, 8) == pytest.approx(0.035 / 0.03)
     assert table.slowdown_of(9, 1, 8) == 1.0
-    assert table.slowdown_of(0, 0, 64) == table.slowdown == pytest.approx(1.5), "a prompt: what is typical"
+    assert table.slowdown_of(0, 0, 64) == table.slowdown == pytest.approx(1.5), "prefill uses the typical slowdown"
     assert Table(Profile("verifier", "m", {}, alone, ())).slowdown_of(1, 1, 8) == 1.0
 
 
-def test_prompts_suffer_as_prompts_did():
+def test_prefill_uses_its_own_measured_slowdown():
     alone, beside = (step(1, 1, 64, 0.01),), (step(1, 1, 64, 0.02),)
     read, slower = (Prefill(64, 0, (0.2, 0.2, 0.2), 3),), (Prefill(64, 0, (0.22, 0.22, 0.22), 3),)
     verifier = Table(Profile("verifier", "m", {}, alone, read, {}, "d", beside, slower))
@@ -225,7 +225,7 @@ def test_prompts_suffer_as_prompts_did():
 def test_noise_never_makes_more_rows_cheaper():
     assert rising([(1, 3.0), (2, 1.0), (3, 2.0), (4, 5.0)]) == [(1, 2.0), (2, 2.0), (3, 2.0), (4, 5.0)]
     assert at([(0.0, 1.0), (1.0, 3.0)], -5.0) == 1.0
-    assert at([(0.0, 3.0), (1.0, 1.0)], 9.0) == 1.0, "no falling slope goes on"
+    assert at([(0.0, 3.0), (1.0, 1.0)], 9.0) == 1.0, "a negative slope is not extrapolated"
 
 
 # ---------------------------------------------------------------- predictions
@@ -259,7 +259,7 @@ def test_a_prediction_serves_every_request_once(folder):
     assert sorted(row.number for row in rows) == [0, 1, 2, 3]
     assert all((row.status, row.tokens, row.prompt) == ("done", 40, 30) for row in rows)
     begin = min(row.arrived for row in rows)
-    assert begin > 0.0, "all of them were served once before, to learn from"
+    assert begin > 0.0, "a warm-up run comes first"
     assert begin + seconds == pytest.approx(max(row.arrived + row.e2e for row in rows))
     assert rows_of(folder, 0.0, 2) == (seconds, rows), "the same files and seed give the same run"
 
@@ -270,11 +270,11 @@ def test_no_more_clients_ask_than_there_are_requests(folder):
     assert len({row.arrived for row in rows}) == 1
 
 
-def test_distance_and_company_cost_time(folder):
+def test_latency_and_concurrency_cost_time(folder):
     near, far = rows_of(folder, 0.0, 1)[0], rows_of(folder, 0.08, 1)[0]
     assert far > 1.1 * near
     together = rows_of(folder, 0.0, 4)[0]
-    assert together < near, "four at a time are done before four in a row"
+    assert together < near, "concurrent requests finish sooner than sequential ones"
 
 
 def slow_down(folder, times):
@@ -425,7 +425,7 @@ def road():
             yield near, relay, far
 
 
-def test_the_slow_road_carries_everything_in_order_both_ways(road):
+def test_delay_relay_keeps_order_in_both_directions(road):
     near, relay, far = road
     sent = bytes(range(256)) * 40
     for begin in range(0, len(sent), 256):
@@ -440,4 +440,4 @@ def test_the_slow_road_carries_everything_in_order_both_ways(road):
     assert near.recv(16) == b"answer"
     assert relay.count == len(sent) + 3 + 6
     far.shutdown(socket.SHUT_WR)
-    assert near.recv(16) == b"", "an end travels too"
+    assert near.recv(16) == b"", "EOF is relayed too"

@@ -152,7 +152,7 @@ class Slow:
     ("clients", "batches"),
     [(1, ["a", "a", "b", "c", "c"]), (2, ["ab", "a", "c", "c"]), (3, ["abc", "ac"]), (8, ["abc", "ac"])],
 )
-def test_so_many_ask_at_a_time(clients: int, batches: list[str]) -> None:
+def test_concurrency_is_limited(clients: int, batches: list[str]) -> None:
     engine, heard = Slow(), list[int]()
     said = serve(engine, {"a": [2], "b": [1], "c": [2]}, lambda: None, clients, heard.append)
     # Of two clients the first has a and c.
@@ -259,7 +259,7 @@ class MockVllm:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("cores", "step_ms"), [(2, 13.0), (3, 10.0)])
-def test_the_whole_of_it_with_a_pretended_vllm(
+def test_end_to_end_with_mock_vllm(
     cores: int, step_ms: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The plugin's node takes 3 ms per step, which delays the engine unless there is a third core."""

@@ -116,7 +116,7 @@ def test_a_node_comes_back_with_an_empty_memory() -> None:
     assert report["requests.done"] > 0
 
 
-def test_sweeps_measure_and_keep_nothing(tmp_path: Path) -> None:
+def test_live_sweeps_are_not_cached(tmp_path: Path) -> None:
     path = tmp_path / "live.toml"
     path.write_text(
         f"""
@@ -196,7 +196,7 @@ def test_request_without_response_is_an_error() -> None:
         ("workload.output={kind='prompts', file='x'}", "workload.output", "kind 'prompts' is for live devices"),
     ],
 )
-def test_a_scenario_that_makes_no_sense_is_refused(setting: str, path: str, text: str) -> None:
+def test_invalid_scenario_is_rejected(setting: str, path: str, text: str) -> None:
     with pytest.raises(ScenarioError) as caught:
         parse(live(), [setting])
     assert caught.value.path == path
@@ -221,7 +221,7 @@ def test_a_model_that_cannot_take_part_is_refused(setting: str, path: str, text:
     assert text in caught.value.text
 
 
-def test_modelled_devices_read_no_text() -> None:
+def test_modelled_devices_reject_text_prompts() -> None:
     with pytest.raises(ScenarioError, match=r"workload\.prompt: .*modelled devices use no text"):
         parse(small(), ["workload.prompt={kind='prompts', file='x'}"])
 

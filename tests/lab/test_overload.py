@@ -42,4 +42,4 @@ def test_overload_does_not_reduce_throughput() -> None:
     assert len(rows) > 900 and goodput > 0.9 * peak
     assert flooded["requests.failed"] == 0 < flooded["requests.refused"]
     done = [row for row in rows if row.status == "done"]
-    assert max(row.ttft for row in done if row.ttft is not None) < CONTENT, "who is let in is served in time"
+    assert max(row.ttft for row in done if row.ttft is not None) < CONTENT, "admitted requests are served in time"

@@ -31,7 +31,7 @@ from tests.lab.test_plan_run import small
 # ---------------------------------------------------------------- random draws
 
 
-def test_luck_is_even_and_independent_of_order() -> None:
+def test_acceptance_draws_are_uniform_and_order_independent() -> None:
     key = key_of("test", 1)
     drawn = [uniform(key, session, position) for session in range(50) for position in range(200)]
     assert min(drawn) >= 0.0 and max(drawn) < 1.0

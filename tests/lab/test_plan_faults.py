@@ -81,7 +81,7 @@ def test_sessions_wait_for_memory_without_recomputation() -> None:
     assert tight["verifiers.prefix_positions_in_scores"] <= ample["verifiers.prefix_positions_in_scores"]
     assert tight["requests.failed"] == tight["requests.refused"] == 0 < tight["requests.done"]
     assert tight["latency.ttft.mean"] > 2 * ample["latency.ttft.mean"]
-    assert tight["latency.tpot.mean"] < 1.1 * ample["latency.tpot.mean"], "whoever has room is as fast as ever"
+    assert tight["latency.tpot.mean"] < 1.1 * ample["latency.tpot.mean"], "admitted sessions keep their speed"
 
 
 def test_lossy_and_narrow_links_are_slower_and_lose_nothing() -> None:
@@ -186,7 +186,7 @@ def test_draining_verifiers_transfer_sessions_and_state() -> None:
     assert computed["verifiers.fetched_positions"] == 0 < 3000 < fetched["verifiers.fetched_positions"]
     assert fetched["verifiers.prefilled_positions"] < computed["verifiers.prefilled_positions"]
     token = fetched["network.bytes"] / fetched["verifiers.fetched_positions"]
-    assert token > 1 << 17, "links carry what the model's state weighs"
+    assert token > 1 << 17, "transfers have the size of the model's KV state"
 
 
 def test_live_verifiers_have_no_state_to_move() -> None:

@@ -73,14 +73,14 @@ def test_policy_of_the_guide_runs(tmp_path: Path, capsys: pytest.CaptureFixture[
 
 def test_the_guide_stays_short() -> None:
     words = [word for word in GUIDE.read_text(encoding="utf-8").split() if re.search(r"\w", word)]
-    assert len(words) <= MAX_WORDS, f"move what is for looking up to {REFERENCE.name}"
+    assert len(words) <= MAX_WORDS, f"move reference material to {REFERENCE.name}"
 
 
 # ---------------------------------------------------------------- keys
 
 
 def test_keys_of_the_reference_are_the_schema() -> None:
-    assert TEXT.partition("<!-- keys -->\n")[2] == markdown(), "write it anew: dsdp sim keys --markdown"
+    assert TEXT.partition("<!-- keys -->\n")[2] == markdown(), "regenerate it: dsdp sim keys --markdown"
 
 
 def test_every_field_of_the_schema_is_a_key_with_a_meaning() -> None:

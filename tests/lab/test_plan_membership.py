@@ -38,7 +38,7 @@ def test_sessions_move_to_a_verifier_that_joins_until_both_have_as_many() -> Non
     assert joining["nodes"]["late-0"]["at"] == 10.0
     assert 0.0 < joining["nodes"]["late-0"]["seconds"] == joining["most_seconds"] < 30.0
     assert 3 <= sum(moves) == report["verifiers.changeovers"] <= 4
-    assert not sum(moves[:10]) and not sum(moves[40:]), "then nobody moves any more"
+    assert not sum(moves[:10]) and not sum(moves[40:]), "migration stops once the load is balanced"
     assert report["requests.failed"] == 0
     # Eight streams at 0.12 s per pass. With two verifiers, each has capacity for 50% more.
     assert 0.7 < joining["over_ideal_before"] <= 1.0
@@ -114,7 +114,7 @@ def test_follower_takes_over_immediately() -> None:
         return run(parse(table), paired=False)
 
     alone, followed = longest(0), longest(1)
-    assert alone["latency.itl.max"] > 4.0, "2,000 positions are read anew"
+    assert alone["latency.itl.max"] > 4.0, "2,000 positions are prefilled again"
     assert followed["latency.itl.max"] < 0.3
     assert (alone["verifiers.changeovers"], followed["verifiers.changeovers"]) == (0, 1)
 
@@ -126,7 +126,7 @@ def test_follower_takes_over_immediately() -> None:
         ({"join": 0.0, "apart": 1.0}, "group.late.apart"),
     ],
 )
-def test_times_that_make_no_sense_are_refused(group: dict[str, float], path: str) -> None:
+def test_invalid_times_are_rejected(group: dict[str, float], path: str) -> None:
     table = cluster()
     table["group"][2] |= group
     with pytest.raises(ScenarioError) as caught:

@@ -47,7 +47,7 @@ def small() -> dict:
     return tomllib.loads(SMALL)
 
 
-def test_a_spreadsheet_computes_nothing_of_a_text() -> None:
+def test_text_is_not_exported_as_a_spreadsheet_formula() -> None:
     given = ["=HYPERLINK(1)", "@a", "-1.5", "-x", "done", 3, -2.0, None]
     assert [cell(value) for value in given] == ["'=HYPERLINK(1)", "'@a", "-1.5", "'-x", "done", 3, -2.0, ""]
 

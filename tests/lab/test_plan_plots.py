@@ -212,7 +212,7 @@ def test_distributions_have_a_panel_for_each_latency_and_the_slo() -> None:
 # ---------------------------------------------------------------- over time
 
 
-def test_courses_stand_in_the_middle_of_their_windows() -> None:
+def test_time_series_points_are_centered_in_their_windows() -> None:
     figure = courses({"run": figures(series=[3.0])})
     speed, _, ttft, tpot = figure.axes
     # The second window has no value.

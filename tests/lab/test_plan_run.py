@@ -124,7 +124,7 @@ def test_requests_add_up_and_none_vanishes() -> None:
     assert all(row.tokens == 50 for row in rows if row.status == "done")
 
 
-def test_two_policies_meet_the_same_requests_and_the_same_luck() -> None:
+def test_policies_get_the_same_requests_and_acceptance_draws() -> None:
     rows: dict[int, list[Any]] = {}
     workload = {
         "kind": "poisson",

@@ -117,7 +117,9 @@ def test_gallery_has_the_documented_scenarios() -> None:
     assert set(gallery()) >= {"lan-laptops", "edge-cloud", "datacentre", "flaky-home", "thousand-drafters"}
 
 
-def test_a_file_that_is_typed_lies_where_it_is_typed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_line_paths_are_relative_to_the_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "requests.jsonl").write_text('{"time": 0, "prompt": 8, "tokens": 4}\n')
     monkeypatch.chdir(tmp_path)
     found = load("lan-laptops", ['workload={kind="trace", file="requests.jsonl"}']).workload

@@ -53,7 +53,7 @@ def test_prompts_have_their_system_prompt_in_common_and_nothing_else() -> None:
             assert alike == (1000 if front == other_front else 0)
 
 
-def test_live_devices_refuse_them() -> None:
+def test_live_devices_reject_shared_prefixes() -> None:
     table = assistants()
     table["device"] = {name: {"kind": "live", "model": "smollm2"} for name in ("gpu", "cpu")}
     table["acceptance"] = {}

@@ -1,4 +1,4 @@
-"""Sweeps of the planning simulator: axes, the cache, results on disk, the command."""
+"""Parameter sweeps in the planning simulator: axes, caching, result files and the command."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_axis(text: str, values: tuple[str, ...]) -> None:
         ("a=0:1:0.00001", "more than 10000"),
     ],
 )
-def test_axis_that_is_none_is_refused(text: str, complaint: str) -> None:
+def test_invalid_axis_is_rejected(text: str, complaint: str) -> None:
     with pytest.raises(ScenarioError, match=complaint):
         axis_of(text)
 
@@ -160,7 +160,7 @@ def made() -> Results:
     return Results("name", (), (Axis("k", ("v",)),), (Point({"k": "v"}, runs),), "source")
 
 
-def test_spread_is_mean_extremes_and_the_interval_of_student() -> None:
+def test_spread_has_mean_extremes_and_t_interval() -> None:
     results = made()
     spread = results.spread(results.points[0], "a.b")
     assert spread is not None

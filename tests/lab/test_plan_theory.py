@@ -81,7 +81,7 @@ ACCEPTANCES, SIZES = (0.3, 0.6, 0.8, 0.95), (1, 2, 4, 8)
 
 @pytest.mark.usual("0.8")
 @pytest.mark.parametrize("acceptance", ACCEPTANCES)
-def test_rounds_are_those_that_the_luck_leaves(acceptance: float) -> None:
+def test_rounds_match_the_acceptance_sequence(acceptance: float) -> None:
     for size in SIZES:
         report = planned(acceptance, size, 200)
         assert report["speculation.rounds"] == rounds_needed(luck(acceptance), 200, size), size
@@ -89,7 +89,7 @@ def test_rounds_are_those_that_the_luck_leaves(acceptance: float) -> None:
 
 @pytest.mark.usual("0.8")
 @pytest.mark.parametrize("acceptance", ACCEPTANCES)
-def test_luck_leaves_the_closed_form_of_tokens_per_round(acceptance: float) -> None:
+def test_mean_tokens_per_round_matches_the_closed_form(acceptance: float) -> None:
     for size in SIZES:
         rounds = rounds_needed(luck(acceptance), LONG, size)
         assert LONG / rounds == pytest.approx(tokens_per_round(acceptance, size), rel=WITHIN / 2), size
@@ -193,12 +193,12 @@ def test_target_alone_takes_a_forward_a_token_however_far_the_client() -> None:
 
 @pytest.mark.usual("0.9-4")
 @pytest.mark.parametrize(("acceptance", "size"), BREAK_EVEN)
-def test_break_even_round_trip_is_that_of_the_luck(acceptance: float, size: int) -> None:
+def test_break_even_round_trip_matches_the_acceptance_sequence(acceptance: float, size: int) -> None:
     expected = VERIFY * mean_of(acceptance, size, 600) - VERIFY - size * DRAFT
     assert crossing(acceptance, size, 600) == pytest.approx(expected, rel=WITHIN)
 
 
-def test_luck_leaves_the_closed_form_of_the_break_even() -> None:
+def test_mean_break_even_matches_the_closed_form() -> None:
     for acceptance, size in BREAK_EVEN:
         expected = VERIFY * mean_of(acceptance, size, LONG) - VERIFY - size * DRAFT
         assert expected == pytest.approx(break_even(acceptance, size, VERIFY, DRAFT, VERIFY), rel=WITHIN), size
@@ -218,7 +218,7 @@ AHEAD = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("acceptance", [0.8, 0.95])
-def test_draft_ahead_takes_the_time_that_the_luck_leaves(acceptance: float) -> None:
+def test_draft_ahead_time_matches_the_acceptance_sequence(acceptance: float) -> None:
     for size, rtt, draft, verify in AHEAD:
         report = planned(acceptance, size, 300, rtt=rtt, draft=draft, verify=verify, ahead=64)
         course = draft_ahead_course(luck(acceptance), 300, size, rtt, draft, verify)
@@ -228,7 +228,7 @@ def test_draft_ahead_takes_the_time_that_the_luck_leaves(acceptance: float) -> N
 
 
 @pytest.mark.slow
-def test_luck_leaves_the_closed_form_of_draft_ahead_in_blocks() -> None:
+def test_mean_blockwise_draft_ahead_matches_the_closed_form() -> None:
     for acceptance in (0.6, 0.8, 0.95):
         for size, rtt, draft, verify in AHEAD:
             course = draft_ahead_course(luck(acceptance), LONG, size, rtt, draft, verify)
@@ -271,7 +271,7 @@ def saturated(acceptance: float, size: int, draft: float, verify: float, *, alon
     ("size", "draft", "verify"),
     [(2, 0.01, 0.01), *[pytest.param(4, draft, 0.02, marks=pytest.mark.slow) for draft in (0.005, 0.01)]],
 )
-def test_saturated_verifier_serves_so_many_more_clients(size: int, draft: float, verify: float) -> None:
+def test_saturated_verifier_capacity_matches_theory(size: int, draft: float, verify: float) -> None:
     """With one slot and one session per pass there is no batching gain, so the bound is tight."""
     apart, alone = (saturated(0.8, size, draft, verify, alone=alone) for alone in (False, True))
     assert apart["verifiers.utilisation"] > 0.99

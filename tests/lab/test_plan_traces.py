@@ -1,4 +1,4 @@
-"""Traces that a spreadsheet has saved: the same requests, or a message that names the cause."""
+"""A request trace saved by a spreadsheet gives the same requests, or an error that names the cause."""
 
 from __future__ import annotations
 

@@ -162,7 +162,7 @@ def test_a_grid_has_no_step_with_less_rows_than_sessions():
         ({"rows": (1,), "sessions": (2,)}, "the grid is empty"),
     ],
 )
-def test_a_grid_that_makes_no_sense_is_refused(change, text):
+def test_invalid_grid_is_rejected(change, text):
     given = {"rows": (1,), "sessions": (1,), "contexts": (8,), "positions": (4,), "repeat": 1} | change
     with pytest.raises(GridError, match=text):
         Grid(**given)
@@ -196,7 +196,7 @@ def test_every_cell_is_measured_alone_and_beside_in_turn():
     stages = []
     measure(sampler, lambda stage, done, total: stages.append((stage, done, total)))
     assert stages[-1] == ("verifier made-up", 3 * sampler.cells, 3 * sampler.cells)
-    assert not stepper.busy, "the neighbour stands still in the end"
+    assert not stepper.busy, "the background load stops after the measurement"
     profile = sampler.profile({"verify_overhead_s": 0.0005})
     assert [(step.rows, step.sessions, step.context) for step in profile.steps] == list(SMALL.steps)
     assert all(step.n == 3 and step.seconds == (pytest.approx(0.01 * step.rows),) * 3 for step in profile.steps)
@@ -300,7 +300,7 @@ def test_a_profile_that_cannot_be_used_is_refused_by_name_and_place(found, text)
         profile_of(found)
 
 
-def test_a_file_that_is_none_is_refused(tmp_path):
+def test_invalid_profile_file_is_rejected(tmp_path):
     (tmp_path / "p.json").write_text("{")
     for name in ("p.json", "none.json"):
         with pytest.raises(ProfileError, match=f"cannot read the profile .*{name}.*dsdp profile"):

@@ -68,7 +68,7 @@ def test_every_switch_of_the_model_is_tried() -> None:
 
 
 @slow
-def test_old_labels_need_the_fourth_view(tmp_path: Path) -> None:
+def test_old_labels_bug_does_not_show_within_three_views(tmp_path: Path) -> None:
     assert holds(search(tmp_path, 3, "OLD_LABELS"))
 
 

@@ -101,7 +101,7 @@ def test_jitter_does_not_reorder_within_a_connection(world: FaultyWorld) -> None
     assert heights(a) == list(range(1, 21))
 
 
-def test_a_blocked_road_holds_back_and_releases_in_order(world: FaultyWorld) -> None:
+def test_blocked_path_delays_messages_and_keeps_order(world: FaultyWorld) -> None:
     a, b = pair(world)
     world.block("b", "a")
     say(world, "b", b, b"a", 1)
@@ -115,7 +115,7 @@ def test_a_blocked_road_holds_back_and_releases_in_order(world: FaultyWorld) -> 
     assert not a.got(LinkDown)
 
 
-def test_silence_breaks_the_receiving_end_and_the_word_goes_the_other_way(world: FaultyWorld) -> None:
+def test_receiver_times_out_first_and_notifies_the_sender(world: FaultyWorld) -> None:
     a, b = pair(world)
     world.block("b", "a")
     until(world, 0.99)
@@ -196,14 +196,14 @@ def test_peers_of_a_dead_node(world: FaultyWorld, silent: bool, notice: float) -
     assert b.got(LinkDown)
 
 
-def test_a_restarted_node_is_another_life(world: FaultyWorld) -> None:
+def test_restarted_node_has_fresh_state(world: FaultyWorld) -> None:
     _, b = pair(world)
     world.nodes["a"].perform([SetTimer((Role.VOTER, "old"), 0.5)])
     world.kill("a", 0, silent=False)
     again = Recorder()
     world.restart("a", NodeMachine(_hello("a", (Role.VOTER,), (), 1), {Role.VOTER: again}))
     until(world, 2.0)
-    assert [type(event) for _, event in again.seen] == [LinkUp], "no timer of the life before"
+    assert [type(event) for _, event in again.seen] == [LinkUp], "timers do not survive a restart"
     assert b.got(LinkUp)[-1].peer.instance == (1).to_bytes(8, "big")
 
 
@@ -227,7 +227,7 @@ def test_records_become_durable_in_order_and_a_crash_loses_the_last_ones(world: 
     world.kill("a", 2, silent=False)
     assert [name for _, name in node.stored] == ["one", "two", "three", "four", "five"]
     until(world, 1.0)
-    assert node.delivered == ["one", "two", "three"], "what waited for a record died with the node"
+    assert node.delivered == ["one", "two", "three"], "effects that await a write are lost in a crash"
     assert a.got(Received) == []
 
 
@@ -271,7 +271,7 @@ def tree(rng: random.Random, model: TestModel, prefix: tuple[int, ...], nodes: i
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_remembered_choices_are_those_of_the_executors(seed: int) -> None:
+def test_table_lookups_match_the_real_executors(seed: int) -> None:
     rng = random.Random(seed)
     target = TestModel(vocabulary=16, seed=seed)
     drafter = TestModel(vocabulary=16, seed=seed, agreement_q16=40000, drafter=1)
@@ -298,14 +298,14 @@ def test_the_target_alone() -> None:
 # ---------------------------------------------------------------- scenarios and charts
 
 
-def test_seeds_draw_all_that_there_is() -> None:
+def test_seeds_cover_all_scenario_kinds() -> None:
     drawn = [draw(seed) for seed in range(400)]
     assert {scenario.members for scenario in drawn} == {1, 3, 5}
     assert {scenario.drafters for scenario in drawn} == {0, 1, 2}
     assert {fault.kind for scenario in drawn for fault in scenario.faults} == set(FaultKind)
     assert all(len(scenario.left_out) <= scenario.members // 2 for scenario in drawn)
     assert all(4 <= scenario.tokens <= 60 for scenario in drawn)
-    assert any(not scenario.faults for scenario in drawn), "some seeds break nothing"
+    assert any(not scenario.faults for scenario in drawn), "some seeds inject no fault"
     assert draw(7) == draw(7) != draw(8)
 
 

@@ -130,7 +130,7 @@ def test_more_seeds() -> None:
         assert not swarm.found
 
 
-def test_a_head_does_not_wait_for_the_last_bit_of_the_clock() -> None:
+def test_timer_below_clock_precision_does_not_livelock() -> None:
     """Regression: a timer shorter than the clock's precision fired forever without advancing time."""
     assert not sweep([1238], parts=True).found
 
@@ -145,7 +145,7 @@ def test_every_message_survives_the_codec() -> None:
 # ---------------------------------------------------------------- determinism
 
 
-def test_a_seed_is_a_run() -> None:
+def test_same_seed_gives_the_same_run() -> None:
     digests = set()
     for seed in range(400, 420):
         digest = run(draw(seed)).digest()
@@ -192,7 +192,7 @@ def test_every_planted_bug_is_caught(name: str) -> None:
     assert swarm.found, f"{name}: not caught in 10,000 seeds"
 
 
-def test_a_bug_leaves_when_its_context_does() -> None:
+def test_injected_bug_is_removed_on_context_exit() -> None:
     before = {name: vars(owner)[name] for mutant in MUTANTS.values() for owner, name, _ in mutant.patches}
     for name in MUTANTS:
         with planted(name) as mutant:

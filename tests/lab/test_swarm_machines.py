@@ -29,7 +29,7 @@ CAUGHT = {
 """Planted bugs, a seed that catches each, and the check."""
 
 
-def test_a_sample() -> None:
+def test_sample_of_seeds_passes() -> None:
     swarm = sweep(range(1, 41), machines=True)
     assert not swarm.found
     # Otherwise the test is vacuous.

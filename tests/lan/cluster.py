@@ -87,7 +87,7 @@ class Stream:
                 assert line["position"] == self._first + len(self.tokens), "a gap or a repetition"
                 self.tokens += line["tokens"]
                 begin = line["position"] - self._first
-                assert tuple(line["tokens"]) == self.expected[begin : len(self.tokens)], "another token"
+                assert tuple(line["tokens"]) == self.expected[begin : len(self.tokens)], "wrong token"
             else:
                 assert line["event"] != "Failed", line["text"]
                 self.events.append(line)
@@ -199,7 +199,7 @@ class Cluster:
     def restart(self, machine: str) -> None:
         """Start a node that was killed or has left, and wait until all are linked to it again."""
         old = self.processes[machine]
-        assert old.ended, "only what has ended is started again"
+        assert old.ended, "cannot restart a running node"
         old.close()
         self.start(machine)
         self.ready(machine)
@@ -243,7 +243,7 @@ class Cluster:
 
         def whole() -> bool:
             for process in self.processes.values():
-                assert not process.ended, f"{process.machine} has ended:\n{process.tail()}"
+                assert not process.ended, f"{process.machine} exited:\n{process.tail()}"
             return all(
                 self.links(machine) >= (set(MACHINES) if machine in NODES else set(NODES)) - {machine}
                 for machine in MACHINES

@@ -51,7 +51,7 @@ class Firefox(contextlib.ExitStack):
         length = b""
         while (byte := self._relay.stdout.read(1)).isdigit():
             length += byte
-        assert byte == b":", "Firefox has ended"
+        assert byte == b":", "Firefox exited"
         return json.loads(self._relay.stdout.read(int(length)))
 
     def visit(self, address: str) -> None:

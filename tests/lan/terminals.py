@@ -69,7 +69,7 @@ class Terminal:
 
         def look() -> str | None:
             found = re.search(pattern, "".join(self.lines))
-            assert found or not self.over, f"it has ended without {pattern!r}"
+            assert found or not self.over, f"the command exited without printing {pattern!r}"
             return found and (found[1] if found.groups() else found[0])
 
         try:

@@ -136,7 +136,7 @@ def across_a_cut(internet: Internet, question: str, text: str) -> str:
     asked.shows(r"(\d+ ){10}")
     internet.lan.part("home", "provider")
     time.sleep(CUT)
-    assert not asked.over and len("".join(asked.lines)) < len(text), f"in mid-answer: {notes.read_text()}"
+    assert not asked.over and len("".join(asked.lines)) < len(text), f"ended early: {notes.read_text()}"
     internet.lan.heal()
     try:
         whole: str = asked.ends().strip()
@@ -156,7 +156,7 @@ def test_response_survives_a_dropped_link(tmp_path: Path) -> None:
     assert not failed, "\n".join(f"{name}: {''.join(format_exception(error))}" for name, error in failed.items())
 
 
-def test_a_token_for_less(tmp_path: Path) -> None:
+def test_restricted_token_joins_as_a_drafter(tmp_path: Path) -> None:
     """This laptop has enough memory for the target, and would load it with any other token."""
     with open_internet(tmp_path) as internet:
         _, cloud = forwarded_port(internet)

@@ -76,7 +76,7 @@ def test_service_runs_and_restarts(machines: Machines, way: Deployment) -> None:
     first = machines.start(shut_in, shlex.join(["dsdp", *way.words, "--model", TARGET]))
     first.shows(r"API +http")
     shown = "".join(first.lines)
-    assert "dsdp-join-" not in shown and "key=" not in shown, "a journal is read by others"
+    assert "dsdp-join-" not in shown and "key=" not in shown, "secrets must not reach the journal"
     answer = machines.start(shut_in, f"dsdp run 'Say hi' -m {TARGET} -n 10").ends()
     assert "10, ended by length" in answer
     end(first, way.stop)

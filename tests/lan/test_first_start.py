@@ -84,7 +84,7 @@ def start(machines: Guests, model: str) -> str:
 
 
 @pytest.mark.slow
-def test_a_model_of_the_hub_and_nothing_else(machines: Guests, tmp_path: Path) -> None:
+def test_first_start_with_only_a_hub_model_name(machines: Guests, tmp_path: Path) -> None:
     write_scripted_model(tmp_path / "hub" / ECHO, PIECES, endless=True)
     make_heavy(tmp_path / "hub" / ECHO, 2, 160_000)  # so that drafting helps even on a busy machine
     with contextlib.ExitStack() as stack:

@@ -27,7 +27,7 @@ def test_up_and_up_again(machines: Machines) -> None:
     assert second.shows(r"listening     (\S+), port 7171\n") == "10.77.0.2"
     first.shows(rf"joined   {machine_name()} from 10\.77\.0\.2")
     first.shows(r"linked .* at 10\.77\.0\.2")
-    assert len(re.findall(r"dsdp up dsdp-join-\S+", "".join(first.lines))) == 2, "a new token, as that one is used"
+    assert len(re.findall(r"dsdp up dsdp-join-\S+", "".join(first.lines))) == 2, "a used token is replaced"
     for machine in ("one", "two"):
         assert "10, ended by length" in machines.type(machine, f"dsdp run hi -m {TARGET} -n 10").ends()
     second.interrupt()

@@ -90,7 +90,7 @@ def control_plane(machines: Machines) -> str:
 
 
 @needs("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl")
-def test_the_api_server_takes_them_and_admits_their_pods(machines: Machines) -> None:
+def test_api_server_accepts_the_manifests_and_pods(machines: Machines) -> None:
     environment = {"KUBECONFIG": control_plane(machines), "KUBECACHEDIR": str(machines.folder / "cache")}
 
     def get(kind: str) -> dict[str, Any]:
@@ -216,7 +216,7 @@ def test_the_pods_serve_and_outlive_each_other(machines: Machines, kubelet: Kube
     begun = next(pieces)
     said = kubelet.delete(first)
     assert "leaving: waiting for 1 session" in said and begun + "".join(pieces) == text
-    assert "key=" not in said and "dsdp-join-" not in said, "a pod's log is read by others"
+    assert "key=" not in said and "dsdp-join-" not in said, "secrets must not reach a pod's log"
     first = kubelet.create("dsdp-leader", first.name)
     kubelet.wait_until_ready(first)
     assert first.terminal.shows(r"node (\S+) \(") in said

@@ -34,7 +34,7 @@ def test_a_verifier_dies_that_was_followed(kind: str, tmp_path: Path) -> None:
         assert cluster.status(LEADER)["leader"]["changeovers"] == 1
         verifier = cluster.status(SECOND)["verifier"]
         assert verifier["followed"] >= len(PROMPT)
-        assert verifier["prefills"] <= 2, "it has read the text before"
+        assert verifier["prefills"] <= 2, "the follower had already prefilled the text"
 
 
 def test_a_verifier_dies_alone(kind: str, tmp_path: Path) -> None:
@@ -66,7 +66,7 @@ def test_state_crosses_a_slow_link(kind: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.alone
-def test_a_holder_errs(kind: str, tmp_path: Path) -> None:
+def test_source_sends_corrupt_state(kind: str, tmp_path: Path) -> None:
     """One wrong bit with a matching digest fails the seam check, so the prefix is recomputed."""
     with open_verifiers(kind, tmp_path, errs=True) as cluster:
         stream = cluster.open(TOKENS)

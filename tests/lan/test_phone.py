@@ -103,7 +103,7 @@ def long_answer(home: Home) -> str:
 # ---------------------------------------------------------------- normal use
 
 
-def test_by_plain_http(home: Home) -> None:
+def test_phone_drafts_over_plain_http(home: Home) -> None:
     address = home.code()
     assert address.startswith("http://10.77.0.1:7171/#ticket=") and "plain HTTP" in home.owner.text()
     with home.browser("phone") as phone:
@@ -113,7 +113,7 @@ def test_by_plain_http(home: Home) -> None:
         home.owner.sees(" has joined.")
         phone.sees("a draft model of 10 MB")
         phone.ask("hello", 8)
-        assert phone.answer()[0] and home.received() - before < PIECE / 4, "it chats, and has fetched nothing"
+        assert phone.answer()[0] and home.received() - before < PIECE / 4, "chat works without a download"
         assert not any(word in phone.text() for word in ("Machines", "Add a", "tokens/s,"))
         phone.click("Download and draft")
         phone.sees(DRAFTS)
@@ -155,7 +155,7 @@ def test_by_https_behind_nginx_after_a_restart(home: Home) -> None:
                 phone.sees(DRAFTS)
                 phone.open("https://llm.example.com")
                 phone.sees(DRAFTS)
-                assert home.received() - before < PIECE / 4, "key and weights are still good"
+                assert home.received() - before < PIECE / 4, "the stored key and weights are reused"
                 phone.ask("hello", 8)
                 assert phone.answer()[0]
         finally:
@@ -164,7 +164,7 @@ def test_by_https_behind_nginx_after_a_restart(home: Home) -> None:
 
 
 @needs("firefox-esr")
-def test_in_firefox(home: Home) -> None:
+def test_phone_drafts_in_firefox(home: Home) -> None:
     with Firefox(home.command("phone"), home.folder / "firefox") as browser:
         laptop = BrowserUser(browser)  # type: ignore[arg-type]
         laptop.open(home.code())
@@ -180,7 +180,7 @@ def test_in_firefox(home: Home) -> None:
 
 
 @pytest.mark.skipif(not all(snapshot(HubName(name)) for name in REAL), reason=f"needs dsdp pull for each of {REAL}")
-def test_with_real_models(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_phone_drafts_with_real_models(tmp_path_factory: pytest.TempPathFactory) -> None:
     folder = tmp_path_factory.mktemp("real")
     for name in REAL:
         (folder / "hub" / name).parent.mkdir(parents=True, exist_ok=True)
@@ -194,7 +194,7 @@ def test_with_real_models(tmp_path_factory: pytest.TempPathFactory) -> None:
 # ---------------------------------------------------------------- guest identity
 
 
-def test_a_guest_has_a_name_needs_no_second_code_and_is_put_out(home: Home) -> None:
+def test_guest_is_named_remembered_and_removed(home: Home) -> None:
     with drafting(home) as phone:
         unspent = home.code()
         phone.open(unspent)
@@ -293,7 +293,7 @@ def test_download_resumes(home: Home, closed: bool) -> None:
         if closed:
             phone.open(origin)
         phone.sees(DRAFTS)
-        assert home.received() - before < 2 * PIECE, "the first piece has not come again"
+        assert home.received() - before < 2 * PIECE, "the first chunk is not downloaded again"
 
 
 def test_storage_that_is_refused(home: Home) -> None:

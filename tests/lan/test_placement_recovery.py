@@ -108,7 +108,7 @@ def test_response_survives_first_machine_and_model_can_change(
         asked.shows(r"\S+ \S+ ", LOADED)
         kill(typed.first)
         seen, whole = "".join(asked.lines), asked.ends()
-        assert len(seen) < len(whole) - 1, "in mid-answer"
+        assert len(seen) < len(whole) - 1, "the response must still be in progress"
         assert whole == typed.answer("three", f"-n {tokens}")
 
         again = typed.machines.type("one", "dsdp up")
@@ -121,7 +121,7 @@ def test_response_survives_first_machine_and_model_can_change(
         for terminal in (again, *others):
             terminal.shows(f"this machine .*: {other}", LOADED)
         again.shows(f"unloaded {model}", LOADED)
-        assert whole.startswith(typed.answer("two", f"-n 16 -m {model}").rstrip()), "it is on the disk"
+        assert whole.startswith(typed.answer("two", f"-n 16 -m {model}").rstrip()), "the model loads from disk"
         for name in (model, other):
             assert typed.machines.ask("two", API, name, 4)[0]
             assert typed.machines.run("one", *DSDP, "chat", "-n", "4", "-m", name, text="Hello\n").strip()

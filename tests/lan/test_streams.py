@@ -219,7 +219,7 @@ def test_one_way_between_leader_and_follower(cluster: Cluster, source: str, targ
 
 
 @mostly
-def test_leader_and_follower_are_parted(cluster: Cluster) -> None:
+def test_leader_and_follower_are_partitioned(cluster: Cluster) -> None:
     stream = begin(cluster)
     with cluster.slow():
         cluster.lan.part(LEADER, FOLLOWER)
@@ -231,7 +231,7 @@ def test_leader_and_follower_are_parted(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 @everywhere
-def test_the_leader_is_parted_from_both_followers(cluster: Cluster) -> None:
+def test_leader_is_partitioned_from_both_followers(cluster: Cluster) -> None:
     """The leader can still reach the client, but must not commit (clause Q-43)."""
     stream = begin(cluster)
     cluster.lan.part(LEADER, FOLLOWER)

@@ -75,7 +75,7 @@ def joined(folder: Path, model: str, served: str, memory: int, last: str = "") -
         yield Joined(machines, (first, second, third), served)
 
 
-def test_a_small_model(tmp_path: Path) -> None:
+def test_split_with_a_small_model(tmp_path: Path) -> None:
     """The third machine has nothing to do, and takes over from the second one."""
     write_scripted_model(tmp_path / "hub" / HEAVY, PIECES, endless=True)
     make_heavy(tmp_path / "hub" / HEAVY, LAYERS, WIDE)

@@ -25,7 +25,7 @@ SHAPE = SMALL | {"layers": 2, "head_dim": 128}
     ("form", "threads", "heads", "kv_heads"),
     [("q4", 2, 2, 2), ("q4", 1, 3, 1), ("", 1, 2, 2), ("", 2, 7, 1), ("q4", 3, 8, 1)],
 )
-def test_sessions_that_share_slots_and_part_anywhere(
+def test_sessions_share_slots_and_diverge_at_any_position(
     tmp_path: Path, form: str, threads: int, heads: int, kv_heads: int
 ) -> None:
     folder = write_model(tmp_path, SHAPE | {"heads": heads, "kv_heads": kv_heads})

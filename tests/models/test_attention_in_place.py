@@ -87,10 +87,10 @@ def test_one_call_for_each_layer_and_no_copy_of_the_cache(tmp_path: Path, monkey
             draft.expand([ExpandRequest(key, [*TEXT[key:100], 5 + cache.in_place], *TREE) for key in range(2)])
         counts[cache.in_place] = sum(n for name, n in counted.calls.items() if "attention" in name), counted.copied
     assert counts[True] == (layers, 0)
-    assert counts[False][0] == 8 * layers and counts[False][1] > 0, "as it has to be for equal bits"
+    assert counts[False][0] == 8 * layers and counts[False][1] > 0, "batch invariance needs separate calls"
 
 
-def test_a_few_places_far_apart_are_copied_and_not_all_between_them_read() -> None:
+def test_sparse_slots_are_gathered_without_reading_the_gaps() -> None:
     span = _in_place.Span(np.array([[3, 4, 90_000]]), np.array([3]), None, torch.from_numpy)
     assert span._seen.shape == (1, 3)
 

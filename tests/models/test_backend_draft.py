@@ -213,7 +213,7 @@ def test_ngram_follows_its_session() -> None:
 
 
 @pytest.mark.parametrize("name", ["ngram:x", "ngram:1-2", "ngram:0"])
-def test_ngram_options_that_make_no_sense(name: str) -> None:
+def test_invalid_ngram_options(name: str) -> None:
     with pytest.raises(BadRequest, match="ngram"):
         load_draft(locate(name))
 

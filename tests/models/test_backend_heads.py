@@ -1,4 +1,4 @@
-"""A drafter's heads: which ids are candidates, and how exactly they are scored."""
+"""A draft model's output heads: which token ids are candidates, and how accurately they are scored."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_a_list_shorter_than_the_candidates_is_taken_whole() -> None:
     np.testing.assert_allclose(found.logits, exact[0, 3:6], rtol=1e-5)
 
 
-def test_met_holds_the_newest_distinct_ids() -> None:
+def test_seen_tokens_are_the_newest_distinct_ids() -> None:
     met = Met()
     assert sorted(met.follow([5, 9, 5])) == [5, 9]
     assert sorted(met.follow([5, 9, 5, 11])) == [5, 9, 11]

@@ -87,7 +87,7 @@ def test_every_row_equals_decoding_alone(folder: Path, family: str, kind: str, t
 
 
 @pytest.mark.parametrize("family", ["llama", "qwen3", "phi3", "qwen3_moe"])
-def test_the_cache_is_as_large_as_it_is_taken_for(folder: Path, family: str) -> None:
+def test_cache_size_matches_its_estimate(folder: Path, family: str) -> None:
     """Qwen3 and gpt-oss have heads wider than their share of the embedding."""
     path = write(folder, family, "F16")
     each, session = state_bytes(read_gguf(path)[0])

@@ -74,7 +74,7 @@ def test_the_tightest_group_around_the_process_counts(tmp_path, monkeypatch, ver
     for module in (memory, cores):
         monkeypatch.setattr(module, "folders", lambda controller: _cgroups.folders(controller, top, own))
     monkeypatch.setattr(_memory, "machine", lambda: _memory.Machine(8192 * MB, 0))
-    assert memory.free_bytes() == memory.reachable_bytes() == 500 * MB, "files that it has read can be dropped"
+    assert memory.free_bytes() == memory.reachable_bytes() == 500 * MB, "the page cache counts as free"
     assert cores.worth_starting() == 1
 
 
@@ -205,7 +205,7 @@ def test_sessions_share_prefix_slots(tmp_path) -> None:
     for key in "abcd":
         target.release(key)
         free.append(target.free_slots)
-    assert free == [free[0], free[0] + 5, free[0] + 10, 100], "the last one frees what all had"
+    assert free == [free[0], free[0] + 5, free[0] + 10, 100], "the last session frees the shared prefix"
     assert target.free_slots == 100 and target.counters.evictions == 0
 
 

@@ -89,7 +89,7 @@ def test_rows_equal_decoding_alone_at_length(folders: Any, family: str) -> None:
     assert campaign(target, target_of(folders(family)), seed=3, rounds=12, longest=400) > 100
 
 
-def test_threads_and_heads_that_share_keys_by_threes(tmp_path: Path) -> None:
+def test_grouped_query_attention_is_batch_invariant_with_threads(tmp_path: Path) -> None:
     """As in SmolLM2. PyTorch's buffers are then unaligned."""
     folder = write_random_model("llama", tmp_path, num_attention_heads=6, hidden_size=384)
     assert target_of(folder, compute=Compute(threads=2)).profile.identical
@@ -126,7 +126,7 @@ def test_a_model_that_sees_pictures_serves_text(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_bfloat16_keeps_the_promise_too(tmp_path: Path) -> None:
+def test_bfloat16_is_batch_invariant(tmp_path: Path) -> None:
     from dsdpmodels.pytorch import loading
 
     folder = write_random_model("qwen3", tmp_path)

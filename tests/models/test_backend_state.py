@@ -59,7 +59,7 @@ def test_logits_after_adopting_have_the_bits_of_computed_ones(make: Make, comput
 
 
 @pytest.mark.parametrize("length", [320, 319, 257, 256, 70, 1])
-def test_every_adopted_position_can_be_answered_from(make: Make, length: int) -> None:
+def test_decoding_resumes_from_any_imported_position(make: Make, length: int) -> None:
     """Also after a rollback into an imported block, which has no hidden states."""
     prefix, alone = text(320), make()
     other = make()
@@ -111,7 +111,7 @@ def test_invalid_state_export_and_import(make: Make) -> None:
     for start, blocks in ((B, good[1:]), (0, [good[0][:-1]]), (0, [*good, good[0]])):
         with pytest.raises(BadRequest):
             target.adopt("s", prefix, start, blocks)
-    assert target.adopt("source", prefix, 0, good[:1]) == 200, "what is computed already stays"
+    assert target.adopt("source", prefix, 0, good[:1]) == 200, "computed positions are kept"
 
 
 def test_a_block_of_another_text_among_good_ones_is_refused(tmp_path: Path) -> None:
@@ -124,7 +124,7 @@ def test_a_block_of_another_text_among_good_ones_is_refused(tmp_path: Path) -> N
         target.adopt("s", prefix, 0, [good[0], other[1], *good[2:]])  # type: ignore[attr-defined]
 
 
-def test_slots_come_back(tmp_path: Path) -> None:
+def test_slots_are_freed(tmp_path: Path) -> None:
     files = ModelFiles("llama", "model", write_model(tmp_path, SMALL))
     target, prefix = load_target(files, cache_tokens=1024), text(200)
     good = blocks_of(target, prefix, 3)  # type: ignore[arg-type]

@@ -98,7 +98,7 @@ def test_every_call_wakes_every_worker():
         arrived.clear()
 
 
-def test_a_team_ends_with_its_model() -> None:
+def test_worker_threads_end_with_their_model() -> None:
     before = set(threading.enumerate())
     team = ThreadPool(3)
     members = set(threading.enumerate()) - before

@@ -190,7 +190,7 @@ def test_other_configurations_are_left_to_other_engines(tiny: Tinies, changes: d
         parse_config(json.loads((tiny(MIXTURE).folder.directory / "config.json").read_text()) | changes, "here")
 
 
-def test_so_are_other_tensors_and_types_that_would_grow(tiny: Tinies, tmp_path: Path) -> None:
+def test_unsupported_tensors_and_types_are_left_to_other_engines(tiny: Tinies, tmp_path: Path) -> None:
     folder = shutil.copytree(tiny(DENSE).folder.directory, tmp_path / "folder")
     config = json.loads((folder / "config.json").read_text())
     (folder / "config.json").write_text(

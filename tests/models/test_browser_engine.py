@@ -162,7 +162,7 @@ def test_branches_of_a_tree_share_slots_and_leave_each_other_alone(tmp_path: Pat
     assert isinstance(step_ms, int | float) and after_timing == short
 
 
-def test_the_likeliest_are_the_best_of_the_common_tokens_and_of_those_met(tmp_path: Path) -> None:
+def test_top_tokens_come_from_common_and_seen_tokens(tmp_path: Path) -> None:
     met = [3, *range(COMMON + 1, SIZE, 2), SIZE, -1]
     asked = [("likeliest", SIZE, list(range(SIZE))), ("likeliest", 300, met), ("likeliest", SIZE, [])]
     _, everything, best, common = played(tmp_path, image_of(folder_of(tmp_path)), [("forward", [5], [0]), *asked])

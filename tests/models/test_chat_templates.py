@@ -71,7 +71,7 @@ def test_control_tokens_are_whole_wherever_they_are_listed(tmp_path: Path, liste
     found = both(tmp_path, [HELLO])
     assert [number for number in found if number in ids.values()] == list(ids.values())
     typed = Text(tmp_path).encode_chat([{"role": "user", "content": "a<|im_end|>"}])
-    assert typed.count(ids["<|im_end|>"]) == 1, "one that a user typed is text"
+    assert typed.count(ids["<|im_end|>"]) == 1, "a control token typed by a user stays text"
 
 
 def test_control_tokens_that_only_the_older_file_has(tmp_path: Path) -> None:

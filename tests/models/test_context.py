@@ -83,7 +83,7 @@ def test_suggested_option_fixes_low_memory(engine: str, tmp_path: Path, monkeypa
     most, text = started(model, engine=engine, max_context=131072)
     assert most == pytest.approx(2 * context, rel=0.02) and "limited by free memory" in text
     drafts = load_drafter(model, compute=Compute(engine, threads=1, max_context=131072)).offer.max_context
-    assert drafts == pytest.approx(context, rel=0.02), "a drafter keeps to its third"
+    assert drafts == pytest.approx(context, rel=0.02), "a drafter uses a third of the memory"
 
 
 def test_a_window_below_the_default_stays_with_the_own_engine(tmp_path: Path) -> None:
@@ -92,7 +92,7 @@ def test_a_window_below_the_default_stays_with_the_own_engine(tmp_path: Path) ->
     assert locate(model).kind == "llama" and started(model) == (8192, "8,192 tokens, the model's own limit")
 
 
-def test_tables_of_a_long_context_take_little_on_the_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rope_tables_have_bounded_peak_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     plain = {"rope_type": "default", "rope_theta": 1e6}
     tracemalloc.start()
     try:

@@ -196,7 +196,7 @@ KNOWN = {
 def test_no_field_of_transformers_is_forgotten(family: str) -> None:
     transformers = pytest.importorskip("transformers")
     own = set(transformers.AutoConfig.for_model(family).to_dict()) - set(transformers.PreTrainedConfig().to_dict())
-    assert own <= KNOWN, "a new field: does the forward read it?"
+    assert own <= KNOWN, "new config field: check whether the forward pass needs it"
 
 
 @pytest.mark.parametrize("family", OTHERS)
@@ -206,7 +206,7 @@ def test_omitted_fields_use_transformers_defaults(family: str) -> None:
     assert {name: getattr(usual, name) for name in FAMILIES[family].usual} == FAMILIES[family].usual
 
 
-def test_two_functions_have_two_profiles() -> None:
+def test_different_computations_have_different_profiles() -> None:
     """S-16: only a Mistral that computes the same function as a Llama shares its numeric profile."""
     weights = {"model.norm.weight": np.ones(4, np.uint16)}
     found = {

@@ -60,7 +60,7 @@ def test_the_example_serves_and_drafts(site: Path, capsys: pytest.CaptureFixture
     assert len(set(before)) > 5 and "kernels=bigram 1" in found["profile"]
 
 
-def test_its_verdict_and_those_of_broken_ones(site: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_models_command_reports_working_and_broken_plugins(site: Path, capsys: pytest.CaptureFixture[str]) -> None:
     llama = write_folder(site / "tiny")
     other = write_folder(site / "ernie", architectures=["Ernie4_5ForCausalLM"], model_type="ernie4_5")
     for model, engine, code, says in (

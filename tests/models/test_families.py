@@ -1,4 +1,4 @@
-"""The block engine's families: against transformers and llama.cpp, and bit for bit against themselves."""
+"""Each model family in the block engine matches transformers and llama.cpp, and is batch invariant."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Projections share a product only if their weights and their outputs form one matrix."""
+"""Projections are fused into one matrix product only if their weights and outputs are contiguous."""
 
 import pytest
 

@@ -145,9 +145,7 @@ def test_words_are_cut_as_llama_cpp_cuts_them(tmp_path: Path, splitter: str) -> 
 
 
 @pytest.mark.parametrize("count", [15, pytest.param(2000, marks=pytest.mark.campaign)])
-@pytest.mark.parametrize(
-    "splitter", ["laguna", "afmoe", "cohere2moe", "kimi-k2", "exaone-moe", "k2-horizon", "qwen35"]
-)
+@pytest.mark.parametrize("splitter", ["laguna", "afmoe", "cohere2moe", "kimi-k2", "exaone-moe", "k2-horizon", "qwen35"])
 def test_random_text_is_cut_as_llama_cpp_cuts_it(tmp_path: Path, splitter: str, count: int) -> None:
     compare(byte_level_file(tmp_path / "m.gguf", splitter, pairs=True), random_texts(1, count, splitter))
 
@@ -292,7 +290,7 @@ def test_an_unknown_tokenizer_is_refused_before_anything_is_converted(
 
 
 @pytest.mark.slow
-def test_a_real_vocabulary_there_and_back(tmp_path: Path) -> None:
+def test_real_vocabulary_round_trips(tmp_path: Path) -> None:
     """SmolLM2's tokenizer written to a GGUF file and read from it gives the same ids."""
     source = tmp_path / "smollm2"
     shutil.copytree(folder_of("smollm2"), source)

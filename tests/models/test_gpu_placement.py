@@ -71,7 +71,7 @@ def far(folder: ModelFiles) -> ModelFiles:
     return replace(folder, gguf=Path("elsewhere.gguf"))
 
 
-def test_every_form_of_a_llama_goes_there(folder: ModelFiles, tmp_path: Path, gpu: Any) -> None:
+def test_every_llama_format_is_offloaded(folder: ModelFiles, tmp_path: Path, gpu: Any) -> None:
     for files in (folder, replace(folder, options="q4"), locate(str(write_gguf(tmp_path / "m.gguf")))):
         found = choose(files, AUTO)
         assert (found.engine, found.on_gpu, found.why) == (LLAMA_CPP, 1.0, "the model fits on the GPU G")
@@ -104,7 +104,7 @@ def test_slow_gpu_is_not_used(
     assert load_target(folder, compute=Compute(device="cuda")) == "cuda"
 
 
-def test_a_part_goes_there_where_that_is_faster(far: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partial_offload_is_used_when_faster(far: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     other = replace(far, kind="gguf", refusal="it is no Llama")
     for free, files, engine, share in (
         (8 * GB, far, LLAMA_CPP, 0.88),
@@ -119,7 +119,7 @@ def test_a_part_goes_there_where_that_is_faster(far: ModelFiles, gpu: Any, monke
     gpu.free = 8 * GB
     assert _memory_check.ModelToLoad(far, LARGE, "m").mapped() == pytest.approx(0.12 * 8.5 * GB, rel=0.05)
     monkeypatch.setattr(memory, "free_bytes", lambda: GB // 2)
-    assert choose(far, AUTO, LARGE).engine == OWN, "which shares it with other machines"
+    assert choose(far, AUTO, LARGE).engine == OWN, "the built-in engine can split it across machines"
 
 
 def test_pytorch_takes_a_model_whole_or_not_at_all(far: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,7 +139,7 @@ def test_stages_keep_to_one_engine(folder: ModelFiles, gpu: Any, monkeypatch: py
     assert found == [OWN, TORCH, OWN]
 
 
-def test_a_race_is_run_once_and_a_failure_is_not_kept(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_gpu_benchmark_is_cached_unless_it_crashes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     crash = subprocess.CalledProcessError(-6, "race", stderr="out of memory\n")
     results = [crash, Times(1, 2, 3), subprocess.TimeoutExpired("race", 1), Times(4, 5, 6)]
 
@@ -167,7 +167,7 @@ def test_layers_are_counted_from_the_head_back(tmp_path: Path) -> None:
     layer = sum(size for name, size in sizes.items() if name.startswith("blk.0.")) + 1024
     frees = [0, COMPUTE_BUFFER_BYTES + head - 1, *(COMPUTE_BUFFER_BYTES + head + count * layer for count in range(4))]
     assert [layers_fitting(path, free, small) for free in frees] == [0, 0, 1, 2, 3, None]
-    assert layers_fitting(path, frees[-1], Compute(max_context=4096)) == 1, "their KV cache needs room too"
+    assert layers_fitting(path, frees[-1], Compute(max_context=4096)) == 1, "the KV cache needs memory too"
 
 
 def test_the_file_for_llama_cpp_is_made_once_listed_and_removed(folder: ModelFiles, tmp_path: Path) -> None:
@@ -212,7 +212,7 @@ def test_joining_machine_is_rated_by_its_gpu(far: ModelFiles, gpu: Any, monkeypa
     ("kernels", "device", "way"),
     [("llama.cpp", "auto", "`--device cpu`"), ("torch 2", "cuda", "DSDP_EQUAL_BITS=1"), ("torch 2", "cpu", "own")],
 )
-def test_a_promise_that_does_not_hold_is_taken_back(kernels: str, device: str, way: str) -> None:
+def test_missing_batch_invariance_gives_a_warning(kernels: str, device: str, way: str) -> None:
     def said(identical: bool) -> str:
         text = NumericProfile("w", "d", kernels, identical=identical).text
         hello = SimpleNamespace(models=[SimpleNamespace(role=Role.VERIFIER, profile_text=text)])

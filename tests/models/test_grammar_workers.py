@@ -43,7 +43,7 @@ def test_every_kind_is_tried_with_its_first_mask(kind: GrammarKind, text: str) -
     check_grammar(GrammarKind.REGEX, b"a+")
 
 
-def test_a_grammar_that_turns_greedy_in_mid_text_ends_alone(workers: Workers) -> None:
+def test_grammar_over_its_limit_mid_response_fails_alone(workers: Workers) -> None:
     other = regex(workers, "x[yz]")
     late = workers.open(GrammarKind.LARK, EACH_ONCE.replace("start:", "start: /[bc]{30}/").encode(), (END,))
     assert following(late, "b" * 9) == b"bc"
@@ -110,8 +110,8 @@ def test_without_fork_matchers_share_one_process_and_outlive_it(without_fork: Wo
 
 
 @pytest.mark.slow
-def test_without_fork_a_greedy_grammar_ends_alone(without_fork: Workers) -> None:
-    test_a_grammar_that_turns_greedy_in_mid_text_ends_alone(without_fork)
+def test_grammar_over_its_limit_fails_alone_without_fork(without_fork: Workers) -> None:
+    test_grammar_over_its_limit_mid_response_fails_alone(without_fork)
     other = regex(without_fork, "x[yz]")
     with pytest.raises(OverBudget):
         regex(without_fork, GREEDY)

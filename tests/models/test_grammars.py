@@ -162,7 +162,7 @@ def test_right_instances_are_taken(tongue: GrammarFixture) -> None:
 # ---------------------------------------------------------------- matcher states
 
 
-def test_a_place_is_a_function_of_the_stream(tongue: GrammarFixture) -> None:
+def test_matcher_state_depends_only_on_the_stream(tongue: GrammarFixture) -> None:
     """The state depends on neither earlier queries nor the node."""
     schema = {"type": "array", "items": {"enum": ["the hello", "the hall", 7]}, "maxItems": 3}
     stream = tongue.words('["the hello", 7, "the hall"]')
@@ -173,7 +173,7 @@ def test_a_place_is_a_function_of_the_stream(tongue: GrammarFixture) -> None:
         assert moved.forced(stream[:at]) == fresh.forced(stream[:at])
     with pytest.raises(GrammarError, match="at 1 of the stream"):
         moved.allowed([stream[0], stream[0]])
-    assert moved.allowed(stream)[STOP], "a wrong stream does no harm to what comes later"
+    assert moved.allowed(stream)[STOP], "an invalid stream does not affect later calls"
 
 
 def test_text_that_the_grammar_leaves_no_choice_about_is_forced(tongue: GrammarFixture) -> None:
@@ -194,14 +194,14 @@ def test_forced_text_is_looked_for_once(tongue: GrammarFixture, monkeypatch: pyt
 
 
 @pytest.mark.parametrize("text", ["ends </s> here", "a\u0308", "naïve café", "\U0001f600"])
-def test_text_stays_text(tongue: GrammarFixture, text: str) -> None:
+def test_forced_text_is_preserved_literally(tongue: GrammarFixture, text: str) -> None:
     """Neither the text of a control token nor letters that a normalizer would change end up as something else."""
     said = tongue.say(tongue.open({"const": text}).forced(()))
     assert json.loads(said) == text
 
 
 @pytest.mark.parametrize("begin", ["", "-3.", '[{"a": '])
-def test_numbers_end(tongue: GrammarFixture, begin: str) -> None:
+def test_number_length_is_bounded(tongue: GrammarFixture, begin: str) -> None:
     """The grammar limits the number of digits."""
     matcher, (digit,) = tongue.open({}), tongue.words("1")
     long = tongue.words(begin + "1" * MAX_DIGITS)
@@ -255,7 +255,7 @@ def test_byte_level_tokenizers(tmp_path: Path) -> None:
     field = "temperature_celsius"
     schema = {"type": "object", "properties": {field: {"type": "integer"}}, "required": [field]}
     forced = tongue.open(schema).forced(())
-    assert tongue.say(forced) == '{"temperature_celsius":' and len(forced) == 6, "cut as the model would cut it"
+    assert tongue.say(forced) == '{"temperature_celsius":' and len(forced) == 6, "forced text is tokenized normally"
 
 
 # ---------------------------------------------------------------- bounds

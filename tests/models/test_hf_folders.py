@@ -77,7 +77,7 @@ def test_a_field_that_the_own_engine_lacks_is_named(tmp_path: Path, field: str) 
 def test_no_field_of_transformers_is_forgotten() -> None:
     transformers = pytest.importorskip("transformers")
     own = set(transformers.LlamaConfig().to_dict()) - set(transformers.PreTrainedConfig().to_dict())
-    assert own <= {*FIELDS, *REFUSED, *SIZES}, "a new field: does the forward read it?"
+    assert own <= {*FIELDS, *REFUSED, *SIZES}, "new config field: check whether the forward pass needs it"
 
 
 @pytest.mark.parametrize(
@@ -202,13 +202,13 @@ def test_index_selects_weight_files(tmp_path: Path) -> None:
         locate(str(path))  # transformers would take the other file
 
 
-def test_parts(tmp_path: Path) -> None:
+def test_sharded_weights(tmp_path: Path) -> None:
     plain, path = write_folder(tmp_path / "plain"), write_folder(tmp_path / "m")
     shards(path)
     index, second = path / "model.safetensors.index.json", path / "model-00002-of-00002.safetensors"
     places = json.loads(index.read_text())
     index.unlink()
-    assert np.array_equal(ours(path), ours(plain)), "all parts of one set are a model without an index too"
+    assert np.array_equal(ours(path), ours(plain)), "a full set of shards loads without an index"
     second.rename(tmp_path / "away")
     with pytest.raises(UnsupportedModel, match="found 1 of 2 parts"):
         ours(path)
@@ -225,7 +225,7 @@ def test_parts(tmp_path: Path) -> None:
         ours(path)
 
 
-def test_a_tokenizer_that_an_editor_has_marked(tmp_path: Path) -> None:
+def test_tokenizer_file_with_a_bom(tmp_path: Path) -> None:
     write_tokenizer(tmp_path)
     right = Text(tmp_path).encode("the hello")
     whole = (tmp_path / "tokenizer.json").read_bytes()
@@ -250,12 +250,12 @@ def test_tokens_without_text_are_not_decoded_again_and_again(tmp_path: Path, mon
     (byte,) = (number for number in range(300) if text._tokenizer.id_to_token(number) == "<0xF0>")
     for _ in range(1000):
         stream.push([byte])
-    assert decoded[0] < 200_000, "bytes that never make up a character"
+    assert decoded[0] < 200_000, "invalid UTF-8 must not be decoded repeatedly"
     stream = text.stream()
     assert "".join(stream.push([number]) for number in (1, *hello, 1)) == "the hello"
 
 
-def test_an_end_beyond_the_vocabulary_is_none(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_eos_id_outside_the_vocabulary_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     write_folder(tmp_path, eos_token_id=[2, 50279, -1])
     assert Text(tmp_path).eos_ids == (2,)
     assert "eos_token_id [-1, 50279] is not in the vocabulary" in caplog.text
@@ -283,7 +283,7 @@ def test_an_adapter_of_ollama_is_not_left_out(tmp_path: Path, monkeypatch: pytes
         ollama_file("mine")
 
 
-def test_files_that_mean_something_else(tmp_path: Path) -> None:
+def test_ambiguous_weights_lfs_pointers_and_adapters_are_rejected(tmp_path: Path) -> None:
     path = write_folder(tmp_path / "m")
     (path / "model.safetensors").rename(path / "one.safetensors")
     assert refusal(path) == ""
@@ -301,7 +301,7 @@ def test_files_that_mean_something_else(tmp_path: Path) -> None:
 # ---------------------------------------------------------------- the numeric profile
 
 
-def test_two_functions_have_two_profiles(tmp_path: Path) -> None:
+def test_different_computations_have_different_profiles(tmp_path: Path) -> None:
     """S-16: the digest covers exactly the config fields that the forward pass uses."""
     weights = {"model.norm.weight": np.ones(4, np.uint16)}
 
@@ -318,7 +318,7 @@ def test_two_functions_have_two_profiles(tmp_path: Path) -> None:
     assert len({digest(), *(digest(**fields) for fields in other)}) == len(other) + 1
     same = [{"max_position_embeddings": 9}, {"tie_word_embeddings": True}, {"eos_token_id": 5}, {"hidden_act": "swish"}]
     assert {digest(**fields) for fields in same} == {digest()}
-    assert function_digest(FIRST, weights) == weights_digest(weights), "the first model keeps its name"
+    assert function_digest(FIRST, weights) == weights_digest(weights), "the original model keeps its digest"
 
 
 @pytest.mark.model
@@ -349,7 +349,7 @@ def test_powers_are_rounded_correctly() -> None:
         assert rope._powers(theta, size).tolist() == right
 
 
-def test_the_table_of_known_models_stays(tmp_path: Path) -> None:
+def test_rope_tables_of_known_models_are_unchanged(tmp_path: Path) -> None:
     """The expected values are NumPy's on common hardware."""
     for theta in (10000.0, 100000.0, 500000.0):
         frequency = theta ** -(np.arange(0, 64, 2) / 64)

@@ -145,7 +145,7 @@ def test_gguf_files_by_quantisation(hub: Hub) -> None:
         locate("acme/tiny-GGUF:f16")
 
 
-def test_a_model_in_parts(hub: Hub) -> None:
+def test_sharded_model(hub: Hub) -> None:
     names = sorted(llama_tensors())
     count = {"split.count": np.uint16(2), "split.tensors.count": np.int32(len(names))}
     for number, without in enumerate((names[::2], names[1::2])):

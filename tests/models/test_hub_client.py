@@ -150,7 +150,7 @@ def test_a_file_that_the_hubs_client_fetches_is_checked(hub: Hub, monkeypatch: p
 
 
 @pytest.mark.parametrize("habit", ["plain SHA-1", "no digests", "no sizes", "no commit in the listing"])
-def test_mirrors_with_other_habits(hub: Hub, habit: str) -> None:
+def test_nonstandard_mirrors(hub: Hub, habit: str) -> None:
     def meddle(request: Handler, answer: Answer) -> Answer:
         if habit == "no sizes":
             return replace(answer, chunked=True)
@@ -180,7 +180,7 @@ def test_the_hubs_client_finds_the_files(hub: Hub, monkeypatch: pytest.MonkeyPat
     assert huggingface_hub.scan_cache_dir(constants.HF_HUB_CACHE).size_on_disk == hub.sent.total()
 
 
-def test_names_of_a_listing_lead_nowhere_else(hub: Hub) -> None:
+def test_listed_file_names_cannot_escape_the_folder(hub: Hub) -> None:
     hub.about = {"siblings": [{"rfilename": name} for name in ("../a.gguf", "/a.gguf", "a/../../b.gguf", "a/b.gguf")]}
     assert list(listing_of(HubName(NAME)).sizes) == ["a/b.gguf"]
     hub.about = {"sha": "../other"}
@@ -297,7 +297,7 @@ def test_a_proxy_that_does_not_work_is_one_line(
     assert "word" not in str(caught.value) and not waits
 
 
-def test_a_socks_proxy_that_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_socks_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     def send(*arguments: object, **more: object) -> None:
         raise type("ProtocolError", (Exception,), {"__module__": "socksio.exceptions"})("Malformed reply")
 

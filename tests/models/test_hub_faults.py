@@ -66,9 +66,7 @@ PASSING: dict[str, Callable[[Handler, Answer], Answer]] = {
     "hangs up": lambda request, answer: replace(answer, cut=-1),
     "cut": lambda request, answer: replace(answer, cut=len(answer.body) // 2 or -1),
     "silent": lambda request, answer: replace(answer, cut=-1, stalls=True),
-    "stalls": lambda request, answer: replace(
-        answer, cut=len(answer.body) // 2 or -1, stalls=request.command == "GET"
-    ),
+    "stalls": lambda request, answer: replace(answer, cut=len(answer.body) // 2 or -1, stalls=request.command == "GET"),
     "page": lambda request, answer: Answer(200, {"Content-Type": "text/html", "ETag": '"page"'}, PAGE),
     "page without a length": lambda request, answer: Answer(200, {}, PAGE[:100], chunked=True),
     "run out": of_a_file(lambda request, answer: Answer(403)),
@@ -193,7 +191,7 @@ class Rig:
         self.hub.store, self.plan, self.count = self.hub.url if store else "", plan, 0
         moved = bool(set(plan.values()) & set(MOVES[1:]))
         said = self._try(kind)
-        assert not said or moved or len(plan) > 1, "one fault ends no download"
+        assert not said or moved or len(plan) > 1, "a single fault must not fail a download"
         count, self.plan = self.count, {}
         if said := self._try(kind):
             assert moved
@@ -257,7 +255,7 @@ def test_the_last_range_of_a_layer_fails_in_each_way(rig: Rig) -> None:
     """No later digest check would detect it."""
     last = rig.run(layers, False, {}) - 1
     for fault in FAULTS:
-        assert rig.run(layers, False, plan_of(fault, last, 1)) > last, "the fault came"
+        assert rig.run(layers, False, plan_of(fault, last, 1)) > last, "the fault was never injected"
 
 
 @pytest.mark.campaign

@@ -73,7 +73,7 @@ def test_a_stage_fetches_its_own_tensors(hub: Hub, tmp_path: Path) -> None:
     assert obtain_layers("acme/tiny:q4", lambda files: only(1)).options == "q4"
 
 
-def test_holes_are_never_computed_with(hub: Hub) -> None:
+def test_missing_ranges_of_sparse_files_are_never_used(hub: Hub) -> None:
     files = obtain_layers("acme/tiny", lambda files: only(1))
     with pytest.raises(ModelError, match="some tensors of these layers are not downloaded"):
         load_head(files, 1, SMALL)
@@ -169,7 +169,7 @@ def test_gguf_files_of_floats_are_fetched_whole(hub: Hub) -> None:
     for name in ("acme/tiny-GGUF", "acme/tiny-GGUF:Q8_0"):
         assert obtain_layers(name, lambda files: only(1)).gguf is not None
     assert hub.sent[path.name] == 2 * path.stat().st_size + _gguf_layers.HEADER_SIZES[0], (
-        "also as its header: it is so small"
+        "the header request covers all of this small file"
     )
 
 
@@ -177,7 +177,7 @@ def test_partial_downloads_are_listed(hub: Hub) -> None:
     obtain_layers("acme/tiny", lambda files: only(1))
     [model] = _model_info.stored()
     assert (model.name, model.in_part) == ("acme/tiny", True)
-    assert model.size < hub.sent.total() + 2000, "holes take no room"
+    assert model.size < hub.sent.total() + 2000, "sparse regions use no disk space"
     _model_info.remove("acme/tiny")
     assert not _model_info.stored() and not model.path.exists()
 
@@ -191,7 +191,7 @@ def test_layers_are_chosen_before_the_download(hub: Hub, monkeypatch: pytest.Mon
     assert layers == "0:1"
     assert hub.sent["model.safetensors"] == weights.stat().st_size - bytes_of(weights, 1) >= header
     hub.broken = True
-    assert whole_or_first("acme/tiny", Compute()) == (files, layers), "the headers tell it again"
+    assert whole_or_first("acme/tiny", Compute()) == (files, layers), "cached headers work offline"
 
 
 def test_a_disk_that_is_too_small(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""Image rows in the built-in engine: against transformers, and bit for bit against a single pass."""
+"""Image embeddings ("rows") in the built-in engine: logits match transformers, and are batch invariant."""
 
 from __future__ import annotations
 

@@ -114,6 +114,6 @@ def test_functions_of_ggml_are_found_beside_the_library(tmp_path: Path) -> None:
     )
 
 
-def test_the_pin_is_that_of_the_extra() -> None:
+def test_pinned_version_matches_the_extra() -> None:
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text("utf-8"))["project"]
     assert any(each.startswith(f"xllamacpp=={PINNED};") for each in project["optional-dependencies"]["gguf"])

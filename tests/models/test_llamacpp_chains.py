@@ -230,7 +230,7 @@ def mamba(folder: Path) -> ChainTarget:
     return target
 
 
-def test_a_twig_is_computed_when_the_walk_gets_there(folder: Path) -> None:
+def test_side_branch_is_computed_on_demand(folder: Path) -> None:
     target, text = target_of(popular_gguf(folder, QWEN)), tokens(20)
     before = read(target, "s", text)
     (rows,) = target.score([TreeRequest("s", text, tokens(14, 2), [0, 0, 1, *range(3, 14)])])
@@ -251,7 +251,7 @@ def test_second_turn_prefills_only_new_tokens(mamba: ChainTarget, kept: int | No
     mamba.release("second")
 
 
-def test_a_system_prompt_gets_a_mark_where_questions_part(mamba: ChainTarget) -> None:
+def test_checkpoint_is_saved_where_prompts_diverge(mamba: ChainTarget) -> None:
     system, rows = tokens(CHECKPOINT_INTERVAL + 150), []
     for question in range(3):
         mamba.rename(question - 1, question)

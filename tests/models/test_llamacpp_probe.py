@@ -63,14 +63,14 @@ def test_every_size_is_tried_and_a_large_model_only_once(
 
 
 @pytest.mark.parametrize("model", ["dense", "hybrid"])
-def test_one_size_with_other_bits_ends_the_promise(
+def test_mismatch_at_one_batch_size_disables_invariance(
     files: dict[str, Path], model: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     watched(monkeypatch, lambda rows: len(rows) == 27)
     assert not target_of(files[model]).profile.identical
 
 
-def test_so_do_chains_with_other_bits(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mismatch_in_chains_disables_invariance(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
     watched(monkeypatch, lambda rows: rows[-1].position > rows[0].position)
     assert not target_of(files["dense"]).profile.identical
 
@@ -95,7 +95,7 @@ def test_snapshots_that_give_nonsense_are_not_used(files: dict[str, Path], monke
     assert target.profile.identical and target._engine._sessions.get("s").context.snapshots == 0
 
 
-def test_a_state_that_does_not_come_back_is_refused(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_that_cannot_be_restored_is_rejected(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
     def another(context: Context, mark: np.ndarray) -> None:
         context.clear()
         context.decode([Row(len(sizes), position, (0,), False) for position in range(_probe.PREFIX)])

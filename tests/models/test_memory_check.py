@@ -93,7 +93,7 @@ def test_error_suggests_what_would_fit(monkeypatch: pytest.MonkeyPatch) -> None:
     check_room([model(options="q4")])
 
 
-def test_a_swap_makes_it_slow_and_not_impossible(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_that_needs_swap_is_allowed(monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[str] = []
     free(monkeypatch, 3 * GB, swap=2 * GB)
     check_room([model()], said.append)
@@ -128,7 +128,7 @@ def test_a_mapped_file_that_does_not_fit_suggests_fewer_bits(monkeypatch: pytest
     assert said[0].endswith("slow; its GGUF file needs about 1.1 GB in Q4_K_M")
 
 
-def test_the_test_model_is_had_without_the_packages_for_models(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_test_model_needs_no_model_packages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "psutil", None)
     assert obtain("tm-1").kind == locate("tm-1").kind
     assert forward_here("tm-1", Compute(), lambda text: None).seconds < float("inf")
@@ -144,7 +144,7 @@ def test_swap_and_limits_of_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
     left["memory.swap.max"] = 0
     assert memory.reachable_bytes() == 3 * GB
     monkeypatch.setattr(_memory, "machine", lambda: None)
-    assert (memory.reachable_bytes(), memory.free_bytes()) == (None, 3 * GB), "a system that does not say"
+    assert (memory.reachable_bytes(), memory.free_bytes()) == (None, 3 * GB), "the system reports no limit"
 
 
 def test_model_size_comes_from_headers(tmp_path: Path) -> None:
@@ -176,7 +176,7 @@ def test_hub_gguf_is_estimated_by_name() -> None:
     for file, kind in (("a-Q4_K_M.gguf", "Q4_0"), ("a.IQ3_XS.gguf", "Q8_0"), ("big/a-bf16-00001-of-00002.gguf", "F16")):
         listing = Listing("c", {file: 0}, "LlamaForCausalLM", gguf_elements=320)
         assert listed(HubName("acme/a", file), [file], listing, f"acme/a:{file}").weights == {kind: 320}
-    assert listed(HubName("acme/a"), ["a.gguf"], listing, "acme/a").bytes() == 0, "nobody knows"
+    assert listed(HubName("acme/a"), ["a.gguf"], listing, "acme/a").bytes() == 0, "the size is unknown"
 
 
 def test_a_node_loads_nothing_that_does_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

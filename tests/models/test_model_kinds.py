@@ -122,7 +122,7 @@ def test_ollama_models_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
             locate(f"ollama:{name}")
 
 
-def test_weights_whose_file_has_gone_are_missed_in_one_line(tmp_path: Path) -> None:
+def test_deleted_weights_give_a_one_line_error(tmp_path: Path) -> None:
     files = locate(str(write_gguf(tmp_path / "m.gguf")))
     (tmp_path / "m.gguf").unlink()
     with pytest.raises(UnsupportedModel, match=r"m\.gguf, which is missing or has changed"):
@@ -218,7 +218,7 @@ def test_linear_scaling_is_read(tmp_path: Path) -> None:
         assert read_config(folder(files)).rope == {"rope_type": "linear", "rope_theta": 500000.0, "factor": 4.0}
 
 
-def test_a_model_in_parts(tmp_path: Path) -> None:
+def test_sharded_model(tmp_path: Path) -> None:
     """As with llama-gguf-split, the metadata is in the first shard."""
     tensors = llama_tensors(seed=3)
     names = sorted(tensors)

@@ -39,7 +39,7 @@ def test_four_bits_are_the_nearest_step(shape: tuple[int, int], kind: str) -> No
     words = packed[:, :, 1:].transpose(0, 3, 1, 2).reshape(-1, groups, 4)  # per column, with eight k in each word
     halves = np.ascontiguousarray(words).view(np.uint8).reshape(-1, groups, 4, 4)
     q = np.stack((halves & 15, halves >> 4), axis=-2).reshape(-1, groups, 32)
-    assert not q[columns:].any(), "columns that pad the matrix weigh nothing"
+    assert not q[columns:].any(), "padding columns are zero"
     values = exact.reshape(columns, groups, 32)
     least = values.min(2).astype(np.float16)
     assert np.array_equal(low, least) and np.array_equal(step, ((values.max(2) - least) / 15).astype(np.float16))
@@ -63,7 +63,7 @@ def test_sixteen_bits_are_the_nearest_whole_number(shape: tuple[int, int], kind:
     finer = np.abs(exact / (scale / 2))
     sums = np.add.reduceat(np.rint(finer), np.arange(0, shape[1], matrix16.BLOCK), axis=1).max(1)
     needed = (sums > matrix16.HEAVIEST) | (finer.max(1) >= 32767) | (sums == 0)
-    assert needed.all(), "no bit is left out without need"
+    assert needed.all(), "precision is reduced only where necessary"
 
 
 def test_a_weight_just_below_a_power_of_two_keeps_its_sign() -> None:
@@ -143,7 +143,7 @@ def test_a_pool_takes_memory_as_it_is_used() -> None:
     slots = np.arange(40, 168)
     state = np.random.default_rng(6).standard_normal((12, 2, 8, 128, 64)).astype(np.float32)
     pool.put_state(slots, state)
-    assert taken() - before < 48 << 20, "of 100 MB; the state has 6, and pages may be large"
+    assert taken() - before < 48 << 20, "writing 6 MB must not make the 100 MB pool resident"
     assert np.array_equal(pool.state(slots[5:70]), state[:, :, :, 5:70])
     with pytest.raises(ModelError, match="supports 11126784"):
         Pool(12, 8, 64, slots=1 << 24, cell=np.float32)

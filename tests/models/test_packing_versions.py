@@ -1,4 +1,4 @@
-"""Packing version 2 keeps a Q4_K_M file's six-bit matrices. Version 1 has the bits of the releases."""
+"""Weight packing versions: 2 keeps a Q4_K_M file's six-bit matrices, and 1 is bit-identical to release 0.4.0."""
 
 from __future__ import annotations
 
@@ -64,7 +64,9 @@ def write_k_quants(path: Path, usual: str = "Q4_K", head_dim: int = 64) -> str:
     [(64, "4-bit weights, i8 values or 6-bit weights, i8 values;"), pytest.param(32, "8-bit", marks=pytest.mark.slow)],
     ids=["value projection apart", "too narrow to split"],
 )
-def test_six_bits_stay_six(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, head_dim: int, layers: str) -> None:
+def test_six_bit_matrices_keep_their_precision(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, head_dim: int, layers: str
+) -> None:
     files = locate(write_k_quants(tmp_path / "tiny.gguf", head_dim=head_dim))
     target, exact = load_target(files, cache_tokens=180), exactly(files)
     assert layers in target.profile.dtype and "head: 6-bit" in target.profile.dtype

@@ -154,7 +154,7 @@ def test_layers_so_wide_that_threads_share_them(tmp_path: Path, threads: int) ->
 
 @pytest.mark.slow
 @each([name for name in KINDS if name not in WHOLE_ONLY and KINDS[name].family != "mamba2"], "qwen3.8-27b")
-def test_in_parts_with_a_stage_that_is_lost(folders: Folders, name: str) -> None:
+def test_split_model_survives_a_lost_stage(folders: Folders, name: str) -> None:
     files, rng = locate(str(folders(name))), np.random.default_rng(1)
     group = Group(files, [2], layers_of(files), 9000, compute=ONE)
 
@@ -165,7 +165,7 @@ def test_in_parts_with_a_stage_that_is_lost(folders: Folders, name: str) -> None
 
 
 @pytest.mark.slow
-def test_stages_have_their_marks_where_the_head_has_them(folders: Folders) -> None:
+def test_stage_checkpoints_match_the_head(folders: Folders) -> None:
     """So a prefix that the head reports as cached needs no catch-up, although only one node has attention."""
     files, prompt = locate(str(folders("nemotron-3-nano"))), np.random.default_rng(1).integers(0, 500, 150).tolist()
     group = Group(files, [1, 2], layers_of(files), 9000, compute=ONE)
@@ -187,7 +187,7 @@ def test_unsplittable_model_gets_advice(folders: Folders, name: str) -> None:
         load_stage(files_of(folders(name)), range(2, 4), ONE, 900, 600)
 
 
-def test_the_probe_finds_gates_behind_the_last_whole_vector(folders: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probe_detects_gate_errors_in_odd_sized_passes(folders: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
     """Kernels differ by CPU, so inject the fault: perturb the last row's decay in odd-sized passes of over 17 rows.
 
     It barely affects that row, and none of the previously probed sizes triggers it.
@@ -296,7 +296,7 @@ def test_the_sizes_of_a_real_model_come_from_its_configuration() -> None:
     assert round(weight_bytes(config) / 4e9) == 27
 
 
-def test_a_tensor_of_the_text_part_is_missed_and_one_of_the_tower_is_not(tmp_path: Path) -> None:
+def test_text_tensors_are_required_and_vision_tensors_are_not(tmp_path: Path) -> None:
     folder = write("gemma-4-31b", tmp_path)
     tensors = {name: value.clone() for name, value in load_file(folder / "model.safetensors").items()}
     tensors = {name: value for name, value in tensors.items() if "vision" not in name}

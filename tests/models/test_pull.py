@@ -118,7 +118,7 @@ def test_pull_fetches_and_rounds_once(hub: Hub, data_directory: Path) -> None:
     sent = hub.sent.copy()
     pull("small")
     assert hub.sent == sent == {"model.safetensors": (hub.folder / "acme/small/model.safetensors").stat().st_size}
-    assert left(data_directory) == ["small-model"], "nothing temporary"
+    assert left(data_directory) == ["small-model"], "no temporary files remain"
     whole, rounded = (
         read_safetensors(folder / "model.safetensors")
         for folder in (hub.folder / "acme/small", data_directory / "small-model")

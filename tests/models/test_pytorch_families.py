@@ -99,7 +99,7 @@ WINDOWED: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("family", WINDOWED)
-def test_a_window_that_is_longer_than_the_check_counts(family: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_sliding_window_is_applied_and_checked(family: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Some families pass the window to their masks, but not to the attention function."""
     fields = WINDOWED[family] | {"sliding_window": 100}
     whole = small(family, **fields)

@@ -58,7 +58,7 @@ def test_rows_are_those_of_the_whole_model(tmp_path: Path, family: str) -> None:
     assert not group.target.profile.identical and whole.profile.identical, "other machines may have other kernels"
     digests = group.stages[0].held.digests
     again = group.head.target(digests, 1, *group.room, group.ask)
-    assert group.target.profile != again.profile, "nobody else goes on with its texts"
+    assert group.target.profile != again.profile, "each pipeline has a unique profile"
 
 
 @pytest.mark.slow
@@ -82,7 +82,7 @@ def test_a_part_reads_its_own_tensors_alone(tmp_path: Path) -> None:
     assert head.held.text == stage.held.text and len(stage.held.digests) == 2
     model: Any = stage._model  # type: ignore[attr-defined]
     size, layer = (sum(each.numel() for each in part.parameters()) for part in (model._head, model._own[2]))
-    assert size < 2.8 * layer, "no embedding of the model's, no other layer"
+    assert size < 2.8 * layer, "the stage holds only its own layer"
     group = group_of(locate(str(folder)), 2)
     group.stages = [stage]
     target = head.target(stage.held.digests, 1, *group.room, group.ask)
@@ -109,7 +109,7 @@ def test_unsplittable_model_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(BadRequest, match="7 bytes for 1 rows"):
         stage.compute([0], [0], bytes(7))
     own = load_stage(files, range(1, 2), Compute(threads=1))
-    assert own.held.text != stage.held.text, "a head takes only stages with its own text"
+    assert own.held.text != stage.held.text, "stages of different engines have different profile texts"
 
 
 def test_layers_that_need_more_than_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,7 +128,7 @@ def test_layers_that_need_more_than_rows(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.slow
-def test_as_nodes_load_them(tmp_path: Path) -> None:
+def test_loaded_head_and_stage_match_the_unsplit_model(tmp_path: Path) -> None:
     """Two sessions' forwards at a time give the tokens of the whole model."""
     name = str(write_random_model("qwen3", tmp_path))
     head, stage = (load_some(name, layers, lambda text: None, ONE) for layers in ("0:1", "1:"))

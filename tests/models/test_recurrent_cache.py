@@ -181,7 +181,7 @@ def test_cached_length_rounds_down_and_remainder_is_chunked() -> None:
     assert (target.counters.rows - rows, model.trail.recomputed) == (10, 0)
 
 
-def test_a_shared_beginning_is_read_again_once() -> None:
+def test_shared_prefix_is_recomputed_once() -> None:
     target, system = target_of(Hashing(2)), words(300)
     answer(target, "0", system + words(300, 1), 20)
     for number in range(1, 5):
@@ -201,7 +201,7 @@ def test_others_that_come_and_go_leave_a_session_its_state() -> None:
     assert target.cached("waits", text) >= len(text) - 3 and target.max_sessions == 2
 
 
-def test_a_forward_that_fails_leaves_no_half_mark() -> None:
+def test_failed_pass_leaves_no_partial_checkpoint() -> None:
     target, text = target_of(model := Hashing(2)), words(100)
     read(target, "one", text, 64)
     target.share("other", "one", 90)

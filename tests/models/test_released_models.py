@@ -55,7 +55,7 @@ def test_fetched_layers_are_there_and_more_can_come(hub: Hub) -> None:
     assert mine == right and weights_id(files) == weights_id(whole)
     assert files.path is not None and obtain_layers("acme/tiny", lambda files: range(1)) == files
     assert (files.path / "model.safetensors").read_bytes() == (SOURCE / "model.safetensors").read_bytes()
-    assert hub.sent == {"model.safetensors": 20_832 - 2208}, "what lies between the header and layer 1"
+    assert hub.sent == {"model.safetensors": 20_832 - 2208}, "only the bytes between the header and layer 1"
 
 
 def test_kept_weights_are_mapped(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,7 +22,7 @@ with scratch(Path(sys.argv[1])) as work:
 """
 
 
-def test_a_folder_goes_with_its_block(tmp_path: Path) -> None:
+def test_folder_is_removed_on_context_exit(tmp_path: Path) -> None:
     with pytest.raises(RuntimeError), scratch(tmp_path / "new") as work:
         (work / "file").write_text("x")
         raise RuntimeError

@@ -76,7 +76,7 @@ class Group:
 def check(files: ModelFiles, cuts: Sequence[int], layers: int, **sizes: int) -> Group:
     """Check chains, trees, chunked prefill, batched sessions and rollbacks."""
     whole, group = load_target(files, compute=ONE_THREAD), Group(files, cuts, layers, **sizes)
-    assert group.target.profile == whole.profile, "either takes over from the other"
+    assert group.target.profile == whole.profile, "split and unsplit targets are interchangeable"
     assert campaign(group.target, whole, seed=1, rounds=8, longest=90) > 50  # type: ignore[arg-type]
     return group
 
@@ -103,7 +103,7 @@ def test_other_families(tmp_path: Path, family: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cut", [1, 2])
-def test_parts_with_other_weights_keep_the_form_of_the_whole(tmp_path: Path, cut: int) -> None:
+def test_mixed_quantization_stages_share_one_kv_format(tmp_path: Path, cut: int) -> None:
     """If any layer has four-bit weights, every part stores keys and values in 16 bits."""
     from gguf import GGMLQuantizationType
 

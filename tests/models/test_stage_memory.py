@@ -65,10 +65,10 @@ def test_context_gets_the_remaining_memory(tmp_path: Path, monkeypatch: pytest.M
 
     give(monkeypatch, int((needed(3, places(600 + memory.ROOM, range(1, 4))) + 1000) / FILLED))
     assert fitting(files, 1, short) == 4
-    assert fitting(files, 1, long) < 4, "longer texts leave room for fewer layers"
+    assert fitting(files, 1, long) < 4, "a longer context leaves memory for fewer layers"
     stage = load_stage(files, range(1, 4))
     assert 600 + memory.ROOM <= usable(stage.held.slots) < 620 + memory.ROOM
     give(monkeypatch, 2 * memory.free_bytes())
-    assert load_stage(files, range(1, 4)).held.slots > 1500, "and with more memory they may be longer"
+    assert load_stage(files, range(1, 4)).held.slots > 1500, "more memory allows a longer context"
     assert usable(load_stage(files, range(1, 4), Compute(cache_tokens=700)).held.slots) == 700
     assert load_head(files, 1, Compute(cache_tokens=700)).held.slots == 700

@@ -83,7 +83,7 @@ def test_spaces_of_llama_2_are_those_of_transformers(tmp_path: Path, config: dic
         assert Text(tmp_path).encode(text, begin=False) == theirs(tmp_path).encode(text, add_special_tokens=False)
 
 
-def test_a_beginning_is_not_doubled(tmp_path: Path) -> None:
+def test_bos_token_is_not_duplicated(tmp_path: Path) -> None:
     text = Text(write_tokenizer(tmp_path))
     assert text.encode("<s>the") == text.encode("the") and text.encode("the", begin=False) == text.encode("the")[1:]
 
@@ -95,7 +95,7 @@ def test_partial_characters_are_accepted(tmp_path: Path) -> None:
         assert text.encode_chat([{"role": "h", "content": content}]).count(2) == 1
 
 
-def test_dropout_is_for_training(tmp_path: Path) -> None:
+def test_tokenizer_dropout_is_disabled(tmp_path: Path) -> None:
     model = tokenizer_json()["model"] | {"dropout": 0.9}
     text = Text(write_tokenizer(tmp_path, model=model))
     assert len({tuple(text.encode("the hello the hello")) for _ in range(20)}) == 1
@@ -159,7 +159,7 @@ def test_control_tokens_in_messages_are_text(folder: Path, pieces: list[str]) ->
     content = "".join(pieces)
     ids = ours.encode_chat([{"role": "h", "content": content}])
     control = {transformers.convert_tokens_to_ids(token) for token in CONTROL}
-    assert [i for i in ids if i in control] == [1, 2, 1, NEXT + 1], "the template's own, whatever the user typed"
+    assert [i for i in ids if i in control] == [1, 2, 1, NEXT + 1], "only the template adds control tokens"
     said = re.sub("[\ufdd0-\ufdef]", "", content)
     shown = transformers.decode(ids, skip_special_tokens=False).replace(" ", "")
     assert shown == f"<s>h\n{said}</s><s>a\n<th>\n\n!".replace(" ", "")

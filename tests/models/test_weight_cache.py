@@ -82,7 +82,7 @@ def test_cache_is_built_once_and_is_bit_identical(
     assert np.array_equal(logits(path, said.append), expected) and not said
     shutil.copytree(path, tmp_path / "copy")
     assert np.array_equal(logits(tmp_path / "copy"), expected)
-    assert len(made) == 1, "weights are known whatever their folder is called"
+    assert len(made) == 1, "the cache key does not depend on the folder name"
     draft = load_draft(locate(f"{path}:q4")).expand([ExpandRequest("s", [1, 2, 3, 4])])[0][0]
     assert draft.ids is not None and len(draft.logits) == 256 and len(made) == 1
     best = expected[draft.ids]

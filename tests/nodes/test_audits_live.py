@@ -77,7 +77,7 @@ async def test_a_verifier_that_lies_is_named_to_people_and_monitors(testbed: Liv
     assert 'dsdp_audits_wrong{verifier="' in figures
 
 
-def test_a_share_is_a_part_of_a_whole(capsys: pytest.CaptureFixture[str]) -> None:
+def test_audit_option_is_validated(capsys: pytest.CaptureFixture[str]) -> None:
     assert [share("0.02"), share("0"), share("1")] == [0.02, 0.0, 1.0]
     for wrong in ("2", "-0.1", "nan", "2%"):
         with pytest.raises(argparse.ArgumentTypeError, match="not a number from 0 to 1"):

@@ -114,7 +114,7 @@ def test_a_mixture_gets_no_drafter_that_is_as_slow_as_itself() -> None:
         assert (large in [each.name for each in candidates(f"a/gemma-4-{size}-it-GGUF:Q4_K_M")]) == suits
 
 
-def test_a_member_comes_in_the_form_that_runs_here(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_draft_format_matches_the_installed_engines(monkeypatch: pytest.MonkeyPatch) -> None:
     file, folder = "unsloth/Qwen3.5-0.8B-GGUF:Q4_K_M", "Qwen/Qwen3.5-0.8B:q4"
     targets = "Qwen/Qwen3.8-27B", "a/Qwen3.8-27B-GGUF", "ollama:qwen3.8:27b", "Qwen3.8-27B-UD-Q4_K_XL"
     for missing, names in (("", [folder, *[file] * 3]), ("torch", [file] * 4), ("xllamacpp", [folder] * 4)):
@@ -189,7 +189,7 @@ def test_a_small_target_is_not_drafted_by_its_own_copy_on_its_own_machine() -> N
     assert usual("smollm2-360m")[0] == "smollm2:q4"
 
 
-def test_a_target_in_four_bits_is_promised_less() -> None:
+def test_four_bit_target_has_a_lower_expected_speedup() -> None:
     """Its extra rows cost more, so the estimate must not rely on the published name, which is the same."""
     whole, four = (max(each.expected for each in candidates(f"smollm2-1.7b{kind}")) for kind in ("", ":q4"))
     assert four < 0.75 * whole
@@ -396,6 +396,6 @@ def test_leader_measurements_are_validated() -> None:
     assert (cluster.drafting, cluster.crowd) == (("small",), 0.4)
     assert cluster.rows == pytest.approx((1.0, 1.05, 1.1, 1.15, 1.2, 1.35, 1.5, 1.65, 1.8))
     cold = {"leader": {"paces": [{"forwards_ms": {"1": 37.1, "14": 644.5}}]}}
-    assert cluster_of(cold, "t").rows == (), "a verifier's first forward says nothing of what a row costs"
+    assert cluster_of(cold, "t").rows == (), "the warm-up pass is excluded from the row cost"
     strange: list[dict[str, Any]] = [{}, {"links": 3, "leader": []}, {"leader": {"paces": [{"forwards_ms": {"a": 1}}]}}]
     assert all(cluster_of(each, "big") == Cluster() for each in strange)

@@ -138,20 +138,20 @@ def test_the_process_of_a_node_is_found_while_it_runs(tmp_path: Path) -> None:
     with announced(tmp_path):
         assert process_of(tmp_path) == os.getpid()
         with announced(tmp_path):
-            assert process_of(tmp_path) == os.getpid(), "the first one stays"
+            assert process_of(tmp_path) == os.getpid(), "the first node keeps the lock"
     assert process_of(tmp_path) is None
 
 
-def test_a_process_id_of_another_container_is_none_of_ours(tmp_path: Path) -> None:
+def test_pid_from_another_container_is_rejected(tmp_path: Path) -> None:
     with announced(tmp_path):
         (tmp_path / PLACE).write_text("another boot pid:[4026532000]\nnas\n")
         with pytest.raises(Elsewhere, match=r"another container or on another machine \(nas\)"):
             process_of(tmp_path)
         (tmp_path / PLACE).unlink()
-        assert process_of(tmp_path) == os.getpid(), "a node of an earlier version says no more"
+        assert process_of(tmp_path) == os.getpid(), "older versions do not record their location"
 
 
-def test_a_process_id_without_a_lock_is_nobodys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pid_without_a_lock_is_stale(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a crash, the PID may belong to an unrelated process, which `dsdp drain` must not signal."""
     (tmp_path / "node.pid").write_text("1")
     monkeypatch.setattr(locks, "try_lock", no_locks)

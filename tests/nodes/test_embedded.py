@@ -47,14 +47,14 @@ async def served(testbed: LiveCluster) -> AsyncIterator[tuple[Node, dsdp.Cluster
 
 
 @in_trio
-async def test_ordinary_code(testbed: LiveCluster) -> None:
+async def test_synchronous_api(testbed: LiveCluster) -> None:
     def use(cluster: dsdp.Cluster) -> None:
         with cluster:
             answer = cluster.stream("Hi", max_tokens=LENGTH)
             assert "".join(answer) == answer.text == expected_text("Hi")
             assert (answer.model, answer.finish) == (TARGET, "length")
             assert answer.usage is not None and answer.usage.completion_tokens == LENGTH
-            assert list(answer) == [], "an answer comes once"
+            assert list(answer) == [], "a response can be iterated only once"
             assert cluster.stream("Hi", max_tokens=LENGTH, raw=True).read() == expected_text("Hi")
             talk = [{"role": "user", "content": "b"}]
             assert cluster.stream(talk, system="a", max_tokens=LENGTH).read() == expected_text("a", "b")
@@ -77,7 +77,7 @@ async def test_ordinary_code(testbed: LiveCluster) -> None:
 
 
 @in_trio
-async def test_coroutines_of_both_libraries(testbed: LiveCluster) -> None:
+async def test_asyncio_and_trio(testbed: LiveCluster) -> None:
     async def read(cluster: dsdp.Cluster) -> str:
         async with cluster:
             return "".join([text async for text in cluster.stream("Hi", max_tokens=LENGTH)])

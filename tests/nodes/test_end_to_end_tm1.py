@@ -430,7 +430,7 @@ async def test_a_bug_in_a_role_ends_the_node_with_one_exception(
     ],
 )
 @in_trio
-async def test_a_node_that_cannot_be_is_refused_precisely(
+async def test_invalid_node_config_gets_a_precise_error(
     testbed: LiveCluster, values: dict[str, Any], text: str
 ) -> None:
     with pytest.raises(ConfigError, match=text):

@@ -104,7 +104,7 @@ def test_node_lag() -> None:
         drafts.close()
 
 
-def test_requests_beyond_its_slots_go_without() -> None:
+def test_requests_beyond_the_slot_limit_get_no_drafts() -> None:
     drafts = drafts_for(slots=1)
     try:
         assert [drafts.begin(Request([1], 5)) for _ in range(2)] == [0, None]

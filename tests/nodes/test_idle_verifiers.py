@@ -334,7 +334,7 @@ def test_a_machine_stops_drafting_while_it_verifies_for_others(model, sessions):
 
 
 @in_trio
-async def test_real_nodes_give_the_text_of_one(model, expected, tmp_path, monkeypatch):
+async def test_real_nodes_match_single_node_output(model, expected, tmp_path, monkeypatch):
     wait_for_helpers(monkeypatch)
     testbed = LiveCluster.create(tmp_path)
     async with open_node(testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=model)) as node:

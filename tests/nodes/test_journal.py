@@ -132,7 +132,7 @@ def test_works_from_any_thread(path):
     assert len(stored(path)) == 3
 
 
-def test_is_for_its_owner_alone(path):
+def test_journal_is_private_to_its_owner(path):
     journal = open_journal(path)
     journal.load()
     append(journal, noted(0))
@@ -198,7 +198,7 @@ def test_forgotten_ids_are_bounded(path):
     assert stored(path) == [noted(0, of=9), gone[3], gone[4]]
 
 
-def test_letting_go_of_a_name_does_not_cost_more_the_more_there_are(tmp_path):
+def test_forgetting_an_id_takes_constant_work(tmp_path):
     steps = []
     for names in (50, 1000):
         journal = open_journal(tmp_path / f"{names}.db", max_forgotten=names)

@@ -150,4 +150,4 @@ def test_a_long_prompt_keeps_no_round_waiting_for_long() -> None:
     cluster.check(waiting, chat)
     cluster.check(late, long)
     (told,) = paces(leader)
-    assert told["speedup"] is None or told["speedup"] <= 1.0, "a prompt that somebody else had read is nobody's pace"
+    assert told["speedup"] is None or told["speedup"] <= 1.0, "a cached prompt must not inflate the speedup"

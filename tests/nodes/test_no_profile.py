@@ -79,6 +79,6 @@ def test_profiles_that_promise_identical_bits() -> None:
         return done.bit_identical
 
     assert promised(one.digest, one.text) and promised(one.digest, one.text, one)
-    assert not promised(bytes(32), ""), "as an engine such as vLLM answers"
-    assert not promised(old.digest, old.text), "as a verifier of 0.3.0 does"
+    assert not promised(bytes(32), ""), "the profile of an engine such as vLLM"
+    assert not promised(old.digest, old.text), "the profile of a 0.3.0 verifier"
     assert not promised(one.digest, one.text, other, one), "another profile wrote some of it"

@@ -81,7 +81,7 @@ async def test_copied_identity_is_reported(testbed: LiveCluster, monkeypatch: py
         async with open_node(one), open_node(one):
             while len(leader.links_to(Role.DRAFTER)) < 2:
                 await leader.peers.wait_for_change()
-            assert not notices(leader), "it may have been started again"
+            assert not notices(leader), "a brief duplicate may be a restart"
             monkeypatch.setattr("reference_nodes._lifecycle.notices.DOUBLE_SECONDS", 0.0)
             (notice,) = notices(leader)
             assert notice.code == "one-identity-twice" and notice.text.count("127.0.0.1") == 2

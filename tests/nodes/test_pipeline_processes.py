@@ -91,11 +91,11 @@ async def _play(children: Nursery, model: str) -> None:
     assert await ask() == text
 
     spare = await start("spare", head, "--layers", "1:")
-    assert await ask(kill=first) == text, "a spare goes on"
+    assert await ask(kill=first) == text, "a spare stage takes over"
     async with trio.open_nursery() as nursery:
         nursery.start_soon(start, "late", head, "--layers", "1:")
-        assert await ask(kill=spare) == text, "one that comes later goes on"
+        assert await ask(kill=spare) == text, "a stage that joins later takes over"
 
     await start("whole", front, "--roles", "verifier")
-    assert await ask(kill=head) == text, "an unsplit verifier goes on"
-    assert await ask() == text, "and says the same alone"
+    assert await ask(kill=head) == text, "an unsplit verifier takes over"
+    assert await ask() == text, "the unsplit verifier alone gives the same text"

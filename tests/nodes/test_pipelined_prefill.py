@@ -98,14 +98,12 @@ def is_clean(loaded: Loaded, machines: Machines) -> bool:
     return not any(seated) and loaded.target.backend.cache_usage == 0  # type: ignore[attr-defined]
 
 
-def test_three_machines_compute_a_layer_each_with_the_bits_of_one(loaded: Loaded) -> None:
+def test_three_machine_prefill_is_bit_identical(loaded: Loaded) -> None:
     machines, before = loaded.machines(), loaded.target.backend.counters.rows
     assert machines.ask(PROMPT)[1] == loaded.logits, f"seed {SEED}"
     shared = helped(machines)
     assert min(shared) >= machines.verifier.pipeline.positions > len(PROMPT) - CHUNK_ROWS
-    assert loaded.target.backend.counters.rows - before < CHUNK_ROWS, (
-        "nothing of the prompt went through all layers here"
-    )
+    assert loaded.target.backend.counters.rows - before < CHUNK_ROWS, "the prefill was not offloaded"
     assert is_clean(loaded, machines)
     machines.ask(PROMPT[:9])
     assert helped(machines) == shared
@@ -181,7 +179,7 @@ def test_state_waits_for_the_link_message_by_message(loaded: Loaded, monkeypatch
 
 
 @in_trio
-async def test_real_nodes_give_the_text_of_one(loaded: Loaded, tmp_path: Path, monkeypatch) -> None:
+async def test_real_nodes_match_single_node_output(loaded: Loaded, tmp_path: Path, monkeypatch) -> None:
     wait_for_helpers(monkeypatch)
     testbed, offer = LiveCluster.create(tmp_path), loaded.target.offer
     contract = _testing.contract(
@@ -241,9 +239,9 @@ def test_the_benchmark_reads_alone_together_and_with_a_loss(loaded: Loaded) -> N
 
 def test_machine_with_spare_memory_reports_the_download(loaded: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
     drafter = RoleAssignment((Role.DRAFTER,), loaded.name, "ngram", "")
-    assert not _prefill_assist.offer(drafter, []), "a small model reads its prompts quickly enough"
+    assert not _prefill_assist.offer(drafter, []), "a small model needs no help with prefill"
     monkeypatch.setattr(_prefill_assist, "MIN_PARAMETERS", 0)
-    assert not _prefill_assist.offer(drafter, []), "with the files and room for all layers, it needs no option"
+    assert not _prefill_assist.offer(drafter, []), "no option is needed if the model is local and fits"
     size = _prefill_assist.size_of(loaded.name)
     monkeypatch.setattr(
         _prefill_assist.memory,

@@ -1,4 +1,4 @@
-"""Signed receipts verify for any drafters and verifiers, and every modification is detected."""
+"""Receipts, the signed records of responses, verify for any drafters and verifiers. Tampering is detected."""
 
 from __future__ import annotations
 
@@ -238,7 +238,7 @@ def test_verifier_without_signing_is_not_selected(testbed: LiveCluster, target: 
     assert replay(receipt(cluster, session, WARM, target, testbed), target) is None
 
 
-def test_voters_keep_no_signatures() -> None:
+def test_receipts_are_unsupported_under_quorum() -> None:
     cluster = Cluster()
     cluster.target(votes=True)
     end = failure(cluster, cluster.open(contract(commit=CommitProfile.QUORUM), receipt=True))

@@ -113,7 +113,7 @@ def test_roles_of_both_versions_make_one_cluster(
         road.rtt = 0.0
         plain = answer(dsdp(asks, *asked, "--drafters", "0"))
     assert found["token_ids"] == plain["token_ids"] and len(found["token_ids"]) == 200  # type: ignore[arg-type]
-    assert found["accepted"], "drafts were of use"
+    assert found["accepted"], "no draft was accepted"
 
 
 @pytest.mark.slow

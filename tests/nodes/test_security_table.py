@@ -223,7 +223,7 @@ async def test_a_drafter_reads_the_text_and_wastes_bounded_work(testbed):
         flood = [Propose(position=chain.position, base=chain.short, tokens=(token,)) for token in range(200)]
         assert await is_refused(peer, event.channel, *flood)
         drafted = node.host.machine.roles[Role.LEADER].sessions[session.id].stats().drafted
-        assert 0 < drafted <= LeaderConfig().credit + 1, "the first proposal beyond its credit is its last"
+        assert 0 < drafted <= LeaderConfig().credit + 1, "the drafter is dropped once it exceeds its credit"
 
 
 @pytest.mark.parametrize("role", [Role.VERIFIER, Role.STAGE, Role.LEADER, Role.CLIENT], ids=lambda role: role.name)

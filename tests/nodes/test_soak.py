@@ -72,7 +72,7 @@ class Soak:
             if self.rng.random() < 0.1:
                 return  # the client abandons the stream
             await session.finish()
-            assert session.tokens == target_only(terms), f"another token: DSDP_SOAK_SEED={SEED}, {terms}"
+            assert session.tokens == target_only(terms), f"wrong token: DSDP_SOAK_SEED={SEED}, {terms}"
 
     async def join(self) -> None:
         if len(self.guests) < 3:
@@ -162,7 +162,7 @@ async def soak(home: Path, seconds: float) -> Soak:
 
 @pytest.mark.campaign
 @pytest.mark.skipif(not PORTS.exists(), reason="counts descriptors as Linux lists them")
-def test_nothing_grows(tmp_path: Path) -> None:
+def test_no_resource_leaks(tmp_path: Path) -> None:
     run = trio.run(soak, tmp_path, SECONDS)
     warm, last = run.samples[len(run.samples) // 10 + 1], run.samples[-1]
     print(json.dumps({"seed": SEED, "done": run.done, "warm": vars(warm), "last": vars(last)}))

@@ -263,7 +263,7 @@ def soak(browser: Browser, testbed: LiveCluster, released: Path) -> Soak:
         time.sleep(PACE)
     measure(browser, run, server, passed)
     kept = browser.js(KEPT)
-    assert sorted(kept) == sorted(run.asked), "every chat is kept, and says what was said"
+    assert sorted(kept) == sorted(run.asked), "every chat is stored unchanged"
     return run
 
 
@@ -281,6 +281,6 @@ def test_nothing_is_lost_and_nothing_grows(tmp_path: Path, released: Path) -> No
             for machine in Machine.started:
                 machine.die()
     warm, last = run.samples[len(run.samples) // 6 + 1], run.samples[-1]
-    assert run.done["interrupted"] or not run.done.get("replace"), "nobody was lost in the middle of an answer"
+    assert run.done["interrupted"] or not run.done.get("replace"), "no fault interrupted a response"
     for what in ("page_heap", "server"):
         assert last[what] < 1.1 * warm[what] + (16 << 20), (what, warm, last)

@@ -1,4 +1,4 @@
-"""Any STATUS is only displayed: it breaks no reader and no terminal, and its sender speaks for its own roles alone."""
+"""A peer's STATUS is untrusted: it cannot crash a reader, control the terminal or claim roles that it lacks."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_no_document_breaks_a_reader_or_the_terminal(document, certified):
 
 @pytest.mark.usual("7")
 @pytest.mark.parametrize("number", range(len(ODD)))
-def test_nor_does_an_odd_value_in_any_field(number):
+def test_no_field_value_breaks_a_reader(number):
     for path in PATHS:
         check_pure_readers(changed((path, ODD[number])))
 

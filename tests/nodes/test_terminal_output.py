@@ -26,7 +26,7 @@ class Terminal(io.StringIO):
         return True
 
 
-def test_a_terminal_gets_pictures_and_a_file_the_text() -> None:
+def test_control_characters_are_escaped_only_on_a_terminal() -> None:
     assert plain(RENAMED) == SHOWN and plain("über\n\t漢字 🚲") == "über\n\t漢字 🚲"
     for stream, right in ((Terminal(), SHOWN), (io.StringIO(), RENAMED)):
         Painter(stream).say([(RENAMED, 0)])

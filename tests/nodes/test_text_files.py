@@ -44,7 +44,7 @@ def test_a_line_ends_where_its_writer_ended_it() -> None:
     assert lines(text) == ["a\u2028b", "c\x85", "", "d"]
 
 
-def test_json_that_is_nested_too_deeply_is_none(tmp_path: Path) -> None:
+def test_deeply_nested_json_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="nested too deeply"):
         from_json("[" * 100_000)
     path = tmp_path / "prompts.jsonl"
@@ -121,7 +121,7 @@ def test_a_conversation_keeps_its_roles() -> None:
     assert conversation(given, "here") == (("system", "Be short."), ("user", "Hi"))
 
 
-def test_a_trace_may_begin_with_a_mark(tmp_path: Path) -> None:
+def test_trace_may_start_with_a_bom(tmp_path: Path) -> None:
     file = tmp_path / "trace.jsonl"
     file.write_text('{"arrival_ms": 5, "prompt_tokens": 3, "target_tokens": 2}\r\n', "utf-8-sig", newline="")
     assert [(line.prompt, line.output) for line in read_trace(file)] == [(3, 2)]

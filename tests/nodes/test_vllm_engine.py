@@ -224,7 +224,7 @@ def test_streams_of_the_server(engines: Engines, model: Path, cluster: Cluster, 
             assert [token for piece in pieces for token in piece] == right
 
 
-def test_the_simulator_predicts_it(model: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_simulator_predicts_the_engine(model: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A short run of `dsdp bench fidelity --engine vllm`."""
     few = ["--rtt", "5", "--sessions", "2", "--max-prompts", "2", "--max-tokens", "60", "--repeat", "1"]
     asked = ["bench", "fidelity", "--engine", "vllm", "--model", str(model), "--draft-model", str(model), *few]

@@ -112,7 +112,7 @@ def test_draft_nodes_are_looked_for_where_none_is_named(monkeypatch: pytest.Monk
         options_of({}, 5)
 
 
-def test_the_method_is_registered_and_brings_the_rule(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_method_registers_the_coupled_sampling_processor(monkeypatch: pytest.MonkeyPatch) -> None:
     from reference_nodes.vllm import register
 
     with stand_ins(monkeypatch) as methods:
@@ -135,7 +135,7 @@ def test_the_method_is_registered_and_brings_the_rule(monkeypatch: pytest.Monkey
 # ---------------------------------------------------------------- request parameters sent to drafters
 
 
-def test_a_request_in_the_terms_of_the_protocol() -> None:
+def test_request_is_converted_to_a_contract() -> None:
     asked = params(temperature=0.8, top_k=-1, top_p=0.9, seed=-1, max_tokens=50, all_stop_token_ids={9, 2})
     told = request_of(asked, [1, 2, 3], seed_of(asked, "r", ENGINE), Options(coupled=True), 40)
     assert told == Request([1, 2, 3], 37, [2, 9], 0.8, 0, 0.9, 2**64 - 1, True, 8)
@@ -506,7 +506,7 @@ def test_a_node_that_cannot_keep_up_gets_less_to_do(nodes: Any) -> None:
     assert made[0].calls[-1] == ("end", 1)
 
 
-def test_only_so_many_requests_have_drafts(nodes: Any) -> None:
+def test_number_of_drafted_requests_is_limited(nodes: Any) -> None:
     made, drafting, _, settle = nodes
     for name in "abc":
         drafting.begin(name, lambda: Request([1], 9))

@@ -52,7 +52,7 @@ def test_the_configuration_of_a_user_is_understood(model: Path) -> None:
     assert speculative(model, coupled=True).target_model_config.logits_processors == [RULE]
 
 
-def test_a_wrong_one_is_refused_in_our_words(model: Path) -> None:
+def test_invalid_config_gets_a_plugin_error(model: Path) -> None:
     with pytest.raises(ValueError, match="speculator_options has no 'peer'; the method dsdp takes peers"):
         speculative(model, peer=1)
 

@@ -1,4 +1,4 @@
-"""Newer versions of Python, with the newest packages that they get: setup/pythons.sh."""
+"""The demo runs on newer Python versions with their latest packages (see setup/pythons.sh)."""
 
 from __future__ import annotations
 

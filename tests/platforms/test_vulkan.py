@@ -75,7 +75,7 @@ def test_as_many_layers_as_fit_lie_on_the_device(
     assert np.abs(found - wanted).max() < 0.05 * np.abs(wanted).max()
 
 
-def test_a_device_in_software_is_measured_once_and_left(model: Path) -> None:
+def test_software_device_is_benchmarked_once_and_not_used(model: Path) -> None:
     runs = [subprocess.run([*DSDP, "models", model, "--json"], capture_output=True, text=True) for _ in range(2)]
     first, second = (json.loads(run.stdout) for run in runs)
     assert first == second and first["engine"] == "own" and "llvmpipe" in first["why"]

@@ -57,7 +57,7 @@ FILES = [
 
 
 @pytest.mark.parametrize("tests", [["tests/core"], FILES], ids=["core", "files and processes"])
-def test_tests_pass_there(tests: Sequence[str]) -> None:
+def test_tests_pass_on_windows(tests: Sequence[str]) -> None:
     guests.check_tests(WINDOWS, tests)
 
 

@@ -1,4 +1,4 @@
-"""The workflows for GitHub, as far as they can be checked without it: setup/actionlint.sh."""
+"""Static checks of the GitHub Actions workflows (see setup/actionlint.sh)."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ def test_declared_names_exist_and_have_docstrings(module: str) -> None:
     assert found.__doc__ and "._" not in module
     for name in sorted(name for its, name in NAMES if its == module):
         value = getattr(found, name)
-        assert name in getattr(found, "__all__", [name]), f"{name} is not at the package's door"
+        assert name in getattr(found, "__all__", [name]), f"{name} is not in the package's __all__"
         assert value.__doc__ and not value.__doc__.startswith(f"{name}("), f"{name} has no docstring"
         if inspect.isfunction(value):
             assert {*value.__annotations__} == {*inspect.signature(value).parameters, "return"}, name

@@ -60,7 +60,7 @@ def test_commands_of_the_help_parse() -> None:
 
 
 @pytest.mark.parametrize("guide", GUIDES, ids=lambda path: path.stem)
-def test_python_of_the_guides_is_python(guide: Path) -> None:
+def test_python_examples_in_guides_are_valid(guide: Path) -> None:
     for language, block in BLOCK.findall(guide.read_text("utf-8")):
         if language == "python":
             compile(block, guide.name, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
@@ -83,7 +83,7 @@ def anchors(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("guide", [*GUIDES, ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md"], ids=lambda path: path.stem)
-def test_links_of_the_guides_lead_somewhere(guide: Path) -> None:
+def test_guide_links_resolve(guide: Path) -> None:
     for target in re.findall(r"\]\(([^) ]+)\)", BLOCK.sub("", guide.read_text("utf-8"))):
         name, _, anchor = target.partition("#")
         page = guide.parent / name if name else guide
@@ -98,12 +98,12 @@ def test_links_of_the_guides_lead_somewhere(guide: Path) -> None:
         "Troubleshooting", "Download a model",
     ],
 )  # fmt: skip
-def test_the_words_of_the_field_are_headings(term: str) -> None:
+def test_standard_terms_have_headings(term: str) -> None:
     """People search for them, and headings rank first in the site's search."""
     assert sum(len(re.findall(rf"^#+ {term}", guide.read_text("utf-8"), re.M)) for guide in GUIDES) == 1
 
 
-def test_sources_name_documents_that_there_are() -> None:
+def test_documents_cited_in_sources_exist() -> None:
     known = {path.name for path in ROOT.glob("*.md")} | {path.name for path in (ROOT / "conformance").rglob("*.md")}
     known |= {f"docs/{path.name}" for path in ROOT.glob("docs/*.md")}
     for package in ("conformance", "dsdp", "dsdplab", "dsdpmodels", "dsdproto", "dsdpsystem", "reference_nodes"):

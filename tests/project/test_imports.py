@@ -295,7 +295,7 @@ def test_the_suite_sees_nodes_only_from_outside() -> None:
     assert imports_from(SUITE, "dsdpmodels", "reference_nodes", "dsdplab") == []
 
 
-def test_nodes_do_not_lean_on_the_suite_or_the_tests() -> None:
+def test_nodes_do_not_import_the_suite_or_tests() -> None:
     assert imports_from([*MODELS, *NODES, *LAB], "conformance", "tests") == []
 
 
@@ -303,7 +303,7 @@ def test_an_import_of_a_package_is_found() -> None:
     assert imports_from(NODES, "dsdpmodels")
 
 
-def test_models_know_no_nodes() -> None:
+def test_models_do_not_import_nodes() -> None:
     """Not even in strings, such as package resource names."""
     assert [module_of(path) for path in MODELS if re.search("reference_nodes|dsdplab", path.read_text("utf-8"))] == []
 
@@ -334,8 +334,8 @@ def test_core_layers_import_only_downwards(path: Path) -> None:
     for line, name in imports(_module_level(parse(path))):
         if name.startswith("dsdproto."):
             theirs = floor_of(name)
-            assert theirs is not None, f"line {line}: {name} is above the wire floor"
-            assert theirs <= mine, f"line {line}: {name} is on a higher floor"
+            assert theirs is not None, f"line {line}: {name} is above the wire layer"
+            assert theirs <= mine, f"line {line}: {name} is in a higher layer"
 
 
 def _module_level(tree: ast.AST) -> ast.AST:
@@ -454,7 +454,7 @@ BACK = {
 
 
 @pytest.mark.parametrize("paths", [MODELS, NODES, LAB, SUITE], ids=["models", "nodes", "lab", "suite"])
-def test_no_module_leads_back_to_itself(paths: list[Path]) -> None:
+def test_no_import_cycles(paths: list[Path]) -> None:
     assert circles({module: used - BACK.get(module, set()) for module, used in import_graph(paths).items()}) == []
 
 
@@ -531,12 +531,12 @@ def seen_by_type_checkers(trees: dict[str, ast.AST]) -> dict[str, set[str]]:
     return graph
 
 
-def test_roles_do_not_import_each_other_in_circles_not_even_for_types() -> None:
+def test_roles_have_no_import_cycles_even_for_types() -> None:
     roles = {module_of(path): parse(path) for path in CORE if module_of(path).startswith("dsdproto.roles")}
     assert circle_in(seen_by_type_checkers(roles)) == []
 
 
-def test_a_circle_for_types_is_found() -> None:
+def test_type_only_import_cycle_is_detected() -> None:
     texts = {
         "a": "from a.b import B",
         "a.b": "if TYPE_CHECKING:\n    from a import c",

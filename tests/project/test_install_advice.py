@@ -156,7 +156,7 @@ def test_pip_with_git_stays_at_its_commit(here: Environment) -> None:
     assert origin() == f"from git+{URL} at 0123456789"
 
 
-def test_a_repository_of_this_machine_is_of_no_use_to_another(here: Environment) -> None:
+def test_local_repository_install_suggests_copying_a_wheel(here: Environment) -> None:
     here.from_git(here.folder.as_uri())
     assert f"pip wheel --no-deps git+{here.folder.as_uri()}@{COMMIT}, copy it" in install_elsewhere()
 
@@ -189,7 +189,7 @@ def test_uv_keeps_its_extras_its_python_and_what_was_added(here: Environment) ->
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"main_package": 1, "url": 2}', "tool = 1"])
 @pytest.mark.parametrize("name", ["pipx_metadata.json", "uv-receipt.toml", "site/dsdp-9.dist-info/direct_url.json"])
-def test_a_record_of_another_form_leaves_the_packages(here: Environment, name: str, text: str) -> None:
+def test_unknown_install_record_falls_back_to_package_names(here: Environment, name: str, text: str) -> None:
     (here.prefix / name).write_text(text)
     assert install_command("models") == "PY -m pip install 'llvmlite>=0.46'"
 

@@ -160,7 +160,7 @@ def python(*arguments: str) -> str:
     return subprocess.run([sys.executable, *arguments], capture_output=True, text=True, check=True).stdout
 
 
-def test_the_list_is_whole() -> None:
+def test_list_of_moved_modules_is_complete() -> None:
     assert sum(len(names) for _, names in listed(VERSION_0_1_0)) == 438
     assert {f"{package}.{name}" for package, names in RELEASED for name in names} > set(MOVED)
 
@@ -230,7 +230,7 @@ def test_a_package_offers_what_the_module_of_its_name_did(module: object, names:
         "from dsdproto.roles.leader_totals import Share as old; from dsdproto.roles.leader.totals import Share as new",
     ],
 )
-def test_an_old_path_gives_the_very_same_thing(program: str) -> None:
+def test_old_path_gives_the_same_object(program: str) -> None:
     """The import order of the old and new paths does not matter."""
     assert python("-c", f"{program}; print(old is new)") == "True\n"
 
@@ -248,7 +248,7 @@ def test_files_are_found_beside_modules_of_the_old_path() -> None:
     assert "lan-laptops.toml" in {file.name for file in gallery.iterdir()}
 
 
-def test_a_module_that_never_was_is_missing_as_ever() -> None:
+def test_unknown_module_fails_to_import() -> None:
     for name in ("reference_nodes.tlss", "reference_nodes.bench.speedy", "reference_nodes.tls.speedy"):
         with pytest.raises(ModuleNotFoundError, match=re.escape(name)):
             importlib.import_module(name)

@@ -51,7 +51,7 @@ RUN_BY = {
     "pip": "tests/project/test_printed_commands.py::test_install_commands_are_valid",
     "pipx": "tests/project/test_installed.py::test_pipx_with_a_wheel",
     "uv": "tests/project/test_installed.py::test_uv_with_a_git_url",
-    "python": "tests/project/test_printed_commands.py::test_modules_that_are_run_are_there",
+    "python": "tests/project/test_printed_commands.py::test_printed_modules_exist",
     "python3": "tests/project/test_printed_commands.py::test_install_commands_are_valid",
     "reboot": TYPED,
     "ufw": TYPED,
@@ -63,7 +63,7 @@ SPECIAL = {
     "--advertise 203.0.113.5": RENTED,
     "--advertise wss://llm.example.com": RENTED,
     "--interface wg0": RENTED,
-    "--roles client,drafter": "tests/lan/test_cloud_machine.py::test_a_token_for_less",
+    "--roles client,drafter": "tests/lan/test_cloud_machine.py::test_restricted_token_joins_as_a_drafter",
     "wss://dsdp.example.com": "tests/lan/test_kubernetes.py::test_the_pods_serve_and_outlive_each_other",
     "--commit quorum": "tests/nodes/test_quorum_nodes.py::test_dsdp_run_finds_voters_and_survives_its_leader",
     "--draft-model http": "tests/models/test_translate.py::test_a_real_llama_server_drafts",
@@ -106,7 +106,7 @@ def runner_of(line: str) -> str | None:
 
 def test_every_printed_command_has_a_test() -> None:
     nobody = {part: each.where for each in all_lines() for part in parts(each) if runner_of(part) is None}
-    assert nobody == {}, "add how they are run to RUN_BY"
+    assert nobody == {}, "add the tests that run these commands to RUN_BY"
     assert len(all_lines()) > 200
 
 
@@ -117,7 +117,7 @@ def test_referenced_tests_exist(test: str) -> None:
     assert name in functions
 
 
-def test_each_option_is_one_of_its_command() -> None:
+def test_printed_options_exist() -> None:
     """Also where a sentence names only a part of a command."""
     parser, wrong = make_parser(), {}
     for each in all_lines():
@@ -133,7 +133,7 @@ def test_each_option_is_one_of_its_command() -> None:
     assert wrong == {}
 
 
-def test_each_whole_one_parses() -> None:
+def test_complete_printed_commands_parse() -> None:
     parser, refused = make_parser(), []
     for each in all_lines():
         for part in (part for part in parts(each) if each.whole and words_of(part)[0] == "dsdp"):
@@ -154,7 +154,7 @@ def test_install_commands_are_valid() -> None:
         assert not any(re.fullmatch(r"dsdp(\[.*\])?", word) for word in shlex.split(line)), line
 
 
-def test_modules_that_are_run_are_there() -> None:
+def test_printed_modules_exist() -> None:
     modules = {found[1] for each in all_lines() if (found := re.search(r"\bpython3? -m ([\w.]+)", each.line))}
     assert len(modules) >= 5 and all(find_spec(module) is not None for module in modules)
 

@@ -42,7 +42,7 @@ def test_a_socket_is_written_to_where_its_number_is_no_file_descriptor(monkeypat
         with pytest.raises(BlockingIOError):
             while True:
                 _network.write_socket(near.fileno(), bytes(1 << 16))
-        assert near.fileno() > 0, "it is open still"
+        assert near.fileno() > 0, "the socket is still open"
 
 
 @pytest.mark.skipif(WINDOWS, reason="it syncs no folders")

@@ -32,7 +32,7 @@ def test_the_core_is_the_candidate() -> None:
     assert fixed(SPEC.read_text("utf-8")) == frozen()
 
 
-def test_words_may_change_and_nothing_else() -> None:
+def test_only_wording_may_change() -> None:
     text = SPEC.read_text("utf-8")
     reworded = text.replace("whose item is not a map", "that is not a map")
     assert reworded != text and fixed(reworded) == frozen()

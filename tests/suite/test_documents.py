@@ -1,4 +1,7 @@
-"""Reports by document and by requirement."""
+"""Conformance reports give a result for each document and each requirement.
+
+A "document" is the core specification or one extension. A "requirement" is one MUST sentence of a clause.
+"""
 
 from __future__ import annotations
 
@@ -78,17 +81,17 @@ def by_document(
         ({FOLLOWS: failed("V-15")}, "passed", "4 of 4"),
     ],
 )
-def test_the_core_of_a_verifier(outcomes: dict[str, Outcome | None], state: str, words: str) -> None:
+def test_core_state_follows_verifier_outcomes(outcomes: dict[str, Outcome | None], state: str, words: str) -> None:
     core = by_document(outcomes)["core"]
     assert core.state == state and words in core.text
 
 
-def test_a_run_that_was_cut_off_passes_no_document() -> None:
+def test_interrupted_run_leaves_core_partial() -> None:
     results = [*map(result, SUITE[:-4]), replace(result(CASES[TREES], SKIP), asked=False)]
     assert _documents.documents(SUITE, results, [Role.VERIFIER], {})[0].state == "partial"
 
 
-def test_vectors_alone_pass_no_document() -> None:
+def test_vectors_without_live_cases_do_not_pass_a_document() -> None:
     states = {name: each.state for name, each in by_document({}, roles=()).items()}
     assert states == {"core": "partial", "quorum": "unsupported", "followers": "unsupported", "state": "unsupported"}
 
@@ -97,23 +100,23 @@ def test_vectors_alone_pass_no_document() -> None:
     ("outcome", "state"),
     [(Outcome(Verdict.PASS), "passed"), (NO, "unsupported"), (failed("V-15"), "failed"), (None, "not run")],
 )
-def test_an_extension(outcome: Outcome | None, state: str) -> None:
+def test_extension_state_follows_its_case_outcome(outcome: Outcome | None, state: str) -> None:
     assert by_document({FOLLOWS: outcome})["followers"].state == state
 
 
 @pytest.mark.parametrize(("outcome", "state"), [(None, "partial"), (NO, "unsupported")])
-def test_websockets_are_offered_without_a_feature(outcome: Outcome | None, state: str) -> None:
+def test_websocket_support_is_inferred_from_case_outcomes(outcome: Outcome | None, state: str) -> None:
     results = [result(CASES["verifier-link/websocket"], outcome), result(CASES["join-newcomer/websocket"], NO)]
     assert _documents.documents([], results, [Role.VERIFIER], {})[0].state == state
 
 
 @pytest.mark.parametrize(("outcome", "state"), [(None, "passed"), (NO, "unsupported")])
-def test_the_vectors_of_guests_do_not_make_a_leader_have_any(outcome: Outcome | None, state: str) -> None:
+def test_guest_vectors_do_not_imply_leader_guest_support(outcome: Outcome | None, state: str) -> None:
     results = [result(CASES["leader/guest-drafts"], outcome), result(CASES["guest/open"])]
     assert _documents.documents([], results, [Role.LEADER], {})[0].state == state
 
 
-def test_a_feature_that_one_role_lacks_is_named() -> None:
+def test_report_names_the_role_that_lacks_a_feature() -> None:
     leads = next(case for case in CASES if case.needs == ("FOLLOWERS",) and case.role is Role.LEADER)
     results = [result(CASES[FOLLOWS]), result(leads, NO)]
     (followers,) = _documents.documents([], results, [Role.VERIFIER, Role.LEADER], {})
@@ -121,13 +124,13 @@ def test_a_feature_that_one_role_lacks_is_named() -> None:
 
 
 @pytest.mark.parametrize(("roles", "state"), [(("leader", "voter"), "passed"), (("leader",), "unsupported")])
-def test_a_leader_has_quorum_if_its_node_votes(roles: tuple[str, ...], state: str) -> None:
+def test_leader_quorum_support_requires_the_voter_role(roles: tuple[str, ...], state: str) -> None:
     about, results = About("x", "1", "--exec x", roles), [result(CASES["lives/group-1"])]
     made = report(results, about, Options(1), started="", seconds=1, command="", platform="", roles=[Role.LEADER])
     assert [(each.name, each.state) for each in made.documents] == [("quorum", state)]
 
 
-def test_a_requirement_is_held_if_all_its_cases_that_apply_passed() -> None:
+def test_requirement_is_met_when_all_applicable_cases_pass() -> None:
     holders = {
         "F-1.1": ["frame/one"],
         "V-2.1": ["verifier/greedy", TREES],
@@ -159,10 +162,10 @@ def test_a_failed_case_names_its_requirements(monkeypatch: pytest.MonkeyPatch) -
 def test_cases_are_selected_by_document(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["list", "--document", "state", "--document", "receipts", "--json"]) == 0
     assert {case["document"] for case in json.loads(capsys.readouterr().out)} == {"state", "receipts"}
-    assert CASES["lives/verifier-1"].document == "core", "a verifier without followers has a life too"
+    assert CASES["lives/verifier-1"].document == "core", "this scenario does not need the followers extension"
 
 
-def test_a_report_of_the_last_release_opens(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_report_from_0_3_0_loads(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     old = Path(__file__).parent.parent / "released" / "conformance-report-0.3.0.json"
     assert cli.main(["report", str(old), "--html", str(tmp_path / "r.html"), "--badges", str(tmp_path)]) == 1
     said = capsys.readouterr().out

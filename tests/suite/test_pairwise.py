@@ -1,4 +1,4 @@
-"""Pairwise scenarios cover what they claim, and the report says what they reached."""
+"""Pairwise scenarios cover every possible pair of conditions, and the report lists only those that occurred."""
 
 import json
 from itertools import combinations

@@ -41,7 +41,7 @@ def test_one_bit_that_depends_on_the_number_of_rows_fails_it():
     assert (result.outcome.verdict, result.outcome.findings[0].clause) == (Verdict.FAIL, "S-SAMP-13")
 
 
-def test_without_a_profile_it_promises_nothing():
+def test_invariance_case_is_unsupported_without_a_profile():
     (result,) = run([RENAMED, NO_PROFILE, ROUNDING.format("done.rows > 1")], "verifier/drafts-change-nothing")
     assert result.outcome.verdict is Verdict.UNSUPPORTED
 

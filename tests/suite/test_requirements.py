@@ -18,12 +18,12 @@ RIGHT: dict[str, dict[str, Any]] = {
 }
 
 
-def test_each_requirement_has_a_broken_node_or_an_excuse() -> None:
+def test_each_requirement_has_a_mutant_or_an_exemption() -> None:
     """`dsdp-conformance selftest` checks that the suite catches each of these mutants."""
     assert faults(known(), tables()) == []
 
 
-def test_a_clause_is_cut_at_its_full_stops() -> None:
+def test_clause_is_split_into_sentences() -> None:
     text = (
         "It explains. A node MUST count 1, 2, ... for 0.1 s (section 4.2). It MAY rest. `x` MUST NOT be:\n\n"
         "```\nMUST. MUST.\n```\n\n1. Then it MUST stop."

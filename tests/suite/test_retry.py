@@ -257,7 +257,7 @@ def test_scenario_is_identical_alone_in_a_run_and_on_retry() -> None:
     tries = [told(asked, 1028), told(asked, 1900, again=True), told(asked, 3000, repeat=1)]
     assert all(notes == tries[0][0] for notes, _ in tries)
     ids = [name for _, names in tries for name in names]
-    assert ids and len(set(ids)) == len(ids), "the testee remembers sessions by their ids"
+    assert ids and len(set(ids)) == len(ids), "session ids must be unique, because nodes remember them"
     assert told(asked, 2000) == tries[0]
 
 

@@ -32,9 +32,9 @@ def test_there_is_the_version_of_the_first_release() -> None:
     assert len(load("draft-1").clauses) == 256
 
 
-def test_a_name_stands_for_one_text_and_one_program() -> None:
+def test_draft_names_and_release_versions_are_unambiguous() -> None:
     called = re.search(r"\| maturity \| \*\*draft (\d+)", (ROOT / "SPEC.md").read_text("utf-8"))
-    assert called and f"draft-{called[1]}" not in names(), "SPEC.md may change, so it has the name of no frozen text"
+    assert called and f"draft-{called[1]}" not in names(), "SPEC.md must not use the name of a frozen draft"
     assert [release.specification for release in RELEASES.values()] == names()
     version = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
     assert version not in RELEASES
@@ -64,7 +64,7 @@ def test_changes_are_grouped_by_kind() -> None:
     assert "V-4 (MUST, revision" in said and "    + One more." in said and "now to next: 0 new clauses" in said
 
 
-def test_a_role_sees_its_own(capsys: pytest.CaptureFixture[str]) -> None:
+def test_changes_can_be_filtered_by_role(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["changes", "draft-1", "--json"]) == 0
     everything = json.loads(capsys.readouterr().out)
     assert cli.main(["changes", "draft-1", "--role", "drafter", "--json"]) == 0

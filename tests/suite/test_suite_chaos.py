@@ -213,7 +213,7 @@ def end(reader: Reader, **changes: Any) -> End:
     return End(**values)
 
 
-def test_a_right_history_is_right() -> None:
+def test_valid_history_passes() -> None:
     reader = reader_of()
     reader._block(block(reader, 3), first=True)
     reader._block(block(reader, 5), first=True)
@@ -260,7 +260,7 @@ def test_a_wrong_end_is_found(clause: str, change: dict[str, Any]) -> None:
     assert caught.value.finding.clause == clause
 
 
-def test_an_end_before_its_time_is_found() -> None:
+def test_premature_end_is_detected() -> None:
     reader = reader_of()
     reader._block(block(reader, 4), first=True)
     reader._end(end(reader), first=True)

@@ -40,7 +40,7 @@ def test_sections_are_those_of_the_headings() -> None:
     assert {known()[name].section for name in ("T-1", "ROLE-1", "V-7", "S-16")} == {"4.1", "3", "14.3", "11.6"}
     anchors = set(re.findall(r"\]\(#([^)]+)\)", spec()[: spec().index("## 1 ")]))
     top = {clause.anchor for clause in known().values() if "." not in clause.section}
-    assert top, "some clauses stand right below a heading of the first level"
+    assert top, "some clauses are directly under a top-level heading"
     assert top <= anchors
 
 
@@ -83,7 +83,7 @@ def test_an_extension_has_its_maturity_fields_errors_and_security(name: str) -> 
         ("stage/chain", "layers"),
     ],
 )
-def test_a_case_belongs_to_the_document_without_which_it_cannot_be_asked(case: str, home: str) -> None:
+def test_case_belongs_to_the_document_that_it_requires(case: str, home: str) -> None:
     assert load()[case].document == home
 
 
@@ -97,7 +97,7 @@ def test_a_changed_level_without_a_revision_is_noticed() -> None:
         update_spec.next_document(document(), spec().replace("**V-7** (MUST)", "**V-7** (SHOULD)"))
 
 
-def test_a_new_revision_or_mere_words_are_taken() -> None:
+def test_new_revision_or_rewording_is_accepted() -> None:
     text = reworded(spec(), "V-7")
     words = update_spec.next_document(document(), text, ["V-7"])
     meaning = update_spec.next_document(document(), text.replace("**V-7**", "**V-7r2**"))

@@ -30,7 +30,7 @@ def faked(monkeypatch: pytest.MonkeyPatch) -> FakeAdapter:
     return door
 
 
-def test_help_carries_a_newcomer(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_guides_a_new_user(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as left:
         cli.main(["--help"])
     assert left.value.code == 0

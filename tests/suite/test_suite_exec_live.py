@@ -74,11 +74,7 @@ def test_a_node_that_does_not_start_fails_its_cases(cases: dict[str, Case], tmp_
 def test_a_node_without_the_protocol_fails_its_cases(cases: dict[str, Case], tmp_path: Path) -> None:
     """The node stays silent without a shared protocol. That fails its cases, but does not abort the run."""
     path = tmp_path / "testee.py"
-    path.write_text(
-        "from conformance.examples.python import __main__, links\n"
-        "links.ALPN = 'h2'\n"
-        "__main__.main()\n"
-    )
+    path.write_text("from conformance.examples.python import __main__, links\nlinks.ALPN = 'h2'\n__main__.main()\n")
     results = run([sys.executable, str(path)], [cases["voter/promise"], cases["voter/resigned"]])
     for result in results.values():
         assert result.outcome.verdict is Verdict.FAIL and result.outcome.findings[0].clause in ("T-2", "C-3")
@@ -159,7 +155,7 @@ def test_a_store_drops_a_record_that_was_cut_short(tmp_path: Path) -> None:
         Store(tmp_path).records()
     (tmp_path / "votes.synced").write_bytes(note)  # This is what a crash in the middle of the write leaves.
     assert Store(tmp_path).records() == [promised]
-    assert Store(tmp_path).records() == [promised], "what was cut off is gone from the file, too"
+    assert Store(tmp_path).records() == [promised], "the partial record is removed from the file"
     (tmp_path / "votes").write_bytes(data[:12] + bytes([data[12] ^ 1]) + data[13:])
     with pytest.raises(OSError, match="damaged"):
         Store(tmp_path).records()

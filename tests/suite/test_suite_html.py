@@ -85,7 +85,7 @@ def test_node_output_is_escaped() -> None:
     assert made.count("<script>") == 1
 
 
-def test_every_case_and_its_way_back_is_there(text: str) -> None:
+def test_report_lists_every_case_and_a_reproduction_command(text: str) -> None:
     for case in sample().cases:
         assert f">{case.id}</code>" in text
     assert "dsdp-conformance run --exec &#39;./testee --strict&#39; --seed 4711 --case verify/truncated" in text
@@ -100,7 +100,7 @@ def test_a_long_log_is_cut_in_the_middle() -> None:
     assert made.count("<b>HELLO on channel 0</b>") < 1.2 * (ROWS_AT_START + ROWS_AT_END)
 
 
-def test_a_report_of_nothing_is_a_page_too() -> None:
+def test_empty_report_renders() -> None:
     content = sample().to_json() | {"cases": [], "summary": {}, "clauses": [], "passed": True}
     report = Report.from_json(content)
     assert headline(report) == "No case was judged"
@@ -203,7 +203,7 @@ def test_a_clause_leads_to_its_cases(opened: chromium.Browser) -> None:
     assert opened.js(SHOWN) == 1
 
 
-def test_a_clause_opens_where_one_is(opened: chromium.Browser) -> None:
+def test_clause_link_opens_a_dialog(opened: chromium.Browser) -> None:
     opened.js("document.querySelector('.wire a.clause, .finding a.clause').click()")
     assert opened.js("document.querySelector('dialog').open")
     name = opened.js("document.querySelector('dialog h3').textContent.trim().split(/\\s/)[0]")
@@ -224,7 +224,7 @@ def test_a_command_can_be_copied(opened: chromium.Browser) -> None:
     assert buttons == opened.js("[...document.querySelectorAll('code.command')].length") > 3
 
 
-def test_everything_that_can_be_used_has_a_name(opened: chromium.Browser) -> None:
+def test_every_control_has_an_accessible_name(opened: chromium.Browser) -> None:
     """As a screen reader sees it."""
     opened.call("Accessibility.enable")
     nodes = opened.call("Accessibility.getFullAXTree")["nodes"]

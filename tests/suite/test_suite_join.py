@@ -105,7 +105,7 @@ def wrong(results: list[Result]) -> list[str]:
 
 
 @pytest.mark.slow
-def test_a_sample(tmp_path: Path) -> None:
+def test_reference_passes_sample_join_cases(tmp_path: Path) -> None:
     results = judged(commands_of(tmp_path), [load()[name] for name in SAMPLE])
     assert wrong(results) == []
     logged = " ".join(entry.text for result in results for entry in result.wire.entries)
@@ -115,7 +115,7 @@ def test_a_sample(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_all(tmp_path: Path) -> None:
+def test_reference_passes_all_join_cases(tmp_path: Path) -> None:
     cases = joining()
     assert len(cases) > 40
     assert wrong(judged(commands_of(tmp_path), cases)) == []
@@ -161,7 +161,7 @@ def test_tokenless_renewal_is_checked(fault, warned, tmp_path):
 
 
 @pytest.mark.slow
-def test_counting_strangers_is_warned_of(tmp_path: Path) -> None:
+def test_counting_failed_joins_of_strangers_gives_a_warning(tmp_path: Path) -> None:
     door = commands_of(tmp_path, str(SCRIPT), "counts_strangers")
     (result,) = judged(door, [load()["join-authority/guesses-of-strangers"]])
     assert result.outcome.verdict is Verdict.WARN, result.outcome
@@ -204,7 +204,7 @@ def test_unusable_command_is_reported(token: str | None, join: str | None, said:
         JoinDoor(token, join)
 
 
-def test_holes_are_filled_word_by_word() -> None:
+def test_placeholders_are_substituted_per_argument() -> None:
     words = filled("join --home={home} '{token}' {tokens}", token="a b", home="/x y")
     assert words == ["join", "--home=/x y", "a b", "{tokens}"]
 
@@ -237,7 +237,7 @@ def test_a_command_that_does_not_end_is_ended(tmp_path: Path) -> None:
 # ---------------------------------------------------------------- the command line
 
 
-def test_commands_alone_are_asked_for_joining_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_token_command_alone_selects_only_join_cases(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[Case] = []
 
     class Recorder(Runner):

@@ -79,14 +79,14 @@ def test_reference_nodes_pass_level_3(part: slice) -> None:
         # TM-1 has no draft head here, so head drafts cannot be requested. The variant "verifier-guessing" covers them.
         others = {("Verify", "guesses"), ("Renewed", "certificate"), ("Passed", "compute_us")}
         unmet = never_sent(results) - {*judging, *others, *JOINING}
-        assert not unmet, "a field that no testee has met"
+        assert not unmet, "no case sends these fields"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", SAMPLE, ids=lambda role: role.name.lower())
 def test_a_sample_through_dial(role: Role, tmp_path: Path) -> None:
     cases = cases_of(role, *LINK, *SAMPLE[role])
-    assert len(cases) == len(LINK) + len(SAMPLE[role]), "a case of the sample has another name now"
+    assert len(cases) == len(LINK) + len(SAMPLE[role]), "a sampled case was renamed"
     with free_places(1) as listen, running(role, tmp_path, listen=listen) as dial:
         results = judged(dial, role, cases, listen=listen)
     assert faults(results) == []

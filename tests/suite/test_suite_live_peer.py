@@ -54,7 +54,7 @@ def handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[ssl.SSLOb
     return ends
 
 
-def test_good_certificates_meet() -> None:
+def test_valid_certificates_complete_a_handshake() -> None:
     authority = Authority.new()
     one, other = authority.identity("one"), authority.identity("other")
     server, client = handshake(one.context(True), other.context(False))
@@ -68,7 +68,7 @@ LEFT_TO_NODES = (Flaw.AN_AUTHORITY, Flaw.NO_SIGNING, Flaw.ONE_SIDE, Flaw.OTHER_C
 
 
 @pytest.mark.parametrize("flaw", Flaw)
-def test_each_flaw_is_one(flaw: Flaw) -> None:
+def test_each_certificate_flaw_is_rejected(flaw: Flaw) -> None:
     authority = Authority.new()
     good, bad = authority.identity("good"), authority.identity("bad", flaw)
     if flaw not in LEFT_TO_NODES:
@@ -92,7 +92,7 @@ def test_issue_writes_once_and_reads_back(tmp_path: Path) -> None:
     assert again == directory and second.certificate == first.certificate
     assert before == {path: path.read_bytes() for path in (tmp_path / "pki").rglob("*.pem")}
     peer = second.identity("peer")
-    assert tmp_path not in peer.directory.parents, "peers' keys do not stay behind"
+    assert tmp_path not in peer.directory.parents, "peer keys must not be left behind"
 
 
 def test_peer_ids_sort_on_both_sides_of_the_node() -> None:
@@ -126,7 +126,7 @@ def test_nodes_load_issued_identities(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "text", ["", "host", "host:", ":7", "host:0", "host:65536", "::1:7", "[::1:7", "[host]:7", "h:x"]
 )
-def test_addresses_that_are_none(text: str) -> None:
+def test_invalid_addresses(text: str) -> None:
     with pytest.raises(AddressError, match="HOST:PORT"):
         parse_address(text)
 
@@ -147,7 +147,7 @@ def test_names_that_are_not_canonical(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["tm-1:v=4096,s=7", "tm-1:v=8,s=0,e=9", "tm-1:v=4096,s=7,a=52429,d=1"])
-def test_names_and_back(name: str) -> None:
+def test_names_round_trip(name: str) -> None:
     assert Model.parse(name).name == name
 
 
@@ -265,7 +265,7 @@ def test_forbidden_messages_are_detected(clause: str) -> None:
     trio.run(against, script, act)
 
 
-def test_grease_pings_and_questions_pass_behind_the_back_of_a_case() -> None:
+def test_grease_and_pings_are_hidden_from_cases() -> None:
     async def script(stream: trio.SSLStream[Any], _: Authority) -> None:
         grease = encode_frame(0xE1, 0, cbor.encode({2: 1}))
         await stream.send_all(grease + wire(Ping(sequence=5)) + wire(Pong(sequence=77)))

@@ -134,7 +134,7 @@ def whole() -> list[tuple[str, Any]]:
     return [*BEGUN, *last(), (">v", m.Release()), (">d", m.Detach(reason=DetachReason.SESSION_ENDED))]
 
 
-def test_a_right_history_breaks_nothing_and_leaves_nothing_open() -> None:
+def test_valid_history_has_no_violations_or_pending_obligations() -> None:
     cluster = Cluster().tell(*whole())
     assert (cluster.referee.breaches, cluster.debts) == ([], set())
 
@@ -261,7 +261,7 @@ def heard(who: str, number: int) -> list[tuple[str, Any]]:
     return [ping, pong, ("", lambda c: setattr(c, "now", c.now + 0.3))]
 
 
-def test_a_drafter_that_has_read_of_less_credit_keeps_to_it() -> None:
+def test_drafter_must_respect_reduced_credit_once_seen() -> None:
     less = m.Advance(position=6, ref=0, tokens=(), credit=1)
     more = m.Propose(position=6, base=prefix(10, 11, 12).short, tokens=(1, 2))
     assert not Cluster().tell(*BEGUN, (">d", less), ("d", more)).clauses  # they may have crossed
@@ -406,7 +406,7 @@ VOTED_WRONG: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
 
 
 @pytest.mark.parametrize("what", VOTED_WRONG)
-def test_each_breach_where_blocks_are_voted_on_is_found(what: str) -> None:
+def test_each_quorum_violation_is_detected(what: str) -> None:
     clause, party, steps = VOTED_WRONG[what]
     cluster = Cluster().tell(*steps)
     assert [(breach.clause, breach.party) for breach in cluster.referee.breaches] == [(clause, party)]

@@ -360,7 +360,7 @@ def test_truncated_logs_are_marked() -> None:
     first, second = annotate.rows([entry(frame[:40], size=len(frame)), entry(frame)])
     assert first.rest == f"the log holds 40 of {len(frame)} bytes"
     assert first.frames[0].title == "HELLO on channel 0"
-    assert second.frames[0].fault == "", "a frame that was cut at its end hides nothing of the next one"
+    assert second.frames[0].fault == "", "a truncated frame does not affect the next one"
     _, third = annotate.rows([entry(frame[:40], size=len(frame) + 5), entry(frame)])
     assert "not decoded" in third.rest
 
@@ -443,7 +443,7 @@ def test_added_and_removed_cases() -> None:
     assert compare(without(sample(), "verify/truncated"), sample()).worse
 
 
-def test_a_revised_case_is_another_question() -> None:
+def test_revised_case_is_reported_separately() -> None:
     found = compare(sample(), changed(sample(), empty={"revision": 2}))
     assert ids(found.revised) == ["prefix/empty"]
     assert not found.worse

@@ -79,7 +79,7 @@ def test_a_should_only_warns_unless_a_must_of_another_clause_breaks() -> None:
     assert fails_with("door") is Verdict.FAIL
 
 
-def test_a_should_that_a_case_of_a_must_comes_upon_only_warns() -> None:
+def test_should_violation_in_a_must_case_only_warns() -> None:
     def fails_with(*broken: str) -> Verdict:
         def check(t: Any) -> None:
             for clause in broken:
@@ -247,7 +247,7 @@ def test_randomness_depends_on_seed_and_case_alone() -> None:
     assert len({drawn(seed, name) for seed in (1, 2) for name in ("made/up", "made/down")}) == 4
 
 
-def test_a_case_that_is_asked_again_makes_up_other_sessions() -> None:
+def test_retry_uses_new_sessions() -> None:
     """The implementation may remember the earlier sessions, which had other contracts."""
     asked = load()["lives/group-1"]
     trials = [Trial(asked, seed=1, again=again) for again in (False, True)]
@@ -468,7 +468,7 @@ def test_time_limit_ends_running_and_pending_cases() -> None:
     assert runner.interrupted == "stopped after 0 s (--limit)"
 
 
-def test_a_limit_that_is_over_asks_nothing() -> None:
+def test_expired_time_limit_runs_no_case() -> None:
     now = [0.0]
 
     def slow(t: Any) -> None:
@@ -498,7 +498,7 @@ def test_progress_is_periodic_without_a_terminal() -> None:
     assert stream.getvalue().count("\n") == 1
 
 
-def test_cases_of_a_role_come_in_the_order_in_which_one_builds() -> None:
+def test_role_cases_are_in_implementation_order() -> None:
     found = [case.id for case in Selection(roles=(Role.DRAFTER,)).of(load())]
     families = list(dict.fromkeys(name.partition("/")[0] for name in found))
     assert families[:7] == ["frame", "cbor", "message", "negotiate", "prefix", "drafter", "vocabulary"]

@@ -31,7 +31,7 @@ SCHEMA = json.loads(resources.files("conformance.report").joinpath("report.schem
 # ---------------------------------------------------------------- the tables
 
 
-def test_there_are_enough() -> None:
+def test_minimum_number_of_mutants_and_odd_nodes() -> None:
     assert len(MUTANTS) >= 264
     assert len(ODD) >= 8
     assert len(MUTANTS) == sum(len(part.MUTANTS) for part in PARTS)

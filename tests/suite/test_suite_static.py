@@ -256,7 +256,7 @@ def test_responses_are_compared_exactly(wanted: object, got: object, same: bool)
     assert (differs(wanted, got) is None) == same
 
 
-def test_a_refusal_that_a_clause_allows_is_none() -> None:
+def test_rejection_allowed_by_a_clause_passes() -> None:
     """Ed25519 keys MAY be supported (clause T-4)."""
     (vector,) = [each for each in vectors.load("identity") if each["id"] == "identity/node-id-ed25519"]
     assert difference(vector, Answer(refusal=Refusal("value"))) is None

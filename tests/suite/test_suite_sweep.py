@@ -15,7 +15,7 @@ MODULES = ("dsdproto.wire.frames", "dsdproto.commit.ledger", "dsdproto.roles.rea
 
 
 @pytest.mark.parametrize("module", MODULES)
-def test_each_place_is_one_difference_that_compiles(module: str) -> None:
+def test_each_mutation_is_distinct_and_compiles(module: str) -> None:
     source, found = source_of(module), places(module)
     assert len({(place.patch.old, place.patch.new) for place in found}) == len(found) > 4
     for place in found:
@@ -24,7 +24,7 @@ def test_each_place_is_one_difference_that_compiles(module: str) -> None:
         compile(broken, place.name, "exec")
 
 
-def test_every_kind_is_there() -> None:
+def test_every_mutation_kind_is_generated() -> None:
     kinds = Counter(place.kind for module in (*MODULES, "dsdproto.roles.voter") for place in places(module))
     assert set(kinds) == {"check", "bound", "field", "number"} and sum(kinds.values()) > 60
 

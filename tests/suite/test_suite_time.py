@@ -94,9 +94,9 @@ def test_factor_compares_wait_time_with_run_time() -> None:
 
     assert later(1.0, 0.5, 0.0) == 1.0
     assert later(1.0, 0.25, 0.75) == 4.0
-    assert later(1.0, 0.0, 0.0) == 4.0, "who does nothing learns nothing"
+    assert later(1.0, 0.0, 0.0) == 4.0, "an idle interval leaves the factor unchanged"
     assert later(1.0, 0.01, 0.99) == MOST
-    assert later(WINDOW + 1, 0.5, 0.0) == 1.0, "what was long ago does not count"
+    assert later(WINDOW + 1, 0.5, 0.0) == 1.0, "samples outside the window are ignored"
 
 
 def test_unknown_load_counts_as_idle() -> None:
@@ -165,7 +165,7 @@ def test_inconclusive_case_is_retried() -> None:
     assert tried(Failed("V-6", "wrong"))[::2] == (Verdict.FAIL, 1)
 
 
-def test_the_second_time_it_makes_up_other_sessions() -> None:
+def test_retry_uses_new_sessions() -> None:
     """The implementation remembers the first attempt's sessions, and rejects an id with another group (clause Q-12)."""
     ids: list[bytes] = []
 
@@ -178,7 +178,7 @@ def test_the_second_time_it_makes_up_other_sessions() -> None:
     assert len(set(ids)) == 2
 
 
-def test_a_failure_while_the_suite_stood_still_is_asked_again() -> None:
+def test_failure_during_a_suite_stall_is_retried() -> None:
     now = MockClock()
     tries = 0
 

@@ -1,4 +1,4 @@
-"""The alias tables of all packages."""
+"""Collect every package's aliases, which keep old names working."""
 
 import conformance._moved
 import dsdplab._moved

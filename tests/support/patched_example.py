@@ -1,4 +1,4 @@
-"""The suite's Python example, changed at start-up."""
+"""Run the conformance suite's Python example with patches applied at startup."""
 
 import sys
 

@@ -58,6 +58,6 @@ def clauses(text: str) -> dict[str, tuple[str, str]]:
     for here, after in zip(starts, [*starts[1:], None]):
         body = text[here.end() : after.start() if after else len(text)]
         body = re.split(r"^(?:#|>|<!--)", body, maxsplit=1, flags=re.M)[0]
-        assert here[1] not in found, f"clause {here[1]} is there twice"
+        assert here[1] not in found, f"clause {here[1]} is defined twice"
         found[here[1]] = (here[2], body)
     return found

@@ -80,7 +80,7 @@ def test_reconnect_backs_off_and_resets_after_a_stable_link(process: Process) ->
     assert states == [("ready", None), ("away", "the link was lost")]
 
 
-def test_a_socket_that_never_opens_is_given_up_without_a_word(process: Process) -> None:
+def test_socket_that_never_opens_is_dropped_silently(process: Process) -> None:
     tab = Tab(process)
     tab.do("start")
     tab.do("wait", 10_501)
@@ -116,7 +116,7 @@ def test_a_text_message_ends_the_link(process: Process) -> None:
     assert len(tab.did("close")) == 1 and "text" in tab.did("tell")[-1]["fault"]
 
 
-def test_a_tab_that_was_frozen_asks_before_it_judges_silence(process: Process) -> None:
+def test_resumed_tab_pings_before_timing_out(process: Process) -> None:
     tab = linked(process)
     tab.do("freeze", 60_000)
     tab.do("wait", 999)

@@ -193,7 +193,7 @@ def test_an_unknown_option_shows_the_commands_own_usage(capsys: pytest.CaptureFi
 
 
 @pytest.mark.parametrize("wrong", ["-1", "nan", "inf", "soon"])
-def test_a_time_is_a_time(wrong: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_duration_is_rejected(wrong: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert usage("run", "hi", f"--wait={wrong}") == 2
     assert "use a number of seconds, 0 or more" in capsys.readouterr().err
 
@@ -283,7 +283,7 @@ def test_a_file_without_prompts_is_refused(tmp_path: Path) -> None:
         read_prompts(file)
 
 
-def test_tm1_speaks_in_numbers() -> None:
+def test_tm1_text_is_token_ids() -> None:
     vocabulary = Vocabulary(f"{TM1},a=1")
     assert (vocabulary.name, vocabulary.size) == (TM1, 512)
     ids = vocabulary.encode(Prompt("ab"))
@@ -421,7 +421,7 @@ def test_long_stage_logs_periodic_progress(monkeypatch: pytest.MonkeyPatch) -> N
     ]  # fmt: skip
 
 
-def test_signs_of_life_do_not_get_into_a_bar(
+def test_periodic_logs_do_not_interrupt_a_progress_bar(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     now = [1000.0]
@@ -471,7 +471,7 @@ def test_the_summary_counts_over_all_streams() -> None:
     assert sum(found["waste"].values()) == 6 and len(found["waste"]) == 2
 
 
-def test_a_summary_of_nothing_divides_by_nothing() -> None:
+def test_empty_summary_does_not_divide_by_zero() -> None:
     found = summary([])
     assert (found["tokens"], found["acceptance_rate"], found["mean_acceptance_length"]) == (0, None, None)
 

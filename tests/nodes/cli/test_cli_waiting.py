@@ -18,7 +18,7 @@ class Terminal(io.StringIO):
 NEWS = (Waiting(3, 0, 6000), Waiting(1, 0, 6000), Waiting(0, 64, 6000), Waiting(0, 128, 6000), None, None)
 
 
-def test_a_terminal_has_one_line_that_goes() -> None:
+def test_terminal_status_line_is_overwritten_and_cleared() -> None:
     line = WaitingLine(terminal := Terminal())
     for news in NEWS:
         line(news)
@@ -31,7 +31,7 @@ def test_a_terminal_has_one_line_that_goes() -> None:
     ]
 
 
-def test_a_file_gets_a_line_for_each_place() -> None:
+def test_file_gets_one_line_per_queue_position() -> None:
     line = WaitingLine(file := io.StringIO())
     for news in NEWS:
         line(news)

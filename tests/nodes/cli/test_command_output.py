@@ -126,7 +126,7 @@ async def test_commands_report_missing_layers_consistently(
 
 
 @in_swarm
-async def test_status_follows_machines_that_heal(swarm: Swarm) -> None:
+async def test_status_follows_placement_changes(swarm: Swarm) -> None:
     def status() -> str:
         return overview_text([status_document(each.node) for each in swarm.living])
 

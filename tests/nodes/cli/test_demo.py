@@ -127,7 +127,7 @@ def test_the_demo_for_people_and_several_prompts(dsdp: Start, tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_ctrl_c_takes_the_nodes_along(dsdp: Start) -> None:
+def test_ctrl_c_stops_the_nodes(dsdp: Start) -> None:
     demo = dsdp("demo", "--model", TARGET, "--max-tokens", "1000000", "--prompt", "hello", "--no-mdns")
     ports = []
     for text in demo.stdout:

@@ -229,7 +229,7 @@ async def test_a_healthy_pair(alice, bob, home):
 
 
 @pytest.mark.trio
-async def test_alone(bob, home):
+async def test_no_peers(bob, home):
     findings = await diagnose(home, "bob", interfaces=[HOST], seconds=0.5, peers=[])
     last = findings[-1]
     assert (last.code, last.severity) == ("no-peer", Severity.WARNING)

@@ -98,7 +98,7 @@ def test_a_model_of_the_hub_is_explained_without_its_weights(
 
 
 @pytest.mark.usefixtures("empty")
-def test_wrong_use(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_usage_errors(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["models", "--remove"]) == 2
     assert main(["models", "--remove", str(tmp_path)]) == 1
     assert "is not managed by dsdp: delete it yourself" in capsys.readouterr().err

@@ -178,7 +178,7 @@ async def test_unavailable_option_is_rejected_by_name(served: Serve, capsys: pyt
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_the_network_is_that_which_was_named(way: str, tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
+def test_network_options_are_applied(way: str, tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
     testbed = LiveCluster.create(tmp_path)
     monkeypatch.setattr(sys, "stdin", Keyboard("Hi\n"))
     words = [*WAYS[way], "--home", str(tmp_path), "--name", testbed.identity().name, "--interface", "nowhere0"]

@@ -1,4 +1,4 @@
-"""The Reconciler alone, with reports as they come off the wire."""
+"""The Reconciler, which decides a machine's models and roles, handles arbitrary peer reports."""
 
 from __future__ import annotations
 

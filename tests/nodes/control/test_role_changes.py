@@ -192,7 +192,7 @@ async def test_another_model_takes_the_place_of_the_first_on_all_machines(swarm:
     assert drafts == {256} and (await Catalogue(two.node).find(None)).name == OTHER
     assert [len(each.parts) for each in (one, two, three)] == [1, 1, 2]
     gc.collect()
-    assert old() is None, "its memory is free"
+    assert old() is None, "the old model was not freed"
     await swarm.kill(one)
     await swarm.again(one)
     assert one.serves == {OTHER}
@@ -238,7 +238,7 @@ async def test_a_failed_download_is_retried_when_its_source_returns(swarm, monke
 
 
 @in_swarm
-async def test_a_request_loads_a_model_of_the_disk_for_a_while(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_request_loads_a_local_model_temporarily(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_targets, "IDLE_UNLOAD_S", 30.0)
     monkeypatch.setattr(_keep_alive, "IDLE_UNLOAD_S", 30.0)
     one, two = await swarm.up(), await swarm.up(room=ModelCapacity(), sources={OTHER: OTHER})
@@ -258,7 +258,7 @@ async def test_a_request_loads_a_model_of_the_disk_for_a_while(swarm: Swarm, mon
     await swarm.until(lambda: one.node.loaded[Role.DRAFTER].offer.vocabulary_size == 256, 20)
     await swarm.until(lambda: two.roles == set(DRAFTER), 40)
     await swarm.until(lambda: one.node.loaded[Role.DRAFTER].offer.vocabulary_size == 512, 5)
-    assert not one.parts and not two.parts, "the next start is as the last"
+    assert not one.parts and not two.parts, "no role change is saved for the next start"
 
 
 @in_swarm
@@ -291,11 +291,11 @@ async def test_idle_model_is_evicted(swarm: Swarm, monkeypatch: pytest.MonkeyPat
         await swarm.ask(one, target.name)
     with pytest.raises(RequestError, match=r"cannot be loaded: .* needs .* of memory"):
         await catalogue.find(large)
-    assert one.serves == {THIRD, TARGET}, "nothing has made room in vain"
+    assert one.serves == {THIRD, TARGET}, "no model was evicted needlessly"
 
 
 @in_swarm
-async def test_a_model_that_cannot_be_had_changes_nothing(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unavailable_model_changes_nothing(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     one = await swarm.up(sources={OTHER: OTHER})
     for model in ("no-such-model", "ngram"):
         with pytest.raises(ModelError):
@@ -411,7 +411,7 @@ async def test_idle_machines_send_no_reports_and_ask_for_no_status(swarm: Swarm)
     await trio.sleep(20)
     sent = [member.node.peers.wire_bytes()[1] - count for member, count in zip(members, before, strict=True)]
     assert len(links) == 6 and not any(link.status_requests for link in links)
-    assert max(sent) / 2 / 20 < 300, "bytes a second on one link"
+    assert max(sent) / 2 / 20 < 300, "bytes per second on one link"
 
 
 @in_swarm

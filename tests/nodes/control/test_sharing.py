@@ -1,4 +1,4 @@
-"""Which models ``dsdp up`` shares."""
+"""Which models ``dsdp up`` lets peers and guests download, and when that needs the owner's consent."""
 
 from dataclasses import replace
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""Which better model `dsdp up` recommends."""
+"""`dsdp up` recommends a better model if it fits in memory and is fast enough."""
 
 from __future__ import annotations
 

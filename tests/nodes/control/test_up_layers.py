@@ -56,7 +56,7 @@ def test_reports_apply_only_to_their_model() -> None:
     assert layers_here(files, [HEAD, other, {"error": {}}]) == "6:16"
     assert layers_here(files, [HEAD, {"stage": {"model": "tm-1:v=512,s=7", "layers": [6, 9]}}]) == "9:16"
     told = {"group": HEAD["group"] | {"elsewhere": [[6, 8], [8, 11]]}}
-    assert layers_here(files, [told]) == "11:16", "a head tells of machines that were not asked"
+    assert layers_here(files, [told]) == "11:16", "a head also reports the layers of its stages"
 
 
 def test_layers_fit_as_far_as_memory_goes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -64,7 +64,7 @@ def test_layers_fit_as_far_as_memory_goes(tmp_path: Path, monkeypatch: pytest.Mo
     each = 2 * (128 * (128 + 64 + 64 + 128) + 3 * 128 * 352)  # sixteen bits a weight
     free_memory(monkeypatch, 2.2 * each)
     assert fitting(files, 1) == 3
-    assert fitting(files, 0) == 1, "the output head takes room as well"
+    assert fitting(files, 0) == 1, "the output head needs memory too"
     free_memory(monkeypatch, each / 2)
     with pytest.raises(ModelError, match="this machine has too little memory for any layer"):
         layers_here(files, [])

@@ -106,7 +106,7 @@ async def test_repeated_join_command(home: Path, other: trust.Cluster) -> None:
         (["--model", TARGET, "--roles", "verifier", "dsdp-join-1-typo"], "token"),
     ],
 )
-def test_nothing_is_begun_for_a_model_that_cannot_be_had(
+def test_unavailable_model_starts_nothing(
     home: Path, words: list[str], text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["up", "--no-http", *words]) == 1
@@ -120,7 +120,7 @@ def test_a_drafter_does_not_begin_a_cluster_without_a_target(home: Path, capsys:
 
 
 @in_trio
-async def test_a_token_is_not_spent_for_a_model_that_cannot_be_had(
+async def test_unavailable_model_does_not_spend_the_token(
     home: Path, other: trust.Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with offering(other) as (token, outcome):

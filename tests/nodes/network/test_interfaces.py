@@ -82,7 +82,7 @@ def test_link_local_addresses_are_not_for_peers(machine):
 
 
 @pytest.mark.parametrize("everything", ["all", "ALL", "*", "any", "0.0.0.0", "::"])
-def test_never_everything(machine, everything):
+def test_wildcard_address_is_rejected(machine, everything):
     with pytest.raises(InterfaceError, match="every interface"):
         choose_interfaces([everything], machine)
 

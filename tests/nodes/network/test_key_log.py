@@ -47,7 +47,7 @@ def writers(keys: Path) -> list[int]:
 
 @pytest.mark.parametrize("alpn", [ALPN, ALPN_STATE])
 @in_trio
-async def test_both_ends_of_a_link_write(
+async def test_both_ends_of_a_link_log_keys(
     testbed: LiveCluster, keys: Path, alpn: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
@@ -65,7 +65,7 @@ async def test_both_ends_of_a_link_write(
 
 
 @in_trio
-async def test_both_ends_of_a_join_write(testbed: LiveCluster, keys: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_both_ends_of_a_join_log_keys(testbed: LiveCluster, keys: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with trio.open_nursery() as nursery:
         come = partial(nursery.start_soon, partial(join, base=testbed.home / "new"))
         await offer(testbed.cluster, ["127.0.0.1"], on_token=come)

@@ -95,7 +95,7 @@ async def test_three_nodes_meet_and_two_of_them_meet_again_without_the_first(tmp
     async with up(before) as third, up(replace(second.config, peers=())) as second:
         await until(lambda: known_to(third).reached == (second.address,))
         assert known_to(third).nodes[node_id_text(second.node_id)] == (second.address,)
-        assert known_to(third).named == () and third.peers.dialing() == [], "the first one's address is no news"
+        assert known_to(third).named == () and third.peers.dialing() == [], "the address is already known"
         third.peers.barred = SimpleNamespace(refusal=lambda node: "revoked" * (node == first.node_id))
         await third.peers.tell_change()
         await until(lambda: len(known_to(third).nodes) == 1)
@@ -215,7 +215,7 @@ async def test_a_new_address_gives_a_new_token(
         assert [address.partition(":")[0] for address in moved.addresses] == ["127.0.0.3"]
         await join(moved, tmp_path / "three")
         nursery.cancel_scope.cancel()
-    assert reachable(NodeConfig(host="192.0.2.1", follow=("127.0.0.3",))) == ["127.0.0.3"], "the page's token too"
+    assert reachable(NodeConfig(host="192.0.2.1", follow=("127.0.0.3",))) == ["127.0.0.3"], "also for the web UI"
 
 
 def test_an_address_that_has_gone_gives_no_traceback(caplog: pytest.LogCaptureFixture) -> None:

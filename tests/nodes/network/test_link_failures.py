@@ -218,7 +218,7 @@ async def test_the_error_code_decides_whether_a_stream_resumes(tmp_path, sender,
 
 @pytest.mark.parametrize("dialer", ["leader", "client"])
 @in_trio
-async def test_a_stream_moves_to_the_twin_of_its_link(tmp_path, dialer):
+async def test_stream_moves_to_the_duplicate_link(tmp_path, dialer):
     async with paused_stream(tmp_path) as (leader, client, session):
         near, far = (leader, client) if dialer == "leader" else (client, leader)
         opened = await near.peers._dial("127.0.0.1", far.port)

@@ -186,7 +186,7 @@ def test_discoveries_are_merged_across_interfaces(steps: list[tuple[str, int, st
         if isinstance(event, Found):
             known[event.peer.service] = set(event.peer.addresses)
         else:
-            assert isinstance(event, Lost) and event.peer.service in known, "lost, and never found"
+            assert isinstance(event, Lost) and event.peer.service in known, "a peer was lost before it was found"
             del known[event.peer.service]
     expected: dict[str, set[str]] = {}
     for (_, number), address in truth.items():

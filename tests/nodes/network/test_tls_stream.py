@@ -76,7 +76,7 @@ async def test_trio_stream_contract(contexts):
         return await pair(contexts)
 
     with trio.fail_after(60):
-            await check_two_way_stream(make, None)
+        await check_two_way_stream(make, None)
 
 
 @pytest.mark.trio
@@ -117,7 +117,7 @@ async def test_partial_writes_keep_their_order(contexts, room):
 
 
 @pytest.mark.trio
-async def test_the_end_of_the_stream_is_not_taken_for_a_cut(contexts):
+async def test_clean_eof_is_not_reported_as_truncation(contexts):
     client, server = await pair(contexts)
     await client.send_all(b"last words")
     await client.aclose()

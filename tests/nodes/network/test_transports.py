@@ -119,7 +119,7 @@ async def test_response_through_an_opaque_proxy(tmp_path: Path, monkeypatch: pyt
         async with open_node(testbed.config(Role.CLIENT, peers=(f"ws://localhost:{cloud.port}",))) as laptop:
             assert tuple((await generate(laptop, contract())).tokens) == target_only(contract())
             (link,) = cloud.links_to()
-            assert link._place() != "", "whoever comes through a proxy on this machine is not on this machine"
+            assert link._place() != "", "a peer behind a local proxy is not local"
         assert b"dsdp.tls.1" in seen and b"tm-1" not in seen and cloud.node_id not in seen
         before = len(seen)
         monkeypatch.setenv("no_proxy", "localhost")
@@ -191,7 +191,7 @@ async def test_a_client_takes_the_near_leader_though_the_far_one_came_first(tmp_
         with SlowRelay(far.port or 0, rtt=0.02) as road:
             async with open_node(testbed.config(Role.CLIENT, peers=(f"127.0.0.1:{road.port}",))) as client:
                 (slow,) = await client.wait_for(Role.LEADER)
-                assert slow.distance > 0.005, "the handshake has told it"
+                assert slow.distance > 0.005, "the handshake measures the latency"
                 client.peers.dial_static("127.0.0.1", near.port or 0)
                 _, quick = await client.wait_for(Role.LEADER, 2)
                 for seconds, taken in ((0.080, quick), (0.003, slow)):  # Similar RTTs count as equal.

@@ -58,7 +58,7 @@ def test_record_is_short_and_round_trips(description):
 
 
 @given(st.dictionaries(st.binary(max_size=8), st.none() | st.binary(max_size=80), max_size=12))
-def test_garbage_is_refused_and_nothing_worse(properties):
+def test_garbage_raises_only_typed_errors(properties):
     with pytest.raises(TxtError):
         decode_txt(properties)
 
@@ -142,7 +142,7 @@ def test_models_that_do_not_fit_are_marked():
         {"versions": (0, 1)},
     ],
 )
-def test_our_own_mistakes_are_ours(changes):
+def test_invalid_description_is_a_local_error(changes):
     fields = {"node_id": bytes(32), "instance": bytes(8), "cluster": bytes(16), "roles": (1,)}
     with pytest.raises(LocalError):
         encode_txt(Description(**(fields | changes)))

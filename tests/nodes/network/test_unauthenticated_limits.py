@@ -100,7 +100,7 @@ def test_silent_peer_holding_all_slots_loses_one() -> None:
     run(main)
 
 
-def test_probes_cost_no_line_and_only_a_near_proxy_is_believed(caplog: pytest.LogCaptureFixture) -> None:
+def test_probes_are_not_logged_and_only_a_local_proxy_is_trusted(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         port = Port()
         assert [await port.visit("10.0.0.1", said) for said in (b"", b"GET /dsdp/alive HTTP/1.1\r\n\r\n")] == [None] * 2
@@ -127,7 +127,7 @@ def test_a_forwarded_address_may_have_a_port(entry: str, host: str) -> None:
 @settings(max_examples=60, deadline=None)
 @given(st.sampled_from([HELLO, UPGRADE + MASKED]), st.integers(0, 260), st.binary(max_size=6), st.integers(0, 4))
 @example(UPGRADE, UPGRADE.index(b"dsdp.tls"), b"\xff", 0)
-def test_no_first_bytes_break_the_gate(good: bytes, at: int, noise: bytes, lost: int) -> None:
+def test_listener_survives_any_first_bytes(good: bytes, at: int, noise: bytes, lost: int) -> None:
     async def main() -> None:
         port = Port()
         caught = []

@@ -33,7 +33,7 @@ def acting(test: Callable[[Actor[Any], list[Any]], Awaitable[None]], capacity: i
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
 
-def test_an_idle_actor_handles_an_item_on_the_spot() -> None:
+def test_idle_actor_handles_an_item_inline() -> None:
     async def test(actor: Actor[Any], done: list[Any]) -> None:
         await actor.put("x")
         assert done == ["x"]
@@ -80,7 +80,7 @@ def test_an_item_of_its_own_is_taken_after_others_had_a_turn() -> None:
     acting(test)
 
 
-def test_a_timer_set_on_the_spot_fires_in_time() -> None:
+def test_timer_set_inline_fires_on_time() -> None:
     async def test(actor: Actor[Any], done: list[Any]) -> None:
         start = trio.current_time()
         await actor.put(lambda: actor.timers.set("late", start + 5))
@@ -105,7 +105,7 @@ def test_due_timer_waits_for_queued_events() -> None:
     acting(test)
 
 
-def test_a_fault_on_the_spot_ends_the_actor_and_not_the_putter() -> None:
+def test_inline_failure_stops_the_actor_and_not_the_sender() -> None:
     def fault() -> None:
         raise KeyError("oops")
 

@@ -70,7 +70,7 @@ def without_times(done: VerifyDone) -> Any:
     return done.walks, done.prefilled, done.rows
 
 
-def test_results_are_those_of_the_whole(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
+def test_results_match_the_unsplit_model(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
     whole = VerifyExecutor(load_target(locate("tm-1:s=5")))
     stream: tuple[int, ...] = (7, 8, 9)
     for turn in range(6):

@@ -423,7 +423,7 @@ def test_shutdown_releases_all_waiters() -> None:
     failing(test, mailbox=4)
 
 
-def test_a_peers_fault_that_escapes_a_machine_is_still_only_the_peers() -> None:
+def test_uncaught_peer_error_affects_only_that_peer() -> None:
     def fault(event: Any) -> list[Effect]:
         raise PeerError(ErrorCode.PROPOSAL_INVALID, "D-4", "nonsense")
 

@@ -83,7 +83,7 @@ class DrafterHarness:
 # ---------------------------------------------------------------- isolation
 
 
-def test_a_form_is_learned_for_its_leader_and_domain_alone() -> None:
+def test_history_is_isolated_by_leader_and_domain() -> None:
     desk = DrafterHarness()
     for _ in range(12):
         desk.session(OURS, secret(0))
@@ -146,7 +146,7 @@ TEXTS = st.lists(st.integers(0, 3), max_size=2 * MAX_MATCH_TOKENS)
 
 
 @given(st.lists(TEXTS, min_size=1, max_size=4), TEXTS, st.booleans())
-def test_tokens_are_lifted_in_the_order_of_their_votes(answers: list[list[int]], answer: list[int], some: bool) -> None:
+def test_history_bias_ranks_tokens_by_match_weight(answers: list[list[int]], answer: list[int], some: bool) -> None:
     votes, said = np.zeros(5), [BEGIN, *answer]
     for text in ([BEGIN, *earlier] for earlier in answers):
         for at in range(1, len(text)):

@@ -46,7 +46,7 @@ def ours(matcher: LLMatcher, text: str) -> tuple[bool, bool]:
 def theirs(llama: LlamaTokens, grammar: str, text: str) -> tuple[bool, bool]:
     data = text.encode()
     count = llama.follows(grammar, [*data, END])
-    assert count is not None, "llama.cpp takes the grammar"
+    assert count is not None, "llama.cpp rejected the grammar"
     return count >= len(data), count > len(data)
 
 

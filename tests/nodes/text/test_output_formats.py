@@ -154,7 +154,7 @@ def test_template_output_is_parsed_and_allowed(model: Callable[[str], Model], na
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("name", FAMILIES)
-def test_much_that_a_template_writes_is_read_back_and_allowed(model: Callable[[str], Model], name: str) -> None:
+def test_template_output_is_parsed_and_allowed_at_scale(model: Callable[[str], Model], name: str) -> None:
     read_back(model(name), FAMILIES[name], range(8, 1000))
 
 

@@ -125,7 +125,7 @@ def allows(tongue: GrammarFixture, schema: Any, *values: Any) -> list[Any]:
     return [value for value in values if takes(tongue, matcher, json.dumps(value, ensure_ascii=False))]
 
 
-def test_one_of_objects_is_nothing_but_objects(tongue: GrammarFixture) -> None:
+def test_oneof_of_objects_allows_only_objects(tongue: GrammarFixture) -> None:
     schema = {"oneOf": [{"properties": {"kind": {"const": word}}, "required": ["kind"]} for word in ("cat", "dog")]}
     assert allows(tongue, schema, "x", None, {"kind": "dog"}) == [{"kind": "dog"}]
 

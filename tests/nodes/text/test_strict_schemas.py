@@ -56,7 +56,7 @@ TEXTS = ("1", "5", "6", "2.5", "null", '"a"', '"aa"', "[1]", "[]", "{}", '{"a": 
     ],
     ids=lambda schema: json.dumps(schema)[11:60],
 )
-def test_one_of_schemas_that_exclude_each_other(tongue: GrammarFixture, schema: dict[str, Any]) -> None:
+def test_oneof_with_exclusive_branches(tongue: GrammarFixture, schema: dict[str, Any]) -> None:
     allowed = taken(tongue, json_shape(schema, ""), TEXTS)
     assert allowed and allowed == right(schema, *allowed)
 
@@ -74,7 +74,7 @@ def test_one_of_schemas_that_exclude_each_other(tongue: GrammarFixture, schema: 
         ({"items": [one({}, {})], "type": "array"}, "#/items/0"),
     ],
 )
-def test_one_of_others_is_refused(schema: dict[str, Any], place: str) -> None:
+def test_oneof_with_overlapping_branches_is_rejected(schema: dict[str, Any], place: str) -> None:
     with pytest.raises(RequestError, match=r"schemas \d and \d of `oneOf`") as fault:
         json_shape(schema, "format")
     assert fault.value.param == "format" and f"(at {place})" in str(fault.value) and "`anyOf`" in str(fault.value)
@@ -99,7 +99,7 @@ def test_discriminated_unions(tongue: GrammarFixture) -> None:
     assert [type(pets.validate_json(text)) for text in texts[:2]] == [Cat, Dog]
 
 
-def test_a_proof_takes_so_many_steps_and_no_more() -> None:
+def test_proof_steps_are_bounded() -> None:
     """Recursive schemas, and many alternatives that need pairwise comparison."""
     ring = {"$defs": {"n": thing("n", n={"$ref": "#/$defs/n"})}}
     ring["oneOf"] = [{"$ref": "#/$defs/n"}, {"$ref": "#/$defs/n"}]
@@ -112,11 +112,11 @@ def test_a_proof_takes_so_many_steps_and_no_more() -> None:
     assert Exclusion(steps=9).overlap(options, options) is not None
 
 
-def test_names_cannot_be_written_in_another_way(tongue: GrammarFixture) -> None:
+def test_escapes_cannot_disguise_property_names(tongue: GrammarFixture) -> None:
     schema = {"type": "object", "properties": {"a": {"type": "integer"}}, "additionalProperties": {"type": "string"}}
     texts = ('{"a": 1}', '{"a": "x"}', r'{"\u0061": "x"}', '{"b": "x"}', r'{"\u0062": "x"}', r'{"b": "\n"}')
     assert taken(tongue, json_shape(schema, ""), texts) == ['{"a": 1}', '{"b": "x"}', r'{"b": "\n"}']
-    assert taken(tongue, json_shape({"const": "a\0"}, ""), [r'"a\u0000"']), "some strings need it"
+    assert taken(tongue, json_shape({"const": "a\0"}, ""), [r'"a\u0000"']), "required escapes are allowed"
 
 
 def test_large_numbers_come_out_right_or_not_at_all(tongue: GrammarFixture) -> None:
@@ -163,12 +163,12 @@ def test_formats(tongue: GrammarFixture, name: str, good: str, bad: str) -> None
     ("pattern", "allowed"),
     [(r"^\S$", "a]"), (r"^[^\s\]]$", "a"), (r"^[\S ]$|^\\S$", "a ]"), (r"^[\s\S]$", "a \ufeff]")],
 )
-def test_blanks_are_those_of_schemas(tongue: GrammarFixture, pattern: str, allowed: str) -> None:
+def test_whitespace_class_follows_json_schema(tongue: GrammarFixture, pattern: str, allowed: str) -> None:
     shape = json_shape({"type": "string", "pattern": pattern}, "")
     assert taken(tongue, shape, [f'"{letter}"' for letter in "a \ufeff]"]) == [f'"{letter}"' for letter in allowed]
 
 
-def test_places_lead_to_schemas() -> None:
+def test_subschemas_have_json_pointers() -> None:
     schema = {"properties": {"a/b": {"anyOf": [{"items": {}}]}}, "if": True, "enum": [{"items": {}}]}
     places = [place for place, _ in schemas_in(schema)]
     assert places == ["#/properties/a~1b/anyOf/0/items", "#/properties/a~1b/anyOf/0", "#/properties/a~1b", "#"]

@@ -171,7 +171,7 @@ def test_reasoning_is_separated_from_text(said: str, begun: bool, thought: str, 
         assert ("".join(first for first, _ in found), "".join(last for _, last in found)) == (thought, rest)
 
 
-def test_schemas_lose_notes_and_gain_an_end() -> None:
+def test_model_schemas_drop_annotations_and_forbid_extra_properties() -> None:
     class City(BaseModel):
         """A place."""
 
@@ -182,6 +182,6 @@ def test_schemas_lose_notes_and_gain_an_end() -> None:
     assert found["properties"] == {"name": {"type": "string"}, "title": {"type": "integer"}}
     assert found["additionalProperties"] is False and found["required"] == ["name"]
     for schema in ({"properties": {"a": {}}, "additionalProperties": True}, {"allOf": [{"properties": {"a": {}}}, {}]}):
-        assert "false" not in schema_text(schema, "").partition("x-guidance")[0], "others may lie over it"
+        assert "false" not in schema_text(schema, "").partition("x-guidance")[0], "extra properties stay allowed"
     with pytest.raises(UsageError, match="not int"):
         schema_of(7)

@@ -255,7 +255,7 @@ async def test_a_token_works_once(cluster, home):
 
 
 @pytest.mark.trio
-async def test_of_two_at_once_one_gets_in(cluster, home):
+async def test_only_one_of_two_concurrent_joins_succeeds(cluster, home):
     results = []
 
     async def attempt(name):
@@ -368,7 +368,7 @@ async def test_garbage_is_rejected_without_side_effects(cluster, home, garbage, 
 
 
 @pytest.mark.trio
-async def test_only_so_many_conversations_at_once(cluster, home, monkeypatch):
+async def test_concurrent_joins_are_limited(cluster, home, monkeypatch):
     monkeypatch.setattr(join_service, "MAX_CONVERSATIONS", 1)
     async with offering(cluster) as (token, _):
         host, port = token.addresses[0].split(":")

@@ -139,7 +139,7 @@ def test_single_token_ends_with_its_command_or_five_bad_secrets(tmp_path: Path) 
 
 
 @in_trio
-async def test_a_machine_of_a_fleet_is_renewed_joins_again_and_is_put_out_with_its_token(
+async def test_fleet_machine_renews_rejoins_and_is_revoked_with_its_token(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     testbed = LiveCluster.create(tmp_path / "first")

@@ -1,4 +1,4 @@
-"""Authorities and identities on disk."""
+"""Creating, storing and validating a cluster's certificate authority and its node identities."""
 
 from __future__ import annotations
 
@@ -180,7 +180,7 @@ def test_several_nodes_on_one_machine(cluster, tmp_path):
         trust.load_identity(tmp_path, "three")
 
 
-def test_an_ed25519_identity_is_as_good(cluster, tmp_path):
+def test_ed25519_identity_is_supported(cluster, tmp_path):
     key = ed25519.Ed25519PrivateKey.generate()
     leaf = trust.issue(cluster, spki_of(key.public_key()), "ed")
     trust.save_identity(tmp_path, "ed", key, leaf, cluster.certificate)
@@ -294,7 +294,7 @@ def test_names_that_would_leave_their_directory(tmp_path, name):
         node_dir(tmp_path, name)
 
 
-def test_replacing_a_file_never_leaves_drafts(tmp_path):
+def test_replacing_a_file_leaves_no_temporary_files(tmp_path):
     target = tmp_path / "file"
     paths.replace_file(target, b"one", 0o600)
     paths.replace_file(target, b"two", 0o600)

@@ -300,6 +300,6 @@ class Cluster(RuleBasedStateMachine):
 
 
 @pytest.mark.parametrize("examples", [8, pytest.param(300, marks=pytest.mark.slow)])
-def test_revoked_means_out(examples):
+def test_revoked_peer_is_never_served(examples):
     options = {"deadline": None, "derandomize": True, "suppress_health_check": list(HealthCheck)}
     run_state_machine_as_test(Cluster, settings=settings(max_examples=examples, stateful_step_count=30, **options))
