@@ -144,7 +144,7 @@ BUGS: list[tuple[Plant, Bounds, set[str]]] = [
 ]
 
 
-@pytest.mark.usual("VotesFirst", "PromisesFirst", "count_one_vote", "GoesBack")
+@pytest.mark.usual("VotesFirst", "PromisesFirst", "count_one_vote", "StaleViewVoter")
 @pytest.mark.parametrize(
     ("plant", "bounds", "checks"),
     [pytest.param(*bug, id=bug[0].__name__, marks=pytest.mark.slow if bug[0] is PromisesTwice else ()) for bug in BUGS],
