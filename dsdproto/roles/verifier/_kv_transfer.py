@@ -56,9 +56,6 @@ class TransferSession(Protocol):
     @property
     def covered(self) -> int: ...
 
-    @property
-    def inputs(self) -> tuple[int, ...]: ...
-
 
 @dataclass(frozen=True, slots=True)
 class Prefix:
@@ -282,9 +279,12 @@ class Exchange(Speaker):
 
     # ------------------------------------------------------------ downloads
 
-    def begin(self, session: TransferSession, sources: bytes, now: float) -> None:
-        """Start downloading a new session's KV state from ``sources``, if that is worthwhile."""
-        tokens = session.inputs[:-1]  # the last position belongs to the next score
+    def begin(self, session: TransferSession, sources: bytes, now: float, inputs: tuple[int, ...] = ()) -> None:
+        """Start downloading a new session's KV state from ``sources``, if that is worthwhile.
+
+        :param inputs: its prefix with image rows in place of placeholders (clause IM-6). Empty means ``session.chain``.
+        """
+        tokens = (inputs or session.chain.tokens)[:-1]  # the last position belongs to the next score
         if self.form is None or not self.policy.pays(len(tokens) - session.covered):
             return
         names = block_names(self.form, session.scope, tokens)

@@ -130,7 +130,7 @@ def _accept(verifier: VerifierState, session: Session, now: float) -> None:
     if session.key not in verifier.followers.all:
         verifier.followers.served = now
     if session.sources is not None:
-        verifier.exchange.begin(session, session.sources, now)
+        verifier.exchange.begin(session, session.sources, now, session.inputs)
     certificate = None if session.notary is None else session.notary.certificate
     assigned = replace(_assigned(verifier), computed=session.cached or None, certificate=certificate)
     verifier.out.append(Send(*session.key, assigned))
