@@ -204,7 +204,7 @@ def test_bad_tokens(count: int, bad, kind: type) -> None:
 
 def test_fuzz_corpus_passes() -> None:
     """Every file of the corpus, through the fuzz target, without atheris."""
-    from fuzz.decoder import CORPUS, check
+    from tests.fuzz.decoder import CORPUS, check
 
     files = sorted(Path(CORPUS).iterdir())
     assert len(files) > 40

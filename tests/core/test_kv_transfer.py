@@ -85,7 +85,7 @@ class TransferCluster(FollowerCluster):
         return took
 
 
-def testbed(**options: Any) -> TransferCluster:
+def make_cluster(**options: Any) -> TransferCluster:
     """Two verifiers, of which the leader knows the first."""
     made = TransferCluster("one", **options)
     made.target("two", leads=False, state=FORM)
@@ -95,12 +95,12 @@ def testbed(**options: Any) -> TransferCluster:
 
 def test_a_session_moves_sooner_where_its_state_is_fetched() -> None:
     asked = contract(prompt(LENGTH), max_tokens=400)
-    here = testbed()
+    here = make_cluster()
     fetched = here.moved(asked)
     (assign,) = [each for each in here.sent("leader", Assign) if each.sources is not None]
     assert assign.sources == b"one".ljust(32, b"\0")
     assert here.adopted("two") > LENGTH / 2 and here.verifier("two").exchange.counters.refused == 0
-    alone = testbed()
+    alone = make_cluster()
     computed = alone.moved(asked, OLD)
     assert not alone.sent("leader", *STATE_PLANE) and alone.adopted("two") == 0
     assert fetched < computed / 4, (fetched, computed)
@@ -126,7 +126,7 @@ def test_source_is_dialed_once_and_closed_when_unused() -> None:
 
 
 def test_short_texts_are_computed() -> None:
-    here = testbed()
+    here = make_cluster()
     here.moved(contract(prompt(200), max_tokens=100))
     assert not here.sent("two", Fetch)
 
@@ -157,7 +157,7 @@ def test_verifier_reports_that_it_exports_no_state() -> None:
 
 def test_source_of_corrupt_state_is_not_retried() -> None:
     """The digests match but the state is wrong. The seam check fails, so the prefix is recomputed (clause ST-10)."""
-    here = testbed()
+    here = make_cluster()
     run = here.world.nodes["one"].run[Role.VERIFIER][0]
 
     def lies(work: Any) -> Any:
@@ -181,7 +181,7 @@ def test_transfer_faults_change_no_token(examples: int) -> None:
 
 def no_token_changes(data: st.DataObject) -> None:
     """Lost, late, duplicated or corrupted state messages, and broken connections, only cost time."""
-    here = testbed()
+    here = make_cluster()
     chances = data.draw(st.tuples(*[st.sampled_from([0, 0, 3, 30])] * 4), label="percent lost, late, twice, damaged")
     rng = data.draw(st.randoms(use_true_random=False))
     breaks = data.draw(st.none() | st.integers(1, 60), label="message at which the connection breaks")

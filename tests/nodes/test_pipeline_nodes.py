@@ -119,7 +119,7 @@ async def test_stage_leaves_mid_response(tmp_path: Path, spare: bool) -> None:
                 left.append(count)
                 await first.leave()
                 if not spare:
-                    nursery.start_soon(BackgroundNode.arrive, nursery, stage(testbed, "5:16", target))
+                    nursery.start_soon(BackgroundNode.start, nursery, stage(testbed, "5:16", target))
 
         assert await answer(target, at=at) == target_only(contract(40, 0.7)) and left
         assert status_document(target)["group"]["lost"] == 1
