@@ -36,17 +36,17 @@ def _one(
 
 MUTANTS = (
     # ---------------------------------------------------------------- where it dials
-    _dialer("dialer-speaks-first", "says HELLO where it dials, before it has received one", "C-3", ("dials-and-waits",),
+    _dialer("dialer-speaks-first", "sends HELLO when dialing, before it has received one", "C-3", ("dials-and-waits",),
             Patch(CONNECTION, "        if side is Side.ACCEPTOR:\n            self._send_hello()\n", "        self._send_hello()\n"),
             Patch(CONNECTION, "            self._send_hello()\n            self._send_ready()\n", "            self._send_ready()\n")),
-    _dialer("dialer-any-certificate", "takes whoever answers where it dials", "T-3", ("dials-another-cluster", "dials-an-expired-certificate"),
+    _dialer("dialer-any-certificate", "accepts whoever answers when dialing", "T-3", ("dials-another-cluster", "dials-an-expired-certificate"),
             Patch(TLS, "    return _mutual(ssl.PROTOCOL_TLS_CLIENT, identity, alpn)\n",
                   "    context = _mutual(ssl.PROTOCOL_TLS_CLIENT, identity, alpn)\n    context.verify_mode = ssl.CERT_NONE\n    return context\n")),
     # ---------------------------------------------------------------- client
     _one("client", "waits-for-the-lost", "does not resume when the link to its leader is lost", "Q-53", "client/resume-twice", CLIENT,
          '                return self._broken(Failed(None, "E-4", text, cause=event.cause))\n', "                return []\n"),
     # ---------------------------------------------------------------- leader: verifiers
-    _one("leader", "wrong-refusal", "says OVERLOADED where it has no such model", "L-3", "leader/open-no-such-model", SEATS,
+    _one("leader", "wrong-refusal", "sends OVERLOADED where it has no such model", "L-3", "leader/open-no-such-model", SEATS,
          "                refusal = PeerError(ErrorCode.MODEL_UNAVAILABLE, \"L-3\", text)\n", "                refusal = PeerError(ErrorCode.OVERLOADED, \"L-3\", text)\n"),
     _one("leader", "trusts-the-failed", "goes back to a verifier that failed the session", "L-9", "leader/verdict-digest", SEATS,
          "link in session.failed_verifiers or not neighbour", "not neighbour"),
@@ -58,7 +58,7 @@ MUTANTS = (
          "        committed=session.committed,\n", "        committed=(),\n"),
     _one("leader", "forgets-who-ended", "counts sessions that have ended", "L-2", "leader/overloaded", ENDING,
          "    leader.sessions.pop(session.id, None)\n", ""),
-    _one("leader", "closes-as-full", "says after CLOSE that the length was reached", "S-15", "leader/close", LEADER,
+    _one("leader", "closes-as-full", "reports after CLOSE that the length was reached", "S-15", "leader/close", LEADER,
          "ending.end(self, session, Finish.CLOSED)", "ending.end(self, session, Finish.LENGTH)"),
     # ---------------------------------------------------------------- leader: drafters
     _one("leader", "late-drafters-idle", "leaves drafters idle that come in the middle of a stream", "L-12", "leader/drafter-comes-late", LEADER,
@@ -69,14 +69,14 @@ MUTANTS = (
          "origins[index] = int(node.sources[0])", "origins[index] = int(node.sources[-1])"),
     _one("leader", "wrong-books", "counts as wasted what it never drafted", "S-19", "leader/drafters-mixed", "dsdproto.roles.leader.session",
          "            waste[cause] += count\n", "            waste[cause] += count + 1\n"),
-    _one("leader", "any-length-sent", "sends frames longer than the receiver takes", "L-11", "leader/max-payload", CONNECTION,
+    _one("leader", "any-length-sent", "sends frames longer than the receiver accepts", "L-11", "leader/max-payload", CONNECTION,
          Unchecked("F-2")),
-    _one("leader", "any-channels", "opens more channels than the peer takes", "CH-5", "leader/max-channels", CONNECTION,
+    _one("leader", "any-channels", "opens more channels than the peer accepts", "CH-5", "leader/max-channels", CONNECTION,
          Unchecked("CH-5", about="limits")),
     # ---------------------------------------------------------------- leader: voters
     _one("leader", "forgets-who-was-there", "names no voter that was there before", "Q-4", "leader/quorum-member-away", COMMIT,
          "    away = [hello for node_id, hello in reversed([*met.items()]) if node_id not in here]\n", "    away = []\n"),
-    _one("leader", "never-resigns", "goes on asking where no majority promises", "Q-43", "leader/quorum-not-founded", COMMIT,
+    _one("leader", "never-resigns", "continues asking where no majority promises", "Q-43", "leader/quorum-not-founded", COMMIT,
          Unchecked(within="tick", about="weak")),
     # ---------------------------------------------------------------- verifier and drafter
     _one("verifier", "begins-at-the-prompt", "begins at the prompt, whatever is committed", "V-4", "verifier/assign-in-the-middle", "dsdproto.roles.verifier.checks",
@@ -85,7 +85,7 @@ MUTANTS = (
          "for key in [key for key in self.sessions if key[0] == event.link]:", "for key in list(self.sessions):"),
     _one("drafter", "one-fate", "drops all sessions when one link is lost", "E-3", "drafter/link-lost", DRAFTER,
          "for key in [key for key in self.sessions if key[0] == event.link]:", "for key in list(self.sessions):"),
-    _one("drafter", "behind-the-end", "drafts on behind the end of the stream", "D-16", "drafter/end-of-stream", DRAFT_TREE,
+    _one("drafter", "behind-the-end", "keeps drafting after the end of the stream", "D-16", "drafter/end-of-stream", DRAFT_TREE,
          "        if node.position < self.end and node.token not in self.stop_tokens:\n", "        if True:\n"),
     _one("drafter", "one-step", "drafts one step and waits for the leader", "D-16", "drafter/drafts-ahead", DRAFT_TREE,
          "        for node in self.open:\n            if len(found)", "        for node in ():\n            if len(found)"),
@@ -94,6 +94,6 @@ MUTANTS = (
          "            effects.append(Refuse(*seat.leader, PeerError(ErrorCode.SESSION_EXISTS, \"Q-16\", text)))\n", ""),
     _one("voter", "tries-once", "tries to take over once only", "Q-42", "voter/takeover-again", VOTER,
          "            self._suspect(seat, now, effects)\n            effects.append(Tell(Role.LEADER, take_over))\n", "            effects.append(Tell(Role.LEADER, take_over))\n"),
-    _one("voter", "any-group", "takes a group that it is not in", "Q-11", "voter/enlist-not-a-member", VOTER,
+    _one("voter", "any-group", "accepts a group that it is not in", "Q-11", "voter/enlist-not-a-member", VOTER,
          Unchecked("Q-11", about="node_id")),
 )  # fmt: skip

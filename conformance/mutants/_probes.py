@@ -7,7 +7,7 @@ from conformance.mutants.patching import Patch
 
 MUTANTS: tuple[Mutant, ...] = (
     Mutant(
-        "probe-unrequested", "takes every short session for a probe", "PB-1", "verifier", ("verifier/probe-only",),
+        "probe-unrequested", "treats every short session as a probe", "PB-1", "verifier", ("verifier/probe-only",),
         (Patch("dsdproto.roles.verifier._probes", "bool(assign.probe) and ", ""),),
     ),
 )  # fmt: skip

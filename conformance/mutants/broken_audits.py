@@ -12,12 +12,12 @@ FOLLOWERS = "dsdproto.roles.verifier.followers"
 CHECKS = "dsdproto.roles.verifier.checks"
 
 MUTANTS = (
-    Mutant("judge-approves-of-everything", "finds every token of others right", "V-25", "verifier", ("verifier/audit",),
+    Mutant("judge-approves-of-everything", "reports every audited token as correct", "V-25", "verifier", ("verifier/audit",),
            (Patch(FOLLOWERS, "                yield key, follower.owed.pop(0), follower.differs\n", "                yield key, follower.session.chain.position, None\n                follower.owed.clear()\n"),)),
-    Mutant("judge-leaves-out-the-end", "does not judge the last token", "V-25", "verifier", ("verifier/audit",),
+    Mutant("judge-leaves-out-the-end", "does not audit the last token", "V-25", "verifier", ("verifier/audit",),
            (Patch(FOLLOWERS, "            follower.check = at if at < position else None\n", "            follower.check = at if at < position - 17 else None\n            session.cached = position\n"),)),
-    Mutant("judge-goes-on-by-itself", "takes a text that it judges for a session", "V-25", "verifier", ("verifier/audit-and-verify",),
+    Mutant("judge-goes-on-by-itself", "treats an audited text as an active session", "V-25", "verifier", ("verifier/audit-and-verify",),
            (Patch(REQUESTS, "    session.ended = session.invited = True\n", "    session.invited = True\n"),)),
-    Mutant("judge-takes-any-place", "judges prompts, and from behind the end", "V-25", "verifier", ("verifier/audit-of-the-prompt", "verifier/audit-of-nothing"),
+    Mutant("judge-takes-any-place", "accepts an audit start in the prompt or past the end", "V-25", "verifier", ("verifier/audit-of-the-prompt", "verifier/audit-of-nothing"),
            (Patch(CHECKS, Unchecked("V-25", about="start")),)),
 )  # fmt: skip

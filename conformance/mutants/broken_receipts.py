@@ -14,10 +14,10 @@ RECEIPTS = "dsdproto.roles.leader.receipts"
 MUTANTS = (
     Mutant("verifier-signs-another-stream", "signs the text without its last token", "V-24", "verifier", ("verifier/receipt",),
            (Patch(SESSION, "start, chain.position, chain.digest))", "start, chain.position, chain.digest_at(chain.position - 1)))"),)),
-    Mutant("verifier-signs-for-others", "vouches for what another verifier said in between", "V-24", "verifier", ("verifier/receipt-after-others",),
+    Mutant("verifier-signs-for-others", "signs tokens that another verifier generated in between", "V-24", "verifier", ("verifier/receipt-after-others",),
            (Patch(REQUESTS, "    session.verifies_from = None\n", ""),)),
-    Mutant("leader-forgets-signatures", "hands on what the last verifier signed, and not what one before it did", "S-24", "leader", ("leader/receipt",),
+    Mutant("leader-forgets-signatures", "forwards what the last verifier signed, and not what one before it did", "S-24", "leader", ("leader/receipt",),
            (Patch(RECEIPTS, "    return stretches if", "    return stretches[-1:] if"),)),
-    Mutant("leader-takes-any-signature", "takes signatures that nobody asked for", "S-24", "leader", ("leader/verdict-signed-unasked",),
+    Mutant("leader-takes-any-signature", "accepts signatures that nobody asked for", "S-24", "leader", ("leader/verdict-signed-unasked",),
            (Patch(RECEIPTS, "    if any((part is not None) != session.receipt for part in there):", "    if False:"),)),
 )  # fmt: skip

@@ -37,16 +37,16 @@ def _one(
 
 MUTANTS = (
     # ---------------------------------------------------------------- names
-    _one("without-scope", "names state without saying whose it is", "ST-14", "taken", NAMES, " + layout + scope)", " + layout)"),
-    _one("without-domain", "names state by its session though that has a domain", "ST-14", "domain", SESSION,
+    _one("without-scope", "omits the scope from KV block names", "ST-14", "taken", NAMES, " + layout + scope)", " + layout)"),
+    _one("without-domain", "scopes KV block names by session despite a domain", "ST-14", "domain", SESSION,
          "return self.domain or self.chain.digest_at(0)", "return self.chain.digest_at(0)"),
-    _one("without-profile", "names state without the numeric profile", "ST-14", "taken", NAMES, "LABEL + form.profile + layout", "LABEL + layout"),
-    _one("partial-block", "gives out the rest behind the last full block as one", "ST-14", "names", NAMES,
+    _one("without-profile", "omits the numeric profile from KV block names", "ST-14", "taken", NAMES, "LABEL + form.profile + layout", "LABEL + layout"),
+    _one("partial-block", "serves a trailing partial block as a full block", "ST-14", "names", NAMES,
          "range(STATE_BLOCK, len(tokens) + 1, STATE_BLOCK)", "range(STATE_BLOCK, len(tokens) + STATE_BLOCK, STATE_BLOCK)"),
     # ---------------------------------------------------------------- holder
-    _one("credit-for-each-part", "counts what was granted for each piece anew", "ST-4", "credit", HOLDER,
+    _one("credit-for-each-part", "ignores bytes already sent when applying a grant", "ST-4", "credit", HOLDER,
          "            data = self._blocks[0][: min(MAX_PART, most, self.until - self.sent)]\n", "            data = self._blocks[0][: min(MAX_PART, most, self.until)]\n"),
-    _one("credit-taken-back", "lets a taker take back what it granted", "ST-4", "less-credit", HOLDER, Unchecked("ST-4")),
+    _one("credit-taken-back", "lets a receiver reduce its grant", "ST-4", "less-credit", HOLDER, Unchecked("ST-4")),
     _one("absent-sent", "sends zeros for blocks that it does not have", "ST-7", "absent-left-out", HOLDER,
          "            elif self.digests[self._next] == ABSENT:\n                self._next += 1\n",
          "            elif self.digests[self._next] == ABSENT:\n                self.block(bytes(4096))\n"),
@@ -56,6 +56,6 @@ MUTANTS = (
          'return plane in PLANES_OF[alpn] if alpn in PLANES_OF else plane not in ("state", "weights")', "return plane in PLANES_OF[alpn] if alpn in PLANES_OF else True"),
     # ---------------------------------------------------------------- taker
     _one("any-digest", "uses blocks whose digest is another one", "ST-7", "damaged", TAKER, Unchecked("ST-7", about="digest")),
-    _one("no-seam", "goes on from fetched state without computing its last position again", "ST-10", "false", TM1,
+    _one("no-seam", "continues from fetched state without computing its last position again", "ST-10", "false", TM1,
          Unchecked(within="adopt", about="rows")),
 )  # fmt: skip
