@@ -27,7 +27,13 @@ def block(client: Client, *tokens: int) -> list[object]:
 @pytest.mark.parametrize(
     "blocks",
     [[(5, 6, 7, 8, 9, 10, 11)], [(5, 6, 7, 8, 9, 10), (11,)], [(9, 5)], [(5, 9, 6)], [(5, 9), (6,)]],
-    ids=["beyond max_tokens", "after max_tokens", "behind a stop token", "in the middle", "after the block with it"],
+    ids=[
+        "beyond max_tokens",
+        "after max_tokens",
+        "stop token starts the block",
+        "stop token inside the block",
+        "stop token in the previous block",
+    ],
 )
 def test_s8_no_token_follows_the_one_that_ended_the_stream(blocks: list[tuple[int, ...]]) -> None:
     client = streaming(stop=(9,) if len(blocks[0]) < 6 else ())

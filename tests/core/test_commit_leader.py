@@ -135,7 +135,7 @@ CLAIM = report((5, 6, 7, 8), 0, 4, committed=PROMPT + 4)
 BEST = report((5,), 1, 2)
 LIES = {
     "more committed than the best log holds": (CLAIM, BEST),
-    "a log that is none": (report((5, 6), 2, 9, digest=digest((5, 7))), BEST),
+    "a log with a wrong digest": (report((5, 6), 2, 9, digest=digest((5, 7))), BEST),
     "a log with a gap": (report((5, 6), 2, 9, position=PROMPT + 3), BEST),
 }
 

@@ -31,15 +31,19 @@ BITS = (
 HARD: dict[str, Callable[[int], str]] = {
     **{repr(bit): lambda size, bit=bit: bit * (size // len(bit)) for bit in BITS},
     "stars around a word": lambda size: "*" * (size // 2) + "a" + "*" * (size // 2),
-    "a long address, used often": lambda size: f"[a]: http://x/{'a' * (size // 2)}\n\n" + "[a] " * (size // 8),
-    "the same in many blocks": lambda size: f"[a]: http://x/{'a' * (size // 2)}\n\n" + "[a]\n\n" * (size // 10),
-    "a wide head and short rows": lambda size: "a|" * (size // 8) + "\n" + "-|" * (size // 8) + "\na" * (size // 4),
-    "marks in a row": lambda size: "a|b\n-|-\n" + "\\(|`$ " * (size // 6),
-    "images in images": lambda size: "![" * (size // 6) + "](a)" * (size // 6),
-    "a title without end": lambda size: '[a]: b "' + "c\n" * (size // 2),
-    "stairs": lambda size: "".join("  " * step + "- a\n" for step in range(int(size**0.5))),
+    "long link reference repeated in one block": lambda size: (
+        f"[a]: http://x/{'a' * (size // 2)}\n\n" + "[a] " * (size // 8)
+    ),
+    "long link reference in many blocks": lambda size: (
+        f"[a]: http://x/{'a' * (size // 2)}\n\n" + "[a]\n\n" * (size // 10)
+    ),
+    "wide table, short rows": lambda size: "a|" * (size // 8) + "\n" + "-|" * (size // 8) + "\na" * (size // 4),
+    "inline delimiters in a table row": lambda size: "a|b\n-|-\n" + "\\(|`$ " * (size // 6),
+    "nested images": lambda size: "![" * (size // 6) + "](a)" * (size // 6),
+    "unterminated link title": lambda size: '[a]: b "' + "c\n" * (size // 2),
+    "deeply nested list": lambda size: "".join("  " * step + "- a\n" for step in range(int(size**0.5))),
     "code": lambda size: "```python\n" + "def f(x):\n    return x\n\n" * (size // 24),
-    "names that a lexer tries anew": lambda size: "```csharp\n" + "a\n" * (size // 2),
+    "identifiers that make the lexer backtrack": lambda size: "```csharp\n" + "a\n" * (size // 2),
 }
 """Functions that generate text of about a given size."""
 HI = [{"role": "user", "content": "hello"}]
@@ -62,7 +66,7 @@ def calls(work: Callable[[], object]) -> int:
     return found
 
 
-@pytest.mark.usual("images in images", "a title without end", "names that a lexer tries anew")
+@pytest.mark.usual("nested images", "unterminated link title", "identifiers that make the lexer backtrack")
 @pytest.mark.parametrize("name", HARD)
 def test_steps_and_bytes_grow_with_the_text(name: str) -> None:
     small, large = HARD[name](160), HARD[name](1600)

@@ -48,7 +48,7 @@ SECOND = {
     "twice as fast": (Machine(2.0, 0.0005), 1.8),
     "faster, but distant": (Machine(1.4, 0.25), 0.97),
     "1 Mbit/s": (Machine(bits_per_s=1e6), 0.97),
-    "a tenth of its processor": (Machine(loads=((1, 0.5, 0.1),)), 0.97),
+    "only 10% of the CPU available": (Machine(loads=((1, 0.5, 0.1),)), 0.97),
     "faster, then busy": (Machine(1.4, loads=((1, 1.0, 0.1),)), 0.97),
 }
 

@@ -271,10 +271,10 @@ def _deep(levels: int) -> dict[str, Any]:
     [
         pytest.param({"type": "string", "const": "x" * MAX_GRAMMAR}, "bytes", id="long"),
         pytest.param({"type": "integer", "multipleOf": 999_983}, "multipleOf", id="prime"),
-        pytest.param({"allOf": [{"pattern": f"a{n}b"} for n in range(300)]}, "allOf", id="laid over each other"),
+        pytest.param({"allOf": [{"pattern": f"a{n}b"} for n in range(300)]}, "allOf", id="many allOf patterns"),
         pytest.param({"patternProperties": {f"^{n}x": {} for n in range(999)}}, "patternProperties", id="patterns"),
         pytest.param({"type": "strange"}, "strange", id="type"),
-        pytest.param({"$ref": "https://example.com/schema.json"}, "example.com", id="elsewhere"),
+        pytest.param({"$ref": "https://example.com/schema.json"}, "example.com", id="remote reference"),
     ],
 )
 def test_exceeded_limit_is_named(schema: dict[str, Any], word: str) -> None:

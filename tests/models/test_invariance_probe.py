@@ -52,7 +52,7 @@ def test_one_size_for_everything_is_a_floor_too() -> None:
         lambda place, tokens: tokens[place - 1],
         lambda place, tokens: place,
     ],
-    ids=["equal rows", "the row before", "its place"],
+    ids=["equal rows", "depends on the previous row", "depends on the row index"],
 )
 def test_no_floor_when_rows_affect_each_other(depends: Callable[[int, Sequence[int]], float]) -> None:
     assert probe(kernel(depends), VOCAB, 64).floor is None

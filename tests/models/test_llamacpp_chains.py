@@ -239,7 +239,7 @@ def test_side_branch_is_computed_on_demand(folder: Path) -> None:
     assert target.counters.rows - before == 1 + MAX_SAVED_STATES[0] + 1
 
 
-@pytest.mark.parametrize("kept", [None, -4], ids=["all is kept", "thoughts are dropped"])
+@pytest.mark.parametrize("kept", [None, -4], ids=["full history is kept", "reasoning is dropped"])
 def test_second_turn_prefills_only_new_tokens(mamba: ChainTarget, kept: int | None) -> None:
     prompt = tokens(100)
     read(mamba, "first", prompt)

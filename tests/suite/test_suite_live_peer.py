@@ -306,11 +306,11 @@ def test_timeout_fails_the_clause() -> None:
 
 
 WAITS: dict[str, Callable[[Peer], Awaitable[Any]]] = {
-    "for something else": lambda peer: peer.expect(Pong, 0, "H-2"),
-    "for nothing": lambda peer: peer.silent(0, "H-1", HANG),
-    "on another channel": lambda peer: peer.expect(Pong, 3, "H-2"),
-    "for anything at all": lambda peer: peer.anything(3, "V-1", "something"),
-    "for a channel": lambda peer: peer.opening(Open, "L-1"),
+    "expecting another message type": lambda peer: peer.expect(Pong, 0, "H-2"),
+    "expecting silence": lambda peer: peer.silent(0, "H-1", HANG),
+    "expecting a message on another channel": lambda peer: peer.expect(Pong, 3, "H-2"),
+    "expecting any message": lambda peer: peer.anything(3, "V-1", "something"),
+    "expecting a new channel": lambda peer: peer.opening(Open, "L-1"),
 }
 
 

@@ -176,30 +176,30 @@ def attached_again(cluster: Cluster) -> None:
 
 
 WRONG: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
-    "rounds go on at the next verifier": ("V-2", "a", [*another_verifier(), (">w", SECOND)]),
-    "the next verifier is told less than was verified": (
+    "round numbers do not restart at a new verifier": ("V-2", "a", [*another_verifier(), (">w", SECOND)]),
+    "a new verifier is sent a truncated prefix": (
         "V-4", "a", [*another_verifier(committed=(10, 11)), (">w", replace(SECOND, round=1))],
     ),
-    "the next verifier is told something else": ("L-4", "a", another_verifier(committed=(10, 11, 13))),
+    "a new verifier is sent a different prefix": ("L-4", "a", another_verifier(committed=(10, 11, 13))),
     "tokens come from another profile": (
         "L-5", "a",
         [*another_verifier()[:2], ("w", replace(ASSIGNED, profile=bytes(32))), (">w", replace(SECOND, round=1))],
     ),
     "a second drafter where one is allowed": ("ROLE-1", "a", [(">e", replace(ATTACH, committed=(10, 11, 12)))]),
     "a drafter that left is attached again": ("D-13", "a", [("", drafter_leaves), ("", attached_again)]),
-    "ADVANCE says what nobody verified": ("D-18", "a", [(">d", m.Advance(position=7, ref=0, tokens=(13,)))]),
-    "a client is sent what nobody verified": ("S-8", "a", [(">k", m.Block(position=6, tokens=(13,)))]),
+    "ADVANCE has unverified tokens": ("D-18", "a", [(">d", m.Advance(position=7, ref=0, tokens=(13,)))]),
+    "a client is sent unverified tokens": ("S-8", "a", [(">k", m.Block(position=6, tokens=(13,)))]),
     "a block is sent again": ("S-8", "a", [(">k", BLOCK)]),
-    "END before the end": (
+    "END before the length limit": (
         "S-9", "a", [(">k", m.End(finish=Finish.LENGTH, position=6, digest=prefix(10, 11, 12).digest))],
     ),
     "more drafts than credit": (
         "D-6", "d", [("d", m.Propose(position=6, base=prefix(10, 11, 12).short, tokens=(1, 2, 3, 4, 5)))],
     ),
-    "drafts below what was never said": (
+    "drafts extend an unknown prefix": (
         "D-10", "d", [("d", m.Propose(position=7, base=prefix(10, 11, 12, 9).short, tokens=(1,)))],
     ),
-    "a verdict that does not add up": (
+    "a verdict has a wrong digest": (
         "V-6", "v", [(">v", SECOND), ("v", m.Verdict(round=2, accepted=0, token=13, digest=bytes(16), margin=1))],
     ),
     "an id is used twice": ("S-20", "k", [("", lambda c: c.say("k", OPEN, 3))]),
@@ -388,10 +388,10 @@ VOTED_WRONG: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
     "a verifier gets a later view before anybody has promised it": (
         "Q-30", "a", [*LATER, (">v", replace(ASSIGN, contract=VOTED))],
     ),
-    "a drafter gets it before that": ("Q-30", "a", [*LATER, (">d", replace(ATTACH, contract=VOTED))]),
-    "a block is proposed before that": ("Q-30", "a", [*FOUNDED[:3], (">x", FIRST)]),
+    "a drafter gets an unpromised view": ("Q-30", "a", [*LATER, (">d", replace(ATTACH, contract=VOTED))]),
+    "a block is proposed in an unpromised view": ("Q-30", "a", [*FOUNDED[:3], (">x", FIRST)]),
     "more followers than the client allowed": ("ROLE-1", "a", [FOUNDED[0], (">x", replace(ENLIST, followers=1))]),
-    "a voter claims what nobody told it": (
+    "a voter reports state it never received": (
         "Q-17", "x",
         [*FOUNDED[:3], ("x", replace(ENLISTED, committed=4, position=4, digest=voted(10).digest, tokens=(10,)))],
     ),

@@ -42,51 +42,75 @@ FIRST = machine("a", ALL, keeps=True)
 QUICK = replace(FIRST, seconds=0.01)
 UNMEASURED = replace(FIRST, seconds=None)
 HEAD, STAGE = machine("a", (0, 6), HALF, keeps=True), machine("b", (6, 12), HALF, keeps=True)
+
+# Each case lists the machines, then the expected layers and reason by machine ID.
+#
+# Machine flags:
+#   keeps: a permanent holder. The plan never takes the model from it.
+#   fixed: the user pinned its roles, so it never takes over missing layers.
+# Reasons:
+#   OWN: it is a permanent holder, or is pinned.
+#   FASTER: it is faster than the current holder.
+#   IDLE: it has no useful draft model, so it shares the load.
+#   STANDS_IN: a replacement. The model would be unavailable without it.
+#   STANDS_BY: a standby. It shares the load, and sessions can fail over to it.
 CASES: dict[str, tuple[list[Machine], dict[str, tuple[Span, Reason]]]] = {
-    "nobody": ([], {}),
+    "no machines": ([], {}),
     "the first machine takes the model": ([machine("a", keeps=True)], {"a": (ALL, OWN)}),
-    "the second drafts, and loads the model too": ([FIRST, machine("b")], {"a": (ALL, OWN), "b": (ALL, STANDS_BY)}),
-    "every equal machine loads it": (
+    "a second machine that drafts is also a standby": ([FIRST, machine("b")], {"a": (ALL, OWN), "b": (ALL, STANDS_BY)}),
+    "all equally fast machines load the model": (
         [FIRST, machine("b", ALL), machine("c")],
         {"a": (ALL, OWN), "b": (ALL, STANDS_BY), "c": (ALL, STANDS_BY)},
     ),
     "small model": ([QUICK, machine("b", seconds=0.01)], {"a": (ALL, OWN), "b": (ALL, STANDS_BY)}),
-    "slower, but useful under load": ([FIRST, machine("b", seconds=3.0)], {"a": (ALL, OWN), "b": (ALL, STANDS_BY)}),
-    "too slow to get sessions": ([FIRST, machine("b", stored=True, seconds=8.0)], {"a": (ALL, OWN)}),
-    "a busy holder keeps it": ([FIRST, machine("b", ALL, seconds=50.0)], {"a": (ALL, OWN), "b": (ALL, STANDS_BY)}),
-    "faster": ([FIRST, machine("b", seconds=0.7)], {"a": (ALL, OWN), "b": (ALL, FASTER)}),
-    "no forecast": ([FIRST, machine("b", seconds=None)], {"a": (ALL, OWN), "b": (ALL, STANDS_BY)}),
-    "the holder is not measured yet": ([UNMEASURED, machine("b")], {"a": (ALL, OWN)}),
-    "one without drafts shares the load": ([FIRST, machine("b", drafts=False)], {"a": (ALL, OWN), "b": (ALL, IDLE)}),
-    "unless it is far slower": ([FIRST, machine("b", drafts=False, seconds=8.0)], {"a": (ALL, OWN)}),
-    "of three, the one with the files stands by": (
+    "a 3x slower machine is a standby": ([FIRST, machine("b", seconds=3.0)], {"a": (ALL, OWN), "b": (ALL, STANDS_BY)}),
+    "an 8x slower machine gets no layers": ([FIRST, machine("b", stored=True, seconds=8.0)], {"a": (ALL, OWN)}),
+    "a busy standby keeps the model": (
+        [FIRST, machine("b", ALL, seconds=50.0)],
+        {"a": (ALL, OWN), "b": (ALL, STANDS_BY)},
+    ),
+    "a faster machine loads the model": ([FIRST, machine("b", seconds=0.7)], {"a": (ALL, OWN), "b": (ALL, FASTER)}),
+    "an unmeasured machine is a standby": (
+        [FIRST, machine("b", seconds=None)],
+        {"a": (ALL, OWN), "b": (ALL, STANDS_BY)},
+    ),
+    "no standby while the first of two machines is unmeasured": ([UNMEASURED, machine("b")], {"a": (ALL, OWN)}),
+    "a non-drafter shares the load": ([FIRST, machine("b", drafts=False)], {"a": (ALL, OWN), "b": (ALL, IDLE)}),
+    "an 8x slower non-drafter gets no layers": ([FIRST, machine("b", drafts=False, seconds=8.0)], {"a": (ALL, OWN)}),
+    "a machine with the model on disk is preferred as standby": (
         [UNMEASURED, machine("b"), machine("c", stored=True)],
         {"a": (ALL, OWN), "c": (ALL, STANDS_BY)},
     ),
-    "or one without drafts, which would take the model once it is measured": (
+    "a non-drafter is preferred as standby over a drafter with the model on disk": (
         [UNMEASURED, machine("b", stored=True, seconds=None), machine("c", drafts=False, seconds=None)],
         {"a": (ALL, OWN), "c": (ALL, STANDS_BY)},
     ),
-    "it stays when a faster one comes": (
+    "a standby keeps the model when a faster machine joins": (
         [FIRST, machine("b", ALL), machine("c", seconds=0.5)],
         {"a": (ALL, OWN), "b": (ALL, STANDS_BY), "c": (ALL, FASTER)},
     ),
-    "a drafter stands in for the first machine": ([machine("b")], {"b": (ALL, STANDS_IN)}),
-    "and for a stage": ([HEAD, machine("c", room=HALF)], {"a": ((0, 6), OWN), "c": ((6, 12), STANDS_IN)}),
-    "and for a head, with no more layers than are missing": (
+    "a drafter replaces the lost first machine": ([machine("b")], {"b": (ALL, STANDS_IN)}),
+    "a drafter replaces a lost stage": (
+        [HEAD, machine("c", room=HALF)],
+        {"a": ((0, 6), OWN), "c": ((6, 12), STANDS_IN)},
+    ),
+    "a drafter replaces a lost head and loads only the missing layers": (
         [STAGE, machine("c", room=ModelCapacity(False, 9, 11))],
         {"b": ((6, 12), OWN), "c": ((0, 6), STANDS_IN)},
     ),
-    "it gives the layers back": ([HEAD, STAGE, machine("c", (6, 12), HALF)], {"a": ((0, 6), OWN), "b": ((6, 12), OWN)}),
-    "two share what was on one": (
+    "a replacement unloads its layers when the stage returns": (
+        [HEAD, STAGE, machine("c", (6, 12), HALF)],
+        {"a": ((0, 6), OWN), "b": ((6, 12), OWN)},
+    ),
+    "two small machines split the model": (
         [machine("b", room=HALF), machine("c", room=HALF)],
         {"b": ((0, 6), STANDS_IN), "c": ((6, 12), STANDS_IN)},
     ),
-    "a new cut moves only who must move": (
+    "a stage takes the missing layers and the head is unchanged": (
         [replace(HEAD, holds=(0, 4)), machine("b", (4, 8), ModelCapacity(False, 0, 8), keeps=True)],
         {"a": ((0, 4), OWN), "b": ((4, 12), STANDS_IN)},
     ),
-    "the large machine is saved for the large gap": (
+    "the larger machine takes the larger range of missing layers": (
         [
             machine("a", (0, 1), NONE, fixed=True),
             machine("b", (3, 7), NONE, fixed=True),
@@ -95,12 +119,12 @@ CASES: dict[str, tuple[list[Machine], dict[str, tuple[Span, Reason]]]] = {
         ],
         {"a": ((0, 1), OWN), "b": ((3, 7), OWN), "c": ((7, 12), STANDS_IN), "d": ((1, 3), STANDS_IN)},
     ),
-    "where nothing helps, nothing moves": (
+    "no layers move if the model cannot fit": (
         [machine("b", (6, 9), ModelCapacity(stage=3)), machine("c", room=ModelCapacity(head=2))],
         {"b": ((6, 9), STANDS_IN)},
     ),
-    "a fixed verifier takes a new model": ([machine("a", fixed=True, keeps=True)], {"a": (ALL, OWN)}),
-    "a fixed machine is not asked": ([HEAD, machine("c", fixed=True)], {"a": ((0, 6), OWN)}),
+    "a pinned verifier loads a new model": ([machine("a", fixed=True, keeps=True)], {"a": (ALL, OWN)}),
+    "a pinned machine does not take missing layers": ([HEAD, machine("c", fixed=True)], {"a": ((0, 6), OWN)}),
 }
 
 

@@ -131,7 +131,7 @@ def test_a_verifiers_costs_are_a_step_a_session_and_a_message():
 @pytest.mark.parametrize(
     ("gap", "overhead", "session"),
     [(0.0007, 0.0010, 0.0), (0.0037, 0.0001, 0.0009), (0.0076, 0.0, 0.0019)],
-    ids=["several were quicker than one", "as expected", "several took more than as many alone"],
+    ids=["batch faster than one session", "typical batch cost", "batch slower than separate sessions"],
 )
 def test_verifier_step_costs_are_never_negative(gap, overhead, session):
     jobs = lined_up("verifier", 20, 0.02, 0.001)
