@@ -17,7 +17,7 @@ from dsdplab.bench.chromium import Browser, found
 from tests.support.guest_page import DRAFTS, BrowserUser
 
 HOST = "127.0.0.1"
-MODEL = "smollm2-1.7b:q4"
+MODEL = "smollm2-1.7b"
 DRAFT_MODEL = "smollm2:q4"
 QUESTION = "Give three tips for writing a good commit message, in one short sentence each."
 GUEST_QUESTION = "Why is the sky blue? Answer in two sentences."
