@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import gc
 import os
 import shutil
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -69,6 +71,26 @@ TIMEOUTS_S = {"campaign": 0, "vllm": 7200, "programs": 7200, "platforms": 7200, 
 """Timeouts by marker, overriding ``timeout`` in pyproject.toml. 0 means no timeout."""
 
 
+@pytest.fixture(scope="session", autouse=True)
+def shared_ca_bundle() -> Generator[None]:
+    """Parse the public CA bundle once. Otherwise every httpx client does, even for plain HTTP."""
+    create = ssl.create_default_context
+    cached = functools.cache(create)
+
+    def create_once(*args, **kwargs) -> ssl.SSLContext:
+        is_bundle = not args and list(kwargs) == ["cafile"] and kwargs["cafile"] == bundle
+        return cached(**kwargs) if is_bundle else create(*args, **kwargs)
+
+    bundle = os.environ.get("SSL_CERT_FILE")
+    with contextlib.suppress(ImportError):  # `make core` installs no HTTP client.
+        import certifi
+
+        bundle = bundle or certifi.where()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ssl, "create_default_context", create_once)
+        yield
+
+
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """One per core, and one more because tests with real nodes often wait. Each worker repeats the collection."""
     has_spare = config.option.markexpr.startswith(("slow", "not slow"))
@@ -117,10 +139,10 @@ def _mark_unusual_cases(items: list[pytest.Item]) -> set[str]:
 
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
     if nextitem is None or nextitem.path != item.path:
-        _leave_alone_what_is_there()
+        _freeze_live_objects()
 
 
-def _leave_alone_what_is_there() -> None:
+def _freeze_live_objects() -> None:
     """Exclude modules and collected tests from garbage collection.
 
     The simulator starts each run with a full collection, which would scan a million such long-lived objects.
@@ -131,7 +153,7 @@ def _leave_alone_what_is_there() -> None:
 
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Fetch the weights once if a selected test needs them; where that is impossible, such tests are skipped."""
-    _leave_alone_what_is_there()
+    _freeze_live_objects()
     wanted = [item for item in session.items if item.get_closest_marker("model")]
     if not wanted or session.config.option.collectonly:
         return
