@@ -331,7 +331,9 @@ def _given(name: str, title: str, clause: str, spoil: Callable[[bytes], tuple[by
             if refused:
                 return
             await at.source.hang_up()
-        raise Failed(clause, "the verifier accepts a KV state block with a wrong digest", "ERROR", "DONE each time")
+        # Beside other cases, the prefill can win every race, so only a repeated failure counts.
+        reason = "the verifier accepts a KV state block with a wrong digest"
+        raise Failed(clause, reason, "ERROR", "DONE each time", timed=True)
 
     verifier_case(f"state-{name}", title, clause, "ST-1", "S-17", needs=(*NEEDS, "peers"), serial="state")(check)
 
