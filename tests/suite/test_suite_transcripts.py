@@ -28,6 +28,7 @@ from conformance.transcripts.stage import alone
 from conformance.verdict import Verdict
 from dsdproto.registry import GREASE_TYPES, Role
 from dsdproto.roles.client import Completed, SessionItem
+from tests.support.releases import RELEASES, unpack
 
 TESTEE = [sys.executable, "-m", "conformance.examples.python"]
 FILES = vectors.files(HERE)
@@ -131,6 +132,19 @@ def test_published_transcripts_replay_as_expected() -> None:
         conclusions = replay(each["request"]["transcript"])
         conclusions.get("violation", {}).pop("clause", None)
         assert json.loads(json.dumps(conclusions)) == each["expect"]["ok"], name
+
+
+def test_released_transcripts_change_only_with_a_new_revision(tmp_path: Path) -> None:
+    """A new recording can contain messages that readers of an older specification do not know."""
+    folder = unpack(list(RELEASES)[-1], tmp_path) / "conformance" / "transcripts"
+    released = [each for name in vectors.files(folder) for each in vectors.load(name, folder, KIND)]
+    assert len(released) > 150
+    changed = []
+    for old in released:
+        new = PUBLISHED[old["id"]]
+        if new["revision"] == old["revision"] and any(new[key] != old[key] for key in ("request", "expect")):
+            changed.append(old["id"])
+    assert changed == []
 
 
 def test_every_breach_is_found_where_it_is_put_and_published() -> None:
