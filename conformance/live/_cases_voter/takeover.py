@@ -11,6 +11,7 @@ from typing import Any
 import trio
 
 from conformance.live import hands
+from conformance.live._dimensions import require_payload
 from conformance.live._quorum_stepping import (
     ANOTHER_PROFILE,
     BOTH,
@@ -324,7 +325,9 @@ async def _finished(t: LiveTestee, pieces: tuple[int, ...], **contract: Any) -> 
     VOTER, "takeover-long-prompt", "A member whose max_payload is too small for ENLIST is left out", "Q-33", "F-2",
 )  # fmt: skip
 async def long_prompt(t: LiveTestee) -> None:
-    group, leading = await _finished(t, (1,), prompt=(5,) * (SMALLEST_MAX_PAYLOAD // 3))
+    prompt = (5,) * (SMALLEST_MAX_PAYLOAD // 3)
+    require_payload(await t.connect(), len(prompt))
+    group, leading = await _finished(t, (1,), prompt=prompt)
     small = await t.connect(VOTER, identity=group.last, max_payload=SMALLEST_MAX_PAYLOAD)
     await small.alive("H-2")
     await leading.dismiss(RESIGNED)

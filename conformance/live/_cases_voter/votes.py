@@ -195,7 +195,9 @@ async def report_while_storing(t: LiveTestee) -> None:
 async def report_just_fits(t: LiveTestee) -> None:
     group, leading, prompt = await founded(t, max_tokens=100_000)
     tokens = (4,) * (SMALLEST_MAX_PAYLOAD // 3)
-    await leading.prepare(prompt, tokens)
+    half = len(tokens) // 2  # A single PREPARE could exceed the node's own `max_payload` (F-2).
+    await leading.prepare(prompt, tokens[:half])
+    await leading.prepare(prompt + tokens[:half], tokens[half:])
     await _resign(leading)
     peer = await group.link(0, max_payload=SMALLEST_MAX_PAYLOAD)
     await _refuses(peer, group.enlist_of(0), "Q-17", ErrorCode.CONTEXT_TOO_LONG)
