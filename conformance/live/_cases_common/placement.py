@@ -134,12 +134,16 @@ async def voter_not_stopped(t: LiveTestee) -> None:
 @every_role("any-status", "The node keeps running whatever a peer's STATUS contains", "C-12", waits=QUIET_S)
 async def any_status(t: LiveTestee) -> None:
     async def answer(peer: Peer, document: str) -> None:
-        with trio.move_on_after(QUIET_S):
-            while (arrival := await peer.next(0)) is not None:
-                if isinstance(arrival.message, m.StatusRequest):
-                    await peer.send(m.Status(document=document))
-                elif isinstance(arrival.message, m.Ping):
-                    await peer.send(m.Pong(sequence=arrival.message.sequence))
+        deadline = trio.current_time() + QUIET_S
+        # Answer what arrives at the deadline too, and never cancel a send: either would break the link.
+        while peer.waiting(0) or (trio.current_time() < deadline and not peer.ended):
+            arrival = None
+            with trio.move_on_at(deadline):
+                arrival = await peer.next(0)
+            if arrival and isinstance(arrival.message, m.StatusRequest):
+                await peer.send(m.Status(document=document))
+            elif arrival and isinstance(arrival.message, m.Ping):
+                await peer.send(m.Pong(sequence=arrival.message.sequence))
         peer.manual = False
 
     peers = []
