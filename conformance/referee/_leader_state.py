@@ -25,8 +25,13 @@ def first_digest(contract: Contract) -> bytes:
     return contract_digest(encode_payload(contract))
 
 
-def prompt_of(contract: Contract) -> PrefixChain:
+@lru_cache(maxsize=32)  # Each channel of a session needs the chain, and a long prompt stalls all concurrent cases.
+def _hash_prompt(contract: Contract) -> PrefixChain:
     return PrefixChain(first_digest(contract), contract.prompt)
+
+
+def prompt_of(contract: Contract) -> PrefixChain:
+    return _hash_prompt(contract).copy()
 
 
 def finish_of(contract: Contract, position: int, last: int, max_context: int | None = None) -> int | None:

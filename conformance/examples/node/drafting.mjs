@@ -14,6 +14,8 @@ export class DraftChannel {
     this.verified = Prefix.ofContract(contract, committed);
     this.nodes = [null]; // by number (D-4): {position, digest, token, parent} or null where the base was unknown
     this.byName = new Map();
+    this.live = new Map(); // how often each node below the announced prefix was numbered, parents first
+    this.outstanding = 0; // D-6: the sum of those counts
   }
 
   get drafted() {
@@ -40,6 +42,7 @@ export class DraftChannel {
         const name = nameOf(parent.position + 1, short(digest));
         node = this.byName.get(name) ?? { position: parent.position + 1, digest, token, parent };
         this.byName.set(name, node);
+        this.#count(node, 1);
       }
       made.push(node);
       this.nodes.push(node);
@@ -77,11 +80,17 @@ export class DraftChannel {
 
   advance(message) {
     this.verified.grow(this.pathOf(message));
+    const before = this.live;
+    this.live = new Map();
+    this.outstanding = 0;
+    for (const [node, times] of before) this.#count(node, times);
   }
 
-  /** D-6: nodes below the announced prefix; one that was numbered twice counts twice. */
-  get outstanding() {
-    return this.nodes.filter((node) => node && this.#pathTo(node)).length;
+  /** Counts a node as outstanding if it is below the announced prefix. */
+  #count(node, times) {
+    if (!this.live.has(node.parent) && !node.parent.digest.equals(this.verified.digest)) return;
+    this.live.set(node, (this.live.get(node) ?? 0) + times);
+    this.outstanding += times;
   }
 
   /** Encodes a path for ADVANCE: `ref` is this drafter's deepest node on it, and `rest` the tokens after that. */
