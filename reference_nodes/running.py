@@ -141,8 +141,8 @@ class Node:
     def nearest(self, *roles: Role) -> list[Link]:
         """Return :meth:`links_to` sorted by round-trip time, draining leaders last. Near ties keep their order."""
         links = self.links_to(*roles)
-        near = NEAR[0] * min((link.distance for link in links if not self._leaves(link)), default=0.0) + NEAR[1]
-        return sorted(links, key=lambda link: (self._leaves(link), max(link.distance, near)))
+        near = NEAR[0] * min((link.distance for link in links if not self._is_draining(link)), default=0.0) + NEAR[1]
+        return sorted(links, key=lambda link: (self._is_draining(link), max(link.distance, near)))
 
     def link_to(self, node_id: bytes) -> int | None:
         """Return the number of the live link to a node, or None. For this node's own ID, return the local link's."""
@@ -185,7 +185,7 @@ class Node:
     async def leader_again(self, lost: bytes, started: Started | None, features: Collection[Feature]) -> int:
         """Wait for the link to the leader ``lost``, or to one with a bit-identical target, and return its number."""
 
-        def alike(hello: Hello | None) -> bool:
+        def same_target(hello: Hello | None) -> bool:
             if hello is None or started is None or not any(started.profile) or Role.LEADER not in hello.roles:
                 return False
             wanted = Role.VERIFIER, started.model, started.profile
@@ -193,16 +193,16 @@ class Node:
 
         while True:
             for link in self.nearest(Role.LEADER):
-                if (link.peer_id == lost or alike(link.peer)) and set(features) <= set(link.features):
+                if (link.peer_id == lost or same_target(link.peer)) and set(features) <= set(link.features):
                     return link.number
-            if alike(self.hello):
+            if same_target(self.hello):
                 return LOCAL_NEAR
             await self.peers.wait_for_change()
 
-    def _leaves(self, link: Link) -> bool:
+    def _is_draining(self, link: Link) -> bool:
         """Return whether the link's leader has announced that it is draining."""
-        said = self.host.machine.capacities.get((link.number, Role.LEADER))
-        return said is not None and said.leaving_ms is not None
+        capacity = self.host.machine.capacities.get((link.number, Role.LEADER))
+        return capacity is not None and capacity.leaving_ms is not None
 
 
 def _named(features: Collection[Feature]) -> str:

@@ -99,16 +99,16 @@ class Session:
         """after a cut: the drafters of the original session and all its continuations"""
         self.unheard: Failed | None = None
         """set if the leader was lost before OPENED and the caller has not been notified yet"""
-        self._elsewhere = elsewhere
+        self._can_fail_over = elsewhere
         self._items, self._ready = trio.open_memory_channel[Item | Failed](math.inf)
-        self._pulse = trio.Event()
+        self._changed = trio.Event()
         self.started: Started | None = None
         self.result: Completed | None = None
         self.waiting: Waiting | None = None
         """the leader's reason for sending no new tokens; None while the stream progresses"""
         self.reading = 0.0
         """seconds from Started to the first token, mostly prefill"""
-        self._begun: float | None = None
+        self._started_at: float | None = None
 
     @property
     def id(self) -> bytes:
@@ -140,7 +140,7 @@ class Session:
 
     async def change(self) -> None:
         """Wait until the next item arrives, independently of the iterator."""
-        await self._pulse.wait()
+        await self._changed.wait()
 
     def __aiter__(self) -> Session:
         return self
@@ -177,7 +177,7 @@ class Session:
             case Started() if self.opened is not None:
                 item = Resumed(item.model, item.profile, item.profile_text, 0)
             case Started():
-                self.opened, self._begun = item, trio.current_time()
+                self.opened, self._started_at = item, trio.current_time()
             case Committed() if self._drafters is not None:
                 item = self._spliced(item)
             case Failed() if self.reopened and item.cause in RESUMABLE:
@@ -185,15 +185,15 @@ class Session:
                 if item.cause is DownCause.TIMED_OUT:
                     self.silent_since = self.silent_since or trio.current_time()
                 item = Interrupted(item.text, item.cause) if self.opened is not None else None
-            case Committed() if self._begun is not None:
-                self.reading, self._begun = trio.current_time() - self._begun, None
+            case Committed() if self._started_at is not None:
+                self.reading, self._started_at = trio.current_time() - self._started_at, None
         # E-4 means a lost link. Retry only then: another leader would repeat an error that this one reported.
-        if self._elsewhere and isinstance(item, Failed) and item.clause == "E-4" and not self.client.group:
+        if self._can_fail_over and isinstance(item, Failed) and item.clause == "E-4" and not self.client.group:
             self.unheard = item
         elif item is not None and not isinstance(item, Waiting):
             self._items.send_nowait(item)
-        self._pulse.set()
-        self._pulse = trio.Event()
+        self._changed.set()
+        self._changed = trio.Event()
 
     def go_on(self, client: Client) -> None:
         """Continue after a cut with a new session, whose stream may start anywhere in the tokens already received."""
@@ -227,7 +227,7 @@ class Session:
 
     def fail(self, failure: Failed) -> None:
         """Report ``failure`` to the caller and stop retrying, because no other leader is available."""
-        self._elsewhere, self.unheard, self.reopened, self.cut = False, None, False, None
+        self._can_fail_over, self.unheard, self.reopened, self.cut = False, None, False, None
         self.push(failure)
 
 

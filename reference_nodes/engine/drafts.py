@@ -83,13 +83,13 @@ class Drafts:
         self._clean_up = weakref.finalize(self, shutil.rmtree, folder, ignore_errors=True)
         path = Path(folder) / "board"
         self._board = Board(path, slots, create=True)
-        told = {"config": dict(config), "offer": dict(offer), "most": most, "board": str(path), "slots": slots}
-        command = [sys.executable, "-m", "reference_nodes.engine.process", json.dumps(told)]
+        payload = {"config": dict(config), "offer": dict(offer), "most": most, "board": str(path), "slots": slots}
+        command = [sys.executable, "-m", "reference_nodes.engine.process", json.dumps(payload)]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE)
         assert self.process.stdin is not None
         self._pipe = self.process.stdin.fileno()
         os.set_blocking(self._pipe, False)
-        _ALL.add(self)
+        _INSTANCES.add(self)
 
     def begin(self, request: Request) -> int | None:
         """Register a request and return its slot, or None if it gets no drafts."""
@@ -97,8 +97,8 @@ class Drafts:
             return None
         slot = self._free.pop()
         self._serials[slot] += 1
-        told = {"slot": slot, "serial": int(self._serials[slot]), **asdict(request)}
-        self._post(BEGIN, json.dumps(told, default=list).encode())
+        payload = {"slot": slot, "serial": int(self._serials[slot]), **asdict(request)}
+        self._post(BEGIN, json.dumps(payload, default=list).encode())
         return slot
 
     def step(
@@ -193,13 +193,13 @@ class Drafts:
         self.process.stdin.close()
 
 
-_ALL: weakref.WeakSet[Drafts] = weakref.WeakSet()
+_INSTANCES: weakref.WeakSet[Drafts] = weakref.WeakSet()
 
 
-def _leave_all() -> None:
-    for drafts in list(_ALL):
+def _detach_all() -> None:
+    for drafts in list(_INSTANCES):
         drafts._leave_to_parent()
 
 
 if hasattr(os, "register_at_fork"):  # not available on Windows
-    os.register_at_fork(after_in_child=_leave_all)
+    os.register_at_fork(after_in_child=_detach_all)

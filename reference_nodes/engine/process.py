@@ -3,7 +3,7 @@
 ``python -m reference_nodes.engine.process JSON`` reads the engine's messages from stdin and exits at EOF. If its
 configuration is unusable, it logs why and exits with :data:`reference_nodes.engine.drafts.REFUSED`.
 
-The engine, such as vLLM, reports the start of a request (``BEGIN``), the tokens that it sampled (``SAID``) and the end
+The engine, such as vLLM, reports the start of a request (``BEGIN``), its new tokens (``SAMPLED``) and the end
 (``END``). It identifies a request by a reusable slot and a serial number. The node collects drafts from the cluster,
 and writes each session's best chain of draft tokens to that slot of the ``Board``, a table in shared memory.
 """
@@ -83,8 +83,8 @@ class Service:
         tokens, at, effects = numbers[1 + 3 * rows :].tolist(), 0, []
         for slot, serial, count in zip(slots, serials, counts):
             if count and self.serials.get(slot) == serial:
-                said = self.seats.said(self.sessions[slot], tokens[at : at + count])
-                effects += machine.perform(Role.VERIFIER, said, now)
+                verifier_effects = self.seats.said(self.sessions[slot], tokens[at : at + count])
+                effects += machine.perform(Role.VERIFIER, verifier_effects, now)
             at += count
         self.publish(machine)
         return effects
@@ -119,23 +119,23 @@ class Service:
         leader = machine.roles[Role.LEADER]
         assert isinstance(leader, Leader)
         for slot, session in self.sessions.items():
-            led = leader.sessions.get(session)
-            if led is None:
+            state = leader.sessions.get(session)
+            if state is None:
                 continue
             # The engine does not wait for the leader, so skip the tokens sampled since the last verdict.
             ahead = self.seats.ahead(session)
-            base = led.trie.position + len(ahead)
-            news = (base, drafts_after(led.trie, ahead, WIDTH))
-            if self.published.get(slot) != news:
-                self.published[slot] = news
-                self.board.publish(slot, self.serials[slot], *news)
+            base = state.trie.position + len(ahead)
+            chain = (base, drafts_after(state.trie, ahead, WIDTH))
+            if self.published.get(slot) != chain:
+                self.published[slot] = chain
+                self.board.publish(slot, self.serials[slot], *chain)
 
 
 def contract_of(told: Mapping[str, Any], offer: ModelOffer) -> Contract:
     """Build a session contract from a JSON-decoded :class:`reference_nodes.engine.Request`."""
-    asked = dict(told["weighs"])
-    asked["bias"] = {int(token): value for token, value in asked.get("bias", {}).items()}
-    parameters = parameters_from_floats(**asked)
+    adjustments = dict(told["weighs"])
+    adjustments["bias"] = {int(token): value for token, value in adjustments.get("bias", {}).items()}
+    parameters = parameters_from_floats(**adjustments)
     if told["grammar"] is not None:
         kind, text = told["grammar"]
         parameters = replace(parameters, engine=GRAMMARS, kind=kind, grammar=text.encode())
@@ -179,10 +179,10 @@ def leader_config(most: int, slots: int) -> LeaderConfig:
 
 async def serve(told: Mapping[str, Any]) -> None:
     """Run the node until stdin ends."""
-    seats = ExternalVerifier(offer_of(told["offer"]), told["most"])
+    verifier = ExternalVerifier(offer_of(told["offer"]), told["most"])
     config = replace(config_of({**told["config"], "roles": ROLES}), leader=leader_config(told["most"], told["slots"]))
-    service = Service(seats, Board(Path(told["board"]), told["slots"]))
-    async with open_node(config, seats=seats) as node, trio.open_nursery() as nursery:
+    service = Service(verifier, Board(Path(told["board"]), told["slots"]))
+    async with open_node(config, seats=verifier) as node, trio.open_nursery() as nursery:
         nursery.start_soon(_watch, service, node)
         await _listen(service, node)
         nursery.cancel_scope.cancel()
@@ -199,10 +199,10 @@ async def _listen(service: Service, node: Node) -> None:
                     break
                 body = bytes(received[HEAD : HEAD + length])
                 del received[: HEAD + length]
-                await node.host.call(partial(_taken, service, kind, body))
+                await node.host.call(partial(_handle_message, service, kind, body))
 
 
-def _taken(service: Service, kind: int, body: bytes, machine: NodeMachine, now: float) -> list[Effect]:
+def _handle_message(service: Service, kind: int, body: bytes, machine: NodeMachine, now: float) -> list[Effect]:
     return service.take(kind, body, machine, now)
 
 

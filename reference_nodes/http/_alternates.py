@@ -37,8 +37,8 @@ def others(node: Node) -> list[AlternateApi]:
     """Return the other HTTP-serving machines that this node knows. Empty under ``dsdp serve``."""
     found = []
     for other in () if node.upkeep is None else node.upkeep.document()["elsewhere"]:
-        if isinstance(other["api"], str) and (place := API.fullmatch(other["api"])):
-            found.append(AlternateApi(other["machine"], other["api"], _is_local(place[1] or place[2])))
+        if isinstance(other["api"], str) and (match := API.fullmatch(other["api"])):
+            found.append(AlternateApi(other["machine"], other["api"], _is_local(match[1] or match[2])))
     return found
 
 

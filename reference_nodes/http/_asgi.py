@@ -80,11 +80,11 @@ def compact(document: dict[str, Any]) -> bytes:
     """Return single-line JSON. Lone surrogates, which a request may contain, are written as escapes."""
     texts: list[str] = []
 
-    def stand_in(value: Verbatim) -> str:
+    def placeholder(value: Verbatim) -> str:
         texts.append(value.text.replace("\n", " ").replace("\r", " "))
         return STAND_IN
 
-    written = json.dumps(document, ensure_ascii=False, separators=(",", ":"), default=stand_in)
+    written = json.dumps(document, ensure_ascii=False, separators=(",", ":"), default=placeholder)
     if texts:
         written = "".join(piece + text for piece, text in zip(written.split(f'"{STAND_IN}"'), [*texts, ""]))
     return written.encode("utf-8", "backslashreplace")

@@ -1,6 +1,6 @@
 """Text generation endpoints. A response is streamed as it is generated, and stops when the client disconnects.
 
-An ``Api`` adapter parses the request, which then runs on the cluster as an ``ResponseStream``: an async iterator of
+An ``Api`` adapter parses the request, which then runs on the cluster as a ``ResponseStream``: an async iterator of
 events, of which ``TextDelta`` carries new output. A ``Writer`` encodes that output in the client's API format.
 """
 
@@ -102,7 +102,7 @@ class GenerationEndpoint:
             await refuse(error)
             return
 
-        async def answer_or_say_why() -> None:
+        async def respond() -> None:
             huge = _is_huge(body, len(body))
             error = await fault_of(partial(self._load, body)) if huge and self._service.node.upkeep else None
             async with AsyncExitStack() as slot:
@@ -111,7 +111,7 @@ class GenerationEndpoint:
                 if error := error or await fault_of(partial(self._serve, api, body, sender, slot)):
                     await refuse(error)
 
-        await while_connected(receive, answer_or_say_why)
+        await while_connected(receive, respond)
 
     async def _load(self, body: bytes) -> None:
         """Wait for a huge request's model to load (maybe minutes) without holding the semaphore or the parsed body."""
@@ -150,7 +150,7 @@ class GenerationEndpoint:
         if request.count > 1:
             if not api.several:
                 raise invalid("n", "can only be 1 on this endpoint.", "unsupported_value")
-            await answer_several(lambda one, strand: self.answer(api, one, target, strand), request, sender)
+            await answer_several(lambda one, output: self.answer(api, one, target, output), request, sender)
             return
         async with open_answer(self._service.node, target, request) as answer:
             self._report_ignored(request, sender, answer.unenforced)
@@ -212,9 +212,9 @@ async def write_completion(answer: ResponseStream, request: Request, sender: Sen
     await _send_openai(answer, request, sender, of_completion, chat=False)
 
 
-async def _send_openai(answer: ResponseStream, request: Request, sender: Sender, likely: Likely, *, chat: bool) -> None:
+async def _send_openai(answer: ResponseStream, request: Request, sender: Sender, formatter: Likely, *, chat: bool) -> None:
     form = Form(answer.target.name, chat, request.include_usage)
-    writer = Chunks(answer, form, None if request.logprobs is None else likely)
+    writer = Chunks(answer, form, None if request.logprobs is None else formatter)
     writer.thinks = chat and request.thoughts != "inline"
     await tell(answer, request, sender, writer)
 
@@ -226,17 +226,17 @@ class Chunks(Writer):
     """
 
     def __init__(self, answer: ResponseStream, form: Form, likely: Likely | None = None) -> None:
-        self._answer, self._form, self._likely = answer, form, likely
-        self._judged = 0
+        self._answer, self._form, self._formatter = answer, form, likely
+        self._num_scored = 0
         """Number of tokens whose logprobs have been sent."""
 
     def _logprobs(self) -> dict[str, Any] | None:
         """Return the logprobs of the tokens whose text has arrived since the last call."""
-        if self._likely is None:
+        if self._formatter is None:
             return None
-        found = self._answer.judged(self._judged)
-        self._judged += len(found)
-        return self._likely(found, self._answer.target.vocabulary)
+        found = self._answer.judged(self._num_scored)
+        self._num_scored += len(found)
+        return self._formatter(found, self._answer.target.vocabulary)
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
         return self._form.whole(text, self._answer, calls, self._logprobs(), thought)
@@ -270,13 +270,13 @@ async def tell(answer: ResponseStream, request: Request, sender: Sender, writer:
     shown = request.shape is None and not request.calls.binds
     prefix = request.prefix
     opened = bool(prefix and prefix.text and ends_in_reasoning(answer.target.vocabulary.dialect.thought, prefix))
-    placed = _ReasoningRouter(apart=writer.thinks, shown=shown, opened=opened)
+    route = _ReasoningRouter(apart=writer.thinks, shown=shown, opened=opened)
     if not request.stream:
-        parts = placed([part async for item in answer if isinstance(item, TextDelta) for part in item.parts])
-        thought, text = ("".join(text for its, text in parts if its is kind) for kind in (Kind.THOUGHT, Kind.TEXT))
+        parts = route([part async for item in answer if isinstance(item, TextDelta) for part in item.parts])
+        thought, text = ("".join(text for part_kind, text in parts if part_kind is kind) for kind in (Kind.THOUGHT, Kind.TEXT))
         await sender.whole(writer.whole(text, answer.calls, thought))
         return
-    ways = {
+    encoders = {
         Kind.THOUGHT: writer.think,
         Kind.TEXT: writer.more,
         Kind.CALL: writer.call,
@@ -288,8 +288,8 @@ async def tell(answer: ResponseStream, request: Request, sender: Sender, writer:
         # The keep-alive timer follows what is sent: some APIs send nothing while a tool call is generated.
         with trio.move_on_after(QUIET_SECONDS) as quiet:
             async for item in answer:
-                parts = placed(item.parts) if isinstance(item, TextDelta) else []
-                if out := [data for kind, text in parts if kind in ways for data in ways[kind](text)]:
+                parts = route(item.parts) if isinstance(item, TextDelta) else []
+                if out := [data for kind, text in parts if kind in encoders for data in encoders[kind](text)]:
                     break
         if out or quiet.cancelled_caught:
             await sender.more(*(out or [writer.waiting()]))
@@ -303,20 +303,20 @@ class _ReasoningRouter:
     """
 
     def __init__(self, apart: bool, shown: bool, opened: bool) -> None:
-        self._apart = apart
+        self._separate = apart
         self._shown = shown
         self._thinking = opened and not apart
 
     def __call__(self, parts: Iterable[OutputPart]) -> list[tuple[Kind, str]]:
         found = []
         for kind, run in groupby(parts, lambda part: part.kind):
-            texts, thinks = [part.text for part in run], kind is Kind.THOUGHT and not self._apart
-            if self._shown and thinks != self._thinking:
-                self._thinking = thinks
-                found.append((Kind.TEXT, f"{THINK.begin}\n" if thinks else f"{THINK.end}\n\n"))
-            if self._shown or not thinks:
+            texts, inline = [part.text for part in run], kind is Kind.THOUGHT and not self._separate
+            if self._shown and inline != self._thinking:
+                self._thinking = inline
+                found.append((Kind.TEXT, f"{THINK.begin}\n" if inline else f"{THINK.end}\n\n"))
+            if self._shown or not inline:
                 found += [
-                    (Kind.TEXT if thinks else kind, text) for text in (texts if kind is Kind.CALL else ["".join(texts)])
+                    (Kind.TEXT if inline else kind, text) for text in (texts if kind is Kind.CALL else ["".join(texts)])
                 ]
         return found
 

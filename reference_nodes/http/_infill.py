@@ -30,7 +30,7 @@ class Completion(Translated):
     """The completion stops before a line that is indented less than this."""
     _seconds = 0.0
     """Time limit in seconds, after which the completion stops at the end of the current line; 0 for no limit."""
-    _warms = False
+    _prefill_only = False
     """Whether the request wants no tokens and only prefills the prompt for later requests."""
     _paths: Sequence[str] = ()
     """``response_fields``: llama.vim reads its timings from keys such as ``timings/prompt_n``"""
@@ -41,7 +41,7 @@ class Completion(Translated):
         self._indent = fields.take("n_indent", int) or 0
         self._seconds = max(fields.take("t_max_predict_ms", float) or 0, 0) / 1000
         length = agreed({name: fields.take(name, int) for name in ("n_predict", "max_tokens")})
-        self._warms = length == 0
+        self._prefill_only = length == 0
         name = "n_predict" if "n_predict" in fields.tracked else "max_tokens"
         body.put("max_tokens", -1 if length is None or length < 0 else length or 1, name)
         self._paths = [checked(path, str, "response_fields") for path in fields.take("response_fields", list) or []]
@@ -59,7 +59,7 @@ class Completion(Translated):
             await sender.begin_events()
         text, sent, end = "", 0, None
         async for item in unhurried(answer):
-            more = item.text if isinstance(item, TextDelta) and not self._warms else ""
+            more = item.text if isinstance(item, TextDelta) and not self._prefill_only else ""
             text += more
             end = self._end(text, sent, late=0 < self._seconds < answer.done.last - answer.done.first)
             # Hold back trailing whitespace: it may be the indentation of a line that ends the completion.
@@ -71,7 +71,7 @@ class Completion(Translated):
             if end is not None:
                 await answer.end_early()
                 break
-        last = _last(answer, text[sent if request.stream else 0 : end], limited=end is not None)
+        last = _final_chunk(answer, text[sent if request.stream else 0 : end], limited=end is not None)
         last |= {path: value for key, value in last["timings"].items() if (path := f"timings/{key}") in self._paths}
         await (sender.end(event(last)) if request.stream else sender.whole(last))
 
@@ -101,7 +101,7 @@ class Infilling(Completion):
         return replace(super().read(document), infill=self._infill)
 
 
-def _last(answer: ResponseStream, text: str, limited: bool) -> dict[str, Any]:
+def _final_chunk(answer: ResponseStream, text: str, limited: bool) -> dict[str, Any]:
     usage = answer.usage()
     why = "limit" if limited or answer.finish == "length" else "eos" if answer.stop is None else "word"
     return {

@@ -46,21 +46,21 @@ class JoinTokenEndpoint:
 
     async def _invite(self, scope: Scope, receive: Receive, sender: Sender) -> None:
         join = self._service.options.join_command
-        given, taken = trio.open_memory_channel[JoinToken](1)
+        send_token, tokens = trio.open_memory_channel[JoinToken](1)
         fault: NodeError | ApiError | None = None
 
-        async def wait_for_newcomer() -> None:
+        async def wait_for_join() -> None:
             nonlocal fault
-            with given:
+            with send_token:
                 try:
-                    joined.append(await self._offer(given.send_nowait))
+                    joined.append(await self._offer(send_token.send_nowait))
                 except (NodeError, ApiError) as error:
                     fault = error
 
         joined: list[Admitted] = []
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(wait_for_newcomer)
-            async for token in taken:
+            nursery.start_soon(wait_for_join)
+            async for token in tokens:
                 await sender.begin_events()
                 await sender.more(event({"command": f"{join} {token.encode()}", "expires": token.expires}))
         if fault is None:

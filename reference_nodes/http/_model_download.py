@@ -31,14 +31,14 @@ class Fetch:
     def __init__(self, name: str) -> None:
         self.name = name
         self.over = trio.Event()
-        self._news: dict[str, Any] = {}
+        self._latest: dict[str, Any] = {}
         """The latest progress event, written by the download thread."""
         self._fault: ApiError | None = None
 
     async def run(self) -> None:
         """Download the model. An interrupted download resumes when it is requested again."""
         try:
-            await trio.to_thread.run_sync(pull, self.name, self._progress, self._say, abandon_on_cancel=True)
+            await trio.to_thread.run_sync(pull, self.name, self._progress, self._on_status, abandon_on_cancel=True)
         except (ModelError, UnsupportedModel) as error:
             self._fault = ApiError(409, str(error), code="not_fetched")
         except Exception as error:  # a full disk, a missing package: nothing that should end the node
@@ -48,19 +48,19 @@ class Fetch:
             self.over.set()
 
     def _progress(self, stage: str, done: int, total: int) -> None:
-        self._news = {"stage": stage, "done": done, "total": total}
+        self._latest = {"stage": stage, "done": done, "total": total}
 
-    def _say(self, text: str) -> None:
-        self._news = {"said": text}
+    def _on_status(self, text: str) -> None:
+        self._latest = {"said": text}
 
     async def events(self) -> AsyncIterator[dict[str, Any] | None]:
         """Yield progress whenever it changes, and None as a keep-alive. Raises :class:`ApiError`."""
-        told: dict[str, Any] = {}
+        sent: dict[str, Any] = {}
         since = trio.current_time()
         while not self.over.is_set():
-            if self._news is not told or trio.current_time() > since + QUIET_SECONDS:
-                yield self._news if self._news is not told else None
-                told, since = self._news, trio.current_time()
+            if self._latest is not sent or trio.current_time() > since + QUIET_SECONDS:
+                yield self._latest if self._latest is not sent else None
+                sent, since = self._latest, trio.current_time()
             with trio.move_on_after(LOOK_SECONDS):
                 await self.over.wait()
         if self._fault is not None:
@@ -89,7 +89,7 @@ class DownloadEndpoint:
         name = fields.need("name", str).strip()
         fields.end()
         fetch = self._running.get(name) or self._begin(name)
-        await while_connected(receive, lambda: self._tell(fetch, sender))
+        await while_connected(receive, lambda: self._stream_progress(fetch, sender))
 
     def _begin(self, name: str) -> Fetch:
         if self._running:
@@ -106,7 +106,7 @@ class DownloadEndpoint:
         self._service.node.nursery.start_soon(run)
         return fetch
 
-    async def _tell(self, fetch: Fetch, sender: Sender) -> None:
+    async def _stream_progress(self, fetch: Fetch, sender: Sender) -> None:
         await sender.begin_events()
         try:
             async for item in fetch.events():

@@ -43,8 +43,8 @@ async def list_models(http: Http) -> Response:
         for model in stored
         if served_as(model.name, served) is None
     ]
-    had = {*served, *loadable, *(model.name for model in stored)}
-    suggested = [{"name": name, "bytes": size} for name, size in SUGGESTED.items() if meant(name, had) is None]
+    known = {*served, *loadable, *(model.name for model in stored)}
+    suggested = [{"name": name, "bytes": size} for name, size in SUGGESTED.items() if meant(name, known) is None]
     return JSONResponse({"served": served, "loadable": loadable, "here": here, "suggested": suggested})
 
 

@@ -28,22 +28,22 @@ class Strand(Sender):
 
     def __init__(self, together: Together, number: int) -> None:
         super().__init__(together.sender)
-        self._together, self._number = together, number
+        self._merged, self._index = together, number
         self.headers = together.sender.headers
 
     async def whole(self, document: dict[str, Any]) -> None:
-        self._together.documents[self._number] = document
+        self._merged.documents[self._index] = document
 
     async def begin_events(self, *first: bytes, kind: bytes = EVENTS) -> None:
-        async with self._together.turn:
-            if not self._together.sender.begun:
-                await self._together.sender.begin_events(kind=kind)
+        async with self._merged.turn:
+            if not self._merged.sender.begun:
+                await self._merged.sender.begin_events(kind=kind)
         await self.more(*first)
 
     async def more(self, *parts: bytes) -> None:
         if numbered := [part for each in parts if (part := self._numbered(each))]:
-            async with self._together.turn:
-                await self._together.sender.more(*numbered)
+            async with self._merged.turn:
+                await self._merged.sender.more(*numbered)
 
     async def end(self, *parts: bytes) -> None:
         await self.more(*parts)
@@ -54,10 +54,10 @@ class Strand(Sender):
             return b"" if part == DONE else part
         document = json.loads(part[len(DATA) - 1 :])
         if not document["choices"]:
-            self._together.last = document
-            self._together.count(document["usage"])
+            self._merged.last = document
+            self._merged.count(document["usage"])
             return b""
-        return event(self._together.one_of_all(document, self._number))
+        return event(self._merged.one_of_all(document, self._index))
 
 
 class Together:
@@ -98,7 +98,7 @@ class Together:
             usage = [] if self.last is None else [event({**self.last, "id": self._id, "usage": self.usage})]
             await self.sender.end(*usage, DONE)
             return
-        found = [self.one_of_all(document, number) for number, document in sorted(self.documents.items())]
+        found = [self.one_of_all(document, index) for index, document in sorted(self.documents.items())]
         for document in found:
             self.count(document["usage"])
         choices = [choice for document in found for choice in document["choices"]]
@@ -109,19 +109,19 @@ async def answer_several(
     answer: Callable[[Request, Sender], Awaitable[None]], request: Request, sender: Sender
 ) -> None:
     """Call ``answer`` concurrently for each choice. The first error cancels all of them and is raised."""
-    together, faults = Together(sender), list[Exception]()
+    merged, faults = Together(sender), list[Exception]()
 
-    async def one(number: int) -> None:
-        seed = None if request.seed is None else (request.seed + number) % (1 << 64)
+    async def run_choice(index: int) -> None:
+        seed = None if request.seed is None else (request.seed + index) % (1 << 64)
         try:
-            await answer(replace(request, seed=seed, count=1), Strand(together, number))
+            await answer(replace(request, seed=seed, count=1), Strand(merged, index))
         except Exception as error:
             faults.append(error)
             nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
-        for number in range(request.count):
-            nursery.start_soon(one, number)
+        for index in range(request.count):
+            nursery.start_soon(run_choice, index)
     if faults:
         raise faults[0]
-    await together.finish()
+    await merged.finish()

@@ -38,7 +38,7 @@ class Form:
             "created": int(time.time()),
             "model": model,
         }
-        self._told = 0
+        self._num_calls = 0
         """Number of tool calls started in the stream."""
 
     def whole(
@@ -50,14 +50,14 @@ class Form:
         thought: str = "",
     ) -> dict[str, Any]:
         """Return the non-streaming response. ``calls`` and ``thought`` are a chat's tool calls and reasoning."""
-        said: dict[str, Any] = {"text": text}
+        content: dict[str, Any] = {"text": text}
         if self._chat:
-            said = {"message": {"role": "assistant", "content": text or None if calls else text, "refusal": None}}
+            content = {"message": {"role": "assistant", "content": text or None if calls else text, "refusal": None}}
         if thought:
-            said["message"]["reasoning_content"] = thought
+            content["message"]["reasoning_content"] = thought
         if calls:
-            said["message"]["tool_calls"] = [_call(call) for call in calls]
-        choice = {"index": 0, **said, "logprobs": logprobs, "finish_reason": _finish(answer, calls)}
+            content["message"]["tool_calls"] = [_call(call) for call in calls]
+        choice = {"index": 0, **content, "logprobs": logprobs, "finish_reason": _finish(answer, calls)}
         ended = {"choices": [choice], "usage": answer.usage(), "timings": answer.timings()}
         return {**self._head, "object": self._kind, **ended}
 
@@ -76,20 +76,20 @@ class Form:
 
     def call(self, call: Call) -> dict[str, Any]:
         """Return the chunk that starts a tool call, with its arguments so far."""
-        self._told += 1
-        return self._chunk({"delta": {"tool_calls": [{"index": self._told - 1, **_call(call)}]}}, None)
+        self._num_calls += 1
+        return self._chunk({"delta": {"tool_calls": [{"index": self._num_calls - 1, **_call(call)}]}}, None)
 
     def arguments(self, text: str) -> dict[str, Any]:
         """Return a chunk with more arguments of the current tool call."""
         return self._chunk(
-            {"delta": {"tool_calls": [{"index": self._told - 1, "function": {"arguments": text}}]}}, None
+            {"delta": {"tool_calls": [{"index": self._num_calls - 1, "function": {"arguments": text}}]}}, None
         )
 
     def end(
         self, answer: ResponseStream, calls: Sequence[Call] = (), logprobs: Logprobs = None
     ) -> Iterator[dict[str, Any]]:
         """Yield the final chunks: tool calls not yet sent, the finish reason, timings and usage."""
-        yield from map(self.call, calls[self._told :])
+        yield from map(self.call, calls[self._num_calls :])
         yield {
             **self._chunk({"delta": {}} if self._chat else {"text": ""}, _finish(answer, calls), logprobs),
             "timings": answer.timings(),

@@ -45,8 +45,8 @@ async def write_pieces(answer: ResponseStream, request: Request, sender: Sender)
     async for item in unhurried(answer, LOOK_SECONDS):
         match item:
             case None:
-                news = answer.session.waiting
-                await sender.more(WAITING if news is None else event({"waiting": waiting_text(news)}))
+                waiting = answer.session.waiting
+                await sender.more(WAITING if waiting is None else event({"waiting": waiting_text(waiting)}))
             case TextDelta(pieces) if pieces:
                 await sender.more(event({"pieces": named(pieces, answer), "tokens": answer.tokens}))
             case Interrupted(reason):
@@ -65,15 +65,15 @@ class PollingEndpoint:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         sender = Sender(send)
         await sender.begin_events()
-        await while_connected(receive, lambda: self._look(sender))
+        await while_connected(receive, lambda: self._poll(sender))
 
-    async def _look(self, sender: Sender) -> None:
+    async def _poll(self, sender: Sender) -> None:
         shown, quiet = None, 0.0
         while True:
-            now = await self._view()
-            if now != shown or quiet >= 15:
-                await sender.more(event({**now, "page": page_version()}))
-                shown, quiet = now, 0.0
+            current = await self._view()
+            if current != shown or quiet >= 15:
+                await sender.more(event({**current, "page": page_version()}))
+                shown, quiet = current, 0.0
             quiet += LOOK_SECONDS
             await trio.sleep(LOOK_SECONDS)
 

@@ -110,8 +110,8 @@ class Tidy:
         await self._app(scope, receive, send)
 
 
-def _answer_to(http: Http, error: ApiError) -> Response:
-    api = next((api for begin, api in FORMS.items() if http.scope["path"].startswith(begin)), None)
+def _error_response(http: Http, error: ApiError) -> Response:
+    api = next((api for prefix, api in FORMS.items() if http.scope["path"].startswith(prefix)), None)
     return answer_to(error, api and api().refusal(error))
 
 
@@ -120,12 +120,12 @@ async def _refuse(http: Http, error: Exception) -> Response:
         error = not_asked(error)
     assert isinstance(error, ApiError)
     http.app.state.service.metrics.refused(error.code)
-    return _answer_to(http, error)
+    return _error_response(http, error)
 
 
 async def _internal_error(http: Http, error: Exception) -> Response:
     """Return a 500 response for an unhandled exception. The server logs the exception."""
-    response = _answer_to(http, ApiError(500, "Internal server error. See the server log.", code="internal"))
+    response = _error_response(http, ApiError(500, "Internal server error. See the server log.", code="internal"))
     if http.app.state.service.access.allows_origin(http.headers.get("origin")):
         response.headers["Access-Control-Allow-Origin"] = "*"  # This response bypasses the CORS middleware.
     return response
@@ -137,14 +137,14 @@ async def _unknown_route(http: Http, error: Exception) -> Response:
     if method == "OPTIONS" and "access-control-request-method" in http.headers and "origin" in http.headers:
         return await _refuse(http, origin_not_allowed(http.headers["origin"]))  # A preflight that CORS left alone.
     routes = [route for route in http.app.routes if isinstance(route, Route)]
-    taken = {way for route in routes if route.path_regex.match(path) for way in route.methods or ()}
-    if taken:
-        text = f"{path} accepts {', '.join(sorted(taken))}, not {method}."
+    allowed = {name for route in routes if route.path_regex.match(path) for name in route.methods or ()}
+    if allowed:
+        text = f"{path} accepts {', '.join(sorted(allowed))}, not {method}."
     else:
-        there = ("/v1/chat/completions", "/v1/completions", "/v1/models", "/health", "/metrics", "/v1/responses",
+        endpoints = ("/v1/chat/completions", "/v1/completions", "/v1/models", "/health", "/metrics", "/v1/responses",
                  "/v1/messages", "/api/chat")  # fmt: skip
-        text = f"{method} {path} is not served here. Available endpoints: {', '.join(there)}."
-    response = _answer_to(http, ApiError(error.status_code, text, code="unknown_url"))
+        text = f"{method} {path} is not served here. Available endpoints: {', '.join(endpoints)}."
+    response = _error_response(http, ApiError(error.status_code, text, code="unknown_url"))
     response.headers.update(error.headers or {})
     return response
 

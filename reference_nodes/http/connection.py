@@ -48,13 +48,13 @@ class Connection:
         self._http = h11.Connection(h11.SERVER)
         if begun:
             self._http.receive_data(begun)
-        self._over = False
+        self._closed = False
         """Whether the client has disconnected or nothing more may be sent."""
         self._head: h11.Response | None = None
         """Response headers, held back to be sent with the first chunk of the body."""
-        self._bare = False
+        self._no_body = False
         """Whether the response has no body, as for HEAD."""
-        self._whole = False
+        self._request_complete = False
         """Whether the whole request has been received."""
 
     async def run(self) -> None:
@@ -68,20 +68,20 @@ class Connection:
             if not request.http_version.startswith(b"1."):
                 await self._refuse(505, "This server only supports HTTP/1.1.")
                 break
-            self._whole = self._bare = False
+            self._request_complete = self._no_body = False
             await self._answer(request)
-            if self._over or (self._http.our_state, self._http.their_state) != (h11.DONE, h11.DONE):
+            if self._closed or (self._http.our_state, self._http.their_state) != (h11.DONE, h11.DONE):
                 break
             self._http.start_next_cycle()
-        await self._part()
+        await self._close()
 
     async def _answer(self, request: h11.Request) -> None:
-        self._bare = request.method == b"HEAD"
+        self._no_body = request.method == b"HEAD"
         try:
             await self._app(scope_of(request), self._receive, self._send)
         except Exception:
             log.exception("internal error while handling a request")
-        if not self._over:
+        if not self._closed:
             await self._refuse(500, "Internal server error. See the server log.")  # unless a response was sent
 
     # ---------------------------------------------------------------- from the client
@@ -106,38 +106,38 @@ class Connection:
 
     async def _receive(self) -> Message:
         """Implement ASGI ``receive``: return chunks of the body, then the client's disconnect."""
-        if not self._whole:
+        if not self._request_complete:
             event = await self._next()
-            self._whole = isinstance(event, h11.EndOfMessage)
-            if self._whole or isinstance(event, h11.Data):
-                data = b"" if self._whole else bytes(event.data)
-                return {"type": "http.request", "body": data, "more_body": not self._whole}
+            self._request_complete = isinstance(event, h11.EndOfMessage)
+            if self._request_complete or isinstance(event, h11.Data):
+                data = b"" if self._request_complete else bytes(event.data)
+                return {"type": "http.request", "body": data, "more_body": not self._request_complete}
         ahead = len(self._http.trailing_data[0])  # What was read ahead during earlier requests counts too.
-        while not self._over and ahead <= MAX_AHEAD and (data := await self._read()):
+        while not self._closed and ahead <= MAX_AHEAD and (data := await self._read()):
             self._http.receive_data(data)
             ahead += len(data)
-        if not self._over and ahead > MAX_AHEAD:
+        if not self._closed and ahead > MAX_AHEAD:
             await trio.sleep_forever()
-        self._over = True
+        self._closed = True
         return {"type": "http.disconnect"}
 
     # ---------------------------------------------------------------- to the client
 
     async def _send(self, message: Message) -> None:
         """Implement ASGI ``send``. Messages are dropped after the client has disconnected."""
-        if self._over:
+        if self._closed:
             await trio.lowlevel.checkpoint()  # so that a task that only sends can be cancelled
             return
         if message["type"] == "http.response.start":
             headers = [*message.get("headers", ()), (b"date", formatdate(usegmt=True).encode())]
             if not self._all_read():
                 headers.append((b"connection", b"close"))
-            self._bare |= message["status"] in (204, 304)
+            self._no_body |= message["status"] in (204, 304)
             self._head = h11.Response(status_code=message["status"], headers=headers)
             return
         events: list[Any] = [] if self._head is None else [self._head]
         self._head = None
-        if (body := message.get("body", b"")) and not self._bare:
+        if (body := message.get("body", b"")) and not self._no_body:
             events.append(h11.Data(data=body))
         if not message.get("more_body", False):
             events.append(h11.EndOfMessage())
@@ -146,17 +146,17 @@ class Connection:
     def _all_read(self) -> bool:
         """Return whether the whole request has arrived. Discards body data that the application did not read."""
         try:
-            while not self._whole and (event := self._http.next_event()) is not h11.NEED_DATA:
-                self._whole = isinstance(event, h11.EndOfMessage)
+            while not self._request_complete and (event := self._http.next_event()) is not h11.NEED_DATA:
+                self._request_complete = isinstance(event, h11.EndOfMessage)
         except h11.RemoteProtocolError:
             pass
-        return self._whole
+        return self._request_complete
 
     async def _write(self, *events: Any) -> None:
         try:
             await self._stream.send_all(b"".join(self._http.send(event) or b"" for event in events))
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            self._over = True
+            self._closed = True
             await self._stream.aclose()  # wakes any task that is reading from or waiting for the client
 
     async def _refuse(self, status: int, text: str) -> None:
@@ -166,10 +166,10 @@ class Connection:
         body = json.dumps(ApiError(status, text, code="bad_http").document).encode()
         headers = [("content-type", "application/json"), ("content-length", str(len(body))), ("connection", "close")]
         head = h11.Response(status_code=status, headers=headers)
-        await self._write(head, *([] if self._bare else [h11.Data(data=body)]), h11.EndOfMessage())
-        self._over = True
+        await self._write(head, *([] if self._no_body else [h11.Data(data=body)]), h11.EndOfMessage())
+        self._closed = True
 
-    async def _part(self) -> None:
+    async def _close(self) -> None:
         """Close the connection so that the client can read the whole response, even if it is still sending."""
         if self._http.their_state in (h11.SEND_BODY, h11.ERROR):
             with suppress(trio.BrokenResourceError, trio.ClosedResourceError), trio.move_on_after(LINGER_SECONDS):

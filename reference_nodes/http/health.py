@@ -31,23 +31,23 @@ class Health:
 
     def __init__(self, service: Service) -> None:
         self._service = service
-        self._well, self._until = False, -inf
-        self._asking = trio.Lock()
+        self._healthy, self._until = False, -inf
+        self._lock = trio.Lock()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async with self._asking:
+        async with self._lock:
             if trio.current_time() >= self._until:
                 loaded = any(is_loaded(self._service, target) for target in await self._service.catalogue.all())
-                self._well = loaded and await verified(self._service.node)
+                self._healthy = loaded and await verified(self._service.node)
                 self._until = trio.current_time() + GOOD_SECONDS
-        away = {"Retry-After": str(AWAY_SECONDS)}
-        status = "leaving" if is_leaving(self._service.node) else "ok" if self._well else "no model"
-        said: dict[str, Any] = {"status": status}
+        retry_headers = {"Retry-After": str(AWAY_SECONDS)}
+        status = "leaving" if is_leaving(self._service.node) else "ok" if self._healthy else "no model"
+        body: dict[str, Any] = {"status": status}
         if problems := self._service.node.current_problems():
-            said["problems"] = sorted(problems)
+            body["problems"] = sorted(problems)
         if found := for_client(self._service, Headers(scope=scope)):
-            said["elsewhere"] = [{"machine": other.machine, "api": other.api} for other in found]
-        response = JSONResponse(said) if status == "ok" else JSONResponse(said, 503, away)
+            body["elsewhere"] = [{"machine": other.machine, "api": other.api} for other in found]
+        response = JSONResponse(body) if status == "ok" else JSONResponse(body, 503, retry_headers)
         await response(scope, receive, send)
 
 

@@ -91,8 +91,8 @@ def _message(value: object, where: str, is_last: bool) -> dict[str, Any]:
             found["reasoning_content"] = reasoning
         for key in REASONING:
             fields.accept(key, reasoning, "")
-    elif role == "tool" and (its := fields.take("tool_call_id", str)):
-        found["tool_call_id"] = its
+    elif role == "tool" and (call_id := fields.take("tool_call_id", str)):
+        found["tool_call_id"] = call_id
     content = fields.raw("content")
     if content is None:
         content = fields.raw("refusal") or ""

@@ -50,8 +50,8 @@ def of_chat(found: Sequence[ScoredToken], vocabulary: Vocabulary) -> dict[str, A
         return {"token": data.decode(errors="replace"), "logprob": _natural(cost), "bytes": list(data)}
 
     content = [
-        {**entry(token, said.cost), "top_logprobs": [entry(*pair) for pair in said.likeliest]}
-        for _, token, said in found
+        {**entry(token, scores.cost), "top_logprobs": [entry(*pair) for pair in scores.likeliest]}
+        for _, token, scores in found
     ]
     return {"content": content, "refusal": None}
 
@@ -59,7 +59,7 @@ def of_chat(found: Sequence[ScoredToken], vocabulary: Vocabulary) -> dict[str, A
 def of_completion(found: Sequence[ScoredToken], vocabulary: Vocabulary) -> dict[str, Any]:
     """Return the ``logprobs`` field of a ``/v1/completions`` choice. The top logprobs include the sampled token."""
 
-    def spelled(token: int) -> str:
+    def token_text(token: int) -> str:
         data = vocabulary.bytes_of(token)
         try:
             return data.decode()
@@ -67,14 +67,14 @@ def of_completion(found: Sequence[ScoredToken], vocabulary: Vocabulary) -> dict[
             return "bytes:" + "".join(f"\\x{byte:02x}" for byte in data)
 
     top = [
-        {spelled(one): _natural(cost) for one, cost in reversed((*said.likeliest, (token, said.cost)))}
-        for _, token, said in found
+        {token_text(one): _natural(cost) for one, cost in reversed((*scores.likeliest, (token, scores.cost)))}
+        for _, token, scores in found
     ]
     return {
-        "tokens": [spelled(token) for _, token, _ in found],
-        "token_logprobs": [_natural(said.cost) for _, _, said in found],
-        "top_logprobs": top if any(said.likeliest for _, _, said in found) else None,
-        "text_offset": [place for place, _, _ in found],
+        "tokens": [token_text(token) for _, token, _ in found],
+        "token_logprobs": [_natural(scores.cost) for _, _, scores in found],
+        "top_logprobs": top if any(scores.likeliest for _, _, scores in found) else None,
+        "text_offset": [offset for offset, _, _ in found],
     }
 
 

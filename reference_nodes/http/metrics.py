@@ -42,26 +42,26 @@ class Metrics:
             registry=self._registry,
         )
         self._refused = Count("dsdp_request_refused", "Failed requests, by code.", ["code"], registry=self._registry)
-        self._left = Count("dsdp_request_abandoned", "Requests whose client disconnected early.", **by_model)
+        self._abandoned = Count("dsdp_request_abandoned", "Requests whose client disconnected early.", **by_model)
         self._prompt = Count("dsdp_prompt_tokens", "Prompt tokens.", **by_model)
-        self._said = Count("dsdp_generation_tokens", "Generated tokens.", **by_model)
+        self._generated = Count("dsdp_generation_tokens", "Generated tokens.", **by_model)
         self._stalls = Count("dsdp_stalls", "Times that a response had to wait for another leader.", **by_model)
-        self._first = Histogram(
+        self._ttft = Histogram(
             "dsdp_time_to_first_token_seconds", "From the request to the first token.", buckets=SECONDS, **by_model
         )
-        self._pace = Histogram(
+        self._tpot = Histogram(
             "dsdp_request_time_per_output_token_seconds",
             "Mean time per output token of a request, excluding the first token.",
             buckets=SECONDS,
             **by_model,
         )
-        self._whole = Histogram(
+        self._latency = Histogram(
             "dsdp_e2e_request_latency_seconds", "From the request to the last token.", buckets=SECONDS, **by_model
         )
         self._length = Histogram("dsdp_request_generation_tokens", "Tokens per response.", buckets=TOKENS, **by_model)
-        self._question = Histogram("dsdp_request_prompt_tokens", "Tokens per prompt.", buckets=TOKENS, **by_model)
-        counters = (self._ended, self._left, self._prompt, self._said, self._stalls)
-        self._by_model = (*counters, self._first, self._pace, self._whole, self._length, self._question)
+        self._prompt_length = Histogram("dsdp_request_prompt_tokens", "Tokens per prompt.", buckets=TOKENS, **by_model)
+        counters = (self._ended, self._abandoned, self._prompt, self._generated, self._stalls)
+        self._by_model = (*counters, self._ttft, self._tpot, self._latency, self._length, self._prompt_length)
 
     def text(self) -> bytes:
         """Return all metrics in the Prometheus text format."""
@@ -89,20 +89,20 @@ class Metrics:
         model, prompt = answer.target.name, len(answer.session.contract.prompt)
         self._use_label(model)
         self._prompt.labels(model).inc(prompt)
-        self._said.labels(model).inc(answer.tokens)
+        self._generated.labels(model).inc(answer.tokens)
         self._stalls.labels(model).inc(answer.stalls)
         first, last = answer.done.first, answer.done.last
         if answer.tokens:
-            self._first.labels(model).observe(first)
+            self._ttft.labels(model).observe(first)
         if answer.finish is None:
-            self._left.labels(model).inc()
+            self._abandoned.labels(model).inc()
             return
         self._ended.labels(model, answer.finish).inc()
-        self._whole.labels(model).observe(last)
+        self._latency.labels(model).observe(last)
         self._length.labels(model).observe(answer.tokens)
-        self._question.labels(model).observe(prompt)
+        self._prompt_length.labels(model).observe(prompt)
         if answer.tokens > 1:
-            self._pace.labels(model).observe((last - first) / (answer.tokens - 1))
+            self._tpot.labels(model).observe((last - first) / (answer.tokens - 1))
 
 
 class NodeFigures:
@@ -156,13 +156,13 @@ def _leader(leader: dict[str, Any]) -> Iterator[Metric]:
     }
     for name, (text, count) in counts.items():
         yield CounterMetricFamily(f"dsdp_{name}", text, count)
-    places = CounterMetricFamily(
+    by_position = CounterMetricFamily(
         "dsdp_spec_decode_num_accepted_tokens_per_pos", "Accepted tokens by draft position.", labels=["position"]
     )
     rounds = {int(length): count for length, count in totals["accepted_per_round"].items()}
-    for place in range(max(rounds, default=0)):
-        places.add_metric([str(place)], sum(count for length, count in rounds.items() if length > place))
-    yield places
+    for position in range(max(rounds, default=0)):
+        by_position.add_metric([str(position)], sum(count for length, count in rounds.items() if length > position))
+    yield by_position
     waste = CounterMetricFamily("dsdp_wasted_draft_tokens", "Unused draft tokens, by cause.", labels=["cause"])
     for cause, count in totals["waste"].items():
         waste.add_metric([cause], count)

@@ -26,30 +26,30 @@ def read_parameters(fields: Fields) -> Parameters:
     frequency, presence, min_p = (
         fields.take(name, float) or 0.0 for name in ("frequency_penalty", "presence_penalty", "min_p")
     )
-    repetition, window, called = 1.0, None, {"repetition_penalty": "repetition_penalty"}
+    repetition, window, client_names = 1.0, None, {"repetition_penalty": "repetition_penalty"}
     penalties = {name: fields.take(name, float) for name in REPETITION}
     windows = {name: fields.take(name, int) for name in WINDOW}
     # Clients send the names that they do not use with a neutral value.
     agreed({name: value for name, value in penalties.items() if value != 1})
     agreed({name: value for name, value in windows.items() if value != 0})
-    for name, usual in REPETITION.items():
+    for name, default_window in REPETITION.items():
         value = penalties[name]
         if value is not None and (value != 1 or repetition == 1):
-            repetition, window, called["repetition_penalty"] = value, usual, name
-    for name, latest in windows.items():
-        if latest is None or (latest == 0 and any(windows.values())):
+            repetition, window, client_names["repetition_penalty"] = value, default_window, name
+    for name, size in windows.items():
+        if size is None or (size == 0 and any(windows.values())):
             continue
-        called["repetition_window"] = name
-        if latest == 0 and name == WINDOW[0]:
+        client_names["repetition_window"] = name
+        if size == 0 and name == WINDOW[0]:
             repetition = 1.0
-        window = latest if latest > 0 else None
+        window = size if size > 0 else None
     bias = _bias(unwrap(fields.raw("logit_bias")))
     try:
         return parameters_from_floats(
             frequency=frequency, presence=presence, repetition=repetition, window=window, min_p=min_p, bias=bias
         )
     except ParameterError as error:
-        raise invalid(called.get(error.name, error.name), f"is invalid: {error}.") from error
+        raise invalid(client_names.get(error.name, error.name), f"is invalid: {error}.") from error
 
 
 def _bias(value: Any) -> dict[int, float]:
@@ -61,12 +61,12 @@ def _bias(value: Any) -> dict[int, float]:
     else:
         pairs = [(pair[0], pair[1]) for pair in checked(value, list, "logit_bias") if _is_pair(pair)]
     found = {}
-    for token, much in pairs:
+    for token, bias in pairs:
         if not (type(token) is int or (isinstance(token, str) and token.isascii() and token.isdigit())):
             raise invalid("logit_bias", f"contains {token!r}; only token ids are accepted, not words.")
         if len(str(token)) > 10 or not 0 <= int(token) < 1 << 32:
             raise invalid("logit_bias", f"contains {token}, which is not a token id.")
-        found[int(token)] = NEVER if much is False else checked(much, float, "logit_bias")
+        found[int(token)] = NEVER if bias is False else checked(bias, float, "logit_bias")
     return found
 
 

@@ -56,14 +56,14 @@ def read_chat(document: object, logprobs: bool = False) -> Request:
     fields = Fields(document)
     count = read_logprobs(fields, chat=True) if logprobs else None
     messages, prefix = read_conversation(fields)
-    longest = fields.take("max_completion_tokens", int)
+    limit = fields.take("max_completion_tokens", int)
     tools, calls = read_tools(fields)
     one_call = fields.take("parallel_tool_calls", bool) is False
     variables, budget = read_reasoning(fields)
     truncate = fields.choose("truncation", ("auto", "disabled"), "disabled") == "auto"
     known = fields.left.get("reasoning_format") in (*INLINE, *APART)  # Any other value is reported as ignored.
     inline = known and fields.raw("reasoning_format") in INLINE
-    found = replace(_request(fields, messages, "", longest, None, count), thoughts="inline" if inline else "auto")
+    found = replace(_request(fields, messages, "", limit, None, count), thoughts="inline" if inline else "auto")
     if found.ignore_eos and calls.binds:
         raise invalid("ignore_eos", "cannot be combined with a required tool call, which ends the response.")
     found = replace(found, tools=tools, calls=calls, one_call=one_call, truncate=truncate, prefix=prefix)
@@ -86,20 +86,20 @@ def _request(
     fields: Fields,
     messages: tuple[Message, ...],
     prompt: str | tuple[int, ...],
-    longest: int | None,
-    usual: int | None,
+    limit: int | None,
+    default: int | None,
     logprobs: int | None,
 ) -> Request:
     """Parse the fields that both endpoints share.
 
-    :param longest: the value of ``max_completion_tokens``, if given.
-    :param usual: the default token limit.
+    :param limit: the value of ``max_completion_tokens``, if given.
+    :param default: the default token limit.
     """
     found = Request(
         model=fields.take("model", str),
         messages=messages,
         prompt=prompt,
-        max_tokens=_max_tokens(fields, longest, usual),
+        max_tokens=_max_tokens(fields, limit, default),
         sampling=_sampling(fields),
         seed=_seed(fields),
         stop=_stop(fields.raw("stop")),
@@ -197,15 +197,15 @@ def _stop(value: object) -> tuple[str, ...]:
 # ---------------------------------------------------------------- numbers
 
 
-def _max_tokens(fields: Fields, longest: int | None, usual: int | None) -> int | None:
-    """Reconcile ``max_tokens`` with ``max_completion_tokens`` (``longest``). ``usual`` is the default."""
-    value = agreed({"max_completion_tokens": longest, "max_tokens": fields.take("max_tokens", int)})
-    name = "max_tokens" if longest is None else "max_completion_tokens"
+def _max_tokens(fields: Fields, limit: int | None, default: int | None) -> int | None:
+    """Reconcile ``max_tokens`` with ``max_completion_tokens`` (``limit``)."""
+    value = agreed({"max_completion_tokens": limit, "max_tokens": fields.take("max_tokens", int)})
+    name = "max_tokens" if limit is None else "max_completion_tokens"
     if value == NO_BOUND:
         return None
     if value is not None and not 1 <= value <= MAX_TOKENS:
         raise invalid(name, f"must be 1 to {MAX_TOKENS}.")
-    return usual if value is None else value
+    return default if value is None else value
 
 
 def _sampling(fields: Fields) -> SamplingParameters:

@@ -1,6 +1,6 @@
 """Parse structured output constraints under their OpenAI, vLLM, llama.cpp, SGLang and TGI field names. No I/O.
 
-The result is a ``OutputGrammar``: a grammar for constrained decoding, with the name of the field that it came from.
+The result is an ``OutputGrammar``: a grammar for constrained decoding, with the name of the field that it came from.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ def read_shape(fields: Fields) -> OutputGrammar | None:
         found.append(_schema(fields.raw(name), fields.name(name)))
     found.append(_choice(fields.raw("guided_choice"), "guided_choice"))
     found += [_text(fields.raw(name), name, kind) for name, kind in TEXTS.items()]
-    asked = [shape for shape in found if shape is not None]
-    for other in asked[1:]:
-        if replace(other, param=asked[0].param) != asked[0]:
-            raise invalid(other.param, f"and `{asked[0].param}` both constrain the output; omit one of them.")
-    return asked[0] if asked else None
+    constraints = [shape for shape in found if shape is not None]
+    for other in constraints[1:]:
+        if replace(other, param=constraints[0].param) != constraints[0]:
+            raise invalid(other.param, f"and `{constraints[0].param}` both constrain the output; omit one of them.")
+    return constraints[0] if constraints else None
 
 
 def _format(fields: Fields) -> OutputGrammar | None:
@@ -74,10 +74,10 @@ def _structured(fields: Fields) -> OutputGrammar | None:
         *(_text(form.raw(name), form.name(name), name) for name in ("regex", "grammar")),
     ]
     form.end()
-    asked = [shape for shape in found if shape is not None]
-    if len(asked) > 1:
+    constraints = [shape for shape in found if shape is not None]
+    if len(constraints) > 1:
         raise invalid("structured_outputs", "may contain only one constraint.")
-    return asked[0] if asked else None
+    return constraints[0] if constraints else None
 
 
 def _schema(value: object, name: str) -> OutputGrammar | None:

@@ -147,12 +147,12 @@ def calls_in(text: str, names: set[str]) -> list[Call]:
     """Parse a text that consists only of JSON tool calls. Returns [] for any other text or an unknown tool."""
     try:
         found = json.loads(text)
-        return [_wanted(item, names) for item in (found if isinstance(found, list) else [found])]
+        return [_to_call(item, names) for item in (found if isinstance(found, list) else [found])]
     except (ValueError, RecursionError):
         return []
 
 
-def _wanted(item: object, names: set[str]) -> Call:
+def _to_call(item: object, names: set[str]) -> Call:
     """Convert a JSON object to a call. Raises ValueError if it does not call a known tool."""
     if not isinstance(item, dict) or not isinstance(name := item.get("name"), str) or name not in names:
         raise ValueError("the model's output is not a call of any tool that the request declares")

@@ -19,21 +19,21 @@ def cluster_view(status: Mapping[str, Any], here: str) -> dict[str, Any]:
     document = StatusView(status)
     leader, totals = document["leader"], document["leader"]["totals"]
     tokens, accepted = _count(totals["tokens"]), _count(totals["accepted"])
-    parts = {_id(item): item for item in totals["drafters"]}
+    drafters = {_id(item): item for item in totals["drafters"]}
     nodes: dict[str, dict[str, Any]] = {}
     for entry in filter(_id, (document, *document["links"])):
         nodes.setdefault(_id(entry), _node(entry))
     wrong = {_id(item): _count(item["wrong"]) for item in leader["audits"]["verifiers"]}
     targets = [node for node in nodes.values() if "verifier" in node["roles"]]
     for node in nodes.values():
-        part = parts.get(node["node"], StatusView(None))
-        drafted = _count(part["drafted"])
-        said = _count(part["accepted"]) + (tokens - accepted if targets == [node] else 0)
+        drafter = drafters.get(node["node"], StatusView(None))
+        drafted = _count(drafter["drafted"])
+        generated = _count(drafter["accepted"]) + (tokens - accepted if targets == [node] else 0)
         node |= {
             "here": node["node"] == here,
             # With several verifiers, the leader does not count which one generated the undrafted tokens.
-            "share": round(said / tokens, 3) if tokens and (len(targets) < 2 or node not in targets) else None,
-            "acceptance": round(_count(part["accepted"]) / drafted, 3) if drafted else None,
+            "share": round(generated / tokens, 3) if tokens and (len(targets) < 2 or node not in targets) else None,
+            "acceptance": round(_count(drafter["accepted"]) / drafted, 3) if drafted else None,
             "wrong": wrong.get(node["node"], 0),
         }
     # A pace is the speed with one verifier, with drafts and without (alone). It is resting while drafting is paused.

@@ -79,12 +79,12 @@ async def invite(
     Raises :class:`OfferEnded`, :class:`TrustError`, OSError.
     """
     token = new_token(cluster, [*map(into_token, addresses)], time.time() + valid_for)
-    kept = store_token(cluster, token, TokenPolicy(roles), time.time())
-    with kept.held(), trio.move_on_after(valid_for):
+    stored = store_token(cluster, token, TokenPolicy(roles), time.time())
+    with stored.held(), trio.move_on_after(valid_for):
         on_token(token)
-        while kept.directory.exists():
-            for seat in kept.seats(time.time()):  # the records of machines that have joined with this token
-                return Admitted(seat.name, seat.node_id, seat.certificate, seat.address)
+        while stored.directory.exists():
+            for machine in stored.seats(time.time()):  # the records of machines that have joined with this token
+                return Admitted(machine.name, machine.node_id, machine.certificate, machine.address)
             await trio.sleep(POLL_INTERVAL_S)
         raise OfferEnded(f"the token was invalidated after {MAX_WRONG} wrong secrets.", NEW_TOKEN_ADVICE)
     raise OfferEnded(f"nobody joined within {valid_for:g} s; the token has expired.", NEW_TOKEN_ADVICE)

@@ -21,8 +21,8 @@ def asking_places(wanted: Sequence[str], identity: NodeIdentity | None = None) -
     """
     if wanted:
         return tuple(item.name for item in choose_interfaces(wanted))
-    kept = known_here(identity)[1] if identity is not None else ()
-    named = {item.name for item in present_interfaces(kept)} if kept else set()
+    saved = known_here(identity)[1] if identity is not None else ()
+    named = {item.name for item in present_interfaces(saved)} if saved else set()
     return tuple(item.name for item in list_interfaces() if not item.skip or item.loopback or item.name in named)
 
 

@@ -94,14 +94,14 @@ class Gate:
     def __init__(
         self, most: int, log: logging.Logger, usual: tuple[type[NodeError], ...] = (), guests: Guests | None = None
     ) -> None:
-        self._most, self._log, self._usual, self._guests = most, log, usual, guests
+        self._max_pending, self._log, self._expected_errors, self._guests = most, log, usual, guests
         self._visits: list[_PendingHandshake] = []
         self._budgets: dict[str, _TokenBucket] = {}
         """the limit on failures, by address"""
-        self._all = _TokenBucket(*GLOBAL_FAILURE_LIMIT)
-        self._friends: dict[str, bool] = {}
+        self._global_budget = _TokenBucket(*GLOBAL_FAILURE_LIMIT)
+        self._authenticated: dict[str, bool] = {}
         """addresses that have completed a handshake, and so are exempt from the shared limit"""
-        self._said: dict[int, tuple[float, int]] = {}
+        self._log_state: dict[int, tuple[float, int]] = {}
         """by log level: when the next line may be written, and how many were suppressed"""
 
     async def receive(self, transport: trio.SocketStream, meet: Callable[[Arrival], Awaitable[T]]) -> T | None:
@@ -113,12 +113,12 @@ class Gate:
                 with visit.scope:
                     if isinstance(arrival := await _classify(transport, where, self._guests), Arrival):
                         visit.source = source_of(arrival.address)
-                        met = await self._meet(visit.source, arrival, meet)
+                        met = await self._handshake(visit.source, arrival, meet)
             if callable(arrival) and not visit.scope.cancel_called:
                 self._visits.remove(visit)  # Guests have bounds of their own, and take no member's place.
                 await arrival()
         except NodeError as error:
-            self._say(visit.source, str(error), error.code not in AWAY and not isinstance(error, self._usual))
+            self._say(visit.source, str(error), error.code not in AWAY and not isinstance(error, self._expected_errors))
         except Exception as error:  # Even a peer that triggers a bug must end only its own connection.
             self._say(visit.source, f"internal error: {error!r}")
         finally:
@@ -128,43 +128,43 @@ class Gate:
                 await trio.aclose_forcefully(transport)
         return met
 
-    def _make_room(self, visit: _PendingHandshake) -> bool:
-        """Reserve a slot for ``visit``. If all are taken, evict the oldest of the address that holds the most."""
-        if len(self._visits) >= self._most:
+    def _make_room(self, pending: _PendingHandshake) -> bool:
+        """Reserve a handshake slot. If all are taken, evict the oldest of the address that holds the most."""
+        if len(self._visits) >= self._max_pending:
             held = Counter(each.source for each in self._visits)
-            ((hog, count),) = held.most_common(1)
-            if count <= held[visit.source]:
-                self._say(visit.source, f"this node has reached its limit of {self._most} concurrent handshakes.")
+            ((busiest, count),) = held.most_common(1)
+            if count <= held[pending.source]:
+                self._say(pending.source, f"this node has reached its limit of {self._max_pending} concurrent handshakes.")
                 return False
-            oldest = next(each for each in self._visits if each.source == hog)
+            oldest = next(each for each in self._visits if each.source == busiest)
             self._visits.remove(oldest)
             oldest.scope.cancel()
-        self._visits.append(visit)
+        self._visits.append(pending)
         return True
 
-    async def _meet(self, source: str, arrival: Arrival, meet: Callable[[Arrival], Awaitable[T]]) -> T:
+    async def _handshake(self, source: str, arrival: Arrival, meet: Callable[[Arrival], Awaitable[T]]) -> T:
         own = _lru_insert(self._budgets, source, self._budgets.get(source) or _TokenBucket(*FAILURE_LIMIT))
-        budgets = [own] if source in self._friends else [own, self._all]
+        budgets = [own] if source in self._authenticated else [own, self._global_budget]
         if any(budget.spent for budget in budgets):
             raise NodeError("rejecting an incoming connection (rate limit): too many handshakes have failed recently.")
         try:
-            met = await meet(arrival)
+            result = await meet(arrival)
         except BaseException:
             for budget in budgets:
                 budget.spend()
             raise
         self._budgets.pop(source, None)
-        _lru_insert(self._friends, source, True)
-        return met
+        _lru_insert(self._authenticated, source, True)
+        return result
 
-    def _say(self, source: str, text: str, loud: bool = True) -> None:
-        level = logging.WARNING if loud else logging.INFO
-        due, left_out = self._said.get(level, (-math.inf, 0))
+    def _say(self, source: str, text: str, warn: bool = True) -> None:
+        level = logging.WARNING if warn else logging.INFO
+        due, suppressed = self._log_state.get(level, (-math.inf, 0))
         if trio.current_time() < due:
-            self._said[level] = due, left_out + 1
+            self._log_state[level] = due, suppressed + 1
             return
-        self._said[level] = trio.current_time() + LOG_INTERVAL_S, 0
-        more = f" ({left_out} more were refused since the last such line)" if left_out else ""
+        self._log_state[level] = trio.current_time() + LOG_INTERVAL_S, 0
+        more = f" ({suppressed} more were refused since the last such line)" if suppressed else ""
         self._log.log(level, "refused a connection from %s: %s%s", source, text, more)
 
 
@@ -213,8 +213,8 @@ async def _classify(transport: trio.SocketStream, where: str, guests: Guests | N
                 return None
             if guests is not None and any(method.startswith(begun[: len(method)]) for method in METHODS):
                 begun = await _head(stream, begun)
-                if (stay := await guests(transport, begun, where)) is not None:
-                    return stay
+                if (handler := await guests(transport, begun, where)) is not None:
+                    return handler
             if begun[:1] == b"G":
                 tunnel, passed = await websockets().accept(transport, begun, where)
                 # Trust X-Forwarded-For only from the operator's own proxy, which has a non-public address.

@@ -86,15 +86,15 @@ class GuestLinks:
             return None if self.page is None else partial(self.page, transport, head)
         if GUEST_PROTOCOL.encode() not in head or TUNNEL_PROTOCOL.encode() in head:
             return None
-        stream, key = await websockets().accept_guest(transport, head, where, lambda key: self._takes(guest_id(key)))
+        stream, key = await websockets().accept_guest(transport, head, where, lambda key: self._accepts(guest_id(key)))
         return partial(self._run, stream, guest_id(key), where)
 
-    def _takes(self, guest: bytes) -> bool:
-        room = self._open[guest] < MAX_CONNECTIONS_PER_GUEST and (guest in self.links or len(self.links) < MAX_GUESTS)
-        return guest in self.known and room and Role.LEADER in self._host.machine.roles
+    def _accepts(self, guest: bytes) -> bool:
+        has_capacity = self._open[guest] < MAX_CONNECTIONS_PER_GUEST and (guest in self.links or len(self.links) < MAX_GUESTS)
+        return guest in self.known and has_capacity and Role.LEADER in self._host.machine.roles
 
     async def _run(self, stream: trio.abc.Stream, guest: bytes, where: str) -> None:
-        if not self._takes(guest):  # The guest may have been removed during the handshake.
+        if not self._accepts(guest):  # The guest may have been removed during the handshake.
             return
         if (older := self.links.get(guest)) is not None:
             older.close("the guest has a newer link")

@@ -104,8 +104,8 @@ async def accept(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[
         raise NoTunnel(f"{where} was refused: a WebSocket must use the subprotocol {TUNNEL_PROTOCOL} at {TUNNEL_PATH}.")
     await stream.tell(events.AcceptConnection(subprotocol=TUNNEL_PROTOCOL))
     # Each proxy appends to the header. Earlier entries may have been supplied by the client.
-    passed = b",".join(value for name, value in request.extra_headers if name == b"x-forwarded-for")
-    return stream, passed.rpartition(b",")[2].strip().decode("latin-1")
+    forwarded = b",".join(value for name, value in request.extra_headers if name == b"x-forwarded-for")
+    return stream, forwarded.rpartition(b",")[2].strip().decode("latin-1")
 
 
 async def accept_guest(
@@ -147,18 +147,18 @@ async def dial(host: str, port: int, reach: Reach) -> WebSocketStream:
 
     Raises :class:`ConnectError`; errors from ``reach`` propagate.
     """
-    (way, name), where = split_way(host), address_text(host, port)
-    proxy = _proxy_for(name, port, "https" if way == "wss://" else "http")
+    (scheme, name), where = split_way(host), address_text(host, port)
+    proxy = _proxy_for(name, port, "https" if scheme == "wss://" else "http")
     transport: trio.abc.Stream = await (reach(name, port) if proxy is None else _reach_proxy(proxy, reach))
     try:
         if proxy is not None:
             if proxy.scheme == "https":
                 transport = await _wrap_tls(transport, str(proxy.hostname))
             await _connect(transport, proxy, address_text(name, port))
-        if way == "wss://":
+        if scheme == "wss://":
             transport = await _wrap_tls(transport, name)
         stream = WebSocketStream(transport, WSConnection(ConnectionType.CLIENT))
-        named = address_text(name, port).removesuffix(f":{TUNNELS[way]}")
+        named = address_text(name, port).removesuffix(f":{TUNNELS[scheme]}")
         await stream.tell(events.Request(host=named, target=TUNNEL_PATH, subprotocols=[TUNNEL_PROTOCOL]))
         match await stream.hear():
             case events.AcceptConnection(subprotocol=chosen) if chosen == TUNNEL_PROTOCOL:
@@ -202,11 +202,11 @@ def _in_networks(host: str, no_proxy: str) -> bool:
 
 
 async def _reach_proxy(proxy: SplitResult, reach: Reach) -> trio.SocketStream:
-    place = str(proxy.hostname), proxy.port or (443 if proxy.scheme == "https" else 80)
+    address = str(proxy.hostname), proxy.port or (443 if proxy.scheme == "https" else 80)
     try:
-        return await reach(*place)
+        return await reach(*address)
     except OSError as fault:
-        found = explain(f"the proxy {address_text(*place)}", fault)
+        found = explain(f"the proxy {address_text(*address)}", fault)
         raise type(found)(found.text, "Cannot reach the proxy; check $HTTPS_PROXY and $NO_PROXY.") from fault
 
 

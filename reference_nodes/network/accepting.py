@@ -31,7 +31,7 @@ async def accept_all(listeners: Iterable[trio.SocketListener], handler: Handler,
 
 
 async def _accept(listener: trio.SocketListener, handler: Handler, nursery: trio.Nursery) -> None:
-    said = -math.inf
+    last_logged = -math.inf
     async with listener:
         while True:
             try:
@@ -39,8 +39,8 @@ async def _accept(listener: trio.SocketListener, handler: Handler, nursery: trio
             except OSError as error:
                 if error.errno not in SHORT:
                     raise
-                if trio.current_time() >= said + SAY_EVERY:
-                    said = trio.current_time()
+                if trio.current_time() >= last_logged + SAY_EVERY:
+                    last_logged = trio.current_time()
                     log.warning("cannot accept new connections for now: %s. See `ulimit -n`", error.strerror)
                 await trio.sleep(AGAIN_SECONDS)
                 continue

@@ -119,10 +119,10 @@ class Presence:
         self.port: int | None = None
         self._peers, self._look, self._description, self._label = peers, look, description, label
         self._listening: dict[str, trio.CancelScope] = {}
-        self._voices: dict[Interface, _Announcer] = {}
-        self._heard = DiscoveredNodes(peers.discovered)
+        self._announcers: dict[Interface, _Announcer] = {}
+        self._discovered = DiscoveredNodes(peers.discovered)
         self._nursery: trio.Nursery
-        self._said: set[str] = set()
+        self._logged: set[str] = set()
 
     @property
     def hosts(self) -> tuple[str, ...]:
@@ -137,13 +137,13 @@ class Presence:
     @property
     def announced(self) -> dict[str, tuple[str, ...]]:
         """The announced addresses, by interface name."""
-        return {interface.name: voice.addresses for interface, voice in self._voices.items() if voice.addresses}
+        return {interface.name: announcer.addresses for interface, announcer in self._announcers.items() if announcer.addresses}
 
     def describe(self, description: Description) -> None:
         """Update the description. A new instance is announced at the next poll; discovered nodes are retained."""
         if description.instance != self._description.instance:
-            while self._voices:
-                self._voices.popitem()[1].scope.cancel()
+            while self._announcers:
+                self._announcers.popitem()[1].scope.cancel()
         self._description = description
 
     async def run(
@@ -159,41 +159,41 @@ class Presence:
             for listener in listeners:
                 self._serve(listener)
             self.places = self._look()
-            faults = await self._speak()
-            if faults and not self._voices:
+            faults = await self._sync_announcers()
+            if faults and not self._announcers:
                 raise faults[0]
             task_status.started()
             while True:
-                wall, inner = time.time(), trio.current_time()
+                wall, monotonic = time.time(), trio.current_time()
                 await trio.sleep_until(next_poll(LOOK_EVERY))
-                await self._follow(time.time() - wall - (trio.current_time() - inner))
+                await self._follow(time.time() - wall - (trio.current_time() - monotonic))
 
     async def _follow(self, slept: float) -> None:
         """Poll the interfaces and apply changes. ``slept`` is the seconds of system sleep since the last poll."""
         if slept > ASLEEP:
             log.warning("this machine slept for %.0f s: reconnecting and announcing the node again", slept)
             self._peers.drop_all(f"this machine slept for {slept:.0f} s", DownCause.TIMED_OUT)
-            self._hush(self._voices)
-        said: list[str] = []
+            self._stop_announcers(self._announcers)
+        errors: list[str] = []
         try:
             places = self._look()
         except OSError as error:  # for example, out of file descriptors: assume that nothing changed
             places = self.places
-            said.append(f"the addresses of this machine cannot be read: {error}")
+            errors.append(f"the addresses of this machine cannot be read: {error}")
         except NodeError as error:
             places = ListenAddresses((), ())
-            said.append(str(error))
-        gone, come = set(self.places.hosts) - set(places.hosts), set(places.hosts) - set(self.places.hosts)
-        if gone or come:
-            changes = [f"{host} is gone" for host in sorted(gone)] + [f"{host} is new" for host in sorted(come)]
+            errors.append(str(error))
+        gone, added = set(self.places.hosts) - set(places.hosts), set(places.hosts) - set(self.places.hosts)
+        if gone or added:
+            changes = [f"{host} is gone" for host in sorted(gone)] + [f"{host} is new" for host in sorted(added)]
             log.warning("addresses of this machine changed: %s", ", ".join(changes))
         self.places = places
-        said += await self._listen()
-        said += map(str, await self._speak())
-        for text in said:
-            if text not in self._said:  # once, not every two seconds
+        errors += await self._sync_listeners()
+        errors += map(str, await self._sync_announcers())
+        for text in errors:
+            if text not in self._logged:  # once, not every two seconds
                 log.warning("%s", text)
-        self._said = set(said)
+        self._logged = set(errors)
 
     # ------------------------------------------------------------ listening
 
@@ -208,7 +208,7 @@ class Presence:
 
         self._nursery.start_soon(serve)
 
-    async def _listen(self) -> list[str]:
+    async def _sync_listeners(self) -> list[str]:
         """Open and close listeners to match the current addresses. Return the error messages."""
         faults = []
         for host in set(self._listening) - set(self.places.hosts):
@@ -225,46 +225,46 @@ class Presence:
 
     # ------------------------------------------------------------ announcing
 
-    async def _speak(self) -> list[NodeError]:
+    async def _sync_announcers(self) -> list[NodeError]:
         """Open and close multicast sockets to match the current interfaces. Return the errors."""
         wanted = {
             interface: self.places.announced(interface) if self.port is not None else ()
             for interface in self.places.interfaces
         }
-        self._hush([each for each, voice in self._voices.items() if wanted.get(each) != voice.addresses])
+        self._stop_announcers([each for each, announcer in self._announcers.items() if wanted.get(each) != announcer.addresses])
         faults = []
         for interface, addresses in wanted.items():
-            if interface not in self._voices:
+            if interface not in self._announcers:
                 try:
-                    await self._nursery.start(self._present, interface, addresses)
+                    await self._nursery.start(self._run_announcer, interface, addresses)
                 except NodeError as error:
                     faults.append(error)
         return faults
 
-    def _hush(self, interfaces: Iterable[Interface]) -> None:
+    def _stop_announcers(self, interfaces: Iterable[Interface]) -> None:
         for interface in list(interfaces):
-            self._voices.pop(interface).scope.cancel()
-            self._heard.forget(interface.name)
+            self._announcers.pop(interface).scope.cancel()
+            self._discovered.forget(interface.name)
 
-    async def _present(
+    async def _run_announcer(
         self,
         interface: Interface,
         addresses: tuple[str, ...],
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Announce and browse on one interface until cancelled. Raises MulticastUnavailable."""
-        voice = _Announcer(trio.CancelScope(), addresses)
-        what = self._description
-        with voice.scope:
+        announcer = _Announcer(trio.CancelScope(), addresses)
+        description = self._description
+        with announcer.scope:
             async with AsyncExitStack() as stack:
                 multicast = await stack.enter_async_context(open_multicast([interface]))
-                events = await stack.enter_async_context(browse(multicast, what.cluster, what.instance))
+                events = await stack.enter_async_context(browse(multicast, description.cluster, description.instance))
                 if addresses and self.port is not None:
-                    speaking = announce(multicast, what, self.port, label=self._label, addresses=addresses)
-                    await stack.enter_async_context(speaking)
+                    announcement = announce(multicast, description, self.port, label=self._label, addresses=addresses)
+                    await stack.enter_async_context(announcement)
                 # Register before any other task runs, so that each event from here on is handled exactly once.
-                self._voices[interface] = voice
+                self._announcers[interface] = announcer
                 task_status.started()
                 async for event in events:
-                    if self._voices.get(interface) is voice:
-                        self._heard.take(interface.name, event)
+                    if self._announcers.get(interface) is announcer:
+                        self._discovered.take(interface.name, event)

@@ -42,13 +42,13 @@ class StateLinks:
         def report(error: NodeError) -> None:
             log.info("cannot get the KV cache from %s: %s", node_id_text(node_id), error)
 
-        places = self._peers.addresses(node_id)
-        if winner := await first_success(places, partial(dial_node, self._dial, node_id), report, Opened.discard):
+        addresses = self._peers.addresses(node_id)
+        if winner := await first_success(addresses, partial(dial_node, self._dial, node_id), report, Opened.discard):
             (host, port), opened = winner
             link = await self._peers.run_link(opened, True, f"{host}:{port}", node_id)
             if link.lived:
                 return  # the link has already reported its own end
-        if not places:
+        if not addresses:
             log.info("cannot get the KV cache from %s: its address is not known here", node_id_text(node_id))
         with contextlib.suppress(trio.BrokenResourceError):  # the node has shut down
             await self._post(Unreached(node_id))

@@ -151,8 +151,8 @@ def _contract(document: Mapping[str, Any], seed: Any) -> Contract:
     Raises KeyError, ValueError, TypeError, OverflowError, DsdpError.
     """
     known = {field.name for field in fields(Contract)}
-    if strange := sorted(set(document) - known):
-        raise ValueError(f"the receipt's request parameters (`contract`) have the unknown field {strange[0]!r}")
+    if unknown := sorted(set(document) - known):
+        raise ValueError(f"the receipt's request parameters (`contract`) have the unknown field {unknown[0]!r}")
     values = {name: document[name] for name in known - {"images"}}
     if (images := document.get("images")) is not None:
         values["images"] = tuple(Image(**{**each, "digest": bytes.fromhex(each["digest"])}) for each in images)

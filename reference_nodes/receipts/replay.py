@@ -78,28 +78,28 @@ def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], Non
             f"on this machine, so its output may legitimately differ. The receipt's profile has {', '.join(other)}.",
             "Check it on a machine like the one that generated it, or select the same model with --model.",
         )
-    asked = parameters_of(contract)
+    parameters = parameters_of(contract)
     try:
         check_vocabulary(contract, offer, "machine")
-        check_engine(asked, offer)
+        check_engine(parameters, offer)
         check_images(contract, offer)
     except PeerError as error:
         raise CannotCheck(f"{error.text}.") from error
-    matcher, prompt, said = _matcher(receipt, asked, target), contract.prompt, receipt.tokens
+    matcher, prompt, response = _matcher(receipt, parameters, target), contract.prompt, receipt.tokens
     inputs = with_images(prompt, contract.images or ())
-    read = 0
-    while read < len(prompt) - 1:
+    prefilled = 0
+    while prefilled < len(prompt) - 1:
         done = target.executor.run(VerifyWork((), PrefillItem(SESSION, inputs[:-1], PIECE), ()))
         if not isinstance(done.prefilled, int):
             raise CannotCheck(f"{done.prefilled}.")
-        read = done.prefilled
+        prefilled = done.prefilled
 
-    def judge(at: int, count: int) -> Walked:
+    def verify(at: int, count: int) -> Walked:
         """Verify up to ``count`` response tokens from index ``at`` as drafts, and return the model's own tokens."""
-        prefix = prompt + said[:at]
-        room = offer.max_context - len(prefix)
-        drafts = said[at : at + min(count, room)]
-        if room < 1:
+        prefix = prompt + response[:at]
+        remaining = offer.max_context - len(prefix)
+        drafts = response[at : at + min(count, remaining)]
+        if remaining < 1:
             raise CannotCheck(
                 f"the context of {offer.name} holds {offer.max_context} tokens, too few to replay the response."
             )
@@ -110,26 +110,26 @@ def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], Non
             parents=tuple(range(len(drafts))),
             sampling=contract.sampling,
             stop_tokens=contract.stop_tokens,
-            limit=min(contract.max_tokens - at, room),
-            parameters=asked,
+            limit=min(contract.max_tokens - at, remaining),
+            parameters=parameters,
             prompt=len(prompt),
             matcher=matcher,
             judges=True,
-            with_images=inputs + said[:at],
+            with_images=inputs + response[:at],
         )
         (walk,) = target.executor.run(VerifyWork((item,), None, ())).walks
         if isinstance(walk, str):
             raise CannotCheck(f"{walk}.")
         return walk
 
-    at, most = 0, max(1, min(DRAFTS, target.backend.max_rows - 1))
+    at, max_drafts = 0, max(1, min(DRAFTS, target.backend.max_rows - 1))
     try:
-        while at < len(said):
-            own = judge(at, most).tokens
-            same = sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(own, said[at:])))
+        while at < len(response):
+            own = verify(at, max_drafts).tokens
+            same = sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(own, response[at:])))
             at += same
-            if same < len(own) and at < len(said):
-                return Difference(at + 1, said[at], own[same], judge(at, 0).margin)
+            if same < len(own) and at < len(response):
+                return Difference(at + 1, response[at], own[same], verify(at, 0).margin)
             if progress is not None:
                 progress(at)
     finally:
@@ -152,10 +152,10 @@ def forced_tokens(receipt: Receipt, target: LoadedTarget, count: int) -> int:
         raise CannotCheck(f"cannot replay the response: its grammar fails on this machine: {error}.") from error
 
 
-def _matcher(receipt: Receipt, asked: Parameters | None, target: LoadedTarget) -> GrammarMatcher | None:
-    if asked is None or asked.engine is None or asked.kind is None or asked.grammar is None:
+def _matcher(receipt: Receipt, parameters: Parameters | None, target: LoadedTarget) -> GrammarMatcher | None:
+    if parameters is None or parameters.engine is None or parameters.kind is None or parameters.grammar is None:
         return None
-    work = GrammarWork(asked.engine, asked.kind, asked.grammar, receipt.contract.stop_tokens)
+    work = GrammarWork(parameters.engine, parameters.kind, parameters.grammar, receipt.contract.stop_tokens)
     done = target.executor.run(work)
     if done.matcher is None:
         raise CannotCheck(f"the response's grammar is not supported here: {done.error}.")

@@ -65,10 +65,10 @@ class Followers:
             try:
                 found = _legal(known.matcher.allowed(text[item.prompt :]), found)
             except GrammarError:
-                found = self._beside(known, item, found)
+                found = self._on_violation(known, item, found)
         return _penalised(known.adjuster, text, found, known.vocabulary_size)
 
-    def _beside(self, known: _SessionConstraints, item: ExpandItem, found: Candidates) -> Candidates:
+    def _on_violation(self, known: _SessionConstraints, item: ExpandItem, found: Candidates) -> Candidates:
         """Handle a grammar violation by a draft made before the grammar compiled, or by the committed prefix."""
         assert known.matcher is not None
         try:
@@ -84,14 +84,14 @@ class Followers:
         size = min(self.vocabulary_size, item.vocabulary_size or self.vocabulary_size)
         known = _SessionConstraints(parameters, Adjuster(others, item.prompt, size), size)
         if parameters.kind == GrammarKind.TABLE:
-            self._read(known, TableEngine(size), item.stop_tokens)
+            self._compile(known, TableEngine(size), item.stop_tokens)
         elif parameters.grammar is not None and self.engine is not None:
             # Compiling can take half a second, which must not delay other sessions' drafts.
-            reading = (known, self.engine, item.stop_tokens)
-            threading.Thread(target=self._read, args=reading, name="grammar of a draft", daemon=True).start()
+            args = (known, self.engine, item.stop_tokens)
+            threading.Thread(target=self._compile, args=args, name="grammar of a draft", daemon=True).start()
         return known
 
-    def _read(self, known: _SessionConstraints, engine: GrammarEngine, stop_tokens: Sequence[int]) -> None:
+    def _compile(self, known: _SessionConstraints, engine: GrammarEngine, stop_tokens: Sequence[int]) -> None:
         """Compile the session's grammar and store its matcher in ``known``."""
         assert known.parameters.kind is not None and known.parameters.grammar is not None
         with contextlib.suppress(GrammarError):  # the target reports grammar errors; drafting continues unconstrained

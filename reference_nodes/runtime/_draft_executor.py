@@ -45,8 +45,8 @@ class DraftExecutor:
         self.backend = backend
         self.inline = inline
         self._samplers = Samplers(backend)
-        self._followers = Followers(backend.vocab_size, grammars)
-        self._recalls: dict[Hashable, HistoryBias] = {}
+        self._constraints = Followers(backend.vocab_size, grammars)
+        self._biases: dict[Hashable, HistoryBias] = {}
         self._skips_context = skips_context
         self._lookups: dict[Hashable, ContextLookup] = {}
 
@@ -55,8 +55,8 @@ class DraftExecutor:
         update_cache(self.backend, work)
         for key in (*work.release, *work.ended):
             self._samplers.forget(key)
-            self._followers.forget(key)
-            self._recalls.pop(key, None)
+            self._constraints.forget(key)
+            self._biases.pop(key, None)
             self._lookups.pop(key, None)
         if work.catch_up and self._skips_context:  # After an error, the next turn prefills what is missing.
             requests = [ExpandRequest(key, context, (), (), (0,)) for key, context in work.catch_up]
@@ -88,10 +88,10 @@ class DraftExecutor:
             if self._skips_context and item.skipped:
                 found = self._lookup(item).mixed(item.prefix[-MAX_MATCH_TOKENS:] + paths[node], found)
             if item.remembered:
-                recall = self._recall(item)
-                mix = recall.looked_up if isinstance(self.backend, NgramDraft) else recall.mixed
+                bias = self._history_bias(item)
+                mix = bias.looked_up if isinstance(self.backend, NgramDraft) else bias.mixed
                 found = mix(item.prefix[item.prompt :] + paths[node], found)
-            found = self._followers.choosable(item, paths[node], found)
+            found = self._constraints.choosable(item, paths[node], found)
             if not len(found.logits):
                 answer.append(())
                 continue
@@ -109,10 +109,10 @@ class DraftExecutor:
             self._lookups[item.session] = lookup
         return lookup
 
-    def _recall(self, item: ExpandItem) -> HistoryBias:
-        if item.session not in self._recalls:
-            self._recalls[item.session] = HistoryBias(item.remembered, self.backend.vocab_size)
-        return self._recalls[item.session]
+    def _history_bias(self, item: ExpandItem) -> HistoryBias:
+        if item.session not in self._biases:
+            self._biases[item.session] = HistoryBias(item.remembered, self.backend.vocab_size)
+        return self._biases[item.session]
 
 
 def choices_at(

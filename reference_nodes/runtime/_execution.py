@@ -56,13 +56,13 @@ def update_cache(backend: TargetBackend | DraftBackend, work: VerifyWork | Draft
         backend.share(new, source, length)
 
 
-def run_batch(items: Sequence[Item], together: Callable[[Sequence[Item]], list[Answer]]) -> list[Answer | str]:
+def run_batch(items: Sequence[Item], run: Callable[[Sequence[Item]], list[Answer]]) -> list[Answer | str]:
     """Return the results in order. If one item makes the backend reject the batch, run each item separately."""
     if not items:
         return []
     try:
-        return list(together(items))
+        return list(run(items))
     except BackendError as error:
         if len(items) == 1:
             return [str(error)]
-    return [run_batch([item], together)[0] for item in items]
+    return [run_batch([item], run)[0] for item in items]

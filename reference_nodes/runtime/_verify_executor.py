@@ -56,8 +56,9 @@ log = logging.getLogger("dsdp.executors")
 
 
 class VerifyExecutor:
-    """:class:`VerifyWork` on a target model: release, prefill, one forward for all items, a walk for each. GrammarWork
-    may run beside it, in another thread.
+    """Runs :class:`VerifyWork` on a target model. GrammarWork may run concurrently in another thread.
+
+    Each job releases caches, prefills, scores all draft trees in one forward pass, and walks each to accept tokens.
 
     :param grammars: engines for the target's vocabulary; ``table/1`` is always there.
     """
@@ -91,53 +92,53 @@ class VerifyExecutor:
         update_cache(self.backend, work)
         for key in (*work.release, *(old for old, _ in work.adopt)):
             self._forget(key)
-        had: dict[Hashable, int] = {}
-        prefilled, differs, begun = None, False, b""
+        cached: dict[Hashable, int] = {}
+        prefilled, differs, stage_rows = None, False, b""
         if (done := self._run_batched(work)) is not None:
             return done
-        if (read := work.prefill) is not None:
-            had[read.session] = self.backend.cached(read.session, read.prefix)
-            if read.pipeline is None:
-                prefilled, differs = self._prefill(read)
+        if (prefill := work.prefill) is not None:
+            cached[prefill.session] = self.backend.cached(prefill.session, prefill.prefix)
+            if prefill.pipeline is None:
+                prefilled, differs = self._prefill(prefill)
             else:
-                begun, differs = self._pipe(read.session, read.pipeline, had[read.session])
-                prefilled = self.backend.cached(read.session, read.prefix)
-        had |= {item.session: self.backend.cached(item.session, item.inputs) for item in work.score}
-        rows = _rows(work.score, had)
+                stage_rows, differs = self._prefill_pipelined(prefill.session, prefill.pipeline, cached[prefill.session])
+                prefilled = self.backend.cached(prefill.session, prefill.prefix)
+        cached |= {item.session: self.backend.cached(item.session, item.inputs) for item in work.score}
+        rows = _rows(work.score, cached)
         begin = time.perf_counter()
         scored = run_batch(work.score, self._score)
         walks = tuple(
             answer if isinstance(answer, str) else self._walk(item, answer) for item, answer in zip(work.score, scored)
         )
         took = time.perf_counter() - begin
-        walks = tuple(map(self._with_guesses, work.score, walks))
+        walks = tuple(map(self._with_head_drafts, work.score, walks))
         exported = None if work.export is None else self._export(work.export)
-        return VerifyDone(walks, prefilled, rows, took, differs, exported, had, begun)
+        return VerifyDone(walks, prefilled, rows, took, differs, exported, cached, stage_rows)
 
     def _run_batched(self, work: VerifyWork) -> VerifyDone | None:
         """Compute the prefill chunk and the trees in one forward pass, which streams the weights once, not twice.
 
         Return None if they have to run separately. That also finds the item at fault if the backend refuses the batch.
         """
-        read, backend = work.prefill, self.backend
-        if read is None or not work.score or read.blocks or read.pipeline is not None or work.export is not None:
+        prefill, backend = work.prefill, self.backend
+        if prefill is None or not work.score or prefill.blocks or prefill.pipeline is not None or work.export is not None:
             return None
         if not isinstance(backend, BatchesPrefill) or not backend.batches_prefill:
             return None
-        had = {read.session: backend.cached(read.session, read.prefix)}
-        had |= {item.session: backend.cached(item.session, item.inputs) for item in work.score}
-        chunk = min(read.budget, len(read.prefix) - had[read.session])
+        cached = {prefill.session: backend.cached(prefill.session, prefill.prefix)}
+        cached |= {item.session: backend.cached(item.session, item.inputs) for item in work.score}
+        chunk = min(prefill.budget, len(prefill.prefix) - cached[prefill.session])
         # Only the model knows where a chunk may end within an image.
-        if chunk <= 0 or isinstance(read.prefix[had[read.session] + chunk - 1], ImageToken):
+        if chunk <= 0 or isinstance(prefill.prefix[cached[prefill.session] + chunk - 1], ImageToken):
             return None
-        end, begin = had[read.session] + chunk, time.perf_counter()
+        end, begin = cached[prefill.session] + chunk, time.perf_counter()
         try:
-            *scored, _ = backend.score([*map(_tree, work.score), TreeRequest(read.session, read.prefix[:end])])
+            *scored, _ = backend.score([*map(_tree, work.score), TreeRequest(prefill.session, prefill.prefix[:end])])
         except BackendError:
             return None
         walks = tuple(map(self._walk, work.score, scored))
         took = time.perf_counter() - begin
-        return VerifyDone(walks, end, chunk + _rows(work.score, had), took, had=had, batched_prefill=chunk)
+        return VerifyDone(walks, end, chunk + _rows(work.score, cached), took, had=cached, batched_prefill=chunk)
 
     def _assist(self, work: SeatWork | LayersWork | VacateWork) -> LayersDone | str | None:
         assert self.stage is not None, "a verifier without a stage accepts no seat"
@@ -172,7 +173,7 @@ class VerifyExecutor:
         except BackendError as error:
             return f"prefill of {len(item.prefix)} positions: {error}", False
 
-    def _pipe(self, session: Hashable, item: PipelineItem, had: int) -> tuple[bytes, bool]:
+    def _prefill_pipelined(self, session: Hashable, item: PipelineItem, had: int) -> tuple[bytes, bool]:
         """Return the rows for the stages, and whether their state was wrong. An error never fails the session."""
         backend = self.backend
         assert isinstance(backend, TakesHelp)
@@ -226,7 +227,7 @@ class VerifyExecutor:
             if adjuster is not None:
                 adjuster.matcher = None  # The matcher holds a worker, which must be freed when the session ends.
 
-    def _with_guesses(self, item: ScoreItem, walked: Walked | str) -> Walked | str:
+    def _with_head_drafts(self, item: ScoreItem, walked: Walked | str) -> Walked | str:
         """Add the draft head's tokens to a walk.
 
         The head samples as the target will, with the session's noise, grammar and penalties.

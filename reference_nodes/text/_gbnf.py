@@ -89,13 +89,13 @@ class _Reader:
     def _choice(self, depth: int) -> tuple[Expression, int]:
         options: list[list[Expression]] = [[]]
         highest = 0
-        while (sign := self._next()) not in ("", ")") and not HEAD.match(self._text, self._at):
-            if sign == "|":
+        while (char := self._next()) not in ("", ")") and not HEAD.match(self._text, self._at):
+            if char == "|":
                 self._at += 1
                 options.append([])
                 continue
             item, height = self._item(depth)
-            while height <= MAX_DEPTH and (times := self._times()):
+            while height <= MAX_DEPTH and (times := self._quantifier()):
                 item, height = Repeat(item, *times), height + 1
             if height > MAX_DEPTH:
                 raise self._fault(f"the grammar is nested more than {MAX_DEPTH} levels deep")
@@ -153,11 +153,11 @@ class _Reader:
         digits = found[1] or found[2] or found[3]
         return int(digits, 16) if digits else ord(found[5] or ESCAPES.get(found[4], found[4]))
 
-    def _times(self) -> tuple[int, int | None] | None:
-        if (sign := self._next()) in QUANTIFIERS:
+    def _quantifier(self) -> tuple[int, int | None] | None:
+        if (char := self._next()) in QUANTIFIERS:
             self._at += 1
-            return QUANTIFIERS[sign]
-        if sign != "{":
+            return QUANTIFIERS[char]
+        if char != "{":
             return None
         if not (count := self._take(COUNT)):
             raise self._fault("a count such as `{2}`, `{2,}` or `{2,5}` is expected")
@@ -172,10 +172,10 @@ class _Reader:
         self._take(BLANKS)
         return self._text[self._at : self._at + 1]
 
-    def _skip(self, sign: str) -> bool:
-        there = self._text.startswith(sign, self._at)
-        self._at += there
-        return there
+    def _skip(self, char: str) -> bool:
+        matched = self._text.startswith(char, self._at)
+        self._at += matched
+        return matched
 
     def _take(self, pattern: re.Pattern[str]) -> re.Match[str] | None:
         if found := pattern.match(self._text, self._at):

@@ -45,38 +45,38 @@ def as_lark(text: str) -> str:
 def _reachable(rules: Mapping[str, Expression]) -> dict[str, Expression]:
     """Return the rules that are reachable from the root, starting with the root."""
     found: dict[str, Expression] = {}
-    left = [ROOT]
-    while left:
-        if (name := left.pop()) in found:
+    stack = [ROOT]
+    while stack:
+        if (name := stack.pop()) in found:
             continue
         if name not in rules:
             raise GbnfError(f"the rule `{name}` is missing from the grammar")
         found[name] = _without_right_recursion(name, rules[name])
-        left += _names(rules[name])
+        stack += _names(rules[name])
     return found
 
 
 def _names(expression: Expression) -> Iterator[str]:
     """Yield the names of the rules that an expression refers to."""
-    left = [expression]
-    while left:
-        match left.pop():
+    stack = [expression]
+    while stack:
+        match stack.pop():
             case Rule(name):
                 yield name
             case Sequence(parts) | Choice(parts):
-                left += parts
+                stack += parts
             case Repeat(part):
-                left.append(part)
+                stack.append(part)
 
 
 def _without_right_recursion(name: str, body: Expression) -> Expression:
     """Rewrite ``x ::= a x | b`` as ``a* b``, because an Earley parser slows down with each level of right recursion."""
-    again, out = _split(name, body)
-    if again is None:
+    loop, base = _split(name, body)
+    if loop is None:
         return body
-    if out is None:
+    if base is None:
         raise GbnfError(f"the rule `{name}` never ends: every alternative is recursive")
-    return Sequence((Repeat(again, 0, None), out))
+    return Sequence((Repeat(loop, 0, None), base))
 
 
 def _split(name: str, body: Expression) -> tuple[Expression | None, Expression | None]:
@@ -85,16 +85,16 @@ def _split(name: str, body: Expression) -> tuple[Expression | None, Expression |
         case Rule() if body.name == name:
             return EMPTY, None
         case Sequence(parts) if parts:
-            again, out = _split(name, parts[-1])
-            if again is not None:
-                return Sequence((*parts[:-1], again)), out and Sequence((*parts[:-1], out))
+            loop, base = _split(name, parts[-1])
+            if loop is not None:
+                return Sequence((*parts[:-1], loop)), base and Sequence((*parts[:-1], base))
         case Choice(parts):
-            ways = [_split(name, part) for part in parts]
-            return _one_of([way for way, _ in ways]), _one_of([way for _, way in ways])
+            splits = [_split(name, part) for part in parts]
+            return _one_of([half for half, _ in splits]), _one_of([half for _, half in splits])
         case Repeat(part, 0, 1):
-            again, out = _split(name, part)
-            if again is not None:
-                return again, _one_of([out, EMPTY])
+            loop, base = _split(name, part)
+            if loop is not None:
+                return loop, _one_of([base, EMPTY])
     return None, body
 
 
@@ -103,11 +103,11 @@ def _one_of(options: list[Expression | None]) -> Expression | None:
     return Choice(given) if given else None
 
 
-def _to_lark(expression: Expression, called: Callable[[str], str], whole: bool) -> Iterator[str]:
+def _to_lark(expression: Expression, rule_name: Callable[[str], str], whole: bool) -> Iterator[str]:
     """Yield an expression as one Lark item, in pieces. With ``whole``, a string may be a single lexeme."""
     match expression:
         case Rule(name):
-            yield called(name)
+            yield rule_name(name)
         case Text("") | Sequence(()) | Repeat(_, _, 0):
             yield '""'
         case Text(letters) if whole:
@@ -120,11 +120,11 @@ def _to_lark(expression: Expression, called: Callable[[str], str], whole: bool) 
         case Sequence(parts) | Choice(parts):
             for number, part in enumerate(parts):
                 yield "(" if not number else "|" if isinstance(expression, Choice) else " "
-                yield from _to_lark(part, called, whole)
+                yield from _to_lark(part, rule_name, whole)
             yield ")"
         case Repeat(part, least, most):
             yield "("
-            yield from _to_lark(part, called, whole)
+            yield from _to_lark(part, rule_name, whole)
             yield f"{{{least},{'' if most is None else most}}})"
 
 

@@ -135,7 +135,7 @@ class OutputDecoder:
         if self.stopped:
             return []
         out = self._feed(self._stream.finish(), 0)
-        out += self._sorted(self._reader.finish(cut) if self._reader else ())
+        out += self._to_parts(self._reader.finish(cut) if self._reader else ())
         return out + self._release(self._cutter.finish())
 
     def _feed(self, text: str, origin: int, special: str = "") -> list[OutputPart]:
@@ -145,9 +145,9 @@ class OutputDecoder:
         self._read += len(text)
         self._chunks.append(_Chunk(self._read, origin, special, range(self._chunked, self.tokens)))
         self._chunked = self.tokens
-        return self._sorted(spans)
+        return self._to_parts(spans)
 
-    def _sorted(self, spans: Iterable[Span]) -> list[OutputPart]:
+    def _to_parts(self, spans: Iterable[Span]) -> list[OutputPart]:
         out: list[OutputPart] = []
         for kind, text, at in spans:
             if kind is not Kind.TEXT:

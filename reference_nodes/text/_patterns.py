@@ -36,9 +36,9 @@ def translated(pattern: str) -> list[str]:
     if pieces[:1] == ["^"] and _end(pieces, 0, "|") == len(pieces):
         while at < len(pieces) and pieces[at] in ("(?=", "(?!") and (end := _end(pieces, at + 1, ")")) < len(pieces):
             inner = pieces[at + 1 : end]
-            found.append(f"^({_written(inner, dots)})" if pieces[at] == "(?=" else _negative_lookahead(inner))
+            found.append(f"^({_translate_pieces(inner, dots)})" if pieces[at] == "(?=" else _negative_lookahead(inner))
             at = end + 1
-    return [_written([*pieces[:1], *pieces[at:]], dots), *found]
+    return [_translate_pieces([*pieces[:1], *pieces[at:]], dots), *found]
 
 
 def whole_text(pattern: str) -> str:
@@ -90,9 +90,9 @@ def _class_end(pattern: str, begin: int) -> int:
     # In JavaScript, `[^]` matches any character. But `[^]]` is meant as Python reads it: anything but a bracket.
     if pattern.startswith("]", at) and CLOSED_LATER.match(pattern, at + 1):
         at += 1
-    for sign in CHAR_OR_ESCAPE.finditer(pattern, at):
-        if sign[0] == "]":
-            return sign.end()
+    for char in CHAR_OR_ESCAPE.finditer(pattern, at):
+        if char[0] == "]":
+            return char.end()
     raise Unenforceable(f"a character class that lacks its closing `]`, at offset {begin} of the regex")
 
 
@@ -106,7 +106,7 @@ def _end(pieces: Sequence[str], begin: int, wanted: str) -> int:
     return len(pieces)
 
 
-def _written(pieces: Sequence[str], dots: bool) -> str:
+def _translate_pieces(pieces: Sequence[str], dots: bool) -> str:
     """Translate pieces to the engine's syntax. ``dots``: the ``s`` flag is set, so a dot matches any character."""
     for piece in pieces:
         if UNSUPPORTED_SYNTAX.fullmatch(piece):
@@ -143,38 +143,38 @@ def _set(piece: str, wide: bool = False) -> str:
     if not piece.startswith("["):
         return _translate_char(piece, wide)
     negated = piece.startswith("[^")
-    signs = CHAR_OR_ESCAPE.findall(piece[1 + negated : -1])
-    if not signs or {r"\s", r"\S"} <= set(signs):
-        return ANY if negated != bool(signs) else f"[^{ANY}]"
+    chars = CHAR_OR_ESCAPE.findall(piece[1 + negated : -1])
+    if not chars or {r"\s", r"\S"} <= set(chars):
+        return ANY if negated != bool(chars) else f"[^{ANY}]"
     members, at = [], 0
-    while at < len(signs):
+    while at < len(chars):
         ranged = (
-            signs[at + 1 : at + 2] == ["-"]
-            and at + 2 < len(signs)
-            and not any(map(_is_class_escape, signs[at : at + 3]))
+            chars[at + 1 : at + 2] == ["-"]
+            and at + 2 < len(chars)
+            and not any(map(_is_class_escape, chars[at : at + 3]))
         )
-        ends = signs[at : at + 3 : 2] if ranged else signs[at : at + 1]
-        members.append("-".join(r"\x08" if sign == r"\b" else _translate_char(sign, wide != negated) for sign in ends))
+        ends = chars[at : at + 3 : 2] if ranged else chars[at : at + 1]
+        members.append("-".join(r"\x08" if char == r"\b" else _translate_char(char, wide != negated) for char in ends))
         at += 3 if ranged else 1
     return f"[{'^' * negated}{''.join(members)}]"
 
 
-def _is_class_escape(sign: str) -> bool:
-    return sign[0] == "\\" and sign[1:2] in tuple("dDsSwWpP")
+def _is_class_escape(char: str) -> bool:
+    return char[0] == "\\" and char[1:2] in tuple("dDsSwWpP")
 
 
-def _translate_char(sign: str, wide: bool) -> str:
-    if len(sign) == 1 or not (sign[1].isascii() and sign[1].isalnum()):
-        return _escape_char(sign[-1])
-    if sign == r"\s":
+def _translate_char(char: str, wide: bool) -> str:
+    if len(char) == 1 or not (char[1].isascii() and char[1].isalnum()):
+        return _escape_char(char[-1])
+    if char == r"\s":
         return WIDE_WHITESPACE if wide else NARROW_WHITESPACE
-    if sign == r"\S":
+    if char == r"\S":
         return f"[^{NARROW_WHITESPACE if wide else WIDE_WHITESPACE}]"
-    if sign[1] == "c" and len(sign) == 3:
-        return rf"\u{ord(sign[2]) % 32:04x}"
-    if sign[1] == "u" and sign[6:8] == r"\u" and all(digit in string.hexdigits for digit in sign[2:6] + sign[8:]):
-        return bytes.fromhex(sign[2:6] + sign[8:]).decode("utf-16-be")
-    return {r"\0": r"\u0000", r"\Z": r"\z"}.get(sign, sign)
+    if char[1] == "c" and len(char) == 3:
+        return rf"\u{ord(char[2]) % 32:04x}"
+    if char[1] == "u" and char[6:8] == r"\u" and all(digit in string.hexdigits for digit in char[2:6] + char[8:]):
+        return bytes.fromhex(char[2:6] + char[8:]).decode("utf-16-be")
+    return {r"\0": r"\u0000", r"\Z": r"\z"}.get(char, char)
 
 
 def _escape_char(letter: str) -> str:

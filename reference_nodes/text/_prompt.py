@@ -104,12 +104,12 @@ def length_of(target: Target, request: Request) -> int:
 
 def _encode(target: Target, request: Request) -> Fitted:
     assert not files_in(request.messages), "call encode_images first"
-    vocabulary, most = target.vocabulary, target.max_context
+    vocabulary, max_context = target.vocabulary, target.max_context
     field = "messages" if request.messages else "prompt"
-    if len(request.messages) + len(request.tools) > most:  # Every template writes at least one token for each.
+    if len(request.messages) + len(request.tools) > max_context:  # Every template writes at least one token for each.
         raise _too_long(target, None, field)
     images = images_in(request.messages)
-    if num_image_tokens(images) >= most:
+    if num_image_tokens(images) >= max_context:
         raise _too_long(target, None, field)
     if not fit_contract(images):
         limit = f"{MAX_IMAGES} tiles or {MAX_IMAGE_BYTES >> 20} MiB of embeddings"
@@ -117,20 +117,20 @@ def _encode(target: Target, request: Request) -> Fitted:
     tiles: tuple[Image, ...] = ()
     with _as_request_error(target, field):
         if images:
-            prompt, tiles = image_prompt(vocabulary.tokenizer, *_conversation(target, request), request.variables, most)
+            prompt, tiles = image_prompt(vocabulary.tokenizer, *_conversation(target, request), request.variables, max_context)
         elif request.messages:
-            prompt = vocabulary.encode_chat(*_conversation(target, request), request.variables, most)
+            prompt = vocabulary.encode_chat(*_conversation(target, request), request.variables, max_context)
         elif isinstance(request.prompt, str) and request.infill is not None:
-            prompt = infill_prompt(vocabulary, request.prompt, request.infill, most)
+            prompt = infill_prompt(vocabulary, request.prompt, request.infill, max_context)
         elif isinstance(request.prompt, str):
-            prompt = vocabulary.encode(Prompt(request.prompt, raw=True), most)
+            prompt = vocabulary.encode(Prompt(request.prompt, raw=True), max_context)
         else:
             prompt = list(request.prompt)
     if not prompt:
         raise RequestError("The prompt is empty.", param=field, code="empty_prompt")
     if max(prompt) >= vocabulary.size:
         raise RequestError(f"{max(prompt)} is not a token of {target.name}.", param=field, code="invalid_value")
-    if len(prompt) >= most:
+    if len(prompt) >= max_context:
         raise _too_long(target, len(prompt), field)
     return Fitted(prompt, 0, tiles)
 
@@ -162,9 +162,9 @@ def _as_request_error(target: Target, field: str) -> Iterator[None]:
 
 def _too_long(target: Target, tokens: int | None, field: str) -> RequestError:
     """Return the error for a prompt that exceeds the context. `tokens` is None if counting stopped early."""
-    most = target.max_context
-    held = f"the context of {target.name} holds {most}, including the response"
-    text = f"The prompt has {tokens or f'over {most}'} tokens; {held}."
+    max_context = target.max_context
+    held = f"the context of {target.name} holds {max_context}, including the response"
+    text = f"The prompt has {tokens or f'over {max_context}'} tokens; {held}."
     return RequestError(
-        f"{text} {context_advice(target.vocabulary.files.path, most, tokens)}", param=field, code=TOO_LONG
+        f"{text} {context_advice(target.vocabulary.files.path, max_context, tokens)}", param=field, code=TOO_LONG
     )

@@ -18,10 +18,10 @@ def gathered(schema: Mapping[str, Any], most: int) -> dict[str, Any] | None:
 
     Otherwise a schema under an unknown keyword would never be checked, and one inside another could be rewritten.
     """
-    whole, more = json.loads(json.dumps(schema)), dict[str, Any]()
-    left = [whole]
-    while left:
-        for _, part in schemas_in(left.pop()):
+    result, hoisted = json.loads(json.dumps(schema)), dict[str, Any]()
+    stack = [result]
+    while stack:
+        for _, part in schemas_in(stack.pop()):
             reference = part.get("$ref")
             target = resolve(reference, schema)
             if (
@@ -31,14 +31,14 @@ def gathered(schema: Mapping[str, Any], most: int) -> dict[str, Any] | None:
             ):
                 continue
             name = unquote(reference)
-            if name not in more:
+            if name not in hoisted:
                 text = json.dumps(target)
                 if (most := most - len(text)) < 0:
                     return None
-                more[name] = json.loads(text)
-                left.append(more[name])
+                hoisted[name] = json.loads(text)
+                stack.append(hoisted[name])
             part["$ref"] = f"#/$defs/{quote(escaped(name))}"
-    if more:
-        known = whole.get("$defs")
-        whole["$defs"] = {**(known if isinstance(known, dict) else {}), **more}
-    return whole
+    if hoisted:
+        known = result.get("$defs")
+        result["$defs"] = {**(known if isinstance(known, dict) else {}), **hoisted}
+    return result

@@ -4,7 +4,7 @@ Each `TextDelta` event holds newly committed tokens and their text. A token's *o
 
     async with open_answer(node, target, request) as answer:
         async for item in answer:
-            if isinstance(item, Said): ...
+            if isinstance(item, TextDelta): ...
     answer.finish, answer.usage(), answer.timings()
 """
 
@@ -58,8 +58,7 @@ class ResponseStream(SessionStream):
     """An async iterator over the events of one response. Created by :func:`open_answer`.
 
     The base class :class:`SessionStream` consumes the session, detokenizes it, and records tokens and timings in
-    ``done``.
-    This class adds the request's parsing of reasoning and tool calls, and statistics in the formats of the HTTP APIs.
+    ``done``. This class adds parsing of reasoning and tool calls, and statistics in the formats of the HTTP APIs.
     """
 
     def __init__(
@@ -73,9 +72,9 @@ class ResponseStream(SessionStream):
         spare: float | None = FIGURES_SECONDS,
         unenforced: Sequence[str] = (),
     ) -> None:
-        vocabulary, bound = target.vocabulary, request.shape is not None or request.calls.binds
+        vocabulary, constrained = target.vocabulary, request.shape is not None or request.calls.binds
         # A grammar sees the leading space that a tokenizer would strip from the start of a text.
-        stream = vocabulary.stream(begin=bool(request.messages) and not bound and request.prefix is None)
+        stream = vocabulary.stream(begin=bool(request.messages) and not constrained and request.prefix is None)
         reader = reader_for(request, vocabulary, session.contract.prompt)
         spare = None if request.receipt else spare  # Signatures arrive with the statistics, so wait for them.
         specials = vocabulary.specials
@@ -149,14 +148,14 @@ class ResponseStream(SessionStream):
     def timings(self) -> dict[str, Any]:
         """Return llama.cpp's ``timings``. The time to first token counts as prompt time."""
         prompt = len(self.session.contract.prompt) - self.cached
-        reading, speaking = self.done.first, self.done.last - self.done.first
+        prefill_s, decode_s = self.done.first, self.done.last - self.done.first
         drafted = 0 if self.stats is None else self.stats.drafted
         return {
             "cache_n": self.cached,
             "prompt_n": prompt,
-            **_timing_fields("prompt", prompt, reading),
+            **_timing_fields("prompt", prompt, prefill_s),
             "predicted_n": self.tokens,
-            **_timing_fields("predicted", self.tokens, speaking),
+            **_timing_fields("predicted", self.tokens, decode_s),
             **({"draft_n": drafted, "draft_n_accepted": self.accepted} if drafted else {}),
         }
 
@@ -164,25 +163,25 @@ class ResponseStream(SessionStream):
 def reader_for(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) -> Reader | None:
     """Return the parser that separates reasoning and tool calls from text, or None if everything is text."""
     calls = binds_calls(request)
-    bound = calls or request.shape is not None
-    if not (request.messages or bound or request.thoughts in ("apart", "begun")):
+    constrained = calls or request.shape is not None
+    if not (request.messages or constrained or request.thoughts in ("apart", "begun")):
         return None
     dialect, thinking = vocabulary.dialect, request.thoughts == "begun" or is_thinking(vocabulary, prompt)
     if request.prefix is not None:
         thinking = ends_in_reasoning(dialect.thought, request.prefix)
     in_text = request.prefix is not None and not thinking
     # Under a grammar, parse only what it allows. Anything else that looks like reasoning or a call is plain text.
-    thoughts = [dialect.thought] if dialect.thought and not (bound and thinking is None) else []
-    forms = [dialect.calls] if calls else [] if bound else dialect.forms()
-    begun, words = bool(thinking and thoughts), not request.calls.demanded
+    reasoning_formats = [dialect.thought] if dialect.thought and not (constrained and thinking is None) else []
+    forms = [dialect.calls] if calls else [] if constrained else dialect.forms()
+    begun, words = bool(thinking and reasoning_formats), not request.calls.demanded
     # A stream cannot take a malformed call back, and clients complete partial JSON. A grammar rules such calls out.
-    streamed = () if request.whole_calls or not request.stream else None if bound else request.calls.eager
+    streamed = () if request.whole_calls or not request.stream else None if constrained else request.calls.eager
     # Waiting for an end tag delays all text, so a stream does that only where reasoning is expected.
     # It would also let the model run past a stop string.
-    due = request.variables.get("enable_thinking") is True and vocabulary.has_thinking_switch
-    expect_thought = bool(request.messages) and thinking is False and not request.stop and (due or not request.stream)
+    expected = request.variables.get("enable_thinking") is True and vocabulary.has_thinking_switch
+    expect_thought = bool(request.messages) and thinking is False and not request.stop and (expected or not request.stream)
     return Reader(
-        thoughts, begun, forms, request.tools, one=request.one_call, words=words, lenient=not bound, streamed=streamed,
+        reasoning_formats, begun, forms, request.tools, one=request.one_call, words=words, lenient=not constrained, streamed=streamed,
         expect_thought=expect_thought and not in_text, specials=dialect.tokens, in_text=in_text,
     )  # fmt: skip
 
@@ -215,12 +214,12 @@ async def open_answer(
     begin = time.perf_counter()
     request = await encode_images(node, target, request)
     # A long prompt would block the event loop. For a short one, switching threads costs more than it saves.
-    bound = request.shape is not None or request.calls.binds
+    constrained = request.shape is not None or request.calls.binds
     size = size_of_request(request)
     unenforced: set[str] = set()
     make = partial(_contract, target, request, unenforced)
-    short = size <= SHORT_CHARACTERS and not bound
-    contract, answering, left_out = make() if short else await in_lane(lane_for(size, bound), make)
+    short = size <= SHORT_CHARACTERS and not constrained
+    contract, answering, left_out = make() if short else await in_lane(lane_for(size, constrained), make)
     async with AsyncExitStack() as stack:
         session = await stack.enter_async_context(_open(node, target, request, leader, contract))
         if answering is not None:
@@ -256,9 +255,9 @@ def _open(
     )
 
 
-def _is_remembered(whose: str, request: Request) -> bool:
-    """Return whether drafters may store the response (``whose`` is ``NodeConfig.remember``). Guests never opt in."""
-    return request.guest is None and (whose == "all" or (whose == "salted" and request.cache_salt is not None))
+def _is_remembered(policy: str, request: Request) -> bool:
+    """Return whether drafters may store the response (``policy`` is ``NodeConfig.remember``). Guests never opt in."""
+    return request.guest is None and (policy == "all" or (policy == "salted" and request.cache_salt is not None))
 
 
 def _contract(target: Target, request: Request, unenforced: set[str]) -> tuple[Contract, Contract | None, int]:
@@ -267,14 +266,14 @@ def _contract(target: Target, request: Request, unenforced: set[str]) -> tuple[C
         request = chat_sampling(target.vocabulary.files.path).apply(request)
     prompt, left_out, images = fitted(target, request)
     vocabulary = target.vocabulary
-    room = target.max_context - len(prompt)
+    remaining = target.max_context - len(prompt)
     seed = int.from_bytes(os.urandom(8)) if request.seed is None else request.seed
     ends = dict.fromkeys((*vocabulary.stop_tokens, *(infill_ends(vocabulary) if request.infill else ())))
     make = partial(
         make_contract,
         (vocabulary.size, vocabulary.digest),
         prompt,
-        max_tokens=min(request.max_tokens or room, room),
+        max_tokens=min(request.max_tokens or remaining, remaining),
         sampling=request.sampling,
         seed=seed,
         stop_tokens=(*(() if request.ignore_eos else ends), *request.stop_tokens),

@@ -81,9 +81,9 @@ class SessionStream:
         self._node, self.session = node, session
         self._pieces = OutputDecoder(stream or Mute(), stops, reader, specials)
         """Converts tokens to text, reasoning and tool calls, and detects stop strings."""
-        self._judged: list[tuple[int, Logprob]] = []
+        self._logprobs: list[tuple[int, Logprob]] = []
         """Tokens with their log probabilities, if those were requested."""
-        self._spare = spare
+        self._stats_timeout_s = spare
 
     async def begun(self) -> None:
         """Wait until the cluster has accepted the request; any rejection comes before that. Raises SessionFailed."""
@@ -116,16 +116,16 @@ class SessionStream:
     def _take(self, block: Committed) -> TextDelta:
         before, origins = self._pieces.tokens, block.origins or bytes(len(block.tokens))
         parts = self._pieces.sort(block.tokens, origins)
-        self._judged += zip(block.tokens, block.logprobs)
+        self._logprobs += zip(block.tokens, block.logprobs)
         taken = self._pieces.tokens - before  # up to the end of a stop string
-        said = TextDelta(tuple(pieces_of(parts)), block.tokens[:taken], origins[:taken], tuple(parts))
-        self._note(replace(block, tokens=said.tokens, origins=said.origins))
-        return said
+        delta = TextDelta(tuple(pieces_of(parts)), block.tokens[:taken], origins[:taken], tuple(parts))
+        self._note(replace(block, tokens=delta.tokens, origins=delta.origins))
+        return delta
 
     def judged(self, begin: int = 0) -> list[ScoredToken]:
         """Return the released tokens with their log probabilities, from index ``begin`` on, if those were requested."""
-        spoken = zip(self._pieces.places[begin:], self._pieces.spoken[begin:])
-        return [ScoredToken(place, *self._judged[number]) for place, number in spoken if number < len(self._judged)]
+        released = zip(self._pieces.places[begin:], self._pieces.spoken[begin:])
+        return [ScoredToken(offset, *self._logprobs[number]) for offset, number in released if number < len(self._logprobs)]
 
     def _end(self) -> TextDelta:
         """Set the finish reason at the end of the stream, and return the text that was held back."""
@@ -140,13 +140,13 @@ class SessionStream:
         if self.finish is not None:
             return
         self.finish, self.done.stopped = "stop", True
-        if self._spare is None:
-            await self._rest()
+        if self._stats_timeout_s is None:
+            await self._drain()
             return
-        with trio.move_on_after(self._spare), suppress(SessionFailed):  # A failure now loses only the statistics.
-            await self._rest()
+        with trio.move_on_after(self._stats_timeout_s), suppress(SessionFailed):  # A failure now loses only the statistics.
+            await self._drain()
 
-    async def _rest(self) -> None:
+    async def _drain(self) -> None:
         await end_session(self._node, self.session)
         async for item in self.session:
             if not isinstance(item, Committed):

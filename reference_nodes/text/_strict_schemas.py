@@ -57,7 +57,7 @@ def made_exact(
             return fault
         unenforced.add(keyword)
     for place, schema in schemas_in(asked):
-        if fault := _numbers(schema):
+        if fault := _tighten_numbers(schema):
             return f"{fault} (at {place})"
         if lenient:
             unenforced.update(_skipped_by_engine(schema))
@@ -74,9 +74,9 @@ def _rewrite(asked: dict[str, Any], given: Mapping[str, Any]) -> Faults:
     elif fault := part_options(asked, given):
         yield "oneOf", fault
     for _, schema in schemas:
-        _names(schema, asked)
+        _rewrite_property_names(schema, asked)
     for place, schema in schemas:
-        for keyword, fault in chain(_strings(schema), _count(schema)):
+        for keyword, fault in chain(_translate_strings(schema), _check_min_properties(schema)):
             yield keyword, f"{fault} (at {place})"
 
 
@@ -98,13 +98,13 @@ def _bound_unique_items(schema: dict[str, Any]) -> None:
 
 def _check_types(schema: dict[str, Any]) -> Faults:
     for keyword in [keyword for keyword in schema if keyword in KINDS]:
-        kind, called = KINDS[keyword]
+        kind, description = KINDS[keyword]
         if type(schema[keyword]) is not kind:
             del schema[keyword]
-            yield keyword, f"`{keyword}` must be {called}"
+            yield keyword, f"`{keyword}` must be {description}"
 
 
-def _numbers(schema: dict[str, Any]) -> str:
+def _tighten_numbers(schema: dict[str, Any]) -> str:
     """Tighten or reject large numbers. The engine reads them as binary64, which is inexact beyond 2^53."""
     for keyword, inside in NUMBERS.items():
         bound = schema.get(keyword)
@@ -117,9 +117,9 @@ def _numbers(schema: dict[str, Any]) -> str:
                 near = math.nextafter(near, inside)
             schema[keyword] = int(near)
     for keyword in ("const", "enum"):
-        strange = _inexact_number(schema.get(keyword))
-        if strange is not None:
-            return f"`{keyword}` has {strange}, which is too large to generate exactly: write it as a string"
+        inexact = _inexact_number(schema.get(keyword))
+        if inexact is not None:
+            return f"`{keyword}` has {inexact}, which is too large to generate exactly: write it as a string"
     return ""
 
 
@@ -131,16 +131,16 @@ def _inexact_number(value: Any) -> float | None:
     return next((found for item in inner if (found := _inexact_number(item)) is not None), None)
 
 
-def _count(schema: Mapping[str, Any]) -> Faults:
+def _check_min_properties(schema: Mapping[str, Any]) -> Faults:
     """Reject a `minProperties` that cannot be enforced: undeclared keys may repeat, and then count only once."""
-    least, needed = schema.get("minProperties"), schema.get("required")
+    minimum, needed = schema.get("minProperties"), schema.get("required")
     named = len(set(map(str, needed))) if isinstance(needed, list) else 0
     closed = schema.get("additionalProperties") is False and "patternProperties" not in schema
-    if not closed and isinstance(least, int) and least > named + 1:
+    if not closed and isinstance(minimum, int) and minimum > named + 1:
         yield "minProperties", f"`minProperties` can be at most {named + 1} here, one more than `required` lists"
 
 
-def _strings(schema: dict[str, Any]) -> Faults:
+def _translate_strings(schema: dict[str, Any]) -> Faults:
     """Translate patterns to the engine's syntax, and formats to patterns."""
     own = schema.pop("pattern", None)
     patterns = []
@@ -197,7 +197,7 @@ def _format(schema: dict[str, Any], described: bool) -> str:
     return ""
 
 
-def _names(schema: dict[str, Any], document: Mapping[str, Any]) -> None:
+def _rewrite_property_names(schema: dict[str, Any], document: Mapping[str, Any]) -> None:
     """Rewrite ``propertyNames``, as generated for dictionaries and records, with ``patternProperties``."""
     names = schema.get("propertyNames")
     if isinstance(names, dict) and names.keys() == {"$ref"}:

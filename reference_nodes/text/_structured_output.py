@@ -85,17 +85,17 @@ def schema_text(
     if isinstance(schema, bool):
         return json.dumps(schema)
     lenient = lenient or schema.get(STRICT) is False
-    given = _measured(dict(schema), param)
-    asked = _strip_annotations(given, not lays_over(given))
-    if fault := made_exact(asked, given, lenient, unenforced):
+    given = _checked_copy(dict(schema), param)
+    prepared = _strip_annotations(given, not lays_over(given))
+    if fault := made_exact(prepared, given, lenient, unenforced):
         raise _rejected(param, fault)
     guidance = {**SPACING, "coerce_one_of": True, **({"lenient": True} if lenient else {})}
-    if not CONTROL.search(json.dumps(asked, ensure_ascii=False)):
+    if not CONTROL.search(json.dumps(prepared, ensure_ascii=False)):
         guidance["json_allowed_escapes"] = ESCAPES
-    return json.dumps({**asked, "x-guidance": guidance}, ensure_ascii=False)
+    return json.dumps({**prepared, "x-guidance": guidance}, ensure_ascii=False)
 
 
-def _measured(schema: Mapping[str, Any], param: str) -> dict[str, Any]:
+def _checked_copy(schema: Mapping[str, Any], param: str) -> dict[str, Any]:
     """Check a schema's size and depth, and return a copy with normalized references. Raises :class:`RequestError`."""
     if deeper_than(schema, MAX_DEPTH):
         raise _rejected(param, f"the schema is nested more than {MAX_DEPTH} levels deep; put parts of it into `$defs`")
@@ -151,15 +151,15 @@ def behind_thought(shape: OutputGrammar, begun: bool, dialect: Dialect = THINKER
     :param begun: the prompt ends with the tag that opens the reasoning block; otherwise the block is optional.
     :param words: False for a tool-call grammar, which already has all the delimiters that it needs.
     """
-    own = "dsdp_"
-    if own in shape.text.lower():  # The added rules' names must not clash with the grammar's own.
-        own += f"{sha256(shape.text.encode()).hexdigest()[:16]}_"
+    prefix = "dsdp_"
+    if prefix in shape.text.lower():  # The added rules' names must not clash with the grammar's own.
+        prefix += f"{sha256(shape.text.encode()).hexdigest()[:16]}_"
     if shape.kind == GrammarKind.LARK:
-        answer = LITERAL.sub(lambda found: f"{own}answer" if found[0] == "start" else found[0], shape.text)
+        answer = LITERAL.sub(lambda found: f"{prefix}answer" if found[0] == "start" else found[0], shape.text)
     elif shape.kind == GrammarKind.JSON_SCHEMA:
-        answer = f"{own}answer: %json {shape.text}\n"
+        answer = f"{prefix}answer: %json {shape.text}\n"
     else:
-        answer = f"{own}answer: {regex(shape.text)}\n"
+        answer = f"{prefix}answer: {regex(shape.text)}\n"
     return replace(
-        shape, kind=GrammarKind.LARK, text=thought_grammar(dialect, begun, f"{own}answer", own, words) + answer
+        shape, kind=GrammarKind.LARK, text=thought_grammar(dialect, begun, f"{prefix}answer", prefix, words) + answer
     )

@@ -1,6 +1,6 @@
 """Build grammars that constrain tool calls to the format of the model's chat template. No I/O.
 
-A `OutputGrammar` is a grammar (a JSON schema, regex or Lark text) with the name of the request field that it came from.
+An `OutputGrammar` is a grammar (a JSON schema, regex or Lark text) with the request field that it came from.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def shapes_of_tools(tools: Sequence[Mapping[str, Any]], wanted: ToolSettings) ->
     for number, tool in enumerate(tools):
         if wanted.only in (None, _name(tool)):
             lenient = _name(tool) not in wanted.strict
-            shape = json_shape(_bound(tool, wanted), f"tools[{number}].function.parameters", lenient)
+            shape = json_shape(_enforced_schema(tool, wanted), f"tools[{number}].function.parameters", lenient)
             if (size := size + len(shape.text)) > MAX_GRAMMAR:
                 text = (
                     f"`tools` was rejected: the grammar for the first {number + 1} tools exceeds {MAX_GRAMMAR} bytes."
@@ -118,7 +118,7 @@ def _either(answer: OutputGrammar, tools: Sequence[tuple[str, str, str]], argume
     return OutputGrammar(GrammarKind.JSON_SCHEMA, json.dumps({"anyOf": [schema, *calls], **shared}), answer.param)
 
 
-def _bound(tool: Mapping[str, Any], wanted: ToolSettings) -> Mapping[str, Any]:
+def _enforced_schema(tool: Mapping[str, Any], wanted: ToolSettings) -> Mapping[str, Any]:
     """Return the schema to enforce on a tool's arguments: its own, or one that allows any object."""
     parameters: Mapping[str, Any] = tool["function"]["parameters"]
     return parameters if wanted.demanded or _name(tool) in wanted.strict else ANY

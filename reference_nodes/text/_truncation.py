@@ -36,13 +36,13 @@ def truncate(
     :param grid_limit: like ``limit``, but the same for all requests of a chat.
     :param context: the length that no prompt may reach. The current turn may take more than ``limit``.
     """
-    spoken = [index for index, message in enumerate(messages) if message["role"] != "system"]
+    non_system = [index for index, message in enumerate(messages) if message["role"] != "system"]
     # Cutting before a user message never separates a tool call from its result.
-    cuts = [index for index in spoken[1:] if messages[index]["role"] == "user"]
+    cuts = [index for index in non_system[1:] if messages[index]["role"] == "user"]
     if not cuts:
         return messages
     cut = _cut_on_grid(messages, cuts, count_tokens, limit, grid_limit)
-    turns = [index for before, index in pairwise(spoken) if _starts_turn(messages[before], messages[index])]
+    turns = [index for before, index in pairwise(non_system) if _starts_turn(messages[before], messages[index])]
     current = turns[-1] if turns else 0
     if current < cut and count_tokens(_cut_at(messages, current)) < context:
         cut = current

@@ -90,7 +90,7 @@ class Catalogue:
         """Failed lookups: the error, and the earliest time to retry."""
         self._files: bytes | None = None
         """Digest of the cluster's model when this node last had it loaded."""
-        self._reading = trio.Lock()
+        self._lookup_lock = trio.Lock()
         self._seen: dict[str, None] = {}
         """Names of targets that are announced, or were recently."""
         self._default: tuple[str | None, float] = (None, -math.inf)
@@ -238,7 +238,7 @@ class Catalogue:
             if vocabulary.digest == offer.vocabulary_digest and (same or spare):
                 return vocabulary
         if key not in self._known:
-            async with self._reading:
+            async with self._lookup_lock:
                 await self._look_up(offer)
         return self._known.get(key)
 

@@ -1,6 +1,6 @@
 """Turn a request's output constraints into contract parameters: the grammar, its engine, and reasoning before it.
 
-The *contract* is the request that a session sends to the cluster. A `OutputGrammar` is a grammar (a JSON schema, regex
+The *contract* is the request that a session sends to the cluster. An `OutputGrammar` is a grammar (JSON schema, regex
 or Lark text) with the name of the request field that it came from.
 """
 
@@ -41,23 +41,23 @@ def parameters_of(
     :param prompt: None if the reasoning is over, so that the grammar must not allow any.
     :param unenforced: receives the schema keywords that the grammar does not enforce.
     """
-    asked = request.parameters or Parameters()
-    if asked.bias_tokens and asked.bias_tokens[-1] >= target.vocabulary.size:
-        text = f"{asked.bias_tokens[-1]} is not a token of {target.name}."
+    parameters = request.parameters or Parameters()
+    if parameters.bias_tokens and parameters.bias_tokens[-1] >= target.vocabulary.size:
+        text = f"{parameters.bias_tokens[-1]} is not a token of {target.name}."
         raise RequestError(text, param="logit_bias", code="invalid_value")
-    if strange := [token for token in request.stop_tokens if token >= target.vocabulary.size]:
+    if unknown := [token for token in request.stop_tokens if token >= target.vocabulary.size]:
         raise RequestError(
-            f"{strange[0]} is not a token of {target.name}.", param="stop_token_ids", code="invalid_value"
+            f"{unknown[0]} is not a token of {target.name}.", param="stop_token_ids", code="invalid_value"
         )
     vocabulary, shape = target.vocabulary, request.shape
     if calls := binds_calls(request):
         shape = shape_of_calls(request.tools, request.calls, vocabulary.dialect, not request.one_call, shape)
     if shape is None:
-        return asked
+        return parameters
     if unenforced is not None:
         unenforced |= shape.unenforced
     try:
-        return replace(asked, **bound(shape, vocabulary, prompt, _engine(target, shape.param), words=not calls))
+        return replace(parameters, **bound(shape, vocabulary, prompt, _engine(target, shape.param), words=not calls))
     except GrammarError as error:
         raise _refusal(request, shape, error) from error
 
@@ -112,8 +112,8 @@ def _refusal(request: Request, shape: OutputGrammar, error: GrammarError) -> Req
             shape, error = part, found
             break
     place = "" if isinstance(error, OverBudget) else _locate_error(shape, str(error))
-    unkept = not isinstance(error, OverBudget) and _compiles_if_lenient(shape)
-    advice = f' Set `"{STRICT}": false` at the top of the schema to ignore it.' if unkept else ""
+    ignorable = not isinstance(error, OverBudget) and _compiles_if_lenient(shape)
+    advice = f' Set `"{STRICT}": false` at the top of the schema to ignore it.' if ignorable else ""
     text = f"`{shape.param}` was rejected: {error}{place}.{advice}"
     return RequestError(text, param=shape.param, code="invalid_value")
 

@@ -63,9 +63,9 @@ class Exclusion:
             return False
         if not all(_may_be(kind, schema) for schema in schemas) or _bounds_conflict(kind, schemas):
             return True
-        words = [some for some in map(words_of, schemas) if some is not None]
-        if words:
-            left = set(words[0]).intersection(*words[1:])
+        values = [some for some in map(words_of, schemas) if some is not None]
+        if values:
+            left = set(values[0]).intersection(*values[1:])
             if not any(found == kind and _within(kind, value, schemas) for found, value in left):
                 return True
         needed = takewhile(lambda inner: self.spend(len(inner) // WORDS), _needed(kind, parts))
@@ -137,8 +137,8 @@ def _value_key(value: Any) -> tuple[str, Hashable]:
 def _bounds_conflict(kind: str, schemas: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether the min and max bounds contradict each other."""
     if kind in BOUNDS:
-        least, most = (_numbers(schemas, f"{end}{BOUNDS[kind]}") for end in ("min", "max"))
-        return max(least, default=0) > min(most, default=float("inf"))
+        minimums, maximums = (_numbers(schemas, f"{end}{BOUNDS[kind]}") for end in ("min", "max"))
+        return max(minimums, default=0) > min(maximums, default=float("inf"))
     low, high = _numbers(schemas, "minimum"), _numbers(schemas, "maximum")
     above, below = _numbers(schemas, "exclusiveMinimum"), _numbers(schemas, "exclusiveMaximum")
     return kind == "number" and (
@@ -209,8 +209,8 @@ def tag_of(options: Sequence[Any]) -> str | None:
 def _differ(schemas: Iterable[Any]) -> bool:
     seen: set[tuple[str, Hashable]] = set()
     for schema in schemas:
-        words = words_of(schema)
-        if not words or not seen.isdisjoint(words):
+        values = words_of(schema)
+        if not values or not seen.isdisjoint(values):
             return False
-        seen |= words
+        seen |= values
     return True

@@ -132,7 +132,7 @@ async def read_all(
 async def _report_waiting(node: Node, session: Session, news: News | None) -> AsyncIterator[None]:
     """Report changes in the session's waiting status to ``news`` while the block runs."""
 
-    async def tell() -> None:
+    async def report() -> None:
         assert news is not None
         last = None
         with scope:
@@ -144,7 +144,7 @@ async def _report_waiting(node: Node, session: Session, news: News | None) -> As
 
     scope = trio.CancelScope()
     if news is not None:
-        node.nursery.start_soon(tell)
+        node.nursery.start_soon(report)
     try:
         yield
     finally:

@@ -24,10 +24,10 @@ def part_options(asked: dict[str, Any], given: Mapping[str, Any]) -> str:
         options = schema.get("oneOf")
         if not isinstance(options, list):
             continue
-        whole = [_dereference(option, asked) for option in options]
-        tag = tag_of(whole) if exclusion.spend(sum(map(_size, whole))) else None
+        resolved = [_dereference(option, asked) for option in options]
+        tag = tag_of(resolved) if exclusion.spend(sum(map(_size, resolved))) else None
         if tag is not None:
-            for option in whole:
+            for option in resolved:
                 option["type"] = "object"
                 if tag not in option.setdefault("required", []):
                     option["required"] = [*option["required"], tag]
@@ -50,5 +50,5 @@ def _dereference(option: Any, document: Any) -> Any:
 def _size(option: Any) -> int:
     """Return the steps that it takes to search an option for a discriminator."""
     named = option.get("properties", {}) if isinstance(option, dict) else {}
-    words = sum(len(inner.get("enum", ())) for inner in named.values() if isinstance(inner, dict))
-    return 1 + (len(named) + words) // WORDS
+    num_values = sum(len(inner.get("enum", ())) for inner in named.values() if isinstance(inner, dict))
+    return 1 + (len(named) + num_values) // WORDS

@@ -63,7 +63,7 @@ class Vocabulary:
             return self.encode_chat([{"role": role, "content": content} for role, content in messages], most=most)
         if self._text is not None and most is not None:
             self._text.check_length(prompt.text, most)
-        return self._some(self._bytes(prompt.text) if self._text is None else self._text.encode(prompt.text))
+        return self._non_empty(self._bytes(prompt.text) if self._text is None else self._text.encode(prompt.text))
 
     @property
     def takes_tools(self) -> bool:
@@ -104,8 +104,8 @@ class Vocabulary:
         Raises :class:`UsageError` if it is empty, UnsupportedModel if the model's template rejects it, and TooLong.
         """
         if self._text is None:
-            return self._some(self._bytes("\n".join(message["content"] for message in messages)))
-        return self._some(self._text.encode_chat(messages, tools, variables, most))
+            return self._non_empty(self._bytes("\n".join(message["content"] for message in messages)))
+        return self._non_empty(self._text.encode_chat(messages, tools, variables, most))
 
     def count_chat(
         self,
@@ -130,7 +130,7 @@ class Vocabulary:
         return [4 + byte % (self.size - 4) for byte in text.encode()]
 
     @staticmethod
-    def _some(ids: list[int]) -> list[int]:
+    def _non_empty(ids: list[int]) -> list[int]:
         if not ids:
             raise UsageError("the prompt is empty")
         return ids

@@ -89,7 +89,7 @@ class StoredToken:
 
     def seats(self, now: float) -> list[Enrollment]:
         """Return the enrolled machines with unexpired certificates, and delete the records of the others."""
-        return [seat for path in sorted(self.directory.glob("*.seat")) if (seat := _valid_enrollment(path, now))]
+        return [enrollment for path in sorted(self.directory.glob("*.seat")) if (enrollment := _valid_enrollment(path, now))]
 
     def seat(self, public_key: bytes, name: str, address: str, now: float) -> x509.Certificate:
         """Issue and record a certificate. Raises :class:`TokenExhausted`, and what :func:`issue` raises."""
@@ -193,16 +193,16 @@ def store_token(cluster: Cluster, token: JoinToken, terms: TokenPolicy, now: flo
         retention = 0 if old.terms.machines is None else RETENTION_S
         if old.abandoned or (now >= old.expires + retention and not old.seats(now)):
             old.void()
-    kept = StoredToken(cluster, token_id(token.secret_id), hashlib.sha256(token.secret).digest(), token.expires, terms)
-    said = {
-        "digest": kept.digest.hex(),
-        "expires": kept.expires,
+    stored = StoredToken(cluster, token_id(token.secret_id), hashlib.sha256(token.secret).digest(), token.expires, terms)
+    document = {
+        "digest": stored.digest.hex(),
+        "expires": stored.expires,
         "roles": None if terms.roles is None else [role.name.lower() for role in sorted(terms.roles)],
         "machines": terms.machines,
         "lifetime": int(terms.lifetime.total_seconds()),
     }
-    publish_directory(kept.directory, {TERMS: (json.dumps(said, indent=1).encode() + b"\n", 0o600)})
-    return kept
+    publish_directory(stored.directory, {TERMS: (json.dumps(document, indent=1).encode() + b"\n", 0o600)})
+    return stored
 
 
 def load_token(cluster: Cluster, name: str) -> StoredToken | None:
@@ -211,17 +211,17 @@ def load_token(cluster: Cluster, name: str) -> StoredToken | None:
     if not (name.isascii() and name.isalnum() and len(name) == 16 and path.exists()):
         return None
     with _reading(path):
-        said = json.loads(path.read_bytes())
-        roles = None if said["roles"] is None else frozenset(Role[each.upper()] for each in said["roles"])
-        machines = None if said["machines"] is None else int(said["machines"])
-        terms = TokenPolicy(roles, machines, timedelta(seconds=said["lifetime"]))
-        return StoredToken(cluster, name, bytes.fromhex(said["digest"]), int(said["expires"]), terms)
+        document = json.loads(path.read_bytes())
+        roles = None if document["roles"] is None else frozenset(Role[each.upper()] for each in document["roles"])
+        machines = None if document["machines"] is None else int(document["machines"])
+        terms = TokenPolicy(roles, machines, timedelta(seconds=document["lifetime"]))
+        return StoredToken(cluster, name, bytes.fromhex(document["digest"]), int(document["expires"]), terms)
 
 
 def load_tokens(cluster: Cluster) -> list[StoredToken]:
     """Return all stored tokens, sorted by ID."""
     paths = sorted((cluster.directory / FOLDER).glob(f"*/{TERMS}"))
-    return [kept for path in paths if (kept := load_token(cluster, path.parent.name))]
+    return [stored for path in paths if (stored := load_token(cluster, path.parent.name))]
 
 
 def fleet_tokens(cluster: Cluster) -> list[StoredToken]:
@@ -237,9 +237,9 @@ def _read_enrollment(path: Path) -> Enrollment:
 def _valid_enrollment(path: Path, now: float) -> Enrollment | None:
     """Read an enrollment record, or delete it if its certificate has expired."""
     with suppress(FileNotFoundError):
-        seat = _read_enrollment(path)
-        if seat.certificate.not_valid_after_utc.timestamp() >= now:
-            return seat
+        enrollment = _read_enrollment(path)
+        if enrollment.certificate.not_valid_after_utc.timestamp() >= now:
+            return enrollment
         path.unlink()
     return None
 

@@ -87,9 +87,9 @@ def revoke_fleet(cluster: Cluster, fleet: str, now: float) -> bool:
         changed = fleet_entry(fleet) not in entries
         expiry = None if token is None else _Expiry(_last_expiry(token, now), fleet)
         entries.setdefault(fleet_entry(fleet), expiry)
-        for seat in () if token is None else token.seats(now):
+        for machine in () if token is None else token.seats(now):
             if len(entries) < MAX_WITH_FLEET_MACHINES:
-                entries.setdefault(seat.node_id, expiry)
+                entries.setdefault(machine.node_id, expiry)
     if token is not None:
         token.void()
     return changed
@@ -146,7 +146,7 @@ def _issued_until(cluster: Cluster, now: float) -> dict[bytes, _Expiry]:
         # A restored CA does not know what was signed after its backup, perhaps with a wrong clock.
         expiry = max(expiry, cluster.certificate.not_valid_after_utc.timestamp())
     bounds = [(expiry + RECOVERY_PERIOD.total_seconds(), node) for node in ids]
-    bounds += [(_last_expiry(token, now), seat.node_id) for token in fleet_tokens(cluster) for seat in token.seats(now)]
+    bounds += [(_last_expiry(token, now), machine.node_id) for token in fleet_tokens(cluster) for machine in token.seats(now)]
     return {node: _Expiry(bound) for bound, node in sorted(bounds)}
 
 

@@ -38,17 +38,17 @@ class Choice:
         """
         step = max(1, CHUNK // logits.shape[1])
         rows = [slice(at, at + step) for at in range(0, len(logits), step)]
-        return torch.cat([self._choose(logits[some], terms[some], positions[some], cut) for some in rows])
+        return torch.cat([self._choose(logits[chunk], terms[chunk], positions[chunk], cut) for chunk in rows])
 
     def _choose(self, logits: torch.Tensor, terms: torch.Tensor, positions: torch.Tensor, cut: bool) -> torch.Tensor:
         temperature, top_k, top_p, seed, *min_p = terms.unbind(1)
         drops = self._drops(logits, temperature)
-        out = logits == -torch.inf
+        excluded = logits == -torch.inf
         if min_p:
-            out |= drops > self._deepest(min_p[0])[:, None]
+            excluded |= drops > self._min_p_cutoff(min_p[0])[:, None]
         if cut:
-            out = out | self._cut(logits, drops, out, top_k[:, None], top_p[:, None])
-        score = (self._noise(self._words(seed, positions)) - drops).masked_fill(out, OUT)
+            excluded = excluded | self._cut(logits, drops, excluded, top_k[:, None], top_p[:, None])
+        score = (self._noise(self._words(seed, positions)) - drops).masked_fill(excluded, OUT)
         best = score.amax(1, keepdim=True)
         return torch.where(score == best, self._ids, len(self._ids)).amin(1)  # ties go to the lowest id
 
@@ -93,21 +93,21 @@ class Choice:
             below > reach, fixed.DROP_MAX, ((torch.minimum(below, reach) * factor) >> 32).clamp(max=fixed.DROP_MAX)
         )
 
-    def _deepest(self, min_p: torch.Tensor) -> torch.Tensor:
+    def _min_p_cutoff(self, min_p: torch.Tensor) -> torch.Tensor:
         """Return the min-p cutoff of each row, in bits below the best token, [R] (S-PAR-6)."""
         return torch.where(min_p > 0, (16 << 24) - self._log(min_p.clamp(min=1)), fixed.DROP_MAX)
 
     def _cut(
-        self, logits: torch.Tensor, drops: torch.Tensor, out: torch.Tensor, top_k: torch.Tensor, top_p: torch.Tensor
+        self, logits: torch.Tensor, drops: torch.Tensor, excluded: torch.Tensor, top_k: torch.Tensor, top_p: torch.Tensor
     ) -> torch.Tensor:
         """Return the mask of tokens that top-k or top-p excludes, [R, V] (S-SAMP-7)."""
         order = torch.sort(logits, dim=1, descending=True, stable=True).indices
         gone = (top_k > 0) & (self._ids >= top_k)
-        weights = self._weights(drops.gather(1, order)).masked_fill(gone | out.gather(1, order), 0)
+        weights = self._weights(drops.gather(1, order)).masked_fill(gone | excluded.gather(1, order), 0)
         total = weights.sum(1, keepdim=True)
         need = ((total >> 16) * top_p + (((total & 0xFFFF) * top_p) >> 16)).clamp(min=1)
         gone |= (top_p < Q16) & (weights.cumsum(1) - weights >= need)
-        return torch.zeros_like(out).scatter(1, order, gone)
+        return torch.zeros_like(excluded).scatter(1, order, gone)
 
     def _weights(self, drops: torch.Tensor) -> torch.Tensor:
         """Vectorized :func:`dsdproto.sampling.fixed.weight_q40`."""

@@ -33,7 +33,7 @@ class CoupledRule(LogitsProcessor):  # type: ignore[misc]
         self._host = torch.zeros((req_states.max_num_reqs, 5), dtype=torch.int64)
         self._terms = self._host.to(req_states.device)
         """Per request slot: temperature, top-k, top-p, seed and min-p. This is the device's copy of ``_host``."""
-        self._mine = np.zeros(req_states.max_num_reqs, bool)
+        self._coupled = np.zeros(req_states.max_num_reqs, bool)
         """Per request slot: whether this processor samples for it."""
         self._cuts = np.zeros(req_states.max_num_reqs, bool)
         """Per request slot: whether it uses top-k or top-p."""
@@ -47,15 +47,15 @@ class CoupledRule(LogitsProcessor):  # type: ignore[misc]
         """Record a request's sampling parameters, and return whether this processor changes its logits."""
         from reference_nodes.vllm.requests import by_the_rule, rule_of, seed_at
 
-        self._mine[req_idx] = mine = by_the_rule(sampling_params)
+        self._coupled[req_idx] = coupled = by_the_rule(sampling_params)
         terms = (0, 0, 0, 0, 0)
-        if mine:
+        if coupled:
             rule = rule_of(sampling_params)
             self._cuts[req_idx] = rule.top_k > 0 or rule.top_p < 1
             seed = seed_at(req_idx, sampling_params)
             terms = (rule.temperature_q16, rule.top_k, rule.top_p_q16, seed - (seed >> 63 << 64), rule.min_p_q16)
         self._host[req_idx] = self._host.new_tensor(terms)
-        return mine
+        return coupled
 
     def apply_staged_writes(self) -> None:
         """Copy the parameters to the device. Called before the forward pass of a step with new requests."""
@@ -63,11 +63,11 @@ class CoupledRule(LogitsProcessor):  # type: ignore[misc]
 
     def apply(self, logits: torch.Tensor, ctx: Any) -> torch.Tensor:
         """``logits``: float32 [R, V], changed in place. A row at input position p chooses the token at p + 1."""
-        if not self._mine[ctx.idx_mapping_np].any():
+        if not self._coupled[ctx.idx_mapping_np].any():
             return logits
         terms = self._terms[ctx.expanded_idx_mapping.long()]
         cut = bool(self._cuts[ctx.idx_mapping_np].any())
         tokens = self._choice.choose(logits, terms, ctx.pos.long() + 1, cut)[:, None]
-        mine = terms[:, :1] > 0
-        kept = logits.gather(1, tokens)
-        return logits.masked_fill_(mine, float("-inf")).scatter_(1, tokens, kept)
+        coupled = terms[:, :1] > 0
+        chosen = logits.gather(1, tokens)
+        return logits.masked_fill_(coupled, float("-inf")).scatter_(1, tokens, chosen)

@@ -62,12 +62,12 @@ class Proposer:
     def __init__(self, vllm_config: Any) -> None:
         self.runner: Any = None
         """The model runner, set by :class:`Worker`."""
-        most = vllm_config.speculative_config.num_speculative_tokens
-        self._options = options_of((vllm_config.additional_config or {}).get("dsdp"), most)
-        self._most: int = most
+        max_drafts = vllm_config.speculative_config.num_speculative_tokens
+        self._options = options_of((vllm_config.additional_config or {}).get("dsdp"), max_drafts)
+        self._max_drafts: int = max_drafts
         self._max_context: int = vllm_config.model_config.max_model_len
         self._engine = engine_of(vllm_config)
-        self._drafting: Drafting | None = drafting_for(vllm_config, self._options, most)
+        self._drafting: Drafting | None = drafting_for(vllm_config, self._options, max_drafts)
         self._known: set[str] = set()
         self._batch: list[str] = []
         self._rows = np.zeros(0, np.int64)
@@ -115,7 +115,7 @@ class Proposer:
         lengths = ends[rows].astype(np.int64)
         published = self._drafting.published(batch)
         if published is not None:
-            found = np.empty((len(rows), 2 + self._most), np.int64)
+            found = np.empty((len(rows), 2 + self._max_drafts), np.int64)
             for row, count, *drafts in found[: match(*published, lengths, rows, tokens, found)].tolist():
                 out[row] = drafts[:count]
         self._drafting.say(lambda: (batch, lengths.tolist(), sampled))  # last, since it wakes the background thread
@@ -147,21 +147,21 @@ def sample(runner: Any, original: Any, logits: torch.Tensor, spec_decode_metadat
     This is needed because vLLM 0.32 rejects custom logits processors together with speculative decoding.
     """
     batch = runner.input_batch
-    mine = [row for row, name in enumerate(batch.req_ids) if _by_the_rule_alone(runner.requests[name].sampling_params)]
-    if not mine:
+    coupled_rows = [row for row, name in enumerate(batch.req_ids) if _is_purely_coupled(runner.requests[name].sampling_params)]
+    if not coupled_rows:
         return original(logits, spec_decode_metadata)
     rows = logits.float().cpu().numpy()
     counts = [0] * batch.num_reqs if spec_decode_metadata is None else spec_decode_metadata.num_draft_tokens
     drafts = [] if spec_decode_metadata is None else spec_decode_metadata.draft_token_ids.tolist()
     firsts = np.cumsum([0, *counts])
-    if len(mine) == batch.num_reqs:
-        tokens = torch.empty((len(mine), max(counts) + 1), dtype=torch.int32, device=logits.device)
+    if len(coupled_rows) == batch.num_reqs:
+        tokens = torch.empty((len(coupled_rows), max(counts) + 1), dtype=torch.int32, device=logits.device)
         output = SamplerOutput(sampled_token_ids=tokens, logprobs_tensors=None)
     else:
         rows = rows.copy()  # vLLM changes them in place
         output = original(logits, spec_decode_metadata)
         tokens = output.sampled_token_ids
-    for row in mine:
+    for row in coupled_rows:
         count, first = counts[row], int(firsts[row])
         name = batch.req_ids[row]
         params = runner.requests[name].sampling_params
@@ -179,17 +179,17 @@ def sample(runner: Any, original: Any, logits: torch.Tensor, spec_decode_metadat
 
 def _walk(sampler: CoupledSampler, rows: np.ndarray, position: int, drafts: Sequence[int]) -> list[int]:
     """Sample along a chain of drafts, up to and including the first token that differs from its draft."""
-    said: list[int] = []
+    sampled: list[int] = []
     for row, draft in zip(rows, [*drafts, None]):
-        said.append(sampler.choose(row, position + len(said)).token)
-        if said[-1] != draft:
+        sampled.append(sampler.choose(row, position + len(sampled)).token)
+        if sampled[-1] != draft:
             break
-    return said
+    return sampled
 
 
-def _by_the_rule_alone(params: Any) -> bool:
-    more = params.repetition_penalty != 1 or any(getattr(params, name) for name in MORE)
-    return by_the_rule(params) and not more
+def _is_purely_coupled(params: Any) -> bool:
+    has_extras = params.repetition_penalty != 1 or any(getattr(params, name) for name in MORE)
+    return by_the_rule(params) and not has_extras
 
 
 @lru_cache(4096)

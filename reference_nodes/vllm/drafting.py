@@ -50,11 +50,11 @@ class Drafting:
         self.drafts: Drafts | None = None
         """The handle to the node subprocess and its shared memory; None while the node is not running."""
         self._last: Drafts | None = None
-        self._most = most
+        self._max_requests = most
         self._start = start
         self._clock = clock
-        self._begun = self._again = -LONGEST_PAUSE
-        self._relieved = -RELIEF
+        self._started_at = self._restart_at = -LONGEST_PAUSE
+        self._shed_at = -RELIEF
         self._pause = PAUSE
         self._slots: dict[str, int] = {}
         """Slot by request id. Only the background thread writes it."""
@@ -62,7 +62,7 @@ class Drafting:
         """Length of each sequence, as reported to the node so far."""
         self._changes = 0
         """Number of changes to ``_slots``."""
-        self._asked: tuple[int, list[str], np.ndarray] = (0, [], np.zeros(0, np.int64))
+        self._slot_cache: tuple[int, list[str], np.ndarray] = (0, [], np.zeros(0, np.int64))
         self._jobs: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
         self._thread = Thread(target=self._run, name="dsdp", daemon=True)
         self._jobs.put(self._ready)
@@ -73,13 +73,13 @@ class Drafting:
     def begin(self, request: str, make: Callable[[], Request | None]) -> None:
         """Start drafting for a new or resumed request. If ``make`` returns None, the request gets no drafts."""
         self.end((request,))
-        if len(self.followed) < self._most:
+        if len(self.followed) < self._max_requests:
             self.followed.add(request)
             self._jobs.put(partial(self._begin, request, make))
 
     def say(self, what: Callable[[], Said]) -> None:
         """Report sampled tokens. ``what`` is called in the background thread and may wait for the device."""
-        self._jobs.put(partial(self._say, what))
+        self._jobs.put(partial(self._send_tokens, what))
 
     def end(self, requests: Iterable[str]) -> None:
         """Stop drafting for these requests."""
@@ -99,10 +99,10 @@ class Drafting:
         return None if drafts is None or not self._slots else (*drafts.published, self._slots_of(requests))
 
     def _slots_of(self, requests: Sequence[str]) -> np.ndarray:
-        now, (then, asked, slots) = self._changes, self._asked
-        if then != now or asked != requests:  # rare: the batch is usually the same as in the previous step
+        now, (then, batch, slots) = self._changes, self._slot_cache
+        if then != now or batch != requests:  # rare: the batch is usually the same as in the previous step
             slots = np.array([self._slots.get(request, NO_SLOT) for request in requests], np.int64)
-            self._asked = now, list(requests), slots
+            self._slot_cache = now, list(requests), slots
         return slots
 
     def close(self, patience: float = 2.0) -> None:
@@ -118,47 +118,47 @@ class Drafting:
                 job()
             except Exception:
                 log.exception("DSDP: internal error in the plugin; decoding continues without drafts")
-                self._lose()
+                self._stop_node()
             if self.drafts is not None and not self.drafts.alive:
-                self._lose()
-        self._lose()
+                self._stop_node()
+        self._stop_node()
 
     def _ready(self) -> bool:
         """Start the node if it is not running and the backoff has elapsed. Return whether it is running."""
-        if self.drafts is None and self._clock() >= self._again:
+        if self.drafts is None and self._clock() >= self._restart_at:
             if self._last is not None and self._last.refused:  # a bad configuration would fail again: back off fully
-                self._last, self._again = None, self._clock() + LONGEST_PAUSE
+                self._last, self._restart_at = None, self._clock() + LONGEST_PAUSE
                 return False
-            self._begun = self._clock()
-            self._again = self._begun + self._pause
+            self._started_at = self._clock()
+            self._restart_at = self._started_at + self._pause
             self.drafts = self._last = self._start()
         return self.drafts is not None
 
-    def _lose(self) -> None:
+    def _stop_node(self) -> None:
         """Stop the node, forget its requests, and schedule the earliest restart."""
         self._slots.clear()
         self._changes += 1
         self._ends.clear()
         drafts, self.drafts = self.drafts, None
         now = self._clock()
-        self._pause = PAUSE if now - self._begun > LONGEST_PAUSE else min(2 * self._pause, LONGEST_PAUSE)
-        self._again = now + self._pause
+        self._pause = PAUSE if now - self._started_at > LONGEST_PAUSE else min(2 * self._pause, LONGEST_PAUSE)
+        self._restart_at = now + self._pause
         if drafts is not None:
             drafts.close()
 
     def _begin(self, request: str, make: Callable[[], Request | None]) -> None:
         if not self._ready():
             return
-        told = make()
+        description = make()
         assert self.drafts is not None
-        slot = None if told is None else self.drafts.begin(told)
-        if told is not None and slot is not None:
-            self._ends[request] = len(told.prompt)
+        slot = None if description is None else self.drafts.begin(description)
+        if description is not None and slot is not None:
+            self._ends[request] = len(description.prompt)
             self._slots[request] = slot
             self._changes += 1
 
-    def _say(self, what: Callable[[], Said]) -> None:
-        slots, news, told = [], [], []
+    def _send_tokens(self, what: Callable[[], Said]) -> None:
+        slots, new_tokens, reported = [], [], []
         for request, end, new in zip(*what()):
             if not new or request not in self._slots:
                 continue
@@ -166,20 +166,20 @@ class Drafting:
                 self._end(request)
                 continue
             self._ends[request] = end
-            told.append(request)
+            reported.append(request)
             slots.append(self._slots[request])
-            news.append(new)
+            new_tokens.append(new)
         if slots:
             assert self.drafts is not None
-            places = np.array(slots, np.int64)
-            self.drafts.tell(places, news)
-            self._relieve(self.drafts.behind(places, np.array([self._ends[request] for request in told])), told)
+            slot_array = np.array(slots, np.int64)
+            self.drafts.tell(slot_array, new_tokens)
+            self._shed_load(self.drafts.behind(slot_array, np.array([self._ends[request] for request in reported])), reported)
 
-    def _relieve(self, behind: np.ndarray, requests: Sequence[str]) -> None:
+    def _shed_load(self, behind: np.ndarray, requests: Sequence[str]) -> None:
         """Shed load: drop the request that lags most, since timely drafts for some beat late drafts for all."""
         worst = int(behind.argmax())
-        if behind[worst] > TOO_FAR and self._clock() >= self._relieved + RELIEF:
-            self._relieved = self._clock()
+        if behind[worst] > TOO_FAR and self._clock() >= self._shed_at + RELIEF:
+            self._shed_at = self._clock()
             log.info(
                 "DSDP: drafting cannot keep up with %d requests; the one that lags most continues without drafts",
                 len(self._slots),
@@ -197,8 +197,8 @@ class Drafting:
 
 def drafting_for(vllm_config: Any, options: Options, drafts: int) -> Drafting:
     """Create the :class:`Drafting` for one engine. ``drafts`` is the maximum per request and step."""
-    whose = "DSDP's sampler, so output depends only on seed and prompt" if options.coupled else "vLLM's own sampler"
-    log.info("DSDP: draft nodes propose up to %d tokens per step; output tokens are chosen by %s", drafts, whose)
+    sampler = "DSDP's sampler, so output depends only on seed and prompt" if options.coupled else "vLLM's own sampler"
+    log.info("DSDP: draft nodes propose up to %d tokens per step; output tokens are chosen by %s", drafts, sampler)
     return Drafting(partial(_start, vllm_config.model_config, options, drafts), options.requests)
 
 

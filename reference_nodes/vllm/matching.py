@@ -40,23 +40,23 @@ def match(
         if slot < 0 or board[slot, SERIAL] != serials[slot]:
             continue
         # Read each field once: a concurrent write by the node can then waste a draft but not overrun the row.
-        base, there = board[slot, BASE], min(board[slot, COUNT], WIDTH)
-        said = ends[row] - base
-        if base < 0 or said < 0 or said >= there or said > HISTORY:
+        base, length = board[slot, BASE], min(board[slot, COUNT], WIDTH)
+        sampled = ends[row] - base
+        if base < 0 or sampled < 0 or sampled >= length or sampled > HISTORY:
             continue
-        for at in range(said):
+        for at in range(sampled):
             if board[slot, TOKENS + at] != tokens[places[row], base + at]:
                 break
         else:
-            count = min(there - said, found.shape[1] - 2)
+            count = min(length - sampled, found.shape[1] - 2)
             found[filled, 0], found[filled, 1] = places[row], count
             for at in range(count):
-                found[filled, 2 + at] = board[slot, TOKENS + said + at]
+                found[filled, 2 + at] = board[slot, TOKENS + sampled + at]
             filled += 1
     return filled
 
 
 def compile_match() -> None:
     """Compile :func:`match`. This takes a second the first time; afterwards the code is cached on disk."""
-    nobody, row = np.zeros(0, np.int64), np.zeros((1, TOKENS + WIDTH), np.int32)
-    match(row, np.zeros(1, np.int64), nobody, nobody, nobody, row, np.zeros((0, 2), np.int64))
+    empty, row = np.zeros(0, np.int64), np.zeros((1, TOKENS + WIDTH), np.int32)
+    match(row, np.zeros(1, np.int64), empty, empty, empty, row, np.zeros((0, 2), np.int64))

@@ -58,10 +58,10 @@ def options_of(said: Mapping[str, Any] | None, drafts: int | None) -> Options:
         _check(said, name, kinds)
     for name in ("coupled", "plain_loopback"):
         _check(said, name, (bool,))
-    for name, least, most in (("max_drafters", 0, MAX_DRAFTERS), ("requests", 1, MAX_REQUESTS)):
-        value = said.get(name, least)
-        if type(value) is not int or not least <= value <= most:
-            raise ValueError(f"speculator_options.{name} is {value!r}; write a whole number from {least} to {most}")
+    for name, low, high in (("max_drafters", 0, MAX_DRAFTERS), ("requests", 1, MAX_REQUESTS)):
+        value = said.get(name, low)
+        if type(value) is not int or not low <= value <= high:
+            raise ValueError(f"speculator_options.{name} is {value!r}; write a whole number from {low} to {high}")
     options = Options(**said)
     if not options.peers and not options.discovers:
         raise ValueError("speculator_options: `discover` is off, so name draft nodes in peers, as HOST:PORT")
@@ -83,17 +83,17 @@ def max_drafters_of(extra: Mapping[str, Any] | None, default: int) -> int:
     return value
 
 
-def _check(said: Mapping[str, Any], name: str, kinds: tuple[type, ...]) -> None:
-    if name in said and type(said[name]) not in kinds:
+def _check(given: Mapping[str, Any], name: str, kinds: tuple[type, ...]) -> None:
+    if name in given and type(given[name]) not in kinds:
         wanted = "true or false" if bool in kinds else "a string"
-        raise ValueError(f"speculator_options.{name} is {said[name]!r}; write {wanted}")
+        raise ValueError(f"speculator_options.{name} is {given[name]!r}; write {wanted}")
 
 
-def _peers(said: Any) -> tuple[str, ...]:
+def _peers(given: Any) -> tuple[str, ...]:
     """Validate the peer addresses and return them unchanged. The node resolves host names."""
-    if not isinstance(said, (list, tuple)):
-        raise ValueError(f'speculator_options.peers is {said!r}; write a list, such as ["192.168.1.7:7171"]')
-    for peer in said:
+    if not isinstance(given, (list, tuple)):
+        raise ValueError(f'speculator_options.peers is {given!r}; write a list, such as ["192.168.1.7:7171"]')
+    for peer in given:
         if not isinstance(peer, str) or peer_address(peer) is None:
             raise ValueError(f"speculator_options.peers: {peer!r} is not an address; write HOST:PORT")
-    return tuple(said)
+    return tuple(given)

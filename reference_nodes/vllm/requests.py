@@ -82,13 +82,13 @@ def request_of(
     except ValueError as error:
         log.warning("DSDP: %s. The request runs without drafts", error)
         return None
-    room = max_context - len(prompt)
-    if not drafters or not prompt or room < 1:
+    remaining = max_context - len(prompt)
+    if not drafters or not prompt or remaining < 1:
         return None
     stops = params.stop_token_ids or () if params.ignore_eos else params.all_stop_token_ids
     return Request(
         prompt=list(prompt),
-        max_tokens=room if params.max_tokens is None else max(1, min(params.max_tokens - done, room)),
+        max_tokens=remaining if params.max_tokens is None else max(1, min(params.max_tokens - done, remaining)),
         stop_tokens=sorted(stops)[:MAX_STOP_TOKENS],
         temperature=params.temperature,
         top_k=min(max(params.top_k, 0), TOP_K_MAX),
@@ -103,7 +103,7 @@ def request_of(
 
 def weighed(params: Any) -> dict[str, Any]:
     """Return the logit bias and penalties of these SamplingParams, clamped to what a contract can express."""
-    said = {
+    clamped = {
         "frequency": min(max(params.frequency_penalty or 0.0, -2.0), 2.0),
         "presence": min(max(params.presence_penalty or 0.0, -2.0), 2.0),
         "repetition": min(max(params.repetition_penalty, 0.25), 4.0),
@@ -111,7 +111,7 @@ def weighed(params: Any) -> dict[str, Any]:
     }
     bias = {int(token): min(max(value, -100.0), 100.0) for token, value in (params.logit_bias or {}).items()}
     neutral = {"repetition": 1.0}
-    found: dict[str, Any] = {name: value for name, value in said.items() if value != neutral.get(name, 0.0)}
+    found: dict[str, Any] = {name: value for name, value in clamped.items() if value != neutral.get(name, 0.0)}
     return found | ({"bias": bias} if 0 < len(bias) <= MAX_BIASED else {})
 
 
@@ -124,8 +124,8 @@ def grammar_of(asked: Any) -> tuple[int, str] | None:
         if not isinstance(schema, dict):
             return None
         # vLLM leaves whitespace to the model. A constraint that is ignored here only wastes drafts.
-        reading = {"whitespace_flexible": not asked.disable_any_whitespace, "lenient": True, "coerce_one_of": True}
-        return int(GrammarKind.JSON_SCHEMA), json.dumps({**schema, "x-guidance": reading})
+        guidance = {"whitespace_flexible": not asked.disable_any_whitespace, "lenient": True, "coerce_one_of": True}
+        return int(GrammarKind.JSON_SCHEMA), json.dumps({**schema, "x-guidance": guidance})
     if asked.regex:
         return int(GrammarKind.REGEX), asked.regex
     if asked.choice:

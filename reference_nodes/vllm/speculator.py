@@ -35,16 +35,16 @@ class Speculator(BaseSpeculator):  # type: ignore[misc]
 
         config = vllm_config.speculative_config
         self._device, self._states = device, req_states
-        self._most: int = config.num_speculative_tokens
-        self._options = options_of(config.speculator_options, self._most)
+        self._max_drafts: int = config.num_speculative_tokens
+        self._options = options_of(config.speculator_options, self._max_drafts)
         self._max_context: int = vllm_config.model_config.max_model_len
         self._engine = engine_of(vllm_config)
         self._ranks = get_tp_group()
         self._drafting: Drafting | None = None
         if self._ranks.rank_in_group == 0:
-            self._drafting = drafting_for(vllm_config, self._options, self._most)
+            self._drafting = drafting_for(vllm_config, self._options, self._max_drafts)
         self._behind = torch.arange(-HISTORY, 0, device=device)
-        self._window = torch.arange(-HISTORY, self._most, device=device)
+        self._window = torch.arange(-HISTORY, self._max_drafts, device=device)
 
     def init_cudagraph_manager(self, cudagraph_mode: Any) -> None:
         """Do nothing: there is no draft model to capture in a CUDA graph."""
@@ -102,9 +102,9 @@ class Speculator(BaseSpeculator):  # type: ignore[misc]
     ) -> torch.Tensor:
         """Return int64 [requests, drafts]. vLLM needs full rows: the last token is the filler, usually rejected."""
         if dummy_run:
-            return torch.zeros((input_batch.num_reqs, self._most), dtype=torch.int64, device=self._device)
+            return torch.zeros((input_batch.num_reqs, self._max_drafts), dtype=torch.int64, device=self._device)
         slots = input_batch.idx_mapping[: input_batch.num_reqs].long()
-        drafts = last_sampled[slots].view(-1, 1).expand(-1, self._most).clone()
+        drafts = last_sampled[slots].view(-1, 1).expand(-1, self._max_drafts).clone()
         if self._drafting is not None:
             try:
                 drafts = self._drafts(input_batch, slots, num_sampled, drafts)
@@ -123,8 +123,8 @@ class Speculator(BaseSpeculator):  # type: ignore[misc]
             return fillers
         ends = self._states.total_len.gpu[slots].long()
         history = self._states.all_token_ids.gpu[slots[:, None], (ends[:, None] + self._behind).clamp(min=0)].long()
-        news = torch.cat((num_sampled[: len(slots), None].long(), ends[:, None], history[:, -self._most - 1 :]), 1)
-        told = partial(_said, list(requests), *self._fetched(news))
+        step = torch.cat((num_sampled[: len(slots), None].long(), ends[:, None], history[:, -self._max_drafts - 1 :]), 1)
+        get_output = partial(_step_output, list(requests), *self._copy_to_host(step))
         rows = self._drafting.chains(requests)
         if rows is not None:
             chains = torch.from_numpy(rows)
@@ -132,10 +132,10 @@ class Speculator(BaseSpeculator):  # type: ignore[misc]
                 chains = chains.pin_memory()
             chains = chains.to(self._device, non_blocking=True).long()
             fillers = drafts_on_device(chains, ends, history, fillers, self._window)
-        self._drafting.say(told)  # last, so that the background thread does not wake up in the middle of this
+        self._drafting.say(get_output)  # last, so that the background thread does not wake up in the middle of this
         return fillers
 
-    def _fetched(self, values: torch.Tensor) -> tuple[torch.Tensor, Any]:
+    def _copy_to_host(self, values: torch.Tensor) -> tuple[torch.Tensor, Any]:
         """Start a copy to the host. Return it, and the event to wait for before reading it (None on the CPU)."""
         if values.device.type == "cpu":
             return values, None
@@ -145,11 +145,11 @@ class Speculator(BaseSpeculator):  # type: ignore[misc]
         return copy, event
 
 
-def _said(requests: Sequence[str], news: torch.Tensor, ready: Any) -> Said:
-    """Build a result for :meth:`Drafting.say`. Each row of ``news``: new token count, length, the last tokens."""
+def _step_output(requests: Sequence[str], step: torch.Tensor, ready: Any) -> Said:
+    """Build a result for :meth:`Drafting.say`. Each row of ``step``: new token count, length, the last tokens."""
     if ready is not None:
         ready.synchronize()
-    rows = news.tolist()
+    rows = step.tolist()
     return requests, [row[1] for row in rows], [row[len(row) - row[0] :] for row in rows]
 
 
@@ -163,9 +163,9 @@ def drafts_on_device(
     :param history: the last HISTORY tokens of each sequence. A chain is used only if it agrees with them.
     :param window: the offsets from -HISTORY to the number of drafts. Missing drafts are taken from ``fillers``.
     """
-    said = (ends - chains[:, BASE])[:, None]
-    reaches = (said >= 0) & (said <= HISTORY)
-    found = chains.gather(1, (TOKENS + said + window).clamp(0, TOKENS + WIDTH - 1))
-    agree = (found[:, :HISTORY] == history) | (window[:HISTORY] < -said)
-    there = window[HISTORY:] < chains[:, COUNT, None] - said
-    return torch.where(reaches & agree.all(1, keepdim=True) & there, found[:, HISTORY:], fillers)
+    sampled = (ends - chains[:, BASE])[:, None]
+    reaches = (sampled >= 0) & (sampled <= HISTORY)
+    found = chains.gather(1, (TOKENS + sampled + window).clamp(0, TOKENS + WIDTH - 1))
+    agree = (found[:, :HISTORY] == history) | (window[:HISTORY] < -sampled)
+    available = window[HISTORY:] < chains[:, COUNT, None] - sampled
+    return torch.where(reaches & agree.all(1, keepdim=True) & available, found[:, HISTORY:], fillers)

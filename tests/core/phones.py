@@ -48,7 +48,7 @@ LARGE, LARGE_QUICK = Device(0.207, 0.017, 0.033), Device(0.142, 0.008, 0.016)
 """SmolLM2-1.7B on one core, on two different machines."""
 MIDDLE = Device(0.051, 0.003, 0.009)
 """SmolLM2-360M on a core."""
-CARDS, CARD = Device(0.040, 0.00006, 0.00012), Device(0.015, 0.00006, 0.00012)
+SLOW_GPU, CARD = Device(0.040, 0.00006, 0.00012), Device(0.015, 0.00006, 0.00012)
 TAB, SLOW_TAB, NATIVE = Device(0.016, 0.006, 0.006), Device(0.070, 0.030, 0.030), Device(0.008, 0.002, 0.002)
 """SmolLM2-135M in a browser, in a low-end phone's browser, and in the built-in engine."""
 
@@ -61,25 +61,25 @@ class Model:
         self.held: dict[Hashable, int] = {}
         self.rng = random.Random(luck)
 
-    def seconds(self, rows: int, read: int) -> float:
+    def seconds(self, rows: int, prefill_tokens: int) -> float:
         device = self.device
-        seconds = read * device.reading + (device.step + (rows - 1) * device.row if rows else 0.0)
+        seconds = prefill_tokens * device.reading + (device.step + (rows - 1) * device.row if rows else 0.0)
         return seconds * (1.0 + self.rng.uniform(-device.jitter, device.jitter))
 
     def draft(self, work: DraftWork) -> DraftDone:
-        rows = read = 0
+        rows = prefill_tokens = 0
         for item in work.expand:
             # The last token of an ADVANCE counts as the root's row.
-            read += max(len(item.prefix) - 1 - self.held.get(item.session, 0), 0)
+            prefill_tokens += max(len(item.prefix) - 1 - self.held.get(item.session, 0), 0)
             rows += len(item.nodes)
             depths = [len(item.prefix)]
             for parent, token in zip(item.parents, item.tokens):
                 depths.append(depths[parent] + 1 if token % 2 == 0 else 0)
             self.held[item.session] = max(self.held.get(item.session, 0), depths[0], *[depths[n] for n in item.nodes])
-        return DraftDone(tuple(map(self.oracle.expand, work.expand)), self.seconds(rows, read))
+        return DraftDone(tuple(map(self.oracle.expand, work.expand)), self.seconds(rows, prefill_tokens))
 
     def verify(self, work: VerifyWork) -> VerifyDone:
-        rows, read, prefilled, walks = 0, 0, None, []
+        rows, prefill_tokens, prefilled, walks = 0, 0, None, []
         for item in work.score:
             walked, path = walk(item)
             walks.append(walked)
@@ -88,8 +88,8 @@ class Model:
         if work.prefill is not None:
             before = self.held.get(work.prefill.session, 0)
             prefilled = self.held[work.prefill.session] = min(len(work.prefill.prefix), before + work.prefill.budget)
-            read = prefilled - before
-        return VerifyDone(tuple(walks), prefilled, rows, self.seconds(rows, read))
+            prefill_tokens = prefilled - before
+        return VerifyDone(tuple(walks), prefilled, rows, self.seconds(rows, prefill_tokens))
 
 
 class Machines(World):
@@ -98,17 +98,17 @@ class Machines(World):
     def __init__(self, one_core: bool) -> None:
         super().__init__()
         self.one_core = one_core
-        self.jobs: dict[Any, list[Any]] = {}
-        self.looked = 0.0
+        self.jobs: dict[Any, list[Any]] = {}  # [remaining seconds, start time, result]
+        self.updated_at = 0.0
 
     def compute(self, node: SimNode, job: Any, result: Any, took: float) -> None:
         seconds = node.run[job[0]][0].seconds  # type: ignore[attr-defined]
         if node.name != SERVER or not self.one_core:
             super().compute(node, job, replace(result, seconds=seconds), seconds)
             return
-        self._work()
+        self._advance_jobs()
         self.jobs[job] = [seconds, self.now, result]
-        self._plan()
+        self._schedule_finish()
 
     def send(self, node: SimNode, number: int, channel: int, message: Any) -> None:
         """Bypass the codec, which would dominate the run time."""
@@ -117,21 +117,21 @@ class Machines(World):
         self.log.append((self.now, node.name, name, message))
         self.at(self.now + link.delay, lambda: link.up and self.nodes[name].handle(Received(end, channel, message)))
 
-    def _work(self) -> None:
+    def _advance_jobs(self) -> None:
         for each in self.jobs.values():
-            each[0] -= (self.now - self.looked) / len(self.jobs)
-        self.looked = self.now
+            each[0] -= (self.now - self.updated_at) / len(self.jobs)
+        self.updated_at = self.now
 
-    def _plan(self) -> None:
+    def _schedule_finish(self) -> None:
         if self.jobs:
-            self.at(self.now + max(min(each[0] for each in self.jobs.values()), 0.0) * len(self.jobs), self._look)
+            self.at(self.now + max(min(each[0] for each in self.jobs.values()), 0.0) * len(self.jobs), self._finish_jobs)
 
-    def _look(self) -> None:
-        self._work()
+    def _finish_jobs(self) -> None:
+        self._advance_jobs()
         for job, (left, began, result) in list(self.jobs.items()):
             if left < 1e-9:
                 del self.jobs[job]
-                self._plan()
+                self._schedule_finish()
                 self.nodes[SERVER].handle(Computed(job, replace(result, seconds=self.now - began)))
 
 
@@ -159,6 +159,8 @@ class Home:
     """A home cluster: a server that leads and verifies, an optional local drafter (``own``), and remote drafters.
 
     All drafters use the same model, so their drafts match to the extent that their ``rates`` do.
+
+    :param luck: the random seed.
     """
 
     def __init__(
@@ -176,13 +178,13 @@ class Home:
         machine.roles[Role.VERIFIER] = Verifier(VerifierConfig(offers[0]))
         node = SimNode(SERVER, machine, {Role.VERIFIER: (Timed(Model(target, luck).verify), lambda work: 0.0)})
         if own is not None:
-            self._let_draft(node, own)
+            self._add_drafter(node, own)
         self.world.add(node)
-        asking = NodeMachine(_testing.hello(CLIENT, [Role.CLIENT], []), {Role.CLIENT: self.clients})
-        self.world.add(SimNode(CLIENT, asking, on_deliver=self._deliver))
+        client = NodeMachine(_testing.hello(CLIENT, [Role.CLIENT], []), {Role.CLIENT: self.clients})
+        self.world.add(SimNode(CLIENT, client, on_deliver=self._deliver))
         self.connect(CLIENT, 0.0)
 
-    def _let_draft(self, node: SimNode, device: Device, **config: Any) -> None:
+    def _add_drafter(self, node: SimNode, device: Device, **config: Any) -> None:
         node.machine.roles[Role.DRAFTER] = Drafter(DrafterConfig(_offer(Role.DRAFTER, "draft"), **config))
         node.run[Role.DRAFTER] = Timed(Model(device, self.luck).draft), lambda work: 0.0
 
@@ -190,7 +192,7 @@ class Home:
         """Add a drafter. A browser drafter expands one node per step."""
         hello = _testing.hello(name, [Role.DRAFTER], [_offer(Role.DRAFTER, "draft")])
         node = SimNode(name, NodeMachine(hello), guest=guest)
-        self._let_draft(node, device, **({} if device is NATIVE else {"expansions": 1}) | config)
+        self._add_drafter(node, device, **({} if device is NATIVE else {"expansions": 1}) | config)
         self.world.add(node)
         self.connect(name, rtt)
         return self

@@ -50,8 +50,8 @@ def test_all_sessions_finish_within_capacity(
     given: list[tuple[float, int, int, int]], positions: int, sessions: int
 ) -> None:
     """Every admitted session grows by one token per step."""
-    room: Admission[Stream] = Admission(sessions, positions)
-    coming = sorted(
+    admission: Admission[Stream] = Admission(sessions, positions)
+    arrivals = sorted(
         (Stream(i, since, prompt, length, length + more) for i, (since, prompt, length, more) in enumerate(given)),
         key=lambda each: each.since,
     )
@@ -60,56 +60,56 @@ def test_all_sessions_finish_within_capacity(
     while len(done) < len(given):
         now, turns = now + 1.0, turns + 1
         assert turns < 10_000, "a session is starved"
-        while coming and coming[0].since <= now:
-            room.arrive(coming.pop(0))
-        entered, gone = room.settle(now)
-        for each in gone:
+        while arrivals and arrivals[0].since <= now:
+            admission.arrive(arrivals.pop(0))
+        entered, evicted = admission.settle(now)
+        for each in evicted:
             each.displaced += 1
-            assert each not in entered or each in room.waiting or each.key in room.inside
-        assert len(room.inside) <= sessions
-        assert len(room.inside) == 1 or sum(each.size for each in room.inside.values()) <= positions
-        if room.waiting:
-            assert room.inside, "capacity is free, but no session is admitted"
-            assert [room.place(each) for each in room.waiting] == list(range(1, len(room.waiting) + 1))
-            oldest = min((*room.inside.values(), *room.waiting), key=lambda each: each.since)
-            assert oldest.key in room.inside, "the oldest is always served"
-        for each in list(room.inside.values()):
+            assert each not in entered or each in admission.waiting or each.key in admission.inside
+        assert len(admission.inside) <= sessions
+        assert len(admission.inside) == 1 or sum(each.size for each in admission.inside.values()) <= positions
+        if admission.waiting:
+            assert admission.inside, "capacity is free, but no session is admitted"
+            assert [admission.place(each) for each in admission.waiting] == list(range(1, len(admission.waiting) + 1))
+            oldest = min((*admission.inside.values(), *admission.waiting), key=lambda each: each.since)
+            assert oldest.key in admission.inside, "the oldest is always served"
+        for each in list(admission.inside.values()):
             each.grown += 1
             if each.grown == each.length:
-                room.leave(each)
-                room.forecast.ended(each.grown)
+                admission.leave(each)
+                admission.forecast.ended(each.grown)
                 done.append(each)
-    assert not room.inside and not room.waiting
+    assert not admission.inside and not admission.waiting
 
 
 def test_reservations_prevent_eviction() -> None:
-    room: Admission[Stream] = Admission(64, 1000)
+    admission: Admission[Stream] = Admission(64, 1000)
     each = [stream(i, i, prompt=100, length=100, most=100) for i in range(8)]
-    assert [room.arrive(one) for one in each] == [True] * 4 + [False] * 4
+    assert [admission.arrive(one) for one in each] == [True] * 4 + [False] * 4
     for _ in range(100):
-        assert room.settle(1.0) == ([], [])
-        for one in room.inside.values():
+        assert admission.settle(1.0) == ([], [])
+        for one in admission.inside.values():
             one.grown += 1
 
 
 def test_idle_sessions_are_evicted_only_for_waiting_ones() -> None:
-    room: Admission[Stream] = Admission(2)
+    admission: Admission[Stream] = Admission(2)
     one, two, three = (stream(i, i) for i in range(3))
-    assert room.arrive(one) and room.arrive(two)
+    assert admission.arrive(one) and admission.arrive(two)
     one.idle_since = 5.0
-    assert room.settle(100.0) == ([], [])
-    assert not room.arrive(three)
-    assert room.settle(5.0 + IDLE_AFTER - 0.1) == ([], []) and room.look_again == 5.0 + IDLE_AFTER
-    assert room.settle(5.0 + IDLE_AFTER) == ([three], [one])
-    assert room.place(one) == 0 and one.key not in room.inside
+    assert admission.settle(100.0) == ([], [])
+    assert not admission.arrive(three)
+    assert admission.settle(5.0 + IDLE_AFTER - 0.1) == ([], []) and admission.look_again == 5.0 + IDLE_AFTER
+    assert admission.settle(5.0 + IDLE_AFTER) == ([three], [one])
+    assert admission.place(one) == 0 and one.key not in admission.inside
 
 
 def test_forecast_learns_from_streams_that_ended() -> None:
-    forecast, asked = Forecast(), stream(0, most=8000)
-    assert forecast.growth(asked) == 1024 and forecast.growth(stream(0, most=30)) == 30
+    forecast, long_stream = Forecast(), stream(0, most=8000)
+    assert forecast.growth(long_stream) == 1024 and forecast.growth(stream(0, most=30)) == 30
     for tokens in (200,) * 18 + (5000, 5000):
         forecast.ended(tokens)
-    assert forecast.growth(asked) == 200
+    assert forecast.growth(long_stream) == 200
     assert forecast.growth(stream(0, most=8000, grown=190)) == forecast.least
 
 

@@ -19,7 +19,7 @@ from tests.core.test_followers import FollowerCluster, _timed, prompt
 from tests.core.test_sessions_parameters import LINES, constrained, contract_with
 from tests.support.simulated_cluster import contract
 
-ALL = LeaderConfig(audit=1.0)
+AUDIT_ALL = LeaderConfig(audit=1.0)
 
 
 def lies(run: Callable[[Any], Any], seeds: Collection[int], shift: int = 1) -> Callable[[Any], Any]:
@@ -40,38 +40,38 @@ def lies(run: Callable[[Any], Any], seeds: Collection[int], shift: int = 1) -> C
 
 def make_liar(testbed: FollowerCluster, name: str, seeds: Collection[int]) -> None:
     node = testbed.world.nodes[name]
-    run, takes = node.run[Role.VERIFIER]
-    node.run[Role.VERIFIER] = (lies(run, seeds), takes)
+    run, duration = node.run[Role.VERIFIER]
+    node.run[Role.VERIFIER] = (lies(run, seeds), duration)
 
 
-def rest(testbed: FollowerCluster) -> None:
+def finish_audits(testbed: FollowerCluster) -> None:
     """Run until the cluster is idle."""
     testbed.finish(until=lambda: not (testbed.leader.audits.waiting or testbed.leader.audits.running))
 
 
 def test_honest_response_passes_its_audit() -> None:
-    testbed = FollowerCluster(leader=ALL, checks=True)
+    testbed = FollowerCluster(leader=AUDIT_ALL, checks=True)
     terms = contract(prompt(30), max_tokens=70)
     session = testbed.open(terms, leader="leader", followers=1, drafters=0)
     testbed.finish(session)
     testbed.check(session, terms)
-    rest(testbed)
-    (said,) = {name for _, name, _, message in testbed.world.log if isinstance(message, Verdict)}
-    (judged,) = {name for _, name, _, message in testbed.world.log if isinstance(message, Followed)}
-    assert {said, judged} == {"one", "two"}
+    finish_audits(testbed)
+    (generator,) = {name for _, name, _, message in testbed.world.log if isinstance(message, Verdict)}
+    (auditor,) = {name for _, name, _, message in testbed.world.log if isinstance(message, Followed)}
+    assert {generator, auditor} == {"one", "two"}
     (tally,) = testbed.leader.audits.verifiers.values()
     assert (tally.checked, tally.tokens, tally.wrong, tally.contradicted) == (1, 70, 0, 0)
     assert [message.audit for message in testbed.sent("leader", Assign)] == [None, 30]
 
 
-def named(testbed: FollowerCluster) -> dict[str, int]:
+def failed_audits(testbed: FollowerCluster) -> dict[str, int]:
     """Return the number of failed audits per verifier."""
     found = testbed.leader.audits.verifiers.items()
     return {node.rstrip(b"\0").decode(): tally.wrong for node, tally in found if tally.wrong}
 
 
 def test_third_verifier_resolves_a_disagreement() -> None:
-    testbed = FollowerCluster("one", leader=ALL, checks=True)
+    testbed = FollowerCluster("one", leader=AUDIT_ALL, checks=True)
     make_liar(testbed, "one", {0})
     session = testbed.open(contract(prompt(30), seed=0), leader="leader", followers=1, drafters=0)
     testbed.finish(session)
@@ -81,21 +81,21 @@ def test_third_verifier_resolves_a_disagreement() -> None:
     (found,) = testbed.leader.audits.contradictions
     assert (found.said_by.rstrip(b"\0"), found.judged_by.rstrip(b"\0")) == (b"one", b"two")
     assert found.position == 30 and found.said == (found.own + 1) % 512 and found.margin > 0
-    assert (found.wrong, named(testbed)) == (None, {})
+    assert (found.wrong, failed_audits(testbed)) == (None, {})
     assert testbed.leader.audits.tally(found.said_by).contradicted == 1
 
     testbed.target("three", leads=False, checks=True)
     testbed.join("three")
-    rest(testbed)
-    assert (found.wrong, named(testbed)) == (found.said_by, {"one": 1})
+    finish_audits(testbed)
+    assert (found.wrong, failed_audits(testbed)) == (found.said_by, {"one": 1})
     assert testbed.leader.audits.tally(found.said_by).contradicted == 0
 
 
 def test_false_accuser_is_detected_and_audit_completes() -> None:
     """The faulty auditor uses the wrong seed."""
-    testbed = FollowerCluster("one", "two", leader=ALL, checks=True)
+    testbed = FollowerCluster("one", "two", leader=AUDIT_ALL, checks=True)
     node = testbed.world.nodes["two"]
-    run, takes = node.run[Role.VERIFIER]
+    run, duration = node.run[Role.VERIFIER]
 
     def accusing(work: Any) -> Any:
         score = tuple(
@@ -103,21 +103,21 @@ def test_false_accuser_is_detected_and_audit_completes() -> None:
         )
         return run(replace(work, score=score))
 
-    node.run[Role.VERIFIER] = (accusing, takes)
+    node.run[Role.VERIFIER] = (accusing, duration)
     session = testbed.open(contract(prompt(30), temperature=1.0), leader="leader", followers=1, drafters=0)
     testbed.finish(until=lambda: len(testbed.streams[session]) > 3)
     assert testbed.serving() == "one"
     testbed.target("three", leads=False, checks=True)
     testbed.join("three")
     testbed.finish(session)
-    rest(testbed)
-    assert named(testbed) == {"two": 1}
+    finish_audits(testbed)
+    assert failed_audits(testbed) == {"two": 1}
 
 
 @pytest.mark.parametrize("liar", ["one", "two"])
 def test_each_verifier_is_audited_for_its_own_span(liar: str) -> None:
     """The first verifier crashes mid-response, and the second produces different tokens from there on."""
-    testbed = FollowerCluster("one", leader=ALL, checks=True)
+    testbed = FollowerCluster("one", leader=AUDIT_ALL, checks=True)
     session = testbed.open(contract(prompt(30), max_tokens=90), leader="leader", followers=1, drafters=0)
     testbed.finish(until=lambda: len(testbed.streams[session]) > 30)
     testbed.target("two", leads=False, checks=True)
@@ -129,8 +129,8 @@ def test_each_verifier_is_audited_for_its_own_span(liar: str) -> None:
     for name in ("three", "four"):
         testbed.target(name, leads=False, checks=True)
         testbed.join(name)
-    rest(testbed)
-    assert named(testbed) == {liar: 1}
+    finish_audits(testbed)
+    assert failed_audits(testbed) == {liar: 1}
     parts = {node.rstrip(b"\0"): tally for node, tally in testbed.leader.audits.verifiers.items()}
     assert [parts[name].checked for name in (b"one", b"two")] == [1, 1]
     (found,) = testbed.leader.audits.contradictions
@@ -138,7 +138,7 @@ def test_each_verifier_is_audited_for_its_own_span(liar: str) -> None:
 
 
 def test_audits_apply_seeds_parameters_and_grammars() -> None:
-    testbed = FollowerCluster(leader=ALL, checks=True)
+    testbed = FollowerCluster(leader=AUDIT_ALL, checks=True)
     many = [
         contract(prompt(30), max_tokens=40, temperature=1.0, seed=5, top_k=40),
         contract(prompt(30), max_tokens=400, temperature=1.0, seed=6, stop=tuple(range(0, 512, 9))),
@@ -156,9 +156,9 @@ def test_audits_apply_seeds_parameters_and_grammars() -> None:
 
 def test_premature_end_is_detected() -> None:
     """The audit covers the stop token too."""
-    testbed = FollowerCluster("one", leader=ALL, checks=True)
+    testbed = FollowerCluster("one", leader=AUDIT_ALL, checks=True)
     node = testbed.world.nodes["one"]
-    run, takes = node.run[Role.VERIFIER]
+    run, duration = node.run[Role.VERIFIER]
 
     def lazy(work: Any) -> Any:
         done = run(work)
@@ -168,21 +168,21 @@ def test_premature_end_is_detected() -> None:
         )
         return replace(done, walks=walks)
 
-    node.run[Role.VERIFIER] = (lazy, takes)
+    node.run[Role.VERIFIER] = (lazy, duration)
     session = testbed.open(contract(prompt(30), stop=(0,)), leader="leader", followers=1, drafters=0)
     testbed.finish(session)
     assert len(testbed.streams[session]) == 12
     for name in ("two", "three"):
         testbed.target(name, leads=False, checks=True)
         testbed.join(name)
-    rest(testbed)
-    assert named(testbed) == {"one": 1}
+    finish_audits(testbed)
+    assert failed_audits(testbed) == {"one": 1}
     assert testbed.leader.audits.contradictions[0].position == 41
 
 
 def test_audits_run_only_when_idle() -> None:
     """Two alternating sessions leave no idle time, so an earlier audit resumes only after they end."""
-    testbed = FollowerCluster("one", leader=ALL, checks=True)
+    testbed = FollowerCluster("one", leader=AUDIT_ALL, checks=True)
     first = testbed.open(contract(prompt(200), max_tokens=100), leader="leader", followers=1, drafters=0)
     testbed.finish(first)
     testbed.target("two", leads=False, checks=True)
@@ -197,13 +197,13 @@ def test_audits_run_only_when_idle() -> None:
     (running,) = testbed.leader.audits.running.values()
     assert running.part.session == first and testbed.verifier("two").counters.followed == before <= 16
     testbed.finish(*busy)
-    rest(testbed)
+    finish_audits(testbed)
     assert testbed.verifier("two").counters.followed == 300
 
 
 def test_audits_do_not_evict_cached_prefixes() -> None:
     """The cached prefix expires after ten minutes. Until then the verifier reports that it is full."""
-    testbed = FollowerCluster("one", leader=ALL, checks=True)
+    testbed = FollowerCluster("one", leader=AUDIT_ALL, checks=True)
     testbed.finish(testbed.open(contract(prompt(300)), leader="leader", followers=1, drafters=0))
     testbed.world.crash("one")
     testbed.target("two", leads=False, checks=True, keeps=True, positions=700)
@@ -213,12 +213,12 @@ def test_audits_do_not_evict_cached_prefixes() -> None:
     verifier, since = testbed.verifier("two"), testbed.world.now
     testbed.finish(until=lambda: testbed.world.now > since + 100)
     assert verifier.memory.cache.positions > 400 and verifier.counters.refused > 5
-    rest(testbed)
+    finish_audits(testbed)
     assert 600 < testbed.world.now - since < 620 and verifier.counters.followed >= 360
 
 
 def test_audit_shares_prompts_only_with_consent() -> None:
-    testbed = FollowerCluster(leader=ALL, checks=True)
+    testbed = FollowerCluster(leader=AUDIT_ALL, checks=True)
     session = testbed.open(contract(prompt(30)), leader="leader", followers=0, drafters=0)
     testbed.finish(session)
     testbed.world.run()
@@ -226,7 +226,7 @@ def test_audit_shares_prompts_only_with_consent() -> None:
 
 
 def test_inexact_targets_are_skipped_and_reported_once() -> None:
-    testbed = FollowerCluster(leader=ALL, checks=False)
+    testbed = FollowerCluster(leader=AUDIT_ALL, checks=False)
     for seed in range(4):
         testbed.finish(testbed.open(contract(prompt(30), seed=seed), leader="leader", followers=1, drafters=0))
     testbed.world.run()
@@ -237,7 +237,7 @@ def test_inexact_targets_are_skipped_and_reported_once() -> None:
 
 def test_dishonest_verifier_cannot_evade_audits() -> None:
     """When asked to audit others, it reports a numerics mismatch or does not reply."""
-    testbed = FollowerCluster("one", leader=ALL, checks=False)
+    testbed = FollowerCluster("one", leader=AUDIT_ALL, checks=False)
     make_liar(testbed, "one", {0})
     testbed.finish(testbed.open(contract(prompt(30), seed=0), leader="leader", followers=1, drafters=0))
     testbed.target("mute", leads=False, checks=True)
@@ -248,22 +248,22 @@ def test_dishonest_verifier_cannot_evade_audits() -> None:
     for name in ("three", "four"):
         testbed.target(name, leads=False, checks=True)
         testbed.join(name)
-    rest(testbed)
-    assert named(testbed) == {"one": 1}
+    finish_audits(testbed)
+    assert failed_audits(testbed) == {"one": 1}
 
 
 def test_audit_queue_is_bounded_and_drops_at_random() -> None:
-    testbed = FollowerCluster("one", leader=ALL, checks=True)
-    book, long = testbed.leader.audits, contract(prompt(3000), max_tokens=2)
+    testbed = FollowerCluster("one", leader=AUDIT_ALL, checks=True)
+    audits, long = testbed.leader.audits, contract(prompt(3000), max_tokens=2)
     session = testbed.open(long, leader="leader", followers=1, drafters=0)
     testbed.finish(session)
-    (part,) = book.waiting
+    (part,) = audits.waiting
     rng = random.Random(1)
     for _ in range(300):
-        book.add(replace(part, draw=rng.random()))
-    assert sum(each.end for each in book.waiting) <= MAX_TOKENS
-    assert len(book.waiting) + book.left_out == 301
-    assert [each.draw for each in book.waiting] == sorted(each.draw for each in book.waiting)
+        audits.add(replace(part, draw=rng.random()))
+    assert sum(each.end for each in audits.waiting) <= MAX_TOKENS
+    assert len(audits.waiting) + audits.left_out == 301
+    assert [each.draw for each in audits.waiting] == sorted(each.draw for each in audits.waiting)
 
 
 @pytest.mark.slow
@@ -280,8 +280,8 @@ def test_detection_probability_matches_theory() -> None:
         for name in ("two", "three"):
             testbed.target(name, leads=False, checks=True)
             testbed.join(name)
-        rest(testbed)
-        assert named(testbed) == ({"one": testbed.leader.audits.drawn} if testbed.leader.audits.drawn else {})
-        found += bool(named(testbed))
+        finish_audits(testbed)
+        assert failed_audits(testbed) == ({"one": testbed.leader.audits.drawn} if testbed.leader.audits.drawn else {})
+        found += bool(failed_audits(testbed))
     chance = 1 - (1 - share) ** answers
     assert abs(found / clusters - chance) < 2.58 * math.sqrt(chance * (1 - chance) / clusters)

@@ -37,14 +37,14 @@ class Fleet(Cluster):
         self.target(name, leads=False, **config)
         run, _ = self.world.nodes[name].run[Role.VERIFIER]
 
-        def took(work: Any) -> float:
+        def duration(work: Any) -> float:
             rows = sum(1 + len(item.tokens) for item in work.score)
             return FORWARD + self.row * rows if rows else 0.0
 
-        self.world.nodes[name].run[Role.VERIFIER] = lambda work: replace(run(work), seconds=took(work)), took
+        self.world.nodes[name].run[Role.VERIFIER] = lambda work: replace(run(work), seconds=duration(work)), duration
         self.world.connect("leader", name, 0.001)
 
-    def ask(self, sessions: int, drafters: int = 0) -> list[bytes]:
+    def open_sessions(self, sessions: int, drafters: int = 0) -> list[bytes]:
         """Open sessions one after another, as real users would."""
         opened = []
         for _ in range(sessions):
@@ -62,7 +62,7 @@ class Fleet(Cluster):
         return verifiers_needed(self.leader, self.world.now)
 
 
-def measured(forward: float = FORWARD, row: float = ROW) -> list[ForwardTime]:
+def forward_times(forward: float = FORWARD, row: float = ROW) -> list[ForwardTime]:
     times = ForwardTime()
     for rows in (1, 2, 3, 4, 6, 8, 16, 64) * 40:
         times.observe(rows, forward + row * rows)
@@ -72,7 +72,7 @@ def measured(forward: float = FORWARD, row: float = ROW) -> list[ForwardTime]:
 @pytest.mark.parametrize("verifiers", [1, 3, 6])
 def test_demand_is_independent_of_verifier_count(verifiers: int) -> None:
     fleet = Fleet(verifiers)
-    fleet.ask(12)
+    fleet.open_sessions(12)
     fleet.wait(3.0)
     prompts_forgotten = fleet.world.now + 10 * PREFILL_WINDOW_S
     assert verifiers_needed(fleet.leader, prompts_forgotten) == pytest.approx(12 / 3.5, rel=0.01)
@@ -81,11 +81,11 @@ def test_demand_is_independent_of_verifier_count(verifiers: int) -> None:
 def test_estimate_is_the_fewest_verifiers_that_meet_the_latency_goal() -> None:
     def slowdown(verifiers: int) -> float:
         fleet = Fleet(verifiers)
-        fleet.ask(12)
+        fleet.open_sessions(12)
         fleet.wait(5.0)
         return max(session.pace for session in fleet.leader.sessions.values()) / (FORWARD + ROW)
 
-    needed = ceil(CapacityModel().verifiers(Load(12, 60), 0.0, measured()))
+    needed = ceil(CapacityModel().verifiers(Load(12, 60), 0.0, forward_times()))
     assert slowdown(needed) <= MAX_ROUND_SLOWDOWN < slowdown(needed - 1)
 
 
@@ -96,7 +96,7 @@ def test_a_leader_without_load_asks_for_one_verifier_and_no_drafter() -> None:
 
 def test_estimates_outlive_verifiers() -> None:
     fleet = Fleet(1)
-    fleet.ask(7)
+    fleet.open_sessions(7)
     before = fleet.needed
     fleet.world.crash("v0")
     assert fleet.needed == before > 2
@@ -121,32 +121,32 @@ def test_queued_and_admitted_sessions_count_as_load(room: dict[str, int]) -> Non
 def test_drafts_count_as_rows_and_drafter_demand_is_opt_in() -> None:
     plain, drafted = Fleet(2), Fleet(2)
     drafted.drafter("one", 0.8, leader="leader")
-    plain.ask(4)
-    drafted.ask(4, drafters=8)
+    plain.open_sessions(4)
+    drafted.open_sessions(4, drafters=8)
     assert drafted.needed > 1.3 * plain.needed
     assert (drafters_needed(plain.leader), drafters_needed(drafted.leader)) == (0, 0.5)
 
 
 def test_the_needs_of_two_leaders_add_up() -> None:
     whole, one, other = CapacityModel(), CapacityModel(), CapacityModel()
-    for need, positions in ((whole, 90), (one, 30), (other, 60)):
-        need.read(positions, 0.0)
-    parts = one.verifiers(Load(4, 40), 1.0, measured()) + other.verifiers(Load(8, 80), 1.0, measured())
-    assert parts == pytest.approx(whole.verifiers(Load(12, 120), 1.0, measured()))
+    for model, positions in ((whole, 90), (one, 30), (other, 60)):
+        model.read(positions, 0.0)
+    parts = one.verifiers(Load(4, 40), 1.0, forward_times()) + other.verifiers(Load(8, 80), 1.0, forward_times())
+    assert parts == pytest.approx(whole.verifiers(Load(12, 120), 1.0, forward_times()))
 
 
 def test_prefill_load_decays_and_is_capped_per_session() -> None:
-    need = CapacityModel()
-    need.read(100, 0.0)
-    quiet = CapacityModel().verifiers(Load(7, 70), 0.0, measured())
-    assert quiet == pytest.approx(2, rel=0.01) and need.verifiers(Load(7, 70), 0.0, measured()) > quiet + 0.5
-    assert need.verifiers(Load(7, 70), 10 * PREFILL_WINDOW_S, measured()) == pytest.approx(quiet, abs=0.001)
-    need.read(10_000, 0.0)
-    assert need.verifiers(Load(1, 10), 0.0, measured()) == 1
+    model = CapacityModel()
+    model.read(100, 0.0)
+    quiet = CapacityModel().verifiers(Load(7, 70), 0.0, forward_times())
+    assert quiet == pytest.approx(2, rel=0.01) and model.verifiers(Load(7, 70), 0.0, forward_times()) > quiet + 0.5
+    assert model.verifiers(Load(7, 70), 10 * PREFILL_WINDOW_S, forward_times()) == pytest.approx(quiet, abs=0.001)
+    model.read(10_000, 0.0)
+    assert model.verifiers(Load(1, 10), 0.0, forward_times()) == 1
 
 
 def test_batch_width_decides_when_rows_are_free() -> None:
-    assert CapacityModel().verifiers(Load(32, 320, rows=6.0), 0.0, measured(row=0.0)) == 3
+    assert CapacityModel().verifiers(Load(32, 320, rows=6.0), 0.0, forward_times(row=0.0)) == 3
 
 
 def test_warmup_pass_does_not_skew_the_cost_fit() -> None:

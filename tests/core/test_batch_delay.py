@@ -47,7 +47,7 @@ def test_sessions_of_a_remote_leader_are_batched() -> None:
     assert counters.verdicts / counters.forwards > 7
 
 
-def test_a_request_waits_while_others_prompts_are_read_before_its_forward() -> None:
+def test_queue_time_includes_prefill_of_other_sessions() -> None:
     """`queue_us` runs until the forward pass starts, so leaders can use it to detect prefill load."""
     verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m")))
     verifier.handle(LinkUp(1, hello("leader", [Role.LEADER], []), ALL_FEATURES, False), 0.0)

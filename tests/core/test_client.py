@@ -11,7 +11,7 @@ from dsdproto.wire.messages import Block, Opened
 from tests.support.simulated_cluster import contract
 
 
-def streaming(max_tokens: int = 6, stop: tuple[int, ...] = ()) -> Client:
+def open_client(max_tokens: int = 6, stop: tuple[int, ...] = ()) -> Client:
     """A client at the end of its prompt, which has three tokens."""
     client = Client(bytes(16), contract((3, 1, 4), max_tokens=max_tokens, stop=stop), 1, False)
     client.open(1, 1)
@@ -36,10 +36,10 @@ def block(client: Client, *tokens: int) -> list[object]:
     ],
 )
 def test_s8_no_token_follows_the_one_that_ended_the_stream(blocks: list[tuple[int, ...]]) -> None:
-    client = streaming(stop=(9,) if len(blocks[0]) < 6 else ())
+    client = open_client(stop=(9,) if len(blocks[0]) < 6 else ())
     for good in blocks[:-1]:
-        (took,) = block(client, *good)
-        assert isinstance(took, Deliver) and isinstance(took.item, Committed)
+        (effect,) = block(client, *good)
+        assert isinstance(effect, Deliver) and isinstance(effect.item, Committed)
     refusal, failed = block(client, *blocks[-1])
     assert isinstance(refusal, Refuse) and refusal.error.code is ErrorCode.ADVANCE_INVALID
     assert refusal.error.clause == "S-8"
@@ -48,6 +48,6 @@ def test_s8_no_token_follows_the_one_that_ended_the_stream(blocks: list[tuple[in
 
 
 def test_s9_a_stop_token_in_the_prompt_ends_nothing() -> None:
-    client = streaming(stop=(4,))
-    (took,) = block(client, 5, 6)
-    assert isinstance(took, Deliver) and isinstance(took.item, Committed)
+    client = open_client(stop=(4,))
+    (effect,) = block(client, 5, 6)
+    assert isinstance(effect, Deliver) and isinstance(effect.item, Committed)

@@ -37,20 +37,20 @@ def report(
     return Enlisted(**fields | more)
 
 
-def ballot(view: int = 0, group: tuple[bytes, ...] = GROUP) -> Ballot:
+def open_ballot(view: int = 0, group: tuple[bytes, ...] = GROUP) -> Ballot:
     return Ballot.open(view, group[0], group, PROMPT, 0.0)
 
 
-def enlisted(made: Ballot, **reports: Enlisted) -> Ballot:
+def with_reports(ballot: Ballot, **reports: Enlisted) -> Ballot:
     """Open channels to members (by position: ``own``, ``second``, ``third``) and record their reports."""
-    for place, said in reports.items():
+    for place, message in reports.items():
         node = {"own": OWN, "second": SECOND, "third": THIRD}[place]
-        member = made.members[node]
-        member.key, member.report = (GROUP.index(node), 1), said
-    return made
+        member = ballot.members[node]
+        member.key, member.report = (GROUP.index(node), 1), message
+    return ballot
 
 
-def refused(call: Any, clause: str) -> None:
+def assert_rejected(call: Any, clause: str) -> None:
     with pytest.raises(PeerError) as caught:
         call()
     assert (caught.value.code, caught.value.clause) == (ErrorCode.LEDGER_MISMATCH, clause)
@@ -62,30 +62,30 @@ def refused(call: Any, clause: str) -> None:
 @pytest.mark.parametrize("n", [1, 3, 5, 7])
 def test_q30_local_voter_is_asked_when_it_completes_a_majority(n):
     group = tuple(bytes([i]) * 32 for i in range(n))
-    made = ballot(group=group)
+    ballot = open_ballot(group=group)
     for promised in range(n):
-        asked = [member.node_id for member in made.to_ask()]
+        asked = [member.node_id for member in ballot.to_ask()]
         assert (group[0] in asked) == (promised >= majority(n) - 1)
-        assert not made.ready_to_adopt
+        assert not ballot.ready_to_adopt
         others = [node for node in asked if node != group[0]]
         if not others:
             break
-        made.members[others[0]].key, made.members[others[0]].report = (promised, 1), report()
+        ballot.members[others[0]].key, ballot.members[others[0]].report = (promised, 1), report()
 
 
 def test_q30_nothing_is_adopted_without_the_own_voter():
-    made = enlisted(ballot(), second=report(), third=report())
-    assert not made.ready_to_adopt
-    assert enlisted(made, own=report()).ready_to_adopt
+    ballot = with_reports(open_ballot(), second=report(), third=report())
+    assert not ballot.ready_to_adopt
+    assert with_reports(ballot, own=report()).ready_to_adopt
 
 
 def test_a_lost_member_is_asked_again_and_its_votes_stay():
-    made = enlisted(ballot(), own=report(), second=report())
-    made.members[SECOND].voted = 4
-    made.lost((1, 1))
-    assert SECOND in [member.node_id for member in made.to_ask()]
-    assert made.members[SECOND].voted == 4, "votes survive a lost link (clause Q-34)"
-    made.lost((77, 1))  # an unknown channel
+    ballot = with_reports(open_ballot(), own=report(), second=report())
+    ballot.members[SECOND].voted = 4
+    ballot.lost((1, 1))
+    assert SECOND in [member.node_id for member in ballot.to_ask()]
+    assert ballot.members[SECOND].voted == 4, "votes survive a lost link (clause Q-34)"
+    ballot.lost((77, 1))  # an unknown channel
 
 
 # ---------------------------------------------------------------- adopting
@@ -101,122 +101,122 @@ LOGS = [
 @pytest.mark.parametrize(("one", "other", "adopted"), [case[1:] for case in LOGS], ids=[case[0] for case in LOGS])
 @pytest.mark.parametrize("swapped", [False, True])
 def test_q31_the_best_log_is_adopted(one, other, adopted, swapped):
-    made = enlisted(ballot(2), own=other if swapped else one, second=one if swapped else other)
+    ballot = with_reports(open_ballot(2), own=other if swapped else one, second=one if swapped else other)
     chain = chain_of(TERMS)
-    assert made.adopt(chain) is None
+    assert ballot.adopt(chain) is None
     assert chain.tokens_from(PROMPT) == adopted
-    assert made.height == max((one.view, one.height), (other.view, other.height))[1]
+    assert ballot.height == max((one.view, one.height), (other.view, other.height))[1]
 
 
 def test_q31_the_end_is_adopted_with_its_log_even_without_tokens():
-    made = enlisted(ballot(1), own=report((5,), 0, 1), second=report((5,), 0, 2, finish=6))
-    assert made.adopt(chain_of(TERMS)) == 6
+    ballot = with_reports(open_ballot(1), own=report((5,), 0, 1), second=report((5,), 0, 2, finish=6))
+    assert ballot.adopt(chain_of(TERMS)) == 6
 
 
 def test_q31_inconsistent_report_is_rejected():
-    short = enlisted(ballot(1), own=report(), second=report((5, 6), 0, 2, position=PROMPT + 3))
-    refused(lambda: short.adopt(chain_of(TERMS)), "Q-31")
-    other = enlisted(ballot(1), own=report(), second=report((5, 6), 0, 2, digest=digest((5, 7))))
+    short = with_reports(open_ballot(1), own=report(), second=report((5, 6), 0, 2, position=PROMPT + 3))
+    assert_rejected(lambda: short.adopt(chain_of(TERMS)), "Q-31")
+    other = with_reports(open_ballot(1), own=report(), second=report((5, 6), 0, 2, digest=digest((5, 7))))
     chain = chain_of(TERMS)
-    refused(lambda: other.adopt(chain), "Q-31")
+    assert_rejected(lambda: other.adopt(chain), "Q-31")
     assert chain.position == PROMPT and not other.adopted
 
 
 def test_q31_commit_height_is_bounded_by_the_best_log():
-    made = enlisted(ballot(1), own=report(), second=report())
+    ballot = with_reports(open_ballot(1), own=report(), second=report())
     chain = chain_of(TERMS)
-    made.adopt(chain)
+    ballot.adopt(chain)
     claim = report((5, 6, 7, 8), 0, 4, committed=PROMPT + 4)
-    refused(lambda: made.enlist(made.members[THIRD], claim, chain), "Q-31")
-    assert not made.members[THIRD].enlisted
+    assert_rejected(lambda: ballot.enlist(ballot.members[THIRD], claim, chain), "Q-31")
+    assert not ballot.members[THIRD].enlisted
 
 
 def test_q31_commit_height_is_bounded_by_the_own_log():
-    made = enlisted(ballot(1), own=report())
-    refused(lambda: made.enlist(made.members[SECOND], report(committed=PROMPT + 4), chain_of(TERMS)), "Q-31")
-    assert not made.members[SECOND].enlisted
+    ballot = with_reports(open_ballot(1), own=report())
+    assert_rejected(lambda: ballot.enlist(ballot.members[SECOND], report(committed=PROMPT + 4), chain_of(TERMS)), "Q-31")
+    assert not ballot.members[SECOND].enlisted
 
 
 # ---------------------------------------------------------------- catching up
 
 
 def test_q33_each_voter_gets_all_from_its_own_commit_position_on():
-    made = enlisted(ballot(), own=report(), second=report((5, 6), 0, 2), third=report((5,), 0, 1, committed=PROMPT + 1))
+    ballot = with_reports(open_ballot(), own=report(), second=report((5, 6), 0, 2), third=report((5,), 0, 1, committed=PROMPT + 1))
     chain = chain_of(TERMS)
-    made.adopt(chain)
-    made.propose(chain, None, (), 0.0)
+    ballot.adopt(chain)
+    ballot.propose(chain, None, (), 0.0)
     for node, tokens in ((OWN, (5, 6)), (SECOND, (5, 6)), (THIRD, (6,))):
-        said = made.catch_up(made.members[node], chain, None)
-        assert said is not None
-        assert (said.tokens, said.height, said.digest) == (tokens, 3, digest((5, 6)))
-        assert said.base == chain.digest_at(said.position)
+        message = ballot.catch_up(ballot.members[node], chain, None)
+        assert message is not None
+        assert (message.tokens, message.height, message.digest) == (tokens, 3, digest((5, 6)))
+        assert message.base == chain.digest_at(message.position)
 
 
 def test_q33_nothing_is_sent_before_a_block_of_this_view_exists():
-    made = enlisted(ballot(1), own=report(), second=report())
+    ballot = with_reports(open_ballot(1), own=report(), second=report())
     chain = chain_of(TERMS)
-    made.adopt(chain)
-    assert made.catch_up(made.members[SECOND], chain, None) is None
-    assert made.members[SECOND].sent == 0
+    ballot.adopt(chain)
+    assert ballot.catch_up(ballot.members[SECOND], chain, None) is None
+    assert ballot.members[SECOND].sent == 0
 
 
 # ---------------------------------------------------------------- counting
 
 
-def leading(blocks: int, n: int = 3) -> tuple[Ballot, tuple[bytes, ...]]:
+def ballot_with_blocks(blocks: int, n: int = 3) -> tuple[Ballot, tuple[bytes, ...]]:
     """Return a ballot in view 0 that has sent ``blocks`` one-token blocks to every member."""
     group = tuple(bytes([i]) * 32 for i in range(n))
-    made = ballot(group=group)
+    ballot = open_ballot(group=group)
     for number, node in enumerate(group):
-        made.members[node].key, made.members[node].report = (number, 1), report()
-    made.adopt(chain_of(TERMS))
+        ballot.members[node].key, ballot.members[node].report = (number, 1), report()
+    ballot.adopt(chain_of(TERMS))
     for height in range(1, blocks + 1):
-        made.propose(chain_of(TERMS, tuple(range(height))), None, (), 0.0)
-    for member in made.members.values():
+        ballot.propose(chain_of(TERMS, tuple(range(height))), None, (), 0.0)
+    for member in ballot.members.values():
         member.sent = blocks
-    return made, group
+    return ballot, group
 
 
 def test_q24_vote_for_an_unsent_block_is_rejected():
-    made, group = leading(2)
-    member = made.members[group[1]]
+    ballot, group = ballot_with_blocks(2)
+    member = ballot.members[group[1]]
     member.sent = 1
     for view, height, named in ((0, 2, digest((0, 1))), (1, 1, digest((0,))), (0, 1, digest((7,)))):
-        refused(lambda v=view, h=height, d=named: made.vote(member, Vote(view=v, height=h, digest=d)), "Q-24")
-    assert all(each.voted == 0 for each in made.members.values())
+        assert_rejected(lambda v=view, h=height, d=named: ballot.vote(member, Vote(view=v, height=h, digest=d)), "Q-24")
+    assert all(each.voted == 0 for each in ballot.members.values())
 
 
 def test_q24_caught_up_voter_cannot_vote_for_earlier_blocks():
-    made, group = leading(2)
-    member = made.members[group[1]]
-    made.catch_up(member, chain_of(TERMS, (0, 1)), None)
-    refused(lambda: made.vote(member, Vote(view=0, height=1, digest=digest((0,)))), "Q-24")
-    made.vote(member, Vote(view=0, height=2, digest=digest((0, 1))))
+    ballot, group = ballot_with_blocks(2)
+    member = ballot.members[group[1]]
+    ballot.catch_up(member, chain_of(TERMS, (0, 1)), None)
+    assert_rejected(lambda: ballot.vote(member, Vote(view=0, height=1, digest=digest((0,)))), "Q-24")
+    ballot.vote(member, Vote(view=0, height=2, digest=digest((0, 1))))
     assert member.voted == 2
 
 
 @settings(max_examples=100, deadline=None)
 @given(st.sampled_from([1, 3, 5]), st.lists(st.tuples(st.integers(0, 4), st.integers(1, 4)), max_size=30))
 def test_q34_majority_votes_commit_in_order(n, votes):
-    made, group = leading(4, n)
+    ballot, group = ballot_with_blocks(4, n)
     best, committed = dict.fromkeys(group, 0), []
     for who, height in votes:
         node = group[who % n]
-        fresh = made.vote(made.members[node], Vote(view=0, height=height, digest=digest(range(height))))
+        fresh = ballot.vote(ballot.members[node], Vote(view=0, height=height, digest=digest(range(height))))
         best[node] = max(best[node], height)
         committed += [each.height for each in fresh]
         reached = max(h for h in range(5) if sum(voted >= h for voted in best.values()) >= majority(n))
         assert committed == list(range(1, reached + 1))
-        assert (made.committed_height, made.committed) == (reached, PROMPT + reached)
-        assert [each.height for each in made.pending] == list(range(reached + 1, 5))
+        assert (ballot.committed_height, ballot.committed) == (reached, PROMPT + reached)
+        assert [each.height for each in ballot.pending] == list(range(reached + 1, 5))
 
 
 def test_q39_commit_reports_height_of_this_view():
-    made, group = leading(2)
+    ballot, group = ballot_with_blocks(2)
     chain = chain_of(TERMS, (0, 1))
-    assert made.commit(chain) is None
+    assert ballot.commit(chain) is None
     for node in group[:2]:
-        made.vote(made.members[node], Vote(view=0, height=1, digest=digest((0,))))
-    said = made.commit(chain)
-    assert said is not None
-    assert (said.view, said.height, said.position, said.digest) == (0, 1, PROMPT + 1, digest((0,)))
+        ballot.vote(ballot.members[node], Vote(view=0, height=1, digest=digest((0,))))
+    message = ballot.commit(chain)
+    assert message is not None
+    assert (message.view, message.height, message.position, message.digest) == (0, 1, PROMPT + 1, digest((0,)))

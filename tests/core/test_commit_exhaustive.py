@@ -135,7 +135,7 @@ def shape(machine: NodeMachine) -> tuple[Any, ...]:
     return tuple(map(str, parts))
 
 
-def harvest() -> list[tuple[str, NodeMachine, float]]:
+def collect_states() -> list[tuple[str, NodeMachine, float]]:
     """Return one member snapshot per state shape, from a run in which the first leader crashes."""
     states: list[tuple[str, NodeMachine, float]] = []
     seen: Counter[tuple[Any, ...]] = Counter()
@@ -162,7 +162,7 @@ def harvest() -> list[tuple[str, NodeMachine, float]]:
     return states
 
 
-STATES = harvest()
+STATES = collect_states()
 
 
 def places_and_local(machine: NodeMachine) -> list[tuple[int, int]]:
@@ -173,9 +173,9 @@ def places_and_local(machine: NodeMachine) -> list[tuple[int, int]]:
 @pytest.mark.usual("bob")
 @pytest.mark.parametrize("name", NODES)
 def test_every_state_handles_every_message(name):
-    met, refused = meet(STATES, name, SAMPLES, places_and_local)
-    assert met > 1000
-    assert refused > met / 20, "invalid messages must get an error"
+    handled, refused = meet(STATES, name, SAMPLES, places_and_local)
+    assert handled > 1000
+    assert refused > handled / 20, "invalid messages must get an error"
 
 
 @pytest.mark.usual("ada", "bob")

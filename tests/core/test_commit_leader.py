@@ -81,16 +81,16 @@ class LeaderHarness:
         """Take over in view 3 of the group of ada, bob and cid."""
         for link, name in ((BOB, "bob"), (CID, "cid")):
             self.do(LinkUp(link, HELLOS[name], frozenset(), True))
-        answers = TargetInfo("m", b"\x01" * 32, "tm-1")
-        self.do(TakeOver(SESSION, TERMS, GROUP, 3, (), False, answers, 8))
+        target = TargetInfo("m", b"\x01" * 32, "tm-1")
+        self.do(TakeOver(SESSION, TERMS, GROUP, 3, (), False, target, 8))
 
-    def asked(self, link: int) -> Key:
+    def enlist_channel(self, link: int) -> Key:
         """Return the channel of the last ENLIST sent on ``link``."""
         return [key for key, message in self.sent if key[0] == link and isinstance(message, Enlist)][-1]
 
     def answer(self, link: int, message: Any) -> None:
         """Deliver a reply from the voter on ``link``, on the channel of its last ENLIST."""
-        self.do(Received(*self.asked(link), message))
+        self.do(Received(*self.enlist_channel(link), message))
 
     def all(self, kind: type) -> list[tuple[int, Any]]:
         """Return (link, message) for each sent message of this type."""
@@ -125,7 +125,7 @@ def test_q31_inconsistent_voter_alone_is_rejected():
     ada.take_over()
     ada.answer(BOB, report(committed=PROMPT + 4))
     ((key, error),) = ada.refused
-    assert key == ada.asked(BOB) and (error.code, error.clause) == (ErrorCode.LEDGER_MISMATCH, "Q-31")
+    assert key == ada.enlist_channel(BOB) and (error.code, error.clause) == (ErrorCode.LEDGER_MISMATCH, "Q-31")
     ada.answer(CID, report((5, 6), 0, 2))
     ada.answer(LOCAL_NEAR, report((5,), 0, 1))
     assert {link for link, _ in ada.all(Prepare)} == {CID, LOCAL_NEAR}
@@ -147,7 +147,7 @@ def test_q31_inconsistent_report_makes_the_leader_resign(lie, own):
     ada.answer(BOB, lie)
     ada.answer(LOCAL_NEAR, own)
     ((key, error),) = ada.refused
-    assert key == ada.asked(BOB), "the error goes to the inconsistent voter"
+    assert key == ada.enlist_channel(BOB), "the error goes to the inconsistent voter"
     assert (error.code, error.clause) == (ErrorCode.LEDGER_MISMATCH, "Q-31")
     assert not ada.all(Prepare) and not ada.leader.sessions
     resigned = Dismiss(reason=int(DismissReason.RESIGNED))
@@ -162,7 +162,7 @@ def test_q31_late_inconsistent_voter_loses_only_its_channel():
     ada.answer(LOCAL_NEAR, report())
     ada.answer(BOB, CLAIM)
     ((key, error),) = ada.refused
-    assert key == ada.asked(BOB) and error.clause == "Q-31"
+    assert key == ada.enlist_channel(BOB) and error.clause == "Q-31"
     assert {link for link, _ in ada.all(Prepare)} == {CID, LOCAL_NEAR}
     for link in (CID, LOCAL_NEAR):
         ada.answer(link, Vote(view=3, height=3, digest=digest((5, 6))))
@@ -173,7 +173,7 @@ def test_q31_late_inconsistent_voter_loses_only_its_channel():
 # ---------------------------------------------------------------- group creation (clauses Q-1, Q-4)
 
 
-def opened(ada: LeaderHarness) -> tuple[str, ...] | PeerError:
+def open_session(ada: LeaderHarness) -> tuple[str, ...] | PeerError:
     """Open a session, and return the names of its group's members, or the error."""
     ada.link(CLIENT, "client", Role.CLIENT)
     before = len(ada.refused)
@@ -195,7 +195,7 @@ def test_q4_connected_voters_come_first_and_leaders_among_them():
     ada.link(6, "fay")
     ada.do(LinkDown(CID, "gone"))
     ada.do(LinkDown(5, "gone"))
-    assert opened(ada) == ("ada", "fay", "bob", "cid", "eve")
+    assert open_session(ada) == ("ada", "fay", "bob", "cid", "eve")
 
 
 def test_q4_connected_voters_are_preferred():
@@ -203,7 +203,7 @@ def test_q4_connected_voters_are_preferred():
     for link, name in ((BOB, "bob"), (CID, "cid"), (DAN, "dan")):
         ada.link(link, name, *([Role.VOTER] if name == "dan" else []))
     ada.do(LinkDown(BOB, "gone"))
-    assert opened(ada) == ("ada", "cid", "dan")
+    assert open_session(ada) == ("ada", "cid", "dan")
 
 
 def test_q4_most_recently_lost_voter_is_preferred():
@@ -212,7 +212,7 @@ def test_q4_most_recently_lost_voter_is_preferred():
         ada.link(link, name)
     ada.do(LinkDown(CID, "gone"))
     ada.do(LinkDown(BOB, "gone"))
-    assert opened(ada) == ("ada", "dan", "bob")
+    assert open_session(ada) == ("ada", "dan", "bob")
 
 
 def test_q4_node_that_returns_without_voting_is_not_selected():
@@ -222,7 +222,7 @@ def test_q4_node_that_returns_without_voting_is_not_selected():
     ada.do(LinkDown(CID, "gone"))
     ada.link(CID, "cid", Role.LEADER)
     ada.do(LinkDown(CID, "gone"))
-    refused = opened(ada)
+    refused = open_session(ada)
     assert isinstance(refused, PeerError)
     assert (refused.code, refused.clause) == (ErrorCode.QUORUM_UNAVAILABLE, "Q-4")
 
@@ -231,7 +231,7 @@ def test_q43_local_voter_error_reaches_the_client():
     ada = LeaderHarness()
     for link, name in ((BOB, "bob"), (CID, "cid")):
         ada.link(link, name)
-    opened(ada)
+    open_session(ada)
     ada.answer(BOB, report())
     ada.answer(LOCAL_NEAR, Error(code=int(ErrorCode.OVERLOADED), clause="Q-63", text="no room"))
     assert ada.refused[-1][0] == (CLIENT, 1)
@@ -245,7 +245,7 @@ def test_q4_majority_is_required(size, here, founds):
         ada.link(BOB + number, f"node{number}")
     for number in range(here, size - 1):
         ada.do(LinkDown(BOB + number, "gone"))
-    group = opened(ada)
+    group = open_session(ada)
     if founds:
         assert len(group) == size  # type: ignore[arg-type]
     else:
@@ -256,7 +256,7 @@ def test_q4_majority_is_required(size, here, founds):
 def test_q4_unknown_nodes_are_not_selected():
     ada = LeaderHarness()
     ada.link(BOB, "bob")
-    refused = opened(ada)
+    refused = open_session(ada)
     assert isinstance(refused, PeerError) and "a group has 3, and 2 of them must be connected" in refused.text
 
 
@@ -265,12 +265,12 @@ def test_q4_returning_voter_is_enlisted_and_counted():
     ada.link(BOB, "bob")
     ada.link(CID, "cid")
     ada.do(LinkDown(CID, "gone"))
-    assert opened(ada) == ("ada", "bob", "cid")
+    assert open_session(ada) == ("ada", "bob", "cid")
     assert {link for link, _ in ada.all(Enlist)} == {BOB}
     ada.answer(BOB, report())
     ada.answer(LOCAL_NEAR, report())
     ada.link(DAN, "cid")  # on another link
-    assert ada.asked(DAN)
+    assert ada.enlist_channel(DAN)
     ada.answer(DAN, report())
     ballot = ada.leader.sessions[SESSION].ballot
     assert ballot is not None and [member.enlisted for member in ballot.members.values()] == [True] * 3
@@ -291,15 +291,15 @@ def test_q4_known_voters_are_evicted_oldest_first():
 READY = Assigned(model="m", profile=b"\x01" * 32, profile_text="tm-1", max_nodes=16, max_context=4096)
 
 
-def founding(ada: LeaderHarness) -> Key:
+def start_group(ada: LeaderHarness) -> Key:
     """Request a session with three voters, and return the leader's channel to its verifier."""
     ada.link(BOB, "bob")
     ada.link(CID, "cid")
-    assert opened(ada) == ("ada", "bob", "cid")
+    assert open_session(ada) == ("ada", "bob", "cid")
     return next(key for key, message in ada.sent if isinstance(message, Assign))
 
 
-def promised(ada: LeaderHarness) -> None:
+def deliver_promises(ada: LeaderHarness) -> None:
     ada.answer(BOB, report())
     ada.answer(LOCAL_NEAR, report())
 
@@ -307,8 +307,8 @@ def promised(ada: LeaderHarness) -> None:
 @pytest.mark.parametrize("verifier_first", [True, False])
 def test_q30_prefill_overlaps_group_creation(verifier_first):
     ada = LeaderHarness()
-    seat = founding(ada)
-    steps = [lambda: ada.do(Received(*seat, READY)), lambda: promised(ada)]
+    channel = start_group(ada)
+    steps = [lambda: ada.do(Received(*channel, READY)), lambda: deliver_promises(ada)]
     for step in steps if verifier_first else reversed(steps):
         assert not ada.all(Opened) and not ada.all(Verify)
         step()
@@ -318,11 +318,11 @@ def test_q30_prefill_overlaps_group_creation(verifier_first):
 
 def test_q30_founder_passes_the_adopted_log_to_workers():
     ada = LeaderHarness()
-    seat = founding(ada)
-    ada.do(Received(*seat, READY))
+    channel = start_group(ada)
+    ada.do(Received(*channel, READY))
     ada.answer(BOB, report((5, 6), 0, 2))
     ada.answer(LOCAL_NEAR, report())
-    assert [key for key, message in ada.sent if isinstance(message, Release)] == [seat]
+    assert [key for key, message in ada.sent if isinstance(message, Release)] == [channel]
     (_, first), (_, second) = ada.all(Assign)
     assert (first.committed, second.committed) == ((), (5, 6))
     assert not ada.all(Verify)
@@ -330,11 +330,11 @@ def test_q30_founder_passes_the_adopted_log_to_workers():
 
 def test_q30_a_founder_without_a_verifier_lets_its_voters_go():
     ada = LeaderHarness()
-    founding(ada)
+    start_group(ada)
     text = "out of memory"
     for _ in (LOCAL_NEAR, LOCAL_FAR):  # both ends of the local link announce a verifier
-        seat = [key for key, message in ada.sent if isinstance(message, Assign)][-1]
-        ada.do(Received(*seat, Error(code=int(ErrorCode.COMPUTE_FAILED), clause="V-9", text=text)))
+        channel = [key for key, message in ada.sent if isinstance(message, Assign)][-1]
+        ada.do(Received(*channel, Error(code=int(ErrorCode.COMPUTE_FAILED), clause="V-9", text=text)))
     ((key, error),) = ada.refused
     assert key == (CLIENT, 1) and text in error.text
     assert {link for link, _ in ada.all(Dismiss)} == {BOB, CID} and not ada.leader.sessions

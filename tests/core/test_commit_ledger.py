@@ -22,7 +22,7 @@ from tests.support.commit_cases import GROUP, PROMPT, SESSION, TERMS, commit, di
 Clause = str
 
 
-def refused(call: Callable[[], Any], clause: Clause, ledger: Ledger) -> PeerError:
+def assert_rejected(call: Callable[[], Any], clause: Clause, ledger: Ledger) -> PeerError:
     """``call`` is refused with LEDGER_MISMATCH by this clause, and nothing has changed."""
     before = snapshot(ledger)
     with pytest.raises(PeerError) as caught:
@@ -33,36 +33,36 @@ def refused(call: Callable[[], Any], clause: Clause, ledger: Ledger) -> PeerErro
     return caught.value
 
 
-def snapshot(book: Ledger) -> tuple[Any, ...]:
+def snapshot(log: Ledger) -> tuple[Any, ...]:
     return (
-        book.promised,
-        book.view,
-        book.height,
-        book.finish,
-        book.committed,
-        book.committed_height,
-        book.chain.tokens,
-        book.chain.digest,
+        log.promised,
+        log.view,
+        log.height,
+        log.finish,
+        log.committed,
+        log.committed_height,
+        log.chain.tokens,
+        log.chain.digest,
     )
 
 
-def stream(book: Ledger) -> tuple[int, ...]:
-    return book.chain.tokens_from(PROMPT)
+def stream(log: Ledger) -> tuple[int, ...]:
+    return log.chain.tokens_from(PROMPT)
 
 
 # ---------------------------------------------------------------- blocks, one rule at a time
 
 
 def test_an_empty_ledger_holds_the_prompt_and_nothing_else():
-    book = ledger()
-    assert book.empty and not book.finished
-    assert book.committed == book.chain.position == PROMPT
-    assert (book.view, book.height) == (0, 0)
+    log = ledger()
+    assert log.empty and not log.finished
+    assert log.committed == log.chain.position == PROMPT
+    assert (log.view, log.height) == (0, 0)
 
 
 def test_block_extends_the_log_and_returns_records():
-    book = ledger()
-    record = book.accept(prepare(0, 1, (), (5, 6)))
+    log = ledger()
+    record = log.accept(prepare(0, 1, (), (5, 6)))
     assert record == Accepted(
         session=SESSION,
         view=0,
@@ -72,129 +72,129 @@ def test_block_extends_the_log_and_returns_records():
         digest=digest((5, 6)),
         committed=PROMPT,
     )
-    assert stream(book) == (5, 6) and (book.view, book.height) == (0, 1)
-    assert book.committed == PROMPT, "accepted tokens are not committed yet"
+    assert stream(log) == (5, 6) and (log.view, log.height) == (0, 1)
+    assert log.committed == PROMPT, "accepted tokens are not committed yet"
 
 
 @pytest.mark.parametrize("view", [1, 3])
 def test_q21_block_of_another_view_is_rejected(view):
-    book = ledger(2)
-    refused(lambda: book.accept(prepare(view, 1, (), (5,))), "Q-21", book)
-    book.accept(prepare(2, 1, (), (5,)))
-    refused(lambda: book.commit(commit(view, 1, (5,))), "Q-21", book)
+    log = ledger(2)
+    assert_rejected(lambda: log.accept(prepare(view, 1, (), (5,))), "Q-21", log)
+    log.accept(prepare(2, 1, (), (5,)))
+    assert_rejected(lambda: log.commit(commit(view, 1, (5,))), "Q-21", log)
 
 
 def test_q22_the_base_must_be_in_the_log():
-    book = ledger()
-    book.accept(prepare(0, 1, (), (5, 6)))
-    refused(lambda: book.accept(prepare(0, 2, (5, 6, 7), (8,))), "Q-22", book)  # beyond its end
-    refused(lambda: book.accept(prepare(0, 2, (5, 7), (8,))), "Q-22", book)  # another prefix
-    refused(lambda: book.accept(prepare(0, 2, (5, 7), (8,), position=PROMPT + 1)), "Q-22", book)
+    log = ledger()
+    log.accept(prepare(0, 1, (), (5, 6)))
+    assert_rejected(lambda: log.accept(prepare(0, 2, (5, 6, 7), (8,))), "Q-22", log)  # beyond its end
+    assert_rejected(lambda: log.accept(prepare(0, 2, (5, 7), (8,))), "Q-22", log)  # another prefix
+    assert_rejected(lambda: log.accept(prepare(0, 2, (5, 7), (8,), position=PROMPT + 1)), "Q-22", log)
 
 
 def test_q22_the_base_lies_behind_the_prompt():
-    book = ledger()
-    early = prepare(0, 1, (), (5,), position=PROMPT - 1, base=book.chain.digest_at(PROMPT - 1))
-    refused(lambda: book.accept(early), "Q-22", book)
+    log = ledger()
+    early = prepare(0, 1, (), (5,), position=PROMPT - 1, base=log.chain.digest_at(PROMPT - 1))
+    assert_rejected(lambda: log.accept(early), "Q-22", log)
 
 
 def test_q22_committed_tokens_never_change():
-    book = ledger()
-    book.accept(prepare(0, 1, (), (5, 6)))
-    book.commit(commit(0, 1, (5, 6)))
-    book.promise(enlist(1))
-    refused(lambda: book.accept(prepare(1, 2, (), (5, 7))), "Q-22", book)
-    refused(lambda: book.accept(prepare(1, 2, (5,), (7, 8))), "Q-22", book)
-    refused(lambda: book.accept(prepare(1, 2, (), (5,))), "Q-22", book)  # would cut (6) off
-    refused(lambda: book.accept(prepare(1, 2, (), ())), "Q-22", book)
-    book.accept(prepare(1, 2, (), (5, 6, 7)))  # repeats the log and extends it
-    assert stream(book) == (5, 6, 7)
+    log = ledger()
+    log.accept(prepare(0, 1, (), (5, 6)))
+    log.commit(commit(0, 1, (5, 6)))
+    log.promise(enlist(1))
+    assert_rejected(lambda: log.accept(prepare(1, 2, (), (5, 7))), "Q-22", log)
+    assert_rejected(lambda: log.accept(prepare(1, 2, (5,), (7, 8))), "Q-22", log)
+    assert_rejected(lambda: log.accept(prepare(1, 2, (), (5,))), "Q-22", log)  # would cut (6) off
+    assert_rejected(lambda: log.accept(prepare(1, 2, (), ())), "Q-22", log)
+    log.accept(prepare(1, 2, (), (5, 6, 7)))  # repeats the log and extends it
+    assert stream(log) == (5, 6, 7)
 
 
 def test_q22_a_committed_end_never_changes():
-    book = ledger()
-    book.accept(prepare(0, 1, (), (5, 6), finish=int(Finish.STOP_TOKEN)))
-    book.commit(commit(0, 1, (5, 6)))
-    assert book.finished
-    book.promise(enlist(1))
-    refused(lambda: book.accept(prepare(1, 2, (5, 6), (7,))), "Q-22", book)
-    refused(lambda: book.accept(prepare(1, 2, (5, 6), ())), "Q-22", book)
-    refused(lambda: book.accept(prepare(1, 2, (5, 6), (), finish=int(Finish.LENGTH))), "Q-22", book)
-    again = book.accept(prepare(1, 2, (5, 6), (), finish=int(Finish.STOP_TOKEN)))
-    assert again is not None and again.height == 2 and stream(book) == (5, 6), "a later leader finishes the session"
+    log = ledger()
+    log.accept(prepare(0, 1, (), (5, 6), finish=int(Finish.STOP_TOKEN)))
+    log.commit(commit(0, 1, (5, 6)))
+    assert log.finished
+    log.promise(enlist(1))
+    assert_rejected(lambda: log.accept(prepare(1, 2, (5, 6), (7,))), "Q-22", log)
+    assert_rejected(lambda: log.accept(prepare(1, 2, (5, 6), ())), "Q-22", log)
+    assert_rejected(lambda: log.accept(prepare(1, 2, (5, 6), (), finish=int(Finish.LENGTH))), "Q-22", log)
+    again = log.accept(prepare(1, 2, (5, 6), (), finish=int(Finish.STOP_TOKEN)))
+    assert again is not None and again.height == 2 and stream(log) == (5, 6), "a later leader finishes the session"
 
 
 def test_q23_uncommitted_tail_is_truncated():
-    book = ledger()
-    book.accept(prepare(0, 1, (), (5, 6, 7)))
-    book.promise(enlist(1))
-    book.accept(prepare(1, 2, (5,), (8,)))
-    assert stream(book) == (5, 8) and (book.view, book.height) == (1, 2)
+    log = ledger()
+    log.accept(prepare(0, 1, (), (5, 6, 7)))
+    log.promise(enlist(1))
+    log.accept(prepare(1, 2, (5,), (8,)))
+    assert stream(log) == (5, 8) and (log.view, log.height) == (1, 2)
 
 
 def test_q23_an_uncommitted_end_is_cut_off_too():
-    book = ledger()
-    book.accept(prepare(0, 1, (), (5,), finish=int(Finish.CLOSED)))
-    book.promise(enlist(1))
-    book.accept(prepare(1, 2, (5,), (6,)))
-    assert book.finish is None and stream(book) == (5, 6)
-    book.accept(prepare(1, 3, (5, 6), (), finish=int(Finish.CLOSED)))
-    assert book.finish == Finish.CLOSED and not book.finished
-    book.commit(commit(1, 3, (5, 6)))
-    assert book.finished, "the final block commits even though it adds no token"
+    log = ledger()
+    log.accept(prepare(0, 1, (), (5,), finish=int(Finish.CLOSED)))
+    log.promise(enlist(1))
+    log.accept(prepare(1, 2, (5,), (6,)))
+    assert log.finish is None and stream(log) == (5, 6)
+    log.accept(prepare(1, 3, (5, 6), (), finish=int(Finish.CLOSED)))
+    assert log.finish == Finish.CLOSED and not log.finished
+    log.commit(commit(1, 3, (5, 6)))
+    assert log.finished, "the final block commits even though it adds no token"
 
 
 def test_q23_a_duplicate_changes_nothing():
-    book = ledger()
+    log = ledger()
     first = prepare(0, 1, (), (5, 6))
-    book.accept(first)
-    book.accept(prepare(0, 2, (5, 6), (7,)))
-    before = snapshot(book)
-    assert book.accept(first) is None
-    assert book.accept(prepare(0, 2, (), (5, 6, 7))) is None
-    assert snapshot(book) == before
+    log.accept(first)
+    log.accept(prepare(0, 2, (5, 6), (7,)))
+    before = snapshot(log)
+    assert log.accept(first) is None
+    assert log.accept(prepare(0, 2, (), (5, 6, 7))) is None
+    assert snapshot(log) == before
 
 
 def test_q23_conflicting_blocks_are_rejected():
-    book = ledger()
-    book.accept(prepare(0, 1, (), (5, 6)))
-    refused(lambda: book.accept(prepare(0, 1, (), (5, 7))), "Q-23", book)
-    refused(lambda: book.accept(prepare(0, 1, (5, 6), (7,))), "Q-23", book)
+    log = ledger()
+    log.accept(prepare(0, 1, (), (5, 6)))
+    assert_rejected(lambda: log.accept(prepare(0, 1, (), (5, 7))), "Q-23", log)
+    assert_rejected(lambda: log.accept(prepare(0, 1, (5, 6), (7,))), "Q-23", log)
 
 
 def test_q25_digest_and_vocabulary():
-    book = ledger()
-    refused(lambda: book.accept(prepare(0, 1, (), (5,), digest=bytes(32))), "Q-25", book)
-    refused(lambda: book.accept(prepare(0, 1, (), (TERMS.vocabulary_size,))), "Q-25", book)
+    log = ledger()
+    assert_rejected(lambda: log.accept(prepare(0, 1, (), (5,), digest=bytes(32))), "Q-25", log)
+    assert_rejected(lambda: log.accept(prepare(0, 1, (), (TERMS.vocabulary_size,))), "Q-25", log)
 
 
 def test_q39_commit_names_what_the_log_holds():
-    book = ledger()
-    book.accept(prepare(0, 1, (), (5, 6)))
-    refused(lambda: book.commit(commit(0, 2, (5, 6))), "Q-39", book)  # a height that it does not hold
-    refused(lambda: book.commit(commit(0, 1, (5, 7))), "Q-39", book)
-    refused(lambda: book.commit(commit(0, 1, (5, 6, 7))), "Q-39", book)
-    assert book.commit(commit(0, 1, (5, 6))) is True
-    assert book.commit(commit(0, 1, (5, 6))) is False, "a duplicate COMMIT changes nothing"
-    assert book.committed == PROMPT + 2
+    log = ledger()
+    log.accept(prepare(0, 1, (), (5, 6)))
+    assert_rejected(lambda: log.commit(commit(0, 2, (5, 6))), "Q-39", log)  # a height that it does not hold
+    assert_rejected(lambda: log.commit(commit(0, 1, (5, 7))), "Q-39", log)
+    assert_rejected(lambda: log.commit(commit(0, 1, (5, 6, 7))), "Q-39", log)
+    assert log.commit(commit(0, 1, (5, 6))) is True
+    assert log.commit(commit(0, 1, (5, 6))) is False, "a duplicate COMMIT changes nothing"
+    assert log.committed == PROMPT + 2
 
 
 def test_q39_a_commit_of_the_new_view_needs_a_block_of_the_new_view():
-    book = ledger()
-    book.accept(prepare(0, 5, (), (5, 6)))
-    book.promise(enlist(1))
-    refused(lambda: book.commit(commit(1, 5, (5, 6))), "Q-39", book)
+    log = ledger()
+    log.accept(prepare(0, 5, (), (5, 6)))
+    log.promise(enlist(1))
+    assert_rejected(lambda: log.commit(commit(1, 5, (5, 6))), "Q-39", log)
 
 
 def test_q17_report_holds_what_the_leader_lacks():
-    book = ledger()
-    book.accept(prepare(0, 3, (), (5, 6, 7), finish=int(Finish.LENGTH)))
-    book.commit(commit(0, 3, (5, 6, 7)))
-    report = book.report(PROMPT + 1)
+    log = ledger()
+    log.accept(prepare(0, 3, (), (5, 6, 7), finish=int(Finish.LENGTH)))
+    log.commit(commit(0, 3, (5, 6, 7)))
+    report = log.report(PROMPT + 1)
     assert (report.view, report.height, report.tokens) == (0, 3, (6, 7))
     assert (report.position, report.digest) == (PROMPT + 3, digest((5, 6, 7)))
     assert (report.committed, report.finish) == (PROMPT + 3, Finish.LENGTH)
-    assert book.report(PROMPT + 3).tokens == book.report(PROMPT + 99).tokens == ()
+    assert log.report(PROMPT + 3).tokens == log.report(PROMPT + 99).tokens == ()
 
 
 # ---------------------------------------------------------------- against a naive model
@@ -259,59 +259,59 @@ STEPS = st.lists(
 @settings(max_examples=150, deadline=None)
 @given(STEPS)
 def test_any_leaders_against_the_naive_model(steps):
-    book, naive = ledger(), Naive()
+    log, naive = ledger(), Naive()
     sent: list[tuple[Prepare, tuple[int, ...]]] = []
     fixed: tuple[int, ...] = ()
     for step in steps:
         match step:
             case ("promise", more):
                 naive.promised += more
-                book.promise(enlist(naive.promised))
+                log.promise(enlist(naive.promised))
             case ("prepare", cut, other, tokens, height, view, finish):
                 base = tuple(naive.tokens[:cut]) if other is None else other
                 if naive.promised + view < 0:
                     continue
                 message = prepare(naive.promised + view, max(1, naive.label[1] + height), base, tokens, finish=finish)
                 sent.append((message, base))
-                _both(book, naive, message, base)
+                _accept_in_both(log, naive, message, base)
             case ("again",) if sent:
-                _both(book, naive, *sent[len(sent) // 2])
+                _accept_in_both(log, naive, *sent[len(sent) // 2])
             case ("commit", cut, other, height):
                 of = tuple(naive.tokens[:cut]) if other is None else other
                 message = commit(naive.promised, max(1, naive.label[1] + height), of)
-                before = snapshot(book)
+                before = snapshot(log)
                 try:
-                    book.commit(message)
-                    taken = True
+                    log.commit(message)
+                    accepted = True
                 except PeerError as error:
                     assert error.code is ErrorCode.LEDGER_MISMATCH
-                    assert snapshot(book) == before
-                    taken = False
-                assert taken == naive.commit(message, of)
-        assert stream(book) == tuple(naive.tokens)
-        assert (book.view, book.height, book.finish) == (*naive.label, naive.finish)
-        assert (book.committed, book.finished) == (PROMPT + naive.committed, naive.finished)
-        assert book.chain.digest == digest(naive.tokens), "the digest matches the tokens"
-        assert stream(book)[: len(fixed)] == fixed, "committed tokens never change"
-        fixed = stream(book)[: book.committed - PROMPT]
+                    assert snapshot(log) == before
+                    accepted = False
+                assert accepted == naive.commit(message, of)
+        assert stream(log) == tuple(naive.tokens)
+        assert (log.view, log.height, log.finish) == (*naive.label, naive.finish)
+        assert (log.committed, log.finished) == (PROMPT + naive.committed, naive.finished)
+        assert log.chain.digest == digest(naive.tokens), "the digest matches the tokens"
+        assert stream(log)[: len(fixed)] == fixed, "committed tokens never change"
+        fixed = stream(log)[: log.committed - PROMPT]
 
 
-def _both(book: Ledger, naive: Naive, message: Prepare, base: tuple[int, ...]) -> None:
-    before = snapshot(book)
+def _accept_in_both(log: Ledger, naive: Naive, message: Prepare, base: tuple[int, ...]) -> None:
+    before = snapshot(log)
     try:
-        record = book.accept(message)
-        taken = True
+        record = log.accept(message)
+        accepted = True
         assert record is None or (record.view, record.height, record.digest) == (
             message.view,
             message.height,
             message.digest,
         )
-        assert record is not None or snapshot(book) == before
+        assert record is not None or snapshot(log) == before
     except PeerError as error:
         assert error.code is ErrorCode.LEDGER_MISMATCH
-        assert snapshot(book) == before
-        taken = False
-    assert taken == naive.accept(message, base)
+        assert snapshot(log) == before
+        accepted = False
+    assert accepted == naive.accept(message, base)
 
 
 # ---------------------------------------------------------------- after a restart
@@ -321,54 +321,54 @@ FOUNDED = Founded(session=SESSION, contract=TERMS, group=join_group(GROUP))
 
 
 def replay(records: list[Any]) -> Ledger:
-    book = Ledger.founded(records[0], GROUP)
+    log = Ledger.founded(records[0], GROUP)
     for record in records[1:]:
         match record:
             case Promised():
-                book.replay_promise(record)
+                log.replay_promise(record)
             case Accepted():
-                book.replay_accepted(record)
+                log.replay_accepted(record)
             case Committed():
-                book.replay_committed(record)
-    return book
+                log.replay_committed(record)
+    return log
 
 
-def durable(book: Ledger) -> tuple[Any, ...]:
+def durable(log: Ledger) -> tuple[Any, ...]:
     """Return the state that must survive a restart. The committed length may decrease."""
-    said = (book.model, book.profile, book.profile_text, book.max_drafters)
-    return (book.promised, said, book.view, book.height, book.finish, book.chain.tokens, book.chain.digest)
+    target = (log.model, log.profile, log.profile_text, log.max_drafters)
+    return (log.promised, target, log.view, log.height, log.finish, log.chain.tokens, log.chain.digest)
 
 
 @settings(max_examples=80, deadline=None)
 @given(STEPS)
 def test_each_prefix_of_the_records_gives_the_state_that_they_describe(steps):
-    book, records = ledger(), [FOUNDED]
-    records.append(book.promise_again())
-    states = [(1, durable(ledger_unpromised()), PROMPT), (2, durable(book), book.committed)]
+    log, records = ledger(), [FOUNDED]
+    records.append(log.promise_again())
+    states = [(1, durable(ledger_unpromised()), PROMPT), (2, durable(log), log.committed)]
     for step in steps:
         record: Any = None
         match step:
             case ("promise", more):
-                record = book.promise(enlist(book.promised + more, model=f"m{book.promised}", max_drafters=more))
+                record = log.promise(enlist(log.promised + more, model=f"m{log.promised}", max_drafters=more))
             case ("prepare", cut, _, tokens, height, _, finish):
                 message = prepare(
-                    book.promised, max(1, book.height + height), stream(book)[:cut], tokens, finish=finish
+                    log.promised, max(1, log.height + height), stream(log)[:cut], tokens, finish=finish
                 )
                 try:
-                    record = book.accept(message)
+                    record = log.accept(message)
                 except PeerError:
                     continue
-            case ("commit", *_) if not book.empty and book.view == book.promised:
-                book.commit(commit(book.promised, book.height, stream(book)))
-                record = book.end_committed if book.finished else None
+            case ("commit", *_) if not log.empty and log.view == log.promised:
+                log.commit(commit(log.promised, log.height, stream(log)))
+                record = log.end_committed if log.finished else None
         if record is not None:
             records.append(record)
-            states.append((len(records), durable(book), book.committed))
+            states.append((len(records), durable(log), log.committed))
     for count, expected, committed in states:
         again = replay(records[:count])
         assert durable(again) == expected
         assert PROMPT <= again.committed <= committed, "uncommitted tokens must not be restored as committed"
-    assert replay(records).finished == book.finished
+    assert replay(records).finished == log.finished
 
 
 def ledger_unpromised() -> Ledger:
@@ -376,12 +376,12 @@ def ledger_unpromised() -> Ledger:
 
 
 def test_inconsistent_record_is_detected():
-    book = ledger_unpromised()
+    log = ledger_unpromised()
     wrong = Accepted(
         session=SESSION, view=0, height=1, position=PROMPT, tokens=(5,), digest=bytes(32), committed=PROMPT
     )
     with pytest.raises(PrefixError, match="does not fit"):
-        book.replay_accepted(wrong)
+        log.replay_accepted(wrong)
     with pytest.raises(PrefixError, match="outside"):
         ledger_unpromised().replay_accepted(
             Accepted(session=SESSION, view=0, height=1, position=99, tokens=(), digest=bytes(32), committed=99)

@@ -15,8 +15,8 @@ from dsdproto.wire.messages import Close, Dismiss, Enlisted, Error, Resume, Vote
 from tests.support.commit_cases import ADA, CID, EVE, HELLOS, PROMPT, SESSION, Bench, commit, digest, enlist, prepare
 
 LINK = {0: ADA, 1: LOCAL_FAR, 2: CID}
-"""of the leader of view v mod 3, as bob's voter sees it"""
-SAID = st.one_of(
+"""Link from bob's voter to the leader of each view, keyed by view mod 3."""
+STEP = st.one_of(
     st.tuples(st.just("enlist"), st.integers(0, 6), st.booleans()),  # view; whether its own leader sends it
     st.tuples(
         st.just("prepare"),
@@ -38,12 +38,12 @@ SAID = st.one_of(
 )
 
 
-class Watched(Bench):
+class DurabilityChecker(Bench):
     """A harness that fails if a VOTE or ENLISTED is sent without waiting for a Persist effect."""
 
     def __init__(self, voter: Voter | None = None) -> None:
         super().__init__("bob", VoterConfig(retention=0.5), voter)
-        self.said: list[Any] = []
+        self.released: list[Any] = []
 
     def do(self, event: Any) -> list[Any]:
         effects = super().do(event)
@@ -57,7 +57,7 @@ class Watched(Bench):
             self.disk.append(persist.record)
             for effect in persist.then:
                 assert isinstance(effect, Send)
-                self.said.append(effect.message)
+                self.released.append(effect.message)
                 durable = restored(self.disk).seats[SESSION].ledger
                 match effect.message:
                     case Vote(view=view, height=height, digest=name):
@@ -79,19 +79,19 @@ def restored(records: list[Any]) -> Voter:
     return voter
 
 
-def book(bench: Bench) -> Ledger | None:
+def session_ledger(bench: Bench) -> Ledger | None:
     seat = bench.voter.seats.get(SESSION)
     return None if seat is None else seat.ledger
 
 
 @settings(max_examples=120, deadline=None)
-@given(st.lists(SAID, max_size=30))
+@given(st.lists(STEP, max_size=30))
 def test_state_is_stored_before_sending_and_commits_are_stable(steps):
-    bench, channel, fixed, promised = Watched(), 1, (), 0
+    bench, channel, fixed, promised = DurabilityChecker(), 1, (), 0
     last: Any = None
     for step in steps:
         bench.now += 0.2
-        ledger = book(bench)
+        ledger = session_ledger(bench)
         seat = bench.voter.seats.get(SESSION)
         at = seat.leader if seat is not None and seat.leader is not None else (ADA, 1)
         stream = () if ledger is None else ledger.chain.tokens_from(PROMPT)
@@ -133,11 +133,11 @@ def test_state_is_stored_before_sending_and_commits_are_stable(steps):
                 if before is not None:
                     fixed = before.ledger.chain.tokens_from(PROMPT)[: before.ledger.committed - PROMPT]
                     promised = before.ledger.promised
-                bench = Watched(restored(disk))
+                bench = DurabilityChecker(restored(disk))
                 bench.disk = disk
                 for effect in bench.voter.wake(bench.now):
                     assert not isinstance(effect, (Send, Persist, Refuse))
-        ledger = book(bench)
+        ledger = session_ledger(bench)
         if ledger is None:
             fixed, promised = (), 0
             continue

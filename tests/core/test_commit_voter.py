@@ -46,7 +46,7 @@ RESIGNED = Dismiss(reason=int(DismissReason.RESIGNED))
 ENDED = Dismiss(reason=int(DismissReason.SESSION_ENDED))
 
 
-def following(view: int = 0, name: str = "bob", tokens: tuple[int, ...] = ()) -> Bench:
+def enlisted_voter(view: int = 0, name: str = "bob", tokens: tuple[int, ...] = ()) -> Bench:
     """A voter that follows the leader of a view, on channel 1, with one block if there are tokens."""
     bench = Bench(name)
     assert isinstance(bench.say((ADA, 2, CID)[view % 3], 1, enlist(view))[-1], Enlisted)
@@ -90,11 +90,11 @@ def test_q12_contract_and_group_stay():
     other = replace(TERMS, max_tokens=41)
     again = {"contract": other}, {"group": join_group((GROUP[0], GROUP[2], GROUP[1]))}
     for more in again:
-        assert refusal(following().say(ADA, 3, enlist(0, **more))) == (ErrorCode.LEDGER_MISMATCH, "Q-12")
+        assert refusal(enlisted_voter().say(ADA, 3, enlist(0, **more))) == (ErrorCode.LEDGER_MISMATCH, "Q-12")
 
 
 def test_q13_an_older_view_is_stale_and_the_promised_one_reconnects():
-    bench = following(2)
+    bench = enlisted_voter(2)
     assert refusal(bench.say(ADA, 1, enlist(0))) == (ErrorCode.VIEW_STALE, "Q-13")
     bench.do(LinkDown(CID, "lost"))
     bench.do(LinkUp(CID, HELLOS["cid"], frozenset(), True))
@@ -102,7 +102,7 @@ def test_q13_an_older_view_is_stale_and_the_promised_one_reconnects():
 
 
 def test_q14_a_leader_that_is_connected_is_not_deposed():
-    bench = following(0)
+    bench = enlisted_voter(0)
     assert refusal(bench.say(CID, 1, enlist(2))) == (ErrorCode.LEADER_ALIVE, "Q-14")
     assert isinstance(bench.say(ADA, 1, prepare(0, 1, (), (5,)))[-1], Vote), "the voter keeps voting"
     bench.say(ADA, 1, RESIGNED)
@@ -126,7 +126,7 @@ def test_q15_holds_after_a_restart_too():
 
 
 def test_q16_a_second_channel_of_the_view_ends_the_first():
-    bench = following(0)
+    bench = enlisted_voter(0)
     refused, answer = bench.say(ADA, 3, enlist(0))
     assert (refused.code, refused.clause) == (ErrorCode.SESSION_EXISTS, "Q-16") and isinstance(answer, Enlisted)
     code, _ = refusal(bench.say(ADA, 1, prepare(0, 1, (), (5,))))
@@ -135,7 +135,7 @@ def test_q16_a_second_channel_of_the_view_ends_the_first():
 
 
 def test_q17_report_includes_pending_writes_and_follows_them():
-    bench = following(0)
+    bench = enlisted_voter(0)
     bench.get(ADA, 1, prepare(0, 1, (), (5, 6)))
     bench.do(LinkDown(ADA, "lost"))
     bench.get(CID, 1, enlist(2))
@@ -152,7 +152,7 @@ def test_q17_commit_position_inside_the_prompt_is_rejected():
 
 
 def test_q20_a_block_is_stored_before_the_vote_and_votes_are_cumulative():
-    bench = following(0)
+    bench = enlisted_voter(0)
     assert all(isinstance(effect, Persist) for effect in bench.get(ADA, 1, prepare(0, 1, (), (5,))))
     assert all(isinstance(effect, Persist) for effect in bench.get(ADA, 1, prepare(0, 2, (5,), (6,))))
     votes = [effect.message for effect in bench.sync()]
@@ -160,7 +160,7 @@ def test_q20_a_block_is_stored_before_the_vote_and_votes_are_cumulative():
 
 
 def test_q20_the_vote_for_a_duplicate_waits_for_the_first_to_be_stored():
-    bench = following(0)
+    bench = enlisted_voter(0)
     bench.get(ADA, 1, prepare(0, 1, (), (5,)))
     effects = bench.get(ADA, 1, prepare(0, 1, (), (5,)))
     assert [type(effect) for effect in effects] == [Persist]
@@ -178,7 +178,7 @@ def test_q20_the_vote_for_a_duplicate_waits_for_the_first_to_be_stored():
     ],
 )
 def test_a_leader_that_contradicts_the_ledger_loses_its_channel_and_the_voter_suspects(message, clause):
-    bench = following(0)
+    bench = enlisted_voter(0)
     effects = bench.get(ADA, 1, message)
     (refused,) = [effect for effect in effects if isinstance(effect, Refuse)]
     assert (refused.error.code, refused.error.clause) == (ErrorCode.LEDGER_MISMATCH, clause)
@@ -187,13 +187,13 @@ def test_a_leader_that_contradicts_the_ledger_loses_its_channel_and_the_voter_su
 
 
 def test_unexpected_messages_are_rejected_with_a_reason():
-    bench = following(0)
+    bench = enlisted_voter(0)
     assert refusal(bench.say(ADA, 1, Vote(view=0, height=1, digest=bytes(32))))[0] is ErrorCode.MESSAGE_UNEXPECTED
     assert refusal(Bench().say(ADA, 1, prepare(0, 1, (), (5,))))[0] is ErrorCode.MESSAGE_UNEXPECTED
 
 
 def test_q39_the_end_is_stored_once_it_is_committed():
-    bench = following(0)
+    bench = enlisted_voter(0)
     bench.say(ADA, 1, prepare(0, 1, (), (5,), finish=int(Finish.STOP_TOKEN)))
     bench.say(ADA, 1, commit(0, 1, (5,)))
     assert bench.disk[-1] == Committed(session=SESSION, height=1, position=PROMPT + 1)
@@ -202,7 +202,7 @@ def test_q39_the_end_is_stored_once_it_is_committed():
 
 
 def test_q39_commit_and_dismiss_may_come_while_the_block_is_being_stored():
-    bench = following(0)
+    bench = enlisted_voter(0)
     bench.get(ADA, 1, prepare(0, 1, (), (5,), finish=int(Finish.STOP_TOKEN)))
     bench.get(ADA, 1, commit(0, 1, (5,)))
     bench.get(ADA, 1, ENDED)
@@ -218,7 +218,7 @@ def test_q39_commit_and_dismiss_may_come_while_the_block_is_being_stored():
 @pytest.mark.parametrize(("name", "turn"), [("bob", 1), ("cid", 2)])
 @pytest.mark.parametrize("lost", ["link", "resigned", "error"])
 def test_q40_q41_a_voter_suspects_and_waits_for_its_turn(name, turn, lost):
-    bench = following(0, name, (5,))
+    bench = enlisted_voter(0, name, (5,))
     bench.now = 10.0
     match lost:
         case "link":
@@ -232,21 +232,21 @@ def test_q40_q41_a_voter_suspects_and_waits_for_its_turn(name, turn, lost):
 
 
 def test_q41_local_leader_takes_over_with_known_state():
-    bench = following(0, "cid")
+    bench = enlisted_voter(0, "cid")
     bench.say(ADA, 1, prepare(0, 1, (), (5, 6)))
     bench.say(ADA, 1, commit(0, 1, (5, 6)))
     bench.say(ADA, 1, prepare(0, 2, (5, 6), (7,), finish=int(Finish.LENGTH)))
     bench.say(ADA, 1, RESIGNED)
-    (told,) = [effect.event for effect in bench.do(TimerFired(("suspect", SESSION))) if isinstance(effect, Tell)]
-    assert isinstance(told, TakeOver)
-    assert (told.view, told.committed, told.finished) == (2, (5, 6), True)
-    assert (told.session, told.contract, told.group, told.answers.model) == (SESSION, TERMS, GROUP, "m")
-    assert (told.chain.tokens, told.chain.digest) == ((*TERMS.prompt, 5, 6), commit(0, 1, (5, 6)).digest)
+    (takeover,) = [effect.event for effect in bench.do(TimerFired(("suspect", SESSION))) if isinstance(effect, Tell)]
+    assert isinstance(takeover, TakeOver)
+    assert (takeover.view, takeover.committed, takeover.finished) == (2, (5, 6), True)
+    assert (takeover.session, takeover.contract, takeover.group, takeover.answers.model) == (SESSION, TERMS, GROUP, "m")
+    assert (takeover.chain.tokens, takeover.chain.digest) == ((*TERMS.prompt, 5, 6), commit(0, 1, (5, 6)).digest)
     assert bench.voter.seats[SESSION].ledger.chain.last == 7, "the voter's own log is not cut"
 
 
 def test_q42_each_try_waits_longer_and_asks_for_a_later_view():
-    bench = following(0)
+    bench = enlisted_voter(0)
     bench.say(ADA, 1, RESIGNED)
     waits, views = [], []
     for _ in range(7):
@@ -262,21 +262,21 @@ def test_q42_each_try_waits_longer_and_asks_for_a_later_view():
 
 
 def test_q40_a_promise_ends_the_suspicion():
-    bench = following(0)
+    bench = enlisted_voter(0)
     bench.say(ADA, 1, RESIGNED)
     assert CancelTimer(("suspect", SESSION)) in bench.get(CID, 1, enlist(2))
     assert bench.do(TimerFired(("suspect", SESSION))) == [], "a late firing is harmless"
 
 
 def test_q40_after_a_restart_a_voter_suspects():
-    bench = following(0, tokens=(5,))
+    bench = enlisted_voter(0, tokens=(5,))
     again = Voter(VoterConfig(), HELLOS["bob"].node_id)
     again.restore(bench.disk)
     assert SetTimer(("suspect", SESSION), 100.3) in again.wake(100.0)
 
 
 def test_q40_unstarted_session_is_forgotten_on_dismiss():
-    bench = following(0)
+    bench = enlisted_voter(0)
     bench.say(ADA, 1, ENDED)
     assert bench.disk[-1] == Forgotten(session=SESSION) and not bench.voter.seats
     assert refusal(bench.say(ADA, 3, enlist(0))) == (ErrorCode.SESSION_UNKNOWN, "Q-63")
@@ -286,7 +286,7 @@ def test_q40_unstarted_session_is_forgotten_on_dismiss():
 
 
 def test_q50_client_gets_past_and_future_commits():
-    bench = following(0)
+    bench = enlisted_voter(0)
     bench.say(ADA, 1, prepare(0, 1, (), (5, 6, 7)))
     bench.say(ADA, 1, prepare(0, 2, (5, 6, 7), (8,), finish=int(Finish.STOP_TOKEN)))
     bench.say(ADA, 1, commit(0, 1, (5, 6, 7)))
@@ -304,27 +304,27 @@ def test_q50_an_unknown_session():
 
 
 def test_q51_a_voter_that_is_behind_waits():
-    bench = following(0, tokens=(5, 6))
+    bench = enlisted_voter(0, tokens=(5, 6))
     assert bench.say(EVE, 1, resume((5, 6))) == [], "accepted tokens are not committed yet"
     (opened,) = bench.say(ADA, 1, commit(0, 1, (5, 6)))
     assert isinstance(opened, Opened) and opened.position == PROMPT + 2
 
 
 def test_q52_unknown_prefix_is_rejected():
-    bench = following(0, tokens=(5, 6))
+    bench = enlisted_voter(0, tokens=(5, 6))
     bench.say(ADA, 1, commit(0, 1, (5, 6)))
     for message in (resume((7,)), resume(position=PROMPT - 1), resume((5,), digest=bytes(32))):
         assert refusal(bench.say(EVE, 1, message)) == (ErrorCode.PREFIX_UNKNOWN, "Q-52")
 
 
 def test_q52_mismatch_is_detected_after_catch_up():
-    bench = following(0, tokens=(5, 6))
+    bench = enlisted_voter(0, tokens=(5, 6))
     assert bench.say(EVE, 1, resume((5, 7))) == []
     assert refusal(bench.say(ADA, 1, commit(0, 1, (5, 6)))) == (ErrorCode.PREFIX_UNKNOWN, "Q-52")
 
 
 def test_q54_close_ends_the_channel_and_not_the_session():
-    bench = following(0, tokens=(5, 6))
+    bench = enlisted_voter(0, tokens=(5, 6))
     bench.say(ADA, 1, commit(0, 1, (5, 6)))
     bench.say(EVE, 1, resume((5,)))
     (end,) = bench.say(EVE, 1, Close())
@@ -333,7 +333,7 @@ def test_q54_close_ends_the_channel_and_not_the_session():
 
 
 def test_q54_profile_change_disconnects_readers():
-    bench = following(0, tokens=(5,))
+    bench = enlisted_voter(0, tokens=(5,))
     bench.say(EVE, 1, resume())
     bench.say(ADA, 1, RESIGNED)
     answers = bench.say(CID, 1, enlist(2, profile=b"\x02" * 32))
@@ -345,7 +345,7 @@ def test_q54_profile_change_disconnects_readers():
 
 
 def test_q61_a_restart_takes_up_where_the_records_end():
-    bench = following(0)
+    bench = enlisted_voter(0)
     bench.say(ADA, 1, prepare(0, 1, (), (5, 6)))
     bench.say(ADA, 1, commit(0, 1, (5, 6)))
     bench.say(ADA, 1, prepare(0, 2, (5, 6), (7,)))
@@ -429,7 +429,7 @@ def test_q42_voter_timeouts_always_differ():
     """With equal maximum timeouts, two candidates would fence each other on every attempt."""
     waits = []
     for name in ("bob", "cid"):
-        bench = following(0, name, (5,))
+        bench = enlisted_voter(0, name, (5,))
         bench.say(ADA, 1, RESIGNED)
         bench.voter.seats[SESSION].tries = 40
         bench.now = 0.0

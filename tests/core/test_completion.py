@@ -22,7 +22,7 @@ def pass_s(rows):
     return max(0.1, 0.025 * rows)
 
 
-def measured(slowdown=1.0, rtt=0.0, planner=None, rows=(1, 2, 3, 4, 8, 16, 32) * 6):
+def trained_planner(slowdown=1.0, rtt=0.0, planner=None, rows=(1, 2, 3, 4, 8, 16, 32) * 6):
     planner = planner or DraftPlanner()
     for count in rows:
         planner.observe_round(count, slowdown * pass_s(count), slowdown * pass_s(count) + rtt, 0.0)
@@ -30,17 +30,17 @@ def measured(slowdown=1.0, rtt=0.0, planner=None, rows=(1, 2, 3, 4, 8, 16, 32) *
 
 
 def route(slowdown=1.0, rtt=0.0, uncached=50, **load):
-    return Route(measured(slowdown, rtt) if slowdown else DraftPlanner(), uncached, **load)
+    return Route(trained_planner(slowdown, rtt) if slowdown else DraftPlanner(), uncached, **load)
 
 
 @pytest.mark.parametrize(("rows", "seconds"), [(1, 0.1), (4, 0.1), (16, 0.4), (24, 0.6)])
 def test_pass_times_are_learned_by_rows(rows, seconds):
-    assert measured().forward.seconds(rows) == pytest.approx(seconds, rel=0.12)
+    assert trained_planner().forward.seconds(rows) == pytest.approx(seconds, rel=0.12)
 
 
 @pytest.mark.parametrize(("slow_passes", "seconds"), [(1, 0.1), (3, 1.0)])
 def test_one_stall_is_ignored_and_a_new_load_is_followed(slow_passes, seconds):
-    assert measured(10, planner=measured(), rows=[1] * slow_passes).forward.single_row == pytest.approx(
+    assert trained_planner(10, planner=trained_planner(), rows=[1] * slow_passes).forward.single_row == pytest.approx(
         seconds, rel=0.1
     )
 
@@ -50,12 +50,13 @@ def test_growth_with_the_context_is_learned(growth):
     planner = DraftPlanner()
     for context in (0, 2048) * 4:
         planner.forward.set_context(context)
-        measured(growth if context else 1.0, planner=planner)
+        trained_planner(growth if context else 1.0, planner=planner)
     assert planner.forward.context_factor(2048) == pytest.approx(growth, rel=0.05)
     assert planner.forward.without_context == pytest.approx(0.1, rel=0.1)
 
 
 SHARED = {"uncached": 4000, "shares_prefill": True}
+# (default route, other route, index of the expected choice)
 ROUTES = {
     "equal": ({}, {}, 0),
     "faster within the margin": ({}, {"slowdown": 0.92}, 0),
@@ -88,7 +89,7 @@ def test_an_uncertain_estimate_needs_a_larger_lead():
     routes = [route(), route(0.7)]
     response = Response(50, 64, ForwardTime())
     assert choose_route(routes, response) == 1
-    assert routes[1].planner.forward.error < measured(rows=[1]).forward.error
+    assert routes[1].planner.forward.error < trained_planner(rows=[1]).forward.error
     routes[1].planner.forward.error *= 4
     assert choose_route(routes, response) == 0
 
@@ -106,7 +107,7 @@ def test_completion_time_adds_prefill_rounds_and_link():
 
 @pytest.mark.parametrize(("rtt", "least", "most"), [(0.001, 1.8, 3.0), (0.3, 1.0, 1.25)])
 def test_latency_lowers_the_speedup_of_a_remote_drafter(rtt, least, most):
-    planner = measured()
+    planner = trained_planner()
     assert least <= planner.speedup(Option(Mode.REMOTE, DrafterEstimate(rtt=rtt)), planner.rounds()) <= most
 
 
@@ -138,6 +139,7 @@ def helper(machine=1, slowdown=1.0, mbit=1000, rtt=0.001):
     return Helper(machine, 0, 24, HelperCosts(Ratio(slowdown, 1.0), Ratio(8.0, mbit * 1e6), rtt))
 
 
+# (helpers, positions to prefill, cached positions, expected layers per helper)
 PREFILLS = {
     "long": ([{}], 2000, 0, [12]),
     "short": ([{}], 40, 0, [12]),
@@ -184,9 +186,9 @@ def test_noise_does_not_reverse_a_finding(speedup):
 
 
 def test_busy_machines_and_slow_links_are_flagged_with_hysteresis():
-    planner = measured()
-    assert [measured(load, planner=planner).busy for load in (2, 4, 2, 1)] == [False, True, True, False]
-    assert [measured(rtt=rtt, planner=planner).slow_link for rtt in (0.08, 0.25, 0.08, 0)] == [0, 1, 1, 0]
+    planner = trained_planner()
+    assert [trained_planner(load, planner=planner).busy for load in (2, 4, 2, 1)] == [False, True, True, False]
+    assert [trained_planner(rtt=rtt, planner=planner).slow_link for rtt in (0.08, 0.25, 0.08, 0)] == [0, 1, 1, 0]
 
 
 def test_a_duration_follows_a_lasting_change_and_drifts_back():

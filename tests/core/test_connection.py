@@ -95,7 +95,7 @@ def frames_of(data: bytes) -> list[tuple[int, Any]]:
     return out
 
 
-def opened(wire: Wire, plane: str | Plane, answered: bool = True, by_dialer: bool = True) -> int:
+def open_channel(wire: Wire, plane: str | Plane, answered: bool = True, by_dialer: bool = True) -> int:
     """Open a channel on a plane, and return its number. A name selects the first plane with that name."""
     row = plane if isinstance(plane, Plane) else next(row for row in PLANES if row.name == plane)
     opener = wire.dialer if by_dialer else wire.acceptor
@@ -125,12 +125,12 @@ def test_handshake_reaches_open_with_equal_outcome(step: int) -> None:
     assert isinstance(up, LinkUp) and up.dialer and up.features == {1, 5} and up.peer.node_id == bytes([2]) * 32
     (up,) = wire.events[wire.acceptor]
     assert isinstance(up, LinkUp) and not up.dialer and up.link == 2
-    dialer_ready = dict(reversed_types(wire.sent[wire.dialer]))[m.Ready]
-    acceptor_ready = dict(reversed_types(wire.sent[wire.acceptor]))[m.Ready]
+    dialer_ready = dict(messages_by_type(wire.sent[wire.dialer]))[m.Ready]
+    acceptor_ready = dict(messages_by_type(wire.sent[wire.acceptor]))[m.Ready]
     assert dialer_ready == acceptor_ready
 
 
-def reversed_types(data: bytes) -> list[tuple[type, Any]]:
+def messages_by_type(data: bytes) -> list[tuple[type, Any]]:
     return [(type(message), message) for _, message in frames_of(data)]
 
 
@@ -213,8 +213,8 @@ def test_claimed_id_is_accepted_without_authentication() -> None:
 def test_a_changed_hello_is_noticed_in_ready() -> None:
     """A man in the middle removes a feature: both HELLOs are valid, but the digests differ (clause C-6)."""
     wire = Wire(node(1, features=(1, 3)), node(2, features=(1, 3)))
-    ((_, said),) = wire.replies(wire.acceptor)
-    wire.dialer.receive(encode_message(0, replace(said, features=(1,))), 0.0)
+    ((_, original),) = wire.replies(wire.acceptor)
+    wire.dialer.receive(encode_message(0, replace(original, features=(1,))), 0.0)
     (down,) = wire.acceptor.receive(wire.dialer.data_to_send(), 0.0)
     assert "NEGOTIATION_MISMATCH" in down.reason
 
@@ -286,8 +286,8 @@ def check_message_in_state(state: str, cls: type, channel: int) -> None:
         assert events == [] and replies == []
         return
     legal = cls in TRANSITIONS[State(state)] and speaks(ALPN, cls)
-    at_home = (channel == 0) == (spec.plane == "connection" or cls is m.Error)
-    if legal and at_home and (spec.plane == "connection" or cls is m.Error or (spec.opens and channel == 1)):
+    right_channel = (channel == 0) == (spec.plane == "connection" or cls is m.Error)
+    if legal and right_channel and (spec.plane == "connection" or cls is m.Error or (spec.opens and channel == 1)):
         if cls is m.Error:
             assert isinstance(events[0], LinkDown) and "the peer reports" in events[0].reason
         elif cls is m.Goodbye:
@@ -326,9 +326,9 @@ def test_every_channel_phase_handles_every_message(plane, answered: bool, from_o
 def check_message_in_phase(plane, answered: bool, from_opener: bool, cls: type) -> None:
     alpn = protocol_of(plane.name)
     wire = Wire(alpn=alpn).up()
-    number = opened(wire, plane, answered)
-    speaker = wire.dialer if from_opener else wire.acceptor
-    listener = wire.other(speaker)
+    number = open_channel(wire, plane, answered)
+    sender = wire.dialer if from_opener else wire.acceptor
+    receiver = wire.other(sender)
     spec, message = SPECS[cls], sample(cls)
     role = plane.opener if from_opener else plane.answerer
     if cls is m.Error:
@@ -341,28 +341,28 @@ def check_message_in_phase(plane, answered: bool, from_opener: bool, cls: type) 
         legal = BY_OPENER.get(cls, from_opener) == from_opener
     else:
         legal = ((cls is plane.answer) != answered or cls in BEFORE_ANSWER) and not BY_OPENER.get(cls, False)
-    events = listener.receive(encode_message(number, message), 0.0)
+    events = receiver.receive(encode_message(number, message), 0.0)
     if legal:
-        assert events == [Received(listener.link, number, message)]
-        assert speaker.send(number, message) == []
+        assert events == [Received(receiver.link, number, message)]
+        assert sender.send(number, message) == []
         closing = cls in (plane.closing, m.Error)
-        for end in (speaker, listener):
+        for end in (sender, receiver):
             assert end.channels.is_closed(number) == closing
         return
     with pytest.raises(LocalError):
-        speaker.send(number, message)
+        sender.send(number, message)
     if spec.type % 2 and not speaks(alpn, cls):  # an unknown type that is ignored
-        assert events == [] and listener.open
+        assert events == [] and receiver.open
         return
-    ((channel, error),) = frames_of(listener.data_to_send())
+    ((channel, error),) = frames_of(receiver.data_to_send())
     if spec.plane in ("connection", "join") or spec.opens or not speaks(alpn, cls):
-        assert channel == 0 and listener.closed
+        assert channel == 0 and receiver.closed
     else:
         assert channel == number and error.code == ErrorCode.MESSAGE_UNEXPECTED
         assert error.clause in (("IM-3",) if spec.plane == "images" else ("CH-6", "CH-7"))
-        assert listener.open and listener.channels.is_closed(number)
-        (told,) = events
-        assert told.message.code == error.code, "the role that owned the channel learns that it is gone"
+        assert receiver.open and receiver.channels.is_closed(number)
+        (notice,) = events
+        assert notice.message.code == error.code, "the role that owned the channel learns that it is gone"
 
 
 # ---------------------------------------------------------------- channels
@@ -370,20 +370,20 @@ def check_message_in_phase(plane, answered: bool, from_opener: bool, cls: type) 
 
 def test_two_sessions_and_one_fault() -> None:
     wire = Wire().up()
-    opened(wire, "session")
-    opened(wire, "draft", by_dialer=False)
+    open_channel(wire, "session")
+    open_channel(wire, "draft", by_dialer=False)
     wire.events[wire.acceptor] += wire.acceptor.receive(encode_frame(0x24, 1, b"\xa0"), 0.0)
     wire.pump()
     assert wire.acceptor.open and wire.dialer.open
     assert wire.acceptor.channels.is_closed(1) and 2 in wire.acceptor.channels.open
-    (told,) = wire.events[wire.dialer]
-    assert told.channel == 1 and told.message.code == ErrorCode.MESSAGE_INVALID and told.message.clause == "R-4"
+    (notice,) = wire.events[wire.dialer]
+    assert notice.channel == 1 and notice.message.code == ErrorCode.MESSAGE_INVALID and notice.message.clause == "R-4"
     assert wire.dialer.channels.is_closed(1)
 
 
 def test_messages_that_crossed_a_closing_are_dropped() -> None:
     wire = Wire().up()
-    opened(wire, "draft", by_dialer=False)
+    open_channel(wire, "draft", by_dialer=False)
     wire.acceptor.send(2, m.Detach(reason=0))
     wire.dialer.send(2, sample(m.Propose))
     wire.pump()
@@ -396,7 +396,7 @@ def test_messages_that_crossed_a_closing_are_dropped() -> None:
 
 def test_malformed_frame_on_a_closed_channel_is_rejected() -> None:
     wire = Wire().up()
-    opened(wire, "draft", by_dialer=False)
+    open_channel(wire, "draft", by_dialer=False)
     wire.acceptor.send(2, m.Detach(reason=0))
     (down,) = wire.acceptor.receive(encode_frame(0x34, 2, b"\xff"), 0.0)
     assert "CBOR_MALFORMED" in down.reason
@@ -420,7 +420,7 @@ def test_numbers_increase_and_are_never_used_again() -> None:
 def test_an_opening_message_never_crosses_a_closing(number: int) -> None:
     """Clause CH-2 holds for numbers of closed channels and of gaps as well; only other messages are dropped (CH-4)."""
     wire = Wire().up()
-    opened(wire, "draft", by_dialer=False)
+    open_channel(wire, "draft", by_dialer=False)
     wire.dialer.send(5, sample(m.Open))
     wire.pump()
     wire.acceptor.refuse(5, PeerError(ErrorCode.OVERLOADED, "L-2", "no room"))
@@ -451,8 +451,8 @@ def test_the_number_of_channels_is_bounded() -> None:
     wire = Wire(node(1), node(2, limits=small)).up()
     for number in (1, 3):
         assert wire.dialer.send(number, sample(m.Open)) == []
-    (told,) = wire.dialer.send(5, sample(m.Open))
-    assert told.channel == 5 and told.message.code == ErrorCode.OVERLOADED
+    (notice,) = wire.dialer.send(5, sample(m.Open))
+    assert notice.channel == 5 and notice.message.code == ErrorCode.OVERLOADED
     wire.pump()
     assert wire.acceptor.receive(encode_message(5, sample(m.Open)), 0.0) == []
     ((channel, error),) = frames_of(wire.acceptor.data_to_send())
@@ -469,20 +469,20 @@ def test_a_message_too_long_for_the_peer_ends_its_channel_alone() -> None:
     small = replace(HELLO.limits, max_payload=1 << 16)
     wire = Wire(node(1), node(2, limits=small)).up()
     contract = replace(sample(m.Open).contract, prompt=(0,) * 30_000)
-    (told,) = wire.dialer.send(1, replace(sample(m.Open), contract=contract))
-    assert told.channel == 1 and told.message.code == ErrorCode.CONTEXT_TOO_LONG
+    (notice,) = wire.dialer.send(1, replace(sample(m.Open), contract=contract))
+    assert notice.channel == 1 and notice.message.code == ErrorCode.CONTEXT_TOO_LONG
     assert wire.dialer.data_to_send() == b""
     assert wire.dialer.send(3, sample(m.Open)) == []
     wire.pump()
     assert wire.acceptor.open and 3 in wire.acceptor.channels.open
 
 
-def test_a_stream_that_no_message_holds_ends_its_channel_alone() -> None:
+def test_oversized_assign_closes_only_its_channel() -> None:
     """ASSIGN carries at most 262,144 tokens after the prompt (clause L-11)."""
     wire = Wire(node(1), node(2)).up()
     longest = (4,) * m.MAX_PROMPT
-    (told,) = wire.dialer.send(1, replace(sample(m.Assign), committed=(*longest, 4)))
-    assert told.channel == 1 and (told.message.code, told.message.clause) == (ErrorCode.CONTEXT_TOO_LONG, "L-11")
+    (notice,) = wire.dialer.send(1, replace(sample(m.Assign), committed=(*longest, 4)))
+    assert notice.channel == 1 and (notice.message.code, notice.message.clause) == (ErrorCode.CONTEXT_TOO_LONG, "L-11")
     assert wire.dialer.data_to_send() == b""
     assert wire.dialer.send(3, sample(m.Assign)) == []
 
@@ -492,14 +492,14 @@ def test_fields_of_features_that_were_not_negotiated(cls: type) -> None:
     without = (int(FEATURE_MESSAGES[cls]),) if cls in FEATURE_MESSAGES else ()  # or there would be no such message
     wire = Wire(node(1, features=without), node(2)).up()
     plane = SPECS[cls].plane
-    number = opened(wire, plane, answered=cls is not m.Assigned)
+    number = open_channel(wire, plane, answered=cls is not m.Assigned)
     from_opener = cls in (m.Verify, m.Rows, *OPENING)
-    speaker = wire.dialer if from_opener else wire.acceptor
+    sender = wire.dialer if from_opener else wire.acceptor
     number += 2 * (cls in OPENING)
     with pytest.raises(LocalError, match="C-10"):
-        speaker.send(number, sample(cls, full=True))
-    wire.other(speaker).receive(encode_message(number, sample(cls, full=True)), 0.0)
-    ((channel, error),) = frames_of(wire.other(speaker).data_to_send())
+        sender.send(number, sample(cls, full=True))
+    wire.other(sender).receive(encode_message(number, sample(cls, full=True)), 0.0)
+    ((channel, error),) = frames_of(wire.other(sender).data_to_send())
     assert channel == number and error.clause == "C-10" and error.code == ErrorCode.MESSAGE_INVALID
 
 
@@ -510,7 +510,7 @@ def test_messages_of_features_that_were_not_negotiated(cls: type, fields: bool) 
     plane = SPECS[cls].plane
     wire = Wire(node(1, features=(1, 3, 5)), node(2), alpn=protocol_of(plane)).up()
     # Without the feature no channel of these planes can be opened.
-    number = 0 if plane == "connection" else 1 if plane in ("state", "layers", "images") else opened(wire, plane)
+    number = 0 if plane == "connection" else 1 if plane in ("state", "layers", "images") else open_channel(wire, plane)
     with pytest.raises(LocalError, match=FEATURE_MESSAGES[cls].name):
         wire.acceptor.send(number, sample(cls))
     frame = encode_message(number, sample(cls)) if fields else encode_frame(SPECS[cls].type, number, b"\xa0")
@@ -625,11 +625,11 @@ def test_suspended_node_pings_before_closing_the_link() -> None:
 
 def test_messages_arrive_as_sent() -> None:
     wire = Wire().up()
-    opened(wire, "verify")
+    open_channel(wire, "verify")
     for one, other in ((wire.dialer, wire.acceptor), (wire.acceptor, wire.dialer)):
         assert one.sent == other.received and one.sent.bytes > 0
-        said = [m.Hello, m.Ready, m.Assign if one is wire.dialer else m.Assigned]
-        assert [one.sent.messages[SPECS[kind].type] for kind in said] == [1, 1, 1]
+        kinds = [m.Hello, m.Ready, m.Assign if one is wire.dialer else m.Assigned]
+        assert [one.sent.messages[SPECS[kind].type] for kind in kinds] == [1, 1, 1]
         assert sum(one.sent.messages.values()) == 4, "the count includes one GREASE frame"
 
 
@@ -682,8 +682,8 @@ def test_effects_are_performed() -> None:
     assert wire.acceptor.perform(Refuse(2, 1, fault)) == []
     assert wire.acceptor.perform(Refuse(2, 1, fault)) == []
     wire.pump()
-    (told,) = wire.events[wire.dialer]
-    assert told.message == fault.reply and wire.dialer.channels.is_closed(1)
+    (notice,) = wire.events[wire.dialer]
+    assert notice.message == fault.reply and wire.dialer.channels.is_closed(1)
     fatal = PeerError(ErrorCode.FLOODED, "C-11", "enough", scope=Scope.CONNECTION)
     (down,) = wire.acceptor.perform(Refuse(2, 1, fatal))
     wire.pump()

@@ -27,7 +27,7 @@ from dsdproto.sampling import (
 )
 
 GREEDY = SamplingParameters()
-WARM = SamplingParameters.from_floats(0.8)
+SAMPLED = SamplingParameters.from_floats(0.8)
 
 
 def bits(row: np.ndarray) -> dict[int, int]:
@@ -86,7 +86,7 @@ def test_all_code_paths_match_the_specification(data, size, scale, coarse, param
 
 @pytest.mark.parametrize("scale", [0.001, 1.0, 3.0])
 @pytest.mark.parametrize("temperature", [20000, 52429, 300000])
-def test_a_whole_vocabulary_equals_the_sum_of_its_candidates(scale, temperature):
+def test_pruned_ranking_matches_the_full_vocabulary(scale, temperature):
     """Pruning never loses the winner or the runner-up: compare with noise for all 49,152 tokens."""
     rng = np.random.default_rng(11)
     row = (rng.standard_normal(49152) * scale).astype(np.float32)
@@ -261,7 +261,7 @@ def test_greedy_margin_is_the_gap_in_fixed_point():
     assert CoupledSampler(GREEDY, 0).choose(dense(1000, -np.inf), 0).margin == MARGIN_MAX
 
 
-@pytest.mark.parametrize("parameters", [GREEDY, WARM, SamplingParameters(52429, 3, 60000)])
+@pytest.mark.parametrize("parameters", [GREEDY, SAMPLED, SamplingParameters(52429, 3, 60000)])
 @pytest.mark.parametrize(
     ("row", "why"),
     [
@@ -284,7 +284,7 @@ def test_unsampleable_rows_are_rejected(parameters, row, why):
 
 @pytest.mark.parametrize("n", [3, 100])
 def test_ids_are_checked(n):
-    sampler = CoupledSampler(WARM, 0)
+    sampler = CoupledSampler(SAMPLED, 0)
     row = np.zeros(n, np.float32)
     for logits in (row, row.tolist()):
         with pytest.raises(RowError, match=r"ids|twice"):
@@ -300,7 +300,7 @@ def test_infinity_wins_and_huge_logits_saturate_alike():
     assert CoupledSampler(GREEDY, 0).choose(dense(3e38, np.inf), 0).token == 1
     rows = [dense(3e38, 2.0**28, 0.0), dense(np.inf, 1e30, 0.0)]
     for position in range(20):
-        assert CoupledSampler(WARM, 0).choose(rows[0], position) == CoupledSampler(WARM, 0).choose(rows[1], position)
+        assert CoupledSampler(SAMPLED, 0).choose(rows[0], position) == CoupledSampler(SAMPLED, 0).choose(rows[1], position)
 
 
 def test_top_k_prefers_the_lower_id_among_equals():
@@ -338,7 +338,7 @@ def test_top_p_works_on_what_top_k_left():
 def test_half_precision_rows_are_widened_exactly():
     row = np.random.default_rng(3).standard_normal(300).astype(np.float16)
     for position in range(5):
-        sampler = CoupledSampler(WARM, 4)
+        sampler = CoupledSampler(SAMPLED, 4)
         assert sampler.choose(row, position) == sampler.choose(row.astype(np.float32), position)
 
 
@@ -362,7 +362,7 @@ def test_typed_parameters_are_checked(arguments):
 def test_a_small_temperature_never_becomes_greedy():
     assert SamplingParameters.from_floats(1e-9).temperature_q16 == 1
     assert SamplingParameters.from_floats(0.8, 40, 0.95) == SamplingParameters(52429, 40, 62259)
-    assert GREEDY.greedy and not WARM.greedy
+    assert GREEDY.greedy and not SAMPLED.greedy
 
 
 def test_costs_predict_sibling_probability():
@@ -370,7 +370,7 @@ def test_costs_predict_sibling_probability():
     assert costs == [16, 32, 48, 48]
     assert CoupledSampler(GREEDY, 0).ranked(dense(0.0, -100.0), 0, 2)[1].cost == 255
     for position in range(30):
-        costs = [r.cost for r in CoupledSampler(WARM, 0).ranked(dense(*[1.0] * 60), position, 12)]
+        costs = [r.cost for r in CoupledSampler(SAMPLED, 0).ranked(dense(*[1.0] * 60), position, 12)]
         assert costs == sorted(costs) and costs[0] >= 0 and costs[-1] <= 255
 
 
@@ -425,7 +425,7 @@ def test_invalid_trees_are_rejected(tokens, parents, why):
 
 
 @settings(max_examples=60, deadline=None, derandomize=True)
-@given(st.integers(0, 2**32 - 1), st.sampled_from([GREEDY, WARM]), st.integers(0, 12))
+@given(st.integers(0, 2**32 - 1), st.sampled_from([GREEDY, SAMPLED]), st.integers(0, 12))
 def test_drafts_never_change_the_stream(data, parameters, size):
     """Lossless: random trees, biased to be often right, never change a token."""
     from dsdproto.testmodel import TestModel, context_of

@@ -37,7 +37,7 @@ def coloured(code: str, language: str) -> Iterator[Any]:
         yield code
         return
     pieces = map(lexer.get_tokens_unprocessed, PIECE.findall(code))
-    words = [(_kind(sort), text) for piece in pieces for _, sort, text in piece]
+    words = [(_kind(token_type), text) for piece in pieces for _, token_type, text in piece]
     if "".join(text for _, text in words) != code:  # some lexers drop or add something
         words = [("", code)]
     for kind, group in groupby(words, key=lambda word: word[0]):
@@ -57,9 +57,9 @@ def _languages() -> frozenset[str]:
 
 
 @lru_cache(256)
-def _kind(sort: Any) -> str:
-    while sort is not None:
-        if sort in KINDS:
-            return KINDS[sort]
-        sort = sort.parent
+def _kind(token_type: Any) -> str:
+    while token_type is not None:
+        if token_type in KINDS:
+            return KINDS[token_type]
+        token_type = token_type.parent
     return ""

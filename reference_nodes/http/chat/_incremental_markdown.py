@@ -112,7 +112,7 @@ class IncrementalMarkdown:
 
     def __init__(self, apart: ParserProcess | None = None) -> None:
         self.units: list[Unit] = []
-        self._apart = apart
+        self._worker = apart
         self._parts: list[str] = []
         self._tail = _Tail()
         self._size = 0
@@ -134,7 +134,7 @@ class IncrementalMarkdown:
         if self._due <= 0 or whole:
             first = self._tail.first
             before = self.units[first:]
-            if self._take(replace(self._tail, text=self._tail.text + "".join(self._unread)), whole):
+            if self._parse(replace(self._tail, text=self._tail.text + "".join(self._unread)), whole):
                 return _first_change(before, self.units, first)
         number = len(self.units)
         self.units.append((number - len(self._unread) + 1, ["p"], ["span", [at, text]]))
@@ -148,41 +148,41 @@ class IncrementalMarkdown:
         """Reparse the complete text, unless it is too long. The return value is as for :meth:`push`."""
         text, before = "".join(self._parts), list(self.units)
         if len(text) <= MAX_CHARACTERS:
-            self._take(_Tail(text), whole=True)
+            self._parse(_Tail(text), whole=True)
         return _first_change(before, self.units, 0)
 
-    def _take(self, tail: _Tail, whole: bool) -> bool:
+    def _parse(self, tail: _Tail, whole: bool) -> bool:
         """Parse a tail into units and return whether that finished in time. If not, the rest streams as plain text."""
         begin = time.monotonic()
         size = len(tail.lead) + len(tail.text)
-        found = self._apart.call(size, _read, tail, whole) if self._apart else _read(tail, whole)
+        found = self._worker.call(size, _read, tail, whole) if self._worker else _read(tail, whole)
         if found is None:
             self._due = float("inf")
             return False
         self.units[tail.first :], self._tail = found
         size = len(self._tail.lead) + len(self._tail.text)
-        slow = self._apart is not None and time.monotonic() - begin > SLOW_SECONDS
+        slow = self._worker is not None and time.monotonic() - begin > SLOW_SECONDS
         self._unread, self._due = [], size / SHARE if size > NESTED or slow else 0
         return True
 
 
 def _read(tail: _Tail, whole: bool) -> tuple[list[Unit], _Tail]:
     """Return the units of a tail, and the new tail that begins with the last of them."""
-    first, found = tail.first, _find(tail, whole)
+    first, found = tail.first, _checked_units(tail, whole)
     units = [each.unit for each in found]
     if whole or not found:
         return units, tail
     last, number = found[-1], first + len(found) - 1
     if len(found) > 1 and (passed := last.begin - len(tail.lead)) > 0:
-        tail = tail.behind(passed, number, last.lead, _holder(found, number))
-    of, holder, node = last.unit
-    place = _split_point(tail.text, str(node[0] if holder is None else holder[0]))
-    if place is None:
+        tail = tail.behind(passed, number, last.lead, _parent(found, number))
+    parent_index, holder, node = last.unit
+    split = _split_point(tail.text, str(node[0] if holder is None else holder[0]))
+    if split is None:
         return units, tail
-    held = of, ["p"] if holder is None else holder, last.mark
-    before = [each.unit for each in _find(replace(tail, text=tail.text[:place], holder=held), whole)]
-    behind, rest = _read(tail.behind(place, tail.first + len(before), last.lead, held), whole)
-    return [*units[: tail.first - first], *before, *behind], rest
+    open_parent = parent_index, ["p"] if holder is None else holder, last.mark
+    before = [each.unit for each in _checked_units(replace(tail, text=tail.text[:split], holder=open_parent), whole)]
+    after, rest = _read(tail.behind(split, tail.first + len(before), last.lead, open_parent), whole)
+    return [*units[: tail.first - first], *before, *after], rest
 
 
 def _split_point(text: str, kind: str) -> int | None:
@@ -191,41 +191,41 @@ def _split_point(text: str, kind: str) -> int | None:
         return None
     for cut in CUTS.get(kind, ()):
         ends = (match.end() for match in cut.finditer(text, len(text) - LONG // 2))
-        if place := max((end for end in ends if end <= len(text) - AHEAD), default=None):
-            return place
+        if split := max((end for end in ends if end <= len(text) - AHEAD), default=None):
+            return split
     return None
 
 
-def _find(tail: _Tail, whole: bool) -> list[_ParsedUnit]:
+def _checked_units(tail: _Tail, whole: bool) -> list[_ParsedUnit]:
     """Return the units of a tail. Each covers the text up to the next one, so there are no gaps."""
     text, lead = tail.lead + tail.text, len(tail.lead)
     found: list[_ParsedUnit] = []
     if len(text) <= MAX_CHARACTERS:
         source = Source(text, tail.at - _length(tail.lead))
         with suppress(Exception):  # an exceeded limit, or any error from the parser or a lexer
-            found = list(_parsed(source, tail, whole))
+            found = list(_parse_units(source, tail, whole))
     if not found:
         return (
             [_ParsedUnit(lead, (tail.first, None, _plain("", tail.at, tail.text)), "", "")] if tail.text.strip() else []
         )
-    room: float = min(MIN_BYTES + CHARACTER_BYTES * len(text), MAX_BYTES)
+    budget: float = min(MIN_BYTES + CHARACTER_BYTES * len(text), MAX_BYTES)
     edges = [lead, *(max(each.begin, lead) for each in found[1:]), len(text)]
     for number, (each, begin, end) in enumerate(zip(found, edges, edges[1:])):
-        of, holder, node = each.unit
+        parent_index, holder, node = each.unit
         size = weight(node)
-        if room < size < float("inf"):
+        if budget < size < float("inf"):
             rest = tail.first + number, None, _plain("", source.units(begin), text[begin:])
             return [*found[:number], replace(each, unit=rest)]
         # The language name after the fence is in the parent element, not in the code.
-        beside = holder[1:] if holder else ()
-        if size > room or lacks("".join(said(["", *beside, node])), text[begin:end]):
+        attributes = holder[1:] if holder else ()
+        if size > budget or lacks("".join(said(["", *attributes, node])), text[begin:end]):
             node = _plain(holder[0] if holder else "", source.units(begin), text[begin:end])
-            found[number], size = replace(each, unit=(of, holder, node)), weight(node)
-        room -= size
+            found[number], size = replace(each, unit=(parent_index, holder, node)), weight(node)
+        budget -= size
     return found
 
 
-def _parsed(source: Source, tail: _Tail, whole: bool) -> Iterator[_ParsedUnit]:
+def _parse_units(source: Source, tail: _Tail, whole: bool) -> Iterator[_ParsedUnit]:
     """Yield the units of a tail. Its first block joins the open parent element if tag and list marker match."""
     tokens = reader.parse(source.text, {UNFINISHED: not whole})
     blocks = [token for token in tokens if token.level == 0 and token.nesting >= 0]
@@ -233,14 +233,14 @@ def _parsed(source: Source, tail: _Tail, whole: bool) -> Iterator[_ParsedUnit]:
     number = tail.first
     for tree, block in zip(trees(tokens, source), blocks):
         mark = block.markup if tree[0] in LISTS else ""
-        held = tail.holder if number == tail.first else None
-        goes_on = held is not None and (held[1][0], held[2]) == (tree[0], mark)
+        open_parent = tail.holder if number == tail.first else None
+        goes_on = open_parent is not None and (open_parent[1][0], open_parent[2]) == (tree[0], mark)
         holder, parts = _parts(tree, block, items, source, goes_on)
-        of = number
-        if held is not None and goes_on:
-            of, holder, _ = held
+        parent_index = number
+        if open_parent is not None and goes_on:
+            parent_index, holder, _ = open_parent
         for begin, node, lead in parts:
-            yield _ParsedUnit(begin, (of, holder, node), lead, mark)
+            yield _ParsedUnit(begin, (parent_index, holder, node), lead, mark)
             number += 1
 
 
@@ -259,11 +259,11 @@ def _length(text: str) -> int:
     return len(text.encode("utf-16-le", "surrogatepass")) // 2
 
 
-def _holder(found: Sequence[_ParsedUnit], number: int) -> Holder | None:
+def _parent(found: Sequence[_ParsedUnit], number: int) -> Holder | None:
     """Return the actual or possible parent of the last unit: a lone 3 after a list may become its next item."""
-    of, holder, _ = found[-1].unit
-    if holder is not None and of < number:
-        return of, holder, found[-1].mark
+    parent_index, holder, _ = found[-1].unit
+    if holder is not None and parent_index < number:
+        return parent_index, holder, found[-1].mark
     before = found[-2] if len(found) > 1 else None
     if before is None or before.unit[1] is None or not before.mark:
         return None

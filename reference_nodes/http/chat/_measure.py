@@ -56,4 +56,4 @@ def said(tree: Any) -> Iterator[str]:
 def lacks(shown: str, written: str) -> bool:
     """Return whether ``shown`` lacks a letter, digit or non-ASCII symbol of ``written``. Markup uses none of these."""
     missing = Counter(ENTITY.sub("", written).casefold()) - Counter(shown.casefold())
-    return any(sign.isalnum() or not (sign.isascii() or sign.isspace()) for sign in missing)
+    return any(character.isalnum() or not (character.isascii() or character.isspace()) for character in missing)

@@ -50,33 +50,33 @@ class ResponseBuffer:
         self.over = False
         self.read = trio.current_time()
         """When the response was last read, on Trio's clock."""
-        self._thoughts: list[str] = []
+        self._reasoning: list[str] = []
         self._pieces: list[Piece] = []
         self._markdown, self._units = IncrementalMarkdown(RUNNING), list[Unit]()
-        self._begun = ""
+        self._prefix = ""
         """The partial response being continued, until it has been parsed."""
         self._tokens = self._accepted = 0
-        self._news: list[dict[str, Any]] = []
+        self._events: list[dict[str, Any]] = []
         """Events other than text and reasoning."""
         self._waiting: str | None = None
-        self._seats: set[ReadCursor] = set()
+        self._cursors: set[ReadCursor] = set()
         self._change = trio.Event()
 
     @property
     def reading(self) -> bool:
         """Whether a reader is connected."""
-        return bool(self._seats)
+        return bool(self._cursors)
 
     # ---------------------------------------------------------------- from the cluster
 
     async def go_on(self, text: str) -> None:
         """Continue from ``text``, which readers already have. It is parsed together with the first new word."""
-        self._begun = text
+        self._prefix = text
 
     def note(self, event: dict[str, Any]) -> None:
         """Append an event for all readers."""
-        self._news.append(event)
-        self._tell()
+        self._events.append(event)
+        self._notify()
 
     async def follow(self, answer: ResponseStream) -> None:
         """Consume the whole response into the buffer. Raises SessionFailed."""
@@ -87,45 +87,45 @@ class ResponseBuffer:
                     news = answer.session.waiting
                     self._waiting = None if news is None else waiting_text(news)
                 case TextDelta(pieces):
-                    self._thoughts += (text for text, _ in pieces_of(item.parts, Kind.THOUGHT))
+                    self._reasoning += (text for text, _ in pieces_of(item.parts, Kind.THOUGHT))
                     self._tokens, self._accepted = answer.tokens, answer.accepted
                     if pieces:
                         await self.say(named(pieces, answer), answer.tokens, answer.accepted)
                 case Interrupted(reason):
-                    self._news.append({"interrupted": reason})
+                    self._events.append({"interrupted": reason})
                 case Resumed():
-                    self._news.append({"resumed": True})
-            self._tell()
-        if self._begun:
+                    self._events.append({"resumed": True})
+            self._notify()
+        if self._prefix:
             await self._write("")
         self._changed(await RUNNING.in_turn(self._markdown.finish))
-        self._news.append({"done": figures(answer)})
+        self._events.append({"done": figures(answer)})
 
     def end(self, fault: ApiError | None = None) -> None:
         """Mark the response as ended, optionally with an error."""
         if not self.over:
-            self.over, self.fault = True, fault and _bare(fault)
-            self._tell()
+            self.over, self.fault = True, fault and _without_traceback(fault)
+            self._notify()
 
     async def say(self, pieces: Sequence[Piece], tokens: int, accepted: int) -> None:
         """Append text. ``tokens`` and ``accepted`` are the running totals of generated and accepted draft tokens."""
         await self._write("".join(text for text, _ in pieces))
         self._pieces += pieces
         self._tokens, self._accepted = tokens, accepted
-        self._tell()
+        self._notify()
 
     async def _write(self, text: str) -> None:
-        text, self._begun = self._begun + text, ""
+        text, self._prefix = self._prefix + text, ""
         self._changed(await RUNNING.in_turn(self._markdown.push, text))
 
     def _changed(self, unit: int | None) -> None:
         """Copy the parser's units from index ``unit`` on, and rewind the readers that are past it."""
         if unit is not None:
             self._units[unit:] = self._markdown.units[unit:]
-            for seat in self._seats:
-                seat.units = min(seat.units, unit)
+            for cursor in self._cursors:
+                cursor.units = min(cursor.units, unit)
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         """Wake all waiting readers."""
         self._change.set()
         self._change = trio.Event()
@@ -137,11 +137,11 @@ class ResponseBuffer:
 
         Raises :class:`ApiError` if generation failed.
         """
-        with self.seat() as seat:
+        with self.seat() as cursor:
             waiting = None
             while True:
                 change = self._change
-                for event in self._new(seat):
+                for event in self._unread_events(cursor):
                     yield event
                 if self._waiting != waiting and (waiting := self._waiting):
                     yield {"waiting": waiting}
@@ -154,41 +154,41 @@ class ResponseBuffer:
                 if scope.cancelled_caught:
                     yield None
             if self.fault is not None:
-                raise _bare(self.fault)
+                raise _without_traceback(self.fault)
 
     @contextmanager
     def seat(self) -> Iterator[ReadCursor]:
         """Register a reader for the duration of the ``with`` block, and yield its position."""
-        seat = ReadCursor()
-        self._seats.add(seat)
+        cursor = ReadCursor()
+        self._cursors.add(cursor)
         try:
-            yield seat
+            yield cursor
         finally:
-            self._seats.remove(seat)
+            self._cursors.remove(cursor)
             self.read = trio.current_time()
 
-    def _new(self, seat: ReadCursor) -> Iterable[dict[str, Any]]:
-        pieces, units, news = self._pieces[seat.pieces :], self._units[seat.units :], self._news[seat.news :]
-        first = seat.units
-        seat.pieces, seat.units, seat.news = len(self._pieces), len(self._units), len(self._news)
-        thought, seat.thoughts = "".join(self._thoughts[seat.thoughts :]), len(self._thoughts)
+    def _unread_events(self, cursor: ReadCursor) -> Iterable[dict[str, Any]]:
+        pieces, units, news = self._pieces[cursor.pieces :], self._units[cursor.units :], self._events[cursor.news :]
+        first = cursor.units
+        cursor.pieces, cursor.units, cursor.news = len(self._pieces), len(self._units), len(self._events)
+        thought, cursor.thoughts = "".join(self._reasoning[cursor.thoughts :]), len(self._reasoning)
         if thought:
             yield {"thought": thought, "tokens": self._tokens, "accepted": self._accepted}
         if pieces or units:
-            said = {"pieces": joined(pieces), "tokens": self._tokens, "accepted": self._accepted}
-            yield {**said, "units": [first, units]}
+            delta = {"pieces": joined(pieces), "tokens": self._tokens, "accepted": self._accepted}
+            yield {**delta, "units": [first, units]}
         yield from news
 
 
-def _bare(fault: ApiError) -> ApiError:
+def _without_traceback(fault: ApiError) -> ApiError:
     """Return a copy of an error without its traceback, which would keep the whole request in memory."""
     return ApiError(fault.status, fault.text, param=fault.param, code=fault.code, retry=fault.retry)
 
 
 def named(pieces: Iterable[tuple[str, int]], answer: ResponseStream) -> list[Piece]:
     """Return the pieces with drafter numbers replaced by short node ids."""
-    who = {number: short_node_id(entry.node_id) for number, entry in answer.session.drafters.items()}
-    return [(text, who.get(number)) for text, number in pieces]
+    ids = {number: short_node_id(entry.node_id) for number, entry in answer.session.drafters.items()}
+    return [(text, ids.get(number)) for text, number in pieces]
 
 
 def figures(answer: ResponseStream) -> dict[str, Any]:
@@ -198,4 +198,4 @@ def figures(answer: ResponseStream) -> dict[str, Any]:
 
 def joined(pieces: Iterable[Piece]) -> list[Piece]:
     """Merge adjacent pieces from the same drafter."""
-    return [("".join(text for text, _ in group), who) for who, group in groupby(pieces, key=lambda piece: piece[1])]
+    return [("".join(text for text, _ in group), drafter) for drafter, group in groupby(pieces, key=lambda piece: piece[1])]

@@ -37,22 +37,22 @@ class ResponseStore:
         self._node, self._single = node, single
         self.begun = 0
         """Total number of responses started."""
-        self._kept: dict[str, tuple[ResponseBuffer, trio.CancelScope]] = {}
+        self._responses: dict[str, tuple[ResponseBuffer, trio.CancelScope]] = {}
 
     def find(self, name: str) -> ResponseBuffer:
         """Return the response with this id. Raises :class:`ApiError` if it is no longer stored."""
-        if name in self._kept:
-            return self._kept[name][0]
+        if name in self._responses:
+            return self._responses[name][0]
         text = f"This response has expired: it was not read for {UNREAD_SECONDS / 60:g} minutes."
         raise ApiError(404, text, code="answer_gone")
 
     def stop(self, name: str) -> None:
         """Stop generating a response and discard it."""
-        if name in self._kept:
-            self._kept.pop(name)[1].cancel()
+        if name in self._responses:
+            self._responses.pop(name)[1].cancel()
 
     def stop_all(self) -> None:
-        for name in list(self._kept):
+        for name in list(self._responses):
             self.stop(name)
 
     def begin(self, heard: ResponseBuffer, work: Callable[[], Awaitable[None]]) -> None:
@@ -60,33 +60,33 @@ class ResponseStore:
         self.begun += 1
         if self._single:
             self.stop_all()
-        unread = sorted((kept.read, name) for name, (kept, _) in self._kept.items() if not kept.reading)
-        for _, name in unread[: max(len(self._kept) + 1 - MAX_RESPONSES, 0)]:
+        unread = sorted((stored.read, name) for name, (stored, _) in self._responses.items() if not stored.reading)
+        for _, name in unread[: max(len(self._responses) + 1 - MAX_RESPONSES, 0)]:
             self.stop(name)
         scope = trio.CancelScope()
-        self._kept[heard.name] = heard, scope
-        self._node.nursery.start_soon(self._keep, heard, work, scope)
+        self._responses[heard.name] = heard, scope
+        self._node.nursery.start_soon(self._run_until_expired, heard, work, scope)
 
-    async def _keep(self, heard: ResponseBuffer, work: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:
+    async def _run_until_expired(self, buffer: ResponseBuffer, work: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:
         try:
             with scope:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(_run, heard, work)
+                    nursery.start_soon(_run, buffer, work)
                     del work  # it holds the request, which may be megabytes
-                    while heard.reading or trio.current_time() < heard.read + UNREAD_SECONDS:
+                    while buffer.reading or trio.current_time() < buffer.read + UNREAD_SECONDS:
                         await trio.sleep(UNREAD_SECONDS / 10)
                     nursery.cancel_scope.cancel()
         finally:
-            self._kept.pop(heard.name, None)
-            heard.end(ApiError(503, "This response was stopped before it was complete.", code="stopped"))
+            self._responses.pop(buffer.name, None)
+            buffer.end(ApiError(503, "This response was stopped before it was complete.", code="stopped"))
 
 
-async def _run(heard: ResponseBuffer, work: Callable[[], Awaitable[None]]) -> None:
+async def _run(buffer: ResponseBuffer, work: Callable[[], Awaitable[None]]) -> None:
     try:
-        heard.end(await fault_of(work))
+        buffer.end(await fault_of(work))
     except Exception:
         log.exception("internal error while generating a response")
-        heard.end(ApiError(500, "Internal server error. See the server log.", code="internal"))
+        buffer.end(ApiError(500, "Internal server error. See the server log.", code="internal"))
 
 
 async def going_on(target: Target, request: Request, text: str) -> Request:

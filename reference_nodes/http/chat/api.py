@@ -116,11 +116,11 @@ class ReplayEndpoint:
             self._answers.stop(name)
             await Response(status_code=204)(scope, receive, send)
             return
-        heard = self._answers.find(name)
+        buffer = self._answers.find(name)
 
         async def read() -> None:
             try:
-                await tell(heard, sender)
+                await tell(buffer, sender)
             except ApiError as error:
                 await sender.end(event(error.document))
 

@@ -59,29 +59,29 @@ class Source:
 
 def trees(tokens: Sequence[Token], source: Source) -> list[Tree]:
     """Convert the parser's flat token list to nested trees."""
-    open_now: list[list[Any]] = [[]]
+    stack: list[list[Any]] = [[]]
     for token in tokens:
         if token.nesting < 0:
-            open_now.pop()
+            stack.pop()
             continue
         if token.type == "inline":
-            open_now[-1] += _inline(token, source)
+            stack[-1] += _inline(token, source)
         elif token.type in ("fence", "code_block"):
-            open_now[-1].append(_code(token))
+            stack[-1].append(_code(token))
         elif token.type == BLOCK:
-            open_now[-1].append(formula(token.content, token.markup))
+            stack[-1].append(formula(token.content, token.markup))
         elif token.type == "definition":  # it looks the same as "[Answer]: 42"
-            open_now[-1].append(["p", "[{label}]: {url} {title}".format_map(token.meta).rstrip()])
+            stack[-1].append(["p", "[{label}]: {url} {title}".format_map(token.meta).rstrip()])
         else:
-            made: list[Any] = [token.tag or "p"]
+            element: list[Any] = [token.tag or "p"]
             if attributes := _attributes(token):
-                made.append(attributes)
+                element.append(attributes)
             if token.content:
-                made.append(token.content)
-            open_now[-1].append(made)
+                element.append(token.content)
+            stack[-1].append(element)
             if token.nesting > 0:
-                open_now.append(made)
-    return open_now[0]
+                stack.append(element)
+    return stack[0]
 
 
 def _attributes(token: Token) -> dict[str, Any]:
@@ -99,33 +99,33 @@ def _code(token: Token) -> Tree:
 
 def _inline(token: Token, source: Source) -> Iterator[Tree]:
     end = source.enter(token.map or (0, 1 << 60))
-    open_now: list[list[Any]] = [[]]
+    stack: list[list[Any]] = [[]]
     for child in token.children or ():
         if child.nesting < 0:
-            if len(open_now) > 1:
-                open_now.pop()
+            if len(stack) > 1:
+                stack.pop()
             continue
         if child.nesting > 0:
-            made = _link(child, "href") if child.tag == "a" else [child.tag]
-            open_now[-1].append(made)
-            open_now.append(made)
+            element = _link(child, "href") if child.tag == "a" else [child.tag]
+            stack[-1].append(element)
+            stack.append(element)
             continue
         if child.type == "image":  # shown as a link: an image would load automatically and reveal the reader
-            open_now[-1].append([*_link(child, "src"), child.content or "image"])
+            stack[-1].append([*_link(child, "src"), child.content or "image"])
         elif child.type == "text_special":
             at = source.find(child.markup, end)
-            open_now[-1].append(child.content if at is None else [at, child.content])
+            stack[-1].append(child.content if at is None else [at, child.content])
         elif child.type == INLINE:
             source.find(child.content, end)
-            open_now[-1].append(formula(child.content, child.markup))
+            stack[-1].append(formula(child.content, child.markup))
         else:
             text = "\n" if child.type in ("softbreak", "hardbreak") else child.content
             if not text:
                 continue
             at = source.find(text, end)
             leaf: Tree = text if at is None else [at, text]
-            open_now[-1].append([child.tag, leaf] if child.type == "code_inline" else leaf)
-    yield from open_now[0]
+            stack[-1].append([child.tag, leaf] if child.type == "code_inline" else leaf)
+    yield from stack[0]
 
 
 def _link(token: Token, attribute: str) -> list[Any]:

@@ -48,11 +48,11 @@ class _Admitted(Access):
 class _GuestChatEndpoint(ChatEndpoint):
     def __init__(self, service: Service, answers: ResponseStore, guest: bytes, offering: GuestModels) -> None:
         super().__init__(service, answers)
-        self._guest, self._offering = guest, offering
+        self._guest, self._models = guest, offering
 
     async def find(self, api: Api, name: str | None) -> Target:
         """Return the guest target. A guest cannot load other models or learn which ones exist."""
-        target = await self._offering.target()
+        target = await self._models.target()
         if name and meant(name, [target.name]) is None:
             raise RequestError(f"Guests can only use {target.name!r}.", param="model", code="model_not_found")
         return replace(target, max_context=min(target.max_context, GUEST_MAX_CONTEXT))
@@ -72,7 +72,7 @@ class GuestApp:
     """One guest's routes and its single active response."""
 
     def __init__(self, service: Service, guest: bytes, book: GuestRegistry, offering: GuestModels) -> None:
-        self._guest, self._book, self._offering = guest, book, offering
+        self._guest, self._registry, self._models = guest, book, offering
         self.service = replace(service, access=_Admitted())
         self.answers = ResponseStore(service.node, single=True)
         self.routes = [
@@ -84,32 +84,32 @@ class GuestApp:
 
     async def _view(self) -> dict[str, Any]:
         """Return the guest's status event: the same format as the owner's, without any cluster information."""
-        said: dict[str, Any] = {"model": None, "draft": None, "why": "", "target_ms": None}
+        status: dict[str, Any] = {"model": None, "draft": None, "why": "", "target_ms": None}
         try:
-            target = await self._offering.target()
+            target = await self._models.target()
         except RequestError as error:
-            said["why"] = error.text
+            status["why"] = error.text
         else:
-            offer = self._offering.offer_for(target)
+            offer = self._models.offer_for(target)
             draft = offer.image and {name: offer.image.manifest[name] for name in ("name", "bytes", "digest")}
-            said = {"model": target.name, "draft": draft, "why": offer.why}
-            said["target_ms"] = self._offering.token_ms(target)
-            said["sampling"] = ui_sampling(target.vocabulary)
-        guest = self._book.guests.get(self._guest)
-        said |= {"id": self._guest.hex(), "name": guest and guest.name}
-        said["linked"] = self._guest in self.service.node.guests.links
-        return {"cluster": None, "offered": [], "up": None, "guest": said}
+            status = {"model": target.name, "draft": draft, "why": offer.why}
+            status["target_ms"] = self._models.token_ms(target)
+            status["sampling"] = ui_sampling(target.vocabulary)
+        guest = self._registry.guests.get(self._guest)
+        status |= {"id": self._guest.hex(), "name": guest and guest.name}
+        status["linked"] = self._guest in self.service.node.guests.links
+        return {"cluster": None, "offered": [], "up": None, "guest": status}
 
     async def _rename(self, http: Http) -> Response:
         fields = Fields(read_json(await read_body(http, MAX_FORM_BYTES)))
         name = fields.need("name", str)
         fields.end()
-        if (guest := await self._book.rename(self._guest, name)) is not None:
+        if (guest := await self._registry.rename(self._guest, name)) is not None:
             self.service.node.guests.welcome(guest.id, guest.name)
         return Response(status_code=204)
 
     async def _part(self, http: Http) -> Response:
-        image, part = self._offering.offer.image, http.path_params["part"]
+        image, part = self._models.offer.image, http.path_params["part"]
         if image is None or image.manifest["digest"] != http.path_params["digest"]:
             raise ApiError(404, "This server no longer offers that draft model for download.", code="draft_model_gone")
         if part == "manifest":

@@ -36,7 +36,7 @@ class Visitor:
     """The application and limits for one guest, or for all callers without a key."""
 
     app: Starlette
-    most: float = MAX_GUEST_REQUESTS
+    most: float = MAX_GUEST_REQUESTS  # limit on concurrent requests
     seconds: float = math.inf
     """Timeout for each request."""
     under_way: set[trio.CancelScope] = field(default_factory=set)
@@ -51,15 +51,15 @@ def guest_visitor(routes: Sequence[Route], service: Service) -> Visitor:
 
 
 def anonymous_visitor(routes: Sequence[Route], service: Service) -> Visitor:
-    nothing = ApiError(401, "Guest access needs a QR code. Ask the owner for a new one.", code="guest_key_needed")
-    return Visitor(_app(routes, service, nothing), math.inf, ANONYMOUS_TIMEOUT_S)
+    no_route = ApiError(401, "Guest access needs a QR code. Ask the owner for a new one.", code="guest_key_needed")
+    return Visitor(_app(routes, service, no_route), math.inf, ANONYMOUS_TIMEOUT_S)
 
 
-def _app(routes: Sequence[Route], service: Service, nothing: ApiError) -> Starlette:
-    """Build an application that responds with the error ``nothing`` if no route matches."""
+def _app(routes: Sequence[Route], service: Service, no_route: ApiError) -> Starlette:
+    """Build an application that responds with the error ``no_route`` if no route matches."""
 
     async def refuse(http: Http, error: Exception) -> Response:
-        return answer_to(error if isinstance(error, ApiError) else nothing)
+        return answer_to(error if isinstance(error, ApiError) else no_route)
 
     app = Starlette(routes=routes, exception_handlers=dict.fromkeys((ApiError, HTTPException, ClientGone), refuse))
     app.router.redirect_slashes = False
@@ -71,7 +71,7 @@ class GuestDispatcher:
     """An ASGI application that dispatches each request to its sender's application."""
 
     def __init__(self, strangers: Visitor, guests: Mapping[bytes, Visitor]) -> None:
-        self._strangers, self._guests = strangers, guests
+        self._anonymous, self._guests = strangers, guests
 
     def identify(self, scope: Scope, source: str) -> Caller | None:
         """Return the guest whose key a request carries, if any."""
@@ -79,18 +79,18 @@ class GuestDispatcher:
         return Caller("guest", guest) if guest in self._guests else None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        visitor = self._guests.get(guest_id(key_of(Headers(scope=scope))), self._strangers)
+        visitor = self._guests.get(guest_id(key_of(Headers(scope=scope))), self._anonymous)
         sender = Sender(send)
         # The node's port inspects only a connection's first request, and a proxy might reuse it for a WebSocket.
         sender.headers.append((b"connection", b"close"))
         if len(visitor.under_way) >= visitor.most:
             text = f"{visitor.most} requests are already in progress. Try again."
             return await answer_to(ApiError(429, text, code="too_many_requests", retry=1))(scope, receive, sender)
-        with trio.move_on_after(visitor.seconds) as visit:
-            visitor.under_way.add(visit)
+        with trio.move_on_after(visitor.seconds) as cancel_scope:
+            visitor.under_way.add(cancel_scope)
             try:
                 await visitor.app(scope, receive, sender)
             finally:
-                visitor.under_way.remove(visit)
-        if visit.cancelled_caught and not sender.begun:
+                visitor.under_way.remove(cancel_scope)
+        if cancel_scope.cancelled_caught and not sender.begun:
             await answer_to(ApiError(408, "This request was cancelled.", code="timeout"))(scope, receive, sender)

@@ -44,25 +44,25 @@ class GuestManager:
     def __init__(self, service: Service) -> None:
         assert service.node.identity is not None
         self._service, self._node = service, service.node
-        self._book = GuestRegistry(service.node.identity.directory)
-        self._offering = GuestModels(service.node, service.catalogue)
-        self._rooms: dict[bytes, GuestApp] = {}
+        self._registry = GuestRegistry(service.node.identity.directory)
+        self._models = GuestModels(service.node, service.catalogue)
+        self._apps: dict[bytes, GuestApp] = {}
         self._visitors: dict[bytes, Visitor] = {}
-        lobby = anonymous_visitor([*page_routes(), Route("/dsdp/guest/enter", self._enter, methods=["POST"])], service)
-        visits = GuestDispatcher(lobby, self._visitors)
-        self._page = Connections(visits, visits.identify)
-        self._standing: str | None = None
+        anonymous = anonymous_visitor([*page_routes(), Route("/dsdp/guest/enter", self._enter, methods=["POST"])], service)
+        dispatcher = GuestDispatcher(anonymous, self._visitors)
+        self._connections = Connections(dispatcher, dispatcher.identify)
+        self._permanent_ticket: str | None = None
         """The non-expiring ticket that was passed to ``on_code``."""
         self.routes = [
             Route("/dsdp/guests", self._invite, methods=["POST"]),
-            Route("/dsdp/guests/{id}", self._put_out, methods=["DELETE"]),
+            Route("/dsdp/guests/{id}", self._remove, methods=["DELETE"]),
         ]
         """Routes to add to the owner's application."""
 
     def open(self) -> None:
         """Admit the stored guests and show the first QR code."""
-        for guest in self._book.guests.values():
-            self._welcome(guest)
+        for guest in self._registry.guests.values():
+            self._admit(guest)
         self._show_code()
 
     def listed(self) -> list[dict[str, Any]]:
@@ -71,13 +71,13 @@ class GuestManager:
         return [
             {
                 "id": key.hex(),
-                "name": self._book.guests[key].name,
-                "since": self._book.guests[key].since,
+                "name": self._registry.guests[key].name,
+                "since": self._registry.guests[key].since,
                 "linked": key in links and links[key].up,
-                "answers": room.answers.begun,
+                "answers": app.answers.begun,
             }
-            for key, room in self._rooms.items()
-            if key in self._book.guests
+            for key, app in self._apps.items()
+            if key in self._registry.guests
         ]
 
     # ------------------------------------------------------------ invitations
@@ -88,9 +88,9 @@ class GuestManager:
             text = "A phone must connect to a leader. Add it in the web UI of a machine that has the leader role."
             raise ApiError(409, text, code="not_leading")
         origin = self._origin()
-        self._book.check_room()
-        ticket = self._book.ticket(seconds)
-        self._node.guests.page = self._page
+        self._registry.check_room()
+        ticket = self._registry.ticket(seconds)
+        self._node.guests.page = self._connections
         # Browsers do not send the URL fragment, so the ticket never appears in a proxy's log.
         address = f"{origin}/#ticket={ticket}"
         return Invitation(address, [list(row) for row in segno.make_qr(address).matrix]), ticket
@@ -100,23 +100,23 @@ class GuestManager:
         config, port = self._node.config, self._node.port
         if port is not None and self._service.options.public_url is not None:
             return self._service.options.public_url.rstrip("/")
-        places = [parse_address(each) for each in config.advertised]
+        addresses = [parse_address(each) for each in config.advertised]
         with suppress(InterfaceError):
             hosts = sorted(reachable(config), key=lambda host: ":" in host)
-            places += [(host, port) for host in hosts if port and not is_loopback(host) and "%" not in host]
-        if port is None or not places:
+            addresses += [(host, port) for host in hosts if port and not is_loopback(host) and "%" not in host]
+        if port is None or not addresses:
             text = "This machine is not listening on any network interface. Behind a proxy, use --public-url."
             raise ApiError(409, text, code="not_reachable")
-        (host, port), *_ = places
-        way, name = split_way(host)
-        scheme = "https" if way == "wss://" else "http"
-        return f"{scheme}://{address_text(name, port)}".removesuffix(f":{TUNNELS.get(way, 80)}")
+        (host, port), *_ = addresses
+        tunnel, name = split_way(host)
+        scheme = "https" if tunnel == "wss://" else "http"
+        return f"{scheme}://{address_text(name, port)}".removesuffix(f":{TUNNELS.get(tunnel, 80)}")
 
     def _show_code(self) -> None:
         """Show a QR code that never expires. Anyone who sees it also sees the admin key, which can create more."""
         if (show := self._service.options.on_code) is not None:
             with suppress(ApiError):  # The web UI's button reports the reason.
-                invitation, self._standing = self._invitation(math.inf)
+                invitation, self._permanent_ticket = self._invitation(math.inf)
                 show(invitation)
 
     async def _invite(self, http: Http) -> Response:
@@ -130,28 +130,28 @@ class GuestManager:
         fields = Fields(read_json(await read_body(http, MAX_FORM_BYTES)))
         ticket, name = fields.need("ticket", str), fields.take("name", str)
         fields.end()
-        guest, key = await self._book.enter(ticket, name or "guest")
-        self._welcome(guest)
+        guest, key = await self._registry.enter(ticket, name or "guest")
+        self._admit(guest)
         if (greet := self._service.options.on_guest) is not None:
             greet(guest.name)
-        if ticket == self._standing:
+        if ticket == self._permanent_ticket:
             self._show_code()
         return JSONResponse({"key": key}, headers={"Cache-Control": "no-store"})
 
-    def _welcome(self, guest: Guest) -> None:
-        room = self._rooms[guest.id] = GuestApp(self._service, guest.id, self._book, self._offering)
-        self._visitors[guest.id] = guest_visitor(room.routes, room.service)
+    def _admit(self, guest: Guest) -> None:
+        app = self._apps[guest.id] = GuestApp(self._service, guest.id, self._registry, self._models)
+        self._visitors[guest.id] = guest_visitor(app.routes, app.service)
         self._node.guests.welcome(guest.id, guest.name)
-        self._node.guests.page = self._page
+        self._node.guests.page = self._connections
 
-    async def _put_out(self, http: Http) -> Response:
+    async def _remove(self, http: Http) -> Response:
         self._service.access.check_change(http.headers)
-        guest = next((key for key in self._rooms if key.hex() == http.path_params["id"]), None)
+        guest = next((key for key in self._apps if key.hex() == http.path_params["id"]), None)
         if guest is None:
             raise ApiError(404, "No guest device with this id is registered on this machine.", code="unknown_guest")
-        await self._book.remove(guest)
-        if (room := self._rooms.pop(guest, None)) is not None:
+        await self._registry.remove(guest)
+        if (app := self._apps.pop(guest, None)) is not None:
             self._node.guests.put_out(guest)
             self._visitors.pop(guest).hang_up()
-            room.answers.stop_all()
+            app.answers.stop_all()
         return Response(status_code=204)

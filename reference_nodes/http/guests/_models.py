@@ -46,9 +46,9 @@ class GuestModels:
         self._node, self._catalogue = node, catalogue
         self.offer = Offer()
         """The result of the latest search."""
-        self._for: str | None = None
-        self._until = math.inf
-        self._looking = False
+        self._target_name: str | None = None
+        self._retry_at = math.inf
+        self._searching = False
 
     async def target(self) -> Target:
         """Return the default model, or this node's own if ``dsdp serve`` sees several. Raises :class:`RequestError`."""
@@ -63,20 +63,20 @@ class GuestModels:
         """Return the current draft model offer, starting a background search if needed."""
         if Role.LEADER not in self._node.host.machine.roles:
             return Offer(why="This machine is not a leader right now, so it cannot use your drafts.")
-        if self._for != target.name:
+        if self._target_name != target.name:
             self.offer = Offer()
-        if not self._looking and (self._for != target.name or trio.current_time() > self._until):
-            self._for, self._looking = target.name, True
-            self._node.nursery.start_soon(self._look, target)
+        if not self._searching and (self._target_name != target.name or trio.current_time() > self._retry_at):
+            self._target_name, self._searching = target.name, True
+            self._node.nursery.start_soon(self._search, target)
         return self.offer
 
-    async def _look(self, target: Target) -> None:
+    async def _search(self, target: Target) -> None:
         try:
             self.offer = await trio.to_thread.run_sync(_best, target, self._node.config, abandon_on_cancel=True)
         except Exception:  # A guest's visit must not end the node.
             log.exception("internal error while searching for a draft model for guests")
             self.offer = Offer(why="Internal server error. See the server log.")
-        self._looking, self._until = False, math.inf if self.offer.image else trio.current_time() + SEARCH_RETRY_S
+        self._searching, self._retry_at = False, math.inf if self.offer.image else trio.current_time() + SEARCH_RETRY_S
 
     def token_ms(self, target: Target) -> float | None:
         """Return ms per token without drafts on the fastest verifier, to two digits, or None if not yet measured."""
@@ -99,14 +99,14 @@ def _best(target: Target, config: NodeConfig) -> Offer:
     """Offer this machine's own draft model if it fits a browser, otherwise the most promising one on disk."""
     if not config.shares_weights:
         return Offer(why="This machine shares no models, because it runs with --share-weights off.")
-    words = target.vocabulary
-    source = str(words.files.path or target.name)
+    vocabulary = target.vocabulary
+    source = str(vocabulary.files.path or target.name)
     known = [each for each in candidates(source, target.name) if each.same_words]
     for name in dict.fromkeys(
         filter(None, (config.draft, *(each.name for each in known if each.size and each.fetched)))
     ):
         try:
-            if _may_offer(name, config) and vocabulary_of(locate(name), words.files) == (words.size, words.digest):
+            if _may_offer(name, config) and vocabulary_of(locate(name), vocabulary.files) == (vocabulary.size, vocabulary.digest):
                 return Offer(image_of(name, source))
         except (ModelError, BackendError, OSError) as error:
             log.info("guests cannot draft with %s: %s", name, error)

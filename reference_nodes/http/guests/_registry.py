@@ -74,8 +74,8 @@ class GuestRegistry:
                 raise ApiError(403, "This QR code was already used or has expired. Get a new one.", code="bad_ticket")
             self.check_room()
             key = secrets.token_hex(16)
-            guest = Guest(guest_id(key), self._own_name(name), int(time.time()))
-            await self._keep(self.guests | {guest.id: guest})
+            guest = Guest(guest_id(key), self._unique_name(name), int(time.time()))
+            await self._save(self.guests | {guest.id: guest})
             self._tickets.pop(guest_id(ticket), None)
             return guest, key
 
@@ -83,15 +83,15 @@ class GuestRegistry:
         """Rename a guest and return it, or None if it has been removed. Raises :class:`ApiError`."""
         async with self._writing:
             if guest in self.guests:
-                await self._keep(self.guests | {guest: replace(self.guests[guest], name=self._own_name(name, guest))})
+                await self._save(self.guests | {guest: replace(self.guests[guest], name=self._unique_name(name, guest))})
             return self.guests.get(guest)
 
     async def remove(self, guest: bytes) -> None:
         """Remove a guest. Raises :class:`ApiError` if the list cannot be saved."""
         async with self._writing:
-            await self._keep({key: other for key, other in self.guests.items() if key != guest})
+            await self._save({key: other for key, other in self.guests.items() if key != guest})
 
-    def _own_name(self, text: str, guest: bytes | None = None) -> str:
+    def _unique_name(self, text: str, guest: bytes | None = None) -> str:
         """Validate a name and append a number if it is taken, so the owner can tell two similar phones apart."""
         wanted = name = " ".join(text.split())
         controls = any(unicodedata.category(each) in ("Cc", "Cs") for each in name)
@@ -103,7 +103,7 @@ class GuestRegistry:
             name = f"{wanted[: MAX_NAME_LENGTH - 3]} {number}"
         return name
 
-    async def _keep(self, guests: dict[bytes, Guest]) -> None:
+    async def _save(self, guests: dict[bytes, Guest]) -> None:
         listed = [{"id": each.id.hex(), "name": each.name, "since": each.since} for each in guests.values()]
         try:
             await trio.to_thread.run_sync(replace_file, self._path, json.dumps({"guests": listed}).encode(), 0o600)

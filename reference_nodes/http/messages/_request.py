@@ -67,16 +67,16 @@ def translate(body: Translation, answered: bool = True) -> list[object]:
         raise invalid("messages", "is empty.")
     messages = [Fields(message, f"messages[{number}]") for number, message in enumerate(given)]
     last_user = max((number for number, each in enumerate(given) if each.get("role") == "user"), default=0)
-    for number, its in enumerate(messages):
-        where = its.where
-        role = its.choose("role", ("user", "assistant", "system"), "")
+    for number, entry in enumerate(messages):
+        where = entry.where
+        role = entry.choose("role", ("user", "assistant", "system"), "")
         if not role:
             raise invalid(f"{where}.role", "is missing.", "missing_required_parameter")
-        effort = its.options("output_config").take("effort", str) or effort
-        state.read_cache_control(its)
-        temporary = role == "system" and its.choose("clear_at", ("never", "next_user_message"), "never") != "never"
-        if role != "system" or its.has("content"):
-            _add_message(body, role, its.raw("content"), f"{where}.content", state, temporary and number < last_user)
+        effort = entry.options("output_config").take("effort", str) or effort
+        state.read_cache_control(entry)
+        temporary = role == "system" and entry.choose("clear_at", ("never", "next_user_message"), "never") != "never"
+        if role != "system" or entry.has("content"):
+            _add_message(body, role, entry.raw("content"), f"{where}.content", state, temporary and number < last_user)
     body.put("reasoning_effort", effort, "output_config.effort")
     if answered and body.messages and body.messages[-1]["role"] == "assistant":
         body.put("continue_final_message", True, "continue_final_message")

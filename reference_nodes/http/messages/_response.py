@@ -27,14 +27,14 @@ class MessageWriter(Writer):
         self._id = f"msg_{os.urandom(12).hex()}"
         self._open = ""
         """Type of the open content block."""
-        self._index = self._told = 0
+        self._index = self._num_calls = 0
         """Index of the open block; number of tool calls started."""
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
-        said = [{"type": "thinking", "thinking": thought, "signature": ""}] if thought and self._shows_thinking else []
-        said += [{"type": "text", "text": text}] if text or not (calls or said) else []
+        blocks = [{"type": "thinking", "thinking": thought, "signature": ""}] if thought and self._shows_thinking else []
+        blocks += [{"type": "text", "text": text}] if text or not (calls or blocks) else []
         uses = [_use(call.name, verbatim(call)) for call in calls if not call.cut]
-        return self._message([*said, *uses], self._ending(calls), self._usage())
+        return self._message([*blocks, *uses], self._ending(calls), self._usage())
 
     def begin(self) -> Iterator[bytes]:
         usage = {**self._usage(), "output_tokens": 0}
@@ -55,7 +55,7 @@ class MessageWriter(Writer):
         yield self._delta("text_delta", text=text)
 
     def call(self, name: str) -> Iterator[bytes]:
-        self._told += 1
+        self._num_calls += 1
         yield from self._close()
         yield from self._begin("tool_use", **_use(name, {}))
 
@@ -63,7 +63,7 @@ class MessageWriter(Writer):
         yield self._delta("input_json_delta", partial_json=text)
 
     def end(self, calls: Sequence[Call]) -> Iterator[bytes]:
-        for call in calls[self._told :]:
+        for call in calls[self._num_calls :]:
             yield from self.call(call.name)
             yield from self.arguments(call.arguments)
         yield from self._close()

@@ -31,15 +31,15 @@ class Messages(Translated):
     """Adapter for one ``/v1/messages`` request."""
 
     takes_images = True
-    _warms = False
+    _prefill_only = False
     """Whether the request wants no tokens and only prefills the prompt for later requests."""
 
     _ttls: Sequence[object] = ()
     _shows_thinking = False
 
     def translate(self, body: Translation) -> None:
-        self._warms = body.fields.left.get("max_tokens") == 0
-        if self._warms:
+        self._prefill_only = body.fields.left.get("max_tokens") == 0
+        if self._prefill_only:
             body.fields.take("max_tokens", int)
             body.put("max_tokens", 1, "max_tokens")
         self._ttls = translate(body)
@@ -58,15 +58,15 @@ class Messages(Translated):
         return replace(request, variables={"enable_thinking": False, "thinking": False, **variables})
 
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
-        writer = SilentWriter if self._warms else MessageWriter
+        writer = SilentWriter if self._prefill_only else MessageWriter
         await tell(answer, request, sender, writer(answer, bool(self._ttls), self._shows_thinking))
 
     def refusal(self, error: ApiError) -> dict[str, Any]:
         kind = KINDS.get(error.status, "api_error" if error.status >= 500 else KINDS[400])
         # Claude Code matches on these words and then compacts the conversation.
-        said = "prompt is too long: " if error.code == "context_length_exceeded" else ""
+        prefix = "prompt is too long: " if error.code == "context_length_exceeded" else ""
         details = {"details": {"error_code": NO_THREADS, "unsupported": []}} if error.code == NO_THREADS else {}
-        return {"type": "error", "error": {"type": kind, "message": said + error.text, **details}}
+        return {"type": "error", "error": {"type": kind, "message": prefix + error.text, **details}}
 
     def broken_off(self, error: ApiError) -> bytes:
         return event(self.refusal(error), "error")

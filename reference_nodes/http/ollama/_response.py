@@ -21,8 +21,8 @@ def line(document: dict[str, Any]) -> bytes:
 
 def piece(model: str, text: str, chat: bool) -> dict[str, Any]:
     """Return a response chunk for ``/api/chat`` if ``chat`` is true, otherwise for ``/api/generate``."""
-    said: dict[str, Any] = {"message": {"role": "assistant", "content": text}} if chat else {"response": text}
-    return {"model": model, "created_at": datetime.now(UTC).isoformat(), **said}
+    content: dict[str, Any] = {"message": {"role": "assistant", "content": text}} if chat else {"response": text}
+    return {"model": model, "created_at": datetime.now(UTC).isoformat(), **content}
 
 
 def _tool_call(index: int, call: Call) -> dict[str, Any]:
@@ -80,14 +80,14 @@ class LineWriter(Writer):
 
     def _last(self, text: str, calls: Sequence[Call]) -> dict[str, Any]:
         timings = self._answer.timings()
-        reading, speaking = (round(timings[f"{name}_ms"] * 1e6) for name in ("prompt", "predicted"))
+        prefill_ns, decode_ns = (round(timings[f"{name}_ms"] * 1e6) for name in ("prompt", "predicted"))
         return {
             **self._piece(text, calls, True),
             "done_reason": self._answer.finish,
-            "total_duration": reading + speaking,
+            "total_duration": prefill_ns + decode_ns,
             "load_duration": 0,
             "prompt_eval_count": timings["prompt_n"] + timings["cache_n"],
-            "prompt_eval_duration": reading,
+            "prompt_eval_duration": prefill_ns,
             "eval_count": timings["predicted_n"],
-            "eval_duration": speaking,
+            "eval_duration": decode_ns,
         }

@@ -46,14 +46,14 @@ class ResponseWriter(Writer):
         spaces: Mapping[str, tuple[str, str]],
         tool_types: Mapping[str, str] | None = None,
     ) -> None:
-        self._answer, self._spaces = answer, spaces
+        self._answer, self._namespaces = answer, spaces
         self._tool_types = tool_types or {}
         self._head = {
             "id": _id("resp"),
             "object": "response",
             "created_at": int(time.time()),
             "model": answer.target.name if answer else asked.get("model"),
-            **{name: asked.get(name, usual) for name, usual in ASKED.items()},
+            **{name: asked.get(name, default) for name, default in ASKED.items()},
             "background": False,
             "previous_response_id": None,
             "store": False,
@@ -62,7 +62,7 @@ class ResponseWriter(Writer):
         self._open: dict[str, Any] | None = None
         """The open output item, which receives text or arguments."""
         self._text: list[str] = []
-        self._sent = self._told = 0
+        self._sent = self._num_calls = 0
         """Number of events sent; number of tool calls started."""
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
@@ -83,15 +83,15 @@ class ResponseWriter(Writer):
         return self._event("response.in_progress", response={**brief, "tools": []})
 
     def think(self, text: str) -> Iterator[bytes]:
-        yield from self._say("reasoning", text)
+        yield from self._text_delta("reasoning", text)
 
     def more(self, text: str) -> Iterator[bytes]:
-        yield from self._say("message", text)
+        yield from self._text_delta("message", text)
 
     def call(self, name: str) -> Iterator[bytes]:
         yield from self._close()
         self._open = {**self._call(Call(name, "")), "status": "in_progress"}
-        self._told += 1
+        self._num_calls += 1
         yield self._event("response.output_item.added", item=self._open, **self._at)
 
     def arguments(self, text: str) -> Iterator[bytes]:
@@ -102,7 +102,7 @@ class ResponseWriter(Writer):
         yield self._event("response.function_call_arguments.delta", delta=text, item_id=self._open["id"], **self._at)
 
     def end(self, calls: Sequence[Call]) -> Iterator[bytes]:
-        for call in calls[self._told :]:
+        for call in calls[self._num_calls :]:
             yield from self.call(call.name)
             yield from self.arguments(call.arguments)
         if self._open is None:
@@ -112,9 +112,9 @@ class ResponseWriter(Writer):
 
     def fail(self, error: ApiError) -> Iterator[bytes]:
         """Yield the final events of a failed stream. OpenAI's clients read the first event, Codex the second."""
-        told = {"code": error.code or "server_error", "message": error.text}
-        yield self._event("error", **told, param=error.param, error=error.document["error"])
-        yield self._event("response.failed", response={**self._response("failed"), "error": told})
+        details = {"code": error.code or "server_error", "message": error.text}
+        yield self._event("error", **details, param=error.param, error=error.document["error"])
+        yield self._event("response.failed", response={**self._response("failed"), "error": details})
 
     # ---------------------------------------------------------------- parts
 
@@ -126,7 +126,7 @@ class ResponseWriter(Writer):
     def _at(self) -> dict[str, Any]:
         return {"output_index": len(self._items)}
 
-    def _say(self, kind: str, text: str) -> Iterator[bytes]:
+    def _text_delta(self, kind: str, text: str) -> Iterator[bytes]:
         if self._open is None or self._open["type"] != kind:
             yield from self._close()
             self._open = _text_item(kind, "", "in_progress")
@@ -169,7 +169,7 @@ class ResponseWriter(Writer):
         return self._event("response.output_item.done", item=item, **place)
 
     def _call(self, call: Call) -> dict[str, Any]:
-        space, name = self._spaces.get(call.name, (None, call.name))
+        space, name = self._namespaces.get(call.name, (None, call.name))
         kind = CALL_TYPES[self._tool_types.get(call.name, "function")]
         found = {"type": kind, "id": _id("fc"), "call_id": _id("call"), "name": name}
         found |= {"namespace": space} if space else {}
@@ -212,9 +212,9 @@ def _id(kind: str) -> str:
     return f"{kind}_{os.urandom(16).hex()}"
 
 
-def _text_item(kind: str, text: str, status: str, its: str = "") -> dict[str, Any]:
+def _text_item(kind: str, text: str, status: str, item_id: str = "") -> dict[str, Any]:
     """Return a message or reasoning output item that contains ``text``."""
-    head = {"type": kind, "id": its or _id("msg" if kind == "message" else "rs"), "status": status}
+    head = {"type": kind, "id": item_id or _id("msg" if kind == "message" else "rs"), "status": status}
     part = {"type": PARTS[kind], "text": text}
     if kind == "reasoning":
         return {**head, "summary": [], "content": [part], "encrypted_content": None}

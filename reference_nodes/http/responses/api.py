@@ -23,26 +23,26 @@ class Responses(Translated):
 
     def __init__(self) -> None:
         super().__init__()
-        self._asked: Mapping[str, Any] = {}
-        self._spaces: Mapping[str, tuple[str, str]] = {}
+        self._request_fields: Mapping[str, Any] = {}
+        self._namespaces: Mapping[str, tuple[str, str]] = {}
         self._tool_types: Mapping[str, str] = {}
         self._writer: ResponseWriter | None = None
 
     def translate(self, body: Translation) -> None:
-        self._asked = dict(body.fields.left)
-        self._spaces = translate(body)
+        self._request_fields = dict(body.fields.left)
+        self._namespaces = translate(body)
         self._tool_types = body.tool_types
 
     def in_stream(self, error: ApiError) -> bool:
         # Codex recognizes a context overflow, and compacts the conversation, only if it arrives in the stream.
-        return error.code == "context_length_exceeded" and self._asked.get("stream") is True
+        return error.code == "context_length_exceeded" and self._request_fields.get("stream") is True
 
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
-        self._writer = ResponseWriter(answer, self._asked, self._spaces, self._tool_types)
+        self._writer = ResponseWriter(answer, self._request_fields, self._namespaces, self._tool_types)
         await tell(answer, request, sender, self._writer)
 
     def broken_off(self, error: ApiError) -> bytes:
         if self._writer is None:
-            self._writer = ResponseWriter(None, self._asked, self._spaces)
+            self._writer = ResponseWriter(None, self._request_fields, self._namespaces)
             return b"".join([*self._writer.begin(), *self._writer.fail(error)])
         return b"".join(self._writer.fail(error))

@@ -49,19 +49,19 @@ class Dialect:
 def dialect_of(write: Write, literals: str, tokens: Mapping[str, int]) -> Dialect:
     """Detect a model's formats. ``literals`` is the template's literal text; ``tokens`` has special IDs by text."""
     thought = next((form for form in THOUGHTS if _thinks(form, literals)), None)
-    asked = write([QUESTION], TOOLS)
-    whole = write([QUESTION, {"role": "assistant", "content": "", "tool_calls": [CALL]}, RESULT], TOOLS)
-    turn = whole.rpartition(QUESTION["content"])[2].partition(str(RESULT["content"]))[0]
-    prompt = asked.rpartition(QUESTION["content"])[2]
+    without_call = write([QUESTION], TOOLS)
+    with_call = write([QUESTION, {"role": "assistant", "content": "", "tool_calls": [CALL]}, RESULT], TOOLS)
+    turn = with_call.rpartition(QUESTION["content"])[2].partition(str(RESULT["content"]))[0]
+    prompt = without_call.rpartition(QUESTION["content"])[2]
     reply = turn[next((at for at, (one, other) in enumerate(zip(turn, prompt)) if one != other), len(prompt)) :]
     if fitting := [form for form in CALLS if _parses_sample(form, thought, reply if form.anchored else turn)]:
         return Dialect(thought, max(fitting, key=lambda form: _similarity(form, turn)), True, tokens=tokens)
     # Some templates only instruct the model how to call tools, and leave earlier calls to the client.
     named = [form for form in CALLS if not form.anchored and _is_named(form, literals, tokens)]
-    strange = "Troms" in turn or bool(asked and not whole and not named)
+    unsupported = "Troms" in turn or bool(without_call and not with_call and not named)
     named = named or [form for form in CALLS if form.name == BARE.name]
     nearest = max(named, key=lambda form: (form.name == HERMES.name, _similarity(form, literals)))
-    return Dialect(thought, nearest, False, strange, tokens)
+    return Dialect(thought, nearest, False, unsupported, tokens)
 
 
 def _thinks(form: ReasoningFormat, literals: str) -> bool:

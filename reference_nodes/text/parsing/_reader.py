@@ -121,8 +121,8 @@ class Reader:
         self._schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in self._tools}
         if lenient:
             forms = list(dict.fromkeys([*forms, *filter(None, (form.without_lead() for form in forms))]))
-        self._thoughts, self._forms = thoughts, forms if self._schemas else ()
-        self._one, self._words, self._expect_thought = one, words, expect_thought and bool(thoughts)
+        self._reasoning_formats, self._forms = thoughts, forms if self._schemas else ()
+        self._one, self._allows_text, self._expect_thought = one, words, expect_thought and bool(thoughts)
         self._streamed = self._schemas if streamed is None else streamed
         self._frames = tuple(mark for form in thoughts if form.opener for mark in (form.end, form.opener))
         """For formats that split a response into messages: the marks that end one message and open the next."""
@@ -176,7 +176,7 @@ class Reader:
         """Parse the whole response. ``fresh`` is true at the start of a message, and after reasoning or a call."""
         cursor = self._cursor
         if begun:
-            yield from self._thought(self._thoughts[0])
+            yield from self._thought(self._reasoning_formats[0])
         while (yield from cursor.peek()):
             fresh |= cursor.at in self._header_offsets
             if fresh and cursor.lenient:
@@ -194,16 +194,16 @@ class Reader:
                     yield from self._thought(thought)
                     continue
                 if recover and cursor.at == 0 and self._expect_thought and (yield from self._is_unopened_thought()):
-                    yield from self._thought(self._thoughts[0])
+                    yield from self._thought(self._reasoning_formats[0])
                     continue
                 if cursor.at == self._read:
-                    cursor.skip(reached - cursor.at, partial(self._say, Kind.TEXT))
-            yield from cursor.until(self._triggers, partial(self._say, Kind.TEXT))
+                    cursor.skip(reached - cursor.at, partial(self._emit_text, Kind.TEXT))
+            yield from cursor.until(self._triggers, partial(self._emit_text, Kind.TEXT))
             fresh = False
 
-    def _say(self, kind: Kind, text: str) -> None:
+    def _emit_text(self, kind: Kind, text: str) -> None:
         """Emit the text that the cursor has just consumed."""
-        if text and (self._words or kind is Kind.THOUGHT):
+        if text and (self._allows_text or kind is Kind.THOUGHT):
             at = self._cursor.at - len(text)
             if self._out and (last := self._out[-1]).kind is kind and last.at + len(last.text) == at:
                 at, text = last.at, self._out.pop().text + text
@@ -212,7 +212,7 @@ class Reader:
     def _marked(self, fresh: bool) -> Waits[bool]:
         """Consume reasoning, a message boundary or calls. On False, the cursor is at the end of the failed attempt."""
         cursor = self._cursor
-        for thought in self._thoughts if fresh else ():
+        for thought in self._reasoning_formats if fresh else ():
             # Looking for repeats of the tag takes the first token of the reasoning, which a budget must count.
             self.in_reasoning = yield from cursor.ahead(cursor.mark(thought.begin, repeats=False))
             if (yield from cursor.mark(thought.begin)):
@@ -228,7 +228,7 @@ class Reader:
             if (fresh or not form.anchored) and not self._rejected:
                 cursor.at, cursor.starved, self._named = begin, False, False
                 found = yield from self._calls(form)
-                if cursor.starved and (found or (cursor.cut and self._is_meant(form, begin))):
+                if cursor.starved and (found or (cursor.cut and self._is_call_start(form, begin))):
                     cursor.at, found = len(cursor.text), True
                 if found:
                     yield from cursor.run(SPACE)
@@ -238,14 +238,14 @@ class Reader:
         cursor.at = reached
         return False
 
-    def _is_meant(self, form: CallFormat, begin: int) -> bool:
+    def _is_call_start(self, form: CallFormat, begin: int) -> bool:
         """Return whether truncated text is certainly the start of a call."""
         if form.anchored:  # In a response made of messages, text would have its own header.
             return self._named or bool(self._frames)
         return self._cursor.text[begin:].lstrip().startswith(words_of(form.lead)[0])
 
     def _thought(self, form: ReasoningFormat) -> Waits[None]:
-        cursor, think = self._cursor, partial(self._say, Kind.THOUGHT)
+        cursor, think = self._cursor, partial(self._emit_text, Kind.THOUGHT)
         self.in_reasoning = True
         ends: tuple[str, ...] = (form.end, form.end.strip())
         if cursor.lenient and form.opener:  # The next message ends it too.
@@ -277,11 +277,11 @@ class Reader:
             last = spans[count - 1]
             self._out.append(Span(Kind.THOUGHT, text[: last.at + len(last.text)], self._cursor.at - len(text)))
         for span in spans[count:]:
-            self._tell(span.kind, span.text)
+            self._emit_call(span.kind, span.text)
 
     def _is_unopened_thought(self) -> Waits[bool]:
         """Return whether an end tag shows that the response began with reasoning. The cursor stays at the start."""
-        cursor, form, held = self._cursor, self._thoughts[0], list[str]()
+        cursor, form, held = self._cursor, self._reasoning_formats[0], list[str]()
         end = form.end.strip()
         yield from cursor.until((end, *self._leads), held.append)
         self._calling = True
@@ -297,12 +297,12 @@ class Reader:
 
     def _opener(self) -> Waits[None]:
         """Consume the opener of the next message, even a damaged one."""
-        for form in self._thoughts if self._cursor.lenient else ():
+        for form in self._reasoning_formats if self._cursor.lenient else ():
             yield from self._cursor.damaged(form.opener)
 
     def _stray_headers(self) -> Waits[None]:
         cursor = self._cursor
-        for form in self._thoughts:
+        for form in self._reasoning_formats:
             end = cursor.at
             while (yield from cursor.mark(*form.strays)):
                 if not (yield from cursor.ahead(cursor.mark(TAG.findall(form.begin)[0]))):
@@ -313,7 +313,7 @@ class Reader:
     def _damaged_header(self) -> Waits[ReasoningFormat | None]:
         """Consume a damaged header of reasoning or text, if one is next. Return the format if it opens reasoning."""
         cursor, start, matches = self._cursor, self._cursor.at, []
-        for form in self._thoughts:
+        for form in self._reasoning_formats:
             for mark in (form.begin, *form.words) if form.opener or start == 0 else ():
                 # A bare word, such as "final", is text.
                 if (yield from cursor.damaged(mark)) and not cursor.text[start : cursor.at].strip().isalpha():
@@ -377,9 +377,9 @@ class Reader:
         """Emit a call whose arguments ``copy`` parses. Return False if it is malformed and remains text."""
         cursor, held, atomic = self._cursor, list[str](), name not in self._streamed
         if not atomic:
-            self._tell(Kind.CALL, name)
+            self._emit_call(Kind.CALL, name)
         self._calling = True
-        complete = yield from copy(held.append if atomic else partial(self._tell, Kind.ARGUMENTS))
+        complete = yield from copy(held.append if atomic else partial(self._emit_call, Kind.ARGUMENTS))
         self._calling = False
         if unfinished := not complete and cursor.starved:
             cursor.at = len(cursor.text)
@@ -387,18 +387,18 @@ class Reader:
         if atomic and not self._deliver_whole(name, "".join(held), cut):
             return False
         if cut:
-            self._tell(Kind.CUT, "")
+            self._emit_call(Kind.CUT, "")
         self._read = cursor.at
         return True
 
     def _deliver_whole(self, name: str, arguments: str, cut: bool = False) -> bool:
         self._rejected = self._cursor.lenient and not cut and not _is_object(arguments)
         if not self._rejected:
-            self._tell(Kind.CALL, name)
-            self._tell(Kind.ARGUMENTS, arguments)
+            self._emit_call(Kind.CALL, name)
+            self._emit_call(Kind.ARGUMENTS, arguments)
         return not self._rejected
 
-    def _tell(self, kind: Kind, text: str) -> None:
+    def _emit_call(self, kind: Kind, text: str) -> None:
         self._called += kind is Kind.CALL
         if not self._one or self._called == 1:
             if kind is Kind.ARGUMENTS and self._out and self._out[-1].kind is kind:

@@ -46,21 +46,21 @@ class Arguments:
     def __init__(self, rules: Rules, form: CallFormat, schema: str, param: str) -> None:
         self._rules, self._form, self._notation, self._param = rules, form, form.notation, param
         self._text = schema
-        self._whole = json.loads(schema)
-        self._lenient = isinstance(self._whole, dict) and bool(self._whole["x-guidance"].get("lenient"))
+        self._root = json.loads(schema)
+        self._lenient = isinstance(self._root, dict) and bool(self._root["x-guidance"].get("lenient"))
         self._named: dict[str, str] = {}
         self._steps = 0
 
     def grammar(self) -> str:
         """Add the rules, and return the Lark expression for the arguments. Raises :class:`RequestError`."""
         if self._notation.sorts:
-            for place, part in schemas_in(self._whole):
+            for place, part in schemas_in(self._root):
                 if "properties" in part and (place == "#" or self._notation == GEMMA):
                     part["properties"] = dict(sorted(part["properties"].items(), key=lambda item: item[0].lower()))
         if self._form.pair is None and self._notation != GEMMA:
-            return self._json(self._whole, whole=True)
+            return self._json(self._root, whole=True)
         try:
-            objects = [option for option in self._options(self._whole) if option["type"] == "object"]
+            objects = [option for option in self._options(self._root) if option["type"] == "object"]
             if not objects or any("enum" in option for option in objects):
                 raise Unenforceable("an unsupported schema for tool arguments (not an object with properties)")
             return either(self._object(option, top=True) for option in objects)
@@ -70,23 +70,23 @@ class Arguments:
             text = f"`{self._param}` was rejected: it has {what}, which {self._form.name} tool calls cannot enforce."
             raise RequestError(text + advice, param=self._param, code="invalid_value") from error
 
-    def _unkept(self, what: str, *keywords: str) -> None:
+    def _unenforceable(self, what: str, *keywords: str) -> None:
         """Reject a schema feature that cannot be enforced. If the schema is lenient, record its keywords instead."""
         if not self._lenient:
             raise Unenforceable(what)
         self._rules.unenforced.update(keywords)
 
     def _json(self, schema: Any, whole: bool = False) -> str:
-        if not isinstance(self._whole, dict):
+        if not isinstance(self._root, dict):
             return f"%json {self._text}"
         spacing = {"item_separator": self._notation.comma, "key_separator": self._notation.colon}
-        shared = {"x-guidance": self._whole["x-guidance"] | spacing}
+        shared = {"x-guidance": self._root["x-guidance"] | spacing}
         if whole or '"$ref"' not in json.dumps(schema):
             return self._rules.rule(f"%json {json.dumps(schema | shared, ensure_ascii=False)}")
         # A subschema needs the definitions, and `#` must still refer to the whole schema.
-        shared |= {keyword: self._whole[keyword] for keyword in SHARED[:2] if keyword in self._whole}
+        shared |= {keyword: self._root[keyword] for keyword in SHARED[:2] if keyword in self._root}
         if '"$ref": "#"' in self._text:
-            own = {keyword: value for keyword, value in self._whole.items() if keyword not in SHARED}
+            own = {keyword: value for keyword, value in self._root.items() if keyword not in SHARED}
             shared["$defs"] = shared.get("$defs", {}) | {"-": own}
         text = json.dumps(schema | shared, ensure_ascii=False).replace('"$ref": "#"', '"$ref": "#/$defs/-"')
         return self._rules.rule(f"%json {text}")
@@ -102,22 +102,22 @@ class Arguments:
             return
         rest = {} if schema is True else {key: value for key, value in schema.items() if key not in SHARED}
         if "$ref" in rest:
-            yield from self._options(self._both(self._target(rest.pop("$ref")), rest))
+            yield from self._options(self._merge(self._target(rest.pop("$ref")), rest))
         elif choice := next((keyword for keyword in ("anyOf", "oneOf") if keyword in rest), None):
             for option in rest.pop(choice):
-                yield from self._options(self._both(option, rest))
+                yield from self._options(self._merge(option, rest))
         elif any(not isinstance(part, dict) or part.keys() != {"pattern"} for part in rest.get("allOf", ())):
             first, *others = rest.pop("allOf")
-            yield from self._options(self._both(first, rest | ({"allOf": others} if others else {})))
+            yield from self._options(self._merge(first, rest | ({"allOf": others} if others else {})))
         else:
             yield from self._by_type(rest)
 
     def _target(self, reference: Any) -> Any:
-        if not isinstance(target := resolve(reference, self._whole), dict | bool):
+        if not isinstance(target := resolve(reference, self._root), dict | bool):
             raise Unenforceable(f"an invalid `$ref`, {reference!r}, that points to no schema")
         return target
 
-    def _both(self, one: Any, other: Schema) -> Any:
+    def _merge(self, one: Any, other: Schema) -> Any:
         """Merge two schemas into one that requires both."""
         if not isinstance(one, dict):
             return other if one is True else False
@@ -127,19 +127,19 @@ class Arguments:
         differ = [key for key in one if key not in ("required", "allOf") and other.get(key, one[key]) != one[key]]
         differ += [key for group in INTERDEPENDENT if group & one.keys() for key in group & other.keys()]
         if differ:
-            self._unkept("overlapping schemas", *differ)
+            self._unenforceable("overlapping schemas", *differ)
         return both
 
     def _by_type(self, schema: Schema) -> Iterator[Schema]:
         named = schema.get("type", list(TYPES))
         types = [str(name) for name in (named if isinstance(named, list) else [named])]
-        if strange := [name for name in types if name not in (*TYPES, "integer")]:
-            raise Unenforceable(f"the type {strange[0]!r}")
+        if unknown := [name for name in types if name not in (*TYPES, "integer")]:
+            raise Unenforceable(f"the type {unknown[0]!r}")
         if "const" not in schema and "enum" not in schema:
             yield from (schema | {"type": name} for name in types)
             return
         if others := sorted(schema.keys() - {"type", "const" if "const" in schema else "enum"}):
-            self._unkept(f"`{others[0]}` combined with `const` or `enum`", *others)
+            self._unenforceable(f"`{others[0]}` combined with `const` or `enum`", *others)
         values = [schema["const"]] if "const" in schema else schema["enum"]
         for name in dict.fromkeys(map(type_of, values)):
             if name in types or (name == "integer" and "number" in types):
@@ -186,20 +186,20 @@ class Arguments:
 
     def _array(self, schema: Schema) -> str:
         self._check(schema)
-        items, least, most = schema.get("items", True), schema.get("minItems", 0), schema.get("maxItems")
-        heads = schema.get("prefixItems", items if isinstance(items, list) else [])[:most]
+        items, min_items, max_items = schema.get("items", True), schema.get("minItems", 0), schema.get("maxItems")
+        heads = schema.get("prefixItems", items if isinstance(items, list) else [])[:max_items]
         items = False if isinstance(items, list) else items
         comma, fixed = self._rules.mark(self._notation.comma), [self._value(head) for head in heads]
-        if items is False or most == len(fixed):
+        if items is False or max_items == len(fixed):
             return f'"[" {f" {comma} ".join(fixed)} "]"'
         item, count = self._value(items), len(fixed) or 1
-        counts = f"{{{max(least - count, 0)},{'' if most is None else most - count}}}"
-        inside = f" {comma} ".join(fixed or [item]) + ("" if most == count else f" ({comma} {item}){counts}")
-        return f'"[" ({inside}){"" if least else "?"} "]"'
+        counts = f"{{{max(min_items - count, 0)},{'' if max_items is None else max_items - count}}}"
+        inside = f" {comma} ".join(fixed or [item]) + ("" if max_items == count else f" ({comma} {item}){counts}")
+        return f'"[" ({inside}){"" if min_items else "?"} "]"'
 
     def _check(self, schema: Schema) -> None:
-        if unkept := sorted(UNSUPPORTED_KEYWORDS & schema.keys()):
-            self._unkept(f"`{unkept[0]}`", *unkept)
+        if unsupported := sorted(UNSUPPORTED_KEYWORDS & schema.keys()):
+            self._unenforceable(f"`{unsupported[0]}`", *unsupported)
 
     # ---------------------------------------------------------------- values
 
@@ -252,13 +252,13 @@ class Arguments:
             return either(map(quoted, schema["enum"]))
         patterns = [part["pattern"] for part in (schema, *schema.get("allOf", ())) if "pattern" in part]
         if "format" in schema and schema["format"] not in NON_JSON_FORMATS:
-            self._unkept(f"the format {schema['format']!r}", "format")
+            self._unenforceable(f"the format {schema['format']!r}", "format")
         parts = [regex(NON_JSON_FORMATS[schema["format"]])] if schema.get("format") in NON_JSON_FORMATS else []
         for pattern in patterns:
             try:
                 parts.append(regex(whole_text(pattern)))
             except Unenforceable as error:
-                self._unkept(f"a `pattern` with {error}", "pattern")
+                self._unenforceable(f"a `pattern` with {error}", "pattern")
         if schema.keys() & {"minLength", "maxLength"}:
             parts.append(rf"/[\s\S]{_lengths(schema)}/")
         return f"({' & '.join(parts)})" if parts else ANY
