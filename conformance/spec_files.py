@@ -59,7 +59,7 @@ def files(spec: Path = SPEC) -> list[Path]:
 
 def whole(spec: Path = SPEC) -> str:
     """Return the text with each pointer expanded. Raise ValueError if the target file lacks the heading."""
-    text = POINTER.sub(lambda match: _there(spec, match), with_pointers(spec))
+    text = POINTER.sub(lambda match: _expand_pointer(spec, match), with_pointers(spec))
     for path in files(spec):
         for table in ADDED.findall(path.read_text("utf-8")):
             for row in table.splitlines():
@@ -87,7 +87,7 @@ def _section_key(title: str) -> tuple[int, ...]:
     return (ord(number[0]),) if title.startswith("Appendix ") else tuple(map(int, number.split(".")))
 
 
-def _there(spec: Path, pointer: re.Match[str]) -> str:
+def _expand_pointer(spec: Path, pointer: re.Match[str]) -> str:
     text = _LEGACY_ANCHOR.sub("", (spec.parent / pointer["file"]).read_text("utf-8"))
     found = re.search(rf"^(#+) {re.escape(pointer['title'])}\n", text, re.M)
     if found is None:

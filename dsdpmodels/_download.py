@@ -1,8 +1,8 @@
 """Resolve a model name to local files, downloading the model if necessary.
 
 Two checks run as early as possible: `served_by` raises if the chosen engine does not support the model, and
-`check_room` if it does not fit in memory. The latter takes a size estimate, which `wanted` builds from local headers
-and `listed` from the hub's listing. A `Look` is a callback that runs such checks just before a download.
+`check_memory` if it does not fit in memory, by an estimate from local headers or the hub's listing.
+A `Look` is a callback that runs such checks just before a download.
 """
 
 from __future__ import annotations
@@ -79,22 +79,22 @@ def obtain(
             served_by(some, compute)
             check_room([wanted(some, name, option, compute)])
 
-        def look(hub: HubName, wanted_files: Sequence[str], listing: Listing) -> None:
+        def precheck(hub: HubName, wanted_files: Sequence[str], listing: Listing) -> None:
             found = listed(hub, wanted_files, listing, name, option, compute)
             if not in_part:
                 check_room([found], say)
             else:
                 _check_engine(found.files, listing, name)
 
-            def judge(files: ModelFiles) -> None:
+            def check_files(files: ModelFiles) -> None:
                 served_by(files, compute)
                 if not in_part:  # check again with the recurrent state, and the header's sizes if the hub had none
                     own = not found.weights and files.kind == "llama"
                     check_room([wanted(files, name, option, compute) if own else replace(found, files=files)])
 
-            judge_download(name, judge)(hub, wanted_files, listing)
+            judge_download(name, check_files)(hub, wanted_files, listing)
 
-        download(name, progress, say, look)
+        download(name, progress, say, precheck)
         files, say = locate(name), silent
     served_by(files, compute)
     if not in_part:
@@ -117,14 +117,14 @@ def download(name: str, progress: Progress = quiet, say: Say = silent, look: Loo
 def judge_download(name: str, judge: Callable[[ModelFiles], object]) -> Look:
     """Return a check for `pull` that passes config.json or the GGUF header to `judge`, which may raise to refuse."""
 
-    def look(hub: HubName, files: Sequence[str], listing: Listing) -> None:
+    def precheck(hub: HubName, files: Sequence[str], listing: Listing) -> None:
         here = cache_folder(hub) / "snapshots" / listing.commit
         # The header cannot be downloaded separately if a mirror does not report the file's size.
         if listing.sizes[files[-1]] and not all((here / file).is_file() for file in files):
             with previewed(hub, files[-1], listing) as found:
                 judge(_as_named(found, name))
 
-    return look
+    return precheck
 
 
 @contextmanager
@@ -173,10 +173,10 @@ def obtain_layers(
         _peers.fetch_headers(name.removesuffix(Q4), progress)
         hub = parse_name(name.removesuffix(Q4)) if can_be_fetched(name) else None
 
-        def look(hub: HubName, wanted_files: Sequence[str], listing: Listing) -> None:
+        def precheck(hub: HubName, wanted_files: Sequence[str], listing: Listing) -> None:
             _check_engine(listed(hub, wanted_files, listing, name, compute=compute).files, listing, name)
 
-        if not locate_layers(name) and (hub is None or hub_layers.begin(hub, progress, look) is None):
+        if not locate_layers(name) and (hub is None or hub_layers.begin(hub, progress, precheck) is None):
             files = obtain(name, progress, say, compute=compute, in_part=True)
         else:
             files = locate_some(name)

@@ -46,10 +46,10 @@ def probe(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> Probed
     known = {token: row.tobytes() for token, row in zip(tokens, first)}
 
     def agrees(size: int) -> bool:
-        asked = rng.choice(tokens, size, replace=False)
-        asked[::REPEATED] = asked[-1]
-        asked = rng.permutation(asked).tolist()
-        return all(row.tobytes() == known[token] for token, row in zip(asked, compute(asked), strict=True))
+        batch = rng.choice(tokens, size, replace=False)
+        batch[::REPEATED] = batch[-1]
+        batch = rng.permutation(batch).tolist()
+        return all(row.tobytes() == known[token] for token, row in zip(batch, compute(batch), strict=True))
 
     return Probed(_floor(agrees, sizes(most)), _digest(first))
 
@@ -65,18 +65,18 @@ def probe_chains(compute: ComputesChains, vocab_size: int, most: int, seed: int 
     tokens = _tokens(rng, vocab_size, most)
     chains = [tokens[at : at + DEPTH] for at in range(0, most, DEPTH)]
 
-    def bits(asked: Sequence[Sequence[int]]) -> list[tuple[tuple[int, ...], bytes]]:
-        paths = [tuple(chain[: depth + 1]) for chain in asked for depth in range(len(chain))]
-        return [(path, row.tobytes()) for path, row in zip(paths, compute(asked), strict=True)]
+    def bits(batch: Sequence[Sequence[int]]) -> list[tuple[tuple[int, ...], bytes]]:
+        paths = [tuple(chain[: depth + 1]) for chain in batch for depth in range(len(chain))]
+        return [(path, row.tobytes()) for path, row in zip(paths, compute(batch), strict=True)]
 
     known = dict(bits(chains))
 
     def same(size: int, lengths: Sequence[int]) -> bool:
         """Compare a batch of chains of these lengths plus short ones, which may repeat to vary MoE group sizes."""
-        asked = [tokens[:length] for length in lengths]
-        while left := size - sum(map(len, asked)):
-            asked.append(chains[rng.integers(len(chains))][: min(left, int(rng.integers(2, DEPTH + 1)))])
-        return all(row == known.setdefault(path, row) for path, row in bits(asked))
+        batch = [tokens[:length] for length in lengths]
+        while left := size - sum(map(len, batch)):
+            batch.append(chains[rng.integers(len(chains))][: min(left, int(rng.integers(2, DEPTH + 1)))])
+        return all(row == known.setdefault(path, row) for path, row in bits(batch))
 
     def agrees(size: int) -> bool:
         """Test one batch size. A chain's rows may share an attention call, so its length can select a kernel too."""

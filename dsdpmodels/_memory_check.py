@@ -137,14 +137,14 @@ def own_bytes(weights: Mapping[str, int], four_bits: bool = False, beside: bool 
     total, mixed = 0.0, any(kind in FOUR_BITS for kind in weights)
     for kind, count in weights.items():
         if kind == "U8":  # two MXFP4 weights, or the scale of 32
-            each, more = bits_per_weight(MXFP4) / 4.25, 1.0
+            each, overhead = bits_per_weight(MXFP4) / 4.25, 1.0
         elif four_bits or kind in FOUR_BITS:
-            each, more = FOUR, BESIDE_FOUR
+            each, overhead = FOUR, BESIDE_FOUR
         elif kind in FLOATS:
-            each, more = SIXTEEN, BESIDE
+            each, overhead = SIXTEEN, BESIDE
         else:
-            each, more = bits_per_weight(kind) / 8 if mixed else EIGHT, BESIDE_FOUR
-        total += count * each * (more if beside else 1.0)
+            each, overhead = bits_per_weight(kind) / 8 if mixed else EIGHT, BESIDE_FOUR
+        total += count * each * (overhead if beside else 1.0)
     return int(total)
 
 
@@ -183,15 +183,15 @@ def check_room(models: Sequence[ModelToLoad], say: Say = silent) -> None:
     if sum(_unpacked(model.weights) for model in models) * FLOAT * BESIDE <= free:
         return  # they fit in any engine
     sizes = [model.bytes() for model in models]
-    total, most = sum(sizes), memory.reachable_bytes()
+    total, limit = sum(sizes), memory.reachable_bytes()
     names = " and ".join(dict.fromkeys(model.files.name for model in models if model.weights))
 
     def needed(count: int) -> str:
         return f"{names} need{'' if ' and ' in names else 's'} {size_text(count)} of memory"
 
-    if most is not None and total > most:
-        smaller = next((text for text, size in _smaller(models, sizes) if size <= most), "close other programs")
-        raise NoRoom(f"{needed(total)}, and {size_text(most)} are free: {smaller}")
+    if limit is not None and total > limit:
+        smaller = next((text for text, size in _smaller(models, sizes) if size <= limit), "close other programs")
+        raise NoRoom(f"{needed(total)}, and {size_text(limit)} are free: {smaller}")
     sizes = [size + model.mapped() for model, size in zip(models, sizes)]
     total = sum(sizes)
     if total > free:
@@ -207,13 +207,13 @@ def _four_bit_forms(model: ModelToLoad, others: int) -> Iterator[tuple[str, int]
         return
     if files.kind == "llama":
         compute = replace(model.compute, engine="auto", device="cpu")  # the estimate is for the built-in engine
-        less = others + replace(model, files=replace(files, options="q4"), compute=compute).bytes()
+        needed = others + replace(model, files=replace(files, options="q4"), compute=compute).bytes()
         omit = "" if model.compute.engine in ("auto", OWN) else " without --engine"
-        yield f"`{model.option} {model.typed}{Q4}`{omit} needs {size_text(less)}", less
+        yield f"`{model.option} {model.typed}{Q4}`{omit} needs {size_text(needed)}", needed
     elif files.kind in ("hf", "gguf") and not model.in_part:  # llama.cpp cannot split a model
-        less = others + int(_unpacked(model.weights) * Q4_K_M)
+        needed = others + int(_unpacked(model.weights) * Q4_K_M)
         form = gguf_form(files) if files.kind == "hf" else "its GGUF file"
-        yield f"{form} needs about {size_text(less)} in Q4_K_M", less
+        yield f"{form} needs about {size_text(needed)} in Q4_K_M", needed
 
 
 def _smaller(models: Sequence[ModelToLoad], sizes: Sequence[int]) -> Iterator[tuple[str, int]]:
@@ -228,5 +228,5 @@ def _smaller(models: Sequence[ModelToLoad], sizes: Sequence[int]) -> Iterator[tu
         if model.option != "--model" and size:
             yield f"`{model.option} ngram` needs {size_text(total - size) if total > size else 'none'}", total - size
     for name, count in KNOWN.items():
-        for typed, less in ((name, own_bytes({"BF16": count})), (name + Q4, own_bytes({"BF16": count}, True))):
-            yield f"`--model {typed}` needs {size_text(less)}", less
+        for typed, needed in ((name, own_bytes({"BF16": count})), (name + Q4, own_bytes({"BF16": count}, True))):
+            yield f"`--model {typed}` needs {size_text(needed)}", needed

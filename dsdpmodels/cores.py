@@ -18,8 +18,8 @@ def usual_threads() -> int:
 
     Efficiency cores are excluded because a forward pass is as slow as its slowest thread.
     """
-    said = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
-    return int(said) if said.isdigit() and int(said) else _performance_cores()
+    value = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
+    return int(value) if value.isdigit() and int(value) else _performance_cores()
 
 
 @cache
@@ -56,7 +56,7 @@ def usable_processors() -> frozenset[int]:
 def _quota(*paths: Path) -> int:
     """Return a cgroup's quota in CPUs, rounded up. ``paths``: the files that contain the quota and its period."""
     try:
-        most, period = map(int, " ".join(path.read_text() for path in paths).split())
-        return max(1, -(-most // period)) if most > 0 else NO_QUOTA
+        quota, period = map(int, " ".join(path.read_text() for path in paths).split())
+        return max(1, -(-quota // period)) if quota > 0 else NO_QUOTA
     except (OSError, ValueError):  # "max", or no such file
         return NO_QUOTA

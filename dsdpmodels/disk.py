@@ -58,13 +58,13 @@ def _home() -> Path:
 
 def replace_file(target: Path, content: bytes, mode: int) -> None:
     """Replace ``target`` atomically: readers see either the old or the new content, never a partial file."""
-    draft = target.with_name(f".{target.name}.{secrets.token_hex(6)}")
+    temporary = target.with_name(f".{target.name}.{secrets.token_hex(6)}")
     try:
-        write_new(draft, content, mode)
-        replace(draft, target)
+        write_new(temporary, content, mode)
+        replace(temporary, target)
     finally:
         with contextlib.suppress(FileNotFoundError):
-            draft.unlink()
+            temporary.unlink()
     sync_directory(target.parent)
 
 

@@ -24,8 +24,8 @@ def outcomes_of(answer: dict[str, Any]) -> list[dict[str, Any]]:
     """Return a client's sessions from the `ok` of `stop`. Raises Failed."""
     outcomes = answer.get("sessions")
     if not isinstance(outcomes, list) or not all(map(_is_outcome, outcomes)):
-        said = "the answer to the stop of a client must list the outcomes of the client's sessions"
-        raise Failed(DOOR, said, "`sessions` as a list of outcomes", answer)
+        problem = "the answer to the stop of a client must list the outcomes of the client's sessions"
+        raise Failed(DOOR, problem, "`sessions` as a list of outcomes", answer)
     return outcomes
 
 

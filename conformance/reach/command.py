@@ -34,8 +34,8 @@ class RunningCommand:
         self.lines: deque[str] = deque(maxlen=MAX_OUTPUT_LINES)
         self.token = ""
         """The first join token that the command printed."""
-        self._silent = False
-        self._news = trio.Event()
+        self._eof = False
+        self._changed = trio.Event()
 
     async def read(self) -> None:
         """Read the command's output until it ends. Runs concurrently with the case."""
@@ -44,13 +44,13 @@ class RunningCommand:
         async for data in self.process.stdout:
             *whole, rest = (rest + data).split(b"\n")
             for line in whole:
-                self._take(line)
+                self._add_line(line)
             rest = rest[-MAX_LINE:]
-        self._take(rest)
-        self._silent = True
-        self._tell()
+        self._add_line(rest)
+        self._eof = True
+        self._notify()
 
-    def _take(self, line: bytes) -> None:
+    def _add_line(self, line: bytes) -> None:
         text = line.decode(errors="replace").strip()
         if not text:
             return
@@ -60,20 +60,20 @@ class RunningCommand:
             text = TOKEN.sub("(a token)", text)
         self.lines.append(text)
         self.trial.wire.event(self.name, text[:400])
-        self._tell()
+        self._notify()
 
-    def _tell(self) -> None:
-        self._news.set()
-        self._news = trio.Event()
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed = trio.Event()
 
     async def printed_token(self) -> str:
         """Wait for the command to print a join token, and return it. Raise Failed if it prints none."""
         with trio.move_on_after(self.trial.seconds(START_SECONDS)):
-            while not self.token and not self._silent:
-                await self._news.wait()
+            while not self.token and not self._eof:
+                await self._changed.wait()
         if self.token:
             return self.token
-        raise self.broken("printed no token", "a line that contains dsdp-join-1-...", timed=not self._silent)
+        raise self.broken("printed no token", "a line that contains dsdp-join-1-...", timed=not self._eof)
 
     async def status(self, seconds: float = START_SECONDS) -> int | None:
         """Wait for the exit status (negative for a signal). Return None if the command is still running."""
@@ -108,8 +108,8 @@ async def running(name: str, words: list[str], trial: Trial) -> AsyncIterator[Ru
             words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, **NEW_PROCESS_GROUP
         )
     except OSError as error:
-        said = f"--{name}: {words[0]} cannot be started: {error.strerror}"
-        raise Failed(DOOR, said, "a program", "none") from error
+        problem = f"--{name}: {words[0]} cannot be started: {error.strerror}"
+        raise Failed(DOOR, problem, "a program", "none") from error
     command = RunningCommand(name, trial, process)
     trial.wire.event(name, "started")
     async with trio.open_nursery() as nursery:

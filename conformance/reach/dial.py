@@ -73,8 +73,8 @@ class Dial:
                     if isinstance(error, socket.gaierror):
                         raise Unreachable(f"cannot resolve {self.host!r}: {reason}") from error
                 await trio.sleep(RETRY_SECONDS)
-        said = f"nothing answers at {self.address} for {seconds:g} s: {reason or 'no answer'}"
-        raise Unreachable(said, timed=not reason)
+        message = f"nothing answers at {self.address} for {seconds:g} s: {reason or 'no answer'}"
+        raise Unreachable(message, timed=not reason)
 
     async def tls(
         self,
@@ -98,8 +98,8 @@ class Dial:
                 await handshake.run()
         except trio.TooSlowError as error:
             await trio.aclose_forcefully(stream)
-            said = f"{self.address} did not finish the TLS handshake within {seconds:g} s"
-            raise Unreachable(said, timed=True) from error
+            message = f"{self.address} did not finish the TLS handshake within {seconds:g} s"
+            raise Unreachable(message, timed=True) from error
         except (trio.BrokenResourceError, OSError) as error:
             await trio.aclose_forcefully(stream)
             raise Refused(*why(error)) from error

@@ -1,5 +1,4 @@
-"""The base class for the referee's per-channel checkers, which each plane (sub-protocol) subclasses. `Observation` is
-an observed message, `Broken` a violation, and `Obligation` a pending obligation."""
+"""The base class for the referee's per-channel checkers, which each plane (sub-protocol) subclasses."""
 
 from __future__ import annotations
 
@@ -55,7 +54,7 @@ class ObservedChannel:
     def hear(self, told: Observation) -> None:
         """Check a message from either side. Raises :class:`Broken`."""
         if self.closed:
-            self._late(told)
+            self._check_after_close(told)
             return
         plane = OPENING[type(self.opening)]
         role = plane.opener if told.by is self.opener else plane.answerer
@@ -84,11 +83,12 @@ class ObservedChannel:
         """Yield both sides' pending obligations on this channel."""
         yield from ()
 
-    def _late(self, told: Observation) -> None:
-        long = told.at > self.closed_at + LONG * self.link.referee.slowness()
-        if self.link.sound and (long or self.link.has_read(told.by, self.closed_at, told.at)):
-            name, seconds = name_of(type(told.message)), told.at - self.closed_at
-            raise Broken("CH-8", told.by, f"{name} on a channel that has been closed for {seconds:.1f} s", timed=True)
+    def _check_after_close(self, event: Observation) -> None:
+        long = event.at > self.closed_at + LONG * self.link.referee.slowness()
+        if self.link.sound and (long or self.link.has_read(event.by, self.closed_at, event.at)):
+            name, seconds = name_of(type(event.message)), event.at - self.closed_at
+            raise Broken("CH-8", event.by, f"{name} on a channel that has been closed for {seconds:.1f} s", timed=True)
 
     def due(self, clause: str, party: Party, said: str, *about: object, limit: float = 3.0) -> Obligation:
+        """Return an obligation of ``party`` on this channel, described by ``said``, due within ``limit`` seconds."""
         return Obligation(clause, party, f"{said} (channel {self.number} of {self.link.name})", (self, *about), limit)

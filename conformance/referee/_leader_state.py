@@ -1,6 +1,4 @@
-"""The referee's per-session state, to check that a leader's traffic is consistent. `Observation` is an observed
-message.
-"""
+"""The referee's per-session state, to check that a leader's traffic is consistent."""
 
 from __future__ import annotations
 
@@ -64,12 +62,12 @@ class Stream:
 
     def deliver(self, base: int, tokens: Tokens, told: Observation, clause: str) -> None:
         """Record a BLOCK. Raise Broken if it contradicts tokens that any client received (clauses K-4, Q-51)."""
-        there = self.sent.tokens_from(base)[: len(tokens)] if base <= self.sent.position else ()
-        if there != tokens[: len(there)]:
-            said = f"a BLOCK at position {base} contradicts tokens that a client was sent earlier"
-            raise Broken(clause, told.by, said, there, tokens)
-        if base + len(there) == self.sent.position:
-            self.sent.extend(tokens[len(there) :])
+        known = self.sent.tokens_from(base)[: len(tokens)] if base <= self.sent.position else ()
+        if known != tokens[: len(known)]:
+            problem = f"a BLOCK at position {base} contradicts tokens that a client was sent earlier"
+            raise Broken(clause, told.by, problem, known, tokens)
+        if base + len(known) == self.sent.position:
+            self.sent.extend(tokens[len(known) :])
 
 
 @dataclass(eq=False)
@@ -169,9 +167,9 @@ class LeaderSession:
     def verdict(self, base: int, tokens: Tokens, finish: int | None) -> None:
         """Record a verifier's tokens. If a verdict was lost in transit, the next verifier repeats its tokens."""
         if base < self.verified.position:
-            there = self.verified.tokens_from(base)
-            if there[: len(tokens)] == tokens[: len(there)]:
-                tokens = tokens[len(there) :]
+            known = self.verified.tokens_from(base)
+            if known[: len(tokens)] == tokens[: len(known)]:
+                tokens = tokens[len(known) :]
             else:
                 self.verified.truncate(base)
         self.verified.extend(tokens)
@@ -182,14 +180,14 @@ class LeaderSession:
         tokens = tuple(tokens)
         if base > self.verified.position:
             return  # Observation began in the middle of the stream.
-        there = self.verified.tokens_from(base)[: len(tokens)]
-        if there != tokens[: len(there)]:
-            at = next(i for i, pair in enumerate(zip(there, tokens)) if pair[0] != pair[1])
-            said = f"the token at position {base + at} in {what} differs from the verified one"
-            raise Broken(clause, self.leader, said, there[at], tokens[at])
-        if len(tokens) > len(there):
+        known = self.verified.tokens_from(base)[: len(tokens)]
+        if known != tokens[: len(known)]:
+            at = next(i for i, pair in enumerate(zip(known, tokens)) if pair[0] != pair[1])
+            problem = f"the token at position {base + at} in {what} differs from the verified one"
+            raise Broken(clause, self.leader, problem, known[at], tokens[at])
+        if len(tokens) > len(known):
             if self.watched and self.view == 0:
-                said = f"{what} extends to position {base + len(tokens)}, but only {base + len(there)} are verified"
-                raise Broken(clause, self.leader, said, there, tokens)
-            self.verified.extend(tokens[len(there) :])
+                problem = f"{what} extends to position {base + len(tokens)}, but only {base + len(known)} are verified"
+                raise Broken(clause, self.leader, problem, known, tokens)
+            self.verified.extend(tokens[len(known) :])
         self.told = max(self.told, base + len(tokens))

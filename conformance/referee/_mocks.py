@@ -35,18 +35,18 @@ class MockAudit:
         """Declare that the mock peers of this case violate these clauses on purpose."""
         self._allowed.update(clauses)
 
-    def record(self, told: Observation, broken: Broken) -> None:
+    def record(self, event: Observation, broken: Broken) -> None:
         if broken.clause not in self._allowed:
-            self._violations.append(_Violation(told, broken))
+            self._violations.append(_Violation(event, broken))
 
     def expect_error(self, link: LinkView, channel: int) -> None:
         """The case waits for an ERROR, so the violations in that ERROR's scope were deliberate."""
         for violation in self._in_scope(link, channel):
             self._violations.remove(violation)
 
-    def observe_error(self, told: Observation) -> None:
-        for violation in self._in_scope(told.link, told.channel):
-            violation.refused |= violation.told.to is told.by
+    def observe_error(self, event: Observation) -> None:
+        for violation in self._in_scope(event.link, event.channel):
+            violation.refused |= violation.told.to is event.by
 
     def violations(self, *, only_refused: bool = False) -> list[str]:
         """Describe each violation, or only those to which the node responded with ERROR."""
@@ -57,29 +57,29 @@ class MockAudit:
         return [each for each in self._violations if each.told.link is link and channel in (0, each.told.channel)]
 
 
-def connection_violations(told: Observation, payload_bytes: int) -> Iterator[Broken]:
+def connection_violations(event: Observation, payload_bytes: int) -> Iterator[Broken]:
     """Yield the ways in which a mock peer's message contradicts the two HELLO messages of its link."""
-    sender = told.by.hello
-    receiver = told.to.hello
+    sender = event.by.hello
+    receiver = event.to.hello
     if sender is None or receiver is None:
         return
-    message = told.message
+    message = event.message
     kind = type(message)
     name = name_of(kind)
     features = set(sender.features) & set(receiver.features)
     if payload_bytes > receiver.limits.max_payload:
-        yield Broken("F-2", told.by, f"{name} exceeds the node's max_payload")
-    if kind is not Error and (SPECS[kind].plane == "connection") != (told.channel == 0):
-        yield Broken("CH-3", told.by, f"{name} on channel {told.channel}")
+        yield Broken("F-2", event.by, f"{name} exceeds the node's max_payload")
+    if kind is not Error and (SPECS[kind].plane == "connection") != (event.channel == 0):
+        yield Broken("CH-3", event.by, f"{name} on channel {event.channel}")
     if kind in FEATURE_MESSAGES and FEATURE_MESSAGES[kind] not in features:
-        yield Broken("C-17", told.by, f"{name} without the feature {FEATURE_MESSAGES[kind].name}")
+        yield Broken("C-17", event.by, f"{name} without the feature {FEATURE_MESSAGES[kind].name}")
     for field, feature in FEATURE_FIELDS.get(kind, ()):
         if attrgetter(field)(message) is not None and feature not in features:
-            yield Broken("C-10", told.by, f"{name}.{field} without the feature {feature.name}")
+            yield Broken("C-10", event.by, f"{name}.{field} without the feature {feature.name}")
     if kind is Attach and message.width > 1 and Feature.TREES not in features:
-        yield Broken("C-10", told.by, "ATTACH.width above 1 without the feature TREES")
+        yield Broken("C-10", event.by, "ATTACH.width above 1 without the feature TREES")
     if kind in OPENING:
         plane = OPENING[kind]
         assists = plane.answerer == Role.STAGE and Feature.ASSIST in features  # clause PF-6
         if plane.opener not in sender.roles or not (assists or plane.answerer in receiver.roles):
-            yield Broken("C-9", told.by, f"{name} on a link where one side lacks the role for it")
+            yield Broken("C-9", event.by, f"{name} on a link where one side lacks the role for it")

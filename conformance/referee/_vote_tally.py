@@ -35,7 +35,7 @@ class Ballot:
     @property
     def all_heard(self) -> bool:
         """Whether the referee saw all input to the voter. It stops tracking a channel after a violation."""
-        return not self.leads and all(seat.fair for seat in self.seats)
+        return not self.leads and all(channel.fair for channel in self.seats)
 
     def promise(self, view: int, at: float) -> None:
         if view > self.promised:
@@ -70,10 +70,10 @@ class Ballot:
 
     def check_served(self, position: int, told: Observation) -> None:
         """Raise Broken if the voter sent a BLOCK up to ``position`` without knowing that it is committed."""
-        most = max(self.committed.values(), default=0)
-        if told.by.whole and self.all_heard and position > most:
-            said = "a voter delivered tokens that no leader announced to it as committed"
-            raise Broken("Q-51", told.by, said, f"up to {most}", position)
+        max_committed = max(self.committed.values(), default=0)
+        if told.by.whole and self.all_heard and position > max_committed:
+            problem = "a voter delivered tokens that no leader announced to it as committed"
+            raise Broken("Q-51", told.by, problem, f"up to {max_committed}", position)
 
 
 @dataclass(frozen=True, slots=True)

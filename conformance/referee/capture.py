@@ -30,13 +30,13 @@ def of_transcript(transcript: dict[str, Any]) -> Referee:
         peer = Party(f"peer {connection['peer'][:8]}", judged=True)
         mine = connection["side"] == "dialer"
         links.append(referee.link(f"connection {number}", *((recorder, peer) if mine else (peer, recorder))))
-    for index, (number, way, data, *at) in enumerate(transcript["steps"]):
+    for index, (number, direction, data, *at) in enumerate(transcript["steps"]):
         seconds = float(at[0]) if at else index * STEP
         link = links[number]
-        if way == "lost":
+        if direction == "lost":
             link.end(seconds)
         else:
-            link.feed(seconds, (way == "out") == (link.parties[True] is recorder), bytes.fromhex(data))
+            link.feed(seconds, (direction == "out") == (link.parties[True] is recorder), bytes.fromhex(data))
     referee.weigh(inf)
     return referee
 
@@ -44,14 +44,14 @@ def of_transcript(transcript: dict[str, Any]) -> Referee:
 def of_wire(wire: list[dict[str, Any]]) -> Referee:
     """Check the wire log of one case in a report, which holds the traffic between the node and the mock peers."""
     referee = Referee()
-    testee = Party("node", judged=True, whole=True)
+    node = Party("node", judged=True, whole=True)
     links: dict[str, Link] = {}
     for entry in wire:
         name, text = entry["peer"], entry["text"]
         if entry["direction"] == "event":
             if "connected as" in text or "was dialed as" in text:
                 peer = Party(name, judged=False)
-                ends = (peer, testee) if "connected as" in text else (testee, peer)
+                ends = (peer, node) if "connected as" in text else (node, peer)
                 links[name] = referee.link(name, *ends)
             elif name in links and text.startswith(("closed by", "broken off", "the suite hangs up")):
                 links[name].end(entry["t"])
@@ -59,8 +59,8 @@ def of_wire(wire: list[dict[str, Any]]) -> Referee:
             link = links[name]
             if entry["size"] > len(entry["hex"]) // 2:
                 link.spoil()  # The log entry is truncated.
-            by_testee = entry["direction"] == "received"
-            link.feed(entry["t"], by_testee == (link.parties[True] is testee), bytes.fromhex(entry["hex"]))
+            by_node = entry["direction"] == "received"
+            link.feed(entry["t"], by_node == (link.parties[True] is node), bytes.fromhex(entry["hex"]))
     referee.weigh(inf)
     return referee
 
@@ -77,7 +77,7 @@ def judged(path: Path) -> Iterator[tuple[str, list[Breach]]]:
             else:
                 yield f"transcript {number}", of_transcript(document.get("transcript", document)).breaches
     except (UnicodeDecodeError, ValueError, KeyError, TypeError, IndexError, AttributeError) as error:
-        said = (
+        hint = (
             "expected a report with wire logs (`run --json FILE --wire all`), or transcripts in the format of `replay`"
         )
-        raise NoCapture(f"{path} holds no captured session: {type(error).__name__} {error}; {said}") from error
+        raise NoCapture(f"{path} holds no captured session: {type(error).__name__} {error}; {hint}") from error

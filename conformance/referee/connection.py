@@ -44,15 +44,15 @@ class ConnectionChecker:
         """Whether the node sent GOODBYE, or ERROR on channel 0."""
         self.wild: set[int] = set()
         """Channels on which this side may have sent something illegal. Only decoding is checked on them."""
-        self._shut: set[int] = set()
+        self._closed_by_node: set[int] = set()
         """Channels that the node closed."""
-        self._opened_up = False
+        self._ready = False
 
     def taken(self, frame: Frame) -> Any:
         """Check and decode a frame from the node. Return its message, or None if it must be ignored."""
         try:
             message = decode_message(frame)
-            self._judge(frame, message)
+            self._check_frame(frame, message)
         except PeerError as error:
             name = name_of(MESSAGES[frame.type]) if frame.type in MESSAGES else f"type {frame.type:#04x}"
             self._violated(error.clause, f"the node sent a {name} that must be refused: {error.text}", frame)
@@ -78,14 +78,14 @@ class ConnectionChecker:
 
     def said(self, channel: int, message: Any) -> None:
         """Record a legal message sent by this side."""
-        self._follow(channel, message, mine=True)
+        self._track_channel(channel, message, mine=True)
 
-    def _violated(self, clause: str, said: str, frame: Frame) -> None:
+    def _violated(self, clause: str, problem: str, frame: Frame) -> None:
         if self.violation is None:
             got = encode_frame(*frame)[:64]
-            self.violation = Wrong(clause, f"{self.name}: {said}", "", got)
+            self.violation = Wrong(clause, f"{self.name}: {problem}", "", got)
 
-    def _judge(self, frame: Frame, message: Any) -> None:
+    def _check_frame(self, frame: Frame, message: Any) -> None:
         channel, kind = frame.channel, type(message)
         if self.hello is not None and len(frame.payload) > self.hello.limits.max_payload:
             self._violated("F-2", f"a payload of {len(frame.payload)} bytes exceeds this peer's max_payload", frame)
@@ -98,7 +98,7 @@ class ConnectionChecker:
                 self._violated("R-2", f"frame type {frame.type:#04x} is neither assigned, private nor grease", frame)
             elif frame.type in GREASE_TYPES and channel != 0:
                 self._violated("R-10", "grease on a channel other than 0", frame)
-            if not self._opened_up:
+            if not self._ready:
                 self._violated("C-4", "an unknown type before READY", frame)
             payload_item(frame)
             return
@@ -107,16 +107,16 @@ class ConnectionChecker:
         handshake = kind in (Hello, Ready)
         if handshake and len(frame.payload) > HANDSHAKE_MAX:
             self._violated("F-2", f"a payload of {len(frame.payload)} bytes in the handshake", frame)
-        if handshake == self._opened_up and not isinstance(message, Error):
+        if handshake == self._ready and not isinstance(message, Error):
             self._violated("C-4" if not handshake else "C-2", f"{name_of(kind)} is out of order", frame)
-        self._opened_up |= kind is Ready
+        self._ready |= kind is Ready
         if kind is Ready and self.hello is not None and self.their is not None:
             self.agree()
         if kind in (Goodbye, Error) and channel == 0:
             self.left = True
             return
         if kind is Error:
-            self._shut.add(channel)
+            self._closed_by_node.add(channel)
             self.channels.close(channel)
             return
         if (SPECS[kind].plane == "connection") != (channel == 0):
@@ -124,19 +124,19 @@ class ConnectionChecker:
             return
         if channel == 0 or channel in self.wild:
             return
-        if channel in self._shut:
+        if channel in self._closed_by_node:
             self._violated("CH-8", f"{name_of(kind)} on a channel that its sender has closed", frame)
             return
         if kind in OPENING:
             self.channels.check_number(channel, sender_is_me=False)
-            self._judge_roles(kind, frame)
-            self._follow(channel, message, mine=False)
+            self._check_roles(kind, frame)
+            self._track_channel(channel, message, mine=False)
         elif channel in self.channels.open:
             self.channels.check_message(channel, message, sender_is_me=False)
             closing = kind is self.channels.open[channel].plane.closing
-            self._follow(channel, message, mine=False)
+            self._track_channel(channel, message, mine=False)
             if closing:
-                self._shut.add(channel)
+                self._closed_by_node.add(channel)
         elif not self.channels.is_closed(channel):
             self._violated("CH-4", f"{name_of(kind)} on channel {channel}, which was never opened", frame)
             return
@@ -147,7 +147,7 @@ class ConnectionChecker:
             if attrgetter(field)(message) is not None and int(feature) not in self.features:
                 self._violated("C-10", f"{name_of(kind)}.{field} without the feature {feature.name}", frame)
 
-    def _judge_roles(self, kind: type, frame: Frame) -> None:
+    def _check_roles(self, kind: type, frame: Frame) -> None:
         plane = OPENING[kind]
         answerer = plane.answerer
         if answerer == Role.STAGE and Feature.ASSIST in self.features and self.hello is not None:
@@ -160,7 +160,7 @@ class ConnectionChecker:
         if self.hello is not None and self.channels.opened_by(False) >= self.hello.limits.max_channels:
             self._violated("CH-5", f"{name_of(kind)} exceeds this peer's max_channels", frame)
 
-    def _follow(self, channel: int, message: Any, *, mine: bool) -> None:
+    def _track_channel(self, channel: int, message: Any, *, mine: bool) -> None:
         kind = type(message)
         if kind in OPENING:
             if channel not in self.channels.open:

@@ -1,7 +1,6 @@
-"""Referee rules for the session plane (SPEC.md, section 11), between a client and a leader or voter. A
-`ObservedChannel` checks one channel, `Observation` is an observed message, and `LeaderSession` is the session's state
-at its leader. `Broken` reports a violation, and `owed` yields pending obligations. A `whole` party has all its links
-observed.
+"""Referee rules for the session plane (SPEC.md, section 11), between a client and a leader or voter.
+
+Rules that depend on all of a node's input apply only if all its links are observed (`Party.whole`).
 """
 
 from __future__ import annotations
@@ -57,25 +56,25 @@ class ClientChannel(ObservedChannel):
         if opened.position != self.position:
             raise Broken("S-7", told.by, "`position` of OPENED is not the end of the prompt", self.position)
         if contract.model not in ("", opened.model) or contract.profile not in (None, opened.profile):
-            said = "OPENED names a different model or numeric profile than the client requested"
-            raise Broken("S-14", told.by, said, contract.model)
+            problem = "OPENED names a different model or numeric profile than the client requested"
+            raise Broken("S-14", told.by, problem, contract.model)
         if (opened.group is not None) != self.quorum or (opened.view is not None) != self.quorum:
-            said = "OPENED must have `group` and `view` if and only if the commit profile is `quorum`"
-            raise Broken("Q-1", told.by, said)
+            problem = "OPENED must have `group` and `view` if and only if the commit profile is `quorum`"
+            raise Broken("Q-1", told.by, problem)
         if opened.group is not None:
             members = members_of(opened.group)
             if members[0] != told.by.node or len(set(members)) != len(members) or len(members) % 2 == 0:
-                said = "the group is not an odd number of distinct nodes with the leader first"
-                raise Broken("Q-1", told.by, said, "", [each.hex()[:8] for each in members])
-        asked = [seat for seat in lead.seats if isinstance(seat, VerifyChannel) and seat.assigned is not None]
-        sources = [(seat.assigned.model, seat.assigned.profile) for seat in asked if seat.assigned is not None]
+                problem = "the group is not an odd number of distinct nodes with the leader first"
+                raise Broken("Q-1", told.by, problem, "", [each.hex()[:8] for each in members])
+        verifiers = [channel for channel in lead.seats if isinstance(channel, VerifyChannel) and channel.assigned is not None]
+        sources = [(channel.assigned.model, channel.assigned.profile) for channel in verifiers if channel.assigned is not None]
         if lead.watched and (opened.model, opened.profile) not in sources:
-            said = "OPENED names a target model (name and numeric profile) that none of the session's verifiers runs"
-            raise Broken("S-14", told.by, said, sources, (opened.model, opened.profile))
-        texts = [seat.assigned.profile_text for seat in asked if seat.assigned is not None]
+            problem = "OPENED names a target model (name and numeric profile) that none of the session's verifiers runs"
+            raise Broken("S-14", told.by, problem, sources, (opened.model, opened.profile))
+        texts = [channel.assigned.profile_text for channel in verifiers if channel.assigned is not None]
         if lead.watched and not self.quorum and opened.profile_text not in texts:
-            said = "OPENED describes the weights, dtype and kernels (`profile_text`) differently than the verifier did"
-            raise Broken("S-16", told.by, said, texts, opened.profile_text)
+            problem = "OPENED describes the weights, dtype and kernels (`profile_text`) differently than the verifier did"
+            raise Broken("S-16", told.by, problem, texts, opened.profile_text)
         lead.opened, lead.opened_at, lead.target = opened, told.at, (opened.model, opened.profile)
 
     def _block(self, block: Block, told: Observation) -> None:
@@ -106,17 +105,17 @@ class ClientChannel(ObservedChannel):
                 raise Broken("S-18", told.by, f"BLOCK reuses drafter number {entry.number} for another drafter")
         if not lead.leader.whole:
             return
-        seats = [seat for seat in lead.seats if isinstance(seat, DraftChannel | VerifyChannel)]
+        channels = [channel for channel in lead.seats if isinstance(channel, DraftChannel | VerifyChannel)]
         for at, number in enumerate(block.origins or b"", block.position):
             if not number:
                 continue
             node = self.known.get(number)
             if node is None:
                 raise Broken("S-18", told.by, f"`origins` uses number {number}, which `drafters` did not announce")
-            his = [seat for seat in seats if seat.answerer.node == node]
-            if node != lead.leader.node and not any(seat.proposed(lead.verified, at) for seat in his):
-                said = f"BLOCK's `origins` attributes the token at position {at} to a drafter that never proposed it"
-                raise Broken("S-18", told.by, said, "", node.hex()[:8])
+            of_drafter = [channel for channel in channels if channel.answerer.node == node]
+            if node != lead.leader.node and not any(channel.proposed(lead.verified, at) for channel in of_drafter):
+                problem = f"BLOCK's `origins` attributes the token at position {at} to a drafter that never proposed it"
+                raise Broken("S-18", told.by, problem, "", node.hex()[:8])
 
     def _end(self, end: End, told: Observation) -> None:
         lead, contract = self.lead, self.opening.contract
@@ -134,11 +133,11 @@ class ClientChannel(ObservedChannel):
         if closed:
             return
         last = lead.verified.tokens_from(self.position - 1)[0]
-        assigned = [seat.assigned for seat in lead.seats if isinstance(seat, VerifyChannel)]
-        room = min((each.max_context for each in assigned if each is not None), default=None)
-        if room is None and end.finish == Finish.CONTEXT_FULL:
+        assigned = [channel.assigned for channel in lead.seats if isinstance(channel, VerifyChannel)]
+        max_context = min((each.max_context for each in assigned if each is not None), default=None)
+        if max_context is None and end.finish == Finish.CONTEXT_FULL:
             return  # The verifier's traffic was not observed.
-        wanted = finish_of(contract, self.position, last, room)
+        wanted = finish_of(contract, self.position, last, max_context)
         if end.finish != wanted and self.position > len(contract.prompt):
             raise Broken("S-9", told.by, "`finish` of END does not match the last token", wanted, end.finish)
 
@@ -167,40 +166,40 @@ class ClientChannel(ObservedChannel):
                 yield self.due("S-15", self.answerer, "CLOSE has to be answered with END")
             return
         if self.quorum and self.answered and lead.leader.whole:
-            yield from self._voted(lead)
-        seats = [seat for seat in lead.seats if isinstance(seat, VerifyChannel) and seat.open]
-        if not lead.watched or (self.quorum and lead.over) or any(not seat.fair for seat in seats):
+            yield from self._quorum_obligations(lead)
+        channels = [channel for channel in lead.seats if isinstance(channel, VerifyChannel) and channel.open]
+        if not lead.watched or (self.quorum and lead.over) or any(not channel.fair for channel in channels):
             return
-        if self.answered and not seats and lead.finish is None and (fresh := self._fresh(lead)) is not None:
-            said = f"the verifier is lost, and the session must be assigned to {fresh.name}"
-            yield self.due("L-4", self.answerer, said, limit=5.0)
+        if self.answered and not channels and lead.finish is None and (fresh := self._unused_verifier(lead)) is not None:
+            problem = f"the verifier is lost, and the session must be assigned to {fresh.name}"
+            yield self.due("L-4", self.answerer, problem, limit=5.0)
         if self.quorum:
             return
         if self.answered and self.position < lead.verified.position:
-            said = f"tokens are verified up to position {lead.verified.position}, and must be sent to the client"
-            yield self.due("K-3", self.answerer, said, self.position)
+            problem = f"tokens are verified up to position {lead.verified.position}, and must be sent to the client"
+            yield self.due("K-3", self.answerer, problem, self.position)
         elif self.answered and lead.finish is not None:
             yield self.due("S-9", self.answerer, "the stream is complete, and END must be sent")
-        working = [seat for seat in seats if not seat.follows]
-        idle = any(seat.answered for seat in working) and not any(seat.waiting for seat in working)
+        working = [channel for channel in channels if not channel.follows]
+        idle = any(channel.answered for channel in working) and not any(channel.waiting for channel in working)
         if idle and lead.finish is None:
-            said = f"the verifier is idle at position {lead.verified.position}, and VERIFY must be sent"
-            yield self.due("L-6", self.answerer, said, lead.verified.position)
+            problem = f"the verifier is idle at position {lead.verified.position}, and VERIFY must be sent"
+            yield self.due("L-6", self.answerer, problem, lead.verified.position)
 
-    def _voted(self, lead: LeaderSession) -> Iterator[Obligation]:
+    def _quorum_obligations(self, lead: LeaderSession) -> Iterator[Obligation]:
         """Yield the leader's obligations to send the client committed tokens and the end or failure of the stream."""
         members = len(members_of(lead.stream.group or b""))
         if lead.over:
             yield self.due(lead.over_by, self.answerer, f"{lead.over}: the client must be notified")
         elif members > 1 and self.position < lead.count.end(members):
-            said = f"a majority has voted up to position {lead.count.end(members)}, and the client must get the tokens"
-            yield self.due("Q-35", self.answerer, said, self.position)
+            problem = f"a majority has voted up to position {lead.count.end(members)}, and the client must get the tokens"
+            yield self.due("Q-35", self.answerer, problem, self.position)
         elif members > 1 and lead.count.ended(members):
             yield self.due("Q-37", self.answerer, "a majority has voted for the end, and END must be sent")
 
-    def _fresh(self, lead: LeaderSession) -> Party | None:
+    def _unused_verifier(self, lead: LeaderSession) -> Party | None:
         """Return a suitable connected verifier that has not had this session yet, or None."""
-        had = {seat.link for seat in lead.seats if isinstance(seat, VerifyChannel)}
+        had = {channel.link for channel in lead.seats if isinstance(channel, VerifyChannel)}
         for link in self.link.referee.links:
             party = link.parties[link.parties[0].node == lead.leader.node]
             if link.open and link.sound and not link.spoiled and link not in had and lead.suits(party):
@@ -250,8 +249,8 @@ class ResumeChannel(ObservedChannel):
         if self.stream is not None and self.stream.group not in (None, opened.group):
             raise Broken("Q-50", told.by, "the group in a voter's OPENED differs from the session's original group")
         if self.ballot is not None and self.ballot.below(opened.view, told):
-            said = "a voter's OPENED has an older election term (`view`) than the one that the voter has promised"
-            raise Broken("Q-50", told.by, said, self.ballot.promised, opened.view, timed=True)
+            problem = "a voter's OPENED has an older election term (`view`) than the one that the voter has promised"
+            raise Broken("Q-50", told.by, problem, self.ballot.promised, opened.view, timed=True)
         self.target = opened.model, opened.profile
 
     def _block(self, block: Block, told: Observation) -> None:
@@ -281,15 +280,15 @@ class ResumeChannel(ObservedChannel):
             yield self.due("Q-54", self.answerer, "CLOSE has to be answered with END")
         elif self.ballot is not None and self.link.sound:
             if self.target is not None and self.ballot.target not in (None, self.target):
-                said = "a later view has a different target, and VIEW_STALE must be sent"
-                yield self.due("Q-54", self.answerer, said)
+                problem = "a later view has a different target, and VIEW_STALE must be sent"
+                yield self.due("Q-54", self.answerer, problem)
                 return
             known = self.ballot.known(self.answerer)
             if known is not None and known >= self.position and not self.answered:
-                said = f"positions up to {known} are committed, and RESUME has to be answered"
-                yield self.due("Q-50", self.answerer, said)
+                problem = f"positions up to {known} are committed, and RESUME has to be answered"
+                yield self.due("Q-50", self.answerer, problem)
             elif known is not None and known > self.position:
-                said = f"tokens are committed up to position {known}, and must be sent to the client"
-                yield self.due("Q-50", self.answerer, said, self.position)
+                problem = f"tokens are committed up to position {known}, and must be sent to the client"
+                yield self.due("Q-50", self.answerer, problem, self.position)
             elif self.ballot.ended(self.answerer) and self.answered:
                 yield self.due("Q-50", self.answerer, "the end of the stream is committed, and END must be sent")

@@ -1,6 +1,7 @@
-"""Referee rules for the draft plane (SPEC.md, section 12), between a leader and a drafter. A `ObservedChannel` checks
-one channel, `Observation` is an observed message, and `LeaderSession` is the session's state at its leader. `Broken`
-reports a violation, and `owed` yields pending obligations. `lead.say` checks tokens against the verified prefix."""
+"""Referee rules for the draft plane (SPEC.md, section 12), between a leader and a drafter.
+
+Tokens that the leader announces are checked against the verified prefix by `LeaderSession.say`.
+"""
 
 from __future__ import annotations
 
@@ -47,26 +48,26 @@ class DraftChannel(ObservedChannel):
         message, lead = self.opening, self.lead
         assert lead is not None
         lead.goes_to(told)
-        others = [seat for seat in lead.seats if isinstance(seat, DraftChannel) and seat.open and seat is not self]
-        twice = [seat for seat in others if seat.answerer.node == self.answerer.node]
+        others = [channel for channel in lead.seats if isinstance(channel, DraftChannel) and channel.open and channel is not self]
+        twice = [channel for channel in others if channel.answerer.node == self.answerer.node]
         if twice:
             broken = Broken("L-12", told.by, "a drafter is attached twice to one session")
-            told.link.referee.suspect(told, broken, lambda: self._beside(twice, 0))
-        if any(seat.left_over(self.link) for seat in lead.seats if isinstance(seat, DraftChannel) and seat is not self):
+            told.link.referee.suspect(told, broken, lambda: self._exceeds_limit(twice, 0))
+        if any(channel.left_over(self.link) for channel in lead.seats if isinstance(channel, DraftChannel) and channel is not self):
             raise Broken("D-13", told.by, "a drafter that left the session was reattached over the same link")
-        most = lead.stream.max_drafters
-        if most is not None and len(others) >= most:
-            said = "more drafters are attached to a session than its client allows"
-            broken = Broken("ROLE-1", told.by, said, f"{most} at most", len(others) + 1)
-            told.link.referee.suspect(told, broken, lambda: self._beside(others, most - 1))
+        limit = lead.stream.max_drafters
+        if limit is not None and len(others) >= limit:
+            problem = "more drafters are attached to a session than its client allows"
+            broken = Broken("ROLE-1", told.by, problem, f"{limit} at most", len(others) + 1)
+            told.link.referee.suspect(told, broken, lambda: self._exceeds_limit(others, limit - 1))
         lead.say(len(lead.contract.prompt), message.committed, told, "L-12", "`committed` of ATTACH")
         self.announced.extend(message.committed)
 
-    def _beside(self, others: list[DraftChannel], most: int) -> bool:
-        """Return whether more than ``most`` of ``others`` were still attached when this channel opened."""
+    def _exceeds_limit(self, others: list[DraftChannel], limit: int) -> bool:
+        """Return whether more than ``limit`` of ``others`` were still attached when this channel opened."""
         until = self.opened_at + SLACK * self.link.referee.slowness()
-        there = [seat for seat in others if seat.link.sound and (seat.open or seat.closed_at > until)]
-        return self.fair and len(there) > most
+        attached = [channel for channel in others if channel.link.sound and (channel.open or channel.closed_at > until)]
+        return self.fair and len(attached) > limit
 
     def left_over(self, link: LinkView) -> bool:
         """Return whether the drafter left the session, or was detached, over this link."""
@@ -101,24 +102,24 @@ class DraftChannel(ObservedChannel):
         self._prune()
         outstanding, credit = self.outstanding, self._credit(told.at)
         if outstanding > credit:
-            said = f"a drafter has {outstanding} unverified draft tokens, more than the leader's limit (credit)"
-            raise Broken("D-6", told.by, said, f"{credit} at most, by its credit", outstanding, timed=True)
+            problem = f"a drafter has {outstanding} unverified draft tokens, more than the leader's limit (credit)"
+            raise Broken("D-6", told.by, problem, f"{credit} at most, by its credit", outstanding, timed=True)
 
     def _base(self, propose: Propose, told: Observation) -> Node:
         if self.announced.names(propose.position, propose.base):
             return Node(propose.position, self.announced.digest_at(propose.position), 0, None)
         known = self.named.get(propose.base)
         if known is None or known.position != propose.position:
-            said = "PROPOSE builds on a prefix that was neither announced on this channel nor proposed earlier"
-            raise Broken("D-10", told.by, said, "", (propose.position, propose.base))
+            problem = "PROPOSE builds on a prefix that was neither announced on this channel nor proposed earlier"
+            raise Broken("D-10", told.by, problem, "", (propose.position, propose.base))
         return known
 
     def _credit(self, now: float) -> int:
         """Return the largest credit that the drafter may still consider current, allowing for ADVANCE in flight."""
-        heard = now - HEARD * self.link.referee.slowness()
+        cutoff = now - HEARD * self.link.referee.slowness()
         for number in reversed(range(len(self.credits))):
             at = self.credits[number][0]
-            if at < heard or self.link.has_read(self.answerer, at, now):
+            if at < cutoff or self.link.has_read(self.answerer, at, now):
                 break
         return max(credit for _, credit in self.credits[number:])
 
@@ -145,8 +146,8 @@ class DraftChannel(ObservedChannel):
         while at is not None and at.position > position:
             path.append(at.token)
             at = at.parent
-        hangs = at is not None and bool(path) and at.digest == digest
-        return tuple(reversed(path)) if hangs else None
+        descends = at is not None and bool(path) and at.digest == digest
+        return tuple(reversed(path)) if descends else None
 
     # ------------------------------------------------------------ the leader
 
@@ -156,13 +157,13 @@ class DraftChannel(ObservedChannel):
             node = self.nodes.get(advance.ref)
             found = self._path(node) if node is not None else None
             if found is None:
-                said = "ADVANCE's `ref` names none of this drafter's draft tokens that extend the last announced prefix"
-                raise Broken("D-7", told.by, said, f"1 to {self.drafted}", advance.ref)
+                problem = "ADVANCE's `ref` names none of this drafter's draft tokens that extend the last announced prefix"
+                raise Broken("D-7", told.by, problem, f"1 to {self.drafted}", advance.ref)
             path = found
         path = (*path, *advance.tokens)
         if self.announced.position + len(path) != advance.position:
-            said = "ADVANCE's `position` is not the previous prefix length plus the tokens that it adds"
-            raise Broken("D-7", told.by, said, self.announced.position + len(path), advance.position)
+            problem = "ADVANCE's `position` is not the previous prefix length plus the tokens that it adds"
+            raise Broken("D-7", told.by, problem, self.announced.position + len(path), advance.position)
         assert self.lead is not None
         self.lead.say(self.announced.position, path, told, "D-18", "ADVANCE")
         self.announced.extend(path)
@@ -185,5 +186,5 @@ class DraftChannel(ObservedChannel):
         if not self.answered:
             yield self.due("D-14", self.answerer, "ATTACH has to be answered")
         elif self.credits[-1][1] and self.announced.position < lead.verified.position and lead.finish is None:
-            said = f"the prefix is verified up to {lead.verified.position}, and the drafter must be sent ADVANCE"
-            yield self.due("D-18", self.opener, said, self.announced.position)
+            problem = f"the prefix is verified up to {lead.verified.position}, and the drafter must be sent ADVANCE"
+            yield self.due("D-18", self.opener, problem, self.announced.position)

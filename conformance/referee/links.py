@@ -1,7 +1,4 @@
-"""Referee rules for a whole link: decodes its bytes, checks heartbeats and passes each observed message (`Observation`)
-to its channel's checker (`ObservedChannel`). A `Obligation` is a pending obligation, and a `sound` link was never cut
-or held.
-"""
+"""Referee rules for a whole link: decodes its bytes, checks heartbeats and passes each message to its channel."""
 
 from __future__ import annotations
 
@@ -91,7 +88,7 @@ class Link:
         self.asked: dict[Party, float] = {}
         """The time at which each party last sent PING."""
         self._decoders = (FrameDecoder(1 << 24), FrameDecoder(1 << 24))
-        self._judges = (
+        self._checkers = (
             tuple(ConnectionChecker(name, None, dialer=not by_dialer) for by_dialer in (False, True)) if alone else ()
         )
         """Checkers for the acceptor's frames and for the dialer's."""
@@ -100,6 +97,7 @@ class Link:
 
     @property
     def sound(self) -> bool:
+        """Whether the link is reliable: no data on it may have been lost or delayed."""
         return not self.doubts()
 
     @property
@@ -113,44 +111,44 @@ class Link:
         """
         if self.ended or self.spoiled:
             return
-        self._beats(at, by_dialer)
+        self._check_heartbeat(at, by_dialer)
         try:
             for frame in self._decoders[by_dialer].feed(data):
-                message = self._judged(at, by_dialer, frame) if self._judges else decode_message(frame)
+                message = self._check_frame(at, by_dialer, frame) if self._checkers else decode_message(frame)
                 if audit and message is not None:
                     told = Observation(
                         at, self, self.parties[by_dialer], self.parties[not by_dialer], frame.channel, message
                     )
                     for broken in connection_violations(told, len(frame.payload)):
                         self.referee.mocks.record(told, broken)
-                self._hear(at, by_dialer, frame.channel, message, audit=audit)
+                self._dispatch(at, by_dialer, frame.channel, message, audit=audit)
         except PeerError:
             self.spoil()  # The receiver must refuse the frame, which is checked elsewhere.
 
     def spoil(self) -> None:
         """Stop checking this link and the sessions that use it, because their state is now undefined."""
         self.spoiled = True
-        for seat in self.seats.values():
-            if seat.lead is not None and seat.open:
-                seat.lead.void = True
+        for observed in self.seats.values():
+            if observed.lead is not None and observed.open:
+                observed.lead.void = True
 
-    def _judged(self, at: float, by_dialer: bool, frame: Frame) -> Any:
+    def _check_frame(self, at: float, by_dialer: bool, frame: Frame) -> Any:
         """Check and decode a frame. A violation stops all checking of the link. Raises PeerError."""
-        judge, other = self._judges[by_dialer], self._judges[not by_dialer]
+        checker, other = self._checkers[by_dialer], self._checkers[not by_dialer]
         try:
-            message = judge.taken(frame)
+            message = checker.taken(frame)
         finally:
-            if judge.violation is not None and not self.spoiled:
+            if checker.violation is not None and not self.spoiled:
                 self.spoil()
-                party, found = self.parties[by_dialer], judge.violation.finding
+                party, found = self.parties[by_dialer], checker.violation.finding
                 if party.judged:
                     self.referee.breaches.append(Breach(found.clause, party.name, at, found.said, "", found.got))
         if isinstance(message, Hello):
             other.greeted(message)
-            judge.their = message
+            checker.their = message
             self._hellos[by_dialer] = frame.payload
         elif isinstance(message, Ready) and all(self._hellos):
-            if message.negotiated != judge.negotiated(*self._hellos):
+            if message.negotiated != checker.negotiated(*self._hellos):
                 party = self.parties[by_dialer]
                 broken = Broken("C-6", party, "the digest in READY does not match the two HELLO messages")
                 self._blame(broken, Observation(at, self, party, self.parties[not by_dialer], 0, message))
@@ -161,10 +159,10 @@ class Link:
     def hear(self, at: float, by_dialer: bool, channel: int, message: Any) -> None:
         """Process an already decoded message. None stands for a message of unknown type."""
         if not self.ended and not self.spoiled:
-            self._beats(at, by_dialer)
-            self._hear(at, by_dialer, channel, message)
+            self._check_heartbeat(at, by_dialer)
+            self._dispatch(at, by_dialer, channel, message)
 
-    def _hear(self, at: float, by_dialer: bool, channel: int, message: Any, *, audit: bool = False) -> None:
+    def _dispatch(self, at: float, by_dialer: bool, channel: int, message: Any, *, audit: bool = False) -> None:
         if self.ended or self.spoiled or message is None:
             return
         told = Observation(at, self, self.parties[by_dialer], self.parties[not by_dialer], channel, message)
@@ -172,17 +170,17 @@ class Link:
             self.referee.mocks.observe_error(told)
         if self.referee.suspicions:
             self.referee.weigh(at)
-        stays = self._stays(told)
-        if stays is not None and stays.party.judged:
-            self.referee.breaches.append(stays.breach(told))
+        violation = self._stale_link_violation(told)
+        if violation is not None and violation.party.judged:
+            self.referee.breaches.append(violation.breach(told))
         try:
             if channel == 0:
-                self._of_link(told)
+                self._on_link_message(told)
             elif type(message) in OPENING:
                 if channel not in self.seats:
                     self.referee.open(told)
-            elif (seat := self.seats.get(channel)) is not None:
-                self._on(seat, told)
+            elif (observed := self.seats.get(channel)) is not None:
+                self._on_channel_message(observed, told)
         except Broken as broken:
             deliberate = broken.clause in self.referee.mocks.subject
             if audit and broken.party is told.by and not broken.timed and not deliberate:
@@ -194,33 +192,33 @@ class Link:
         before = now - MOMENT * self.referee.slowness()
         return any(sent > at and answered < before for sent, answered in self.read[party])
 
-    def _on(self, seat: ObservedChannel, told: Observation) -> None:
+    def _on_channel_message(self, seat: ObservedChannel, told: Observation) -> None:
         if isinstance(told.message, Error):
             fair = seat.open and seat.fair
             seat.close(told.at, told)
             if fair:
-                self._refused(told)
+                self._check_refusal(told)
         elif seat.fair:
             seat.hear(told)
         elif type(told.message) is seat.closing:
             seat.close(told.at, told)
 
-    def _refused(self, told: Observation) -> None:
+    def _check_refusal(self, told: Observation) -> None:
         """Raise Broken if an ERROR accuses a peer although all peers are known to follow the rules."""
         if self.referee.lawful and self.sound and told.message.code in FAULTS:
-            said = f"{told.by.name} refused a message from {told.to.name} that violated no rule"
-            raise Broken("E-1", told.by, said)
+            problem = f"{told.by.name} refused a message from {told.to.name} that violated no rule"
+            raise Broken("E-1", told.by, problem)
 
     def _blame(self, broken: Broken, told: Observation) -> None:
-        seat = self.seats.get(told.channel)
-        if seat is not None:
-            seat.void = True
-            if seat.lead is not None:
-                seat.lead.void = True
+        observed = self.seats.get(told.channel)
+        if observed is not None:
+            observed.void = True
+            if observed.lead is not None:
+                observed.lead.void = True
         if broken.party.judged:
             self.referee.breaches.append(broken.breach(told))
 
-    def _of_link(self, told: Observation) -> None:
+    def _on_link_message(self, told: Observation) -> None:
         match told.message:
             case Hello() as hello:
                 told.by.hello = hello
@@ -240,22 +238,22 @@ class Link:
                     raise Broken("H-2", told.by, "PONG without a matching PING")
                 self.read[told.by].append((self.pings[told.to].pop(pong.sequence), told.at))
             case Goodbye():
-                self._left(told)
+                self._on_goodbye(told)
                 self.end(told.at)
             case Error(code=code):
                 self.end(told.at)
-                if code == ErrorCode.HEARTBEAT_TIMEOUT and self.sound and not self._asked_in_vain(told):
-                    said = "HEARTBEAT_TIMEOUT without a preceding unanswered PING"
-                    raise Broken("H-3", told.by, said, timed=True)
-                self._refused(told)
+                if code == ErrorCode.HEARTBEAT_TIMEOUT and self.sound and not self._had_unanswered_ping(told):
+                    problem = "HEARTBEAT_TIMEOUT without a preceding unanswered PING"
+                    raise Broken("H-3", told.by, problem, timed=True)
+                self._check_refusal(told)
 
-    def _asked_in_vain(self, told: Observation) -> bool:
+    def _had_unanswered_ping(self, told: Observation) -> bool:
         """Return whether the sender of HEARTBEAT_TIMEOUT had an unanswered PING. A recent PONG counts as having crossed
         the ERROR: had it arrived, the timeout would have restarted."""
         lately = told.at - CROSSES * self.interval
         return bool(self.pings[told.by]) or any(answered > lately for _, answered in self.read[told.to][-1:])
 
-    def _beats(self, at: float, by_dialer: bool) -> None:
+    def _check_heartbeat(self, at: float, by_dialer: bool) -> None:
         """Record received data, and check that the receiver sent PING if the link was silent before (clause H-1)."""
         party = self.parties[not by_dialer]
         last = self.heard.get(party)
@@ -264,8 +262,8 @@ class Link:
             return
         quiet = max(last, *self.ready.values()) + (self.quiet + SLACK) * self.referee.slowness()
         if at > quiet and not self.pings[party] and self.asked.get(party, 0.0) <= last:
-            said = f"{party.name} received nothing on {self.name} for {at - last:.1f} s, and sent no PING ({at:.3f} s)"
-            self.referee.breaches.append(Breach("H-1", party.name, at, said, timed=True))
+            problem = f"{party.name} received nothing on {self.name} for {at - last:.1f} s, and sent no PING ({at:.3f} s)"
+            self.referee.breaches.append(Breach("H-1", party.name, at, problem, timed=True))
 
     @property
     def interval(self) -> float:
@@ -284,21 +282,21 @@ class Link:
             for party in self.parties:
                 last = self.heard.get(party, 0.0)
                 if not self.pings[party] and self.asked.get(party, 0.0) <= last:
-                    said = f"{party.name} receives nothing on {self.name}, and must send PING"
-                    yield Obligation("H-1", party, said, (self, party, last), limit=self.quiet + SLACK)
-                said = f"{party.name} receives nothing on {self.name}, and must close it"
-                yield Obligation("H-3", party, said, (self, party, last), limit=2 * self.quiet + SLACK)
+                    problem = f"{party.name} receives nothing on {self.name}, and must send PING"
+                    yield Obligation("H-1", party, problem, (self, party, last), limit=self.quiet + SLACK)
+                problem = f"{party.name} receives nothing on {self.name}, and must close it"
+                yield Obligation("H-3", party, problem, (self, party, last), limit=2 * self.quiet + SLACK)
 
-    def _stays(self, told: Observation) -> Broken | None:
+    def _stale_link_violation(self, told: Observation) -> Broken | None:
         """Return a violation if the sender is still active after dropping a restarted peer's link for a stale one."""
         for goodbye in self.referee.left:
             if goodbye.by.run == told.by.run and told.at > goodbye.at + YOUNG * self.referee.slowness():
                 self.referee.left.remove(goodbye)
-                said = f"{told.by.name} dropped the link to a restarted node and kept the one to its old instance"
-                return Broken("C-14", told.by, said, timed=True)
+                problem = f"{told.by.name} dropped the link to a restarted node and kept the one to its old instance"
+                return Broken("C-14", told.by, problem, timed=True)
         return None
 
-    def _left(self, told: Observation) -> None:
+    def _on_goodbye(self, told: Observation) -> None:
         """Record a suspicious GOODBYE: a new link is a duplicate only between the same instances (clause C-14)."""
         if not self.open or told.at > max(self.ready.values()) + YOUNG:
             return
@@ -316,8 +314,8 @@ class Link:
         """Mark the link, and with it all of its channels, as closed or lost (clause CH-8)."""
         if not self.ended:
             self.ended = True
-            for seat in self.seats.values():
-                seat.close(at)
+            for observed in self.seats.values():
+                observed.close(at)
 
     def owed(self) -> Iterator[Obligation]:
         """Yield both sides' pending obligations, on the link and on all of its channels."""
@@ -327,6 +325,6 @@ class Link:
             other = self.parties[party is self.parties[0]]
             for sequence in waiting:
                 yield Obligation("H-2", other, f"PING {sequence} of {self.name} has to be answered", (self, sequence))
-        for seat in self.seats.values():
-            if seat.open and seat.fair:
-                yield from seat.owed()
+        for observed in self.seats.values():
+            if observed.open and observed.fair:
+                yield from observed.owed()

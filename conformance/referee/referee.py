@@ -75,33 +75,33 @@ class Referee:
 
     def open(self, told: Observation) -> None:
         """Start tracking the channel that this opening message creates."""
-        seat: ObservedChannel
+        channel: ObservedChannel
         message = told.message
         match message:
             case Open():
-                if self._again(message, told):
+                if self._reuses_session_id(message, told):
                     return
                 lead = self._lead(told, message.session, message.contract, 0, anew=True)
                 lead.stream.asked = message
                 lead.stream.max_drafters, lead.stream.followers = message.max_drafters, message.followers or 0
-                seat = ClientChannel(told, lead)
+                channel = ClientChannel(told, lead)
             case Resume():
-                seat = ResumeChannel(told, self.streams.get(message.session), self._ballot(told.to, message.session))
+                channel = ResumeChannel(told, self.streams.get(message.session), self._ballot(told.to, message.session))
             case Attach():
-                seat = DraftChannel(told, self._lead(told, message.session, message.contract))
+                channel = DraftChannel(told, self._lead(told, message.session, message.contract))
             case Assign():
-                seat = VerifyChannel(told, self._lead(told, message.session, message.contract))
+                channel = VerifyChannel(told, self._lead(told, message.session, message.contract))
             case Enlist():
                 lead = self._lead(told, message.session, message.contract, message.view)
                 ballots = self._ballot(told.to, message.session), self._ballot(told.by, message.session)
-                seat = CommitChannel(told, lead, *ballots)
+                channel = CommitChannel(told, lead, *ballots)
             case _:
                 return  # The state plane has no rules that span channels.
-        told.link.seats[told.channel] = seat
-        if seat.fair:
-            seat.begin(told)
+        told.link.seats[told.channel] = channel
+        if channel.fair:
+            channel.begin(told)
 
-    def _again(self, message: Open, told: Observation) -> bool:
+    def _reuses_session_id(self, message: Open, told: Observation) -> bool:
         """Return whether OPEN reuses a session id. Leaders must refuse that (S-1); clients must not do it (S-20)."""
         used = message.session in self.opened
         self.opened.add(message.session)
@@ -152,12 +152,12 @@ class Referee:
             for each in self.suspicions
             if each.holds()
         )
-        links = [debt for link in self.links for debt in (*link.owed(), *(link.beats() if going_on else ()))]
-        for debt in (*suspected, *self._twins(), *links):
-            if debt.party.judged:
-                yield debt
+        links = [obligation for link in self.links for obligation in (*link.owed(), *(link.beats() if going_on else ()))]
+        for obligation in (*suspected, *self._duplicate_links(), *links):
+            if obligation.party.judged:
+                yield obligation
 
-    def _twins(self) -> Iterator[Obligation]:
+    def _duplicate_links(self) -> Iterator[Obligation]:
         """Yield obligations to close duplicate links, because two nodes keep only one (clause C-14)."""
         up = [link for link in self.links if link.open and link.sound]
         for number, link in enumerate(up):

@@ -1,6 +1,7 @@
-"""Referee rules for the verify plane (SPEC.md, section 14), between a leader and a verifier. A `ObservedChannel` checks
-one channel, `Observation` is an observed message, and `LeaderSession` is the session's state at its leader. `Broken`
-reports a violation, and `owed` yields pending obligations. `lead.say` checks tokens against the verified prefix."""
+"""Referee rules for the verify plane (SPEC.md, section 14), between a leader and a verifier.
+
+Tokens that the leader announces are checked against the verified prefix by `LeaderSession.say`.
+"""
 
 from __future__ import annotations
 
@@ -65,34 +66,34 @@ class VerifyChannel(ObservedChannel):
             and contract.model in ("", offer.name)
         ]
         if not fitting:
-            said = "a session is assigned to a verifier that does not offer the session's target model"
-            raise Broken("L-1", told.by, said, (contract.model, contract.vocabulary_size), [o.name for o in offers])
+            problem = "a session is assigned to a verifier that does not offer the session's target model"
+            raise Broken("L-1", told.by, problem, (contract.model, contract.vocabulary_size), [o.name for o in offers])
         opened = lead.opened
         if (
             opened is not None
             and told.at > lead.opened_at + SLACK * self.link.referee.slowness()
             and message.model != opened.model
         ):
-            said = "ASSIGN does not name the model that OPENED named"
-            raise Broken("S-5", told.by, said, opened.model, message.model, timed=True)
-        self._handed_on(lead, told)
+            problem = "ASSIGN does not name the model that OPENED named"
+            raise Broken("S-5", told.by, problem, opened.model, message.model, timed=True)
+        self._check_options(lead, told)
         lead.say(len(contract.prompt), message.committed, told, "L-4", "`committed` of ASSIGN")
         if self.follows and self._too_many():
-            said = "a session has more followers than its client allows, even counting one extra for a handover"
-            told.link.referee.suspect(told, Broken("ROLE-1", told.by, said, lead.stream.followers), self._too_many)
+            problem = "a session has more followers than its client allows, even counting one extra for a handover"
+            told.link.referee.suspect(told, Broken("ROLE-1", told.by, problem, lead.stream.followers), self._too_many)
 
     def _too_many(self) -> bool:
         assert self.lead is not None
-        seats = [seat for seat in self.lead.seats if isinstance(seat, VerifyChannel) and seat.open and seat.fair]
-        return sum(seat.follows and seat.link.sound for seat in seats) > self.lead.stream.followers + 1
+        channels = [channel for channel in self.lead.seats if isinstance(channel, VerifyChannel) and channel.open and channel.fair]
+        return sum(channel.follows and channel.link.sound for channel in channels) > self.lead.stream.followers + 1
 
-    def _handed_on(self, lead: LeaderSession, told: Observation) -> None:
+    def _check_options(self, lead: LeaderSession, told: Observation) -> None:
         """Check that ASSIGN forwards the options requested in OPEN (clauses S-23, S-24)."""
-        asked = lead.stream.asked
-        if asked is None or lead.view > 0:
+        request = lead.stream.asked
+        if request is None or lead.view > 0:
             return
         for clause, name in (("S-23", "logprobs"), ("S-24", "receipt")):
-            wanted, got = getattr(asked, name), getattr(self.opening, name)
+            wanted, got = getattr(request, name), getattr(self.opening, name)
             if (wanted or None) != (got or None) and (clause, wanted, got) != ("S-23", 0, 0):
                 raise Broken(clause, told.by, f"`{name}` of ASSIGN differs from that of OPEN", wanted, got)
 
@@ -103,8 +104,8 @@ class VerifyChannel(ObservedChannel):
             case Assigned() as assigned:
                 self.answered, self.assigned = True, assigned
                 if assigned.computed is not None and assigned.computed > self.prefix.position:
-                    said = "ASSIGNED reports more cached tokens (`computed`) than the prefix has"
-                    raise Broken("V-20", told.by, said, self.prefix.position, assigned.computed)
+                    problem = "ASSIGNED reports more cached tokens (`computed`) than the prefix has"
+                    raise Broken("V-20", told.by, problem, self.prefix.position, assigned.computed)
             case Verify() as verify:
                 self._verify(verify, told)
             case Verdict() as verdict:
@@ -128,45 +129,45 @@ class VerifyChannel(ObservedChannel):
             raise Broken("V-2", told.by, "`round` did not increase by one", self.rounds, verify.round)
         base = self.prefix.position, self.prefix.short
         if (verify.position, verify.base) != base:
-            said = "VERIFY's `position` or prefix hash (`base`) does not match the tokens that the verifier has"
-            raise Broken("V-4", told.by, said, base, (verify.position, verify.base))
+            problem = "VERIFY's `position` or prefix hash (`base`) does not match the tokens that the verifier has"
+            raise Broken("V-4", told.by, problem, base, (verify.position, verify.base))
         if assigned is None:
             raise Broken("V-1", told.by, "VERIFY before ASSIGNED")
-        self._of_target(assigned, lead, told)
-        self._tree(verify, assigned, told)
+        self._check_target(assigned, lead, told)
+        self._check_tree(verify, assigned, told)
         if lead.is_over(told.at) and self.link.sound:
             raise Broken(lead.over_by, told.by, f"{lead.over}, and VERIFY is still sent", timed=True)
         self.waiting, self.follows, self.behind = verify, False, 0
         lead.told = max(lead.told, verify.position)
 
-    def _of_target(self, assigned: Assigned, lead: LeaderSession, told: Observation) -> None:
+    def _check_target(self, assigned: Assigned, lead: LeaderSession, told: Observation) -> None:
         """Check that the verifier has the target announced in OPENED or ENLIST (clause L-5)."""
         if lead.target is None:
             return
         model, profile = lead.target
         same = profile == NO_PROFILE or assigned.profile == profile
         if assigned.model != model or not same:
-            said = "VERIFY was sent to a verifier whose model or numeric profile differs from the session's"
-            raise Broken("L-5", told.by, said, lead.target, (assigned.model, assigned.profile))
+            problem = "VERIFY was sent to a verifier whose model or numeric profile differs from the session's"
+            raise Broken("L-5", told.by, problem, lead.target, (assigned.model, assigned.profile))
 
-    def _tree(self, verify: Verify, assigned: Assigned, told: Observation) -> None:
+    def _check_tree(self, verify: Verify, assigned: Assigned, told: Observation) -> None:
         parents = tuple(range(len(verify.tokens))) if verify.parents is None else tuple(verify.parents)
         depths = [0]
         for parent in parents:
             depths.append(depths[parent] + 1)
-        for said, right in (
+        for problem, right in (
             ("more nodes than `max_nodes` of ASSIGNED", len(verify.tokens) <= assigned.max_nodes),
             ("a path beyond `max_context`", verify.position + max(depths) <= assigned.max_context),
             ("two sibling nodes with the same token", len(set(zip(parents, verify.tokens))) == len(parents)),
             ("a token outside the vocabulary", max(verify.tokens, default=0) < self.opening.contract.vocabulary_size),
         ):
             if not right:
-                raise Broken("V-5", told.by, f"VERIFY has {said}")
+                raise Broken("V-5", told.by, f"VERIFY has {problem}")
 
     def _follow(self, follow: Follow, told: Observation) -> None:
         if (follow.position, follow.base) != (self.prefix.position, self.prefix.short):
-            said = "FOLLOW's `position` or prefix hash (`base`) does not match the tokens that the verifier has"
-            raise Broken("V-14", told.by, said, self.prefix.position, follow.position)
+            problem = "FOLLOW's `position` or prefix hash (`base`) does not match the tokens that the verifier has"
+            raise Broken("V-14", told.by, problem, self.prefix.position, follow.position)
         self.behind += 1
         if self.behind > 2:
             raise Broken("V-15", told.by, "FOLLOW while two responses are outstanding")
@@ -179,8 +180,8 @@ class VerifyChannel(ObservedChannel):
 
     def _followed(self, followed: Followed, told: Observation) -> None:
         if followed.position > self.prefix.position:
-            said = "a standby verifier acknowledges (FOLLOWED) more tokens than it was sent"
-            raise Broken("V-15", told.by, said, self.prefix.position, followed.position)
+            problem = "a standby verifier acknowledges (FOLLOWED) more tokens than it was sent"
+            raise Broken("V-15", told.by, problem, self.prefix.position, followed.position)
         self.behind = max(self.behind - 1, 0)
 
     def _verdict(self, verdict: Verdict, told: Observation) -> None:
@@ -189,19 +190,19 @@ class VerifyChannel(ObservedChannel):
         if verify is None or verdict.round != verify.round:
             raise Broken("V-2", told.by, "VERDICT without a matching VERIFY", verify and verify.round)
         self.waiting = None
-        tokens = self._said(verify, verdict, told)
+        tokens = self._verdict_tokens(verify, verdict, told)
         base = self.prefix.position
         self.prefix.extend(tokens)
         if self.prefix.short != verdict.digest:
-            said = "VERDICT's `digest` is not the hash of the prefix plus the accepted and sampled tokens"
-            raise Broken("V-6", told.by, said, self.prefix.short)
-        most = self.assigned.max_context if self.assigned is not None else None
+            problem = "VERDICT's `digest` is not the hash of the prefix plus the accepted and sampled tokens"
+            raise Broken("V-6", told.by, problem, self.prefix.short)
+        max_context = self.assigned.max_context if self.assigned is not None else None
         for number, token in enumerate(tokens, 1):
-            finish = finish_of(self.opening.contract, base + number, token, most)
+            finish = finish_of(self.opening.contract, base + number, token, max_context)
             wanted = verdict.finish if number == len(tokens) else None
             if finish != wanted:
-                said = f"`finish` of VERDICT does not match the token at position {base + number - 1}"
-                raise Broken("V-6", told.by, said, finish, wanted)
+                problem = f"`finish` of VERDICT does not match the token at position {base + number - 1}"
+                raise Broken("V-6", told.by, problem, finish, wanted)
         for clause, wanted, got in (
             ("V-23", self.opening.logprobs, verdict.logprobs),
             ("V-24", self.opening.receipt or None, verdict.signature),
@@ -219,10 +220,10 @@ class VerifyChannel(ObservedChannel):
         """Return whether this verifier's draft head guessed the token at ``position`` of a prefix (clause GS-3)."""
         return position < prefix.position and prefix.short_at(position + 1) in self.guessed
 
-    def _said(self, verify: Verify, verdict: Verdict, told: Observation) -> Tokens:
+    def _verdict_tokens(self, verify: Verify, verdict: Verdict, told: Observation) -> Tokens:
         if verdict.accepted > len(verify.tokens):
-            said = "VERDICT's `accepted` is not an index into the draft tree of the VERIFY"
-            raise Broken("V-6", told.by, said, len(verify.tokens), verdict.accepted)
+            problem = "VERDICT's `accepted` is not an index into the draft tree of the VERIFY"
+            raise Broken("V-6", told.by, problem, len(verify.tokens), verdict.accepted)
         path: list[int] = []
         node = verdict.accepted
         while node:
@@ -242,20 +243,20 @@ class VerifyChannel(ObservedChannel):
         if not self.answered:
             yield self.due("CH-7", self.answerer, "ASSIGN has to be answered", self.told_at, limit=VERDICT_TIMEOUT_S)
         elif self.waiting is not None and any(
-            isinstance(seat, VerifyChannel) and seat is not self and seat.open and seat.waiting and seat.fair
-            for seat in lead.seats
+            isinstance(channel, VerifyChannel) and channel is not self and channel.open and channel.waiting and channel.fair
+            for channel in lead.seats
         ):
             yield self.due("L-10", self.opener, "two verifiers have a VERIFY in flight for one session", self.rounds)
         elif self.waiting is not None:
-            said = f"VERIFY of round {self.waiting.round} has to be answered"
-            yield self.due("V-7", self.answerer, said, self.rounds, self.told_at, limit=VERDICT_TIMEOUT_S)
+            problem = f"VERIFY of round {self.waiting.round} has to be answered"
+            yield self.due("V-7", self.answerer, problem, self.rounds, self.told_at, limit=VERDICT_TIMEOUT_S)
         elif self.behind:
-            said = "FOLLOW has to be answered with FOLLOWED"
-            yield self.due("V-15", self.answerer, said, self.prefix.position, limit=VERDICT_TIMEOUT_S)
+            problem = "FOLLOW has to be answered with FOLLOWED"
+            yield self.due("V-15", self.answerer, problem, self.prefix.position, limit=VERDICT_TIMEOUT_S)
         elif not self.follows and lead.leader.whole and lead.voted:
             if lead.count.blocks and lead.count.last < lead.verified.position:
-                said = f"tokens are verified up to position {lead.verified.position}, and must be sent to the voters"
-                yield self.due("Q-36", self.opener, said, lead.verified.position, limit=5.0)
+                problem = f"tokens are verified up to position {lead.verified.position}, and must be sent to the voters"
+                yield self.due("Q-36", self.opener, problem, lead.verified.position, limit=5.0)
             elif lead.finish is None:
-                said = f"all blocks up to position {lead.verified.position} have a majority, and VERIFY must be sent"
-                yield self.due("L-6", self.opener, said, lead.verified.position, limit=5.0)
+                problem = f"all blocks up to position {lead.verified.position} have a majority, and VERIFY must be sent"
+                yield self.due("L-6", self.opener, problem, lead.verified.position, limit=5.0)

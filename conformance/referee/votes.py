@@ -1,8 +1,4 @@
-"""Referee rules for the commit plane (spec/quorum.md): proposals, promises, votes and their durability. A
-`ObservedChannel` checks one channel, `Observation` is an observed message, and `LeaderSession` is the session's state
-at its leader. `Broken` reports a violation, and `owed` yields pending obligations. A `Ballot` is a voter's record;
-`own` is the leader's.
-"""
+"""Referee rules for the commit plane (spec/quorum.md): proposals, promises, votes and their durability."""
 
 from __future__ import annotations
 
@@ -18,7 +14,7 @@ from dsdproto.wire.messages import Commit, Dismiss, Enlist, Enlisted, Error, Pre
 
 
 class CommitChannel(ObservedChannel):
-    """A commit channel between a leader and one voter."""
+    """A commit channel between a leader and one voter. ``own`` is the record of the voter on the leader's node."""
 
     closing = Dismiss
     opening: Enlist
@@ -46,8 +42,8 @@ class CommitChannel(ObservedChannel):
         assert lead is not None
         stream = lead.stream
         if self.members[message.view % len(self.members)] != told.by.node:
-            said = f"a node asked to lead election term (view) {message.view}, which is reserved for another voter"
-            raise Broken("Q-2", told.by, said)
+            problem = f"a node asked to lead election term (view) {message.view}, which is reserved for another voter"
+            raise Broken("Q-2", told.by, problem)
         if message.contract != stream.contract:
             raise Broken("Q-12", told.by, "the contract in ENLIST differs from the session's original contract")
         if stream.group not in (None, message.group):
@@ -59,34 +55,34 @@ class CommitChannel(ObservedChannel):
             stream.max_drafters, stream.followers = message.max_drafters or 0, message.followers or 0
         allowed = message.max_drafters or 0, message.followers or 0
         if allowed != (stream.max_drafters, stream.followers):
-            said = "ENLIST does not preserve the client's limits on drafters and standby verifiers"
-            raise Broken("ROLE-1", told.by, said, (stream.max_drafters, stream.followers), allowed)
+            problem = "ENLIST does not preserve the client's limits on drafters and standby verifiers"
+            raise Broken("ROLE-1", told.by, problem, (stream.max_drafters, stream.followers), allowed)
         if told.by.judged:  # The suite's mock leaders do reuse their views, and a voter must accept that.
-            self._first_time(told, lead)
+            self._check_view_unused(told, lead)
         if self.own.ended(told.by, told.at):
             raise Broken("Q-40", told.by, "a node took over a session that it knows has ended", timed=True)
         if stream.model not in (None, message.model) or message.contract.profile not in (None, message.profile):
-            said = "a newly elected leader changes the model, or uses a numeric profile that the client did not allow"
-            raise Broken("Q-45", told.by, said, (stream.model, message.contract.profile))
+            problem = "a newly elected leader changes the model, or uses a numeric profile that the client did not allow"
+            raise Broken("Q-45", told.by, problem, (stream.model, message.contract.profile))
         stream.model = message.model
         target = message.model, message.profile
         if lead.target not in (None, target) and not self._may_be_a_new_try(lead):
-            said = "the leader announced two different target models or numeric profiles in one election term (view)"
-            raise Broken("Q-45", told.by, said, lead.target, target)
+            problem = "the leader announced two different target models or numeric profiles in one election term (view)"
+            raise Broken("Q-45", told.by, problem, lead.target, target)
         lead.target = target
 
     def _may_be_a_new_try(self, lead: LeaderSession) -> bool:
         """Return whether this may be a new attempt: a candidate without channels gives up silently (clause Q-30)."""
-        others = (seat for seat in lead.seats if isinstance(seat, ObservedChannel) and seat is not self)
-        return lead.view > 0 and not lead.count.blocks and not any(seat.open for seat in others)
+        others = (channel for channel in lead.seats if isinstance(channel, ObservedChannel) and channel is not self)
+        return lead.view > 0 and not lead.count.blocks and not any(channel.open for channel in others)
 
-    def _first_time(self, told: Observation, lead: LeaderSession) -> None:
+    def _check_view_unused(self, told: Observation, lead: LeaderSession) -> None:
         """Check that no view is led twice (clause Q-15)."""
         if lead.is_over(told.at):
             raise Broken("Q-15", told.by, f"{lead.over}, but the leader reuses an election term", timed=True)
         if told.link.referee.led_before(told):
-            said = f"a restarted node tried to lead election term (view) {self.opening.view} again; reuse is forbidden"
-            raise Broken("Q-15", told.by, said)
+            problem = f"a restarted node tried to lead election term (view) {self.opening.view} again; reuse is forbidden"
+            raise Broken("Q-15", told.by, problem)
 
     def take(self, told: Observation) -> None:
         match told.message:
@@ -107,17 +103,17 @@ class CommitChannel(ObservedChannel):
         voter, view = self.voter, self.opening.view
         self.answered = True
         if voter.below(view, told):
-            said = f"a voter accepted a leader for election term (view) {view} after it had accepted a later term"
-            raise Broken("Q-13", told.by, said, f"none below {voter.promised}, which it has promised", view, timed=True)
+            problem = f"a voter accepted a leader for election term (view) {view} after it had accepted a later term"
+            raise Broken("Q-13", told.by, problem, f"none below {voter.promised}, which it has promised", view, timed=True)
         if (enlisted.view, enlisted.height) < voter.label:
-            said = "ENLISTED omits blocks that this voter has voted for"
-            raise Broken("Q-60", told.by, said, voter.label, (enlisted.view, enlisted.height))
+            problem = "ENLISTED omits blocks that this voter has voted for"
+            raise Broken("Q-60", told.by, problem, voter.label, (enlisted.view, enlisted.height))
         if enlisted.committed > enlisted.position:
             raise Broken("Q-17", told.by, "a voter's ENLISTED claims more committed tokens than its log holds")
-        most = max(voter.committed.values(), default=len(self.opening.contract.prompt))
-        if told.by.whole and voter.all_heard and enlisted.committed > most:
-            said = "a voter claims a committed position beyond what any leader announced to it"
-            raise Broken("Q-17", told.by, said, f"up to {most}", enlisted.committed)
+        max_committed = max(voter.committed.values(), default=len(self.opening.contract.prompt))
+        if told.by.whole and voter.all_heard and enlisted.committed > max_committed:
+            problem = "a voter claims a committed position beyond what any leader announced to it"
+            raise Broken("Q-17", told.by, problem, f"up to {max_committed}", enlisted.committed)
         assert self.lead is not None
         sent, base = self.lead.stream.sent, self.opening.committed
         # Beyond what the voter knows to be committed, its log may hold tokens that a later view has replaced.
@@ -147,48 +143,48 @@ class CommitChannel(ObservedChannel):
         report, lead = self.report, self.lead
         assert lead is not None
         if report is None or not lead.founded:
-            said = "PREPARE before ENLISTED" if report is None else "PREPARE before a majority has answered ENLIST"
-            raise Broken("Q-30", told.by, said)
+            problem = "PREPARE before ENLISTED" if report is None else "PREPARE before a majority has answered ENLIST"
+            raise Broken("Q-30", told.by, problem)
         self.own.target = self.opening.model, self.opening.profile
         if lead.is_over(told.at):
             raise Broken(lead.over_by, told.by, f"{lead.over}, and PREPARE is still sent", timed=True)
         if prepare.view != self.opening.view:
-            said = "PREPARE has a different election term (`view`) than the ENLIST that opened its channel"
-            raise Broken("Q-21", told.by, said, self.opening.view, prepare.view)
+            problem = "PREPARE has a different election term (`view`) than the ENLIST that opened its channel"
+            raise Broken("Q-21", told.by, problem, self.opening.view, prepare.view)
         base = self.end if self.sent else report.committed
         if prepare.position != base:
-            said = "PREPARE does not start at the end of the previous one or, if first, of the voter's committed log"
-            raise Broken("Q-33", told.by, said, base, prepare.position)
+            problem = "PREPARE does not start at the end of the previous one or, if first, of the voter's committed log"
+            raise Broken("Q-33", told.by, problem, base, prepare.position)
         if self.sent and prepare.height <= max(self.sent):
-            said = "PREPARE's block number (`height`) did not increase"
-            raise Broken("Q-33", told.by, said, max(self.sent), prepare.height)
+            problem = "PREPARE's block number (`height`) did not increase"
+            raise Broken("Q-33", told.by, problem, max(self.sent), prepare.height)
         digest = prepare.base
         for token in prepare.tokens:
             digest = extend_digest(digest, token)
         if digest != prepare.digest:
-            said = "PREPARE's `digest` is not the hash of the prefix plus its tokens"
-            raise Broken("Q-25", told.by, said, digest, prepare.digest)
-        self._height(prepare, lead, told)
+            problem = "PREPARE's `digest` is not the hash of the prefix plus its tokens"
+            raise Broken("Q-25", told.by, problem, digest, prepare.digest)
+        self._check_first_height(prepare, lead, told)
         lead.say(prepare.position, prepare.tokens, told, "Q-35", "PREPARE")
         self.end = prepare.position + len(prepare.tokens)
         self.sent[prepare.height] = prepare.digest
         block = Proposed(self.end, prepare.digest, prepare.finish)
         if self.count.blocks.setdefault(prepare.height, block) != block:
-            said = f"two voters were sent different blocks as block {prepare.height} of election term {prepare.view}"
-            raise Broken("Q-33", told.by, said, self.count.blocks[prepare.height], block)
+            problem = f"two voters were sent different blocks as block {prepare.height} of election term {prepare.view}"
+            raise Broken("Q-33", told.by, problem, self.count.blocks[prepare.height], block)
 
-    def _height(self, prepare: Prepare, lead: LeaderSession, told: Observation) -> None:
+    def _check_first_height(self, prepare: Prepare, lead: LeaderSession, told: Observation) -> None:
         """Check that a view's first height is above that of the best reported log (clause Q-32)."""
         if self.count.blocks:
             return
-        seats = [seat for seat in lead.seats if isinstance(seat, CommitChannel) and seat.report is not None]
-        reports = sorted((seat.report.view, seat.report.height) for seat in seats if seat.report is not None)
-        heard = len(self.members) // 2
-        if not heard or len(reports) < heard or self.own.label[0] > reports[heard - 1][0]:
+        channels = [channel for channel in lead.seats if isinstance(channel, CommitChannel) and channel.report is not None]
+        reports = sorted((channel.report.view, channel.report.height) for channel in channels if channel.report is not None)
+        needed = len(self.members) // 2
+        if not needed or len(reports) < needed or self.own.label[0] > reports[needed - 1][0]:
             return  # The log of the leader's own voter may be the best one, at a lower height.
-        if prepare.height <= reports[heard - 1][1]:
-            said = "the block number (`height`) of a new leader's first PREPARE is not above the log that it adopted"
-            raise Broken("Q-32", told.by, said, f"above {reports[heard - 1][1]}", prepare.height)
+        if prepare.height <= reports[needed - 1][1]:
+            problem = "the block number (`height`) of a new leader's first PREPARE is not above the log that it adopted"
+            raise Broken("Q-32", told.by, problem, f"above {reports[needed - 1][1]}", prepare.height)
 
     def _commit(self, commit: Commit, told: Observation) -> None:
         block = self.count.blocks.get(commit.height)
@@ -198,8 +194,8 @@ class CommitChannel(ObservedChannel):
             raise Broken("Q-39", told.by, "the prefix in COMMIT does not match the end of its block", block)
         reached = self.count.committed(len(self.members))
         if told.by.whole and len(self.members) > 1 and commit.height > reached:
-            said = "COMMIT for a block that no majority has voted for"
-            raise Broken("Q-34", told.by, said, f"up to height {reached}", commit.height)
+            problem = "COMMIT for a block that no majority has voted for"
+            raise Broken("Q-34", told.by, problem, f"up to height {reached}", commit.height)
         self.told_committed = max(self.told_committed, commit.height)
         self.voter.learn(told, commit.position, block.finish is not None)
         if block.finish is not None:
@@ -210,14 +206,14 @@ class CommitChannel(ObservedChannel):
         assert lead is not None
         ends = [height for height, block in self.count.blocks.items() if block.finish is not None]
         voted = bool(ends) and self.voted >= min(ends)
-        founded = lead.opened is not None or lead.view > 0
-        if dismiss.reason == DismissReason.SESSION_ENDED and founded and not voted:
-            said = "a voter was dismissed with reason SESSION_ENDED without having voted for the end of the stream"
-            raise Broken("Q-40", told.by, said, "reason RESIGNED")
+        established = lead.opened is not None or lead.view > 0
+        if dismiss.reason == DismissReason.SESSION_ENDED and established and not voted:
+            problem = "a voter was dismissed with reason SESSION_ENDED without having voted for the end of the stream"
+            raise Broken("Q-40", told.by, problem, "reason RESIGNED")
         known = voted and told.at > self.voted_at + SLACK * self.link.referee.slowness() and self.link.sound
         if dismiss.reason == DismissReason.RESIGNED and known and self.count.ended(len(self.members)):
-            said = "the leader dismissed a voter with reason RESIGNED, though a majority voted for the stream's end"
-            raise Broken("Q-37", told.by, said, "reason SESSION_ENDED", timed=True)
+            problem = "the leader dismissed a voter with reason RESIGNED, though a majority voted for the stream's end"
+            raise Broken("Q-37", told.by, problem, "reason SESSION_ENDED", timed=True)
 
     def ended(self, told: Observation | None) -> None:
         lead = self.lead
@@ -237,8 +233,8 @@ class CommitChannel(ObservedChannel):
             return
         end = lead.count.end(members)
         if position > end:
-            said = "a client was sent tokens that no majority has voted for"
-            raise Broken("Q-35", told.by, said, f"up to {end}", position)
+            problem = "a client was sent tokens that no majority has voted for"
+            raise Broken("Q-35", told.by, problem, f"up to {end}", position)
 
     # ------------------------------------------------------------ pending obligations
 
@@ -254,5 +250,5 @@ class CommitChannel(ObservedChannel):
         elif self.sent and self.voted < max(self.sent):
             yield self.due("Q-20", self.answerer, f"PREPARE of height {max(self.sent)} has to be voted for", self.voted)
         elif self.told_committed < min(self.count.committed(len(self.members)), max(self.sent, default=0)):
-            said = "a majority has voted, and COMMIT must be sent"
-            yield self.due("Q-39", self.opener, said, self.told_committed)
+            problem = "a majority has voted, and COMMIT must be sent"
+            yield self.due("Q-39", self.opener, problem, self.told_committed)

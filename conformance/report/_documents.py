@@ -41,7 +41,7 @@ def documents(
     suite: Iterable[Case],
     results: Sequence[Result],
     roles: Collection[Role],
-    holders: Mapping[str, Sequence[str]],
+    case_ids: Mapping[str, Sequence[str]],
     *,
     votes: bool = False,
 ) -> list[Document]:
@@ -49,14 +49,14 @@ def documents(
 
     :param suite: all cases of the suite.
     :param roles: the roles under test. If empty, the implementation has no live node and all vectors count.
-    :param holders: case ids by requirement.
+    :param case_ids: case ids by requirement.
     :param votes: whether it has the voter role, tested or not. Only then does its leader support `quorum` (clause Q-3).
     """
     cases = {case.id: case for case in (*suite, *(result.case for result in results))}.values()
-    there = {case.document for case in cases}
+    covered = {case.document for case in cases}
     found = {result.case.id: result for result in results}
-    mine = [case for case in cases if _concerns(case, roles, found.get(case.id))]
-    return [_document(name, mine, found, roles, holders, votes) for name in DOCUMENTS if name in there]
+    relevant = [case for case in cases if _concerns(case, roles, found.get(case.id))]
+    return [_document(name, relevant, found, roles, case_ids, votes) for name in DOCUMENTS if name in covered]
 
 
 def _concerns(case: Case, roles: Collection[Role], result: Result | None) -> bool:
@@ -68,19 +68,19 @@ def _concerns(case: Case, roles: Collection[Role], result: Result | None) -> boo
 
 def _document(
     name: str,
-    mine: Sequence[Case],
+    relevant: Sequence[Case],
     found: Mapping[str, Result],
     roles: Collection[Role],
-    holders: Mapping[str, Sequence[str]],
+    case_ids: Mapping[str, Sequence[str]],
     votes: bool,
 ) -> Document:
-    cases = [case for case in mine if case.document == name]
-    here = [found[case.id] for case in cases if case.id in found]
-    verdicts = [result.outcome.verdict for result in here]
+    cases = [case for case in relevant if case.document == name]
+    selected = [found[case.id] for case in cases if case.id in found]
+    verdicts = [result.outcome.verdict for result in selected]
     # A violated clause counts against its document, whichever case found the violation.
     breaking = [result for result in found.values() if result.outcome.verdict is Verdict.FAIL and breaks(result, name)]
-    elsewhere = sum(result.case.document != name for result in breaking)
-    gaps = _gaps(name, cases, here, roles)
+    num_external = sum(result.case.document != name for result in breaking)
+    gaps = _gaps(name, cases, selected, roles)
     if not breaking and not any(result.case.document == name for result in found.values()):
         state = BadgeState.NOT_RUN
     elif not breaking and not _offered(name, cases, found, votes):
@@ -93,19 +93,20 @@ def _document(
         state = BadgeState.KNOWN_FAILURES
     else:
         state = BadgeState.PARTIAL if gaps else BadgeState.PASSED
-    held = _held(name, {case.id for case in mine}, found, holders)
+    held = _requirement_results(name, {case.id for case in relevant}, found, case_ids)
     parts = [f"{sum(verdict in GOOD for verdict in verdicts)} of {len(cases)} cases passed"]
     parts += [f"{sum(held)} of {len(held)} requirements held"] * bool(held)
-    parts += [f"violated in {elsewhere} of the other documents' cases"] * bool(elsewhere)
-    if features := _without(here):
+    parts += [f"violated in {num_external} of the other documents' cases"] * bool(num_external)
+    if features := _untested_features(selected):
         parts.append(f"without {', '.join(features)}")
     parts += gaps[:SHOWN_GAPS] + [f"{len(gaps) - SHOWN_GAPS} more gaps"] * (len(gaps) > SHOWN_GAPS)
     if state in (BadgeState.UNSUPPORTED, BadgeState.NOT_RUN):
         held, parts = [], ["not selected" if state is BadgeState.NOT_RUN else "not offered by the implementation"]
-    return Document(name, state, "; ".join(parts), counts(verdicts), len(here), len(cases), len(held), sum(held))
+    return Document(name, state, "; ".join(parts), counts(verdicts), len(selected), len(cases), len(held), sum(held))
 
 
 def breaks(result: Result, name: str) -> bool:
+    """Return whether a result has a finding against a clause of the document ``name``."""
     clauses = known()
     return any(each.clause in clauses and clauses[each.clause].document == name for each in result.outcome.findings)
 
@@ -114,7 +115,7 @@ def _offered(name: str, cases: Sequence[Case], found: Mapping[str, Result], vote
     """Return whether the implementation may support a document. Nodes without an extension pass some of its cases."""
     if name in (CORE, ADVICE):
         return True
-    telling = [
+    indicators = [
         case
         for case in cases
         if case.joining
@@ -124,8 +125,8 @@ def _offered(name: str, cases: Sequence[Case], found: Mapping[str, Result], vote
         or case.role in (Role.VOTER, Role.STAGE)
         or (name == "quorum" and (case.role is Role.CLIENT or (case.role is Role.LEADER and votes)))
     ]
-    said = {found[case.id].outcome.verdict for case in telling if case.id in found}
-    return bool(telling) and said != {Verdict.UNSUPPORTED}
+    verdicts = {found[case.id].outcome.verdict for case in indicators if case.id in found}
+    return bool(indicators) and verdicts != {Verdict.UNSUPPORTED}
 
 
 def is_gap(result: Result) -> bool:
@@ -136,16 +137,16 @@ def is_gap(result: Result) -> bool:
     return verdict is Verdict.SKIP and not result.asked
 
 
-def _gaps(name: str, cases: Sequence[Case], here: Sequence[Result], roles: Collection[Role]) -> list[str]:
+def _gaps(name: str, cases: Sequence[Case], selected: Sequence[Result], roles: Collection[Role]) -> list[str]:
     """Return the reasons that the run does not cover the whole document."""
-    gaps = [f"{len(cases) - len(here)} not selected"] * (len(here) < len(cases))
+    gaps = [f"{len(cases) - len(selected)} not selected"] * (len(selected) < len(cases))
     gaps += ["no role was tested"] * (name == CORE and not roles)
-    return gaps + list(dict.fromkeys(result.outcome.reason for result in here if is_gap(result)))
+    return gaps + list(dict.fromkeys(result.outcome.reason for result in selected if is_gap(result)))
 
 
-def _without(here: Sequence[Result]) -> list[str]:
+def _untested_features(selected: Sequence[Result]) -> list[str]:
     """Return the features that no case could exercise, either at all or in one particular role."""
-    cases = [(result.case, result.outcome.verdict.ran) for result in here if not is_gap(result)]
+    cases = [(result.case, result.outcome.verdict.ran) for result in selected if not is_gap(result)]
     needs = [(need, case.role, ran) for case, ran in cases for need in case.needs if need.isupper()]
     tried = {(need, role) for need, role, ran in needs if ran}
     had = {need for need, _ in tried}
@@ -153,15 +154,15 @@ def _without(here: Sequence[Result]) -> list[str]:
     return sorted({f"{need} as {role.name.lower()}" if need in had and role else need for need, role in lacks})
 
 
-def _held(
-    name: str, mine: Collection[str], found: Mapping[str, Result], holders: Mapping[str, Sequence[str]]
+def _requirement_results(
+    name: str, relevant: Collection[str], found: Mapping[str, Result], case_ids: Mapping[str, Sequence[str]]
 ) -> list[bool]:
     """Return, for each of a document's requirements with applicable cases, whether all of those cases passed."""
     held = []
-    for requirement, ids in holders.items():
+    for requirement, ids in case_ids.items():
         if known()[requirement.rpartition(".")[0]].document == name:
-            asked = [found.get(case) for case in ids if case in mine]
-            apply = [each for each in asked if each is None or _applies(each)]
+            results = [found.get(case) for case in ids if case in relevant]
+            apply = [each for each in results if each is None or _applies(each)]
             held += [all(each is not None and each.outcome.verdict in GOOD for each in apply)] * bool(apply)
     return held
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from hashlib import sha256
 
-from conformance.static.make_messages import INVALID, ask
-from conformance.static.sample_messages import channel_of, code_of, pairs, said, sample
+from conformance.static.make_messages import INVALID, ask as decode_request
+from conformance.static.sample_messages import channel_of, code_of, pairs, said as decoded_message, sample
 from conformance.static.vectors import Vector, compute, vector
 from conformance.static.wirebytes import bstr, fields, frame
 
@@ -32,11 +32,11 @@ def make() -> list[Vector]:
         title, answer = f"the node id of a guest's key: {name.replace('-', ' ')}", {"node_id": _node_id(key).hex()}
         out.append(vector(f"guest/id-{name}", title, "G-2", compute("guest_id", key=key), ok=answer))
     guest = _node_id(KEYS["shortest"])
-    data, message = _open(guest), said("OPEN", {**sample("OPEN"), "guest": guest})
+    data, message = _open(guest), decoded_message("OPEN", {**sample("OPEN"), "guest": guest})
     title = "OPEN that names a guest"
-    out.append(vector("guest/open", title, "G-4", ask(data), ok={"message": message}))
+    out.append(vector("guest/open", title, "G-4", decode_request(data), ok={"message": message}))
     out.append(vector("guest/encode-open", title, "G-4", {"verb": "encode", **message}, ok={"bytes": data.hex()}))
     for size in (31, 33):
         title = f"OPEN whose guest has {size} bytes"
-        out.append(vector(f"guest/open-of-{size}", title, "G-4 R-5", ask(_open(bytes(size))), error=INVALID))
+        out.append(vector(f"guest/open-of-{size}", title, "G-4 R-5", decode_request(_open(bytes(size))), error=INVALID))
     return out

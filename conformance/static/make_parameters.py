@@ -65,9 +65,9 @@ def maps() -> list[Vector]:
         "bias-at-its-bounds": {"bias_tokens": [0, 4095], "bias_values": [0, 13107200]},
     }
     out = []
-    for name, asked in good.items():
-        request = compute("parameters", contract=contract(encoded(asked)))
-        title, answer = f"the map: {name.replace('-', ' ')}", {"parameters": numbers(asked)}
+    for name, params in good.items():
+        request = compute("parameters", contract=contract(encoded(params)))
+        title, answer = f"the map: {name.replace('-', ' ')}", {"parameters": numbers(params)}
         out.append(vector(f"parameters/map-{name}", title, "S-PAR-1", request, ok=answer))
     unknown = {"odd": 11, "even": 12, "private-odd": 65}
     for name, key in unknown.items():
@@ -109,7 +109,7 @@ def _read(data: bytes) -> dict[str, Any]:
 
 
 def adjusted() -> list[Vector]:
-    ask: dict[str, Asked] = {
+    variants: dict[str, Asked] = {
         "bias": {"bias_tokens": [0, 2, 3], "bias_values": [6553600 + 98304, 0, 13107200]},
         "repetition": {"repetition": 72090},
         "repetition-below-1": {"repetition": 52429},
@@ -127,12 +127,12 @@ def adjusted() -> list[Vector]:
     out = []
     for row_name in ("example", "ties", "huge", "tiny", "masked", "flat"):
         bits = {token: int(b, 16) for token, b in list(rows()[row_name].items())[:40]}
-        for name, asked in ask.items():
+        for name, params in variants.items():
             for text_name, (prompt, stream) in texts.items():
                 if text_name != "long" and row_name != "example":
                     continue
-                request = compute("adjust", row=_pairs(bits), parameters=asked, prompt=prompt, stream=stream)
-                answer = {"row": _pairs(ref.adjusted(bits, asked, prompt, stream))}
+                request = compute("adjust", row=_pairs(bits), parameters=params, prompt=prompt, stream=stream)
+                answer = {"row": _pairs(ref.adjusted(bits, params, prompt, stream))}
                 title = f"a row ({row_name}) after {name.replace('-', ' ')}, text {text_name.replace('-', ' ')}"
                 case = f"parameters/row-{row_name}-{name}-{text_name}"
                 out.append(vector(case, title, "S-PAR-5 S-PAR-2", request, ok=answer))
@@ -145,19 +145,19 @@ def _pairs(bits: dict[int, int]) -> list[list[Any]]:
 
 def least() -> list[Vector]:
     """Return vectors for min-p combined with temperature, top-k and top-p."""
-    heats = {"plain": PLAIN, "warm": {**PLAIN, "temperature": 52429}, "greedy": {**PLAIN, "temperature": 0}}
-    cuts = {**heats, "top-k": {**PLAIN, "top_k": 3}, "top-p": {**PLAIN, "top_p": 32768}}
+    temperatures = {"plain": PLAIN, "warm": {**PLAIN, "temperature": 52429}, "greedy": {**PLAIN, "temperature": 0}}
+    cuts = {**temperatures, "top-k": {**PLAIN, "top_k": 3}, "top-p": {**PLAIN, "top_p": 32768}}
     out = []
     for row_name in ("example", "spread", "wide", "ties", "sparse", "huge"):
         bits = {token: int(b, 16) for token, b in rows()[row_name].items()}
-        for number, (name, how) in enumerate(cuts.items()):
-            for least in (1, 3277, 32768, 65536):
-                seed, position = 7, 100 * least + number
-                result = ref.choose(bits, {**how, "min_p": least}, seed, position)
-                request = compute("choose_min_p", row=_pairs(bits), **how, min_p=least, seed=seed, position=position)
+        for number, (name, sampling) in enumerate(cuts.items()):
+            for min_p in (1, 3277, 32768, 65536):
+                seed, position = 7, 100 * min_p + number
+                result = ref.choose(bits, {**sampling, "min_p": min_p}, seed, position)
+                request = compute("choose_min_p", row=_pairs(bits), **sampling, min_p=min_p, seed=seed, position=position)
                 answer = {"token": result["token"], "margin": result["margin"]}
-                title = f"min-p {least}/65536 of a row ({row_name}), {name}"
-                case = f"parameters/min-p-{row_name}-{name}-{least}"
+                title = f"min-p {min_p}/65536 of a row ({row_name}), {name}"
+                case = f"parameters/min-p-{row_name}-{name}-{min_p}"
                 out.append(vector(case, title, "S-PAR-6", request, ok=answer))
     return out
 
@@ -170,11 +170,11 @@ def masks() -> list[Vector]:
     out = []
     for name, stream in streams.items():
         for stops in ([0], [0, 1, 2, 3], [63]):
-            asked = {"table": TABLE, "vocabulary_size": 64, "stop_tokens": stops, "stream": stream}
+            params = {"table": TABLE, "vocabulary_size": 64, "stop_tokens": stops, "stream": stream}
             answer = {"tokens": ref.legal(TABLE, 64, stops, stream)}
             title = f"what may follow a stream ({name}) by a table, {len(stops)} stop tokens"
             case = f"parameters/legal-{name}-{'-'.join(map(str, stops))}"
-            out.append(vector(case, title, "S-PAR-7 S-PAR-4", compute("legal", **asked), ok=answer))
+            out.append(vector(case, title, "S-PAR-7 S-PAR-4", compute("legal", **params), ok=answer))
     wrong = {
         "empty": b"",
         "cut": TABLE[:-1],
@@ -195,20 +195,20 @@ def masks() -> list[Vector]:
 def streams() -> list[Vector]:
     """Return vectors for whole TM-1 streams, which test grammar, penalties, their order and sampling together."""
     grammar = {"engine": "table/1", "kind": 0, "grammar": TABLE}
-    ask = {"grammar": grammar, "penalties": EXAMPLE, "both": {**grammar, **EXAMPLE}}
-    ask["window"] = {"repetition": 131072, "window": 5, "frequency": 150000}
+    variants = {"grammar": grammar, "penalties": EXAMPLE, "both": {**grammar, **EXAMPLE}}
+    variants["window"] = {"repetition": 131072, "window": 5, "frequency": 150000}
     out = []
-    for name, asked in ask.items():
-        for heat in (0, 98304):
+    for name, params in variants.items():
+        for temperature in (0, 98304):
             for seed in (42, 43):
                 size = 64
                 terms = {**Terms().values, "vocabulary_size": size, "model": f"tm-1:v={size},s=7", "max_tokens": 24}
                 terms["vocabulary_digest"] = bytes(range(32))
-                terms["sampling"] = {"method": 0, "temperature": heat, "top_k": 0, "top_p": 65536, "seed": seed}
-                tokens = alone(size, [11, 22, 33], heat, seed, asked, 24)
-                request = compute("stream", contract=numbers({**terms, "parameters": encoded(asked)}))
-                title = f"a stream with {name}, temperature {heat}, seed {seed}"
-                case = f"parameters/stream-{name}-{heat}-{seed}"
+                terms["sampling"] = {"method": 0, "temperature": temperature, "top_k": 0, "top_p": 65536, "seed": seed}
+                tokens = alone(size, [11, 22, 33], temperature, seed, params, 24)
+                request = compute("stream", contract=numbers({**terms, "parameters": encoded(params)}))
+                title = f"a stream with {name}, temperature {temperature}, seed {seed}"
+                case = f"parameters/stream-{name}-{temperature}-{seed}"
                 out.append(vector(case, title, "S-PAR-2 S-PAR-4", request, ok={"tokens": tokens}))
     return [*out, bias_decides()]
 
@@ -218,16 +218,16 @@ def bias_decides() -> Vector:
     size, prompt = 64, [11, 22, 33]
     row = ref.tm1_row({"v": size, "s": 7, "e": 0, "a": 65536, "d": 0}, ref.context_of(prompt))
     end = next(token for token in row if token % 4 == 1)
-    liked = next(token for token in range(61, 0, -4) if token != end)
+    biased = next(token for token in range(61, 0, -4) if token != end)
     table = {"engine": "table/1", "kind": 0, "grammar": b"\x02\x00\x00\x00\x00"}
-    asked = {**table, "bias_tokens": [liked], "bias_values": [6553600 + 65536]}
-    tokens = alone(size, prompt, 0, 42, asked, 1, [end])
-    if tokens != [liked]:
+    params = {**table, "bias_tokens": [biased], "bias_values": [6553600 + 65536]}
+    tokens = alone(size, prompt, 0, 42, params, 1, [end])
+    if tokens != [biased]:
         raise ValueError("cannot build the test vector: the token with the logit bias was not the one sampled")
     terms = {**Terms().values, "vocabulary_size": size, "model": f"tm-1:v={size},s=7", "max_tokens": 1}
     terms |= {"vocabulary_digest": bytes(range(32)), "stop_tokens": [end]}
     terms["sampling"] = {"method": 0, "temperature": 0, "top_k": 0, "top_p": 65536, "seed": 42}
-    request = compute("stream", contract=numbers({**terms, "parameters": encoded(asked)}))
+    request = compute("stream", contract=numbers({**terms, "parameters": encoded(params)}))
     title = "a grammar leaves none of the row's tokens: the legal ones get 0, then their bias"
     return vector("parameters/stream-bias-decides", title, "S-PAR-2 S-PAR-4", request, ok={"tokens": tokens})
 
@@ -244,8 +244,8 @@ def alone(
         if "grammar" in asked:
             bits = ref.constrained(bits, ref.legal(asked["grammar"], size, list(stops), stream))
         bits = ref.adjusted(bits, asked, prompt, stream)
-        how = {**PLAIN, "temperature": heat, "min_p": asked.get("min_p", 0)}
-        stream.append(ref.choose(bits, how, seed, len(prompt) + len(stream))["token"])
+        sampling = {**PLAIN, "temperature": heat, "min_p": asked.get("min_p", 0)}
+        stream.append(ref.choose(bits, sampling, seed, len(prompt) + len(stream))["token"])
     return stream
 
 
@@ -256,12 +256,12 @@ def logprobs() -> list[Vector]:
         bits = {token: int(b, 16) for token, b in list(rows()[row_name].items())[:40]}
         size = max(bits) + 2
         for token, count in ((min(bits), 0), (max(bits), 3), (size - 1, 20)):
-            asked = {"row": _pairs(bits), "vocabulary_size": size, "token": token, "count": count}
+            params = {"row": _pairs(bits), "vocabulary_size": size, "token": token, "count": count}
             cost, likeliest = ref.logprob(bits, size, token, count)
             answer = {"cost": cost, "likeliest": [list(pair) for pair in likeliest]}
             title = f"how likely token {token} is by a row ({row_name}), and the {count} likeliest"
             case = f"parameters/logprob-{row_name}-{count}"
-            out.append(vector(case, title, "S-SAMP-15", compute("logprob", **asked), ok=answer))
+            out.append(vector(case, title, "S-SAMP-15", compute("logprob", **params), ok=answer))
     return out
 
 

@@ -96,14 +96,14 @@ def taker() -> list[Vector]:
     }
     until = {"up-to-the-grant": 299, "granted-later": 100, "beyond-the-grant": 299}
 
-    def story(tag: str, steps: list[Step]) -> dict[str, Any]:
+    def make_request(tag: str, steps: list[Step]) -> dict[str, Any]:
         return compute("taker", size=SIZE, names=3, until=until.get(tag, 1000), steps=steps)
 
     out = []
     for tag, (clauses, steps, results) in good.items():
         title = f"a taker accepts: {tag.replace('-', ' ')}"
-        out.append(vector(f"state/taker-{tag}", title, clauses, story(tag, steps), ok={"results": results}))
+        out.append(vector(f"state/taker-{tag}", title, clauses, make_request(tag, steps), ok={"results": results}))
     for tag, (clauses, steps) in bad.items():
         title = f"a taker refuses: {tag.replace('-', ' ')}"
-        out.append(vector(f"state/taker-{tag}", title, clauses, story(tag, steps), error=REFUSED))
+        out.append(vector(f"state/taker-{tag}", title, clauses, make_request(tag, steps), error=REFUSED))
     return out

@@ -101,11 +101,11 @@ def _flat(registry: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _fields(of: str, fields: list[dict[str, Any]]) -> dict[str, str]:
-    said = {}
+    meanings = {}
     for each in fields:
         bounds = " ".join(f"{name} {value}" for name, value in each.items() if name not in ("key", "name", "optional"))
-        said[f"{of} key {each['key']}"] = f"{each['name']}, {bounds}{', optional' if each['optional'] else ''}"
-    return said
+        meanings[f"{of} key {each['key']}"] = f"{each['name']}, {bounds}{', optional' if each['optional'] else ''}"
+    return meanings
 
 
 # ---------------------------------------------------------------- as text
@@ -134,6 +134,6 @@ def text(found: Changes) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _short(words: str, most: int) -> str:
+def _short(words: str, max_length: int) -> str:
     line = " ".join(words.split())
-    return line if len(line) <= most else f"{line[:most].rstrip()}..."
+    return line if len(line) <= max_length else f"{line[:max_length].rstrip()}..."

@@ -26,13 +26,13 @@ class CachedPrefillExecutor(VerifyExecutor):
     def __init__(self, backend: TargetBackend, clock: Clock) -> None:
         super().__init__(backend)
         assert isinstance(backend, SharesPrefixes)
-        self._sharing, self._clock, self._spared = backend, clock, 0.0
+        self._sharing, self._clock, self._skipped_s = backend, clock, 0.0
         self._seconds: dict[tuple[int, ...], list[float]] = {}
         """Seconds per position, by prompt. The prompt is also the key of its KV cache in the backend."""
 
     def clock(self) -> float:
         """Return the underlying clock's time plus all prefill time that was skipped."""
-        return self._clock() + self._spared
+        return self._clock() + self._skipped_s
 
     def begin(self, key: Hashable, prompt: Sequence[int]) -> None:
         """Start a backend session with the cached part of its prompt."""
@@ -40,25 +40,25 @@ class CachedPrefillExecutor(VerifyExecutor):
 
     def run(self, work: Any) -> Any:
         """See :class:`VerifyExecutor`."""
-        read = work.prefill if isinstance(work, VerifyWork) and not work.score else None
-        return super().run(work) if read is None or len(read.prefix) < MIN_CACHED_TOKENS else self._read(work, read)
+        item = work.prefill if isinstance(work, VerifyWork) and not work.score else None
+        return super().run(work) if item is None or len(item.prefix) < MIN_CACHED_TOKENS else self._cached_prefill(work, item)
 
-    def _read(self, work: VerifyWork, read: PrefillItem) -> VerifyDone:
-        # The session already has `had` positions, and this chunk takes it to `until`. Positions up to `kept` are
-        # shared from `alike`, the stored prompt with the longest common prefix. Only the rest is computed and timed.
-        backend, had = self.backend, self.backend.cached(read.session, read.prefix)
-        until = min(had + read.budget, len(read.prefix))
-        alike = max(self._seconds, key=lambda text: backend.cached(text, read.prefix), default=read.prefix)
-        kept = max(had, min(until, backend.cached(alike, read.prefix)))
-        seconds = self._seconds.setdefault(read.prefix, [])
-        if kept > had:
-            self._sharing.share(read.session, alike, kept)
-            seconds[had:kept] = self._seconds[alike][had:kept]
-            self._spared += sum(seconds[had:kept])
+    def _cached_prefill(self, work: VerifyWork, item: PrefillItem) -> VerifyDone:
+        # The session already has `start` positions, and this chunk takes it to `until`. Positions up to `reused` are
+        # shared from `source`, the stored prompt with the longest common prefix. Only the rest is computed and timed.
+        backend, start = self.backend, self.backend.cached(item.session, item.prefix)
+        until = min(start + item.budget, len(item.prefix))
+        source = max(self._seconds, key=lambda text: backend.cached(text, item.prefix), default=item.prefix)
+        reused = max(start, min(until, backend.cached(source, item.prefix)))
+        seconds = self._seconds.setdefault(item.prefix, [])
+        if reused > start:
+            self._sharing.share(item.session, source, reused)
+            seconds[start:reused] = self._seconds[source][start:reused]
+            self._skipped_s += sum(seconds[start:reused])
         begin = self._clock()
-        done: VerifyDone = super().run(replace(work, prefill=replace(read, budget=until - kept)))
-        if until > kept and done.prefilled == until:
-            seconds[kept:until] = [(self._clock() - begin) / (until - kept)] * (until - kept)
-        if done.prefilled == until > backend.cached(read.prefix, read.prefix):
-            self._sharing.share(read.prefix, read.session, until)
-        return replace(done, had={read.session: had})
+        done: VerifyDone = super().run(replace(work, prefill=replace(item, budget=until - reused)))
+        if until > reused and done.prefilled == until:
+            seconds[reused:until] = [(self._clock() - begin) / (until - reused)] * (until - reused)
+        if done.prefilled == until > backend.cached(item.prefix, item.prefix):
+            self._sharing.share(item.prefix, item.session, until)
+        return replace(done, had={item.session: start})

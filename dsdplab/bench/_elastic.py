@@ -69,12 +69,12 @@ async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> d
     say("starting a DNS server, a leader and its first verifier")
     async with open_fleet(model, folder, logs) as (fleet, client):
         say(f"{args.users} users, rising to {len(users)} from {rise:g} s to {fall:g} s; the run ends at {end:g} s")
-        zero = trio.current_time()
-        async with trio.open_nursery() as asking:
+        start = trio.current_time()
+        async with trio.open_nursery() as nursery:
             for number, user in enumerate(users):
-                asking.start_soon(_ask, client, user, zero, args.max_tokens, random.Random(f"{args.seed}/{number}"))
+                nursery.start_soon(_run_user, client, user, start, args.max_tokens, random.Random(f"{args.seed}/{number}"))
             while (at := SAMPLE_INTERVAL_S * (len(series) + 1)) <= end:
-                await trio.sleep_until(zero + at)
+                await trio.sleep_until(start + at)
                 series.append({"at_s": at, "needed": fleet.needed, "verifiers": fleet.linked})
         assert client.identity is not None
         moved = (await ask_status(LEADER, client.identity))["leader"]["changeovers"]
@@ -82,7 +82,7 @@ async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> d
         row["ms_per_token"] = time_per_token(users, row["at_s"] - SAMPLE_INTERVAL_S, row["at_s"])
     quiet = time_per_token(users, rise / 4, rise)
     high = [(row["at_s"] - rise, row["ms_per_token"]) for row in series if rise < row["at_s"] <= fall]
-    back = None if quiet is None else recovery_time(high, RECOVERY_FACTOR * quiet)
+    recovery_s = None if quiet is None else recovery_time(high, RECOVERY_FACTOR * quiet)
     return {
         "model": model,
         "users": [args.users, len(users)],
@@ -95,11 +95,11 @@ async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> d
         "ms_per_token": {
             "quiet": quiet,
             "at_the_rise": max((ms for _, ms in high if ms is not None), default=None),
-            "scaled": None if back is None else time_per_token(users, rise + back, fall),
+            "scaled": None if recovery_s is None else time_per_token(users, rise + recovery_s, fall),
             "after": time_per_token(users[: args.users], fall, end),
         },
         "within": RECOVERY_FACTOR,
-        "back_after_s": back,
+        "back_after_s": recovery_s,
         "longest_gap_s": round(max((gap for user in users for gap in user.gaps(0.0, end)), default=0.0), 3),
         "sessions_moved": moved,
         "verifiers": {
@@ -108,28 +108,28 @@ async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> d
             "startup_s": [round(each, 1) for each in fleet.startups],
             "drain_s": [round(each, 1) for each in fleet.drains],
         },
-        **_compared(users),
+        **_compare_outputs(users),
         "series": series,
     }
 
 
-async def _ask(client: Node, user: User, zero: float, max_tokens: int, draw: random.Random) -> None:
+async def _run_user(client: Node, user: User, start: float, max_tokens: int, rng: random.Random) -> None:
     """Send requests back to back. Stop the response that is still in progress at ``user.end``."""
     vocabulary, sampling = vocabulary_of(locate(f"tm-1:{TM1}")), SamplingParameters.from_floats(0.8)
-    await trio.sleep_until(zero + user.begin + draw.random())
-    while trio.current_time() < zero + user.end:
+    await trio.sleep_until(start + user.begin + rng.random())
+    while trio.current_time() < start + user.end:
         prompt, length = (
-            draw.choices(range(vocabulary[0]), k=PROMPT_TOKENS),
-            draw.randint(-(-max_tokens // 2), max_tokens),
+            rng.choices(range(vocabulary[0]), k=PROMPT_TOKENS),
+            rng.randint(-(-max_tokens // 2), max_tokens),
         )
-        contract = make_contract(vocabulary, prompt, max_tokens=length, sampling=sampling, seed=draw.getrandbits(32))
+        contract = make_contract(vocabulary, prompt, max_tokens=length, sampling=sampling, seed=rng.getrandbits(32))
         run, stopped = Run("", 0), False
         try:
             async with open_session(client, contract, max_drafters=0, domain=NOBODY) as session:
                 async for item in session:
                     if isinstance(item, Committed):
                         run.blocks.append((item.position - PROMPT_TOKENS, item.tokens))
-                        run.times.append(trio.current_time() - zero)
+                        run.times.append(trio.current_time() - start)
                         if run.times[-1] >= user.end and not stopped:
                             stopped = True
                             await end_session(client, session)
@@ -156,7 +156,7 @@ def recovery_time(rows: list[tuple[float, float | None]], most: float) -> float 
     return None if not rows or rows[-1][0] in slow else max(slow, default=0.0)
 
 
-def _compared(users: list[User]) -> dict[str, Any]:
+def _compare_outputs(users: list[User]) -> dict[str, Any]:
     target, streams = tm1_target(TM1), [each for user in users for each in user.streams]
     found = [run.compare(decode_alone(target, contract).tokens) for contract, run in streams]
     return {
@@ -170,13 +170,13 @@ def _compared(users: list[User]) -> dict[str, Any]:
 def elastic_text(found: dict[str, Any]) -> str:
     """Format the report as text."""
     rows = [(f"{row['at_s']:g}", row["needed"], row["verifiers"], row["ms_per_token"]) for row in found["series"]]
-    back, pace = found["back_after_s"], found["ms_per_token"]
-    said = {
+    delay, pace = found["back_after_s"], found["ms_per_token"]
+    summary = {
         "ms a token": ", ".join(f"{ms} {when.replace('_', ' ')}" for when, ms in pace.items() if ms is not None),
-        f"back within {found['within']} of quiet": "never" if back is None else f"{back:g} s after the rise",
+        f"back within {found['within']} of quiet": "never" if delay is None else f"{delay:g} s after the rise",
         "longest gap in a stream": f"{found['longest_gap_s']} s; {found['sessions_moved']} sessions moved",
         "tokens": "{tokens} in {streams} streams: {lost} lost, {repeated} repeated, {changed} changed".format(**found),
         "streams that failed": "; ".join(found["failures"]) or "none",
     }
     title = "{model}: {users[0]} users, and {users[1]} from {rise_s:g} s to {fall_s:g} s".format(**found)
-    return f"{title}\n\n{table(('s', 'needed', 'verifiers', 'ms a token'), rows)}\n\n{figures(said)}"
+    return f"{title}\n\n{table(('s', 'needed', 'verifiers', 'ms a token'), rows)}\n\n{figures(summary)}"

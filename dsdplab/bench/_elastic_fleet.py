@@ -61,14 +61,14 @@ class Fleet:
 
     async def autoscale(self) -> None:
         """Scale forever, like a HorizontalPodAutoscaler with an external metric and a target average value of 1."""
-        wishes: list[tuple[float, int]] = []
+        history: list[tuple[float, int]] = []
         while True:
             self.needed = await trio.to_thread.run_sync(_gauge, "dsdp_verifiers_needed")
             now = trio.current_time()
-            wishes = [(at, wish) for at, wish in wishes if at > now - SCALE_DOWN_DELAY_S] + [
+            history = [(at, count) for at, count in history if at > now - SCALE_DOWN_DELAY_S] + [
                 (now, math.ceil(self.needed))
             ]
-            wanted = min(max(wish for _, wish in wishes), MAX_VERIFIERS)
+            wanted = min(max(count for _, count in history), MAX_VERIFIERS)
             while len(self.replicas) < wanted:
                 await self._start()
             while len(self.replicas) > wanted:

@@ -64,7 +64,7 @@ def _libc(function: str, *arguments: int) -> None:
 
 
 @contextmanager
-def _returning() -> Iterator[None]:
+def _restore_namespace() -> Iterator[None]:
     with open(OWN_NAMESPACE, "rb") as own:
         try:
             yield
@@ -87,7 +87,7 @@ class Host:
     @contextmanager
     def entered(self) -> Iterator[None]:
         """Create this thread's new sockets on the host."""
-        with _returning():
+        with _restore_namespace():
             _libc("setns", self.namespace, CLONE_NEWNET)
             yield
 
@@ -98,7 +98,7 @@ def open_host(number: int, mtu: int) -> Iterator[Host]:
     import fcntl
 
     with ExitStack() as stack:
-        with _returning():
+        with _restore_namespace():
             _libc("unshare", CLONE_NEWNET)
             namespace = stack.enter_context(open(OWN_NAMESPACE, "rb"))
             tap = stack.enter_context(open("/dev/net/tun", "r+b", buffering=0))

@@ -47,7 +47,7 @@ async def bench_head(
     Raises UsageError, ModelError, BackendError.
     """
     async with AsyncExitStack() as stack:
-        made = model is None
+        is_random = model is None
         if model is None:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dsdp-head-")))
             stack.enter_context(temporary_home(folder))
@@ -58,8 +58,8 @@ async def bench_head(
             raise UsageError(f"{model} is not a GGUF file, which llama.cpp needs; use one such as ORG/NAME-GGUF:Q4_K_M")
         vocabulary, modes, clusters = Vocabulary(model), dict[str, Answer](), []
         # Do the slow work before starting the nodes, which would otherwise miss this process's heartbeats.
-        asked = _questions(vocabulary, made, rounds + 1, tokens)
-        flash = llamacpp.flash_attention_is_faster(gguf, threads, asked[0].prompt)
+        requests = _questions(vocabulary, is_random, rounds + 1, tokens)
+        flash = llamacpp.flash_attention_is_faster(gguf, threads, requests[0].prompt)
         servers = [
             llamacpp.Engine(name, gguf, threads, vocabulary, flash_attention=flash)
             for name in (llamacpp.PLAIN, llamacpp.HEAD)
@@ -70,52 +70,52 @@ async def bench_head(
             clusters.append(await stack.enter_async_context(opening))
             modes[name] = partial(_run_dsdp, clusters[-1], 1)
         theirs = {server.name: partial(_run_llamacpp, server) for server in servers}
-        found = await _run_interleaved({ALONE: partial(_run_dsdp, clusters[0], 0), **modes, **theirs}, asked)
+        found = await _run_interleaved({ALONE: partial(_run_dsdp, clusters[0], 0), **modes, **theirs}, requests)
         for cluster in clusters:
             require_whole(cluster)
     rates = {name: [rate for rate, _, _ in answers] for name, answers in found.items()}
-    texts = {tuple(said for _, said, _ in found[name]) for name in (ALONE, HEAD, BOTH) if name in found}
+    texts = {tuple(output for _, output, _ in found[name]) for name in (ALONE, HEAD, BOTH) if name in found}
 
-    def over(one: str, other: str) -> dict[str, float] | None:
+    def speedup(one: str, other: str) -> dict[str, float] | None:
         return spread([a / b for a, b in zip(rates[one], rates[other])]) if one in rates else None
 
     return {
         "machine": machine(threads),
         "model": vocabulary.name,
-        "random": made,
+        "random": is_random,
         "tokens_per_s": {name: spread(each) for name, each in rates.items()},
         "tokens_a_round": {
-            name: round(sum(len(said) for _, said, _ in answers) / count, 2)
+            name: round(sum(len(output) for _, output, _ in answers) / count, 2)
             for name, answers in found.items()
             if (count := sum(count for _, _, count in answers))
         },
         "identical": len(texts) == 1,
-        "over_llamacpp_with_head": over(HEAD, llamacpp.HEAD),
-        "over_llamacpp_without": over(HEAD, llamacpp.PLAIN),
-        "head_adds": over(HEAD, ALONE),
-        "drafter_adds": over(BOTH, HEAD),
+        "over_llamacpp_with_head": speedup(HEAD, llamacpp.HEAD),
+        "over_llamacpp_without": speedup(HEAD, llamacpp.PLAIN),
+        "head_adds": speedup(HEAD, ALONE),
+        "drafter_adds": speedup(BOTH, HEAD),
     }
 
 
-def _questions(vocabulary: Vocabulary, made: bool, count: int, tokens: int) -> list[Contract]:
+def _questions(vocabulary: Vocabulary, is_random: bool, count: int, tokens: int) -> list[Contract]:
     """Return short prompts from the mix, or for a random model, prompts that start at different points of its cycle."""
-    if made:
+    if is_random:
         (usual,) = contracts(vocabulary, [Prompt("t0", raw=True)], tokens, 0.0, 0)
         return [replace(usual, prompt=(*usual.prompt, 300 + number)) for number in range(count)]
-    asked = contracts(vocabulary, _mix.HELD_OUT.prompts(), tokens, 0.0, 0)
-    return [each for each in asked if len(each.prompt) + 2 * tokens < llamacpp.CONTEXT // 2][:count]
+    requests = contracts(vocabulary, _mix.HELD_OUT.prompts(), tokens, 0.0, 0)
+    return [each for each in requests if len(each.prompt) + 2 * tokens < llamacpp.CONTEXT // 2][:count]
 
 
 async def _run_interleaved(
-    modes: dict[str, Answer], asked: Sequence[Contract]
+    modes: dict[str, Answer], requests: Sequence[Contract]
 ) -> dict[str, list[tuple[float, Sequence[int], int]]]:
     progress, names = Progress(), list(modes)
     found: dict[str, list[tuple[float, Sequence[int], int]]] = {name: [] for name in names}
     for name in names:
-        await modes[name](shortened(asked[0], WARM_UP_TOKENS))
-    for number, contract in enumerate(asked[1:]):
+        await modes[name](shortened(requests[0], WARM_UP_TOKENS))
+    for number, contract in enumerate(requests[1:]):
         for name in names[number % len(names) :] + names[: number % len(names)]:
-            progress(name, number, len(asked) - 1)
+            progress(name, number, len(requests) - 1)
             found[name].append(await modes[name](contract))
     progress.finish()
     return found

@@ -52,15 +52,15 @@ class Setup:
     answers: list[Generation] = field(default_factory=list)
 
 
-async def bench_live(model: str, asked: Sequence[Contract], folder: Path, against: str | None) -> dict[str, Any]:
+async def bench_live(model: str, requests: Sequence[Contract], folder: Path, against: str | None) -> dict[str, Any]:
     """Measure ``dsdp up`` from a cold start on all cores, on half of them, and as two machines with a half each.
 
     :param against: the ``dsdp`` program of another version, measured in the same run.
     """
-    every, rows = cores(), list[dict[str, Any]]()
-    half = len(every) // 2
+    cpus, rows = cores(), list[dict[str, Any]]()
+    half = len(cpus) // 2
     programs: dict[str, Sequence[str]] = {"": DSDP, **({", other version": [against]} if against else {})}
-    for first, second in [(every, []), (every[:half], every[half : 2 * half])][: 1 + bool(half)]:
+    for first, second in [(cpus, []), (cpus[:half], cpus[half : 2 * half])][: 1 + bool(half)]:
         layouts = {"one machine": [first], **({"two machines": [first, second]} if second else {})}
         plans = [("target alone", [first], ["--roles", "leader,verifier"], programs[""])]
         plans += [(name + label, each, [], run) for label, run in programs.items() for name, each in layouts.items()]
@@ -72,28 +72,28 @@ async def bench_live(model: str, asked: Sequence[Contract], folder: Path, agains
                 cluster = open_up_cluster(home, machines, ["--model", model, *options], program)
                 setups.append(Setup(name, *await stack.enter_async_context(cluster)))
             await trio.sleep(SETTLE_S if second else 0.0)
-            await _ask_in_turn(setups, asked)
+            await _run_interleaved(setups, requests)
         rows += [{"cores": len(first), **summarize(setup, setups[0])} for setup in setups]
     notes = ["Two machines are two processes on separate cores, linked over loopback."] if half else []
     return _report(model, rows, notes)
 
 
-async def bench_cluster(leader: Leader, asked: Sequence[Contract], all_questions: bool) -> dict[str, Any]:
+async def bench_cluster(leader: Leader, requests: Sequence[Contract], all_questions: bool) -> dict[str, Any]:
     """Measure a running cluster with drafts and without. Its nodes may run here, so the load is sampled beforehand."""
     load = await sample_load()
     where = leader.node, leader.link.peer_id
     setups = [Setup("target alone", *where, drafters=0), Setup("with drafts", *where)]
-    await _ask_in_turn(setups, asked, inf if all_questions else CLUSTER_LIMIT_S)
+    await _run_interleaved(setups, requests, inf if all_questions else CLUSTER_LIMIT_S)
     overview = Overview([await leader_status(leader.link)])
     notes = [*(f"{name}: {part}" for name, part in overview.parts().items()), *overview.speed()]
     rows = [summarize(setup, setups[0]) for setup in setups]
     return _report(leader.vocabulary.name, rows, notes) | {"machine_load": load}
 
 
-async def _ask_in_turn(setups: list[Setup], asked: Sequence[Contract], limit_s: float = inf) -> None:
+async def _run_interleaved(setups: list[Setup], requests: Sequence[Contract], limit_s: float = inf) -> None:
     progress, deadline = Progress(), trio.current_time() + limit_s
-    for index, contract in enumerate(asked):
-        progress("asking", index, len(asked))
+    for index, contract in enumerate(requests):
+        progress("asking", index, len(requests))
         start = index % len(setups)
         for each in setups[start:] + setups[:start]:
             done = await generate(each.client, contract, max_drafters=each.drafters, leader=each.leader, domain=NOBODY)

@@ -37,12 +37,12 @@ def own(files: ModelFiles, threads: int) -> AppendOnlyEngine:
         for node in range(len(ids)):
             rows.row(node)
 
-    def read(ids: Sequence[int]) -> None:
+    def prefill(ids: Sequence[int]) -> None:
         target.release("bench")
         text[:] = ids
         target.prefill("bench", ids, len(ids))
 
-    return AppendOnlyEngine(OWN4, forward, read)
+    return AppendOnlyEngine(OWN4, forward, prefill)
 
 
 def llama_cpp(files: ModelFiles, threads: int) -> AppendOnlyEngine:
@@ -59,9 +59,9 @@ def llama_cpp(files: ModelFiles, threads: int) -> AppendOnlyEngine:
         context.decode([Row(token, at, (0,), wanted) for at, token in enumerate(ids, len(text))])
         text.extend(ids)
 
-    def read(ids: Sequence[int]) -> None:
+    def prefill(ids: Sequence[int]) -> None:
         context.clear()
         text.clear()
         append(ids, wanted=False)
 
-    return AppendOnlyEngine(LLAMA4, append, read)
+    return AppendOnlyEngine(LLAMA4, append, prefill)

@@ -86,9 +86,9 @@ class Machines:
         self.world.add(SimNode(LEADER, NodeMachine(hello_of(LEADER, Role.LEADER), {Role.LEADER: self._listener})))
         self.world.connect(LEADER, VERIFIER, DELAY)
         self.stages = [f"stage-{number}" for number in range(len(stages))]
-        for name, stage, its in zip(self.stages, stages, timed[1:]):
+        for name, stage, timer in zip(self.stages, stages, timed[1:]):
             machine = NodeMachine(hello_of(name, Role.STAGE, stage.offer), {Role.STAGE: Stage((stage.offer,))})
-            self.world.add(SimNode(name, machine, run={Role.STAGE: (its.result, its.took)}))
+            self.world.add(SimNode(name, machine, run={Role.STAGE: (timer.result, timer.took)}))
             self.world.connect(name, VERIFIER, DELAY)
 
     def ask(self, prompt: tuple[int, ...], midway: Callable[[], None] | None = None) -> tuple[float, str]:
@@ -121,8 +121,8 @@ def long_prompt(model: str, tokens: int) -> tuple[int, ...]:
     return tuple((text * (1 + tokens // len(text)))[-tokens:])
 
 
-def bench_prefill(model: str, tokens: int, most: int, gigabits: float, say: Callable[[str], None]) -> dict[str, Any]:
-    """Measure 1 to ``most`` machines, then ``most`` with one killed halfway. Return the ``--json`` report.
+def bench_prefill(model: str, tokens: int, limit: int, gigabits: float, say: Callable[[str], None]) -> dict[str, Any]:
+    """Measure 1 to ``limit`` machines, then ``limit`` with one killed halfway. Return the ``--json`` report.
 
     Raises UsageError, ModelError, BackendError.
     """
@@ -132,14 +132,14 @@ def bench_prefill(model: str, tokens: int, most: int, gigabits: float, say: Call
     if tokens >= target.offer.max_context - COMPARED:
         raise UsageError(f"--tokens {tokens}: {model} fits {target.offer.max_context} tokens, including the response")
     prompt = long_prompt(model, tokens)
-    held, stages = list[tuple[int, int]](), list[LoadedStage]()
-    for _ in range(most - 1):
-        held.append(share(layers_of(target.files), held))
-        stage = load_some(model, "{}:{}".format(*held[-1]), say, ONE_THREAD)
+    ranges, stages = list[tuple[int, int]](), list[LoadedStage]()
+    for _ in range(limit - 1):
+        ranges.append(share(layers_of(target.files), ranges))
+        stage = load_some(model, "{}:{}".format(*ranges[-1]), say, ONE_THREAD)
         assert isinstance(stage, LoadedStage)
         stages.append(stage)
     runs: list[dict[str, Any]] = []
-    for count, killed in [*((count, False) for count in range(1, most + 1)), *[(most, True)] * (most > 1)]:
+    for count, killed in [*((count, False) for count in range(1, limit + 1)), *[(limit, True)] * (limit > 1)]:
         say(f"measuring prefill on {count} machine{'s' * (count > 1)}{', of which one is killed' * killed}")
         machines = Machines(target, stages[: count - 1], gigabits)
         seconds, digest = machines.ask(prompt, partial(machines.world.crash, machines.stages[-1]) if killed else None)

@@ -45,40 +45,40 @@ class Beside:
 async def measure_beside(node: Node, chats: list[Contract], long: Contract) -> Beside:
     """Start the chats, and send the long prompt once each has produced a few tokens.
 
-    :param chats: contracts for :data:`ENOUGH` tokens each, so that all keep running until the long prefill ends.
+    :param chats: contracts for :data:`CHAT_MAX_TOKENS` tokens each, so that all run until the long prefill ends.
     """
-    found, asked, read = Beside(), trio.Event(), trio.Event()
-    busy = len(chats)
+    times, prefill_started, prefill_done = Beside(), trio.Event(), trio.Event()
+    warming_up = len(chats)
 
     async def chat(contract: Contract) -> None:
-        nonlocal busy
+        nonlocal warming_up
         last, tokens = time.perf_counter(), 0
         async with open_session(node, contract, max_drafters=0, domain=NOBODY) as session:
             async for item in session:
                 if not isinstance(item, Committed):
                     continue
                 now = time.perf_counter()
-                if asked.is_set():
-                    found.during = max(found.during, now - last)
+                if prefill_started.is_set():
+                    times.during = max(times.during, now - last)
                 elif tokens:
-                    found.before = max(found.before, now - last)
+                    times.before = max(times.before, now - last)
                 last, tokens = now, tokens + len(item.tokens)
-                if read.is_set():
+                if prefill_done.is_set():
                     return
                 if tokens >= BEFORE and tokens - len(item.tokens) < BEFORE:
-                    busy -= 1
-                    if not busy:
-                        asked.set()
+                    warming_up -= 1
+                    if not warming_up:
+                        prefill_started.set()
 
     async with trio.open_nursery() as nursery:
         for contract in chats:
             nursery.start_soon(chat, contract)
-        await asked.wait()
+        await prefill_started.wait()
         begin = time.perf_counter()
         async with open_session(node, long, max_drafters=0, domain=NOBODY) as session:
             async for item in session:
                 if isinstance(item, Committed):
                     break
-        found.reading = time.perf_counter() - begin
-        read.set()
-    return found
+        times.reading = time.perf_counter() - begin
+        prefill_done.set()
+    return times

@@ -23,20 +23,20 @@ CHANGES = ("token", "token, signed anew", "seed", "parameter")
 def changed(receipt: Receipt, what: str, rng: random.Random, notary: NodeNotary) -> Receipt:
     """Return the receipt with one of :data:`CHANGES` applied. ``notary`` signs on behalf of a lying verifier."""
     if what.startswith("token"):
-        tokens, place = list(receipt.tokens), rng.randrange(len(receipt.tokens))
+        tokens, index = list(receipt.tokens), rng.randrange(len(receipt.tokens))
         size = receipt.contract.vocabulary_size
         ends = receipt.contract.stop_tokens  # text after a stop token would be detected without running the model
-        tokens[place] = rng.choice([token for token in range(size) if token != tokens[place] and token not in ends])
-        lie = replace(receipt, tokens=tuple(tokens))
-        return lie if what == "token" else signed(lie, notary)
+        tokens[index] = rng.choice([token for token in range(size) if token != tokens[index] and token not in ends])
+        forged = replace(receipt, tokens=tuple(tokens))
+        return forged if what == "token" else signed(forged, notary)
     document = copy.deepcopy(receipt.document())
     contract, sampling = document["contract"], document["contract"]["sampling"]
     if what == "seed":
         sampling["seed"] = (sampling["seed"] + 1 + rng.randrange(1 << 32)) % (1 << 64)
         return Receipt.parse(document)
     name = rng.choice(("temperature", "top_k", "max_tokens"))
-    asked = contract if name == "max_tokens" else sampling
-    asked[name] += 1 + rng.randrange(100)
+    fields = contract if name == "max_tokens" else sampling
+    fields[name] += 1 + rng.randrange(100)
     return Receipt.parse(document)
 
 
@@ -74,10 +74,10 @@ def broken_copy(folder: Path, room: Path, rng: random.Random) -> Iterator[Path]:
         with weights.open("r+b") as file:
             first = 8 + int.from_bytes(file.read(8), "little")
             # This is the most significant byte for both 2-byte and 4-byte floats.
-            place = first + 4 * rng.randrange((weights.stat().st_size - first) // 4) + 3
-            file.seek(place)
+            index = first + 4 * rng.randrange((weights.stat().st_size - first) // 4) + 3
+            file.seek(index)
             (byte,) = file.read(1)
-            file.seek(place)
+            file.seek(index)
             file.write(bytes([byte ^ 0x80]))
         yield copied
     finally:

@@ -60,9 +60,9 @@ class Cluster:
         answer = await self.ask(contract, news)
         return answer, (await self.status())["verifier"]["prefilled_with_others"] - before
 
-    async def throughput(self, asked: Sequence[Contract]) -> tuple[float, list[list[int]]]:
+    async def throughput(self, requests: Sequence[Contract]) -> tuple[float, list[list[int]]]:
         """Return tokens per second, prefill included, and the answers. Each user takes the next question when done."""
-        queue, answers = iter(enumerate(asked)), dict[int, list[int]]()
+        queue, answers = iter(enumerate(requests)), dict[int, list[int]]()
 
         async def user() -> None:
             for index, contract in queue:
@@ -90,7 +90,7 @@ def describe(model: str) -> dict[str, Any]:
     return {"model": model, "version": agent(), "machine": machine(len(cores())), "cores": len(halves()[0])}
 
 
-async def bench_scaling(model: str, asked: Sequence[Contract], long: Contract, folder: Path) -> dict[str, Any]:
+async def bench_scaling(model: str, requests: Sequence[Contract], long: Contract, folder: Path) -> dict[str, Any]:
     """Compare two machines with one, each on half of the cores. Raises UsageError, ChildFailed."""
     first, second = halves()
     half = len(first)
@@ -106,12 +106,12 @@ async def bench_scaling(model: str, asked: Sequence[Contract], long: Contract, f
         clusters = Cluster(*alone), (two := Cluster(*pair))
         await _until_second_verifies(two)
         for cluster in clusters:
-            for contract in asked[:WARM_UP_QUESTIONS]:
+            for contract in requests[:WARM_UP_QUESTIONS]:
                 await cluster.ask(contract)
         say(f"timing the prefill of a prompt of {len(long.prompt)} tokens")
         prefills = [await cluster.first_token(long) for cluster in clusters]
         say(f"measuring throughput with {USERS} concurrent users")
-        runs = [[await cluster.throughput(asked) for cluster in clusters] for _ in range(REPEATS)]
+        runs = [[await cluster.throughput(requests) for cluster in clusters] for _ in range(REPEATS)]
         say("timing the long prompt again, with the second machine killed")
 
         def kill_halfway(waiting: Waiting | None) -> None:

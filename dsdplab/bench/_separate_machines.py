@@ -1,7 +1,6 @@
 """``dsdp bench speed --apart``: simulate the target and drafters on separate machines, using only one.
 
-Real models run inside a simulated cluster (`Stage`), whose clock advances by their measured forward pass times. It
-takes its prompts from `TextContracts`, and returns each response, with its timing, as a `TimedResponse`. Each prompt
+Real models run inside a simulated cluster, whose clock advances by their measured forward pass times. Each prompt
 runs without drafts (`alone`) and with them (`drafted`). The speedup is the ratio of the two times per token.
 """
 
@@ -121,10 +120,10 @@ class Cell:
         """Return this cell's entry in the ``--json`` report."""
         speedups, kinds = self.speedups, [self.kinds[at] for at in self.timed]
         alone, drafted = ([some[at] for at in self.timed] for some in (self.alone, self.drafted))
-        first = [1e3 * (told.figures["ttft_s"] or 0.0) for told in self.drafted]
+        first = [1e3 * (response.figures["ttft_s"] or 0.0) for response in self.drafted]
 
         def mean(name: str) -> float | None:
-            values = [value for told in self.drafted if (value := told.figures[name]) is not None]
+            values = [value for response in self.drafted if (value := response.figures[name]) is not None]
             return round(statistics.fmean(values), 3) if values else None
 
         return {
@@ -136,13 +135,13 @@ class Cell:
             "speedup": spread(speedups) | {"least": round(min(speedups), 3)},
             "speedup_by_class": by_class(kinds, speedups),
             "speedup_by_prompt": [round(value, 3) for value in speedups],
-            "alone_ms_per_token": spread([1e3 * told.seconds_per_token for told in alone]),
-            "drafted_ms_per_token": spread([1e3 * told.seconds_per_token for told in drafted]),
-            "ms_per_token_by_class": by_class(kinds, [1e3 * told.seconds_per_token for told in drafted]),
+            "alone_ms_per_token": spread([1e3 * response.seconds_per_token for response in alone]),
+            "drafted_ms_per_token": spread([1e3 * response.seconds_per_token for response in drafted]),
+            "ms_per_token_by_class": by_class(kinds, [1e3 * response.seconds_per_token for response in drafted]),
             **{name: mean(name) for name in ("tokens_per_round", "rows_per_forward", "acceptance", "bytes_per_token")},
             "first_token_ms": spread(first),
             "first_token_ms_by_class": by_class(self.kinds, first),
-            "first_token_alone_ms": spread([1e3 * (told.figures["ttft_s"] or 0.0) for told in self.alone]),
+            "first_token_alone_ms": spread([1e3 * (response.figures["ttft_s"] or 0.0) for response in self.alone]),
             "same_text": sum(self.same),
         }
 
@@ -186,7 +185,7 @@ class Bench:
         self.kinds = [prompt.kind for prompt in prompts]
         self.ids = [self.vocabulary.encode(prompt) for prompt in prompts]
         self.ids += [self.vocabulary.encode(prompt) for prompt in plan.earlier or ()]
-        self.asked = self._asked(0.0)
+        self.asked = self._contracts(0.0)
         self.cells: list[Cell] = []
         self.sampled: list[Cell] = []
         self.remembering: dict[str, Any] | None = None
@@ -194,7 +193,7 @@ class Bench:
         self._texts: dict[tuple[int, float], tuple[int, ...]] = {}
         """The plain target's output, by prompt and temperature."""
 
-    def _asked(self, temperature: float) -> TextContracts:
+    def _contracts(self, temperature: float) -> TextContracts:
         words = self.vocabulary
         return TextContracts((words.size, words.digest), words.stop_tokens, self.ids, temperature=temperature)
 
@@ -205,63 +204,63 @@ class Bench:
         cells = [Cell(times, rtt, self.kinds[:count]) for rtt in plan.rtts]
         if plan.temperature and times == 1:
             cells.append(Cell(times, plan.rtts[0], self.kinds[:count], temperature=plan.temperature))
-        stages = []
+        clusters = []
         for cell in cells:
             machines = Machines(plan.model, plan.drafters, times, cell.rtt / 1e3, plan.nodes)
-            stages.append(Stage(machines, models, self._asked(cell.temperature)))
-            stages[-1].ask(0, WARM_UP_TOKENS, len(plan.drafters))
-        few = min(ALONE_TOKENS // 2 if times >= 20 or is_large(plan.model) else ALONE_TOKENS, plan.max_tokens)
+            clusters.append(Stage(machines, models, self._contracts(cell.temperature)))
+            clusters[-1].ask(0, WARM_UP_TOKENS, len(plan.drafters))
+        baseline_tokens = min(ALONE_TOKENS // 2 if times >= 20 or is_large(plan.model) else ALONE_TOKENS, plan.max_tokens)
         for prompt in range(count):
             self.progress(f"target x{times}", prompt, count)
-            alone = stages[0].ask(prompt, few, 0)
-            for stage, cell in zip(stages, cells):
+            alone = clusters[0].ask(prompt, baseline_tokens, 0)
+            for cluster, cell in zip(clusters, cells):
                 cell.alone.append(alone)
-                cell.drafted.append(stage.ask(prompt, plan.max_tokens, len(plan.drafters)))
+                cell.drafted.append(cluster.ask(prompt, plan.max_tokens, len(plan.drafters)))
             if times == 1 and self.baseline is not None and prompt < self.plan.llamacpp_prompts:
                 self.baseline.ask(self.ids[prompt], plan.max_tokens)
         self.progress(f"target x{times}", count, count)
         self._compare(cells, models)
         if times == 1 and plan.earlier is not None:
-            self.remembering = self._remember(cells[0], models)
+            self.remembering = self._measure_history_drafter(cells[0], models)
         self.cells += [cell for cell in cells if not cell.temperature]
         self.sampled += [cell for cell in cells if cell.temperature]
 
-    def _remember(self, without: Cell, models: LiveModels) -> dict[str, Any]:
+    def _measure_history_drafter(self, without: Cell, models: LiveModels) -> dict[str, Any]:
         """Measure a drafter that reuses past responses. It starts empty and sees no prompt twice, which would cheat."""
         plan, drafters = self.plan, len(self.plan.drafters)
         machines = Machines(plan.model, plan.drafters, 1, without.rtt / 1e3, plan.nodes)
-        stage = Stage(machines, models, self.asked, HistoryFleet)
+        cluster = Stage(machines, models, self.asked, HistoryFleet)
         earlier, tokens = range(len(self.kinds), len(self.ids)), 0
         for prompt in earlier:
             self.progress("earlier answers", prompt - earlier.start, len(earlier))
-            tokens += len(stage.ask(prompt, plan.max_tokens, drafters).tokens)
+            tokens += len(cluster.ask(prompt, plan.max_tokens, drafters).tokens)
         tools = [at for at, kind in enumerate(without.kinds) if kind == "tools"] or range(len(without.kinds))
-        asked = list({tuple(self.ids[at]): at for at in tools}.values())
-        cell = Cell(1, without.rtt, [without.kinds[at] for at in asked], [without.alone[at] for at in asked])
-        cell.drafted = [stage.ask(at, plan.max_tokens, drafters) for at in asked]
-        cell.same = [tuple(told.tokens) == self._texts[at, 0.0] for at, told in zip(asked, cell.drafted)]
+        indices = list({tuple(self.ids[at]): at for at in tools}.values())
+        cell = Cell(1, without.rtt, [without.kinds[at] for at in indices], [without.alone[at] for at in indices])
+        cell.drafted = [cluster.ask(at, plan.max_tokens, drafters) for at in indices]
+        cell.same = [tuple(response.tokens) == self._texts[at, 0.0] for at, response in zip(indices, cell.drafted)]
         return cell.document() | {"earlier_tokens": tokens}
 
     def _models(self, times: int) -> LiveModels:
         models = LiveModels(self._clock)
         if times == 1 and shares_prefixes((target := models.target(Live(self.plan.model), "model")).backend):
-            once = CachedPrefillExecutor(target.backend, self._clock)
-            models = LiveModels(once.clock)
-            models.seat(self.plan.model, replace(target, executor=once))
+            executor = CachedPrefillExecutor(target.backend, self._clock)
+            models = LiveModels(executor.clock)
+            models.seat(self.plan.model, replace(target, executor=executor))
         return models
 
     def _compare(self, cells: Sequence[Cell], models: LiveModels) -> None:
         """Compare every response with the plain target's output, decoded without nodes."""
         wanted = {(prompt, cell.temperature): None for cell in cells for prompt in range(len(cell.drafted))}
         if missing := [key for key in wanted if key not in self._texts]:
-            plain, most = models.target(Live(self.plan.model), "model"), self.plan.max_tokens
-            contracts = [self._asked(heat).of(Request(prompt, 0.0, 0, 1, most), False) for prompt, heat in missing]
+            plain, max_tokens = models.target(Live(self.plan.model), "model"), self.plan.max_tokens
+            contracts = [self._contracts(temperature).of(Request(prompt, 0.0, 0, 1, max_tokens), False) for prompt, temperature in missing]
             begin = [plain.executor.begin] if isinstance(plain.executor, CachedPrefillExecutor) else []
             self._texts |= zip(missing, decode_side_by_side(plain.backend, contracts, self.progress, *begin))
         for cell in cells:
-            for prompt, (alone, told) in enumerate(zip(cell.alone, cell.drafted)):
+            for prompt, (alone, response) in enumerate(zip(cell.alone, cell.drafted)):
                 begun = tuple(alone.tokens) == self._texts[prompt, 0.0][: len(alone.tokens)]
-                cell.same.append(begun and tuple(told.tokens) == self._texts[prompt, cell.temperature])
+                cell.same.append(begun and tuple(response.tokens) == self._texts[prompt, cell.temperature])
 
     def over_llamacpp(self) -> dict[str, float]:
         """Return DSDP's tokens per second relative to llama.cpp's best mode, by prompt class and for "all"."""
@@ -269,8 +268,8 @@ class Bench:
             return {}
         cell = next(cell for cell in self.cells if cell.layers_times == 1)
         theirs = [[1 / each for each in pace] for pace in self.baseline.pace.values()]
-        asked = len(theirs[0])
-        timed = [at for at in cell.timed if at < asked]
+        num_prompts = len(theirs[0])
+        timed = [at for at in cell.timed if at < num_prompts]
         ours = [[1 / some[at].seconds_per_token for at in timed] for some in (cell.alone, cell.drafted)]
         return over([cell.kinds[at] for at in timed], ours, [[rates[at] for at in timed] for rates in theirs])
 

@@ -88,14 +88,14 @@ def classes_lines(found: dict[str, Any]) -> list[str]:
 
 def llamacpp_lines(found: dict[str, Any]) -> list[str]:
     """Return the comparison with llama.cpp on the target's machine."""
-    beside = found["llamacpp"]
-    if beside is None:
+    baseline = found["llamacpp"]
+    if baseline is None:
         return [f"note: {found['missing']}"] if found["missing"] else []
-    rows = [(name, spread_text(mode["ms_per_token"])) for name, mode in beside["modes"].items()]
+    rows = [(name, spread_text(mode["ms_per_token"])) for name, mode in baseline["modes"].items()]
     ratios = ", ".join(f"{kind} {value:g}" for kind, value in found["over_llamacpp"].items())
     return [
         "",
-        table((f"on the target's machine ({beside['weights']} weights)", "ms/token (quartiles)"), rows),
+        table((f"on the target's machine ({baseline['weights']} weights)", "ms/token (quartiles)"), rows),
         f"tokens per second over llama.cpp's best, target x1: {ratios}",
     ]
 

@@ -1,8 +1,7 @@
 """Simulate a target, its drafters and a client on separate machines, all within this process.
 
 Real models and the protocol's real state machines run on the planning simulator's clock. Each forward pass runs alone,
-and advances its machine's clock by the measured duration. Links have a fixed round-trip time. `Stage` here is this
-simulated cluster, not a pipeline stage.
+and advances its machine's clock by the measured duration. Links have a fixed round-trip time.
 """
 
 from __future__ import annotations
@@ -90,7 +89,7 @@ class TimedResponse:
         return (self.times[-1] - self.times[0]) / later if later else 0.0
 
 
-class _One(Workload):
+class _SingleRequest(Workload):
     """A single request."""
 
     def __init__(self, scenario: Scenario, request: Request) -> None:
@@ -144,25 +143,25 @@ class Stage:
         self._meter = Meter(scenario.slo)
         self._fleet = fleet(scenario, scenario.seed, self._meter, models=models, contracts=prompts)
         self._fleet.build()
-        self._asked = 0
+        self._num_requests = 0
 
     def ask(self, prompt: int, max_tokens: int, drafters: int) -> TimedResponse:
         """Run one request with at most `drafters` drafters. Raises StageError if it does not complete."""
-        world, told = self._fleet.world, TimedResponse()
+        world, response = self._fleet.world, TimedResponse()
         rows: list[Row] = []
         self._meter.begin(world.now)
         world.begin_counting()
 
-        def take(number: int, tokens: tuple[int, ...]) -> None:
-            told.tokens += tokens
-            told.times += [world.now] * len(tokens)
+        def on_tokens(number: int, tokens: tuple[int, ...]) -> None:
+            response.tokens += tokens
+            response.times += [world.now] * len(tokens)
 
         # The request number must be unique, since it names the session. Modulo `count`, it selects the prompt.
         count = len(self._fleet.contracts.lengths)
-        request = Request(self._asked * count + prompt, world.now, 0, 1, max_tokens)
-        self._asked += 1
-        work = _One(self._fleet.scenario, request)
-        drive = Drive(self._fleet, work, self._meter, rows.append, on_tokens=take, drafters=drafters)
+        request = Request(self._num_requests * count + prompt, world.now, 0, 1, max_tokens)
+        self._num_requests += 1
+        work = _SingleRequest(self._fleet.scenario, request)
+        drive = Drive(self._fleet, work, self._meter, rows.append, on_tokens=on_tokens, drafters=drafters)
         begin = world.now
         while not drive.idle:
             if world.now > begin + HOUR:
@@ -170,8 +169,8 @@ class Stage:
             world.step()
         if rows[-1].status != "done":
             raise StageError(f"prompt {prompt + 1} was not answered: {rows[-1].status}, {rows[-1].reason}")
-        told.figures = self._figures(len(told.tokens)) | {"ttft_s": rows[-1].ttft}
-        return told
+        response.figures = self._figures(len(response.tokens)) | {"ttft_s": rows[-1].ttft}
+        return response
 
     def _figures(self, tokens: int) -> dict[str, float | None]:
         verified, traffic = self._meter.window.verified, self._fleet.world.traffic

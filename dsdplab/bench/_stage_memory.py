@@ -25,7 +25,7 @@ PROMPT = range(1, 33)
 
 
 def measured(model: str, part: range) -> dict[str, Any]:
-    """Run :func:`take` in a subprocess and return its result. Raises CalledProcessError."""
+    """Run :func:`measure_memory` in a subprocess and return its result. Raises CalledProcessError."""
     command = [sys.executable, "-m", "dsdplab.bench._stage_memory", model, f"{part.start}:{part.stop}"]
     done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True)
     return dict(json.loads(done.stdout))
@@ -51,13 +51,13 @@ def take(model: str, part: range, layers: int) -> dict[str, Any]:
         head.target(others, 1, SLOTS, CONTEXT, ask).prefill("s", PROMPT, len(PROMPT))
     status, weights = _status(), _weights(model, part)
     # Only VmHWM includes program code, which the system can share and page out.
-    own, most = (int(status[name].split()[0]) << 10 for name in ("RssAnon", "VmHWM"))
+    resident, peak = (int(status[name].split()[0]) << 10 for name in ("RssAnon", "VmHWM"))
     return {
         "layers": [part.start, part.stop],
         "weights_mb": round(weights / 1e6, 1),
-        "memory_mb": round(own / 1e6, 1),
-        "over_weights": round(own / weights, 3),
-        "peak_mb": round(most / 1e6, 1),
+        "memory_mb": round(resident / 1e6, 1),
+        "over_weights": round(resident / weights, 3),
+        "peak_mb": round(peak / 1e6, 1),
     }
 
 

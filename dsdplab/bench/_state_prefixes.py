@@ -1,7 +1,6 @@
 """Time to first token when the system prompt is already cached: by the same verifier, by another, or by llama.cpp.
 
-A *front* is a prompt prefix that sessions share. `Stage` is a simulated cluster of two verifiers, "here" and "there",
-and `ask` assigns a session to one of them and returns the seconds until its first token.
+The simulated cluster has two verifiers, named "here" and "there".
 """
 
 from __future__ import annotations
@@ -51,14 +50,14 @@ class Front:
         :param cipher: seconds to encrypt or decrypt one byte.
         """
         there.fetches = False
-        stage = Stage(self.gigabits, cipher, {"here": here, "there": there}, keeps=True, shares=True)
+        cluster = Stage(self.gigabits, cipher, {"here": here, "there": there}, keeps=True, shares=True)
         first, second = questions
-        self.read.append(ask(stage, "here", first, domain=DOMAIN))
-        self.fetched.append(ask(stage, "there", second, node_id("here"), DOMAIN))
-        self.shared.append(ask(stage, "here", second, domain=DOMAIN))
-        self.positions = stage.verifiers["there"].exchange.counters.adopted
-        self.bytes = stage.world.state_bytes
-        (old, again), (new,) = [list(verifier.sessions) for verifier in stage.verifiers.values()]
+        self.read.append(ask(cluster, "here", first, domain=DOMAIN))
+        self.fetched.append(ask(cluster, "there", second, node_id("here"), DOMAIN))
+        self.shared.append(ask(cluster, "here", second, domain=DOMAIN))
+        self.positions = cluster.verifiers["there"].exchange.counters.adopted
+        self.bytes = cluster.world.state_bytes
+        (old, again), (new,) = [list(verifier.sessions) for verifier in cluster.verifiers.values()]
         backends = here.loaded.backend, there.loaded.backend
         self.equal += equal_rows(backends, (again, new), second.prompt)
         self.rows += COMPARED
@@ -95,18 +94,18 @@ def llamacpp_seconds(vocabulary: Vocabulary, questions: Sequence[Contract], runs
     if not vocabulary.files.dense or missing():
         return None
     first, second = [contract.prompt for contract in questions]
-    read, cached = [], []
-    threads, room = (1, os.cpu_count() or 1), len(first) + QUESTION
-    with open_llamacpp(vocabulary, (), threads, first[:TRIAL], context=room, reads=True) as chosen:
+    uncached, cached = [], []
+    threads, context = (1, os.cpu_count() or 1), len(first) + QUESTION
+    with open_llamacpp(vocabulary, (), threads, first[:TRIAL], context=context, reads=True) as chosen:
         plain = chosen.engines[0]
         for _ in range(runs):
-            read.append(plain.answer(first, 1).seconds)
+            uncached.append(plain.answer(first, 1).seconds)
             cached.append(plain.answer(second, 1, cached=True).seconds)
     return {
         "context": len(first) - QUESTION,
         "weights": chosen.weights,
         "threads": chosen.threads,
-        "read": round(statistics.median(read), 3),
+        "read": round(statistics.median(uncached), 3),
         "cached": round(statistics.median(cached), 3),
     }
 
@@ -116,14 +115,14 @@ def fronts_text(found: dict[str, Any]) -> str:
     head = ("system prompt", "Gbit/s", "read", "another verifier has it", "the same one has it", "MB")
     rows = [
         (
-            front["context"],
-            f"{front['gigabits']:g}",
-            f"{front['read']:.2f}",
-            f"{front['fetched']:.2f}",
-            f"{front['shared']:.2f}",
-            f"{front['bytes'] / 1e6:.1f}",
+            entry["context"],
+            f"{entry['gigabits']:g}",
+            f"{entry['read']:.2f}",
+            f"{entry['fetched']:.2f}",
+            f"{entry['shared']:.2f}",
+            f"{entry['bytes'] / 1e6:.1f}",
         )
-        for front in found["fronts"]
+        for entry in found["fronts"]
     ]
     text = f"Seconds to the first token of a question of {QUESTION} tokens under a system prompt:\n\n"
     text += table(head, rows)

@@ -28,7 +28,7 @@ class Beside:
         self.reason = reason
         self._address = address
         self._seconds: list[float] = []
-        self._tokens = self._right = 0
+        self._tokens = self._num_valid = 0
 
     async def ask(self, question: Question, temperature: float, max_tokens: int, counts: bool = True) -> None:
         """Send one request, and record the result unless ``counts`` is false (warm-up)."""
@@ -48,7 +48,7 @@ class Beside:
         """Record one response."""
         self._seconds.append(seconds)
         self._tokens += tokens
-        self._right += right
+        self._num_valid += right
 
     @property
     def rate(self) -> float:
@@ -59,7 +59,7 @@ class Beside:
         if not self._seconds:
             return {"not_run": self.reason}
         return {
-            "valid_fraction": ratio(self._right, len(self._seconds)),
+            "valid_fraction": ratio(self._num_valid, len(self._seconds)),
             "tokens_per_second": round(self.rate, 1),
             "tokens": self._tokens,
             "answer_s": spread(self._seconds),

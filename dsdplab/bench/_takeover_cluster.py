@@ -27,7 +27,7 @@ HERE = ("--host", LOOPBACK, "--no-mdns")
 
 @dataclass(slots=True)
 class Stage:
-    """A cluster of real node processes (not a pipeline stage). Between runs it has one verifier."""
+    """A cluster of real node processes. Between runs it has one verifier."""
 
     node: Node
     """The client, in this process."""
@@ -62,12 +62,12 @@ class Stage:
     async def sessions(self) -> dict[str, dict[str, Any]]:
         """Return the leader's status of each session, by hex id. ``at`` is the name of its verifier."""
         link = next(link for link in self.node.peers.links.values() if link.up and Role.LEADER in _roles(link.peer))
-        said = json.loads(await link.ask_status())
-        nodes = {each["link"]: each["node"] for each in said["links"]}
+        status = json.loads(await link.ask_status())
+        nodes = {each["link"]: each["node"] for each in status["links"]}
         names = {child.node: name for name, child in self.verifiers.items()}
         return {
             each["session"]: each | {"at": names.get(nodes.get(each["verifier"], ""))}
-            for each in said["leader"]["sessions"]
+            for each in status["leader"]["sessions"]
         }
 
 
@@ -101,6 +101,6 @@ async def open_stage(model: str, logs: Path) -> AsyncIterator[Stage]:
         node = await stack.enter_async_context(open_node(config))
         await node.wait_for(Role.VOTER, len(OTHERS))
         await children.wait_linked(leader, voters)
-        stage = Stage(node, children, model, leader)
-        await stage.join()
-        yield stage
+        cluster = Stage(node, children, model, leader)
+        await cluster.join()
+        yield cluster

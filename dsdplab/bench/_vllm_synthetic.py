@@ -24,8 +24,8 @@ class Proposer(custom_class.Proposer):
     ) -> list[list[int]]:
         """Propose like the plugin. Synthetic drafts repeat the last token, so they are usually rejected."""
         drafts = super().propose(sampled_token_ids, num_tokens_no_spec, token_ids_cpu, slot_mappings)
-        for row, (name, said) in enumerate(zip(self.runner.input_batch.req_ids, sampled_token_ids)):
+        for row, (name, sampled) in enumerate(zip(self.runner.input_batch.req_ids, sampled_token_ids)):
             counts = (self.runner.requests[name].sampling_params.extra_args or {}).get(MADE_UP)
-            if counts and said:
-                drafts[row] = [said[-1]] * counts[row]
+            if counts and sampled:
+                drafts[row] = [sampled[-1]] * counts[row]
         return drafts

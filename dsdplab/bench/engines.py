@@ -1,7 +1,6 @@
 """``dsdp bench engines``: forward pass latency of each engine on the same weights, measured interleaved.
 
-*Rows* are the new tokens in one forward pass. `FOUR` and `SIXTEEN` are the engines with 4-bit and 16-bit weights.
-`OWN4` is the built-in engine and `LLAMA4` is llama.cpp, both in 4 bits.
+*Rows* are the new tokens in one forward pass. `OWN4` is the built-in engine and `LLAMA4` is llama.cpp, both in 4 bits.
 """
 
 from __future__ import annotations

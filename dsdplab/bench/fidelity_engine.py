@@ -143,7 +143,7 @@ class _Stream:
     forwards: int = 0
 
     @property
-    def room(self) -> int:
+    def remaining(self) -> int:
         """Number of tokens still to generate."""
         return self.contract.max_tokens - len(self.said)
 
@@ -155,33 +155,33 @@ class Engine:
         self._fleet, self._world = fleet, fleet.world
         node = fleet.world.nodes[NODE]
         assert isinstance(node, EngineNode)
-        node.on_forward = self._said
+        node.on_forward = self._on_forward
         self._node, roles = node, node.machine.roles
-        clients, leader, seats = roles[Role.CLIENT], roles[Role.LEADER], roles[Role.VERIFIER]
-        assert isinstance(clients, Clients) and isinstance(leader, Leader) and isinstance(seats, ExternalVerifier)
-        self._clients, self._leader, self._seats = clients, leader, seats
+        clients, leader, verifier = roles[Role.CLIENT], roles[Role.LEADER], roles[Role.VERIFIER]
+        assert isinstance(clients, Clients) and isinstance(leader, Leader) and isinstance(verifier, ExternalVerifier)
+        self._clients, self._leader, self._verifier = clients, leader, verifier
         self._running: list[_Stream] = []
-        self._over: list[bytes] = []
+        self._finished: list[bytes] = []
         """Finished sessions, whose memory the next forward pass frees."""
         self._done: list[Request] = []
-        self._asked = self._at_once = 0
+        self._num_submitted = self._concurrency = 0
 
     def serve(self, clients: int) -> Run:
         """Run every recorded request once. With k clients, the first sends requests 0, k, 2k, ... in sequence."""
-        begin, self._done, self._at_once = self._world.now, [], clients
+        begin, self._done, self._concurrency = self._world.now, [], clients
         for number in range(clients):
-            self._ask(number)
+            self._submit(number)
         self._forward()
         while self._running:
             self._world.step()
         return Run(tuple(sorted(self._done, key=lambda request: request.number)), self._world.now - begin)
 
-    def _ask(self, number: int) -> None:
+    def _submit(self, number: int) -> None:
         if number < len(self._fleet.recorded):
-            now, self._asked = self._world.now, self._asked + 1
+            now, self._num_submitted = self._world.now, self._num_submitted + 1
             wanted = workload.Request(number, now, 0, *self._fleet.recorded[number])
             contract = self._fleet.contracts.of(wanted, quorum=False)
-            self._running.append(_Stream(number, self._asked.to_bytes(16, "big"), contract, now))
+            self._running.append(_Stream(number, self._num_submitted.to_bytes(16, "big"), contract, now))
 
     def _forward(self) -> None:
         """Start a forward pass over all running requests."""
@@ -194,14 +194,14 @@ class Engine:
                     tuple(range(len(each.drafts))),
                     each.contract.sampling,
                     (),
-                    each.room,
+                    each.remaining,
                 )
                 for each in self._running
             )
-            self._node.perform([Compute((Role.VERIFIER, 0), VerifyWork(items, None, tuple(self._over)))])
-            self._over = []
+            self._node.perform([Compute((Role.VERIFIER, 0), VerifyWork(items, None, tuple(self._finished)))])
+            self._finished = []
 
-    def _said(self, done: VerifyDone) -> None:
+    def _on_forward(self, done: VerifyDone) -> None:
         """Handle a finished forward pass: collect drafts for the next one before announcing the new tokens."""
         now, streams, self._running = self._world.now, self._running, []
         for each, walk in zip(streams, done.walks):
@@ -210,36 +210,36 @@ class Engine:
             each.said += walk.tokens
             each.forwards += 1
             each.first = each.first or now
-            self._tell(each, walk.tokens)
-            if each.room:
+            self._report_tokens(each, walk.tokens)
+            if each.remaining:
                 self._running.append(each)
             else:
-                self._over.append(each.session)
+                self._finished.append(each.session)
                 times = each.first - each.asked, now - each.first
                 self._done.append(Request(each.number, len(each.said), *times, each.forwards))
-                self._ask(each.number + self._at_once)
+                self._submit(each.number + self._concurrency)
         self._forward()
 
-    def _drafts(self, session: bytes, said: tuple[int, ...]) -> tuple[int, ...]:
-        """Return the part of the best draft chain after ``said``, the new tokens that drafters have not seen yet."""
+    def _drafts(self, session: bytes, new_tokens: tuple[int, ...]) -> tuple[int, ...]:
+        """Return the part of the best draft chain after ``new_tokens``, which drafters have not seen yet."""
         led = self._leader.sessions.get(session)
         if led is None:
             return ()
-        chain = drafts_after(led.trie, self._seats.ahead(session), WIDTH)
-        known = len(said)
-        return chain[known : known + self._fleet.drafts] if chain[:known] == said else ()
+        chain = drafts_after(led.trie, self._verifier.ahead(session), WIDTH)
+        known = len(new_tokens)
+        return chain[known : known + self._fleet.drafts] if chain[:known] == new_tokens else ()
 
-    def _tell(self, stream: _Stream, said: tuple[int, ...]) -> None:
+    def _report_tokens(self, stream: _Stream, new_tokens: tuple[int, ...]) -> None:
         """Report new tokens to the leader, opening the request's DSDP session after its first forward pass."""
         session = stream.session
         if stream.forwards == 1:
-            self._seats.expect(session)
+            self._verifier.expect(session)
             client = Client(session, stream.contract, 1, False)
             channel = self._node.machine.channel(LOCAL_NEAR)
             self._perform(Role.CLIENT, self._clients.open(client, LOCAL_NEAR, channel))
-        self._perform(Role.VERIFIER, self._seats.said(session, said))
-        if not stream.room:
-            self._seats.forget(session)
+        self._perform(Role.VERIFIER, self._verifier.said(session, new_tokens))
+        if not stream.remaining:
+            self._verifier.forget(session)
 
     def _perform(self, role: Role, effects: list[Effect]) -> None:
         self._node.perform(self._node.machine.perform(role, effects, self._world.now))

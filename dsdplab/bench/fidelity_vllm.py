@@ -61,9 +61,9 @@ def bench_fidelity_vllm(args: argparse.Namespace, prompts: list[Prompt], logs: P
 
 def _measure(args: argparse.Namespace, prompts: list[Prompt], folder: Path, logs: Path) -> None:
     """Write latency profiles, the acceptance record and live runs to ``folder``."""
-    asked = contracts(Vocabulary(args.model), prompts, args.max_tokens, 0.0, 0)
+    requests = contracts(Vocabulary(args.model), prompts, args.max_tokens, 0.0, 0)
     names, cells, progress = (args.model, args.draft_model), cells_of(args), Progress()
-    base_rtt, costs = run_trio(_pair, names, logs)
+    base_rtt, costs = run_trio(_measure_overhead, names, logs)
     with ExitStack() as stack:
         (node,), options = stack.enter_context(draft_nodes([args.draft_model], args.model))
         relay = SlowRelay(node.config["port"])
@@ -73,14 +73,14 @@ def _measure(args: argparse.Namespace, prompts: list[Prompt], folder: Path, logs
         drafter = load_drafter(args.draft_model, args.model, say, compute=ONE_THREAD)
         stepper = EngineStepper(engine, args.model, ids_of(args.model))
         drafting = DraftStepper(drafter.executor, args.draft_model, stepper.text, sampling_of(0.0))
-        beside = stack.enter_context(Neighbour("drafter", args.draft_model, args.model))
+        background = stack.enter_context(Neighbour("drafter", args.draft_model, args.model))
         samplers = (
-            Sampler(stepper, _grid(args.sessions), beside),
+            Sampler(stepper, _grid(args.sessions), background),
             Sampler(drafting, DRAFTER_GRID, BusyEngine(stepper)),
         )
-        ids = [list(contract.prompt) for contract in asked]
+        ids = [list(contract.prompt) for contract in requests]
         texts = engine.say(ids, clients=1, max_tokens=args.max_tokens, temperature=0.0, extra_args=UNSEEN)["tokens"]
-        records = [record_said(drafter.executor, *each, WIDTH, names) for each in zip(asked, texts)]
+        records = [record_said(drafter.executor, *each, WIDTH, names) for each in zip(requests, texts)]
         write_records(folder / RECORD_FILE, records)
         samplers[1].warm_up()
         if not until_drafted(engine, ids[0]):
@@ -112,7 +112,7 @@ def _measure(args: argparse.Namespace, prompts: list[Prompt], folder: Path, logs
     save_live(folder / LIVE_FILE, about, cells)
 
 
-async def _pair(names: tuple[str, str], logs: Path) -> tuple[float, PairCosts]:
+async def _measure_overhead(names: tuple[str, str], logs: Path) -> tuple[float, PairCosts]:
     """Return the PING time between two idle nodes in seconds, and the nodes' overhead."""
     with tempfile.TemporaryDirectory(prefix="dsdp-") as traces:
         async with open_distant(*names, say, logs, traces=Path(traces)) as distant:
@@ -129,14 +129,14 @@ def _engine(model: str, options: dict[str, Any], logs: Path, stack: ExitStack) -
 
 def _grid(sessions: Sequence[int]) -> Grid:
     """Return the profiling grid. One context length is enough, since the KV cache is small next to the weights."""
-    together = tuple(sorted({1, *sessions}))
-    rows = {each * count for each in together for count in (1, 2, 4, 1 + DRAFTS)}
-    return Grid(tuple(sorted(rows)), together, (64,), (32, 64, 128), 1, most=1 + DRAFTS)
+    batch_sizes = tuple(sorted({1, *sessions}))
+    rows = {each * count for each in batch_sizes for count in (1, 2, 4, 1 + DRAFTS)}
+    return Grid(tuple(sorted(rows)), batch_sizes, (64,), (32, 64, 128), 1, most=1 + DRAFTS)
 
 
 def _live(engine: Engine, prompts: Sequence[Sequence[int]], clients: int, max_tokens: int) -> Run:
     """Generate a response to every prompt, ``clients`` at a time, and return the timings."""
-    said = engine.say(prompts, clients=clients, max_tokens=max_tokens, temperature=0.0)
-    answers = enumerate(zip(said["tokens"], said["answers"]))
+    result = engine.say(prompts, clients=clients, max_tokens=max_tokens, temperature=0.0)
+    answers = enumerate(zip(result["tokens"], result["answers"]))
     requests = [Request(n, len(tokens), first, last - first, steps) for n, (tokens, (first, last, steps)) in answers]
-    return Run(tuple(requests), said["seconds"])
+    return Run(tuple(requests), result["seconds"])

@@ -3,8 +3,7 @@
 Overhead is measured on one node: each prompt alternates between the native client and the HTTP API, and the fastest
 run of each counts. The concurrent chats use the target node's own HTTP API.
 
-A `Line` is one user's keep-alive HTTP connection. Each response is recorded as a `TimedResponse`: its text, and the
-seconds until its first text (`first`) and its last (`seconds`).
+Each response is recorded with the seconds until its first text (`first`) and its last (`seconds`).
 """
 
 from __future__ import annotations
@@ -60,8 +59,8 @@ class Load:
             "chats": self.chats,
             "requests": len(self.answers),
             "requests_per_s": round(self.rate, 3),
-            "first_token_ms": spread([1000 * heard.first for heard in self.answers], 1),
-            "answer_s": spread([heard.seconds for heard in self.answers]),
+            "first_token_ms": spread([1000 * timed.first for timed in self.answers], 1),
+            "answer_s": spread([timed.seconds for timed in self.answers]),
         }
 
 
@@ -83,9 +82,9 @@ async def bench_http(args: argparse.Namespace, prompts: list[Prompt], logs: Path
                 target_options=("--http", "0"),
             )
         )
-        side = await cluster.node.nursery.start(serve_http, cluster.node, HttpOptions(port=0))
-        async with Line(side.address) as line:
-            added = await _measure_overhead(cluster, line, vocabulary, prompts, args)
+        server = await cluster.node.nursery.start(serve_http, cluster.node, HttpOptions(port=0))
+        async with Line(server.address) as connection:
+            overhead = await _measure_overhead(cluster, connection, vocabulary, prompts, args)
         servers = {OURS: cluster.target.ready["api"].removesuffix("/v1")}
         if not note and not args.no_llamacpp:
             threads = args.llamacpp_threads or os.cpu_count() or 1
@@ -93,7 +92,7 @@ async def bench_http(args: argparse.Namespace, prompts: list[Prompt], logs: Path
             servers[THEIRS] = await trio.to_thread.run_sync(stack.enter_context, opened)
         loads = [
             max(
-                [await _load(name, address, chats, again, prompts, args) for again in range(args.repeat)],
+                [await _load(name, address, chats, repeat, prompts, args) for repeat in range(args.repeat)],
                 key=lambda load: load.rate,
             )
             for chats in args.chats
@@ -103,7 +102,7 @@ async def bench_http(args: argparse.Namespace, prompts: list[Prompt], logs: Path
         "model": args.model,
         "drafters": drafters,
         "max_tokens": args.max_tokens,
-        **added,
+        **overhead,
         "load": [load.document() for load in loads],
         "notes": [note] if note else [],
     }
@@ -113,7 +112,7 @@ async def bench_http(args: argparse.Namespace, prompts: list[Prompt], logs: Path
 
 
 async def _measure_overhead(
-    cluster: LocalCluster, line: Line, vocabulary: Vocabulary, prompts: Sequence[Prompt], args: argparse.Namespace
+    cluster: LocalCluster, connection: Line, vocabulary: Vocabulary, prompts: Sequence[Prompt], args: argparse.Namespace
 ) -> dict[str, Any]:
     """Run each prompt natively and over HTTP, alternating the order. Keep the fastest, least disturbed run of each."""
 
@@ -124,22 +123,22 @@ async def _measure_overhead(
 
     async def http(prompt: Prompt) -> TimedResponse:
         # A unique salt bypasses the prefix cache, which the native requests do not use either.
-        return await line.ask(**_fields(prompt, args.max_tokens), cache_salt=str(next(salts)))
+        return await connection.ask(**_fields(prompt, args.max_tokens), cache_salt=str(next(salts)))
 
     first: dict[Any, list[float]] = {native: [], http: []}
     whole: dict[Any, list[float]] = {native: [], http: []}
-    for way in (native, http):
-        await way(prompts[0])
+    for method in (native, http):
+        await method(prompts[0])
     same = 0
     for prompt in prompts:
         runs: dict[Any, list[TimedResponse]] = {native: [], http: []}
         for number in range(args.pairs):
-            for way in (native, http) if number % 2 else (http, native):
-                runs[way].append(await way(prompt))
-        same += len({heard.text for way in runs.values() for heard in way}) == 1
-        for way, heard in runs.items():
-            first[way].append(min(one.first for one in heard))
-            whole[way].append(min(one.seconds for one in heard))
+            for method in (native, http) if number % 2 else (http, native):
+                runs[method].append(await method(prompt))
+        same += len({timed.text for method in runs.values() for timed in method}) == 1
+        for method, timed in runs.items():
+            first[method].append(min(one.first for one in timed))
+            whole[method].append(min(one.seconds for one in timed))
     found = {
         "http_overhead_ms": round(1000 * statistics.median(b - a for a, b in zip(first[native], first[http])), 2),
         "http_overhead_share": round(sum(whole[http]) / sum(whole[native]) - 1, 4),
@@ -179,22 +178,22 @@ async def _native(cluster: LocalCluster, vocabulary: Vocabulary, prompt: Prompt,
 
 
 async def _load(
-    name: str, address: str, chats: int, again: int, prompts: Sequence[Prompt], args: argparse.Namespace
+    name: str, address: str, chats: int, repeat: int, prompts: Sequence[Prompt], args: argparse.Namespace
 ) -> Load:
     """Run ``chats`` users who send requests back to back. Every prompt is unique, to avoid cache hits."""
     answers: list[TimedResponse] = []
 
-    async def person(number: int) -> None:
-        async with Line(address) as line:
+    async def user(number: int) -> None:
+        async with Line(address) as connection:
             for turn in range(args.questions):
                 prompt = prompts[(number * args.questions + turn) % len(prompts)]
-                fresh = replace(prompt, text=f"({chats}.{again}.{number}.{turn}) {prompt.text}")
-                answers.append(await line.ask(**_fields(fresh, args.max_tokens)))
+                fresh = replace(prompt, text=f"({chats}.{repeat}.{number}.{turn}) {prompt.text}")
+                answers.append(await connection.ask(**_fields(fresh, args.max_tokens)))
 
     begin = time.perf_counter()
     async with trio.open_nursery() as nursery:
         for number in range(chats):
-            nursery.start_soon(person, number)
+            nursery.start_soon(user, number)
     load = Load(name, chats, time.perf_counter() - begin, answers)
     say(f"{chats} chats at once, {name}: {load.rate:.2f} requests/s")
     return load

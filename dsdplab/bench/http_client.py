@@ -50,31 +50,31 @@ class Line:
         return self
 
     async def __aexit__(self, *ended: object) -> None:
-        await self._hang_up()
+        await self._close()
 
     async def ask(self, **fields: Any) -> TimedResponse:
         """Stream one response; ``fields`` are as in OpenAI's API. Raises :class:`NoAnswer`."""
-        begin, kept = time.perf_counter(), self._open is not None
+        begin, reused = time.perf_counter(), self._open is not None
         try:
             return await self._ask(begin, fields)
         except (trio.BrokenResourceError, h11.RemoteProtocolError):
-            await self._hang_up()
-            if not kept:
+            await self._close()
+            if not reused:
                 raise NoAnswer(f"{self._place.netloc} closed the connection.") from None
         # Some servers close a keep-alive connection, which only shows when it is reused. Retry on a new one.
         return await self._ask(begin, fields)
 
     async def _ask(self, begin: float, fields: Mapping[str, Any]) -> TimedResponse:
         if self._open is None:
-            place = self._place
+            url = self._place
             try:
-                stream = await trio.open_tcp_stream(place.hostname or "", place.port or 80)
+                stream = await trio.open_tcp_stream(url.hostname or "", url.port or 80)
             except OSError as error:
-                raise NoAnswer(f"cannot connect to {place.netloc}.", "Check that the server is running.") from error
+                raise NoAnswer(f"cannot connect to {url.netloc}.", "Check that the server is running.") from error
             self._open = stream, h11.Connection(h11.CLIENT)
         stream, connection = self._open
         first = last = 0.0
-        text, held = "", b""
+        text, buffer = "", b""
         status = num_tokens = 0
         await stream.send_all(self._request(connection, fields))
         while not isinstance(event := connection.next_event(), h11.EndOfMessage):
@@ -83,9 +83,9 @@ class Line:
             elif isinstance(event, h11.Response):
                 status = event.status_code
             elif isinstance(event, h11.Data) and status != 200:
-                held = (held + event.data)[:MAX_ERROR_BYTES]
+                buffer = (buffer + event.data)[:MAX_ERROR_BYTES]
             elif isinstance(event, h11.Data):
-                *lines, held = (held + event.data).split(b"\n")
+                *lines, buffer = (buffer + event.data).split(b"\n")
                 for more, count in map(read_event, lines):
                     num_tokens = count or num_tokens
                     if more:
@@ -94,14 +94,14 @@ class Line:
         if connection.our_state is connection.their_state is h11.DONE:
             connection.start_next_cycle()
         else:
-            await self._hang_up()
+            await self._close()
         if status != 200:
-            raise NoAnswer(f"{self._place.netloc} answered with status {status}: {held.decode(errors='replace')!r}")
+            raise NoAnswer(f"{self._place.netloc} answered with status {status}: {buffer.decode(errors='replace')!r}")
         if not text:
             raise NoAnswer(f"{self._place.netloc} sent an empty response.")
         return TimedResponse(text, first, last, num_tokens)
 
-    async def _hang_up(self) -> None:
+    async def _close(self) -> None:
         if self._open is not None:
             await trio.aclose_forcefully(self._open[0])
             self._open = None

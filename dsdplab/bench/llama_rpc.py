@@ -69,9 +69,9 @@ class RpcModel:
         """
         for relay in self.relays:
             relay.rtt = rtt
-        asked = {"prompt": list(prompt), "n_predict": max_tokens, "temperature": 0.0, "cache_prompt": False}
+        body = {"prompt": list(prompt), "n_predict": max_tokens, "temperature": 0.0, "cache_prompt": False}
         kind = {"Content-Type": "application/json"}
-        request = Request(f"{self.address}/completion", json.dumps(asked | {"ignore_eos": True}).encode(), kind)
+        request = Request(f"{self.address}/completion", json.dumps(body | {"ignore_eos": True}).encode(), kind)
         try:
             with urlopen(request, timeout=LOADED) as response:
                 timings = json.load(response)["timings"]
@@ -118,9 +118,9 @@ def _start(
     command = [programs.server, "-m", model, "--host", LOOPBACK, "--port", port, "-c", CONTEXT, "-np", 1]
     command += ["-t", 1, "-tb", 1, "--fit", "off", "--flash-attn", flash, "-ngl", 0]
     if relays:
-        elsewhere = sum(map(len, parts[1:])) + 1  # the output counts as a layer
+        remote_layers = sum(map(len, parts[1:])) + 1  # the output counts as a layer
         shares = [len(part) for part in parts[1:-1]] + [len(parts[-1]) + 1]
-        command[-1] = elsewhere
+        command[-1] = remote_layers
         command += ["--rpc", ",".join(f"{LOOPBACK}:{relay.port}" for relay in relays)]
         command += ["--tensor-split", ",".join(map(str, shares))]
     _run(command, folder / f"server-{port}.log", port, stack)
@@ -131,14 +131,14 @@ def _start(
 
 def _run(command: Sequence[object], log: Path, port: int, stack: ExitStack) -> None:
     """Start a process that is killed when `stack` closes, and wait until it listens."""
-    with log.open("wb") as told:
-        process = stack.enter_context(subprocess.Popen([str(word) for word in command], stdout=told, stderr=told))
+    with log.open("wb") as file:
+        process = stack.enter_context(subprocess.Popen([str(word) for word in command], stdout=file, stderr=file))
     stack.callback(process.kill)
     end = time.monotonic() + LOADED
     while time.monotonic() < end:
         if process.poll() is not None:
-            said = log.read_text(errors="replace").splitlines()[-5:]
-            raise BackendError(f"{Path(str(command[0])).name} has exited: {' | '.join(said)}")
+            log_tail = log.read_text(errors="replace").splitlines()[-5:]
+            raise BackendError(f"{Path(str(command[0])).name} has exited: {' | '.join(log_tail)}")
         try:
             socket.create_connection((LOOPBACK, port)).close()
             return
@@ -155,8 +155,8 @@ def _await_model(address: str, log: Path) -> None:
             return
         except URLError as error:
             if getattr(error, "code", None) != 503:  # it is loading
-                said = log.read_text(errors="replace").splitlines()[-5:]
-                raise BackendError(f"llama-server has exited: {' | '.join(said)}") from error
+                log_tail = log.read_text(errors="replace").splitlines()[-5:]
+                raise BackendError(f"llama-server has exited: {' | '.join(log_tail)}") from error
             time.sleep(0.2)
     raise BackendError(f"llama-server has not loaded the model after {LOADED:.0f} s")
 

@@ -32,16 +32,16 @@ def open_llama_server(target: ModelFiles, chats: int, context: int, threads: int
     with tempfile.TemporaryDirectory(prefix="dsdp-gguf-") as folder:
         file = Path(folder) / f"{kind}.gguf"
         write_gguf(file, read_config(target.path), weights, target.path, kind)
-        given = xllamacpp.CommonParams()
-        given.model.path = str(file)
-        given.hostnames, given.port = ["127.0.0.1"], 0
-        given.n_ctx, given.n_parallel, given.verbosity = chats * context, chats, 0
-        given.n_threads_http = chats + 2
-        given.flash_attn_type = xllamacpp.llama_flash_attn_type(int(flash_attention_is_faster(file, threads)))
-        for workers in (given.cpuparams, given.cpuparams_batch):
+        params = xllamacpp.CommonParams()
+        params.model.path = str(file)
+        params.hostnames, params.port = ["127.0.0.1"], 0
+        params.n_ctx, params.n_parallel, params.verbosity = chats * context, chats, 0
+        params.n_threads_http = chats + 2
+        params.flash_attn_type = xllamacpp.llama_flash_attn_type(int(flash_attention_is_faster(file, threads)))
+        for workers in (params.cpuparams, params.cpuparams_batch):
             workers.n_threads = threads
         try:
-            server = xllamacpp.Server(given)
+            server = xllamacpp.Server(params)
         except RuntimeError as error:
             raise BackendError(f"llama.cpp cannot load {file.name}: {error}") from error
         yield server.listening_address

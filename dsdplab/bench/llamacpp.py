@@ -70,26 +70,26 @@ class Engine:
 
         self.name, self._vocabulary = name, vocabulary
         self._home = tempfile.TemporaryDirectory(prefix="dsdp-llama-")
-        given = xllamacpp.CommonParams()
-        given.model.path = str(model)
-        given.hostnames = [str(Path(self._home.name) / "unused.sock")]
-        given.n_ctx, given.n_parallel, given.verbosity, given.n_threads_http = context, 1, 0, 1
-        given.flash_attn_type = xllamacpp.llama_flash_attn_type(int(flash_attention))
-        workers = [given.cpuparams, given.cpuparams_batch]
+        params = xllamacpp.CommonParams()
+        params.model.path = str(model)
+        params.hostnames = [str(Path(self._home.name) / "unused.sock")]
+        params.n_ctx, params.n_parallel, params.verbosity, params.n_threads_http = context, 1, 0, 1
+        params.flash_attn_type = xllamacpp.llama_flash_attn_type(int(flash_attention))
+        workers = [params.cpuparams, params.cpuparams_batch]
         kinds = xllamacpp.common_speculative_type
         if name == NGRAM:
-            given.speculative.types = [kinds.COMMON_SPECULATIVE_TYPE_NGRAM_SIMPLE]
+            params.speculative.types = [kinds.COMMON_SPECULATIVE_TYPE_NGRAM_SIMPLE]
         if name == HEAD:
-            given.speculative.types = [kinds.COMMON_SPECULATIVE_TYPE_DRAFT_MTP]
+            params.speculative.types = [kinds.COMMON_SPECULATIVE_TYPE_DRAFT_MTP]
         if name == DRAFT:
-            given.speculative.types = [kinds.COMMON_SPECULATIVE_TYPE_DRAFT_SIMPLE]
-            given.speculative.draft.mparams.path = str(draft)
+            params.speculative.types = [kinds.COMMON_SPECULATIVE_TYPE_DRAFT_SIMPLE]
+            params.speculative.draft.mparams.path = str(draft)
         if name in (DRAFT, HEAD):
-            workers += [given.speculative.draft.cpuparams, given.speculative.draft.cpuparams_batch]
+            workers += [params.speculative.draft.cpuparams, params.speculative.draft.cpuparams_batch]
         for each in workers:
             each.n_threads = threads
         try:
-            self._server = xllamacpp.Server(given)
+            self._server = xllamacpp.Server(params)
         except RuntimeError as error:
             raise BackendError(f"llama.cpp cannot load {model.name}: {error}") from error
 
@@ -98,17 +98,17 @@ class Engine:
 
         :param cached: reuse the KV cache for any prefix shared with the previous prompt.
         """
-        asked = {"prompt": list(prompt), "n_predict": max_tokens, "cache_prompt": cached, "temperature": 0.0}
-        asked["ignore_eos"] = self._vocabulary is None  # A trial needs all its tokens, whatever the prompt.
+        request = {"prompt": list(prompt), "n_predict": max_tokens, "cache_prompt": cached, "temperature": 0.0}
+        request["ignore_eos"] = self._vocabulary is None  # A trial needs all its tokens, whatever the prompt.
         begin, spent = time.perf_counter(), time.process_time()
-        found = self._server.handle_completions(asked)
+        found = self._server.handle_completions(request)
         seconds, spent = time.perf_counter() - begin, time.process_time() - spent
         if "timings" not in found:
             raise BackendError(f"{self.name} did not answer: {found}")
         timings, choice = found["timings"], found["choices"][0]
-        said = timings["predicted_n"]
+        num_tokens = timings["predicted_n"]
         return Response(
-            self._ids(choice, said), seconds, timings["predicted_ms"] / 1e3 / max(1, said - 1), spent / seconds
+            self._ids(choice, num_tokens), seconds, timings["predicted_ms"] / 1e3 / max(1, num_tokens - 1), spent / seconds
         )
 
     def _ids(self, choice: dict[str, Any], count: int) -> tuple[int, ...]:
@@ -212,12 +212,12 @@ def fastest(engines: Mapping[T, Engine], prompt: Sequence[int], reads: bool) -> 
     Trials are interleaved and each engine's best time counts, because a trial can take 50% longer when it is the first
     or when another process is busy.
     """
-    pace = dict.fromkeys(engines, inf)
+    best_s = dict.fromkeys(engines, inf)
     for _ in range(TRIALS):
         for name, engine in engines.items():
             found = engine.answer(prompt, 1 if reads else TRIAL_TOKENS)
-            pace[name] = min(pace[name], found.seconds if reads else found.seconds_per_token)
-    return min(pace, key=lambda name: pace[name])
+            best_s[name] = min(best_s[name], found.seconds if reads else found.seconds_per_token)
+    return min(best_s, key=lambda name: best_s[name])
 
 
 def kinds_of(weights: Any) -> tuple[str, ...]:

@@ -97,7 +97,7 @@ async def bench_load(args: argparse.Namespace) -> dict[str, Any]:
             best[sessions] = max(run, best.get(sessions, run), key=lambda each: each.rate)
         progress("runs", total, total)
         progress.finish()
-        beside = await _beside(node, args, vocabulary) if args.long_prompt else {}
+        stalls = await _measure_long_prompt(node, args, vocabulary) if args.long_prompt else {}
     peak = max(run.rate for run in best.values())
     return {
         "model": args.model,
@@ -106,19 +106,19 @@ async def bench_load(args: argparse.Namespace) -> dict[str, Any]:
         "cache_tokens": cache,
         "peak_tokens_per_s": round(peak, 2),
         "runs": [run.document(peak) for run in best.values()],
-        **beside,
+        **stalls,
     }
 
 
-async def _beside(node: Node, args: argparse.Namespace, vocabulary: tuple[int, bytes]) -> dict[str, Any]:
+async def _measure_long_prompt(node: Node, args: argparse.Namespace, vocabulary: tuple[int, bytes]) -> dict[str, Any]:
     """Measure how long running chats stall while another user's long prompt is prefilled."""
     say(f"measuring a prompt of {args.long_prompt} tokens while {CHATS} chats are running")
-    draw = random.Random(f"{args.seed}/beside")
+    rng = random.Random(f"{args.seed}/beside")
     chats = [
-        make_contract(vocabulary, draw.choices(range(vocabulary[0]), k=args.prompt_tokens), max_tokens=ENOUGH)
+        make_contract(vocabulary, rng.choices(range(vocabulary[0]), k=args.prompt_tokens), max_tokens=ENOUGH)
         for _ in range(CHATS)
     ]
-    long = make_contract(vocabulary, draw.choices(range(vocabulary[0]), k=args.long_prompt), max_tokens=1)
+    long = make_contract(vocabulary, rng.choices(range(vocabulary[0]), k=args.long_prompt), max_tokens=1)
     return {"beside": (await measure_beside(node, chats, long)).document(args.long_prompt)}
 
 
@@ -163,10 +163,10 @@ def load_text(found: dict[str, Any]) -> str:
         f"peak; time to first token {run['median_wait_s']:.1f} s median, {run['longest_wait_s']:.1f} s at most"
         for run in found["runs"]
     }
-    if beside := found.get("beside"):
-        rows[f"{beside['chats']} chats beside a prompt of {beside['prompt_tokens']} tokens"] = (
-            f"{beside['longest_gap_s']:.2f} s without a token, {beside['longest_gap_before_s']:.2f} s before it "
-            f"came; its own first token after {beside['first_token_s']:.1f} s"
+    if stalls := found.get("beside"):
+        rows[f"{stalls['chats']} chats beside a prompt of {stalls['prompt_tokens']} tokens"] = (
+            f"{stalls['longest_gap_s']:.2f} s without a token, {stalls['longest_gap_before_s']:.2f} s before it "
+            f"came; its own first token after {stalls['first_token_s']:.1f} s"
         )
     title = (
         f"{found['model']}, sessions of {found['prompt_tokens']} + {found['max_tokens']} tokens, a cache of "

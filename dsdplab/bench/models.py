@@ -71,9 +71,9 @@ def bench_models(names: Sequence[str], tokens: int, compute: Compute) -> dict[st
             streams = _reference_streams(folder, tokens)
             for engine in engines:
                 progress(f"{name}, {engine}", number, len(names))
-                asked = Compute(engine, compute.device, compute.threads, **ROOM)
+                settings = Compute(engine, compute.device, compute.threads, **ROOM)
                 files = gguf if engine == LLAMA_CPP else folder
-                found.append(_try(name, files, asked, streams, tokens))
+                found.append(_evaluate(name, files, settings, streams, tokens))
                 gc.collect()
     progress("done", len(names), len(names))
     progress.finish()
@@ -116,21 +116,21 @@ def _reference_streams(files: ModelFiles, tokens: int) -> list[list[int]]:
     return [model.generate(torch.tensor([prompt]), do_sample=False, **length)[0].tolist() for prompt in prompts]
 
 
-def _try(name: str, files: ModelFiles | str, compute: Compute, streams: list[list[int]], tokens: int) -> ModelResult:
+def _evaluate(name: str, files: ModelFiles | str, compute: Compute, streams: list[list[int]], tokens: int) -> ModelResult:
     if isinstance(files, str):
         return ModelResult(name, compute.engine, files)
     try:
         target = load_target(files, compute=compute)
     except (BackendError, ModelError) as error:
         return ModelResult(name, compute.engine, str(error))
-    agreed = sum(_agreeing(target, stream, tokens) for stream in streams)
+    agreed = sum(_count_top_matches(target, stream, tokens) for stream in streams)
     alone = [decode(target, stream[:PROMPT], tokens) for stream in streams]
     same = identical_positions(target, alone)
     profile = target.profile
     return ModelResult(name, compute.engine, "", SESSIONS * tokens, agreed, same, profile.identical, profile.text)
 
 
-def _agreeing(target: TargetBackend, stream: list[int], tokens: int) -> int:
+def _count_top_matches(target: TargetBackend, stream: list[int], tokens: int) -> int:
     """Count how many of the last `tokens` tokens are also the target's top choice, given the preceding ones."""
     start = len(stream) - tokens
     (rows,) = target.score([TreeRequest("same", stream[:start], stream[start:-1], range(tokens - 1))])

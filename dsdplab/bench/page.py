@@ -83,21 +83,21 @@ class Speaker:
         """Set this to start the word-by-word stream."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        heard = ResponseBuffer()
+        buffer = ResponseBuffer()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._speak, heard)
-            await tell(heard, Sender(send))
+            nursery.start_soon(self._generate, buffer)
+            await tell(buffer, Sender(send))
 
-    async def _speak(self, heard: ResponseBuffer) -> None:
+    async def _generate(self, buffer: ResponseBuffer) -> None:
         before = self.tokens // SECTION_TOKENS
         text = "".join(SECTION.format(number) for number in range(before))
-        await heard.say([(text or "Well.\n\n", None)], 1, 0)
+        await buffer.say([(text or "Well.\n\n", None)], 1, 0)
         await self.go.wait()
         words = "".join(SECTION.format(before + number) for number in range(self.words)).split(" ")[: self.words]
         for number, word in enumerate(words):
-            await heard.say([(f"{word} ", "drafter" if number % 5 else None)], number + 2, number)
+            await buffer.say([(f"{word} ", "drafter" if number % 5 else None)], number + 2, number)
             await trio.sleep(PACE)
-        heard.end()
+        buffer.end()
 
 
 class Quiet:
@@ -111,14 +111,14 @@ class Quiet:
 async def bench_page(words: int, repeat: int) -> dict[str, Any]:
     """Run the benchmark and return the ``--json`` report. Raises :class:`UsageError` without a browser."""
     path = needed()
-    speaker = Speaker()
+    endpoint = Speaker()
     app = Starlette(
         routes=[
             *page_routes(),
             Route("/v1/models", _models),
             Route("/dsdp/cluster", Quiet()),
             Route("/dsdp/markdown", markdown, methods=["POST"]),
-            Route("/dsdp/chat", speaker, methods=["POST"]),
+            Route("/dsdp/chat", endpoint, methods=["POST"]),
         ]
     )
     listeners = await open_listeners(LOOPBACK, 0)
@@ -129,8 +129,8 @@ async def bench_page(words: int, repeat: int) -> dict[str, Any]:
         for number in range(repeat):
             say(f"round {number + 1} of {repeat}")
             for case in CASES:
-                speaker.tokens, speaker.words, speaker.go = case.tokens, words, trio.Event()
-                times[case].append(await _measure(path, address, case, speaker))
+                endpoint.tokens, endpoint.words, endpoint.go = case.tokens, words, trio.Event()
+                times[case].append(await _measure(path, address, case, endpoint))
         nursery.cancel_scope.cancel()
     return {
         "words": words,
@@ -143,17 +143,17 @@ async def bench_page(words: int, repeat: int) -> dict[str, Any]:
     }
 
 
-async def _measure(path: str, address: str, case: Case, speaker: Speaker) -> dict[str, float]:
+async def _measure(path: str, address: str, case: Case, endpoint: Speaker) -> dict[str, float]:
     """Return the milliseconds per word spent on script, layout and style."""
     in_thread = trio.to_thread.run_sync
     browser = await in_thread(lambda: Browser(path).__enter__())
     try:
         before = await in_thread(_prepare, browser, address, case)
-        speaker.go.set()
+        endpoint.go.set()
         after = await in_thread(_finish, browser)
     finally:
         await in_thread(browser.__exit__, None, None, None)
-    return {name: 1000 * (after[clock] - before[clock]) / speaker.words for name, clock in CLOCKS.items()}
+    return {name: 1000 * (after[clock] - before[clock]) / endpoint.words for name, clock in CLOCKS.items()}
 
 
 def _prepare(browser: Browser, address: str, case: Case) -> dict[str, float]:

@@ -56,15 +56,15 @@ class Response:
 def asked(vocabulary: Vocabulary, target: LoadedTarget, count: int, args: argparse.Namespace) -> list[Contract]:
     """Return `count` requests: greedy, at T = 0.8, and a quarter with a schema if the target supports grammars."""
     engine = next((name for name in target.executor.grammars if name.startswith("llguidance/")), None)
-    shaped = count // 4 if engine else 0
-    prompts = questions(count - shaped)
+    num_structured = count // 4 if engine else 0
+    prompts = questions(count - num_structured)
     found = [
         contracts(vocabulary, [prompt], args.max_tokens, WARM * (index % 2), args.seed + index)[0]
         for index, prompt in enumerate(prompts)
     ]
-    if engine and shaped:
+    if engine and num_structured:
         with_schema = structured_questions(vocabulary, engine, args.max_tokens, WARM, args.seed)
-        found += [each.contract for each in with_schema[:: len(with_schema) // shaped][:shaped]]
+        found += [each.contract for each in with_schema[:: len(with_schema) // num_structured][:num_structured]]
     return found
 
 
@@ -73,8 +73,8 @@ async def bench_receipts(args: argparse.Namespace, logs: Path) -> dict[str, Any]
     vocabulary = Vocabulary(args.model)
     target = await trio.to_thread.run_sync(load_verifier, args.model)
     each = max(1, args.answers // len(WAYS))
-    with tempfile.TemporaryDirectory(prefix="dsdp-") as room:
-        notary = _notary(Path(room))
+    with tempfile.TemporaryDirectory(prefix="dsdp-") as scratch:
+        notary = _notary(Path(scratch))
         if args.alone:
             answers = []
             for contract in asked(vocabulary, target, args.answers, args):
@@ -83,14 +83,14 @@ async def bench_receipts(args: argparse.Namespace, logs: Path) -> dict[str, Any]
         else:
             answers = await _collect_receipts(args, logs, asked(vocabulary, target, each, args))
         report = await trio.to_thread.run_sync(_time_checks, answers, target)
-        tries = await trio.to_thread.run_sync(_try_tampering, answers, target, notary, args, Path(room))
+        tries = await trio.to_thread.run_sync(_try_tampering, answers, target, notary, args, Path(scratch))
     return {"model": vocabulary.name, **report, "tries": tries}
 
 
-def _notary(room: Path) -> NodeNotary:
-    """Return a receipt signer with a fresh node identity, stored in the directory `room`."""
-    authority = init_cluster(room / "cluster", "bench")
-    return NodeNotary(create_identity(authority, room, "liar"))
+def _notary(scratch: Path) -> NodeNotary:
+    """Return a receipt signer with a fresh node identity, stored in the directory `scratch`."""
+    authority = init_cluster(scratch / "cluster", "bench")
+    return NodeNotary(create_identity(authority, scratch, "liar"))
 
 
 def _local_receipt(contract: Contract, tokens: tuple[int, ...], target: LoadedTarget, notary: NodeNotary) -> Receipt:
@@ -100,7 +100,7 @@ def _local_receipt(contract: Contract, tokens: tuple[int, ...], target: LoadedTa
     return signed(made, notary)
 
 
-async def _collect_receipts(args: argparse.Namespace, logs: Path, wanted: Sequence[Contract]) -> list[Response]:
+async def _collect_receipts(args: argparse.Namespace, logs: Path, requests: Sequence[Contract]) -> list[Response]:
     """Run every request in each of `WAYS`, and return the receipts."""
     drafters = draft_names(args.drafters, args.model)
     leaders = [
@@ -112,27 +112,27 @@ async def _collect_receipts(args: argparse.Namespace, logs: Path, wanted: Sequen
         chains = next(child for child in cluster.leaders if child.name == CHAINS)
         progress = Progress()
         for way, leader in zip(WAYS, (cluster.id_of(chains), cluster.leader)):
-            for number, contract in enumerate(wanted):
-                progress(way, number, len(wanted))
+            for number, contract in enumerate(requests):
+                progress(way, number, len(requests))
                 done = await generate(cluster.node, contract, leader=leader, domain=NOBODY, receipt=True)
                 assert done.receipt is not None
                 found.append(Response(way, done.receipt))
         progress.finish()
-        found += await _killed(cluster, wanted)
+        found += await _run_with_failure(cluster, requests)
     return found
 
 
-async def _killed(cluster: LocalCluster, wanted: Sequence[Contract]) -> list[Response]:
+async def _run_with_failure(cluster: LocalCluster, requests: Sequence[Contract]) -> list[Response]:
     """Run all requests concurrently on two verifiers, and kill one after a quarter of the maximum tokens."""
     say("running all requests concurrently, and killing a verifier")
     second = next(child for child in cluster.leaders if child.name == SECOND)
-    total, came, found = sum(contract.max_tokens for contract in wanted), 0, list[Response]()
+    total, received, found = sum(contract.max_tokens for contract in requests), 0, list[Response]()
 
     async def one(contract: Contract) -> None:
         def count(tokens: tuple[int, ...], origins: bytes) -> None:
-            nonlocal came
-            came += len(tokens)
-            if came >= KILL_AT * total and second.process.poll() is None:
+            nonlocal received
+            received += len(tokens)
+            if received >= KILL_AT * total and second.process.poll() is None:
                 second.process.kill()
 
         leader = cluster.leader
@@ -141,7 +141,7 @@ async def _killed(cluster: LocalCluster, wanted: Sequence[Contract]) -> list[Res
         found.append(Response(WAYS[-1], done.receipt))
 
     async with trio.open_nursery() as nursery:
-        for contract in wanted:
+        for contract in requests:
             nursery.start_soon(one, contract)
     second.process.kill()
     await second.process.wait()
@@ -150,9 +150,9 @@ async def _killed(cluster: LocalCluster, wanted: Sequence[Contract]) -> list[Res
 
 
 def _time_checks(answers: Sequence[Response], target: LoadedTarget) -> dict[str, Any]:
-    """Time decoding and checking for each response, alternately. `behind` sums the two times without the prefill."""
+    """Time decoding and checking for each response, alternately. `net_s` sums the two times without the prefill."""
     progress, same, several = Progress(), Counter[str](), 0
-    decoding, checking, behind = list[float](), list[float](), [0.0, 0.0]
+    decoding, checking, net_s = list[float](), list[float](), [0.0, 0.0]
     for number, answer in enumerate(answers):
         progress("checking", number, len(answers))
         target.executor.run(VerifyWork((), None, (KEY,)))  # force a new prefill, as in the check
@@ -164,8 +164,8 @@ def _time_checks(answers: Sequence[Response], target: LoadedTarget) -> dict[str,
         decoding.append(again.seconds)
         begin = time.perf_counter()
         replay(replace(answer.receipt, tokens=answer.receipt.tokens[:1]), target)
-        behind[0] += again.seconds - again.first
-        behind[1] += checking[-1] - (time.perf_counter() - begin)
+        net_s[0] += again.seconds - again.first
+        net_s[1] += checking[-1] - (time.perf_counter() - begin)
         several += len(signers) > 1
     progress.finish()
     return {
@@ -178,13 +178,13 @@ def _time_checks(answers: Sequence[Response], target: LoadedTarget) -> dict[str,
         "decoding_s": round(sum(decoding), 3),
         "checking_s": round(sum(checking), 3),
         "check_over_decoding": round(sum(checking) / sum(decoding), 3),
-        "check_over_decoding_behind_prompt": round(behind[1] / behind[0], 3) if behind[0] else None,
+        "check_over_decoding_behind_prompt": round(net_s[1] / net_s[0], 3) if net_s[0] else None,
         "by_answer": spread([one / other for one, other in zip(checking, decoding)]),
     }
 
 
 def _try_tampering(
-    answers: Sequence[Response], target: LoadedTarget, notary: NodeNotary, args: argparse.Namespace, room: Path
+    answers: Sequence[Response], target: LoadedTarget, notary: NodeNotary, args: argparse.Namespace, scratch: Path
 ) -> dict[str, dict[str, int]]:
     """Tamper with receipts, and return the attempts and detections for each kind of change."""
     rng, progress, found = random.Random(args.seed), Progress(), dict[str, dict[str, int]]()
@@ -195,7 +195,7 @@ def _try_tampering(
         receipt = rng.choice(answers).receipt
         if has_weights and folder is not None and number % WEIGHTS_EVERY == WEIGHTS_EVERY - 1:
             what = "weight"
-            with broken_copy(folder, room, rng) as copied:
+            with broken_copy(folder, scratch, rng) as copied:
                 noticed = is_found(receipt, load_verifier(str(copied)))
         else:
             what = CHANGES[number % len(CHANGES)]

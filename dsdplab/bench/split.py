@@ -3,9 +3,6 @@
 As in ``dsdp bench speed --apart``, real models take turns in this process, and each forward pass advances the clock by
 its duration. The target is loaded once, as *pieces*: layer ranges from which every split can be assembled. Activations
 pay a round trip wherever two pieces are on different machines. This lets all splits be interleaved on each prompt.
-
-The `Stage` class is a whole simulated cluster, not a pipeline stage. Its `ask` runs one request and returns a
-`TimedResponse`: the response's tokens and their arrival times.
 """
 
 from __future__ import annotations
@@ -111,12 +108,12 @@ class Cell:
         """Return this cell's entry in the report. ``whole`` is the corresponding cell for the unsplit target."""
 
         def rates(answers: Sequence[TimedResponse]) -> list[float]:
-            return [1 / told.seconds_per_token for told in answers]
+            return [1 / response.seconds_per_token for response in answers]
 
         alone, drafted = rates(self.alone), rates(self.drafted)
-        beside = {}
+        comparison = {}
         if self.theirs:
-            beside = {
+            comparison = {
                 "llamacpp_tokens_per_s": spread(self.theirs),
                 "alone_over_llamacpp": spread([one / other for one, other in zip(alone, self.theirs)]),
                 "over_llamacpp": spread([one / other for one, other in zip(drafted, self.theirs)]),
@@ -130,7 +127,7 @@ class Cell:
             "over_whole_alone": spread([one / other for one, other in zip(drafted, rates(whole.alone))]),
             "identical": sum(self.same),
             "answers": len(self.same),
-            **beside,
+            **comparison,
         }
 
 
@@ -151,15 +148,15 @@ def in_pieces(files: ModelFiles, parts: Sequence[range], wires: Wires) -> Loaded
     compute = Compute(threads=1, cache_tokens=SLOTS)
     head, stages = load_head(files, parts[0].stop, compute), [load_stage(files, part, compute) for part in parts[1:]]
     held = [head.held, *(stage.held for stage in stages)]
-    room = min(each.slots for each in held), min(each.max_context for each in held)
+    capacity = min(each.slots for each in held), min(each.max_context for each in held)
     for stage in stages:
-        stage.make_room(*room)
+        stage.make_room(*capacity)
 
     def ask(wanted: RowsWanted) -> RowsGiven:
         work, stage = wanted.work, stages[wanted.part]
         if wanted.part in wires.lost:
             wires.lost.discard(wanted.part)
-            stage.make_room(*room)
+            stage.make_room(*capacity)
             return RowsGiven(b"", renewed=True)
         rows = stage.compute(work.slots, work.parents, work.rows)
         if stage.held.part.start in wires.machines:
@@ -167,7 +164,7 @@ def in_pieces(files: ModelFiles, parts: Sequence[range], wires: Wires) -> Loaded
         return RowsGiven(rows if work.wanted else b"")
 
     digests = [digest for each in held[1:] for digest in each.digests]
-    backend = head.target(digests, len(stages), *room, ask)
+    backend = head.target(digests, len(stages), *capacity, ask)
     executor = VerifyExecutor(backend)
     return LoadedTarget(files, backend, executor, offer_of(files, backend, executor.grammars))
 
@@ -207,18 +204,18 @@ class Bench:
         models = LiveModels(wires)
         models.seat(plan.model, loaded)
         cells = [Cell(parts, rtt) for parts in self.machines for rtt in plan.rtts]
-        stages = []
+        clusters = []
         for cell in cells:
-            self._lie(cell)
-            stages.append(Stage(Machines(plan.model, plan.drafters, 1, cell.rtt / 1e3, Nodes()), models, self.asked))
-            stages[-1].ask(0, WARM_UP_TOKENS, len(plan.drafters))
+            self._apply_layout(cell)
+            clusters.append(Stage(Machines(plan.model, plan.drafters, 1, cell.rtt / 1e3, Nodes()), models, self.asked))
+            clusters[-1].ask(0, WARM_UP_TOKENS, len(plan.drafters))
         for prompt, text in enumerate(texts):
-            for number, (cell, stage) in enumerate(zip(cells, stages)):
+            for number, (cell, cluster) in enumerate(zip(cells, clusters)):
                 self.progress("in parts", prompt * len(cells) + number, len(texts) * len(cells))
-                self._lie(cell)
-                cell.alone.append(stage.ask(prompt, min(plan.few, plan.max_tokens), 0))
-                cell.drafted.append(stage.ask(prompt, plan.max_tokens, len(plan.drafters)))
-                alone, drafted = (tuple(told[-1].tokens) for told in (cell.alone, cell.drafted))
+                self._apply_layout(cell)
+                cell.alone.append(cluster.ask(prompt, min(plan.few, plan.max_tokens), 0))
+                cell.drafted.append(cluster.ask(prompt, plan.max_tokens, len(plan.drafters)))
+                alone, drafted = (tuple(responses[-1].tokens) for responses in (cell.alone, cell.drafted))
                 cell.same.append(drafted == text and alone == text[: len(alone)])
                 if other := others.get(cell.parts):
                     cell.theirs.append(other.pace(self._prompts[prompt], plan.few, cell.rtt / 1e3))
@@ -236,7 +233,7 @@ class Bench:
         with open_parted(programs, self.files, [cuts(self.layers, number) for number in self.machines]) as found:
             yield dict(zip(self.machines, found))
 
-    def _lie(self, cell: Cell) -> None:
+    def _apply_layout(self, cell: Cell) -> None:
         """Place the target on the cell's number of machines, at its round-trip time."""
         self._wires.rtt = cell.rtt / 1e3
         self._wires.machines = frozenset([part.start for part in cuts(self.layers, cell.parts)[1:]])
@@ -244,7 +241,7 @@ class Bench:
     def _pause(self, target: TargetBackend, parts: int, length: int) -> dict[str, Any]:
         """Time the token after `length` others, normally and right after the last machine was replaced."""
         wires, text = self._wires, [token for prompt in self._prompts for token in prompt]
-        self._lie(Cell(parts, self.plan.rtts[0]))
+        self._apply_layout(Cell(parts, self.plan.rtts[0]))
         text = (text * (1 + length // len(text)))[:length]
         while target.prefill("lost", text, PIECE) < length:
             pass
@@ -275,8 +272,8 @@ def bench_split(
     share = (time.process_time() - spent) / (time.perf_counter() - begin)
     whole = {cell.rtt: cell for cell in cells if cell.parts == 1}
     memory = []
-    seen = plan.memory and not plan.model.startswith("tm-1") and sys.platform == "linux"  # needs /proc
-    for parts in bench.machines if seen else ():
+    measure_memory = plan.memory and not plan.model.startswith("tm-1") and sys.platform == "linux"  # needs /proc
+    for parts in bench.machines if measure_memory else ():
         progress("memory", parts, max(bench.machines))
         memory.append({"parts": parts, "machines": [measured(plan.model, part) for part in cuts(bench.layers, parts)]})
     same = [same for cell in cells for same in cell.same]

@@ -1,10 +1,9 @@
 """``dsdp bench state``: how soon another verifier can resume a session, by prefill, KV cache transfer, or both.
 
 Two linked verifiers run on a simulated clock. Computation and per-message overhead take their measured time, as if each
-verifier had its own machine. Only the link is simulated. `Stage` is this simulated cluster, and `ask` assigns a session
-to one of its verifiers and returns the seconds until the next token.
+verifier had its own machine. Only the link is simulated.
 
-A second measurement (`Front`) is the time to first token when a shared system prompt is already cached.
+A second measurement is the time to first token when a shared system prompt is already cached.
 """
 
 from __future__ import annotations
@@ -60,11 +59,11 @@ class Pair:
     def run(self, move: Move, contract: Contract) -> None:
         """Move a session from the first target to the second, which must prefill or transfer all of it."""
         self.there.fetches = move.how == "fetch"
-        stage = Stage(move.gigabits or 1.0, self.cipher, {"here": self.here, "there": self.there})
-        ask(stage, "here", contract)
-        move.seconds.append(ask(stage, "there", contract, None if move.how == "read" else node_id("here")))
-        move.fetched, move.bytes = stage.verifiers["there"].exchange.counters.adopted, stage.world.state_bytes
-        (first,), (second,) = [list(verifier.sessions) for verifier in stage.verifiers.values()]
+        cluster = Stage(move.gigabits or 1.0, self.cipher, {"here": self.here, "there": self.there})
+        ask(cluster, "here", contract)
+        move.seconds.append(ask(cluster, "there", contract, None if move.how == "read" else node_id("here")))
+        move.fetched, move.bytes = cluster.verifiers["there"].exchange.counters.adopted, cluster.world.state_bytes
+        (first,), (second,) = [list(verifier.sessions) for verifier in cluster.verifiers.values()]
         self.kept.add(first)
         backends = self.here.loaded.backend, self.there.loaded.backend
         move.equal += equal_rows(backends, (first, second), contract.prompt)
@@ -90,19 +89,19 @@ def bench_state(args: argparse.Namespace) -> dict[str, Any]:
     for context in args.context:
         moves.append(Move(context, "read", None))
         moves += [Move(context, how, rate) for rate in args.gigabits for how in ("fetch", "both")]
-    asked = {context: contract_of(vocabulary, context) for context in args.context}
+    contracts = {context: contract_of(vocabulary, context) for context in args.context}
     for number, move in enumerate(moves * args.runs):
         link = "" if move.gigabits is None else f", {move.gigabits:g} Gbit/s"
         progress(f"{move.context} tokens, {move.how}{link}", number, len(moves) * args.runs)
-        pair.run(move, asked[move.context])
+        pair.run(move, contracts[move.context])
     pair.forget()
-    fronts = [Front(context, rate) for context in args.context for rate in args.gigabits]
+    cases = [Front(context, rate) for context in args.context for rate in args.gigabits]
     questions = {length: questions_of(contract_of(vocabulary, length + 2 * QUESTION)) for length in args.context}
-    for number, front in enumerate(fronts * args.runs):
-        progress(f"system prompt of {front.context} tokens, {front.gigabits:g} Gbit/s", number, len(fronts) * args.runs)
-        front.run(here, there, pair.cipher, questions[front.context])
-    equal = sum([move.equal for move in moves]) + sum([front.equal for front in fronts])
-    compared = sum([move.rows for move in moves]) + sum([front.rows for front in fronts])
+    for number, case in enumerate(cases * args.runs):
+        progress(f"system prompt of {case.context} tokens, {case.gigabits:g} Gbit/s", number, len(cases) * args.runs)
+        case.run(here, there, pair.cipher, questions[case.context])
+    equal = sum([move.equal for move in moves]) + sum([case.equal for case in cases])
+    compared = sum([move.rows for move in moves]) + sum([case.rows for case in cases])
     progress("llama.cpp", 0, 1)
     others = [llamacpp_seconds(vocabulary, questions[context], args.runs) for context in args.context]
     progress.finish()
@@ -125,7 +124,7 @@ def bench_state(args: argparse.Namespace) -> dict[str, Any]:
             }
             for move in moves
         ],
-        "fronts": [front.document() for front in fronts],
+        "fronts": [case.document() for case in cases],
         "llamacpp": [other for other in others if other is not None],
     }
 

@@ -172,8 +172,8 @@ def ask(
     channel, chain, before = leader.channel(link), chain_of(contract), len(listener.verdicts)
     assign = Assign(session=bytes(16), contract=contract, committed=(), sources=sources, domain=domain)
     verify = Verify(round=1, position=chain.position, base=short_digest(chain.digest), tokens=())
-    said: list[Effect] = [Send(link, channel, assign), Send(link, channel, verify)]
-    world.perform("leader", leader.perform(Role.LEADER, said, world.now))
+    effects: list[Effect] = [Send(link, channel, assign), Send(link, channel, verify)]
+    world.perform("leader", leader.perform(Role.LEADER, effects, world.now))
     world.run(lambda: len(listener.verdicts) > before)
     return listener.verdicts[-1] - begin
 

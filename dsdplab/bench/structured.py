@@ -2,7 +2,7 @@
 
 Every stream is compared with the target alone, decoding one token per forward pass without skipping ahead over forced
 tokens. That run is also the speed baseline. Both prefill the prompts' common prefix only once, as servers do.
-The same requests also go to llama.cpp's server, through `Beside`.
+The same requests also go to llama.cpp's server.
 """
 
 from __future__ import annotations
@@ -105,15 +105,15 @@ def plain(executor: VerifyExecutor, contract: Contract) -> BaselineResponse:
 
     Raises BackendError.
     """
-    asked = parameters_of(contract)
+    params = parameters_of(contract)
     begin, first, matcher = time.perf_counter(), 0.0, None
-    if asked is not None and asked.engine is not None and asked.kind is not None and asked.grammar is not None:
-        matcher = executor.run(GrammarWork(asked.engine, asked.kind, asked.grammar, contract.stop_tokens)).matcher
+    if params is not None and params.engine is not None and params.kind is not None and params.grammar is not None:
+        matcher = executor.run(GrammarWork(params.engine, params.kind, params.grammar, contract.stop_tokens)).matcher
     text, start = contract.prompt, len(contract.prompt)
     while len(text) - start < contract.max_tokens and text[-1] not in (contract.stop_tokens if text[start:] else ()):
         left = contract.max_tokens - (len(text) - start)
         item = ScoreItem(
-            KEY, text, (), (), contract.sampling, contract.stop_tokens, left, asked, start, matcher, judges=True
+            KEY, text, (), (), contract.sampling, contract.stop_tokens, left, params, start, matcher, judges=True
         )
         (walked,) = executor.run(VerifyWork((item,), None, ())).walks
         if isinstance(walked, str):
@@ -137,10 +137,10 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
         Member(SECOND, ("--roles", "leader,verifier", "--model", args.model)),
     ]
     ways = [Way("no drafter"), Way("chains", 8, CHAINS), Way("trees", 8), Way("verifier killed", 8)]
-    asked = {t: questions(vocabulary, engine, args.max_tokens, t, args.seed) for t in TEMPERATURES}
-    asked = {t: some[:: max(1, len(some) // args.requests)] for t, some in asked.items()}
-    right: list[bool] = []
-    with open_beside(target.files, 0 if args.no_llamacpp else args.threads) as beside:
+    requests = {t: questions(vocabulary, engine, args.max_tokens, t, args.seed) for t in TEMPERATURES}
+    requests = {t: some[:: max(1, len(some) // args.requests)] for t, some in requests.items()}
+    valid: list[bool] = []
+    with open_beside(target.files, 0 if args.no_llamacpp else args.threads) as baseline:
         async with open_bench(args.model, drafters, logs, leaders, ("--threads", str(threads))) as cluster:
 
             async def ask(question: Question, temperature: float, counts: bool = True) -> None:
@@ -151,22 +151,22 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
                     domain = sha256(f"{way.name} {temperature if counts else 'warm'}".encode()).digest()
                     leader = _leader(cluster, way)
                     done[way.name] = await stream(cluster, question.contract, way.drafters, leader, domain=domain)
-                await beside.ask(question, temperature, args.max_tokens, counts)
+                await baseline.ask(question, temperature, args.max_tokens, counts)
                 if counts:
                     wanted.append((question, alone))
-                    right.append(question.is_right(vocabulary.decode(alone.tokens)))
+                    valid.append(question.is_right(vocabulary.decode(alone.tokens)))
                     for way in ways[:3]:
                         way.add(alone, done[way.name])
 
             progress, wanted = Progress(), list[tuple[Question, BaselineResponse]]()
-            await ask(asked[0.0][0], 0.0, counts=False)  # warm-up: an engine's first grammar takes a second
-            for temperature, some in asked.items():
+            await ask(requests[0.0][0], 0.0, counts=False)  # warm-up: an engine's first grammar takes a second
+            for temperature, some in requests.items():
                 for number, question in enumerate(some):
                     progress(f"T = {temperature:g}", number, len(some))
                     await ask(question, temperature)
                 progress(f"T = {temperature:g}", len(some), len(some))
             progress.finish()
-            await _killed(cluster, ways[3], wanted)
+            await _run_with_failure(cluster, ways[3], wanted)
     ways[3].speedups, ways[3].seconds = [], 0.0  # these ran concurrently, so their times are not comparable
     none, _, trees = (way.document() for way in ways[:3])
     return {
@@ -174,8 +174,8 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
         "draft_models": [Path(name).name for name in drafters],
         "engine": engine,
         "threads": {"target": threads, "llama_server": args.threads},
-        "requests": len(asked[0.0]),
-        "valid_fraction": ratio(sum(right), len(right)),
+        "requests": len(requests[0.0]),
+        "valid_fraction": ratio(sum(valid), len(valid)),
         "identical_fraction": ratio(sum(way.identical for way in ways), sum(way.streams for way in ways)),
         "tokens_per_forward": {"without_drafters": none["tokens_per_forward"], "with": trees["tokens_per_forward"]},
         "speedup": {"without_drafters": none["speedup"], "with": trees["speedup"]},
@@ -183,10 +183,10 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
             sum(len(alone.tokens) for _, alone in wanted) / sum(alone.seconds for _, alone in wanted), 1
         ),
         "ways": [way.document() for way in ways],
-        "wrong": [number for number, well in enumerate(right) if not well],
+        "wrong": [number for number, ok in enumerate(valid) if not ok],
         "cut_by_max_tokens": sum(len(alone.tokens) == args.max_tokens for _, alone in wanted),
-        "llama_server": beside.document(),
-        "times_llama_server": {way.name: way.over(beside) for way in ways[:3]},
+        "llama_server": baseline.document(),
+        "times_llama_server": {way.name: way.over(baseline) for way in ways[:3]},
     }
 
 
@@ -194,23 +194,23 @@ def _leader(cluster: LocalCluster, way: Way) -> Child | None:
     return next((child for child in cluster.leaders if child.name == way.leader), None)
 
 
-async def _killed(cluster: LocalCluster, way: Way, asked: Sequence[tuple[Question, BaselineResponse]]) -> None:
+async def _run_with_failure(cluster: LocalCluster, way: Way, requests: Sequence[tuple[Question, BaselineResponse]]) -> None:
     """Run all requests concurrently on two verifiers, and kill one after a quarter of the tokens."""
     say("running all requests concurrently, and killing a verifier")
     second = next(child for child in cluster.leaders if child.name == SECOND)
-    total, came = sum(len(alone.tokens) for _, alone in asked), 0
+    total, received = sum(len(alone.tokens) for _, alone in requests), 0
 
     async def one(question: Question, alone: BaselineResponse) -> None:
         def count(tokens: tuple[int, ...], origins: bytes) -> None:
-            nonlocal came
-            came += len(tokens)
-            if came >= KILL_AT * total and second.process.poll() is None:
+            nonlocal received
+            received += len(tokens)
+            if received >= KILL_AT * total and second.process.poll() is None:
                 second.process.kill()
 
         way.add(alone, await stream(cluster, question.contract, way.drafters, _leader(cluster, way), count))
 
     async with trio.open_nursery() as nursery:
-        for question, alone in asked:
+        for question, alone in requests:
             nursery.start_soon(one, question, alone)
     await second.process.wait()
     cluster.children.forget(second)
@@ -231,7 +231,7 @@ def structured_text(found: dict[str, Any]) -> str:
     ]
     head = ("", "identical", "tokens/forward", "speedup", "with the prompt", "tokens/s")
     fit = f"answers that fit: {100 * found['valid_fraction']:g} %"
-    beside = ", ".join(f"{name} {value}" for name, value in found["llama_server"].items())
+    baseline = ", ".join(f"{name} {value}" for name, value in found["llama_server"].items())
     times = ", ".join(f"{value} times ({name})" for name, value in found["times_llama_server"].items() if value)
     last = [f"tokens/s over those of llama.cpp's server: {times}"] if times else []
-    return "\n".join([table(head, rows), "", fit, f"llama.cpp's server: {beside}", *last])
+    return "\n".join([table(head, rows), "", fit, f"llama.cpp's server: {baseline}", *last])

@@ -5,8 +5,7 @@ run starts a session on the only verifier. Mid-stream, a second verifier joins w
 fault: the first is killed or drained, or other sessions overload it until the leader moves the session. The *pause* is
 the longest time between two blocks from then on. The tokens are compared with those of the target alone.
 
-`Stage` is the cluster of processes: `join` starts a verifier and `part` removes one. A `Run` records the blocks of one
-stream, their arrival times, and the time of the fault (`struck`).
+A `Run` records the blocks of one stream, their arrival times, and the time of the fault (`struck`).
 """
 
 from __future__ import annotations
@@ -106,43 +105,43 @@ async def one_run(stage: Stage, contract: Contract, cell: Cell, long: Contract) 
 
     :param long: the request that other sessions use to overload the verifier.
     """
-    (here,) = stage.verifiers.values()
+    (original,) = stage.verifiers.values()
     run = Run(cell.how, 0)
-    blow = Blow(cell.how, here, run)
-    asked = with_quorum(contract) if cell.commit == "quorum" else contract
-    where = parse_node_id(stage.leader.node)
+    fault = Blow(cell.how, original, run)
+    request = with_quorum(contract) if cell.commit == "quorum" else contract
+    leader_id = parse_node_id(stage.leader.node)
     try:
         async with (
             trio.open_nursery() as nursery,
-            open_session(stage.node, asked, leader=where, followers=cell.followers) as session,
+            open_session(stage.node, request, leader=leader_id, followers=cell.followers) as session,
         ):
-            nursery.start_soon(_inject_fault, stage, cell, blow, session, long)
+            nursery.start_soon(_inject_fault, stage, cell, fault, session, long)
             async for item in session:
                 if not isinstance(item, Committed):
                     continue
                 run.blocks.append((item.position - len(contract.prompt), item.tokens))
-                if here.name not in stage.verifiers:
+                if original.name not in stage.verifiers:
                     continue
                 run.times.append(time.perf_counter())
-                if blow.position(run.blocks[-1][0] + len(item.tokens)):
-                    await stage.part(here)
+                if fault.position(run.blocks[-1][0] + len(item.tokens)):
+                    await stage.part(original)
                     await _keep_prompt(stage, contract)
                     await end_session(stage.node, session)
             nursery.cancel_scope.cancel()
     except* SessionFailed as group:
         run.failure = str(group.exceptions[0])
-    if not blow.over:
+    if not fault.over:
         run.struck, run.failure = time.perf_counter(), run.failure or "the stream ended before the fault was injected"
-    if here.name in stage.verifiers:  # the stream ended too soon
+    if original.name in stage.verifiers:  # the stream ended too soon
         if len(stage.verifiers) == 1:
             await stage.join()
-        await stage.part(here)
+        await stage.part(original)
     return run
 
 
-async def _inject_fault(stage: Stage, cell: Cell, blow: Blow, session: Session, long: Contract) -> None:
+async def _inject_fault(stage: Stage, cell: Cell, fault: Blow, session: Session, long: Contract) -> None:
     """Start a second verifier, and inject the fault once the stream is running and its followers have caught up."""
-    await blow.begun.wait()
+    await fault.begun.wait()
     async with trio.open_nursery() as neighbours:
         if cell.how == "rebalance":
             for _ in range(NEIGHBOURS):
@@ -150,18 +149,18 @@ async def _inject_fault(stage: Stage, cell: Cell, blow: Blow, session: Session, 
             while len([each for each in (await stage.sessions()).values() if each["at"]]) <= NEIGHBOURS:
                 await trio.sleep(LOOK_EVERY)
         await stage.join()
-        while not blow.over:
-            asked = time.perf_counter()
+        while not fault.over:
+            polled_at = time.perf_counter()
             found = (await stage.sessions())[session.id.hex()]
             warm = [each for each in found["followers"] if each["lacks"] <= ABREAST]
             if cell.how == "rebalance":
-                blow.over = found["at"] not in (None, blow.here.name)
-                if not blow.over:
-                    blow.run.struck = asked
+                fault.over = found["at"] not in (None, fault.here.name)
+                if not fault.over:
+                    fault.run.struck = polled_at
             elif len(warm) >= cell.followers:
-                blow.here.process.send_signal(signal.SIGKILL if cell.how == "kill" else DRAIN or signal.SIGTERM)
-                blow.run.struck, blow.over = time.perf_counter(), True
-            if not blow.over:
+                fault.here.process.send_signal(signal.SIGKILL if cell.how == "kill" else DRAIN or signal.SIGTERM)
+                fault.run.struck, fault.over = time.perf_counter(), True
+            if not fault.over:
                 await trio.sleep(LOOK_EVERY)
         neighbours.cancel_scope.cancel()
 
@@ -229,7 +228,7 @@ async def bench_takeover(args: argparse.Namespace, logs: Path) -> dict[str, Any]
         for number in range(1, min(args.jobs, len(order)) + 1):
             nursery.start_soon(perform, number)
     work.progress("comparing with the target alone", len(order), len(order))
-    alone = await trio.to_thread.run_sync(_alone, files, work)
+    alone = await trio.to_thread.run_sync(_reference_outputs, files, work)
     work.progress.finish()
     return {
         "model": args.model,
@@ -240,13 +239,13 @@ async def bench_takeover(args: argparse.Namespace, logs: Path) -> dict[str, Any]
     }
 
 
-def _alone(files: ModelFiles, work: Work) -> dict[int, tuple[int, ...]]:
+def _reference_outputs(files: ModelFiles, work: Work) -> dict[int, tuple[int, ...]]:
     """Return the target's output without drafts for each context length, as long as the longest stream."""
     backend = load_target(dataclasses.replace(files, device=""))
     alone: dict[int, tuple[int, ...]] = {}
     for length, contract in work.asked.items():
-        most = max(_length(run) for cell, runs in work.runs.items() if cell.context == length for run in runs)
-        alone[length] = decode_alone(backend, dataclasses.replace(contract, max_tokens=max(most, 1))).tokens
+        longest = max(_length(run) for cell, runs in work.runs.items() if cell.context == length for run in runs)
+        alone[length] = decode_alone(backend, dataclasses.replace(contract, max_tokens=max(longest, 1))).tokens
     return alone
 
 
@@ -314,14 +313,14 @@ def takeover_text(found: dict[str, Any]) -> str:
         for cell in found["cells"]
     ]
     device, jobs = found["computing"], found["jobs"]
-    pretended = (
+    note = (
         f"Compute time is simulated: {device['forward_ms']:g} ms per forward pass, {device['row_ms']:g} ms per extra "
         f"row, {device['prompt_position_ms']:g} ms per prompt token. Everything else is real.\n"
         if device["pretended"]
         else ""
     )
-    beside = f", {jobs} clusters side by side" if jobs > 1 else ""
-    return f"{found['model']}, {found['runs']} run(s) of each{beside}\n{pretended}\n{table(head, rows)}"
+    parallel = f", {jobs} clusters side by side" if jobs > 1 else ""
+    return f"{found['model']}, {found['runs']} run(s) of each{parallel}\n{note}\n{table(head, rows)}"
 
 
 def _quartiles(pauses: list[float]) -> str:

@@ -156,23 +156,23 @@ def main() -> None:
 
     llm = LLM(**json.loads(sys.argv[1]))
     print(json.dumps({"ready": True}), file=answers)
-    asked = 0
+    num_requests = 0
     for line in sys.stdin:
-        terms = json.loads(line)
-        prompts, together = terms.pop("prompts"), terms.pop("together", True)
-        clients = terms.pop("clients", len(prompts) if together else 1)
-        if "structured_outputs" in terms:
-            terms["structured_outputs"] = StructuredOutputsParams(**terms["structured_outputs"])
+        options = json.loads(line)
+        prompts, together = options.pop("prompts"), options.pop("together", True)
+        clients = options.pop("clients", len(prompts) if together else 1)
+        if "structured_outputs" in options:
+            options["structured_outputs"] = StructuredOutputsParams(**options["structured_outputs"])
         before = _counters(llm)
-        said = serve(
+        result = serve(
             llm.llm_engine,
-            {f"r{asked + number}": prompt for number, prompt in enumerate(prompts)},
-            partial(SamplingParams, **terms),
+            {f"r{num_requests + number}": prompt for number, prompt in enumerate(prompts)},
+            partial(SamplingParams, **options),
             clients,
             lambda tokens: print(json.dumps({"said": tokens}), file=answers),
         )
-        asked += len(prompts)
-        print(json.dumps(said | {key: value - before[key] for key, value in _counters(llm).items()}), file=answers)
+        num_requests += len(prompts)
+        print(json.dumps(result | {key: value - before[key] for key, value in _counters(llm).items()}), file=answers)
     llm.llm_engine.engine_core.shutdown()
 
 
@@ -189,22 +189,22 @@ def serve(
     """
     names = list(prompts)
     tokens: dict[str, list[int]] = {}
-    asked, first, last = dict[str, float](), dict[str, float](), dict[str, float]()
+    submitted, first, last = dict[str, float](), dict[str, float](), dict[str, float]()
     steps = Counter[str]()
-    paces: list[float] = []
+    step_times: list[float] = []
 
-    def ask(number: int) -> None:
+    def submit(number: int) -> None:
         if number < len(names):
-            asked[names[number]] = time.perf_counter()
+            submitted[names[number]] = time.perf_counter()
             engine.add_request(names[number], {"prompt_token_ids": prompts[names[number]]}, params())
 
     begin = now = time.perf_counter()
     for number in range(clients):
-        ask(number)
+        submit(number)
     while engine.has_unfinished_requests():
         outputs = engine.step()
         before, now = now, time.perf_counter()
-        paces.append(now - before)
+        step_times.append(now - before)
         for output in outputs:
             name = output.request_id
             tokens[name] = list(output.outputs[0].token_ids)
@@ -212,14 +212,14 @@ def serve(
             last[name] = now
             steps[name] += 1
             if output.finished:
-                ask(names.index(name) + clients)
+                submit(names.index(name) + clients)
         hear(sum(map(len, tokens.values())))
     return {
         "tokens": [tokens[name] for name in names],
         "seconds": now - begin,
-        "steps": len(paces),
-        "answers": [[first[name] - asked[name], last[name] - asked[name], steps[name]] for name in names],
-        "paces": paces,
+        "steps": len(step_times),
+        "answers": [[first[name] - submitted[name], last[name] - submitted[name], steps[name]] for name in names],
+        "paces": step_times,
     }
 
 

@@ -44,9 +44,9 @@ class EngineStepper:
 
     def paces(self, tokens: int, prompts: Sequence[int], drafts: Sequence[int]) -> list[float]:
         """Return the seconds of each step for prompts of these lengths. The first step is the prefill."""
-        asked: dict[str, Any] = {"max_tokens": tokens, "temperature": 0.0, "ignore_eos": True}
-        asked["extra_args"] = {**UNSEEN, "made_up": list(drafts)}
-        found: list[float] = self.engine.say([tiled(self.text, length) for length in prompts], **asked)["paces"]
+        options: dict[str, Any] = {"max_tokens": tokens, "temperature": 0.0, "ignore_eos": True}
+        options["extra_args"] = {**UNSEEN, "made_up": list(drafts)}
+        found: list[float] = self.engine.say([tiled(self.text, length) for length in prompts], **options)["paces"]
         return found
 
 

@@ -46,17 +46,17 @@ class SimulatedRequests:
 
     def step(self) -> float:
         """Run one step of all requests, and return the seconds spent waiting for the plugin."""
-        said = []
+        sampled = []
         for row, drafts in enumerate(self.drafts):
             end = int(self.ends[row])
             right = self.truth[row, end : end + len(drafts) + 1].tolist()
             good = next((at for at, (one, other) in enumerate(zip(drafts, right)) if one != other), len(drafts))
-            said.append(right[: good + 1])
+            sampled.append(right[: good + 1])
             self.accepted += good
             self.ends[row] += good + 1
-        self.steps += len(said)
+        self.steps += len(sampled)
         begin = time.perf_counter()
-        self.drafts = self.proposer.propose(said, self.ends, self.truth)
+        self.drafts = self.proposer.propose(sampled, self.ends, self.truth)
         return time.perf_counter() - begin
 
     def end(self) -> None:
@@ -78,8 +78,8 @@ def _forward(seconds: float) -> None:
 def _state(prompt: list[int]) -> SimpleNamespace:
     from vllm import SamplingParams
 
-    terms = SamplingParams(temperature=0.0, max_tokens=4000)
-    return SimpleNamespace(sampling_params=terms, prompt_token_ids=prompt, lora_request=None, mm_features=[])
+    params = SamplingParams(temperature=0.0, max_tokens=4000)
+    return SimpleNamespace(sampling_params=params, prompt_token_ids=prompt, lora_request=None, mm_features=[])
 
 
 def bench_steps(
@@ -99,15 +99,15 @@ def bench_steps(
     proposer = Proposer(config)
     found = {}
     for load in loads:
-        pretended = SimulatedRequests(proposer, load, seed + load, max_context)
+        batch = SimulatedRequests(proposer, load, seed + load, max_context)
         waited = []
         for number in range(WARM + STEPS):
             if number == WARM:
-                pretended.accepted = pretended.steps = 0
-            waited.append(1000 * pretended.step())
+                batch.accepted = batch.steps = 0
+            waited.append(1000 * batch.step())
             _forward(FORWARD)
-        pretended.end()
-        accepted = round(pretended.accepted / pretended.steps, 2)
+        batch.end()
+        accepted = round(batch.accepted / batch.steps, 2)
         found[str(load)] = {**spread(waited[WARM:]), "accepted_per_step": accepted}
     proposer.close()
     return found

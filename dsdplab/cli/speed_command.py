@@ -175,8 +175,8 @@ def mix(args: argparse.Namespace, limit: int) -> list[Prompt]:
     from reference_nodes.text.vocabulary import Vocabulary
 
     vocabulary, prompts = Vocabulary(args.model), (TUNING if args.tuning else HELD_OUT).prompts()[: limit or None]
-    room = (max_context_of(vocabulary.files.path) or math.inf) - (args.max_tokens or TOKENS_APART)
-    fit = [prompt for prompt in prompts if len(vocabulary.encode(prompt)) <= room]
+    max_length = (max_context_of(vocabulary.files.path) or math.inf) - (args.max_tokens or TOKENS_APART)
+    fit = [prompt for prompt in prompts if len(vocabulary.encode(prompt)) <= max_length]
     if not fit:
         raise UsageError(f"no prompt and its response fit the context of {args.model}; lower --max-tokens")
     if len(fit) < len(prompts):
@@ -237,9 +237,9 @@ def _live(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     from reference_nodes.cli.demo_command import log_directory
     from reference_nodes.text.vocabulary import Vocabulary
 
-    asked = contracts(Vocabulary(args.model), prompts, args.max_tokens or TOKENS, 0.0, 0)
+    requests = contracts(Vocabulary(args.model), prompts, args.max_tokens or TOKENS, 0.0, 0)
     with log_directory(None) as folder:
-        report = run_trio(bench_live, args.model, asked, folder, args.against)
+        report = run_trio(bench_live, args.model, requests, folder, args.against)
     print_report(args, report, live_text)
     return 0 if report["identical"] else 1
 
@@ -269,9 +269,9 @@ def _scaling(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     texts = []
     with log_directory(None) as folder:
         if "loopback" in names:
-            asked = contracts(Vocabulary(args.model), prompts, tokens, 0.0, 0)
-            long = replace(asked[0], prompt=long_prompt(args.model, LONG_PROMPT_TOKENS), max_tokens=LONG_ANSWER_TOKENS)
-            report |= run_trio(bench_scaling, args.model, asked, long, folder)
+            requests = contracts(Vocabulary(args.model), prompts, tokens, 0.0, 0)
+            long = replace(requests[0], prompt=long_prompt(args.model, LONG_PROMPT_TOKENS), max_tokens=LONG_ANSWER_TOKENS)
+            report |= run_trio(bench_scaling, args.model, requests, long, folder)
             texts.append(scaling_text(report))
         if emulated:
             work = prepare(args.model, prompts, tokens)
@@ -292,9 +292,9 @@ async def _cluster(args: argparse.Namespace, given: list[Prompt], limit: int) ->
     args.commit, args.wait, args.quiet = "solo", LEADER_TIMEOUT_S, False
     async with open_leader(args) as leader:
         name = leader.vocabulary.name if args.model or leader.vocabulary.name in leader.offered else ""
-        asked = contracts(leader.vocabulary, prompts, args.max_tokens or TOKENS, 0.0, 0)
-        asked = [replace(each, model=name) for each in asked]
-        report = await bench_cluster(leader, asked, args.max_prompts is not None)
+        requests = contracts(leader.vocabulary, prompts, args.max_tokens or TOKENS, 0.0, 0)
+        requests = [replace(each, model=name) for each in requests]
+        report = await bench_cluster(leader, requests, args.max_prompts is not None)
     print_report(args, report, live_text)
     return 0 if report["identical"] else 1
 

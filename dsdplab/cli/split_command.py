@@ -118,14 +118,14 @@ def split_text(found: dict[str, Any]) -> str:
     )
     lines = [f"{found['model']}, {found['layers']} layers, drafts of {', '.join(found['draft_models'])}", ""]
     lines.append(table(head, rows))
-    beside = [
+    baseline = [
         (cell["parts"], f"{cell['rtt_ms']:g} ms", *(spread_text(cell[key]) for key in THEIRS))
         for cell in found["cells"]
         if THEIRS[0] in cell
     ]
-    if beside:
+    if baseline:
         ratios = ("DSDP over it, both without drafts", "only DSDP with drafts")
-        lines += ["", table(("machines", "RTT", "llama.cpp's RPC, tokens/s", *ratios), beside)]
+        lines += ["", table(("machines", "RTT", "llama.cpp's RPC, tokens/s", *ratios), baseline)]
     memory = [
         (
             f"{each['layers'][0]}-{each['layers'][1] - 1}",

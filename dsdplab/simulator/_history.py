@@ -55,19 +55,19 @@ class History:
     channels: dict[Key, int] = field(default_factory=dict)
     _held: dict[Key, Prefix] = field(default_factory=dict)
     """The tokens that the client on each channel has so far."""
-    _named: dict[bytes, Prefix] = field(default_factory=dict)
+    _by_digest: dict[bytes, Prefix] = field(default_factory=dict)
     """Prefixes that were sent to a client, by digest."""
     _logs: dict[str, Prefix] = field(default_factory=dict)
     """The log on each voter's disk."""
     _known: dict[str, Prefix] = field(default_factory=dict)
     """The prefix that each voter knows to be committed."""
-    _told: set[tuple[int, Step]] = field(default_factory=set)
+    _recorded: set[tuple[int, Step]] = field(default_factory=set)
     """The steps already recorded for each ballot."""
     _ballots: list[Ballot] = field(default_factory=list)
     """Ballots that have adopted a log. A buggy leader may have two in one view."""
 
     def __post_init__(self) -> None:
-        self._named[chain_of(self.contract).digest] = ()
+        self._by_digest[chain_of(self.contract).digest] = ()
 
     def stored(self, name: str, record: VoterRecord) -> None:
         """Record a write that reached a voter's disk."""
@@ -106,9 +106,9 @@ class History:
         view, chain = ballot.view, session.chain
         if not any(ballot is each for each in self._ballots):
             self._ballots.append(ballot)
-            heard = sum(1 << x for x, member in enumerate(ballot.members.values()) if member.enlisted)
+            enlisted = sum(1 << x for x, member in enumerate(ballot.members.values()) if member.enlisted)
             adopted = self._prefix(chain, chain.position, session.finish)
-            self.steps.append(Step("Adopt", (view, heard), ((f"CHAIN({view})", adopted),)))
+            self.steps.append(Step("Adopt", (view, enlisted), ((f"CHAIN({view})", adopted),)))
         steps = [
             Step("Propose", (view, block.height, self._prefix(chain, block.position, block.finish)))
             for block in ballot.pending
@@ -116,18 +116,18 @@ class History:
         if ballot.committed_height:
             steps.append(Step("Commit", (view, ballot.committed_height)))
         for step in steps:
-            if (id(ballot), step) not in self._told:
-                self._told.add((id(ballot), step))
+            if (id(ballot), step) not in self._recorded:
+                self._recorded.add((id(ballot), step))
                 self.steps.append(step)
 
-    def opened(self, name: str, key: Key, asked: Open | Resume) -> None:
+    def opened(self, name: str, key: Key, request: Open | Resume) -> None:
         """Record that a leader or voter sent OPENED."""
         channel = self.channels[key] = len(self.channels)
-        if isinstance(asked, Open):
+        if isinstance(request, Open):
             self._held[key] = ()
             self.steps.append(Step("Open", (channel,)))
         else:
-            held = self._held[key] = self._named.get(asked.digest, (FOREIGN,) * self._length(asked.position))
+            held = self._held[key] = self._by_digest.get(request.digest, (FOREIGN,) * self._length(request.position))
             self.steps.append(Step("Resume", (channel, self.group.index(name), held)))
 
     def sent(self, key: Key, message: Block | End) -> None:
@@ -135,7 +135,7 @@ class History:
         self._held[key] += message.tokens if isinstance(message, Block) else _end(message.finish)
         held = self._held[key]
         if isinstance(message, Block):
-            self._named[chain_of(self.contract, held).digest] = held
+            self._by_digest[chain_of(self.contract, held).digest] = held
         self.steps.append(Step("Deliver", (self.channels[key], self._length(message.position), held)))
 
     def _length(self, position: int) -> int:
@@ -159,7 +159,7 @@ class _Recorder:
     histories: dict[bytes, History] = field(default_factory=dict)
     trace: list[tuple[float, str, str, str, Any]] = field(default_factory=list)
     _read: int = 0
-    _asked: dict[Key, Open | Resume] = field(default_factory=dict)
+    _requests: dict[Key, Open | Resume] = field(default_factory=dict)
 
     def read_disks(self) -> None:
         """Record the disk writes since the last call. Call this before recording any other step."""
@@ -178,16 +178,16 @@ class _Recorder:
             if ballot.adopted:
                 self.histories[session.id].led(session, ballot)
 
-    def said(self, name: str, event: Event | TakeOver | TurnDone, effects: list[Effect]) -> None:
+    def record_sends(self, name: str, event: Event | TakeOver | TurnDone, effects: list[Effect]) -> None:
         """Record messages sent to clients. ``name`` is the voter's node name, or empty for a leader."""
         if isinstance(event, Received) and isinstance(event.message, Open | Resume):
-            self._asked[event.link, event.channel] = event.message
+            self._requests[event.link, event.channel] = event.message
         for effect in effects:
-            if not isinstance(effect, Send) or (key := (effect.link, effect.channel)) not in self._asked:
+            if not isinstance(effect, Send) or (key := (effect.link, effect.channel)) not in self._requests:
                 continue
-            history = self.histories.get(self._asked[key].session)
+            history = self.histories.get(self._requests[key].session)
             if history is not None and isinstance(effect.message, Opened):
-                history.opened(name, key, self._asked[key])
+                history.opened(name, key, self._requests[key])
             elif history is not None and isinstance(effect.message, Block | End) and key in history.channels:
                 history.sent(key, effect.message)
 
@@ -202,7 +202,7 @@ def record(scenario: Scenario) -> tuple[Outcome, list[History]]:
             before = dict(self.sessions)  # the event that commits a session's end also removes it
             effects = super().handle(event, now)
             recorder.led((before | self.sessions).values())
-            recorder.said("", event, effects)
+            recorder.record_sends("", event, effects)
             return effects
 
     class RecordedVoter(Voter):
@@ -220,7 +220,7 @@ def record(scenario: Scenario) -> tuple[Outcome, list[History]]:
                 recorder.histories[session].voted(name_of(self.node_id), seat.ledger)
             # The END in reply to CLOSE ends the channel, not the stream (clause Q-54).
             if not (isinstance(event, Received) and isinstance(event.message, Close)):
-                recorder.said(name_of(self.node_id), event, effects)
+                recorder.record_sends(name_of(self.node_id), event, effects)
             return effects
 
     outcome = run(scenario, Makers(RecordedLeader, RecordedVoter), recorder.trace)

@@ -54,8 +54,8 @@ class WatchedLeader(Leader):
     def handle(self, event: Event | TakeOver | TurnDone, now: float) -> list[Effect]:
         """See :meth:`Leader.handle`. Raises Violation."""
         match event:
-            case Received(link, channel, Assigned() as said) if (link, channel) in self._verifiers:
-                self._targets[link, channel] = (said.model, said.profile)
+            case Received(link, channel, Assigned() as assigned) if (link, channel) in self._verifiers:
+                self._targets[link, channel] = (assigned.model, assigned.profile)
             case Received(link, channel, Verdict()) if (link, channel) in self._verifiers:
                 self._answered((link, channel))
             case Received(link, channel, Error()):
@@ -67,15 +67,15 @@ class WatchedLeader(Leader):
         for effect in effects:
             match effect:
                 case Send(link, channel, message):
-                    self._says((link, channel), message)
+                    self._on_send((link, channel), message)
                 case Refuse(link, channel):
                     self._closed((link, channel))
         return effects
 
-    def _says(self, key: Key, message: object) -> None:
+    def _on_send(self, key: Key, message: object) -> None:
         match message:
             case Verify():
-                self._asks(key)
+                self._on_verify(key)
             case Assign():
                 self._verifiers[key] = message.session
             case Follow():
@@ -86,7 +86,7 @@ class WatchedLeader(Leader):
             case Enlist():  # the next view may continue with a different target (clause Q-45)
                 self.rounds.pop(message.session, None)
 
-    def _asks(self, key: Key) -> None:
+    def _on_verify(self, key: Key) -> None:
         rounds, target = self.rounds.setdefault(self._verifiers[key], Rounds()), self._targets[key]
         if rounds.waits is not None:
             text = (
@@ -124,7 +124,7 @@ class WatchedVerifier(Verifier):
     """Number of KV cache transfers to this node that a lost connection interrupted."""
     _open: dict[Key, bytes | None] = field(default_factory=dict)
     """Cache domain of each open session."""
-    _over: dict[Key, float] = field(default_factory=dict)
+    _expiry: dict[Key, float] = field(default_factory=dict)
     """For each finished session, the time until which its prefix may be cached."""
     _fetches: set[Key] = field(default_factory=set)
 
@@ -136,14 +136,14 @@ class WatchedVerifier(Verifier):
             case Received(link, channel, Release()):
                 domain = self._open.pop((link, channel), None)
                 if domain is not None:
-                    self._over[link, channel] = now + DOMAIN_SECONDS
+                    self._expiry[link, channel] = now + DOMAIN_SECONDS
             case Received(link, channel, Error() | Done()):
                 self._open.pop((link, channel), None)
                 self._fetches.discard((link, channel))
             case LinkDown(link):
                 for key in [key for key in self._open if key[0] == link]:
                     del self._open[key]
-                    self._over[key] = now + RETURN_SECONDS
+                    self._expiry[key] = now + RETURN_SECONDS
                 lost = {key for key in self._fetches if key[0] == link}
                 self.broken += len(lost)
                 self._fetches -= lost
@@ -157,7 +157,7 @@ class WatchedVerifier(Verifier):
                 case Send(link, channel, Done()):
                     self._fetches.discard((link, channel))
                 case Compute():
-                    self.may_hold = frozenset([*self._open, *(key for key, until in self._over.items() if now < until)])
+                    self.may_hold = frozenset([*self._open, *(key for key, until in self._expiry.items() if now < until)])
         return effects
 
 

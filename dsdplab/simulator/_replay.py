@@ -109,11 +109,11 @@ def _check(seed: int, history: History, folder: Path) -> Failure | None:
     """Run one history through Spin in ``folder``, which holds quorum.pml. Raises LocalError if Spin fails."""
     Path(folder, "run.pml").write_text(_program(history), "ascii")
     ran = subprocess.run(["spin", "run.pml"], cwd=folder, capture_output=True, text=True, check=False)
-    said = ran.stdout + ran.stderr
-    begun = len(re.findall(r"^\s*step$", said, re.M))
-    broken = re.search(r"failed assertion: assert\((.*)\)", said)
+    output = ran.stdout + ran.stderr
+    begun = len(re.findall(r"^\s*step$", output, re.M))
+    broken = re.search(r"failed assertion: assert\((.*)\)", output)
     if not begun or (broken is None and ran.returncode):
-        raise LocalError(f"Spin cannot run the model: {said.strip()[:500]}")
+        raise LocalError(f"Spin cannot run the model: {output.strip()[:500]}")
     if begun > len(history.steps):
         return None
     why = "is not allowed by the model" if broken is None else f"breaks the model's assertion {broken[1]}"

@@ -1,7 +1,7 @@
 """The TM-1 test model split across machines: simulated executors for a head (first layers) and its stages.
 
 No table knows the whole model. A head's verdicts come from the rows that its stages return, so wrong data in any KV
-cache slot shows up in the next token. The code calls a slot a *place*, and a stage's range of layers a *part*.
+cache slot shows up in the next token. A stage's range of layers is a *part*.
 
 In TM-1, a position's activations (a *row*) and its cached state (a *context*) are each one integer. A *table* is an
 executor for this model. `SeatWork` assigns layers to a stage, `LayersWork` runs them, and `VacateWork` releases them.
@@ -49,19 +49,19 @@ class StageTable:
 
     def __init__(self) -> None:
         self.seat: SeatWork | None = None
-        self._kept: dict[int, int] = {}
+        self._state: dict[int, int] = {}
 
     def run(self, work: SeatWork | LayersWork | VacateWork) -> LayersDone | None:
         """Run the work. Raises LocalError for work that the state machine should have rejected."""
         if not isinstance(work, LayersWork):
-            self.seat, self._kept = (work if isinstance(work, SeatWork) else None), {}
+            self.seat, self._state = (work if isinstance(work, SeatWork) else None), {}
             return None
         if self.seat is None:
             raise LocalError("a pipeline stage received rows to compute before it was assigned layers")
         out = []
         for slot, parent, row in zip(work.slots, work.parents, rows_of(work.rows), strict=True):
-            context = CONTEXT_START if slot == parent else self._kept[parent]
-            after, self._kept[slot] = through(self.seat.first, self.seat.last, row, context)
+            context = CONTEXT_START if slot == parent else self._state[parent]
+            after, self._state[slot] = through(self.seat.first, self.seat.last, row, context)
             out.append(after)
         return LayersDone(packed(out) if work.wanted else b"", 0.0)
 
@@ -81,7 +81,7 @@ class HeadTable(TableVerifier):
         self._parts = self._count = 0
         self._under_way: dict[int, Asking] = {}
         """Forward passes in progress, by number."""
-        self._heard: list[int] = []
+        self._turns: list[int] = []
         """For each part, the turn of the most recent replacement stage."""
         self._forget()
 
@@ -94,21 +94,21 @@ class HeadTable(TableVerifier):
         """Set how the target is split, and clear the cache."""
         self._parts = len(layout.parts)
         self._slots = min(self._slots, layout.slots)
-        self._heard = [0] * self._parts
+        self._turns = [0] * self._parts
         self._forget()
 
     def _forget(self) -> None:
-        self._places: dict[tuple[int, int], int] = {}
+        self._slot_ids: dict[tuple[int, int], int] = {}
         """Slots by parent slot and token."""
         self._parents: list[int] = []
         self._tokens: list[int] = []
-        self._kept: dict[int, int] = {}
+        self._state: dict[int, int] = {}
         """Cached state of the head's own layers, by slot."""
         self._contexts: dict[int, int] = {ROOT: CONTEXT_START}
         """Output of the last layer, by slot."""
         self._sent: list[dict[int, int]] = [{} for _ in range(self._parts)]
         """For each part, its input rows by slot, kept so that they can be sent again to a replacement stage."""
-        self._there: list[set[int]] = [set() for _ in range(self._parts)]
+        self._computed: list[set[int]] = [set() for _ in range(self._parts)]
         """For each part, the slots that its stage has computed."""
 
     def run(  # type: ignore[override]
@@ -131,11 +131,11 @@ class HeadTable(TableVerifier):
         return replace(wanted, forward=number)
 
     def _forward(self, work: VerifyWork) -> Asking:
-        texts, read = [item.prefix for item in work.score], None
+        texts, prefilled = [item.prefix for item in work.score], None
         if work.prefill is not None:
             prefix = work.prefill.prefix
-            read = min(len(prefix), self._known(prefix) + work.prefill.budget)
-            texts.append(prefix[:read])
+            prefilled = min(len(prefix), self._known(prefix) + work.prefill.budget)
+            texts.append(prefix[:prefilled])
         if len(self._parents) + sum(map(len, texts)) + sum([len(item.tokens) for item in work.score]) > self._slots:
             assert len(self._under_way) == 1, "others are at work on what would be forgotten"
             self._forget()
@@ -145,105 +145,105 @@ class HeadTable(TableVerifier):
         nodes = [self._nodes(item, own) for item in work.score]
         new = sorted(own.values())
         try:
-            yield from self._compute(new, {place for places in nodes for place in places})
+            yield from self._compute(new, {slot for slots in nodes for slot in slots})
         except Missing as missing:
             why = str(missing)
             return VerifyDone((why,) * len(work.score), None if work.prefill is None else why, len(new), 0.0)
-        self._places |= own  # another pass may have computed the same prefix: the last one wins
-        contexts = [[self._contexts[place] for place in places] for places in nodes]
+        self._slot_ids |= own  # another pass may have computed the same prefix: the last one wins
+        contexts = [[self._contexts[slot] for slot in slots] for slots in nodes]
         walks = tuple([self._walk(item, each) for item, each in zip(work.score, contexts)])
-        return VerifyDone(walks, read, len(new), 0.0)
+        return VerifyDone(walks, prefilled, len(new), 0.0)
 
-    # ------------------------------------------------------------ places
+    # ------------------------------------------------------------ slots
 
-    def _place(self, parent: int, token: int, own: dict[tuple[int, int], int]) -> int:
+    def _slot(self, parent: int, token: int, own: dict[tuple[int, int], int]) -> int:
         """Return the slot for a token, allocating it in `own`, this pass's new slots, if necessary."""
         key = parent, token
-        place = self._places.get(key)
-        if place is None:
-            place = own.setdefault(key, len(self._parents))
-            if place == len(self._parents):
+        slot = self._slot_ids.get(key)
+        if slot is None:
+            slot = own.setdefault(key, len(self._parents))
+            if slot == len(self._parents):
                 self._parents.append(parent)
                 self._tokens.append(token)
-        return place
+        return slot
 
     def _known(self, tokens: Sequence[int]) -> int:
         """Return how many leading tokens are cached."""
-        place = ROOT
+        slot = ROOT
         for count, token in enumerate(tokens):
-            if (place, token) not in self._places:
+            if (slot, token) not in self._slot_ids:
                 return count
-            place = self._places[place, token]
+            slot = self._slot_ids[slot, token]
         return len(tokens)
 
     def _path(self, tokens: Iterable[int], own: dict[tuple[int, int], int]) -> int:
-        place = ROOT
+        slot = ROOT
         for token in tokens:
-            place = self._place(place, token, own)
-        return place
+            slot = self._slot(slot, token, own)
+        return slot
 
     def _nodes(self, item: ScoreItem, own: dict[tuple[int, int], int]) -> list[int]:
-        places = [self._path(item.prefix, own)]
+        slots = [self._path(item.prefix, own)]
         for token, parent in zip(item.tokens, item.parents):
-            places.append(self._place(places[parent], token, own))
-        return places
+            slots.append(self._slot(slots[parent], token, own))
+        return slots
 
     # ------------------------------------------------------------ layers
 
     def _compute(self, new: Sequence[int], ends: set[int]) -> Generator[RowsWanted, RowsGiven, None]:
         """Compute the `new` slots. The last layer's output is needed only for `ends`, where tokens are sampled."""
         rows = []
-        for place in new:
-            parent = self._parents[place]
-            context = CONTEXT_START if parent == ROOT else self._kept[parent]
-            row, self._kept[place] = through(0, self._own, self._tokens[place], context)
+        for slot in new:
+            parent = self._parents[slot]
+            context = CONTEXT_START if parent == ROOT else self._state[parent]
+            row, self._state[slot] = through(0, self._own, self._tokens[slot], context)
             rows.append(row)
         for part in range(self._parts):
             self._sent[part].update(zip(new, rows))
             if part < self._parts - 1 and new:
                 rows = yield from self._through(part, new)
         last = self._parts - 1
-        yield from self._feed(last, [place for place in new if place not in ends])
+        yield from self._feed(last, [slot for slot in new if slot not in ends])
         if wanted := sorted(ends - self._contexts.keys()):
             self._contexts.update(zip(wanted, (yield from self._through(last, wanted))))
 
     def _through(self, part: int, places: Sequence[int]) -> Generator[RowsWanted, RowsGiven, list[int]]:
-        """Have a stage compute these slots and any missing ancestors. Raises Missing."""
+        """Have a stage compute the slots in `places` and any missing ancestors. Raises Missing."""
         while True:
-            yield from self._feed(part, self._before(places))
-            rows = yield from self._ask(part, places, True)
+            yield from self._feed(part, self._ancestors(places))
+            rows = yield from self._request_rows(part, places, True)
             if rows is not None:
                 return rows
 
     def _feed(self, part: int, places: Collection[int]) -> Generator[RowsWanted, RowsGiven, None]:
         """Ensure that a stage has these slots and their ancestors."""
-        while lacking := sorted((self._before(places) | set(places)) - self._there[part]):
-            yield from self._ask(part, lacking, False)
+        while lacking := sorted((self._ancestors(places) | set(places)) - self._computed[part]):
+            yield from self._request_rows(part, lacking, False)
 
-    def _ask(self, part: int, asked: Sequence[int], wanted: bool) -> Generator[RowsWanted, RowsGiven, list[int] | None]:
+    def _request_rows(self, part: int, asked: Sequence[int], wanted: bool) -> Generator[RowsWanted, RowsGiven, list[int] | None]:
         """Return the stage's output rows, or None if it was replaced and its cache is empty."""
-        parents = tuple([place if (parent := self._parents[place]) == ROOT else parent for place in asked])
-        rows = packed([self._sent[part][place] for place in asked])
+        parents = tuple([slot if (parent := self._parents[slot]) == ROOT else parent for slot in asked])
+        rows = packed([self._sent[part][slot] for slot in asked])
         work = LayersWork(tuple(asked), parents, rows, wanted)
-        given = yield RowsWanted(part, work, heard=self._heard[part])
+        given = yield RowsWanted(part, work, heard=self._turns[part])
         if given.error:
             raise Missing(given.error)
         if given.renewed:
-            if given.turn > self._heard[part]:  # otherwise another pass has already handled it
-                self._heard[part] = given.turn
-                self._there[part].clear()
+            if given.turn > self._turns[part]:  # otherwise another pass has already handled it
+                self._turns[part] = given.turn
+                self._computed[part].clear()
             return None
-        self._there[part].update(asked)
+        self._computed[part].update(asked)
         return rows_of(given.rows)
 
-    def _before(self, new: Collection[int]) -> set[int]:
+    def _ancestors(self, new: Collection[int]) -> set[int]:
         """Return the ancestors of the `new` slots."""
         found, own = set[int](), set(new)
-        for place in new:
-            place = self._parents[place]
-            while place != ROOT and place not in found:
-                found.add(place)
-                place = self._parents[place]
+        for slot in new:
+            slot = self._parents[slot]
+            while slot != ROOT and slot not in found:
+                found.add(slot)
+                slot = self._parents[slot]
         return found - own
 
 
@@ -266,8 +266,8 @@ def rows_in(work: VerifyWork | LayersWork) -> int:
     """Return the number of rows that a machine computes for this work."""
     if isinstance(work, LayersWork):
         return len(work.slots)
-    read = 0 if work.prefill is None else min(work.prefill.budget, len(work.prefill.prefix))
-    return read + sum([1 + len(item.tokens) for item in work.score])
+    prefilled = 0 if work.prefill is None else min(work.prefill.budget, len(work.prefill.prefix))
+    return prefilled + sum([1 + len(item.tokens) for item in work.score])
 
 
 def rows_of(data: bytes) -> list[int]:

@@ -26,16 +26,16 @@ def side_by_side(jobs: int) -> Iterator[Pool]:
 @contextmanager
 def _defer_sigint() -> Iterator[None]:
     """Defer Ctrl-C until the block exits, and block it permanently in processes started within the block."""
-    heard: list[int] = []
+    received: list[int] = []
     with ExitStack() as stack:
         # A mask is not enough: another thread may take the signal, and Python then interrupts the main one.
         if threading.current_thread() is threading.main_thread():
-            handler = signal.signal(signal.SIGINT, lambda number, _: heard.append(number))
+            handler = signal.signal(signal.SIGINT, lambda number, _: received.append(number))
             stack.callback(signal.signal, signal.SIGINT, handler)
         if hasattr(signal, "pthread_sigmask"):
             resource_tracker.ensure_running()  # starting it later would unblock SIGINT
             mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})  # processes inherit it
             stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
         yield
-    if heard:
+    if received:
         signal.raise_signal(signal.SIGINT)

@@ -54,7 +54,7 @@ class WatchedTarget:
         self, model: TestModel, may_hold: Callable[[], Collection[Hashable]], *, errs: bool = False, exact: bool = True
     ) -> None:
         self._target = ErringTarget(model) if errs else Tm1Target(model)
-        self._executor, self._alone = VerifyExecutor(self._target), TableVerifier(model)
+        self._executor, self._reference = VerifyExecutor(self._target), TableVerifier(model)
         self._may_hold, self._exact = may_hold, exact
 
     def run(self, work: VerifyWork | GrammarWork) -> VerifyDone | GrammarDone:
@@ -62,21 +62,21 @@ class WatchedTarget:
         if isinstance(work, GrammarWork):
             return self._executor.run(work)
         done = self._execute(work)
-        walks = self._alone.run(VerifyWork(work.score, None, ())).walks
-        for item, walk, right in zip(work.score, done.walks, walks, strict=True):
-            if walk != right:
+        walks = self._reference.run(VerifyWork(work.score, None, ())).walks
+        for item, walk, expected in zip(work.score, done.walks, walks, strict=True):
+            if walk != expected:
                 text = (
                     f"wrong verification result after {len(item.prefix)} tokens: "
-                    f"the target model returned {walk}, but recomputing gives {right}"
+                    f"the target model returned {walk}, but recomputing gives {expected}"
                 )
                 raise Violation("verdict", text)
         if self._exact and work.prefill is not None and work.prefill.blocks:
             _check_adopted(work.prefill, done)
         if self._exact and work.export is not None and done.exported is not None:
             _check_block(work.export, done.exported[0])
-        kept = self._target.sessions - set(self._may_hold())
-        if kept:
-            raise Violation("memory", f"a target still holds state of ended sessions: {sorted(map(str, kept))}")
+        leaked = self._target.sessions - set(self._may_hold())
+        if leaked:
+            raise Violation("memory", f"a target still holds state of ended sessions: {sorted(map(str, leaked))}")
         return done
 
     def _execute(self, work: VerifyWork) -> VerifyDone:

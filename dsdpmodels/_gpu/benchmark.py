@@ -69,8 +69,8 @@ def _cached_times(engine: str, card: str, width: int, four_bits: bool) -> Times:
     except subprocess.TimeoutExpired:
         times = FAILED
     except (subprocess.CalledProcessError, OSError, ValueError) as error:  # not cached: the GPU may have been full
-        said = (getattr(error, "stderr", "") or "").strip().splitlines()
-        log.warning("%s failed on the GPU: %s", engine, said[-1] if said else error)
+        stderr = (getattr(error, "stderr", "") or "").strip().splitlines()
+        log.warning("%s failed on the GPU: %s", engine, stderr[-1] if stderr else error)
         return FAILED
     if file is not None:
         with contextlib.suppress(OSError):

@@ -49,8 +49,8 @@ def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str
 
     try:
         config = read_json(files.path / "config.json") if files.path and (files.path / "config.json").is_file() else {}
-        here = config and (files.gguf is None or files.gguf.is_file())
-        if here and own and (why := engine_for(files, engine).refusal(files)):
+        is_local = config and (files.gguf is None or files.gguf.is_file())
+        if is_local and own and (why := engine_for(files, engine).refusal(files)):
             return GpuPlacement(0.0, f"{engine} can't run it on the GPU: {why}")
         if config and files.path is not None:
             weights = mark_of(files.path).get("contents") or contents(files.path) or weights
@@ -60,12 +60,12 @@ def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str
     if not size or (card := CARDS[engine](compute.device)) is None:
         return GpuPlacement(1.0, "the model goes to this machine's GPU, if it fits there")
     share = min(1.0, max(0, card.free - COMPUTE_BUFFER_BYTES) / (size + cache))
-    room = (
+    memory_note = (
         f"it needs {size_text(size + cache + COMPUTE_BUFFER_BYTES)} on the GPU, where {size_text(card.free)} are free"
     )
     # The built-in engine can split a model across machines, which is better than paging it from disk.
     if not share or (share < 1 and (engine == TORCH or (own and (1 - share) * size > memory.free_bytes()))):
-        return GpuPlacement(0.0, room)
+        return GpuPlacement(0.0, memory_note)
     hidden = (config.get("text_config") or config).get("hidden_size")
     if compute.device == "auto" and isinstance(hidden, int):
         four_bits = engine == LLAMA_CPP and 8 * size < FEW_BITS * sum(weights.values())
@@ -79,7 +79,7 @@ def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str
             return GpuPlacement(0.0, f"the GPU {card.name} {how}{part} (`--device {flag}` uses it anyway)")
     if share == 1:
         return GpuPlacement(1.0, f"the model fits on the GPU {card.name}", card)
-    return GpuPlacement(share, f"the GPU {card.name} takes about {share:.0%} of the model: {room}", card)
+    return GpuPlacement(share, f"the GPU {card.name} takes about {share:.0%} of the model: {memory_note}", card)
 
 
 def llama_cpp_bytes(files: ModelFiles, weights: Mapping[str, int]) -> int:

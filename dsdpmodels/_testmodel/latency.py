@@ -67,7 +67,7 @@ class SimulatedTarget(Tm1Target):
         begin, before = self._clock(), self.cached(key, prefix)
         computed = super().prefill(key, prefix, budget)
         if computed > before:
-            self._last(begin, self.device.forward + self.device.position * (computed - before))
+            self._sleep_until(begin, self.device.forward + self.device.position * (computed - before))
         return computed
 
     def score(self, requests: Sequence[TreeRequest]) -> list[Rows]:
@@ -75,17 +75,17 @@ class SimulatedTarget(Tm1Target):
         begin = self._clock()
         rows = sum(max(1, len(r.prefix) - self.cached(r.key, r.prefix)) + len(r.tokens) for r in requests)
         scored = super().score(requests)
-        self._last(begin, self.device.forward + self.device.row * (rows - 1))
+        self._sleep_until(begin, self.device.forward + self.device.row * (rows - 1))
         return scored
 
     def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
         """See `Guesses`. Each guess takes as long as an additional row."""
         begin = self._clock()
         guesses = super().guess(key, prefix, count, choose)
-        self._last(begin, self.device.row * len(guesses))
+        self._sleep_until(begin, self.device.row * len(guesses))
         return guesses
 
-    def _last(self, begin: float, milliseconds: float) -> None:
+    def _sleep_until(self, begin: float, milliseconds: float) -> None:
         """Sleep until ``milliseconds`` after ``begin``."""
         self._sleep(max(0.0, begin + milliseconds / 1000 - self._clock()))
 

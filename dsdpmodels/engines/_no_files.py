@@ -1,7 +1,7 @@
 """An `Engine` for the models without files. They use their own context length unless one is set.
 
 TM-1 is the protocol's integer test model, and `ngram` is a prompt lookup drafter. If `files.device` is set, it
-gives the latencies of a simulated device, and a TM-1 target sleeps accordingly (`pretended_target`).
+gives the latencies of a simulated device, and a TM-1 target sleeps accordingly.
 
 TM-1 can also be split into pipeline stages: the first is the *head*, and all `LAYERS` layers always fit in memory.
 """
@@ -30,8 +30,8 @@ def state_bytes(files: ModelFiles) -> tuple[int, int]:
 
 
 def load_target(request: LoadRequest) -> TargetBackend:
-    files, room = request.files, (request.cache_tokens, request.compute.max_context)
-    return pretended_target(files.options, files.device, *room) if files.device else tm1_target(files.options, *room)
+    files, limits = request.files, (request.cache_tokens, request.compute.max_context)
+    return pretended_target(files.options, files.device, *limits) if files.device else tm1_target(files.options, *limits)
 
 
 def load_draft(request: LoadRequest) -> DraftBackend:

@@ -57,41 +57,41 @@ def bench_phone(plan: Plan, chromium: str, progress: Report) -> dict[str, Any]:
     :param chromium: the browser's path.
     """
     vocabulary, image = Vocabulary(plan.model), image_of(plan.draft_model, plan.model)
-    asked = contracts(vocabulary, plan.prompts, plan.max_tokens, 0.0, 0)
-    _check(plan, image, asked)
+    requests = contracts(vocabulary, plan.prompts, plan.max_tokens, 0.0, 0)
+    _check(plan, image, requests)
     tokens = min(LIVE_TOKENS, plan.max_tokens)
-    live = [contracts(vocabulary, plan.prompts[:1], tokens, heat, SEED)[0] for heat in (0.0, TEMPERATURE)]
+    live = [contracts(vocabulary, plan.prompts[:1], tokens, temperature, SEED)[0] for temperature in (0.0, TEMPERATURE)]
     # A model that is loaded as its own drafter gets the same truncated output head as in a tab.
     drafted_for = plan.draft_model if locate(plan.draft_model).dense else plan.model
     native = Native(load_drafter(_in_four_bits(plan.draft_model), drafted_for, compute=ONE_THREAD).backend)
     with open_tab(chromium, image) as tab:
-        times = time_steps(tab, native, [token for contract in asked for token in contract.prompt], progress)
+        times = time_steps(tab, native, [token for contract in requests for token in contract.prompt], progress)
         drafted, target = run_trio(draft_live, tab, plan.model, live, progress)
         progress("the target alone", 0, 1)
         alone = [decode_alone(target.backend, contract).tokens for contract in live]
-        recording = record(target, asked, progress)
+        recording = record(target, requests, progress)
         # Replays request the same candidates many times.
         engines = Engine(cache(tab.guess), times[tab.kinds[0]]), Engine(cache(native.guess), times[NATIVE])
-        told = replay_all(recording, *engines, plan.rtts, progress)
+        replays = replay_all(recording, *engines, plan.rtts, progress)
     return {
         "model": vocabulary.name,
         "draft_model": image.manifest["name"],
-        "prompts": len(asked),
+        "prompts": len(requests),
         "max_tokens": plan.max_tokens,
         **report.summarize_steps(times, tab.kinds[0], image),
-        **report.summarize_replays(told, plan.rtts, [prompt.kind for prompt in plan.prompts]),
-        **report.compare_outputs(told, recording.answers, live, drafted, alone),
+        **report.summarize_replays(replays, plan.rtts, [prompt.kind for prompt in plan.prompts]),
+        **report.compare_outputs(replays, recording.answers, live, drafted, alone),
     }
 
 
-def _check(plan: Plan, image: Image, asked: Sequence[Contract]) -> None:
-    if image.manifest["vocabulary"]["digest"] != asked[0].vocabulary_digest.hex():
+def _check(plan: Plan, image: Image, requests: Sequence[Contract]) -> None:
+    if image.manifest["vocabulary"]["digest"] != requests[0].vocabulary_digest.hex():
         raise UsageError(
             f"{plan.draft_model} and {plan.model} have different vocabularies, "
             "and a drafter in a browser tab cannot convert between them; "
             "pass a small model of the target's family to --draft-model"
         )
-    needed = max(POSITIONS, *(len(contract.prompt) + contract.max_tokens for contract in asked))
+    needed = max(POSITIONS, *(len(contract.prompt) + contract.max_tokens for contract in requests))
     if needed > image.manifest["positions"]:
         raise UsageError(
             f"in a browser tab, {plan.draft_model} has a context of {image.manifest['positions']} tokens, "

@@ -1,8 +1,6 @@
 """Simulate a server and a browser tab that drafts for it, using the role state machines and settings of real nodes.
 
-The tab is a *guest*: a drafter that serves only the sessions that name it. Each setting gets its own simulated cluster
-(`Stage`), which takes its prompts from `TextContracts` and returns each response, with its timing, as a
-`TimedResponse`.
+The tab is a *guest*: a drafter that serves only the sessions that name it. Each setting gets its own simulated cluster.
 """
 
 from __future__ import annotations
@@ -46,17 +44,17 @@ def replay_all(
     """Replay every recorded prompt in every setting. Nodes keep their state between prompts. Raises StageError."""
     first, offer = recording.contracts[0], recording.offer
     prompts = [contract.prompt for contract in recording.contracts]
-    asked = TextContracts((offer.vocabulary_size, offer.vocabulary_digest), first.stop_tokens, prompts)
+    requests = TextContracts((offer.vocabulary_size, offer.vocabulary_digest), first.stop_tokens, prompts)
     settings = [Setting(rtt, own) for own in (False, True) for rtt in (None, *rtts)]
     engines = {TAB: tab, NATIVE: native}
-    stages = {each: Stage(_scenario(each), StubModels(recording, engines), asked, _WithGuest) for each in settings}
-    told: dict[Setting, list[TimedResponse]] = {setting: [] for setting in settings}
+    clusters = {each: Stage(_scenario(each), StubModels(recording, engines), requests, _WithGuest) for each in settings}
+    responses: dict[Setting, list[TimedResponse]] = {setting: [] for setting in settings}
     # Prompts are the outer loop, because the draft engines keep the KV cache of only one sequence.
     for number in range(len(prompts)):
         progress("replays", number, len(prompts))
-        for setting, stage in stages.items():
-            told[setting].append(stage.ask(number, first.max_tokens, len(engines)))
-    return told
+        for setting, cluster in clusters.items():
+            responses[setting].append(cluster.ask(number, first.max_tokens, len(engines)))
+    return responses
 
 
 def _scenario(setting: Setting) -> Scenario:
@@ -69,7 +67,7 @@ def _scenario(setting: Setting) -> Scenario:
     table: dict[str, Any] = {
         "name": "phone",
         "duration": HOUR,
-        "device": {name: {"kind": "live", "model": name, **around} for name, around in devices.items()},
+        "device": {name: {"kind": "live", "model": name, **overhead} for name, overhead in devices.items()},
         "group": [server],
         "link": [],
         "workload": {"kind": "closed", "clients": 1},

@@ -39,8 +39,8 @@ def summarize_steps(times: Mapping[str, Times], kind: str, image: Image) -> dict
         engines[name] = {"draft_token_ms": _ms(own.draft_token), "prompt_token_ms": _ms(own.prompt_token)}
         if name != NATIVE:
             engines[name] |= {
-                "draft_token_over_native": spread(_over(own.draft_token, native.draft_token)),
-                "prompt_token_over_native": spread(_over(own.prompt_token, native.prompt_token)),
+                "draft_token_over_native": spread(_ratios(own.draft_token, native.draft_token)),
+                "prompt_token_over_native": spread(_ratios(own.prompt_token, native.prompt_token)),
                 "module_bytes": len(image.module(name)),
             }
     return {
@@ -52,11 +52,11 @@ def summarize_steps(times: Mapping[str, Times], kind: str, image: Image) -> dict
     }
 
 
-def summarize_replays(told: Replays, rtts: Sequence[float], kinds: Sequence[str]) -> dict[str, Any]:
+def summarize_replays(replays: Replays, rtts: Sequence[float], kinds: Sequence[str]) -> dict[str, Any]:
     """Summarize the replays. ``kinds`` are the prompt classes. Raises UsageError if no response can be timed."""
-    alone, own = told[Setting()], told[Setting(native=True)]
-    apart = {f"{rtt:g}": _cell(told[Setting(rtt)], alone, kinds) for rtt in rtts}
-    beside = {f"{rtt:g}": _cell(told[Setting(rtt, native=True)], own, kinds) for rtt in rtts}
+    alone, own = replays[Setting()], replays[Setting(native=True)]
+    apart = {f"{rtt:g}": _cell(replays[Setting(rtt)], alone, kinds) for rtt in rtts}
+    beside = {f"{rtt:g}": _cell(replays[Setting(rtt, native=True)], own, kinds) for rtt in rtts}
     return {
         "speedup_apart": {rtt: cell["speedup"]["median"] for rtt, cell in apart.items()},
         "tokens_per_round": {rtt: cell["tokens_per_round"] for rtt, cell in apart.items()},
@@ -81,27 +81,27 @@ def _cell(answers: Sequence[TimedResponse], without: Sequence[TimedResponse], ki
             "every response arrived all at once, so decoding speed cannot be measured; request longer ones"
         )
     mine, other = ([each[at].seconds_per_token for at in timed] for each in (answers, without))
-    ratios, lengths = _over(other, mine), [len(answers[at].tokens) for at in timed]
+    ratios, lengths = _ratios(other, mine), [len(answers[at].tokens) for at in timed]
     return {
         "prompts": len(timed),
         "speedup": spread(ratios) | {"least": round(min(ratios), 3)},
         "speedup_overall": round(statistics.fmean(other, lengths) / statistics.fmean(mine, lengths), 3),
         "speedup_by_class": by_class([kinds[at] for at in timed], ratios),
         "ms_per_token": _ms(mine),
-        "first_token_ms": _ms([told.figures["ttft_s"] or 0.0 for told in answers]),
-        "tokens_per_round": round(statistics.fmean(told.figures["tokens_per_round"] or 0.0 for told in answers), 3),
+        "first_token_ms": _ms([response.figures["ttft_s"] or 0.0 for response in answers]),
+        "tokens_per_round": round(statistics.fmean(response.figures["tokens_per_round"] or 0.0 for response in answers), 3),
     }
 
 
 def compare_outputs(
-    told: Replays,
+    replays: Replays,
     recorded: Sequence[tuple[int, ...]],
     contracts: Sequence[Contract],
     drafted: Sequence[Generation],
     alone: Sequence[tuple[int, ...]],
 ) -> dict[str, Any]:
     """Check that the replays equal ``recorded``, and that the real tab's responses equal the target's ``alone``."""
-    same = [tuple(one.tokens) == text for answers in told.values() for one, text in zip(answers, recorded, strict=True)]
+    same = [tuple(one.tokens) == text for answers in replays.values() for one, text in zip(answers, recorded, strict=True)]
     texts = {"replayed": {"answers": len(same), "same_text": sum(same)}}
     for name, sampled in (("greedy", False), ("sampled", True)):
         some = [at for at, contract in enumerate(contracts) if bool(contract.sampling.temperature) == sampled]
@@ -129,7 +129,7 @@ def _ms(seconds: Sequence[float]) -> dict[str, float]:
     return spread([1e3 * each for each in seconds])
 
 
-def _over(some: Sequence[float], others: Sequence[float]) -> list[float]:
+def _ratios(some: Sequence[float], others: Sequence[float]) -> list[float]:
     return [one / other for one, other in zip(some, others, strict=True)]
 
 

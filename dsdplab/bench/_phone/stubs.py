@@ -95,10 +95,10 @@ class _Target(_Cache):
         offer = recording.offer
         self.name, self.vocab_size, self.max_context = offer.name, offer.vocabulary_size, offer.max_context
         self.max_rows, self.counters, self.profile = offer.max_context, Counters(), NumericProfile("", "", "recorded")
-        # `_table` gives forward pass times, varied by the random numbers of `_luck`. `_follows` maps each recorded
+        # `_table` gives forward pass times, varied by the random numbers of `_random`. `_next_token` maps each recorded
         # prefix to its next token.
-        self._table, self._watch, self._luck = Table(recording.forwards), watch, random.Random(1).random
-        self._follows = {
+        self._table, self._watch, self._random = Table(recording.forwards), watch, random.Random(1).random
+        self._next_token = {
             (*contract.prompt, *answer[:length]): token
             for contract, answer in zip(recording.contracts, recording.answers)
             for length, token in enumerate(answer)
@@ -106,7 +106,7 @@ class _Target(_Cache):
 
     def prefill(self, key: Hashable, prefix: Sequence[int], budget: int) -> int:
         text = tuple(prefix[: self.cached(key, prefix) + budget])
-        self._watch.now += self._table.seconds(0, 0, len(text), self.compute(key, text), self._luck)
+        self._watch.now += self._table.seconds(0, 0, len(text), self.compute(key, text), self._random)
         return len(text)
 
     def score(self, requests: Sequence[TreeRequest]) -> list[Rows]:
@@ -118,8 +118,8 @@ class _Target(_Cache):
         beyond = max(self.compute(request.key, texts[0]) - 1, 0)
         for text in texts[1:]:
             self.compute(request.key, text)
-        self._watch.now += self._table.seconds(beyond + len(texts), 1, len(texts[0]), 0, self._luck, beyond)
-        return [_Rows([self._follows.get(text) for text in texts], self.vocab_size)]
+        self._watch.now += self._table.seconds(beyond + len(texts), 1, len(texts[0]), 0, self._random, beyond)
+        return [_Rows([self._next_token.get(text) for text in texts], self.vocab_size)]
 
 
 @dataclass(frozen=True, slots=True)

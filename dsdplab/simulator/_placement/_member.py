@@ -75,10 +75,10 @@ class Member:
         self.handle(e.Start(unix_time))
         while self._requests:
             self.handle(self._finish(next(iter(self._requests))))
-        part = self.state.opening
-        self._models = [DRAFTER] if part.draft_model else []
-        self._models += [_target(part.model)] if part.model and Role.VERIFIER in part.roles else []
-        self._switch(e.Switch(roles=frozenset({Role.CLIENT, *part.roles})))
+        assignment = self.state.opening
+        self._models = [DRAFTER] if assignment.draft_model else []
+        self._models += [_target(assignment.model)] if assignment.model and Role.VERIFIER in assignment.roles else []
+        self._switch(e.Switch(roles=frozenset({Role.CLIENT, *assignment.roles})))
         self.running = True
         if self.command:
             with suppress(OSError):
@@ -155,8 +155,8 @@ class Member:
                 return RoleAssignment(
                     (Role.DRAFTER,), model or self._served, "ngram", "it drafts", None, self.forward_s
                 ), None
-            case e.Restore(part) if part.model and Role.VERIFIER in part.roles:
-                self._download(part.model)
+            case e.Restore(assignment) if assignment.model and Role.VERIFIER in assignment.roles:
+                self._download(assignment.model)
             case e.Fetch(location):
                 self._download(location)
             case e.Load(name):

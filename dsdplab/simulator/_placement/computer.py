@@ -125,12 +125,12 @@ class Computer:
     _drafts: bool = False
     _report: NodeReport | None = None
     _as_peer: Peer | None = None
-    _heard: dict[str, Peer] = field(default_factory=dict)
+    _peer_reports: dict[str, Peer] = field(default_factory=dict)
     """The latest report from each peer that is not yet considered lost."""
     _requests: set[e.Request] = field(default_factory=set)
     _relinked: float = -inf
     """The time at which links are restored after a role change."""
-    _life: int = 0
+    _generation: int = 0
     """Incremented at each death, so that actions scheduled before it are dropped."""
     _waking: bool = False
     _alarm: float = inf
@@ -151,7 +151,7 @@ class Computer:
     def start(self) -> None:
         """Run the Reconciler's startup, and start the node with the resulting roles and layers."""
         site, self._stored = self.site, self._stored or self.said.stored or self.said.holds == WHOLE
-        roles = self._first_part().roles if self.said.fixed else None
+        roles = self._initial_assignment().roles if self.said.fixed else None
         if self._saved.asked and self._saved.part and roles:
             roles = tuple(Role[name.upper()] for name in str(self._saved.asked["roles"]).split(","))
         self.reconciler = Reconciler(
@@ -160,24 +160,24 @@ class Computer:
         actions = self.reconciler.handle(e.Start(), site.now)
         while actions:
             match action := actions.pop(0):
-                case e.Save(memory):
-                    self._saved = memory
-                case e.Restore(part) if self.fails and HOLDING & set(part.roles) and not self.said.keeps:
+                case e.Save(saved):
+                    self._saved = saved
+                case e.Restore(assignment) if self.fails and HOLDING & set(assignment.roles) and not self.said.keeps:
                     self.fails = False
                     actions += self.reconciler.handle(e.Done(action, error=ModelError("a file is damaged")), site.now)
                 case e.Identify() | e.Restore() | e.ChooseRoles() | e.ForecastSpeed():
                     actions += self.reconciler.handle(e.Done(action, self._result(action)), site.now)
-        part = self.state.opening
+        assignment = self.state.opening
         self._forward_s = {}
-        self.runs = (part.span or WHOLE) if HOLDING & set(part.roles) else None
-        self._roles, self._drafts = frozenset({Role.CLIENT, *part.roles}), part.draft_model is not None
-        self._heard, self._requests, self._waking, self._alarm = {}, set(), False, inf
+        self.runs = (assignment.span or WHOLE) if HOLDING & set(assignment.roles) else None
+        self._roles, self._drafts = frozenset({Role.CLIENT, *assignment.roles}), assignment.draft_model is not None
+        self._peer_reports, self._requests, self._waking, self._alarm = {}, set(), False, inf
         site.lan.take_roles(self.name, self.runs, self._drafts)
         site.rewired()
         models = [_target(e.ALL if self.runs == WHOLE else self.runs)] if self.runs else []
         self._handle(replace(self._observe(), initial=(*models, *[_DRAFT_MODEL] * self._drafts)), starting=True)
 
-    def _first_part(self) -> RoleAssignment:
+    def _initial_assignment(self) -> RoleAssignment:
         holds, drafts = self.said.holds, self.said.drafts and (self.said.holds is None or self.first)
         roles = {Role.VOTER, *[Role.DRAFTER] * drafts, *[Role.LEADER] * self.first}
         roles |= set() if holds is None else {Role.STAGE} if holds[0] else {Role.LEADER, Role.VERIFIER}
@@ -196,15 +196,15 @@ class Computer:
 
     def die(self, silent: bool) -> None:
         """:param silent: simulate a power loss, which does not close the links."""
-        self._life += 1
+        self._generation += 1
         self.site.lan.kill(self.name, self.site.rng.choice((0, 1, 99)), silent)
         self.site.rewired()
 
     def _later(self, seconds: float, action: Callable[..., None], *args: Any) -> None:
-        self.site.later(seconds, self._if_alive, self._life, action, args)
+        self.site.later(seconds, self._if_alive, self._generation, action, args)
 
-    def _if_alive(self, life: int, action: Callable[..., None], args: tuple[Any, ...]) -> None:
-        if life == self._life and self.alive:
+    def _if_alive(self, generation: int, action: Callable[..., None], args: tuple[Any, ...]) -> None:
+        if generation == self._generation and self.alive:
             action(*args)
 
     # ------------------------------------------------------------ events
@@ -237,15 +237,15 @@ class Computer:
         site = self.site
         for name, other in site.computers.items():
             if name in self.near and site.lan.now < max(self._relinked, other._relinked):
-                self._heard.pop(name, None)
+                self._peer_reports.pop(name, None)
             elif name in self.near and other._as_peer is not None:
-                self._heard[name] = other._as_peer
+                self._peer_reports[name] = other._as_peer
             elif site.lan.now >= self.gone.get(name, 0.0) - 1e-6:
-                self._heard.pop(name, None)
+                self._peer_reports.pop(name, None)
         machine = site.lan.nodes[self.name].machine
         hello = replace(machine.hello, roles=tuple(sorted(self._roles)))
         head = head_report(filter(None, [site.lan.head(self.name)]))
-        peers = *self._heard.values(), *site.limited
+        peers = *self._peer_reports.values(), *site.limited
         return e.Observed(hello, peers, self._busy(), head=head, forward_s=self._forward_s)
 
     def _busy(self) -> bool:
@@ -284,14 +284,14 @@ class Computer:
         if (at := self.reconciler.deadline - self.site.skipped + 1e-6) < self._alarm or self._alarm <= lan.now:
             self._alarm = at
             if at < inf:
-                lan.at(max(at, lan.now), self._if_alive, self._life, self.refresh, ())
+                lan.at(max(at, lan.now), self._if_alive, self._generation, self.refresh, ())
 
     # ------------------------------------------------------------ actions
 
     def _perform(self, action: e.Action) -> None:
         match action:
-            case e.Save(memory):
-                self._saved = memory
+            case e.Save(saved):
+                self._saved = saved
             case e.Publish(report):
                 self._report = report
             case e.Cancel(request):
@@ -330,8 +330,8 @@ class Computer:
             case e.Identify():
                 return e.Source(MODEL, MODEL)
             case e.ChooseRoles():
-                part = replace(self._first_part(), forward_s=None if self.first else self._forecast())
-                return part, DraftResults.of(MODEL, [(DRAFTER, 1.5)], tried=True) if self.said.drafts else None
+                assignment = replace(self._initial_assignment(), forward_s=None if self.first else self._forecast())
+                return assignment, DraftResults.of(MODEL, [(DRAFTER, 1.5)], tried=True) if self.said.drafts else None
             case e.ProbeMemory():
                 return self.room, 1 if self.room.whole else LAYERS, self._stored, ""
             case e.ForecastSpeed():

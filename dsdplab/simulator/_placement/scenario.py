@@ -92,23 +92,23 @@ class PlacementOutcome:
 
 def play(seed: int) -> PlacementOutcome:
     """Run a seed to its end or to the first violation. Exceptions are reported as violations."""
-    story = PlacementScenario(seed)
-    healed = story.healed
+    scenario = PlacementScenario(seed)
+    outcome = scenario.outcome
 
     def note(seconds: float, kind: str, text: str) -> None:
-        healed.counts[kind] += 1
-        healed.lines.append((story.site.now + seconds, text))
+        outcome.counts[kind] += 1
+        outcome.lines.append((scenario.site.now + seconds, text))
 
     try:
-        story.tell()
-        healed.lines.append((story.site.now, "a second cluster starts, whose users change the model"))
+        scenario.run()
+        outcome.lines.append((scenario.site.now, "a second cluster starts, whose users change the model"))
         ModelChangeScenario(seed, note).run()
     except Violation as found:
-        healed.violation = found
+        outcome.violation = found
     except Exception as error:
-        healed.violation = Violation("exception", f"{type(error).__name__}: {error}\n{traceback.format_exc(limit=-3)}")
-    healed.trace, healed.events, healed.seconds = story.lan.trace, story.lan.events, story.site.now
-    return healed
+        outcome.violation = Violation("exception", f"{type(error).__name__}: {error}\n{traceback.format_exc(limit=-3)}")
+    outcome.trace, outcome.events, outcome.seconds = scenario.lan.trace, scenario.lan.events, scenario.site.now
+    return outcome
 
 
 class PlacementScenario:
@@ -118,7 +118,7 @@ class PlacementScenario:
         self.rng = random.Random(f"dsdp machines {seed}")
         self.lan = Lan(self.rng)
         self.site = Site(self.lan, self.rng, self)
-        self.healed = PlacementOutcome()
+        self.outcome = PlacementOutcome()
         self._checker = Checker(self.lan, contract_of(Scenario(0)), ())
         self.lan.observe, self.lan.on_sent = self._observed, self._checker.sent
         self._sizes = self.rng.choice(SIZES)
@@ -127,14 +127,14 @@ class PlacementScenario:
         self._changes = Counter[str]()
         self._loading = 0.0
         """Longest load time."""
-        self._struck = self._switched = self._measured = -inf
+        self._last_event_at = self._switched = self._measured = -inf
         """Times of the last event, the last role change, and the last detected change of speed."""
         self._changed: dict[str, float] = {}
         """Time of each machine's last placement change."""
-        self._owed: tuple[float, str] | None = None
+        self._response_due: tuple[float, str] | None = None
         """If a response is due: since when, and after what."""
         self._answer: RequestDriver | None = None
-        self._judged = True
+        self._request_checked = True
         """Whether the latest request has ended and been checked."""
         self._calm = False
         """Whether the cluster had been quiet for a while when the current request began."""
@@ -145,32 +145,32 @@ class PlacementScenario:
 
     # ------------------------------------------------------------ events
 
-    def tell(self) -> None:
+    def run(self) -> None:
         """Run the scenario: machines join, one or two bursts of events follow, and then an idle hour."""
         rng = self.rng
         for _ in range(rng.choice((2, 2, 3, 3, 3, 3, 4, 4, 5))):
-            self._pass(rng.choice((0.1, 3.0, 30.0)) * rng.random())
+            self._advance(rng.choice((0.1, 3.0, 30.0)) * rng.random())
             self._join()
-        self._rest()
+        self._settle()
         for _ in range(rng.choice((1, 1, 1, 2))):
             self._skip(IDLE_S * rng.random())
             for number in range(rng.choice((1, 1, 2, 3, 5))):
                 if number:
-                    self._pass(rng.choice((1.0, 10.0, 25.0, 60.0)) * rng.random())
-                self._run(lambda: self._answer is None or self._answer.done or not self._answer.quorum)
-                self._strike(at_rest=not number)
-            self._rest()
-        self._intrude()
+                    self._advance(rng.choice((1.0, 10.0, 25.0, 60.0)) * rng.random())
+                self._run_until(lambda: self._answer is None or self._answer.done or not self._answer.quorum)
+                self._inject_event(at_rest=not number)
+            self._settle()
+        self._send_limited_report()
         self._skip(IDLE_S)
-        self._rest()
+        self._settle()
 
-    def _strike(self, at_rest: bool) -> None:
+    def _inject_event(self, at_rest: bool) -> None:
         """Inject one random event. `at_rest` is true for the first event of a burst."""
-        rng, all_of = self.rng, list(self.site.computers.values())
-        living, dead = [each for each in all_of if each.alive], [each for each in all_of if not each.alive]
+        rng, computers = self.rng, list(self.site.computers.values())
+        living, dead = [each for each in computers if each.alive], [each for each in computers if not each.alive]
         measured, holders = [each for each in living if each.room.whole], [each for each in living if each.runs]
         choices: list[tuple[Callable[[], None], float]] = [
-            (self._join, 1.0 * (len(all_of) < MAX_MACHINES)),
+            (self._join, 1.0 * (len(computers) < MAX_MACHINES)),
             (lambda: self._die(rng.choice(living + holders), at_rest), 4.0 * bool(living)),
             (lambda: self._come_back(rng.choice(dead)), 6.0 * bool(dead)),
             (lambda: self._change_speed(rng.choice(measured)), 2.0 * bool(measured)),
@@ -178,10 +178,10 @@ class PlacementScenario:
         ]
         rng.choices([action for action, _ in choices], [weight for _, weight in choices])[0]()
         if rng.random() < 0.2:
-            rng.choice([each for each in all_of if each.runs is None] or all_of).fails = True
-        self.site.later(GRACE * rng.random(), self._intrude)
+            rng.choice([each for each in computers if each.runs is None] or computers).fails = True
+        self.site.later(GRACE * rng.random(), self._send_limited_report)
 
-    def _intrude(self) -> None:
+    def _send_limited_report(self) -> None:
         """Send a report from a limited node. It does not count as an event, since it must have no effect."""
         self.site.limited = (arbitrary_peer(self.rng),)
         self._note("reports of limited nodes", "a limited node sends an arbitrary report")
@@ -196,30 +196,30 @@ class PlacementScenario:
         self._events += 1
         joins_only = kind in ("joins", "returns") and self._served is not None
         self._served = max(self._served or 0, self.lan.longest_context()) if joins_only else None
-        self._struck, self._owed = self.lan.now, None
+        self._last_event_at, self._response_due = self.lan.now, None
 
     def _join(self) -> None:
         rng, site = self.rng, self.site
         size, name = rng.choice(self._sizes), MEMBERS[len(site.computers)]
-        room = ModelCapacity(size >= LAYERS + 2, min(max(size - 2, 0), LAYERS - 1), min(size, LAYERS - 1))
-        said = Machine(name, drafts=rng.random() < 0.7, stored=rng.random() < 0.4)
-        held = [each.holds for each in self._living() if each.holds is not None]
+        capacity = ModelCapacity(size >= LAYERS + 2, min(max(size - 2, 0), LAYERS - 1), min(size, LAYERS - 1))
+        machine = Machine(name, drafts=rng.random() < 0.7, stored=rng.random() < 0.4)
+        held = [each.holds for each in self._reachable() if each.holds is not None]
         if not site.computers or (not copies(held, LAYERS) and rng.random() < 0.6):
             behind = max((last for first, last in held if not first), default=0)
             first, last = gaps(behind, LAYERS, [span for span in held if span[0]])[0]
-            last = min(last, first + (room.stage if first else room.head))
-            holds = WHOLE if room.whole else (first, last) if first < last else None
-            said = replace(said, holds=holds)
+            last = min(last, first + (capacity.stage if first else capacity.head))
+            holds = WHOLE if capacity.whole else (first, last) if first < last else None
+            machine = replace(machine, holds=holds)
         elif rng.random() < 0.1:
             first = rng.randrange(LAYERS)
             span = (first, rng.randint(first + 1, LAYERS)) if rng.random() < 0.7 else WHOLE
-            said = replace(said, holds=span if room.takes(span, LAYERS) else None, fixed=True)
-        elif room.whole and rng.random() < 0.25:
-            said = replace(said, holds=WHOLE)
-        computer = Computer(site, said, room, rng.choice(SPEEDS), rng.choice((1.0, 5.0, 20.0)), not site.computers)
-        traits = [trait for trait in ("fixed", "drafts", "stored") if getattr(said, trait)]
+            machine = replace(machine, holds=span if capacity.takes(span, LAYERS) else None, fixed=True)
+        elif capacity.whole and rng.random() < 0.25:
+            machine = replace(machine, holds=WHOLE)
+        computer = Computer(site, machine, capacity, rng.choice(SPEEDS), rng.choice((1.0, 5.0, 20.0)), not site.computers)
+        traits = [trait for trait in ("fixed", "drafts", "stored") if getattr(machine, trait)]
         facts = [f"memory for {size} layers", f"{computer.seconds:.2f} s a forward", *traits]
-        self._event("joins", f"{name} joins with {_describe_layers(said.holds)}: {', '.join(facts)}")
+        self._event("joins", f"{name} joins with {_describe_layers(machine.holds)}: {', '.join(facts)}")
         self.lan.contexts[name] = self._context_rng.choice(CONTEXTS)
         self.lan.plug_in(name, self._checker.durable)
         site.computers[name] = computer
@@ -227,11 +227,11 @@ class PlacementScenario:
 
     def _die(self, computer: Computer, at_rest: bool) -> None:
         """Kill a machine, usually mid-response unless :func:`survival` lists it as a single point of failure."""
-        living, silent = self._living(), self.rng.random() < 0.5
+        living, silent = self._reachable(), self.rng.random() < 0.5
         safe = len(living) >= 3 and computer.said in living and computer.name not in survival(living, LAYERS)
-        if at_rest and safe and self.rng.random() < 0.7 and (answer := self._ask(6, True, 0.02)) is not None:
-            self._run(lambda: answer.tokens > 0 or answer.done)
-            self.healed.counts["deaths in mid-answer"] += not answer.done
+        if at_rest and safe and self.rng.random() < 0.7 and (answer := self._send_request(6, True, 0.02)) is not None:
+            self._run_until(lambda: answer.tokens > 0 or answer.done)
+            self.outcome.counts["deaths in mid-answer"] += not answer.done
         self._event("deaths", f"{computer.name} {'loses power' if silent else 'is killed'}")
         computer.die(silent)
 
@@ -252,23 +252,23 @@ class PlacementScenario:
 
     # ------------------------------------------------------------ time
 
-    def _pass(self, seconds: float) -> None:
+    def _advance(self, seconds: float) -> None:
         end = self.lan.now + seconds
         self.lan.at(end, lambda: None)
-        self._run(lambda: self.lan.now >= end)
+        self._run_until(lambda: self.lan.now >= end)
 
-    def _run(self, until: Callable[[], bool]) -> None:
+    def _run_until(self, until: Callable[[], bool]) -> None:
         lan, began = self.lan, self.lan.now
         while not until():
             lan.step()
-            if not self._judged:
-                self._judge()
-            if lan.now > max(began, self._struck) + SETTLE_TIMEOUT_S:
+            if not self._request_checked:
+                self._check_request()
+            if lan.now > max(began, self._last_event_at) + SETTLE_TIMEOUT_S:
                 raise Violation("rest", f"model placement did not stabilize within {SETTLE_TIMEOUT_S:g} s")
 
-    def _at_rest(self) -> bool:
+    def _is_settled(self) -> bool:
         site = self.site
-        if site.pending or not self._judged:
+        if site.pending or not self._request_checked:
             return False
         return all(each.reconciler.settled for each in site.computers.values() if each.alive)
 
@@ -277,16 +277,16 @@ class PlacementScenario:
         self.site.skipped += seconds
         self._wake_all()
 
-    def _rest(self) -> None:
+    def _settle(self) -> None:
         """After a burst, wait for a response, and until every machine has settled."""
         site = self.site
         if self._events:
-            self._owe(self._struck, "an event")
+            self._expect_response(self._last_event_at, "an event")
         while True:
-            self._run(self._at_rest)
-            if self._answer is None or self._switched < self._answer.began or not self._owe(self.lan.now, "rest"):
+            self._run_until(self._is_settled)
+            if self._answer is None or self._switched < self._answer.began or not self._expect_response(self.lan.now, "rest"):
                 break
-        living = self._living()
+        living = self._reachable()
         able = sum(each.holds == WHOLE or (not each.fixed and (each.room or ModelCapacity()).whole) for each in living)
         if len(living) >= 3 and able >= 2 and (needed := survival(living, LAYERS)):
             raise Violation(
@@ -303,7 +303,7 @@ class PlacementScenario:
         self._served = 0
         self._events, self._loading = 0, 0.0
         self._changes.clear()
-        self.healed.lines.append((site.now, "at rest"))
+        self.outcome.lines.append((site.now, "at rest"))
 
     # ------------------------------------------------------------ callbacks from the machines
 
@@ -329,7 +329,7 @@ class PlacementScenario:
                 f"after only {self._events} cluster events",
             )
         before, self._changed[name] = self._changed.get(name, -inf), self.lan.now
-        if max(self._struck, self._measured) < before - PEER_TIMEOUT_S - PROPAGATION_S:
+        if max(self._last_event_at, self._measured) < before - PEER_TIMEOUT_S - PROPAGATION_S:
             raise Violation(
                 "flap",
                 f"placement is unstable: the model layers assigned to {name} changed again, "
@@ -346,7 +346,7 @@ class PlacementScenario:
         """Record that a load has failed, or that the machine is ready to retry."""
         failed = bool(computer.state.failures)
         self._event("failed loads" if failed else "retries", f"{computer.name} {'cannot' if failed else 'may'} load")
-        self._owe(self.lan.now, "an event")
+        self._expect_response(self.lan.now, "an event")
 
     def loads(self, seconds: float) -> None:
         """Record that a machine has started to download and load layers."""
@@ -357,23 +357,23 @@ class PlacementScenario:
 
         Returns the seconds by which to delay the role change.
         """
-        if self._owed is not None or not self._judged or self.rng.random() > (0.8 if computer.runs else 0.1):
+        if self._response_due is not None or not self._request_checked or self.rng.random() > (0.8 if computer.runs else 0.1):
             return 0.0
-        quorum = self.rng.random() < 0.3 and self.lan.now > self._struck + GRACE and len(self._living()) >= 3
-        if self._ask(3, quorum, 0.7, computer.name) is None:
+        quorum = self.rng.random() < 0.3 and self.lan.now > self._last_event_at + GRACE and len(self._reachable()) >= 3
+        if self._send_request(3, quorum, 0.7, computer.name) is None:
             return 0.0
-        self.healed.counts["answers across a change"] += 1
+        self.outcome.counts["answers across a change"] += 1
         return 1.0
 
     def took_roles(self, computer: Computer, before: Span | None) -> None:
         """Record that a node runs with different layers, or that a head has restarted."""
-        self._switched, anew = self.lan.now, before == computer.runs and self.lan.head(computer.name) is not None
-        self.healed.counts["heads started anew"] += anew
-        text = "starts anew" if anew else f"runs with {_describe_layers(computer.runs)}"
-        self.healed.lines.append((self.site.now, f"{computer.name} {text}"))
-        answered = self._owed is None and self._answer is not None and self._answer.began >= self._struck
+        self._switched, restarted = self.lan.now, before == computer.runs and self.lan.head(computer.name) is not None
+        self.outcome.counts["heads started anew"] += restarted
+        text = "starts anew" if restarted else f"runs with {_describe_layers(computer.runs)}"
+        self.outcome.lines.append((self.site.now, f"{computer.name} {text}"))
+        answered = self._response_due is None and self._answer is not None and self._answer.began >= self._last_event_at
         if before is not None and answered:
-            self._owe(self.lan.now, "a change")
+            self._expect_response(self.lan.now, "a change")
 
     def asked(self, at: float) -> bool:
         """Return whether the latest request was in progress at time `at`."""
@@ -381,66 +381,66 @@ class PlacementScenario:
 
     def _observed(self, node: SimNode, event: Any) -> None:
         self._checker.observed(node, event)
-        if self.lan.head(node.name) is not None and self._lacks_news(self.site.computers[node.name]):
+        if self.lan.head(node.name) is not None and self._has_stale_view(self.site.computers[node.name]):
             self.site.computers[node.name].wake()
 
-    def _lacks_news(self, head: Computer) -> bool:
+    def _has_stale_view(self, head: Computer) -> bool:
         """Return whether the head's group of stages may have changed since its Reconciler last observed it."""
         seen = head.reconciler.observed.head if head.reconciler.observed else None
         return seen is None or not seen.complete or not self.lan.serves(head.name)
 
     # ------------------------------------------------------------ requests
 
-    def _living(self) -> list[Machine]:
+    def _reachable(self) -> list[Machine]:
         """Return the machines that the client can reach."""
         return [each.said for each in self.site.computers.values() if self.lan.reaches(CLIENT, each.name)]
 
-    def _owe(self, since: float, after: str) -> bool:
+    def _expect_response(self, since: float, after: str) -> bool:
         """If the machines can hold the model, keep sending requests until one succeeds, and return True."""
-        rooms = {
+        capacities = {
             name: ModelCapacity() if each.state.failures else each.room for name, each in self.site.computers.items()
         }
-        if not can_hold([replace(each, room=rooms[each.id]) for each in self._living()], LAYERS):
+        if not can_hold([replace(each, room=capacities[each.id]) for each in self._reachable()], LAYERS):
             return False
-        self._owed = since, after
-        self.site.later(0.0, self._insist, self._owed)
+        self._response_due = since, after
+        self.site.later(0.0, self._retry, self._response_due)
         return True
 
-    def _insist(self, owed: tuple[float, str]) -> None:
+    def _retry(self, due: tuple[float, str]) -> None:
         """Retry until the response that is due arrives. Raises Violation once the recovery timeout has passed."""
-        if owed is not self._owed:
+        if due is not self._response_due:
             return
-        if self.lan.now > owed[0] + RECOVERY_TIMEOUT_S + self._loading:
+        if self.lan.now > due[0] + RECOVERY_TIMEOUT_S + self._loading:
             raise Violation(
                 "answers",
                 f"the cluster did not recover: it served no request within {RECOVERY_TIMEOUT_S:g} s "
-                f"(plus {self._loading:.0f} s to load the model) after {owed[1]}",
+                f"(plus {self._loading:.0f} s to load the model) after {due[1]}",
             )
-        if self._judged:
-            self._ask(2, False, STEP)
-        self.site.later(RETRY_INTERVAL_S, self._insist, owed)
+        if self._request_checked:
+            self._send_request(2, False, STEP)
+        self.site.later(RETRY_INTERVAL_S, self._retry, due)
 
-    def _ask(self, tokens: int, quorum: bool, forward: float, at: str = "") -> RequestDriver | None:
+    def _send_request(self, tokens: int, quorum: bool, forward: float, at: str = "") -> RequestDriver | None:
         """Send a request to a machine that serves the model, preferably ``at``. Return None if there is none."""
         lan = self.lan
         linked = [name_of(up.peer.node_id) for up in lan.nodes[CLIENT].machine.links.values()]
         leaders = [name for name in linked if lan.reaches(CLIENT, name) and lan.serves(name)]
         if not leaders or lan.now < self._switched + 4 * STEP:
             return None
-        lan.forward, self._judged, self._sessions = forward, False, self._sessions + 1
-        self._calm = lan.now > max(self._struck + PEER_TIMEOUT_S + PROPAGATION_S, self._switched + REDIAL)
+        lan.forward, self._request_checked, self._sessions = forward, False, self._sessions + 1
+        self._calm = lan.now > max(self._last_event_at + PEER_TIMEOUT_S + PROPAGATION_S, self._switched + REDIAL)
         leader = at if at in leaders else self.rng.choice(leaders)
         self._answer = ask(lan, self._checker, self._sessions, leader, tokens, quorum)
         self._wake_all()
         return self._answer
 
-    def _judge(self) -> None:
+    def _check_request(self) -> None:
         """Check the current request for interruptions and stalls, and record the recovery time once it completes."""
         answer, now = self._answer, self.lan.now
         assert answer is not None
-        if answer.broken and answer.started and self._calm and self._struck < answer.began:
+        if answer.broken and answer.started and self._calm and self._last_event_at < answer.began:
             raise Violation("mid-answer", f"a response was interrupted though no machine had failed: {answer.broken}")
-        if answer.quorum and now > max(answer.began, self._struck) + RECOVERY_TIMEOUT_S:
+        if answer.quorum and now > max(answer.began, self._last_event_at) + RECOVERY_TIMEOUT_S:
             raise Violation(
                 "survives",
                 "a replicated (`quorum`) response must survive failures, "
@@ -448,22 +448,22 @@ class PlacementScenario:
             )
         if not answer.done:
             return
-        self._judged = True
+        self._request_checked = True
         self._wake_all()
         if not answer.complete:
-            self.healed.lines.append((self.site.now, f"no answer: {answer.broken}"))
+            self.outcome.lines.append((self.site.now, f"no answer: {answer.broken}"))
             return
         for computer in self.site.computers.values():
             computer.measure()
         self._note("answers", f"an answer of {answer.tokens} tokens{' under quorum' if answer.quorum else ''}")
-        if self._owed is not None and (answer.began >= self._owed[0] or answer.quorum):
-            (since, after), self._owed, longest = self._owed, None, self.healed.longest
+        if self._response_due is not None and (answer.began >= self._response_due[0] or answer.quorum):
+            (since, after), self._response_due, longest = self._response_due, None, self.outcome.longest
             longest[f"after {after}"] = max(longest.get(f"after {after}", 0.0), now - since)
             longest["without loading"] = max(longest.get("without loading", 0.0), now - since - self._loading)
 
     def _note(self, kind: str, text: str) -> None:
-        self.healed.counts[kind] += 1
-        self.healed.lines.append((self.site.now, text))
+        self.outcome.counts[kind] += 1
+        self.outcome.lines.append((self.site.now, text))
 
 
 def _describe_layers(layers: Span | None) -> str:

@@ -80,40 +80,40 @@ def ready() -> dict[str, Path]:
 
 
 def load_wishes(name: str) -> DeploymentSpec:
-    """Read a file, or a built-in example from :func:`ready`. Raises ScenarioError."""
+    """Read a file, or a built-in example from :func:`examples`. Raises ScenarioError."""
     known = ready()
     path = Path(name) if Path(name).is_file() else known.get(name)
     if path is None:
         text = f"no such file; the built-in examples are {', '.join(known)}{nearest(name, list(known))}"
         raise ScenarioError("", text, name)
     try:
-        wishes = read(DeploymentSpec, tomllib.loads(text_files.read(path)))
-        _check(wishes)
+        spec = read(DeploymentSpec, tomllib.loads(text_files.read(path)))
+        _check(spec)
     except (tomllib.TOMLDecodeError, text_files.TextError) as error:
         raise ScenarioError("", f"is not valid TOML: {error}", str(path)) from None
     except ScenarioError as error:
         raise ScenarioError(error.path, error.text, str(path)) from None
-    assert isinstance(wishes, DeploymentSpec)
-    return wishes
+    assert isinstance(spec, DeploymentSpec)
+    return spec
 
 
-def _check(wishes: DeploymentSpec) -> None:
-    names = [machine.name for machine in wishes.machine]
-    for machine in wishes.machine:
+def _check(spec: DeploymentSpec) -> None:
+    names = [machine.name for machine in spec.machine]
+    for machine in spec.machine:
         if names.count(machine.name) > 1:
             raise ScenarioError(f"machine.{machine.name}", "two entries have this name; machine names must be unique")
         for key in ("target", "drafter"):
             device = getattr(machine, key)
-            if device and not isinstance(wishes.device.get(device), Affine | Table):
-                known = list(wishes.device)
+            if device and not isinstance(spec.device.get(device), Affine | Table):
+                known = list(spec.device)
                 text = (
                     f"no device {device!r} of kind 'affine' or 'table'; "
                     f"there are {', '.join(known)}{nearest(device, known)}"
                 )
                 raise ScenarioError(f"machine.{machine.name}.{key}", text)
-    if not any(machine.asks for machine in wishes.machine):
+    if not any(machine.asks for machine in spec.machine):
         raise ScenarioError("machine", "no machine sends requests: one entry needs asks = true")
-    targets = [machine for machine in wishes.machine if machine.target]
+    targets = [machine for machine in spec.machine if machine.target]
     if not targets:
         raise ScenarioError("machine", "no machine can run the target: one entry needs a target device")
     if len(targets) > MAX_TARGETS:

@@ -45,13 +45,13 @@ class Newcomers:
     def begin(self) -> None:
         """Start sampling, if any verifier joins late."""
         if self.names:
-            self._look(max(SAMPLE_INTERVAL_S, self.fleet.scenario.duration / MAX_SAMPLES))
+            self._sample(max(SAMPLE_INTERVAL_S, self.fleet.scenario.duration / MAX_SAMPLES))
 
-    def _look(self, every: float) -> None:
+    def _sample(self, every: float) -> None:
         world = self.fleet.world
         self.looks.append((world.now, Counter(self.fleet.verified)))
         if world.now + every <= self.fleet.scenario.duration:
-            world.at(world.now + every, self._look, every)
+            world.at(world.now + every, self._sample, every)
 
     def figures(self) -> dict[str, Any]:
         """Return the metrics after the run. ``seconds`` is None for a verifier that never reached its share.
@@ -63,15 +63,15 @@ class Newcomers:
         begun = [stays[name].begins for name in self.names]
         took = [self._seconds(name, speeds) for name in self.names]
         known = [seconds for seconds in took if seconds is not None]
-        even = max([begins + (seconds or 0.0) for begins, seconds in zip(begun, took)])
+        balanced_at = max([begins + (seconds or 0.0) for begins, seconds in zip(begun, took)])
         begins, end = self.fleet.scenario.warmup, self.looks[-1][0]
         return {
             "nodes": {name: {"at": at, "seconds": after} for name, at, after in zip(self.names, begun, took)},
             "mean_seconds": sum(known) / len(known) if len(known) == len(took) else None,
             "most_seconds": max(known) if len(known) == len(took) else None,
             "over_ideal_before": self._over_ideal(begins, min(begun), speeds),
-            "over_ideal_meanwhile": self._over_ideal(max(begun), even, speeds),
-            "over_ideal": self._over_ideal(even, end, speeds),
+            "over_ideal_meanwhile": self._over_ideal(max(begun), balanced_at, speeds),
+            "over_ideal": self._over_ideal(balanced_at, end, speeds),
         }
 
     # ------------------------------------------------------------ shares
@@ -84,15 +84,15 @@ class Newcomers:
                 before += 1
             if now <= begins:
                 continue
-            there = [each for each in speeds if self._is_there(each, now)]
+            present = [each for each in speeds if self._is_present(each, now)]
             since = self.looks[before][1]
-            total = sum([tokens[each] - since[each] for each in there])
-            share = speeds[name] / sum([speeds[each] for each in there])
-            if name in there and total and tokens[name] - since[name] >= MIN_SHARE * share * total:
+            total = sum([tokens[each] - since[each] for each in present])
+            share = speeds[name] / sum([speeds[each] for each in present])
+            if name in present and total and tokens[name] - since[name] >= MIN_SHARE * share * total:
                 return now - begins
         return None
 
-    def _is_there(self, name: str, now: float) -> bool:
+    def _is_present(self, name: str, now: float) -> bool:
         stay = self.fleet.stays.get(name)
         return stay is None or (stay.begins <= now and (stay.ends is None or now < stay.ends))
 
@@ -100,13 +100,13 @@ class Newcomers:
 
     def _over_ideal(self, begin: float, end: float, speeds: dict[str, float]) -> float | None:
         """Return throughput from ``begin`` to ``end`` over the ideal. None for an empty interval or live devices."""
-        looks = [look for look in self.looks if begin <= look[0] <= end]
-        if len(looks) < 2 or not self._modelled:
+        samples = [sample for sample in self.looks if begin <= sample[0] <= end]
+        if len(samples) < 2 or not self._modelled:
             return None
         ideal = 0.0
-        for (before, _), (now, _) in pairwise(looks):
-            ideal += (now - before) * sum([speed for name, speed in speeds.items() if self._is_there(name, now)])
-        return (looks[-1][1].total() - looks[0][1].total()) / ideal
+        for (before, _), (now, _) in pairwise(samples):
+            ideal += (now - before) * sum([speed for name, speed in speeds.items() if self._is_present(name, now)])
+        return (samples[-1][1].total() - samples[0][1].total()) / ideal
 
     @property
     def _modelled(self) -> bool:
@@ -133,22 +133,22 @@ def capacity_of(scenario: Scenario, verified: Verified) -> float:
     """Return the ideal tokens per second of all verifiers, given this run's average round, or 0 if unknown."""
     if not verified.rounds or any(isinstance(device, Live) for device in scenario.device.values()):
         return 0.0
-    most, total = fullest(scenario, verified), 0.0
+    max_batch, total = fullest(scenario, verified), 0.0
     for group in scenario.group:
         if "verifier" in group.roles:
             device = scenario.device[group.device]
             model = device_model(device, Path(scenario.folder), "verifier", f"device.{group.device}", scenario.device)
-            total += group.count * group.slots * speed_of(model, verified, most)
+            total += group.count * group.slots * speed_of(model, verified, max_batch)
     return total
 
 
 def fullest(scenario: Scenario, verified: Verified) -> int:
     """Return the maximum number of this run's average sessions that fit in one forward pass."""
     limits, rounds = scenario.verifying, verified.rounds
-    most = min(limits.max_sessions, limits.max_rows * rounds // (rounds + verified.nodes))
+    max_batch = min(limits.max_sessions, limits.max_rows * rounds // (rounds + verified.nodes))
     if limits.kv_tokens:
-        most = min(most, limits.kv_tokens * rounds // max(verified.context, 1))
-    return max(1, most)
+        max_batch = min(max_batch, limits.kv_tokens * rounds // max(verified.context, 1))
+    return max(1, max_batch)
 
 
 def speed_of(device: DeviceModel, verified: Verified, most: int) -> float:

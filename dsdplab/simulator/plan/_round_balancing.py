@@ -54,6 +54,6 @@ def _round_seconds(leader: LeaderState, link: int, known: int) -> float:
     verifier = leader.links[link]
     if verifier.cost is not None and verifier.cost.forward and verifier.served:
         return verifier.cost.queue + verifier.cost.forward
-    like = leader.links[known].cost
+    reference = leader.links[known].cost
     busy = 0.0 if verifier.load is None else (verifier.load.busy or 0) / _followers.WHOLE
-    return 0.0 if like is None else like.alone * (1.0 + busy / 2)  # On average a request arrives mid-pass.
+    return 0.0 if reference is None else reference.alone * (1.0 + busy / 2)  # On average a request arrives mid-pass.

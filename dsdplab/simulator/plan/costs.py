@@ -20,10 +20,10 @@ def costs_of(scenario: Scenario, window: Window, end: float) -> dict[str, Any] |
         groups = [group for group in scenario.group if name in _names(group)]
         if not groups or not (device.price or device.idle_watts or device.busy_watts):
             continue
-        there = sum([_node_seconds(group, window.began, end) for group in groups])
-        busy = min(window.busy.get(name, 0.0) / groups[0].slots, there)
-        joules = there * device.idle_watts + busy * (device.busy_watts - device.idle_watts)
-        devices[name] = {"joules": joules, "money": there / HOUR * device.price}
+        uptime_s = sum([_node_seconds(group, window.began, end) for group in groups])
+        busy = min(window.busy.get(name, 0.0) / groups[0].slots, uptime_s)
+        joules = uptime_s * device.idle_watts + busy * (device.busy_watts - device.idle_watts)
+        devices[name] = {"joules": joules, "money": uptime_s / HOUR * device.price}
     if not devices:
         return None
     joules, money = (sum([each[what] for each in devices.values()]) for what in ("joules", "money"))

@@ -54,8 +54,8 @@ class Planned:
     @property
     def gain(self) -> float:
         """The factor by which the best deployment beats the naive one."""
-        more = GOALS[self.wishes.goal][1]
-        return self.value / self.obvious_value if more else self.obvious_value / self.value
+        maximize = GOALS[self.wishes.goal][1]
+        return self.value / self.obvious_value if maximize else self.obvious_value / self.value
 
 
 # ---------------------------------------------------------------- candidate deployments
@@ -83,9 +83,9 @@ def cuts_of(wishes: DeploymentSpec) -> tuple[tuple[str, int, int], ...]:
     """
     from reference_nodes.control._layer_assignment import choose
 
-    each = wishes.model.memory / wishes.model.layers
+    layer_gb = wishes.model.memory / wishes.model.layers
     nodes = [
-        (f"{machine.name}-{index}", int(machine.memory / each))
+        (f"{machine.name}-{index}", int(machine.memory / layer_gb))
         for machine in wishes.machine
         if machine.target
         for index in range(machine.count)
@@ -98,8 +98,8 @@ def cuts_of(wishes: DeploymentSpec) -> tuple[tuple[str, int, int], ...]:
             cuts.append((node, *found))
         if not gaps(0, wishes.model.layers, [(first, last) for _, first, last in cuts]):
             return tuple(cuts)
-    there = sum([machine.count * machine.memory for machine in wishes.machine if machine.target])
-    text = f"needs {wishes.model.memory:g} GB, but the machines that may hold it have {there:g} GB together"
+    available = sum([machine.count * machine.memory for machine in wishes.machine if machine.target])
+    text = f"needs {wishes.model.memory:g} GB, but the machines that may hold it have {available:g} GB together"
     raise ScenarioError("model.memory", text)
 
 
@@ -110,11 +110,11 @@ def _busy(targets: Sequence[str], cuts: Sequence[tuple[str, int, int]]) -> set[s
 def obvious_of(wishes: DeploymentSpec) -> Choice:
     """Return the naive deployment: the target nearest to the users, with all drafters and a window of four."""
     first = next(choices(wishes))
-    asking = [machine.name for machine in wishes.machine if machine.asks]
+    clients = [machine.name for machine in wishes.machine if machine.asks]
     whole = [machine.name for machine in wishes.machine if machine.target and machine.memory >= wishes.model.memory]
     targets = first.targets
     if whole:
-        targets = (min(whole, key=lambda name: min([_round_trip(wishes, name, other) for other in asking])),)
+        targets = (min(whole, key=lambda name: min([_round_trip(wishes, name, other) for other in clients])),)
     busy = _busy(targets, first.cuts)
     drafters = tuple([machine.name for machine in wishes.machine if machine.drafter and machine.name not in busy])
     return Choice(targets, first.cuts, drafters, window=4)
@@ -149,8 +149,8 @@ def table_of(wishes: DeploymentSpec, choice: Choice, seed: int) -> dict[str, Any
             group["device"] = machine.drafter
         if roles:
             groups.append(group | {"roles": roles})
-    there = {group["name"] for group in groups}
-    links = [plain(link) for link in wishes.link if set(link.between) <= there and not set(link.between) <= leaders]
+    present = {group["name"] for group in groups}
+    links = [plain(link) for link in wishes.link if set(link.between) <= present and not set(link.between) <= leaders]
     return {
         "name": "plan",
         "seed": seed,
@@ -197,21 +197,21 @@ def _stages(wishes: DeploymentSpec, choice: Choice) -> dict[str, Any]:
 
 def value_of(wishes: DeploymentSpec, choice: Choice, seeds: Sequence[int]) -> float:
     """Return the goal's metric, averaged over the seeds. A run that completes no request gets the worst value."""
-    figure, more = GOALS[wishes.goal]
+    figure, maximize = GOALS[wishes.goal]
     values = []
     for seed in seeds:
         report = run(parse(table_of(wishes, choice, seed)))
         if wishes.goal != "latency" and "costs" not in report.figures:
             raise ScenarioError("device", f"the goal is {wishes.goal}, but no device has a price or power draw")
         value = report[figure] if report["requests.done"] else None
-        values.append(value if value is not None else 0.0 if more else inf)
+        values.append(value if value is not None else 0.0 if maximize else inf)
     return fmean(values)
 
 
 def plan(wishes: DeploymentSpec, seeds: Sequence[int] = (1, 2)) -> Planned:
     """Return the best deployment for the goal. Raises ScenarioError."""
-    more = GOALS[wishes.goal][1]
+    maximize = GOALS[wishes.goal][1]
     found = [(value_of(wishes, choice, seeds), choice) for choice in choices(wishes)]
-    value, best = (max if more else min)(found, key=lambda each: each[0])
+    value, best = (max if maximize else min)(found, key=lambda each: each[0])
     obvious = obvious_of(wishes)
     return Planned(wishes, best, value, obvious, value_of(wishes, obvious, seeds), len(found))

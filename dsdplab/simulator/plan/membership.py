@@ -46,13 +46,13 @@ class Membership:
         self.fleet.leaving.add(name)
         if node.alive:
             begin_to_leave(node, LEAVE_SECONDS)
-        self._look(name, now + LEAVE_SECONDS)
+        self._stop_when_idle(name, now + LEAVE_SECONDS)
 
-    def _look(self, name: str, latest: float) -> None:
+    def _stop_when_idle(self, name: str, latest: float) -> None:
         """Stop the node once it is no longer needed, or at time `latest`."""
         node, world = self._node(name), self.fleet.world
         if node.alive and world.now < latest and self._needed(node):
-            world.at(world.now + LOOK_EVERY, self._look, name, latest)
+            world.at(world.now + LOOK_EVERY, self._stop_when_idle, name, latest)
         elif node.alive:
             world.kill(name, 0, silent=False)
             self.drive.node_died(name)

@@ -87,17 +87,17 @@ def closed_loop() -> Iterator[Compared]:
 
 def unequal_targets() -> Iterator[Compared]:
     """Three unequal targets with shortest-queue routing."""
-    most = max(THREE_TARGETS.values())
+    peak = max(THREE_TARGETS.values())
     # Use the published weights, scaled so that the saturated total matches the published one.
-    servers = {name: sum(WEIGHTS.values()) / weight / most for name, weight in WEIGHTS.items()}
+    servers = {name: sum(WEIGHTS.values()) / weight / peak for name, weight in WEIGHTS.items()}
     # Calibrate the rest of the round time from the first data point, with five drafters.
-    rest = 5 / THREE_TARGETS[5] - len(servers) / most
+    rest = 5 / THREE_TARGETS[5] - len(servers) / peak
     for drafters, published in THREE_TARGETS.items():
         ours = _jobs(_run(servers, drafters, rest=rest, seconds=12.0))
         reason = "their servers take up to 6, 4 and 2 jobs at a time and their drafters are of four speeds; here each "
         reason += "server takes one job, and drafters are alike"
         name = f"{drafters} drafters at three unequal targets: share of the most jobs"
-        yield near(name, UNEQUAL, published / most, ours / most, 0.1, reason)
+        yield near(name, UNEQUAL, published / peak, ours / peak, 0.1, reason)
 
 
 def windows() -> Iterator[Compared]:
@@ -129,10 +129,10 @@ def remote_drafts() -> Iterator[Compared]:
         rates.append(report["throughput.tokens_per_second"] * verify)
     crossing = longest * (0.9 + 0.2 * (rates[0] - 1.0) / (rates[0] - rates[1]))
     yield near("longest round trip at which four drafts pay, ms", LEVIATHAN, 1e3 * longest, 1e3 * crossing, 0.05)
-    beside = _jobs(_run({"server": 0.02 + size * 0.005}, 20, rest=0.0, seconds=10.0))
-    apart = _jobs(_run({"server": 0.02}, 20, rest=0.0, seconds=10.0, draft=0.005))
+    colocated = _jobs(_run({"server": 0.02 + size * 0.005}, 20, rest=0.0, seconds=10.0))
+    remote = _jobs(_run({"server": 0.02}, 20, rest=0.0, seconds=10.0, draft=0.005))
     text = "factor by which a saturated server's capacity grows when clients do the drafting"
-    yield near(text, DISTANCE, 1.0 + size * 0.005 / 0.02, apart / beside, 0.02)
+    yield near(text, DISTANCE, 1.0 + size * 0.005 / 0.02, remote / colocated, 0.02)
 
 
 def split_target() -> Iterator[Compared]:

@@ -85,9 +85,9 @@ class Clients:
 
     def _arrive(self, request: Request) -> None:
         self._next_arrival()
-        self._ask(request)
+        self._submit(request)
 
-    def _ask(self, request: Request) -> None:
+    def _submit(self, request: Request) -> None:
         self.coming -= 1
         desk, leaders = self.desks[request.client % len(self.desks)]
         question = Question(request, desk, gaps=[] if self.meter.has_rows else None, attempts=1)
@@ -97,12 +97,12 @@ class Clients:
         leader = leaders[desk.router.choose(candidates, desk.draw())]
         desk.open[leader.name] += 1
         question.leader = leader.name
-        question.back, there = self.links.of(leader.name, desk.node.name)
-        now, more = self.world.now, longer(request)
+        question.back, outbound = self.links.of(leader.name, desk.node.name)
+        now, extra = self.world.now, longer(request)
         if desk.node.name in self.drafters:
             # Simulate this machine's earlier messages first, so that they leave in order.
             self.drafters[desk.node.name].catch_up(now)
-        self.world.at(send(self.world, there, OPEN_BYTES + more, now), leader.open, question, ATTACH_BYTES + more)
+        self.world.at(send(self.world, outbound, OPEN_BYTES + extra, now), leader.open, question, ATTACH_BYTES + extra)
 
     def _candidate(self, desk: Desk, leader: Leader) -> Candidate:
         if self.scenario.routing.kind in ("random", "round-robin"):
@@ -146,7 +146,7 @@ class Clients:
         after = self.workload.next(question.request, now)
         if after is not None:
             self.coming += 1
-            self.world.at(after.at, self._ask, after)
+            self.world.at(after.at, self._submit, after)
         elif self.idle:
             self.world.stopped = True
 

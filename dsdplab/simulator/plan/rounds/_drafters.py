@@ -116,7 +116,7 @@ class Drafter:
     """Time of the event being processed."""
     watched: int = 0
     """Number of sessions whose leader is blocked, waiting for this drafter."""
-    _todo: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = field(default_factory=list)
+    _events: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = field(default_factory=list)
     """Heap of incoming messages and timers."""
     _order: int = 0
     _sessions: tuple[Draft, ...] = ()
@@ -133,22 +133,22 @@ class Drafter:
     def at(self, time: float, action: Callable[..., None], *args: Any) -> None:
         """Schedule an action on the drafter's clock."""
         self._order = order = self._order + 1
-        heappush(self._todo, (time, order, action, args))
+        heappush(self._events, (time, order, action, args))
         if self.watched:
             self.world.at(time, self.catch_up, time)
 
     def catch_up(self, until: float) -> None:
         """Process all of the drafter's events up to time `until`."""
-        todo = self._todo
+        events = self._events
         while True:
-            ends, comes = self._ends, todo[0][0] if todo else inf
-            if ends <= comes:
+            ends, next_event = self._ends, events[0][0] if events else inf
+            if ends <= next_event:
                 if ends > until:
                     return
                 self.now = ends
                 self._done()
-            elif comes <= until:
-                self.now, _, action, args = heappop(todo)
+            elif next_event <= until:
+                self.now, _, action, args = heappop(events)
                 action(*args)
             else:
                 return
@@ -157,7 +157,7 @@ class Drafter:
         """Process events eagerly from now on, because a leader is waiting for drafts."""
         self.catch_up(self.world.now)
         self.watched += 1
-        for time in [self._ends, *[each[0] for each in self._todo]]:
+        for time in [self._ends, *[each[0] for each in self._events]]:
             if time < inf:
                 self.world.at(time, self.catch_up, time)
 
@@ -215,7 +215,7 @@ class Drafter:
 
     # ------------------------------------------------------------ drafting
 
-    def _open(self, draft: Draft) -> bool:
+    def _should_extend(self, draft: Draft) -> bool:
         """Return whether the chain's next token is worth computing."""
         if draft.busy or draft.spare or draft.cost > self.floor:
             return False
@@ -229,7 +229,7 @@ class Drafter:
             job = self._next()
             if not job:
                 return
-        elif self._open(job[0]):
+        elif self._should_extend(job[0]):
             self._turn = 1
         else:
             self._turn = 0
@@ -254,7 +254,7 @@ class Drafter:
         if not order:
             return ()
         turn = self._turn % len(order)
-        chosen = [draft for draft in order[turn:] + order[:turn] if self._open(draft)][: self.sessions_per_job]
+        chosen = [draft for draft in order[turn:] + order[:turn] if self._should_extend(draft)][: self.sessions_per_job]
         self._turn = turn + len(chosen)
         return chosen
 
@@ -299,14 +299,14 @@ class Drafter:
         waiting = nodes - sent
         if waiting < draft.window:
             flush = draft.flush
-            prospect = CHANCES[draft.cost] if draft.busy or self._open(draft) else 0.0
+            prospect = CHANCES[draft.cost] if draft.busy or self._should_extend(draft) else 0.0
             gain = 0.0 if sent else sum(reach_of(draft.scores))
             more = (now if self._ends == inf else self._began) + flush.step if prospect else inf
             due = flush.due(waiting, sent, draft.window, gain, prospect, now, more)
             if due > now:
                 if due != draft.alarm and due < inf:
                     draft.alarm = due
-                    self.at(due, self._ring, draft, due)
+                    self.at(due, self._on_flush_timer, draft, due)
                 return
         start = draft.position + sent
         at = send(self.world, draft.back, propose_bytes(start, waiting), now)
@@ -314,7 +314,7 @@ class Drafter:
         draft.sent = nodes
         draft.flush.flushed(now)
 
-    def _ring(self, draft: Draft, at: float) -> None:
+    def _on_flush_timer(self, draft: Draft, at: float) -> None:
         """Handle the timer for sending drafts, unless a later one has replaced it."""
         if draft.alarm == at and draft.there:
             draft.alarm = None

@@ -69,7 +69,7 @@ class Leader:
     sessions: int = 0
     _forward: tuple[int, float] = (0, 0.0)
     """Rows and seconds of the forward pass whose verdicts are being applied."""
-    _said: int = 0
+    _unobserved: int = 0
     """Number of verdicts from that pass that :attr:`cost` has not observed yet."""
 
     # ------------------------------------------------------------ opening
@@ -120,7 +120,7 @@ class Leader:
 
     # ------------------------------------------------------------ proposals
 
-    def _hear(self, session: Session) -> None:
+    def _receive_proposals(self, session: Session) -> None:
         """Process the proposals that have arrived by now."""
         seat, now = session.seat, self.world.now
         if seat is None:
@@ -128,15 +128,15 @@ class Leader:
         seat.drafter.catch_up(now)
         coming = seat.coming
         while coming and coming[0][1] <= now:
-            self._take(session, seat, *coming.popleft()[1:])
+            self._add_proposal(session, seat, *coming.popleft()[1:])
 
     def heard(self, session: Session) -> None:
         """Handle the arrival of drafts that a session is waiting for."""
-        self._hear(session)
+        self._receive_proposals(session)
         if session.waits and self.next_round(session):
             self.verifier.request(session)
 
-    def _take(
+    def _add_proposal(
         self, session: Session, seat: DrafterHandle, at: float, position: int, scores: list[int], wrong: int
     ) -> None:
         """Process a proposed chain that starts at ``position`` and differs from the target from ``wrong`` on."""
@@ -173,7 +173,7 @@ class Leader:
             choice = NOTHING  # there is nothing to choose from, and nothing to wait for
         else:
             if seat is not None:
-                _weigh(seat, session)
+                _calibrate(seat, session)
             room = session.end - session.position
             works = seat is not None and seat.lag.missed < GIVE_UP and seat.last_sent[0] > 0
             costs = session.costs[: min(self.most_nodes, room)]
@@ -195,7 +195,7 @@ class Leader:
             )
         if choice.wait is not None:
             session.alarm = now + choice.wait
-            self.world.at(session.alarm, self._in_vain, session, session.alarm)
+            self.world.at(session.alarm, self._on_wait_timeout, session, session.alarm)
             self._wait(session)
             return False
         session.alarm = None
@@ -226,11 +226,11 @@ class Leader:
         return self.cost
 
     def _learn(self) -> None:
-        if self._said:
-            self.cost.observe(*self._forward, self._said)
-            self._said = 0
+        if self._unobserved:
+            self.cost.observe(*self._forward, self._unobserved)
+            self._unobserved = 0
 
-    def _in_vain(self, session: Session, at: float) -> None:
+    def _on_wait_timeout(self, session: Session, at: float) -> None:
         """Handle the timeout of a wait for drafts."""
         if session.alarm != at:
             return
@@ -254,13 +254,13 @@ class Leader:
 
         :param queue: seconds that the request waited for the forward pass.
         """
-        self._hear(session)
+        self._receive_proposals(session)
         now, nodes, path, step = self.world.now, session.nodes, session.path, session.step
         before, (rows, seconds) = session.position, self._forward
         session.waited = False
         session.rounds += 1
         session.accepted += path
-        self._said += 1
+        self._unobserved += 1
         self.cost.shared(1 + nodes, rows, queue, seconds)
         if session.rounds > 1:
             extra = now - session.asked_at - seconds
@@ -274,7 +274,7 @@ class Leader:
         known = min(beyond, step, session.wrong - before)
         if seat is not None:
             if known == step:
-                _weigh(seat, session)
+                _calibrate(seat, session)
             _learn(seat, session.scores[: min(known + 1, step)], known, nodes, path)
         self._commit(session, path, step, known)
         if session.position == session.end:
@@ -286,9 +286,9 @@ class Leader:
                 self.dismiss(session)
             else:
                 self._advance(session, seat, seat.sent - beyond + known if known else 0, step - known)
-        asks = self.next_round(session)
+        request_now = self.next_round(session)
         self._deliver(session, before, step)
-        return asks
+        return request_now
 
     def _commit(self, session: Session, path: int, step: int, known: int) -> None:
         """Extend the prefix by ``step`` tokens, of which ``known`` had been received as drafts."""
@@ -342,7 +342,7 @@ class Leader:
             seat.drafter.at(at, seat.drafter.detach, seat.draft)
 
 
-def _weigh(seat: DrafterHandle, session: Session) -> None:
+def _calibrate(seat: DrafterHandle, session: Session) -> None:
     """Convert the scores of new drafts to calibrated costs.
 
     Call this before the acceptance estimator is updated, unless the drafts will never be considered.

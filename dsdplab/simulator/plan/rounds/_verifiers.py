@@ -40,17 +40,17 @@ class Verifier:
     batching: Batching
     requests: list[Session] = field(default_factory=list)
     """Sessions with a pending request, oldest first."""
-    _behind: dict[Hashable, Session] = field(default_factory=dict)
+    _prefilling: dict[Hashable, Session] = field(default_factory=dict)
     """Sessions whose prefill is not finished."""
-    _pieces: ChunkSizer = field(default_factory=ChunkSizer)
+    _chunk_sizer: ChunkSizer = field(default_factory=ChunkSizer)
     """Chooses the prefill chunk size."""
     _last_prefill: Hashable | None = None
-    _gathering: BatchDelay = field(default_factory=BatchDelay)
+    _batch_delay: BatchDelay = field(default_factory=BatchDelay)
     """The batching delay. While it is open, the next pass waits for sessions that are expected to return soon."""
     _busy: bool = False
     _forward: float = 0.0
     """Duration of the last forward pass, in seconds."""
-    _told: float = 0.0
+    _last_update: float = 0.0
     """Time of the last progress update to waiting sessions."""
 
     # ------------------------------------------------------------ messages from the leader
@@ -63,7 +63,7 @@ class Verifier:
                 "and others wait for room, so the run needs the slower, message-level simulation"
             )
         if session.missing:
-            self._behind[session.key] = session
+            self._prefilling[session.key] = session
         self._start()
 
     def request(self, session: Session) -> None:
@@ -74,17 +74,17 @@ class Verifier:
             usual = session.returns
             session.returns = took if usual is None else usual + RETURN_GAIN * (took - usual)
             session.answered = None
-        self._gathering.came(session.key)
+        self._batch_delay.came(session.key)
         session.asked_at = now
         self.requests.append(session)
-        if not (self._busy or self._gathering.open):
+        if not (self._busy or self._batch_delay.open):
             self._start()
 
     def release(self, session: Session) -> None:
         """Release a finished session."""
         self.admission.forecast.ended(session.grown)
         self.admission.leave(session)
-        self._gathering.came(session.key)
+        self._batch_delay.came(session.key)
         if not self._busy:
             self._start()
 
@@ -92,7 +92,7 @@ class Verifier:
 
     def _start(self) -> None:
         """Start the next forward pass if there is work, deciding each session's verdict up front."""
-        if self._busy or self._gathering.open:
+        if self._busy or self._batch_delay.open:
             return
         positions = self.admission.positions
         if positions is not None and sum([each.size for each in self.admission.inside.values()]) > positions:
@@ -100,45 +100,45 @@ class Verifier:
                 f"the sessions of {self.leader.name} outgrow its memory (KV cache), "
                 "so the run needs the slower, message-level simulation"
             )
-        batch, prefill, piece = self._next()
+        batch, prefill, chunk = self._next()
         if not batch and prefill is None:
             return
         rows = nodes = context = accepted = tokens = drafted = 0
         for session in batch:
-            position, asked = session.position, session.nodes
-            session.path = path = min(asked, session.wrong - position)
+            position, num_drafts = session.position, session.nodes
+            session.path = path = min(num_drafts, session.wrong - position)
             session.step = step = path if path == session.end - position else path + 1
             rows += session.rows
-            nodes += asked
+            nodes += num_drafts
             context += position
             accepted += path
             tokens += step
-            drafted += asked > 0
+            drafted += num_drafts > 0
         verified = self.forwards.meter.window.verified
         verified.accepted += accepted
         verified.tokens += tokens
         verified.with_drafts += drafted
-        read = until = 0
+        prefilled = until = 0
         if prefill is not None:
             self._last_prefill = prefill.key
-            until = min(prefill.position - 1, prefill.cached + piece)
-            read = until - prefill.cached
-        scored, took = self.forwards.seconds(len(batch), rows, nodes, context, until, read)
+            until = min(prefill.position - 1, prefill.cached + chunk)
+            prefilled = until - prefill.cached
+        scored, took = self.forwards.seconds(len(batch), rows, nodes, context, until, prefilled)
         self._busy = True
         self.world.at(self.world.now + took, self._done, batch, prefill, until, rows, scored, self.world.now)
 
     def _next(self) -> tuple[list[Session], Session | None, int]:
         """Return the sessions to score, the session to prefill, and the prefill chunk size."""
-        if not self._behind:
+        if not self._prefilling:
             batch = cast(list[Session], self.batching.form(self.requests))
             self._take(batch)
             return batch, None, 0
-        piece = self._pieces.most(others=len(self.admission.inside) > 1)
-        batch = cast(list[Session], self.batching.form([each for each in self.requests if each.missing < piece]))
+        chunk = self._chunk_sizer.most(others=len(self.admission.inside) > 1)
+        batch = cast(list[Session], self.batching.form([each for each in self.requests if each.missing < chunk]))
         self._take(batch)
-        behind = [key for key, session in self._behind.items() if session not in batch]
-        key = next_prefill(behind, self._last_prefill)
-        return batch, None if key is None else self._behind[key], piece
+        pending = [key for key, session in self._prefilling.items() if session not in batch]
+        key = next_prefill(pending, self._last_prefill)
+        return batch, None if key is None else self._prefilling[key], chunk
 
     def _take(self, batch: list[Session]) -> None:
         if len(batch) == len(self.requests):
@@ -156,53 +156,53 @@ class Verifier:
         if prefill is not None:
             before, prefill.cached = prefill.cached, until
             late = now - started - scored
-            self._pieces.observe(until - before, late)
+            self._chunk_sizer.observe(until - before, late)
             if not prefill.missing:
-                self._behind.pop(prefill.key, None)
+                self._prefilling.pop(prefill.key, None)
         if batch:
             self._forward = now - started
         answered: dict[Hashable, float] = {}
         for session in batch:
             session.cached = session.position + session.path
-            if self._behind:
-                self._behind.pop(session.key, None)
+            if self._prefilling:
+                self._prefilling.pop(session.key, None)
             if session.position + session.step < session.end:
                 session.answered = now
                 if session.returns is not None:
                     answered[session.key] = session.returns
         if len(self.admission.inside) > 1:
-            wait = self._gathering.begin(answered, len(self.requests), self._forward)
+            wait = self._batch_delay.begin(answered, len(self.requests), self._forward)
             self.world.at(now + wait, self._begin)
         self._start()
         if not batch:
             return
-        news = self._news(now)
+        due = self._due_for_update(now)
         leader.computed(rows, scored)
-        asks = [leader.verdict(session, started - session.asked_at + late) for session in batch]
-        for session in news:
+        continues = [leader.verdict(session, started - session.asked_at + late) for session in batch]
+        for session in due:
             send(self.world, session.question.back, size_of(Wait(place=0, computed=session.cached)), now)
-        for session, again in zip(batch, asks):
+        for session, again in zip(batch, continues):
             if again:
                 self.request(session)
             elif session.position == session.end:
                 self.release(session)
 
-    def _news(self, now: float) -> list[Session]:
+    def _due_for_update(self, now: float) -> list[Session]:
         """Return the waiting sessions that are due for a progress update."""
-        if now < self._told + SOONEST:
+        if now < self._last_update + SOONEST:
             return []
-        self._told = now
-        news = []
+        self._last_update = now
+        due = []
         for session in self.admission.inside.values():
             if session not in self.requests:
                 continue
             at, cached = session.told
             if now >= at + (LATEST if cached == session.cached else SOONEST):
                 session.told = (now, session.cached)
-                news.append(session)
-        return news
+                due.append(session)
+        return due
 
     def _begin(self) -> None:
         """Stop waiting for more requests, and start the batch."""
-        self._gathering.end()
+        self._batch_delay.end()
         self._start()

@@ -22,23 +22,23 @@ class Links:
     seed: int
     between: dict[frozenset[str], Link]
     """Link settings by pair of group names."""
-    _ways: dict[tuple[str, str], tuple[Lane | None, Lane | None]] = field(default_factory=dict)
-    _luck: dict[str, Callable[[], float]] = field(default_factory=dict)
+    _lanes: dict[tuple[str, str], tuple[Lane | None, Lane | None]] = field(default_factory=dict)
+    _rngs: dict[str, Callable[[], float]] = field(default_factory=dict)
     """Random number generators by sender."""
 
     def of(self, near: str, far: str) -> tuple[Lane | None, Lane | None]:
         """Return the outbound and return lanes, which are None within a node."""
-        ways = self._ways.get((near, far))
-        if ways is None:
-            ways = self._ways[near, far] = (
+        lanes = self._lanes.get((near, far))
+        if lanes is None:
+            lanes = self._lanes[near, far] = (
                 (None, None) if near == far else (self._lane(near, far), self._lane(far, near))
             )
-        return ways
+        return lanes
 
     def _lane(self, sender: str, receiver: str) -> Lane:
-        if sender not in self._luck:
-            self._luck[sender] = stream("parcels", self.seed, sender)
-        return Lane(self.between[frozenset(group_of(name) for name in (sender, receiver))], self._luck[sender])
+        if sender not in self._rngs:
+            self._rngs[sender] = stream("parcels", self.seed, sender)
+        return Lane(self.between[frozenset(group_of(name) for name in (sender, receiver))], self._rngs[sender])
 
 
 def group_of(name: str) -> str:
