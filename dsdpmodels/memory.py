@@ -37,13 +37,13 @@ JOINT_LIMITS = (
 """Names of (limit, usage) for memory plus swap in cgroup v1."""
 UNKNOWN = 2 << 30
 """Bytes assumed to be free if the OS does not report it."""
-_asked = ContextVar("asked", default=False)
+_context_requested = ContextVar("asked", default=False)
 
 
 def free_bytes() -> int:
     """Return the bytes that this process can still allocate, within system memory and all cgroup limits."""
     machine = _memory.machine()
-    return min(_left(LIMITS) + ([machine.available] if machine else []), default=UNKNOWN)
+    return min(_remaining(LIMITS) + ([machine.available] if machine else []), default=UNKNOWN)
 
 
 def taken_bytes() -> int:
@@ -59,9 +59,9 @@ def reachable_bytes() -> int | None:
     machine = _memory.machine()
     if machine is None:
         return None
-    memory = min([machine.available, *_left(LIMITS)])
-    swap = min([machine.yielded, *_left(SWAP_LIMITS)])
-    return min([memory + swap, *_left(JOINT_LIMITS)])
+    memory = min([machine.available, *_remaining(LIMITS)])
+    swap = min([machine.yielded, *_remaining(SWAP_LIMITS)])
+    return min([memory + swap, *_remaining(JOINT_LIMITS)])
 
 
 def cache_tokens(bytes_each: int, max_context: int, free: int | None = None) -> int:
@@ -71,7 +71,7 @@ def cache_tokens(bytes_each: int, max_context: int, free: int | None = None) -> 
     """
     free = free_bytes() if free is None else free
     fitting = int(free * SHARE) // bytes_each
-    if _asked.get():
+    if _context_requested.get():
         fitting = max(fitting, min(max_context + 2 * ROOM, int(free * ASKED_SHARE) // bytes_each))
     return max(2 * ROOM, min(fitting, MAX_CONTEXTS * (max_context + ROOM)))
 
@@ -97,26 +97,26 @@ def context_asked_for(asked: bool) -> Iterator[None]:
     If `asked`, the cache may exceed its usual share to fit one full context. Otherwise `--max-context` would have no
     effect when memory is scarce.
     """
-    token = _asked.set(asked)
+    token = _context_requested.set(asked)
     try:
         yield
     finally:
-        _asked.reset(token)
+        _context_requested.reset(token)
 
 
-def _left(limits: Sequence[tuple[str, str]]) -> list[int]:
+def _remaining(limits: Sequence[tuple[str, str]]) -> list[int]:
     """Return the bytes left under each of these limits, in every cgroup of this process that sets it."""
     found = [_left_in_group(group, *names) for group in folders("memory") for names in limits]
     return [each for each in found if each is not None]
 
 
 def _left_in_group(folder: Path, limit: str, used: str) -> int | None:
-    told = _statistics(folder)
+    stats = _statistics(folder)
     try:
-        left = int(told.get(limit) or (folder / limit).read_text()) - int((folder / used).read_text())
+        left = int(stats.get(limit) or (folder / limit).read_text()) - int((folder / used).read_text())
     except (OSError, ValueError):
         return None  # no such group, or "max": no limit
-    return max(0, left + (0 if ".swap." in used else _file_cache(told)))
+    return max(0, left + (0 if ".swap." in used else _file_cache(stats)))
 
 
 def _statistics(folder: Path) -> dict[str, str]:
@@ -126,7 +126,7 @@ def _statistics(folder: Path) -> dict[str, str]:
         return {}
 
 
-def _file_cache(told: Mapping[str, str]) -> int:
+def _file_cache(stats: Mapping[str, str]) -> int:
     """Return the bytes of page cache that count as a cgroup's usage, but that the OS can reclaim."""
-    whole = "total_" if "total_inactive_file" in told else ""  # cgroup v1: include descendant groups
-    return int(told.get(f"{whole}inactive_file", 0)) + int(told.get(f"{whole}active_file", 0))
+    prefix = "total_" if "total_inactive_file" in stats else ""  # cgroup v1: include descendant groups
+    return int(stats.get(f"{prefix}inactive_file", 0)) + int(stats.get(f"{prefix}active_file", 0))

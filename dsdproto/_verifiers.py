@@ -70,15 +70,15 @@ class Verifiers:
         self._count += 1
         number = self._count
         self.members[number], self.offers[number] = verifier, offers
-        effects: list[Effect] = [self._shown()]
+        effects: list[Effect] = [self._announce()]
         for link in self.links.values():
             if not link.state:
-                effects += self._ask(number, link, now)
+                effects += self._dispatch(number, link, now)
         return number, effects
 
     def remove(self, number: int) -> list[Effect]:
         """Remove a member. Its sessions end with an error, and its pipeline stages are released."""
-        planes = [link for link, up in self.links.items() if up.state and number == self._oldest]
+        state_links = [link for link, up in self.links.items() if up.state and number == self._oldest]
         member = self.members.pop(number)
         del self.offers[number]
         self._owners = {key: owner for key, owner in self._owners.items() if owner != number}
@@ -86,45 +86,45 @@ class Verifiers:
         effects: list[Effect] = [Refuse(*key, error) for key in member.sessions]
         effects += [Send(*key, Vacate()) for key in (member.group.seats if isinstance(member, Head) else ())]
         effects += [Send(*key, Vacate()) for key in (*member.pipeline.seats, *member.assistant.seats)]
-        return [self._shown(), *effects, *(CloseLink(link, error.text) for link in planes)]
+        return [self._announce(), *effects, *(CloseLink(link, error.text) for link in state_links)]
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Process one event and return its effects. ``now`` is in seconds."""
         match event:
             case TimerFired(key=MemberTag(member, inner)):
-                return self._ask(member, TimerFired(inner), now)
+                return self._dispatch(member, TimerFired(inner), now)
             case Computed(job=MemberTag(member, inner)):
-                return self._ask(member, replace(event, job=inner), now)
+                return self._dispatch(member, replace(event, job=inner), now)
             case TimerFired() | Computed():
-                return self._ask(0, event, now)
+                return self._dispatch(0, event, now)
             case Received(link, channel, Assign() as assign) if not self.members:
                 return [Refuse(link, channel, _unloaded_error(assign.contract.model))]
             case Received(link, channel, Seat() as seat) if not self.members:
                 return [Refuse(link, channel, _unloaded_error(seat.model))]
             case Received():
-                return self._ask(self._receiver(event), event, now)
+                return self._dispatch(self._receiver(event), event, now)
             case LinkUp(state=True) | Unreached():
-                return self._ask(self._oldest, event, now)
+                return self._dispatch(self._oldest, event, now)
             case LinkDown():
                 self._owners = {key: owner for key, owner in self._owners.items() if key[0] != event.link}
-        return [effect for number in self.members for effect in self._ask(number, event, now)]
+        return [effect for number in self.members for effect in self._dispatch(number, event, now)]
 
     def leave(self, within: float, now: float) -> list[Effect]:
         """See :meth:`Verifier.leave`."""
-        return [effect for n, each in self.members.items() for effect in self._own(n, each.leave(within, now), now)]
+        return [effect for n, each in self.members.items() for effect in self._translate(n, each.leave(within, now), now)]
 
     @property
     def _oldest(self) -> int:
         return next(iter(self.members), 0)
 
-    def _shown(self) -> Show:
+    def _announce(self) -> Show:
         return Show(tuple(offer for offers in self.offers.values() for offer in offers))
 
     def _receiver(self, event: Received) -> int:
         """Return the member that a message is for. ASSIGN and SEAT bind their channel to a member by model name."""
         key, message = (event.link, event.channel), event.message
         if isinstance(message, Assign) and key not in self._owners:
-            self._owners[key] = self._serving(message)
+            self._owners[key] = self._member_for(message)
         elif isinstance(message, Seat):
             named = (number for number, member in self.members.items() if member.config.offer.name == message.model)
             self._owners[key] = next(named, self._oldest)
@@ -133,7 +133,7 @@ class Verifiers:
             return owner
         return 0 if 0 in self.members else self._oldest
 
-    def _serving(self, assign: Assign) -> int:
+    def _member_for(self, assign: Assign) -> int:
         """Return the member that has the requested model, or else the oldest, which will send the refusal."""
         contract = assign.contract
         name = assign.model or contract.model
@@ -143,14 +143,14 @@ class Verifiers:
                 return number
         return self._oldest
 
-    def _ask(self, number: int, event: Event, now: float) -> list[Effect]:
+    def _dispatch(self, number: int, event: Event, now: float) -> list[Effect]:
         member = self.members.get(number)
-        return [] if member is None else self._own(number, member.handle(event, now), now)
+        return [] if member is None else self._translate(number, member.handle(event, now), now)
 
-    def _own(self, number: int, effects: Iterable[Effect], now: float) -> list[Effect]:
+    def _translate(self, number: int, effects: Iterable[Effect], now: float) -> list[Effect]:
         """Translate a member's effects into effects of the whole role, and track which member owns each channel."""
 
-        def marked(inner: Hashable) -> Any:
+        def tag(inner: Hashable) -> Any:
             return MemberTag(number, inner) if number else inner
 
         out: list[Effect] = []
@@ -165,15 +165,15 @@ class Verifiers:
                 case Refuse(link, channel):
                     self._owners.pop((link, channel), None)
                 case Reach(node_id) if number != self._oldest:
-                    out += self._ask(number, Unreached(node_id), now)
+                    out += self._dispatch(number, Unreached(node_id), now)
                     continue
                 case SetTimer() | CancelTimer() | AfterSent():
-                    effect = replace(effect, key=marked(effect.key))
+                    effect = replace(effect, key=tag(effect.key))
                 case Compute(job, work):
-                    effect = replace(effect, job=marked(job), work=marked(work))
+                    effect = replace(effect, job=tag(job), work=tag(work))
                 case Show(models):
                     self.offers[number] = models
-                    effect = self._shown()
+                    effect = self._announce()
             out.append(effect)
         return out
 

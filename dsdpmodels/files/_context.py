@@ -35,11 +35,11 @@ def context_advice(directory: Path | None, context: int, prompt: int | None) -> 
 
     :param prompt: the prompt's length in tokens, or None if counting stopped early.
     """
-    own = max_context_of(directory)
-    if own is not None and (prompt or context) >= own:
-        return f"The model supports at most {own} tokens: shorten the prompt."
+    model_limit = max_context_of(directory)
+    if model_limit is not None and (prompt or context) >= model_limit:
+        return f"The model supports at most {model_limit} tokens: shorten the prompt."
     fitting = 1 << ((prompt or context) * 5 // 4).bit_length()  # leaves space for a response
-    wanted = fitting if own is None else min(fitting, own) if prompt else own
+    wanted = fitting if model_limit is None else min(fitting, model_limit) if prompt else model_limit
     return f"Start the node that runs the model with `--max-context {wanted}`" + (
-        ", if the model allows that." if own is None else "." if prompt else ", the model's own limit."
+        ", if the model allows that." if model_limit is None else "." if prompt else ", the model's own limit."
     )

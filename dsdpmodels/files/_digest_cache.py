@@ -40,14 +40,14 @@ class Seen:
         self._store, self._name = store, str(files[0].resolve())
         self.size = sum(status.st_size for status in found)
         """Total size in bytes."""
-        self._written = max(status.st_mtime_ns for status in found)
+        self._mtime_ns = max(status.st_mtime_ns for status in found)
         # Extracting an archive can change the content without changing size or mtime.
         self._changed = max(changed(file) for file in files)
 
     def recall(self) -> str:
         """Return the cached value, or "" if there is none or a file has changed."""
         entry = _unsaved.get((self._store, self._name)) or noted(self._store).get(self._name)
-        if isinstance(entry, list) and entry[:2] == [self.size, self._written] and entry[3:] in ([], [self._changed]):
+        if isinstance(entry, list) and entry[:2] == [self.size, self._mtime_ns] and entry[3:] in ([], [self._changed]):
             return str(entry[2])  # earlier versions did not store the last number
         return ""
 
@@ -56,7 +56,7 @@ class Seen:
         if self.recall() == value:
             return
         entries = {name: entry for name, entry in noted(self._store).items() if Path(name).exists()}
-        entries[self._name] = [self.size, self._written, value, self._changed]
+        entries[self._name] = [self.size, self._mtime_ns, value, self._changed]
         try:
             self._store.parent.mkdir(parents=True, exist_ok=True)
             note(self._store, entries)

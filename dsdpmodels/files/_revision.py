@@ -21,7 +21,7 @@ def weights_id(files: ModelFiles) -> bytes | None:
     """
     if files.path is None:
         return None
-    # A partial download cannot be hashed, so its folder's metadata (mark) records the etag of each file.
-    held = {files.path / file: entry["etag"] for file, entry in mark_of(files.path).get("held", {}).items()}
-    found = sorted(held.get(file.path) or file.digest() for file in weights_in(files.gguf or files.path))
+    # A partial download cannot be hashed, so its folder's metadata records the etag of each file.
+    etags = {files.path / file: entry["etag"] for file, entry in mark_of(files.path).get("held", {}).items()}
+    found = sorted(etags.get(file.path) or file.digest() for file in weights_in(files.gguf or files.path))
     return hashlib.sha256(" ".join(found).encode()).digest()

@@ -27,21 +27,21 @@ from .ollama_models import PREFIX, ollama_file
 
 def remember(name: str, digest: bytes, files: ModelFiles) -> None:
     """Record the folder of the model served as `name`, with vocabulary digest `digest`. Write errors are ignored."""
-    whole = name.removesuffix(Q4)
-    if files.path is None or whole in PULLABLE or parse_name(whole) is not None:
+    base_name = name.removesuffix(Q4)
+    if files.path is None or base_name in PULLABLE or parse_name(base_name) is not None:
         return  # every machine can resolve these names
-    if (files.gguf or files.path).is_relative_to(part_path(whole)):
+    if (files.gguf or files.path).is_relative_to(part_path(base_name)):
         return  # A copy from peers is stored under its name.
-    note = _record_path(name, digest)
+    record = _record_path(name, digest)
     source = {"gguf": str(files.gguf.absolute())} if files.gguf else {}
     text = json.dumps({"name": name, "path": str(files.path.absolute()), **source}) + "\n"
     with suppress(OSError):
-        note.parent.mkdir(parents=True, exist_ok=True)
-        for old in note.parent.glob("*.json"):
+        record.parent.mkdir(parents=True, exist_ok=True)
+        for old in record.parent.glob("*.json"):
             if recorded_folder(old) is None:
                 old.unlink(missing_ok=True)
-        if not note.is_file() or note.read_text("utf-8") != text:
-            replace_file(note, text.encode(), 0o644)
+        if not record.is_file() or record.read_text("utf-8") != text:
+            replace_file(record, text.encode(), 0o644)
 
 
 def recall(name: str, digest: bytes) -> ModelFiles | None:
@@ -52,16 +52,16 @@ def recall(name: str, digest: bytes) -> ModelFiles | None:
 
 def has_tokenizer(name: str) -> bool:
     """Return whether a client on this machine can find or fetch the tokenizer of another node's model by its name."""
-    whole = name.removesuffix(Q4)
-    if whole in PULLABLE or parse_name(whole) is not None or whole.startswith("tm-1"):
+    base_name = name.removesuffix(Q4)
+    if base_name in PULLABLE or parse_name(base_name) is not None or base_name.startswith("tm-1"):
         return True
-    if part_path(whole).exists():
+    if part_path(base_name).exists():
         return True
-    if whole.startswith(PREFIX):
+    if base_name.startswith(PREFIX):
         with suppress(ModelError, UnsupportedModel, OSError):
-            return ollama_file(whole.removeprefix(PREFIX)).is_file()
-    notes = (home() / "models").glob("served/*.json")
-    return any(noted(note).get("name") in (whole, whole + Q4) and recorded_folder(note) for note in notes)
+            return ollama_file(base_name.removeprefix(PREFIX)).is_file()
+    records = (home() / "models").glob("served/*.json")
+    return any(noted(record).get("name") in (base_name, base_name + Q4) and recorded_folder(record) for record in records)
 
 
 def alias(model: str) -> str:

@@ -56,11 +56,11 @@ def weight_files(directory: Path) -> dict[Path, list[str] | None]:
 
 
 def _indexed(directory: Path) -> dict[Path, list[str] | None]:
-    places = read_json(directory / INDEX).get("weight_map")
-    if not isinstance(places, Mapping) or not places:
+    weight_map = read_json(directory / INDEX).get("weight_map")
+    if not isinstance(weight_map, Mapping) or not weight_map:
         raise UnsupportedModel(f"{directory / INDEX}: has no weight_map")
     files: dict[Path, list[str] | None] = {}
-    for name, file in places.items():
+    for name, file in weight_map.items():
         if Path(str(file)).is_absolute() or ".." in Path(str(file)).parts:
             raise UnsupportedModel(f"{directory / INDEX}: {file!r} is outside of the directory")
         names = files.setdefault(directory / str(file), [])

@@ -39,7 +39,7 @@ def layer_digests(weights: Mapping[str, Matrix], part: Sequence[int], seen: Seen
 
     For large files, the digests are cached in `seen`.
     """
-    known = _recalled(seen)
+    known = _load_cached(seen)
     missing = [str(layer) for layer in part if str(layer) not in known]
     if 0 in part and REST not in known:
         missing.append(REST)
@@ -64,6 +64,6 @@ def joined(digests: Mapping[str, str], part: range) -> str:
     return EARLIER.get(found.hexdigest(), found.hexdigest())
 
 
-def _recalled(seen: Seen | None) -> dict[str, str]:
+def _load_cached(seen: Seen | None) -> dict[str, str]:
     text = "" if seen is None else seen.recall()
     return dict(json.loads(text)) if text else {}

@@ -50,14 +50,14 @@ def scratch(parent: Path) -> Iterator[Path]:
     clean(parent)
     handle = tempfile.NamedTemporaryFile(prefix=PREFIX, suffix=".lock", dir=parent, delete=False)  # noqa: SIM115
     handle.close()
-    place = Path(handle.name)
-    folder = place.with_suffix("")
-    with FileLock(place):
+    lock = Path(handle.name)
+    folder = lock.with_suffix("")
+    with FileLock(lock):
         folder.mkdir()
         try:
             yield folder
         finally:
-            _remove(folder, place)
+            _remove(folder, lock)
 
 
 def _remove(folder: Path, lock: Path) -> None:
@@ -71,9 +71,9 @@ def clean(parent: Path) -> None:
     """Remove the folders in `parent` whose processes have ended."""
     from filelock import FileLock, Timeout
 
-    for place in {each.with_suffix(".lock") for each in parent.glob(f"{PREFIX}*")}:
-        with suppress(Timeout, OSError), FileLock(place, timeout=0):
-            _remove(place.with_suffix(""), place)
+    for lock in {each.with_suffix(".lock") for each in parent.glob(f"{PREFIX}*")}:
+        with suppress(Timeout, OSError), FileLock(lock, timeout=0):
+            _remove(lock.with_suffix(""), lock)
     for folder in parent.iterdir():
         with suppress(OSError):
             if folder.name.startswith(OLDER) and time.time() - folder.stat().st_mtime > DAY:

@@ -88,14 +88,14 @@ def lays_over(schema: Any) -> bool:
 
 def _objects(schema: Any) -> Iterator[Mapping[str, Any]]:
     """Yield all objects in a JSON value, recursively."""
-    left = [schema]
-    while left:
-        node = left.pop()
+    stack = [schema]
+    while stack:
+        node = stack.pop()
         if isinstance(node, Mapping):
             yield node
-            left += node.values()
+            stack += node.values()
         elif isinstance(node, list):
-            left += node
+            stack += node
 
 
 def reason_of(schema: Any) -> str:
@@ -112,8 +112,8 @@ def _reason(node: Mapping[str, Any]) -> str:
     for keyword in ALWAYS:
         if keyword in node:
             return f"`{keyword}`"
-    for keyword, most in MANY.items():
-        if isinstance(node.get(keyword), Mapping | list) and len(node[keyword]) > most:
+    for keyword, threshold in MANY.items():
+        if isinstance(node.get(keyword), Mapping | list) and len(node[keyword]) > threshold:
             return f"{len(node[keyword])} entries of `{keyword}`"
     return _intersection(node)
 
@@ -123,5 +123,5 @@ def _intersection(node: Mapping[str, Any]) -> str:
     parts = node.get("allOf")
     if isinstance(parts, list) and len(parts) > 1:
         return "`allOf`"
-    beside = [keyword for keyword in BESIDE if keyword in node]
-    return f"`{applied[0]}` beside `{[*applied[1:], *beside][0]}`" if applied and applied[1:] + beside else ""
+    siblings = [keyword for keyword in BESIDE if keyword in node]
+    return f"`{applied[0]}` beside `{[*applied[1:], *siblings][0]}`" if applied and applied[1:] + siblings else ""

@@ -88,49 +88,49 @@ class LibraryMatcher:
     def __init__(self, grammar: LLMatcher, size: int, stop_tokens: Sequence[int], digits: Digits | None = None) -> None:
         """`grammar`: a matcher in its initial state, which is not modified. `digits`: limits number lengths."""
         self._grammar, self._size, self._stops, self._digits = grammar, size, list(stop_tokens), digits
-        self._known: tuple[int, list[int]] = 0, []
+        self._forced_cache: tuple[int, list[int]] = 0, []
         """cache for `forced`: a start length, and a stream whose tokens from there up to the next choice are forced"""
-        self._begin()
+        self._reset()
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
         self._matcher = self._grammar.deep_copy()
         self._stream: list[int] = []
         self._mask: np.ndarray | None = None
         """cached mask of the tokens that may follow `_stream`"""
 
-    def _go(self, stream: Sequence[int]) -> None:
+    def _seek(self, stream: Sequence[int]) -> None:
         """Move the matcher to the end of `stream`: roll back to the common prefix, then consume the rest."""
         common = min(len(self._stream), len(stream))
         if self._stream[:common] != list(stream[:common]):
             common = next(at for at in range(common) if self._stream[at] != stream[at])
-        back = len(self._stream) - common
-        if back and not self._matcher.rollback(back):
-            self._begin()  # some grammars do not support rollback
+        num_undone = len(self._stream) - common
+        if num_undone and not self._matcher.rollback(num_undone):
+            self._reset()  # some grammars do not support rollback
             common = 0
         del self._stream[common:]
-        more = list(stream[common:])
-        if back or more:
+        new_tokens = list(stream[common:])
+        if num_undone or new_tokens:
             self._mask = None
-        taken = self._matcher.try_consume_tokens(more) if more else 0
-        self._stream += more[:taken]
-        if taken < len(more):
-            place = f"token {more[taken]} at {len(self._stream)} of the stream"
+        consumed = self._matcher.try_consume_tokens(new_tokens) if new_tokens else 0
+        self._stream += new_tokens[:consumed]
+        if consumed < len(new_tokens):
+            place = f"token {new_tokens[consumed]} at {len(self._stream)} of the stream"
             if not self._matcher.is_error():
                 raise GrammarError(f"{place}: the grammar excludes it")
             why = fault_of(self._matcher)
-            self._begin()
+            self._reset()
             raise GrammarStuck(f"the grammar matcher failed on {place}: {why}")
 
     def allowed(self, stream: Sequence[int]) -> np.ndarray:
         """Return the mask of the tokens that may follow `stream`, bool [size]."""
-        self._go(stream)
+        self._seek(stream)
         if self._mask is None:
             bits = np.frombuffer(self._matcher.compute_bitmask(), np.uint8)
             why = fault_of(self._matcher)
             mask = np.unpackbits(bits, count=self._size, bitorder="little").view(bool)
             mask[self._stops] = not why and self._matcher.is_accepting()
             if why or not mask.any():
-                self._begin()
+                self._reset()
                 why = "the grammar allows no continuation" if why in ("", NO_TOKEN_ERROR) else why
                 raise GrammarStuck(f"after {len(stream)} tokens: {why}")
             if self._digits is not None:
@@ -140,16 +140,16 @@ class LibraryMatcher:
 
     def forced(self, stream: Sequence[int]) -> list[int]:
         """Return the next tokens for which the grammar leaves no choice, at most `MAX_FORCED`."""
-        whole, begin = list(stream), len(stream)
-        first, known = self._known
-        if first <= begin < len(known) and known[:begin] == whole:
+        extended, begin = list(stream), len(stream)
+        first, known = self._forced_cache
+        if first <= begin < len(known) and known[:begin] == extended:
             return known[begin:]
-        while len(whole) - begin < MAX_FORCED:
-            only = np.flatnonzero(self.allowed(whole))
-            if len(only) > 1:
-                self._known = begin, whole
+        while len(extended) - begin < MAX_FORCED:
+            candidates = np.flatnonzero(self.allowed(extended))
+            if len(candidates) > 1:
+                self._forced_cache = begin, extended
                 break
-            whole.append(int(only[0]))
-            if whole[-1] in self._stops:
+            extended.append(int(candidates[0]))
+            if extended[-1] in self._stops:
                 break
-        return whole[begin:]
+        return extended[begin:]

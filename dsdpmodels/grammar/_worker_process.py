@@ -50,9 +50,9 @@ class _Vocabulary:
         if directory:
             files = TokenizerFiles(Path(directory))
             entries = files.entries()
-            words = Words(json.loads(files.open().to_str()), entries)
-            tokens, self._size = LLTokenizer(TokenizerWrapper(words)), len(entries)
-            self._digits = Digits(words.tokens[: self._size])
+            adapter = Words(json.loads(files.open().to_str()), entries)
+            tokens, self._size = LLTokenizer(TokenizerWrapper(adapter)), len(entries)
+            self._digits = Digits(adapter.tokens[: self._size])
         else:
             tokens, self._size = LLTokenizer("byte"), BYTES
         self._compiled = lru_cache(MAX_CACHED_GRAMMARS)(partial(build, tokens))
@@ -76,8 +76,8 @@ def _fork_workers(vocabulary: _Vocabulary, control: socket.socket) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Nobody waits for the workers.
     writable()  # Trigger its imports now, so that all workers share them.
     gc.freeze()  # A garbage collection would write to the pages that the workers share.
-    while given := socket.recv_fds(control, 1, 1)[1]:
-        with socket.socket(fileno=given[0]) as link:
+    while fds := socket.recv_fds(control, 1, 1)[1]:
+        with socket.socket(fileno=fds[0]) as link:
             if os.fork() == 0:
                 control.close()
                 try:
@@ -94,31 +94,31 @@ def _work(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes], max_b
 
 
 def _serve(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes], max_bytes: int) -> None:
-    begun = writable()
-    if begun:
-        cap_memory(begun + max_bytes)
+    baseline_bytes = writable()
+    if baseline_bytes:
+        cap_memory(baseline_bytes + max_bytes)
     writing.write(b"+")
     matchers: dict[int, LibraryMatcher] = {}
     with contextlib.suppress(EOFError):
         while True:
             writing.flush()
-            question: WorkerRequest = pickle.load(reading)
-            for slot in question.closed:
+            request: WorkerRequest = pickle.load(reading)
+            for slot in request.closed:
                 matchers.pop(slot, None)
             before = time.process_time()
-            limit_cpu_time(question.seconds, TIMEOUT_FACTOR)
+            limit_cpu_time(request.seconds, TIMEOUT_FACTOR)
             found: Any
             try:
-                if question.source is not None:
-                    matchers[question.slot] = vocabulary.open(question.source)
-                found = _answer(matchers[question.slot], question)
+                if request.source is not None:
+                    matchers[request.slot] = vocabulary.open(request.source)
+                found = _answer(matchers[request.slot], request)
             except GrammarError as error:
                 found = error
             limit_cpu_time(0, TIMEOUT_FACTOR)
-            pickle.dump(Reply(found, time.process_time() - before, max(writable() - begun, 0)), writing)
+            pickle.dump(Reply(found, time.process_time() - before, max(writable() - baseline_bytes, 0)), writing)
 
 
-def _answer(matcher: LibraryMatcher, question: WorkerRequest) -> list[int] | bytes:
-    if question.forced:
-        return matcher.forced(question.stream)
-    return np.packbits(matcher.allowed(question.stream)).tobytes()
+def _answer(matcher: LibraryMatcher, request: WorkerRequest) -> list[int] | bytes:
+    if request.forced:
+        return matcher.forced(request.stream)
+    return np.packbits(matcher.allowed(request.stream)).tobytes()

@@ -144,7 +144,7 @@ class Workers:
     def open(self, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> WorkerMatcher:
         """Return a matcher in its initial state, with its first mask computed. Raises GrammarError."""
         matcher = WorkerMatcher(self, Source(int(kind), grammar, tuple(stop_tokens)))
-        weakref.finalize(matcher, self._tidy)
+        weakref.finalize(matcher, self._trim_pool)
         with self._opening:
             matcher.allowed(())
         return matcher
@@ -187,28 +187,28 @@ class Workers:
         worker.owner, worker.source, worker.size = weakref.ref(matcher), matcher.source, WORKER_BASE_BYTES + reply.grown
         with self._lock:
             self._workers.append(worker)
-        self._tidy()
+        self._trim_pool()
 
-    def _tidy(self) -> None:
+    def _trim_pool(self) -> None:
         # The garbage collector may call this in a thread that holds the lock. The next request then cleans up.
         if self._lock.acquire(blocking=False):
             try:
-                for worker in self._spare():
+                for worker in self._excess_workers():
                     self._workers.remove(worker)
                     worker.end()
             finally:
                 self._lock.release()
 
-    def _spare(self) -> list[_Worker]:
+    def _excess_workers(self) -> list[_Worker]:
         """Return the workers to stop. An idle one that has grown would leave the next grammar less than its limit."""
         idle = [worker for worker in self._workers if worker.matcher is None]
         kept = [worker for worker in idle if worker.size < MAX_GRAMMAR_MEMORY // 4][-MAX_IDLE_WORKERS:]
-        gone = [worker for worker in idle if worker not in kept]
-        left = [worker for worker in self._workers if worker not in gone]
+        to_stop = [worker for worker in idle if worker not in kept]
+        left = [worker for worker in self._workers if worker not in to_stop]
         while sum(worker.size for worker in left) > MAX_POOL_MEMORY:
-            gone.append(max(left[:-1], key=lambda worker: worker.size // WORKER_BASE_BYTES))
-            left.remove(gone[-1])
-        return gone
+            to_stop.append(max(left[:-1], key=lambda worker: worker.size // WORKER_BASE_BYTES))
+            left.remove(to_stop[-1])
+        return to_stop
 
 
 @dataclass(slots=True)
@@ -254,15 +254,15 @@ class _SharedWorker:
                     self.end()
             return reply if reply is not None and self._charge(tenant, reply.grown) else None
 
-    def _exchange(self, question: WorkerRequest, first: bool) -> Reply | None:
+    def _exchange(self, request: WorkerRequest, first: bool) -> Reply | None:
         while True:
             self._worker = self._worker or self._starter.start()
-            loaded = question.slot in self._loaded
+            loaded = request.slot in self._loaded
             closed = self._loaded - {tenant.slot for tenant in self._tenants.values()}
-            self._loaded = (self._loaded - closed) | {question.slot}
-            source, seconds = (None, question.seconds) if loaded else (question.source, self._open_seconds)
+            self._loaded = (self._loaded - closed) | {request.slot}
+            source, seconds = (None, request.seconds) if loaded else (request.source, self._open_seconds)
             try:
-                reply = self._worker.ask(question._replace(source=source, seconds=seconds, closed=tuple(closed)))
+                reply = self._worker.ask(request._replace(source=source, seconds=seconds, closed=tuple(closed)))
             except OSError:
                 self.end()
                 continue
@@ -275,10 +275,10 @@ class _SharedWorker:
         if tenant.size > MAX_GRAMMAR_MEMORY:
             self.end()
             return False
-        if grown > (room := MAX_POOL_MEMORY - MAX_GRAMMAR_MEMORY):
+        if grown > (threshold := MAX_POOL_MEMORY - MAX_GRAMMAR_MEMORY):
             # Without some slack, rebuilding the same matchers would cause the next restart.
             tenants = sorted(self._tenants.values(), key=lambda each: each.size)
-            while sum(each.size for each in tenants) > room * 3 // 4:
+            while sum(each.size for each in tenants) > threshold * 3 // 4:
                 tenants.pop().evicted = True
             self.end()
         return True
@@ -307,10 +307,10 @@ class WorkerMatcher:
         """the last stream and its mask"""
 
     def allowed(self, stream: Sequence[int]) -> np.ndarray:
-        asked = tuple(stream)
-        if self._last is None or self._last[0] != asked:
-            bits = np.frombuffer(self._ask(False, asked), np.uint8)
-            self._last = asked, np.unpackbits(bits, count=self._workers.size).view(bool)
+        key = tuple(stream)
+        if self._last is None or self._last[0] != key:
+            bits = np.frombuffer(self._ask(False, key), np.uint8)
+            self._last = key, np.unpackbits(bits, count=self._workers.size).view(bool)
         return self._last[1]
 
     def forced(self, stream: Sequence[int]) -> list[int]:

@@ -22,8 +22,8 @@ class Digits:
     def __init__(self, tokens: Sequence[bytes]) -> None:
         self._counts = [len(data) if data.isdigit() else 0 for data in tokens]
         first = [data[:1] for data in tokens]
-        self._more = np.array([data.isdigit() for data in first])
-        self._strange = np.array([not data.isdigit() and data not in BEHIND for data in first])
+        self._starts_with_digit = np.array([data.isdigit() for data in first])
+        self._invalid_after_number = np.array([not data.isdigit() and data not in BEHIND for data in first])
 
     def bound(self, allowed: np.ndarray, stream: Sequence[int], stops: Sequence[int]) -> None:
         """Remove digit tokens from ``allowed`` if ``stream`` ends in a number that is at the limit and may end here."""
@@ -36,10 +36,9 @@ class Digits:
                 break
         else:
             return
-        # `_more` marks tokens that start with a digit, and `_strange` those that cannot follow a number. If one of the
-        # latter is allowed, the digits are inside a string, where no limit applies.
-        others = allowed & ~self._more
-        ends = others.any()
+        # If a token that cannot follow a number is allowed, the digits are inside a string, where no limit applies.
+        others = allowed & ~self._starts_with_digit
+        can_end = others.any()
         others[list(stops)] = False
-        if ends and not (others & self._strange).any():
-            allowed &= ~self._more
+        if can_end and not (others & self._invalid_after_number).any():
+            allowed &= ~self._starts_with_digit

@@ -49,8 +49,8 @@ class LibraryEngine:
 
     def open(self, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> GrammarMatcher:
         """Return a matcher in its initial state. Raises GrammarError, also for a grammar that matches no text."""
-        if strange := [token for token in stop_tokens if token >= self._size]:
-            raise GrammarError(f"the stop token {strange[0]} is not in the vocabulary, which has {self._size} ids")
+        if unknown := [token for token in stop_tokens if token >= self._size]:
+            raise GrammarError(f"the stop token {unknown[0]} is not in the vocabulary, which has {self._size} ids")
         return opened(self._workers, kind, grammar, stop_tokens)
 
 

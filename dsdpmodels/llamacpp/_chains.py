@@ -7,10 +7,10 @@ Each session is a single sequence (a *chain*), and a draft tree is computed one 
 - **A sliding window** rolls back as far as its cells still exist. Its cache never wraps around, because attention sums
   in cell order: before the cache fills up, the window is moved to its front.
 
-To roll back further, a session restores a state checkpoint, called a *mark* in the code (see :class:`Checkpoints`).
-A session's `marks` also record the shortest length that truncation can reach (`floor`), where the window was last
+To roll back further, a session restores a state checkpoint (see :class:`Checkpoints`).
+`Session.marks` holds them, with the shortest length that truncation can reach (`floor`), where the window was last
 moved (`packed`), and two positions that always get a checkpoint: near the end of the prompt (`prompt`), and where the
-sequence diverged before (`fork`). `firm` is the number of committed positions, which no rejected draft can undo.
+sequence diverged before (`fork`). No rejected draft can undo a committed position.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class ChainEngine(Engine):
         walks: bool,
     ) -> None:
         super().__init__(sessions, forward, vocab_size, max_context, counters, capacity)
-        self._marks, self._walks = marks, walks
+        self._max_checkpoints, self._lazy = marks, walks
 
     def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
         """Return how many leading positions of `prefix` are available at no further cost."""
@@ -79,7 +79,7 @@ class ChainEngine(Engine):
         self._sessions.admit(self._needs(requests, wanted))
         found = [_Branches(self, request, nodes) for request, nodes in zip(requests, wanted)]
         for branches in found:
-            for node in sorted(branches)[: 1 if self._walks else None]:
+            for node in sorted(branches)[: 1 if self._lazy else None]:
                 branches.get(node)
         return [*found]
 
@@ -95,26 +95,26 @@ class ChainEngine(Engine):
         if session is not None and session.context.snapshots:
             del trunk[top + session.context.snapshots + 1 :]
         path = [*map(int, request.prefix), *(int(request.tokens[each - 1]) for each in trunk[1:])]
-        asked = {end + depth: each for depth, each in enumerate(trunk) if depth >= top and each in wanted}
+        logits_at = {end + depth: each for depth, each in enumerate(trunk) if depth >= top and each in wanted}
         matching = 0 if session is None else session.matching(path)
-        missing = [at for at in asked if session is None or at >= matching or at not in session.logits]
+        missing = [at for at in logits_at if session is None or at >= matching or at not in session.logits]
         if missing or session is None:
-            firm = end + 1 + (top if self._walks else 0)
-            session = self._advance(request.key, path, min(matching, *missing), firm, asked)
-        return {each: session.logits[at] for at, each in asked.items()}
+            committed = end + 1 + (top if self._lazy else 0)
+            session = self._advance(request.key, path, min(matching, *missing), committed, logits_at)
+        return {each: session.logits[at] for at, each in logits_at.items()}
 
     def _read(self, key: Hashable, prefix: Sequence[int], have: int, end: int) -> None:
         session = self._sessions.get(key)
         matching = 0 if session is None else session.matching(prefix)
-        asked = [end - 1] if end == len(prefix) else []  # the next request needs these logits
-        self._advance(key, [*map(int, prefix[:end])], matching, end, asked, len(prefix) - DIVERGENCE_MARGIN)
+        logits_at = [end - 1] if end == len(prefix) else []  # the next request needs these logits
+        self._advance(key, [*map(int, prefix[:end])], matching, end, logits_at, len(prefix) - DIVERGENCE_MARGIN)
 
     def _advance(
-        self, key: Hashable, path: list[int], keep: int, firm: int, asked: Collection[int], prompt: int = 0
+        self, key: Hashable, path: list[int], keep: int, committed: int, logits_at: Collection[int], prompt: int = 0
     ) -> Session[Context]:
-        """Compute `path`, whose first `keep` positions match the session and whose first `firm` are committed.
+        """Compute `path`, whose first `keep` positions match the session and whose first `committed` are final.
 
-        Stores the logits at the positions `asked` in the session. `prompt`: where to checkpoint for a chat's next turn.
+        The session stores the logits at `logits_at`. `prompt`: where to checkpoint for a chat's next turn.
         """
         need = {key: len(path) + self._forward.least}
         self._sessions.admit(need)
@@ -128,20 +128,20 @@ class ChainEngine(Engine):
                 session.marks.pack(len(session.chain))
             if prompt > len(session.chain):
                 session.marks.prompt = prompt
-            rows = [Row(path[at], at, (0,), at in asked) for at in range(len(session.chain), len(path))]
-            for piece in self._pieces(session, rows, firm):
-                self._append(session, piece, firm)
-        oldest = min([firm - 1, *asked])
+            rows = [Row(path[at], at, (0,), at in logits_at) for at in range(len(session.chain), len(path))]
+            for piece in self._pieces(session, rows, committed):
+                self._append(session, piece, committed)
+        oldest = min([committed - 1, *logits_at])
         session.logits = {at: logits for at, logits in session.logits.items() if at >= oldest}
         return session
 
-    def _pieces(self, session: Session[Context], rows: Sequence[Row], firm: int) -> Iterator[Sequence[Row]]:
+    def _pieces(self, session: Session[Context], rows: Sequence[Row], committed: int) -> Iterator[Sequence[Row]]:
         """Split rows into forward passes at pinned checkpoints, and before drafts that could not be rolled back."""
         start, end, context = rows[0].position, rows[-1].position + 1, session.context
         cuts = [session.marks.prompt, session.marks.fork]
-        crowded = end - start > context.snapshots + 1 if context.snapshots else firm - start > MAX_RECOMPUTED_ROWS
-        if context.model.recurrent and end > firm and crowded:
-            cuts.append(firm - 1)
+        too_many_rows = end - start > context.snapshots + 1 if context.snapshots else committed - start > MAX_RECOMPUTED_ROWS
+        if context.model.recurrent and end > committed and too_many_rows:
+            cuts.append(committed - 1)
         done = 0
         for cut in sorted(cut - start for cut in cuts):
             if done + self._forward.least <= cut < len(rows):
@@ -149,39 +149,39 @@ class ChainEngine(Engine):
                 done = cut
         yield from self._forward.pieces(rows[done:])
 
-    def _append(self, session: Session[Context], rows: Sequence[Row], firm: int) -> None:
+    def _append(self, session: Session[Context], rows: Sequence[Row], committed: int) -> None:
         """Run one forward pass. Padding rows join the same sequence, like drafts that will never be accepted."""
         context, start = session.context, len(session.chain)
-        least = self._least(rows)
-        full = [*rows, *(Row(0, start + number, (0,), False) for number in range(len(rows), least))]
-        self._prepare(session, len(full), firm)
-        context.decode(padded(full, least))
+        min_rows = self._least(rows)
+        full = [*rows, *(Row(0, start + number, (0,), False) for number in range(len(rows), min_rows))]
+        self._prepare(session, len(full), committed)
+        context.decode(padded(full, min_rows))
         session.chain += [row.token for row in full]
         if context.model.recurrent:
             session.marks.floor = start + 1 if len(full) <= context.snapshots + 1 else len(session.chain)
         session.logits |= {row.position: context.logits(number) for number, row in enumerate(rows) if row.wanted}
         self._count(rows)
 
-    def _prepare(self, session: Session[Context], rows: int, firm: int) -> None:
+    def _prepare(self, session: Session[Context], rows: int, committed: int) -> None:
         """Before a forward pass, save a checkpoint if one is due, and move the window if its cache is almost full."""
-        context, marks, start = session.context, session.marks, len(session.chain)
-        behind, window = start - marks.before(start), context.model.window
-        used = min(marks.packed, window) + start - marks.packed
-        full = window > 0 and used + max(rows, DRAFT_CELLS if start <= firm else 0) > context.window_cells
+        context, checkpoints, start = session.context, session.marks, len(session.chain)
+        since_checkpoint, window = start - checkpoints.before(start), context.model.window
+        used = min(checkpoints.packed, window) + start - checkpoints.packed
+        full = window > 0 and used + max(rows, DRAFT_CELLS if start <= committed else 0) > context.window_cells
         # Whether the drafts in this pass, if any, can be undone without a checkpoint.
-        undone = not context.model.recurrent or start + rows <= firm or (start < firm and rows <= context.snapshots + 1)
-        pinned = any(start - behind < at < start + self._forward.least for at in (marks.prompt, marks.fork))
-        if behind and (
+        undoable = not context.model.recurrent or start + rows <= committed or (start < committed and rows <= context.snapshots + 1)
+        pinned = any(start - since_checkpoint < at < start + self._forward.least for at in (checkpoints.prompt, checkpoints.fork))
+        if since_checkpoint and (
             full
             or pinned
-            or behind >= CHECKPOINT_INTERVAL
-            or (not undone and (start <= firm or behind >= DRAFT_CHECKPOINT_INTERVAL))
+            or since_checkpoint >= CHECKPOINT_INTERVAL
+            or (not undoable and (start <= committed or since_checkpoint >= DRAFT_CHECKPOINT_INTERVAL))
         ):
-            marks.make_room(start, firm, self._marks)
-            marks.states[start] = context.mark()
+            checkpoints.make_room(start, committed, self._max_checkpoints)
+            checkpoints.states[start] = context.mark()
         if full:
-            context.restore(marks.states[start])
-            marks.pack(start)
+            context.restore(checkpoints.states[start])
+            checkpoints.pack(start)
 
 
 class _Branches(Mapping[int, np.ndarray]):
@@ -205,21 +205,21 @@ class _Branches(Mapping[int, np.ndarray]):
 
 def _roll_back(session: Session[Context], keep: int) -> None:
     """Roll back to `keep` positions, or to the last checkpoint before that. A forward pass must follow."""
-    context, marks = session.context, session.marks
-    length = marks.reach(keep)
+    context, checkpoints = session.context, session.marks
+    length = checkpoints.reach(keep)
     if length == 0 and session.chain:  # An empty fork keeps `marks.fork`.
         context.clear()
-        session.marks = marks = Checkpoints()
-    elif length < marks.floor:
-        context.restore(marks.states[length])  # restore first, so that no recurrent state needs truncating
+        session.marks = checkpoints = Checkpoints()
+    elif length < checkpoints.floor:
+        context.restore(checkpoints.states[length])  # restore first, so that no recurrent state needs truncating
         context.cut(0, length)
-        marks.pack(length)
+        checkpoints.pack(length)
     elif length < len(session.chain):
         context.cut(0, length)
     if context.model.recurrent and length < len(session.chain):
-        marks.floor = length  # snapshots can be used only once
+        checkpoints.floor = length  # snapshots can be used only once
     if keep - length >= LONG_ROLLBACK:
-        marks.fork = keep - DIVERGENCE_MARGIN
-    marks.forget(length)
+        checkpoints.fork = keep - DIVERGENCE_MARGIN
+    checkpoints.forget(length)
     del session.chain[length:]
     session.logits = {at: logits for at, logits in session.logits.items() if at < length}

@@ -1,6 +1,6 @@
 """State checkpoints, which let a session with recurrent layers or a sliding window roll back.
 
-Truncating the KV cache is not enough for such models. A checkpoint (*mark*) is a copy of the recurrent state and the
+Truncating the KV cache is not enough for such models. A checkpoint is a copy of the recurrent state and the
 window at one sequence length. Restoring it is exact, and later positions are recomputed.
 """
 
@@ -44,19 +44,19 @@ class Checkpoints:
         """Drop the checkpoints beyond `length`."""
         self.states = {at: state for at, state in self.states.items() if at <= length}
 
-    def make_room(self, length: int, firm: int, most: int) -> None:
-        """Evict a checkpoint if there are already `most`, to make space for one at `length`.
+    def make_room(self, length: int, committed: int, limit: int) -> None:
+        """Evict a checkpoint if there are already `limit`, to make space for one at `length`.
 
-        Older checkpoints are kept more sparsely, because long rollbacks are rare. `firm` is the committed length. The
-        last checkpoint within it is kept, because the next round needs it.
+        Older checkpoints are kept more sparsely, because long rollbacks are rare. The last checkpoint within the
+        `committed` length is kept, because the next round needs it.
         """
-        if len(self.states) < most:
+        if len(self.states) < limit:
             return
-        places = [0, *sorted(self.states), length]
-        staying = {self.prompt, self.fork, max(at for at in places if at <= firm)}
+        positions = [0, *sorted(self.states), length]
+        pinned = {self.prompt, self.fork, max(at for at in positions if at <= committed)}
 
         def loss(index: int) -> tuple[bool, float]:
-            before, at, after = places[index - 1 : index + 2]
-            return at in staying, (length - before + DIVERGENCE_MARGIN) / (length - after + DIVERGENCE_MARGIN)
+            before, at, after = positions[index - 1 : index + 2]
+            return at in pinned, (length - before + DIVERGENCE_MARGIN) / (length - after + DIVERGENCE_MARGIN)
 
-        del self.states[places[min(range(1, len(places) - 1), key=loss)]]
+        del self.states[positions[min(range(1, len(positions) - 1), key=loss)]]

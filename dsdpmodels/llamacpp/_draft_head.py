@@ -71,29 +71,29 @@ class HeadedContext(_HiddenStateContext):
         super()._opened(handle)
         self._weights = handle
         self._head: _Head | None = None
-        self._read: list[int] = []
+        self._processed: list[int] = []
         """Tokens that the head has processed, together with the target's hidden states."""
-        self._heard: dict[tuple[int, int], np.ndarray] = {}
+        self._pending_states: dict[tuple[int, int], np.ndarray] = {}
         """Target hidden states that the head has not processed yet, by (position, token)."""
 
     def decode(self, rows: Sequence[Row], hidden: np.ndarray | None = None) -> None:
         super().decode(rows, hidden)
         # Padding rows come last, and must not overwrite real rows.
-        self._heard |= {(row.position, row.token): self.hidden(at) for at, row in reversed([*enumerate(rows)])}
+        self._pending_states |= {(row.position, row.token): self.hidden(at) for at, row in reversed([*enumerate(rows)])}
 
     def clear(self) -> None:
         super().clear()
-        self._read, self._heard = [], {}
+        self._processed, self._pending_states = [], {}
         if self._head is not None:
             self._head.clear()
 
     def copy_from(self, other: Context, sequence: int) -> None:
         super().copy_from(other, sequence)
         assert isinstance(other, HeadedContext)
-        del other._read[self.positions :]  # `other` may be larger: the temporary cache of a fork
-        self._read, self._heard = [*other._read], dict(other._heard)
-        if other._head is not None and self._read:
-            other._head.cut(0, len(self._read))
+        del other._processed[self.positions :]  # `other` may be larger: the temporary cache of a fork
+        self._processed, self._pending_states = [*other._processed], dict(other._pending_states)
+        if other._head is not None and self._processed:
+            other._head.cut(0, len(self._processed))
             self.head().copy_from(other._head, 0)
 
     def head(self) -> _Head:
@@ -104,22 +104,22 @@ class HeadedContext(_HiddenStateContext):
     @property
     def behind(self) -> bool:
         """Whether so many hidden states have queued up that `read` should be called."""
-        return len(self._heard) > MAX_PENDING_STATES
+        return len(self._pending_states) > MAX_PENDING_STATES
 
     def read(self, text: Sequence[int], guessing: bool = False) -> int:
         """Run the head over `text` and return the last row's batch index. With `guessing`, that row has logits."""
-        head, limit = self.head(), min(len(self._read), len(text) - guessing)
-        known = limit if self._read[:limit] == list(text[:limit]) else _common_prefix_length(self._read, text)
+        head, limit = self.head(), min(len(self._processed), len(text) - guessing)
+        known = limit if self._processed[:limit] == list(text[:limit]) else _common_prefix_length(self._processed, text)
         head.cut(0, known)
-        del self._read[known:]
-        nothing, rows = np.zeros(self._width, np.float32), []
+        del self._processed[known:]
+        zeros, rows = np.zeros(self._width, np.float32), []
         for start in range(known, len(text), ROWS):
             positions = range(start, min(start + ROWS, len(text)))
             rows = [Row(int(text[at]), at, (0,), guessing and at == len(text) - 1) for at in positions]
             # Where a sequence diverges from an earlier one, the preceding state is gone, so one row is slightly off.
-            head.decode(rows, np.stack([self._heard.get((at - 1, text[at - 1]), nothing) for at in positions]))
-            self._read += [row.token for row in rows]
-        self._heard = {key: state for key, state in self._heard.items() if key[0] >= len(text) - 1 - guessing}
+            head.decode(rows, np.stack([self._pending_states.get((at - 1, text[at - 1]), zeros) for at in positions]))
+            self._processed += [row.token for row in rows]
+        self._pending_states = {key: state for key, state in self._pending_states.items() if key[0] >= len(text) - 1 - guessing}
         return len(rows) - 1
 
     def guess(self, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
@@ -127,17 +127,17 @@ class HeadedContext(_HiddenStateContext):
 
         `choose` picks each token from the head's logits and the drafts so far, or returns None to stop.
         """
-        count, guesses = min(count, MAX_GUESSES, self.positions - len(prefix)), list[int]()
-        if count < 1 or len(prefix) < 2 or (len(prefix) - 2, prefix[-2]) not in self._heard:
-            return guesses
+        count, drafts = min(count, MAX_GUESSES, self.positions - len(prefix)), list[int]()
+        if count < 1 or len(prefix) < 2 or (len(prefix) - 2, prefix[-2]) not in self._pending_states:
+            return drafts
         head, row = self.head(), self.read(prefix, guessing=True)
-        while (token := choose(head.logits(row), guesses)) is not None:
-            guesses.append(token)
-            if len(guesses) == count:
+        while (token := choose(head.logits(row), drafts)) is not None:
+            drafts.append(token)
+            if len(drafts) == count:
                 break
-            head.decode([Row(token, len(prefix) + len(guesses) - 1, (0,), True)], head.hidden(row)[None])
+            head.decode([Row(token, len(prefix) + len(drafts) - 1, (0,), True)], head.hidden(row)[None])
             row = 0
-        return guesses
+        return drafts
 
 
 def _common_prefix_length(one: Sequence[int], other: Sequence[int]) -> int:

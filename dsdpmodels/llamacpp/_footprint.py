@@ -60,8 +60,8 @@ class Footprint:
 
     def session(self, snapshots: int, marks: int) -> int:
         """Return the maximum bytes that such a session needs independently of its length."""
-        mark = self.state + self.window * self.sliding
-        return (1 + marks) * mark + snapshots * self.state + WINDOW_SLACK_CELLS * self.sliding
+        checkpoint = self.state + self.window * self.sliding
+        return (1 + marks) * checkpoint + snapshots * self.state + WINDOW_SLACK_CELLS * self.sliding
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,13 +88,13 @@ def plan(footprint: Footprint, context: int, cells: int | None, free: int, snaps
     position = max(1, footprint.whole + (0 if chains else footprint.sliding))
     sessions, copies = None, (0, 0)
     if chains:
-        least, most = ((count * snapshots, marks) for count, marks in (MIN_SAVED_STATES, MAX_SAVED_STATES))
-        free = max(0, free - footprint.session(*least))  # one session is the minimum for serving anything
+        min_states, max_states = ((count * snapshots, marks) for count, marks in (MIN_SAVED_STATES, MAX_SAVED_STATES))
+        free = max(0, free - footprint.session(*min_states))  # one session is the minimum for serving anything
         share = int(free * memory.SHARE)
-        more = max(0, min(share // 2, share - position * (cells or CELLS_PER_POSITION * (context + memory.ROOM))))
-        copies = most if footprint.state and more >= PREFERRED_SESSIONS * footprint.session(*most) else least
-        each, first = footprint.session(*copies), footprint.session(*least)
-        sessions = min((first + more) // each, 2 * memory.MAX_CONTEXTS)  # half may be finished but still cached
+        spare = max(0, min(share // 2, share - position * (cells or CELLS_PER_POSITION * (context + memory.ROOM))))
+        copies = max_states if footprint.state and spare >= PREFERRED_SESSIONS * footprint.session(*max_states) else min_states
+        each, first = footprint.session(*copies), footprint.session(*min_states)
+        sessions = min((first + spare) // each, 2 * memory.MAX_CONTEXTS)  # half may be finished but still cached
         free -= int((sessions * each - first) / memory.SHARE)
     if cells is None:
         cells = max(
@@ -124,39 +124,39 @@ def estimate(metadata: Mapping[str, Any]) -> Footprint:
     """Estimate the footprint from the keys of a GGUF header."""
     family = metadata.get("general.architecture", "")
 
-    def said(name: str, layer: int = 0, usual: int = 0) -> int:
-        value = metadata.get(f"{family}.{name}", usual)
+    def get(name: str, layer: int = 0, default: int = 0) -> int:
+        value = metadata.get(f"{family}.{name}", default)
         return max(0, int((value[layer] if layer < len(value) else 0) if isinstance(value, list) else value))
 
-    layers = min(said("block_count") - said("nextn_predict_layers") - said("attention.shared_kv_layers"), 4096)
-    width, window = said("embedding_length"), said("attention.sliding_window")
+    layers = min(get("block_count") - get("nextn_predict_layers") - get("attention.shared_kv_layers"), 4096)
+    width, window = get("embedding_length"), get("attention.sliding_window")
     pattern = metadata.get(f"{family}.attention.sliding_window_pattern", FULL_ATTENTION_PERIODS.get(family, 1))
-    inner, size, head = said("ssm.inner_size"), said("ssm.state_size"), said("kda.head_dim")
+    inner, size, head = get("ssm.inner_size"), get("ssm.state_size"), get("kda.head_dim")
     if head:  # Kimi's delta attention
-        inner, size, channels = head * said("attention.head_count"), head, 3 * head * said("attention.head_count")
+        inner, size, channels = head * get("attention.head_count"), head, 3 * head * get("attention.head_count")
     else:
-        channels = inner + 2 * said("ssm.group_count") * size
-    numbers = inner * size + max(0, said("ssm.conv_kernel") - 1) * channels
-    numbers += width * max(0, said("shortconv.l_cache") - 1)
-    numbers += width * (said("wkv.head_size") + said("token_shift_count", usual=2)) if said("wkv.head_size") else 0
+        channels = inner + 2 * get("ssm.group_count") * size
+    state_size = inner * size + max(0, get("ssm.conv_kernel") - 1) * channels
+    state_size += width * max(0, get("shortconv.l_cache") - 1)
+    state_size += width * (get("wkv.head_size") + get("token_shift_count", default=2)) if get("wkv.head_size") else 0
     whole = sliding = state = 0
     for layer in range(layers):
-        heads = said("attention.head_count", layer)
-        shared = said("attention.head_count_kv", layer, heads)
-        interval = said("full_attention_interval", usual=4 if str(family).startswith("qwen") and numbers else 1) or 1
-        if said("attention.recurrent_layers", layer, (layer + 1) % interval) or said("wkv.head_size"):
-            shared = 0
+        heads = get("attention.head_count", layer)
+        kv_heads = get("attention.head_count_kv", layer, heads)
+        interval = get("full_attention_interval", default=4 if str(family).startswith("qwen") and state_size else 1) or 1
+        if get("attention.recurrent_layers", layer, (layer + 1) % interval) or get("wkv.head_size"):
+            kv_heads = 0
         # Nemotron has feed-forward-only layers. Falcon-H1 has both attention and a recurrent state in every layer.
-        idle = str(family).startswith("nemotron_h") and said("feed_forward_length", layer)
-        state += numbers if (not shared and not idle) or family == "falcon-h1" else 0
-        marked = said("attention.sliding_window_pattern", layer)
+        mlp_only = str(family).startswith("nemotron_h") and get("feed_forward_length", layer)
+        state += state_size if (not kv_heads and not mlp_only) or family == "falcon-h1" else 0
+        marked = get("attention.sliding_window_pattern", layer)
         slides = window and (marked if isinstance(pattern, list) else not pattern or (layer + 1) % pattern)
-        key, value = (said(f"attention.{name}_length", usual=width // max(1, heads)) for name in ("key", "value"))
+        key, value = (get(f"attention.{name}_length", default=width // max(1, heads)) for name in ("key", "value"))
         if slides:
-            key, value = said("attention.key_length_swa", usual=key), said("attention.value_length_swa", usual=value)
-            sliding += shared * (key + value)
-        elif shared:  # latent attention stores only keys
-            whole += shared * (key + (0 if said("attention.key_length_mla") else value))
-            whole += 2 * said("attention.indexer.key_length")
-    state += width * said("hyper_connection.count") * said("ple.ngram_size") * max(0, said("ple.conv_kernel") - 1)
+            key, value = get("attention.key_length_swa", default=key), get("attention.value_length_swa", default=value)
+            sliding += kv_heads * (key + value)
+        elif kv_heads:  # latent attention stores only keys
+            whole += kv_heads * (key + (0 if get("attention.key_length_mla") else value))
+            whole += 2 * get("attention.indexer.key_length")
+    state += width * get("hyper_connection.count") * get("ple.ngram_size") * max(0, get("ple.conv_kernel") - 1)
     return Footprint(HALF * whole, HALF * sliding, window if sliding else 0, FLOAT * state)

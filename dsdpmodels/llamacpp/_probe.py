@@ -1,7 +1,7 @@
 """Startup probe for llama.cpp: tests batch invariance at every batch size, and rollback of the recurrent state.
 
 A model is batch-invariant if a row's logits are bit-identical whatever else is in the batch. The recurrent state rolls
-back through checkpoints (*marks*), which we copy out, or *snapshots*, which llama.cpp keeps for the last batch's rows.
+back through checkpoints, which we copy out, or *snapshots*, which llama.cpp keeps for the last batch's rows.
 
 The probe takes a minute for a large model, so its result is cached. The first forward pass still runs at every start,
 and a digest of its logits is part of the cache key.
@@ -59,18 +59,18 @@ def probe(model: Model, threads: int, most: int, name: str = "", say: Say = sile
     about 600 rows in 65 forward passes. Raises UnsupportedModel if the recurrent state cannot be restored.
     """
     trial = _ChainProbe(model, most) if model.recurrent else _TreeProbe(model, most)
-    answers = hashlib.sha256(trial.first.tobytes()).hexdigest()[:16]
+    digest = hashlib.sha256(trial.first.tobytes()).hexdigest()[:16]
     trial.context.set_threads(threads)
 
     def run(report: Say) -> ProbeResult:
         floor = _find_floor(trial, most, report)
         if floor and model.offloaded and isinstance(trial, _TreeProbe) and not trial.agrees_in_a_fuller_cache():
             floor = None
-        return ProbeResult(floor, isinstance(trial, _ChainProbe) and trial.goes_back(floor), answers)
+        return ProbeResult(floor, isinstance(trial, _ChainProbe) and trial.can_roll_back(floor), digest)
 
     if not name or not is_large(model):
         return run(silent)
-    return cached(f"{name} {threads} {most} {answers}", ProbeResult, lambda: run(say))
+    return cached(f"{name} {threads} {most} {digest}", ProbeResult, lambda: run(say))
 
 
 def is_large(model: Model) -> bool:
@@ -80,12 +80,12 @@ def is_large(model: Model) -> bool:
 
 def probe_rollback(model: Model, threads: int) -> ProbeResult:
     """Test only the rollback of the recurrent state, if there is one. Raises UnsupportedModel if it fails."""
-    snapshots = model.recurrent and _ChainProbe(model, ROLLBACK_ROWS, threads).goes_back(None)
+    snapshots = model.recurrent and _ChainProbe(model, ROLLBACK_ROWS, threads).can_roll_back(None)
     return ProbeResult(None, snapshots, "")
 
 
-def _find_floor(trial: _TreeProbe | _ChainProbe, most: int, say: Say) -> int | None:
-    rows = {size: size * -(-MIN_COMPARED_ROWS // size) for size in range(most, 0, -1)}
+def _find_floor(trial: _TreeProbe | _ChainProbe, max_rows: int, say: Say) -> int | None:
+    rows = {size: size * -(-MIN_COMPARED_ROWS // size) for size in range(max_rows, 0, -1)}
     total = sum(rows.values())
     done = 0
     reported = -PROGRESS_STEP
@@ -117,35 +117,35 @@ class _TreeProbe:
         self.first = self._forward(self._tokens, [])
         self._known: dict[tuple[int, ...], bytes] = {(t,): row.tobytes() for t, row in zip(self._tokens, self.first)}
 
-    def _forward(self, twigs: Sequence[int], chain: Sequence[int]) -> np.ndarray:
-        """Return the logits of `twigs`, tokens that each follow the prefix, then of `chain`, and undo the pass."""
-        rows = [Row(token, PREFIX, (leaf,), True) for leaf, token in enumerate(twigs, 1)]
+    def _forward(self, leaves: Sequence[int], chain: Sequence[int]) -> np.ndarray:
+        """Return the logits of `leaves`, tokens that each follow the prefix, then of `chain`, and undo the pass."""
+        rows = [Row(token, PREFIX, (leaf,), True) for leaf, token in enumerate(leaves, 1)]
         rows += [Row(token, position, (0,), True) for position, token in enumerate(chain, PREFIX)]
-        for leaf in range(1, len(twigs) + 1):
+        for leaf in range(1, len(leaves) + 1):
             self.context.share(0, leaf, PREFIX)
         self.context.decode(rows)
-        for leaf in range(len(twigs) + 1):
+        for leaf in range(len(leaves) + 1):
             self.context.cut(leaf, 0 if leaf else PREFIX)
         return np.stack([self.context.logits(row) for row in range(len(rows))])
 
     def agrees(self, size: int) -> bool:
         chain = self._tokens[: size // 2]
         for _ in range(0, MIN_COMPARED_ROWS, size):
-            asked = self._rng.choice(self._tokens, size - len(chain), replace=False)
-            asked[::REPEATED] = asked[-1]
-            twigs = self._rng.permutation(asked).tolist()
-            paths = [*((token,) for token in twigs), *(tuple(chain[: end + 1]) for end in range(len(chain)))]
-            for path, row in zip(paths, self._forward(twigs, chain)):
+            tokens = self._rng.choice(self._tokens, size - len(chain), replace=False)
+            tokens[::REPEATED] = tokens[-1]
+            leaves = self._rng.permutation(tokens).tolist()
+            paths = [*((token,) for token in leaves), *(tuple(chain[: end + 1]) for end in range(len(chain)))]
+            for path, row in zip(paths, self._forward(leaves, chain)):
                 if self._known.setdefault(path, row.tobytes()) != row.tobytes():
                     return False
         return True
 
     def agrees_in_a_fuller_cache(self) -> bool:
         """Repeat the test with more cells in use. A GPU splits attention by used cells, so drafts can change a row."""
-        most = len(self._tokens)
-        for start in range(0, ATTENTION_STEP_CELLS, most):
-            self.context.decode([Row(0, at, (MAX_SEQUENCES - 1,), False) for at in range(start, start + most)])
-        return self.agrees(most)
+        max_rows = len(self._tokens)
+        for start in range(0, ATTENTION_STEP_CELLS, max_rows):
+            self.context.decode([Row(0, at, (MAX_SEQUENCES - 1,), False) for at in range(start, start + max_rows)])
+        return self.agrees(max_rows)
 
 
 class _ChainProbe:
@@ -154,27 +154,27 @@ class _ChainProbe:
     def __init__(self, model: Model, most: int, threads: int = 1) -> None:
         self.context = model.open(512, threads, most, snapshots=MAX_SAVED_STATES[0])
         self.context.decode(_prefix(model))
-        self._mark = self.context.mark()
+        self._checkpoint = self.context.mark()
         self._text = np.random.default_rng(1).integers(0, model.vocab_size, most).tolist()
         self.first = self._forward(0, most)
 
     def _forward(self, start: int, size: int) -> np.ndarray:
         if start == 0:
-            self.context.restore(self._mark)
+            self.context.restore(self._checkpoint)
         self.context.cut(0, PREFIX + start)
         self.context.decode([Row(self._text[at], PREFIX + at, (0,), True) for at in range(start, start + size)])
         return np.stack([self.context.logits(row) for row in range(size)])
 
-    def _right(self, start: int, size: int, exactly: bool = True) -> bool:
+    def _matches(self, start: int, size: int, exactly: bool = True) -> bool:
         found, known = self._forward(start, size), self.first[start : start + size]
         return found.tobytes() == known.tobytes() if exactly else np.abs(found - known).mean() < TOLERANCE * known.std()
 
     def agrees(self, size: int) -> bool:
-        return all(self._right(start, size) for start in range(0, MIN_COMPARED_ROWS, size))
+        return all(self._matches(start, size) for start in range(0, MIN_COMPARED_ROWS, size))
 
-    def goes_back(self, floor: int | None) -> bool:
+    def can_roll_back(self, floor: int | None) -> bool:
         """Return whether snapshots roll back correctly. Raises UnsupportedModel if checkpoints do not."""
-        if floor is None and not self._right(0, MIN_COMPARED_ROWS, exactly=False):
+        if floor is None and not self._matches(0, MIN_COMPARED_ROWS, exactly=False):
             raise UnsupportedModel(
                 f"{self.context.model.description}: this llama.cpp cannot restore the model's recurrent state, which "
                 "is needed after a rejected draft. A newer build may work: set DSDP_LIBLLAMA to its library"
@@ -182,6 +182,6 @@ class _ChainProbe:
         size = self.context.snapshots + 1
         for kept in (1, size - 1) if size > 1 else ():
             self._forward(0, size)
-            if not self._right(kept, size, exactly=floor is not None and floor <= size):
+            if not self._matches(kept, size, exactly=floor is not None and floor <= size):
                 return False
         return size > 1

@@ -34,10 +34,10 @@ def refusal(metadata: Mapping[str, Any]) -> str:
     except LibraryError as error:
         return str(error)
     keys: dict[str, str | list[str]] = {"general.architecture": family, "tokenizer.ggml.model": "no_vocab"}
-    writes = _is_autoregressive(library, keys)
-    if writes is None:
+    generates = _is_autoregressive(library, keys)
+    if generates is None:
         return f"llama.cpp in {about()} does not know the architecture {family!r}. {NEWER_BUILD_ADVICE}"
-    if not writes:
+    if not generates:
         return f"the architecture {family!r} does not generate text token by token. {CHAT}"
     if "tokenizer.ggml.model" not in metadata:
         return ""
@@ -46,8 +46,8 @@ def refusal(metadata: Mapping[str, Any]) -> str:
     if metadata["tokenizer.ggml.model"] == "gpt2":
         name = str(metadata["tokenizer.ggml.pre"])
         tokens = [*string.ascii_letters, "ab"]  # the library assumes that id 11 exists
-        words: dict[str, str | list[str]] = {"model": "gpt2", "pre": name, "tokens": tokens, "merges": ["a b"]}
-        if _is_autoregressive(library, keys | {f"tokenizer.ggml.{key}": value for key, value in words.items()}) is None:
+        tokenizer: dict[str, str | list[str]] = {"model": "gpt2", "pre": name, "tokens": tokens, "merges": ["a b"]}
+        if _is_autoregressive(library, keys | {f"tokenizer.ggml.{key}": value for key, value in tokenizer.items()}) is None:
             return f"llama.cpp in {about()} does not know the pre-tokenizer {name!r}. {NEWER_BUILD_ADVICE}"
     return ""
 

@@ -42,15 +42,15 @@ class Forward:
 
     def pieces(self, rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
         """Split rows into batches of about equal size, which avoids a small remainder."""
-        quiet = next((number for number, row in enumerate(rows) if row.wanted), len(rows))
-        if self.bulk > self.most and quiet > self.most:
-            yield from _evenly(rows[:quiet], self.bulk)
-            rows = rows[quiet:]
+        first_wanted = next((number for number, row in enumerate(rows) if row.wanted), len(rows))
+        if self.bulk > self.most and first_wanted > self.most:
+            yield from _evenly(rows[:first_wanted], self.bulk)
+            rows = rows[first_wanted:]
         yield from _evenly(rows, self.most)
 
 
-def _evenly(rows: Sequence[Row], most: int) -> Iterator[Sequence[Row]]:
-    pieces = -(-len(rows) // most)
+def _evenly(rows: Sequence[Row], max_rows: int) -> Iterator[Sequence[Row]]:
+    pieces = -(-len(rows) // max_rows)
     for piece in range(pieces):
         yield rows[piece * len(rows) // pieces : (piece + 1) * len(rows) // pieces]
 
@@ -116,16 +116,16 @@ class Engine:
 
     def prefill(self, key: Hashable, prefix: Sequence[int], budget: int) -> int:
         """Compute at most `budget` more positions of `prefix`; returns how many are computed."""
-        have = self.cached(key, prefix)
-        check_tree(prefix, (), (), self.vocab_size, have)
+        num_cached = self.cached(key, prefix)
+        check_tree(prefix, (), (), self.vocab_size, num_cached)
         if budget < 0:
             raise BadRequest(f"negative budget {budget}")
         self._check_length(len(prefix))
-        if self._forward.multiple < budget < len(prefix) - have:
+        if self._forward.multiple < budget < len(prefix) - num_cached:
             budget -= budget % self._forward.multiple
-        end = min(len(prefix), have + budget)
-        if end > have:
-            self._read(key, prefix, have, end)
+        end = min(len(prefix), num_cached + budget)
+        if end > num_cached:
+            self._read(key, prefix, num_cached, end)
         return end
 
     def logits(
@@ -135,11 +135,11 @@ class Engine:
         sessions = self._sessions.reserve(self._needs(requests, wanted))
         return [self._score(session, request, nodes) for session, request, nodes in zip(sessions, requests, wanted)]
 
-    def _read(self, key: Hashable, prefix: Sequence[int], have: int, end: int) -> None:
-        """Prefill the positions of `prefix` from `have` up to `end`."""
+    def _read(self, key: Hashable, prefix: Sequence[int], num_cached: int, end: int) -> None:
+        """Prefill the positions of `prefix` from `num_cached` up to `end`."""
         (session,) = self._sessions.reserve({key: end + self._forward.least})
         last = len(prefix) - 1  # the next request needs this position's logits
-        self._extend(key, session, have, [Row(int(prefix[at]), at, (0,), at == last) for at in range(have, end)])
+        self._extend(key, session, num_cached, [Row(int(prefix[at]), at, (0,), at == last) for at in range(num_cached, end)])
 
     def _needs(self, requests: Sequence[TreeRequest], wanted: Sequence[Collection[int]]) -> dict[Hashable, int]:
         """Validate the requests, and return the cache cells that each session needs."""
@@ -171,54 +171,54 @@ class Engine:
     def _score(self, session: Session[Context], request: TreeRequest, wanted: Collection[int]) -> dict[int, np.ndarray]:
         found: dict[int, np.ndarray] = {}
         for nodes in split(request.parents, wanted, MAX_LEAVES):
-            found |= self._part(session, request, nodes, set(wanted) & set(nodes))
+            found |= self._score_subtree(session, request, nodes, set(wanted) & set(nodes))
         return found
 
-    def _part(
+    def _score_subtree(
         self, session: Session[Context], request: TreeRequest, nodes: Sequence[int], wanted: Collection[int]
     ) -> dict[int, np.ndarray]:
         """Compute a subtree whose leaves each get a sequence, and return the logits of its wanted nodes."""
         layout, end = lay_out(request.parents, nodes), len(request.prefix) - 1
         chain = [*map(int, request.prefix), *(int(request.tokens[node - 1]) for node in layout.trunk[1:])]
-        asked = {end + depth for depth, node in enumerate(layout.trunk) if node in wanted}
-        have = min([session.matching(chain), *(at for at in asked if at not in session.logits)])
+        logits_at = {end + depth for depth, node in enumerate(layout.trunk) if node in wanted}
+        num_cached = min([session.matching(chain), *(at for at in logits_at if at not in session.logits)])
 
         depth = {node: index for index, node in enumerate(layout.trunk)}
         reach = [end + fork for fork in layout.forks]  # how many positions of the chain each leaf sees
         rows = [
-            Row(chain[at], at, (0, *(leaf for leaf, seen in enumerate(reach, 1) if at < seen)), at in asked)
-            for at in range(have, len(chain))
+            Row(chain[at], at, (0, *(leaf for leaf, visible in enumerate(reach, 1) if at < visible)), at in logits_at)
+            for at in range(num_cached, len(chain))
         ]
         for node in layout.twigs:
             depth[node] = depth[request.parents[node - 1]] + 1
             leaves = [leaf + 1 for leaf in layout.seen_by[node]]
             rows.append(Row(int(request.tokens[node - 1]), end + depth[node], leaves, node in wanted))
-        kept = {at: logits for at, logits in session.logits.items() if end <= at < have}
+        trunk_logits = {at: logits for at, logits in session.logits.items() if end <= at < num_cached}
         if rows:
-            with self._rewriting(request.key, session, have) as context:
-                for leaf, seen in enumerate(reach, 1):
-                    context.share(0, leaf, min(have, seen))
+            with self._rewriting(request.key, session, num_cached) as context:
+                for leaf, visible in enumerate(reach, 1):
+                    context.share(0, leaf, min(num_cached, visible))
                 computed = iter(self._compute(context, rows))
                 for leaf in range(1, len(reach) + 1):
                     context.cut(leaf)
             session.chain = chain
-            kept |= {at: next(computed) for at in range(have, len(chain)) if at in asked}
-            session.logits = kept
-        found = {node: kept[end + index] for index, node in enumerate(layout.trunk) if node in wanted}
+            trunk_logits |= {at: next(computed) for at in range(num_cached, len(chain)) if at in logits_at}
+            session.logits = trunk_logits
+        found = {node: trunk_logits[end + index] for index, node in enumerate(layout.trunk) if node in wanted}
         return found | {node: next(computed) for node in layout.twigs if node in wanted}
 
-    def _extend(self, key: Hashable, session: Session[Context], have: int, rows: Sequence[Row]) -> None:
-        """Append rows to sequence 0 after its first `have` positions."""
-        with self._rewriting(key, session, have) as context:
+    def _extend(self, key: Hashable, session: Session[Context], num_cached: int, rows: Sequence[Row]) -> None:
+        """Append rows to sequence 0 after its first `num_cached` positions."""
+        with self._rewriting(key, session, num_cached) as context:
             computed = self._compute(context, rows)
         session.chain += [row.token for row in rows]
         session.logits = {row.position: logits for row, logits in zip([row for row in rows if row.wanted], computed)}
 
     @contextmanager
-    def _rewriting(self, key: Hashable, session: Session[Context], have: int) -> Iterator[Context]:
-        """Yield the session's context, truncated to `have` positions."""
+    def _rewriting(self, key: Hashable, session: Session[Context], num_cached: int) -> Iterator[Context]:
+        """Yield the session's context, truncated to `num_cached` positions."""
         with self._guarded(key):
-            self._rewind(session, have)
+            self._rewind(session, num_cached)
             yield session.context
 
     @contextmanager
@@ -241,11 +241,11 @@ class Engine:
 
     def _compute(self, context: Context, rows: Sequence[Row]) -> list[np.ndarray]:
         """Compute the rows, and return the wanted logits in order."""
-        least = self._least(rows)
+        min_rows = self._least(rows)
         found: list[np.ndarray] = []
         for part in self._forward.pieces(rows):
-            context.decode(padded(part, least))
-            if len(part) < least:
+            context.decode(padded(part, min_rows))
+            if len(part) < min_rows:
                 context.cut(PADDING)
             found += [context.logits(number) for number, row in enumerate(part) if row.wanted]
             self._count(part)

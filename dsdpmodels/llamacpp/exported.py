@@ -1,6 +1,6 @@
 """Export models that have no .gguf file for llama.cpp. The file is written once, to the data directory.
 
-`files.options` is set for a four-bit (:q4) model. An export's folder is complete once it has a metadata file (*mark*).
+`files.options` is set for a four-bit (:q4) model. An export's folder is complete once it has a metadata file.
 """
 
 from __future__ import annotations

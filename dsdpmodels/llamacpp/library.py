@@ -65,32 +65,32 @@ def load_library() -> ctypes.CDLL:
     Raises LibraryError if it is not installed, is not at the configured path, has no C API, or has an unknown struct
     layout.
     """
-    named = os.environ.get(OWN_BUILD)
-    if named:
-        what = f"{OWN_BUILD}={named}"
-        instead = f"Use a build of llama.cpp from {OLDEST} to {PINNED_BUILD}, or unset {OWN_BUILD}"
-        file = find_library_file(Path(named).expanduser())
+    custom_path = os.environ.get(OWN_BUILD)
+    if custom_path:
+        what = f"{OWN_BUILD}={custom_path}"
+        advice = f"Use a build of llama.cpp from {OLDEST} to {PINNED_BUILD}, or unset {OWN_BUILD}"
+        file = find_library_file(Path(custom_path).expanduser())
         if file is None:
-            raise LibraryError(f"{what} is not a file or a folder with libllama.so, .dylib or llama.dll. {instead}")
+            raise LibraryError(f"{what} is not a file or a folder with libllama.so, .dylib or llama.dll. {advice}")
         if number := build_number(file):
             what += f" (build {number})"
     else:
         file = _packaged_library()
-        what, instead = about(), f"Install the pinned version: {INSTALL}"
+        what, advice = about(), f"Install the pinned version: {INSTALL}"
     os.environ[TILED] = "0"
     try:
         library = open_build(file)
         if not _declare(library):
-            known = instead if named else f"install a supported version: {INSTALL}"
+            known = advice if custom_path else f"install a supported version: {INSTALL}"
             raise LibraryError(f"{what} has parameter structures with an unknown layout; {known}")
     except (OSError, AttributeError) as error:
-        raise LibraryError(f"{what} can't be used: {error}. {instead}") from error
+        raise LibraryError(f"{what} can't be used: {error}. {advice}") from error
     library.llama_log_set(_log, None)
     if not library.ggml_backend_reg_count():  # llama.cpp's releases ship each device backend as a separate file
         library.ggml_backend_load_all_from_path(bytes(file.parent))
     library.llama_backend_init()
     if not library.ggml_backend_dev_by_type(_PROCESSOR):
-        raise LibraryError(f"{what} has no backend for this CPU (libggml-cpu) in {file.parent}. {instead}")
+        raise LibraryError(f"{what} has no backend for this CPU (libggml-cpu) in {file.parent}. {advice}")
     return library
 
 

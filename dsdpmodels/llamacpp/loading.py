@@ -65,8 +65,8 @@ def load_target(
     Raises LibraryError, UnsupportedModel, BackendError.
     """
     gguf = gguf_of(files, say)
-    read = mark_of(files.directory if gguf == files.gguf else gguf.parent).get("gguf_sha256")  # hashed earlier
-    return open_target(gguf, files.name, compute, cache_tokens, max_context, _vocab_size(files), read, say)
+    sha256 = mark_of(files.directory if gguf == files.gguf else gguf.parent).get("gguf_sha256")  # hashed earlier
+    return open_target(gguf, files.name, compute, cache_tokens, max_context, _vocab_size(files), sha256, say)
 
 
 def load_draft(
@@ -102,23 +102,23 @@ def open_target(
     model = _model(gguf, compute, fast=not compute.batch_invariant, head=head)
     threads = thread_count(compute)
     head = head and use_head(model, name)  # before the probe, so that it tests the final configuration
-    on_processor = model.offloaded < model.layers  # at least one layer runs on the CPU
+    on_cpu = model.offloaded < model.layers  # at least one layer runs on the CPU
     weights = sha256 or sha256_of(gguf)
-    hardware = processor_features(model.library) if on_processor else model.device.name
-    if on_processor and model.offloaded:
+    hardware = processor_features(model.library) if on_cpu else model.device.name
+    if on_cpu and model.offloaded:
         hardware = f"{model.offloaded} of {model.layers} layers on {model.device.name}; {hardware}"
     library = f"llama.cpp in {about()}; {hardware}"
     if compute.batch_invariant:
-        forward, found = _invariant_forward(model, gguf, threads, max_context, f"{weights} {library}", say)
+        forward, probed = _invariant_forward(model, gguf, threads, max_context, f"{weights} {library}", say)
         attention = "flash attention" if model.batch_invariant else "flash attention not forced"
         settings = (
-            f"{attention}, not repacked, {TILED}=0, {forward.least} to {forward.most} rows; answers {found.answers}"
+            f"{attention}, not repacked, {TILED}=0, {forward.least} to {forward.most} rows; answers {probed.answers}"
         )
     else:
         forward = _fast_forward(model)
-        found = probe_rollback(model, threads)
+        probed = probe_rollback(model, threads)
         settings = "fastest settings"
-    engine = _engine(model, threads, forward, cache_tokens, max_context, vocab_size, found)
+    engine = _engine(model, threads, forward, cache_tokens, max_context, vocab_size, probed)
     profile = NumericProfile(
         weights, f"{model.description}, F16 cache", f"{library}; {settings}", identical=model.batch_invariant
     )
@@ -130,23 +130,23 @@ def _invariant_forward(
     model: Model, gguf: Path, threads: int, max_context: int, key: str, say: Say
 ) -> tuple[Forward, ProbeResult]:
     """Probe the model, configure it according to the result, and return its batch sizes. `key`: the cache key."""
-    on_processor = model.offloaded < model.layers
+    on_cpu = model.offloaded < model.layers
     single_rows = not model.offloaded and not _has_float_matrices(gguf)
     model.reference_kernels = single_rows and has_reference_kernels(model.library)
-    most, found = _probed(model, threads, f"{key} {model.reference_kernels}", say)
-    floor, lone = found.floor, 0
-    if floor is not None and on_processor:
+    max_rows, probed = _probe_max_rows(model, threads, f"{key} {model.reference_kernels}", say)
+    floor, single_row_limit = probed.floor, 0
+    if floor is not None and on_cpu:
         if floor == 1 and single_rows:
-            lone = max_context if model.reference_kernels or threads == 1 else LONE
+            single_row_limit = max_context if model.reference_kernels or threads == 1 else LONE
         floor = max(floor, MIN_ROWS)
-    if floor is not None and floor > MAX_PADDING and (on_processor or model.recurrent):
+    if floor is not None and floor > MAX_PADDING and (on_cpu or model.recurrent):
         floor = None  # a recurrent state would have to roll back over the padding in every round
     model.batch_invariant = floor is not None
     model.reference_kernels &= model.batch_invariant
-    forward = Forward(floor or MIN_ROWS, most, lone, BULK if model.offloaded and not floor else 0)
+    forward = Forward(floor or MIN_ROWS, max_rows, single_row_limit, BULK if model.offloaded and not floor else 0)
     if not model.offloaded and is_large(model):
-        say(cost_note(model, gguf, threads, 1 if lone else forward.least, key))
-    return forward, found
+        say(cost_note(model, gguf, threads, 1 if single_row_limit else forward.least, key))
+    return forward, probed
 
 
 def _fast_forward(model: Model) -> Forward:
@@ -175,13 +175,13 @@ def _has_float_matrices(gguf: Path) -> bool:
     return any(kind in FLOATS and "conv" not in name and "norm" not in name for name, kind in kinds.items())
 
 
-def _probed(model: Model, threads: int, name: str, say: Say) -> tuple[int, ProbeResult]:
+def _probe_max_rows(model: Model, threads: int, name: str, say: Say) -> tuple[int, ProbeResult]:
     """Return the maximum batch size and the probe's result for it."""
-    found = probe(model, threads, TARGET_ROWS, name, say)
+    probed = probe(model, threads, TARGET_ROWS, name, say)
     # From 32 rows on, matmuls of CPU layers go to BLAS or the GPU, if the build has either.
-    if found.floor == TARGET_ROWS and model.offloaded < model.layers:
+    if probed.floor == TARGET_ROWS and model.offloaded < model.layers:
         return TARGET_ROWS - 1, probe(model, threads, TARGET_ROWS - 1, name, say)
-    return TARGET_ROWS, found
+    return TARGET_ROWS, probed
 
 
 def open_draft(
@@ -214,13 +214,13 @@ def _model(gguf: Path, compute: Compute, fast: bool = False, head: bool = False)
     return Model(library, gguf, device, fast, layers, head)
 
 
-def _free_bytes(model: Model, times: int) -> int:
-    """Return the bytes free for KV caches, which are split across devices like the layers. GPU bytes count `times`."""
-    there, limits = model.offloaded / model.layers, []
-    if there < 1:  # the OS counts the mapped file as free, although every forward pass reads all of it
-        limits.append(max(0, memory.free_bytes() - (1 - there) * model.size) / (1 - there))
-    if there > 0:
-        limits.append(times * free_bytes_of(model.library, model.device) / there)
+def _free_bytes(model: Model, gpu_factor: int) -> int:
+    """Return the bytes free for KV caches, which are split across devices like the layers. GPU bytes are scaled."""
+    gpu_share, limits = model.offloaded / model.layers, []
+    if gpu_share < 1:  # the OS counts the mapped file as free, although every forward pass reads all of it
+        limits.append(max(0, memory.free_bytes() - (1 - gpu_share) * model.size) / (1 - gpu_share))
+    if gpu_share > 0:
+        limits.append(gpu_factor * free_bytes_of(model.library, model.device) / gpu_share)
     return int(min(limits))
 
 
@@ -231,29 +231,29 @@ def _engine(
     cache_tokens: int | None,
     max_context: int,
     vocab_size: int | None,
-    found: ProbeResult | None = None,
+    probed: ProbeResult | None = None,
 ) -> Engine:
-    """Create the engine. `found` is a target's probe result; None for a drafter, whose steps snapshots cannot undo."""
+    """Create the engine. `probed` is a target's probe result; None for a drafter, whose steps snapshots cannot undo."""
     size = model.vocab_size if vocab_size is None else vocab_size
     if size > model.vocab_size:
         raise UnsupportedModel(
             f"{model.description}: the tokenizer has {size} entries but the model only {model.vocab_size}; "
             "they don't belong together"
         )
-    free = _free_bytes(model, 1 if found is None else DEVICE_SHARE)
+    free = _free_bytes(model, 1 if probed is None else DEVICE_SHARE)
     context, counters = min(max_context, model.trained_context), Counters()
-    room = plan(model.footprint(threads), context, cache_tokens, free, found is not None and found.snapshots)
+    budget = plan(model.footprint(threads), context, cache_tokens, free, probed is not None and probed.snapshots)
 
-    def opens(positions: int) -> Context:
-        return model.open(positions, threads, forward.most, forward.bulk, room.snapshots if room.marks else None)
+    def open_context(positions: int) -> Context:
+        return model.open(positions, threads, forward.most, forward.bulk, budget.snapshots if budget.marks else None)
 
-    sessions = Sessions(opens, room.cells, counters, room.sessions, room.context + memory.ROOM)
-    shared = (sessions, forward, size, room.context, counters, room.cells // CELLS_PER_POSITION)
+    sessions = Sessions(open_context, budget.cells, counters, budget.sessions, budget.context + memory.ROOM)
+    shared = (sessions, forward, size, budget.context, counters, budget.cells // CELLS_PER_POSITION)
     # With checkpoints (marks), trees run one branch at a time. A target computes only those that it `walks` into.
-    return ChainEngine(*shared, marks=room.marks, walks=found is not None) if room.marks else Engine(*shared)
+    return ChainEngine(*shared, marks=budget.marks, walks=probed is not None) if budget.marks else Engine(*shared)
 
 
 def find_floor(model: Model, threads: int) -> Probed:
     """Return the smallest batch size whose logits match those of larger batches, with one thread and with `threads`."""
-    found = probe(model, threads, TARGET_ROWS)
-    return Probed(found.floor, found.answers)
+    probed = probe(model, threads, TARGET_ROWS)
+    return Probed(probed.floor, probed.answers)

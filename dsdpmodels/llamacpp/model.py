@@ -21,8 +21,8 @@ from .structs import FLASH_ATTENTION_AUTO, FLASH_ATTENTION_OFF, FLASH_ATTENTION_
 MAX_SEQUENCES = 34
 """Maximum sequences per context. The library allows 256, but reserves a row of logits for each."""
 _PARTIAL = 1  # LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY: recurrent state and sliding windows
-_ALL = -1  # the sequence id that selects all sequences
-_EVERY = 1 << 16  # n_gpu_layers for all layers; older builds do not accept -1
+_ALL_SEQUENCES = -1  # the sequence id that selects all sequences
+_ALL_LAYERS = 1 << 16  # n_gpu_layers for all layers; older builds do not accept -1
 
 
 class Row(NamedTuple):
@@ -57,7 +57,7 @@ class Model:
         params = library.llama_model_default_params()
         chosen = (ctypes.c_void_p * 2)(device.handle, None)  # null-terminated; an empty list means CPU only
         params.devices = ctypes.cast(chosen, ctypes.c_void_p)
-        params.n_gpu_layers = 0 if device.handle is None else _EVERY if layers is None else layers
+        params.n_gpu_layers = 0 if device.handle is None else _ALL_LAYERS if layers is None else layers
         params.split_mode = SPLIT_NONE if device.handle is not None else params.split_mode
         params.use_extra_bufts, params.load_mtp = fast, head
         self.contexts: type[Context] = Context
@@ -74,7 +74,7 @@ class Model:
         library.llama_model_desc(self._handle, text, len(text))
         self.description = text.value.decode("utf-8", "replace")
         """llama.cpp's description of the architecture, size and quantization."""
-        self._refuse(path)
+        self._check_generative(path)
         self.layers: int = library.llama_model_n_layer(self._handle) + 1
         self.offloaded: int = min(params.n_gpu_layers, self.layers)
         """How many of the `layers` are on a GPU."""
@@ -114,17 +114,17 @@ class Model:
         state = int(sizes[0][1]) - 2 * partial if self.recurrent else 0
         return Footprint(each - sliding, sliding, self.window if sliding else 0, state)
 
-    def _said(self, key: str) -> str:
+    def _metadata(self, key: str) -> str:
         """Return a metadata value as a string, or "" if the key is missing."""
         text = ctypes.create_string_buffer(64)
         found = self.library.llama_model_meta_val_str(self._handle, key.encode(), text, len(text))
         return text.value.decode("utf-8", "replace") if found > 0 else ""
 
-    def _refuse(self, path: Path) -> None:
+    def _check_generative(self, path: Path) -> None:
         library = self.library
-        family = self._said("general.architecture")
-        pools = int(self._said(f"{family}.pooling_type") or 0)
-        causal = self._said(f"{family}.attention.causal") != "false"
+        family = self._metadata("general.architecture")
+        pools = int(self._metadata(f"{family}.pooling_type") or 0)
+        causal = self._metadata(f"{family}.attention.causal") != "false"
         keys = {"general.architecture": family, f"{family}.pooling_type": pools, f"{family}.attention.causal": causal}
         if why := other_purpose(keys):
             raise UnsupportedModel(f"{path}: {why}")
@@ -255,7 +255,7 @@ class Context:
             return
         # Rollback also needs the cells before the window, which only a copy of all sequences includes. The library
         # would then reuse those cells first. Decoding a row in a sequence that holds them moves its cursor to the end.
-        self._put(other._state(_ALL, 0), _ALL, 0)
+        self._put(other._state(_ALL_SEQUENCES, 0), _ALL_SEQUENCES, 0)
         end, spare = self._library.llama_memory_seq_pos_max(self._memory, sequence) + 1, MAX_SEQUENCES - 1
         self.share(sequence, spare, end)
         self.decode([Row(0, end, (spare,), False)])

@@ -48,8 +48,8 @@ class Session(Generic[C]):
 
     def matching(self, path: Sequence[int]) -> int:
         """Return how many leading tokens of `path` match the chain."""
-        for index, (have, asked) in enumerate(zip(self.chain, path)):
-            if have != asked:
+        for index, (cached, token) in enumerate(zip(self.chain, path)):
+            if cached != token:
                 return index
         return min(len(self.chain), len(path))
 
@@ -105,24 +105,24 @@ class Sessions(Generic[C]):
         """
         other = self._live[source]
         size = self.admit({source: 0, key: need})[key]
-        marks = replace(other.marks, states=dict(other.marks.states))
-        context = self._grown(other, size if len(other.chain) < size else other.context.positions)
-        session = Session(context, [*other.chain], marks=marks)
-        marks.pack(len(session.chain))
+        checkpoints = replace(other.marks, states=dict(other.marks.states))
+        context = self._copy_cache(other, size if len(other.chain) < size else other.context.positions)
+        session = Session(context, [*other.chain], marks=checkpoints)
+        checkpoints.pack(len(session.chain))
         rewind(session)
         if context.positions > size:
-            session.context = self._grown(session, size)
+            session.context = self._copy_cache(session, size)
             session.marks.pack(len(session.chain))
         self._live[key] = session
-        self._make_room(0)
+        self._free_idle(0)
 
     def reserve(self, needs: Mapping[Hashable, int]) -> list[Session[C]]:
         """Return these sessions, each with the capacity it needs. Evicts least recently used sessions if necessary.
 
         Raises CacheFull without changing anything.
         """
-        found = [self._sized(key, size) for key, size in self.admit(needs).items()]
-        self._make_room(0)
+        found = [self._ensure_capacity(key, size) for key, size in self.admit(needs).items()]
+        self._free_idle(0)
         return found
 
     def admit(self, needs: Mapping[Hashable, int]) -> dict[Hashable, int]:
@@ -148,28 +148,28 @@ class Sessions(Generic[C]):
             self._counters.evictions += 1
         return sizes
 
-    def _size(self, key: Hashable, need: int, least: int) -> int:
-        """Return a cache size for `need`, doubling from `least` to limit reallocations. With 0, do not overallocate."""
-        have = 0 if key not in self._live else self._live[key].context.positions
-        size = least
+    def _size(self, key: Hashable, need: int, min_size: int) -> int:
+        """Return a cache size for `need`, doubling from `min_size` to limit reallocations. 0: no doubling."""
+        current = 0 if key not in self._live else self._live[key].context.positions
+        size = min_size
         while 0 < size < need:
             size *= 2
         size = max(need, min(size, self._longest or size))
-        return max(have, -(-size // STEP) * STEP)
+        return max(current, -(-size // STEP) * STEP)
 
-    def _sized(self, key: Hashable, size: int) -> Session[C]:
+    def _ensure_capacity(self, key: Hashable, size: int) -> Session[C]:
         session = self._live.get(key)
         if session is None:
             session = Session(self._take(size))
         elif session.context.positions < size:
-            smaller, session.context = session.context, self._grown(session, size)
+            smaller, session.context = session.context, self._copy_cache(session, size)
             smaller.clear()
             self._idle.append(smaller)
         self._live.pop(key, None)
         self._live[key] = session
         return session
 
-    def _grown(self, session: Session[C], size: int) -> C:
+    def _copy_cache(self, session: Session[C], size: int) -> C:
         larger = self._take(size)
         if session.chain:
             larger.copy_from(session.context, 0)
@@ -181,10 +181,10 @@ class Sessions(Generic[C]):
             if cache.positions == size:
                 self._idle.remove(cache)
                 return cache
-        self._make_room(size)
+        self._free_idle(size)
         return self._open(size)
 
-    def _make_room(self, size: int) -> None:
+    def _free_idle(self, size: int) -> None:
         """Free idle caches, oldest first, until a new cache of `size` positions fits."""
         while self._idle and (
             self.free - sum(cache.positions for cache in self._idle) < size

@@ -51,12 +51,12 @@ def _tiles(e: Emitter, count: ir.Value, *sizes: int) -> Iterator[tuple[ir.Value,
         start = end
 
 
-class _Cells:
+class _KvReader:
     """Accessor for one KV head's keys or values along a path of `length` positions, whose slots may be scattered."""
 
     def __init__(self, e: Emitter, shape: Shape, cells: ir.Value, path: ir.Value, length: ir.Value) -> None:
         self._e, self._width, self._cells, self._path, self._length = e, shape.head_dim, cells, path, length
-        self._short = cells.type == i16p
+        self._bf16 = cells.type == i16p
 
     def _at(self, position: ir.Value) -> ir.Value:
         e, b = self._e, self._e.b
@@ -66,11 +66,11 @@ class _Cells:
         """Return a function that loads a vector by index, as float32. It has `lanes` elements of each position."""
         e = self._e
         cells = [self._at(position) for position in positions]
-        kind = ir.VectorType(i16 if self._short else f32, lanes)
+        kind = ir.VectorType(i16 if self._bf16 else f32, lanes)
 
         def load(j: int) -> ir.Value:
             vector = e.join([e.load8(e.at(cell, j * lanes), kind) for cell in cells])
-            return e.widen_bf16(vector) if self._short else vector
+            return e.widen_bf16(vector) if self._bf16 else vector
 
         return load
 
@@ -78,7 +78,7 @@ class _Cells:
         """Prefetch the vectors `part` of the position that is `AHEAD` positions after this one."""
         e, b = self._e, self._e.b
         cell = self._at(least(b, b.add(position, i64(AHEAD)), b.sub(self._length, i64(1))))
-        in_line = CACHE_LINE_BYTES // (2 if self._short else 4)
+        in_line = CACHE_LINE_BYTES // (2 if self._bf16 else 4)
         for line in sorted({j * LANES // in_line for j in part}):
             e.prefetch(e.at(cell, line * in_line))
 
@@ -91,7 +91,7 @@ class _Cells:
         def vectors(i: ir.Value) -> Callable[[int], ir.Value]:
             return self.vectors(*(b.add(first, i) for first in firsts), lanes=lanes)
 
-        if not self._short and len(firsts) == 1:
+        if not self._bf16 and len(firsts) == 1:
             return vectors
         kind = ir.VectorType(f32, lanes * len(firsts))
         stride = self._width * len(firsts)
@@ -126,7 +126,7 @@ def _dots(
     return list(dots.values())
 
 
-def _parts(e: Emitter, shape: Shape, queries: int, lanes: int) -> list[range]:
+def _register_groups(e: Emitter, shape: Shape, queries: int, lanes: int) -> list[range]:
     """Split a head's vectors into groups whose accumulators for `queries` queries fit in registers."""
     registers = 6 if e.wasm else 12 if lanes == LANES else 16
     vectors = shape.head_dim // lanes
@@ -171,7 +171,7 @@ def _weights(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.F
     """
     e = Emitter(module, "attention_weights", [f32p, i32p, i64, i64, cell, f32p, i64, f32p] + [i64] * bool(shape.window))
     queries, path, first, length, all_keys, scores, lds, norms, *window_end = e.fn.args
-    b, heads, keys = e.b, range(shape.together), _Cells(e, shape, all_keys, path, length)
+    b, heads, keys = e.b, range(shape.together), _KvReader(e, shape, all_keys, path, length)
     score_row = [e.at(scores, b.mul(lds, i64(h))) for h in heads]
 
     def dots_at(p: ir.Value) -> list[ir.Value]:
@@ -206,8 +206,8 @@ def _weighted(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.
     """Emit a function that adds one row's weighted values from position `first` on, then divides by `norms`."""
     e = Emitter(module, "attention_sums", [f32p, i32p, i64, i64, cell, f32p, i64, f32p])
     sums, path, first, length, all_values, scores, lds, norms = e.fn.args
-    b, heads, values = e.b, range(shape.together), _Cells(e, shape, all_values, path, length)
-    for part in _parts(e, shape, shape.together, lanes):
+    b, heads, values = e.b, range(shape.together), _KvReader(e, shape, all_values, path, length)
+    for part in _register_groups(e, shape, shape.together, lanes):
         places = {(h, j): e.at(sums, h * shape.head_dim + j * lanes) for h in heads for j in part}
         acc = {at: e.var(e.load8(place, ir.VectorType(f32, lanes))) for at, place in places.items()}
         with e.loop(first, length) as p:
@@ -227,7 +227,7 @@ def _shared_scores(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -
     """Emit a function that scores a bundle's queries at the `shared` positions that they have in common."""
     e = Emitter(module, "attention_shared_scores", [f32p, i64, i32p, i64, cell, f32p, i64])
     queries, count, path, shared, all_keys, scores, lds = e.fn.args
-    b, keys = e.b, _Cells(e, shape, all_keys, path, shared)
+    b, keys = e.b, _KvReader(e, shape, all_keys, path, shared)
     with e.loop(i64(0), shared, lanes) as p:
         key = keys.for_many([b.add(p, i64(at)) for at in range(0, lanes, LANES)], LANES)
         eight = [key(i64(i)) for i in range(LANES)]
@@ -245,14 +245,14 @@ def _shared_sums(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> 
     """Emit a function that adds the weighted values of the shared positions to each query's sums."""
     e = Emitter(module, "attention_shared_sums", [f32p, i64, i32p, i64, cell, f32p, i64])
     sums, count, path, shared, all_values, scores, lds = e.fn.args
-    b, values = e.b, _Cells(e, shape, all_values, path, shared)
+    b, values = e.b, _KvReader(e, shape, all_values, path, shared)
     with e.loop(i64(0), shared, SPAN) as p:
         span = values.for_many([p], SPAN, lanes)
         for n, size in _tiles(e, count, 3 if lanes == LANES else 4, 1):
             values.fetch_share(p, SPAN, n, size, count)
             tile = e.at(sums, b.mul(n, i64(shape.head_dim)))
             score_rows = [e.at(scores, b.mul(b.add(n, i64(h)), lds), p) for h in range(size)]
-            for part in _parts(e, shape, size, lanes):
+            for part in _register_groups(e, shape, size, lanes):
                 places = {(h, j): e.at(tile, h * shape.head_dim + j * lanes) for j in part for h in range(size)}
                 acc = {at: e.var(e.load8(place, ir.VectorType(f32, lanes))) for at, place in places.items()}
                 with e.loop(i64(0), i64(SPAN)) as i:
@@ -288,46 +288,46 @@ class Attention:
         self._team = team
         self._lanes = LANES if shape.head_dim % lanes else lanes
         # A browser has too few registers for bundles.
-        self._most = 1 if e.wasm else shape.bundle
-        self._part = self._attend(i16p if short else f32p)
-        self._tops, self._shared = (e.b.alloca(i64, e.b.add(rows[0], i64(1))) for _ in range(2))
+        self._max_bundle_rows = 1 if e.wasm else shape.bundle
+        self._kernel = self._attend(i16p if short else f32p)
+        self._first_rows, self._shared = (e.b.alloca(i64, e.b.add(rows[0], i64(1))) for _ in range(2))
         self._bundles = self._bundle()
 
-    def emit(self, wide: ir.Value, ldw: int, room: Sequence[ir.Value]) -> None:
+    def emit(self, wide: ir.Value, ldw: int, buffers: Sequence[ir.Value]) -> None:
         """Emit one layer's attention. The output overwrites the queries in `wide`.
 
-        `room` is (keys, values, slot stride between heads, score buffer, score buffer stride), then any sinks.
+        `buffers` is (keys, values, slot stride between heads, score buffer, score buffer stride), then any sinks.
         """
-        given = [self._bundles, self._tops, self._shared, wide, i64(ldw), *self._rows[1:], *room, *self._anchors]
+        args = [self._bundles, self._first_rows, self._shared, wide, i64(ldw), *self._rows[1:], *buffers, *self._anchors]
         units = self._e.b.mul(self._bundles, i64(self._shape.heads // self._shape.together))
-        share(self._e, self._team, self._part, given, units)
+        share(self._e, self._team, self._kernel, args, units)
 
     def _bundle(self) -> ir.Value:
         """Record each bundle's first row and number of shared positions. Returns the number of bundles."""
         e, b, (rows, positions, paths, ldp) = self._e, self._e.b, self._rows
         # With few KV heads, smaller bundles leave about two units of work for each thread.
         work = b.mul(rows, i64(self._shape.heads // self._shape.together))
-        max_rows = least(b, i64(self._most), parts(b, b.sdiv(work, thread_count(e, self._team)), 2))
+        max_rows = least(b, i64(self._max_bundle_rows), parts(b, b.sdiv(work, thread_count(e, self._team)), 2))
         count = e.var(i64(0))
-        b.store(i64(0), self._tops)
+        b.store(i64(0), self._first_rows)
         with e.loop(i64(0), rows) as r:
             last = b.sub(e.get(count), i64(1))
             same, joins = e.var(i64(0)), e.var(ir.IntType(1)(0))
-            if self._most > 1:
+            if self._max_bundle_rows > 1:
                 with b.if_then(b.icmp_signed(">", r, i64(0))):
-                    top = b.load(e.at(self._tops, last))
-                    most = least(b, b.load(e.at(self._shared, last)), _length(e, positions, r))
-                    e.set(same, self._common(e.at(paths, b.mul(top, ldp)), e.at(paths, b.mul(r, ldp)), most))
-                    alike = b.icmp_signed(">=", b.add(e.get(same), i64(MAX_UNSHARED)), _length(e, positions, top))
-                    e.set(joins, b.and_(alike, b.icmp_signed("<", b.sub(r, top), max_rows)))
+                    first_row = b.load(e.at(self._first_rows, last))
+                    limit = least(b, b.load(e.at(self._shared, last)), _length(e, positions, r))
+                    e.set(same, self._common(e.at(paths, b.mul(first_row, ldp)), e.at(paths, b.mul(r, ldp)), limit))
+                    similar = b.icmp_signed(">=", b.add(e.get(same), i64(MAX_UNSHARED)), _length(e, positions, first_row))
+                    e.set(joins, b.and_(similar, b.icmp_signed("<", b.sub(r, first_row), max_rows)))
             with b.if_else(e.get(joins)) as (then, otherwise):
                 with then:
                     b.store(e.get(same), e.at(self._shared, last))
                 with otherwise:
-                    b.store(r, e.at(self._tops, e.get(count)))
+                    b.store(r, e.at(self._first_rows, e.get(count)))
                     b.store(_length(e, positions, r), e.at(self._shared, e.get(count)))
                     e.set(count, b.add(e.get(count), i64(1)))
-        b.store(rows, e.at(self._tops, e.get(count)))
+        b.store(rows, e.at(self._first_rows, e.get(count)))
         return e.get(count)
 
     def _common(self, one: ir.Value, other: ir.Value, most: ir.Value) -> ir.Value:
@@ -358,42 +358,42 @@ class Attention:
         kinds = [i64, i64p, i64p, f32p, i64, i32p, i32p, i64, cell, cell, i64, f32p, i64]
         e = RangeEmitter(module, "attend", kinds + [f32p] * shape.sinks + [i32p] * len(self._anchors))
         compile_separately(e.fn)
-        bundles, tops, all_shared, wide, ldw, positions, all_paths, ldp, *room = e.given
-        anchors = room.pop() if shape.window else positions
-        keys, values, pool, all_scores, lds, *sinks = room
+        bundles, first_rows, all_shared, wide, ldw, positions, all_paths, ldp, *buffers = e.given
+        anchors = buffers.pop() if shape.window else positions
+        keys, values, pool, all_scores, lds, *sinks = buffers
         b = e.b
-        scores = e.at(all_scores, b.mul(b.mul(e.worker, i64(together * self._most)), lds))
-        norms = b.bitcast(e.entry.alloca(ir.ArrayType(f32, together * self._most)), f32p)
+        scores = e.at(all_scores, b.mul(b.mul(e.worker, i64(together * self._max_bundle_rows)), lds))
+        norms = b.bitcast(e.entry.alloca(ir.ArrayType(f32, together * self._max_bundle_rows)), f32p)
         # Rows of `wide` are often a multiple of 4 KiB apart, so in place they would evict each other from the L1 cache.
         width = together * shape.head_dim
-        queries = e.buffer(self._most * width)
+        queries = e.buffer(self._max_bundle_rows * width)
         with e.loop(e.first, e.last) as unit:
             head, bundle = b.mul(b.sdiv(unit, bundles), i64(together)), b.srem(unit, bundles)
             plane = b.mul(b.sdiv(head, i64(shape.heads // shape.kv_heads)), b.mul(pool, i64(shape.head_dim)))
-            top = b.load(e.at(tops, bundle))
-            rows = b.sub(b.load(e.at(tops, bundle, 1)), top)
-            source = e.at(wide, b.mul(top, ldw), b.mul(head, i64(shape.head_dim)))
+            first_row = b.load(e.at(first_rows, bundle))
+            rows = b.sub(b.load(e.at(first_rows, bundle, 1)), first_row)
+            source = e.at(wide, b.mul(first_row, ldw), b.mul(head, i64(shape.head_dim)))
             with e.loop(i64(0), rows) as r, e.loop(i64(0), i64(width), LANES) as i:
                 e.store8(e.load8(e.at(source, b.mul(r, ldw), i)), e.at(queries, b.mul(r, i64(width)), i))
-            paths, spans = e.at(all_paths, b.mul(top, ldp)), b.and_(b.load(e.at(all_shared, bundle)), i64(-SPAN))
-            skipped = self._before_windows(e, e.at(anchors, top), rows)
+            paths, spans = e.at(all_paths, b.mul(first_row, ldp)), b.and_(b.load(e.at(all_shared, bundle)), i64(-SPAN))
+            skipped = self._before_windows(e, e.at(anchors, first_row), rows)
             paths = e.at(paths, skipped)
             shared = b.select(b.icmp_signed(">", rows, i64(1)), b.sub(spans, least(b, spans, skipped)), i64(0))
             if sinks:
                 with e.loop(i64(0), b.mul(rows, i64(together))) as query:
                     b.store(b.load(e.at(sinks[0], head, b.srem(query, i64(together)))), e.at(norms, query))
             for cells, for_all, for_each in ((keys, _shared_scores, _weights), (values, _shared_sums, _weighted)):
-                if self._most > 1:
-                    given = [queries, b.mul(rows, i64(together)), paths, shared, e.at(cells, plane), scores, lds]
-                    b.call(for_all(module, shape, cell, self._lanes), given)
+                if self._max_bundle_rows > 1:
+                    args = [queries, b.mul(rows, i64(together)), paths, shared, e.at(cells, plane), scores, lds]
+                    b.call(for_all(module, shape, cell, self._lanes), args)
                 with e.loop(i64(0), rows) as r:
-                    length = b.sub(_length(e, positions, b.add(top, r)), skipped)
+                    length = b.sub(_length(e, positions, b.add(first_row, r)), skipped)
                     query = b.mul(r, i64(together))
-                    given = [e.at(queries, b.mul(r, i64(width))), e.at(paths, b.mul(r, ldp)), shared, length]
-                    given += [e.at(cells, plane), e.at(scores, b.mul(query, lds)), lds, e.at(norms, query)]
+                    args = [e.at(queries, b.mul(r, i64(width))), e.at(paths, b.mul(r, ldp)), shared, length]
+                    args += [e.at(cells, plane), e.at(scores, b.mul(query, lds)), lds, e.at(norms, query)]
                     if shape.window and for_each is _weights:
-                        given.append(b.sub(_length(e, anchors, b.add(top, r)), skipped))
-                    b.call(for_each(module, shape, cell, self._lanes), given)
+                        args.append(b.sub(_length(e, anchors, b.add(first_row, r)), skipped))
+                    b.call(for_each(module, shape, cell, self._lanes), args)
             with e.loop(i64(0), rows) as r, e.loop(i64(0), i64(width), LANES) as i:
                 e.store8(e.load8(e.at(queries, b.mul(r, i64(width)), i)), e.at(source, b.mul(r, ldw), i))
         return e.finish()

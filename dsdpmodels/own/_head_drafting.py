@@ -1,4 +1,4 @@
-"""Draft tokens ("guesses") with a target's built-in draft head: catch up its KV cache, then chain predictions.
+"""Draft tokens with a target's built-in draft head: catch up its KV cache, then chain predictions.
 
 `key` identifies a session. A *path* lists the KV cache slots of a sequence by position, and the head uses the same slot
 numbers as the target. The engine flags a slot as `unread` from when the target computes it until the head has too.
@@ -46,14 +46,14 @@ class DraftHeadRunner:
             return []
         # The target has no slots yet for the last token and the drafts, so the head uses its extra slots.
         path = np.concatenate([computed, engine.capacity + np.arange(count, dtype=np.int32)])
-        hidden, guesses = self._compute(prefix, path, np.append(self._unread(computed), known)), list[int]()
-        while (token := choose(self._logits(hidden)[0], guesses)) is not None:
-            guesses.append(token)
-            if len(guesses) == count:
+        hidden, drafts = self._compute(prefix, path, np.append(self._unread(computed), known)), list[int]()
+        while (token := choose(self._logits(hidden)[0], drafts)) is not None:
+            drafts.append(token)
+            if len(drafts) == count:
                 break
-            at = np.array([known + len(guesses)], np.int32)
+            at = np.array([known + len(drafts)], np.int32)
             hidden = self._head.forward(np.array([token]), hidden, at, path[at], path[None])
-        return guesses
+        return drafts
 
     def _unread(self, path: np.ndarray) -> np.ndarray:
         """Return the positions of a path that the head has not processed, and mark them as processed."""

@@ -1,7 +1,7 @@
 """Load a model for the built-in engine: open its files, size the KV cache and pack the weights without extra copies.
 
-To *pack* weights is to convert them to the format that the matmul kernels read. Large results are cached on disk: a
-`Form` names the cache entry, and `kept` is its mapped file. `Compute` holds the user's settings, such as the threads.
+To *pack* weights is to convert them to the format that the matmul kernels read. Large results are cached on disk.
+`Compute` holds the user's settings, such as the threads.
 """
 
 from __future__ import annotations
@@ -163,22 +163,21 @@ def build(
     version = 1 if files.kind == "draft" else version_in_effect(c, opened.weights, q4, _packing_version(compute))
     (layers, head), context = _by_layer(c, opened.weights, q4, version), min(room[1], c.max_positions)
     part = range(c.layers) if opened.part is None else opened.part
-    # `number` is the bytes per KV cache element, and `cell_bytes` the cache bytes per position.
-    number = number_bytes([*chain(*layers), *head])
+    element = number_bytes([*chain(*layers), *head])
     matrices = [*chain(*layers[part.start : part.stop]), *(head if part.start == 0 else [])]
     size, sessions = size_of(matrices), 0
     if len(part) < c.layers:
         _check_splittable(files.name, c)
-        slots = places(room[0], part) if room[0] else cache_tokens(c, part, number, size, context)
+        slots = places(room[0], part) if room[0] else cache_tokens(c, part, element, size, context)
     else:  # subtract the memory that the weights are about to take
-        each, free = (cell_bytes(c, part, number), session_size(c, part, number)), max(0, memory.free_bytes() - size)
+        each, free = (cell_bytes(c, part, element), session_size(c, part, element)), max(0, memory.free_bytes() - size)
         slots, sessions = memory.cache_and_sessions(*each, context, room[0], free)
-    kept = None
+    cached = None
     if opened.files and size >= MIN_CACHED_BYTES and any(packing is not SIXTEEN for packing, _ in matrices):
-        kept = _form(files, opened, part, q4, version).open(matrices, say)
+        cached = _cache_entry(files, opened, part, q4, version).open(matrices, say)
     kind = partial(StackModel, sessions=sessions) if c.stack else Llama
-    model = kind(c, opened.weights, slots, context, q4, compute.threads, kept, part, version)
-    return model, None if kept is None else kept.head
+    model = kind(c, opened.weights, slots, context, q4, compute.threads, cached, part, version)
+    return model, None if cached is None else cached.head
 
 
 def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT) -> int:
@@ -193,28 +192,28 @@ def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT) -> int:
     layers, head = _by_layer(c, opened.weights, q4, version)
     positions = compute.cache_tokens or min(compute.max_context or USEFUL, c.max_positions) + memory.ROOM
     positions = places(positions, range(first, c.layers))
-    number, beside = number_bytes([*chain(*layers), *head]), cell_bytes(c, range(0))
+    element, overhead = number_bytes([*chain(*layers), *head]), cell_bytes(c, range(0))
     sizes = [
-        size_of(layers[one.start]) + session_size(c, one) + positions * (cell_bytes(c, one, number) - beside)
+        size_of(layers[one.start]) + session_size(c, one) + positions * (cell_bytes(c, one, element) - overhead)
         for one in (range(layer, layer + 1) for layer in range(first, c.layers))
     ]
-    last = first + layers_within(budget() - (0 if first else size_of(head)), sizes, positions, 0, beside)
+    last = first + layers_within(budget() - (0 if first else size_of(head)), sizes, positions, 0, overhead)
     if last - first < c.layers:
         _check_splittable(files.name, c)
     return last
 
 
-def _form(files: ModelFiles, opened: Opened, part: range, q4: bool, version: int) -> Form:
+def _cache_entry(files: ModelFiles, opened: Opened, part: range, q4: bool, version: int) -> Form:
     """Return the on-disk cache entry for the model's packed weights."""
     models, name = home() / "models", _name(files)
     if len(part) < opened.config.layers:
         return Form(models, joined(opened.digests, part), name, q4, part, version)
-    form = Form(models, opened.digest, name, q4, version=version)
-    seen = opened.seen(READ_EARLIER)
-    if version > 1 or seen is None or form.folder.exists() or not made_earlier(models):
-        return form
-    earlier = replace(form, weights=known_digest(opened.weights, seen))
-    return earlier if earlier.folder.exists() else form
+    entry = Form(models, opened.digest, name, q4, version=version)
+    digests = opened.seen(READ_EARLIER)
+    if version > 1 or digests is None or entry.folder.exists() or not made_earlier(models):
+        return entry
+    legacy = replace(entry, weights=known_digest(opened.weights, digests))
+    return legacy if legacy.folder.exists() else entry
 
 
 def _name(files: ModelFiles) -> str:

@@ -64,14 +64,14 @@ def in_panels(rows: Matrix) -> np.ndarray:
 def sizes(weight: np.ndarray) -> np.ndarray:
     """Return the maximum absolute weight of each row, float32 [N]. It is NaN if the row contains NaN."""
     found = np.empty(len(weight), np.float32)
-    _compiled("sizes", weight)(_at(weight), *weight.shape, _at(found))
+    _compiled("sizes", weight)(_address(weight), *weight.shape, _address(found))
     return found
 
 
 def bounds(weight: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return the (minimum, maximum) of each group of a matrix [N, K], each float32 [N, K / 32]."""
     low, high = np.empty((2, len(weight), weight.shape[1] // GROUP), np.float32)
-    _compiled("bounds", weight)(_at(weight), weight.size, _at(low), _at(high))
+    _compiled("bounds", weight)(_address(weight), weight.size, _address(low), _address(high))
     return low, high
 
 
@@ -82,21 +82,21 @@ def four_bits(weight: np.ndarray, low: np.ndarray, step: np.ndarray) -> np.ndarr
     float32 [N, K / 32], and no step may be 0.
     """
     words = np.empty((*low.shape, GROUP // LANES), np.uint32)
-    _compiled("four_bits", weight)(_at(weight), weight.size, _at(low), _at(step), _at(words))
+    _compiled("four_bits", weight)(_address(weight), weight.size, _address(low), _address(step), _address(words))
     return words
 
 
 def sixteen_bits(weight: np.ndarray, factor: np.ndarray) -> np.ndarray:
     """Return rint(weight * factor) as int16 [N, K]. K must be a multiple of 8; `factor` is float32 [N]."""
-    whole = np.empty(weight.shape, np.int16)
-    _compiled("sixteen_bits", weight)(_at(weight), *weight.shape, _at(factor), _at(whole))
-    return whole
+    ints = np.empty(weight.shape, np.int16)
+    _compiled("sixteen_bits", weight)(_address(weight), *weight.shape, _address(factor), _address(ints))
+    return ints
 
 
 def heaviest(whole: np.ndarray, block: int) -> np.ndarray:
     """Return each row's maximum sum of |q| over blocks of `block` k (a multiple of 8): int16 [N, K] to int32 [N]."""
     sums = np.empty(len(whole), np.int32)
-    _compiled("heaviest")(_at(whole), *whole.shape, block, _at(sums))
+    _compiled("heaviest")(_address(whole), *whole.shape, block, _address(sums))
     return sums
 
 
@@ -108,10 +108,10 @@ def side_by_side(words: np.ndarray, panels: np.ndarray, gap: int = 0) -> None:
     count, width = words.shape
     assert words.flags.c_contiguous and panels.flags.c_contiguous
     assert count == LANES * len(panels) and width // 4 * (4 + gap) <= panels.shape[1]
-    _compiled("side_by_side")(_at(words), len(panels), width, panels.shape[1], gap, _at(panels))
+    _compiled("side_by_side")(_address(words), len(panels), width, panels.shape[1], gap, _address(panels))
 
 
-def _at(array: np.ndarray) -> int:
+def _address(array: np.ndarray) -> int:
     return array.__array_interface__["data"][0]  # `ctypes.data` takes longer
 
 
@@ -126,12 +126,12 @@ def _compiled(name: str, weight: np.ndarray | None = None) -> Callable[..., None
 def _functions() -> dict[str, Callable[..., None]]:
     module = ir.Module("dsdp_rounding")
     for kind in _KINDS.values():
-        _sizes(module, kind)
+        _abs_max(module, kind)
         _bounds(module, kind)
         _four_bits(module, kind)
         _sixteen_bits(module, kind)
-    _heaviest(module)
-    _side_by_side(module)
+    _max_block_sums(module)
+    _interleave(module)
     library = Library(module)
     return {function.name: library.function(function.name) for function in module.functions if function.blocks}
 
@@ -143,18 +143,18 @@ def _weights(e: Emitter, kind: str, pointer: ir.Value, *offsets: ir.Value | int)
     return e.load8_bf16(e.at(e.b.bitcast(pointer, i16p), *offsets))
 
 
-def _chosen(e: Emitter, relation: str, x: ir.Value, y: ir.Value) -> ir.Value:
+def _min_or_max(e: Emitter, relation: str, x: ir.Value, y: ir.Value) -> ir.Value:
     """Emit the minimum (`<`) or maximum (`>`) of two floats, or of two vectors lane by lane."""
     return e.b.select(e.b.fcmp_ordered(relation, x, y), x, y)
 
 
-def _folded(e: Emitter, relation: str, vector: ir.Value) -> ir.Value:
+def _reduce_lanes(e: Emitter, relation: str, vector: ir.Value) -> ir.Value:
     """Emit the minimum (`<`) or maximum (`>`) over a vector's lanes."""
     width = LANES
     while width > 1:
         width //= 2
         mask = ir.Constant(i32x8, [i % (2 * width) for i in range(width, width + LANES)])
-        vector = _chosen(e, relation, vector, e.b.shuffle_vector(vector, vector, mask))
+        vector = _min_or_max(e, relation, vector, e.b.shuffle_vector(vector, vector, mask))
     return e.b.extract_element(vector, i32(0))
 
 
@@ -167,7 +167,7 @@ def _largest(e: Emitter, vector: ir.Value) -> ir.Value:
     return top
 
 
-def _sizes(module: ir.Module, kind: str) -> None:
+def _abs_max(module: ir.Module, kind: str) -> None:
     e = Emitter(module, f"sizes{kind}", [f32p, i64, i64, i32p], public=True)
     x, rows, depth, out = e.fn.args
     b = e.b
@@ -187,8 +187,8 @@ def _bounds(module: ir.Module, kind: str) -> None:
     with e.loop(i64(0), count, GROUP) as k:
         values = [_weights(e, kind, x, k, j) for j in range(0, GROUP, LANES)]
         for relation, out in zip("<>", outs):
-            halves = [_chosen(e, relation, *values[i : i + 2]) for i in (0, 2)]
-            found = _folded(e, relation, _chosen(e, relation, *halves))
+            halves = [_min_or_max(e, relation, *values[i : i + 2]) for i in (0, 2)]
+            found = _reduce_lanes(e, relation, _min_or_max(e, relation, *halves))
             e.b.store(found, e.at(out, e.b.sdiv(k, i64(GROUP))))
     e.finish()
 
@@ -202,7 +202,7 @@ def _four_bits(module: ir.Module, kind: str) -> None:
         low, step = (e.splat(b.load(e.at(each, group))) for each in (lows, steps))
         for j in range(0, GROUP, LANES):
             q = b.fadd(b.fdiv(b.fsub(_weights(e, kind, x, k, j), low), step), e.const8(0.5))
-            q = _chosen(e, "<", _chosen(e, ">", q, e.const8(0.0)), e.const8(15.5))
+            q = _min_or_max(e, "<", _min_or_max(e, ">", q, e.const8(0.0)), e.const8(15.5))
             eight = b.bitcast(b.trunc(b.fptosi(q, i32x8), i8x8), i64)
             halves = b.trunc(eight, i32), b.trunc(b.lshr(eight, i64(32 - 4)), i32)
             e.b.store(b.or_(*halves), e.at(out, b.sdiv(k, i64(LANES)), j // LANES))
@@ -216,40 +216,40 @@ def _sixteen_bits(module: ir.Module, kind: str) -> None:
     with e.loop(i64(0), rows) as row:
         factor, start = e.splat(b.load(e.at(factors, row))), b.mul(row, depth)
         with e.loop(start, b.add(start, depth), LANES) as k:
-            whole = e.unary("llvm.rint", b.fmul(_weights(e, kind, x, k), factor))
-            whole = _chosen(e, "<", whole, e.const8(32767.0))  # a float32 just below 32768 is rounded up to it
-            e.store8(b.trunc(b.fptosi(whole, i32x8), i16x8), e.at(out, b.sdiv(k, i64(2))))
+            ints = e.unary("llvm.rint", b.fmul(_weights(e, kind, x, k), factor))
+            ints = _min_or_max(e, "<", ints, e.const8(32767.0))  # a float32 just below 32768 is rounded up to it
+            e.store8(b.trunc(b.fptosi(ints, i32x8), i16x8), e.at(out, b.sdiv(k, i64(2))))
     e.finish()
 
 
-def _heaviest(module: ir.Module) -> None:
+def _max_block_sums(module: ir.Module) -> None:
     e = Emitter(module, "heaviest", [i32p, i64, i64, i64, i32p], public=True)
-    whole, rows, depth, block, out = e.fn.args
-    b, none = e.b, ir.Constant(i32x8, [0] * LANES)
+    ints, rows, depth, block, out = e.fn.args
+    b, zero = e.b, ir.Constant(i32x8, [0] * LANES)
     blocks = b.sdiv(b.add(depth, b.sub(block, i64(1))), block)
     with e.loop(i64(0), rows) as row:
-        first, most = b.mul(row, depth), e.var(i32(0))
+        first, max_sum = b.mul(row, depth), e.var(i32(0))
         end = b.add(first, depth)
         with e.loop(i64(0), blocks) as number:
-            start, sums = b.add(first, b.mul(number, block)), e.var(none)
+            start, sums = b.add(first, b.mul(number, block)), e.var(zero)
             with e.loop(start, least(b, b.add(start, block), end), LANES) as k:
-                q = b.sext(e.load8(e.at(whole, b.sdiv(k, i64(2))), i16x8), i32x8)
-                size = b.select(b.icmp_signed("<", q, none), b.sub(none, q), q)
+                q = b.sext(e.load8(e.at(ints, b.sdiv(k, i64(2))), i16x8), i32x8)
+                size = b.select(b.icmp_signed("<", q, zero), b.sub(zero, q), q)
                 e.set(sums, b.add(e.get(sums), size))
             total = b.extract_element(e.get(sums), i32(0))
             for lane in range(1, LANES):
                 total = b.add(total, b.extract_element(e.get(sums), i32(lane)))
-            e.set(most, b.select(b.icmp_signed(">", total, e.get(most)), total, e.get(most)))
-        b.store(e.get(most), e.at(out, row))
+            e.set(max_sum, b.select(b.icmp_signed(">", total, e.get(max_sum)), total, e.get(max_sum)))
+        b.store(e.get(max_sum), e.at(out, row))
     e.finish()
 
 
-def _side_by_side(module: ir.Module) -> None:
+def _interleave(module: ir.Module) -> None:
     e = Emitter(module, "side_by_side", [i32p, i64, i64, i64, i64, i32p], public=True)
     x, panels, width, depth, gap, out = e.fn.args
     b = e.b
 
-    def mixed(pair: Sequence[ir.Value], lanes: list[int]) -> ir.Value:
+    def shuffle(pair: Sequence[ir.Value], lanes: list[int]) -> ir.Value:
         return b.shuffle_vector(*pair, ir.Constant(i32x8, lanes))
 
     with e.loop(i64(0), panels) as panel:
@@ -257,12 +257,12 @@ def _side_by_side(module: ir.Module) -> None:
         first = b.add(b.mul(panel, depth), gap)
         with e.loop(i64(0), width, 4) as j:
             four = [e.load8(e.at(columns, b.mul(width, i64(column)), j), i32x4) for column in range(LANES)]
-            twos = [mixed(four[i : i + 2], [0, 4, 1, 5, 2, 6, 3, 7]) for i in range(0, LANES, 2)]
+            twos = [shuffle(four[i : i + 2], [0, 4, 1, 5, 2, 6, 3, 7]) for i in range(0, LANES, 2)]
             line = b.add(first, b.add(j, b.mul(gap, b.sdiv(j, i64(4)))))
             for half in (0, 1):  # the first two words of each column, then the last two
                 lanes = [4 * half + lane for lane in (0, 1, 8, 9, 2, 3, 10, 11)]
-                fours = [mixed(twos[i : i + 2], lanes) for i in (0, 2)]
+                fours = [shuffle(twos[i : i + 2], lanes) for i in (0, 2)]
                 for word in (0, 1):
-                    whole = mixed(fours, [4 * word + lane for lane in (0, 1, 2, 3, 8, 9, 10, 11)])
-                    e.store8(whole, e.at(out, b.mul(line, i64(LANES)), (2 * half + word) * LANES))
+                    ints = shuffle(fours, [4 * word + lane for lane in (0, 1, 2, 3, 8, 9, 10, 11)])
+                    e.store8(ints, e.at(out, b.mul(line, i64(LANES)), (2 * half + word) * LANES))
     e.finish()

@@ -4,10 +4,10 @@ A *slot* is the KV cache entry of one token position, and a row's *path* lists t
 Since every position applies the same step, a recurrent state is a function of a row's path, and nothing ever needs to
 be rolled back. The cached data only saves time, and any of it may be evicted:
 
-- A *mark* is a checkpoint of all recurrent layers' states after one slot. It is large, so there are few.
-- The *tape* holds the step inputs of the latest rows. It advances a state from a mark without matrix multiplications.
+- A checkpoint has all recurrent layers' states after one slot. It is large, so there are few.
+- A log holds the step inputs of the latest rows. Replaying it from a checkpoint needs no matrix multiplications.
 
-Where the tape has a gap, rows are recomputed from the model's input at those positions. This module only does the
+Where the log has a gap, rows are recomputed from the model's input at those positions. This module only does the
 bookkeeping, for any engine: it knows nothing about sessions, tensors or layer types.
 """
 
@@ -21,15 +21,15 @@ import numpy as np
 
 START = -1
 """Pseudo-slot for the state before the first position."""
-STAYING, FOLLOWING, PASSED, SPACED = "staying", "following", "passed", "spaced"
-MARKS = {STAYING: 2, FOLLOWING: 2, PASSED: 1, SPACED: 2}
-"""Marks per session, by kind (see `RecurrentCache`). The cache is not told when a session ends, so this includes
+BRANCH, LATEST, PREVIOUS, PERIODIC = "staying", "following", "passed", "spaced"
+MARKS = {BRANCH: 2, LATEST: 2, PREVIOUS: 1, PERIODIC: 2}
+"""Checkpoints per session, by kind (see `RecurrentCache`). The cache is not told when a session ends, so this includes
 spares.
 """
 TAPE = 64
-"""Tape rows per session, equal to the largest draft tree of a request."""
+"""Input log rows per session, equal to the largest draft tree of a request."""
 GRID = 64
-"""Positions between spaced marks near the end of a sequence. They get sparser further back."""
+"""Positions between periodic checkpoints near the end of a sequence. They get sparser further back."""
 RECOMPUTE_ROWS = 32
 """Rows recomputed per forward pass."""
 
@@ -38,7 +38,7 @@ Compute = Callable[["Route", np.ndarray, np.ndarray, np.ndarray, np.ndarray], np
 
 
 class Advice(NamedTuple):
-    """The caller's hints about the sequences, [rows] each. They decide where marks are placed and change no result."""
+    """The caller's hints about the sequences, [rows] each. They place checkpoints, and change no result."""
 
     committed: np.ndarray
     """Length of the committed sequence that the row belongs to or extends."""
@@ -57,12 +57,12 @@ class Advice(NamedTuple):
 
 
 @dataclass(slots=True)
-class Mark:
+class Checkpoint:
     """A checkpoint: the recurrent states, by layer, after the first `length` positions of a path."""
 
     length: int
     made: int = 0
-    """Sequence number among all marks created on the grid."""
+    """Sequence number among all checkpoints created on the grid."""
     states: dict[Hashable, Any] = field(default_factory=dict)
 
 
@@ -74,7 +74,7 @@ class Step(NamedTuple):
     row: int | None
     """The row index in this forward pass, or None for a replayed position whose output is not needed."""
     taken: dict[Hashable, Any]
-    """The step's tape entry: its input, by layer."""
+    """The step's log entry: its input, by layer."""
 
 
 @dataclass(slots=True)
@@ -83,10 +83,10 @@ class Route:
 
     steps: list[Step] = field(default_factory=list)
     """The steps, parents first."""
-    starts: dict[int, Mark] = field(default_factory=dict)
-    """Marks to start from, by slot: all parents that are not steps, except `START`."""
-    marks: dict[int, Mark] = field(default_factory=dict)
-    """Marks to fill in, by slot."""
+    starts: dict[int, Checkpoint] = field(default_factory=dict)
+    """Checkpoints to start from, by slot: all parents that are not steps, except `START`."""
+    marks: dict[int, Checkpoint] = field(default_factory=dict)
+    """Checkpoints to fill in, by slot."""
 
     def scan(
         self, layer: Hashable, step: Callable[[Any, Any], tuple[Any, Any]], empty: Any, inputs: Callable[[int], Any]
@@ -95,14 +95,14 @@ class Route:
 
         `empty` is the state before the first position. States and inputs are cached, so `step` must not modify them.
         """
-        states = {START: empty} | {slot: mark.states[layer] for slot, mark in self.starts.items()}
+        states = {START: empty} | {slot: checkpoint.states[layer] for slot, checkpoint in self.starts.items()}
         last_child = {each.parent: each.slot for each in self.steps}
-        for slot, parent, row, taken in self.steps:
+        for slot, parent, row, log_entry in self.steps:
             if row is not None:
-                taken[layer] = inputs(row)
+                log_entry[layer] = inputs(row)
             # A state is missing only if the first stage builds on slots that it overwrote. No row is valid then.
             before = states.pop(parent, empty) if last_child[parent] == slot else states.get(parent, empty)
-            state, output = step(before, taken[layer])
+            state, output = step(before, log_entry[layer])
             if slot in last_child:
                 states[slot] = state
             if slot in self.marks:
@@ -112,14 +112,14 @@ class Route:
 
 
 class RecurrentCache:
-    """Tracks which slots have a mark (state checkpoint) and which are on the tape.
+    """Tracks which slots have a state checkpoint and which are in the input log.
 
-    Each kind of mark has its own limit, so that a long prompt cannot evict the other kinds:
+    Each kind of checkpoint has its own limit, so that a long prompt cannot evict the other kinds:
 
-    - *staying*: where sequences diverge, such as after a shared system prompt or shortly before the end of a prompt;
-    - *following*: at the committed end of a sequence;
-    - *passed*: the previous *following* mark, for a short rollback;
-    - *spaced*: on a regular grid, which bounds the recomputation for any other position.
+    - `BRANCH`: where sequences diverge, such as after a shared system prompt or shortly before the end of a prompt;
+    - `LATEST`: at the committed end of a sequence;
+    - `PREVIOUS`: the former `LATEST` checkpoint, for a short rollback;
+    - `PERIODIC`: on a regular grid, which bounds the recomputation for any other position.
     """
 
     def __init__(self, sessions: int) -> None:
@@ -128,17 +128,17 @@ class RecurrentCache:
         self.advice: Advice | None = None
         """Hints for the next forward pass. None means that all its rows are drafts."""
         self.tape: dict[int, dict[Hashable, Any]] = {}
-        """Step inputs by slot and layer, oldest first."""
+        """The input log: step inputs by slot and layer, oldest first."""
         self.replayed = self.recomputed = 0
-        """Counters: steps replayed from the tape, and rows recomputed because of gaps in it."""
-        self._kinds: dict[str, dict[int, Mark]] = {kind: {} for kind in MARKS}  # the least recently used first
-        self._entered: dict[int, np.ndarray] = {}
-        self._made = 0
+        """Counters: steps replayed from the log, and rows recomputed because of gaps in it."""
+        self._kinds: dict[str, dict[int, Checkpoint]] = {kind: {} for kind in MARKS}  # the least recently used first
+        self._inputs: dict[int, np.ndarray] = {}
+        self._num_periodic = 0
 
     @property
-    def marks(self) -> dict[int, Mark]:
-        """All marks, by slot."""
-        return {slot: mark for kept in self._kinds.values() for slot, mark in kept.items()}
+    def marks(self) -> dict[int, Checkpoint]:
+        """All checkpoints, by slot."""
+        return {slot: checkpoint for group in self._kinds.values() for slot, checkpoint in group.items()}
 
     def reach(self, path: np.ndarray) -> int:
         """Return how many leading positions of a path (int32 [length] slots) are available without recomputation."""
@@ -159,28 +159,28 @@ class RecurrentCache:
         advice, self.advice = self.advice, None
         own = slots.tolist()
         self._forget(own)  # these slots held positions of other sequences
-        self._entered |= {slot: given[row : row + 1].copy() for row, slot in enumerate(own)}
-        lines = [path[: position + 1] for path, position in zip(paths, positions)]
-        follow, stay = ({}, {}) if advice is None else _wanted(lines, advice)
-        grid = {slot: line for slot, line in zip(own, lines) if len(line) % GRID == 0}
-        wanted = follow | stay | grid
-        before = _by_end([line[:-1] for line in lines]) | wanted
+        self._inputs |= {slot: given[row : row + 1].copy() for row, slot in enumerate(own)}
+        row_paths = [path[: position + 1] for path, position in zip(paths, positions)]
+        latest, branches = ({}, {}) if advice is None else _wanted(row_paths, advice)
+        grid = {slot: row_path for slot, row_path in zip(own, row_paths) if len(row_path) % GRID == 0}
+        wanted = latest | branches | grid
+        before = _by_end([row_path[:-1] for row_path in row_paths]) | wanted
         earlier = sorted((path for slot, path in before.items() if slot not in own), key=len)
         known = self.marks
         for path in earlier:
             self._catch_up(compute, path, known)
-        route = self._route(lines, earlier, known)
-        route.marks = {slot: Mark(len(path)) for slot, path in wanted.items() if slot not in route.starts}
-        self._keep(route.starts | route.marks, {STAYING: stay, FOLLOWING: follow, SPACED: grid})
-        del known  # otherwise evicted marks would stay in memory alongside the new ones
+        route = self._route(row_paths, earlier, known)
+        route.marks = {slot: Checkpoint(len(path)) for slot, path in wanted.items() if slot not in route.starts}
+        self._store_and_evict(route.starts | route.marks, {BRANCH: branches, LATEST: latest, PERIODIC: grid})
+        del known  # otherwise evicted checkpoints would stay in memory alongside the new ones
         try:
             return self._run(compute, route, given, positions, slots, paths)
         finally:
             for slot in list(self.tape)[: max(0, len(self.tape) - TAPE * self.sessions)]:
                 del self.tape[slot]
 
-    def _catch_up(self, compute: Compute, path: np.ndarray, known: dict[int, Mark]) -> None:
-        """If the tape does not reach the end of `path`, recompute the missing rows and add a mark there to `known`.
+    def _catch_up(self, compute: Compute, path: np.ndarray, known: dict[int, Checkpoint]) -> None:
+        """If the log ends before `path`, recompute the missing rows and add a checkpoint at its end to `known`.
 
         Their keys and values are rewritten with bit-identical values.
         """
@@ -190,8 +190,8 @@ class RecurrentCache:
             end = min(start + RECOMPUTE_ROWS, len(path))
             slots, positions = path[start:end], np.arange(start, end, dtype=np.int32)
             route = self._route([path[: at + 1] for at in positions], [path[:start]] if start else [], known)
-            route.marks = {int(slots[-1]): Mark(end)}
-            given = np.concatenate([self._entered[slot] for slot in slots.tolist()])
+            route.marks = {int(slots[-1]): Checkpoint(end)}
+            given = np.concatenate([self._inputs[slot] for slot in slots.tolist()])
             self._run(compute, route, given, positions, slots, np.tile(path[:end], (len(slots), 1)))
             self.recomputed += len(slots)
             if start > first:
@@ -200,8 +200,8 @@ class RecurrentCache:
             for slot in slots.tolist() if end < len(path) else ():
                 self.tape.pop(slot, None)
 
-    def _route(self, lines: Sequence[np.ndarray], earlier: Sequence[np.ndarray], known: dict[int, Mark]) -> Route:
-        """Plan replays from the nearest marks to the ends of `earlier`, then the new rows, whose paths are `lines`."""
+    def _route(self, row_paths: Sequence[np.ndarray], earlier: Sequence[np.ndarray], known: dict[int, Checkpoint]) -> Route:
+        """Plan replays from the nearest checkpoints to the ends of `earlier`, then the new rows."""
         route, replays = Route(), dict[int, Step]()
         for path in earlier:
             length = _nearest(known, path)
@@ -211,8 +211,8 @@ class RecurrentCache:
                 replays.setdefault(slot, Step(slot, int(path[at - 1]) if at else START, None, self.tape[slot]))
         self.replayed += len(replays)
         route.steps += replays.values()
-        for row, line in sorted(enumerate(lines), key=lambda each: len(each[1])):
-            route.steps.append(Step(int(line[-1]), int(line[-2]) if len(line) > 1 else START, row, {}))
+        for row, row_path in sorted(enumerate(row_paths), key=lambda each: len(each[1])):
+            route.steps.append(Step(int(row_path[-1]), int(row_path[-2]) if len(row_path) > 1 else START, row, {}))
         return route
 
     def _run(self, compute: Compute, route: Route, *rows: np.ndarray) -> np.ndarray:
@@ -224,40 +224,40 @@ class RecurrentCache:
         self.tape |= {step.slot: step.taken for step in route.steps if step.row is not None}
         return found
 
-    def _keep(self, marks: dict[int, Mark], wanted: dict[str, dict[int, np.ndarray]]) -> None:
-        """Assign each mark the first kind that it already has or is wanted for, then evict down to the limits."""
+    def _store_and_evict(self, marks: dict[int, Checkpoint], wanted: dict[str, dict[int, np.ndarray]]) -> None:
+        """Assign each checkpoint the first kind that it has or is wanted for, then evict down to the limits."""
         kinds = self._kinds
-        for slot, mark in marks.items():
-            if slot in wanted[SPACED]:
-                mark.made = self._made = self._made + 1
+        for slot, checkpoint in marks.items():
+            if slot in wanted[PERIODIC]:
+                checkpoint.made = self._num_periodic = self._num_periodic + 1
             found = [kind for kind in MARKS if kinds[kind].pop(slot, None) or slot in wanted.get(kind, ())]
             if found:
-                kinds[found[0]][slot] = mark
-        for path in wanted[STAYING].values():
+                kinds[found[0]][slot] = checkpoint
+        for path in wanted[BRANCH].values():
             # Evict a chat's earlier turns before other chats. Its system prompt and its latest turn keep their rank.
-            turns = sorted(_marks_on_path(kinds[STAYING], path), key=lambda slot: kinds[STAYING][slot].length)[1:-2]
-            kinds[STAYING] = {slot: kinds[STAYING][slot] for slot in turns} | kinds[STAYING]
-        for path in wanted[FOLLOWING].values():
-            if left := _marks_on_path(kinds[FOLLOWING], path[:-1]):
-                for slot in _marks_on_path(kinds[PASSED], path):
-                    if (mark := kinds[PASSED].pop(slot)).length % GRID == 0:
-                        kinds[SPACED][slot] = mark
-                kinds[PASSED] |= {slot: kinds[FOLLOWING].pop(slot) for slot in left}
-        kinds[SPACED] = dict(sorted(kinds[SPACED].items(), key=lambda each: -self._due(each[1])))
+            turns = sorted(_checkpoints_on(kinds[BRANCH], path), key=lambda slot: kinds[BRANCH][slot].length)[1:-2]
+            kinds[BRANCH] = {slot: kinds[BRANCH][slot] for slot in turns} | kinds[BRANCH]
+        for path in wanted[LATEST].values():
+            if left := _checkpoints_on(kinds[LATEST], path[:-1]):
+                for slot in _checkpoints_on(kinds[PREVIOUS], path):
+                    if (checkpoint := kinds[PREVIOUS].pop(slot)).length % GRID == 0:
+                        kinds[PERIODIC][slot] = checkpoint
+                kinds[PREVIOUS] |= {slot: kinds[LATEST].pop(slot) for slot in left}
+        kinds[PERIODIC] = dict(sorted(kinds[PERIODIC].items(), key=lambda each: -self._eviction_priority(each[1])))
         for kind, count in MARKS.items():
             for slot in list(kinds[kind])[: -count * self.sessions]:
                 del kinds[kind][slot]
 
-    def _due(self, mark: Mark) -> float:
-        """Return a spaced mark's eviction priority. Mark k lives in proportion to the largest power of two in k."""
-        number = mark.length // GRID
-        return (self._made - mark.made) / (number & -number)
+    def _eviction_priority(self, checkpoint: Checkpoint) -> float:
+        """Periodic checkpoint k lives in proportion to the largest power of two in k."""
+        number = checkpoint.length // GRID
+        return (self._num_periodic - checkpoint.made) / (number & -number)
 
     def _forget(self, slots: Sequence[int]) -> None:
         for slot in slots:
             self.tape.pop(slot, None)
-            for kept in self._kinds.values():
-                kept.pop(slot, None)
+            for group in self._kinds.values():
+                group.pop(slot, None)
 
 
 @runtime_checkable
@@ -267,28 +267,28 @@ class Recurs(Protocol):
     trail: RecurrentCache | None
 
 
-def session_bytes(mark: int, step: int) -> int:
-    """Return the maximum bytes per session, given the bytes of one mark and of one tape row (`step`)."""
-    return sum(MARKS.values()) * mark + TAPE * step
+def session_bytes(checkpoint: int, step: int) -> int:
+    """Return the maximum bytes per session, given the bytes of one checkpoint and of one log row (`step`)."""
+    return sum(MARKS.values()) * checkpoint + TAPE * step
 
 
-def _wanted(lines: Sequence[np.ndarray], advice: Advice) -> tuple[dict[int, np.ndarray], dict[int, np.ndarray]]:
-    """Return the paths that need a *following* mark and those that need a *staying* mark, by final slot."""
-    committed = _by_end([line[:length] for line, length in zip(lines, advice.committed)])
-    passed = _by_end([line[:-1] for line, length in zip(lines, advice.committed) if len(line) <= length])
-    follow = {slot: path for slot, path in committed.items() if slot not in passed}
-    return follow, _by_end([line[:-1] for line, parts in zip(lines, advice.parts) if parts])
+def _wanted(row_paths: Sequence[np.ndarray], advice: Advice) -> tuple[dict[int, np.ndarray], dict[int, np.ndarray]]:
+    """Return the paths that need a `LATEST` checkpoint and those that need a `BRANCH` one, by final slot."""
+    committed = _by_end([row_path[:length] for row_path, length in zip(row_paths, advice.committed)])
+    passed = _by_end([row_path[:-1] for row_path, length in zip(row_paths, advice.committed) if len(row_path) <= length])
+    latest = {slot: path for slot, path in committed.items() if slot not in passed}
+    return latest, _by_end([row_path[:-1] for row_path, parts in zip(row_paths, advice.parts) if parts])
 
 
 def _by_end(paths: Sequence[np.ndarray]) -> dict[int, np.ndarray]:
     return {int(path[-1]): path for path in paths if len(path)}
 
 
-def _marks_on_path(marks: dict[int, Mark], path: np.ndarray) -> list[int]:
-    """Return the slots of the marks that lie on a path."""
-    return [slot for slot, mark in marks.items() if mark.length <= len(path) and path[mark.length - 1] == slot]
+def _checkpoints_on(checkpoints: dict[int, Checkpoint], path: np.ndarray) -> list[int]:
+    """Return the slots of the checkpoints that lie on a path."""
+    return [slot for slot, checkpoint in checkpoints.items() if checkpoint.length <= len(path) and path[checkpoint.length - 1] == slot]
 
 
-def _nearest(marks: dict[int, Mark], path: np.ndarray) -> int:
-    """Return the length of a path up to its last mark, or 0."""
-    return max((marks[slot].length for slot in _marks_on_path(marks, path)), default=0)
+def _nearest(checkpoints: dict[int, Checkpoint], path: np.ndarray) -> int:
+    """Return the length of a path up to its last checkpoint, or 0."""
+    return max((checkpoints[slot].length for slot in _checkpoints_on(checkpoints, path)), default=0)

@@ -1,7 +1,7 @@
 """Memory budgeting for a machine that holds some of a model's layers.
 
 Weights and KV cache compete for memory: more layers per machine need fewer machines, fewer layers allow more context.
-Here `part` is the machine's range of layers, and a *cell* is everything that it caches for one token position.
+`part` is always the machine's range of layers.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ Matrices = Sequence[tuple[Packing, Sequence[Matrix]]]
 
 def budget() -> int:
     """Return the bytes available for layers and their cache."""
-    most = memory.free_bytes() + memory.taken_bytes()
-    return min(int(FILLED * most), most - PROGRAM)
+    total = memory.free_bytes() + memory.taken_bytes()
+    return min(int(FILLED * total), total - PROGRAM)
 
 
 def left_beside() -> int:
@@ -63,8 +63,8 @@ def cache_tokens(c: LlamaConfig, part: range, number: int, size: int, context: i
     """
     states = session_size(c, part)  # Recurrent states: one session's, plus one for each further context.
     size, each = size + states, cell_bytes(c, part) + -(-states // context)
-    usual = memory.cache_tokens(each, context, max(0, memory.free_bytes() - size))
-    return max(usual, min(places(context + memory.ROOM, part), (budget() - size) // cell_bytes(c, part, number)))
+    default = memory.cache_tokens(each, context, max(0, memory.free_bytes() - size))
+    return max(default, min(places(context + memory.ROOM, part), (budget() - size) // cell_bytes(c, part, number)))
 
 
 def places(positions: int, part: range) -> int:

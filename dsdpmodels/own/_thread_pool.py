@@ -1,5 +1,4 @@
-"""A thread pool (`ThreadPool`) for compiled kernels. Any free thread takes the next part, so a late thread delays
-nothing.
+"""A thread pool for compiled kernels. Any free thread takes the next part, so a late thread delays nothing.
 
 The calling thread distributes work between its own steps. Worker threads spin while a call is running and sleep between
 calls. They stay in compiled code throughout, so they never compete for the GIL. A part consists of whole output
@@ -61,13 +60,13 @@ def share(
     arguments = b.bitcast(array, i64p)
     for index, value in enumerate(given):
         b.store(value if value.type == i64 else b.ptrtoint(value, i64), e.at(arguments, index))
-    alone = b.or_(b.icmp_signed("==", b.ptrtoint(team, i64), i64(0)), b.icmp_signed("<", count, i64(least)))
-    with b.if_else(alone) as (then, otherwise):
+    serial = b.or_(b.icmp_signed("==", b.ptrtoint(team, i64), i64(0)), b.icmp_signed("<", count, i64(least)))
+    with b.if_else(serial) as (then, otherwise):
         with then:
             b.call(work, [arguments, i64(0), count, i64(0)])
         with otherwise:
-            known = e.module.globals.get("share") or _share(e.module)
-            b.call(known, [team, b.ptrtoint(work, i64), arguments, count])
+            dispatch = e.module.globals.get("share") or _emit_dispatch(e.module)
+            b.call(dispatch, [team, b.ptrtoint(work, i64), arguments, count])
 
 
 def thread_count(e: Emitter, team: ir.Value) -> ir.Value:
@@ -78,62 +77,62 @@ def thread_count(e: Emitter, team: ir.Value) -> ir.Value:
     return e.get(count)
 
 
-def _share(module: ir.Module) -> ir.Function:
+def _emit_dispatch(module: ir.Module) -> ir.Function:
     """Emit a function that posts a job, runs parts until none is left, and waits for those that others took."""
-    take, rest = _take(module), _spin_wait(module)
+    run_parts, spin = _emit_run_parts(module), _spin_wait(module)
     e = Emitter(module, "share", [i64p, i64, i64p, i64])
     team, work, arguments, count = e.fn.args
     b = e.b
-    most = b.mul(b.load(e.at(team, THREADS)), i64(PARTS))
-    shares = b.select(b.icmp_signed("<", count, most), count, most)
-    turn = b.add(b.load(e.at(team, TURN)), i64(1))
+    max_parts = b.mul(b.load(e.at(team, THREADS)), i64(PARTS))
+    num_parts = b.select(b.icmp_signed("<", count, max_parts), count, max_parts)
+    job_id = b.add(b.load(e.at(team, TURN)), i64(1))
     for place, value in (
-        (WORK, work), (ARGUMENTS, b.ptrtoint(arguments, i64)), (COUNT, count), (SHARES, shares), (TURN, turn),
+        (WORK, work), (ARGUMENTS, b.ptrtoint(arguments, i64)), (COUNT, count), (SHARES, num_parts), (TURN, job_id),
         (DONE, i64(0)),
     ):  # fmt: skip
         b.store(value, e.at(team, place))
-    ticket = b.or_(b.shl(b.and_(turn, i64(0x7FFFFFFF)), i64(32)), shares)
+    ticket = b.or_(b.shl(b.and_(job_id, i64(0x7FFFFFFF)), i64(32)), num_parts)
     b.store_atomic(ticket, e.at(team, TICKET), "release", 8)
-    b.call(take, [team, i64(0)])
+    b.call(run_parts, [team, i64(0)])
     waited = e.var(i64(0))
-    again, over = (e.fn.append_basic_block(name) for name in ("again", "over"))
-    look = e.fn.append_basic_block("look")
-    b.branch(look)
-    b.position_at_end(look)
-    b.cbranch(b.icmp_signed("<", b.load_atomic(e.at(team, DONE), "acquire", 8), shares), again, over)
+    again, done = (e.fn.append_basic_block(name) for name in ("again", "over"))
+    poll = e.fn.append_basic_block("look")
+    b.branch(poll)
+    b.position_at_end(poll)
+    b.cbranch(b.icmp_signed("<", b.load_atomic(e.at(team, DONE), "acquire", 8), num_parts), again, done)
     b.position_at_end(again)
-    b.call(rest, [e.get(waited)])
+    b.call(spin, [e.get(waited)])
     e.set(waited, b.add(e.get(waited), i64(1)))
-    b.branch(look)
-    b.position_at_end(over)
+    b.branch(poll)
+    b.position_at_end(done)
     return e.finish()
 
 
-def _take(module: ir.Module) -> ir.Function:
+def _emit_run_parts(module: ir.Module) -> ir.Function:
     """Emit a function that runs parts of the posted job until none is left."""
     e = Emitter(module, "take", [i64p, i64])
     team, worker = e.fn.args
     b = e.b
-    look, claim, do, over = (e.fn.append_basic_block(name) for name in ("look", "claim", "do", "over"))
-    b.branch(look)
-    b.position_at_end(look)
+    poll, claim, do, done = (e.fn.append_basic_block(name) for name in ("look", "claim", "do", "over"))
+    b.branch(poll)
+    b.position_at_end(poll)
     ticket = b.load_atomic(e.at(team, TICKET), "acquire", 8)
     left = b.and_(ticket, i64(LEFT))
-    b.cbranch(b.or_(b.icmp_signed("<", ticket, i64(0)), b.icmp_signed("==", left, i64(0))), over, claim)
+    b.cbranch(b.or_(b.icmp_signed("<", ticket, i64(0)), b.icmp_signed("==", left, i64(0))), done, claim)
     b.position_at_end(claim)
     # A ticket identifies its job, so a thread that claims it knows that the fields belong to that job and are stable.
     taken = b.cmpxchg(e.at(team, TICKET), ticket, b.sub(ticket, i64(1)), "acq_rel", "acquire")
-    b.cbranch(b.extract_value(taken, 1), do, look)
+    b.cbranch(b.extract_value(taken, 1), do, poll)
     b.position_at_end(do)
-    count, shares = b.load(e.at(team, COUNT)), b.load(e.at(team, SHARES))
-    index = b.sub(shares, left)
-    first = b.sdiv(b.mul(index, count), shares)
-    last = b.sdiv(b.mul(b.add(index, i64(1)), count), shares)
+    count, num_parts = b.load(e.at(team, COUNT)), b.load(e.at(team, SHARES))
+    index = b.sub(num_parts, left)
+    first = b.sdiv(b.mul(index, count), num_parts)
+    last = b.sdiv(b.mul(b.add(index, i64(1)), count), num_parts)
     work = b.inttoptr(b.load(e.at(team, WORK)), _part.as_pointer())
     b.call(work, [b.inttoptr(b.load(e.at(team, ARGUMENTS)), i64p), first, last, worker])
     b.atomic_rmw("add", e.at(team, DONE), i64(1), "release")
-    b.branch(look)
-    b.position_at_end(over)
+    b.branch(poll)
+    b.position_at_end(done)
     return e.finish()
 
 
@@ -145,44 +144,44 @@ def _spin_wait(module: ir.Module) -> ir.Function:
         b.call(ir.Function(module, ir.FunctionType(ir.VoidType(), []), "llvm.x86.sse2.pause"), [])
     elif llvm.get_process_triple().startswith(("aarch64", "arm64")):
         e.call("llvm.aarch64.hint", ir.VoidType(), i32(1))  # yield
-    offer = ir.Function(module, ir.FunctionType(i32, []), "dsdp_offer")
+    yield_cpu = ir.Function(module, ir.FunctionType(i32, []), "dsdp_offer")
     with b.if_then(b.icmp_signed(">", e.fn.args[0], i64(SPINS_BEFORE_YIELD))):
-        b.call(offer, [])
+        b.call(yield_cpu, [])
     return e.finish()
 
 
 @lru_cache(maxsize=1)
-def _helper() -> Library:
+def _worker_library() -> Library:
     """Compile `help(team, worker, wakeup)`, which runs parts of any posted job until the team is stopped."""
     module = ir.Module("dsdp_team")
-    take, rest = _take(module), _spin_wait(module)
+    run_parts, spin = _emit_run_parts(module), _spin_wait(module)
     e = Emitter(module, "help", [i64p, i64, i64p], public=True)
     team, worker, wakeup = e.fn.args
     b = e.b
     waited = e.var(i64(0))
-    look, idle, busy, do, over = (e.fn.append_basic_block(name) for name in ("look", "idle", "busy", "do", "over"))
+    poll, idle, busy, do, done = (e.fn.append_basic_block(name) for name in ("look", "idle", "busy", "do", "over"))
     closed, sleep = (e.fn.append_basic_block(name) for name in ("closed", "sleep"))
-    b.branch(look)
-    b.position_at_end(look)
+    b.branch(poll)
+    b.position_at_end(poll)
     ticket = b.load_atomic(e.at(team, TICKET), "acquire", 8)
     b.cbranch(b.icmp_signed("<", ticket, i64(0)), closed, busy)
     b.position_at_end(closed)
-    b.cbranch(b.icmp_signed("==", ticket, i64(_STOPPED)), over, sleep)
+    b.cbranch(b.icmp_signed("==", ticket, i64(_STOPPED)), done, sleep)
     b.position_at_end(sleep)
     emit_wait(e, wakeup)
     e.set(waited, i64(0))
-    b.branch(look)
+    b.branch(poll)
     b.position_at_end(busy)
     b.cbranch(b.icmp_signed("==", b.and_(ticket, i64(LEFT)), i64(0)), idle, do)
     b.position_at_end(do)
-    b.call(take, [team, worker])
+    b.call(run_parts, [team, worker])
     e.set(waited, i64(0))
-    b.branch(look)
+    b.branch(poll)
     b.position_at_end(idle)
-    b.call(rest, [e.get(waited)])
+    b.call(spin, [e.get(waited)])
     e.set(waited, b.add(e.get(waited), i64(1)))
-    b.branch(look)
-    b.position_at_end(over)
+    b.branch(poll)
+    b.position_at_end(done)
     e.finish()
     return Library(module)
 
@@ -225,7 +224,7 @@ class ThreadPool:
 
 
 def _run_worker(state: np.ndarray, number: int, wakeup: Semaphore) -> None:
-    _helper().function("help")(state.ctypes.data, number, wakeup.handle)
+    _worker_library().function("help")(state.ctypes.data, number, wakeup.handle)
 
 
 def _stop_workers(state: np.ndarray, wakeups: Sequence[Semaphore]) -> None:

@@ -1,7 +1,7 @@
 """On-disk cache of a model's packed weights: one file in the data directory, written once and mapped by all processes.
 
 The file holds the weights in the layout that the matmul kernels read, layer by layer, followed by the output head. It
-is keyed by the digest of the source weights, not by the model's name. A folder's *mark* is its JSON metadata.
+is keyed by the digest of the source weights, not by the model's name.
 """
 
 from __future__ import annotations
@@ -62,8 +62,8 @@ class CachedWeights:
 
 def made_earlier(models: Path) -> bool:
     """Return whether `models` has packed weights from an older version, which keyed them by another digest."""
-    marks = [mark_of(folder) for folder in models.glob("packed-*")]
-    return any("packed_of" in mark and "layers" not in mark for mark in marks)
+    metas = [mark_of(folder) for folder in models.glob("packed-*")]
+    return any("packed_of" in meta and "layers" not in meta for meta in metas)
 
 
 @dataclass(frozen=True)
@@ -98,9 +98,9 @@ class Form:
         Raises UnsupportedModel.
         """
         try:
-            if not self._is_whole():
+            if not self._is_intact():
                 with self._alone(say):
-                    if not self._is_whole():
+                    if not self._is_intact():
                         self._make(plan, say)
             return self._map()
         except (OSError, ModelError, NotImplementedError) as error:  # NotImplementedError: no file locks
@@ -113,8 +113,8 @@ class Form:
         from filelock import FileLock, Timeout
 
         self.models.mkdir(parents=True, exist_ok=True)
-        place = self.folder.with_suffix(".lock")
-        lock = FileLock(place)
+        lock_path = self.folder.with_suffix(".lock")
+        lock = FileLock(lock_path)
         try:
             lock.acquire(timeout=0)
         except Timeout:
@@ -125,33 +125,33 @@ class Form:
         finally:
             lock.release()
             with suppress(OSError):
-                place.unlink()
+                lock_path.unlink()
 
-    def _seen(self) -> Seen:
+    def _digest_entry(self) -> Seen:
         """Return the cached digest entry, which saves hashing the file again while it is unchanged."""
         return Seen(self.models / CHECKED, [self.folder / FILE])
 
-    def _is_whole(self) -> bool:
+    def _is_intact(self) -> bool:
         """Return whether the file exists and is intact. Raises OSError, or ModelError if a later version made it."""
-        mark = mark_of(self.folder)
-        if mark.get("layout", 0) > LAYOUT:
+        meta = mark_of(self.folder)
+        if meta.get("layout", 0) > LAYOUT:
             raise ModelError(f"{self.folder} was made by a later version of dsdp, so this one cannot read it")
-        if mark.get("layout") != LAYOUT or mark.get("weights") != self.weights or not (self.folder / FILE).is_file():
+        if meta.get("layout") != LAYOUT or meta.get("weights") != self.weights or not (self.folder / FILE).is_file():
             return False
-        seen = self._seen()
-        if not (sha256 := seen.recall()):
+        cached = self._digest_entry()
+        if not (sha256 := cached.recall()):
             sha256 = sha256_of(self.folder / FILE)
-            seen.keep(sha256)
-        return bool(sha256 == mark.get("sha256"))
+            cached.keep(sha256)
+        return bool(sha256 == meta.get("sha256"))
 
     def _map(self) -> CachedWeights:
-        mark = mark_of(self.folder)
-        before = str(mark["packed_of"]).removesuffix(Q4)
+        meta = mark_of(self.folder)
+        before = str(meta["packed_of"]).removesuffix(Q4)
         if Path(before).is_absolute() and not Path(before).exists():
             with suppress(OSError):
-                set_mark(self.folder, mark | {"packed_of": self.name})  # the model was moved
+                set_mark(self.folder, meta | {"packed_of": self.name})  # the model was moved
         data = map_file(self.folder / FILE)
-        return CachedWeights(data[: mark["head"]], data[mark["head"] :])
+        return CachedWeights(data[: meta["head"]], data[meta["head"] :])
 
     def _make(self, plan: Plan, say: Say) -> None:
         """Write the file, and remove cache entries for other weights that had the same name."""
@@ -183,10 +183,10 @@ class Form:
             }  # fmt: skip
 
         place(self.folder, fill)
-        self._seen().keep(sha256.hexdigest())
+        self._digest_entry().keep(sha256.hexdigest())
         for other in self.models.glob("packed-*"):
-            mark = mark_of(other)
-            its = mark.get("packed_of"), mark.get("layers", ALL), mark.get("packing", 1)
-            if other != self.folder and its == (self.name, self._layers, self.version):
+            meta = mark_of(other)
+            identity = meta.get("packed_of"), meta.get("layers", ALL), meta.get("packing", 1)
+            if other != self.folder and identity == (self.name, self._layers, self.version):
                 shutil.rmtree(other, ignore_errors=True)
         say(f"{self.name} is packed, in {time.monotonic() - begin:.0f} s")

@@ -36,6 +36,6 @@ def with_idle_layers(
         number, _, part = name.removeprefix(LAYER).partition(".")
         if part in SILENT:
             tensor = zeros_like(tensor)
-        for turn in range(1, times):
-            found[f"{LAYER}{turn * config.layers + int(number)}.{part}"] = tensor
+        for copy in range(1, times):
+            found[f"{LAYER}{copy * config.layers + int(number)}.{part}"] = tensor
     return replace(config, layers=times * config.layers), found

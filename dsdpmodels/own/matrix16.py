@@ -57,10 +57,10 @@ def pack_together(weights: Sequence[Matrix], allocate: Allocate = aligned) -> np
     packed[n // LANES :] = 0
 
     def pack_rows(first: int, rows: Matrix) -> None:
-        whole, scales = _round_columns(in_panels(rows))
+        ints, scales = _round_columns(in_panels(rows))
         scales[rows.shape[0] :] = 0
-        panels = packed[first // LANES :][: len(whole) // LANES]
-        side_by_side(whole.view(np.uint32), panels)
+        panels = packed[first // LANES :][: len(ints) // LANES]
+        side_by_side(ints.view(np.uint32), panels)
         panels[:, -1] = scales.view(np.uint32).reshape(-1, LANES)
 
     part_by_part(weights, pack_rows)
@@ -77,10 +77,10 @@ def _round_columns(weight: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         raise UnsupportedModel("the model's weights hold infinity or NaN: the file is damaged, or was saved that way")
     _, exponent = np.frexp(largest)
     shift = np.minimum(15 - exponent, 126)  # the largest now fits 16 bits; 2^-126 is the smallest normal float32
-    whole = sixteen_bits(weight, np.ldexp(np.float32(1), shift))
-    excess = np.frexp((np.maximum(heaviest(whole, BLOCK), 1) - 1) // HEAVIEST)[1]  # bits by which a block overflows
+    ints = sixteen_bits(weight, np.ldexp(np.float32(1), shift))
+    excess = np.frexp((np.maximum(heaviest(ints, BLOCK), 1) - 1) // HEAVIEST)[1]  # bits by which a block overflows
     factor = np.ldexp(np.float32(1), shift - excess)
-    return sixteen_bits(weight, factor) if excess.any() else whole, 1 / factor
+    return sixteen_bits(weight, factor) if excess.any() else ints, 1 / factor
 
 
 class Words(Kind):
@@ -124,8 +124,8 @@ class Words(Kind):
             top = e.max8(e.get(largest))
             factor = e.splat(b.fdiv(f32(float(LARGEST)), top))
             with e.loop(i64(0), length, LANES) as k:
-                whole = e.unary("llvm.rint", b.fmul(e.load8(e.at(values, k)), factor))
-                e.store8(b.trunc(b.fptosi(whole, i32x8), i16x8), e.at(record, b.sdiv(k, i64(2))))
+                ints = e.unary("llvm.rint", b.fmul(e.load8(e.at(values, k)), factor))
+                e.store8(b.trunc(b.fptosi(ints, i32x8), i16x8), e.at(record, b.sdiv(k, i64(2))))
             b.store(b.fdiv(top, f32(float(LARGEST))), e.at(b.bitcast(record, f32p), BLOCK // 2))
             e.set(target, e.at(record, stride))
         return e.finish()
@@ -141,7 +141,7 @@ class Words(Kind):
         with e.loop(first, last, BLOCK) as start:
             record, words = e.get(values), b.sdiv(least(b, i64(BLOCK), b.sub(last, start)), i64(2))
             base = [e.at(w, b.mul(panel, i64(p)), self.place(b, start)) for p in panels]
-            whole = self._isa.word_sums(e, rows, together)
+            int_sums = self._isa.word_sums(e, rows, together)
             with e.loop(i64(0), words, self._isa.turn) as j:
                 offset = b.mul(j, i64(LANES))
                 for step in range(self._isa.turn):
@@ -151,11 +151,11 @@ class Words(Kind):
                             e.prefetch(e.at(e.get(fetched), b.mul(panel, i64(p))))
                         e.set(fetched, e.at(e.get(fetched), pace))
                     q = [e.load8(e.at(base[p], offset, step * LANES), i32x8) for p in panels]
-                    whole.add(q, [e.at(record, j, r * RECORD + step) for r in range(rows)])
+                    int_sums.add(q, [e.at(record, j, r * RECORD + step) for r in range(rows)])
             for r in range(rows):
                 scale = e.splat(b.load(e.at(b.bitcast(record, f32p), r * RECORD + BLOCK // 2)))
                 for p in panels:
-                    e.set(total[r, p], e.fma(whole.floats(r, p), scale, e.get(total[r, p])))
+                    e.set(total[r, p], e.fma(int_sums.floats(r, p), scale, e.get(total[r, p])))
             e.set(values, e.at(record, stride))
         keep_sums(e, total.values(), sums)
         return e.finish()

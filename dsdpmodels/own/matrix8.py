@@ -109,8 +109,8 @@ class Bytes(Kind):
             factor = e.splat(b.fdiv(f32(float(LARGEST)), top))
             record = e.get(target)
             for j, value in enumerate(values):
-                whole = b.fptosi(e.unary("llvm.rint", b.fmul(value, factor)), i32x8)
-                self._isa.keep_values(e, b.trunc(whole, i16x8), record, j)
+                ints = b.fptosi(e.unary("llvm.rint", b.fmul(value, factor)), i32x8)
+                self._isa.keep_values(e, b.trunc(ints, i16x8), record, j)
             b.store(b.fdiv(top, f32(float(LARGEST))), e.at(b.bitcast(record, f32p), BLOCK // 2))
             e.set(target, e.at(record, stride))
         return e.finish()
@@ -135,13 +135,13 @@ class Bytes(Kind):
         with e.loop(first, last, BLOCK):
             record, block, steps = e.get(values), e.get(weights), e.get(scales)
             base = [e.at(block, b.mul(panel, i64(p))) for p in panels]
-            whole = self._isa.byte_sums(e, base, [e.at(record, r * RECORD) for r in range(rows)], fetch)
+            int_sums = self._isa.byte_sums(e, base, [e.at(record, r * RECORD) for r in range(rows)], fetch)
             floats = b.bitcast(record, f32p)
             for p in panels:
                 scale = self._isa.halves(e, e.at(steps, b.mul(panel, i64(p))))
                 for r in range(rows):
                     factor = b.fmul(scale, e.splat(b.load(e.at(floats, r * RECORD + BLOCK // 2))))
-                    e.set(total[r, p], e.fma(whole(r, p), factor, e.get(total[r, p])))
+                    e.set(total[r, p], e.fma(int_sums(r, p), factor, e.get(total[r, p])))
             e.set(values, e.at(record, stride))
             e.set(weights, e.at(block, WORDS))
             e.set(scales, e.at(steps, LANES // 2))

@@ -21,7 +21,7 @@ MAX_ROWS = 1 << 31
 class Pool:
     """A KV cache for `slots` positions.
 
-    Kernels see an array of `dim`-element rows. A slot's *place* is its row index; the next head's is `block` later.
+    Kernels see an array of `dim`-element rows. `places` has each slot's row; the next head's is `block` later.
     """
 
     def __init__(self, layers: int, heads: int, dim: int, slots: int, cell: type) -> None:
@@ -29,12 +29,12 @@ class Pool:
         self.block = BLOCK
         """Rows between one head's entries and the next head's."""
         planes = layers * 2 * heads + 1  # odd, so that a head's pages map to different sets of the CPU cache
-        if slots > (most := MAX_ROWS // planes // BLOCK * BLOCK):
-            raise ModelError(f"a cache of {slots} positions is too large; the built-in engine supports {most} here")
-        room = aligned((-(-slots // BLOCK), planes, BLOCK, dim), cell)
+        if slots > (limit := MAX_ROWS // planes // BLOCK * BLOCK):
+            raise ModelError(f"a cache of {slots} positions is too large; the built-in engine supports {limit} here")
+        storage = aligned((-(-slots // BLOCK), planes, BLOCK, dim), cell)
         self.cell = np.dtype(cell).newbyteorder("<")
         """The little-endian element dtype for sending state to other machines."""
-        self._cells = room[:, :-1].reshape(len(room), layers, 2, heads, BLOCK, dim)
+        self._cells = storage[:, :-1].reshape(len(storage), layers, 2, heads, BLOCK, dim)
         number = np.arange(slots, dtype=np.int32)
         self.places = number % BLOCK + number // BLOCK * np.int32(planes * BLOCK)
         """Row index by slot, int32."""

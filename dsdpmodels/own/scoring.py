@@ -94,12 +94,12 @@ class TreeTarget:
         """`head` must cover at least `vocab_size` ids. `draft_head` is the model's built-in draft head, if any."""
         self.name, self.vocab_size, self.max_context, self.max_rows = name, vocab_size, model.max_context, max_rows
         self.profile = profile
-        self._picks = head if isinstance(head, ComputesSome) else None
+        self._sparse_head = head if isinstance(head, ComputesSome) else None
         self.has_head = draft_head is not None
         # Whether `score` can reuse the hidden states from `prefill`, without another forward pass.
         self.remembers = self.has_head or not isinstance(model, TakesRows)
         self._engine, self._head = Engine(model, vocab_size, max_rows, self.has_head), head
-        self._guessing = draft_head and DraftHeadRunner(self._engine, draft_head, self.head_logits)
+        self._draft_runner = draft_head and DraftHeadRunner(self._engine, draft_head, self.head_logits)
         self.counters = self._engine.counters
         self.image_hidden = self._engine.image_hidden
         self.max_sessions = self._engine.max_sessions
@@ -130,13 +130,13 @@ class TreeTarget:
         It exceeds the budget to finish an image whose rows attend to each other.
         """
         computed = self._engine.prefill(key, prefix, budget)
-        if self._guessing:
-            self._guessing.read(key, prefix)
+        if self._draft_runner:
+            self._draft_runner.read(key, prefix)
         return computed
 
     def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
         """Return up to `count` draft tokens from the draft head; see `Guesses`."""
-        return self._guessing.guess(key, prefix, count, choose) if self._guessing else []
+        return self._draft_runner.guess(key, prefix, count, choose) if self._draft_runner else []
 
     def score(self, requests: Sequence[TreeRequest]) -> list[Rows]:
         """Run one forward pass for all requests. The output head runs lazily, when rows are read."""
@@ -151,15 +151,15 @@ class TreeTarget:
 
     def masked_logits(self, hidden: np.ndarray, allowed: np.ndarray) -> np.ndarray | None:
         """See `LazyRows.masked`."""
-        if self._picks is None or np.count_nonzero(allowed) > FEW_IDS:
+        if self._sparse_head is None or np.count_nonzero(allowed) > FEW_IDS:
             return None
         ids = np.flatnonzero(allowed)
-        some = self._picks.logits_of(hidden, ids)
-        if some is None:
+        logits = self._sparse_head.logits_of(hidden, ids)
+        if logits is None:
             return None
         self.counters.head_rows += 1
         row = np.full(self.vocab_size, -np.inf, np.float32)
-        row[ids] = some
+        row[ids] = logits
         return row
 
     def rename(self, key: Hashable, new: Hashable) -> None:

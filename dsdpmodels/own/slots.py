@@ -17,13 +17,13 @@ class Slots:
 
     def __init__(self, count: int) -> None:
         self._free = bytearray(b"\1") * count
-        self._left = count
+        self._num_free = count
         self._used = [0] * -(-count // PAGE)  # slots in use, by page
-        self._whole = [*range(len(self._used))][::-1]  # stack of entirely free pages, most recently used on top
-        self._more: dict[int, int] = {}  # references beyond the first, by slot
+        self._free_pages = [*range(len(self._used))][::-1]  # stack of entirely free pages, most recently used on top
+        self._extra_refs: dict[int, int] = {}  # references beyond the first, by slot
 
     def __len__(self) -> int:
-        return self._left
+        return self._num_free
 
     def take(self, *near: int) -> int:
         """Allocate a slot, in the same page as one of `near` if possible. Raises IndexError if none is free."""
@@ -34,15 +34,15 @@ class Slots:
                 if slot >= 0:
                     break
         else:
-            slot = self._begin()
+            slot = self._slot_in_new_page()
         self._free[slot] = 0
         self._used[slot // PAGE] += 1
-        self._left -= 1
+        self._num_free -= 1
         return slot
 
-    def _begin(self) -> int:
-        if self._whole:
-            return self._whole.pop() * PAGE
+    def _slot_in_new_page(self) -> int:
+        if self._free_pages:
+            return self._free_pages.pop() * PAGE
         slot = self._free.find(1)
         if slot < 0:
             raise IndexError("the KV cache is full: no slot is free")
@@ -50,19 +50,19 @@ class Slots:
 
     def give(self, slot: int) -> None:
         """Drop a reference to a slot, and free it if that was the last."""
-        more = self._more.get(slot)
-        if more is None:
+        extra = self._extra_refs.get(slot)
+        if extra is None:
             page = slot // PAGE
             self._free[slot] = 1
-            self._left += 1
+            self._num_free += 1
             self._used[page] -= 1
             if not self._used[page]:
-                self._whole.append(page)
-        elif more == 1:
-            del self._more[slot]
+                self._free_pages.append(page)
+        elif extra == 1:
+            del self._extra_refs[slot]
         else:
-            self._more[slot] = more - 1
+            self._extra_refs[slot] = extra - 1
 
     def share(self, slot: int) -> None:
         """Add a reference to a slot. A slot is never rewritten until it has been freed."""
-        self._more[slot] = self._more.get(slot, 0) + 1
+        self._extra_refs[slot] = self._extra_refs.get(slot, 0) + 1

@@ -57,12 +57,12 @@ class LlamaStage:
 
     def __init__(self, model: Llama, held: StageInfo) -> None:
         self._model, self.held = model, held
-        self._places = SlotTable(model.slots, model.max_context)
+        self._slot_table = SlotTable(model.slots, model.max_context)
 
     def make_room(self, slots: int, max_context: int, part: range | None = None) -> None:
         """Replace the KV cache with an empty one of `slots` positions, for the layers in `part` (None: all)."""
         self._model.make_room(slots, max_context, part)
-        self._places = SlotTable(slots, self._model.max_context)
+        self._slot_table = SlotTable(slots, self._model.max_context)
 
     def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes, coordinates: bytes = b"") -> bytes:
         """Run the layers on float32 `rows`, and return their output rows. Raises BadRequest or ContextFull."""
@@ -77,12 +77,12 @@ class LlamaStage:
             if model.coordinates is None:
                 raise BadRequest("the rows have coordinates, but this model uses only their positions")
             values = model.coordinates.decode(coordinates, slots, parents, model.max_context)
-        positions, own = self._places.put(slots, parents), np.array(slots, np.int32)
+        positions, slot_ids = self._slot_table.put(slots, parents), np.array(slots, np.int32)
         if model.coordinates is not None:
-            model.coordinates.put(own, positions, values)
-        paths = paths_of(self._places, own, positions)
-        given = np.frombuffer(rows, "<f4").reshape(len(slots), -1)
-        return model.through(given, positions, own, paths).astype("<f4", copy=False).tobytes()
+            model.coordinates.put(slot_ids, positions, values)
+        paths = paths_of(self._slot_table, slot_ids, positions)
+        hidden = np.frombuffer(rows, "<f4").reshape(len(slots), -1)
+        return model.through(hidden, positions, slot_ids, paths).astype("<f4", copy=False).tobytes()
 
     def state(self, slots: Sequence[int]) -> bytes:
         """Export the keys and values in `slots`, layer by layer."""
@@ -100,5 +100,5 @@ class LlamaStage:
         size = prod(shape) * model.pool.cell.itemsize
         if len(state) != size:
             raise BadRequest(f"got {len(state)} bytes of KV cache for {len(slots)} positions, which take {size} bytes")
-        self._places.put(slots, parents)
+        self._slot_table.put(slots, parents)
         model.put_state(np.array(slots), np.frombuffer(state, model.pool.cell).reshape(shape))

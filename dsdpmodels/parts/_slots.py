@@ -34,9 +34,9 @@ class SlotTable:
             raise BadRequest(f"a row refers to a KV cache slot outside 0 to {self.slots - 1}")
         if len(set(slots)) < len(slots):
             raise BadRequest("two rows of one forward pass must not have the same slot in the KV cache")
-        known, own = dict.fromkeys(slots, NOBODY), self.positions
+        known, stored = dict.fromkeys(slots, NOBODY), self.positions
         for slot, parent in zip(slots, parents):
-            before = NOBODY if parent == slot else known.get(parent, own[parent])
+            before = NOBODY if parent == slot else known.get(parent, stored[parent])
             if before == NOBODY and parent != slot:
                 raise BadRequest(
                     f"the token in KV cache slot {slot} cannot follow slot {parent}, in which nothing was computed"

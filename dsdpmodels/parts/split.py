@@ -61,27 +61,27 @@ class SplitModel:
         """tracks the state of the head's recurrent layers, which the stages' recurrent layers follow"""
         self._sent: list[np.ndarray | None] = [None] * parts
         """by stage: the last row that was sent for each slot"""
-        self._there = np.zeros((parts, ends.slots), bool)
+        self._delivered = np.zeros((parts, ends.slots), bool)
         """by stage and slot: whether the stage's current machine has received that row"""
-        self._renewed = [False] * parts
+        self._replaced = [False] * parts
         """by stage: whether its machine has been replaced"""
-        self._heard = [0] * parts
+        self._last_replacement = [0] * parts
         """by stage: the sequence number (`turn`) of the latest replacement seen"""
 
     def forward(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Return the final hidden states; see `Llama.forward`. Raises PartMissing."""
         rows = self._ends.begin(tokens, positions, slots, paths)
         for part in range(len(self._sent)):
-            rows = self._through(part, rows, positions, slots, paths)
+            rows = self._run_stage(part, rows, positions, slots, paths)
         return self._ends.end(rows)
 
     def take(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> None:
         """Like `forward`, but only fill the KV caches, so the last stage returns no rows. Raises PartMissing."""
         rows = self._ends.begin(tokens, positions, slots, paths)
         for part in range(len(self._sent)):
-            rows = self._through(part, rows, positions, slots, paths, wanted=part < len(self._sent) - 1)
+            rows = self._run_stage(part, rows, positions, slots, paths, wanted=part < len(self._sent) - 1)
 
-    def _through(
+    def _run_stage(
         self,
         part: int,
         rows: np.ndarray,
@@ -94,35 +94,35 @@ class SplitModel:
         sent = self._sent[part]
         if sent is None:
             sent = self._sent[part] = np.empty((self.slots, rows.shape[1]), rows.dtype)
-        sent[slots], self._there[part, slots] = rows, True
-        asked = self._work(positions, slots, paths, rows, wanted)
+        sent[slots], self._delivered[part, slots] = rows, True
+        request = self._work(positions, slots, paths, rows, wanted)
         while True:
-            replay = self._replay(part, sent, positions, paths) if self._renewed[part] else None
-            work = replay or asked
-            given = self._ask(RowsWanted(part, work, heard=self._heard[part]))
-            if given.error:
-                raise PartMissing(given.error)
-            if given.renewed:
-                if not given.turn or given.turn > self._heard[part]:  # otherwise another pass already handled it
-                    self._heard[part], self._there[part] = given.turn, False
-                    self._renewed[part] = True
-                self._there[part, slots] = True
-            elif work is not asked:
-                self._there[part, list(work.slots)] = True
+            replay = self._replay(part, sent, positions, paths) if self._replaced[part] else None
+            work = replay or request
+            reply = self._ask(RowsWanted(part, work, heard=self._last_replacement[part]))
+            if reply.error:
+                raise PartMissing(reply.error)
+            if reply.renewed:
+                if not reply.turn or reply.turn > self._last_replacement[part]:  # or another pass handled it
+                    self._last_replacement[part], self._delivered[part] = reply.turn, False
+                    self._replaced[part] = True
+                self._delivered[part, slots] = True
+            elif work is not request:
+                self._delivered[part, list(work.slots)] = True
             elif not wanted:
                 return rows
-            elif len(given.rows) != len(asked.rows):
+            elif len(reply.rows) != len(request.rows):
                 raise BackendError(
-                    f"a pipeline stage returned {len(given.rows)} bytes for {len(slots)} rows of "
-                    f"hidden states, expected {len(asked.rows)}"
+                    f"a pipeline stage returned {len(reply.rows)} bytes for {len(slots)} rows of "
+                    f"hidden states, expected {len(request.rows)}"
                 )
             else:
-                return np.frombuffer(given.rows, rows.dtype).reshape(rows.shape)
+                return np.frombuffer(reply.rows, rows.dtype).reshape(rows.shape)
 
     def _replay(self, part: int, sent: np.ndarray, positions: np.ndarray, paths: np.ndarray) -> LayersWork | None:
         """Return the next rows on these paths that the stage lacks, or None if it has all."""
         on_path = np.arange(paths.shape[1]) <= positions[:, None]
-        row, position = np.nonzero(on_path & ~self._there[part][paths])
+        row, position = np.nonzero(on_path & ~self._delivered[part][paths])
         found, first = np.unique(paths[row, position], return_index=True)
         if not len(found):
             return None

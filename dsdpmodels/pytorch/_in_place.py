@@ -28,24 +28,24 @@ class Span:
         self, paths: np.ndarray, lengths: np.ndarray, window: int | None, moved: Callable[[np.ndarray], Tensor]
     ) -> None:
         """`paths` [rows, longest] and `lengths` [rows] are as in `Plan`. `moved` copies an array to the device."""
-        self.rows, self._lengths, self._moved = len(lengths), lengths, moved
+        self.rows, self._lengths, self._to_device = len(lengths), lengths, moved
         begins = [0 if window is None else max(0, length - window) for length in lengths.tolist()]
         self._columns = [path[begin:end] for path, begin, end in zip(paths, begins, lengths.tolist())]
-        used = np.zeros(max(int(places.max()) for places in self._columns) + 1, bool)
-        for places in self._columns:
-            used[places] = True
+        used = np.zeros(max(int(slots.max()) for slots in self._columns) + 1, bool)
+        for slots in self._columns:
+            used[slots] = True
         first, count = int(used.argmax()), int(used.sum())
-        self._places: slice | Tensor = slice(first, len(used))
+        self._slots: slice | Tensor = slice(first, len(used))
         self._width, column = len(used) - first, np.arange(len(used)) - first
         if self._width > max(WIDE, SPARSE * count):
-            self._places, self._width, column = moved(np.flatnonzero(used)), count, used.cumsum() - 1
-        self._columns = [column[places] for places in self._columns]
-        seen = np.zeros((self.rows, self._width), bool)
+            self._slots, self._width, column = moved(np.flatnonzero(used)), count, used.cumsum() - 1
+        self._columns = [column[slots] for slots in self._columns]
+        visible = np.zeros((self.rows, self._width), bool)
         for row, columns in enumerate(self._columns):
-            seen[row, columns] = True
-        self._seen = moved(seen)
+            visible[row, columns] = True
+        self._seen = moved(visible)
         self._masks: dict[tuple[int, torch.dtype], Tensor] = {}
-        self._back: Tensor | None = None
+        self._cached_distances: Tensor | None = None
 
     def attend(
         self,
@@ -63,24 +63,24 @@ class Span:
         positions that sparse attention selected, bool [at least rows, longest]. `bias`: [at least rows, heads,
         distances].
         """
-        keys, values = (pool[self._places].transpose(0, 1) for pool in pools)  # [key heads, width, size]
+        keys, values = (pool[self._slots].transpose(0, 1) for pool in pools)  # [key heads, width, size]
         rows, (groups, share) = self.rows, queries.shape[1:3]
         # Treat query heads that share a key head as additional rows, so that the keys need not be repeated.
-        asked = queries[:rows].transpose(0, 1).flatten(1, 2)
-        if keys.shape == values.shape and all(more is None for more in (softcap, sinks, chosen, bias)):
-            mask = self._mask(share, asked.dtype)
-            found = F.scaled_dot_product_attention(asked[None], keys[None], values[None], mask, scale=scaling)[0]
+        flat = queries[:rows].transpose(0, 1).flatten(1, 2)
+        if keys.shape == values.shape and all(option is None for option in (softcap, sinks, chosen, bias)):
+            mask = self._mask(share, flat.dtype)
+            found = F.scaled_dot_product_attention(flat[None], keys[None], values[None], mask, scale=scaling)[0]
             return found.unflatten(1, (rows, share)).transpose(0, 1)
-        scores = ((asked * scaling) @ keys.mT).float().unflatten(1, (rows, share))  # [key heads, rows, share, width]
-        seen = self._seen
+        scores = ((flat * scaling) @ keys.mT).float().unflatten(1, (rows, share))  # [key heads, rows, share, width]
+        visible = self._seen
         if softcap is not None:
             scores = torch.tanh(scores / softcap) * softcap
         if chosen is not None:
-            seen = seen & chosen[:rows].gather(1, self._moved(self._lengths[:, None] - 1) - self._distances())
+            visible = visible & chosen[:rows].gather(1, self._to_device(self._lengths[:, None] - 1) - self._distances())
         if bias is not None:
             near = self._distances().clamp(max=bias.shape[-1])[:, None].expand(-1, groups * share, -1)
             scores = scores + F.pad(bias[:rows], (0, 1)).gather(2, near).unflatten(1, (groups, share)).transpose(0, 1)
-        scores = scores.masked_fill(~seen[:, None], -torch.inf)
+        scores = scores.masked_fill(~visible[:, None], -torch.inf)
         if sinks is not None:  # a sink is an extra position whose value is zero
             each = sinks.float().view(-1, groups, share, 1)[:rows].expand(rows, -1, -1, -1)
             scores = torch.cat([scores, each.transpose(0, 1)], -1)
@@ -96,9 +96,9 @@ class Span:
 
     def _distances(self) -> Tensor:
         """Return each slot's distance from the end of each row's path, [rows, width]; 0 for masked slots."""
-        if self._back is None:
-            back = np.zeros((self.rows, self._width), np.int64)
+        if self._cached_distances is None:
+            distances = np.zeros((self.rows, self._width), np.int64)
             for row, columns in enumerate(self._columns):
-                back[row, columns] = np.arange(len(columns))[::-1]
-            self._back = self._moved(back)
-        return self._back
+                distances[row, columns] = np.arange(len(columns))[::-1]
+            self._cached_distances = self._to_device(distances)
+        return self._cached_distances

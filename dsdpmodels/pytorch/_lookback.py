@@ -2,7 +2,7 @@
 
 The modules' own code still runs. Each receives a row's path in the draft tree where it expects the preceding rows.
 `Recurrence.windows` calls a function on the last few inputs along each row's path, and `Plan` holds the paths and KV
-cache of one forward pass. In each patch, `theirs` is the original method from transformers.
+cache of one forward pass.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ def patch_lookback_modules(decoder: Any, recurrence: Recurrence) -> None:
 
 def _relative_logits(module: Any, *_: Any) -> None:
     """Patch Inkling's position bias, which adds a table entry for the distance to each attention score."""
-    theirs = module.forward
+    original = module.forward
 
     def forward(states: Tensor, queries: Tensor, _: Tensor) -> ByDistance:
         back = -torch.arange(module.rel_extent, device=states.device)
-        return ByDistance(theirs(states, torch.zeros_like(queries), back)[0].transpose(0, 1))
+        return ByDistance(original(states, torch.zeros_like(queries), back)[0].transpose(0, 1))
 
     module.forward = forward
 
 
 def _dynamic_convolution(module: Any, recurrence: Recurrence, _: Any) -> None:
     """Patch Inkling 2's short convolution, whose weights depend on the row."""
-    theirs, size = module.forward, module.conv_kernel_size
-    module.forward = lambda rows, chooses, **_: recurrence.windows(theirs, size, 0, rows, chooses)
+    original, size = module.forward, module.conv_kernel_size
+    module.forward = lambda rows, chooses, **_: recurrence.windows(original, size, 0, rows, chooses)
 
 
 def _ngram_layer(module: Any, recurrence: Recurrence, _: Any) -> None:
@@ -64,20 +64,20 @@ class _IndexKeys:
 
 def _indexed_attention(module: Any, _: Recurrence, decoder: Any) -> None:
     """Patch Qwen3.8-Flash-Next's attention, in which an indexer with its own keys selects the positions."""
-    theirs, choose, size = module.forward, module.indexer.forward, module.indexer.index_head_dim
+    original, choose, size = module.forward, module.indexer.forward, module.indexer.index_head_dim
 
-    def forward(rows: Tensor, rope: Any, *, dsdp_plan: Plan, **more: Any) -> Any:
+    def forward(rows: Tensor, rope: Any, *, dsdp_plan: Plan, **kwargs: Any) -> Any:
         (pool,) = dsdp_plan.pool(module.indexer, rows.new_empty(1, 1, 0, size))
         paths = dsdp_plan.paths()
         longest = max(len(path) for _, path in paths)
         cos, sin = decoder.rotary_emb(rows, torch.arange(longest, device=rows.device)[None, None])
         chosen = rows.new_ones(rows.shape[1], longest, dtype=torch.bool)
         for row, path in paths:
-            seen = chosen[row, : len(path)]
-            turns, keys = (cos[:, : len(path)], sin[:, : len(path)]), _IndexKeys(pool[:, 0], path)
-            seen[:] = choose(rows[:, row : row + 1].clone(), turns, seen[None, None, None], keys)[0, 0, 0]
-        more["attention_mask"] = chosen
-        return theirs(rows, rope, dsdp_plan=dsdp_plan, dsdp_chosen=chosen, **more)
+            visible = chosen[row, : len(path)]
+            cos_sin, keys = (cos[:, : len(path)], sin[:, : len(path)]), _IndexKeys(pool[:, 0], path)
+            visible[:] = choose(rows[:, row : row + 1].clone(), cos_sin, visible[None, None, None], keys)[0, 0, 0]
+        kwargs["attention_mask"] = chosen
+        return original(rows, rope, dsdp_plan=dsdp_plan, dsdp_chosen=chosen, **kwargs)
 
     module.forward = forward
     module.indexer.forward = lambda _rows, _rope, chosen, _cache: chosen

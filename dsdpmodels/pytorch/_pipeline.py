@@ -91,8 +91,8 @@ def partly(kind: type, part: range) -> type:
     The embedding and the output head belong to the part with the first layer.
     """
 
-    def begin(self: Any, config: Any, *more: Any, **named: Any) -> None:
-        kind.__init__(self, config, *more, **named)  # type: ignore[misc]
+    def init(self: Any, config: Any, *args: Any, **kwargs: Any) -> None:
+        kind.__init__(self, config, *args, **kwargs)  # type: ignore[misc]
         _, layers = layers_in(self.get_decoder())
         for number in range(len(layers)):
             if number not in part:
@@ -111,8 +111,8 @@ def partly(kind: type, part: range) -> type:
         finally:
             setattr(decoder, name, layers)
 
-    own = {"__init__": begin, "initialize_weights": initialize_weights, "__module__": kind.__module__}
-    return type(kind.__name__, (kind,), own)
+    members = {"__init__": init, "initialize_weights": initialize_weights, "__module__": kind.__module__}
+    return type(kind.__name__, (kind,), members)
 
 
 def apart(config: Any, part: range) -> Any:
@@ -136,12 +136,12 @@ class PartModel(PathModel):
     def __init__(self, whole: Any, max_context: int, vocab_size: int, part: range) -> None:
         super().__init__(whole, max_context, vocab_size)
         self._name, self._layers = layers_in(self._decoder)
-        self._own = {number: self._layers[number] for number in part}
+        self._loaded = {number: self._layers[number] for number in part}
         self._after = torch.nn.ModuleList([_elsewhere(self._decoder)])
-        self._plain: int = self._decoder.config.get_text_config().hidden_size
-        self.width = self._plain + (0 if self.trail is None else len(Advice._fields))
+        self._hidden_size: int = self._decoder.config.get_text_config().hidden_size
+        self.width = self._hidden_size + (0 if self.trail is None else len(Advice._fields))
         """Elements per row sent between machines."""
-        self._left = torch.empty(0)
+        self._output = torch.empty(0)
         self._hook: Any = None
         self.take(part)
 
@@ -153,28 +153,28 @@ class PartModel(PathModel):
         """Run only the layers in `part` from now on. They must be among the loaded layers."""
         self.part = part
         for number in range(len(self._layers)):
-            self._layers[number] = self._own[number] if number in part else _elsewhere(self._decoder)
+            self._layers[number] = self._loaded[number] if number in part else _elsewhere(self._decoder)
         if self._hook is not None:
             self._hook.remove()
-        self._hook = self._own[part.stop - 1].register_forward_hook(self._leaves)
+        self._hook = self._loaded[part.stop - 1].register_forward_hook(self._save_output)
 
-    def _leaves(self, _: Any, __: Any, left: Any) -> None:
+    def _save_output(self, _: Any, __: Any, output: Any) -> None:
         """Forward hook that saves the output of the last local layer."""
-        self._left = left[0] if isinstance(left, tuple) else left
+        self._output = output[0] if isinstance(output, tuple) else output
 
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Run the embedding and the head's layers, and return the rows to send on: float32 [rows, width]."""
         advice = None if self.trail is None else self.trail.advice
         self.forward(tokens, positions, slots, paths)
-        left = self._numpy(self._left[0, : len(tokens)])
-        return left if self.trail is None else Advice.behind(left, advice)
+        output = self._numpy(self._output[0, : len(tokens)])
+        return output if self.trail is None else Advice.behind(output, advice)
 
     def through(self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Run these layers on their input rows. Input and output are float32 [rows, width]."""
-        rows, told = np.split(given, [self._plain], axis=1)
+        rows, hints = np.split(given, [self._hidden_size], axis=1)
         if self.trail is not None:
-            self.trail.advice = Advice.told(told, self.slots)
-        return np.column_stack([self._along(self._through, rows, positions, slots, paths), told])
+            self.trail.advice = Advice.told(hints, self.slots)
+        return np.column_stack([self._along(self._through, rows, positions, slots, paths), hints])
 
     def _through(self, route: Route, given: np.ndarray, *places: np.ndarray) -> np.ndarray:
         before = self._layers[self.part.start - 1]
@@ -183,12 +183,12 @@ class PartModel(PathModel):
             self._forward(route, np.zeros(len(given), np.int64), *places)
         finally:
             before.given = None
-        return self._numpy(self._left[0, : len(given)])
+        return self._numpy(self._output[0, : len(given)])
 
     @torch.inference_mode()
     def end(self, given: np.ndarray) -> np.ndarray:
         """Apply what follows the last layer, such as the final norm, to the rows from the last stage."""
-        rows = self._rows(given[:, : self._plain])
+        rows = self._rows(given[:, : self._hidden_size])
         self._after[0].given = rows
         setattr(self._decoder, self._name, self._after)
         try:
@@ -209,30 +209,30 @@ class PartModel(PathModel):
 
         A stage knows nothing else about a row.
         """
-        told = []
-        place = np.zeros(1, np.int32)
-        with self._overheard() as heard:
+        inputs = []
+        zero = np.zeros(1, np.int32)
+        with self._record_calls() as calls:
             for token in (0, 1):
-                self.forward(np.array([token]), place, place, place[None])
-                told.append(heard.pop())
-        same = len(told[0]) == len(told[1]) and all(one.equal(other) for one, other in zip(*told))
-        if not same or self._left.shape[2:] != (self._plain,):
+                self.forward(np.array([token]), zero, zero, zero[None])
+                inputs.append(calls.pop())
+        same = len(inputs[0]) == len(inputs[1]) and all(one.equal(other) for one, other in zip(*inputs))
+        if not same or self._output.shape[2:] != (self._hidden_size,):
             raise UnsupportedModel(
                 f"{type(self._decoder).__name__} cannot be split: its layers need more than the previous layer's output"
             )
 
     @contextmanager
-    def _overheard(self) -> Iterator[list[list[torch.Tensor]]]:
+    def _record_calls(self) -> Iterator[list[list[torch.Tensor]]]:
         """Record the tensor arguments of each call to the first local layer, except the hidden states."""
-        heard: list[list[torch.Tensor]] = []
+        calls: list[list[torch.Tensor]] = []
 
-        def hear(_: Any, given: tuple[Any, ...], named: dict[str, Any]) -> None:
-            named = {name: value for name, value in named.items() if name != "hidden_states"}
-            heard.append(list(_tensors((given[1:] if given else (), named))))
+        def record(_: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+            kwargs = {name: value for name, value in kwargs.items() if name != "hidden_states"}
+            calls.append(list(_tensors((args[1:] if args else (), kwargs))))
 
-        hook = self._layers[self.part.start].register_forward_pre_hook(hear, with_kwargs=True)
+        hook = self._layers[self.part.start].register_forward_pre_hook(record, with_kwargs=True)
         try:
-            yield heard
+            yield calls
         finally:
             hook.remove()
 
@@ -288,7 +288,7 @@ class TorchStage:
         """Replace the KV cache with an empty one of `slots` positions, for the layers in `part` (None: all)."""
         self._model.take(part or self.held.part)
         self._model.reserve(slots)
-        self._places = SlotTable(slots, max_context)
+        self._slot_table = SlotTable(slots, max_context)
 
     def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes, coordinates: bytes = b"") -> bytes:
         """Run the layers on float32 `rows`. Each has a cache slot, and `parents` gives the preceding position's."""
@@ -300,10 +300,10 @@ class TorchStage:
                 f"the hidden states have the wrong size: got {len(rows)} bytes for "
                 f"{len(slots)} rows, which take {size} bytes"
             )
-        positions, own = self._places.put(slots, parents), np.array(slots, np.int32)
-        paths, given = paths_of(self._places, own, positions), np.frombuffer(rows, "<f4").reshape(len(slots), -1)
+        positions, own = self._slot_table.put(slots, parents), np.array(slots, np.int32)
+        paths, given = paths_of(self._slot_table, own, positions), np.frombuffer(rows, "<f4").reshape(len(slots), -1)
         found = []
         for at in range(0, len(slots), self._rows):
-            some = slice(at, at + self._rows)
-            found.append(self._model.through(given[some], positions[some], own[some], paths[some]))
+            batch = slice(at, at + self._rows)
+            found.append(self._model.through(given[batch], positions[batch], own[batch], paths[batch]))
         return np.concatenate(found).astype("<f4", copy=False).tobytes()

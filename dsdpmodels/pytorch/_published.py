@@ -29,22 +29,22 @@ def text_part(kind: Any, config: Any) -> tuple[Any, Any]:
             del text.quantization_config
         return kind, text
 
-    def begin(self: Any, *given: Any, **named: Any) -> None:
-        kind.__init__(self, *given, **named)
-        decoder, around = self.get_decoder(), self.base_model
-        others = [name for name, part in around.named_children() if decoder not in part.modules()]
-        for name in others if around not in (self, decoder) else ():
-            setattr(around, name, None)
+    def init(self: Any, *args: Any, **kwargs: Any) -> None:
+        kind.__init__(self, *args, **kwargs)
+        decoder, base = self.get_decoder(), self.base_model
+        others = [name for name, part in base.named_children() if decoder not in part.modules()]
+        for name in others if base not in (self, decoder) else ():
+            setattr(base, name, None)
             unread = rf"^{self.base_model_prefix}\.{re.escape(name)}\."
             self._keys_to_ignore_on_load_unexpected = {*(self._keys_to_ignore_on_load_unexpected or ()), unread}
 
-    return type(kind.__name__, (kind,), {"__init__": begin, "__module__": kind.__module__}), config
+    return type(kind.__name__, (kind,), {"__init__": init, "__module__": kind.__module__}), config
 
 
 def quantisation(config: Any) -> Any:
     """Return the model's `quantization_config`, or None if the weights are not quantized."""
-    places = (config, config.get_text_config())
-    return next(filter(None, (getattr(place, "quantization_config", None) for place in places)), None)
+    configs = (config, config.get_text_config())
+    return next(filter(None, (getattr(each, "quantization_config", None) for each in configs)), None)
 
 
 def dequantize_on_load(config: Any) -> None:
@@ -52,14 +52,14 @@ def dequantize_on_load(config: Any) -> None:
 
     Other methods are left to transformers. Raises UnsupportedModel if transformers cannot load them on this machine.
     """
-    told = quantisation(config)
-    if told is None:
+    settings = quantisation(config)
+    if settings is None:
         return
-    method = told.get("quant_method") if isinstance(told, Mapping) else None
+    method = settings.get("quant_method") if isinstance(settings, Mapping) else None
     try:
         if method in DEQUANTIZERS:
-            told = config.quantization_config = {**told, "quant_method": DEQUANTIZERS[method], "dequantize": True}
-        AutoHfQuantizer.from_config(told).validate_environment(device_map=None, weights_only=True)
+            settings = config.quantization_config = {**settings, "quant_method": DEQUANTIZERS[method], "dequantize": True}
+        AutoHfQuantizer.from_config(settings).validate_environment(device_map=None, weights_only=True)
     except Exception as error:  # a missing package or device, or an unknown method
         how = f"with {method}" if method else "without a quant_method, as in MLX models"
         raise UnsupportedModel(f"its weights are quantised {how}, which transformers cannot read here") from error

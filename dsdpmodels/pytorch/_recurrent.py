@@ -42,9 +42,9 @@ class Recurrence:
     def adapt(self, whole: Any) -> None:
         """Patch a model's layers to call these functions."""
 
-        def call(name: str, *given: Any, **named: Any) -> Any:
-            with torch._C.DisableTorchFunction():  # a step has one row, and is quicker without `WholeVectors`
-                return getattr(self, FUNCTIONS[name])(*given, **named)
+        def call(name: str, *args: Any, **kwargs: Any) -> Any:
+            with torch._C.DisableTorchFunction():  # a step has one row, and is quicker without torch function modes
+                return getattr(self, FUNCTIONS[name])(*args, **kwargs)
 
         _rebind(whole, lambda name, _: partial(call, name))
 
@@ -68,9 +68,9 @@ class Recurrence:
             return [each[0, row].clone(memory_format=torch.contiguous_format) for each in inputs]
 
         found = dict(self._route.scan(call, lambda state, taken: step(state, *taken), empty, take))
-        nothing = torch.zeros_like(next(iter(found.values())))
+        zeros = torch.zeros_like(next(iter(found.values())))
         self._sizes[call] = empty.nbytes, sum(each[0, 0].nbytes for each in inputs)
-        return torch.stack([found.get(row, nothing) for row in range(inputs[0].shape[1])])[None]
+        return torch.stack([found.get(row, zeros) for row in range(inputs[0].shape[1])])[None]
 
     def windows(self, function: Callable[..., Tensor], size: int, fill: int, rows: Tensor, *beside: Tensor) -> Tensor:
         """Apply `function(rows, *beside)` along paths; all tensors are [1, rows, ...]. A row's output may depend only
@@ -97,7 +97,7 @@ class Recurrence:
         return self.windows(last, len(taps), 0, rows.mT).to(rows.dtype).mT
 
     def delta(
-        self, query: Tensor, key: Tensor, value: Tensor, g: Tensor, beta: Tensor, **more: Any
+        self, query: Tensor, key: Tensor, value: Tensor, g: Tensor, beta: Tensor, **options: Any
     ) -> tuple[Tensor, None]:
         """The gated delta rule (Yang, Kautz and Hatamizadeh, 2024): [1, rows, heads, size], gates [1, rows, heads].
         The state is float32 [heads, key size, value size].
@@ -106,7 +106,7 @@ class Recurrence:
 
         def step(state: Tensor, *row: Tensor) -> tuple[Tensor, Tensor]:
             q, k, v, decay, rate = (each.float() for each in row)
-            if more.get("use_qk_l2norm_in_kernel"):
+            if options.get("use_qk_l2norm_in_kernel"):
                 q, k = (each * torch.rsqrt(each.square().sum(-1, keepdim=True) + 1e-6) for each in (q, k))
             q, k = (each.repeat_interleave(heads // len(each), 0)[:, None] for each in (q * size**-0.5, k))
             state = state * decay.exp()[:, None, None]
@@ -116,16 +116,16 @@ class Recurrence:
         empty = value.new_zeros(heads, size, value.shape[3], dtype=torch.float32)
         return self._scan(step, empty, query, key, value, g, beta).to(query.dtype), None
 
-    def mamba2(self, rows: Tensor, dt: Tensor, a: Tensor, b: Tensor, c: Tensor, **more: Any) -> Tensor:
+    def mamba2(self, rows: Tensor, dt: Tensor, a: Tensor, b: Tensor, c: Tensor, **options: Any) -> Tensor:
         """The state space of Mamba-2 (Dao and Gu, 2024): [1, rows, heads, size] -> the same in float32. `b` and `c` are
         [1, rows, groups, state size]; the state is float32 [heads, size, state size].
         """
-        heads, bias, skip = rows.shape[2], more.get("dt_bias"), more.get("D")
+        heads, bias, skip = rows.shape[2], options.get("dt_bias"), options.get("D")
 
         def step(state: Tensor, *row: Tensor) -> tuple[Tensor, Tensor]:
             x, time, into, out = (each.float() for each in row)
             time = time if bias is None else time + bias
-            time = (F.softplus(time) if more.get("dt_softplus") else time).clamp(*more.get("dt_limit", (0.0, None)))
+            time = (F.softplus(time) if options.get("dt_softplus") else time).clamp(*options.get("dt_limit", (0.0, None)))
             into, out = (each.repeat_interleave(heads // len(each), 0) for each in (into, out))
             state = state * (time * a).exp()[:, None, None]
             state.addcmul_((x * time[:, None])[..., None], into[:, None])
@@ -141,17 +141,17 @@ def without_kernels(whole: Any) -> None:
 
     Otherwise it would use GPU-only kernels from other packages if they are installed, and warn if they are not.
     """
-    _rebind(whole, lambda _, theirs: inspect.unwrap(theirs))
+    _rebind(whole, lambda _, original: inspect.unwrap(original))
 
 
-def _rebind(whole: Any, instead: Callable[[str, Any], Any]) -> None:
+def _rebind(whole: Any, replacement: Callable[[str, Any], Any]) -> None:
     """Give each module that calls one of `FUNCTIONS` a copy of its `forward` in which that global name is bound to
-    `instead(name, function)`.
+    `replacement(name, function)`.
     """
     for module in whole.modules():
-        theirs = inspect.unwrap(type(module).forward)
-        names: Mapping[str, Any] = theirs.__globals__
-        if changed := {name: instead(name, names[name]) for name in FUNCTIONS if name in theirs.__code__.co_names}:
-            ours = FunctionType(theirs.__code__, {**names, **changed}, None, theirs.__defaults__, theirs.__closure__)
-            ours.__kwdefaults__ = theirs.__kwdefaults__
-            module.forward = MethodType(ours, module)
+        original = inspect.unwrap(type(module).forward)
+        names: Mapping[str, Any] = original.__globals__
+        if changed := {name: replacement(name, names[name]) for name in FUNCTIONS if name in original.__code__.co_names}:
+            patched = FunctionType(original.__code__, {**names, **changed}, None, original.__defaults__, original.__closure__)
+            patched.__kwdefaults__ = original.__kwdefaults__
+            module.forward = MethodType(patched, module)

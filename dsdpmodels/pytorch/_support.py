@@ -1,6 +1,6 @@
 """Determine from config.json alone whether the PyTorch engine supports a model, and how much memory it needs.
 
-There is no table of families. Instead a *hollow* model is built, with the real shapes but with dummy weights that take
+There is no table of families. Instead a dummy model is built, with the real shapes but with weights that take
 no memory and little time, and it goes through the same check as at load time.
 """
 
@@ -31,9 +31,9 @@ from .quiet import quietly
 
 ANY = Compute()
 """Default compute settings: the device is chosen automatically."""
-COLUMNS = 32  # columns of a hollow matrix that a matmul reads
-DISTINCT = 1 << 18  # maximum distinct rows of a hollow matrix
-WORDS = 256  # vocabulary size of the test sequence
+COLUMNS = 32  # columns of a dummy matrix that a matmul reads
+DISTINCT = 1 << 18  # maximum distinct rows of a dummy matrix
+TEST_VOCAB_SIZE = 256  # vocabulary size of the test sequence
 
 
 @dataclass(frozen=True)
@@ -67,16 +67,16 @@ def state_bytes(config: Mapping[str, Any], compute: Compute = ANY) -> tuple[int,
     The session bytes cover recurrent states, their checkpoints and recorded inputs; they are 0 without such layers.
     Raises UnsupportedModel if there is a :func:`refusal`, and ModelError if the device does not exist.
     """
-    sizes, each = _sizes(config, compute)
-    return sizes.position - sizes.attention + sizes.attention * each // 4, sizes.session
+    sizes, itemsize = _sizes(config, compute)
+    return sizes.position - sizes.attention + sizes.attention * itemsize // 4, sizes.session
 
 
 def weight_bytes(config: Mapping[str, Any], compute: Compute = ANY) -> int:
     """Return the bytes of the loaded weights: only the text model's, after dequantization. Raises as
     :func:`state_bytes` does.
     """
-    sizes, each = _sizes(config, compute)
-    return sizes.weights * each
+    sizes, itemsize = _sizes(config, compute)
+    return sizes.weights * itemsize
 
 
 def _sizes(config: Mapping[str, Any], compute: Compute) -> tuple[_Sizes, int]:
@@ -89,7 +89,7 @@ def _sizes(config: Mapping[str, Any], compute: Compute) -> tuple[_Sizes, int]:
 
 @lru_cache(maxsize=64)
 def _dry_run(text: str) -> _Sizes | str:
-    """Run the load-time check on a hollow model of this config.json. Return its sizes, or why it is unsupported."""
+    """Run the load-time check on a dummy model of this config.json. Return its sizes, or why it is unsupported."""
     try:
         with TemporaryDirectory() as folder:  # transformers treats a file differently from a mapping
             Path(folder, "config.json").write_text(text, "utf-8")
@@ -98,12 +98,12 @@ def _dry_run(text: str) -> _Sizes | str:
         stored = stored or (torch.float32 if quantisation(config) is None else torch.bfloat16)
         kind, config = text_part(kind_of(config), config)
         with followed(kind), quietly():
-            whole = _hollow(kind, config)
-            weights = sum(weight.numel() for weight in whole.parameters())
-            words = min(WORDS, whole.get_output_embeddings().weight.shape[0])
-            set_experts(whole)
-            with _FewColumns(), shallow(whole.get_decoder()):
-                reference, model = Reference(whole, words), PathModel(whole, WORDS, words)
+            hf_model = _dummy_model(kind, config)
+            weights = sum(weight.numel() for weight in hf_model.parameters())
+            vocab_size = min(TEST_VOCAB_SIZE, hf_model.get_output_embeddings().weight.shape[0])
+            set_experts(hf_model)
+            with _FewColumns(), shallow(hf_model.get_decoder()):
+                reference, model = Reference(hf_model, vocab_size), PathModel(hf_model, TEST_VOCAB_SIZE, vocab_size)
                 reference.compare(model)
             with _FewColumns():  # run all layers, so that each reports its cache size
                 model.reserve(1)
@@ -114,35 +114,35 @@ def _dry_run(text: str) -> _Sizes | str:
     return _Sizes(stored, weights, model.attention_bytes, model.position_bytes, model.session_bytes)
 
 
-def _hollow(kind: Any, config: Any) -> Any:
+def _dummy_model(kind: Any, config: Any) -> Any:
     """Build a float32 model whose matrices are overlapping views of one small random buffer."""
     with torch.device("meta"):
-        whole = kind._from_config(config, dtype=torch.float32)
+        hf_model = kind._from_config(config, dtype=torch.float32)
     numbers = torch.randn(4 * DISTINCT, generator=torch.Generator().manual_seed(1)) * COLUMNS**-0.5
-    for number, module in enumerate(whole.modules()):
+    for number, module in enumerate(hf_model.modules()):
         for name, weight in list(module.named_parameters(recurse=False)):
             strides = weight.stride() if weight.numel() <= DISTINCT else [size <= DISTINCT for size in weight.shape]
             view = numbers.as_strided(weight.shape, [*map(int, strides)], number % DISTINCT)
             scales = weight.ndim == 1 and "bias" not in name
-            hollow = torch.nn.Parameter(1 + view if scales else view, requires_grad=False)
-            hollow._is_hf_initialized = True
-            setattr(module, name, hollow)
+            dummy = torch.nn.Parameter(1 + view if scales else view, requires_grad=False)
+            dummy._is_hf_initialized = True
+            setattr(module, name, dummy)
         for name, table in list(module.named_buffers(recurse=False)):
             setattr(module, name, torch.zeros_like(table, device="cpu"))
     with torch.random.fork_rng(devices=[]):
-        whole.initialize_weights()  # fills buffers such as the RoPE tables
-    whole.tie_weights()
-    return whole.eval()
+        hf_model.initialize_weights()  # fills buffers such as the RoPE tables
+    hf_model.tie_weights()
+    return hf_model.eval()
 
 
 class _FewColumns(TorchFunctionMode):  # type: ignore[misc]  # torch's types are not read
-    """Cheap matmuls and lookups for hollow matrices, which PyTorch would otherwise materialize in full."""
+    """Cheap matmuls and lookups for dummy matrices, which PyTorch would otherwise materialize in full."""
 
-    def __torch_function__(self, function: Any, _: Any, given: Any = (), named: Any = None) -> Any:
+    def __torch_function__(self, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
         if function is F.embedding:
-            return given[1][given[0]]
+            return args[1][args[0]]
         if function is F.linear:
-            given = (given[0][..., :COLUMNS], given[1][:, :COLUMNS], *given[2:])
-        elif function is torch.bmm and given[1].nbytes > given[1].untyped_storage().nbytes():
-            given = (given[0][..., :COLUMNS], given[1][:, :COLUMNS])
-        return function(*given, **named or {})
+            args = (args[0][..., :COLUMNS], args[1][:, :COLUMNS], *args[2:])
+        elif function is torch.bmm and args[1].nbytes > args[1].untyped_storage().nbytes():
+            args = (args[0][..., :COLUMNS], args[1][:, :COLUMNS])
+        return function(*args, **kwargs or {})

@@ -26,26 +26,26 @@ class BatchInvariantMode(TorchFunctionMode):  # type: ignore[misc]  # torch's ty
     def __init__(self, dtype: torch.dtype = torch.float32) -> None:
         """`dtype`: the model's data type."""
         super().__init__()
-        self._rounds = dtype.itemsize < 4
+        self._low_precision = dtype.itemsize < 4
 
-    def __torch_function__(self, function: Any, _: Any, given: Any = (), named: Any = None) -> Any:
-        named = named or {}
+    def __torch_function__(self, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
         if function in ELEMENTWISE:
-            count = given[0].numel()
-            pieces = F.pad(given[0].reshape(-1), (0, -count % VECTORS)).split(SINGLE_THREAD_ELEMENTS)
-            return torch.cat([function(piece, *given[1:], **named) for piece in pieces])[:count].view(given[0].shape)
-        if function in PRODUCTS and given[1].ndim == 2 and self._rounds:
-            function, given = F.linear, (given[0], given[1].T)
-        if function is F.linear and self._rounds and given[1].dtype == torch.float32:
+            count = args[0].numel()
+            pieces = F.pad(args[0].reshape(-1), (0, -count % VECTORS)).split(SINGLE_THREAD_ELEMENTS)
+            return torch.cat([function(piece, *args[1:], **kwargs) for piece in pieces])[:count].view(args[0].shape)
+        if function in PRODUCTS and args[1].ndim == 2 and self._low_precision:
+            function, args = F.linear, (args[0], args[1].T)
+        if function is F.linear and self._low_precision and args[1].dtype == torch.float32:
             # For example, a router. Rounding its result to 16 bits would hide a change of kernel from the probe.
-            rows = given[0].reshape(-1, given[0].shape[-1])
+            rows = args[0].reshape(-1, args[0].shape[-1])
             blocks = F.pad(rows, (0, 0, 0, -len(rows) % ROWS)).split(ROWS)
-            found = torch.cat([function(block, *given[1:], **named) for block in blocks])
-            return found[: len(rows)].view(*given[0].shape[:-1], -1)
-        if function is F.linear and not named and (copies := _copies(given[1])) > 1:
-            wider = (None if each is None else torch.cat([each] * copies) for each in given[1:])
-            return function(given[0], *wider)[..., : len(given[1])]
-        return function(*given, **named)
+            found = torch.cat([function(block, *args[1:], **kwargs) for block in blocks])
+            return found[: len(rows)].view(*args[0].shape[:-1], -1)
+        if function is F.linear and not kwargs and (copies := _copies(args[1])) > 1:
+            wider = (None if each is None else torch.cat([each] * copies) for each in args[1:])
+            return function(args[0], *wider)[..., : len(args[1])]
+        return function(*args, **kwargs)
 
 
 def _copies(weight: torch.Tensor) -> int:

@@ -1,6 +1,6 @@
 """Batch-invariant tree attention for all model families in transformers.
 
-Each row attends to the cache slots (*places*) on its own path in the draft tree, in path order. Its sums and their
+Each row attends to the cache slots on its own path in the draft tree, in path order. Its sums and their
 padding then depend only on that path, so drafts, the batch and the cache's history cannot change its bits. This costs a
 copy of each path and one call per leaf, so a GPU reads the cache in place instead (see :mod:`._in_place`).
 
@@ -120,60 +120,60 @@ class Plan:
         return self._spans[window]
 
     @cached_property
-    def _lines(self) -> dict[int, list[int]]:
-        return _lines(self._paths, self._lengths)
+    def _rows_by_leaf(self) -> dict[int, list[int]]:
+        return _group_by_leaf(self._paths, self._lengths)
 
     def groups(self, window: int | None) -> list[Group]:
         """Group the non-padding rows, if each sees only the last `window` positions of its path."""
         if window not in self._groups:
             parts: dict[tuple[int, int, int], list[int]] = defaultdict(list)
-            for line, rows in self._lines.items():
+            for leaf, rows in self._rows_by_leaf.items():
                 for row in rows:
                     length = int(self._lengths[row])
                     begin = 0 if window is None else max(0, length - window) // BUCKET * BUCKET
-                    parts[line, begin, -(-length // BUCKET) * BUCKET].append(row)
+                    parts[leaf, begin, -(-length // BUCKET) * BUCKET].append(row)
             self._groups[window], before = [], np.empty(0, np.int64)
-            for (line, begin, end), rows in sorted(parts.items(), key=lambda part: part[0][1:]):
-                places = np.full(end - begin, self.cache.spare, np.int64)
-                known = self._paths[line, begin : min(end, int(self._lengths[line]))]
-                places[: len(known)] = known
-                seen = self._seen(rows, begin, end, window)
-                self._groups[window].append(self._group(rows, seen, places, before, begin))
-                before = places
+            for (leaf, begin, end), rows in sorted(parts.items(), key=lambda part: part[0][1:]):
+                slots = np.full(end - begin, self.cache.spare, np.int64)
+                known = self._paths[leaf, begin : min(end, int(self._lengths[leaf]))]
+                slots[: len(known)] = known
+                mask = self._mask(rows, begin, end, window)
+                self._groups[window].append(self._group(rows, mask, slots, before, begin))
+                before = slots
         return self._groups[window]
 
-    def _seen(self, rows: Sequence[int], begin: int, end: int, window: int | None) -> np.ndarray:
+    def _mask(self, rows: Sequence[int], begin: int, end: int, window: int | None) -> np.ndarray:
         at, lengths = np.arange(begin, end), self._lengths[list(rows)][:, None]
-        seen = at < lengths
-        return seen if window is None else seen & (at >= lengths - window)
+        mask = at < lengths
+        return mask if window is None else mask & (at >= lengths - window)
 
     def _group(
-        self, rows: Sequence[int], seen: np.ndarray, places: np.ndarray, before: np.ndarray, begin: int
+        self, rows: Sequence[int], mask: np.ndarray, slots: np.ndarray, before: np.ndarray, begin: int
     ) -> Group:
         differ = None
-        if len(before) == len(places):
-            found = np.flatnonzero(before != places)
-            if len(found) < len(places) // 2:  # branches of one tree
-                differ, places = self._tensor(found), places[found]
-        moved = self._tensor
-        return Group(moved(np.array(rows)), moved(seen[:, None, None]), moved(places), differ, begin)
+        if len(before) == len(slots):
+            found = np.flatnonzero(before != slots)
+            if len(found) < len(slots) // 2:  # branches of one tree
+                differ, slots = self._tensor(found), slots[found]
+        to_device = self._tensor
+        return Group(to_device(np.array(rows)), to_device(mask[:, None, None]), to_device(slots), differ, begin)
 
     def _tensor(self, values: np.ndarray) -> torch.Tensor:
         return torch.from_numpy(values).to(self._device)
 
 
-def _lines(paths: np.ndarray, lengths: np.ndarray) -> dict[int, list[int]]:
+def _group_by_leaf(paths: np.ndarray, lengths: np.ndarray) -> dict[int, list[int]]:
     """Group rows by the longest row whose path extends theirs, and which therefore covers all of their slots."""
-    lines: dict[int, list[int]] = {}
+    by_leaf: dict[int, list[int]] = {}
     for row in np.argsort(-lengths, kind="stable").tolist():
         length = lengths[row]
-        for line, rows in lines.items():
-            if np.array_equal(paths[line, :length], paths[row, :length]):
+        for leaf, rows in by_leaf.items():
+            if np.array_equal(paths[leaf, :length], paths[row, :length]):
                 rows.append(row)
                 break
         else:
-            lines[row] = [row]
-    return lines
+            by_leaf[row] = [row]
+    return by_leaf
 
 
 def window_of(module: torch.nn.Module) -> int | None:
@@ -220,7 +220,7 @@ def attend(
     # Query heads that share a key head form one block, whose size depends on the model and not on the batch.
     queries = query[0].transpose(0, 1).reshape(rows, key.shape[1], heads // key.shape[1], size)
     out = queries.new_zeros(*queries.shape[:3], value.shape[-1])
-    held: tuple[torch.Tensor, ...] = ()
+    gathered: tuple[torch.Tensor, ...] = ()
     window = window_of(module) if sliding_window == UNSAID else sliding_window
     if dsdp_plan.cache.in_place:
         span, table = dsdp_plan.span(window or None), None if position_bias is None else position_bias.table
@@ -229,33 +229,33 @@ def attend(
         return out.reshape(1, rows, heads, -1), None
     for group in dsdp_plan.groups(window or None):
         if group.differ is None:
-            held = tuple(pool[group.places] for pool in pools)
+            gathered = tuple(pool[group.places] for pool in pools)
         else:
-            for some, pool in zip(held, pools):
-                some[group.differ] = pool[group.places]
-        keys, values = (some.transpose(0, 1) for some in held)  # [heads, width, size]
-        asked, seen = queries[group.rows], group.seen
+            for each, pool in zip(gathered, pools):
+                each[group.differ] = pool[group.places]
+        keys, values = (each.transpose(0, 1) for each in gathered)  # [heads, width, size]
+        batch, mask = queries[group.rows], group.seen
         if dsdp_chosen is not None:
-            chosen = dsdp_chosen[group.rows, group.begin : group.begin + seen.shape[-1]]
-            seen = seen & F.pad(chosen, (0, seen.shape[-1] - chosen.shape[-1]))[:, None, None]
+            chosen = dsdp_chosen[group.rows, group.begin : group.begin + mask.shape[-1]]
+            mask = mask & F.pad(chosen, (0, mask.shape[-1] - chosen.shape[-1]))[:, None, None]
         if position_bias is not None:
-            for row, one in zip(group.rows.tolist(), seen):
+            for row, one in zip(group.rows.tolist(), mask):
                 sink = None if sinks is None else sinks[0, :, row]
                 out[row] = _biased(queries[row], keys, values, one, scaling, position_bias.table[row], sink)
             continue
         if softcap is not None:
             # One row at a time, because a matmul of several rows would sum in a different order.
-            capped = [_capped(row, keys, values, one, scaling, softcap, s_aux) for row, one in zip(asked, seen)]
+            capped = [_capped(row, keys, values, one, scaling, softcap, s_aux) for row, one in zip(batch, mask)]
             out[group.rows] = torch.stack(capped)
             continue
         if s_aux is not None:
-            asked, keys, values, seen = _with_sinks(asked, keys, values, seen, s_aux / scaling)
-        out[group.rows] = _fused(asked, keys, values, seen, scaling)[:, :, : out.shape[2], : out.shape[3]]
+            batch, keys, values, mask = _with_sinks(batch, keys, values, mask, s_aux / scaling)
+        out[group.rows] = _fused(batch, keys, values, mask, scaling)[:, :, : out.shape[2], : out.shape[3]]
     return out.reshape(1, rows, heads, -1), None
 
 
 def _fused(
-    queries: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, seen: torch.Tensor, scaling: float
+    queries: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, mask: torch.Tensor, scaling: float
 ) -> torch.Tensor:
     """Run PyTorch's fused attention, and return [n, heads, at least share, at least the values' size].
 
@@ -266,13 +266,13 @@ def _fused(
     queries = F.pad(queries, (0, 0, 0, -queries.shape[2] % ALIGNED))
     if keys.shape[-1] != values.shape[-1]:
         size = max(keys.shape[-1], values.shape[-1])
-        queries, keys, values = (F.pad(some, (0, size - some.shape[-1])) for some in (queries, keys, values))
-    keys, values = (some.expand(len(queries), -1, -1, -1) for some in (keys, values))
-    return F.scaled_dot_product_attention(queries, keys, values, attn_mask=seen, scale=scaling)
+        queries, keys, values = (F.pad(each, (0, size - each.shape[-1])) for each in (queries, keys, values))
+    keys, values = (each.expand(len(queries), -1, -1, -1) for each in (keys, values))
+    return F.scaled_dot_product_attention(queries, keys, values, attn_mask=mask, scale=scaling)
 
 
 def _with_sinks(
-    queries: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, seen: torch.Tensor, sinks: torch.Tensor
+    queries: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, mask: torch.Tensor, sinks: torch.Tensor
 ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, torch.Tensor]:
     """Append an attention sink (GPT-OSS): an extra position whose score is the head's sink and whose value is zero.
 
@@ -281,18 +281,18 @@ def _with_sinks(
     heads, width, size = keys.shape
     share = queries.shape[2]
     own = torch.eye(share, dtype=queries.dtype, device=queries.device).expand(len(queries), heads, -1, -1)
-    keys, values = (F.pad(some, (0, share, 0, ALIGNED)) for some in (keys, values))
+    keys, values = (F.pad(each, (0, share, 0, ALIGNED)) for each in (keys, values))
     keys[:, width, size:] = sinks.view(heads, share)
-    seen = F.pad(seen, (0, ALIGNED))
-    seen[..., width] = True
-    return torch.cat([queries, own], -1), keys, values, seen
+    mask = F.pad(mask, (0, ALIGNED))
+    mask[..., width] = True
+    return torch.cat([queries, own], -1), keys, values, mask
 
 
 def _capped(
     queries: torch.Tensor,
     keys: torch.Tensor,
     values: torch.Tensor,
-    seen: torch.Tensor,
+    mask: torch.Tensor,
     scaling: float,
     softcap: float,
     sinks: torch.Tensor | None,
@@ -301,14 +301,14 @@ def _capped(
     if sinks is not None:
         raise RuntimeError("attention sinks combined with soft-capped scores are not supported")
     scores = torch.tanh((queries @ keys.transpose(1, 2)).float() * (scaling / softcap)) * softcap
-    return scores.masked_fill(~seen, -torch.inf).softmax(-1).to(values.dtype) @ values
+    return scores.masked_fill(~mask, -torch.inf).softmax(-1).to(values.dtype) @ values
 
 
 def _biased(
     queries: torch.Tensor,
     keys: torch.Tensor,
     values: torch.Tensor,
-    seen: torch.Tensor,
+    mask: torch.Tensor,
     scaling: float,
     bias: torch.Tensor,
     sinks: torch.Tensor | None,
@@ -317,10 +317,10 @@ def _biased(
     [heads * share, 1] (Inkling).
     """
     scores = (queries @ keys.transpose(1, 2)).float() * scaling
-    end = int(seen.nonzero()[-1, -1]) + 1  # the last visible position is the row itself
+    end = int(mask.nonzero()[-1, -1]) + 1  # the last visible position is the row itself
     near = min(end, bias.shape[-1])
     scores[..., end - near : end] += bias[:, :near].flip(-1).unflatten(0, scores.shape[:2])
-    scores = scores.masked_fill(~seen, -torch.inf)
+    scores = scores.masked_fill(~mask, -torch.inf)
     if sinks is not None:
         scores = torch.cat([scores, sinks.float().unflatten(0, scores.shape[:2])], -1)
     return scores.softmax(-1)[..., : keys.shape[1]].to(values.dtype) @ values

@@ -37,8 +37,8 @@ class Reference:
         """Compute the reference. The model's exceptions propagate."""
         whole.set_attn_implementation("eager")
         without_kernels(whole)
-        places = [whole.config, whole.config.get_text_config(), *whole.modules()]
-        self._windows = {id(place): place for place in places if _has_window(place)}.values()
+        owners = [whole.config, whole.config.get_text_config(), *whole.modules()]
+        self._windows = {id(owner): owner for owner in owners if _has_window(owner)}.values()
         self._name, self._tokens = type(whole).__name__, np.random.default_rng(1).integers(0, vocab_size, LENGTH)
         ids = torch.from_numpy(self._tokens[None]).to(whole.device)
         with torch.inference_mode(), self._narrow():
@@ -57,24 +57,24 @@ class Reference:
             hidden = [model.forward(self._tokens[at], at, at, np.tile(text, (len(at), 1))) for at in orders]
         found, wanted = model.logits(np.concatenate(hidden)), self._logits[np.concatenate(orders)]
         # Use the median, because a near tie may route a single row to another expert.
-        off = float(np.median(np.linalg.norm(found - wanted, axis=1) / np.linalg.norm(wanted, axis=1)))
-        if not off <= self._tolerance:
+        error = float(np.median(np.linalg.norm(found - wanted, axis=1) / np.linalg.norm(wanted, axis=1)))
+        if not error <= self._tolerance:
             raise UnsupportedModel(
                 f"{self._name} gives different logits along a draft tree path than for a plain sequence (off by "
-                f"{100 * off:.2g} %): its layers use earlier tokens outside of attention"
+                f"{100 * error:.2g} %): its layers use earlier tokens outside of attention"
             )
 
     @contextmanager
     def _narrow(self) -> Iterator[None]:
         """Shrink sliding windows temporarily. A window of thousands of positions has no effect on a short sequence."""
-        before = [place.sliding_window for place in self._windows]
+        before = [owner.sliding_window for owner in self._windows]
         try:
-            for place in self._windows:
-                place.sliding_window = WINDOW
+            for owner in self._windows:
+                owner.sliding_window = WINDOW
             yield
         finally:
-            for place, window in zip(self._windows, before):
-                place.sliding_window = window
+            for owner, window in zip(self._windows, before):
+                owner.sliding_window = window
 
 
 @contextmanager
@@ -88,8 +88,8 @@ def followed(kind: type) -> Iterator[None]:
         raise UnsupportedModel(f"{kind.__name__} can't follow a draft tree: {error}") from error
 
 
-def _has_window(place: Any) -> bool:
-    window = getattr(place, "sliding_window", None)
+def _has_window(owner: Any) -> bool:
+    window = getattr(owner, "sliding_window", None)
     return isinstance(window, int) and window > 0
 
 
@@ -97,7 +97,7 @@ def chains(model: PathModel, depth: int) -> ComputesChains:
     """Return a probe function that computes logits for chains of up to `depth` tokens after a fixed context."""
     held = np.arange(HELD, dtype=np.int32)
     context = np.resize(held, max(1, min(CONTEXT, model.max_context - depth)))
-    # `trail` caches the states of recurrent layers. Have it save a checkpoint (mark) where the context ends.
+    # `trail` caches the states of recurrent layers. Have it save a checkpoint where the context ends.
     if model.trail is not None:
         model.trail.advice = Advice(np.full(HELD, context[-1] + 1), np.zeros(HELD, bool))
     model.forward(held, held, held, np.tile(held, (HELD, 1)))

@@ -21,11 +21,11 @@ def device_for(compute: Compute) -> torch.device:
 
 def find_device(compute: Compute) -> torch.device:
     """Return the requested or best available device, without changing any settings. Raises ModelError."""
-    there = {"cuda": torch.cuda.is_available(), "mps": torch.backends.mps.is_available(), "cpu": True}
-    wanted = next(name for name, found in there.items() if found) if compute.device == "auto" else compute.device
+    available = {"cuda": torch.cuda.is_available(), "mps": torch.backends.mps.is_available(), "cpu": True}
+    wanted = next(name for name, found in available.items() if found) if compute.device == "auto" else compute.device
     device = torch.device(wanted)
-    if not there[device.type]:
-        found = ", ".join(name for name, usable in there.items() if usable)
+    if not available[device.type]:
+        found = ", ".join(name for name, usable in available.items() if usable)
         raise ModelError(f"device {wanted}: PyTorch {torch.__version__} finds only {found} here")
     if device.type == "cuda" and device.index is not None and device.index >= torch.cuda.device_count():
         raise ModelError(f"device {wanted}: this machine has {torch.cuda.device_count()} GPU(s), numbered from 0")
@@ -56,6 +56,6 @@ def precision(stored: torch.dtype, device: torch.device) -> torch.dtype:
     """
     if device.type != "cpu" or stored not in (torch.bfloat16, torch.float16):
         return stored
-    there = torch.backends.mkldnn.is_available()  # without oneDNN, as on a Mac, support cannot be queried
-    quick = there and stored is torch.bfloat16 and torch.ops.mkldnn._is_mkldnn_bf16_supported()
-    return stored if quick else torch.float32
+    available = torch.backends.mkldnn.is_available()  # without oneDNN, as on a Mac, support cannot be queried
+    native = available and stored is torch.bfloat16 and torch.ops.mkldnn._is_mkldnn_bf16_supported()
+    return stored if native else torch.float32

@@ -23,22 +23,22 @@ def compute(
     chosen, experts = top_k_index.shape[-1], top_k_index.reshape(-1)
     results = hidden_states.new_empty(len(experts), hidden_states.shape[-1])
     by_expert = experts.argsort(stable=True).split(experts.bincount(minlength=len(module.down_proj)).tolist())
-    for expert, places in enumerate(by_expert):
-        for part in places.split(BLOCK) if len(places) else ():
+    for expert, indices in enumerate(by_expert):
+        for part in indices.split(BLOCK) if len(indices) else ():
             block = F.pad(hidden_states[part // chosen], (0, 0, 0, BLOCK - len(part)))
-            results[part] = _one(module, expert, block)[: len(part)]
+            results[part] = _run_expert(module, expert, block)[: len(part)]
     if module.has_post_expert_norm:
         results = module.post_expert_norm(results)
     weighted = results * top_k_weights.reshape(-1, 1)
     return weighted.view(*top_k_index.shape, -1).sum(1).to(hidden_states.dtype)
 
 
-def _one(module: Any, expert: int, block: torch.Tensor) -> torch.Tensor:
+def _run_expert(module: Any, expert: int, block: torch.Tensor) -> torch.Tensor:
     if module.has_gate:
-        inside = module._apply_gate(_linear(module, "gate_up_proj", expert, block))
+        activated = module._apply_gate(_linear(module, "gate_up_proj", expert, block))
     else:
-        inside = module.act_fn(_linear(module, "up_proj", expert, block))
-    return _linear(module, "down_proj", expert, inside)
+        activated = module.act_fn(_linear(module, "up_proj", expert, block))
+    return _linear(module, "down_proj", expert, activated)
 
 
 def _linear(module: Any, name: str, expert: int, block: torch.Tensor) -> torch.Tensor:

@@ -97,13 +97,13 @@ def shallow(decoder: Any, share: float = 0.0) -> Iterator[None]:
     """
     lists = [each for each in decoder.children() if isinstance(each, torch.nn.ModuleList)]
     types = getattr(decoder.config, "layer_types", None) or ()
-    here = {number: each for number, each in enumerate(max(lists, key=len, default=())) if [*each.parameters()]}
-    layers, kinds = [*here.values()], [(repr(each), types[number : number + 1]) for number, each in here.items()]
+    local = {number: each for number, each in enumerate(max(lists, key=len, default=())) if [*each.parameters()]}
+    layers, kinds = [*local.values()], [(repr(each), types[number : number + 1]) for number, each in local.items()]
     count = max([MIN_LAYERS, int(len(layers) * share), *(kinds.index(kind) + 1 for kind in kinds)])
-    left: dict[str, Any] = {}
-    hooks = [last.register_forward_hook(lambda _, __, out: left.update(out=out)) for last in layers[count - 1 : count]]
+    saved: dict[str, Any] = {}
+    hooks = [last.register_forward_hook(lambda _, __, out: saved.update(out=out)) for last in layers[count - 1 : count]]
     for layer in layers[count:]:
-        layer.forward = lambda *_, **__: left["out"]
+        layer.forward = lambda *_, **__: saved["out"]
     try:
         yield
     finally:

@@ -27,19 +27,19 @@ NOT_READ = frozenset(
 
 def digest(model: Any) -> str:
     """Return the hex SHA-256 of a transformers model's configuration and tensors, including buffers."""
-    whole = hashlib.sha256(_described(model.config.to_dict()))
+    sha256 = hashlib.sha256(_serialize(model.config.to_dict()))
     for part in _digests(tensors_of(model)):
-        whole.update(part)
-    return whole.hexdigest()
+        sha256.update(part)
+    return sha256.hexdigest()
 
 
 def described_in(file: Path) -> bytes:
     """Serialize the config.json entries that can affect a forward pass, independently of transformers' version."""
-    return _described(read_json(file))
+    return _serialize(read_json(file))
 
 
-def _described(values: Mapping[str, Any]) -> bytes:
-    return json.dumps(_read(values), sort_keys=True, default=str).encode()
+def _serialize(values: Mapping[str, Any]) -> bytes:
+    return json.dumps(_relevant(values), sort_keys=True, default=str).encode()
 
 
 def tensors_digest(tensors: Iterable[tuple[str, torch.Tensor]]) -> bytes:
@@ -54,19 +54,19 @@ def tensors_of(module: Any) -> Iterator[tuple[str, torch.Tensor]]:
 
 def _digests(tensors: Iterable[tuple[str, torch.Tensor]]) -> list[bytes]:
     with ThreadPoolExecutor() as pool:
-        return list(pool.map(lambda each: _tensor(*each), tensors))
+        return list(pool.map(lambda each: _tensor_digest(*each), tensors))
 
 
-def _tensor(name: str, tensor: torch.Tensor) -> bytes:
+def _tensor_digest(name: str, tensor: torch.Tensor) -> bytes:
     flat = tensor.detach().cpu().contiguous().reshape(-1)
-    about = hashlib.sha256(f"{name} {flat.dtype} {list(tensor.shape)}\n".encode())
-    about.update(flat.view(torch.uint8).numpy())
-    return about.digest()
+    sha256 = hashlib.sha256(f"{name} {flat.dtype} {list(tensor.shape)}\n".encode())
+    sha256.update(flat.view(torch.uint8).numpy())
+    return sha256.digest()
 
 
-def _read(values: Mapping[str, Any]) -> dict[str, Any]:
+def _relevant(values: Mapping[str, Any]) -> dict[str, Any]:
     return {
-        name: _read(value) if isinstance(value, Mapping) else value
+        name: _relevant(value) if isinstance(value, Mapping) else value
         for name, value in values.items()
         if name not in NOT_READ
     }

@@ -74,14 +74,14 @@ class PathModel:
         self.in_place = reads_in_place(self.device)
         self.floor = 1  # minimum batch size; smaller batches are padded
         self._decoder, self._head = whole.get_decoder(), whole
-        self._known = StandIn(self._decoder)
+        self._stub_decoder = StandIn(self._decoder)
         place = next((name for name, module in whole.named_modules() if module is self._decoder), "")
         if not place:
             raise UnsupportedModel(f"{type(whole).__name__} is not supported: it has no decoder apart from its head")
         if whole.config.get_text_config() is not whole.config:
             place = place.partition(".")[0]  # also replace the module that would insert image embeddings
-        whole.set_submodule(place, self._known)
-        self._recurrence, self._recurs = Recurrence(), recurs(type(whole), whole.config)
+        whole.set_submodule(place, self._stub_decoder)
+        self._recurrence, self._is_recurrent = Recurrence(), recurs(type(whole), whole.config)
         self._recurrence.adapt(self._decoder)
         patch_lookback_modules(self._decoder, self._recurrence)
         self._hidden_bytes = 0
@@ -90,7 +90,7 @@ class PathModel:
     def reserve(self, slots: int, sessions: int = 1) -> None:
         """Replace the cache with an empty one that has `slots` slots and recurrent states for `sessions` sessions."""
         self.slots, self._cache = slots, Cache(slots, self.in_place)
-        self.trail = RecurrentCache(sessions) if self._recurs else None
+        self.trail = RecurrentCache(sessions) if self._is_recurrent else None
 
     @property
     def attention_bytes(self) -> int:
@@ -113,6 +113,7 @@ class PathModel:
 
     @torch.inference_mode()
     def _along(self, compute: Compute, *rows: np.ndarray) -> np.ndarray:
+        """Run `compute`, after restoring the recurrent states that precede these rows, if there are any."""
         return compute(Route(), *rows) if self.trail is None else self.trail.forward(compute, *rows)
 
     def _forward(
@@ -136,6 +137,7 @@ class PathModel:
         return shallow(self._decoder, share)
 
     def _evenly(self) -> Any:
+        """Return a context manager that makes CPU operations batch-invariant."""
         return BatchInvariantMode(self.dtype) if self.device.type == "cpu" else nullcontext()
 
     @torch.inference_mode()
@@ -144,7 +146,7 @@ class PathModel:
         count = len(hidden)
         missing = max(0, self.floor - count)
         states = torch.from_numpy(np.pad(hidden, ((0, missing), (0, 0)))).to(self.device, self.dtype)
-        self._known.hidden = states[None]
+        self._stub_decoder.hidden = states[None]
         # Pass unused embeddings instead of ids, which the wrapper would try to look up in the replaced decoder.
         found = self._head(inputs_embeds=states[None], use_cache=False).logits
         return self._numpy(found[0, :count, : self.vocab_size])

@@ -57,7 +57,7 @@ class TranslatingDraft:
         for request in requests:
             check_tree(request.prefix, request.tokens, request.parents, self.vocab_size)
             session = self._sessions.setdefault(request.key, _Session())
-            answers.append([self._after(request.key, session, _path(request, node)) for node in request.nodes])
+            answers.append([self._candidates(request.key, session, _path(request, node)) for node in request.nodes])
         return answers
 
     def release(self, key: Hashable) -> None:
@@ -65,15 +65,15 @@ class TranslatingDraft:
         if self._sessions.pop(key, None) is not None:
             self._writer.release(key)
 
-    def _after(self, key: Hashable, session: _Session, path: list[int]) -> Candidates:
+    def _candidates(self, key: Hashable, session: _Session, path: list[int]) -> Candidates:
         found = _next(session, path)
         if found is None:
-            session.after, session.said = path, self._guess(key, path)
+            session.after, session.said = path, self._propose(key, path)
             found = _next(session, path)
         ids = [] if found is None else [found]
         return Candidates(np.array(ids, np.int32), np.zeros(len(ids), np.float32))
 
-    def _guess(self, key: Hashable, path: list[int]) -> list[int]:
+    def _propose(self, key: Hashable, path: list[int]) -> list[int]:
         """Return the writer's continuation of ``path`` as target tokens."""
         written = self._writer.write(key, self._text.whole(path), AHEAD)
         self.counters.forwards += 1
@@ -82,8 +82,8 @@ class TranslatingDraft:
             return []
         tail = path[-SEAM:]
         ids = self._text.encode(self._text.whole(tail) + written, begin=False)
-        said = ids[len(tail) :] if ids[: len(tail)] == tail else self._text.encode_more(written)
-        return [token for token in said if token < self.vocab_size]
+        draft = ids[len(tail) :] if ids[: len(tail)] == tail else self._text.encode_more(written)
+        return [token for token in draft if token < self.vocab_size]
 
 
 def _next(session: _Session, path: list[int]) -> int | None:

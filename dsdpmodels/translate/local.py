@@ -21,11 +21,11 @@ class LocalWriter:
     def write(self, key: Hashable, text: str, tokens: int) -> str:
         """See `Writer`. Stops early at an end-of-sequence token or at the context limit."""
         prefix = self._text.encode(text)
-        said: list[int] = []
-        while prefix and len(said) < tokens:
-            parents = range(len(said))
+        generated: list[int] = []
+        while prefix and len(generated) < tokens:
+            parents = range(len(generated))
             try:
-                ((found,),) = self._backend.expand([ExpandRequest(key, prefix, said, parents, (len(said),))])
+                ((found,),) = self._backend.expand([ExpandRequest(key, prefix, generated, parents, (len(generated),))])
             except BackendError:
                 break
             if not len(found.logits):
@@ -34,8 +34,8 @@ class LocalWriter:
             token = best if found.ids is None else int(found.ids[best])
             if token in self._text.eos_ids:
                 break
-            said.append(token)
-        return self._text.whole([*prefix, *said])[len(self._text.whole(prefix)) :]
+            generated.append(token)
+        return self._text.whole([*prefix, *generated])[len(self._text.whole(prefix)) :]
 
     def release(self, key: Hashable) -> None:
         """Release the session's state."""

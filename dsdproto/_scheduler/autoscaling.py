@@ -45,12 +45,12 @@ class CapacityModel:
     full: Load | None = None
     """load of a verifier the last time that a session had to queue there"""
     _positions: float = 0.0
-    """prompt positions prefilled per second, as of :attr:`_at`"""
-    _at: float = 0.0
+    """prompt positions prefilled per second, as of :attr:`_updated_at`"""
+    _updated_at: float = 0.0
 
     def read(self, positions: int, now: float) -> None:
         """Record that ``positions`` prompt positions were prefilled."""
-        self._positions, self._at = self._reading(now) + positions / tuning.PREFILL_WINDOW_S, now
+        self._positions, self._updated_at = self._prefill_rate(now) + positions / tuning.PREFILL_WINDOW_S, now
 
     def verifiers(self, load: Load, now: float, replicas: Sequence[ForwardTime]) -> float:
         """Return the verifiers needed for short enough rounds without queueing, at most one per session."""
@@ -63,8 +63,8 @@ class CapacityModel:
             needed = max(needed, load.sessions * load.rows / self.widest, for_speed)
         return min(needed, load.sessions)
 
-    def _reading(self, now: float) -> float:
-        return self._positions * exp(min(self._at - now, 0.0) / tuning.PREFILL_WINDOW_S)
+    def _prefill_rate(self, now: float) -> float:
+        return self._positions * exp(min(self._updated_at - now, 0.0) / tuning.PREFILL_WINDOW_S)
 
     def _for_speed(self, load: Load, now: float, forward: ForwardTime) -> float:
         # The line runs from one session's rows to those of a full verifier, whatever the current batch size is.
@@ -75,5 +75,5 @@ class CapacityModel:
         b = max(forward.seconds(high) - forward.seconds(low), 0.0) / (high - low)
         a = max(forward.seconds(low) - b * low, 1e-9)
         longest = tuning.MAX_ROUND_SLOWDOWN * (a + b * load.rows)
-        prompts = self._reading(now) * (a / PREFILL_CHUNK + b)
+        prompts = self._prefill_rate(now) * (a / PREFILL_CHUNK + b)
         return (b * load.sessions * load.rows + longest * prompts) / (longest - a)

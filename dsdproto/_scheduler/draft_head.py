@@ -27,14 +27,14 @@ class DraftHeadStats:
     _unique: HitRate = field(default_factory=HitRate)
     """fraction of the correct guesses that no drafter also proposed"""
 
-    def observe(self, depth: int, score: int, right: bool, alone: bool) -> None:
+    def observe(self, depth: int, score: int, accepted: bool, alone: bool) -> None:
         """Record the outcome of the guess at ``depth``, from 0, whose predecessors were accepted.
 
         ``score`` is the head's confidence in it, and ``alone`` is whether no drafter proposed the same token.
         """
-        self.acceptance.observe(score, right, first=True)
-        self._by_depth[depth].observe(right, tuning.HEAD_DECAY)
-        if right:
+        self.acceptance.observe(score, accepted, first=True)
+        self._by_depth[depth].observe(accepted, tuning.HEAD_DECAY)
+        if accepted:
             self._unique.observe(alone, tuning.HEAD_DECAY)
 
     def declined(self) -> None:

@@ -19,9 +19,9 @@ class Lookup:
 
     def extend(self, tokens: Sequence[int]) -> None:
         """Append verified tokens, and score the last proposal against them."""
-        for (guess, length), token in zip(self._pending, tokens):
-            self._rates[length].observe(guess == token, decay=0.95)
-            if guess != token:
+        for (draft, length), token in zip(self._pending, tokens):
+            self._rates[length].observe(draft == token, decay=0.95)
+            if draft != token:
                 break
         self._pending = []
         self.tokens += tokens

@@ -29,13 +29,13 @@ class Move(NamedTuple):
 def compare(here: Route, there: Route, response: Response) -> Stay:
     """Return the time per remaining token on two verifiers, and that of the prefill on the second."""
     decode_s = replace(there, uncached=0).cost(response) - there.delay
-    left = response.tokens
-    return Stay(here.cost(response) / left, decode_s / left, 1.0, left, there.prefill_seconds(response))
+    remaining = response.tokens
+    return Stay(here.cost(response) / remaining, decode_s / remaining, 1.0, remaining, there.prefill_seconds(response))
 
 
-def plan_move(placement: Placement, link: int, stay: Stay, transfer: float, idle: bool) -> Move | None:
+def plan_move(placement: Placement, link: int, costs: Stay, transfer: float, idle: bool) -> Move | None:
     """Return the move to ``link`` if it pays. ``transfer``: fraction of the prefill that a KV cache transfer leaves."""
-    net = replace(stay, reading=stay.reading * min(transfer, 1.0))
+    net = replace(costs, reading=costs.reading * min(transfer, 1.0))
     # On an idle machine the prefill delays nobody, so any saving is enough.
     pays = placement.pays(net) or (idle and placement.uneven(net.here, net.there + net.reading / net.left))
-    return Move(link, net, stay.reading, idle) if pays else None
+    return Move(link, net, costs.reading, idle) if pays else None

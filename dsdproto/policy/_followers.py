@@ -39,13 +39,13 @@ class FollowerPolicy:
 
         :param draw: a large random number.
         """
-        fit = [index for index, place in enumerate(places) if place.busy <= self.most_busy]
-        if not fit:
+        eligible = [index for index, place in enumerate(places) if place.busy <= self.most_busy]
+        if not eligible:
             return None
-        apart = [index for index in fit if not places[index].together]
-        fit = apart or fit
-        first = fit.pop(draw % len(fit))
-        if not fit:
+        separate = [index for index in eligible if not places[index].together]
+        eligible = separate or eligible
+        first = eligible.pop(draw % len(eligible))
+        if not eligible:
             return first
-        second = fit[draw // (len(fit) + 1) % len(fit)]
+        second = eligible[draw // (len(eligible) + 1) % len(eligible)]
         return min(first, second, key=lambda index: places[index].busy)

@@ -23,12 +23,12 @@ def abreast(sessions: int, rows: int, machines: Sequence[Sequence[float]], away:
     :param machines: for each machine, its seconds for 0, 1, 2, ... ``rows`` rows.
     :param away: seconds per round in which no machine computes: network latency, and the leader collecting drafts.
     """
-    best, least = 1, 0.0
+    best, best_s = 1, 0.0
     for count in range(1, min(sessions, len(machines)) + 1):
-        taken = [seconds[-(-rows // count)] for seconds in machines]
-        took = max(sum(taken) + away, count * max(taken))  # bound by latency, or by the busiest machine
-        if count == 1 or took < (1 - GAIN) * least:
-            best, least = count, took
+        stage_s = [seconds[-(-rows // count)] for seconds in machines]
+        elapsed = max(sum(stage_s) + away, count * max(stage_s))  # bound by latency, or by the busiest machine
+        if count == 1 or elapsed < (1 - GAIN) * best_s:
+            best, best_s = count, elapsed
     return best
 
 
@@ -37,25 +37,25 @@ class Stopwatch:
     """Measure the time that forward passes spend on the pipeline's first machine, which runs steps in FIFO order."""
 
     cost: CostModel = field(default_factory=CostModel)
-    _asked: dict[Hashable, float] = field(default_factory=dict)
+    _submitted_at: dict[Hashable, float] = field(default_factory=dict)
     """time at which the current step was submitted, by job"""
     _spent: dict[Hashable, float] = field(default_factory=dict)
     """seconds spent on the steps so far, by job"""
-    _free: float = 0.0
+    _idle_since: float = 0.0
     """when the last step ended"""
 
     def asked(self, job: Hashable, now: float) -> None:
         """Record that the next step of a job was submitted."""
-        self._asked[job] = now
+        self._submitted_at[job] = now
 
     def answered(self, job: Hashable, now: float) -> None:
         """Record that the current step of a job has finished."""
-        took = now - max(self._asked.pop(job, now), self._free)
-        self._spent[job] = self._spent.get(job, 0.0) + took
-        self._free = now
+        elapsed = now - max(self._submitted_at.pop(job, now), self._idle_since)
+        self._spent[job] = self._spent.get(job, 0.0) + elapsed
+        self._idle_since = now
 
     def ended(self, job: Hashable, rows: int) -> None:
         """Record that a job is complete. With ``rows`` 0 it is not a decode pass, and its time is discarded."""
-        took = self._spent.pop(job, 0.0)
+        elapsed = self._spent.pop(job, 0.0)
         if rows:
-            self.cost.observe(rows, took)
+            self.cost.observe(rows, elapsed)

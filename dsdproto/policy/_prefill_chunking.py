@@ -1,6 +1,6 @@
 """Choose the chunk size for chunked prefill, so that other sessions do not wait long (SPEC.md, clause V-7).
 
-A chunk (*piece*) is bounded by time, not by rows: 64 positions take 0.1 s on a small model and 2 s on a large one.
+A chunk is bounded by time, not by rows: 64 positions take 0.1 s on a small model and 2 s on a large one.
 But each chunk streams all weights, so chunks of 8 cost a large model 20% more. A verifier with no other sessions
 therefore uses larger chunks, and a session that arrives meanwhile waits for one of them.
 """

@@ -43,17 +43,17 @@ class ResponseHistory:
         held, free = sum([leader == owner[0] for leader, _ in self.shelves]), MAX_OWNERS - len(self.shelves)
         if not answer or not (owner in self.shelves or within_share(held, free, GATEWAY_RATIO)):
             return
-        answers = self.shelves.setdefault(owner, OwnerHistory(acceptance=acceptance)).answers
-        answers.append((now + RESPONSE_TTL_S, answer[:MAX_OWNER_TOKENS]))
-        size = sum([len(tokens) for _, tokens in answers])
+        responses = self.shelves.setdefault(owner, OwnerHistory(acceptance=acceptance)).answers
+        responses.append((now + RESPONSE_TTL_S, answer[:MAX_OWNER_TOKENS]))
+        size = sum([len(tokens) for _, tokens in responses])
         while size > MAX_OWNER_TOKENS:
-            size -= len(answers.popleft()[1])
+            size -= len(responses.popleft()[1])
 
     def expire(self, now: float) -> float | None:
         """Evict expired responses. Return the time of the next expiry, or None if no response is left."""
-        for owner, shelf in list(self.shelves.items()):
-            while shelf.answers and shelf.answers[0][0] <= now:
-                shelf.answers.popleft()
-            if not shelf.answers:
+        for owner, history in list(self.shelves.items()):
+            while history.answers and history.answers[0][0] <= now:
+                history.answers.popleft()
+            if not history.answers:
                 del self.shelves[owner]
-        return min([shelf.answers[0][0] for shelf in self.shelves.values()], default=None)
+        return min([history.answers[0][0] for history in self.shelves.values()], default=None)

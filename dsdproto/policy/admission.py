@@ -104,18 +104,18 @@ class Admission(Generic[T]):
         They are the newest sessions of owners that hold at least twice as much as ``tenant``'s owner would. The factor
         keeps two busy owners from evicting each other in turn. Every owner keeps one session.
         """
-        leaving: list[T] = []
-        while not self._fits(tenant, without=leaving):
+        victims: list[T] = []
+        while not self._fits(tenant, without=victims):
             held: dict[bytes, list[T]] = {}
             for each in self.inside.values():
-                if each not in leaving and not exempt(each):
+                if each not in victims and not exempt(each):
                     held.setdefault(owner(each), []).append(each)
             claim = self._share([*held.pop(owner(tenant), []), tenant])
             largest = max([each for each in held.values() if len(each) > 1], key=self._share, default=[])
             if self._share(largest) < 2 * claim:
                 return []
-            leaving.append(largest[-1])
-        return leaving
+            victims.append(largest[-1])
+        return victims
 
     def _share(self, tenants: list[T]) -> float:
         """Return the fraction that they take of the sessions or of the positions, whichever is larger."""
@@ -139,9 +139,9 @@ class Admission(Generic[T]):
         """Enforce the limits and return the (admitted, evicted) sessions. Call it only between forward passes."""
         if self.positions is None and not self.waiting:
             return [], []
-        gone = self._shrink(now)
-        entered: list[T] = []
-        while self.waiting and (gone or now >= self.look_again):
+        evicted = self._shrink(now)
+        admitted: list[T] = []
+        while self.waiting and (evicted or now >= self.look_again):
             tenant = self.waiting[0]
             if not self._fits(tenant):
                 idle = self._idle(now)
@@ -151,13 +151,13 @@ class Admission(Generic[T]):
                     self.look_again = min(since) + IDLE_AFTER
                     break
                 self.inside.pop(idle[0].key)
-                gone.append(idle[0])
+                evicted.append(idle[0])
                 continue
             self.inside[tenant.key] = self.waiting.pop(0)
             if tenant.idle_since is not None:
                 tenant.idle_since = now  # Give a newly admitted session time to receive a request.
-            entered.append(tenant)
-        return entered, gone
+            admitted.append(tenant)
+        return admitted, evicted
 
     def unsettled(self, now: float) -> bool:
         """Return whether :meth:`settle` may have something to change."""
@@ -167,19 +167,19 @@ class Admission(Generic[T]):
 
     def _shrink(self, now: float) -> list[T]:
         """Evict and return sessions until the admitted ones, which may have grown, fit again."""
-        gone: list[T] = []
+        evicted: list[T] = []
         if self.positions is None:
-            return gone
+            return evicted
         used = sum([tenant.size for tenant in self.inside.values()])
         while used > self.positions and len(self.inside) > 1:
             idle = self._idle(now)
             tenant = idle[0] if idle else max(reversed(self.inside.values()), key=_since)
             del self.inside[tenant.key]
             used -= tenant.size
-            gone.append(tenant)
+            evicted.append(tenant)
             if not idle:
                 insort_left(self.waiting, tenant, key=_since)
-        return gone
+        return evicted
 
     def _fits(self, tenant: T, without: list[T] | None = None) -> bool:
         others = [other for other in self.inside.values() if not without or other not in without]

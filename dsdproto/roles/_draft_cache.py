@@ -1,7 +1,7 @@
 """A drafter's prefix cache: the verifier's policy, applied to the draft model (clause RM-6).
 
 Only sessions in the same *cache domain* may reuse each other's prefixes. ``PrefixReuse`` indexes the cached prefixes,
-and queues the KV cache operations (*errands*) for the model's next job.
+and queues the KV cache operations for the model's next job.
 
 A cached prefix is *behind* if the model has not computed all of it, for example because the drafter was paused, or if
 its context window is due to move. It catches up in place, so it expires and is evicted like any other.

@@ -32,17 +32,17 @@ class DraftSession:
     since: float
     """time of ATTACH"""
     parameters: Parameters | None = None
-    """that the target applies"""
+    """sampling parameters that the target applies"""
     idle_since: float | None = None
-    """since when it has no credit"""
+    """time at which its credit ran out"""
     turn: int | None = None
     """nodes that the leader of this node lets the next step expand; None: it does not schedule the steps"""
     alarm: float | None = None
-    """when the timer is set for"""
+    """deadline of its pending timer"""
     acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
-    """the drafter's, or that of its owner"""
+    """the drafter's shared estimator, or that of ``owner``"""
     owner: Owner | None = None
-    """for whom its answer is remembered; None: it is forgotten"""
+    """leader and domain under which its response is stored for later drafting; None: it is not stored"""
     remembered: tuple[tuple[int, ...], ...] = ()
     """that owner's responses at the time of ATTACH"""
     cache_domain: bytes | None = None
@@ -63,10 +63,12 @@ class DraftSession:
 
     @property
     def grown(self) -> int:
+        """Tokens generated so far."""
         return len(self.tokens) - len(self.contract.prompt)
 
     @property
     def left(self) -> int:
+        """Maximum number of tokens still to be generated."""
         return self.contract.max_tokens - self.grown
 
     def expand(self, nodes: list[DraftNode], shares_cores: bool) -> ExpandItem:

@@ -62,8 +62,8 @@ class ExternalVerifier:
     """draft tokens that matched the engine's output, whether or not they reached the engine in time"""
     _applied: dict[bytes, bytes | None] = field(default_factory=dict)
     """parameters of a contract that the engine applies by itself, by session"""
-    _seats: dict[bytes, _EngineSession] = field(default_factory=dict)
-    """the sessions that the leader has assigned here (*seats*), by session id"""
+    _assigned: dict[bytes, _EngineSession] = field(default_factory=dict)
+    """the sessions that the leader has assigned here, by session id"""
     _by_key: dict[Key, bytes] = field(default_factory=dict)
 
     # ------------------------------------------------------------ the engine's side
@@ -81,7 +81,7 @@ class ExternalVerifier:
         effects: list[Effect] = []
         if session in self.streams:
             self.streams[session] += tokens
-            self._settle(session, effects)
+            self._try_verdict(session, effects)
         return effects
 
     def forget(self, session: bytes) -> None:
@@ -91,9 +91,9 @@ class ExternalVerifier:
 
     def ahead(self, session: bytes) -> list[int]:
         """Return the tokens that the engine has generated since the last VERDICT."""
-        seat = self._seats.get(session)
+        state = self._assigned.get(session)
         stream = self.streams.get(session, [])
-        return stream if seat is None else stream[seat.chain.position - len(seat.contract.prompt) :]
+        return stream if state is None else stream[state.chain.position - len(state.contract.prompt) :]
 
     # ------------------------------------------------------------ the leader's side
 
@@ -125,14 +125,14 @@ class ExternalVerifier:
                         "V-1",
                         "VERIFY is not allowed before ASSIGN opens a session on the channel",
                     )
-                seat = self._seats[session]
-                if seat.verify is not None:
+                state = self._assigned[session]
+                if state.verify is not None:
                     raise PeerError(
                         ErrorCode.OVERLOADED, "V-3", "a VERIFY of this session is waiting for its verdict already"
                     )
-                check_verify(message, seat, self.max_nodes, self.offer.max_context)
-                seat.round, seat.verify = message.round, message
-                self._settle(session, effects)
+                check_verify(message, state, self.max_nodes, self.offer.max_context)
+                state.round, state.verify = message.round, message
+                self._try_verdict(session, effects)
             case Release() | Error():
                 self._drop(key)
             case Seat():
@@ -172,7 +172,7 @@ class ExternalVerifier:
                 "the output so far (`committed` in the leader's ASSIGN) and the tokens that "
                 "the inference engine generated differ",
             )
-        self._seats[assign.session] = _EngineSession(key, assign.contract, chain)
+        self._assigned[assign.session] = _EngineSession(key, assign.contract, chain)
         self._by_key[key] = assign.session
         answer = Assigned(
             model=self.offer.name,
@@ -185,24 +185,24 @@ class ExternalVerifier:
 
     def _drop(self, key: Key) -> None:
         session = self._by_key.pop(key, None)
-        if session is not None and self._seats[session].key == key:
-            del self._seats[session]
+        if session is not None and self._assigned[session].key == key:
+            del self._assigned[session]
 
-    def _settle(self, session: bytes, effects: list[Effect]) -> None:
+    def _try_verdict(self, session: bytes, effects: list[Effect]) -> None:
         """Send the verdict for the pending VERIFY once the engine's output has left its tree or ended the stream."""
-        seat = self._seats.get(session)
-        if seat is None or seat.verify is None:
+        state = self._assigned.get(session)
+        if state is None or state.verify is None:
             return
-        verify = seat.verify
-        below = {
+        verify = state.verify
+        children = {
             (parent, token): node
             for node, (parent, token) in enumerate(zip(parents_of(verify.tokens, verify.parents), verify.tokens), 1)
         }
-        chain, node, depth = seat.chain.copy(), 0, 0
+        chain, node, depth = state.chain.copy(), 0, 0
         for token in self.ahead(session):
             chain.append(token)
-            finish = finish_of(seat.contract, chain, self.offer.max_context)
-            child = below.get((node, token))
+            finish = finish_of(state.contract, chain, self.offer.max_context)
+            child = children.get((node, token))
             if child is not None and finish is None:
                 node, depth = child, depth + 1
                 continue
@@ -214,10 +214,10 @@ class ExternalVerifier:
                 margin=UNKNOWN_MARGIN,
                 finish=None if finish is None else int(finish),
             )
-            seat.chain, seat.verify = chain, None
+            state.chain, state.verify = chain, None
             self.verdicts += 1
             self.accepted += depth + (child is not None)
-            effects.append(Send(*seat.key, verdict))
+            effects.append(Send(*state.key, verdict))
             return
 
 
@@ -230,8 +230,8 @@ def drafts_after(trie: DraftTrie, ahead: Sequence[int], most: int) -> tuple[int,
             return ()
         node = child.id
     chain: list[int] = []
-    while len(chain) < most and (below := trie.children(node)):
-        best = min(below.values(), key=lambda child: (child.cost, child.id))
+    while len(chain) < most and (children := trie.children(node)):
+        best = min(children.values(), key=lambda child: (child.cost, child.id))
         chain.append(best.token)
         node = best.id
     return tuple(chain)

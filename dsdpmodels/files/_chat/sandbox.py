@@ -48,8 +48,8 @@ class Counted:
 class Dict:
     """A restricted replacement for `dict` that exposes no other Python objects."""
 
-    def __call__(self, *pairs: Any, **more: Any) -> dict[Any, Any]:
-        return dict(*pairs, **more)
+    def __call__(self, *pairs: Any, **kwargs: Any) -> dict[Any, Any]:
+        return dict(*pairs, **kwargs)
 
     def fromkeys(self, keys: Any, value: Any = None) -> dict[Any, Any]:
         return dict.fromkeys(keys, value)
@@ -96,9 +96,9 @@ def _environment() -> Any:
     class Environment(ImmutableSandboxedEnvironment):
         """A sandbox that counts function calls as steps, because recursion can be endless too."""
 
-        def call(__self, __context: Any, __function: Any, *args: Any, **more: Any) -> Any:
+        def call(__self, __context: Any, __function: Any, *args: Any, **kwargs: Any) -> Any:
             __context.parent[COUNT].another()
-            return super().call(__context, __function, *args, **more)
+            return super().call(__context, __function, *args, **kwargs)
 
     class Generation(Extension):
         """The `generation` block, which marks assistant output for training. Renders its body unchanged."""
@@ -117,9 +117,9 @@ def _environment() -> Any:
                 raise SecurityError(f"a template may not set {name!r}")
             super().__setitem__(name, value)
 
-    def namespace(*pairs: Any, **more: Any) -> Names:
+    def namespace(*pairs: Any, **kwargs: Any) -> Names:
         names = Names()
-        for name, value in dict(*pairs, **more).items():
+        for name, value in dict(*pairs, **kwargs).items():
             names[name] = value
         return names
 

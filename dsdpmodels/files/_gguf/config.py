@@ -175,19 +175,19 @@ def other_purpose(fields: Mapping[str, Any]) -> str:
     """If the file is not a text generation model, return what it is and what to use instead; otherwise ""."""
     family, kind = fields.get("general.architecture"), fields.get("general.type", "model")
 
-    def said(name: str, usual: Any = None) -> Any:
-        return fields.get(f"{family}.{name}", usual)
+    def get(name: str, default: Any = None) -> Any:
+        return fields.get(f"{family}.{name}", default)
 
     if family == "clip" or kind == "mmproj":
         return "it is the vision or audio part (mmproj) of a model. Use the file without 'mmproj' in its name"
     if kind != "model" or not family:
         return f"it holds {kind!r} of architecture {family!r}, not a whole model. Use the main model file"
-    if said("pooling_type") in POOLINGS:
+    if get("pooling_type") in POOLINGS:
         return f"it is an embedding or reranking model ({family}, with pooling). {CHAT}"
-    if not said("attention.causal", True):
+    if not get("attention.causal", True):
         return f"it is an encoder ({family}), which does not generate tokens. {CHAT}"
-    borrowed = (said("nextn_predict_layers"), said("attention.shared_kv_layers"))
-    if said("target_layers") or said("block_count", -1) in borrowed:
+    borrowed = (get("nextn_predict_layers"), get("attention.shared_kv_layers"))
+    if get("target_layers") or get("block_count", -1) in borrowed:
         return f"it is a draft head ({family}), which runs only inside its target model. Use the target model's file"
     return ""
 
@@ -244,7 +244,7 @@ def _has_default_value(name: str, value: Any, fields: Mapping[str, Any]) -> bool
     heads, width = get("attention.head_count", None), get("embedding_length", None)
     size = width // heads if isinstance(heads, int) and isinstance(width, int) and heads > 0 else 0
     size = get("attention.key_length", size)
-    usual = {
+    defaults = {
         "attention.value_length": size,
         "rope.dimension_count": size,
         "attention.causal": True,
@@ -252,8 +252,8 @@ def _has_default_value(name: str, value: Any, fields: Mapping[str, Any]) -> bool
         "logit_scale": 1.0,
         "attention.scale": size**-0.5 if size else 0,
     }
-    known = usual.get(name, 0)
-    return isinstance(value, int | float) and bool(np.isclose(value, known, rtol=1e-6, atol=0))
+    default = defaults.get(name, 0)
+    return isinstance(value, int | float) and bool(np.isclose(value, default, rtol=1e-6, atol=0))
 
 
 def _short(value: Any) -> str:

@@ -1,7 +1,7 @@
 """Cache of files derived from a .gguf file, in the data directory.
 
 The configuration and tokenizer are written immediately, and bfloat16 weights when the built-in engine needs them. Each
-folder has a metadata file, its *mark*. Folders appear atomically: they are built in a temporary folder and renamed.
+folder has a metadata file. Folders appear atomically: they are built in a temporary folder and renamed.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ def set_mark(directory: Path, mark: Mapping[str, Any]) -> None:
 
 def is_pulled(directory: Path, sha256: str) -> bool:
     """Return whether `directory` contains the pulled model with this digest, including its weights."""
-    mark = mark_of(directory)
-    return mark.get("format") in PULLED and mark.get("gguf_sha256") == sha256
+    metadata = mark_of(directory)
+    return metadata.get("format") in PULLED and metadata.get("gguf_sha256") == sha256
 
 
 def build(target: Path, sha256: str, write: Callable[[Path], None]) -> None:
@@ -71,17 +71,17 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
     Raises UnsupportedModel.
     """
     # `Seen` caches a file's digest until the file changes, so that a large model is hashed only once.
-    seen = {part: Seen(models / KNOWN, [part]) for part in parts_of(gguf) if part.is_file()}
-    digests = _digests(gguf, {part: _digest_from_name(part) or seen[part].recall() for part in seen})
+    cache = {part: Seen(models / KNOWN, [part]) for part in parts_of(gguf) if part.is_file()}
+    digests = _digests(gguf, {part: _digest_from_name(part) or cache[part].recall() for part in cache})
     digest = _combined_digest(digests)
     target = models / f"gguf-{digest[:16]}"
-    mark = mark_of(target)
-    if mark.get("format") != FORMAT or mark.get("gguf_sha256") != digest or mark.get("judged") != JUDGED:
+    metadata = mark_of(target)
+    if metadata.get("format") != FORMAT or metadata.get("gguf_sha256") != digest or metadata.get("judged") != JUDGED:
 
         def fill(work: Path) -> dict[str, Any]:
             file = GgufFile(gguf)
             describe(file, work)
-            if mark.get("gguf_sha256") == digest and not file.refusal and (target / WEIGHTS).is_file():
+            if metadata.get("gguf_sha256") == digest and not file.refusal and (target / WEIGHTS).is_file():
                 replace(target / WEIGHTS, work / WEIGHTS)  # older formats converted the weights identically
             return {
                 "format": FORMAT, "gguf_sha256": digest, "refusal": file.refusal, "gguf": str(gguf.absolute()),
@@ -89,11 +89,11 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
             }  # fmt: skip
 
         place(target, fill)
-    elif mark.get("gguf") != str(gguf.absolute()):
-        set_mark(target, mark | {"gguf": str(gguf.absolute())})  # the file was moved
+    elif metadata.get("gguf") != str(gguf.absolute()):
+        set_mark(target, metadata | {"gguf": str(gguf.absolute())})  # the file was moved
     for part, digest in digests.items():
         if not _digest_from_name(part):
-            seen[part].keep(digest)
+            cache[part].keep(digest)
     return target, str(mark_of(target).get("refusal", ""))
 
 
@@ -136,11 +136,11 @@ def add_weights(directory: Path, progress: Progress = lambda stage, done, total:
     Returns False if the folder has neither weights nor a GGUF source. Raises UnsupportedModel if the GGUF file is gone
     or cannot be converted.
     """
-    mark = mark_of(directory)
-    if (directory / WEIGHTS).is_file() or not mark.get("gguf"):
+    metadata = mark_of(directory)
+    if (directory / WEIGHTS).is_file() or not metadata.get("gguf"):
         return (directory / WEIGHTS).is_file()
-    gguf = Path(mark["gguf"])
-    if not gguf.is_file() or _combined_digest(_digests(gguf, {})) != mark.get("gguf_sha256"):
+    gguf = Path(metadata["gguf"])
+    if not gguf.is_file() or _combined_digest(_digests(gguf, {})) != metadata.get("gguf_sha256"):
         raise UnsupportedModel(
             f"{directory}: was converted from {gguf}, which is missing or has changed; give the .gguf file instead"
         )
@@ -157,14 +157,14 @@ def add_weights(directory: Path, progress: Progress = lambda stage, done, total:
 def place(target: Path, fill: Callable[[Path], dict[str, Any]]) -> None:
     """Build a folder with `fill(work)`, which returns its metadata, and move it to `target`, replacing any old one."""
     with scratch(target.parent) as work:
-        mark = fill(work)
-        set_mark(work, mark)
-        if target.exists() and mark_of(target) != mark:
+        metadata = fill(work)
+        set_mark(work, metadata)
+        if target.exists() and mark_of(target) != metadata:
             shutil.rmtree(target)  # an older format
         try:
             replace(work, target)
         except OSError:
-            if mark_of(target) != mark:  # otherwise another process won the race with an equivalent copy
+            if mark_of(target) != metadata:  # otherwise another process won the race with an equivalent copy
                 raise
 
 
@@ -176,9 +176,9 @@ def sha256_of(path: Path) -> str:
 
 def known_sha256(path: Path, models: Path) -> str:
     """Return `sha256_of(path)`, cached until the file changes."""
-    seen = Seen(models / KNOWN, [path])
-    digest = _digest_from_name(path) or seen.recall() or sha256_of(path)
-    seen.keep(digest)
+    cache = Seen(models / KNOWN, [path])
+    digest = _digest_from_name(path) or cache.recall() or sha256_of(path)
+    cache.keep(digest)
     return digest
 
 

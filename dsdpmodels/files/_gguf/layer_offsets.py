@@ -54,16 +54,16 @@ def download_headers(
     if needs_whole and not allow_whole:
         raise WholeFileRequired
     describe(model, work)
-    mark = {"held": held, "first": first, "contents": dict(model.contents.most_common())}
+    metadata = {"held": held, "first": first, "contents": dict(model.contents.most_common())}
     if needs_whole:
-        return mark | {"needs_whole": True, "refusal": model.refusal}
+        return metadata | {"needs_whole": True, "refusal": model.refusal}
     for file, entry in held.items():
         for name, tensor in read_gguf(work / file)[1].items():
             # Tensors outside any layer belong to layer 0. So does a draft head, which is numbered after the last layer.
             number = int(found[1]) if (found := _LAYER.match(name)) else 0
             layer = str(number if number < model.config["num_hidden_layers"] else 0)
             entry["layers"].setdefault(layer, []).append((tensor.offset, tensor.offset + tensor.data.nbytes))
-    return mark
+    return metadata
 
 
 def _fetch_header(remote: RemoteFile, path: Path, progress: Progress) -> list[tuple[int, int]]:
@@ -84,9 +84,9 @@ def _fetch_header(remote: RemoteFile, path: Path, progress: Progress) -> list[tu
                     break
         else:
             raise UnsupportedModel(f"{path.name}: no GGUF header ends within its first {count} bytes")
-        there = [(0, out.tell())]
+        ranges = [(0, out.tell())]
         for tensor in (tensors[name] for name in ROPE_TENSORS if name in tensors):
             out.seek(tensor.offset)
             remote.read(out, tensor.offset + tensor.data.nbytes, lambda place: None)
-            there.append((tensor.offset, out.tell()))
-    return there
+            ranges.append((tensor.offset, out.tell()))
+    return ranges

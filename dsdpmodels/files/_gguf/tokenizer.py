@@ -24,11 +24,11 @@ SPACE = "▁"
 def tokenizer_refusal(fields: Mapping[str, Any]) -> str:
     """Return why a GGUF file's tokenizer cannot be converted and what to do instead, or "" if it can."""
     kind, name = fields.get("tokenizer.ggml.model"), str(fields.get("tokenizer.ggml.pre", "missing"))
-    instead = "Use the model's Hugging Face repository or directory, which includes the original tokenizer"
+    advice = "Use the model's Hugging Face repository or directory, which includes the original tokenizer"
     if kind not in ("gpt2", "llama", "gemma4"):
-        return f"its tokenizer type is {kind!r}; supported types are gpt2, llama and gemma4. {instead}"
+        return f"its tokenizer type is {kind!r}; supported types are gpt2, llama and gemma4. {advice}"
     if kind == "gpt2" and name not in SPLITTERS:
-        return f"its pre-tokenizer is {name!r}; supported ones are {', '.join(sorted(SPLITTERS))}. {instead}"
+        return f"its pre-tokenizer is {name!r}; supported ones are {', '.join(sorted(SPLITTERS))}. {advice}"
     return ""
 
 
@@ -90,7 +90,7 @@ def _byte_level(fields: Mapping[str, Any]) -> Any:
         [*steps, pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)]
     )
     tokenizer.decoder = decoders.ByteLevel()
-    _add_special_tokens(tokenizer, entries, fields, begin=name in BEGINNING)
+    _add_special_tokens(tokenizer, entries, fields, add_bos=name in BEGINNING)
     return tokenizer
 
 
@@ -109,15 +109,15 @@ def _sentence_piece(fields: Mapping[str, Any], gemma: bool) -> Any:
         merges = merges_of({t: i for t, i, kind in entries if kind in (NORMAL, USER_DEFINED)}, scores)
     unknown = next((token for token, _, kind in entries if kind == UNKNOWN), None)
     prefix = bool(fields.get("tokenizer.ggml.add_space_prefix", not gemma))
-    bytes_there = any(kind == BYTE for _, _, kind in entries)
+    has_bytes = any(kind == BYTE for _, _, kind in entries)
     tokenizer = Tokenizer(
-        models.BPE(vocab=vocabulary, merges=merges, unk_token=unknown, fuse_unk=True, byte_fallback=bytes_there)
+        models.BPE(vocab=vocabulary, merges=merges, unk_token=unknown, fuse_unk=True, byte_fallback=has_bytes)
     )
     spaces = normalizers.Replace(" ", SPACE)
     tokenizer.normalizer = normalizers.Sequence([normalizers.Prepend(SPACE), spaces]) if prefix else spaces
     steps: list[Any] = [decoders.Replace(SPACE, " "), decoders.ByteFallback(), decoders.Fuse()]
     tokenizer.decoder = decoders.Sequence([*steps, decoders.Strip(" ", 1, 0)] if prefix else steps)
-    _add_special_tokens(tokenizer, entries, fields, begin=True)
+    _add_special_tokens(tokenizer, entries, fields, add_bos=True)
     return tokenizer
 
 
@@ -137,11 +137,11 @@ def merges_of(vocabulary: Mapping[str, int], scores: Sequence[float]) -> list[tu
 
 
 def _add_special_tokens(
-    tokenizer: Any, entries: Sequence[tuple[str, int, int]], fields: Mapping[str, Any], begin: bool
+    tokenizer: Any, entries: Sequence[tuple[str, int, int]], fields: Mapping[str, Any], add_bos: bool
 ) -> None:
     """Register the tokens that are never split, and the BOS and EOS tokens to add around a sequence.
 
-    `begin`: whether to add BOS if the file does not specify it.
+    `add_bos`: whether to add BOS if the file does not specify it.
     """
     from tokenizers import AddedToken, processors
 
@@ -150,7 +150,7 @@ def _add_special_tokens(
     # Use one call, because each call scans all tokens.
     tokenizer.add_tokens([AddedToken(token, normalized=False, special=special) for token, special in whole])
     named = _named_tokens(fields)
-    around = {"bos_token": begin, "eos_token": False}
+    around = {"bos_token": add_bos, "eos_token": False}
     wanted = [name in named and bool(fields.get(f"tokenizer.ggml.add_{name}", usual)) for name, usual in around.items()]
     if fields.get("tokenizer.ggml.model") == "gemma4":  # ignore the file: early converters set this wrongly
         wanted[0] = "bos_token" in named

@@ -85,10 +85,10 @@ def snapshot(name: HubName) -> Path | None:
 
 def point_to(name: HubName, commit: str) -> None:
     """Make `commit` the revision that `snapshot` returns. Call this once its files are downloaded."""
-    place = cache_folder(name) / "refs" / BRANCH
-    if commit != BRANCH and (not place.is_file() or place.read_bytes().strip() != commit.encode()):
-        place.parent.mkdir(parents=True, exist_ok=True)
-        replace_file(place, commit.encode(), 0o644)
+    ref = cache_folder(name) / "refs" / BRANCH
+    if commit != BRANCH and (not ref.is_file() or ref.read_bytes().strip() != commit.encode()):
+        ref.parent.mkdir(parents=True, exist_ok=True)
+        replace_file(ref, commit.encode(), 0o644)
 
 
 def snapshots(name: HubName) -> list[Path]:
@@ -212,14 +212,14 @@ def model_files(files: Iterable[str]) -> list[str]:
 
 def pick_gguf(name: HubName, files: Iterable[str]) -> str:
     """Return the .gguf file (or first shard) that `name` selects. Raises UnsupportedModel unless just one matches."""
-    whole = model_files(files)
-    found = fitting(name.file, whole)
+    candidates = model_files(files)
+    found = fitting(name.file, candidates)
     if not name.file and len(found) > 1:
-        found = fitting(USUAL, whole) or found
+        found = fitting(USUAL, candidates) or found
     found = sorted({parts_of(Path(file))[0].as_posix() for file in found})
     if len(found) != 1:
         what = "several files match" if found else "no file matches"
-        raise UnsupportedModel(f"{name}: {what}; use {name.repository}:FILE with one of {', '.join(whole) or 'none'}")
+        raise UnsupportedModel(f"{name}: {what}; use {name.repository}:FILE with one of {', '.join(candidates) or 'none'}")
     return found[0]
 
 

@@ -55,22 +55,22 @@ class RemoteFile(Protocol):
 
 
 class Remote:
-    """A file on the hub. The constructor and reads raise ModelError, and errors that `hub.explained` converts to it."""
+    """A file on the hub. The constructor and reads raise ModelError, and errors that `hub_errors` converts to it."""
 
     def __init__(self, name: HubName, file: str, commit: str, size: int = 0) -> None:
         """`size` is the file size in bytes, used if the hub does not report one; 0 means unknown."""
-        self._name, self._file, self._asked = name, file, commit
-        self._found, self._headers = with_retries(name, lambda: place_of(name, file, commit))
+        self._name, self._file, self._requested_commit = name, file, commit
+        self._metadata, self._headers = with_retries(name, lambda: place_of(name, file, commit))
         self._stale = False
-        self.commit: str = self._found.commit_hash
+        self.commit: str = self._metadata.commit_hash
         """The commit that was served. A mirror that stores only one revision returns it regardless of the request."""
-        self.etag: str = self._found.etag
+        self.etag: str = self._metadata.etag
         """Identifies the file's content."""
-        self.size: int | None = self._found.size if self._found.size is not None else size or None
+        self.size: int | None = self._metadata.size if self._metadata.size is not None else size or None
 
     def of_that_commit(self) -> Remote:
         """Return self, or raise ModelError if the hub served a different revision than the one requested."""
-        if self.commit != self._asked:
+        if self.commit != self._requested_commit:
             raise self._changed()
         return self
 
@@ -119,55 +119,55 @@ class Remote:
         if end is not None and out.tell() >= end:
             return  # complete, even if the connection broke after the last byte
         if self._stale:  # the signed URL may have expired, or the file may have changed
-            self._found, self._headers = place_of(self._name, self._file, self._asked)
-            if self._found.etag != self.etag:
+            self._metadata, self._headers = place_of(self._name, self._file, self._requested_commit)
+            if self._metadata.etag != self.etag:
                 raise self._changed()
         self._stale = True
         start = 0 if end is None else out.tell()
-        asked = self._headers | {"Accept-Encoding": "identity"}
+        headers = self._headers | {"Accept-Encoding": "identity"}
         if end is not None and not (or_all and (start, end) == (0, self.size)):
-            asked["Range"] = f"bytes={start}-{end - 1}"
+            headers["Range"] = f"bytes={start}-{end - 1}"
         limit = constants.HF_HUB_DOWNLOAD_TIMEOUT
-        with get_session().stream("GET", self._found.location, headers=asked, timeout=limit) as answer:
-            hf_raise_for_status(answer)
-            first, last = self._span(answer, start, end, or_all)
-            came = out.seek(first)
-            for piece in answer.iter_bytes():
-                came += len(piece)
+        with get_session().stream("GET", self._metadata.location, headers=headers, timeout=limit) as response:
+            hf_raise_for_status(response)
+            first, last = self._span(response, start, end, or_all)
+            received = out.seek(first)
+            for piece in response.iter_bytes():
+                received += len(piece)
                 out.write(piece if end is None else piece[: end - out.tell()])
                 show(out.tell())
-                if end is not None and came > end:
+                if end is not None and received > end:
                     break
-        if end is not None and (came < end or came > (last or end)):  # a connection that breaks raises instead
+        if end is not None and (received < end or received > (last or end)):  # a connection that breaks raises instead
             out.seek(first)
             raise UnexpectedResponse(f"the response for {self._file} does not have the requested length")
         self._stale = False
 
-    def _span(self, answer: Any, start: int, end: int | None, or_all: bool) -> tuple[int, int | None]:
+    def _span(self, response: Any, start: int, end: int | None, or_all: bool) -> tuple[int, int | None]:
         """Return the byte range that a response contains, according to its headers. Raises UnexpectedResponse."""
-        told = answer.headers
-        packed = told.get("Content-Encoding", "identity") != "identity"
-        length = None if packed else told.get("Content-Length")
-        if not or_all and any(_etag_in(each) not in ("", self.etag) for each in (*answer.history, answer)):
+        headers = response.headers
+        compressed = headers.get("Content-Encoding", "identity") != "identity"
+        length = None if compressed else headers.get("Content-Length")
+        if not or_all and any(_etag_in(each) not in ("", self.etag) for each in (*response.history, response)):
             raise UnexpectedResponse(f"the server sent a different version of {self._file} than requested")
-        if answer.status_code == 206 and end is not None:
-            wanted, said = f"bytes {start}-{end - 1}/{self.size}", told.get("Content-Range", "")
-            if packed or said.lower() != wanted or length not in (None, str(end - start)):
+        if response.status_code == 206 and end is not None:
+            wanted, content_range = f"bytes {start}-{end - 1}/{self.size}", headers.get("Content-Range", "")
+            if compressed or content_range.lower() != wanted or length not in (None, str(end - start)):
                 raise UnexpectedResponse(f"the response is not the requested {wanted} of {self._file}")
             return start, end
         whole = self.size is None or length == str(self.size) or (length is None and or_all and not start)
-        if answer.status_code != 200 or not whole:
+        if response.status_code != 200 or not whole:
             raise UnexpectedResponse(NOT_A_HUB_MESSAGE)
         if not or_all:
             raise UnexpectedResponse(f"the server sends whole files only; download them with `dsdp pull {self._name}`")
         return 0, self.size
 
 
-def _etag_in(answer: Any) -> str:
+def _etag_in(response: Any) -> str:
     """Return the etag of a hub response. Return "" for storage servers, which use different etags."""
-    if "X-Repo-Commit" not in answer.headers:
+    if "X-Repo-Commit" not in response.headers:
         return ""
-    etag = answer.headers.get("X-Linked-Etag") or ("" if answer.is_redirect else answer.headers.get("ETag", ""))
+    etag = response.headers.get("X-Linked-Etag") or ("" if response.is_redirect else response.headers.get("ETag", ""))
     return etag.removeprefix("W/").strip('"')
 
 
@@ -206,7 +206,7 @@ def place_of(name: HubName, file: str, commit: str) -> tuple[Any, dict[str, str]
     return found, headers
 
 
-def with_retries(name: HubName, ask: Callable[[], T], got: Callable[[], int] | None = None) -> T:
+def with_retries(name: HubName, request: Callable[[], T], bytes_done: Callable[[], int] | None = None) -> T:
     """Return `ask()`, retrying after transient failures. Raise the last error if the retries run out.
 
     :param got: returns a download's progress. Any progress resets the failure count.
@@ -214,15 +214,15 @@ def with_retries(name: HubName, ask: Callable[[], T], got: Callable[[], int] | N
     from huggingface_hub import errors
 
     _check_session()
-    failures, furthest = 0, got() if got else 0
+    failures, furthest = 0, bytes_done() if bytes_done else 0
     while True:
         try:
-            return ask()
+            return request()
         except (UnexpectedResponse, errors.HTTPError) as error:
-            if got and got() > furthest:
-                failures, furthest = 0, got()
+            if bytes_done and bytes_done() > furthest:
+                failures, furthest = 0, bytes_done()
             failures += 1
-            seconds = _retry_delay(error, failures, under_way=got is not None)
+            seconds = _retry_delay(error, failures, downloading=bytes_done is not None)
             if seconds is None or failures == MAX_ATTEMPTS:
                 raise
             if seconds:
@@ -234,26 +234,26 @@ def with_retries(name: HubName, ask: Callable[[], T], got: Callable[[], int] | N
             raise
 
 
-def _retry_delay(error: Exception, failures: int, under_way: bool) -> int | None:
+def _retry_delay(error: Exception, failures: int, downloading: bool) -> int | None:
     """Return the seconds to wait before retrying, or None if a retry is pointless."""
     from huggingface_hub import errors
 
-    usual: int = 2 ** (failures - 1)
+    backoff: int = 2 ** (failures - 1)
     if not isinstance(error, errors.HfHubHTTPError):
-        return None if _is_connect_error(error) and not under_way else usual  # fail fast without a network
+        return None if _is_connect_error(error) and not downloading else backoff  # fail fast without a network
     status = error.response.status_code
     if status in (408, 429) or status >= 500:
-        asked = _retry_after(error.response)
-        return max(usual, asked) if asked <= MAX_RETRY_WAIT_S else None
-    if under_way and status in EXPIRED_URL_STATUSES and not isinstance(error, errors.RepositoryNotFoundError):
-        return usual // 2
+        retry_after = _retry_after(error.response)
+        return max(backoff, retry_after) if retry_after <= MAX_RETRY_WAIT_S else None
+    if downloading and status in EXPIRED_URL_STATUSES and not isinstance(error, errors.RepositoryNotFoundError):
+        return backoff // 2
     return None
 
 
-def _retry_after(answer: Any) -> int:
+def _retry_after(response: Any) -> int:
     """Return the seconds to wait according to Retry-After or `RateLimit: "api";r=0;t=55`, or 0 if neither is set."""
-    after = re.fullmatch("([0-9]{1,9})", answer.headers.get("Retry-After", ""))
-    found = after or re.search(r"\br=0; *t=([0-9]{1,9})", answer.headers.get("RateLimit", ""))
+    after = re.fullmatch("([0-9]{1,9})", response.headers.get("Retry-After", ""))
+    found = after or re.search(r"\br=0; *t=([0-9]{1,9})", response.headers.get("RateLimit", ""))
     return int(found[1]) if found else 0
 
 
@@ -276,10 +276,10 @@ def reason(error: Exception) -> str:
 
     text = str(error) or type(error).__name__
     if isinstance(error, errors.HfHubHTTPError):
-        answer = error.response
-        text = f"the server returned {answer.status_code} {answer.reason_phrase}"
-        text += f" ({said})" if (said := answer.headers.get("X-Error-Message")) else ""
-        text += f" and asked to wait {seconds} s" if (seconds := _retry_after(answer)) else ""
+        response = error.response
+        text = f"the server returned {response.status_code} {response.reason_phrase}"
+        text += f" ({detail})" if (detail := response.headers.get("X-Error-Message")) else ""
+        text += f" and asked to wait {seconds} s" if (seconds := _retry_after(response)) else ""
     elif _is_connect_error(error):
         proxies = sorted(f"{kind.upper()}_PROXY" for kind in getproxies() if kind in ("http", "https", "all"))
         text = f"there is no connection ({text})" + (f", with {' and '.join(proxies)} set" if proxies else "")

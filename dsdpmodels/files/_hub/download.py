@@ -58,7 +58,7 @@ Look = Callable[[HubName, Sequence[str], Listing], None]
 
 
 def unseen(name: HubName, files: Sequence[str], listing: Listing) -> None:
-    """Accept every model. This is the default `Look` (pre-download check)."""
+    """Accept every model. This is the default check."""
 
 
 def fetch(name: HubName, progress: Progress, say: Say = silent, look: Look = unseen) -> None:
@@ -124,7 +124,7 @@ def _download(name: HubName, commit: str, sizes: Mapping[str, int], progress: Pr
     missing = {file: remote for file, remote in remotes.items() if not has_size(folder / file, remote.size)}
     # A new revision shares most files with the previous one, and an earlier attempt may have left a partial file.
     new = {each.etag: each.size or 0 for each in missing.values() if not has_size(blobs / each.etag, each.size)}
-    needed = sum(max(0, size - size_there(_part(blobs / etag))) for etag, size in new.items())
+    needed = sum(max(0, size - size_there(_partial_path(blobs / etag))) for etag, size in new.items())
     check_space(name, needed, cache_folder(name).parent, say=say if new else silent, variable="HF_HOME")
     bar = Bytes(progress, sum(new.values()))
     notes = cache_folder(name) / BLOB_NOTES
@@ -148,7 +148,7 @@ def size_there(part: Path) -> int:
         return 0
 
 
-def _part(blob: Path) -> Path:
+def _partial_path(blob: Path) -> Path:
     return blob.with_name(f"{blob.name}.dsdp.incomplete")
 
 
@@ -163,14 +163,14 @@ def _fetch_file(remote: Remote, blob: Path, link: Path, bar: Bytes) -> None:
         if has_size(link, remote.size):
             return  # another process was faster
         if new := not has_size(blob, remote.size):
-            _receive(remote, _part(blob), bar)
-            replace(_part(blob), blob)
+            _receive(remote, _partial_path(blob), bar)
+            replace(_partial_path(blob), blob)
         link.unlink(missing_ok=True)  # a dangling link or a truncated file
         try:
             link.symlink_to(os.path.relpath(blob, link.parent))
             link.stat()  # Some systems report success but do not create or follow the link.
         except OSError:  # without links, as on most Windows machines, the snapshot holds the file itself
-            replace(blob if new else shutil.copyfile(blob, _part(blob)), link)
+            replace(blob if new else shutil.copyfile(blob, _partial_path(blob)), link)
 
 
 def _fetch_huge(name: HubName, file: str, remote: Remote, bar: Bytes, force: bool) -> None:
@@ -182,8 +182,8 @@ def _fetch_huge(name: HubName, file: str, remote: Remote, bar: Bytes, force: boo
         hf_hub_download(cached.repository, file, revision=remote.commit, force_download=force, tqdm_class=bar.part)
     )
     with link.open("rb") as data:
-        right = has_digest(data, remote.etag)
-    if not right:
+        valid = has_digest(data, remote.etag)
+    if not valid:
         link.resolve().unlink()
         link.unlink(missing_ok=True)
         raise remote.other_bytes()
@@ -265,7 +265,7 @@ class Bytes:
         class Part:
             """The subset of tqdm's interface that huggingface_hub calls."""
 
-            def __init__(self, initial: int = 0, **more: Any) -> None:
+            def __init__(self, initial: int = 0, **kwargs: Any) -> None:
                 outer.show(initial)
 
             def update(self, count: float | None = 1) -> None:
@@ -304,16 +304,16 @@ def explained(name: HubName, beside: Path | None = None) -> Iterator[None]:
     """
     from huggingface_hub import constants, errors
 
-    place, needed = without_secrets(constants.ENDPOINT), beside is not None
+    endpoint, needed = without_secrets(constants.ENDPOINT), beside is not None
     folder = beside or cache_folder(name).parent
     try:
         yield
     except errors.GatedRepoError as error:
         raise ModelError(
-            f"{name} is a gated model: accept its terms at {place}/{name.repository}, then run `hf auth login`"
+            f"{name} is a gated model: accept its terms at {endpoint}/{name.repository}, then run `hf auth login`"
         ) from error
     except errors.RepositoryNotFoundError as error:
-        raise ModelError(f"{name}: {place} has no such model; if it is private, run `hf auth login`") from error
+        raise ModelError(f"{name}: {endpoint} has no such model; if it is private, run `hf auth login`") from error
     except errors.OfflineModeIsEnabled as error:
         if needed or not is_whole(name):
             raise ModelError(f"{name} is not downloaded, and HF_HUB_OFFLINE prevents downloading it") from error
@@ -326,4 +326,4 @@ def explained(name: HubName, beside: Path | None = None) -> Iterator[None]:
             advice = f"set {'DSDP_HOME' if needed else 'HF_HOME'} to use another folder"
             raise ModelError(f"{name}: {error.filename}: {error.strerror}; {advice}") from error
         else:
-            raise ModelError(f"{name}: cannot be downloaded from {place}: {reason(error)}") from error
+            raise ModelError(f"{name}: cannot be downloaded from {endpoint}: {reason(error)}") from error

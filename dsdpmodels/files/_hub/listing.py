@@ -88,7 +88,7 @@ def listing_of(name: HubName) -> Listing:
     """Request the newest revision's listing from the hub. The hub client's exceptions propagate."""
     from huggingface_hub import HfApi, constants
 
-    def ask() -> Any:
+    def request() -> Any:
         try:
             found = HfApi().model_info(name.repository, files_metadata=True, timeout=constants.HF_HUB_ETAG_TIMEOUT)
         except (json.JSONDecodeError, UnicodeDecodeError, KeyError, TypeError) as error:
@@ -97,7 +97,7 @@ def listing_of(name: HubName) -> Listing:
             raise UnexpectedResponse(NOT_A_HUB_MESSAGE)
         return found
 
-    info = with_retries(name, ask)
+    info = with_retries(name, request)
     sizes = {file.rfilename: file.size or 0 for file in info.siblings or () if not OUTSIDE.search(file.rfilename)}
     gguf = info.gguf or {}
     config = info.config or {}
@@ -143,12 +143,12 @@ def _weights(name: HubName, sizes: Mapping[str, int], indexed: Collection[str] |
         return [WHOLE] if WHOLE in found else [file for file in found if "/" not in file]
     if indexed is None:
         return [INDEX, *(file for file in found if PART.fullmatch(file) and "/" not in file)]
-    lacking = sorted(set(indexed) - set(found))
-    if indexed and not lacking:
+    missing = sorted(set(indexed) - set(found))
+    if indexed and not missing:
         return [INDEX, *sorted(indexed)]
     if WHOLE in found:
         return [WHOLE]  # the index is left over from the model that this one was derived from
     if not found:
         return []
-    what = f"names {lacking[0]!r}, which is not a safetensors file in this revision" if lacking else "has no weight_map"
+    what = f"names {missing[0]!r}, which is not a safetensors file in this revision" if missing else "has no weight_map"
     raise UnsupportedModel(f"{name}: {INDEX} {what}")

@@ -1,7 +1,7 @@
 """Download only some layers of a hub model, into an ordinary model folder whose weight files are sparse.
 
 The folder is in the data directory, because other programs expect complete files in the hub's cache. Its metadata file
-(*mark*) records each file's downloaded byte ranges under "held", so that downloads can resume and more layers can be
+records each file's downloaded byte ranges under "held", so that downloads can resume and more layers can be
 added. `begin` creates the folder with only the headers, and `complete` downloads a `part`, a range of layers.
 """
 
@@ -101,8 +101,8 @@ def missing_ranges(folder: Path, needed: Iterable[tuple[str, list[Span]]]) -> di
     """Return what is not downloaded yet of some files' byte ranges."""
     held, found = mark_of(folder).get("held", {}), {}
     for file, spans in needed:
-        there = _merge_spans((low, high) for low, high in held[file]["ranges"])
-        found[file] = [gap for low, high in _merge_spans(spans) if low < high for gap in gaps(low, high, there)]
+        downloaded = _merge_spans((low, high) for low, high in held[file]["ranges"])
+        found[file] = [gap for low, high in _merge_spans(spans) if low < high for gap in gaps(low, high, downloaded)]
     return {file: spans for file, spans in found.items() if spans}
 
 
@@ -112,9 +112,9 @@ def _needed(folder: Path, held: Mapping[str, Any], part: range) -> Iterator[tupl
         if "layers" in entry:
             yield file, [(low, high) for layer in part for low, high in entry["layers"].get(str(layer), ())]
     for path, names in weight_files(folder).items() if held else ():
-        places = tensor_places(path)
-        mine = [name for name in (places if names is None else names) if name in places and wanted(name, part)]
-        yield path.relative_to(folder).as_posix(), [places[name] for name in mine]
+        offsets = tensor_places(path)
+        needed = [name for name in (offsets if names is None else names) if name in offsets and wanted(name, part)]
+        yield path.relative_to(folder).as_posix(), [offsets[name] for name in needed]
 
 
 def complete(folder: Path, part: range, progress: Progress, say: Say = silent) -> None:
@@ -163,20 +163,20 @@ def _same_file(name: HubName, folder: Path, file: str) -> Remote:
     """Return the hub file that the partial download came from. Raises ModelError if the file has since changed."""
     from huggingface_hub import errors
 
-    mark, size = mark_of(folder), (folder / file).stat().st_size
+    metadata, size = mark_of(folder), (folder / file).stat().st_size
     try:
-        remote = Remote(name, file, mark.get("commit", BRANCH), size)
+        remote = Remote(name, file, metadata.get("commit", BRANCH), size)
     except errors.RevisionNotFoundError:  # the history was squashed, but the file may be unchanged
         remote = Remote(name, file, BRANCH, size)
-    if remote.etag != mark["held"][file]["etag"]:
+    if remote.etag != metadata["held"][file]["etag"]:
         raise ModelError(f"{name} has changed on the hub: run `dsdp models --remove {name}`, then download it again")
     return remote
 
 
 def _fetch_piece(remote: RemoteFile, folder: Path, file: str, span: Span, bar: Bytes) -> None:
     """Download one byte range into the sparse file, and record how much of it arrived."""
-    mark, (start, end) = mark_of(folder), span
-    entry = mark["held"][file]
+    metadata, (start, end) = mark_of(folder), span
+    entry = metadata["held"][file]
     with (folder / file).open("r+b") as out:
         out.seek(start)
         try:
@@ -185,7 +185,7 @@ def _fetch_piece(remote: RemoteFile, folder: Path, file: str, span: Span, bar: B
             out.flush()
             os.fsync(out.fileno())
             entry["ranges"] = _merge_spans([*map(tuple, entry["ranges"]), (start, out.tell())])
-            set_mark(folder, mark)
+            set_mark(folder, metadata)
     bar.finish(end - start)
 
 
@@ -216,10 +216,10 @@ def _fetch_header(remote: RemoteFile, out: BinaryIO, bar: Bytes) -> int:
     size = remote.known_size()
     extend(out, size)
     remote.read(out, min(size, BEGINNING), bar.show)
-    came = out.tell()
+    received = out.tell()
     out.seek(0)
     header = 8 + int.from_bytes(out.read(8), "little")
-    out.seek(came)
+    out.seek(received)
     if header <= size:
         remote.read(out, header, lambda place: None)
     return out.tell()

@@ -86,32 +86,32 @@ def fetch_model(name: str, progress: Progress, say: Say) -> bool:
     fetch_headers(name, progress)
     if folder := find_part(name, PART_OF):
         with _downloading(mark_of(folder).get(PART_OF, name)):
-            if PART_OF in (mark := mark_of(folder)):  # Another process may have finished it.
-                _finish(folder, mark, progress, say)
+            if PART_OF in (metadata := mark_of(folder)):  # Another process may have finished it.
+                _finish(folder, metadata, progress, say)
     return peer_copy(name) is not None
 
 
-def _finish(folder: Path, mark: Mapping[str, Any], progress: Progress, say: Say) -> None:
-    held = mark["held"]
+def _finish(folder: Path, metadata: Mapping[str, Any], progress: Progress, say: Say) -> None:
+    held = metadata["held"]
     missing = {file: gaps(0, (folder / file).stat().st_size, held[file]["ranges"]) for file in held}
-    _fetch_ranges(folder, missing, mark[PART_OF], progress, say)
+    _fetch_ranges(folder, missing, metadata[PART_OF], progress, say)
     for file, entry in held.items():  # Every chunk was verified, so loading need not hash the file again.
         Seen(home() / "models" / KNOWN, [folder / file]).keep(entry["etag"])
-    first = {"first": mark["first"]} if "first" in mark else {}
-    set_mark(folder, {"format": FORMAT, COPY_OF: mark[PART_OF], **first})
+    first = {"first": metadata["first"]} if "first" in metadata else {}
+    set_mark(folder, {"format": FORMAT, COPY_OF: metadata[PART_OF], **first})
 
 
 def _create_folder(name: str, files: Mapping[str, PeerFile], progress: Progress) -> None:
     weights = sorted(filter(is_weight_file, files), reverse=True)
 
     def fill(work: Path) -> dict[str, Any]:
-        mark = {"format": FORMAT, PART_OF: name}
+        metadata = {"format": FORMAT, PART_OF: name}
         if weights and all(file.endswith(".gguf") for file in weights):
             shards = {file: files[file] for file in weights}
-            mark |= _gguf_layers.download_headers(shards, work, progress, allow_whole=True)
+            metadata |= _gguf_layers.download_headers(shards, work, progress, allow_whole=True)
             if name.startswith(PREFIX) and GENERATION_CONFIG in files:  # It has the Modelfile's settings.
                 hub_layers.download_headers({GENERATION_CONFIG: files[GENERATION_CONFIG]}, work, progress)
-            return mark
+            return metadata
         held = hub_layers.download_headers(files, work, progress)
         if not weights:
             (work / INDEX).unlink(missing_ok=True)
@@ -119,7 +119,7 @@ def _create_folder(name: str, files: Mapping[str, PeerFile], progress: Progress)
         # transformers would unpickle any other file that the index names.
         if set(weight_files(work)) != {work / file for file in held}:
             raise UnsupportedModel(f"{name}: the peer's weight files are not those that the model's index lists")
-        return mark | {"held": held}
+        return metadata | {"held": held}
 
     folder = part_path(name)
     check_space(name, sum(files[file].known_size() for file in files.keys() - weights), folder.parent)
@@ -130,13 +130,13 @@ def _create_folder(name: str, files: Mapping[str, PeerFile], progress: Progress)
 def _fetch_ranges(
     folder: Path, missing: Mapping[str, list[hub_layers.Span]], what: str, progress: Progress, say: Say
 ) -> None:
-    mark = mark_of(folder)
-    digests = {file: entry["etag"] for file, entry in mark["held"].items()}
+    metadata = mark_of(folder)
+    digests = {file: entry["etag"] for file, entry in metadata["held"].items()}
 
     def has_same_weights(manifest: Manifest) -> bool:
         return {file.digest.hex() for file in manifest.files} >= set(digests.values())
 
-    if (found := find_model(mark[PART_OF], progress, has_same_weights)) is None:
+    if (found := find_model(metadata[PART_OF], progress, has_same_weights)) is None:
         raise SourceFailed
     files = {file.etag: file for file in found[1].values()}
     hub_layers.fetch_ranges(folder, missing, lambda file: files[digests[file]], f"{what} from peers", progress, say)

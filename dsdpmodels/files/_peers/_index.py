@@ -58,10 +58,10 @@ def index_file(name: str, path: Path, pause: Callable[[], None]) -> tuple[Manife
     if not lock.acquire(timeout=LOCK_TIMEOUT_S):
         raise TimeoutError
     try:
-        seen = Seen(home() / "models" / CACHE, [path])
-        digests = bytes.fromhex(seen.recall()) or _hash(path, pause)
-        if seen.size >= MIN_CACHED_BYTES:
-            seen.keep(digests.hex())
+        cached = Seen(home() / "models" / CACHE, [path])
+        digests = bytes.fromhex(cached.recall()) or _hash(path, pause)
+        if cached.size >= MIN_CACHED_BYTES:
+            cached.keep(digests.hex())
     finally:
         lock.release()
     digest = digests[:DIGEST_BYTES]
@@ -69,7 +69,7 @@ def index_file(name: str, path: Path, pause: Callable[[], None]) -> tuple[Manife
     expected = BLOB.fullmatch(etag_of(path) or path.name)
     if expected and expected[1] != digest.hex():
         raise ModelError(f"{path} is damaged: remove the model, and download it again")
-    return ManifestEntry(name=name, size=seen.size, digest=digest, chunks=hashlib.sha256(chunks).digest()), chunks
+    return ManifestEntry(name=name, size=cached.size, digest=digest, chunks=hashlib.sha256(chunks).digest()), chunks
 
 
 def _hash(path: Path, pause: Callable[[], None]) -> bytes:

@@ -1,6 +1,6 @@
 """Find the folders in the data directory that models are downloaded into piece by piece.
 
-A model has at most one such folder. One field of its metadata (*mark*) names the model, and says how much is there.
+A model has at most one such folder. One field of its metadata names the model, and says how much is there.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def encoder_path(name: str) -> Path:
 
 
 def find_part(name: str, field: str) -> Path | None:
-    """Return the model's folder if its mark has `field`, or else None."""
+    """Return the model's folder if its metadata has `field`, or else None."""
     hub = parse_name(name)
     name = str(hub or name)
     folder = part_path(name)
@@ -49,13 +49,13 @@ def find_part(name: str, field: str) -> Path | None:
         return folder
     files = {}
     for other in sorted(folder.parent.glob("part-*")):
-        mark = mark_of(other)
-        if field in mark and name_key(str(mark[field])) == name_key(name) and (hub or name.startswith(PREFIX)):
+        metadata = mark_of(other)
+        if field in metadata and name_key(str(metadata[field])) == name_key(name) and (hub or name.startswith(PREFIX)):
             return other
         # A GGUF folder is keyed by file name, but users may give only the quantization, or omit the file.
-        repository, _, file = str(mark.get(field)).partition(":")
+        repository, _, file = str(metadata.get(field)).partition(":")
         if file and hub and name_key(repository) == name_key(hub.repository):
-            first = mark.get("first", "")  # Unlike the name, this includes a subfolder.
+            first = metadata.get("first", "")  # Unlike the name, this includes a subfolder.
             files[first if first.endswith(file) else file] = other
     if hub is not None:
         with suppress(UnsupportedModel):
@@ -67,6 +67,6 @@ def peer_copy(name: str) -> Manifest | None:
     """Return the manifest of a model that was downloaded whole from peers, or None."""
     if (folder := find_part(name, COPY_OF)) is None:
         return None
-    mark = mark_of(folder)
-    manifest = Manifest(as_requested(mark[COPY_OF], name), Origin.PEERS, folder / mark.get("first", ""))
+    metadata = mark_of(folder)
+    manifest = Manifest(as_requested(metadata[COPY_OF], name), Origin.PEERS, folder / metadata.get("first", ""))
     return manifest if manifest.is_ready() else None

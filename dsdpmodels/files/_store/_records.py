@@ -1,6 +1,6 @@
 """What the data directory holds for each model: downloads, derived folders and registrations.
 
-Each folder has a metadata file (*mark*) that names its source. `served/` has a note for each model that was served.
+Each folder has a metadata file that names its source. `served/` has a note for each model that was served.
 """
 
 from __future__ import annotations
@@ -82,9 +82,9 @@ def _downloads() -> Iterator[Record]:
 
 def _folders() -> Iterator[Record]:
     for path in sorted((home() / "models").glob(f"[!.]*/{MARK}")):
-        mark = noted(path)
-        if kind := next(filter(mark.get, SOURCE_KEYS), None):
-            yield Record(str(mark[kind]), path.parent, kind)
+        metadata = noted(path)
+        if kind := next(filter(metadata.get, SOURCE_KEYS), None):
+            yield Record(str(metadata[kind]), path.parent, kind)
 
 
 def _served() -> Iterator[Record]:

@@ -56,8 +56,8 @@ def absolute_name(model: str) -> str:
 
     Raises ModelError if several local models are served under that name.
     """
-    whole = model.removesuffix(Q4)
-    if whole.startswith(PREFIX) or (parse_name(whole) and not Path(whole).exists()):
+    base_name = model.removesuffix(Q4)
+    if base_name.startswith(PREFIX) or (parse_name(base_name) and not Path(base_name).exists()):
         return model
-    manifest = resolve(whole)
-    return manifest.name + model.removeprefix(whole) if manifest else model
+    manifest = resolve(base_name)
+    return manifest.name + model.removeprefix(base_name) if manifest else model

@@ -58,10 +58,10 @@ class TokenizerFiles:
         entries = self.config.get("added_tokens_decoder")
         try:
             if entries is None:  # the legacy file has only the ids
-                older = self.optional("added_tokens.json").items()
+                legacy = self.optional("added_tokens.json").items()
                 entries = {
                     number: {"content": token, "special": token in self.special, "normalized": False}
-                    for token, number in older
+                    for token, number in legacy
                 }
             found = {int(number): dict(entry) for number, entry in entries.items()}
             if not all(isinstance(entry["content"], str) for entry in found.values()):
@@ -71,16 +71,16 @@ class TokenizerFiles:
         return dict(sorted(found.items()))
 
     @cached_property
-    def _about(self) -> dict[str, Any]:
+    def _merged_config(self) -> dict[str, Any]:
         """The configuration, overridden by special_tokens_map.json unless it has `added_tokens_decoder`."""
-        older = {} if "added_tokens_decoder" in self.config else self.optional("special_tokens_map.json")
-        return {**self.config, **older}
+        legacy = {} if "added_tokens_decoder" in self.config else self.optional("special_tokens_map.json")
+        return {**self.config, **legacy}
 
     @cached_property
     def named(self) -> dict[str, str]:
         """Named special tokens, such as bos_token."""
         found = {}
-        for key, value in self._about.items():
+        for key, value in self._merged_config.items():
             token = _content(value)
             if key.endswith("_token") and isinstance(token, str):
                 found[key] = token
@@ -91,7 +91,7 @@ class TokenizerFiles:
         """All tokens that the files declare special, whether or not they are added tokens."""
         found = set(self.named.values())
         for key in EXTRA:
-            more = self._about.get(key) or ()
+            more = self._merged_config.get(key) or ()
             more = more.values() if isinstance(more, Mapping) else more if isinstance(more, list) else ()
             found |= {token for token in map(_content, more) if isinstance(token, str)}
         return frozenset(found)
@@ -131,8 +131,8 @@ class TokenizerFiles:
 
         try:
             with self.path.open("rb") as file:
-                marked = file.read(len(BOM)) == BOM
-            text = self.path.read_text("utf-8-sig") if marked else None  # as some editors save it
+                has_bom = file.read(len(BOM)) == BOM
+            text = self.path.read_text("utf-8-sig") if has_bom else None  # as some editors save it
             tokenizer = Tokenizer.from_file(str(self.path)) if text is None else Tokenizer.from_str(text)
         except Exception as error:  # the library raises bare Exception
             raise UnsupportedModel(f"{self.path}: not a readable tokenizer: {error}") from error

@@ -2,10 +2,10 @@
 
 A head's state is a matrix S [key_dim, value_dim]. A step updates it to decay * S + k (v - decay * S^T k) * rate, and
 outputs S^T q. The columns of S are independent, so a *strip* of columns runs through all steps of a forward pass while
-it is in the L1 cache: a state is read from memory once, and written only where it becomes a checkpoint (a *mark*, see
-`_trail`). No sum runs across lanes, and results are bit-identical for any number of threads.
+it is in the L1 cache: a state is read from memory once, and written only where it becomes a checkpoint (see
+`_recurrent_cache`). No sum runs across lanes, and results are bit-identical for any number of threads.
 
-The steps of a forward pass arrive as a table (see `_states`). The *tape* stores each row's input projections, and the
+The steps of a forward pass arrive as a table (see `_states`). A log stores each row's input projections, and the
 convolution reads earlier rows from it.
 
 The kernel is generated as LLVM IR, on vectors of `LANES` (8) floats. `wide` is its work buffer, with one row per token.
@@ -86,18 +86,18 @@ class GatedDelta(Kind[DeltaNet]):
         """Load a word of a step from the step table, which is the first argument of `e`."""
         return e.b.load(e.at(e.given[0], e.b.mul(step, i64(TAPED + self.block.taps)), word))
 
-    def _taped(self, e: RangeEmitter, step: ir.Value, tap: int) -> ir.Value:
-        """Return a tape row's address for the block numbered in `e`'s second argument. The last tap is the step."""
+    def _logged_input(self, e: RangeEmitter, step: ir.Value, tap: int) -> ir.Value:
+        """Return a logged row's address for the block in `e`'s second argument. The last tap is the step itself."""
         return e.at(e.b.inttoptr(self._word(e, step, TAPED + tap), f32p), e.b.mul(e.given[1], i64(self.sizes.taped)))
 
     def _record(self, module: ir.Module) -> ir.Function:
-        """Emit a function that copies the rows of a range of steps to the tape."""
+        """Emit a function that copies the rows of a range of steps to the input log."""
         e = RangeEmitter(module, "record", [i64p, i64, f32p])
         b = e.b
         with e.loop(e.first, e.last) as step:
-            row, taped = self._word(e, step, ROW), self._taped(e, step, self.block.taps - 1)
+            row, logged = self._word(e, step, ROW), self._logged_input(e, step, self.block.taps - 1)
             with b.if_then(b.icmp_signed(">=", row, i64(0))), e.loop(i64(0), i64(self.sizes.taped), LANES) as i:
-                e.store8(e.load8(e.at(e.given[2], b.mul(row, i64(self.width)), i)), e.at(taped, i))
+                e.store8(e.load8(e.at(e.given[2], b.mul(row, i64(self.width)), i)), e.at(logged, i))
         return e.finish()
 
     def _prepare(self, module: ir.Module) -> ir.Function:
@@ -106,7 +106,7 @@ class GatedDelta(Kind[DeltaNet]):
         b, (prepared, taps, slopes, biases) = e.b, e.given[3:]
         with e.loop(e.first, e.last) as step:
             out = e.at(prepared, b.mul(step, i64(self.sizes.taped)))
-            window = [self._taped(e, step, tap) for tap in range(d.taps)]
+            window = [self._logged_input(e, step, tap) for tap in range(d.taps)]
             with e.loop(i64(0), i64(self.block.channels), LANES) as i:
                 total = e.const8(0.0)
                 for tap, row in enumerate(window):
@@ -130,30 +130,30 @@ class GatedDelta(Kind[DeltaNet]):
         b, (_, number, wide, prepared, steps) = e.b, e.given
         lanes = range(0, self._strip, LANES)
         with e.loop(e.first, e.last) as strip, e.loop(i64(0), steps) as step:
-            column, of_all = b.mul(strip, i64(self._strip)), b.add(b.mul(number, i64(self.sizes.strips)), strip)
+            column, global_strip = b.mul(strip, i64(self._strip)), b.add(b.mul(number, i64(self.sizes.strips)), strip)
             head = b.sdiv(column, i64(d.value_dim))
             key_head = b.srem(head, i64(d.key_heads)) if d.tiled else b.sdiv(head, i64(d.value_heads // d.key_heads))
-            before, after = (self._state(e, step, place, of_all) for place in (BEFORE, AFTER))
-            given = e.at(prepared, b.mul(step, i64(self.sizes.taped)))
-            query = e.at(given, b.mul(key_head, i64(d.key_dim)))
-            decay, rate = (e.splat(b.load(e.at(given, head, self.block.channels + at))) for at in (0, self._gates))
-            known, found = ([e.var(e.const8(0.0)) for _ in lanes] for _ in range(2))
+            before, after = (self._state(e, step, place, global_strip) for place in (BEFORE, AFTER))
+            inputs = e.at(prepared, b.mul(step, i64(self.sizes.taped)))
+            query = e.at(inputs, b.mul(key_head, i64(d.key_dim)))
+            decay, rate = (e.splat(b.load(e.at(inputs, head, self.block.channels + at))) for at in (0, self._gates))
+            predicted, outputs = ([e.var(e.const8(0.0)) for _ in lanes] for _ in range(2))
             with e.loop(i64(0), i64(d.key_dim)) as k:
                 key, line = e.splat(b.load(e.at(query, k, self._keys))), b.mul(k, i64(self._strip))
-                for cell, at in zip(known, lanes):
+                for cell, at in zip(predicted, lanes):
                     e.set(cell, e.fma(key, e.load8(e.at(before, line, at)), e.get(cell)))
-            values = [e.load8(e.at(given, column, 2 * self._keys + at)) for at in lanes]
-            news = [b.fmul(b.fsub(value, b.fmul(decay, e.get(cell))), rate) for value, cell in zip(values, known)]
+            values = [e.load8(e.at(inputs, column, 2 * self._keys + at)) for at in lanes]
+            deltas = [b.fmul(b.fsub(value, b.fmul(decay, e.get(cell))), rate) for value, cell in zip(values, predicted)]
             with e.loop(i64(0), i64(d.key_dim)) as k:
-                asked, key = (e.splat(b.load(e.at(query, k, at))) for at in (0, self._keys))
+                q, key = (e.splat(b.load(e.at(query, k, at))) for at in (0, self._keys))
                 line = b.mul(k, i64(self._strip))
-                for cell, new, at in zip(found, news, lanes):
+                for cell, new, at in zip(outputs, deltas, lanes):
                     state = e.fma(key, new, b.fmul(decay, e.load8(e.at(before, line, at))))
                     e.store8(state, e.at(after, line, at))
-                    e.set(cell, e.fma(asked, state, e.get(cell)))
+                    e.set(cell, e.fma(q, state, e.get(cell)))
             row = self._word(e, step, ROW)
             with b.if_then(b.icmp_signed(">=", row, i64(0))):
-                for cell, at in zip(found, lanes):
+                for cell, at in zip(outputs, lanes):
                     e.store8(e.get(cell), e.at(wide, b.mul(row, i64(self.width)), column, at))
         return e.finish()
 

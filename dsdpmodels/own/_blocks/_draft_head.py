@@ -33,14 +33,14 @@ class DraftHead:
         """`weights` are the head's tensors. Raises UnsupportedModel."""
         c = model.config
         assert c.stack is not None
-        around, layer = (Tensors(weights, DRAFT_HEAD + name, c.stack.centred) for name in ("", "layers.0."))
+        top_level, layer = (Tensors(weights, DRAFT_HEAD + name, c.stack.centred) for name in ("", "layers.0."))
         self._model = model
-        self._norms = [around.norm(f"pre_fc_norm_{name}.weight", c.hidden) for name in ("embedding", "hidden")]
-        self._final = around.norm("norm.weight", c.hidden)
-        self._merge = Head(model, around.matrix("fc.weight", c.hidden, 2 * c.hidden)[0])
+        self._norms = [top_level.norm(f"pre_fc_norm_{name}.weight", c.hidden) for name in ("embedding", "hidden")]
+        self._final = top_level.norm("norm.weight", c.hidden)
+        self._merge = Head(model, top_level.matrix("fc.weight", c.hidden, 2 * c.hidden)[0])
         blocks = plan_layer(c.stack, (next(c.stack.blocks(Attention)), c.stack.layers[-1][1]), layer, model.q4)
-        place = InMemory(sum(packing.size_of(parts) for block in blocks for packing, parts in block.matrices.values()))
-        self._blocks = [Loaded(block, 0, model.short, place) for block in blocks]
+        storage = InMemory(sum(packing.size_of(parts) for block in blocks for packing, parts in block.matrices.values()))
+        self._blocks = [Loaded(block, 0, model.short, storage) for block in blocks]
         self.make_room()
 
     def make_room(self) -> None:

@@ -28,7 +28,7 @@ SUM_EPS = 1e-6
 """Added to the sum by which sigmoid routing weights are divided."""
 
 
-class _Wide(NamedTuple):
+class _WorkArrays(NamedTuple):
     """A mixture's arrays within the work buffer `wide`.
 
     A *choice* is one expert selected for one row. Choices are numbered row by row; a choice's *place* is its index
@@ -52,11 +52,11 @@ class _Wide(NamedTuple):
 
 class Mixture(Kind[Experts]):
     @property
-    def _widths(self) -> _Wide:
+    def _widths(self) -> _WorkArrays:
         """Floats per row of each array."""
         x, small = self.block, padded(2 * self.block.chosen)
         routed = x.chosen * x.hidden, x.chosen * intermediate_stride(x.inner)
-        return _Wide(padded(x.count) + GROUP, small, small, small, *routed, intermediate_stride(x.shared), x.hidden)
+        return _WorkArrays(padded(x.count) + GROUP, small, small, small, *routed, intermediate_stride(x.shared), x.hidden)
 
     @property
     def width(self) -> int:
@@ -73,44 +73,44 @@ class Mixture(Kind[Experts]):
         self._run_experts(e, wide)
         e.for_rows(self._add_up(e.module, bool(self.block.shared)), self._summands(e.x[0], wide), MANY)
 
-    def _arrays(self, e: Kernel) -> _Wide:
+    def _arrays(self, e: Kernel) -> _WorkArrays:
         b = e.b
-        wide = _Wide(*(e.at(e.wide, b.mul(e.rows, i64(first))) for first in [0, *accumulate(self._widths[:-1])]))
+        wide = _WorkArrays(*(e.at(e.wide, b.mul(e.rows, i64(first))) for first in [0, *accumulate(self._widths[:-1])]))
         return wide._replace(places=b.bitcast(wide.places, i64p), sources=b.bitcast(wide.sources, i64p))
 
-    def _score(self, e: Kernel, wide: _Wide) -> None:
+    def _score(self, e: Kernel, wide: _WorkArrays) -> None:
         e.product(
             e.matrix("router"), (self.block.count, self.block.hidden), e.normed, (wide.scores, self._widths.scores)
         )
 
-    def _shared_mlp(self, e: Kernel, wide: _Wide) -> None:
+    def _shared_mlp(self, e: Kernel, wide: _WorkArrays) -> None:
         x = self.block
         matrices = e.matrix("shared gate"), e.matrix("shared up")
         rows = emit_hidden_layer(e.product, matrices, (x.shared, x.hidden), gated(x), e.normed, wide.shared_between)
         e.product(e.matrix("shared down"), (x.hidden, x.shared), rows, (wide.shared, x.hidden))
 
-    def _route(self, e: Kernel, wide: _Wide) -> None:
+    def _route(self, e: Kernel, wide: _WorkArrays) -> None:
         x = self.block
         bias = e.own("router bias") if x.biases else e.own("selection bias") if x.selection_bias else i64(0)
         choose = self._choose_by_sigmoid if x.sigmoid else self._choose
         e.for_rows(choose(e.module), [wide.scores, wide.weights, wide.places, bias], MANY)
 
     @staticmethod
-    def _summands(out: ir.Value, wide: _Wide) -> list[ir.Value]:
+    def _summands(out: ir.Value, wide: _WorkArrays) -> list[ir.Value]:
         return [out, wide.scores, wide.weights, wide.places, wide.gathered, wide.shared]
 
-    def _run_experts(self, e: Kernel, wide: _Wide) -> None:
+    def _run_experts(self, e: Kernel, wide: _WorkArrays) -> None:
         """Group the rows by expert, and run each expert on its rows of `e.normed`."""
         b = e.b
         count, groups = self._group(e, wide)
-        nobody, threads = ir.Constant(i64p, None), e.var(i64(1))
-        with b.if_then(b.icmp_unsigned("!=", e.team, nobody)):
+        no_team, threads = ir.Constant(i64p, None), e.var(i64(1))
+        with b.if_then(b.icmp_unsigned("!=", e.team, no_team)):
             e.set(threads, b.load(e.at(e.team, THREADS)))
-        whole = b.icmp_signed(">=", count, b.mul(e.get(threads), i64(MIN_EXPERTS_PER_THREAD)))
+        split_by_expert = b.icmp_signed(">=", count, b.mul(e.get(threads), i64(MIN_EXPERTS_PER_THREAD)))
         given = [groups, wide.sources, e.normed[0], wide.gathered, wide.between, e.product.scratch]
-        given += [e.common("scratch floats"), b.select(whole, nobody, e.team), *map(e.matrix, ("gate", "up", "down"))]
+        given += [e.common("scratch floats"), b.select(split_by_expert, no_team, e.team), *map(e.matrix, ("gate", "up", "down"))]
         given += [e.own(name) if self.block.biases else i64(0) for name in ("in bias", "down bias")]
-        share(e, b.select(whole, e.team, nobody), self._compute(e.module), given, count)
+        share(e, b.select(split_by_expert, e.team, no_team), self._compute(e.module), given, count)
 
     def _choose(self, module: ir.Module) -> ir.Function:
         """Emit top-k routing for a range of rows. Weights are a softmax over the chosen experts or over all."""
@@ -125,19 +125,19 @@ class Mixture(Kind[Experts]):
                     b.store(b.fadd(b.load(score), b.load(e.at(e.given[3], expert))), score)
             top, total = b.load(e.at(scores, _argmax(e, scores, x.count))), e.var(f32(0))
 
-            def counted(score: ir.Value, counts: bool, top: ir.Value = top, total: ir.Value = total) -> ir.Value:
+            def exp_weight(score: ir.Value, add_to_total: bool, top: ir.Value = top, total: ir.Value = total) -> ir.Value:
                 weight = b.extract_element(e.exp8(e.splat(b.fsub(score, top))), i32(0))
-                if counts:
+                if add_to_total:
                     e.set(total, b.fadd(e.get(total), weight))
                 return weight
 
             if not x.normalised:
                 with e.loop(i64(0), i64(x.count)) as expert:
-                    counted(b.load(e.at(scores, expert)), True)
+                    exp_weight(b.load(e.at(scores, expert)), True)
             with e.loop(i64(0), i64(x.chosen)) as rank:
                 expert = _argmax(e, scores, x.count)
                 b.store(expert, e.at(experts, rank))
-                b.store(counted(b.load(e.at(scores, expert)), x.normalised), e.at(weights, rank))
+                b.store(exp_weight(b.load(e.at(scores, expert)), x.normalised), e.at(weights, rank))
                 b.store(f32(-math.inf), e.at(scores, expert))
             with e.loop(i64(0), i64(x.chosen)) as rank:
                 b.store(b.fdiv(b.load(e.at(weights, rank)), e.get(total)), e.at(weights, rank))
@@ -168,34 +168,34 @@ class Mixture(Kind[Experts]):
                 b.store(b.fmul(weight, f32(x.scale)), e.at(weights, rank))
         return e.finish()
 
-    def _group(self, e: Kernel, wide: _Wide) -> tuple[ir.Value, ir.Value]:
+    def _group(self, e: Kernel, wide: _WorkArrays) -> tuple[ir.Value, ir.Value]:
         """Sort the choices by expert.
 
         Returns the number of active experts, and a table with three words for each: index, first place and row count.
         """
         b, x = e.b, self.block
-        following, groups = (b.bitcast(e.entry.alloca(ir.ArrayType(i64, n * x.count)), i64p) for n in (1, 3))
+        cursors, groups = (b.bitcast(e.entry.alloca(ir.ArrayType(i64, n * x.count)), i64p) for n in (1, 3))
         choices, count, first = b.mul(e.rows, i64(x.chosen)), e.var(i64(0)), e.var(i64(0))
 
-        def next_of(choice: ir.Value) -> ir.Value:
-            counter = e.at(following, b.load(e.at(wide.places, choice)))
+        def advance_cursor(choice: ir.Value) -> ir.Value:
+            counter = e.at(cursors, b.load(e.at(wide.places, choice)))
             b.store(b.add(before := b.load(counter), i64(1)), counter)
             return before
 
         with e.loop(i64(0), i64(x.count)) as expert:
-            b.store(i64(0), e.at(following, expert))
+            b.store(i64(0), e.at(cursors, expert))
         with e.loop(i64(0), choices) as choice:
-            next_of(choice)
+            advance_cursor(choice)
         with e.loop(i64(0), i64(x.count)) as expert:
-            rows = b.load(e.at(following, expert))
-            b.store(e.get(first), e.at(following, expert))
+            rows = b.load(e.at(cursors, expert))
+            b.store(e.get(first), e.at(cursors, expert))
             with b.if_then(b.icmp_signed(">", rows, i64(0))):
                 for word, value in enumerate((expert, e.get(first), rows)):
                     b.store(value, e.at(groups, b.mul(e.get(count), i64(3)), word))
                 e.set(count, b.add(e.get(count), i64(1)))
             e.set(first, b.add(e.get(first), rows))
         with e.loop(i64(0), choices) as choice:
-            place = next_of(choice)
+            place = advance_cursor(choice)
             b.store(place, e.at(wide.places, choice))
             b.store(b.sdiv(choice, i64(x.chosen)), e.at(wide.sources, place))
         return e.get(count), groups
@@ -215,28 +215,28 @@ class Mixture(Kind[Experts]):
                 row = e.at(normed, b.mul(b.load(e.at(sources, place)), hidden))
                 with e.loop(i64(0), hidden, LANES) as i:
                     e.store8(e.load8(e.at(row, i)), e.at(gathered, b.mul(place, hidden), i))
-            its = e.at(gathered, b.mul(first, hidden)), x.hidden
+            expert_rows = e.at(gathered, b.mul(first, hidden)), x.hidden
             buffer = e.at(between, b.mul(first, i64(intermediate_stride(x.inner))))
             product = Product(e, rows, e.at(scratch, b.mul(e.worker, scratch_floats)), team)
             bias = e.at(in_biases, b.mul(expert, i64(2 * x.inner))) if x.biases else None
             which = expert, x.count
-            inner = emit_hidden_layer(product, (gate, up), (x.inner, x.hidden), gated(x), its, buffer, which, bias)
-            product(down, (x.hidden, x.inner), inner, its, expert=which)
+            inner = emit_hidden_layer(product, (gate, up), (x.inner, x.hidden), gated(x), expert_rows, buffer, which, bias)
+            product(down, (x.hidden, x.inner), inner, expert_rows, expert=which)
             if x.biases:
                 with e.loop(i64(0), rows) as r, e.loop(i64(0), hidden, LANES) as i:
-                    out = e.at(its[0], b.mul(r, hidden), i)
+                    out = e.at(expert_rows[0], b.mul(r, hidden), i)
                     e.store8(b.fadd(e.load8(out), e.load8(e.at(down_biases, b.mul(expert, hidden), i))), out)
         return e.finish()
 
     def _add_up(self, module: ir.Module, with_shared: bool) -> ir.Function:
         """Emit a function that adds the weighted expert outputs to a range of rows."""
         e, x = RangeEmitter(module, "add_up", [f32p, f32p, f32p, i64p, f32p, f32p]), self.block
-        stream, scores, weights, places, made, shared = e.given
+        stream, scores, weights, places, outputs, shared = e.given
         b, hidden = e.b, i64(self.block.hidden)
         with e.loop(e.first, e.last) as r:
             choices = [b.add(b.mul(r, i64(x.chosen)), i64(rank)) for rank in range(x.chosen)]
             terms = [
-                (e.splat(b.load(e.at(weights, choice))), e.at(made, b.mul(b.load(e.at(places, choice)), hidden)))
+                (e.splat(b.load(e.at(weights, choice))), e.at(outputs, b.mul(b.load(e.at(places, choice)), hidden)))
                 for choice in choices
             ]
             if with_shared:

@@ -81,13 +81,13 @@ def _fused_groups(projections: Sequence[Projection], words: Mapping[str, int]) -
 
 
 class _Common:
-    """A kind's common record, and the memories that contribute to it."""
+    """A kind's common record, and the block states that contribute to it."""
 
-    def __init__(self, kind: Kind[Any], memories: Sequence[BlockState]) -> None:
+    def __init__(self, kind: Kind[Any], states: Sequence[BlockState]) -> None:
         self.compiled = compile_kind(kind)
-        self.memories = memories
+        self.states = states
         names = self.compiled.common
-        constants = {name: word for memory in memories for name, word in memory.constants.items()}
+        constants = {name: word for state in states for name, word in state.constants.items()}
         self.record = record(names, dict.fromkeys(names, 0) | constants)
         self._words = self.record.data  # A memoryview is faster to index than an array.
         self._places = {name: place for place, name in enumerate(names)}
@@ -108,21 +108,21 @@ class Forward:
         self._caches, cache_words = _kv_caches(blocks, size)
         self._common: dict[Kind[Any], _Common] = {}
         for kind, count in Counter(each.kind for each in blocks).items():
-            memories = [kind.memory(size._replace(blocks=count))]
+            states = [kind.memory(size._replace(blocks=count))]
             if isinstance(kind.block, _families.Attention):
-                memories.append(self._caches[kind.block.cache])
-            self._common[kind] = _Common(kind, memories)
+                states.append(self._caches[kind.block.cache])
+            self._common[kind] = _Common(kind, states)
         self._readers: dict[BlockState, list[_Common]] = {}
         for common in self._common.values():
-            for memory in common.memories:
-                self._readers.setdefault(memory, []).append(common)
+            for state in common.states:
+                self._readers.setdefault(state, []).append(common)
         self._own = []
         table = []
         before = Counter[Kind[Any]]()
         for each, cached in zip(blocks, cache_words):
             common = self._common[each.kind]
             own = record(
-                common.compiled.own, {**each.words, **cached, **common.memories[0].of_block(before[each.kind])}
+                common.compiled.own, {**each.words, **cached, **common.states[0].of_block(before[each.kind])}
             )
             self._own.append(own)
             kernel = _address(common.compiled.library.function("block"))
@@ -166,8 +166,8 @@ class Forward:
         for common in self._common.values():
             common.update(always)
         arrays = []  # They must outlive the pass.
-        for memory, readers in self._readers.items():
-            if words := memory.of_forward(rows):
+        for state, readers in self._readers.items():
+            if words := state.of_forward(rows):
                 arrays.append(words)
                 addresses = _addresses(words)
                 for common in readers:

@@ -21,7 +21,7 @@ class LayerInputKind(Kind[LayerInput]):
         return padded(self.block.inner)
 
     def memory(self, size: Size) -> BlockState:
-        return _Given()
+        return _LayerInputState()
 
     def emit(self, e: Kernel) -> None:
         inner = self.block.inner
@@ -32,7 +32,7 @@ class LayerInputKind(Kind[LayerInput]):
         e.output("out", inner, wide)
 
 
-class _Given(BlockState):
+class _LayerInputState(BlockState):
     def of_block(self, number: int) -> Words:
         return {"number": number}
 

@@ -49,7 +49,7 @@ class StackModel(Llama):
     windows: Windows | None
     """The rows of the layers that keep only the latest positions, which an `Engine` assigns. None: they keep all."""
 
-    def __init__(self, config: LlamaConfig, *arguments: Any, sessions: int = 0, **named: Any) -> None:
+    def __init__(self, config: LlamaConfig, *arguments: Any, sessions: int = 0, **kwargs: Any) -> None:
         """`sessions`: how many sessions' recurrent states and windows to cache, if an `Engine` runs the whole model.
 
         With 0, windows are kept for every position, and recurrent states for as many sessions as full contexts fit,
@@ -58,7 +58,7 @@ class StackModel(Llama):
         assert config.stack is not None
         self._stack: Architecture = config.stack
         self._sessions = sessions
-        super().__init__(config, *arguments, **named)
+        super().__init__(config, *arguments, **kwargs)
 
     def _load(self, weights: Mapping[str, Matrix], place: Place | None) -> None:
         stack = self._stack
@@ -111,7 +111,7 @@ class StackModel(Llama):
 
     def forward(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Return the final hidden state of each token, for an unsplit model."""
-        return self.end(self._along(tokens, positions, slots, paths))
+        return self.end(self._run_layers(tokens, positions, slots, paths))
 
     def forward_selected(
         self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, selected: np.ndarray
@@ -129,7 +129,7 @@ class StackModel(Llama):
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Embed the tokens and run this stage's layers. Each returned row has `width` floats."""
         advice = None if self.trail is None else self.trail.advice
-        rows = self._along(tokens, positions, slots, paths)
+        rows = self._run_layers(tokens, positions, slots, paths)
         return rows if self.trail is None else Advice.behind(rows, advice)
 
     def through(
@@ -142,16 +142,16 @@ class StackModel(Llama):
         skipped: int = 0,
     ) -> np.ndarray:
         """Run this stage's layers, or those from `skipped` to `layers`, on rows of `width` floats."""
-        rows, told = np.split(given, [self.config.hidden], axis=1)
+        rows, hints = np.split(given, [self.config.hidden], axis=1)
         if self.trail is not None:
-            self.trail.advice = Advice.told(told, self.slots)
-        return np.column_stack([self._along(rows, positions, slots, paths, layers, skipped), told])
+            self.trail.advice = Advice.told(hints, self.slots)
+        return np.column_stack([self._run_layers(rows, positions, slots, paths, layers, skipped), hints])
 
     def end(self, given: np.ndarray) -> np.ndarray:
         """Return what `forward` would, given the rows that the last stage returned."""
         return super().end(given[:, : self.config.hidden])
 
-    def _along(
+    def _run_layers(
         self,
         given: np.ndarray,
         positions: np.ndarray,
@@ -166,13 +166,13 @@ class StackModel(Llama):
         rows = detach_rows(given), positions, slots, paths
         return compute(Route(), *rows) if self.trail is None else self.trail.forward(compute, *rows)
 
-    def _through_blocks(self, blocks: slice, route: Route, given: np.ndarray, *places: np.ndarray) -> np.ndarray:
-        return self._blocks_forward(self.team, *self._inputs(route, given, *places), blocks)
+    def _through_blocks(self, blocks: slice, route: Route, given: np.ndarray, *indices: np.ndarray) -> np.ndarray:
+        return self._blocks_forward(self.team, *self._inputs(route, given, *indices), blocks)
 
-    def _inputs(self, route: Route, given: np.ndarray, *places: np.ndarray) -> tuple[np.ndarray, Rows]:
+    def _inputs(self, route: Route, given: np.ndarray, *indices: np.ndarray) -> tuple[np.ndarray, Rows]:
         """Return the residual stream before the blocks, and the description of its rows."""
         stream = self.embed(given) if given.ndim == 1 else given
-        positions, slots, paths = map(np.ascontiguousarray, places)
+        positions, slots, paths = map(np.ascontiguousarray, indices)
         inputs = None
         if self._layer_inputs is not None:
             inputs = self._layer_inputs(text_ids(given, self._stack.padding_token), stream)

@@ -1,8 +1,8 @@
 """Assign memory to recurrent states for a forward pass: convert a `Route` to the kernel's table of steps.
 
 A *step* advances the state by one token, from its parent's cache slot to its own; with a draft tree, steps branch. The
-route lists the steps, the checkpoints (*marks*) to start from, and those to fill in. All other states are temporary.
-The *tape* keeps the inputs of recent steps, for the convolution and for replaying steps from a checkpoint.
+route lists the steps, the checkpoints to start from, and those to fill in. All other states are temporary.
+An input log keeps the inputs of recent steps, for the convolution and for replaying steps from a checkpoint.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ._kind import BlockState, Rows, Size, Words
 BEFORE, AFTER, ROW, TAPED = 0, 3, 6, 7
 """Word offsets in a step: two `Place`s, its row or -1, and from `TAPED` on the addresses of its convolution window."""
 ALL = "all blocks"
-"""The single key under which checkpoints and the tape store all layers together, instead of one entry per layer."""
+"""The single key under which checkpoints and the log store all layers together, instead of one entry per layer."""
 
 
 class Sizes(NamedTuple):
@@ -30,7 +30,7 @@ class Sizes(NamedTuple):
     """Column strips per state. Each runs through the steps independently, and has `strip` floats."""
     strip: int
     taped: int
-    """Floats in a row on the tape."""
+    """Floats in a row of the input log."""
     taps: int
     """Rows in a step's convolution window, which ends with the step's own row."""
 
@@ -48,7 +48,7 @@ Window = tuple[np.ndarray, ...]
 
 class States(BlockState):
     """The states of all blocks of a recurrent kind. Persistent data lives in the `RecurrentCache`'s checkpoints and
-    tape.
+    input log.
     """
 
     def __init__(self, sizes: Sizes, size: Size) -> None:
@@ -57,7 +57,7 @@ class States(BlockState):
         self._empty: tuple[Place, Window] = Place(self._zeros.ctypes.data, 0, 0), (self._zeros,) * (sizes.taps - 1)
         # Each round drops one checkpoint and creates one. Reusing it saves the OS from zeroing new memory.
         self._spare: deque[np.ndarray] = deque(maxlen=1)
-        self._on_the_way = self._prepared = np.empty(0, np.float32)
+        self._temporary = self._prepared = np.empty(0, np.float32)
 
     def of_block(self, number: int) -> Words:
         return {"number": number}
@@ -67,22 +67,22 @@ class States(BlockState):
         route, sizes = rows.route, self._sizes
         if len(self._prepared) < len(route.steps):
             self._prepared = aligned((len(route.steps), sizes.taped), np.float32)
-            self._on_the_way = aligned((len(route.steps), self._threads, sizes.strip), np.float32)
-        first, each = self._on_the_way.ctypes.data, self._on_the_way.strides[0]
+            self._temporary = aligned((len(route.steps), self._threads, sizes.strip), np.float32)
+        first, each = self._temporary.ctypes.data, self._temporary.strides[0]
         free = [Place(first + number * each, 0, sizes.strip) for number in reversed(range(len(route.steps)))]
-        known = {slot: (self._place(mark.states[ALL][0]), mark.states[ALL][1]) for slot, mark in route.starts.items()}
+        known = {slot: (self._place(checkpoint.states[ALL][0]), checkpoint.states[ALL][1]) for slot, checkpoint in route.starts.items()}
         last_child, table = {step.parent: step.slot for step in route.steps}, []
-        # `taken` is the step's tape entry. A step without a row is replayed, so its entry is already filled.
-        for slot, parent, row, taken in route.steps:
+        # A step without a row is replayed, so its log entry is already filled.
+        for slot, parent, row, log_entry in route.steps:
             if row is not None:
-                taken[ALL] = np.empty((self._blocks, sizes.taped), np.float32)
+                log_entry[ALL] = np.empty((self._blocks, sizes.taped), np.float32)
             # A state is missing only if the first stage builds on slots that it overwrote. No row is valid then.
             before, window = known.get(parent, self._empty)
-            window = (*window, taken[ALL])
+            window = (*window, log_entry[ALL])
             if last_child[parent] == slot and before.by_thread:
                 free.append(before)  # so that a chain reuses one buffer
             if slot in route.marks:
-                route.marks[slot].states[ALL] = (state := self._new_mark()), window[1:]
+                route.marks[slot].states[ALL] = (state := self._new_checkpoint()), window[1:]
             after = self._place(state) if slot in route.marks else free.pop() if slot in last_child else free[-1]
             known[slot] = after, window[1:]
             table.append([*before, *after, -1 if row is None else row, *(each.ctypes.data for each in window)])
@@ -91,9 +91,9 @@ class States(BlockState):
     def _place(self, state: np.ndarray) -> Place:
         return Place(state.ctypes.data, self._sizes.strip, 0)
 
-    def _new_mark(self) -> np.ndarray:
+    def _new_checkpoint(self) -> np.ndarray:
         shape = self._blocks, self._sizes.strips, self._sizes.strip
-        room = self._spare.pop() if self._spare else aligned(shape, np.float32)
-        state = room.view()
-        weakref.finalize(state, self._spare.append, room).atexit = False
+        buffer = self._spare.pop() if self._spare else aligned(shape, np.float32)
+        state = buffer.view()
+        weakref.finalize(state, self._spare.append, buffer).atexit = False
         return state
