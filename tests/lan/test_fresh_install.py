@@ -76,12 +76,12 @@ def test_drafts_of_the_second_machine_reach_a_chat(machines: Machines) -> None:
     api = first.shows(r"API +(http\S+)")
     question = {"role": "user", "content": "Explain in a few sentences why the sky is blue."}
     body = json.dumps({"model": "smollm2", "stream": True, "max_tokens": 150, "temperature": 0, "messages": [question]})
-    asked = [*machines.lan.command("one"), "curl", "-sSN", f"{api}/chat/completions"]
-    said = subprocess.run(
-        [*asked, "-H", "Content-Type: application/json", "-d", body], capture_output=True, text=True, timeout=HANG
+    curl = [*machines.lan.command("one"), "curl", "-sSN", f"{api}/chat/completions"]
+    response = subprocess.run(
+        [*curl, "-H", "Content-Type: application/json", "-d", body], capture_output=True, text=True, timeout=HANG
     )
-    events = [line.removeprefix("data: ") for line in said.stdout.splitlines() if line.startswith("data: ")]
-    assert events[-1] == "[DONE]", said
+    events = [line.removeprefix("data: ") for line in response.stdout.splitlines() if line.startswith("data: ")]
+    assert events[-1] == "[DONE]", response
     text = "".join(
         choice["delta"].get("content") or "" for event in events[:-1] for choice in json.loads(event)["choices"]
     )

@@ -32,9 +32,9 @@ pytestmark = [
     pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
 ]
 SET_UP, POD_TOKENS, LAPTOP_TOKEN = STEPS
-PACED = f"{TARGET}@20,0,0"
+SLOW_TARGET = f"{TARGET}@20,0,0"
 """Slow enough for an answer to outlast the start of `dsdp drain`."""
-LONG = 1500
+LONG_TOKENS = 1500
 
 
 @pytest.fixture
@@ -63,10 +63,10 @@ def shell(script: str, **environment: str) -> str:
 def control_plane(machines: Machines) -> str:
     """Start etcd, the API server and the controllers. Return the path of a kubeconfig."""
     folder, server = machines.folder, "https://127.0.0.1:6443"
-    made, key = certificate(folder, "IP:127.0.0.1")
+    cert, key = certificate(folder, "IP:127.0.0.1")
     (folder / "users.csv").write_text("secret,admin,admin,system:masters\n")
     config = {
-        "clusters": [{"name": "test", "cluster": {"server": server, "certificate-authority": str(made)}}],
+        "clusters": [{"name": "test", "cluster": {"server": server, "certificate-authority": str(cert)}}],
         "users": [{"name": "test", "user": {"token": "secret"}}],
         "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
         "current-context": "test",
@@ -79,12 +79,12 @@ def control_plane(machines: Machines) -> str:
     start(f"etcd --data-dir {folder}/etcd")
     start(
         f"kube-apiserver --etcd-servers http://127.0.0.1:2379 --bind-address 127.0.0.1"
-        f" --advertise-address {machines.lan.ip(HOST)} --tls-cert-file {made} --tls-private-key-file {key}"
-        f" --service-account-issuer {server} --service-account-key-file {made} --service-account-signing-key-file {key}"
+        f" --advertise-address {machines.lan.ip(HOST)} --tls-cert-file {cert} --tls-private-key-file {key}"
+        f" --service-account-issuer {server} --service-account-key-file {cert} --service-account-signing-key-file {key}"
         f" --service-cluster-ip-range 10.96.0.0/24 --token-auth-file {folder}/users.csv"
     )
-    asking = ["kubectl", "--kubeconfig", str(kubeconfig), "get", "--raw", "/readyz"]
-    until(lambda: subprocess.run(asking, capture_output=True).returncode == 0, "the API server is ready")
+    ready_check = ["kubectl", "--kubeconfig", str(kubeconfig), "get", "--raw", "/readyz"]
+    until(lambda: subprocess.run(ready_check, capture_output=True).returncode == 0, "the API server is ready")
     start(f"kube-controller-manager --kubeconfig {kubeconfig} --leader-elect=false --secure-port 0")
     return str(kubeconfig)
 
@@ -97,8 +97,8 @@ def test_api_server_accepts_the_manifests_and_pods(machines: Machines) -> None:
         items = json.loads(shell(f"kubectl -n dsdp get {kind} -o json", **environment))["items"]
         return {item["metadata"]["name"]: item for item in items}
 
-    applying, keying, waiting = SET_UP.splitlines()
-    shell(f"{applying}\n{keying}", **environment)
+    apply_step, key_step, wait_step = SET_UP.splitlines()
+    shell(f"{apply_step}\n{key_step}", **environment)
     until(lambda: len(get("pods")) == 5, "three leaders, a verifier and a drafter")
     assert len(get("persistentvolumeclaims")) == 3
     with pytest.raises(AssertionError, match=r'violates PodSecurity "restricted'):
@@ -107,7 +107,7 @@ def test_api_server_accepts_the_manifests_and_pods(machines: Machines) -> None:
     # No container runs here, so the test reports one as started and responds in its place.
     status = {"status": {"containerStatuses": [{"name": "node", "started": True}]}}
     shell(f"kubectl -n dsdp patch pod dsdp-leader-0 --subresource status -p '{json.dumps(status)}'", **environment)
-    shell(waiting + "\n" + re.sub(r"kubectl -n dsdp exec \S+ --", "echo", POD_TOKENS), **environment)
+    shell(wait_step + "\n" + re.sub(r"kubectl -n dsdp exec \S+ --", "echo", POD_TOKENS), **environment)
     secrets = get("secrets")
     for pod in get("pods").values():
         for variable in pod["spec"]["containers"][0]["env"]:
@@ -136,7 +136,7 @@ def in_any_order(value: Any) -> Any:
 # ---------------------------------------------------------------- the program
 
 
-def follow(kubelet: Kubelet, script: str) -> str:
+def run_guide_steps(kubelet: Kubelet, script: str) -> str:
     """Steps of the guide, with a `kubectl` that runs commands in the first leader and keeps secrets as files."""
     first = kubelet.pods.get("dsdp-leader-0")
     kubectl = f"""kubectl() {{
@@ -181,12 +181,12 @@ def links(pod: Pod, role: str) -> int:
 
 def set_up(kubelet: Kubelet) -> list[Pod]:
     """Follow the guide, and return the leaders, a verifier and a drafter."""
-    follow(kubelet, SET_UP.splitlines()[1])
+    run_guide_steps(kubelet, SET_UP.splitlines()[1])
     first = kubelet.create("dsdp-leader", "dsdp-leader-0")
     kubelet.create("dsdp-leader", "dsdp-leader-1").terminal.ends(1)
     until(lambda: first.passes("startupProbe"), "the first leader has started")
     assert first.passes("livenessProbe") and not first.passes("readinessProbe")
-    follow(kubelet, POD_TOKENS)
+    run_guide_steps(kubelet, POD_TOKENS)
     others = [kubelet.create("dsdp-leader", f"dsdp-leader-{number}") for number in (1, 2)]
     pods = [first, *others, kubelet.create("dsdp-verifier", "verifier-a"), kubelet.create("dsdp-drafter", "drafter")]
     kubelet.wait_until_ready(*pods)
@@ -197,7 +197,7 @@ def set_up(kubelet: Kubelet) -> list[Pod]:
 @pytest.fixture
 def kubelet(machines: Machines) -> Iterator[Kubelet]:
     (name,) = CONFIG_MAPS
-    kubelet = Kubelet(machines, {name: {"MODEL": PACED, "DRAFT_MODEL": drafter(1)}})
+    kubelet = Kubelet(machines, {name: {"MODEL": SLOW_TARGET, "DRAFT_MODEL": drafter(1)}})
     yield kubelet
     for pod in kubelet.pods.values():
         print(f"{pod.name}:\n{''.join(pod.terminal.lines)}")
@@ -207,36 +207,36 @@ def kubelet(machines: Machines) -> Iterator[Kubelet]:
 def test_the_pods_serve_and_outlive_each_other(machines: Machines, kubelet: Kubelet) -> None:
     first, second, _, verifier, _ = set_up(kubelet)
     api = Api(kubelet, first)
-    text = "".join(api.pieces(LONG, commit="quorum"))
+    text = "".join(api.pieces(LONG_TOKENS, commit="quorum"))
     assert api.metric("dsdp_spec_decode_num_accepted_tokens_total") > 0
-    assert "All is well" in follow(kubelet, next(line for line in GUIDE.splitlines() if "dsdp status" in line))
+    assert "All is well" in run_guide_steps(kubelet, next(line for line in GUIDE.splitlines() if "dsdp status" in line))
 
     # The first leader finishes its response, and restarts at another address with the same identity.
-    pieces = api.pieces(LONG)
-    begun = next(pieces)
-    said = kubelet.delete(first)
-    assert "leaving: waiting for 1 session" in said and begun + "".join(pieces) == text
-    assert "key=" not in said and "dsdp-join-" not in said, "secrets must not reach a pod's log"
+    pieces = api.pieces(LONG_TOKENS)
+    first_chunk = next(pieces)
+    log = kubelet.delete(first)
+    assert "leaving: waiting for 1 session" in log and first_chunk + "".join(pieces) == text
+    assert "key=" not in log and "dsdp-join-" not in log, "secrets must not reach a pod's log"
     first = kubelet.create("dsdp-leader", first.name)
     kubelet.wait_until_ready(first)
-    assert first.terminal.shows(r"node (\S+) \(") in said
+    assert first.terminal.shows(r"node (\S+) \(") in log
 
     # Machines can still join. The new verifier takes over a session from the old one.
     kubelet.wait_until_ready(new := kubelet.create("dsdp-verifier", "verifier-b"))
     until(lambda: links(second, "verifier") == 2, "the second leader has both verifiers")
-    answers = [Api(kubelet, second).pieces(LONG) for _ in range(2)]
-    begins = [next(pieces) for pieces in answers]
+    answers = [Api(kubelet, second).pieces(LONG_TOKENS) for _ in range(2)]
+    first_chunks = [next(pieces) for pieces in answers]
     assert "leaving: waiting for 1 session" in kubelet.delete(verifier)
-    assert [begun + "".join(pieces) for begun, pieces in zip(begins, answers)] == [text, text]
+    assert [first_chunk + "".join(pieces) for first_chunk, pieces in zip(first_chunks, answers)] == [text, text]
 
     # A node that hangs still takes connections.
     os.kill(new.pid, signal.SIGSTOP)
     assert new.passes("startupProbe") and not new.passes("livenessProbe", 0.5)
     os.kill(new.pid, signal.SIGCONT)
 
-    from_outside(machines, kubelet)
+    check_external_join(machines, kubelet)
     if shutil.which("prometheus"):
-        scraped(machines, kubelet)
+        check_prometheus(machines, kubelet)
 
     # Without its volume, the first leader must not create a second cluster.
     kubelet.delete(first)
@@ -244,18 +244,18 @@ def test_the_pods_serve_and_outlive_each_other(machines: Machines, kubelet: Kube
     assert "lost the authority" in kubelet.create("dsdp-leader", first.name).terminal.ends(1)
 
 
-def from_outside(machines: Machines, kubelet: Kubelet) -> None:
+def check_external_join(machines: Machines, kubelet: Kubelet) -> None:
     """The guide's laptop joins and drafts, with nginx in the place of an ingress controller."""
     (rule,) = of_kind("Ingress")["dsdp"]["rules"]
     (path,) = rule["http"]["paths"]
     backend = path["backend"]["service"]
     (leader,) = kubelet.endpoints(backend["name"])
     (port,) = (port["port"] for port in SERVICES[backend["name"]]["ports"] if port["name"] == backend["port"]["name"])
-    made, key = certificate(machines.folder, f"DNS:{rule['host']}")
+    cert, key = certificate(machines.folder, f"DNS:{rule['host']}")
     (config := machines.folder / "nginx.conf").write_text(f"""
         daemon off; master_process off; pid {machines.folder}/nginx.pid; events {{}}
         http {{ access_log off; server {{
-            listen 443 ssl; ssl_certificate {made}; ssl_certificate_key {key};
+            listen 443 ssl; ssl_certificate {cert}; ssl_certificate_key {key};
             location = {path["path"]} {{
                 proxy_pass http://{leader.ip}:{port}; proxy_http_version 1.1;
                 proxy_set_header Upgrade $http_upgrade; proxy_set_header Connection upgrade;
@@ -265,9 +265,9 @@ def from_outside(machines: Machines, kubelet: Kubelet) -> None:
     kubelet.publish()
 
     line = next(line for line in GUIDE.splitlines() if line.startswith("DSDP_TOKEN="))
-    line = line.replace("=TOKEN dsdp", f"={follow(kubelet, LAPTOP_TOKEN).strip()} {shlex.join(DSDP)}")
+    line = line.replace("=TOKEN dsdp", f"={run_guide_steps(kubelet, LAPTOP_TOKEN).strip()} {shlex.join(DSDP)}")
     line = line.replace("smollm2-1.7b", TARGET).replace("smollm2:q4", drafter(2))
-    own = (f"DSDP_HOME={machines.folder}/laptop", f"SSL_CERT_FILE={made}")
+    own = (f"DSDP_HOME={machines.folder}/laptop", f"SSL_CERT_FILE={cert}")
     kubelet.run("laptop", "env", "-i", f"PYTHONPATH={ROOT}", *own, *shlex.split(line)).shows(r"linked .*leader")
     with inside(machines.lan.namespace("laptop")):
         body = {"prompt": "Once", "max_tokens": 20}
@@ -275,7 +275,7 @@ def from_outside(machines: Machines, kubelet: Kubelet) -> None:
     assert answer.status_code == 200 and answer.json()["usage"]["completion_tokens"] == 20, answer.text
 
 
-def scraped(machines: Machines, kubelet: Kubelet) -> None:
+def check_prometheus(machines: Machines, kubelet: Kubelet) -> None:
     """Check that Prometheus finds all leaders and answers the autoscaling adapter's queries."""
     config = (FOLDER / "metrics" / "prometheus.yaml").read_text("utf-8")
     config = config.replace("/etc/dsdp", str(kubelet.secrets / "dsdp-api-key")).replace("15s", "1s")

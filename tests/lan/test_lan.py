@@ -37,17 +37,17 @@ class Probes:
         self.probes[source].tell(to=target, text=word)
         return word
 
-    def heard(self, target: str, word: str) -> float | None:
+    def latency(self, target: str, word: str) -> float | None:
         """Seconds that the word took, or None if it has not come."""
         return next((line["seconds"] for line in self.probes[target].lines if line.get("text") == word), None)
 
     def arrives(self, source: str, target: str) -> float:
         """Seconds that a new word takes; fails if it does not come at all."""
         word = self.send(source, target)
-        self.watch.until(lambda: self.heard(target, word) is not None, f"{word} gets from {source} to {target}")
-        return self.heard(target, word)
+        self.watch.until(lambda: self.latency(target, word) is not None, f"{word} gets from {source} to {target}")
+        return self.latency(target, word)
 
-    def everybody(self) -> None:
+    def assert_connected(self) -> None:
         """Assert that every machine reaches every other."""
         for source in MACHINES:
             for target in MACHINES:
@@ -68,50 +68,50 @@ def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 @pytest.fixture
-def talk(shared: Probes) -> Iterator[Probes]:
-    shared.everybody()
+def probes(shared: Probes) -> Iterator[Probes]:
+    shared.assert_connected()
     yield shared
     shared.lan.heal()
 
 
-def test_a_cut_is_one_way_and_for_one_pair(talk: Probes) -> None:
-    talk.lan.cut("a", "b")
-    word = talk.send("a", "b")
+def test_a_cut_is_one_way_and_for_one_pair(probes: Probes) -> None:
+    probes.lan.cut("a", "b")
+    word = probes.send("a", "b")
     # Later messages on other paths arrive, so the word was blocked and not merely slow.
     for source, target in (("b", "c"), ("c", "b"), ("a", "c"), ("c", "a")):
-        talk.arrives(source, target)
-    if talk.lan.kind == "loopback":
-        talk.arrives("b", "a")  # in a namespace it arrives as well, but TCP may want an answer first
-    assert talk.heard("b", word) is None
-    talk.lan.heal()
-    talk.watch.until(lambda: talk.heard("b", word), "the word arrives after the heal")
+        probes.arrives(source, target)
+    if probes.lan.kind == "loopback":
+        probes.arrives("b", "a")  # in a namespace it arrives as well, but TCP may want an answer first
+    assert probes.latency("b", word) is None
+    probes.lan.heal()
+    probes.watch.until(lambda: probes.latency("b", word), "the word arrives after the heal")
 
 
-def test_a_partition_of_two_leaves_the_third(talk: Probes) -> None:
-    talk.lan.part("a", "b")
-    words = [talk.send("a", "b"), talk.send("b", "a")]
+def test_a_partition_of_two_leaves_the_third(probes: Probes) -> None:
+    probes.lan.part("a", "b")
+    words = [probes.send("a", "b"), probes.send("b", "a")]
     for source, target in (("b", "c"), ("c", "b"), ("a", "c"), ("c", "a")):
-        talk.arrives(source, target)
-    assert [talk.heard("b", words[0]), talk.heard("a", words[1])] == [None, None]
-    talk.lan.heal()
-    talk.watch.until(lambda: talk.heard("b", words[0]) and talk.heard("a", words[1]), "both arrive after the heal")
+        probes.arrives(source, target)
+    assert [probes.latency("b", words[0]), probes.latency("a", words[1])] == [None, None]
+    probes.lan.heal()
+    probes.watch.until(lambda: probes.latency("b", words[0]) and probes.latency("a", words[1]), "both arrive after the heal")
 
 
-def test_an_unplugged_machine_is_alone(talk: Probes) -> None:
-    talk.lan.unplug("c")
-    words = [("a", talk.send("c", "a")), ("c", talk.send("b", "c"))]
-    talk.arrives("a", "b")
-    talk.arrives("b", "a")
-    assert not any(talk.heard(target, word) for target, word in words)
-    talk.lan.plug("c")
-    talk.watch.until(lambda: all(talk.heard(target, word) for target, word in words), "all arrives once plugged in")
+def test_an_unplugged_machine_is_alone(probes: Probes) -> None:
+    probes.lan.unplug("c")
+    words = [("a", probes.send("c", "a")), ("c", probes.send("b", "c"))]
+    probes.arrives("a", "b")
+    probes.arrives("b", "a")
+    assert not any(probes.latency(target, word) for target, word in words)
+    probes.lan.plug("c")
+    probes.watch.until(lambda: all(probes.latency(target, word) for target, word in words), "all arrives once plugged in")
 
 
-def test_lost_packets_are_retransmitted(talk: Probes) -> None:
-    talk.lan.lose(0.2)
-    while talk.lan.lost() < 3:
-        talk.arrives("a", "b")
-    talk.everybody()
+def test_lost_packets_are_retransmitted(probes: Probes) -> None:
+    probes.lan.lose(0.2)
+    while probes.lan.lost() < 3:
+        probes.arrives("a", "b")
+    probes.assert_connected()
 
 
 @pytest.mark.slow
@@ -120,12 +120,12 @@ def test_a_delay_holds_in_each_direction(kind: str, tmp_path: Path) -> None:
     with open_lan(kind, MACHINES, delay=Delay(0.04, 0.01)) as lan:
         talk = Probes(lan, tmp_path)
         try:
-            talk.everybody()
+            talk.assert_connected()
             assert min(talk.arrives(*pair) for pair in (("a", "b"), ("b", "a")) for _ in range(5)) >= 0.03
             lan.cut("a", "c")
             word = talk.send("a", "c")
             talk.arrives("a", "b")
             talk.arrives("b", "c")
-            assert talk.heard("c", word) is None
+            assert talk.latency("c", word) is None
         finally:
             talk.close()

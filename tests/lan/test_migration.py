@@ -13,19 +13,19 @@ from tests.lan.verifiers import FIRST, LEADER, PROMPT, SECOND, open_verifiers
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("kind", kinds())]
 
-BEFORE = 10
+WARMUP_TOKENS = 10
 """tokens before anything happens"""
 TOKENS = 300
 SLOW_LINK = Delay(0.001, rate=10e6 / 8)
 
 
-def test_a_verifier_dies_that_was_followed(kind: str, tmp_path: Path) -> None:
+def test_verifier_crash_with_a_follower(kind: str, tmp_path: Path) -> None:
     with open_verifiers(kind, tmp_path) as cluster:
         stream = cluster.open(TOKENS, followers=1)
-        stream.until(BEFORE)
+        stream.until(WARMUP_TOKENS)
         cluster.start(SECOND)
         while True:
-            stream.more(BEFORE)
+            stream.more(WARMUP_TOKENS)
             (session,) = cluster.status(LEADER)["leader"]["sessions"]
             if any(follower["lacks"] < STATE_BLOCK for follower in session["followers"]):
                 break
@@ -37,12 +37,12 @@ def test_a_verifier_dies_that_was_followed(kind: str, tmp_path: Path) -> None:
         assert verifier["prefills"] <= 2, "the follower had already prefilled the text"
 
 
-def test_a_verifier_dies_alone(kind: str, tmp_path: Path) -> None:
+def test_verifier_crash_without_a_follower(kind: str, tmp_path: Path) -> None:
     with open_verifiers(kind, tmp_path) as cluster:
         stream = cluster.open(TOKENS // 2)
-        stream.until(BEFORE)
+        stream.until(WARMUP_TOKENS)
         cluster.start(SECOND)
-        stream.more(BEFORE)
+        stream.more(WARMUP_TOKENS)
         cluster.processes[FIRST].kill()
         stream.finish()
         assert cluster.status(LEADER)["leader"]["changeovers"] == 0
@@ -53,7 +53,7 @@ def test_state_crosses_a_slow_link(kind: str, tmp_path: Path) -> None:
     """At 10 Mbit/s, the receiver prefills from the start while it fetches blocks from the end."""
     with open_verifiers(kind, tmp_path, SLOW_LINK) as cluster:
         stream = cluster.open(TOKENS)
-        stream.until(BEFORE)
+        stream.until(WARMUP_TOKENS)
         cluster.start(SECOND)
         cluster.processes[FIRST].tell(do="drain")
         cluster.processes[FIRST].expect("drained")
@@ -70,7 +70,7 @@ def test_source_sends_corrupt_state(kind: str, tmp_path: Path) -> None:
     """One wrong bit with a matching digest fails the seam check, so the prefix is recomputed."""
     with open_verifiers(kind, tmp_path, errs=True) as cluster:
         stream = cluster.open(TOKENS)
-        stream.until(BEFORE)
+        stream.until(WARMUP_TOKENS)
         cluster.start(SECOND)
         cluster.processes[FIRST].tell(do="drain")
         cluster.processes[FIRST].expect("drained")

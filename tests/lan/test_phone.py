@@ -29,15 +29,15 @@ pytestmark = [
 
 LARGE, SMALL = 400_008, 40_000
 """Widths of the MLPs. The first has no four-bit form, so the target is not its own draft model."""
-PIECE = 4 << 20
+CHUNK_BYTES = 4 << 20
 """The download chunk size. The draft model has two full chunks and a partial one."""
 REAL = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
 NO_OWN_DRAFTER = "--roles leader,verifier,voter"
 """The tab shares the server's cores here, so the planner may rightly prefer a drafter of the server to it."""
 SAMPLED = {"temperature": 0.8, "seed": 7}
-LONG = 120
+LONG_TOKENS = 120
 """A response length, in tokens, that leaves time to inject a fault."""
-WATCH = """window.drafted = 0;
+COUNT_SESSIONS_JS = """window.drafted = 0;
 new MutationObserver(() => (drafted += document.getElementById("device-line").textContent.includes("is drafting")))
     .observe(document.getElementById("device-line"), { childList: true })"""
 """Counts the sessions that reach the tab."""
@@ -55,7 +55,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
 
 
 @contextlib.contextmanager
-def scanned(home: Home, *flags: str, preferences: Any = None) -> Iterator[BrowserUser]:
+def new_guest(home: Home, *flags: str, preferences: Any = None) -> Iterator[BrowserUser]:
     """A new phone, which has opened a new code."""
     with home.browser("phone", *flags, preferences=preferences) as phone:
         phone.take_phone().open(home.code())
@@ -64,40 +64,40 @@ def scanned(home: Home, *flags: str, preferences: Any = None) -> Iterator[Browse
 
 
 @contextlib.contextmanager
-def drafting(home: Home, *flags: str, preferences: Any = None) -> Iterator[BrowserUser]:
-    with scanned(home, *flags, preferences=preferences) as phone:
+def drafting_guest(home: Home, *flags: str, preferences: Any = None) -> Iterator[BrowserUser]:
+    with new_guest(home, *flags, preferences=preferences) as phone:
         phone.click("Download and draft")
         phone.sees(DRAFTS)
         yield phone
 
 
-def drafts_the_targets_own_text(home: Home, phone: BrowserUser, question: str = "hello") -> None:
+def assert_drafts_losslessly(home: Home, phone: BrowserUser, question: str = "hello") -> None:
     """Greedy and sampled. The planner may have paused the tab, so its first token can take several responses."""
-    mine = ""
+    drafted = ""
     for seed in range(32):
         settings = {"temperature": 0.8, "seed": seed} if seed else {}
         phone.ask(question, **settings)
         text, marked = phone.answer()
         assert text == home.alone(question, **settings), settings
-        mine += marked
-        if mine and seed:
+        drafted += marked
+        if drafted and seed:
             return
     raise AssertionError("no word was this device's")
 
 
-def linked(home: Home, count: int) -> None:
+def wait_for_drafters(home: Home, count: int) -> None:
     """Wait until the owner's page shows ``count`` drafting guests."""
     home.owner.browser.until(f"document.body.innerText.split('available to draft').length === {count + 1}")
 
 
-def in_mid_answer(phone: BrowserUser) -> None:
-    phone.ask("the road", LONG, **SAMPLED)
+def start_long_answer(phone: BrowserUser) -> None:
+    phone.ask("the road", LONG_TOKENS, **SAMPLED)
     phone.browser.until("document.querySelector('.answer.open .text p')")
 
 
 @pytest.fixture(scope="module")
 def long_answer(home: Home) -> str:
-    return home.alone("the road", LONG, **SAMPLED)
+    return home.alone("the road", LONG_TOKENS, **SAMPLED)
 
 
 # ---------------------------------------------------------------- normal use
@@ -113,17 +113,17 @@ def test_phone_drafts_over_plain_http(home: Home) -> None:
         home.owner.sees(" has joined.")
         phone.sees("a draft model of 10 MB")
         phone.ask("hello", 8)
-        assert phone.answer()[0] and home.received() - before < PIECE / 4, "chat works without a download"
+        assert phone.answer()[0] and home.received() - before < CHUNK_BYTES / 4, "chat works without a download"
         assert not any(word in phone.text() for word in ("Machines", "Add a", "tokens/s,"))
         phone.click("Download and draft")
         phone.sees(DRAFTS)
-        linked(home, 1)
-        drafts_the_targets_own_text(home, phone)
+        wait_for_drafters(home, 1)
+        assert_drafts_losslessly(home, phone)
 
-        phone.browser.js(WATCH)
+        phone.browser.js(COUNT_SESSIONS_JS)
         home.owner.ask("the owner's secret")
         home.owner.answer()
-        with scanned(home) as other:
+        with new_guest(home) as other:
             other.click("Chat only")
             other.ask("another guest's secret")
             other.answer()
@@ -144,10 +144,10 @@ def test_by_https_behind_nginx_after_a_restart(home: Home) -> None:
         home.node.interrupt()
         home.up("--public-url https://llm.example.com")
         try:
-            with drafting(home, *flags) as phone:
+            with drafting_guest(home, *flags) as phone:
                 assert phone.browser.js("isSecureContext && location.origin") == "https://llm.example.com"
                 assert home.code().startswith("https://") and "plain HTTP" not in home.owner.text()
-                drafts_the_targets_own_text(home, phone)
+                assert_drafts_losslessly(home, phone)
                 before = home.received()
                 home.node.interrupt()
                 phone.sees("is not responding")
@@ -155,7 +155,7 @@ def test_by_https_behind_nginx_after_a_restart(home: Home) -> None:
                 phone.sees(DRAFTS)
                 phone.open("https://llm.example.com")
                 phone.sees(DRAFTS)
-                assert home.received() - before < PIECE / 4, "the stored key and weights are reused"
+                assert home.received() - before < CHUNK_BYTES / 4, "the stored key and weights are reused"
                 phone.ask("hello", 8)
                 assert phone.answer()[0]
         finally:
@@ -172,11 +172,11 @@ def test_phone_drafts_in_firefox(home: Home) -> None:
         laptop.sees(DRAFTS)
         assert not browser.js("isSecureContext")
         home.owner.sees("Linux computer has joined.")
-        drafts_the_targets_own_text(home, laptop)
+        assert_drafts_losslessly(home, laptop)
         before = home.received()
         laptop.open(browser.js("location.origin"))
         laptop.sees(DRAFTS)
-        assert home.received() - before < PIECE / 4
+        assert home.received() - before < CHUNK_BYTES / 4
 
 
 @pytest.mark.skipif(not all(snapshot(HubName(name)) for name in REAL), reason=f"needs dsdp pull for each of {REAL}")
@@ -187,17 +187,17 @@ def test_phone_drafts_with_real_models(tmp_path_factory: pytest.TempPathFactory)
         (folder / "hub" / name).symlink_to(str(snapshot(HubName(name))))
     with open_home(folder) as home:
         home.up(f"--model smollm2-360m {NO_OWN_DRAFTER}")
-        with drafting(home) as phone:
-            drafts_the_targets_own_text(home, phone, "Why is the sky blue?")
+        with drafting_guest(home) as phone:
+            assert_drafts_losslessly(home, phone, "Why is the sky blue?")
 
 
 # ---------------------------------------------------------------- guest identity
 
 
 def test_guest_is_named_remembered_and_removed(home: Home) -> None:
-    with drafting(home) as phone:
-        unspent = home.code()
-        phone.open(unspent)
+    with drafting_guest(home) as phone:
+        unused_link = home.code()
+        phone.open(unused_link)
         phone.click(DRAFTS)
         phone.browser.until("document.getElementById('guest-name').value.startsWith('Android phone')")
         phone.browser.js("document.getElementById('guest-name').value = '<img src=x> Ada'")
@@ -207,29 +207,29 @@ def test_guest_is_named_remembered_and_removed(home: Home) -> None:
         before = home.received()
         for count in (0, 1):
             phone.click("Draft on this device")
-            linked(home, count)
-        assert home.received() - before < PIECE / 4
+            wait_for_drafters(home, count)
+        assert home.received() - before < CHUNK_BYTES / 4
 
         row = "[...document.querySelectorAll('#guests li')].find((row) => row.innerText.includes('Ada'))"
-        in_mid_answer(phone)
+        start_long_answer(phone)
         for _ in ("Remove", "Confirm removal"):
             home.owner.browser.js(f"{row}.querySelector('button').click()")
         phone.sees("no longer a guest")
         home.owner.browser.until(f"!{row}")
-        phone.browser.visit(unspent)  # in the same tab, where only the fragment changes
+        phone.browser.visit(unused_link)  # in the same tab, where only the fragment changes
         phone.sees(DRAFTS)
-        assert home.received() - before < PIECE / 4
+        assert home.received() - before < CHUNK_BYTES / 4
     with home.browser("phone") as stranger:
-        stranger.open(unspent)
+        stranger.open(unused_link)
         stranger.sees("already used")
-        stranger.open(unspent.partition("#")[0])
+        stranger.open(unused_link.partition("#")[0])
         stranger.sees("This page is for guests")
         assert "Send" not in stranger.text()
 
 
 def test_two_tabs_of_one_guest_take_turns(home: Home) -> None:
     """The user starts in a QR scanner app, and then opens the real browser."""
-    with drafting(home) as first:
+    with drafting_guest(home) as first:
         with home.browser("phone") as second:
             second.open(first.browser.js("document.getElementById('elsewhere').href"))
             second.click("Download and draft")
@@ -256,21 +256,21 @@ def test_a_hidden_tab_a_locked_screen_and_a_lost_wifi(home: Home, long_answer: s
         yield
         phone.hide(False)
 
-    with drafting(home) as phone:
-        for mishap in (hidden, home.locked, home.off_the_wifi):
-            linked(home, 1)
-            in_mid_answer(phone)
-            with mishap():
-                linked(home, 0)
-            assert phone.answer()[0] == long_answer, mishap
+    with drafting_guest(home) as phone:
+        for fault in (hidden, home.locked, home.off_the_wifi):
+            wait_for_drafters(home, 1)
+            start_long_answer(phone)
+            with fault():
+                wait_for_drafters(home, 0)
+            assert phone.answer()[0] == long_answer, fault
             phone.sees(DRAFTS)
-        drafts_the_targets_own_text(home, phone)
+        assert_drafts_losslessly(home, phone)
 
 
 def test_a_network_that_falls_silent(home: Home, long_answer: str) -> None:
     """Packets are dropped without closing any connection."""
-    with drafting(home) as phone:
-        in_mid_answer(phone)
+    with drafting_guest(home) as phone:
+        start_long_answer(phone)
         with home.deaf_after(0):
             phone.sees("Connection lost. Reconnecting")
         assert phone.answer()[0] == long_answer
@@ -279,10 +279,10 @@ def test_a_network_that_falls_silent(home: Home, long_answer: str) -> None:
 
 @pytest.mark.parametrize("closed", [False, True], ids=["by itself", "at the next visit"])
 def test_download_resumes(home: Home, closed: bool) -> None:
-    with scanned(home) as phone:
+    with new_guest(home) as phone:
         phone.sees("Download and draft")
         origin = phone.browser.js("location.origin")
-        with home.deaf_after(PIECE * 3 // 2):
+        with home.deaf_after(CHUNK_BYTES * 3 // 2):
             phone.click("Download and draft")
             phone.browser.until("document.getElementById('loaded').value > 0.5")
             with home.off_the_wifi():
@@ -293,16 +293,16 @@ def test_download_resumes(home: Home, closed: bool) -> None:
         if closed:
             phone.open(origin)
         phone.sees(DRAFTS)
-        assert home.received() - before < 2 * PIECE, "the first chunk is not downloaded again"
+        assert home.received() - before < 2 * CHUNK_BYTES, "the first chunk is not downloaded again"
 
 
 def test_storage_that_is_refused(home: Home) -> None:
     no_site_data = {"profile": {"default_content_setting_values": {"cookies": 2}}}
-    with drafting(home, preferences=no_site_data) as phone:
+    with drafting_guest(home, preferences=no_site_data) as phone:
         with pytest.raises(RuntimeError, match="SecurityError"):
             phone.browser.js("localStorage")
         phone.sees("cannot store the draft model")
-        drafts_the_targets_own_text(home, phone)
+        assert_drafts_losslessly(home, phone)
         phone.open(phone.browser.js("location.href"))
         phone.sees("Download and draft")
 
@@ -328,7 +328,7 @@ def test_storage_that_is_full(home: Home) -> None:
 def test_memory_that_is_refused(home: Home) -> None:
     """The page exhausts its process's WebAssembly memory, and then releases it."""
     take = "window.taken = []; try { for (;;) taken.push(new WebAssembly.Memory({ initial: 1 })); } catch {}"
-    with scanned(home) as phone:
+    with new_guest(home) as phone:
         phone.browser.js(take)
         phone.click("Download and draft")
         phone.sees("MB of memory that the draft model needs")
@@ -339,8 +339,8 @@ def test_memory_that_is_refused(home: Home) -> None:
         phone.sees(DRAFTS)
 
 
-def test_a_browser_without_its_compiler(home: Home) -> None:
-    with scanned(home, "--js-flags=--jitless") as phone:
+def test_browser_without_jit_can_only_chat(home: Home) -> None:
+    with new_guest(home, "--js-flags=--jitless") as phone:
         phone.sees("WebAssembly SIMD is not available")
         phone.ask("hello", 8)
         assert phone.answer()[0] and "Download and draft" not in phone.text()

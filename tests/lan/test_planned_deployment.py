@@ -23,7 +23,7 @@ pytestmark = [
     pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
 ]
 SLOW_TARGET = f"{TARGET}@30,0.5,0.5"
-WISHES = f"""
+DEPLOYMENT_TOML = f"""
 duration = 4.0
 goal = "latency"
 model = {{name = "{SLOW_TARGET}", memory = 1.0, layers = 8, draft_model = "{drafter(1)}"}}
@@ -50,17 +50,17 @@ def test_the_commands_of_a_plan_start_what_was_planned(
     machines: Machines, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "wishes.toml"
-    path.write_text(WISHES, encoding="utf-8")
+    path.write_text(DEPLOYMENT_TOML, encoding="utf-8")
     assert main(["sim", "plan", str(path)]) == 0
     printed = capsys.readouterr().out
-    typed = [line.split(maxsplit=1) for line in printed.splitlines() if "  dsdp " in line]
-    assert [machine for machine, _ in typed] == ["card-0", "desk-0", "gate-0"], printed
-    first = machines.type(*typed[0])
+    commands = [line.split(maxsplit=1) for line in printed.splitlines() if "  dsdp " in line]
+    assert [machine for machine, _ in commands] == ["card-0", "desk-0", "gate-0"], printed
+    first = machines.type(*commands[0])
     token = newest(first)
-    second = machines.type(typed[1][0], typed[1][1].replace("TOKEN", token()))
+    second = machines.type(commands[1][0], commands[1][1].replace("TOKEN", token()))
     first.shows(r"linked .*drafter")
     second.shows(r"this machine +drafter")
-    machines.type(typed[2][0], typed[2][1].replace("TOKEN", token())).ends()
+    machines.type(commands[2][0], commands[2][1].replace("TOKEN", token())).ends()
     for machine in ("desk-0", "gate-0"):
         answer = json.loads(machines.type(machine, f"dsdp run hi -m {SLOW_TARGET} -n 40 --json").ends())
         assert answer["tokens"] == 40 and answer["accepted"] > 0, answer
@@ -72,10 +72,10 @@ def test_the_commands_of_ready_plans_start_them(name: str, tmp_path: Path, capsy
     assert main(["sim", "plan", name]) == 0
     printed = re.sub(r"--model \S+", f"--model {SLOW_TARGET}", capsys.readouterr().out)
     printed = re.sub(r"--roles drafter.*", f"--roles drafter --draft-model {drafter(1)}", printed)
-    typed = dict(re.findall(r"^(\S+) +(dsdp .*)$", printed, re.MULTILINE))
-    (asking,) = re.findall(r"`dsdp chat` on (\S+) asks", printed)
-    with open_namespaces(tuple(typed), None) as lan, contextlib.ExitStack() as stack:
-        machines, (first, *others) = Machines(lan, tmp_path, stack), typed.items()
+    commands = dict(re.findall(r"^(\S+) +(dsdp .*)$", printed, re.MULTILINE))
+    (client,) = re.findall(r"`dsdp chat` on (\S+) asks", printed)
+    with open_namespaces(tuple(commands), None) as lan, contextlib.ExitStack() as stack:
+        machines, (first, *others) = Machines(lan, tmp_path, stack), commands.items()
         token = newest(machines.type(*first))
         for machine, command in others:
             terminal = machines.type(machine, command.replace("TOKEN", token()))
@@ -83,6 +83,6 @@ def test_the_commands_of_ready_plans_start_them(name: str, tmp_path: Path, capsy
                 terminal.shows(r"this machine +drafter")
             else:
                 terminal.ends()
-        answer = json.loads(machines.type(asking, f"dsdp run hi -m {SLOW_TARGET} -n 40 --json").ends())
+        answer = json.loads(machines.type(client, f"dsdp run hi -m {SLOW_TARGET} -n 40 --json").ends())
     assert answer["tokens"] == 40, answer
     assert answer["accepted"] > 0 or "--roles drafter" not in printed, answer

@@ -30,7 +30,7 @@ pytestmark = [
     pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
 ]
 
-PROGRAMS = {
+STUB_SCRIPTS = {
     "sudo": 'exec "$@"',
     "reboot": "echo reboots",
     # Like firewalld, allow only one kind of change per call.
@@ -38,13 +38,13 @@ PROGRAMS = {
     '"--permanent --add-service="*|"--permanent --add-port="*/tcp) ;; *) exit 2 ;; esac',
     "ufw": 'case "$*" in "allow from "*" to any port "*" proto tcp"|"allow "*/udp|"allow "*/tcp) ;; *) exit 2 ;; esac',
 }
-SERVES = {"up": r"Press Ctrl-C", "serve": r"  discovery ", "token": r"for a machine to join at"}
+READY_MESSAGES = {"up": r"Press Ctrl-C", "serve": r"  discovery ", "token": r"for a machine to join at"}
 """The readiness message of each command that runs until Ctrl-C."""
 LAPTOP = bytes(range(1, 33))
 """The node id of examples: it begins with aebagb."""
 
 
-def known(line: str) -> str:
+def substitute_examples(line: str) -> str:
     """Substitute models and machines that exist in the test."""
     line = re.sub(r"(--draft-model )(smollm2\S*|\./\S+)", rf"\g<1>{drafter(1)}", line)
     line = re.sub(r"(?<![\w/])(smollm2\S*|\./Llama\S+)", TARGET, line)
@@ -77,7 +77,7 @@ class Homes:
 
 
 def test_commands_work_as_printed(machines: Machines) -> None:
-    for name, text in PROGRAMS.items():
+    for name, text in STUB_SCRIPTS.items():
         program = machines.folder / "bin" / name
         program.parent.mkdir(exist_ok=True)
         program.write_text(f"#!/bin/sh\n{text}\n")
@@ -92,13 +92,13 @@ def test_commands_work_as_printed(machines: Machines) -> None:
     machines.type("two", f"dsdp join {token()}").ends()
     homes = Homes(machines.folder, machines.folder / "one", machines.folder / "two")
     (machines.folder / "key.txt").write_text("a-key-that-is-long-enough\n")
-    wrong = {}
+    failures = {}
     lines = {each.line for each in all_lines() if each.whole and {runner_of(part) for part in parts(each)} == {TYPED}}
     assert len(lines) > 30
     for line in sorted(lines):
         command = next((words[1] for part in line.split(" && ") if (words := words_of(part))[0] == "dsdp"), "")
         home = homes.for_command(command, line)
-        typed = re.split(r" \| ", known(line))[0].replace("/var/lib/dsdp", str(home))
+        typed = re.split(r" \| ", substitute_examples(line))[0].replace("/var/lib/dsdp", str(home))
         typed = re.sub(r" (key\.txt|cluster\.backup|drafter-home)", rf" {machines.folder}/\1", typed)
         if line == "dsdp revoke aebagb":  # The next line revokes the same machine, and the cluster remembers.
             typed += f" && {typed} --undo"
@@ -108,10 +108,10 @@ def test_commands_work_as_printed(machines: Machines) -> None:
             "DSDP_HOME": str(home), "HOME": str(home), "PATH": f"{machines.folder}/bin:/usr/sbin:/usr/bin:/bin",
         }  # fmt: skip
         try:
-            type_it(machines, typed, environment)
+            run_line(machines, typed, environment)
         except AssertionError as error:
-            wrong[line] = str(error)[-600:]
-    assert wrong == {}, json.dumps(wrong, indent=1)
+            failures[line] = str(error)[-600:]
+    assert failures == {}, json.dumps(failures, indent=1)
     assert node_id_text(LAPTOP).startswith("aebagb")
 
 
@@ -119,17 +119,17 @@ def newest(first: Terminal) -> Callable[[], str]:
     """Return a getter for the first machine's latest join token. Tokens are single-use."""
     used: list[str] = []
 
-    def look() -> str:
+    def next_token() -> str:
         for number in range(len(used) + 1):
             first.shows(r"(?s)" + r"dsdp up dsdp-join-.*" * (number + 1))
         found = re.findall(r"dsdp up (dsdp-join-\S+)", "".join(first.lines))[len(used)]
         used.append(found)
         return str(found)
 
-    return look
+    return next_token
 
 
-def type_it(machines: Machines, line: str, environment: dict[str, str]) -> None:
+def run_line(machines: Machines, line: str, environment: dict[str, str]) -> None:
     """Run a command on the second machine. Servers are stopped with Ctrl-C."""
     for part in re.split(r" && ", line):
         words = words_of(part)
@@ -138,11 +138,11 @@ def type_it(machines: Machines, line: str, environment: dict[str, str]) -> None:
             continue
         if words[1] == "drain":
             fork(machines, ["serve", "--roles", "voter", "--peer", "10.77.0.1:7171", *words[2:]], environment).shows(
-                SERVES["serve"]
+                READY_MESSAGES["serve"]
             )
         terminal = fork(machines, words[1:], environment)
-        if words[1] in SERVES and "--fleet" not in words:
-            terminal.shows(SERVES[words[1]])
+        if words[1] in READY_MESSAGES and "--fleet" not in words:
+            terminal.shows(READY_MESSAGES[words[1]])
             terminal.interrupt(130 if words[1] == "token" else 0)  # `token` is interrupted before it finishes
         else:
             terminal.ends()

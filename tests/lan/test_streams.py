@@ -17,22 +17,22 @@ from tests.lan.cluster import DRAFTERS, NODES, READER, Cluster, Stream, open_clu
 from tests.lan.lan import Delay, kinds
 
 LEADER, FOLLOWER, OTHER = NODES
-BEFORE = 30
+TOKENS_BEFORE_FAULT = 30
 """tokens before a fault"""
-UNDER = 40
+TOKENS_DURING_FAULT = 40
 """tokens during a fault, after its effect is observed"""
 TOKENS = 160
-BEST = kinds()[0]
+PREFERRED_NETWORK = kinds()[0]
 
 
-def everywhere(test: Callable[..., None]) -> Callable[..., None]:
+def on_all_networks(test: Callable[..., None]) -> Callable[..., None]:
     """Run a test on every kind of network."""
     return pytest.mark.parametrize("kind", kinds())(test)
 
 
-def mostly(test: Callable[..., None]) -> Callable[..., None]:
+def on_preferred_network(test: Callable[..., None]) -> Callable[..., None]:
     """Run a test on the preferred network, and as a slow test on the others."""
-    marks = [pytest.param(kind, marks=() if kind == BEST else pytest.mark.slow) for kind in kinds()]
+    marks = [pytest.param(kind, marks=() if kind == PREFERRED_NETWORK else pytest.mark.slow) for kind in kinds()]
     return pytest.mark.parametrize("kind", marks)(test)
 
 
@@ -61,7 +61,7 @@ def cluster(clusters: Callable[[str], Cluster], kind: str) -> Cluster:
 def begin(cluster: Cluster, tokens: int = TOKENS) -> Stream:
     """Open a stream at LEADER, and wait for its first tokens."""
     stream = cluster.open(LEADER, tokens=tokens)
-    stream.until(BEFORE)
+    stream.until(TOKENS_BEFORE_FAULT)
     return stream
 
 
@@ -75,59 +75,59 @@ def finish(cluster: Cluster, stream: Stream) -> None:
 
 
 @pytest.mark.slow
-@everywhere
+@on_all_networks
 def test_nothing_fails(cluster: Cluster) -> None:
     """A baseline that separates failures caused by an injected fault from those that always occur."""
     stream = begin(cluster)
     finish(cluster, stream)
 
 
-@mostly
+@on_preferred_network
 def test_the_leader_is_killed(cluster: Cluster) -> None:
     stream = begin(cluster)
     cluster.kill(LEADER)
     stream.until_event("Resumed")
-    stream.more(UNDER)
+    stream.more(TOKENS_DURING_FAULT)
     cluster.restart(LEADER)
     finish(cluster, stream)
 
 
 @pytest.mark.slow
-@mostly
+@on_preferred_network
 def test_a_follower_is_killed(cluster: Cluster) -> None:
     stream = begin(cluster)
     cluster.kill(FOLLOWER)
-    stream.more(UNDER)
+    stream.more(TOKENS_DURING_FAULT)
     with cluster.slow():
         cluster.restart(FOLLOWER)
     finish(cluster, stream)
 
 
 @pytest.mark.slow
-@mostly
+@on_preferred_network
 def test_the_leader_hangs(cluster: Cluster) -> None:
     stream = begin(cluster)
     cluster.processes[LEADER].stop()
     stream.until_event("Resumed")
-    stream.more(UNDER)
+    stream.more(TOKENS_DURING_FAULT)
     cluster.processes[LEADER].go_on()
     finish(cluster, stream)
 
 
 @pytest.mark.slow
-@mostly
+@on_preferred_network
 def test_a_follower_hangs(cluster: Cluster) -> None:
     stream = begin(cluster)
     with cluster.slow():
         cluster.processes[FOLLOWER].stop()
         cluster.until_apart(LEADER, FOLLOWER)
-    stream.more(UNDER)
+    stream.more(TOKENS_DURING_FAULT)
     cluster.processes[FOLLOWER].go_on()
     finish(cluster, stream)
 
 
 @pytest.mark.slow
-@mostly
+@on_preferred_network
 def test_both_followers_hang(cluster: Cluster) -> None:
     """The stream stalls without a majority, and resumes when one returns."""
     stream = begin(cluster)
@@ -136,12 +136,12 @@ def test_both_followers_hang(cluster: Cluster) -> None:
     stream.until_event("Interrupted")
     for machine in (FOLLOWER, OTHER):
         cluster.processes[machine].go_on()
-    stream.more(UNDER)
+    stream.more(TOKENS_DURING_FAULT)
     finish(cluster, stream)
 
 
 @pytest.mark.slow
-@mostly
+@on_preferred_network
 def test_rolling_restarts(cluster: Cluster) -> None:
     """Each node restarts gracefully. One of them was the leader, so leadership must change."""
     stream = begin(cluster, 2 * TOKENS)
@@ -149,30 +149,30 @@ def test_rolling_restarts(cluster: Cluster) -> None:
         with cluster.slow():
             cluster.processes[machine].leave()
             cluster.restart(machine)
-        stream.more(UNDER)
+        stream.more(TOKENS_DURING_FAULT)
     stream.until_event("Resumed")
     finish(cluster, stream)
 
 
 @pytest.mark.slow
-@everywhere
+@on_all_networks
 def test_rolling_kills(cluster: Cluster) -> None:
     stream = begin(cluster, 5 * TOKENS)
     for machine in (*NODES, *NODES):
         with cluster.slow():
             cluster.kill(machine)
             cluster.restart(machine)
-        stream.more(UNDER)
+        stream.more(TOKENS_DURING_FAULT)
     finish(cluster, stream)
 
 
 @pytest.mark.slow
-@everywhere
+@on_all_networks
 def test_all_drafters_are_killed(cluster: Cluster) -> None:
     stream = begin(cluster)
     for machine in DRAFTERS:
         cluster.kill(machine)
-    stream.more(UNDER)
+    stream.more(TOKENS_DURING_FAULT)
     cluster.mend()
     finish(cluster, stream)
 
@@ -180,24 +180,24 @@ def test_all_drafters_are_killed(cluster: Cluster) -> None:
 # ---------------------------------------------------------------- cables
 
 
-@mostly
+@on_preferred_network
 def test_the_leader_is_unplugged(cluster: Cluster) -> None:
     stream = begin(cluster)
     cluster.lan.unplug(LEADER)
     stream.until_event("Resumed")
-    stream.more(UNDER)
+    stream.more(TOKENS_DURING_FAULT)
     cluster.lan.plug(LEADER)
     finish(cluster, stream)
 
 
 @pytest.mark.slow
-@mostly
+@on_preferred_network
 def test_a_follower_is_unplugged(cluster: Cluster) -> None:
     stream = begin(cluster)
     with cluster.slow():
         cluster.lan.unplug(FOLLOWER)
         cluster.until_apart(LEADER, FOLLOWER)
-    stream.more(UNDER)
+    stream.more(TOKENS_DURING_FAULT)
     cluster.lan.plug(FOLLOWER)
     finish(cluster, stream)
 
@@ -206,51 +206,51 @@ def test_a_follower_is_unplugged(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-@mostly
+@on_preferred_network
 @pytest.mark.parametrize("source, target", [(LEADER, FOLLOWER), (FOLLOWER, LEADER)])
 def test_one_way_between_leader_and_follower(cluster: Cluster, source: str, target: str) -> None:
     stream = begin(cluster)
     with cluster.slow():
         cluster.lan.cut(source, target)
         cluster.until_apart(target, source)
-    stream.more(UNDER)
+    stream.more(TOKENS_DURING_FAULT)
     cluster.lan.heal()
     finish(cluster, stream)
 
 
-@mostly
+@on_preferred_network
 def test_leader_and_follower_are_partitioned(cluster: Cluster) -> None:
     stream = begin(cluster)
     with cluster.slow():
         cluster.lan.part(LEADER, FOLLOWER)
         cluster.until_apart(LEADER, FOLLOWER)
-    stream.more(UNDER)
+    stream.more(TOKENS_DURING_FAULT)
     cluster.lan.heal()
     finish(cluster, stream)
 
 
 @pytest.mark.slow
-@everywhere
+@on_all_networks
 def test_leader_is_partitioned_from_both_followers(cluster: Cluster) -> None:
     """The leader can still reach the client, but must not commit (clause Q-43)."""
     stream = begin(cluster)
     cluster.lan.part(LEADER, FOLLOWER)
     cluster.lan.part(LEADER, OTHER)
     stream.until_event("Resumed")
-    stream.more(UNDER)
+    stream.more(TOKENS_DURING_FAULT)
     cluster.lan.heal()
     finish(cluster, stream)
 
 
 @pytest.mark.slow
-@mostly
+@on_preferred_network
 def test_nothing_gets_from_the_leader_to_the_client(cluster: Cluster) -> None:
     """Another voter serves the client."""
     stream = begin(cluster)
     with cluster.slow():
         cluster.lan.cut(LEADER, READER)
         stream.until_event("Resumed")
-    stream.more(UNDER)
+    stream.more(TOKENS_DURING_FAULT)
     cluster.lan.heal()
     finish(cluster, stream)
 
@@ -259,7 +259,7 @@ def test_nothing_gets_from_the_leader_to_the_client(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-@mostly
+@on_preferred_network
 def test_one_packet_of_a_hundred_is_lost(cluster: Cluster) -> None:
     cluster.lan.lose(0.01)
     stream = begin(cluster)
@@ -268,7 +268,7 @@ def test_one_packet_of_a_hundred_is_lost(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-@everywhere
+@on_all_networks
 def test_one_packet_of_ten_is_lost(cluster: Cluster) -> None:
     cluster.lan.lose(0.1)
     stream = begin(cluster)
@@ -277,14 +277,14 @@ def test_one_packet_of_ten_is_lost(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-@mostly
+@on_preferred_network
 def test_a_delay_and_the_leader_is_killed(kind: str, tmp_path_factory: pytest.TempPathFactory) -> None:
     """40 +- 10 ms in each direction between any two machines."""
     with open_cluster(kind, tmp_path_factory.mktemp("delay"), delay=Delay(0.04, 0.01)) as cluster:
         stream = begin(cluster)
         cluster.kill(LEADER)
         stream.until_event("Resumed")
-        stream.more(UNDER)
+        stream.more(TOKENS_DURING_FAULT)
         cluster.restart(LEADER)
         finish(cluster, stream)
 
@@ -292,7 +292,7 @@ def test_a_delay_and_the_leader_is_killed(kind: str, tmp_path_factory: pytest.Te
 # ---------------------------------------------------------------- one fault after another
 
 
-def strike(cluster: Cluster, rng: random.Random) -> str:
+def inject_fault(cluster: Cluster, rng: random.Random) -> str:
     """Inject a random fault that leaves a majority, and return its description."""
     machine, other = rng.sample(NODES, 2)
     end = rng.choice((other, READER))
@@ -317,9 +317,9 @@ def strike(cluster: Cluster, rng: random.Random) -> str:
 
 
 @pytest.mark.slow
-@everywhere
+@on_all_networks
 @pytest.mark.parametrize("seed", range(3))
-def test_storm(cluster: Cluster, seed: int) -> None:
+def test_random_fault_sequence(cluster: Cluster, seed: int) -> None:
     """Ten faults, drawn by a seed, strike one stream; during the last, 3 % of all packets are lost as well."""
     rng = random.Random(seed)
     stream = begin(cluster, 8 * TOKENS)
@@ -328,7 +328,7 @@ def test_storm(cluster: Cluster, seed: int) -> None:
             cluster.lan.lose(0.03)
         # A slow stream lets nodes detect the fault. A fast one exercises them before they do.
         with cluster.slow() if rng.random() < 0.5 else contextlib.nullcontext():
-            print(f"seed {seed}, after {len(stream.tokens)} tokens: {strike(cluster, rng)}")
-            stream.more(rng.randrange(10, UNDER // 2))
+            print(f"seed {seed}, after {len(stream.tokens)} tokens: {inject_fault(cluster, rng)}")
+            stream.more(rng.randrange(10, TOKENS_DURING_FAULT // 2))
         cluster.mend()
     finish(cluster, stream)

@@ -26,14 +26,14 @@ pytestmark = [
     pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
 ]
 MACHINES = ("one", "two", "three")
-HEAVY, LAYERS, WIDE = "acme/heavy", 6, 160_000
+HEAVY, LAYERS, MLP_WIDTH = "acme/heavy", 6, 160_000
 """Its layers take 61 MB each."""
 LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 RELATIVES = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
 PIECES = [f" word{number}" for number in range(40)]
 """More tokens than `dsdp up` generates to evaluate draft models, so none repeats and `ngram` predicts none."""
 TOKENS = 30
-LOADED = 1200.0
+LOAD_TIMEOUT_S = 1200.0
 """Timeout in seconds for downloading and loading several gigabytes."""
 
 
@@ -52,7 +52,7 @@ class Joined:
 
 
 @contextlib.contextmanager
-def joined(folder: Path, model: str, served: str, memory: int, last: str = "") -> Iterator[Joined]:
+def start_cluster(folder: Path, model: str, served: str, memory: int, last: str = "") -> Iterator[Joined]:
     """Start one machine, and join two more with the command that it prints.
 
     :param served: the name under which the model is served.
@@ -65,27 +65,27 @@ def joined(folder: Path, model: str, served: str, memory: int, last: str = "") -
         machines = FreshMachines(lan, folder, stack, dict.fromkeys(MACHINES, memory))
         machines.serve_hub(folder / "hub", stack)
         first = machines.type("one", f"dsdp up --model {model}")
-        first.shows("it can hold only layers 0 to .* once other machines load the rest", LOADED)
+        first.shows("it can hold only layers 0 to .* once other machines load the rest", LOAD_TIMEOUT_S)
         second = machines.type("two", first.shows(r"dsdp up dsdp-join-\S+"))
-        second.shows(f"reason .* lacked layers .* of {served}", LOADED)
-        first.shows(f"serves .*{served}", LOADED)
+        second.shows(f"reason .* lacked layers .* of {served}", LOAD_TIMEOUT_S)
+        first.shows(f"serves .*{served}", LOAD_TIMEOUT_S)
         third = machines.type("three", first.shows(r"(?s)joined .*(dsdp up dsdp-join-\S+)") + last)
-        third.shows("reason", LOADED)
-        first.shows(r"linked .* at 10\.77\.0\.3:", LOADED)
+        third.shows("reason", LOAD_TIMEOUT_S)
+        first.shows(r"linked .* at 10\.77\.0\.3:", LOAD_TIMEOUT_S)
         yield Joined(machines, (first, second, third), served)
 
 
 def test_split_with_a_small_model(tmp_path: Path) -> None:
     """The third machine has nothing to do, and takes over from the second one."""
     write_scripted_model(tmp_path / "hub" / HEAVY, PIECES, endless=True)
-    make_heavy(tmp_path / "hub" / HEAVY, LAYERS, WIDE)
-    said = "".join(PIECES[:TOKENS]).strip()
-    with joined(tmp_path, HEAVY, HEAVY, 420_000_000, " --draft-model ngram") as three:
-        _, second, third = three.terminals
+    make_heavy(tmp_path / "hub" / HEAVY, LAYERS, MLP_WIDTH)
+    expected = "".join(PIECES[:TOKENS]).strip()
+    with start_cluster(tmp_path, HEAVY, HEAVY, 420_000_000, " --draft-model ngram") as cluster:
+        _, second, third = cluster.terminals
         third.shows("reason .* holds layers 3 to 5 of the 6 .* on standby in case their machine leaves")
-        assert three.ask() == said
+        assert cluster.ask() == expected
         second.interrupt()
-        assert three.ask() == said
+        assert cluster.ask() == expected
 
 
 @pytest.mark.skipif(snapshot(HubName(LARGE)) is None, reason=f"{LARGE} is not on this machine: dsdp pull {LARGE}")
@@ -94,5 +94,5 @@ def test_split_with_a_real_model(tmp_path: Path) -> None:
         if (found := snapshot(HubName(name))) is not None:
             (tmp_path / "hub" / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / "hub" / name).symlink_to(found)
-    with joined(tmp_path, LARGE, LARGE, 3_000_000_000) as three:
-        assert "scatter" in three.ask()
+    with start_cluster(tmp_path, LARGE, LARGE, 3_000_000_000) as cluster:
+        assert "scatter" in cluster.ask()

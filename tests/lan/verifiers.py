@@ -18,8 +18,8 @@ from tests.support.live_nodes import TARGET, target_only, vocabulary
 LEADER, FIRST, SECOND, READER = MACHINES = ("l", "v", "w", "r")
 ROLES = {LEADER: "leader", FIRST: "verifier", SECOND: "verifier", READER: "client"}
 PROMPT = [token % 500 for token in range(7, 4007)]
-FORWARD = 0.02
-READS = 0.01
+FORWARD_S = 0.02
+PREFILL_S = 0.01
 """Seconds to prefill 64 positions. A small model on a CPU takes ten times as long."""
 
 
@@ -55,7 +55,7 @@ class Verifiers:
         if ROLES[machine] == "verifier":
             config["target"] = TARGET
         module = "tests.lan.reader" if machine == READER else "tests.lan.member"
-        document = {"config": config, "forward": FORWARD, "reads": READS, "errs": errs, "deferred": machine == SECOND}
+        document = {"config": config, "forward": FORWARD_S, "reads": PREFILL_S, "errs": errs, "deferred": machine == SECOND}
         log = self.home / f"{machine}.log"
         self.processes[machine] = Process(self.lan, machine, module, document, self.watch, log)
 

@@ -20,7 +20,7 @@ from dsdpmodels.browser import KINDS, Image
 
 Call = tuple[Any, ...]
 """A method of `engine_calls.js`, and its arguments."""
-SECONDS = 150  # timeout for a hung program
+TIMEOUT_S = 150  # timeout for a hung program
 OFFLINE = {"network.dns.disabled": True, "network.captive-portal-service.enabled": False, "network.proxy.type": 0}
 
 
@@ -48,9 +48,9 @@ def _program(*names: str) -> str:
     return next(filter(None, map(shutil.which, names)), None) or pytest.skip(f"{names[0]} is not installed")
 
 
-def _printed(folder: Path, script: str, *command: str) -> Any:
+def _run_script(folder: Path, script: str, *command: str) -> Any:
     (folder / "main.js").write_text(f'import {{ play }} from "./engine_calls.js";\n{script}')
-    done = subprocess.run([*command, "main.js"], cwd=folder, capture_output=True, text=True, timeout=SECONDS)
+    done = subprocess.run([*command, "main.js"], cwd=folder, capture_output=True, text=True, timeout=TIMEOUT_S)
     assert done.returncode == 0, done.stdout + done.stderr
     return json.loads(done.stdout)
 
@@ -66,13 +66,13 @@ def _node() -> tuple[str, ...]:
 def in_node(folder: Path) -> Any:
     """Run the folder's job in Node.js, and return the report of `play`."""
     script = 'import { readFile } from "node:fs/promises";\nconsole.log(JSON.stringify(await play(readFile)));'
-    return _printed(folder, script, *_node())
+    return _run_script(folder, script, *_node())
 
 
 def in_jsc(folder: Path, *options: str) -> Any:
     """Run the folder's job in JavaScriptCore, Safari's engine."""
     script = 'print(JSON.stringify(await play(async (name) => readFile(name, "binary"))));'
-    return _printed(folder, script, _program("jsc"), *options, "-m")
+    return _run_script(folder, script, _program("jsc"), *options, "-m")
 
 
 def in_firefox(folder: Path) -> Any:
@@ -97,7 +97,7 @@ def in_firefox(folder: Path) -> Any:
         address = f"http://127.0.0.1:{server.server_port}/"
         with subprocess.Popen([firefox, "--headless", "--no-remote", "--profile", profile, address]) as browser:
             try:
-                return json.loads(reports.get(timeout=SECONDS))
+                return json.loads(reports.get(timeout=TIMEOUT_S))
             finally:
                 browser.terminate()
                 server.shutdown()

@@ -174,10 +174,10 @@ def write(name: str, folder: Path, seed: int = 1, **changes: Any) -> Path:
     if kind.quantise is not None:
         write_folder(model, folder / "plain")
         tensors = {name: value.clone() for name, value in load_file(folder / "model.safetensors").items()}
-        stored, told = kind.quantise(tensors)
+        stored, quant_config = kind.quantise(tensors)
         save_file(stored, folder / "model.safetensors", {"format": "pt"})
         save_file(tensors, folder / "plain" / "model.safetensors", {"format": "pt"})
-        (folder / "config.json").write_text(json.dumps(config_of(folder) | {"quantization_config": told}))
+        (folder / "config.json").write_text(json.dumps(config_of(folder) | {"quantization_config": quant_config}))
     return folder
 
 

@@ -25,14 +25,14 @@ class Layout:
     family: str
     splitter: str
     keys: Mapping[str, Any]
-    """keys under the family's prefix, in addition to `USUAL`"""
+    """keys under the family's prefix, in addition to `COMMON_KEYS`"""
     layers: list[str]
     top: str = "token_embd.:512x256 output_norm.:256 output.:512x256"
     wide: Mapping[str, list[int]] = field(default_factory=dict)
     """keys that are lists of 64-bit numbers"""
 
 
-USUAL = {
+COMMON_KEYS = {
     "context_length": 4096, "embedding_length": 256, "feed_forward_length": 256, "vocab_size": WORDS,
     "attention.head_count": 4, "attention.head_count_kv": 2, "attention.key_length": 64, "attention.value_length": 64,
     "attention.layer_norm_rms_epsilon": 1e-6, "rope.freq_base": 1e6,
@@ -44,12 +44,12 @@ ALTERNATING = WINDOW | {"attention.sliding_window_pattern": [True, False] * 2}
 YARN = {"rope.scaling.type": "yarn", "rope.scaling.factor": 16.0, "rope.scaling.original_context_length": 4096}
 
 
-def _state(inner: int, groups: int, heads: int) -> dict[str, int]:
+def _ssm_keys(inner: int, groups: int, heads: int) -> dict[str, int]:
     sizes = {"conv_kernel": 4, "state_size": 64, "inner_size": inner, "group_count": groups, "time_step_rank": heads}
     return {f"ssm.{name}": size for name, size in sizes.items()}
 
 
-QWEN35 = _state(256, 2, 4) | {
+QWEN35 = _ssm_keys(256, 2, 4) | {
     "full_attention_interval": 2, "rope.dimension_count": 16, "rope.dimension_sections": [3, 3, 2, 0],
 }  # fmt: skip
 GEMMA4 = ALTERNATING | {
@@ -62,7 +62,7 @@ LFM2 = {"attention.head_count_kv": [0, 2] * 2, "shortconv.l_cache": 3}
 
 TIED = "token_embd.:512x256 output_norm.:256 "
 NORMS = "attn_norm.:256 ffn_norm.:256 "
-AROUND = "attn_norm.:256 post_attention_norm.:256 "
+PRE_POST_NORMS = "attn_norm.:256 post_attention_norm.:256 "
 SANDWICH = NORMS + "post_attention_norm.:256 post_ffw_norm.:256 "
 KEYS = "attn_k.:128x256 attn_v.:128x256 "
 ATTENTION = KEYS + "attn_q.:256x256 attn_output.:256x256 "
@@ -111,9 +111,9 @@ def _each(common: str, *layers: str) -> list[str]:
 
 # fmt: off
 POPULAR = {
-    "qwen3.8-27b": Layout("qwen35", "qwen35", QWEN35, _each(AROUND + DENSE, DELTA, GATED) * 2),
+    "qwen3.8-27b": Layout("qwen35", "qwen35", QWEN35, _each(PRE_POST_NORMS + DENSE, DELTA, GATED) * 2),
     "qwen3.6-35b-a3b": Layout(
-        "qwen35moe", "qwen35", QWEN35 | WITH_SHARED, _each(AROUND + QWEN_EXPERTS, DELTA, GATED) * 2
+        "qwen35moe", "qwen35", QWEN35 | WITH_SHARED, _each(PRE_POST_NORMS + QWEN_EXPERTS, DELTA, GATED) * 2
     ),
     "qwen3.8-flash-next": Layout(
         "qwen4exp", "qwen35",
@@ -141,7 +141,7 @@ POPULAR = {
     ),
     "nemotron-3-nano": Layout(
         "nemotron_h_moe", "pixtral",
-        _state(512, 2, 8) | WITH_SHARED | {
+        _ssm_keys(512, 2, 8) | WITH_SHARED | {
             "feed_forward_length": [0, 256] * 3, "attention.head_count_kv": [0, 0, 2, 0, 0, 0],
             "expert_shared_count": 1, "expert_weights_norm": True, "expert_weights_scale": 2.5,
             "attention.layer_norm_epsilon": 1e-5,
@@ -153,7 +153,7 @@ POPULAR = {
     ),
     "granite-4.0-h": Layout(
         "granitehybrid", "dbrx",
-        _state(512, 2, 8) | WITH_SHARED | {
+        _ssm_keys(512, 2, 8) | WITH_SHARED | {
             "attention.head_count_kv": [0, 2] * 2, "attention.scale": 0.125, "embedding_scale": 1.0,
             "residual_scale": 1.0, "logit_scale": 1.0, "rope.scaling.finetuned": False,
         },
@@ -179,7 +179,7 @@ POPULAR = {
     "gpt-oss-20b": Layout(
         "gpt-oss", "gpt-4o", WINDOW | MIXTURE | YARN,
         [
-            AROUND + ATTENTION + BIASES + EXPERTS + "attn_output.bias:256 attn_sinks.:4 ffn_gate_inp.bias:4 "
+            PRE_POST_NORMS + ATTENTION + BIASES + EXPERTS + "attn_output.bias:256 attn_sinks.:4 ffn_gate_inp.bias:4 "
             "ffn_gate_exps.bias:4x256 ffn_up_exps.bias:4x256 ffn_down_exps.bias:4x256"
         ] * 4,
     ),
@@ -216,7 +216,7 @@ POPULAR = {
 LAYOUTS = POPULAR | {
     # No attention at all; and a recurrent state beside a sliding window.
     "mamba2": Layout(
-        "mamba2", "olmo", _state(512, 2, 8) | {"attention.head_count": 0, "attention.head_count_kv": 0},
+        "mamba2", "olmo", _ssm_keys(512, 2, 8) | {"attention.head_count": 0, "attention.head_count_kv": 0},
         ["attn_norm.:256 " + MAMBA2] * 2,
     ),
     "lfm2-window": Layout(
@@ -237,7 +237,7 @@ def popular_gguf(folder: Path, name: str, kind: str = "Q4_K", layout: Layout | N
     if path.exists():
         return path
     writer, rng, packed = GGUFWriter(path, layout.family), np.random.default_rng(1), GGMLQuantizationType[kind]
-    own = USUAL | {"block_count": len(layout.layers)} | dict(layout.keys)
+    own = COMMON_KEYS | {"block_count": len(layout.layers)} | dict(layout.keys)
     types = {bool: GGUFValueType.BOOL, int: GGUFValueType.UINT32, float: GGUFValueType.FLOAT32}
     everything = {f"{layout.family}.{key}": value for key, value in own.items()} | _tokenizer(layout.splitter)
     for key, value in everything.items():
@@ -247,10 +247,10 @@ def popular_gguf(folder: Path, name: str, kind: str = "Q4_K", layout: Layout | N
             writer.add_key_value(key, value, types.get(type(value), GGUFValueType.STRING))
     for key, value in layout.wide.items():
         writer.add_key_value(f"{layout.family}.{key}", value, GGUFValueType.ARRAY, GGUFValueType.UINT64)
-    for place, told in [("", layout.top), *((f"blk.{number}.", layer) for number, layer in enumerate(layout.layers))]:
-        for tensor, sizes in (each.split(":") for each in told.split()):
-            value = _numbers(rng, tensor, [int(size) for size in sizes.split("x")])
-            tensor = place + tensor + "weight" * tensor.endswith(".")
+    for prefix, specs in [("", layout.top), *((f"blk.{number}.", layer) for number, layer in enumerate(layout.layers))]:
+        for tensor, sizes in (each.split(":") for each in specs.split()):
+            value = _random_tensor(rng, tensor, [int(size) for size in sizes.split("x")])
+            tensor = prefix + tensor + "weight" * tensor.endswith(".")
             plain = value.ndim == 1 or any(word in tensor for word in ("bias", "gate_inp", "norm"))
             if plain or kind == "F32" or value.shape[-1] % max(32, GGML_QUANT_SIZES[packed][0]):
                 writer.add_tensor(tensor, value)
@@ -263,7 +263,7 @@ def popular_gguf(folder: Path, name: str, kind: str = "Q4_K", layout: Layout | N
     return path
 
 
-def _numbers(rng: np.random.Generator, tensor: str, shape: list[int]) -> np.ndarray:
+def _random_tensor(rng: np.random.Generator, tensor: str, shape: list[int]) -> np.ndarray:
     if tensor == "ssm_a":  # heads that remember for hundreds of positions, as trained ones do
         return -np.exp(np.linspace(-6, 0, int(np.prod(shape)), dtype=np.float32)).reshape(shape)
     value = 0.06 * rng.standard_normal(shape, np.float32)

@@ -52,9 +52,9 @@ def operands(bits: int | str, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
         return x, MICROSCALED.pack([mxfp4_weights(rng, COLUMNS, depth)], aligned)
     if bits in PLANES:
         return x, pack_planes(bits, [k_quant(bits, rng)], aligned)
-    least, most = (0, 15) if bits == 4 else (-128, 127)
-    q = rng.integers(least, most + 1, (COLUMNS, depth // 32, 32))
-    q[0], q[9] = least, most
+    low, high = (0, 15) if bits == 4 else (-128, 127)
+    q = rng.integers(low, high + 1, (COLUMNS, depth // 32, 32))
+    q[0], q[9] = low, high
     if bits == 4:
         return x, quantised.pack_blocks(q.astype(np.uint8), *steps, COLUMNS)
     return x, matrix8.pack_q8(q.astype(np.int8), steps[0])

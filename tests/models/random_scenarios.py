@@ -26,15 +26,15 @@ class Plain:
         return found
 
 
-def read(target: Any, key: str, text: Sequence[int], piece: int) -> None:
+def read(target: Any, key: str, text: Sequence[int], chunk: int) -> None:
     """Prefill in chunks, as a verifier does for a prompt or a follower for verified tokens."""
-    while text and target.prefill(key, text, piece) < len(text):
+    while text and target.prefill(key, text, chunk) < len(text):
         pass
 
 
 def live(
     targets: Sequence[Any],
-    alone: Any,
+    reference: Any,
     rows: int,
     seed: int,
     longest: int = 200,
@@ -45,39 +45,39 @@ def live(
 
     The `sessions` verify chains and trees, roll back and fork. The other `targets` follow them and take them over.
     """
-    rng, plain, compared = np.random.default_rng(seed), Plain(alone), 0
+    rng, plain, compared = np.random.default_rng(seed), Plain(reference), 0
 
-    def words(count: int) -> list[int]:
-        return rng.integers(0, alone.vocab_size, count).tolist()
+    def random_tokens(count: int) -> list[int]:
+        return rng.integers(0, reference.vocab_size, count).tolist()
 
-    texts = {key: words(rng.integers(1, longest // 2)) for key in sessions}
-    where = 0
+    texts = {key: random_tokens(rng.integers(1, longest // 2)) for key in sessions}
+    active = 0
     while compared < rows:
         key, other = rng.permutation(list(texts))[:2].tolist()
-        what, target = rng.random(), targets[where]
-        if what < 0.06 or len(texts[key]) > longest:
-            texts[key] = texts[key][: rng.integers(1, len(texts[key]) + 1)] + words(rng.integers(0, 20))
-        elif what < 0.09:
+        draw, target = rng.random(), targets[active]
+        if draw < 0.06 or len(texts[key]) > longest:
+            texts[key] = texts[key][: rng.integers(1, len(texts[key]) + 1)] + random_tokens(rng.integers(0, 20))
+        elif draw < 0.09:
             length = int(rng.integers(1, len(texts[other]) + 1))
             target.share(key, other, length)
-            texts[key] = texts[other][:length] + words(3)
-        elif what < 0.12:  # a new chat turn, whose template rewrote the end of the previous one
+            texts[key] = texts[other][:length] + random_tokens(3)
+        elif draw < 0.12:  # a new chat turn, whose template rewrote the end of the previous one
             target.rename(key, "over")
             target.rename("over", key)
-            texts[key] = texts[key][: max(1, len(texts[key]) - rng.integers(0, 12))] + words(rng.integers(1, 30))
-        elif what < 0.13:
+            texts[key] = texts[key][: max(1, len(texts[key]) - rng.integers(0, 12))] + random_tokens(rng.integers(1, 30))
+        elif draw < 0.13:
             target.release(key)
-        elif what < 0.25:
-            read(targets[(where + 1) % len(targets)], key, texts[key][:-1], int(rng.integers(5, 40)))
-        elif what < 0.30:
-            where = (where + 1) % len(targets)
+        elif draw < 0.25:
+            read(targets[(active + 1) % len(targets)], key, texts[key][:-1], int(rng.integers(5, 40)))
+        elif draw < 0.30:
+            active = (active + 1) % len(targets)
         meanwhile()
         requests = []
         for each in (key, other)[: rng.integers(1, 3)]:
             count, reach = int(rng.integers(0, 13)), int(rng.choice([0, 3]))
             parents = [int(rng.integers(max(0, at - reach), at + 1)) for at in range(count)]
-            requests.append(TreeRequest(each, texts[each], rng.permutation(alone.vocab_size)[:count].tolist(), parents))
-        for request, scored in zip(requests, targets[where].score(requests)):
+            requests.append(TreeRequest(each, texts[each], rng.permutation(reference.vocab_size)[:count].tolist(), parents))
+        for request, scored in zip(requests, targets[active].score(requests)):
             node, text = 0, list(request.prefix)
             while True:
                 assert scored.row(node).tobytes() == plain.bits(request.key, text), f"seed {seed}, row {compared}"
@@ -87,5 +87,5 @@ def live(
                     break
                 node = int(rng.choice(children))
                 text.append(request.tokens[node - 1])
-            texts[request.key] = text + words(int(rng.random() < 0.85))
+            texts[request.key] = text + random_tokens(int(rng.random() < 0.85))
     return compared

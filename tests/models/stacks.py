@@ -73,7 +73,7 @@ class Tiny:
         return self.model(input_ids=torch.tensor([TEXT]), use_cache=False).logits[0].numpy()
 
     @torch.inference_mode()
-    def guessed(self, text: list[int], guesses: list[int], shift: int = 1) -> np.ndarray:
+    def guessed(self, text: list[int], drafts: list[int], shift: int = 1) -> np.ndarray:
         """Return the draft head's logits after a text and some drafts, computed with transformers modules."""
         inner, norms = self.model.model, {}
         for name in NORMS:
@@ -81,13 +81,13 @@ class Tiny:
             norms[name].weight.data = self.head[f"mtp.{name}.weight"]
         before = inner(input_ids=torch.tensor([text]), use_cache=False).last_hidden_state.roll(shift, 1)
         before[:, :shift] = 0
-        for count in range(len(guesses) + 1):
-            ids = torch.tensor([text + guesses[:count]])
+        for count in range(len(drafts) + 1):
+            ids = torch.tensor([text + drafts[:count]])
             halves = norms["pre_fc_norm_embedding"](inner.embed_tokens(ids)), norms["pre_fc_norm_hidden"](before)
             rows, length = torch.cat(halves, -1) @ self.head["mtp.fc.weight"].T, ids.shape[1]
-            turned = inner.rotary_emb(rows, torch.arange(length).expand(3, 1, -1))
+            rotary = inner.rotary_emb(rows, torch.arange(length).expand(3, 1, -1))
             mask = torch.full((length, length), -torch.inf).triu(1)[None, None]
-            own = norms["norm"](self._head_layer(rows, position_embeddings=turned, attention_mask=mask))[:, -1:]
+            own = norms["norm"](self._head_layer(rows, position_embeddings=rotary, attention_mask=mask))[:, -1:]
             before = torch.cat([before, own], 1)
         return self.model.lm_head(own)[0, 0].numpy()
 

@@ -22,7 +22,7 @@ ONE = Compute(threads=1)
 TEXT = np.random.default_rng(1).integers(20, 200, 300).tolist()
 TREE = range(30, 37), [0, 0, 0, 0, 1, 2, 5], range(8)
 """The tokens, parents and nodes of a tree with four leaves."""
-USUAL = ("gemma2", "gpt_oss")
+DEFAULT_FAMILIES = ("gemma2", "gpt_oss")
 """With windows and capped scores, and with sinks."""
 
 
@@ -43,7 +43,7 @@ def trees(draft: Any, length: int) -> np.ndarray:
 
 
 @pytest.mark.parametrize(
-    "name", [name if name in USUAL else pytest.param(name, marks=pytest.mark.slow) for name in (*FAMILIES, *KINDS)]
+    "name", [name if name in DEFAULT_FAMILIES else pytest.param(name, marks=pytest.mark.slow) for name in (*FAMILIES, *KINDS)]
 )
 def test_logits_are_those_of_the_other_attention(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     draft: Any = load_draft(files_of(name, tmp_path), ONE, 900, 600)
@@ -67,10 +67,10 @@ class Counting(TorchDispatchMode):
     def _of_cache(self, value: Any) -> bool:
         return isinstance(value, torch.Tensor) and value.untyped_storage().data_ptr() in self._pools
 
-    def __torch_dispatch__(self, operation: Any, _: Any, given: Any = (), named: Any = None) -> Any:
-        found = operation(*given, **named or {})
+    def __torch_dispatch__(self, operation: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        found = operation(*args, **kwargs or {})
         self.calls[operation.overloadpacket.__name__] += 1
-        if given and self._of_cache(given[0]) and isinstance(found, torch.Tensor) and not self._of_cache(found):
+        if args and self._of_cache(args[0]) and isinstance(found, torch.Tensor) and not self._of_cache(found):
             self.copied += found.numel()
         return found
 

@@ -148,7 +148,7 @@ def exactly(files: ModelFiles) -> np.ndarray:
     def norm(x: np.ndarray, name: str) -> np.ndarray:
         return x / np.sqrt((x**2).mean(1, keepdims=True) + c.eps) * w[f"{name}.weight"]
 
-    def turned(x: np.ndarray) -> np.ndarray:
+    def rope(x: np.ndarray) -> np.ndarray:
         low, high = np.split(x, 2, axis=-1)
         return np.concatenate((low * cos - high * sin, high * cos + low * sin), axis=-1)
 
@@ -159,8 +159,8 @@ def exactly(files: ModelFiles) -> np.ndarray:
     for layer in (f"layers.{number}" for number in range(c.layers)):
         y = norm(x, f"{layer}.input_layernorm")
         q, k, v = (heads(y, f"{layer}.self_attn.{name}_proj") for name in "qkv")
-        k, v = (np.repeat(part, c.heads // c.kv_heads, axis=1) for part in (turned(k), v))
-        scores = np.einsum("qhd,khd->hqk", turned(q), k) / np.sqrt(c.head_dim)
+        k, v = (np.repeat(part, c.heads // c.kv_heads, axis=1) for part in (rope(k), v))
+        scores = np.einsum("qhd,khd->hqk", rope(q), k) / np.sqrt(c.head_dim)
         weights = np.exp(scores + np.triu(np.full(scores.shape[1:], -np.inf), 1))
         mixed = np.einsum("hqk,khd->qhd", weights / weights.sum(2, keepdims=True), v).reshape(len(x), -1)
         x = x + mixed @ w[f"{layer}.self_attn.o_proj.weight"].T

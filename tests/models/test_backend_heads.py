@@ -15,7 +15,7 @@ from dsdpmodels.own.heads import Met, ShortHead, best_ids, common_ids
 from tests.support.tiny_llama import SMALL, write_model
 
 IDS = np.arange(0, 5000, 2, dtype=np.int32)
-MET = np.array([7, 4999, 12, 301], np.int32)  # 12 is listed
+SEEN_IDS = np.array([7, 4999, 12, 301], np.int32)  # 12 is listed
 
 
 class NoisyHead:
@@ -35,16 +35,16 @@ def test_short_head_scores_top_and_seen_tokens_exactly() -> None:
     hidden = rng.standard_normal((2, 16)).astype(np.float32)
     exact = hidden @ from_bf16(weight).T
     head = ShortHead(NoisyHead(exact), weight, IDS)  # type: ignore[arg-type]
-    for row, candidates in enumerate(head(hidden, [MET, MET[:0]])):
+    for row, candidates in enumerate(head(hidden, [SEEN_IDS, SEEN_IDS[:0]])):
         assert candidates.ids is not None and (np.diff(candidates.ids) > 0).all()
         missed = {7, 301, 4999} if row == 0 else set()
         assert {int(i) for i in candidates.ids if i % 2} == missed
         assert len(candidates.ids) == ShortHead.CANDIDATES + len(missed)
         best = IDS[np.argsort(-exact[row][IDS])[:12]]
-        sure = np.array([*best, *sorted(missed)], np.int32)
-        place = np.searchsorted(candidates.ids, sure)
-        assert np.array_equal(candidates.ids[place], sure)
-        np.testing.assert_allclose(candidates.logits[place], exact[row][sure], rtol=1e-5, atol=1e-6)
+        exact_ids = np.array([*best, *sorted(missed)], np.int32)
+        place = np.searchsorted(candidates.ids, exact_ids)
+        assert np.array_equal(candidates.ids[place], exact_ids)
+        np.testing.assert_allclose(candidates.logits[place], exact[row][exact_ids], rtol=1e-5, atol=1e-6)
 
 
 def test_a_list_shorter_than_the_candidates_is_taken_whole() -> None:
@@ -62,14 +62,14 @@ def test_a_list_shorter_than_the_candidates_is_taken_whole() -> None:
 
 
 def test_seen_tokens_are_the_newest_distinct_ids() -> None:
-    met = Met()
-    assert sorted(met.follow([5, 9, 5])) == [5, 9]
-    assert sorted(met.follow([5, 9, 5, 11])) == [5, 9, 11]
-    assert sorted(met.follow([5, 9])) == [5, 9, 11]  # a rollback keeps the ids seen so far
-    assert sorted(met.follow([5, 9, 2])) == [2, 5, 9, 11]
+    seen = Met()
+    assert sorted(seen.follow([5, 9, 5])) == [5, 9]
+    assert sorted(seen.follow([5, 9, 5, 11])) == [5, 9, 11]
+    assert sorted(seen.follow([5, 9])) == [5, 9, 11]  # a rollback keeps the ids seen so far
+    assert sorted(seen.follow([5, 9, 2])) == [2, 5, 9, 11]
     long = [5, 9, 2, *range(100, 100 + Met.MOST)]
-    assert sorted(met.follow(long)) == list(range(100, 100 + Met.MOST))
-    assert sorted(met.follow([*long, 5])) == [5, *range(101, 100 + Met.MOST)]
+    assert sorted(seen.follow(long)) == list(range(100, 100 + Met.MOST))
+    assert sorted(seen.follow([*long, 5])) == [5, *range(101, 100 + Met.MOST)]
 
 
 def test_common_ids_are_a_quarter_of_a_large_vocabulary() -> None:

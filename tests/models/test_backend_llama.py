@@ -262,15 +262,15 @@ def test_masked_logits_are_skipped_without_changing_results(
     target = load_target(ModelFiles("llama", "model", write_model(tmp_path, WIDE)), cache_tokens=200)
     sampling = Sampling(method=int(Method.COUPLED), temperature=temperature, top_k=0, top_p=65536, seed=3)
 
-    def say(key: str) -> list[Walked | str]:
-        executor, text, said = VerifyExecutor(target), (1, 2, 3), list[Walked | str]()
+    def generate(key: str) -> list[Walked | str]:
+        executor, text, walks = VerifyExecutor(target), (1, 2, 3), list[Walked | str]()
         while len(text) < 30:
             item = ScoreItem(key, text, (7,), (0,), sampling, (), 99, parameters, 3, AlternatingGrammar())
             (walked,) = executor.run(VerifyWork((item,), None, ())).walks
             assert isinstance(walked, Walked)
-            said.append(walked)
+            walks.append(walked)
             text += walked.tokens
-        return said
+        return walks
 
     products, compute = list[int](), Head._compute
 
@@ -279,10 +279,10 @@ def test_masked_logits_are_skipped_without_changing_results(
         compute(head, hidden, first, count, out)
 
     monkeypatch.setattr(Head, "_compute", counted)
-    picked = say("picked")
+    picked = generate("picked")
     assert set(products) == {2, 4096 // 64}  # ids 60 to 65 lie in two groups
     monkeypatch.setattr(LazyRows, "masked", lambda *given: None)
-    assert picked == say("whole")
+    assert picked == generate("whole")
 
 
 def test_an_interrupted_forward_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -302,7 +302,7 @@ def test_an_interrupted_forward_leaves_nothing_behind(tmp_path: Path, monkeypatc
 
 
 @pytest.mark.parametrize(
-    ("request_", "error", "says"),
+    ("request_", "error", "message"),
     [
         (TreeRequest("s", []), BadRequest, "empty prefix"),
         (TreeRequest("s", [1], [2], []), BadRequest, "one parent per token"),
@@ -311,9 +311,9 @@ def test_an_interrupted_forward_leaves_nothing_behind(tmp_path: Path, monkeypatc
         (TreeRequest("s", [1] * 60, [1] * 5, range(5)), ContextFull, "65 positions exceeds max_context 64"),
     ],
 )
-def test_bad_requests(tmp_path: Path, request_: TreeRequest, error: type[Exception], says: str) -> None:
+def test_bad_requests(tmp_path: Path, request_: TreeRequest, error: type[Exception], message: str) -> None:
     target = load_target(ModelFiles("llama", "model", write_model(tmp_path, SMALL)), max_context=64)
-    with pytest.raises(error, match=says):
+    with pytest.raises(error, match=message):
         target.score([request_])
     with pytest.raises(BadRequest, match="same session key"):
         target.score([TreeRequest("s", [1]), TreeRequest("s", [2])])
@@ -321,7 +321,7 @@ def test_bad_requests(tmp_path: Path, request_: TreeRequest, error: type[Excepti
 
 
 @pytest.mark.parametrize(
-    ("changes", "says"),
+    ("changes", "message"),
     [
         ({"architectures": ["Olmo2ForCausalLM"]}, "Olmo2ForCausalLM.*Supported models: a Llama-family"),
         ({"attention_bias": True}, "attention_bias is set"),
@@ -331,8 +331,8 @@ def test_bad_requests(tmp_path: Path, request_: TreeRequest, error: type[Excepti
         ({"num_attention_heads": None}, "missing or malformed"),
     ],
 )
-def test_unsupported_models(tmp_path: Path, changes: dict[str, Any], says: str) -> None:
-    with pytest.raises(UnsupportedModel, match=says):
+def test_unsupported_models(tmp_path: Path, changes: dict[str, Any], message: str) -> None:
+    with pytest.raises(UnsupportedModel, match=message):
         read_config(write_model(tmp_path, SMALL, **changes))
 
 

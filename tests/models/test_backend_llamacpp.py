@@ -30,7 +30,7 @@ from dsdpmodels.llamacpp.target import LlamaCppTarget
 from tests.models.test_batch_invariance import campaign
 
 pytest.importorskip("xllamacpp")
-ONE, TWO = Compute(threads=1), Compute(threads=2)
+ONE_THREAD, TWO_THREADS = Compute(threads=1), Compute(threads=2)
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +58,7 @@ def write(folder: Path, family: str, kind: str) -> Path:
 model_of = cache(random_model)
 
 
-def target_of(path: Path, compute: Compute = ONE, cells: int = 1 << 14, context: int = 1 << 13) -> LlamaCppTarget:
+def target_of(path: Path, compute: Compute = ONE_THREAD, cells: int = 1 << 14, context: int = 1 << 13) -> LlamaCppTarget:
     return open_target(path, path.stem, compute, cells, context)
 
 
@@ -70,12 +70,12 @@ def tokens(count: int, seed: int = 1) -> list[int]:
 @pytest.mark.parametrize(
     ("family", "kind", "threads"),
     [
-        ("llama", "Q4_K", ONE),
-        ("qwen3", "F16", ONE),
-        ("gemma3_text", "BF16", ONE),
-        ("phi3", "Q8_0", ONE),
-        ("qwen3_moe", "Q4_K", ONE),
-        ("gpt_oss", "Q4_K", ONE),
+        ("llama", "Q4_K", ONE_THREAD),
+        ("qwen3", "F16", ONE_THREAD),
+        ("gemma3_text", "BF16", ONE_THREAD),
+        ("phi3", "Q8_0", ONE_THREAD),
+        ("qwen3_moe", "Q4_K", ONE_THREAD),
+        ("gpt_oss", "Q4_K", ONE_THREAD),
     ],
 )
 def test_every_row_equals_decoding_alone(folder: Path, family: str, kind: str, threads: Compute) -> None:
@@ -105,17 +105,17 @@ def test_tokens_match_transformers(folder: Path, family: str) -> None:
     ours = np.stack([rows.row(node) for node in range(len(prompt))])
     with torch.no_grad():
         theirs = model_of(family)(torch.tensor([prompt])).logits[0].numpy()
-    far = np.abs(ours - theirs).max(1)
+    error = np.abs(ours - theirs).max(1)
     # The float16 cache occasionally flips a router's choice between nearly tied experts.
-    assert np.median(far) < 0.02 and (far > 0.05).sum() <= (family == "qwen3_moe")
+    assert np.median(error) < 0.02 and (error > 0.05).sum() <= (family == "qwen3_moe")
     first, second = np.sort(theirs)[:, :-3:-1].T
-    clear = first - second > 2 * far
+    clear = first - second > 2 * error
     assert clear.sum() > 50 and np.array_equal(ours.argmax(1)[clear], theirs.argmax(1)[clear])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("family", "kind", "threads"), [("gemma3_text", "BF16", ONE), ("phi3", "Q8_0", ONE), ("phi3", "Q8_0", TWO)]
+    ("family", "kind", "threads"), [("gemma3_text", "BF16", ONE_THREAD), ("phi3", "Q8_0", ONE_THREAD), ("phi3", "Q8_0", TWO_THREADS)]
 )
 def test_a_long_session_keeps_its_bits(folder: Path, family: str, kind: str, threads: Compute) -> None:
     """At 256 positions another attention takes over for single rows, at 512 the cache is moved."""
@@ -212,7 +212,7 @@ def test_a_long_prefill_in_bulk(folder: Path, monkeypatch: pytest.MonkeyPatch) -
     path, prompt = write(folder, "qwen3", "F16"), tokens(500)
     usual = target_of(path)
     monkeypatch.setattr(loading, "Forward", lambda least, most, *others: Forward(least, most, bulk=loading.BULK))
-    target = open_target(path, "bulk", ONE, 4096, 4096)
+    target = open_target(path, "bulk", ONE_THREAD, 4096, 4096)
     assert target.prefill("s", prompt, 499) == 499 and target.counters.forwards == 1
     (one,), (other,) = (each.score([TreeRequest("s", prompt)]) for each in (target, usual))
     assert np.allclose(one.row(0), other.row(0), atol=0.05)
@@ -220,7 +220,7 @@ def test_a_long_prefill_in_bulk(folder: Path, monkeypatch: pytest.MonkeyPatch) -
 
 def test_a_drafter_expands_the_nodes_it_is_asked_for(folder: Path) -> None:
     path, prompt = write(folder, "phi3", "F16"), tokens(30)
-    draft, target = open_draft(path, "d", ONE, 4096, 2048), target_of(path)
+    draft, target = open_draft(path, "d", ONE_THREAD, 4096, 2048), target_of(path)
     request = ExpandRequest("s", prompt, [5, 6, 7, 8], [0, 1, 0, 3], [2, 3])
     ((two, three),) = draft.expand([request])
     assert two.ids is None and draft.counters.rows == 30 + 3  # node 4 is not an ancestor of a requested node
@@ -250,7 +250,7 @@ def test_cache_budget_excludes_weights(folder: Path, monkeypatch: pytest.MonkeyP
     found = []
     monkeypatch.setattr(loading.memory, "free_bytes", lambda: 1 << 30)
     monkeypatch.setattr(loading.memory, "cache_tokens", lambda each, context, free=None: found.append(free) or 1024)
-    open_draft(path, path.stem, ONE, None, 256)
+    open_draft(path, path.stem, ONE_THREAD, None, 256)
     assert 0.9 * path.stat().st_size < (1 << 30) - found[0] <= path.stat().st_size
 
 
@@ -271,4 +271,4 @@ def test_unsupported_model_is_rejected(tmp_path: Path, folder: Path) -> None:
     with pytest.raises(library.LibraryError, match="no device 'cuda:1'; it was built for"):
         target_of(write(folder, "llama", "Q4_K"), Compute(device="cuda:1"))
     with pytest.raises(UnsupportedModel, match="600 entries but the model only 512"):
-        open_target(write(folder, "llama", "Q4_K"), "m", ONE, 512, 512, vocab_size=600)
+        open_target(write(folder, "llama", "Q4_K"), "m", ONE_THREAD, 512, 512, vocab_size=600)

@@ -57,9 +57,9 @@ def test_the_tightest_group_around_the_process_counts(tmp_path, monkeypatch, ver
     own.write_text({1: "4:memory:/a.slice/b.service\n1:cpu,cpuacct:/a.slice\n", 2: "0::/a.slice/b.service\n"}[version])
     where = {"memory": top if version == 2 else top / "memory", "cpu": top if version == 2 else top / "cpu"}
     names = {1: ("limit_in_bytes", "usage_in_bytes"), 2: ("max", "current")}[version]
-    for folder, most, used in (("a.slice", 900 * MB, 500 * MB), ("a.slice/b.service", 2048 * MB, 300 * MB)):
+    for folder, limit, used in (("a.slice", 900 * MB, 500 * MB), ("a.slice/b.service", 2048 * MB, 300 * MB)):
         (where["memory"] / folder).mkdir(parents=True)
-        for name, value in zip(names, (most, used)):
+        for name, value in zip(names, (limit, used)):
             (where["memory"] / folder / f"memory.{name}").write_text(f"{value}\n")
     (where["memory"] / "a.slice/memory.stat").write_text(f"anon 7\ninactive_file {60 * MB}\nactive_file {40 * MB}\n")
     (where["cpu"] / "a.slice").mkdir(parents=True, exist_ok=True)
@@ -78,7 +78,7 @@ def test_the_tightest_group_around_the_process_counts(tmp_path, monkeypatch, ver
     assert cores.worth_starting() == 1
 
 
-def made_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: str, files: dict[str, object]) -> None:
+def mock_cgroups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: str, files: dict[str, object]) -> None:
     """Mock a machine with 8 GiB free, 4 GiB of swap and these cgroup files."""
     for name, value in (files | {"own": own}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -120,14 +120,14 @@ def made_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: str, files: di
     ],
 )  # fmt: skip
 def test_the_least_limit_counts(tmp_path, monkeypatch, own: str, files: dict, free: int, reachable: int) -> None:
-    made_up(tmp_path, monkeypatch, own, files)
+    mock_cgroups(tmp_path, monkeypatch, own, files)
     assert (memory.free_bytes(), memory.reachable_bytes()) == (free * MB, reachable * MB)
 
 
 @pytest.mark.parametrize("folder", ["cpu,cpuacct/docker/abc/a.service", "cpu/a.service"])
 def test_a_quota_is_found_where_its_group_is_mounted(tmp_path, monkeypatch, folder: str) -> None:
     files = {f"{folder}/cpu.cfs_quota_us": 250_000, f"{folder}/cpu.cfs_period_us": 100_000}
-    made_up(tmp_path, monkeypatch, "3:cpu,cpuacct:/docker/abc/a.service", files)
+    mock_cgroups(tmp_path, monkeypatch, "3:cpu,cpuacct:/docker/abc/a.service", files)
     monkeypatch.setattr(cores, "usable_processors", lambda: frozenset(range(64)))
     assert cores.worth_starting() == 3
 
@@ -155,7 +155,7 @@ def test_offered_context_reserves_space_for_a_tree() -> None:
     assert load_verifier("tm-1:v=64,s=3", compute=compute).offer.max_context == 1000 - memory.ROOM
 
 
-def test_drafts_of_others_go_before_any_session_does(tmp_path) -> None:
+def test_drafts_are_evicted_before_any_prefix(tmp_path) -> None:
     """If both prefixes fit, one session's tree never evicts the other's prefix."""
     files = ModelFiles("llama", "model", write_model(tmp_path / "model", SMALL))
     target = load_target(files, 50)
@@ -172,12 +172,12 @@ def test_drafts_of_others_go_before_any_session_does(tmp_path) -> None:
 def test_forked_session_is_bit_identical(tmp_path) -> None:
     files = ModelFiles("llama", "model", write_model(tmp_path / "model", SMALL))
     target, fresh = load_target(files, 400), load_target(files, 400)
-    said = [1 + i % 50 for i in range(40)]
-    target.prefill("old", said, 40)
-    target.score([TreeRequest("old", said, [3, 4], [0, 1])])
+    text = [1 + i % 50 for i in range(40)]
+    target.prefill("old", text, 40)
+    target.score([TreeRequest("old", text, [3, 4], [0, 1])])
     target.rename("old", "new")
-    assert target.cached("old", said) == 0 and target.cached("new", said) == 40
-    other = [*said[:30], 9, 9, 9, 9]
+    assert target.cached("old", text) == 0 and target.cached("new", text) == 40
+    other = [*text[:30], 9, 9, 9, 9]
     rows = target.counters.rows
     found = target.score([TreeRequest("new", other, [5], [0])])[0]
     assert target.counters.rows - rows == 5, "only what differs is computed"
@@ -190,12 +190,12 @@ def test_forked_session_is_bit_identical(tmp_path) -> None:
 def test_sessions_share_prefix_slots(tmp_path) -> None:
     files = ModelFiles("llama", "model", write_model(tmp_path / "model", SMALL))
     target, fresh = load_target(files, 100), load_target(files, 400)
-    front = [1 + i % 50 for i in range(40)]
-    target.prefill("a", [*front, 7], 41)
+    shared_prefix = [1 + i % 50 for i in range(40)]
+    target.prefill("a", [*shared_prefix, 7], 41)
     for key in "bcd":
         target.share(key, "a", 40)
     assert target.free_slots == 59
-    prefixes = {key: [*front, *range(2 + i, 6 + i)] for i, key in enumerate("abcd")}
+    prefixes = {key: [*shared_prefix, *range(2 + i, 6 + i)] for i, key in enumerate("abcd")}
     for _ in range(2):
         found = target.score([TreeRequest(key, prefix, [5], [0]) for key, prefix in prefixes.items()])
         for rows, prefix in zip(found, prefixes.values()):
@@ -234,14 +234,14 @@ def own_group() -> Iterator[dict[str, Path]]:
 def test_limits_that_the_system_enforces_are_seen(own_group: dict[str, Path]) -> None:
     """Apply container-style limits of 300 MB and half a core."""
     memory_group, cpu = own_group["memory"], own_group["cpu"]
-    two = (memory_group / "memory.max").exists()
-    (memory_group / ("memory.max" if two else "memory.limit_in_bytes")).write_text(str(300 * MB))
-    if two:
+    is_v2 = (memory_group / "memory.max").exists()
+    (memory_group / ("memory.max" if is_v2 else "memory.limit_in_bytes")).write_text(str(300 * MB))
+    if is_v2:
         (cpu / "cpu.max").write_text("50000 100000")
     else:
         (cpu / "cpu.cfs_quota_us").write_text("50000")
-    look = "from dsdpmodels import cores, memory; print(memory.free_bytes(), cores.worth_starting())"
+    script = "from dsdpmodels import cores, memory; print(memory.free_bytes(), cores.worth_starting())"
     enter = "".join(f"echo $$ > {group}/cgroup.procs; " for group in (memory_group, cpu))
-    command = ["sh", "-c", f'{enter}exec "$@"', "sh", sys.executable, "-c", look]
+    command = ["sh", "-c", f'{enter}exec "$@"', "sh", sys.executable, "-c", script]
     free, processors = map(int, subprocess.run(command, capture_output=True, text=True, check=True).stdout.split())
     assert 200 * MB < free < 300 * MB and processors == 1

@@ -32,8 +32,8 @@ from dsdpmodels.files.models_store import ModelError, ModelFiles
 from dsdpmodels.pytorch import attention, devices, load_draft, load_target
 from tests.models.test_batch_invariance import campaign
 
-ONE = Compute(threads=1)
-SOME = ("qwen3",)
+ONE_THREAD = Compute(threads=1)
+DEFAULT_FAMILIES = ("qwen3",)
 """Families in the default run. Later tests cover sliding windows, and test_popular_folders.py covers a mixture."""
 
 
@@ -56,7 +56,7 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> Any:
     return folder
 
 
-def target_of(folder: Path, cache_tokens: int = 4000, compute: Compute = ONE) -> Any:
+def target_of(folder: Path, cache_tokens: int = 4000, compute: Compute = ONE_THREAD) -> Any:
     return load_target(ModelFiles("hf", "random", folder), compute, cache_tokens, 1024)
 
 
@@ -68,13 +68,13 @@ def greedy(target: TargetBackend, prompt: list[int], count: int) -> list[int]:
     return stream[len(prompt) :]
 
 
-def test_a_build_without_mkldnn_has_no_quick_sixteen_bits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_build_without_mkldnn_uses_float32(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.backends.mkldnn, "is_available", lambda: False)
     monkeypatch.setattr(torch.ops, "mkldnn", None)  # as in PyTorch for macOS
     assert devices.precision(torch.bfloat16, torch.device("cpu")) is torch.float32
 
 
-@families(*SOME)
+@families(*DEFAULT_FAMILIES)
 def test_rows_equal_decoding_alone(folders: Any, family: str) -> None:
     """Four sessions with random trees, prefill in odd chunks, rollbacks, evictions."""
     target = target_of(folders(family), cache_tokens=120)
@@ -114,7 +114,7 @@ def test_tokens_are_those_that_transformers_generates(folders: Any, family: str)
     assert greedy(target_of(folders(family)), prompt, 12) == wanted
 
 
-def test_a_model_that_sees_pictures_serves_text(tmp_path: Path) -> None:
+def test_vision_model_serves_text(tmp_path: Path) -> None:
     """Gemma 3 from 4 billion parameters on: its decoder is inside a larger model."""
     text = SHAPE | FAMILIES["gemma3_text"] | {"num_hidden_layers": 2}
     vision = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
@@ -139,7 +139,7 @@ def test_bfloat16_is_batch_invariant(tmp_path: Path) -> None:
 
 def test_drafter_matches_the_target(folders: Any) -> None:
     files = ModelFiles("hf", "random", folders("qwen3"))
-    target, draft = target_of(folders("qwen3")), load_draft(files, ONE, 1000, 512)
+    target, draft = target_of(folders("qwen3")), load_draft(files, ONE_THREAD, 1000, 512)
     (rows,) = target.score([TreeRequest("s", [5, 6, 7], [8], [0])])
     ((first, second),) = draft.expand([ExpandRequest("s", [5, 6, 7], [8], [0], [0, 1])])
     assert first.ids is None and np.allclose(first.logits, rows.row(0), atol=1e-4)
@@ -180,7 +180,7 @@ def test_a_padded_vocabulary_is_cut(tmp_path: Path) -> None:
         target_of(target_of_less)
 
 
-def test_long_rope_ends_where_other_rows_would_change_it(tmp_path: Path) -> None:
+def test_longrope_is_limited_to_its_original_context(tmp_path: Path) -> None:
     """Beyond that position, the frequencies change for all rows of a forward pass."""
     rope = {"rope_type": "longrope", "rope_theta": 1e4, "short_factor": [1.0] * 32, "long_factor": [4.0] * 32}
     folder = write_random_model("phi3", tmp_path, rope_parameters=rope, original_max_position_embeddings=64)

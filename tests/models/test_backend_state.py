@@ -15,7 +15,7 @@ from dsdpmodels.loading import load_target
 from dsdpmodels.tm1 import tm1_target
 from tests.support.tiny_llama import ODD, SMALL, write_model
 
-B = 64
+BLOCK = 64
 Make = Callable[[], StateBackend]
 
 
@@ -40,45 +40,45 @@ def logits(target: StateBackend, prefix: list[int], draft: tuple[int, ...] = (),
 
 def blocks_of(target: StateBackend, prefix: list[int], count: int) -> list[bytes]:
     target.prefill("source", prefix, len(prefix))  # type: ignore[attr-defined]
-    return [target.export("source", prefix, B * number) for number in range(count)]
+    return [target.export("source", prefix, BLOCK * number) for number in range(count)]
 
 
 @pytest.mark.parametrize("computed", [0, 64, 100, 128])
 def test_logits_after_adopting_have_the_bits_of_computed_ones(make: Make, computed: int) -> None:
-    prefix, alone = text(330), make()
-    blocks = blocks_of(alone, prefix, 5)
+    prefix, reference = text(330), make()
+    blocks = blocks_of(reference, prefix, 5)
     other = make()
     if computed:
         other.prefill("s", prefix, computed)  # type: ignore[attr-defined]
-    start = computed // B
-    assert other.adopt("s", prefix, B * start, blocks[start:]) == 320
+    start = computed // BLOCK
+    assert other.adopt("s", prefix, BLOCK * start, blocks[start:]) == 320
     assert other.cached("s", prefix) == 320  # type: ignore[attr-defined]
     draft = (9, 8, 7)
-    assert np.array_equal(logits(other, prefix, draft), logits(alone, prefix, draft))
-    assert [other.export("s", prefix, B * number) for number in range(5)] == blocks
+    assert np.array_equal(logits(other, prefix, draft), logits(reference, prefix, draft))
+    assert [other.export("s", prefix, BLOCK * number) for number in range(5)] == blocks
 
 
 @pytest.mark.parametrize("length", [320, 319, 257, 256, 70, 1])
 def test_decoding_resumes_from_any_imported_position(make: Make, length: int) -> None:
     """Also after a rollback into an imported block, which has no hidden states."""
-    prefix, alone = text(320), make()
+    prefix, reference = text(320), make()
     other = make()
-    other.adopt("s", prefix, 0, blocks_of(alone, prefix, 5))
+    other.adopt("s", prefix, 0, blocks_of(reference, prefix, 5))
     known = tuple(prefix[length : length + 3])  # drafts that the cache seems to hold already
-    assert np.array_equal(logits(other, prefix[:length], known), logits(alone, prefix[:length], known, "new"))
-    assert np.array_equal(logits(other, prefix), logits(alone, prefix, (), "newer"))
+    assert np.array_equal(logits(other, prefix[:length], known), logits(reference, prefix[:length], known, "new"))
+    assert np.array_equal(logits(other, prefix), logits(reference, prefix, (), "newer"))
 
 
 def test_adopted_state_is_shared_and_renamed_as_any(make: Make) -> None:
-    prefix, alone = text(200), make()
+    prefix, reference = text(200), make()
     other = make()
-    other.adopt("s", prefix, 0, blocks_of(alone, prefix, 3))
+    other.adopt("s", prefix, 0, blocks_of(reference, prefix, 3))
     other.share("t", "s", 150)  # type: ignore[attr-defined]
     other.rename("s", "u")  # type: ignore[attr-defined]
-    turned = [*prefix[:150], 3, 4]
-    assert np.array_equal(logits(other, prefix[:150], (), "t"), logits(alone, prefix[:150], (), "a"))
-    assert np.array_equal(logits(other, turned, (), "t"), logits(alone, turned, (), "b"))
-    assert np.array_equal(logits(other, prefix, (), "u"), logits(alone, prefix, (), "c"))
+    diverged = [*prefix[:150], 3, 4]
+    assert np.array_equal(logits(other, prefix[:150], (), "t"), logits(reference, prefix[:150], (), "a"))
+    assert np.array_equal(logits(other, diverged, (), "t"), logits(reference, diverged, (), "b"))
+    assert np.array_equal(logits(other, prefix, (), "u"), logits(reference, prefix, (), "c"))
 
 
 def test_state_of_another_text_is_refused_at_the_seam(make: Make) -> None:
@@ -87,7 +87,7 @@ def test_state_of_another_text_is_refused_at_the_seam(make: Make) -> None:
     wrong = blocks_of(make(), [*prefix[:255], (prefix[255] + 1) % 200], 4)
     other.prefill("s", prefix, 70)  # type: ignore[attr-defined]
     with pytest.raises(StateDiffers, match="position 255 "):
-        other.adopt("s", prefix, B, wrong[1:])
+        other.adopt("s", prefix, BLOCK, wrong[1:])
     assert other.cached("s", prefix) == 70  # type: ignore[attr-defined]
     assert np.array_equal(logits(other, prefix), logits(make(), prefix))
 
@@ -108,7 +108,7 @@ def test_invalid_state_export_and_import(make: Make) -> None:
     for key, of, start in (("nobody", prefix, 0), ("source", [1, *prefix[1:]], 0), ("source", [*prefix, *prefix], 192)):
         with pytest.raises(BadRequest, match="not computed"):
             target.export(key, of, start)
-    for start, blocks in ((B, good[1:]), (0, [good[0][:-1]]), (0, [*good, good[0]])):
+    for start, blocks in ((BLOCK, good[1:]), (0, [good[0][:-1]]), (0, [*good, good[0]])):
         with pytest.raises(BadRequest):
             target.adopt("s", prefix, start, blocks)
     assert target.adopt("source", prefix, 0, good[:1]) == 200, "computed positions are kept"

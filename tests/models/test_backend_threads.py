@@ -40,10 +40,10 @@ def test_the_bits_are_the_same_for_any_number_of_threads(q4: bool, rows: int) ->
         assert np.array_equal(logits(shape, q4, threads, rows).view(np.uint32), alone.view(np.uint32)), threads
 
 
-@pytest.mark.parametrize(("asked", "used"), [(None, 3), (2, 2)])
-def test_a_model_uses_all_cores_unless_a_number_is_given(monkeypatch, asked, used):
+@pytest.mark.parametrize(("requested", "used"), [(None, 3), (2, 2)])
+def test_a_model_uses_all_cores_unless_a_number_is_given(monkeypatch, requested, used):
     monkeypatch.setattr(llama, "usual_threads", lambda: 3)
-    model = Llama(parse_config(config_of(SMALL), "config"), random_weights(SMALL, 1), 64, 64, threads=asked)
+    model = Llama(parse_config(config_of(SMALL), "config"), random_weights(SMALL, 1), 64, 64, threads=requested)
     assert model.threads == used
 
 
@@ -56,9 +56,9 @@ def counting() -> Library:
         e.b.store(e.b.add(e.b.load(cell), i64(1)), cell)
     add_one = e.finish()
     e = Emitter(module, "count", [i64p, i64, i64, i64p], public=True)
-    counts, times, length, team = e.fn.args
+    counts, times, length, pool = e.fn.args
     with e.loop(i64(0), times):
-        share(e, team, add_one, [counts], length)
+        share(e, pool, add_one, [counts], length)
     e.finish()
     return Library(module)
 
@@ -66,11 +66,11 @@ def counting() -> Library:
 @pytest.mark.parametrize("threads", [1, 2, 5])
 def test_every_part_is_done_once_and_before_the_next_step(threads: int) -> None:
     """The counts have no lock, so a repeated, skipped or premature work item would change one."""
-    team, count = ThreadPool(threads), counting().function("count")
+    pool, count = ThreadPool(threads), counting().function("count")
     for length in (1, 2, 3, 19, 400):
         counts = np.zeros(length, np.int64)
         for _ in range(5):
-            team.run(count, counts.ctypes.data, 200, length)
+            pool.run(count, counts.ctypes.data, 200, length)
         assert (counts == 1000).all()
 
 
@@ -91,19 +91,19 @@ def test_every_call_wakes_every_worker():
         barrier.wait(60)
         arrived.append(worker)
 
-    team = ThreadPool(3)
+    pool = ThreadPool(3)
     for _ in range(100):
-        team.run(run, ctypes.cast(arrive, ctypes.c_void_p).value)
+        pool.run(run, ctypes.cast(arrive, ctypes.c_void_p).value)
         assert sorted(arrived) == [0, 1, 2]
         arrived.clear()
 
 
 def test_worker_threads_end_with_their_model() -> None:
     before = set(threading.enumerate())
-    team = ThreadPool(3)
+    pool = ThreadPool(3)
     members = set(threading.enumerate()) - before
     assert len(members) == 2
-    del team
+    del pool
     gc.collect()
     for member in members:
         member.join(60)

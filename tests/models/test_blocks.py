@@ -29,12 +29,12 @@ from tests.models.random_scenarios import live, read
 from tests.models.stacks import DENSE, FAMILIES, MIXTURE, TEXT, Tiny, logits_of, off, target_of
 from tests.models.test_split_model import Group
 
-Tinies = Callable[..., Tiny]
+TinyFactory = Callable[..., Tiny]
 SLOW = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def tiny(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tinies]:
+def tiny(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TinyFactory]:
     made: dict[str, Tiny] = {}
 
     def get(family: str, **changes: Any) -> Tiny:
@@ -47,7 +47,7 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tinies]:
 
 @pytest.mark.usual("qwen3_5_moe_text", "mixtral")
 @pytest.mark.parametrize("family", FAMILIES)
-def test_logits_are_those_of_transformers(tiny: Tinies, family: str) -> None:
+def test_logits_are_those_of_transformers(tiny: TinyFactory, family: str) -> None:
     for files in (tiny(family).folder, tiny(family).gguf()):
         assert files.kind == "llama" and off(logits_of(target_of(files)), tiny(family).logits) < 3e-3
 
@@ -60,13 +60,13 @@ def test_logits_are_those_of_transformers(tiny: Tinies, family: str) -> None:
         {"num_hidden_layers": 4, "mlp_only_layers": [3], "decoder_sparse_step": 2},
     ],
 )
-def test_mixture_config_variants(tiny: Tinies, changes: dict[str, Any]) -> None:
+def test_mixture_config_variants(tiny: TinyFactory, changes: dict[str, Any]) -> None:
     assert off(logits_of(target_of(tiny("qwen3_moe", **changes).folder, 2)), tiny("qwen3_moe", **changes).logits) < 3e-3
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["qwen3.8-27b", pytest.param("qwen3.6-35b-a3b", marks=SLOW)])
-def test_folders_as_they_are_published(tiny: Tinies, tmp_path: Path, name: str) -> None:
+def test_folders_as_they_are_published(tiny: TinyFactory, tmp_path: Path, name: str) -> None:
     """With a vision tower, and sizes that are not multiples of the vector width."""
     folder = popular_folders.write(name, tmp_path, **({"moe_intermediate_size": 64} if "a3b" in name else {}))
     wanted = popular_folders.by_transformers(name, folder)(input_ids=popular_folders.torch.tensor([TEXT])).logits
@@ -77,7 +77,7 @@ def test_folders_as_they_are_published(tiny: Tinies, tmp_path: Path, name: str) 
     ("kind", "bits"),
     [("Q6_K", 6), *(pytest.param(*each, marks=SLOW) for each in [("Q3_K", 3), ("Q4_K", 4), ("Q5_K", 5), ("Q8_0", 8)])],
 )
-def test_quantized_files_match_llama_cpp(tiny: Tinies, tmp_path: Path, kind: str, bits: int) -> None:
+def test_quantized_files_match_llama_cpp(tiny: TinyFactory, tmp_path: Path, kind: str, bits: int) -> None:
     files = locate(str(popular_gguf(tmp_path, "qwen3.6-35b-a3b", kind)))
     own = target_of(files)
     assert f"layers: {bits}-bit weights" in own.profile.dtype and f"head: {bits}-bit" in own.profile.dtype
@@ -85,7 +85,7 @@ def test_quantized_files_match_llama_cpp(tiny: Tinies, tmp_path: Path, kind: str
 
 
 @pytest.mark.slow
-def test_four_bit_weights_match_q4_1_and_are_cached(tiny: Tinies, tmp_path: Path, monkeypatch: Any) -> None:
+def test_four_bit_weights_match_q4_1_and_are_cached(tiny: TinyFactory, tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setenv("DSDP_PACKING", "1")
     files, rounded = replace(tiny(MIXTURE).folder, options="q4"), Tiny(MIXTURE, tmp_path, {})
     for name, weight in rounded.model.named_parameters():
@@ -97,7 +97,7 @@ def test_four_bit_weights_match_q4_1_and_are_cached(tiny: Tinies, tmp_path: Path
     assert any((home() / "models").glob("packed-*-q4"))
 
 
-def test_fitted_scales_are_nearer_and_are_kept(tiny: Tinies, monkeypatch: Any) -> None:
+def test_fitted_scales_reduce_error_and_are_cached(tiny: TinyFactory, monkeypatch: Any) -> None:
     files = replace(tiny(DENSE).folder, options="q4")
     new = logits_of(target_of(files))
     monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
@@ -106,7 +106,7 @@ def test_fitted_scales_are_nearer_and_are_kept(tiny: Tinies, monkeypatch: Any) -
     assert np.abs(new - tiny(DENSE).logits).mean() < np.abs(logits_of(target_of(files)) - tiny(DENSE).logits).mean()
 
 
-def test_block_model_as_drafter(tiny: Tinies) -> None:
+def test_block_model_as_drafter(tiny: TinyFactory) -> None:
     draft = load_draft(tiny(DENSE).folder, None, 900, 600, Compute(threads=1))
     for length in (40, 71, 68):
         (found,) = draft.expand([ExpandRequest("s", TEXT[:length], TEXT[length:][:4], range(4), range(5))])
@@ -118,25 +118,25 @@ def in_parts(files: Any, seed: int) -> tuple[Any, Callable[[], None]]:
     group = Group(files, [1, 3], 4, compute=Compute(threads=1, cache_tokens=4096, max_context=600))
     rng = np.random.default_rng(seed)
 
-    def lose() -> None:
+    def drop_stage() -> None:
         group.lost = {int(rng.integers(len(group.stages)))} if rng.random() < 0.2 else set()
 
-    return group.target, lose
+    return group.target, drop_stage
 
 
 @pytest.mark.parametrize(
     ("family", "rows"),
     [(MIXTURE, 150), *(pytest.param(family, 10_000, marks=pytest.mark.campaign) for family in FAMILIES)],
 )
-def test_rows_are_those_of_the_target_alone(tiny: Tinies, family: str, rows: int) -> None:
+def test_rows_are_those_of_the_target_alone(tiny: TinyFactory, family: str, rows: int) -> None:
     """A two-thread target and a split target with stage failures follow each other and take over."""
     files = tiny(family, **({} if family in (DENSE, MIXTURE) else {"num_hidden_layers": 4})).folder
-    (parted, lose), alone = in_parts(files, rows), target_of(files)
-    assert parted.profile == alone.profile and alone.profile.identical
-    live([target_of(files, threads=2), parted], alone, rows, seed=rows, longest=100, meanwhile=lose, sessions="abcd")
+    (split, drop_stage), reference = in_parts(files, rows), target_of(files)
+    assert split.profile == reference.profile and reference.profile.identical
+    live([target_of(files, threads=2), split], reference, rows, seed=rows, longest=100, meanwhile=drop_stage, sessions="abcd")
 
 
-def test_only_keys_and_values_leave_a_machine(tiny: Tinies) -> None:
+def test_only_pure_attention_models_export_state(tiny: TinyFactory) -> None:
     hybrid, (one, other) = target_of(tiny(DENSE).folder), (target_of(tiny("mixtral").folder) for _ in range(2))
     assert state_form(hybrid) is None and hybrid.all_layers() is None and one.all_layers() is not None
     read(one, "s", TEXT, 64)
@@ -152,7 +152,7 @@ def test_a_mixture_takes_back_the_layers_of_a_late_helper(tiny):
     assert other.counters.rows < one.counters.rows
 
 
-def test_states_fit_in_memory(tiny: Tinies, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_states_fit_in_memory(tiny: TinyFactory, monkeypatch: pytest.MonkeyPatch) -> None:
     files = tiny(DENSE).folder
     position, session = engine_for(files, OWN).state_bytes(files)
     monkeypatch.setattr(memory, "free_bytes", lambda: int(30 * session / memory.SHARE))
@@ -185,12 +185,12 @@ def test_states_fit_in_memory(tiny: Tinies, monkeypatch: pytest.MonkeyPatch) -> 
         ({"architectures": ["Qwen3_5ForSequenceClassification"]}, "architectures"),
     ],
 )
-def test_other_configurations_are_left_to_other_engines(tiny: Tinies, changes: dict[str, Any], why: str) -> None:
+def test_other_configurations_are_left_to_other_engines(tiny: TinyFactory, changes: dict[str, Any], why: str) -> None:
     with pytest.raises(UnsupportedModel, match=why):
         parse_config(json.loads((tiny(MIXTURE).folder.directory / "config.json").read_text()) | changes, "here")
 
 
-def test_unsupported_tensors_and_types_are_left_to_other_engines(tiny: Tinies, tmp_path: Path) -> None:
+def test_unsupported_tensors_and_types_are_left_to_other_engines(tiny: TinyFactory, tmp_path: Path) -> None:
     folder = shutil.copytree(tiny(DENSE).folder.directory, tmp_path / "folder")
     config = json.loads((folder / "config.json").read_text())
     (folder / "config.json").write_text(
@@ -206,12 +206,12 @@ def test_unsupported_tensors_and_types_are_left_to_other_engines(tiny: Tinies, t
     assert "indexer" in file.refusal
 
 
-def guesses_of(target: Any, key: str, text: list[int], count: int = 3) -> tuple[list[int], np.ndarray]:
+def head_drafts(target: Any, key: str, text: list[int], count: int = 3) -> tuple[list[int], np.ndarray]:
     """Return the head's drafts and their logits, as requested after a verdict whose token ends the text."""
     target.score([TreeRequest(key, text[:-3], [text[-3], 7, text[-2], 8], [0, 1, 1, 3])])[0].row(3)
     rows: list[np.ndarray] = []
-    guesses = target.guess(key, text, count, lambda row, before: rows.append(row) or int(row.argmax()))
-    return guesses, np.stack(rows)
+    drafts = target.guess(key, text, count, lambda row, before: rows.append(row) or int(row.argmax()))
+    return drafts, np.stack(rows)
 
 
 @pytest.mark.usual("qwen3_5_moe_text-folder")
@@ -223,7 +223,7 @@ def guesses_of(target: Any, key: str, text: list[int], count: int = 3) -> tuple[
         *(pytest.param(MIXTURE, form, marks=SLOW) for form in ("own", "llama.cpp")),
     ],
 )  # fmt: skip
-def test_the_draft_head_is_that_of_transformers_modules(tiny: Tinies, family: str, form: str) -> None:
+def test_the_draft_head_is_that_of_transformers_modules(tiny: TinyFactory, family: str, form: str) -> None:
     """Head errors never change the output, so compare logits. Also after several rounds and with a shared prefix."""
     made = tiny(family)
     target = {
@@ -233,14 +233,14 @@ def test_the_draft_head_is_that_of_transformers_modules(tiny: Tinies, family: st
     for key, length in (("s", 45), ("s", 48), ("other", 60), ("s", 52)):
         if key == "other":
             target.share(key, "s", 47)
-        guesses, found = guesses_of(target, key, TEXT[:length])
-        wanted = np.stack([made.guessed(TEXT[:length], guesses[:count]) for count in range(3)])
+        drafts, found = head_drafts(target, key, TEXT[:length])
+        wanted = np.stack([made.guessed(TEXT[:length], drafts[:count]) for count in range(3)])
         assert target.has_head and off(found, wanted) < 0.01, (key, length)
     assert off(found[0], made.guessed(TEXT[:length], [], shift=0)) > 0.3
     assert target.guess("nobody", TEXT, 3, pytest.fail) == target.guess("s", TEXT, 3, pytest.fail) == []
 
 
-def test_a_head_is_in_no_profile_and_a_broken_one_is_left_out(tiny: Tinies, tmp_path: Path, caplog: Any) -> None:
+def test_a_head_is_in_no_profile_and_a_broken_one_is_left_out(tiny: TinyFactory, tmp_path: Path, caplog: Any) -> None:
     made = Tiny(DENSE, tmp_path, {})
     made.head = {name: value for name, value in tiny(DENSE).head.items() if "q_norm" not in name}
     broken, whole = target_of(made.folder), target_of(tiny(DENSE).folder)

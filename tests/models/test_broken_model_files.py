@@ -20,7 +20,7 @@ from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import config_json, tokenizer_json, write_folder, write_tokenizer
 
 fast = settings(max_examples=50, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
-odd = st.sampled_from([None, True, -1, 0, 2**70, 1.5, float("nan"), "", "x", [], [1], {}, {"a": 1}])
+odd_values = st.sampled_from([None, True, -1, 0, 2**70, 1.5, float("nan"), "", "x", [], [1], {}, {"a": 1}])
 
 
 @pytest.fixture(scope="module")
@@ -66,7 +66,7 @@ def test_a_safetensors_file_with_a_few_other_bytes(whole: Path, tmp_path: Path, 
 
 
 @fast
-@given(field=st.sampled_from(sorted(config_json())), value=odd)
+@given(field=st.sampled_from(sorted(config_json())), value=odd_values)
 def test_a_configuration_with_another_value(tmp_path: Path, field: str, value: Any) -> None:
     (tmp_path / "config.json").write_text(json.dumps(config_json() | {field: value}))
     try:
@@ -75,15 +75,15 @@ def test_a_configuration_with_another_value(tmp_path: Path, field: str, value: A
         assert "config.json" in str(error)
 
 
-DEEP = "[" * 100_000
+NESTED_JSON = "[" * 100_000
 
 
 def test_excessive_nesting_is_rejected(whole: Path, tmp_path: Path) -> None:
     """Python raises RecursionError here, which is not a ValueError."""
-    (tmp_path / "config.json").write_text(DEEP)
+    (tmp_path / "config.json").write_text(NESTED_JSON)
     with pytest.raises(UnsupportedModel, match=r"config\.json: .*nested too deeply"):
         read_config(tmp_path)
-    (tmp_path / "model.safetensors").write_bytes(len(DEEP).to_bytes(8, "little") + DEEP.encode())
+    (tmp_path / "model.safetensors").write_bytes(len(NESTED_JSON).to_bytes(8, "little") + NESTED_JSON.encode())
     with pytest.raises(UnsupportedModel, match=r"model\.safetensors: .*nested too deeply"):
         read_weights(tmp_path)
     write_tokenizer(tmp_path, {"chat_template": "{{ " + "(" * 10_000})
@@ -97,8 +97,8 @@ def test_excessive_nesting_is_rejected(whole: Path, tmp_path: Path) -> None:
 
 
 @fast
-@given(section=st.sampled_from(sorted(tokenizer_json())), value=odd, about=st.dictionaries(
-    st.sampled_from(["chat_template", "added_tokens_decoder", "bos_token", "split_special_tokens"]), odd))  # fmt: skip
+@given(section=st.sampled_from(sorted(tokenizer_json())), value=odd_values, about=st.dictionaries(
+    st.sampled_from(["chat_template", "added_tokens_decoder", "bos_token", "split_special_tokens"]), odd_values))  # fmt: skip
 def test_a_tokenizer_with_other_values(tmp_path: Path, section: str, value: Any, about: dict[str, Any]) -> None:
     write_tokenizer(tmp_path, about, **{section: value})
     for read in (vocabulary, lambda path: Text(path).encode_chat([{"role": "user", "content": "hello"}])):

@@ -33,7 +33,7 @@ SHAPE = {"layers": 2, "hidden": 128, "heads": 2, "kv_heads": 1, "head_dim": 64, 
 """The shape of the tiny GGUF files, so that all Llama models here share compiled kernels."""
 PADDED = SHAPE | {"hidden": 96, "heads": 6, "kv_heads": 2, "head_dim": 32, "intermediate": 2080}
 """Rows with padding, three heads together, and a matrix that is deeper than a strip."""
-COMMON, SIZE = 4096, 4250  # the embedding has rows that are no tokens
+NUM_COMMON, VOCAB_SIZE = 4096, 4250  # the embedding has rows that are no tokens
 TEXT = np.random.default_rng(SEED).integers(0, 256, 45).tolist()
 ENDS = (16, 17, 19, 22, 26, 31, 44, 45)  # end positions of the passes, covering every tile height
 LLAMA3 = {"rope_type": "llama3", "rope_theta": 500.0, "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0}
@@ -55,7 +55,7 @@ def embedding(rows: int, hidden: int) -> np.ndarray:
 
 def folder_of(path: Path, family: str = "llama", shape: dict[str, int] = SHAPE, head: bool = False, **more: Any) -> str:
     named = {"architectures": [FAMILIES[family].architecture], "model_type": family, "tie_word_embeddings": not head}
-    write_model(path, shape, vocab=SIZE, rms_norm_eps=float(np.float32(1e-5)), **named, **more)
+    write_model(path, shape, vocab=VOCAB_SIZE, rms_norm_eps=float(np.float32(1e-5)), **named, **more)
     rng, found = np.random.default_rng(SEED), {EMBEDDING: embedding(shape["vocab"], shape["hidden"])}
     if head:
         found[HEAD] = rng.standard_normal(found[EMBEDDING].shape)
@@ -86,7 +86,7 @@ def native_logits(name: str, form: str = ":q4", packing: int | None = None) -> n
     return np.stack([rows.row(end - 1) for end in ENDS])
 
 
-def reading(size: int, text: Sequence[int] = TEXT) -> list[Call]:
+def forward_calls(size: int, text: Sequence[int] = TEXT) -> list[Call]:
     """Return calls that run the text in scattered slots, and fetch all logits after each pass."""
     slots, calls = np.random.default_rng(SEED).permutation(100).tolist(), []
     for first, end in zip((0, *ENDS), ENDS):
@@ -110,7 +110,7 @@ def check_near(ours: np.ndarray, native: np.ndarray) -> None:
     assert np.abs(ours - native).mean() < 0.05 * native.std(), f"seed {SEED}"
 
 
-def played(tmp_path: Path, image: Image, calls: Sequence[Call], kind: str | None = None) -> list[Any]:
+def run_calls(tmp_path: Path, image: Image, calls: Sequence[Call], kind: str | None = None) -> list[Any]:
     """Load all chunks in Node.js, and return the results of the calls."""
     puts = lay_out(tmp_path / "tab", image)
     report = in_node(write_job(tmp_path / "tab", image.manifest, [*puts, *calls], kind))
@@ -140,12 +140,12 @@ def test_both_modules_give_logits_near_the_native_ones(tmp_path: Path, write: Ca
     size, digest = vocabulary(locate(name).directory)
     assert image.manifest["vocabulary"] == {"size": size, "digest": digest.hex()}
     for kind in KINDS:
-        check_near(logits_in(played(tmp_path, image, reading(size), kind)), native)
+        check_near(logits_in(run_calls(tmp_path, image, forward_calls(size), kind)), native)
 
 
 def test_short_scales_add_negligible_error(tmp_path: Path) -> None:
     name = folder_of(tmp_path)
-    ours, whole = logits_in(played(tmp_path, image_of(name), reading(SIZE))), native_logits(name, "")
+    ours, whole = logits_in(run_calls(tmp_path, image_of(name), forward_calls(VOCAB_SIZE))), native_logits(name, "")
     assert np.abs(ours - whole).mean() < 1.05 * np.abs(native_logits(name) - whole).mean(), f"seed {SEED}"
 
 
@@ -156,20 +156,20 @@ def test_branches_of_a_tree_share_slots_and_leave_each_other_alone(tmp_path: Pat
     tree = [("forward", [5, 6, 7], trunk), ("forward", [8], [*trunk, last]), ("forward", [9], [*trunk, 3]), best]
     tree += [("stepMs",), best, ("forward", [10], [*trunk, last, 4]), best]
     chains = [("forward", [5, 6, 7, 9], [13, 12, 11, 10]), best, ("forward", [5, 6, 7, 8, 10], [9, 8, 7, 6, 5]), best]
-    results = played(tmp_path, image_of(folder_of(tmp_path)), [*tree, *chains], kind)
+    results = run_calls(tmp_path, image_of(folder_of(tmp_path)), [*tree, *chains], kind)
     short, step_ms, after_timing, long, *alone = (result for result in results if result is not None)
     assert [short, long] == alone and short != long
     assert isinstance(step_ms, int | float) and after_timing == short
 
 
 def test_top_tokens_come_from_common_and_seen_tokens(tmp_path: Path) -> None:
-    met = [3, *range(COMMON + 1, SIZE, 2), SIZE, -1]
-    asked = [("likeliest", SIZE, list(range(SIZE))), ("likeliest", 300, met), ("likeliest", SIZE, [])]
-    _, everything, best, common = played(tmp_path, image_of(folder_of(tmp_path)), [("forward", [5], [0]), *asked])
+    seen = [3, *range(NUM_COMMON + 1, VOCAB_SIZE, 2), VOCAB_SIZE, -1]
+    queries = [("likeliest", VOCAB_SIZE, list(range(VOCAB_SIZE))), ("likeliest", 300, seen), ("likeliest", VOCAB_SIZE, [])]
+    _, everything, best, common = run_calls(tmp_path, image_of(folder_of(tmp_path)), [("forward", [5], [0]), *queries])
     assert everything == sorted(everything, key=lambda each: -each["logit"])
-    assert best == [each for each in everything if each["token"] < COMMON or each["token"] in met][:300]
-    assert any(each["token"] >= COMMON for each in best)
-    assert common == [each for each in everything if each["token"] < COMMON]
+    assert best == [each for each in everything if each["token"] < NUM_COMMON or each["token"] in seen][:300]
+    assert any(each["token"] >= NUM_COMMON for each in best)
+    assert common == [each for each in everything if each["token"] < NUM_COMMON]
 
 
 def test_a_shipped_draft_model_takes_tensors_of_its_target_and_keeps_its_shortlist(tmp_path: Path) -> None:
@@ -179,7 +179,7 @@ def test_a_shipped_draft_model_takes_tensors_of_its_target_and_keeps_its_shortli
     (draft / "config.json").write_text(json.dumps(json.loads(Path(target, "config.json").read_text()) | notes))
     own = {name: value for name, value in read_weights(Path(target)).items() if name != EMBEDDING}
     write_safetensors(draft / "model.safetensors", own | {"dsdp.shortlist": np.array(shortlist, np.int32)})
-    *results, listed = played(tmp_path, image_of(str(draft), target), [*reading(SIZE), ("likeliest", 9, [8])])
+    *results, listed = run_calls(tmp_path, image_of(str(draft), target), [*forward_calls(VOCAB_SIZE), ("likeliest", 9, [8])])
     check_near(logits_in(results), native_logits(target, packing=1))
     assert {each["token"] for each in listed} == {*shortlist, 8}
     with pytest.raises(Unfit, match="shares tensors with its target"):
@@ -209,9 +209,9 @@ def test_damaged_chunks_and_invalid_calls_are_rejected(tmp_path: Path) -> None:
         (("forward", [1, 2], [0]), "not 2 of 1"),
         (("forward", [1] * 17, list(range(17))), "not 17 of 17"),
         (("forward", [1], [0] * 2049), "not 1 of 2049"),
-        *((("forward", [token], [0]), "A token is not among") for token in (SIZE, -1, 0.5)),
+        *((("forward", [token], [0]), "A token is not among") for token in (VOCAB_SIZE, -1, 0.5)),
         *((("forward", [1], [slot]), "A slot is not among") for slot in (2048, -1, None)),
-        (("forward", [SIZE - 1] * 16, list(range(2048))), None),
+        (("forward", [VOCAB_SIZE - 1] * 16, list(range(2048))), None),
     ]
     results = in_node(write_job(tab, image.manifest, [call for call, _ in expected]))["results"]
     for (call, words), result in zip(expected, results, strict=True):
@@ -297,7 +297,7 @@ def test_other_browsers_fetch_one_module_and_compute_the_same(
 ) -> None:
     name, tab = gguf_of(tmp_path, "llama", "Q4_0"), tmp_path / "tab"
     image = image_of(name)
-    report = run(write_job(tab, image.manifest, [*lay_out(tab, image), *reading(len(tiny_gguf.TOKENS))]))
+    report = run(write_job(tab, image.manifest, [*lay_out(tab, image), *forward_calls(len(tiny_gguf.TOKENS))]))
     assert report["kinds"] in kinds and report["fetched"] == report["kinds"][:1]
     check_near(logits_in(report["results"]), native_logits(name))
 
@@ -320,5 +320,5 @@ def test_real_models_choose_as_they_do_natively(tmp_path: Path, name: str) -> No
     text = words.encode("Paris is a city. The capital of France is")
     ((native,),) = load_drafter(name, "smollm2").backend.expand([ExpandRequest("s", tuple(text))])
     for kind in KINDS:
-        _, (best,) = played(tmp_path, image, [("forward", text, list(range(len(text)))), ("likeliest", 1, text)], kind)
+        _, (best,) = run_calls(tmp_path, image, [("forward", text, list(range(len(text)))), ("likeliest", 1, text)], kind)
         assert best["token"] == native.ids[native.logits.argmax()]

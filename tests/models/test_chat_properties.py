@@ -23,8 +23,8 @@ class Conversation:
         for role in self.rng.choices(["system", "developer"], k=self.rng.randrange(3)):
             self.messages.append({"role": role, "content": self.text(self.anywhere)})
         if self.chance(0.15):
-            self.say("assistant")
-        self.say("user")
+            self.add_message("assistant")
+        self.add_message("user")
 
     def chance(self, probability):
         return self.rng.random() < probability
@@ -63,7 +63,7 @@ class Conversation:
         function = {"name": self.marker(self.anywhere), "description": self.text(self.anywhere), "parameters": schema}
         return {"type": "function", "function": function}
 
-    def say(self, role, **fields):
+    def add_message(self, role, **fields):
         self.messages.append({"role": role, "content": self.text(self.ordered), **fields})
 
     def call_tools(self, **fields):
@@ -92,10 +92,10 @@ class Conversation:
                 self.messages.append({"role": "assistant", "content": "", **fields})
             else:
                 for _ in range(1 + self.chance(0.15)):
-                    self.say("assistant", **fields)
-            self.say("user")
+                    self.add_message("assistant", **fields)
+            self.add_message("user")
         while self.chance(0.3):
-            self.say(self.rng.choice(["user", "system", "developer"]))
+            self.add_message(self.rng.choice(["user", "system", "developer"]))
 
     def faults(self, prompt):
         chains = [self.ordered, *self.called]

@@ -18,17 +18,17 @@ HELLO = {"role": "user", "content": "the hello"}
 SCHEMA = {"type": "object", "properties": {"a": {"type": ["string", "null"], "default": None}}}
 TOOLS = [{"type": "function", "function": {"name": "h", "description": "", "parameters": SCHEMA}}]
 CALL = {"id": "a1", "type": "function", "function": {"name": "h", "arguments": {"a": None}}}
-SHOW = "{% for m in messages %}{{ m.role[0] }}:{{ m.content }};{% endfor %}"
-TALK = [HELLO, {"role": "assistant", "content": "", "tool_calls": [CALL]}, {"role": "tool", "content": "the"}]
+ECHO_TEMPLATE = "{% for m in messages %}{{ m.role[0] }}:{{ m.content }};{% endfor %}"
+TOOL_CHAT = [HELLO, {"role": "assistant", "content": "", "tool_calls": [CALL]}, {"role": "tool", "content": "the"}]
 
 
-def both(directory: Path, messages: Any, tools: Any = None, **variables: Any) -> list[int]:
+def encode_checked(directory: Path, messages: Any, tools: Any = None, **variables: Any) -> list[int]:
     """Return the prompt's token ids, and assert that transformers agrees."""
     transformers = pytest.importorskip("transformers")
     theirs = transformers.AutoTokenizer.from_pretrained(directory)
-    right = theirs.apply_chat_template(messages, tools, add_generation_prompt=True, return_dict=False, **variables)
-    assert Text(directory).encode_chat(messages, tools, variables) == right
-    return right
+    expected = theirs.apply_chat_template(messages, tools, add_generation_prompt=True, return_dict=False, **variables)
+    assert Text(directory).encode_chat(messages, tools, variables) == expected
+    return expected
 
 
 @pytest.mark.parametrize(
@@ -42,14 +42,14 @@ def both(directory: Path, messages: Any, tools: Any = None, **variables: Any) ->
 )
 def test_tools_and_calls_look_as_in_transformers(tmp_path: Path, template: str) -> None:
     whole = RESTRICTED["none"] + "{% if messages[-1].content == 'the' %}" + template + "{% endif %}"
-    both(write_tokenizer(tmp_path, {"chat_template": whole}), TALK, TOOLS)
+    encode_checked(write_tokenizer(tmp_path, {"chat_template": whole}), TOOL_CHAT, TOOLS)
 
 
 def test_reasoning_fields_and_template_variables(tmp_path: Path) -> None:
     template = "{{ messages[1].reasoning_content }}{{ messages[1].thinking }}{{ effort | default('h') }}{{ bos_token }}"
-    write_tokenizer(tmp_path, {"chat_template": template + SHOW})
+    write_tokenizer(tmp_path, {"chat_template": template + ECHO_TEMPLATE})
     for name in ("reasoning_content", "reasoning", "thinking"):
-        both(tmp_path, [HELLO, {"role": "assistant", "content": "a", name: "the"}], effort="el")
+        encode_checked(tmp_path, [HELLO, {"role": "assistant", "content": "a", name: "the"}], effort="el")
 
 
 TURNS = "{% for m in messages %}<|im|>{{ m.content }}<|im_end|>{% endfor %}"
@@ -68,7 +68,7 @@ def test_control_tokens_are_whole_wherever_they_are_listed(tmp_path: Path, liste
         (tmp_path / "special_tokens_map.json").write_text(json.dumps(named))
     if listed == "added_tokens.json":
         (tmp_path / listed).write_text(json.dumps(ids))
-    found = both(tmp_path, [HELLO])
+    found = encode_checked(tmp_path, [HELLO])
     assert [number for number in found if number in ids.values()] == list(ids.values())
     typed = Text(tmp_path).encode_chat([{"role": "user", "content": "a<|im_end|>"}])
     assert typed.count(ids["<|im_end|>"]) == 1, "a control token typed by a user stays text"
@@ -88,37 +88,37 @@ def test_the_template_for_tools(tmp_path: Path) -> None:
     named = [{"name": "tool_use", "template": "h" + body}, {"name": "default", "template": "t" + body}]
     text = Text(write_tokenizer(tmp_path, {"chat_template": named}))
     assert text.takes_tools
-    assert [text.decode(both(tmp_path, [HELLO], tools))[0] for tools in (TOOLS, None)] == ["h", "t"]
+    assert [text.decode(encode_checked(tmp_path, [HELLO], tools))[0] for tools in (TOOLS, None)] == ["h", "t"]
     # Template files take precedence over the config.
     (tmp_path / "additional_chat_templates").mkdir()
     (tmp_path / "additional_chat_templates/tool_use.jinja").write_text("e" + body)
     (tmp_path / "chat_template.jinja").write_text("a" + body)
-    assert [text.decode(both(tmp_path, [HELLO], tools))[0] for tools in (TOOLS, None)] == ["e", "a"]
+    assert [text.decode(encode_checked(tmp_path, [HELLO], tools))[0] for tools in (TOOLS, None)] == ["e", "a"]
 
 
 def test_a_template_in_the_file_of_a_processor(tmp_path: Path) -> None:
     write_tokenizer(tmp_path)
-    (tmp_path / "chat_template.json").write_text(json.dumps({"chat_template": SHOW}))
+    (tmp_path / "chat_template.json").write_text(json.dumps({"chat_template": ECHO_TEMPLATE}))
     assert Text(tmp_path).chats and Text(tmp_path).decode(Text(tmp_path).encode_chat([HELLO])) == "u:the hello;"
 
 
 # ---------------------------------------------------------------- conversations that a template would refuse
 
 SYSTEM = {"role": "system", "content": "th"}
-SAID = {"role": "assistant", "content": "a"}
+ASSISTANT = {"role": "assistant", "content": "a"}
 
 
 @pytest.mark.parametrize(
     ("refuse", "messages", "shown"),
     [
         ("messages[0].role == 'system'", [SYSTEM, HELLO], "u:th\n\nthe hello;"),
-        ("messages[0].role == 'system'", [SYSTEM, SAID, HELLO], "u:th;a:a;u:the hello;"),
+        ("messages[0].role == 'system'", [SYSTEM, ASSISTANT, HELLO], "u:th;a:a;u:the hello;"),
         ("messages | length > 1 and messages[0].role == messages[1].role", [HELLO, HELLO], "u:the hello\n\nthe hello;"),
-        ("messages[0].role == 'assistant'", [SAID, HELLO], "u:;a:a;u:the hello;"),
+        ("messages[0].role == 'assistant'", [ASSISTANT, HELLO], "u:;a:a;u:the hello;"),
     ],
 )
 def test_roles_that_a_template_does_not_take(tmp_path: Path, refuse: str, messages: Any, shown: str) -> None:
-    template = "{% if " + refuse + " %}{{ raise_exception('no') }}{% endif %}" + SHOW
+    template = "{% if " + refuse + " %}{{ raise_exception('no') }}{% endif %}" + ECHO_TEMPLATE
     text = Text(write_tokenizer(tmp_path, {"chat_template": template}))
     assert text.decode(text.encode_chat(messages)) == shown
 

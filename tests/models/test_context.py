@@ -32,7 +32,7 @@ from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder
 
 MB = 1 << 20
-HANG = 120.0
+TIMEOUT_S = 120.0
 STRETCHED = {"max_position_embeddings": 131072, "original_max_position_embeddings": 4096}
 MISTRAL = {"architectures": ["MistralForCausalLM"], "model_type": "mistral"}
 
@@ -48,9 +48,9 @@ def long(tmp_path: Path) -> str:
     return str(write_folder(tmp_path / "long", max_position_embeddings=131072))
 
 
-def started(model: str, **wishes: Any) -> tuple[int, str]:
+def offered_context(model: str, **options: Any) -> tuple[int, str]:
     """Return the context length that a verifier offers, and the node's message about it."""
-    compute = Compute(threads=1, **wishes)
+    compute = Compute(threads=1, **options)
     offer = load_verifier(model, compute=compute).offer
     config = SimpleNamespace(target=model, compute=compute, layers=None)
     node: Any = SimpleNamespace(config=config, hello=SimpleNamespace(models=[offer]))
@@ -58,12 +58,12 @@ def started(model: str, **wishes: Any) -> tuple[int, str]:
 
 
 def test_default_context_is_capped_by_the_model(long: str, tmp_path: Path) -> None:
-    assert started(long) == (32768, "32,768 tokens; --max-context sets up to 131,072")
+    assert offered_context(long) == (32768, "32,768 tokens; --max-context sets up to 131,072")
     assert load_drafter(long).offer.max_context == 32768
     short = str(write_folder(tmp_path / "short"))
-    assert started(short) == started(short, max_context=999) == (256, "256 tokens, the model's own limit")
-    assert started(long, cache_tokens=1256)[1].startswith("1,000 tokens, limited by --cache-tokens")
-    assert started("tm-1") == (16384, "16,384 tokens")
+    assert offered_context(short) == offered_context(short, max_context=999) == (256, "256 tokens, the model's own limit")
+    assert offered_context(long, cache_tokens=1256)[1].startswith("1,000 tokens, limited by --cache-tokens")
+    assert offered_context("tm-1") == (16384, "16,384 tokens")
 
 
 def test_new_model_host_reports_its_context() -> None:
@@ -76,12 +76,12 @@ def test_suggested_option_fixes_low_memory(engine: str, tmp_path: Path, monkeypa
     pytest.importorskip("xllamacpp")
     model = str(write_gguf(tmp_path / "m.gguf", fields={"llama.context_length": 131072}))
     monkeypatch.setattr(memory, "free_bytes", lambda: (64 if engine == "own" else 32) * MB)
-    context, text = started(model, engine=engine)
+    context, text = offered_context(model, engine=engine)
     assert 16384 < context < 32768 and "share of free memory" in text
     (named,) = re.findall(r"`--max-context (\d+)`", text)
-    assert started(model, engine=engine, max_context=int(named))[0] == 32768
-    most, text = started(model, engine=engine, max_context=131072)
-    assert most == pytest.approx(2 * context, rel=0.02) and "limited by free memory" in text
+    assert offered_context(model, engine=engine, max_context=int(named))[0] == 32768
+    largest, text = offered_context(model, engine=engine, max_context=131072)
+    assert largest == pytest.approx(2 * context, rel=0.02) and "limited by free memory" in text
     drafts = load_drafter(model, compute=Compute(engine, threads=1, max_context=131072)).offer.max_context
     assert drafts == pytest.approx(context, rel=0.02), "a drafter uses a third of the memory"
 
@@ -89,7 +89,7 @@ def test_suggested_option_fixes_low_memory(engine: str, tmp_path: Path, monkeypa
 def test_a_window_below_the_default_stays_with_the_own_engine(tmp_path: Path) -> None:
     fields = {"max_position_embeddings": 131072, "sliding_window": 8192, **MISTRAL}
     model = str(write_folder(tmp_path / "mistral", **fields))
-    assert locate(model).kind == "llama" and started(model) == (8192, "8,192 tokens, the model's own limit")
+    assert locate(model).kind == "llama" and offered_context(model) == (8192, "8,192 tokens, the model's own limit")
 
 
 def test_rope_tables_have_bounded_peak_memory(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -153,8 +153,8 @@ def test_serve_and_run_report_the_context(capsys: pytest.CaptureFixture[str]) ->
     command = [sys.executable, "-u", "-m", "reference_nodes.cli.main", *words, "--no-mdns", "--until-eof"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as node:
         assert node.stdin is not None and node.stdout is not None
-        said = [node.stdout.readline().split() for _ in range(4)]
-        code = main(["run", "x" * 30, "--raw", "--peer", f"127.0.0.1:{said[3][-1]}"])
+        lines = [node.stdout.readline().split() for _ in range(4)]
+        code = main(["run", "x" * 30, "--raw", "--peer", f"127.0.0.1:{lines[3][-1]}"])
         node.stdin.close()
-        assert (node.wait(HANG), code, said[2]) == (0, 1, ["context", "20", "tokens"])
+        assert (node.wait(TIMEOUT_S), code, lines[2]) == (0, 1, ["context", "20", "tokens"])
     assert "`--max-context 64`" in capsys.readouterr().err

@@ -54,10 +54,10 @@ def logits(target: TargetBackend) -> np.ndarray:
 
 def check_close(ours: np.ndarray, theirs: np.ndarray, share: float) -> None:
     """Assert a mean error below `share` standard deviations, and the same top token wherever it leads clearly."""
-    far = np.abs(ours - theirs)
-    assert far.mean() < share * theirs.std()
+    error = np.abs(ours - theirs)
+    assert error.mean() < share * theirs.std()
     second, first = np.sort(theirs)[:, -2:].T
-    clear = first - second > 2 * far.max(1)
+    clear = first - second > 2 * error.max(1)
     assert clear.mean() > 0.5 and np.array_equal(ours.argmax(1)[clear], theirs.argmax(1)[clear])
 
 

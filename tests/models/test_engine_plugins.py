@@ -19,7 +19,7 @@ from tests.support.manual import section
 from tests.support.tiny_hf import write_folder
 
 PAGE = section("extend.md", "Add an engine")
-HANG = 120.0
+TIMEOUT_S = 120.0
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def test_the_example_serves_and_drafts(site: Path, capsys: pytest.CaptureFixture
         capsys.readouterr()
         code = main(["run", "hello", "--raw", "-n", "20", "--peer", f"{ready['host']}:{ready['port']}", "--json"])
         node.stdin.close()
-        assert (node.wait(HANG), code, ready["max_context"]) == (0, 0, 32768)
+        assert (node.wait(TIMEOUT_S), code, ready["max_context"]) == (0, 0, 32768)
     found, text = json.loads(capsys.readouterr().out), Text(model)
     table = from_bf16(read_weights(model)["model.embed_tokens.weight"])
     before = [text.encode("hello")[-1], *found["token_ids"][:-1]]
@@ -63,7 +63,7 @@ def test_the_example_serves_and_drafts(site: Path, capsys: pytest.CaptureFixture
 def test_models_command_reports_working_and_broken_plugins(site: Path, capsys: pytest.CaptureFixture[str]) -> None:
     llama = write_folder(site / "tiny")
     other = write_folder(site / "ernie", architectures=["Ernie4_5ForCausalLM"], model_type="ernie4_5")
-    for model, engine, code, says in (
+    for model, engine, code, message in (
         (llama, "bigram", 0, "bigram: you chose it"),
         (other, "bigram", 1, "none: ernie: bigram reads Llama-type models only"),
         (llama, "gone", 1, "the engine gone (no_such_module) failed to load: ModuleNotFoundError"),
@@ -72,4 +72,4 @@ def test_models_command_reports_working_and_broken_plugins(site: Path, capsys: p
         (llama, "trigram", 2, "there are: auto, own, llama.cpp, torch, bigram, gone, half"),
     ):
         assert main(["models", str(model), "--engine", engine]) == code
-        assert says in "".join(capsys.readouterr())
+        assert message in "".join(capsys.readouterr())

@@ -70,15 +70,15 @@ def test_pytorch_is_asked_for_a_gpu_only_where_there_may_be_one(
 
 @pytest.mark.parametrize("engine", [OWN, LLAMA_CPP, TORCH])
 def test_explicit_selection(engine: str) -> None:
-    asked = Compute(engine=engine)
+    compute = Compute(engine=engine)
     for model in ("folder", "file"):
-        assert choose(FILES[model], asked).engine == engine
+        assert choose(FILES[model], compute).engine == engine
     for model in ("tm-1", "ngram", "draft"):  # the engine option applies to the target, not to these
-        assert choose(FILES[model], asked).engine == OWN
+        assert choose(FILES[model], compute).engine == OWN
 
 
 @pytest.mark.parametrize(
-    ("model", "asked", "says"),
+    ("model", "compute", "message"),
     [
         ("qwen file", Compute(OWN), "built-in engine can't run it: it is a qwen3"),
         ("folder", Compute(OWN, "cuda"), "on the CPU only, not on cuda"),
@@ -86,17 +86,17 @@ def test_explicit_selection(engine: str) -> None:
         ("qwen file", Compute(TORCH), "choose --engine llama.cpp"),
     ],
 )
-def test_impossible_selection_is_rejected(model: str, asked: Compute, says: str) -> None:
-    with pytest.raises(UnsupportedModel, match=says):
-        choose(FILES[model], asked)
+def test_impossible_selection_is_rejected(model: str, compute: Compute, message: str) -> None:
+    with pytest.raises(UnsupportedModel, match=message):
+        choose(FILES[model], compute)
 
 
 @pytest.mark.parametrize("engine", [LLAMA_CPP, TORCH])
 def test_q4_chooses_its_engine_as_a_drafter_and_is_refused_as_a_target(engine):
-    asked = Compute(engine)
+    compute = Compute(engine)
     files = replace(FILES["q4"], name="acme/absent:q4")
-    assert choose(files, asked).engine == OWN
-    for load in (lambda: obtain(files.name, compute=asked), lambda: load_target(files, compute=asked)):
+    assert choose(files, compute).engine == OWN
+    for load in (lambda: obtain(files.name, compute=compute), lambda: load_target(files, compute=compute)):
         with pytest.raises(UnsupportedModel, match="omit --engine"):
             load()
 
@@ -110,18 +110,18 @@ def test_a_missing_engine_names_its_extra(monkeypatch: pytest.MonkeyPatch, model
 
 
 @pytest.mark.parametrize(
-    ("model", "asked", "alternative"),
+    ("model", "compute", "alternative"),
     [
         ("qwen folder", Compute(), r"Or use a GGUF version .*-GGUF, which may need the smaller `gguf` extra"),
         ("folder", Compute(TORCH), "Or omit --engine and --device"),
     ],
 )
 def test_a_missing_engine_suggests_an_alternative(
-    monkeypatch: pytest.MonkeyPatch, model: str, asked: Compute, alternative: str
+    monkeypatch: pytest.MonkeyPatch, model: str, compute: Compute, alternative: str
 ) -> None:
     monkeypatch.setattr(_engine_selection, "find_spec", lambda name: None)
     with pytest.raises(ModelError, match=alternative):
-        choose(FILES[model], asked)
+        choose(FILES[model], compute)
 
 
 def test_on_windows_no_extra_brings_llama_cpp(monkeypatch: pytest.MonkeyPatch) -> None:

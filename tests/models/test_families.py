@@ -92,14 +92,14 @@ def variants(stack):
             mapped(lambda b, kind=kind, reset=reset: replace(b, **reset) if type(b) is kind else b),
         )
     for rope in {block.rope for block in stack.blocks(_families.Attention)}:
-        for other in plainer(rope):
+        for other in simpler_ropes(rope):
             yield (
                 str(other),
                 mapped(lambda b, old=rope, new=other: replace(b, rope=new) if vars(b).get("rope") == old else b),
             )
 
 
-def plainer(rope):
+def simpler_ropes(rope):
     parameters = dict(rope.parameters)
     plain = ("rope_type", "default"), ("rope_theta", parameters.get("rope_theta", 1e4))
     if parameters.get("rope_type") != "default" or rope.dims < 64:
@@ -129,14 +129,14 @@ def test_every_special_feature_changes_the_logits_and_the_digest(tiny, monkeypat
 @pytest.mark.parametrize("name", [name for name in BLOCK_CASES if CASES[name][1].get("num_hidden_layers") == 4])
 def test_bits_are_equal_across_batches_trees_threads_and_splits(tiny, name):
     files = tiny[name].folder
-    alone = target_of(files)
+    reference = target_of(files)
     targets = [target_of(files, threads=2)]
-    lose = tuple
+    drop_stage = tuple
     if name != "gemma-4-e2b":
-        split, lose = in_parts(files, seed=1)
-        assert split.profile == alone.profile
+        split, drop_stage = in_parts(files, seed=1)
+        assert split.profile == reference.profile
         targets.append(split)
-    live(targets, alone, 200, seed=1, longest=160, meanwhile=lose)
+    live(targets, reference, 200, seed=1, longest=160, meanwhile=drop_stage)
 
 
 @pytest.mark.slow

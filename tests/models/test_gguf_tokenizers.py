@@ -65,7 +65,7 @@ def random_texts(seed: int, count: int, splitter: str = "") -> tuple[str, ...]:
 
 
 @cache
-def learned(byte_level: bool, pairs: bool = False) -> tuple[list[str], list[str]]:
+def train_bpe(byte_level: bool, pairs: bool = False) -> tuple[list[str], list[str]]:
     """Return (tokens, merges) that cross word boundaries, to expose every split. `pairs` uses pairs of `PIECES`."""
     from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, trainers
 
@@ -82,9 +82,9 @@ def learned(byte_level: bool, pairs: bool = False) -> tuple[list[str], list[str]
 
 
 def byte_level_file(path: Path, splitter: str, pairs: bool = False, **fields: Any) -> Path:
-    made, merges = learned(True, pairs)
-    tokens = [*byte_letters(), "<|end|>", "<think>", *made, "xyzzy", "[PAD900]"]  # no merges lead to the last word
-    kinds = [1] * 256 + [3, 4] + [1] * len(made) + [1, 5]
+    merged, merges = train_bpe(True, pairs)
+    tokens = [*byte_letters(), "<|end|>", "<think>", *merged, "xyzzy", "[PAD900]"]  # no merges lead to the last word
+    kinds = [1] * 256 + [3, 4] + [1] * len(merged) + [1, 5]
     more = {
         "tokenizer.ggml.tokens": tokens, "tokenizer.ggml.token_type": kinds, "tokenizer.ggml.merges": merges,
         "tokenizer.ggml.pre": splitter, "tokenizer.ggml.bos_token_id": 256, "tokenizer.ggml.eos_token_id": 256,
@@ -95,10 +95,10 @@ def byte_level_file(path: Path, splitter: str, pairs: bool = False, **fields: An
 
 def sentence_piece_file(path: Path, family: str = "llama", **fields: Any) -> Path:
     """Byte tokens, a score for each token in the order in which they were learned."""
-    made, _ = learned(False)
-    letters = sorted({letter for token in made for letter in token})
-    tokens = ["<unk>", "<s>", "</s>", *(f"<0x{byte:02X}>" for byte in range(256)), "<turn>", *made, *letters]
-    kinds = [2, 3, 3, *[6] * 256, 3, *[1] * (len(made) + len(letters))]
+    merged, _ = train_bpe(False)
+    letters = sorted({letter for token in merged for letter in token})
+    tokens = ["<unk>", "<s>", "</s>", *(f"<0x{byte:02X}>" for byte in range(256)), "<turn>", *merged, *letters]
+    kinds = [2, 3, 3, *[6] * 256, 3, *[1] * (len(merged) + len(letters))]
     more = {
         "tokenizer.ggml.model": "llama", "tokenizer.ggml.pre": "default", "tokenizer.ggml.tokens": tokens,
         "tokenizer.ggml.token_type": kinds, "tokenizer.ggml.merges": None,
@@ -179,7 +179,7 @@ def test_sentencepiece_matches_llama_cpp(tmp_path: Path, fields: dict[str, Any])
     ids=" ".join,
 )
 def test_stop_tokens_match_llama_cpp(tmp_path: Path, marks: list[str]) -> None:
-    compare_ends(tmp_path, marks, {})
+    compare_stop_tokens(tmp_path, marks, {})
 
 
 STOP_LIKE = """
@@ -202,13 +202,13 @@ def test_random_vocabularies_stop_where_llama_cpp_stops(tmp_path: Path, seed: in
     # Of several spellings in one vocabulary, llama.cpp takes whichever its hash table has first.
     marks = ["<|stop|>", *rng.sample(STOP_LIKE.split(), 14), *(rng.choice(each.split()) for each in INFILL)]
     keys = rng.sample(["eot", "eom", "fim_pad", "fim_rep", "fim_sep", "fim_pre", "padding"], rng.randrange(4))
-    compare_ends(tmp_path, marks, {f"tokenizer.ggml.{key}_token_id": 258 + rng.randrange(len(marks)) for key in keys})
+    compare_stop_tokens(tmp_path, marks, {f"tokenizer.ggml.{key}_token_id": 258 + rng.randrange(len(marks)) for key in keys})
 
 
-def compare_ends(tmp_path: Path, marks: list[str], keys: dict[str, int]) -> None:
-    made, merges = learned(True)
-    tokens = [*byte_letters(), "<|end|>", "<|begin|>", *marks, *made]
-    kinds = [1] * 256 + [3] * (2 + len(marks)) + [1] * len(made)
+def compare_stop_tokens(tmp_path: Path, marks: list[str], keys: dict[str, int]) -> None:
+    merged, merges = train_bpe(True)
+    tokens = [*byte_letters(), "<|end|>", "<|begin|>", *marks, *merged]
+    kinds = [1] * 256 + [3] * (2 + len(marks)) + [1] * len(merged)
     more = {
         "tokenizer.ggml.tokens": tokens, "tokenizer.ggml.token_type": kinds, "tokenizer.ggml.bos_token_id": 257,
         "tokenizer.ggml.eos_token_id": 258, "tokenizer.ggml.merges": merges, "llama.vocab_size": len(tokens),
@@ -220,7 +220,7 @@ def compare_ends(tmp_path: Path, marks: list[str], keys: dict[str, int]) -> None
 
 
 def test_the_newer_gemmas_have_merges(tmp_path: Path) -> None:
-    fields: dict[str, Any] = {"tokenizer.ggml.model": "gemma4", "tokenizer.ggml.merges": learned(False)[1]}
+    fields: dict[str, Any] = {"tokenizer.ggml.model": "gemma4", "tokenizer.ggml.merges": train_bpe(False)[1]}
     lines = tuple(sample for sample in SAMPLES if "\n" not in sample)  # none of their tokens goes beyond a line
     compare(sentence_piece_file(tmp_path / "m.gguf", **fields), lines)
     wrong = {"tokenizer.ggml.add_bos_token": False}  # as in the first Gemma 4 files
@@ -249,7 +249,7 @@ def test_sentencepiece_matches_transformers(tmp_path: Path, family: str) -> None
         assert ours.encode(sample, begin=False) == reference.encode(sample, add_special_tokens=False), sample
 
 
-def test_the_name_of_a_splitter_is_found_again(tmp_path: Path) -> None:
+def test_pre_tokenizer_name_round_trips(tmp_path: Path) -> None:
     directory = locate(str(byte_level_file(tmp_path / "m.gguf", "deepseek-v3"))).path
     assert directory is not None
     raw = json.loads((directory / "tokenizer.json").read_text("utf-8"))
@@ -266,11 +266,11 @@ def test_the_name_of_a_splitter_is_found_again(tmp_path: Path) -> None:
     assert splitter_of({"type": "Whitespace"}) == splitter_of({"type": "Split", "pattern": {"Regex": "x"}}) == ""
 
 
-def test_a_padded_vocabulary_has_the_name_of_the_model_s_own(tmp_path: Path) -> None:
+def test_vocabulary_size_excludes_padding(tmp_path: Path) -> None:
     path = byte_level_file(tmp_path / "m.gguf", "qwen2")
     directory = locate(str(path)).path
     assert directory is not None
-    assert vocabulary(directory)[0] == 259 + len(learned(True)[0])
+    assert vocabulary(directory)[0] == 259 + len(train_bpe(True)[0])
 
 
 @pytest.mark.parametrize(
@@ -296,11 +296,11 @@ def test_real_vocabulary_round_trips(tmp_path: Path) -> None:
     shutil.copytree(folder_of("smollm2"), source)
     (source / "config.json").write_text(json.dumps({"bos_token_id": 1, "eos_token_id": 2}))
     write_real_gguf(tmp_path / "m.gguf", FIRST, {}, source)
-    there, back = Text(source), text_of(tmp_path / "m.gguf")
+    original, restored = Text(source), text_of(tmp_path / "m.gguf")
     assert vocabulary(source) == vocabulary(folder_of(str(tmp_path / "m.gguf")))
     for path in sorted(Path(__file__).parents[2].glob("*.md")):
         text = path.read_text("utf-8")[:50_000]
-        assert there.encode(text) == back.encode(text)
+        assert original.encode(text) == restored.encode(text)
 
 
 def folder_of(name: str) -> Path:

@@ -47,17 +47,17 @@ def bare(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
     monkeypatch.setattr(_engine_selection, "find_spec", lambda name: None)
     for engine in (LLAMA_CPP, TORCH):
         monkeypatch.setitem(_engine_selection.FINDS_GPU, engine, lambda: False)
-    system(monkeypatch, "linux")
+    mock_platform(monkeypatch, "linux")
     found_gpus.cache_clear()
     yield
     found_gpus.cache_clear()
 
 
-def system(monkeypatch: pytest.MonkeyPatch, name: str, *said: str) -> None:
+def mock_platform(monkeypatch: pytest.MonkeyPatch, name: str, *output: str) -> None:
     for module in (_gpus, _gpu_advice):
         monkeypatch.setattr(module, "sys", SimpleNamespace(platform=name))
-    if said:
-        monkeypatch.setattr(_gpus, "_output_lines", lambda *command: list(said))
+    if output:
+        monkeypatch.setattr(_gpus, "_output_lines", lambda *command: list(output))
     found_gpus.cache_clear()
 
 
@@ -68,15 +68,15 @@ def names() -> list[str]:
 def test_linux_detects_gpus_without_the_nvidia_driver(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     assert names() == [] and gpu_findings() == []
     cards = ("0x8086", "0x46a6"), ("0x1002", "0x744c", str(24 << 30)), ("0x10de", "0x2786"), ("0x1af4", "0x1050"), ()
-    for number, told in enumerate(cards, 128):
+    for number, values in enumerate(cards, 128):
         (device := tmp_path / f"renderD{number}" / "device").mkdir(parents=True)
-        for name, text in zip(("vendor", "device", "mem_info_vram_total"), told):
+        for name, text in zip(("vendor", "device", "mem_info_vram_total"), values):
             (device / name).write_text(f"{text}\n")
     (tmp_path / "pci.ids").write_text(PCI)
     monkeypatch.setattr(_gpus, "PCI_NAMES", (tmp_path / "none", tmp_path / "pci.ids"))
-    system(monkeypatch, "linux")
+    mock_platform(monkeypatch, "linux")
     assert names() == ["AMD Radeon RX 7900 XTX (24 GB)", "Intel GPU", "NVIDIA GeForce RTX 4070"]
-    system(monkeypatch, "linux", RTX, "NVIDIA GB10, [N/A]", "No devices were found", "")
+    mock_platform(monkeypatch, "linux", RTX, "NVIDIA GB10, [N/A]", "No devices were found", "")
     assert names() == ["AMD Radeon RX 7900 XTX (24 GB)", "NVIDIA GeForce RTX 4070 (12 GB)", "NVIDIA GB10", "Intel GPU"]
 
 
@@ -89,7 +89,7 @@ def test_failing_or_hanging_tool_yields_no_gpus(monkeypatch: pytest.MonkeyPatch)
 def test_macos(monkeypatch: pytest.MonkeyPatch) -> None:
     for machine, found in (("arm64", ["Apple M2 Pro (16 GB)"]), ("x86_64", [])):
         monkeypatch.setattr(_gpus.platform, "machine", lambda machine=machine: machine)
-        system(monkeypatch, "darwin", "Apple M2 Pro", str(16 << 30))
+        mock_platform(monkeypatch, "darwin", "Apple M2 Pro", str(16 << 30))
         assert names() == found
 
 
@@ -109,12 +109,12 @@ def test_windows(monkeypatch: pytest.MonkeyPatch) -> None:
         HKEY_LOCAL_MACHINE=0, OpenKey=opened, QueryInfoKey=lambda key: (0, len(key)), EnumValue=list.__getitem__
     )
     monkeypatch.setitem(sys.modules, "winreg", registry)
-    system(monkeypatch, "win32")
+    mock_platform(monkeypatch, "win32")
     assert names() == ["AMD Radeon RX 6600 (8 GB)"]
 
 
 @pytest.mark.parametrize(
-    ("name", "cuda", "engine", "says"),
+    ("name", "cuda", "engine", "pattern"),
     [
         ("linux", True, LLAMA_CPP, rf"pip install --force-reinstall --no-deps xllamacpp=={PINNED} .*/cu128$"),
         ("linux", False, LLAMA_CPP, rf"xllamacpp=={PINNED} --index-url https://\S+/vulkan$"),
@@ -125,10 +125,10 @@ def test_windows(monkeypatch: pytest.MonkeyPatch) -> None:
         ("win32", True, TORCH, r"^use its GGUF repository.*setx"),
     ],
 )
-def test_install_advice(monkeypatch: pytest.MonkeyPatch, name: str, cuda: bool, engine: str, says: str) -> None:
+def test_install_advice(monkeypatch: pytest.MonkeyPatch, name: str, cuda: bool, engine: str, pattern: str) -> None:
     pytest.importorskip("xllamacpp")
-    system(monkeypatch, name)
-    assert re.search(says, _gpu_advice.gpu_setup_advice(Gpu("G", cuda=cuda), [engine]))
+    mock_platform(monkeypatch, name)
+    assert re.search(pattern, _gpu_advice.gpu_setup_advice(Gpu("G", cuda=cuda), [engine]))
 
 
 def test_without_the_package_a_release_of_the_pinned_build_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,7 +143,7 @@ def test_without_the_package_a_release_of_the_pinned_build_is_named(monkeypatch:
 def test_commands_report_an_unused_gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     model, card = str(write_folder(tmp_path / "m")), "NVIDIA GeForce RTX 4070 (12 GB)"
     assert list(engine_rows(model, Compute())) == ["engine"]
-    system(monkeypatch, "linux", RTX)
+    mock_platform(monkeypatch, "linux", RTX)
     idle = engine_rows(model, Compute())["gpu"]
     assert idle.startswith(f"{card}: idle") and idle in " ".join(text_of(explained(model, Compute())).split())
     assert [(each.code, card in each.text) for each in gpu_findings()] == [("gpu-idle", True)]

@@ -51,7 +51,7 @@ def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[SimpleNames
     monkeypatch.delenv(NO_GPU)
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(memory, "free_bytes", lambda: 64 * GB)
-    monkeypatch.setattr(_gpu_placement, "race", lambda *asked: gpu.races.append(asked) or gpu.times)
+    monkeypatch.setattr(_gpu_placement, "race", lambda *args: gpu.races.append(args) or gpu.times)
     for engine in (LLAMA_CPP, TORCH):
         monkeypatch.setitem(_engine_selection.FINDS_GPU, engine, lambda engine=engine: engine in gpu.engines)
         monkeypatch.setitem(_gpu_placement.CARDS, engine, lambda device: Card("G", gpu.free, gpu.shared, "1"))
@@ -65,7 +65,7 @@ def folder(tmp_path: Path) -> ModelFiles:
 
 
 @pytest.fixture
-def far(folder: ModelFiles) -> ModelFiles:
+def remote(folder: ModelFiles) -> ModelFiles:
     """A Llama GGUF model with only its configuration available locally."""
     (folder.directory / "model.safetensors").unlink()
     return replace(folder, gguf=Path("elsewhere.gguf"))
@@ -92,23 +92,23 @@ def test_model_unsupported_by_llama_cpp_stays_on_cpu(tmp_path: Path) -> None:
     assert found.engine == OWN and "can't run it on the GPU" in found.why and "ORG/NAME-GGUF" in found.why
 
 
-@pytest.mark.parametrize(("seconds", "says"), [(20, "was measured to take 5.0 times as long"), (math.inf, "failed")])
+@pytest.mark.parametrize(("seconds", "message"), [(20, "was measured to take 5.0 times as long"), (math.inf, "failed")])
 def test_slow_gpu_is_not_used(
-    folder: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch, seconds: float, says: str
+    folder: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch, seconds: float, message: str
 ) -> None:
     gpu.times = Times(seconds, 10, 4)
     found = choose(folder, AUTO)
-    assert found.engine == OWN and f"the GPU G {says}" in found.why and "`--device cuda`" in found.why
+    assert found.engine == OWN and f"the GPU G {message}" in found.why and "`--device cuda`" in found.why
     monkeypatch.setattr(_llamacpp, "load_target", lambda request: request.compute.device)
     assert load_target(folder, compute=Compute(LLAMA_CPP)) == "cpu"
     assert load_target(folder, compute=Compute(device="cuda")) == "cuda"
 
 
-def test_partial_offload_is_used_when_faster(far: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    other = replace(far, kind="gguf", refusal="it is no Llama")
+def test_partial_offload_is_used_when_faster(remote: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    other = replace(remote, kind="gguf", refusal="it is no Llama")
     for free, files, engine, share in (
-        (8 * GB, far, LLAMA_CPP, 0.88),
-        (4 * GB, far, OWN, 0),  # partial offload would be slower than the built-in engine
+        (8 * GB, remote, LLAMA_CPP, 0.88),
+        (4 * GB, remote, OWN, 0),  # partial offload would be slower than the built-in engine
         (4 * GB, other, LLAMA_CPP, 0.41),
         (COMPUTE_BUFFER_BYTES, other, LLAMA_CPP, 0),
     ):
@@ -117,14 +117,14 @@ def test_partial_offload_is_used_when_faster(far: ModelFiles, gpu: Any, monkeypa
         assert (found.engine, round(found.on_gpu, 2), found.gpu_left) == (engine, share, not share)
         assert "GPU" in found.why
     gpu.free = 8 * GB
-    assert _memory_check.ModelToLoad(far, LARGE, "m").mapped() == pytest.approx(0.12 * 8.5 * GB, rel=0.05)
+    assert _memory_check.ModelToLoad(remote, LARGE, "m").mapped() == pytest.approx(0.12 * 8.5 * GB, rel=0.05)
     monkeypatch.setattr(memory, "free_bytes", lambda: GB // 2)
-    assert choose(far, AUTO, LARGE).engine == OWN, "the built-in engine can split it across machines"
+    assert choose(remote, AUTO, LARGE).engine == OWN, "the built-in engine can split it across machines"
 
 
-def test_pytorch_takes_a_model_whole_or_not_at_all(far: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pytorch_takes_a_model_whole_or_not_at_all(remote: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_gpu_placement, "_bytes", lambda *_: (8 * GB, GB))
-    files, gpu.engines = replace(far, gguf=None, kind="hf", refusal="it is no Llama"), {TORCH}
+    files, gpu.engines = replace(remote, gguf=None, kind="hf", refusal="it is no Llama"), {TORCH}
     assert choose(files, AUTO).on_gpu == 1
     gpu.free = 9 * GB
     found = choose(files, AUTO)
@@ -143,21 +143,21 @@ def test_gpu_benchmark_is_cached_unless_it_crashes(monkeypatch: pytest.MonkeyPat
     crash = subprocess.CalledProcessError(-6, "race", stderr="out of memory\n")
     results = [crash, Times(1, 2, 3), subprocess.TimeoutExpired("race", 1), Times(4, 5, 6)]
 
-    def apart(*_: object) -> Times:
+    def fake_benchmark(*_: object) -> Times:
         if isinstance(found := results.pop(0), Exception):
             raise found
         return found
 
-    def started_anew(card: str, hidden: int) -> float:
+    def gpu_time_after_restart(card: str, hidden: int) -> float:
         _gpu_benchmark._cached_times.cache_clear()
         return _gpu_benchmark.race(LLAMA_CPP, card, hidden, False).gpu
 
-    monkeypatch.setattr(_gpu_benchmark, "_time_in_subprocess", apart)
-    assert [started_anew("G", hidden) for hidden in (4096, 4096, 8192)] == [math.inf, 1, 1]
-    assert [started_anew("software", 4096) for _ in range(2)] == [math.inf] * 2
+    monkeypatch.setattr(_gpu_benchmark, "_time_in_subprocess", fake_benchmark)
+    assert [gpu_time_after_restart("G", hidden) for hidden in (4096, 4096, 8192)] == [math.inf, 1, 1]
+    assert [gpu_time_after_restart("software", 4096) for _ in range(2)] == [math.inf] * 2
     for file in (tmp_path / "home" / "probes").iterdir():
         file.write_text('{"gpu": "fast"}')
-    assert started_anew("G", 4096) == 4
+    assert gpu_time_after_restart("G", 4096) == 4
 
 
 def test_layers_are_counted_from_the_head_back(tmp_path: Path) -> None:
@@ -171,10 +171,10 @@ def test_layers_are_counted_from_the_head_back(tmp_path: Path) -> None:
 
 
 def test_the_file_for_llama_cpp_is_made_once_listed_and_removed(folder: ModelFiles, tmp_path: Path) -> None:
-    said: list[str] = []
+    messages: list[str] = []
     four, name = locate(f"{folder.path}:q4"), str(folder.path)
-    files = [gguf_of(each, said.append) for each in (folder, four, folder)]
-    assert len(said) == 2 and files[0] == files[2] and files[1].stat().st_size < files[0].stat().st_size / 2
+    files = [gguf_of(each, messages.append) for each in (folder, four, folder)]
+    assert len(messages) == 2 and files[0] == files[2] and files[1].stat().st_size < files[0].stat().st_size / 2
     one = Compute(threads=1, cache_tokens=512, max_context=256)
     targets = [load_target(each, compute=one) for each in (folder, four)]
     whole, rounded = (target.score([TreeRequest("s", [5, 6, 7])])[0].row(0) for target in targets)
@@ -188,35 +188,35 @@ def test_the_file_for_llama_cpp_is_made_once_listed_and_removed(folder: ModelFil
     assert gguf_of(folder) == earlier
 
 
-def test_joining_machine_is_rated_by_its_gpu(far: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_joining_machine_is_rated_by_its_gpu(remote: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The cluster's model is a GGUF file on the hub, whose size is known only from its name."""
-    forecast, timed, said = import_module("reference_nodes.draft_models.forecast"), [], list[str]()
-    set_mark(far.directory, {"text_of": "acme/Big-8B-GGUF"})
-    monkeypatch.setattr(_benchmark, "locate_text", lambda name: ModelFiles("hf", name, far.path))
+    forecast, timed, messages = import_module("reference_nodes.draft_models.forecast"), [], list[str]()
+    set_mark(remote.directory, {"text_of": "acme/Big-8B-GGUF"})
+    monkeypatch.setattr(_benchmark, "locate_text", lambda name: ModelFiles("hf", name, remote.path))
     monkeypatch.setattr(_benchmark, "size_of", lambda name: Size(8 * GB, 8 * GB, 8.5))
     monkeypatch.setattr(_benchmark, "free_bytes", lambda: 2 * GB)
     monkeypatch.setattr(forecast, "write_dummy", lambda *_: 8 * GB)
     monkeypatch.setattr(forecast, "dummy_for", lambda *_: None)
     monkeypatch.setattr(forecast, "_load_dummy", lambda files, compute: timed.append(compute.engine) or compute.device)
     monkeypatch.setattr(forecast, "_seconds", lambda device, drafts: 0.1 if device == "cpu" else 0.01)
-    whole = _benchmark.forward_here("m", AUTO, said.append).seconds
-    assert timed == [LLAMA_CPP] and said[-1].endswith("100% of the model on G")
+    whole = _benchmark.forward_here("m", AUTO, messages.append).seconds
+    assert timed == [LLAMA_CPP] and messages[-1].endswith("100% of the model on G")
     gpu.free = 8 * GB
-    assert _benchmark.forward_here("m", AUTO, said.append).seconds == pytest.approx(whole * (0.88 + 1.2), rel=0.03)
+    assert _benchmark.forward_here("m", AUTO, messages.append).seconds == pytest.approx(whole * (0.88 + 1.2), rel=0.03)
     gpu.shared = True
-    assert _benchmark.forward_here("m", AUTO, said.append).seconds == math.inf and "2.0 GB are free" in said[-1]
-    assert _benchmark.forward_here("m", Compute(device="cpu"), said.append).seconds == math.inf
+    assert _benchmark.forward_here("m", AUTO, messages.append).seconds == math.inf and "2.0 GB are free" in messages[-1]
+    assert _benchmark.forward_here("m", Compute(device="cpu"), messages.append).seconds == math.inf
 
 
 @pytest.mark.parametrize(
-    ("kernels", "device", "way"),
+    ("kernels", "device", "advice"),
     [("llama.cpp", "auto", "`--device cpu`"), ("torch 2", "cuda", "DSDP_EQUAL_BITS=1"), ("torch 2", "cpu", "own")],
 )
-def test_missing_batch_invariance_gives_a_warning(kernels: str, device: str, way: str) -> None:
-    def said(identical: bool) -> str:
+def test_missing_batch_invariance_gives_a_warning(kernels: str, device: str, advice: str) -> None:
+    def warning(identical: bool) -> str:
         text = NumericProfile("w", "d", kernels, identical=identical).text
         hello = SimpleNamespace(models=[SimpleNamespace(role=Role.VERIFIER, profile_text=text)])
         node: Any = SimpleNamespace(hello=hello, config=SimpleNamespace(layers=None, compute=Compute(device=device)))
         return determinism_warning(node)
 
-    assert said(True) == "" and all(part in said(False) for part in ("not guaranteed", "target's own choice", way))
+    assert warning(True) == "" and all(part in warning(False) for part in ("not guaranteed", "target's own choice", advice))

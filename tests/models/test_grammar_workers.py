@@ -14,9 +14,9 @@ from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError, GrammarMatcher
 
 END = BYTES - 1
-GREEDY = "a?" * 60_000
+EXPLOSIVE_REGEX = "a?" * 60_000
 """The library allocates gigabytes for this pattern's first mask, and aborts if that fails."""
-EACH_ONCE = 'start: p::0x0\np::_: "" %if is_ones([0:40])\n' + "".join(
+EXPLOSIVE_LARK = 'start: p::0x0\np::_: "" %if is_ones([0:40])\n' + "".join(
     f' | "a" p::set_bit({bit}) %if bit_clear({bit})\n' for bit in range(40)
 )
 
@@ -30,12 +30,12 @@ def regex(workers: Workers, pattern: str) -> GrammarMatcher:
     return workers.open(GrammarKind.REGEX, pattern.encode(), (END,))
 
 
-def following(matcher: GrammarMatcher, text: str) -> bytes:
+def allowed_bytes(matcher: GrammarMatcher, text: str) -> bytes:
     return bytes(np.flatnonzero(matcher.allowed(text.encode())[:256]).tolist())
 
 
 @pytest.mark.parametrize(
-    ("kind", "text"), [(GrammarKind.REGEX, GREEDY), (GrammarKind.LARK, EACH_ONCE)], ids=["re", "lark"]
+    ("kind", "text"), [(GrammarKind.REGEX, EXPLOSIVE_REGEX), (GrammarKind.LARK, EXPLOSIVE_LARK)], ids=["re", "lark"]
 )
 def test_every_kind_is_tried_with_its_first_mask(kind: GrammarKind, text: str) -> None:
     with pytest.raises(OverBudget, match=r"0\.8 s of CPU time to compile, or more than 96 MiB"):
@@ -45,33 +45,33 @@ def test_every_kind_is_tried_with_its_first_mask(kind: GrammarKind, text: str) -
 
 def test_grammar_over_its_limit_mid_response_fails_alone(workers: Workers) -> None:
     other = regex(workers, "x[yz]")
-    late = workers.open(GrammarKind.LARK, EACH_ONCE.replace("start:", "start: /[bc]{30}/").encode(), (END,))
-    assert following(late, "b" * 9) == b"bc"
+    late = workers.open(GrammarKind.LARK, EXPLOSIVE_LARK.replace("start:", "start: /[bc]{30}/").encode(), (END,))
+    assert allowed_bytes(late, "b" * 9) == b"bc"
     with pytest.raises(OverBudget, match="50 ms of CPU time per token"):
         late.allowed(b"b" * 30)
     with pytest.raises(OverBudget):
         late.allowed(b"b")
-    assert following(other, "x") == b"yz"
+    assert allowed_bytes(other, "x") == b"yz"
 
 
 def test_masks_have_a_budget_on_average(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each mask takes 0.2 s, which is within the limit for a single mask."""
-    matcher, ask, made = regex(workers, "a*"), workers.ask, 0
+    matcher, ask, num_masks = regex(workers, "a*"), workers.ask, 0
     monkeypatch.setattr(workers, "ask", lambda *what: ask(*what)._replace(seconds=0.2))
     with pytest.raises(OverBudget):
-        while matcher.allowed(b"a" * (made + 1)).any() and made < 99:
-            made += 1
-    assert made == 2
+        while matcher.allowed(b"a" * (num_masks + 1)).any() and num_masks < 99:
+            num_masks += 1
+    assert num_masks == 2
 
 
 def test_memory_is_capped_where_time_is_not() -> None:
     if not Path("/proc/self/statm").exists():
         pytest.skip("this system has no cap on memory")
     with pytest.raises(OverBudget):
-        regex(Workers(None, BYTES, 600.0), GREEDY)
+        regex(Workers(None, BYTES, 600.0), EXPLOSIVE_REGEX)
 
 
-def test_workers_are_used_again_and_leave_with_their_matchers() -> None:
+def test_workers_are_reused_and_extra_idle_ones_exit() -> None:
     workers = Workers(None, BYTES, 0.4)  # The shared pool keeps the workers of other tests.
     matchers = [regex(workers, f"a{{{count}}}b") for count in range(6)]
     assert len(workers._workers) == 6
@@ -82,14 +82,14 @@ def test_workers_are_used_again_and_leave_with_their_matchers() -> None:
     assert set(workers._workers) == set(idle)
 
 
-def test_matchers_beyond_the_memory_of_all_take_turns(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_matchers_share_workers_at_the_pool_memory_limit(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_workers, "MAX_POOL_MEMORY", 4 * _workers.WORKER_BASE_BYTES)
     matchers = {letter: regex(workers, f"x[{letter}z]") for letter in "abcdef"}
     assert len(workers._workers) <= 4
-    assert [following(matcher, "x") for matcher in matchers.values()] == [b"az", b"bz", b"cz", b"dz", b"ez", b"fz"]
+    assert [allowed_bytes(matcher, "x") for matcher in matchers.values()] == [b"az", b"bz", b"cz", b"dz", b"ez", b"fz"]
     with pytest.raises(GrammarError, match="excludes it"):
         matchers["a"].allowed(b"y")
-    assert following(matchers["a"], "") == b"x"
+    assert allowed_bytes(matchers["a"], "") == b"x"
 
 
 @pytest.fixture
@@ -102,11 +102,11 @@ def test_without_fork_matchers_share_one_process_and_outlive_it(without_fork: Wo
     matchers = [regex(without_fork, f"x[{letter}z]{letter}") for letter in "abc"]
     shared = without_fork._shared
     matchers.pop()
-    assert [following(matcher, "x") for matcher in matchers] == [b"az", b"bz"]
+    assert [allowed_bytes(matcher, "x") for matcher in matchers] == [b"az", b"bz"]
     assert len(shared._loaded) == 2 and not without_fork._workers
     shared._worker.process.kill()
     shared._worker.process.wait()
-    assert [following(matcher, "xz") for matcher in matchers] == [b"a", b"b"]
+    assert [allowed_bytes(matcher, "xz") for matcher in matchers] == [b"a", b"b"]
 
 
 @pytest.mark.slow
@@ -114,8 +114,8 @@ def test_grammar_over_its_limit_fails_alone_without_fork(without_fork: Workers) 
     test_grammar_over_its_limit_mid_response_fails_alone(without_fork)
     other = regex(without_fork, "x[yz]")
     with pytest.raises(OverBudget):
-        regex(without_fork, GREEDY)
-    assert following(other, "x") == b"yz"
+        regex(without_fork, EXPLOSIVE_REGEX)
+    assert allowed_bytes(other, "x") == b"yz"
 
 
 def test_largest_grammars_are_evicted_without_fork(without_fork: Workers, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -60,30 +60,30 @@ class GrammarFixture:
         tokens, digits = self._library
         return LibraryMatcher(build(tokens, kind, text.encode()), len(self.bytes), (STOP,), digits)
 
-    def say(self, tokens: Sequence[int]) -> str:
+    def decode(self, tokens: Sequence[int]) -> str:
         return b"".join(self.bytes[token] for token in tokens if token != STOP).decode()
 
     def wander(self, matcher: GrammarMatcher, seed: int, most: int = 300) -> str | None:
         """Return a seeded random text that the grammar allows, or None if it exceeds `most` tokens."""
-        chance, stream = np.random.default_rng(seed), []
+        rng, stream = np.random.default_rng(seed), []
         while len(stream) < most:
             allowed = matcher.allowed(stream)
             weights = self.weights * allowed
             weights[STOP] = weights.sum() + 1 if allowed[STOP] else 0
-            token = int(chance.choice(len(weights), p=weights / weights.sum()))
+            token = int(rng.choice(len(weights), p=weights / weights.sum()))
             if forced := matcher.forced(stream):
                 assert np.flatnonzero(allowed).tolist() == [token] == forced[:1]
             else:
                 assert np.count_nonzero(allowed) > 1
             stream.append(token)
             if token == STOP:
-                return self.say(stream)
+                return self.decode(stream)
         return None
 
 
 @pytest.fixture(scope="module")
 def tongue(tmp_path_factory: pytest.TempPathFactory) -> GrammarFixture:
-    """A Llama 2 style vocabulary with 290 entries and byte fallback."""
+    """The grammar engine for a Llama 2 style vocabulary with 290 entries and byte fallback."""
     return GrammarFixture(write_tokenizer(tmp_path_factory.mktemp("tiny")))
 
 
@@ -113,7 +113,7 @@ SCHEMAS = st.recursive(
     LEAVES,
     lambda inner: st.one_of(
         st.builds(_object, st.dictionaries(st.text(max_size=5), inner, max_size=3), st.integers(0, 3)),
-        st.builds(lambda item, most: {"type": "array", "items": item, "maxItems": most}, inner, st.integers(0, 3)),
+        st.builds(lambda item, limit: {"type": "array", "items": item, "maxItems": limit}, inner, st.integers(0, 3)),
         st.builds(lambda some: {"anyOf": some}, st.lists(inner, min_size=1, max_size=3)),
     ),
     max_leaves=6,
@@ -152,11 +152,11 @@ def takes(tongue: GrammarFixture, matcher: GrammarMatcher, text: str) -> bool:
         return False
 
 
-def test_right_instances_are_taken(tongue: GrammarFixture) -> None:
+def test_valid_instances_are_accepted(tongue: GrammarFixture) -> None:
     for group in (*SAMPLE["properties"], *SAMPLE["enum"], *SAMPLE["ref"][:2]):
-        right = [json.dumps(test["data"], ensure_ascii=False) for test in group["tests"] if test["valid"]]
+        valid = [json.dumps(test["data"], ensure_ascii=False) for test in group["tests"] if test["valid"]]
         matcher = tongue.open(group["schema"])
-        assert all(takes(tongue, matcher, text) for text in right), group["description"]
+        assert all(takes(tongue, matcher, text) for text in valid), group["description"]
 
 
 # ---------------------------------------------------------------- matcher states
@@ -179,25 +179,25 @@ def test_matcher_state_depends_only_on_the_stream(tongue: GrammarFixture) -> Non
 def test_text_that_the_grammar_leaves_no_choice_about_is_forced(tongue: GrammarFixture) -> None:
     matcher = tongue.open({"const": "hello"})
     forced = matcher.forced(())
-    assert tongue.say(forced) == '"hello"' and forced[-1] == STOP
+    assert tongue.decode(forced) == '"hello"' and forced[-1] == STOP
     assert len(tongue.open({"const": "x" * 1000}).forced(())) == MAX_FORCED
 
 
 def test_forced_text_is_looked_for_once(tongue: GrammarFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     matcher = tongue.near(schema_text({"type": "object", "properties": {"name": {}}, "required": ["name"]}, ""))
-    whole, asked = matcher.forced(()), list[int]()
+    whole, calls = matcher.forced(()), list[int]()
     assert len(whole) > 2
     allowed = LibraryMatcher.allowed
-    monkeypatch.setattr(LibraryMatcher, "allowed", lambda self, stream: asked.append(1) or allowed(self, stream))
-    assert [matcher.forced(whole[:at]) for at in (1, 2)] == [whole[1:], whole[2:]] and not asked
-    assert matcher.forced(whole) == [] and asked
+    monkeypatch.setattr(LibraryMatcher, "allowed", lambda self, stream: calls.append(1) or allowed(self, stream))
+    assert [matcher.forced(whole[:at]) for at in (1, 2)] == [whole[1:], whole[2:]] and not calls
+    assert matcher.forced(whole) == [] and calls
 
 
 @pytest.mark.parametrize("text", ["ends </s> here", "a\u0308", "naïve café", "\U0001f600"])
 def test_forced_text_is_preserved_literally(tongue: GrammarFixture, text: str) -> None:
     """Neither the text of a control token nor letters that a normalizer would change end up as something else."""
-    said = tongue.say(tongue.open({"const": text}).forced(()))
-    assert json.loads(said) == text
+    decoded = tongue.decode(tongue.open({"const": text}).forced(()))
+    assert json.loads(decoded) == text
 
 
 @pytest.mark.parametrize("begin", ["", "-3.", '[{"a": '])
@@ -255,13 +255,13 @@ def test_byte_level_tokenizers(tmp_path: Path) -> None:
     field = "temperature_celsius"
     schema = {"type": "object", "properties": {field: {"type": "integer"}}, "required": [field]}
     forced = tongue.open(schema).forced(())
-    assert tongue.say(forced) == '{"temperature_celsius":' and len(forced) == 6, "forced text is tokenized normally"
+    assert tongue.decode(forced) == '{"temperature_celsius":' and len(forced) == 6, "forced text is tokenized normally"
 
 
 # ---------------------------------------------------------------- bounds
 
 
-def _deep(levels: int) -> dict[str, Any]:
+def _nested_schema(levels: int) -> dict[str, Any]:
     steps = {f"a{n}": {"type": "object", "properties": {"x": {"$ref": f"#/$defs/a{n + 1}"}}} for n in range(levels)}
     return {"$ref": "#/$defs/a0", "$defs": {**steps, f"a{levels}": {"type": "string"}}}
 
@@ -293,10 +293,10 @@ def test_oversized_pattern_fails_only_its_own_response(tongue: GrammarFixture) -
 
 def test_deep_schemas_do_not_end_the_process(tongue: GrammarFixture) -> None:
     """The library recurses, and 1,000 levels would overflow a default stack."""
-    assert tongue.say(tongue.open(_deep(1200)).allowed(()).nonzero()[0][:1].tolist()) == "{"
+    assert tongue.decode(tongue.open(_nested_schema(1200)).allowed(()).nonzero()[0][:1].tolist()) == "{"
     rules = "\n".join(f"r{n}: r{n + 1}" for n in range(8000))
     matcher = tongue.open(f'start: r0\n{rules}\nr8000: "he"\n', GrammarKind.LARK)
-    assert tongue.say(matcher.forced(())) == "he"
+    assert tongue.decode(matcher.forced(())) == "he"
 
 
 def test_grammar_errors_give_a_location(tongue: GrammarFixture) -> None:

@@ -35,21 +35,21 @@ LLAMA3 = {"rope_type": "llama3", "factor": 8.0, "low_freq_factor": 1.0, "high_fr
 LINEAR = {"type": "linear", "factor": 4.0}
 
 
-def ours(path: Path) -> np.ndarray:
+def our_logits(path: Path) -> np.ndarray:
     target = load_target(locate(str(path)), cache_tokens=256)
     return target.score([TreeRequest("s", PROMPT)])[0].row(0)
 
 
-def theirs(path: Path) -> np.ndarray:
+def transformers_logits(path: Path) -> np.ndarray:
     torch, transformers = pytest.importorskip("torch"), pytest.importorskip("transformers")
     model = transformers.AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32)
     with torch.inference_mode():
         return model(torch.tensor([PROMPT])).logits[0, -1].numpy()
 
 
-def agree(path: Path) -> bool:
-    right, found = theirs(path), ours(path)
-    return bool(np.abs(found - right[: len(found)]).max() < 0.02 * np.abs(right).max())
+def matches_transformers(path: Path) -> bool:
+    expected, found = transformers_logits(path), our_logits(path)
+    return bool(np.abs(found - expected[: len(found)]).max() < 0.02 * np.abs(expected).max())
 
 
 FIELDS: dict[str, Any] = {
@@ -65,7 +65,7 @@ SIZES = {"vocab_size", "hidden_size", "intermediate_size"}
 
 @pytest.mark.parametrize("field", FIELDS)
 def test_config_fields_match_transformers(tmp_path: Path, field: str) -> None:
-    assert agree(write_folder(tmp_path / "m", **{field: FIELDS[field]}))
+    assert matches_transformers(write_folder(tmp_path / "m", **{field: FIELDS[field]}))
 
 
 @pytest.mark.parametrize("field", REFUSED)
@@ -95,7 +95,7 @@ def test_no_field_of_transformers_is_forgotten() -> None:
     ],
 )
 def test_ropes(tmp_path: Path, fields: dict[str, Any]) -> None:
-    assert agree(write_folder(tmp_path / "m", **fields))
+    assert matches_transformers(write_folder(tmp_path / "m", **fields))
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def save(path: Path, tensors: dict[str, Any]) -> None:
     save_file(tensors, path, metadata={"format": "pt"})
 
 
-def shards(directory: Path, seed: int = 0) -> None:
+def write_shards(directory: Path, seed: int = 0) -> None:
     """Replace model.safetensors with two shards and their index."""
     tensors = random_tensors(seed)
     names, places = sorted(tensors), {}
@@ -140,17 +140,17 @@ def shards(directory: Path, seed: int = 0) -> None:
 
 def test_a_head_of_its_own_counts_though_the_configuration_ties_it(tmp_path: Path) -> None:
     tied, untied = (write_folder(tmp_path / str(flag), tie_word_embeddings=flag) for flag in (True, False))
-    assert np.array_equal(ours(tied), ours(untied)) and agree(tied)
+    assert np.array_equal(our_logits(tied), our_logits(untied)) and matches_transformers(tied)
 
 
 def test_missing_head_uses_the_embedding_and_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path = write_folder(tmp_path / "m", tie_word_embeddings=False)
     save(path / "model.safetensors", {k: v for k, v in random_tensors().items() if k != "lm_head.weight"})
-    alone = ours(path)
+    alone = our_logits(path)
     assert "no lm_head.weight" in caplog.text
     (path / "config.json").write_text(json.dumps(config_json(tie_word_embeddings=True)))
     caplog.clear()
-    assert np.array_equal(ours(path), alone) and not caplog.text and agree(path)
+    assert np.array_equal(our_logits(path), alone) and not caplog.text and matches_transformers(path)
 
 
 @pytest.mark.parametrize(
@@ -161,9 +161,9 @@ def test_tensors_that_no_forward_reads(tmp_path: Path, name: str) -> None:
     save(
         path / "model.safetensors", random_tensors() | {name: np.array([True] if "mask" in name else [1.0], np.float32)}
     )
-    assert np.array_equal(ours(path), ours(plain))
+    assert np.array_equal(our_logits(path), our_logits(plain))
     save(path / "model.safetensors", random_tensors() | {"counter": np.ones(3, np.uint8)})
-    assert np.array_equal(ours(path), ours(plain))
+    assert np.array_equal(our_logits(path), our_logits(plain))
 
 
 def test_a_tensor_that_would_be_left_out_is_refused(tmp_path: Path) -> None:
@@ -180,10 +180,10 @@ def test_lossy_rounding_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFix
     path = write_folder(tmp_path / "m")
     caplog.set_level(logging.WARNING)
     save(path / "model.safetensors", {name: value.astype(kind) for name, value in random_tensors().items()})
-    exact = ours(path)
+    exact = our_logits(path)
     assert not caplog.text
     save(path / "model.safetensors", {name: (value * 1.003).astype(kind) for name, value in random_tensors().items()})
-    assert not np.array_equal(ours(path), exact)
+    assert not np.array_equal(our_logits(path), exact)
     assert caplog.messages == [f"m: weights in {np.dtype(kind)} are rounded to bfloat16"]
 
 
@@ -191,10 +191,10 @@ def test_index_selects_weight_files(tmp_path: Path) -> None:
     plain, path = write_folder(tmp_path / "plain"), write_folder(tmp_path / "m")
     other = write_folder(tmp_path / "other", seed=1)
     shutil.copy(other / "model.safetensors", path / "model_old.safetensors")
-    assert np.array_equal(ours(path), ours(plain))
-    shards(path)
+    assert np.array_equal(our_logits(path), our_logits(plain))
+    write_shards(path)
     shutil.copy(other / "model.safetensors", path / "model.safetensors")
-    assert np.array_equal(ours(path), ours(plain))
+    assert np.array_equal(our_logits(path), our_logits(plain))
     (path / "config.json").write_text(
         json.dumps(config_json(architectures=["Ernie4_5ForCausalLM"], model_type="ernie4_5"))
     )
@@ -204,33 +204,33 @@ def test_index_selects_weight_files(tmp_path: Path) -> None:
 
 def test_sharded_weights(tmp_path: Path) -> None:
     plain, path = write_folder(tmp_path / "plain"), write_folder(tmp_path / "m")
-    shards(path)
+    write_shards(path)
     index, second = path / "model.safetensors.index.json", path / "model-00002-of-00002.safetensors"
     places = json.loads(index.read_text())
     index.unlink()
-    assert np.array_equal(ours(path), ours(plain)), "a full set of shards loads without an index"
+    assert np.array_equal(our_logits(path), our_logits(plain)), "a full set of shards loads without an index"
     second.rename(tmp_path / "away")
     with pytest.raises(UnsupportedModel, match="found 1 of 2 parts"):
-        ours(path)
+        our_logits(path)
     other = path / "model-00002-of-00003.safetensors"
     other.write_bytes((tmp_path / "away").read_bytes())
     with pytest.raises(UnsupportedModel, match="Move the others away"):
-        ours(path)
+        our_logits(path)
     other.unlink()
     index.write_text(json.dumps(places))
     with pytest.raises(UnsupportedModel, match=r"model-00002-of-00002\.safetensors missing, but listed"):
-        ours(path)
+        our_logits(path)
     index.write_text(json.dumps({"weight_map": {"x": "../plain/model.safetensors"}}))
     with pytest.raises(UnsupportedModel, match="outside of the directory"):
-        ours(path)
+        our_logits(path)
 
 
 def test_tokenizer_file_with_a_bom(tmp_path: Path) -> None:
     write_tokenizer(tmp_path)
-    right = Text(tmp_path).encode("the hello")
+    expected = Text(tmp_path).encode("the hello")
     whole = (tmp_path / "tokenizer.json").read_bytes()
     (tmp_path / "tokenizer.json").write_bytes(b"\xef\xbb\xbf" + whole)
-    assert Text(tmp_path).encode("the hello") == right
+    assert Text(tmp_path).encode("the hello") == expected
 
 
 def test_tokens_without_text_are_not_decoded_again_and_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -289,10 +289,10 @@ def test_ambiguous_weights_lfs_pointers_and_adapters_are_rejected(tmp_path: Path
     assert refusal(path) == ""
     shutil.copy(path / "one.safetensors", path / "two.safetensors")
     with pytest.raises(UnsupportedModel, match=r"which of one\.safetensors, two\.safetensors is the model\?"):
-        ours(path)
+        our_logits(path)
     (path / "model.safetensors").write_text("version https://git-lfs.github.com/spec/v1\noid sha256:0\nsize 9\n")
     with pytest.raises(UnsupportedModel, match="run `git lfs pull`"):
-        ours(path)
+        our_logits(path)
     (path / "adapter_config.json").write_text("{}")
     with pytest.raises(UnsupportedModel, match="merge it into the weights"):
         locate(str(write_folder(path)))
@@ -337,16 +337,16 @@ def test_angles_are_computed_to_the_last_place() -> None:
     with mpmath.workprec(200):
         for function, values in zip((mpmath.sin, mpmath.cos), rope._sine_and_cosine(angles)):
             for angle, value in zip(angles, values):
-                right = function(mpmath.mpf(float(angle)))
-                assert abs(mpmath.mpf(float(value)) - right) <= abs(right) * 2**-50
+                expected = function(mpmath.mpf(float(angle)))
+                assert abs(mpmath.mpf(float(value)) - expected) <= abs(expected) * 2**-50
 
 
 def test_powers_are_rounded_correctly() -> None:
     mpmath = pytest.importorskip("mpmath")
     for theta, size in ((474000.0, 64), (10000.0, 128), (500000.0, 96)):
         with mpmath.workprec(200):
-            right = [float(mpmath.mpf(theta) ** mpmath.mpf(-i / size)) for i in range(0, size, 2)]
-        assert rope._powers(theta, size).tolist() == right
+            expected = [float(mpmath.mpf(theta) ** mpmath.mpf(-i / size)) for i in range(0, size, 2)]
+        assert rope._powers(theta, size).tolist() == expected
 
 
 def test_rope_tables_of_known_models_are_unchanged(tmp_path: Path) -> None:

@@ -74,14 +74,14 @@ def test_all_chat_templates_are_fetched(hub: Hub) -> None:
 
 
 def test_missing_files_are_downloaded_and_announced(hub: Hub) -> None:
-    said: list[str] = []
+    messages: list[str] = []
     stages: list[str] = []
-    files = obtain("acme/tiny:q4", lambda stage, done, total: stages.append(stage), said.append)
+    files = obtain("acme/tiny:q4", lambda stage, done, total: stages.append(stage), messages.append)
     assert files == locate("acme/tiny:q4") and files.options == "q4"
-    assert re.fullmatch(r"downloading acme/tiny, which takes 1 MB; \S+ has \S+ .B left", said[0]) and len(said) == 1
+    assert re.fullmatch(r"downloading acme/tiny, which takes 1 MB; \S+ has \S+ .B left", messages[0]) and len(messages) == 1
     assert set(stages) == {"downloading"}
     hub.broken = True
-    assert obtain("acme/tiny:q4", say=said.append) == files and len(said) == 1, "the hub is asked once"
+    assert obtain("acme/tiny:q4", say=messages.append) == files and len(messages) == 1, "the hub is asked once"
     assert obtain("acme/tiny").name == "acme/tiny" and obtain("tm-1").kind == "tm-1"
     with pytest.raises(ModelError, match="neither a known model nor an existing path"):
         obtain("acme-tiny")
@@ -173,11 +173,11 @@ def test_download_resumes(hub: Hub) -> None:
         pull("acme/tiny", killed)
     with pytest.raises(ModelError, match="run `dsdp pull acme/tiny`"):
         locate("acme/tiny")
-    kept = next(Path(constants.HF_HUB_CACHE).rglob("*.incomplete")).stat().st_size
-    assert kept > 0
+    partial_size = next(Path(constants.HF_HUB_CACHE).rglob("*.incomplete")).stat().st_size
+    assert partial_size > 0
     hub.sent.clear()
     assert pull("acme/tiny").kind == "llama"
-    assert hub.sent["model.safetensors"] == size - kept
+    assert hub.sent["model.safetensors"] == size - partial_size
     assert not list(Path(constants.HF_HUB_CACHE).rglob("*.incomplete"))
 
 
@@ -250,12 +250,12 @@ def test_incomplete_repository_is_rejected_before_download(hub: Hub, keep: list[
 
 @pytest.mark.slow
 def test_the_command_honours_the_environment(hub: Hub, tmp_path: Path) -> None:
-    here = os.environ | {
+    env = os.environ | {
         "HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf"), "DSDP_HOME": str(tmp_path / "home"),
         "HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_TELEMETRY": "1", "HF_HUB_DISABLE_UPDATE_CHECK": "1",
     }  # fmt: skip
     command = [sys.executable, "-m", "reference_nodes.cli.main", "pull", "acme/tiny"]
-    done = subprocess.run(command, env=here, capture_output=True, text=True)
+    done = subprocess.run(command, env=env, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     announced = r"downloading acme/tiny, which takes 1 MB; \S+/hf/hub has \S+ .B left\ndownloading \.\.\.\n"
     assert re.fullmatch(announced, done.stderr), done.stderr
@@ -293,8 +293,8 @@ def test_a_client_reads_the_beginning_of_a_gguf_file(hub: Hub, monkeypatch: pyte
     files = locate_text("acme/tiny-GGUF:Q8_0")
     size = (hub.folder / "acme" / "tiny-GGUF" / "tiny-Q8_0.gguf").stat().st_size
     assert hub.sent["tiny-Q8_0.gguf"] < 22_000 < size
-    asked = hub.sent.copy()
-    assert locate_text("acme/tiny-GGUF:Q8_0") == files and hub.sent == asked
+    sent_before = hub.sent.copy()
+    assert locate_text("acme/tiny-GGUF:Q8_0") == files and hub.sent == sent_before
     assert vocabulary_of(pull("acme/tiny-GGUF:Q8_0")) == vocabulary_of(files)
     assert len(_model_info.stored()) == 1, "the tokenizer download belongs to the model"
     _model_info.remove("acme/tiny-GGUF:Q8_0")

@@ -50,7 +50,7 @@ def machine(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(folder / "cache"))
 
 
-def layer(name: str = NAME) -> ModelFiles:
+def pull_layer(name: str = NAME) -> ModelFiles:
     return obtain_layers(name, lambda files: range(1, 2))
 
 
@@ -58,16 +58,16 @@ def answer_with(hub: Hub, method: str, file: str, *answers: Answer) -> None:
     """Queue responses for the next matching requests."""
     left = list(answers)
 
-    def meddle(request: Handler, answer: Answer) -> Answer:
+    def rewrite(request: Handler, answer: Answer) -> Answer:
         return left.pop(0) if left and request.command == method and file in request.path else answer
 
-    hub.meddle = meddle
+    hub.meddle = rewrite
 
 
 def test_retry_after_is_honored(hub: Hub, waits: list[float], caplog: pytest.LogCaptureFixture) -> None:
-    asked = {"Retry-After": "30"}, {"RateLimit": '"resolvers";r=0;t=240'}, {"RateLimit": '"resolvers";r=9;t=240'}
-    answer_with(hub, "HEAD", WHOLE, *(Answer(429, headers) for headers in asked))
-    assert layer() and waits == [30, 240, 4]
+    rate_limits = {"Retry-After": "30"}, {"RateLimit": '"resolvers";r=0;t=240'}, {"RateLimit": '"resolvers";r=9;t=240'}
+    answer_with(hub, "HEAD", WHOLE, *(Answer(429, headers) for headers in rate_limits))
+    assert pull_layer() and waits == [30, 240, 4]
     assert "acme/tiny: retrying the hub request in 30 s: the server returned 429 Too Many Requests" in caplog.text
     answer_with(hub, "GET", WHOLE, Answer(429, {"Retry-After": "86400"}))
     with pytest.raises(ModelError, match="returned 429 Too Many Requests and asked to wait 86400 s"):
@@ -75,7 +75,7 @@ def test_retry_after_is_honored(hub: Hub, waits: list[float], caplog: pytest.Log
     assert len(waits) == 3
 
 
-def test_tries_are_counted_from_the_last_byte_that_came(hub: Hub, waits: list[float]) -> None:
+def test_progress_resets_the_retry_count(hub: Hub, waits: list[float]) -> None:
     hub.meddle = lambda request, answer: replace(answer, cut=50_000) if len(answer.body) > 50_000 else answer
     assert pull(NAME) and waits == [1] * (hub.sent[WHOLE] // 50_000) and len(waits) > 5
 
@@ -93,11 +93,11 @@ def test_failed_pull_reports_why(hub: Hub, waits: list[float], caplog: pytest.Lo
 
 
 def test_expired_url_is_refreshed(hub: Hub, caplog: pytest.LogCaptureFixture) -> None:
-    def later(request: Handler, answer: Answer) -> Answer:
+    def expire_url(request: Handler, answer: Answer) -> Answer:
         hub.signed += answer.cut is not None
         return answer
 
-    hub.store, hub.cut[WHOLE], hub.meddle = hub.url, 100_000, later
+    hub.store, hub.cut[WHOLE], hub.meddle = hub.url, 100_000, expire_url
     assert pull(NAME) and hub.signed and hub.sent[WHOLE] == (hub.folder / NAME / WHOLE).stat().st_size
     shutil.rmtree(constants.HF_HUB_CACHE)
     refusal = Answer(403, {"X-Error-Message": f"too old: http://me:word@store.example/file?{SIGNATURE}"})
@@ -107,14 +107,14 @@ def test_expired_url_is_refreshed(hub: Hub, caplog: pytest.LogCaptureFixture) ->
     assert "403" in caplog.text and SIGNATURE not in caplog.text
 
 
-def test_a_hub_that_names_the_store_only_when_the_file_is_read(hub: Hub) -> None:
+def test_hub_that_redirects_get_but_not_head(hub: Hub) -> None:
     hub.store = hub.url
     hub.meddle = lambda request, answer: (
         Answer(200, {name: value for name, value in answer.headers.items() if name != "Location"})
         if (request.command, answer.status) == ("HEAD", 302)
         else answer
     )
-    assert weights_id(layer()) == weights_id(pull(NAME))
+    assert weights_id(pull_layer()) == weights_id(pull(NAME))
 
 
 @pytest.mark.parametrize("is_the_hub", [False, True])
@@ -125,12 +125,12 @@ def test_token_is_forwarded_only_to_the_hub(hub: Hub, monkeypatch: pytest.Monkey
         hub.store = second.url
         if is_the_hub:
             monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_HOME", f"{second.url}/")
-        assert layer() and pull(NAME)
+        assert pull_layer() and pull(NAME)
     assert {token for _, _, token in second.asked} == {"Bearer made-up" if is_the_hub else None}
 
 
 @pytest.mark.parametrize("file", ["config.json", "tokenizer.json"])
-@pytest.mark.parametrize("fetch", [pull, locate_text, layer])
+@pytest.mark.parametrize("fetch", [pull, locate_text, pull_layer])
 def test_small_files_are_checked_too(hub: Hub, fetch: Callable[[str], ModelFiles], file: str) -> None:
     hub.wrong.add(file)
     with pytest.raises(ModelError, match=f"{file} failed its checksum"):
@@ -149,18 +149,18 @@ def test_a_file_that_the_hubs_client_fetches_is_checked(hub: Hub, monkeypatch: p
     assert weights_id(pull(NAME)) == weights_id(locate(str(hub.folder / NAME)))
 
 
-@pytest.mark.parametrize("habit", ["plain SHA-1", "no digests", "no sizes", "no commit in the listing"])
-def test_nonstandard_mirrors(hub: Hub, habit: str) -> None:
-    def meddle(request: Handler, answer: Answer) -> Answer:
-        if habit == "no sizes":
+@pytest.mark.parametrize("quirk", ["plain SHA-1", "no digests", "no sizes", "no commit in the listing"])
+def test_nonstandard_mirrors(hub: Hub, quirk: str) -> None:
+    def rewrite(request: Handler, answer: Answer) -> Answer:
+        if quirk == "no sizes":
             return replace(answer, chunked=True)
-        if habit == "no commit in the listing":
+        if quirk == "no commit in the listing":
             return answer
-        digest = hashlib.sha1(answer.body) if habit == "plain SHA-1" else hashlib.md5(answer.body)
+        digest = hashlib.sha1(answer.body) if quirk == "plain SHA-1" else hashlib.md5(answer.body)
         return replace(answer, headers=answer.headers | {"ETag": digest.hexdigest()})
 
-    hub.sized, hub.about = False, {"sha": None} if habit == "no commit in the listing" else {}
-    hub.meddle = meddle
+    hub.sized, hub.about = False, {"sha": None} if quirk == "no commit in the listing" else {}
+    hub.meddle = rewrite
     found = pull(NAME).path
     assert found is not None and found.name == COMMIT
     assert all(path.read_bytes() == (found / path.name).read_bytes() for path in (hub.folder / NAME).iterdir())
@@ -200,9 +200,9 @@ def test_disk_check_counts_only_missing_data(hub: Hub, tmp_path: Path, monkeypat
     assert pull(NAME).path != first.path and hub.sent == sent
 
 
-@pytest.mark.parametrize("fetch", [pull, layer])
+@pytest.mark.parametrize("fetch", [pull, pull_layer])
 @pytest.mark.parametrize(
-    ("there", "named", "fetched"),
+    ("present", "named", "fetched"),
     [
         ([WHOLE], WHOLE, WHOLE),
         (["model-1-of-1.safetensors", "consolidated-1-of-1.safetensors"], "model-1-of-1.safetensors", None),
@@ -211,12 +211,12 @@ def test_disk_check_counts_only_missing_data(hub: Hub, tmp_path: Path, monkeypat
     ],
 )
 def test_index_selects_downloaded_files(
-    hub: Hub, fetch: Callable[[str], ModelFiles], there: list[str], named: str, fetched: str | None
+    hub: Hub, fetch: Callable[[str], ModelFiles], present: list[str], named: str, fetched: str | None
 ) -> None:
     folder = hub.folder / NAME
     weights = (folder / WHOLE).rename(hub.folder / "weights")
     (folder / INDEX).write_text(json.dumps({"weight_map": dict.fromkeys(tensor_places(weights), named)}))
-    for file in there:
+    for file in present:
         (folder / file).parent.mkdir(exist_ok=True)
         shutil.copy(weights, folder / file)
     found = fetch(NAME).path
@@ -242,8 +242,8 @@ def test_weights_are_known_by_their_content(hub: Hub, tmp_path: Path, monkeypatc
         (top / "acme/gguf").mkdir()
         gguf = write_gguf(top / "acme/gguf/tiny.gguf", seed=seed)
         machine(tmp_path / f"machine{number}", monkeypatch)
-        (folder,) = {weights_id(files) for files in (layer(), pull(NAME), locate(str(top / NAME)))}
-        (file,) = {weights_id(files) for files in (layer("acme/gguf"), locate(str(gguf)))}
+        (folder,) = {weights_id(files) for files in (pull_layer(), pull(NAME), locate(str(top / NAME)))}
+        (file,) = {weights_id(files) for files in (pull_layer("acme/gguf"), locate(str(gguf)))}
         found.append({folder, file})
     assert found[0] == found[1] and len(found[0] | found[2]) == 4 and weights_id(locate("tm-1")) is None
 
@@ -251,7 +251,7 @@ def test_weights_are_known_by_their_content(hub: Hub, tmp_path: Path, monkeypatc
 def test_layers_outlive_a_history_that_was_squashed(hub: Hub) -> None:
     obtain_layers(NAME)
     hub.revisions["1" * 40], hub.squashed = hub.folder, {COMMIT}
-    assert layer()
+    assert pull_layer()
 
 
 @pytest.fixture
@@ -272,12 +272,12 @@ def proxies(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., None]]:
 def test_all_requests_go_through_a_proxy(hub: Hub, proxies: Callable[..., None]) -> None:
     with serving(hub.folder) as proxy:  # it routes by path and ignores the host
         proxies(HTTP_PROXY=proxy.url)
-        assert layer() and pull(NAME)
+        assert pull_layer() and pull(NAME)
     assert proxy.asked and not hub.asked
 
 
 @pytest.mark.parametrize(
-    ("proxy", "said"),
+    ("proxy", "message"),
     [
         ("socks5://me:word@{}", "a SOCKS proxy is set, which requires the socksio package: "),
         ("http://me:word@{}", r"there is no connection \(.*\), with ALL_PROXY set"),
@@ -286,13 +286,13 @@ def test_all_requests_go_through_a_proxy(hub: Hub, proxies: Callable[..., None])
     ],
 )
 def test_a_proxy_that_does_not_work_is_one_line(
-    proxies: Callable[..., None], waits: list[float], monkeypatch: pytest.MonkeyPatch, proxy: str, said: str
+    proxies: Callable[..., None], waits: list[float], monkeypatch: pytest.MonkeyPatch, proxy: str, message: str
 ) -> None:
     monkeypatch.setitem(sys.modules, "socksio", None)
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         proxies(ALL_PROXY=proxy.format(f"127.0.0.1:{closed.getsockname()[1]}"))
-        with pytest.raises(ModelError, match=said) as caught:
+        with pytest.raises(ModelError, match=message) as caught:
             pull(NAME)
     assert "word" not in str(caught.value) and not waits
 

@@ -46,21 +46,21 @@ def other_range(answer: Answer, moved: int, longer: int) -> Answer:
     found = re.fullmatch(r"bytes (\d+)-(\d+)/(\d+)", answer.headers.get("Content-Range", ""))
     if found is None:
         return answer
-    said = f"bytes {int(found[1]) + moved}-{int(found[2]) + moved}/{int(found[3]) + longer}"
-    return replace(answer, headers=answer.headers | {"Content-Range": said}, body=bytes(len(answer.body)))
+    content_range = f"bytes {int(found[1]) + moved}-{int(found[2]) + moved}/{int(found[3]) + longer}"
+    return replace(answer, headers=answer.headers | {"Content-Range": content_range}, body=bytes(len(answer.body)))
 
 
-def of_a_file(make: Callable[[Handler, Answer], Answer]) -> Callable[[Handler, Answer], Answer]:
+def for_file_content(make: Callable[[Handler, Answer], Answer]) -> Callable[[Handler, Answer], Answer]:
     """Restrict a fault to responses with file content."""
 
-    def meddle(request: Handler, answer: Answer) -> Answer:
+    def rewrite(request: Handler, answer: Answer) -> Answer:
         content = request.command == "GET" and answer.status in (200, 206) and "/api/" not in request.path
         return make(request, answer) if content else answer
 
-    return meddle
+    return rewrite
 
 
-PASSING: dict[str, Callable[[Handler, Answer], Answer]] = {
+TRANSIENT_FAULTS: dict[str, Callable[[Handler, Answer], Answer]] = {
     "429": lambda request, answer: Answer(429, {"Retry-After": "30"}),
     "500": lambda request, answer: Answer(500),
     "hangs up": lambda request, answer: replace(answer, cut=-1),
@@ -69,20 +69,20 @@ PASSING: dict[str, Callable[[Handler, Answer], Answer]] = {
     "stalls": lambda request, answer: replace(answer, cut=len(answer.body) // 2 or -1, stalls=request.command == "GET"),
     "page": lambda request, answer: Answer(200, {"Content-Type": "text/html", "ETag": '"page"'}, PAGE),
     "page without a length": lambda request, answer: Answer(200, {}, PAGE[:100], chunked=True),
-    "403 for a file": of_a_file(lambda request, answer: Answer(403)),
-    "HTML in a range response": of_a_file(lambda request, answer: replace(answer, body=PAGE[:100])),
-    "too short": of_a_file(lambda request, answer: replace(answer, body=PAGE[:100], chunked=True)),
-    "too long": of_a_file(lambda request, answer: replace(answer, body=PAGE + answer.body, chunked=True)),
-    "missing final chunk": of_a_file(lambda request, answer: replace(answer, cut=len(answer.body), chunked=True)),
-    "another range": of_a_file(lambda request, answer: other_range(answer, 1, 0)),
-    "another size": of_a_file(lambda request, answer: other_range(answer, 0, 1)),
-    "whole file": of_a_file(lambda request, answer: request.file(ranges=False)),
+    "403 for a file": for_file_content(lambda request, answer: Answer(403)),
+    "HTML in a range response": for_file_content(lambda request, answer: replace(answer, body=PAGE[:100])),
+    "too short": for_file_content(lambda request, answer: replace(answer, body=PAGE[:100], chunked=True)),
+    "too long": for_file_content(lambda request, answer: replace(answer, body=PAGE + answer.body, chunked=True)),
+    "missing final chunk": for_file_content(lambda request, answer: replace(answer, cut=len(answer.body), chunked=True)),
+    "another range": for_file_content(lambda request, answer: other_range(answer, 1, 0)),
+    "another size": for_file_content(lambda request, answer: other_range(answer, 0, 1)),
+    "whole file": for_file_content(lambda request, answer: request.file(ranges=False)),
 }
 """Faults that a download survives if they occur once."""
-MOVES = ("pushed", "replaced", "squashed")
+REVISION_CHANGES = ("pushed", "replaced", "squashed")
 """After a new revision, the old one is still available, is served with the new content, or is gone."""
-FAULTS = (*PASSING, *MOVES)
-SAID = re.compile(
+FAULTS = (*TRANSIENT_FAULTS, *REVISION_CHANGES)
+EXPECTED_ERROR = re.compile(
     r"acme/\S+( has changed on the hub: run `dsdp models --remove| changed on the hub during|: \S+ failed its checksum"
     r"|: cannot be downloaded from http\S+: (the server returned [45]\d\d|the request timed out"
     r"|the connection broke|the response (is not|for)|the server (sends whole files only|sent a different)))"
@@ -121,18 +121,18 @@ def gguf(revisions: list[Path], fetch: bool) -> None:
 
 def gguf_text(revisions: list[Path], fetch: bool) -> None:
     if fetch:
-        found, right = locate_text(GGUF).path, locate(str(revisions[0] / GGUF / "tiny-Q8_0.gguf")).path
-        assert found is not None and right is not None
-        assert (found / "tokenizer.json").read_bytes() == (right / "tokenizer.json").read_bytes()
+        found, expected = locate_text(GGUF).path, locate(str(revisions[0] / GGUF / "tiny-Q8_0.gguf")).path
+        assert found is not None and expected is not None
+        assert (found / "tokenizer.json").read_bytes() == (expected / "tokenizer.json").read_bytes()
 
 
 def pinned(revisions: list[Path], fetch: bool) -> None:
     """One file of a known commit and digest, as the weights of smollm2 are fetched."""
     if fetch:
-        right, folder = (revisions[0] / NAME / PART).read_bytes(), Path(constants.HF_HUB_CACHE)
+        expected, folder = (revisions[0] / NAME / PART).read_bytes(), Path(constants.HF_HUB_CACHE)
         folder.mkdir(parents=True, exist_ok=True)
-        with client.borrowed(HubName(NAME, PART), COMMIT, hashlib.sha256(right).hexdigest(), folder, quiet) as path:
-            assert path.read_bytes() == right
+        with client.borrowed(HubName(NAME, PART), COMMIT, hashlib.sha256(expected).hexdigest(), folder, quiet) as path:
+            assert path.read_bytes() == expected
 
 
 def layers(revisions: list[Path], fetch: bool) -> None:
@@ -141,12 +141,12 @@ def layers(revisions: list[Path], fetch: bool) -> None:
     if (folder := hub_layers.folder_of(HubName(NAME))) is not None:
         held = mark_of(folder)["held"]
 
-        def counted(place: Path) -> dict[str, list[bytes]]:
+        def held_bytes(place: Path) -> dict[str, list[bytes]]:
             files, names = files_in(place), files_in(revisions[0] / NAME)
             spans = {file: held[file]["ranges"] if file in held else [(0, None)] for file in names}
             return {file: [files[file][low:high] for low, high in spans[file]] for file in spans}
 
-        assert counted(folder) in [counted(top / NAME) for top in revisions]
+        assert held_bytes(folder) in [held_bytes(top / NAME) for top in revisions]
         assert not fetch or not hub_layers.missing(folder, range(1, 2))
 
 
@@ -155,9 +155,9 @@ Kind = Callable[[list[Path], bool], None]
 KINDS: tuple[Kind, ...] = (whole, gguf, gguf_text, pinned, layers)
 
 
-def meddled(request: Handler, answer: Answer) -> Answer:
+def inject_fault(request: Handler, answer: Answer) -> Answer:
     fault = request.headers.get("X-Fault", "")
-    return PASSING[fault](request, answer) if fault in PASSING else answer
+    return TRANSIENT_FAULTS[fault](request, answer) if fault in TRANSIENT_FAULTS else answer
 
 
 @dataclass
@@ -178,7 +178,7 @@ class Rig:
         assert None not in limits.values(), "a request without a time limit"
         request.extensions["timeout"] = limits | {"read": 0.01 if fault in ("silent", "stalls") else 60}
         request.headers["X-Fault"] = fault or "none"
-        if fault in MOVES:
+        if fault in REVISION_CHANGES:
             kept = self.hub.revisions if fault != "replaced" or "/store/" in request.url.path else {}
             self.hub.revisions = kept | {SECOND: self.revisions[1]}
             self.hub.squashed |= {COMMIT} if fault == "squashed" else set()
@@ -189,14 +189,14 @@ class Rig:
         shutil.rmtree(self.folder, ignore_errors=True)
         self.hub.revisions, self.hub.squashed = {COMMIT: self.revisions[0]}, set()
         self.hub.store, self.plan, self.count = self.hub.url if store else "", plan, 0
-        moved = bool(set(plan.values()) & set(MOVES[1:]))
-        said = self._try(kind)
-        assert not said or moved or len(plan) > 1, "a single fault must not fail a download"
+        moved = bool(set(plan.values()) & set(REVISION_CHANGES[1:]))
+        message = self._try(kind)
+        assert not message or moved or len(plan) > 1, "a single fault must not fail a download"
         count, self.plan = self.count, {}
-        if said := self._try(kind):
+        if message := self._try(kind):
             assert moved
             if kind is not pinned:  # whose file is gone
-                assert "`dsdp models --remove acme/tiny`" in said
+                assert "`dsdp models --remove acme/tiny`" in message
                 _model_info.remove(NAME)
                 kind(self.revisions, True)
         return count
@@ -206,13 +206,13 @@ class Rig:
             kind(self.revisions, True)
             return ""
         except ModelError as error:
-            said = str(error)
-        assert SAID.match(said) and SIGNATURE not in said and "\n" not in said, said
+            message = str(error)
+        assert EXPECTED_ERROR.match(message) and SIGNATURE not in message and "\n" not in message, message
         try:
             kind(self.revisions, False)
         except (ModelError, UnsupportedModel) as error:
             assert "run `dsdp pull" in str(error)
-        return said
+        return message
 
 
 @pytest.fixture
@@ -228,7 +228,7 @@ def rig(
     with serving(revisions[0]) as hub:
         allow_only(monkeypatch, hub.url)
         found = Rig(hub, revisions, tmp_path / "run")
-        hub.meddle = meddled
+        hub.meddle = inject_fault
         hooks = get_session().event_hooks["request"]
         hooks.append(found.before)
         try:

@@ -48,7 +48,7 @@ def bytes_of(path: Path, layer: int) -> int:
     return sum(value.nbytes for name, value in read_tensors(path).items() if f".{layer}." in name)
 
 
-def only(*layers: int) -> range:
+def layer_range(*layers: int) -> range:
     return range(layers[0], layers[-1] + 1)
 
 
@@ -57,36 +57,36 @@ def test_a_stage_fetches_its_own_tensors(hub: Hub, tmp_path: Path) -> None:
     header = 8 + int.from_bytes(weights.read_bytes()[:8], "little")
     files = obtain_layers("acme/tiny")
     assert hub.sent["model.safetensors"] == header and files.kind == "llama"
-    said: list[str] = []
+    messages: list[str] = []
     steps: list[tuple[str, int, int]] = []
-    assert files == obtain_layers("acme/tiny", lambda files: only(1), lambda *step: steps.append(step), said.append)
+    assert files == obtain_layers("acme/tiny", lambda files: layer_range(1), lambda *step: steps.append(step), messages.append)
     assert hub.sent["model.safetensors"] == header + bytes_of(weights, 1)
     assert steps[-1] == ("downloading", bytes_of(weights, 1), bytes_of(weights, 1))
-    assert len(said) == 1 and said[0].startswith("downloading layer 1 of acme/tiny, which takes 1 MB; ")
+    assert len(messages) == 1 and messages[0].startswith("downloading layer 1 of acme/tiny, which takes 1 MB; ")
     assert not Path(constants.HF_HUB_CACHE).exists(), "the hub's cache has whole files only"
 
     hub.broken = True  # the local files are enough
-    assert obtain_layers("acme/tiny", lambda files: only(1)) == locate_some("acme/tiny") == files
+    assert obtain_layers("acme/tiny", lambda files: layer_range(1)) == locate_some("acme/tiny") == files
     whole = locate(str(hub.folder / "acme" / "tiny"))
-    assert load_stage(files, only(1), SMALL).held.digests == load_stage(whole, only(1), SMALL).held.digests
+    assert load_stage(files, layer_range(1), SMALL).held.digests == load_stage(whole, layer_range(1), SMALL).held.digests
     assert locate_text("acme/tiny").path == files.path
-    assert obtain_layers("acme/tiny:q4", lambda files: only(1)).options == "q4"
+    assert obtain_layers("acme/tiny:q4", lambda files: layer_range(1)).options == "q4"
 
 
 def test_missing_ranges_of_sparse_files_are_never_used(hub: Hub) -> None:
-    files = obtain_layers("acme/tiny", lambda files: only(1))
+    files = obtain_layers("acme/tiny", lambda files: layer_range(1))
     with pytest.raises(ModelError, match="some tensors of these layers are not downloaded"):
         load_head(files, 1, SMALL)
     with pytest.raises(ModelError, match="has only some layers of acme/tiny"):
         locate(str(files.path))
     with pytest.raises(ModelError, match="run `dsdp pull acme/tiny`"):
         locate("acme/tiny")
-    obtain_layers("acme/tiny", lambda files: only(0))
+    obtain_layers("acme/tiny", lambda files: layer_range(0))
     whole = read_tensors(hub.folder / "acme" / "tiny" / "model.safetensors")
     assert files.path is not None
     for name, value in read_tensors(files.path / "model.safetensors").items():
         assert np.array_equal(value, whole[name]), name
-    assert load_head(files, 1, SMALL).held.part == only(0)
+    assert load_head(files, 1, SMALL).held.part == layer_range(0)
 
 
 def test_several_files(hub: Hub) -> None:
@@ -98,11 +98,11 @@ def test_several_files(hub: Hub) -> None:
     (folder / "model.safetensors").unlink()
     (folder / INDEX).write_text(json.dumps({"weight_map": {name: names[".1." in name] for name in tensors}}))
     headers = hub.sent.copy() if obtain_layers("acme/tiny") else {}
-    files = obtain_layers("acme/tiny", lambda files: only(1))
+    files = obtain_layers("acme/tiny", lambda files: layer_range(1))
     assert hub.sent[names[0]] == headers[names[0]]
     assert hub.sent[names[1]] - headers[names[1]] == bytes_of(folder / names[1], 1)
     assert files.path is not None
-    found, whole = open_weights(files.path, only(1)), open_weights(folder, only(1))
+    found, whole = open_weights(files.path, layer_range(1)), open_weights(folder, layer_range(1))
     assert all(np.array_equal(found[name], whole[name]) for name in tensors if ".1." in name)
 
 
@@ -116,29 +116,29 @@ def test_download_resumes(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        obtain_layers("acme/tiny", lambda files: only(1), killed)
+        obtain_layers("acme/tiny", lambda files: layer_range(1), killed)
     hub.sent.clear()
     steps: list[int] = []
-    files = obtain_layers("acme/tiny", lambda files: only(1), lambda stage, done, total: steps.append(total))
+    files = obtain_layers("acme/tiny", lambda files: layer_range(1), lambda stage, done, total: steps.append(total))
     assert set(steps) == {hub.sent["model.safetensors"]}
     assert 60_000 < bytes_of(weights, 1) - hub.sent["model.safetensors"] <= 80_000
-    assert load_stage(files, only(1), SMALL).held.part == only(1)
+    assert load_stage(files, layer_range(1), SMALL).held.part == layer_range(1)
 
 
 def test_a_model_that_changes_at_the_hub(hub: Hub) -> None:
     obtain_layers("acme/tiny")
     write_folder(hub.folder / "acme" / "tiny", seed=1)
     with pytest.raises(ModelError, match="has changed on the hub: run `dsdp models --remove acme/tiny`"):
-        obtain_layers("acme/tiny", lambda files: only(1))
+        obtain_layers("acme/tiny", lambda files: layer_range(1))
     _model_info.remove("acme/tiny")
-    assert obtain_layers("acme/tiny", lambda files: only(1))
+    assert obtain_layers("acme/tiny", lambda files: layer_range(1))
 
 
 def test_whole_files_are_used_where_they_are(hub: Hub) -> None:
-    obtain_layers("acme/tiny", lambda files: only(1))
+    obtain_layers("acme/tiny", lambda files: layer_range(1))
     whole = pull("acme/tiny")
     hub.sent.clear()
-    assert obtain_layers("acme/tiny", lambda files: only(0)) == whole and not hub.sent
+    assert obtain_layers("acme/tiny", lambda files: layer_range(0)) == whole and not hub.sent
     assert [(model.name, model.in_part) for model in _model_info.stored()] == [("acme/tiny", False)]
     _model_info.remove("acme/tiny")
     assert not _model_info.stored()
@@ -151,13 +151,13 @@ def test_layers_of_a_gguf_file_are_fetched_alone(hub: Hub, monkeypatch: pytest.M
     (hub.folder / "acme" / "some-GGUF").mkdir()
     path = popular_gguf(hub.folder / "acme" / "some-GGUF", name)
     tensors, whole = read_gguf(path)[1], locate(str(path))
-    files = obtain_layers("acme/some-GGUF:Q4_K", lambda files: only(1))
+    files = obtain_layers("acme/some-GGUF:Q4_K", lambda files: layer_range(1))
     own = sum(tensor.data.nbytes for each, tensor in tensors.items() if each.startswith(("blk.1.", "rope_freqs")))
     assert hub.sent[path.name] == 16_000 + own and files.name == f"acme/some-GGUF:{path.name}"
-    assert load_stage(files, only(1), SMALL).held.digests == load_stage(whole, only(1), SMALL).held.digests
+    assert load_stage(files, layer_range(1), SMALL).held.digests == load_stage(whole, layer_range(1), SMALL).held.digests
     with pytest.raises(ModelError, match="some tensors of these layers are not downloaded"):
         load_head(files, 1, SMALL)
-    assert obtain_layers("acme/some-GGUF", lambda files: only(0)) == locate_some(files.name) == files
+    assert obtain_layers("acme/some-GGUF", lambda files: layer_range(0)) == locate_some(files.name) == files
     assert load_head(files, 1, SMALL).held.digests == load_head(whole, 1, SMALL).held.digests
     assert hub.sent[path.name] < 0.7 * path.stat().st_size
     assert [model.in_part for model in _model_info.stored()].count(True) == 1
@@ -167,14 +167,14 @@ def test_gguf_files_of_floats_are_fetched_whole(hub: Hub) -> None:
     (hub.folder / "acme" / "tiny-GGUF").mkdir()
     path = write_gguf(hub.folder / "acme" / "tiny-GGUF" / "tiny-Q8_0.gguf", seed=1)
     for name in ("acme/tiny-GGUF", "acme/tiny-GGUF:Q8_0"):
-        assert obtain_layers(name, lambda files: only(1)).gguf is not None
+        assert obtain_layers(name, lambda files: layer_range(1)).gguf is not None
     assert hub.sent[path.name] == 2 * path.stat().st_size + _gguf_layers.HEADER_SIZES[0], (
         "the header request covers all of this small file"
     )
 
 
 def test_partial_downloads_are_listed(hub: Hub) -> None:
-    obtain_layers("acme/tiny", lambda files: only(1))
+    obtain_layers("acme/tiny", lambda files: layer_range(1))
     [model] = _model_info.stored()
     assert (model.name, model.in_part) == ("acme/tiny", True)
     assert model.size < hub.sent.total() + 2000, "sparse regions use no disk space"
@@ -198,7 +198,7 @@ def test_a_disk_that_is_too_small(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> 
     def one(files: ModelFiles) -> range:
         free = shutil.disk_usage(hub.folder)
         monkeypatch.setattr(shutil, "disk_usage", lambda path: free._replace(free=1000))
-        return only(1)
+        return layer_range(1)
 
     with pytest.raises(ModelError, match=r"layer 1 of acme/tiny needs 1 MB, and .*; set DSDP_HOME to use another"):
         obtain_layers("acme/tiny", one)

@@ -20,11 +20,11 @@ from dsdpmodels.own.products import i8
 from dsdpmodels.own.quantised import Nibbles
 from tests.models.products import COLUMNS, HEIGHTS, k_quant, multiplied, operands
 
-HERE = _x86.x86(host_features())
-pytestmark = pytest.mark.skipif(not HERE.avx2, reason=f"needs AVX2, which this {platform.machine()} lacks")
+HOST_ISA = _x86.x86(host_features())
+pytestmark = pytest.mark.skipif(not HOST_ISA.avx2, reason=f"needs AVX2, which this {platform.machine()} lacks")
 
 
-def spelled_out(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value) -> ir.Value:
+def emulated_dot(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value) -> ir.Value:
     """`vpdpbusd` by its definition, for processors that lack it."""
     b, count = e.b, 4 * sums.type.count
     wide, narrow = ir.VectorType(i32, count), ir.VectorType(i8, count)
@@ -40,7 +40,7 @@ def spelled_out(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value)
     ("bits", "option"),
     [
         (4, False),
-        pytest.param(4, True, id="4-VNNI", marks=() if HERE.vnni else pytest.mark.slow),
+        pytest.param(4, True, id="4-VNNI", marks=() if HOST_ISA.vnni else pytest.mark.slow),
         (6, False),
         *(pytest.param(*each, marks=pytest.mark.slow) for each in [(3, False), (5, False), (6, True)]),
         ("4mx", False),
@@ -52,10 +52,10 @@ def spelled_out(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value)
 )
 def test_the_bits_are_the_same(monkeypatch: pytest.MonkeyPatch, bits: int, option: bool, avx512: bool) -> None:
     vnni = bits < 8 and option
-    if avx512 and not HERE.avx512 and not vnni:
+    if avx512 and not HOST_ISA.avx512 and not vnni:
         pytest.skip("this processor has no AVX-512")
-    if vnni and not (HERE.vnni and avx512 <= HERE.avx512):
-        monkeypatch.setattr(_x86, "_dot", spelled_out)
+    if vnni and not (HOST_ISA.vnni and avx512 <= HOST_ISA.avx512):
+        monkeypatch.setattr(_x86, "_dot", emulated_dot)
     isa, module = X86(True, True, True, avx512, vnni), ir.Module("tiles")
     kind = {4: Nibbles, 8: Bytes, 16: partial(Words, one_stream=option)}.get(bits, partial(Planes, bits))
     product(module, kind(isa=isa))

@@ -87,5 +87,5 @@ def test_missing_guarantee_is_described() -> None:
         done = Generation(profile=NumericProfile("00", "f32", "k", identical=identical).text)
         report = document(done, "", None) | {"speedup_estimated": None}
         assert report["bit_identical"] is identical
-        told = summary_text(done, report, Painter()), _model({"name": "m", "role": "verifier"} | report)
-        assert all((NOT_IDENTICAL in text) is not identical for text in told)
+        outputs = summary_text(done, report, Painter()), _model({"name": "m", "role": "verifier"} | report)
+        assert all((NOT_IDENTICAL in text) is not identical for text in outputs)

@@ -20,14 +20,14 @@ pytest.importorskip("xllamacpp")
 
 
 @pytest.fixture(autouse=True)
-def anew(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def reset_library(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.delenv(library.OWN_BUILD, raising=False)
     library.load_library.cache_clear()
     yield
     library.load_library.cache_clear()
 
 
-def named(monkeypatch: pytest.MonkeyPatch, path: Path | str) -> None:
+def use_build(monkeypatch: pytest.MonkeyPatch, path: Path | str) -> None:
     monkeypatch.setenv(library.OWN_BUILD, str(path))
     library.load_library.cache_clear()
 
@@ -41,7 +41,7 @@ def test_the_profile_names_the_build_by_its_files(tmp_path: Path, monkeypatch: p
     monkeypatch.setattr(library, "PACKAGE", "no_such_package")
     digest = hashlib.sha256(hashlib.sha256(file.read_bytes()).digest()).hexdigest()[:16]
     for path in (tmp_path, tmp_path / "lib" / "libllama.so"):
-        named(monkeypatch, path)
+        use_build(monkeypatch, path)
         assert library.installed() and library.about() == f"libllama {digest}"
     own = open_target(model, "m", Compute(threads=1), 512, 512).profile
     assert own.identical and digest in own.kernels and own.digest != pinned.digest
@@ -55,7 +55,7 @@ def test_invalid_library_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyP
         (tmp_path / "text.so", "can't be used: "),
         (np._core._multiarray_umath.__file__, "can't be used: .*llama_model_default_params"),
     ):
-        named(monkeypatch, path)
+        use_build(monkeypatch, path)
         with pytest.raises(library.LibraryError, match=f"^DSDP_LIBLLAMA=.* {why}.* or unset DSDP_LIBLLAMA$") as refused:
             library.load_library()
         assert refusal({"general.architecture": "llama"}) == str(refused.value)
@@ -66,7 +66,7 @@ def test_structures_of_another_layout_are_refused(monkeypatch: pytest.MonkeyPatc
     others = [layout for layout in MODEL_LAYOUTS if not isinstance(params, layout)]
     assert not any(fits(layout.from_buffer_copy(bytes(params) + bytes(ctypes.sizeof(layout)))) for layout in others)
     monkeypatch.setattr(library, "MODEL_LAYOUTS", others)
-    named(monkeypatch, library._packaged_library())
+    use_build(monkeypatch, library._packaged_library())
     with pytest.raises(library.LibraryError, match=r"structures with an unknown layout; .* or unset DSDP_LIBLLAMA"):
         library.load_library()
 
@@ -98,9 +98,9 @@ def test_a_build_is_refused_by_its_number(
     for name in filter(None, (file, record)):
         (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).touch()
-    named(monkeypatch, folder := tmp_path / Path(file).parts[0])
-    said = refusal({"general.architecture": "llama"})
-    assert said.startswith(f"DSDP_LIBLLAMA={folder}{number} can't be used") and "from 6999 to 11549" in said
+    use_build(monkeypatch, folder := tmp_path / Path(file).parts[0])
+    message = refusal({"general.architecture": "llama"})
+    assert message.startswith(f"DSDP_LIBLLAMA={folder}{number} can't be used") and "from 6999 to 11549" in message
 
 
 def test_functions_of_ggml_are_found_beside_the_library(tmp_path: Path) -> None:

@@ -48,7 +48,7 @@ def tokens(count: int, seed: int = 1) -> list[int]:
     return np.random.default_rng(seed).integers(0, WORDS, count).tolist()
 
 
-def read(target: LlamaCppTarget, key: str, text: Sequence[int], piece: int = 100) -> int:
+def prefill(target: LlamaCppTarget, key: str, text: Sequence[int], piece: int = 100) -> int:
     """Prefill all but the last token, as a verifier does. Return the number of rows computed."""
     before = target.counters.rows
     while target.prefill(key, text[:-1], piece) < len(text) - 1:
@@ -56,7 +56,7 @@ def read(target: LlamaCppTarget, key: str, text: Sequence[int], piece: int = 100
     return target.counters.rows - before
 
 
-def answer(target: LlamaCppTarget, key: str, text: list[int], rounds: int) -> list[int]:
+def decode_rounds(target: LlamaCppTarget, key: str, text: list[int], rounds: int) -> list[int]:
     """Rounds of five drafts, of which none to all are accepted."""
     for number in range(rounds):
         drafts = tokens(6, len(text))
@@ -99,49 +99,49 @@ class ReferenceDecoder:
                         self.compared += 1
 
 
-def campaign(targets: Sequence[LlamaCppTarget], alone: ReferenceDecoder, seed: int, rows: int, longest: int) -> None:
+def campaign(targets: Sequence[LlamaCppTarget], reference: ReferenceDecoder, seed: int, rows: int, longest: int) -> None:
     """Three sessions verify chains and trees, roll back, fork, and migrate between the targets."""
     rng = np.random.default_rng(seed)
     print("seed", seed)
 
-    def some(least: int, most: int) -> list[int]:
-        return rng.integers(0, WORDS, rng.integers(least, most + 1)).tolist()
+    def random_tokens(low: int, high: int) -> list[int]:
+        return rng.integers(0, WORDS, rng.integers(low, high + 1)).tolist()
 
-    texts, claimed = {key: some(longest // 2, longest - 40) for key in "abc"}, 0
+    texts, claimed = {key: random_tokens(longest // 2, longest - 40) for key in "abc"}, 0
     serving = dict.fromkeys(texts, 0)
-    while alone.compared < rows:
+    while reference.compared < rows:
         key, other = rng.permutation(list(texts))[:2].tolist()
-        target, what = targets[serving[key]], rng.random()
-        if what < 0.06 or len(texts[key]) > longest:  # a new turn that diverges near the end, or anywhere
+        target, draw = targets[serving[key]], rng.random()
+        if draw < 0.06 or len(texts[key]) > longest:  # a new turn that diverges near the end, or anywhere
             back = rng.integers(0, rng.choice([min(20, len(texts[key])), len(texts[key])]))
-            texts[key] = texts[key][: len(texts[key]) - back] + some(0, 20)
-        elif what < 0.08 and isinstance(target, ChainTarget):
+            texts[key] = texts[key][: len(texts[key]) - back] + random_tokens(0, 20)
+        elif draw < 0.08 and isinstance(target, ChainTarget):
             length = int(rng.integers(1, len(texts[other]) + 1))
             target.share(key, other, length)
-            texts[key] = texts[other][:length] + some(0, 3)
-        elif what < 0.09:
+            texts[key] = texts[other][:length] + random_tokens(0, 3)
+        elif draw < 0.09:
             target.rename(other, key)
-            texts[key] = texts[other] + some(1, 3)
-        elif what < 0.25:  # a follower catches up
+            texts[key] = texts[other] + random_tokens(1, 3)
+        elif draw < 0.25:  # a follower catches up
             follower = targets[(serving[key] + 1) % len(targets)]
             have, budget = follower.cached(key, texts[key]), int(rng.choice([1, 7, 40, longest]))
             now = follower.prefill(key, texts[key], budget)
             assert now == min(have + budget, len(texts[key])) == follower.cached(key, texts[key])
-        elif what < 0.30:  # and takes over
+        elif draw < 0.30:  # and takes over
             serving[key] = (serving[key] + 1) % len(targets)
         target, requests = targets[serving[key]], []
         for each in [key, other][: 1 + (serving[key] == serving[other] and rng.random() < 0.3)]:
             count, tree = int(rng.integers(0, rng.choice([4, 13, 40], p=[0.3, 0.65, 0.05]))), rng.random() < 0.4
             parents = [int(rng.integers(max(0, at - 2), at + 1)) if tree else at for at in range(count)]
             requests.append(TreeRequest(each, texts[each], rng.permutation(WORDS)[:count].tolist(), parents))
-        promised = sum(len(r.prefix) - target.cached(r.key, r.prefix[:-1]) + len(r.tokens) + 1 for r in requests)
+        max_rows = sum(len(r.prefix) - target.cached(r.key, r.prefix[:-1]) + len(r.tokens) + 1 for r in requests)
         before, evictions = target.counters.rows, target.counters.evictions
         scored = target.score(requests)
-        assert target.counters.rows - before <= promised or target.counters.evictions > evictions
+        assert target.counters.rows - before <= max_rows or target.counters.evictions > evictions
         for request, found in zip(requests, scored):
             node, path = 0, list(request.prefix)
             while True:
-                alone.claim(path, found.row(node))
+                reference.claim(path, found.row(node))
                 claimed += 1
                 children = [at + 1 for at, parent in enumerate(request.parents) if parent == node]
                 if not children or rng.random() < 0.15:
@@ -149,9 +149,9 @@ def campaign(targets: Sequence[LlamaCppTarget], alone: ReferenceDecoder, seed: i
                 node = int(rng.choice(children))
                 path.append(request.tokens[node - 1])
             ending = rng.random()  # mostly the target's own token; or none; or the same prefix is asked for again
-            texts[request.key] = path + some(1, 1) if ending < 0.9 else path if ending < 0.97 else texts[request.key]
-        if claimed >= min(rows - alone.compared, 500):
-            alone.check()
+            texts[request.key] = path + random_tokens(1, 1) if ending < 0.9 else path if ending < 0.97 else texts[request.key]
+        if claimed >= min(rows - reference.compared, 500):
+            reference.check()
             claimed = 0
 
 
@@ -164,7 +164,7 @@ def run(folder: Path, name: str, kind: str, threads: int, rows: int, longest: in
 
 
 @pytest.mark.parametrize("name", [QWEN, "mamba2"])
-def test_every_row_is_that_of_the_text_alone(folder: Path, name: str) -> None:
+def test_every_row_matches_the_reference(folder: Path, name: str) -> None:
     run(folder, name, "Q4_K", 1, rows=100, longest=90)
 
 
@@ -175,7 +175,7 @@ def test_a_single_row_is_padded_where_a_router_has_float_weights(
     """Also where the probe saw no difference, as on AMD's Zen 1."""
     monkeypatch.setattr("dsdpmodels.llamacpp.loading.probe", lambda *_: ProbeResult(1, False, "any"))
     target, text, sizes = target_of(popular_gguf(folder, name, "Q4_K")), tokens(20), list[int]()
-    read(target, "s", text)
+    prefill(target, "s", text)
     decode = Context.decode
     monkeypatch.setattr(Context, "decode", lambda self, rows: (sizes.append(len(rows)), decode(self, rows)))
     target.score([TreeRequest("s", text)])
@@ -199,15 +199,15 @@ def test_every_row_at_length(folder: Path, name: str, kind: str, threads: int) -
 
 @pytest.mark.usual("short cache")
 @pytest.mark.parametrize("context", [2048, 800], ids=["short cache", "whole cache"])
-def test_a_window_goes_back_after_its_cache_has_grown(folder: Path, context: int) -> None:
+def test_sliding_window_rolls_back_after_its_cache_has_grown(folder: Path, context: int) -> None:
     path, text = popular_gguf(folder, GEMMA), tokens(530)
-    target, right = target_of(path, context=context), ReferenceDecoder(path).logits(text)
+    target, expected = target_of(path, context=context), ReferenceDecoder(path).logits(text)
     assert isinstance(target, ChainTarget) == (context == 2048)
-    read(target, "s", text[:500])
+    prefill(target, "s", text[:500])
     target.score([TreeRequest("s", text[:500], tokens(9, 2), range(9))])
     for end in (501, 520, 530, 470, 471):
         (rows,) = target.score([TreeRequest("s", text[:end], tokens(20, 2), range(20))])
-        assert rows.row(0).tobytes() == right[end - 1].tobytes(), end
+        assert rows.row(0).tobytes() == expected[end - 1].tobytes(), end
 
 
 @pytest.mark.usual("qwen3.8-27b-1.0-6.0")
@@ -216,9 +216,9 @@ def test_a_window_goes_back_after_its_cache_has_grown(folder: Path, context: int
 )
 def test_passes_and_rows_per_round_are_bounded(folder: Path, name: str, forwards: float, rows: float) -> None:
     target, text = target_of(popular_gguf(folder, name)), tokens(20)
-    read(target, "s", text)
+    prefill(target, "s", text)
     before = target.counters.forwards, target.counters.rows
-    answer(target, "s", text, 12)
+    decode_rounds(target, "s", text, 12)
     assert target.counters.forwards - before[0] <= 12 * forwards and target.counters.rows - before[1] <= 12 * rows
 
 
@@ -232,7 +232,7 @@ def mamba(folder: Path) -> ChainTarget:
 
 def test_side_branch_is_computed_on_demand(folder: Path) -> None:
     target, text = target_of(popular_gguf(folder, QWEN)), tokens(20)
-    before = read(target, "s", text)
+    before = prefill(target, "s", text)
     (rows,) = target.score([TreeRequest("s", text, tokens(14, 2), [0, 0, 1, *range(3, 14)])])
     assert len(rows) == 15 and target.counters.rows - before == 1 + MAX_SAVED_STATES[0]  # the snapshots' rollback depth
     rows.row(2)
@@ -242,12 +242,12 @@ def test_side_branch_is_computed_on_demand(folder: Path) -> None:
 @pytest.mark.parametrize("kept", [None, -4], ids=["full history is kept", "reasoning is dropped"])
 def test_second_turn_prefills_only_new_tokens(mamba: ChainTarget, kept: int | None) -> None:
     prompt = tokens(100)
-    read(mamba, "first", prompt)
-    said = answer(mamba, "first", prompt, 12)
+    prefill(mamba, "first", prompt)
+    history = decode_rounds(mamba, "first", prompt, 12)
     mamba.rename("first", "second")
-    old = said if kept is None else prompt[:kept]
-    again = len(old) - mamba.cached("second", [*old, *tokens(30, 2)])
-    assert again <= DIVERGENCE_MARGIN and read(mamba, "second", [*old, *tokens(30, 2)]) == again + 29
+    old = history if kept is None else prompt[:kept]
+    recomputed = len(old) - mamba.cached("second", [*old, *tokens(30, 2)])
+    assert recomputed <= DIVERGENCE_MARGIN and prefill(mamba, "second", [*old, *tokens(30, 2)]) == recomputed + 29
     mamba.release("second")
 
 
@@ -255,10 +255,10 @@ def test_checkpoint_is_saved_where_prompts_diverge(mamba: ChainTarget) -> None:
     system, rows = tokens(CHECKPOINT_INTERVAL + 150), []
     for question in range(3):
         mamba.rename(question - 1, question)
-        rows.append(read(mamba, question, [*system, *tokens(41, 2 + question)], piece=32))
+        rows.append(prefill(mamba, question, [*system, *tokens(41, 2 + question)], piece=32))
     assert rows == [len(system) + 40, 150 + 40, DIVERGENCE_MARGIN + 40]
     mamba.share("beside", 2, len(system))
-    assert read(mamba, "beside", [*system, *tokens(41, 9)]) == DIVERGENCE_MARGIN + 40
+    assert prefill(mamba, "beside", [*system, *tokens(41, 9)]) == DIVERGENCE_MARGIN + 40
     assert mamba.cached(2, [*system, *tokens(40, 4)]) == len(system) + 40
     mamba.release(2)
     mamba.release("beside")
@@ -267,7 +267,7 @@ def test_checkpoint_is_saved_where_prompts_diverge(mamba: ChainTarget) -> None:
 def test_states_are_limited_by_memory(folder: Path) -> None:
     target = target_of(popular_gguf(folder, "mamba2"), sessions=2)
     assert isinstance(target, ChainTarget) and target.max_sessions == 2
-    texts = {key: answer(target, key, tokens(10), 12) for key in "abc"}
+    texts = {key: decode_rounds(target, key, tokens(10), 12) for key in "abc"}
     assert [key for key in "abc" if target.cached(key, texts[key])] == ["b", "c"] and target.counters.evictions == 1
     sessions = target._engine._sessions
     assert [len(sessions.get(key).marks.states) for key in "bc"] == [MIN_SAVED_STATES[1]] * 2 and not sessions._idle
@@ -281,15 +281,15 @@ def test_states_are_limited_by_memory(folder: Path) -> None:
 )
 def test_a_drafter_goes_back_to_the_committed_text(folder: Path, name: str) -> None:
     path, text, rng = popular_gguf(folder, name, "F32"), tokens(60), np.random.default_rng(3)
-    draft, alone = open_draft(path, "draft", Compute(threads=1), 4096, 2048), ReferenceDecoder(path)
+    draft, reference = open_draft(path, "draft", Compute(threads=1), 4096, 2048), ReferenceDecoder(path)
     draft.expand([ExpandRequest("s", text)])
     for accepted in (0, 3, 1, 4, 2):
         before, drafts = draft.counters.rows, rng.permutation(WORDS)[:5].tolist()
         for depth in range(5):
             ((found,),) = draft.expand([ExpandRequest("s", text, drafts[:depth], range(depth), [depth])])
-        assert np.allclose(found.logits, alone.logits([*text, *drafts[:4]])[-1], atol=0.05)
+        assert np.allclose(found.logits, reference.logits([*text, *drafts[:4]])[-1], atol=0.05)
         assert draft.counters.rows - before <= 4 + 5  # its drafts, and once more what was accepted before
         text = [*text, *drafts[:accepted], (drafts[accepted] + 1) % WORDS]
     ((one, other),) = draft.expand([ExpandRequest("s", text[:-2], [5, 6], [0, 0], [1, 2])])
     for found, token in ((one, 5), (other, 6)):
-        assert np.allclose(found.logits, alone.logits([*text[:-2], token])[-1], atol=0.05)
+        assert np.allclose(found.logits, reference.logits([*text[:-2], token])[-1], atol=0.05)

@@ -28,7 +28,7 @@ def trees(draw: st.DrawFn) -> tuple[list[int], list[int]]:
     return parents, sorted(draw(st.sets(st.integers(0, size), min_size=1)))
 
 
-def above(parents: Sequence[int], node: int) -> list[int]:
+def ancestors(parents: Sequence[int], node: int) -> list[int]:
     """The node and its ancestors but 0."""
     found = []
     while node:
@@ -41,18 +41,18 @@ def above(parents: Sequence[int], node: int) -> list[int]:
 def test_each_leaf_sees_its_path_and_nothing_else(tree: tuple[list[int], list[int]]) -> None:
     parents, wanted = tree
     nodes = closure(parents, wanted)
-    assert set(nodes) == {0}.union(*(above(parents, node) for node in wanted))
+    assert set(nodes) == {0}.union(*(ancestors(parents, node) for node in wanted))
     layout = lay_out(parents, nodes)
     assert sorted(layout.trunk + layout.twigs) == nodes and layout.twigs == sorted(layout.twigs)
-    assert [0, *reversed(above(parents, layout.trunk[-1]))] == layout.trunk
-    assert len(layout.trunk) == 1 + max(len(above(parents, node)) for node in nodes)
+    assert [0, *reversed(ancestors(parents, layout.trunk[-1]))] == layout.trunk
+    assert len(layout.trunk) == 1 + max(len(ancestors(parents, node)) for node in nodes)
     seen = [set(layout.trunk[1:fork]) for fork in layout.forks]
     for node, leaves in layout.seen_by.items():
         assert leaves
         for leaf in leaves:
             seen[leaf].add(node)
     leaves = [node for node in layout.twigs if node not in {parents[other - 1] for other in layout.twigs}]
-    assert sorted(map(sorted, seen)) == sorted(sorted(above(parents, leaf)) for leaf in leaves)
+    assert sorted(map(sorted, seen)) == sorted(sorted(ancestors(parents, leaf)) for leaf in leaves)
 
 
 @given(trees(), st.integers(1, 6))
@@ -71,8 +71,8 @@ def test_no_forward_and_no_head_is_smaller_than_the_floor(wanted: list[bool], le
     assert len(full) == max(len(rows), least)
     assert [row._replace(wanted=False) for row in full[: len(rows)]] == [row._replace(wanted=False) for row in rows]
     assert all(now.wanted for now, then in zip(full, rows) if then.wanted)
-    asked = sum(row.wanted for row in full)
-    assert asked == (max(sum(wanted), least) if any(wanted) else 0)
+    with_logits = sum(row.wanted for row in full)
+    assert with_logits == (max(sum(wanted), least) if any(wanted) else 0)
     assert all(0 not in row.sequences for row in full[len(rows) :])
 
 
@@ -150,18 +150,18 @@ def test_the_stalest_session_goes_first() -> None:
 def test_layouts_are_detected_from_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("xllamacpp")
     loaded = library.load_library()
-    right = loaded.llama_context_default_params.restype
-    assert right in CONTEXT_LAYOUTS and fits(loaded.llama_model_default_params())
+    detected = loaded.llama_context_default_params.restype
+    assert detected in CONTEXT_LAYOUTS and fits(loaded.llama_model_default_params())
     raw = bytes(loaded.llama_context_default_params()) + bytes(64)
-    assert all(fits(layout.from_buffer_copy(raw)) == (layout is right) for layout in CONTEXT_LAYOUTS)
+    assert all(fits(layout.from_buffer_copy(raw)) == (layout is detected) for layout in CONTEXT_LAYOUTS)
     assert not fits(ModelParams.from_buffer_copy(b"\1" * ctypes.sizeof(ModelParams)))
-    monkeypatch.setattr(library, "CONTEXT_LAYOUTS", [layout for layout in CONTEXT_LAYOUTS if layout is not right])
+    monkeypatch.setattr(library, "CONTEXT_LAYOUTS", [layout for layout in CONTEXT_LAYOUTS if layout is not detected])
     library.load_library.cache_clear()
     try:
         with pytest.raises(library.LibraryError, match=r"an unknown layout; .* install .*\[gguf\]'"):
             library.load_library()
     finally:
-        loaded.llama_context_default_params.restype = right
+        loaded.llama_context_default_params.restype = detected
         monkeypatch.undo()
         library.load_library.cache_clear()
 
@@ -176,12 +176,12 @@ def test_without_the_package_the_error_names_the_extra(monkeypatch: pytest.Monke
 
 def test_a_quota_and_the_environment_bound_the_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     quota = tmp_path / "cpu.max"
-    for text, most in (("150000 100000\n", 2), ("max 100000\n", 1 << 16), ("5000 100000", 1)):
+    for text, limit in (("150000 100000\n", 2), ("max 100000\n", 1 << 16), ("5000 100000", 1)):
         quota.write_text(text)
-        assert cores._quota(quota) == most
+        assert cores._quota(quota) == limit
     assert cores._quota(tmp_path / "none") == 1 << 16
     monkeypatch.setenv("OMP_NUM_THREADS", "3,1")
     assert cores.usual_threads() == 3
-    for said in ("", "0", "many"):
-        monkeypatch.setenv("OMP_NUM_THREADS", said)
+    for value in ("", "0", "many"):
+        monkeypatch.setenv("OMP_NUM_THREADS", value)
         assert 1 <= cores.usual_threads() <= cores.physical_cores()

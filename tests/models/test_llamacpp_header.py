@@ -109,10 +109,10 @@ def test_arbitrary_keys_are_handled(family: str, keys: dict[str, Any]) -> None:
 )
 def test_estimate_matches_library_allocation(tmp_path: Path, name: str) -> None:
     path = popular_gguf(tmp_path, name, "Q8_0")
-    guess, true = estimate(read_gguf(path)[0]), Model(load_library(), path, PROCESSOR).footprint()
-    assert guess.window == true.window
+    estimated, actual = estimate(read_gguf(path)[0]), Model(load_library(), path, PROCESSOR).footprint()
+    assert estimated.window == actual.window
     for part in ("whole", "sliding", "state"):  # saved state also has a few bytes of position metadata
-        assert getattr(guess, part) == pytest.approx(getattr(true, part), abs=160), part
+        assert getattr(estimated, part) == pytest.approx(getattr(actual, part), abs=160), part
 
 
 def test_the_bytes_of_large_models() -> None:
@@ -128,12 +128,12 @@ def test_the_bytes_of_large_models() -> None:
     st.booleans(),
 )
 def test_a_plan_stays_within_memory(footprint: Footprint, free: int, snapshots: bool) -> None:
-    room = plan(footprint, 32768, None, free, snapshots)
+    planned = plan(footprint, 32768, None, free, snapshots)
     first = footprint.session(MIN_SAVED_STATES[0] * snapshots, MIN_SAVED_STATES[1])
-    taken = room.cells * footprint.whole + (room.sessions or 0) * footprint.session(room.snapshots, room.marks)
+    taken = planned.cells * footprint.whole + (planned.sessions or 0) * footprint.session(planned.snapshots, planned.marks)
     assert taken <= first + (free - first) * memory.SHARE + 1
-    assert CELLS_PER_POSITION * (room.context + memory.ROOM) <= room.cells and (room.sessions is None) == (not first)
-    assert room.context == 32768 or room.sessions in (None, 1)  # the context comes first
+    assert CELLS_PER_POSITION * (planned.context + memory.ROOM) <= planned.cells and (planned.sessions is None) == (not first)
+    assert planned.context == 32768 or planned.sessions in (None, 1)  # the context comes first
 
 
 def test_more_memory_gives_context_then_sessions_then_snapshots() -> None:

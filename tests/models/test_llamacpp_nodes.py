@@ -43,15 +43,15 @@ async def test_second_turn_prefills_only_new_tokens(tmp_path: Path, name: str) -
         counters = node.host.executors[Role.VERIFIER].backend.counters
 
         async def ask(prompt: Sequence[int], count: int = 1, **more: bytes) -> tuple[list[int], int]:
-            """(the answer, rows)"""
+            """Return (response tokens, rows computed)."""
             before = counters.rows
             async with open_session(node, make_contract(vocabulary(path), prompt, max_tokens=count), **more) as session:
                 await session.finish()
             return [*session.tokens], counters.rows - before
 
         first, second, third = (rng.integers(0, WORDS, count).tolist() for count in (150, 30, 20))
-        said, _ = await ask(first, 8)
-        chat = [*first, *said, *second]
+        response, _ = await ask(first, 8)
+        chat = [*first, *response, *second]
         assert (await ask(chat))[1] == 1 + len(second)  # the last token of an answer is not computed with it
         chat = [*chat[:-4], *third]  # like a template that drops reasoning
         answer, rows = await ask(chat)
@@ -60,7 +60,7 @@ async def test_second_turn_prefills_only_new_tokens(tmp_path: Path, name: str) -
 
 
 @in_trio
-async def test_a_node_asks_for_chains_and_takes_the_sessions_that_it_has_states_for(
+async def test_recurrent_node_offers_no_trees_and_limits_sessions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = str(popular_gguf(tmp_path, "mamba2", "Q8_0"))

@@ -31,7 +31,7 @@ def target_of(path: Path) -> LlamaCppTarget:
     return open_target(path, "m", Compute(threads=1), 1024, 512)
 
 
-def watched(monkeypatch: pytest.MonkeyPatch, odd: Callable[[Sequence[Row]], bool] = lambda rows: False) -> list[int]:
+def record_passes(monkeypatch: pytest.MonkeyPatch, odd: Callable[[Sequence[Row]], bool] = lambda rows: False) -> list[int]:
     """Record the size of every forward pass, and perturb the low bits of those that match `odd`."""
     decode, logits, sizes, last = Context.decode, Context.logits, list[int](), [False]
 
@@ -52,7 +52,7 @@ def test_every_size_is_tried_and_a_large_model_only_once(
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
     monkeypatch.setattr(_probe, "MIN_CACHED_MODEL_BYTES", 0)
     monkeypatch.setattr(loading, "cost_note", lambda *_: "")
-    sizes = watched(monkeypatch)
+    sizes = record_passes(monkeypatch)
     first = target_of(files[model]).profile
     assert first.identical and set(sizes) == set(range(1, 33)) and len(sizes) <= 72 and sum(sizes) <= 720
     sizes.clear()
@@ -66,23 +66,23 @@ def test_every_size_is_tried_and_a_large_model_only_once(
 def test_mismatch_at_one_batch_size_disables_invariance(
     files: dict[str, Path], model: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    watched(monkeypatch, lambda rows: len(rows) == 27)
+    record_passes(monkeypatch, lambda rows: len(rows) == 27)
     assert not target_of(files[model]).profile.identical
 
 
 def test_mismatch_in_chains_disables_invariance(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
-    watched(monkeypatch, lambda rows: rows[-1].position > rows[0].position)
+    record_passes(monkeypatch, lambda rows: rows[-1].position > rows[0].position)
     assert not target_of(files["dense"]).profile.identical
 
 
-def test_forwards_stay_below_a_library_s_blas(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
-    watched(monkeypatch, lambda rows: len(rows) >= 32)
+def test_passes_stay_below_the_blas_threshold(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    record_passes(monkeypatch, lambda rows: len(rows) >= 32)
     target = target_of(files["dense"])
     assert target.profile.identical and target.max_rows == 31 and "to 31 rows" in target.profile.kernels
 
 
 def test_snapshots_that_give_nonsense_are_not_used(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
-    cut, size = Context.cut, watched(monkeypatch, lambda rows: wrong.pop() if wrong else False)
+    cut, size = Context.cut, record_passes(monkeypatch, lambda rows: wrong.pop() if wrong else False)
     wrong: list[bool] = []
 
     def cutting(context: Context, sequence: int, start: int = 0) -> None:
@@ -96,19 +96,19 @@ def test_snapshots_that_give_nonsense_are_not_used(files: dict[str, Path], monke
 
 
 def test_state_that_cannot_be_restored_is_rejected(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
-    def another(context: Context, mark: np.ndarray) -> None:
+    def faulty_restore(context: Context, mark: np.ndarray) -> None:
         context.clear()
         context.decode([Row(len(sizes), position, (0,), False) for position in range(_probe.PREFIX)])
 
-    sizes = watched(monkeypatch)
-    monkeypatch.setattr(Context, "restore", another)
+    sizes = record_passes(monkeypatch)
+    monkeypatch.setattr(Context, "restore", faulty_restore)
     with pytest.raises(UnsupportedModel, match=r"cannot restore the model's recurrent state.* DSDP_LIBLLAMA"):
         target_of(files["hybrid"])
 
 
 def test_on_a_gpu_bits_have_to_hold_in_a_fuller_cache(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
-    model, far = Model(load_library(), files["dense"], PROCESSOR), list[bool]()
+    model, long_context = Model(load_library(), files["dense"], PROCESSOR), list[bool]()
     model.offloaded = model.layers
     assert _probe.probe(model, 1, 16).floor is not None
-    watched(monkeypatch, lambda rows: far.append(rows[-1].position > 200) or any(far))
+    record_passes(monkeypatch, lambda rows: long_context.append(rows[-1].position > 200) or any(long_context))
     assert _probe.probe(model, 1, 16).floor is None

@@ -58,7 +58,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
         yield server
 
 
-def free(monkeypatch: pytest.MonkeyPatch, count: float, swap: float = 0) -> None:
+def set_free_memory(monkeypatch: pytest.MonkeyPatch, count: float, swap: float = 0) -> None:
     monkeypatch.setattr(memory, "free_bytes", lambda: int(count))
     monkeypatch.setattr(memory, "reachable_bytes", lambda: int(count + swap))
 
@@ -76,7 +76,7 @@ def test_model_memory_estimate() -> None:
 
 def test_error_suggests_what_would_fit(monkeypatch: pytest.MonkeyPatch) -> None:
     def refusal(count: float, *models: ModelToLoad) -> str:
-        free(monkeypatch, count)
+        set_free_memory(monkeypatch, count)
         with pytest.raises(NoRoom) as caught:
             check_room(models)
         return str(caught.value)
@@ -94,10 +94,10 @@ def test_error_suggests_what_would_fit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_model_that_needs_swap_is_allowed(monkeypatch: pytest.MonkeyPatch) -> None:
-    said: list[str] = []
-    free(monkeypatch, 3 * GB, swap=2 * GB)
-    check_room([model()], said.append)
-    assert said == [
+    messages: list[str] = []
+    set_free_memory(monkeypatch, 3 * GB, swap=2 * GB)
+    check_room([model()], messages.append)
+    assert messages == [
         "note: acme/large needs 3.9 GB of memory, and 3.0 GB are free: this machine will be slow; "
         "`--model acme/large:q4` needs 1.4 GB"
     ]
@@ -116,16 +116,16 @@ def test_other_engines_suggest_a_form_that_fits(
 ) -> None:
     gguf = Path("large.gguf") if kind == "gguf" else None
     files = ModelFiles(kind, "acme/large", gguf=gguf, refusal="" if kind == "llama" else "it is a mamba2")
-    free(monkeypatch, 2 * GB)
+    set_free_memory(monkeypatch, 2 * GB)
     with pytest.raises(NoRoom, match=advice):
         check_room([ModelToLoad(files, LARGE, "acme/large", compute=compute)])
 
 
 def test_a_mapped_file_that_does_not_fit_suggests_fewer_bits(monkeypatch: pytest.MonkeyPatch) -> None:
-    said: list[str] = []
-    free(monkeypatch, 2 * GB)
-    check_room([model("gguf", gguf=Path("large.gguf"), refusal="it is a mamba2")], said.append)
-    assert said[0].endswith("slow; its GGUF file needs about 1.1 GB in Q4_K_M")
+    messages: list[str] = []
+    set_free_memory(monkeypatch, 2 * GB)
+    check_room([model("gguf", gguf=Path("large.gguf"), refusal="it is a mamba2")], messages.append)
+    assert messages[0].endswith("slow; its GGUF file needs about 1.1 GB in Q4_K_M")
 
 
 def test_test_model_needs_no_model_packages(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -156,7 +156,7 @@ def test_model_size_comes_from_headers(tmp_path: Path) -> None:
 
 
 def test_the_hub_is_asked_before_anything_is_fetched(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
-    free(monkeypatch, 3 * GB)
+    set_free_memory(monkeypatch, 3 * GB)
     with pytest.raises(NoRoom, match=r"`--model acme/large:q4` needs 1\.4 GB"):
         obtain("acme/large")
     assert not hub.sent
@@ -184,7 +184,7 @@ def test_a_node_loads_nothing_that_does_not_fit(tmp_path: Path, monkeypatch: pyt
     loaded: list[str] = []
     monkeypatch.setattr("reference_nodes.assembly.load_verifier", lambda name, *rest: loaded.append(name))
     config = NodeConfig(roles=(Role.VERIFIER,), target=folder, host=None, plain_loopback=True)
-    free(monkeypatch, 1000)
+    set_free_memory(monkeypatch, 1000)
     with pytest.raises(NoRoom):
         trio.run(load_models, config, loaded.append)
     assert not loaded
@@ -192,7 +192,7 @@ def test_a_node_loads_nothing_that_does_not_fit(tmp_path: Path, monkeypatch: pyt
     def exhausted(*arguments: object) -> None:
         raise MemoryError("Unable to allocate 3 GiB")
 
-    free(monkeypatch, GB)
+    set_free_memory(monkeypatch, GB)
     monkeypatch.setattr("reference_nodes.assembly.load_verifier", exhausted)
     with pytest.raises(NoRoom, match="ran out of memory while loading: Unable to allocate 3 GiB"):
         trio.run(load_models, config, loaded.append)

@@ -92,8 +92,8 @@ def test_unsupported_model_is_not_downloaded(
 ) -> None:
     file = publish(hub, **more)
     assert main([*command, name]) == 1
-    said = capsys.readouterr().err
-    assert advice in said and ".work-" not in said and hub.sent[file.name] == HEADER
+    stderr = capsys.readouterr().err
+    assert advice in stderr and ".work-" not in stderr and hub.sent[file.name] == HEADER
 
 
 def test_pull_can_be_forced(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
@@ -131,9 +131,9 @@ def test_folder_is_checked_by_its_config(hub: Hub, capsys: pytest.CaptureFixture
 
 
 def test_auxiliary_files_are_not_mistaken_for_the_model(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
-    beside = ["mmproj-F16.gguf", "m-MMPROJ-F16.gguf", "mtp-m-F16.gguf", "MTP/m-F16.gguf", "dflash-m-F16.gguf"]
+    auxiliary = ["mmproj-F16.gguf", "m-MMPROJ-F16.gguf", "mtp-m-F16.gguf", "MTP/m-F16.gguf", "dflash-m-F16.gguf"]
     for model in ("m-F16.gguf", "m-MTP-F16.gguf", "m-DFlash-F16.gguf"):
-        assert {pick_gguf(HubName("a/b", wanted), [*beside, model]) for wanted in ("", "F16")} == {model}
+        assert {pick_gguf(HubName("a/b", wanted), [*auxiliary, model]) for wanted in ("", "F16")} == {model}
     file = publish(hub, "m-F16.gguf")
     cached = Path(constants.HF_HUB_CACHE) / "models--acme--m"
     for place, text in (("refs/main", "c"), ("snapshots/c/mmproj-F16.gguf", "another program has fetched this")):
@@ -158,7 +158,7 @@ def test_memory_check_counts_recurrent_state(hub: Hub, monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize(
-    ("family", "template", "calls", "thoughts"),
+    ("family", "template", "calls", "reasoning"),
     [
         (FAMILIES["Gemma 4"], None, "parsed, in the Gemma 4 format", "parsed"),
         (STRANGE, None, "unknown format", "none"),
@@ -166,7 +166,7 @@ def test_memory_check_counts_recurrent_state(hub: Hub, monkeypatch: pytest.Monke
     ],
 )
 def test_tool_call_support_is_reported(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], family: Family, template: str | None, calls: str, thoughts: str
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], family: Family, template: str | None, calls: str, reasoning: str
 ) -> None:
     assert main(["models", write_family(tmp_path / "m", family, template)]) == 0
-    assert re.search(f"tool calls +{calls}.*\n +reasoning +{thoughts}", capsys.readouterr().out)
+    assert re.search(f"tool calls +{calls}.*\n +reasoning +{reasoning}", capsys.readouterr().out)

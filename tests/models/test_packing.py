@@ -41,8 +41,8 @@ def test_four_bits_are_the_nearest_step(shape: tuple[int, int], kind: str) -> No
     q = np.stack((halves & 15, halves >> 4), axis=-2).reshape(-1, groups, 32)
     assert not q[columns:].any(), "padding columns are zero"
     values = exact.reshape(columns, groups, 32)
-    least = values.min(2).astype(np.float16)
-    assert np.array_equal(low, least) and np.array_equal(step, ((values.max(2) - least) / 15).astype(np.float16))
+    minimum = values.min(2).astype(np.float16)
+    assert np.array_equal(low, minimum) and np.array_equal(step, ((values.max(2) - minimum) / 15).astype(np.float16))
     divisor = np.where(step > 0, step, 1).astype(np.float32)[..., None]
     expected = np.clip((values - low.astype(np.float32)[..., None]) / divisor + np.float32(0.5), 0, 15.5)
     assert np.array_equal(q[:columns], expected.astype(np.uint8))
@@ -72,11 +72,11 @@ def test_a_weight_just_below_a_power_of_two_keeps_its_sign() -> None:
     assert (matrix16.pack(weight)[0, 0].view(np.int16)[::2] == 32767).all()
 
 
-@pytest.mark.parametrize("odd", [np.nan, np.inf, -np.inf])
+@pytest.mark.parametrize("bad_value", [np.nan, np.inf, -np.inf])
 @pytest.mark.parametrize("kind", ["bfloat16", "float32"])
-def test_non_finite_weights_are_rejected(odd: float, kind: str) -> None:
+def test_non_finite_weights_are_rejected(bad_value: float, kind: str) -> None:
     weight = np.ones((70, 64), np.float32)
-    weight[69, 63] = odd
+    weight[69, 63] = bad_value
     given = weight if kind == "float32" else bf16_bits(weight)
     with pytest.raises(UnsupportedModel, match="damaged"):
         matrix16.pack(given)

@@ -27,7 +27,7 @@ from tests.support.releases import unpack
 from tests.support.tiny_gguf import TOKENS, write_gguf
 from tests.support.tiny_llama import SMALL, config_of, write_model
 
-FIRST = Compute(packing=1)
+PACKING_V1 = Compute(packing=1)
 
 
 @pytest.fixture(autouse=True)
@@ -106,7 +106,7 @@ def test_qwen3_8b_in_q4_k_m_takes_at_most_5_45_bits() -> None:
 def test_other_files_keep_their_profile(tmp_path: Path, kind: str) -> None:
     path = tmp_path / "tiny.gguf"
     files = locate(str(write(path, kind) if kind == "Q4_0" else write_k_quants(path, kind)))
-    assert load_target(files).profile == load_target(files, compute=FIRST).profile
+    assert load_target(files).profile == load_target(files, compute=PACKING_V1).profile
 
 
 def test_an_unknown_version_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -115,7 +115,7 @@ def test_an_unknown_version_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(PACKING, "new")
     with pytest.raises(ModelError, match="DSDP_PACKING is 'new'"):
         _loader._packing_version(Compute())
-    assert _loader._packing_version(FIRST) == 1
+    assert _loader._packing_version(PACKING_V1) == 1
 
 
 @pytest.mark.slow

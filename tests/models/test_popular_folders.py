@@ -41,11 +41,11 @@ from tests.models.popular_folders import HYBRIDS, KINDS, WHOLE_ONLY, by_transfor
 from tests.models.random_scenarios import live, read
 from tests.models.test_split_model import Group
 
-ONE = Compute(threads=1, engine=TORCH, cache_tokens=9000, max_context=600)
+COMPUTE = Compute(threads=1, engine=TORCH, cache_tokens=9000, max_context=600)
 Folders = Callable[[str], Path]
 
 
-def each(names: Any, *usual: str) -> Any:
+def for_models(names: Any, *usual: str) -> Any:
     """Parametrize over ``names``. Those not in `usual` run only in `make slow`."""
     every = [name if name in usual else pytest.param(name, marks=pytest.mark.slow) for name in names]
     return pytest.mark.parametrize("name", every)
@@ -75,11 +75,11 @@ def target_of(folder: Path, threads: int = 1, cache_tokens: int | None = 900, ma
 
 def draft_of(folder: Path, cache_tokens: int | None = 900, max_context: int = 600) -> Any:
     """Load as a draft model, which has the target's logits but skips the slow probe."""
-    return load_draft(files_of(folder), ONE, cache_tokens, max_context)
+    return load_draft(files_of(folder), COMPUTE, cache_tokens, max_context)
 
 
 @pytest.mark.usual("nemotron-3-nano", "gpt-oss-20b")
-@each(KINDS, "qwen3.6-35b-a3b-fp8", "nemotron-3-nano", "inkling-2-mini", "gpt-oss-20b", "devstral-small-2")
+@for_models(KINDS, "qwen3.6-35b-a3b-fp8", "nemotron-3-nano", "inkling-2-mini", "gpt-oss-20b", "devstral-small-2")
 def test_logits_are_those_of_transformers(folders: Folders, name: str) -> None:
     """Beyond the windows and the indexer's budget, from checkpoints and by replay. Also checks the support verdict."""
     folder, text = folders(name), np.random.default_rng(5).integers(20, VOCABULARY, 75).tolist()
@@ -116,7 +116,7 @@ def test_beyond_one_bucket_of_the_attention(folders: Folders, name: str) -> None
     assert np.linalg.norm(found.logits - wanted.numpy()) < 1e-4 * np.linalg.norm(found.logits)
 
 
-def twin(target: Any) -> Any:
+def clone_target(target: Any) -> Any:
     """Another verifier of the same model, with a cache of its own."""
     other = copy.copy(target._engine.model)
     other.reserve(other.slots, 3)
@@ -124,11 +124,11 @@ def twin(target: Any) -> Any:
 
 
 @pytest.mark.slow
-@each(KINDS, "qwen3.6-35b-a3b")
+@for_models(KINDS, "qwen3.6-35b-a3b")
 def test_rows_are_those_of_the_target_alone(folders: Folders, name: str) -> None:
     target = target_of(folders(name))
     assert target.profile.identical and state_form(target) is None
-    live([target, twin(target)], twin(target), rows=30, seed=1, longest=50)
+    live([target, clone_target(target)], clone_target(target), rows=30, seed=1, longest=50)
 
 
 @pytest.mark.campaign
@@ -140,7 +140,7 @@ def test_ten_thousand_rows(folders: Folders, monkeypatch: Any, name: str, precis
     monkeypatch.setattr(loading, "precision", lambda stored, device: precision)
     target = target_of(folders(name), threads)
     assert target.profile.identical
-    live([target, twin(target)], twin(target), rows=560, seed=len(name) + 100 * threads + precision.itemsize)
+    live([target, clone_target(target)], clone_target(target), rows=560, seed=len(name) + 100 * threads + precision.itemsize)
 
 
 @pytest.mark.campaign
@@ -149,26 +149,26 @@ def test_layers_so_wide_that_threads_share_them(tmp_path: Path, threads: int) ->
     sizes = {"hidden_size": 1024, "intermediate_size": 2200, "linear_key_head_dim": 128, "linear_value_head_dim": 128}
     target = target_of(write("qwen3.8-27b", tmp_path, initializer_range=0.03, **sizes), threads)
     assert target.profile.identical
-    live([target, twin(target)], twin(target), rows=300, seed=threads)
+    live([target, clone_target(target)], clone_target(target), rows=300, seed=threads)
 
 
 @pytest.mark.slow
-@each([name for name in KINDS if name not in WHOLE_ONLY and KINDS[name].family != "mamba2"], "qwen3.8-27b")
+@for_models([name for name in KINDS if name not in WHOLE_ONLY and KINDS[name].family != "mamba2"], "qwen3.8-27b")
 def test_split_model_survives_a_lost_stage(folders: Folders, name: str) -> None:
     files, rng = locate(str(folders(name))), np.random.default_rng(1)
-    group = Group(files, [2], layers_of(files), 9000, compute=ONE)
+    group = Group(files, [2], layers_of(files), 9000, compute=COMPUTE)
 
-    def lose() -> None:
+    def drop_stage() -> None:
         group.lost = {0} if rng.random() < 0.3 else set()
 
-    live([group.target], target_of(folders(name)), rows=20, seed=2, longest=50, meanwhile=lose)
+    live([group.target], target_of(folders(name)), rows=20, seed=2, longest=50, meanwhile=drop_stage)
 
 
 @pytest.mark.slow
 def test_stage_checkpoints_match_the_head(folders: Folders) -> None:
     """So a prefix that the head reports as cached needs no catch-up, although only one node has attention."""
     files, prompt = locate(str(folders("nemotron-3-nano"))), np.random.default_rng(1).integers(0, 500, 150).tolist()
-    group = Group(files, [1, 2], layers_of(files), 9000, compute=ONE)
+    group = Group(files, [1, 2], layers_of(files), 9000, compute=COMPUTE)
     target: Any = group.target
     read(target, "one", prompt, 64)
     group.lost = {1}
@@ -181,10 +181,10 @@ def test_stage_checkpoints_match_the_head(folders: Folders) -> None:
     assert [stage._model.trail.recomputed for stage in group.stages] == [0, 0]
 
 
-@each(WHOLE_ONLY)
+@for_models(WHOLE_ONLY)
 def test_unsplittable_model_gets_advice(folders: Folders, name: str) -> None:
     with pytest.raises(UnsupportedModel, match="without --layers"):
-        load_stage(files_of(folders(name)), range(2, 4), ONE, 900, 600)
+        load_stage(files_of(folders(name)), range(2, 4), COMPUTE, 900, 600)
 
 
 def test_probe_detects_gate_errors_in_odd_sized_passes(folders: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,13 +205,13 @@ def test_probe_detects_gate_errors_in_odd_sized_passes(folders: Folders, monkeyp
     assert settle_chains(loaded, 32, cpu=False)[0].floor == 32
 
 
-@pytest.mark.parametrize("times", [torch.nn.functional.linear, lambda rows, weight: rows @ weight.T])
+@pytest.mark.parametrize("matmul", [torch.nn.functional.linear, lambda rows, weight: rows @ weight.T])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32], ids=str)
-def test_small_products_in_sixteen_bits_do_not_mind_the_number_of_rows(times: Any, dtype: Any) -> None:
+def test_small_bfloat16_products_are_batch_invariant(matmul: Any, dtype: Any) -> None:
     seeded = torch.Generator().manual_seed(1)
     rows, weight = (torch.randn(count, 64, generator=seeded).to(dtype) for count in (6000, 16))
     with model.BatchInvariantMode(torch.bfloat16):
-        found = [torch.cat([times(some, weight) for some in rows.split(size)]) for size in (2, 30)]
+        found = [torch.cat([matmul(some, weight) for some in rows.split(size)]) for size in (2, 30)]
     assert found[0].equal(found[1])
 
 
@@ -225,7 +225,7 @@ def test_batch_invariance_holds_for_any_gates(folders: Folders, monkeypatch: Any
         monkeypatch.setattr(model, "BatchInvariantMode", nullcontext)
     target = target_of(folders(name))
     if target.profile.identical:
-        live([target], twin(target), rows=150, seed=3, longest=60)
+        live([target], clone_target(target), rows=150, seed=3, longest=60)
 
 
 @pytest.mark.slow
@@ -274,15 +274,15 @@ def test_states_and_context_fit_in_memory(folders: Folders, monkeypatch: pytest.
 def test_rejection_matches_loading_and_suggests_a_command(folders: Folders, changes: Any, why: str) -> None:
     folder = folders("llama-3.1-8b")
     before = config_of(folder)
-    told = refusal(before | changes)
-    assert why in told and "--model ORG/NAME-GGUF" in told
+    reason = refusal(before | changes)
+    assert why in reason and "--model ORG/NAME-GGUF" in reason
     (folder / "config.json").write_text(json.dumps(before | changes))
     try:
         with pytest.raises(UnsupportedModel) as caught:
             draft_of(folder)
     finally:
         (folder / "config.json").write_text(json.dumps(before))
-    assert str(caught.value).endswith(told)
+    assert str(caught.value).endswith(reason)
 
 
 @pytest.mark.slow

@@ -102,7 +102,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
         yield server
 
 
-def left(data_directory: Path) -> list[str]:
+def stored_names(data_directory: Path) -> list[str]:
     """Names in the data directory, but for locks."""
     return sorted(path.name for path in data_directory.parent.glob("*/*") if path.suffix != ".lock")
 
@@ -118,7 +118,7 @@ def test_pull_fetches_and_rounds_once(hub: Hub, data_directory: Path) -> None:
     sent = hub.sent.copy()
     pull("small")
     assert hub.sent == sent == {"model.safetensors": (hub.folder / "acme/small/model.safetensors").stat().st_size}
-    assert left(data_directory) == ["small-model"], "no temporary files remain"
+    assert stored_names(data_directory) == ["small-model"], "no temporary files remain"
     whole, rounded = (
         read_safetensors(folder / "model.safetensors")
         for folder in (hub.folder / "acme/small", data_directory / "small-model")
@@ -162,12 +162,12 @@ def test_download_resumes(hub: Hub, data_directory: Path) -> None:
     with pytest.raises(KeyboardInterrupt):
         pull("small", killed)
     (part,) = (data_directory.parent / "downloads").glob("*.incomplete")
-    kept = part.stat().st_size
-    assert kept > 0
+    partial_size = part.stat().st_size
+    assert partial_size > 0
     hub.sent.clear()
     pull("small")
-    assert hub.sent["model.safetensors"] == (hub.folder / "acme/small/model.safetensors").stat().st_size - kept
-    assert left(data_directory) == ["small-model"]
+    assert hub.sent["model.safetensors"] == (hub.folder / "acme/small/model.safetensors").stat().st_size - partial_size
+    assert stored_names(data_directory) == ["small-model"]
 
 
 def test_weights_in_the_cache_are_not_fetched_again(hub: Hub, tmp_path: Path, data_directory: Path) -> None:
@@ -182,7 +182,7 @@ def test_wrong_bytes_are_refused(hub: Hub, data_directory: Path) -> None:
     hub.wrong.add("model.safetensors")
     with pytest.raises(ModelError, match=r"acme/small:model\.safetensors: .* failed its checksum"):
         pull("small")
-    assert left(data_directory) == []
+    assert stored_names(data_directory) == []
 
 
 def test_failed_download_reports_why(hub: Hub, data_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -194,7 +194,7 @@ def test_failed_download_reports_why(hub: Hub, data_directory: Path, monkeypatch
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     with pytest.raises(ModelError, match="is not downloaded, and HF_HUB_OFFLINE prevents downloading it"):
         pull("small")
-    assert left(data_directory) == []
+    assert stored_names(data_directory) == []
 
 
 def test_disk_space_is_checked_before_download(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -76,19 +76,19 @@ def small(family: str, **fields: Any) -> Any:
         changes = {key: value for key, value in changes.items() if not isinstance(known[key], list | dict)}
         config = kind(**changes | ({"num_key_value_heads": 4} if family in COMPRESSED else {}) | fields)
         torch.manual_seed(1)
-        whole = AutoModelForCausalLM.from_config(config).float().eval()
-    for weight in whole.parameters():
+        hf_model = AutoModelForCausalLM.from_config(config).float().eval()
+    for weight in hf_model.parameters():
         weight.data *= 4 if weight.ndim > 1 else 1  # attention far from uniform
-    set_experts(whole)
-    return whole
+    set_experts(hf_model)
+    return hf_model
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_family_computes_the_same_along_paths(family: str) -> None:
-    whole = small(family)
-    reference = Reference(whole, 300)
-    reference.compare(PathModel(whole, 512, 300))
+    hf_model = small(family)
+    reference = Reference(hf_model, 300)
+    reference.compare(PathModel(hf_model, 512, 300))
 
 
 WINDOWED: dict[str, dict[str, Any]] = {
@@ -102,16 +102,16 @@ WINDOWED: dict[str, dict[str, Any]] = {
 def test_long_sliding_window_is_applied_and_checked(family: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Some families pass the window to their masks, but not to the attention function."""
     fields = WINDOWED[family] | {"sliding_window": 100}
-    whole = small(family, **fields)
+    hf_model = small(family, **fields)
     text = torch.randint(0, 300, (1, 200), generator=torch.Generator().manual_seed(3))
-    whole.set_attn_implementation("eager")
+    hf_model.set_attn_implementation("eager")
     with torch.inference_mode():
-        right = whole(input_ids=text, use_cache=False).logits[0, -1].numpy()
-    reference, model = Reference(whole, 300), PathModel(whole, 512, 300)
+        expected = hf_model(input_ids=text, use_cache=False).logits[0, -1].numpy()
+    reference, model = Reference(hf_model, 300), PathModel(hf_model, 512, 300)
     reference.compare(model)
     at = np.arange(200, dtype=np.int32)
     found = model.logits(model.forward(text[0].numpy(), at, at, np.tile(at, (200, 1))))[-1]
-    assert np.linalg.norm(found - right) < 1e-3 * np.linalg.norm(right)
+    assert np.linalg.norm(found - expected) < 1e-3 * np.linalg.norm(expected)
     monkeypatch.setattr(attention.Plan, "groups", lambda plan, window, groups=attention.Plan.groups: groups(plan, None))
     with pytest.raises(UnsupportedModel, match="gives different logits"):
         reference.compare(model)

@@ -34,7 +34,7 @@ from reference_nodes.runtime.executors import VerifyExecutor
 from tests.models.test_batch_invariance import campaign
 from tests.models.test_split_model import Group
 
-ONE = Compute(threads=1, engine=TORCH, cache_tokens=900, max_context=600)
+COMPUTE = Compute(threads=1, engine=TORCH, cache_tokens=900, max_context=600)
 GREEDY = Sampling(method=0, temperature=0, top_k=0, top_p=65536, seed=1)
 KINDS = ["sliding_attention", "full_attention", "sliding_attention"]
 FAMILIES: dict[str, dict[str, Any]] = {
@@ -45,7 +45,7 @@ FAMILIES: dict[str, dict[str, Any]] = {
 
 
 def group_of(files: ModelFiles, *cuts: int) -> Group:
-    return Group(files, cuts, layers_of(files), 900, compute=ONE)
+    return Group(files, cuts, layers_of(files), 900, compute=COMPUTE)
 
 
 @pytest.mark.usual("qwen3_moe")
@@ -53,7 +53,7 @@ def group_of(files: ModelFiles, *cuts: int) -> Group:
 def test_rows_are_those_of_the_whole_model(tmp_path: Path, family: str) -> None:
     """Windows, tied embeddings, scaled ones, experts: chains and trees of several sessions."""
     files = locate(str(write_random_model(family, tmp_path, **FAMILIES[family])))
-    whole, group = load_target(files, compute=ONE), group_of(files, 1)
+    whole, group = load_target(files, compute=COMPUTE), group_of(files, 1)
     assert campaign(group.target, whole, seed=1, rounds=2, largest=4, longest=40) > 4  # type: ignore[arg-type]
     assert not group.target.profile.identical and whole.profile.identical, "other machines may have other kernels"
     digests = group.stages[0].held.digests
@@ -64,7 +64,7 @@ def test_rows_are_those_of_the_whole_model(tmp_path: Path, family: str) -> None:
 @pytest.mark.slow
 def test_three_machines_one_of_which_is_replaced(tmp_path: Path) -> None:
     files = locate(str(write_random_model("qwen3", tmp_path, num_hidden_layers=4)))
-    whole, group = load_target(files, compute=ONE), group_of(files, 1, 2)
+    whole, group = load_target(files, compute=COMPUTE), group_of(files, 1, 2)
     prompt = np.random.default_rng(2).integers(0, 500, 70).tolist()
     for lost in (set(), {0}, {1}):
         prompt += [5, 6]
@@ -76,9 +76,9 @@ def test_three_machines_one_of_which_is_replaced(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_a_part_reads_its_own_tensors_alone(tmp_path: Path) -> None:
     folder = write_random_model("llama", tmp_path / "whole", num_hidden_layers=4, tie_word_embeddings=True)
-    expected = load_target(locate(str(folder)), compute=ONE)
-    head = load_head(locate(str(without_others(folder, tmp_path / "head", range(2)))), 2, ONE)
-    stage = load_stage(locate(str(without_others(folder, tmp_path / "stage", range(2, 4)))), range(2, 4), ONE)
+    expected = load_target(locate(str(folder)), compute=COMPUTE)
+    head = load_head(locate(str(without_others(folder, tmp_path / "head", range(2)))), 2, COMPUTE)
+    stage = load_stage(locate(str(without_others(folder, tmp_path / "stage", range(2, 4)))), range(2, 4), COMPUTE)
     assert head.held.text == stage.held.text and len(stage.held.digests) == 2
     model: Any = stage._model  # type: ignore[attr-defined]
     size, layer = (sum(each.numel() for each in part.parameters()) for part in (model._head, model._own[2]))
@@ -105,7 +105,7 @@ def test_unsplittable_model_is_rejected(tmp_path: Path) -> None:
     files = locate(str(write_random_model("llama", tmp_path)))
     with pytest.raises(ModelError, match=r"llama\.cpp was chosen"):
         load_stage(files, range(1, 2), Compute(engine="llama.cpp"))
-    stage = load_stage(files, range(1, 2), ONE)
+    stage = load_stage(files, range(1, 2), COMPUTE)
     with pytest.raises(BadRequest, match="7 bytes for 1 rows"):
         stage.compute([0], [0], bytes(7))
     own = load_stage(files, range(1, 2), Compute(threads=1))
@@ -124,14 +124,14 @@ def test_layers_that_need_more_than_rows(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(LlamaModel, "forward", forward)
     monkeypatch.setattr(LlamaDecoderLayer, "forward", lambda self, x, extra=None, **more: plain(self, x, **more))
     with pytest.raises(UnsupportedModel, match="need more than the previous layer's output"):
-        load_head(locate(str(write_random_model("llama", tmp_path))), 1, ONE)
+        load_head(locate(str(write_random_model("llama", tmp_path))), 1, COMPUTE)
 
 
 @pytest.mark.slow
 def test_loaded_head_and_stage_match_the_unsplit_model(tmp_path: Path) -> None:
     """Two sessions' forwards at a time give the tokens of the whole model."""
     name = str(write_random_model("qwen3", tmp_path))
-    head, stage = (load_some(name, layers, lambda text: None, ONE) for layers in ("0:1", "1:"))
+    head, stage = (load_some(name, layers, lambda text: None, COMPUTE) for layers in ("0:1", "1:"))
     assert isinstance(head, LoadedHead) and isinstance(stage, LoadedStage)
     assert fits(head.own, stage.offer, None)
     layout = cut(head.own, [(LayerRange(1, 1, 2), stage.offer)])
@@ -140,10 +140,10 @@ def test_loaded_head_and_stage_match_the_unsplit_model(tmp_path: Path) -> None:
     assert stage.executor.run(SeatWork(1, 2, layout.slots, layout.max_context)) is None
     work = {key: VerifyWork((ScoreItem(key, (7, 8, key), (5,), (0,), GREEDY, (), 9),), None, ()) for key in range(2)}
     found = {key: head.executor.run(each) for key, each in work.items()}
-    whole = VerifyExecutor(load_target(locate(name), compute=ONE))
-    for key, asked in found.items():
-        assert isinstance(asked, RowsWanted)
-        rows = stage.executor.run(asked.work)
+    whole = VerifyExecutor(load_target(locate(name), compute=COMPUTE))
+    for key, request in found.items():
+        assert isinstance(request, RowsWanted)
+        rows = stage.executor.run(request.work)
         assert isinstance(rows, LayersDone)
-        done = head.executor.run(RowsGiven(rows.rows, forward=asked.forward))
+        done = head.executor.run(RowsGiven(rows.rows, forward=request.forward))
         assert isinstance(done, VerifyDone) and done.walks == whole.run(work[key]).walks

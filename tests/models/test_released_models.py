@@ -48,17 +48,17 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
         yield server
 
 
-def test_fetched_layers_are_there_and_more_can_come(hub: Hub) -> None:
+def test_partial_download_is_reused_and_extended(hub: Hub) -> None:
     files, whole = obtain_layers("acme/tiny", lambda files: range(1, 2)), locate(str(SOURCE))
     assert not hub.asked and [model.in_part for model in _model_info.stored() if model.name == "acme/tiny"] == [True]
-    mine, right = (_loader.open_model(each, range(1, 2)).digests for each in (files, whole))
-    assert mine == right and weights_id(files) == weights_id(whole)
+    digests, expected_digests = (_loader.open_model(each, range(1, 2)).digests for each in (files, whole))
+    assert digests == expected_digests and weights_id(files) == weights_id(whole)
     assert files.path is not None and obtain_layers("acme/tiny", lambda files: range(1)) == files
     assert (files.path / "model.safetensors").read_bytes() == (SOURCE / "model.safetensors").read_bytes()
     assert hub.sent == {"model.safetensors": 20_832 - 2208}, "only the bytes between the header and layer 1"
 
 
-def test_kept_weights_are_mapped(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_packed_weights_of_0_3_0_are_mapped(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(PACKING, "1")
 
     def computed() -> tuple[bytes, bytes]:
@@ -68,13 +68,13 @@ def test_kept_weights_are_mapped(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> N
         target = load_target(locate(f"{SOURCE}:q4"), cache_tokens=64)
         return rows, target.score([TreeRequest("s", [1, 2, 3])])[0].row(0).tobytes()
 
-    anew, mapped = computed(), []  # a model this small is not cached
+    expected, mapped = computed(), []  # a model this small is not cached
     monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
     monkeypatch.setattr(_weight_cache.Form, "_make", lambda *arguments: pytest.fail("packed again"))
     monkeypatch.setattr(
         _weight_cache, "map_file", lambda path, real=_weight_cache.map_file: mapped.append(path) or real(path)
     )
-    assert computed() == anew and len(set(mapped)) == 2 and not hub.asked
+    assert computed() == expected and len(set(mapped)) == 2 and not hub.asked
 
 
 def test_packed_weights_of_0_5_0_are_mapped(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -116,8 +116,8 @@ def test_pulled_and_converted_models_keep_their_weights(
     gguf = SAMPLES / "tiny.gguf"
     with monkeypatch.context() as patch:
         patch.setenv("DSDP_HOME", str(tmp_path / "empty"))
-        anew = content(locate(str(gguf)))
+        expected = content(locate(str(gguf)))
     entry = replace(models_store.PULLABLE["smollm2"], sha256=conversion_cache.sha256_of(gguf), directory="tiny-pulled")
     monkeypatch.setitem(models_store.PULLABLE, "tiny", entry)
     monkeypatch.setattr(conversion_cache, "write_safetensors", lambda *arguments: pytest.fail("converted again"))
-    assert content(pull("tiny")) == content(locate(str(gguf))) == anew and not hub.asked
+    assert content(pull("tiny")) == content(locate(str(gguf))) == expected and not hub.asked

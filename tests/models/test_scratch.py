@@ -11,7 +11,7 @@ import pytest
 
 from dsdpmodels.files.scratch import scratch
 
-BUSY = """
+HOLD_SCRATCH_SCRIPT = """
 import sys
 from pathlib import Path
 from dsdpmodels.files.scratch import scratch
@@ -31,7 +31,7 @@ def test_folder_is_removed_on_context_exit(tmp_path: Path) -> None:
 
 def test_cleanup_removes_only_abandoned_folders(tmp_path: Path) -> None:
     others = [
-        subprocess.Popen([sys.executable, "-c", BUSY, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        subprocess.Popen([sys.executable, "-c", HOLD_SCRATCH_SCRIPT, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         for _ in range(2)
     ]
     for process in others:

@@ -89,7 +89,7 @@ def test_every_row_is_that_of_the_whole_model(tmp_path: Path, cuts: Sequence[int
 
 
 @pytest.mark.slow
-def test_a_width_with_padding_and_layers_that_two_have(tmp_path: Path) -> None:
+def test_padded_width_and_overlapping_layers(tmp_path: Path) -> None:
     check(ModelFiles("llama", "random", write_model(tmp_path, ODD)), (2,), 3, more=1)
 
 
@@ -167,30 +167,30 @@ def test_stage_is_lost_again_during_restore(tmp_path: Path) -> None:
     whole, group = load_target(files, compute=ONE_THREAD), Group(files, (2,), 4)
     prompt = np.random.default_rng(3).integers(0, 512, 600).tolist()
     group.target.prefill("s", prompt, 600)
-    group.lost, answer, told = {0}, group.ask, []
+    group.lost, original_ask, restored_rows = {0}, group.ask, []
 
     def ask(wanted: RowsWanted) -> RowsGiven:
         if not wanted.work.wanted:
-            told.append(len(wanted.work.slots))
-            if len(told) == 2:
+            restored_rows.append(len(wanted.work.slots))
+            if len(restored_rows) == 2:
                 group.lost = {0}
-        return answer(wanted)
+        return original_ask(wanted)
 
     group.target._engine.model._ask = ask  # type: ignore[attr-defined]
     ours, theirs = (target.score([TreeRequest("s", [*prompt, 1])])[0].row(0) for target in (group.target, whole))
-    assert ours.tobytes() == theirs.tobytes() and told == [256, 256, 256, 256, 88]
+    assert ours.tobytes() == theirs.tobytes() and restored_rows == [256, 256, 256, 256, 88]
 
 
 def test_missing_stage_fails_dependent_sessions(tmp_path: Path) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
     whole, group = load_target(files, compute=ONE_THREAD), Group(files, (2,), 4)
     model: Any = group.target._engine.model  # type: ignore[attr-defined]
-    request, answer = TreeRequest("s", [1, 2, 3], [4], [0]), model._ask
+    request, original_ask = TreeRequest("s", [1, 2, 3], [4], [0]), model._ask
     group.target.score([request])
     model._ask = lambda wanted: RowsGiven(b"", error="layers 2 to 4 lay on paul, which is gone")
     with pytest.raises(PartMissing, match="lay on paul"):
         group.target.score([TreeRequest("s", [1, 2, 3, 4, 5])])
-    model._ask = answer
+    model._ask = original_ask
     ours, theirs = (target.score([request])[0].row(1) for target in (group.target, whole))
     assert ours.tobytes() == theirs.tobytes()
 
@@ -221,26 +221,26 @@ def _without_others(model: Path, copy: Path, part: range) -> ModelFiles:
 
 
 @pytest.mark.parametrize(
-    ("slots", "parents", "says"),
+    ("slots", "parents", "message"),
     [
         ([9], [9], "outside 0 to 7"), ([-1], [0], "outside 0 to 7"), ([1, 1], [1, 1], "the same slot"),
         ([2], [3], "nothing was computed"), ([2, 3], [3, 3], "nothing was computed"), ([], [], "at least one"),
         ([1], [], "one of each"),
     ],
 )  # fmt: skip
-def test_a_stage_refuses_what_it_cannot_compute(slots: list[int], parents: list[int], says: str) -> None:
-    places = SlotTable(8, 4)
-    places.put([0], [0])
-    with pytest.raises(BadRequest, match=says):
-        places.put(slots, parents)
-    assert places.positions.tolist() == [0] + [-1] * 7
+def test_a_stage_refuses_what_it_cannot_compute(slots: list[int], parents: list[int], message: str) -> None:
+    table = SlotTable(8, 4)
+    table.put([0], [0])
+    with pytest.raises(BadRequest, match=message):
+        table.put(slots, parents)
+    assert table.positions.tolist() == [0] + [-1] * 7
 
 
 def test_a_path_is_no_longer_than_the_context() -> None:
-    places = SlotTable(8, 3)
-    assert places.put([4, 2, 7, 1], [4, 4, 2, 2]).tolist() == [0, 1, 2, 2]
+    table = SlotTable(8, 3)
+    assert table.put([4, 2, 7, 1], [4, 4, 2, 2]).tolist() == [0, 1, 2, 2]
     with pytest.raises(ContextFull, match="position 3 is beyond max_context 3"):
-        places.put([0], [7])
+        table.put([0], [7])
 
 
 def test_layers_that_a_model_does_not_have(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from dsdproto.policy._layer_split import offered, usable
 from tests.support.tiny_llama import SMALL, write_model
 
 MB = 1_000_000
-LAYER, HEAD, EACH, BESIDE = 134 * MB, 201 * MB, 16_384, 16_384
+LAYER_BYTES, HEAD_BYTES, KV_BYTES, OTHER_BYTES = 134 * MB, 201 * MB, 16_384, 16_384
 """Bytes in SmolLM2-1.7B: per layer, for the output head, per position and layer, and per position otherwise."""
 
 
@@ -33,10 +33,10 @@ LAYER, HEAD, EACH, BESIDE = 134 * MB, 201 * MB, 16_384, 16_384
     ],
 )
 def test_layers_reserve_memory_for_context(free: int, context: int, head: int, stage: int) -> None:
-    room, positions = int(FILLED * free * MB), context + memory.ROOM
-    sizes = [LAYER] * 24
-    assert layers_within(room - HEAD, sizes, positions, EACH, BESIDE) == head
-    assert layers_within(room, sizes, places(positions, range(12, 24)), EACH, BESIDE) == stage
+    budget, positions = int(FILLED * free * MB), context + memory.ROOM
+    sizes = [LAYER_BYTES] * 24
+    assert layers_within(budget - HEAD_BYTES, sizes, positions, KV_BYTES, OTHER_BYTES) == head
+    assert layers_within(budget, sizes, places(positions, range(12, 24)), KV_BYTES, OTHER_BYTES) == stage
 
 
 def test_head_leaves_spare_memory_on_stages() -> None:
@@ -46,7 +46,7 @@ def test_head_leaves_spare_memory_on_stages() -> None:
         assert usable(offered(wanted)) <= 0.9 * offered(wanted) or wanted < 7
 
 
-def give(monkeypatch: pytest.MonkeyPatch, free: int) -> None:
+def set_free_memory(monkeypatch: pytest.MonkeyPatch, free: int) -> None:
     monkeypatch.setattr(memory, "free_bytes", lambda: free)
     monkeypatch.setattr(memory, "taken_bytes", lambda: 0)
     monkeypatch.setattr(_stage_memory, "PROGRAM", 0)
@@ -57,18 +57,18 @@ def test_context_gets_the_remaining_memory(tmp_path: Path, monkeypatch: pytest.M
     files = locate(str(write_model(tmp_path / "model", SMALL)))
     opened = open_model(files)
     layer = size_of(of_part(plan(opened.config, opened.weights, q4=False), range(1)))
-    each, beside = 2 * 2 * 32 * 4, 2 * 128 * 4
+    kv_bytes, other_bytes = 2 * 2 * 32 * 4, 2 * 128 * 4
     short, long = Compute(max_context=600), Compute(max_context=1500)
 
     def needed(layers: int, positions: int) -> int:
-        return layers * layer + positions * (layers * each + beside)
+        return layers * layer + positions * (layers * kv_bytes + other_bytes)
 
-    give(monkeypatch, int((needed(3, places(600 + memory.ROOM, range(1, 4))) + 1000) / FILLED))
+    set_free_memory(monkeypatch, int((needed(3, places(600 + memory.ROOM, range(1, 4))) + 1000) / FILLED))
     assert fitting(files, 1, short) == 4
     assert fitting(files, 1, long) < 4, "a longer context leaves memory for fewer layers"
     stage = load_stage(files, range(1, 4))
     assert 600 + memory.ROOM <= usable(stage.held.slots) < 620 + memory.ROOM
-    give(monkeypatch, 2 * memory.free_bytes())
+    set_free_memory(monkeypatch, 2 * memory.free_bytes())
     assert load_stage(files, range(1, 4)).held.slots > 1500, "more memory allows a longer context"
     assert usable(load_stage(files, range(1, 4), Compute(cache_tokens=700)).held.slots) == 700
     assert load_head(files, 1, Compute(cache_tokens=700)).held.slots == 700

@@ -35,7 +35,7 @@ TEMPLATES = {
     "white space": "  {% for m in messages %}\n  {{- m.content | trim }}\n  {% endfor %}\n",
     "no name": "{{ messages[0].name is defined }}",
 }
-TALK = [
+MESSAGES = [
     {"role": "user", "content": " the hello é\n", "name": None},
     {"role": "assistant", "content": "<b> \"a\" & 'b'"},
 ]
@@ -49,8 +49,8 @@ def theirs(directory: Path) -> Any:
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_templates_match_transformers(tmp_path: Path, name: str) -> None:
     write_tokenizer(tmp_path, {"chat_template": TEMPLATES[name] + CONTENTS})
-    right = theirs(tmp_path).apply_chat_template(TALK, add_generation_prompt=True, return_dict=False)
-    assert Text(tmp_path).encode_chat(TALK) == right
+    expected = theirs(tmp_path).apply_chat_template(MESSAGES, add_generation_prompt=True, return_dict=False)
+    assert Text(tmp_path).encode_chat(MESSAGES) == expected
 
 
 @pytest.mark.parametrize(
@@ -121,7 +121,7 @@ def test_an_added_token_in_the_wrong_place_is_refused(tmp_path: Path) -> None:
 def test_template_failure_is_one_line(tmp_path: Path, template: str, why: str) -> None:
     text = Text(write_tokenizer(tmp_path, {"chat_template": template}))
     with pytest.raises(UnsupportedModel, match=why) as caught:
-        text.encode_chat(TALK)
+        text.encode_chat(MESSAGES)
     assert "\n" not in str(caught.value)
 
 
@@ -160,12 +160,12 @@ def test_control_tokens_in_messages_are_text(folder: Path, pieces: list[str]) ->
     ids = ours.encode_chat([{"role": "h", "content": content}])
     control = {transformers.convert_tokens_to_ids(token) for token in CONTROL}
     assert [i for i in ids if i in control] == [1, 2, 1, NEXT + 1], "only the template adds control tokens"
-    said = re.sub("[\ufdd0-\ufdef]", "", content)
+    cleaned = re.sub("[\ufdd0-\ufdef]", "", content)
     shown = transformers.decode(ids, skip_special_tokens=False).replace(" ", "")
-    assert shown == f"<s>h\n{said}</s><s>a\n<th>\n\n!".replace(" ", "")
-    if not any(token in said for token in CONTROL):
-        talk = [{"role": "h", "content": said}]
-        assert ids == transformers.apply_chat_template(talk, add_generation_prompt=True, return_dict=False)
+    assert shown == f"<s>h\n{cleaned}</s><s>a\n<th>\n\n!".replace(" ", "")
+    if not any(token in cleaned for token in CONTROL):
+        messages = [{"role": "h", "content": cleaned}]
+        assert ids == transformers.apply_chat_template(messages, add_generation_prompt=True, return_dict=False)
 
 
 def test_control_tokens_in_tools_are_text(tmp_path: Path) -> None:
@@ -208,7 +208,7 @@ def test_templates_with_names(tmp_path: Path) -> None:
     text = Text(write_tokenizer(tmp_path, {"chat_template": named}))
     assert text.decode(text.encode_chat([{"role": "user", "content": " a"}])) == "the a"
     with pytest.raises(UnsupportedModel, match="none of its chat templates is called default"):
-        Text(write_tokenizer(tmp_path, {"chat_template": named[:1]})).encode_chat(TALK)
+        Text(write_tokenizer(tmp_path, {"chat_template": named[:1]})).encode_chat(MESSAGES)
 
 
 def test_files_that_an_editor_saved(tmp_path: Path) -> None:
@@ -229,7 +229,7 @@ def test_older_files(tmp_path: Path) -> None:
 def test_named_tokens(tmp_path: Path) -> None:
     write_tokenizer(tmp_path, {"bos_token": None, "chat_template": "{{ bos_token }}" + CONTENTS})
     (tmp_path / "special_tokens_map.json").write_text(json.dumps({"bos_token": {"content": "<s>"}}))
-    assert Text(tmp_path).encode_chat(TALK)[0] == 1
+    assert Text(tmp_path).encode_chat(MESSAGES)[0] == 1
 
 
 def test_vocabulary_digest_follows_file_contents(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

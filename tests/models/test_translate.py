@@ -31,10 +31,10 @@ class MockWriter:
     name, max_context = "knows", 4096
 
     def __init__(self, story: str) -> None:
-        self.story, self.asked, self.released = story, 0, 0
+        self.story, self.calls, self.released = story, 0, 0
 
     def write(self, key: Hashable, text: str, tokens: int) -> str:
-        self.asked += 1
+        self.calls += 1
         return self.story[len(text) :][: 4 * tokens] if self.story.startswith(text) else ""
 
     def release(self, key: Hashable) -> None:
@@ -47,7 +47,7 @@ def directory() -> Path:
     return Path(str(resources.files("dsdpmodels") / "shipped" / "smollm2-135m-instruct"))
 
 
-def guesses(drafter: TranslatingDraft, ids: Sequence[int], nodes: tuple[int, ...] = (0,)) -> list[list[int]]:
+def draft_ids(drafter: TranslatingDraft, ids: Sequence[int], nodes: tuple[int, ...] = (0,)) -> list[list[int]]:
     (found,) = drafter.expand([ExpandRequest("s", ids, nodes=nodes)])
     return [[] if each.ids is None else each.ids.tolist() for each in found]
 
@@ -56,9 +56,9 @@ def test_drafted_text_becomes_target_tokens(directory: Path) -> None:
     text, writer = Text(directory), MockWriter(STORY)
     drafter = TranslatingDraft(writer, text, vocabulary(directory)[0])
     ids = text.encode(STORY)
-    right = sum(guesses(drafter, ids[:end]) == [[ids[end]]] for end in range(1, len(ids)))
-    assert right >= 0.9 * (len(ids) - 1)  # a draft that stops mid-word ends in a different token
-    assert writer.asked <= len(ids) / 3
+    hits = sum(draft_ids(drafter, ids[:end]) == [[ids[end]]] for end in range(1, len(ids)))
+    assert hits >= 0.9 * (len(ids) - 1)  # a draft that stops mid-word ends in a different token
+    assert writer.calls <= len(ids) / 3
     drafter.release("s")
     drafter.release("s")
     assert writer.released == 1
@@ -70,7 +70,7 @@ def test_tree_is_followed_and_unknown_text_gets_no_draft(directory: Path) -> Non
     ids = text.encode(STORY)
     (found,) = drafter.expand([ExpandRequest("s", ids[:4], ids[4:6], (0, 1), (0, 1, 2))])
     assert [each.ids.tolist() for each in found if each.ids is not None] == [[ids[4]], [ids[5]], [ids[6]]]
-    assert guesses(drafter, text.encode("Something else")) == [[]]
+    assert draft_ids(drafter, text.encode("Something else")) == [[]]
 
 
 # ---------------------------------------------------------------- servers
@@ -79,7 +79,7 @@ def test_tree_is_followed_and_unknown_text_gets_no_draft(directory: Path) -> Non
 @contextmanager
 def server(routes: dict[str, Any], key: str = "", close: bool = False) -> Iterator[tuple[str, list[dict[str, Any]]]]:
     """Serve these responses by path. Yield (URL, recorded requests)."""
-    asked: list[dict[str, Any]] = []
+    requests: list[dict[str, Any]] = []
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -88,14 +88,14 @@ def server(routes: dict[str, Any], key: str = "", close: bool = False) -> Iterat
             self._answer()
 
         def do_POST(self) -> None:
-            asked.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+            requests.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
             self._answer()
 
         def _answer(self) -> None:
             known = not key or self.headers["Authorization"] == f"Bearer {key}"
             answer = routes.get(self.path) if known else None
             if callable(answer):
-                answer = answer(asked[-1])
+                answer = answer(requests[-1])
             data = json.dumps(answer).encode()
             self.send_response(404 if answer is None else 200)
             self.send_header("Content-Length", str(len(data)))
@@ -110,7 +110,7 @@ def server(routes: dict[str, Any], key: str = "", close: bool = False) -> Iterat
         thread = threading.Thread(target=running.serve_forever, args=(0.01,), daemon=True)
         thread.start()
         try:
-            yield f"http://127.0.0.1:{running.server_port}", asked
+            yield f"http://127.0.0.1:{running.server_port}", requests
         finally:
             running.shutdown()
             thread.join()
@@ -128,10 +128,10 @@ KINDS = {
 @pytest.mark.parametrize("kind", KINDS)
 def test_servers_continue_text(kind: str) -> None:
     routes, model, length = KINDS[kind]
-    with server(routes) as (address, asked):
+    with server(routes) as (address, requests):
         writer = connect(address + model)
         assert writer.write("s", "and so", 5) == " on"
-        (body,) = asked
+        (body,) = requests
         assert body["prompt"] == "and so" and (body[length] == 5 or body[length]["num_predict"] == 5)
         assert body.get("model") == (None if kind == "llama-server" else "m")
 
@@ -139,10 +139,10 @@ def test_servers_continue_text(kind: str) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_reconnects_after_the_server_closes_an_idle_connection(kind: str) -> None:
     routes, model, _ = KINDS[kind]
-    with server(routes, close=True) as (address, asked):
+    with server(routes, close=True) as (address, requests):
         writer = connect(address + model)
         assert [writer.write("s", "and so", 5) for _ in range(3)] == [" on"] * 3
-        assert asked == [asked[0]] * 3
+        assert requests == [requests[0]] * 3
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -162,19 +162,19 @@ def test_malformed_choices_give_no_draft(choices: object) -> None:
 def test_server_gets_its_key_and_reasoning_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     routes, model, _ = KINDS["Ollama"]
     monkeypatch.setenv("DSDP_DRAFT_KEY", "secret")
-    with server(routes, key="secret") as (address, asked):
+    with server(routes, key="secret") as (address, requests):
         assert connect(address + model).write("s", "and so", 5) == " on"
-        assert asked[0]["think"] is False
+        assert requests[0]["think"] is False
         monkeypatch.delenv("DSDP_DRAFT_KEY")
         with pytest.raises(ServerError):
             connect(address + model)
 
 
 def test_a_server_that_fails_is_left_alone_for_a_while(caplog: pytest.LogCaptureFixture) -> None:
-    with server({"/props": {}}) as (address, asked):
+    with server({"/props": {}}) as (address, requests):
         writer = connect(address)
         assert [writer.write("s", "a", 5) for _ in range(3)] == ["", "", ""]
-        assert len(asked) == 1 and "404" in caplog.text
+        assert len(requests) == 1 and "404" in caplog.text
 
 
 def test_invalid_server_is_reported_at_startup(directory: Path) -> None:
@@ -230,11 +230,11 @@ def test_a_real_llama_server_drafts(tmp_path: Path) -> None:
     files = locate("smollm2")
     assert files.path is not None
     write_gguf(tmp_path / "model.gguf", read_config(files.path), read_weights(files.path), files.path, "Q4_0")
-    given = xllamacpp.CommonParams()
-    given.model.path = str(tmp_path / "model.gguf")
-    given.hostnames, given.port = ["127.0.0.1"], 0
-    given.n_ctx, given.n_parallel, given.verbosity, given.n_threads_http = 1024, 1, 0, 1
-    running = xllamacpp.Server(given)
+    params = xllamacpp.CommonParams()
+    params.model.path = str(tmp_path / "model.gguf")
+    params.hostnames, params.port = ["127.0.0.1"], 0
+    params.n_ctx, params.n_parallel, params.verbosity, params.n_threads_http = 1024, 1, 0, 1
+    running = xllamacpp.Server(params)
     drafter = load_drafter(running.listening_address, "smollm2")
     text = Text(files.path)
     ids = text.encode("One, two, three, four, five, six, seven,")
@@ -242,4 +242,4 @@ def test_a_real_llama_server_drafts(tmp_path: Path) -> None:
     assert row.ids is not None and len(row.ids) == 40
     assert text.decode([row.ids[row.logits.argmax()]]) == " eight"
     in_text = TranslatingDraft(connect(running.listening_address), text, drafter.backend.vocab_size)
-    assert text.decode(guesses(in_text, ids)[0]).strip() == "eight"
+    assert text.decode(draft_ids(in_text, ids)[0]).strip() == "eight"

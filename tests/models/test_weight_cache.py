@@ -40,7 +40,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
-def made(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
+def pack_runs(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     """Record the folder of each packing run."""
     found: list[Path] = []
     make = _weight_cache.Form._make
@@ -59,95 +59,95 @@ def logits(path: Path, say: Callable[[str], None] = lambda text: None) -> np.nda
     return target.score([TreeRequest("s", [1, 2, 3, 4])])[0].row(0).copy()
 
 
-def forms() -> list[_model_info.Stored]:
+def cache_entries() -> list[_model_info.Stored]:
     """Return the packed weights that `dsdp models` lists."""
     return [model for model in _model_info.stored() if model.name.endswith(":q4")]
 
 
-def packed_anew(path: Path, monkeypatch: pytest.MonkeyPatch) -> np.ndarray:
+def uncached_logits(path: Path, monkeypatch: pytest.MonkeyPatch) -> np.ndarray:
     with monkeypatch.context() as patch:
         patch.setattr(_loader, "MIN_CACHED_BYTES", 1 << 40)
         return logits(path)
 
 
 def test_cache_is_built_once_and_is_bit_identical(
-    home: Path, made: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    home: Path, pack_runs: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, said = write_model(tmp_path / "model", SMALL), []
-    expected = packed_anew(path, monkeypatch)
-    assert not made
-    assert np.array_equal(logits(path, said.append), expected)
-    assert said[0] == f"packing {path}:q4, once: 1 MB in {home / 'models'}"
-    said.clear()
-    assert np.array_equal(logits(path, said.append), expected) and not said
+    path, messages = write_model(tmp_path / "model", SMALL), []
+    expected = uncached_logits(path, monkeypatch)
+    assert not pack_runs
+    assert np.array_equal(logits(path, messages.append), expected)
+    assert messages[0] == f"packing {path}:q4, once: 1 MB in {home / 'models'}"
+    messages.clear()
+    assert np.array_equal(logits(path, messages.append), expected) and not messages
     shutil.copytree(path, tmp_path / "copy")
     assert np.array_equal(logits(tmp_path / "copy"), expected)
-    assert len(made) == 1, "the cache key does not depend on the folder name"
+    assert len(pack_runs) == 1, "the cache key does not depend on the folder name"
     draft = load_draft(locate(f"{path}:q4")).expand([ExpandRequest("s", [1, 2, 3, 4])])[0][0]
-    assert draft.ids is not None and len(draft.logits) == 256 and len(made) == 1
+    assert draft.ids is not None and len(draft.logits) == 256 and len(pack_runs) == 1
     best = expected[draft.ids]
     assert np.corrcoef(draft.logits, best)[0, 1] > 0.999
 
 
-def test_a_form_of_an_earlier_version_is_found(
-    home: Path, made: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_entry_of_an_earlier_version_is_found(
+    home: Path, pack_runs: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """That version named the entry with a different digest of the same weights."""
     monkeypatch.setenv(PACKING, "1")
     path = write_model(tmp_path / "model", SMALL)
     expected = logits(path)
-    mark, digest = json.loads((made[0] / "dsdp-model.json").read_text()), weights_digest(open_weights(path))
+    mark, digest = json.loads((pack_runs[0] / "dsdp-model.json").read_text()), weights_digest(open_weights(path))
     assert digest != mark["weights"]
     del mark["layers"]
-    (made[0] / "dsdp-model.json").write_text(json.dumps(mark | {"weights": digest}))
-    made[0].rename(made[0].with_name(f"packed-{digest[:16]}-q4"))
-    assert np.array_equal(logits(path), expected) and len(made) == 1
+    (pack_runs[0] / "dsdp-model.json").write_text(json.dumps(mark | {"weights": digest}))
+    pack_runs[0].rename(pack_runs[0].with_name(f"packed-{digest[:16]}-q4"))
+    assert np.array_equal(logits(path), expected) and len(pack_runs) == 1
     write_safetensors(path / "model.safetensors", random_weights(SMALL, 2))
-    assert not np.array_equal(logits(path), expected) and len(made) == 2
+    assert not np.array_equal(logits(path), expected) and len(pack_runs) == 2
 
 
 def test_packing_versions_are_kept_side_by_side(
-    home: Path, made: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    home: Path, pack_runs: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, found = write_model(tmp_path / "model", SMALL), []
     for version in "1212":
         monkeypatch.setenv(PACKING, version)
         found.append(logits(path).tobytes())
-    assert found[:2] == found[2:] and found[0] != found[1] and len(made) == 2
+    assert found[:2] == found[2:] and found[0] != found[1] and len(pack_runs) == 2
     _model_info.remove(f"{path}:q4")
-    assert not forms()
+    assert not cache_entries()
 
 
 @pytest.mark.slow
-def test_parts_of_a_model_are_kept_side_by_side(home: Path, made: list[Path], tmp_path: Path) -> None:
+def test_parts_of_a_model_are_kept_side_by_side(home: Path, pack_runs: list[Path], tmp_path: Path) -> None:
     path = write_model(tmp_path / "model", SMALL)
     for _ in range(2):
         load_head(locate(f"{path}:q4"), 1, ONE_THREAD)
         load_stage(locate(f"{path}:q4"), range(1, 4), ONE_THREAD)
         load_target(locate(f"{path}:q4"), compute=ONE_THREAD)
-    assert len(made) == 3 and 2 * SIZE < forms()[0].size < 2 * SIZE + 3000
+    assert len(pack_runs) == 3 and 2 * SIZE < cache_entries()[0].size < 2 * SIZE + 3000
     _model_info.remove(f"{path}:q4")
-    assert not forms()
+    assert not cache_entries()
 
 
-def test_cache_is_listed_and_removed(home: Path, made: list[Path], tmp_path: Path) -> None:
+def test_cache_is_listed_and_removed(home: Path, pack_runs: list[Path], tmp_path: Path) -> None:
     path = write_model(tmp_path / "model", SMALL)
     logits(path)
-    (form,) = forms()
+    (form,) = cache_entries()
     assert form.name == f"{path}:q4" and SIZE <= form.size < SIZE + 1000
-    assert _model_info.remove(form.name).size == form.size and not forms()
+    assert _model_info.remove(form.name).size == form.size and not cache_entries()
     with pytest.raises(ModelError, match="is not here"):
         _model_info.remove(form.name)
     logits(path)
-    assert len(made) == 2
+    assert len(pack_runs) == 2
     _model_info.remove(str(path))
-    assert not forms() and (path / "model.safetensors").is_file()
+    assert not cache_entries() and (path / "model.safetensors").is_file()
 
 
-def test_others_wait_for_the_one_that_makes_it(home: Path, made: list[Path], tmp_path: Path) -> None:
+def test_second_loader_waits_for_packing(home: Path, pack_runs: list[Path], tmp_path: Path) -> None:
     path = write_model(tmp_path / "model", SMALL)
     expected = logits(path)
-    folder = made.pop()
+    folder = pack_runs.pop()
     mark = (folder / "dsdp-model.json").read_text()
     shutil.move(folder, tmp_path / "finished")
     waits, found = threading.Event(), []
@@ -162,15 +162,15 @@ def test_others_wait_for_the_one_that_makes_it(home: Path, made: list[Path], tmp
         assert waits.wait(60)
         shutil.move(tmp_path / "finished", folder)
     waiting.join(60)
-    assert np.array_equal(found[0], expected) and not made
+    assert np.array_equal(found[0], expected) and not pack_runs
     assert not list(folder.parent.glob("*.lock"))
 
 
 @pytest.mark.parametrize("damage", ["a bit", "half of it", "all of it", "an older layout"])
-def test_damaged_cache_is_rebuilt(home: Path, made: list[Path], tmp_path: Path, damage: str) -> None:
+def test_damaged_cache_is_rebuilt(home: Path, pack_runs: list[Path], tmp_path: Path, damage: str) -> None:
     path = write_model(tmp_path / "model", SMALL)
     expected = logits(path)
-    file, mark = made[0] / _weight_cache.FILE, made[0] / "dsdp-model.json"
+    file, mark = pack_runs[0] / _weight_cache.FILE, pack_runs[0] / "dsdp-model.json"
     content = bytearray(file.read_bytes())
     assert len(content) == SIZE
     content[1000] ^= 1
@@ -182,12 +182,12 @@ def test_damaged_cache_is_rebuilt(home: Path, made: list[Path], tmp_path: Path, 
         file.unlink()
     else:
         mark.write_text(json.dumps(json.loads(mark.read_text()) | {"layout": 0}))
-    assert np.array_equal(logits(path), expected) and len(made) == 2
-    assert np.array_equal(logits(path), expected) and len(made) == 2
+    assert np.array_equal(logits(path), expected) and len(pack_runs) == 2
+    assert np.array_equal(logits(path), expected) and len(pack_runs) == 2
 
 
 def test_a_copied_data_directory_is_read_once_and_used(
-    home: Path, made: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    home: Path, pack_runs: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = write_model(tmp_path / "model", SMALL)
     expected = logits(path)
@@ -199,21 +199,21 @@ def test_a_copied_data_directory_is_read_once_and_used(
     )
     for _ in range(2):
         assert np.array_equal(logits(path), expected)
-    assert len(made) == len(read) == 1
+    assert len(pack_runs) == len(read) == 1
 
 
 def test_other_weights_under_the_same_name_are_noticed(
-    home: Path, made: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    home: Path, pack_runs: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dsdpmodels.files.hf_files.LARGE", 0)  # cache digests, as for large files
     path = write_model(tmp_path / "model", SMALL)
     before, profile = logits(path), load_target(locate(str(path))).profile
     write_safetensors(path / "model.safetensors", random_weights(SMALL, seed=2))
-    expected = packed_anew(path, monkeypatch)
+    expected = uncached_logits(path, monkeypatch)
     assert not np.array_equal(before, expected)
     assert np.array_equal(logits(path), expected)
     assert load_target(locate(str(path))).profile != profile
-    assert len(made) == 2 and [form.path for form in forms()] == made[1:], "the old one is gone"
+    assert len(pack_runs) == 2 and [form.path for form in cache_entries()] == pack_runs[1:], "the old one is gone"
 
 
 def test_a_file_is_known_by_more_than_its_size_and_date(tmp_path: Path) -> None:
@@ -232,14 +232,14 @@ def test_a_file_is_known_by_more_than_its_size_and_date(tmp_path: Path) -> None:
 @pytest.mark.parametrize("why", ["no data directory", "full disk", "a later version"])
 def test_model_loads_when_caching_fails(
     home: Path,
-    made: list[Path],
+    pack_runs: list[Path],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
     why: str,
 ) -> None:
     path = write_model(tmp_path / "model", SMALL)
-    expected = packed_anew(path, monkeypatch)
+    expected = uncached_logits(path, monkeypatch)
     if why == "no data directory":
         home.write_text("a file")
         monkeypatch.setenv("DSDP_HOME", str(home / "folder"))
@@ -248,17 +248,17 @@ def test_model_loads_when_caching_fails(
         monkeypatch.setattr(shutil, "disk_usage", lambda folder: usage)
     else:
         logits(path)
-        mark = made.pop() / "dsdp-model.json"
+        mark = pack_runs.pop() / "dsdp-model.json"
         mark.write_text(json.dumps(json.loads(mark.read_text()) | {"layout": _weight_cache.LAYOUT + 1}))
     with caplog.at_level(logging.WARNING, "dsdp.models"):
         assert np.array_equal(logits(path), expected)
-    assert not made
-    told = {
+    assert not pack_runs
+    reasons = {
         "no data directory": "Not a directory",
         "full disk": "models has 1 MB left",
         "a later version": "by a later",
     }
-    assert "cannot be cached and are rebuilt at each start" in caplog.text and told[why] in caplog.text
+    assert "cannot be cached and are rebuilt at each start" in caplog.text and reasons[why] in caplog.text
 
 
 def test_packed_weights_change_with_the_layout_only() -> None:

@@ -17,7 +17,7 @@ from dsdpmodels.own._windows import Windows
 from tests.models.block_families import Tiny
 from tests.models.random_scenarios import live, read
 
-LONG = np.random.default_rng(2).integers(0, 512, 1500).tolist()
+LONG_TEXT = np.random.default_rng(2).integers(0, 512, 1500).tolist()
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +33,7 @@ def target_with(files, sessions):
         return load_target(files, compute=Compute(OWN, "cpu", 1, max_context=2000))
 
 
-def bits(target, key, text):
+def logit_bytes(target, key, text):
     return target.score([TreeRequest(key, text)])[0].row(0).tobytes()
 
 
@@ -47,19 +47,19 @@ def test_reach_is_the_longest_prefix_with_a_whole_window(evicted, window):
 
 def test_a_long_text_fits_in_a_cache_for_one_window(folder):
     bounded, full = target_with(folder, 1), target_with(folder, 0)
-    assert bounded._model.windows.size < len(LONG) / 3 and bounded.max_sessions == 1
-    assert bits(bounded, "a", LONG) == bits(full, "a", LONG)
-    assert bounded.cached("a", LONG[:1450]) == 1450
-    assert bounded.cached("a", LONG[:700]) < 100
-    assert bits(bounded, "a", LONG[:700]) == bits(full, "a", LONG[:700])
+    assert bounded._model.windows.size < len(LONG_TEXT) / 3 and bounded.max_sessions == 1
+    assert logit_bytes(bounded, "a", LONG_TEXT) == logit_bytes(full, "a", LONG_TEXT)
+    assert bounded.cached("a", LONG_TEXT[:1450]) == 1450
+    assert bounded.cached("a", LONG_TEXT[:700]) < 100
+    assert logit_bytes(bounded, "a", LONG_TEXT[:700]) == logit_bytes(full, "a", LONG_TEXT[:700])
 
 
 def test_the_end_of_the_prompt_stays_cached_during_a_long_response(folder):
     target = target_with(folder, 1)
-    read(target, "a", LONG[:600], 64)
+    read(target, "a", LONG_TEXT[:600], 64)
     for length in range(600, 1500, 50):
-        bits(target, "a", LONG[:length])
-    assert target.cached("a", [*LONG[:590], 7, 7]) == 590
+        logit_bytes(target, "a", LONG_TEXT[:length])
+    assert target.cached("a", [*LONG_TEXT[:590], 7, 7]) == 590
 
 
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.slow), pytest.param(3, marks=pytest.mark.slow)])

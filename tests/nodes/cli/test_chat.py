@@ -22,7 +22,7 @@ from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.live_nodes import TARGET, target_only
 
 DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
-HANG = 120.0
+TIMEOUT_S = 120.0
 LENGTH = 12
 
 
@@ -39,7 +39,7 @@ def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
             ready = json.loads(node.stdout.readline())
             yield f"{ready['host']}:{ready['port']}"
             node.stdin.close()
-            assert node.wait(HANG) == 0
+            assert node.wait(TIMEOUT_S) == 0
 
 
 def dsdp(*words: str, text: str = "") -> subprocess.CompletedProcess[str]:
@@ -63,7 +63,7 @@ def expected_text(*messages: str, tokens: int = LENGTH) -> str:
     )
 
 
-def test_a_system_prompt_a_stop_string_and_no_figures(address: str) -> None:
+def test_system_prompt_stop_string_and_quiet(address: str) -> None:
     stop = expected_text("Be short.", "Hi").split()[4]
     words = ["run", "Hi", "-n", str(LENGTH), "--peer", address, "--system", "Be short.", "--stop", stop]
     found = dsdp(*words, "--quiet")
@@ -76,7 +76,7 @@ def test_a_system_prompt_a_stop_string_and_no_figures(address: str) -> None:
 def test_second_request_reports_cached_system_prompt(address: str) -> None:
     system = " ".join(map(str, range(100, 200)))
     words = ["-n", "1", "--peer", address, "--system", system, "--json"]
-    first, second = (json.loads(dsdp("run", asked, *words).stdout)["cached_tokens"] for asked in ("Hi", "Bye"))
+    first, second = (json.loads(dsdp("run", message, *words).stdout)["cached_tokens"] for message in ("Hi", "Bye"))
     prompt = Vocabulary(TARGET).encode_chat([{"role": "system", "content": system}])
     assert first == 0 and 0.9 * len(prompt) < second <= len(prompt) + 1
 
@@ -112,7 +112,7 @@ def test_a_conversation_is_remembered(address: str) -> None:
     assert "unknown command /dance" in found.stderr and found.returncode == 0
 
 
-def test_the_first_question_may_be_a_word_of_the_command(address: str) -> None:
+def test_first_question_may_be_an_argument(address: str) -> None:
     found = dsdp("chat", "Hi", "-n", str(LENGTH), "--peer", address, text="And?\n")
     assert found.stdout.splitlines() == [expected_text("Hi"), expected_text("Hi", expected_text("Hi"), "And?")], (
         found.stderr
@@ -131,7 +131,7 @@ def test_run_without_a_prompt_is_a_chat_on_a_terminal(address: str) -> None:
     with subprocess.Popen(command, stdin=terminal, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as chat:
         os.close(terminal)
         os.write(keyboard, b"Hi\n/quit\n")
-        out, _ = chat.communicate(timeout=HANG)
+        out, _ = chat.communicate(timeout=TIMEOUT_S)
     os.close(keyboard)
     assert chat.returncode == 0 and expected_text("Hi") in out and "/help" in out
 
@@ -142,7 +142,7 @@ class Pipe(io.BytesIO):
 
 
 @pytest.mark.parametrize("kind", [io.BytesIO, Pipe])
-def test_questions_from_elsewhere_come_in_any_encoding(kind: type[io.BytesIO]) -> None:
+def test_piped_input_in_any_encoding(kind: type[io.BytesIO]) -> None:
     text = "Naïve?\r\nAnd „so“\u2028on?\r\n"
     for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le"):
         assert list(piped(kind(text.encode(encoding)))) == ["Naïve?", "And „so“\u2028on?"]

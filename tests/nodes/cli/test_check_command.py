@@ -37,11 +37,11 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.fixture(scope="module")
-def made(model: str, tmp_path_factory: pytest.TempPathFactory) -> dict[Any, Document]:
+def receipts(model: str, tmp_path_factory: pytest.TempPathFactory) -> dict[Any, Document]:
     """Receipts for one prompt, keyed by the request's other options."""
     testbed, found = LiveCluster.create(tmp_path_factory.mktemp("testbed")), dict[Any, Document]()
     hello, there, _ = range(Vocabulary(model).size)[-len(PIECES) :]
-    wishes: dict[Any, dict[str, Any]] = {
+    cases: dict[Any, dict[str, Any]] = {
         "free": {},
         "short": {"max_tokens": 2},
         "schema": {"schema": {"const": "hello"}},
@@ -52,8 +52,8 @@ def made(model: str, tmp_path_factory: pytest.TempPathFactory) -> dict[Any, Docu
 
     def ask(address: str) -> None:
         with dsdp.connect(address, model=model, home=testbed.home, name=testbed.identity().name) as cluster:
-            for name, wish in wishes.items():
-                answer = cluster.stream("the\x1b]0;x\x07", receipt=True, **wish)
+            for name, options in cases.items():
+                answer = cluster.stream("the\x1b]0;x\x07", receipt=True, **options)
                 answer.read()
                 found[name] = answer.receipt or {}
 
@@ -88,9 +88,9 @@ def check(model: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Che
     return run
 
 
-def test_prompt_and_response_are_shown(made: dict[Any, Document], check: Check) -> None:
-    seed, most = made["free"]["contract"]["sampling"]["seed"], made["free"]["contract"]["max_tokens"]
-    assert check(made["free"])[2:] == [
+def test_prompt_and_response_are_shown(receipts: dict[Any, Document], check: Check) -> None:
+    seed, max_tokens = receipts["free"]["contract"]["sampling"]["seed"], receipts["free"]["contract"]["max_tokens"]
+    assert check(receipts["free"])[2:] == [
         "prompt:",
         "  | user: the␛]0;x␇",
         "  | ",
@@ -98,19 +98,19 @@ def test_prompt_and_response_are_shown(made: dict[Any, Document], check: Check) 
         "  | Hello there",
         "  | the same: ␛[2J",
         "ended: by a stop token, '</s>'",
-        f"sampling: temperature 0, top_k 0, top_p 1, min_p 0, seed {seed}, max_tokens {most}",
+        f"sampling: temperature 0, top_k 0, top_p 1, min_p 0, seed {seed}, max_tokens {max_tokens}",
         "stop tokens: '</s>'",
         "the same: parrot reproduces all 4 tokens on this machine",
     ]
-    report = check(made["free"], "--json")
+    report = check(receipts["free"], "--json")
     assert (report["prompt"], report["answer"]) == ("user: the\x1b]0;x\x07\n", "".join(PIECES))
     assert (report["finish"], report["bound_by"], report["forced_tokens"]) == ("stop_token", [], 0)
 
 
 @pytest.mark.parametrize(("name", "finish"), [("short", "length"), ("context full", "unfinished")])
-def test_truncated_response_is_flagged(name: str, finish: str, made: dict[Any, Document], check: Check) -> None:
-    assert check(made[name], "--json")["finish"] == finish
-    assert any(line.startswith("ended: cut off") for line in check(made[name]))
+def test_truncated_response_is_flagged(name: str, finish: str, receipts: dict[Any, Document], check: Check) -> None:
+    assert check(receipts[name], "--json")["finish"] == finish
+    assert any(line.startswith("ended: cut off") for line in check(receipts[name]))
 
 
 @pytest.mark.parametrize(
@@ -124,20 +124,20 @@ def test_truncated_response_is_flagged(name: str, finish: str, made: dict[Any, D
     ],
 )
 def test_constrained_response_is_flagged(
-    name: str, bound: str, shown: str, made: dict[Any, Document], check: Check
+    name: str, bound: str, shown: str, receipts: dict[Any, Document], check: Check
 ) -> None:
-    lines, report = check(made[name]), check(made[name], "--json")
+    lines, report = check(receipts[name]), check(receipts[name], "--json")
     assert lines[-1].startswith("the same, but constrained") and lines[-1].endswith("what parrot generates on its own")
     assert any(shown in line for line in lines) and report["bound_by"] == [bound]
     assert report["forced_tokens"] == (report["tokens"] if bound == "grammar" else 0)
 
 
 def test_a_gpu_does_not_take_the_model_from_the_receipts_engine(
-    made: dict[Any, Document], check: Check, monkeypatch: pytest.MonkeyPatch
+    receipts: dict[Any, Document], check: Check, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv(NO_GPU)
     monkeypatch.setattr(_engine_selection, "_with_gpu", lambda *_: pytest.fail("the GPU was considered"))
-    assert check(made["free"])
+    assert check(receipts["free"])
 
 
 def test_the_receipt_chooses_the_packing_version(model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,15 +154,15 @@ def test_the_receipt_chooses_the_packing_version(model: str, tmp_path: Path, mon
     assert main(["check", str(file), "--model", f"{model}:q4", "--home", str(tmp_path)]) == 0
 
 
-def test_signature_is_required(made: dict[Any, Document], check: Check) -> None:
-    unsigned = made["free"] | {"tokens": [], "signed": []}
+def test_signature_is_required(receipts: dict[Any, Document], check: Check) -> None:
+    unsigned = receipts["free"] | {"tokens": [], "signed": []}
     assert check(unsigned, code=1) == []
     assert check(unsigned, "--json", code=1)["error"]["code"] == "bad-receipt"
 
 
-def test_unsigned_fields_do_not_look_verified(made: dict[Any, Document], check: Check) -> None:
+def test_unsigned_fields_do_not_look_verified(receipts: dict[Any, Document], check: Check) -> None:
     name = "big\x1b[2J\nthe same: big"
-    forged = made["free"] | {"model": name, "answer": "I owe you"}
+    forged = receipts["free"] | {"model": name, "answer": "I owe you"}
     *_, note, verdict = lines = check(forged)
     assert note == f"not checked: the file calls the model {name!r}, but that name is not signed"
     assert verdict == "the same: parrot reproduces all 4 tokens on this machine" and "owe" not in str(lines)
@@ -172,33 +172,33 @@ def test_unsigned_fields_do_not_look_verified(made: dict[Any, Document], check: 
 
 @pytest.mark.parametrize("number", [float, lambda digits: int(float(digits))])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_receipt_survives_binary64(seed: int, number: Callable[[str], Any], made: dict[Any, Document]) -> None:
-    receipt = Receipt.parse(json.loads(json.dumps(made[seed]), parse_int=number))
+def test_a_receipt_survives_binary64(seed: int, number: Callable[[str], Any], receipts: dict[Any, Document]) -> None:
+    receipt = Receipt.parse(json.loads(json.dumps(receipts[seed]), parse_int=number))
     assert receipt.contract.sampling.seed == seed and check_signatures(receipt)
     with pytest.raises(BadReceipt, match=r"seed|signature"):
-        check_signatures(Receipt.parse(made[seed] | {"seed": str(seed ^ 1)}))
-    shown = copy.deepcopy(made[seed])
+        check_signatures(Receipt.parse(receipts[seed] | {"seed": str(seed ^ 1)}))
+    shown = copy.deepcopy(receipts[seed])
     shown["contract"]["sampling"]["seed"] = 7
     with pytest.raises(BadReceipt, match=r"seed|signature"):
         check_signatures(Receipt.parse(shown))
 
 
-ODD = (None, True, -1, 0.5, 10**400, float("inf"), float("nan"), "", "-1", "\ud800", [], [[]], [None], {}, {"a": 1})
+BAD_VALUES = (None, True, -1, 0.5, 10**400, float("inf"), float("nan"), "", "-1", "\ud800", [], [[]], [None], {}, {"a": 1})
 
 
-def test_malformed_file_gets_a_clear_error(made: dict[Any, Document]) -> None:
+def test_malformed_file_gets_a_clear_error(receipts: dict[Any, Document]) -> None:
     for seed in range(1000):
-        rng, document = random.Random(seed), copy.deepcopy(made["schema"])
-        place: Any = document
+        rng, document = random.Random(seed), copy.deepcopy(receipts["schema"])
+        parent: Any = document
         while True:
-            key = rng.choice(list(place) if isinstance(place, dict) else range(len(place)))
-            if not (isinstance(place[key], dict | list) and place[key] and rng.randrange(5)):
+            key = rng.choice(list(parent) if isinstance(parent, dict) else range(len(parent)))
+            if not (isinstance(parent[key], dict | list) and parent[key] and rng.randrange(5)):
                 break
-            place = place[key]
-        place[key] = rng.choice(ODD)
+            parent = parent[key]
+        parent[key] = rng.choice(BAD_VALUES)
         try:
             receipt = Receipt.parse(document)
             check_signatures(receipt)
         except BadReceipt:
             continue
-        assert replace(receipt, model="parrot") == Receipt.parse(made["schema"]), f"seed {seed}"
+        assert replace(receipt, model="parrot") == Receipt.parse(receipts["schema"]), f"seed {seed}"

@@ -38,9 +38,9 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def usage(*argv: str) -> int:
     """Return argparse's exit code."""
-    with pytest.raises(SystemExit) as left:
+    with pytest.raises(SystemExit) as caught:
         main(argv)
-    return int(left.value.code or 0)
+    return int(caught.value.code or 0)
 
 
 class Terminal(io.StringIO):
@@ -53,9 +53,9 @@ def test_missing_model_is_a_one_line_error_everywhere(capsys: pytest.CaptureFixt
     assert json.loads(capsys.readouterr().out)["error"]["code"] == "ModelError"
     config = json.dumps({"roles": ["verifier"], "target": "nope", "plain_loopback": True})
     command = [sys.executable, "-m", "reference_nodes.node", "--config", config]
-    said = subprocess.run(command, capture_output=True, text=True)
-    assert said.returncode == 1 and "'nope' is neither a known model" in said.stderr
-    assert len(said.stderr.splitlines()) == 1
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.returncode == 1 and "'nope' is neither a known model" in result.stderr
+    assert len(result.stderr.splitlines()) == 1
 
 
 # ---------------------------------------------------------------- parsing
@@ -86,7 +86,7 @@ def test_the_overview_names_every_command(capsys: pytest.CaptureFixture[str], mo
 
 
 @pytest.mark.parametrize(
-    ("argv", "said"),
+    ("argv", "message"),
     [
         (["dance"], "invalid choice: 'dance'"),
         (["run", "hello", "--peer", "nowhere"], "use HOST:PORT"),
@@ -103,10 +103,10 @@ def test_the_overview_names_every_command(capsys: pytest.CaptureFixture[str], mo
     ],
 )
 def test_a_wrong_command_line_is_refused_with_the_reason(
-    argv: list[str], said: str, capsys: pytest.CaptureFixture[str]
+    argv: list[str], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert usage(*argv) == 2
-    assert said in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
 def test_addresses_of_both_families_pass() -> None:
@@ -128,7 +128,7 @@ def test_sampling_becomes_integers() -> None:
 
 
 @pytest.mark.parametrize(
-    ("argv", "code", "said"),
+    ("argv", "code", "message"),
     [
         (["serve", "--roles", "drafter", "--no-mdns"], 1, "`dsdp join TOKEN`"),
         (["serve", "--roles", "verifier"], 2, "needs --model"),
@@ -148,12 +148,12 @@ def test_sampling_becomes_integers() -> None:
     ],
 )
 def test_errors_are_one_line_with_a_remedy(
-    argv: list[str], code: int, said: str, capsys: pytest.CaptureFixture[str]
+    argv: list[str], code: int, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(argv) == code
     captured = capsys.readouterr()
     lines = captured.err.strip().splitlines()
-    assert said in lines[-1]
+    assert message in lines[-1]
     assert lines[-1].startswith(f"dsdp {argv[0]}: ")
     assert "Traceback" not in captured.err
 
@@ -168,12 +168,12 @@ def without(packages: list[str], *words: str) -> subprocess.CompletedProcess[str
 
 
 def test_a_missing_package_is_one_line_with_what_to_install() -> None:
-    said = without(["trio", "zeroconf", "platformdirs", "ifaddr"], "--help")
-    assert said.returncode == 0 and "a cluster of two machines" in said.stdout
-    assert install_command() in said.stderr
-    said = without(["trio"], "status")
-    assert said.returncode == 1
-    assert said.stderr == f"dsdp status: trio is not installed: {install_command()}\n"
+    result = without(["trio", "zeroconf", "platformdirs", "ifaddr"], "--help")
+    assert result.returncode == 0 and "a cluster of two machines" in result.stdout
+    assert install_command() in result.stderr
+    result = without(["trio"], "status")
+    assert result.returncode == 1
+    assert result.stderr == f"dsdp status: trio is not installed: {install_command()}\n"
     assert "pip install -e " in (missing_text("dsdplab.cli") or "")
     assert "dsdpsystem was added after this checkout was installed: " in without(["dsdpsystem"], "status").stderr
 
@@ -182,14 +182,14 @@ def test_the_version_needs_no_packages() -> None:
     """This keeps it fast, because imports dominate startup time."""
     code = "import sys; sys.argv = ['dsdp', '--version']; from reference_nodes.cli.main import main\ntry: main()\n"
     code += "except SystemExit: print({'trio', 'numpy', 'cryptography', 'platformdirs'} & {*sys.modules})"
-    said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert said.stdout.startswith("dsdp ") and said.stdout.endswith("\nset()\n")
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert result.stdout.startswith("dsdp ") and result.stdout.endswith("\nset()\n")
 
 
 def test_an_unknown_option_shows_the_commands_own_usage(capsys: pytest.CaptureFixture[str]) -> None:
     assert usage("run", "hi", "--colour") == 2
-    said = capsys.readouterr().err
-    assert said.startswith("usage: dsdp run") and "unrecognized arguments: --colour" in said
+    message = capsys.readouterr().err
+    assert message.startswith("usage: dsdp run") and "unrecognized arguments: --colour" in message
 
 
 @pytest.mark.parametrize("wrong", ["-1", "nan", "inf", "soon"])
@@ -198,7 +198,7 @@ def test_invalid_duration_is_rejected(wrong: str, capsys: pytest.CaptureFixture[
     assert "use a number of seconds, 0 or more" in capsys.readouterr().err
 
 
-def test_a_terminal_that_knows_few_characters_gets_all_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unencodable_characters_are_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONIOENCODING", "ascii")
     out = io.TextIOWrapper(io.BytesIO(), "ascii")
     show_anything(out)
@@ -242,7 +242,7 @@ def test_init_makes_a_cluster_once(home: Path, capsys: pytest.CaptureFixture[str
     assert "nothing was changed" in capsys.readouterr().err
 
 
-def test_status_shows_the_identity_for_asking(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_shows_the_client_identity(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["init", "--json"]) == 0
     cluster = json.loads(capsys.readouterr().out)["cluster"]
     assert main(["status", "--no-mdns", "--json"]) == 0
@@ -483,7 +483,7 @@ def test_drafters_are_listed_by_node_with_their_share() -> None:
     assert generation(10, 4, 12, 6).rate == 5.0
 
 
-def test_wire_bytes_are_differences_of_links_that_live() -> None:
+def test_wire_bytes_count_only_open_links() -> None:
     before = Wire({"draft": {1: 100, 2: 50}, "verify": {}})
     after = Wire({"draft": {1: 180, 3: 30}, "verify": {}})
     assert after.since(before, "draft") == 110

@@ -15,13 +15,13 @@ class Terminal(io.StringIO):
         return True
 
 
-NEWS = (Waiting(3, 0, 6000), Waiting(1, 0, 6000), Waiting(0, 64, 6000), Waiting(0, 128, 6000), None, None)
+UPDATES = (Waiting(3, 0, 6000), Waiting(1, 0, 6000), Waiting(0, 64, 6000), Waiting(0, 128, 6000), None, None)
 
 
 def test_terminal_status_line_is_overwritten_and_cleared() -> None:
     line = WaitingLine(terminal := Terminal())
-    for news in NEWS:
-        line(news)
+    for update in UPDATES:
+        line(update)
     assert terminal.getvalue().split(CLEAR)[1:] == [
         "waiting, 2 before you",
         "waiting, next in turn",
@@ -33,8 +33,8 @@ def test_terminal_status_line_is_overwritten_and_cleared() -> None:
 
 def test_file_gets_one_line_per_queue_position() -> None:
     line = WaitingLine(file := io.StringIO())
-    for news in NEWS:
-        line(news)
+    for update in UPDATES:
+        line(update)
     assert file.getvalue().splitlines() == [
         "waiting, 2 before you",
         "waiting, next in turn",
@@ -42,7 +42,7 @@ def test_file_gets_one_line_per_queue_position() -> None:
     ]
 
 
-ANSWER = """
+SCRIPT = """
 import logging
 from dsdproto.roles.client import Waiting
 from reference_nodes.cli.output import WholeAnswer, say
@@ -61,9 +61,9 @@ say("2 tokens")
 
 def test_response_is_intact_when_streams_share_a_file() -> None:
     """``dsdp run ... > answer.txt 2>&1``."""
-    command = [sys.executable, "-c", ANSWER]
+    command = [sys.executable, "-c", SCRIPT]
     together = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=True).stdout
-    news = ["prefill: 64 of 2,000 tokens", "a machine is gone"]
-    assert together.splitlines() == ["waiting, 1 before you", "The sky is blue.", *news, "2 tokens"]
+    notes = ["prefill: 64 of 2,000 tokens", "a machine is gone"]
+    assert together.splitlines() == ["waiting, 1 before you", "The sky is blue.", *notes, "2 tokens"]
     apart = subprocess.run(command, capture_output=True, text=True, check=True)
-    assert (apart.stdout, apart.stderr.splitlines()[1:3]) == ("The sky is blue.\n", news)
+    assert (apart.stdout, apart.stderr.splitlines()[1:3]) == ("The sky is blue.\n", notes)

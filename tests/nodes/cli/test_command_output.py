@@ -33,12 +33,12 @@ from tests.nodes.control.up_cluster import Swarm, in_swarm
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, VerdictGate, drafter, in_trio
 
 RELEASED = Path(__file__).parents[2] / "released" / "status-0.3.0.json"
-UP = {"model": TARGET, "why": "first", "doing": None, "trouble": None, "survival": {"safe": False, "text": "Add one."}}
+UP_STATUS = {"model": TARGET, "why": "first", "doing": None, "trouble": None, "survival": {"safe": False, "text": "Add one."}}
 
 
-class Upkeep:
+class FakeController:
     def document(self) -> dict[str, Any]:
-        return UP
+        return UP_STATUS
 
     async def wish(self, model: str) -> None:
         raise NotImplementedError
@@ -58,12 +58,12 @@ def released() -> list[Any]:
     return list(json.loads(RELEASED.read_text("utf-8")))
 
 
-async def typed(capsys: pytest.CaptureFixture[str], node: Node, *words: str) -> str:
+async def run_cli(capsys: pytest.CaptureFixture[str], node: Node, *words: str) -> str:
     await trio.to_thread.run_sync(main, [*words, "--peer", str(node.address)])
     return "".join(capsys.readouterr())
 
 
-def asked(node: Node) -> dsdp.Answer:
+def generate(node: Node) -> dsdp.Answer:
     with dsdp.connect(str(node.address), model=TARGET) as cluster:
         answer = cluster.stream("Hi", max_tokens=30)
         answer.read()
@@ -78,14 +78,14 @@ async def test_the_machine_that_helped_is_named(testbed: LiveCluster, capsys: py
             nursery, testbed.config(Role.DRAFTER, draft=drafter(1), peers=(leader.address,))
         )
         await leader.wait_for(Role.DRAFTER)
-        assert f" % by node2 with {drafter(1)}\n  tokens " in await typed(capsys, leader, "run", "Hi", "-n", "30")
-        answer = await trio.to_thread.run_sync(asked, leader)
+        assert f" % by node2 with {drafter(1)}\n  tokens " in await run_cli(capsys, leader, "run", "Hi", "-n", "30")
+        answer = await trio.to_thread.run_sync(generate, leader)
         assert list(answer.drafted_by) == ["node2"] and " % by node2; 30 tokens" in chat_command._figures(answer)
 
-        told = await typed(capsys, leader, "status")
-        assert told.startswith(f"All is well: {TARGET} is available.\n\n  node1  accepts requests; runs {TARGET}\n")
-        assert "\n  node2  drafts: " in told and "verdicts" not in told
-        assert "verdicts" in await typed(capsys, leader, "status", "-v")
+        output = await run_cli(capsys, leader, "status")
+        assert output.startswith(f"All is well: {TARGET} is available.\n\n  node1  accepts requests; runs {TARGET}\n")
+        assert "\n  node2  drafts: " in output and "verdicts" not in output
+        assert "verdicts" in await run_cli(capsys, leader, "status", "-v")
 
         await two.leave()
         while leader.links_to(Role.DRAFTER):
@@ -99,15 +99,15 @@ async def test_commands_report_missing_layers_consistently(
 ) -> None:
     config = testbed.config(Role.LEADER, Role.VERIFIER, layers="0:5", upkept=True)
     async with open_node(config) as head, trio.open_nursery() as nursery:
-        head.upkeep = Upkeep()
-        told = await typed(capsys, head, "status")
-        first = told.partition("\n\n")[0]
+        head.upkeep = FakeController()
+        output = await run_cli(capsys, head, "status")
+        first = output.partition("\n\n")[0]
         assert first.startswith(f"Not ready: {TARGET} is unavailable.\n  node1: no connected machine has")
-        assert first.endswith("wait, or add one with `dsdp up TOKEN`.") and "\nAdd one.\n" in told
-        run = await typed(capsys, head, "run", "Hi", "--model", TARGET)
+        assert first.endswith("wait, or add one with `dsdp up TOKEN`.") and "\nAdd one.\n" in output
+        run = await run_cli(capsys, head, "run", "Hi", "--model", TARGET)
         assert run == f"dsdp run: {first}\n  details: clause L-3 of the protocol\n"
         with pytest.raises(dsdp.Error) as fault:
-            await trio.to_thread.run_sync(asked, head)
+            await trio.to_thread.run_sync(generate, head)
         assert str(fault.value).startswith(first)
 
         stage = await BackgroundNode.start(
@@ -115,14 +115,14 @@ async def test_commands_report_missing_layers_consistently(
         )
         while not head.hello.models:
             await head.peers.wait_for_change()
-        told = overview_text([status_document(head), status_document(stage.node)])
-        assert told.startswith("All is well") and f"node2  runs layers 5 to 15 of {TARGET}" in told
+        output = overview_text([status_document(head), status_document(stage.node)])
+        assert output.startswith("All is well") and f"node2  runs layers 5 to 15 of {TARGET}" in output
 
         await stage.leave()
         while head.links_to(Role.STAGE):
             await head.peers.wait_for_change()
-        told = await typed(capsys, head, "status")
-        assert told.startswith("Not ready") and "layers 5 to 15 ran on node2 " in told
+        output = await run_cli(capsys, head, "status")
+        assert output.startswith("Not ready") and "layers 5 to 15 ran on node2 " in output
 
 
 @in_swarm
@@ -130,11 +130,11 @@ async def test_status_follows_placement_changes(swarm: Swarm) -> None:
     def status() -> str:
         return overview_text([status_document(each.node) for each in swarm.living])
 
-    room = ModelCapacity(False, 8, 8)
-    await swarm.up(room=room, layers="0:8")
+    capacity = ModelCapacity(False, 8, 8)
+    await swarm.up(room=capacity, layers="0:8")
     await swarm.until(lambda: "lack the memory" in status(), GRACE)
     assert status().startswith("Not ready") and "dsdp serve" not in status()
-    await swarm.up(room=room)
+    await swarm.up(room=capacity)
     await swarm.until(lambda: status().startswith("All is well"), 2 * GRACE)
     assert "node2  runs layers 8 to 15" in status() and status().endswith("this cluster has 2.")
 
@@ -145,11 +145,11 @@ async def test_doctor_calls_a_machine_by_its_name(
 ) -> None:
     monkeypatch.setattr("reference_nodes.cli.diagnose.check_interfaces", lambda wanted: ([], []))
     monkeypatch.setattr("reference_nodes.cli.doctor_command.gpu_findings", list)
-    monkeypatch.setitem(UP, "trouble", "the disk is full")
+    monkeypatch.setitem(UP_STATUS, "trouble", "the disk is full")
     async with open_node(testbed.config(Role.LEADER)) as node:
-        node.upkeep = Upkeep()
-        told = await typed(capsys, node, "doctor", "--name", "client")
-    assert " is node1 (leader)" in told and "node1 says: the disk is full" in told
+        node.upkeep = FakeController()
+        output = await run_cli(capsys, node, "doctor", "--name", "client")
+    assert " is node1 (leader)" in output and "node1 says: the disk is full" in output
 
 
 @in_trio
@@ -167,21 +167,21 @@ async def test_status_names_missing_members_and_lost_models(
             for model in (TARGET, "tm-1:v=512,s=8")
         ]
         await leader.wait_for(Role.VERIFIER, 2)
-        met = {node_id_text(each.node.node_id): () for each in (two, three)}
-        save_known(leader.identity.directory, KnownAddresses(nodes=met))
+        known = {node_id_text(each.node.node_id): () for each in (two, three)}
+        save_known(leader.identity.directory, KnownAddresses(nodes=known))
         asleep, revoked = testbed.identity(), testbed.identity()
         for member, name in ((asleep, "laptop"), (revoked, "stolen")):
             remember(testbed.cluster, Member(member.node_id, None, name, "", ""))
         leader.identity.trust_store.add(revoke(testbed.cluster, revoked.node_id))
-        code, told = await status("--check")
-        assert code == 0 and told.startswith("All is well") and told.count("is not connected") == 1
-        assert "\n  laptop  is not connected\n" in told
+        code, output = await status("--check")
+        assert code == 0 and output.startswith("All is well") and output.count("is not connected") == 1
+        assert "\n  laptop  is not connected\n" in output
 
         await three.leave()
         while len(leader.links_to(Role.VERIFIER)) > 1:
             await leader.peers.wait_for_change()
-        code, told = await status("--check")
-        assert code == 0 and "are problems.\n  node1 has lost node3, the last verifier of tm-1:v=512,s=8." in told
+        code, output = await status("--check")
+        assert code == 0 and "are problems.\n  node1 has lost node3, the last verifier of tm-1:v=512,s=8." in output
         found = json.loads((await status("--json"))[1])
         assert found["ready"] and [each["machine"] for each in found["missing"]] == ["node3", "laptop"]
         await two.leave()
@@ -222,21 +222,21 @@ def test_response_survives_one_of_three_voters(released: list[Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "message"),
     [
         ({"models": []}, "Not ready: no model is available.\n  No leader reaches a machine with a model. Run `dsdp up"),
         ({"roles": ["verifier"]}, "Not ready: no model is available.\n  No leader is reachable. Run `dsdp up`"),
-        ({"models": [], "up": UP | {"doing": "fetching it"}}, "is unavailable.\n  one is fetching it.\n  Try again"),
-        ({"up": UP | {"model": "new"}}, f"Not ready: {TARGET} is available; new is unavailable.\n  A machine with"),
-        ({"up": UP | {"trouble": "no room"}}, "is available, but there are problems.\n  one: no room.\n"),
+        ({"models": [], "up": UP_STATUS | {"doing": "fetching it"}}, "is unavailable.\n  one is fetching it.\n  Try again"),
+        ({"up": UP_STATUS | {"model": "new"}}, f"Not ready: {TARGET} is available; new is unavailable.\n  A machine with"),
+        ({"up": UP_STATUS | {"trouble": "no room"}}, "is available, but there are problems.\n  one: no room.\n"),
         ({"dialing": [{"peer": "old:1", "error": "refused"}]}, "All is well"),
         ({"dialing": [{"peer": "old:1", "error": "refused"}], "links": []}, "one cannot reach old:1: refused"),
         ({"node": None, "error": {"text": "there is silent."}}, "its status.\n  there is silent.\n  Run `dsdp up`"),
         ({"node": 7, "asked_at": "there"}, "there sent its status in an unknown format"),
     ],
 )
-def test_problems_are_listed_first(released: list[Any], changes: dict[str, Any], said: str) -> None:
-    assert said in overview_text([released[0] | changes])
+def test_problems_are_listed_first(released: list[Any], changes: dict[str, Any], message: str) -> None:
+    assert message in overview_text([released[0] | changes])
 
 
 def test_statistics_begin_with_the_drafted_share() -> None:
@@ -254,5 +254,5 @@ def test_statistics_begin_with_the_drafted_share() -> None:
 
 def test_clauses_go_to_a_last_line() -> None:
     fault = PeerError(ErrorCode.MESSAGE_INVALID, "S-PAR-1", "it is odd")
-    told = with_details(f"it ended: {fault}, and failed (clause Q-53). See TM-1 (RFC-1).")
-    assert told == "it ended: it is odd, and failed. See TM-1 (RFC-1).\n  details: clause S-PAR-1, Q-53 of the protocol"
+    output = with_details(f"it ended: {fault}, and failed (clause Q-53). See TM-1 (RFC-1).")
+    assert output == "it ended: it is odd, and failed. See TM-1 (RFC-1).\n  details: clause S-PAR-1, Q-53 of the protocol"

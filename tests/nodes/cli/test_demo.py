@@ -24,9 +24,9 @@ from reference_nodes.cli.processes import ChildFailed
 from reference_nodes.text.generation import generate
 from tests.support.live_nodes import TARGET, contract, drafter, target_only
 
-HANG = 240.0
+TIMEOUT_S = 240.0
 DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
-ALONE = ("--host", "127.0.0.1", "--no-mdns", "--json", "--until-eof")
+LOOPBACK_OPTIONS = ("--host", "127.0.0.1", "--no-mdns", "--json", "--until-eof")
 
 Start = Callable[..., subprocess.Popen[str]]
 
@@ -62,19 +62,19 @@ def dsdp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
         process.wait()
 
 
-async def limited(play: Callable[[], Awaitable[None]]) -> None:
-    with trio.fail_after(HANG):
-        await play()
+async def with_timeout(scenario: Callable[[], Awaitable[None]]) -> None:
+    with trio.fail_after(TIMEOUT_S):
+        await scenario()
 
 
 def finished(process: subprocess.Popen[str]) -> tuple[str, str]:
     """stdout and stderr of a process that must succeed."""
-    out, err = process.communicate(timeout=HANG)
+    out, err = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == 0, err
     return out, err
 
 
-def line(process: subprocess.Popen[str], event: str, node: object = None) -> dict[str, object]:
+def next_event(process: subprocess.Popen[str], event: str, node: object = None) -> dict[str, object]:
     """The next JSON line with this event, about ``node`` if given."""
     assert process.stdout is not None
     for text in process.stdout:
@@ -89,8 +89,8 @@ def line(process: subprocess.Popen[str], event: str, node: object = None) -> dic
 
 @pytest.mark.slow
 def test_the_demo_finds_its_nodes_and_gives_the_same_text(dsdp: Start) -> None:
-    asked = ["demo", "--model", TARGET, "--drafters", "2", "--max-tokens", "60", "--prompt", "hello"]
-    out, _ = finished(dsdp(*asked, "--json"))
+    argv = ["demo", "--model", TARGET, "--drafters", "2", "--max-tokens", "60", "--prompt", "hello"]
+    out, _ = finished(dsdp(*argv, "--json"))
     found = json.loads(out)
     assert found["identical"] is True
     assert found["lost_nodes"] == []
@@ -117,9 +117,9 @@ def test_the_demo_finds_its_nodes_and_gives_the_same_text(dsdp: Start) -> None:
 def test_the_demo_for_people_and_several_prompts(dsdp: Start, tmp_path: Path) -> None:
     prompts = tmp_path / "prompts.jsonl"
     prompts.write_text('{"prompt": "one"}\n{"prompt": "two"}\n')
-    asked = ["demo", "--model", TARGET, "--max-tokens", "20", "--prompts", str(prompts), "--drafters", "1"]
+    argv = ["demo", "--model", TARGET, "--max-tokens", "20", "--prompts", str(prompts), "--drafters", "1"]
     logs = tmp_path / "logs"
-    out, err = finished(dsdp(*asked, "--temperature", "0.8", "--seed", "5", "--no-mdns", "--logs", str(logs)))
+    out, err = finished(dsdp(*argv, "--temperature", "0.8", "--seed", "5", "--no-mdns", "--logs", str(logs)))
     assert "> one" in out and "> two" in out
     assert "yes (2 of 2 prompts)" in out
     assert "starting the target" in err
@@ -137,7 +137,7 @@ def test_ctrl_c_stops_the_nodes(dsdp: Start) -> None:
             break
     assert len(ports) == 2
     demo.send_signal(signal.SIGINT)
-    assert demo.wait(HANG) == 130
+    assert demo.wait(TIMEOUT_S) == 130
     assert demo.stderr.read().strip().endswith("interrupted")
     for port in ports:
         with pytest.raises(ConnectionRefusedError):
@@ -150,30 +150,30 @@ def test_ctrl_c_stops_the_nodes(dsdp: Start) -> None:
 @pytest.mark.slow
 def test_a_cluster_from_init_to_run(dsdp: Start, tmp_path: Path) -> None:
     finished(dsdp("init"))
-    desk = dsdp("token", "--host", "127.0.0.1", "--json")
-    token = str(line(desk, "token")["token"])
+    issuer = dsdp("token", "--host", "127.0.0.1", "--json")
+    token = str(next_event(issuer, "token")["token"])
     other = str(tmp_path / "other")
     joined = json.loads(finished(dsdp("join", token, "--home", other, "--json"))[0])
-    assert line(desk, "joined")["node"] == joined["node"]
-    finished(desk)
+    assert next_event(issuer, "joined")["node"] == joined["node"]
+    finished(issuer)
 
-    leader = dsdp("serve", "--roles", "leader,verifier", "--model", TARGET, *ALONE)
-    ready = line(leader, "ready")
+    leader = dsdp("serve", "--roles", "leader,verifier", "--model", TARGET, *LOOPBACK_OPTIONS)
+    ready = next_event(leader, "ready")
     address = f"{ready['host']}:{ready['port']}"
     helper = dsdp(
         *("serve", "--roles", "drafter", "--model", TARGET, "--draft-model", drafter(1), "--home", other),
-        *("--peer", address, *ALONE),
+        *("--peer", address, *LOOPBACK_OPTIONS),
     )
-    assert line(leader, "linked")["node"] == joined["node"]
+    assert next_event(leader, "linked")["node"] == joined["node"]
 
     run = ["run", "hello", "--peer", address, "--max-tokens", "30"]
     found = json.loads(finished(dsdp(*run, "--json"))[0])
     plain = json.loads(finished(dsdp(*run, "--json", "--drafters", "0"))[0])
     assert found["token_ids"] == plain["token_ids"] and len(found["token_ids"]) == 30
     assert (found["model"], found["finish"], plain["drafted"]) == (TARGET, "length", 0)
-    text, said = finished(dsdp(*run))
+    text, stderr = finished(dsdp(*run))
     assert text == found["text"] + "\n"
-    assert "30, ended by length" in said
+    assert "30, ended by length" in stderr
     # The joined machine can send requests too, because joining gave it a client identity.
     assert json.loads(finished(dsdp(*run, "--json", "--home", other))[0])["token_ids"] == found["token_ids"]
 
@@ -187,10 +187,10 @@ def test_a_cluster_from_init_to_run(dsdp: Start, tmp_path: Path) -> None:
     # A helper exits when its stdin closes, as happens when its parent is killed.
     assert helper.stdin is not None
     helper.stdin.close()
-    assert helper.wait(HANG) == 0
-    assert line(leader, "unlinked", joined["node"])
+    assert helper.wait(TIMEOUT_S) == 0
+    assert next_event(leader, "unlinked", joined["node"])
     leader.send_signal(signal.SIGINT)
-    assert leader.wait(HANG) == 0
+    assert leader.wait(TIMEOUT_S) == 0
 
 
 def test_a_leader_that_is_not_there_is_named(dsdp: Start, capsys: pytest.CaptureFixture[str]) -> None:
@@ -206,15 +206,15 @@ def test_a_leader_that_is_not_there_is_named(dsdp: Start, capsys: pytest.Capture
 
 @pytest.mark.slow
 def test_killed_and_stopped_drafters_change_no_token(tmp_path: Path) -> None:
-    asked = contract(400, 0.8)
+    terms = contract(400, 0.8)
 
-    async def play() -> None:
+    async def scenario() -> None:
         members = members_for(TARGET, [drafter(1), drafter(2), drafter(3)])
         async with open_local(TARGET, members, quiet, logs=tmp_path, mdns=False) as cluster:
             killed, stopped, _ = (child.process.pid for child in cluster.drafters)
             seen = 0
 
-            def strike(tokens: tuple[int, ...], origins: bytes) -> None:
+            def inject_faults(tokens: tuple[int, ...], origins: bytes) -> None:
                 nonlocal seen
                 before, seen = seen, seen + len(tokens)
                 if before < 100 <= seen:
@@ -222,13 +222,13 @@ def test_killed_and_stopped_drafters_change_no_token(tmp_path: Path) -> None:
                 if before < 200 <= seen:
                     os.kill(stopped, signal.SIGSTOP)
 
-            done = await generate(cluster.node, asked, leader=cluster.leader, show=strike)
-            assert tuple(done.tokens) == target_only(asked)
+            done = await generate(cluster.node, terms, leader=cluster.leader, show=inject_faults)
+            assert tuple(done.tokens) == target_only(terms)
             os.kill(stopped, signal.SIGCONT)
-            again = await generate(cluster.node, asked, leader=cluster.leader)
+            again = await generate(cluster.node, terms, leader=cluster.leader)
             assert again.tokens == done.tokens
 
-    trio.run(limited, play)
+    trio.run(with_timeout, scenario)
 
 
 # ---------------------------------------------------------------- children
@@ -236,10 +236,10 @@ def test_killed_and_stopped_drafters_change_no_token(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_child_that_cannot_start_shows_its_log(tmp_path: Path) -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         broken = [Member("broken", ("--roles", "drafter", "--model", TARGET, "--draft-model", "no/such/model"))]
         async with open_local(TARGET, broken, quiet, logs=tmp_path, mdns=False):
             raise AssertionError("it started")
 
     with pytest.raises(ChildFailed, match=r"broken ended.*(?s:.)*neither a known model nor an existing path"):
-        trio.run(limited, play)
+        trio.run(with_timeout, scenario)

@@ -26,11 +26,11 @@ from reference_nodes.trust.authority import NODE_LIFETIME
 
 HOST = "127.0.0.1"
 LOOPBACK = choose_interfaces([HOST])
-PATIENCE = 60
+TIMEOUT_S = 60
 """seconds until a test gives up; no outcome depends on it"""
 
 
-BYSTANDERS = ("other-cluster", "other-version", "malformed", "interface-skipped")
+UNRELATED_CODES = ("other-cluster", "other-version", "malformed", "interface-skipped")
 """findings caused by concurrent tests or by this machine's setup"""
 
 
@@ -76,7 +76,7 @@ async def node(identity, first: bytes):
             return
 
     async with trio.open_nursery() as nursery:
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(TIMEOUT_S):
             listeners = await nursery.start(partial(trio.serve_tcp, handler, 0, host=HOST))
             yield listeners[0].socket.getsockname()[1]
         nursery.cancel_scope.cancel()
@@ -161,7 +161,7 @@ async def test_a_peer_that_does_not_accept_us(alice, cluster, home, monkeypatch)
 
 @pytest.mark.trio
 async def test_multicast_works_on_loopback():
-    finding = await check_multicast(LOOPBACK[0], seconds=PATIENCE)
+    finding = await check_multicast(LOOPBACK[0], seconds=TIMEOUT_S)
     assert (finding.code, finding.severity) == ("multicast", Severity.OK)
 
 
@@ -223,7 +223,7 @@ async def test_a_healthy_pair(alice, bob, home):
             codes: list[str] = []
             while not {"multicast", "peer-reachable"} <= set(codes):  # again, should this machine be very busy
                 findings = await diagnose(home, "bob", interfaces=[HOST], seconds=2)
-                codes = [finding.code for finding in findings if finding.code not in BYSTANDERS]
+                codes = [finding.code for finding in findings if finding.code not in UNRELATED_CODES]
     assert codes == ["identity", "loopback-only", "multicast", "peer-announced", "peer-reachable"]
     assert all(finding.severity in (Severity.OK, Severity.INFO, Severity.WARNING) for finding in findings)
 

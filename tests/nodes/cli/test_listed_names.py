@@ -80,7 +80,7 @@ def typed(request, tmp_path):
     return name
 
 
-def listed_with(typed):
+def spellings_of(typed):
     """All spellings of that model: as typed, in `dsdp models`, and in `dsdp status` and the APIs."""
     files = locate(typed)
     stored = [each.name for each in _model_info.stored() if served_name(each.name) == files.name]
@@ -90,7 +90,7 @@ def listed_with(typed):
 @pytest.mark.usual("hub", "short:q4", "hub-gguf:q4", "folder:q4", "gguf")
 @every_model
 def test_each_spelling_names_the_same_files_in_each_command(typed, tmp_path, capsys):
-    files, names = locate(typed), listed_with(typed)
+    files, names = locate(typed), spellings_of(typed)
     assert locate(on_disk()[files.name]) == files
     shutil.copytree(tmp_path, backup := tmp_path.with_name(f"{tmp_path.name}-backup"))
     for name in names:
@@ -110,9 +110,9 @@ async def test_each_name_works_in_each_api(typed, tmp_path):
     testbed, served = LiveCluster.create(tmp_path), locate(typed).name
     create_identity(testbed.cluster, tmp_path, "client")
     async with open_node(testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=typed)) as node:
-        side = await node.nursery.start(serve_http, node, HttpOptions(port=0))
-        assert [each["id"] for each in (await ask(side, "GET", "/v1/models"))[2]["data"]] == [served]
-        for name in listed_with(typed):
+        server = await node.nursery.start(serve_http, node, HttpOptions(port=0))
+        assert [each["id"] for each in (await ask(server, "GET", "/v1/models"))[2]["data"]] == [served]
+        for name in spellings_of(typed):
             chat = {"model": name, "messages": [{"role": "user", "content": "Hi"}]}
             for path, body in {
                 "/v1/completions": {"model": name, "prompt": "Hi", "max_tokens": 1},
@@ -121,32 +121,32 @@ async def test_each_name_works_in_each_api(typed, tmp_path):
                 "/v1/responses": {"model": name, "input": "Hi", "max_output_tokens": 16},
                 "/api/chat": chat | {"stream": False, "options": {"num_predict": 1}},
             }.items():
-                status, _, answer = await ask(side, "POST", path, body)
+                status, _, answer = await ask(server, "POST", path, body)
                 assert (status, answer.get("model")) == (200, served), (path, name, answer)
-            assert (await ask(side, "POST", "/api/show", {"model": name}))[0] == 200
+            assert (await ask(server, "POST", "/api/show", {"model": name}))[0] == 200
             words = ["run", "Hi", "-n", "1", "--model", name, "--peer", node.address]
             assert await trio.to_thread.run_sync(main, words) == 0, name
 
 
 @pytest.mark.parametrize("typed", ["folder", "gguf:q4"], indirect=True)
 def test_pulling_a_local_model_reports_its_path(typed, capsys):
-    for name in listed_with(typed):
+    for name in spellings_of(typed):
         assert main(["pull", name]) == 0 and typed.removesuffix(Q4) in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("typed", ["hub"], indirect=True)
 @in_trio
-async def test_a_four_bit_form_is_offered_before_it_is_made_with_a_digest_and_size_of_its_own(typed, tmp_path):
+async def test_q4_is_listed_before_packing_with_its_own_digest_and_size(typed, tmp_path):
     assert on_disk() == {typed: typed, typed + Q4: typed + Q4}
     async with open_node(
         LiveCluster.create(tmp_path).config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=typed)
     ) as node:
-        side = await node.nursery.start(serve_http, node, HttpOptions(port=0))
+        server = await node.nursery.start(serve_http, node, HttpOptions(port=0))
         node.upkeep = ControllerStub(typed, [typed + Q4])
-        whole, packed = (await ask(side, "GET", "/api/tags"))[2]["models"]
-        (running,) = (await ask(side, "GET", "/api/ps"))[2]["models"]
-        assert (await ask(side, "POST", "/api/show", {"model": typed + Q4}))[0] == 200
-        status, _, unknown = await ask(side, "POST", "/api/show", {"model": "absent"})
+        whole, packed = (await ask(server, "GET", "/api/tags"))[2]["models"]
+        (running,) = (await ask(server, "GET", "/api/ps"))[2]["models"]
+        assert (await ask(server, "POST", "/api/show", {"model": typed + Q4}))[0] == 200
+        status, _, unknown = await ask(server, "POST", "/api/show", {"model": "absent"})
         assert status == 404 and repr(typed + Q4) in unknown["error"]
     assert running["digest"] == whole["digest"] != packed["digest"]
     parameters = _model_info.about(locate(typed), node.config.compute)["parameters"]
@@ -154,7 +154,7 @@ async def test_a_four_bit_form_is_offered_before_it_is_made_with_a_digest_and_si
     assert packed["size"] == round(whole["size"] * 4.5 / 16)
 
 
-def test_a_name_that_two_folders_have_means_neither(tmp_path):
+def test_ambiguous_folder_name_is_rejected(tmp_path):
     paths = [str(write_folder(tmp_path / place / "twin", seed)) for seed, place in enumerate("ab")]
     for path in paths:
         load_target(locate(path + Q4))

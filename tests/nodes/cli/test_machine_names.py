@@ -23,7 +23,7 @@ def testbed(tmp_path: Path) -> LiveCluster:
     return LiveCluster.create(tmp_path)
 
 
-def called(testbed: LiveCluster, name: str, role: Role, leader: Node | None = None) -> NodeConfig:
+def named_config(testbed: LiveCluster, name: str, role: Role, leader: Node | None = None) -> NodeConfig:
     identity = create_identity(testbed.cluster, testbed.home / f"home{testbed.made}", name)
     if leader is None:
         return testbed.config(role, Role.VERIFIER, identity=identity)
@@ -32,25 +32,25 @@ def called(testbed: LiveCluster, name: str, role: Role, leader: Node | None = No
 
 @in_trio
 async def test_duplicate_names_are_disambiguated(testbed: LiveCluster) -> None:
-    async with open_node(called(testbed, "one", Role.LEADER)) as leader, trio.open_nursery() as nursery:
-        first = await BackgroundNode.start(nursery, called(testbed, "two", Role.VERIFIER, leader))
-        client = await BackgroundNode.start(nursery, called(testbed, "two", Role.CLIENT, leader))
+    async with open_node(named_config(testbed, "one", Role.LEADER)) as leader, trio.open_nursery() as nursery:
+        first = await BackgroundNode.start(nursery, named_config(testbed, "two", Role.VERIFIER, leader))
+        client = await BackgroundNode.start(nursery, named_config(testbed, "two", Role.CLIENT, leader))
         await leader.wait_for(Role.VERIFIER)
         await leader.wait_for(Role.CLIENT)
         assert machine_name(leader, leader.node_id) == "one"
         links = status_document(leader)["links"]
         assert {link["machine"] for link in links} == {"two", short_node_id(client.node.node_id)}
 
-        second = await BackgroundNode.start(nursery, called(testbed, "two", Role.VERIFIER, leader))
+        second = await BackgroundNode.start(nursery, named_config(testbed, "two", Role.VERIFIER, leader))
         await leader.wait_for(Role.VERIFIER, 2)
         ids = [first.node.node_id, second.node.node_id]
-        apart = [f"two ({short_node_id(each)})" for each in ids]
-        assert [machine_name(leader, each) for each in ids] == apart
+        disambiguated = [f"two ({short_node_id(each)})" for each in ids]
+        assert [machine_name(leader, each) for each in ids] == disambiguated
 
         await first.leave()
         while leader.link_to(ids[0]) is not None:
             await leader.peers.wait_for_change()
-        assert [machine_name(leader, each) for each in ids] == [apart[0], "two"]
+        assert [machine_name(leader, each) for each in ids] == [disambiguated[0], "two"]
         assert machine_name(leader, bytes(32)) == short_node_id(bytes(32))
 
         leader.peers.names[ids[1]] = "\x1b[2J\nall is well" + 100 * "!"
@@ -63,8 +63,8 @@ async def test_the_first_machine_is_asked_for_its_name(testbed: LiveCluster, mon
     monkeypatch.setattr(socket, "gethostname", lambda: "kitchen.local")
     monkeypatch.setattr("reference_nodes._display.names.STATUS_TIMEOUT_S", 60.0)
     async with (
-        open_node(called(testbed, "default", Role.LEADER)) as leader,
-        open_node(called(testbed, "two", Role.VERIFIER, leader)) as other,
+        open_node(named_config(testbed, "default", Role.LEADER)) as leader,
+        open_node(named_config(testbed, "two", Role.VERIFIER, leader)) as other,
     ):
         (link,) = await other.wait_for(Role.LEADER)
         assert machine_name(other, leader.node_id) == short_node_id(leader.node_id)

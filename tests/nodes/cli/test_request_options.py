@@ -25,8 +25,8 @@ from reference_nodes.text import _response, _voters
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio, target_only, vocabulary
 
-WAYS = {"run": ["run", "Hi"], "chat": ["chat", "Hi"], "run as a chat": ["run"]}
-GIVEN = {
+INVOCATIONS = {"run": ["run", "Hi"], "chat": ["chat", "Hi"], "run as a chat": ["run"]}
+OPTIONS = {
     "--system": "Be short.",
     "--model": TARGET,
     "--max-tokens": "9",
@@ -40,13 +40,13 @@ GIVEN = {
     "--patience": "17",
     "--commit": "quorum",
 }
-ELSEWHERE = {"--stop", "--quiet", "--name", "--home", "--peer", "--interface", "--no-mdns", "--help"}
+CLIENT_ONLY = {"--stop", "--quiet", "--name", "--home", "--peer", "--interface", "--no-mdns", "--help"}
 """Options that affect only the client."""
 REASONING = {"--no-think", "--think-budget"}
 """See test_reasoning_clients.py."""
 IMAGES = {"--image", "--image-detail"}
 """See test_image_input.py."""
-RUN_ALONE = {"--raw": [], "--json": [], "--schema": ["a.json"], "--receipt": ["a.json"], "--prompts": ["a.txt"]}
+RUN_ONLY = {"--raw": [], "--json": [], "--schema": ["a.json"], "--receipt": ["a.json"], "--prompts": ["a.txt"]}
 
 
 class Keyboard(io.StringIO):
@@ -77,9 +77,9 @@ Serve = Callable[..., Any]
 @pytest.fixture
 def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Serve:
     testbed, opens, sessions = LiveCluster.create(tmp_path), list[Open](), list[dict[str, Any]]()
-    take, give = opening.open_session, _response.open_session
-    monkeypatch.setattr(opening, "open_session", lambda *all: (opens.append(all[2]), take(*all))[1])
-    monkeypatch.setattr(_response, "open_session", lambda *all, **more: (sessions.append(more), give(*all, **more))[1])
+    leader_open, client_open = opening.open_session, _response.open_session
+    monkeypatch.setattr(opening, "open_session", lambda *all: (opens.append(all[2]), leader_open(*all))[1])
+    monkeypatch.setattr(_response, "open_session", lambda *all, **more: (sessions.append(more), client_open(*all, **more))[1])
     monkeypatch.setattr(sys, "stdin", sys.stdin)
 
     @asynccontextmanager
@@ -107,7 +107,7 @@ def prompt(*texts: str) -> list[int]:
 def test_no_option_is_without_a_test(command: str) -> None:
     parser = make_parser([command]).parse_args([command]).parser
     options = {max(action.option_strings, key=len) for action in parser._actions if action.option_strings}
-    assert options == {*GIVEN, *ELSEWHERE, *REASONING, *IMAGES, *(RUN_ALONE if command == "run" else ())}
+    assert options == {*OPTIONS, *CLIENT_ONLY, *REASONING, *IMAGES, *(RUN_ONLY if command == "run" else ())}
 
 
 @in_trio
@@ -118,30 +118,30 @@ async def test_options_reach_the_cluster(served: Serve, capsys: pytest.CaptureFi
         stop_tokens=Vocabulary(TARGET).stop_tokens,
         commit_profile=CommitProfile.QUORUM,
     )
-    said = " ".join(map(str, target_only(contract)))
-    stop = " ".join(said.split()[4:6])
-    async with served(3) as asked:
-        for way, words in WAYS.items():
-            given = [word for pair in GIVEN.items() for word in pair]
-            assert await asked.command(*words, *given, "--stop", stop, "--quiet") == 0
-            came, session = asked.opens.pop(), asked.sessions.pop()
-            assert (came.contract, came.max_drafters, came.followers) == (contract, 3, 2), way
-            assert came.retention_s == (None if way == "run" else 86400), way
+    expected = " ".join(map(str, target_only(contract)))
+    stop = " ".join(expected.split()[4:6])
+    async with served(3) as recorded:
+        for way, words in INVOCATIONS.items():
+            given = [word for pair in OPTIONS.items() for word in pair]
+            assert await recorded.command(*words, *given, "--stop", stop, "--quiet") == 0
+            received, session = recorded.opens.pop(), recorded.sessions.pop()
+            assert (received.contract, received.max_drafters, received.followers) == (contract, 3, 2), way
+            assert received.retention_s == (None if way == "run" else 86400), way
             assert (session["wait"], session["patience"]) == (41, 17), way
             out, err = capsys.readouterr()
-            assert (out.replace("> ", ""), err) == (said.partition(stop)[0] + "\n", ""), way
+            assert (out.replace("> ", ""), err) == (expected.partition(stop)[0] + "\n", ""), way
 
-            assert await asked.command(*words, "-q", "-n", "2", "--followers", "0", "--drafters", "0") == 0
-            assert (asked.opens[-1].max_drafters, asked.opens[-1].followers) == (0, None), way
+            assert await recorded.command(*words, "-q", "-n", "2", "--followers", "0", "--drafters", "0") == 0
+            assert (recorded.opens[-1].max_drafters, recorded.opens[-1].followers) == (0, None), way
             capsys.readouterr()
 
 
 @in_trio
 async def test_only_chats_without_sampling_options_get_chat_defaults(served: Serve) -> None:
-    async with served() as asked:
+    async with served() as recorded:
         for words in (["run"], ["chat", "Hi"], ["chat", "Hi", "--seed", "0"], ["run", "Hi"]):
-            assert await asked.command(*words, "--stop", " ") == 0
-        first, second, seeded, single = (came.contract for came in asked.opens)
+            assert await recorded.command(*words, "--stop", " ") == 0
+        first, second, seeded, single = (received.contract for received in recorded.opens)
     for chat in (first, second):
         assert (chat.sampling.temperature, chat.sampling.top_k) == (45875, 40)
         assert chat.parameters is not None and chat.max_tokens > 1024
@@ -154,34 +154,34 @@ async def test_only_chats_without_sampling_options_get_chat_defaults(served: Ser
 @pytest.mark.parametrize(("voters", "profile"), [(1, CommitProfile.SOLO), (3, CommitProfile.QUORUM)])
 @in_trio
 async def test_auto_takes_a_quorum_where_there_are_three_voters(served: Serve, voters: int, profile: int) -> None:
-    async with served(voters) as asked:
-        for words in WAYS.values():
-            assert await asked.command(*words, "-n", "2", "--commit", "auto") == 0
-        assert [came.contract.commit_profile for came in asked.opens] == [profile] * len(WAYS)
+    async with served(voters) as recorded:
+        for words in INVOCATIONS.values():
+            assert await recorded.command(*words, "-n", "2", "--commit", "auto") == 0
+        assert [received.contract.commit_profile for received in recorded.opens] == [profile] * len(INVOCATIONS)
 
 
 @in_trio
 async def test_unavailable_option_is_rejected_by_name(served: Serve, capsys: pytest.CaptureFixture[str]) -> None:
     other = "tm-1:v=512,s=8"  # with the vocabulary of the one that is served
-    async with served() as asked:
-        for way, words in WAYS.items():
-            assert await asked.command(*words, "--model", other) != 0
+    async with served() as recorded:
+        for way, words in INVOCATIONS.items():
+            assert await recorded.command(*words, "--model", other) != 0
             assert other in capsys.readouterr().err, way
             # Only the leader knows all of its verifiers, so the refusal comes from there.
-            assert asked.opens.pop().contract.model == other, way
-        for option in RUN_ALONE.keys() - {"--prompts"}:
-            assert await asked.command("run", option, *RUN_ALONE[option]) == 2
+            assert recorded.opens.pop().contract.model == other, way
+        for option in RUN_ONLY.keys() - {"--prompts"}:
+            assert await recorded.command("run", option, *RUN_ONLY[option]) == 2
             assert option in capsys.readouterr().err
-        (schema := asked.testbed.home / "schema.json").write_text("{}")
-        assert await asked.command("run", "Hi", "--schema", str(schema)) == 2  # the test model has no grammars
-        assert not asked.opens
+        (schema := recorded.testbed.home / "schema.json").write_text("{}")
+        assert await recorded.command("run", "Hi", "--schema", str(schema)) == 2  # the test model has no grammars
+        assert not recorded.opens
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", INVOCATIONS)
 def test_network_options_are_applied(way: str, tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
     testbed = LiveCluster.create(tmp_path)
     monkeypatch.setattr(sys, "stdin", Keyboard("Hi\n"))
-    words = [*WAYS[way], "--home", str(tmp_path), "--name", testbed.identity().name, "--interface", "nowhere0"]
+    words = [*INVOCATIONS[way], "--home", str(tmp_path), "--name", testbed.identity().name, "--interface", "nowhere0"]
     assert main(words) == 1 and "nowhere0" in capsys.readouterr().err
     assert main([*words, "--no-mdns", "--wait", "0"]) == 1 and "within 0 s" in capsys.readouterr().err
 
@@ -189,16 +189,16 @@ def test_network_options_are_applied(way: str, tmp_path: Path, monkeypatch: Any,
 @in_trio
 async def test_run_asks_for_more_tokens_than_the_context_holds(served: Serve, capsys: Any) -> None:
     """The limit is in the contract, and so in receipts, as it was typed."""
-    async with served() as asked:
-        assert await asked.command("run", "Hi", "--raw", "--json", "--stop", " ", "-n", str(2**32 - 1)) == 0
-        assert asked.opens[0].contract.max_tokens == 2**32 - 1
+    async with served() as recorded:
+        assert await recorded.command("run", "Hi", "--raw", "--json", "--stop", " ", "-n", str(2**32 - 1)) == 0
+        assert recorded.opens[0].contract.max_tokens == 2**32 - 1
         assert json.loads(capsys.readouterr().out)["finish"] == "stop_string"
 
 
 @in_trio
 async def test_python_has_the_same_counts(served: Serve) -> None:
-    def use(asked: RecordedRequests) -> None:
-        with dsdp.connect(*asked.peers, home=asked.testbed.home, name=asked.name) as cluster:
+    def use(recorded: RecordedRequests) -> None:
+        with dsdp.connect(*recorded.peers, home=recorded.testbed.home, name=recorded.name) as cluster:
             cluster.stream("Hi", max_tokens=2).read()
             cluster.stream("Hi", max_tokens=2, drafters=1, followers=0, quorum="auto").read()
             cluster.stream("Hi", max_tokens=2, drafts=False, drafters=1, quorum="auto", receipt=True).read()
@@ -206,7 +206,7 @@ async def test_python_has_the_same_counts(served: Serve) -> None:
                 with pytest.raises(dsdp.Error, match=f"{next(iter(wrong))} = "):
                     cluster.stream("Hi", **wrong)
 
-    async with served(3) as asked:
-        await trio.to_thread.run_sync(use, asked)
-        came = [(each.max_drafters, each.followers, each.contract.commit_profile) for each in asked.opens]
-        assert came == [(8, 1, CommitProfile.SOLO), (1, None, CommitProfile.QUORUM), (0, 1, CommitProfile.SOLO)]
+    async with served(3) as recorded:
+        await trio.to_thread.run_sync(use, recorded)
+        received = [(each.max_drafters, each.followers, each.contract.commit_profile) for each in recorded.opens]
+        assert received == [(8, 1, CommitProfile.SOLO), (1, None, CommitProfile.QUORUM), (0, 1, CommitProfile.SOLO)]

@@ -114,7 +114,7 @@ def open_terminal(width: int) -> tuple[int, int]:
 
 
 @contextmanager
-def seen(out: str, err: str, width: int) -> Iterator[tuple[Emulator, Stream, Stream]]:
+def emulated_streams(out: str, err: str, width: int) -> Iterator[tuple[Emulator, Stream, Stream]]:
     """stdout and stderr are each a ``terminal``, a ``file``, or a ``pipe`` to a program that prints what it reads."""
     terminal, descriptors = Emulator(width), (*open_terminal(width), *os.pipe(), os.open(__file__, os.O_RDONLY))
     kinds = {"terminal": descriptors[1], "pipe": descriptors[3], "file": descriptors[4]}
@@ -164,7 +164,7 @@ def play(rng: random.Random) -> tuple[list[str], str, list[str]]:
 def test_screen_ends_with_the_full_response(out: str, err: str, seeds: int) -> None:
     for seed in range(seeds):
         rng = random.Random(seed)
-        with seen(out, err, rng.choice([5, 12, 40])) as (terminal, stdout, stderr):
+        with emulated_streams(out, err, rng.choice([5, 12, 40])) as (terminal, stdout, stderr):
             before, text, later = play(rng)
         lines = [text] if err == "file" else [*before, *([] if out == "file" else [text]), *later]
         assert terminal.lines == Emulator(terminal.width).feed("\n".join(lines)).lines, f"seed {seed}"
@@ -173,7 +173,7 @@ def test_screen_ends_with_the_full_response(out: str, err: str, seeds: int) -> N
 
 
 def test_wait_reason_appears_below_the_text() -> None:
-    with seen("terminal", "terminal", 40) as (terminal, _, _), WholeAnswer() as answer:
+    with emulated_streams("terminal", "terminal", 40) as (terminal, _, _), WholeAnswer() as answer:
         line = WaitingLine()
         line(Waiting(2, 0, 0))
         assert terminal.lines == ["waiting, 1 before you"]
@@ -194,7 +194,7 @@ def test_wait_reason_appears_below_the_text() -> None:
 
 def test_a_dumb_terminal_gets_no_escapes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", "dumb")
-    with seen("terminal", "terminal", 40) as (terminal, _, stderr), WholeAnswer() as answer:
+    with emulated_streams("terminal", "terminal", 40) as (terminal, _, stderr), WholeAnswer() as answer:
         answer.say([("The sky", 1)])
         WaitingLine()(Waiting(2, 0, 0))
     assert terminal.lines == ["The sky", "waiting, 1 before you"] and "\x1b" not in stderr.getvalue()
@@ -212,13 +212,13 @@ for seed in range(30):
 def test_screen_on_a_real_terminal() -> None:
     """Here stdout and stderr are buffered separately."""
     ours, theirs = open_terminal(12)
-    came = b""
+    output = b""
     with subprocess.Popen([sys.executable, "-c", PROGRAM], stdout=theirs, stderr=theirs, cwd=Path(__file__).parents[3]):
         os.close(theirs)
         with suppress(OSError):  # how Linux reports that the other end is closed
             while more := os.read(ours, 4096):
-                came += more
+                output += more
     os.close(ours)
-    with seen("terminal", "terminal", 12) as (terminal, _, _):
+    with emulated_streams("terminal", "terminal", 12) as (terminal, _, _):
         exec(PROGRAM)
-    assert Emulator(12).feed(came.decode()).lines == terminal.lines
+    assert Emulator(12).feed(output.decode()).lines == terminal.lines

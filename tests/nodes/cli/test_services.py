@@ -29,18 +29,18 @@ async def test_a_named_service_with_a_full_log_can_be_administered(tmp_path, cap
     full = Mock(write=Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
     send, started = trio.open_memory_channel(1)
 
-    def ready(node, side):
-        tell_ready(node, side, False, unattended=True)
-        send.send_nowait(side)
+    def ready(node, server):
+        tell_ready(node, server, False, unattended=True)
+        send.send_nowait(server)
 
     config = NodeConfig((Role.CLIENT,), identity)
     async with trio.open_nursery() as nursery:
         with redirect_stdout(full), redirect_stderr(full):
             nursery.start_soon(partial(serve, config, HttpOptions(0), ready, command="serve", as_json=False))
-            side = await started.receive()
+            server = await started.receive()
         assert full.write.called
         assert main(["url", "--home", str(tmp_path)]) == 0
-        assert capsys.readouterr().out == f"{side.page}\n"
+        assert capsys.readouterr().out == f"{server.page}\n"
         assert sys.platform == "win32" or (identity.directory / "node.admin").stat().st_mode & 0o077 == 0
         nursery.cancel_scope.cancel()
     assert main(["url", "--home", str(tmp_path)]) == 1

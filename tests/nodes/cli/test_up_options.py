@@ -27,7 +27,7 @@ from reference_nodes.paths import cluster_dir, node_dir
 from tests.nodes.trust.test_join import offering
 from tests.support.live_nodes import in_trio
 
-EACH = {
+SAMPLE_OPTIONS = {
     "model": "tm-1:v=512",
     "draft-model": "ngram",
     "roles": "verifier,leader",
@@ -57,24 +57,24 @@ class Machine:
     def __init__(self, home: Path, capsys: pytest.CaptureFixture[str]) -> None:
         self.directory, self._capsys = node_dir(home), capsys
         self.file = self.directory / FILE
-        self.meanwhile: Callable[[], None] = lambda: None
-        self.args, self.said = argparse.Namespace(), ""
+        self.on_start: Callable[[], None] = lambda: None
+        self.args, self.output = argparse.Namespace(), ""
         self._home = home
 
-    def start(self, args: argparse.Namespace, http: object, took: Callable[[], None]) -> int:
+    def start(self, args: argparse.Namespace, http: object, on_started: Callable[[], None]) -> int:
         self.args = args
         trio.run(enter, self._home, args.name, args.token)
-        self.meanwhile()
-        took()
+        self.on_start()
+        on_started()
         return 0
 
     def up(self, *words: str, code: int = 0) -> argparse.Namespace:
-        came = main(["up", *words])
-        self.said = "".join(self._capsys.readouterr())
-        assert came == code, self.said
+        exit_code = main(["up", *words])
+        self.output = "".join(self._capsys.readouterr())
+        assert exit_code == code, self.output
         return self.args
 
-    def kept(self) -> dict[str, Any]:
+    def saved_options(self) -> dict[str, Any]:
         return tomllib.loads(self.file.read_text()) if self.file.exists() else {}
 
 
@@ -93,33 +93,33 @@ def fail() -> None:
     raise NodeError("cannot listen on port 7300.")
 
 
-def test_each_option_comes_back_and_can_be_dropped(machine: Machine) -> None:
+def test_each_option_is_saved_and_can_be_forgotten(machine: Machine) -> None:
     plain = machine.up()
     actions = savable_options(make_parser(["up"]).parse_args(["up"]).parser)
     assert not machine.file.exists() and not plain.typed
-    for key, value in EACH.items():
+    for key, value in SAMPLE_OPTIONS.items():
         dest = actions[key].dest
         first = machine.up(f"--{key}", *([value] if value else []))
-        assert first.typed == {dest} and list(machine.kept()) == [key]
+        assert first.typed == {dest} and list(machine.saved_options()) == [key]
         again = machine.up()
         assert getattr(again, dest) == getattr(first, dest) != getattr(plain, dest) and not again.typed
-        assert f"saved options --{key}" in machine.said and str(machine.file) in machine.said
-        assert getattr(machine.up("--forget", key), dest) == getattr(plain, dest) and machine.kept() == {}
+        assert f"saved options --{key}" in machine.output and str(machine.file) in machine.output
+        assert getattr(machine.up("--forget", key), dest) == getattr(plain, dest) and machine.saved_options() == {}
 
 
 def test_explicit_default_overrides_saved_option(machine: Machine) -> None:
     machine.up("--port", "7300", "--peer", "a:1", "--peer", "b:2", "--no-http", "--api-key", "k", "--threads", "2")
     args = machine.up("--port", "7171", "--peer", "c:3", "--http", "7390", "--api-key-file", "key.txt", "--json")
     assert (args.port, args.peer, args.no_http, args.api_key, args.threads) == (7171, ["c:3"], False, None, 2)
-    assert args.typed == {"port", "peer", "http", "api_key_file", "json"} and machine.said == ""
-    assert args.kept == {"file": str(machine.file), "options": machine.kept()}
-    assert machine.up("--no-http").http is None and "http" not in machine.kept()
+    assert args.typed == {"port", "peer", "http", "api_key_file", "json"} and machine.output == ""
+    assert args.kept == {"file": str(machine.file), "options": machine.saved_options()}
+    assert machine.up("--no-http").http is None and "http" not in machine.saved_options()
     machine.up("--forget", "all", "--audit", "0")
-    assert machine.kept() == {"audit": 0.0} and "now saved     --audit 0.0\n" in machine.said
+    assert machine.saved_options() == {"audit": 0.0} and "now saved     --audit 0.0\n" in machine.output
 
 
 def test_the_former_name_of_assist_prefill_works_everywhere(machine: Machine) -> None:
-    assert machine.up("--read-prompts").read_prompts and machine.kept() == {"assist-prefill": True}
+    assert machine.up("--read-prompts").read_prompts and machine.saved_options() == {"assist-prefill": True}
     for words, after in (
         ([], {"read-prompts": True}),
         (["--assist-prefill"], {"assist-prefill": True}),
@@ -128,7 +128,7 @@ def test_the_former_name_of_assist_prefill_works_everywhere(machine: Machine) ->
     ):
         machine.file.write_text("read-prompts = true\n")
         args = machine.up(*words)
-        assert machine.kept() == after and args.read_prompts == bool(after)
+        assert machine.saved_options() == after and args.read_prompts == bool(after)
         assert args.kept["options"] == ({"assist-prefill": True, "read-prompts": True} if after else {})
 
 
@@ -136,8 +136,8 @@ def test_a_key_is_never_shown(machine: Machine, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setenv("DSDP_API_KEY", "newer")
     for words in (["--api-key", "s3cret"], []):
         args = machine.up(*words)
-        assert args.api_key == "s3cret" and "s3cret" not in machine.said + str(args.kept)
-    assert "$DSDP_API_KEY is ignored, because --api-key is saved" in machine.said
+        assert args.api_key == "s3cret" and "s3cret" not in machine.output + str(args.kept)
+    assert "$DSDP_API_KEY is ignored, because --api-key is saved" in machine.output
     assert os.name == "nt" or stat.S_IMODE(machine.file.stat().st_mode) == 0o600
 
 
@@ -187,55 +187,55 @@ def test_a_wrong_line_is_named_with_a_remedy_that_works(machine: Machine, line: 
     machine.file.write_text(f"threads = 2\n{line}\n")
     key = line.split()[0]
     machine.up(code=2)
-    assert f"{machine.file}: {key}: " in machine.said and text in machine.said
-    assert f"`dsdp up --forget {key}`" in machine.said
+    assert f"{machine.file}: {key}: " in machine.output and text in machine.output
+    assert f"`dsdp up --forget {key}`" in machine.output
     machine.up("--forget", key)
-    assert machine.kept() == {"threads": 2}
+    assert machine.saved_options() == {"threads": 2}
 
 
 def test_invalid_toml_is_preserved_until_reset(machine: Machine) -> None:
     machine.up("--forget", "prot", code=2)
-    assert "the closest match is port" in machine.said
+    assert "the closest match is port" in machine.output
     machine.up()
     machine.file.write_text("model = smollm2")
     with pytest.raises(UsageError):
         change_options(machine.directory, {"model": "tm-1"})
     machine.up(code=2)
-    assert f"{machine.file} cannot be read as TOML" in machine.said and "line 1" in machine.said
+    assert f"{machine.file} cannot be read as TOML" in machine.output and "line 1" in machine.output
     machine.up("--forget", "all")
-    assert machine.kept() == {}
+    assert machine.saved_options() == {}
 
 
 def test_a_start_that_fails_keeps_nothing(machine: Machine) -> None:
     machine.up("--port", "7300")
-    machine.meanwhile = fail
+    machine.on_start = fail
     machine.up("--model", "typo", "--peer", "a:1", code=1)
     assert (
-        machine.kept() == {"port": 7300}
-        and f"note: the error may come from port, which is set in {machine.file}" in machine.said
+        machine.saved_options() == {"port": 7300}
+        and f"note: the error may come from port, which is set in {machine.file}" in machine.output
     )
 
 
 @in_trio
-async def test_after_a_join_the_way_to_the_cluster_is_kept_and_the_old_cluster_left_behind(
+async def test_join_saves_network_options_and_drops_the_old_model(
     machine: Machine, tmp_path: Path
 ) -> None:
     await trio.to_thread.run_sync(machine.up, "--model", "tm-1", "--threads", "2")
-    machine.meanwhile = fail
+    machine.on_start = fail
     async with offering(trust.init_cluster(cluster_dir(tmp_path / "other"), "other")) as (token, _):
         await trio.to_thread.run_sync(lambda: machine.up(token.encode(), "--interface", "typo0", code=1))
         words = token.encode(), "--peer", "a:1", "--interface", "127.0.0.1", "--port", "7300"
         args = await trio.to_thread.run_sync(lambda: machine.up(*words, code=1))
-    assert args.model is None and "not saved, because the start failed: --port 7300" in machine.said
-    assert machine.kept() == {"threads": 2, "peer": ["a:1"], "interface": ["127.0.0.1"]}
+    assert args.model is None and "not saved, because the start failed: --port 7300" in machine.output
+    assert machine.saved_options() == {"threads": 2, "peer": ["a:1"], "interface": ["127.0.0.1"]}
 
 
 def test_options_are_not_lost_while_a_node_runs(machine: Machine) -> None:
     machine.up("--model", "tm-1", "--port", "7300")
     with announced(machine.directory):
         machine.up("--model", "tm-1:v=512")
-        assert "next start" not in machine.said
-        machine.meanwhile = lambda: change_options(machine.directory, {"model": "wished-elsewhere"})
+        assert "next start" not in machine.output
+        machine.on_start = lambda: change_options(machine.directory, {"model": "wished-elsewhere"})
         machine.up("--threads", "2")
-    assert machine.kept() == {"model": "wished-elsewhere", "port": 7300, "threads": 2}
-    assert "other changes take effect at its next start" in machine.said
+    assert machine.saved_options() == {"model": "wished-elsewhere", "port": 7300, "threads": 2}
+    assert "other changes take effect at its next start" in machine.output

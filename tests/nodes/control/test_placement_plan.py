@@ -150,11 +150,11 @@ def test_many_small_machines_around_fixed_ones() -> None:
 # ---------------------------------------------------------------- property tests
 
 
-def drawn(seed: int) -> list[Machine]:
+def random_machines(seed: int) -> list[Machine]:
     rng = random.Random(seed)
-    most, machines = rng.choice((5, 8, 13, 20)), []
+    max_size, machines = rng.choice((5, 8, 13, 20)), []
     for name in "abcde"[: rng.randint(1, 5)]:
-        size = rng.randint(0, most)
+        size = rng.randint(0, max_size)
         room = ModelCapacity(size > LAYERS, min(max(size - rng.randint(1, 3), 0), LAYERS - 1), min(size, LAYERS - 1))
         first = rng.choice((0, rng.randrange(LAYERS)))
         span = rng.choice((ALL, (first, rng.randint(first + 1, min(LAYERS, first + max(size, 1))))))
@@ -175,20 +175,20 @@ def spans(machines: list[Machine]) -> dict[str, Span | None]:
 @pytest.mark.parametrize("seeds", [1000, pytest.param(200_000, marks=pytest.mark.campaign)])
 def test_any_machines(seeds: int) -> None:
     for seed in range(seeds):
-        machines = [replace(each, keeps=False) if each.fixed and not each.holds else each for each in drawn(seed)]
-        said, wanted = f"seed {seed}: {machines}", spans(machines)
-        assert plan(random.Random(seed).sample(machines, len(machines)), LAYERS) == plan(machines, LAYERS), said
-        assert bool(copies([span for span in wanted.values() if span], LAYERS)) == can_hold(machines, LAYERS), said
+        machines = [replace(each, keeps=False) if each.fixed and not each.holds else each for each in random_machines(seed)]
+        context, wanted = f"seed {seed}: {machines}", spans(machines)
+        assert plan(random.Random(seed).sample(machines, len(machines)), LAYERS) == plan(machines, LAYERS), context
+        assert bool(copies([span for span in wanted.values() if span], LAYERS)) == can_hold(machines, LAYERS), context
         moving = [each for each in machines if wanted[each.id] != each.holds]
         for each in moving:
-            assert not each.fixed, said
-            assert wanted[each.id] is None or each.room.takes(wanted[each.id], LAYERS), said
+            assert not each.fixed, context
+            assert wanted[each.id] is None or each.room.takes(wanted[each.id], LAYERS), context
         for count in range(1, len(moving) + 1):
             for moved in combinations(moving, count):
                 after = spans([replace(each, holds=wanted[each.id]) if each in moved else each for each in machines])
                 # Once all have moved, a machine that did not may turn out to be needed no more.
                 spare = [each.id for each in machines if count == len(moving) and each not in moving]
-                assert all(after[name] == wanted[name] or (name in spare and not after[name]) for name in after), said
+                assert all(after[name] == wanted[name] or (name in spare and not after[name]) for name in after), context
 
 
 # ---------------------------------------------------------------- routing and fault tolerance
@@ -211,23 +211,23 @@ def test_survival() -> None:
 
 
 def first_change(
-    steward: PlacementController, machines: list[Machine], quiet: bool = True
+    controller: PlacementController, machines: list[Machine], quiet: bool = True
 ) -> tuple[float, Change] | None:
-    looks = ((float(now), steward.look(machines, LAYERS, quiet, now)) for now in range(200))
-    return next(((now, change) for now, change in looks if change is not None), None)
+    changes = ((float(now), controller.look(machines, LAYERS, quiet, now)) for now in range(200))
+    return next(((now, change) for now, change in changes if change is not None), None)
 
 
 def test_lost_layers_are_taken_after_the_grace_period() -> None:
-    steward, me = PlacementController("c"), machine("c", room=HALF)
-    assert steward.look([HEAD, STAGE, me], LAYERS, True, -1.0) is None and steward.due == inf
-    assert first_change(steward, [HEAD, me], quiet=False) == (GRACE, Change(Share((6, 12), STANDS_IN), urgent=True))
+    controller, me = PlacementController("c"), machine("c", room=HALF)
+    assert controller.look([HEAD, STAGE, me], LAYERS, True, -1.0) is None and controller.due == inf
+    assert first_change(controller, [HEAD, me], quiet=False) == (GRACE, Change(Share((6, 12), STANDS_IN), urgent=True))
 
 
 def test_a_machine_that_takes_other_layers_is_not_lost() -> None:
     """Otherwise each machine in a new split would wait a full grace period for the previous one."""
-    steward, me = PlacementController("c"), machine("c", room=ModelCapacity(stage=6))
-    steward.look([replace(HEAD, holds=(0, 2)), me], LAYERS, True, 0.0)
-    assert first_change(steward, [replace(HEAD, ready=False), me])[0] == AGREE
+    controller, me = PlacementController("c"), machine("c", room=ModelCapacity(stage=6))
+    controller.look([replace(HEAD, holds=(0, 2)), me], LAYERS, True, 0.0)
+    assert first_change(controller, [replace(HEAD, ready=False), me])[0] == AGREE
 
 
 def test_a_second_copy_waits_for_quiet_and_is_never_urgent() -> None:

@@ -23,8 +23,8 @@ from reference_nodes.sessions import NoLeader
 
 NOW = 1000
 A, B, C = DesiredModel(10, "a"), DesiredModel(20, "b"), DesiredModel(30, "c")
-HOLDER = (Role.LEADER, Role.VERIFIER, Role.VOTER)
-FIRST = SavedState(RoleAssignment(HOLDER, "b", None, ""), wish=B, keeps=True, asked={"model": "b"})
+VERIFIER_ROLES = (Role.LEADER, Role.VERIFIER, Role.VOTER)
+FIRST = SavedState(RoleAssignment(VERIFIER_ROLES, "b", None, ""), wish=B, keeps=True, asked={"model": "b"})
 VOTER = SavedState(RoleAssignment((Role.VOTER,), None, None, ""), asked={})
 HANGS = object()
 
@@ -34,6 +34,7 @@ def model(name, role=Role.VERIFIER, span=e.ALL):
 
 
 def typed(name, **more):
+    """Return the settings for a model named on the command line."""
     return {"model": name, "typed": frozenset({"model"}), **more}
 
 
@@ -50,7 +51,7 @@ def member(desired, previous=None, abandoned=0, *, serves=False, loads=False):
         **dict.fromkeys(("pinned", "busy", "drafts", "stored"), 0),
     )
     offers = (_offer(Role.VERIFIER, desired.model, 0),) if serves else ()
-    return Peer(_hello("peer", HOLDER, offers, 0), m.PeerReport(node=report))
+    return Peer(_hello("peer", VERIFIER_ROLES, offers, 0), m.PeerReport(node=report))
 
 
 class Driver:
@@ -92,7 +93,7 @@ class Driver:
             case e.Identify(location):
                 return e.Source(location, location)
             case e.ChooseRoles(default, chosen):
-                return RoleAssignment(HOLDER, chosen or default, None, ""), None
+                return RoleAssignment(VERIFIER_ROLES, chosen or default, None, ""), None
             case e.ProbeMemory():
                 return ModelCapacity(self.state.saved.keeps), 1, True, ""
             case e.EstimateSize():
@@ -123,7 +124,7 @@ def table(names, rows):
         "same model typed": (FIRST, typed("b"), B),
         "other model typed": (FIRST, typed("a"), DesiredModel(NOW, "a")),
         "repeated command": (replace(FIRST, typed_model="a"), typed("a"), B),
-        "repeated model, new roles": (replace(FIRST, typed_model="a"), typed("a", roles=HOLDER), B),
+        "repeated model, new roles": (replace(FIRST, typed_model="a"), typed("a", roles=VERIFIER_ROLES), B),
         "edited file": (FIRST, {"model": "a"}, DesiredModel(NOW, "a")),
         "stale file": (replace(FIRST, stale_option=True), {"model": "a"}, B),
     },
@@ -190,21 +191,21 @@ def test_newer_change_cancels_any_step_but_a_switch(step, cancelled):
     assert (model("c") in driver.state.models) != cancelled
 
 
-DRAFTS = (Role.DRAFTER, Role.VOTER)
+DRAFTER_ROLES = (Role.DRAFTER, Role.VOTER)
 STAGE = RoleAssignment((Role.VOTER, Role.STAGE), "b", None, "", "8:16")
 OFFLINE = ModelError("the hub is unreachable")
-ALONE = NoLeader("no leader was found.")
+NO_LEADER = NoLeader("no leader was found.")
 
 
 @table(
     "saved, settings, failure, roles",
     {
-        "model missing": (FIRST, {"first": True}, {e.Identify: OFFLINE}, HOLDER),
+        "model missing": (FIRST, {"first": True}, {e.Identify: OFFLINE}, VERIFIER_ROLES),
         "restored while offline": (SavedState(), {"first": True}, {e.ChooseRoles: OFFLINE}, FOUNDER),
-        "pinned verifier": (replace(FIRST, pinned=True), {}, {e.Restore: OFFLINE}, HOLDER),
+        "pinned verifier": (replace(FIRST, pinned=True), {}, {e.Restore: OFFLINE}, VERIFIER_ROLES),
         "pinned stage": (replace(FIRST, pinned=True, part=STAGE), {}, {e.Restore: OFFLINE}, STAGE.roles),
-        "state lost, cluster off": (SavedState(), {"recovering": True}, {e.ChooseRoles: ALONE}, DRAFTS),
-        "new roles, cluster off": (VOTER, {"roles": DRAFTS}, {e.ChooseRoles: ALONE}, DRAFTS),
+        "state lost, cluster off": (SavedState(), {"recovering": True}, {e.ChooseRoles: NO_LEADER}, DRAFTER_ROLES),
+        "new roles, cluster off": (VOTER, {"roles": DRAFTER_ROLES}, {e.ChooseRoles: NO_LEADER}, DRAFTER_ROLES),
     },
 )
 def test_start_without_models_and_recover(saved, settings, failure, roles):
@@ -222,7 +223,7 @@ def test_start_without_models_and_recover(saved, settings, failure, roles):
     {
         "new model": (FIRST, typed("a", first=True), OFFLINE),
         "new engine": (FIRST, {"new_options": True}, OFFLINE),
-        "join": (SavedState(), {"joining": True}, ALONE),
+        "join": (SavedState(), {"joining": True}, NO_LEADER),
     },
 )
 def test_start_fails_while_the_user_can_correct_it(saved, settings, error):
@@ -231,8 +232,8 @@ def test_start_fails_while_the_user_can_correct_it(saved, settings, error):
 
 
 def test_repeated_options_need_no_cluster():
-    saved = SavedState(RoleAssignment(DRAFTS, "b", "ngram", ""), wish=B, asked={"model": "b", "roles": "drafter,voter"})
-    driver = Driver(saved, {e.ChooseRoles: ALONE}, model="b", roles=DRAFTS, typed=frozenset({"model", "roles"}))
+    saved = SavedState(RoleAssignment(DRAFTER_ROLES, "b", "ngram", ""), wish=B, asked={"model": "b", "roles": "drafter,voter"})
+    driver = Driver(saved, {e.ChooseRoles: NO_LEADER}, model="b", roles=DRAFTER_ROLES, typed=frozenset({"model", "roles"}))
     assert driver.state.opening == saved.part
 
 
@@ -250,10 +251,10 @@ def test_download_is_retried_with_backoff():
     {
         "idle": ((), False, None, (Role.VOTER,)),
         "first machine": ((), True, None, (Role.LEADER, Role.VOTER)),
-        "verifier": ((Role.VERIFIER,), False, None, HOLDER),
+        "verifier": ((Role.VERIFIER,), False, None, VERIFIER_ROLES),
         "stage": ((Role.STAGE,), False, None, STAGE.roles),
         "pinned": ((Role.VERIFIER,), True, (Role.VERIFIER,), (Role.VERIFIER,)),
-        "pinned without its model": ((), False, DRAFTS, (Role.VOTER,)),
+        "pinned without its model": ((), False, DRAFTER_ROLES, (Role.VOTER,)),
     },
 )
 def test_assign_roles(loaded, first, pinned, roles):

@@ -39,7 +39,7 @@ from tests.support.scripted_model import write_scripted_model
 OTHER, THIRD = "tm-1:v=256,s=3", "tm-1:v=512,s=4"
 DRAFT = f"{TARGET},a=52429,d=1"
 STAGE, VERIFIER = (Role.VOTER, Role.STAGE), (Role.LEADER, Role.VERIFIER, Role.VOTER)
-HEALS = GRACE + 10
+RECOVERY_S = GRACE + 10
 """Seconds allowed from a crash to the next response."""
 
 
@@ -49,18 +49,18 @@ async def test_with_three_machines_another_one_leads_and_the_first_may_die(swarm
     await trio.sleep(GRACE + AGREE)
     assert not two.parts and "requires three machines" in one.controller.document()["survival"]["text"]
     three = await swarm.up(seconds=0.9)
-    await swarm.until(lambda: one.safe and two.safe, HEALS + AGREE)
+    await swarm.until(lambda: one.safe and two.safe, RECOVERY_S + AGREE)
     assert three.roles == set(FOUNDER) and "if the other machine with the model fails" in three.parts[0].why
     await swarm.ask(three, quorum=True)
     # Only its reported speed is low. tests/lab/test_home_network.py routes between machines that really differ.
     assert three.node.host.machine.roles[Role.LEADER].preferred[0] == one.node.node_id
-    asked = replace(contract(200), commit_profile=CommitProfile.QUORUM)
-    async with open_session(two.node, asked, leader=one.node.node_id) as session:
+    terms = replace(contract(200), commit_profile=CommitProfile.QUORUM)
+    async with open_session(two.node, terms, leader=one.node.node_id) as session:
         async for _ in session:
             if session.tokens and one in swarm.living:
                 await swarm.kill(one)
     assert (
-        tuple(session.tokens) == target_only(asked) and three.node.host.machine.roles[Role.LEADER].totals.takeovers == 1
+        tuple(session.tokens) == target_only(terms) and three.node.host.machine.roles[Role.LEADER].totals.takeovers == 1
     )
     await swarm.again(one)
     await trio.sleep(SETTLE + AGREE)
@@ -79,14 +79,14 @@ async def test_equal_machine_loads_the_target_and_keeps_it_while_busy(swarm: Swa
 
 @in_swarm
 async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swarm) -> None:
-    room = ModelCapacity(False, 8, 8)
-    one, two = await swarm.up(room=room, layers="0:8"), await swarm.up(STAGE, room=room, layers="8:16")
-    three = await swarm.up(room=room)
+    capacity = ModelCapacity(False, 8, 8)
+    one, two = await swarm.up(room=capacity, layers="0:8"), await swarm.up(STAGE, room=capacity, layers="8:16")
+    three = await swarm.up(room=capacity)
     await swarm.until(lambda: one.serves and one.state.room, 5)
     await swarm.ask(three)
     assert "no other machine can run the model" in one.controller.document()["survival"]["text"]
     await swarm.kill(two)
-    await swarm.until(lambda: three.parts, HEALS)
+    await swarm.until(lambda: three.parts, RECOVERY_S)
     assert (three.parts[0].roles, three.parts[0].layers) == (STAGE, "8:16")
     assert load_state(three.identity.directory).part == three.parts[0]
     await trio.sleep(GRACE)
@@ -105,7 +105,7 @@ async def test_model_is_split_again_after_head_failure(swarm: Swarm) -> None:
     three = await swarm.up(room=ModelCapacity(False, 5, 6))
     await swarm.until(lambda: one.serves and three.state.room, 5)
     await swarm.kill(one)
-    await swarm.until(lambda: two.serves or three.serves, HEALS + AGREE)
+    await swarm.until(lambda: two.serves or three.serves, RECOVERY_S + AGREE)
     await trio.sleep(AGREE)
     await swarm.ask(two)
     assert len(two.parts) == len(three.parts) == 1
@@ -113,13 +113,13 @@ async def test_model_is_split_again_after_head_failure(swarm: Swarm) -> None:
 
 @in_swarm
 async def test_head_restarts_for_a_stage_with_less_context(swarm: Swarm) -> None:
-    room = ModelCapacity(False, 8, 8)
-    one, two = await swarm.up(room=room, layers="0:8"), await swarm.up(STAGE, room=room, layers="8:16")
-    three = await swarm.up(room=room)
+    capacity = ModelCapacity(False, 8, 8)
+    one, two = await swarm.up(room=capacity, layers="0:8"), await swarm.up(STAGE, room=capacity, layers="8:16")
+    three = await swarm.up(room=capacity)
     object.__setattr__(three.compute, "cache_tokens", 1024)
     await swarm.until(lambda: one.serves, 5)
     await swarm.kill(two)
-    await swarm.until(lambda: any(0 < offer.max_context < 1024 for offer in one.node.hello.models), HEALS + GRACE + 5)
+    await swarm.until(lambda: any(0 < offer.max_context < 1024 for offer in one.node.hello.models), RECOVERY_S + GRACE + 5)
     await swarm.ask(three)
 
 
@@ -135,16 +135,16 @@ async def test_slow_machine_is_benchmarked_only_before_it_opens(swarm: Swarm) ->
     await swarm.kill(two)
     two.seconds = 1.0
     await swarm.again(two)
-    await swarm.until(lambda: two.serves == {OTHER}, HEALS)
+    await swarm.until(lambda: two.serves == {OTHER}, RECOVERY_S)
 
 
 @in_swarm
-async def test_a_third_machine_that_was_taken_for_faster_stands_by_and_drafts(swarm: Swarm) -> None:
+async def test_overrated_third_machine_becomes_a_drafting_standby(swarm: Swarm) -> None:
     await swarm.up(seconds=0.1)
     await swarm.up(room=ModelCapacity())
     three = await swarm.up(VERIFIER, seconds=0.1, found=DraftResults.of(TARGET, [("ngram", 1.5)], tried=True))
     await trio.sleep(60)
-    assert [(part.roles, part.why[:16]) for part in three.parts] == [(FOUNDER, "it takes over if")]
+    assert [(assignment.roles, assignment.why[:16]) for assignment in three.parts] == [(FOUNDER, "it takes over if")]
 
 
 @in_swarm
@@ -161,28 +161,28 @@ async def test_faster_machine_takes_over_between_responses(swarm: Swarm) -> None
 
 
 @in_swarm
-async def test_roles_that_were_asked_for_stay(swarm: Swarm) -> None:
+async def test_pinned_roles_do_not_change(swarm: Swarm) -> None:
     one, two = await swarm.up(), await swarm.up(why=AS_ASKED)
     other = await swarm.up(VERIFIER, why=AS_ASKED)
     await swarm.until(lambda: two.state.saved.wish == one.state.saved.wish, 5)
     await swarm.kill(one)
     await swarm.kill(other)
-    await trio.sleep(HEALS)
+    await trio.sleep(RECOVERY_S)
     assert two.roles == set(DRAFTER) and "lack the memory" in two.controller.document()["trouble"]
 
 
 @in_swarm
-async def test_a_verifier_that_was_asked_for_follows_the_clusters_model(swarm: Swarm) -> None:
+async def test_pinned_verifier_follows_the_clusters_model(swarm: Swarm) -> None:
     one = await swarm.up(why=AS_ASKED)
     await one.controller.wish(OTHER)
     await swarm.until(lambda: one.serves == {OTHER}, 2 * SETTLE)
-    assert [(part.roles, part.model, part.why) for part in one.parts] == [(FOUNDER, OTHER, AS_ASKED)]
+    assert [(assignment.roles, assignment.model, assignment.why) for assignment in one.parts] == [(FOUNDER, OTHER, AS_ASKED)]
 
 
 @in_swarm
 async def test_another_model_takes_the_place_of_the_first_on_all_machines(swarm: Swarm) -> None:
     one, two, three = await swarm.up(), await swarm.up(room=ModelCapacity()), await swarm.up()
-    await swarm.until(lambda: one.safe, HEALS + AGREE)
+    await swarm.until(lambda: one.safe, RECOVERY_S + AGREE)
     old = weakref.ref(one.models.get(Role.VERIFIER, TARGET).backend)
     write_request(two.identity.directory, OTHER)
     await swarm.until(lambda: OTHER in one.serves, 10)
@@ -230,7 +230,7 @@ async def test_a_failed_download_is_retried_when_its_source_returns(swarm, monke
     monkeypatch.setattr(_runner.Runner, "_fetch", fetch)
     one, two = await swarm.up(), await swarm.up()
     await swarm.kill(one)
-    await swarm.until(lambda: two.state.failures, HEALS)
+    await swarm.until(lambda: two.state.failures, RECOVERY_S)
     await trio.sleep(5)
     assert two.state.failures
     await swarm.again(one)
@@ -347,7 +347,7 @@ async def test_outage_of_the_default_model_is_retryable(swarm: Swarm, monkeypatc
     with monkeypatch.context() as hub:
         hub.setattr(_runner, "load_verifier", Mock(side_effect=ModelError("the hub is unreachable")))
         await swarm.kill(one)
-        await swarm.until(lambda: "model-not-loaded" in two.node.problems, HEALS)
+        await swarm.until(lambda: "model-not-loaded" in two.node.problems, RECOVERY_S)
         for name in (TARGET, None):
             with pytest.raises(RequestError) as caught:
                 await Catalogue(two.node).find(name)

@@ -18,15 +18,15 @@ NGRAM, SMALL = DraftCost(0.1, 1e-5), DraftCost(0.84, 0.005)
 
 
 def test_good_and_quick_drafts_make_a_drafter() -> None:
-    part = decide("big", Costs(0.02, 0.02, 0.05, {"ngram": NGRAM, "small": SMALL}))
-    assert (part.roles, part.model, part.draft_model) == ((Role.DRAFTER, Role.VOTER), "big", "small")
-    assert "small takes 5.0 ms per token here with 84% acceptance" in part.why
+    assignment = decide("big", Costs(0.02, 0.02, 0.05, {"ngram": NGRAM, "small": SMALL}))
+    assert (assignment.roles, assignment.model, assignment.draft_model) == ((Role.DRAFTER, Role.VOTER), "big", "small")
+    assert "small takes 5.0 ms per token here with 84% acceptance" in assignment.why
 
 
 def test_a_much_faster_machine_verifies() -> None:
-    part = decide("big", Costs(0.02, 0.01, 0.05, {"small": SMALL}))
-    assert (part.roles, part.draft_model) == ((Role.VERIFIER, Role.VOTER), None)
-    assert "10.0 ms per token here and 20.0 ms in the cluster" in part.why
+    assignment = decide("big", Costs(0.02, 0.01, 0.05, {"small": SMALL}))
+    assert (assignment.roles, assignment.draft_model) == ((Role.VERIFIER, Role.VOTER), None)
+    assert "10.0 ms per token here and 20.0 ms in the cluster" in assignment.why
 
 
 def test_useless_drafts_make_a_second_verifier() -> None:
@@ -37,9 +37,9 @@ def test_useless_drafts_make_a_second_verifier() -> None:
 def test_a_third_machine_adds_drafts_or_verifies_where_several_ask() -> None:
     drafts = {"alike": DraftCost(0.8, 0.005), "else": DraftCost(0.5, 0.005)}
     costs = Costs(0.02, 0.02, 0.05, drafts, added={"alike": 1.0, "else": 1.3})
-    part = decide("big", costs)
-    assert (part.roles, part.draft_model) == ((Role.DRAFTER, Role.VOTER), "else")
-    assert "which is better than alike" in part.why and "about 1.3 times as fast" in part.why
+    assignment = decide("big", costs)
+    assert (assignment.roles, assignment.draft_model) == ((Role.DRAFTER, Role.VOTER), "else")
+    assert "which is better than alike" in assignment.why and "about 1.3 times as fast" in assignment.why
     assert decide("big", replace(costs, crowd=0.5)).roles == (Role.VERIFIER, Role.VOTER)
     nothing = replace(costs, added={"alike": 1.0, "else": 1.0})
     assert decide("big", nothing).roles == (Role.VERIFIER, Role.VOTER)
@@ -47,8 +47,8 @@ def test_a_third_machine_adds_drafts_or_verifies_where_several_ask() -> None:
 
 
 def test_machine_too_small_for_the_target_still_drafts() -> None:
-    part = decide("big", Costs(0.02, inf, 0.05, {"small": SMALL}))
-    assert part.draft_model == "small" and "84% acceptance" in part.why
+    assignment = decide("big", Costs(0.02, inf, 0.05, {"small": SMALL}))
+    assert assignment.draft_model == "small" and "84% acceptance" in assignment.why
 
 
 @given(st.floats(0, 1), st.floats(0, 10), st.floats(1e-4, 10), st.floats(0, 2))
@@ -61,12 +61,12 @@ def test_a_speedup_has_bounds(acceptance: float, seconds: float, target: float, 
 def test_measurements_are_saved(tmp_path: Path) -> None:
     assert load_state(tmp_path) == SavedState()
     found = DraftResults.of("big", [("small", 2.123), ("ngram", 1.2)], tried=True).noted("ngram", 1.04)
-    part = RoleAssignment((Role.DRAFTER, Role.VOTER), "big", "small", "é")
-    memory = SavedState(part, ("10.0.0.1:7171",), found)
-    save_state(tmp_path, memory)
-    assert load_state(tmp_path) == memory
+    assignment = RoleAssignment((Role.DRAFTER, Role.VOTER), "big", "small", "é")
+    state = SavedState(assignment, ("10.0.0.1:7171",), found)
+    save_state(tmp_path, state)
+    assert load_state(tmp_path) == state
     keep_to(tmp_path, found, "ngram")
-    assert load_state(tmp_path) == replace(memory, part=replace(part, draft_model="ngram"))
+    assert load_state(tmp_path) == replace(state, part=replace(assignment, draft_model="ngram"))
     for damaged in ("", "[]", '{"v": 9}', '{"v": 1, "part": {"roles": ["king"]}, "peers": []}'):
         (tmp_path / FILE).write_text(damaged)
         assert load_state(tmp_path) == SavedState()

@@ -34,7 +34,7 @@ HEAD = {"group": {"model": "tm-1:v=512,s=7", "here": [0, 6]}}
 
 
 @pytest.mark.parametrize(
-    ("held", "room", "taken"),
+    ("held", "max_layers", "taken"),
     [
         ([], 24, (0, 24)), ([], 10, (0, 10)),
         ([(0, 10)], 24, (10, 24)), ([(0, 10)], 8, (10, 18)), ([(0, 10), (18, 24)], 9, (10, 18)),
@@ -44,9 +44,9 @@ HEAD = {"group": {"model": "tm-1:v=512,s=7", "here": [0, 6]}}
     ],
 )  # fmt: skip
 def test_missing_layers_come_first_then_a_spare(
-    held: list[tuple[int, int]], room: int, taken: tuple[int, int] | None
+    held: list[tuple[int, int]], max_layers: int, taken: tuple[int, int] | None
 ) -> None:
-    assert choose(24, held, lambda first: min(24, first + room)) == taken
+    assert choose(24, held, lambda first: min(24, first + max_layers)) == taken
 
 
 def test_reports_apply_only_to_their_model() -> None:
@@ -55,17 +55,17 @@ def test_reports_apply_only_to_their_model() -> None:
     assert layers_here(files, []) is None
     assert layers_here(files, [HEAD, other, {"error": {}}]) == "6:16"
     assert layers_here(files, [HEAD, {"stage": {"model": "tm-1:v=512,s=7", "layers": [6, 9]}}]) == "9:16"
-    told = {"group": HEAD["group"] | {"elsewhere": [[6, 8], [8, 11]]}}
-    assert layers_here(files, [told]) == "11:16", "a head also reports the layers of its stages"
+    report = {"group": HEAD["group"] | {"elsewhere": [[6, 8], [8, 11]]}}
+    assert layers_here(files, [report]) == "11:16", "a head also reports the layers of its stages"
 
 
 def test_layers_fit_as_far_as_memory_goes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = locate(str(write_model(tmp_path / "model", SMALL)))
-    each = 2 * (128 * (128 + 64 + 64 + 128) + 3 * 128 * 352)  # sixteen bits a weight
-    free_memory(monkeypatch, 2.2 * each)
+    layer_bytes = 2 * (128 * (128 + 64 + 64 + 128) + 3 * 128 * 352)  # sixteen bits a weight
+    free_memory(monkeypatch, 2.2 * layer_bytes)
     assert fitting(files, 1) == 3
     assert fitting(files, 0) == 1, "the output head needs memory too"
-    free_memory(monkeypatch, each / 2)
+    free_memory(monkeypatch, layer_bytes / 2)
     with pytest.raises(ModelError, match="this machine has too little memory for any layer"):
         layers_here(files, [])
 
@@ -88,19 +88,19 @@ def small_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 @in_trio
 async def test_the_first_machine_takes_what_fits(small_memory: str) -> None:
     args = up("--model", small_memory, "--draft-model", "ngram")
-    place = await enter(home_of(args), args.name, None)
+    membership = await enter(home_of(args), args.name, None)
     settings = UpSettings(small_memory, "ngram", first=True)
-    part, _ = await Preparation(settings, place.identity, (), None).run(ChooseRoles(""))
-    assert (part.roles, part.layers) == (FOUNDER, "0:1")
-    assert part.why.startswith("it can hold only layer 0 of the 4 of ") and "other machines load the rest" in part.why
-    save_state(place.identity.directory, SavedState(part))
-    assert load_state(place.identity.directory).part == part
+    assignment, _ = await Preparation(settings, membership.identity, (), None).run(ChooseRoles(""))
+    assert (assignment.roles, assignment.layers) == (FOUNDER, "0:1")
+    assert assignment.why.startswith("it can hold only layer 0 of the 4 of ") and "other machines load the rest" in assignment.why
+    save_state(membership.identity.directory, SavedState(assignment))
+    assert load_state(membership.identity.directory).part == assignment
 
 
 @in_trio
 async def test_next_machine_takes_missing_layers(small_memory: str, monkeypatch: pytest.MonkeyPatch) -> None:
     args = up("--model", small_memory)
-    place = replace(await enter(home_of(args), args.name, None), cluster=None)
+    membership = replace(await enter(home_of(args), args.name, None), cluster=None)
     name = name_of(locate(small_memory))
     head = {"group": {"model": name, "here": [0, 1], "missing": "layers 1 to 2 are missing"}}
 
@@ -109,8 +109,8 @@ async def test_next_machine_takes_missing_layers(small_memory: str, monkeypatch:
         return [head]
 
     monkeypatch.setattr(_initial_roles, "_peers_in_reach", peers_in_reach)
-    part, _ = await Preparation(UpSettings(small_memory), place.identity, ("10.0.0.1:7171",), None).run(ChooseRoles(""))
-    assert (part.roles, part.layers) == ((Role.VOTER, Role.STAGE), "1:3")
+    assignment, _ = await Preparation(UpSettings(small_memory), membership.identity, ("10.0.0.1:7171",), None).run(ChooseRoles(""))
+    assert (assignment.roles, assignment.layers) == ((Role.VOTER, Role.STAGE), "1:3")
 
 
 def test_a_peer_cannot_make_a_newcomer_load_a_path_or_a_limited_peers_model(small_memory: str) -> None:
@@ -132,16 +132,16 @@ async def test_read_prompts_overrides_a_trial_that_chose_verifying(tmp_path, mon
     monkeypatch.setattr("reference_nodes.control._probing._LISTEN_S", 0)
     monkeypatch.setattr("reference_nodes.control._prefill_assist._unsupported_reason", lambda files: "")
     identity = (await enter(tmp_path, "default", None)).identity
-    part, _ = await Preparation(UpSettings(read_prompts=True), identity, (), None).run(ChooseRoles(""))
-    assert (part.roles, part.layers) == ((Role.VOTER, Role.STAGE), "8:16")
+    assignment, _ = await Preparation(UpSettings(read_prompts=True), identity, (), None).run(ChooseRoles(""))
+    assert (assignment.roles, assignment.layers) == ((Role.VOTER, Role.STAGE), "8:16")
 
 
 def test_idle_machine_holds_spare_layers(small_memory: str) -> None:
     nodes = [{"group": {"model": name_of(locate(small_memory)), "here": [0, 2], "elsewhere": [[2, 4]], "missing": ""}}]
     idle = RoleAssignment((Role.VOTER,), None, None, "no draft model runs here: it keeps votes")
-    part = spare_part(idle, nodes, small_memory, Compute(), print)
-    assert (part.roles, part.layers, part.model) == ((Role.VOTER, Role.STAGE), "2:4", small_memory)
-    assert part.why.startswith(idle.why) and "holds layers 2 to 3 of the 4 of" in part.why
+    assignment = spare_part(idle, nodes, small_memory, Compute(), print)
+    assert (assignment.roles, assignment.layers, assignment.model) == ((Role.VOTER, Role.STAGE), "2:4", small_memory)
+    assert assignment.why.startswith(idle.why) and "holds layers 2 to 3 of the 4 of" in assignment.why
     busy = replace(idle, roles=(Role.DRAFTER, Role.VOTER))
     assert spare_part(busy, nodes, small_memory, Compute(), print) == busy
     assert spare_part(idle, [{"verifier": {}}], small_memory, Compute(), print) == idle

@@ -38,7 +38,7 @@ def clusters(home: Path) -> list[bytes]:
     return [trust.load_identity(home, name).cluster_id for name in (DEFAULT_NAME, CLIENT_NAME)]
 
 
-async def refused(home: Path, token: JoinToken, text: str) -> None:
+async def assert_join_refused(home: Path, token: JoinToken, text: str) -> None:
     before = clusters(home)
     with pytest.raises(AlreadyThere, match=text):
         await enter(home, DEFAULT_NAME, token.encode())
@@ -47,33 +47,33 @@ async def refused(home: Path, token: JoinToken, text: str) -> None:
 
 @in_trio
 async def test_empty_cluster_is_left_for_another(home: Path, other: trust.Cluster) -> None:
-    founded = await enter(home, DEFAULT_NAME, None)
-    own = founded.identity
+    created = await enter(home, DEFAULT_NAME, None)
+    own = created.identity
     async with offering(other) as (token, _):
-        place = await enter(home, DEFAULT_NAME, token.encode())
-    assert (place.how, place.cluster, clusters(home)) == ("joined", None, [other.cluster_id] * 2)
-    kept = home / KEPT / own.cluster_id.hex()[:8]
-    assert place.notes == (
-        f"left the cluster created on this machine, which nobody had joined; it is archived in {kept}",
+        membership = await enter(home, DEFAULT_NAME, token.encode())
+    assert (membership.how, membership.cluster, clusters(home)) == ("joined", None, [other.cluster_id] * 2)
+    archive = home / KEPT / own.cluster_id.hex()[:8]
+    assert membership.notes == (
+        f"left the cluster created on this machine, which nobody had joined; it is archived in {archive}",
     )
-    assert trust.load_cluster(kept / "cluster").cluster_id == own.cluster_id
-    assert clusters(kept) == [own.cluster_id] * 2 and not cluster_dir(home).exists()
+    assert trust.load_cluster(archive / "cluster").cluster_id == own.cluster_id
+    assert clusters(archive) == [own.cluster_id] * 2 and not cluster_dir(home).exists()
     assert sorted(path.name for path in home.iterdir()) == [KEPT, "nodes"]
     again = await enter(home, DEFAULT_NAME, None)
-    assert (again.how, again.identity.node_id) == ("known", place.identity.node_id)
+    assert (again.how, again.identity.node_id) == ("known", membership.identity.node_id)
 
 
 @in_trio
 async def test_a_cluster_that_may_have_members_is_not_left(home: Path, other: trust.Cluster) -> None:
-    place = await enter(home, DEFAULT_NAME, None)
-    assert place.cluster is not None and members(place.cluster.directory) == []
+    membership = await enter(home, DEFAULT_NAME, None)
+    assert membership.cluster is not None and members(membership.cluster.directory) == []
     async with offering(other, used=False) as (token, _):
-        with announced(place.identity.directory):
-            await refused(home, token, "a node of this machine's own cluster is running")
-        remember(place.cluster, Member(bytes(32), None, "laptop", "10.0.0.2:5", "2026-12-24"))
-        await refused(home, token, "belongs to cluster")
-        (place.cluster.directory / FILE).unlink()  # the first release did not record who had joined
-        await refused(home, token, "belongs to cluster")
+        with announced(membership.identity.directory):
+            await assert_join_refused(home, token, "a node of this machine's own cluster is running")
+        remember(membership.cluster, Member(bytes(32), None, "laptop", "10.0.0.2:5", "2026-12-24"))
+        await assert_join_refused(home, token, "belongs to cluster")
+        (membership.cluster.directory / FILE).unlink()  # the first release did not record who had joined
+        await assert_join_refused(home, token, "belongs to cluster")
 
 
 @in_trio
@@ -90,9 +90,9 @@ async def test_failed_join_changes_nothing(home: Path, other: trust.Cluster) -> 
 @in_trio
 async def test_repeated_join_command(home: Path, other: trust.Cluster) -> None:
     async with offering(other) as (token, _):
-        place = await enter(home, DEFAULT_NAME, token.encode())
+        membership = await enter(home, DEFAULT_NAME, token.encode())
     again = await enter(home, DEFAULT_NAME, token.encode())
-    assert (again.how, again.identity.node_id) == ("known", place.identity.node_id)
+    assert (again.how, again.identity.node_id) == ("known", membership.identity.node_id)
     (note,) = again.notes
     assert note.endswith("This machine is in that cluster already, and continues without a token.")
 
@@ -131,15 +131,15 @@ async def test_unavailable_model_does_not_spend_the_token(
 
 
 def test_slow_steps_report_progress() -> None:
-    said: list[str] = []
+    messages: list[str] = []
     enough = threading.Event()
 
     def say(text: str) -> None:
-        said.append(text)
-        if len(said) == 2:
+        messages.append(text)
+        if len(messages) == 2:
             enough.set()
 
     with still("loading big", say, seconds=0.001):
         assert enough.wait(60)
-    assert said[0].startswith("still loading big, 0 s so far") and len(said) >= 2
+    assert messages[0].startswith("still loading big, 0 s so far") and len(messages) >= 2
     assert not [thread for thread in threading.enumerate() if thread.name == "dsdp-still"]

@@ -121,11 +121,11 @@ def test_a_running_node_changes_its_model_completely_or_not_at_all(machine, tmp_
     config = json.loads((broken / "config.json").read_text())
     (broken / "config.json").write_text(json.dumps(config | {"num_hidden_layers": config["num_hidden_layers"] + 1}))
     one = machine("--model", str(old), "--draft-model", "ngram").start()
-    code, said = one.up("--max-context", "999")
-    assert code == 0 and "already running" in said and f":{one.http}/v1" in said and one.answer() == "I am old."
+    code, output = one.up("--max-context", "999")
+    assert code == 0 and "already running" in output and f":{one.http}/v1" in output and one.answer() == "I am old."
     assert one.up("--model", str(new))[0] == 0 and one.answer() == "I am new."
-    code, said = one.up("--model", str(broken))
-    assert code == 1 and "Add a machine" not in said and one.answer() == "I am new.", said
+    code, output = one.up("--model", str(broken))
+    assert code == 1 and "Add a machine" not in output and one.answer() == "I am new.", output
     options = (node_dir(one.home) / "options.toml").read_text()
     assert str(new) in options and "max-context = 999" in options and one.status()["up"]["trouble"] is None
 

@@ -81,8 +81,8 @@ async def test_joining_machine_that_cannot_download_only_votes(tmp_path, monkeyp
 async def test_roles_are_fixed_until_they_are_forgotten(tmp_path: Path) -> None:
     await start(tmp_path, "--model", TARGET, "--roles", "leader,verifier")
     for words, roles in (((), (Role.LEADER, Role.VERIFIER)), (("--forget", "roles"), FOUNDER)):
-        memory, _ = await start(tmp_path, *words)
-        assert memory.part and (memory.part.roles, memory.part.model) == (roles, TARGET)
+        state, _ = await start(tmp_path, *words)
+        assert state.part and (state.part.roles, state.part.model) == (roles, TARGET)
 
 
 @in_trio
@@ -96,12 +96,12 @@ async def test_a_second_node_with_a_model_of_its_own_does_not_change_the_cluster
 @in_trio
 async def test_missing_model_is_fatal_only_if_newly_named(tmp_path: Path, keeps: bool) -> None:
     identity = (await enter(tmp_path, "default", None)).identity
-    part = RoleAssignment((Role.LEADER, Role.VERIFIER, Role.VOTER), str(tmp_path / "gone"), None, "it stands by")
-    save_state(identity.directory, SavedState(part, keeps=keeps, asked={"model": None}))
+    assignment = RoleAssignment((Role.LEADER, Role.VERIFIER, Role.VOTER), str(tmp_path / "gone"), None, "it stands by")
+    save_state(identity.directory, SavedState(assignment, keeps=keeps, asked={"model": None}))
     controller = Controller(identity, UpSettings(), print)
     opening = await controller.prepare(Preparation(UpSettings(), identity, (), None).run)
     assert opening.roles == (Role.VOTER,)
-    assert load_state(identity.directory).part == part
+    assert load_state(identity.directory).part == assignment
     with pytest.raises(ModelError):
         await start(tmp_path, "--model", str(tmp_path / "typo"))
 
@@ -124,15 +124,15 @@ async def test_state_of_0_3_0_starts_unchanged(
     released["part"] |= {"roles": roles, "model": TARGET, "draft_model": draft, "layers": layers}
     (directory / FILE).write_text(json.dumps(released))
     before = load_state(directory)
-    memory, _ = await start(tmp_path, joined=joined)
-    assert (memory.part, memory.peers, memory.found, memory.keeps) == (before.part, before.peers, before.found, keeps)
+    state, _ = await start(tmp_path, joined=joined)
+    assert (state.part, state.peers, state.found, state.keeps) == (before.part, before.peers, before.found, keeps)
     if "drafter" in roles and joined:
-        assert memory.wish is None, "it learns the model from its peers"
+        assert state.wish is None, "it learns the model from its peers"
     else:
-        assert memory.wish and memory.wish.model == TARGET and bool(memory.wish.stamp) != joined
-    if joined and memory.wish:
-        memory, wishes = await start(tmp_path, "--model", OTHER, joined=True)
-        assert wishes and memory.part == before.part, "it serves as before until the other model answers"
+        assert state.wish and state.wish.model == TARGET and bool(state.wish.stamp) != joined
+    if joined and state.wish:
+        state, requests_change = await start(tmp_path, "--model", OTHER, joined=True)
+        assert requests_change and state.part == before.part, "it serves as before until the other model answers"
 
 
 @in_trio
@@ -141,8 +141,8 @@ async def test_a_joined_machine_with_pinned_roles_takes_the_clusters_model(tmp_p
 
     async def model_for(role, peer):
         settings = UpSettings(roles=(Role.LEADER, role), draft_model="ngram", joining=True)
-        part, _ = await Preparation(settings, testbed.identity(), (peer,), None)._as_asked(TARGET)
-        return part.model
+        assignment, _ = await Preparation(settings, testbed.identity(), (peer,), None)._as_asked(TARGET)
+        return assignment.model
 
     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, target=OTHER)) as first:
         assert [await model_for(role, first.address) for role in (Role.VERIFIER, Role.DRAFTER)] == [OTHER] * 2

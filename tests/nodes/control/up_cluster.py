@@ -64,11 +64,12 @@ class Member:
     def models(self):
         return self.controller.runner.models
 
-    def tell(self, news) -> None:
-        if isinstance(news, tuple):
-            self.safe = news[0]
+    def on_event(self, event) -> None:
+        """Record a failover status (a tuple), a log message or a new role assignment."""
+        if isinstance(event, tuple):
+            self.safe = event[0]
         else:
-            (self.said if isinstance(news, str) else self.parts).append(news)
+            (self.said if isinstance(event, str) else self.parts).append(event)
 
     @property
     def roles(self) -> set[Role]:
@@ -83,7 +84,7 @@ class Swarm:
     def __init__(self, home: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> None:
         self.testbed, self.nursery = LiveCluster.create(home), nursery
         self.living: list[Member] = []
-        monkeypatch.setattr(_runner, "room_for", self._room)
+        monkeypatch.setattr(_runner, "room_for", self._capacity)
         self.forecasts = 0
         monkeypatch.setattr(_initial_roles, "forward_here", self._forecast)
         monkeypatch.setattr(_runner.Runner, "forward_times", lambda runner: self._forward_times(runner))
@@ -91,7 +92,7 @@ class Swarm:
     def _of(self, compute: Compute) -> Member:
         return next(each for each in self.living if each.compute is compute)
 
-    def _room(self, model: str, compute: Compute) -> tuple[ModelCapacity, int]:
+    def _capacity(self, model: str, compute: Compute) -> tuple[ModelCapacity, int]:
         room = self._of(compute).room
         return room, 1 if room.whole else LAYERS
 
@@ -116,31 +117,31 @@ class Swarm:
         """Start a new machine with this role assignment. ``more`` sets other fields of its saved state."""
         first = not self.testbed.made
         member = Member(self.testbed.identity(), first, room, seconds)
-        part = RoleAssignment(FOUNDER if first else roles, TARGET, None, why, layers)
-        part = replace(part, draft_model="ngram" if Role.DRAFTER in part.roles else None)
+        assignment = RoleAssignment(FOUNDER if first else roles, TARGET, None, why, layers)
+        assignment = replace(assignment, draft_model="ngram" if Role.DRAFTER in assignment.roles else None)
         keeps = first or layers is not None or (why == AS_ASKED and Role.VERIFIER in roles)
-        memory = SavedState(
-            part, wish=DesiredModel(int(first), TARGET), sources={TARGET: TARGET}, keeps=keeps, asked={}
+        state = SavedState(
+            assignment, wish=DesiredModel(int(first), TARGET), sources={TARGET: TARGET}, keeps=keeps, asked={}
         )
-        save_state(member.identity.directory, replace(memory, pinned=why == AS_ASKED, **more))
+        save_state(member.identity.directory, replace(state, pinned=why == AS_ASKED, **more))
         await self.again(member)
         return member
 
     async def again(self, member: Member) -> None:
         """Restart a machine from its saved state."""
         self._starting = member
-        await self.nursery.start(self._live, member)
+        await self.nursery.start(self._run_member, member)
 
     async def kill(self, member: Member) -> None:
         member.scope.cancel()
         await self.until(lambda: member not in self.living, 5)
 
-    async def _live(self, member: Member, task_status: trio.TaskStatus[None]) -> None:
+    async def _run_member(self, member: Member, task_status: trio.TaskStatus[None]) -> None:
         settings = UpSettings(compute=member.compute, first=member.first, limited=member.identity.roles is not None)
-        member.controller = Controller(member.identity, settings, member.tell)
-        part = await member.controller.prepare(Preparation(settings, member.identity, (), None).run)
+        member.controller = Controller(member.identity, settings, member.on_event)
+        assignment = await member.controller.prepare(Preparation(settings, member.identity, (), None).run)
         peers = tuple(f"127.0.0.1:{each.node.port}" for each in self.living)
-        config = with_part(NodeConfig((Role.CLIENT,), member.identity, peers=peers, seed=1, upkept=True), part)
+        config = with_part(NodeConfig((Role.CLIENT,), member.identity, peers=peers, seed=1, upkept=True), assignment)
         with trio.CancelScope() as member.scope:
             async with open_node(config) as member.node:
                 self.living.append(member)

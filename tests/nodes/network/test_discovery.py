@@ -18,7 +18,7 @@ from reference_nodes.network.interfaces import choose_interfaces
 from reference_nodes.network.txt import Description, encode_txt
 
 LOOPBACK = choose_interfaces(["127.0.0.1"])
-PATIENCE = 30
+TIMEOUT_S = 30
 """seconds until a test gives up; no outcome depends on it"""
 
 
@@ -50,7 +50,7 @@ async def raw_service(label: str, properties: dict, port: int = 4711):
 async def test_two_nodes_find_and_lose_each_other():
     cluster = secrets.token_bytes(16)
     one, two = node(cluster), node(cluster, roles=(Role.LEADER, Role.VERIFIER), models=("smollm2", "tm-1"))
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(TIMEOUT_S):
         async with (
             open_multicast(LOOPBACK) as a,
             open_multicast(LOOPBACK) as b,
@@ -74,16 +74,16 @@ async def test_two_nodes_find_and_lose_each_other():
 @pytest.mark.trio
 async def test_late_browser_finds_existing_nodes():
     cluster = secrets.token_bytes(16)
-    there = node(cluster)
-    with trio.fail_after(PATIENCE):
+    existing = node(cluster)
+    with trio.fail_after(TIMEOUT_S):
         async with (
             open_multicast(LOOPBACK) as a,
-            announce(a, there, 1003),
+            announce(a, existing, 1003),
             open_multicast(LOOPBACK) as b,
             browse(b, cluster) as events,
         ):
             event = await anext(events)
-    assert event.peer.node_id == there.node_id
+    assert event.peer.node_id == existing.node_id
 
 
 @pytest.mark.trio
@@ -91,7 +91,7 @@ async def test_a_restarted_node_is_another_instance_of_the_same_node():
     cluster = secrets.token_bytes(16)
     first = node(cluster)
     again = node(cluster, node_id=first.node_id)
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(TIMEOUT_S):
         async with (
             open_multicast(LOOPBACK) as a,
             open_multicast(LOOPBACK) as b,
@@ -114,7 +114,7 @@ async def test_unknown_nodes_are_ignored_and_reported(caplog):
     foreign = encode_txt(node(secrets.token_bytes(16)))
     future = encode_txt(node(cluster, versions=(7, 9)))
     broken = encode_txt(node(cluster)) | {"id": "not base32!"}
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(TIMEOUT_S):
         async with (
             open_multicast(LOOPBACK) as a,
             browse(a, cluster, report_ignored=True) as events,
@@ -123,14 +123,14 @@ async def test_unknown_nodes_are_ignored_and_reported(caplog):
             raw_service("broken", broken) as name_3,
         ):
             names = {name_1: "other-cluster", name_2: "other-version", name_3: "malformed"}
-            told = {}
-            while len(told) < 3:
+            reported = {}
+            while len(reported) < 3:
                 event = await anext(events)
                 # Tests running beside this one are other clusters too.
                 if isinstance(event, Ignored) and event.service in names:
-                    told[event.service] = event.code
+                    reported[event.service] = event.code
                 assert not isinstance(event, Found)
-            assert told == names
+            assert reported == names
             async with open_multicast(LOOPBACK) as b, announce(b, node(cluster), 1006):
                 while not isinstance(event := await anext(events), Found):
                     assert isinstance(event, Ignored)
@@ -142,7 +142,7 @@ async def test_unknown_nodes_are_ignored_and_reported(caplog):
 async def test_unknown_keys_are_ignored():
     cluster = secrets.token_bytes(16)
     peer = node(cluster)
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(TIMEOUT_S):
         async with (
             open_multicast(LOOPBACK) as a,
             browse(a, cluster) as events,
@@ -165,7 +165,7 @@ async def test_errors_in_the_block_come_out_as_they_are():
 @pytest.mark.trio
 async def test_cancelling_takes_the_announcement_back():
     cluster = secrets.token_bytes(16)
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(TIMEOUT_S):
         async with (
             open_multicast(LOOPBACK) as watcher,
             browse(watcher, cluster) as events,

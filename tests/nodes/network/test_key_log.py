@@ -67,8 +67,8 @@ async def test_both_ends_of_a_link_log_keys(
 @in_trio
 async def test_both_ends_of_a_join_log_keys(testbed: LiveCluster, keys: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with trio.open_nursery() as nursery:
-        come = partial(nursery.start_soon, partial(join, base=testbed.home / "new"))
-        await offer(testbed.cluster, ["127.0.0.1"], on_token=come)
+        start_join = partial(nursery.start_soon, partial(join, base=testbed.home / "new"))
+        await offer(testbed.cluster, ["127.0.0.1"], on_token=start_join)
     assert writers(keys) == [2] and "join token" in caplog.text
 
 
@@ -89,11 +89,11 @@ def test_a_file_that_is_there_keeps_its_lines_and_its_mode(keys: Path, caplog: p
 
 @in_trio
 async def test_status_reports_key_logging(testbed: LiveCluster, keys: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def fetching(*arguments: object) -> object:
+    async def load_with_tls(*arguments: object) -> object:
         ssl.create_default_context()  # like the hub client, which would make the file world-readable
         return await load_models(*arguments)
 
-    monkeypatch.setattr("reference_nodes.node.load_models", fetching)
+    monkeypatch.setattr("reference_nodes.node.load_models", load_with_tls)
     async with open_node(testbed.config(Role.LEADER)) as node:
         (notice,) = status_document(node)["notices"]
     assert notice["code"] == "tls-secrets-logged" and str(keys) in notice["text"] and not open_to_others(keys)

@@ -59,13 +59,13 @@ async def up(config: NodeConfig) -> AsyncIterator[Node]:
         yield node
 
 
-async def until(holds: Callable[[], object]) -> None:
-    while not holds():
+async def until(condition: Callable[[], object]) -> None:
+    while not condition():
         await trio.sleep(0.005)
 
 
 @asynccontextmanager
-async def answered(*values: Any) -> AsyncIterator[object]:
+async def probe_until_reply(*values: Any) -> AsyncIterator[object]:
     """Make `dsdp doctor` wait for a node's reply, however busy this machine is."""
     async with probe_addresses(*values) as found:
         await until(lambda: found)
@@ -105,23 +105,23 @@ async def test_three_nodes_meet_and_two_of_them_meet_again_without_the_first(tmp
 async def test_commands_use_saved_addresses(
     tmp_path: Path, silent: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    there = LiveCluster.create(tmp_path / "there")
-    own, client = (create_identity(there.cluster, tmp_path, name) for name in ("default", "client"))
-    async with open_node(there.config(Role.LEADER, hosts=("127.0.0.2",))) as leader:
+    testbed = LiveCluster.create(tmp_path / "there")
+    own, client = (create_identity(testbed.cluster, tmp_path, name) for name in ("default", "client"))
+    async with open_node(testbed.config(Role.LEADER, hosts=("127.0.0.2",))) as leader:
         twice = (str(leader.address), f"127.0.0.2:{leader.port}")
         save_known(own.directory, KnownAddresses(own=(silent,), named=("no..name:1",), nodes={"leader": twice}))
         config, _ = await asking_config(client, (), (), False)
-        async with open_node(config) as asking:
-            assert await asking.leader_link(None, 60) == 1
-            await until(lambda: len(asking.peers.dialing()) == 2)
-            assert list(asking.peers.links) == [1], "the other address of the same node does not end its link"
+        async with open_node(config) as client_node:
+            assert await client_node.leader_link(None, 60) == 1
+            await until(lambda: len(client_node.peers.dialing()) == 2)
+            assert list(client_node.peers.links) == [1], "the other address of the same node does not end its link"
         assert (await asking_config(client, ("a:1",), (), False))[0].known == ()
 
         monkeypatch.setattr(status_command, "LISTEN_SECONDS", 1e6)  # waiting for the silent address would hang
         found = await status_command.nodes_found(argparse.Namespace(peer=[], no_mdns=True), client)
         assert [each["node"] for each in found] == [node_id_text(leader.node_id)]
 
-        monkeypatch.setattr("reference_nodes.cli.diagnose.probe_addresses", answered)
+        monkeypatch.setattr("reference_nodes.cli.diagnose.probe_addresses", probe_until_reply)
         findings = await diagnose(tmp_path, "default", interfaces=["127.0.0.1"], seconds=0)
         about_peers = [each for each in findings if "multicast" not in each.code]
         assert [each.code for each in about_peers[-2:]] == ["peers-by-address", "peer-reachable"]
@@ -134,12 +134,12 @@ def test_released_address_file_loads_and_is_kept(tmp_path: Path) -> None:
     own, stranger = testbed.identity(), create_identity(init_cluster(tmp_path / "other", "other"), tmp_path, "stranger")
     save_known(stranger.directory, KnownAddresses(named=("192.0.2.9:1",)))
     shutil.copy(RELEASED / "up-0.3.0.json", own.directory / "up.json")
-    memory = load_state(own.directory)
-    assert known_here(own) == (memory.peers, ())
+    state = load_state(own.directory)
+    assert known_here(own) == (state.peers, ())
     save_known(own.directory, replace(load_known(own.directory), own=("192.0.2.2:7171",), interfaces=("wg0",)))
-    assert load_state(own.directory) == memory
-    save_state(own.directory, memory)
-    assert known_here(own) == (("192.0.2.2:7171", *memory.peers), ("wg0",))
+    assert load_state(own.directory) == state
+    save_state(own.directory, state)
+    assert known_here(own) == (("192.0.2.2:7171", *state.peers), ("wg0",))
 
 
 def test_peer_listen_addresses() -> None:
@@ -190,14 +190,14 @@ def test_any_document_gives_addresses_or_none(
 async def test_a_new_address_gives_a_new_token(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    testbed, said = LiveCluster.create(tmp_path), []
+    testbed, outputs = LiveCluster.create(tmp_path), []
     monkeypatch.setattr(_join_tokens, "LOOK_EVERY", 0.001)
     monkeypatch.setattr(_join_tokens, "is_loopback", "127.0.0.1".__eq__)
     presence = SimpleNamespace(hosts=("127.0.0.2", "127.0.0.1"), port=-1)  # the join service then binds port 0
 
     async def token() -> JoinToken:
-        await until(lambda: said.append(capsys.readouterr().out) or said[-1].count("dsdp-join-"))
-        return JoinToken.parse(said[-1].partition("dsdp up ")[2].split()[0])
+        await until(lambda: outputs.append(capsys.readouterr().out) or outputs[-1].count("dsdp-join-"))
+        return JoinToken.parse(outputs[-1].partition("dsdp up ")[2].split()[0])
 
     async with trio.open_nursery() as nursery:
         place = Place(testbed.identity(), testbed.cluster, "known")
@@ -208,10 +208,10 @@ async def test_a_new_address_gives_a_new_token(
         presence.hosts = ("127.0.0.1",)
         await join(first, tmp_path / "two")  # a machine without an address keeps its token
         await token()
-        assert said[-1].endswith("web UI        http://the-page\n")
+        assert outputs[-1].endswith("web UI        http://the-page\n")
         presence.hosts = ("127.0.0.3", "127.0.0.1")
         moved = await token()
-        assert "address changed" in said[-1]
+        assert "address changed" in outputs[-1]
         assert [address.partition(":")[0] for address in moved.addresses] == ["127.0.0.3"]
         await join(moved, tmp_path / "three")
         nursery.cancel_scope.cancel()

@@ -39,8 +39,8 @@ from tests.support.live_nodes import (
     target_only,
 )
 
-WARM = contract(30, temperature=0.9)
-PENALISED = replace(WARM, parameters=encode_parameters(parameters_from_floats(frequency=1.5, presence=1.0)))
+SAMPLED = contract(30, temperature=0.9)
+PENALISED = replace(SAMPLED, parameters=encode_parameters(parameters_from_floats(frequency=1.5, presence=1.0)))
 
 
 def fall_silent(node: Node) -> None:
@@ -58,7 +58,7 @@ def reset(node: Node) -> None:
 
 @pytest.mark.usual("asked2-True-fall_silent", "asked0-False-reset")
 @pytest.mark.parametrize("cut", [fall_silent, reset])
-@pytest.mark.parametrize(("asked", "receipt"), [(WARM, False), (PENALISED, False), (WARM, True)])
+@pytest.mark.parametrize(("asked", "receipt"), [(SAMPLED, False), (PENALISED, False), (SAMPLED, True)])
 @in_trio
 async def test_the_text_is_the_same_after_two_cuts(tmp_path: Path, asked: Contract, receipt: bool, cut) -> None:
     testbed = LiveCluster.create(tmp_path)
@@ -67,16 +67,16 @@ async def test_the_text_is_the_same_after_two_cuts(tmp_path: Path, asked: Contra
         async with open_node(home) as laptop:
             async with open_session(laptop, asked, max_drafters=0) as uncut:
                 await uncut.finish()
-            brake, items = VerdictGate(cloud), []
+            gate, items = VerdictGate(cloud), []
             stops = [len(PROMPT) + 8, len(PROMPT) + 20]
-            brake.stop(stops.pop(0))
+            gate.stop(stops.pop(0))
 
             async def cut_twice() -> None:
-                for then in (*stops, None):
-                    await brake.stopped()
+                for next_stop in (*stops, None):
+                    await gate.stopped()
                     cut(laptop)
-                    await brake.until(lambda: not brake.leader.sessions)
-                    brake.go(then)
+                    await gate.until(lambda: not gate.leader.sessions)
+                    gate.go(next_stop)
 
             async with (
                 trio.open_nursery() as nursery,
@@ -101,24 +101,24 @@ async def test_a_leader_that_does_not_come_back(tmp_path: Path, ending: str) -> 
     testbed = LiveCluster.create(tmp_path)
     async with trio.open_nursery() as nursery:
         first = await BackgroundNode.start(nursery, testbed.config(Role.LEADER, Role.VERIFIER))
-        brake = VerdictGate(first.node, wait_for_drafts=False)
-        brake.stop(len(PROMPT) + 8)
+        gate = VerdictGate(first.node, wait_for_drafts=False)
+        gate.stop(len(PROMPT) + 8)
         async with open_node(testbed.config(Role.CLIENT, peers=(str(first.node.address),))) as laptop:
             seconds = 0.05 if ending == "nobody" else 600
-            async with open_session(laptop, WARM, cut_for=seconds) as session:
-                await brake.stopped()
+            async with open_session(laptop, SAMPLED, cut_for=seconds) as session:
+                await gate.stopped()
                 first.node.peers._closing = True  # It takes no new link.
                 if ending != "goodbye":
                     fall_silent(laptop)
                     while session.cut is None and not session.over:
                         await session.change()
                 first.node.peers.drop_all("the test")
-                brake.go()
+                gate.go()
                 await first.leave()
                 if ending == "another leader":
                     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, peers=(str(laptop.address),))):
                         await session.finish()
-                    assert session.tokens == target_only(WARM)
+                    assert session.tokens == target_only(SAMPLED)
                     return
                 if ending == "enough":
                     await end_session(laptop, session)
@@ -130,16 +130,16 @@ async def test_a_leader_that_does_not_come_back(tmp_path: Path, ending: str) -> 
 async def test_wait_for_a_dead_leader_is_bounded(tmp_path: Path) -> None:
     testbed = LiveCluster.create(tmp_path)
     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader:
-        brake = VerdictGate(leader, wait_for_drafts=False)
-        brake.stop(len(PROMPT) + 8)
+        gate = VerdictGate(leader, wait_for_drafts=False)
+        gate.stop(len(PROMPT) + 8)
         async with (
             open_node(testbed.config(Role.CLIENT, peers=(str(leader.address),))) as laptop,
-            open_session(laptop, WARM, patience=0.05, cut_for=600) as session,
+            open_session(laptop, SAMPLED, patience=0.05, cut_for=600) as session,
         ):
-            await brake.stopped()
+            await gate.stopped()
             leader.peers._closing = True
             reset(leader)
-            brake.go()
+            gate.go()
             with pytest.raises(SessionFailed, match=r"connection lost; it did not come back in 0\.05 s"):
                 await session.finish()
 
@@ -157,7 +157,7 @@ async def test_a_request_that_always_ends_its_link_is_given_up(tmp_path: Path) -
             patch.setattr("dsdproto.roles.leader.opening.open_session", crash)
             async with (
                 open_node(testbed.config(Role.CLIENT, peers=(str(leader.address),))) as laptop,
-                open_session(laptop, WARM, cut_for=600) as session,
+                open_session(laptop, SAMPLED, cut_for=600) as session,
             ):
                 with pytest.raises(SessionFailed, match="times without a new token"):
                     await session.finish()
@@ -168,26 +168,26 @@ async def test_a_request_that_always_ends_its_link_is_given_up(tmp_path: Path) -
 async def test_a_leader_that_is_back_with_other_weights_does_not_continue(tmp_path: Path) -> None:
     testbed = LiveCluster.create(tmp_path)
     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader:
-        brake = VerdictGate(leader, wait_for_drafts=False)
-        brake.stop(len(PROMPT) + 8)
+        gate = VerdictGate(leader, wait_for_drafts=False)
+        gate.stop(len(PROMPT) + 8)
         async with (
             open_node(testbed.config(Role.CLIENT, peers=(str(leader.address),))) as laptop,
-            open_session(laptop, WARM, cut_for=600) as session,
+            open_session(laptop, SAMPLED, cut_for=600) as session,
         ):
-            await brake.stopped()
+            await gate.stopped()
             while session.opened is None:
                 await session.change()
             (verifier,) = leader.verifiers
             verifier.config = replace(verifier.config, offer=replace(verifier.config.offer, profile=b"o" * 32))
             reset(laptop)
-            await brake.until(lambda: not brake.leader.sessions)
-            brake.go()
+            await gate.until(lambda: not gate.leader.sessions)
+            gate.go()
             with pytest.raises(SessionFailed) as caught:
                 await session.finish()
     assert caught.value.failure.code == ErrorCode.PROFILE_MISMATCH
 
 
-@pytest.mark.parametrize("whole", [WARM, replace(WARM, stop_tokens=(target_only(WARM)[9],))])
+@pytest.mark.parametrize("whole", [SAMPLED, replace(SAMPLED, stop_tokens=(target_only(SAMPLED)[9],))])
 def test_stream_resumes_at_any_position(whole: Contract) -> None:
     text = target_only(whole)
     for count in range(len(text) + 1):
@@ -232,19 +232,19 @@ async def paused_stream(home):
     testbed = LiveCluster.create(home)
     low, high = sorted((testbed.identity(), testbed.identity()), key=lambda each: each.node_id)
     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, identity=low)) as leader:
-        brake = VerdictGate(leader, wait_for_drafts=False)
-        brake.stop(len(PROMPT) + 8)
+        gate = VerdictGate(leader, wait_for_drafts=False)
+        gate.stop(len(PROMPT) + 8)
         async with (
             open_node(testbed.config(Role.CLIENT, identity=high, peers=(leader.address,))) as client,
-            open_session(client, WARM, cut_for=600) as session,
+            open_session(client, SAMPLED, cut_for=600) as session,
         ):
-            await brake.stopped()
+            await gate.stopped()
             await anext(session)
             yield leader, client, session
-            brake.go()
+            gate.go()
             if not session.over:
                 await session.finish()
-                assert session.tokens == target_only(WARM)
+                assert session.tokens == target_only(SAMPLED)
 
 
 async def next_interruption(session):

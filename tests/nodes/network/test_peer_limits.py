@@ -103,8 +103,8 @@ async def test_a_client_leaves_sessions_for_others_however_many_links_it_has(tes
     ):
         first, other = [await join(stack, testbed, node.address, Role.CLIENT) for _ in range(2)]
         same = await join(stack, testbed, node.address, Role.CLIENT, identity=first.identity)
-        brake = VerdictGate(node, wait_for_drafts=False)
-        brake.stop(0)
+        gate = VerdictGate(node, wait_for_drafts=False)
+        gate.stop(0)
         try:
             for _ in range(16):
                 await stack.enter_async_context(open_session(first, contract(2)))
@@ -112,23 +112,23 @@ async def test_a_client_leaves_sessions_for_others_however_many_links_it_has(tes
                 async with open_session(same, contract(2)) as refused:
                     await refused.finish()
             await stack.enter_async_context(open_session(other, contract(2)))
-            await brake.until(lambda: len(brake.leader.sessions) == 17)
+            await gate.until(lambda: len(gate.leader.sessions) == 17)
         finally:
-            brake.go()
+            gate.go()
 
 
 @in_trio
 async def test_drafter_attaches_once_across_links(testbed):
     async with open_node(testbed.config(*ROLES)) as node, AsyncExitStack() as stack:
-        identity, brake = limited(testbed, Role.DRAFTER), VerdictGate(node, wait_for_drafts=False)
+        identity, gate = limited(testbed, Role.DRAFTER), VerdictGate(node, wait_for_drafts=False)
         for number in (1, 2):
             await join(stack, testbed, node.address, Role.DRAFTER, identity=identity, draft=drafter(number))
         await node.wait_for(Role.DRAFTER, 2)
-        brake.stop(0)
+        gate.stop(0)
         async with open_session(node, contract(2)) as session:
-            await brake.stopped()
-            brake.go()
-            assert len(brake.leader.sessions[session.id].entries) == 1
+            await gate.stopped()
+            gate.go()
+            assert len(gate.leader.sessions[session.id].entries) == 1
 
 
 @in_trio

@@ -97,10 +97,10 @@ def test_a_node_that_is_not_the_announced_one_is_refused() -> None:
 
 def test_redialing_backs_off_with_jitter_up_to_a_cap() -> None:
     """Attempts on a virtual clock: gaps double, stay within their span, and never exceed the longest."""
-    at: list[float] = []
+    attempts: list[float] = []
 
     async def dial(host: str, port: int) -> Any:
-        at.append(trio.current_time())
+        attempts.append(trio.current_time())
         raise Refused(f"{host}:{port} refused the connection.")
 
     async def main() -> None:
@@ -110,11 +110,11 @@ def test_redialing_backs_off_with_jitter_up_to_a_cap() -> None:
             peers.dial_static("10.0.0.1", 7)
             await trio.sleep(60)
             (entry,) = peers.dialing()
-            assert entry["failures"] == len(at) and "refused" in entry["error"]
+            assert entry["failures"] == len(attempts) and "refused" in entry["error"]
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
-    gaps = [after - before for before, after in itertools.pairwise(at)]
+    gaps = [after - before for before, after in itertools.pairwise(attempts)]
     for gap, span in zip(gaps, [2.0, 4.0, 8.0, 8.0, 8.0, 8.0]):
         assert span / 2 <= gap <= span
     assert len({round(gap, 6) for gap in gaps}) == len(gaps)
@@ -122,7 +122,7 @@ def test_redialing_backs_off_with_jitter_up_to_a_cap() -> None:
 
 def test_a_link_that_lived_resets_the_back_off() -> None:
     """After a successful reconnect, the next disconnect is redialed quickly."""
-    at: list[float] = []
+    attempts: list[float] = []
 
     class Short(FakeLink):
         reason, up, lived = "lost", False, True
@@ -135,8 +135,8 @@ def test_a_link_that_lived_resets_the_back_off() -> None:
         async def aclose(self) -> None: ...
 
     async def dial(host: str, port: int) -> Any:
-        at.append(trio.current_time())
-        if len(at) <= 5:
+        attempts.append(trio.current_time())
+        if len(attempts) <= 5:
             raise Refused(f"{host}:{port} refused the connection.")
         return Opened(Stream(), None, None, None)  # type: ignore[arg-type]
 
@@ -150,14 +150,14 @@ def test_a_link_that_lived_resets_the_back_off() -> None:
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
-    gaps = [after - before for before, after in itertools.pairwise(at)]
+    gaps = [after - before for before, after in itertools.pairwise(attempts)]
     assert max(gaps[:5]) > 10.0
     assert len(gaps) > 6 and all(100.0 < gap <= 101.0 for gap in gaps[5:])
 
 
 def test_an_address_with_another_node_is_tried_once_and_the_next_one_counts() -> None:
     """This happens with a forged announcement, or with a bridge address that every machine has."""
-    at: list[str] = []
+    attempts: list[str] = []
 
     class Long(FakeLink):
         reason, up, lived = "lost", False, True
@@ -170,21 +170,21 @@ def test_an_address_with_another_node_is_tried_once_and_the_next_one_counts() ->
         async def aclose(self) -> None: ...
 
     async def dial(host: str, port: int) -> Any:
-        at.append(host)
+        attempts.append(host)
         return Opened(Stream(), None, None, HIGH if host == "10.0.0.2" else LOW)  # type: ignore[arg-type]
 
     async def main() -> None:
         peers = peers_of(LOW, dial=dial, rng=random.Random(5))
         peers._make_link = lambda number, opened, dialer, address: Long(number, Peer(HIGH), dialer)  # type: ignore
-        what = Description(HIGH, bytes(8), bytes(16), (int(Role.DRAFTER),))
+        description = Description(HIGH, bytes(8), bytes(16), (int(Role.DRAFTER),))
         async with trio.open_nursery() as nursery:
             await nursery.start(peers.run)
-            peers.discovered(Found(PeerAddress("forged", what, ("172.17.0.1",), 7)))
+            peers.discovered(Found(PeerAddress("forged", description, ("172.17.0.1",), 7)))
             await trio.sleep(1000)
-            assert at == ["172.17.0.1"]
-            peers.discovered(Found(PeerAddress("right", what, ("172.17.0.1", "10.0.0.2"), 7)))
+            assert attempts == ["172.17.0.1"]
+            peers.discovered(Found(PeerAddress("right", description, ("172.17.0.1", "10.0.0.2"), 7)))
             await trio.sleep(1000)
-            assert at == ["172.17.0.1", "172.17.0.1", "10.0.0.2"]
+            assert attempts == ["172.17.0.1", "172.17.0.1", "10.0.0.2"]
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=MockClock(autojump_threshold=0))

@@ -20,7 +20,7 @@ from reference_nodes.network.interfaces import Interface, InterfaceError, presen
 from reference_nodes.network.presence import DiscoveredNodes, ListenAddresses, Presence
 from reference_nodes.network.txt import Description
 
-WHAT = Description(bytes(32), bytes(8), bytes(16), (2,))
+DESCRIPTION = Description(bytes(32), bytes(8), bytes(16), (2,))
 WIRED = Interface("eth0", 2, ("10.0.0.5",), ())
 WIRELESS = Interface("wlan0", 3, ("192.168.1.9",), ("fe80::1%wlan0",))
 
@@ -54,7 +54,7 @@ def test_each_address_is_announced_on_its_own_link_only() -> None:
 
 @pytest.mark.skipif(sys.platform == "darwin", reason="only 127.0.0.1 is there")
 def test_the_node_listens_where_the_machine_is_now(caplog: pytest.LogCaptureFixture) -> None:
-    here = ["127.0.0.2"]
+    addresses = ["127.0.0.2"]
     peers = Peers()
 
     async def answers(host: str, port: int) -> bool:
@@ -65,19 +65,19 @@ def test_the_node_listens_where_the_machine_is_now(caplog: pytest.LogCaptureFixt
         return True
 
     async def main() -> None:
-        node = Presence(peers, lambda: ListenAddresses(tuple(here), ()), WHAT, "node")  # type: ignore[arg-type]
+        node = Presence(peers, lambda: ListenAddresses(tuple(addresses), ()), DESCRIPTION, "node")  # type: ignore[arg-type]
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.2")
         async with trio.open_nursery() as nursery:
             await nursery.start(node.run, listeners)
             port = node.port
             assert port is not None and await answers("127.0.0.2", port)
-            here[:] = ["127.0.0.3", "127.0.0.4"]
+            addresses[:] = ["127.0.0.3", "127.0.0.4"]
             await node._follow(0.0)
             await trio.testing.wait_all_tasks_blocked()
             assert node.hosts == ("127.0.0.3", "127.0.0.4") and node.port == port
             assert [await answers(f"127.0.0.{n}", port) for n in (2, 3, 4)] == [False, True, True]
             assert peers.own == {("127.0.0.3", port), ("127.0.0.4", port)}
-            here.clear()
+            addresses.clear()
             await node._follow(0.0)
             assert node.hosts == () and not peers.dropped
             await node._follow(3600.0)
@@ -90,7 +90,7 @@ def test_the_node_listens_where_the_machine_is_now(caplog: pytest.LogCaptureFixt
 
 def test_discovery_during_startup_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replies to the first mDNS query may arrive before startup has finished."""
-    early = Found(PeerAddress("other", WHAT, ("10.0.0.6",), 7171))
+    early = Found(PeerAddress("other", DESCRIPTION, ("10.0.0.6",), 7171))
 
     @asynccontextmanager
     async def multicast(*_: Any, **__: Any) -> AsyncIterator[None]:
@@ -109,7 +109,7 @@ def test_discovery_during_startup_counts(monkeypatch: pytest.MonkeyPatch) -> Non
 
     async def main() -> None:
         peers = Peers()
-        node = Presence(peers, lambda: ListenAddresses((), (WIRED,)), WHAT, "node")  # type: ignore[arg-type]
+        node = Presence(peers, lambda: ListenAddresses((), (WIRED,)), DESCRIPTION, "node")  # type: ignore[arg-type]
         async with trio.open_nursery() as nursery:
             await nursery.start(node.run, [])
             await trio.testing.wait_all_tasks_blocked()
@@ -120,16 +120,16 @@ def test_discovery_during_startup_counts(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_errors_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    def look() -> ListenAddresses:
-        if looked:
+    def read_addresses() -> ListenAddresses:
+        if reads:
             raise InterfaceError("no interface has the name 'wlan9'.")
-        looked.append(True)
+        reads.append(True)
         return ListenAddresses((), ())
 
-    looked: list[Any] = []
+    reads: list[Any] = []
 
     async def main() -> None:
-        node = Presence(Peers(), look, WHAT, "node")  # type: ignore[arg-type]
+        node = Presence(Peers(), read_addresses, DESCRIPTION, "node")  # type: ignore[arg-type]
         async with trio.open_nursery() as nursery:
             await nursery.start(node.run, [])
             for _ in range(3):
@@ -143,16 +143,16 @@ def test_errors_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
 def test_the_node_keeps_its_addresses_while_they_cannot_be_read(caplog: pytest.LogCaptureFixture) -> None:
     """Listing addresses needs a file descriptor."""
 
-    def look() -> ListenAddresses:
-        if looked:
+    def read_addresses() -> ListenAddresses:
+        if reads:
             raise OSError(24, "Too many open files")
-        looked.append(True)
+        reads.append(True)
         return ListenAddresses(("127.0.0.1",), ())
 
-    looked: list[Any] = []
+    reads: list[Any] = []
 
     async def main() -> None:
-        node = Presence(Peers(), look, WHAT, "node")  # type: ignore[arg-type]
+        node = Presence(Peers(), read_addresses, DESCRIPTION, "node")  # type: ignore[arg-type]
         async with trio.open_nursery() as nursery:
             await nursery.start(node.run, await trio.open_tcp_listeners(0, host="127.0.0.1"))
             await node._follow(0.0)
@@ -168,21 +168,21 @@ moves = st.lists(st.tuples(st.sampled_from("ab"), st.integers(0, 2), st.sampled_
 
 @given(moves)
 def test_discoveries_are_merged_across_interfaces(steps: list[tuple[str, int, str]]) -> None:
-    told: list[Event] = []
-    heard, truth = DiscoveredNodes(told.append), {}
-    for interface, number, what in steps:
-        peer = PeerAddress(f"node{number}", WHAT, (f"10.{ord(interface)}.0.{number}",), 7171)
-        if what == "found":
-            heard.take(interface, Found(peer))
+    events: list[Event] = []
+    discovered, truth = DiscoveredNodes(events.append), {}
+    for interface, number, action in steps:
+        peer = PeerAddress(f"node{number}", DESCRIPTION, (f"10.{ord(interface)}.0.{number}",), 7171)
+        if action == "found":
+            discovered.take(interface, Found(peer))
             truth[(interface, number)] = peer.addresses[0]
-        elif what == "lost":
-            heard.take(interface, Lost(peer))
+        elif action == "lost":
+            discovered.take(interface, Lost(peer))
             truth.pop((interface, number), None)
         else:
-            heard.forget(interface)
+            discovered.forget(interface)
             truth = {key: address for key, address in truth.items() if key[0] != interface}
     known: dict[str, set[str]] = {}
-    for event in told:
+    for event in events:
         if isinstance(event, Found):
             known[event.peer.service] = set(event.peer.addresses)
         else:

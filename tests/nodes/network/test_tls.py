@@ -44,7 +44,7 @@ from reference_nodes.trust import NodeIdentity
 from reference_nodes.trust.authority import NODE_LIFETIME
 
 HOST = "127.0.0.1"
-PATIENCE = 30
+TIMEOUT_S = 30
 """seconds until a test gives up; no outcome depends on it"""
 
 
@@ -79,7 +79,7 @@ def mallory(foreign, home):
 
 
 @pytest.fixture
-def blind(monkeypatch):
+def skip_validity_check(monkeypatch):
     """Let a node use an identity that its own checks would reject."""
     monkeypatch.setattr(NodeIdentity, "check_validity", lambda self, now=None: None)
 
@@ -88,7 +88,7 @@ def blind(monkeypatch):
 async def serving(handler):
     """``handler(transport)`` for each connection to the port that this yields."""
     async with trio.open_nursery() as nursery:
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(TIMEOUT_S):
             listeners = await nursery.start(partial(trio.serve_tcp, handler, 0, host=HOST))
             yield listeners[0].socket.getsockname()[1]
         nursery.cancel_scope.cancel()
@@ -223,9 +223,9 @@ async def test_a_self_made_certificate_with_the_right_names(alice, home):
         good.issuer, good.subject, key.public_key(), 77, good.not_valid_before_utc, good.not_valid_after_utc,
         list(good.extensions),
     ).sign(key, hashes.SHA256())  # fmt: skip
-    monkey = home / "nodes" / "forger"
-    monkey.mkdir()
-    forger = NodeIdentity(monkey, key, forged, alice.authority)
+    directory = home / "nodes" / "forger"
+    directory.mkdir()
+    forger = NodeIdentity(directory, key, forged, alice.authority)
     forger.key_path.write_bytes(trust.key_file(key)[0])
     forger.certificate_path.write_bytes(trust.certificate_file(forged)[0])
     forger.authority_path.write_bytes(alice.authority_path.read_bytes())
@@ -244,7 +244,7 @@ async def test_a_self_made_certificate_with_the_right_names(alice, home):
     ids=["expired", "future"],
 )
 @pytest.mark.trio
-async def test_certificates_outside_their_validity_period(cluster, home, alice, blind, age, server_side, client_side):
+async def test_certificates_outside_their_validity_period(cluster, home, alice, skip_validity_check, age, server_side, client_side):
     odd = trust.create_identity(cluster, home, f"odd{age.days}", now=datetime.now(UTC) - age)
     acceptor = Acceptor(tls.server_context(odd))
     async with serving(acceptor) as port:

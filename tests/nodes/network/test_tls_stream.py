@@ -22,7 +22,7 @@ def contexts(tmp_path_factory):
     return tls.client_context(alice), tls.server_context(bob)
 
 
-class Narrow(trio.abc.Stream):
+class PartialWriter(trio.abc.Stream):
     """A transport of which ``send_nowait`` takes at most ``room`` bytes in all, as a full socket would."""
 
     def __init__(self, stream: trio.abc.Stream, room: int) -> None:
@@ -103,7 +103,7 @@ async def test_both_directions_at_once_whatever_the_sizes(contexts):
 @pytest.mark.trio
 async def test_partial_writes_keep_their_order(contexts, room):
     near, far = memory_stream_pair()
-    narrow = Narrow(near.send_stream, 0)
+    narrow = PartialWriter(near.send_stream, 0)
     narrow.receive_some = near.receive_some
     client, server = await pair(contexts, narrow, far)
     near.send_stream.put_data = lambda data: far.receive_stream.put_data(data)

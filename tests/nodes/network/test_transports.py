@@ -36,7 +36,7 @@ def no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "place"),
+    ("text", "parsed"),
     [
         ("wss://example.org", ("wss://example.org", 443)),
         ("WS://example.org/dsdp/link", ("ws://example.org", 80)),
@@ -46,17 +46,17 @@ def no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
         *((bad, None) for bad in ("dns:name", "wss://", "wss://a:0", "wss://a/b", "wss://me@a", "https://a:443")),
     ],
 )
-def test_forms_of_a_peer(text: str, place: tuple[str, int] | None) -> None:
-    assert peer_address(text) == place
+def test_forms_of_a_peer(text: str, parsed: tuple[str, int] | None) -> None:
+    assert peer_address(text) == parsed
 
 
 @given(
     st.lists(st.sampled_from(["wss://", "ws://", "dns:", "a.b", "[", "]", "::1", ":", "443", "/", "٣"])).map("".join)
 )
-def test_an_address_that_is_written_again_means_the_same(text: str) -> None:
-    if (place := peer_address(text)) is not None and "[" not in text.partition("//")[0] and "]" not in place[0][-1:]:
-        again = address_text(*place)
-        assert peer_address(again) is not None and peer_address(again)[1] == place[1]
+def test_address_round_trips(text: str) -> None:
+    if (parsed := peer_address(text)) is not None and "[" not in text.partition("//")[0] and "]" not in parsed[0][-1:]:
+        again = address_text(*parsed)
+        assert peer_address(again) is not None and peer_address(again)[1] == parsed[1]
         assert from_token(into_token(again)) == again
 
 
@@ -135,7 +135,7 @@ async def test_response_through_an_opaque_proxy(tmp_path: Path, monkeypatch: pyt
 
 @pytest.mark.parametrize("seed", range(4))
 @in_trio
-async def test_bytes_arrive_however_messages_are_cut_and_text_ends_them(seed: int) -> None:
+async def test_websocket_reassembles_fragments_and_ends_at_a_text_frame(seed: int) -> None:
     rng, (near, far) = random.Random(seed), trio.testing.memory_stream_pair()
     client, data = WSConnection(ConnectionType.CLIENT), rng.randbytes(200_000)
     request = events.Request("a", "/dsdp/link", [], [(b"X-Forwarded-For", b"1.1.1.1, 2.2.2.2")], ["x", "dsdp.tls.1"])
@@ -188,8 +188,8 @@ async def test_each_address_of_a_name_gets_a_link_as_the_name_changes(
 async def test_a_client_takes_the_near_leader_though_the_far_one_came_first(tmp_path: Path) -> None:
     testbed = LiveCluster.create(tmp_path)
     async with open_node(testbed.config(Role.LEADER)) as far, open_node(testbed.config(Role.LEADER)) as near:
-        with SlowRelay(far.port or 0, rtt=0.02) as road:
-            async with open_node(testbed.config(Role.CLIENT, peers=(f"127.0.0.1:{road.port}",))) as client:
+        with SlowRelay(far.port or 0, rtt=0.02) as relay:
+            async with open_node(testbed.config(Role.CLIENT, peers=(f"127.0.0.1:{relay.port}",))) as client:
                 (slow,) = await client.wait_for(Role.LEADER)
                 assert slow.distance > 0.005, "the handshake measures the latency"
                 client.peers.dial_static("127.0.0.1", near.port or 0)

@@ -33,26 +33,27 @@ class Port:
     def __init__(self, most: int = 64) -> None:
         self.gate, self.handshakes = Gate(most, logging.getLogger("dsdp.peers")), 0
 
-    async def visit(self, host: str, said: bytes = HELLO, *, member: bool = False, stays: bool = False) -> Any:
-        pieces = [piece for piece in re.split(rb"(?<=\r\n\r\n)", said) if piece]  # A frame waits for the upgrade.
+    async def visit(self, host: str, data: bytes = HELLO, *, member: bool = False, stays: bool = False) -> Any:
+        """Connect from ``host`` and send ``data``. With ``stays``, the peer then idles instead of closing."""
+        pieces = [piece for piece in re.split(rb"(?<=\r\n\r\n)", data) if piece]  # A frame waits for the upgrade.
 
         async def receive_some(most: int | None = None) -> bytes:
             await trio.sleep(math.inf if stays and not pieces else 0)
             return pieces.pop(0) if pieces else b""
 
-        async def nothing(*_: Any) -> None:
+        async def noop(*_: Any) -> None:
             pass
 
         socket = SimpleNamespace(getpeername=lambda: (host, 4000))
-        transport = SimpleNamespace(socket=socket, send_all=nothing, receive_some=receive_some, aclose=nothing)
+        transport = SimpleNamespace(socket=socket, send_all=noop, receive_some=receive_some, aclose=noop)
 
-        async def meet(arrival: Arrival) -> Arrival:
+        async def handshake(arrival: Arrival) -> Arrival:
             self.handshakes += 1
             if not member:
                 raise NodeError("it showed no certificate.")
             return arrival
 
-        return await self.gate.receive(transport, meet)
+        return await self.gate.receive(transport, handshake)
 
 
 def run(main: Any) -> None:
@@ -103,7 +104,7 @@ def test_silent_peer_holding_all_slots_loses_one() -> None:
 def test_probes_are_not_logged_and_only_a_local_proxy_is_trusted(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         port = Port()
-        assert [await port.visit("10.0.0.1", said) for said in (b"", b"GET /dsdp/alive HTTP/1.1\r\n\r\n")] == [None] * 2
+        assert [await port.visit("10.0.0.1", data) for data in (b"", b"GET /dsdp/alive HTTP/1.1\r\n\r\n")] == [None] * 2
         for proxy, seen in (("10.0.0.1", "9.9.9.9"), ("8.8.8.8", "8.8.8.8")):
             assert (await port.visit(proxy, UPGRADE + MASKED, member=True)).address == f"ws://{seen}:4000"
 

@@ -140,16 +140,16 @@ def test_a_copy_is_listed_located_and_removed(run, folder, name):
 
 
 @pytest.mark.parametrize(
-    ("name", "asked"), [("my", "my"), ("ollama:my:1b", "ollama:my:1b"), ("acme/my:my-F32.gguf", "acme/my:F32")]
+    ("name", "requested"), [("my", "my"), ("ollama:my:1b", "ollama:my:1b"), ("acme/my:my-F32.gguf", "acme/my:F32")]
 )
 @pytest.mark.slow
-def test_a_float_gguf_file_is_fetched_whole_even_for_a_stage(run, tmp_path, name, asked):
+def test_a_float_gguf_file_is_fetched_whole_even_for_a_stage(run, tmp_path, name, requested):
     gguf = write_gguf(tmp_path / "my model.gguf", layers=2)
 
     @run
     def _(cluster):
         cluster.share(name, gguf)
-        files = obtain_layers(asked, lambda _: range(1, 2))
+        files = obtain_layers(requested, lambda _: range(1, 2))
         assert (files.name, files.gguf.read_bytes()) == (name, gguf.read_bytes())
 
     assert [each.name for each in stored()] == [name]
@@ -393,9 +393,9 @@ def test_a_source_is_named_after_its_machine(run, folder):
     @run
     def _(cluster):
         node = cluster.share("my", folder)
-        asked = cluster.identity, [("127.0.0.1", node.port)], ManifestRequest(model="my", weights=0)
-        assert [source.name for source in find_sources(*asked, {node.node_id: "desk"})] == ["desk"]
-        assert [source.name for source in find_sources(*asked, {node.node_id: DEFAULT_NAME})] == ["127.0.0.1"]
+        requested = cluster.identity, [("127.0.0.1", node.port)], ManifestRequest(model="my", weights=0)
+        assert [source.name for source in find_sources(*requested, {node.node_id: "desk"})] == ["desk"]
+        assert [source.name for source in find_sources(*requested, {node.node_id: DEFAULT_NAME})] == ["127.0.0.1"]
 
 
 def test_a_damaged_download_is_not_shared(tmp_path):

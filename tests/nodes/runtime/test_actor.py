@@ -12,7 +12,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from reference_nodes.runtime.actor import BURST, Actor
 
 
-def acting(test: Callable[[Actor[Any], list[Any]], Awaitable[None]], capacity: int = 8) -> None:
+def run_with_actor(test: Callable[[Actor[Any], list[Any]], Awaitable[None]], capacity: int = 8) -> None:
     """Run the test with an actor that records its items, and calls those that are callable."""
     done: list[Any] = []
 
@@ -39,7 +39,7 @@ def test_idle_actor_handles_an_item_inline() -> None:
         assert done == ["x"]
         assert actor.take("y") and done == ["x", "y"]
 
-    acting(test)
+    run_with_actor(test)
 
 
 def test_events_are_handled_in_order() -> None:
@@ -66,7 +66,7 @@ def test_events_are_handled_in_order() -> None:
             assert [item for item in done if item[0] == name] == [(name, number) for number in range(count)]
         assert done.count("own") == done.count("later") == 1 and "refused" not in done
 
-    acting(test, capacity=4)
+    run_with_actor(test, capacity=4)
 
 
 def test_an_item_of_its_own_is_taken_after_others_had_a_turn() -> None:
@@ -77,7 +77,7 @@ def test_an_item_of_its_own_is_taken_after_others_had_a_turn() -> None:
         await wait_all_tasks_blocked()
         assert done == ["meanwhile", "own"]
 
-    acting(test)
+    run_with_actor(test)
 
 
 def test_timer_set_inline_fires_on_time() -> None:
@@ -90,7 +90,7 @@ def test_timer_set_inline_fires_on_time() -> None:
         await trio.sleep(10)
         assert done[1:] == [("soon", pytest.approx(start + 2)), ("late", pytest.approx(start + 5))]
 
-    acting(test)
+    run_with_actor(test)
 
 
 def test_due_timer_waits_for_queued_events() -> None:
@@ -102,7 +102,7 @@ def test_due_timer_waits_for_queued_events() -> None:
         actor.catch_up()
         assert done == ["right behind", ("now", start)]
 
-    acting(test)
+    run_with_actor(test)
 
 
 def test_inline_failure_stops_the_actor_and_not_the_sender() -> None:
@@ -117,5 +117,5 @@ def test_inline_failure_stops_the_actor_and_not_the_sender() -> None:
                 await actor.put("x")
 
     with pytest.raises(ExceptionGroup) as caught:
-        acting(test)
+        run_with_actor(test)
     assert caught.group_contains(KeyError, match="oops")

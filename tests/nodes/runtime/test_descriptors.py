@@ -28,7 +28,7 @@ resource = pytest.importorskip("resource")
 
 
 @contextmanager
-def none_left() -> Iterator[None]:
+def exhausted_descriptors() -> Iterator[None]:
     """Exhaust file descriptors, so that open and accept fail."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     free = os.dup(0)
@@ -45,14 +45,14 @@ async def test_connections_wait_for_a_descriptor(caplog: pytest.LogCaptureFixtur
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     send, receive = trio.open_memory_channel[bytes](1)
 
-    async def hear(stream: trio.SocketStream) -> None:
+    async def handle(stream: trio.SocketStream) -> None:
         async with stream:
             await send.send(bytes(await stream.receive_some()))
 
     async with await trio.open_tcp_stream(*listeners[0].socket.getsockname()) as client, trio.open_nursery() as nursery:
         await client.send_all(b"hello")
-        with none_left():
-            nursery.start_soon(accept_all, listeners, hear, nursery)
+        with exhausted_descriptors():
+            nursery.start_soon(accept_all, listeners, handle, nursery)
             while not caplog.messages:
                 await trio.testing.wait_all_tasks_blocked()
         assert await receive.receive() == b"hello"
@@ -64,18 +64,18 @@ def test_revocation_lookup_is_retried(tmp_path: Path, caplog: pytest.LogCaptureF
     identity = create_identity(init_cluster(tmp_path, "home"), tmp_path, "here")
     node: Any = SimpleNamespace(peers=SimpleNamespace(links={}))
     revocation = Revocation(node, identity)
-    with none_left():
+    with exhausted_descriptors():
         revocation.look()
         revocation.look()
-    said = [text for text in caplog.messages if "revoked.json cannot be read" in text]
-    assert len(said) == len(set(said)) == 3, "once each for the store, the node's own copy and the authority's"
+    logged = [text for text in caplog.messages if "revoked.json cannot be read" in text]
+    assert len(logged) == len(set(logged)) == 3, "once each for the store, the node's own copy and the authority's"
 
 
 def test_votes_are_stored_without_a_further_descriptor(tmp_path: Path) -> None:
     journal = open_votes(tmp_path, HELLOS["bob"].node_id)
     journal.load()
     founded = [Founded(session=bytes([n]) * 16, contract=TERMS, group=join_group(GROUP)) for n in range(200)]
-    with none_left():
+    with exhausted_descriptors():
         for record in founded:
             journal.append([(Role.VOTER, record)])
         journal.append([(Role.VOTER, Forgotten(session=record.session)) for record in founded])

@@ -117,12 +117,12 @@ def test_prefill_release_and_rows() -> None:
     assert "99" in str(executor.run(VerifyWork((), PrefillItem("s", (99,), 8), ())).prefilled)
 
 
-class Bound:
+class ForcingGrammar:
     """A mock grammar engine that forces 7, 8, 9 and then allows anything."""
 
     name = "bound"
 
-    def open(self, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> Bound:
+    def open(self, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> ForcingGrammar:
         return self
 
     def allowed(self, stream: Sequence[int]) -> np.ndarray:
@@ -133,8 +133,8 @@ class Bound:
 
 
 def test_grammar_returns_its_forced_prefix() -> None:
-    done = VerifyExecutor(tm1_target(OPTIONS), grammars=[Bound()]).run(GrammarWork("bound", 0, b"", ()))
-    assert isinstance(done.matcher, Bound) and done.begins == (7, 8, 9)
+    done = VerifyExecutor(tm1_target(OPTIONS), grammars=[ForcingGrammar()]).run(GrammarWork("bound", 0, b"", ()))
+    assert isinstance(done.matcher, ForcingGrammar) and done.begins == (7, 8, 9)
 
 
 def expand(executor: DraftExecutor, *items: ExpandItem):  # type: ignore[no-untyped-def]
@@ -145,8 +145,8 @@ def expand(executor: DraftExecutor, *items: ExpandItem):  # type: ignore[no-unty
 def test_perfect_drafter_matches_the_target(temperature: float) -> None:
     chosen = sampling(temperature)
     a, b, c = stream(PROMPT, 3, chosen)
-    asked = ExpandItem("s", PROMPT, (a, b), (0, 1), (0, 1, 2), chosen, 3)
-    (nodes,) = expand(DraftExecutor(tm1_draft(OPTIONS)), asked)
+    request = ExpandItem("s", PROMPT, (a, b), (0, 1), (0, 1, 2), chosen, 3)
+    (nodes,) = expand(DraftExecutor(tm1_draft(OPTIONS)), request)
     assert [children[0].token for children in nodes] == [a, b, c]
     for children in nodes:
         assert len(children) == 3
@@ -156,21 +156,21 @@ def test_perfect_drafter_matches_the_target(temperature: float) -> None:
 
 def test_ngram_candidates_are_ranked_and_may_be_empty() -> None:
     prompt = (1, 2, 3, 4, 1, 2)
-    asked = ExpandItem("s", prompt, (9,), (0,), (0, 1), sampling(), 2)
-    (nodes,) = expand(DraftExecutor(NgramDraft()), asked)
+    request = ExpandItem("s", prompt, (9,), (0,), (0, 1), sampling(), 2)
+    (nodes,) = expand(DraftExecutor(NgramDraft()), request)
     assert [child.token for child in nodes[0]] == [3]
     assert nodes[1] == ()
 
 
-def test_a_drafter_for_any_vocabulary_follows_grammar_and_penalties_in_the_sessions_own() -> None:
+def test_ngram_applies_grammar_and_penalties_over_the_session_vocabulary() -> None:
     """A full row for its 2^31 tokens would not fit in memory."""
     prompt = (1, 2, 3, 4, 1, 2)
     odd = Parameters(engine="table/1", kind=GrammarKind.TABLE, grammar=b"\x0a\x00\x00\x00\x00")
     even = replace(odd, grammar=b"\x05\x00\x00\x00\x00")
     for parameters, follows in ((odd, [3]), (Parameters(presence=65536), [3]), (even, [])):
         more = {"parameters": parameters, "prompt": len(prompt), "vocabulary_size": 512}
-        asked = ExpandItem("s", prompt, (), (), (0,), sampling(), 2, **more)  # type: ignore[arg-type]
-        ((children,),) = expand(DraftExecutor(NgramDraft()), asked)
+        request = ExpandItem("s", prompt, (), (), (0,), sampling(), 2, **more)  # type: ignore[arg-type]
+        ((children,),) = expand(DraftExecutor(NgramDraft()), request)
         assert [child.token for child in children] == follows
 
 
@@ -188,10 +188,10 @@ class _BrokenDraft(NgramDraft):
 def test_a_drafter_item_that_fails_leaves_the_others_alone() -> None:
     prompt = (1, 2, 3, 4, 1, 2)
 
-    def asked(key: str, tokens: tuple[int, ...] = (), parents: tuple[int, ...] = (), node: int = 0) -> ExpandItem:
+    def request(key: str, tokens: tuple[int, ...] = (), parents: tuple[int, ...] = (), node: int = 0) -> ExpandItem:
         return ExpandItem(key, prompt, tokens, parents, (node,), sampling(), 2)
 
-    children = expand(DraftExecutor(_BrokenDraft()), asked("fine"), asked("nan"), asked("lost", node=5))
+    children = expand(DraftExecutor(_BrokenDraft()), request("fine"), request("nan"), request("lost", node=5))
     assert [child.token for child in children[0][0]] == [3]
     assert "NaN" in children[1]
     assert "node 5" in children[2]

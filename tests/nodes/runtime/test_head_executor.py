@@ -31,17 +31,17 @@ from reference_nodes.runtime.executors import VerifyExecutor
 from tests.support.tiny_llama import SMALL, write_model
 
 SAMPLING = Sampling(method=0, temperature=52429, top_k=40, top_p=62259, seed=42)
-ROOM = 2000, 1000
+SLOTS_AND_CONTEXT = 2000, 1000
 
 
 @pytest.fixture
 def tm1() -> tuple[HeadExecutor, list[StageExecutor]]:
     files = locate("tm-1:s=5")
-    return assembled(files, 5, range(5, 6), range(6, 16))
+    return build_pipeline(files, 5, range(5, 6), range(6, 16))
 
 
-def assembled(
-    files: ModelFiles, first: int, *parts: range, room: tuple[int, int] = ROOM
+def build_pipeline(
+    files: ModelFiles, first: int, *parts: range, room: tuple[int, int] = SLOTS_AND_CONTEXT
 ) -> tuple[HeadExecutor, list[StageExecutor]]:
     head = HeadExecutor(load_head(files, first, ONE_THREAD))
     stages = [StageExecutor(load_stage(files, part, ONE_THREAD)) for part in parts]
@@ -56,7 +56,7 @@ def item(session: str, prefix: tuple[int, ...], *draft: int) -> ScoreItem:
     return ScoreItem(session, prefix, draft, tuple(range(len(draft))), SAMPLING, (0,), 1000)
 
 
-def finished(head: HeadExecutor, stages: list[StageExecutor], work: VerifyWork) -> tuple[VerifyDone, int]:
+def run_to_completion(head: HeadExecutor, stages: list[StageExecutor], work: VerifyWork) -> tuple[VerifyDone, int]:
     """Return the result, and how often the head waited for a stage."""
     found, wanted = head.run(work), 0
     while isinstance(found, RowsWanted):
@@ -76,7 +76,7 @@ def test_results_match_the_unsplit_model(tm1: tuple[HeadExecutor, list[StageExec
     for turn in range(6):
         prefill = PrefillItem("late", tuple(range(1, 80)), 30) if turn < 3 else None
         work = VerifyWork((item("a", stream, 5, 6), item("b", stream[:2])), prefill, ())
-        done, wanted = finished(*tm1, work)
+        done, wanted = run_to_completion(*tm1, work)
         assert without_times(done) == without_times(whole.run(work)) and wanted == (4 if prefill else 2)
         stream += done.walks[0].tokens  # type: ignore[union-attr]
     assert tm1[0].backend is not None and tm1[0].backend.profile == whole.backend.profile
@@ -86,7 +86,7 @@ def test_results_match_the_unsplit_model(tm1: tuple[HeadExecutor, list[StageExec
 def test_a_real_model(tmp_path: Path) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
     work = VerifyWork((item("a", (1, 2, 3), 4, 5),), None, ())
-    done, _ = finished(*assembled(files, 2, range(2, 4)), work)
+    done, _ = run_to_completion(*build_pipeline(files, 2, range(2, 4)), work)
     assert without_times(done) == without_times(VerifyExecutor(load_target(files)).run(work))
 
 
@@ -95,19 +95,19 @@ def test_forwards_that_overlap(tmp_path: Path, seed: int) -> None:
     """Results are bit-identical in any interleaving. The cache is too small for all, but running passes keep their
     slots.
     """
-    chance, longest, drafts = Random(seed), 40, 5
+    rng, longest, drafts = Random(seed), 40, 5
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
-    head, stages = assembled(files, 2, range(2, 4), room=(2 * (longest + drafts), 100))
+    head, stages = build_pipeline(files, 2, range(2, 4), room=(2 * (longest + drafts), 100))
     whole = VerifyExecutor(load_target(files))
     streams, running = {key: (ord(key), 2, 3) for key in "abc"}, dict[str, tuple[VerifyWork, RowsWanted]]()
     while any(len(stream) < longest - drafts for stream in streams.values()):
         idle = [key for key, stream in streams.items() if key not in running and len(stream) < longest - drafts]
-        if idle and (not running or (len(running) < 2 and chance.random() < 0.8)):
-            key = chance.choice(idle)
-            work = VerifyWork((item(key, streams[key], *[chance.randrange(9) for _ in range(drafts)]),), None, ())
+        if idle and (not running or (len(running) < 2 and rng.random() < 0.8)):
+            key = rng.choice(idle)
+            work = VerifyWork((item(key, streams[key], *[rng.randrange(9) for _ in range(drafts)]),), None, ())
             found = head.run(work)
         else:
-            key = chance.choice(list(running))
+            key = rng.choice(list(running))
             work, wanted = running.pop(key)
             done = stages[wanted.part].run(wanted.work)
             assert isinstance(done, LayersDone)
@@ -127,7 +127,7 @@ def test_a_part_that_is_gone_is_asked_for_once_in_a_job(tm1: tuple[HeadExecutor,
     done = head.run(RowsGiven(b"", error="layers 5 to 6 lay on paul, which is gone", forward=1))
     assert isinstance(done, VerifyDone)
     assert all("lay on paul" in str(each) for each in (*done.walks, done.prefilled)) and len(done.walks) == 2
-    assert not isinstance(finished(head, stages, work)[0].walks[0], str), "the next job asks again"
+    assert not isinstance(run_to_completion(head, stages, work)[0].walks[0], str), "the next job asks again"
 
 
 def test_abandoned_job_ends(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:

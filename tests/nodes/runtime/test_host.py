@@ -183,7 +183,7 @@ def test_waiter_resumes_after_its_message_is_handled() -> None:
 
 
 def test_the_node_of_an_engine_sleeps_until_drafts_come() -> None:
-    looks: list[int] = []
+    published: list[int] = []
 
     class Steps(trio.abc.Instrument):
         count = 0
@@ -193,7 +193,7 @@ def test_the_node_of_an_engine_sleeps_until_drafts_come() -> None:
 
     async def test() -> None:
         rig, steps = Rig(), Steps()
-        service = SimpleNamespace(sessions={0: b""}, publish=lambda machine: looks.append(rig.host.messages))
+        service = SimpleNamespace(sessions={0: b""}, publish=lambda machine: published.append(rig.host.messages))
         async with trio.open_nursery() as nursery:
             await nursery.start(rig.host.run)
             await rig.up()
@@ -201,9 +201,9 @@ def test_the_node_of_an_engine_sleeps_until_drafts_come() -> None:
             for _ in range(3):
                 await rig.host.post(GO)
                 await trio.sleep(process.LOOK / 4)
-            assert looks == [1]
+            assert published == [1]
             await trio.sleep(2 * process.LOOK)
-            assert looks == [1, 3]  # once for all that came meanwhile
+            assert published == [1, 3]  # once for all that came meanwhile
             trio.lowlevel.add_instrument(steps)
             await trio.sleep(1.0)
             assert steps.count == 1  # this task's own
