@@ -101,7 +101,7 @@ def _in_registry() -> Iterator[Gpu]:
 
     for number in range(32):  # Removed adapters leave gaps in the numbering.
         with contextlib.suppress(OSError), winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, rf"{ADAPTERS}\{number:04}") as key:
-            told = dict(winreg.EnumValue(key, at)[:2] for at in range(winreg.QueryInfoKey(key)[1]))
-            if any(f"ven_{vendor}" in str(told.get("MatchingDeviceId")).lower() for vendor in PCI_VENDORS):
-                memory = told.get("HardwareInformation.qwMemorySize")
-                yield Gpu(str(told.get("DriverDesc", "GPU")), memory if isinstance(memory, int) else None)
+            values = dict(winreg.EnumValue(key, at)[:2] for at in range(winreg.QueryInfoKey(key)[1]))
+            if any(f"ven_{vendor}" in str(values.get("MatchingDeviceId")).lower() for vendor in PCI_VENDORS):
+                memory = values.get("HardwareInformation.qwMemorySize")
+                yield Gpu(str(values.get("DriverDesc", "GPU")), memory if isinstance(memory, int) else None)

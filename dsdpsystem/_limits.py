@@ -23,37 +23,37 @@ def raise_descriptors() -> None:
         return
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     for wanted in DESCRIPTOR_LIMITS:
-        most = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-        if soft == resource.RLIM_INFINITY or soft >= most:
+        limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+        if soft == resource.RLIM_INFINITY or soft >= limit:
             return
         with contextlib.suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
             return
 
 
-def cap_memory(most: int) -> None:
-    """Make allocations fail beyond a total of ``most`` bytes, and disable core dumps.
+def cap_memory(limit: int) -> None:
+    """Make allocations fail beyond a total of ``limit`` bytes, and disable core dumps.
 
     macOS has no such limit. There, only the CPU time limit bounds how much memory a process can fill.
     """
     if sys.platform == "win32":
-        _windows.cap_memory(most)
+        _windows.cap_memory(limit)
         return
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if sys.platform == "linux":
         with contextlib.suppress(ValueError, OSError):  # A lower limit is already set.
-            resource.setrlimit(resource.RLIMIT_DATA, (most, most))
+            resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
 
 
-def limit_cpu_time(seconds: float, patience: float) -> None:
+def limit_cpu_time(seconds: float, wall_factor: float) -> None:
     """Kill this process after ``seconds`` of CPU time, even inside native code. 0 cancels the limit.
 
-    :param patience: multiplier for ``seconds`` on Windows, which can only limit wall-clock time.
+    :param wall_factor: multiplier for ``seconds`` on Windows, which can only limit wall-clock time.
     """
     if sys.platform != "win32":
         signal.setitimer(signal.ITIMER_PROF, seconds)
     elif seconds:
-        faulthandler.dump_traceback_later(patience * seconds, exit=True)
+        faulthandler.dump_traceback_later(wall_factor * seconds, exit=True)
     else:
         faulthandler.cancel_dump_traceback_later()
 

@@ -37,10 +37,10 @@ def is_up(name: str) -> bool:
         state = psutil.net_if_stats().get(name)
         return state is None or state.isup
     try:
-        said = (Path("/sys/class/net") / name / "operstate").read_text("ascii").strip()
+        operstate = (Path("/sys/class/net") / name / "operstate").read_text("ascii").strip()
     except OSError:
         return True
-    return said not in ("down", "lowerlayerdown", "notpresent", "dormant")
+    return operstate not in ("down", "lowerlayerdown", "notpresent", "dormant")
 
 
 def receive_only_on(sock: socket.socket, index: int) -> None:
@@ -56,11 +56,11 @@ def write_socket(number: int, data: bytes) -> int:
     """Write to a socket by its descriptor or handle, and return the number of bytes written. Raises OSError."""
     if sys.platform != "win32":
         return os.write(number, data)
-    again = socket.socket(fileno=number)  # On Windows, a socket handle is not a file descriptor.
+    sock = socket.socket(fileno=number)  # On Windows, a socket handle is not a file descriptor.
     try:
-        return again.send(data)
+        return sock.send(data)
     finally:
-        again.detach()
+        sock.detach()
 
 
 def permission_hint() -> str:

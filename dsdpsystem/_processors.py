@@ -53,10 +53,10 @@ def performance_cores(processors: frozenset[int]) -> int:
 
 def _fast_on_linux(processors: frozenset[int]) -> frozenset[int]:
     """Return the CPUs of performance cores. Linux lists Intel's efficiency cores, and reports a capacity on ARM."""
-    left = processors.difference(_parse_cpu_list(_read(DEVICES / "cpu_atom/cpus"))) or processors
-    capacities = {number: int(_read_cpu_attribute(number, "cpu_capacity") or 0) for number in left}
-    least = MIN_RELATIVE_CAPACITY * max(capacities.values())
-    return frozenset(number for number, capacity in capacities.items() if capacity >= least)
+    candidates = processors.difference(_parse_cpu_list(_read(DEVICES / "cpu_atom/cpus"))) or processors
+    capacities = {number: int(_read_cpu_attribute(number, "cpu_capacity") or 0) for number in candidates}
+    threshold = MIN_RELATIVE_CAPACITY * max(capacities.values())
+    return frozenset(number for number, capacity in capacities.items() if capacity >= threshold)
 
 
 def _parse_cpu_list(text: str) -> Iterable[int]:

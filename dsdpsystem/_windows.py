@@ -37,10 +37,10 @@ if sys.platform == "win32":
 
     def core_records() -> bytes:
         """Return one record per physical core, for :func:`core_classes`, or empty bytes if the call fails."""
-        ask, size = _kernel().GetLogicalProcessorInformationEx, ctypes.c_uint32()
-        ask(RELATION_PROCESSOR_CORE, None, ctypes.byref(size))
+        query, size = _kernel().GetLogicalProcessorInformationEx, ctypes.c_uint32()
+        query(RELATION_PROCESSOR_CORE, None, ctypes.byref(size))
         records = ctypes.create_string_buffer(size.value)
-        return records.raw[: size.value] if ask(RELATION_PROCESSOR_CORE, records, ctypes.byref(size)) else b""
+        return records.raw[: size.value] if query(RELATION_PROCESSOR_CORE, records, ctypes.byref(size)) else b""
 
     def make_sparse(descriptor: int) -> bool:
         """Mark a file as sparse. Return False if its file system, such as FAT, does not support that."""

@@ -2,7 +2,7 @@
 
 The forms are HOST:PORT, ``dns:NAME:PORT`` (every address that the name resolves to), and ``wss://HOST`` or
 ``ws://HOST`` (a node behind a WebSocket proxy). In a (host, port) pair the host keeps its prefix, so any code that
-dials a pair supports all forms. The code calls that prefix the address's ``way``.
+dials a pair supports all forms.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ def split_address(text: str) -> tuple[str, int] | None:
 def split_peer(text: str) -> tuple[str, int] | None:
     """Parse like :func:`split_address`, but accept the ``dns:`` and WebSocket prefixes and require a host."""
     if url := _URL.fullmatch(text):
-        way = url[1].lower()
-        return way + url[2], TUNNELS[way] if url[3] is None else int(url[3])
+        prefix = url[1].lower()
+        return prefix + url[2], TUNNELS[prefix] if url[3] is None else int(url[3])
     if text.startswith(EACH) and (found := split_address(text.removeprefix(EACH))) and found[0]:
         return EACH + found[0], found[1]
     found = split_address(text)
@@ -60,14 +60,14 @@ def peer_fault(text: str) -> str:
 
 def split_way(host: str) -> tuple[str, str]:
     """Split the host of a (host, port) pair into its prefix (empty if none) and its name or IP address."""
-    way = next((way for way in (EACH, *TUNNELS) if host.startswith(way)), "")
-    return way, host.removeprefix(way).strip("[]")
+    prefix = next((prefix for prefix in (EACH, *TUNNELS) if host.startswith(prefix)), "")
+    return prefix, host.removeprefix(prefix).strip("[]")
 
 
 def address_text(host: str, port: int | str) -> str:
     """Format an address as HOST:PORT or [IPV6]:PORT, keeping the host's prefix."""
-    way, name = split_way(host)
-    return f"{way}[{name}]:{port}" if ":" in name else f"{way}{name}:{port}"
+    prefix, name = split_way(host)
+    return f"{prefix}[{name}]:{port}" if ":" in name else f"{prefix}{name}:{port}"
 
 
 def into_token(address: str) -> str:

@@ -84,15 +84,15 @@ class Group(Speaker):
     losses: int = 0
     """number of stages lost so far"""
     _links: dict[int, LinkUp] = field(default_factory=dict)
-    _shunned: dict[bytes, float] = field(default_factory=dict)
+    _cooldowns: dict[bytes, float] = field(default_factory=dict)
     """end of the cooldown, by node id"""
     _forwards: dict[Any, Forward] = field(default_factory=dict)
     """pending forward passes by job, in request order"""
     _alarm: float | None = None
     """time for which the timeout timer is set"""
-    _rests: float = 0.0
+    _backoff_until: float = 0.0
     """end of the backoff during which no seats are requested, because another head may want them"""
-    _luck: float = 0.0
+    _jitter: float = 0.0
     """backoff jitter from 0 to 1, derived from the node id"""
 
     # ------------------------------------------------------------ status
@@ -111,8 +111,8 @@ class Group(Speaker):
             _peer_name(up) for up in self._links.values() if any(unlike(self.config.own, x) for x in up.peer.models)
         ]
         text = f"no connected machine has {ranges} of {self.config.own.name!r}"
-        if told := self._other_files:
-            return "; ".join([text, *told])
+        if warnings := self._other_files:
+            return "; ".join([text, *warnings])
         return text + (f" for this machine's engine; {' and '.join(others)} uses a different one" if others else "")
 
     @property
@@ -125,7 +125,7 @@ class Group(Speaker):
     @property
     def elsewhere(self) -> list[tuple[int, int]]:
         """Layer ranges on other machines, whether already assigned to this head or only offered."""
-        seated = {(seat.first, seat.last) for _, seat in self.seats.values()}
+        seated = {(stage.first, stage.last) for _, stage in self.seats.values()}
         return sorted(seated | {(each.first, each.last) for each in self._offers(float("inf"))})
 
     @property
@@ -146,7 +146,7 @@ class Group(Speaker):
     @property
     def stages(self) -> list[StageClient]:
         """The stages assigned to this head, in layer order."""
-        return [seat for part in self.parts for seat in part.seats]
+        return [stage for part in self.parts for stage in part.seats]
 
     @property
     def _others(self) -> tuple[int, int]:
@@ -159,46 +159,46 @@ class Group(Speaker):
     def up(self, event: LinkUp, now: float) -> None:
         """Handle a new link, or a change in the models that its peer offers."""
         if event.link in (LOCAL_FAR, LOCAL_NEAR):
-            self._luck = hashlib.sha256(event.peer.node_id).digest()[0] / 256
+            self._jitter = hashlib.sha256(event.peer.node_id).digest()[0] / 256
         elif not event.state:
             self._links[event.link] = event
             if Role.STAGE in event.peer.roles:  # The reason for a cooldown or backoff may be gone.
-                self._rests = now
-                self._shunned.pop(event.peer.node_id, None)
-            self._look(now)
+                self._backoff_until = now
+                self._cooldowns.pop(event.peer.node_id, None)
+            self._assign_vacant(now)
 
     def down(self, link: int, reason: str, now: float) -> None:
         """Handle a lost link, and look for replacements for its stages."""
         self._links.pop(link, None)
         for key in [key for key in self.seats if key[0] == link]:
             self._lose(key, reason, now)
-        self._look(now)
+        self._assign_vacant(now)
 
     def received(self, event: Received, now: float) -> None:
         """Handle a message on one of the channels in :attr:`seats`."""
         key = (event.link, event.channel)
-        part, seat = self.seats[key]
+        part, stage = self.seats[key]
         match event.message:
             case Seated():
-                seat.seated = True
+                stage.seated = True
                 if not part.vacant and all(each.seated for each in part.seats):
                     part.lost, part.why = None, ""
-                    self._go_on(now)
+                    self._advance_forwards(now)
             case Passed() as passed:
                 try:
-                    piece = seat.passed(passed, now)
+                    chunk = stage.passed(passed, now)
                 except PeerError as error:
                     self.out.append(Refuse(*key, error))
-                    self._shun(key, error.text, now)
+                    self._start_cooldown(key, error.text, now)
                 else:
-                    self._next(part, seat, now)
-                    self._took(part, seat, piece, passed.rows, now)
+                    self._next(part, stage, now)
+                    self._route_chunk(part, stage, chunk, passed.rows, now)
                     self._go_ahead()
             case Vacate():
                 self._lose(key, "it released the layers", now)
-                self._look(now)
+                self._assign_vacant(now)
             case Error(text=text):
-                self._shun(key, text, now)
+                self._start_cooldown(key, text, now)
 
     # ------------------------------------------------------------ layer assignment
 
@@ -206,79 +206,79 @@ class Group(Speaker):
         """Return the compatible layer ranges offered by stages that have no seat yet."""
         taken, found = {key[0] for key in self.seats}, {}
         for link, up in self._links.items():
-            shunned = now < self._shunned.get(up.peer.node_id, now)
-            if link in taken or shunned or Role.STAGE not in up.peer.roles or Feature.LAYERS not in up.features:
+            cooling_down = now < self._cooldowns.get(up.peer.node_id, now)
+            if link in taken or cooling_down or Role.STAGE not in up.peer.roles or Feature.LAYERS not in up.features:
                 continue
             for offer in up.peer.models:
                 if offer.layers is not None and fits(self.config.own, offer, self.layout):
                     found[LayerRange(link, *offer.layers)] = offer
         return found
 
-    def _look(self, now: float) -> None:
+    def _assign_vacant(self, now: float) -> None:
         """Assign vacant layers to available stages."""
-        self._shunned = {node: until for node, until in self._shunned.items() if now < until}
+        self._cooldowns = {node: until for node, until in self._cooldowns.items() if now < until}
         if self.layout is None:
             self._form(self._offers(now))
         found, free = [], list(self._offers(now))
         for part in self.parts:
             for gap in part.vacant:
                 found.append((part, chain(*gap, free)))
-                taken = {holding.machine for holding in found[-1][1] or ()}
-                free = [holding for holding in free if holding.machine not in taken]
-        if self.given_up and (now < self._rests or any(holdings is None for _, holdings in found)):
+                taken = {span.machine for span in found[-1][1] or ()}
+                free = [span for span in free if span.machine not in taken]
+        if self.given_up and (now < self._backoff_until or any(spans is None for _, spans in found)):
             return
-        for part, holdings in found:
-            for holding in holdings or ():
-                self._seat(part, holding, now)
+        for part, spans in found:
+            for span in spans or ():
+                self._seat(part, span, now)
 
     def _form(self, offers: dict[LayerRange, ModelOffer]) -> None:
         """Fix the model's layout, if the offers cover every layer."""
         found = chain(*self._others, list(offers))
         if found is None:
             return
-        whole = {holding: next(each for each in offers if covers(each, holding)) for holding in found}
-        self.layout = cut_target(self.config.own, [(holding, offers[whole[holding]]) for holding in found])
+        whole = {span: next(each for each in offers if covers(each, span)) for span in found}
+        self.layout = cut_target(self.config.own, [(span, offers[whole[span]]) for span in found])
         self.parts = [RemoteLayers(first, last, lost=float("-inf")) for first, last in self.layout.parts]
 
-    def _seat(self, part: RemoteLayers, holding: LayerRange, now: float) -> None:
+    def _seat(self, part: RemoteLayers, span: LayerRange, now: float) -> None:
         assert self.layout is not None
-        link, first, last = holding.machine, holding.first, holding.last
+        link, first, last = span.machine, span.first, span.last
         up = self._links[link]
-        most = min(PIECE, up.peer.limits.max_payload // 2, self.config.payload // 2)
-        seat = StageClient((link, self.open_channel(link)), _peer_name(up), first, last, most, now)
-        self.seats[seat.key] = part, seat
-        part.seats = sorted([*part.seats, seat], key=lambda each: each.first)
+        max_bytes = min(PIECE, up.peer.limits.max_payload // 2, self.config.payload // 2)
+        stage = StageClient((link, self.open_channel(link)), _peer_name(up), first, last, max_bytes, now)
+        self.seats[stage.key] = part, stage
+        part.seats = sorted([*part.seats, stage], key=lambda each: each.first)
         slots, context = self.layout.slots, self.layout.max_context
         message = Seat(model=self.config.own.name, first=first, last=last, slots=slots, max_context=context)
-        self.out.append(Send(*seat.key, message))
+        self.out.append(Send(*stage.key, message))
 
-    def _shun(self, key: Key, why: str, now: float) -> None:
+    def _start_cooldown(self, key: Key, why: str, now: float) -> None:
         """Put a stage that refused, failed or timed out on cooldown, and look for a replacement."""
-        self._shunned[self._links[key[0]].peer.node_id] = now + SHUNNED
+        self._cooldowns[self._links[key[0]].peer.node_id] = now + SHUNNED
         self._lose(key, why, now)
-        self._look(now)
+        self._assign_vacant(now)
 
     def _let_go(self, now: float) -> None:
         """Release all stages while the pipeline is incomplete. Another head may hold the rest and be waiting for these.
         Each head retries after a different delay, which breaks the deadlock.
         """
-        self._rests = now + SHUNNED * (0.5 + self._luck)
+        self._backoff_until = now + SHUNNED * (0.5 + self._jitter)
         for key in list(self.seats):
             self.out.append(Send(*key, Vacate()))
             self._lose(key, "", now)
 
     def _lose(self, key: Key, why: str, now: float) -> None:
         """Remove a seat. ``why`` is the reason for losing the stage, or empty if it was released on purpose."""
-        part, seat = self.seats.pop(key)
-        self.losses += seat.seated and bool(why)
-        part.seats.remove(seat)
+        part, stage = self.seats.pop(key)
+        self.losses += stage.seated and bool(why)
+        part.seats.remove(stage)
         part.turn += 1
-        if any(each.job for each in (seat, *part.seats)):
+        if any(each.job for each in (stage, *part.seats)):
             part.renewed = part.turn
         part.lost = now if part.lost is None else part.lost
         if why:
-            them = "it" if seat.last == seat.first + 1 else "them"
-            part.why = f"{said(seat.first, seat.last)} ran on {seat.name} ({why}), and no other machine holds {them}"
+            them = "it" if stage.last == stage.first + 1 else "them"
+            part.why = f"{said(stage.first, stage.last)} ran on {stage.name} ({why}), and no other machine holds {them}"
         for forward in self._forwards.values():
             if forward.part is part:
                 forward.results = []
@@ -290,70 +290,70 @@ class Group(Speaker):
     def wanted(self, job: Any, wanted: RowsWanted, now: float) -> None:
         """Send rows that the model needs computed to the stages of their part."""
         part = self.parts[wanted.part]
-        heard = part.told if wanted.heard is None else wanted.heard
-        self._forwards[job] = Forward(job, part, wanted.work, wanted.forward, heard)
-        self._go_on(now)
+        generation = part.told if wanted.heard is None else wanted.heard
+        self._forwards[job] = Forward(job, part, wanted.work, wanted.forward, generation)
+        self._advance_forwards(now)
 
-    def _go_on(self, now: float) -> None:
+    def _advance_forwards(self, now: float) -> None:
         """Advance each pending forward pass that has no rows in flight."""
         for forward in list(self._forwards.values()):
             if not forward.results:
-                self._ask(forward, now)
+                self._send_rows(forward, now)
 
-    def _ask(self, forward: Forward, now: float) -> None:
+    def _send_rows(self, forward: Forward, now: float) -> None:
         """Send a pass's rows in chunks if its part is ready, unless the model must first learn of a new stage."""
         part = forward.part
         if part.lost is not None:
             if self.given_up:
-                self._give(forward, RowsGiven(b"", error=self.missing))
+                self._resume(forward, RowsGiven(b"", error=self.missing))
         elif forward.work.coordinates and (old := self._without_images(part)):
-            self._give(forward, RowsGiven(b"", error=f"the stage on {old} does not support images; upgrade it"))
+            self._resume(forward, RowsGiven(b"", error=f"the stage on {old} does not support images; upgrade it"))
         elif forward.heard < part.renewed:
             part.told = part.renewed
-            self._give(forward, RowsGiven(b"", renewed=True, turn=part.renewed))
+            self._resume(forward, RowsGiven(b"", renewed=True, turn=part.renewed))
         else:
-            pieces = cut(forward.work, min([seat.most for seat in part.seats]))
-            forward.results = [None] * len(pieces)
+            chunks = cut(forward.work, min([stage.most for stage in part.seats]))
+            forward.results = [None] * len(chunks)
             queue = part.seats[0].queue
-            queue.extend([RowChunk(forward.results, n, work, part.turn) for n, work in enumerate(pieces)])
+            queue.extend([RowChunk(forward.results, n, work, part.turn) for n, work in enumerate(chunks)])
             self._next(part, part.seats[0], now)
             self._go_ahead()
 
     def _without_images(self, part: RemoteLayers) -> str:
         """Return the name of a stage of ``part`` that cannot be sent coordinates, or an empty string."""
-        return next((seat.name for seat in part.seats if Feature.IMAGES not in self._links[seat.key[0]].features), "")
+        return next((stage.name for stage in part.seats if Feature.IMAGES not in self._links[stage.key[0]].features), "")
 
     def _go_ahead(self) -> None:
         """Unblock forward passes that need no rows back, unless the first stage is backlogged."""
         for forward in list(self._forwards.values()):
             if forward.results and not forward.work.wanted and not forward.part.seats[0].busy:
-                self._give(forward, RowsGiven(b""))
+                self._resume(forward, RowsGiven(b""))
 
-    def _next(self, part: RemoteLayers, seat: StageClient, now: float) -> None:
+    def _next(self, part: RemoteLayers, stage: StageClient, now: float) -> None:
         """Send a stage its next message, if allowed. Only one message at a time is queued on the link."""
-        message = seat.next(now, back=seat is not part.seats[-1])
+        message = stage.next(now, back=stage is not part.seats[-1])
         if message is not None:
-            self.out.append(Send(*seat.key, message))
-            if seat.queue:
-                self.out.append(AfterSent(seat.key[0], (GROUP, seat.key)))
+            self.out.append(Send(*stage.key, message))
+            if stage.queue:
+                self.out.append(AfterSent(stage.key[0], (GROUP, stage.key)))
 
-    def _took(self, part: RemoteLayers, seat: StageClient, piece: RowChunk, rows: bytes, now: float) -> None:
+    def _route_chunk(self, part: RemoteLayers, stage: StageClient, chunk: RowChunk, rows: bytes, now: float) -> None:
         """Pass a chunk that a stage has computed to the next stage, or back to the model."""
-        work = piece.work
-        if piece.turn != part.turn:
+        work = chunk.work
+        if chunk.turn != part.turn:
             return  # A stage was lost meanwhile, so the chunk will be requested again.
-        if seat is not part.seats[-1]:
-            after = part.seats[part.seats.index(seat) + 1]
+        if stage is not part.seats[-1]:
+            after = part.seats[part.seats.index(stage) + 1]
             work = replace(work, rows=rows)
-            after.queue.append(RowChunk(piece.of, piece.number, work, piece.turn))
+            after.queue.append(RowChunk(chunk.of, chunk.number, work, chunk.turn))
             self._next(part, after, now)
             return
-        piece.of[piece.number] = rows
+        chunk.of[chunk.number] = rows
         for forward in list(self._forwards.values()):
-            if piece.of is forward.results and None not in piece.of:
-                self._give(forward, RowsGiven(b"".join([each or b"" for each in piece.of])))
+            if chunk.of is forward.results and None not in chunk.of:
+                self._resume(forward, RowsGiven(b"".join([each or b"" for each in chunk.of])))
 
-    def _give(self, forward: Forward, given: RowsGiven) -> None:
+    def _resume(self, forward: Forward, given: RowsGiven) -> None:
         """Resume the model's blocked forward pass with a result."""
         del self._forwards[forward.job]
         self.out.append(Compute(forward.job, replace(given, forward=forward.number)))
@@ -367,30 +367,30 @@ class Group(Speaker):
                 self._next(*self.seats[key], now)
             return
         self._alarm = None
-        self._look(now)
-        for _, seat in list(self.seats.values()):
-            if seat.late is None or now < seat.late:
+        self._assign_vacant(now)
+        for _, stage in list(self.seats.values()):
+            if stage.late is None or now < stage.late:
                 continue
             # Keep a slow stage if there is no replacement, unless it never accepted its seat.
-            if seat.refuses(now) or chain(seat.first, seat.last, list(self._offers(now))):
-                self.out.append(Send(*seat.key, Vacate()))
-                self._shun(seat.key, "it is not responding", now)
-        self._go_on(now)
+            if stage.refuses(now) or chain(stage.first, stage.last, list(self._offers(now))):
+                self.out.append(Send(*stage.key, Vacate()))
+                self._start_cooldown(stage.key, "it is not responding", now)
+        self._advance_forwards(now)
 
     def settle(self, now: float) -> None:
         """Give up on layers that have been missing for too long, and set the next timeout. Call it after each event."""
-        patience = self.config.patience
+        timeout_s = self.config.patience
         vacant = [part for part in self.parts if part.vacant]
         if not vacant:  # Sessions wait for a stage that is still allocating memory (clause LY-7).
             self.given_up = False
-        elif any(part.lost is not None and now >= part.lost + patience for part in vacant):
+        elif any(part.lost is not None and now >= part.lost + timeout_s for part in vacant):
             self.given_up = True
             if self.seats:
                 self._let_go(now)
-            self._go_on(now)
-        times = [seat.late for _, seat in self.seats.values() if seat.late is not None]
-        times += [until for until in (*self._shunned.values(), self._rests) if until > now and not self.ready]
-        times += [part.lost + patience for part in vacant if part.lost is not None and not self.given_up]
+            self._advance_forwards(now)
+        times = [stage.late for _, stage in self.seats.values() if stage.late is not None]
+        times += [until for until in (*self._cooldowns.values(), self._backoff_until) if until > now and not self.ready]
+        times += [part.lost + timeout_s for part in vacant if part.lost is not None and not self.given_up]
         if not times:
             return
         due = min(times)

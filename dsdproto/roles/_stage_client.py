@@ -66,7 +66,7 @@ class StageClient:
     cost: CostModel = field(default_factory=CostModel)
     away: float = 0.0
     """moving average of the network round-trip time, in seconds"""
-    _pace: float = 0.0
+    _row_seconds: float = 0.0
     """decaying maximum of the seconds per row; 0 if unknown"""
     last_s: float = 0.0
     """seconds that the last response took, including the network but not the wait for earlier responses"""
@@ -103,14 +103,14 @@ class StageClient:
         if not self._unanswered or passed.job != due:
             text = f"a pipeline stage answered out of order: got a response to job {passed.job}, expected {due}"
             raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "LY-5", text, scope=Scope.SESSION)
-        piece, back, sent = self._unanswered.popleft()
-        size = len(piece.work.rows) if back else 0
+        piece, return_rows, sent = self._unanswered.popleft()
+        size = len(piece.work.rows) if return_rows else 0
         if len(passed.rows) != size:
             text = f"a pipeline stage returned {len(passed.rows)} bytes of hidden states, expected {size}"
             raise PeerError(ErrorCode.MESSAGE_INVALID, "LY-5", text, scope=Scope.SESSION)
         # Exclude the time spent waiting for the previous response.
         seconds = now - max(sent, self._answered)
-        self._pace = max(seconds / (len(piece.work.slots) + FIXED), 0.9 * self._pace)
+        self._row_seconds = max(seconds / (len(piece.work.slots) + FIXED), 0.9 * self._row_seconds)
         self._answered, self.last_s = now, seconds
         self.latency_s = now - sent
         took = seconds if passed.compute_us is None else min(passed.compute_us / 1e6, seconds)
@@ -142,7 +142,7 @@ class StageClient:
         if not self._unanswered:
             return None
         piece, _, sent = self._unanswered[0]
-        usual = ROUNDS * self._pace * (len(piece.work.slots) + awaited(piece.work.coordinates) + FIXED)
+        usual = ROUNDS * self._row_seconds * (len(piece.work.slots) + awaited(piece.work.coordinates) + FIXED)
         return max(sent, self._answered) + (max(MIN_TIMEOUT_S, usual) if usual else UNKNOWN)
 
 

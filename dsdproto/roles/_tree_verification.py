@@ -40,10 +40,10 @@ def judged(
 
     done = walk(item.tokens, item.parents, row, sampler, len(item.prefix), item.limit, item.stop_tokens)
     forced: tuple[int, ...] = ()
-    said: tuple[Logprob, ...] = ()
+    logprobs: tuple[Logprob, ...] = ()
     if item.logprobs is not None:  # Logprobs need the target's raw logits, which forced tokens lack (clause V-23).
-        along = zip((0, *done.accepted), done.tokens)
-        said = tuple(logprob_of(row_of(node), token, item.logprobs) for node, token in along)
+        path = zip((0, *done.accepted), done.tokens)
+        logprobs = tuple(logprob_of(row_of(node), token, item.logprobs) for node, token in path)
     elif by is not None and not (done.stopped or item.judges):
         forced = by.forced(done.tokens[-1], min(item.limit, MAX_VERDICT) - len(done.tokens))
-    return Walked(done.accepted[-1] if done.accepted else 0, done.tokens, done.margin, forced, said)
+    return Walked(done.accepted[-1] if done.accepted else 0, done.tokens, done.margin, forced, logprobs)

@@ -38,20 +38,20 @@ class Head(Verifier):
     complete: Callable[[Layout], VerifierConfig] = field(kw_only=True)
     watch: Stopwatch = field(default_factory=Stopwatch)
     """measures the time that forward passes spend on this machine"""
-    _cut: bool = False
+    _has_layout: bool = False
     """whether the layout is known"""
     _offered: bool = False
     """whether the model was announced, which happens once all stages have accepted their layers"""
     _given_up: bool = False
     """whether layers have been missing for so long that new sessions are refused"""
-    _told: float = float("-inf")
+    _progress_sent_at: float = float("-inf")
     """time of the last PROGRESS to sessions that wait for missing layers"""
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Process one event and return its effects. ``now`` is in seconds. A peer's misbehavior never raises."""
         group, effects = self.group, list[Effect]()
         if isinstance(event, Computed) and event.job in self.running:
-            self._timed(event, now)
+            self._record_time(event, now)
         match event:
             case Computed(result=RowsWanted() as wanted):
                 group.wanted(event.job, wanted, now)
@@ -67,7 +67,7 @@ class Head(Verifier):
                 elif isinstance(event, LinkDown):
                     group.down(event.link, event.reason, now)
         group.settle(now)
-        if group.layout is not None and not self._cut:
+        if group.layout is not None and not self._has_layout:
             self._form(group.layout)
         if group.ready and not self._offered:
             self._offered = True
@@ -75,19 +75,19 @@ class Head(Verifier):
         if self._offered and group.given_up != self._given_up:
             self._given_up = not self._given_up
             self.announcer.tell(self._load(), now, self.out, at_once=True)
-        if group.waits and now >= self._told + LATEST:
-            self._told = now
-            self._tell()
-        elif not group.waits and self._told > float("-inf"):
-            self._told = float("-inf")
-            self._tell()
+        if group.waits and now >= self._progress_sent_at + LATEST:
+            self._progress_sent_at = now
+            self._send_progress()
+        elif not group.waits and self._progress_sent_at > float("-inf"):
+            self._progress_sent_at = float("-inf")
+            self._send_progress()
         effects += self.taken() + group.taken()
         for effect in effects:
             if isinstance(effect, Compute) and effect.job in self.running:
                 self.watch.asked(effect.job, now)
         return effects
 
-    def _timed(self, event: Computed, now: float) -> None:
+    def _record_time(self, event: Computed, now: float) -> None:
         self.watch.answered(event.job, now)
         if not isinstance(event.result, RowsWanted):
             scores = isinstance(event.result, VerifyDone) and self.running[event.job].prefill is None
@@ -102,18 +102,18 @@ class Head(Verifier):
         stages, total = self.group.stages, sum(rows)
         returns = [each.returns for each in self.sessions.values() if each.returns is not None]
         # Time per round in which no machine computes: stage round trips, and the wait for the next VERIFY.
-        away = sum([stage.away for stage in stages]) + sum(returns) / max(len(returns), 1)
+        idle_s = sum([stage.away for stage in stages]) + sum(returns) / max(len(returns), 1)
         machines = [cost.curve(total) for cost in (self.watch.cost, *[stage.cost for stage in stages])]
-        return min(abreast(len(rows), total, machines, away), self.config.forwards)
+        return min(abreast(len(rows), total, machines, idle_s), self.config.forwards)
 
     def _form(self, layout: Layout) -> None:
         """Apply the final configuration, now that every layer has a machine."""
-        self._cut = True
+        self._has_layout = True
         self.config, features = self.complete(layout), self.queue.features
         self.__post_init__()
         self.queue.features = features
 
-    def _tell(self) -> None:
+    def _send_progress(self) -> None:
         """Report sessions as queued while layers are missing, and as admitted afterward. Leaders may move queued
         sessions to another verifier (V-18).
         """

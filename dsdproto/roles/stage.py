@@ -87,12 +87,12 @@ class Stage(Speaker):
     """the current reservation; a stage serves one head at a time"""
     _nodes: dict[int, bytes] = field(default_factory=dict)
     """peer's node id, by link"""
-    _parts: dict[int, int] = field(default_factory=dict)
+    _max_kept_bytes: dict[int, int] = field(default_factory=dict)
     """maximum bytes per KEPT message, for each link that supports them"""
     _jobs: int = 0
     _job: tuple[int, _Reservation | None] | None = None
     """number and owner of the job in flight; a job without an owner only frees memory"""
-    _vacates: bool = False
+    _needs_release: bool = False
     """whether the model still holds state of a previous head"""
 
     def handle(self, event: Event, now: float) -> list[Effect]:
@@ -101,10 +101,10 @@ class Stage(Speaker):
             case LinkUp():
                 self._nodes[event.link] = event.peer.node_id
                 if Feature.PREFILL in event.features:
-                    self._parts[event.link] = min(event.peer.limits.max_payload, MAX_PAYLOAD) // 2
+                    self._max_kept_bytes[event.link] = min(event.peer.limits.max_payload, MAX_PAYLOAD) // 2
             case LinkDown():
                 self._nodes.pop(event.link, None)
-                self._parts.pop(event.link, None)
+                self._max_kept_bytes.pop(event.link, None)
                 if self.tenant is not None and self.tenant.key[0] == event.link:
                     self._vacate()
             case Received():
@@ -137,10 +137,10 @@ class Stage(Speaker):
         offer = next((offer for offer in self.offers if offer.name == seat.model), None)
         first, last = (0, 0) if offer is None or offer.layers is None else offer.layers
         if offer is None or not first <= seat.first < seat.last <= last:
-            there = ", ".join([f"{each.name!r}, {said(*each.layers)}" for each in self.offers if each.layers])
+            available = ", ".join([f"{each.name!r}, {said(*each.layers)}" for each in self.offers if each.layers])
             text = (
                 f"this pipeline stage lacks {said(seat.first, seat.last)} of "
-                f"{seat.model!r}; it has {there or 'nothing'}"
+                f"{seat.model!r}; it has {available or 'nothing'}"
             )
             raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "LY-2", text)
         if seat.max_context > offer.max_context:
@@ -193,7 +193,7 @@ class Stage(Speaker):
 
     def _vacate(self) -> None:
         """Drop the head and schedule the release of its state (clause LY-3)."""
-        self.tenant, self._vacates = None, True
+        self.tenant, self._needs_release = None, True
 
     # ------------------------------------------------------------ jobs
 
@@ -203,13 +203,13 @@ class Stage(Speaker):
             return
         tenant = self.tenant
         work: SeatWork | VacateWork | LayersWork
-        if self._vacates:
-            self._vacates, tenant, work = False, None, VacateWork()
+        if self._needs_release:
+            self._needs_release, tenant, work = False, None, VacateWork()
         elif tenant is not None and not tenant.seated:
             work = tenant.work
         elif tenant is not None and (batch := self._next_batch(tenant)):
             rows = _joined(batch)
-            state = bool(rows.state) and tenant.key[0] in self._parts
+            state = bool(rows.state) and tenant.key[0] in self._max_kept_bytes
             work = LayersWork(rows.slots, rows.parents, rows.rows, not rows.quiet, state, bool(rows.restore))
             work = replace(work, coordinates=rows.coordinates or b"")
         else:
@@ -243,7 +243,7 @@ class Stage(Speaker):
             batch = tenant.waiting.popleft()
             self.counters.rows += sum([len(rows.slots) for rows in batch])
             took = min(round(result.seconds * 1e6), (1 << 32) - 1)
-            size = self._parts.get(tenant.key[0], 1)
+            size = self._max_kept_bytes.get(tenant.key[0], 1)
             tenant.answers += [Kept(state=result.state[at : at + size]) for at in range(0, len(result.state), size)]
             tenant.answers += _passed(batch, result.rows, took)
             self._answer(tenant)

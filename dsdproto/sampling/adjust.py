@@ -153,9 +153,9 @@ class Adjuster:
             if node:
                 self.take(tokens[node - 1])
             if masked is not None and self.matcher is not None:
-                left = masked(node, self.matcher.allowed(self._stream))
-                if left is not None and left.max() > MASKED:  # Otherwise the full row shows the cause.
-                    return self._penalised(left) if self.penalises else left
+                logits = masked(node, self.matcher.allowed(self._stream))
+                if logits is not None and logits.max() > MASKED:  # Otherwise the full row shows the cause.
+                    return self._penalised(logits) if self.penalises else logits
             return self.row(row_of(node))
 
         return row
@@ -184,9 +184,9 @@ class Adjuster:
             units = np.where(repeated, _repeated(units, self._repetition), units)
             changed |= repeated
         if counts is not None and (self._frequency or self._presence):
-            often = counts.said[ids].astype(np.int64)
-            units -= (often * self._frequency + (often > 0) * self._presence) << UNIT_SHIFT
-            changed |= often > 0
+            occurrences = counts.said[ids].astype(np.int64)
+            units -= (occurrences * self._frequency + (occurrences > 0) * self._presence) << UNIT_SHIFT
+            changed |= occurrences > 0
         row = row.copy()
         # Exact as binary64, and rounded once by the assignment: to nearest, ties to even.
         row[ids[changed]] = units[changed].clip(-MAX_LOGIT, MAX_LOGIT) / fixed.ONE
@@ -204,9 +204,9 @@ def constrained(row: np.ndarray, allowed: np.ndarray) -> np.ndarray:
 def _repeated(units: np.ndarray, repetition: int) -> np.ndarray:
     """Divide positive values by ``repetition`` / 65536 and multiply the others, rounding down, within 64 bits."""
     quotient, rest = np.divmod(units, repetition)
-    less = (quotient << 16) + (rest << 16) // repetition
-    more = (units >> 16) * repetition + ((units & 0xFFFF) * repetition >> 16)
-    return np.where(units > 0, less, more)
+    divided = (quotient << 16) + (rest << 16) // repetition
+    multiplied = (units >> 16) * repetition + ((units & 0xFFFF) * repetition >> 16)
+    return np.where(units > 0, divided, multiplied)
 
 
 def parameters_from_floats(
@@ -230,16 +230,16 @@ def parameters_from_floats(
         raise ParameterError("logit_bias", f"{len(bias)} tokens", f"given for at most {MAX_BIASED} tokens")
     if window is not None and not 0 < window < 1 << 32:
         raise ParameterError("repetition_window", window, "a number of tokens, at least 1")
-    often, said = _units("frequency_penalty", frequency, -2, 2), _units("presence_penalty", presence, -2, 2)
-    repeated, least = _units("repetition_penalty", repetition, 0.25, 4), _units("min_p", min_p, 0, 1)
+    frequency_q16, presence_q16 = _units("frequency_penalty", frequency, -2, 2), _units("presence_penalty", presence, -2, 2)
+    repetition_q16, min_p_q16 = _units("repetition_penalty", repetition, 0.25, 4), _units("min_p", min_p, 0, 1)
     return Parameters(
         bias_tokens=tuple(bias),
         bias_values=tuple(BIAS_ZERO + _units("logit_bias", value, -100, 100) for value in bias.values()),
-        repetition=None if repeated == Q16 else repeated,
-        window=None if repeated == Q16 else window,
-        frequency=PENALTY_ZERO + often if often else None,
-        presence=PENALTY_ZERO + said if said else None,
-        min_p=max(least, 1) if min_p else None,
+        repetition=None if repetition_q16 == Q16 else repetition_q16,
+        window=None if repetition_q16 == Q16 else window,
+        frequency=PENALTY_ZERO + frequency_q16 if frequency_q16 else None,
+        presence=PENALTY_ZERO + presence_q16 if presence_q16 else None,
+        min_p=max(min_p_q16, 1) if min_p else None,
     )
 
 

@@ -110,9 +110,9 @@ class KvReceiver:
     front: int = 0
     blocks: dict[int, bytes] = field(default_factory=dict)
     """received blocks by index, with verified digests"""
-    _asked: int = field(init=False)
+    _lowest_requested: int = field(init=False)
     """lowest block index requested so far"""
-    _room: int = field(init=False)
+    _free_blocks: int = field(init=False)
     """number of blocks that may still be requested"""
     _stride: int = 1
     """size of the next portion, as a multiple of the usual size"""
@@ -127,13 +127,13 @@ class KvReceiver:
 
     def next(self) -> FetchState | None:
         """Return the next portion, last blocks first, or None if nothing is missing or the buffer is fully booked."""
-        missing = [number for number in range(self.front, self._asked) if number not in self.blocks]
-        count = min(self._stride * max(1, PORTION // self.size), MAX_BLOCKS, self._room)
+        missing = [number for number in range(self.front, self._lowest_requested) if number not in self.blocks]
+        count = min(self._stride * max(1, PORTION // self.size), MAX_BLOCKS, self._free_blocks)
         numbers = tuple(reversed(missing[max(0, len(missing) - count) :]))
         if not numbers:
             return None
-        self._asked = numbers[-1]
-        self._room -= len(numbers)
+        self._lowest_requested = numbers[-1]
+        self._free_blocks -= len(numbers)
         return FetchState(tuple([self.names[number] for number in numbers]), numbers, self.size)
 
     def lacks(self, portion: FetchState) -> None:
@@ -142,12 +142,12 @@ class KvReceiver:
         A holder that shares only the start of the prefix has none of the last blocks. To reach its blocks quickly, each
         empty portion doubles the size of the next.
         """
-        self._room += len(portion.numbers) - len(portion.due or ())
+        self._free_blocks += len(portion.numbers) - len(portion.due or ())
         self._stride = 1 if portion.due else 2 * self._stride
 
     def again(self) -> None:
         """Restart with another holder, which will be asked for all blocks not received yet."""
-        self._asked, self._room, self._stride = len(self.names), self.most - len(self.blocks), 1
+        self._lowest_requested, self._free_blocks, self._stride = len(self.names), self.most - len(self.blocks), 1
 
     def no_more(self) -> None:
         """Release the buffer space reserved for missing blocks, because no holder is left."""

@@ -49,7 +49,7 @@ class Transfer:
     """index in ``names`` of the next block to send"""
     _blocks: deque[memoryview] = field(default_factory=deque)
     """blocks queued for sending; the first may be partly sent"""
-    _kept: dict[int, bytes] = field(default_factory=dict)
+    _buffered: dict[int, bytes] = field(default_factory=dict)
     """buffered blocks, by index in ``names``"""
 
     @property
@@ -64,15 +64,15 @@ class Transfer:
         self._fill()
         ahead = sum([len(block) for block in self._blocks])
         enough = len(self._blocks) >= AHEAD or self.sent + ahead >= self.until
-        if enough or self._next == len(self.names) or self._next in self._kept:
+        if enough or self._next == len(self.names) or self._next in self._buffered:
             return None
         return self.names[self._next]
 
     def _fill(self) -> None:
         """Queue buffered blocks and skip absent ones, up to the next block that needs an export."""
         while self._next < len(self.names):
-            if self._next in self._kept and len(self._blocks) < AHEAD:
-                self.block(self._kept.pop(self._next))
+            if self._next in self._buffered and len(self._blocks) < AHEAD:
+                self.block(self._buffered.pop(self._next))
             elif self.digests[self._next] == ABSENT:
                 self._next += 1
             else:
@@ -83,8 +83,8 @@ class Transfer:
 
         :param data: the block itself, which may be buffered to avoid a second export.
         """
-        if digest and data and sum(map(len, self._kept.values())) + len(data) <= MAX_BUFFERED_BYTES:
-            self._kept[len(self.digests)] = data
+        if digest and data and sum(map(len, self._buffered.values())) + len(data) <= MAX_BUFFERED_BYTES:
+            self._buffered[len(self.digests)] = data
         self.digests.append(digest or ABSENT)
         return Held(digests=b"".join(self.digests)) if self.announced else None
 

@@ -41,8 +41,8 @@ def unpack_logprobs(
     if wanted is None and data is None:
         return ()
     if wanted is None or data is None:
-        there = "`logprobs` was sent but not requested" if wanted is None else "the requested `logprobs` is missing"
-        raise PeerError(code, "S-23", there, scope=Scope.SESSION)
+        problem = "`logprobs` was sent but not requested" if wanted is None else "the requested `logprobs` is missing"
+        raise PeerError(code, "S-23", problem, scope=Scope.SESSION)
     width = 1 + 2 * min(wanted, contract.vocabulary_size)
     if len(data) != COST_BYTES * width * count:
         text = f"`logprobs` has {len(data)} bytes, but needs {COST_BYTES * width} for each of {count} tokens"

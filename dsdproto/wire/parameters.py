@@ -69,8 +69,8 @@ def decode_parameters(data: bytes, *, ignore_unknown: bool = False) -> Parameter
         item = cbor.decode(data)
         if type(item) is dict and not known.issuperset(item):
             if not ignore_unknown:
-                strange = ", ".join(str(key) for key in item if key not in known)
-                text = f"parameters: key {strange} is not known here; the known keys are 1 to {max(known)}"
+                unknown = ", ".join(str(key) for key in item if key not in known)
+                text = f"parameters: key {unknown} is not known here; the known keys are 1 to {max(known)}"
                 raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, CLAUSE, text)
             item = {key: value for key, value in item.items() if key in known}
         return record_from_item(Parameters, item)
@@ -86,9 +86,9 @@ def decode_parameters(data: bytes, *, ignore_unknown: bool = False) -> Parameter
 def _check(parameters: Parameters) -> None:
     given = {name: getattr(parameters, name) is not None for name in ("engine", "kind", "grammar")}
     if len(set(given.values())) > 1:
-        there = ", ".join(name for name, is_there in given.items() if is_there)
+        present = ", ".join(name for name, is_set in given.items() if is_set)
         raise field_fault(
-            CLAUSE, "grammar", f"engine, kind and grammar belong together: set all three or none, not only {there}"
+            CLAUSE, "grammar", f"engine, kind and grammar belong together: set all three or none, not only {present}"
         )
     ascending("bias_tokens", parameters.bias_tokens)
     if len(parameters.bias_tokens) != len(parameters.bias_values):

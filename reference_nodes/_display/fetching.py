@@ -31,8 +31,8 @@ def ensure_model(
 
     progress = Progress()
     try:
-        asked = compute or DEFAULT
-        return obtain(name, progress, say, text_only=text_only, compute=asked, option=option, in_part=in_part)
+        settings = compute or DEFAULT
+        return obtain(name, progress, say, text_only=text_only, compute=settings, option=option, in_part=in_part)
     finally:
         progress.finish()
 

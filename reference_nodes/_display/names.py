@@ -76,8 +76,8 @@ async def learn_name(node: Node, link: Link, *others: bytes) -> None:
 
     async def ask() -> None:
         if document := await peer_status(link):
-            told = names_in(trusted_fields(document))
-            names.update({each: name for each in unknown if (name := told.get(node_id_text(each)))})
+            reported = names_in(trusted_fields(document))
+            names.update({each: name for each in unknown if (name := reported.get(node_id_text(each)))})
             if names.get(link.peer_id) == DEFAULT_NAME:
                 names[link.peer_id] = name_of_host(document["machine"].text)
         answered.set()

@@ -71,9 +71,9 @@ class Overview:
         has_tokenizer: Callable[[str], bool] = lambda model: True,
     ) -> None:
         self._members, self._has_tokenizer = members or {}, has_tokenizer
-        told = [trusted_fields(StatusView(each)) for each in documents]
-        self._errors = [_query_error(each) for each in told if not each["node"].text]
-        self._documents = list({each["node"].text: each for each in told if each["node"].text}.values())
+        views = [trusted_fields(StatusView(each)) for each in documents]
+        self._errors = [_query_error(each) for each in views if not each["node"].text]
+        self._documents = list({each["node"].text: each for each in views if each["node"].text}.values())
         self._machines = _machines(self._documents)
         leaders = {each.node for each in self._machines if "leader" in each.roles}
         self._leads = bool(leaders)
@@ -98,25 +98,25 @@ class Overview:
 
     def lines(self) -> list[str]:
         """Return a headline that says whether the model is available, then each problem with its remedy."""
-        troubles = list(dict.fromkeys(self._troubles()))
+        problems = list(dict.fromkeys(self._problems()))
         if not self._machines:
-            return ["No node of this cluster reported its status.", *troubles, NO_NODES_HINT]
+            return ["No node of this cluster reported its status.", *problems, NO_NODES_HINT]
         if not any(map(knows_cluster, self._documents)):
-            return ["Unknown: only machines with limited roles responded.", *troubles, "Query a leader with --peer."]
-        says = [
+            return ["Unknown: only machines with limited roles responded.", *problems, "Query a leader with --peer."]
+        phrases = [
             _with_verb(self.answering, "is available", "are available"),
             _with_verb(self.down, "is unavailable", "are unavailable"),
         ]
-        state = "; ".join(filter(None, says)) or "no model is available"
+        state = "; ".join(filter(None, phrases)) or "no model is available"
         if not self.ready:
-            return [f"Not ready: {state}.", *troubles, *self._lacks()]
-        if troubles:
-            return [f"{state}, but there are problems.", *troubles]
+            return [f"Not ready: {state}.", *problems, *self._why_unavailable()]
+        if problems:
+            return [f"{state}, but there are problems.", *problems]
         if any(each.document for each in self._serving):
             return [f"All is well: {state}."]
         return [f"All is well, as far as the queried machines can tell: {state}."]
 
-    def _troubles(self) -> Iterator[str]:
+    def _problems(self) -> Iterator[str]:
         """Yield one line for each problem that the nodes report or that their documents imply."""
         yield from self._errors
         # Every machine reports the same cluster-wide problem, so only the first one is quoted.
@@ -166,7 +166,7 @@ class Overview:
                     lost = f"{machine.name} has lost {peer['machine'].text}, the last verifier of {model}."
                     yield f"{lost} Start it again, or serve the model on another machine."
 
-    def _lacks(self) -> list[str]:
+    def _why_unavailable(self) -> list[str]:
         """Explain why a model is unavailable. Missing layers are omitted: the first stage has a notice for them."""
         busy = [f"{each.name} is {doing}." for each in self._machines if (doing := each.document["up"]["doing"].text)]
         if busy:
@@ -174,8 +174,8 @@ class Overview:
         groups = [group for each in self._documents if (group := each["group"]) and not group["whole"]]
         if groups:
             return [] if any(group["missing"] for group in groups) else [GETTING_READY]
-        if kept := [each["up"] for each in self._documents if each["up"]["model"].text in self.down]:
-            return [] if any(section["trouble"] for section in kept) else [RECOVERING]
+        if managed := [each["up"] for each in self._documents if each["up"]["model"].text in self.down]:
+            return [] if any(section["trouble"] for section in managed) else [RECOVERING]
         if not self._leads:
             return [NO_LEADER]
         model = self.down[0] if self.down else "MODEL"
@@ -194,7 +194,7 @@ class Overview:
                 guests |= {drafter["node"].text} if drafter["guest"] else set()
         shares = {node: share_text(count / tokens) for node, count in accepted.items() if tokens}
         machines = sorted(self._machines, key=lambda each: ("leader" not in each.roles, each.name))
-        rows = {each.name: "; ".join(self._part(each, shares.pop(each.node, ""))) or "idle" for each in machines}
+        rows = {each.name: "; ".join(self._describe_roles(each, shares.pop(each.node, ""))) or "idle" for each in machines}
         for node, name in self.missing().items():
             drafted = f"; it drafted {share} of the text" if (share := shares.pop(node, "")) and accepted[node] else ""
             rows[f"{name} ({short(node)})" if name in rows else name] = f"is not connected{drafted}"
@@ -204,7 +204,7 @@ class Overview:
             rows[names.get(node, short(node))] = f"{what} {shares[node]} of the text"
         return rows
 
-    def _part(self, machine: _Machine, share: str) -> Iterator[str]:
+    def _describe_roles(self, machine: _Machine, share: str) -> Iterator[str]:
         """Yield phrases for what a machine does. ``share`` is the formatted fraction of the text that it drafted."""
         document, group, stage = machine.document, machine.document["group"], machine.document["stage"]
         if "leader" in machine.roles:
@@ -228,16 +228,16 @@ class Overview:
             yield "is leaving"
 
     def _drafts(self, machine: _Machine, models: list[str], share: str) -> str:
-        told = f"drafts with {', '.join(models)}" if models else "drafts"
-        told += f": {share} of the text" if share else ""
+        text = f"drafts with {', '.join(models)}" if models else "drafts"
+        text += f": {share} of the text" if share else ""
         leaders = [each["leader"] for each in self._documents if each["leader"]]
         unused = [{entry["node"].text: entry for entry in each["unused_drafters"]} for each in leaders]
         entries = [each[machine.node] for each in unused if machine.node in each]
         if entries and len(entries) == len(leaders):  # One leader that uses the drafter is enough.
-            return f"{told}; {min(entries, key=_vagueness)['reason'].text}"
-        said = [entry for each in self._documents for entry in each["leader"]["drafters"]]
-        rests = [bool(entry["resting"]) for entry in said if entry["node"].text == machine.node]
-        return told + (", and is paused because it would add no speed" if rests and all(rests) else "")
+            return f"{text}; {min(entries, key=_vagueness)['reason'].text}"
+        reports = [entry for each in self._documents for entry in each["leader"]["drafters"]]
+        paused = [bool(entry["resting"]) for entry in reports if entry["node"].text == machine.node]
+        return text + (", and is paused because it would add no speed" if paused and all(paused) else "")
 
     def speed(self, every_pair: bool = False) -> list[str]:
         """Return what drafts and shared prefills gain, in at most one line per machine.

@@ -63,14 +63,14 @@ async def leave(node: Node, within: float = LEAVE_SECONDS, *, finish: bool = Tru
     :param finish: also wait for sessions that cannot be handed off and would end with this node.
     """
 
-    def left() -> int:
+    def remaining() -> int:
         return verifying(node) + (leading(node) if finish else 0)
 
     await node.host.call(lambda machine, now: machine.leave(within, now))
     with trio.move_on_after(within):
-        while left():
+        while remaining():
             await trio.sleep(LOOK_EVERY)
-    return left()
+    return remaining()
 
 
 async def farewell(signals: AsyncIterator[int], running: Callable[[], Node | None], say: Callable[[str], None]) -> None:
@@ -88,11 +88,11 @@ async def farewell(signals: AsyncIterator[int], running: Callable[[], Node | Non
     if count:
         say(f"leaving: waiting for {count} session(s) to move or finish; a second signal (Ctrl-C) stops the node now")
 
-    async def insist() -> None:
+    async def stop_on_second_signal() -> None:
         await anext(signals)
         nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(insist)
+        nursery.start_soon(stop_on_second_signal)
         await leave(node, finish=finish)
         nursery.cancel_scope.cancel()

@@ -64,11 +64,11 @@ def notices(node: Node) -> list[Notice]:
 
 async def tell(node: Node) -> None:
     """Log each notice once, until cancelled. A notice whose text counts down days is logged again each day."""
-    said: set[Notice] = set()
+    logged: set[Notice] = set()
     while True:
         for notice in notices(node):
-            if notice not in said:
-                said.add(notice)
+            if notice not in logged:
+                logged.add(notice)
                 log.warning("%s %s", notice.text, notice.advice)
         with trio.move_on_after(LOOK_SECONDS):
             await node.peers.wait_for_change()
@@ -85,7 +85,7 @@ def _certificate(node: Node) -> Iterable[Notice]:
         days = max((identity.expires - utc_now()).days, 0)
         yield Notice(
             "certificate-expires-soon",
-            f"the certificate of this node ({_own(node)}) expires in {days} days, on {identity.expires:%Y-%m-%d}; "
+            f"the certificate of this node ({_own_name(node)}) expires in {days} days, on {identity.expires:%Y-%m-%d}; "
             "after that, other nodes will refuse new links with it.",
             "It is renewed automatically while `dsdp up` runs both here and on the machine that created the cluster. "
             + how_to_renew(identity.name),
@@ -96,7 +96,7 @@ def _logged_secrets(node: Node) -> Iterable[Notice]:
     if node.identity is not None and (path := _key_log.configured_path()):
         yield Notice(
             "tls-secrets-logged",
-            f"this node ({_own(node)}) writes its TLS secrets to {path}: anyone with that file can decrypt all "
+            f"this node ({_own_name(node)}) writes its TLS secrets to {path}: anyone with that file can decrypt all "
             "of its traffic, including prompts and responses.",
             _key_log.ADVICE,
         )
@@ -178,14 +178,14 @@ def _reduced_context(node: Node) -> Iterable[Notice]:
     head = _head(node)
     if head is None or head.group.layout is None:
         return
-    offer, most = head.config.offer, head.group.config.own.max_context
-    if offer.max_context < most:
+    offer, full = head.config.offer, head.group.config.own.max_context
+    if offer.max_context < full:
         yield Notice(
             "short-texts",
             f"{offer.name} is limited to {offer.max_context} tokens of context (prompt plus response): its machines "
             "lack the memory for more.",
-            f"With fewer layers per machine, which may need another machine, it supports {most}: run `dsdp up --model "
-            f"{node.config.target} --max-context {most}` here, then on the others.",
+            f"With fewer layers per machine, which may need another machine, it supports {full}: run `dsdp up --model "
+            f"{node.config.target} --max-context {full}` here, then on the others.",
         )
 
 
@@ -215,19 +215,19 @@ def _unchecked(node: Node) -> Iterable[Notice]:
     leader = node.host.machine.roles.get(Role.LEADER)
     if not isinstance(leader, Leader) or not leader.config.audit:
         return
-    judges: dict[tuple[str, str], set[bytes]] = {}
+    auditors: dict[tuple[str, str], set[bytes]] = {}
     for neighbour in leader.links.values():
         for offer in neighbour.offers(Role.VERIFIER) if judges_at_all(neighbour) else ():
-            judges.setdefault((offer.name, offer.profile_text or ""), set()).add(neighbour.node_id)
-    vague = sorted({name for name, profile in judges if not profile or not promises_bits(profile)})
-    if judges and len(vague) == len({name for name, _ in judges}):
+            auditors.setdefault((offer.name, offer.profile_text or ""), set()).add(neighbour.node_id)
+    inexact = sorted({name for name, profile in auditors if not profile or not promises_bits(profile)})
+    if auditors and len(inexact) == len({name for name, _ in auditors}):
         yield Notice(
             "answers-not-checked",
-            f"responses are not audited: the engine that runs {', '.join(vague)} does not guarantee bit-identical "
+            f"responses are not audited: the engine that runs {', '.join(inexact)} does not guarantee bit-identical "
             "results, so two correct machines may differ.",
             "Omit --audit, or serve the model with a batch-invariant engine (docs/how-it-works.md).",
         )
-    elif judges and all(len(nodes) < 2 for nodes in judges.values()):
+    elif auditors and all(len(nodes) < 2 for nodes in auditors.values()):
         yield Notice(
             "answers-not-checked",
             "responses are not audited yet: no two verifiers have the same model and numeric profile.",
@@ -250,8 +250,8 @@ def _wrong_verifiers(node: Node) -> Iterable[Notice]:
                 f"Stop it, and check its model files and its memory. `dsdp revoke {node_id_text(node_id)}` removes "
                 "it from the cluster.",
             )
-    open_ones = [each for each in leader.audits.contradictions if each.wrong is None]
-    for each in {frozenset((each.said_by, each.judged_by)): each for each in open_ones}.values():
+    unresolved = [each for each in leader.audits.contradictions if each.wrong is None]
+    for each in {frozenset((each.said_by, each.judged_by)): each for each in unresolved}.values():
         one, other = machine_name(node, each.said_by), machine_name(node, each.judged_by)
         third = "" if each.third is None else f", and {machine_name(node, each.third)} computes a third token"
         yield Notice(
@@ -265,7 +265,7 @@ def _wrong_verifiers(node: Node) -> Iterable[Notice]:
         )
 
 
-def _own(node: Node) -> str:
+def _own_name(node: Node) -> str:
     return machine_name(node, node.node_id)
 
 

@@ -80,7 +80,7 @@ class Renewal:
 
     def __init__(self, node: Node, use: Callable[[NodeIdentity], None]) -> None:
         self._node, self._use = node, use
-        self._asked = self._joined = -ASK_AGAIN
+        self._requested_at = self._joined = -ASK_AGAIN
         self._log_once = LogOnce(log)
 
     async def run(self) -> None:
@@ -130,17 +130,17 @@ class Renewal:
                 self._joined = trio.current_time()
                 await rejoined(identity, token)
             try:
-                await trio.to_thread.run_sync(self._look)
+                await trio.to_thread.run_sync(self._refresh_certificate)
             except (NodeError, OSError) as error:
                 log.warning("cannot renew or reload this node's certificate: %s", error)
             identity = self._node.identity
-            again = min(ASK_AGAIN, step)
-            if identity is not None and identity.expires_soon() and trio.current_time() >= self._asked + again:
-                self._ask(identity)
+            retry_s = min(ASK_AGAIN, step)
+            if identity is not None and identity.expires_soon() and trio.current_time() >= self._requested_at + retry_s:
+                self._request_renewal(identity)
             with trio.move_on_after(min(LOOK_EVERY, step)):
                 await self._node.peers.wait_for_change()
 
-    def _look(self) -> None:
+    def _refresh_certificate(self) -> None:
         """Renew the certificate if it is due and the CA is on this machine, then load any new one from disk."""
         identity = self._node.identity
         assert identity is not None
@@ -153,25 +153,25 @@ class Renewal:
             self._node.identity = found
             self._use(found)
 
-    def _ask(self, identity: NodeIdentity) -> None:
+    def _request_renewal(self, identity: NodeIdentity) -> None:
         """Request renewal from all peers, since any of them may hold the CA."""
         name = certificate_name(identity.certificate) or identity.name
         request = Renew(name=name, public_key=spki_of(identity.key.public_key()))
         for link in self._node.peers.links.values():
             if link.up and Feature.RENEWAL in link.features:
                 link.send(0, request)
-                self._asked = trio.current_time()
+                self._requested_at = trio.current_time()
 
     def take(self, peer_id: bytes, message: Any) -> Any:
         """Handle a renewal message from a peer. Return the response, or None."""
         match message:
             case Renew():
-                return Renewed(certificate=self._issued(peer_id, message))
+                return Renewed(certificate=self._issue(peer_id, message))
             case Renewed(certificate=bytes(der)):
                 self._take_certificate(der)
         return None
 
-    def _issued(self, peer_id: bytes, request: Renew) -> bytes | None:
+    def _issue(self, peer_id: bytes, request: Renew) -> bytes | None:
         """Issue a DER certificate for a peer. Return None if the CA is not on this machine or the peer is refused."""
         identity = self._node.identity
         cluster = None if identity is None else authority_of(identity)
@@ -201,7 +201,7 @@ class Renewal:
             certificate = x509.load_der_x509_certificate(der)
             if certificate.not_valid_after_utc > identity.expires and replace(identity, certificate=certificate).valid:
                 renew_identity(identity, certificate)  # raises BadIdentity for a different key or CA
-                self._look()
+                self._refresh_certificate()
         except (ValueError, NodeError, OSError) as error:
             log.warning("a peer sent an unusable certificate: %s", error)
 
@@ -272,9 +272,9 @@ def _reissue(cluster: Cluster, old: x509.Certificate, name: str, address: str) -
     key, fleet = old.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo), fleet_of(old)
     if fleet is None:
         return issue(cluster, key, name, roles=certified_roles(old), client_of=parent_node(old))
-    if (kept := load_token(cluster, fleet)) is None:
+    if (token := load_token(cluster, fleet)) is None:
         raise TokenExhausted(f"the node's multi-use join token {fleet} no longer exists; rejoin with a new token.")
-    return kept.seat(key, name, address, time.time())
+    return token.seat(key, name, address, time.time())
 
 
 async def rejoined(identity: NodeIdentity, token: str) -> NodeIdentity:

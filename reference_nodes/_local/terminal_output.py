@@ -21,13 +21,13 @@ class Styled(str):
 
 def plain(text: str) -> str:
     """Replace control characters in ``text`` with printable symbols."""
-    return OBEYED.sub(_picture, text.replace("\r\n", "\n"))
+    return OBEYED.sub(_printable_symbol, text.replace("\r\n", "\n"))
 
 
 def one_line(text: str) -> str:
     """Like :func:`plain`, but also escape line breaks. Only :class:`Styled` text keeps its colors."""
     parts = COLOR.split(text) if isinstance(text, Styled) else [text]
-    parts[::2] = [LAYOUT.sub(_picture, plain(part)) for part in parts[::2]]
+    parts[::2] = [LAYOUT.sub(_printable_symbol, plain(part)) for part in parts[::2]]
     return "".join(parts)
 
 
@@ -56,7 +56,7 @@ def clipped(text: str, size: int) -> str:
     return text.encode(errors="replace")[:size].decode(errors="ignore")
 
 
-def _picture(found: re.Match[str]) -> str:
+def _printable_symbol(found: re.Match[str]) -> str:
     code = ord(found[0])
     return chr(0x2400 + code) if code < 0x20 else "␡" if code == 0x7F else ascii(found[0])[1:-1]
 

@@ -28,16 +28,16 @@ def context_text(node: Node) -> str:
     text, directory = f"{context:,} tokens", locate_some(config.target).path if config.target else None
     if directory is None:
         return text
-    own, asked = max_context_of(directory), config.compute.max_context
-    if own is not None and context >= own:
+    model_limit, requested = max_context_of(directory), config.compute.max_context
+    if model_limit is not None and context >= model_limit:
         return f"{text}, the model's own limit"
-    wanted = min(asked or CONTEXT, own or asked or CONTEXT)
+    wanted = min(requested or CONTEXT, model_limit or requested or CONTEXT)
     if context >= wanted:
-        return f"{text}; --max-context sets " + ("another limit" if own is None else f"up to {own:,}")
+        return f"{text}; --max-context sets " + ("another limit" if model_limit is None else f"up to {model_limit:,}")
     if config.compute.cache_tokens:
         return f"{text}, limited by --cache-tokens; raise or omit that option"
     if config.layers is not None:
         return f"{text}, limited by the stages' memory; with `--max-context {wanted}`, each takes fewer layers"
-    if asked:
+    if requested:
         return f"{text}, limited by free memory; use a smaller model, or override the limit with --cache-tokens"
     return f"{text}, limited by the KV cache's share of free memory; `--max-context {wanted}` raises that share"

@@ -78,7 +78,7 @@ async def enrol(home: Path, name: str, token: str) -> NodeIdentity:
 
     Raises what :func:`~reference_nodes.joining.join.join` raises.
     """
-    known, pause, said = valid_identity(home, name, token), RETRY_BACKOFF_S[0], ""
+    known, pause, last_error = valid_identity(home, name, token), RETRY_BACKOFF_S[0], ""
     if known is not None and (not known.in_fleet or authority_of(known) is not None):
         return known
     while True:
@@ -89,8 +89,8 @@ async def enrol(home: Path, name: str, token: str) -> NodeIdentity:
                 return known
             if not isinstance(error, JoinUnreachable | JoinBroken):
                 raise
-            if error.text != said:
-                say(f"waiting to join: {(said := error.text)}")
+            if error.text != last_error:
+                say(f"waiting to join: {(last_error := error.text)}")
         await trio.sleep(pause)
         pause = min(2 * pause, RETRY_BACKOFF_S[1])
 

@@ -64,8 +64,8 @@ def known_members(identity: NodeIdentity) -> dict[str, str]:
             found |= {node_id_text(each.node): each.name for each in members(cluster.directory)}
     store = identity.trust_store
     store.refresh()
-    gone = {node_id_text(each) for each in (identity.node_id, *store.entries)}
-    return {node: name for node, name in found.items() if node not in gone}
+    excluded = {node_id_text(each) for each in (identity.node_id, *store.entries)}
+    return {node: name for node, name in found.items() if node not in excluded}
 
 
 def _linked(document: StatusView) -> set[str]:
@@ -80,7 +80,7 @@ async def probe_addresses(
     """Probe all addresses while the block runs. Yields a dict that fills with (host, port) by node ID."""
     found: dict[bytes, tuple[str, int]] = {}
 
-    async def knock(host: str, port: int) -> None:
+    async def probe(host: str, port: int) -> None:
         with suppress(NodeError):
             stream = await tls.connect(host, port, identity)
             found.setdefault(tls.peer_node_id(stream), (host, port))
@@ -88,6 +88,6 @@ async def probe_addresses(
 
     async with trio.open_nursery() as nursery:
         for address in addresses:
-            nursery.start_soon(knock, *parse_address(address))
+            nursery.start_soon(probe, *parse_address(address))
         yield found
         nursery.cancel_scope.cancel()

@@ -36,42 +36,42 @@ def content_of(receipt: Receipt, vocabulary: Vocabulary, forced: int) -> dict[st
     ``forced`` is the number of tokens that a grammar forced. ``bound_by`` in the result lists the active constraints.
     """
     contract, tokens, sampling = receipt.contract, receipt.tokens, receipt.contract.sampling
-    asked = parameters_of(contract) or Parameters()
+    params = parameters_of(contract) or Parameters()
     finish = finish_at(contract, len(contract.prompt) + len(tokens), tokens[-1], NO_LIMIT)
     stopped = finish is Finish.STOP_TOKEN
-    said = tokens[:-1] if stopped else tokens
+    output = tokens[:-1] if stopped else tokens
 
     def named(token: int) -> dict[str, Any]:
         return {"token": token, "text": token_text(vocabulary, token)}
 
-    own = set(vocabulary.stop_tokens)
-    bounds = {
-        "grammar": _grammar(asked),
+    model_stops = set(vocabulary.stop_tokens)
+    constraints = {
+        "grammar": _grammar(params),
         "logit_bias": [
             named(token) | {"bias": (value - BIAS_ZERO) / Q16}
-            for token, value in zip(asked.bias_tokens, asked.bias_values)
+            for token, value in zip(params.bias_tokens, params.bias_values)
         ],
-        "penalties": _penalties(asked),
+        "penalties": _penalties(params),
     }
     # Stop tokens are a constraint if the response ends on a custom one, or continues past one of the model's own.
-    other_stops = (stopped and tokens[-1] not in own) or not own.isdisjoint(said)
+    other_stops = (stopped and tokens[-1] not in model_stops) or not model_stops.isdisjoint(output)
     return {
         "prompt": _text(vocabulary, contract.prompt),
-        "answer": _text(vocabulary, said),
+        "answer": _text(vocabulary, output),
         "finish": "unfinished" if finish is None else finish_name(finish),
         "stop_token": named(tokens[-1]) if stopped else None,
         "sampling": {
             "temperature": sampling.temperature / Q16,
             "top_k": sampling.top_k,
             "top_p": sampling.top_p / Q16,
-            "min_p": (asked.min_p or 0) / Q16,
+            "min_p": (params.min_p or 0) / Q16,
             "seed": str(sampling.seed),
             "max_tokens": contract.max_tokens,
         },
         "stop_tokens": [named(token) for token in contract.stop_tokens],
-        **bounds,
+        **constraints,
         "forced_tokens": forced,
-        "bound_by": [name for name, bound in (*bounds.items(), ("stop_tokens", other_stops)) if bound],
+        "bound_by": [name for name, bound in (*constraints.items(), ("stop_tokens", other_stops)) if bound],
     }
 
 
@@ -85,20 +85,20 @@ def _text(vocabulary: Vocabulary, tokens: Sequence[int]) -> str:
     return vocabulary.whole(tokens) or vocabulary.decode(tokens)
 
 
-def _grammar(asked: Parameters) -> dict[str, str] | None:
-    if asked.grammar is None:
+def _grammar(params: Parameters) -> dict[str, str] | None:
+    if params.grammar is None:
         return None
-    kind = next((each.name.lower() for each in GrammarKind if each == asked.kind), str(asked.kind))
-    text = asked.grammar.hex() if asked.kind == GrammarKind.TABLE else asked.grammar.decode(errors="replace")
+    kind = next((each.name.lower() for each in GrammarKind if each == params.kind), str(params.kind))
+    text = params.grammar.hex() if params.kind == GrammarKind.TABLE else params.grammar.decode(errors="replace")
     return {"kind": kind, "text": text}
 
 
-def _penalties(asked: Parameters) -> dict[str, float]:
+def _penalties(params: Parameters) -> dict[str, float]:
     found = {
-        "frequency_penalty": None if asked.frequency is None else (asked.frequency - PENALTY_ZERO) / Q16,
-        "presence_penalty": None if asked.presence is None else (asked.presence - PENALTY_ZERO) / Q16,
-        "repetition_penalty": None if asked.repetition is None else asked.repetition / Q16,
-        "repetition_window": asked.window,
+        "frequency_penalty": None if params.frequency is None else (params.frequency - PENALTY_ZERO) / Q16,
+        "presence_penalty": None if params.presence is None else (params.presence - PENALTY_ZERO) / Q16,
+        "repetition_penalty": None if params.repetition is None else params.repetition / Q16,
+        "repetition_window": params.window,
     }
     return {name: value for name, value in found.items() if value is not None}
 

@@ -76,7 +76,7 @@ class Screen(io.TextIOBase):
                 self._status(text.removeprefix(CLEAR))
             else:
                 self._notes += text
-                self._tell()
+                self._show_notes()
         return len(text)
 
     def end(self, line_end: bool) -> None:
@@ -88,9 +88,9 @@ class Screen(io.TextIOBase):
             self.begun, self._column = False, 0
             if self._notes.strip():
                 self._notes = self._notes.strip("\n") + "\n"
-                self._tell()
+                self._show_notes()
 
-    def _tell(self) -> None:
+    def _show_notes(self) -> None:
         lines, end, rest = self._notes.rpartition("\n")
         if self.begun and self._shared:
             self._status(lines.rpartition("\n")[2])

@@ -61,59 +61,59 @@ class Options:
         self._actions = savable_options(args.parser)
         self._command = "dsdp up" + ("" if args.name == DEFAULT_NAME else f" --name {args.name}")
         self._command += "" if args.home is None else f" --home {quoted(str(args.home))}"
-        self._cluster, self._runs = _cluster_of(self._directory), _is_running(self._directory)
-        self._taken = False
-        """whether :meth:`took` was called"""
+        self._cluster, self._node_running = _cluster_of(self._directory), _is_running(self._directory)
+        self._committed = False
+        """whether the start succeeded, or the running node received the options"""
         args.typed = _typed(args)
         self._typed = {
-            key: self._lay(key, getattr(args, action.dest), Path())
+            key: self._apply(key, getattr(args, action.dest), Path())
             for key, action in self._actions.items()
             if action.dest in args.typed
         }
-        self._anew = "all" in args.forget
+        self._forget_all = "all" in args.forget
         """whether ``--forget all`` discards every saved option"""
-        found = {} if self._anew else self._saved()
+        found = {} if self._forget_all else self._saved()
         args.new_options = any(found.get(key) != value for key, value in self._typed.items() if key != "model")
         self._dropped = [self._to_forget(name, found) for name in args.forget if name != "all"]
         self._dropped += [one for pair in CONFLICTS for one, other in (pair, pair[::-1]) if other in self._typed]
         if args.token is not None and self._cluster not in (None, JoinToken.parse(args.token).cluster):
             self._dropped += CLUSTER_OPTIONS
-        self._earlier = {
-            key: self._lay(key, self._parsed(key, value), self._directory)
+        self._inherited = {
+            key: self._apply(key, self._parsed(key, value), self._directory)
             for key, value in found.items()
             if key not in self._typed and key not in self._dropped
         }
         """the saved options that still apply: neither overridden nor dropped"""
         self._check(check)
-        shown = self._shown(self._earlier | self._typed)
+        shown = self._shown(self._inherited | self._typed)
         shown |= {old: shown[new] for old, new in RENAMED.items() if new in shown}
         args.kept = {"file": str(self._path), "options": shown}
 
     @contextmanager
     def tried(self) -> Iterator[None]:
         """Wrap the node's start. Print the saved options, and point to any that may have caused a failure."""
-        if words := self._words(self._earlier):
-            self._tell("saved options", f"{words}\n{'':14}in {self._path}; undo with --forget NAME")
+        if words := self._words(self._inherited):
+            self._print_row("saved options", f"{words}\n{'':14}in {self._path}; undo with --forget NAME")
         try:
             yield
         except DsdpError as error:
-            named = [key for key, value in self._earlier.items() if value is not True and str(value) in str(error)]
-            for key in () if self._taken else named:
+            named = [key for key, value in self._inherited.items() if value is not True and str(value) in str(error)]
+            for key in () if self._committed else named:
                 say(f"note: the error may come from {key}, which is set in {self._path}. {self._remedy(key)}")
             raise
         finally:
-            if not self._taken and self._args.token is not None and _cluster_of(self._directory) != self._cluster:
-                way = {key: value for key, value in self._typed.items() if key in DISCOVERY_OPTIONS}
-                self._keep(way)
-                if rest := self._words({key: value for key, value in self._typed.items() if key not in way}):
+            if not self._committed and self._args.token is not None and _cluster_of(self._directory) != self._cluster:
+                discovery = {key: value for key, value in self._typed.items() if key in DISCOVERY_OPTIONS}
+                self._save(discovery)
+                if rest := self._words({key: value for key, value in self._typed.items() if key not in discovery}):
                     say(f"note: options not saved, because the start failed: {rest}")
 
     def took(self) -> None:
         """Save the command-line options, once the start has succeeded or the running node has received them."""
-        self._taken = True
+        self._committed = True
         # A running node saves the model itself. Its next start would take another writer's value for a user's edit.
-        self._keep({key: value for key, value in self._typed.items() if key != "model" or not self._runs})
-        if self._runs and (self._args.forget or self._typed.keys() - {"model"}):
+        self._save({key: value for key, value in self._typed.items() if key != "model" or not self._node_running})
+        if self._node_running and (self._args.forget or self._typed.keys() - {"model"}):
             say("note: the running node applies only --model; other changes take effect at its next start")
 
     # ------------------------------------------------------------ from the file
@@ -124,7 +124,7 @@ class Options:
         renamed = {new: found.pop(old) for old, new in RENAMED.items() if old in found}
         return renamed | found
 
-    def _lay(self, key: str, value: Any, folder: Path) -> Any:
+    def _apply(self, key: str, value: Any, folder: Path) -> Any:
         """Set a value in ``args``, resolving relative paths against ``folder``. Return its TOML form."""
         action = self._actions[key]
         if isinstance(value, Path):
@@ -132,27 +132,27 @@ class Options:
         elif action.metavar == "MODEL" and _is_path(folder, value):
             value = _absolute(folder, value)
         setattr(self._args, action.dest, value)
-        return _stored(value)
+        return _to_toml(value)
 
     def _parsed(self, key: str, value: Any) -> Any:
         """Parse and validate a value from the file, as the parser would on the command line."""
         if key not in self._actions:
-            raise self._wrong(key, f"not an option that can be saved; {self._nearest(key)}")
+            raise self._usage_error(key, f"not an option that can be saved; {self._nearest(key)}")
         action = self._actions[key]
         if action.nargs == 0:
             if not isinstance(value, bool):
-                raise self._wrong(key, "the value must be true or false, without quotes")
+                raise self._usage_error(key, "the value must be true or false, without quotes")
             return action.const if value else action.default
         several = isinstance(action.default, list)
         values = value if several and isinstance(value, list) else [value]
         if not all(type(each) in (str, int, float) and "\0" not in str(each) for each in values):
-            raise self._wrong(key, f"the value must be {'a list of strings' if several else 'a number or a string'}")
+            raise self._usage_error(key, f"the value must be {'a list of strings' if several else 'a number or a string'}")
         try:
             parsed = [action.type(str(each)) if callable(action.type) else str(each) for each in values]
         except (argparse.ArgumentTypeError, ValueError) as error:
-            raise self._wrong(key, str(error)) from None
+            raise self._usage_error(key, str(error)) from None
         if action.choices is not None and any(each not in action.choices for each in parsed):
-            raise self._wrong(key, f"the value must be one of {', '.join(map(str, action.choices))}")
+            raise self._usage_error(key, f"the value must be one of {', '.join(map(str, action.choices))}")
         return parsed if several else parsed[0]
 
     def _check(self, check: Check) -> None:
@@ -160,10 +160,10 @@ class Options:
         fault = _validation_error(check, vars(self._args))
         if fault is None:
             return
-        for key in self._earlier:
+        for key in self._inherited:
             action = self._actions[key]
             if str(_validation_error(check, vars(self._args) | {action.dest: action.default})) != str(fault):
-                raise self._wrong(key, str(fault)) from fault
+                raise self._usage_error(key, str(fault)) from fault
         raise fault
 
     def _to_forget(self, name: str, found: Mapping[str, Any]) -> str:
@@ -177,7 +177,7 @@ class Options:
         near = difflib.get_close_matches(key, self._actions, 1, 0.75)
         return f"the closest match is {near[0]}" if near else f"choose from: {', '.join(self._actions)}"
 
-    def _wrong(self, key: str, text: str) -> UsageError:
+    def _usage_error(self, key: str, text: str) -> UsageError:
         return UsageError(f"{self._path}: {key}: {text.rstrip('.')}. {self._remedy(key)}")
 
     def _remedy(self, key: str) -> str:
@@ -185,16 +185,16 @@ class Options:
 
     # ------------------------------------------------------------ to the file
 
-    def _keep(self, typed: Mapping[str, Any]) -> None:
+    def _save(self, typed: Mapping[str, Any]) -> None:
         """Write only this start's changes, because a running node or the user may have edited the rest meanwhile."""
         moved = self._cluster != _cluster_of(self._directory)  # The old file was archived with the old identity.
-        changes = {**dict.fromkeys(self._dropped), **(self._earlier if moved else {}), **typed}
+        changes = {**dict.fromkeys(self._dropped), **(self._inherited if moved else {}), **typed}
         changes |= {old: None for old, new in RENAMED.items() if new in changes}
         try:
-            before = {} if self._anew else read_options(self._directory)
-            if self._anew or any(before.get(key) != value for key, value in changes.items()):
-                change_options(self._directory, changes, anew=self._anew)
-                self._tell("now saved", self._words(self._saved()) or "none")
+            before = {} if self._forget_all else read_options(self._directory)
+            if self._forget_all or any(before.get(key) != value for key, value in changes.items()):
+                change_options(self._directory, changes, anew=self._forget_all)
+                self._print_row("now saved", self._words(self._saved()) or "none")
         except (UsageError, OSError, ValueError) as error:
             self._args.kept = None
             say(f"note: could not save the options for the next start: {error}")
@@ -216,7 +216,7 @@ class Options:
             for each in (value if isinstance(value, list) else [value])
         )
 
-    def _tell(self, what: str, words: str) -> None:
+    def _print_row(self, what: str, words: str) -> None:
         if not self._args.json:
             echo(*f"{what:14}{words}".split("\n"))
 
@@ -240,11 +240,11 @@ def _typed(args: argparse.Namespace) -> frozenset[str]:
     return frozenset(changed | {dest for dest in dests if getattr(again, dest) is not None})
 
 
-def _stored(value: Any) -> Any:
+def _to_toml(value: Any) -> Any:
     if isinstance(value, list):
-        return [_stored(each) for each in value]
+        return [_to_toml(each) for each in value]
     if isinstance(value, tuple):
-        return ",".join(str(_stored(each)) for each in value)
+        return ",".join(str(_to_toml(each)) for each in value)
     if isinstance(value, Enum):
         return value.name.lower()
     return value if isinstance(value, int | float) else str(value)

@@ -96,10 +96,10 @@ def _report(node: Node, node_id: bytes) -> NodeReport | None:
 
 async def _wait_for(node: Node, node_id: bytes, source: Source) -> None:
     """Wait until the cluster serves ``source``. Raises :class:`NotChanged` if the node rejects it or is unreachable."""
-    began = heard = trio.current_time()
-    doing = ""
-    with still(f"waiting for {source.name}", lambda text: say_in_silence(f"{text}: {doing}" if doing else text)):
-        while trio.current_time() < heard + LINK_TIMEOUT_S:
+    began = last_seen = trio.current_time()
+    activity = ""
+    with still(f"waiting for {source.name}", lambda text: say_in_silence(f"{text}: {activity}" if activity else text)):
+        while trio.current_time() < last_seen + LINK_TIMEOUT_S:
             await trio.sleep(POLL_INTERVAL_S)
             peers = await node.reports.gather()
             if (report := _report(node, node_id)) is None or (desired := desired_of(report)) is None:
@@ -116,7 +116,7 @@ async def _wait_for(node: Node, node_id: bytes, source: Source) -> None:
             # A split model is available only once its machines together have loaded every layer.
             if offered and answers(*machines_of(Machine(""), 1, peers, desired)):
                 return
-            heard, doing = trio.current_time(), await _activity(node, node_id)
+            last_seen, activity = trio.current_time(), await _activity(node, node_id)
     raise NotChanged(
         f"cannot confirm the model switch: the node has not been reachable for {LINK_TIMEOUT_S:.0f} s.",
         "See the output of `dsdp up`.",

@@ -1,4 +1,4 @@
-"""The output of ``dsdp up``: its start screen, and updates when the machine's part (roles and models) changes."""
+"""The output of ``dsdp up``: its start screen, and updates when the machine's roles or models change."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def tell_ready(
     node: Node,
     side: HttpSide | None,
     part: RoleAssignment,
-    place: Place,
+    membership: Place,
     args: argparse.Namespace,
     advice: Advice | None,
     rows: dict[str, str],
@@ -57,7 +57,7 @@ def tell_ready(
     """Print the start screen, or the ``ready`` event. With the join token, it should fit 80 by 24.
 
     :param side: the running HTTP server, if any.
-    :param place: this machine's membership; ``place.cluster`` is set only if it holds the certificate authority.
+    :param membership: its ``cluster`` is set only if this machine holds the certificate authority.
     :param advice: what the model is good for, and a larger model to suggest.
     :param rows: additional rows, by label.
     """
@@ -67,8 +67,8 @@ def tell_ready(
     better = advice and advice.better
     named = "" if args.name == DEFAULT_NAME else f" --name {args.name}"
     command = f"dsdp up{named} --model {better.name}" if better else None
-    if promise := determinism_warning(node):
-        rows = rows | {"promise": promise}
+    if warning := determinism_warning(node):
+        rows = rows | {"promise": warning}
     if args.json:
         more = {} if side is None else {"page": page}
         more |= {} if advice is None else {"expect": advice.expect, "better": command}
@@ -100,10 +100,10 @@ def tell_ready(
     if better:
         print_row("larger model", f"{command} ({better.text()})")
     ports = f"port {node.port}"
-    if place.cluster and not node.config.advertised and not args.unattended and node.port:
+    if membership.cluster and not node.config.advertised and not args.unattended and node.port:
         ports += f"; {node.port + 1} and {node.port + 2} for joining"
     print_row("listening", f"{', '.join(where)}, {ports}")
-    if place.cluster and node.config.advertised:
+    if membership.cluster and node.config.advertised:
         print_row("advertised", ", ".join(node.config.advertised))
     if side is not None:
         print_row("web UI", f"{page}")
@@ -118,25 +118,25 @@ def tell_ready(
             print_row("", hint)
     if all(map(is_loopback, where)):
         say("note: listening on loopback only, so other machines cannot connect")
-    for vpn, used in unused_vpns(where) if place.cluster and not args.interface else ():
+    for vpn, used in unused_vpns(where) if membership.cluster and not args.interface else ():
         print_vpn_hint(vpn, f"dsdp up{named}" + "".join(f" --interface {quoted(item.name)}" for item in (vpn, *used)))
-    if place.cluster is None or args.unattended:
+    if membership.cluster is None or args.unattended:
         echo(stop_hint(args))
 
 
-def print_update(news: str | RoleAssignment | tuple[bool, str], as_json: bool) -> None:
+def print_update(update: str | RoleAssignment | tuple[bool, str], as_json: bool) -> None:
     """Print a message, the machine's new roles and models, or whether responses survive the loss of a machine."""
-    if isinstance(news, str):
-        say(one_line(news))
-    elif isinstance(news, tuple) and as_json:
-        json_line(event="survival", safe=news[0], text=news[1])
-    elif isinstance(news, tuple):
-        echo(f"{'safe' if news[0] else 'not safe':8} {news[1]}")
+    if isinstance(update, str):
+        say(one_line(update))
+    elif isinstance(update, tuple) and as_json:
+        json_line(event="survival", safe=update[0], text=update[1])
+    elif isinstance(update, tuple):
+        echo(f"{'safe' if update[0] else 'not safe':8} {update[1]}")
     elif as_json:
-        known = {"model": news.model, "draft_model": news.draft_model, "layers": news.layers, "why": news.why}
-        json_line(event="part", roles=role_names(news.roles), **known)
+        known = {"model": update.model, "draft_model": update.draft_model, "layers": update.layers, "why": update.why}
+        json_line(event="part", roles=role_names(update.roles), **known)
     else:
-        model = f": {news.model}" if news.model else ""
-        drafts = f", drafts with {news.draft_model}" if news.draft_model else ""
-        print_row("this machine", f"{', '.join(role_names(news.roles)) or 'client'}{model}{drafts}")
-        print_row("reason", news.why)
+        model = f": {update.model}" if update.model else ""
+        drafts = f", drafts with {update.draft_model}" if update.draft_model else ""
+        print_row("this machine", f"{', '.join(role_names(update.roles)) or 'client'}{model}{drafts}")
+        print_row("reason", update.why)

@@ -1,8 +1,7 @@
 """Start ``dsdp up``: create or join the cluster, choose this machine's roles, and run the node.
 
 A :class:`Place` is this machine's membership in the cluster. Its ``cluster`` is set only on the *first* machine, which
-holds the certificate authority. A ``part`` is the roles and models that the :class:`Controller` assigns to this
-machine. ``load_state`` and ``save_state`` load and save the state that persists between starts.
+holds the certificate authority. The :class:`Controller` assigns this machine's roles and models.
 """
 
 from __future__ import annotations
@@ -117,9 +116,9 @@ async def _up(
     settings: UpSettings,
     sharing: Sharing,
     http: HttpOptions | None,
-    took: Callable[[], None] | None,
+    on_started: Callable[[], None] | None,
 ) -> int:
-    """Enter the cluster, choose roles and serve. Return the exit code. ``took`` is None after a crash."""
+    """Enter the cluster, choose roles and serve. Return the exit code. ``on_started`` is None after a crash."""
     place = await enter(home_of(args), args.name, args.token)
     for note in place.notes:
         say(note)
@@ -146,18 +145,18 @@ async def _up(
     advice: Advice | None = None
     rows: dict[str, str] = {}
 
-    def ready(node: Node, side: HttpSide | None) -> None:
+    def ready(node: Node, server: HttpSide | None) -> None:
         nonlocal running, page
-        running, page = True, None if side is None else side.page
-        if took is not None:
-            took()
-        tell_ready(node, side, part, place, args, advice, rows, guest_urls.first)
+        running, page = True, None if server is None else server.page
+        if on_started is not None:
+            on_started()
+        tell_ready(node, server, assignment, place, args, advice, rows, guest_urls.first)
 
     async def opened(node: Node) -> None:
         sharing.attach(node, controller.state)
         await controller.attach(node)
 
-    async def beside(node: Node) -> None:
+    async def background(node: Node) -> None:
         """Run the background tasks that last as long as the node."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(controller.run)
@@ -169,10 +168,10 @@ async def _up(
 
     async def run_node() -> int:
         nonlocal advice, rows
-        config = with_part(network, part)
+        config = with_part(network, assignment)
         with still("checking the models", say_in_silence):
-            advice = await trio.to_thread.run_sync(advise, config.target) if config.target and not part.layers else None
-            computed = config.target or config.draft, config.compute, part.layers is not None
+            advice = await trio.to_thread.run_sync(advise, config.target) if config.target and not assignment.layers else None
+            computed = config.target or config.draft, config.compute, assignment.layers is not None
             rows = await trio.to_thread.run_sync(engine_rows, *computed, abandon_on_cancel=True)
         return await serve(
             config,
@@ -181,10 +180,10 @@ async def _up(
             command="up",
             as_json=args.json,
             clients=args.json,
-            beside=beside,
+            beside=background,
             opened=opened,
             restarts=True,
-            restarted=took is None,
+            restarted=on_started is None,
         )
 
     try:
@@ -192,15 +191,15 @@ async def _up(
             network = await _network(args, place, settings)
             controller = Controller(place.identity, settings, partial(print_update, as_json=args.json))
             preparation = Preparation(settings, place.identity, network.peers, _present(network.interfaces))
-            part = await controller.prepare(preparation.run)
-        if args.audit and Role.LEADER not in part.roles:
+            assignment = await controller.prepare(preparation.run)
+        if args.audit and Role.LEADER not in assignment.roles:
             say("note: --audit has no effect here: pass it on the leader's machine")
         try:
             return await run_node()
         except Exception as error:
             if running or not isinstance(cause := first_fault(error), LOAD_ERRORS):
                 raise
-            part = controller.open_failed(cause)
+            assignment = controller.open_failed(cause)
             del cause  # Its traceback would keep a partly loaded model in memory.
         return await run_node()
     except Exception:

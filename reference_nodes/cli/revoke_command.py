@@ -192,7 +192,7 @@ def _list(joined: Sequence[Member], fleets: Sequence[StoredToken], revoked: froz
         (member.name, node_id_text(member.node), member.address, member.joined, member.node in revoked)
         for member in joined
     ]
-    tokens = [_fleet_row(kept) for kept in fleets]
+    tokens = [_fleet_row(token) for token in fleets]
     if as_json:
         keys = ("name", "node", "address", "joined", "revoked")
         print(json.dumps({"members": [dict(zip(keys, row)) for row in rows], "fleets": tokens}))
@@ -211,12 +211,12 @@ def _list(joined: Sequence[Member], fleets: Sequence[StoredToken], revoked: froz
     return 0
 
 
-def _fleet_row(kept: StoredToken) -> dict[str, Any]:
-    roles = kept.terms.roles
+def _fleet_row(token: StoredToken) -> dict[str, Any]:
+    roles = token.terms.roles
     return {
-        "id": kept.id,
+        "id": token.id,
         "roles": None if roles is None else [role.name.lower() for role in sorted(roles)],
-        "machines": kept.terms.machines,
-        "joined": len(kept.seats(time.time())),
-        "expires": time.strftime("%Y-%m-%d %H:%M:%S+00:00", time.gmtime(kept.expires)),
+        "machines": token.terms.machines,
+        "joined": len(token.seats(time.time())),
+        "expires": time.strftime("%Y-%m-%d %H:%M:%S+00:00", time.gmtime(token.expires)),
     }

@@ -42,7 +42,7 @@ def json_ready(node: Node, side: HttpSide | None, **more: Any) -> None:
     from dsdproto.identity import node_id_text
     from reference_nodes.node import announced_hosts
 
-    said = {
+    fields = {
         "event": "ready",
         "name": node.config.name,
         "node": node_id_text(node.node_id),
@@ -54,7 +54,7 @@ def json_ready(node: Node, side: HttpSide | None, **more: Any) -> None:
         "max_context": context_of(node),
         **({} if side is None else {"api": side.api, "page": side.page}),
     }
-    json_line(**(said | more))
+    json_line(**(fields | more))
 
 
 async def serve(
@@ -96,7 +96,7 @@ async def serve(
     raise_limit()
     failed = restartable = stopping = False
     running: list[Node] = []
-    call, calls = trio.open_memory_channel[int](0)
+    send_signal, stop_signals = trio.open_memory_channel[int](0)
 
     def node_to_stop() -> Node | None:
         nonlocal stopping
@@ -114,7 +114,7 @@ async def serve(
 
     async def end_on_signal() -> None:
         """Wait for a stop request, let the node hand off its sessions, then cancel everything."""
-        await farewell(calls, node_to_stop, say)
+        await farewell(stop_signals, node_to_stop, say)
         logging.getLogger("dsdp.serve").info("leaving")
         nursery.cancel_scope.cancel()
 
@@ -133,9 +133,9 @@ async def serve(
         identity = config.identity
         findable = identity is not None and stack.enter_context(announced(identity.directory))
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_pass_on_signals, signals, call)
+            nursery.start_soon(_pass_on_signals, signals, send_signal)
             if identity is not None and findable:
-                nursery.start_soon(_pass_on_requests, identity.directory, call)
+                nursery.start_soon(_pass_on_requests, identity.directory, send_signal)
             nursery.start_soon(end_on_signal)
             if until_eof:
                 nursery.start_soon(_end_on_eof, nursery.cancel_scope)
@@ -175,12 +175,12 @@ def tell(text: str) -> None:
         say(text)
 
 
-async def _pass_on_signals(signals: AsyncIterator[int], call: trio.MemorySendChannel[int]) -> None:
+async def _pass_on_signals(signals: AsyncIterator[int], send_signal: trio.MemorySendChannel[int]) -> None:
     async for number in signals:
-        await call.send(number)
+        await send_signal.send(number)
 
 
-async def _pass_on_requests(directory: Path, call: trio.MemorySendChannel[int]) -> None:
+async def _pass_on_requests(directory: Path, send_signal: trio.MemorySendChannel[int]) -> None:
     """Poll for `dsdp drain` requests and forward them like signals."""
     from reference_nodes._lifecycle.draining import REQUESTED
     from reference_nodes._local.pid_file import REQUEST, REQUEST_EVERY, take_request
@@ -188,7 +188,7 @@ async def _pass_on_requests(directory: Path, call: trio.MemorySendChannel[int]) 
     while True:
         await wait_for_file(directory / REQUEST, REQUEST_EVERY)
         if take_request(directory):
-            await call.send(REQUESTED)
+            await send_signal.send(REQUESTED)
 
 
 async def _end_on_eof(scope: trio.CancelScope) -> None:

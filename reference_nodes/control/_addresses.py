@@ -47,14 +47,14 @@ class _AddressBook:
         self._node, self._directory, self._known = node, directory, known
         self._written: KnownAddresses | None = None
 
-    def _meet(self, link: Link, addresses: tuple[str, ...]) -> None:
+    def _record_peer(self, link: Link, addresses: tuple[str, ...]) -> None:
         """Remember where the peer of ``link`` listens, replacing any stale addresses for it."""
         known, name = self._known, node_id_text(link.peer_id)
         link.listens = addresses
         if addresses and addresses != known.nodes.get(name):
             # The machine that this one joined through may have moved, and a machine that rejoined has a new ID.
-            gone = set(known.nodes.get(name, ())) - set(addresses)
-            reached = joined([addresses[0] if each in gone else each] for each in known.reached)
+            stale = set(known.nodes.get(name, ())) - set(addresses)
+            reached = joined([addresses[0] if each in stale else each] for each in known.reached)
             nodes = [item for item in known.nodes.items() if item[0] != name and set(item[1]) != set(addresses)]
             self._known = replace(known, nodes=dict([*nodes, (name, addresses)][-MAX_NODES:]), reached=reached)
 
@@ -63,19 +63,19 @@ class _AddressBook:
         node = self._node
         reports = {link: x.addresses for link in node.links_to() if (x := node.reports.of(link)) and x.addresses}
         for link, reported in reports.items():
-            self._meet(link, listens(link.address, link.dialer, reported.own or "", link.certified is None))
+            self._record_peer(link, listens(link.address, link.dialer, reported.own or "", link.certified is None))
         hosts = node.presence.hosts if node.presence is not None else ()
         own = tuple(address_text(host, node.port) for host in hosts if node.port is not None)
         nodes = {name: addresses for name, addresses in self._known.nodes.items() if not self._barred(name)}
         self._known = known = replace(self._known, own=own, nodes=nodes)
         linked = {node.node_id, *(link.peer_id for link in node.links_to())}
-        told = [
+        reported_by_peer = [
             _usable([each.address for each in reported.neighbours if each.node_id not in linked], link.address)
             for link, reported in reports.items()
         ]
         # Peers take turns, so that one peer's list cannot crowd out the others'.
-        strangers = joined(filter(None, turn) for turn in zip_longest(*told))[: MAX_NODES * MAX_ADDRESSES]
-        wanted = joined([*known.nodes.values(), strangers])
+        unlinked = joined(filter(None, turn) for turn in zip_longest(*reported_by_peer))[: MAX_NODES * MAX_ADDRESSES]
+        wanted = joined([*known.nodes.values(), unlinked])
         node.peers.dial_known(filter(None, (peer_address(each) for each in wanted if each not in own)))
         if known != self._written:
             self._written = known
@@ -101,12 +101,12 @@ def listens(address: str, dialed: bool, reported: str, trusted: bool) -> tuple[s
     return joined([_usable([address_text(host.strip("[]"), port), *([reported] if trusted else [])], address)])
 
 
-def _usable(addresses: Iterable[str], teller: str) -> tuple[str, ...]:
-    """Return the addresses reported by the peer at ``teller`` that identify a single machine from here too.
+def _usable(addresses: Iterable[str], reporter: str) -> tuple[str, ...]:
+    """Return the addresses reported by the peer at ``reporter`` that identify a single machine from here too.
 
     Host names are dropped, so that a peer cannot trigger DNS lookups.
     """
-    near = is_loopback(teller.rpartition(":")[0].strip("[]"))
+    near = is_loopback(reporter.rpartition(":")[0].strip("[]"))
     found = []
     for host, port in filter(None, (peer_address(each) for each in addresses if len(each) < 64)):
         with suppress(ValueError):

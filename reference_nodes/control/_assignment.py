@@ -1,4 +1,4 @@
-"""Choose a machine's initial role assignment (its *part*) from benchmark results. No I/O."""
+"""Choose a machine's initial role assignment from benchmark results. No I/O."""
 
 from __future__ import annotations
 
@@ -87,16 +87,16 @@ def decide(model: str, costs: Costs) -> RoleAssignment:
 
 def _first_assignment(model: str, costs: Costs, reason: Reason | None) -> RoleAssignment:
     """``reason`` is why the plan gives this machine the target, or None if it does not."""
-    there = f"{_ms(costs.there)} in the cluster"
+    cluster_time = f"{_ms(costs.there)} in the cluster"
     verifier = (Role.VERIFIER, Role.VOTER)
-    own = f"the target takes {_ms(costs.here)} per token here and {there}"
+    timing = f"the target takes {_ms(costs.here)} per token here and {cluster_time}"
     if costs.here == inf:
-        own = f"the target cannot run here, and takes {there}"
+        timing = f"the target cannot run here, and takes {cluster_time}"
     if reason is Reason.FASTER:
-        return RoleAssignment(verifier, model, None, f"{own}: this machine verifies")
+        return RoleAssignment(verifier, model, None, f"{timing}: this machine verifies")
     if reason and costs.added and costs.crowd > CROWD:
         return RoleAssignment(
-            verifier, model, None, f"there are concurrent users, and {own}: this machine shares the load"
+            verifier, model, None, f"there are concurrent users, and {timing}: this machine shares the load"
         )
     gains = gains_of(costs)
     best = max(gains, key=lambda name: gains[name], default=None)
@@ -111,8 +111,8 @@ def _first_assignment(model: str, costs: Costs, reason: Reason | None) -> RoleAs
         return RoleAssignment((Role.DRAFTER, Role.VOTER), model, best, why)
     tried = f"{_listed(list(costs.drafts))} would give no speedup" if costs.drafts else "no draft model runs here"
     if reason:
-        return RoleAssignment(verifier, model, None, f"{tried}, and {own}: this machine shares the load")
-    return RoleAssignment((Role.VOTER,), None, None, f"{tried}, and {own}: this machine only votes")
+        return RoleAssignment(verifier, model, None, f"{tried}, and {timing}: this machine shares the load")
+    return RoleAssignment((Role.VOTER,), None, None, f"{tried}, and {timing}: this machine only votes")
 
 
 def _listed(names: Sequence[str]) -> str:

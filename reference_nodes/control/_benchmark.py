@@ -130,6 +130,6 @@ def _gain(tried: Sequence[Tried], there: float, rows: float | Sequence[float]) -
     """Return the joint speedup of several drafters: a hit by any of them counts, and the slowest sets the pace."""
     if not tried:
         return 1.0
-    right = together(tried)
+    hits = together(tried)
     seconds = max(each.seconds for each in tried)
-    return speedup(DraftCost(Tried("", seconds, right).cost.acceptance, seconds), there, rows)
+    return speedup(DraftCost(Tried("", seconds, hits).cost.acceptance, seconds), there, rows)

@@ -45,17 +45,17 @@ async def move(home: Path, name: str, token: JoinToken) -> tuple[NodeIdentity, P
 
     Raises what :func:`~reference_nodes.joining.join.join` raises.
     """
-    draft = home / f".joining-{secrets.token_hex(6)}"
+    staging = home / f".joining-{secrets.token_hex(6)}"
     try:
-        await join(token, draft, name)
+        await join(token, staging, name)
         old = load_cluster(cluster_dir(home)).cluster_id
-        kept = archive(home, old.hex()[:8], [*_nodes_of(home, old), cluster_dir(home)])
-        for directory in (draft / "nodes").iterdir():
+        archived = archive(home, old.hex()[:8], [*_nodes_of(home, old), cluster_dir(home)])
+        for directory in (staging / "nodes").iterdir():
             if not node_dir(home, directory.name).exists():
                 directory.rename(node_dir(home, directory.name))
     finally:
-        shutil.rmtree(draft, ignore_errors=True)
-    return load_identity(home, name), kept
+        shutil.rmtree(staging, ignore_errors=True)
+    return load_identity(home, name), archived
 
 
 def _nodes_of(home: Path, cluster: bytes) -> list[Path]:

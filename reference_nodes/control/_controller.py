@@ -1,8 +1,6 @@
 """Connect the Reconciler to a real node: turn observations into events, and carry out the resulting actions.
 
 The Reconciler is the I/O-free state machine of ``dsdp up`` that decides which models and roles the node should have.
-A `RoleAssignment` is such a role assignment. `SavedState` is the state that survives a restart: `load_state` loads it,
-`save_state` saves it.
 """
 
 from __future__ import annotations
@@ -62,7 +60,7 @@ DOCUMENT_TTL_S = 0.2
 """Seconds for which the status section is cached, since every HTTP response reads it."""
 LIMITED_ROLES_ERROR = "this machine joined with limited roles; change the model on one that has all roles"
 
-Tell = Callable[[str | RoleAssignment | tuple[bool, str]], None]
+NotifyCallback = Callable[[str | RoleAssignment | tuple[bool, str]], None]
 """Displays a line of text, a new role assignment, or (whether sessions survive a machine failure, an explanation)."""
 
 
@@ -76,9 +74,9 @@ def with_part(config: NodeConfig, part: RoleAssignment) -> NodeConfig:
 class Controller:
     """A node's :class:`~reference_nodes.running.Upkeep`. Call ``prepare``, open the node, ``attach`` it and ``run``."""
 
-    def __init__(self, identity: NodeIdentity, settings: UpSettings, tell: Tell) -> None:
+    def __init__(self, identity: NodeIdentity, settings: UpSettings, notify: NotifyCallback) -> None:
         self._directory: Path = identity.directory
-        self._settings, self._tell = settings, tell
+        self._settings, self._notify = settings, notify
         self._writer = StateWriter(settings, self._write_state, self._write_option)
         self._save_problem: Problem | None = None
         self._running = False
@@ -111,7 +109,7 @@ class Controller:
 
     async def attach(self, node: Node) -> None:
         """Inspect the opened node's models, so that :meth:`run` can take charge without a delay."""
-        self._node, self.runner = node, Runner(node, self._settings.compute, self._tell)
+        self._node, self.runner = node, Runner(node, self._settings.compute, self._notify)
         locations = dict.fromkeys(Role, node.config.target) | {Role.DRAFTER: node.config.draft}
         self._initial = await trio.to_thread.run_sync(
             lambda: tuple(self.runner.describe(x, locations[role_of(x)] or "") for x in self.runner.models.all())
@@ -149,8 +147,8 @@ class Controller:
             raise ModelError(LIMITED_ROLES_ERROR)
         state = self.state
         location = state.location(model)
-        elsewhere = {each.name for report in state.peer_members().values() for each in report.models if not each.reason}
-        if location in elsewhere:  # Another machine has the model, perhaps as a local folder.
+        on_peers = {each.name for report in state.peer_members().values() for each in report.models if not each.reason}
+        if location in on_peers:  # Another machine has the model, perhaps as a local folder.
             source = e.Source(location, location, available=False)
         else:
             source = await in_thread(identify, location, self._settings.compute if state.saved.keeps else None)
@@ -193,12 +191,12 @@ class Controller:
 
     def _perform(self, action: e.Action) -> None:
         match action:
-            case e.Notify(news):
-                if isinstance(news, RoleAssignment):
-                    self._node.config = with_part(self._node.config, news)
-                self._tell(news)
-            case e.Save(memory):
-                self._save(memory)
+            case e.Notify(update):
+                if isinstance(update, RoleAssignment):
+                    self._node.config = with_part(self._node.config, update)
+                self._notify(update)
+            case e.Save(saved):
+                self._save(saved)
             case e.Publish(report, preferred):
                 offset = round(time.time() - trio.current_time())
                 models = (replace(each, expires=each.expires and each.expires + offset) for each in report.models)
@@ -225,19 +223,19 @@ class Controller:
             if self._scopes.pop(request, None):
                 self._dispatch(done)
 
-    def _save(self, memory: SavedState) -> None:
+    def _save(self, saved: SavedState) -> None:
         try:
-            self._writer.write(memory, running=self._running)
+            self._writer.write(saved, running=self._running)
         except (OSError, UsageError, ValueError) as error:
             text = f"cannot write {error.filename}: {error.strerror}" if isinstance(error, OSError) else str(error)
             if self._save_problem is None:
-                self._tell(f"warning: {text}. The node keeps trying to save its settings.")
+                self._notify(f"warning: {text}. The node keeps trying to save its settings.")
             self._save_problem = Problem(text)
         else:
             self._save_problem = None
 
-    def _write_state(self, memory: SavedState) -> None:
-        save_state(self._directory, replace(memory, peers=load_state(self._directory).peers))
+    def _write_state(self, saved: SavedState) -> None:
+        save_state(self._directory, replace(saved, peers=load_state(self._directory).peers))
 
     def _write_option(self, model: str) -> None:
         change_options(self._directory, {"model": model})
@@ -282,24 +280,24 @@ class Controller:
             try:
                 await self.wish(model)
             except ModelError as error:
-                self._tell(f"note: the cluster's model was not changed: {error}")
+                self._notify(f"note: the cluster's model was not changed: {error}")
                 write_refusal(self._directory, str(error))
 
     async def _report(self) -> None:
         """Report to the operator when fault tolerance changes, and the speedup from drafting."""
-        told = seen = (False, "")
-        answers, speeds = 0, list[str]()
+        reported = seen = (False, "")
+        finished, speeds = 0, list[str]()
         while True:
             await trio.sleep(ROLE_LINGER_S)  # Do not report the brief absence of a machine that changes roles.
             before, seen = seen, _status.survives(self.state, self._name)
-            if told != seen == before and (told[0] or len(self.state.machines()[0]) >= _status.VOTERS):
-                self._tell(told := seen)
+            if reported != seen == before and (reported[0] or len(self.state.machines()[0]) >= _status.VOTERS):
+                self._notify(reported := seen)
             leader = self._node.host.machine.roles.get(Role.LEADER)
-            if isinstance(leader, Leader) and not leader.sessions and leader.finished != answers:
-                answers, lines = leader.finished, Overview([status_document(self._node)]).speed()
+            if isinstance(leader, Leader) and not leader.sessions and leader.finished != finished:
+                finished, lines = leader.finished, Overview([status_document(self._node)]).speed()
                 previous, speeds = speeds, [re.sub(r" [\d.]+ ", " ", line) for line in lines]
                 for line in lines if speeds != previous else ():
-                    self._tell(f"speed    {line}")
+                    self._notify(f"speed    {line}")
 
     def _name(self, node: str) -> str:
         return machine_name(self._node, parse_node_id(node))

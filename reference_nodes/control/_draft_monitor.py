@@ -58,9 +58,9 @@ async def keep_looking(
     """
     while True:
         await trio.sleep(LOOK_SECONDS)
-        before, (found, better, news) = (found, drafts), await _better_drafter(node, found, drafts)
+        before, (found, better, message) = (found, drafts), await _better_drafter(node, found, drafts)
         if better is not None and await _change(node, better, found.target, compute):
-            say(news)
+            say(message)
             drafts = better
         elif better is not None:
             found = found.noted(better, 0.0)

@@ -81,11 +81,11 @@ def improve(state: NodeState) -> Steps[None]:
     """Replace the draft model if the cost model expects another one to be clearly faster."""
     assert state.saved.found is not None and state.draft_model is not None
     wish = state.saved.wish
-    found, better, news = yield CompareDrafters(state.saved.found, state.draft_model)
+    found, better, message = yield CompareDrafters(state.saved.found, state.draft_model)
     try:
         if better is not None:
             state.draft_model = yield from _load(state, better, found.target, None)
-            state.say(news)
+            state.say(message)
     except ModelError:
         found = found.noted(better, 0.0)
     if found != state.saved.found and wish == state.saved.wish:

@@ -1,7 +1,7 @@
 """The events that the Reconciler takes, and the actions that it returns.
 
 The Reconciler is the I/O-free state machine of ``dsdp up`` that decides which models and roles a node should have.
-A `RoleAssignment` is such a role assignment, and a `Span` is a half-open range of layers. `DraftResults` holds the
+A `Span` is a half-open range of layers. `DraftResults` holds the
 speedups of the draft models for one target, and `SavedState` is the state that is saved for the next start.
 """
 

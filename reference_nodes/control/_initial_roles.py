@@ -1,7 +1,6 @@
 """Carry out the Reconciler's requests before the node opens: choose its initial roles, and download its models.
 
-A `RoleAssignment` is a role assignment: roles, models and layers. `DraftResults` holds the speedups of the candidate
-draft models.
+`DraftResults` holds the speedups of the candidate draft models.
 `FOUNDER` is the set of roles of the machine that creates a cluster. ``settings.read_prompts`` is ``--assist-prefill``.
 """
 
@@ -90,59 +89,59 @@ class Preparation:
                 with suppress(ModelError):
                     forward = await in_thread(forward_here, location, self.settings.compute, say)
                     return forward.seconds if forward.seconds < inf else None
-            case e.Restore(part):
-                models = part.roles, part.model, part.draft_model, self.settings.compute
-                return await _blocking(ensure_models, *models, layers=part.layers)
+            case e.Restore(assignment):
+                models = assignment.roles, assignment.model, assignment.draft_model, self.settings.compute
+                return await _blocking(ensure_models, *models, layers=assignment.layers)
             case e.ChooseRoles(_, model) if model not in (None, self.settings.model):
                 return await replace(self, settings=replace(self.settings, model=model)).run(request)
             case e.ChooseRoles(default_model):
                 joined = self.settings.roles is None and not self.settings.first
-                part, found = await (self._by_trial() if joined else self._as_asked(default_model))
-                return await self._with_prefill(part), found
+                assignment, drafts = await (self._choose_by_benchmark() if joined else self._as_asked(default_model))
+                return await self._with_prefill(assignment), drafts
 
-    async def _by_trial(self) -> tuple[RoleAssignment, DraftResults | None]:
+    async def _choose_by_benchmark(self) -> tuple[RoleAssignment, DraftResults | None]:
         """Choose a joining machine's roles: take layers that the cluster lacks, or else decide by benchmark."""
-        settings, reach = self.settings, (self.identity, self.peers, self.interfaces)
-        nodes = await _peers_in_reach(*reach)
+        settings, network = self.settings, (self.identity, self.peers, self.interfaces)
+        nodes = await _peers_in_reach(*network)
         if stage := await _blocking(missing_part, nodes, settings.model, settings.compute, say):
             return stage, None
-        part, found = await explore(*reach, settings.model, settings.draft_model, settings.compute)
+        assignment, drafts = await explore(*network, settings.model, settings.draft_model, settings.compute)
         if settings.read_prompts:  # The option decides, even if the trial found this machine fit to verify.
-            return replace(part, roles=tuple(role for role in part.roles if role != Role.VERIFIER)), found
-        part = await _blocking(spare_part, part, nodes, settings.model, settings.compute, say)
-        if Role.VERIFIER in part.roles and part.model is not None:
+            return replace(assignment, roles=tuple(role for role in assignment.roles if role != Role.VERIFIER)), drafts
+        assignment = await _blocking(spare_part, assignment, nodes, settings.model, settings.compute, say)
+        if Role.VERIFIER in assignment.roles and assignment.model is not None:
             try:
-                await _blocking(ensure_model, part.model, compute=settings.compute)
+                await _blocking(ensure_model, assignment.model, compute=settings.compute)
             except LOAD_ERRORS as error:  # Placement assigns the model again while the node runs.
-                say(f"note: this machine starts without {part.model}: {error}")
-                part = replace(part, roles=(), why="it could not download the model")
-        return part, found
+                say(f"note: this machine starts without {assignment.model}: {error}")
+                assignment = replace(assignment, roles=(), why="it could not download the model")
+        return assignment, drafts
 
     async def _as_asked(self, default_model: str) -> tuple[RoleAssignment, DraftResults | None]:
         """Use the roles from ``--roles``, or those of a cluster's first machine, and choose models for them."""
-        settings, compute, reach = self.settings, self.settings.compute, (self.identity, self.peers, self.interfaces)
+        settings, compute, network = self.settings, self.settings.compute, (self.identity, self.peers, self.interfaces)
         roles, model = FOUNDER if settings.roles is None else settings.roles, settings.model or default_model
         if Role.DRAFTER in roles and not {Role.VERIFIER, Role.LEADER} & set(roles):
-            model, drafter, found = await drafts_for(*reach, settings.model, settings.draft_model, compute)
-            return chosen(roles, model, drafter), found
+            model, drafter, drafts = await drafts_for(*network, settings.model, settings.draft_model, compute)
+            return chosen(roles, model, drafter), drafts
         if settings.model is None and (settings.limited or not settings.first):
             if {Role.VERIFIER, Role.DRAFTER} & set(roles):
                 model = await self._cluster_model(default_model)
             elif settings.limited:
                 return chosen(roles, None, None), None
-        layers, draft, found = None, settings.draft_model, None
+        layers, draft, drafts = None, settings.draft_model, None
         if settings.roles is None:
             files, layers = await _blocking(whole_or_first, model, compute)
         elif Role.VERIFIER in roles:
             await _blocking(ensure_model, model, compute=compute)
         if Role.DRAFTER in roles and draft is None:
-            draft, found = await _blocking(first_draft, model, None if layers is None else left_beside(), compute)
+            draft, drafts = await _blocking(first_draft, model, None if layers is None else left_beside(), compute)
         if settings.roles is not None:
-            return chosen(roles, model, draft), found
+            return chosen(roles, model, draft), drafts
         if layers is None:
-            return RoleAssignment(FOUNDER, model, draft, "the first machine does everything"), found
+            return RoleAssignment(FOUNDER, model, draft, "the first machine does everything"), drafts
         why = f"it can hold only {told(layers, files)}; the model is available once other machines load the rest"
-        return RoleAssignment(FOUNDER, model, draft, why, layers), found
+        return RoleAssignment(FOUNDER, model, draft, why, layers), drafts
 
     async def _cluster_model(self, default_model: str) -> str:
         """Return the cluster's model. A machine that may lead uses the default if no leader names one."""
@@ -156,12 +155,12 @@ class Preparation:
 
     async def _with_prefill(self, part: RoleAssignment) -> RoleAssignment:
         """Add the layers that ``--assist-prefill`` requests. Without that option, suggest it if it would help."""
-        settings, reach = self.settings, (self.identity, self.peers, self.interfaces)
+        settings, network = self.settings, (self.identity, self.peers, self.interfaces)
         if settings.read_prompts and Role.STAGE not in part.roles:
             check_roles(self.identity.certificate, (Role.STAGE,))
-            model = settings.model or part.model or await served_by_cluster(*reach)
-            return await _blocking(helping, part, model, await _peers_in_reach(*reach), settings.compute)
+            model = settings.model or part.model or await served_by_cluster(*network)
+            return await _blocking(helping, part, model, await _peers_in_reach(*network), settings.compute)
         useful = "" if settings.limited else await _blocking(offer, part, ())
-        if sentence := useful and await _blocking(offer, part, await _peers_in_reach(*reach)):
+        if sentence := useful and await _blocking(offer, part, await _peers_in_reach(*network)):
             say(f"note: {sentence}")
         return part

@@ -116,10 +116,10 @@ class LoadedModels:
         def call(machine: NodeMachine, now: float) -> list[Effect]:
             nonlocal done
             leaving = [self._verifiers.members[n] for n, each in self._targets.items() if _among(each, drop)]
-            harms = any(each.sessions for each in leaving) or (relinks and is_needed(self._node))
+            interrupts = any(each.sessions for each in leaving) or (relinks and is_needed(self._node))
             # The targets' shared lane may be busy with a target that is not being dropped.
             at_work = [each for each in drop if not isinstance(each, Target) or any(one.running for one in leaving)]
-            if (harms and not force) or any(self._node.host.computes(role_of(each)) for each in at_work):
+            if (interrupts and not force) or any(self._node.host.computes(role_of(each)) for each in at_work):
                 return []
             done, effects = True, list[Effect]()
             if roles is not None and relinks:
@@ -152,7 +152,7 @@ class LoadedModels:
     def _drop(self, machine: NodeMachine, loaded: Loaded, now: float) -> list[Effect]:
         host, role = self._node.host, role_of(loaded)
         if isinstance(loaded, Target):
-            self._gather(machine)
+            self._install_router(machine)
             number = next(number for number, each in self._targets.items() if each is loaded)
             del self._targets[number], self._executors.members[number]
             if isinstance(loaded, LoadedHead):
@@ -164,11 +164,11 @@ class LoadedModels:
 
     def _add(self, machine: NodeMachine, loaded: Loaded, now: float) -> list[Effect]:
         node, role = self._node, role_of(loaded)
-        made = role_machine(node.config, machine, role, loaded, node.notary)
+        instance = role_machine(node.config, machine, role, loaded, node.notary)
         if isinstance(loaded, Target):
-            assert isinstance(made, Verifier)
-            self._gather(machine)
-            number, effects = self._verifiers.add(made, () if isinstance(loaded, LoadedHead) else (loaded.offer,), now)
+            assert isinstance(instance, Verifier)
+            self._install_router(machine)
+            number, effects = self._verifiers.add(instance, () if isinstance(loaded, LoadedHead) else (loaded.offer,), now)
             self._targets[number], self._executors.members[number] = loaded, loaded.executor
             # Links negotiate features once, so a feature that this target lacks must be withdrawn before it is offered.
             features = features_of(node.config, self._targets.values())
@@ -180,17 +180,17 @@ class LoadedModels:
         if isinstance(loaded, LoadedDraft) and role in machine.roles:
             effects = self._leave_drafts(machine, loaded, now)
         else:
-            effects = _install_role(machine, role, made, now)
+            effects = _install_role(machine, role, instance, now)
         return effects + machine.perform(role, [Show((loaded.offer,))], now)
 
     def _leave_drafts(self, machine: NodeMachine, loaded: LoadedDraft, now: float) -> list[Effect]:
         """Make the running drafter leave its sessions, and adopt the offer and capacity of ``loaded``."""
         drafter = machine.roles[Role.DRAFTER]
         assert isinstance(drafter, Drafter)
-        room = capacity_of(loaded.backend), sessions_of(loaded.backend, self._node.config.max_drafted)
-        return machine.perform(Role.DRAFTER, drafter.change(loaded.offer, *room, prefix_cache_of(loaded.backend)), now)
+        limits = capacity_of(loaded.backend), sessions_of(loaded.backend, self._node.config.max_drafted)
+        return machine.perform(Role.DRAFTER, drafter.change(loaded.offer, *limits, prefix_cache_of(loaded.backend)), now)
 
-    def _gather(self, machine: NodeMachine) -> None:
+    def _install_router(self, machine: NodeMachine) -> None:
         """Install the multi-target router. This is deferred so that a node with one fixed target has no overhead."""
         if 0 in self._targets and machine.roles[Role.VERIFIER] is not self._verifiers:
             self._verifiers.offers[0] = tuple(each for each in machine.hello.models if each.role == Role.VERIFIER)
@@ -205,11 +205,11 @@ def collect() -> None:
     trim_heap()
 
 
-def _install_role(machine: NodeMachine, role: Role, made: RoleMachine, now: float) -> list[Effect]:
+def _install_role(machine: NodeMachine, role: Role, instance: RoleMachine, now: float) -> list[Effect]:
     """Install a new role machine, and notify it of the existing links."""
-    machine.roles[role] = made
+    machine.roles[role] = instance
     links = [link for link in machine.links.values() if not link.state]
-    return [effect for link in links for effect in machine.perform(role, made.handle(link, now), now)]
+    return [effect for link in links for effect in machine.perform(role, instance.handle(link, now), now)]
 
 
 def role_of(loaded: Loaded) -> Role:

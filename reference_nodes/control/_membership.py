@@ -71,8 +71,8 @@ async def enter(home: Path, name: str, token: str | None) -> Place:
 async def _join_with_token(home: Path, name: str, token: JoinToken) -> Place:
     notes: tuple[str, ...] = ()
     if is_alone(home, name, token):
-        identity, kept = await move(home, name, token)
-        notes = (f"left the cluster created on this machine, which nobody had joined; it is archived in {kept}",)
+        identity, archived = await move(home, name, token)
+        notes = (f"left the cluster created on this machine, which nobody had joined; it is archived in {archived}",)
     else:
         try:
             identity = await join(token, home, name)

@@ -66,7 +66,7 @@ def advise(model: str) -> Advice:
     better = better_than(weights, four, int(SHARE * memory.free_bytes()), reading_rate())
     if not Text(files.path).chats:
         return Advice("text completion only: it was not trained to answer questions", better)
-    return Advice(next((text for most, text in EXPECTED if weights < most), BEST), better)
+    return Advice(next((text for limit, text in EXPECTED if weights < limit), BEST), better)
 
 
 def better_than(weights: int, four: bool, room: int, rate: float) -> Better | None:
@@ -77,14 +77,14 @@ def better_than(weights: int, four: bool, room: int, rate: float) -> Better | No
     :param room: bytes of memory available.
     :param rate: memory bandwidth in bytes per second. Each token reads all weights.
     """
-    now = weights * (FOUR if four else SIXTEEN)
+    current_bytes = weights * (FOUR if four else SIXTEEN)
     for name, count in KNOWN.items():
         for typed, each, size in (
             (name, SIXTEEN, own_bytes({"BF16": count})),
             (name + Q4, FOUR, own_bytes({"BF16": count}, four_bits=True)),
         ):
             if count > 1.5 * weights and size <= room and count * each <= SLOWEST * rate:
-                return Better(typed, size, 0 if _is_here(typed) else int(count * SIXTEEN), count * each / now)
+                return Better(typed, size, 0 if _is_here(typed) else int(count * SIXTEEN), count * each / current_bytes)
     return None
 
 

@@ -1,6 +1,6 @@
 """``--assist-prefill``: a machine with spare memory loads some layers of the model to help prefill long prompts.
 
-It serves them as a pipeline *stage*. A `RoleAssignment` is a machine's role assignment: its roles, models and layers.
+It serves them as a pipeline stage.
 """
 
 from __future__ import annotations

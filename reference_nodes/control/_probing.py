@@ -118,9 +118,9 @@ async def explore(
         if not config.roles:  # Its certificate does not allow requesting a sample response.
             if draft_model is not None:
                 return RoleAssignment((Role.DRAFTER,), name, draft_model, AS_ASKED), None
-            likely = partial(first_draft, name, compute=compute, apart=True)
-            draft, guess = await trio.to_thread.run_sync(likely, abandon_on_cancel=True)
-            return RoleAssignment((Role.DRAFTER,), name, draft, AS_ASKED), guess
+            choose_draft = partial(first_draft, name, compute=compute, apart=True)
+            draft, estimates = await trio.to_thread.run_sync(choose_draft, abandon_on_cancel=True)
+            return RoleAssignment((Role.DRAFTER,), name, draft, AS_ASKED), estimates
         say(f"generating {TOKENS} sample tokens with {served}, to benchmark draft models against them")
         contract = make_contract(
             (vocabulary.size, vocabulary.digest),
@@ -129,17 +129,17 @@ async def explore(
             stop_tokens=vocabulary.stop_tokens,
             model=served if len(offered) > 1 else "",
         )
-        heard = SampleProgress()
+        display = SampleProgress()
         try:
-            done = await generate(node, contract, max_drafters=0, leader=link.peer_id, show=heard)
+            done = await generate(node, contract, max_drafters=0, leader=link.peer_id, show=display)
         finally:
-            heard.progress.finish()
+            display.progress.finish()
         await node.reports.gather()
         cluster = _from_load((node.reports.of(link) or PeerReport()).load, served)
-    said = SampleResponse(contract, tuple(done.tokens))
+    sample = SampleResponse(contract, tuple(done.tokens))
     # A leader with limited roles does not choose which weights this machine loads (clause PL-3).
-    elsewhere = model is None and (name != served or link.certified is not None)
-    trial = RoleProbe(name, served, elsewhere, said, seconds_per_token(done), cluster, compute)
+    weights_unavailable = model is None and (name != served or link.certified is not None)
+    trial = RoleProbe(name, served, weights_unavailable, sample, seconds_per_token(done), cluster, compute)
     costs = await trio.to_thread.run_sync(trial.run, draft_model, drafts_only, abandon_on_cancel=True)
     gains = gains_of(costs)
     found = None if draft_model else DraftResults.of(name, gains.items(), tried=True)
@@ -202,15 +202,15 @@ async def drafts_for(
     if model is not None and draft_model is not None:
         return model, draft_model, None
     try:
-        part, found = await explore(identity, peers, interfaces, model, draft_model, compute, drafts_only=True)
+        assignment, found = await explore(identity, peers, interfaces, model, draft_model, compute, drafts_only=True)
     except NoLeader as error:
         if model is None:
             raise
         say(f"note: {error} Choosing a draft model for {model} by estimate instead.")
         return (model, *await trio.to_thread.run_sync(first_draft, model, abandon_on_cancel=True))
-    if part.model is None or part.draft_model is None:
+    if assignment.model is None or assignment.draft_model is None:
         raise ModelError("no draft model suits the cluster's target model: specify both --model and --draft-model")
-    return part.model, part.draft_model, found
+    return assignment.model, assignment.draft_model, found
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,8 +238,8 @@ class RoleProbe:
         else:
             besides = self.cluster.drafting
             tried = survey(self.name, self.said, self.compute, say, ensure_model, served=self.served, besides=besides)
-        alone = drafts_only or self.elsewhere
-        here = Forward(inf, ()) if alone else forward_here(self.name, self.compute, say)
+        skip_target = drafts_only or self.elsewhere
+        here = Forward(inf, ()) if skip_target else forward_here(self.name, self.compute, say)
         return weigh(self.there, here, tried, self.cluster)
 
 

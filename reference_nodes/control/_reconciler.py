@@ -1,6 +1,6 @@
 """The state machine of ``dsdp up``: events in, actions out. It does no I/O, so the simulator runs it too.
 
-Machines agree on one desired model (``saved.wish``). On each, a placement controller (``steward``) decides which of its
+Machines agree on one desired model (``saved.wish``). On each, a placement controller decides which of its
 layers the machine should hold (``holds``, or its *share*), given its memory capacity (``room``). A split model has a
 *head* with the first layers, and *stages* with the rest. A *part* is a machine's role assignment. A job (`Steps`) is a
 generator that yields I/O requests, and is resumed with their results.
@@ -122,11 +122,11 @@ class Reconciler:
         seen = self.observed
         assert seen is not None
         state, linked = self.state, {x.hello.node_id: (x, inf) for x in seen.peers if x.report and x.report.node}
-        away = {node: (x, min(until, state.now + RELINK_S)) for node, (x, until) in self._members.items()}
-        away = {node: each for node, each in away.items() if node not in linked and not state.reached(each[1])}
-        self._members = linked | away
-        peers = [*(peer for peer in seen.peers if peer.hello.node_id not in away), *(x for x, _ in away.values())]
-        state.seen = replace(seen, peers=tuple(peers)) if away else seen
+        relinking = {node: (x, min(until, state.now + RELINK_S)) for node, (x, until) in self._members.items()}
+        relinking = {node: each for node, each in relinking.items() if node not in linked and not state.reached(each[1])}
+        self._members = linked | relinking
+        peers = [*(peer for peer in seen.peers if peer.hello.node_id not in relinking), *(x for x, _ in relinking.values())]
+        state.seen = replace(seen, peers=tuple(peers)) if relinking else seen
 
     # ------------------------------------------------------------ jobs
 
@@ -189,10 +189,10 @@ class Reconciler:
             self._start("fetch", self._fetch(), lambda: self._goal() == goal)
         self._change_models()
         order = [*preferred(each for each in machines if not each.fixed), *(each.id for each in machines if each.fixed)]
-        if (news := e.Publish(state.report(), () if state.saved.pinned else tuple(order))) == self._published:
+        if (publish := e.Publish(state.report(), () if state.saved.pinned else tuple(order))) == self._published:
             return False
-        self._published = news
-        state.actions.append(news)
+        self._published = publish
+        state.actions.append(publish)
         return True
 
     def _fetch(self) -> Steps[None]:
@@ -239,7 +239,7 @@ class Reconciler:
             del state.since["compare"]
             self._start("models", _drafting.improve(state), lambda: self._goal() == goal)
         elif not pending and not surplus:
-            self._record_part()
+            self._record_assignment()
 
     def _needs_share(self) -> bool:
         """Evicted layers are reloaded when a request needs them, or when the other models have been unloaded."""
@@ -334,7 +334,7 @@ class Reconciler:
 
     # ------------------------------------------------------------ state for the next start
 
-    def _record_part(self) -> None:
+    def _record_assignment(self) -> None:
         """Save and announce the machine's role assignment once it is stable."""
         state, before, holds = self.state, self.state.part, self.state.holds
         if state.serving_since is None or state.model is None or any(x < inf for _, x in self._members.values()):

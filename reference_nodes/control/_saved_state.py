@@ -80,25 +80,25 @@ def is_damaged(directory: Path) -> bool:
 
 def _read(directory: Path) -> SavedState | None:
     try:
-        found = json.loads((directory / FILE).read_text("utf-8"))
-        if found["v"] != VERSION:
+        data = json.loads((directory / FILE).read_text("utf-8"))
+        if data["v"] != VERSION:
             return None
-        part = found["part"] and _part(found["part"])
-        wish, asked, rollback = found.get("wish"), found.get("asked"), found.get("rollback")
+        part = data["part"] and _parse_assignment(data["part"])
+        wish, asked, rollback = data.get("wish"), data.get("asked"), data.get("rollback")
         return SavedState(
             part,
-            tuple(map(str, found["peers"])),
-            _found(found.get("found")),
-            wish and _desired(wish),
-            {name: str(model) for name, model in found.get("sources", {}).items()},
-            bool(found.get("keeps")),
+            tuple(map(str, data["peers"])),
+            _parse_draft_results(data.get("found")),
+            wish and _parse_desired(wish),
+            {name: str(model) for name, model in data.get("sources", {}).items()},
+            bool(data.get("keeps")),
             asked and dict(asked),
-            bool(found.get("pinned", part and part.why == AS_ASKED)),  # Up to 0.4.0, only this text said so.
-            rollback and Rollback(_desired(rollback["desired"]), rollback["source"]),
-            int(found.get("abandoned", 0)),
-            found.get("typed_model"),
-            bool(found.get("stale_option")),
-            found.get("weights"),
+            bool(data.get("pinned", part and part.why == AS_ASKED)),  # Up to 0.4.0, only this text said so.
+            rollback and Rollback(_parse_desired(rollback["desired"]), rollback["source"]),
+            int(data.get("abandoned", 0)),
+            data.get("typed_model"),
+            bool(data.get("stale_option")),
+            data.get("weights"),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return None
@@ -134,17 +134,17 @@ def remembered(base: Path, target: str) -> list[Draft]:
     return [draft for draft in drafts if draft.tried or draft.brought]
 
 
-def _part(found: dict[str, Any]) -> RoleAssignment:
+def _parse_assignment(found: dict[str, Any]) -> RoleAssignment:
     roles = tuple(Role[str(name).upper()] for name in found["roles"])
     layers = found.get("layers")  # earlier versions had none
     return RoleAssignment(roles, found["model"], found["draft_model"], str(found["why"]), layers and str(layers))
 
 
-def _desired(found: dict[str, Any]) -> DesiredModel:
+def _parse_desired(found: dict[str, Any]) -> DesiredModel:
     return DesiredModel(int(found["stamp"]), str(found["model"]), bytes.fromhex(found.get("weights", "")).hex())
 
 
-def _found(found: dict[str, Any] | None) -> DraftResults | None:
+def _parse_draft_results(found: dict[str, Any] | None) -> DraftResults | None:
     if found is None:
         return None
     return DraftResults(str(found["target"]), tuple(Draft(**draft) for draft in found["drafts"]))

@@ -119,9 +119,9 @@ class NodeState:
     def say(self, text: str) -> None:
         self.actions.append(Notify(text))
 
-    def save(self, memory: SavedState) -> None:
-        self.saved = memory
-        self.actions.append(Save(memory))
+    def save(self, saved: SavedState) -> None:
+        self.saved = saved
+        self.actions.append(Save(saved))
 
     def fail(self, name: str, error: object, cooldown: float) -> None:
         """Report that a model cannot be loaded here, so that another machine may try."""

@@ -52,5 +52,5 @@ def speedups(
 
 
 def _work(candidate: Candidate) -> float:
-    """Return the relative cost of a draft token: weight bytes read, times ``WRITING`` if its tokens are mapped."""
+    """Return the relative cost of a draft token: weight bytes read, times a slowdown if its tokens are mapped."""
     return 0.0 if candidate.size is None else candidate.size.read * (1.0 if candidate.same_words else WRITING)

@@ -73,19 +73,19 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
     size, text = size_of(served or target), text_of(target)
     found: dict[str, Candidate] = {}
 
-    def add(name: str, its: Size | None, match: Match = Match.EQUAL, claimed: bool = True, **more: bool) -> None:
-        """Add a model of size ``its``, unless it is already listed or too large to speed up the target.
+    def add(name: str, draft_size: Size | None, match: Match = Match.EQUAL, claimed: bool = True, **more: bool) -> None:
+        """Add a model of size ``draft_size``, unless it is already listed or too large to speed up the target.
 
         ``claimed``: whether the names suggest that it has the target's vocabulary.
         """
         itself = published(name) == published(served or target)
-        if its is None or published(name) in map(published, found) or not _small(its, size, itself):
+        if draft_size is None or published(name) in map(published, found) or not _small(draft_size, size, itself):
             return
         same_words = match is Match.EQUAL or (claimed and match is Match.UNKNOWN)
         related = same_words or (claimed and match is Match.SIMILAR)
-        candidate = Candidate(name, its, same_words=same_words, related=related, **more)
-        right = acceptance(its, size, same_words=related, itself=itself)
-        found[name] = _with_estimates(candidate, size, AGREEMENT.get((published(served or target), name), right))
+        candidate = Candidate(name, draft_size, same_words=same_words, related=related, **more)
+        rate = acceptance(draft_size, size, same_words=related, itself=itself)
+        found[name] = _with_estimates(candidate, size, AGREEMENT.get((published(served or target), name), rate))
 
     # The target's own 4-bit copy can draft for it, if the built-in engine can quantize it.
     if not options and served in ("", target) and text is not None and judged(text).kind == "llama":
@@ -97,15 +97,15 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
     for member in () if family is None else family.members:
         name = as_drafter(member.form(gguf))
         bits = FOUR_BITS if name.endswith(Q4) or name == member.gguf else HALF
-        its = Size(member.parameters, member.active or member.parameters, bits)
+        draft_size = Size(member.parameters, member.active or member.parameters, bits)
         if meant(name, found) is None:  # a local GGUF model is listed under its file name
-            its = (size_of(name) if is_here(name) else None) or its
-            add(name, its, compare(name, text), member.same_words, fetched=is_here(name), gated=member.gated)
+            draft_size = (size_of(name) if is_here(name) else None) or draft_size
+            add(name, draft_size, compare(name, text), member.same_words, fetched=is_here(name), gated=member.gated)
     if text is not None or is_of_the_hub(target):
         add(ANY, size_of(ANY), compare(ANY, text), claimed=False, fetched=is_here(ANY))
     ranked = sorted(found.values(), key=lambda each: (not each.same_words, -each.expected))
-    right = acceptance(None, size, same_words=True)
-    return [*ranked, *(_with_estimates(Candidate(name), size, right) for name in REPEATS)]
+    rate = acceptance(None, size, same_words=True)
+    return [*ranked, *(_with_estimates(Candidate(name), size, rate) for name in REPEATS)]
 
 
 def fetch_tokenizers(target: str, served: str = "") -> None:
@@ -116,13 +116,13 @@ def fetch_tokenizers(target: str, served: str = "") -> None:
                 fetch_tokenizer(each.name)
 
 
-def _with_estimates(candidate: Candidate, target: Size | None, right: float) -> Candidate:
-    """Return ``candidate`` with its speedups estimated from the acceptance rate ``right``."""
+def _with_estimates(candidate: Candidate, target: Size | None, rate: float) -> Candidate:
+    """Return ``candidate`` with its speedups estimated from the acceptance rate ``rate``."""
     apart, together = (
-        estimate(candidate.size, target, right, same_words=candidate.same_words, shared=shared)
+        estimate(candidate.size, target, rate, same_words=candidate.same_words, shared=shared)
         for shared in (False, True)
     )
-    return replace(candidate, expected=apart, shared=together, acceptance=right)
+    return replace(candidate, expected=apart, shared=together, acceptance=rate)
 
 
 def _small(draft: Size, target: Size | None, itself: bool) -> bool:

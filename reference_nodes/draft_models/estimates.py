@@ -31,9 +31,9 @@ model with AT times the target's parameters, and rises by PER_E for each factor 
 BY_TEXT, WRITING = 0.5, 1.2
 """Acceptance rate and slowdown factor for a draft model with a different vocabulary. The rate is set below
 SmolLM3's, whose training data resembles SmolLM2's. Mapping and its extra forward passes make each draft token take
-WRITING times as long."""
+that many times as long."""
 TEXT_AT = 135e6
-"""Parameters of the drafter behind BY_TEXT. Larger drafters are assumed to improve at the rate PER_E."""
+"""Parameters of the drafter behind that rate. Larger drafters are assumed to improve at the rate PER_E."""
 REPEATS = 0.1
 """Effective acceptance rate of ``ngram``. The measured rate is 0.2, but its hits come in long runs or not at all."""
 BYTES_PER_SECOND, SLOW = 2e10, 5e9
@@ -84,8 +84,8 @@ def estimate(
 ) -> float:
     """Estimate the speedup from a draft model with acceptance rate ``right``, if both models run on similar CPUs."""
     seconds = _seconds(draft) * (1.0 if same_words else WRITING)
-    there = _seconds(target) if target is not None and target.read else 10 * seconds
-    return speedup(DraftCost(right, seconds), there, rows_of(target), shared=shared)
+    target_s = _seconds(target) if target is not None and target.read else 10 * seconds
+    return speedup(DraftCost(right, seconds), target_s, rows_of(target), shared=shared)
 
 
 def _seconds(size: Size | None) -> float:

@@ -58,12 +58,12 @@ def forecast(target: ModelFiles, size: Size | None, compute: Compute) -> Forward
         raise ModelError(f"{target.name}: cannot determine the model's size from its configuration")
     on_gpu = choice.on_gpu or float(compute.device not in PROCESSOR)  # try an explicit device, to report its error
     engine = OWN if choice.engine == LLAMA_CPP and not on_gpu else choice.engine  # the built-in engine needs no probe
-    four = size.bits < (FOUR_BITS + HALF) / 2 and engine != TORCH  # whether the dummy model gets 4-bit weights
+    quantized = size.bits < (FOUR_BITS + HALF) / 2 and engine != TORCH  # whether the dummy model gets 4-bit weights
     seconds = np.zeros(MAX_DRAFTS + 1)
     with tempfile.TemporaryDirectory(prefix="dsdp-", ignore_cleanup_errors=True) as folder:
         each = max(size.active - size.head, size.layers) // size.layers
-        computed = write_dummy(Path(folder), size.hidden, each, size.layers) * (FOUR_BITS if four else HALF) / 8
-        files = dummy_for(engine, Path(folder), four)
+        computed = write_dummy(Path(folder), size.hidden, each, size.layers) * (FOUR_BITS if quantized else HALF) / 8
+        files = dummy_for(engine, Path(folder), quantized)
         for device, share in ((compute.device, on_gpu), ("cpu", 1 - on_gpu)):
             if share:
                 found = _measure(_load_dummy(files, replace(compute, engine=engine, device=device)))
@@ -104,10 +104,10 @@ def curve(some: Mapping[int, float]) -> tuple[float, ...]:
 def _seconds(backend: TargetBackend, drafts: int) -> float:
     """Return the median seconds of a forward pass with ``drafts`` extra rows, using a new session for each pass."""
     times = []
-    for look in range(1 + LOOKS):
+    for run in range(1 + LOOKS):
         begin = time.perf_counter()
-        (rows,) = backend.score([TreeRequest((drafts, look), (0,), (0,) * drafts, range(drafts))])
+        (rows,) = backend.score([TreeRequest((drafts, run), (0,), (0,) * drafts, range(drafts))])
         rows.row(drafts)
         times.append(time.perf_counter() - begin)
-        backend.release((drafts, look))  # otherwise the time would include llama.cpp allocating a cache per session
+        backend.release((drafts, run))  # otherwise the time would include llama.cpp allocating a cache per session
     return statistics.median(times[1:])

@@ -37,17 +37,17 @@ def usual(target: str, *, apart: bool = False, without: Container[str] = ()) -> 
         return one.expected if apart else one.shared
 
     found = [each for each in candidates(target) if each.name not in without]
-    heavy = _prefer_related([each for each in found if each.size is not None and gain(each) > 1.0], gain)
-    here = [each for each in heavy if each.fetched]
+    with_weights = _prefer_related([each for each in found if each.size is not None and gain(each) > 1.0], gain)
+    local = [each for each in with_weights if each.fetched]
     # Skip gated models: `survey` can fall back to another model if a download is refused, but this function cannot.
-    away = [each for each in heavy if not each.fetched and not each.gated]
-    best = max(here, key=gain, default=None)
-    if away and (best is None or max(map(gain, away)) >= FETCHING * gain(best)):
+    remote = [each for each in with_weights if not each.fetched and not each.gated]
+    best = max(local, key=gain, default=None)
+    if remote and (best is None or max(map(gain, remote)) >= FETCHING * gain(best)):
         # On the target's machine, a large draft model may be clearly slower overall despite the best acceptance rate.
-        enough = max(map(gain, away)) / FETCHING
-        best = _smallest([each for each in away if gain(each) >= enough])
-    light = [each.name for each in found if each.size is None]
-    return [best.name, *light] if best else light
+        enough = max(map(gain, remote)) / FETCHING
+        best = _smallest([each for each in remote if gain(each) >= enough])
+    weightless = [each.name for each in found if each.size is None]
+    return [best.name, *weightless] if best else weightless
 
 
 def survey(
@@ -90,39 +90,39 @@ def try_all(names: Sequence[str], target: str, said: SampleResponse, compute: Co
 
 def shortlist(found: Sequence[Candidate]) -> list[str]:
     """Return the local models to benchmark, most promising first, followed by a drafter without weights."""
-    here = [candidate for candidate in found if candidate.fetched]
-    heavy = sorted((each for each in here if each.size is not None), key=lambda each: -each.expected)
-    light = [each for each in here if each.size is None]
-    return [each.name for each in (*heavy[:MAX_SHORTLIST], *(light[:1] if light[0].name in REPEATS else light))]
+    local = [candidate for candidate in found if candidate.fetched]
+    with_weights = sorted((each for each in local if each.size is not None), key=lambda each: -each.expected)
+    weightless = [each for each in local if each.size is None]
+    return [each.name for each in (*with_weights[:MAX_SHORTLIST], *(weightless[:1] if weightless[0].name in REPEATS else weightless))]
 
 
 def worth_fetching(found: Sequence[Candidate]) -> list[Candidate]:
     """Return the models not yet downloaded that should clearly beat the local ones, in order of preference."""
     best = max((each.expected for each in _prefer_related(found) if each.fetched and each.size), default=1.0)
-    away = [each for each in found if not each.fetched and each.expected >= FETCHING * best]
+    remote = [each for each in found if not each.fetched and each.expected >= FETCHING * best]
     ranked = []
-    while away:
-        ranked.append(_smallest(_prefer_related(away)))
-        away.remove(ranked[-1])
+    while remote:
+        ranked.append(_smallest(_prefer_related(remote)))
+        remote.remove(ranked[-1])
     return ranked
 
 
 def _prefer_related(
-    some: Sequence[Candidate], gain: Callable[[Candidate], float] = lambda each: each.expected
+    options: Sequence[Candidate], gain: Callable[[Candidate], float] = lambda each: each.expected
 ) -> list[Candidate]:
     """Drop unrelated models that are estimated to be worse than a related one, however small or local they are.
 
     Their estimates hold for English at best.
     """
-    available = [each for each in some if each.related and each.size and (each.fetched or not each.gated)]
+    available = [each for each in options if each.related and each.size and (each.fetched or not each.gated)]
     threshold = max(map(gain, available), default=0.0)
-    return [each for each in some if each.related or gain(each) > threshold]
+    return [each for each in options if each.related or gain(each) > threshold]
 
 
-def _smallest(some: Sequence[Candidate]) -> Candidate:
+def _smallest(options: Sequence[Candidate]) -> Candidate:
     """Return the smallest candidate whose estimated speedup is close to the best."""
-    enough = max(each.expected for each in some) / FETCHING
-    near = [each for each in some if each.expected >= enough]
+    enough = max(each.expected for each in options) / FETCHING
+    near = [each for each in options if each.expected >= enough]
     return min(near, key=lambda each: each.size.parameters if each.size else 0)
 
 

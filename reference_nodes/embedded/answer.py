@@ -70,7 +70,7 @@ class Answer:
         self._thread, self._request = thread, request
         self._mailbox: Mailbox[_Item] = Mailbox()
         self._scope = trio.CancelScope()
-        self._asked: NodeThread | None = None
+        self._running_in: NodeThread | None = None
         self._process = 0
         """ID of the process that sent the request."""
         self._over = False
@@ -101,8 +101,8 @@ class Answer:
     async def _aiter(self) -> AsyncIterator[str]:
         try:
             if not self._over:
-                await in_thread(self._ask)
-            while self._comes():
+                await in_thread(self._send_request)
+            while self._has_more():
                 if pieces := pieces_of(self._take(await self._mailbox.aget())):
                     yield "".join(text for text, _ in pieces)
         finally:
@@ -117,8 +117,8 @@ class Answer:
         """Like :meth:`pieces`, but include reasoning and tool calls. Each part has ``kind``, ``text``, ``origin``."""
         try:
             if not self._over:
-                self._ask()
-            while self._comes():
+                self._send_request()
+            while self._has_more():
                 if parts := self._take(self._mailbox.get()):
                     yield parts
         finally:
@@ -133,19 +133,19 @@ class Answer:
     def close(self) -> None:
         """Cancel the response if it is still running. The text received so far is kept."""
         self._over = True
-        if self._asked is not None and self._asked.alive:
-            self._asked.soon(self._scope.cancel)
+        if self._running_in is not None and self._running_in.alive:
+            self._running_in.soon(self._scope.cancel)
 
-    def _comes(self) -> bool:
+    def _has_more(self) -> bool:
         """Return whether more items will arrive. Raises UsageError in a process forked after the request."""
         if not self._over and self._process != os.getpid():
             raise UsageError("a forked process cannot read a response requested before the fork: send a new request")
         return not self._over
 
-    def _ask(self) -> None:
-        if self._asked is None:
-            self._asked, self._process = self._thread(), os.getpid()
-            self._asked.start(self._answer, self._asked)
+    def _send_request(self) -> None:
+        if self._running_in is None:
+            self._running_in, self._process = self._thread(), os.getpid()
+            self._running_in.start(self._answer, self._running_in)
 
     def _take(self, item: _Item) -> tuple[OutputPart, ...]:
         match item:

@@ -54,9 +54,9 @@ class Cluster:
     ) -> None:
         self._peers, self._model, self._home, self._name = tuple(peers), model, home, name
         self._interfaces, self._mdns, self._wait = tuple(interfaces), mdns, wait
-        self._unopened()
+        self._reset()
 
-    def _unopened(self) -> None:
+    def _reset(self) -> None:
         self._opening = threading.Lock()
         self._thread: NodeThread | None = None
         _ALL.add(self)
@@ -137,9 +137,9 @@ class Cluster:
         stops = (stop,) if isinstance(stop, str) else tuple(stop)
         if not all(stops):
             raise UsageError("a stop string is empty")
-        for name, count, most in (("drafters", drafters, MAX_DRAFTERS), ("followers", followers, MAX_FOLLOWERS)):
-            if type(count) is not int or not 0 <= count <= most:
-                raise UsageError(f"{name} = {count!r}: must be a whole number in 0..{most}")
+        for name, count, limit in (("drafters", drafters, MAX_DRAFTERS), ("followers", followers, MAX_FOLLOWERS)):
+            if type(count) is not int or not 0 <= count <= limit:
+                raise UsageError(f"{name} = {count!r}: must be a whole number in 0..{limit}")
         if reasoning_budget is not None and (type(reasoning_budget) is not int or reasoning_budget < 0):
             raise UsageError(f"reasoning_budget = {reasoning_budget!r}: must be a whole number from 0, or None")
         messages: tuple[Message, ...] = ()
@@ -232,7 +232,7 @@ _ALL: WeakSet[Cluster] = WeakSet()
 def _reset_after_fork() -> None:
     """Reset every cluster after a fork: the child has no node thread, and an inherited lock would stay held."""
     for cluster in list(_ALL):
-        cluster._unopened()
+        cluster._reset()
 
 
 if hasattr(os, "register_at_fork"):  # Not available on Windows.

@@ -48,13 +48,13 @@ def drafts_in(rows: np.ndarray, ends: np.ndarray, history: np.ndarray, most: int
         it matches the tokens sampled since its base position.
     """
     lengths = history.shape[1]
-    said = ends - rows[:, BASE]  # tokens that the engine has sampled since the chain's base position
-    known = (said >= 0) & (said <= lengths)
-    said = np.where(known, said, 0)
+    sampled = ends - rows[:, BASE]  # tokens that the engine has sampled since the chain's base position
+    known = (sampled >= 0) & (sampled <= lengths)
+    sampled = np.where(known, sampled, 0)
     # Each row's window of `lengths` tokens before its next draft, and `most` from there on.
-    starts = np.arange(len(rows)) * rows.shape[1] + TOKENS + said
+    starts = np.arange(len(rows)) * rows.shape[1] + TOKENS + sampled
     window = rows.take(starts[:, None] + np.arange(-lengths, most), mode="clip")
-    behind = np.arange(lengths) < lengths - said[:, None]  # columns from before the chain
+    behind = np.arange(lengths) < lengths - sampled[:, None]  # columns from before the chain
     agree = ((window[:, :lengths] == history) | behind).all(1)
-    counts = np.where(known & agree, rows[:, COUNT] - said, 0)
+    counts = np.where(known & agree, rows[:, COUNT] - sampled, 0)
     return window[:, lengths:], counts.clip(0, most)

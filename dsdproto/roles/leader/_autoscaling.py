@@ -1,6 +1,6 @@
 """Collect verifier measurements and report how many workers the load needs (:mod:`dsdproto._scheduler.autoscaling`).
 
-``leader.needs`` holds a capacity model for each target model. A *seat* is a verifier's state in one session; its
+``leader.needs`` holds a capacity model for each target model. A verifier handle's
 ``place`` is the session's position in that verifier's queue, or 0. In a load report, ``room`` counts free sessions.
 """
 
@@ -35,28 +35,28 @@ def drafters_needed(leader: LeaderState) -> float:
     return sum([session.max_drafters > 0 for session in leader.sessions.values()]) / tuning.SESSIONS_PER_DRAFTER
 
 
-def computed(leader: LeaderState, session: Session, seat: VerifierHandle, verdict: Verdict, now: float) -> None:
+def computed(leader: LeaderState, session: Session, verifier: VerifierHandle, verdict: Verdict, now: float) -> None:
     """Record the limits and the prefill that a verdict shows."""
-    need, said = _need(leader, session), leader.links[seat.key[0]].load
-    if said is not None and said.room:
-        need.places = said.sessions + said.room
+    capacity, report = _capacity_model(leader, session), leader.links[verifier.key[0]].load
+    if report is not None and report.room:
+        capacity.places = report.sessions + report.room
     if session.rounds == 1 and not session.view:  # After a takeover, the prompt is not new load.
-        need.read(len(session.contract.prompt) - session.cached, now)
-    need.widest = max(seat.max_nodes + 1, verdict.rows or 0, need.widest)
+        capacity.read(len(session.contract.prompt) - session.cached, now)
+    capacity.widest = max(verifier.max_nodes + 1, verdict.rows or 0, capacity.widest)
 
 
 def waits(leader: LeaderState, session: Session, link: int) -> None:
     """Record the load of the verifier on ``link``, which is full and has queued the session."""
-    there, said = leader.served_at(link), leader.links[link].load
-    inside = [each for each in there if each.verifier is not None and each.verifier.ready and not each.verifier.place]
-    if inside:
+    assigned, report = leader.served_at(link), leader.links[link].load
+    admitted = [each for each in assigned if each.verifier is not None and each.verifier.ready and not each.verifier.place]
+    if admitted:
         # Assume that other leaders' sessions have the same sizes, and that the same fraction of them is queued.
-        times = 1.0 if said is None else max(1.0, said.sessions / len(there))
-        tokens = sum([each.chain.position for each in inside])
-        _need(leader, session).full = Load(round(times * len(inside)), round(times * tokens))
+        scale = 1.0 if report is None else max(1.0, report.sessions / len(assigned))
+        tokens = sum([each.chain.position for each in admitted])
+        _capacity_model(leader, session).full = Load(round(scale * len(admitted)), round(scale * tokens))
 
 
-def _need(leader: LeaderState, session: Session) -> CapacityModel:
+def _capacity_model(leader: LeaderState, session: Session) -> CapacityModel:
     """Return the capacity model of the session's target, creating it if needed."""
     return touch(leader.needs, _target(leader, session), CapacityModel, tuning.MAX_VERIFIERS)
 

@@ -29,14 +29,14 @@ def offered(verifier: Peer, session: Session) -> int:
 
 def wanted(verifier: Peer, session: Session, seat: VerifierHandle, planner: DraftPlanner) -> int:
     """Return the number of guesses to request in the next VERIFY."""
-    most = min(offered(verifier, session), seat.max_nodes)
-    if not most or not session.max_drafters or not _number(verifier, session):
+    limit = min(offered(verifier, session), seat.max_nodes)
+    if not limit or not session.max_drafters or not _drafter_number(verifier, session):
         return 0
     cost, policy = verifier.cost_of(session.model), verifier.heads.setdefault(session.model, DraftHeadStats())
-    return policy.count(planner.rounds(most), cost.price, planner.budget)
+    return policy.count(planner.rounds(limit), cost.price, planner.budget)
 
 
-def _number(verifier: Peer, session: Session) -> int:
+def _drafter_number(verifier: Peer, session: Session) -> int:
     """Return the draft head's drafter number, allocating one if needed, or 0 if none is left (clause S-18)."""
     number = len(session.entries) + 1
     if verifier.node_id not in session.heads and number <= MAX_DRAFTER_NUMBER:
@@ -66,7 +66,7 @@ def check(session: Session, asked: int, verdict: Verdict) -> None:
 
 
 def take(
-    verifier: Peer, session: Session, seat: VerifierHandle, tokens: tuple[int, ...], verdict: Verdict, asked: int
+    verifier: Peer, session: Session, seat: VerifierHandle, tokens: tuple[int, ...], verdict: Verdict, requested: int
 ) -> None:
     """Score the previous guesses against a verdict's ``tokens``, and add its new guesses to the re-rooted trie."""
     earlier, seat.guesses = seat.guesses, ()
@@ -79,7 +79,7 @@ def take(
         if guess.token != token:
             break
     if not verdict.guesses:
-        if asked and verdict.finish is None and not verdict.forced:
+        if requested and verdict.finish is None and not verdict.forced:
             policy.declined()
         return
     # Skip the first round's time, which includes the draft head's prefill.

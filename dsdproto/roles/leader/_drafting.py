@@ -1,7 +1,7 @@
 """Apply the draft planner to sessions: feed it measurements, and turn its decisions into credit (L-19, L-21).
 
 *Credit* is the number of draft tokens that a drafter may have outstanding; with none, it is paused (``rests``). A
-*seat* is one worker's state in one session, and its ``key`` is (link, channel). ``LOCAL_NEAR`` is the link to the
+worker's ``key`` is (link, channel). ``LOCAL_NEAR`` is the link to the
 leader's own node. A *guest* is a user's device that drafts only for that user's sessions. A *trial* runs a drafting
 mode for a few rounds only to measure it. Targets faster than ``tuning.MIN_PASS_S`` are not planned for.
 """
@@ -97,18 +97,18 @@ def _remote(session: Session) -> list[DrafterHandle]:
 # ---------------------------------------------------------------- measuring
 
 
-def time_forward(leader: LeaderState, session: Session, seat: VerifierHandle, verdict: Verdict, seconds: float) -> None:
+def time_forward(leader: LeaderState, session: Session, verifier: VerifierHandle, verdict: Verdict, seconds: float) -> None:
     """Record the duration of a forward pass whose rows were all computed. ``seconds``: since its VERIFY."""
     planner, state = planner_of(leader, session), session.drafting
     drafters = [each for each in session.drafters.values() if not each.rests and not each.takes_turns]
     running = tuple(sorted({_contender(session, each) for each in drafters}))
     # A paused drafter finishes its step first, and a verifier's first pass includes the end of the prefill.
     settled, state.running = set(state.running) <= set(running), running
-    served = leader.links[seat.key[0]].served
-    if seat.round % tuning.CONTEXT_ROUNDS == 2:  # A sample keeps the work per round constant.
+    served = leader.links[verifier.key[0]].served
+    if verifier.round % tuning.CONTEXT_ROUNDS == 2:  # A sample keeps the work per round constant.
         contexts = [each.chain.position for each in islice(served.values(), tuning.CONTEXT_ROUNDS)]
         planner.forward.set_context(sum(contexts) // len(contexts))
-    if seat.round == 1:
+    if verifier.round == 1:
         if len(served) == 1:  # Otherwise there was no pause, and a longer pass shows the cost of the new rows.
             planner.forward.expect_new_level()
     # Every session in a batch reports the same pass, which counts once.
@@ -116,7 +116,7 @@ def time_forward(leader: LeaderState, session: Session, seat: VerifierHandle, ve
         seconds -= ((verdict.queue_us or 0) + (verdict.guess_us or 0)) / 1e6
         planner.observe_round(verdict.rows, verdict.compute_us / 1e6, max(seconds, 0.0), leader.now, running)
         planner.overhead = session.overhead
-    if planner.forward.passes and seat.round > 1:
+    if planner.forward.passes and verifier.round > 1:
         planner.budget.earn(session.pace / planner.forward.single_row / state.sessions)
 
 

@@ -44,8 +44,8 @@ def is_close(session: Session, seat: VerifierHandle) -> bool:
     """Return whether now is a good moment to switch to a follower. It must have computed all that it was sent, and its
     lag must be tiny or no longer shrinking.
     """
-    lacks = session.chain.position - seat.computed
-    return not seat.owed and is_abreast(session, seat) and (lacks <= CLOSE or lacks >= seat.step > 0)
+    lag = session.chain.position - seat.computed
+    return not seat.owed and is_abreast(session, seat) and (lag <= CLOSE or lag >= seat.step > 0)
 
 
 def leaves(leader: LeaderState, link: int) -> bool:
@@ -68,8 +68,8 @@ def unseat_verifier(leader: LeaderState, session: Session) -> None:
     """Detach the session's verifier and discard its pending VERIFY."""
     if session.verifier is not None:
         leader.seats.pop(session.verifier.key, None)
-        if (neighbour := leader.links.get(session.verifier.key[0])) is not None:
-            neighbour.served.pop(session.id, None)
+        if (peer := leader.links.get(session.verifier.key[0])) is not None:
+            peer.served.pop(session.id, None)
     session.verifier = None
     session.in_flight = None
     session.trie.pinned = frozenset()
@@ -115,10 +115,10 @@ def leave(
 
 def follow_up(session: Session, seat: VerifierHandle) -> Send:
     """Return a FOLLOW with the verified tokens that a follower has not been sent yet."""
-    chain, told = session.chain, seat.told
-    seat.told, seat.step = chain.position, chain.position - told
+    chain, sent = session.chain, seat.told
+    seat.told, seat.step = chain.position, chain.position - sent
     return Send(
-        *seat.key, Follow(position=told, base=short_digest(chain.digest_at(told)), tokens=chain.tokens_from(told))
+        *seat.key, Follow(position=sent, base=short_digest(chain.digest_at(sent)), tokens=chain.tokens_from(sent))
     )
 
 

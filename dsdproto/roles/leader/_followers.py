@@ -58,7 +58,7 @@ def look_after(leader: LeaderState, session: Session, now: float) -> None:
     """Send newly verified tokens to the followers, and add a follower if one is worthwhile."""
     wanted = _wanted(leader, session)
     for seat in list(session.followers.values()):
-        _tell(leader, session, seat, now)
+        _send_follow(leader, session, seat, now)
     if len(session.followers) < wanted:
         link = find(leader, session, now)
         if link is not None:
@@ -71,8 +71,8 @@ def _hand_over(leader: LeaderState, session: Session, now: float) -> None:
     """Migrate a session off a draining verifier to a busy one, if no verifier has spare time to follow it."""
     if session.moves_to is not None or abreast(session) is not None:
         return
-    most = leader.config.following.most_busy
-    if any(_load_fraction(leader.links[link].load, False) <= most for link, _ in session.followers):
+    max_busy = leader.config.following.most_busy
+    if any(_load_fraction(leader.links[link].load, False) <= max_busy for link, _ in session.followers):
         return
     to = find(leader, session, now, moving=True)
     if to is not None and leader.links[to].has(Feature.PROGRESS):
@@ -128,9 +128,9 @@ def find(leader: LeaderState, session: Session, now: float, moving: bool = False
     at = leader.links[session.verifier.key[0]].up.place
     others = [leader.links[link] for link in links]
     places = [Place(_load_fraction(each.load, moving), together=each.up.place == at and not moving) for each in others]
-    heir = _next_leader(session)
+    next_leader = _next_leader(session)
     for link in links:
-        if link in followers or (leader.links[link].node_id == heir and not moving):
+        if link in followers or (leader.links[link].node_id == next_leader and not moving):
             return link
     chosen = leader.config.following.choose(places, int.from_bytes(session.id[6:14], "big"))
     return None if chosen is None else links[chosen]
@@ -152,14 +152,14 @@ def destinations(leader: LeaderState, session: Session, now: float) -> list[int]
             continue
         offers = [o for o in each.offers(Role.VERIFIER) if o.max_context > session.chain.position + ABREAST]
         offers = [o for o in offers if reachable_position(session, o.max_context, here) >= needed]
-        if any(same_target(session.answers, answers_of(offer)) and _applies(session, each, offer) for offer in offers):
+        if any(same_target(session.answers, answers_of(offer)) and _supports(session, each, offer) for offer in offers):
             links.append(link)
     return links
 
 
-def _applies(session: Session, neighbour: Peer, offer: ModelOffer) -> bool:
+def _supports(session: Session, peer: Peer, offer: ModelOffer) -> bool:
     try:
-        check_wishes(session, neighbour, offer)
+        check_wishes(session, peer, offer)
     except PeerError:
         return False
     return True
@@ -184,7 +184,7 @@ def _next_leader(session: Session) -> bytes | None:
     return members[(session.view + 1) % len(members)]
 
 
-def _tell(leader: LeaderState, session: Session, seat: VerifierHandle, now: float) -> None:
+def _send_follow(leader: LeaderState, session: Session, seat: VerifierHandle, now: float) -> None:
     """Send the tokens verified since the last FOLLOW, if they are worth a forward pass (clause L-15)."""
     missing = session.chain.position - seat.told
     if not seat.ready or seat.owed or seat.reads or not missing:
@@ -273,13 +273,13 @@ def failed(session: Session, seat: VerifierHandle, code: int, now: float) -> Non
 
 def load_told(leader: LeaderState, link: int, load: Capacity, now: float) -> None:
     """Handle a verifier's CAPACITY message, which reports its load or that it is draining (clause C-15)."""
-    neighbour = leader.links.get(link)
-    if neighbour is None or load.role != Role.VERIFIER:
+    peer = leader.links.get(link)
+    if peer is None or load.role != Role.VERIFIER:
         return
     arriving = sum([session.moves_to == link for session in leader.sessions.values()])
-    neighbour.load = load
-    own = len(neighbour.served) + arriving + (link in leader.probes and not neighbour.has(Feature.PROBES))
-    neighbour.foreign_sessions = max(load.sessions - own, 0)
+    peer.load = load
+    own = len(peer.served) + arriving + (link in leader.probes and not peer.has(Feature.PROBES))
+    peer.foreign_sessions = max(load.sessions - own, 0)
     here = [(key, seat.session) for key, seat in leader.seats_at(link) if key in seat.session.followers]
     if load.leaving_ms is None:  # A migrating session expects its destination to be busy.
         here = [(key, session) for key, session in here if session.moves_to != link]

@@ -1,7 +1,7 @@
 """Drafts from the leader's own node: its draft model, one step at a time between forward passes, or n-gram lookup.
 
 A drafter that shares cores with the target may take *turns*: the leader requests a draft step, and verifies only when
-another step would not pay. A *seat* is one worker's state in one session. A drafter that ``rests`` is paused, and
+another step would not pay. A drafter that ``rests`` is paused, and
 ``unread`` counts the tokens that it has yet to prefill. ``LOCAL_NEAR`` is the link to the leader's own node.
 """
 
@@ -33,7 +33,7 @@ def schedule(leader: LeaderState, session: Session, drafter: DrafterHandle) -> N
         leader.out.append(Tell(Role.DRAFTER, Turn(drafter.key[1], 0 if drafter.takes_turns else None)))
 
 
-def take_turn(leader: LeaderState, session: Session, seat: VerifierHandle, now: float) -> float | None:
+def take_turn(leader: LeaderState, session: Session, verifier: VerifierHandle, now: float) -> float | None:
     """Start another draft step if it is worth its time. Return until when to wait for it, or None to verify now."""
     drafter = next((each for each in session.drafters.values() if each.takes_turns and not each.rests), None)
     planner = session.drafting.planner
@@ -41,7 +41,7 @@ def take_turn(leader: LeaderState, session: Session, seat: VerifierHandle, now: 
         return None
     if drafter.step is None and drafter.exhausted_at != session.chain.position:
         forward, costs = planner.forward.single_row, drafter.costs
-        if nodes := _nodes_worth_expanding(session, seat, drafter):
+        if nodes := _nodes_worth_expanding(session, verifier, drafter):
             expected = costs.step_seconds(forward) + costs.prefill_seconds(forward, drafter.unread)
             timeout_s = max(tuning.STEP_TIMEOUT_FACTOR * expected, tuning.MIN_STEP_TIMEOUT_S)
             drafter.step = Step(now, now + timeout_s, drafter.sent)
@@ -49,7 +49,7 @@ def take_turn(leader: LeaderState, session: Session, seat: VerifierHandle, now: 
     return drafter.step.deadline if drafter.step is not None and now < drafter.step.deadline else None
 
 
-def _nodes_worth_expanding(session: Session, seat: VerifierHandle, drafter: DrafterHandle) -> int:
+def _nodes_worth_expanding(session: Session, verifier: VerifierHandle, drafter: DrafterHandle) -> int:
     """Return how many draft tree nodes the next step should expand, or 0 if verifying now is better.
 
     A node's ``reach`` is the probability that it is accepted.
@@ -58,12 +58,12 @@ def _nodes_worth_expanding(session: Session, seat: VerifierHandle, drafter: Draf
     assert state.planner is not None and state.decision is not None
     if not len(session.trie):
         return 1
-    subtree = session.trie.best_subtree(seat.max_nodes)
+    subtree = session.trie.best_subtree(verifier.max_nodes)
     reach = reach_of(session.trie, subtree)
     own = [index for index, node in enumerate(subtree.nodes) if node in drafter.known]
     parents = {subtree.parents[index] - 1 for index in own}
     leaves = [reach[index] for index in own if index not in parents] or [1.0]
-    rounds = state.planner.rounds(min(len(reach) + 8, seat.max_nodes), state.sessions)
+    rounds = state.planner.rounds(min(len(reach) + 8, verifier.max_nodes), state.sessions)
     rate, acceptance = state.decision.speedup / rounds[0], costs.acceptance.estimate()
     row = costs.prefill_seconds(rounds[0], 1)
     step = costs.step_seconds(rounds[0]) + (state.sessions - 1) * row
@@ -76,21 +76,21 @@ def _nodes_worth_expanding(session: Session, seat: VerifierHandle, drafter: Draf
 
 def turn_done(leader: LeaderState, channel: int, now: float) -> None:
     """Time the step that has just ended, and let its session continue."""
-    seat = leader.seats.get((LOCAL_NEAR, channel))
-    drafter = None if seat is None else seat.session.drafters.get((LOCAL_NEAR, channel))
-    if seat is None or drafter is None or drafter.step is None:
+    owner = leader.seats.get((LOCAL_NEAR, channel))
+    drafter = None if owner is None else owner.session.drafters.get((LOCAL_NEAR, channel))
+    if owner is None or drafter is None or drafter.step is None:
         return
     costs, seconds = drafter.costs, now - drafter.step.started
     if drafter.sent == drafter.step.sent:
-        drafter.exhausted_at = seat.session.chain.position
-    if seat.session.drafting.sessions == 1 and not drafter.busy:
+        drafter.exhausted_at = owner.session.chain.position
+    if owner.session.drafting.sessions == 1 and not drafter.busy:
         if drafter.unread > tuning.MIN_PREFILL_TOKENS:
             costs.prefill.observe(max(seconds - costs.step.seconds, 0.0) / tokens_to_prefill(drafter.unread))
         elif seconds:
             costs.step.observe(seconds)
             costs.replayed = False
     drafter.step, drafter.unread, drafter.busy = None, 0, False
-    leader.mark_due(seat.session)
+    leader.mark_due(owner.session)
 
 
 def look_up(leader: LeaderState, session: Session) -> None:

@@ -1,7 +1,7 @@
 """Measure drafters from normal traffic. Drafts are scored against the output, even if they were never verified.
 
-A *seat* is one drafter's state in one session, and ``seat.costs`` collects its acceptance rate and step time for the
-planner. ADVANCE tells a drafter the newly verified tokens, which the leader keeps in ``session.chain``.
+``drafter.costs`` collects the acceptance rate and step time for the planner.
+ADVANCE tells a drafter the newly verified tokens, which the leader keeps in ``session.chain``.
 """
 
 from __future__ import annotations
@@ -13,50 +13,50 @@ from dsdproto.roles.leader.session import DrafterHandle, Session
 from dsdproto.wire.messages import Propose
 
 
-def proposal(session: Session, seat: DrafterHandle, message: Propose, parents: Sequence[int], now: float) -> None:
+def proposal(session: Session, drafter: DrafterHandle, message: Propose, parents: Sequence[int], now: float) -> None:
     """Time the draft steps of a proposal that follows an ADVANCE, and score it if the target got there first."""
-    if seat.takes_turns and seat.step is None:
-        seat.busy = False
+    if drafter.takes_turns and drafter.step is None:
+        drafter.busy = False
     if session.rounds and message.position >= session.chain.position:
-        seat.costs.behind = False
+        drafter.costs.behind = False
     if not session.chain.names(message.position, message.base):
         return
     if message.position < session.chain.position:
-        seat.costs.acceptance.observe(message.tokens[0] == session.chain.tokens_from(message.position)[0])
-    # `asked` is when the ADVANCE was sent. The delay is not a step time if it includes a prefill (`reading`).
-    asked = seat.lag.unanswered.get(message.position)
-    timed_by_turns = seat.takes_turns or (seat.key[0] == LOCAL_NEAR and seat.costs.step.samples)
-    if asked is not None and not seat.lag.reading and not timed_by_turns and message.position != seat.continues_at:
+        drafter.costs.acceptance.observe(message.tokens[0] == session.chain.tokens_from(message.position)[0])
+    # `sent_at` is when the ADVANCE was sent. The delay is not a step time if it includes a prefill (`reading`).
+    sent_at = drafter.lag.unanswered.get(message.position)
+    timed_by_turns = drafter.takes_turns or (drafter.key[0] == LOCAL_NEAR and drafter.costs.step.samples)
+    if sent_at is not None and not drafter.lag.reading and not timed_by_turns and message.position != drafter.continues_at:
         depths = [0]
         for parent in parents:
             depths.append(depths[parent] + 1)
-        seat.costs.step.observe(max(now - asked - seat.costs.rtt, 0.0) / max(depths))
+        drafter.costs.step.observe(max(now - sent_at - drafter.costs.rtt, 0.0) / max(depths))
 
 
 def verified(session: Session, tokens: Sequence[int]) -> None:
     """Score each drafter's drafts against newly verified tokens. Call it before the trie moves its root."""
-    # `seat.known` maps the trie nodes that a drafter proposed to (its node number, score, whether first choice).
-    for seat in session.drafters.values():
+    # `drafter.known` maps the trie nodes that a drafter proposed to (its node number, score, whether first choice).
+    for drafter in session.drafters.values():
         children, unread = session.trie.children(None), len(tokens)
         rejected = False
         for token in tokens:
-            own = [node for node in children.values() if node.id in seat.known]
+            own = [node for node in children.values() if node.id in drafter.known]
             if not own:
                 break
             unread -= 1
             # Drafts that were not verified count too, or a score that once looked poor would never be corrected.
             for node in own:
-                _, score, first = seat.known[node.id]
-                seat.acceptance.observe(score, node.token == token, first)
-            right = [node.token == token for node in sorted(own, key=lambda node: seat.known[node.id][0])]
-            seat.costs.acceptance.observe(right[0])
+                _, score, first = drafter.known[node.id]
+                drafter.acceptance.observe(score, node.token == token, first)
+            right = [node.token == token for node in sorted(own, key=lambda node: drafter.known[node.id][0])]
+            drafter.costs.acceptance.observe(right[0])
             if not right[0]:
                 rejected = True
-                seat.costs.second.observe(any(right[1:2]))
+                drafter.costs.second.observe(any(right[1:2]))
             children = children[token].children if token in children else {}
         if unread < len(tokens) and not rejected:
-            seat.continues_at = session.chain.position + len(tokens)
-        if rejected and not seat.rests and not seat.takes_turns:
-            seat.costs.prepared.observe(any(node.id in seat.known for node in children.values()))
+            drafter.continues_at = session.chain.position + len(tokens)
+        if rejected and not drafter.rests and not drafter.takes_turns:
+            drafter.costs.prepared.observe(any(node.id in drafter.known for node in children.values()))
         # A drafter that is paused or waits for its turn will have to prefill the tokens that it did not draft.
-        seat.unread = seat.unread + unread if seat.rests or seat.takes_turns else 0
+        drafter.unread = drafter.unread + unread if drafter.rests or drafter.takes_turns else 0

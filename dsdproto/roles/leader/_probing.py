@@ -46,24 +46,24 @@ def start_due(leader: LeaderState, links: Sequence[int], now: float) -> bool:
 
 
 def _is_due(leader: LeaderState, link: int, model: str, now: float) -> bool:
-    neighbour = leader.links[link]
-    full = neighbour.leaves or (neighbour.load is not None and not neighbour.load.room)
-    if now < neighbour.probe_after or full or (link == LOCAL_NEAR and leader.replay is not None):
+    peer = leader.links[link]
+    full = peer.leaves or (peer.load is not None and not peer.load.room)
+    if now < peer.probe_after or full or (link == LOCAL_NEAR and leader.replay is not None):
         return False
     planner = leader.planner_at(link, model)
-    new = not planner.knows_prefill and neighbour.probed_s == inf
+    new = not planner.knows_prefill and peer.probed_s == inf
     age = inf if new or planner.measured_at == -inf else leader.active_at - planner.measured_at
-    if age < probe_interval(planner.forward.single_row) or neighbour.served:
+    if age < probe_interval(planner.forward.single_row) or peer.served:
         return False
     # Outside `dsdp up`, sessions go to unmeasured verifiers anyway. Probes begin once they have earned their cost.
-    if not leader.preferred and not (neighbour.has(Feature.PROBES) and _has_earned_probes(leader, model)):
+    if not leader.preferred and not (peer.has(Feature.PROBES) and _has_earned_probes(leader, model)):
         return False
-    seats = leader.seats_at(link)
-    if any(seat.role is Role.VERIFIER for _, seat in seats):
+    channels = leader.seats_at(link)
+    if any(owner.role is Role.VERIFIER for _, owner in channels):
         return False
     if len(leader.sessions) == 1 and not all(session.rounds for session in leader.sessions.values()):
         return False  # It may be helping with that prefill.
-    drafting = any(seat.role is Role.DRAFTER and _is_needed(seat.session, key) for key, seat in seats)
+    drafting = any(owner.role is Role.DRAFTER and _is_needed(owner.session, key) for key, owner in channels)
     return not drafting or age >= tuning.MAX_PROBE_INTERVAL_S
 
 
@@ -107,7 +107,7 @@ def received(leader: LeaderState, probe: Probe, message: object, now: float) -> 
             _finish(leader, link, probe.planner)
         case Assigned() if probe.limits is None:
             probe.limits = message
-            _ask(leader, probe, now)
+            _send_verify(leader, probe, now)
         case Verdict() if probe.limits is not None and probe.subtree is not None:
             longest = probe.limits.max_context
             _, tokens = check_verdict(probe.contract, probe.chain, longest, probe.round, probe.subtree, message)
@@ -119,7 +119,7 @@ def received(leader: LeaderState, probe: Probe, message: object, now: float) -> 
                 compute_s = (message.compute_us or 0) / 1e6 or seconds
                 probe.planner.observe_round(message.rows or 1 + len(probe.subtree.tokens), compute_s, seconds, now)
             if probe.round < len(probe.rows) and message.finish is None:
-                _ask(leader, probe, now)
+                _send_verify(leader, probe, now)
             else:
                 _finish(leader, link, probe.planner)
         case Progress():
@@ -130,7 +130,7 @@ def received(leader: LeaderState, probe: Probe, message: object, now: float) -> 
             raise unexpected(message, "V-1", "a verifier")
 
 
-def _ask(leader: LeaderState, probe: Probe, now: float) -> None:
+def _send_verify(leader: LeaderState, probe: Probe, now: float) -> None:
     assert probe.limits is not None
     chain = probe.chain
     count = max(min(probe.rows[probe.round] - 1, probe.limits.max_nodes, probe.limits.max_context - chain.position), 0)
@@ -143,14 +143,14 @@ def _ask(leader: LeaderState, probe: Probe, now: float) -> None:
 
 
 def _finish(leader: LeaderState, link: int, probed: DraftPlanner) -> None:
-    neighbour = leader.links[link]
+    peer = leader.links[link]
     # If the machine is clearly faster now, its drafter's step time is out of date too, and a paused one has no steps.
-    if link != LOCAL_NEAR and tuning.RECOVERY_FACTOR * probed.forward.without_context < neighbour.probed_s:
+    if link != LOCAL_NEAR and tuning.RECOVERY_FACTOR * probed.forward.without_context < peer.probed_s:
         for (node, _), costs in probed.drafters.items():
-            if node == neighbour.node_id:
+            if node == peer.node_id:
                 costs.step = Duration()
-    neighbour.probed_s = probed.forward.without_context
-    neighbour.probe_after = leader.now + tuning.PROBE_INTERVAL_S
+    peer.probed_s = probed.forward.without_context
+    peer.probe_after = leader.now + tuning.PROBE_INTERVAL_S
     _release(leader, link)
 
 

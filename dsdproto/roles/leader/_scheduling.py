@@ -1,8 +1,7 @@
 """Describe verifiers and sessions to the scheduler, and route sessions by its completion times.
 
 `dsdp up` names the verifiers to schedule (``leader.preferred``). Otherwise all are, unless a router is configured.
-``session.held`` gives the prompt positions that each verifier had cached when the session opened. A *seat* is one
-verifier's state in one session.
+``session.held`` gives the prompt positions that each verifier had cached when the session opened.
 """
 
 from __future__ import annotations
@@ -82,9 +81,9 @@ def route_of(leader: LeaderState, session: Session, link: int, model: str) -> Ro
 
 def uncached(leader: LeaderState, session: Session, link: int) -> int:
     """Return the positions of a session that the verifier on ``link`` has yet to prefill."""
-    for seat in (session.verifier, *session.followers.values()):
-        if seat is not None and seat.key[0] == link and seat.ready:
-            return max(session.chain.position - seat.computed, 0)
+    for handle in (session.verifier, *session.followers.values()):
+        if handle is not None and handle.key[0] == link and handle.ready:
+            return max(session.chain.position - handle.computed, 0)
     return session.chain.position - session.held.get(leader.links[link].node_id, 0)
 
 
@@ -107,32 +106,32 @@ def _draft_options(leader: LeaderState, session: Session, verifier: int, planner
 def note_lateness(leader: LeaderState, link: int, now: float) -> None:
     """Raise the estimates of a verifier whose responses are overdue. A stalled machine sends nothing to measure."""
     waiting = [
-        (max(session.in_flight.since, seat.heard), session)
+        (max(session.in_flight.since, handle.heard), session)
         for session in leader.served_at(link)
-        if (seat := session.verifier) is not None and not seat.place and session.in_flight is not None
+        if (handle := session.verifier) is not None and not handle.place and session.in_flight is not None
     ]
     for since, session in nsmallest(tuning.MAX_COMPARED, waiting, key=lambda each: each[0]):
         _note_wait(leader, session, since, now)
 
 
 def _note_wait(leader: LeaderState, session: Session, since: float, now: float) -> None:
-    seat = session.verifier
-    assert seat is not None and session.in_flight is not None
+    handle = session.verifier
+    assert handle is not None and session.in_flight is not None
     if now < since + tuning.TICK_S:
         return
-    route = route_of(leader, session, seat.key[0], session.model)
+    route = route_of(leader, session, handle.key[0], session.model)
     if not route.measured or (route.uncached and not route.planner.knows_prefill):
         return
     position_s = route.position_seconds(response_of(session, [route])) / route.planner.lateness
     rows = (1 + len(session.in_flight.subtree.tokens)) * (1 + route.sessions)
     expected_s = route.planner.forward.seconds(rows) + route.delay
     reported = PREFILL_CHUNK + tuning.PROGRESS_INTERVAL_S / position_s
-    if not leader.links[seat.key[0]].has(Feature.PROGRESS):
+    if not leader.links[handle.key[0]].has(Feature.PROGRESS):
         reported = session.chain.position
-    expected_s += min(route.uncached + route.queued + seat.forced, reported) * position_s
+    expected_s += min(route.uncached + route.queued + handle.forced, reported) * position_s
     lateness = (now - since) / expected_s
     if route.uncached and not route.sessions:
-        lateness = max(lateness, seat.position_s / position_s)
+        lateness = max(lateness, handle.position_s / position_s)
     if lateness > tuning.CHANGE_FACTOR:
         route.planner.lateness = max(route.planner.lateness, lateness)
 
@@ -141,7 +140,7 @@ def is_too_busy_to_follow(leader: LeaderState, session: Session, link: int) -> b
     """Return whether a machine has a batch to verify, or following would take half of its time from drafting."""
     if leader.preferred and len(leader.links[link].served) > 1:  # Its load report needs seconds to show that.
         return True
-    drafting = any(key[0] == link and not seat.pairing.redundant for key, seat in session.drafters.items())
+    drafting = any(key[0] == link and not handle.pairing.redundant for key, handle in session.drafters.items())
     if not drafting or session.ballot is not None or link not in scheduled_links(leader):
         return False
     assert session.verifier is not None

@@ -178,13 +178,13 @@ def speaks_of(contract: Contract, features: Collection[int]) -> bool:
 
 
 def _candidate(session: Session, neighbour: Peer) -> Candidate:
-    cost, holds = neighbour.cost, _holds(session, neighbour)
+    cost, holds = neighbour.cost, _cached_positions(session, neighbour)
     if cost is None:
         return Candidate(len(neighbour.served), holds=holds)
     return Candidate(len(neighbour.served), cost.queue, cost.forward, holds=holds, reading=cost.reading(1))
 
 
-def _holds(session: Session, neighbour: Peer) -> int:
+def _cached_positions(session: Session, neighbour: Peer) -> int:
     return session.held.get(neighbour.node_id, 0)
 
 
@@ -224,10 +224,10 @@ def sources_of(session: Session, links: Mapping[int, Peer], link: int) -> bytes 
     """Return the joined node ids from which the verifier on ``link`` may download the KV cache (clause ST-8)."""
     if not links[link].has(Feature.STATE):
         return None
-    seats = [] if session.verifier is None else [session.verifier]
-    seats += sorted(session.followers.values(), key=lambda seat: -seat.computed)
-    asked = [*[seat.key[0] for seat in seats], *session.full_verifiers, *sorted(session.failed_verifiers)]
-    known = [links[each] for each in dict.fromkeys(asked) if each != link and each in links]
+    handles = [] if session.verifier is None else [session.verifier]
+    handles += sorted(session.followers.values(), key=lambda handle: -handle.computed)
+    candidates = [*[handle.key[0] for handle in handles], *session.full_verifiers, *sorted(session.failed_verifiers)]
+    known = [links[each] for each in dict.fromkeys(candidates) if each != link and each in links]
     nodes = [neighbour.node_id for neighbour in known if neighbour.has(Feature.STATE)]
     nodes += [node for node in _prefix_holders(session, links, link) if node not in nodes]
     return b"".join(nodes[:MAX_GROUP]) or None
@@ -237,10 +237,10 @@ def _prefix_holders(session: Session, links: Mapping[int, Peer], link: int) -> l
     """Return the node ids of verifiers that have cached clearly more of the session's prefix than the one on ``link``,
     longest first. They computed it for other sessions in the same cache domain (clause V-20).
     """
-    taker, enough = links[link], _holds(session, links[link]) + MIN_FETCH_GAIN
-    known = [each for each in links.values() if _holds(session, each) >= enough and each.has(Feature.STATE)]
-    known = [each for each in known if _profiles(each) & _profiles(taker)]
-    return [each.node_id for each in sorted(known, key=lambda each: -_holds(session, each))]
+    receiver, enough = links[link], _cached_positions(session, links[link]) + MIN_FETCH_GAIN
+    known = [each for each in links.values() if _cached_positions(session, each) >= enough and each.has(Feature.STATE)]
+    known = [each for each in known if _profiles(each) & _profiles(receiver)]
+    return [each.node_id for each in sorted(known, key=lambda each: -_cached_positions(session, each))]
 
 
 def _profiles(neighbour: Peer) -> set[bytes]:
@@ -276,22 +276,22 @@ def assign_of(
 def check_assigned(session: Session, message: Assigned) -> None:
     """Raise PeerError if ASSIGNED conflicts with the contract or the output so far (clauses S-6, S-14, L-5)."""
     model, profile = session.contract.model, session.contract.profile
-    said = (
+    reported = (
         f"a verifier answered with model {message.model!r} and numeric profile (ID of its "
         f"exact arithmetic) {message.profile.hex()[:16]}"
     )
     if profile not in (None, message.profile):
         text = (
-            f"the verifier would not give bit-identical output: {said}, but the client "
+            f"the verifier would not give bit-identical output: {reported}, but the client "
             f"asked for profile {profile.hex()[:16]}"
         )
         raise PeerError(ErrorCode.PROFILE_MISMATCH, "S-6", text)
     if model not in ("", message.model):
-        raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "S-14", f"{said}, but the client asked for model {model!r}")
+        raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "S-14", f"{reported}, but the client asked for model {model!r}")
     began = session.answers
     if began is not None and not same_target(began, TargetInfo(message.model, message.profile, message.profile_text)):
         text = (
-            f"the target model must not change mid-stream: {said}, but the stream began with "
+            f"the target model must not change mid-stream: {reported}, but the stream began with "
             f"{began.model!r}, profile {began.profile.hex()[:16]}"
         )
         raise PeerError(ErrorCode.PROFILE_MISMATCH, "L-5", text)

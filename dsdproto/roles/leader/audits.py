@@ -1,7 +1,7 @@
-"""Audits: a second verifier (the *judge*) recomputes a random sample of the responses (SPEC.md, clauses L-22, V-25).
+"""Audits: a second verifier recomputes a random sample of the responses (SPEC.md, clauses L-22, V-25).
 
-A *part* is the span of a response that one verifier produced (``said_by``). The *book* holds the queued and running
-audits and their results. ``answers`` identifies the target model and its numeric profile. A part goes through::
+An audit covers the span of a response that one verifier produced (``said_by``). ``answers`` identifies the target model
+and its numeric profile. A span goes through::
 
     session ends --sampled--> WAITING --ASSIGN audit--> RUNNING --FOLLOWED: same tokens---> counted
                                  ^                         |  '---differs---> a third verifier checks that token
@@ -53,22 +53,22 @@ def said(leader: LeaderState, session: Session, seat: VerifierHandle, tokens: in
 
 def ended(leader: LeaderState, session: Session) -> None:
     """Decide whether to audit a finished session. The draw includes the leader's secret, so peers cannot predict it."""
-    book, answers, prompt = leader.audits, session.answers, len(session.contract.prompt)
-    if not session.said or answers is None or session.contract.sampling.method != Method.COUPLED:
+    queue, target, prompt = leader.audits, session.answers, len(session.contract.prompt)
+    if not session.said or target is None or session.contract.sampling.method != Method.COUPLED:
         return
-    if not any(answers.profile):
+    if not any(target.profile):
         return  # The target claims no numeric profile, so results are not comparable (clause S-16).
-    book.seen += 1
-    number = book.seen.to_bytes(8, "big")
+    queue.seen += 1
+    number = queue.seen.to_bytes(8, "big")
     drawn = sha256(leader.config.secret + b"audit" + number + session.id + session.chain.digest).digest()
     draw = int.from_bytes(drawn[:8], "big") / (1 << 64)
     if draw >= leader.config.audit:
         return
-    book.drawn += 1
+    queue.drawn += 1
     for node, start, end in session.said:
         tokens = session.chain.tokens[prompt:end]
-        book.add(AuditSpan(session.id, session.contract, answers, tokens, start, node, draw, frozenset((node,))))
-    book.looks = 0.0
+        queue.add(AuditSpan(session.id, session.contract, target, tokens, start, node, draw, frozenset((node,))))
+    queue.looks = 0.0
 
 
 # ---------------------------------------------------------------- scheduling
@@ -76,44 +76,44 @@ def ended(leader: LeaderState, session: Session) -> None:
 
 def look(leader: LeaderState, now: float) -> None:
     """Time out overdue audits, and assign queued ones to idle verifiers."""
-    book = leader.audits
-    if now < book.looks:
+    queue = leader.audits
+    if now < queue.looks:
         return
-    book.looks = now + LOOK_EVERY
-    for key, running in list(book.running.items()):
+    queue.looks = now + LOOK_EVERY
+    for key, running in list(queue.running.items()):
         if now >= running.since + AUDIT_TIMEOUT_S:
             leader.out.append(Send(*key, Release()))
             gone(leader, key, failed=True)
-    judges = [link for link, each in leader.links.items() if judges_at_all(each) and each.node_id not in book.unable]
-    idle = _idle(leader, judges, now)
+    auditors = [link for link, each in leader.links.items() if judges_at_all(each) and each.node_id not in queue.unable]
+    idle = _idle(leader, auditors, now)
     # One audit per session at a time, to stay within the followers that its client allowed (clause ROLE-1).
-    read = {running.part.session for running in book.running.values()}
-    for part in list(book.waiting):
+    in_audit = {running.part.session for running in queue.running.values()}
+    for span in list(queue.waiting):
         if not idle:
             break
-        link = next((link for link in idle if can_judge(leader.links[link], part)), None)
-        if link is None or part.session in read:
+        link = next((link for link in idle if can_judge(leader.links[link], span)), None)
+        if link is None or span.session in in_audit:
             continue
         idle.remove(link)
-        read.add(part.session)
-        book.waiting.remove(part)
+        in_audit.add(span.session)
+        queue.waiting.remove(span)
         key = (link, leader.open_channel(link))
-        book.running[key] = RunningAudit(part, leader.links[link].node_id, now)
-        leader.out.append(Send(*key, _assign(part)))
-    if book.running or (book.waiting and len(idle) < len(judges)):
-        leader.out.append(SetTimer((AUDIT, b""), book.looks))
+        queue.running[key] = RunningAudit(span, leader.links[link].node_id, now)
+        leader.out.append(Send(*key, _assign(span)))
+    if queue.running or (queue.waiting and len(idle) < len(auditors)):
+        leader.out.append(SetTimer((AUDIT, b""), queue.looks))
 
 
-def _idle(leader: LeaderState, judges: Sequence[int], now: float) -> list[int]:
+def _idle(leader: LeaderState, auditors: Sequence[int], now: float) -> list[int]:
     """Return the links of verifiers that have time for an audit, least loaded first."""
-    book = leader.audits
-    judging = {key[0] for key in book.running}
+    queue = leader.audits
+    auditing = {key[0] for key in queue.running}
     found = []
-    for link in judges:
+    for link in auditors:
         each = leader.links[link]
         busy = 0 if each.load is None else each.load.busy or 0
-        free = now >= book.full.get(each.node_id, now) and busy <= WHOLE * leader.config.following.most_busy
-        if free and link not in judging:
+        free = now >= queue.full.get(each.node_id, now) and busy <= WHOLE * leader.config.following.most_busy
+        if free and link not in auditing:
             found.append((len(leader.served_at(link)), busy, link))
     return [link for *_, link in sorted(found)]
 
@@ -138,15 +138,15 @@ def can_judge(neighbour: Peer, part: AuditSpan) -> bool:
     return False
 
 
-def _assign(part: AuditSpan) -> Assign:
+def _assign(span: AuditSpan) -> Assign:
     """Build the audit's ASSIGN. It omits `domain` and `sources`: reused KV state would prove nothing (clause V-25)."""
     return Assign(
-        session=part.session,
-        contract=part.contract,
-        committed=part.tokens,
-        model=part.answers.model,
+        session=span.session,
+        contract=span.contract,
+        committed=span.tokens,
+        model=span.answers.model,
         follow=1,
-        audit=part.start,
+        audit=span.start,
     )
 
 
@@ -155,104 +155,104 @@ def _assign(part: AuditSpan) -> Assign:
 
 def from_judge(leader: LeaderState, key: Key, message: object, now: float) -> None:
     """Handle a message from an auditing verifier. Raises PeerError for a protocol violation."""
-    book = leader.audits
-    running = book.running[key]
-    part = running.part
+    queue = leader.audits
+    running = queue.running[key]
+    span = running.part
     match message:
         case Assigned():
-            if (message.model, message.profile) != (part.answers.model, part.answers.profile):
+            if (message.model, message.profile) != (span.answers.model, span.answers.profile):
                 text = (
                     f"the verifier asked to recheck the output serves {message.model!r}, which is not "
                     "the exact model that generated that output"
                 )
                 raise PeerError(ErrorCode.PROFILE_MISMATCH, "L-5", text)
         case Followed():
-            _check(message, part)
-            del book.running[key]
+            _check(message, span)
+            del queue.running[key]
             leader.out.append(Send(*key, Release()))
-            _judged(leader, part, running.judge, message)
-            book.looks = 0.0
+            _record_result(leader, span, running.judge, message)
+            queue.looks = 0.0
         case Progress():
             return
         case Error():
             if message.code == ErrorCode.OVERLOADED:
-                book.full[running.judge] = now + ASK_AGAIN
+                queue.full[running.judge] = now + ASK_AGAIN
             elif message.code == ErrorCode.PARAMETERS_UNSUPPORTED and message.clause == "V-25":
-                _unable(leader, running.judge, part.answers)
+                _exclude_auditor(leader, running.judge, span.answers)
             gone(leader, key, failed=message.code != ErrorCode.OVERLOADED)
         case _:
             raise unexpected(message, "V-25", "an auditing verifier")
 
 
-def _check(message: Followed, part: AuditSpan) -> None:
+def _check(message: Followed, span: AuditSpan) -> None:
     if message.differs is None:
-        fits = message.position == part.end
+        fits = message.position == span.end
     else:
-        fits = part.start <= message.differs < part.end and message.token is not None
-        fits = fits and message.token != part.tokens[message.differs - len(part.contract.prompt)]
+        fits = span.start <= message.differs < span.end and message.token is not None
+        fits = fits and message.token != span.tokens[message.differs - len(span.contract.prompt)]
     if not fits:
         text = (
-            f"FOLLOWED, a verifier's result of rechecking output positions {part.start} to "
-            f"{part.end}, does not match that request: {message}"
+            f"FOLLOWED, a verifier's result of rechecking output positions {span.start} to "
+            f"{span.end}, does not match that request: {message}"
         )
         raise PeerError(ErrorCode.VERDICT_INVALID, "V-25", text[:200], scope=Scope.SESSION)
 
 
 def gone(leader: LeaderState, key: Key, failed: bool = False) -> None:
-    """Requeue the part of an aborted audit. If the verifier ``failed``, exclude it from auditing that part."""
-    book = leader.audits
-    running = book.running.pop(key)
-    part = running.part
-    book.add(replace(part, without=part.without | {running.judge}) if failed else part)
+    """Requeue the span of an aborted audit. If the verifier ``failed``, exclude it from auditing that span."""
+    queue = leader.audits
+    running = queue.running.pop(key)
+    span = running.part
+    queue.add(replace(span, without=span.without | {running.judge}) if failed else span)
 
 
-def _unable(leader: LeaderState, judge: bytes, answers: TargetInfo) -> None:
+def _exclude_auditor(leader: LeaderState, auditor: bytes, target: TargetInfo) -> None:
     """Record that a verifier's target is not batch-invariant, so that it cannot audit. This excludes only that
     verifier. Otherwise a dishonest one could disable all audits with this claim.
     """
     if not leader.audits.unable:
-        text = f"{_name(judge)} cannot audit responses of {answers.model!r}: its target is not batch-invariant"
+        text = f"{_name(auditor)} cannot audit responses of {target.model!r}: its target is not batch-invariant"
         leader.note(text)
-    leader.audits.unable.add(judge)
+    leader.audits.unable.add(auditor)
 
 
-def _judged(leader: LeaderState, part: AuditSpan, judge: bytes, message: Followed) -> None:
-    if part.doubt is not None:
-        _decided(leader, part, part.doubt, judge, message)
+def _record_result(leader: LeaderState, span: AuditSpan, auditor: bytes, message: Followed) -> None:
+    if span.doubt is not None:
+        _break_tie(leader, span, span.doubt, auditor, message)
         return
-    at, tally = message.differs, leader.audits.tally(part.said_by)
+    at, tally = message.differs, leader.audits.tally(span.said_by)
     tally.checked += 1
-    tally.tokens += (part.end if at is None else at + 1) - part.start
+    tally.tokens += (span.end if at is None else at + 1) - span.start
     if at is None or message.token is None:
         return
-    here = at - len(part.contract.prompt)
+    here = at - len(span.contract.prompt)
     doubt = Contradiction(
-        part.session, part.answers.model, at, part.said_by, part.tokens[here], judge, message.token, message.margin or 0
+        span.session, span.answers.model, at, span.said_by, span.tokens[here], auditor, message.token, message.margin or 0
     )
     tally.contradicted += 1
     leader.audits.contradictions.append(doubt)
     leader.note(
-        f"{_name(doubt.said_by)} produced token {doubt.said} at position {at}, but {_name(judge)} computes {doubt.own};"
+        f"{_name(doubt.said_by)} produced token {doubt.said} at position {at}, but {_name(auditor)} computes {doubt.own};"
         f" both claim to run {doubt.model!r} with the same numeric profile, so one of them is faulty",
-        part.session,
+        span.session,
     )
-    asked = replace(part, start=at, draw=-1.0, without=part.without | {judge}, doubt=doubt)
-    leader.audits.add(asked)
+    tiebreak = replace(span, start=at, draw=-1.0, without=span.without | {auditor}, doubt=doubt)
+    leader.audits.add(tiebreak)
 
 
-def _decided(leader: LeaderState, part: AuditSpan, doubt: Contradiction, judge: bytes, message: Followed) -> None:
+def _break_tie(leader: LeaderState, span: AuditSpan, doubt: Contradiction, auditor: bytes, message: Followed) -> None:
     """Resolve a contradiction with the result of a third verifier."""
-    doubt.third = judge
-    right = message.differs != part.start
+    doubt.third = auditor
+    right = message.differs != span.start
     if not right and message.token != doubt.own:
-        leader.note(f"{_name(judge)} disagrees with both verifiers: it computes token {message.token}", part.session)
+        leader.note(f"{_name(auditor)} disagrees with both verifiers: it computes token {message.token}", span.session)
         return
     doubt.wrong = doubt.judged_by if right else doubt.said_by
     leader.audits.tally(doubt.said_by).contradicted -= 1
     leader.audits.tally(doubt.wrong).wrong += 1
-    leader.note(f"{_name(judge)} breaks the tie: {_name(doubt.wrong)} is faulty", part.session)
+    leader.note(f"{_name(auditor)} breaks the tie: {_name(doubt.wrong)} is faulty", span.session)
     if right and message.differs is not None:  # The third verifier found a new mismatch at a later position.
-        _judged(leader, replace(part, doubt=None), judge, message)
+        _record_result(leader, replace(span, doubt=None), auditor, message)
 
 
 def _name(node: bytes) -> str:

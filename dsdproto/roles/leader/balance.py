@@ -1,7 +1,7 @@
 """Load balancing: migrate running sessions to a less loaded verifier (SPEC.md, clause L-17).
 
 The destination (``session.moves_to``) first joins as a *follower*, a standby verifier that builds the session's KV
-cache, and takes over between two rounds. A *seat* is one verifier's state in one session. ``placement`` holds the
+cache, and takes over between two rounds. ``placement`` holds the
 thresholds, and ``balance.uneven`` the first and latest time at which each link's verifier was found too slow.
 """
 
@@ -41,9 +41,9 @@ def look(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
     by_link: dict[int, list[Session]] = {}
     for session in leader.sessions.values():
         if session.moves_to is not None:
-            must = session.verifier is not None and _failover.leaves(leader, session.verifier.key[0])
-            if now > balance.began + max(MIGRATION_TIMEOUT_S, 2.0 * balance.prefill_s) and not must:
-                _stay(leader, session, now)
+            draining = session.verifier is not None and _failover.leaves(leader, session.verifier.key[0])
+            if now > balance.began + max(MIGRATION_TIMEOUT_S, 2.0 * balance.prefill_s) and not draining:
+                _cancel_migration(leader, session, now)
             elif _is_overdue(session):
                 arrive(leader, session, now)
                 leader.mark_due(session)
@@ -78,21 +78,21 @@ def arrive(leader: LeaderState, session: Session, now: float) -> None:
 
     Call it between two rounds, or in place of an overdue one.
     """
-    seat, to, placement = session.verifier, session.moves_to, leader.config.placement
-    if seat is None or to is None or placement is None:
+    handle, to, placement = session.verifier, session.moves_to, leader.config.placement
+    if handle is None or to is None or placement is None:
         return
     follower = next(follower for key, follower in session.followers.items() if key[0] == to)
     # A short prefill is reported only after a second (clause V-18).
     due = _is_overdue(session) and follower.ready and now >= leader.balance.began + leader.balance.prefill_s
     if not due and not _is_ready(session, follower):
         return
-    if not _still_better(leader, session, seat.key[0], to):
-        _stay(leader, session, now)
+    if not _still_better(leader, session, handle.key[0], to):
+        _cancel_migration(leader, session, now)
         return
     _time_migration(leader, to, now)
     session.moves_to = None
     session.moved_at = leader.balance.looked = now  # Let the measurements reflect this migration before the next.
-    _failover.leave(leader, session, seat, now, follower)
+    _failover.leave(leader, session, handle, now, follower)
 
 
 def _is_overdue(session: Session) -> bool:
@@ -122,19 +122,19 @@ def _still_better(leader: LeaderState, session: Session, here: int, to: int) -> 
         return True
     if leader.balance.confirm is not None:
         return leader.balance.confirm(leader, session, to)
-    stay = _estimate(leader, session, to)
-    return stay is not None and (stay.saves > stay.reading or placement.pays(stay))
+    estimate = _estimate(leader, session, to)
+    return estimate is not None and (estimate.saves > estimate.reading or placement.pays(estimate))
 
 
-def _stay(leader: LeaderState, session: Session, now: float) -> None:
+def _cancel_migration(leader: LeaderState, session: Session, now: float) -> None:
     """Cancel a migration. The destination stays on as a follower if the client allows that many."""
     to, session.moves_to, session.moved_at = session.moves_to, None, now
     if to is not None:
         _time_migration(leader, to, now)
-    for seat in [seat for key, seat in session.followers.items() if key[0] == to]:
-        seat.reads = False
+    for handle in [handle for key, handle in session.followers.items() if key[0] == to]:
+        handle.reads = False
         if len(session.followers) > session.max_followers:
-            _failover.dismiss(leader, session, seat)
+            _failover.dismiss(leader, session, handle)
 
 
 def _propose(leader: LeaderState, sessions: list[Session]) -> list[tuple[Session, Move]]:
@@ -150,12 +150,12 @@ def _propose(leader: LeaderState, sessions: list[Session]) -> list[tuple[Session
 
 
 def _move(leader: LeaderState, session: Session, to: int) -> Move | None:
-    if leader.config.placement is None or (stay := _estimate(leader, session, to)) is None:
+    if leader.config.placement is None or (estimate := _estimate(leader, session, to)) is None:
         return None
     there = leader.links[to]
     transfers = there.has(Feature.STATE) and TransferPolicy().pays(_scheduling.uncached(leader, session, to))
     transfer = there.migration.estimate(tuning.PRIOR_TRANSFER) if transfers and session.rounds else 1.0
-    return plan_move(leader.config.placement, to, stay, transfer, idle=not there.served and not there.foreign_sessions)
+    return plan_move(leader.config.placement, to, estimate, transfer, idle=not there.served and not there.foreign_sessions)
 
 
 def _estimate(leader: LeaderState, session: Session, to: int) -> Stay | None:

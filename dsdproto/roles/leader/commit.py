@@ -57,8 +57,8 @@ def form_group(
     here.pop(own.node_id)
     away = [hello for node_id, hello in reversed([*met.items()]) if node_id not in here]
     if contract is not None and not speaks_of(contract, ()):
-        knowing = {each.node_id for each in links.values() if speaks_of(contract, each.up.features)}
-        here = {node_id: hello for node_id, hello in here.items() if node_id in knowing}
+        supporting = {each.node_id for each in links.values() if speaks_of(contract, each.up.features)}
+        here = {node_id: hello for node_id, hello in here.items() if node_id in supporting}
         away = [hello for hello in away if speaks_of(contract, hello.features)]
     ranked = [*_leaders_first(here.values()), *_leaders_first(away)]
     group = (own.node_id, *(hello.node_id for hello in ranked))[:size]
@@ -81,9 +81,9 @@ def begin(leader: LeaderState, session: Session, view: int, group: tuple[bytes, 
     session.view = view
     session.ballot = Ballot.open(view, own, group, session.chain.position, now)
     leader.out.append(SetTimer(("commit", session.id), now + leader.config.vote_patience))
-    away = [node_id.hex()[:8] for node_id in group if _link_to(leader, node_id, own) is None]
-    if away and view == 0:
-        leader.note(f"session started with disconnected voters: {', '.join(away)}", session.id)
+    disconnected = [node_id.hex()[:8] for node_id in group if _link_to(leader, node_id, own) is None]
+    if disconnected and view == 0:
+        leader.note(f"session started with disconnected voters: {', '.join(disconnected)}", session.id)
     ask_members(leader, session, session.ballot, now)
 
 
@@ -314,13 +314,13 @@ def tick(leader: LeaderState, session: Session, now: float) -> None:
     """Re-enlist unresponsive voters, and resign without a majority. Runs every ``vote_patience`` s (Q-43, Q-44)."""
     ballot = session.ballot
     assert ballot is not None
-    patience = leader.config.vote_patience
+    timeout_s = leader.config.vote_patience
     for member in ballot.members.values():
         # Never time out the local voter: it is only as slow as this node's disk, and cannot be enlisted again.
         if member.key is None or member.waiting is None or member.node_id == ballot.own:
             continue
-        if now - member.waiting >= patience:
-            error = _error(ErrorCode.COMPUTE_FAILED, "Q-44", f"the voter gave no answer in {patience:g} s")
+        if now - member.waiting >= timeout_s:
+            error = _error(ErrorCode.COMPUTE_FAILED, "Q-44", f"the voter gave no answer in {timeout_s:g} s")
             leader.out.append(Refuse(*member.key, error))
             member_gone(leader, session, member.key, now)
     weak = not ballot.adopted or len(ballot.enlisted) < ballot.majority
@@ -332,7 +332,7 @@ def tick(leader: LeaderState, session: Session, now: float) -> None:
         resign(leader, session, _no_quorum(session, text), now)
         return
     ask_members(leader, session, ballot, now)
-    leader.out.append(SetTimer(("commit", session.id), now + min(patience, leader.config.resign_after)))
+    leader.out.append(SetTimer(("commit", session.id), now + min(timeout_s, leader.config.resign_after)))
 
 
 def resign(leader: LeaderState, session: Session, error: PeerError, now: float) -> None:

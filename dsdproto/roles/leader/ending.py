@@ -111,12 +111,12 @@ def _end_of(session: Session, finish: Finish) -> End:
 
 def _forget_departed_peers(leader: LeaderState) -> None:
     """Bound the statistics by peer, to which each session can add entries."""
-    book = leader.audits
-    if max(len(leader.totals.drafters), len(book.verifiers), len(book.full), len(book.unable)) <= MAX_DEPARTED:
+    queue = leader.audits
+    if max(len(leader.totals.drafters), len(queue.verifiers), len(queue.full), len(queue.unable)) <= MAX_DEPARTED:
         return
     linked = {neighbour.node_id for neighbour in leader.links.values()}
-    audited = {part.said_by for part in (*book.waiting, *(each.part for each in book.running.values()))}
+    audited = {span.said_by for span in (*queue.waiting, *(each.part for each in queue.running.values()))}
     forget_departed(leader.totals.drafters, linked)
-    forget_departed(book.verifiers, linked | audited)
-    forget_departed(book.full, linked, keep=0)
-    book.unable &= linked
+    forget_departed(queue.verifiers, linked | audited)
+    forget_departed(queue.full, linked, keep=0)
+    queue.unable &= linked

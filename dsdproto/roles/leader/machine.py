@@ -129,9 +129,9 @@ class Leader(OldNames):
         """Start draining: refuse new sessions and notify clients. Running sessions continue (clause C-15)."""
         self.leaves = True
         count = len(self.sessions)
-        said = Capacity(role=int(Role.LEADER), sessions=count, room=0, leaving_ms=round(1000 * within))
+        report = Capacity(role=int(Role.LEADER), sessions=count, room=0, leaving_ms=round(1000 * within))
         links = [link for link, each in self.links.items() if each.does(Role.CLIENT) and link != LOCAL_NEAR]
-        return [Send(link, 0, said) for link in links]
+        return [Send(link, 0, report) for link in links]
 
     def prefer(self, verifiers: tuple[bytes, ...], now: float) -> list[Effect]:
         """Schedule sessions on the verifiers with these node ids, and start to measure them."""
@@ -186,14 +186,14 @@ class Leader(OldNames):
         for key in [key for key in self.audits.running if key[0] == event.link]:
             audits.gone(self, key)
         text = f"the link to the verifier was lost: {event.reason}"
-        seats = sorted(self.seats_at(event.link), key=lambda each: LAST.index(each[1].role))
+        channels = sorted(self.seats_at(event.link), key=lambda each: LAST.index(each[1].role))
         for session in list(self.sessions.values()):
             if lost is not None and lost.up.guest and session.guest != lost.node_id:
                 continue
             session.forget_link(event.link)
-            for key, seat in seats:
-                if seat.session is session and key in self.seats:
-                    self._gone(key, seat, text, now)
+            for key, owner in channels:
+                if owner.session is session and key in self.seats:
+                    self._gone(key, owner, text, now)
             self.mark_due(session)
             self._next_rounds(now)
 
@@ -210,9 +210,9 @@ class Leader(OldNames):
         if session is None:
             return
         if kind == "drafts":
-            for seat in session.drafters.values():
-                if seat.lag.since is not None:
-                    seat.lag.gave_up()
+            for drafter in session.drafters.values():
+                if drafter.lag.since is not None:
+                    drafter.lag.gave_up()
             session.waited = True
             self.mark_due(session)
         elif kind == "commit":
@@ -250,12 +250,12 @@ class Leader(OldNames):
             _idle_scoring.received(self, self.replay, message, now)
         elif key in self.audits.running:
             audits.from_judge(self, key, message, now)
-        elif (seat := self.seats.get(key)) is not None:
-            self._from_seat(key, seat, message, now)
+        elif (owner := self.seats.get(key)) is not None:
+            self._dispatch(key, owner, message, now)
 
-    def _from_seat(self, key: Key, seat: ChannelOwner, message: object, now: float) -> None:
-        session = seat.session
-        match seat.role:
+    def _dispatch(self, key: Key, owner: ChannelOwner, message: object, now: float) -> None:
+        session = owner.session
+        match owner.role:
             case Role.CLIENT:
                 self._from_client(session, message, now)
             case Role.VOTER:
@@ -330,10 +330,10 @@ class Leader(OldNames):
         elif key[0] in self.probes and key == self.probes[key[0]].key:
             _probing.failed(self, key[0], now)
 
-    def _gone(self, key: Key, seat: ChannelOwner, text: str, now: float, error: PeerError | None = None) -> None:
+    def _gone(self, key: Key, owner: ChannelOwner, text: str, now: float, error: PeerError | None = None) -> None:
         """Remove a peer from its session after an ``error`` or a lost link."""
-        session = seat.session
-        match seat.role:
+        session = owner.session
+        match owner.role:
             case Role.CLIENT:
                 ending.client_gone(self, session)
             case Role.VOTER:

@@ -41,17 +41,17 @@ def _emits_effects(value: Any) -> bool:
 def with_list(function: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap ``function`` so that its effects go into its list argument, or are returned if there is none."""
 
-    def call(*given: Any, effects: list[Effect] | None = None, **named: Any) -> Any:
-        if "leader" not in named and not (given and isinstance(given[0], LeaderState)):
-            given = (_leader({}), *given)  # Some old signatures had no leader argument.
-        out = (named["leader"] if "leader" in named else given[0]).out
-        effects = next((each for each in given if isinstance(each, list)), effects)
+    def call(*args: Any, effects: list[Effect] | None = None, **kwargs: Any) -> Any:
+        if "leader" not in kwargs and not (args and isinstance(args[0], LeaderState)):
+            args = (_leader({}), *args)  # Some old signatures had no leader argument.
+        out = (kwargs["leader"] if "leader" in kwargs else args[0]).out
+        effects = next((each for each in args if isinstance(each, list)), effects)
         before = len(out)
-        result = function(*[each for each in given if not isinstance(each, list)], **named)
-        mine, out[before:] = out[before:], []
+        result = function(*[each for each in args if not isinstance(each, list)], **kwargs)
+        emitted, out[before:] = out[before:], []
         if effects is None:
-            return mine or result
-        effects += mine
+            return emitted or result
+        effects += emitted
         return result
 
     call.__name__, call.__doc__ = function.__name__, function.__doc__

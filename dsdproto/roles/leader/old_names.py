@@ -82,19 +82,19 @@ class OldNames(LeaderState):
 
     @property
     def by_voter(self) -> dict[Key, Session]:
-        return self._seated(Role.VOTER)
+        return self._sessions_by_channel(Role.VOTER)
 
     @property
     def by_drafter(self) -> dict[Key, Session]:
-        return self._seated(Role.DRAFTER)
+        return self._sessions_by_channel(Role.DRAFTER)
 
     @property
     def by_verifier(self) -> dict[Key, Session]:
-        return {key: of for key, of in self._seated(Role.VERIFIER).items() if key not in of.followers}
+        return {key: session for key, session in self._sessions_by_channel(Role.VERIFIER).items() if key not in session.followers}
 
     @property
     def by_follower(self) -> dict[Key, Session]:
-        return {key: of for key, of in self._seated(Role.VERIFIER).items() if key in of.followers}
+        return {key: session for key, session in self._sessions_by_channel(Role.VERIFIER).items() if key in session.followers}
 
     @property
     def fronts(self) -> SharedPrefixes:
@@ -116,5 +116,5 @@ class OldNames(LeaderState):
         ending.ended(self, session)
         effects += self.taken()
 
-    def _seated(self, role: Role) -> dict[Key, Session]:
-        return {key: seat.session for key, seat in self.seats.items() if seat.role is role}
+    def _sessions_by_channel(self, role: Role) -> dict[Key, Session]:
+        return {key: owner.session for key, owner in self.seats.items() if owner.role is role}

@@ -107,8 +107,8 @@ def take_over(leader: LeaderState, event: TakeOver, now: float) -> None:
     if not event.finished:
         try:
             _, session.answers = _worker_selection.choose_verifier(leader, session, any_profile=True)
-        except PeerError as nobody:
-            leader.note(f"not taking over: {nobody.text}", event.session)
+        except PeerError as error:
+            leader.note(f"not taking over: {error.text}", event.session)
             return
         if event.contract.profile not in (None, session.answers.profile):
             text = "not taking over: no verifier here has the numeric profile of the contract"

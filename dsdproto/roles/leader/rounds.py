@@ -318,15 +318,15 @@ def observe_trials(session: Session, subtree: Subtree, path: list[int]) -> None:
     :param path: numbers of the accepted nodes, root side first.
     """
     hits = set(path)
-    brought: Counter[int] = Counter()
+    accepted: Counter[int] = Counter()
     took_part: set[int] = set()
     for number, node_id in enumerate(subtree.nodes, start=1):
         for seat in session.drafters.values():
             if node_id in seat.known:
                 took_part.add(seat.entry.number)
-                brought[seat.entry.number] += number in hits
+                accepted[seat.entry.number] += number in hits
     for seat in session.drafters.values():
-        tokens = brought[seat.entry.number]
+        tokens = accepted[seat.entry.number]
         if seat.entry.number in took_part:
             seat.lag.brought(tokens)
         if seat.spoke or seat.entry.number in took_part:

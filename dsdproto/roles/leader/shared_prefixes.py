@@ -40,13 +40,13 @@ def find(leader: LeaderState, session: Session, now: float) -> None:
 
 def read(leader: LeaderState, session: Session, now: float) -> None:
     """Record in the index that the session's verifier has, or is about to prefill, its current tokens."""
-    seat = session.verifier
-    neighbour = None if seat is None else leader.links.get(seat.key[0])
-    if session.domain is not None and neighbour is not None:
+    verifier = session.verifier
+    peer = None if verifier is None else leader.links.get(verifier.key[0])
+    if session.domain is not None and peer is not None:
         client = None if session.client is None else leader.links.get(session.client[0])
-        asker = b"" if client is None else client.node_id
-        seconds = session.retention_for(neighbour.up.features) or RETENTION_S
-        leader.shared_prefixes.note(neighbour.node_id, session.domain, _inputs(session), now, asker, seconds)
+        client_id = b"" if client is None else client.node_id
+        seconds = session.retention_for(peer.up.features) or RETENTION_S
+        leader.shared_prefixes.note(peer.node_id, session.domain, _inputs(session), now, client_id, seconds)
         session.noted = now
 
 

@@ -59,11 +59,11 @@ def assign(
             raise PeerError(ErrorCode.GRAMMAR_INVALID, last.clause, last.text)  # Every verifier would reject it.
         if link is None:
             link, _ = choose_verifier(leader, session)
-    except PeerError as nobody:
+    except PeerError as refusal:
         if not session.opened and session.client is not None:
             ending.drop(leader, session, DismissReason.SESSION_ENDED)
             # The last verifier's error is more useful to the client than "no verifier".
-            leader.out.append(Refuse(*session.client, nobody) if last is None else _forward_error(session.client, last))
+            leader.out.append(Refuse(*session.client, refusal) if last is None else _forward_error(session.client, last))
         return
     _failover.make_way(leader, session, link)
     key, sources = (link, leader.open_channel(link)), sources_of(session, leader.links, link)
@@ -181,9 +181,9 @@ def answer_due(leader: LeaderState, session: Session, now: float) -> None:
     seat = session.verifier
     if seat is None:
         return
-    asked, limit = _asked_at(session, seat), patience(leader, session, seat.key[0])
-    since = now if asked is None else max(asked, seat.heard)
-    if asked is None or now < since + limit:
+    requested_at, limit = _asked_at(session, seat), patience(leader, session, seat.key[0])
+    since = now if requested_at is None else max(requested_at, seat.heard)
+    if requested_at is None or now < since + limit:
         leader.out.append(SetTimer(("answer", session.id), since + limit))
         return
     text = f"the verifier gave no answer within {limit:g} s"
@@ -258,8 +258,8 @@ def _seat_drafters(leader: LeaderState, session: Session) -> list[DrafterHandle]
         entry = DrafterEntry(number=number, node_id=neighbour.node_id, model=neighbour.drafts_with or offer.name)
         if guest:
             if full:
-                least = min(session.drafters.values(), key=lambda seat: (not seat.rests, seat.help))
-                release_drafter(leader, session, least, "is replaced by the session's guest")
+                weakest = min(session.drafters.values(), key=lambda seat: (not seat.rests, seat.help))
+                release_drafter(leader, session, weakest, "is replaced by the session's guest")
             # When the guest disconnects, refill its seat: with a cluster member, or with its own new link.
             session.passed_over = True
         elif neighbour.drafts >= SESSIONS_PER_DRAFTER and _has_member_with(session, entry.model):

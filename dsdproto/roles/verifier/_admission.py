@@ -66,9 +66,9 @@ class AdmissionQueue(Generic[S]):
     """negotiated features by link"""
     displaced: int = 0
     """number of evictions so far"""
-    _looks: float = 0.0
+    _evict_at: float = 0.0
     """deadline of the MAKE_ROOM timer"""
-    _told: float = 0.0
+    _reported_at: float = 0.0
     """time of the last round of PROGRESS reports"""
 
     @property
@@ -90,10 +90,10 @@ class AdmissionQueue(Generic[S]):
             return True
         waiting = len(self.admission.waiting)
         wait = self.turnover.between(len(self.admission.inside)) * self.admission.place(guest)
-        if waiting > self.max_waiting or wait > self.max_wait or not self._hears(guest):
+        if waiting > self.max_waiting or wait > self.max_wait or not self._supports_progress(guest):
             self.admission.leave(guest)
             raise self._full(now)
-        self._tell(guest, now, effects)
+        self._send_progress(guest, now, effects)
         return False
 
     def late(self, now: float) -> list[tuple[S, PeerError]]:
@@ -113,8 +113,8 @@ class AdmissionQueue(Generic[S]):
 
     def come_back(self, guest: S, now: float, effects: list[Effect]) -> None:
         """Readmit or queue an evicted session that has received a new request."""
-        if not self.admission.arrive(guest) and self._hears(guest):
-            self._tell(guest, now, effects)
+        if not self.admission.arrive(guest) and self._supports_progress(guest):
+            self._send_progress(guest, now, effects)
 
     def ended(self, guest: S, now: float) -> None:
         """Record the output length and duration of a session that its leader has released."""
@@ -128,40 +128,40 @@ class AdmissionQueue(Generic[S]):
         for guest in entered:
             if not guest.assigned:
                 guest.entered = now
-        if self.admission.waiting and self.admission.look_again != self._looks:
-            self._looks = self.admission.look_again
-            effects.append(SetTimer(MAKE_ROOM, self._looks))
+        if self.admission.waiting and self.admission.look_again != self._evict_at:
+            self._evict_at = self.admission.look_again
+            effects.append(SetTimer(MAKE_ROOM, self._evict_at))
         return entered, gone
 
     def tell(self, guests: Iterable[S], now: float, effects: list[Effect]) -> None:
         """Send rate-limited PROGRESS for sessions that are queued or await a verdict. Call it after each job."""
-        if now < self._told + SOONEST:
+        if now < self._reported_at + SOONEST:
             return
-        self._told = now
+        self._reported_at = now
         for guest in guests:
             if guest.pending is None and not self.admission.place(guest):
                 continue
             at, *numbers = guest.told
             changed = numbers != [self.admission.place(guest), guest.progress]
-            if now >= at + (SOONEST if changed else LATEST) and self._hears(guest):
-                self._tell(guest, now, effects)
+            if now >= at + (SOONEST if changed else LATEST) and self._supports_progress(guest):
+                self._send_progress(guest, now, effects)
 
     def has_read(self, guest: S, now: float, effects: list[Effect]) -> None:
         """Send PROGRESS if the prefill is complete and no VERIFY has arrived for a while. The leader is then waiting
         for this report to migrate the session here (clause L-17).
         """
-        if guest.missing or guest.round or guest.pending is not None or not self._hears(guest):
+        if guest.missing or guest.round or guest.pending is not None or not self._supports_progress(guest):
             return
         if now >= guest.entered + SOONEST:
-            self._tell(guest, now, effects)
+            self._send_progress(guest, now, effects)
         else:
             effects.append(SetTimer((READ, guest.key), guest.entered + SOONEST))
 
-    def _hears(self, guest: S) -> bool:
+    def _supports_progress(self, guest: S) -> bool:
         """Return whether the session's leader supports PROGRESS."""
         return Feature.PROGRESS in self.features.get(guest.key[0], ())
 
-    def _tell(self, guest: S, now: float, effects: list[Effect]) -> None:
+    def _send_progress(self, guest: S, now: float, effects: list[Effect]) -> None:
         place = self.admission.place(guest)
         guest.told = (now, place, guest.progress)
         effects.append(Send(*guest.key, Progress(place=place, computed=guest.progress)))

@@ -115,19 +115,19 @@ class Exchange(Speaker):
     """for each upload, the requested blocks that the model may have, by name"""
     _sending: set[Key] = field(default_factory=set)
     """uploads whose queued bytes have not been sent yet"""
-    _asked: Key | None = None
+    _exporting: Key | None = None
     """the upload for which the model is exporting a block"""
-    _may: float = 0.0
+    _budget_s: float = 0.0
     """remaining time budget for uploads while sessions are active, in seconds"""
-    _seen: float = 0.0
+    _budget_updated_at: float = 0.0
     """time at which the budget was last updated"""
-    _takings: dict[Key, _Download] = field(default_factory=dict)
+    _downloads: dict[Key, _Download] = field(default_factory=dict)
     """downloads by session"""
     _portions: dict[Key, _Download] = field(default_factory=dict)
     """downloads by channel"""
-    _numbers: dict[int, int] = field(default_factory=dict)
+    _next_channel: dict[int, int] = field(default_factory=dict)
     """next channel, by link that this side dialed"""
-    _reaching: set[bytes] = field(default_factory=set)
+    _dialing: set[bytes] = field(default_factory=set)
     """node ids of holders that are being dialed"""
 
     # ------------------------------------------------------------ events
@@ -136,28 +136,28 @@ class Exchange(Speaker):
         """Handle a new state plane connection."""
         self.links[event.link] = event
         if event.dialer:
-            self._reaching.discard(event.peer.node_id)
-            self._numbers[event.link] = 1
-            for taking in [each for each in self._takings.values() if each.node == event.peer.node_id]:
-                if not taking.portions:
-                    self._ask(taking, event.link)
-            self._tidy()  # The session that needed the connection may have ended.
+            self._dialing.discard(event.peer.node_id)
+            self._next_channel[event.link] = 1
+            for download in [each for each in self._downloads.values() if each.node == event.peer.node_id]:
+                if not download.portions:
+                    self._request_blocks(download, event.link)
+            self._close_unused_links()  # The session that needed the connection may have ended.
 
     def down(self, link: int, now: float) -> None:
         """Handle a lost connection: abort its uploads, and move its downloads to the next source."""
         self.links.pop(link, None)
-        self._numbers.pop(link, None)
+        self._next_channel.pop(link, None)
         for key in [key for key in self.holder.transfers if key[0] == link]:
             self._forget(key)
-        for taking in list(self._takings.values()):
-            if any(key[0] == link for key in taking.portions):
-                self._next_source(taking, now)
+        for download in list(self._downloads.values()):
+            if any(key[0] == link for key in download.portions):
+                self._next_source(download, now)
 
     def unreached(self, node: bytes, now: float) -> None:
         """Handle a holder that has no known address or could not be reached."""
-        self._reaching.discard(node)
-        for taking in [each for each in self._takings.values() if each.node == node and not each.portions]:
-            self._next_source(taking, now)
+        self._dialing.discard(node)
+        for download in [each for each in self._downloads.values() if each.node == node and not each.portions]:
+            self._next_source(download, now)
 
     def _check_share(self, link: int) -> None:
         """Raise PeerError if one peer would use all upload slots, leaving none for others (clause ST-5)."""
@@ -179,7 +179,7 @@ class Exchange(Speaker):
                     self.holder.grant(key, message, now)
                     self._send(key)
                 case Held() | Part() if key in self._portions:
-                    self._take(key, message, now)
+                    self._receive_blocks(key, message, now)
                 case Done() | Error():
                     self._forget(key)
                     self._lose(key, now)
@@ -187,7 +187,7 @@ class Exchange(Speaker):
             self._forget(key)
             self.out.append(Refuse(*key, error))
             if key in self._portions:
-                self._shun((self._portions[key].node,), now)
+                self._start_cooldown((self._portions[key].node,), now)
                 self._lose(key, now)
 
     def fired(self, key: object, now: float) -> None:
@@ -218,40 +218,40 @@ class Exchange(Speaker):
 
     def next_export(self, now: float, busy: bool) -> ExportItem | None:
         """Return the next block for the model to export, if the budget allows. ``busy``: sessions are active."""
-        self._may, self._seen = min(SAVED, self._may + (now - self._seen) / SHARE), now
-        if self._asked is not None:
+        self._budget_s, self._budget_updated_at = min(SAVED, self._budget_s + (now - self._budget_updated_at) / SHARE), now
+        if self._exporting is not None:
             return None
-        if busy and self._may <= 0:
-            self.out.append(SetTimer(TURN, now + SHARE * (STEP - self._may)))
+        if busy and self._budget_s <= 0:
+            self.out.append(SetTimer(TURN, now + SHARE * (STEP - self._budget_s)))
             return None
         while (wanted := self.holder.next()) is not None:
             key, name = wanted
             item, transfer = self._items[key].get(name), self.holder.transfers[key]
             if item is not None:
-                self._asked = key
+                self._exporting = key
                 return item if transfer.announced else replace(item, digest=True)
             if transfer.announced:
                 self._end(key)
             else:
-                self._say(key, transfer.digest(None))
+                self._send_held(key, transfer.digest(None))
         return None
 
     def exported(self, found: tuple[bytes, bytes] | None, took: float) -> None:
         """Handle an export result: a block and its digest, or None if the model does not have the block."""
-        key, self._asked, self._may = self._asked, None, max(-SAVED, self._may - took)
+        key, self._exporting, self._budget_s = self._exporting, None, max(-SAVED, self._budget_s - took)
         transfer = self.holder.transfers.get(key) if key is not None else None
         if key is None or transfer is None:
             return
         if not transfer.announced:
             data, digest = found or (b"", None)
-            self._say(key, transfer.digest(digest, data))
+            self._send_held(key, transfer.digest(digest, data))
         elif found is None:
             self._end(key)
         else:
             transfer.block(found[0])
             self._send(key)
 
-    def _say(self, key: Key, held: Held | None) -> None:
+    def _send_held(self, key: Key, held: Held | None) -> None:
         if held is not None:
             self.out.append(Send(*key, held))
             self._send(key)
@@ -290,137 +290,137 @@ class Exchange(Speaker):
         names = block_names(self.form, session.scope, tokens)
         nodes = [sources[at : at + NODE_ID_BYTES] for at in range(0, len(sources), NODE_ID_BYTES)]
         size = self.form.block_bytes
-        others = size * sum(map(self.wants, self._takings))
-        most = self.policy.blocks(len(names), size, others)
-        if not most:
+        others = size * sum(map(self.wants, self._downloads))
+        max_blocks = self.policy.blocks(len(names), size, others)
+        if not max_blocks:
             return
-        taking = _Download(session.key, KvReceiver(names, size, most, session.covered // STATE_BLOCK), nodes)
-        self._takings[session.key] = taking
-        self._next_source(taking, now)
+        download = _Download(session.key, KvReceiver(names, size, max_blocks, session.covered // STATE_BLOCK), nodes)
+        self._downloads[session.key] = download
+        self._next_source(download, now)
 
     def wants(self, key: Key) -> int:
         """Return the number of blocks that a session's download holds or still expects."""
-        return self._takings[key].taker.wants if key in self._takings else 0
+        return self._downloads[key].taker.wants if key in self._downloads else 0
 
-    def _next_source(self, taking: _Download, now: float) -> None:
+    def _next_source(self, download: _Download, now: float) -> None:
         """Continue with the next source. If none is left, the blocks already received are still used."""
-        self._hang_up(taking)
-        taking.taker.again()
-        taking.node, taking.since, taking.received = b"", None, 0
-        while taking.sources:
-            node = taking.sources.pop(0)
+        self._close_channels(download)
+        download.taker.again()
+        download.node, download.since, download.received = b"", None, 0
+        while download.sources:
+            node = download.sources.pop(0)
             if self.shunned.get(node, now) > now:
                 continue
-            taking.node = node
-            link = next((link for link in self._numbers if self.links[link].peer.node_id == node), None)
+            download.node = node
+            link = next((link for link in self._next_channel if self.links[link].peer.node_id == node), None)
             if link is not None:
-                self._ask(taking, link)
-            elif node not in self._reaching:  # one connection for all (clause ST-13)
-                self._reaching.add(node)
+                self._request_blocks(download, link)
+            elif node not in self._dialing:  # one connection for all (clause ST-13)
+                self._dialing.add(node)
                 self.out.append(Reach(node))
             return
-        taking.taker.no_more()
-        if not taking.taker.blocks:
-            self._takings.pop(taking.key, None)
-        self._tidy()
+        download.taker.no_more()
+        if not download.taker.blocks:
+            self._downloads.pop(download.key, None)
+        self._close_unused_links()
 
     def _lose(self, channel: Key, now: float) -> None:
         """Handle a download channel that ended before all of its blocks arrived."""
-        taking = self._portions.pop(channel, None)
-        if taking is not None:
-            del taking.portions[channel]
-            self._next_source(taking, now)
+        download = self._portions.pop(channel, None)
+        if download is not None:
+            del download.portions[channel]
+            self._next_source(download, now)
 
-    def _ask(self, taking: _Download, link: int) -> None:
+    def _request_blocks(self, download: _Download, link: int) -> None:
         """Ask for the next portion, if anything is missing."""
-        portion = taking.taker.next()
+        portion = download.taker.next()
         if portion is None:
             return
-        key = (link, self._numbers[link])
-        self._numbers[link] += 2
-        taking.portions[key], self._portions[key] = portion, taking
+        key = (link, self._next_channel[link])
+        self._next_channel[link] += 2
+        download.portions[key], self._portions[key] = portion, download
         self.out.append(Send(*key, portion.ask()))
 
-    def _take(self, key: Key, message: Held | Part, now: float) -> None:
-        taking = self._portions[key]
-        portion = taking.portions[key]
+    def _receive_blocks(self, key: Key, message: Held | Part, now: float) -> None:
+        download = self._portions[key]
+        portion = download.portions[key]
         if isinstance(message, Held):
             portion.held(message)
-            taking.taker.lacks(portion)
+            download.taker.lacks(portion)
             if portion.due:
-                taking.since = taking.since or now
+                download.since = download.since or now
         else:
-            taking.received += len(message.data)
+            download.received += len(message.data)
             for number, block in portion.part(message):
-                taking.taker.blocks[number] = block
-                taking.senders.add(taking.node)
+                download.taker.blocks[number] = block
+                download.senders.add(download.node)
             grant = portion.grant()
             if grant is not None:
                 self.out.append(Send(*key, grant))
         assert portion.due is not None
-        if 2 * len(portion.due) <= len(portion.numbers) and len(taking.portions) < 2:
-            self._ask(taking, key[0])
+        if 2 * len(portion.due) <= len(portion.numbers) and len(download.portions) < 2:
+            self._request_blocks(download, key[0])
         if not portion.due:
-            del taking.portions[key], self._portions[key]
+            del download.portions[key], self._portions[key]
             self.out.append(Send(*key, Done()))
-            if not taking.portions:
-                self._next_source(taking, now)
+            if not download.portions:
+                self._next_source(download, now)
 
     def meet(self, session: TransferSession, now: float) -> tuple[int, Sequence[bytes]]:
         """Return the start position and the downloaded blocks that continue the session's computed prefix. If there are
         none, the prefill continues. A download that is too slow is aborted here.
         """
-        taking = self._takings.get(session.key)
-        if taking is None:
+        download = self._downloads.get(session.key)
+        if download is None:
             return 0, ()
         number = session.cached // STATE_BLOCK
-        blocks = taking.taker.meet(number)
-        computed, fetched = session.cached - taking.front, STATE_BLOCK * taking.received // taking.taker.size
-        if taking.since is None:
-            taking.front = session.cached
-        elif self.policy.too_slow(fetched, computed, now - taking.since):
-            taking.sources.clear()
-            self._next_source(taking, now)
+        blocks = download.taker.meet(number)
+        computed, fetched = session.cached - download.front, STATE_BLOCK * download.received // download.taker.size
+        if download.since is None:
+            download.front = session.cached
+        elif self.policy.too_slow(fetched, computed, now - download.since):
+            download.sources.clear()
+            self._next_source(download, now)
         return STATE_BLOCK * number, blocks
 
     def computed(self, session: TransferSession) -> None:
         """End the session's download if the computed prefix now covers all of its blocks."""
-        taking = self._takings.get(session.key)
-        if taking is not None and session.cached >= STATE_BLOCK * len(taking.taker.names):
+        download = self._downloads.get(session.key)
+        if download is not None and session.cached >= STATE_BLOCK * len(download.taker.names):
             self.drop(session.key)
 
     def adopted(self, session: TransferSession, before: int, differs: bool, now: float) -> None:
         """Record an import after position ``before``. ``differs``: the model rejected the blocks as incorrect."""
-        taking = self._takings.get(session.key)
-        if differs and taking is not None:
-            self._shun(taking.senders, now)
-            taking.taker.blocks.clear()
-            taking.senders.clear()
-            self._next_source(taking, now)
+        download = self._downloads.get(session.key)
+        if differs and download is not None:
+            self._start_cooldown(download.senders, now)
+            download.taker.blocks.clear()
+            download.senders.clear()
+            self._next_source(download, now)
         else:
             self.counters.adopted += session.cached - before
 
     def drop(self, key: Key) -> None:
         """End the download of a session that has ended or needs no more state."""
-        taking = self._takings.pop(key, None)
-        if taking is not None:
-            self._hang_up(taking)
-            self._tidy()
+        download = self._downloads.pop(key, None)
+        if download is not None:
+            self._close_channels(download)
+            self._close_unused_links()
 
-    def _tidy(self) -> None:
+    def _close_unused_links(self) -> None:
         """Close connections to holders that no download is using."""
-        asked = {taking.node for taking in self._takings.values()}
-        for link in [link for link in self._numbers if self.links[link].peer.node_id not in asked]:
-            del self._numbers[link]
+        in_use = {download.node for download in self._downloads.values()}
+        for link in [link for link in self._next_channel if self.links[link].peer.node_id not in in_use]:
+            del self._next_channel[link]
             self.out.append(CloseLink(link, "no more state is needed"))
 
-    def _hang_up(self, taking: _Download) -> None:
-        for key in taking.portions:
+    def _close_channels(self, download: _Download) -> None:
+        for key in download.portions:
             del self._portions[key]
             self.out.append(Send(*key, Done()))
-        taking.portions.clear()
+        download.portions.clear()
 
-    def _shun(self, nodes: Iterable[bytes], now: float) -> None:
+    def _start_cooldown(self, nodes: Iterable[bytes], now: float) -> None:
         """Put nodes that sent invalid state on cooldown."""
         self.counters.refused += 1
         self.shunned = {node: until for node, until in self.shunned.items() if now < until}

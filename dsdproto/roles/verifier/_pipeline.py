@@ -77,7 +77,7 @@ class Pipeline(Speaker):
     forward: ChunkTime = field(default_factory=ChunkTime)
     """this verifier's own pass times"""
     _links: dict[int, LinkUp] = field(default_factory=dict)
-    _shunned: dict[int, float] = field(default_factory=dict)
+    _cooldowns: dict[int, float] = field(default_factory=dict)
     """end of the cooldown, by link"""
     _helpers: dict[int, HelperCosts] = field(default_factory=dict)
     """measurements by link"""
@@ -130,7 +130,7 @@ class Pipeline(Speaker):
     def down(self, link: int) -> None:
         if any(key[0] == link for key in self.seats):
             self._stop()
-        for table in (self._links, self._shunned, self._helpers):
+        for table in (self._links, self._cooldowns, self._helpers):
             table.pop(link, None)
 
     def _offer(self, up: LinkUp) -> ModelOffer | None:
@@ -198,7 +198,7 @@ class Pipeline(Speaker):
     def _available(self, positions: int, verifiers: bool, now: float) -> Iterable[tuple[int, ModelOffer]]:
         """Yield link and offer of the stages that may be asked, and of the verifiers too if ``verifiers``."""
         for link, up in self._links.items():
-            if now >= self._shunned.get(link, now) and (verifiers or Role.STAGE in up.peer.roles):
+            if now >= self._cooldowns.get(link, now) and (verifiers or Role.STAGE in up.peer.roles):
                 offer = self._offer(up)
                 if offer is not None and positions <= min(offer.max_context, offer.slots or positions):
                     yield link, offer
@@ -233,7 +233,7 @@ class Pipeline(Speaker):
             self._end(run, done, now)
         elif done is None or (item.count and not done.begun):
             # The scratch sequence is now unreliable. The session continues from its own state.
-            self._shun(run.seats, now + FAILURE_COOLDOWN_S)
+            self._start_cooldown(run.seats, now + FAILURE_COOLDOWN_S)
             self._abandon()
         else:
             run.computed(item, done.begun)
@@ -244,9 +244,9 @@ class Pipeline(Speaker):
 
     def _end(self, run: Run, done: VerifyDone | None, now: float) -> None:
         if done is not None and done.differs:
-            self._shun(run.seats, inf)
+            self._start_cooldown(run.seats, inf)
         elif done is None or not isinstance(done.prefilled, int) or done.prefilled < run.complete:
-            self._shun(run.seats, now + FAILURE_COOLDOWN_S)
+            self._start_cooldown(run.seats, now + FAILURE_COOLDOWN_S)
         elif run.assisted:
             self.positions += run.assisted
             self.speedup.observe(self._alone_s, now - run.seats[0].since, decay=0.98)
@@ -271,20 +271,20 @@ class Pipeline(Speaker):
                     seat.seated = True
                     self._helpers[event.link].observe_rtt(now - seat.since, now)
                 case Kept(state=state):
-                    self._kept(run, seat, state)
+                    self._on_kept(run, seat, state)
                     return
                 case Passed() as passed:
-                    self._passed(run, seat, passed, now)
+                    self._on_passed(run, seat, passed, now)
                 case Vacate() | Error(code=ErrorCode.OVERLOADED):
-                    self._shun([seat], now + BUSY_RETRY_S, closed=True)
+                    self._start_cooldown([seat], now + BUSY_RETRY_S, closed=True)
                 case Error():
-                    self._shun([seat], now + FAILURE_COOLDOWN_S, closed=True)
+                    self._start_cooldown([seat], now + FAILURE_COOLDOWN_S, closed=True)
         except PeerError as error:
             self.out.append(Refuse(*seat.key, error))
-            self._shun([seat], now + FAILURE_COOLDOWN_S, closed=True)
+            self._start_cooldown([seat], now + FAILURE_COOLDOWN_S, closed=True)
         self._advance(run, now)
 
-    def _kept(self, run: Run, seat: StageClient, state: bytes) -> None:
+    def _on_kept(self, run: Run, seat: StageClient, state: bytes) -> None:
         kept = run.kept.setdefault(seat.key, bytearray())
         kept += state
         if len(kept) > run.state_size(seat, 2 * run.chunk):
@@ -292,7 +292,7 @@ class Pipeline(Speaker):
                 f"a pipeline stage sent {len(kept)} bytes of KV cache, more than one prefill chunk (ROWS) can produce"
             )
 
-    def _passed(self, run: Run, seat: StageClient, passed: Passed, now: float) -> None:
+    def _on_passed(self, run: Run, seat: StageClient, passed: Passed, now: float) -> None:
         piece = seat.passed(passed, now)
         work = piece.work
         state = bytes(run.kept.pop(seat.key, b""))
@@ -323,7 +323,7 @@ class Pipeline(Speaker):
             helper.transfer.observe(max(transfer_s, 0.0), size)
         run.unmeasured.discard(seat.key)
         if self._is_congested(helper):
-            self._shun([seat], now + BUSY_RETRY_S)
+            self._start_cooldown([seat], now + BUSY_RETRY_S)
 
     def _advance(self, run: Run, now: float) -> None:
         """Send what the stages have room for. Release them when they are done, or would finish later than this node."""
@@ -370,11 +370,11 @@ class Pipeline(Speaker):
             factor = LATE_FACTOR if seat.key in run.unmeasured or not run.assisted else STALLED_FACTOR
             if seat.waiting_since is not None and now - seat.waiting_since > factor * expected_s:
                 stalled.append(seat)
-        self._shun(stalled, now + FAILURE_COOLDOWN_S)
+        self._start_cooldown(stalled, now + FAILURE_COOLDOWN_S)
 
-    def _shun(self, seats: list[StageClient], until: float, closed: bool = False) -> None:
+    def _start_cooldown(self, seats: list[StageClient], until: float, closed: bool = False) -> None:
         """Put stages on cooldown and stop the run. ``closed``: their channels are already closed."""
-        self._shunned |= {seat.key[0]: until for seat in seats if seat.key[0] in self._links}
+        self._cooldowns |= {seat.key[0]: until for seat in seats if seat.key[0] in self._links}
         self._stop(*[seat.key for seat in seats if closed])
 
     def _stop(self, *closed: Key) -> None:

@@ -98,7 +98,7 @@ class Run:
             tail = TAIL_ROWS if self.complete == self.end else 0
             return PipelineItem(*common, self.complete, tail, arrived, self.complete, seam=seam)
         if count := self._export_count():
-            block = min([seat.most // self.state_size(seat, 1) for seat in self.seats])
+            block = min([stage.most // self.state_size(stage, 1) for stage in self.seats])
             return PipelineItem(*common, self.restored, count, arrived, None, export=min(block, MAX_ROWS))
         # Small chunks are less efficient, and pointless while the stages have a backlog.
         chunk = CHUNK_SIZES[-1] if self.begun - self.complete > 2 * UNANSWERED_ROWS * self.chunk else self.chunk
@@ -110,18 +110,18 @@ class Run:
         left = self.end - position
         return left if left < chunk + min(chunk, CHUNK_SIZES[0]) else chunk
 
-    def state_size(self, seat: StageClient, positions: int) -> int:
+    def state_size(self, stage: StageClient, positions: int) -> int:
         """Return the bytes of KV state that a stage has for ``positions`` positions."""
-        return positions * (seat.last - seat.first) * self.state_bytes
+        return positions * (stage.last - stage.first) * self.state_bytes
 
     def _export_count(self) -> int:
-        if self.begun == self.start or self.restored == self.start or not all(seat.seated for seat in self.seats):
+        if self.begun == self.start or self.restored == self.start or not all(stage.seated for stage in self.seats):
             return 0
         if self.unmeasured:
             return int(not self.restored)
-        if sum([len(piece.work.rows) for seat in self.seats for piece in seat.queue]) >= EXPORT_BYTES:
+        if sum([len(piece.work.rows) for stage in self.seats for piece in stage.queue]) >= EXPORT_BYTES:
             return 0
-        size = sum([self.state_size(seat, 1) for seat in self.seats])
+        size = sum([self.state_size(stage, 1) for stage in self.seats])
         return min(self.start - self.restored, max(EXPORT_BYTES // size, 1))
 
     def computed(self, item: PipelineItem, output: bytes) -> None:
@@ -139,20 +139,20 @@ class Run:
         offset = 0
         for start in range(item.start, self.restored, item.export):
             count = min(item.export, self.restored - start)
-            for seat in self.seats:
-                size = self.state_size(seat, count)
-                seat.queue.append(_piece(start, count, state[offset : offset + size], restore=True))
+            for stage in self.seats:
+                size = self.state_size(stage, count)
+                stage.queue.append(_row_chunk(start, count, state[offset : offset + size], restore=True))
                 offset += size
 
     def queue_rows(self) -> None:
         """Fill the first stage's window."""
-        seat = self.seats[0]
-        while self.restored == self.start and self.sent < self.begun and not seat.busy:
+        stage = self.seats[0]
+        while self.restored == self.start and self.sent < self.begun and not stage.busy:
             if self.unmeasured and self.sent:
                 return
             count = min(1 if self.unmeasured else self._chunk_at(self.sent, self.chunk), self.begun - self.sent)
             offset = (self.sent - self.complete) * self.row_bytes
-            seat.queue.append(_piece(self.sent, count, bytes(self.rows[offset : offset + count * self.row_bytes])))
+            stage.queue.append(_row_chunk(self.sent, count, bytes(self.rows[offset : offset + count * self.row_bytes])))
             self.sent += count
 
     def arrive(self, chunk: Arrived) -> None:
@@ -166,7 +166,7 @@ class Run:
         del self.rows[: count * self.row_bytes]
 
 
-def _piece(start: int, count: int, data: bytes, restore: bool = False) -> RowChunk:
+def _row_chunk(start: int, count: int, data: bytes, restore: bool = False) -> RowChunk:
     slots = tuple(range(start, start + count))
     parents = tuple([max(slot - 1, 0) for slot in slots])
     return RowChunk([], start, LayersWork(slots, parents, data, wanted=not restore, restore=restore), 0)

@@ -26,9 +26,9 @@ def next_piece(session: Session, piece: int, config: VerifierConfig) -> tuple[tu
     tokens = session.inputs
     if not config.remembers or session.missing > piece:
         return tokens[:-1], piece
-    room = min(session.nodes - 1, piece, config.offer.max_context - len(tokens))
-    begins = () if session.grown else session.begins[: max(0, room)]
-    return tokens + begins, session.missing + 1 + len(begins)
+    max_forced = min(session.nodes - 1, piece, config.offer.max_context - len(tokens))
+    forced = () if session.grown else session.begins[: max(0, max_forced)]
+    return tokens + forced, session.missing + 1 + len(forced)
 
 
 def wait_for_grammars(sessions: Iterable[Session], piece: int, now: float) -> dict[Key, float]:

@@ -63,8 +63,8 @@ class PrefixReuse:
         length, source = 0, None
         for other in beside or ():
             if other is not session and other.domain == domain and other.shared is None:
-                alike = min(common(other.inputs, tokens), other.chain.position - 1)
-                length, source = (alike, other) if alike > length else (length, source)
+                matched = min(common(other.inputs, tokens), other.chain.position - 1)
+                length, source = (matched, other) if matched > length else (length, source)
         if source is not None and length >= MIN_PREFIX and length > self.cache.nearest(domain, tokens)[0]:
             session.shared = (source.key, length)
         else:
@@ -76,14 +76,14 @@ class PrefixReuse:
         The next turn of a chat takes the prefix over. Any other text forks it if the model ``shares``, so that both
         branches stay cached.
         """
-        length, left = self.cache.source_for(domain, tokens)
-        if left is None or length < (FEW if shares else MIN_PREFIX):
+        length, entry = self.cache.source_for(domain, tokens)
+        if entry is None or length < (FEW if shares else MIN_PREFIX):
             return 0
-        if length >= MIN_PREFIX and (not shares or left.is_continued_by(length)):
-            self.cache.drop(left.key)
-            return self._take_over(left.key, key, length)
-        self.cache.forked(left, length)
-        return self.fork(left.key, key, length)
+        if length >= MIN_PREFIX and (not shares or entry.is_continued_by(length)):
+            self.cache.drop(entry.key)
+            return self._take_over(entry.key, key, length)
+        self.cache.forked(entry, length)
+        return self.fork(entry.key, key, length)
 
     def fork(self, source: Key, key: Key, length: int) -> int:
         """Start ``key`` with the first ``length`` positions of ``source``, which stays as it is. Returns ``length``."""
@@ -109,7 +109,7 @@ class PrefixReuse:
     @property
     def _surplus(self) -> int:
         """Positions held beyond the cached tokens. A job can outlast its session, and a rename truncates nothing."""
-        return sum([max(self.allocated.get(left.key, 0) - len(left.tokens), 0) for left in self.cache.kept])
+        return sum([max(self.allocated.get(entry.key, 0) - len(entry.tokens), 0) for entry in self.cache.kept])
 
     def used(self, layout: CacheLayout) -> int:
         """Positions that cached prefixes add to the sum of the running sessions' lengths."""
@@ -117,7 +117,7 @@ class PrefixReuse:
 
     def reserved(self, layout: CacheLayout) -> int:
         """Return the part of :meth:`used` that followers and audits must not displace."""
-        useful = sum([len(left.tokens) for left in self.cache.kept if not (left.superseded or left.stale)])
+        useful = sum([len(entry.tokens) for entry in self.cache.kept if not (entry.superseded or entry.stale)])
         return max(0, min(useful, self.used(layout)))
 
     def trim(self, free: int | None, running: int, layout: CacheLayout, now: float) -> None:
@@ -185,10 +185,10 @@ class PrefixReuse:
         self.overlap.truncate(key, 0)
         self.allocated.pop(key, None)
         self._cancel_forks(key, sessions)
-        for handed in self.adopt:
-            if handed[1] == key:
-                self.adopt.remove(handed)
-                self.forget(handed[0], sessions)
+        for rename in self.adopt:
+            if rename[1] == key:
+                self.adopt.remove(rename)
+                self.forget(rename[0], sessions)
                 return
         self.release.append(key)
 

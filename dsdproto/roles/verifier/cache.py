@@ -80,18 +80,18 @@ class PrefixCache:
             return False
         fresh_until = now + min(seconds, RETENTION_S)
         entry = Left(key, domain, tokens, now + seconds, prompt, leader=leader, fresh_until=fresh_until)
-        insort(self.kept, entry, key=lambda left: left.fresh_until)
+        insort(self.kept, entry, key=lambda prefix: prefix.fresh_until)
         return True
 
     @property
     def positions(self) -> int:
         """Total length of the cached prefixes."""
-        return sum([len(left.tokens) for left in self.kept])
+        return sum([len(prefix.tokens) for prefix in self.kept])
 
     @property
     def next(self) -> float:
         """The earliest time at which a prefix expires or becomes stale."""
-        return min([left.until if left.stale else left.fresh_until for left in self.kept])
+        return min([prefix.until if prefix.stale else prefix.fresh_until for prefix in self.kept])
 
     def take(self, domain: bytes, tokens: tuple[int, ...], least: int = MIN_PREFIX) -> tuple[Key, int] | None:
         """Remove the domain's best match for ``tokens``, and return its key and the match length. Return None if the
@@ -128,24 +128,24 @@ class PrefixCache:
 
         :param too_many: the number of prefixes is at its limit, not the number of their positions.
         """
-        leader = largest_holder([(left.leader, 1 if too_many else len(left.tokens)) for left in self.kept])
-        oldest = next(at for at, left in enumerate(self.kept) if left.leader == leader)
-        return self.kept.pop(next((at for at, left in enumerate(self.kept) if left.superseded), oldest)).key
+        leader = largest_holder([(prefix.leader, 1 if too_many else len(prefix.tokens)) for prefix in self.kept])
+        oldest = next(at for at, prefix in enumerate(self.kept) if prefix.leader == leader)
+        return self.kept.pop(next((at for at, prefix in enumerate(self.kept) if prefix.superseded), oldest)).key
 
     def drop(self, key: Key) -> bool:
         """Remove the prefix with this key, and return whether there was one."""
-        before, self.kept = len(self.kept), [left for left in self.kept if left.key != key]
+        before, self.kept = len(self.kept), [prefix for prefix in self.kept if prefix.key != key]
         return len(self.kept) < before
 
     def shrink(self, positions: int | None, now: float) -> list[Key]:
         """Evict expired prefixes and those beyond ``positions``. Return the keys that the model must release."""
-        gone: list[Key] = []
+        evicted: list[Key] = []
         if self.kept and self.next <= now:
-            gone = [left.key for left in self.kept if left.until <= now]
-            self.kept = [replace(left, stale=left.fresh_until <= now) for left in self.kept if now < left.until]
+            evicted = [prefix.key for prefix in self.kept if prefix.until <= now]
+            self.kept = [replace(prefix, stale=prefix.fresh_until <= now) for prefix in self.kept if now < prefix.until]
         while len(self.kept) > MAX_PREFIXES or (self.kept and positions is not None and self.positions > positions):
-            gone.append(self.evict(len(self.kept) > MAX_PREFIXES))
-        return gone
+            evicted.append(self.evict(len(self.kept) > MAX_PREFIXES))
+        return evicted
 
 
 def common(one: tuple[int, ...], other: tuple[int, ...]) -> int:

@@ -35,7 +35,7 @@ class CapacityAnnouncer:
     _worked: float = 0.0
     """seconds of computing since :attr:`_since`"""
     _since: float | None = None
-    _told: Capacity | None = None
+    _last_report: Capacity | None = None
     """the last report that was sent"""
 
     def worked(self, seconds: float) -> None:
@@ -46,29 +46,29 @@ class CapacityAnnouncer:
         """Register a new link and, if its peer is a leader, send the current load. ``load``: (sessions, free)."""
         if Role.LEADER in event.peer.roles and event.link != LOCAL_NEAR:  # the leader's end of the local link
             self.leaders.add(event.link)
-            said = self._capacity(load, now)
-            self._told = self._told or said
-            effects.append(Send(event.link, 0, said))
+            report = self._capacity(load, now)
+            self._last_report = self._last_report or report
+            effects.append(Send(event.link, 0, report))
 
     def tell(self, load: tuple[int, int], now: float, effects: list[Effect], at_once: bool = False) -> None:
         """Send CAPACITY to every leader if the load has changed since the last report, or if ``at_once``."""
         if not self.leaders:
             return
-        self._look_back(now)
-        said = self._capacity(load, now)
+        self._update_busy(now)
+        report = self._capacity(load, now)
         self.looks = now + EVERY
-        if at_once or self._told is None or _differ(said, self._told):
-            self._told = said
-            effects += [Send(link, 0, said) for link in sorted(self.leaders)]
+        if at_once or self._last_report is None or _differ(report, self._last_report):
+            self._last_report = report
+            effects += [Send(link, 0, report) for link in sorted(self.leaders)]
         if load[0] or self.busy >= STEP:  # The load may drop without any further event, so poll.
             effects.append(SetTimer(CAPACITY, self.looks))
 
-    def _look_back(self, now: float) -> None:
+    def _update_busy(self, now: float) -> None:
         """Fold the compute time since the last call into :attr:`busy`."""
-        passed = now - (now - EVERY if self._since is None else self._since)
-        if passed > 0:
-            share = min(1.0, self._worked / passed)
-            self.busy += min(1.0, passed / SPAN) * (share - self.busy)
+        elapsed = now - (now - EVERY if self._since is None else self._since)
+        if elapsed > 0:
+            share = min(1.0, self._worked / elapsed)
+            self.busy += min(1.0, elapsed / SPAN) * (share - self.busy)
             self._since, self._worked = now, 0.0
 
     def _capacity(self, load: tuple[int, int], now: float) -> Capacity:

@@ -60,9 +60,9 @@ def check_parameters(contract: Contract, offer: ModelOffer) -> Parameters | None
 
     Raises PeerError for parameters that this verifier does not support (clauses S-PAR-1, S-PAR-4).
     """
-    asked = parameters_of(contract)
-    check_engine(asked, offer)
-    return asked
+    parameters = parameters_of(contract)
+    check_engine(parameters, offer)
+    return parameters
 
 
 def prefix_of(assign: Assign, max_context: int) -> PrefixChain:

@@ -81,7 +81,7 @@ class Followers(Generic[S]):
     """time of the last VERIFY or VERDICT"""
     served: float = float("-inf")
     """last time that a normal session was computed or admitted, which suggests that a VERIFY is imminent"""
-    _rests: float = float("-inf")
+    _paused_until: float = float("-inf")
     """time until which followers may not run, unless the verifier is idle"""
     _last: Hashable | None = None
 
@@ -114,13 +114,13 @@ class Followers(Generic[S]):
 
         :param kept: see :meth:`audit`. Audits are also evicted in favor of these positions.
         """
-        gone: list[S] = []
+        evicted: list[S] = []
         for key in [key for key, each in self.all.items() if each.audit]:
             if not self._fits(admission, more=kept):
-                gone.append(self.all.pop(key).session)
+                evicted.append(self.all.pop(key).session)
         while self.all and not self._fits(admission):
-            gone.append(self.all.pop(next(iter(self.all))).session)
-        return gone
+            evicted.append(self.all.pop(next(iter(self.all))).session)
+        return evicted
 
     def _fits(self, admission: Admission[S], also: S | None = None, more: int = 0) -> bool:
         """Return whether all followers fit alongside the admitted sessions, ``also``, and ``more`` positions."""
@@ -143,12 +143,12 @@ class Followers(Generic[S]):
 
     def next(self, now: float, without: Collection[Key]) -> tuple[Follower[S] | None, float | None]:
         """Return (the follower to run next, None), or else (None, the time to check again if there is one)."""
-        works = {key: each for key, each in self.all.items() if self._works(each) and key not in without}
+        pending = {key: each for key, each in self.all.items() if self._has_work(each) and key not in without}
         idle = max(self.asked, self.served) + QUIET
-        behind = {key: each for key, each in works.items() if now >= idle or not each.audit}
+        behind = {key: each for key, each in pending.items() if now >= idle or not each.audit}
         if not behind:
-            return None, idle if works else None
-        free = min(self._rests, self.asked + QUIET)
+            return None, idle if pending else None
+        free = min(self._paused_until, self.asked + QUIET)
         if now < free:
             return None, free
         key = next_prefill(behind, self._last)
@@ -163,10 +163,10 @@ class Followers(Generic[S]):
 
     def overdue(self, now: float) -> bool:
         """Return whether followers have waited so long for an idle gap that they must preempt other sessions."""
-        return now >= self._rests + QUIET and any(self._works(each) and not each.audit for each in self.all.values())
+        return now >= self._paused_until + QUIET and any(self._has_work(each) and not each.audit for each in self.all.values())
 
     @staticmethod
-    def _works(follower: Follower[S]) -> bool:
+    def _has_work(follower: Follower[S]) -> bool:
         """Return whether a follower has tokens to check or prefill."""
         return follower.check is not None or (follower.session.missing > 0 and not follower.audit)
 
@@ -194,7 +194,7 @@ class Followers(Generic[S]):
 
     def worked(self, seconds: float, now: float) -> None:
         """Record that a follower's job took ``seconds``, and pause followers to keep them within their share."""
-        self._rests = now + (SHARE - 1) * seconds
+        self._paused_until = now + (SHARE - 1) * seconds
 
     def answers(self) -> Iterable[tuple[Key, int, int | None]]:
         """Yield (key, position, first mismatch or None) once for each FOLLOWED that is due."""

@@ -14,10 +14,10 @@ GRAMMAR = "grammar"
 
 def opening(session: Session) -> list[Compute]:
     """Return the job that compiles the session's grammar, if it has one. Prefill may run in the meantime."""
-    asked = session.parameters
-    if asked is None or asked.engine is None or asked.kind is None or asked.grammar is None:
+    params = session.parameters
+    if params is None or params.engine is None or params.kind is None or params.grammar is None:
         return []
-    work = GrammarWork(asked.engine, asked.kind, asked.grammar, session.contract.stop_tokens)
+    work = GrammarWork(params.engine, params.kind, params.grammar, session.contract.stop_tokens)
     return [Compute((GRAMMAR, session.key), work, beside=True)]
 
 

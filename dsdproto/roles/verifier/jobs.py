@@ -29,13 +29,13 @@ def gather(verifier: VerifierState, now: float) -> None:
     if len(verifier.sessions) < 2:
         return
     # ``together`` caps the batch size while a split model runs several forward passes at once.
-    room = None if verifier.together is None else verifier.together - len(verifier.requests)
-    if room is not None and (room <= 0 or verifier.gathering.open):
+    free_slots = None if verifier.together is None else verifier.together - len(verifier.requests)
+    if free_slots is not None and (free_slots <= 0 or verifier.gathering.open):
         return
     answered = [each for each in verifier.sessions.values() if each.answered == now]
     returns: dict[Hashable, float] = {each.key: each.returns for each in answered if each.returns is not None}
-    if room is not None:
-        returns = dict(sorted(returns.items(), key=lambda each: each[1])[:room])
+    if free_slots is not None:
+        returns = dict(sorted(returns.items(), key=lambda each: each[1])[:free_slots])
     wait = verifier.gathering.begin(returns, len(verifier.requests), verifier.forward)
     verifier.out.append(SetTimer(BEGIN, now + wait))
 
@@ -63,9 +63,9 @@ def begin(verifier: VerifierState, now: float) -> None:
 
 def _concurrent_passes(verifier: VerifierState) -> int:
     """Return the number of forward passes to keep in flight, and set the size of the next batch accordingly."""
-    asking = [session for job in verifier.running.values() for session in job.sessions] + verifier.requests
-    count = verifier.abreast([session.rows for session in asking]) if len(asking) > 1 else 1
-    verifier.together = None if count == 1 else -(-len(asking) // count)
+    active = [session for job in verifier.running.values() for session in job.sessions] + verifier.requests
+    count = verifier.abreast([session.rows for session in active]) if len(active) > 1 else 1
+    verifier.together = None if count == 1 else -(-len(active) // count)
     return count
 
 
@@ -102,34 +102,34 @@ def _choose(verifier: VerifierState, now: float) -> Task | None:
         followed = [follower.session for follower in verifier.followers.all.values()]
         waiting = verifier.memory.shared_prefixes(inside, followed)
     last, piece = verifier.last_prefill, verifier.piece
-    opening = wait_for_grammars(inside.values(), piece, now) if verifier.config.remembers else {}
-    waiting |= verifier.computing | opening.keys() | verifier.pipeline.waiting
+    compiling = wait_for_grammars(inside.values(), piece, now) if verifier.config.remembers else {}
+    waiting |= verifier.computing | compiling.keys() | verifier.pipeline.waiting
     if verifier.assistant.seats:  # A user waits for that prefill, and nobody for a followed session.
         waiting |= verifier.followers.all.keys()
-    most, batching = verifier.together, verifier.batching
+    max_batch, batching = verifier.together, verifier.batching
     piped = verifier.pipeline.session
-    task = next_task(verifier.requests, inside, verifier.followers, waiting, batching, piece, last, now, most, piped)
+    task = next_task(verifier.requests, inside, verifier.followers, waiting, batching, piece, last, now, max_batch, piped)
     if task is not None:
         return task
     _, later = verifier.followers.next(now, waiting)
     if later is not None:
         verifier.out.append(SetTimer(FOLLOW, later))
-    if opening:
-        verifier.out.append(SetTimer(OPENS, min(opening.values())))
+    if compiling:
+        verifier.out.append(SetTimer(OPENS, min(compiling.values())))
         return None  # Pending cache operations go with the job that starts then.
     return Task() if verifier.memory.waits or verifier.pipeline.abandoned else None
 
 
 def _settle(verifier: VerifierState, now: float) -> None:
     """Admit, evict and time out sessions before the next job."""
-    entered, gone = verifier.queue.settle(now, verifier.out)
-    for session in gone:
+    admitted, evicted = verifier.queue.settle(now, verifier.out)
+    for session in evicted:
         session.away = session.idle_since is not None
         give_up_room(verifier, session)
-    for session in entered:
+    for session in admitted:
         welcome(verifier, session, now)
-    kept = verifier.memory.reserved(verifier.config.cache_layout) if verifier.followers.all else 0
-    for session in verifier.followers.in_the_way(verifier.queue.admission, kept) if verifier.followers.all else ():
+    reserved = verifier.memory.reserved(verifier.config.cache_layout) if verifier.followers.all else 0
+    for session in verifier.followers.in_the_way(verifier.queue.admission, reserved) if verifier.followers.all else ():
         text = "this follower (a standby copy of the session) was evicted to free capacity for active sessions"
         refuse(verifier, session.key, PeerError(ErrorCode.OVERLOADED, "V-9", text))
     _trim_prefix_cache(verifier, now)
@@ -168,7 +168,7 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
     score = [score_item(session, session.pending, longest) for session in task.batch]
     if follower is not None and task.check is not None:
         score.append(score_item(follower.session, task.check, longest, judges=True))
-    read = None
+    prefill_item = None
     if prefill is not None:
         if follower is None:
             tokens, budget = next_piece(prefill, verifier.piece, verifier.config)
@@ -178,14 +178,14 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
         job.pipeline = verifier.pipeline.item(prefill, verifier.piece)
         if job.pipeline is not None:
             tokens = job.pipeline.tokens
-        read = PrefillItem(prefill.key, tokens, budget, start, tuple(blocks), job.pipeline)
+        prefill_item = PrefillItem(prefill.key, tokens, budget, start, tuple(blocks), job.pipeline)
         verifier.memory.allocated[prefill.key] = min(prefill.cached + budget, len(tokens))
     release, adopt, share = verifier.memory.errands()
     forgotten: tuple[Hashable, ...] = (PIPELINE,) if verifier.pipeline.abandoned else ()
     verifier.pipeline.abandoned = False
     work = VerifyWork(
         score=tuple(score),
-        prefill=read,
+        prefill=prefill_item,
         release=release + forgotten,
         adopt=adopt,
         share=share,

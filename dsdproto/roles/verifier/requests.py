@@ -226,8 +226,8 @@ def _begin_to_audit(verifier: VerifierState, session: Session, start: int, now: 
     """Start an audit. It recomputes everything, without cached or downloaded state (clause V-25)."""
     session.ended = session.invited = True
     session.domain = session.sources = None
-    kept = verifier.memory.reserved(verifier.config.cache_layout)
-    if not verifier.followers.audit(session, start, verifier.queue.admission, kept):
+    reserved = verifier.memory.reserved(verifier.config.cache_layout)
+    if not verifier.followers.audit(session, start, verifier.queue.admission, reserved):
         text = "no capacity for an audit alongside the active sessions and cached prefixes"
         raise PeerError(ErrorCode.OVERLOADED, "V-9", text)
     _accept(verifier, session, now)

@@ -32,13 +32,13 @@ def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
         verifier.exchange.exported(event.result and event.result.exported, now - job.started)
         return
     if job.pipeline is not None:
-        _piped(verifier, job, event.result, now)
+        _on_pipeline_result(verifier, job, event.result, now)
     if job.follower is None:
         # Only work for active sessions counts as load in the CAPACITY reports to leaders.
         verifier.followers.served = now
         verifier.announcer.worked(now - begun)
     else:
-        _followed(verifier, job, job.follower, event, now)
+        _on_follower_result(verifier, job, job.follower, event, now)
         return
     if event.error is not None:
         for session in job.sessions:
@@ -51,7 +51,7 @@ def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
     for key, had in event.result.had.items():  # A recurrent model may get less out of a fork than was planned.
         verifier.memory.overlap.truncate(key, had)
     if job.prefill is not None and isinstance(done.prefilled, int):
-        _prefilled(verifier, job, job.prefill, done, now)
+        _on_prefill_result(verifier, job, job.prefill, done, now)
         if verifier.sessions.get(job.prefill.key) is job.prefill:
             # If the prefill is now complete, tell a leader that is waiting to migrate the session here.
             verifier.queue.has_read(job.prefill, now, verifier.out)
@@ -83,7 +83,7 @@ def _time_pass(verifier: VerifierState, job: Job, done: VerifyDone, now: float) 
         verifier.probe.record(done.rows, done.seconds, now)
 
 
-def _piped(verifier: VerifierState, job: Job, done: VerifyDone | None, now: float) -> None:
+def _on_pipeline_result(verifier: VerifierState, job: Job, done: VerifyDone | None, now: float) -> None:
     """Pass the local model's result for a pipelined prefill to the pipeline."""
     assert job.pipeline is not None and job.prefill is not None
     scoring = done.seconds if done and job.sessions else 0.0
@@ -91,7 +91,7 @@ def _piped(verifier: VerifierState, job: Job, done: VerifyDone | None, now: floa
     job.prefill.piped = 0 if verifier.pipeline.run is None else verifier.pipeline.run.progress
 
 
-def _prefilled(verifier: VerifierState, job: Job, session: Session, done: VerifyDone, now: float) -> None:
+def _on_prefill_result(verifier: VerifierState, job: Job, session: Session, done: VerifyDone, now: float) -> None:
     """Record prefill progress, whether computed locally or imported."""
     assert isinstance(done.prefilled, int)
     before, session.cached = session.cached, max(session.cached, min(done.prefilled, session.chain.position))
@@ -112,7 +112,7 @@ def _prefilled(verifier: VerifierState, job: Job, session: Session, done: Verify
     verifier.exchange.computed(session)
 
 
-def _followed(verifier: VerifierState, job: Job, follower: Follower[Session], event: Computed, now: float) -> None:
+def _on_follower_result(verifier: VerifierState, job: Job, follower: Follower[Session], event: Computed, now: float) -> None:
     """Handle a finished job for a followed or audited session (clauses V-15 and V-21)."""
     verifier.followers.worked(now - job.started, now)
     session, before = follower.session, follower.session.cached
@@ -122,15 +122,15 @@ def _followed(verifier: VerifierState, job: Job, follower: Follower[Session], ev
     if done is None:
         _fail(verifier, session, str(event.error))
     elif job.prefill is None:
-        _judged(verifier, follower, done.walks[0])
+        _on_check_result(verifier, follower, done.walks[0])
     elif isinstance(done.prefilled, int):
-        _prefilled(verifier, job, session, done, now)
+        _on_prefill_result(verifier, job, session, done, now)
     else:
         _fail(verifier, session, str(done.prefilled))
     verifier.counters.followed += max(0, session.cached - before)
 
 
-def _judged(verifier: VerifierState, follower: Follower[Session], walk: Walked | str) -> None:
+def _on_check_result(verifier: VerifierState, follower: Follower[Session], walk: Walked | str) -> None:
     """Handle the result of checking another verifier's tokens against this target (clauses V-21 and V-25)."""
     if isinstance(walk, str):
         _fail(verifier, follower.session, walk)

@@ -4,7 +4,7 @@ Each ``dsdp up`` machine reports what it holds and what it has capacity for (:cl
 :func:`plan` computes what each should hold. Every machine computes the same plan, and its :class:`PlacementController`
 decides when to apply its own assignment (:class:`Share`). ``dsdp sim swarm`` simulates both.
 
-``AGREE``, ``GRACE`` and ``SETTLE`` are the steward's delays in seconds. :func:`answers` tells whether the model is
+``AGREE``, ``GRACE`` and ``SETTLE`` are the controller's delays in seconds. :func:`answers` tells whether the model is
 available, and :func:`survival` lists the machines whose loss would make it unavailable.
 """
 

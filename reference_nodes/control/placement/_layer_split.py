@@ -27,12 +27,12 @@ def fill(held: Collection[Span], rooms: Mapping[str, ModelCapacity], layers: int
     # The possible heads, in order of preference: the layer at which each ends, and its new assignment, if any.
     heads: list[tuple[int, dict[str, Span]]] = [(longest, {})] if longest else []
     for name in names:
-        if (most := min(rooms[name].head, layers - 1)) > longest:
-            span = _reach(missing, most)
+        if (max_head := min(rooms[name].head, layers - 1)) > longest:
+            span = _reach(missing, max_head)
             heads.append((span[1], {name: span}))
-    for behind, taken in heads:
+    for head_end, taken in heads:
         stages = [name for name in names if name not in taken and rooms[name].stage]
-        found = _stages(_gaps_from(missing, behind), tuple([rooms[name].stage for name in stages]))
+        found = _stages(_gaps_from(missing, head_end), tuple([rooms[name].stage for name in stages]))
         if found is not None:
             for size, span in found:
                 taken[next(name for name in stages if rooms[name].stage == size and name not in taken)] = span

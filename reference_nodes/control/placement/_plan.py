@@ -63,12 +63,12 @@ def plan(machines: Iterable[Machine], layers: int) -> Plan:
         elif each.keeps and _room(each).whole:
             shares[each.id] = Share(whole, Reason.OWN)
     free = [each for each in known if not each.fixed]
-    able = [each for each in free if each.id not in shares and (_room(each).whole or each.holds == whole)]
+    eligible = [each for each in free if each.id not in shares and (_room(each).whole or each.holds == whole)]
     holders = [each for each in known if each.id in shares and shares[each.id].layers == whole]
     available = _copies(shares, layers) > 0
-    for name, reason in _assign_for_speed(able, holders, whole).items():
+    for name, reason in _assign_for_speed(eligible, holders, whole).items():
         shares[name] = Share(whole, reason if available else Reason.STANDS_IN)
-    shares = _add_replicas(shares, able, 2 if len(known) >= MIN_QUORUM_MACHINES else 1, layers)
+    shares = _add_replicas(shares, eligible, 2 if len(known) >= MIN_QUORUM_MACHINES else 1, layers)
     if not _copies(shares, layers):
         return _fill_missing_layers(shares, free, layers)
     return _split_with_longer_context(known, layers) | shares
@@ -112,11 +112,11 @@ def _split_with_longer_context(known: Sequence[Machine], layers: int) -> Plan:
     return {name: Share(span, Reason.STANDS_IN) for name, span in parts.items()}
 
 
-def _assign_for_speed(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -> dict[str, Reason]:
-    """Return the machines in ``able`` that should hold the whole model in addition to the permanent ``holders``."""
-    best = min([each.seconds for each in holders or able if each.seconds], default=None)
+def _assign_for_speed(eligible: Sequence[Machine], holders: Sequence[Machine], whole: Span) -> dict[str, Reason]:
+    """Return the machines in ``eligible`` that should hold the whole model in addition to the permanent ``holders``."""
+    best = min([each.seconds for each in holders or eligible if each.seconds], default=None)
     reasons = {}
-    for each in able:
+    for each in eligible:
         # A machine without a forecast has to load the model to be measured.
         useful = best is not None and would_get_sessions(each.seconds or best, best)
         if best and each.seconds and would_get_sessions(each.seconds, best, sessions=1):
@@ -126,12 +126,12 @@ def _assign_for_speed(able: Sequence[Machine], holders: Sequence[Machine], whole
     return reasons
 
 
-def _add_replicas(shares: Plan, able: Sequence[Machine], wanted: int, layers: int) -> Plan:
-    """Return ``shares`` plus whole-model assignments to machines in ``able``, until there are ``wanted`` copies."""
+def _add_replicas(shares: Plan, eligible: Sequence[Machine], wanted: int, layers: int) -> Plan:
+    """Return ``shares`` plus whole-model assignments to machines in ``eligible``, until there are ``wanted`` copies."""
     shares, whole = dict(shares), (0, layers)
-    for each in sorted(able, key=lambda x: (x.drafts, not x.stored, x.seconds or inf)):
-        if each.id not in shares and (there := _copies(shares, layers)) < wanted:
-            shares[each.id] = Share(whole, Reason.STANDS_BY if there else Reason.STANDS_IN)
+    for each in sorted(eligible, key=lambda x: (x.drafts, not x.stored, x.seconds or inf)):
+        if each.id not in shares and (count := _copies(shares, layers)) < wanted:
+            shares[each.id] = Share(whole, Reason.STANDS_BY if count else Reason.STANDS_IN)
     return shares
 
 
@@ -148,17 +148,17 @@ def _fill_missing_layers(own: Plan, free: Sequence[Machine], layers: int) -> Pla
             if each.id not in own and _copies(rest, layers):
                 held = rest
         return held
-    if roomy := next((each for each in free if _room(each).whole), None):
-        return held | {roomy.id: Share((0, layers), Reason.OWN)}
+    if large := next((each for each in free if _room(each).whole), None):
+        return held | {large.id: Share((0, layers), Reason.OWN)}
     # A machine that holds more than its reported capacity could not load that much again, so it keeps its layers.
-    rooms = {each.id: _room(each) for each in free if each.holds is None or _room(each).takes(each.holds, layers)}
-    taken = fill([share.layers for name, share in held.items() if name not in rooms], rooms, layers)
+    capacities = {each.id: _room(each) for each in free if each.holds is None or _room(each).takes(each.holds, layers)}
+    taken = fill([share.layers for name, share in held.items() if name not in capacities], capacities, layers)
     if taken is None:
         return held
     for each in sorted(free, key=lambda each: not each.keeps):
-        if each.id in rooms and each.id in held:
-            others = {name: room for name, room in rooms.items() if name != each.id}
+        if each.id in capacities and each.id in held:
+            others = {name: capacity for name, capacity in capacities.items() if name != each.id}
             found = fill([share.layers for name, share in held.items() if name not in others], others, layers)
             if found is not None:
-                rooms, taken = others, found
+                capacities, taken = others, found
     return held | {name: Share(span, Reason.STANDS_IN) for name, span in taken.items()}
