@@ -1,4 +1,4 @@
-"""Backoff of redundant drafters: one stays active, and the others pause ("rest") until needed (L-21)."""
+"""Backoff of redundant drafters: one stays active, and the others pause until needed (L-21)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.simulated_cluster import Cluster, contract
 LONG = contract(max_tokens=400)
 
 
-def ask(cluster: Cluster) -> float:
+def run_session(cluster: Cluster) -> float:
     """Run a session, check its stream, and return its duration in seconds."""
     began = cluster.world.now
     session = cluster.open(LONG)
@@ -24,7 +24,7 @@ def ask(cluster: Cluster) -> float:
     return cluster.world.now - began
 
 
-def sent(cluster: Cluster, name: str, kind: type) -> int:
+def count_sent(cluster: Cluster, name: str, kind: type) -> int:
     """How many messages of that kind the node sent."""
     return sum(node == name and isinstance(message, kind) for _, node, _, message in cluster.world.log)
 
@@ -33,13 +33,13 @@ def of(cluster: Cluster, name: str, role: Role) -> Any:
     return cluster.world.nodes[name].machine.roles[role]
 
 
-def two_alike(number: int) -> Cluster:
+def twin_drafter_cluster(number: int) -> Cluster:
     """Return a cluster with two identical drafters that has completed one session."""
     cluster = Cluster()
     cluster.target()
     for name in ("one", "two"):
         cluster.drafter(name, 0.9, number=number)
-    ask(cluster)
+    run_session(cluster)
     return cluster
 
 
@@ -49,19 +49,19 @@ def test_redundant_drafter_is_paused() -> None:
     single.drafter("one", 0.9)
     cluster.target()
     drafters: list[Drafter] = [cluster.drafter("one", 0.9), cluster.drafter("two", 0.9)]
-    assert ask(cluster) < 1.05 * ask(single)
+    assert run_session(cluster) < 1.05 * run_session(single)
     shares = []
-    for each in (cluster, *map(two_alike, (2, 3))):  # In a single session, the timing of the second trial is random.
-        few, many = sorted(sent(each, name, Propose) for name in ("one", "two"))
+    for each in (cluster, *map(twin_drafter_cluster, (2, 3))):  # In a single session, the timing of the second trial is random.
+        few, many = sorted(count_sent(each, name, Propose) for name in ("one", "two"))
         shares.append(few / many)
     assert max(shares) < 0.7 and sum(shares) / len(shares) < 0.6
     # The first pause lasts beyond position 250. Another trial follows it.
-    early = [node for _, node, _, said in cluster.world.log if isinstance(said, Propose) and said.position < 250]
+    early = [node for _, node, _, message in cluster.world.log if isinstance(message, Propose) and message.position < 250]
     few, many = sorted(early.count(name) for name in ("one", "two"))
     assert few < many / 2
     # Every multi-step ADVANCE matched the drafter's state.
     assert [drafter.counters.refused for drafter in drafters] == [0, 0]
-    assert sent(cluster, "target", Advance) < 1.5 * sent(single, "target", Advance)
+    assert count_sent(cluster, "target", Advance) < 1.5 * count_sent(single, "target", Advance)
 
 
 @pytest.mark.slow
@@ -72,17 +72,17 @@ def test_paused_drafter_resumes_when_the_other_leaves() -> None:
     for name in ("one", "two"):
         cluster.drafter(name, 0.9)
     for _ in range(2):  # The first session may end during a trial.
-        ask(cluster)
-    (resting,) = [link for link, each in leader.links.items() if each.worth and each.worth.resting]
-    names = {link: up.peer.node_id.rstrip(b"\0").decode() for link, up in of_links(cluster).items()}
-    working = next(name for link, name in names.items() if name in ("one", "two") and link != resting)
+        run_session(cluster)
+    (paused,) = [link for link, each in leader.links.items() if each.worth and each.worth.resting]
+    names = {link: up.peer.node_id.rstrip(b"\0").decode() for link, up in leader_links(cluster).items()}
+    working = next(name for link, name in names.items() if name in ("one", "two") and link != paused)
     cluster.world.crash(working)
-    before = sent(cluster, names[resting], Propose)
-    ask(cluster)
-    assert sent(cluster, names[resting], Propose) > before + 20
+    before = count_sent(cluster, names[paused], Propose)
+    run_session(cluster)
+    assert count_sent(cluster, names[paused], Propose) > before + 20
 
 
-def of_links(cluster: Cluster) -> dict[int, Any]:
+def leader_links(cluster: Cluster) -> dict[int, Any]:
     return cluster.world.nodes["target"].machine.links
 
 
@@ -92,5 +92,5 @@ def test_useful_drafter_stays_active() -> None:
     assert isinstance(leader, Leader)
     cluster.drafter("one", 0.7, number=1)
     cluster.drafter("two", 0.7, number=2)
-    ask(cluster)
+    run_session(cluster)
     assert not any(each.worth.resting for each in leader.links.values() if each.worth)

@@ -1,7 +1,4 @@
-"""An external engine with its own decode loop uses cluster drafters: the same output in fewer steps.
-
-In this file, ``seats`` is the verifier role that connects the engine to a leader.
-"""
+"""An external engine with its own decode loop uses cluster drafters: the same output in fewer steps."""
 
 from __future__ import annotations
 
@@ -37,12 +34,12 @@ class Engine:
     def __init__(self, cluster: Cluster, drafts: int = DRAFTS) -> None:
         self.cluster, self.drafts = cluster, drafts
         model = offer(Role.VERIFIER, f"tm-1:{TARGET}")
-        self.seats = ExternalVerifier(model, drafts)
+        self.verifier = ExternalVerifier(model, drafts)
         self.machine = NodeMachine(hello("target", [Role.CLIENT, Role.LEADER, Role.VERIFIER], [model]))
         self.clients = Clients()
         config = LeaderConfig(width=1, never_slower=False, window_policy=partial(AsTheyCome, drafts))
         self.leader = Leader(config, self.machine.channel)
-        self.machine.roles.update({Role.CLIENT: self.clients, Role.LEADER: self.leader, Role.VERIFIER: self.seats})
+        self.machine.roles.update({Role.CLIENT: self.clients, Role.LEADER: self.leader, Role.VERIFIER: self.verifier})
         self.steps: dict[bytes, int] = {}
         node = SimNode("target", self.machine)
         node.on_deliver = lambda item: cluster._deliver(item) if isinstance(item, SessionItem) else None
@@ -53,7 +50,7 @@ class Engine:
         session = len(self.steps).to_bytes(16, "big")
         self.steps[session] = 0
         self.cluster.streams[session], self.cluster.origins[session] = [], b""
-        self.seats.expect(session)
+        self.verifier.expect(session)
         client = Client(session=session, contract=terms, max_drafters=8, origins=True)
         self._perform(Role.CLIENT, self.clients.open(client, LOCAL_NEAR, self.machine.channel(LOCAL_NEAR)))
         self.cluster.world.at(self.cluster.world.now + STEP, self._step, session, target_only(terms), 0)
@@ -61,11 +58,11 @@ class Engine:
 
     def _step(self, session: bytes, stream: tuple[int, ...], done: int) -> None:
         trie = self.leader.sessions[session].trie if session in self.leader.sessions else None
-        drafts = () if trie is None else drafts_after(trie, self.seats.ahead(session), self.drafts)
+        drafts = () if trie is None else drafts_after(trie, self.verifier.ahead(session), self.drafts)
         accepted = next((i for i, (a, b) in enumerate(zip(drafts, stream[done:])) if a != b), len(drafts))
         tokens = stream[done : done + accepted + 1]
         self.steps[session] += 1
-        self._perform(Role.VERIFIER, self.seats.said(session, tokens))
+        self._perform(Role.VERIFIER, self.verifier.said(session, tokens))
         if done + len(tokens) < len(stream):
             world = self.cluster.world
             world.at(world.now + STEP, self._step, session, stream, done + len(tokens))
@@ -76,8 +73,8 @@ class Engine:
 
 
 @pytest.mark.parametrize("sampling", [{}, {"temperature": 0.8}], ids=["greedy", "T=0.8"])
-@pytest.mark.parametrize(("agreement", "most"), [(1.0, 20), (0.8, 45), (0.0, 60)])
-def test_the_stream_is_the_engines_and_good_drafts_shorten_it(sampling: dict, agreement: float, most: int) -> None:
+@pytest.mark.parametrize(("agreement", "max_steps"), [(1.0, 20), (0.8, 45), (0.0, 60)])
+def test_the_stream_is_the_engines_and_good_drafts_shorten_it(sampling: dict, agreement: float, max_steps: int) -> None:
     cluster = Cluster()
     engine = Engine(cluster)
     cluster.drafter("drafter", agreement)
@@ -85,7 +82,7 @@ def test_the_stream_is_the_engines_and_good_drafts_shorten_it(sampling: dict, ag
     session = engine.generate(terms)
     cluster.finish(session)
     cluster.check(session, terms)
-    assert engine.steps[session] <= most
+    assert engine.steps[session] <= max_steps
 
 
 def test_without_drafters_each_step_brings_a_token() -> None:
@@ -95,10 +92,10 @@ def test_without_drafters_each_step_brings_a_token() -> None:
     session = engine.generate(terms)
     cluster.finish(session)
     cluster.check(session, terms)
-    assert engine.steps[session] == engine.seats.verdicts == 20
+    assert engine.steps[session] == engine.verifier.verdicts == 20
 
 
-def test_streams_side_by_side_and_a_drafter_that_dies() -> None:
+def test_concurrent_streams_survive_a_drafter_crash() -> None:
     cluster = Cluster()
     engine = Engine(cluster)
     cluster.drafter("drafter", 1.0)
@@ -119,39 +116,39 @@ KEY = (LOCAL_FAR, 2)
 SESSION = bytes(16)
 
 
-def seated(terms: Contract, committed: tuple[int, ...] = (), nodes: int = 15) -> ExternalVerifier:
-    seats = ExternalVerifier(offer(Role.VERIFIER, f"tm-1:{TARGET}"), nodes)
-    seats.expect(SESSION)
-    seats.said(SESSION, committed)
-    (sent,) = seats.handle(Received(*KEY, Assign(session=SESSION, contract=terms, committed=committed)), 0.0)
+def assigned_verifier(terms: Contract, committed: tuple[int, ...] = (), nodes: int = 15) -> ExternalVerifier:
+    verifier = ExternalVerifier(offer(Role.VERIFIER, f"tm-1:{TARGET}"), nodes)
+    verifier.expect(SESSION)
+    verifier.said(SESSION, committed)
+    (sent,) = verifier.handle(Received(*KEY, Assign(session=SESSION, contract=terms, committed=committed)), 0.0)
     assert isinstance(sent, Send) and isinstance(sent.message, Assigned)
-    return seats
+    return verifier
 
 
 def verify(
     terms: Contract, done: tuple[int, ...], tokens: tuple[int, ...], number: int = 1, **more: object
 ) -> Received:
     chain = chain_of(terms, done)
-    asked = Verify(round=number, position=chain.position, base=chain.short, tokens=tokens, **more)  # type: ignore[arg-type]
-    return Received(*KEY, asked)
+    request = Verify(round=number, position=chain.position, base=chain.short, tokens=tokens, **more)  # type: ignore[arg-type]
+    return Received(*KEY, request)
 
 
 @given(st.data())
 def test_verdict_matches_engine_tokens_regardless_of_timing(data: st.DataObject) -> None:
     terms = contract(max_tokens=12)
     stream = tuple(data.draw(st.lists(st.integers(0, 3), min_size=12, max_size=12)))
-    seats, done, number = seated(terms), 0, 0
-    said = 0
+    verifier, done, number = assigned_verifier(terms), 0, 0
+    emitted = 0
     while done < len(stream):
         number += 1
-        early = data.draw(st.integers(0, len(stream) - said))
-        answers = seats.said(SESSION, stream[said : said + early])
-        said += early
+        early = data.draw(st.integers(0, len(stream) - emitted))
+        answers = verifier.said(SESSION, stream[emitted : emitted + early])
+        emitted += early
         tokens = tuple(data.draw(st.lists(st.integers(0, 3), max_size=4)))
-        answers += seats.handle(verify(terms, stream[:done], tokens, number), 0.0)
+        answers += verifier.handle(verify(terms, stream[:done], tokens, number), 0.0)
         while not answers:
-            answers += seats.said(SESSION, stream[said : said + 1])
-            said += 1
+            answers += verifier.said(SESSION, stream[emitted : emitted + 1])
+            emitted += 1
         (sent,) = answers
         verdict = sent.message
         assert isinstance(verdict, Verdict) and verdict.round == number
@@ -164,7 +161,7 @@ def test_verdict_matches_engine_tokens_regardless_of_timing(data: st.DataObject)
         assert (verdict.finish is not None) == (done == len(stream))
 
 
-def refused(effects: list) -> ErrorCode:
+def error_code(effects: list) -> ErrorCode:
     (effect,) = effects
     assert isinstance(effect, Refuse)
     return ErrorCode(effect.error.code)
@@ -172,24 +169,24 @@ def refused(effects: list) -> ErrorCode:
 
 def test_only_sessions_of_the_local_engine_are_served() -> None:
     terms = contract()
-    seats = seated(terms)
+    verifier = assigned_verifier(terms)
     assign = Assign(session=bytes(15) + b"\1", contract=terms, committed=())
-    assert refused(seats.handle(Received(LOCAL_FAR, 4, assign), 0.0)) is ErrorCode.MODEL_UNAVAILABLE
+    assert error_code(verifier.handle(Received(LOCAL_FAR, 4, assign), 0.0)) is ErrorCode.MODEL_UNAVAILABLE
     stolen = Assign(session=SESSION, contract=terms, committed=())
-    assert refused(seats.handle(Received(7, 2, stolen), 0.0)) is ErrorCode.MODEL_UNAVAILABLE
+    assert error_code(verifier.handle(Received(7, 2, stolen), 0.0)) is ErrorCode.MODEL_UNAVAILABLE
     # The existing session is unaffected.
-    assert seats.handle(verify(terms, (), ()), 0.0) == []
-    assert len(seats.said(SESSION, [1])) == 1
+    assert verifier.handle(verify(terms, (), ()), 0.0) == []
+    assert len(verifier.said(SESSION, [1])) == 1
 
 
 def test_parameters_are_refused_and_not_left_out() -> None:
     terms = contract(parameters=encode_parameters(parameters_from_floats(presence=1.0)))
-    seats = ExternalVerifier(offer(Role.VERIFIER, "engine"), 7)
-    seats.expect(bytes(16))
+    verifier = ExternalVerifier(offer(Role.VERIFIER, "engine"), 7)
+    verifier.expect(bytes(16))
     assigned = Assign(session=bytes(16), contract=terms, committed=())
-    assert refused(seats.handle(Received(LOCAL_FAR, 1, assigned), 0.0)) == ErrorCode.PARAMETERS_UNSUPPORTED
-    seats.expect(bytes(16), terms.parameters)  # parameters that the engine applies itself
-    (answer,) = seats.handle(Received(LOCAL_FAR, 1, assigned), 0.0)
+    assert error_code(verifier.handle(Received(LOCAL_FAR, 1, assigned), 0.0)) == ErrorCode.PARAMETERS_UNSUPPORTED
+    verifier.expect(bytes(16), terms.parameters)  # parameters that the engine applies itself
+    (answer,) = verifier.handle(Received(LOCAL_FAR, 1, assigned), 0.0)
     assert isinstance(answer, Send) and isinstance(answer.message, Assigned)
 
 
@@ -204,23 +201,23 @@ def test_invalid_leader_requests_are_rejected() -> None:
         (Received(*KEY, Close()), ErrorCode.MESSAGE_UNEXPECTED),
         (Received(LOCAL_FAR, 4, other), ErrorCode.PREFIX_UNKNOWN),
     ):
-        assert refused(seated(terms, nodes=2).handle(event, 0.0)) is code
-    seats = seated(terms)
-    seats.handle(verify(terms, (), ()), 0.0)
-    assert refused(seats.handle(verify(terms, (), (), 2), 0.0)) is ErrorCode.OVERLOADED
+        assert error_code(assigned_verifier(terms, nodes=2).handle(event, 0.0)) is code
+    verifier = assigned_verifier(terms)
+    verifier.handle(verify(terms, (), ()), 0.0)
+    assert error_code(verifier.handle(verify(terms, (), (), 2), 0.0)) is ErrorCode.OVERLOADED
 
 
 def test_reassigned_session_continues() -> None:
     terms = contract()
-    seats = seated(terms)
-    seats.said(SESSION, [7, 8, 9])
-    seats.handle(Received(*KEY, Release()), 0.0)
-    assert seats.handle(verify(terms, (), ()), 0.0)  # no session is assigned on that channel
-    seats.handle(Received(LOCAL_FAR, 4, Assign(session=SESSION, contract=terms, committed=(7, 8))), 0.0)
-    assert seats.ahead(SESSION) == [9]
-    seats.handle(LinkDown(LOCAL_FAR, "over"), 0.0)
-    seats.forget(SESSION)
-    assert seats.said(SESSION, [1]) == [] and seats.ahead(SESSION) == []
+    verifier = assigned_verifier(terms)
+    verifier.said(SESSION, [7, 8, 9])
+    verifier.handle(Received(*KEY, Release()), 0.0)
+    assert verifier.handle(verify(terms, (), ()), 0.0)  # no session is assigned on that channel
+    verifier.handle(Received(LOCAL_FAR, 4, Assign(session=SESSION, contract=terms, committed=(7, 8))), 0.0)
+    assert verifier.ahead(SESSION) == [9]
+    verifier.handle(LinkDown(LOCAL_FAR, "over"), 0.0)
+    verifier.forget(SESSION)
+    assert verifier.said(SESSION, [1]) == [] and verifier.ahead(SESSION) == []
 
 
 def test_native_sampling_gets_greedy_drafts() -> None:
@@ -234,7 +231,7 @@ def test_native_sampling_gets_greedy_drafts() -> None:
     session = len(engine.steps).to_bytes(16, "big")
     stream = target_only(greedy)
     engine.steps[session], cluster.streams[session], cluster.origins[session] = 0, [], b""
-    engine.seats.expect(session)
+    engine.verifier.expect(session)
     client = Client(session=session, contract=terms, max_drafters=8, origins=True)
     engine._perform(Role.CLIENT, engine.clients.open(client, LOCAL_NEAR, engine.machine.channel(LOCAL_NEAR)))
     cluster.world.at(STEP, engine._step, session, stream, 0)

@@ -41,7 +41,7 @@ class Slow:
         return self._done
 
 
-def at_work() -> tuple[FollowerCluster, bytes]:
+def start_session() -> tuple[FollowerCluster, bytes]:
     """Return a cluster and its running session."""
     testbed = FollowerCluster(leader=LeaderConfig())
     for name in NAMES[:2]:
@@ -61,7 +61,7 @@ def wait(testbed: FollowerCluster, seconds: float) -> float:
 
 @pytest.mark.parametrize("after", [0.0, 0.01, 2.0])
 def test_draining_costs_no_more_than_two_rounds(after: float) -> None:
-    testbed, session = at_work()
+    testbed, session = start_session()
     now = wait(testbed, after)
     first, node = testbed.serving(), testbed.world.nodes[testbed.serving()]
     node.perform(node.machine.perform(Role.VERIFIER, testbed.verifier(first).leave(30.0, node.now), node.now))
@@ -73,7 +73,7 @@ def test_draining_costs_no_more_than_two_rounds(after: float) -> None:
 
 @pytest.mark.parametrize("after", [0.0, 0.12, 0.255])
 def test_failover_costs_only_the_follower_lag(after: float) -> None:
-    testbed, session = at_work()
+    testbed, session = start_session()
     testbed.until_abreast()
     now = wait(testbed, after)
     testbed.world.crash(testbed.serving())

@@ -136,22 +136,22 @@ def test_a_drafter_displaces_only_for_a_session_that_then_fits(arrivals):
 
 
 def test_response_history_is_shared_fairly_between_leaders():
-    kept = ResponseHistory()
+    history = ResponseHistory()
     for leader in (b"hog", b"other"):
         for number in range(MAX_OWNERS):
-            kept.keep((leader, bytes([number])), (1,), None, 0.0)
-    assert Counter(leader for leader, _ in kept.shelves) == {b"hog": 61, b"other": 3}
+            history.keep((leader, bytes([number])), (1,), None, 0.0)
+    assert Counter(leader for leader, _ in history.shelves) == {b"hog": 61, b"other": 3}
 
 
 @pytest.mark.parametrize(("length", "positions"), [(64, None), (3000, 20_000)], ids=["prefixes", "positions"])
 def test_a_leader_evicts_its_own_cached_prefixes(length, positions):
-    kept = cache.PrefixCache()
+    prefixes = cache.PrefixCache()
     for channel in range(8):
-        kept.keep((OTHER, channel), b"d", (1,) * 1000, 0.0, leader=b"other")
+        prefixes.keep((OTHER, channel), b"d", (1,) * 1000, 0.0, leader=b"other")
     for channel in range(2 * cache.MAX_PREFIXES):
-        kept.keep((HOG, channel), b"e", (2,) * length, 1.0, leader=b"hog")
-        assert all(link == HOG for link, _ in kept.shrink(positions, 1.0))
-    assert len(kept.kept) == (cache.MAX_PREFIXES if positions is None else 8 + 4)
+        prefixes.keep((HOG, channel), b"e", (2,) * length, 1.0, leader=b"hog")
+        assert all(link == HOG for link, _ in prefixes.shrink(positions, 1.0))
+    assert len(prefixes.kept) == (cache.MAX_PREFIXES if positions is None else 8 + 4)
 
 
 def test_a_client_evicts_its_own_blocks_from_the_prefix_index(monkeypatch):

@@ -26,7 +26,7 @@ from dsdproto.roles.work import VerifyWork
 from dsdproto.wire.messages import Assign, Assigned, Capacity, Error, Follow, Followed, Release, Verify
 from tests.support.simulated_cluster import Cluster, contract, target_only
 
-OLD = frozenset({1, 3, 5})
+OLD_FEATURES = frozenset({1, 3, 5})
 """Features of a node that was built before FOLLOWERS."""
 ALWAYS = LeaderConfig(following=FollowerPolicy(least_seconds=0.0))
 NAMES = ("one", "two", "three")
@@ -65,8 +65,8 @@ class FollowerCluster(Cluster):
         """Run until a follower has caught up, and return its name."""
         (session,) = self.leader.sessions.values()
         self.finish(until=lambda: abreast(session) is not None)
-        (seat,) = session.followers.values()
-        return self.at(seat.key[0])
+        (worker,) = session.followers.values()
+        return self.at(worker.key[0])
 
     def sent(self, sender: str, *kinds: type) -> list[Any]:
         return [message for _, name, _, message in self.world.log if name == sender and type(message) in kinds]
@@ -133,7 +133,7 @@ def test_no_follower_unless_allowed_and_useful() -> None:
 def test_old_verifier_takes_over_without_following() -> None:
     testbed = FollowerCluster("one")
     testbed.target("old", leads=False)
-    testbed.join("old", OLD)
+    testbed.join("old", OLD_FEATURES)
     terms = contract(prompt(100), max_tokens=60)
     session = testbed.open(terms, leader="leader", followers=1)
     testbed.finish(until=lambda: len(testbed.streams[session]) > 20)
@@ -156,14 +156,14 @@ def test_failover_to_a_current_follower_within_a_second() -> None:
     assert spare != first
 
 
-def test_tokens_are_gathered_for_followers() -> None:
+def test_follower_updates_are_batched() -> None:
     testbed = FollowerCluster()
     terms = contract(prompt(64), max_tokens=120)
     session = testbed.open(terms, leader="leader", followers=1)
     testbed.finish(session)
-    told = testbed.sent("leader", Follow)
-    assert told and all(len(follow.tokens) >= 16 for follow in told)
-    assert sum(len(follow.tokens) for follow in told) > 60
+    updates = testbed.sent("leader", Follow)
+    assert updates and all(len(follow.tokens) >= 16 for follow in updates)
+    assert sum(len(follow.tokens) for follow in updates) > 60
     answered = [message.position for message in testbed.sent("one", Followed) + testbed.sent("two", Followed)]
     assert answered == sorted(set(answered)) and answered[0] >= 64
 
@@ -210,7 +210,7 @@ def test_followers_are_evicted_for_sessions_without_error() -> None:
     assert not testbed.leader.refused
 
 
-def test_a_session_whose_link_broke_is_found_again() -> None:
+def test_session_reuses_its_cache_after_reconnecting() -> None:
     testbed = FollowerCluster("one", keeps=True)
     session = testbed.open(LONG, leader="leader")
     testbed.finish(until=lambda: len(testbed.streams[session]) > 10)
@@ -254,12 +254,12 @@ def test_load_reports_are_limited_to_one_per_second() -> None:
     sessions = [testbed.open(contract(prompt(50 + i), max_tokens=150), leader="leader") for i in range(3)]
     testbed.finish(*sessions)
     testbed.world.run()
-    said = [(at, message) for at, name, kind, message in testbed.world.log if kind == "Capacity"]
-    assert said[0][1].sessions == 0 and max(message.sessions for _, message in said) == 3
-    assert any((message.busy or 0) > 20_000 for _, message in said)
-    last = said[-1][1]
+    reports = [(at, message) for at, name, kind, message in testbed.world.log if kind == "Capacity"]
+    assert reports[0][1].sessions == 0 and max(message.sessions for _, message in reports) == 3
+    assert any((message.busy or 0) > 20_000 for _, message in reports)
+    last = reports[-1][1]
     assert (last.sessions, last.room, last.leaving_ms) == (0, 64, None) and (last.busy or 0) < 15_000
-    assert all(after - before > 0.99 for (before, _), (after, _) in pairwise(said[1:]))
+    assert all(after - before > 0.99 for (before, _), (after, _) in pairwise(reports[1:]))
 
 
 EVENTS = st.sampled_from(["crash", "cut", "leave", "stall", "run", "run"])
@@ -340,10 +340,10 @@ def test_a_follower_that_had_not_answered_yet_is_assigned_like_any_other() -> No
     testbed.check(session, LONG)
 
 
-def placed(testbed: FollowerCluster) -> Counter[str]:
+def session_counts(testbed: FollowerCluster) -> Counter[str]:
     """Sessions by verifier."""
-    seats = [session.verifier for session in testbed.leader.sessions.values()]
-    return Counter(testbed.at(seat.key[0]) for seat in seats if seat is not None)
+    workers = [session.verifier for session in testbed.leader.sessions.values()]
+    return Counter(testbed.at(worker.key[0]) for worker in workers if worker is not None)
 
 
 @pytest.mark.slow
@@ -356,17 +356,17 @@ def test_running_sessions_move_to_a_verifier_that_joins_and_then_stay() -> None:
     testbed.world.nodes["two"].run[Role.VERIFIER] = _timed(testbed.world.nodes["two"].run[Role.VERIFIER][0])
     testbed.join("two")
     testbed.finish(until=lambda: testbed.world.now > 25.0)
-    settled, moves = placed(testbed), testbed.leader.changeovers
+    settled, moves = session_counts(testbed), testbed.leader.changeovers
     assert (settled["one"], settled["two"], moves) == (5, 3, 3)
     testbed.finish(until=lambda: testbed.world.now > 32.0)
-    assert placed(testbed) == settled and testbed.leader.changeovers == moves, "sessions do not migrate back"
+    assert session_counts(testbed) == settled and testbed.leader.changeovers == moves, "sessions do not migrate back"
     for session, each in zip(sessions, terms):
         stream = tuple(testbed.streams[session])
         assert stream == target_only(replace(each, max_tokens=len(stream)))
 
 
 @pytest.mark.slow
-def test_sessions_with_long_texts_move_to_a_verifier_that_serves_others_by_then() -> None:
+def test_long_sessions_migrate_to_a_busy_verifier() -> None:
     """The first migrated session saturates the new verifier, so a mere follower would never catch up (clause V-16)."""
     testbed = FollowerCluster("one", leader=LeaderConfig())
     terms = [contract(prompt(500 + i), max_tokens=4000) for i in range(6)]
@@ -377,7 +377,7 @@ def test_sessions_with_long_texts_move_to_a_verifier_that_serves_others_by_then(
     testbed.join("two")
     joined = testbed.world.now
     testbed.finish(until=lambda: testbed.world.now > joined + 40.0)
-    assert placed(testbed) == {"one": 4, "two": 2} and testbed.leader.changeovers == 2
+    assert session_counts(testbed) == {"one": 4, "two": 2} and testbed.leader.changeovers == 2
     for session, each in zip(sessions, terms):
         stream = tuple(testbed.streams[session])
         assert stream == target_only(replace(each, max_tokens=len(stream)))
@@ -418,7 +418,7 @@ def test_new_leader_reuses_the_cache_of_its_follower(followers: int) -> None:
 
 
 @pytest.mark.slow
-def test_followers_get_their_share_where_streams_leave_no_gap() -> None:
+def test_busy_verifier_does_not_starve_followers() -> None:
     """Clause V-16: with three alternating sessions, the verifier's queue is never empty."""
     testbed = FollowerCluster()
     terms = [contract(prompt(20 + n), max_tokens=900, seed=n) for n in range(6)]

@@ -28,7 +28,7 @@ from tests.support.simulated_cluster import contract, hello, offer
 FORM = Form(b"\x01" * 32, TM1_LAYOUT, 4096)
 STATE_PLANE = (Fetch, Held, Part, Grant, Done)
 LENGTH = 1500
-OLD = frozenset(ALL_FEATURES - {Feature.STATE})
+OLD_FEATURES = frozenset(ALL_FEATURES - {Feature.STATE})
 
 
 def _timed(run: Any) -> tuple[Any, Any]:
@@ -47,18 +47,18 @@ def _timed(run: Any) -> tuple[Any, Any]:
 
 
 class TransferCluster(FollowerCluster):
-    """A cluster with KV transfer. ``on_way`` intercepts each message of the state plane."""
+    """A cluster with KV transfer. ``intercept`` is called for each message of the state plane."""
 
     def __init__(self, *names: str, leader: LeaderConfig = ALWAYS, **verifier: Any) -> None:
         super().__init__(*names, leader=leader, state=FORM, **verifier)
-        self.on_way: Any = None
+        self.intercept: Any = None
         self.state_links: list[SimLink] = []
         connect = self.world.connect
 
         def connected(*ends: Any, **more: Any) -> SimLink:
             link = connect(*ends, **more)
             if ends[0] != "client" and ends[0] != "leader":  # they have no state
-                link.intercept = self.on_way
+                link.intercept = self.intercept
                 self.state_links.append(link)
             return link
 
@@ -71,9 +71,9 @@ class TransferCluster(FollowerCluster):
     def adopted(self, name: str) -> int:
         return self.verifier(name).exchange.counters.adopted
 
-    def moved(self, asked: Any, features: frozenset[int] = ALL_FEATURES) -> float:
+    def migrate(self, terms: Any, features: frozenset[int] = ALL_FEATURES) -> float:
         """Migrate a session from its only verifier to a new one. Return the seconds until the new one serves it."""
-        session = self.open(asked, leader="leader", drafters=0)
+        session = self.open(terms, leader="leader", drafters=0)
         self.finish(until=lambda: len(self.streams[session]) >= 3)
         self.join("two", features)
         begin, machine = self.world.now, self.world.nodes["one"].machine
@@ -81,31 +81,31 @@ class TransferCluster(FollowerCluster):
         self.finish(until=lambda: not self.leader.sessions or self.serving() == "two")
         took = self.world.now - begin
         self.finish(session)
-        self.check(session, asked)
+        self.check(session, terms)
         return took
 
 
 def make_cluster(**options: Any) -> TransferCluster:
     """Two verifiers, of which the leader knows the first."""
-    made = TransferCluster("one", **options)
-    made.target("two", leads=False, state=FORM)
-    made.world.nodes["two"].run[Role.VERIFIER] = _timed(made.world.nodes["two"].run[Role.VERIFIER][0])
-    return made
+    cluster = TransferCluster("one", **options)
+    cluster.target("two", leads=False, state=FORM)
+    cluster.world.nodes["two"].run[Role.VERIFIER] = _timed(cluster.world.nodes["two"].run[Role.VERIFIER][0])
+    return cluster
 
 
-def test_a_session_moves_sooner_where_its_state_is_fetched() -> None:
-    asked = contract(prompt(LENGTH), max_tokens=400)
-    here = make_cluster()
-    fetched = here.moved(asked)
-    (assign,) = [each for each in here.sent("leader", Assign) if each.sources is not None]
+def test_kv_transfer_speeds_up_migration() -> None:
+    terms = contract(prompt(LENGTH), max_tokens=400)
+    cluster = make_cluster()
+    fetched = cluster.migrate(terms)
+    (assign,) = [each for each in cluster.sent("leader", Assign) if each.sources is not None]
     assert assign.sources == b"one".ljust(32, b"\0")
-    assert here.adopted("two") > LENGTH / 2 and here.verifier("two").exchange.counters.refused == 0
-    alone = make_cluster()
-    computed = alone.moved(asked, OLD)
-    assert not alone.sent("leader", *STATE_PLANE) and alone.adopted("two") == 0
+    assert cluster.adopted("two") > LENGTH / 2 and cluster.verifier("two").exchange.counters.refused == 0
+    baseline = make_cluster()
+    computed = baseline.migrate(terms, OLD_FEATURES)
+    assert not baseline.sent("leader", *STATE_PLANE) and baseline.adopted("two") == 0
     assert fetched < computed / 4, (fetched, computed)
-    assert not any(link.up for link in here.state_links), "an unused connection is still open"
-    assert not here.verifier("one").exchange.holder.transfers
+    assert not any(link.up for link in cluster.state_links), "an unused connection is still open"
+    assert not cluster.verifier("one").exchange.holder.transfers
 
 
 def test_source_is_dialed_once_and_closed_when_unused() -> None:
@@ -126,9 +126,9 @@ def test_source_is_dialed_once_and_closed_when_unused() -> None:
 
 
 def test_short_texts_are_computed() -> None:
-    here = make_cluster()
-    here.moved(contract(prompt(200), max_tokens=100))
-    assert not here.sent("two", Fetch)
+    cluster = make_cluster()
+    cluster.migrate(contract(prompt(200), max_tokens=100))
+    assert not cluster.sent("two", Fetch)
 
 
 def test_transfer_waits_for_admission() -> None:
@@ -147,50 +147,50 @@ def test_transfer_waits_for_admission() -> None:
 
 
 def test_verifier_reports_that_it_exports_no_state() -> None:
-    here = TransferCluster("one")
-    here.target("two", leads=False, state=FORM)
-    here.verifier("one").exchange.form = None
-    here.moved(contract(prompt(LENGTH), max_tokens=200))
-    (held, *_) = here.sent("one", Held)
-    assert not any(held.digests) and here.adopted("two") == 0
+    cluster = TransferCluster("one")
+    cluster.target("two", leads=False, state=FORM)
+    cluster.verifier("one").exchange.form = None
+    cluster.migrate(contract(prompt(LENGTH), max_tokens=200))
+    (held, *_) = cluster.sent("one", Held)
+    assert not any(held.digests) and cluster.adopted("two") == 0
 
 
 def test_source_of_corrupt_state_is_not_retried() -> None:
     """The digests match but the state is wrong. The seam check fails, so the prefix is recomputed (clause ST-10)."""
-    here = make_cluster()
-    run = here.world.nodes["one"].run[Role.VERIFIER][0]
+    cluster = make_cluster()
+    run = cluster.world.nodes["one"].run[Role.VERIFIER][0]
 
-    def lies(work: Any) -> Any:
+    def export_zeros(work: Any) -> Any:
         done = run(work)
         if work.export is None or done.exported is None:
             return done
         block = bytes(len(done.exported[0]))
         return replace(done, exported=(block, _receiver.hashlib.sha256(block).digest()))
 
-    here.world.nodes["one"].run[Role.VERIFIER] = (lies, here.world.nodes["one"].run[Role.VERIFIER][1])
-    here.moved(contract(prompt(LENGTH), max_tokens=300))
-    exchange = here.verifier("two").exchange
-    assert exchange.counters.refused == 1 and here.adopted("two") == 0
+    cluster.world.nodes["one"].run[Role.VERIFIER] = (export_zeros, cluster.world.nodes["one"].run[Role.VERIFIER][1])
+    cluster.migrate(contract(prompt(LENGTH), max_tokens=300))
+    exchange = cluster.verifier("two").exchange
+    assert exchange.counters.refused == 1 and cluster.adopted("two") == 0
     assert exchange.shunned.keys() == {b"one".ljust(32, b"\0")}
 
 
 @pytest.mark.parametrize("examples", [20, pytest.param(100, marks=pytest.mark.slow)])
 def test_transfer_faults_change_no_token(examples: int) -> None:
-    settings(max_examples=examples, deadline=None, derandomize=True)(given(st.data())(no_token_changes))()
+    settings(max_examples=examples, deadline=None, derandomize=True)(given(st.data())(check_faulty_transfer))()
 
 
-def no_token_changes(data: st.DataObject) -> None:
+def check_faulty_transfer(data: st.DataObject) -> None:
     """Lost, late, duplicated or corrupted state messages, and broken connections, only cost time."""
-    here = make_cluster()
+    cluster = make_cluster()
     chances = data.draw(st.tuples(*[st.sampled_from([0, 0, 3, 30])] * 4), label="percent lost, late, twice, damaged")
     rng = data.draw(st.randoms(use_true_random=False))
     breaks = data.draw(st.none() | st.integers(1, 60), label="message at which the connection breaks")
     seen = [0]
 
-    def on_way(sender: str, channel: int, message: Any) -> list[tuple[float, Any]]:
+    def intercept(sender: str, channel: int, message: Any) -> list[tuple[float, Any]]:
         seen[0] += 1
         if seen[0] == breaks:
-            here.world.at(here.world.now, here.world.cut, here.state_links[-1])
+            cluster.world.at(cluster.world.now, cluster.world.cut, cluster.state_links[-1])
         if channel == 0 or isinstance(message, Error):
             return [(0.0, message)]
         lost, late, twice, damaged = (rng.randrange(100) < chance for chance in chances)
@@ -202,16 +202,16 @@ def no_token_changes(data: st.DataObject) -> None:
             message = replace(message, data=message.data[:at] + bits + message.data[at + 1 :])
         return [(0.05 * rng.random() * late, message)] * (2 if twice and not isinstance(message, Fetch) else 1)
 
-    here.on_way = on_way
+    cluster.intercept = intercept
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(_receiver, "PORTION", data.draw(st.sampled_from([1 << 14, 1 << 24])))
-        here.moved(contract(prompt(data.draw(st.integers(300, 900))), max_tokens=150))
+        cluster.migrate(contract(prompt(data.draw(st.integers(300, 900))), max_tokens=150))
 
 
 def test_buffered_state_is_bounded_across_sessions() -> None:
     policy = TransferPolicy(most_bytes=10 * 4096)
-    here = TransferCluster("one", transferring=policy)
-    exchange = here.verifier("one").exchange
+    cluster = TransferCluster("one", transferring=policy)
+    exchange = cluster.verifier("one").exchange
     for number, taken in enumerate((6, 4, 0)):
         terms = contract(prompt(64 * 6 + 1), seed=number)
         session = SimpleNamespace(key=(1, number), chain=chain_of(terms), cached=0, covered=0, scope=bytes(32))
@@ -236,8 +236,8 @@ def test_a_holder_that_stops_in_the_middle_is_replaced_by_the_next_source() -> N
         peer = replace(hello("holder", [Role.VERIFIER], []), node_id=node)
         exchange.out.clear()
         exchange.up(LinkUp(link, peer, ALL_FEATURES, True, state=True), 0.0)
-        (asked,) = [effect.message for effect in exchange.out if isinstance(effect, Send)]
-        wanted = [asked.names[at : at + 32] for at in range(0, len(asked.names), 32)]
+        (fetch,) = [effect.message for effect in exchange.out if isinstance(effect, Send)]
+        wanted = [fetch.names[at : at + 32] for at in range(0, len(fetch.names), 32)]
         assert wanted == list(names[::-1])[0 if link == 10 else 2 :]
         digests = b"".join(_receiver.hashlib.sha256(blocks[name]).digest() for name in wanted)
         exchange.received(Received(link, 1, Held(digests=digests)), (), 0.1)

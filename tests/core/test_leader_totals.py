@@ -6,7 +6,7 @@ from dsdproto.roles.leader import Leader
 from tests.support.simulated_cluster import Cluster, contract
 
 
-def books(leader: Leader) -> None:
+def check_totals(leader: Leader) -> None:
     totals = leader.totals.plus(leader.sessions.values())
     live = sum(len(session.trie) + session.trie.parked for session in leader.sessions.values())
     assert totals.drafted == totals.accepted + sum(totals.waste.values()) + live
@@ -26,7 +26,7 @@ def test_totals_balance_at_every_step_and_never_fall() -> None:
 
     def step() -> bool:
         nonlocal before
-        books(leader)
+        check_totals(leader)
         totals = leader.totals.plus(leader.sessions.values())
         now = (totals.tokens, totals.drafted, totals.rounds)
         assert all(new >= old for new, old in zip(now, before))

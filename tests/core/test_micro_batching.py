@@ -15,26 +15,26 @@ from dsdproto.roles.head import Head
 from dsdproto.roles.work import LayersWork, VerifyWork
 from tests.support.simulated_cluster import Cluster, contract
 
-CUTS = {2: [(4, 16)], 3: [(4, 9), (9, 16)]}
+STAGE_LAYERS = {2: [(4, 16)], 3: [(4, 9), (9, 16)]}
 """The stages' layer ranges, by number of machines. The head has layers 0 to 3."""
-FIXED, ROW = 0.004, 0.002
+FORWARD_S, ROW_S = 0.004, 0.002
 """Seconds that a machine takes for a forward, and for each of its rows."""
-OURS = b"our texts".ljust(32)
-SMALL = 300
+CACHE_DOMAIN = b"our texts".ljust(32)
+FEW_SLOTS = 300
 """A number of KV cache slots that fits only some of a test's sessions."""
 
 
 def step(work: Any) -> float:
-    return FIXED + ROW * rows_in(work) if isinstance(work, VerifyWork | LayersWork) else 0.0
+    return FORWARD_S + ROW_S * rows_in(work) if isinstance(work, VerifyWork | LayersWork) else 0.0
 
 
-class Watched:
+class Pipeline:
     """A cluster with a split target that records the number of forward passes in flight."""
 
     def __init__(self, machines: int, forwards: int = 4, **options: Any) -> None:
         self.testbed = Cluster()
         self.head: Head = self.testbed.head(forwards=forwards, step=step, **options)
-        for number, layers in enumerate(CUTS[machines]):
+        for number, layers in enumerate(STAGE_LAYERS[machines]):
             self.testbed.stage(f"stage{number}", *layers, step=step)
         self.world = self.testbed.world
         self.world.run(lambda: self.head.group.ready)
@@ -55,43 +55,43 @@ class Watched:
         self.world.nodes["target"].run[Role.VERIFIER] = checked, took
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         return sum([bool(job.sessions) for job in self.head.running.values()])
 
-    def until(self, true: Callable[[], bool]) -> None:
-        assert self.world.run(true), "the condition was never reached"
+    def until(self, condition: Callable[[], bool]) -> None:
+        assert self.world.run(condition), "the condition was never reached"
 
 
 @pytest.mark.usual("0-2")
-@pytest.mark.parametrize("machines", CUTS)
+@pytest.mark.parametrize("machines", STAGE_LAYERS)
 @pytest.mark.parametrize("drafters", [0, 2])
 def test_output_matches_the_unsplit_target(machines: int, drafters: int) -> None:
     """Chains and trees, greedy and sampled. Two sessions share a prefix, and one reuses a finished session's cache."""
-    watched = Watched(machines, keeps=True, shares=True)
-    testbed = watched.testbed
+    pipeline = Pipeline(machines, keeps=True, shares=True)
+    testbed = pipeline.testbed
     for number in range(drafters):
         testbed.drafter(f"drafter{number}", 0.7, number=number + 1)
-    alike = tuple(range(100))
-    terms = [contract((*alike, number), max_tokens=30, temperature=0.4 * number, seed=number) for number in range(3)]
+    shared = tuple(range(100))
+    terms = [contract((*shared, number), max_tokens=30, temperature=0.4 * number, seed=number) for number in range(3)]
     terms += [contract((number,), max_tokens=40 + number) for number in range(4)]
-    sessions = [testbed.open(each, domain=OURS) for each in terms]
-    watched.until(lambda: watched.under_way == machines)
+    sessions = [testbed.open(each, domain=CACHE_DOMAIN) for each in terms]
+    pipeline.until(lambda: pipeline.in_flight == machines)
     testbed.finish(*sessions)
-    terms.append(contract((*alike, 0, 7), max_tokens=20))
-    sessions.append(testbed.open(terms[-1], domain=OURS))
+    terms.append(contract((*shared, 0, 7), max_tokens=20))
+    sessions.append(testbed.open(terms[-1], domain=CACHE_DOMAIN))
     testbed.finish(sessions[-1])
     for session, each in zip(sessions, terms):
         testbed.check(session, each)
-    assert watched.head.memory.reused > 2 * 64
+    assert pipeline.head.memory.reused > 2 * 64
 
 
 def test_admission_does_not_wait_for_the_last_pass() -> None:
-    watched = Watched(2, max_sessions=3, max_waiting=1)
-    testbed = watched.testbed
+    pipeline = Pipeline(2, max_sessions=3, max_waiting=1)
+    testbed = pipeline.testbed
     long, short = ([contract((number,), max_tokens=count) for number in range(2)] for count in (90, 10))
     sessions = [testbed.open(each) for each in (*long, *short)]
     testbed.finish(*sessions[2:])
-    assert not testbed.ends.keys() & set(sessions[:2]) and watched.under_way == 2
+    assert not testbed.ends.keys() & set(sessions[:2]) and pipeline.in_flight == 2
 
 
 @pytest.mark.usual("1-2-1.1")
@@ -99,13 +99,13 @@ def test_admission_does_not_wait_for_the_last_pass() -> None:
 def test_micro_batching_is_faster(drafters: int, sessions: int, gain: float) -> None:
     took = []
     for forwards in (1, 4):
-        watched = Watched(2, forwards)
+        pipeline = Pipeline(2, forwards)
         for number in range(drafters):
-            watched.testbed.drafter(f"drafter{number}", 0.7)
-        begin = watched.world.now
-        opened = [watched.testbed.open(contract((number,), max_tokens=40)) for number in range(sessions)]
-        watched.testbed.finish(*opened)
-        took.append(watched.world.now - begin)
+            pipeline.testbed.drafter(f"drafter{number}", 0.7)
+        begin = pipeline.world.now
+        opened = [pipeline.testbed.open(contract((number,), max_tokens=40)) for number in range(sessions)]
+        pipeline.testbed.finish(*opened)
+        took.append(pipeline.world.now - begin)
     assert took[0] > gain * took[1]
 
 
@@ -114,15 +114,15 @@ def test_micro_batching_is_faster(drafters: int, sessions: int, gain: float) -> 
 @pytest.mark.parametrize("after", range(10))
 def test_a_machine_dies_with_two_forwards_under_way(after: int, victim: str) -> None:
     """A spare replaces it, and receives the rows that each pass is missing."""
-    watched = Watched(3, keeps=True, shares=True)
-    testbed, head = watched.testbed, watched.head
+    pipeline = Pipeline(3, keeps=True, shares=True)
+    testbed, head = pipeline.testbed, pipeline.head
     testbed.stage("spare", 2, 16, step=step)
-    alike = tuple(range(70))
-    terms = [contract((*alike, number), max_tokens=12, temperature=0.3 * number) for number in range(4)]
-    sessions = [testbed.open(each, domain=OURS) for each in terms]
-    watched.until(lambda: head.counters.verdicts >= 6)
-    events = watched.world.events
-    watched.until(lambda: watched.world.events >= events + 3 * after and watched.under_way >= 2)
+    shared = tuple(range(70))
+    terms = [contract((*shared, number), max_tokens=12, temperature=0.3 * number) for number in range(4)]
+    sessions = [testbed.open(each, domain=CACHE_DOMAIN) for each in terms]
+    pipeline.until(lambda: head.counters.verdicts >= 6)
+    events = pipeline.world.events
+    pipeline.until(lambda: pipeline.world.events >= events + 3 * after and pipeline.in_flight >= 2)
     testbed.world.crash(victim)
     testbed.finish(*sessions)
     for session, each in zip(sessions, terms):
@@ -134,50 +134,50 @@ def test_a_machine_dies_with_two_forwards_under_way(after: int, victim: str) -> 
 @pytest.mark.parametrize("seed", range(12))
 def test_micro_batches_survive_random_faults(seed: int) -> None:
     """Combine an undersized cache, links that fail mid-pass, and stages that crash and restart."""
-    chance = Random(seed)
-    watched = Watched(3, slots=SMALL, positions=SMALL, max_nodes=8, max_waiting=9, keeps=True, shares=True)
-    testbed, world = watched.testbed, watched.world
+    rng = Random(seed)
+    pipeline = Pipeline(3, slots=FEW_SLOTS, positions=FEW_SLOTS, max_nodes=8, max_waiting=9, keeps=True, shares=True)
+    testbed, world = pipeline.testbed, pipeline.world
     testbed.leader_node()
     link = world.connect("leader", "target", testbed.delay)
     for number in range(2):
         testbed.drafter(f"drafter{number}", 0.7, leader=("leader", "target")[number], number=number + 1)
-    alike = tuple(range(70))
+    shared = tuple(range(70))
     terms = []
     for number in range(6):
-        begin = alike[: chance.choice((0, 70, 70))]
-        terms.append(contract((*begin, number), max_tokens=chance.randrange(5, 25), temperature=0.5 * (number % 2)))
-    sessions = [testbed.open(each, leader=chance.choice(("leader", "target")), domain=OURS) for each in terms]
+        begin = shared[: rng.choice((0, 70, 70))]
+        terms.append(contract((*begin, number), max_tokens=rng.randrange(5, 25), temperature=0.5 * (number % 2)))
+    sessions = [testbed.open(each, leader=rng.choice(("leader", "target")), domain=CACHE_DOMAIN) for each in terms]
     for _ in range(4):
-        events = world.events + chance.randrange(40, 250)
+        events = world.events + rng.randrange(40, 250)
         world.run(lambda: world.events >= events or len(testbed.ends) == len(sessions))  # noqa: B023
-        if chance.random() < 0.5:
+        if rng.random() < 0.5:
             old, link = link, world.connect("leader", "target", testbed.delay)
             world.cut(old)
         else:
-            lost = chance.randrange(2)
+            lost = rng.randrange(2)
             world.crash(f"stage{lost}")
-            testbed.stage(f"stage{lost}", *CUTS[3][lost], step=step)
+            testbed.stage(f"stage{lost}", *STAGE_LAYERS[3][lost], step=step)
     testbed.finish(*sessions)
     for session, each in zip(sessions, terms):
         testbed.check(session, each)
-    assert not watched.head.running or not watched.under_way
+    assert not pipeline.head.running or not pipeline.in_flight
 
 
-def line(fixed: float, row: float) -> list[float]:
+def linear_costs(fixed: float, row: float) -> list[float]:
     return [fixed + row * rows for rows in range(65)]
 
 
 @pytest.mark.parametrize(
-    ("sessions", "rows", "machines", "away", "expected"),
+    ("sessions", "rows", "machines", "latency", "expected"),
     [
-        (1, 64, [line(1, 0.1)] * 2, 0.0, 1),
-        (2, 2, [line(1, 0.02)] * 2, 0.0, 1),  # rows are nearly free
-        (2, 16, [line(1, 0.1)] * 2, 0.0, 2),
-        (8, 64, [line(1, 0.1)] * 3, 0.0, 3),
-        (2, 64, [line(1, 0.1)] * 3, 0.0, 2),
-        (8, 64, [line(4, 0.1), line(0.1, 0.01)], 0.0, 1),  # one machine does nearly all the work
-        (8, 64, [line(1, 0.1)] * 2, 60.0, 1),  # network latency dominates
+        (1, 64, [linear_costs(1, 0.1)] * 2, 0.0, 1),
+        (2, 2, [linear_costs(1, 0.02)] * 2, 0.0, 1),  # rows are nearly free
+        (2, 16, [linear_costs(1, 0.1)] * 2, 0.0, 2),
+        (8, 64, [linear_costs(1, 0.1)] * 3, 0.0, 3),
+        (2, 64, [linear_costs(1, 0.1)] * 3, 0.0, 2),
+        (8, 64, [linear_costs(4, 0.1), linear_costs(0.1, 0.01)], 0.0, 1),  # one machine does nearly all the work
+        (8, 64, [linear_costs(1, 0.1)] * 2, 60.0, 1),  # network latency dominates
     ],
 )
-def test_micro_batch_count(sessions: int, rows: int, machines: list[list[float]], away: float, expected: int) -> None:
-    assert abreast(sessions, rows, machines, away) == expected
+def test_micro_batch_count(sessions: int, rows: int, machines: list[list[float]], latency: float, expected: int) -> None:
+    assert abreast(sessions, rows, machines, latency) == expected

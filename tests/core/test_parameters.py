@@ -129,8 +129,8 @@ def verdict_of(terms: Contract, drafted: tuple[int, ...], forced: tuple[int, ...
         digest = extend_digest(digest, token)
     parents = tuple(range(len(drafted)))
     tree = Subtree(chain.position, chain.digest, drafted, parents, tuple(range(len(drafted))))
-    said = Verdict(round=1, accepted=len(drafted), token=9, digest=short_digest(digest), margin=0, forced=forced)
-    return tree, said
+    verdict = Verdict(round=1, accepted=len(drafted), token=9, digest=short_digest(digest), margin=0, forced=forced)
+    return tree, verdict
 
 
 def test_verdict_is_capped_at_256_tokens() -> None:
@@ -180,41 +180,41 @@ class VerifierHarness:
 OPENED = GrammarDone(TableEngine(V).open(0, b"\x0f\x00\x00\x00\x00", (0,)))
 
 
-def prefilled(asked: VerifierHarness) -> None:
+def finish_prefill(harness: VerifierHarness) -> None:
     """Complete the prefill job."""
-    (job,) = (effect for effect in asked.effects if isinstance(effect, Compute) and isinstance(effect.work, VerifyWork))
-    asked.take(Computed(job.job, VerifyDone((), 2, 0, 0.0)))
+    (job,) = (effect for effect in harness.effects if isinstance(effect, Compute) and isinstance(effect.work, VerifyWork))
+    harness.take(Computed(job.job, VerifyDone((), 2, 0, 0.0)))
 
 
 def test_assigned_waits_for_the_grammar() -> None:
-    asked = VerifierHarness()
-    work = asked.assign()
-    assert (work.engine, work.kind, work.stop_tokens) == ("table/1", 0, (0,)) and Assigned not in asked.said
-    asked.take(Computed(asked.job, OPENED))
-    assert asked.said == [Assigned]
+    harness = VerifierHarness()
+    work = harness.assign()
+    assert (work.engine, work.kind, work.stop_tokens) == ("table/1", 0, (0,)) and Assigned not in harness.said
+    harness.take(Computed(harness.job, OPENED))
+    assert harness.said == [Assigned]
 
 
 def test_follower_is_silent_before_assigned() -> None:
-    asked = VerifierHarness()
-    asked.assign(follow=1)
-    prefilled(asked)
-    assert asked.said == []
-    asked.take(Computed(asked.job, OPENED))
-    assert asked.said == [Assigned, Followed]
+    harness = VerifierHarness()
+    harness.assign(follow=1)
+    finish_prefill(harness)
+    assert harness.said == []
+    harness.take(Computed(harness.job, OPENED))
+    assert harness.said == [Assigned, Followed]
 
 
 @pytest.mark.parametrize("error, code", [(None, ErrorCode.GRAMMAR_INVALID), ("broke", ErrorCode.COMPUTE_FAILED)])
 def test_a_grammar_that_cannot_be_opened_ends_the_session(error: str | None, code: ErrorCode) -> None:
-    asked = VerifierHarness()
-    asked.assign()
-    asked.take(Computed(asked.job, None if error else GrammarDone(None, "unknown keyword 'x'"), error))
-    (refused,) = (effect for effect in asked.effects if isinstance(effect, Refuse))
+    harness = VerifierHarness()
+    harness.assign()
+    harness.take(Computed(harness.job, None if error else GrammarDone(None, "unknown keyword 'x'"), error))
+    (refused,) = (effect for effect in harness.effects if isinstance(effect, Refuse))
     assert refused.error.code is code and (error or "unknown keyword 'x'") in refused.error.text
-    assert not asked.machine.sessions
+    assert not harness.machine.sessions
 
 
 def test_a_session_that_ended_before_its_grammar_was_open() -> None:
-    asked = VerifierHarness()
-    asked.assign()
-    asked.take(Received(1, 2, Release()))
-    assert not any(isinstance(effect, Send | Refuse) for effect in asked.take(Computed(asked.job, OPENED)))
+    harness = VerifierHarness()
+    harness.assign()
+    harness.take(Received(1, 2, Release()))
+    assert not any(isinstance(effect, Send | Refuse) for effect in harness.take(Computed(harness.job, OPENED)))

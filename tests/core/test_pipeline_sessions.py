@@ -1,6 +1,6 @@
 """Simulated sessions on a target that is split across machines (SPEC.md, 14.7 to 14.9).
 
-The head holds the first layers, and stages hold the other ranges ("parts"). A "place" is a KV cache slot.
+The head holds the first layers, and stages hold the other ranges.
 """
 
 from __future__ import annotations
@@ -16,25 +16,25 @@ from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.work import SeatWork
 from tests.support.simulated_cluster import Cluster, contract
 
-CUTS = {2: [(4, 16)], 3: [(4, 9), (9, 16)], 4: [(4, 8), (8, 12), (12, 16)]}
+STAGE_LAYERS = {2: [(4, 16)], 3: [(4, 9), (9, 16)], 4: [(4, 8), (8, 12), (12, 16)]}
 """The stages' layer ranges, by number of machines. The head has layers 0 to 3."""
 
 
-def parted(machines: int, **options) -> tuple[Cluster, Head]:
+def start_pipeline(machines: int, **options) -> tuple[Cluster, Head]:
     testbed = Cluster()
     head = testbed.head(**options)
-    for number, layers in enumerate(CUTS[machines]):
+    for number, layers in enumerate(STAGE_LAYERS[machines]):
         testbed.stage(f"stage{number}", *layers)
     testbed.world.run(lambda: head.group.ready)
     return testbed, head
 
 
 @pytest.mark.usual("2-3", "0-2", "0-4")
-@pytest.mark.parametrize("machines", CUTS)
+@pytest.mark.parametrize("machines", STAGE_LAYERS)
 @pytest.mark.parametrize("drafters", [0, 2])
 def test_output_matches_the_unsplit_target(machines: int, drafters: int) -> None:
     """Chains and trees, greedy and sampled, with several sessions per batch, two of which share a prefix."""
-    testbed, head = parted(machines)
+    testbed, head = start_pipeline(machines)
     for number in range(drafters):
         testbed.drafter(f"drafter{number}", 0.7, number=number + 1)
     terms = [contract(), contract(temperature=0.8, seed=4), contract((3, 1, 4, 2), max_tokens=30), contract((9,) * 80)]
@@ -50,7 +50,7 @@ def test_output_matches_the_unsplit_target(machines: int, drafters: int) -> None
 
 def test_cache_slots_are_reused() -> None:
     """A head with little memory evicts sessions, and reuses their slots on the stages."""
-    testbed, _ = parted(3, slots=60)
+    testbed, _ = start_pipeline(3, slots=60)
     for _ in range(3):
         terms = [contract((number, 5, 9), max_tokens=25, seed=number) for number in range(4)]
         for each in terms:
@@ -62,7 +62,7 @@ def test_cache_slots_are_reused() -> None:
 
 def test_rows_go_in_messages_that_fit() -> None:
     """Rows that exceed one message are split into chunks, which are sent without waiting for replies."""
-    testbed, _ = parted(3, payload=256)
+    testbed, _ = start_pipeline(3, payload=256)
     terms = contract(tuple(range(100)), max_tokens=3)
     session = testbed.open(terms)
     testbed.finish(session)
@@ -74,13 +74,13 @@ def test_rows_go_in_messages_that_fit() -> None:
     assert first == ["Rows"] * 4, "four messages may be in flight"
 
 
-def test_a_long_prompt_is_read_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_prefill_is_pipelined(monkeypatch: pytest.MonkeyPatch) -> None:
     """The last layer's output is not needed in the middle of a prompt, so the head does not wait for it."""
     took = []
     for quick in (True, False):
         if not quick:
             monkeypatch.setattr(Group, "_go_ahead", lambda self: None)
-        testbed, _ = parted(2)
+        testbed, _ = start_pipeline(2)
         terms = contract(tuple(range(400)), max_tokens=2)
         begin = testbed.world.now
         session = testbed.open(terms)
@@ -93,7 +93,7 @@ def test_a_long_prompt_is_read_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
 # ---------------------------------------------------------------- stage failures
 
 
-def let_happen(testbed: Cluster, count: int) -> None:
+def run_messages(testbed: Cluster, count: int) -> None:
     """Run until ``count`` messages have been sent on the layers plane."""
     kinds = ("Seat", "Seated", "Rows", "Passed")
     testbed.world.run(lambda: sum(kind in kinds for _, _, kind, _ in testbed.world.log) >= count)
@@ -103,12 +103,12 @@ def let_happen(testbed: Cluster, count: int) -> None:
 @pytest.mark.parametrize("after", range(26))
 def test_a_spare_takes_the_place_of_a_stage_that_dies(after: int) -> None:
     """Whenever it dies, no token is lost, repeated or changed."""
-    testbed, head = parted(3)
+    testbed, head = start_pipeline(3)
     testbed.drafter("drafter", 0.8)
     testbed.stage("spare", 2, 16)
     terms = [contract(max_tokens=12), contract((3, 1, 7), max_tokens=12, temperature=0.9)]
     sessions = [testbed.open(each) for each in terms]
-    let_happen(testbed, 4 + after)
+    run_messages(testbed, 4 + after)
     testbed.world.crash("stage0" if after % 2 else "stage1")
     testbed.finish(*sessions)
     for session, each in zip(sessions, terms):
@@ -123,7 +123,7 @@ def test_a_stage_dies_while_the_group_forms(after: int) -> None:
     head = testbed.head()
     for name, first, last in (("stage0", 4, 9), ("stage1", 9, 16), ("spare", 4, 12)):
         testbed.stage(name, first, last)
-    let_happen(testbed, after)
+    run_messages(testbed, after)
     testbed.world.crash("stage0")
     testbed.world.run(lambda: head.group.ready)
     assert testbed.world.now < 1.0
@@ -135,12 +135,12 @@ def test_a_stage_dies_while_the_group_forms(after: int) -> None:
 @pytest.mark.parametrize("after", [12, 13, 14, 15, 16, 30])
 def test_returning_stage_resumes(after: int) -> None:
     """The restarted stage has lost its state, so its rows are replayed."""
-    testbed, head = parted(3)
+    testbed, head = start_pipeline(3)
     terms = contract(max_tokens=20, temperature=0.7)
     session = testbed.open(terms)
-    let_happen(testbed, after)
+    run_messages(testbed, after)
     testbed.world.crash("stage1")
-    testbed.world.at(testbed.world.now + 4.0, testbed.stage, "stage1", *CUTS[3][1])
+    testbed.world.at(testbed.world.now + 4.0, testbed.stage, "stage1", *STAGE_LAYERS[3][1])
     leader = testbed.world.nodes["target"].machine.roles[Role.LEADER]
     for waits in (True, False):
         testbed.world.run(lambda: head.group.waits == waits)  # noqa: B023
@@ -153,10 +153,10 @@ def test_returning_stage_resumes(after: int) -> None:
 
 
 def test_two_small_machines_take_the_place_of_one() -> None:
-    testbed, head = parted(2)
+    testbed, head = start_pipeline(2)
     terms = contract(max_tokens=20)
     session = testbed.open(terms)
-    let_happen(testbed, 14)
+    run_messages(testbed, 14)
     testbed.stage("left", 4, 11)
     testbed.stage("right", 8, 16)
     testbed.world.crash("stage0")
@@ -166,18 +166,18 @@ def test_two_small_machines_take_the_place_of_one() -> None:
 
 
 @pytest.mark.parametrize("after", range(0, 12, 2))
-def test_one_of_two_that_compute_a_part_is_lost(after: int) -> None:
+def test_one_of_two_replacement_stages_is_lost(after: int) -> None:
     """The surviving stage's stale results for the resent rows must be ignored."""
-    testbed, head = parted(2, payload=128)
+    testbed, head = start_pipeline(2, payload=128)
     terms = contract(tuple(range(60)), max_tokens=8)
     session = testbed.open(terms)
-    let_happen(testbed, 14)
+    run_messages(testbed, 14)
     testbed.stage("left", 4, 10)
     testbed.stage("right", 10, 16)
     testbed.world.crash("stage0")
     testbed.world.run(lambda: head.group.ready)
     testbed.stage("third", 8, 16)
-    let_happen(testbed, 30 + after)
+    run_messages(testbed, 30 + after)
     testbed.world.crash("right")
     testbed.finish(session)
     testbed.check(session, terms)
@@ -189,9 +189,9 @@ def test_missing_layers() -> None:
 
     Later sessions fail immediately until a node holds those layers again.
     """
-    testbed, head = parted(3)
+    testbed, head = start_pipeline(3)
     session = testbed.open(contract())
-    let_happen(testbed, 20)
+    run_messages(testbed, 20)
     lost = testbed.world.now
     testbed.world.crash("stage1")
     testbed.finish(session)
@@ -201,7 +201,7 @@ def test_missing_layers() -> None:
     later = testbed.open(contract())
     testbed.finish(later)
     assert isinstance(testbed.ends[later], Failed) and "layers 9 to 15" in testbed.ends[later].text
-    testbed.stage("stage1", *CUTS[3][1])
+    testbed.stage("stage1", *STAGE_LAYERS[3][1])
     testbed.world.run(lambda: head.group.ready)
     again = testbed.open(contract())
     testbed.finish(again)
@@ -210,7 +210,7 @@ def test_missing_layers() -> None:
 
 def test_a_session_waits_for_a_late_replacement_that_is_still_allocating_memory() -> None:
     """LY-7: the head accepts sessions once all layers are assigned, which is before the stage sends SEATED."""
-    testbed, head = parted(2)
+    testbed, head = start_pipeline(2)
     testbed.world.crash("stage0")
     testbed.world.run(lambda: head.group.given_up)
     testbed.stage("late", 4, 16)
@@ -232,7 +232,7 @@ def test_unsplit_verifier_takes_over(commit: CommitProfile, after: int) -> None:
     testbed = Cluster()
     votes = commit is CommitProfile.QUORUM
     head = testbed.head(votes=votes)
-    for number, layers in enumerate(CUTS[3]):
+    for number, layers in enumerate(STAGE_LAYERS[3]):
         testbed.stage(f"stage{number}", *layers)
     testbed.world.run(lambda: head.group.ready)
     for name in ("whole", "third"):
@@ -241,7 +241,7 @@ def test_unsplit_verifier_takes_over(commit: CommitProfile, after: int) -> None:
     testbed.world.connect("whole", "third", testbed.delay)
     terms = contract(max_tokens=30, commit=commit)
     session = testbed.open(terms)
-    let_happen(testbed, after)
+    run_messages(testbed, after)
     lost = testbed.world.now
     testbed.world.crash("stage0")
     testbed.finish(session)
@@ -252,10 +252,10 @@ def test_unsplit_verifier_takes_over(commit: CommitProfile, after: int) -> None:
 def test_silent_stage_is_replaced_by_a_spare() -> None:
     """The stage stays connected but stops replying. Without a spare, the head keeps waiting for it."""
     for spare in (False, True):
-        testbed, head = parted(3)
+        testbed, head = start_pipeline(3)
         terms = contract(max_tokens=20)
         session = testbed.open(terms)
-        let_happen(testbed, 20)
+        run_messages(testbed, 20)
         silent = testbed.world.now
         testbed.world.nodes["stage1"].paused = True
         if spare:
@@ -285,7 +285,7 @@ def test_stage_reservation_times_out() -> None:
 def test_slow_links_do_not_time_out_stages() -> None:
     testbed = Cluster(delay=0.4)
     head = testbed.head()
-    for number, layers in enumerate(CUTS[4]):
+    for number, layers in enumerate(STAGE_LAYERS[4]):
         testbed.stage(f"stage{number}", *layers)
         testbed.stage(f"spare{number}", *layers)
     testbed.world.run(lambda: head.group.ready)
@@ -318,7 +318,7 @@ def test_remote_leaders_learn_when_a_pipeline_completes(knows: bool) -> None:
 
 def test_a_stage_has_one_head() -> None:
     """The second head finds another machine, or waits until the first one is gone."""
-    testbed, _ = parted(2)
+    testbed, _ = start_pipeline(2)
     second = testbed.head("second")
     testbed.world.connect("stage0", "second", testbed.delay)
     testbed.world.run(lambda: testbed.world.now > 12.0)

@@ -73,15 +73,15 @@ def test_rows_get_a_price_while_requests_queue_and_lose_it_when_none_does():
     model = CostModel()
     for _ in range(400):
         model.shared(4, 16, 0.02, 0.02)
-    dear = model.price
-    assert 0.02 < dear <= 2 * 0.02
+    price = model.price
+    assert 0.02 < price <= 2 * 0.02
     assert model.crowd == pytest.approx(7 / 8, abs=0.01), "own load is 1/4 of the rows for 1/2 of the time"
     for _ in range(8000):
         model.shared(4, 4, 0.0, 0.02)
     assert model.price == 0.0 and model.crowd < 0.01
 
 
-def test_a_verdict_without_times_teaches_no_price():
+def test_verdict_without_timings_leaves_the_price_unchanged():
     model = CostModel()
     model.shared(4, 0, 0.5, 0.0)
     assert model.price == model.crowd == 0.0
@@ -127,7 +127,7 @@ def test_no_wait_while_drafts_are_available():
     assert lag.remaining(1.0) is None
 
 
-def test_flush_at_once_when_the_leader_has_nothing_else_in_bulk():
+def test_flush_deadline_depends_on_the_leader_backlog():
     policy = FlushPolicy(last=-3.0)
     policy.advanced(0.0)  # prefill time does not count as a round
     policy.advanced(0.1)

@@ -50,10 +50,10 @@ def test_goodput_weighs_distance_against_load():
 
 def test_routing_prefers_a_cached_prefix_unless_the_wait_is_longer():
     """Prefilling 2,000 positions at 2 ms costs as much as 32 rounds that each take 125 ms longer."""
-    elsewhere = Candidate(forward=0.03)
+    uncached = Candidate(forward=0.03)
     for queue, chosen in ((0.1, 1), (0.15, 0)):
-        there = Candidate(sessions=3, queue=queue, forward=0.03, holds=2000, reading=0.002)
-        assert Goodput().choose([elsewhere, there], 0.0) == chosen
+        cached = Candidate(sessions=3, queue=queue, forward=0.03, holds=2000, reading=0.002)
+        assert Goodput().choose([uncached, cached], 0.0) == chosen
     assert Goodput().choose([Candidate(1), Candidate(1, holds=64)], 0.0) == 1
     assert ShortestQueue().choose([Candidate(1), Candidate(1, holds=64), Candidate(0)], 0.0) == 2
     assert ShortestQueue().choose([Candidate(1), Candidate(1, holds=64)], 0.0) == 1

@@ -36,7 +36,7 @@ class Machine:
 
 @pytest.mark.slow
 @given(st.floats(0.9, 4.0), st.integers(1, 8))
-def test_in_the_long_run_never_slower_and_nearly_as_fast_as_the_better_way(slowed: float, brings: int) -> None:
+def test_speed_converges_to_the_faster_mode(slowed: float, brings: int) -> None:
     machine, pace = Machine(slowed, brings), Pace()
     machine.run(pace, 100)
     seconds, tokens = machine.run(pace, 400)
@@ -54,11 +54,11 @@ def test_the_first_trial_of_a_drafter_that_harms_is_short() -> None:
 
 def test_a_drafter_that_helps_beyond_doubt_pauses_only_to_time_the_target() -> None:
     machine, pace = Machine(slowed=1.2, brings=6), Pace()
-    rested = 0
+    paused = 0
     for _ in range(500):
         machine.run(pace, 1)
-        rested += pace.resting
-    assert 0 < rested <= 4
+        paused += pace.resting
+    assert 0 < paused <= 4
 
 
 def test_drafter_prefill_is_excluded_from_the_speedup() -> None:
@@ -73,7 +73,7 @@ def test_drafter_prefill_is_excluded_from_the_speedup() -> None:
             assert not pace.resting
 
 
-def test_the_speedup_is_that_of_both_paces() -> None:
+def test_speedup_is_the_ratio_of_token_rates() -> None:
     machine, pace = Machine(slowed=1.5, brings=2), Pace()
     assert pace.speedup is None
     machine.run(pace, 60)
@@ -105,12 +105,12 @@ def test_speedup_is_capped_at_tokens_per_round() -> None:
 
 
 def test_a_drafter_that_adds_nothing_is_paused_and_tried_again_later() -> None:
-    worth = MarginalGain()
-    assert not any(worth.observe(number % 2) for number in range(100))
-    assert any(worth.observe(0) for _ in range(100))
-    worth.sleep()
+    gain = MarginalGain()
+    assert not any(gain.observe(number % 2) for number in range(100))
+    assert any(gain.observe(0) for _ in range(100))
+    gain.sleep()
     paused = 0
-    while worth.resting and paused < 1000:
-        worth.rested()
+    while gain.resting and paused < 1000:
+        gain.rested()
         paused += 1
     assert 48 < paused < 1000

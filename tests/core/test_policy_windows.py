@@ -120,7 +120,7 @@ def test_optimum_tracks_observations():
     assert good.size > 6 and bad.size <= 1
 
 
-def test_awc_is_clamped_and_smoothed_and_lets_the_target_go_on_alone():
+def test_awc_clamps_and_smooths_the_window_and_can_pause_drafting():
     wanted = [30.0]
     seen: list[AwcState] = []
 
@@ -151,8 +151,8 @@ def test_adaptive_policy_verifies_only_useful_drafts():
     policy = Adaptive()
     free = outlook(6, seconds=[0.02] * 8)
     assert policy.choose(free).count == 6
-    dear = outlook(6, seconds=[0.02 * rows for rows in range(8)])
-    assert policy.choose(dear).count == 0
+    expensive = outlook(6, seconds=[0.02 * rows for rows in range(8)])
+    assert policy.choose(expensive).count == 0
     assert policy.limits(48, 8) == (48, 8)
 
 

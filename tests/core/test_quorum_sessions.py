@@ -13,7 +13,7 @@ from tests.support.simulated_cluster import Cluster, contract, target_only
 NODES = ("ada", "bob", "cid")
 
 
-def trio(**options: object) -> Cluster:
+def three_nodes(**options: object) -> Cluster:
     """Three nodes that lead, vote and verify, all connected."""
     cluster = Cluster(**options)  # type: ignore[arg-type]
     for name in NODES:
@@ -34,7 +34,7 @@ def voter(cluster: Cluster, name: str) -> Voter:
 
 
 def test_a_session_is_voted_on_and_every_voter_holds_all_of_it() -> None:
-    cluster, terms = trio(), quorum()
+    cluster, terms = three_nodes(), quorum()
     session = cluster.open(terms, leader="ada")
     cluster.finish(session)
     cluster.check(session, terms)
@@ -45,7 +45,7 @@ def test_a_session_is_voted_on_and_every_voter_holds_all_of_it() -> None:
 
 @pytest.mark.parametrize("after", [0, 1, 7, 30, 59])
 def test_stream_survives_leader_failure(after: int) -> None:
-    cluster, terms = trio(), quorum()
+    cluster, terms = three_nodes(), quorum()
     cluster.drafter("dot", 0.8, leader="ada")
     cluster.world.connect("dot", "bob", cluster.delay)
     session = cluster.open(terms, leader="ada")
@@ -62,7 +62,7 @@ def test_stream_survives_leader_failure(after: int) -> None:
 
 
 def test_a_dead_follower_is_not_noticed_by_the_client() -> None:
-    cluster, terms = trio(), quorum()
+    cluster, terms = three_nodes(), quorum()
     session = cluster.open(terms, leader="ada")
     cluster.finish(until=lambda: len(cluster.streams[session]) >= 10)
     cluster.world.crash("cid")
@@ -72,7 +72,7 @@ def test_a_dead_follower_is_not_noticed_by_the_client() -> None:
 
 
 def test_without_a_majority_nothing_commits_and_the_leader_resigns() -> None:
-    cluster, terms = trio(), quorum()
+    cluster, terms = three_nodes(), quorum()
     session = cluster.open(terms, leader="ada")
     cluster.finish(until=lambda: len(cluster.streams[session]) >= 10)
     cluster.world.crash("bob")
@@ -94,7 +94,7 @@ def test_too_few_voters_are_refused_at_once() -> None:
 
 @pytest.mark.parametrize("comes_back", ["never", "while it runs", "after its leader died"])
 def test_majority_creates_a_group_that_includes_the_absent_voter(comes_back: str) -> None:
-    cluster, terms = trio(), quorum()
+    cluster, terms = three_nodes(), quorum()
     cluster.finish(until=lambda: len(cluster.world.nodes["ada"].machine.links) >= 3)
     cluster.world.crash("cid")
     session = cluster.open(terms, leader="ada")
@@ -126,7 +126,7 @@ def test_a_group_of_one_commits_alone() -> None:
 
 
 def test_close_is_voted_on_like_any_other_end() -> None:
-    cluster, terms = trio(), quorum()
+    cluster, terms = three_nodes(), quorum()
     session = cluster.open(terms, leader="ada")
     cluster.finish(until=lambda: len(cluster.streams[session]) >= 10)
     node = cluster.world.nodes["client"]

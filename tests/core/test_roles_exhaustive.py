@@ -96,8 +96,8 @@ def shape(machine: NodeMachine) -> tuple[Any, ...]:
         for session in getattr(role, "sessions", {}).values():
             match role:
                 case Leader():
-                    seat = session.verifier
-                    parts.append((session.opened, seat and seat.ready, session.in_flight is None, session.waited))
+                    verifier = session.verifier
+                    parts.append((session.opened, verifier and verifier.ready, session.in_flight is None, session.waited))
                     parts += [(follower.ready, follower.owed) for follower in session.followers.values()]
                     for d in session.drafters.values():
                         parts.append((bool(d.known), d.lag.since is None, d.rounds > 0))
@@ -110,7 +110,7 @@ def shape(machine: NodeMachine) -> tuple[Any, ...]:
     return tuple(map(str, parts))
 
 
-def harvest() -> list[tuple[str, NodeMachine, float]]:
+def collect_states() -> list[tuple[str, NodeMachine, float]]:
     """Return one node snapshot per state shape, from a run with two drafters and two remote verifiers."""
     states: list[tuple[str, NodeMachine, float]] = []
     seen: set[tuple[Any, ...]] = set()
@@ -135,7 +135,7 @@ def harvest() -> list[tuple[str, NodeMachine, float]]:
     return states
 
 
-STATES = harvest()
+STATES = collect_states()
 
 
 @pytest.mark.parametrize(
@@ -148,9 +148,9 @@ STATES = harvest()
 )
 def test_every_state_handles_every_message(name, stride):
     states = [state for state in STATES if state[0] == name]
-    met, refused = meet(states[::stride], name, SAMPLES)
-    assert met > 200
-    assert refused > met / 20  # invalid messages get explicit errors
+    handled, refused = meet(states[::stride], name, SAMPLES)
+    assert handled > 200
+    assert refused > handled / 20  # invalid messages get explicit errors
 
 
 @pytest.mark.parametrize("name", ["client", "leader", "target", "drafter1"])

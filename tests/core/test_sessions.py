@@ -226,8 +226,8 @@ def test_a_verifier_without_trees_gets_chains():
     session = cluster.open(terms, leader="leader")
     cluster.finish(session)
     assert cluster.check(session, terms).stats.rounds < 45
-    asked = [message for _, _, kind, message in cluster.world.log if kind == "Verify"]
-    assert all(message.parents is None for message in asked) and any(len(message.tokens) > 1 for message in asked)
+    requests = [message for _, _, kind, message in cluster.world.log if kind == "Verify"]
+    assert all(message.parents is None for message in requests) and any(len(message.tokens) > 1 for message in requests)
 
 
 def test_only_the_flooding_drafter_is_dropped():
@@ -243,8 +243,8 @@ def test_only_the_flooding_drafter_is_dropped():
     cluster.finish(session)
     assert cluster.check(session, terms).stats.rounds < 40
     assert not flooder.sessions
-    said = [message for _, name, kind, message in cluster.world.log if kind == "Error"]
-    assert [message.clause for message in said] == ["D-19"]
+    errors = [message for _, name, kind, message in cluster.world.log if kind == "Error"]
+    assert [message.clause for message in errors] == ["D-19"]
 
 
 def test_without_any_verifier_left_the_client_gets_an_error_not_an_end():
@@ -395,12 +395,12 @@ def test_an_advance_does_not_repeat_what_the_drafter_proposed():
     session = cluster.open(contract(max_tokens=200))
     cluster.finish(session)
     advances = [message for _, _, kind, message in cluster.world.log if kind == "Advance"]
-    told = sum(len(message.tokens) for message in advances)
+    literal_tokens = sum(len(message.tokens) for message in advances)
     assert sum(message.ref > 0 for message in advances) > len(advances) * 0.8
-    assert told < 60
+    assert literal_tokens < 60
 
 
-def test_the_draft_plane_reads_as_a_chart():
+def test_message_sequence_of_a_session():
     """Check the message sequence of one round with a perfect drafter."""
     cluster = Cluster(leader=LeaderConfig(width=1, window=4))
     cluster.leader_node()
@@ -410,8 +410,8 @@ def test_the_draft_plane_reads_as_a_chart():
     session = cluster.open(contract(max_tokens=8), leader="leader")
     cluster.finish(session)
     cluster.world.run()
-    apart = (Propose, Capacity)
-    chart = [f"{sender}: {kind}" for _, sender, kind, message in cluster.world.log if not isinstance(message, apart)]
+    ignored = (Propose, Capacity)
+    chart = [f"{sender}: {kind}" for _, sender, kind, message in cluster.world.log if not isinstance(message, ignored)]
     assert chart[:11] == [
         "client: Open",
         "leader: Assign",

@@ -19,10 +19,10 @@ from tests.core.test_sessions_parameters import LINES, apart, constrained, contr
 from tests.support import simulated_cluster as made
 from tests.support.simulated_cluster import TARGET, Cluster, contract, target_only
 
-OLD = frozenset(int(feature) for feature in Feature) - {Feature.LOGPROBS}
+OLD_FEATURES = frozenset(int(feature) for feature in Feature) - {Feature.LOGPROBS}
 
 
-def by_the_row(terms: Contract, count: int) -> list[Logprob]:
+def reference_logprobs(terms: Contract, count: int) -> list[Logprob]:
     """Return the logprobs of target-only decoding, one row at a time."""
     model, text = TestModel.parse(f"tm-1:{TARGET}"), list(terms.prompt)
     found = []
@@ -64,7 +64,7 @@ def test_every_token_has_logprobs_with_any_drafter(agreements: tuple[float, ...]
         session = cluster.open(terms, logprobs=count)
         cluster.finish(session)
         cluster.check(session, terms)
-        assert cluster.logprobs[session] == by_the_row(terms, count)
+        assert cluster.logprobs[session] == reference_logprobs(terms, count)
 
 
 def test_logprobs_survive_failover() -> None:
@@ -77,7 +77,7 @@ def test_logprobs_survive_failover() -> None:
     cluster.finish(session)
     cluster.check(session, terms)
     assert len({name for name, _ in sent_messages(cluster, Verdict)}) == 2
-    assert cluster.logprobs[session] == by_the_row(terms, 2)
+    assert cluster.logprobs[session] == reference_logprobs(terms, 2)
 
 
 def test_no_text_is_forced_where_each_token_needs_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,8 +100,8 @@ def test_no_text_is_forced_where_each_token_needs_a_row(monkeypatch: pytest.Monk
 @pytest.mark.parametrize(
     "features, terms, code, words",
     [
-        (OLD, {}, ErrorCode.PARAMETERS_UNSUPPORTED, "does not support"),
-        (OLD | {19}, {"commit": CommitProfile.QUORUM}, ErrorCode.COMMIT_PROFILE_UNSUPPORTED, "solo"),
+        (OLD_FEATURES, {}, ErrorCode.PARAMETERS_UNSUPPORTED, "does not support"),
+        (OLD_FEATURES | {19}, {"commit": CommitProfile.QUORUM}, ErrorCode.COMMIT_PROFILE_UNSUPPORTED, "solo"),
     ],
 )
 def test_unavailable_logprobs_are_reported(

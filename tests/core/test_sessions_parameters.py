@@ -20,10 +20,10 @@ from tests.support import simulated_cluster as made
 from tests.support.simulated_cluster import Cluster, contract, target_only
 
 WORDS = bytes([0b00111, 0, 1, 0, 0, 0b11010, 0, 0, 0, 2, 0b10000, 0, 0, 0, 0])
-"""Tokens 0 and 2 mod 4 until one that is 1 mod 4; then another such, or one that is 3 mod 4, or the end."""
+"""A table grammar over token ids mod 4: 0s and 2s until a 1; then another 1, or a 3, or the end."""
 LINES = bytes([0b00011, 1, 1, 0, 0, 0b00100, 0, 0, 2, 0, 0b01000, 0, 0, 0, 3, 0b10001, 0, 0, 0, 0])
-"""One that is 0 or 1 mod 4, then one that is 2, then one that is 3; then one that is 0 and so on, or the end."""
-OLD = frozenset(int(feature) for feature in Feature) - {Feature.PARAMETERS}
+"""A table grammar over token ids mod 4: 0 or 1, then 2, then 3; then 0 and the same again, or the end."""
+OLD_FEATURES = frozenset(int(feature) for feature in Feature) - {Feature.PARAMETERS}
 
 
 def contract_with(parameters: Parameters, stop: tuple[int, ...] = (0,), **more: Any) -> Contract:
@@ -62,9 +62,9 @@ def test_penalties() -> None:
     cluster = Cluster()
     cluster.target()
     cluster.drafter("drafter", 0.9)
-    asked = parameters_from_floats(frequency=0.5, presence=2.0, repetition=1.3, bias={8: -50, 9: 3.5}, min_p=0.05)
+    parameters = parameters_from_floats(frequency=0.5, presence=2.0, repetition=1.3, bias={8: -50, 9: 3.5}, min_p=0.05)
     for temperature in (0.0, 1.0):
-        terms = contract_with(asked, temperature=temperature, max_tokens=80)
+        terms = contract_with(parameters, temperature=temperature, max_tokens=80)
         session = cluster.open(terms)
         cluster.finish(session)
         cluster.check(session, terms)
@@ -75,13 +75,13 @@ PENALTIES = parameters_from_floats(frequency=0.5, presence=2.0, repetition=1.3, 
 
 
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
-@pytest.mark.parametrize("asked", [constrained(LINES), PENALTIES], ids=["grammar", "penalties"])
-def test_drafters_apply_target_constraints(asked: Parameters, temperature: float) -> None:
+@pytest.mark.parametrize("parameters", [constrained(LINES), PENALTIES], ids=["grammar", "penalties"])
+def test_drafters_apply_target_constraints(parameters: Parameters, temperature: float) -> None:
     """A drafter that matches the target has all its drafts accepted."""
     cluster = Cluster()
     cluster.target()
     cluster.drafter("drafter", 1.0, width=1)
-    terms = contract_with(asked, temperature=temperature, max_tokens=60, prompt=(4, 5), stop=(511,))
+    terms = contract_with(parameters, temperature=temperature, max_tokens=60, prompt=(4, 5), stop=(511,))
     session = cluster.open(terms)
     cluster.finish(session)
     end = cluster.check(session, terms)
@@ -99,7 +99,7 @@ def apart(cluster: Cluster, *verifiers: str, options: str = made.TARGET) -> None
 
 
 @pytest.fixture
-def eight(monkeypatch: pytest.MonkeyPatch) -> str:
+def tiny_target(monkeypatch: pytest.MonkeyPatch) -> str:
     """A target with eight tokens. Where the first four end the stream, each remainder modulo 4 has one legal token."""
     monkeypatch.setattr(made, "VOCABULARY", 8)
     monkeypatch.setattr(made, "TARGET", "v=8,s=7")
@@ -107,16 +107,16 @@ def eight(monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 @pytest.mark.parametrize("drafted", [False, True])
-def test_verifier_emits_grammar_forced_tokens(drafted: bool, eight: str) -> None:
+def test_verifier_emits_grammar_forced_tokens(drafted: bool, tiny_target: str) -> None:
     cluster = Cluster()
-    apart(cluster, "target", options=eight)
+    apart(cluster, "target", options=tiny_target)
     if drafted:
         cluster.drafter("drafter", 0.9, leader="leader")
     terms = contract_with(constrained(LINES), stop=(0, 1, 2, 3), max_tokens=50, temperature=1.0, prompt=(4, 5))
     session = cluster.open(terms, leader="leader")
     cluster.finish(session)
     end = cluster.ends[session]
-    assert isinstance(end, Completed) and tuple(cluster.streams[session]) == target_only(terms, eight)
+    assert isinstance(end, Completed) and tuple(cluster.streams[session]) == target_only(terms, tiny_target)
     verdicts = [verdict for _, verdict in sent_messages(cluster, Verdict)]
     assert len(cluster.streams[session]) == 50 and (6, 7) in [verdict.forced for verdict in verdicts]
     assert end.stats is not None and end.stats.rounds <= 26
@@ -124,10 +124,10 @@ def test_verifier_emits_grammar_forced_tokens(drafted: bool, eight: str) -> None
     assert all(after.rows > len(before.forced or ()) for before, after in pairwise(verdicts))
 
 
-def test_long_forced_text_ends_where_the_verdict_is_full(eight: str) -> None:
+def test_long_forced_text_ends_where_the_verdict_is_full(tiny_target: str) -> None:
     """A grammar that allows one token for ever."""
     cluster = Cluster()
-    apart(cluster, "target", options=eight)
+    apart(cluster, "target", options=tiny_target)
     terms = contract_with(constrained(bytes([0b00001, 0, 0, 0, 0])), max_tokens=600, prompt=(4, 5))
     session = cluster.open(terms, leader="leader")
     cluster.finish(session)
@@ -138,7 +138,7 @@ def test_long_forced_text_ends_where_the_verdict_is_full(eight: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "asked, stop, code, words",
+    "parameters, stop, code, words",
     [
         (constrained(b"\x00" * 5), (0,), ErrorCode.GRAMMAR_INVALID, "state 0 has the invalid token mask 0"),
         (constrained(engine="llguidance/0"), (0,), ErrorCode.PARAMETERS_UNSUPPORTED, "has table/1"),
@@ -147,11 +147,11 @@ def test_long_forced_text_ends_where_the_verdict_is_full(eight: str) -> None:
     ],
 )
 def test_first_node_to_detect_an_error_reports_it(
-    asked: Parameters, stop: tuple[int, ...], code: ErrorCode, words: str
+    parameters: Parameters, stop: tuple[int, ...], code: ErrorCode, words: str
 ) -> None:
     cluster = Cluster()
     apart(cluster, "one", "two")
-    session = cluster.open(contract_with(asked, stop), leader="leader")
+    session = cluster.open(contract_with(parameters, stop), leader="leader")
     cluster.finish(session)
     end = cluster.ends[session]
     assert isinstance(end, Failed) and end.code == code and words in end.text
@@ -171,7 +171,7 @@ def test_a_key_that_no_verifier_knows_is_refused() -> None:
 def test_peers_of_earlier_versions_are_left_out() -> None:
     cluster = Cluster()
     cluster.leader_node()
-    for name, features in (("old", OLD), ("new", OLD | {Feature.PARAMETERS})):
+    for name, features in (("old", OLD_FEATURES), ("new", OLD_FEATURES | {Feature.PARAMETERS})):
         cluster.target(name, leads=False)
         cluster.world.connect("leader", name, 0.001, features)
         cluster.drafter(f"{name}-drafter", 0.9, leader=name)  # which does not lead

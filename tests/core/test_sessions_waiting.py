@@ -22,7 +22,7 @@ from dsdproto.wire.messages import Assign, Verify
 from reference_nodes.runtime.executors import VerifyExecutor
 from tests.support.simulated_cluster import TARGET, Cluster, contract
 
-OLD = frozenset({1, 3, 5})
+OLD_FEATURES = frozenset({1, 3, 5})
 """Features of a node that was built before PROGRESS."""
 
 
@@ -31,11 +31,11 @@ class ProgressCluster(Cluster):
 
     def __init__(self, **more: Any) -> None:
         super().__init__(**more)
-        self.news: dict[bytes, list[Waiting]] = {}
+        self.progress: dict[bytes, list[Waiting]] = {}
 
     def _deliver(self, item: Any) -> None:
         if isinstance(item, SessionItem) and isinstance(item.item, Waiting):
-            self.news.setdefault(item.session, []).append(item.item)
+            self.progress.setdefault(item.session, []).append(item.item)
         else:
             super()._deliver(item)
 
@@ -74,8 +74,8 @@ def test_queued_sessions_get_their_position() -> None:
     for session, each in zip(sessions, terms):
         testbed.check(session, each)
     assert max(held) <= 1000
-    assert [session in testbed.news and testbed.news[session][0].place for session in sessions[3:]] == [1, 2, 3, 4, 5]
-    places = [item.place for item in testbed.news[sessions[-1]]]
+    assert [session in testbed.progress and testbed.progress[session][0].place for session in sessions[3:]] == [1, 2, 3, 4, 5]
+    places = [item.place for item in testbed.progress[sessions[-1]]]
     assert places == sorted(places, reverse=True) and places[0] == 5
     # Each prefix was computed once, so no session was preempted.
     verifier = testbed.world.nodes["target"].machine.roles[Role.VERIFIER]
@@ -121,11 +121,11 @@ def test_growing_streams_requeue_and_stay_correct() -> None:
     for session, each in zip(sessions, terms):
         testbed.check(session, each)
     assert max(held) <= 1000
-    ends = [testbed.news.get(session, []) for session in sessions]
+    ends = [testbed.progress.get(session, []) for session in sessions]
     assert not ends[0] and ends[-1], "the oldest session stays and the newest is evicted"
 
 
-@pytest.mark.parametrize("features", [ALL_FEATURES, OLD], ids=["new", "old"])
+@pytest.mark.parametrize("features", [ALL_FEATURES, OLD_FEATURES], ids=["new", "old"])
 def test_a_prompt_that_fills_the_context_is_answered_on_a_machine_ten_times_slower(features: frozenset[int]) -> None:
     """4,000 positions at 0.1 s take 400 s, but a silent verifier times out after 60 s."""
     testbed = ProgressCluster()
@@ -139,15 +139,15 @@ def test_a_prompt_that_fills_the_context_is_answered_on_a_machine_ten_times_slow
     testbed.check(session, terms)
     assert testbed.world.now > 390
     if features is ALL_FEATURES:
-        read = [item.computed for item in testbed.news[session]]
-        assert read == sorted(read) and len(read) > 30 and testbed.news[session][0].of == 4000
+        read = [item.computed for item in testbed.progress[session]]
+        assert read == sorted(read) and len(read) > 30 and testbed.progress[session][0].of == 4000
 
 
 def test_a_leader_of_an_earlier_version_is_refused_rather_than_left_in_silence() -> None:
     testbed = ProgressCluster()
     testbed.leader_node()
     testbed.target("one", leads=False, max_sessions=1, max_waiting=8)
-    testbed.world.connect("leader", "one", 0.001, features=OLD)
+    testbed.world.connect("leader", "one", 0.001, features=OLD_FEATURES)
     terms = contract(max_tokens=60)
     first, second = testbed.open(terms, leader="leader"), testbed.open(terms, leader="leader")
     testbed.finish(first, second)
@@ -161,7 +161,7 @@ def test_verify_before_admission_is_rejected() -> None:
     testbed.target(max_sessions=1, max_waiting=8)
     testbed.open(contract(max_tokens=600))
     second = testbed.open(contract(max_tokens=60))
-    testbed.finish(until=lambda: second in testbed.news)
+    testbed.finish(until=lambda: second in testbed.progress)
     verifier = testbed.world.nodes["target"].machine.roles[Role.VERIFIER]
     assert isinstance(verifier, Verifier)
     (waiting,) = (each for each in verifier.sessions.values() if not each.assigned)
@@ -253,13 +253,13 @@ def test_next_turn_reuses_the_cache() -> None:
     terms = contract(prompt(600), max_tokens=50)
     first = testbed.open(terms)
     testbed.finish(first)
-    said = prompt(600) + tuple(testbed.streams[first])
+    history = prompt(600) + tuple(testbed.streams[first])
     begun = testbed.world.now
-    again = contract((*said, 7, 8, 9), max_tokens=20)
+    again = contract((*history, 7, 8, 9), max_tokens=20)
     second = testbed.open(again)
     testbed.finish(second)
     testbed.check(second, again)
-    assert verifier.memory.reused == len(said) - 1 and testbed.world.now - begun < 2.0
+    assert verifier.memory.reused == len(history) - 1 and testbed.world.now - begun < 2.0
     # The cache lasts ten minutes, unless the memory is needed earlier.
     testbed.finish(until=lambda: not verifier.memory.cache.kept)
     assert 590 < testbed.world.now - begun < 620
@@ -271,7 +271,7 @@ def test_cancelled_response_keeps_its_prefix_cached(fails: bool, monkeypatch: py
     testbed = ProgressCluster()
     testbed.target(keeps=True, positions=4000, max_waiting=8)
     testbed.slow_down("target", 0.01)
-    node, asker = testbed.world.nodes["target"], testbed.world.nodes["client"]
+    node, client = testbed.world.nodes["target"], testbed.world.nodes["client"]
     verifier = node.machine.roles[Role.VERIFIER]
     assert isinstance(verifier, Verifier)
     first = testbed.open(contract(prompt(600), max_tokens=500))
@@ -291,18 +291,18 @@ def test_cancelled_response_keeps_its_prefix_cached(fails: bool, monkeypatch: py
     monkeypatch.setattr(testbed.world, "compute", compute)
     testbed.finish(until=lambda: bool(computing))
     close = testbed.clients.close(first)
-    testbed.world.perform("client", asker.machine.perform(Role.CLIENT, close, testbed.world.now))
+    testbed.world.perform("client", client.machine.perform(Role.CLIENT, close, testbed.world.now))
     testbed.finish(until=lambda: not verifier.sessions and verifier.job is None)
     if fails:
         assert not verifier.memory.cache.kept, "the cache is dropped when the model's state is unknown"
         return
-    said = prompt(600) + tuple(testbed.streams[first])
-    again = contract((*said, 7, 8, 9), max_tokens=20)
+    history = prompt(600) + tuple(testbed.streams[first])
+    again = contract((*history, 7, 8, 9), max_tokens=20)
     begun = testbed.world.now
     second = testbed.open(again)
     testbed.finish(second)
     testbed.check(second, again)
-    assert verifier.memory.reused >= len(said) - 8 and testbed.world.now - begun < 2.0
+    assert verifier.memory.reused >= len(history) - 8 and testbed.world.now - begun < 2.0
 
 
 def test_shared_prefix_is_prefilled_once() -> None:

@@ -24,7 +24,7 @@ TWO = replace(ONE, name="two")
 LINK = LinkUp(1, hello("leader", [Role.LEADER]), frozenset(map(int, Feature)), False)
 
 
-def both() -> tuple[Verifiers, list[Effect]]:
+def two_targets() -> tuple[Verifiers, list[Effect]]:
     role = Verifiers({LINK.link: LINK})
     return role, [effect for each in (ONE, TWO) for effect in role.add(Verifier(VerifierConfig(each)), (each,), 0.0)[1]]
 
@@ -39,7 +39,7 @@ def loads(effects: list[Effect]) -> list[Capacity]:
 
 
 def test_a_session_goes_to_the_target_that_it_names() -> None:
-    role, effects = both()
+    role, effects = two_targets()
     assert [each.models for each in effects if isinstance(each, Show)] == [(ONE,), (ONE, TWO)]
     (job,) = (each for each in assign(role, 1, "two") if isinstance(each, Compute))
     assert isinstance(job.work, MemberTag) and job.work.member == job.job.member == 2
@@ -50,14 +50,14 @@ def test_a_session_goes_to_the_target_that_it_names() -> None:
 
 
 def test_load_and_drain_are_reported_once_for_all_targets() -> None:
-    role, effects = both()
+    role, effects = two_targets()
     assert len(loads(effects)) == 1
     assert [each.leaving_ms for each in loads(role.leave(5.0, 0.0))] == [5000]
     assert any(isinstance(each, Refuse) for each in assign(role, 1, "two"))
 
 
 def test_unloaded_target_ends_sessions_and_gets_no_events() -> None:
-    role, _ = both()
+    role, _ = two_targets()
     (job,) = (each for each in assign(role, 1, "two") if isinstance(each, Compute))
     shown, refusal = role.remove(2)
     assert shown == Show((ONE,)) and isinstance(refusal, Refuse) and refusal.channel == 1
@@ -67,7 +67,7 @@ def test_unloaded_target_ends_sessions_and_gets_no_events() -> None:
 
 
 def test_a_leader_learns_the_cost_of_each_target_apart() -> None:
-    neighbour = Peer(replace(LINK, peer=hello("verifier", [Role.VERIFIER], [ONE, TWO])))
-    one, two = neighbour.cost_of("one"), neighbour.cost_of("two")
-    assert one is not two and neighbour.cost is two
-    assert neighbour.cost_of("one") is one and neighbour.cost_of("two") is two
+    peer = Peer(replace(LINK, peer=hello("verifier", [Role.VERIFIER], [ONE, TWO])))
+    one, two = peer.cost_of("one"), peer.cost_of("two")
+    assert one is not two and peer.cost is two
+    assert peer.cost_of("one") is one and peer.cost_of("two") is two

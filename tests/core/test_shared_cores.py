@@ -25,8 +25,8 @@ def response_seconds(shared_cores):
     cluster.world.connect("drafter", "target", cluster.delay)
 
     def forward_seconds(work):
-        seats = [seat for session in leader.sessions.values() for seat in session.drafters.values()]
-        return FORWARD if all(seat.takes_turns or seat.rests for seat in seats) else 3 * FORWARD
+        drafters = [drafter for session in leader.sessions.values() for drafter in session.drafters.values()]
+        return FORWARD if all(drafter.takes_turns or drafter.rests for drafter in drafters) else 3 * FORWARD
 
     target = cluster.world.nodes["target"]
     target.run[Role.VERIFIER] = (target.run[Role.VERIFIER][0], forward_seconds)

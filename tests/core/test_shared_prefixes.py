@@ -1,4 +1,4 @@
-"""Prefix caching across verifiers: a shared prefix ("front") is computed once, and reused only in its domain."""
+"""Prefix caching across verifiers: a shared prefix is computed once, and reused only in its domain."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.support.simulated_cluster import contract, hello, offer
 
 SYSTEM = prompt(1536)
 """The shared prefix: 24 blocks."""
-ROOM = {"keeps": True, "shares": True}
+CACHING = {"keeps": True, "shares": True}
 
 
 def question(number: int) -> tuple[int, ...]:
@@ -43,87 +43,87 @@ def question(number: int) -> tuple[int, ...]:
 
 @pytest.mark.slow
 def test_eight_sessions_of_two_verifiers_read_their_system_prompt_once() -> None:
-    here = TransferCluster("one", "two", **ROOM)
-    asked = [contract(question(number), max_tokens=400) for number in range(8)]
+    cluster = TransferCluster("one", "two", **CACHING)
+    contracts = [contract(question(number), max_tokens=400) for number in range(8)]
     sessions = []
-    for terms in asked:
-        sessions.append(here.open(terms, leader="leader", drafters=0))
-        here.finish(until=lambda: len(here.streams[sessions[-1]]) > 3)
-    here.finish(*sessions)
-    for session, terms in zip(sessions, asked):
-        here.check(session, terms)
-    one, two = here.verifier("one"), here.verifier("two")
+    for terms in contracts:
+        sessions.append(cluster.open(terms, leader="leader", drafters=0))
+        cluster.finish(until=lambda: len(cluster.streams[sessions[-1]]) > 3)
+    cluster.finish(*sessions)
+    for session, terms in zip(sessions, contracts):
+        cluster.check(session, terms)
+    one, two = cluster.verifier("one"), cluster.verifier("two")
     assert one.counters.verdicts > 100 < two.counters.verdicts, "one verifier was underused"
-    assert here.adopted("one") == 0 and here.adopted("two") > 0.9 * len(SYSTEM)
+    assert cluster.adopted("one") == 0 and cluster.adopted("two") > 0.9 * len(SYSTEM)
     assert one.memory.reused + two.memory.reused >= 6 * len(SYSTEM)
 
 
-def cached_of(here: TransferCluster, session: bytes, terms: Contract) -> int:
-    stats = here.check(session, terms).stats
+def cached_tokens(cluster: TransferCluster, session: bytes, terms: Contract) -> int:
+    stats = cluster.check(session, terms).stats
     assert stats is not None
     return stats.cached or 0
 
 
 def test_clients_learn_how_much_of_their_prompts_was_kept_shared_or_fetched() -> None:
-    here = TransferCluster("one", "two", **ROOM)
-    asked = [contract(question(number), max_tokens=100) for number in range(4)]
-    sessions = [here.open(asked[0], leader="leader", drafters=0)]
-    here.finish(until=lambda: len(here.streams[sessions[0]]) > 3)
-    sessions += [here.open(terms, leader="leader", drafters=0) for terms in asked[1:]]
-    here.finish(*sessions)
-    first, *others = (cached_of(here, session, terms) for session, terms in zip(sessions, asked))
-    assert first == 0 and here.adopted("two") > 0 and min(others) > 0.8 * len(SYSTEM) and max(others) == len(SYSTEM)
-    assert sum(others) == here.adopted("two") + sum(here.verifier(name).memory.reused for name in ("one", "two"))
+    cluster = TransferCluster("one", "two", **CACHING)
+    contracts = [contract(question(number), max_tokens=100) for number in range(4)]
+    sessions = [cluster.open(contracts[0], leader="leader", drafters=0)]
+    cluster.finish(until=lambda: len(cluster.streams[sessions[0]]) > 3)
+    sessions += [cluster.open(terms, leader="leader", drafters=0) for terms in contracts[1:]]
+    cluster.finish(*sessions)
+    first, *others = (cached_tokens(cluster, session, terms) for session, terms in zip(sessions, contracts))
+    assert first == 0 and cluster.adopted("two") > 0 and min(others) > 0.8 * len(SYSTEM) and max(others) == len(SYSTEM)
+    assert sum(others) == cluster.adopted("two") + sum(cluster.verifier(name).memory.reused for name in ("one", "two"))
 
 
-@pytest.mark.parametrize("kept", [1024, 1530])
-def test_recomputed_tokens_do_not_count_as_cached(kept: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("checkpoint", [1024, 1530])
+def test_recomputed_tokens_do_not_count_as_cached(checkpoint: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """A recurrent model resumes from its last checkpoint, which may precede the point where two prompts diverge."""
     share = Tm1Target.share
-    monkeypatch.setattr(Tm1Target, "share", lambda target, key, source, length: share(target, key, source, kept))
-    here, found = TransferCluster("one", **ROOM), []
+    monkeypatch.setattr(Tm1Target, "share", lambda target, key, source, length: share(target, key, source, checkpoint))
+    cluster, found = TransferCluster("one", **CACHING), []
     for terms in (contract(question(1), max_tokens=4), contract((*SYSTEM, 500), max_tokens=4)):
-        session = here.open(terms, leader="leader", drafters=0)
-        here.finish(session)
-        found.append(cached_of(here, session, terms))
-    assert found == [0, kept] and here.verifier("one").memory.reused == len(SYSTEM)
+        session = cluster.open(terms, leader="leader", drafters=0)
+        cluster.finish(session)
+        found.append(cached_tokens(cluster, session, terms))
+    assert found == [0, checkpoint] and cluster.verifier("one").memory.reused == len(SYSTEM)
 
 
 @pytest.mark.parametrize("domains", [(b"a" * 32, b"b" * 32), (bytes(32), bytes(32)), (bytes(32), None)])
 def test_other_domains_get_nothing(domains: tuple[bytes | None, bytes | None]) -> None:
-    here, sessions = TransferCluster("one", "two", **ROOM), []
+    cluster, sessions = TransferCluster("one", "two", **CACHING), []
     for number, domain in enumerate(domains):
-        sessions.append(here.open(contract(question(number), max_tokens=200), leader="leader", domain=domain))
-        here.finish(until=lambda: len(here.streams[sessions[-1]]) > 3)
-    here.finish(*sessions)
-    first, second = here.sent("leader", Assign)
+        sessions.append(cluster.open(contract(question(number), max_tokens=200), leader="leader", domain=domain))
+        cluster.finish(until=lambda: len(cluster.streams[sessions[-1]]) > 3)
+    cluster.finish(*sessions)
+    first, second = cluster.sent("leader", Assign)
     assert second.sources is None and first.domain == (domains[0] if any(domains[0] or b"") else None)
-    assert not here.sent("two", Fetch) and here.adopted("two") == here.verifier("one").memory.reused == 0
+    assert not cluster.sent("two", Fetch) and cluster.adopted("two") == cluster.verifier("one").memory.reused == 0
 
 
 def test_next_turn_is_routed_to_the_cached_chat() -> None:
     """Among equally loaded verifiers, the one with the cached prefix avoids a prefill."""
-    here = TransferCluster("one", "two", **ROOM)
-    busy = here.open(contract(prompt(80), max_tokens=60), leader="leader", domain=b"x" * 32)
-    here.finish(until=lambda: len(here.streams[busy]) > 3)
-    first = here.open(contract(question(1), max_tokens=100), leader="leader")
-    here.finish(busy, first)
-    text = (*question(1), *here.streams[first], *prompt(40))
-    second = here.open(contract(text, max_tokens=20), leader="leader")
-    here.finish(second)
-    assert here.verifier("two").memory.reused >= len(text) - 41 and here.verifier("one").memory.reused == 0
+    cluster = TransferCluster("one", "two", **CACHING)
+    busy = cluster.open(contract(prompt(80), max_tokens=60), leader="leader", domain=b"x" * 32)
+    cluster.finish(until=lambda: len(cluster.streams[busy]) > 3)
+    first = cluster.open(contract(question(1), max_tokens=100), leader="leader")
+    cluster.finish(busy, first)
+    text = (*question(1), *cluster.streams[first], *prompt(40))
+    second = cluster.open(contract(text, max_tokens=20), leader="leader")
+    cluster.finish(second)
+    assert cluster.verifier("two").memory.reused >= len(text) - 41 and cluster.verifier("one").memory.reused == 0
 
 
 def test_short_local_prefix_does_not_block_a_transfer() -> None:
     """A session that waits for another to prefill 128 shared tokens still fetches the other 1,408."""
-    here, sessions = TransferCluster("one", "two", **ROOM), []
+    cluster, sessions = TransferCluster("one", "two", **CACHING), []
     greeting = (*SYSTEM[:128], *[499 - token for token in SYSTEM])
     for text in (question(1), greeting, question(2), question(3)):
-        sessions.append(here.open(contract(text, max_tokens=300), leader="leader", drafters=0))
+        sessions.append(cluster.open(contract(text, max_tokens=300), leader="leader", drafters=0))
         if text is not greeting:  # its prefill is still running when the last session arrives
-            here.finish(until=lambda: len(here.streams[sessions[-1]]) > 3)
-    here.finish(*sessions)
-    assert here.adopted("two") > 0.8 * len(SYSTEM)
+            cluster.finish(until=lambda: len(cluster.streams[sessions[-1]]) > 3)
+    cluster.finish(*sessions)
+    assert cluster.adopted("two") > 0.8 * len(SYSTEM)
 
 
 # ---------------------------------------------------------------- the leader's prefix index
@@ -139,52 +139,52 @@ notes = st.lists(st.tuples(st.sampled_from([b"m", b"n"]), st.sampled_from([b"d",
 def test_index_reports_common_prefix_lengths(
     noted: list[tuple[bytes, bytes, tuple[int, ...]]], text: tuple[int, ...]
 ) -> None:
-    known, expected = SharedPrefixes(), dict[bytes, int]()
+    index, expected = SharedPrefixes(), dict[bytes, int]()
     for node, domain, tokens in noted:
-        known.note(node, domain, tokens, 0.0)
+        index.note(node, domain, tokens, 0.0)
         if domain == b"d":
-            alike = common(tokens, text) // STATE_BLOCK * STATE_BLOCK
-            expected[node] = max(expected.get(node, 0), alike)
-    assert known.held(b"d", text, 1.0) == {node: length for node, length in expected.items() if length}
+            shared = common(tokens, text) // STATE_BLOCK * STATE_BLOCK
+            expected[node] = max(expected.get(node, 0), shared)
+    assert index.held(b"d", text, 1.0) == {node: length for node, length in expected.items() if length}
 
 
 def test_index_expires_entries_and_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    known = SharedPrefixes()
-    known.note(b"n", b"d", SYSTEM, 0.0)
-    known.note(b"m", b"d", SYSTEM[:640], 300.0)
-    assert known.held(b"d", SYSTEM, RETENTION_S - 1) == {b"n": len(SYSTEM), b"m": 640}
-    assert known.held(b"d", SYSTEM, RETENTION_S + 1) == {b"m": 640}
+    index = SharedPrefixes()
+    index.note(b"n", b"d", SYSTEM, 0.0)
+    index.note(b"m", b"d", SYSTEM[:640], 300.0)
+    assert index.held(b"d", SYSTEM, RETENTION_S - 1) == {b"n": len(SYSTEM), b"m": 640}
+    assert index.held(b"d", SYSTEM, RETENTION_S + 1) == {b"m": 640}
     monkeypatch.setattr(shared_prefixes, "MAX_BLOCKS", 15)
-    known.note(b"n", b"e", SYSTEM[:640], 301.0)
-    assert known.held(b"e", SYSTEM, 302.0) == {b"n": 640}
-    assert known.held(b"d", SYSTEM, 302.0) == {b"n": 320, b"m": 320}, "the tail of a prefix expires first"
+    index.note(b"n", b"e", SYSTEM[:640], 301.0)
+    assert index.held(b"e", SYSTEM, 302.0) == {b"n": 640}
+    assert index.held(b"d", SYSTEM, 302.0) == {b"n": 320, b"m": 320}, "the tail of a prefix expires first"
 
 
 def test_prefixes_count_against_their_client_and_their_leader() -> None:
-    here = TransferCluster("one", **ROOM)
-    here.finish(here.open(contract(question(1), max_tokens=4), leader="leader"))
-    here.finish(until=lambda: not here.verifier("one").sessions)
-    (client,) = here.leader.shared_prefixes._shares
-    assert client in {each.node_id for each in here.leader.links.values() if each.does(Role.CLIENT)}
-    assert [left.leader for left in here.verifier("one").memory.cache.kept] == [b"leader".ljust(32, b"\0")]
+    cluster = TransferCluster("one", **CACHING)
+    cluster.finish(cluster.open(contract(question(1), max_tokens=4), leader="leader"))
+    cluster.finish(until=lambda: not cluster.verifier("one").sessions)
+    (client,) = cluster.leader.shared_prefixes._shares
+    assert client in {each.node_id for each in cluster.leader.links.values() if each.does(Role.CLIENT)}
+    assert [left.leader for left in cluster.verifier("one").memory.cache.kept] == [b"leader".ljust(32, b"\0")]
 
 
 def test_a_session_that_runs_for_long_is_not_forgotten() -> None:
-    here = TransferCluster("one", "two", **ROOM)
-    first = here.open(contract(question(1), max_tokens=4000), leader="leader")
-    here.finish(until=lambda: len(here.streams[first]) > 3)
-    (session,) = here.leader.sessions.values()
+    cluster = TransferCluster("one", "two", **CACHING)
+    first = cluster.open(contract(question(1), max_tokens=4000), leader="leader")
+    cluster.finish(until=lambda: len(cluster.streams[first]) > 3)
+    (session,) = cluster.leader.sessions.values()
     session.noted -= RETENTION_S
-    here.leader.shared_prefixes = SharedPrefixes()
-    second = here.open(contract(question(2), max_tokens=10), leader="leader")
-    here.finish(second)
-    assert here.sent("leader", Assign)[1].sources == b"one".ljust(32, b"\0")
+    cluster.leader.shared_prefixes = SharedPrefixes()
+    second = cluster.open(contract(question(2), max_tokens=10), leader="leader")
+    cluster.finish(second)
+    assert cluster.sent("leader", Assign)[1].sources == b"one".ljust(32, b"\0")
 
 
 # ---------------------------------------------------------------- KV transfer between verifiers
 
 
-def _asked(verifier: Verifier, names: tuple[bytes, ...], link: int) -> list[bool]:
+def _has_blocks(verifier: Verifier, names: tuple[bytes, ...], link: int) -> list[bool]:
     """Return whether the verifier reports having each of these blocks."""
     verifier.handle(LinkUp(link, hello("taker", [Role.VERIFIER], []), ALL_FEATURES, False, state=True), 1.0)
     effects = verifier.handle(Received(link, 1, Fetch(names=b"".join(names), until=0)), 1.0)
@@ -213,40 +213,40 @@ def test_verifier_exports_only_blocks_of_the_domain(
     verifier.handle(Computed(job, VerifyDone((), len(theirs), 0, 0.1)), 0.5)
     scope = chain_of(terms).digest_at(0)
     if names := block_names(FORM, other, text):
-        alike = common(theirs, text) // STATE_BLOCK if domain == other else 0
-        assert _asked(verifier, names, 2) == [number < alike for number in range(len(names))]
+        shared = common(theirs, text) // STATE_BLOCK if domain == other else 0
+        assert _has_blocks(verifier, names, 2) == [number < shared for number in range(len(names))]
     if names := block_names(FORM, scope, theirs):
-        assert _asked(verifier, names, 3) == [domain is None] * len(names)
+        assert _has_blocks(verifier, names, 3) == [domain is None] * len(names)
 
 
-@pytest.mark.parametrize("room", [8, 1000])
-def test_shared_prefix_is_fetched_despite_a_long_unshared_suffix(monkeypatch: pytest.MonkeyPatch, room: int) -> None:
+@pytest.mark.parametrize("max_blocks", [8, 1000])
+def test_shared_prefix_is_fetched_despite_a_long_unshared_suffix(monkeypatch: pytest.MonkeyPatch, max_blocks: int) -> None:
     """The last blocks are requested first and the sender has none. That must not exhaust memory or end the fetch."""
     monkeypatch.setattr(_receiver, "PORTION", 4 * FORM.block_bytes)
-    exchange = Exchange(FORM, TransferPolicy(most_bytes=room * FORM.block_bytes))
+    exchange = Exchange(FORM, TransferPolicy(most_bytes=max_blocks * FORM.block_bytes))
     terms, holder = contract((*SYSTEM, *prompt(200 * STATE_BLOCK))), hello("holder", [Role.VERIFIER], [])
     session = SimpleNamespace(key=(1, 1), chain=chain_of(terms), cached=0, covered=0, scope=b"s" * 32)
     names = block_names(FORM, session.scope, session.chain.tokens)
-    there = {name: bytes([number]) * FORM.block_bytes for number, name in enumerate(names[:6])}
+    available = {name: bytes([number]) * FORM.block_bytes for number, name in enumerate(names[:6])}
     exchange.begin(session, holder.node_id, 0.0)
     assert exchange.out.pop() == Reach(holder.node_id)
     exchange.up(LinkUp(2, holder, ALL_FEATURES, True, state=True), 0.0)
-    now, asked = 0.0, 0
+    now, requests = 0.0, 0
     while fetches := [each for each in exchange.out if isinstance(each, Send) and isinstance(each.message, Fetch)]:
         exchange.out.clear()
         for fetch in fetches:
-            now, asked = now + 0.3, asked + 1
+            now, requests = now + 0.3, requests + 1
             session.cached = min(session.cached + 20, 2 * STATE_BLOCK)
             exchange.meet(session, now)
             text = fetch.message.names
             wanted = [text[at : at + 32] for at in range(0, len(text), 32)]
-            assert len(wanted) <= room
-            digests = [hashlib.sha256(there[name]).digest() if name in there else ABSENT for name in wanted]
+            assert len(wanted) <= max_blocks
+            digests = [hashlib.sha256(available[name]).digest() if name in available else ABSENT for name in wanted]
             exchange.received(Received(2, fetch.channel, Held(digests=b"".join(digests))), (), now)
             offset = 0
-            for name in [name for name in wanted if name in there]:
-                exchange.received(Received(2, fetch.channel, Part(offset=offset, data=there[name])), (), now)
+            for name in [name for name in wanted if name in available]:
+                exchange.received(Received(2, fetch.channel, Part(offset=offset, data=available[name])), (), now)
                 offset += FORM.block_bytes
     start, run = exchange.meet(session, now)
-    assert run == tuple(there[name] for name in names[start // STATE_BLOCK : 6]) and run
-    assert asked < 40 if room == 8 else asked < 10, "finding the shared prefix took too many requests"
+    assert run == tuple(available[name] for name in names[start // STATE_BLOCK : 6]) and run
+    assert requests < 40 if max_blocks == 8 else requests < 10, "finding the shared prefix took too many requests"

@@ -38,8 +38,8 @@ def sent(home: Home, to: str, kind: type = object) -> Iterator[Any]:
 
 
 def drafters_of(home: Home, session: bytes) -> set[str]:
-    seats = home.leader.sessions[session].drafters.values()
-    return {seat.entry.node_id.rstrip(b"\0").decode() for seat in seats}
+    drafters = home.leader.sessions[session].drafters.values()
+    return {drafter.entry.node_id.rstrip(b"\0").decode() for drafter in drafters}
 
 
 def begin(home: Home, guest: str | None, **more: int) -> bytes:
@@ -53,7 +53,7 @@ def begin(home: Home, guest: str | None, **more: int) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("target", "phone", "rtt", "least"),
+    ("target", "phone", "rtt", "min_speedup"),
     [
         (LARGE, TAB, 0.005, 1.7),
         (LARGE, TAB, 0.1, 1.4),
@@ -63,8 +63,8 @@ def begin(home: Home, guest: str | None, **more: int) -> bytes:
         (CARD, TAB, 0.1, 0.995),
     ],
 )
-def test_first_response_with_a_phone(target: Device, phone: Device, rtt: float, least: float) -> None:
-    assert first_answers(target, phone, rtt, homes=3) > least
+def test_first_response_with_a_phone(target: Device, phone: Device, rtt: float, min_speedup: float) -> None:
+    assert first_answers(target, phone, rtt, homes=3) > min_speedup
 
 
 @pytest.mark.parametrize("guest", [True, False])
@@ -78,13 +78,13 @@ def test_distant_drafter_does_not_pause_the_local_one(one_core: bool, guest: boo
 def test_redundant_local_drafter_is_paused_unless_faster(remote: Device) -> None:
     home = Home(LARGE_QUICK, NATIVE, one_core=True).join("near", remote, guest=False)
     home.ask(130)
-    resting = [link for link, each in home.leader.links.items() if each.worth and each.worth.resting]
-    assert resting == [LOCAL_NEAR if remote is NATIVE else home.links["near"].ends[1][1]]
+    paused = [link for link, each in home.leader.links.items() if each.worth and each.worth.resting]
+    assert paused == [LOCAL_NEAR if remote is NATIVE else home.links["near"].ends[1][1]]
 
 
-def test_the_servers_own_drafter_stands_in_while_the_phone_reads_a_long_prompt() -> None:
-    reads_slowly = replace(TAB, reading=0.05)
-    home = Home(LARGE_QUICK, NATIVE, one_core=True).join("phone", reads_slowly)
+def test_local_drafter_covers_for_a_phone_during_prefill() -> None:
+    slow_prefill = replace(TAB, reading=0.05)
+    home = Home(LARGE_QUICK, NATIVE, one_core=True).join("phone", slow_prefill)
     home.ask(100, "phone", prompt=8)
     assert LARGE_QUICK.step / home.ask(60, "phone", prompt=400) > 1.3
 
@@ -185,11 +185,11 @@ def test_guest_is_limited_to_the_drafter_role() -> None:
     home.connect("phone")
     link = home.links["phone"].ends[1][1]
     server.handle(Received(link, 0, Capacity(role=int(Role.VERIFIER), sessions=0, room=9)))
-    neighbour = home.leader.links[link]
-    assert not neighbour.does(Role.VERIFIER) and neighbour.load is None and neighbour.node_id not in home.leader.met
+    peer = home.leader.links[link]
+    assert not peer.does(Role.VERIFIER) and peer.load is None and peer.node_id not in home.leader.met
     home.ask(5)
-    (asked,) = sent(home, SERVER, Open)
-    server.handle(Received(link, 1, asked))
+    (request,) = sent(home, SERVER, Open)
+    server.handle(Received(link, 1, request))
     server.perform(server.machine.perform(Role.VERIFIER, [Show(server.machine.hello.models)], home.world.now))
     server.perform(server.machine.leave(1.0, home.world.now))
     (refusal,) = sent(home, "phone")
@@ -210,7 +210,7 @@ def test_drafter_prefills_a_long_prompt_after_a_short_response() -> None:
     assert home.ask(40, prompt=4000) < 0.8 * LARGE.step
 
 
-def test_the_time_for_a_long_prompt_is_not_taken_for_that_of_a_round() -> None:
+def test_prefill_time_is_excluded_from_round_overhead() -> None:
     """It would make rows look free, and waiting too."""
     home = Home(LARGE).join("native", NATIVE, rtt=0.0, guest=False)
     session = home.open(40, prompt=4000)

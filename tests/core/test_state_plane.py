@@ -1,4 +1,4 @@
-"""KV block transfer from a sender ("holder") to a receiver ("taker").
+"""KV block transfer from a sender to a receiver.
 
 With missing, lost, truncated or corrupted blocks, the receiver ends up with correct blocks or none.
 """
@@ -73,23 +73,23 @@ class Pair:
     def __init__(self, blocks: int, size: int, held: set[int]) -> None:
         self.names = tuple(hashlib.sha256(bytes([number])).digest() for number in range(blocks))
         self.size, self.held = size, held
-        self.taker, self.holder = KvReceiver(self.names, size, blocks), KvSender()
+        self.receiver, self.sender = KvReceiver(self.names, size, blocks), KvSender()
         self.got: dict[int, bytes] = {}
         self.order: list[int] = []
         self.keeps = False
         """whether the sender retains blocks after computing their digests"""
-        self.most = 0
+        self.max_overrun = 0
         """peak bytes in flight beyond the receiver's credit; must stay 0"""
 
     def run(self, gone: int = 1 << 30, damage: int | None = None, cut: int | None = None) -> PeerError | None:
         """Run until idle. The sender loses its blocks after ``gone`` PART messages."""
         parts = 0
-        while (portion := self.taker.next()) is not None:
-            self.holder.fetch(KEY, portion.ask(), 0.0)
-            transfer = self.holder.transfers[KEY]
+        while (portion := self.receiver.next()) is not None:
+            self.sender.fetch(KEY, portion.ask(), 0.0)
+            transfer = self.sender.transfers[KEY]
             moved = True
             while moved:
-                wanted = self.holder.next()
+                wanted = self.sender.next()
                 moved = wanted is not None
                 if wanted is not None:
                     self._answer(wanted[1], portion)
@@ -101,23 +101,23 @@ class Pair:
                         part = replace(part, data=bytes([part.data[0] ^ 1]) + part.data[1:])
                     if parts == cut:
                         continue
-                    self.most = max(self.most, part.offset + len(part.data) - portion.until)
+                    self.max_overrun = max(self.max_overrun, part.offset + len(part.data) - portion.until)
                     try:
                         for done, data in portion.part(part):
-                            self.taker.blocks[done] = self.got[done] = data
+                            self.receiver.blocks[done] = self.got[done] = data
                             self.order.append(done)
                     except PeerError as error:
                         return error
                     grant = portion.grant()
                     if grant is not None:
-                        self.holder.grant(KEY, grant, 0.0)
+                        self.sender.grant(KEY, grant, 0.0)
             assert not portion.due or cut is not None, "the sender stopped with credit left"
-            del self.holder.transfers[KEY]
+            del self.sender.transfers[KEY]
         return None
 
     def _answer(self, name: bytes, portion: FetchState) -> None:
         """Supply the model's result."""
-        transfer, number = self.holder.transfers[KEY], self.names.index(name)
+        transfer, number = self.sender.transfers[KEY], self.names.index(name)
         if transfer.announced:
             transfer.block(content(name, self.size))
             return
@@ -126,7 +126,7 @@ class Pair:
         held = transfer.digest(data and hashlib.sha256(data).digest(), kept or b"")
         if held is not None:
             portion.held(held)
-            self.taker.lacks(portion)
+            self.receiver.lacks(portion)
 
 
 @given(st.data())
@@ -144,39 +144,39 @@ def test_receiver_gets_correct_blocks_or_none(data: st.DataObject) -> None:
         pair = Pair(blocks, size, held)
         pair.keeps = True
         error = pair.run(gone, damage, cut)
-    assert pair.most <= 0
+    assert pair.max_overrun <= 0
     assert all(found == content(pair.names[number], size) for number, found in pair.got.items())
     assert pair.got.keys() <= held and pair.order == sorted(pair.order, reverse=True)
     if error is not None:
         assert error.code is ErrorCode.STATE_INVALID and (damage or cut)
     elif gone == 1 << 30 and cut is None and damage is None:
         assert pair.got.keys() == held
-    run = pair.taker.meet(0)
+    run = pair.receiver.meet(0)
     assert run == tuple(content(pair.names[number], size) for number in range(len(run)))
 
 
 def test_blocks_are_appended_after_computed_positions() -> None:
-    gathered = KvReceiver(tuple(bytes([n]) * 32 for n in range(6)), 10, most=6, front=1)
-    gathered.blocks = {5: b"5", 4: b"4", 2: b"2"}
-    assert gathered.meet(1) == () and gathered.meet(2) == (b"2",)
-    assert gathered.meet(3) == ()
-    assert gathered.meet(4) == (b"4", b"5") and gathered.next() is None
+    receiver = KvReceiver(tuple(bytes([n]) * 32 for n in range(6)), 10, most=6, front=1)
+    receiver.blocks = {5: b"5", 4: b"4", 2: b"2"}
+    assert receiver.meet(1) == () and receiver.meet(2) == (b"2",)
+    assert receiver.meet(3) == ()
+    assert receiver.meet(4) == (b"4", b"5") and receiver.next() is None
 
 
 def test_missing_blocks_come_from_another_source() -> None:
-    gathered = KvReceiver(tuple(bytes([n]) * 32 for n in range(6)), 10, most=6, front=1)
-    first = gathered.next()
-    assert first is not None and first.numbers == (5, 4, 3, 2, 1) and gathered.next() is None
-    gathered.blocks = {5: b"5", 3: b"3"}
-    gathered.again()
-    second = gathered.next()
+    receiver = KvReceiver(tuple(bytes([n]) * 32 for n in range(6)), 10, most=6, front=1)
+    first = receiver.next()
+    assert first is not None and first.numbers == (5, 4, 3, 2, 1) and receiver.next() is None
+    receiver.blocks = {5: b"5", 3: b"3"}
+    receiver.again()
+    second = receiver.next()
     assert second is not None and second.numbers == (4, 2, 1)
 
 
 # ---------------------------------------------------------------- each side in isolation
 
 
-def portion() -> FetchState:
+def started_fetch() -> FetchState:
     found = FetchState((b"a" * 32, b"b" * 32), (1, 0), 100)
     found.held(Held(digests=b"".join(hashlib.sha256(bytes([n]) * 100).digest() for n in (1, 0))))
     return found
@@ -194,59 +194,59 @@ def portion() -> FetchState:
     ids=["gap", "overlap", "digest", "surplus", "after the end"],
 )
 def test_receiver_rejects_invalid_transfers(parts: list[tuple[int, bytes]], clause: str) -> None:
-    taking = portion()
+    fetch = started_fetch()
     with pytest.raises(PeerError) as caught:
         for offset, data in parts:
-            taking.part(Part(offset=offset, data=data))
+            fetch.part(Part(offset=offset, data=data))
     assert (caught.value.code, caught.value.clause) == (ErrorCode.STATE_INVALID, clause)
 
 
 def test_more_than_was_granted_is_refused() -> None:
-    taking = portion()
-    taking.until = 50
-    taking.part(Part(offset=0, data=b"\x01" * 50))
+    fetch = started_fetch()
+    fetch.until = 50
+    fetch.part(Part(offset=0, data=b"\x01" * 50))
     with pytest.raises(PeerError, match="51 bytes, 50 were granted"):
-        taking.part(Part(offset=50, data=b"\x01"))
+        fetch.part(Part(offset=50, data=b"\x01"))
 
 
 def test_a_digest_for_each_name() -> None:
     with pytest.raises(PeerError, match="1 digests for 2 requested KV cache blocks"):
-        portion().held(Held(digests=bytes(32)))
+        started_fetch().held(Held(digests=bytes(32)))
 
 
-def test_a_holder_bounds_transfers_and_never_takes_a_grant_back() -> None:
-    side = KvSender()
+def test_sender_limits_transfers_and_rejects_a_lower_grant() -> None:
+    sender = KvSender()
     fetch = Fetch(names=bytes(DIGEST_BYTES), until=10)
     for channel in range(_sender.MAX_TRANSFERS):
-        side.fetch((1, channel), fetch, 0.0)
+        sender.fetch((1, channel), fetch, 0.0)
     with pytest.raises(PeerError) as caught:
-        side.fetch((2, 1), fetch, 0.0)
+        sender.fetch((2, 1), fetch, 0.0)
     assert caught.value.code is ErrorCode.OVERLOADED
     with pytest.raises(PeerError, match="9 bytes granted after 10"):
-        side.grant((1, 0), Grant(until=9), 0.0)
-    assert side.next() == ((1, 0), bytes(32)) and side.next() == ((1, 1), bytes(32))
+        sender.grant((1, 0), Grant(until=9), 0.0)
+    assert sender.next() == ((1, 0), bytes(32)) and sender.next() == ((1, 1), bytes(32))
 
 
 def test_digests_alone() -> None:
     """With ``until`` 0, only digests are requested (clause ST-4)."""
-    side = KvSender()
-    side.fetch(KEY, Fetch(names=b"a" * 32, until=0), 5.0)
-    transfer = side.transfers[KEY]
+    sender = KvSender()
+    sender.fetch(KEY, Fetch(names=b"a" * 32, until=0), 5.0)
+    transfer = sender.transfers[KEY]
     assert transfer.digest(b"d" * 32) == Held(digests=b"d" * 32)
-    assert side.next() is None and not list(transfer.parts())
-    assert side.late(14.9) == [] and side.late(15.0) == [KEY]
-    side.grant(KEY, Grant(until=1), 15.0)
-    assert side.next() == (KEY, b"a" * 32) and side.late(99.0) == []
+    assert sender.next() is None and not list(transfer.parts())
+    assert sender.late(14.9) == [] and sender.late(15.0) == [KEY]
+    sender.grant(KEY, Grant(until=1), 15.0)
+    assert sender.next() == (KEY, b"a" * 32) and sender.late(99.0) == []
     transfer.block(b"block")
     assert list(transfer.parts()) == [Part(offset=0, data=b"b")]
 
 
 @given(st.lists(st.tuples(st.integers(0, 300), st.binary(min_size=1, max_size=120)), max_size=6))
 def test_receiver_handles_arbitrary_parts(parts: list[tuple[int, bytes]]) -> None:
-    taking = portion()
+    fetch = started_fetch()
     for offset, data in parts:
         try:
-            found = taking.part(Part(offset=offset, data=data))
+            found = fetch.part(Part(offset=offset, data=data))
         except PeerError as error:
             assert error.code is ErrorCode.STATE_INVALID
             return

@@ -19,6 +19,7 @@ def chain(*tokens: int) -> PrefixChain:
 
 
 def name(*tokens: int) -> tuple[int, bytes]:
+    """Return the position and short digest that identify this prefix."""
     return len(tokens), chain(*tokens).short
 
 
@@ -44,7 +45,7 @@ def causes(tally: Counter) -> dict[str, int]:
     return {cause: n for cause, n in out.items() if n}
 
 
-def balance(t: DraftTrie) -> None:
+def check_accounting(t: DraftTrie) -> None:
     """Assert that every drafted token is counted exactly once, in total and per source."""
     live, parked = t.live_by_source(), t.parked_by_source()
     assert sum(live.values()) == len(t) and sum(parked.values()) == t.parked
@@ -68,7 +69,7 @@ def test_chains_and_trees_share_their_nodes():
     assert node.sources == ["a", "b"] and node.digest == chain(1, 2).digest and node.position == 2
     assert t.node(node.id) is node
     assert t.find(3, chain(1, 2).short) is None and t.find(2, chain(1, 2).digest) is node
-    balance(t)
+    check_accounting(t)
 
 
 def test_a_drafter_may_extend_what_another_one_drafted():
@@ -88,10 +89,10 @@ def test_commit_keeps_the_subtree_and_counts_pruned_nodes():
     assert (t.position, t.digest) == (2, chain(1, 2).digest)
     assert set(paths(t)) == {(3,), (3, 4), (7,)}
     assert t.confirmed == Counter(a=2, b=2)
-    balance(t)
+    check_accounting(t)
     result = t.commit([9])
     assert result.origins == ((),) and causes(result.waste) == {"wrong": 3} and len(t) == 0
-    balance(t)
+    check_accounting(t)
     assert causes(t.waste) == {"duplicate": 3, "wrong": 4}
 
 
@@ -102,7 +103,7 @@ def test_draft_of_a_token_the_target_generated_counts_as_late():
     result = t.commit([1, 2], accepted=1)
     assert result.origins == (("a",), ()) and result.accepted == Counter(a=1)
     assert causes(result.waste) == {"late": 1} and set(paths(t)) == {(3,)}
-    balance(t)
+    check_accounting(t)
 
 
 def test_graft_returns_the_nodes_of_its_tokens():
@@ -114,7 +115,7 @@ def test_graft_returns_the_nodes_of_its_tokens():
     assert t.graft(*name(1), [7, 8], None, "c", [255, 255]).nodes == (None, None)  # evicted at once
     assert t.graft(*name(1, 9), [7], None, "c").nodes == (None,)  # parked
     assert set(t.children(None)) == {2} and set(t.children(2)) == {3} and t.children(99) == {}
-    balance(t)
+    check_accounting(t)
 
 
 def test_a_late_proposal_still_serves_beyond_the_root():
@@ -125,7 +126,7 @@ def test_a_late_proposal_still_serves_beyond_the_root():
     assert set(paths(t)) == {(4,), (4, 5)}
     assert causes(t.graft(*name(1, 7), [3], None, "a").waste) == {"wrong": 1}
     assert causes(t.graft(3, chain(1, 2, 4).short, [3], None, "a").waste) == {"wrong": 1}
-    balance(t)
+    check_accounting(t)
 
 
 def test_proposal_older_than_history_is_stale():
@@ -136,7 +137,7 @@ def test_proposal_older_than_history_is_stale():
     t = trie(history=0)
     t.commit([1])
     assert causes(t.graft(*name(), [1, 2], None, "a").waste) == {"stale": 2}
-    balance(t)
+    check_accounting(t)
 
 
 def test_reordered_proposals_wait_for_their_base():
@@ -144,10 +145,10 @@ def test_reordered_proposals_wait_for_their_base():
     early = t.graft(*name(1, 2), [3], None, "a")
     assert (early.added, early.parked, t.parked) == (0, 1, 1)
     assert t.graft(*name(1, 2, 3), [4], None, "a").parked == 1
-    balance(t)
+    check_accounting(t)
     assert t.graft(*name(), [1, 2], None, "b").revived == 2
     assert set(paths(t)) == {(1,), (1, 2), (1, 2, 3), (1, 2, 3, 4)} and t.parked == 0
-    balance(t)
+    check_accounting(t)
 
 
 def test_a_commit_brings_the_base_or_shows_that_it_was_wrong():
@@ -156,7 +157,7 @@ def test_a_commit_brings_the_base_or_shows_that_it_was_wrong():
     t.graft(*name(1, 9), [4, 5], None, "a")
     result = t.commit([1, 2])
     assert result.revived == 1 and causes(result.waste) == {"wrong": 2} and set(paths(t)) == {(3,)}
-    balance(t)
+    check_accounting(t)
 
 
 def test_pending_proposals_are_bounded():
@@ -164,11 +165,11 @@ def test_pending_proposals_are_bounded():
     for n in range(3):
         t.graft(*name(9, n), [3, 4], None, "a")
     assert t.parked == 4 and causes(t.waste) == {"orphan": 2}
-    balance(t)
+    check_accounting(t)
     t = trie(max_parked=0)
     result = t.graft(*name(9), [3], None, "a")
     assert result.parked == 0 and causes(result.waste) == {"orphan": 1}
-    balance(t)
+    check_accounting(t)
 
 
 def test_nothing_grows_further_ahead_than_the_bound():
@@ -177,7 +178,7 @@ def test_nothing_grows_further_ahead_than_the_bound():
     assert causes(t.graft(*name(1, 2, 3, 4), [5], None, "a").waste) == {"too_deep": 1}
     t.commit([1])
     assert t.graft(*name(1, 2, 3), [4, 5], None, "a").added == 1
-    balance(t)
+    check_accounting(t)
 
 
 def test_the_least_likely_leaves_go_first_and_the_newest_among_equals():
@@ -186,10 +187,10 @@ def test_the_least_likely_leaves_go_first_and_the_newest_among_equals():
     result = t.graft(*name(), [7, 8, 9], None, "b", [15, 0, 15])
     assert result.added == 3 and causes(result.waste) == {"evicted": 2}
     assert set(paths(t)) == {(1,), (7,), (7, 8), (1, 2)}  # path costs 10, 15, 15, 20; gone: 30, 30
-    balance(t)
+    check_accounting(t)
     t.graft(*name(), [5], None, "c", [255])
     assert (5,) not in paths(t)
-    balance(t)
+    check_accounting(t)
 
 
 def test_the_best_subtree_is_greedy_by_path_cost():
@@ -227,7 +228,7 @@ def test_the_end_of_the_session_leaves_nothing():
     t.graft(*name(), [1, 2], None, "a")
     t.graft(*name(9, 9), [1, 2, 3], None, "b")
     assert causes(t.close()) == {"unverified": 5} and len(t) == t.parked == 0
-    balance(t)
+    check_accounting(t)
 
 
 @pytest.mark.parametrize(
@@ -338,7 +339,7 @@ def play(t: DraftTrie, steps, naive: Naive | None = None) -> None:
             if naive:
                 naive.commit(tokens)
         assert (t.position, t.digest) == (len(committed), chain(*committed).digest)
-        balance(t)
+        check_accounting(t)
         if naive:
             assert set(paths(t, committed)) == naive.paths
             assert t.parked == sum(len(proposed) for _, proposed in naive.waiting)
@@ -360,7 +361,7 @@ def test_accounting_and_bounds_hold_under_pressure(steps, nodes, ahead, history,
     t = trie(max_nodes=nodes, max_ahead=ahead, history=history, max_parked=parked)
     play(t, steps)
     t.close()
-    balance(t)
+    check_accounting(t)
     assert sum(t.drafted.values()) == sum(t.accepted.values()) + sum(t.waste.values())
 
 
@@ -467,6 +468,6 @@ def test_reordered_duplicated_lost_and_stale_proposals_change_no_token(random, p
         committed.extend(result.tokens)
         assert committed.tokens == tuple(alone[: committed.position])
         assert t.digest == committed.digest
-        balance(t)
+        check_accounting(t)
     if agreement == 65536:
         assert rounds < length  # drafts did help

@@ -21,16 +21,16 @@ class Bench:
 
     def __init__(self, positions: int) -> None:
         model = offer(Role.VERIFIER, "m")
-        room = {"max_sessions": 3, "max_waiting": 9, "positions": positions}
-        config = VerifierConfig(model, max_nodes=0, keeps=True, shares=True, **room)  # type: ignore[arg-type]
+        limits = {"max_sessions": 3, "max_waiting": 9, "positions": positions}
+        config = VerifierConfig(model, max_nodes=0, keeps=True, shares=True, **limits)  # type: ignore[arg-type]
         self.verifier = Verifier(config)
         self.held: dict[object, int] = {}
         self.job: tuple[int, VerifyWork] | None = None
         self.ready: list[int] = []
         self.now, self.positions = 0.0, positions
-        self.give(LinkUp(1, hello("leader", [Role.LEADER], []), frozenset({11}), False))
+        self.handle(LinkUp(1, hello("leader", [Role.LEADER], []), frozenset({11}), False))
 
-    def give(self, event: object) -> None:
+    def handle(self, event: object) -> None:
         due = []
         for effect in self.verifier.handle(event, self.now):  # type: ignore[arg-type]
             match effect:
@@ -41,7 +41,7 @@ class Bench:
                 case Send(_, channel, Assigned()):
                     self.ready.append(channel)
         for key in due:
-            self.give(TimerFired(key))
+            self.handle(TimerFired(key))
 
     def compute(self) -> None:
         """Complete the running job."""
@@ -67,7 +67,7 @@ class Bench:
         for key, session in self.verifier.queue.admission.inside.items():
             planned = {new for _, new in self.verifier.memory.adopt} | {new for _, new, _ in self.verifier.memory.share}
             assert key in planned or session.cached <= self.held.get(key, 0), "the model lacks cached positions"
-        self.give(Computed(number, VerifyDone(tuple(Walked(0, (1,), 0) for _ in work.score), prefilled, 1, 0.1)))
+        self.handle(Computed(number, VerifyDone(tuple(Walked(0, (1,), 0) for _ in work.score), prefilled, 1, 0.1)))
 
 
 steps = st.lists(st.tuples(st.sampled_from(["assign", "verify", "release", "compute"]), st.integers(0, 5)), max_size=60)
@@ -87,7 +87,7 @@ def test_model_holds_no_untracked_state(steps: list[tuple[str, int]], positions:
                 prompt = (*range(80 + 40 * (number % 3)), number % 2)
                 terms = contract(prompt, max_tokens=30)
                 assign = Assign(session=bytes(16), contract=terms, committed=(), domain=b"d" * 32)
-                bench.give(Received(1, channel, assign))
+                bench.handle(Received(1, channel, assign))
                 live[channel] = [chain_of(terms), 0]
             case "verify" if bench.ready:
                 chosen = bench.ready[number % len(bench.ready)]
@@ -95,22 +95,22 @@ def test_model_holds_no_untracked_state(steps: list[tuple[str, int]], positions:
                 if session is not None and session.pending is None and not session.in_job and not session.ended:
                     base = short_digest(session.chain.digest)
                     verify = Verify(round=session.round + 1, position=session.chain.position, base=base, tokens=())
-                    bench.give(Received(1, chosen, verify))
+                    bench.handle(Received(1, chosen, verify))
             case "release" if live:
                 chosen = sorted(live)[number % len(live)]
                 del live[chosen]
-                bench.give(Received(1, chosen, Release()))
+                bench.handle(Received(1, chosen, Release()))
             case "compute":
                 bench.compute()
     for chosen in live:
-        bench.give(Received(1, chosen, Release()))
+        bench.handle(Received(1, chosen, Release()))
     while bench.job is not None:
         bench.compute()
     # Adopted state stays under its old key until the next job.
     known = {left.key for left in bench.verifier.memory.cache.kept} | {old for old, _ in bench.verifier.memory.adopt}
     assert set(bench.held) <= known
     bench.now += RETENTION_S + 1
-    bench.give(Received(1, channel + 1, Release()))
+    bench.handle(Received(1, channel + 1, Release()))
     while bench.job is not None:
         bench.compute()
     assert not bench.held and not bench.verifier.sessions and not bench.verifier.memory.cache.kept

@@ -18,11 +18,11 @@ from tests.support.simulated_cluster import contract
 PROMPT = tuple(range(100))
 
 
-def session(channel: int, cached: int, asks: bool = False) -> Session:
+def session(channel: int, cached: int, requesting: bool = False) -> Session:
     """Return a session with a prefix of 100 positions, of which ``cached`` are computed."""
     terms = contract(PROMPT)
     made = Session((1, channel), terms, chain_of(terms), 0.0, 64, cached=cached)
-    made.pending = Verify(round=1, position=100, base=made.chain.short, tokens=()) if asks else None
+    made.pending = Verify(round=1, position=100, base=made.chain.short, tokens=()) if requesting else None
     return made
 
 
@@ -50,26 +50,26 @@ def test_requests_are_batched_with_a_prefill_chunk() -> None:
     assert verifier.next(last=new.key) == Task([one, two], prefill=newer)
 
 
-def test_a_request_with_much_of_its_prefix_missing_is_read_first() -> None:
-    asks = session(1, 10, True)
-    assert Verifier(asks).next() == Task([], prefill=asks)
+def test_request_with_a_mostly_uncached_prefix_is_prefilled_first() -> None:
+    requesting = session(1, 10, True)
+    assert Verifier(requesting).next() == Task([], prefill=requesting)
 
 
 def test_shared_prefill_is_not_duplicated() -> None:
-    reads, waits = session(1, 0), session(3, 0)
-    assert Verifier(reads, waits).next(waiting={waits.key}, last=reads.key) == Task([], prefill=reads)
+    prefilling, waits = session(1, 0), session(3, 0)
+    assert Verifier(prefilling, waits).next(waiting={waits.key}, last=prefilling.key) == Task([], prefill=prefilling)
     assert Verifier(waits).next(waiting={waits.key}) is None
 
 
 def test_followers_have_low_priority_but_do_not_starve() -> None:
-    asks, follows = session(1, 99, True), session(3, 20)
-    verifier = Verifier(asks, follows=(follows,))
+    requesting, follows = session(1, 99, True), session(3, 20)
+    verifier = Verifier(requesting, follows=(follows,))
     (follower,) = verifier.followers.all.values()
     verifier.followers.worked(1.0, now=0.0)  # followers have used up their time share
     verifier.followers.asked = 10.0
-    assert verifier.next() == Task([asks])
+    assert verifier.next() == Task([requesting])
     assert verifier.next(now=100.0) == Task(prefill=follows, follower=follower)
-    del verifier.inside[asks.key]
+    del verifier.inside[requesting.key]
     assert verifier.next(now=10.0 + QUIET / 2) is None
     assert verifier.next(now=10.0 + QUIET) == Task(prefill=follows, follower=follower)
 

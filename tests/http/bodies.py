@@ -20,8 +20,8 @@ SCHEMA = {
     "required": ["a"],
     "components": {"A": {"type": "array", "prefixItems": [{}], "items": False}},
 }
-SMALL = {"type": "object", "properties": {"a": {"type": "string"}}}
-FUNCTION = {"name": "f", "description": "does", "parameters": SMALL, "strict": True}
+SMALL_SCHEMA = {"type": "object", "properties": {"a": {"type": "string"}}}
+FUNCTION = {"name": "f", "description": "does", "parameters": SMALL_SCHEMA, "strict": True}
 CALL = {"id": "a", "type": "function", "function": {"name": "f", "arguments": '{"a": "b"}'}}
 TEXT = {"type": "text", "text": "hello"}
 SHARED = {"model": "parrot", "temperature": 0, "top_p": 0.9, "seed": 1, "stream": False, "cache_salt": "a"}
@@ -31,14 +31,14 @@ OPENAI = {
     "stream_options": {"include_usage": True}, "speculative": {"enabled": True}, "commit": "solo", "user": "a",
     "echo": False, "strange": "a",
 }  # fmt: skip
-TALK = [
+CONVERSATION = [
     {"role": "system", "content": "be kind", "name": "a"},
     {"role": "user", "content": [TEXT, "more"]},
     {"role": "assistant", "content": "so", "reasoning_content": "hm", "tool_calls": [CALL]},
     {"role": "tool", "tool_call_id": "a", "content": "rain"},
     USER,
 ]
-ONE = {"messages": [USER], "max_tokens": 1}
+MINIMAL_CHAT = {"messages": [USER], "max_tokens": 1}
 RESULT = [
     TEXT,
     {"type": "image", "source": {}},
@@ -60,12 +60,12 @@ MESSAGES = {
         ]},
     ],
     "tools": [
-        {"name": "f", "description": "does", "input_schema": SMALL},
-        {"name": "g", "input_schema": SMALL, "defer_loading": True},
+        {"name": "f", "description": "does", "input_schema": SMALL_SCHEMA},
+        {"name": "g", "input_schema": SMALL_SCHEMA, "defer_loading": True},
         {"type": "web_search", "name": "w"},
     ],
     "tool_choice": {"type": "tool", "name": "f", "disable_parallel_tool_use": True},
-    "output_config": {"effort": "low", "format": {"type": "json_schema", "schema": SMALL}},
+    "output_config": {"effort": "low", "format": {"type": "json_schema", "schema": SMALL_SCHEMA}},
 }  # fmt: skip
 RESPONSES = {
     **SHARED, "max_output_tokens": 1, "instructions": "be kind", "reasoning": {"effort": "low"}, "truncation": "auto",
@@ -88,7 +88,7 @@ RESPONSES = {
         {"type": "web_search"},
     ],
     "tool_choice": {"type": "allowed_tools", "mode": "auto", "tools": [{"name": "f"}, {"name": "f", "namespace": "n"}]},
-    "text": {"format": {"type": "json_schema", "name": "a", "schema": SMALL, "strict": True}},
+    "text": {"format": {"type": "json_schema", "name": "a", "schema": SMALL_SCHEMA, "strict": True}},
 }  # fmt: skip
 OLLAMA = {
     "model": "parrot:latest", "stream": False, "think": "low", "keep_alive": "5m", "truncate": True,
@@ -97,17 +97,17 @@ OLLAMA = {
 CHAT = "/v1/chat/completions"
 BODIES: dict[str, tuple[str, dict[str, Any]]] = {
     "chat": (CHAT, {
-        **OPENAI, "messages": TALK, "tools": [{"type": "function", "function": FUNCTION}], "truncation": "auto",
+        **OPENAI, "messages": CONVERSATION, "tools": [{"type": "function", "function": FUNCTION}], "truncation": "auto",
         "tool_choice": {"type": "function", "function": {"name": "f"}}, "parallel_tool_calls": False,
         "chat_template_kwargs": {"a": ["b"]}, "reasoning_effort": "low", "logprobs": True, "top_logprobs": 1,
         "reasoning_format": "none",
     }),
-    "schema": (CHAT, {**ONE, "response_format": {"type": "json_schema", "json_schema": {"schema": SCHEMA}}}),
-    "schema as text": (CHAT, {**ONE, "guided_json": '{"const": "a"}', "logit_bias": [[5, 1]]}),
-    "regex": (CHAT, {**ONE, "structured_outputs": {"regex": "a+"}}),
-    "choice": (CHAT, {**ONE, "guided_choice": ["a", "b"]}),
-    "gbnf": (CHAT, {**ONE, "grammar": 'root ::= "a"'}),
-    "lark": (CHAT, {**ONE, "grammar": 'start: "a"'}),
+    "schema": (CHAT, {**MINIMAL_CHAT, "response_format": {"type": "json_schema", "json_schema": {"schema": SCHEMA}}}),
+    "schema as text": (CHAT, {**MINIMAL_CHAT, "guided_json": '{"const": "a"}', "logit_bias": [[5, 1]]}),
+    "regex": (CHAT, {**MINIMAL_CHAT, "structured_outputs": {"regex": "a+"}}),
+    "choice": (CHAT, {**MINIMAL_CHAT, "guided_choice": ["a", "b"]}),
+    "gbnf": (CHAT, {**MINIMAL_CHAT, "grammar": 'root ::= "a"'}),
+    "lark": (CHAT, {**MINIMAL_CHAT, "grammar": 'start: "a"'}),
     "completion": ("/v1/completions", {**OPENAI, "prompt": "hello", "logprobs": 1}),
     "suffix": ("/v1/completions", {"prompt": "hello", "suffix": "the", "max_tokens": 1}),
     "infill": ("/infill", {
@@ -117,33 +117,33 @@ BODIES: dict[str, tuple[str, dict[str, Any]]] = {
     "native": ("/completion", {"prompt": "hello", "n_predict": 1}),
     "tokenize": ("/tokenize", {"model": "parrot", "content": "a", "add_special": True, "with_pieces": True}),
     "detokenize": ("/detokenize", {"tokens": [5, 6]}),
-    "continue": (CHAT, {**ONE, "continue_final_message": True, "messages": [
+    "continue": (CHAT, {**MINIMAL_CHAT, "continue_final_message": True, "messages": [
         {"role": "user", "content": "a"}, {"role": "thinking", "content": "b"}, {"role": "assistant", "content": "c"},
     ]}),
     "tokens": ("/v1/completions", {"prompt": [5, 6], "max_tokens": 1}),
     "messages": ("/v1/messages", MESSAGES),
     "count": ("/v1/messages/count_tokens", {"messages": MESSAGES["messages"][:2], "system": "be kind"}),
     "responses": ("/v1/responses", RESPONSES),
-    "ollama": ("/api/chat", {**OLLAMA, "format": SMALL, "messages": [*TALK, {"role": "tool", "tool_name": "f"}]}),
+    "ollama": ("/api/chat", {**OLLAMA, "format": SMALL_SCHEMA, "messages": [*CONVERSATION, {"role": "tool", "tool_name": "f"}]}),
     "generate": ("/api/generate", {**OLLAMA, "format": "json", "prompt": "hello", "system": "be kind", "raw": False}),
     "show": ("/api/show", {"model": "parrot", "name": "parrot"}),
-    "page": ("/dsdp/chat", {**ONE, "begun": "so", "thought": "hm", "truncation": "auto"}),
+    "page": ("/dsdp/chat", {**MINIMAL_CHAT, "begun": "so", "thought": "hm", "truncation": "auto"}),
     "markdown": ("/dsdp/markdown", {"texts": ["*a*"]}),
 }  # fmt: skip
 
 
-def places(value: Any, place: Place = ()) -> Iterator[tuple[Place, Any]]:
+def places(value: Any, path: Place = ()) -> Iterator[tuple[Place, Any]]:
     """Yield (path, value) for a value and everything nested in it."""
-    yield place, value
+    yield path, value
     inner = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
     for step, item in inner:
-        yield from places(item, (*place, step))
+        yield from places(item, (*path, step))
 
 
-def changed(value: Any, place: Place, new: Any) -> Any:
-    """Return a copy with ``new`` at the path ``place``."""
-    if not place:
+def changed(value: Any, path: Place, new: Any) -> Any:
+    """Return a copy with ``new`` at ``path``."""
+    if not path:
         return new
     copy = value.copy()
-    copy[place[0]] = changed(value[place[0]], place[1:], new)
+    copy[path[0]] = changed(value[path[0]], path[1:], new)
     return copy

@@ -23,10 +23,10 @@ class FileReader(Scripted):
         self._text = Text(folder)
 
     def answer(self, prompt: Sequence[int]) -> Sequence[int]:
-        said = self._said(self._text.decode(prompt))
-        return [*self._text.encode(f"Let me see.\n</think>\n\n{said}"), self._text.eos_ids[0]]
+        reply = self._reply_to(self._text.decode(prompt))
+        return [*self._text.encode(f"Let me see.\n</think>\n\n{reply}"), self._text.eos_ids[0]]
 
-    def _said(self, prompt: str) -> str:
+    def _reply_to(self, prompt: str) -> str:
         if found := re.search(r"<tool_response>.*?password is (\w+)", prompt, re.DOTALL):
             return f"I found {found[1].upper()}."
         tool = next((name for name in TOOLS if f'"name": "{name}"' in prompt), None)

@@ -79,5 +79,5 @@ def test_an_agent_carries_out_a_tool_call(machine: Machines, tmp_path: Path, age
     path = os.pathsep.join([str(Path(sys.prefix, "node_modules", ".bin")), os.environ["PATH"]])
     bare = shlex.join(["env", "-i", f"HOME={home}", f"PATH={path}"])
     line = f"cd {project} && {bare} {COMMANDS[agent]} 'What is in {project}/note.txt ?'"
-    said = machine.shell("a", line, {}).ends()
-    assert "I found MARZIPAN." in said and "think>" not in said and "<tool_call>" not in said, said
+    output = machine.shell("a", line, {}).ends()
+    assert "I found MARZIPAN." in output and "think>" not in output and "<tool_call>" not in output, output

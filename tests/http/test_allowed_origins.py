@@ -23,8 +23,8 @@ def client(tmp_path_factory):
     with (
         http_server(
             tmp_path_factory.mktemp("origins"), "tm-1", allowed_origins=http_options(args).allowed_origins
-        ) as side,
-        httpx.Client(base_url=side.address, timeout=120, trust_env=False) as client,
+        ) as server,
+        httpx.Client(base_url=server.address, timeout=120, trust_env=False) as client,
     ):
         yield client
 

@@ -31,20 +31,20 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
 @pytest.fixture
 def waiting(monkeypatch: pytest.MonkeyPatch) -> trio.MemoryReceiveChannel[str]:
     """Make :data:`OTHER` load forever. The returned channel receives "begins" and "ends" for each wait."""
-    told, heard = trio.open_memory_channel[str](100)
+    sender, receiver = trio.open_memory_channel[str](100)
     find = Catalogue.find
 
     async def slowly(catalogue: Catalogue, name: str | None, *, load: bool = True) -> Target:
         if name == OTHER and load:
-            told.send_nowait("begins")
+            sender.send_nowait("begins")
             try:
                 await trio.sleep_forever()
             finally:
-                told.send_nowait("ends")
+                sender.send_nowait("ends")
         return await find(catalogue, name, load=load)
 
     monkeypatch.setattr(Catalogue, "find", slowly)
-    return heard
+    return receiver
 
 
 @in_trio
@@ -53,28 +53,28 @@ async def test_models_are_listed_and_looked_at_without_being_loaded(
 ) -> None:
     folder = write_scripted_model(tmp_path / OTHER, ["Hi"])
     monkeypatch.setattr(_model_info, "stored", lambda: [_model_info.Stored(str(folder), 0, folder)])
-    async with served(testbed) as (node, side):
-        node.upkeep = kept = ControllerStub(TARGET, [OTHER, "third"])
+    async with served(testbed) as (node, server):
+        node.upkeep = controller = ControllerStub(TARGET, [OTHER, "third"])
 
         async def names(path: str) -> list[str]:
-            return [model["name"] for model in (await ask(side, "GET", path))[2]["models"]]
+            return [model["name"] for model in (await ask(server, "GET", path))[2]["models"]]
 
-        found = (await ask(side, "GET", "/v1/models"))[2]["data"]
+        found = (await ask(server, "GET", "/v1/models"))[2]["data"]
         states = [(model["id"], model["status"]["value"]) for model in found]
         assert states == [(TARGET, "loaded"), (OTHER, "unloaded"), ("third", "unloaded")]
-        assert (await ask(side, "GET", f"/v1/models/{OTHER}"))[2] == found[1]
-        assert (await ask(side, "GET", "/v1/models/none"))[0] == 404
-        shown = (await ask(side, "POST", "/api/show", {"model": f"{OTHER}:latest"}))[2]
+        assert (await ask(server, "GET", f"/v1/models/{OTHER}"))[2] == found[1]
+        assert (await ask(server, "GET", "/v1/models/none"))[0] == 404
+        shown = (await ask(server, "POST", "/api/show", {"model": f"{OTHER}:latest"}))[2]
         assert shown["model_info"] == {"general.architecture": "dsdp", "general.basename": OTHER}
         assert "tools" in shown["capabilities"]
-        assert (await ask(side, "POST", "/api/show", {"model": "third"}))[2]["capabilities"] == ["completion"]
-        counted = await ask(side, "POST", "/v1/messages/count_tokens", {"model": OTHER, "messages": [HELLO]})
+        assert (await ask(server, "POST", "/api/show", {"model": "third"}))[2]["capabilities"] == ["completion"]
+        counted = await ask(server, "POST", "/v1/messages/count_tokens", {"model": OTHER, "messages": [HELLO]})
         assert counted[2]["input_tokens"] > 0
         for name, status in ((OTHER, 200), ("third", 200), ("none", 404)):
-            assert (await ask(side, "POST", "/api/generate", {"model": name, "keep_alive": 0}))[0] == status
-        kept.model = "third"
+            assert (await ask(server, "POST", "/api/generate", {"model": name, "keep_alive": 0}))[0] == status
+        controller.model = "third"
         assert (await names("/api/tags"), await names("/api/ps")) == (["third", TARGET, OTHER], [TARGET])
-        kept.model = "loading"
+        controller.model = "loading"
         assert await names("/api/tags") == ["loading", TARGET, OTHER, "third"]
         assert waiting.statistics().current_buffer_used == 0
 
@@ -84,17 +84,17 @@ async def test_waiting_for_a_model_is_nonblocking_and_cancellable(
     testbed: LiveCluster, waiting: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_generation, "HUGE_BYTES", 0)
-    async with served(testbed) as (node, side):
+    async with served(testbed) as (node, server):
         node.upkeep = ControllerStub(TARGET, [OTHER])
         body = json.dumps({"model": OTHER, "messages": [HELLO]}).encode()
         streams = []
         with trio.fail_after(60):
             for _ in range(_generation.HUGE_AT_ONCE + 1):
-                streams.append(await trio.open_tcp_stream("127.0.0.1", int(side.address.rpartition(":")[2])))
+                streams.append(await trio.open_tcp_stream("127.0.0.1", int(server.address.rpartition(":")[2])))
                 head = f"POST {CHAT} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
                 await streams[-1].send_all(head.encode() + body)
                 assert await waiting.receive() == "begins"
-            assert (await ask(side, "POST", CHAT, {"model": TARGET, "messages": [HELLO], "max_tokens": 1}))[0] == 200
+            assert (await ask(server, "POST", CHAT, {"model": TARGET, "messages": [HELLO], "max_tokens": 1}))[0] == 200
             for stream in streams:
                 await stream.aclose()
                 assert await waiting.receive() == "ends"
@@ -102,17 +102,17 @@ async def test_waiting_for_a_model_is_nonblocking_and_cancellable(
 
 @in_trio
 async def test_only_the_owner_changes_the_clusters_model(testbed: LiveCluster) -> None:
-    async with served(testbed, api_key="secret") as (node, side):
+    async with served(testbed, api_key="secret") as (node, server):
 
-        async def wish(name: object, key: str = side.page_key) -> tuple[int, str]:
-            status, _, answer = await ask(side, "POST", "/dsdp/wish", {"name": name}, x_api_key=key)
+        async def select_model(name: object, key: str = server.page_key) -> tuple[int, str]:
+            status, _, answer = await ask(server, "POST", "/dsdp/wish", {"name": name}, x_api_key=key)
             return status, answer and answer["error"]["code"]
 
-        assert await wish(OTHER) == (409, "model_fixed")
-        node.upkeep = kept = ControllerStub(TARGET, [OTHER])
-        assert await wish(OTHER, "secret") == (403, "page_key_needed")
-        assert [(await wish(name))[0] for name in (" ", 1, "none")] == [400, 400, 409] and kept.model == TARGET
-        assert await wish(OTHER) == (202, "") and kept.model == OTHER
+        assert await select_model(OTHER) == (409, "model_fixed")
+        node.upkeep = controller = ControllerStub(TARGET, [OTHER])
+        assert await select_model(OTHER, "secret") == (403, "page_key_needed")
+        assert [(await select_model(name))[0] for name in (" ", 1, "none")] == [400, 400, 409] and controller.model == TARGET
+        assert await select_model(OTHER) == (202, "") and controller.model == OTHER
 
 
 def test_every_short_name_is_suggested() -> None:
@@ -126,24 +126,24 @@ async def test_clients_with_the_key_learn_of_the_apis_that_they_can_reach(testbe
     wrong = (None, 1, "javascript:alert(1)", "http://a.example:1/v1\r\nx: y", "http://a.example:1/v1>", "http://ü:1/v1")
     bad = {str(number): api for number, api in enumerate([*wrong, *(f"http://{host}:7180/v1" for host in local)])}
     link = ", ".join(f'<{api}>; rel="alternate"' for api in good.values())
-    async with served(testbed, api_key="secret") as (node, side):
-        assert node.api == side.api
+    async with served(testbed, api_key="secret") as (node, server):
+        assert node.api == server.api
         node.upkeep = ControllerStub(TARGET, apis={**bad, **good})
         for body, status in (({"messages": [HELLO], "max_tokens": 1, "stream": True}, 200), ({}, 400)):
-            found, headers, _ = await ask(side, "POST", CHAT, body, x_api_key="secret", origin="http://app.example")
+            found, headers, _ = await ask(server, "POST", CHAT, body, x_api_key="secret", origin="http://app.example")
             assert (found, headers["link"]) == (status, link) and "Link" in headers["access-control-expose-headers"]
-        health = (await ask(side, "GET", "/health", x_api_key="secret"))[2]
+        health = (await ask(server, "GET", "/health", x_api_key="secret"))[2]
         assert health["elsewhere"] == [{"machine": name, "api": api} for name, api in good.items()]
-        _, headers, health = await ask(side, "GET", "/health", x_api_key="wrong")
+        _, headers, health = await ask(server, "GET", "/health", x_api_key="wrong")
         assert (headers["link"], health) == (None, {"status": "ok"})
 
 
 @in_trio
 async def test_a_leader_that_drains_sends_load_balancers_away(testbed: LiveCluster) -> None:
-    async with served(testbed) as (node, side):
-        assert (await ask(side, "GET", "/health"))[::2] == (200, {"status": "ok"})
+    async with served(testbed) as (node, server):
+        assert (await ask(server, "GET", "/health"))[::2] == (200, {"status": "ok"})
         await leave(node)
-        assert (await ask(side, "GET", "/health"))[::2] == (503, {"status": "leaving"})
+        assert (await ask(server, "GET", "/health"))[::2] == (503, {"status": "leaving"})
 
 
 @in_trio
@@ -151,9 +151,9 @@ async def test_the_api_of_a_machine_follows_its_address(testbed: LiveCluster, mo
     addresses = ["192.0.2.1"]
     monkeypatch.setattr(serving, "EVERYWHERE", ("127.0.0.1",))  # so that the test listens nowhere else
     monkeypatch.setattr(serving, "usual_addresses", lambda: addresses)
-    async with served(testbed) as (node, side):
+    async with served(testbed) as (node, server):
         addresses[0] = "192.0.2.9"
         with trio.fail_after(60):
-            while node.api != side.api.replace("192.0.2.1", "192.0.2.9"):
+            while node.api != server.api.replace("192.0.2.1", "192.0.2.9"):
                 async with node.peers.changed:
                     node.peers.changed.notify_all()

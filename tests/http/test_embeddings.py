@@ -42,8 +42,8 @@ def client(tmp_path_factory):
         assert main(["pull", str(write_bert_gguf(folder / "bert.gguf"))]) == 0
         headers = {"Authorization": "Bearer " + "k" * 32}
         with (
-            http_server(folder / "node", "tm-1", api_key="k" * 32) as side,
-            httpx.Client(base_url=side.address, headers=headers, timeout=120, trust_env=False) as client,
+            http_server(folder / "node", "tm-1", api_key="k" * 32) as server,
+            httpx.Client(base_url=server.address, headers=headers, timeout=120, trust_env=False) as client,
         ):
             yield client
 
@@ -145,8 +145,8 @@ async def test_ps_shows_the_model_until_a_peer_unloads_it(client, tmp_path):
     assert main(["pull", str(write_bert_gguf(tmp_path / "brief.gguf"))]) == 0
     testbed = LiveCluster.create(tmp_path / "testbed")
     async with open_node(testbed.config(Role.CLIENT, Role.LEADER)) as node:
-        side = await node.nursery.start(serve_http, node, HttpOptions(port=0))
-        async with httpx.AsyncClient(base_url=side.address, timeout=120, trust_env=False) as http:
+        server = await node.nursery.start(serve_http, node, HttpOptions(port=0))
+        async with httpx.AsyncClient(base_url=server.address, timeout=120, trust_env=False) as http:
             await http.post("/api/embed", json={"model": "brief"})
         (row,) = loaded_models([status_document(node)])
         assert (row.model, row.role, row.max_context) == ("brief", "embedding", CONTEXT)

@@ -35,9 +35,9 @@ def config(tmp_path, monkeypatch):
     return LiveCluster.create(tmp_path).config(Role.CLIENT, Role.LEADER, Role.VERIFIER)
 
 
-async def connect(home, address, source):
+async def connect(site, address, source):
     stream = await trio.open_tcp_stream("127.0.0.1", int(address.rpartition(":")[2]), local_address=source)
-    return await home.stack.enter_async_context(stream)
+    return await site.stack.enter_async_context(stream)
 
 
 async def begin_post(stream, path, key="none", length=9):
@@ -50,15 +50,15 @@ async def begin_post(stream, path, key="none", length=9):
 @two_addresses
 @in_trio
 async def test_a_full_api_serves_probes_the_owner_and_another_address(config):
-    async with house(config, api_key="key") as home:
-        dial = partial(connect, home, home.side.address)
+    async with house(config, api_key="key") as site:
+        dial = partial(connect, site, site.side.address)
         busy = [await dial("127.0.0.2") for _ in range(17)]
         assert [await begin_post(each, "/dsdp/text", "key") for each in busy] == [100] * 16 + [503]
         assert [await begin_post(await dial("127.0.0.1"), "/dsdp/text", "key") for _ in range(2)] == [100, 503]
         silent = [await dial("127.0.0.1") for _ in range(10)]
         assert await silent[0].receive_some() == server.FULL
-        assert (await (await home.client(at_page=True)).get("/health")).status_code == 200
-        assert (await (await home.owner()).get("/metrics")).status_code == 200
+        assert (await (await site.client(at_page=True)).get("/health")).status_code == 200
+        assert (await (await site.owner()).get("/metrics")).status_code == 200
         await busy[0].send_all(b"some text")
         assert (await busy[0].receive_some()).startswith(b"HTTP/1.1 200")
 
@@ -66,16 +66,16 @@ async def test_a_full_api_serves_probes_the_owner_and_another_address(config):
 @two_addresses
 @in_trio
 async def test_anonymous_caller_evicts_only_its_own_requests(config):
-    async with house(config) as home:
-        body = b'{"ticket": "%b"}' % (await home.ticket()).encode()
-        dial, path = partial(connect, home, home.node.address), "/dsdp/guest/enter"
+    async with house(config) as site:
+        body = b'{"ticket": "%b"}' % (await site.ticket()).encode()
+        dial, path = partial(connect, site, site.node.address), "/dsdp/guest/enter"
         phone = await dial("127.0.0.1")
         assert await begin_post(phone, path, length=len(body)) == 100
         for _ in range(70):
             assert await begin_post(await dial("127.0.0.2"), path) == 100
-        assert len(home.node.guests.page._evictable) == 22
+        assert len(site.node.guests.page._evictable) == 22
         assert await begin_post(await dial("127.0.0.2"), path, length=4097) == 413
-        assert (await (await home.client()).get("/")).status_code == 200
+        assert (await (await site.client()).get("/")).status_code == 200
         await phone.send_all(body)
         assert (await phone.receive_some()).startswith(b"HTTP/1.1 200")
 
@@ -84,17 +84,17 @@ async def test_anonymous_caller_evicts_only_its_own_requests(config):
 async def test_both_ports_share_the_body_budget_and_return_it(config, monkeypatch):
     monkeypatch.setattr(_body_budget, "WAIT_TIMEOUT_S", 0)
     monkeypatch.setattr(server, "MAX_CONNECTIONS", 64)
-    async with house(config) as home:
+    async with house(config) as site:
 
         async def post(address, key="none", length=MAX_BODY):
-            return await begin_post(await connect(home, address, None), "/dsdp/text", key, length)
+            return await begin_post(await connect(site, address, None), "/dsdp/text", key, length)
 
-        guest, api = await home.key(), home.side.address
-        assert (await (await home.owner()).post("/dsdp/text", content=b"a" * 2 * SMALL_BODY)).is_success
+        guest, api = await site.key(), site.side.address
+        assert (await (await site.owner()).post("/dsdp/text", content=b"a" * 2 * SMALL_BODY)).is_success
         assert [await post(api) for _ in range(14)] == [100] * 13 + [503]
         assert _body_budget._budget.get().held == {Caller("client", "127.0.0.1"): 13 * MAX_BODY}
-        assert await post(api, length=1 << 20) == await post(api, home.side.page_key) == 100
-        assert [await post(home.node.address, guest) for _ in range(2)] == [100, 503]
+        assert await post(api, length=1 << 20) == await post(api, site.side.page_key) == 100
+        assert [await post(site.node.address, guest) for _ in range(2)] == [100, 503]
 
 
 @settings(max_examples=25, deadline=None, derandomize=True)
@@ -176,8 +176,8 @@ async def test_a_guests_markdown_does_not_delay_the_owners(config, monkeypatch):
         return b"[]"
 
     monkeypatch.setattr(_parser_process.ParserProcess, "call", call)
-    async with house(config) as home, trio.open_nursery() as nursery:
-        guest, owner = await home.client(await home.key()), await home.owner()
+    async with house(config) as site, trio.open_nursery() as nursery:
+        guest, owner = await site.client(await site.key()), await site.owner()
         nursery.start_soon(partial(guest.post, "/dsdp/markdown", json={"texts": ["slow"]}))
         try:
             await started.wait()

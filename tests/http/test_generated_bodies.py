@@ -39,7 +39,7 @@ TEMPLATE = (
     "{% for m in messages %}{{ m.role }}: {{ m.content.split('</think>')[-1] }}\n{% endfor %}"
 )
 """The template of a model with reasoning and tool calls, which receives earlier calls as text."""
-ODD = (
+EDGE_VALUES = (
     None, True, 0, -1, 1.5, 2**32, 2**64, -(10**400), 1e308, "", " ", "a", "-1", "\ud800", "\0", "`a`\r\n", "9" * 5000,
     "</s>", [], [[]], [None], ["a", 1], [[-1, 1]], [{}], {}, {"": ""}, {"type": []}, {"\ud800": 1}, {"9" * 5000: 1},
     json.loads("[" * 150 + "]" * 150), json.loads('{"items":' * 150 + "{}" + "}" * 150),
@@ -65,10 +65,10 @@ def side(model: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpS
 
 
 def all_changes() -> list[tuple[str, Place, Any]]:
-    return [(name, place, odd) for name, (_, body) in BODIES.items() for place, _ in places(body) for odd in ODD]
+    return [(name, place, odd) for name, (_, body) in BODIES.items() for place, _ in places(body) for odd in EDGE_VALUES]
 
 
-def send(side: HttpSide, changes: list[tuple[str, Place, Any]]) -> None:
+def check_no_server_errors(side: HttpSide, changes: list[tuple[str, Place, Any]]) -> None:
     faults = []
     with httpx.Client(base_url=side.address, timeout=120, trust_env=False) as client:
         for name, place, new in changes:
@@ -93,13 +93,13 @@ def test_sample_bodies_are_valid_and_cover_every_endpoint(side: HttpSide) -> Non
 def test_some_changed_bodies_are_answered_or_refused(side: HttpSide) -> None:
     seed = 1
     print("seed", seed)
-    send(side, random.Random(seed).sample(all_changes(), 200))
+    check_no_server_errors(side, random.Random(seed).sample(all_changes(), 200))
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("name", BODIES)
 def test_all_changed_bodies_are_answered_or_refused(side: HttpSide, name: str) -> None:
-    send(side, [change for change in all_changes() if change[0] == name])
+    check_no_server_errors(side, [change for change in all_changes() if change[0] == name])
 
 
 # ---------------------------------------------------------------- ten times the size
@@ -130,7 +130,7 @@ def prepare(target: Target, path: str, body: bytes) -> bool:
     return False
 
 
-def grown(value: Any, filler: str, size: int) -> Any:
+def enlarge(value: Any, filler: str, size: int) -> Any:
     """Grow ``value`` into a similar string, list or object of about ``size`` bytes."""
     if isinstance(value, str):
         return value + filler * (size // len(filler))
@@ -178,18 +178,18 @@ def seconds(work: Callable[[], object]) -> float:
     return min(found)
 
 
-def grow(target: Target, growths: list[tuple[str, Place, Any, str]], size: int, meters: dict[Meter, float]) -> None:
+def check_linear_cost(target: Target, growths: list[tuple[str, Place, Any, str]], size: int, meters: dict[Meter, float]) -> None:
     """``meters`` maps each cost measure to its noise floor."""
     faults = []
     for name, place, value, filler in growths:
         path, body = BODIES[name]
-        small, large = (json.dumps(changed(body, place, grown(value, filler, each))) for each in (size, 10 * size))
-        for meter, little in meters.items() if len(large) <= MAX_BODY else ():
-            more = meter(work := partial(prepare, target, path, large.encode()))
-            if meter is seconds and little < more < 1 and not work():
+        small, large = (json.dumps(changed(body, place, enlarge(value, filler, each))) for each in (size, 10 * size))
+        for meter, noise_floor in meters.items() if len(large) <= MAX_BODY else ():
+            large_cost = meter(work := partial(prepare, target, path, large.encode()))
+            if meter is seconds and noise_floor < large_cost < 1 and not work():
                 continue  # It is refused within a second.
-            if more > little and more > 15 * (less := meter(partial(prepare, target, path, small.encode()))):
-                faults.append(f"{name} {place} with {filler!r}: {meter.__name__} {less:g}, then {more:g}")
+            if large_cost > noise_floor and large_cost > 15 * (small_cost := meter(partial(prepare, target, path, small.encode()))):
+                faults.append(f"{name} {place} with {filler!r}: {meter.__name__} {small_cost:g}, then {large_cost:g}")
     assert not faults, "\n".join(faults)
 
 
@@ -200,10 +200,10 @@ def test_some_fields_cost_no_more_than_their_size(model: str) -> None:
     growths = all_growths()
     lists = [each for each in growths if isinstance(each[2], list) and len(each[1]) == 1]
     target = Target("parrot", Vocabulary(model), 1 << 17, True, "engine")
-    grow(target, [*lists, *random.Random(seed).sample(growths, 20)], 2000, {calls: 20_000, memory: 1e6})
+    check_linear_cost(target, [*lists, *random.Random(seed).sample(growths, 20)], 2000, {calls: 20_000, memory: 1e6})
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize(("size", "context"), [(10_000, 1 << 17), (100_000, CONTEXT_LENGTH)])
 def test_no_field_costs_more_than_its_size(model: str, size: int, context: int) -> None:
-    grow(Target("parrot", Vocabulary(model), context, True, "engine"), all_growths(), size, {seconds: 0.1, memory: 1e7})
+    check_linear_cost(Target("parrot", Vocabulary(model), context, True, "engine"), all_growths(), size, {seconds: 0.1, memory: 1e7})

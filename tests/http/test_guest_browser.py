@@ -24,7 +24,7 @@ from tests.support.live_nodes import LiveCluster, VerdictGate, in_trio
 
 pytestmark = [pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install"), needs("zbarimg")]
 
-KEPT = """(async () => {
+STORED_CHUNKS_JS = """(async () => {
     const { openDatabase } = await import("/page/database.js");
     const database = await openDatabase("dsdp-draft", 1);
     const request = database.transaction("pieces").objectStore("pieces").getAllKeys();
@@ -47,19 +47,19 @@ class UserThread:
 @dataclass
 class Visit:
     node: Node
-    side: HttpSide
+    server: HttpSide
     person: Any
     folder: Path
 
-    async def code(self) -> str:
+    async def read_qr_code(self) -> str:
         """Read the QR code from the owner's page in dark mode."""
         await self.person.size(1200, 800)
         await self.person.dark(True)
-        await self.person.open(self.side.page)
+        await self.person.open(self.server.page)
         return str(await self.person.show_code(self.folder / "screen.png"))
 
     async def scan(self) -> str:
-        address = await self.code()
+        address = await self.read_qr_code()
         await self.person.take_phone()
         await self.person.open(address)
         return address
@@ -74,9 +74,9 @@ def chromium() -> Iterator[Browser]:
 @pytest.fixture
 def target_ms(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """Let a test change the target latency that is reported to guests."""
-    told = [1000.0]
-    monkeypatch.setattr(GuestModels, "token_ms", lambda *_: told[0])
-    return told
+    latency = [1000.0]
+    monkeypatch.setattr(GuestModels, "token_ms", lambda *_: latency[0])
+    return latency
 
 
 @asynccontextmanager
@@ -93,13 +93,13 @@ async def visit(folder: Path, browser: Browser, tiny: bool = True) -> AsyncItera
 @pytest.mark.slow
 @in_trio
 async def test_a_browser_reads_the_code_and_drafts(tmp_path: Path, chromium: Browser, target_ms: list[float]) -> None:
-    async with visit(tmp_path, chromium) as here:
-        phone = here.person
-        VerdictGate(here.node)  # each verdict waits for the tab's drafts
-        await here.scan()
+    async with visit(tmp_path, chromium) as site:
+        phone = site.person
+        VerdictGate(site.node)  # each verdict waits for the tab's drafts
+        await site.scan()
         await phone.sees("a draft model of 1 MB")
         assert "ticket" not in await phone.js("location.href")
-        assert not here.node.guests.links and await phone.js(KEPT) == []
+        assert not site.node.guests.links and await phone.js(STORED_CHUNKS_JS) == []
         await phone.click("Download and draft")
         await phone.sees(DRAFTS)
         await phone.ask("hello", 16, temperature=0.8, seed=5)
@@ -108,14 +108,14 @@ async def test_a_browser_reads_the_code_and_drafts(tmp_path: Path, chromium: Bro
         await phone.ask("hello", 16, temperature=0.8, seed=5, drafts=False)
         assert await phone.answer() == (text, "")
         assert await phone.js("document.documentElement.scrollWidth <= innerWidth")
-        told = [event["params"]["entry"] for event in chromium.events if event["method"] == "Log.entryAdded"]
-        assert [entry for entry in told if entry["level"] == "error"] == [], "the page logged errors"
+        log = [event["params"]["entry"] for event in chromium.events if event["method"] == "Log.entryAdded"]
+        assert [entry for entry in log if entry["level"] == "error"] == [], "the page logged errors"
         assert await phone.thrown() == []
 
 
 @pytest.mark.slow
 @in_trio
-async def test_a_tab_stays_away_while_it_is_too_slow(
+async def test_tab_does_not_draft_while_it_is_too_slow(
     tmp_path: Path, chromium: Browser, target_ms: list[float], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its first three measurements come out at a minute, as if the device were busy with something else (G-7)."""
@@ -126,16 +126,16 @@ async def test_a_tab_stays_away_while_it_is_too_slow(
     }"""
     files = static.page_files()
     monkeypatch.setitem(files, "draft-engine.js", files["draft-engine.js"] + disturbed)
-    async with visit(tmp_path, chromium) as here:
-        phone = here.person
-        await here.scan()
+    async with visit(tmp_path, chromium) as site:
+        phone = site.person
+        await site.scan()
         await phone.click("Download and draft")
         await phone.sees("It takes 60000 ms per token, and the server 1000 ms")
-        assert not here.node.guests.links
+        assert not site.node.guests.links
         await phone.sees(DRAFTS)
         target_ms[0] = 2.0
         await phone.sees("and the server 2.0 ms")
-        while here.node.guests.links:
+        while site.node.guests.links:
             await trio.lowlevel.checkpoint()
         target_ms[0] = 1000.0
         await phone.sees(DRAFTS)
@@ -146,47 +146,47 @@ async def test_a_tab_stays_away_while_it_is_too_slow(
 async def test_stale_chunks_are_removed_and_damaged_ones_replaced(
     tmp_path: Path, chromium: Browser, target_ms: list[float]
 ) -> None:
-    async with visit(tmp_path, chromium) as here:
-        phone, store = here.person, "import('/page/draft-store.js')"
-        await here.scan()
+    async with visit(tmp_path, chromium) as site:
+        phone, store = site.person, "import('/page/draft-store.js')"
+        await site.scan()
         await phone.click("Download and draft")
         await phone.sees(DRAFTS)
-        (piece,) = await phone.js(KEPT)
-        for digest in ("0", piece[0], "g"):
+        (chunk,) = await phone.js(STORED_CHUNKS_JS)
+        for digest in ("0", chunk[0], "g"):
             assert await phone.js(f"{store}.then(({{ keepPiece }}) => keepPiece('{digest}', 0, new Uint8Array(4)))")
-        await phone.open(f"http://{here.node.address}")
+        await phone.open(f"http://{site.node.address}")
         await phone.sees(DRAFTS)
-        assert await phone.js(KEPT) == [piece]
-        assert await phone.js(f"{store}.then(async ({{ findPiece }}) => (await findPiece(...{piece})).length)") > 4
+        assert await phone.js(STORED_CHUNKS_JS) == [chunk]
+        assert await phone.js(f"{store}.then(async ({{ findPiece }}) => (await findPiece(...{chunk})).length)") > 4
         # Consent applies to one model of one size.
         await phone.js("localStorage.setItem('dsdp.drafting', '0')")
-        await phone.open(f"http://{here.node.address}")
+        await phone.open(f"http://{site.node.address}")
         await phone.sees("Download and draft")
 
 
 @pytest.mark.slow
 @in_trio
 async def test_without_a_draft_model_a_guest_chats(tmp_path: Path, chromium: Browser) -> None:
-    async with visit(tmp_path, chromium, tiny=False) as here:
-        await here.scan()
-        await here.person.sees("No draft model for this model")
-        assert "is not drafting" in (text := await here.person.text()) and "Download" not in text
-        await here.person.ask("Count.", 8)
-        assert (await here.person.answer())[0]
+    async with visit(tmp_path, chromium, tiny=False) as site:
+        await site.scan()
+        await site.person.sees("No draft model for this model")
+        assert "is not drafting" in (text := await site.person.text()) and "Download" not in text
+        await site.person.ask("Count.", 8)
+        assert (await site.person.answer())[0]
 
 
 @pytest.mark.slow
 @in_trio
 async def test_a_paragraph_taller_than_the_screen_stays_in_sight(tmp_path: Path, chromium: Browser) -> None:
-    async with visit(tmp_path, chromium, tiny=False) as here:
-        await here.scan()
-        await here.person.ask("Count.", 2000)
-        await here.person.answer()
-        talk = "document.getElementById('talk')"
-        await here.person.until(f"{talk}.scrollTop > 0 && {talk}.scrollHeight - {talk}.scrollTop < innerHeight", 10)
+    async with visit(tmp_path, chromium, tiny=False) as site:
+        await site.scan()
+        await site.person.ask("Count.", 2000)
+        await site.person.answer()
+        chat = "document.getElementById('talk')"
+        await site.person.until(f"{chat}.scrollTop > 0 && {chat}.scrollHeight - {chat}.scrollTop < innerHeight", 10)
         # With a slow model, each word re-creates the paragraph.
-        anew = "const last = document.querySelector('.answer .text').lastChild; last.replaceWith(last.cloneNode(true))"
-        assert await here.person.js(f"(() => {{ {anew}; return {talk}.scrollTop; }})()") > 0
+        replace_last = "const last = document.querySelector('.answer .text').lastChild; last.replaceWith(last.cloneNode(true))"
+        assert await site.person.js(f"(() => {{ {replace_last}; return {chat}.scrollTop; }})()") > 0
 
 
 @pytest.mark.slow
@@ -194,16 +194,16 @@ async def test_a_paragraph_taller_than_the_screen_stays_in_sight(tmp_path: Path,
 async def test_a_code_expires_and_needs_the_key(
     tmp_path: Path, chromium: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with visit(tmp_path, chromium, tiny=False) as here:
-        await here.code()
+    async with visit(tmp_path, chromium, tiny=False) as site:
+        await site.read_qr_code()
         monkeypatch.setattr(_management, "VALID_SECONDS", 0)
-        await here.person.click("Close")
-        await here.person.click("Add a phone")
-        await here.person.sees("This QR code has expired")
+        await site.person.click("Close")
+        await site.person.click("Add a phone")
+        await site.person.sees("This QR code has expired")
         monkeypatch.undo()
-        await here.person.click("New QR code")
-        await here.person.sees("Scan this")
-        await here.person.js("sessionStorage.clear()")
-        await here.person.open(here.side.address)
-        await here.person.click("Add a phone")
-        await here.person.sees("needs the admin key")
+        await site.person.click("New QR code")
+        await site.person.sees("Scan this")
+        await site.person.js("sessionStorage.clear()")
+        await site.person.open(site.server.address)
+        await site.person.click("Add a phone")
+        await site.person.sees("needs the admin key")

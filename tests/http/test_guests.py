@@ -96,9 +96,9 @@ class GuestServer:
         offer = ModelOffer(
             role=Role.DRAFTER, name="tab", vocabulary_size=size, vocabulary_digest=digest, max_context=99
         )
-        said = hello("", roles or [Role.DRAFTER], [offer], node_id=guest_id(key), cluster=self.node.hello.cluster)
-        said = replace(said, limits=replace(said.limits, heartbeat_ms=60_000))
-        tab = ScriptedPeer(None, Opened(stream, WireCount(), None, None), said)
+        greeting = hello("", roles or [Role.DRAFTER], [offer], node_id=guest_id(key), cluster=self.node.hello.cluster)
+        greeting = replace(greeting, limits=replace(greeting.limits, heartbeat_ms=60_000))
+        tab = ScriptedPeer(None, Opened(stream, WireCount(), None, None), greeting)
         await tab.event()
         return tab
 
@@ -110,11 +110,11 @@ async def house(config: NodeConfig, **options: Any) -> AsyncIterator[GuestServer
         yield GuestServer(node, side, stack)
 
 
-async def watch(client: httpx.AsyncClient, enough: Any = lambda event: True) -> dict[str, Any]:
-    """Return the first status stream event that satisfies ``enough``."""
+async def watch(client: httpx.AsyncClient, condition: Any = lambda event: True) -> dict[str, Any]:
+    """Return the first status stream event that satisfies ``condition``."""
     async with client.stream("GET", "/dsdp/cluster") as response:
         lines = response.aiter_lines()
-        while not ((line := await anext(lines)).startswith("data: ") and enough(found := json.loads(line[6:]))):
+        while not ((line := await anext(lines)).startswith("data: ") and condition(found := json.loads(line[6:]))):
             continue
         await lines.aclose()
     return found
@@ -122,8 +122,8 @@ async def watch(client: httpx.AsyncClient, enough: Any = lambda event: True) -> 
 
 async def chat(client: httpx.AsyncClient, text: str, **more: Any) -> dict[str, Any]:
     """Return all events of a chat response, merged into one dict."""
-    asked = {"messages": [{"role": "user", "content": text}], "max_tokens": 4, "temperature": 0, **more}
-    response = await client.post("/dsdp/chat", json=asked)
+    body = {"messages": [{"role": "user", "content": text}], "max_tokens": 4, "temperature": 0, **more}
+    response = await client.post("/dsdp/chat", json=body)
     lines = re.findall("^data: (.*)$", response.text, re.MULTILINE) or [response.text]
     return {name: value for line in lines for name, value in json.loads(line).items()}
 
@@ -148,8 +148,8 @@ async def test_ticket_is_single_use_and_its_key_digest_persists(testbed: LiveClu
         assert code_of(await first.enter(ticket)) == code_of(await first.enter("\ufffd")) == (403, "bad_ticket")
         await first.key("Ada's <b>phone</b>")
         unused = await first.ticket()
-    kept = (config.identity.directory / _registry.FILE).read_text()
-    assert guest_id(key).hex() in kept and key not in kept
+    stored = (config.identity.directory / _registry.FILE).read_text()
+    assert guest_id(key).hex() in stored and key not in stored
     async with house(config) as second:
         assert code_of(await second.enter(unused)) == (403, "bad_ticket")
         assert (await (await second.client(key)).post("/dsdp/guest", json={"name": "Ada"})).status_code == 204
@@ -160,29 +160,29 @@ async def test_ticket_is_single_use_and_its_key_digest_persists(testbed: LiveClu
 
 
 def test_tickets_expire_and_the_guest_list_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def refusal(book: _registry.GuestRegistry, ticket: str) -> str | None:
+    async def refusal(registry: _registry.GuestRegistry, ticket: str) -> str | None:
         with pytest.raises(ApiError) as raised:
-            await book.enter(ticket, "phone")
+            await registry.enter(ticket, "phone")
         return raised.value.code
 
     async def main() -> None:
-        book = _registry.GuestRegistry(tmp_path / "node")
-        standing, late = book.ticket(), book.ticket(600)
+        registry = _registry.GuestRegistry(tmp_path / "node")
+        standing, late = registry.ticket(), registry.ticket(600)
         clock.jump(601)
-        assert await refusal(book, late) == "bad_ticket"
-        oldest = book.ticket(599)
+        assert await refusal(registry, late) == "bad_ticket"
+        oldest = registry.ticket(599)
         for _ in range(_registry.MAX_TICKETS):
-            newest = book.ticket(600)
-        assert await refusal(book, oldest) == "bad_ticket"
+            newest = registry.ticket(600)
+        assert await refusal(registry, oldest) == "bad_ticket"
         (tmp_path / "node").write_text("no folder")
-        assert await refusal(book, standing) == "not_stored" and not book.guests
+        assert await refusal(registry, standing) == "not_stored" and not registry.guests
         (tmp_path / "node").unlink()
         (tmp_path / "node").mkdir()
-        guest, _ = await book.enter(standing, "phone")
+        guest, _ = await registry.enter(standing, "phone")
         monkeypatch.setattr(_registry, "MAX_GUESTS", 1)
-        assert await refusal(book, newest) == "too_many_guests"
-        await book.remove(guest.id)
-        await book.enter(newest, "phone")
+        assert await refusal(registry, newest) == "too_many_guests"
+        await registry.remove(guest.id)
+        await registry.enter(newest, "phone")
 
     trio.run(main, clock=(clock := trio.testing.MockClock()))
 
@@ -197,20 +197,20 @@ def test_a_broken_list_of_guests_is_named_and_kept(tmp_path: Path, text: str) ->
 @pytest.mark.parametrize("blank", ["\u200b", "\u202e", "\u3164", "\ufe0f", "\u2800"])
 @in_trio
 async def test_invisible_characters_make_no_name(tmp_path: Path, blank: str) -> None:
-    book = _registry.GuestRegistry(tmp_path)
+    registry = _registry.GuestRegistry(tmp_path)
     with pytest.raises(ApiError, match="visible"):
-        await book.enter(book.ticket(), blank)
-    names = [(await book.enter(book.ticket(), name))[0].name for name in ("Ada", f"Ada{blank}", "👩\u200d💻")]
+        await registry.enter(registry.ticket(), blank)
+    names = [(await registry.enter(registry.ticket(), name))[0].name for name in ("Ada", f"Ada{blank}", "👩\u200d💻")]
     assert names == ["Ada", f"Ada{blank} 2", "👩\u200d💻"]
 
 
 @in_trio
 async def test_removed_guest_loses_all_access_immediately(testbed: LiveCluster) -> None:
     config = testbed.config(*ROLES)
-    async with house(config) as home:
-        key, other = await home.key(), await home.key()
-        tab, phone, brake = await home.link(key), await home.client(key), VerdictGate(home.node, wait_for_drafts=False)
-        brake.stop(0)
+    async with house(config) as site:
+        key, other = await site.key(), await site.key()
+        tab, phone, gate = await site.link(key), await site.client(key), VerdictGate(site.node, wait_for_drafts=False)
+        gate.stop(0)
         async with trio.open_nursery() as nursery:
 
             async def ask() -> None:
@@ -218,13 +218,13 @@ async def test_removed_guest_loses_all_access_immediately(testbed: LiveCluster) 
                     await chat(phone, "1 2 3")
 
             nursery.start_soon(ask)
-            await brake.stopped()
+            await gate.stopped()
             path = f"/dsdp/guests/{guest_id(key).hex()}"
             assert code_of(await phone.delete(path)) == (404, "unknown_url")
-            assert (await (await home.owner()).delete(path)).status_code == 204
-        await brake.until(lambda: not brake.leader.sessions)
-        brake.go()
-        assert "left" in await tab.end() and await home.link(key) == 403
+            assert (await (await site.owner()).delete(path)).status_code == 204
+        await gate.until(lambda: not gate.leader.sessions)
+        gate.go()
+        assert "left" in await tab.end() and await site.link(key) == 403
         assert code_of(await phone.get("/dsdp/cluster")) == (401, "guest_key_needed")
     assert list(_registry.GuestRegistry(config.identity.directory).guests) == [guest_id(other)]
 
@@ -241,9 +241,9 @@ async def test_removed_guest_loses_all_access_immediately(testbed: LiveCluster) 
 )
 @in_trio
 async def test_qr_code_address(testbed: LiveCluster, advertised: tuple[str, ...], roles: Any, wanted: str) -> None:
-    async with house(testbed.config(*roles, advertised=advertised), public_url=None) as home:
-        said = (await (await home.owner()).post("/dsdp/guests")).json()
-        assert (said.get("address") or said["error"]["code"]).startswith(wanted)
+    async with house(testbed.config(*roles, advertised=advertised), public_url=None) as site:
+        body = (await (await site.owner()).post("/dsdp/guests")).json()
+        assert (body.get("address") or body["error"]["code"]).startswith(wanted)
 
 
 @pytest.mark.parametrize("url", ["chat.example", "https://chat.example/dsdp", "wss://a", "https://me@a", "http://"])
@@ -269,17 +269,17 @@ async def test_dsdp_qr_shows_the_current_guest_url(testbed: LiveCluster, capsys:
     urls = GuestUrls(config.identity.directory, as_json=False)
     options = urls.attach(HttpOptions(port=0))
     with announced(config.identity.directory):
-        async with house(config, on_code=options.on_code, on_guest=options.on_guest) as home:
+        async with house(config, on_code=options.on_code, on_guest=options.on_guest) as site:
             code, shown = qr(testbed, config.identity)
             assert code == 0 and shown.split()[-1] == urls.first
             lines = re.findall("\x1b\\[30;107m(.*)\x1b", shown)
             rows = [[BLOCKS.index(each) >> half & 1 for each in line] for line in lines for half in (0, 1)]
             matrix = [*map(list, segno.make_qr(urls.first).matrix)]
             assert [row[MARGIN:-MARGIN] for row in rows[MARGIN : -MARGIN - 1]] == matrix
-            assert (await home.enter(urls.first.partition("=")[2], "Ada")).is_success
-            following = qr(testbed, config.identity)[1].split()[-1]
-            assert capsys.readouterr().out == f"guest    Ada joined\nnext phone    {following}\n"
-            assert (await home.enter(following.partition("=")[2])).is_success
+            assert (await site.enter(urls.first.partition("=")[2], "Ada")).is_success
+            next_url = qr(testbed, config.identity)[1].split()[-1]
+            assert capsys.readouterr().out == f"guest    Ada joined\nnext phone    {next_url}\n"
+            assert (await site.enter(next_url.partition("=")[2])).is_success
 
 
 def test_the_guest_url_is_private_and_expires_with_the_node(testbed: LiveCluster) -> None:
@@ -302,9 +302,9 @@ def test_the_guest_url_is_private_and_expires_with_the_node(testbed: LiveCluster
 async def test_a_guest_reaches_the_chat_and_nothing_else(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     apps = []
     monkeypatch.setattr("reference_nodes.http.serving.make_app", lambda *args: apps.append(make_app(*args)) or apps[0])
-    async with house(testbed.config(*ROLES), api_key="secret") as home:
-        key = await home.key()
-        phone, at_page, owner = await home.client(key), await home.client(key, at_page=True), await home.owner()
+    async with house(testbed.config(*ROLES), api_key="secret") as site:
+        key = await site.key()
+        phone, at_page, owner = await site.client(key), await site.client(key, at_page=True), await site.owner()
         routes = [route for route in apps[0].routes if isinstance(route, Route) and route.path != "/"]
         shared = ("/dsdp/chat", "/dsdp/markdown", "/dsdp/text", "/dsdp/cluster", "/page/")
         others = [route for route in routes if not route.path.startswith(shared)]
@@ -313,8 +313,8 @@ async def test_a_guest_reaches_the_chat_and_nothing_else(testbed: LiveCluster, m
             assert (await phone.request(min(route.methods), route.path)).status_code == 404, route.path
         for path in ("/metrics", "/v1/models", "/dsdp/cluster"):
             assert (await at_page.get(path)).status_code == 401
-        for theirs in ("secret", home.side.page_key):
-            assert code_of(await (await home.client(theirs)).get("/dsdp/cluster")) == (401, "guest_key_needed")
+        for theirs in ("secret", site.side.page_key):
+            assert code_of(await (await site.client(theirs)).get("/dsdp/cluster")) == (401, "guest_key_needed")
         seen = await watch(phone)
         assert (seen["cluster"], seen["offered"], seen["up"], seen["guest"]["id"]) == (
             None,
@@ -323,7 +323,7 @@ async def test_a_guest_reaches_the_chat_and_nothing_else(testbed: LiveCluster, m
             guest_id(key).hex(),
         )
         assert (await chat(phone, "1", model="other"))["error"]["code"] == "model_not_found"
-        for reader, writer in ((phone, owner), (await home.client(await home.key()), phone)):
+        for reader, writer in ((phone, owner), (await site.client(await site.key()), phone)):
             path = f"/dsdp/chat/{(await chat(writer, '1 2'))['answer']}"
             await reader.delete(path)
             assert code_of(await reader.get(path)) == (404, "answer_gone") and (await writer.get(path)).is_success
@@ -331,61 +331,61 @@ async def test_a_guest_reaches_the_chat_and_nothing_else(testbed: LiveCluster, m
 
 @in_trio
 async def test_guest_drafts_only_its_own_requests_and_shares_no_cache(testbed: LiveCluster, model: str) -> None:
-    async with house(testbed.config(*ROLES, target=model)) as home:
-        key, text = await home.key(), "the same long question " * 4
-        tab, phone, owner = await home.link(key, target=model), await home.client(key), await home.owner()
-        askers = [(owner, None), (owner, guest_id(key).hex()), (await home.client(await home.key()), None)]
-        for client, salt in [*askers, (phone, None)]:
+    async with house(testbed.config(*ROLES, target=model)) as site:
+        key, text = await site.key(), "the same long question " * 4
+        tab, phone, owner = await site.link(key, target=model), await site.client(key), await site.owner()
+        callers = [(owner, None), (owner, guest_id(key).hex()), (await site.client(await site.key()), None)]
+        for client, salt in [*callers, (phone, None)]:
             assert (await chat(client, text, cache_salt=salt, seed=int(client is phone)))["done"]["timings"][
                 "cache_n"
             ] == 0
         assert (await chat(phone, text))["done"]["timings"]["cache_n"] > 0
         assert (await tab.message(Attach)).message.contract.sampling.seed == 1, "a guest gets only its own session"
-        cached = home.node.host.machine.roles[Role.VERIFIER].memory.cache.kept
+        cached = site.node.host.machine.roles[Role.VERIFIER].memory.cache.kept
         assert len({each.domain for each in cached if each.until > each.fresh_until}) == 2, "only the owner's last long"
 
 
 @in_trio
 async def test_a_guest_has_one_link_as_a_drafter_and_is_no_member(testbed: LiveCluster) -> None:
-    async with house(testbed.config(*ROLES)) as home:
-        key = await home.key()
-        assert await home.link("0" * 32) == 403
-        assert "G-3" in await (await home.link(key, Role.CLIENT, Role.DRAFTER)).end()
-        older, tab = await home.link(key), await home.link(key)
+    async with house(testbed.config(*ROLES)) as site:
+        key = await site.key()
+        assert await site.link("0" * 32) == 403
+        assert "G-3" in await (await site.link(key, Role.CLIENT, Role.DRAFTER)).end()
+        older, tab = await site.link(key), await site.link(key)
         assert "left" in await older.end()
         assert (tab.connection.peer.roles, tab.connection.peer.models) == ((Role.LEADER,), ())
         await tab.send(0, StatusRequest())
         assert (await tab.message(Status)).message.document == "{}"
-        assert status_document(home.node)["links"] == []
+        assert status_document(site.node)["links"] == []
 
 
 @in_trio
 async def test_status_names_a_guest_that_has_drafted(testbed: LiveCluster) -> None:
-    async with house(testbed.config(*ROLES)) as home:
-        key = await home.key("laptop")
-        totals = home.node.host.machine.roles[Role.LEADER].totals
+    async with house(testbed.config(*ROLES)) as site:
+        key = await site.key("laptop")
+        totals = site.node.host.machine.roles[Role.LEADER].totals
         totals.tokens, totals.drafters[guest_id(key)] = 10, Share("tab", drafted=9, accepted=4)
-        assert "guest laptop  drafts for its own requests: 40 %" in overview_text([status_document(home.node)])
+        assert "guest laptop  drafts for its own requests: 40 %" in overview_text([status_document(site.node)])
 
 
 @in_trio
 async def test_a_guest_has_limits_of_its_own(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_app, "GUEST_MAX_CONTEXT", 16)
-    async with house(testbed.config(*ROLES)) as home:
-        phone, other = await home.client(await home.key()), await home.client(await home.key())
+    async with house(testbed.config(*ROLES)) as site:
+        phone, other = await site.client(await site.key()), await site.client(await site.key())
         assert (await chat(phone, "x", max_tokens=999))["done"]["usage"]["total_tokens"] == 16
         error = (await chat(phone, "x" * 20))["error"]
         assert error["code"] == "context_length_exceeded" and "--max-context" not in error["message"]
-        assert "done" in await chat(await home.owner(), "x" * 20)
+        assert "done" in await chat(await site.owner(), "x" * 20)
 
         first, second = await chat(phone, "x"), await chat(phone, "y")
         assert [(await phone.get(f"/dsdp/chat/{each['answer']}")).status_code for each in (first, second)] == [404, 200]
 
         for _ in range(_dispatch.MAX_GUEST_REQUESTS):
-            assert (await home.stack.enter_async_context(phone.stream("POST", "/dsdp/cluster"))).is_success
+            assert (await site.stack.enter_async_context(phone.stream("POST", "/dsdp/cluster"))).is_success
         refused = await phone.get("/dsdp/cluster")
         assert code_of(refused) == (429, "too_many_requests") and refused.headers["Retry-After"] == "1"
-        assert "done" in await chat(other, "x") and (await (await home.client()).get("/")).is_success
+        assert "done" in await chat(other, "x") and (await (await site.client()).get("/")).is_success
 
 
 @in_trio
@@ -393,11 +393,11 @@ async def test_the_draft_model_is_served_where_there_is_one(
     testbed: LiveCluster, model: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("reference_nodes.http._status_stream.LOOK_SECONDS", 0.02)
-    async with house(testbed.config(*ROLES)) as home:
-        seen = await watch(await home.client(await home.key()), lambda event: event["guest"]["why"])
+    async with house(testbed.config(*ROLES)) as site:
+        seen = await watch(await site.client(await site.key()), lambda event: event["guest"]["why"])
         assert seen["guest"]["draft"] is None and "small enough" in seen["guest"]["why"]
-    async with house(testbed.config(*ROLES, Role.DRAFTER, target=model, draft=f"{model}:q4")) as home:
-        phone = await home.client(await home.key())
+    async with house(testbed.config(*ROLES, Role.DRAFTER, target=model, draft=f"{model}:q4")) as site:
+        phone = await site.client(await site.key())
         await chat(phone, "the")
         seen = (await watch(phone, lambda event: event["guest"]["draft"]))["guest"]
         assert seen["target_ms"] > 0 and model not in json.dumps(seen), "guests must not see model paths"
@@ -405,15 +405,15 @@ async def test_the_draft_model_is_served_where_there_is_one(
         assert len((await phone.get(f"{base}/0")).content) == (await phone.get(f"{base}/manifest")).json()["bytes"]
         for wrong in (f"{base}/1", f"{base}/-1", f"{base}/{'9' * 5000}", f"{base}0/0"):
             assert (await phone.get(wrong)).status_code == 404
-        assert (await (await home.client()).get(f"{base}/0")).status_code == 401
+        assert (await (await site.client()).get(f"{base}/0")).status_code == 401
 
 
 @in_trio
 async def test_no_guest_request_causes_a_server_error(testbed: LiveCluster, caplog: pytest.LogCaptureFixture) -> None:
     print("seed", seed := 49)
     rng = random.Random(seed)
-    async with house(testbed.config(*ROLES)) as home:
-        key = await home.key()
+    async with house(testbed.config(*ROLES)) as site:
+        key = await site.key()
         upgrade = "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: a2V5"
         good = [
             f"GET /dsdp/link HTTP/1.1\r\nHost: a\r\n{upgrade}\r\n"
@@ -427,7 +427,7 @@ async def test_no_guest_request_causes_a_server_error(testbed: LiveCluster, capl
             for _ in range(rng.randrange(3)):
                 at = rng.randrange(len(data))
                 data[at : at + rng.randrange(4)] = rng.randbytes(rng.randrange(3))
-            async with await trio.open_tcp_stream("127.0.0.1", home.node.port) as stream:
+            async with await trio.open_tcp_stream("127.0.0.1", site.node.port) as stream:
                 await stream.send_all(data)
                 await stream.send_eof()
                 answer = b"".join([part async for part in stream])

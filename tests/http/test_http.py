@@ -58,8 +58,8 @@ async def served(testbed: LiveCluster, **options: Any) -> AsyncIterator[tuple[No
         yield node, await start_http(node, **options)
 
 
-def client_of(side: HttpSide, key: str = "none") -> openai.AsyncOpenAI:
-    return openai.AsyncOpenAI(base_url=side.api, api_key=key, max_retries=0, timeout=60)
+def client_of(http: HttpSide, key: str = "none") -> openai.AsyncOpenAI:
+    return openai.AsyncOpenAI(base_url=http.api, api_key=key, max_retries=0, timeout=60)
 
 
 def expected_text(max_tokens: int, temperature: float = 0.0, seed: int = 0, messages: Any = MESSAGES) -> str:
@@ -78,7 +78,7 @@ def expected_text(max_tokens: int, temperature: float = 0.0, seed: int = 0, mess
 
 @in_trio
 async def test_chat_matches_the_target_alone(testbed: LiveCluster) -> None:
-    async with served(testbed) as (_, side), client_of(side) as client:
+    async with served(testbed) as (_, http), client_of(http) as client:
         answer = await client.chat.completions.create(
             model=TARGET, messages=MESSAGES, max_tokens=30, temperature=0.8, seed=5
         )
@@ -92,7 +92,7 @@ async def test_chat_matches_the_target_alone(testbed: LiveCluster) -> None:
 @in_trio
 async def test_the_blocking_client_reads_a_stream(testbed: LiveCluster) -> None:
     def read() -> list[Any]:
-        with openai.OpenAI(base_url=side.api, api_key="none", max_retries=0, timeout=60) as client:
+        with openai.OpenAI(base_url=http.api, api_key="none", max_retries=0, timeout=60) as client:
             return list(
                 client.chat.completions.create(
                     model=TARGET, messages=MESSAGES, max_completion_tokens=30, temperature=0, stream=True,
@@ -100,7 +100,7 @@ async def test_the_blocking_client_reads_a_stream(testbed: LiveCluster) -> None:
                 )
             )  # fmt: skip
 
-    async with served(testbed) as (_, side):
+    async with served(testbed) as (_, http):
         *chunks, last = await trio.to_thread.run_sync(read)
     assert "".join(chunk.choices[0].delta.content or "" for chunk in chunks) == expected_text(30)
     assert [chunk.choices[0].finish_reason for chunk in chunks] == [None] * (len(chunks) - 1) + ["length"]
@@ -109,7 +109,7 @@ async def test_the_blocking_client_reads_a_stream(testbed: LiveCluster) -> None:
 
 @in_trio
 async def test_drafts_are_used_and_counted_unless_a_request_wants_none(testbed: LiveCluster) -> None:
-    async with served(testbed) as (node, side), client_of(side) as client:
+    async with served(testbed) as (node, http), client_of(http) as client:
         VerdictGate(node)
         config = testbed.config(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
         async with open_node(config):
@@ -127,7 +127,7 @@ async def test_drafts_are_used_and_counted_unless_a_request_wants_none(testbed: 
 @in_trio
 async def test_salted_requests_share_with_those_of_the_same_salt_alone(testbed: LiveCluster) -> None:
     long: Any = [{"role": "user", "content": " ".join(map(str, range(100, 200)))}]
-    async with served(testbed) as (node, side), client_of(side) as client:
+    async with served(testbed) as (node, http), client_of(http) as client:
         verifier = node.host.machine.roles[Role.VERIFIER]
         reused = []
         for salt in (None, None, "a", "a", "b", None):
@@ -144,7 +144,7 @@ async def test_a_stop_string_ends_text_and_session_wherever_tokens_begin(testbed
     words = whole.split()
     # The end of one token, the space, and the beginning of another.
     stop = f"{words[20][-1]} {words[21][0]}"
-    async with served(testbed) as (node, side), client_of(side) as client:
+    async with served(testbed) as (node, http), client_of(http) as client:
         for stream in (False, True):
             answer: Any = await client.chat.completions.create(
                 model=TARGET, messages=MESSAGES, temperature=0, stop=[stop], stream=stream
@@ -170,7 +170,7 @@ async def test_completion_accepts_text_or_token_ids(testbed: LiveCluster) -> Non
         (vocabulary.size, vocabulary.digest), ids, max_tokens=9, stop_tokens=vocabulary.stop_tokens
     )
     expected = " ".join(map(str, target_only(contract)))
-    async with served(testbed) as (_, side), client_of(side) as client:
+    async with served(testbed) as (_, http), client_of(http) as client:
         ask = partial(client.completions.create, model=TARGET, max_tokens=9, temperature=0)
         for prompt in ("one two", ids):
             answer = await ask(prompt=prompt)
@@ -185,10 +185,10 @@ async def test_completion_accepts_text_or_token_ids(testbed: LiveCluster) -> Non
 
 @in_trio
 async def test_disconnect_frees_the_session(testbed: LiveCluster) -> None:
-    async with served(testbed) as (node, side), client_of(side) as client:
-        brake = VerdictGate(node)
+    async with served(testbed) as (node, http), client_of(http) as client:
+        gate = VerdictGate(node)
         for stream in (True, False):
-            brake.stop(30)
+            gate.stop(30)
             async with trio.open_nursery() as nursery:
 
                 async def ask(stream: bool = stream) -> None:
@@ -199,17 +199,17 @@ async def test_disconnect_frees_the_session(testbed: LiveCluster) -> None:
                         pass
 
                 nursery.start_soon(ask)
-                await brake.stopped()
-                assert len(brake.leader.sessions) == 1
+                await gate.stopped()
+                assert len(gate.leader.sessions) == 1
                 nursery.cancel_scope.cancel()
-            while brake.leader.sessions:
+            while gate.leader.sessions:
                 await trio.testing.wait_all_tasks_blocked()
-            brake.go()
+            gate.go()
 
 
 @in_trio
 async def test_concurrent_responses_are_isolated(testbed: LiveCluster) -> None:
-    async with served(testbed) as (_, side), client_of(side) as client:
+    async with served(testbed) as (_, http), client_of(http) as client:
         found: dict[int, str | None] = {}
 
         async def ask(number: int) -> None:
@@ -226,12 +226,12 @@ async def test_concurrent_responses_are_isolated(testbed: LiveCluster) -> None:
 
 @in_trio
 async def test_quorum_response_survives_its_leader(tmp_path: Path) -> None:
-    async with three(tmp_path) as here:
-        brakes = [VerdictGate(node, wait_for_drafts=False) for node in here.nodes]
-        side = await start_http(here.client)
-        async with client_of(side) as client:
-            for brake in brakes:
-                brake.stop(40)
+    async with three(tmp_path) as cluster:
+        gates = [VerdictGate(node, wait_for_drafts=False) for node in cluster.nodes]
+        http = await start_http(cluster.client)
+        async with client_of(http) as client:
+            for gate in gates:
+                gate.stop(40)
             stream = await client.chat.completions.create(
                 model=TARGET,
                 messages=MESSAGES,
@@ -240,11 +240,11 @@ async def test_quorum_response_survives_its_leader(tmp_path: Path) -> None:
                 stream=True,
                 extra_body={"commit": "quorum"},
             )
-            await first_of(*(brake.stopped for brake in brakes))
-            (leading,) = (number for number, brake in enumerate(brakes) if brake.leader.sessions)
-            await here.guests[leading].leave()
-            for brake in brakes:
-                brake.go()
+            await first_of(*(gate.stopped for gate in gates))
+            (leading,) = (number for number, gate in enumerate(gates) if gate.leader.sessions)
+            await cluster.guests[leading].leave()
+            for gate in gates:
+                gate.go()
             assert "".join([chunk.choices[0].delta.content or "" async for chunk in stream]) == expected_text(60)
 
 
@@ -262,14 +262,14 @@ async def first_of(*waits: Callable[[], Awaitable[None]]) -> None:
 
 @in_trio
 async def test_refusals_reach_the_client_as_its_own_errors(testbed: LiveCluster) -> None:
-    async with served(testbed, api_key="key") as (node, side), client_of(side, "key") as client:
+    async with served(testbed, api_key="key") as (node, http), client_of(http, "key") as client:
         ask = partial(client.chat.completions.create, model=TARGET, messages=MESSAGES)
         with pytest.raises(openai.BadRequestError, match="presence_penalty") as bad:
             await ask(presence_penalty=3.0)
         assert bad.value.param == "presence_penalty"
         with pytest.raises(openai.NotFoundError, match="Available models: 'tm-1"):
             await ask(model="gpt-5")
-        async with client_of(side, "other") as stranger:
+        async with client_of(http, "other") as stranger:
             with pytest.raises(openai.AuthenticationError, match="API key is wrong"):
                 await stranger.models.list()
         assert [model.id for model in (await client.models.list()).data] == [TARGET]
@@ -284,19 +284,19 @@ async def test_cluster_loss_is_reported_before_and_during_a_stream(testbed: Live
         config = testbed.config(Role.CLIENT, host=None, peers=(str(leader.node.address),))
         async with open_node(config) as node, client_of(await start_http(node)) as client:
             await node.wait_for(Role.LEADER)
-            brake = VerdictGate(leader.node)
-            brake.stop(40)
+            gate = VerdictGate(leader.node)
+            gate.stop(40)
             ask = partial(client.chat.completions.create, messages=MESSAGES, max_tokens=900, temperature=0)
             stream = await ask(model=TARGET, stream=True)
-            await brake.stopped()
+            await gate.stopped()
             nursery.start_soon(leader.leave)
             with pytest.raises(openai.APIError, match="could not answer"):
                 async for _ in stream:
                     pass
-            brake.go()
-            with pytest.raises(openai.InternalServerError, match="No verifier is connected now") as away:
+            gate.go()
+            with pytest.raises(openai.InternalServerError, match="No verifier is connected now") as unavailable:
                 await ask(model=TARGET)
-            assert (away.value.status_code, away.value.response.headers["retry-after"]) == (503, "5")
+            assert (unavailable.value.status_code, unavailable.value.response.headers["retry-after"]) == (503, "5")
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl")
@@ -304,14 +304,14 @@ async def test_cluster_loss_is_reported_before_and_during_a_stream(testbed: Live
 async def test_curl(testbed: LiveCluster, tmp_path: Path) -> None:
     body = tmp_path / "chat.json"
     body.write_text(json.dumps({"messages": MESSAGES, "max_tokens": 5, "temperature": 0, "stream": True}), "utf-16")
-    async with served(testbed) as (_, side):
+    async with served(testbed) as (_, http):
         run = partial(trio.run_process, capture_stdout=True)
-        done = await run(["curl", "-sN", "--noproxy", "*", f"{side.api}/chat/completions", "--data-binary", f"@{body}"])
+        done = await run(["curl", "-sN", "--noproxy", "*", f"{http.api}/chat/completions", "--data-binary", f"@{body}"])
         lines = done.stdout.decode().split("\n\n")
         assert lines[-2:] == ["data: [DONE]", ""]
         chunks = [json.loads(line.removeprefix("data: "))["choices"][0] for line in lines[:-2]]
         assert "".join(chunk["delta"].get("content", "") for chunk in chunks) == expected_text(5)
-        done = await run(["curl", "-s", "--noproxy", "*", f"{side.address}/health"])
+        done = await run(["curl", "-s", "--noproxy", "*", f"{http.address}/health"])
         assert json.loads(done.stdout) == {"status": "ok"}
 
 
@@ -322,7 +322,7 @@ def fetch(url: str) -> str:
 
 @in_trio
 async def test_metrics_parse_and_are_consistent(testbed: LiveCluster) -> None:
-    async with served(testbed) as (node, side), client_of(side) as client:
+    async with served(testbed) as (node, http), client_of(http) as client:
         VerdictGate(node)
         config = testbed.config(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
         async with open_node(config):
@@ -330,7 +330,7 @@ async def test_metrics_parse_and_are_consistent(testbed: LiveCluster) -> None:
             answer = await client.chat.completions.create(model=TARGET, messages=MESSAGES, max_tokens=40, temperature=0)
             with pytest.raises(openai.BadRequestError):
                 await client.chat.completions.create(model=TARGET, messages=[])
-            text = await trio.to_thread.run_sync(fetch, f"{side.address}/metrics")
+            text = await trio.to_thread.run_sync(fetch, f"{http.address}/metrics")
     families = {family.name: family for family in text_string_to_metric_families(text)}
 
     def value(name: str, **labels: str) -> float:
@@ -354,10 +354,10 @@ async def test_metrics_parse_and_are_consistent(testbed: LiveCluster) -> None:
     assert (value("dsdp_verifiers_needed"), value("dsdp_drafters_needed")) == (0.01, 0)
     assert 300 < value("dsdp_certificate_days_left") < 400
     # Every metric in the dashboard is exported, except those without samples yet.
-    asked = set(re.findall(r"dsdp_\w+", (ROOT / "docs/grafana.json").read_text("utf-8")))
+    queried = set(re.findall(r"dsdp_\w+", (ROOT / "docs/grafana.json").read_text("utf-8")))
     samples = {re.sub("_bucket$", "", sample.name) for family in families.values() for sample in family.samples}
     unseen = {"dsdp_kv_cache_usage_perc", "dsdp_estimated_speedup", "dsdp_request_abandoned_total"}
-    assert {re.sub("_bucket$", "", name) for name in asked} <= samples | unseen | set(families)
+    assert {re.sub("_bucket$", "", name) for name in queried} <= samples | unseen | set(families)
 
 
 @pytest.mark.slow
@@ -374,27 +374,27 @@ def test_the_benchmark_compares_the_same_text(capsys: pytest.CaptureFixture[str]
 @in_trio
 async def test_full_cluster_tells_clients_to_retry(testbed: LiveCluster) -> None:
     async with open_node(testbed.config(*AT_ONCE, leader=LeaderConfig(max_sessions=1))) as node:
-        side = await start_http(node)
-        brake = VerdictGate(node)
-        brake.stop(30)
-        async with client_of(side) as client:
+        http = await start_http(node)
+        gate = VerdictGate(node)
+        gate.stop(30)
+        async with client_of(http) as client:
             ask = partial(client.chat.completions.create, model=TARGET, messages=MESSAGES, temperature=0, max_tokens=40)
             async with await ask(stream=True) as stream:
-                await brake.stopped()
+                await gate.stopped()
                 with pytest.raises(
                     openai.InternalServerError, match="1 sessions, which is this leader's limit"
                 ) as full:
                     await ask()
                 assert full.value.status_code == 503 and full.value.response.headers["retry-after"] == "1"
-                brake.go()
+                gate.go()
                 assert "".join([chunk.choices[0].delta.content or "" async for chunk in stream]) == expected_text(40)
 
 
 # ---------------------------------------------------------------- slow clients and oversized requests
 
 
-async def dial(side: HttpSide) -> trio.SocketStream:
-    return await trio.open_tcp_stream("127.0.0.1", int(side.address.rpartition(":")[2]))
+async def dial(http: HttpSide) -> trio.SocketStream:
+    return await trio.open_tcp_stream("127.0.0.1", int(http.address.rpartition(":")[2]))
 
 
 async def rest_of(stream: trio.SocketStream) -> bytes:
@@ -407,16 +407,16 @@ HEAD = b"POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100
 @in_trio
 async def test_stalled_client_blocks_no_others(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_asgi, "BODY_SECONDS", 0.2)
-    async with served(testbed) as (_, side), await dial(side) as halting, client_of(side) as client:
-        await halting.send_all(HEAD)
+    async with served(testbed) as (_, http), await dial(http) as stalled, client_of(http) as client:
+        await stalled.send_all(HEAD)
         assert (await client.completions.create(model=TARGET, prompt="x", max_tokens=3)).usage is not None
-        assert b" 408 " in await halting.receive_some()
+        assert b" 408 " in await stalled.receive_some()
 
 
 @in_trio
 async def test_idle_client_is_disconnected(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "IDLE_SECONDS", 0.2)
-    async with served(testbed) as (_, side), await dial(side) as silent:
+    async with served(testbed) as (_, http), await dial(http) as silent:
         await silent.send_all(HEAD[:20])
         assert await rest_of(silent) == b""
 
@@ -436,20 +436,20 @@ async def test_a_client_that_reads_nothing_does_not_keep_the_node_from_ending(
     head = f"POST /v1/chat/completions HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
     with trio.socket.socket() as sending:
         sending.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_RCVBUF, 4096)
-        async with served(testbed) as (node, side):
-            brake = VerdictGate(node, wait_for_drafts=False)
-            await sending.connect(("127.0.0.1", int(side.address.rpartition(":")[2])))
+        async with served(testbed) as (node, http):
+            gate = VerdictGate(node, wait_for_drafts=False)
+            await sending.connect(("127.0.0.1", int(http.address.rpartition(":")[2])))
             await sending.send(head.encode() + body)
-            await brake.until(lambda: bool(brake.leader.finished))
+            await gate.until(lambda: bool(gate.leader.finished))
             await trio.testing.wait_all_tasks_blocked()
 
 
 @in_trio
 async def test_a_body_has_a_limit(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_asgi, "MAX_BODY", 1000)
-    async with served(testbed) as (_, side):
+    async with served(testbed) as (_, http):
         for length in (b"Content-Length: 1001", b"Transfer-Encoding: chunked", b"Content-Length: " + b"9" * 19):
-            stream = await dial(side)
+            stream = await dial(http)
             await stream.send_all(b"POST /v1/completions HTTP/1.1\r\nHost: localhost\r\n" + length + b"\r\n\r\n")
             if b"chunked" in length:
                 await stream.send_all(b"3e9\r\n" + bytes(1001) + b"\r\n")
@@ -464,8 +464,8 @@ async def test_a_body_has_a_limit(testbed: LiveCluster, monkeypatch: pytest.Monk
 
 @in_trio
 async def test_listen_failure_is_reported(testbed: LiveCluster) -> None:
-    async with served(testbed) as (node, side):
-        port = int(side.address.rpartition(":")[2])
+    async with served(testbed) as (node, http):
+        port = int(http.address.rpartition(":")[2])
         with pytest.raises(ConfigError, match=r"cannot serve HTTP at 127.0.0.1 port \d+"):
             await serve_http(node, HttpOptions(port=port))
     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as node:

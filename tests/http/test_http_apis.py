@@ -40,11 +40,11 @@ async def test_every_client_sees_cluster_loss_mid_response(testbed: LiveCluster)
         leader = await BackgroundNode.start(nursery, testbed.config(Role.LEADER, Role.VERIFIER))
         config = testbed.config(Role.CLIENT, host=None, peers=(str(leader.node.address),))
         async with open_node(config) as node:
-            side = await start_http(node)
+            server = await start_http(node)
             await node.wait_for(Role.LEADER)
-            brake = VerdictGate(leader.node)
-            brake.stop(40)
-            heard: list[Exception] = []
+            gate = VerdictGate(leader.node)
+            gate.stop(40)
+            errors: list[Exception] = []
 
             async def listen(error: type[Exception], create: Any, task_status: Any) -> None:
                 stream = await create(model=TARGET, stream=True)
@@ -54,24 +54,24 @@ async def test_every_client_sees_cluster_loss_mid_response(testbed: LiveCluster)
                         break
                     async for _ in stream:
                         pass
-                heard.append(found.value)
+                errors.append(found.value)
 
             async with (
-                openai.AsyncOpenAI(base_url=side.api, api_key="none", max_retries=0) as second,
-                anthropic.AsyncAnthropic(base_url=side.address, api_key="none", max_retries=0) as third,
+                openai.AsyncOpenAI(base_url=server.api, api_key="none", max_retries=0) as openai_client,
+                anthropic.AsyncAnthropic(base_url=server.address, api_key="none", max_retries=0) as anthropic_client,
                 trio.open_nursery() as listeners,
             ):
-                first = partial(ollama.AsyncClient(host=side.address).chat, options={"num_predict": 900})
+                ollama_chat = partial(ollama.AsyncClient(host=server.address).chat, options={"num_predict": 900})
                 for error, create in (
                     # The first request is paused at token 40, and the others before their first token.
-                    (ollama.ResponseError, partial(first, messages=HELLO)),
-                    (openai.APIError, partial(second.responses.create, input="hello", max_output_tokens=900)),
-                    (anthropic.APIError, partial(third.messages.create, messages=HELLO, max_tokens=900)),
+                    (ollama.ResponseError, partial(ollama_chat, messages=HELLO)),
+                    (openai.APIError, partial(openai_client.responses.create, input="hello", max_output_tokens=900)),
+                    (anthropic.APIError, partial(anthropic_client.messages.create, messages=HELLO, max_tokens=900)),
                 ):
                     await listeners.start(listen, error, create)
                 listeners.start_soon(leader.leave)
-            assert len(heard) == 3
-            brake.go()
+            assert len(errors) == 3
+            gate.go()
 
 
 async def silence() -> AsyncIterator[Item]:
@@ -86,99 +86,99 @@ async def test_silence_is_filled_with_keepalives(testbed: LiveCluster, monkeypat
     expected = expected_text(9, messages=HELLO)
     async with (
         open_node(testbed.config(*AT_ONCE)) as node,
-        openai.AsyncOpenAI(base_url=(side := await start_http(node)).api, api_key="none") as first,
-        anthropic.AsyncAnthropic(base_url=side.address, api_key="none") as second,
+        openai.AsyncOpenAI(base_url=(server := await start_http(node)).api, api_key="none") as openai_client,
+        anthropic.AsyncAnthropic(base_url=server.address, api_key="none") as anthropic_client,
     ):
-        asked: Any = {"input": "hello", "max_output_tokens": 9, "temperature": 0, "instructions": "Be brief."}
-        async with first.responses.stream(model=TARGET, **asked) as events:
+        fields: Any = {"input": "hello", "max_output_tokens": 9, "temperature": 0, "instructions": "Be brief."}
+        async with openai_client.responses.stream(model=TARGET, **fields) as events:
             found = [event async for event in events]
         briefly = expected_text(9, messages=[{"role": "system", "content": "Be brief."}, *HELLO])
         assert "".join(event.delta for event in found if event.type == "response.output_text.delta") == briefly
         assert [event.type for event in found].count("response.in_progress") > 3
         repeating = [event.type for event in found if "Be brief." in event.to_json(warnings=False)]
         assert repeating == ["response.created", "response.in_progress", "response.incomplete"]
-        cold: Any = {"extra_body": {"temperature": 0}}
-        async with second.messages.stream(model=TARGET, messages=HELLO, max_tokens=9, **cold) as stream:
+        greedy: Any = {"extra_body": {"temperature": 0}}
+        async with anthropic_client.messages.stream(model=TARGET, messages=HELLO, max_tokens=9, **greedy) as stream:
             assert await stream.get_final_text() == expected
-        third = ollama.AsyncClient(host=side.address)
+        ollama_client = ollama.AsyncClient(host=server.address)
         options = {"temperature": 0, "num_predict": 9}
-        parts = [part async for part in await third.chat(TARGET, HELLO, stream=True, options=options)]
+        parts = [part async for part in await ollama_client.chat(TARGET, HELLO, stream=True, options=options)]
         assert "".join(part.message.content or "" for part in parts) == expected
-        raw = (await ask(side, "POST", "/v1/messages", {"messages": HELLO, "max_tokens": 9, "stream": True}))[2]
+        raw = (await ask(server, "POST", "/v1/messages", {"messages": HELLO, "max_tokens": 9, "stream": True}))[2]
         assert raw.count('event: ping\ndata: {"type":"ping"}\n\n') > 3
 
 
 @in_trio
 async def test_client_url_variants(testbed: LiveCluster) -> None:
     async with open_node(testbed.config(*AT_ONCE)) as node:
-        side = await start_http(node, api_key="k")
+        server = await start_http(node, api_key="k")
         key = {"X_Api_Key": "k"}
         body = {"messages": HELLO, "max_tokens": 3}
         for path in ("/v1/messages?beta=true", "/v1/v1/messages", "/v1/messages/"):
-            assert (await ask(side, "POST", path, body, **key))[2]["type"] == "message"
-        assert (await ask(side, "GET", "/v1/api/tags", **key))[2]["models"][0]["model"] == TARGET
-        assert (await ask(side, "HEAD", "/"))[0] == 200
-        status, headers, answer = await ask(side, "POST", "/v1/messages", body, Origin="http://localhost:3000")
+            assert (await ask(server, "POST", path, body, **key))[2]["type"] == "message"
+        assert (await ask(server, "GET", "/v1/api/tags", **key))[2]["models"][0]["model"] == TARGET
+        assert (await ask(server, "HEAD", "/"))[0] == 200
+        status, headers, answer = await ask(server, "POST", "/v1/messages", body, Origin="http://localhost:3000")
         assert (status, answer["error"]["type"]) == (401, "authentication_error")
         assert headers["access-control-allow-origin"] == "*"
         for path, error in (("/api/tags", "This server needs"), ("/api/pull", "is not served here")):
-            assert error in (await ask(side, "GET", path))[2]["error"]
-        cold = {"input": "hello", "max_output_tokens": 3, "temperature": 0}
-        _, _, answer = await ask(side, "POST", "/responses", cold, **key)
+            assert error in (await ask(server, "GET", path))[2]["error"]
+        greedy = {"input": "hello", "max_output_tokens": 3, "temperature": 0}
+        _, _, answer = await ask(server, "POST", "/responses", greedy, **key)
         assert answer["output"][0]["content"][0]["text"] == expected_text(3, messages=HELLO)
 
 
-THOUGHT = ["<think>", "Say ", "rain.", "</think>", "\n\n\n", "It ", "rains."]
+REASONING_TOKENS = ["<think>", "Say ", "rain.", "</think>", "\n\n\n", "It ", "rains."]
 
 
 @in_trio
 async def test_reasoning_is_separate_from_text(testbed: LiveCluster, tmp_path: Path) -> None:
     """Reasoning is sent back with the conversation, for templates that use it."""
-    shown = "{% for m in messages %}{{ m.reasoning_content }}</think>{{ m.content }}{% endfor %}{{ '\n' }}"
-    model = write_scripted_model(tmp_path / "thinker", THOUGHT, shown)
-    asked: Any = {"model": "thinker"}
+    template = "{% for m in messages %}{{ m.reasoning_content }}</think>{{ m.content }}{% endfor %}{{ '\n' }}"
+    model = write_scripted_model(tmp_path / "thinker", REASONING_TOKENS, template)
+    fields: Any = {"model": "thinker"}
     async with (
         open_node(testbed.config(*AT_ONCE, target=str(model))) as node,
-        openai.AsyncOpenAI(base_url=(side := await start_http(node)).api, api_key="none") as first,
-        anthropic.AsyncAnthropic(base_url=side.address, api_key="none") as second,
+        openai.AsyncOpenAI(base_url=(server := await start_http(node)).api, api_key="none") as openai_client,
+        anthropic.AsyncAnthropic(base_url=server.address, api_key="none") as anthropic_client,
     ):
-        async with first.responses.stream(input="hello", temperature=0, **asked) as events:
+        async with openai_client.responses.stream(input="hello", temperature=0, **fields) as events:
             found = [event async for event in events]
             streamed = await events.get_final_response()
-        whole = await first.responses.create(input="hello", temperature=0, **asked)
+        whole = await openai_client.responses.create(input="hello", temperature=0, **fields)
         for response in (streamed, whole):
             assert [item.type for item in response.output] == ["reasoning", "message"]
             assert response.output_text == "It rains."
             assert response.output[0].to_dict()["content"] == [{"type": "reasoning_text", "text": "Say rain."}]
         assert "".join(event.delta for event in found if event.type == "response.reasoning_text.delta") == "Say rain."
 
-        cold: Any = {"messages": HELLO, "max_tokens": 99, "extra_body": {"temperature": 0}, **asked}
-        cold["thinking"] = {"type": "adaptive"}
-        async with second.messages.stream(**cold) as stream:
+        greedy: Any = {"messages": HELLO, "max_tokens": 99, "extra_body": {"temperature": 0}, **fields}
+        greedy["thinking"] = {"type": "adaptive"}
+        async with anthropic_client.messages.stream(**greedy) as stream:
             blocks = (await stream.get_final_message()).content
-        for content in (blocks, (await second.messages.create(**cold)).content):
+        for content in (blocks, (await anthropic_client.messages.create(**greedy)).content):
             thought, text = cast(list[Any], content)
             assert thought.type == "thinking" and thought.thinking == "Say rain."
             assert text.type == "text" and text.text == "It rains."
 
-        third = ollama.AsyncClient(host=side.address)
-        answer = (await third.chat("thinker", HELLO, options={"temperature": 0})).message
+        ollama_client = ollama.AsyncClient(host=server.address)
+        answer = (await ollama_client.chat("thinker", HELLO, options={"temperature": 0})).message
         assert (answer.thinking, answer.content) == ("Say rain.", "It rains.")
-        parts = [part async for part in await third.chat("thinker", HELLO, stream=True, options={"temperature": 0})]
+        parts = [part async for part in await ollama_client.chat("thinker", HELLO, stream=True, options={"temperature": 0})]
         assert "".join(part.message.thinking or "" for part in parts) == "Say rain."
         assert "".join(part.message.content or "" for part in parts) == "It rains."
-        chat = await first.chat.completions.create(messages=HELLO, temperature=0, **asked)
+        chat = await openai_client.chat.completions.create(messages=HELLO, temperature=0, **fields)
         message: Any = chat.choices[0].message
         assert (message.reasoning_content, message.content) == ("Say rain.", "It rains.")
         within = {"extra_body": {"reasoning_format": "none"}}
-        chat = await first.chat.completions.create(messages=HELLO, temperature=0, **within, **asked)
+        chat = await openai_client.chat.completions.create(messages=HELLO, temperature=0, **within, **fields)
         assert chat.choices[0].message.content == "<think>\nSay rain.</think>\n\nIt rains."
 
-    back = {"role": "user", "content": "again"}
+    follow_up = {"role": "user", "content": "again"}
     for api, body in (
-        (Responses(), {"input": [*(item.to_dict() for item in whole.output), back]}),
-        (Messages(), {"messages": [{"role": "assistant", "content": [b.to_dict() for b in blocks]}, back]}),
-        (Ollama(), {"messages": [answer.model_dump(), back]}),
+        (Responses(), {"input": [*(item.to_dict() for item in whole.output), follow_up]}),
+        (Messages(), {"messages": [{"role": "assistant", "content": [b.to_dict() for b in blocks]}, follow_up]}),
+        (Ollama(), {"messages": [answer.model_dump(), follow_up]}),
     ):
-        said_before = api.read(body).messages[0]
-        assert (said_before["reasoning_content"], said_before["content"]) == ("Say rain.", "It rains.")
+        previous = api.read(body).messages[0]
+        assert (previous["reasoning_content"], previous["content"]) == ("Say rain.", "It rains.")

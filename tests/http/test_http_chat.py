@@ -30,7 +30,7 @@ ENDED = "document.querySelector('#now > li.answer:last-child:not(.open)')"
 
 
 @pytest.fixture(scope="module")
-def side(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
     home = tmp_path_factory.mktemp("chat")
     model = write_tool_model(home / "parrot", PIECES)
     (model / "generation_config.json").write_text('{"temperature": 0.25, "top_k": 1}')
@@ -47,20 +47,20 @@ def chromium() -> Iterator[Browser]:
 
 
 @pytest.fixture
-def page(side: HttpSide, chromium: Browser) -> Iterator[Browser]:
+def page(server: HttpSide, chromium: Browser) -> Iterator[Browser]:
     """The web UI as a first-time visitor sees it."""
     chromium.size(1280, 800)
     chromium.visit("about:blank")
-    chromium.call("Storage.clearDataForOrigin", origin=side.address, storageTypes="all")
-    chromium.visit(side.page)
+    chromium.call("Storage.clearDataForOrigin", origin=server.address, storageTypes="all")
+    chromium.visit(server.page)
     chromium.until("document.getElementById('model').textContent && document.getElementById('chats').open")
     chromium.js("document.getElementById('settings').open = true")
     chromium.js(GREEDY)
     yield chromium
-    told = [event["params"]["entry"] for event in chromium.events if event["method"] == "Log.entryAdded"]
+    log = [event["params"]["entry"] for event in chromium.events if event["method"] == "Log.entryAdded"]
     # The page itself displays these errors.
-    told = [entry for entry in told if not re.search("/dsdp/(chat|text)", entry.get("url", ""))]
-    assert [entry["text"] for entry in told if entry["level"] in ("warning", "error")] == []
+    log = [entry for entry in log if not re.search("/dsdp/(chat|text)", entry.get("url", ""))]
+    assert [entry["text"] for entry in log if entry["level"] in ("warning", "error")] == []
     assert [event for event in chromium.events if event["method"] == "Runtime.exceptionThrown"] == []
 
 
@@ -99,7 +99,7 @@ def test_response_renders_as_markdown(page: Browser) -> None:
     assert page.js("document.getElementById('talk').matches('.colours')")
 
 
-def built(page: Browser, units: object) -> str:
+def render(page: Browser, units: object) -> str:
     """Return the HTML that the page renders for these units."""
     return page.js(f"""(async () => {{
         const written = new (await import("/page/written.js")).Written((_, text) => text);
@@ -120,31 +120,31 @@ def test_links_show_their_host_and_rendering_never_fails(page: Browser) -> None:
         ("<https://K.example/a> <a@b.example>", "https://K.example/a a@b.example", 2),
         ("1. a\n   ```py f.py\n   b\n   ```", "apy f.pyCopyb\n", 0),
     ):
-        made = built(page, units_of(text))
-        assert (re.sub("<.*?>", "", made), made.count("<a ")) == (shown, links)
-    assert '<span title="x^2"><math' in built(page, units_of("$x^2$"))
+        html = render(page, units_of(text))
+        assert (re.sub("<.*?>", "", html), html.count("<a ")) == (shown, links)
+    assert '<span title="x^2"><math' in render(page, units_of("$x^2$"))
     broken = [[0, None, ["p", "a ", ["em", {"no name": ""}, "b", [3, "c"]], " d"]], [1, None, ["p", "e"]]]
-    assert built(page, broken) == "<p>a bc d</p><p>e</p>"
+    assert render(page, broken) == "<p>a bc d</p><p>e</p>"
 
 
-def test_sampling_follows_the_model_unless_settings_are_saved(page: Browser, side: HttpSide) -> None:
+def test_sampling_follows_the_model_unless_settings_are_saved(page: Browser, server: HttpSide) -> None:
     def sampling_sent():
         page.js("document.getElementById('new-chat').click()")
-        page.js(NOTE_SENT)
+        page.js(RECORD_REQUEST_JS)
         ask(page)
         return page.js("[sent.temperature, sent.top_k, sent.top_p, sent.repeat_penalty, sent.seed]")
 
     click(page, "#settings", "Use recommended sampling")
-    page.visit(side.address)
+    page.visit(server.address)
     page.until("document.getElementById('temperature').value === '0.25'")
     assert sampling_sent() == [0.25, 1, 1, 1, None]
     page.js("""localStorage.setItem("dsdp.settings", '{"seed": "3"}')""")  # as 0.5.0 saved it
-    page.visit(side.address)
+    page.visit(server.address)
     page.until(ENDED)
     assert sampling_sent() == [0, None, None, None, 3]
 
 
-def test_a_chat_and_settings_survive_a_reload(page: Browser, side: HttpSide) -> None:
+def test_a_chat_and_settings_survive_a_reload(page: Browser, server: HttpSide) -> None:
     page.js("document.getElementById('temperature').select()")
     page.type("#temperature", "0.5")
     page.type("#system", "Be brief.")
@@ -152,7 +152,7 @@ def test_a_chat_and_settings_survive_a_reload(page: Browser, side: HttpSide) -> 
     sampler |= {"repeat_penalty": 1.01, "frequency_penalty": 0.1, "presence_penalty": -0.1}
     for name, value in sampler.items():
         page.type(f"#{name}", str(value))
-    page.js(NOTE_SENT)
+    page.js(RECORD_REQUEST_JS)
     page.type("#longest", "1e")  # which the browser reads as an empty field
     page.type("#question", "How do I sort?")
     page.press("Enter")
@@ -161,7 +161,7 @@ def test_a_chat_and_settings_survive_a_reload(page: Browser, side: HttpSide) -> 
     ask(page, "")
     assert sampler.items() <= page.js("sent").items() and texts(page, ".answer .fault") == []
     shown = texts(page, ".text")
-    page.visit(side.address)
+    page.visit(server.address)
     page.until("document.querySelector('.answer .code-keyword')")
     assert texts(page, ".text") == shown and texts(page, ".question > p") == ["How do I sort?"]
     assert page.js("[document.getElementById('temperature').value, document.getElementById('system').value]") == [
@@ -209,7 +209,7 @@ def test_messages_can_branch(page: Browser) -> None:
 
 
 def test_reasoning_settings_are_sent(page: Browser) -> None:
-    page.js(NOTE_SENT)
+    page.js(RECORD_REQUEST_JS)
     page.type("#reasoning_budget", "5")
     for mode, expected in (("", (None, 5)), ("on", (True, 5)), ("off", (False, 0))):
         page.js(f"document.getElementById('reasoning').value = {mode!r}; window.sent = null")
@@ -230,7 +230,7 @@ def test_truncated_response_can_continue(page: Browser) -> None:
     assert texts(page, ".text a") == ["the guide (docs.python.org)", "a cat (example.org)"]
 
 
-def test_chat_continues_past_the_context_limit(page: Browser, side: HttpSide) -> None:
+def test_chat_continues_past_the_context_limit(page: Browser, server: HttpSide) -> None:
     def used() -> int:
         return int(texts(page, "#full-text")[0].removesuffix(f" of {CONTEXT_LENGTH:,} tokens").replace(",", ""))
 
@@ -253,7 +253,7 @@ def test_chat_continues_past_the_context_limit(page: Browser, side: HttpSide) ->
         and CONTEXT_LENGTH / 2 + 30 < used() < CONTEXT_LENGTH / 2 + 100
     )
     # The choice is saved, so the chat does not ask again.
-    page.visit(side.address)
+    page.visit(server.address)
     page.until("document.querySelector('.left-out')")
     assert texts(page, ".left-out > p") == [f"One {half}"] and len(texts(page, ".left-out")) == 2
     ask(page, f"Three {half}")
@@ -265,7 +265,7 @@ def test_chat_continues_past_the_context_limit(page: Browser, side: HttpSide) ->
     assert len(texts(page, ".question")) == 5
 
 
-def give(page: Browser, how: str, files: dict[str, str]) -> None:
+def attach_files(page: Browser, how: str, files: dict[str, str]) -> None:
     """Attach files by "drop", "paste" or "change". ``files`` maps names to JavaScript expressions for the content."""
     page.js(f"""(() => {{
         const given = new DataTransfer(), how = {how!r};
@@ -277,7 +277,7 @@ def give(page: Browser, how: str, files: dict[str, str]) -> None:
     }})()""")
 
 
-def bring(page: Browser, text: str) -> None:
+def import_chats(page: Browser, text: str) -> None:
     """Import a file."""
     page.js(f"""(() => {{
         const files = new DataTransfer();
@@ -288,14 +288,14 @@ def bring(page: Browser, text: str) -> None:
     }})()""")
 
 
-NOTE_SENT = """window.plain = fetch;
+RECORD_REQUEST_JS = """window.plain = fetch;
     window.fetch = (path, how) => (path === "/dsdp/chat" && (window.sent = JSON.parse(how.body)), plain(path, how))"""
 """Records the latest chat request in ``window.sent``."""
 
 
 def test_a_file_that_exceeds_the_context_gets_a_warning(page: Browser) -> None:
     context = page.js("import('/page/models.js').then(({ contextLength }) => contextLength())")
-    give(page, "drop", {"fits.txt": f"'a'.repeat({context})", "long.txt": f"'a'.repeat({5 * context})"})
+    attach_files(page, "drop", {"fits.txt": f"'a'.repeat({context})", "long.txt": f"'a'.repeat({5 * context})"})
     page.until("document.querySelectorAll('#attached .file').length === 2")
     (warning,) = texts(page, "#attach-news p")
     assert warning.startswith("With long.txt") and f"context of {context:,} tokens" in warning
@@ -313,21 +313,21 @@ def test_errors_of_a_proxy_and_commands_in_errors_are_readable(page: Browser) ->
     assert texts(page, "#now .fault") == ["Run dsdp <b>up first."] and texts(page, ".fault code") == ["dsdp <b>up"]
 
 
-def test_chats_move_to_another_browser_with_their_files(page: Browser, side: HttpSide) -> None:
-    page.js(NOTE_SENT)
-    give(page, "drop", {"<b>.md": repr("```\r\n<img src=x>\r\n"), "a.png": "new Uint8Array([137, 80, 0, 0])"})
+def test_chats_move_to_another_browser_with_their_files(page: Browser, server: HttpSide) -> None:
+    page.js(RECORD_REQUEST_JS)
+    attach_files(page, "drop", {"<b>.md": repr("```\r\n<img src=x>\r\n"), "a.png": "new Uint8Array([137, 80, 0, 0])"})
     page.until("document.querySelector('#attach-news p')")
     assert texts(page, "#attach-news p")[0].startswith("a.png was not attached. This is not a text file")
-    give(page, "paste", {"wide.txt": "new Uint8Array([255, 254, 252, 0])", "long.txt": "'a'.repeat(2e6)"})
+    attach_files(page, "paste", {"wide.txt": "new Uint8Array([255, 254, 252, 0])", "long.txt": "'a'.repeat(2e6)"})
     page.until("document.querySelector('#attach-news p')?.textContent.includes('2 MB per message')")
-    give(page, "change", {"wrong.txt": "'no'"})
+    attach_files(page, "change", {"wrong.txt": "'no'"})
     page.until("document.querySelectorAll('#attached .file').length === 3")
     page.js("document.querySelector('[aria-label=\"Remove wrong.txt\"]').click()")
     ask(page)
     sent = "File <b>.md:\n````\n```\n<img src=x>\n````\n\nFile wide.txt:\n```\nü\n```\n\nHow do I sort?"
     assert page.js("sent.messages") == [{"role": "user", "content": sent}] and texts(page, "#attached .file") == []
     # A body that the server rejects unread is not resent either, and its file can be removed.
-    give(page, "drop", {"commas.csv": "','.repeat(3e5)"})
+    attach_files(page, "drop", {"commas.csv": "','.repeat(3e5)"})
     page.until("document.querySelector('#attach-news p')")
     ask(page, "And this?")
     page.until("document.querySelector('.offer')?.textContent.includes('not sent with later')")
@@ -343,9 +343,9 @@ def test_chats_move_to_another_browser_with_their_files(page: Browser, side: Htt
     written = page.js("window.written")
     assert json.loads(written)["chats"][0]["title"] == "How do I sort?"
     page.js("indexedDB.deleteDatabase('dsdp'); sessionStorage.clear()")
-    page.visit(side.address)
+    page.visit(server.address)
     assert texts(page, "#chat-list .name") == []
-    bring(page, written)
+    import_chats(page, written)
     page.until("document.getElementById('chats-news').textContent === 'Imported 1 of 1 chats.'")
     assert texts(page, "#chat-list .name span") == ["How do I sort?"]
     page.js("document.querySelector('#chat-list .name').click()")
@@ -358,11 +358,11 @@ def test_chats_move_to_another_browser_with_their_files(page: Browser, side: Htt
         ("[]", "not a DSDP chat export"),
         (written.replace('"name"', '"named"'), "chat 1 is damaged"),
     ):
-        bring(page, text)
+        import_chats(page, text)
         page.until(f"document.getElementById('chats-news').textContent.includes({why!r})")
 
 
-PUT = """(async ({ localStorage: items, indexedDB: database }) => {
+LOAD_STORAGE_JS = """(async ({ localStorage: items, indexedDB: database }) => {
     Object.assign(localStorage, items);
     await new Promise((done) => (indexedDB.deleteDatabase("dsdp").onsuccess = done));
     if (!database) return;
@@ -379,7 +379,7 @@ PUT = """(async ({ localStorage: items, indexedDB: database }) => {
 """Loads a sample into the browser's storage."""
 
 
-def opens_whole(page: Browser, chats: list[Any]) -> None:
+def check_chats_intact(page: Browser, chats: list[Any]) -> None:
     """Open each chat, and assert that it keeps all its messages and their drafter attribution."""
     page.until(f"document.querySelectorAll('#chat-list .name').length === {len(chats)}")
     for chat in chats:
@@ -393,13 +393,13 @@ def opens_whole(page: Browser, chats: list[Any]) -> None:
             re.findall(r"\w{3,}", " ".join(texts(page, "#now .text :is(p, li)")))
         )
         assert bool(texts(page, "#now .text [class^=who-]")) == any(who for _, who in runs)
-        kept = page.js(f"import('/page/store.js').then(({{ find }}) => find({json.dumps(chat['id'])}))")
-        assert len(kept["messages"]) == len(chat["messages"])
-        for now, then in zip(kept["messages"], chat["messages"]):
+        stored = page.js(f"import('/page/store.js').then(({{ find }}) => find({json.dumps(chat['id'])}))")
+        assert len(stored["messages"]) == len(chat["messages"])
+        for now, then in zip(stored["messages"], chat["messages"]):
             assert {**then, "answer": None}.items() <= {**now, "answer": None}.items()
 
 
-def test_chats_stored_by_released_versions_load(page: Browser, side: HttpSide) -> None:
+def test_chats_stored_by_released_versions_load(page: Browser, server: HttpSide) -> None:
     """Those releases wrote the samples. The second has an unfinished response that no node still has."""
     old, stored, exported = (
         (RELEASED / f"page-{name}.json").read_text("utf-8") for name in ("0.2.0", "0.3.0", "export-0.3.0")
@@ -407,18 +407,18 @@ def test_chats_stored_by_released_versions_load(page: Browser, side: HttpSide) -
     chats = json.loads(exported)["chats"]
 
     def put(sample: str) -> None:
-        page.visit(f"{side.address}/page/icon.svg")  # a URL that runs no page script
-        page.js(f"{PUT}({sample})")
-        page.visit(side.address)
+        page.visit(f"{server.address}/page/icon.svg")  # a URL that runs no page script
+        page.js(f"{LOAD_STORAGE_JS}({sample})")
+        page.visit(server.address)
 
     put(old)
-    opens_whole(page, json.loads(json.loads(old)["localStorage"]["dsdp.chats"]))
+    check_chats_intact(page, json.loads(json.loads(old)["localStorage"]["dsdp.chats"]))
     put(stored)
-    opens_whole(page, chats)
+    check_chats_intact(page, chats)
     assert page.js("document.getElementById('system').value") == "Be brief."
     put("{}")
-    bring(page, exported)
-    opens_whole(page, chats)
+    import_chats(page, exported)
+    check_chats_intact(page, chats)
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from reference_nodes.http._asgi import Sender, while_connected
 from reference_nodes.http.connection import Connection
 from reference_nodes.http.server import SendTimeoutStream
 
-ASK = b"POST /v1/x%20y?z=1 HTTP/1.1\r\nHost: h\r\nContent-Length: 2\r\n\r\nhi"
+POST = b"POST /v1/x%20y?z=1 HTTP/1.1\r\nHost: h\r\nContent-Length: 2\r\n\r\nhi"
 GET = b"GET /v1 HTTP/1.1\r\nHost: h\r\n\r\n"
 Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 
@@ -31,30 +31,30 @@ async def echo(scope: Scope, receive: Receive, send: Send) -> None:
     await Sender(send).whole({"method": scope["method"], "path": scope["path"], "body": body.decode()})
 
 
-async def deaf(scope: Scope, receive: Receive, send: Send) -> None:
+async def ignore_body(scope: Scope, receive: Receive, send: Send) -> None:
     """Respond without reading the request body."""
     await Sender(send).whole({})
 
 
-def talk(app: Application, client: Callable[[Any], Awaitable[None]], *, narrow: bool = False, idle: float = 75) -> None:
-    """Run a client against the application. With ``narrow``, each send blocks until the peer reads it."""
+def run_client(app: Application, client: Callable[[Any], Awaitable[None]], *, lockstep: bool = False, idle: float = 75) -> None:
+    """Run a client against the application. With ``lockstep``, each send blocks until the peer reads it."""
 
     async def main() -> None:
-        pair = trio.testing.lockstep_stream_pair() if narrow else trio.testing.memory_stream_pair()
-        here, there = pair
+        pair = trio.testing.lockstep_stream_pair() if lockstep else trio.testing.memory_stream_pair()
+        client_end, server_end = pair
         with trio.fail_after(7200):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(Connection(app, SendTimeoutStream(there), idle).run)
-                await client(here)
+                nursery.start_soon(Connection(app, SendTimeoutStream(server_end), idle).run)
+                await client(client_end)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-async def rest(stream: Any) -> bytes:
+async def read_to_eof(stream: Any) -> bytes:
     return b"".join([part async for part in stream])
 
 
-async def answer(stream: Any) -> tuple[int, dict[str, str], Any]:
+async def read_response(stream: Any) -> tuple[int, dict[str, str], Any]:
     """One whole response: status, headers, its JSON."""
     data = b""
     while b"\r\n\r\n" not in data:
@@ -70,45 +70,45 @@ async def answer(stream: Any) -> tuple[int, dict[str, str], Any]:
 
 def test_requests_one_after_another_and_two_at_once() -> None:
     async def client(stream: Any) -> None:
-        await stream.send_all(ASK)
-        status, headers, found = await answer(stream)
+        await stream.send_all(POST)
+        status, headers, found = await read_response(stream)
         assert (status, found) == (200, {"method": "POST", "path": "/v1/x y", "body": "hi"})
         assert headers["date"].endswith("gmt") and "connection" not in headers
-        await stream.send_all(ASK + GET)
-        assert [(await answer(stream))[2]["method"] for _ in range(2)] == ["POST", "GET"]
+        await stream.send_all(POST + GET)
+        assert [(await read_response(stream))[2]["method"] for _ in range(2)] == ["POST", "GET"]
         await stream.send_all(b"GET http://h/v1?a HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n")
-        assert (await answer(stream))[2]["path"] == "/v1"
-        assert await rest(stream) == b""
+        assert (await read_response(stream))[2]["path"] == "/v1"
+        assert await read_to_eof(stream) == b""
 
-    talk(echo, client)
+    run_client(echo, client)
 
 
-@pytest.mark.parametrize("asked", [b"", GET])
-def test_idle_connection_is_closed(asked: bytes) -> None:
+@pytest.mark.parametrize("request", [b"", GET])
+def test_idle_connection_is_closed(request: bytes) -> None:
     async def client(stream: Any) -> None:
-        if asked:
-            await stream.send_all(asked)
-            await answer(stream)
+        if request:
+            await stream.send_all(request)
+            await read_response(stream)
         begin = trio.current_time()
-        assert await rest(stream) == b""
+        assert await read_to_eof(stream) == b""
         assert trio.current_time() - begin == pytest.approx(75)
 
     async def watched(scope: Scope, receive: Receive, send: Send) -> None:
         await while_connected(receive, lambda: Sender(send).whole({}))
 
-    talk(watched, client)
+    run_client(watched, client)
 
 
-@pytest.mark.parametrize("asked", [b"", GET])
-def test_disconnect_is_detected_immediately(asked: bytes) -> None:
+@pytest.mark.parametrize("request", [b"", GET])
+def test_disconnect_is_detected_immediately(request: bytes) -> None:
     async def main() -> None:
-        here, there = trio.testing.memory_stream_pair()
+        client_end, server_end = trio.testing.memory_stream_pair()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(Connection(echo, SendTimeoutStream(there), 75).run)
-            if asked:
-                await here.send_all(asked)
-                await answer(here)
-            await here.aclose()
+            nursery.start_soon(Connection(echo, SendTimeoutStream(server_end), 75).run)
+            if request:
+                await client_end.send_all(request)
+                await read_response(client_end)
+            await client_end.aclose()
         assert trio.current_time() == begin
 
     clock = trio.testing.MockClock(autojump_threshold=0)
@@ -130,7 +130,7 @@ def test_a_client_that_hangs_up_ends_the_work_for_it() -> None:
         await trio.sleep(5)
         await stream.aclose()
 
-    talk(slow, client)
+    run_client(slow, client)
     assert len(ended) == 1
 
 
@@ -148,40 +148,40 @@ def test_a_reader_that_paused_for_too_long_gets_to_an_end() -> None:
         await stream.send_all(GET)
         await stream.receive_some()
         await trio.sleep(31)
-        assert not (await rest(stream)).endswith(b"0\r\n\r\n"), "the response must end without a final chunk"
+        assert not (await read_to_eof(stream)).endswith(b"0\r\n\r\n"), "the response must end without a final chunk"
 
-    talk(stream_on, client, narrow=True)
+    run_client(stream_on, client, lockstep=True)
 
 
 def test_unread_body_does_not_block_the_response() -> None:
     async def client(stream: Any) -> None:
         await stream.send_all(b"POST / HTTP/1.1\r\nHost: h\r\nContent-Length: 100000\r\n\r\n" + bytes(9000))
-        status, headers, _ = await answer(stream)
+        status, headers, _ = await read_response(stream)
         assert (status, headers["connection"]) == (200, "close")
         await stream.send_all(bytes(9000))
-        assert await rest(stream) == b""
+        assert await read_to_eof(stream) == b""
 
-    talk(deaf, client)
+    run_client(ignore_body, client)
 
 
 def test_expect_100_continue() -> None:
     async def client(stream: Any) -> None:
-        await stream.send_all(ASK.replace(b"\r\nContent", b"\r\nExpect: 100-continue\r\nContent")[:-2])
+        await stream.send_all(POST.replace(b"\r\nContent", b"\r\nExpect: 100-continue\r\nContent")[:-2])
         assert (await stream.receive_some()).startswith(b"HTTP/1.1 100 ")
         await stream.send_all(b"hi")
-        assert (await answer(stream))[2]["body"] == "hi"
+        assert (await read_response(stream))[2]["body"] == "hi"
 
-    talk(echo, client)
+    run_client(echo, client)
 
 
 def test_head_response_has_no_body() -> None:
     async def client(stream: Any) -> None:
         await stream.send_all(b"HEAD /v1 HTTP/1.1\r\nHost: h\r\n\r\n")
         await stream.send_eof()
-        data = await rest(stream)
+        data = await read_to_eof(stream)
         assert data.startswith(b"HTTP/1.1 200 ") and data.endswith(b"\r\n\r\n")
 
-    talk(echo, client)
+    run_client(echo, client)
 
 
 @pytest.mark.parametrize(
@@ -200,12 +200,12 @@ def test_head_response_has_no_body() -> None:
 def test_malformed_http_is_rejected(sent: bytes, status: int) -> None:
     async def client(stream: Any) -> None:
         await stream.send_all(sent)
-        found, _, body = await answer(stream)
+        found, _, body = await read_response(stream)
         assert found == status and (status == 200 or body["error"]["message"])
         await stream.send_eof()
-        assert await rest(stream) == b""
+        assert await read_to_eof(stream) == b""
 
-    talk(echo, client)
+    run_client(echo, client)
 
 
 def test_a_bug_in_the_application_ends_its_request_alone(caplog: pytest.LogCaptureFixture) -> None:
@@ -214,9 +214,9 @@ def test_a_bug_in_the_application_ends_its_request_alone(caplog: pytest.LogCaptu
 
     async def client(stream: Any) -> None:
         await stream.send_all(GET)
-        assert (await answer(stream))[0] == 500
+        assert (await read_response(stream))[0] == 500
 
-    talk(broken, client)
+    run_client(broken, client)
     assert "internal error while" in caplog.text
 
 
@@ -229,6 +229,6 @@ def test_aborted_response_has_no_final_chunk(caplog: pytest.LogCaptureFixture) -
 
     async def client(stream: Any) -> None:
         await stream.send_all(GET)
-        assert (await rest(stream)).endswith(b"half\r\n")
+        assert (await read_to_eof(stream)).endswith(b"half\r\n")
 
-    talk(broken, client)
+    run_client(broken, client)

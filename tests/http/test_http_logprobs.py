@@ -34,8 +34,8 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def client(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[openai.OpenAI]:
-    with http_server(tmp_path_factory.mktemp("home"), str(model)) as side:
-        yield openai.OpenAI(base_url=side.api, api_key="none", max_retries=0, timeout=60)
+    with http_server(tmp_path_factory.mktemp("home"), str(model)) as server:
+        yield openai.OpenAI(base_url=server.api, api_key="none", max_retries=0, timeout=60)
 
 
 def log_softmax(row: np.ndarray) -> np.ndarray:
@@ -45,26 +45,26 @@ def log_softmax(row: np.ndarray) -> np.ndarray:
 
 def test_logprobs_match_target_logits(client: openai.OpenAI, model: Path) -> None:
     name = client.models.list().data[0].id
-    ask: Any = {**COMMON, "model": name, "messages": MESSAGES, "logprobs": True, "top_logprobs": 5}
-    choice = client.chat.completions.create(**ask).choices[0]
+    request: Any = {**COMMON, "model": name, "messages": MESSAGES, "logprobs": True, "top_logprobs": 5}
+    choice = client.chat.completions.create(**request).choices[0]
     assert choice.logprobs is not None and choice.logprobs.content
     vocabulary = Vocabulary(str(model))
     target = load_target(vocabulary.files)
-    spelled = [vocabulary.bytes_of(token) for token in range(vocabulary.size)]
+    token_bytes = [vocabulary.bytes_of(token) for token in range(vocabulary.size)]
     text = vocabulary.encode_chat(MESSAGES)
-    for said in choice.logprobs.content:
+    for entry in choice.logprobs.content:
         exact = log_softmax(target.score([TreeRequest("s", text)])[0].row(0))
         order = np.argsort(-exact, kind="stable")[:5]
-        assert said.bytes is not None and said.token == bytes(said.bytes).decode(errors="replace")
-        text.append(spelled.index(bytes(said.bytes)))
-        assert said.logprob == pytest.approx(exact[text[-1]], abs=2e-4)
-        assert [one.logprob for one in said.top_logprobs] == pytest.approx(exact[order], abs=2e-4)
-        assert [bytes(one.bytes or ()) for one in said.top_logprobs] == [spelled[token] for token in order]
+        assert entry.bytes is not None and entry.token == bytes(entry.bytes).decode(errors="replace")
+        text.append(token_bytes.index(bytes(entry.bytes)))
+        assert entry.logprob == pytest.approx(exact[text[-1]], abs=2e-4)
+        assert [one.logprob for one in entry.top_logprobs] == pytest.approx(exact[order], abs=2e-4)
+        assert [bytes(one.bytes or ()) for one in entry.top_logprobs] == [token_bytes[token] for token in order]
     assert len(choice.logprobs.content) > 15
 
     streamed: list[Any] = []
     words = []
-    for chunk in client.chat.completions.create(**ask, stream=True):
+    for chunk in client.chat.completions.create(**request, stream=True):
         (part,) = chunk.choices
         if part.delta.content:
             assert part.logprobs is not None
@@ -75,8 +75,8 @@ def test_logprobs_match_target_logits(client: openai.OpenAI, model: Path) -> Non
 
 def test_completions_return_logprobs(client: openai.OpenAI) -> None:
     name = client.models.list().data[0].id
-    ask: Any = {**COMMON, "model": name, "prompt": "Say anything."}
-    choice = client.completions.create(**ask, logprobs=2).choices[0]
+    request: Any = {**COMMON, "model": name, "prompt": "Say anything."}
+    choice = client.completions.create(**request, logprobs=2).choices[0]
     found = choice.logprobs
     assert found is not None and found.tokens and found.token_logprobs and found.top_logprobs and found.text_offset
     assert len(found.tokens) == len(found.token_logprobs) == len(found.top_logprobs) == len(found.text_offset)
@@ -84,17 +84,17 @@ def test_completions_return_logprobs(client: openai.OpenAI) -> None:
         assert top[token] == logprob and 2 <= len(top) <= 3
     for (token, begin), (_, end) in pairwise(zip(found.tokens, found.text_offset)):
         assert token.startswith("bytes:") or choice.text[begin:end] in ("", token) or "\ufffd" in choice.text[begin:end]
-    bare = client.completions.create(**ask, logprobs=0).choices[0].logprobs
+    bare = client.completions.create(**request, logprobs=0).choices[0].logprobs
     assert bare is not None and bare.token_logprobs == found.token_logprobs and bare.top_logprobs is None
-    assert client.completions.create(**ask).choices[0].logprobs is None
-    both = client.completions.create(**ask, logprobs=2, n=2).choices
+    assert client.completions.create(**request).choices[0].logprobs is None
+    both = client.completions.create(**request, logprobs=2, n=2).choices
     assert both[0].logprobs == found != both[1].logprobs
 
 
 def test_unavailable_logprobs_are_rejected(client: openai.OpenAI) -> None:
-    ask: Any = {**COMMON, "model": client.models.list().data[0].id, "messages": MESSAGES, "logprobs": True}
+    request: Any = {**COMMON, "model": client.models.list().data[0].id, "messages": MESSAGES, "logprobs": True}
     with pytest.raises(openai.BadRequestError) as caught:
-        client.chat.completions.create(**ask, extra_body={"commit": "quorum"})
+        client.chat.completions.create(**request, extra_body={"commit": "quorum"})
     assert caught.value.param == "logprobs"
 
 
@@ -146,7 +146,7 @@ def test_stop_string_tokens_get_no_text_offset() -> None:
         def finish(self) -> str:
             return ""
 
-    pieces = OutputDecoder(Letters(), ["--"])
-    assert [text for text, _ in pieces.push([0, 9, 2])] == ["a"] and pieces.places == [0]
-    assert [text for text, _ in pieces.push([1])] == ["-", "b"] and pieces.places == [0, 1, 1, 2]
-    assert pieces.push([2, 2, 0]) == pieces.finish() == [] and len(pieces.places) == 4
+    decoder = OutputDecoder(Letters(), ["--"])
+    assert [text for text, _ in decoder.push([0, 9, 2])] == ["a"] and decoder.places == [0]
+    assert [text for text, _ in decoder.push([1])] == ["-", "b"] and decoder.places == [0, 1, 1, 2]
+    assert decoder.push([2, 2, 0]) == decoder.finish() == [] and len(decoder.places) == 4

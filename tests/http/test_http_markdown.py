@@ -48,39 +48,39 @@ See [x][1] and *more* &amp; \\*this\\*, and \\(x^2\\) below $y$.
 """
 
 
-def shown(unit: object) -> str:
+def visible_text(unit: object) -> str:
     """Return the visible text of a tree."""
     if isinstance(unit, str):
         return unit
     assert isinstance(unit, list)
     if isinstance(unit[0], int):
         return str(unit[1])
-    return "".join(shown(child) for child in unit[1:] if not isinstance(child, dict))
+    return "".join(visible_text(child) for child in unit[1:] if not isinstance(child, dict))
 
 
 def write(text: str, size: int) -> tuple[IncrementalMarkdown, list[Unit]]:
     """Feed the text in chunks. Return the parser, and the units of a page that applied only its updates."""
-    growing, page = IncrementalMarkdown(), list[Unit]()
+    parser, page = IncrementalMarkdown(), list[Unit]()
     for begin in range(0, len(text), size):
-        changed = growing.push(text[begin : begin + size])
+        changed = parser.push(text[begin : begin + size])
         if changed is not None:
-            page[changed:] = growing.units[changed:]
-        assert page == growing.units
-    return growing, page
+            page[changed:] = parser.units[changed:]
+        assert page == parser.units
+    return parser, page
 
 
-def end(growing: IncrementalMarkdown, page: list[Unit]) -> list[Unit]:
-    changed = growing.finish()
+def end(parser: IncrementalMarkdown, page: list[Unit]) -> list[Unit]:
+    changed = parser.finish()
     if changed is not None:
-        page[changed:] = growing.units[changed:]
+        page[changed:] = parser.units[changed:]
     return page
 
 
 @pytest.mark.parametrize("size", [1, 3, 8, 5000])
 def test_incremental_parse_matches_full_parse(size: int) -> None:
-    growing, page = write(TEXT, size)
+    parser, page = write(TEXT, size)
     before = len(page)
-    assert end(growing, page) == units_of(TEXT)
+    assert end(parser, page) == units_of(TEXT)
     assert len(page) == before  # only the URL at the end was unknown
 
 
@@ -111,17 +111,17 @@ def test_text_spans_keep_their_offsets() -> None:
 )
 def test_cost_per_word_is_independent_of_length(name: str, line: str, head: str) -> None:
     """The update for each chunk has a bounded size, for any kind of content."""
-    growing, sizes = IncrementalMarkdown(), []
-    growing.push(head)
+    parser, sizes = IncrementalMarkdown(), []
+    parser.push(head)
     for _ in range(4_000 // len(line)):
         for half in (line[:10], line[10:]):
-            changed = growing.push(half)
-            sizes.append(len(json.dumps(growing.units[changed:])) if changed is not None else 0)
+            changed = parser.push(half)
+            sizes.append(len(json.dumps(parser.units[changed:])) if changed is not None else 0)
     early, late = max(sizes[:100]), max(sizes[-100:])
     assert late <= 1.3 * early and late < 30 * LONG
-    whole = "".join(shown(node) for _, _, node in growing.units)
-    growing.finish()
-    assert "".join(shown(node) for _, _, node in growing.units) == whole.rstrip(" ")
+    whole = "".join(visible_text(node) for _, _, node in parser.units)
+    parser.finish()
+    assert "".join(visible_text(node) for _, _, node in parser.units) == whole.rstrip(" ")
 
 
 def test_text_is_escaped_and_only_web_links_are_allowed() -> None:
@@ -129,10 +129,10 @@ def test_text_is_escaped_and_only_web_links_are_allowed() -> None:
         "<b onclick=x>hey</b> ![cat](https://example.org/cat.png) [a](javascript:alert(1)) [b](data:text/html,x) "
         "[c](/here) <https://example.org>\n\n<script>x</script>\n"
     )
-    told = json.dumps(units_of(text))
-    tags = {part.split('"')[1] for part in told.split("[") if part.startswith('"')}
-    assert tags <= {"p", "a", "span"} and "<script>x</script>" in told
-    assert told.count('"href"') == 2 and "<b onclick=x>hey</b>" in told
+    encoded = json.dumps(units_of(text))
+    tags = {part.split('"')[1] for part in encoded.split("[") if part.startswith('"')}
+    assert tags <= {"p", "a", "span"} and "<script>x</script>" in encoded
+    assert encoded.count('"href"') == 2 and "<b onclick=x>hey</b>" in encoded
 
 
 def formulas(text: str) -> list[str]:
@@ -181,7 +181,7 @@ def test_formulas_are_typeset_however_models_write_them() -> None:
 )
 def test_dollars_and_brackets_of_other_kinds_are_text(text: str) -> None:
     assert formulas(text) == []
-    assert "".join(shown(node) for _, _, node in units_of(text)).replace("\n", "") == re.sub(
+    assert "".join(visible_text(node) for _, _, node in units_of(text)).replace("\n", "") == re.sub(
         r"\\|[`\n]|^ {4}", "", text
     )
 
@@ -191,9 +191,9 @@ def test_dollars_and_brackets_of_other_kinds_are_text(text: str) -> None:
 )
 def test_a_formula_that_cannot_be_read_stays_visible(latex: str) -> None:
     assert formulas(f"\\({latex}\\)") == []
-    assert latex.lstrip("\\") in "".join(shown(node) for _, _, node in units_of(f"\\({latex}\\)"))
+    assert latex.lstrip("\\") in "".join(visible_text(node) for _, _, node in units_of(f"\\({latex}\\)"))
 
 
 def test_formulas_cannot_inject_links_or_styles() -> None:
-    told = json.dumps(units_of(r"$\href{javascript:alert(1)}{x} \style{a:url(//b)}{y} \class{c}{z}$"))
-    assert not any(word in told for word in ("href", "javascript", "style", "url", "class")) or "code" in told
+    encoded = json.dumps(units_of(r"$\href{javascript:alert(1)}{x} \style{a:url(//b)}{y} \class{c}{z}$"))
+    assert not any(word in encoded for word in ("href", "javascript", "style", "url", "class")) or "code" in encoded

@@ -22,25 +22,25 @@ WEATHER: Any = {
     "description": "of a city",
     "input_schema": {"type": "object", "properties": {"city": {"type": "string"}}},
 }
-ASKED: Any = {"model": "parrot", "max_tokens": 99, "messages": [HELLO], "extra_body": {"temperature": 0}}
+REQUEST: Any = {"model": "parrot", "max_tokens": 99, "messages": [HELLO], "extra_body": {"temperature": 0}}
 BILLING = {"type": "text", "text": "x-anthropic-billing-header: cc_version=2.1.3; cch=a1b2c;"}
 
 
 @pytest.fixture(scope="module")
-def side(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
     home = tmp_path_factory.mktemp("messages")
     with http_server(home / "testbed", str(write_tool_model(home / "parrot", PIECES)), api_key="k") as side:
         yield side
 
 
 @pytest.fixture(scope="module")
-def client(side: HttpSide) -> Iterator[anthropic.Anthropic]:
-    with anthropic.Anthropic(base_url=side.address, api_key="k", max_retries=0, timeout=60) as client:
+def client(server: HttpSide) -> Iterator[anthropic.Anthropic]:
+    with anthropic.Anthropic(base_url=server.address, api_key="k", max_retries=0, timeout=60) as client:
         yield client
 
 
 def create(client: anthropic.Anthropic, **more: Any) -> anthropic.types.Message:
-    return client.messages.create(**ASKED | more)
+    return client.messages.create(**REQUEST | more)
 
 
 def test_non_streaming_response(client: anthropic.Anthropic) -> None:
@@ -55,48 +55,48 @@ def test_non_streaming_response(client: anthropic.Anthropic) -> None:
 
 def test_tool_call_round_trip(client: anthropic.Anthropic) -> None:
     answer = create(client, tools=[WEATHER], tool_choice={"type": "auto"})
-    said, use = answer.content
-    assert said.type == "text" and said.text == "I look now."
+    reply, use = answer.content
+    assert reply.type == "text" and reply.text == "I look now."
     assert use.type == "tool_use" and (use.name, use.input) == ("weather", {"city": "Oslo"})
     assert answer.stop_reason == "tool_use"
     result: Any = {"type": "tool_result", "tool_use_id": use.id, "content": [{"type": "text", "text": "rain"}]}
-    talk: Any = [HELLO, {"role": "assistant", "content": answer.content}, {"role": "user", "content": [result]}]
-    assert create(client, messages=talk, tools=[WEATHER]).stop_reason == "tool_use"
+    history: Any = [HELLO, {"role": "assistant", "content": answer.content}, {"role": "user", "content": [result]}]
+    assert create(client, messages=history, tools=[WEATHER]).stop_reason == "tool_use"
 
 
-def test_tools_that_run_by_themselves(client: anthropic.Anthropic) -> None:
+def test_sdk_tool_runner(client: anthropic.Anthropic) -> None:
     """The client tries server-side conversation state, and sends the full history on learning that there is none."""
-    asked = []
+    cities = []
 
     @anthropic.beta_tool
     def weather(city: str) -> str:
         """Of a city."""
-        asked.append(city)
+        cities.append(city)
         return "rain"
 
-    runner = client.beta.messages.tool_runner(**ASKED, tools=[weather], max_iterations=2)
+    runner = client.beta.messages.tool_runner(**REQUEST, tools=[weather], max_iterations=2)
     first, second = [answer.usage.input_tokens for answer in runner]
-    assert asked[0] == "Oslo" and second > first
+    assert cities[0] == "Oslo" and second > first
 
 
 def test_streaming_response(client: anthropic.Anthropic) -> None:
-    with client.messages.stream(**ASKED, tools=[WEATHER]) as stream:
+    with client.messages.stream(**REQUEST, tools=[WEATHER]) as stream:
         kinds = [event.type for event in stream]
         answer = stream.get_final_message()
     assert [block.type for block in answer.content] == ["text", "tool_use"]
     assert answer.content[1].to_dict()["input"] == {"city": "Oslo"} and answer.stop_reason == "tool_use"
     assert kinds[0] == "message_start" and kinds[-1] == "message_stop" and kinds.count("text") > 1
     assert answer.usage.input_tokens > 0 and answer.usage.output_tokens == len(PIECES) + 1
-    with client.messages.stream(**ASKED | {"max_tokens": 2}) as stream:
+    with client.messages.stream(**REQUEST | {"max_tokens": 2}) as stream:
         assert "".join(stream.text_stream) == "I look" and stream.get_final_message().stop_reason == "max_tokens"
 
 
-def test_tokens_are_counted_as_they_are_read(client: anthropic.Anthropic) -> None:
-    asked: Any = {"model": "parrot", "messages": [HELLO], "system": "Be brief.", "tools": [WEATHER]}
-    counted = client.messages.count_tokens(**asked).input_tokens
+def test_count_tokens_matches_usage(client: anthropic.Anthropic) -> None:
+    request: Any = {"model": "parrot", "messages": [HELLO], "system": "Be brief.", "tools": [WEATHER]}
+    counted = client.messages.count_tokens(**request).input_tokens
     assert (
         counted
-        == create(client, **asked).usage.input_tokens
+        == create(client, **request).usage.input_tokens
         > client.messages.count_tokens(model="parrot", messages=[HELLO]).input_tokens
     )
 
@@ -107,7 +107,7 @@ def test_models_are_listed(client: anthropic.Anthropic) -> None:
     assert client.models.retrieve("parrot").created_at == model.created_at
 
 
-def test_errors_use_the_anthropic_format(side: HttpSide, client: anthropic.Anthropic) -> None:
+def test_errors_use_the_anthropic_format(server: HttpSide, client: anthropic.Anthropic) -> None:
     image = {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": ""}}
     for error, text, fields in (
         (anthropic.BadRequestError, "`messages[0].content[1].source.data` is empty",
@@ -122,7 +122,7 @@ def test_errors_use_the_anthropic_format(side: HttpSide, client: anthropic.Anthr
         body: Any = found.value.body
         assert body["type"] == "error" and found.value.type in ("invalid_request_error", "not_found_error")
     with (
-        anthropic.Anthropic(base_url=side.address, api_key="x", max_retries=0) as stranger,
+        anthropic.Anthropic(base_url=server.address, api_key="x", max_retries=0) as stranger,
         pytest.raises(anthropic.AuthenticationError, match="API key is wrong"),
     ):
         create(stranger)
@@ -145,9 +145,9 @@ def refusal(**fields: Any) -> ApiError:
 
 
 def test_a_conversation_of_claude_code() -> None:
-    once = {"cache_control": {"type": "ephemeral"}}
-    talk = [
-        {"role": "user", "content": [{"type": "text", "text": "a"}, {"type": "text", "text": "b", **once}]},
+    cached = {"cache_control": {"type": "ephemeral"}}
+    history = [
+        {"role": "user", "content": [{"type": "text", "text": "a"}, {"type": "text", "text": "b", **cached}]},
         {"role": "assistant", "content": [
             {"type": "thinking", "thinking": "hm", "signature": "x"},
             {"type": "text", "text": "c"},
@@ -157,18 +157,18 @@ def test_a_conversation_of_claude_code() -> None:
         {"role": "user", "content": [
             {"type": "tool_result", "tool_use_id": "1", 
              "content": [{"type": "text", "text": "rain"}, {"type": "image"}]},
-            {"type": "tool_result", "tool_use_id": "2", "is_error": True, **once},
+            {"type": "tool_result", "tool_use_id": "2", "is_error": True, **cached},
             {"type": "text", "text": "d"},
         ]},
     ]  # fmt: skip
     found = read(
-        messages=talk,
+        messages=history,
         system=[
             BILLING,
-            {"type": "text", "text": "You are Claude Code.", **once},
+            {"type": "text", "text": "You are Claude Code.", **cached},
             {"type": "text", "text": "Be brief."},
         ],
-        tools=[WEATHER | once, {"type": "web_search_20250305", "name": "web_search"}],
+        tools=[WEATHER | cached, {"type": "web_search_20250305", "name": "web_search"}],
         tool_choice={"type": "auto", "disable_parallel_tool_use": True},
         thinking={"type": "adaptive", "display": "omitted"},
         metadata={"user_id": "x"},
@@ -202,7 +202,7 @@ def test_a_conversation_of_claude_code() -> None:
 def test_message_roles_alternate() -> None:
     """Anthropic's API and many templates need alternating roles. A late system message keeps its role and position."""
     call = {"type": "tool_use", "id": "1", "name": "weather", "input": {}}
-    talk: Any = [
+    history: Any = [
         HELLO,
         {"role": "user", "content": [{"type": "text", "text": "again"}]},
         {"role": "system", "content": "It is late."},
@@ -210,7 +210,7 @@ def test_message_roles_alternate() -> None:
         {"role": "assistant", "content": [call]},
         {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "1", "content": "rain"}]},
     ]
-    found = read(messages=talk).messages
+    found = read(messages=history).messages
     assert [(message["role"], message["content"]) for message in found] == [
         ("user", "hello\nagain"),
         ("system", "It is late."),
@@ -274,14 +274,14 @@ BLOCK: Any = st.fixed_dictionaries(
         **dict.fromkeys(("text", "id", "name", "input", "content"), JSON),
     },
 )
-TALK = st.lists(
+CONVERSATION = st.lists(
     st.fixed_dictionaries(
         {"role": st.sampled_from(["user", "assistant", "system"]), "content": st.lists(BLOCK, max_size=3) | JSON}
     ),
     max_size=3,
 )
 BODY = st.fixed_dictionaries(
-    {"messages": TALK | JSON},
+    {"messages": CONVERSATION | JSON},
     optional=dict.fromkeys(("system", "tools", "tool_choice", "output_config", "thinking", "stop_sequences"), JSON),
 )
 

@@ -23,19 +23,19 @@ from tests.support.http_node import CONTEXT_LENGTH, JSON, PIECES, http_server, w
 
 HELLO = {"role": "user", "content": "hello"}
 WEATHER: Any = {"type": "function", "function": {"name": "weather", "description": "of a city", "parameters": {}}}
-ASKED: Any = {"model": "parrot", "messages": [HELLO], "options": {"temperature": 0}}
+REQUEST: Any = {"model": "parrot", "messages": [HELLO], "options": {"temperature": 0}}
 
 
 @pytest.fixture(scope="module")
-def side(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
     home = tmp_path_factory.mktemp("ollama")
     with http_server(home / "testbed", str(write_tool_model(home / "parrot", PIECES))) as side:
         yield side
 
 
 @pytest.fixture(scope="module")
-def client(side: HttpSide) -> ollama.Client:
-    return ollama.Client(host=side.address, timeout=60)
+def client(server: HttpSide) -> ollama.Client:
+    return ollama.Client(host=server.address, timeout=60)
 
 
 def test_model_discovery_endpoints(client: ollama.Client) -> None:
@@ -51,22 +51,22 @@ def test_model_discovery_endpoints(client: ollama.Client) -> None:
 
 
 def test_a_chat(client: ollama.Client) -> None:
-    answer = client.chat(**ASKED)
+    answer = client.chat(**REQUEST)
     assert answer.message.content == "".join(PIECES) and answer.message.role == "assistant"
     assert (answer.done, answer.done_reason, answer.eval_count) == (True, "stop", len(PIECES) + 1)
     assert answer.total_duration == answer.prompt_eval_duration + answer.eval_duration > 0
-    *pieces, last = client.chat(**ASKED | {"options": {"temperature": 0, "num_predict": 2}}, stream=True)
+    *pieces, last = client.chat(**REQUEST | {"options": {"temperature": 0, "num_predict": 2}}, stream=True)
     assert "".join(piece.message.content or "" for piece in pieces) == "I look"
     assert (last.done, last.done_reason, last.message.content) == (True, "length", "")
 
 
 def test_tool_call_round_trip(client: ollama.Client) -> None:
-    answer = client.chat(**ASKED, tools=[WEATHER])
+    answer = client.chat(**REQUEST, tools=[WEATHER])
     assert answer.message.content == "I look now." and answer.message.tool_calls is not None
     (call,) = answer.message.tool_calls
     assert (call.function.name, call.function.arguments) == ("weather", {"city": "Oslo"})
-    talk = [HELLO, answer.message, {"role": "tool", "tool_name": "weather", "content": "rain"}]
-    pieces = list(client.chat(**ASKED | {"messages": talk}, tools=[WEATHER], stream=True))
+    history = [HELLO, answer.message, {"role": "tool", "tool_name": "weather", "content": "rain"}]
+    pieces = list(client.chat(**REQUEST | {"messages": history}, tools=[WEATHER], stream=True))
     assert [call.function.name for piece in pieces for call in piece.message.tool_calls or ()] == ["weather"]
 
 
@@ -78,8 +78,8 @@ def test_logprobs_cover_the_text(client):
         assert [(entry.token, len(entry.top_logprobs)) for entry in entries] == [(each, 2) for each in PIECES[:3]]
 
 
-def test_the_default_tag_works_in_the_openai_api(side):
-    assert httpx.get(f"{side.api}/models/parrot:latest", timeout=60).json()["id"] == "parrot"
+def test_the_default_tag_works_in_the_openai_api(server):
+    assert httpx.get(f"{server.api}/models/parrot:latest", timeout=60).json()["id"] == "parrot"
 
 
 def test_a_single_prompt(client: ollama.Client) -> None:
@@ -100,16 +100,16 @@ def test_a_model_can_be_loaded_before_it_is_asked(client: ollama.Client) -> None
 def test_refusals(client: ollama.Client) -> None:
     for stream in (False, True):
         with pytest.raises(ollama.ResponseError, match=r"`options.temperature`|temperature = -1") as found:
-            list(client.chat(**ASKED | {"options": {"temperature": -1}}, stream=stream))
+            list(client.chat(**REQUEST | {"options": {"temperature": -1}}, stream=stream))
         assert found.value.status_code == 400
     with pytest.raises(ollama.ResponseError, match="POST /api/pull is not served here") as found:
         client.pull("llama3")
     assert found.value.status_code == 404
 
 
-def test_client_disconnect_is_not_a_server_error(side: HttpSide, caplog: pytest.LogCaptureFixture) -> None:
+def test_client_disconnect_is_not_a_server_error(server: HttpSide, caplog: pytest.LogCaptureFixture) -> None:
     for path in (b"/api/show", b"/api/chat"):
-        with socket.create_connection(("127.0.0.1", int(side.address.rpartition(":")[2])), timeout=60) as sending:
+        with socket.create_connection(("127.0.0.1", int(server.address.rpartition(":")[2])), timeout=60) as sending:
             sending.sendall(b"POST " + path + b" HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{")
             sending.shutdown(socket.SHUT_WR)
             while sending.recv(1 << 10):
@@ -127,14 +127,14 @@ def read(**fields: Any) -> Any:
 def test_a_conversation_of_home_assistant() -> None:
     """Its tools' results have neither name nor id: they are in the order of the calls."""
     calls = [{"function": {"name": name, "arguments": {"area": "kitchen"}}} for name in ("on", "off")]
-    talk = [
+    history = [
         {"role": "system", "content": "You are a voice assistant."},
         HELLO,
         {"role": "assistant", "tool_calls": calls, "thinking": None},
         {"role": "tool", "content": '{"done": true}'},
         {"role": "tool", "content": '{"done": false}'},
     ]
-    found = read(messages=talk, keep_alive="-1s", options={"num_ctx": 8192}, think=False, tools=[WEATHER], stream=True)
+    found = read(messages=history, keep_alive="-1s", options={"num_ctx": 8192}, think=False, tools=[WEATHER], stream=True)
     assert [message.get("name") for message in found.messages[3:]] == ["on", "off"]
     assert found.messages[2]["tool_calls"][0]["function"]["arguments"] == {"area": "kitchen"}
     assert found.variables["enable_thinking"] is False and found.ignored == ("options.num_ctx",)

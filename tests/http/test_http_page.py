@@ -33,12 +33,12 @@ from tests.support.tiny_hf import write_folder
 
 pytestmark = pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
 
-ASK = [{"role": "user", "content": "Count."}]
-LAST = "document.querySelector('#now > li:last-child .text p')"
+MESSAGES = [{"role": "user", "content": "Count."}]
+LAST_REPLY = "document.querySelector('#now > li:last-child .text p')"
 ENDED = "document.querySelector('.answer:not(.open)')"
 ROWS = "[...document.querySelectorAll('#models li')].map((row) => row.textContent)"
 TEXT = "document.getElementById('%s').textContent"
-KEPT = """(async () => {
+CAN_RESUME_JS = """(async () => {
     const { all } = await import("/page/store.js");
     return (await all()).some(({ messages }) => messages.at(-1).answer);
 })()"""
@@ -73,7 +73,7 @@ class Page:
         await self.visit(address)
         await self.until("document.querySelector('#nodes li')")
 
-    async def load_anew(self, address: str) -> None:
+    async def reload(self, address: str) -> None:
         """Reload after the browser has flushed its writes. A database read waits for them."""
         await self.js("import('/page/store.js').then(({ all }) => all()).then(() => true)")
         await self.visit(address)
@@ -84,10 +84,10 @@ class Page:
         await self.type("#question", text)
         await self.press("Enter")
 
-    def complaints(self) -> list[str]:
+    def console_errors(self) -> list[str]:
         """Return the browser's errors: exceptions, blocked content and missing files."""
-        told = [event["params"] for event in self._browser.events if event["method"] == "Log.entryAdded"]
-        entries = [item["entry"]["text"] for item in told if item["entry"]["level"] in ("warning", "error")]
+        log = [event["params"] for event in self._browser.events if event["method"] == "Log.entryAdded"]
+        entries = [item["entry"]["text"] for item in log if item["entry"]["level"] in ("warning", "error")]
         return entries + [str(e) for e in self._browser.events if e["method"] == "Runtime.exceptionThrown"]
 
 
@@ -96,47 +96,47 @@ async def test_colored_chat_survives_drafter_failure(testbed: LiveCluster, chrom
     page = Page(chromium)
     configure = partial(testbed.config, heartbeat_ms=60_000)  # A busy machine must not look like a dead peer.
     async with open_node(configure(*AT_ONCE)) as node, trio.open_nursery() as nursery:
-        side = await start_http(node)
-        brake = VerdictGate(node)
+        server = await start_http(node)
+        gate = VerdictGate(node)
         config = configure(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
         guest = await BackgroundNode.start(nursery, config)
         await node.wait_for(Role.DRAFTER)
-        await page.open(side.page)
+        await page.open(server.page)
         await page.until("document.querySelectorAll('#nodes li').length === 2")
         assert "key" not in await page.js("location.href")
-        brake.stop(0)
+        gate.stop(0)
         await page.ask("Count.")
-        await brake.until(lambda: any(isinstance(event.message, Propose) for event in brake.seen))
-        brake.go(40)
-        await brake.stopped()
+        await gate.until(lambda: any(isinstance(event.message, Propose) for event in gate.seen))
+        gate.go(40)
+        await gate.stopped()
         await page.until("document.querySelector('.answer.open .who-1')")
         await guest.leave()
         await page.until("document.getElementById('events').textContent.includes('disconnected')")
-        brake.go()
+        gate.go()
         await page.until(ENDED)
-        assert await page.js(f"{LAST}.textContent") == expected_text(60, messages=ASK)
+        assert await page.js(f"{LAST_REPLY}.textContent") == expected_text(60, messages=MESSAGES)
         assert "% drafted by " in await page.js("document.querySelector('.answer footer').textContent")
         # The chat survives a reload, including its colors, and can be continued.
-        await page.load_anew(side.address)
-        await page.until(f"{ENDED} && {LAST}?.querySelector('.who-1')")
-        assert await page.js(f"{LAST}.textContent") == expected_text(60, messages=ASK)
+        await page.reload(server.address)
+        await page.until(f"{ENDED} && {LAST_REPLY}?.querySelector('.who-1')")
+        assert await page.js(f"{LAST_REPLY}.textContent") == expected_text(60, messages=MESSAGES)
         assert await page.js("document.querySelectorAll('.answer .who-1').length") > 0
         await page.ask("More.", 20)
         await page.until("document.querySelectorAll('.answer:not(.open)').length === 2")
-        told = [
-            *ASK,
-            {"role": "assistant", "content": expected_text(60, messages=ASK)},
+        history = [
+            *MESSAGES,
+            {"role": "assistant", "content": expected_text(60, messages=MESSAGES)},
             {"role": "user", "content": "More."},
         ]
-        assert await page.js(f"{LAST}.textContent") == expected_text(20, messages=told)
-        assert page.complaints() == []
+        assert await page.js(f"{LAST_REPLY}.textContent") == expected_text(20, messages=history)
+        assert page.console_errors() == []
 
 
 @in_trio
 async def test_reasoning_is_collapsed_stored_and_continued(tmp_path: Path, chromium: Browser) -> None:
     page, fold = Page(chromium), "document.querySelector('details.thought')"
     seen = f"[{fold}.open, {fold}.lastChild.textContent, document.querySelector('.answer .text').textContent]"
-    go_on = "[...document.querySelectorAll('.answer button')].find((each) => each.textContent === 'Continue').click()"
+    click_continue = "[...document.querySelectorAll('.answer button')].find((each) => each.textContent === 'Continue').click()"
     with acting(tmp_path, FAMILIES["gpt-oss"]) as actor:
         await page.open(actor.side.page)
         first, second = (
@@ -146,75 +146,75 @@ async def test_reasoning_is_collapsed_stored_and_continued(tmp_path: Path, chrom
         await page.ask("Think.", len(actor.will_say(first)))
         await page.until(ENDED)
         assert await page.js(seen) == [False, "<b>One", ""]
-        for said_before, more in ((first, second), (first + second, f"es.{DONE}")):
+        for previous, more in ((first, second), (first + second, f"es.{DONE}")):
             await page.js(f"document.getElementById('longest').value = {len(actor.will_say(more))}")
-            await page.js(go_on)
+            await page.js(click_continue)
             await page.until(ENDED)
-            assert actor.vocabulary.whole(actor.target.prompt).endswith(f"assistant:{said_before}")
-        await page.load_anew(actor.side.address)
+            assert actor.vocabulary.whole(actor.target.prompt).endswith(f"assistant:{previous}")
+        await page.reload(actor.side.address)
         await page.until(ENDED)
         assert await page.js(seen) == [False, "<b>One two.", "Yes."]
-        assert page.complaints() == []
+        assert page.console_errors() == []
 
 
 @pytest.mark.slow
 @in_trio
 async def test_a_takeover_is_shown_as_it_happens(tmp_path: Path, chromium: Browser) -> None:
     page = Page(chromium)
-    async with three(tmp_path) as here:
-        brakes = [VerdictGate(node, wait_for_drafts=False) for node in here.nodes]
-        await page.open((await start_http(here.client)).page)
-        for brake in brakes:
-            brake.stop(40)
+    async with three(tmp_path) as cluster:
+        gates = [VerdictGate(node, wait_for_drafts=False) for node in cluster.nodes]
+        await page.open((await start_http(cluster.client)).page)
+        for gate in gates:
+            gate.stop(40)
         await page.js("document.getElementById('quorum').checked = true")
         await page.ask("Count.")
-        await first_of(*(brake.stopped for brake in brakes))
-        (leading,) = (number for number, brake in enumerate(brakes) if brake.leader.sessions)
-        await here.guests[leading].leave()
+        await first_of(*(gate.stopped for gate in gates))
+        (leading,) = (number for number, gate in enumerate(gates) if gate.leader.sessions)
+        await cluster.guests[leading].leave()
         await page.until("document.querySelector('.answer .note')")
-        for brake in brakes:
-            brake.go()
+        for gate in gates:
+            gate.go()
         await page.until(ENDED)
         notes = await page.js("[...document.querySelectorAll('.answer .note')].map((note) => note.textContent)")
         assert "A machine was lost" in notes[0] and notes[-1] == "Resumed."
-        assert await page.js(f"{LAST}.textContent") == expected_text(60, messages=ASK)
+        assert await page.js(f"{LAST_REPLY}.textContent") == expected_text(60, messages=MESSAGES)
 
 
 @in_trio
 async def test_response_survives_a_page_reload(testbed: LiveCluster, chromium: Browser) -> None:
     page = Page(chromium)
-    async with served(testbed) as (node, side):
-        brake = VerdictGate(node, wait_for_drafts=False)
-        brake.stop(30)
-        await page.open(side.page)
+    async with served(testbed) as (node, server):
+        gate = VerdictGate(node, wait_for_drafts=False)
+        gate.stop(30)
+        await page.open(server.page)
         await page.ask("Count.")
-        await brake.stopped()
+        await gate.stopped()
         await page.until("document.querySelector('.answer.open .text p')")
-        await page.load_anew(side.address)
+        await page.reload(server.address)
         await page.until("document.querySelector('.answer.open .text p')")
-        (before,) = brake.leader.sessions
-        brake.go()
+        (before,) = gate.leader.sessions
+        gate.go()
         await page.until(ENDED)
-        assert await page.js(f"{LAST}.textContent") == expected_text(60, messages=ASK)
+        assert await page.js(f"{LAST_REPLY}.textContent") == expected_text(60, messages=MESSAGES)
         # The user switches to another chat and back.
-        brake.stop(30)
+        gate.stop(30)
         await page.ask("More.", 50)
-        await brake.stopped()
-        while not await page.js(KEPT):
+        await gate.stopped()
+        while not await page.js(CAN_RESUME_JS):
             continue
-        assert before not in brake.leader.sessions
+        assert before not in gate.leader.sessions
         await page.js("document.getElementById('new-chat').click()")
         await page.js("document.getElementById('open-chats').click()")
         await page.js("document.querySelector('#chat-list .name').click()")
         await page.until("document.querySelector('.answer.open')")
-        brake.go()
+        gate.go()
         await page.until("document.querySelectorAll('.answer:not(.open)').length === 2")
-        told = [
-            *ASK,
-            {"role": "assistant", "content": expected_text(60, messages=ASK)},
+        history = [
+            *MESSAGES,
+            {"role": "assistant", "content": expected_text(60, messages=MESSAGES)},
             {"role": "user", "content": "More."},
         ]
-        assert await page.js(f"{LAST}.textContent") == expected_text(50, messages=told)
+        assert await page.js(f"{LAST_REPLY}.textContent") == expected_text(50, messages=history)
         # A response that the server has dropped can be regenerated.
         gone = await page.js(
             "(async () => (await fetch('/dsdp/chat/x')).status + (await (await fetch('/dsdp/chat/x')).text()))()"
@@ -225,32 +225,32 @@ async def test_response_survives_a_page_reload(testbed: LiveCluster, chromium: B
 @in_trio
 async def test_text_is_escaped_and_response_can_be_stopped(testbed: LiveCluster, chromium: Browser) -> None:
     page = Page(chromium)
-    async with served(testbed) as (node, side):
-        brake = VerdictGate(node)
-        brake.stop(60)
-        await page.open(side.page)
+    async with served(testbed) as (node, server):
+        gate = VerdictGate(node)
+        gate.stop(60)
+        await page.open(server.page)
         question = '<img src=x onerror=alert(1)> & "so on"'
         await page.ask(question, 4000)
         await page.until("document.querySelector('.answer.open .text p')")
         assert await page.js("document.querySelector('.question p').textContent") == question
         assert await page.js("document.querySelectorAll('#talk img').length") == 0
-        await brake.stopped()
+        await gate.stopped()
         (session,) = node.book.sessions.values()
         session.push(Waiting(place=3, computed=0, of=0))
         await page.until("document.querySelector('.answer footer').textContent === 'waiting, 2 before you'")
         await page.press("Escape")
         await page.until(ENDED)
-        while brake.leader.sessions:
+        while gate.leader.sessions:
             await trio.testing.wait_all_tasks_blocked()
-        brake.go()
-        assert page.complaints() == []
+        gate.go()
+        assert page.console_errors() == []
 
 
 @in_trio
 async def test_machine_joins_through_the_web_ui(testbed: LiveCluster, tmp_path: Path, chromium: Browser) -> None:
     page = Page(chromium)
-    async with served(testbed, home=testbed.home) as (_, side):
-        await page.open(side.page)
+    async with served(testbed, home=testbed.home) as (_, server):
+        await page.open(server.page)
         await page.js("document.getElementById('invite').click()")
         await page.until("!document.getElementById('command').hidden")
         command = await page.js("document.getElementById('command').textContent")
@@ -261,56 +261,56 @@ async def test_machine_joins_through_the_web_ui(testbed: LiveCluster, tmp_path: 
 
 
 @pytest.mark.trio
-async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
+async def test_model_download_selection_and_fallback_links(
     testbed: LiveCluster, tmp_path: Path, chromium: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    page, news = Page(chromium), "document.getElementById('fetch-news').textContent"
+    page, status = Page(chromium), "document.getElementById('fetch-news').textContent"
     write_folder(tmp_path / "hub" / "acme" / "tiny")
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
     with serving(tmp_path / "hub") as hub:
         allow_only(monkeypatch, hub.url)
-        async with served(testbed, home=testbed.home) as (node, side):
-            await page.open(side.page)
+        async with served(testbed, home=testbed.home) as (node, server):
+            await page.open(server.page)
             await page.until("document.getElementById('model').textContent")
             await page.js("document.getElementById('model').click()")
             await page.until("!document.getElementById('fetch').hidden && document.querySelector('#models li')")
             assert await page.js(ROWS) == [f"{TARGET}Selected"]
             await page.js("document.querySelector('#suggested button:last-child').click()")
             assert await page.js("document.getElementById('fetch-name').value") == "smollm2-1.7b"
-            for name, told in (("tiny", "no model 'tiny' to pull"), ("acme/tiny", "acme/tiny has been downloaded")):
+            for name, expected in (("tiny", "no model 'tiny' to pull"), ("acme/tiny", "acme/tiny has been downloaded")):
                 await page.js("document.getElementById('fetch-name').value = ''")
                 await page.type("#fetch-name", name)
                 await page.press("Enter")
-                await page.until(f"{news}.startsWith({json.dumps(told)})")
+                await page.until(f"{status}.startsWith({json.dumps(expected)})")
             await page.until("document.getElementById('models-text').textContent.includes('acme/tiny')")
             refused = "(async () => (await fetch('/dsdp/models', {method: 'POST', body: '{}'})).status)()"
             assert await page.js(refused) == 403
             assert (await page.js(ROWS))[1].endswith("Copy")
             # Under `dsdp up`, one click selects a model or makes it the cluster's default.
             apis = {"two": "http://192.0.2.2:7180/v1", "three": "http://127.0.0.1:7180/v1", "four": None}
-            node.upkeep = kept = ControllerStub(TARGET, ["acme/tiny"], dict(apis))
+            node.upkeep = controller = ControllerStub(TARGET, ["acme/tiny"], dict(apis))
             await page.until(f"{ROWS}[1]?.includes('loads on demand')")
             assert await page.js(TEXT % "quorum-text") == "Try to continue if a machine fails"
             assert await page.js(TEXT % "quorum-needs") == "No other machine has the model."
-            asked = "import('/page/settings.js').then(({ settings }) => settings().model)"
-            assert await page.js(asked) == TARGET
+            selected = "import('/page/settings.js').then(({ settings }) => settings().model)"
+            assert await page.js(selected) == TARGET
             await page.js("document.querySelector('#models li:last-child button').click()")
-            assert (await page.js(asked), kept.model) == ("acme/tiny", TARGET)
-            kept.trouble, kept.safe = "<b>The disk is full.", True
+            assert (await page.js(selected), controller.model) == ("acme/tiny", TARGET)
+            controller.trouble, controller.safe = "<b>The disk is full.", True
             await page.js("document.querySelector('#models li:last-child button:last-child').click()")
             await page.until(f"{TEXT % 'doing'} === 'This machine is loading acme/tiny …'")
             assert [await page.js(TEXT % name) for name in ("trouble", "quorum-text")] == [
-                kept.trouble,
+                controller.trouble,
                 "Continue if a machine fails",
             ]
             await page.until("document.getElementById('target').value === ''")
-            kept.model = TARGET  # set by another machine; the page no longer has its own selection
+            controller.model = TARGET  # set by another machine; the page no longer has its own selection
             await page.until(f"{TEXT % 'model'} === {json.dumps(TARGET)}")
-            assert await page.js(asked) == TARGET
+            assert await page.js(selected) == TARGET
     await page.until("!document.getElementById('lost').hidden")
-    places = await page.js("[...document.querySelectorAll('#lost li')].map((item) => item.innerHTML)")
-    assert places == [
+    links = await page.js("[...document.querySelectorAll('#lost li')].map((item) => item.innerHTML)")
+    assert links == [
         '<a href="http://192.0.2.2:7180/">two</a> at http://192.0.2.2:7180/',
         "on three itself, at http://127.0.0.1:7180/",
     ]
@@ -318,13 +318,13 @@ async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
 
 @pytest.mark.slow
 @in_trio
-async def test_a_page_that_is_open_takes_up_a_newer_one(
+async def test_open_page_reloads_after_an_upgrade(
     testbed: LiveCluster, chromium: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     page = Page(chromium)
-    async with served(testbed) as (_, side):
-        port = int(side.address.rpartition(":")[2].rstrip("/"))
-        await page.open(side.address)
+    async with served(testbed) as (_, server):
+        port = int(server.address.rpartition(":")[2].rstrip("/"))
+        await page.open(server.address)
         await page.js("window.older = true")
     monkeypatch.setattr(live_side, "page_version", lambda: "newer")
     async with open_node(testbed.config(*AT_ONCE)) as node:
@@ -338,13 +338,13 @@ async def test_a_page_that_is_open_takes_up_a_newer_one(
 @in_trio
 async def test_page_requires_the_key(testbed: LiveCluster, chromium: Browser) -> None:
     page = Page(chromium)
-    async with served(testbed, home=testbed.home) as (_, side):
-        await page.open(side.address)
+    async with served(testbed, home=testbed.home) as (_, server):
+        await page.open(server.address)
         await page.js("document.getElementById('invite').click()")
         await page.until("document.getElementById('invitation-text').textContent.includes('needs the admin key')")
-    async with served(testbed, api_key="secret") as (_, side):
+    async with served(testbed, api_key="secret") as (_, server):
         await page.size(1200, 800)
-        await page.visit(side.address)
+        await page.visit(server.address)
         await page.until("document.getElementById('locked').open")
         await page.type("#key", "secret")
         await page.press("Enter")
@@ -375,8 +375,8 @@ CONTRAST = """(() => {
 @in_trio
 async def test_ui_supports_phones_dark_mode_and_keyboard(testbed: LiveCluster, chromium: Browser) -> None:
     page = Page(chromium)
-    async with served(testbed) as (_, side):
-        await page.open(side.page, 320, 640, True)
+    async with served(testbed) as (_, server):
+        await page.open(server.page, 320, 640, True)
         await page.ask("Count. " * 30)
         await page.until(ENDED)
         await page.js("document.getElementById('settings').open = true")

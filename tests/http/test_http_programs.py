@@ -37,11 +37,11 @@ async def served(testbed: LiveCluster, target: str = TARGET, **options: Any) -> 
         yield node, await start_http(node, **options)
 
 
-async def ask(side: HttpSide, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any, Any]:
-    """(status, headers, JSON or text)."""
+async def ask(server: HttpSide, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any, Any]:
+    """Send one HTTP request. Return the status, the headers, and the body as JSON or text."""
 
-    def talk() -> tuple[int, Any, Any]:
-        connection = http.client.HTTPConnection(side.address.removeprefix("http://"), timeout=60)
+    def send() -> tuple[int, Any, Any]:
+        connection = http.client.HTTPConnection(server.address.removeprefix("http://"), timeout=60)
         data = json.dumps(body).encode() if isinstance(body, dict) else body
         connection.request(method, path, data, {name.replace("_", "-"): value for name, value in headers.items()})
         response = connection.getresponse()
@@ -49,7 +49,7 @@ async def ask(side: HttpSide, method: str, path: str, body: Any = None, **header
         connection.close()
         return response.status, response.headers, json.loads(text) if text.startswith("{") else text
 
-    return await trio.to_thread.run_sync(talk)
+    return await trio.to_thread.run_sync(send)
 
 
 @pytest.mark.parametrize("tools", ["", "{% if tools %}{{ tools | length }}{% endif %}{# tool_calls #}"])
@@ -59,20 +59,20 @@ async def test_recorded_client_requests_succeed(testbed: LiveCluster, tmp_path: 
     model = write_scripted_model(tmp_path / "smollm2", ["Hi", " there."], tools + show)
     config = json.loads((model / "config.json").read_text())
     (model / "config.json").write_text(json.dumps(config | {"max_position_embeddings": 4096}))
-    async with served(testbed, str(model)) as (_, side):
+    async with served(testbed, str(model)) as (_, server):
         for program in PROGRAMS:
             body = program["body"].replace('"model"', '"temperature":0,"model"', "temperature" not in program["body"])
-            status, headers, answer = await ask(side, "POST", program["path"], body.encode())
+            status, headers, answer = await ask(server, "POST", program["path"], body.encode())
             assert status == 200, (program["program"], answer)
             if "demands" in program:
                 assert headers["dsdp-ignored"] is None, program["program"]
                 continue
             if program["path"] == CHAT:
                 assert "Hi" in (answer if isinstance(answer, str) else json.dumps(answer)), program["program"]
-            left_out = None
+            ignored = None
             if '"cache_control"' in program["body"]:
-                left_out = "messages%5B0%5D.content%5B0%5D.cache_control"
-            assert headers["dsdp-ignored"] == left_out, program["program"]
+                ignored = "messages%5B0%5D.content%5B0%5D.cache_control"
+            assert headers["dsdp-ignored"] == ignored, program["program"]
 
 
 # ---------------------------------------------------------------- routes
@@ -80,40 +80,40 @@ async def test_recorded_client_requests_succeed(testbed: LiveCluster, tmp_path: 
 
 @in_trio
 async def test_client_url_variants(testbed: LiveCluster) -> None:
-    async with served(testbed) as (_, side):
+    async with served(testbed) as (_, server):
         for path in ("/v1/models", "/models", "//v1/models/", "/v1//models"):
-            assert (await ask(side, "GET", path))[2]["data"][0]["id"] == TARGET, path
+            assert (await ask(server, "GET", path))[2]["data"][0]["id"] == TARGET, path
         body = {"messages": [HELLO], "max_tokens": 2}
-        assert (await ask(side, "POST", "/chat/completions", body))[0] == 200
+        assert (await ask(server, "POST", "/chat/completions", body))[0] == 200
         for method, path, status, text in (
             ("POST", "/v1/moderations", 404, "endpoints: /v1/chat/completions, /v1/completions, /v1/models, /health"),
             ("GET", CHAT, 405, "accepts POST, not GET"),
             ("GET", "/v2", 404, "GET /v2 is not served here"),
         ):
-            found, _, answer = await ask(side, method, path)
+            found, _, answer = await ask(server, method, path)
             assert found == status and text in answer["error"]["message"]
 
 
 @in_trio
 async def test_web_pages_with_a_key(testbed: LiveCluster) -> None:
     page = {"Origin": "http://localhost:3000", "Sec_Fetch_Site": "cross-site"}
-    asks = {"Access_Control_Request_Method": "POST", "Access_Control_Request_Headers": "authorization,content-type"}
-    async with served(testbed, api_key="k") as (node, side):
+    preflight = {"Access_Control_Request_Method": "POST", "Access_Control_Request_Headers": "authorization,content-type"}
+    async with served(testbed, api_key="k") as (node, server):
         local = {"Access_Control_Request_Private_Network": "true"}
-        status, headers, _ = await ask(side, "OPTIONS", CHAT, **page, **asks, **local)
+        status, headers, _ = await ask(server, "OPTIONS", CHAT, **page, **preflight, **local)
         assert status == 200 and headers["access-control-allow-origin"] == "*"
         assert "POST" in headers["access-control-allow-methods"]
         assert headers["access-control-allow-headers"] == "authorization,content-type"
         assert headers["access-control-allow-private-network"] == "true"
-        for key, right in (("Bearer k", 200), ("Bearer x", 401)):
-            status, headers, _ = await ask(side, "GET", "/v1/models", Authorization=key, **page)
-            assert (status, headers["access-control-allow-origin"]) == (right, "*")
+        for key, expected in (("Bearer k", 200), ("Bearer x", 401)):
+            status, headers, _ = await ask(server, "GET", "/v1/models", Authorization=key, **page)
+            assert (status, headers["access-control-allow-origin"]) == (expected, "*")
         for name in ("X_Api_Key", "Api_Key"):
-            assert (await ask(side, "GET", "/v1/models", **{name: "k"}))[0] == 200
-        open_side = await start_http(node)
-        status, headers, answer = await ask(open_side, "GET", "/v1/models", **page)
+            assert (await ask(server, "GET", "/v1/models", **{name: "k"}))[0] == 200
+        keyless = await start_http(node)
+        status, headers, answer = await ask(keyless, "GET", "/v1/models", **page)
         assert (status, headers["access-control-allow-origin"]) == (403, None) and "API key" in str(answer)
-        assert (await ask(open_side, "OPTIONS", CHAT, **page, **asks))[1]["access-control-allow-origin"] is None
+        assert (await ask(keyless, "OPTIONS", CHAT, **page, **preflight))[1]["access-control-allow-origin"] is None
 
 
 # ---------------------------------------------------------------- invalid and oversized input
@@ -122,29 +122,29 @@ async def test_web_pages_with_a_key(testbed: LiveCluster) -> None:
 @in_trio
 async def test_bad_input_is_not_a_server_error(testbed: LiveCluster) -> None:
     deep = {"function": {"name": "f", "arguments": "[" * 5000}}
-    async with served(testbed) as (_, side):
+    async with served(testbed) as (_, server):
         called = [HELLO, {"role": "assistant", "tool_calls": [deep]}, HELLO]
-        assert (await ask(side, "POST", CHAT, {"messages": called, "max_tokens": 2}))[0] == 200
-        assert (await ask(side, "GET", "/v1/models", Origin="http://["))[0] == 403
+        assert (await ask(server, "POST", CHAT, {"messages": called, "max_tokens": 2}))[0] == 200
+        assert (await ask(server, "GET", "/v1/models", Origin="http://["))[0] == 403
         for name in ("\ud83d", "x" * 100_000, "é\n"):
-            status, headers, answer = await ask(side, "POST", CHAT, {"messages": [HELLO], "max_tokens": 2, name: "x"})
+            status, headers, answer = await ask(server, "POST", CHAT, {"messages": [HELLO], "max_tokens": 2, name: "x"})
             assert status == 200 and headers["dsdp-ignored"], answer
-            status, _, answer = await ask(side, "POST", CHAT, {"messages": [HELLO], name: 1})
+            status, _, answer = await ask(server, "POST", CHAT, {"messages": [HELLO], name: 1})
             assert status == 400 and len(str(answer)) < 5000
         for body in (b'{"prompt": [' + b"1," * 300_000 + b"1]}", b"{}" + b" " * (4 << 20)):
-            assert (await ask(side, "POST", "/v1/completions", body))[0] == 413
+            assert (await ask(server, "POST", "/v1/completions", body))[0] == 413
 
 
 @in_trio
 async def test_a_prompt_far_too_long_is_refused(testbed: LiveCluster, tmp_path: Path) -> None:
     model = write_scripted_model(tmp_path / "smollm2", ["Hi", " there."])
-    async with served(testbed, str(model)) as (_, side):
+    async with served(testbed, str(model)) as (_, server):
         for path, body in (
             (CHAT, {"messages": [{"role": "user", "content": "the é" * 100_000}]}),
             ("/v1/completions", {"prompt": "the é" * 100_000}),
             (CHAT, {"messages": [HELLO] * 250, "tools": [{"name": "f"}] * 10}),
         ):
-            status, _, answer = await ask(side, "POST", path, body)
+            status, _, answer = await ask(server, "POST", path, body)
             assert (status, answer["error"]["code"]) == (400, "context_length_exceeded")
             assert "has over 256 tokens" in answer["error"]["message"]
 
@@ -152,7 +152,7 @@ async def test_a_prompt_far_too_long_is_refused(testbed: LiveCluster, tmp_path: 
 # ---------------------------------------------------------------- a target that restarts
 
 
-async def parted(node: Node, role: Role) -> None:
+async def wait_for_disconnect(node: Node, role: Role) -> None:
     """Wait until no peer with that role is connected."""
     while node.links_to(role):
         await node.peers.wait_for_change()
@@ -167,38 +167,38 @@ async def test_gateway_tells_clients_to_retry_while_its_target_restarts(
     body = {"model": TARGET, "messages": [HELLO], "max_tokens": 2}
     async with trio.open_nursery() as nursery:
         leader = await BackgroundNode.start(nursery, testbed.config(Role.LEADER, Role.VERIFIER))
-        there = {"host": None, "peers": (str(leader.node.address),)}
+        gateway = {"host": None, "peers": (str(leader.node.address),)}
         async with (
-            open_node(testbed.config(Role.CLIENT, **there)) as plain,
-            open_node(testbed.config(Role.CLIENT, Role.DRAFTER, draft="ngram", draft_for=TARGET, **there)) as named,
+            open_node(testbed.config(Role.CLIENT, **gateway)) as plain,
+            open_node(testbed.config(Role.CLIENT, Role.DRAFTER, draft="ngram", draft_for=TARGET, **gateway)) as named,
         ):
-            sides = [await start_http(node) for node in (plain, named)]
-            for node, side in zip((plain, named), sides):
+            servers = [await start_http(node) for node in (plain, named)]
+            for node, server in zip((plain, named), servers):
                 await node.wait_for(Role.LEADER)
-                assert (await ask(side, "GET", "/health"))[0] == 200
+                assert (await ask(server, "GET", "/health"))[0] == 200
             await leader.leave()
             for node in (plain, named):
-                await parted(node, Role.LEADER)
-            for side in sides:
-                status, headers, answer = await ask(side, "GET", "/health")
+                await wait_for_disconnect(node, Role.LEADER)
+            for server in servers:
+                status, headers, answer = await ask(server, "GET", "/health")
                 assert (status, headers["retry-after"]) == (503, "5")
-            status, headers, answer = await ask(sides[0], "POST", CHAT, body)
+            status, headers, answer = await ask(servers[0], "POST", CHAT, body)
             assert (status, headers["retry-after"], answer["error"]["code"]) == (503, "5", "model_unavailable")
 
 
 @in_trio
-async def test_a_target_that_was_there_may_come_back(testbed: LiveCluster) -> None:
+async def test_departed_target_is_503_and_unknown_target_is_404(testbed: LiveCluster) -> None:
     other = "tm-1:v=512,s=8"
-    async with trio.open_nursery() as nursery, served(testbed) as (node, side):
+    async with trio.open_nursery() as nursery, served(testbed) as (node, server):
         guest = await BackgroundNode.start(
             nursery, testbed.config(Role.VERIFIER, target=other, peers=(str(node.address),))
         )
         await node.wait_for(Role.VERIFIER)
         await guest.leave()
-        await parted(node, Role.VERIFIER)
-        for name, right in ((other, 503), ("gpt-5", 404)):
-            status, _, answer = await ask(side, "POST", CHAT, {"model": name, "messages": [HELLO]})
-            assert status == right and TARGET in answer["error"]["message"], answer
+        await wait_for_disconnect(node, Role.VERIFIER)
+        for name, expected in ((other, 503), ("gpt-5", 404)):
+            status, _, answer = await ask(server, "POST", CHAT, {"model": name, "messages": [HELLO]})
+            assert status == expected and TARGET in answer["error"]["message"], answer
 
 
 # ---------------------------------------------------------------- histories
@@ -252,8 +252,8 @@ def test_arguments_are_read_or_stay_text(arguments: Any, read: Any) -> None:
 def test_results_are_matched_to_calls() -> None:
     calls = [{"id": name, "function": {"name": name}} for name in "ab"]
     results: list[dict[str, str]] = [{}, {"tool_call_id": "b"}]
-    talk = [{"role": "assistant", "tool_calls": calls}, *({"role": "tool", "content": "", **more} for more in results)]
-    found = read_chat({"messages": [*talk, {"role": "tool", "content": ""}]}).messages
+    history = [{"role": "assistant", "tool_calls": calls}, *({"role": "tool", "content": "", **more} for more in results)]
+    found = read_chat({"messages": [*history, {"role": "tool", "content": ""}]}).messages
     assert [(message.get("tool_call_id"), message.get("name")) for message in found[1:]] == [
         ("a", "a"), ("b", "b"), (None, None),
     ]  # fmt: skip

@@ -281,18 +281,18 @@ def test_a_cluster_as_the_page_shows_it() -> None:
 
 # ---------------------------------------------------------------- access control
 
-HERE = {"host": "127.0.0.1:7180"}
+LOCAL_HEADERS = {"host": "127.0.0.1:7180"}
 
 
 @pytest.mark.parametrize(
     "headers",
     [
-        HERE,
+        LOCAL_HEADERS,
         {"host": "localhost:7180", "origin": "http://localhost:7180"},
         {"host": "[::1]:7180"},
         {"host": "192.168.1.5"},
         {"host": "host.docker.internal:7180"},
-        HERE | {"sec-fetch-site": "same-origin"},
+        LOCAL_HEADERS | {"sec-fetch-site": "same-origin"},
     ],
 )
 def test_programs_and_same_origin_pages_are_allowed(headers: dict[str, str]) -> None:
@@ -307,11 +307,11 @@ def test_programs_and_same_origin_pages_are_allowed(headers: dict[str, str]) -> 
         {"host": "127.0.0.1.elsewhere.example"},
         {"host": "[::1"},
         {"host": "other.internal"},
-        HERE | {"origin": "http://["},
-        HERE | {"origin": "http://elsewhere.example"},
-        HERE | {"origin": "http://127.0.0.1:9"},
-        HERE | {"origin": "null"},
-        HERE | {"sec-fetch-site": "cross-site"},
+        LOCAL_HEADERS | {"origin": "http://["},
+        LOCAL_HEADERS | {"origin": "http://elsewhere.example"},
+        LOCAL_HEADERS | {"origin": "http://127.0.0.1:9"},
+        LOCAL_HEADERS | {"origin": "null"},
+        LOCAL_HEADERS | {"sec-fetch-site": "cross-site"},
     ],
 )
 def test_cross_origin_pages_are_rejected(headers: dict[str, str]) -> None:
@@ -321,14 +321,14 @@ def test_cross_origin_pages_are_rejected(headers: dict[str, str]) -> None:
 
 def test_keys() -> None:
     access = Access("user", "owner")
-    bring = lambda key: HERE | {"authorization": f"Bearer {key}"}  # noqa: E731
+    with_key = lambda key: LOCAL_HEADERS | {"authorization": f"Bearer {key}"}  # noqa: E731
     for key in ("user", "owner"):
-        access.check(bring(key))
-    for headers in (HERE, bring("é"), bring(""), HERE | {"authorization": "Basic user"}):
+        access.check(with_key(key))
+    for headers in (LOCAL_HEADERS, with_key("é"), with_key(""), LOCAL_HEADERS | {"authorization": "Basic user"}):
         assert refusal(access.check, headers).status == 401
-    access.check_change(bring("owner"))
-    assert refusal(access.check_change, bring("user")).status == 403
-    assert refusal(Access().check_change, bring("")).status == 403
+    access.check_change(with_key("owner"))
+    assert refusal(access.check_change, with_key("user")).status == 403
+    assert refusal(Access().check_change, with_key("")).status == 403
 
 
 def test_non_loopback_address_needs_a_key() -> None:

@@ -20,51 +20,51 @@ from tests.support.http_node import CONTEXT_LENGTH, JSON, PIECES, http_server, w
 
 CITY = {"type": "object", "properties": {"city": {"type": "string"}}}
 WEATHER: Any = {"type": "function", "name": "weather", "description": "of a city", "parameters": CITY}
-ASKED: Any = {"model": "parrot", "input": "hello", "temperature": 0}
+REQUEST: Any = {"model": "parrot", "input": "hello", "temperature": 0}
 
 
 @pytest.fixture(scope="module")
-def side(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
     home = tmp_path_factory.mktemp("responses")
     with http_server(home / "testbed", str(write_tool_model(home / "parrot", PIECES))) as side:
         yield side
 
 
 @pytest.fixture(scope="module")
-def client(side: HttpSide) -> Iterator[openai.OpenAI]:
-    with openai.OpenAI(base_url=side.api, api_key="none", max_retries=0, timeout=60) as client:
+def client(server: HttpSide) -> Iterator[openai.OpenAI]:
+    with openai.OpenAI(base_url=server.api, api_key="none", max_retries=0, timeout=60) as client:
         yield client
 
 
 def test_non_streaming_response(client: openai.OpenAI) -> None:
-    answer = client.responses.create(**ASKED, instructions="Be brief.", metadata={"a": "b"})
+    answer = client.responses.create(**REQUEST, instructions="Be brief.", metadata={"a": "b"})
     assert answer.output_text == "".join(PIECES) and [item.type for item in answer.output] == ["message"]
     assert (answer.status, answer.model, answer.instructions) == ("completed", "parrot", "Be brief.")
     assert answer.usage is not None and answer.usage.output_tokens == len(PIECES) + 1
     assert answer.usage.total_tokens == answer.usage.input_tokens + len(PIECES) + 1
-    cut = client.responses.create(**ASKED, max_output_tokens=2)
+    cut = client.responses.create(**REQUEST, max_output_tokens=2)
     assert (cut.status, cut.output_text) == ("incomplete", "I look")
     assert cut.incomplete_details is not None and cut.incomplete_details.reason == "max_output_tokens"
 
 
 def test_tool_call_round_trip(client: openai.OpenAI) -> None:
-    answer = client.responses.create(**ASKED, tools=[WEATHER])
-    said, call = answer.output
-    assert answer.output_text == "I look now." and said.type == "message"
+    answer = client.responses.create(**REQUEST, tools=[WEATHER])
+    reply, call = answer.output
+    assert answer.output_text == "I look now." and reply.type == "message"
     assert call.type == "function_call" and (call.name, json.loads(call.arguments)) == ("weather", {"city": "Oslo"})
     result = {"type": "function_call_output", "call_id": call.call_id, "output": "rain"}
-    talk: Any = [{"role": "user", "content": "hello"}, *answer.output, result]
-    assert client.responses.create(**ASKED | {"input": talk}, tools=[WEATHER]).output_text == "I look now."
+    history: Any = [{"role": "user", "content": "hello"}, *answer.output, result]
+    assert client.responses.create(**REQUEST | {"input": history}, tools=[WEATHER]).output_text == "I look now."
 
 
 def test_functions_of_a_namespace_keep_it(client: openai.OpenAI) -> None:
     """Codex sends its MCP tools this way. The mock model calls another name, so its output stays text."""
     space: Any = {"type": "namespace", "name": "sky", "description": "", "tools": [WEATHER]}
-    assert len(client.responses.create(**ASKED, tools=[space]).output) == 1
+    assert len(client.responses.create(**REQUEST, tools=[space]).output) == 1
 
 
 def test_streaming_response(client: openai.OpenAI) -> None:
-    with client.responses.stream(**ASKED, tools=[WEATHER]) as stream:
+    with client.responses.stream(**REQUEST, tools=[WEATHER]) as stream:
         events = list(stream)
         answer = stream.get_final_response()
     assert answer.output_text == "I look now." and answer.output[1].type == "function_call"
@@ -77,24 +77,24 @@ def test_streaming_response(client: openai.OpenAI) -> None:
         "response.output_item.added", "response.function_call_arguments.done", "response.output_item.done",
         "response.completed",
     ]  # fmt: skip
-    *_, last = client.responses.create(**ASKED, max_output_tokens=2, stream=True)
+    *_, last = client.responses.create(**REQUEST, max_output_tokens=2, stream=True)
     assert last.type == "response.incomplete" and last.response.output_text == "I look"
 
 
 def test_refusals(client: openai.OpenAI) -> None:
     long = "the é" * 9999
     with pytest.raises(openai.BadRequestError, match=f"holds {CONTEXT_LENGTH}") as found:
-        client.responses.create(**ASKED | {"input": long})
+        client.responses.create(**REQUEST | {"input": long})
     assert (found.value.param, found.value.code) == ("input", "context_length_exceeded")
     with pytest.raises(openai.NotFoundError, match="Available models: 'parrot'"):
-        client.responses.create(**ASKED | {"model": "gpt-5"})
+        client.responses.create(**REQUEST | {"model": "gpt-5"})
     # When streaming, only `response.failed` makes Codex shorten the conversation.
     with pytest.raises(openai.APIError, match=f"holds {CONTEXT_LENGTH}"):
-        list(client.responses.create(**ASKED | {"input": long}, stream=True))
+        list(client.responses.create(**REQUEST | {"input": long}, stream=True))
 
 
-def test_codex_gets_context_overflow_in_the_stream(side: HttpSide) -> None:
-    connection = http.client.HTTPConnection(side.address.removeprefix("http://"), timeout=60)
+def test_codex_gets_context_overflow_in_the_stream(server: HttpSide) -> None:
+    connection = http.client.HTTPConnection(server.address.removeprefix("http://"), timeout=60)
     connection.request("POST", "/v1/responses", json.dumps({"input": "the é" * 9999, "stream": True}))
     *_, last, end = connection.getresponse().read().decode().split("\n\n")
     name, data = last.split("\n")
@@ -111,7 +111,7 @@ def read(**fields: Any) -> Any:
 
 
 def test_a_conversation_of_codex() -> None:
-    talk = [
+    history = [
         {"type": "message", "role": "developer", "content": [{"type": "input_text", "text": "a"}]},
         {"type": "message", "role": "user", "content": [{"type": "input_text", "text": "b"}]},
         {"type": "reasoning", "summary": [], "encrypted_content": "x"},
@@ -126,7 +126,7 @@ def test_a_conversation_of_codex() -> None:
         {"type": "web_search_call", "id": "ws"},
     ]  # fmt: skip
     found = read(
-        input=talk,
+        input=history,
         instructions="You are Codex.",
         tools=[
             WEATHER | {"strict": False},

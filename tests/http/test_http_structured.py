@@ -58,14 +58,14 @@ WEATHER = {
 TIME = {"type": "function", "function": {"name": "get_time", "parameters": {"type": "object", "properties": {}}}}
 
 
-def ask(text: str) -> Any:
+def user_turn(text: str) -> Any:
     return [{"role": "user", "content": text}]
 
 
-OSLO = ask("What will the weather be in Oslo for the next three days, in celsius?")
+OSLO = user_turn("What will the weather be in Oslo for the next three days, in celsius?")
 
 
-def fits(text: str | None, schema: dict[str, Any]) -> bool:
+def matches_schema(text: str | None, schema: dict[str, Any]) -> bool:
     return text is not None and Draft202012Validator(schema, registry=REGISTRY).is_valid(json.loads(text))
 
 
@@ -78,45 +78,45 @@ async def test_responses_match_their_constraints(tmp_path: Path) -> None:
     testbed = LiveCluster.create(tmp_path)
     config = testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=MODEL, heartbeat_ms=60_000)
     async with open_node(config) as node, client_of(await start_http(node)).with_options(timeout=None) as client:
-        await trio.to_thread.run_sync(_without_http, testbed, str(node.address))
-        await _schemas(client)
-        await _calls(client)
-        await _other_spellings(client)
-        await _penalties(client)
-        await _refusals(client)
+        await trio.to_thread.run_sync(_check_python_client_and_cli, testbed, str(node.address))
+        await _check_schemas(client)
+        await _check_tool_calls(client)
+        await _check_field_aliases(client)
+        await _check_penalties(client)
+        await _check_rejections(client)
 
 
-def _without_http(testbed: LiveCluster, address: str) -> None:
+def _check_python_client_and_cli(testbed: LiveCluster, address: str) -> None:
     with dsdp.connect(address, home=testbed.home, name=testbed.identity().name, mdns=False, wait=900) as cluster:
-        said = cluster.stream("What will the weather be in Oslo?", schema=Forecast, max_tokens=150).read()
-    assert Forecast.model_validate_json(said)
+        output = cluster.stream("What will the weather be in Oslo?", schema=Forecast, max_tokens=150).read()
+    assert Forecast.model_validate_json(output)
     schema = testbed.home / "schema.json"
     schema.write_text(json.dumps(Forecast.model_json_schema()))
-    place = ["--peer", address, "--home", str(testbed.home), "--name", testbed.identity().name, "--no-mdns"]
-    words = ["run", "What will the weather be in Oslo?", "--schema", str(schema), "--json", "--wait", "900", *place]
-    command = [sys.executable, "-m", "reference_nodes.cli.main", *words]
+    peer_args = ["--peer", address, "--home", str(testbed.home), "--name", testbed.identity().name, "--no-mdns"]
+    args = ["run", "What will the weather be in Oslo?", "--schema", str(schema), "--json", "--wait", "900", *peer_args]
+    command = [sys.executable, "-m", "reference_nodes.cli.main", *args]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert json.loads(json.loads(done.stdout)["text"]) == json.loads(said)
+    assert json.loads(json.loads(done.stdout)["text"]) == json.loads(output)
 
 
 COMMON: Any = {"model": MODEL, "temperature": 0.8, "seed": 3, "max_tokens": 150}
 
 
-async def _schemas(client: openai.AsyncOpenAI) -> None:
+async def _check_schemas(client: openai.AsyncOpenAI) -> None:
     chat = client.chat.completions
     forecast = (await chat.parse(messages=OSLO, response_format=Forecast, **COMMON)).choices[0].message
     assert isinstance(forecast.parsed, Forecast)
-    plan = (await chat.parse(messages=ask("Plan a party."), response_format=Plan, **COMMON)).choices[0].message
+    plan = (await chat.parse(messages=user_turn("Plan a party."), response_format=Plan, **COMMON)).choices[0].message
     assert isinstance(plan.parsed, Plan)
     async with chat.stream(messages=OSLO, response_format=Forecast, **COMMON) as stream:
         streamed = await stream.get_final_completion()
     assert streamed.choices[0].message.parsed == forecast.parsed
     some: Any = {"type": "json_object"}
-    assert fits((await chat.create(messages=OSLO, response_format=some, **COMMON)).choices[0].message.content, {})
+    assert matches_schema((await chat.create(messages=OSLO, response_format=some, **COMMON)).choices[0].message.content, {})
 
 
-async def _calls(client: openai.AsyncOpenAI) -> None:
+async def _check_tool_calls(client: openai.AsyncOpenAI) -> None:
     """The model's template does not support tools, and the model was not trained to call them."""
     tools: Any = [WEATHER, TIME]
     schemas = {tool["function"]["name"]: tool["function"]["parameters"] for tool in tools}
@@ -124,7 +124,7 @@ async def _calls(client: openai.AsyncOpenAI) -> None:
         answer = await client.chat.completions.create(messages=OSLO, tools=tools, tool_choice=choice, **COMMON)
         assert answer.choices[0].finish_reason == "tool_calls" and not answer.choices[0].message.content
         (call,) = answer.choices[0].message.tool_calls or ()
-        assert call.type == "function" and fits(call.function.arguments, schemas[call.function.name])
+        assert call.type == "function" and matches_schema(call.function.arguments, schemas[call.function.name])
     assert call.function.name == "get_forecast"
     chunks = [
         chunk.choices[0].delta
@@ -134,37 +134,37 @@ async def _calls(client: openai.AsyncOpenAI) -> None:
     ]
     assert not "".join(delta.content or "" for delta in chunks)
     first, *rest = (call.function for delta in chunks for call in delta.tool_calls or () if call.function)
-    assert fits("".join(each.arguments or "" for each in rest), schemas[first.name])
+    assert matches_schema("".join(each.arguments or "" for each in rest), schemas[first.name])
 
 
-async def _other_spellings(client: openai.AsyncOpenAI) -> None:
-    async def say(**fields: Any) -> str:
-        answer = await client.chat.completions.create(messages=ask("Is the sky blue?"), extra_body=fields, **COMMON)
+async def _check_field_aliases(client: openai.AsyncOpenAI) -> None:
+    async def generate(**fields: Any) -> str:
+        answer = await client.chat.completions.create(messages=user_turn("Is the sky blue?"), extra_body=fields, **COMMON)
         return answer.choices[0].message.content or ""
 
-    assert re.fullmatch("(yes|no)!{2}", await say(guided_regex="(yes|no)!{2}"))
-    assert await say(structured_outputs={"choice": ["it is", "it isn't"]}) in ("it is", "it isn't")
-    assert re.fullmatch(r"[a-c]+ \d", await say(grammar='root ::= [a-c]+ " " digit\ndigit ::= [0-9]'))
-    assert json.loads(await say(json_schema={"enum": [7]})) == 7
+    assert re.fullmatch("(yes|no)!{2}", await generate(guided_regex="(yes|no)!{2}"))
+    assert await generate(structured_outputs={"choice": ["it is", "it isn't"]}) in ("it is", "it isn't")
+    assert re.fullmatch(r"[a-c]+ \d", await generate(grammar='root ::= [a-c]+ " " digit\ndigit ::= [0-9]'))
+    assert json.loads(await generate(json_schema={"enum": [7]})) == 7
 
 
-async def _penalties(client: openai.AsyncOpenAI) -> None:
-    async def say(**fields: Any) -> tuple[str, str | None]:
-        body: Any = {**COMMON, "temperature": 0.0, "max_tokens": 24, "messages": ask("Say: go go go go go go")}
+async def _check_penalties(client: openai.AsyncOpenAI) -> None:
+    async def generate(**fields: Any) -> tuple[str, str | None]:
+        body: Any = {**COMMON, "temperature": 0.0, "max_tokens": 24, "messages": user_turn("Say: go go go go go go")}
         answer = await client.chat.completions.create(**body, extra_body=fields)
         return answer.choices[0].message.content or "", answer.choices[0].finish_reason
 
-    usual, _ = await say()
-    assert usual == (await say(presence_penalty=0.0, repeat_penalty=1.0, repeat_last_n=64))[0]
-    assert len({usual, (await say(presence_penalty=2.0))[0], (await say(repetition_penalty=1.5))[0]}) == 3
+    usual, _ = await generate()
+    assert usual == (await generate(presence_penalty=0.0, repeat_penalty=1.0, repeat_last_n=64))[0]
+    assert len({usual, (await generate(presence_penalty=2.0))[0], (await generate(repetition_penalty=1.5))[0]}) == 3
     vocabulary = Vocabulary(MODEL)
     first = vocabulary.encode(Prompt(usual, raw=True))[0]
-    assert not (await say(logit_bias={str(first): -100}))[0].startswith(vocabulary.decode([first]))
-    assert (await say(stop_token_ids=[first])) == (vocabulary.decode([first]), "stop")
-    assert (await say(ignore_eos=True))[1] == "length"
+    assert not (await generate(logit_bias={str(first): -100}))[0].startswith(vocabulary.decode([first]))
+    assert (await generate(stop_token_ids=[first])) == (vocabulary.decode([first]), "stop")
+    assert (await generate(ignore_eos=True))[1] == "length"
 
 
-async def _refusals(client: openai.AsyncOpenAI) -> None:
+async def _check_rejections(client: openai.AsyncOpenAI) -> None:
     unknown = {"type": "array", "uniqueItems": True}
     tool = {"type": "function", "function": {"name": "f", "strict": True, "parameters": unknown}}
     form = {"type": "json_schema", "json_schema": {"name": "x", "schema": unknown}}
@@ -182,7 +182,7 @@ async def _refusals(client: openai.AsyncOpenAI) -> None:
             await client.chat.completions.create(messages=OSLO, extra_body=fields, **COMMON)
         assert bad.value.param == param
     lenient: Any = {"type": "json_schema", "json_schema": {"name": "x", "strict": False, "schema": unknown}}
-    answer = await client.chat.completions.create(messages=ask("List colours."), response_format=lenient, **COMMON)
+    answer = await client.chat.completions.create(messages=user_turn("List colours."), response_format=lenient, **COMMON)
     assert (answer.choices[0].message.content or "").startswith("[")
 
 

@@ -21,7 +21,7 @@ from tests.support.scripted_model import write_scripted_model
 
 HELLO = {"role": "user", "content": "hello"}
 WEATHER: Any = {"type": "function", "function": {"name": "weather", "parameters": {"type": "object"}}}
-WANTED = '{"name": "weather", "arguments": {"city": "Oslo"}}'
+CALL_JSON = '{"name": "weather", "arguments": {"city": "Oslo"}}'
 OSLO = Call("weather", '{"city": "Oslo"}')
 
 
@@ -33,11 +33,11 @@ def read(*pieces: str) -> tuple[str, list[Call]]:
 @pytest.mark.parametrize(
     ("answer", "text", "calls"),
     [
-        (f"<tool_call>\n{WANTED}\n</tool_call>", "", [OSLO]),
-        (f"I look.\n<tool_call>{WANTED}</tool_call>\n<tool_call>{WANTED}</tool_call>", "I look.\n", [OSLO, OSLO]),
-        (f"I look. <tool_call>{WANTED}", "I look. ", [OSLO]),
-        (f"\n{WANTED} ", "", [OSLO]),
-        (f"[{WANTED}, {WANTED}]", "", [OSLO, OSLO]),
+        (f"<tool_call>\n{CALL_JSON}\n</tool_call>", "", [OSLO]),
+        (f"I look.\n<tool_call>{CALL_JSON}</tool_call>\n<tool_call>{CALL_JSON}</tool_call>", "I look.\n", [OSLO, OSLO]),
+        (f"I look. <tool_call>{CALL_JSON}", "I look. ", [OSLO]),
+        (f"\n{CALL_JSON} ", "", [OSLO]),
+        (f"[{CALL_JSON}, {CALL_JSON}]", "", [OSLO, OSLO]),
         ('{"name": "weather", "parameters": {"city": "Oslo"}}', "", [OSLO]),
         ('{"name": "rocket", "arguments": {}}', '{"name": "rocket", "arguments": {}}', []),
         ('{"name": ["weather"]}', '{"name": ["weather"]}', []),
@@ -54,17 +54,17 @@ def test_tool_calls_are_separated_from_text(answer: str, text: str, calls: list[
 
 def test_a_client_that_takes_one_call_gets_the_first() -> None:
     for answer in (
-        f"<tool_call>{WANTED}</tool_call>" * 2,
-        f"[{WANTED}, {WANTED}]",
-        f"<tool_call>{WANTED}</tool_call>" * 2 + ".",
+        f"<tool_call>{CALL_JSON}</tool_call>" * 2,
+        f"[{CALL_JSON}, {CALL_JSON}]",
+        f"<tool_call>{CALL_JSON}</tool_call>" * 2 + ".",
     ):
         reader = CallReader([WEATHER], one=True)
         assert reader.push(answer) + reader.finish() in ("", ".") and reader.calls == [OSLO]
-    asked = {"messages": [HELLO], "tools": [WEATHER]}
-    assert read_chat(asked | {"parallel_tool_calls": False}).one_call and not read_chat(asked).one_call
+    body = {"messages": [HELLO], "tools": [WEATHER]}
+    assert read_chat(body | {"parallel_tool_calls": False}).one_call and not read_chat(body).one_call
 
 
-PARTS = st.sampled_from(["<tool_call>", "</tool_call>", WANTED, "\n", "{", "[", "]", "text ", "<", "é"])
+PARTS = st.sampled_from(["<tool_call>", "</tool_call>", CALL_JSON, "\n", "{", "[", "]", "text ", "<", "é"])
 
 
 @settings(deadline=None, max_examples=80)

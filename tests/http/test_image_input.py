@@ -79,13 +79,13 @@ def peer(served):
 
 
 @pytest.fixture(scope="module")
-def side(served):
+def server(served):
     return served[1]
 
 
 @pytest.fixture(scope="module")
-def http(side):
-    with httpx.Client(base_url=side.address, timeout=120, trust_env=False) as client:
+def http(server):
+    with httpx.Client(base_url=server.address, timeout=120, trust_env=False) as client:
         yield client
 
 
@@ -119,7 +119,7 @@ def user(*parts):
     return {"role": "user", "content": [*parts, QUESTION]}
 
 
-def about(data, **options):
+def image_message(data, **options):
     return user({"type": "image_url", "image_url": {"url": data_url(data), **options}})
 
 
@@ -132,17 +132,17 @@ def has_images(contract, *files, detail="auto"):
     return [tile.digest for tile in contract.images or ()] == expected
 
 
-def test_official_clients_send_the_same_prompt(side, encoder, contracts):
+def test_official_clients_send_the_same_prompt(server, encoder, contracts):
     data = b"clients"
-    with openai.OpenAI(base_url=f"{side.address}/v1", api_key="none") as client:
-        done = client.chat.completions.create(model="tiny", messages=[about(data)], max_tokens=6, temperature=0)
+    with openai.OpenAI(base_url=f"{server.address}/v1", api_key="none") as client:
+        done = client.chat.completions.create(model="tiny", messages=[image_message(data)], max_tokens=6, temperature=0)
         item = user({"type": "input_image", "image_url": data_url(data), "detail": "auto"})
         outputs = [client.responses.create(model="tiny", input=[item], max_output_tokens=6, temperature=0).output_text]
-    with anthropic.Anthropic(base_url=side.address, api_key="none") as client:
+    with anthropic.Anthropic(base_url=server.address, api_key="none") as client:
         fields = {"model": "tiny", "messages": [user(block(data))]}
         outputs.append(client.messages.create(**fields, max_tokens=6, extra_body={"temperature": 0}).content[0].text)
         assert client.messages.count_tokens(**fields).input_tokens == done.usage.prompt_tokens
-    with ollama.Client(side.address) as client:
+    with ollama.Client(server.address) as client:
         options = {"temperature": 0, "num_predict": 6}
         message = {"role": "user", "content": "What?", "images": [data]}
         outputs.append(client.chat("tiny", [message], options=options).message.content)
@@ -157,18 +157,18 @@ def test_only_the_same_image_hits_the_caches(http, encoder, contracts):
     def cached(response):
         return response.json()["usage"]["prompt_tokens_details"]["cached_tokens"]
 
-    first = chat(http, about(b"cat")).json()["choices"][0]["message"]
+    first = chat(http, image_message(b"cat")).json()["choices"][0]["message"]
     span = contracts[0].images[0].span
-    assert cached(chat(http, about(b"cat"), first, user())) >= span.stop
-    other = chat(http, about(b"dog"))
+    assert cached(chat(http, image_message(b"cat"), first, user())) >= span.stop
+    other = chat(http, image_message(b"dog"))
     assert cached(other) <= span.start and other.json()["choices"][0]["message"] != first
-    assert cached(chat(http, about(b"cat"), cache_salt="private")) == 0
+    assert cached(chat(http, image_message(b"cat"), cache_salt="private")) == 0
     assert encoder.files == [b"cat", b"dog", b"cat"]
 
 
 def test_choices_and_reasoning_budgets_share_one_encoding(http, encoder, contracts):
     fields = {"n": 2, "enable_thinking": True, "reasoning_budget": 2, "max_tokens": 60, "ignore_eos": True}
-    response = chat(http, about(b"choices", detail="high"), **fields).json()
+    response = chat(http, image_message(b"choices", detail="high"), **fields).json()
     assert len(response["choices"]) == 2 and response["usage"]["prompt_tokens"] == len(contracts[0].prompt)
     assert [has_images(contract, b"choices", detail="high") for contract in contracts] == [True] * 4
     assert encoder.files == [b"choices"]
@@ -176,7 +176,7 @@ def test_choices_and_reasoning_budgets_share_one_encoding(http, encoder, contrac
 
 def test_long_chat_encodes_only_recent_images(http, encoder, contracts):
     files = [b"turn %d" % index for index in range(100)]
-    messages = [turn for data in files for turn in (about(data), {"role": "assistant", "content": "Yes."})][:-1]
+    messages = [turn for data in files for turn in (image_message(data), {"role": "assistant", "content": "Yes."})][:-1]
     assert chat(http, *messages).json()["error"]["code"] == "context_length_exceeded"
     dropped = int(chat(http, *messages, truncation="auto").headers["dsdp-truncated"])
     assert has_images(contracts[0], *files[dropped // 2 :])
@@ -194,7 +194,7 @@ def tool_results(data):
     yield "/v1/messages", {"system": "Hi", "messages": [user(result)]}, "messages[0].content[0]:image"
     output = {"type": "function_call_output", "output": [{"type": "input_image", "image_url": data_url(data)}]}
     yield "/v1/responses", {"input": [user(), output]}, "input[1]:input_image"
-    yield "/v1/chat/completions", {"messages": [user(), about(data) | {"role": "tool"}]}, "messages[1]:image_url"
+    yield "/v1/chat/completions", {"messages": [user(), image_message(data) | {"role": "tool"}]}, "messages[1]:image_url"
     yield "/api/chat", {"messages": [user(), {"role": "tool", "images": [b64(data)]}]}, "messages[1]:image"
 
 
@@ -210,7 +210,7 @@ def test_text_only_model_encodes_nothing(tmp_path, encoder):
         http_server(tmp_path / "testbed", str(write_tool_model(tmp_path / "parrot", ["Yes."]))) as side,
         httpx.Client(base_url=side.address, timeout=120, trust_env=False) as http,
     ):
-        response = chat(http, about(b"a"))
+        response = chat(http, image_message(b"a"))
         assert (response.status_code, response.json()["error"]["code"]) == (400, "images_unsupported")
         for path, body, ignored in tool_results(b"a"):
             assert unquote(http.post(path, json=body).raise_for_status().headers["dsdp-ignored"]) == ignored
@@ -265,9 +265,9 @@ def test_base64_variants():
 
 
 def test_only_images_may_exceed_the_body_limit(http):
-    assert chat(http, about(bytes(24_000_000))).is_success
+    assert chat(http, image_message(bytes(24_000_000))).is_success
     for letter in "a[":
-        assert chat(http, about(b"a"), {"role": "user", "content": letter * MAX_BODY}).status_code == 413
+        assert chat(http, image_message(b"a"), {"role": "user", "content": letter * MAX_BODY}).status_code == 413
 
 
 def test_text_requests_do_not_wait_for_the_encoder(http, encoder, monkeypatch):
@@ -275,7 +275,7 @@ def test_text_requests_do_not_wait_for_the_encoder(http, encoder, monkeypatch):
     monkeypatch.setattr(_image_encoding, "cache_domain", lambda *_: arrived.release())
     encoder.unblocked.clear()
     with ThreadPoolExecutor(HUGE_AT_ONCE) as threads:
-        waiting = [threads.submit(chat, http, about(bytes(HUGE_BYTES + index))) for index in range(HUGE_AT_ONCE)]
+        waiting = [threads.submit(chat, http, image_message(bytes(HUGE_BYTES + index))) for index in range(HUGE_AT_ONCE)]
         assert all(arrived.acquire(timeout=120) for _ in waiting)
         assert chat(http, user(), user="a" * HUGE_BYTES).is_success
         assert not any(request.done() for request in waiting)
@@ -343,7 +343,7 @@ def attach(browser, event, data, kind="png"):
 
 
 @pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
-def test_web_ui_sends_stores_and_exports_images(page, side, encoder, contracts, monkeypatch):  # noqa: F811
+def test_web_ui_sends_stores_and_exports_images(page, server, encoder, contracts, monkeypatch):  # noqa: F811
     def send(text):
         count = len(texts(page, ".answer"))
         page.js("document.getElementById('longest').value = 3")
@@ -376,7 +376,7 @@ def test_web_ui_sends_stores_and_exports_images(page, side, encoder, contracts, 
     assert page.js(read % json.dumps(exported)) == 1
     assert "damaged" in page.js(read % json.dumps(exported.replace("data:image", URL)))
 
-    page.visit(side.address)
+    page.visit(server.address)
     page.until("[...document.querySelectorAll('.question img')].map((i) => i.naturalWidth).join() === '8,9,256,10'")
     send("More.")
     assert [has_images(contract, *small[:2], scaled) for contract in contracts] == [True] * 2

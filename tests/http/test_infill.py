@@ -20,28 +20,28 @@ from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.families import Family, ScriptedModel, acting, write_family
 
 CODER = Family("", "", special="<|fim_prefix|> <|fim_suffix|> <|fim_middle|> <|file_sep|> <|fim_pad|>")
-BEFORE, BEHIND = "def add(a, b):\n    ", "\n\nprint(add(1, 2))"
-PROMPT = f"<|fim_prefix|>{BEFORE}<|fim_suffix|>{BEHIND}<|fim_middle|>"
+PREFIX, SUFFIX = "def add(a, b):\n    ", "\n\nprint(add(1, 2))"
+PROMPT = f"<|fim_prefix|>{PREFIX}<|fim_suffix|>{SUFFIX}<|fim_middle|>"
 
 
 @pytest.fixture(scope="module")
 def coder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScriptedModel]:
-    with acting(tmp_path_factory.mktemp("coder"), CODER) as actor:
-        yield actor
+    with acting(tmp_path_factory.mktemp("coder"), CODER) as model:
+        yield model
 
 
 def infill(coder: ScriptedModel, **more: Any) -> httpx.Response:
-    body = {"input_prefix": BEFORE[:-2], "prompt": BEFORE[-2:], "input_suffix": BEHIND, **more}
+    body = {"input_prefix": PREFIX[:-2], "prompt": PREFIX[-2:], "input_suffix": SUFFIX, **more}
     return httpx.post(f"{coder.side.address}/infill", json=body, timeout=120)
 
 
 def test_each_api_infills_until_the_model_stops(coder: ScriptedModel) -> None:
     coder.will_say("return a + b<|file_sep|>other.py")
-    client, asked = openai.OpenAI(base_url=coder.side.api, api_key="none"), {"prompt": BEFORE, "suffix": BEHIND}
+    client, fields = openai.OpenAI(base_url=coder.side.api, api_key="none"), {"prompt": PREFIX, "suffix": SUFFIX}
     other = ollama.Client(host=coder.side.address)
     for ask in (
-        lambda: client.completions.create(model="m", max_tokens=99, **asked).choices[0].text,
-        lambda: other.generate("m", **asked).response,
+        lambda: client.completions.create(model="m", max_tokens=99, **fields).choices[0].text,
+        lambda: other.generate("m", **fields).response,
         lambda: infill(coder).json()["content"],
     ):
         assert (ask(), coder.vocabulary.whole(coder.target.prompt)) == ("return a + b", PROMPT)
@@ -124,8 +124,8 @@ def test_props_has_the_context_length(coder):
 def test_each_family_has_its_order_and_its_tokens_in_code_stay_text(tmp_path: Path, marks: Any) -> None:
     vocabulary = Vocabulary(write_family(tmp_path / "m", Family("", "", special=" ".join(marks[:3]))))
     tokens = infill_prompt(vocabulary, f"a{marks.suffix}", Infill("z", (("f", "x"),)), 999)
-    before, behind = f"{marks.prefix}a{marks.suffix}", f"{marks.suffix}z"
-    assert vocabulary.whole(tokens) == "x\n\n" + (before + behind + marks.middle if marks.middle else behind + before)
+    before, after = f"{marks.prefix}a{marks.suffix}", f"{marks.suffix}z"
+    assert vocabulary.whole(tokens) == "x\n\n" + (before + after + marks.middle if marks.middle else after + before)
     assert tokens.count(vocabulary.id_of(marks.suffix) or -1) == 1
 
 

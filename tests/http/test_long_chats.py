@@ -40,8 +40,8 @@ def ask(tmp_path_factory):
         return client.post(path, json=body).raise_for_status()
 
     with (
-        http_server(tmp_path_factory.mktemp("home"), str(model)) as side,
-        httpx.Client(base_url=side.address, timeout=120, trust_env=False) as client,
+        http_server(tmp_path_factory.mktemp("home"), str(model)) as server,
+        httpx.Client(base_url=server.address, timeout=120, trust_env=False) as client,
     ):
         yield post
 

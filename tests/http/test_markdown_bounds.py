@@ -24,12 +24,12 @@ from reference_nodes.http.chat._incremental_markdown import IncrementalMarkdown,
 from tests.support.http_node import CONTEXT_LENGTH, http_server, write_tool_model
 from tests.support.live_nodes import in_trio
 
-BITS = (
+FRAGMENTS = (
     "[", "![", "![a](", "[a](<", "[a](b (", "[a]: b\n", "[a][", "*a ", "*a _", "**a*", "中*", "~~a ", "`a``", "<a",
     "\\", "\\(", "$", "$a$ ", "$\\$", "$$\n", "\\[\n\n", "> ", "- ", "> a\n", "1. a\n", "a\n", "|", "a|b\n-|-\n", "# ",
 )  # fmt: skip
-HARD: dict[str, Callable[[int], str]] = {
-    **{repr(bit): lambda size, bit=bit: bit * (size // len(bit)) for bit in BITS},
+PATHOLOGICAL: dict[str, Callable[[int], str]] = {
+    **{repr(bit): lambda size, bit=bit: bit * (size // len(bit)) for bit in FRAGMENTS},
     "stars around a word": lambda size: "*" * (size // 2) + "a" + "*" * (size // 2),
     "long link reference repeated in one block": lambda size: (
         f"[a]: http://x/{'a' * (size // 2)}\n\n" + "[a] " * (size // 8)
@@ -49,7 +49,7 @@ HARD: dict[str, Callable[[int], str]] = {
 HI = [{"role": "user", "content": "hello"}]
 
 
-def calls(work: Callable[[], object]) -> int:
+def count_calls(work: Callable[[], object]) -> int:
     """Count the calls of Python functions."""
     found = 0
 
@@ -67,24 +67,24 @@ def calls(work: Callable[[], object]) -> int:
 
 
 @pytest.mark.usual("nested images", "unterminated link title", "identifiers that make the lexer backtrack")
-@pytest.mark.parametrize("name", HARD)
+@pytest.mark.parametrize("name", PATHOLOGICAL)
 def test_steps_and_bytes_grow_with_the_text(name: str) -> None:
-    small, large = HARD[name](160), HARD[name](1600)
+    small, large = PATHOLOGICAL[name](160), PATHOLOGICAL[name](1600)
     as_json(small)  # warm up imports and compilation
     written: list[bytes] = []
-    few, many = (calls(lambda text=text: written.append(as_json(text))) for text in (small, large))
+    few, many = (count_calls(lambda text=text: written.append(as_json(text))) for text in (small, large))
     assert many <= 15 * few + 10 * len(large)
     assert len(written[1]) <= _incremental_markdown.MIN_BYTES + _incremental_markdown.CHARACTER_BYTES * len(large)
 
 
 def test_large_input_is_not_reparsed_per_chunk() -> None:
-    text = HARD["code"](6000)
+    text = PATHOLOGICAL["code"](6000)
     as_json(text)
-    assert calls(lambda: IncrementalMarkdown().push(text)) < 2.5 * calls(lambda: as_json(text))
+    assert count_calls(lambda: IncrementalMarkdown().push(text)) < 2.5 * count_calls(lambda: as_json(text))
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize("name", HARD)
+@pytest.mark.parametrize("name", PATHOLOGICAL)
 def test_time_and_memory_grow_with_the_text(name: str) -> None:
     def cost(text: str) -> tuple[float, int]:
         begin = time.process_time()
@@ -96,38 +96,38 @@ def test_time_and_memory_grow_with_the_text(name: str) -> None:
         tracemalloc.stop()
         return seconds, peak
 
-    as_json(HARD[name](200))
-    (seconds, memory), (more_seconds, more_memory) = cost(HARD[name](3000)), cost(HARD[name](30_000))
+    as_json(PATHOLOGICAL[name](200))
+    (seconds, memory), (more_seconds, more_memory) = cost(PATHOLOGICAL[name](3000)), cost(PATHOLOGICAL[name](30_000))
     assert more_seconds <= 15 * seconds + 0.3 and more_memory <= 15 * memory
 
 
 def test_endless_parse_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
-    apart = _parser_process.ParserProcess()
-    first = apart.call(0, os.getpid)
-    assert first == apart.call(0, os.getpid) != os.getpid()
+    parser = _parser_process.ParserProcess()
+    first = parser.call(0, os.getpid)
+    assert first == parser.call(0, os.getpid) != os.getpid()
     with monkeypatch.context() as patch:
         patch.setattr(_parser_process, "MIN_CPU_S", 0.1)
-        assert apart.call(0, re.findall, "(a+)+b", "a" * 100) is None
-    assert apart.call(0, os.getpid) not in (None, first)
+        assert parser.call(0, re.findall, "(a+)+b", "a" * 100) is None
+    assert parser.call(0, os.getpid) not in (None, first)
     with monkeypatch.context() as patch:  # syntax highlighting is dropped first
         patch.setattr(_parser_process, "MIN_CPU_S", 0.9)
-        assert b'["code","def\\n"]' in apart.call(0, as_json, "```python\ndef\n")
+        assert b'["code","def\\n"]' in parser.call(0, as_json, "```python\ndef\n")
     if sys.platform == "linux":
-        assert apart.call(0, eval, "len(bytearray(1 << 29))") is None
-    apart.close()
+        assert parser.call(0, eval, "len(bytearray(1 << 29))") is None
+    parser.close()
 
 
 def test_parse_timeout_falls_back_to_plain_text() -> None:
     class Slow(_parser_process.ParserProcess):
-        asked = 0
+        num_calls = 0
 
         def call(self, characters: int, function: Callable[..., Any], *arguments: Any) -> Any:
-            self.asked += 1
-            return function(*arguments) if self.asked == 1 else None
+            self.num_calls += 1
+            return function(*arguments) if self.num_calls == 1 else None
 
     slow = Slow()
     answer = IncrementalMarkdown(slow)
-    assert [answer.push(text) for text in ("*a*", " *b*", " *c*")] == [0, 1, 2] and slow.asked == 2
+    assert [answer.push(text) for text in ("*a*", " *b*", " *c*")] == [0, 1, 2] and slow.num_calls == 2
     assert answer.finish() is None and [node[1] for _, _, node in answer.units[1:]] == [[3, " *b*"], [7, " *c*"]]
 
 
@@ -168,7 +168,7 @@ async def test_nothing_is_begun_for_a_client_that_has_gone(monkeypatch: pytest.M
 
 
 @pytest.fixture(scope="module")
-def side(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
     home = tmp_path_factory.mktemp("bounds")
     with http_server(home / "testbed", str(write_tool_model(home / "parrot", ["*Hello*", " there"]))) as side:
         yield side
@@ -180,59 +180,59 @@ def send(side: HttpSide, path: str, body: object) -> HTTPConnection:
     return link
 
 
-def answer(link: HTTPConnection) -> tuple[int, str]:
+def read_response(link: HTTPConnection) -> tuple[int, str]:
     response = link.getresponse()
     found = response.status, response.read().decode()
     link.close()
     return found
 
 
-def test_texts_beyond_the_bounds_are_plain(side: HttpSide) -> None:
+def test_texts_beyond_the_bounds_are_plain(server: HttpSide) -> None:
     long = "*a* " * (_incremental_markdown.MAX_CHARACTERS // 4 + 1)
-    texts = [HARD["stars around a word"](6000), long, "*b*", *[long] * 3, "*c*"]
-    status, said = answer(send(side, "/dsdp/markdown", {"texts": texts}))
-    plain = [units == [[0, None, ["p", [0, text.strip()]]]] for text, units in zip(texts, json.loads(said)["texts"])]
+    texts = [PATHOLOGICAL["stars around a word"](6000), long, "*b*", *[long] * 3, "*c*"]
+    status, reply = read_response(send(server, "/dsdp/markdown", {"texts": texts}))
+    plain = [units == [[0, None, ["p", [0, text.strip()]]]] for text, units in zip(texts, json.loads(reply)["texts"])]
     assert status == 200 and plain == [True, True, False, True, True, True, True]
-    status, said = answer(send(side, "/dsdp/markdown", {"texts": [""] * (api.MAX_TEXTS + 1)}))
-    assert status == 400 and f"at most {api.MAX_TEXTS}" in said
+    status, reply = read_response(send(server, "/dsdp/markdown", {"texts": [""] * (api.MAX_TEXTS + 1)}))
+    assert status == 400 and f"at most {api.MAX_TEXTS}" in reply
 
 
-def test_live_response_is_not_blocked_by_stored_texts(side: HttpSide, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_live_response_is_not_blocked_by_stored_texts(server: HttpSide, monkeypatch: pytest.MonkeyPatch) -> None:
     go, arrived, texts = threading.Event(), threading.Semaphore(0), api._texts
     monkeypatch.setattr(_parser_process.STORED, "call", lambda *_: go.wait() and b"[]")
     monkeypatch.setattr(api, "_texts", lambda body: arrived.release() or texts(body))
-    links = [send(side, "/dsdp/markdown", {"texts": ["a"]}) for _ in range(api.AT_ONCE)]
+    links = [send(server, "/dsdp/markdown", {"texts": ["a"]}) for _ in range(api.AT_ONCE)]
     try:
         assert all(arrived.acquire(timeout=60) for _ in links)
-        assert answer(send(side, "/dsdp/markdown", {"texts": ["a"]}))[0] == 503
-        status, said = answer(send(side, "/dsdp/chat", {"messages": HI, "temperature": 0}))
-        assert status == 200 and '["em",[1,"Hello"]]' in said and '"done"' in said
+        assert read_response(send(server, "/dsdp/markdown", {"texts": ["a"]}))[0] == 503
+        status, reply = read_response(send(server, "/dsdp/chat", {"messages": HI, "temperature": 0}))
+        assert status == 200 and '["em",[1,"Hello"]]' in reply and '"done"' in reply
     finally:
         go.set()
-    assert {answer(link)[0] for link in links} == {200}
+    assert {read_response(link)[0] for link in links} == {200}
 
 
 @pytest.mark.parametrize("size", [CONTEXT_LENGTH, 1000 * CONTEXT_LENGTH])
 def test_continuation_beyond_the_context_is_rejected_before_parsing(
-    side: HttpSide, size: int, monkeypatch: pytest.MonkeyPatch
+    server: HttpSide, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delattr(IncrementalMarkdown, "push")
-    status, said = answer(send(side, "/dsdp/chat", {"messages": HI, "begun": "~" * size}))
-    assert status == 400 and json.loads(said)["error"]["code"] == "context_length_exceeded"
+    status, reply = read_response(send(server, "/dsdp/chat", {"messages": HI, "begun": "~" * size}))
+    assert status == 400 and json.loads(reply)["error"]["code"] == "context_length_exceeded"
 
 
-def test_old_turns_are_dropped_to_continue_a_response(side: HttpSide) -> None:
+def test_old_turns_are_dropped_to_continue_a_response(server: HttpSide) -> None:
     half = "~" * (CONTEXT_LENGTH // 2)
     body = {"messages": [{"role": "user", "content": half}, {"role": "assistant", "content": "a"}, *HI], "begun": half}
-    status, said = answer(send(side, "/dsdp/chat", body))
-    assert status == 400 and json.loads(said)["error"]["param"] == "truncation"
-    status, said = answer(send(side, "/dsdp/chat", {**body, "truncation": "auto", "max_tokens": 1}))
-    assert status == 200 and '"left_out":2' in said and '"done"' in said
+    status, reply = read_response(send(server, "/dsdp/chat", body))
+    assert status == 400 and json.loads(reply)["error"]["param"] == "truncation"
+    status, reply = read_response(send(server, "/dsdp/chat", {**body, "truncation": "auto", "max_tokens": 1}))
+    assert status == 200 and '"left_out":2' in reply and '"done"' in reply
 
 
-def test_no_body_causes_a_server_error(side: HttpSide) -> None:
+def test_no_body_causes_a_server_error(server: HttpSide) -> None:
     for value in (None, True, 1.5, {"a": 1}, [], [[]], "", "\ud800", "\0\r", "*" * 250 + "a" + "*" * 250):
-        asked = [("markdown", body) for body in (value, {"texts": value}, {"texts": [value]})]
-        for route, body in (*asked, ("chat", value), ("chat", {"messages": HI, "begun": value, "max_tokens": 1})):
-            status, said = answer(send(side, f"/dsdp/{route}", body))
-            assert status in (200, 400) and '"internal"' not in said, (route, body)
+        requests = [("markdown", body) for body in (value, {"texts": value}, {"texts": [value]})]
+        for route, body in (*requests, ("chat", value), ("chat", {"messages": HI, "begun": value, "max_tokens": 1})):
+            status, reply = read_response(send(server, f"/dsdp/{route}", body))
+            assert status in (200, 400) and '"internal"' not in reply, (route, body)

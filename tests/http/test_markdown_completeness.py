@@ -16,8 +16,8 @@ import pytest
 
 from reference_nodes.http.chat._incremental_markdown import LONG, NESTED, IncrementalMarkdown, Unit, units_of
 
-PLACES = ("href", "title", "data-label", "alttext", "value", "data-language")
-BITS = (
+TEXT_ATTRIBUTES = ("href", "title", "data-label", "alttext", "value", "data-language")
+FRAGMENTS = (
     *("W", "W ", " W", "W. ", "N", " ", "\n", "\n", "\n\n", "\r\n", "\t", "    ", "C", "😀", "\0", "\\", "&", "<", ">"),
     *("*", "**", "_", "~~", "`", "``", "**C：**", "# ", "\n---\n", "\n===\n", "> ", "- ", "\n- ", "\n  - "),
     *("\n```", "\n```\n", "\n```python W\n", "\n~~~W\n", "|", " | ", "\n|W|W|\n|-|-|\n", "|W|W|W|\n", "\\|", "`W|W`"),
@@ -30,46 +30,46 @@ BITS = (
 MARKED = re.compile(r"w\d{4}|(?<!w)7\d{4}|[一-龥]")
 
 
-def written(draw: random.Random, bits: int) -> str:
+def random_markdown(rng: random.Random, fragments: int) -> str:
     numbers = count()
     forms = {"W": "w{:04}".format, "N": "7{:04}".format, "C": lambda number: chr(0x4E00 + number)}
-    some = [*draw.sample(BITS, draw.randint(2, 25)), "W "]  # few kinds make long blocks of one kind
-    return re.sub("[WNC]", lambda found: forms[found[0]](next(numbers)), "".join(draw.choices(some, k=bits)))
+    some = [*rng.sample(FRAGMENTS, rng.randint(2, 25)), "W "]  # few kinds make long blocks of one kind
+    return re.sub("[WNC]", lambda found: forms[found[0]](next(numbers)), "".join(rng.choices(some, k=fragments)))
 
 
-def parts(tree: Any, places: tuple[str, ...]) -> Iterator[str]:
+def parts(tree: Any, attributes: tuple[str, ...]) -> Iterator[str]:
     if isinstance(tree, str):
         yield tree
     elif isinstance(tree, dict):
-        yield from (f" {tree[name].lower()} " for name in places if name in tree)
+        yield from (f" {tree[name].lower()} " for name in attributes if name in tree)
     elif tree is not None:
         for child in tree[1:]:
-            yield from parts(child, places)
+            yield from parts(child, attributes)
 
 
-def page(units: list[Unit], places: tuple[str, ...] = ()) -> str:
-    """Return the text of these units, and the values of the attributes named in ``places``."""
-    return "".join(part for _, holder, node in units for tree in (holder, node) for part in parts(tree, places))
+def page_text(units: list[Unit], attributes: tuple[str, ...] = ()) -> str:
+    """Return the text of these units, and the values of the attributes named in ``attributes``."""
+    return "".join(part for _, holder, node in units for tree in (holder, node) for part in parts(tree, attributes))
 
 
-def check(seed: int, bits: int) -> None:
-    draw = random.Random(seed)
-    text = written(draw, draw.randint(1, bits))
-    growing, heard, end = IncrementalMarkdown(), list[Unit](), 0
+def check(seed: int, fragments: int) -> None:
+    rng = random.Random(seed)
+    text = random_markdown(rng, rng.randint(1, fragments))
+    parser, rendered, end = IncrementalMarkdown(), list[Unit](), 0
 
-    def hear(changed: int | None) -> None:
+    def apply_update(changed: int | None) -> None:
         if changed is not None:
-            heard[changed:] = growing.units[changed:]
-        shown = page(heard, PLACES) + page(heard)
+            rendered[changed:] = parser.units[changed:]
+        shown = page_text(rendered, TEXT_ATTRIBUTES) + page_text(rendered)
         lost = [word for word in MARKED.findall(text[:end]) if word not in shown]
         assert not lost, f"seed {seed}: {lost} of {text[:end]!r}"
 
-    longest = draw.choice((2, 8, 50, 1000)) + len(text) // 50
+    longest = rng.choice((2, 8, 50, 1000)) + len(text) // 50
     while end < len(text):
-        begin, end = end, end + draw.randint(1, longest)
-        hear(growing.push(text[begin:end]))
-    hear(growing.finish())
-    assert heard == units_of(text), f"seed {seed}"
+        begin, end = end, end + rng.randint(1, longest)
+        apply_update(parser.push(text[begin:end]))
+    apply_update(parser.finish())
+    assert rendered == units_of(text), f"seed {seed}"
 
 
 @pytest.mark.usual("0")
@@ -93,7 +93,7 @@ def tags(text: str) -> list[str]:
 @pytest.mark.parametrize("levels", [10, 40])
 def test_a_deep_list_keeps_what_follows_it(levels: int) -> None:
     text = "".join("  " * level + f"- level{level}\n" for level in range(levels)) + "\nThe conclusion."
-    assert re.findall(r"\w+", text) == re.findall(r"level\d+|The|conclusion", page(units_of(text)))
+    assert re.findall(r"\w+", text) == re.findall(r"level\d+|The|conclusion", page_text(units_of(text)))
     assert levels > 15 or tags(text).count("ul") == levels
 
 
@@ -119,29 +119,29 @@ def test_a_deep_list_keeps_what_follows_it(levels: int) -> None:
     ],
 )
 def test_common_model_markdown_is_tolerated(text: str, shown: str) -> None:
-    assert page(units_of(text)) == shown
+    assert page_text(units_of(text)) == shown
 
 
 def test_text_inside_markup_is_preserved() -> None:
     text = '3. a\n7. [b](http://例.org/é "c") [d](/e)\n\n```py f.py\n$$\n```\n\n$x_1$'
-    assert " ".join(page(units_of(text), PLACES).split()) == "3 a 7 http://例.org/é c b /e d py f.py $$ x_1 x1"
+    assert " ".join(page_text(units_of(text), TEXT_ATTRIBUTES).split()) == "3 a 7 http://例.org/é c b /e d py f.py $$ x_1 x1"
 
 
 def test_a_formula_with_an_empty_line_is_one_while_it_is_written() -> None:
-    growing = IncrementalMarkdown()
+    parser = IncrementalMarkdown()
     for letter in "$$\na\n\nb\n$$\n\nSo *then*:\n\n$$\nc\n$$\n":
-        growing.push(letter)
-    assert growing.finish() is None and [node[0] for _, _, node in growing.units] == ["math", "p", "math"]
+        parser.push(letter)
+    assert parser.finish() is None and [node[0] for _, _, node in parser.units] == ["math", "p", "math"]
 
 
 def test_unparsed_text_is_shown_immediately() -> None:
     """A cancelled response never gets a final parse."""
-    growing = IncrementalMarkdown()
-    growing.push("> " + "word " * NESTED)
-    assert growing.push("last") is not None and page(growing.units).endswith("last")
+    parser = IncrementalMarkdown()
+    parser.push("> " + "word " * NESTED)
+    assert parser.push("last") is not None and page_text(parser.units).endswith("last")
 
 
 def test_large_code_chunk_is_split_only_once() -> None:
-    growing, code = IncrementalMarkdown(), "x = 1\n" * 2 * LONG
-    growing.push(f"```\n{code}")
-    assert len(growing.units) == 2 and page(growing.units) == code
+    parser, code = IncrementalMarkdown(), "x = 1\n" * 2 * LONG
+    parser.push(f"```\n{code}")
+    assert len(parser.units) == 2 and page_text(parser.units) == code

@@ -222,9 +222,9 @@ def servers(tmp_path_factory):
         modelfiles = {MODEL: f'FROM {gguf}\nTEMPLATE """{GO_TEMPLATE}"""', EMBEDDER: f"FROM {embedder}"}
         with (
             ollama_server(home, modelfiles) as url,
-            http_server(home / "cluster", str(gguf)) as side,
+            http_server(home / "cluster", str(gguf)) as server,
             httpx.Client(base_url=url, timeout=120, trust_env=False) as ollama,
-            httpx.Client(base_url=side.address, timeout=120, trust_env=False) as node,
+            httpx.Client(base_url=server.address, timeout=120, trust_env=False) as node,
         ):
             yield ollama, node
     shutil.rmtree(home)

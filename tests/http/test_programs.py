@@ -19,9 +19,9 @@ from tests.support.http_node import http_server
 pytestmark = [pytest.mark.programs, pytest.mark.model]
 
 MODEL = "smollm2"
-WHO = "Ann Berg is 34 years old. Who is it?"
-ASKED: Any = [{"role": "user", "content": WHO}]
-COLD: Any = {"temperature": 0.0}
+QUESTION = "Ann Berg is 34 years old. Who is it?"
+MESSAGES: Any = [{"role": "user", "content": QUESTION}]
+GREEDY: Any = {"temperature": 0.0}
 """Greedy decoding, for repeatable responses."""
 
 
@@ -53,15 +53,15 @@ TOOL: Any = {
 @pytest.fixture(scope="module")
 def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"  # otherwise it downloads a price list
-    with http_server(tmp_path_factory.mktemp("programs"), MODEL) as side:
-        yield side.address
+    with http_server(tmp_path_factory.mktemp("programs"), MODEL) as server:
+        yield server.address
 
 
 def test_openai(address: str) -> None:
     import openai
 
     client = openai.OpenAI(base_url=f"{address}/v1", api_key="none")
-    chat: Any = {"model": MODEL, "messages": ASKED, **COLD}
+    chat: Any = {"model": MODEL, "messages": MESSAGES, **GREEDY}
     parsed = client.chat.completions.parse(**chat, response_format=Person).choices[0].message.parsed
     assert parsed == ANN
     with client.chat.completions.stream(**chat, response_format=Person) as stream:
@@ -75,12 +75,12 @@ def test_openai_responses(address: str) -> None:
     import openai
 
     client = openai.OpenAI(base_url=f"{address}/v1", api_key="none")
-    asked: Any = {"model": MODEL, "input": WHO, **COLD}
-    assert client.responses.parse(**asked, text_format=Person).output_parsed == ANN
-    with client.responses.stream(**asked, text_format=Person) as stream:
+    request: Any = {"model": MODEL, "input": QUESTION, **GREEDY}
+    assert client.responses.parse(**request, text_format=Person).output_parsed == ANN
+    with client.responses.stream(**request, text_format=Person) as stream:
         assert stream.get_final_response().output_parsed == ANN
     tools = [openai.pydantic_function_tool(Person)]
-    (call,) = client.responses.parse(**asked, tools=tools, tool_choice="required").output
+    (call,) = client.responses.parse(**request, tools=tools, tool_choice="required").output
     assert call.type == "function_call" and isinstance(call.parsed_arguments, Person)
 
 
@@ -88,15 +88,15 @@ def test_anthropic(address: str) -> None:
     import anthropic
 
     client = anthropic.Anthropic(base_url=address, api_key="none")
-    asked: Any = {"model": MODEL, "max_tokens": 200, "messages": ASKED, "extra_body": COLD}
-    assert client.messages.parse(**asked, output_format=Person).parsed_output == ANN
-    with client.messages.stream(**asked, output_format=Person) as stream:
+    request: Any = {"model": MODEL, "max_tokens": 200, "messages": MESSAGES, "extra_body": GREEDY}
+    assert client.messages.parse(**request, output_format=Person).parsed_output == ANN
+    with client.messages.stream(**request, output_format=Person) as stream:
         assert stream.get_final_message().parsed_output == ANN
     tool: Any = {"name": "person", "description": "Somebody", "input_schema": Person.model_json_schema()}
-    (block,) = client.messages.create(**asked, tools=[tool], tool_choice={"type": "any"}).content
+    (block,) = client.messages.create(**request, tools=[tool], tool_choice={"type": "any"}).content
     assert block.type == "tool_use" and Person.model_validate(block.input)
     runner = client.beta.messages.tool_runner(
-        **asked, tools=[anthropic.beta_tool(weather)], tool_choice={"type": "any"}, max_iterations=2
+        **request, tools=[anthropic.beta_tool(weather)], tool_choice={"type": "any"}, max_iterations=2
     )
     assert [answer.stop_reason for answer in runner] == ["tool_use", "tool_use"]
 
@@ -105,9 +105,9 @@ def test_ollama(address: str) -> None:
     import ollama
 
     client, form = ollama.Client(host=address), Person.model_json_schema()
-    asked: Any = {"model": MODEL, "messages": ASKED, "options": COLD, "format": form}
-    assert Person.model_validate_json(client.chat(**asked).message.content or "") == ANN
-    pieces = [piece.message.content or "" for piece in client.chat(**asked, stream=True)]
+    request: Any = {"model": MODEL, "messages": MESSAGES, "options": GREEDY, "format": form}
+    assert Person.model_validate_json(client.chat(**request).message.content or "") == ANN
+    pieces = [piece.message.content or "" for piece in client.chat(**request, stream=True)]
     assert Person.model_validate_json("".join(pieces)) == ANN
 
 
@@ -118,21 +118,21 @@ def test_langchain(address: str) -> None:
     from langchain_ollama import ChatOllama
     from langchain_openai import ChatOpenAI
 
-    by_openai = ChatOpenAI(model=MODEL, base_url=f"{address}/v1", api_key="none", **COLD)
+    by_openai = ChatOpenAI(model=MODEL, base_url=f"{address}/v1", api_key="none", **GREEDY)
     models = [
         by_openai,
-        ChatOpenAI(model=MODEL, base_url=f"{address}/v1", api_key="none", use_responses_api=True, **COLD),
-        ChatAnthropic(model=MODEL, base_url=address, api_key="none", max_tokens=200, **COLD),
-        ChatOllama(model=MODEL, base_url=address, **COLD),
+        ChatOpenAI(model=MODEL, base_url=f"{address}/v1", api_key="none", use_responses_api=True, **GREEDY),
+        ChatAnthropic(model=MODEL, base_url=address, api_key="none", max_tokens=200, **GREEDY),
+        ChatOllama(model=MODEL, base_url=address, **GREEDY),
     ]
     for model in models:
-        asking = model.with_structured_output(Person)
-        assert isinstance(asking.invoke(WHO), Person)
-        assert isinstance([*asking.stream(WHO)][-1], Person)
-    assert isinstance(by_openai.with_structured_output(Person, method="function_calling").invoke(WHO), Person)
+        structured = model.with_structured_output(Person)
+        assert isinstance(structured.invoke(QUESTION), Person)
+        assert isinstance([*structured.stream(QUESTION)][-1], Person)
+    assert isinstance(by_openai.with_structured_output(Person, method="function_calling").invoke(QUESTION), Person)
     for form in (ProviderStrategy(Person), ToolStrategy(Person)):
         agent = create_agent(by_openai, tools=[], response_format=form)
-        assert isinstance(agent.invoke({"messages": ASKED})["structured_response"], Person)
+        assert isinstance(agent.invoke({"messages": MESSAGES})["structured_response"], Person)
 
 
 def test_pydantic_ai(address: str) -> None:
@@ -144,7 +144,7 @@ def test_pydantic_ai(address: str) -> None:
 
     provider = OpenAIProvider(base_url=f"{address}/v1", api_key="none")
     chat = OpenAIChatModel(MODEL, provider=provider)
-    ways: list[tuple[Any, Any]] = [
+    variants: list[tuple[Any, Any]] = [
         (chat, Person),
         (chat, NativeOutput(Person)),
         (OpenAIResponsesModel(MODEL, provider=provider), Person),
@@ -152,16 +152,16 @@ def test_pydantic_ai(address: str) -> None:
     ]
 
     async def ask(model: Any, form: Any) -> None:
-        agent = Agent(model, output_type=form, model_settings={**COLD, "max_tokens": 200})
-        assert isinstance((await agent.run(WHO)).output, Person)
-        async with agent.run_stream(WHO) as stream:
+        agent = Agent(model, output_type=form, model_settings={**GREEDY, "max_tokens": 200})
+        assert isinstance((await agent.run(QUESTION)).output, Person)
+        async with agent.run_stream(QUESTION) as stream:
             assert isinstance([part async for part in stream.stream_output()][-1], Person)
 
-    async def all_ways() -> None:
-        for model, form in ways:
+    async def ask_all() -> None:
+        for model, form in variants:
             await ask(model, form)
 
-    asyncio.run(all_ways())
+    asyncio.run(ask_all())
 
 
 def test_instructor(address: str) -> None:
@@ -170,22 +170,22 @@ def test_instructor(address: str) -> None:
     import openai
 
     client = openai.OpenAI(base_url=f"{address}/v1", api_key="none")
-    asked: Any = {"model": MODEL, "messages": ASKED, "response_model": Person, "max_retries": 1, **COLD}
+    request: Any = {"model": MODEL, "messages": MESSAGES, "response_model": Person, "max_retries": 1, **GREEDY}
     for mode in (instructor.Mode.TOOLS, instructor.Mode.JSON_SCHEMA):
-        assert isinstance(instructor.from_openai(client, mode=mode).chat.completions.create(**asked), Person)
+        assert isinstance(instructor.from_openai(client, mode=mode).chat.completions.create(**request), Person)
     by_schema = instructor.from_openai(client, mode=instructor.Mode.JSON_SCHEMA)
-    parts = [*by_schema.chat.completions.create_partial(**asked)]
+    parts = [*by_schema.chat.completions.create_partial(**request)]
     assert len(parts) > 1 and parts[-1].age is not None
     other = instructor.from_anthropic(anthropic.Anthropic(base_url=address, api_key="none"))
-    del asked["temperature"]
-    assert isinstance(other.messages.create(**asked, max_tokens=200), Person)
+    del request["temperature"]
+    assert isinstance(other.messages.create(**request, max_tokens=200), Person)
 
 
 def test_smolagents(address: str) -> None:
     """The agent chooses its own steps, so only check that none fails because of a server response."""
     from smolagents import AgentGenerationError, CodeAgent, LiteLLMModel, OpenAIServerModel, ToolCallingAgent, tool
 
-    settings: Any = {"api_key": "none", "max_tokens": 100, **COLD}
+    settings: Any = {"api_key": "none", "max_tokens": 100, **GREEDY}
     model = OpenAIServerModel(MODEL, api_base=f"{address}/v1", **settings)
     by_litellm = LiteLLMModel(f"openai/{MODEL}", api_base=f"{address}/v1", **settings)
     agents = [
@@ -202,12 +202,12 @@ def test_smolagents(address: str) -> None:
 def test_litellm(address: str) -> None:
     import litellm
 
-    ways = {"openai": f"{address}/v1", "hosted_vllm": f"{address}/v1", "anthropic": address, "ollama_chat": address}
-    for kind, base in ways.items():
-        asked: Any = {"model": f"{kind}/{MODEL}", "api_base": base, "api_key": "none", "max_tokens": 200, **COLD}
-        answer = litellm.completion(**asked, messages=ASKED, response_format=Person)
+    variants = {"openai": f"{address}/v1", "hosted_vllm": f"{address}/v1", "anthropic": address, "ollama_chat": address}
+    for kind, base in variants.items():
+        request: Any = {"model": f"{kind}/{MODEL}", "api_base": base, "api_key": "none", "max_tokens": 200, **GREEDY}
+        answer = litellm.completion(**request, messages=MESSAGES, response_format=Person)
         assert Person.model_validate_json(answer.choices[0].message.content), kind
         if kind != "ollama_chat":  # Ollama's API has no way to demand a call
-            answer = litellm.completion(**asked, messages=ASKED, tools=[TOOL], tool_choice="required")
+            answer = litellm.completion(**request, messages=MESSAGES, tools=[TOOL], tool_choice="required")
             (call,) = answer.choices[0].message.tool_calls
             assert Person.model_validate_json(call.function.arguments), kind

@@ -42,8 +42,8 @@ def folder(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def address(folder, tmp_path_factory):
-    with http_server(tmp_path_factory.mktemp("rag"), CHAT_MODEL) as side:
-        yield side.address
+    with http_server(tmp_path_factory.mktemp("rag"), CHAT_MODEL) as server:
+        yield server.address
 
 
 def test_vectors_match_sentence_transformers(address, folder):
@@ -87,38 +87,38 @@ def test_random_folder_matches_sentence_transformers_or_is_refused(seed, folder,
 
     rng = random.Random(seed)
     torch.manual_seed(seed)
-    odd = rng.choice([None] * 12 + ["template", "processing", "prompt", "residual", "module", "tokens"])
+    unsupported = rng.choice([None] * 12 + ["template", "processing", "prompt", "residual", "module", "tokens"])
     base = str(tmp_path / "base")
     side = rng.choice(["left", "right"])
     tokenizer = AutoTokenizer.from_pretrained(folder, do_lower_case=False, truncation_side=side)
-    tokenizer.chat_template = "Text: {{ messages[-1].content }}" if odd == "template" else None
+    tokenizer.chat_template = "Text: {{ messages[-1].content }}" if unsupported == "template" else None
     tokenizer.save_pretrained(base)
     sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "vocab_size": len(tokenizer)}
     family = rng.choice(["bert", "distilbert", "mpnet", "xlm-roberta", "qwen3"])
     config = AutoConfig.for_model(family, num_attention_heads=2, num_key_value_heads=2, initializer_range=0.3, **sizes)
     AutoModel.from_config(config).save_pretrained(base)
 
-    processing = {"text": {"add_special_tokens": False}} if odd == "processing" else None
+    processing = {"text": {"add_special_tokens": False}} if unsupported == "processing" else None
     modes = rng.sample(list(POOLING_FLAGS), rng.randint(1, 3))
     width = 16 * len(modes)
     modules = [
         models.Transformer(
             base, max_seq_length=rng.randint(8, 200), do_lower_case=rng.random() < 0.5, processing_kwargs=processing
         ),
-        models.Pooling(16, modes, include_prompt=odd != "prompt"),
+        models.Pooling(16, modes, include_prompt=unsupported != "prompt"),
     ]
-    for _ in range(rng.randint(odd == "residual", 2)):
+    for _ in range(rng.randint(unsupported == "residual", 2)):
         activation = getattr(torch.nn, rng.choice(ACTIVATIONS))()
-        modules.append(models.Dense(width, 12, rng.random() < 0.5, activation, use_residual=odd == "residual"))
+        modules.append(models.Dense(width, 12, rng.random() < 0.5, activation, use_residual=unsupported == "residual"))
         width = 12
-    if odd == "module":
+    if unsupported == "module":
         modules.append(models.LayerNorm(width))
-    if odd == "tokens" or rng.random() < 0.5:
-        modules.append(models.Normalize("token_embeddings" if odd == "tokens" else "sentence_embedding"))
+    if unsupported == "tokens" or rng.random() < 0.5:
+        modules.append(models.Normalize("token_embeddings" if unsupported == "tokens" else "sentence_embedding"))
     SentenceTransformer(
         modules=modules,
         prompts={"query": "Find: "},
-        default_prompt_name="query" if odd == "prompt" else rng.choice([None, "query"]),
+        default_prompt_name="query" if unsupported == "prompt" else rng.choice([None, "query"]),
         truncate_dim=rng.choice([None, 8, 100]),
     ).save(str(tmp_path), create_model_card=False)
     if rng.random() < 0.5:  # The settings of older versions.
@@ -126,7 +126,7 @@ def test_random_folder_matches_sentence_transformers_or_is_refused(seed, folder,
         note(path, noted(path) | {"do_lower_case": True, "max_seq_length": rng.randint(8, 200)})
         path.rename(tmp_path / f"sentence_{rng.choice(['bert', 'roberta'])}_config.json")
 
-    if odd:
+    if unsupported:
         with pytest.raises(UnsupportedModel):
             limits_of(tmp_path)
         return

@@ -1,4 +1,4 @@
-"""Reasoning ("thoughts") and tool calls in each model family's format, through all four APIs' official clients."""
+"""Reasoning and tool calls in each model family's format, through all four APIs' official clients."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from reference_nodes.http import _generation
 from tests.support.families import DONE, FAMILIES, STRANGE, Family, ScriptedModel, acting
 from tests.support.random_responses import QUESTION, sample
 
-Read = tuple[str, str, list[tuple[str, Any]]]
+Parsed = tuple[str, str, list[tuple[str, Any]]]
 """(reasoning, content, tool calls)."""
-USUAL = ("Qwen 3.5", "gpt-oss")
+DEFAULT_FAMILIES = ("Qwen 3.5", "gpt-oss")
 """The families of the default tests; `tests/nodes/text/test_output_formats.py` reads all of them without HTTP."""
 WRITE = {"name": "write", "parameters": {"type": "object", "properties": {"text": {"type": "string"}}}}
 CHAT = {"messages": [QUESTION], "tools": [{"type": "function", "function": WRITE}]}
@@ -65,82 +65,82 @@ def qwen(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clients]:
 # ---------------------------------------------------------------- responses as each client parses them
 
 
-def by_chat(clients: Clients, tools: list[Any], stream: bool) -> Read:
-    asked: Any = {"model": "m", "messages": [QUESTION], "tools": tools}
+def by_chat(clients: Clients, tools: list[Any], stream: bool) -> Parsed:
+    request: Any = {"model": "m", "messages": [QUESTION], "tools": tools}
     if stream:
         state = openai.lib.streaming.chat.ChatCompletionStreamState()
-        for chunk in clients.openai.chat.completions.create(**asked, stream=True):
+        for chunk in clients.openai.chat.completions.create(**request, stream=True):
             state.handle_chunk(chunk)
         choice: Any = state.current_completion_snapshot.choices[0]
     else:
-        choice = clients.openai.chat.completions.create(**asked).choices[0]
+        choice = clients.openai.chat.completions.create(**request).choices[0]
     calls = [(call.function.name, json.loads(call.function.arguments)) for call in choice.message.tool_calls or ()]
     assert choice.finish_reason == ("tool_calls" if calls else "stop")
     return getattr(choice.message, "reasoning_content", ""), choice.message.content or "", calls
 
 
-def by_responses(clients: Clients, tools: list[Any], stream: bool) -> Read:
-    asked: Any = {"model": "m", "input": [QUESTION], "tools": [{"type": "function", **t["function"]} for t in tools]}
+def by_responses(clients: Clients, tools: list[Any], stream: bool) -> Parsed:
+    request: Any = {"model": "m", "input": [QUESTION], "tools": [{"type": "function", **t["function"]} for t in tools]}
     if stream:
-        with clients.openai.responses.stream(**asked) as events:
+        with clients.openai.responses.stream(**request) as events:
             pieces = "".join(event.delta for event in events if event.type == "response.function_call_arguments.delta")
             response: Any = events.get_final_response()
         assert pieces == "".join(item.arguments for item in response.output if item.type == "function_call")
     else:
-        response = clients.openai.responses.create(**asked)
-    thought = "".join(item.content[0].text for item in response.output if item.type == "reasoning")
-    assert bool(thought) == bool(response.usage.output_tokens_details.reasoning_tokens)
+        response = clients.openai.responses.create(**request)
+    reasoning = "".join(item.content[0].text for item in response.output if item.type == "reasoning")
+    assert bool(reasoning) == bool(response.usage.output_tokens_details.reasoning_tokens)
     calls = [(item.name, json.loads(item.arguments)) for item in response.output if item.type == "function_call"]
-    return thought, response.output_text, calls
+    return reasoning, response.output_text, calls
 
 
-def by_messages(clients: Clients, tools: list[Any], stream: bool) -> Read:
+def by_messages(clients: Clients, tools: list[Any], stream: bool) -> Parsed:
     offered = [{"name": tool["function"]["name"], "input_schema": tool["function"]["parameters"]} for tool in tools]
-    asked: Any = {"model": "m", "messages": [QUESTION], "tools": offered, "max_tokens": 2000}
-    asked["thinking"] = {"type": "adaptive"}
+    request: Any = {"model": "m", "messages": [QUESTION], "tools": offered, "max_tokens": 2000}
+    request["thinking"] = {"type": "adaptive"}
     if stream:
-        with clients.anthropic.messages.stream(**asked) as events:
+        with clients.anthropic.messages.stream(**request) as events:
             blocks: Any = events.get_final_message().content
     else:
-        blocks = clients.anthropic.messages.create(**asked).content
-    thought, text = ("".join(getattr(block, kind, "") for block in blocks) for kind in ("thinking", "text"))
-    return thought, text, [(block.name, block.input) for block in blocks if block.type == "tool_use"]
+        blocks = clients.anthropic.messages.create(**request).content
+    reasoning, text = ("".join(getattr(block, kind, "") for block in blocks) for kind in ("thinking", "text"))
+    return reasoning, text, [(block.name, block.input) for block in blocks if block.type == "tool_use"]
 
 
-def by_ollama(clients: Clients, tools: list[Any], stream: bool) -> Read:
+def by_ollama(clients: Clients, tools: list[Any], stream: bool) -> Parsed:
     # The client would strip `anyOf` and `maxLength` from the tools, so it only parses the response here.
     body = {"messages": [QUESTION], "tools": tools}
     lines = clients.events("/api/chat", body) if stream else [clients.post("/api/chat", body)]
-    said = [ollama.ChatResponse(**line).message for line in lines]
-    calls = [(call.function.name, call.function.arguments) for each in said for call in each.tool_calls or ()]
-    return "".join(each.thinking or "" for each in said), "".join(each.content or "" for each in said), calls
+    messages = [ollama.ChatResponse(**line).message for line in lines]
+    calls = [(call.function.name, call.function.arguments) for each in messages for call in each.tool_calls or ()]
+    return "".join(each.thinking or "" for each in messages), "".join(each.content or "" for each in messages), calls
 
 
-APIS: tuple[Callable[[Clients, list[Any], bool], Read], ...] = (by_chat, by_responses, by_messages, by_ollama)
+APIS: tuple[Callable[[Clients, list[Any], bool], Parsed], ...] = (by_chat, by_responses, by_messages, by_ollama)
 
 
-def read_back(folder: Path, name: str, seeds: range) -> None:
+def check_round_trip(folder: Path, name: str, seeds: range) -> None:
     with clients_of(folder, FAMILIES[name]) as clients:
         for seed in seeds:
-            chance = random.Random(seed)
-            said = sample(FAMILIES[name], chance, demanded=seed % 2 == 0)
+            rng = random.Random(seed)
+            expected = sample(FAMILIES[name], rng, demanded=seed % 2 == 0)
             for api in APIS:
                 for stream in (False, True):
-                    clients.actor.will_say(said.written(clients.actor.vocabulary), chance)
-                    read = api(clients, said.tools, stream)
-                    assert read == (said.thought, said.words, said.calls), (seed, api.__name__, stream)
+                    clients.actor.will_say(expected.written(clients.actor.vocabulary), rng)
+                    read = api(clients, expected.tools, stream)
+                    assert read == (expected.thought, expected.words, expected.calls), (seed, api.__name__, stream)
 
 
 @pytest.mark.usual("Qwen 3.5")
-@pytest.mark.parametrize("name", [pytest.param(n, marks=() if n in USUAL else pytest.mark.slow) for n in FAMILIES])
+@pytest.mark.parametrize("name", [pytest.param(n, marks=() if n in DEFAULT_FAMILIES else pytest.mark.slow) for n in FAMILIES])
 def test_random_response_round_trips_in_all_apis(tmp_path: Path, name: str) -> None:
-    read_back(tmp_path, name, range(1, 3))
+    check_round_trip(tmp_path, name, range(1, 3))
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("name", FAMILIES)
 def test_many_random_responses_round_trip_in_all_apis(tmp_path: Path, name: str) -> None:
-    read_back(tmp_path, name, range(3, 23))
+    check_round_trip(tmp_path, name, range(3, 23))
 
 
 # ---------------------------------------------------------------- reasoning
@@ -207,7 +207,7 @@ def test_structured_response_separates_reasoning_and_has_text_logprobs(qwen: Cli
 # ---------------------------------------------------------------- calls
 
 
-def test_arguments_come_while_they_are_written(qwen: Clients) -> None:
+def test_arguments_stream_incrementally(qwen: Clients) -> None:
     qwen.actor.will_say(f"</think>{CALL}{DONE}")
     chat, messages, responses = (
         {**body, "tools": [{**tool, "eager_input_streaming": True}]}
@@ -235,9 +235,9 @@ def test_stream_sends_keepalives_while_a_call_is_buffered(qwen: Clients, monkeyp
     # Longer than one token takes, and much shorter than the whole response.
     monkeypatch.setattr(_generation, "QUIET_SECONDS", 0.002)
     qwen.actor.will_say(f"Hm.</think>{CALL.replace('time', 'time ' * 100)}{DONE}")
-    said = [line["message"] for line in qwen.events("/api/chat", CHAT)]
-    last_thought = max(number for number, each in enumerate(said) if "thinking" in each)
-    assert said[last_thought + 1] == {"role": "assistant", "content": ""} and "tool_calls" in said[-2]
+    messages = [line["message"] for line in qwen.events("/api/chat", CHAT)]
+    last_reasoning = max(number for number, each in enumerate(messages) if "thinking" in each)
+    assert messages[last_reasoning + 1] == {"role": "assistant", "content": ""} and "tool_calls" in messages[-2]
 
 
 def test_arguments_stay_as_they_were_written(qwen: Clients) -> None:
@@ -249,21 +249,21 @@ def test_arguments_stay_as_they_were_written(qwen: Clients) -> None:
         assert written.replace("\n", " ") in qwen.http.post(path, json=body).text
 
 
-def test_a_call_that_is_cut_is_neither_text_nor_whole(qwen: Clients) -> None:
+def test_truncated_call_is_neither_text_nor_a_complete_call(qwen: Clients) -> None:
     begun = f"</think>I look.\n{CALL[: CALL.index(' a time')]}"
-    most = len(qwen.actor.will_say(begun))
-    choice = qwen.post("/v1/chat/completions", CHAT, max_tokens=most)["choices"][0]
+    limit = len(qwen.actor.will_say(begun))
+    choice = qwen.post("/v1/chat/completions", CHAT, max_tokens=limit)["choices"][0]
     assert (choice["finish_reason"], choice["message"]["content"]) == ("length", "I look.\n")
     assert choice["message"]["tool_calls"][0]["function"]["arguments"] == '{"text": "Once upon'
-    message = qwen.post("/v1/messages", MESSAGES, max_tokens=most)
+    message = qwen.post("/v1/messages", MESSAGES, max_tokens=limit)
     assert (message["stop_reason"], message["content"]) == ("max_tokens", [{"type": "text", "text": "I look.\n"}])
-    assert "tool_calls" not in qwen.post("/api/chat", CHAT, options={"num_predict": most})["message"]
-    whole = qwen.post("/v1/responses", RESPONSES, max_output_tokens=most)
-    for response in (whole, qwen.events("/v1/responses", RESPONSES, max_output_tokens=most)[-1]["response"]):
+    assert "tool_calls" not in qwen.post("/api/chat", CHAT, options={"num_predict": limit})["message"]
+    whole = qwen.post("/v1/responses", RESPONSES, max_output_tokens=limit)
+    for response in (whole, qwen.events("/v1/responses", RESPONSES, max_output_tokens=limit)[-1]["response"]):
         assert (response["output"][-1]["type"], response["output"][-1]["status"]) == ("function_call", "incomplete")
 
 
-def test_a_form_that_is_not_understood_is_named_in_the_header(tmp_path: Path, qwen: Clients) -> None:
+def test_unknown_call_format_is_listed_as_ignored(tmp_path: Path, qwen: Clients) -> None:
     with clients_of(tmp_path, STRANGE) as strange:
         for clients in (strange, qwen):
             clients.actor.will_say(f"CALL write WITH {{}}{DONE}")

@@ -38,14 +38,14 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.fixture(scope="module")
-def side(model: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
+def server(model: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
     with http_server(tmp_path_factory.mktemp("testbed"), model, api_key="k") as side:
         yield side
 
 
 @pytest.fixture(scope="module")
-def client(side: HttpSide) -> Iterator[httpx.Client]:
-    with httpx.Client(base_url=side.address, headers={"X-Api-Key": "k"}, timeout=120, trust_env=False) as client:
+def client(server: HttpSide) -> Iterator[httpx.Client]:
+    with httpx.Client(base_url=server.address, headers={"X-Api-Key": "k"}, timeout=120, trust_env=False) as client:
         yield client
 
 
@@ -76,13 +76,13 @@ def test_truncation_keeps_whole_turns_and_leaves_room_for_the_response(
 ) -> None:
     call = {"role": "assistant", "tool_calls": [{"id": "a", "function": {"name": "f", "arguments": "{}"}}]}
     turn = [HELLO, {"role": "assistant", "content": "so"}]
-    talk = [SYSTEM, HELLO, call, {"role": "tool", "content": "rain"}, *turn * 40, HELLO]
+    history = [SYSTEM, HELLO, call, {"role": "tool", "content": "rain"}, *turn * 40, HELLO]
     target = Target("parrot", Vocabulary(model), context, True)
-    tokens, left_out, _ = fitted(target, read_chat({"messages": talk, "truncation": "auto", "max_tokens": max_tokens}))
-    kept = read_chat({"messages": [SYSTEM, *talk[1 + left_out :]]})
+    tokens, left_out, _ = fitted(target, read_chat({"messages": history, "truncation": "auto", "max_tokens": max_tokens}))
+    kept = read_chat({"messages": [SYSTEM, *history[1 + left_out :]]})
     assert kept.messages[1]["role"] == "user" and fitted(target, kept) == (tokens, 0, ())
-    most = context - (max_tokens or context // 4)
-    assert most // 4 <= len(tokens) <= most
+    limit = context - (max_tokens or context // 4)
+    assert limit // 4 <= len(tokens) <= limit
 
 
 def test_fitting_chat_is_kept_and_oversized_last_turn_is_rejected(model: str) -> None:
@@ -94,7 +94,7 @@ def test_fitting_chat_is_kept_and_oversized_last_turn_is_rejected(model: str) ->
         fitted(Target("parrot", Vocabulary(model), 50, True), request)
 
 
-def test_tokens_are_counted_beyond_the_context_and_behind_any_speaker(client: httpx.Client, model: str) -> None:
+def test_count_tokens_accepts_overlong_chats_that_end_with_the_assistant(client: httpx.Client, model: str) -> None:
     for messages in (LONG[:2], LONG, LONG * 4):
         counted = client.post("/v1/messages/count_tokens", json={"messages": messages}).json()["input_tokens"]
         assert counted == pytest.approx(len(Vocabulary(model).encode_chat(messages)), abs=len(messages) // 50)
@@ -104,13 +104,13 @@ def test_tokens_are_counted_beyond_the_context_and_behind_any_speaker(client: ht
 
 
 @pytest.mark.parametrize(
-    ("bound", "goes_on", "text"), [(0, 0, "the hello"), (0, 1, " the hello"), (1, 0, " the hello")]
+    ("constrained", "continues", "text"), [(0, 0, "the hello"), (0, 1, " the hello"), (1, 0, " the hello")]
 )
-def test_a_first_space_stays_behind_a_prompt_and_in_a_grammar(
-    model: str, bound: bool, goes_on: bool, text: str
+def test_leading_space_is_kept_in_continuations_and_grammars(
+    model: str, constrained: bool, continues: bool, text: str
 ) -> None:
     vocabulary = Vocabulary(model)
-    stream = stream_of(vocabulary, (), bound, goes_on)
+    stream = stream_of(vocabulary, (), constrained, continues)
     assert "".join(stream.push([token]) for token in vocabulary.encode_more(" the hello")) + stream.finish() == text
 
 
@@ -124,21 +124,21 @@ def test_tool_result_text_is_kept_and_other_parts_are_reported() -> None:
     plain = {"type": "document", "title": "notes", "source": {"type": "text", "data": "snow"}}
     pdf = {"type": "document", "source": {"type": "base64", "data": "AA=="}}
     result = {"type": "tool_result", "tool_use_id": "a", "is_error": True, "content": [found, plain, pdf]}
-    said = [{"type": "server_tool_use"}, {"type": "tool_use", "id": "a", "name": "f", "input": {}}]
-    asked = [{"type": "document", "context": "old", "source": {"type": "content", "content": [text]}}]
-    talk = [
-        {"role": role, "content": parts} for role, parts in (("user", asked), ("assistant", said), ("user", [result]))
+    reply = [{"type": "server_tool_use"}, {"type": "tool_use", "id": "a", "name": "f", "input": {}}]
+    question = [{"type": "document", "context": "old", "source": {"type": "content", "content": [text]}}]
+    history = [
+        {"role": role, "content": parts} for role, parts in (("user", question), ("assistant", reply), ("user", [result]))
     ]
-    request = Messages().read({"messages": talk})
+    request = Messages().read({"messages": history})
     assert request.messages[0]["content"] == "old\nrain"
     assert request.messages[2]["content"] == "Error:\nOslo\nalmanac\nrain\nnotes\nsnow\n[document]"
     assert request.ignored == ("messages[2].content[0]:document", "messages[1].content[0]:server_tool_use")
 
 
 def test_ignored_header_is_truncated_between_names(client: httpx.Client) -> None:
-    asked = {"include": ["message.output_text.logprobs"], "max_output_tokens": 1, "": "a"}
+    body = {"include": ["message.output_text.logprobs"], "max_output_tokens": 1, "": "a"}
     for kind in ("a", "ab", "abc", "abcd"):
-        answer = client.post("/v1/responses", json={**asked, "input": [*[{"type": kind}] * 200, HELLO]})
+        answer = client.post("/v1/responses", json={**body, "input": [*[{"type": kind}] * 200, HELLO]})
         empty, first, *named, last = answer.headers["dsdp-ignored"].split(", ")
         assert (empty, first, last) == ('""', "include%3Amessage.output_text.logprobs", "...")
         assert all(name.endswith(kind) for name in named) and len(answer.headers["dsdp-ignored"]) <= MAX_NAMED
@@ -153,12 +153,12 @@ def test_a_model_is_loaded_or_unloaded_without_messages(client: httpx.Client) ->
     assert (answer.json()["done_reason"], answer.headers["dsdp-ignored"]) == ("unload", "keep_alive")
 
 
-def test_anthropics_strict_client_lists_models_and_warms_the_cache(side: HttpSide) -> None:
+def test_anthropics_strict_client_lists_models_and_warms_the_cache(server: HttpSide) -> None:
     keys: Any = {"auth_token": "none", "default_headers": {"X-Api-Key": "k"}}
-    with anthropic.Anthropic(base_url=side.address, max_retries=0, _strict_response_validation=True, **keys) as client:
-        asked: Any = {"model": next(iter(client.models.list())).id, "max_tokens": 0, "messages": [HELLO]}
-        with client.messages.stream(**asked) as stream:
-            answers = [client.messages.create(**asked), stream.get_final_message()]
+    with anthropic.Anthropic(base_url=server.address, max_retries=0, _strict_response_validation=True, **keys) as client:
+        body: Any = {"model": next(iter(client.models.list())).id, "max_tokens": 0, "messages": [HELLO]}
+        with client.messages.stream(**body) as stream:
+            answers = [client.messages.create(**body), stream.get_final_message()]
     assert [(each.content, each.stop_reason, each.usage.output_tokens) for each in answers] == [
         ([], "max_tokens", 0)
     ] * 2
@@ -195,11 +195,11 @@ def test_a_web_app_can_read_that_the_server_has_a_bug(client: httpx.Client, monk
 
 
 def test_costly_work_is_isolated_and_skipped_after_disconnect() -> None:
-    go_on, begun = threading.Event(), list[None]()
+    release, begun = threading.Event(), list[None]()
 
     def costly() -> None:
         begun.append(None)
-        go_on.wait()
+        release.wait()
 
     async def play() -> None:
         async with trio.open_nursery() as nursery:
@@ -208,7 +208,7 @@ def test_costly_work_is_isolated_and_skipped_after_disconnect() -> None:
             await trio.testing.wait_all_tasks_blocked()
             assert await in_lane(Lane.USUAL, lambda: 7) == await trio.to_thread.run_sync(lambda: 7)
             nursery.cancel_scope.cancel()
-            go_on.set()
+            release.set()
 
     trio.run(play)
     assert len(begun) == THREADS
@@ -218,18 +218,18 @@ def test_costly_work_is_isolated_and_skipped_after_disconnect() -> None:
 
 
 def test_each_api_reports_cached_tokens(client: httpx.Client) -> None:
-    talk = [*LONG[:2], HELLO]
+    history = [*LONG[:2], HELLO]
 
     def ask(path: str, **body: Any) -> Any:
         return client.post(path, json={"cache_salt": "cached", "temperature": 0, **body}).raise_for_status().json()
 
-    first, again = (ask("/v1/chat/completions", messages=talk) for _ in range(2))
+    first, again = (ask("/v1/chat/completions", messages=history) for _ in range(2))
     whole, cached = again["usage"]["prompt_tokens"], again["usage"]["prompt_tokens_details"]["cached_tokens"]
     assert first["usage"]["prompt_tokens_details"] == {"cached_tokens": 0} and whole - 1 <= cached <= whole
     assert (again["timings"]["cache_n"], again["timings"]["prompt_n"]) == (cached, whole - cached)
-    assert ask("/v1/responses", input=talk)["usage"]["input_tokens_details"]["cached_tokens"] == cached
-    assert ask("/api/chat", messages=talk, stream=False, temperature=None)["prompt_eval_count"] == whole
+    assert ask("/v1/responses", input=history)["usage"]["input_tokens_details"]["cached_tokens"] == cached
+    assert ask("/api/chat", messages=history, stream=False, temperature=None)["prompt_eval_count"] == whole
     marked = {**HELLO, "content": [{"type": "text", "text": "hello", "cache_control": {"type": "ephemeral"}}]}
     for last, read in ((HELLO, 0), (marked, cached)):
-        usage = ask("/v1/messages", messages=[*talk[:-1], last], max_tokens=9)["usage"]
+        usage = ask("/v1/messages", messages=[*history[:-1], last], max_tokens=9)["usage"]
         assert (usage["input_tokens"], usage["cache_read_input_tokens"]) == (whole - read, read)

@@ -18,7 +18,7 @@ from reference_nodes.http.chat._response_store import MAX_RESPONSES, UNREAD_SECO
 from tests.support.live_nodes import in_trio
 
 
-def at_once(test: Callable[[], Awaitable[None]]) -> Callable[[], None]:
+def with_mock_clock(test: Callable[[], Awaitable[None]]) -> Callable[[], None]:
     """Run a test on an auto-advancing mock clock."""
 
     @functools.wraps(test)
@@ -35,18 +35,18 @@ class Node:
         self.nursery = nursery
 
 
-async def begin(kept: ResponseStore) -> ResponseBuffer:
-    heard = ResponseBuffer()
-    kept.begin(heard, trio.sleep_forever)
+async def begin(store: ResponseStore) -> ResponseBuffer:
+    response = ResponseBuffer()
+    store.begin(response, trio.sleep_forever)
     await trio.testing.wait_all_tasks_blocked()
-    return heard
+    return response
 
 
-@at_once
+@with_mock_clock
 async def test_unread_response_expires() -> None:
     async with trio.open_nursery() as nursery:
-        kept = ResponseStore(Node(nursery))  # type: ignore[arg-type]
-        heard, read = await begin(kept), await begin(kept)
+        store = ResponseStore(Node(nursery))  # type: ignore[arg-type]
+        response, read = await begin(store), await begin(store)
 
         async def listen() -> None:
             async for _ in read.events(1e9):
@@ -54,75 +54,75 @@ async def test_unread_response_expires() -> None:
 
         nursery.start_soon(listen)
         await trio.sleep(0.9 * UNREAD_SECONDS)
-        assert kept.find(heard.name) is heard
+        assert store.find(response.name) is response
         await trio.sleep(0.3 * UNREAD_SECONDS)
         with pytest.raises(ApiError, match="was not read for") as found:
-            kept.find(heard.name)
-        assert found.value.status == 404 and heard.over and kept.find(read.name) is read
+            store.find(response.name)
+        assert found.value.status == 404 and response.over and store.find(read.name) is read
         nursery.cancel_scope.cancel()
 
 
-@at_once
+@with_mock_clock
 async def test_full_store_evicts_the_oldest_response() -> None:
     async with trio.open_nursery() as nursery:
-        kept = ResponseStore(Node(nursery))  # type: ignore[arg-type]
-        first = await begin(kept)
+        store = ResponseStore(Node(nursery))  # type: ignore[arg-type]
+        first = await begin(store)
         await trio.sleep(1)
-        others = [await begin(kept) for _ in range(MAX_RESPONSES)]
+        others = [await begin(store) for _ in range(MAX_RESPONSES)]
         await trio.testing.wait_all_tasks_blocked()
         with pytest.raises(ApiError):
-            kept.find(first.name)
-        assert all(kept.find(each.name) for each in others)
+            store.find(first.name)
+        assert all(store.find(each.name) for each in others)
         nursery.cancel_scope.cancel()
 
 
-@at_once
+@with_mock_clock
 async def test_concurrent_responses_each_evict_an_entry() -> None:
     async with trio.open_nursery() as nursery:
-        kept, asked = ResponseStore(Node(nursery)), [ResponseBuffer() for _ in range(3 * MAX_RESPONSES)]  # type: ignore[arg-type]
-        with asked[0].seat():
-            for heard in asked:
-                kept.begin(heard, trio.sleep_forever)
+        store, responses = ResponseStore(Node(nursery)), [ResponseBuffer() for _ in range(3 * MAX_RESPONSES)]  # type: ignore[arg-type]
+        with responses[0].seat():
+            for response in responses:
+                store.begin(response, trio.sleep_forever)
         await trio.testing.wait_all_tasks_blocked()
-        assert sum(not heard.over for heard in asked) == MAX_RESPONSES and not asked[0].over
+        assert sum(not response.over for response in responses) == MAX_RESPONSES and not responses[0].over
         nursery.cancel_scope.cancel()
 
 
-@at_once
+@with_mock_clock
 async def test_finished_response_releases_its_request() -> None:
     class Work:
         async def __call__(self) -> None:
             raise ApiError(400, "No.")
 
     async with trio.open_nursery() as nursery:
-        kept, heard, work = ResponseStore(Node(nursery)), ResponseBuffer(), Work()  # type: ignore[arg-type]
-        kept.begin(heard, work)
+        store, response, work = ResponseStore(Node(nursery)), ResponseBuffer(), Work()  # type: ignore[arg-type]
+        store.begin(response, work)
         alive = weakref.ref(work)
         del work
         await trio.testing.wait_all_tasks_blocked()
         gc.collect()
-        assert kept.find(heard.name).over and alive() is None
+        assert store.find(response.name).over and alive() is None
         nursery.cancel_scope.cancel()
 
 
 @in_trio
 async def test_each_reader_gets_the_full_response() -> None:
-    heard = ResponseBuffer()
+    response = ResponseBuffer()
     got: dict[str, list[Any]] = {"early": [], "late": []}
 
     async def listen(who: str) -> None:
         with pytest.raises(ApiError, match="lost"):
-            async for event in heard.events(1e9):
+            async for event in response.events(1e9):
                 got[who].append(event)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(listen, "early")
         for number, text in enumerate(("One *wor", "d* and\n\n", "- more")):
             await trio.testing.wait_all_tasks_blocked()
-            await heard.say([(text, "abc" if number else None)], number + 1, number)
+            await response.say([(text, "abc" if number else None)], number + 1, number)
         nursery.start_soon(listen, "late")
         await trio.testing.wait_all_tasks_blocked()
-        heard.end(ApiError(502, "It was lost."))
+        response.end(ApiError(502, "It was lost."))
 
     def whole(events: list[Any]) -> tuple[str, list[Any]]:
         units: list[Any] = []

@@ -14,30 +14,30 @@ COMMIT = "0" * 40
 LARGE = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-1.7B-Instruct")
 
 
-def write_family(own: Path, cache: Path) -> dict[str, str]:
+def write_family(data_dir: Path, cache: Path) -> dict[str, str]:
     """Put `smollm2` in a data directory and the substitutes in a hub cache. Return environment variables for both.
 
     The substitutes use the first layers and the vocabulary of `smollm2`, which must already be downloaded.
     """
     folder = PULLABLE["smollm2"].directory
-    (own / "models").mkdir(parents=True)
-    (own / "models" / folder).symlink_to(home() / "models" / folder)
-    whole = locate("smollm2").path
-    assert whole is not None
+    (data_dir / "models").mkdir(parents=True)
+    (data_dir / "models" / folder).symlink_to(home() / "models" / folder)
+    source = locate("smollm2").path
+    assert source is not None
     for name in LARGE:
-        place = cache / "hub" / f"models--{name.replace('/', '--')}"
-        _write_beginning(whole, place / "snapshots" / COMMIT)
-        (place / "refs").mkdir()
-        (place / "refs" / "main").write_text(COMMIT)
-    return {"DSDP_HOME": str(own), "HF_HOME": str(cache), "HF_HUB_OFFLINE": "1"}
+        repo = cache / "hub" / f"models--{name.replace('/', '--')}"
+        _write_first_layers(source, repo / "snapshots" / COMMIT)
+        (repo / "refs").mkdir()
+        (repo / "refs" / "main").write_text(COMMIT)
+    return {"DSDP_HOME": str(data_dir), "HF_HOME": str(cache), "HF_HUB_OFFLINE": "1"}
 
 
-def _write_beginning(whole: Path, part: Path) -> None:
-    part.mkdir(parents=True)
+def _write_first_layers(source: Path, destination: Path) -> None:
+    destination.mkdir(parents=True)
     for name in ("tokenizer.json", "tokenizer_config.json"):
-        shutil.copy(whole / name, part / name)
-    config = json.loads((whole / "config.json").read_text("utf-8"))
-    (part / "config.json").write_text(json.dumps({**config, "num_hidden_layers": LAYERS}))
-    gone = tuple(f"model.layers.{layer}." for layer in range(LAYERS, config["num_hidden_layers"]))
-    kept = {name: each for name, each in read_tensors(whole / "model.safetensors").items() if not name.startswith(gone)}
-    write_safetensors(part / "model.safetensors", kept)
+        shutil.copy(source / name, destination / name)
+    config = json.loads((source / "config.json").read_text("utf-8"))
+    (destination / "config.json").write_text(json.dumps({**config, "num_hidden_layers": LAYERS}))
+    dropped = tuple(f"model.layers.{layer}." for layer in range(LAYERS, config["num_hidden_layers"]))
+    kept = {name: each for name, each in read_tensors(source / "model.safetensors").items() if not name.startswith(dropped)}
+    write_safetensors(destination / "model.safetensors", kept)

@@ -53,16 +53,16 @@ def test_spread_gives_quartiles() -> None:
 
 @pytest.mark.parametrize("temperature", [0.0, 0.8])
 def test_decoding_alone_is_the_target_itself(temperature: float) -> None:
-    asked = contract(30, temperature)
-    assert decode_alone(tm1_target(TARGET.partition(":")[2]), asked).tokens == target_only(asked)
+    terms = contract(30, temperature)
+    assert decode_alone(tm1_target(TARGET.partition(":")[2]), terms).tokens == target_only(terms)
 
 
 def test_decoding_alone_stops_where_a_stream_would() -> None:
     free = target_only(contract(30))
-    asked = argparse.Namespace(**{name: getattr(contract(30), name) for name in ("prompt", "sampling", "max_tokens")})
-    asked.stop_tokens = (free[9],)
+    terms = argparse.Namespace(**{name: getattr(contract(30), name) for name in ("prompt", "sampling", "max_tokens")})
+    terms.stop_tokens = (free[9],)
     expected = free[: free.index(free[9]) + 1]
-    assert decode_alone(tm1_target(TARGET.partition(":")[2]), asked).tokens == expected
+    assert decode_alone(tm1_target(TARGET.partition(":")[2]), terms).tokens == expected
 
 
 def test_the_first_difference_is_found() -> None:
@@ -120,8 +120,8 @@ def test_full_agreement_commits_nine_tokens_a_round() -> None:
     assert tokens_in(played) == 9 * 20
     # The stream is the target's, however often the drafter agrees.
     full = [token for item in played for token in item.committed]
-    most = [token for item in rounds(30, 0.8) for token in item.committed]
-    assert most[:100] == full[:100]
+    imperfect = [token for item in rounds(30, 0.8) for token in item.committed]
+    assert imperfect[:100] == full[:100]
 
 
 def test_the_relay_counts_both_directions() -> None:
@@ -172,14 +172,14 @@ def test_bench_wire_counts_every_byte() -> None:
 
 
 def arguments(**more: object) -> argparse.Namespace:
-    usual = {
+    defaults = {
         "model": TARGET,
         "drafters": f"{drafter(1)},{drafter(2)}",
         "max_tokens": 24,
         "no_transformers": True,
         "transformers_threads": 1,
     }
-    return argparse.Namespace(**{**usual, "seed": 1, **more})
+    return argparse.Namespace(**{**defaults, "seed": 1, **more})
 
 
 @pytest.mark.slow
@@ -196,8 +196,8 @@ def test_bench_identity_compares_every_stream(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_bench_identity_sees_a_difference(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def another(backend: object, asked: object) -> object:
-        done = decode_alone(backend, asked)  # type: ignore[arg-type]
+    def another(backend: object, terms: object) -> object:
+        done = decode_alone(backend, terms)  # type: ignore[arg-type]
         return type(done)((*done.tokens[:5], done.tokens[5] ^ 1, *done.tokens[6:]), done.seconds)
 
     monkeypatch.setattr("dsdplab.bench.identity.decode_alone", another)
@@ -224,8 +224,8 @@ def test_bench_speed_reports_every_way(tmp_path: Path) -> None:
 
 
 def test_bench_state_moves_a_session_and_compares_its_logits() -> None:
-    asked = argparse.Namespace(model="tm-1:v=512,s=7", context=[700], gigabits=[0.1, 10.0], runs=2)
-    report = bench_state(asked)
+    args = argparse.Namespace(model="tm-1:v=512,s=7", context=[700], gigabits=[0.1, 10.0], runs=2)
+    report = bench_state(args)
     assert report["logits_equal"] == 1.0 and report["bytes_per_token"] == 64
     moves = {(move["how"], move["gigabits"]): move for move in report["moves"]}
     assert set(moves) == {("read", None), *((how, rate) for how in ("fetch", "both") for rate in (0.1, 10.0))}
@@ -234,7 +234,7 @@ def test_bench_state_moves_a_session_and_compares_its_logits() -> None:
         assert moves["fetch", rate]["fetched"] == 640 and moves["fetch", rate]["bytes"] > 640 * 64
     assert moves["fetch", 0.1]["seconds"] > 8 * 640 * 64 / 1e8, "bandwidth limits the transfer"
     assert "100 % of the logits compared are bit-identical" in state_text(report)
-    assert [(front["context"], front["gigabits"]) for front in report["fronts"]] == [(700, 0.1), (700, 10.0)]
+    assert [(prefix["context"], prefix["gigabits"]) for prefix in report["fronts"]] == [(700, 0.1), (700, 10.0)]
     assert "Seconds to the first token of a question of 40 tokens" in state_text(report) and not report["llamacpp"]
 
 
@@ -247,16 +247,16 @@ class Slow(Target):
         return 0.001 if item is None or item.blocks else 0.002 * min(item.budget, len(item.prefix))
 
 
-def test_bench_state_finds_a_system_prompt_where_it_was_read() -> None:
-    here, there = [Slow(load_verifier("tm-1:v=512,s=7")) for _ in range(2)]
-    front = Front(960, 1.0)
-    asked = questions_of(contract_of(Vocabulary("tm-1:v=512,s=7"), 960 + 2 * QUESTION))
-    assert [len(each.prompt) for each in asked] == [960 + QUESTION] * 2
-    assert common(asked[0].prompt, asked[1].prompt) == 960
-    front.run(here, there, 0.0, asked)
-    (read,), (fetched,), (shared,) = front.read, front.fetched, front.shared
+def test_bench_state_reuses_a_cached_system_prompt() -> None:
+    first, second = [Slow(load_verifier("tm-1:v=512,s=7")) for _ in range(2)]
+    prefix = Front(960, 1.0)
+    contracts = questions_of(contract_of(Vocabulary("tm-1:v=512,s=7"), 960 + 2 * QUESTION))
+    assert [len(each.prompt) for each in contracts] == [960 + QUESTION] * 2
+    assert common(contracts[0].prompt, contracts[1].prompt) == 960
+    prefix.run(first, second, 0.0, contracts)
+    (read,), (fetched,), (shared,) = prefix.read, prefix.fetched, prefix.shared
     assert read > 1.9 and shared < fetched < read / 3, (read, fetched, shared)
-    assert front.positions > 600 and front.equal == front.rows
+    assert prefix.positions > 600 and prefix.equal == prefix.rows
 
 
 @pytest.mark.slow

@@ -30,5 +30,5 @@ NO_BROWSER = pytest.mark.skipif(found() is None, reason="there is no Chromium: s
 )
 def test_minimal_command_run_succeeds(line: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(shlex.split(line)) == 0
-    said = capsys.readouterr().out
-    assert json.loads(said) if "--json" in line else len(said) > 100
+    output = capsys.readouterr().out
+    assert json.loads(output) if "--json" in line else len(output) > 100

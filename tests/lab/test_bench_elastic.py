@@ -25,10 +25,10 @@ def test_users_weigh_equally_and_first_token_wait_is_excluded() -> None:
 
 
 @pytest.mark.parametrize(
-    ("paces", "back"), [((9, 5, 9, 5, 5), 3), ((5, 5), 0), ((5, None, 5), 2), ((9, 5, 9), None), ((), None)]
+    ("token_times", "expected"), [((9, 5, 9, 5, 5), 3), ((5, 5), 0), ((5, None, 5), 2), ((9, 5, 9), None), ((), None)]
 )
-def test_recovery_needs_a_stable_time_per_token(paces: tuple[float | None, ...], back: float | None) -> None:
-    assert recovery_time(list(enumerate(paces, 1)), 5) == back
+def test_recovery_needs_a_stable_time_per_token(token_times: tuple[float | None, ...], expected: float | None) -> None:
+    assert recovery_time(list(enumerate(token_times, 1)), 5) == expected
 
 
 @LINUX

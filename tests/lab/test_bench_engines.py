@@ -116,7 +116,7 @@ def test_synthetic_head_has_75_percent_acceptance(monkeypatch: pytest.MonkeyPatc
     assert len(found["tokens_per_s"]) == 5 and "over llama.cpp with it" in _head.head_text(found)
 
 
-def test_large_models_leave_pytorch_the_memory() -> None:
+def test_pytorch_runs_alone_for_large_models() -> None:
     assert list(together([FOUR, SIXTEEN], LARGE - 1)) == [FOUR, SIXTEEN]
     assert list(together([FOUR, SIXTEEN], LARGE)) == [FOUR, [TORCH], [OWN16, LLAMA16]]
     assert list(together([[TORCH]], LARGE)) == [[TORCH]]
@@ -144,6 +144,6 @@ def test_without_llamacpp_the_reason_is_given(monkeypatch: pytest.MonkeyPatch) -
     assert found["plain_over_llamacpp"] == {"tiny": None} and OWN4 in found["models"]["tiny"]["threads"]["1"]
 
 
-def test_models_that_not_all_compute_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_model_that_some_engine_cannot_run_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "engines", "--models", "ngram"]) == 2
     assert "Llama-type models" in capsys.readouterr().err

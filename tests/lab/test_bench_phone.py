@@ -37,24 +37,24 @@ def counting(text: Sequence[int]) -> Candidates:
     return Candidates(np.array([text[-1] + (1 if len(text) % 4 else 2)], np.int32), np.zeros(1, np.float32))
 
 
-def replayed(draft_token: float = 0.02, prompt_token: float = 0.005) -> dict[Setting, list[TimedResponse]]:
+def replay(draft_token: float = 0.02, prompt_token: float = 0.005) -> dict[Setting, list[TimedResponse]]:
     """Replay one response with these browser latencies, in seconds. Pass time does not depend on the row count."""
     target = load_verifier("tm-1:v=512,s=7")
-    asked = contract(tuple(range(PROMPT)), TOKENS, (target.offer.vocabulary_size, target.offer.vocabulary_digest))
+    terms = contract(tuple(range(PROMPT)), TOKENS, (target.offer.vocabulary_size, target.offer.vocabulary_digest))
     forwards = Profile("verifier", "", {}, (Step(1, 1, 32, (FORWARD,) * 3, 1),), (Prefill(PROMPT, 0, (0.4,) * 3, 1),))
-    recording = Recording(target.files, target.offer, [asked], [tuple(range(PROMPT, PROMPT + TOKENS))], forwards)
+    recording = Recording(target.files, target.offer, [terms], [tuple(range(PROMPT, PROMPT + TOKENS))], forwards)
     tab, native = Engine(counting, Times([draft_token], [prompt_token])), Engine(counting, Times([0.008], [0.002]))
     return replay_all(recording, tab, native, (5, 400), lambda stage, done, total: None)
 
 
 def speedups(**tab: float) -> dict[str, float]:
-    return dict(report.summarize_replays(replayed(**tab), (5, 400), [""])["speedup_apart"])
+    return dict(report.summarize_replays(replay(**tab), (5, 400), [""])["speedup_apart"])
 
 
-def test_replays_move_by_the_measured_times() -> None:
-    told = replayed()
-    assert all(answer.tokens == list(range(PROMPT, PROMPT + TOKENS)) for (answer,) in told.values())
-    found = report.summarize_replays(told, (5, 400), [""])
+def test_replays_use_the_measured_latencies() -> None:
+    replays = replay()
+    assert all(answer.tokens == list(range(PROMPT, PROMPT + TOKENS)) for (answer,) in replays.values())
+    found = report.summarize_replays(replays, (5, 400), [""])
     assert found["replays"]["target_alone"]["ms_per_token"]["median"] == pytest.approx(1e3 * FORWARD, rel=0.02)
     # No round can bring more than three drafts and the target's own token.
     assert 2 < found["speedup_apart"]["5"] <= 4 and 2 < found["tokens_per_round"]["5"] <= 4
@@ -64,7 +64,7 @@ def test_replays_move_by_the_measured_times() -> None:
 
 
 @pytest.mark.parametrize("slow", [{"draft_token": 2.0}, {"prompt_token": 1.0}], ids=str)
-def test_a_tab_that_drafts_or_reads_too_slowly_brings_nothing(slow: dict[str, float]) -> None:
+def test_slow_drafting_or_prefill_gives_no_speedup(slow: dict[str, float]) -> None:
     assert speedups(**slow)["5"] < 1.1
 
 
@@ -77,7 +77,7 @@ def test_the_leader_takes_the_tab_for_the_guest_of_the_session(monkeypatch: pyte
         return limits(leader, session, key)
 
     monkeypatch.setattr(workers, "limits", watched)
-    replayed()
+    replay()
     assert seen == {(True, True, True), (False, False, True)}
 
 
@@ -112,13 +112,13 @@ def test_a_real_tab_drafts_the_targets_own_text(tmp_path: Path, capsys: pytest.C
 def test_benchmark_fails_on_mismatch_or_no_drafts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("dsdplab.bench._phone.decode_alone", lambda backend, asked: Alone((1, 2, 3), 0.0))
+    monkeypatch.setattr("dsdplab.bench._phone.decode_alone", lambda backend, terms: Alone((1, 2, 3), 0.0))
     monkeypatch.setattr("dsdplab.bench._phone.live.LEADER", LeaderConfig(max_drafters=0))
     model = tiny(tmp_path / "model")
     assert command(model, model) == 1
-    said = capsys.readouterr().err
-    assert "NOT THE SAME TEXT as the target alone: 1 of 1 sampled answers" in said
-    assert "no draft of the tab was accepted in the greedy answers" in said
+    stderr = capsys.readouterr().err
+    assert "NOT THE SAME TEXT as the target alone: 1 of 1 sampled answers" in stderr
+    assert "no draft of the tab was accepted in the greedy answers" in stderr
 
 
 @NO_BROWSER

@@ -46,7 +46,7 @@ pytestmark = pytest.mark.slow
 PROMPTS = [Prompt("one", kind="words"), Prompt("two", kind="words"), Prompt("3 + 4", kind="sums")]
 
 
-def quiet(stage: str, done: int, total: int) -> None:
+def no_progress(stage: str, done: int, total: int) -> None:
     return None
 
 
@@ -54,12 +54,12 @@ def quiet(stage: str, done: int, total: int) -> None:
 
 
 def plan(**more: object) -> Plan:
-    usual = {"layers_times": (1,), "rtts": (0.5, 40.0), "max_tokens": 40}
-    return Plan(TARGET, (drafter(1, 0.95),), **{**usual, **more})  # type: ignore[arg-type]
+    defaults = {"layers_times": (1,), "rtts": (0.5, 40.0), "max_tokens": 40}
+    return Plan(TARGET, (drafter(1, 0.95),), **{**defaults, **more})  # type: ignore[arg-type]
 
 
 def test_figures_come_by_distance_and_class() -> None:
-    found = bench_apart(plan(), PROMPTS, quiet, clock=ticking())
+    found = bench_apart(plan(), PROMPTS, no_progress, clock=ticking())
     json.dumps(found)
     assert found["identical"] and not differing(found)
     assert set(found["speedup_apart"]) == set(found["speedup_apart_least"]) == {"1"}
@@ -80,11 +80,11 @@ def test_output_mismatch_is_flagged(monkeypatch: pytest.MonkeyPatch, capsys: pyt
         return [(*tokens[:-1], tokens[-1] ^ 1) for tokens in decode_side_by_side(*given)]
 
     monkeypatch.setattr("dsdplab.bench._separate_machines.decode_side_by_side", another)
-    asked = ["--model", TARGET, "--drafters", drafter(1), "--max-prompts", "2", "--max-tokens", "12"]
-    assert main(["bench", "speed", "--apart", "--layers-times", "1", *asked, "--json"]) == 1
-    said = capsys.readouterr()
-    assert json.loads(said.out)["identical"] is False
-    assert "NOT THE SAME TEXT as the target alone (x1 at 0.5 ms: 2 of 2, x1, T = 0.7 at 0.5 ms: 2 of 2)" in said.err
+    args = ["--model", TARGET, "--drafters", drafter(1), "--max-prompts", "2", "--max-tokens", "12"]
+    assert main(["bench", "speed", "--apart", "--layers-times", "1", *args, "--json"]) == 1
+    output = capsys.readouterr()
+    assert json.loads(output.out)["identical"] is False
+    assert "NOT THE SAME TEXT as the target alone (x1 at 0.5 ms: 2 of 2, x1, T = 0.7 at 0.5 ms: 2 of 2)" in output.err
 
 
 @pytest.mark.parametrize("option", [["--rtt", "3"], ["--layers-times", "5"], ["--measure-nodes"], ["--remember"]])
@@ -93,10 +93,10 @@ def test_dependent_options_require_apart(option: list[str], capsys: pytest.Captu
     assert f"{option[0]} applies to simulated machines" in capsys.readouterr().err
 
 
-def test_the_headline_counts_each_class_alike_and_texts_are_sampled_and_remembered_too() -> None:
-    asked = [*PROMPTS, Prompt("call", kind="tools"), Prompt("hello", kind="chat")]
+def test_report_weighs_classes_equally_and_has_sampled_and_history_runs() -> None:
+    prompts = [*PROMPTS, Prompt("call", kind="tools"), Prompt("hello", kind="chat")]
     more = {"rtts": (0.5,), "temperature": 0.7, "earlier": (Prompt("before"),)}
-    found = bench_apart(plan(**more), asked, quiet, clock=ticking())
+    found = bench_apart(plan(**more), prompts, no_progress, clock=ticking())
     (greedy,), (sampled,), (remembering,) = (found[key] for key in ("cells", "cells_sampled", "cells_remembering"))
     classes = [greedy["speedup_by_class"][kind] for kind in ("words", "sums", "tools", "chat")]
     assert found["headline"]["speedup"] == pytest.approx(np.prod(classes) ** 0.25, abs=0.001)
@@ -108,33 +108,33 @@ def test_the_headline_counts_each_class_alike_and_texts_are_sampled_and_remember
 
 def test_single_chunk_responses_have_no_speed() -> None:
     with pytest.raises(UsageError, match="every response arrived all at once"):
-        bench_apart(plan(max_tokens=1), PROMPTS, quiet, clock=ticking())
+        bench_apart(plan(max_tokens=1), PROMPTS, no_progress, clock=ticking())
 
 
 def test_its_drafters_have_the_settings_of_nodes() -> None:
-    scenario, usual = scenario_of(Machines(TARGET, (drafter(1),), 1, 0.001)), DrafterConfig(None)  # type: ignore[arg-type]
-    assert (drafting_floor(scenario), scenario.drafting.sibling_floor) == (usual.floor, usual.sibling_floor)
+    scenario, defaults = scenario_of(Machines(TARGET, (drafter(1),), 1, 0.001)), DrafterConfig(None)  # type: ignore[arg-type]
+    assert (drafting_floor(scenario), scenario.drafting.sibling_floor) == (defaults.floor, defaults.sibling_floor)
 
 
 def test_concurrent_responses_match_serial_ones_in_a_small_cache(tmp_path: Path) -> None:
     target = load_target(ModelFiles("llama", "random", write_model(tmp_path, SMALL, 5)), 70, 40)
-    asked = [_testing.contract((5,) * size, 12, (512, bytes(32)), temperature=0.9, seed=size) for size in (1, 9, 33, 4)]
-    asked[1] = replace(asked[1], stop_tokens=decode_alone(target, asked[1]).tokens[3:4])
-    assert decode_side_by_side(target, asked, quiet) == [decode_alone(target, each).tokens for each in asked]
+    contracts = [_testing.contract((5,) * size, 12, (512, bytes(32)), temperature=0.9, seed=size) for size in (1, 9, 33, 4)]
+    contracts[1] = replace(contracts[1], stop_tokens=decode_alone(target, contracts[1]).tokens[3:4])
+    assert decode_side_by_side(target, contracts, no_progress) == [decode_alone(target, each).tokens for each in contracts]
     assert target.counters.evictions == 0
 
 
-def test_a_long_prompt_is_computed_once_and_takes_its_time_each_time(tmp_path: Path) -> None:
+def test_cached_prefill_is_computed_once_but_charged_every_time(tmp_path: Path) -> None:
     target = load_target(ModelFiles("llama", "random", write_model(tmp_path, SMALL, 5)))
-    once, front = CachedPrefillExecutor(target, lambda: float(target.counters.rows)), tuple(range(200))
-    for key, text, rows in (("a", front, 200), ("b", front, 200), ("c", (*front[:150], *front[:50]), 250)):
-        begin, done = once.clock(), []
+    executor, prefix = CachedPrefillExecutor(target, lambda: float(target.counters.rows)), tuple(range(200))
+    for key, text, rows in (("a", prefix, 200), ("b", prefix, 200), ("c", (*prefix[:150], *prefix[:50]), 250)):
+        begin, done = executor.clock(), []
         while not done or done[-1] < len(text):
-            done.append(once.run(VerifyWork((), PrefillItem(key, text, 64), ())).prefilled)
-        assert (done, once.clock() - begin, target.counters.rows) == ([64, 128, 192, 200], 200, rows)
-        once.run(VerifyWork((), None, (key,)))
-    once.begin("d", (*front, 7))
-    assert target.cached("d", front) == 200
+            done.append(executor.run(VerifyWork((), PrefillItem(key, text, 64), ())).prefilled)
+        assert (done, executor.clock() - begin, target.counters.rows) == ([64, 128, 192, 200], 200, rows)
+        executor.run(VerifyWork((), None, (key,)))
+    executor.begin("d", (*prefix, 7))
+    assert target.cached("d", prefix) == 200
 
 
 def test_costly_targets_get_few_prompts() -> None:
@@ -150,12 +150,12 @@ def test_idle_layers_leave_every_bit_as_it_is_and_are_computed(tmp_path: Path) -
     config, weights = with_idle_layers(read_config(whole), read_weights(whole), 3)
     assert config.layers == 3 * SMALL["layers"]
     # A copy in which one added layer has an effect. This shows that the added layers are really computed.
-    loud = tmp_path / "loud"
-    write_model(loud, SMALL | {"layers": config.layers}, 5)
+    active = tmp_path / "loud"
+    write_model(active, SMALL | {"layers": config.layers}, 5)
     name = f"model.layers.{config.layers - 1}.mlp.down_proj.weight"
     weights = {key: np.array(value) for key, value in weights.items()}
     weights[name] = np.array(weights[f"model.layers.{SMALL['layers'] - 1}.mlp.down_proj.weight"])
-    write_safetensors(loud / "model.safetensors", weights)
+    write_safetensors(active / "model.safetensors", weights)
 
     request = TreeRequest("s", (5, 9, 2, 44), (7, 8, 9), (0, 1, 0))
 
@@ -166,7 +166,7 @@ def test_idle_layers_leave_every_bit_as_it_is_and_are_computed(tmp_path: Path) -
 
     plain = rows(whole, 1)
     assert np.array_equal(plain, rows(whole, 3))
-    assert not np.allclose(plain, rows(loud, 1))
+    assert not np.allclose(plain, rows(active, 1))
 
 
 def test_a_model_without_layers_is_not_made_heavier() -> None:
@@ -178,23 +178,23 @@ def test_a_model_without_layers_is_not_made_heavier() -> None:
 
 
 def test_questions_ship_with_their_classes_and_licence() -> None:
-    asked = questions()
-    assert len(asked) == 24 and [prompt.kind for prompt in asked[:4]] == ["gsm8k", "humaneval"] * 2
-    assert len({prompt.text for prompt in asked}) == 24
-    assert [prompt.text for prompt in questions(3)] == [prompt.text for prompt in asked[:3]]
+    prompts = questions()
+    assert len(prompts) == 24 and [prompt.kind for prompt in prompts[:4]] == ["gsm8k", "humaneval"] * 2
+    assert len({prompt.text for prompt in prompts}) == 24
+    assert [prompt.text for prompt in questions(3)] == [prompt.text for prompt in prompts[:3]]
     notice = resources.files("reference_nodes").joinpath("questions", "README.md").read_text("utf-8")
     assert "Copyright (c) 2021 OpenAI" in notice and "Permission is hereby granted" in notice
 
 
 @pytest.mark.model
 def test_the_halves_of_the_mix_are_alike_and_share_no_question() -> None:
-    tuning, kept = TUNING.prompts(), HELD_OUT.prompts()
-    assert [prompt.kind for prompt in tuning] == [prompt.kind for prompt in kept]
-    assert len({prompt.kind for prompt in kept[:6]}) == 6 and kept[12].kind == "long"
-    assert len({*(prompt.text for prompt in (*tuning, *kept)), *EARLIER_REQUESTS}) == 2 * len(kept) + len(
+    tuning, held_out = TUNING.prompts(), HELD_OUT.prompts()
+    assert [prompt.kind for prompt in tuning] == [prompt.kind for prompt in held_out]
+    assert len({prompt.kind for prompt in held_out[:6]}) == 6 and held_out[12].kind == "long"
+    assert len({*(prompt.text for prompt in (*tuning, *held_out)), *EARLIER_REQUESTS}) == 2 * len(held_out) + len(
         EARLIER_REQUESTS
     )
-    assert all(4096 < len(Vocabulary("smollm2").encode(half[12])) < 4300 for half in (tuning, kept))
+    assert all(4096 < len(Vocabulary("smollm2").encode(half[12])) < 4300 for half in (tuning, held_out))
 
 
 def test_a_class_that_is_no_text_is_refused(tmp_path: Path) -> None:
@@ -241,7 +241,7 @@ def test_a_gguf_file_holds_the_model_it_was_written_from(tmp_path: Path) -> None
     source = write_bpe_model(tmp_path / "source")
     (tmp_path / "back").mkdir()
     write_gguf(tmp_path / "model.gguf", read_config(source), read_weights(source), source, "BF16")
-    convert(tmp_path / "model.gguf", tmp_path / "back", quiet)
+    convert(tmp_path / "model.gguf", tmp_path / "back", no_progress)
     before, after = read_weights(source), read_weights(tmp_path / "back")
     assert before.keys() == after.keys()
     assert all(np.array_equal(before[name], after[name]) for name in before)
@@ -251,7 +251,7 @@ def test_a_gguf_file_holds_the_model_it_was_written_from(tmp_path: Path) -> None
     assert one == other
 
 
-def test_only_weights_out_of_four_bits_fit_four_bits() -> None:
+def test_only_dequantized_weights_fit_four_bits() -> None:
     from gguf import GGMLQuantizationType, quants
 
     name, kind = "model.layers.0.mlp.down_proj.weight", GGMLQuantizationType.Q4_1

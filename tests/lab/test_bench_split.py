@@ -19,14 +19,14 @@ from tests.support.tiny_llama import SMALL, write_model
 pytestmark = pytest.mark.slow
 
 
-def test_each_part_costs_its_computing_and_a_round_trip() -> None:
+def test_each_stage_adds_compute_time_and_a_round_trip() -> None:
     plan = Plan(TARGET, (drafter(1, 0.95),), (1, 3), (0.0, 20.0), max_tokens=24, few=8, lost=(600,))
     found = json.loads(json.dumps(bench_split(plan, [Prompt("one"), Prompt("two")], lambda *_: None, ticking())))
     assert found["identical_fraction"] == 1.0
-    pace = {(cell["parts"], cell["rtt_ms"]): 1000 / cell["alone_tokens_per_s"]["median"] for cell in found["cells"]}
-    assert pace[1, 20] == pytest.approx(pace[1, 0], abs=0.1), "nothing crosses a link"
-    assert pace[3, 0] == pytest.approx(pace[1, 0] + 2000 * HOP, abs=0.1)
-    assert pace[3, 20] == pytest.approx(pace[3, 0] + 40, abs=0.1)
+    token_ms = {(cell["parts"], cell["rtt_ms"]): 1000 / cell["alone_tokens_per_s"]["median"] for cell in found["cells"]}
+    assert token_ms[1, 20] == pytest.approx(token_ms[1, 0], abs=0.1), "nothing crosses a link"
+    assert token_ms[3, 0] == pytest.approx(token_ms[1, 0] + 2000 * HOP, abs=0.1)
+    assert token_ms[3, 20] == pytest.approx(token_ms[3, 0] + 40, abs=0.1)
     far = found["cells"][-1]
     assert far["drafted_tokens_per_s"]["median"] > 1.5 * far["alone_tokens_per_s"]["median"], (
         "drafts offset the latency"
@@ -44,10 +44,10 @@ def test_all_layers_have_a_machine() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems do not say it")
-def test_the_memory_of_a_part(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stage_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     model = str(write_model(tmp_path / "model", SMALL))
-    for part, weights in ((range(1, 4), 1.1), (range(4), 1.6)):
-        found = measured(model, part)
-        assert found["layers"] == [part.start, part.stop] and found["weights_mb"] == weights
+    for layers, weights in ((range(1, 4), 1.1), (range(4), 1.6)):
+        found = measured(model, layers)
+        assert found["layers"] == [layers.start, layers.stop] and found["weights_mb"] == weights
         assert 20 < found["memory_mb"] < found["peak_mb"] < 400  # nearly all of which is Python here

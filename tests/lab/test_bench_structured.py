@@ -15,27 +15,27 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 
 @pytest.fixture(scope="module")
-def asked() -> list[Question]:
+def requests() -> list[Question]:
     return questions(Vocabulary("smollm2"), "some engine", 50, 0.8, 7)
 
 
 @pytest.mark.model
-def test_each_question_has_a_grammar_and_a_seed(asked: list[Question]) -> None:
-    assert len(asked) == 24 and {question.kind for question in asked} == {"public", "extraction", "tools"}
-    for question in asked:
+def test_each_question_has_a_grammar_and_a_seed(requests: list[Question]) -> None:
+    assert len(requests) == 24 and {question.kind for question in requests} == {"public", "extraction", "tools"}
+    for question in requests:
         assert question.contract.parameters is not None
         assert decode_parameters(question.contract.parameters).engine == "some engine"
-    assert len({question.contract.sampling.seed for question in asked}) == 24
+    assert len({question.contract.sampling.seed for question in requests}) == 24
 
 
 @pytest.mark.model
-def test_responses_are_validated_against_schemas(asked: list[Question]) -> None:
-    legs = asked[0]
+def test_responses_are_validated_against_schemas(requests: list[Question]) -> None:
+    legs = requests[0]
     assert [legs.is_right(text) for text in ("3", "4", "three", "3 ", "")] == [True, False, False, True, False]
-    call = next(question for question in asked if question.kind == "tools")
+    call = next(question for question in requests if question.kind == "tools")
     right = {"city": "Oslo", "number_of_days": 3, "temperature_unit": "celsius"}
-    for arguments, well in ((right, True), ({**right, "number_of_days": 99}, False), ({}, False)):
-        assert call.is_right(json.dumps({"name": "get_weather_forecast", "arguments": arguments})) is well
+    for arguments, valid in ((right, True), ({**right, "number_of_days": 99}, False), ({}, False)):
+        assert call.is_right(json.dumps({"name": "get_weather_forecast", "arguments": arguments})) is valid
     assert not call.is_right(json.dumps({"name": "get_weather", "arguments": right}))
     assert len(call.whole_schema["anyOf"]) == 4 and legs.whole_schema == legs.schema
 
@@ -44,7 +44,7 @@ def test_report_compares_with_llama_cpp() -> None:
     alone = BaselineResponse((1, 2, 3), seconds=3.0, first=1.0)
     way = Way("no drafter")
     way.add(alone, Generation(tokens=[1, 2, 3], first=0.5, last=1.0, seconds=1.0))
-    beside = Beside("an address")
-    beside.add(2.0, 3, right=True)
-    assert way.over(beside) == 2.0 and way.over(Beside(None)) is None
-    assert beside.document()["tokens_per_second"] == 1.5 and Beside(None).document() == {"not_run": "--no-llamacpp"}
+    baseline = Beside("an address")
+    baseline.add(2.0, 3, right=True)
+    assert way.over(baseline) == 2.0 and way.over(Beside(None)) is None
+    assert baseline.document()["tokens_per_second"] == 1.5 and Beside(None).document() == {"not_run": "--no-llamacpp"}

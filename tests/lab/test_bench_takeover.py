@@ -75,12 +75,12 @@ def test_device_suffix_in_a_model_name_is_parsed() -> None:
             load_target(locate(f"tm-1@{wrong}"))
 
 
-@pytest.mark.parametrize(("length", "slowly", "rest"), [(1500, 0.8, 4.0), (200, 0.0, 0.5)])
-def test_a_session_leaves_a_verifier_that_has_long_texts_to_read(length: int, slowly: float, rest: float) -> None:
+@pytest.mark.parametrize(("length", "chunk_s", "catch_up_s"), [(1500, 0.8, 4.0), (200, 0.0, 0.5)])
+def test_session_migrates_away_from_long_prefills(length: int, chunk_s: float, catch_up_s: float) -> None:
     """Simulate the benchmark's assumption: the session migrates once the other verifier has prefilled it.
 
-    :param slowly: seconds per prefill chunk there, in addition to the row cost. No verdict reports this time.
-    :param rest: maximum seconds for a few tokens after the migration, including catching up on recent tokens.
+    :param chunk_s: seconds per prefill chunk there, in addition to the row cost. No verdict reports this time.
+    :param catch_up_s: maximum seconds for a few tokens after the migration, including catching up on recent tokens.
     """
     testbed = FollowerCluster("one", leader=LeaderConfig())
     moved = testbed.open(contract(prompt(length), max_tokens=2000), leader="leader")
@@ -93,15 +93,15 @@ def test_a_session_leaves_a_verifier_that_has_long_texts_to_read(length: int, sl
     testbed.finish(until=lambda: len(testbed.leader.sessions) > others)
     testbed.target("two", leads=False)
     run, took = _timed(testbed.world.nodes["two"].run[Role.VERIFIER][0])
-    testbed.world.nodes["two"].run[Role.VERIFIER] = run, lambda work: took(work) + slowly * (work.prefill is not None)
+    testbed.world.nodes["two"].run[Role.VERIFIER] = run, lambda work: took(work) + chunk_s * (work.prefill is not None)
     testbed.join("two")
     joined = testbed.world.now
     testbed.finish(until=lambda: testbed.leader.changeovers > 0)
     assert session.verifier is not None and testbed.at(session.verifier.key[0]) == "two"
-    at, said = testbed.world.now, len(testbed.streams[moved])
-    assert at < joined + (45.0 if slowly else 15.0)
-    testbed.finish(until=lambda: len(testbed.streams[moved]) > said + 5)
-    assert testbed.world.now < at + rest
+    at, generated = testbed.world.now, len(testbed.streams[moved])
+    assert at < joined + (45.0 if chunk_s else 15.0)
+    testbed.finish(until=lambda: len(testbed.streams[moved]) > generated + 5)
+    assert testbed.world.now < at + catch_up_s
 
 
 def test_the_pause_of_a_move_is_counted_from_the_last_moment_at_the_old_verifier(
@@ -121,11 +121,11 @@ def test_the_pause_of_a_move_is_counted_from_the_last_moment_at_the_old_verifier
             return {"ab": {"at": at, "followers": []}, **others}
 
     async def neighbour(*_: object) -> None:
-        asked.append(trio.current_time())
+        started.append(trio.current_time())
         try:
             await trio.sleep_forever()
         finally:
-            left.append(trio.current_time())
+            ended.append(trio.current_time())
 
     async def main() -> None:
         nonlocal begin
@@ -134,19 +134,19 @@ def test_the_pause_of_a_move_is_counted_from_the_last_moment_at_the_old_verifier
         monkeypatch.setattr(takeover, "_neighbour", neighbour)
         session: Any = SimpleNamespace(id=b"\xab")
         stage: Any = Stage()
-        blow.begun.set()
-        await takeover._inject_fault(stage, Cell("rebalance", 200, 0, "solo"), blow, session, contract(prompt(9)))
+        fault.begun.set()
+        await takeover._inject_fault(stage, Cell("rebalance", 200, 0, "solo"), fault, session, contract(prompt(9)))
 
     begin = 0.0
-    asked: list[float] = []
-    left: list[float] = []
+    started: list[float] = []
+    ended: list[float] = []
     run = Run("rebalance", 0)
-    here: Any = SimpleNamespace(name="old", ended=False)
-    blow = Blow("rebalance", here, run)
+    verifier: Any = SimpleNamespace(name="old", ended=False)
+    fault = Blow("rebalance", verifier, run)
     trio.run(main, clock=MockClock(autojump_threshold=0))
-    assert blow.over and run.struck is not None
+    assert fault.over and run.struck is not None
     assert begin + 3.0 - takeover.LOOK_EVERY <= run.struck <= begin + 3.0
-    assert len(asked) == len(left) == NEIGHBOURS and min(left) > begin + 3.0, "others keep it busy until then"
+    assert len(started) == len(ended) == NEIGHBOURS and min(ended) > begin + 3.0, "others keep it busy until then"
 
 
 def test_report_discloses_simulated_compute() -> None:

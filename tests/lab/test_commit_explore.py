@@ -21,11 +21,11 @@ from dsdproto.effects import Effect, Persist, Send
 from dsdproto.roles.voter import Seat, Voter
 from dsdproto.wire.messages import Enlist, Enlisted, Vote
 
-QUIET = Bounds(crashes=0, drops=0, timeouts=0)
+NO_FAULTS = Bounds(crashes=0, drops=0, timeouts=0)
 
 
 def test_without_faults_every_order_of_events_leads_to_the_end():
-    report = explore(QUIET)
+    report = explore(NO_FAULTS)
     assert report.finished and not report.violations
     assert report.ends and report.complete == report.ends
     assert report.states > 1000
@@ -34,7 +34,7 @@ def test_without_faults_every_order_of_events_leads_to_the_end():
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["crashes", "drops", "timeouts"])
 def test_one_fault_of_a_kind(fault):
-    report = explore(replace(QUIET, blocks=1, **{fault: 1}), max_states=12_000)
+    report = explore(replace(NO_FAULTS, blocks=1, **{fault: 1}), max_states=12_000)
     assert not report.violations, report.violations[0].chart
     assert report.states >= 12_000 or report.finished
 
@@ -42,7 +42,7 @@ def test_one_fault_of_a_kind(fault):
 @pytest.mark.slow
 def test_each_node_incarnation_generates_distinct_tokens():
     """Otherwise two leaders might agree by chance and hide a violation."""
-    search = Exploration(replace(QUIET, crashes=1))
+    search = Exploration(replace(NO_FAULTS, crashes=1))
     search.run(max_states=12_000)
     streams = {prefix for prefix in search.seen if prefix}
     assert {prefix[0] for prefix in streams} == {1, 2, 4, 5}, "two nodes led, each before and after a restart"
@@ -50,7 +50,7 @@ def test_each_node_incarnation_generates_distinct_tokens():
 
 
 def test_node_copies_are_equal_and_independent():
-    search = Exploration(QUIET)
+    search = Exploration(NO_FAULTS)
     search.run(max_states=500)
     freezer: Freezer = search.freezer
     for blobs, names in zip(search.blobs, search.names):
@@ -63,7 +63,7 @@ def test_node_copies_are_equal_and_independent():
 
 
 def test_a_report_is_plain_data():
-    report = explore(QUIET, max_states=300)
+    report = explore(NO_FAULTS, max_states=300)
     values = report.as_json()
     assert values["violations"] == 0 and values["states"] == report.states and values["bounds"]["views"] == 2
 
@@ -86,7 +86,7 @@ class StaleViewVoter(Voter):
             super()._check_promise(seat, message, group, own)
 
 
-class SpeaksFirst(Voter):
+class RepliesFirst(Voter):
     """Replies before persisting (violates Q-10 or Q-20)."""
 
     said: type = Vote
@@ -102,11 +102,11 @@ class SpeaksFirst(Voter):
         return effects
 
 
-class VotesFirst(SpeaksFirst):
+class VotesFirst(RepliesFirst):
     said = Vote
 
 
-class PromisesFirst(SpeaksFirst):
+class PromisesFirst(RepliesFirst):
     said = Enlisted
 
 
@@ -133,14 +133,14 @@ def count_one_vote(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ballot_module, "reached_by_majority", lambda heights, n: max(heights))
 
 
-Plant = type[Voter] | Callable[[pytest.MonkeyPatch], None]
-BUGS: list[tuple[Plant, Bounds, set[str]]] = [
-    (VotesFirst, QUIET, {"stored-first"}),
-    (PromisesFirst, QUIET, {"stored-first"}),
-    (count_one_vote, QUIET, {"durability"}),
-    (StaleViewVoter, replace(QUIET, drops=1), {"promise"}),
-    (adopt_the_worst, replace(QUIET, blocks=1, crashes=1), {"durability", "agreement", "honest"}),
-    (PromisesTwice, replace(QUIET, blocks=1, crashes=1, opens=2), {"agreement", "durability", "honest"}),
+InjectedBug = type[Voter] | Callable[[pytest.MonkeyPatch], None]
+BUGS: list[tuple[InjectedBug, Bounds, set[str]]] = [
+    (VotesFirst, NO_FAULTS, {"stored-first"}),
+    (PromisesFirst, NO_FAULTS, {"stored-first"}),
+    (count_one_vote, NO_FAULTS, {"durability"}),
+    (StaleViewVoter, replace(NO_FAULTS, drops=1), {"promise"}),
+    (adopt_the_worst, replace(NO_FAULTS, blocks=1, crashes=1), {"durability", "agreement", "honest"}),
+    (PromisesTwice, replace(NO_FAULTS, blocks=1, crashes=1, opens=2), {"agreement", "durability", "honest"}),
 ]
 
 

@@ -185,7 +185,7 @@ def test_prose_prompts_for_measuring_are_kept_out_of_the_pool():
 
 
 @pytest.mark.slow
-def test_taps_have_the_bits_of_the_whole_forward_and_of_a_shorter_model(target):
+def test_tapped_hidden_states_match_full_and_truncated_models(target):
     config, weights = read_config(target), read_weights(target)
     ids, positions = np.array([5, 9, 33, 2, 61]), np.arange(5, dtype=np.int32)
     paths = np.tile(positions, (5, 1))
@@ -240,13 +240,13 @@ def test_greedy_rows_agree_with_transformers_and_end_at_the_stop_token(target):
         assert row.tokens[-1] == stop or len(row.tokens) == len(free[job.key].tokens)
 
 
-def test_turns_are_written_then_answered_or_dropped(target):
+def test_generated_user_turns_are_answered_or_dropped(target):
     jobs = [Job(n, [5, 6], 0.0, 3, turn=True) for n in range(60)]
     limits = replace(LIMITS, turn=20, prompt=30, turn_temperature=9.0)
-    judged = []
+    seen = []
 
     def even(turn):
-        judged.append(list(turn))
+        seen.append(list(turn))
         return len(turn) % 2 == 0
 
     kept = 0
@@ -255,7 +255,7 @@ def test_turns_are_written_then_answered_or_dropped(target):
             kept += 1
             turn = row.tokens[2 : row.prompt - 3].tolist()
             assert row.tokens[row.prompt - 3 : row.prompt].tolist() == [2, 7, 8]
-            assert turn in judged and len(turn) % 2 == 0
+            assert turn in seen and len(turn) % 2 == 0
     assert 0 < kept < 60
 
 
@@ -338,7 +338,7 @@ def test_rounding_is_what_the_engine_computes_with():
     assert torch.equal(rounded(weight.float()[:, :40]), weight.float()[:, :40])
 
 
-def test_served_weights_give_the_exact_ones_back(target):
+def test_served_weights_restores_full_precision_on_exit(target):
     student, _ = student_of(target)
     before = [p.data.clone() for p in student.matrices()]
     with served_weights(student):
@@ -399,18 +399,18 @@ class Successor:
 def test_served_drafts_cover_every_response_token(ids):
     row = TrainingRow(torch.tensor([9, 3, 4, 5, 6, 9]), torch.zeros(6, 1), torch.zeros(6, 1), 2)
     draft = Successor(ids)
-    (guess,) = served_guesses(draft, [row])
+    (prediction,) = served_guesses(draft, [row])
     (request,) = draft.seen
     assert (request.prefix, request.tokens) == ([9, 3], [4, 5, 6])
     assert request.nodes == [0, 1, 2, 3] and request.parents == [0, 1, 2]
     expected = (
         [[4, 5, 3], [5, 6, 4], [6, 7, 5], [7, 8, 6]] if ids is None else [[4, 6, 2], [6, 4, 8], [6, 8, 4], [8, 6, 10]]
     )
-    assert guess.best.tolist() == expected
-    assert ((guess.confidence > 0) & (guess.confidence < 1)).all()
+    assert prediction.best.tolist() == expected
+    assert ((prediction.confidence > 0) & (prediction.confidence < 1)).all()
     assert draft.released == ["text"]
     top1 = 0.75 if ids is None else 0.5
-    assert measure([row], [guess])["top1"] == top1
+    assert measure([row], [prediction])["top1"] == top1
 
 
 def test_milliseconds_drafts_a_chain_of_its_own_choices():
@@ -438,7 +438,7 @@ def test_a_draft_of_all_the_targets_layers_is_always_right(target, tmp_path):
 # --- the file format
 
 
-def saved(target, directory):
+def save_student(target, directory):
     student, embedding = student_of(target)
     short = torch.arange(0, VOCAB, 2)
     save_draft(directory, student.config, TRUNK, student.own_state(), short, "T", "00" * 32)
@@ -446,7 +446,7 @@ def saved(target, directory):
 
 
 def test_a_draft_survives_saving_and_loading(target, tmp_path):
-    student, _, short = saved(target, tmp_path)
+    student, _, short = save_student(target, tmp_path)
     config, state, shortlist = load_draft(tmp_path)
     shared = shared_names(config, TRUNK)
     assert config["dsdp_draft"] == {
@@ -468,7 +468,7 @@ def files_of(target, directory):
 def test_a_draft_with_all_the_targets_layers_is_the_target(target, tmp_path):
     from transformers import LlamaForCausalLM
 
-    saved(target, tmp_path)
+    save_student(target, tmp_path)
     model = draft_as_transformers(*files_of(target, tmp_path), torch.float32)
     ids = torch.tensor([[4, 5, 6, 7]])
     with torch.no_grad():
@@ -477,7 +477,7 @@ def test_a_draft_with_all_the_targets_layers_is_the_target(target, tmp_path):
 
 @pytest.mark.parametrize("fault", ["missing", "surplus", "shape", "order", "format"])
 def test_a_damaged_draft_is_refused(target, tmp_path, fault):
-    saved(target, tmp_path)
+    save_student(target, tmp_path)
     file = tmp_path / "model.safetensors"
     tensors = load_file(file)
     if fault == "missing":

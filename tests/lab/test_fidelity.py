@@ -34,7 +34,7 @@ from reference_nodes.cli.main import main
 
 pytestmark = pytest.mark.slow
 
-ABOUT = {"base_rtt": 0.001, "passing": 0.0002, "cores": 2}
+METADATA = {"base_rtt": 0.001, "passing": 0.0002, "cores": 2}
 
 # ---------------------------------------------------------------- two nodes on one machine
 
@@ -49,7 +49,7 @@ class Node:
         self.results.append((self.world.now, done.result.seconds))
 
 
-def jobs(*given):
+def run_jobs(*given):
     """Run jobs (begin, work, slowdown) on one machine; (end, seconds reported) of each."""
     world, machine, nodes = World(), SharedMachine(), []
     for begin, work, slowdown in given:
@@ -66,24 +66,24 @@ def jobs(*given):
 
 
 def test_lone_job_has_no_slowdown():
-    assert jobs((1.0, 2.0, 3.0)) == [(3.0, 2.0)]
-    assert jobs((0.0, 1.0, 2.0), (1.0, 1.0, 2.0)) == [(1.0, 1.0), (2.0, 1.0)]
+    assert run_jobs((1.0, 2.0, 3.0)) == [(3.0, 2.0)]
+    assert run_jobs((0.0, 1.0, 2.0), (1.0, 1.0, 2.0)) == [(1.0, 1.0), (2.0, 1.0)]
 
 
 def test_two_jobs_at_once_slow_each_other_down_while_both_compute():
     # The second begins half way through the first: 1 s of work is left of it, at half its speed.
-    assert jobs((0.0, 2.0, 2.0), (1.0, 1.0, 2.0)) == [(3.0, 3.0), (3.0, 2.0)]
+    assert run_jobs((0.0, 2.0, 2.0), (1.0, 1.0, 2.0)) == [(3.0, 3.0), (3.0, 2.0)]
     # The short one ends after 1 s at half speed; the long one has done 0.5 s by then and goes on at full speed.
-    assert jobs((0.0, 2.0, 2.0), (0.0, 0.5, 2.0)) == [(2.5, 2.5), (1.0, 1.0)]
+    assert run_jobs((0.0, 2.0, 2.0), (0.0, 0.5, 2.0)) == [(2.5, 2.5), (1.0, 1.0)]
 
 
-def test_each_has_a_slowdown_of_its_own():
+def test_slowdown_is_per_job():
     # 1 s at a quarter of its speed; meanwhile the other, hardly slowed, does 0.8 of its 2 s.
-    assert jobs((0.0, 2.0, 1.25), (0.0, 0.25, 4.0)) == [(2.2, 2.2), (1.0, 1.0)]
+    assert run_jobs((0.0, 2.0, 1.25), (0.0, 0.25, 4.0)) == [(2.2, 2.2), (1.0, 1.0)]
 
 
 def test_no_slowdown_without_contention():
-    assert jobs((0.0, 2.0, 1.0), (0.5, 1.0, 1.0)) == [(2.0, 2.0), (1.5, 1.0)]
+    assert run_jobs((0.0, 2.0, 1.0), (0.5, 1.0, 1.0)) == [(2.0, 2.0), (1.5, 1.0)]
 
 
 def test_slowdown_scales_with_memory_traffic():
@@ -97,12 +97,12 @@ def test_slowdown_scales_with_memory_traffic():
 
 
 def test_a_prompt_reads_the_weights_once_and_computes():
-    steps, beside = (step(3, 1, 128, 0.02),), (step(3, 1, 128, 0.03),)
-    table = Table(Profile("verifier", "m", {}, steps, (Prefill(64, 0, (0.1, 0.1, 0.1), 3),), {}, "d", beside))
+    steps, contended = (step(3, 1, 128, 0.02),), (step(3, 1, 128, 0.03),)
+    table = Table(Profile("verifier", "m", {}, steps, (Prefill(64, 0, (0.1, 0.1, 0.1), 3),), {}, "d", contended))
     device = SharedDevice(table, table)
-    device.seconds(0, 0, 64, 64, luck)
+    device.seconds(0, 0, 64, 64, median_draw)
     assert device.suffers() == pytest.approx((1.5, 0.2))
-    device.seconds(3, 1, 128, 0, luck)
+    device.seconds(3, 1, 128, 0, median_draw)
     assert device.suffers() == pytest.approx((1.5, 1.0))
 
 
@@ -136,10 +136,10 @@ def test_relaying_delays_jobs_without_a_free_core():
 def test_missing_prefix_cost_is_capped_at_prefill_cost():
     steps = [step(rows, 1, 64, 0.010 + 0.004 * (rows - 1)) for rows in (1, 21)]
     table = Table(Profile("verifier", "m", {}, tuple(steps), (Prefill(64, 0, (0.064, 0.064, 0.064), 3),)))
-    assert table.seconds(11, 1, 64, 0, luck) == pytest.approx(0.050)
-    assert table.seconds(11, 1, 64, 0, luck, beyond=8) == pytest.approx(0.010 + 2 * 0.004 + 8 * 0.001)
-    dear = Table(Profile("verifier", "m", {}, tuple(steps), (Prefill(64, 0, (0.64, 0.64, 0.64), 3),)))
-    assert dear.seconds(11, 1, 64, 0, luck, beyond=8) == pytest.approx(0.050)
+    assert table.seconds(11, 1, 64, 0, median_draw) == pytest.approx(0.050)
+    assert table.seconds(11, 1, 64, 0, median_draw, beyond=8) == pytest.approx(0.010 + 2 * 0.004 + 8 * 0.001)
+    slow_prefill = Table(Profile("verifier", "m", {}, tuple(steps), (Prefill(64, 0, (0.64, 0.64, 0.64), 3),)))
+    assert slow_prefill.seconds(11, 1, 64, 0, median_draw, beyond=8) == pytest.approx(0.050)
 
 
 # ---------------------------------------------------------------- tables
@@ -149,42 +149,42 @@ def step(rows, sessions, context, median, n=9, low=0.9, high=1.2):
     return Step(rows, sessions, context, (median * low, median, median * high), n)
 
 
-def luck():
+def median_draw():
     return 0.5
 
 
 def test_a_table_is_exact_where_it_was_measured_and_linear_in_between():
     steps = [step(1, 1, 64, 0.010), step(5, 1, 64, 0.018), step(4, 4, 64, 0.030), step(8, 4, 64, 0.038)]
     table = Table(Profile("verifier", "m", {}, tuple(steps), ()))
-    assert table.seconds(1, 1, 64, 0, luck) == pytest.approx(0.010)
-    assert table.seconds(3, 1, 64, 0, luck) == pytest.approx(0.014)
-    assert table.seconds(9, 1, 64, 0, luck) == pytest.approx(0.026), "the last slope is extrapolated"
-    assert table.seconds(8, 4, 256, 0, luck) == pytest.approx(0.038)
+    assert table.seconds(1, 1, 64, 0, median_draw) == pytest.approx(0.010)
+    assert table.seconds(3, 1, 64, 0, median_draw) == pytest.approx(0.014)
+    assert table.seconds(9, 1, 64, 0, median_draw) == pytest.approx(0.026), "the last slope is extrapolated"
+    assert table.seconds(8, 4, 256, 0, median_draw) == pytest.approx(0.038)
     # Three of four sessions: two thirds of the way from one session's 0.016 to the four's 0.030.
-    assert table.seconds(4, 3, 192, 0, luck) == pytest.approx(0.016 + (0.030 - 0.016) * 2 / 3)
+    assert table.seconds(4, 3, 192, 0, median_draw) == pytest.approx(0.016 + (0.030 - 0.016) * 2 / 3)
 
 
-def test_a_table_knows_contexts_and_prompts():
+def test_table_interpolates_context_and_prefill_length():
     steps = (step(1, 1, 100, 0.010), step(1, 1, 300, 0.014))
     prefill = (Prefill(64, 0, (0.1, 0.1, 0.1), 3), Prefill(64, 128, (0.14, 0.14, 0.14), 3))
     verifier = Table(Profile("verifier", "m", {}, steps, prefill))
-    assert verifier.seconds(1, 1, 200, 0, luck) == pytest.approx(0.012)
-    assert verifier.seconds(0, 0, 64, 64, luck) == pytest.approx(0.1)
-    assert verifier.seconds(0, 0, 64 + 64, 64, luck) == pytest.approx(0.12), "64 positions after 64 others"
-    assert verifier.seconds(0, 0, 32, 32, luck) == pytest.approx(0.05), "in proportion"
+    assert verifier.seconds(1, 1, 200, 0, median_draw) == pytest.approx(0.012)
+    assert verifier.seconds(0, 0, 64, 64, median_draw) == pytest.approx(0.1)
+    assert verifier.seconds(0, 0, 64 + 64, 64, median_draw) == pytest.approx(0.12), "64 positions after 64 others"
+    assert verifier.seconds(0, 0, 32, 32, median_draw) == pytest.approx(0.05), "in proportion"
     drafter = Table(Profile("drafter", "m", {}, steps, prefill))
-    assert drafter.seconds(1, 1, 64, 64, luck) == pytest.approx(0.1), "one forward, not two"
+    assert drafter.seconds(1, 1, 64, 64, median_draw) == pytest.approx(0.1), "one forward, not two"
 
 
 def test_a_table_draws_from_the_measured_deciles():
     table = Table(Profile("verifier", "m", {}, (step(1, 1, 8, 0.010),), ()))
     times = [table.seconds(1, 1, 8, 0, lambda u=u: u) for u in (0.1, 0.5, 0.9)]
     assert times == pytest.approx([0.009, 0.010, 0.012])
-    still = Table(Profile("verifier", "m", {}, (step(1, 1, 8, 0.010),), ()), scale=2.0, spread=False)
-    assert still.seconds(1, 1, 8, 0, lambda: 0.9) == pytest.approx(0.020)
+    constant = Table(Profile("verifier", "m", {}, (step(1, 1, 8, 0.010),), ()), scale=2.0, spread=False)
+    assert constant.seconds(1, 1, 8, 0, lambda: 0.9) == pytest.approx(0.020)
 
 
-def test_each_kind_of_step_varies_as_it_did():
+def test_each_step_size_keeps_its_measured_variance():
     steps = (step(1, 1, 8, 0.01, high=1.1), step(5, 1, 8, 0.02, high=1.7), step(9, 1, 8, 0.04, n=2, high=3.0))
     table = Table(Profile("verifier", "m", {}, steps, (Prefill(64, 0, (0.1, 0.1, 0.15), 9),)))
     slow = [table.seconds(rows, 1, 8, 0, lambda: 0.9) for rows in (1, 3, 5, 9)]
@@ -193,16 +193,16 @@ def test_each_kind_of_step_varies_as_it_did():
 
 
 def test_slowdown_matches_the_measurement():
-    alone, beside = (step(1, 1, 8, 0.01), step(2, 1, 8, 0.02)), (step(1, 1, 8, 0.015), step(2, 1, 8, 0.03))
-    assert Table(Profile("verifier", "m", {}, alone, (), {}, "d", beside)).slowdown == pytest.approx(1.5)
+    alone, contended = (step(1, 1, 8, 0.01), step(2, 1, 8, 0.02)), (step(1, 1, 8, 0.015), step(2, 1, 8, 0.03))
+    assert Table(Profile("verifier", "m", {}, alone, (), {}, "d", contended)).slowdown == pytest.approx(1.5)
     assert Table(Profile("verifier", "m", {}, alone, ())).slowdown == 1.0
-    assert Table(Profile("verifier", "m", {}, beside, (), {}, "d", alone)).slowdown == 1.0, "never faster"
+    assert Table(Profile("verifier", "m", {}, contended, (), {}, "d", alone)).slowdown == 1.0, "never faster"
 
 
 def test_slowdown_depends_on_row_count():
     alone = (step(1, 1, 8, 0.01), step(9, 1, 8, 0.05))
-    beside = (step(1, 1, 8, 0.02), step(9, 1, 8, 0.05))
-    table = Table(Profile("verifier", "m", {}, alone, (), {}, "d", beside))
+    contended = (step(1, 1, 8, 0.02), step(9, 1, 8, 0.05))
+    table = Table(Profile("verifier", "m", {}, alone, (), {}, "d", contended))
     assert table.slowdown_of(1, 1, 8) == pytest.approx(2.0)
     assert table.slowdown_of(5, 1, 8) == pytest.approx(0.035 / 0.03)
     assert table.slowdown_of(9, 1, 8) == 1.0
@@ -211,14 +211,14 @@ def test_slowdown_depends_on_row_count():
 
 
 def test_prefill_uses_its_own_measured_slowdown():
-    alone, beside = (step(1, 1, 64, 0.01),), (step(1, 1, 64, 0.02),)
+    alone, contended = (step(1, 1, 64, 0.01),), (step(1, 1, 64, 0.02),)
     read, slower = (Prefill(64, 0, (0.2, 0.2, 0.2), 3),), (Prefill(64, 0, (0.22, 0.22, 0.22), 3),)
-    verifier = Table(Profile("verifier", "m", {}, alone, read, {}, "d", beside, slower))
+    verifier = Table(Profile("verifier", "m", {}, alone, read, {}, "d", contended, slower))
     assert verifier.slowdown_of(1, 1, 64) == pytest.approx(2.0)
     assert verifier.slowdown_of(0, 0, 64, 64) == pytest.approx(1.1)
-    drafter = Table(Profile("drafter", "m", {}, alone, read, {}, "t", beside, slower))
+    drafter = Table(Profile("drafter", "m", {}, alone, read, {}, "t", contended, slower))
     assert drafter.slowdown_of(1, 1, 64, 64) == pytest.approx(1.1), "the prompt and its end in one forward"
-    unknown = Table(Profile("verifier", "m", {}, alone, read, {}, "d", beside))
+    unknown = Table(Profile("verifier", "m", {}, alone, read, {}, "d", contended))
     assert unknown.slowdown_of(0, 0, 64, 64) == pytest.approx(2.0)
 
 
@@ -236,10 +236,10 @@ def folder(tmp_path):
     """Synthetic measurements: 20 ms per pass, 2 ms per row, 4 ms per draft token and 75% acceptance."""
     verify = [step(r, s, c, 0.018 + 0.002 * r, low=1.0, high=1.0) for s in (1, 4) for c in (64, 192) for r in (4, 8)]
     draft = [step(r, 1, 64, 0.004 * r, low=1.0, high=1.0) for r in (1, 4)]
-    beside = tuple(step(each.rows, each.sessions, each.context, 1.5 * each.seconds[1]) for each in draft)
+    contended = tuple(step(each.rows, each.sessions, each.context, 1.5 * each.seconds[1]) for each in draft)
     prefill = (Prefill(64, 0, (0.1, 0.1, 0.1), 3),)
     Profile("verifier", "t", {"cpu": "c", "cores": 2}, tuple(verify), prefill).save(tmp_path / VERIFIER_FILE)
-    Profile("drafter", "d", {"cpu": "c", "cores": 2}, tuple(draft), prefill, {}, "t", beside).save(
+    Profile("drafter", "d", {"cpu": "c", "cores": 2}, tuple(draft), prefill, {}, "t", contended).save(
         tmp_path / DRAFTER_FILE
     )
     ranks = tuple(ABSENT if index % 4 == 3 else 0 for index in range(40))
@@ -280,8 +280,8 @@ def test_latency_and_concurrency_cost_time(folder):
 def slow_down(folder, times):
     """Slow the target by the factor ``times`` while the drafter runs."""
     profile = json.loads((folder / VERIFIER_FILE).read_text())
-    beside = [each | {"seconds": [times * value for value in each["seconds"]]} for each in profile["steps"]]
-    profile["beside"] = {"model": "d", "steps": beside, "prefill": []}
+    contended = [each | {"seconds": [times * value for value in each["seconds"]]} for each in profile["steps"]]
+    profile["beside"] = {"model": "d", "steps": contended, "prefill": []}
     (folder / VERIFIER_FILE).write_text(json.dumps(profile))
 
 
@@ -315,7 +315,7 @@ def test_a_request_of_one_token_has_no_time_per_token():
 def test_live_runs_come_back_as_they_were_saved(tmp_path):
     path = tmp_path / LIVE_FILE
     cells = [Cell(0.04, 4, [run_of(1.0), run_of(2.0)])]
-    save_live(path, {**ABOUT, "repeat": 2}, cells)
+    save_live(path, {**METADATA, "repeat": 2}, cells)
     about, loaded = load_live(path)
     assert about["base_rtt"] == 0.001 and about["repeat"] == 2
     assert (loaded[0].rtt, loaded[0].sessions, loaded[0].live) == (0.04, 4, cells[0].live)
@@ -334,7 +334,7 @@ def test_the_report_compares_cell_by_cell(folder):
     pair.serve(0.0, 1, 4, WARM_UP_TOKENS)
     rows, seconds = pair.serve(0.04, 1, 4)
     live = tuple(Request(row.number, row.tokens, row.ttft, (row.e2e - row.ttft) * 1.25, row.rounds) for row in rows)
-    save_live(folder / LIVE_FILE, {**ABOUT, "passing": 0.0, "max_tokens": 40}, [Cell(0.04, 1, [Run(live, seconds)])])
+    save_live(folder / LIVE_FILE, {**METADATA, "passing": 0.0, "max_tokens": 40}, [Cell(0.04, 1, [Run(live, seconds)])])
     found = predict_all(folder)
     (cell,) = found["cells"]
     assert cell["tpot_error"] == pytest.approx(-0.2, abs=0.001)
@@ -355,7 +355,7 @@ def test_cells_are_predicted_in_the_order_in_which_they_ran(folder, monkeypatch)
     slow_down(folder, 1.3)
 
     def near(*rtts):
-        save_live(folder / LIVE_FILE, ABOUT, [Cell(rtt, 1, [run_of(1.0, 1.0, 1.0, 1.0)]) for rtt in rtts])
+        save_live(folder / LIVE_FILE, METADATA, [Cell(rtt, 1, [run_of(1.0, 1.0, 1.0, 1.0)]) for rtt in rtts])
         return predict_all(folder)["cells"][rtts.index(0.0)]["predicted"]["tokens_per_round"]
 
     assert near(0.2, 0.0) < 0.8 * near(0.0, 0.2)
@@ -363,7 +363,7 @@ def test_cells_are_predicted_in_the_order_in_which_they_ran(folder, monkeypatch)
 
 def test_cells_without_runs_are_refused(tmp_path):
     for cells in ([], [Cell(0.0, 1)]):
-        save_live(tmp_path / LIVE_FILE, ABOUT, cells)
+        save_live(tmp_path / LIVE_FILE, METADATA, cells)
         with pytest.raises(LiveError, match="without a run"):
             load_live(tmp_path / LIVE_FILE)
 
@@ -386,7 +386,7 @@ def test_models_are_profiled_with_the_one_thread_that_live_nodes_have(monkeypatc
 
 
 def test_the_command_predicts_again(folder, capsys):
-    save_live(folder / LIVE_FILE, ABOUT, [Cell(0.0, 2, [run_of(1.0, 1.0, 1.0, 1.0)])])
+    save_live(folder / LIVE_FILE, METADATA, [Cell(0.0, 2, [run_of(1.0, 1.0, 1.0, 1.0)])])
     assert main(["bench", "fidelity", "--again", str(folder), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["cells"][0]["sessions"] == 2
     assert main(["bench", "fidelity", "--again", str(folder / "none")]) == 1
@@ -415,7 +415,7 @@ def test_command_reports_errors(capsys, options, text):
 
 
 @pytest.fixture
-def road():
+def relayed_sockets():
     """(near socket, relay, far socket)."""
     with socket.create_server(("127.0.0.1", 0)) as server, SlowRelay(server.getsockname()[1]) as relay:
         near = socket.create_connection(("127.0.0.1", relay.port), timeout=10)
@@ -425,8 +425,8 @@ def road():
             yield near, relay, far
 
 
-def test_delay_relay_keeps_order_in_both_directions(road):
-    near, relay, far = road
+def test_delay_relay_keeps_order_in_both_directions(relayed_sockets):
+    near, relay, far = relayed_sockets
     sent = bytes(range(256)) * 40
     for begin in range(0, len(sent), 256):
         near.sendall(sent[begin : begin + 256])

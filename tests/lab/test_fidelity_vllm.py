@@ -29,7 +29,7 @@ FORWARD, DRAFT, PROMPT = 0.030, 0.004, 0.1
 TOKENS, DRAFTS = 20, 4
 
 
-def same(seconds: float) -> tuple[float, float, float]:
+def constant_deciles(seconds: float) -> tuple[float, float, float]:
     return seconds, seconds, seconds
 
 
@@ -38,9 +38,9 @@ def folder(tmp_path: Path) -> Callable[..., Path]:
     """Write the files of a synthetic model pair. The drafter misses once every ``wrong`` tokens."""
 
     def write(wrong: int = 0, streams: int = 2) -> Path:
-        step = Step(1, 1, 64, same(FORWARD), 9)
-        Profile("verifier", "t", {}, (step,), (Prefill(29, 0, same(PROMPT), 9),)).save(tmp_path / VERIFIER_FILE)
-        steps = tuple(Step(rows, 1, 64, same(rows * DRAFT), 9) for rows in (1, 2))
+        step = Step(1, 1, 64, constant_deciles(FORWARD), 9)
+        Profile("verifier", "t", {}, (step,), (Prefill(29, 0, constant_deciles(PROMPT), 9),)).save(tmp_path / VERIFIER_FILE)
+        steps = tuple(Step(rows, 1, 64, constant_deciles(rows * DRAFT), 9) for rows in (1, 2))
         Profile("drafter", "d", {}, steps, ()).save(tmp_path / DRAFTER_FILE)
         ranks = tuple(ABSENT if wrong and at % wrong == wrong - 1 else 0 for at in range(TOKENS))
         line = StreamRecord(1, "t", "d", 0.0, 30, TOKENS, 3, ranks, ((1, 200, 220),) * TOKENS)
@@ -123,7 +123,7 @@ def test_the_same_files_give_the_same_report(folder: Callable[..., Path], capsys
 # ---------------------------------------------------------------- driving a real engine
 
 
-class Slow:
+class MockEngine:
     """A mock vLLM that emits one token per request and step. Each prompt specifies its output length."""
 
     def __init__(self) -> None:
@@ -153,26 +153,26 @@ class Slow:
     [(1, ["a", "a", "b", "c", "c"]), (2, ["ab", "a", "c", "c"]), (3, ["abc", "ac"]), (8, ["abc", "ac"])],
 )
 def test_concurrency_is_limited(clients: int, batches: list[str]) -> None:
-    engine, heard = Slow(), list[int]()
-    said = serve(engine, {"a": [2], "b": [1], "c": [2]}, lambda: None, clients, heard.append)
+    engine, progress = MockEngine(), list[int]()
+    result = serve(engine, {"a": [2], "b": [1], "c": [2]}, lambda: None, clients, progress.append)
     # Of two clients the first has a and c.
     assert ["".join(batch) for batch in engine.batches] == batches
-    assert said["tokens"] == [[0, 1], [0], [0, 1]] and said["steps"] == len(said["paces"]) == len(batches)
-    assert [steps for _, _, steps in said["answers"]] == [2, 1, 2] and heard[-1] == 5
-    assert all(0.0 <= first <= last <= said["seconds"] for first, last, _ in said["answers"])
+    assert result["tokens"] == [[0, 1], [0], [0, 1]] and result["steps"] == len(result["paces"]) == len(batches)
+    assert [steps for _, _, steps in result["answers"]] == [2, 1, 2] and progress[-1] == 5
+    assert all(0.0 <= first <= last <= result["seconds"] for first, last, _ in result["answers"])
 
 
 class TimedEngine:
     """An engine whose steps take 2 ms a row, and 1 ms for each further position of a prompt."""
 
     def __init__(self) -> None:
-        self.asked = 0
+        self.calls = 0
 
     def say(self, prompts: list[tuple[int, ...]], max_tokens: int, extra_args: dict[str, Any], **_: Any) -> Any:
-        self.asked += 1
+        self.calls += 1
         rows = len(prompts) + sum(extra_args["made_up"])
-        reading = 0.002 * len(prompts) + 0.001 * sum(len(prompt) - 1 for prompt in prompts)
-        return {"paces": [reading] + [0.002 * rows] * (max_tokens - 1)}
+        prefill_s = 0.002 * len(prompts) + 0.001 * sum(len(prompt) - 1 for prompt in prompts)
+        return {"paces": [prefill_s] + [0.002 * rows] * (max_tokens - 1)}
 
 
 def test_engine_steps_implement_the_profile_interface() -> None:
@@ -191,12 +191,12 @@ def test_engine_overlaps_another_model_unless_disabled() -> None:
     engine = TimedEngine()
     busy = BusyEngine(EngineStepper(engine, "m", [1]))  # type: ignore[arg-type]
     busy.switch(False)
-    assert not engine.asked and busy.model == "m"
+    assert not engine.calls and busy.model == "m"
     busy.switch(True)
     busy.switch(True)
     busy.switch(False)
-    asked = engine.asked
-    assert asked and engine.asked == asked
+    calls = engine.calls
+    assert calls and engine.calls == calls
 
 
 def test_a_session_has_no_more_rows_than_an_engine_takes() -> None:
@@ -271,8 +271,8 @@ def test_end_to_end_with_mock_vllm(
     monkeypatch.setattr("dsdplab.bench.fidelity_vllm.vllm_version", lambda: "0.32.0")
     models = ["--model", "tm-1:v=512,s=7", "--draft-model", "tm-1:v=512,s=7,a=52429,d=1"]
     few = ["--rtt", "0,20", "--sessions", "1,2", "--max-prompts", "2", "--max-tokens", "8", "--repeat", "1"]
-    asked = ["bench", "fidelity", "--engine", "vllm", *models, *few, "--profile-every", "4", "--keep", str(tmp_path)]
-    assert main([*asked, "--json"]) == 0
+    args = ["bench", "fidelity", "--engine", "vllm", *models, *few, "--profile-every", "4", "--keep", str(tmp_path)]
+    assert main([*args, "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     assert [(cell["sessions"], cell["added_rtt_ms"]) for cell in found["cells"]] == [(1, 0), (1, 20), (2, 0), (2, 20)]
     assert all(cell["live"]["tpot_ms"] == 10.0 and cell["live"]["tokens_per_round"] == 1.0 for cell in found["cells"])

@@ -55,8 +55,8 @@ SECOND = {
 
 @pytest.mark.parametrize("name", SECOND)
 def test_a_second_machine(name):
-    second, least = SECOND[name]
-    assert sum(times([FIRST])) / sum(times([FIRST, second])) >= least
+    second, min_speedup = SECOND[name]
+    assert sum(times([FIRST])) / sum(times([FIRST, second])) >= min_speedup
 
 
 @pytest.mark.parametrize(("prompt", "after"), [(40, 2.0), (1000, 1.0)], ids=["decoding", "prefilling"])

@@ -65,7 +65,7 @@ def test_clock_advances_by_real_forward_times() -> None:
     assert report["verifiers.rows_per_forward"] == 1.0
 
 
-def test_the_clock_alone_decides() -> None:
+def test_runs_with_the_same_clock_are_identical() -> None:
     first, again = (run(parse(live()), models=LiveModels(ticking())) for _ in range(2))
     assert first.figures == again.figures
     assert first["requests.done"] > 0 and first["speculation.acceptance"] > 0.5
@@ -73,7 +73,7 @@ def test_the_clock_alone_decides() -> None:
     assert first["drafters.expanded"] > 0 and 0.0 < first["drafters.utilisation"] <= 1.0
 
 
-def test_a_slower_machine_takes_its_multiple() -> None:
+def test_device_scale_multiplies_time_per_token() -> None:
     table = live(drafting={"drafters": 0}, duration=8.0)
     usual = run(parse(table), models=LiveModels(ticking()))
     slow = run(parse(table, ["device.gpu.scale=3"]), models=LiveModels(ticking()))
@@ -155,10 +155,10 @@ def test_questions_of_a_file_are_asked_in_turn(tmp_path: Path) -> None:
 
 def test_response_matches_target_with_any_drafter() -> None:
     vocabulary = Vocabulary(TARGET)
-    asked = TextContracts((vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, [(3, 1, 4, 1, 5), (9, 2, 6)])
-    stage = Stage(Machines(TARGET, (drafter(1), drafter(2)), 1, 0.002), LiveModels(ticking()), asked)
+    contracts = TextContracts((vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, [(3, 1, 4, 1, 5), (9, 2, 6)])
+    stage = Stage(Machines(TARGET, (drafter(1), drafter(2)), 1, 0.002), LiveModels(ticking()), contracts)
     for prompt in (0, 1, 0):
-        contract = asked.of(Request(prompt, 0.0, 0, 1, 40), False)
+        contract = contracts.of(Request(prompt, 0.0, 0, 1, 40), False)
         whole = decode_alone(tm1_target(TARGET.partition(":")[2]), contract).tokens
         answers = [stage.ask(prompt, 40, drafters) for drafters in (0, 1, 2)]
         assert [tuple(each.tokens) for each in answers] == [whole] * 3
@@ -167,8 +167,8 @@ def test_response_matches_target_with_any_drafter() -> None:
 
 def test_request_without_response_is_an_error() -> None:
     vocabulary = Vocabulary(TARGET)
-    asked = TextContracts((vocabulary.size, vocabulary.digest), (), [(1,) * 20_000])
-    stage = Stage(Machines(TARGET, (), 1, 0.002), LiveModels(ticking()), asked)
+    contracts = TextContracts((vocabulary.size, vocabulary.digest), (), [(1,) * 20_000])
+    stage = Stage(Machines(TARGET, (), 1, 0.002), LiveModels(ticking()), contracts)
     with pytest.raises(StageError, match=r"prompt 1 was not answered: (refused|failed), "):
         stage.ask(0, 4, 0)
 
@@ -227,10 +227,10 @@ def test_modelled_devices_reject_text_prompts() -> None:
 
 
 def test_devices_compute_on_the_thread_that_is_timed(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked = []
+    threads = []
 
     def refuse(*names: str, compute: Compute, **others: object) -> None:
-        asked.append(compute.threads)
+        threads.append(compute.threads)
         raise BackendError("enough is known")
 
     for name in ("load_verifier", "load_drafter"):
@@ -239,4 +239,4 @@ def test_devices_compute_on_the_thread_that_is_timed(monkeypatch: pytest.MonkeyP
     for load in (lambda: models.target(device, ""), lambda: models.draft(device, device, "")):
         with pytest.raises(ScenarioError, match="enough is known"):
             load()
-    assert asked == [1, 1]
+    assert threads == [1, 1]

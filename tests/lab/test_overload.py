@@ -9,7 +9,7 @@ import pytest
 from dsdplab.simulator.plan import parse, run
 from dsdplab.simulator.plan.row import Row
 
-WAIT, CONTENT = 20.0, 40.0
+MAX_WAIT_S, TTFT_SLO_S = 20.0, 40.0
 """Maximum seconds in the admission queue, and the time to first token that a user accepts."""
 
 
@@ -28,8 +28,8 @@ def outcome(rate: float) -> tuple[Any, list[Row]]:
         "link": [{"between": ["home", "target"], "rtt": 0.01}],
         "workload": {"kind": "poisson", "rate": rate, "prompt": 32, "output": 40},
         "drafting": {"drafters": 0},
-        "slo": {"ttft": CONTENT},
-        "verifying": {"kv_tokens": 4096, "max_wait": WAIT},
+        "slo": {"ttft": TTFT_SLO_S},
+        "verifying": {"kv_tokens": 4096, "max_wait": MAX_WAIT_S},
     }
     return run(parse(scenario), on_row=rows.append), rows
 
@@ -42,4 +42,4 @@ def test_overload_does_not_reduce_throughput() -> None:
     assert len(rows) > 900 and goodput > 0.9 * peak
     assert flooded["requests.failed"] == 0 < flooded["requests.refused"]
     done = [row for row in rows if row.status == "done"]
-    assert max(row.ttft for row in done if row.ttft is not None) < CONTENT, "admitted requests are served in time"
+    assert max(row.ttft for row in done if row.ttft is not None) < TTFT_SLO_S, "admitted requests are served in time"

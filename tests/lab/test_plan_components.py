@@ -99,7 +99,7 @@ def test_sizes_are_those_of_the_codec() -> None:
 
 @pytest.mark.parametrize("number", [0, 1, 255, 256])
 @pytest.mark.parametrize(("prompt", "output"), [(1, 1), (5, 23), (6, 24), (63, 255), (64, 256), (17_000, 65_536)])
-def test_rounds_know_how_long_open_and_attach_are(number: int, prompt: int, output: int) -> None:
+def test_round_level_open_and_attach_sizes_match_the_codec(number: int, prompt: int, output: int) -> None:
     request = Request(number, 0.0, 0, prompt, output)
     contract, session = Planned().of(request, False), bytes(16)
     opening = Open(session=session, contract=contract, max_drafters=1, origins=0)

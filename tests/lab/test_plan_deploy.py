@@ -28,31 +28,31 @@ from reference_nodes.cli.main import main, make_parser
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name != "home")) for name in ready()])
 def test_the_choice_beats_the_obvious_one_with_other_seeds(name: str) -> None:
-    wishes = replace(load_wishes(name), duration=8.0)
-    planned = plan(wishes, seeds=(1,))
-    found, obvious = (value_of(wishes, choice, (21, 22)) for choice in (planned.choice, planned.obvious))
-    assert found > obvious if GOALS[wishes.goal][1] else found < obvious
-    typed = commands(wishes, planned.choice)
-    assert typed
-    for _, command in typed:
+    requirements = replace(load_wishes(name), duration=8.0)
+    planned = plan(requirements, seeds=(1,))
+    found, naive = (value_of(requirements, choice, (21, 22)) for choice in (planned.choice, planned.obvious))
+    assert found > naive if GOALS[requirements.goal][1] else found < naive
+    printed = commands(requirements, planned.choice)
+    assert printed
+    for _, command in printed:
         make_parser().parse_args(shlex.split(command)[1:])
 
 
-def test_a_target_that_fits_nowhere_is_cut_and_the_cuts_are_simulated() -> None:
-    wishes = load_wishes("office")
-    wishes = replace(wishes, model=replace(wishes.model, memory=90.0))
-    assert cuts_of(wishes) == (("centre-0", 0, 28), ("closet-0", 28, 32))
-    found = list(choices(wishes))
+def test_oversized_target_is_split_into_simulated_stages() -> None:
+    requirements = load_wishes("office")
+    requirements = replace(requirements, model=replace(requirements.model, memory=90.0))
+    assert cuts_of(requirements) == (("centre-0", 0, 28), ("closet-0", 28, 32))
+    found = list(choices(requirements))
     assert [choice.drafters for choice in found] == [(), ("desk",)]
-    assert commands(wishes, found[0]) == [
+    assert commands(requirements, found[0]) == [
         ("centre-0", "dsdp up --model ./Llama-3.1-8B-Instruct"),
         ("closet-0", "dsdp up TOKEN --model ./Llama-3.1-8B-Instruct"),
         *[(f"desk-{number}", "dsdp join TOKEN") for number in range(12)],
     ]
-    device = parse(table_of(wishes, found[0], 1)).device
+    device = parse(table_of(requirements, found[0], 1)).device
     assert device["stage-0"].base == pytest.approx(0.014 * 28 / 32)
     with pytest.raises(ScenarioError, match="have 96 GB together"):
-        cuts_of(replace(wishes, model=replace(wishes.model, memory=200.0)))
+        cuts_of(replace(requirements, model=replace(requirements.model, memory=200.0)))
 
 
 def test_machines_that_do_nothing_are_switched_off() -> None:

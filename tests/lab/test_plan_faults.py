@@ -27,19 +27,19 @@ def quorum(**changes: Any) -> dict[str, Any]:
 def test_killed_leader_costs_a_solo_stream_and_not_one_of_a_quorum() -> None:
     fault = [{"kind": "kill", "who": "target-0", "at": 2.0, "length": 3.0}]
     in_turn = [fault[0] | {"who": f"target-{index}", "at": 2.0 + 5.0 * index} for index in range(3)]
-    kept = run(parse(quorum(fault=in_turn)), paired=False)
-    assert kept["requests.failed"] == 0 and kept["requests.resumed"] >= 1
-    assert kept["requests.done"] > 5
-    alone = run(parse(small(fault=fault, workload={"kind": "closed", "clients": 1, "output": 300})))
-    assert alone["requests.failed"] >= 1
-    assert alone["faults.cost.failed"] == alone["requests.failed"]
-    assert alone["faults.strikes"] == {"kill": 1}
+    replicated = run(parse(quorum(fault=in_turn)), paired=False)
+    assert replicated["requests.failed"] == 0 and replicated["requests.resumed"] >= 1
+    assert replicated["requests.done"] > 5
+    solo = run(parse(small(fault=fault, workload={"kind": "closed", "clients": 1, "output": 300})))
+    assert solo["requests.failed"] >= 1
+    assert solo["faults.cost.failed"] == solo["requests.failed"]
+    assert solo["faults.strikes"] == {"kill": 1}
 
 
 @pytest.mark.parametrize(
     "kind", ["kill", "power", "pause", "cut", "one-way", "pair", "isolate", "split", "clog", "slow"]
 )
-def test_every_kind_of_fault_strikes_ends_and_costs(kind: str) -> None:
+def test_every_fault_kind_lowers_throughput_and_recovers(kind: str) -> None:
     fault: dict[str, Any] = {"kind": kind, "who": "target-0", "at": 3.0, "length": 3.0, "factor": 5.0}
     workload = {"kind": "closed", "clients": 1, "prompt": 32, "output": 60}
     report = run(parse(small(fault=[fault], duration=16.0, workload=workload, patience={"retries": 3})))
@@ -52,7 +52,7 @@ def test_every_kind_of_fault_strikes_ends_and_costs(kind: str) -> None:
     assert counts["done"] > late
 
 
-def test_faults_come_back_at_their_rate_and_strike_the_same_in_every_run() -> None:
+def test_recurring_faults_follow_their_rate_and_are_reproducible() -> None:
     fault = [{"kind": "slow", "who": "edge", "every": 1.0, "length": 0.1}]
     one, two = (run(parse(small(fault=fault, duration=30.0, window=window)), paired=False) for window in WINDOWS)
     assert one["faults.strikes"] == two["faults.strikes"]

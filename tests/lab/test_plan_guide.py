@@ -43,10 +43,10 @@ def test_commands_are_as_the_program_takes_them(line: str) -> None:
 
 
 def test_guide_names_every_command_of_the_planning_simulator() -> None:
-    said = {" ".join(line.split()[1:3]) for line in COMMANDS}
+    documented = {" ".join(line.split()[1:3]) for line in COMMANDS}
     wanted = {"sim list", "sim run", "sim sweep", "sim plot", "sim keys", "sim paper", "bench fidelity"}
     wanted |= {"sim check", "sim plan"}
-    assert wanted <= said and {"profile verifier", "profile drafter"} <= said
+    assert wanted <= documented and {"profile verifier", "profile drafter"} <= documented
     assert any(line.startswith("dsdp record ") for line in COMMANDS)
 
 
@@ -84,8 +84,8 @@ def test_keys_of_the_reference_are_the_schema() -> None:
 
 
 def test_every_field_of_the_schema_is_a_key_with_a_meaning() -> None:
-    said = {(section.place, section.kind): {key.name for key in section.keys} for section in sections()}
-    assert len(said) == len(sections())
+    documented = {(section.place, section.kind): {key.name for key in section.keys} for section in sections()}
+    assert len(documented) == len(sections())
     found = [section.keys for section in sections()]
     assert all(key.text for keys in found for key in keys)
     tables = [
@@ -93,7 +93,7 @@ def test_every_field_of_the_schema_is_a_key_with_a_meaning() -> None:
     ]
     for table in tables:
         names = {field.name for field in fields(table)} - {name for cls, name in LEFT_OUT if cls == table.__name__}
-        assert names in said.values(), table
+        assert names in documented.values(), table
 
 
 def test_keys_document_limits_units_and_defaults() -> None:

@@ -64,7 +64,7 @@ def test_draining_group_migrates_its_sessions() -> None:
     assert "joining" not in report.figures
 
 
-def streams(rows: list[Row], node: str) -> list[float]:
+def arrival_times(rows: list[Row], node: str) -> list[float]:
     """Return the arrival times of a client node's requests."""
     return sorted(row.arrived for row in rows if row.node == node)
 
@@ -83,8 +83,8 @@ def test_clients_ask_while_their_node_is_there(kind: str) -> None:
     report = run(parse(table), on_row=rows.append)
     assert {row.status for row in rows} == {"done"}
     for node, begins, ends in (("gate-0", 0.0, 50.0), ("guest-0", 10.0, 30.0), ("guest-1", 20.0, 40.0)):
-        asked = streams(rows, node)
-        assert begins <= asked[0] < begins + 5.0 and ends - 5.0 < asked[-1] < ends
+        arrivals = arrival_times(rows, node)
+        assert begins <= arrivals[0] < begins + 5.0 and ends - 5.0 < arrivals[-1] < ends
     assert report["requests.arrived"] == len(rows)
 
 
@@ -105,7 +105,7 @@ def test_leader_that_leaves_gets_no_more_requests_and_ends_its_own() -> None:
 
 
 def test_follower_takes_over_immediately() -> None:
-    def longest(count: int) -> Report:
+    def run_with_followers(count: int) -> Report:
         table = cluster(duration=25.0, following={"count": count})
         table["device"]["card"]["per_prefill"] = 0.002
         table["group"][2]["join"] = 0.0
@@ -113,7 +113,7 @@ def test_follower_takes_over_immediately() -> None:
         table["fault"] = [{"kind": "kill", "who": "first-0", "at": 15.0, "length": 30.0}]
         return run(parse(table), paired=False)
 
-    alone, followed = longest(0), longest(1)
+    alone, followed = run_with_followers(0), run_with_followers(1)
     assert alone["latency.itl.max"] > 4.0, "2,000 positions are prefilled again"
     assert followed["latency.itl.max"] < 0.3
     assert (alone["verifiers.changeovers"], followed["verifiers.changeovers"]) == (0, 1)

@@ -29,7 +29,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(setting, "QUICK", TINY)
 
 
-def made(throughput: float, tpot: float = 0.05, goodput: float = 100.0) -> Result:
+def make_result(throughput: float, tpot: float = 0.05, goodput: float = 100.0) -> Result:
     return Result(throughput, goodput, tpot, 0.1, 0.6, 3.0, 4.0, 8.0, 1.0, 0.5, 50, "d", 1.0)
 
 
@@ -92,7 +92,7 @@ def test_run_without_responses_has_no_result() -> None:
 
 def test_ratios_match_manual_calculation() -> None:
     cell, four, awc_cell = (Cell(600, 0.01, policy) for policy in ("ours", "static4", "awc"))
-    results = {cell: made(150, 0.04, 90), four: made(100, 0.05, 0.0), awc_cell: made(120, 0.05, 60)}
+    results = {cell: make_result(150, 0.04, 90), four: make_result(100, 0.05, 0.0), awc_cell: make_result(120, 0.05, 60)}
     found = compare.ratios(results, cell)
     assert found["throughput_over_static4"] == 1.5
     assert found["throughput_over_awc"] == 1.25
@@ -103,7 +103,7 @@ def test_ratios_match_manual_calculation() -> None:
     assert "throughput_over_alone" not in found
     alone = Cell(600, 0.01, "alone")
     further = Cell(600, 0.03, "ours")
-    assert compare.ratios({further: made(90), alone: made(100)}, further)["throughput_over_alone"] == 0.9
+    assert compare.ratios({further: make_result(90), alone: make_result(100)}, further)["throughput_over_alone"] == 0.9
 
 
 @pytest.mark.parametrize(
@@ -112,8 +112,8 @@ def test_ratios_match_manual_calculation() -> None:
 def test_claims_are_checked_per_cell(awc_over_four: tuple[float, float], agrees: str) -> None:
     results = {}
     for rtt, value in zip(inputs.RTTS, awc_over_four):
-        results[Cell(600, rtt, "static4")] = made(100)
-        results[Cell(600, rtt, "awc")] = made(100 * value)
+        results[Cell(600, rtt, "static4")] = make_result(100)
+        results[Cell(600, rtt, "awc")] = make_result(100 * value)
     verdict = compare.judged(results, quick=False)[0]
     assert verdict.agrees == agrees
     assert (verdict.lowest, verdict.highest) == (pytest.approx(min(awc_over_four)), pytest.approx(max(awc_over_four)))
@@ -122,7 +122,7 @@ def test_claims_are_checked_per_cell(awc_over_four: tuple[float, float], agrees:
 
 
 def test_page_lists_its_inputs() -> None:
-    cells = {Cell(600, 0.01, "static4"): made(100), Cell(600, 0.01, "ours"): made(130)}
+    cells = {Cell(600, 0.01, "static4"): make_result(100), Cell(600, 0.01, "ours"): make_result(130)}
     page = table.page(cells, quick=True, seed=7)
     assert "forward 30 ms + 0.22 ms a row" in page and "draft token 21 ms" in page and "seed 7" in page
     assert "1.30" in page and "2 targets" in page

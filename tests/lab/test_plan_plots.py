@@ -58,7 +58,7 @@ def figures(speed: float = 50.0, late: float = 0.1, series: list[float] | None =
     return made
 
 
-def swept(rtts: tuple[str, ...] = ("0.0", "0.05", "0.1"), windows: tuple[str, ...] = WINDOWS) -> Results:
+def sweep_results(rtts: tuple[str, ...] = ("0.0", "0.05", "0.1"), windows: tuple[str, ...] = WINDOWS) -> Results:
     """Two seeds at each point; speed 100 + 10 n at the n-th round-trip time, plus 1 for the second seed."""
     points = tuple(
         Point(
@@ -84,7 +84,7 @@ def names_of(figure: Any) -> list[str]:
 
 
 def test_over_has_a_line_for_each_combination_and_a_band_over_seeds() -> None:
-    figure = over(swept())
+    figure = over(sweep_results())
     left, right = figure.axes
     assert [line.get_label() for line in left.lines] == ["static, size=4", "adaptive"] == names_of(figure)
     assert list(left.lines[0].get_xdata()) == [0.0, 0.05, 0.1]
@@ -99,46 +99,46 @@ def test_over_has_a_line_for_each_combination_and_a_band_over_seeds() -> None:
 
 
 def test_best_points_get_a_ring_the_smallest_latency_and_the_largest_throughput() -> None:
-    left, right = over(swept(), best=True).axes
+    left, right = over(sweep_results(), best=True).axes
     for axis, best in ((left, max), (right, min)):
         rings = [line for line in axis.lines if line.get_fillstyle() == "none"]
         lines = [line for line in axis.lines if line not in rings]
         assert [list(ring.get_ydata()) for ring in rings] == [[best(line.get_ydata())] for line in lines]
-    assert names_of(over(swept(), best=True)) == names_of(over(swept()))
+    assert names_of(over(sweep_results(), best=True)) == names_of(over(sweep_results()))
 
 
 def test_over_names_draws_points_and_not_lines() -> None:
-    (axis,) = over(swept(), ["throughput.tokens_per_second"], "window").axes
+    (axis,) = over(sweep_results(), ["throughput.tokens_per_second"], "window").axes
     assert [tick.get_text() for tick in axis.get_xticklabels()] == ["static,\nsize=4", "adaptive"]
     assert len(axis.containers) == 3 and all(line.get_linestyle() == "None" for line in axis.lines)
 
 
 def test_wide_parameters_get_a_logarithmic_axis() -> None:
-    assert over(swept(("0.001", "0.01", "0.1"))).axes[0].get_xscale() == "log"
-    assert over(swept()).axes[0].get_xscale() == "linear"
+    assert over(sweep_results(("0.001", "0.01", "0.1"))).axes[0].get_xscale() == "log"
+    assert over(sweep_results()).axes[0].get_xscale() == "linear"
 
 
 def test_over_refuses_what_it_cannot_draw() -> None:
     with pytest.raises(ScenarioError, match=r"window\.size was not swept, .*; swept keys: link\.rtt, window"):
-        over(swept(), x="window.size")
+        over(sweep_results(), x="window.size")
     with pytest.raises(ScenarioError, match=r"did you mean 'latency\.tpot\.p99'"):
-        over(swept(), ["latency.tpot.p9"])
+        over(sweep_results(), ["latency.tpot.p9"])
     many = tuple(f"{n}" for n in range(9))
     with pytest.raises(ScenarioError, match="9 lines are too many, at most 8"):
-        over(swept(many), x="window")
+        over(sweep_results(many), x="window")
     with pytest.raises(ScenarioError, match="nothing was swept"):
-        over(only(swept(), ["link.rtt=0", "window=adaptive"]))
+        over(only(sweep_results(), ["link.rtt=0", "window=adaptive"]))
 
 
 def test_only_picks_points_by_value_or_short_name() -> None:
-    found = only(swept(), ["link.rtt=0.050"])
+    found = only(sweep_results(), ["link.rtt=0.050"])
     assert [axis.key for axis in found.axes] == ["window"]
     assert [point.at for point in found.points] == [{"window": window} for window in WINDOWS]
-    assert list(of_results(only(swept(), ["window=static, size=4"])).runs) == ["rtt 0.0", "rtt 0.05", "rtt 0.1"]
+    assert list(of_results(only(sweep_results(), ["window=static, size=4"])).runs) == ["rtt 0.0", "rtt 0.05", "rtt 0.1"]
     with pytest.raises(ScenarioError, match=r"link\.rtt took 0\.0, 0\.05, 0\.1"):
-        only(swept(), ["link.rtt=0.2"])
+        only(sweep_results(), ["link.rtt=0.2"])
     with pytest.raises(ScenarioError, match=r"swept was link\.rtt, window"):
-        only(swept(), ["link.loss=0"])
+        only(sweep_results(), ["link.loss=0"])
 
 
 # ---------------------------------------------------------------- waste
@@ -239,7 +239,7 @@ def test_files_are_of_their_kinds_and_the_same_each_time(tmp_path: Path) -> None
 
 
 def test_legend_breaks_where_names_are_long() -> None:
-    figure = over(swept())
+    figure = over(sweep_results())
     figure.legends.clear()
     figure.axes[0].lines[0].set_label("x" * 80)
     add_legend(figure, figure.axes[0])
@@ -282,7 +282,7 @@ def test_files_of_other_kinds_are_refused(tmp_path: Path, name: str, text: str, 
 
 
 def test_command_draws_all_that_a_sweep_has(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    swept().write(tmp_path / "s.json")
+    sweep_results().write(tmp_path / "s.json")
     assert main(["sim", "plot", str(tmp_path / "s.json"), "-o", str(tmp_path / "f"), "--format", "svg"]) == 0
     assert capsys.readouterr().out.split() == [str(tmp_path / f"f-{name}.svg") for name in ("over", "latency", "waste")]
     text = (tmp_path / "f-over.svg").read_text()
@@ -298,7 +298,7 @@ def test_command_runs_a_scenario_and_draws_one_figure(tmp_path: Path, capsys: py
 
 
 def test_command_rejects_invalid_options(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    swept().write(tmp_path / "s.json")
+    sweep_results().write(tmp_path / "s.json")
     (tmp_path / "rows.csv").write_text("status,ttft,tpot,e2e\ndone,1,1,1\n")
     sweep, rows = str(tmp_path / "s.json"), str(tmp_path / "rows.csv")
     for argv, status, complaint in (
@@ -322,12 +322,12 @@ def test_command_rejects_invalid_options(tmp_path: Path, capsys: pytest.CaptureF
 def test_missing_matplotlib_gives_install_advice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    swept().write(tmp_path / "s.json")
+    sweep_results().write(tmp_path / "s.json")
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     assert main(["sim", "plot", str(tmp_path / "s.json"), "--json"]) == 1
-    said = capsys.readouterr()
-    assert "[plots]'" in said.err
-    assert json.loads(said.out)["error"]["code"] == "scenario"
+    output = capsys.readouterr()
+    assert "[plots]'" in output.err
+    assert json.loads(output.out)["error"]["code"] == "scenario"
 
 
 def test_matplotlib_is_not_loaded_unless_it_is_needed() -> None:

@@ -35,17 +35,17 @@ def test_published_traces_are_read_as_they_come(name: str, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "error"),
     [
         ("TIMESTAMP,ContextTokens,GeneratedTokens\nnever-ever,3,4\n", "line 2: TIMESTAMP is 'never-ever'.*not a date"),
         ("Timestamp,Request tokens,Response tokens\n1,3\n", "line 2: Response tokens is missing"),
         ('{"time": 3}\n', "line 1: arrival_ms is missing; .* Mooncake, Azure, BurstGPT"),
     ],
 )
-def test_trace_errors_give_line_and_column(text: str, said: str, tmp_path: Path) -> None:
+def test_trace_errors_give_line_and_column(text: str, error: str, tmp_path: Path) -> None:
     path = tmp_path / "trace"
     path.write_text(text, encoding="utf-8")
-    with pytest.raises(ScenarioError, match=said):
+    with pytest.raises(ScenarioError, match=error):
         read_trace(path)
 
 

@@ -16,15 +16,15 @@ RELEASED: dict[str, dict[str, Any]] = json.loads(
 )
 
 
-def lacks(now: Any, then: Any, path: str) -> list[str]:
+def differences(now: Any, then: Any, path: str) -> list[str]:
     """Keys and values of a released scenario that are not the same any more."""
     if isinstance(then, dict):
-        return [each for key, value in then.items() for each in lacks(now.get(key), value, f"{path}.{key}")]
+        return [each for key, value in then.items() for each in differences(now.get(key), value, f"{path}.{key}")]
     if isinstance(then, list) and isinstance(now, list) and len(now) == len(then):
-        return [each for number, (a, b) in enumerate(zip(now, then)) for each in lacks(a, b, f"{path}.{number}")]
+        return [each for number, (a, b) in enumerate(zip(now, then)) for each in differences(a, b, f"{path}.{number}")]
     return [] if now == then else [f"{path}: {then!r} is now {now!r}"]
 
 
 @pytest.mark.parametrize("name", RELEASED)
 def test_released_scenarios_keep_their_meaning(name: str) -> None:
-    assert lacks(plain(parse(RELEASED[name])), RELEASED[name], name) == []
+    assert differences(plain(parse(RELEASED[name])), RELEASED[name], name) == []

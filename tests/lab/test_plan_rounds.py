@@ -45,7 +45,7 @@ output = {kind = "lognormal", median = 40, sigma = 0.6}
 """
 
 
-def both(scenario: Scenario) -> tuple[tuple[Report, list[Row]], tuple[Report, list[Row]]]:
+def run_both_levels(scenario: Scenario) -> tuple[tuple[Report, list[Row]], tuple[Report, list[Row]]]:
     """Return (report, rows) of the message-level run and of the round-level run."""
     out = []
     for detail in ("messages", "rounds"):
@@ -56,14 +56,14 @@ def both(scenario: Scenario) -> tuple[tuple[Report, list[Row]], tuple[Report, li
     return out[0], out[1]
 
 
-def known(figures: dict[str, Any]) -> dict[str, float]:
+def numeric_metrics(figures: dict[str, Any]) -> dict[str, float]:
     """Return the numeric metrics, with 0 for missing values."""
     return {path: value or 0.0 for path, value in numbers(figures)}
 
 
 def differences(one: Report, other: Report, within: float) -> dict[str, tuple[Any, Any]]:
     """Return the metrics whose relative difference exceeds ``within``."""
-    first, second = known(one.figures), known(other.figures)
+    first, second = numeric_metrics(one.figures), numeric_metrics(other.figures)
     return {
         path: (value, second[path])
         for path, value in first.items()
@@ -87,14 +87,14 @@ def differences(one: Report, other: Report, within: float) -> dict[str, tuple[An
 )
 def test_round_level_matches_message_level(settings: str) -> None:
     scenario = parse(tomllib.loads(BUSY), settings.split(), name="busy")
-    (exact, rows), (fast, same) = both(scenario)
+    (exact, rows), (fast, same) = run_both_levels(scenario)
     assert fast["detail"] == {"kind": "rounds", "why": None}
     assert exact["requests.done"] > 8
     assert differences(exact, fast, 0.01) == {}
     # Not only in the mean: each request has the same leader, tokens, rounds and times.
     for one, other in zip(rows, same, strict=True):
         assert (one.node, one.leader, one.status) == (other.node, other.leader, other.status)
-        assert known(asdict(other)) == pytest.approx(known(asdict(one)), rel=1e-6)
+        assert numeric_metrics(asdict(other)) == pytest.approx(numeric_metrics(asdict(one)), rel=1e-6)
 
 
 @pytest.mark.slow
@@ -113,7 +113,7 @@ def test_round_level_matches_message_level(settings: str) -> None:
 )
 def test_fallback_to_message_level_is_reported(settings: str, why: str) -> None:
     scenario = parse(tomllib.loads(BUSY), [settings, "duration=3"], name="busy")
-    (exact, rows), (fast, same) = both(scenario)
+    (exact, rows), (fast, same) = run_both_levels(scenario)
     assert fast["detail.kind"] == "messages" and why in fast["detail.why"]
     assert {name: value for name, value in fast.figures.items() if name != "detail"} == exact.figures
     assert rows == same

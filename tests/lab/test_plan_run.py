@@ -246,17 +246,17 @@ class RecordingMachine:
     """A state machine that records events and their times. A timer starts a one-second job."""
 
     def __init__(self) -> None:
-        self.told: list[tuple[float, Any]] = []
+        self.events: list[tuple[float, Any]] = []
 
     def start(self, now: float) -> list[Any]:
         return []
 
     def handle(self, event: Any, now: float) -> list[Any]:
-        self.told.append((now, event))
+        self.events.append((now, event))
         return [Compute((Role.DRAFTER, 1), None)] if type(event) is TimerFired else []
 
 
-def computing() -> tuple[PlanWorld, PlanNode]:
+def recording_node() -> tuple[PlanWorld, PlanNode]:
     world = PlanWorld(1, Conditions())
     node = PlanNode(
         "n", RecordingMachine(), message=0.5, execute={Role.DRAFTER: lambda work: (DraftDone((), 1.0), 1.0)}
@@ -266,37 +266,37 @@ def computing() -> tuple[PlanWorld, PlanNode]:
 
 
 def test_message_overhead_delays_jobs_and_is_reported() -> None:
-    world, node = computing()
+    world, node = recording_node()
     for at, event in ((0.0, TimerFired("t")), (0.4, Received(1, 1, "a")), (1.2, Received(1, 1, "b"))):
         world.at(at, node.handle, event)
     world.go(10.0)
-    (_, _), (first, _), (second, _), (end, done) = node.machine.told
+    (_, _), (first, _), (second, _), (end, done) = node.machine.events
     assert (first, second, end, done.result.seconds) == (0.4, 1.2, 2.0, 2.0)
 
 
 def test_restart_clears_pending_overhead() -> None:
-    world, node = computing()
+    world, node = recording_node()
     world.at(0.0, node.handle, TimerFired("t"))
     world.at(0.4, node.handle, Received(1, 1, "a"))
     world.at(0.5, node.die, 0)
     world.at(2.0, world.restart, "n", RecordingMachine())
     world.at(2.0, node.handle, TimerFired("t"))
     world.go(10.0)
-    assert [at for at, _ in node.machine.told] == [2.0, 3.0]
+    assert [at for at, _ in node.machine.events] == [2.0, 3.0]
 
 
-def test_an_idle_node_comes_to_its_messages_one_after_the_other_and_in_order() -> None:
-    world, node = computing()
+def test_idle_node_handles_messages_serially_and_in_order() -> None:
+    world, node = recording_node()
     first, second, down, late = Received(1, 1, "a"), Received(1, 1, "b"), LinkDown(1, "gone"), TimerFired("t")
     for at, event in ((0.0, first), (0.2, second), (0.3, down), (3.0, late)):
         world.at(at, node.handle, event)
     world.go(10.0)
-    assert node.machine.told[:4] == [(0.5, first), (1.0, second), (1.0, down), (3.0, late)]
+    assert node.machine.events[:4] == [(0.5, first), (1.0, second), (1.0, down), (3.0, late)]
 
 
 def test_crash_drops_queued_work() -> None:
-    world, node = computing()
+    world, node = recording_node()
     world.at(0.0, node.handle, Received(1, 1, "a"))
     world.at(0.1, node.die, 0)
     world.go(10.0)
-    assert node.machine.told == []
+    assert node.machine.events == []

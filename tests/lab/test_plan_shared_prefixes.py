@@ -13,32 +13,32 @@ from dsdplab.simulator.plan.memory import KvMemory
 from dsdplab.simulator.plan.workload import Workload
 from tests.lab.test_plan_run import small
 
-FRONT = {"count": 2, "tokens": 1000}
+SHARED_PREFIXES = {"count": 2, "tokens": 1000}
 
 
 def assistants(**changes: Any) -> dict[str, Any]:
     """Two client nodes, four users, and two 1,000-token system prompts that each take a second to prefill."""
-    table = small(duration=15.0, shared=FRONT, drafting={"drafters": 0})
+    table = small(duration=15.0, shared=SHARED_PREFIXES, drafting={"drafters": 0})
     table["device"]["gpu"] = {"kind": "affine", "base": 0.03, "per_prefill": 0.001}
     table["group"][1]["count"] = 2
     table["workload"] = {"kind": "closed", "clients": 4, "prompt": 20, "output": 30}
     return table | changes
 
 
-def read(report: Report) -> int:
+def prefilled(report: Report) -> int:
     """Return the number of prefilled positions."""
     return int(report["verifiers.prefilled_positions"] + report["verifiers.prefix_positions_in_scores"])
 
 
 @pytest.mark.slow
 def test_system_prompt_is_prefilled_once_and_isolated() -> None:
-    together, apart = run(parse(assistants())), run(parse(assistants(shared=FRONT | {"among": "client"})))
-    for report, times in ((together, 2), (apart, 4)):
+    shared, per_client = run(parse(assistants())), run(parse(assistants(shared=SHARED_PREFIXES | {"among": "client"})))
+    for report, times in ((shared, 2), (per_client, 4)):
         own = 25 * report["requests.arrived"]
-        assert times * 1000 <= read(report) < times * 1000 + own
+        assert times * 1000 <= prefilled(report) < times * 1000 + own
         assert report["verifiers.reused_positions"] >= 1000 * (report["requests.done"] - times)
     alone = run(parse(assistants(shared={}, workload=assistants()["workload"] | {"prompt": 1020})))
-    assert alone["latency.ttft.p50"] > 0.9 > 3 * together["latency.ttft.p50"]
+    assert alone["latency.ttft.p50"] > 0.9 > 3 * shared["latency.ttft.p50"]
 
 
 def test_prompts_have_their_system_prompt_in_common_and_nothing_else() -> None:
@@ -47,10 +47,10 @@ def test_prompts_have_their_system_prompt_in_common_and_nothing_else() -> None:
     assert {request.prompt for request in requests} == {1020}
     assert {request.front for request in requests} == {(0, 1000), (1, 1000)}
     prompts = [(request.front, Planned().of(request, False).prompt) for request in requests]
-    for number, (front, prompt) in enumerate(prompts):
-        for other_front, other in prompts[:number]:
-            alike = next(index for index, pair in enumerate(zip(prompt, other)) if pair[0] != pair[1])
-            assert alike == (1000 if front == other_front else 0)
+    for number, (prefix, prompt) in enumerate(prompts):
+        for other_prefix, other in prompts[:number]:
+            common = next(index for index, pair in enumerate(zip(prompt, other)) if pair[0] != pair[1])
+            assert common == (1000 if prefix == other_prefix else 0)
 
 
 def test_live_devices_reject_shared_prefixes() -> None:
@@ -81,21 +81,21 @@ def test_shared_positions_count_once_and_stay_as_long_as_anybody_has_them() -> N
     assert memory.used == 0
 
 
-def test_memory_is_that_of_slots_with_counted_users() -> None:
+def test_memory_matches_reference_counted_slots() -> None:
     """Against a model in which each session is a list of slots, as engines keep them."""
-    draw = random.Random(7)
+    rng = random.Random(7)
     for _ in range(30):
         memory, slots, fresh = KvMemory(), {}, iter(range(1 << 20))
         for _ in range(60):
-            one, other = draw.sample(range(6), 2)
+            one, other = rng.sample(range(6), 2)
             held = slots.get(one, [])
-            match draw.choice(["keep", "keep", "share", "adopt", "forget"]):
+            match rng.choice(["keep", "keep", "share", "adopt", "forget"]):
                 case "keep":
-                    positions = draw.randrange(1, 50)
+                    positions = rng.randrange(1, 50)
                     slots[one] = held[:positions] + [next(fresh) for _ in range(positions - len(held))]
                     memory.keep(one, positions)
                 case "share" if held:
-                    positions = draw.randrange(1, 50)
+                    positions = rng.randrange(1, 50)
                     slots[other] = held[:positions]
                     memory.share(one, other, positions)
                 case "adopt" if held:

@@ -108,28 +108,28 @@ def test_processes_change_nothing(file: str) -> None:
 
 
 def test_cached_points_are_not_rerun(file: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    axes, kept = [axis_of("link.rtt=0.0,0.05")], Cache(tmp_path / "kept")
+    axes, disk_cache = [axis_of("link.rtt=0.0,0.05")], Cache(tmp_path / "kept")
     seen: list[tuple[int, int, int]] = []
-    first = sweep(file, axes, cache=kept, progress=lambda *at: seen.append(at))
+    first = sweep(file, axes, cache=disk_cache, progress=lambda *at: seen.append(at))
     assert seen == [(1, 2, 0), (2, 2, 0)]
     seen.clear()
     more = [axis_of("link.rtt=0.0,0.02,0.05")]
-    again = sweep(file, more, cache=kept, progress=lambda *at: seen.append(at))
+    again = sweep(file, more, cache=disk_cache, progress=lambda *at: seen.append(at))
     assert seen[-1] == (3, 3, 2)
     assert [again.points[0].runs, again.points[2].runs] == [point.runs for point in first.points]
     # Changed source code invalidates cached results.
     monkeypatch.setattr(cache, "source_digest", lambda: "changed")
     seen.clear()
-    sweep(file, axes, cache=kept, progress=lambda *at: seen.append(at))
+    sweep(file, axes, cache=disk_cache, progress=lambda *at: seen.append(at))
     assert seen[-1] == (2, 2, 0)
 
 
 def test_damaged_cache_file_is_run_again(file: str, tmp_path: Path) -> None:
-    kept = Cache(tmp_path / "kept")
-    first = sweep(file, [], repeat=1, cache=kept)
+    disk_cache = Cache(tmp_path / "kept")
+    first = sweep(file, [], repeat=1, cache=disk_cache)
     (path,) = (tmp_path / "kept").rglob("*.json")
     path.write_text("{")
-    assert sweep(file, [], cache=kept).as_json() == first.as_json()
+    assert sweep(file, [], cache=disk_cache).as_json() == first.as_json()
     assert json.loads(path.read_text())["digest"] == first.points[0].runs[0].digest
 
 
@@ -155,13 +155,13 @@ def test_every_point_is_checked_before_the_first_run(file: str) -> None:
 # ---------------------------------------------------------------- results
 
 
-def made() -> Results:
+def make_results() -> Results:
     runs = [Run(seed, "d", {"a": {"b": value, "none": None}, "list": [1]}) for seed, value in ((1, 2.0), (2, 4.0))]
     return Results("name", (), (Axis("k", ("v",)),), (Point({"k": "v"}, runs),), "source")
 
 
 def test_spread_has_mean_extremes_and_t_interval() -> None:
-    results = made()
+    results = make_results()
     spread = results.spread(results.points[0], "a.b")
     assert spread is not None
     assert (spread.mean, spread.low, spread.high, spread.count) == (3.0, 2.0, 4.0, 2)
@@ -177,7 +177,7 @@ def test_student_quantiles(freedom: int, quantile: float) -> None:
 
 
 def test_unknown_figure_is_refused_with_the_closest() -> None:
-    figures = made().points[0].runs[0].figures
+    figures = make_results().points[0].runs[0].figures
     with pytest.raises(ScenarioError, match=r"did you mean 'a\.none'"):
         figure(figures, "a.non")
     with pytest.raises(ScenarioError, match="a group with the metrics b, none"):
@@ -185,7 +185,7 @@ def test_unknown_figure_is_refused_with_the_closest() -> None:
 
 
 def test_results_survive_the_way_to_disk_and_back(tmp_path: Path) -> None:
-    results = made()
+    results = make_results()
     results.write(tmp_path / "r.json")
     assert read_results(tmp_path / "r.json") == results
     results.write(tmp_path / "r.csv")

@@ -1,7 +1,7 @@
 """The planning simulator against exact theory: i.i.d. acceptance, constant latencies and no queueing.
 
 Two steps keep the tests fast and precise. First, the simulator takes exactly the rounds (and nearly the time) implied
-by its random acceptance sequence, called ``luck``. Second, the mean over such sequences matches the closed form. The
+by its random acceptance sequence. Second, the mean over such sequences matches the closed form. The
 slow tests compare the simulator with the closed forms directly.
 """
 
@@ -28,42 +28,42 @@ from dsdplab.simulator.plan.theory import (
 )
 from dsdproto.policy.windows import MOST, break_even, optimal_window, tokens_per_round
 
-WITHIN = 0.02
+TOLERANCE = 0.02
 LONG = 150_000
 """Length of the acceptance sequence whose mean is compared with a closed form."""
 RTT, DRAFT, VERIFY = 0.01, 0.005, 0.03
 
 
-def scenario(acceptance: float, size: int, tokens: int, **over: Any) -> dict[str, Any]:
+def scenario(acceptance: float, size: int, tokens: int, **overrides: Any) -> dict[str, Any]:
     """One client that drafts for itself, one target, constant times; answers one after the other."""
     table: dict[str, Any] = {
         "name": "theory",
         "duration": 1.0,
         "drain": 1e6,
         "device": {
-            "gpu": {"kind": "affine", "base": over.get("verify", VERIFY), "per_row": over.get("per_row", 0.0)},
-            "cpu": {"kind": "affine", "base": over.get("draft", DRAFT)},
+            "gpu": {"kind": "affine", "base": overrides.get("verify", VERIFY), "per_row": overrides.get("per_row", 0.0)},
+            "cpu": {"kind": "affine", "base": overrides.get("draft", DRAFT)},
         },
         "group": [
             {"name": "target", "count": 1, "roles": ["leader", "verifier"], "device": "gpu"},
             {"name": "edge", "count": 1, "roles": ["client", "drafter"], "device": "cpu"},
         ],
-        "link": [{"between": ["edge", "target"], "rtt": over.get("rtt", RTT)}],
+        "link": [{"between": ["edge", "target"], "rtt": overrides.get("rtt", RTT)}],
         "workload": {"kind": "closed", "clients": 1, "prompt": 32, "output": tokens},
         "acceptance": {"default": {"kind": "iid", "rates": [acceptance]}},
-        "window": {"kind": "static", "size": size, "ahead": over.get("ahead", 0)},
+        "window": {"kind": "static", "size": size, "ahead": overrides.get("ahead", 0)},
         # A floor below every chain: the window alone decides how many tokens a round has.
         "drafting": {"width": 1, "floor": 1_000_000, "message_nodes": 1},
     }
-    return table | {key: value for key, value in over.items() if key in ("duration", "drain", "warmup")}
+    return table | {key: value for key, value in overrides.items() if key in ("duration", "drain", "warmup")}
 
 
-def planned(acceptance: float, size: int, tokens: int, **over: Any) -> Report:
-    return run(parse(scenario(acceptance, size, tokens, **over)))
+def simulate(acceptance: float, size: int, tokens: int, **overrides: Any) -> Report:
+    return run(parse(scenario(acceptance, size, tokens, **overrides)))
 
 
 @lru_cache(maxsize=8)
-def luck(acceptance: float) -> Callable[[int], bool]:
+def acceptance_sequence(acceptance: float) -> Callable[[int], bool]:
     """Return the acceptance sequence of the simulator's first session, as a predicate on positions."""
     process = process_of(Iid((acceptance,)), "default", 1, Path())
     return [process.rank_at(0, position)[0] == 0 for position in range(LONG)].__getitem__
@@ -71,7 +71,7 @@ def luck(acceptance: float) -> Callable[[int], bool]:
 
 def mean_of(acceptance: float, size: int, tokens: int) -> float:
     """Return the tokens per round that the acceptance sequence implies for a response."""
-    return tokens / rounds_needed(luck(acceptance), tokens, size)
+    return tokens / rounds_needed(acceptance_sequence(acceptance), tokens, size)
 
 
 # ---------------------------------------------------------------- tokens per round
@@ -83,16 +83,16 @@ ACCEPTANCES, SIZES = (0.3, 0.6, 0.8, 0.95), (1, 2, 4, 8)
 @pytest.mark.parametrize("acceptance", ACCEPTANCES)
 def test_rounds_match_the_acceptance_sequence(acceptance: float) -> None:
     for size in SIZES:
-        report = planned(acceptance, size, 200)
-        assert report["speculation.rounds"] == rounds_needed(luck(acceptance), 200, size), size
+        report = simulate(acceptance, size, 200)
+        assert report["speculation.rounds"] == rounds_needed(acceptance_sequence(acceptance), 200, size), size
 
 
 @pytest.mark.usual("0.8")
 @pytest.mark.parametrize("acceptance", ACCEPTANCES)
 def test_mean_tokens_per_round_matches_the_closed_form(acceptance: float) -> None:
     for size in SIZES:
-        rounds = rounds_needed(luck(acceptance), LONG, size)
-        assert LONG / rounds == pytest.approx(tokens_per_round(acceptance, size), rel=WITHIN / 2), size
+        rounds = rounds_needed(acceptance_sequence(acceptance), LONG, size)
+        assert LONG / rounds == pytest.approx(tokens_per_round(acceptance, size), rel=TOLERANCE / 2), size
 
 
 @pytest.mark.slow
@@ -101,9 +101,9 @@ def test_mean_tokens_per_round_matches_the_closed_form(acceptance: float) -> Non
 def test_tokens_per_round_are_the_closed_form(acceptance: float, size: int) -> None:
     # One answer of 1,000 tokens after another.
     seconds = 12_000 * (RTT + size * DRAFT + VERIFY)
-    report = planned(acceptance, size, 1000, duration=seconds, drain=0.0)
+    report = simulate(acceptance, size, 1000, duration=seconds, drain=0.0)
     assert report["speculation.rounds"] > 10_000
-    assert report["speculation.tokens_per_round"] == pytest.approx(tokens_per_round(acceptance, size), rel=WITHIN)
+    assert report["speculation.tokens_per_round"] == pytest.approx(tokens_per_round(acceptance, size), rel=TOLERANCE)
 
 
 def test_a_window_is_full_however_unlikely_its_drafts() -> None:
@@ -117,13 +117,13 @@ def test_a_window_is_full_however_unlikely_its_drafts() -> None:
 
 def test_time_per_token_is_a_round_over_its_tokens() -> None:
     for acceptance, size in ((0.6, 2), (0.8, 4), (0.95, 8)):
-        report = planned(acceptance, size, 600, per_row=0.001)
+        report = simulate(acceptance, size, 600, per_row=0.001)
         verify = VERIFY + (1 + size) * 0.001
         closed = synchronous_time_per_token(acceptance, size, RTT, DRAFT, verify)
         # The first round's time is that to the first token.
-        rounds = rounds_needed(luck(acceptance), 600, size) - 1
+        rounds = rounds_needed(acceptance_sequence(acceptance), 600, size) - 1
         expected = closed * tokens_per_round(acceptance, size) * rounds / 599
-        assert report["latency.tpot.mean"] == pytest.approx(expected, rel=WITHIN / 2), (acceptance, size)
+        assert report["latency.tpot.mean"] == pytest.approx(expected, rel=TOLERANCE / 2), (acceptance, size)
 
 
 # ---------------------------------------------------------------- the best window
@@ -141,7 +141,7 @@ def speeds(setting: tuple[float, ...], sizes: list[int], tokens: int) -> dict[in
     acceptance, rtt, draft, base, per_row = setting
     out = {}
     for size in sizes:
-        report = planned(acceptance, size, tokens, rtt=rtt, draft=draft, verify=base, per_row=per_row)
+        report = simulate(acceptance, size, tokens, rtt=rtt, draft=draft, verify=base, per_row=per_row)
         out[size] = 1.0 / report["latency.tpot.mean"]
     return out
 
@@ -157,7 +157,7 @@ def test_closed_form_window_is_a_local_optimum(setting: tuple[float, ...]) -> No
     best = formula(setting, setting[0])
     assert 0 < best < MOST
     found = speeds(setting, [max(best - 2, 1), best, best + 2], 500)
-    assert found[best] >= (1 - WITHIN) * max(found.values()), found
+    assert found[best] >= (1 - TOLERANCE) * max(found.values()), found
 
 
 def test_window_is_nothing_where_drafts_cost_more_than_they_bring() -> None:
@@ -171,7 +171,7 @@ def test_window_is_nothing_where_drafts_cost_more_than_they_bring() -> None:
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_window_sweep_peaks_at_the_closed_form(setting: tuple[float, ...]) -> None:
     found = speeds(setting, list(range(1, MOST + 1)), 3000)  # without drafts there is no round trip to wait for
-    assert found[formula(setting, setting[0])] >= (1 - WITHIN) * max(found.values()), found
+    assert found[formula(setting, setting[0])] >= (1 - TOLERANCE) * max(found.values()), found
 
 
 # ---------------------------------------------------------------- break-even
@@ -180,28 +180,28 @@ def test_window_sweep_peaks_at_the_closed_form(setting: tuple[float, ...]) -> No
 BREAK_EVEN = [(0.8, 3), (0.9, 4), (0.95, 8)]
 
 
-def crossing(acceptance: float, size: int, tokens: int, **over: Any) -> float:
+def break_even_rtt(acceptance: float, size: int, tokens: int, **overrides: Any) -> float:
     """Return the RTT at which drafting breaks even. Time per token is linear in the RTT."""
-    near, far = (planned(acceptance, size, tokens, rtt=rtt, **over)["latency.tpot.mean"] for rtt in (0.0, 0.1))
+    near, far = (simulate(acceptance, size, tokens, rtt=rtt, **overrides)["latency.tpot.mean"] for rtt in (0.0, 0.1))
     return 0.1 * (VERIFY - near) / (far - near)
 
 
 def test_target_alone_takes_a_forward_a_token_however_far_the_client() -> None:
     for rtt in (0.0, 0.1):
-        assert planned(0.8, 0, 60, rtt=rtt)["latency.tpot.mean"] == pytest.approx(VERIFY)
+        assert simulate(0.8, 0, 60, rtt=rtt)["latency.tpot.mean"] == pytest.approx(VERIFY)
 
 
 @pytest.mark.usual("0.9-4")
 @pytest.mark.parametrize(("acceptance", "size"), BREAK_EVEN)
 def test_break_even_round_trip_matches_the_acceptance_sequence(acceptance: float, size: int) -> None:
     expected = VERIFY * mean_of(acceptance, size, 600) - VERIFY - size * DRAFT
-    assert crossing(acceptance, size, 600) == pytest.approx(expected, rel=WITHIN)
+    assert break_even_rtt(acceptance, size, 600) == pytest.approx(expected, rel=TOLERANCE)
 
 
 def test_mean_break_even_matches_the_closed_form() -> None:
     for acceptance, size in BREAK_EVEN:
         expected = VERIFY * mean_of(acceptance, size, LONG) - VERIFY - size * DRAFT
-        assert expected == pytest.approx(break_even(acceptance, size, VERIFY, DRAFT, VERIFY), rel=WITHIN), size
+        assert expected == pytest.approx(break_even(acceptance, size, VERIFY, DRAFT, VERIFY), rel=TOLERANCE), size
 
 
 # ---------------------------------------------------------------- draft-ahead
@@ -220,20 +220,20 @@ AHEAD = [
 @pytest.mark.parametrize("acceptance", [0.8, 0.95])
 def test_draft_ahead_time_matches_the_acceptance_sequence(acceptance: float) -> None:
     for size, rtt, draft, verify in AHEAD:
-        report = planned(acceptance, size, 300, rtt=rtt, draft=draft, verify=verify, ahead=64)
-        course = draft_ahead_course(luck(acceptance), 300, size, rtt, draft, verify)
+        report = simulate(acceptance, size, 300, rtt=rtt, draft=draft, verify=verify, ahead=64)
+        course = draft_ahead_course(acceptance_sequence(acceptance), 300, size, rtt, draft, verify)
         assert report["speculation.rounds"] == course.rounds, size
         expected = (course.seconds - (rtt + size * draft + verify)) / 299
-        assert report["latency.tpot.mean"] == pytest.approx(expected, rel=WITHIN / 4), size
+        assert report["latency.tpot.mean"] == pytest.approx(expected, rel=TOLERANCE / 4), size
 
 
 @pytest.mark.slow
 def test_mean_blockwise_draft_ahead_matches_the_closed_form() -> None:
     for acceptance in (0.6, 0.8, 0.95):
         for size, rtt, draft, verify in AHEAD:
-            course = draft_ahead_course(luck(acceptance), LONG, size, rtt, draft, verify)
+            course = draft_ahead_course(acceptance_sequence(acceptance), LONG, size, rtt, draft, verify)
             expected = ahead_time_in_blocks(acceptance, size, rtt, draft, verify)
-            assert course.seconds / LONG == pytest.approx(expected, rel=WITHIN / 2), (acceptance, size)
+            assert course.seconds / LONG == pytest.approx(expected, rel=TOLERANCE / 2), (acceptance, size)
 
 
 def test_usual_estimate_of_draft_ahead_holds_where_blocks_are_soon_full() -> None:
@@ -277,4 +277,4 @@ def test_saturated_verifier_capacity_matches_theory(size: int, draft: float, ver
     assert apart["verifiers.utilisation"] > 0.99
     # Compare rounds instead of tokens, because the runs reach different positions in their responses.
     rounds = [report["speculation.rounds"] / report["counted.seconds"] for report in (apart, alone)]
-    assert rounds[0] / rounds[1] == pytest.approx(capacity_gain(size, draft, verify), rel=WITHIN)
+    assert rounds[0] / rounds[1] == pytest.approx(capacity_gain(size, draft, verify), rel=TOLERANCE)

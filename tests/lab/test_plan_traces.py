@@ -46,7 +46,7 @@ def test_resaved_trace_gives_the_same_requests(text: str, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "error"),
     [
         (
             azure("15:46.7", "15:49.2"),
@@ -62,9 +62,9 @@ def test_resaved_trace_gives_the_same_requests(text: str, tmp_path: Path) -> Non
         ("when;in;out\n1;2;3\n", "line 1: it is neither a JSON object nor a header row"),
     ],
 )
-def test_lossy_or_ambiguous_values_are_rejected(text: str, said: str, tmp_path: Path) -> None:
+def test_lossy_or_ambiguous_values_are_rejected(text: str, error: str, tmp_path: Path) -> None:
     (tmp_path / "trace.csv").write_text(text, "utf-8")
-    with pytest.raises(ScenarioError, match=said):
+    with pytest.raises(ScenarioError, match=error):
         read_trace(tmp_path / "trace.csv")
 
 

@@ -21,24 +21,24 @@ from tests.support.printed_commands import ROOT, Printed, all_lines
 
 pytestmark = [pytest.mark.slow, pytest.mark.model]
 
-GAP = re.compile(r"\b[A-Z]{2,}\b|\.\.\.")
+PLACEHOLDER = re.compile(r"\b[A-Z]{2,}\b|\.\.\.")
 """A placeholder, which a command quoted in a sentence may contain."""
-AN_HOUR = re.compile(r"sim paper(?! --quick)")
+TOO_SLOW = re.compile(r"sim paper(?! --quick)")
 """The full run prints nothing until its first cell finishes. `--quick` produces the same tables."""
 LINES = [
     each
     for each in sorted(all_lines(messages=False), key=lambda each: each.line)
-    if runner_of(each.line) == LAB and (each.whole or (each.where.endswith(".md") and not GAP.search(each.line)))
+    if runner_of(each.line) == LAB and (each.whole or (each.where.endswith(".md") and not PLACEHOLDER.search(each.line)))
     if "--cluster" not in each.line  # It needs a running cluster.
-    if not AN_HOUR.search(each.line) and len(each.line.split()) > 2  # shorter ones refer to a command group
+    if not TOO_SLOW.search(each.line) and len(each.line.split()) > 2  # shorter ones refer to a command group
 ]
-LONG = re.compile(r"dsdp (bench|profile|sim (swarm|explore|mutants))\b|times=1,10,100")
+LONG_RUNNING = re.compile(r"dsdp (bench|profile|sim (swarm|explore|mutants))\b|times=1,10,100")
 """These take minutes, so they get Ctrl-C after starting. Other tests run short versions to completion."""
-LACKS = "this benchmark needs"
+MISSING_REQUIREMENT = "this benchmark needs"
 """The error with which a benchmark exits when a requirement is missing."""
-WRITTEN = r"(?:-o|--out|--rows|--over-time|>) "
+OUTPUT_OPTION = r"(?:-o|--out|--rows|--over-time|>) "
 QUESTIONS = '{"prompt": "Why is the sky blue?"}\n{"prompt": "Name three kinds of fruit."}\n'
-ALSO = [Printed(f"dsdp sim run lan-laptops --json > {name}.json", "") for name in ("before", "after")]
+SETUP_COMMANDS = [Printed(f"dsdp sim run lan-laptops --json > {name}.json", "") for name in ("before", "after")]
 """Commands that create files that the docs assume to exist."""
 
 
@@ -70,55 +70,55 @@ class Workspace:
             shutil.copy(plan / "plan" / "machines" / "office.toml", folder / "my-machines.toml")
         return folder
 
-    def type(self, printed: Printed, page: str, whole: bool = False) -> tuple[int, str]:
+    def run(self, printed: Printed, page: str, whole: bool = False) -> tuple[int, str]:
         """Run a command after the documented commands that create its inputs. Return its exit status and output.
 
         :param whole: wait for completion even if the command is long-running.
         """
         line, folder = printed.line, self._page(page)
-        for name in re.findall(r"[\w-]+\.(?:jsonl?|csv)\b", re.sub(WRITTEN + r"\S+", "", line)):
+        for name in re.findall(r"[\w-]+\.(?:jsonl?|csv)\b", re.sub(OUTPUT_OPTION + r"\S+", "", line)):
             if not (folder / name).exists():
-                writers = [each for each in [*LINES, *ALSO] if re.search(WRITTEN + re.escape(name), each.line)]
+                writers = [each for each in [*LINES, *SETUP_COMMANDS] if re.search(OUTPUT_OPTION + re.escape(name), each.line)]
                 assert writers, f"no printed command writes {name}"
                 writers.sort(key=lambda each: page_of(each) == "help")  # a guide builds on another guide
                 writer = min(writers, key=lambda each: (page_of(each) != page, "--quick" not in each.line))
-                code, said = self.type(writer, page, whole=True)
-                assert code == 0, said
-        typed = subprocess.Popen(
+                code, output = self.run(writer, page, whole=True)
+                assert code == 0, output
+        process = subprocess.Popen(
             ["bash", "-c", f"exec {line}"], cwd=folder, env=self._environment, text=True, start_new_session=True,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, preexec_fn=_hear_ctrl_c,
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, preexec_fn=_restore_sigint,
         )  # fmt: skip
-        begun = ""
-        if LONG.search(line) and not whole:
-            assert typed.stdout is not None
-            begun = typed.stdout.readline()
-            if typed.poll() is None and LACKS not in begun:
-                os.killpg(typed.pid, signal.SIGINT)
-        said, _ = typed.communicate()
-        return typed.returncode, begun + said
+        first_line = ""
+        if LONG_RUNNING.search(line) and not whole:
+            assert process.stdout is not None
+            first_line = process.stdout.readline()
+            if process.poll() is None and MISSING_REQUIREMENT not in first_line:
+                os.killpg(process.pid, signal.SIGINT)
+        output, _ = process.communicate()
+        return process.returncode, first_line + output
 
 
-def _hear_ctrl_c() -> None:
+def _restore_sigint() -> None:
     """Restore SIGINT handling, which background jobs and their children ignore."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture(scope="module")
-def desk(tmp_path_factory: pytest.TempPathFactory) -> Workspace:
+def workspace(tmp_path_factory: pytest.TempPathFactory) -> Workspace:
     return Workspace(tmp_path_factory.mktemp("printed"))
 
 
 @pytest.mark.parametrize("printed", LINES, ids=lambda each: each.line)
-def test_commands_work_as_printed(desk: Workspace, printed: Printed) -> None:
-    code, said = desk.type(printed, page_of(printed))
+def test_commands_work_as_printed(workspace: Workspace, printed: Printed) -> None:
+    code, output = workspace.run(printed, page_of(printed))
     # Ctrl-C can arrive when a command is already exiting, and Python then reports it itself.
     during_exit = r"(?s)Exception ignored in( atexit|: <module 'threading').*?KeyboardInterrupt"
-    assert "Traceback" not in re.sub(during_exit, "", said), said
-    if code and LACKS in said:
-        pytest.skip(said.splitlines()[0])
+    assert "Traceback" not in re.sub(during_exit, "", output), output
+    if code and MISSING_REQUIREMENT in output:
+        pytest.skip(output.splitlines()[0])
     elif code == 2 and re.search("bench vllm|--engine vllm", printed.line):
-        assert "vLLM is not installed here: run `make vllm`" in said
+        assert "vLLM is not installed here: run `make vllm`" in output
     elif "--mutant" in printed.line:  # a planted bug that is found
-        assert code == 1, said
+        assert code == 1, output
     else:
-        assert code in ((0, 130, -signal.SIGINT) if LONG.search(printed.line) else (0,)), said
+        assert code in ((0, 130, -signal.SIGINT) if LONG_RUNNING.search(printed.line) else (0,)), output

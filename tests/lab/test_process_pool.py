@@ -17,7 +17,7 @@ from dsdplab.simulator.pool import side_by_side
 
 
 @pytest.fixture(autouse=True)
-def ctrl_c_is_heard() -> Iterator[None]:
+def restore_sigint() -> Iterator[None]:
     """Restore SIGINT handling, which is disabled when tests run in the background."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield

@@ -39,7 +39,7 @@ class Spy:
         return done
 
 
-def spied(role):
+def stepper_with_spy(role):
     stepper = load_stepper(role, TARGET if role == "verifier" else DRAFT, TARGET)
     stepper.executor = Spy(stepper.executor)
     return stepper, stepper.executor
@@ -50,7 +50,7 @@ def spied(role):
 
 @pytest.mark.parametrize(("rows", "sessions", "context"), VERIFIER.steps)
 def test_a_verifier_step_has_the_rows_and_the_progress_of_a_session(rows, sessions, context):
-    stepper, spy = spied("verifier")
+    stepper, spy = stepper_with_spy("verifier")
     for _ in range(4):
         stepper.step(rows, sessions, context)
         work, done = spy.works[-1]
@@ -63,7 +63,7 @@ def test_a_verifier_step_has_the_rows_and_the_progress_of_a_session(rows, sessio
 
 
 def test_verifier_steps_continue_the_stream():
-    stepper, spy = spied("verifier")
+    stepper, spy = stepper_with_spy("verifier")
     stepper.step(4, 1, 16)
     (before,), (walk,) = spy.works[-1][0].score, spy.works[-1][1].walks
     stepper.step(6, 1, 16)
@@ -72,7 +72,7 @@ def test_verifier_steps_continue_the_stream():
 
 @pytest.mark.parametrize(("rows", "sessions", "context"), DRAFTER.steps)
 def test_draft_step_expands_the_requested_nodes(rows, sessions, context):
-    stepper, spy = spied("drafter")
+    stepper, spy = stepper_with_spy("drafter")
     prefixes = set()
     for _ in range(4):
         stepper.step(rows, sessions, context)
@@ -85,11 +85,11 @@ def test_draft_step_expands_the_requested_nodes(rows, sessions, context):
 
 
 def test_long_measurement_restarts_its_steps():
-    stepper, spy = spied("drafter")
+    stepper, spy = stepper_with_spy("drafter")
     for _ in range(120):
         stepper.step(2, 1, 8)
     assert max(len(item.prefix) for work, _ in spy.works for item in work.expand) <= 8 + 48
-    stepper, spy = spied("verifier")
+    stepper, spy = stepper_with_spy("verifier")
     for _ in range(60):
         stepper.step(8, 1, 8)
     assert max(len(item.prefix) for work, _ in spy.works for item in work.score) <= 8 + 48
@@ -105,13 +105,13 @@ def test_step_computes_exactly_the_requested_rows(role, tmp_path):
     for number in range(60):
         rows, sessions = ((5, 1), (7, 2), (1, 1))[number % 3]
         spans = []
-        stepper.executor = Around(stepper.executor, backend.counters, spans)
+        stepper.executor = RowCounter(stepper.executor, backend.counters, spans)
         stepper.step(rows, sessions, 16)
         stepper.executor = stepper.executor.inner
         assert spans[-1] == rows  # earlier passes were untimed setup
 
 
-class Around:
+class RowCounter:
     def __init__(self, inner, counters, spans):
         self.inner, self.counters, self.spans, self.backend = inner, counters, spans, inner.backend
 
@@ -123,18 +123,18 @@ class Around:
 
 
 def test_prefill_computes_only_the_requested_rows():
-    stepper, spy = spied("verifier")
+    stepper, spy = stepper_with_spy("verifier")
     assert stepper.prefill(16, 32) >= 0
     first, second, release = spy.works
     assert first[1].prefilled == 32 and second[1].prefilled == 48
     assert second[0].prefill.budget == 16 and release[0].release == ("prefill",)
-    stepper, spy = spied("drafter")
+    stepper, spy = stepper_with_spy("drafter")
     stepper.prefill(16, 0)
     assert len(spy.works[0][0].expand[0].prefix) == 16 and spy.works[1][0].release == ("prefill",)
 
 
 def test_backend_errors_propagate():
-    stepper, _ = spied("drafter")
+    stepper, _ = stepper_with_spy("drafter")
     stepper.text = (10**6,)
     with pytest.raises(BackendError, match="1000000"):
         stepper.step(1, 1, 8)
@@ -168,18 +168,18 @@ def test_invalid_grid_is_rejected(change, text):
         Grid(**given)
 
 
-class Counting:
+class FakeStepper:
     """A stepper with synthetic times: 10 ms per row, doubled while the other model runs."""
 
     role, model = "verifier", "made-up"
 
     def __init__(self):
         self.busy = False
-        self.asked = []
+        self.calls = []
         self.prefilled = 0
 
     def step(self, rows, sessions, context):
-        self.asked.append((rows, sessions, context, self.busy))
+        self.calls.append((rows, sessions, context, self.busy))
         return 0.01 * rows * (2 if self.busy else 1)
 
     def prefill(self, positions, context):
@@ -190,8 +190,8 @@ class Counting:
         self.busy = on
 
 
-def test_every_cell_is_measured_alone_and_beside_in_turn():
-    stepper = Counting()
+def test_every_cell_is_measured_with_and_without_contention():
+    stepper = FakeStepper()
     sampler = Sampler(stepper, SMALL, stepper)
     stages = []
     measure(sampler, lambda stage, done, total: stages.append((stage, done, total)))
@@ -206,7 +206,7 @@ def test_every_cell_is_measured_alone_and_beside_in_turn():
     assert (profile.own("overhead"), profile.own("session")) == (0.0005, 0.0)
     # Interleaved: no cell is taken twice before every other has been, and one step after each switch does not count.
     size = len(SMALL.steps)
-    rounds = stepper.asked[size:]
+    rounds = stepper.calls[size:]
     assert [each[3] for each in rounds] == ([False] * size + [True] * size) * 3
     for begin in range(0, len(rounds), size):
         assert len({each[:3] for each in rounds[begin : begin + size]}) == size
@@ -229,14 +229,14 @@ def test_the_machine_is_named(tmp_path):
 @pytest.mark.parametrize("draft", [DRAFT, "ngram"])
 def test_the_node_itself_takes_some_time(draft):
     # The amount depends on machine load, so synthetic traces test the calculation.
-    said = []
-    costs = trio.run(pair_costs, TARGET, draft, said.append)
+    progress = []
+    costs = trio.run(pair_costs, TARGET, draft, progress.append)
     assert set(costs.verifier) == {"verify_overhead_s", "verify_session_s", "verify_message_s"}
     assert set(costs.drafter) == {"draft_overhead_s", "draft_message_s"}
     assert all(value >= 0.0 for node in (costs.verifier, costs.drafter) for value in node.values())
     assert costs.verifier["verify_overhead_s"] + costs.verifier["verify_session_s"] > 0.0
     assert costs.drafter["draft_overhead_s"] > 0.0
-    assert costs.passing > 0.0 and said
+    assert costs.passing > 0.0 and progress
 
 
 # ---------------------------------------------------------------- the file
@@ -344,14 +344,14 @@ def test_command_reports_errors(tmp_path, capsys, options, text):
 
 
 def test_timing_uses_one_thread(monkeypatch):
-    asked = []
+    threads = []
 
     def refuse(*names, compute):
-        asked.append(compute.threads)
+        threads.append(compute.threads)
         raise BackendError("enough is known")
 
     for role, name in (("verifier", "load_verifier"), ("drafter", "load_drafter")):
         monkeypatch.setattr(f"dsdplab.profile.loading.{name}", refuse)
         with pytest.raises(BackendError, match="enough is known"):
             load_stepper(role, TARGET, TARGET)
-    assert asked == [1, 1]
+    assert threads == [1, 1]

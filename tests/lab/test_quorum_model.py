@@ -39,21 +39,21 @@ def search(folder: Path, views: int, broken: str = "0") -> str:
         shutil.copy(MODEL.with_name(name), folder)
     optimise = "-O2" if (views, broken) == (4, "0") else "-O0"
     command = ["spin", f"-DVIEWS={views}", f"-DBROKEN={broken}", "-run", optimise, "search.pml"]
-    said = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True).stdout
-    assert "max search depth too small" not in said
-    return said
+    output = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True).stdout
+    assert "max search depth too small" not in output
+    return output
 
 
-def holds(said: str) -> bool:
-    return "errors: 0" in said and "Search not completed" not in said
+def holds(output: str) -> bool:
+    return "errors: 0" in output and "Search not completed" not in output
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("views", [2, pytest.param(4, marks=slow)])
 def test_the_rules_keep_both_invariants(views: int, tmp_path: Path) -> None:
-    said = search(tmp_path, views)
-    assert holds(said), said
-    assert "quorum.pml" not in said.partition("unreached in")[2], "an action was never taken"
+    output = search(tmp_path, views)
+    assert holds(output), output
+    assert "quorum.pml" not in output.partition("unreached in")[2], "an action was never taken"
 
 
 @pytest.mark.slow
@@ -108,8 +108,8 @@ def test_a_planted_bug_takes_a_step_that_the_model_does_not_allow(
     mutant: str, seed: int, action: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["sim", "replay", "--seeds", str(seed), "--mutant", mutant]) == 1
-    said = capsys.readouterr().out
-    assert "is not allowed by the model" in said and said.splitlines()[-1].startswith(f"{action}(")
+    output = capsys.readouterr().out
+    assert "is not allowed by the model" in output and output.splitlines()[-1].startswith(f"{action}(")
 
 
 def test_a_run_that_a_check_ends_early_does_not_pass() -> None:

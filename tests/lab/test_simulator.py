@@ -1,4 +1,4 @@
-"""The fault simulator's components: disks, clocks, network paths ("roads"), connections and sequence charts."""
+"""The fault simulator's components: disks, clocks, network paths, connections and sequence charts."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def pair(world: FaultyWorld, jitter: float = 0.0) -> tuple[Recorder, Recorder]:
     return a, b
 
 
-def say(world: FaultyWorld, sender: str, recorder: Recorder, receiver: bytes, height: int) -> None:
+def send_commit(world: FaultyWorld, sender: str, recorder: Recorder, receiver: bytes, height: int) -> None:
     """Send a message on a channel that is open at both ends."""
     node = world.nodes[sender]
     link = recorder.links[receiver]
@@ -80,7 +80,7 @@ def say(world: FaultyWorld, sender: str, recorder: Recorder, receiver: bytes, he
     world.send(node, link, 1, Commit(view=0, height=height, position=9, digest=bytes(32)))
 
 
-def until(world: FaultyWorld, time: float) -> None:
+def run_until(world: FaultyWorld, time: float) -> None:
     while world._heap and world._heap[0][0] <= time:
         world.step()
     world.now = time
@@ -96,21 +96,21 @@ def heights(recorder: Recorder) -> list[int]:
 def test_jitter_does_not_reorder_within_a_connection(world: FaultyWorld) -> None:
     a, b = pair(world, jitter=0.5)
     for height in range(1, 21):
-        say(world, "b", b, b"a", height)
-    until(world, 2.0)
+        send_commit(world, "b", b, b"a", height)
+    run_until(world, 2.0)
     assert heights(a) == list(range(1, 21))
 
 
 def test_blocked_path_delays_messages_and_keeps_order(world: FaultyWorld) -> None:
     a, b = pair(world)
     world.block("b", "a")
-    say(world, "b", b, b"a", 1)
-    say(world, "b", b, b"a", 2)
-    until(world, 0.5)
+    send_commit(world, "b", b, b"a", 1)
+    send_commit(world, "b", b, b"a", 2)
+    run_until(world, 0.5)
     assert heights(a) == []
     world.unblock("b", "a")
-    say(world, "b", b, b"a", 3)
-    until(world, 0.6)
+    send_commit(world, "b", b, b"a", 3)
+    run_until(world, 0.6)
     assert heights(a) == [1, 2, 3]
     assert not a.got(LinkDown)
 
@@ -118,25 +118,25 @@ def test_blocked_path_delays_messages_and_keeps_order(world: FaultyWorld) -> Non
 def test_receiver_times_out_first_and_notifies_the_sender(world: FaultyWorld) -> None:
     a, b = pair(world)
     world.block("b", "a")
-    until(world, 0.99)
+    run_until(world, 0.99)
     assert not a.got(LinkDown) and not b.got(LinkDown)
-    until(world, 1.0 + DELAY / 2)
+    run_until(world, 1.0 + DELAY / 2)
     assert a.got(LinkDown)[0].reason == "nothing received" and not b.got(LinkDown)
-    until(world, 1.0 + DELAY)
+    run_until(world, 1.0 + DELAY)
     assert b.got(LinkDown)
     # The dialer keeps retrying, and connects once the path is restored.
-    until(world, 5.0)
+    run_until(world, 5.0)
     assert len(a.got(LinkUp)) == 1
     world.unblock("b", "a")
-    until(world, 6.0)
+    run_until(world, 6.0)
     assert len(a.got(LinkUp)) == len(b.got(LinkUp)) == 2
 
 
 def test_messages_of_a_broken_connection_do_not_arrive_in_the_next_one(world: FaultyWorld) -> None:
     a, b = pair(world)
-    say(world, "b", b, b"a", 1)
+    send_commit(world, "b", b, b"a", 1)
     world.reset(world.links[0], "cut")
-    until(world, 2.0)
+    run_until(world, 2.0)
     assert heights(a) == [] and len(a.got(LinkUp)) == 2
 
 
@@ -145,9 +145,9 @@ def test_a_storm_loses_repeats_and_reorders_only_the_commit_plane(world: FaultyW
     a, b = pair(world)
     world.storm = True
     for height in range(1, 201):
-        say(world, "b", b, b"a", height)
+        send_commit(world, "b", b, b"a", height)
         world.send(world.nodes["b"], b.links[b"a"], 1, Release())
-    until(world, 2.0)
+    run_until(world, 2.0)
     arrived = [what for _, kind, _, _, what in world.trace if kind == "recv"]
     commits = [message.height for message in arrived if isinstance(message, Commit)]
     assert len(set(commits)) < 180, "some are lost"
@@ -167,8 +167,8 @@ def test_paused_node_gets_queued_events_on_resume(world: FaultyWorld) -> None:
     a, b = pair(world)
     world.nodes["a"].perform([SetTimer((Role.VOTER, "late"), 0.1)])
     world.pause("a")
-    say(world, "b", b, b"a", 1)
-    until(world, 0.5)
+    send_commit(world, "b", b, b"a", 1)
+    run_until(world, 0.5)
     assert heights(a) == []
     world.resume("a")
     assert heights(a) == [1]
@@ -179,10 +179,10 @@ def test_paused_node_gets_queued_events_on_resume(world: FaultyWorld) -> None:
 def test_a_long_pause_costs_the_connection(world: FaultyWorld) -> None:
     a, b = pair(world)
     world.pause("a")
-    until(world, 1.5)
+    run_until(world, 1.5)
     assert b.got(LinkDown) and not a.got(LinkDown)
     world.resume("a")
-    until(world, 3.0)
+    run_until(world, 3.0)
     assert a.got(LinkDown) and len(a.got(LinkUp)) == 2
 
 
@@ -190,9 +190,9 @@ def test_a_long_pause_costs_the_connection(world: FaultyWorld) -> None:
 def test_peers_of_a_dead_node(world: FaultyWorld, silent: bool, notice: float) -> None:
     _, b = pair(world)
     world.kill("a", 0, silent)
-    until(world, notice - 0.001)
+    run_until(world, notice - 0.001)
     assert not b.got(LinkDown)
-    until(world, notice + 0.001)
+    run_until(world, notice + 0.001)
     assert b.got(LinkDown)
 
 
@@ -202,7 +202,7 @@ def test_restarted_node_has_fresh_state(world: FaultyWorld) -> None:
     world.kill("a", 0, silent=False)
     again = Recorder()
     world.restart("a", NodeMachine(_hello("a", (Role.VOTER,), (), 1), {Role.VOTER: again}))
-    until(world, 2.0)
+    run_until(world, 2.0)
     assert [type(event) for _, event in again.seen] == [LinkUp], "timers do not survive a restart"
     assert b.got(LinkUp)[-1].peer.instance == (1).to_bytes(8, "big")
 
@@ -218,15 +218,15 @@ def test_records_become_durable_in_order_and_a_crash_loses_the_last_ones(world: 
     persist("one")
     persist("two", "three")
     assert node.stored == [] and node.delivered == []
-    until(world, 0.1)
+    run_until(world, 0.1)
     assert [name for _, name in node.stored] == node.delivered == ["one"]
-    until(world, 0.2)
+    run_until(world, 0.2)
     assert node.delivered == ["one", "two", "three"], "two records with one sync"
     persist("four")
     persist("five", "six")
     world.kill("a", 2, silent=False)
     assert [name for _, name in node.stored] == ["one", "two", "three", "four", "five"]
-    until(world, 1.0)
+    run_until(world, 1.0)
     assert node.delivered == ["one", "two", "three"], "effects that await a write are lost in a crash"
     assert a.got(Received) == []
 
@@ -234,7 +234,7 @@ def test_records_become_durable_in_order_and_a_crash_loses_the_last_ones(world: 
 def test_clocks_run_at_their_own_rate(world: FaultyWorld) -> None:
     a = add(world, "a", clock=Clock(offset=100.0, rate=2.0))
     world.nodes["a"].perform([SetTimer((Role.VOTER, "t"), 103.0)])
-    until(world, 5.0)
+    run_until(world, 5.0)
     assert [now for now, _ in a.seen] == [103.0]
     clock = Clock(7.0, 0.5)
     assert clock.world(clock.local(3.25)) == pytest.approx(3.25)
@@ -288,7 +288,7 @@ def test_table_lookups_match_the_real_executors(seed: int) -> None:
         assert rows.run(DraftWork((item,), ())).children == expand.run(DraftWork((item,), ())).children
 
 
-def test_the_target_alone() -> None:
+def test_table_output_matches_target_only_decoding() -> None:
     terms = contract(max_tokens=25, temperature=0.8, seed=3)
     assert alone(terms, TestModel(vocabulary=512, seed=7)) == alone_elsewhere(terms)
     with pytest.raises(LocalError, match="only streams of up to"):
@@ -313,8 +313,8 @@ def test_a_chart(world: FaultyWorld) -> None:
     _, b = pair(world)
     add(world, "c")
     world.trace.clear()
-    say(world, "b", b, b"a", 3)
-    until(world, 0.25)
+    send_commit(world, "b", b, b"a", 3)
+    run_until(world, 0.25)
     world.pause("b")
     world.kill("a", 0, silent=True)
     world.note(world.nodes["c"], "restart", "")

@@ -36,10 +36,10 @@ from dsdproto.wire.messages import Verdict
 from reference_nodes.cli.main import main
 
 SEEDS = (*range(1, 101), 289, 344, 379, 486, 544, 2743)
-FOLLOWED = (*range(1, 21), 54, 72, 78, 186, 268, 317, 319)
-SPLIT = (*range(1, 23), 1227)
+FOLLOWER_SEEDS = (*range(1, 21), 54, 72, 78, 186, 268, 317, 319)
+PIPELINE_SEEDS = (*range(1, 23), 1227)
 """The first seeds, and each later one that is the first to catch a planted bug."""
-QUICK = {
+QUICK_MUTANTS = {
     "log-is-cut-at-a-view-change": 100,
     "block-is-not-stored": 20,
     "vote-overtakes-the-disk": 20,
@@ -98,7 +98,7 @@ def test_a_swarm_whose_texts_have_a_grammar() -> None:
 
 
 def test_a_swarm_whose_sessions_change_their_verifier() -> None:
-    swarm = sweep(FOLLOWED, followers=True)
+    swarm = sweep(FOLLOWER_SEEDS, followers=True)
     assert not swarm.found, swarm.found
     # Otherwise the test is vacuous.
     assert swarm.runs_with["followers"] > 5
@@ -108,8 +108,8 @@ def test_a_swarm_whose_sessions_change_their_verifier() -> None:
     assert swarm.runs_with["broken transfers"] > 0
 
 
-def test_a_swarm_whose_targets_lie_on_several_machines() -> None:
-    swarm = sweep(SPLIT, parts=True)
+def test_a_swarm_with_split_targets() -> None:
+    swarm = sweep(PIPELINE_SEEDS, parts=True)
     assert not swarm.found, explain(swarm.found[0].seed, last=60, parts=True)
     assert swarm.runs_with["targets in parts"] > 5
     assert swarm.runs_with["lost stages"] > 3
@@ -161,7 +161,7 @@ def test_a_seed_is_the_same_run_in_another_process() -> None:
         "from dsdplab.simulator.scenario import draw\n"
         "print(*(run(draw(seed)).digest() for seed in range(500, 508)))"
     )
-    said = [
+    digests = [
         subprocess.run(
             [sys.executable, "-c", code],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
@@ -171,18 +171,18 @@ def test_a_seed_is_the_same_run_in_another_process() -> None:
         ).stdout.split()
         for hash_seed in ("1", "2")
     ]
-    assert said[0] == said[1] == [run(draw(seed)).digest() for seed in range(500, 508)]
+    assert digests[0] == digests[1] == [run(draw(seed)).digest() for seed in range(500, 508)]
 
 
 # ---------------------------------------------------------------- bugs are found
 
 
 @pytest.mark.usual("readers-get-what-is-not-committed", "another-profile-is-good-enough")
-@pytest.mark.parametrize("name", QUICK)
+@pytest.mark.parametrize("name", QUICK_MUTANTS)
 def test_a_planted_bug_is_caught(name: str) -> None:
     with planted(name):
-        caught = any(run(scenario_of(seed, mutant=name)).violation for seed in range(1, QUICK[name] + 1))
-    assert caught, f"{name}: not caught in {QUICK[name]} seeds"
+        caught = any(run(scenario_of(seed, mutant=name)).violation for seed in range(1, QUICK_MUTANTS[name] + 1))
+    assert caught, f"{name}: not caught in {QUICK_MUTANTS[name]} seeds"
 
 
 @pytest.mark.campaign

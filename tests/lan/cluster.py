@@ -33,7 +33,7 @@ SLOW = 1.5
 
 
 @functools.cache
-def plain(seed: int, tokens: int, temperature: float) -> tuple[int, ...]:
+def expected_tokens(seed: int, tokens: int, temperature: float) -> tuple[int, ...]:
     """Return the target-only output."""
     return target_only(contract_of(contract(seed, tokens, temperature)))
 
@@ -76,7 +76,7 @@ class Stream:
         self.events: list[dict[str, Any]] = []
         """events other than tokens"""
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Process new events. Raise AssertionError for a gap, a duplicate, a wrong token or a failed session."""
         lines = self._cluster.reader.lines
         new, self._since = lines[self._since :], len(lines)
@@ -107,7 +107,7 @@ class Stream:
 
     def more(self, tokens: int) -> None:
         """Wait for this many more tokens, or the end of the stream."""
-        self.look()
+        self.poll()
         self.until(min(len(self.tokens) + tokens, len(self.expected)))
 
     def until_event(self, event: str) -> None:
@@ -121,20 +121,20 @@ class Stream:
 
     @property
     def over(self) -> bool:
-        self.look()
+        self.poll()
         return self.count("Completed") > 0
 
     def _until(self, condition: Any, what: str) -> None:
         def look() -> Any:
-            self.look()
+            self.poll()
             return condition()
 
         try:
             self._cluster.watch.until(look, what)
         except AssertionError as error:
-            said = [(line["event"], line.get("view"), line.get("reason")) for line in self.events]
-            here = f"{len(self.tokens)} tokens came, and {said}"
-            raise AssertionError(f"{error}; {here}\n{self._cluster.tails()}") from None
+            events = [(line["event"], line.get("view"), line.get("reason")) for line in self.events]
+            progress = f"{len(self.tokens)} tokens came, and {events}"
+            raise AssertionError(f"{error}; {progress}\n{self._cluster.tails()}") from None
 
 
 @dataclass
@@ -264,9 +264,9 @@ class Cluster:
     def open(self, leader: str, *, tokens: int, temperature: float = 0.8) -> Stream:
         """Open a session with this leader."""
         number = next(self._names)
-        asked = contract(number, tokens, temperature)
-        stream = Stream(self, f"s{number}", plain(number, tokens, temperature))
-        self.reader.tell(do="open", name=stream.name, contract=asked, leader=self.ids[leader])
+        terms = contract(number, tokens, temperature)
+        stream = Stream(self, f"s{number}", expected_tokens(number, tokens, temperature))
+        self.reader.tell(do="open", name=stream.name, contract=terms, leader=self.ids[leader])
         return stream
 
     def status(self) -> dict[str, Any]:

@@ -41,13 +41,13 @@ def enter(namespace: str) -> None:
     check(libc.mount(b"sysfs", b"/sys", b"sysfs", 0, None))
 
 
-def begin(namespace: str, words: Sequence[str], environment: Mapping[str, str], typed: str, out: str) -> None:
+def run_child(namespace: str, words: Sequence[str], environment: Mapping[str, str], typed: str, out: str) -> None:
     """Run ``dsdp`` in the forked process."""
     os.setsid()
     signal.signal(signal.SIGINT, signal.default_int_handler)  # tests that run in the background ignore Ctrl-C
-    told = os.open(out, os.O_WRONLY)
-    os.dup2(told, 1)
-    os.dup2(told, 2)
+    output = os.open(out, os.O_WRONLY)
+    os.dup2(output, 1)
+    os.dup2(output, 2)
     Path(f"{out}.in").write_text(typed)
     os.dup2(os.open(f"{out}.in", os.O_RDONLY), 0)
     sys.stdin, sys.stdout, sys.stderr = (os.fdopen(number, mode, 1) for number, mode in enumerate("rww"))
@@ -73,7 +73,7 @@ class Forked(Terminal):
         self.watch = Watch()
         os.mkfifo(out)
         self._child = context.Process(
-            target=begin, args=(namespace, tuple(words), dict(environment), typed, str(out)), daemon=True
+            target=run_child, args=(namespace, tuple(words), dict(environment), typed, str(out)), daemon=True
         )
         self._child.start()
         self._out = out
@@ -86,8 +86,8 @@ class Forked(Terminal):
         return self._child.pid
 
     def _read(self) -> None:
-        with self._out.open(encoding="utf-8") as told:
-            self._take(told)
+        with self._out.open(encoding="utf-8") as output:
+            self._take(output)
 
     def _wait(self) -> int:
         self._child.join(HANG)

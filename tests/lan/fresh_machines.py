@@ -31,23 +31,23 @@ class FreshMachines(Machines):
         Without cgroups, the limit is reported to the processes but not enforced.
         """
         super().__init__(lan, folder, stack)
-        self._small = {
-            machine: (size, stack.enter_context(limited(f"{lan.name}-{machine}", size)))
+        self._memory_limits = {
+            machine: (size, stack.enter_context(memory_cgroup(f"{lan.name}-{machine}", size)))
             for machine, size in (memory or {}).items()
         }
 
     def command(self, machine: str) -> list[str]:
         command = super().command(machine)
-        if machine not in self._small:
+        if machine not in self._memory_limits:
             return command
-        size, group = self._small[machine]
+        size, group = self._memory_limits[machine]
         if group is not None:  # the cgroup is visible only in the host's mount namespace
             enter = ["nsenter", f"--net=/run/netns/{self.lan.namespace(machine)}"]
             return ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(group / "cgroup.procs"), *enter]
-        told = self.folder / f"meminfo-{machine}"
+        meminfo = self.folder / f"meminfo-{machine}"
         lines = [f"Mem{name}: {size >> 10} kB\n" for name in ("Total", "Free", "Available")]
-        told.write_text("".join(lines) + "SwapTotal: 0 kB\nSwapFree: 0 kB\n")
-        return [*command, "sh", "-c", 'mount --bind "$0" /proc/meminfo && exec "$@"', str(told)]
+        meminfo.write_text("".join(lines) + "SwapTotal: 0 kB\nSwapFree: 0 kB\n")
+        return [*command, "sh", "-c", 'mount --bind "$0" /proc/meminfo && exec "$@"', str(meminfo)]
 
     def serve_hub(self, folder: Path, stack: contextlib.ExitStack) -> None:
         for machine in self.lan.machines:
@@ -84,9 +84,9 @@ class FreshMachines(Machines):
 
 
 @contextlib.contextmanager
-def limited(name: str, size: int) -> Iterator[Path | None]:
+def memory_cgroup(name: str, size: int) -> Iterator[Path | None]:
     """Yield a cgroup limited to ``size`` bytes, or None if cgroups cannot be created."""
-    group = next(filter(None, (_group(around / name, size) for around in folders("memory"))), None)
+    group = next(filter(None, (_group(parent / name, size) for parent in folders("memory"))), None)
     try:
         yield group
     finally:

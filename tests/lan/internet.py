@@ -27,7 +27,7 @@ NAT = """table ip router {
     chain passing { type filter hook forward priority 0; iifname eth0 ct state new ct status ! dnat drop; }
 }"""
 
-SMALL = """
+NO_TARGET_STARTUP = """
 from dsdpmodels import base, loading
 
 def load_target(*_, **__):
@@ -61,7 +61,7 @@ class Internet(Machines):
 
     def shrink(self) -> None:
         """Prevent the laptop from loading any target."""
-        (self.folder / "sitecustomize.py").write_text(SMALL)
+        (self.folder / "sitecustomize.py").write_text(NO_TARGET_STARTUP)
         self.environment["laptop"]["PYTHONPATH"] = f"{self.folder}:{ROOT}"
 
     def build(self) -> None:

@@ -39,7 +39,7 @@ HOST = "host"
 """The machine that runs the name server and the test. Every other machine is one pod's network."""
 DOMAIN = f"{KUSTOMIZATION['namespace']}.svc.cluster.local"
 IMAGE = of_container()
-LOOK_EVERY = 0.2
+POLL_INTERVAL_S = 0.2
 
 
 @contextlib.contextmanager
@@ -56,10 +56,10 @@ def inside(namespace: str) -> Iterator[None]:
 
 def until(condition: Callable[[], Any], what: str) -> None:
     """Poll a condition, because probes have no change notifications."""
-    for _ in range(round(HANG / LOOK_EVERY)):
+    for _ in range(round(HANG / POLL_INTERVAL_S)):
         if condition():
             return
-        threading.Event().wait(LOOK_EVERY)
+        threading.Event().wait(POLL_INTERVAL_S)
     raise AssertionError(f"not within {HANG:g} s: {what}")
 
 
@@ -84,13 +84,13 @@ class Pod:
     def passes(self, probe: str, seconds: float = HANG) -> bool:
         """Run a probe. One that the container does not define passes."""
         assert not self.terminal.over, f"{self.name} has ended:\n{''.join(self.terminal.lines)}"
-        if (asked := self.container.get(probe)) is None:
+        if (definition := self.container.get(probe)) is None:
             return True
         try:
-            if get := asked.get("httpGet"):
+            if get := definition.get("httpGet"):
                 url = f"http://{self.ip}:{port_of(self.container, get['port'])}{get['path']}"
                 return httpx.get(url, timeout=seconds, trust_env=False, verify=False).status_code < 400
-            socket.create_connection((self.ip, port_of(self.container, asked["tcpSocket"]["port"])), seconds).close()
+            socket.create_connection((self.ip, port_of(self.container, definition["tcpSocket"]["port"])), seconds).close()
         except (OSError, httpx.TransportError):
             return False
         return True
@@ -123,8 +123,8 @@ class Kubelet:
     def run(self, machine: str, *command: str) -> Terminal:
         """Run a program on a machine, with this name server and its own host name."""
         setup = 'mount --bind "$0" /etc/resolv.conf && hostname "$1" && shift && exec "$@"'
-        apart = ("unshare", "--mount", "--uts", "sh", "-c", setup, str(self._resolver), machine)
-        return self._machines.begun(Terminal([*self._machines.command(machine), *apart, *command], {}, machine))
+        unshare = ("unshare", "--mount", "--uts", "sh", "-c", setup, str(self._resolver), machine)
+        return self._machines.begun(Terminal([*self._machines.command(machine), *unshare, *command], {}, machine))
 
     def create(self, workload: str, name: str) -> Pod:
         """Start a pod at a new address. A StatefulSet pod reuses the volume for its name."""
@@ -132,11 +132,11 @@ class Kubelet:
         machine = next(self._free)
         (volume,) = (mount["name"] for mount in container["volumeMounts"] if mount["mountPath"] == IMAGE.place)
         claims = {claim["metadata"]["name"] for claim in WORKLOADS[workload].get("volumeClaimTemplates", ())}
-        kept = self._machines.folder / f"{volume}-{name if volume in claims else machine}"
-        _give_to_group(kept, spec["securityContext"])
+        volume_dir = self._machines.folder / f"{volume}-{name if volume in claims else machine}"
+        _give_to_group(volume_dir, spec["securityContext"])
         (root := self._machines.folder / f"root-{machine}").mkdir()
         variables = self._variables(container, name)
-        sandbox = Sandbox(root, kept, IMAGE.place, spec["securityContext"]["runAsUser"], variables)
+        sandbox = Sandbox(root, volume_dir, IMAGE.place, spec["securityContext"]["runAsUser"], variables)
         words = expanded([*container.get("command", ["dsdp"]), *container["args"]], variables)
         terminal = self.run(machine, *sandbox.command(), *words)
         self.pods[name] = Pod(workload, name, self._machines.lan.ip(machine), sandbox, terminal)
@@ -171,10 +171,10 @@ class Kubelet:
         self.publish()
         hook = pod.container["lifecycle"]["preStop"]["exec"]["command"]
         self._machines.begun(Terminal([*pod.entering(), *hook], {}, "preStop"))
-        said = pod.terminal.ends()
+        output = pod.terminal.ends()
         del self.pods[pod.name]
         self.publish()
-        return said
+        return output
 
     def endpoints(self, service: str) -> list[Pod]:
         spec = SERVICES[service]

@@ -64,7 +64,7 @@ class LoopbackLan(Lan):
     def __init__(self, machines: Sequence[str], delay: Delay | None) -> None:
         super().__init__(machines)
         rng = random.Random(1)
-        self._roads = {
+        self._routes = {
             (one, other): _Route(delay or Delay(0.0), rng) for one in machines for other in machines if one != other
         }
         self._listeners: dict[tuple[str, str], socket.socket] = {}
@@ -72,7 +72,7 @@ class LoopbackLan(Lan):
         self._servers: dict[str, int] = {}
         self._cuts: set[tuple[str, str]] = set()
         self._unplugged: set[str] = set()
-        for pair in self._roads:
+        for pair in self._routes:
             listener = self._listeners[pair] = socket.create_server((HOST, 0))
             self._ports[pair] = listener.getsockname()[1]
         self._token: trio.lowlevel.TrioToken
@@ -108,11 +108,11 @@ class LoopbackLan(Lan):
         self._apply()
 
     def lose(self, share: float) -> None:
-        for road in self._roads.values():
-            road.loss, road.lost = share, 0
+        for route in self._routes.values():
+            route.loss, route.lost = share, 0
 
     def lost(self) -> int:
-        return sum(road.lost for road in self._roads.values())
+        return sum(route.lost for route in self._routes.values())
 
     def heal(self) -> None:
         self._cuts.clear()
@@ -122,8 +122,8 @@ class LoopbackLan(Lan):
 
     def _apply(self) -> None:
         def change() -> None:
-            for pair, road in self._roads.items():
-                road.set_open(pair not in self._cuts and not self._unplugged & set(pair))
+            for pair, route in self._routes.items():
+                route.set_open(pair not in self._cuts and not self._unplugged & set(pair))
 
         self._in_loop(change)
 
@@ -157,27 +157,27 @@ class LoopbackLan(Lan):
                 nursery.start_soon(self._connection, await listener.accept(), *pair)
 
     async def _connection(self, near: trio.SocketStream, source: str, target: str) -> None:
-        there, back = self._roads[source, target], self._roads[target, source]
+        outbound, inbound = self._routes[source, target], self._routes[target, source]
         async with near:
             # The kernel has already accepted, but a real handshake would stall on a cut link.
-            await _passable(there, back)
+            await _wait_open(outbound, inbound)
             try:
                 far = await trio.open_tcp_stream(HOST, self._servers.get(target, 0))
             except OSError:
                 near.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")  # send RST, not FIN
                 return
             async with far, trio.open_nursery() as nursery:
-                nursery.start_soon(_carry, near, far, there, nursery.cancel_scope)
-                nursery.start_soon(_carry, far, near, back, nursery.cancel_scope)
+                nursery.start_soon(_relay, near, far, outbound, nursery.cancel_scope)
+                nursery.start_soon(_relay, far, near, inbound, nursery.cancel_scope)
 
 
-async def _passable(*roads: _Route) -> None:
-    while not all(road.open.is_set() for road in roads):
-        for road in roads:
-            await road.open.wait()
+async def _wait_open(*routes: _Route) -> None:
+    while not all(route.open.is_set() for route in routes):
+        for route in routes:
+            await route.open.wait()
 
 
-async def _carry(source: trio.SocketStream, sink: trio.SocketStream, road: _Route, both: trio.CancelScope) -> None:
+async def _relay(source: trio.SocketStream, sink: trio.SocketStream, route: _Route, both: trio.CancelScope) -> None:
     """Relay one direction until EOF. A broken connection also cancels the other direction."""
     send, receive = trio.open_memory_channel[tuple[float, bytes | None]](BUFFER)
 
@@ -190,14 +190,14 @@ async def _carry(source: trio.SocketStream, sink: trio.SocketStream, road: _Rout
             except trio.BrokenResourceError:
                 data = None
             size = len(data or b"")
-            last = max(last, trio.current_time() + road.seconds(size)) + road.busy(size)
+            last = max(last, trio.current_time() + route.seconds(size)) + route.busy(size)
             await send.send((last, data))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(read)
         async for due, data in receive:
             await trio.sleep_until(due)
-            await _passable(road)
+            await _wait_open(route)
             try:
                 if data:
                     await sink.send_all(data)

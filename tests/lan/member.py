@@ -35,7 +35,7 @@ from reference_nodes.runtime.executors import Executor, VerifyExecutor
 from tests.lan.probe import commands, say
 
 
-class Slow:
+class SlowExecutor:
     """An executor that simulates a real model's latency without using the CPU."""
 
     inline = False
@@ -43,20 +43,20 @@ class Slow:
     def __init__(self, executor: Executor, forward: float) -> None:
         self._executor = executor
         self._forward = forward
-        self._hurry = threading.Event()
+        self._interrupt = threading.Event()
 
     def run(self, work: VerifyWork) -> VerifyDone:
         if work.score:
-            self._hurry.wait(self._forward)
+            self._interrupt.wait(self._forward)
         return self._executor.run(work)
 
-    def take(self, forward: float) -> None:
+    def set_latency(self, forward: float) -> None:
         """Set the seconds per forward pass. A running pass finishes immediately."""
-        hurry, self._hurry, self._forward = self._hurry, threading.Event(), forward
+        hurry, self._interrupt, self._forward = self._interrupt, threading.Event(), forward
         hurry.set()
 
 
-class Reader(Slow):
+class SlowPrefillExecutor(SlowExecutor):
     """An executor that also simulates prefill latency, and reports the time taken."""
 
     def __init__(self, executor: Executor, forward: float, reads: float) -> None:
@@ -67,7 +67,7 @@ class Reader(Slow):
         item, took = work.prefill, self._forward if work.score else 0.0
         if item is not None and not item.blocks:
             pause = self._reads * item.budget / PREFILL_CHUNK
-            self._hurry.wait(pause)
+            self._interrupt.wait(pause)
             took += pause
         done = super().run(work)
         return replace(done, seconds=done.seconds + took)
@@ -91,15 +91,15 @@ async def serve(options: dict[str, Any]) -> None:
             executor = executors[Role.VERIFIER]
             if options.get("errs"):
                 executor = VerifyExecutor(ErringTarget(TestModel.parse(options["config"]["target"])))
-            forward, reads = options["forward"], options.get("reads")
-            slow = Slow(executor, forward) if reads is None else Reader(executor, forward, reads)
+            forward, prefill_s = options["forward"], options.get("reads")
+            slow = SlowExecutor(executor, forward) if prefill_s is None else SlowPrefillExecutor(executor, forward, prefill_s)
             executors[Role.VERIFIER] = slow
         say("ready", port=node.port, node=node_id_text(node.node_id))
         nursery.start_soon(report_links, node)
         async for command in commands():
             match command:
                 case {"do": "forward", "seconds": seconds} if slow is not None:
-                    slow.take(seconds)
+                    slow.set_latency(seconds)
                 case {"do": "drain"}:
                     await leave(node)
                     say("drained")

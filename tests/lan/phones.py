@@ -19,13 +19,13 @@ from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import Terminal
 from tests.support.guest_page import BrowserUser
 
-START = """#!/bin/bash
+CHROMIUM_WRAPPER = """#!/bin/bash
 for word; do [[ $word = --user-data-dir=* ]] && profile=${{word#*=}}/Default; done
 mkdir "$profile" && echo {preferences} > "$profile/Preferences"
 exec {command} "$@"
 """
 """A Chromium wrapper script that writes user preferences into the driver's profile."""
-LOADED = 600.0
+LOAD_TIMEOUT_S = 600.0
 """Timeout in seconds for downloading and loading a model."""
 
 
@@ -38,8 +38,8 @@ class Home(FreshMachines):
     def up(self, options: str = "") -> None:
         """Start the node, and have its owner open the page that it prints."""
         self.node = self.type("server", f"dsdp up {options}")
-        self.owner.open(self.node.shows(r"http://\S+/#key=\S+", LOADED))
-        self.owner.sees("runs the model", LOADED)
+        self.owner.open(self.node.shows(r"http://\S+/#key=\S+", LOAD_TIMEOUT_S))
+        self.owner.sees("runs the model", LOAD_TIMEOUT_S)
 
     def code(self) -> str:
         """Create a QR code, and read it from the owner's screen."""
@@ -59,7 +59,7 @@ class Home(FreshMachines):
         """Start Chromium on a machine, with a fresh profile."""
         command = shlex.join([*self.command(machine), str(found()), "--no-proxy-server", *flags])
         script = Path(tempfile.mkdtemp(dir=self.folder)) / "start"
-        script.write_text(START.format(command=command, preferences=shlex.quote(json.dumps(preferences or {}))))
+        script.write_text(CHROMIUM_WRAPPER.format(command=command, preferences=shlex.quote(json.dumps(preferences or {}))))
         script.chmod(0o700)
         with Browser(str(script)) as browser:
             yield BrowserUser(browser)

@@ -30,7 +30,7 @@ async def commands() -> AsyncIterator[dict[str, Any]]:
                 yield json.loads(line)
 
 
-async def hear(stream: trio.abc.Stream) -> None:
+async def receive_lines(stream: trio.abc.Stream) -> None:
     rest = b""
     try:
         async for data in stream:
@@ -42,10 +42,10 @@ async def hear(stream: trio.abc.Stream) -> None:
         return
 
 
-async def deliver(words: trio.MemoryReceiveChannel[str], address: str) -> None:
+async def deliver(outbox: trio.MemoryReceiveChannel[str], address: str) -> None:
     """Send lines to one peer in order. Wait for a stalled connection, and retry a refused one."""
     stream = None
-    async for text in words:
+    async for text in outbox:
         while stream is None:
             try:
                 host, _, port = address.rpartition(":")
@@ -58,12 +58,12 @@ async def deliver(words: trio.MemoryReceiveChannel[str], address: str) -> None:
 async def main(options: dict[str, Any]) -> None:
     async with trio.open_nursery() as nursery:
         (listener,) = await trio.open_tcp_listeners(options["port"], host=options["host"])
-        nursery.start_soon(trio.serve_listeners, hear, [listener])
+        nursery.start_soon(trio.serve_listeners, receive_lines, [listener])
         say("ready", port=listener.socket.getsockname()[1])
         peers = {}
         for name, address in options["peers"].items():
-            peers[name], words = trio.open_memory_channel[str](100)
-            nursery.start_soon(deliver, words, address)
+            peers[name], outbox = trio.open_memory_channel[str](100)
+            nursery.start_soon(deliver, outbox, address)
         async for command in commands():
             await peers[command["to"]].send(command["text"])
         nursery.cancel_scope.cancel()

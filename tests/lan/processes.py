@@ -66,7 +66,7 @@ class Process:
     def pid(self) -> int:
         return self._process.pid
 
-    def said(self, event: str, since: int = 0) -> dict[str, Any] | None:
+    def find_event(self, event: str, since: int = 0) -> dict[str, Any] | None:
         """Return the first line with this event, starting at index ``since``."""
         return next((line for line in self.lines[since:] if line["event"] == event), None)
 
@@ -74,7 +74,7 @@ class Process:
         """Wait for such a line. Raises :class:`Died` when the process ends before."""
 
         def look() -> dict[str, Any] | None:
-            found = self.said(event, since)
+            found = self.find_event(event, since)
             if found is None and self.ended:
                 raise Died(f"{self.machine} ended without {event!r}:\n{self.tail()}")
             return found

@@ -20,18 +20,18 @@ def needs(*programs: str) -> pytest.MarkDecorator:
 
 def certificate(folder: Path, name: str) -> tuple[Path, Path]:
     """Create a self-signed certificate and its key."""
-    made, key = folder / "tls.pem", folder / "tls.key"
+    cert, key = folder / "tls.pem", folder / "tls.key"
     subject = ("-subj", "/CN=test", "-addext", f"subjectAltName={name}")
-    run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", *subject, "-out", str(made), "-keyout", str(key))
-    return made, key
+    run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", *subject, "-out", str(cert), "-keyout", str(key))
+    return cert, key
 
 
 def nginx_of_the_guide(folder: Path) -> tuple[str, Path]:
     """The command that runs nginx as docs/networking.md sets it up for llm.example.com, and its certificate."""
     guide = section("networking.md", "HTTPS only")
     (server,) = (block for language, block in BLOCK.findall(guide) if language == "nginx")
-    made, key = certificate(folder, "DNS:llm.example.com")
-    server = re.sub(r"\S+/privkey.pem", str(key), re.sub(r"\S+/fullchain.pem", str(made), server))
-    around = f"daemon off; master_process off; pid {folder}/nginx.pid; events {{}} http {{ access_log off; {server} }}"
-    (folder / "nginx.conf").write_text(around)
-    return f"exec nginx -e stderr -c {folder}/nginx.conf", made
+    cert, key = certificate(folder, "DNS:llm.example.com")
+    server = re.sub(r"\S+/privkey.pem", str(key), re.sub(r"\S+/fullchain.pem", str(cert), server))
+    config = f"daemon off; master_process off; pid {folder}/nginx.pid; events {{}} http {{ access_log off; {server} }}"
+    (folder / "nginx.conf").write_text(config)
+    return f"exec nginx -e stderr -c {folder}/nginx.conf", cert

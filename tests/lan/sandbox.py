@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-SEEN = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc", sys.base_prefix, sys.prefix, str(ROOT))
+READ_ONLY_PATHS = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc", sys.base_prefix, sys.prefix, str(ROOT))
 """Host paths that are mounted read-only at the same location."""
 BUILD = r"""
 set -e
@@ -59,6 +59,6 @@ class Sandbox:
         """Return the command prefix. It needs root, or a user namespace with its own mounts."""
         variables = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1", **self.environment}
         clean = ("env", "-i", *(f"{name}={value}" for name, value in variables.items()))
-        seen = dict.fromkeys(SEEN)
-        apart = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-c", BUILD, "sh")
-        return (*apart, str(self.root), str(self.kept), self.place, str(self.user), *seen, "--", *clean)
+        paths = dict.fromkeys(READ_ONLY_PATHS)
+        unshare = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-c", BUILD, "sh")
+        return (*unshare, str(self.root), str(self.kept), self.place, str(self.user), *paths, "--", *clean)

@@ -55,8 +55,8 @@ class Terminal:
         assert self._process.stdout is not None
         self._take(self._process.stdout)
 
-    def _take(self, told: Iterable[str]) -> None:
-        for text in told:
+    def _take(self, output: Iterable[str]) -> None:
+        for text in output:
             with self.watch.changed:
                 self.lines.append(text)
                 self.watch.changed.notify_all()
@@ -77,21 +77,21 @@ class Terminal:
         except AssertionError as error:
             raise AssertionError(f"{error}; `{self.line}` said:\n{''.join(self.lines)}") from None
 
-    def ends(self, right: int = 0) -> str:
-        """Wait for exit, assert that the exit code is ``right``, and return all output."""
+    def ends(self, expected: int = 0) -> str:
+        """Wait for exit, assert that the exit code is ``expected``, and return all output."""
         code = self._wait()
         self._reader.join(HANG)
         text = "".join(self.lines)
-        assert code == right, f"`{self.line}` ended with {code}:\n{text}"
+        assert code == expected, f"`{self.line}` ended with {code}:\n{text}"
         return text
 
     def _wait(self) -> int:
         return self._process.wait(HANG)
 
-    def interrupt(self, right: int = 0) -> str:
+    def interrupt(self, expected: int = 0) -> str:
         """Ctrl-C."""
         os.killpg(self.pid, signal.SIGINT)
-        return self.ends(right)
+        return self.ends(expected)
 
     def close(self) -> None:
         with contextlib.suppress(ProcessLookupError):

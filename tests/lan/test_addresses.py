@@ -44,8 +44,8 @@ class Pair:
 
     def links(self, machine: str) -> int:
         """Nodes that a machine is linked to now."""
-        said = [line for line in self.processes[machine].lines if line["event"] == "links"]
-        return len(said[-1]["nodes"]) if said else 0
+        reports = [line for line in self.processes[machine].lines if line["event"] == "links"]
+        return len(reports[-1]["nodes"]) if reports else 0
 
     def until_linked(self, count: int = 1) -> None:
         log = self.processes["a"]

@@ -30,7 +30,7 @@ MODEL = f"{TARGET}@40,2,2.5 --draft-model {drafter(3, 0.3)}"
 """Slow enough for drafts to arrive over a 40 ms link. The rented machine's drafter is worse than the laptop's, because
 either of two equal drafters could be paused.
 """
-CUT = 60.0
+OUTAGE_S = 60.0
 TOKEN = r"dsdp (?:up|join) (dsdp-join-\S+)\n"
 
 
@@ -50,8 +50,8 @@ class Section:
         return [block for its, block in self.blocks if its == language]
 
 
-PORT, NGINX, VPN, LESS = map(Section, ("One forwarded port", "HTTPS only", "VPN", "Restrict the laptop"))
-Way = Callable[[Internet], tuple[Section, Terminal]]
+PORT, NGINX, VPN, RESTRICTED = map(Section, ("One forwarded port", "HTTPS only", "VPN", "Restrict the laptop"))
+Setup = Callable[[Internet], tuple[Section, Terminal]]
 """A connection method: sets up the rented machine, and returns the laptop's guide section and the remote `dsdp up`."""
 
 
@@ -62,9 +62,9 @@ def forwarded_port(internet: Internet) -> tuple[Section, Terminal]:
 
 def nginx(internet: Internet) -> tuple[Section, Terminal]:
     internet.forward("tcp", 443)
-    line, made = nginx_of_the_guide(internet.folder)
+    line, cert = nginx_of_the_guide(internet.folder)
     internet.shell("cloud", line, {})
-    internet.environment["laptop"]["SSL_CERT_FILE"] = str(made)
+    internet.environment["laptop"]["SSL_CERT_FILE"] = str(cert)
     return NGINX, internet.type("cloud", NGINX.line("cloud", "dsdp up"))
 
 
@@ -110,10 +110,10 @@ def ask(internet: Internet, question: str) -> tuple[str, dict[str, int]]:
     return answer["text"], {each["node"]: each["committed"] for each in answer["drafters"]}
 
 
-def follow(way: Way, folder: Path) -> None:
+def check_setup(setup: Setup, folder: Path) -> None:
     with open_internet(folder) as internet:
         internet.shrink()
-        section, cloud = way(internet)
+        section, cloud = setup(internet)
         laptop, node = join(internet, section, cloud.shows(TOKEN), cloud)
         assert cloud.shows(r"joined +\S+ from (?:ws://)?([\d.]+)") == ("10.8.0.2" if section is VPN else "203.0.113.77")
         assert "WARNING" not in "".join(cloud.lines + laptop.lines)
@@ -122,37 +122,37 @@ def follow(way: Way, folder: Path) -> None:
         assert drafted.get(node)
         assert ask(internet, f"{question} --drafters 0") == (text, {})
 
-        assert across_a_cut(internet, question, text) == text
+        assert ask_across_outage(internet, question, text) == text
         cloud.shows(rf"(?s)(linked +\S+ \({node}\).*){{2}}")
         assert ask(internet, f"{question} --temperature 1")[1].get(node)
         assert "Traceback" not in "".join(cloud.lines + laptop.lines)
 
 
-def across_a_cut(internet: Internet, question: str, text: str) -> str:
+def ask_across_outage(internet: Internet, question: str, text: str) -> str:
     notes = internet.folder / "notes"
-    apart = ["sh", "-c", 'exec "$@" 2> "$0"', str(notes)]
-    command = [*internet.command("laptop"), *apart, *DSDP, *shlex.split(question)[1:]]
-    asked = internet.begun(Streaming(command, internet.environment["laptop"], question))
-    asked.shows(r"(\d+ ){10}")
+    redirect = ["sh", "-c", 'exec "$@" 2> "$0"', str(notes)]
+    command = [*internet.command("laptop"), *redirect, *DSDP, *shlex.split(question)[1:]]
+    request = internet.begun(Streaming(command, internet.environment["laptop"], question))
+    request.shows(r"(\d+ ){10}")
     internet.lan.part("home", "provider")
-    time.sleep(CUT)
-    assert not asked.over and len("".join(asked.lines)) < len(text), f"ended early: {notes.read_text()}"
+    time.sleep(OUTAGE_S)
+    assert not request.over and len("".join(request.lines)) < len(text), f"ended early: {notes.read_text()}"
     internet.lan.heal()
     try:
-        whole: str = asked.ends().strip()
+        whole: str = request.ends().strip()
     finally:
-        print(said := notes.read_text())
-    assert re.search("(?s)interrupted after .*the response resumed .*stalled .*, while the connection was down", said)
+        print(stderr := notes.read_text())
+    assert re.search("(?s)interrupted after .*the response resumed .*stalled .*, while the connection was down", stderr)
     return whole
 
 
 @needs("nginx", "openssl", "tinyproxy", "wg", "wg-quick", "wireguard-go")
 def test_response_survives_a_dropped_link(tmp_path: Path) -> None:
     """The connection methods run concurrently, because they mostly wait."""
-    ways = (forwarded_port, nginx, proxy, wireguard)
-    with ThreadPoolExecutor(len(ways)) as pool:
-        taken = {way.__name__: pool.submit(follow, way, tmp_path / way.__name__) for way in ways}
-    failed = {name: error for name, each in taken.items() if (error := each.exception())}
+    setups = (forwarded_port, nginx, proxy, wireguard)
+    with ThreadPoolExecutor(len(setups)) as pool:
+        futures = {setup.__name__: pool.submit(check_setup, setup, tmp_path / setup.__name__) for setup in setups}
+    failed = {name: error for name, each in futures.items() if (error := each.exception())}
     assert not failed, "\n".join(f"{name}: {''.join(format_exception(error))}" for name, error in failed.items())
 
 
@@ -161,8 +161,8 @@ def test_restricted_token_joins_as_a_drafter(tmp_path: Path) -> None:
     with open_internet(tmp_path) as internet:
         _, cloud = forwarded_port(internet)
         cloud.shows(TOKEN)
-        offered = internet.type("cloud", LESS.line("cloud", "dsdp token"))
-        laptop, node = join(internet, LESS, offered.shows(TOKEN), cloud)
+        offered = internet.type("cloud", RESTRICTED.line("cloud", "dsdp token"))
+        laptop, node = join(internet, RESTRICTED, offered.shows(TOKEN), cloud)
         offered.ends()
         assert laptop.shows(r"this machine +(.*?):") == "drafter"
-        assert ask(internet, LESS.line("laptop", "dsdp run"))[1].get(node)
+        assert ask(internet, RESTRICTED.line("laptop", "dsdp run"))[1].get(node)

@@ -44,7 +44,7 @@ def of_container() -> Deployment:
     )
 
 
-def of_service() -> Deployment:
+def service_deployment() -> Deployment:
     unit = (ROOT / "deploy" / "dsdp.service").read_text("utf-8")
     found = dict(line.split("=", 1) for line in unit.splitlines() if "=" in line and not line.startswith("#"))
     assert found["ProtectSystem"] == "strict" and found["DynamicUser"] == "yes"
@@ -66,21 +66,21 @@ def end(terminal: Terminal, number: signal.Signals) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", [of_container(), of_service()], ids=["container", "service"])
-def test_service_runs_and_restarts(machines: Machines, way: Deployment) -> None:
+@pytest.mark.parametrize("deployment", [of_container(), service_deployment()], ids=["container", "service"])
+def test_service_runs_and_restarts(machines: Machines, deployment: Deployment) -> None:
     """The test model takes the place of one that would be fetched."""
     (root := machines.folder / "root").mkdir()
-    (kept := machines.folder / "kept").mkdir()
-    sandbox = Sandbox(root, kept, way.place, 61_234, way.environment)
-    shut_in = [*machines.command("one"), *sandbox.command()]
-    first = machines.start(shut_in, shlex.join(["dsdp", *way.words, "--model", TARGET]))
+    (volume := machines.folder / "kept").mkdir()
+    sandbox = Sandbox(root, volume, deployment.place, 61_234, deployment.environment)
+    prefix = [*machines.command("one"), *sandbox.command()]
+    first = machines.start(prefix, shlex.join(["dsdp", *deployment.words, "--model", TARGET]))
     first.shows(r"API +http")
     shown = "".join(first.lines)
     assert "dsdp-join-" not in shown and "key=" not in shown, "secrets must not reach the journal"
-    answer = machines.start(shut_in, f"dsdp run 'Say hi' -m {TARGET} -n 10").ends()
+    answer = machines.start(prefix, f"dsdp run 'Say hi' -m {TARGET} -n 10").ends()
     assert "10, ended by length" in answer
-    end(first, way.stop)
-    assert {path.stat().st_uid for path in kept.rglob("*")} == {61_234}
-    again = machines.start(shut_in, shlex.join(["dsdp", *way.words]))
+    end(first, deployment.stop)
+    assert {path.stat().st_uid for path in volume.rglob("*")} == {61_234}
+    again = machines.start(prefix, shlex.join(["dsdp", *deployment.words]))
     assert again.shows(r"reason .*") == re.search(r"reason .*", shown)[0]  # type: ignore[index]
-    end(again, way.stop)
+    end(again, deployment.stop)

@@ -30,8 +30,8 @@ LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 RELATIVES = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
 PIECES = [f" word{number}" for number in range(9)]
 TOKENS = 60
-SAID = " ".join(f"word{number % 9}" for number in range(TOKENS))
-LOADED = 1200.0
+EXPECTED_TEXT = " ".join(f"word{number % 9}" for number in range(TOKENS))
+LOAD_TIMEOUT_S = 1200.0
 """Timeout in seconds for downloading and loading several gigabytes."""
 CONNECT = f"""
 import dsdp
@@ -42,17 +42,17 @@ with dsdp.connect() as cluster:
 """
 
 
-class Guests(FreshMachines):
-    little: str | None = None
+class HubMachines(FreshMachines):
+    low_memory: str | None = None
     """a machine whose memory is full"""
 
     def command(self, machine: str) -> list[str]:
         command = super().command(machine)
-        if machine != self.little:
+        if machine != self.low_memory:
             return command
-        told = self.folder / "meminfo"
-        told.write_text("MemTotal: 1000 kB\nMemFree: 10 kB\nMemAvailable: 10 kB\nSwapTotal: 0 kB\nSwapFree: 0 kB\n")
-        return [*command, "sh", "-c", 'mount --bind "$0" /proc/meminfo && exec "$@"', str(told)]
+        meminfo = self.folder / "meminfo"
+        meminfo.write_text("MemTotal: 1000 kB\nMemFree: 10 kB\nMemAvailable: 10 kB\nSwapTotal: 0 kB\nSwapFree: 0 kB\n")
+        return [*command, "sh", "-c", 'mount --bind "$0" /proc/meminfo && exec "$@"', str(meminfo)]
 
     def fetched(self, machine: str, model: str) -> set[str]:
         """Names of the files that it has from the hub or from peers."""
@@ -62,20 +62,20 @@ class Guests(FreshMachines):
 
 
 @pytest.fixture
-def machines(tmp_path: Path) -> Iterator[Guests]:
+def machines(tmp_path: Path) -> Iterator[HubMachines]:
     with open_namespaces(("one", "two"), None) as lan, contextlib.ExitStack() as stack:
-        yield Guests(lan, tmp_path, stack)
+        yield HubMachines(lan, tmp_path, stack)
 
 
-def start(machines: Guests, model: str) -> str:
+def start(machines: HubMachines, model: str) -> str:
     """Run only `dsdp up --model ORG/NAME` and `dsdp up TOKEN`, and return the API's URL."""
     first = machines.type("one", f"dsdp up --model {model}")
     first.shows(f"downloading {model}, which takes .* left")
-    line = first.shows(r"dsdp up dsdp-join-\S+", LOADED)
+    line = first.shows(r"dsdp up dsdp-join-\S+", LOAD_TIMEOUT_S)
     first.shows("good for ")
     second = machines.type("two", line)
-    part = second.shows(r"this machine  (.*)\n", LOADED)
-    assert part.startswith(f"drafter, voter: {model}, drafts with "), "".join(second.lines)
+    roles = second.shows(r"this machine  (.*)\n", LOAD_TIMEOUT_S)
+    assert roles.startswith(f"drafter, voter: {model}, drafts with "), "".join(second.lines)
     first.shows(r"linked .* at 10\.77\.0\.2:.*drafter")
     assert "tokenizer.json" in machines.fetched("two", model)
     states = {each["model"]: each["state"] for each in json.loads(machines.run("two", *DSDP, "models", "--json"))}
@@ -84,25 +84,25 @@ def start(machines: Guests, model: str) -> str:
 
 
 @pytest.mark.slow
-def test_first_start_with_only_a_hub_model_name(machines: Guests, tmp_path: Path) -> None:
+def test_first_start_with_only_a_hub_model_name(machines: HubMachines, tmp_path: Path) -> None:
     write_scripted_model(tmp_path / "hub" / ECHO, PIECES, endless=True)
     make_heavy(tmp_path / "hub" / ECHO, 2, 160_000)  # so that drafting helps even on a busy machine
     with contextlib.ExitStack() as stack:
         machines.serve_hub(tmp_path / "hub", stack)
-        machines.little = "two"
+        machines.low_memory = "two"
         text, accepted = machines.ask("one", start(machines, ECHO), ECHO, TOKENS)
-        assert text == SAID and accepted > 0
+        assert text == EXPECTED_TEXT and accepted > 0
         for machine in ("one", "two"):
-            said = machines.run(machine, *DSDP, "chat", "-n", str(TOKENS), "-t", "0", text="Hello\n")
-            assert said == f"{SAID}\n"
-        said, count = machines.run("two", sys.executable, "-c", CONNECT).splitlines()
-        assert said == SAID and int(count) > 0
+            output = machines.run(machine, *DSDP, "chat", "-n", str(TOKENS), "-t", "0", text="Hello\n")
+            assert output == f"{EXPECTED_TEXT}\n"
+        output, count = machines.run("two", sys.executable, "-c", CONNECT).splitlines()
+        assert output == EXPECTED_TEXT and int(count) > 0
 
 
 @pytest.mark.slow
 @pytest.mark.alone
 @pytest.mark.skipif(snapshot(HubName(LARGE)) is None, reason=f"{LARGE} is not on this machine: dsdp pull {LARGE}")
-def test_first_start_with_a_real_model(machines: Guests, tmp_path: Path) -> None:
+def test_first_start_with_a_real_model(machines: HubMachines, tmp_path: Path) -> None:
     for name in (LARGE, *RELATIVES):
         if (found := snapshot(HubName(name))) is not None:
             (tmp_path / "hub" / name).parent.mkdir(parents=True, exist_ok=True)

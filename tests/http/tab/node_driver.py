@@ -48,7 +48,7 @@ class Tab:
     def __init__(self, process: subprocess.Popen[str], positions: int = 2048, step: float = 20.0) -> None:
         self._process = process
         self._events: list[dict[str, Any]] = []
-        self._heard: list[Any] = []
+        self._messages: list[Any] = []
         self.link: Connection | None = None
         self.ended: str | None = None
         """why the link ended, as the leader saw it"""
@@ -67,7 +67,7 @@ class Tab:
         sent = bytes.fromhex("".join(event["value"] for event in answer["events"] if event["kind"] == "send"))
         for event in self.link.receive(sent, self.now / 1000):
             if isinstance(event, Received):
-                self._heard.append((event.channel, event.message))
+                self._messages.append((event.channel, event.message))
             elif isinstance(event, LinkDown):
                 self.ended = event.reason
         self._write()
@@ -90,8 +90,8 @@ class Tab:
 
     def heard(self) -> list[tuple[int, Any]]:
         """Return the (channel, message) pairs that the tab has sent since the last call."""
-        heard, self._heard = self._heard, []
-        return heard
+        messages, self._messages = self._messages, []
+        return messages
 
     def did(self, kind: str, field: str = "value") -> list[Any]:
         """Return ``field`` of each event of this kind since the last call for that kind."""

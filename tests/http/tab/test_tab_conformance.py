@@ -29,13 +29,13 @@ pytestmark = needs_node
 
 SAMPLING = ("philox", "word", "fixed", "choose", "choose_min_p", "siblings", "score", "adjust")
 FUNCTIONS = (*SAMPLING, "prefix", "contract", "drafter")
-READ = ("HELLO", "READY", "PING", "PONG", "GOODBYE", "ERROR", "STATUS", "CAPACITY", "ATTACH", "ADVANCE", "DETACH")
+PARSED_MESSAGES = ("HELLO", "READY", "PING", "PONG", "GOODBYE", "ERROR", "STATUS", "CAPACITY", "ATTACH", "ADVANCE", "DETACH")
 """The messages whose fields a drafter reads."""
-OF_CERTIFICATES = ("other-node-id", "other-cluster", "dials-another-node-id", "dials-a-hello-of-another-cluster")
+CERTIFICATE_CASES = ("other-node-id", "other-cluster", "dials-another-node-id", "dials-a-hello-of-another-cluster")
 """Cases that check HELLO against a certificate. A guest has none, and trusts the node that served its page."""
-OF_TWINS = ("twins", "not-twins", "dials-a-twin", "dials-a-lower-twin", "dials-a-far-twin", "dials-one-that-restarts")
+DUPLICATE_LINK_CASES = ("twins", "not-twins", "dials-a-twin", "dials-a-lower-twin", "dials-a-far-twin", "dials-one-that-restarts")
 """Cases with two links to one node. A tab has one link."""
-OF_MEMORY = ("remembers-apart",)
+HISTORY_CASES = ("remembers-apart",)
 """Cases of a drafter that remembers other sessions. A tab does not."""
 QUICK = (
     "dials-and-works",
@@ -49,7 +49,7 @@ QUICK = (
 )
 
 
-def answers(requests: list[dict[str, Any]]) -> list[Answer]:
+def query_adapter(requests: list[dict[str, Any]]) -> list[Answer]:
     lines = "".join(json.dumps({"id": 1, **request}) + "\n" for request in requests)
     done = subprocess.run(command("door.mjs"), input=lines.encode(), capture_output=True, check=True)
     return [read_answer(line, 1) for line in done.stdout.splitlines(keepends=True)]
@@ -58,27 +58,27 @@ def answers(requests: list[dict[str, Any]]) -> list[Answer]:
 def applies(case: Case) -> bool:
     """TLS is handled by the bridge here and by the browser in a tab. A guest has no placement or prefix cache."""
     excluded = case.clauses[0].startswith(("T-", "RC-", "PL-", "RT-"))
-    return not excluded and case.id.partition("/")[2] not in OF_CERTIFICATES + OF_TWINS + OF_MEMORY
+    return not excluded and case.id.partition("/")[2] not in CERTIFICATE_CASES + DUPLICATE_LINK_CASES + HISTORY_CASES
 
 
 @pytest.mark.parametrize(
-    ("longest", "least"), [(5000, 1300), pytest.param(1 << 30, 1446, marks=pytest.mark.slow)], ids=["short", "all"]
+    ("max_length", "min_count"), [(5000, 1300), pytest.param(1 << 30, 1446, marks=pytest.mark.slow)], ids=["short", "all"]
 )
-def test_the_vectors_that_concern_a_drafter(longest: int, least: int) -> None:
+def test_the_vectors_that_concern_a_drafter(max_length: int, min_count: int) -> None:
     every = [each for name in vectors.files() for each in vectors.load(name)]
-    asked = [each for each in every if each["request"].get("function") in (None, *FUNCTIONS)]
-    asked = [each for each in asked if len(str(each["request"])) <= longest]
-    answered = zip(asked, answers([each["request"] for each in asked]), strict=True)
-    judged = [(each, found) for each, found in answered if found.unsupported is None]
-    assert {each["id"]: wrong for each, found in judged if (wrong := difference(each, found))} == {}
-    assert len(judged) >= least
+    selected = [each for each in every if each["request"].get("function") in (None, *FUNCTIONS)]
+    selected = [each for each in selected if len(str(each["request"])) <= max_length]
+    answered = zip(selected, query_adapter([each["request"] for each in selected]), strict=True)
+    supported = [(each, found) for each, found in answered if found.unsupported is None]
+    assert {each["id"]: wrong for each, found in supported if (wrong := difference(each, found))} == {}
+    assert len(supported) >= min_count
 
 
 @pytest.mark.parametrize("names", [QUICK, pytest.param((), marks=pytest.mark.slow)], ids=["some", "all"])
 def test_the_live_cases_of_a_drafter(names: tuple[str, ...]) -> None:
     cases = [case for case in cases_of(Role.DRAFTER, *names) if applies(case)]
-    with ExecDoor(command("door.mjs")) as door:
-        results = Runner(door, Options(seed=1, jobs=8, patience=3.0)).run(cases)
+    with ExecDoor(command("door.mjs")) as adapter:
+        results = Runner(adapter, Options(seed=1, jobs=8, patience=3.0)).run(cases)
     assert len(results) == len(cases) >= max(len(names), 1)
     assert {result.case.id: result.outcome for result in results if result.outcome.verdict is not Verdict.PASS} == {}
 
@@ -86,7 +86,7 @@ def test_the_live_cases_of_a_drafter(names: tuple[str, ...]) -> None:
 # ---------------------------------------------------------------- random input
 
 
-def some_item(rng: random.Random, depth: int = 4) -> Any:
+def random_item(rng: random.Random, depth: int = 4) -> Any:
     kind = rng.randrange(5 if depth else 3)
     if kind == 0:
         return min(max((1 << rng.choice((0, 4, 8, 16, 32, 53, 64))) + rng.randint(-9, 9), 0), cbor.U64_MAX)
@@ -95,9 +95,9 @@ def some_item(rng: random.Random, depth: int = 4) -> Any:
     if kind == 2:
         return "".join(rng.choices("a\0é\ud7ff\ufeff\U0010ffff", k=rng.randrange(5)))
     if kind == 3:
-        return [some_item(rng, depth - 1) for _ in range(rng.randrange(4))]
+        return [random_item(rng, depth - 1) for _ in range(rng.randrange(4))]
     keys = sorted(rng.sample((0, 1, 23, 24, 256, 1 << 53, (1 << 53) + 1, cbor.U64_MAX), rng.randrange(4)))
-    return {key: some_item(rng, depth - 1) for key in keys}
+    return {key: random_item(rng, depth - 1) for key in keys}
 
 
 def damaged(rng: random.Random, data: bytes) -> str:
@@ -108,9 +108,9 @@ def damaged(rng: random.Random, data: bytes) -> str:
     return data.hex()
 
 
-def some_request(rng: random.Random, layer: str, messages: list[bytes]) -> dict[str, Any]:
+def random_request(rng: random.Random, layer: str, messages: list[bytes]) -> dict[str, Any]:
     if layer == "cbor":
-        return {"bytes": damaged(rng, cbor.encode(some_item(rng)))}
+        return {"bytes": damaged(rng, cbor.encode(random_item(rng)))}
     if layer == "frame":
         frames = [encode_frame(rng.randrange(256), rng.getrandbits(32), rng.randbytes(size)) for size in (0, 9, 40)]
         stream = damaged(rng, b"".join(rng.choices(frames, k=3)))
@@ -123,11 +123,11 @@ def some_request(rng: random.Random, layer: str, messages: list[bytes]) -> dict[
 @pytest.mark.parametrize("layer", ["cbor", "frame", "message"])
 def test_random_bytes_parse_as_in_the_reference(layer: str, count: int) -> None:
     rng = random.Random(count)
-    written = [each for each in vectors.load("messages") if each["request"].get("type") in READ]
+    written = [each for each in vectors.load("messages") if each["request"].get("type") in PARSED_MESSAGES]
     messages = [bytes.fromhex(each["expect"]["ok"]["bytes"]) for each in written]
-    requests = [{"verb": "decode", "layer": layer, **some_request(rng, layer, messages)} for _ in range(count)]
+    requests = [{"verb": "decode", "layer": layer, **random_request(rng, layer, messages)} for _ in range(count)]
     verdicts: Counter[bool] = Counter()
-    for request, found in zip(requests, answers(requests), strict=True):
+    for request, found in zip(requests, query_adapter(requests), strict=True):
         wanted = said(request)
         assert str(found.refusal) == str(wanted.refusal), request
         assert wanted.ok is None or differs(wanted.ok, found.ok) is None, request

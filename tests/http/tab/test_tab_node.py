@@ -35,18 +35,18 @@ def process() -> Iterator[Process]:
         yield running
 
 
-def linked(process: Process, **how: Any) -> Tab:
-    tab = Tab(process, **how)
+def connected_tab(process: Process, **options: Any) -> Tab:
+    tab = Tab(process, **options)
     tab.do("start")
     tab.accept()
     return tab
 
 
-def words(count: int, first: int = 10) -> tuple[int, ...]:
+def token_range(count: int, first: int = 10) -> tuple[int, ...]:
     return tuple(range(first, first + count))
 
 
-def answered(tab: Tab, channel: int, prompt: tuple[int, ...]) -> list[int]:
+def run_to_first_draft(tab: Tab, channel: int, prompt: tuple[int, ...]) -> list[int]:
     """Run a session up to its first draft, and return the row count of each forward pass."""
     tab.send(channel, attach(contract(prompt)))
     tab.do("wait", 500)
@@ -66,7 +66,7 @@ def test_reconnect_backs_off_and_resets_after_a_stable_link(process: Process) ->
     pauses = [after - before for before, after in pairwise(tab.did("dial", "at"))]
     for pause, longest in zip(pauses[:7], (500, 1000, 2000, 4000, 8000, 15_000, 15_000), strict=True):
         assert 0.75 * longest <= pause <= longest
-    assert [(told["state"], told["fault"]) for told in tab.did("tell")] == [("away", "no network")]
+    assert [(status["state"], status["fault"]) for status in tab.did("tell")] == [("away", "no network")]
     tab.do("break", None)
     while not tab.did("dial"):
         tab.do("wait", 1000)
@@ -76,7 +76,7 @@ def test_reconnect_backs_off_and_resets_after_a_stable_link(process: Process) ->
     tab.do("lose")
     tab.do("wait", 501)
     assert len(tab.did("dial")) == 1
-    states = [(told["state"], told["fault"]) for told in tab.did("tell")]
+    states = [(status["state"], status["fault"]) for status in tab.did("tell")]
     assert states == [("ready", None), ("away", "the link was lost")]
 
 
@@ -88,8 +88,8 @@ def test_socket_that_never_opens_is_dropped_silently(process: Process) -> None:
 
 
 def test_stop_sends_goodbye_and_restart_keeps_the_cache(process: Process) -> None:
-    tab = linked(process)
-    tab.send(2, attach(contract(words(40))))
+    tab = connected_tab(process)
+    tab.send(2, attach(contract(token_range(40))))
     tab.do("wait", 30)
     tab.do("stop")
     tab.do("wait", 60_000)
@@ -99,11 +99,11 @@ def test_stop_sends_goodbye_and_restart_keeps_the_cache(process: Process) -> Non
     tab.do("start")
     tab.do("start")
     tab.accept()
-    assert (answered(tab, 2, words(40)), len(tab.did("dial"))) == ([8], 1)
+    assert (run_to_first_draft(tab, 2, token_range(40)), len(tab.did("dial"))) == ([8], 1)
 
 
 def test_stop_ends_the_dialing_too(process: Process) -> None:
-    tab = linked(process)
+    tab = connected_tab(process)
     tab.do("lose")
     tab.do("stop")
     tab.do("wait", 60_000)
@@ -111,13 +111,13 @@ def test_stop_ends_the_dialing_too(process: Process) -> None:
 
 
 def test_a_text_message_ends_the_link(process: Process) -> None:
-    tab = linked(process)
+    tab = connected_tab(process)
     tab.do("text", "hello")
     assert len(tab.did("close")) == 1 and "text" in tab.did("tell")[-1]["fault"]
 
 
 def test_resumed_tab_pings_before_timing_out(process: Process) -> None:
-    tab = linked(process)
+    tab = connected_tab(process)
     tab.do("freeze", 60_000)
     tab.do("wait", 999)
     assert (tab.ended, tab.did("close")) == (None, [])
@@ -128,26 +128,26 @@ def test_resumed_tab_pings_before_timing_out(process: Process) -> None:
 # ---------------------------------------------------------------- the KV cache
 
 
-def test_a_chat_is_computed_once_also_behind_another_one(process: Process) -> None:
-    tab = linked(process)
-    assert answered(tab, 2, words(40)) == [16, 16, 8]
-    assert answered(tab, 4, words(20, 500)) == [16, 4]
-    assert answered(tab, 6, words(45)) == [5]
-    assert answered(tab, 8, words(45)) == [1]
-    assert answered(tab, 10, words(30) + words(3, 900)) == [3]
+def test_prefix_cache_survives_an_interleaved_chat(process: Process) -> None:
+    tab = connected_tab(process)
+    assert run_to_first_draft(tab, 2, token_range(40)) == [16, 16, 8]
+    assert run_to_first_draft(tab, 4, token_range(20, 500)) == [16, 4]
+    assert run_to_first_draft(tab, 6, token_range(45)) == [5]
+    assert run_to_first_draft(tab, 8, token_range(45)) == [1]
+    assert run_to_first_draft(tab, 10, token_range(30) + token_range(3, 900)) == [3]
 
 
 def test_cache_evicts_the_tail_of_the_least_recent_sequence(process: Process) -> None:
-    tab = linked(process, positions=64)
+    tab = connected_tab(process, positions=64)
     for channel, first in ((2, 100), (4, 200), (6, 100), (8, 300)):
-        answered(tab, channel, words(25, first))
-    assert answered(tab, 10, words(25, 100)) == [1]
-    assert answered(tab, 12, words(25, 200)) == [3 * 25 - 64]
+        run_to_first_draft(tab, channel, token_range(25, first))
+    assert run_to_first_draft(tab, 10, token_range(25, 100)) == [1]
+    assert run_to_first_draft(tab, 12, token_range(25, 200)) == [3 * 25 - 64]
 
 
 def test_an_accepted_draft_is_not_computed_again(process: Process) -> None:
-    tab = linked(process)
-    tab.send(2, attach(contract(words(5)), credit=4, width=1))
+    tab = connected_tab(process)
+    tab.send(2, attach(contract(token_range(5)), credit=4, width=1))
     tab.do("wait", 500)
     assert tab.did("forward") == [5, 1, 1, 1]
     tab.send(2, Advance(position=9, ref=3, tokens=(1,), credit=1))
@@ -158,18 +158,18 @@ def test_an_accepted_draft_is_not_computed_again(process: Process) -> None:
 
 
 def test_the_newest_session_goes_first_and_stays_when_two_do_not_fit(process: Process) -> None:
-    tab = linked(process, positions=64)
-    tab.send(2, attach(contract(words(30, 100))))
-    tab.send(4, attach(contract(words(30, 200))))
+    tab = connected_tab(process, positions=64)
+    tab.send(2, attach(contract(token_range(30, 100))))
+    tab.send(4, attach(contract(token_range(30, 200))))
     tab.do("wait", 500)
     assert [channel for channel, message in tab.heard() if isinstance(message, Propose)] == [4, 2]
-    tab.send(4, Advance(position=35, ref=0, tokens=words(5)))
+    tab.send(4, Advance(position=35, ref=0, tokens=token_range(5)))
     assert tab.heard() == [(2, Detach(reason=DetachReason.OVERLOADED))]
 
 
 def test_a_text_that_outgrows_the_cache_is_drafted_to_its_last_position_and_left(process: Process) -> None:
-    tab = linked(process, positions=32)
-    tab.send(2, attach(contract(words(20)), credit=64))
+    tab = connected_tab(process, positions=32)
+    tab.send(2, attach(contract(token_range(20)), credit=64))
     for position in range(20, 32):
         tab.do("wait", 200)
         last = tab.heard()
@@ -177,41 +177,41 @@ def test_a_text_that_outgrows_the_cache_is_drafted_to_its_last_position_and_left
     assert [(type(message), message.position) for _, message in last] == [(Propose, 31)]
     assert tab.heard() == [(2, Detach(reason=DetachReason.LEAVING))]
     assert "32 positions" in tab.did("tell")[-1]["fault"]
-    assert answered(tab, 4, words(31, 500))[-2:] == [16, 15]
+    assert run_to_first_draft(tab, 4, token_range(31, 500))[-2:] == [16, 15]
 
 
 def test_a_model_that_fails_costs_its_session_and_leaves_no_empty_slots_behind(process: Process) -> None:
-    tab = linked(process)
+    tab = connected_tab(process)
     tab.do("break", "forward")
-    tab.send(2, attach(contract(words(20))))
+    tab.send(2, attach(contract(token_range(20))))
     tab.do("wait", 100)
     assert tab.heard()[-1][1].code == ErrorCode.COMPUTE_FAILED
     tab.do("break", None)
-    assert answered(tab, 4, words(20)) == [16, 4]
+    assert run_to_first_draft(tab, 4, token_range(20)) == [16, 4]
 
 
 # ---------------------------------------------------------------- drafts and send timing
 
 
-def drafted_alone(process: Process, asked: Contract, count: int) -> list[int]:
+def drafted_stream(process: Process, terms: Contract, count: int) -> list[int]:
     """Return the stream that results from always accepting the top draft."""
-    tab, stream = linked(process), []
-    tab.send(2, attach(asked))
+    tab, stream = connected_tab(process), []
+    tab.send(2, attach(terms))
     while len(stream) < count:
         tab.do("wait", 3000)
         stream += tab.heard()[-1][1].tokens
-        tab.send(2, Advance(position=len(asked.prompt) + len(stream), ref=len(stream), tokens=()))
+        tab.send(2, Advance(position=len(terms.prompt) + len(stream), ref=len(stream), tokens=()))
     return stream
 
 
-def chosen_alone(asked: Contract, parameters: Parameters, count: int) -> list[int]:
+def reference_stream(terms: Contract, parameters: Parameters, count: int) -> list[int]:
     """Return the stream with the draft model as the target."""
-    text, sampler = asked.prompt, models.sampler(asked.sampling, parameters.min_p or 0)
+    text, sampler = terms.prompt, models.sampler(terms.sampling, parameters.min_p or 0)
     adjuster = Adjuster(parameters, len(text), DRAFT.vocabulary)
     for _ in range(count):
         adjuster.begin(text)
         text += (sampler.choose(adjuster.row(DRAFT.row(context_of(text))), len(text)).token,)
-    return list(text[len(asked.prompt) :])
+    return list(text[len(terms.prompt) :])
 
 
 @pytest.mark.parametrize(
@@ -224,9 +224,9 @@ def chosen_alone(asked: Contract, parameters: Parameters, count: int) -> list[in
     ids=["bias", "repetition", "min-p"],
 )
 def test_drafts_follow_contract_parameters(process: Process, parameters: Parameters) -> None:
-    asked = contract(tuple(range(0, 3600, 2)), temperature=2.0, seed=5, parameters=encode_parameters(parameters))
-    expected = chosen_alone(asked, parameters, 12)
-    assert drafted_alone(process, asked, 12) == expected != chosen_alone(asked, Parameters(), 12)
+    terms = contract(tuple(range(0, 3600, 2)), temperature=2.0, seed=5, parameters=encode_parameters(parameters))
+    expected = reference_stream(terms, parameters, 12)
+    assert drafted_stream(process, terms, 12) == expected != reference_stream(terms, Parameters(), 12)
 
 
 class ReferenceDrafter:
@@ -235,7 +235,7 @@ class ReferenceDrafter:
     def __init__(self, step: float) -> None:
         self.drafter = Drafter(DrafterConfig(models.offer(DRAFT, Role.DRAFTER, 2048), expansions=1))
         self.now, self.step, self.alarm = 0.0, step / 1000, inf
-        self.said: list[Any] = []
+        self.sent: list[Any] = []
         self.take(LinkUp(0, _testing.hello("leader", [Role.LEADER]), frozenset(FEATURES), True))
 
     def take(self, event: Any) -> None:
@@ -243,7 +243,7 @@ class ReferenceDrafter:
             patch.setattr(Drafter, "_start", lambda *_: None)
             for effect in self.drafter.handle(event, self.now):
                 if isinstance(effect, Send):
-                    self.said.append((effect.channel, effect.message))
+                    self.sent.append((effect.channel, effect.message))
                 elif isinstance(effect, SetTimer):
                     self.alarm = effect.at
 
@@ -269,22 +269,22 @@ def test_drafts_match_the_reference_each_round(process: Process, seed: int, monk
     monkeypatch.setattr(acceptance, "round", lambda score: int(score + 0.5 + 1e-9), raising=False)
     rng = random.Random(seed)
     step, usual = rng.uniform(5, 40), rng.uniform(30, 300)
-    tab, twin = linked(process, step=step), ReferenceDrafter(step)
-    asked = contract(words(5), 200, temperature=rng.choice((0, 0.7, 1.5)), top_p=rng.choice((1, 0.9)), seed=seed)
-    sampler, text, trees = models.sampler(asked.sampling), asked.prompt, 0
-    message: Any = attach(asked, rng.choice((6, 24, 64)), rng.choice((2, 4, 12)), 1 if seed % 4 == 3 else 4)
+    tab, reference = connected_tab(process, step=step), ReferenceDrafter(step)
+    terms = contract(token_range(5), 200, temperature=rng.choice((0, 0.7, 1.5)), top_p=rng.choice((1, 0.9)), seed=seed)
+    sampler, text, trees = models.sampler(terms.sampling), terms.prompt, 0
+    message: Any = attach(terms, rng.choice((6, 24, 64)), rng.choice((2, 4, 12)), 1 if seed % 4 == 3 else 4)
     for _ in range(60):
         gap = rng.random()  # in a round of whole steps, a step could end just when sending is due
         tab.do("freeze", gap)
-        twin.now += gap / 1000
+        reference.now += gap / 1000
         tab.send(2, message)
-        twin.take(Received(0, 2, message))
+        reference.take(Received(0, 2, message))
         took = usual * rng.uniform(0.7, 1.3)
         tab.do("wait", took)
-        twin.wait(took)
-        assert tab.heard() == twin.said
-        trees += sum(isinstance(said, Propose) and said.parents is not None for _, said in twin.said)
-        twin.said.clear()
+        reference.wait(took)
+        assert tab.heard() == reference.sent
+        trees += sum(isinstance(sent, Propose) and sent.parents is not None for _, sent in reference.sent)
+        reference.sent.clear()
         count = rng.randint(1, 3)
         for _ in range(count):
             logits, ids = DRAFT.target.candidates(context_of(text))
