@@ -35,7 +35,7 @@ def make_liar(node: Node, seeds: set[int]) -> None:
     executor.run = lies(executor.run, seeds)
 
 
-async def until_named(leader: Node, code: str) -> str:
+async def wait_for_notice(leader: Node, code: str) -> str:
     """Wait for a notice with this code, and return its text."""
     while not (found := [notice.text for notice in notices(leader) if notice.code == code]):
         await trio.sleep(0.01)
@@ -50,22 +50,22 @@ async def test_a_verifier_that_lies_is_named_to_people_and_monitors(testbed: Liv
         async with open_node(testbed.config(Role.VERIFIER, **verifying)) as liar:
             make_liar(liar, {11})
             await leader.wait_for(Role.VERIFIER)
-            assert "no two verifiers" in await until_named(leader, "answers-not-checked")
+            assert "no two verifiers" in await wait_for_notice(leader, "answers-not-checked")
             for seed in (10, 11):
                 async with open_session(leader, contract(30, 0.8, seed=seed), followers=1) as session:
                     await session.finish()
             async with open_node(testbed.config(Role.VERIFIER, **verifying)):
-                text = await until_named(leader, "verifiers-disagree")
+                text = await wait_for_notice(leader, "verifiers-disagree")
                 name = machine_name(liar, liar.node_id)
                 assert f"{name} " in text and "position 5 " in text
                 async with open_node(testbed.config(Role.VERIFIER, **verifying)):
-                    text = await until_named(leader, "verifier-says-other-tokens")
+                    text = await wait_for_notice(leader, "verifier-says-other-tokens")
                     assert f"the verifier {name} " in text
-                    book = leader.host.machine.roles[Role.LEADER].audits  # type: ignore[attr-defined]
-                    while book.waiting or book.running:
+                    auditor = leader.host.machine.roles[Role.LEADER].audits  # type: ignore[attr-defined]
+                    while auditor.waiting or auditor.running:
                         await trio.sleep(0.01)
                     document = status_document(leader)
-                    figures = Metrics(leader).text().decode()
+                    metrics = Metrics(leader).text().decode()
     audits = document["leader"]["audits"]
     (of_liar,) = audits["verifiers"]
     assert (of_liar["node"], of_liar["checked"], of_liar["wrong"]) == (node_id_text(liar.node_id), 2, 1)
@@ -74,7 +74,7 @@ async def test_a_verifier_that_lies_is_named_to_people_and_monitors(testbed: Liv
     assert [notice["code"] for notice in document["notices"]] == ["verifier-says-other-tokens"]
     shown = _text({**document, "asked_at": "here"})
     assert "100 % of responses, by another verifier" in shown and "2 checked, wrong once" in shown
-    assert 'dsdp_audits_wrong{verifier="' in figures
+    assert 'dsdp_audits_wrong{verifier="' in metrics
 
 
 def test_audit_option_is_validated(capsys: pytest.CaptureFixture[str]) -> None:

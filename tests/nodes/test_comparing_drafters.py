@@ -25,7 +25,7 @@ SMALL = Candidate("draft", Size(135_000_000, 135_000_000, 4.5), acceptance=0.74)
 BIG = Candidate("big", Size(360_000_000, 360_000_000, 4.5), acceptance=0.82)
 
 
-def compared(drafter, tokens=200):
+def estimate_speedups(drafter, tokens=200):
     home = Home(LARGE, drafter, one_core=True)
     home.ask(tokens)
     (planner,) = home.leader.planners.values()
@@ -34,12 +34,12 @@ def compared(drafter, tokens=200):
 
 
 def test_a_larger_model_is_preferred_only_where_draft_steps_are_cheap():
-    cheap, dear = compared(replace(NATIVE, step=0.001, row=0.0)), compared(replace(NATIVE, step=0.04))
-    assert cheap["big"] > cheap["draft"] and dear["draft"] > dear["big"]
+    cheap, costly = estimate_speedups(replace(NATIVE, step=0.001, row=0.0)), estimate_speedups(replace(NATIVE, step=0.04))
+    assert cheap["big"] > cheap["draft"] and costly["draft"] > costly["big"]
 
 
 def test_short_response_triggers_no_comparison():
-    assert compared(NATIVE, tokens=20) == {}
+    assert estimate_speedups(NATIVE, tokens=20) == {}
 
 
 def speed_lines(home, tokens=150):

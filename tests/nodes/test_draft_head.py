@@ -27,10 +27,10 @@ async def test_a_node_uses_the_head_of_its_file(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     model = str(write_qwen(tmp_path / "tiny.gguf", TINY, head=True))
     roles, compute = (Role.CLIENT, Role.LEADER, Role.VERIFIER), Compute(engine, "cpu", 1, 1024, 512)
-    asked = make_contract(vocabulary(model), (300, 301), max_tokens=60, sampling=SamplingParameters.from_floats(0.7))
+    contract = make_contract(vocabulary(model), (300, 301), max_tokens=60, sampling=SamplingParameters.from_floats(0.7))
     async with open_node(LiveCluster.create(tmp_path).config(*roles, target=model, compute=compute)) as node:
-        headed, alone = [await generate(node, asked, max_drafters=drafters) for drafters in (8, 0)]
-        (part,) = Overview([status_document(node)]).parts().values()
-    assert "drafts with its draft head: " in part
-    assert headed.tokens == alone.tokens and len(alone.tokens) == 60 and not any(alone.origins)
-    assert [entry.model for entry in headed.drafters.values()] == ["draft head"]
+        drafted, alone = [await generate(node, contract, max_drafters=drafters) for drafters in (8, 0)]
+        (summary,) = Overview([status_document(node)]).parts().values()
+    assert "drafts with its draft head: " in summary
+    assert drafted.tokens == alone.tokens and len(alone.tokens) == 60 and not any(alone.origins)
+    assert [entry.model for entry in drafted.drafters.values()] == ["draft head"]

@@ -41,7 +41,7 @@ from tests.support.hub_server import allow_only, serving
 from tests.support.live_nodes import TARGET, LiveCluster, VerdictGate, drafter, in_trio
 from tests.support.tiny_hf import config_json, tokenizer_json, write_folder
 
-ENDLESS = {"eos_token_id": None}
+NO_EOS = {"eos_token_id": None}
 """Keeps random models from ending a response early."""
 
 
@@ -53,7 +53,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def cached(name: str, **fields: Any) -> Path:
+def cache_model(name: str, **fields: Any) -> Path:
     """A tiny Llama in the cache of the hub, as if it had been fetched."""
     folder = Path(constants.HF_HUB_CACHE) / f"models--{name.replace('/', '--')}"
     (folder / "refs").mkdir(parents=True)
@@ -126,8 +126,8 @@ def test_draft_format_matches_the_installed_engines(monkeypatch: pytest.MonkeyPa
 
 
 def test_small_relatives_on_this_machine_come_first(machine: Path) -> None:
-    cached("acme/small", seed=1)
-    cached("acme/other", vocab_size=900)
+    cache_model("acme/small", seed=1)
+    cache_model("acme/other", vocab_size=900)
     other = locate("acme/other").path
     assert other is not None
     text = tokenizer_json()
@@ -153,7 +153,7 @@ def test_gated_model_is_never_a_default(monkeypatch: pytest.MonkeyPatch) -> None
     assert candidates("Qwen/Qwen3-8B")[0].name == "Qwen/Qwen3-0.6B:q4" and usual("Qwen/Qwen3-8B")[0] == "smollm2:q4"
 
 
-def test_the_next_one_drafts_where_the_best_cannot(
+def test_falls_back_to_the_next_candidate(
     machine: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The best one cannot be downloaded, or does not fit in memory together with the target."""
@@ -177,7 +177,7 @@ def test_a_q4_drafter_runs_beside_a_target_in_another_engine(machine, monkeypatc
     assert type(load_drafter(draft, target, compute=compute).backend) is type(load_drafter(draft, target).backend)
 
 
-def test_a_machine_of_its_own_drafts_with_a_larger_model(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dedicated_machine_drafts_with_a_larger_model(monkeypatch: pytest.MonkeyPatch) -> None:
     """On the target's machine, the two models compete for compute."""
     monkeypatch.setattr(import_module("reference_nodes.draft_models.candidates"), "is_here", lambda name: True)
     target = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
@@ -231,8 +231,8 @@ def test_a_target_is_timed_before_it_is_fetched(machine: Path) -> None:
 
 @in_trio
 async def test_a_drafter_needs_no_weights_of_its_target(tmp_path: Path) -> None:
-    whole, testbed = write_folder(tmp_path / "whole", **ENDLESS), LiveCluster.create(tmp_path / "testbed")
-    (cached("acme/served") / "model.safetensors").unlink()  # as a client leaves it
+    whole, testbed = write_folder(tmp_path / "whole", **NO_EOS), LiveCluster.create(tmp_path / "testbed")
+    (cache_model("acme/served") / "model.safetensors").unlink()  # as a client leaves it
     loaded = load_drafter("ngram", "acme/served")
     assert (loaded.offer.vocabulary_size, loaded.offer.vocabulary_digest) == vocabulary_of(locate(str(whole)))
     async with AsyncExitStack() as stack:
@@ -275,8 +275,8 @@ async def test_in_a_cluster_of_the_test_model_the_best_drafter_wins(tmp_path: Pa
     testbed = LiveCluster.create(tmp_path / "testbed")
     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader:
         peers = (str(leader.address),)
-        part, found = await explore(testbed.identity(), peers, None, None, None, ONE_THREAD, drafts_only=True)
-    assert (part.model, part.draft_model) == (TARGET, drafter(1, 0.8))
+        assignment, found = await explore(testbed.identity(), peers, None, None, None, ONE_THREAD, drafts_only=True)
+    assert (assignment.model, assignment.draft_model) == (TARGET, drafter(1, 0.8))
     assert found is not None and [draft.name for draft in found.drafts] == [
         drafter(1, 0.8), drafter(2, 0.6), drafter(3, 0.0)
     ]  # fmt: skip
@@ -289,39 +289,39 @@ async def test_accurate_related_model_wins(tmp_path: Path) -> None:
     """Only the leader has the target's files, so a model with the same vocabulary supplies the tokenizer."""
     testbed, target = (
         LiveCluster.create(tmp_path / "testbed"),
-        write_folder(tmp_path / "of-the-leader", seed=7, **ENDLESS),
+        write_folder(tmp_path / "of-the-leader", seed=7, **NO_EOS),
     )
-    cached("acme/wrong", seed=1, **ENDLESS)
-    cached("acme/right", seed=7, num_hidden_layers=2, rms_norm_eps=1.1e-5, **ENDLESS)
+    cache_model("acme/wrong", seed=1, **NO_EOS)
+    cache_model("acme/right", seed=7, num_hidden_layers=2, rms_norm_eps=1.1e-5, **NO_EOS)
     config = testbed.config(Role.LEADER, Role.VERIFIER, target=str(target), compute=ONE_THREAD)
     async with open_node(config) as leader:
         shutil.move(target, tmp_path / "gone")
-        part, found = await explore(
+        assignment, found = await explore(
             testbed.identity(), (str(leader.address),), None, None, None, ONE_THREAD, drafts_only=True
         )
-    assert part.draft_model == "acme/right:q4"
+    assert assignment.draft_model == "acme/right:q4"
     assert found is not None and {draft.name for draft in found.drafts} >= {"acme/right:q4", "acme/wrong:q4"}
 
 
-def test_a_small_relative_is_fetched_where_it_promises_more(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_related_model_with_higher_expected_speedup_is_downloaded(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A gated model is skipped with a message."""
     hub = machine / "hub"
     for name in ("acme/gated-tiny", "acme/free-tiny"):
-        write_folder(hub / name, seed=7, **ENDLESS)
+        write_folder(hub / name, seed=7, **NO_EOS)
     members = (Member("acme/gated-tiny", 400, gated=True), Member("acme/free-tiny", 500))
     family = Family(re.compile("acme-family"), frozenset(), members)
     monkeypatch.setattr(table, "FAMILIES", (family,))
     wide = {"hidden_size": 4096, "intermediate_size": 14336, "num_hidden_layers": 32}
-    target = write_folder(machine / "acme-family", **wide, **ENDLESS)
+    target = write_folder(machine / "acme-family", **wide, **NO_EOS)
     (target / "model.safetensors").unlink()
     contract = SimpleNamespace(prompt=(5, 9), sampling=_contract(target, 5).sampling)
-    said: list[str] = []
+    output: list[str] = []
     with serving(hub) as server:
         server.gated.add("acme/gated-tiny")
         allow_only(monkeypatch, server.url)
-        tried = survey(str(target), SampleResponse(contract, (7, 8, 9, 10)), ONE_THREAD, said.append, obtain)  # type: ignore[arg-type]
+        tried = survey(str(target), SampleResponse(contract, (7, 8, 9, 10)), ONE_THREAD, output.append, obtain)  # type: ignore[arg-type]
     assert "acme/free-tiny:q4" in [each.name for each in tried]
-    assert any("skipping acme/gated-tiny" in line and "accept its terms" in line for line in said), said
+    assert any("skipping acme/gated-tiny" in line and "accept its terms" in line for line in output), output
 
 
 @pytest.mark.parametrize(

@@ -54,11 +54,11 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
 
 async def ask(node: Node, tokens: int) -> set[str]:
     """Check one response against the target-only output, and return the models that drafted for it."""
-    asked = contract(tokens)
-    async with open_session(node, asked) as session:
+    request = contract(tokens)
+    async with open_session(node, request) as session:
         async for _ in session:
             pass
-        assert session.tokens == target_only(asked)
+        assert session.tokens == target_only(request)
         return {entry.model for entry in session.drafters.values()}
 
 
@@ -67,12 +67,12 @@ async def test_useless_draft_model_is_replaced(testbed: LiveCluster, monkeypatch
     """On a machine with all roles, the cost model predicts a higher speedup from another draft model."""
     monkeypatch.setattr(_draft_monitor, "LOOK_SECONDS", 0.01)
     monkeypatch.setattr(_draft_monitor, "_speedups", lambda *_: {BAD: 1.0, GOOD: 1.5})  # TM-1 is too fast to time.
-    said: list[str] = []
-    kept: list[tuple[DraftResults, str]] = []
+    output: list[str] = []
+    saved: list[tuple[DraftResults, str]] = []
     changed = trio.Event()
 
-    def keep(found: DraftResults, drafts: str) -> None:
-        kept.append((found, drafts))
+    def save(found: DraftResults, drafts: str) -> None:
+        saved.append((found, drafts))
         if drafts == GOOD:
             changed.set()
 
@@ -82,18 +82,18 @@ async def test_useless_draft_model_is_replaced(testbed: LiveCluster, monkeypatch
         leader = node.host.machine.roles[Role.LEADER]
         assert isinstance(leader, Leader)
         found = DraftResults.of("tm-1:v=512,s=7", [(BAD, 2.0), (GOOD, 1.5)], tried=True)
-        nursery.start_soon(keep_looking, node, found, BAD, ONE_THREAD, said.append, keep)
+        nursery.start_soon(keep_looking, node, found, BAD, ONE_THREAD, output.append, save)
         await changed.wait()
         assert await ask(node, 60) == {GOOD}
         assert [offer.name for offer in node.hello.models if offer.role == Role.DRAFTER] == [GOOD]
         nursery.cancel_scope.cancel()
-    assert said == [f"now drafting with {GOOD}: expected speedup 1.5, up from 1.0"]
-    found, drafts = kept[0]
+    assert output == [f"now drafting with {GOOD}: expected speedup 1.5, up from 1.0"]
+    found, drafts = saved[0]
     assert drafts == GOOD and [(each.name, each.brought) for each in found.drafts] == [(BAD, 1.0), (GOOD, None)]
 
 
 @in_trio
-async def test_a_leader_elsewhere_is_asked_over_the_link_that_there_is(testbed: LiveCluster) -> None:
+async def test_remote_leader_is_queried_over_the_existing_link(testbed: LiveCluster) -> None:
     async with AsyncExitStack() as stack:
         leader = await stack.enter_async_context(open_node(testbed.config(Role.LEADER, Role.VERIFIER, Role.CLIENT)))
         VerdictGate(leader)
@@ -116,10 +116,10 @@ def test_leader_measurements_become_a_gain() -> None:
 def test_every_candidate_has_its_turn_and_the_best_stays() -> None:
     found = DraftResults.of("big", [("a", 3.0), ("b", 2.0), ("c", 1.5)], tried=True)
     order = []
-    for brought in (1.0, 0.9, 1.02):
+    for speedup in (1.0, 0.9, 1.02):
         best = found.best()
         assert best is not None
         order.append(best.name)
-        found = found.noted(best.name, brought)
+        found = found.noted(best.name, speedup)
     assert order == ["a", "b", "c"] and found.best() == found.drafts[0]
     assert found.noted("b", 1.3).best() == found.noted("b", 1.3).drafts[1]

@@ -31,11 +31,11 @@ from reference_nodes.runtime.offers import load_drafter
 from tests.support.live_nodes import LiveCluster, ScriptedPeer, VerdictGate, contract, drafter, in_trio, target_only
 
 TOKENS = 110
-QUICK = {"heartbeat_ms": 250}
+FAST_HEARTBEAT = {"heartbeat_ms": 250}
 """A link uses the lower of its ends' heartbeat intervals, so only this drafter's link times out quickly."""
-ACT = 35
+FAULT_POSITION = 35
 """position at which the fault happens"""
-LATER = 70
+RECOVERY_POSITION = 70
 """position by which it must be over"""
 
 
@@ -46,10 +46,10 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
 
 @dataclass
 class PausedSession:
-    """A leader with a local verifier and client, a healthy drafter, and a session paused at position ACT."""
+    """A leader with a local verifier and client, a healthy drafter, and a session paused at position 6."""
 
     leader: Node
-    brake: VerdictGate
+    gate: VerdictGate
     session: Session
     honest: bytes
 
@@ -61,44 +61,44 @@ class PausedSession:
             await self.leader.peers.wait_for_change()
 
     def honest_number(self) -> int:
-        seats = next(iter(self.brake.leader.sessions.values())).drafters.values()
-        return next(seat.entry.number for seat in seats if seat.entry.node_id == self.honest)
+        states = next(iter(self.gate.leader.sessions.values())).drafters.values()
+        return next(state.entry.number for state in states if state.entry.node_id == self.honest)
 
     def accepted(self) -> int:
-        return next(iter(self.brake.leader.sessions.values())).accepted
+        return next(iter(self.gate.leader.sessions.values())).accepted
 
     async def reach(self, position: int) -> None:
-        self.brake.go(position)
-        await self.brake.stopped()
+        self.gate.go(position)
+        await self.gate.stopped()
 
 
 @asynccontextmanager
-async def scene(testbed: LiveCluster, asked: Contract) -> AsyncIterator[PausedSession]:
+async def paused_session(testbed: LiveCluster, request: Contract) -> AsyncIterator[PausedSession]:
     async with open_node(testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER)) as leader:
-        brake = VerdictGate(leader)
+        gate = VerdictGate(leader)
         honest = testbed.config(Role.DRAFTER, draft=drafter(1, 0.7), host=None, peers=(str(leader.address),))
         assert honest.identity is not None
         async with open_node(honest):
             await leader.wait_for(Role.DRAFTER)
-            brake.stop(6)
-            async with open_session(leader, asked) as session:
-                await brake.stopped()
-                yield PausedSession(leader, brake, session, honest.identity.node_id)
+            gate.stop(6)
+            async with open_session(leader, request) as session:
+                await gate.stopped()
+                yield PausedSession(leader, gate, session, honest.identity.node_id)
 
 
-async def finish_equal(scene: PausedSession, asked: Contract) -> None:
+async def finish_and_check(paused: PausedSession, request: Contract) -> None:
     """Finish the stream, and assert that it is correct and that the healthy drafter contributed."""
-    before, number = scene.accepted(), scene.honest_number()
-    scene.brake.go()
-    result = await scene.session.finish()
-    assert scene.session.tokens == target_only(asked)
+    before, number = paused.accepted(), paused.honest_number()
+    paused.gate.go()
+    result = await paused.session.finish()
+    assert paused.session.tokens == target_only(request)
     assert result.stats is not None and result.stats.accepted > before
-    assert number in scene.session.drafters
-    assert not scene.gone(scene.honest)
+    assert number in paused.session.drafters
+    assert not paused.gone(paused.honest)
 
 
 @asynccontextmanager
-async def process(testbed: LiveCluster, peers: str, **more: Any) -> AsyncIterator[tuple[trio.Process, bytes]]:
+async def spawn_drafter(testbed: LiveCluster, peers: str, **more: Any) -> AsyncIterator[tuple[trio.Process, bytes]]:
     """Run a drafter in a separate process. Yield the process and its node id."""
     identity = testbed.identity()
     document = {
@@ -129,17 +129,17 @@ async def process(testbed: LiveCluster, peers: str, **more: Any) -> AsyncIterato
                 await child.stdout.aclose()
 
 
-async def attached(scene: PausedSession, node_id: bytes) -> None:
+async def wait_attached(paused: PausedSession, node_id: bytes) -> None:
     """Wait until this node's drafter is attached to the session and has sent a proposal."""
 
     def works() -> bool:
         return any(
-            seat.entry.node_id == node_id and seat.sent
-            for session in scene.brake.leader.sessions.values()
-            for seat in session.drafters.values()
+            state.entry.node_id == node_id and state.sent
+            for session in paused.gate.leader.sessions.values()
+            for state in session.drafters.values()
         )
 
-    await scene.brake.until(works)
+    await paused.gate.until(works)
 
 
 # ---------------------------------------------------------------- processes
@@ -147,61 +147,61 @@ async def attached(scene: PausedSession, node_id: bytes) -> None:
 
 @in_trio
 async def test_kill_9(testbed: LiveCluster) -> None:
-    asked = contract(TOKENS, 0.8)
-    async with scene(testbed, asked) as here, process(testbed, str(here.leader.address)) as (child, node_id):
-        await attached(here, node_id)
-        await here.reach(ACT)
+    request = contract(TOKENS, 0.8)
+    async with paused_session(testbed, request) as paused, spawn_drafter(testbed, str(paused.leader.address)) as (child, node_id):
+        await wait_attached(paused, node_id)
+        await paused.reach(FAULT_POSITION)
         child.send_signal(signal.SIGKILL)
-        await here.until_gone(node_id)
-        await finish_equal(here, asked)
+        await paused.until_gone(node_id)
+        await finish_and_check(paused, request)
 
 
 @pytest.mark.slow
 @in_trio
 async def test_sigstop(testbed: LiveCluster) -> None:
     """A frozen process keeps its connection open. The stream continues until and after heartbeats detect it."""
-    asked = contract(TOKENS)
-    async with scene(testbed, asked) as here, process(testbed, str(here.leader.address), **QUICK) as (child, node_id):
-        await attached(here, node_id)
-        await here.reach(ACT)
+    request = contract(TOKENS)
+    async with paused_session(testbed, request) as paused, spawn_drafter(testbed, str(paused.leader.address), **FAST_HEARTBEAT) as (child, node_id):
+        await wait_attached(paused, node_id)
+        await paused.reach(FAULT_POSITION)
         child.send_signal(signal.SIGSTOP)
-        await here.reach(LATER)
-        await here.until_gone(node_id)
-        await finish_equal(here, asked)
+        await paused.reach(RECOVERY_POSITION)
+        await paused.until_gone(node_id)
+        await finish_and_check(paused, request)
 
 
 @in_trio
 async def test_a_drafter_that_wakes_up_is_used_again(testbed: LiveCluster) -> None:
-    asked = contract(TOKENS)
-    async with scene(testbed, asked) as here, process(testbed, str(here.leader.address), **QUICK) as (child, node_id):
-        await attached(here, node_id)
-        await here.reach(ACT)
+    request = contract(TOKENS)
+    async with paused_session(testbed, request) as paused, spawn_drafter(testbed, str(paused.leader.address), **FAST_HEARTBEAT) as (child, node_id):
+        await wait_attached(paused, node_id)
+        await paused.reach(FAULT_POSITION)
         child.send_signal(signal.SIGSTOP)
-        await here.until_gone(node_id)
+        await paused.until_gone(node_id)
         child.send_signal(signal.SIGCONT)
-        await here.leader.wait_for(Role.DRAFTER, 2)
-        await attached(here, node_id)
-        await finish_equal(here, asked)
+        await paused.leader.wait_for(Role.DRAFTER, 2)
+        await wait_attached(paused, node_id)
+        await finish_and_check(paused, request)
 
 
 @pytest.mark.slow
 @in_trio
-async def test_sigterm_is_a_goodbye(testbed: LiveCluster) -> None:
-    asked = contract(TOKENS)
-    async with scene(testbed, asked) as here, process(testbed, str(here.leader.address)) as (child, node_id):
-        await attached(here, node_id)
-        await here.reach(ACT)
+async def test_sigterm_exits_cleanly(testbed: LiveCluster) -> None:
+    request = contract(TOKENS)
+    async with paused_session(testbed, request) as paused, spawn_drafter(testbed, str(paused.leader.address)) as (child, node_id):
+        await wait_attached(paused, node_id)
+        await paused.reach(FAULT_POSITION)
         child.terminate()
         assert await child.wait() == 0
-        await here.until_gone(node_id)
-        await finish_equal(here, asked)
+        await paused.until_gone(node_id)
+        await finish_and_check(paused, request)
 
 
 # ---------------------------------------------------------------- the network
 
 
 @dataclass
-class Wire:
+class TcpProxy:
     """A TCP proxy whose connections can be cut."""
 
     target: int
@@ -236,21 +236,21 @@ class Wire:
 
 @in_trio
 async def test_a_cut_link_is_dialed_again(testbed: LiveCluster) -> None:
-    asked = contract(TOKENS, 0.8)
+    request = contract(TOKENS, 0.8)
     async with trio.open_nursery() as nursery:
-        async with scene(testbed, asked) as here:
-            assert here.leader.port is not None
-            wire = Wire(here.leader.port)
-            await nursery.start(wire.serve)
-            async with process(testbed, f"127.0.0.1:{wire.port}") as (_, node_id):
-                await attached(here, node_id)
-                await here.reach(ACT)
-                await wire.cut()
-                await here.until_gone(node_id)
-                await here.reach(LATER)
-                await here.leader.wait_for(Role.DRAFTER, 2)
-                await attached(here, node_id)
-                await finish_equal(here, asked)
+        async with paused_session(testbed, request) as paused:
+            assert paused.leader.port is not None
+            proxy = TcpProxy(paused.leader.port)
+            await nursery.start(proxy.serve)
+            async with spawn_drafter(testbed, f"127.0.0.1:{proxy.port}") as (_, node_id):
+                await wait_attached(paused, node_id)
+                await paused.reach(FAULT_POSITION)
+                await proxy.cut()
+                await paused.until_gone(node_id)
+                await paused.reach(RECOVERY_POSITION)
+                await paused.leader.wait_for(Role.DRAFTER, 2)
+                await wait_attached(paused, node_id)
+                await finish_and_check(paused, request)
         nursery.cancel_scope.cancel()
 
 
@@ -259,22 +259,22 @@ async def test_a_cut_link_is_dialed_again(testbed: LiveCluster) -> None:
 
 @in_trio
 async def test_garbage_instead_of_hello(testbed: LiveCluster) -> None:
-    asked = contract(TOKENS)
-    async with scene(testbed, asked) as here:
-        await here.reach(ACT)
-        links = len(here.leader.peers.links)
-        opened = await TlsTransport(testbed.identity()).dial("127.0.0.1", here.leader.port or 0)
+    request = contract(TOKENS)
+    async with paused_session(testbed, request) as paused:
+        await paused.reach(FAULT_POSITION)
+        links = len(paused.leader.peers.links)
+        opened = await TlsTransport(testbed.identity()).dial("127.0.0.1", paused.leader.port or 0)
         await opened.stream.send_all(random.Random(1).randbytes(4096))
         while await opened.stream.receive_some(4096):
             continue
-        assert len(here.leader.peers.links) == links
-        await finish_equal(here, asked)
+        assert len(paused.leader.peers.links) == links
+        await finish_and_check(paused, request)
 
 
-async def join(testbed: LiveCluster, here: PausedSession) -> tuple[ScriptedPeer, int, Attach]:
+async def join(testbed: LiveCluster, paused: PausedSession) -> tuple[ScriptedPeer, int, Attach]:
     """Run a scripted drafter up to ATTACHED. Return it, its channel and the ATTACH message."""
     offer = load_drafter(drafter(9)).offer
-    liar = await ScriptedPeer.connect(testbed.identity(), here.leader, Role.DRAFTER, (offer,))
+    liar = await ScriptedPeer.connect(testbed.identity(), paused.leader, Role.DRAFTER, (offer,))
     attach = await liar.message(Attach)
     await liar.send(attach.channel, Attached(model="liar"))
     return liar, attach.channel, attach.message
@@ -284,15 +284,15 @@ async def join(testbed: LiveCluster, here: PausedSession) -> tuple[ScriptedPeer,
 @pytest.mark.parametrize("seed", range(4))
 @in_trio
 async def test_garbage_after_the_handshake(testbed: LiveCluster, seed: int) -> None:
-    asked = contract(TOKENS)
-    async with scene(testbed, asked) as here:
-        liar, _, _ = await join(testbed, here)
-        await here.reach(ACT)
+    request = contract(TOKENS)
+    async with paused_session(testbed, request) as paused:
+        liar, _, _ = await join(testbed, paused)
+        await paused.reach(FAULT_POSITION)
         await liar.raw(random.Random(seed).randbytes(20_000))
         reason = await liar.end()
         assert "peer reports" in reason or "lost" in reason
-        await here.until_gone(liar.identity.node_id)
-        await finish_equal(here, asked)
+        await paused.until_gone(liar.identity.node_id)
+        await finish_and_check(paused, request)
         await trio.aclose_forcefully(liar.stream)
 
 
@@ -347,14 +347,14 @@ async def a_leaders_message(liar: ScriptedPeer, channel: int, attach: Attach, rn
 )
 @in_trio
 async def test_well_formed_lies(testbed: LiveCluster, lie: Lie) -> None:
-    asked = contract(TOKENS, 0.8)
-    async with scene(testbed, asked) as here:
-        liar, channel, attach = await join(testbed, here)
-        await here.reach(ACT)
-        known = len(here.brake.seen)
-        committed = here.session.tokens
+    request = contract(TOKENS, 0.8)
+    async with paused_session(testbed, request) as paused:
+        liar, channel, attach = await join(testbed, paused)
+        await paused.reach(FAULT_POSITION)
+        known = len(paused.gate.seen)
+        committed = paused.session.tokens
         now = Attach(**{**{f: getattr(attach, f) for f in attach.__slots__}, "committed": committed})
         await lie(liar, channel, now, random.Random(3))
-        await here.brake.until(lambda: any(seen.channel == channel for seen in here.brake.seen[known:]))
-        await finish_equal(here, asked)
+        await paused.gate.until(lambda: any(seen.channel == channel for seen in paused.gate.seen[known:]))
+        await finish_and_check(paused, request)
         await trio.aclose_forcefully(liar.stream)

@@ -27,7 +27,7 @@ from reference_nodes.status import status_document
 from tests.support.live_nodes import TARGET, LiveCluster, contract, in_trio, target_only
 from tests.support.releases import ROOT, unpack
 
-LONG = 20_000
+LONG_STREAM = 20_000
 """A stream length, in tokens, that outlasts the test's actions."""
 
 
@@ -36,19 +36,19 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
     return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
-async def settle(stack: AsyncExitStack, testbed: LiveCluster, verifiers: int = 2) -> tuple[Node, Node, list[Node]]:
+async def start_cluster(stack: AsyncExitStack, testbed: LiveCluster, verifiers: int = 2) -> tuple[Node, Node, list[Node]]:
     """A client, a leader without a model, and verifiers that know each other."""
     leader = await stack.enter_async_context(open_node(testbed.config(Role.LEADER)))
-    places = [str(leader.address)]
+    addresses = [str(leader.address)]
     found = []
     for _ in range(verifiers):
         node = await stack.enter_async_context(
-            open_node(testbed.config(Role.VERIFIER, target=TARGET, peers=tuple(places)))
+            open_node(testbed.config(Role.VERIFIER, target=TARGET, peers=tuple(addresses)))
         )
-        places.append(str(node.address))
+        addresses.append(str(node.address))
         found.append(node)
     await leader.wait_for(Role.VERIFIER, verifiers)
-    client = await stack.enter_async_context(open_node(testbed.config(Role.CLIENT, host=None, peers=tuple(places[:1]))))
+    client = await stack.enter_async_context(open_node(testbed.config(Role.CLIENT, host=None, peers=tuple(addresses[:1]))))
     return client, leader, found
 
 
@@ -60,10 +60,10 @@ async def read(session: Session, tokens: int) -> None:
 
 @in_trio
 async def test_stream_survives_a_draining_verifier(testbed: LiveCluster) -> None:
-    asked = contract(LONG)
+    request = contract(LONG_STREAM)
     async with AsyncExitStack() as stack:
-        client, leader, verifiers = await settle(stack, testbed)
-        async with open_session(client, asked) as session:
+        client, leader, verifiers = await start_cluster(stack, testbed)
+        async with open_session(client, request) as session:
             await read(session, 20)
             first = next(node for node in verifiers if verifying(node))
             (other,) = [node for node in verifiers if node is not first]
@@ -85,8 +85,8 @@ async def test_stream_survives_a_draining_verifier(testbed: LiveCluster) -> None
 @in_trio
 async def test_draining_leader_finishes_sessions_and_rejects_new_ones(testbed: LiveCluster) -> None:
     async with AsyncExitStack() as stack:
-        client, leader, _ = await settle(stack, testbed, 1)
-        async with open_session(client, contract(LONG)) as session:
+        client, leader, _ = await start_cluster(stack, testbed, 1)
+        async with open_session(client, contract(LONG_STREAM)) as session:
             await read(session, 5)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(leave, leader)
@@ -112,22 +112,22 @@ async def signals(*numbers: int, when: trio.Event | None = None) -> AsyncIterato
 
 @in_trio
 async def test_ctrl_c_waits_only_for_migratable_sessions(testbed: LiveCluster) -> None:
-    said: list[str] = []
+    output: list[str] = []
     async with AsyncExitStack() as stack:
-        client, _, (node,) = await settle(stack, testbed, 1)
-        await farewell(signals(signal.SIGINT), lambda: None, said.append)
-        await farewell(signals(signal.SIGINT), lambda: node, said.append)
-        async with open_session(client, contract(LONG)) as session:
+        client, _, (node,) = await start_cluster(stack, testbed, 1)
+        await farewell(signals(signal.SIGINT), lambda: None, output.append)
+        await farewell(signals(signal.SIGINT), lambda: node, output.append)
+        async with open_session(client, contract(LONG_STREAM)) as session:
             await read(session, 5)
             assert verifying(node) == 1 and not replaceable(node)
-            await farewell(signals(signal.SIGINT), lambda: node, said.append)
-            assert said == []
+            await farewell(signals(signal.SIGINT), lambda: node, output.append)
+            assert output == []
             for call in (DRAIN, REQUESTED):
                 again = trio.Event()
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(farewell, signals(call, signal.SIGINT, when=again), lambda: node, said.append)
+                    nursery.start_soon(farewell, signals(call, signal.SIGINT, when=again), lambda: node, output.append)
                     await read(session, 5)
-                    assert "1 session(s)" in said.pop()
+                    assert "1 session(s)" in output.pop()
                     again.set()
             await end_session(client, session)
             await session.finish()
@@ -181,13 +181,13 @@ def test_drain_and_locks_hold_beside_a_released_version(
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     assert main(["init"]) == 0
     old = unpack("0.3.0", tmp_path / "old")
-    of_node, of_drain = (old, ROOT) if released == "node" else (ROOT, old)
+    node_tree, drain_tree = (old, ROOT) if released == "node" else (ROOT, old)
     dsdp, pipe = [sys.executable, "-m", "reference_nodes.cli.main"], subprocess.PIPE
     serve = [*dsdp, "serve", "--roles", "leader", "--no-mdns", "--host", "127.0.0.1", "--json", "--until-eof"]
-    with subprocess.Popen(serve, cwd=of_node, stdin=pipe, stdout=pipe) as node:
+    with subprocess.Popen(serve, cwd=node_tree, stdin=pipe, stdout=pipe) as node:
         assert node.stdout is not None and json.loads(node.stdout.readline())["event"] == "ready"
-        with subprocess.Popen(serve, cwd=of_drain, stdin=pipe, stdout=pipe) as second:
+        with subprocess.Popen(serve, cwd=drain_tree, stdin=pipe, stdout=pipe) as second:
             assert second.stdout is not None and b"journal-busy" in second.stdout.readline()
-        subprocess.run([*dsdp, "drain"], cwd=of_drain, check=True, timeout=240)
+        subprocess.run([*dsdp, "drain"], cwd=drain_tree, check=True, timeout=240)
         assert node.wait(240) == 0
     assert not list(tmp_path.rglob("node.drain"))

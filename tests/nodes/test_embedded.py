@@ -41,7 +41,7 @@ def expected_text(*messages: str, stop: str = "") -> str:
 
 
 @asynccontextmanager
-async def served(testbed: LiveCluster) -> AsyncIterator[tuple[Node, dsdp.Cluster]]:
+async def open_cluster(testbed: LiveCluster) -> AsyncIterator[tuple[Node, dsdp.Cluster]]:
     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as node:
         yield node, dsdp.connect(str(node.address), home=testbed.home, name=testbed.identity().name, mdns=False)
 
@@ -56,22 +56,22 @@ async def test_synchronous_api(testbed: LiveCluster) -> None:
             assert answer.usage is not None and answer.usage.completion_tokens == LENGTH
             assert list(answer) == [], "a response can be iterated only once"
             assert cluster.stream("Hi", max_tokens=LENGTH, raw=True).read() == expected_text("Hi")
-            talk = [{"role": "user", "content": "b"}]
-            assert cluster.stream(talk, system="a", max_tokens=LENGTH).read() == expected_text("a", "b")
+            messages = [{"role": "user", "content": "b"}]
+            assert cluster.stream(messages, system="a", max_tokens=LENGTH).read() == expected_text("a", "b")
             stop = expected_text("Hi").split()[5]
             cut = cluster.stream("Hi", max_tokens=LENGTH, stop=stop)
             assert cut.read() == expected_text("Hi", stop=stop) and cut.finish == "stop"
 
-            least = expected_text("Hi").split()[0]
-            other = cluster.stream("Hi", max_tokens=LENGTH, logit_bias={int(least): -100}, presence_penalty=0.5)
-            assert other.read().split()[0] != least
+            banned = expected_text("Hi").split()[0]
+            other = cluster.stream("Hi", max_tokens=LENGTH, logit_bias={int(banned): -100}, presence_penalty=0.5)
+            assert other.read().split()[0] != banned
             signed = cluster.stream("Hi", max_tokens=LENGTH, stop=stop, receipt=True)
             assert signed.read() == expected_text("Hi", stop=stop) and cut.receipt is None
             assert len(check_signatures(Receipt.parse(signed.receipt))) == 1
             with pytest.raises(dsdp.Error, match=r"presence_penalty = 3: must be in -2..2"):
                 cluster.stream("Hi", presence_penalty=3)
 
-    async with served(testbed) as (_, cluster):
+    async with open_cluster(testbed) as (_, cluster):
         await trio.to_thread.run_sync(use, cluster)
     assert not [thread for thread in threading.enumerate() if thread.name == "dsdp"]
 
@@ -82,7 +82,7 @@ async def test_asyncio_and_trio(testbed: LiveCluster) -> None:
         async with cluster:
             return "".join([text async for text in cluster.stream("Hi", max_tokens=LENGTH)])
 
-    async with served(testbed) as (_, cluster):
+    async with open_cluster(testbed) as (_, cluster):
         assert await read(cluster) == expected_text("Hi")
         assert await trio.to_thread.run_sync(lambda: asyncio.run(read(cluster))) == expected_text("Hi")
 
@@ -94,13 +94,13 @@ async def test_closing_the_reader_ends_the_response(testbed: LiveCluster) -> Non
             return text
         return ""
 
-    async with served(testbed) as (node, cluster):
-        brake = VerdictGate(node)
-        brake.stop(10)
+    async with open_cluster(testbed) as (node, cluster):
+        gate = VerdictGate(node)
+        gate.stop(10)
         first = await trio.to_thread.run_sync(begin, cluster)
         assert first and expected_text("Hi").startswith(first)
-        brake.go()
-        await brake.until(lambda: not brake.leader.sessions)
+        gate.go()
+        await gate.until(lambda: not gate.leader.sessions)
         await trio.to_thread.run_sync(cluster.close)
 
 
@@ -111,7 +111,7 @@ async def test_errors_come_out_of_the_iteration(testbed: LiveCluster) -> None:
             cluster.stream("Hi", **options).read()
         return str(refused.value)
 
-    async with served(testbed) as (node, cluster):
+    async with open_cluster(testbed) as (node, cluster):
         assert "'other' is not served here" in await trio.to_thread.run_sync(lambda: ask(cluster, model="other"))
         await trio.to_thread.run_sync(cluster.close)
         pathless = dsdp.connect(
@@ -153,9 +153,9 @@ print(pickle.loads(pickle.dumps(cluster)).stream("Hi", max_tokens=4).read(), flu
 @in_trio
 async def test_forked_process_reconnects(testbed: LiveCluster) -> None:
     """As gunicorn --preload and Celery do it."""
-    async with served(testbed) as (node, _):
-        words = [str(node.address), str(testbed.home), testbed.identity().name]
-        done = await trio.run_process([sys.executable, "-W", "ignore", "-c", FORKED, *words], capture_stdout=True)
+    async with open_cluster(testbed) as (node, _):
+        args = [str(node.address), str(testbed.home), testbed.identity().name]
+        done = await trio.run_process([sys.executable, "-W", "ignore", "-c", FORKED, *args], capture_stdout=True)
     first = " ".join(expected_text("Hi").split()[:4])
     refused, *texts = done.stdout.decode().splitlines()
     assert "cannot read a response requested before the fork: send a new request" in refused

@@ -34,7 +34,7 @@ from tests.support.live_nodes import (
     target_only,
 )
 
-AT_ONCE = (Role.LEADER, Role.VERIFIER)
+SERVER_ROLES = (Role.LEADER, Role.VERIFIER)
 
 
 @pytest.fixture(scope="module")
@@ -48,7 +48,7 @@ async def client_of(stack: AsyncExitStack, testbed: LiveCluster, leader: Node) -
     )
 
 
-async def draft_for(stack: AsyncExitStack, testbed: LiveCluster, leader: Node, *models: str) -> None:
+async def add_drafters(stack: AsyncExitStack, testbed: LiveCluster, leader: Node, *models: str) -> None:
     before = len(leader.links_to(Role.DRAFTER))
     for model in models:
         await stack.enter_async_context(
@@ -57,7 +57,7 @@ async def draft_for(stack: AsyncExitStack, testbed: LiveCluster, leader: Node, *
     await leader.wait_for(Role.DRAFTER, before + len(models))
 
 
-async def committed(session: Session, position: int) -> None:
+async def read_until(session: Session, position: int) -> None:
     """Read the stream up to ``position`` tokens, prompt included."""
     while len(PROMPT) + len(session.tokens) < position:
         await anext(session)
@@ -71,15 +71,15 @@ async def test_the_stream_equals_the_target_alone(
 ) -> None:
     # On a busy machine, TM-1 is slow enough that the leader would measure its drafters and pause them.
     monkeypatch.setattr("dsdproto._scheduler.tuning.MIN_PASS_S", float("inf"))
-    asked = contract(60, temperature)
+    request = contract(60, temperature)
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE)))
+        leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES)))
         VerdictGate(leader)
-        await draft_for(stack, testbed, leader, *(drafter(number + 1, 0.8) for number in range(drafters)))
+        await add_drafters(stack, testbed, leader, *(drafter(number + 1, 0.8) for number in range(drafters)))
         client = await client_of(stack, testbed, leader)
-        async with open_session(client, asked) as session:
+        async with open_session(client, request) as session:
             origins = b"".join([item.origins or b"" async for item in session if isinstance(item, Committed)])
-        assert session.tokens == target_only(asked)
+        assert session.tokens == target_only(request)
         assert session.result is not None and session.result.finish is Finish.LENGTH
         stats = session.result.stats
         assert stats is not None and len(origins) == 60
@@ -93,74 +93,74 @@ async def test_the_stream_equals_the_target_alone(
 
 @in_trio
 async def test_trees_are_proposed_and_used(testbed: LiveCluster) -> None:
-    asked = contract(60, 0.8)
+    request = contract(60, 0.8)
     async with AsyncExitStack() as stack:
-        config = testbed.config(*AT_ONCE, leader=LeaderConfig(width=3, credit=64))
+        config = testbed.config(*SERVER_ROLES, leader=LeaderConfig(width=3, credit=64))
         leader = await stack.enter_async_context(open_node(config))
-        brake = VerdictGate(leader)
-        await draft_for(stack, testbed, leader, drafter(1, 0.6), drafter(2, 0.6))
+        gate = VerdictGate(leader)
+        await add_drafters(stack, testbed, leader, drafter(1, 0.6), drafter(2, 0.6))
         client = await client_of(stack, testbed, leader)
-        async with open_session(client, asked) as session:
+        async with open_session(client, request) as session:
             await session.finish()
-        assert session.tokens == target_only(asked)
-        proposals = [event.message for event in brake.seen if isinstance(event.message, Propose)]
+        assert session.tokens == target_only(request)
+        proposals = [event.message for event in gate.seen if isinstance(event.message, Propose)]
         assert any(proposal.parents is not None for proposal in proposals)
 
 
 @in_trio
 async def test_a_session_on_the_leader_itself_needs_no_network(testbed: LiveCluster) -> None:
-    asked = contract(30)
+    request = contract(30)
     async with (
-        open_node(testbed.config(Role.CLIENT, *AT_ONCE, host=None)) as node,
-        open_session(node, asked) as session,
+        open_node(testbed.config(Role.CLIENT, *SERVER_ROLES, host=None)) as node,
+        open_session(node, request) as session,
     ):
         await session.finish()
-    assert session.tokens == target_only(asked)
+    assert session.tokens == target_only(request)
 
 
 @in_trio
 async def test_drafters_join_and_leave_in_the_middle(testbed: LiveCluster) -> None:
-    asked = contract(120)
+    request = contract(120)
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE)))
-        brake = VerdictGate(leader)
+        leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES)))
+        gate = VerdictGate(leader)
         client = await client_of(stack, testbed, leader)
-        brake.stop(25)
-        session = await stack.enter_async_context(open_session(client, asked))
-        await brake.stopped()
+        gate.stop(25)
+        session = await stack.enter_async_context(open_session(client, request))
+        await gate.stopped()
         async with AsyncExitStack() as visit:
-            await draft_for(visit, testbed, leader, drafter(1, 0.9))
-            brake.go(75)
-            await brake.stopped()
-            accepted = next(iter(brake.leader.sessions.values())).accepted
+            await add_drafters(visit, testbed, leader, drafter(1, 0.9))
+            gate.go(75)
+            await gate.stopped()
+            accepted = next(iter(gate.leader.sessions.values())).accepted
             assert accepted > 10
-        await brake.until(lambda: not leader.links_to(Role.DRAFTER))
-        brake.go()
+        await gate.until(lambda: not leader.links_to(Role.DRAFTER))
+        gate.go()
         result = await session.finish()
-        assert session.tokens == target_only(asked)
+        assert session.tokens == target_only(request)
         assert result.stats is not None and result.stats.accepted >= accepted
 
 
 @in_trio
 async def test_another_verifier_takes_over(testbed: LiveCluster) -> None:
-    asked = contract(80, 0.8)
+    request = contract(80, 0.8)
     async with AsyncExitStack() as stack:
         leader = await stack.enter_async_context(open_node(testbed.config(Role.LEADER)))
         peers = (str(leader.address),)
         nursery = await stack.enter_async_context(trio.open_nursery())
         first = await BackgroundNode.start(nursery, testbed.config(Role.VERIFIER, host=None, peers=peers))
-        brake = VerdictGate(first.node, leader)
+        gate = VerdictGate(first.node, leader)
         await leader.wait_for(Role.VERIFIER)
-        await draft_for(stack, testbed, leader, drafter(1))
+        await add_drafters(stack, testbed, leader, drafter(1))
         client = await client_of(stack, testbed, leader)
-        brake.stop(40)
-        session = await stack.enter_async_context(open_session(client, asked))
-        await brake.stopped()
+        gate.stop(40)
+        session = await stack.enter_async_context(open_session(client, request))
+        await gate.stopped()
         await stack.enter_async_context(open_node(testbed.config(Role.VERIFIER, host=None, peers=peers)))
         await leader.wait_for(Role.VERIFIER, 2)
         await first.leave()
         await session.finish()
-        assert session.tokens == target_only(asked)
+        assert session.tokens == target_only(request)
 
 
 @in_trio
@@ -171,12 +171,12 @@ async def test_session_fails_when_no_verifier_remains(testbed: LiveCluster) -> N
         nursery = await stack.enter_async_context(trio.open_nursery())
         peers = (str(leader.address),)
         first = await BackgroundNode.start(nursery, testbed.config(Role.VERIFIER, host=None, peers=peers))
-        brake = VerdictGate(first.node, leader)
+        gate = VerdictGate(first.node, leader)
         await leader.wait_for(Role.VERIFIER)
         client = await client_of(stack, testbed, leader)
-        brake.stop(20)
+        gate.stop(20)
         session = await stack.enter_async_context(open_session(client, contract(80)))
-        await brake.stopped()
+        await gate.stopped()
         await first.leave()
         with pytest.raises(SessionFailed) as caught:
             await session.finish()
@@ -187,11 +187,11 @@ async def test_session_fails_when_no_verifier_remains(testbed: LiveCluster) -> N
 
 @in_trio
 async def test_a_wrong_vocabulary_is_refused_precisely(testbed: LiveCluster) -> None:
-    asked = replace(contract(), vocabulary_digest=b"\x17" * 32)
+    request = replace(contract(), vocabulary_digest=b"\x17" * 32)
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE)))
+        leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES)))
         client = await client_of(stack, testbed, leader)
-        async with open_session(client, asked) as session:
+        async with open_session(client, request) as session:
             with pytest.raises(SessionFailed) as caught:
                 await session.finish()
         assert caught.value.failure.code == ErrorCode.VOCABULARY_MISMATCH
@@ -206,48 +206,48 @@ async def test_a_wrong_vocabulary_is_refused_precisely(testbed: LiveCluster) -> 
 @in_trio
 async def test_a_drafter_with_another_vocabulary_is_not_used(testbed: LiveCluster) -> None:
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE)))
-        brake = VerdictGate(leader)
-        await draft_for(stack, testbed, leader, "tm-1:v=256,s=7,a=60000,d=1")
+        leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES)))
+        gate = VerdictGate(leader)
+        await add_drafters(stack, testbed, leader, "tm-1:v=256,s=7,a=60000,d=1")
         client = await client_of(stack, testbed, leader)
         async with open_session(client, contract()) as session:
             result = await session.finish()
         assert session.tokens == target_only(contract())
         assert result.stats is not None and result.stats.drafted == 0
-        assert not any(isinstance(event.message, Propose) for event in brake.seen)
+        assert not any(isinstance(event.message, Propose) for event in gate.seen)
 
 
 @in_trio
 async def test_four_sessions_share_verifier_and_drafters(testbed: LiveCluster) -> None:
-    asked = [contract(50, 0.8 * (number % 2), seed=number, prompt=(number + 1, 2, 3)) for number in range(4)]
+    request = [contract(50, 0.8 * (number % 2), seed=number, prompt=(number + 1, 2, 3)) for number in range(4)]
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE)))
+        leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES)))
         VerdictGate(leader)
-        await draft_for(stack, testbed, leader, drafter(1), drafter(2))
+        await add_drafters(stack, testbed, leader, drafter(1), drafter(2))
         client = await client_of(stack, testbed, leader)
-        sessions = [await stack.enter_async_context(open_session(client, one)) for one in asked]
+        sessions = [await stack.enter_async_context(open_session(client, one)) for one in request]
         async with trio.open_nursery() as nursery:
             for session in sessions:
                 nursery.start_soon(session.finish)
-        assert [session.tokens for session in sessions] == [target_only(one) for one in asked]
+        assert [session.tokens for session in sessions] == [target_only(one) for one in request]
         assert all(session.result and session.result.stats and session.result.stats.accepted for session in sessions)
 
 
 @in_trio
 async def test_leaving_a_session_early_frees_it_everywhere(testbed: LiveCluster) -> None:
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE)))
-        brake = VerdictGate(leader)
-        await draft_for(stack, testbed, leader, drafter(1))
+        leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES)))
+        gate = VerdictGate(leader)
+        await add_drafters(stack, testbed, leader, drafter(1))
         client = await client_of(stack, testbed, leader)
         async with open_session(client, contract(100_000)) as session:
-            await committed(session, 20)
-        await brake.until(lambda: not brake.leader.sessions)
+            await read_until(session, 20)
+        await gate.until(lambda: not gate.leader.sessions)
 
 
 @in_trio
 async def test_a_contract_that_cannot_be_sent_is_the_callers_error(testbed: LiveCluster) -> None:
-    async with open_node(testbed.config(Role.CLIENT, *AT_ONCE, host=None)) as node:
+    async with open_node(testbed.config(Role.CLIENT, *SERVER_ROLES, host=None)) as node:
         with pytest.raises(Exception, match="max_tokens"):
             async with open_session(node, replace(contract(), max_tokens=0)):
                 raise AssertionError("not reached")
@@ -270,7 +270,7 @@ async def test_no_leader_error_lists_tried_peers(testbed: LiveCluster) -> None:
 async def test_two_nodes_that_dial_each_other_keep_one_link(testbed: LiveCluster) -> None:
     """Both dial at once, whoever has the lower id; the session runs over the link that stays."""
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE)))
+        leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES)))
         VerdictGate(leader)
         for number in range(4):
             drafts = await stack.enter_async_context(
@@ -289,7 +289,7 @@ async def test_two_nodes_that_dial_each_other_keep_one_link(testbed: LiveCluster
 
 @in_trio
 async def test_a_node_that_dials_itself_gives_up(testbed: LiveCluster) -> None:
-    async with open_node(testbed.config(*AT_ONCE)) as node:
+    async with open_node(testbed.config(*SERVER_ROLES)) as node:
         assert node.port is not None
         node.peers.dial_static("127.0.0.1", node.port)
         while node.peers.dialing():
@@ -301,7 +301,7 @@ async def test_a_node_that_dials_itself_gives_up(testbed: LiveCluster) -> None:
 async def test_other_cluster_is_rejected_with_a_reason(testbed: LiveCluster, tmp_path: Path) -> None:
     foreign = LiveCluster.create(tmp_path)
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE)))
+        leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES)))
         stranger = await stack.enter_async_context(
             open_node(foreign.config(Role.CLIENT, host=None, peers=(str(leader.address),)))
         )
@@ -313,20 +313,20 @@ async def test_other_cluster_is_rejected_with_a_reason(testbed: LiveCluster, tmp
 
 @in_trio
 async def test_stalled_client_alone_is_dropped(testbed: LiveCluster) -> None:
-    asked = contract(30_000)
+    request = contract(30_000)
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE, max_outbound=10_000)))
-        brake = VerdictGate(leader, wait_for_drafts=False)
+        leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES, max_outbound=10_000)))
+        gate = VerdictGate(leader, wait_for_drafts=False)
         lazy = await ScriptedPeer.connect(testbed.identity(), leader, Role.CLIENT)
         (link,) = leader.peers.links.values()
         shrink(link._stream, socket.SO_SNDBUF)
         shrink(lazy.stream, socket.SO_RCVBUF)
-        await lazy.send(1, Open(session=b"lazy".ljust(16), contract=asked, max_drafters=0, origins=1))
+        await lazy.send(1, Open(session=b"lazy".ljust(16), contract=request, max_drafters=0, origins=1))
         client = await client_of(stack, testbed, leader)
         async with open_session(client, contract(40)) as session:
             await session.finish()
         assert session.tokens == target_only(contract(40))
-        await brake.until(lambda: not brake.leader.sessions)
+        await gate.until(lambda: not gate.leader.sessions)
         assert "reads too slowly" in link.reason and "10000" in link.reason
         async with open_session(client, contract(40)) as session:
             await session.finish()
@@ -345,13 +345,13 @@ def shrink(stream: Any, buffer: int) -> None:
 @in_trio
 async def test_status_adds_up(testbed: LiveCluster) -> None:
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(testbed.config(*AT_ONCE, name="head")))
-        brake = VerdictGate(leader)
-        await draft_for(stack, testbed, leader, drafter(1))
+        leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES, name="head")))
+        gate = VerdictGate(leader)
+        await add_drafters(stack, testbed, leader, drafter(1))
         client = await client_of(stack, testbed, leader)
-        brake.stop(30)
+        gate.stop(30)
         session = await stack.enter_async_context(open_session(client, contract(60)))
-        await brake.stopped()
+        await gate.stopped()
         (link,) = client.links_to(Role.LEADER)
         document = json.loads(await link.ask_status())
         (running,) = document["leader"]["sessions"]
@@ -366,7 +366,7 @@ async def test_status_adds_up(testbed: LiveCluster) -> None:
             assert entry["messages"]["received"]["HELLO"] == 1
             # Accepted links see the TLS handshake as well.
             assert 1000 < entry["tls_handshake_bytes"]["received"] < wire["received"]
-        brake.go()
+        gate.go()
         await session.finish()
         assert session.tokens == target_only(contract(60))
 
@@ -376,7 +376,7 @@ async def test_status_adds_up(testbed: LiveCluster) -> None:
 
 @in_trio
 async def test_nodes_find_each_other_by_mdns(testbed: LiveCluster) -> None:
-    asked = contract(40)
+    request = contract(40)
     async with AsyncExitStack() as stack:
         nodes = []
         for roles, more in (
@@ -392,9 +392,9 @@ async def test_nodes_find_each_other_by_mdns(testbed: LiveCluster) -> None:
         await leader.wait_for(Role.DRAFTER)
         await leader.wait_for(Role.VERIFIER)
         await client.wait_for(Role.LEADER)
-        async with open_session(client, asked) as session:
+        async with open_session(client, request) as session:
             result = await session.finish()
-        assert session.tokens == target_only(asked)
+        assert session.tokens == target_only(request)
         assert result.stats is not None and result.stats.accepted > 0
 
 
@@ -405,7 +405,7 @@ async def test_nodes_find_each_other_by_mdns(testbed: LiveCluster) -> None:
 async def test_a_bug_in_a_role_ends_the_node_with_one_exception(
     testbed: LiveCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    config = testbed.config(Role.CLIENT, *AT_ONCE, host=None)
+    config = testbed.config(Role.CLIENT, *SERVER_ROLES, host=None)
     with pytest.raises(HostFailed, match="KeyError") as caught:
         async with open_node(config) as node:
 

@@ -26,7 +26,7 @@ from reference_nodes.node import open_node
 from tests.support.live_nodes import contract, drafter, in_trio, vocabulary
 from tests.support.simulated_cluster import target_only
 
-MOST = 5
+MAX_DRAFTS = 5
 
 
 def history_of(stream: list[int]) -> np.ndarray:
@@ -41,18 +41,18 @@ def test_drafts_continue_the_sampled_tokens(tmp_path_factory: pytest.TempPathFac
     chain = data.draw(st.lists(st.integers(0, 2), max_size=WIDTH))
     base = data.draw(st.integers(1, 40))
     board.publish(1, 7, base, tuple(chain))
-    said = data.draw(st.lists(st.integers(0, 2), max_size=20))
-    ends, history = np.array([base + len(said)]), history_of(said)
-    tokens, counts = drafts_in(board.chains(np.array([1]), np.array([7])), ends, history, MOST)
-    right = chain[len(said) :][:MOST] if said == chain[: len(said)] and len(said) <= HISTORY else []
-    assert tokens[0, : counts[0]].tolist() == right
-    assert drafts_in(board.chains(np.array([1]), np.array([6])), ends, history, MOST)[1] == 0
+    sampled = data.draw(st.lists(st.integers(0, 2), max_size=20))
+    ends, history = np.array([base + len(sampled)]), history_of(sampled)
+    tokens, counts = drafts_in(board.chains(np.array([1]), np.array([7])), ends, history, MAX_DRAFTS)
+    expected = chain[len(sampled) :][:MAX_DRAFTS] if sampled == chain[: len(sampled)] and len(sampled) <= HISTORY else []
+    assert tokens[0, : counts[0]].tolist() == expected
+    assert drafts_in(board.chains(np.array([1]), np.array([6])), ends, history, MAX_DRAFTS)[1] == 0
 
 
-def drafts_for(most: int = MOST, slots: int = 2, **config: object) -> Drafts:
+def drafts_for(max_drafts: int = MAX_DRAFTS, slots: int = 2, **config: object) -> Drafts:
     size, digest = vocabulary()
     offer = {"name": "engine", "vocabulary_size": size, "vocabulary_digest": digest.hex(), "max_context": 4096}
-    return Drafts({"plain_loopback": True, **config}, offer, most, slots)
+    return Drafts({"plain_loopback": True, **config}, offer, max_drafts, slots)
 
 
 @pytest.mark.usual("weighs1")
@@ -60,8 +60,8 @@ def drafts_for(most: int = MOST, slots: int = 2, **config: object) -> Drafts:
 @in_trio
 async def test_a_node_drafts_for_an_engine_and_its_death_changes_nothing(weighs: dict[str, Any]) -> None:
     """A drafter that matches the target is never wrong, whatever logit adjustments the engine applies."""
-    asked = encode_parameters(parameters_from_floats(**weighs)) if weighs else None
-    terms = replace(contract(max_tokens=200), parameters=asked)
+    parameters = encode_parameters(parameters_from_floats(**weighs)) if weighs else None
+    terms = replace(contract(max_tokens=200), parameters=parameters)
     stream = list(target_only(terms))
     config = NodeConfig(roles=(Role.DRAFTER,), draft=drafter(1, 1.0), plain_loopback=True)
     async with open_node(config) as node:
@@ -70,22 +70,22 @@ async def test_a_node_drafts_for_an_engine_and_its_death_changes_nothing(weighs:
             request = Request(terms.prompt, terms.max_tokens, weighs=weighs)
             slot = drafts.begin(request)
             assert slot is not None
-            spoken, accepted = list(terms.prompt), 0
+            sequence, accepted = list(terms.prompt), 0
             # A real engine would run a forward pass here. This one waits for drafts.
-            while accepted < 3 * MOST:
-                said, told = stream[len(spoken) - len(terms.prompt) :][:1], 0
-                spoken += said
-                while not told:
-                    tokens, counts = drafts.step(np.array([slot]), [said], np.array([len(spoken)]), history_of(spoken))
-                    said, told = [], int(counts[0])
+            while accepted < 3 * MAX_DRAFTS:
+                sampled, num_drafts = stream[len(sequence) - len(terms.prompt) :][:1], 0
+                sequence += sampled
+                while not num_drafts:
+                    tokens, counts = drafts.step(np.array([slot]), [sampled], np.array([len(sequence)]), history_of(sequence))
+                    sampled, num_drafts = [], int(counts[0])
                     await trio.sleep(0.001)
-                done = len(spoken) - len(terms.prompt)
-                assert tokens[0, :told].tolist() == stream[done : done + told]
-                accepted += told
+                done = len(sequence) - len(terms.prompt)
+                assert tokens[0, :num_drafts].tolist() == stream[done : done + num_drafts]
+                accepted += num_drafts
             drafts.process.kill()
             drafts.process.wait()
             for _ in range(2):
-                _, counts = drafts.step(np.array([slot]), [[1]], np.array([len(spoken)]), history_of(spoken))
+                _, counts = drafts.step(np.array([slot]), [[1]], np.array([len(sequence)]), history_of(sequence))
                 assert not drafts.alive and counts.tolist() == [0]
             assert drafts.begin(request) is None
             drafts.end(slot)

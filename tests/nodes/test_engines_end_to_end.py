@@ -16,7 +16,7 @@ from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_target
 from tests.support.tiny_gguf import write_gguf
 
-HANG = 240.0
+TIMEOUT_S = 240.0
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ def test_the_demo_serves_a_folder_of_another_architecture(tmp_path: Path) -> Non
 def demo(model: Path) -> dict[str, Any]:
     command = [sys.executable, "-m", "reference_nodes.cli.main", "demo", "--model", str(model), "--drafters", "ngram"]
     command += ["--max-tokens", "48", "--repeat", "1", "--no-mdns", "--json"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG, env=os.environ, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, env=os.environ, check=False)
     assert done.returncode == 0, done.stderr
     found: dict[str, Any] = json.loads(done.stdout)
     assert found["identical"] is True and found["tokens"] == 48

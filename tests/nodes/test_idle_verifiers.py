@@ -76,20 +76,20 @@ class Machines(Cluster):
         config = VerifierConfig(own, keeps=True, shares=True, remembers=True)
         parts = {"pipeline": pipeline_of(loaded, machine.channel), "assistant": assistant_of(loaded)}
         machine.roles[Role.VERIFIER] = self.verifiers[name] = Verifier(config, **parts)
-        node, seated = SimNode(name, machine), []
+        node, layer_counts = SimNode(name, machine), []
 
         def seconds(work):
             if isinstance(work, SeatWork):
-                seated.append(work.last - work.first)
+                layer_counts.append(work.last - work.first)
             if isinstance(work, LayersWork):
-                return slowdown * self.layer_s * len(work.slots) * seated[-1] * (not work.restore)
+                return slowdown * self.layer_s * len(work.slots) * layer_counts[-1] * (not work.restore)
             if not isinstance(work, VerifyWork):
                 return 0.0
             layers = LAYERS * sum(1 + len(item.tokens) for item in work.score)
-            if (read := work.prefill) is not None and read.pipeline is not None:
-                layers += layer_rows(read.pipeline, LAYERS)
-            elif read is not None:
-                layers += LAYERS * min(read.budget, len(read.prefix) - loaded.backend.cached(read.session, read.prefix))
+            if (prefill := work.prefill) is not None and prefill.pipeline is not None:
+                layers += layer_rows(prefill.pipeline, LAYERS)
+            elif prefill is not None:
+                layers += LAYERS * min(prefill.budget, len(prefill.prefix) - loaded.backend.cached(prefill.session, prefill.prefix))
             return slowdown * (self.layer_s * layers + FORWARD_S * self.layer_s / LAYER_S * bool(work.score))
 
         node.run[Role.VERIFIER] = loaded.executor.run, one_by_one(self.world, seconds)
@@ -109,8 +109,8 @@ class Machines(Cluster):
         return 0.003
 
     def ask(self, prompt=PROMPT, max_tokens=4, followers=1, domain=bytes(32)):
-        asked = contract(prompt, max_tokens=max_tokens, digest=self.digest, temperature=0.8, seed=SEED)
-        return self.open(asked, followers=followers, domain=domain)
+        request = contract(prompt, max_tokens=max_tokens, digest=self.digest, temperature=0.8, seed=SEED)
+        return self.open(request, followers=followers, domain=domain)
 
     def answer(self, session=None, **options):
         """Return the tokens, and the seconds until the first as a share of the prefill on one machine."""
@@ -120,7 +120,7 @@ class Machines(Cluster):
         self.finish(session)
         return self.streams[session], share
 
-    def until_together(self, positions):
+    def run_until_prefilled(self, positions):
         pipeline = self.verifiers["target"].pipeline
         self.finish(until=lambda: pipeline.run is not None and pipeline.run.complete >= positions)
 
@@ -141,13 +141,13 @@ class Machines(Cluster):
 
 
 @pytest.mark.usual("1-0.55")
-@pytest.mark.parametrize(("others", "most"), [(1, 0.55), (3, 0.33)])
-def test_idle_verifiers_share_a_long_prefill(model, expected, others, most):
+@pytest.mark.parametrize(("others", "max_share"), [(1, 0.55), (3, 0.33)])
+def test_idle_verifiers_share_a_long_prefill(model, expected, others, max_share):
     machines = Machines(model)
     for name in "abc"[:others]:
         machines.add(name)
     tokens, share = machines.answer()
-    assert tokens == expected and share < most
+    assert tokens == expected and share < max_share
     for name in "abc"[:others]:
         assert (machines.stage_of(name).counters.rows > 0.9 * POSITIONS) and machines.stage_of(name).tenant is None
 
@@ -189,7 +189,7 @@ def test_sharing_a_prefill_compiles_no_kernels(model):
 def test_response_survives_loss_of_second_machine(model, expected):
     machines = Machines(model).add("second")
     session = machines.ask()
-    machines.until_together(POSITIONS // 2)
+    machines.run_until_prefilled(POSITIONS // 2)
     machines.world.crash("second")
     tokens, share = machines.answer(session)
     assert tokens == expected and share < 0.55
@@ -211,7 +211,7 @@ def test_a_machine_leaves_for_its_own_user_and_comes_back(model, expected):
     machines = Machines(model).add("second").measured()
     probed = machines.verifiers["second"].counters.verdicts
     session = machines.ask()
-    machines.until_together(CHUNK_ROWS)
+    machines.run_until_prefilled(CHUNK_ROWS)
     short = machines.ask(PROMPT[:8])
     assert machines.answer(short)[1] < 0.05 and machines.verifiers["second"].counters.verdicts == probed + 4
     tokens, share = machines.answer(session)
@@ -223,7 +223,7 @@ def test_a_machine_that_keeps_leaving_cannot_hold_a_prefill_back(model, expected
     machines = Machines(model).add("second").measured()
     begin, session = machines.world.now, machines.ask()
     for number in range(1, 5):
-        machines.until_together(3 * number * CHUNK_ROWS)
+        machines.run_until_prefilled(3 * number * CHUNK_ROWS)
         machines.answer(machines.ask(PROMPT[:8], max_tokens=1))
     assert machines.answer(session)[0] == expected and machines.stage_of().counters.heads == 5
     assert machines.world.now - begin < 0.9 * ALONE_S
@@ -259,7 +259,7 @@ def test_the_new_part_of_a_cached_prompt_is_shared(model, expected, features, sh
 def test_the_verifier_does_not_wait_for_a_silent_helper(model, expected):
     machines = Machines(model).add("second")
     begin, session = machines.world.now, machines.ask()
-    machines.until_together(2 * CHUNK_ROWS)
+    machines.run_until_prefilled(2 * CHUNK_ROWS)
     machines.world.nodes["second"].alive = False
     assert machines.answer(session)[0] == expected and machines.world.now - begin < ALONE_S
 
@@ -273,7 +273,7 @@ def test_reservation_is_rejected_without_memory(model, expected, monkeypatch):
 def test_reservation_of_a_silent_verifier_expires(model):
     machines = Machines(model).add("second")
     machines.ask()
-    machines.until_together(CHUNK_ROWS)
+    machines.run_until_prefilled(CHUNK_ROWS)
     machines.world.nodes["target"].alive = False
     machines.wait(IDLE_TIMEOUT_S / 2)
     assert machines.stage_of().tenant is not None
@@ -343,6 +343,6 @@ async def test_real_nodes_match_single_node_output(model, expected, tmp_path, mo
             while not any(Role.LEADER not in link.peer.roles for link in node.host.machine.links.values()):
                 await trio.lowlevel.checkpoint()
             digest = node.hello.models[0].vocabulary_digest
-            asked = contract(PROMPT, max_tokens=4, digest=digest, temperature=0.8, seed=SEED)
-            assert (await generate(node, asked, followers=1)).tokens == expected
+            request = contract(PROMPT, max_tokens=4, digest=digest, temperature=0.8, seed=SEED)
+            assert (await generate(node, request, followers=1)).tokens == expected
             assert second.verifiers[0].assistant.stage.counters.rows == len(PROMPT) - TAIL_ROWS

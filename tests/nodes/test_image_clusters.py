@@ -75,7 +75,7 @@ async def check_same_tokens(home, model, prompt, images, draft):
         expected = await generate(leader, contract)
         assert await generate(leader, replace(contract, images=None)) != expected
 
-        brake = VerdictGate(whole.node, leader)
+        gate = VerdictGate(whole.node, leader)
         await start(Role.DRAFTER, draft=draft)
         await leader.wait_for(Role.DRAFTER)
         drafted = await generate(leader, contract, drafters=1)
@@ -85,13 +85,13 @@ async def check_same_tokens(home, model, prompt, images, draft):
         head = await start(Role.VERIFIER, layers="0:1")
 
         async def fail_over():
-            await brake.stopped()
+            await gate.stopped()
             await start(Role.STAGE, head.node, layers="1:")  # Until now, the head offered no model.
             await wait_until(leader, lambda: len(verifier_offers(leader)) == 2)
             doomed.cancel_scope.cancel()
-            brake.go()
+            gate.go()
 
-        brake.stop(len(prompt) + len(expected) // 2)
+        gate.stop(len(prompt) + len(expected) // 2)
         assert await generate(leader, contract, interrupt=fail_over) == expected
         assert head.node.host.machine.roles[Role.VERIFIER].counters.verdicts > 0
         assert await generate(leader, contract, drafters=1) == expected

@@ -52,6 +52,8 @@ class Noted:
 
 @record
 class Gone:
+    """A tombstone for a forgotten session."""
+
     session: bytes = bstr(1, size=16)
 
 
@@ -60,6 +62,7 @@ def session(number: int) -> bytes:
 
 
 def noted(number: int, of: int = 1, size: int = 3) -> Noted:
+    """Return record ``number`` of session ``of``, with ``size`` tokens."""
     return Noted(session=session(of), number=number, tokens=tuple(range(size)))
 
 
@@ -88,7 +91,7 @@ def fill(path: Path, records: Iterable[Sequence[object]]) -> None:
     journal.close()
 
 
-def edit(path: Path, statement: str, *values: object) -> None:
+def corrupt(path: Path, statement: str, *values: object) -> None:
     """Corrupt the database as a failing disk would."""
     with sqlite3.connect(path) as file:
         assert file.execute(statement, values).rowcount
@@ -234,8 +237,8 @@ def test_does_not_grow_beyond_its_limit(path):
         for number in range(1000):
             append(journal, noted(number, size=900))
     journal.close()
-    kept = stored(path)
-    assert 0 < len(kept) < 1000 and [one.number for one in kept] == list(range(len(kept)))
+    records = stored(path)
+    assert 0 < len(records) < 1000 and [one.number for one in records] == list(range(len(records)))
 
 
 # ---------------------------------------------------------------- one process at a time
@@ -251,8 +254,8 @@ def test_two_cannot_use_one_file(path):
         "except JournalBusy: print('busy')"
     )
     command = [sys.executable, "-c", program, str(path)]
-    asked = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=True)
-    assert asked.stdout == "busy\n"
+    result = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=True)
+    assert result.stdout == "busy\n"
     journal.load()
     append(journal, noted(0))
     journal.close()
@@ -327,12 +330,12 @@ def test_acknowledged_records_survive_sigkill(path):
         rest = writer.stdout.read().split()
         writer.wait()
         acknowledged = int(rest[-1]) if rest else acknowledged
-        kept = stored(path)
-        assert len(kept) >= acknowledged
-        assert [one.number for one in kept] == list(range(len(kept)))
+        records = stored(path)
+        assert len(records) >= acknowledged
+        assert [one.number for one in records] == list(range(len(records)))
 
 
-def crashed(path: Path, appends: int) -> tuple[bytes, bytes]:
+def simulate_crash(path: Path, appends: int) -> tuple[bytes, bytes]:
     """Return the database and log left by a crash after ``appends`` appends of about two pages each.
 
     The last append was not acknowledged.
@@ -342,44 +345,44 @@ def crashed(path: Path, appends: int) -> tuple[bytes, bytes]:
     for number in range(appends):
         mark = mark_of(path).read_bytes()
         append(journal, noted(number, size=1000))
-    left = path.read_bytes(), wal_of(path).read_bytes()
+    image = path.read_bytes(), wal_of(path).read_bytes()
     journal.close()
     mark_of(path).write_bytes(mark)
-    return left
+    return image
 
 
-def leave(path: Path, left: tuple[bytes, bytes], acknowledged: int | None = None) -> None:
-    path.write_bytes(left[0])
-    wal_of(path).write_bytes(left[1])
+def restore_files(path: Path, image: tuple[bytes, bytes], acknowledged: int | None = None) -> None:
+    path.write_bytes(image[0])
+    wal_of(path).write_bytes(image[1])
     if acknowledged is not None:
         mark = Mark(mark_of(path), NODE)
         mark.write(acknowledged)
         mark.close()
 
 
-def ends(log: bytes) -> list[int]:
+def transaction_ends(log: bytes) -> list[int]:
     """Where each transaction of a log ends."""
     step = FRAME.size + PAGE
     frames = range(HEADER.size, len(log) - step + 1, step)
     return [begin + step for begin in frames if FRAME.unpack_from(log, begin)[1]]
 
 
-def test_a_torn_last_write_is_dropped_whatever_was_left_of_it(path, caplog):
-    database, log = crashed(path, 6)
-    *_, before, end = ends(log)
+def test_torn_last_write_is_dropped_at_any_length(path, caplog):
+    database, log = simulate_crash(path, 6)
+    *_, before, end = transaction_ends(log)
     assert end == len(log) and end - before > FRAME.size + PAGE
     for cut in (before, before + 1, before + FRAME.size, before + FRAME.size + PAGE, end - 1):
-        leave(path, (database, log[:cut]))
+        restore_files(path, (database, log[:cut]))
         caplog.clear()
         assert [one.number for one in stored(path)] == [0, 1, 2, 3, 4]
         assert ("incomplete" in caplog.text) == (cut > before)
 
 
 def test_a_damaged_last_write_is_dropped(path, caplog):
-    database, log = crashed(path, 6)
-    before = ends(log)[-2]
-    for place in (before + 2, before + FRAME.size + 100, len(log) - 1):
-        leave(path, (database, log[:place] + bytes([log[place] ^ 1]) + log[place + 1 :]))
+    database, log = simulate_crash(path, 6)
+    before = transaction_ends(log)[-2]
+    for offset in (before + 2, before + FRAME.size + 100, len(log) - 1):
+        restore_files(path, (database, log[:offset] + bytes([log[offset] ^ 1]) + log[offset + 1 :]))
         caplog.clear()
         assert [one.number for one in stored(path)] == [0, 1, 2, 3, 4]
         assert "incomplete" in caplog.text
@@ -387,11 +390,11 @@ def test_a_damaged_last_write_is_dropped(path, caplog):
 
 def test_a_last_write_that_was_acknowledged_is_not_dropped(path):
     """However it was lost: cut off, damaged, or deleted with the rest."""
-    database, log = crashed(path, 6)
-    *_, before, end = ends(log)
+    database, log = simulate_crash(path, 6)
+    *_, before, end = transaction_ends(log)
     damaged = log[: before + 200] + bytes([log[before + 200] ^ 1]) + log[before + 201 :]
-    for left in (log[:before], log[: before + FRAME.size], log[: end - 1], damaged):
-        leave(path, (database, left), acknowledged=6)
+    for image in (log[:before], log[: before + FRAME.size], log[: end - 1], damaged):
+        restore_files(path, (database, image), acknowledged=6)
         for _ in range(2):
             with pytest.raises(JournalDamaged, match=r"votes\.db: write 6 was acknowledged .* is 5.*must not vote"):
                 stored(path)
@@ -399,7 +402,7 @@ def test_a_last_write_that_was_acknowledged_is_not_dropped(path):
     assert not wal_of(path).exists()
     with pytest.raises(JournalDamaged, match="write 6 was acknowledged but is missing; the last one stored is 0"):
         stored(path)
-    leave(path, (database, log), acknowledged=6)
+    restore_files(path, (database, log), acknowledged=6)
     assert len(stored(path)) == 6
 
 
@@ -448,15 +451,15 @@ def test_mark_never_exceeds_stored_records(path):
     assert stored(path) == [Gone(session=session(1))]
 
 
-def test_a_hole_in_the_log_is_an_error_again_and_again(path):
-    database, log = crashed(path, 6)
-    places = ends(log)
-    for place in (places[0] + FRAME.size + 5, places[2] - 1, places[3] + 12):
-        leave(path, (database, log[:place] + bytes([log[place] ^ 0x80]) + log[place + 1 :]))
+def test_hole_in_the_log_fails_every_open(path):
+    database, log = simulate_crash(path, 6)
+    offsets = transaction_ends(log)
+    for offset in (offsets[0] + FRAME.size + 5, offsets[2] - 1, offsets[3] + 12):
+        restore_files(path, (database, log[:offset] + bytes([log[offset] ^ 0x80]) + log[offset + 1 :]))
         for _ in range(2):
             with pytest.raises(JournalDamaged, match=r"votes\.db-wal, frame \d+.*must not vote"):
                 open_journal(path)
-    leave(path, (database, log))
+    restore_files(path, (database, log))
     assert len(stored(path)) == 6
 
 
@@ -467,16 +470,16 @@ def test_stale_wal_frames_are_not_damage(path):
         append(journal, noted(number, size=1000))
     journal._file.execute("PRAGMA wal_checkpoint(RESTART)")
     append(journal, noted(30))
-    left = path.read_bytes(), wal_of(path).read_bytes()
+    image = path.read_bytes(), wal_of(path).read_bytes()
     journal.close()
-    leave(path, left)
+    restore_files(path, image)
     found = examine(wal_of(path))
-    assert (found.torn, found.hole) == (None, None) and found.frames < len(left[1]) // PAGE
+    assert (found.torn, found.hole) == (None, None) and found.frames < len(image[1]) // PAGE
     assert len(stored(path)) == 31
 
 
 def test_a_log_without_its_file_is_damage(path):
-    leave(path, crashed(path, 2))
+    restore_files(path, simulate_crash(path, 2))
     path.unlink()
     with pytest.raises(JournalDamaged, match="is missing, but its write-ahead log"):
         open_journal(path)
@@ -495,9 +498,9 @@ def test_a_log_without_its_file_is_damage(path):
         "UPDATE record SET sum = zeroblob(16) WHERE number = 5",
     ],
 )
-def test_a_bad_row_is_an_error_that_names_file_and_row_the_last_one_too(path, statement):
+def test_corrupt_row_error_names_file_and_row(path, statement):
     fill(path, [[noted(number)] for number in range(5)])
-    edit(path, statement)
+    corrupt(path, statement)
     row = 4 if statement.startswith("DELETE") else int(statement.split()[-1])
     for _ in range(2):
         journal = open_journal(path)
@@ -506,7 +509,7 @@ def test_a_bad_row_is_an_error_that_names_file_and_row_the_last_one_too(path, st
         journal.close()
 
 
-def test_rows_of_a_newer_version_are_not_guessed_at(path):
+def test_rows_of_a_newer_version_are_rejected(path):
     fill(path, [[noted(0)]])
     journal = SqliteJournal(path, NODE, [], Gone)
     with pytest.raises(JournalForeign, match="newer version"):
@@ -528,30 +531,30 @@ def test_a_damaged_page_is_an_error(path):
 def test_one_damaged_bit_never_changes_a_record(tmp_path_factory, damage):
     """Whatever is read is a prefix of what was stored, or nothing is read at all."""
     path = tmp_path_factory.mktemp("bit") / "votes.db"
-    left = list(crashed(path, 5))
+    image = list(simulate_crash(path, 5))
     which = damage.draw(st.integers(0, 1))
-    place = damage.draw(st.integers(0, len(left[which]) - 1))
+    offset = damage.draw(st.integers(0, len(image[which]) - 1))
     bit = damage.draw(st.integers(0, 7))
-    left[which] = left[which][:place] + bytes([left[which][place] ^ 1 << bit]) + left[which][place + 1 :]
-    leave(path, (left[0], left[1]))
+    image[which] = image[which][:offset] + bytes([image[which][offset] ^ 1 << bit]) + image[which][offset + 1 :]
+    restore_files(path, (image[0], image[1]))
     try:
-        kept = stored(path)
+        records = stored(path)
     except JournalError:
         return
-    assert kept == [noted(number, size=1000) for number in range(len(kept))]
+    assert records == [noted(number, size=1000) for number in range(len(records))]
 
 
 # ---------------------------------------------------------------- a voter's records
 
 
-TERMS = make_contract((512, bytes(32)), (3, 1, 4), max_tokens=5000)
+CONTRACT = make_contract((512, bytes(32)), (3, 1, 4), max_tokens=5000)
 GROUP = tuple(bytes([number]) * 32 for number in (1, 2, 3))
 
 
-def voted(blocks: int, of: int = 1, views: int = 3) -> list[VoterRecord]:
+def voter_records(blocks: int, of: int = 1, views: int = 3) -> list[VoterRecord]:
     """Return a voter's records for a session of ``blocks`` blocks. Each view truncates and rewrites the log's tail."""
-    records: list[VoterRecord] = [Founded(session=session(of), contract=TERMS, group=b"".join(GROUP))]
-    chain = chain_of(TERMS)
+    records: list[VoterRecord] = [Founded(session=session(of), contract=CONTRACT, group=b"".join(GROUP))]
+    chain = chain_of(CONTRACT)
     for number in range(blocks):
         view = number * views // blocks
         if not any(isinstance(one, Promised) and one.view == view for one in records):
@@ -565,7 +568,7 @@ def voted(blocks: int, of: int = 1, views: int = 3) -> list[VoterRecord]:
                     max_drafters=view,
                 )
             )
-            chain.truncate(max(len(TERMS.prompt), chain.position - 2))
+            chain.truncate(max(len(CONTRACT.prompt), chain.position - 2))
         position, tokens = chain.position, (number % 512, of)
         chain.extend(tokens)
         records.append(
@@ -602,7 +605,7 @@ def ledgers(records: Iterable[VoterRecord]) -> dict[bytes, object]:
 
 @pytest.mark.parametrize("blocks", [0, 1, 2, 50])
 def test_fewer_records_restore_the_same_ledger(blocks):
-    records = voted(blocks)
+    records = voter_records(blocks)
     assert ledgers(compacted(records)) == ledgers(records)
     assert len(compacted(records)) <= min(len(records), 4)
     assert compacted(compacted(records)) == compacted(records)
@@ -610,10 +613,10 @@ def test_fewer_records_restore_the_same_ledger(blocks):
     assert ledgers(compacted(founding)) == ledgers(founding)
 
 
-def test_a_voters_journal_stays_small_while_it_grows(tmp_path):
+def test_compaction_bounds_a_running_voters_journal(tmp_path):
     journal = open_votes(tmp_path, NODE, compact_after=20)
     journal.load()
-    both = [one for pair in zip(voted(90, of=1), voted(90, of=2)) for one in pair]
+    both = [one for pair in zip(voter_records(90, of=1), voter_records(90, of=2)) for one in pair]
     rows = []
     for one in both:
         append(journal, one)
@@ -631,5 +634,5 @@ def test_a_voters_journal_stays_small_while_it_grows(tmp_path):
     append_to.close()
     journal = open_votes(tmp_path, NODE)
     restored = journal.load()
-    assert ledgers(restored) == ledgers(voted(90, of=2)) and Forgotten(session=session(1)) in restored
+    assert ledgers(restored) == ledgers(voter_records(90, of=2)) and Forgotten(session=session(1)) in restored
     journal.close()

@@ -20,7 +20,7 @@ from reference_nodes.node import Node, open_node
 from tests.support.live_nodes import TARGET, LiveCluster, contract, in_trio, target_only
 
 PROMPT = tuple(token % 500 for token in range(7, 3007))
-LONG = 10_000
+LONG_STREAM = 10_000
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +34,7 @@ def exchange(node: Node) -> Exchange:
     return verifier.exchange
 
 
-def never_reads(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def disable_block_prefill(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the target prefill only the tail after the last full block, so that it must fetch the blocks."""
     target = node.host.executors[Role.VERIFIER].backend  # type: ignore[attr-defined]
     assert isinstance(target, Tm1Target)
@@ -54,14 +54,14 @@ async def test_a_session_moves_and_its_state_is_fetched(testbed: LiveCluster, mo
         first = await stack.enter_async_context(open_node(testbed.config(Role.VERIFIER, target=TARGET, peers=peers)))
         client = await stack.enter_async_context(open_node(testbed.config(Role.CLIENT, host=None, peers=peers)))
         await leader.wait_for(Role.VERIFIER)
-        async with open_session(client, contract(LONG, prompt=PROMPT)) as session:
+        async with open_session(client, contract(LONG_STREAM, prompt=PROMPT)) as session:
             while len(session.tokens) < 20:
                 await anext(session)
             peers = (*peers, str(first.address))
             second = await stack.enter_async_context(
                 open_node(testbed.config(Role.VERIFIER, target=TARGET, peers=peers))
             )
-            never_reads(second, monkeypatch)
+            disable_block_prefill(second, monkeypatch)
             await leader.wait_for(Role.VERIFIER, 2)
             await second.wait_for(Role.VERIFIER)
             async with trio.open_nursery() as nursery:
@@ -80,7 +80,7 @@ async def test_a_session_moves_and_its_state_is_fetched(testbed: LiveCluster, mo
 
 
 @in_trio
-async def test_a_question_under_the_same_system_prompt_is_fetched(
+async def test_shared_prefix_is_fetched_from_another_verifier(
     testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without an explicit domain, the second verifier fetches what the first computed for another session."""
@@ -90,31 +90,31 @@ async def test_a_question_under_the_same_system_prompt_is_fetched(
         first = await stack.enter_async_context(open_node(testbed.config(Role.VERIFIER, target=TARGET, peers=peers)))
         client = await stack.enter_async_context(open_node(testbed.config(Role.CLIENT, host=None, peers=peers)))
         await leader.wait_for(Role.VERIFIER)
-        async with open_session(client, contract(LONG, prompt=(*PROMPT, 7, 8, 9))) as busy:
+        async with open_session(client, contract(LONG_STREAM, prompt=(*PROMPT, 7, 8, 9))) as busy:
             while len(busy.tokens) < 20:
                 await anext(busy)
             peers = (*peers, str(first.address))
             second = await stack.enter_async_context(
                 open_node(testbed.config(Role.VERIFIER, target=TARGET, peers=peers))
             )
-            never_reads(second, monkeypatch)
+            disable_block_prefill(second, monkeypatch)
             await leader.wait_for(Role.VERIFIER, 2)
             await second.wait_for(Role.VERIFIER)
-            asked = contract(30, prompt=(*PROMPT, *range(100, 200)))
-            async with open_session(client, asked) as session:
+            request = contract(30, prompt=(*PROMPT, *range(100, 200)))
+            async with open_session(client, request) as session:
                 await session.finish()
-            assert session.tokens == target_only(asked)
+            assert session.tokens == target_only(request)
             assert exchange(second).counters.adopted == len(PROMPT) // STATE_BLOCK * STATE_BLOCK
 
 
-def leading(node: Node) -> Leader:
+def leader_of(node: Node) -> Leader:
     machine = node.host.machine.roles[Role.LEADER]
     assert isinstance(machine, Leader)
     return machine
 
 
 @in_trio
-async def test_a_clients_sessions_share_whichever_leader_they_have(testbed: LiveCluster) -> None:
+async def test_client_has_the_same_cache_domain_on_every_leader(testbed: LiveCluster) -> None:
     async with AsyncExitStack() as stack:
         configs = [testbed.config(Role.LEADER, Role.VERIFIER) for _ in range(2)]
         leaders = [await stack.enter_async_context(open_node(config)) for config in configs]
@@ -123,10 +123,10 @@ async def test_a_clients_sessions_share_whichever_leader_they_have(testbed: Live
         for _ in range(2):
             client = await stack.enter_async_context(open_node(testbed.config(Role.CLIENT, host=None, peers=peers)))
             for node in leaders:
-                async with open_session(client, contract(LONG), leader=node.node_id) as session:
+                async with open_session(client, contract(LONG_STREAM), leader=node.node_id) as session:
                     await anext(session)
-                    domains += [each.domain for each in leading(node).sessions.values()]
+                    domains += [each.domain for each in leader_of(node).sessions.values()]
         assert domains[0] == domains[1] != domains[2] == domains[3] and None not in domains
-        secrets = [leading(node).config.secret for node in leaders]
+        secrets = [leader_of(node).config.secret for node in leaders]
     async with open_node(configs[0]) as again:
-        assert leading(again).config.secret == secrets[0] != secrets[1]
+        assert leader_of(again).config.secret == secrets[0] != secrets[1]

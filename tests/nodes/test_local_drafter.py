@@ -23,7 +23,7 @@ def shared_machine(cluster: Cluster, slowed: float) -> None:
     node, executor = cluster.world.nodes["target"], VerifyExecutor(tm1_target("v=512,s=7"))
 
     def seconds(work: VerifyWork) -> float:
-        busy = any(seat.last_sent[0] for session in leader.sessions.values() for seat in session.drafters.values())
+        busy = any(state.last_sent[0] for session in leader.sessions.values() for state in session.drafters.values())
         return FORWARD * (slowed if busy else 1.0)
 
     def run(work: VerifyWork) -> VerifyDone:
@@ -46,8 +46,8 @@ def test_harmful_drafter_is_paused() -> None:
     alone = seconds_per_token(cluster, 100)
     cluster.drafter("drafter", 0.2)
     assert seconds_per_token(cluster, 300) < 1.15 * alone
-    (told,) = paces(cluster.world.nodes["target"].machine.roles[Role.LEADER])
-    assert told["resting"] and 0.97 < told["speedup"] <= 1.0
+    (report,) = paces(cluster.world.nodes["target"].machine.roles[Role.LEADER])
+    assert report["resting"] and 0.97 < report["speedup"] <= 1.0
     # In the next session, the drafter starts without credit and proposes nothing.
     before = len(cluster.world.log)
     seconds_per_token(cluster, 30)
@@ -96,21 +96,21 @@ def test_cached_response_does_not_skew_the_estimate() -> None:
     cluster = Cluster()
     cluster.target()
     node, executor = cluster.world.nodes["target"], VerifyExecutor(tm1_target("v=512,s=7"))
-    known = False
+    cached = False
 
     def seconds(work: VerifyWork) -> float:
-        return FORWARD / (5 if known else 1)
+        return FORWARD / (5 if cached else 1)
 
     def run(work: VerifyWork) -> VerifyDone:
         done = executor.run(work)
-        return replace(done, seconds=seconds(work), rows=0 if known else done.rows)
+        return replace(done, seconds=seconds(work), rows=0 if cached else done.rows)
 
     node.run[Role.VERIFIER] = run, seconds
     cluster.drafter("drafter", 0.9)
     before = seconds_per_token(cluster, 300)
-    known = True
+    cached = True
     assert seconds_per_token(cluster, 300, drafters=0) < before
-    known = False
+    cached = False
     assert seconds_per_token(cluster, 300) < 1.1 * before
 
 
@@ -122,20 +122,20 @@ def test_a_long_prompt_keeps_no_round_waiting_for_long() -> None:
     row, node, world = 0.025, cluster.world.nodes["target"], cluster.world
     compute = world.compute
 
-    def scoring(work: VerifyWork) -> float:
+    def scoring_s(work: VerifyWork) -> float:
         return FORWARD + row * sum(1 + len(item.tokens) for item in work.score) if work.score else 0.0
 
-    def reading(work: VerifyWork) -> float:
+    def prefill_s(work: VerifyWork) -> float:
         return FORWARD + row * work.prefill.budget if work.prefill else 0.0
 
-    def computing(node: SimNode, job: Any, done: VerifyDone, took: float) -> None:
+    def timed_compute(node: SimNode, job: Any, done: VerifyDone, took: float) -> None:
         """A real target reports the time of the scoring pass, excluding the prefill before it."""
-        compute(node, job, replace(done, seconds=took - read.pop()), took)
+        compute(node, job, replace(done, seconds=took - prefill_times.pop()), took)
 
-    read: list[float] = []
+    prefill_times: list[float] = []
     run, _ = node.run[Role.VERIFIER]
-    node.run[Role.VERIFIER] = run, lambda work: read.append(reading(work)) or scoring(work) + read[-1]
-    world.compute = computing  # type: ignore[method-assign]
+    node.run[Role.VERIFIER] = run, lambda work: prefill_times.append(prefill_s(work)) or scoring_s(work) + prefill_times[-1]
+    world.compute = timed_compute  # type: ignore[method-assign]
     first, chat, long = contract(max_tokens=8), contract(seed=2, max_tokens=200), contract((5,) * 1500, max_tokens=8)
     cluster.finish(cluster.open(first))
     waiting = cluster.open(chat)
@@ -149,5 +149,5 @@ def test_a_long_prompt_keeps_no_round_waiting_for_long() -> None:
     cluster.finish(late)
     cluster.check(waiting, chat)
     cluster.check(late, long)
-    (told,) = paces(leader)
-    assert told["speedup"] is None or told["speedup"] <= 1.0, "a cached prompt must not inflate the speedup"
+    (report,) = paces(leader)
+    assert report["speedup"] is None or report["speedup"] <= 1.0, "a cached prompt must not inflate the speedup"

@@ -26,7 +26,7 @@ from tests.support.releases import unpack
 
 
 @pytest.fixture
-def vague(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_batch_invariance(monkeypatch: pytest.MonkeyPatch) -> None:
     """Load targets as if the engine's invariance probe had failed."""
     load = offers.load_target
 
@@ -38,18 +38,18 @@ def vague(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(offers, "load_target", load_target)
 
 
-def test_the_offer_has_a_text_and_no_profile(vague: None) -> None:
+def test_the_offer_has_a_text_and_no_profile(no_batch_invariance: None) -> None:
     target = offers.load_verifier(TARGET)
     assert (target.offer.profile, target.offer.profile_text) == (None, target.backend.profile.text)
     assert form_of(target) is None
 
 
 @in_trio
-async def test_target_serves_without_a_profile(vague: None, tmp_path: Path, capsys: Any) -> None:
+async def test_target_serves_without_a_profile(no_batch_invariance: None, tmp_path: Path, capsys: Any) -> None:
     testbed, receipt = LiveCluster.create(tmp_path), str(tmp_path / "receipt.json")
     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, leader=LeaderConfig(audit=1.0))) as node:
-        where = ["--peer", str(node.address), "--home", str(tmp_path), "--name", testbed.identity().name]
-        run = ["run", "Hi", "-n", "5", "--json", *where]
+        options = ["--peer", str(node.address), "--home", str(tmp_path), "--name", testbed.identity().name]
+        run = ["run", "Hi", "-n", "5", "--json", *options]
         assert await trio.to_thread.run_sync(main, [*run, "--receipt", receipt]) == 0
         old = await trio.run_process(
             [sys.executable, "-m", "reference_nodes.cli.main", *run],
@@ -70,7 +70,7 @@ def test_profiles_that_promise_identical_bits() -> None:
     one, other = NumericProfile("00", "f32", "k"), NumericProfile("00", "f16", "k")
     old = replace(one, identical=False)
 
-    def promised(digest: bytes, text: str, *later: NumericProfile) -> bool:
+    def is_bit_identical(digest: bytes, text: str, *later: NumericProfile) -> bool:
         done = Generation()
         done.note(Started("m", digest, text), 0.0)
         for profile in later:
@@ -78,7 +78,7 @@ def test_profiles_that_promise_identical_bits() -> None:
             done.note(Resumed("m", profile.digest, profile.text, 1), 2.0)
         return done.bit_identical
 
-    assert promised(one.digest, one.text) and promised(one.digest, one.text, one)
-    assert not promised(bytes(32), ""), "the profile of an engine such as vLLM"
-    assert not promised(old.digest, old.text), "the profile of a 0.3.0 verifier"
-    assert not promised(one.digest, one.text, other, one), "another profile wrote some of it"
+    assert is_bit_identical(one.digest, one.text) and is_bit_identical(one.digest, one.text, one)
+    assert not is_bit_identical(bytes(32), ""), "the profile of an engine such as vLLM"
+    assert not is_bit_identical(old.digest, old.text), "the profile of a 0.3.0 verifier"
+    assert not is_bit_identical(one.digest, one.text, other, one), "another profile wrote some of it"

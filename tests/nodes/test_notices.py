@@ -42,7 +42,7 @@ class LogCapture(logging.Handler):
         self.records.append(record)
         self._more.set()
 
-    async def saying(self, text: str, count: int = 1) -> list[logging.LogRecord]:
+    async def wait_for(self, text: str, count: int = 1) -> list[logging.LogRecord]:
         """Wait for ``count`` records that contain ``text``."""
         while len(found := [record for record in self.records if text in record.getMessage()]) < count:
             self._more = trio.Event()
@@ -51,14 +51,14 @@ class LogCapture(logging.Handler):
 
 
 @pytest.fixture
-def heard() -> Iterator[LogCapture]:
+def logs() -> Iterator[LogCapture]:
     handler = LogCapture()
     logging.getLogger("dsdp").addHandler(handler)
     yield handler
     logging.getLogger("dsdp").removeHandler(handler)
 
 
-async def until(node: Node, code: str) -> str:
+async def wait_for_notice(node: Node, code: str) -> str:
     """Wait for a notice with this code, and return its text."""
     while True:
         if found := [notice.text for notice in notices(node) if notice.code == code]:
@@ -88,15 +88,15 @@ async def test_copied_identity_is_reported(testbed: LiveCluster, monkeypatch: py
 
 
 @in_trio
-async def test_vocabulary_mismatch_is_reported_on_both_sides(testbed: LiveCluster, heard: LogCapture) -> None:
+async def test_vocabulary_mismatch_is_reported_on_both_sides(testbed: LiveCluster, logs: LogCapture) -> None:
     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader:
         drafting = testbed.config(Role.DRAFTER, draft=f"{OTHER},a=60000,d=1", peers=(leader.address,))
         async with open_node(drafting) as other:
-            assert TARGET in await until(leader, "other-vocabulary")
-            assert "does not use this drafter" in await until(other, "other-vocabulary")
+            assert TARGET in await wait_for_notice(leader, "other-vocabulary")
+            assert "does not use this drafter" in await wait_for_notice(other, "other-vocabulary")
             assert [item["code"] for item in status_document(leader)["notices"]] == ["other-vocabulary"]
-            said = await heard.saying("516 tokens", 2)
-    assert len(said) == 2 and all(record.levelno == logging.WARNING for record in said)
+            logged = await logs.wait_for("516 tokens", 2)
+    assert len(logged) == 2 and all(record.levelno == logging.WARNING for record in logged)
 
 
 @in_trio
@@ -129,20 +129,20 @@ def identity_key(directory: Path) -> bytes:
 
 
 @in_trio
-async def test_nodes_sharing_an_identity_are_distinguished(testbed: LiveCluster, heard: LogCapture) -> None:
+async def test_nodes_sharing_an_identity_are_distinguished(testbed: LiveCluster, logs: LogCapture) -> None:
     identity = testbed.identity()
     async with open_node(NodeConfig(roles=(Role.LEADER,), identity=identity)) as first:
         double = NodeConfig(roles=(Role.DRAFTER,), identity=identity, draft=drafter(1), peers=(first.address or "",))
         async with open_node(double):
-            said = (await heard.saying("another node runs at"))[0].getMessage()
-        assert "--name" in said and str(first.port) in said
-        heard.records.clear()
+            logged = (await logs.wait_for("another node runs at"))[0].getMessage()
+        assert "--name" in logged and str(first.port) in logged
+        logs.records.clear()
         first.peers.dial_static("127.0.0.1", first.port or 0)
-        await heard.saying("is this node itself")
+        await logs.wait_for("is this node itself")
 
 
 @in_trio
-async def test_local_command_is_not_a_duplicate_identity(testbed: LiveCluster, heard: LogCapture) -> None:
+async def test_local_command_is_not_a_duplicate_identity(testbed: LiveCluster, logs: LogCapture) -> None:
     identity = testbed.identity()
     async with (
         open_node(NodeConfig(roles=(Role.LEADER,), identity=identity)) as own,
@@ -152,5 +152,5 @@ async def test_local_command_is_not_a_duplicate_identity(testbed: LiveCluster, h
         command.peers._check_double = pytest.fail
         command.peers.discovered(Found(announced))
         command.peers.dial_static("127.0.0.1", own.port)
-        await heard.saying("is this machine's own node")
-    assert not any("another node" in record.getMessage() for record in heard.records)
+        await logs.wait_for("is this machine's own node")
+    assert not any("another node" in record.getMessage() for record in logs.records)

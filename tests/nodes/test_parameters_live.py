@@ -16,14 +16,14 @@ from reference_nodes.client import SessionFailed, make_contract, open_session
 from reference_nodes.node import open_node
 from tests.support.live_nodes import PROMPT, LiveCluster, drafter, in_trio, vocabulary
 
-TABLE = bytes.fromhex("07000100001a000000021000000000")
+GRAMMAR_TABLE = bytes.fromhex("07000100001a000000021000000000")
 
 
 @in_trio
 async def test_a_grammar_and_penalties_reach_the_target(tmp_path: Path) -> None:
     testbed = LiveCluster.create(tmp_path)
     penalties = parameters_from_floats(presence=1.5, repetition=1.2, bias={44: -3.0})
-    asked = replace(penalties, engine="table/1", kind=int(GrammarKind.TABLE), grammar=TABLE)
+    constrained = replace(penalties, engine="table/1", kind=int(GrammarKind.TABLE), grammar=GRAMMAR_TABLE)
     streams = []
     async with AsyncExitStack() as stack:
         leader = await stack.enter_async_context(open_node(testbed.config(Role.LEADER, Role.VERIFIER)))
@@ -45,7 +45,7 @@ async def test_a_grammar_and_penalties_reach_the_target(tmp_path: Path) -> None:
             assert session.result is not None and session.result.finish is Finish.STOP_TOKEN
             return session.tokens
 
-        streams = [await ask(asked, drafters) for drafters in (0, 8)]
+        streams = [await ask(constrained, drafters) for drafters in (0, 8)]
         with pytest.raises(SessionFailed, match=r"a table of 14 bytes"):
-            await ask(replace(asked, grammar=TABLE[1:]), 0)
+            await ask(replace(constrained, grammar=GRAMMAR_TABLE[1:]), 0)
     assert streams[0] == streams[1] and streams[0][-2] % 4 in (1, 3)

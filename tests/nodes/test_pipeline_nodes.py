@@ -33,13 +33,13 @@ def stage(testbed: LiveCluster, layers: str, *peers: Node) -> NodeConfig:
     return testbed.config(Role.STAGE, target=TARGET, layers=layers, peers=addresses)
 
 
-async def until(node: Node, true: Callable[[], bool]) -> None:
-    while not true():
+async def until(node: Node, condition: Callable[[], bool]) -> None:
+    while not condition():
         with trio.move_on_after(0.05):
             await node.peers.wait_for_change()
 
 
-async def whole(node: Node) -> None:
+async def wait_for_all_layers(node: Node) -> None:
     """Wait until all layers of the node's target are available."""
     await until(node, lambda: bool(node.hello.models))
 
@@ -70,7 +70,7 @@ async def test_pipeline_forms_serves_and_reports_its_layers(tmp_path: Path) -> N
         last = (await BackgroundNode.start(nursery, stage(testbed, "4:11", target))).node
         helper = testbed.config(Role.DRAFTER, draft=drafter(1), peers=(str(target.address),))
         await BackgroundNode.start(nursery, helper)
-        await whole(target)
+        await wait_for_all_layers(target)
         await target.wait_for(Role.DRAFTER)
         expected = target_only(contract(40, 0.7))
         assert await answer(target) == expected
@@ -93,7 +93,7 @@ async def test_short_context_is_reported(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         target = (await BackgroundNode.start(nursery, head(testbed))).node
         await BackgroundNode.start(nursery, dataclasses.replace(stage(testbed, "5:", target), compute=little))
-        await whole(target)
+        await wait_for_all_layers(target)
         (notice,) = notices(target)
         assert "is limited to 344 tokens" in notice.text
         assert f"`dsdp up --model {TARGET} --max-context 16384`" in notice.advice
@@ -108,7 +108,7 @@ async def test_stage_leaves_mid_response(tmp_path: Path, spare: bool) -> None:
     async with trio.open_nursery() as nursery:
         target = (await BackgroundNode.start(nursery, head(testbed))).node
         first = await BackgroundNode.start(nursery, stage(testbed, "5:16", target))
-        await whole(target)
+        await wait_for_all_layers(target)
         if spare:
             await BackgroundNode.start(nursery, stage(testbed, "3:16", target))
             await target.wait_for(Role.STAGE, 2)
@@ -127,7 +127,7 @@ async def test_stage_leaves_mid_response(tmp_path: Path, spare: bool) -> None:
 
 
 @in_trio
-async def test_several_ask_at_once(tmp_path: Path) -> None:
+async def test_concurrent_sessions(tmp_path: Path) -> None:
     """The head and a stage work on different sessions concurrently, while one stage leaves."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(heads, "abreast", lambda sessions, rows, machines, away: len(machines))
@@ -136,7 +136,7 @@ async def test_several_ask_at_once(tmp_path: Path) -> None:
             target = (await BackgroundNode.start(nursery, head(testbed))).node
             first = await BackgroundNode.start(nursery, stage(testbed, "5:11", target))
             await BackgroundNode.start(nursery, stage(testbed, "11:16", target))
-            await whole(target)
+            await wait_for_all_layers(target)
             await BackgroundNode.start(nursery, stage(testbed, "4:12", target))
             await target.wait_for(Role.STAGE, 3)
 
@@ -164,7 +164,7 @@ async def test_unsplit_verifier_takes_over_from_the_head(tmp_path: Path) -> None
         config = dataclasses.replace(testbed.config(Role.VERIFIER, layers="0:8"), peers=at_leader)
         target = await BackgroundNode.start(nursery, config)
         await BackgroundNode.start(nursery, stage(testbed, "8:16", target.node))
-        await whole(target.node)
+        await wait_for_all_layers(target.node)
         left = []
 
         async def at(count: int) -> None:

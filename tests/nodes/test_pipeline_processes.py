@@ -15,27 +15,27 @@ from reference_nodes.cli.processes import Child, Nursery, open_children
 from reference_nodes.trust import create_identity, init_cluster
 from tests.support.tiny_hf import write_folder
 
-HANG = 400.0
+TIMEOUT_S = 400.0
 LOCAL = ("--host", "127.0.0.1", "--no-mdns")
 NAMES = ("front", "head", "first", "spare", "drafter", "whole", "late")
 
 
-def answer(api: str, length: int, at: Callable[[int], None] = lambda pieces: None) -> str:
+def answer(api: str, length: int, at: Callable[[int], None] = lambda chunks: None) -> str:
     """Stream a chat response, calling `at` with the number of chunks received."""
-    asked = {
+    body = {
         "messages": [{"role": "user", "content": "hello"}], "max_tokens": length, "stream": True, "temperature": 1,
         "seed": 7, "logit_bias": {"2": -100},  # suppress the stop token
     }  # fmt: skip
-    request = Request(f"{api}/chat/completions", json.dumps(asked).encode(), {"Content-Type": "application/json"})
-    text, pieces = "", 0
-    with urlopen(request, timeout=HANG) as lines:
+    request = Request(f"{api}/chat/completions", json.dumps(body).encode(), {"Content-Type": "application/json"})
+    text, chunks = "", 0
+    with urlopen(request, timeout=TIMEOUT_S) as lines:
         for line in lines:
             if line.startswith(b"data: {"):
                 found = json.loads(line[6:])
                 assert "error" not in found, found
                 text += "".join(choice["delta"].get("content") or "" for choice in found["choices"])
-                pieces += 1
-                at(pieces)
+                chunks += 1
+                at(chunks)
     return text
 
 
@@ -48,20 +48,20 @@ def test_each_machine_is_killed_mid_response(tmp_path: Path, monkeypatch: pytest
     for name in NAMES:
         create_identity(authority, tmp_path, name)
 
-    async def play() -> None:
+    async def scenario() -> None:
         async with open_children(tmp_path, tmp_path) as children:
-            await _play(children, model)
+            await _run_scenario(children, model)
 
-    async def limited() -> None:
-        with trio.fail_after(HANG):
-            await play()
+    async def with_timeout() -> None:
+        with trio.fail_after(TIMEOUT_S):
+            await scenario()
 
-    trio.run(limited)
+    trio.run(with_timeout)
 
 
-async def _play(children: Nursery, model: str) -> None:
-    front = await children.start("front", "--roles", "leader", "--no-voter", "--http", "0", *LOCAL)
-    await children.wait_ready(front)
+async def _run_scenario(children: Nursery, model: str) -> None:
+    gateway = await children.start("front", "--roles", "leader", "--no-voter", "--http", "0", *LOCAL)
+    await children.wait_ready(gateway)
 
     async def start(name: str, peer: Child, *options: str) -> Child:
         child = await children.start(name, "--model", model, *options, *LOCAL, "--peer", peer.address)
@@ -72,22 +72,22 @@ async def _play(children: Nursery, model: str) -> None:
     async def ask(kill: Child | None = None) -> str:
         """Return a response, killing the process ``kill`` midway."""
 
-        def strike(pieces: int) -> None:
-            if pieces == 10 and kill is not None:
+        def inject_fault(chunks: int) -> None:
+            if chunks == 10 and kill is not None:
                 kill.process.kill()
 
-        text = await trio.to_thread.run_sync(answer, front.ready["api"], 150, strike)
+        text = await trio.to_thread.run_sync(answer, gateway.ready["api"], 150, inject_fault)
         if kill is not None:
             assert kill.process.poll() is not None
             children.forget(kill)
         return text
 
-    head = await start("head", front, "--layers", "0:1", "--roles", "verifier")
+    head = await start("head", gateway, "--layers", "0:1", "--roles", "verifier")
     first = await start("first", head, "--layers", "1:")
     await children.wait_serving(head)
     text = await ask()
     assert len(text) > 150
-    await start("drafter", front, "--roles", "drafter", "--draft-model", "ngram")
+    await start("drafter", gateway, "--roles", "drafter", "--draft-model", "ngram")
     assert await ask() == text
 
     spare = await start("spare", head, "--layers", "1:")
@@ -96,6 +96,6 @@ async def _play(children: Nursery, model: str) -> None:
         nursery.start_soon(start, "late", head, "--layers", "1:")
         assert await ask(kill=spare) == text, "a stage that joins later takes over"
 
-    await start("whole", front, "--roles", "verifier")
+    await start("whole", gateway, "--roles", "verifier")
     assert await ask(kill=head) == text, "an unsplit verifier takes over"
     assert await ask() == text, "the unsplit verifier alone gives the same text"

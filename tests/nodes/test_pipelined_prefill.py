@@ -73,18 +73,18 @@ def simulated_times(monkeypatch):
 
     def took(self, work):
         self.results.append(self.loaded.executor.run(work))
-        read, rows = getattr(work, "prefill", None), 1
+        prefill, rows = getattr(work, "prefill", None), 1
         if isinstance(work, LayersWork):
             rows = len(work.slots) * len(self.loaded.executor.backend._model.part) * (not work.restore)
-        elif read is not None:
-            rows = layer_rows(read.pipeline, SHAPE["layers"]) if read.pipeline else read.budget * SHAPE["layers"]
+        elif prefill is not None:
+            rows = layer_rows(prefill.pipeline, SHAPE["layers"]) if prefill.pipeline else prefill.budget * SHAPE["layers"]
         self.spent += 0.01 * rows
         return 0.01 * rows
 
     monkeypatch.setattr(_Timed, "took", took)
 
 
-def helped(machines: Machines) -> list[int]:
+def stage_rows(machines: Machines) -> list[int]:
     """Rows that each stage has computed."""
     return [machines.world.nodes[name].machine.roles[Role.STAGE].counters.rows for name in machines.stages]  # type: ignore[attr-defined]
 
@@ -94,31 +94,31 @@ def is_clean(loaded: Loaded, machines: Machines) -> bool:
     end = machines.world.now + 1
     machines.world.run(lambda: machines.world.now > end)
     nodes = [machines.world.nodes[name] for name in machines.stages]
-    seated = [node.alive and node.machine.roles[Role.STAGE].tenant for node in nodes]  # type: ignore[attr-defined]
-    return not any(seated) and loaded.target.backend.cache_usage == 0  # type: ignore[attr-defined]
+    reserved = [node.alive and node.machine.roles[Role.STAGE].tenant for node in nodes]  # type: ignore[attr-defined]
+    return not any(reserved) and loaded.target.backend.cache_usage == 0  # type: ignore[attr-defined]
 
 
 def test_three_machine_prefill_is_bit_identical(loaded: Loaded) -> None:
     machines, before = loaded.machines(), loaded.target.backend.counters.rows
     assert machines.ask(PROMPT)[1] == loaded.logits, f"seed {SEED}"
-    shared = helped(machines)
+    shared = stage_rows(machines)
     assert min(shared) >= machines.verifier.pipeline.positions > len(PROMPT) - CHUNK_ROWS
     assert loaded.target.backend.counters.rows - before < CHUNK_ROWS, "the prefill was not offloaded"
     assert is_clean(loaded, machines)
     machines.ask(PROMPT[:9])
-    assert helped(machines) == shared
+    assert stage_rows(machines) == shared
 
 
 @pytest.mark.parametrize("which", [0, 1])
-@pytest.mark.parametrize("fate", ["killed", "silent"])
-def test_lost_stage_costs_only_chunks_in_flight(loaded: Loaded, fate: str, which: int) -> None:
+@pytest.mark.parametrize("fault", ["killed", "silent"])
+def test_lost_stage_costs_only_chunks_in_flight(loaded: Loaded, fault: str, which: int) -> None:
     machines = loaded.machines()
     node = machines.world.nodes[machines.stages[which]]
 
-    def befall() -> None:
-        machines.world.crash(node.name) if fate == "killed" else setattr(node, "alive", False)
+    def inject_fault() -> None:
+        machines.world.crash(node.name) if fault == "killed" else setattr(node, "alive", False)
 
-    assert machines.ask(PROMPT, befall)[1] == loaded.logits, f"seed {SEED}"
+    assert machines.ask(PROMPT, inject_fault)[1] == loaded.logits, f"seed {SEED}"
     assert len(PROMPT) // 3 < machines.verifier.pipeline.positions < len(PROMPT) - 1 and is_clean(loaded, machines)
 
 
@@ -148,7 +148,7 @@ def test_output_of_a_broken_stage_is_discarded(loaded: Loaded, fault: str, monke
 def test_a_stage_with_other_weights_is_not_asked(loaded: Loaded) -> None:
     other = replace(loaded.stages[0], offer=replace(loaded.stages[0].offer, digests=bytes(32)))
     machines = Machines(loaded.target, [other], 1.0)
-    assert machines.ask(PROMPT)[1] == loaded.logits and helped(machines) == [0]
+    assert machines.ask(PROMPT)[1] == loaded.logits and stage_rows(machines) == [0]
 
 
 def test_a_session_that_ends_midway_leaves_nothing_behind(loaded: Loaded) -> None:
@@ -161,7 +161,7 @@ def test_a_session_that_ends_midway_leaves_nothing_behind(loaded: Loaded) -> Non
 
     with pytest.raises(InterruptedError):
         machines.ask(PROMPT, release)
-    assert is_clean(loaded, machines) and max(helped(machines)) < len(PROMPT) - 1
+    assert is_clean(loaded, machines) and max(stage_rows(machines)) < len(PROMPT) - 1
 
 
 def test_state_waits_for_the_link_message_by_message(loaded: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -169,11 +169,11 @@ def test_state_waits_for_the_link_message_by_message(loaded: Loaded, monkeypatch
     machines, sent = loaded.machines(), list[tuple[float, str]]()
     send = machines.world.send
 
-    def noted(node: Any, number: int, channel: int, message: Any) -> None:
+    def recording_send(node: Any, number: int, channel: int, message: Any) -> None:
         sent.extend([(machines.world.now, node.name)] * isinstance(message, Kept))
         send(node, number, channel, message)
 
-    monkeypatch.setattr(machines.world, "send", noted)
+    monkeypatch.setattr(machines.world, "send", recording_send)
     assert machines.ask(PROMPT)[1] == loaded.logits
     assert len(set(sent)) == len(sent) > len(PROMPT) // 2
 
@@ -215,7 +215,7 @@ def test_a_slow_machine_gets_few_layers_or_none() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 11), st.integers(1, 12), st.floats(0.1, 20.0)), max_size=5))
-def test_a_cut_has_each_layer_once_on_a_machine_that_holds_it(drawn: list[tuple[int, int, float]]) -> None:
+def test_split_assigns_each_layer_once_to_a_machine_that_holds_it(drawn: list[tuple[int, int, float]]) -> None:
     held = [LayerRange(at, first, min(first + count, 12), pace) for at, (first, count, pace) in enumerate(drawn)]
     slowest, cut = balance_layers(12, held)
     assert [each.last for each in cut] == [each.first for each in cut[1:]] + [12] * bool(cut)
@@ -225,15 +225,15 @@ def test_a_cut_has_each_layer_once_on_a_machine_that_holds_it(drawn: list[tuple[
         assert (each.last - each.first) * each.seconds <= slowest + 1e-6
 
 
-def test_the_benchmark_reads_alone_together_and_with_a_loss(loaded: Loaded) -> None:
+def test_benchmark_covers_single_shared_and_interrupted_prefill(loaded: Loaded) -> None:
     report = bench_prefill(loaded.name, len(PROMPT), 3, 1.0, print)
     assert [(run["machines"], run["killed"]) for run in report["runs"]] == [(1, 0), (2, 0), (3, 0), (3, 1)]
     alone, two, three, killed = (run["together"] for run in report["runs"])
     assert report["identical"] and alone == 0 < killed and min(two, three) >= 8 * CHUNK_ROWS
     assert all(0 < run["at_work"] <= run["machines"] for run in report["runs"])
     assert "3, one killed halfway" in prefill_text(report)
-    for soon, noted in ((0.0, False), (3.2, True)):
-        runs = [run | {"times_as_soon": soon} for run in report["runs"]]
+    for speedup, noted in ((0.0, False), (3.2, True)):
+        runs = [run | {"times_as_soon": speedup} for run in report["runs"]]
         assert ("is too high" in prefill_text(report | {"runs": runs})) == noted
 
 

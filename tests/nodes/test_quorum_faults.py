@@ -22,11 +22,11 @@ from reference_nodes.client import make_contract
 from tests.support.live_nodes import PROMPT, TARGET, in_trio, target_only, vocabulary
 
 TOKENS = 400
-STRIKE = 60
-PATIENCE = 45.0
+FAULT_AT_TOKEN = 60
+RESUME_TIMEOUT_S = 45.0
 
 
-def asked(seed: int) -> Contract:
+def quorum_contract(seed: int) -> Contract:
     return make_contract(
         vocabulary(),
         PROMPT,
@@ -37,10 +37,10 @@ def asked(seed: int) -> Contract:
     )
 
 
-async def struck(cluster: VoterCluster, fault: str, leader: int, seed: int) -> Run:
+async def run_with_fault(cluster: VoterCluster, fault: str, leader: int, seed: int) -> Run:
     """Run one stream with one fault, and assert that it equals the target-only output."""
-    contract = asked(seed)
-    run = await one_run(cluster, contract, fault, leader, STRIKE, PATIENCE)
+    contract = quorum_contract(seed)
+    run = await one_run(cluster, contract, fault, leader, FAULT_AT_TOKEN, RESUME_TIMEOUT_S)
     assert run.failure == ""
     assert run.compare(target_only(contract)) == {"lost": 0, "repeated": 0, "changed": 0}
     assert tuple(token for _, tokens in run.blocks for token in tokens) == target_only(contract)
@@ -65,13 +65,13 @@ async def only_session(cluster: VoterCluster, number: int) -> dict[str, Any]:
 @in_trio
 async def test_kill_9_of_leader_and_follower_with_a_restart_in_between(tmp_path: Path) -> None:
     async def test(cluster: VoterCluster) -> None:
-        run = await struck(cluster, "kill-leader", 0, 1)
+        run = await run_with_fault(cluster, "kill-leader", 0, 1)
         assert run.reasons
         assert (await only_session(cluster, 1))["view"] >= 1
         await recover(cluster, "kill-leader", 0)
         # The log that it stored before it was killed survives.
         assert (await only_session(cluster, 0))["height"] > 0
-        run = await struck(cluster, "kill-follower", 0, 2)
+        run = await run_with_fault(cluster, "kill-follower", 0, 2)
         assert run.reasons == []
 
     await with_voters(tmp_path, 0, test)
@@ -82,7 +82,7 @@ async def test_kill_9_of_leader_and_follower_with_a_restart_in_between(tmp_path:
 def test_every_node_in_turn_with_drafters(tmp_path: Path, fault: str) -> None:
     async def test(cluster: VoterCluster) -> None:
         for leader in range(3):
-            run = await struck(cluster, fault, leader, leader)
+            run = await run_with_fault(cluster, fault, leader, leader)
             assert bool(run.reasons) == fault.endswith("leader")
             await recover(cluster, fault, leader)
 

@@ -1,4 +1,4 @@
-"""The `quorum` profile on real in-process nodes: failover, durable votes and actionable errors."""
+"""The `quorum_contract` profile on real in-process nodes: failover, durable votes and actionable errors."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from reference_nodes.votes.journal_file import JournalBusy
 from tests.support.live_nodes import BackgroundNode, LiveCluster, VerdictGate, contract, in_trio, target_only
 
 ROLES = (Role.LEADER, Role.VERIFIER, Role.VOTER)
-CALM = 5000
+HEARTBEAT_MS = 5000
 """A long heartbeat interval, so that a busy machine does not look like a dead peer."""
 
 
-def quorum(max_tokens: int = 60, temperature: float = 0.0):
-    asked = contract(max_tokens, temperature)
-    return dataclasses.replace(asked, commit_profile=int(CommitProfile.QUORUM))
+def quorum_contract(max_tokens: int = 60, temperature: float = 0.0):
+    request = contract(max_tokens, temperature)
+    return dataclasses.replace(request, commit_profile=int(CommitProfile.QUORUM))
 
 
 @dataclass
@@ -47,7 +47,7 @@ class QuorumCluster:
 
     @property
     def nodes(self) -> list[Node]:
-        return [guest.node for guest in self.guests]
+        return [member.node for member in self.guests]
 
     async def linked(self) -> None:
         for node in self.nodes:
@@ -57,22 +57,23 @@ class QuorumCluster:
 
 @asynccontextmanager
 async def three(tmp_path: Path, voters: int = 3, **more: object) -> AsyncIterator[QuorumCluster]:
+    """Start ``voters`` nodes and a client, and yield the cluster once all are linked."""
     testbed = LiveCluster.create(tmp_path)
     configs: list[NodeConfig] = []
-    guests: list[BackgroundNode] = []
+    members: list[BackgroundNode] = []
     async with AsyncExitStack() as stack:
         nursery = await stack.enter_async_context(trio.open_nursery())
         stack.callback(nursery.cancel_scope.cancel)
         for _ in range(voters):
-            peers = tuple(str(guest.node.address) for guest in guests)
-            configs.append(testbed.config(*ROLES, peers=peers, heartbeat_ms=CALM, **more))
-            guests.append(await BackgroundNode.start(nursery, configs[-1]))
-        peers = tuple(str(guest.node.address) for guest in guests)
-        config = testbed.config(Role.CLIENT, host=None, peers=peers, heartbeat_ms=CALM)
+            peers = tuple(str(member.node.address) for member in members)
+            configs.append(testbed.config(*ROLES, peers=peers, heartbeat_ms=HEARTBEAT_MS, **more))
+            members.append(await BackgroundNode.start(nursery, configs[-1]))
+        peers = tuple(str(member.node.address) for member in members)
+        config = testbed.config(Role.CLIENT, host=None, peers=peers, heartbeat_ms=HEARTBEAT_MS)
         client = await stack.enter_async_context(open_node(config))
-        here = QuorumCluster(testbed, client, guests, configs)
-        await here.linked()
-        yield here
+        cluster = QuorumCluster(testbed, client, members, configs)
+        await cluster.linked()
+        yield cluster
 
 
 def voter_of(node: Node) -> Voter:
@@ -83,33 +84,33 @@ def voter_of(node: Node) -> Voter:
 
 @in_trio
 async def test_quorum_stream_is_stored_by_a_majority_and_matches_solo(tmp_path: Path) -> None:
-    async with three(tmp_path) as here:
-        asked = quorum(temperature=0.8)
-        async with open_session(here.client, asked, leader=here.nodes[0].node_id) as session:
+    async with three(tmp_path) as cluster:
+        request = quorum_contract(temperature=0.8)
+        async with open_session(cluster.client, request, leader=cluster.nodes[0].node_id) as session:
             result = await session.finish()
-            assert session.group[0] == here.nodes[0].node_id and set(session.group) == {n.node_id for n in here.nodes}
-        assert session.tokens == target_only(asked) and result.finish is Finish.LENGTH and result.stats is not None
-        kept = [voter_of(node).seats[session.id].ledger for node in here.nodes]
-        assert sum(ledger.committed == len(asked.prompt) + 60 for ledger in kept) >= 2
-        assert all(node.votes is not None and node.votes.syncs for node in here.nodes)
+            assert session.group[0] == cluster.nodes[0].node_id and set(session.group) == {n.node_id for n in cluster.nodes}
+        assert session.tokens == target_only(request) and result.finish is Finish.LENGTH and result.stats is not None
+        ledgers = [voter_of(node).seats[session.id].ledger for node in cluster.nodes]
+        assert sum(ledger.committed == len(request.prompt) + 60 for ledger in ledgers) >= 2
+        assert all(node.votes is not None and node.votes.syncs for node in cluster.nodes)
 
 
 
 @in_trio
 async def test_stream_survives_leader_departure(tmp_path: Path) -> None:
-    async with three(tmp_path) as here:
-        asked = quorum(120, 0.8)
-        brake = VerdictGate(here.nodes[0], wait_for_drafts=False)
-        brake.stop(len(asked.prompt) + 30)
+    async with three(tmp_path) as cluster:
+        request = quorum_contract(120, 0.8)
+        gate = VerdictGate(cluster.nodes[0], wait_for_drafts=False)
+        gate.stop(len(request.prompt) + 30)
         items = []
-        async with open_session(here.client, asked, leader=here.nodes[0].node_id) as session:
+        async with open_session(cluster.client, request, leader=cluster.nodes[0].node_id) as session:
             async for item in session:
                 items.append(item)
                 if isinstance(item, Started):
-                    await brake.stopped()
-                    await here.guests[0].leave()
-                    brake.go()
-        assert session.tokens == target_only(asked)
+                    await gate.stopped()
+                    await cluster.guests[0].leave()
+                    gate.go()
+        assert session.tokens == target_only(request)
         kinds = [type(item) for item in items]
         assert kinds.count(Started) == 1 and kinds.index(Interrupted) < kinds.index(Resumed)
         positions = [item.position for item in items if isinstance(item, Committed)]
@@ -120,55 +121,55 @@ async def test_stream_survives_leader_departure(tmp_path: Path) -> None:
 
 def hold_openings(node: Node) -> trio.Event:
     """Withhold every further OPEN from the node's leader. The returned event is set when one arrives."""
-    came, handle = trio.Event(), node.host._handle
+    received, handle = trio.Event(), node.host._handle
 
-    def deaf(event: Event, now: float) -> list[Effect]:
+    def drop_open(event: Event, now: float) -> list[Effect]:
         if isinstance(event, Received) and isinstance(event.message, Open):
-            came.set()
+            received.set()
             return []
         return handle(event, now)
 
-    node.host._handle = deaf  # type: ignore[method-assign]
-    return came
+    node.host._handle = drop_open  # type: ignore[method-assign]
+    return received
 
 
 @in_trio
 async def test_leader_lost_before_responding_is_replaced(tmp_path: Path) -> None:
-    async with three(tmp_path) as here:
-        asked, came = quorum(), hold_openings(here.nodes[0])
-        async with open_session(here.client, asked, leader=here.nodes[0].node_id) as session:
+    async with three(tmp_path) as cluster:
+        request, received = quorum_contract(), hold_openings(cluster.nodes[0])
+        async with open_session(cluster.client, request, leader=cluster.nodes[0].node_id) as session:
             first = session.id
-            await came.wait()
-            await here.guests[0].leave()
+            await received.wait()
+            await cluster.guests[0].leave()
             result = await session.finish()
-            assert result.finish is Finish.LENGTH and session.tokens == target_only(asked)
-            assert session.id != first and session.group[0] in {node.node_id for node in here.nodes[1:]}
-            assert list(here.client.book.sessions) == [session.id]
-        assert not here.client.book.sessions
+            assert result.finish is Finish.LENGTH and session.tokens == target_only(request)
+            assert session.id != first and session.group[0] in {node.node_id for node in cluster.nodes[1:]}
+            assert list(cluster.client.book.sessions) == [session.id]
+        assert not cluster.client.book.sessions
 
 
 @in_trio
 async def test_last_leader_failure_reaches_the_caller(tmp_path: Path) -> None:
-    async with three(tmp_path) as here:
-        came = hold_openings(here.nodes[0])
-        async with open_session(here.client, quorum(), leader=here.nodes[0].node_id, patience=0.2) as session:
-            await came.wait()
-            for guest in (*here.guests[1:], here.guests[0]):
-                await guest.leave()
+    async with three(tmp_path) as cluster:
+        received = hold_openings(cluster.nodes[0])
+        async with open_session(cluster.client, quorum_contract(), leader=cluster.nodes[0].node_id, patience=0.2) as session:
+            await received.wait()
+            for member in (*cluster.guests[1:], cluster.guests[0]):
+                await member.leave()
             with pytest.raises(SessionFailed, match="the link to the leader was lost") as caught:
                 await session.finish()
-        assert caught.value.failure.clause == "E-4" and not here.client.book.sessions
+        assert caught.value.failure.clause == "E-4" and not cluster.client.book.sessions
 
 
 @in_trio
-async def test_a_voter_that_comes_back_remembers(tmp_path: Path) -> None:
-    async with three(tmp_path) as here:
-        asked = quorum(80)
-        async with open_session(here.client, asked, leader=here.nodes[0].node_id) as session:
+async def test_restarted_voter_restores_its_ledger(tmp_path: Path) -> None:
+    async with three(tmp_path) as cluster:
+        request = quorum_contract(80)
+        async with open_session(cluster.client, request, leader=cluster.nodes[0].node_id) as session:
             await session.finish()
-        before = voter_of(here.nodes[1]).seats[session.id].ledger
-        await here.guests[1].leave()
-        async with open_node(here.configs[1]) as again:
+        before = voter_of(cluster.nodes[1]).seats[session.id].ledger
+        await cluster.guests[1].leave()
+        async with open_node(cluster.configs[1]) as again:
             after = voter_of(again).seats[session.id].ledger
             assert (after.promised, after.view, after.height) == (before.promised, before.view, before.height)
             assert after.chain.digest == before.chain.digest
@@ -176,73 +177,73 @@ async def test_a_voter_that_comes_back_remembers(tmp_path: Path) -> None:
 
 @in_trio
 async def test_client_reports_a_missing_majority(tmp_path: Path) -> None:
-    async with three(tmp_path) as here:
-        asked = quorum(120)
-        brake = VerdictGate(here.nodes[0], wait_for_drafts=False)
-        brake.stop(len(asked.prompt) + 20)
+    async with three(tmp_path) as cluster:
+        request = quorum_contract(120)
+        gate = VerdictGate(cluster.nodes[0], wait_for_drafts=False)
+        gate.stop(len(request.prompt) + 20)
         with pytest.raises(SessionFailed) as caught:
-            async with open_session(here.client, asked, leader=here.nodes[0].node_id, patience=0.6) as session:
+            async with open_session(cluster.client, request, leader=cluster.nodes[0].node_id, patience=0.6) as session:
                 async for item in session:
                     if isinstance(item, Started):
-                        await brake.stopped()
-                        for guest in here.guests[:2]:
-                            await guest.leave()
-                        brake.go()
+                        await gate.stopped()
+                        for member in cluster.guests[:2]:
+                            await member.leave()
+                        gate.go()
         text = str(caught.value)
         assert "1 of its 3 voters can be reached" in text and "majority" in text
         assert caught.value.failure.clause == "Q-53"
-        assert session.tokens == target_only(asked)[: len(session.tokens)]
+        assert session.tokens == target_only(request)[: len(session.tokens)]
 
 
 @in_trio
-async def test_a_group_that_cannot_be_founded_is_refused(tmp_path: Path) -> None:
-    async with three(tmp_path, voters=2) as here:
+async def test_session_is_refused_with_too_few_voters(tmp_path: Path) -> None:
+    async with three(tmp_path, voters=2) as cluster:
         with pytest.raises(SessionFailed, match="2 voters") as caught:
-            async with open_session(here.client, quorum()) as session:
+            async with open_session(cluster.client, quorum_contract()) as session:
                 await session.finish()
         assert caught.value.failure.code == ErrorCode.QUORUM_UNAVAILABLE
 
 
 @in_trio
-async def test_a_session_is_founded_while_one_voter_is_away_and_it_joins_when_it_comes(tmp_path: Path) -> None:
-    async with three(tmp_path) as here:
-        asked, away = quorum(120), here.nodes[2].node_id
-        await here.guests[2].leave()
-        while here.nodes[0].link_to(away) is not None:
-            await here.nodes[0].peers.wait_for_change()
-        brake = VerdictGate(here.nodes[0], wait_for_drafts=False)
-        brake.stop(len(asked.prompt) + 30)
-        async with open_session(here.client, asked, leader=here.nodes[0].node_id) as session:
-            await brake.stopped()
-            assert session.group == (here.nodes[0].node_id, here.nodes[1].node_id, away)
-            async with open_node(here.configs[2]) as again:
-                while here.nodes[0].link_to(away) is None:
-                    await here.nodes[0].peers.wait_for_change()
-                brake.go()
+async def test_offline_voter_joins_a_running_session(tmp_path: Path) -> None:
+    async with three(tmp_path) as cluster:
+        request, away = quorum_contract(120), cluster.nodes[2].node_id
+        await cluster.guests[2].leave()
+        while cluster.nodes[0].link_to(away) is not None:
+            await cluster.nodes[0].peers.wait_for_change()
+        gate = VerdictGate(cluster.nodes[0], wait_for_drafts=False)
+        gate.stop(len(request.prompt) + 30)
+        async with open_session(cluster.client, request, leader=cluster.nodes[0].node_id) as session:
+            await gate.stopped()
+            assert session.group == (cluster.nodes[0].node_id, cluster.nodes[1].node_id, away)
+            async with open_node(cluster.configs[2]) as again:
+                while cluster.nodes[0].link_to(away) is None:
+                    await cluster.nodes[0].peers.wait_for_change()
+                gate.go()
                 await session.finish()
-                assert session.tokens == target_only(asked)
-                while not (seat := voter_of(again).seats.get(session.id)) or not seat.ledger.finished:
+                assert session.tokens == target_only(request)
+                while not (state := voter_of(again).seats.get(session.id)) or not state.ledger.finished:
                     await again.host.call(lambda machine, now: [])
-                assert seat.ledger.chain.tokens_from(len(asked.prompt)) == session.tokens
+                assert state.ledger.chain.tokens_from(len(request.prompt)) == session.tokens
 
 
 @in_trio
 async def test_one_voter_is_a_group_too(tmp_path: Path) -> None:
-    async with three(tmp_path, voters=1, leader=LeaderConfig(group_size=1)) as here:
-        async with open_session(here.client, quorum()) as session:
+    async with three(tmp_path, voters=1, leader=LeaderConfig(group_size=1)) as cluster:
+        async with open_session(cluster.client, quorum_contract()) as session:
             await session.finish()
-        assert session.tokens == target_only(quorum())
+        assert session.tokens == target_only(quorum_contract())
 
 
 @in_trio
 async def test_status_reports_votes(tmp_path: Path) -> None:
-    async with three(tmp_path) as here:
-        asked = quorum(100)
-        brake = VerdictGate(here.nodes[0], wait_for_drafts=False)
-        brake.stop(len(asked.prompt) + 40)
-        async with open_session(here.client, asked, leader=here.nodes[0].node_id) as session:
-            await brake.stopped()
-            document = status_document(here.nodes[0])
+    async with three(tmp_path) as cluster:
+        request = quorum_contract(100)
+        gate = VerdictGate(cluster.nodes[0], wait_for_drafts=False)
+        gate.stop(len(request.prompt) + 40)
+        async with open_session(cluster.client, request, leader=cluster.nodes[0].node_id) as session:
+            await gate.stopped()
+            document = status_document(cluster.nodes[0])
             (leading,) = document["leader"]["sessions"]
             assert leading["quorum"]["view"] == 0 and len(leading["quorum"]["members"]) == 3
             (voting,) = document["voter"]["sessions"]
@@ -250,9 +251,9 @@ async def test_status_reports_votes(tmp_path: Path) -> None:
             assert voting["lag"] == voting["end"] - voting["committed"] >= 0
             assert document["voter"]["journal"]["bytes"] > 0
             json.dumps(document)
-            brake.go()
+            gate.go()
             await session.finish()
-        document = status_document(here.nodes[0])
+        document = status_document(cluster.nodes[0])
         assert document["leader"]["sessions"] == []
         assert document["voter"]["sessions"][0]["state"] == "finished"
 
@@ -268,7 +269,7 @@ async def test_a_leader_without_votes_is_not_asked_for_quorum(tmp_path: Path) ->
         async with open_node(client) as node:
             await node.wait_for(Role.LEADER)
             with pytest.raises(NoLeader, match="voter role"):
-                async with open_session(node, quorum(), wait=0.1):
+                async with open_session(node, quorum_contract(), wait=0.1):
                     pass
 
 
@@ -302,28 +303,28 @@ async def test_a_voter_needs_a_place_for_its_votes(tmp_path: Path) -> None:
 async def test_dsdp_run_finds_voters_and_survives_its_leader(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async with three(tmp_path) as here:
-        asker = here.testbed.identity()
-        peers = [option for node in here.nodes for option in ("--peer", str(node.address))]
-        where = [*peers, "--home", str(here.testbed.home), "--name", asker.name]
-        run = ["run", "hello", "--raw", "--max-tokens", "40", "--commit", "auto", "--json", "--no-mdns", *where]
-        brakes = [VerdictGate(node, wait_for_drafts=False) for node in here.nodes]
+    async with three(tmp_path) as cluster:
+        identity = cluster.testbed.identity()
+        peers = [option for node in cluster.nodes for option in ("--peer", str(node.address))]
+        options = [*peers, "--home", str(cluster.testbed.home), "--name", identity.name]
+        run = ["run", "hello", "--raw", "--max-tokens", "40", "--commit", "auto", "--json", "--no-mdns", *options]
+        gates = [VerdictGate(node, wait_for_drafts=False) for node in cluster.nodes]
         codes = []
 
         async def ask() -> None:
             codes.append(await trio.to_thread.run_sync(main, run))
 
         async def leave_when_held(number: int) -> None:
-            await brakes[number].stopped()
+            await gates[number].stopped()
             for other in range(3):
                 if other != number:
-                    brakes[other].go()
-            await here.guests[number].leave()
-            brakes[number].go()
+                    gates[other].go()
+            await cluster.guests[number].leave()
+            gates[number].go()
 
         async with trio.open_nursery() as nursery:
-            for number, brake in enumerate(brakes):
-                brake.stop(20)
+            for number, gate in enumerate(gates):
+                gate.stop(20)
                 nursery.start_soon(leave_when_held, number)
             await ask()
             nursery.cancel_scope.cancel()
@@ -334,7 +335,7 @@ async def test_dsdp_run_finds_voters_and_survives_its_leader(
         assert [stall["at_token"] > 0 for stall in found["interruptions"]] == [True]
         assert "interrupted after" in captured.err and "the response resumed after" in captured.err
 
-        status = ["status", "-v", *where]
+        status = ["status", "-v", *options]
         assert await trio.to_thread.run_sync(main, status) == 1  # one of the three is away
         text = capsys.readouterr().out
         assert text.count("committed 45") >= 1 and "finished" in text

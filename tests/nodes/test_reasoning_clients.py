@@ -20,14 +20,14 @@ from tests.support.families import DONE, FAMILIES, ScriptedModel
 from tests.support.live_nodes import LiveCluster, in_trio
 
 TOOL = {"name": "f", "parameters": {"type": "object", "properties": {"n": {"type": "integer"}}}}
-THOUGHT, CALL = "<|channel>thought\nHm.\n<channel|>", "<|tool_call>call:f{n:1}<tool_call|>"
+REASONING, CALL = "<|channel>thought\nHm.\n<channel|>", "<|tool_call>call:f{n:1}<tool_call|>"
 
 
 @pytest.mark.slow
 @in_trio
 async def test_python_and_dsdp_run(tmp_path: Path) -> None:
-    actor, testbed = ScriptedModel(tmp_path, FAMILIES["Gemma 4"]), LiveCluster.create(tmp_path / "testbed")
-    actor.will_say(f"{THOUGHT}So.{CALL}{DONE}")
+    model, testbed = ScriptedModel(tmp_path, FAMILIES["Gemma 4"]), LiveCluster.create(tmp_path / "testbed")
+    model.will_say(f"{REASONING}So.{CALL}{DONE}")
 
     def use(cluster: dsdp.Cluster) -> None:
         with cluster:
@@ -36,34 +36,34 @@ async def test_python_and_dsdp_run(tmp_path: Path) -> None:
             assert list(dict.fromkeys(kinds)) == ["thought", "text", "call", "arguments"]
             assert (answer.thought, answer.text) == ("Hm.", "So.")
             assert [(call.name, call.arguments) for call in answer.calls] == [("f", '{"n":1}')]
-            actor.will_say(f"So.{DONE}")
+            model.will_say(f"So.{DONE}")
             demanded = cluster.stream("Hi", tools=[{"function": TOOL}], must_call=True, max_tokens=3)
             assert "So" not in demanded.read() and demanded.finish == "length"
             for wrong in ({"must_call": True}, {"tools": [{"name": "two words"}]}, {"tools": [TOOL], "raw": True}):
                 with pytest.raises(dsdp.Error, match="tool"):
                     cluster.stream("Hi", **wrong)
 
-    with actor.loaded():
-        async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, target=actor.folder)) as node:
+    with model.loaded():
+        async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, target=model.folder)) as node:
             name, peer = testbed.identity().name, str(node.address)
-            cluster = dsdp.connect(peer, home=testbed.home, name=name, mdns=False, model=actor.folder)
+            cluster = dsdp.connect(peer, home=testbed.home, name=name, mdns=False, model=model.folder)
             await trio.to_thread.run_sync(use, cluster)
-            actor.will_say(f"{THOUGHT}So.{DONE}")
-            where = ["--home", str(testbed.home), "--name", name, "--peer", peer, "--no-mdns", "--model", actor.folder]
-            command = [sys.executable, "-m", "reference_nodes.cli.main", "run", "Hi", "--json", *where]
+            model.will_say(f"{REASONING}So.{DONE}")
+            options = ["--home", str(testbed.home), "--name", name, "--peer", peer, "--no-mdns", "--model", model.folder]
+            command = [sys.executable, "-m", "reference_nodes.cli.main", "run", "Hi", "--json", *options]
             report = json.loads((await trio.run_process(command, capture_stdout=True)).stdout)
             assert (report["thought"], report["text"]) == ("Hm.", "So.")
 
 
 @in_trio
 async def test_reasoning_controls(tmp_path, monkeypatch, capsys) -> None:
-    actor = ScriptedModel(tmp_path, replace(FAMILIES["Ministral 3"], opened="{{ enable_thinking }}"))
+    model = ScriptedModel(tmp_path, replace(FAMILIES["Ministral 3"], opened="{{ enable_thinking }}"))
     testbed = LiveCluster.create(tmp_path / "testbed")
     script = (f"[THINK]0123[/THINK]Own.{DONE}", f"Cut.{DONE}")
-    with actor.loaded():
-        async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, target=actor.folder)) as node:
+    with model.loaded():
+        async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, target=model.folder)) as node:
             name, peer = testbed.identity().name, str(node.address)
-            where = ["--home", str(testbed.home), "--name", name, "--peer", peer, "--no-mdns", "--model", actor.folder]
+            options = ["--home", str(testbed.home), "--name", name, "--peer", peer, "--no-mdns", "--model", model.folder]
             for command, typed, prompt, text in (
                 ("run --think", "", "True", "Own."),
                 ("run --no-think", "", "False[THINK][/THINK]", "Cut."),
@@ -73,13 +73,13 @@ async def test_reasoning_controls(tmp_path, monkeypatch, capsys) -> None:
                 ("chat --think-budget 2", "/think on\n", "True", "Own."),
                 ("chat", "/think off\n", "False[THINK][/THINK]", "Cut."),
             ):
-                actor.will_say_in_turn(*script)
+                model.will_say_in_turn(*script)
                 monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(f"{typed}Hi".encode())))
-                assert await trio.to_thread.run_sync(main, [*command.split(), "--quiet", *where]) == 0
+                assert await trio.to_thread.run_sync(main, [*command.split(), "--quiet", *options]) == 0
                 assert capsys.readouterr().out.strip() == text
-                assert actor.vocabulary.whole(actor.target.prompt).strip().endswith(f"assistant:{prompt}")
-            actor.will_say_in_turn(*script)
-            async with dsdp.connect(peer, home=testbed.home, name=name, mdns=False, model=actor.folder) as cluster:
+                assert model.vocabulary.whole(model.target.prompt).strip().endswith(f"assistant:{prompt}")
+            model.will_say_in_turn(*script)
+            async with dsdp.connect(peer, home=testbed.home, name=name, mdns=False, model=model.folder) as cluster:
                 answer = cluster.stream("Hi", reasoning_budget=1)
                 assert (await trio.to_thread.run_sync(answer.read), answer.thought) == ("Cut.", "0")
                 with pytest.raises(dsdp.Error, match="reasoning_budget"):

@@ -37,8 +37,8 @@ from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.live_nodes import contract as asked_live
 from tests.support.simulated_cluster import TARGET, VOCABULARY_DIGEST, Cluster, contract
 
-OLD = frozenset(int(feature) for feature in Feature) - {Feature.RECEIPTS}
-WARM = contract(max_tokens=150, temperature=1.0)
+OLD_FEATURES = frozenset(int(feature) for feature in Feature) - {Feature.RECEIPTS}
+SAMPLED = contract(max_tokens=150, temperature=1.0)
 
 
 @pytest.fixture(scope="module")
@@ -65,30 +65,30 @@ def receipt(cluster: Cluster, session: bytes, terms: Contract, target: LoadedTar
     return made
 
 
-def signing(testbed: LiveCluster, target: LoadedTarget) -> dict[str, Any]:
+def signer_options(testbed: LiveCluster, target: LoadedTarget) -> dict[str, Any]:
     return {"notary": NodeNotary(testbed.identity()), "profile": target.offer.profile}
 
 
 @pytest.fixture(scope="module")
-def good(testbed: LiveCluster, target: LoadedTarget) -> Receipt:
+def valid_receipt(testbed: LiveCluster, target: LoadedTarget) -> Receipt:
     """A receipt with two verifiers: the first crashes midway, and its follower takes over."""
     cluster = Cluster()
     cluster.leader_node()
     for name in ("one", "two"):
-        cluster.target(name, leads=False, **signing(testbed, target))
+        cluster.target(name, leads=False, **signer_options(testbed, target))
         cluster.world.connect("leader", name, 0.001)
-    session = cluster.open(WARM, leader="leader", followers=1, receipt=True)
+    session = cluster.open(SAMPLED, leader="leader", followers=1, receipt=True)
     cluster.finish(until=lambda: len(cluster.streams[session]) > 70)
     cluster.world.crash(sent_messages(cluster, Verdict)[-1][0])
     cluster.finish(session)
-    return receipt(cluster, session, WARM, target, testbed)
+    return receipt(cluster, session, SAMPLED, target, testbed)
 
 
-def test_tokens_of_a_dead_verifier_are_signed(good: Receipt, target: LoadedTarget) -> None:
-    one, two = check_signatures(good)
+def test_tokens_of_a_dead_verifier_are_signed(valid_receipt: Receipt, target: LoadedTarget) -> None:
+    one, two = check_signatures(valid_receipt)
     assert (one.first, two.first, two.last) == (1, one.last + 1, 150) and one.last > 70
     assert one.node_id != two.node_id
-    assert replay(good, target) is None
+    assert replay(valid_receipt, target) is None
 
 
 @pytest.mark.usual("agreements2-3-1.0", "agreements0-1-0.0")
@@ -98,7 +98,7 @@ def test_receipt_verifies_with_any_drafter(
     agreements: tuple[float, ...], width: int, temperature: float, testbed: LiveCluster, target: LoadedTarget
 ) -> None:
     cluster = Cluster(leader=LeaderConfig(width=width))
-    cluster.target(**signing(testbed, target))
+    cluster.target(**signer_options(testbed, target))
     for number, agreement in enumerate(agreements, start=1):
         cluster.drafter(f"drafter{number}", agreement, number=number)
     penalties = parameters_from_floats(presence=1.0, bias={9: 5}, min_p=0.05)
@@ -115,15 +115,15 @@ def test_receipt_verifies_with_any_drafter(
     assert (width > 1) == any(message.parents is not None for _, message in sent_messages(cluster, Propose))
 
 
-def test_many_tokens_are_checked_in_one_forward(good: Receipt, target: LoadedTarget) -> None:
+def test_many_tokens_are_checked_in_one_forward(valid_receipt: Receipt, target: LoadedTarget) -> None:
     before = target.backend.counters.forwards
-    assert replay(good, target) is None
+    assert replay(valid_receipt, target) is None
     assert target.backend.counters.forwards - before <= 1 + 150 // 63 + 1
 
 
-def changed(document: dict[str, Any], rng: random.Random) -> str:
+def tamper(document: dict[str, Any], rng: random.Random) -> str:
     """Make one random change to a receipt, and return its description."""
-    asked, signed = document["contract"], rng.choice(document["signed"])
+    request, signed = document["contract"], rng.choice(document["signed"])
     other = 1 + rng.randrange(500)
 
     def flip(text: str) -> str:
@@ -132,8 +132,8 @@ def changed(document: dict[str, Any], rng: random.Random) -> str:
         return data.hex()
 
     def token(tokens: list[int]) -> None:
-        place = rng.randrange(len(tokens))
-        tokens[place] = (tokens[place] + other) % 512
+        index = rng.randrange(len(tokens))
+        tokens[index] = (tokens[index] + other) % 512
 
     def certificate() -> None:
         data = bytearray(x509.load_pem_x509_certificate(signed["certificate"].encode()).public_bytes(Encoding.DER))
@@ -142,12 +142,12 @@ def changed(document: dict[str, Any], rng: random.Random) -> str:
 
     changes: dict[str, Callable[[], object]] = {
         "token": lambda: token(document["tokens"]),
-        "prompt": lambda: token(asked["prompt"]),
-        "seed": lambda: asked["sampling"].update(seed=asked["sampling"]["seed"] + other),
-        "temperature": lambda: asked["sampling"].update(temperature=65536 + other),
-        "top_k": lambda: asked["sampling"].update(top_k=other),
-        "max_tokens": lambda: asked.update(max_tokens=150 + other),
-        "parameters": lambda: asked.update(parameters="a10a" + f"19{other + 256:04x}"),
+        "prompt": lambda: token(request["prompt"]),
+        "seed": lambda: request["sampling"].update(seed=request["sampling"]["seed"] + other),
+        "temperature": lambda: request["sampling"].update(temperature=65536 + other),
+        "top_k": lambda: request["sampling"].update(top_k=other),
+        "max_tokens": lambda: request.update(max_tokens=150 + other),
+        "parameters": lambda: request.update(parameters="a10a" + f"19{other + 256:04x}"),
         "signature": lambda: signed.update(signature=flip(signed["signature"])),
         "signed_at": lambda: signed.update(signed_at=signed["signed_at"] + other),
         "position": lambda: signed.update(position=signed["position"] - other),
@@ -161,13 +161,13 @@ def changed(document: dict[str, Any], rng: random.Random) -> str:
     return what
 
 
-def test_no_change_goes_unnoticed(good: Receipt) -> None:
+def test_no_change_goes_unnoticed(valid_receipt: Receipt) -> None:
     """No model is needed, because signatures cover every field."""
-    rng, whole, tried = random.Random(7), good.document(), set()
+    rng, whole, tried = random.Random(7), valid_receipt.document(), set()
     for _ in range(400):
         document = copy.deepcopy(whole)
         try:
-            what = changed(document, rng)
+            what = tamper(document, rng)
         except ValueError:
             continue  # no certificate at all
         tried.add(what)
@@ -178,39 +178,39 @@ def test_no_change_goes_unnoticed(good: Receipt) -> None:
 
 
 def test_a_verifier_that_lies_and_signs_is_found_by_the_model(
-    good: Receipt, target: LoadedTarget, testbed: LiveCluster
+    valid_receipt: Receipt, target: LoadedTarget, testbed: LiveCluster
 ) -> None:
     rng, notary = random.Random(3), NodeNotary(testbed.identity())
     for _ in range(12):
-        tokens, place = list(good.tokens), rng.randrange(len(good.tokens))
-        tokens[place] = (tokens[place] + 1 + rng.randrange(500)) % 512
-        chain = chain_of(WARM, tuple(tokens))
-        payload = stretch_payload(chain.digest_at(0), good.profile, len(WARM.prompt), chain.position, chain.digest)
+        tokens, index = list(valid_receipt.tokens), rng.randrange(len(valid_receipt.tokens))
+        tokens[index] = (tokens[index] + 1 + rng.randrange(500)) % 512
+        chain = chain_of(SAMPLED, tuple(tokens))
+        payload = stretch_payload(chain.digest_at(0), valid_receipt.profile, len(SAMPLED.prompt), chain.position, chain.digest)
         signed_at, signature = notary.sign(payload)
         stretch = Stretch(
             certificate=notary.certificate, position=chain.position, signed_at=signed_at, signature=signature
         )
-        lie = replace(good, tokens=tuple(tokens), stretches=(stretch,))
+        lie = replace(valid_receipt, tokens=tuple(tokens), stretches=(stretch,))
         assert len(check_signatures(lie)) == 1
         found = replay(lie, target)
         assert found is not None
-        assert (found.number, found.answered, found.own) == (place + 1, tokens[place], good.tokens[place])
+        assert (found.number, found.answered, found.own) == (index + 1, tokens[index], valid_receipt.tokens[index])
         assert found.margin > 0
 
 
-def test_certificate_of_another_cluster_is_rejected(good: Receipt, tmp_path: Path) -> None:
+def test_certificate_of_another_cluster_is_rejected(valid_receipt: Receipt, tmp_path: Path) -> None:
     other = LiveCluster.create(tmp_path)
-    assert cluster_id_of(other.cluster.certificate) != cluster_id_of(good.authority)
+    assert cluster_id_of(other.cluster.certificate) != cluster_id_of(valid_receipt.authority)
     with pytest.raises(BadReceipt, match="was not issued by the cluster's certificate authority"):
-        check_signatures(replace(good, authority=other.cluster.certificate))
+        check_signatures(replace(valid_receipt, authority=other.cluster.certificate))
 
 
-def test_other_profile_is_reported_as_unchecked(good: Receipt, target: LoadedTarget) -> None:
+def test_other_profile_is_reported_as_unchecked(valid_receipt: Receipt, target: LoadedTarget) -> None:
     with pytest.raises(CannotCheck, match="another numeric profile"):
-        replay(good, replace(target, offer=load_verifier("tm-1:v=512,s=8").offer))
-    vague = replace(good, profile_text=good.profile_text + "promise=same tokens in practice, not bit-identical\n")
+        replay(valid_receipt, replace(target, offer=load_verifier("tm-1:v=512,s=8").offer))
+    inexact = replace(valid_receipt, profile_text=valid_receipt.profile_text + "promise=same tokens in practice, not bit-identical\n")
     with pytest.raises(CannotCheck, match="does not guarantee bit-identical"):
-        replay(vague, target)
+        replay(inexact, target)
 
 
 # ---------------------------------------------------------------- sessions
@@ -226,16 +226,16 @@ def failure(cluster: Cluster, session: bytes) -> Failed:
 def test_verifier_without_signing_is_not_selected(testbed: LiveCluster, target: LoadedTarget) -> None:
     cluster = Cluster()
     cluster.leader_node()
-    cluster.target("old", leads=False, profile=signing(testbed, target)["profile"])
-    cluster.world.connect("leader", "old", 0.001, features=OLD)
-    end = failure(cluster, cluster.open(WARM, leader="leader", receipt=True))
+    cluster.target("old", leads=False, profile=signer_options(testbed, target)["profile"])
+    cluster.world.connect("leader", "old", 0.001, features=OLD_FEATURES)
+    end = failure(cluster, cluster.open(SAMPLED, leader="leader", receipt=True))
     assert (end.code, end.clause) == (ErrorCode.PARAMETERS_UNSUPPORTED, "S-24")
-    cluster.target("new", leads=False, **signing(testbed, target))
+    cluster.target("new", leads=False, **signer_options(testbed, target))
     cluster.world.connect("leader", "new", 0.001)
-    session = cluster.open(WARM, leader="leader", receipt=True)
+    session = cluster.open(SAMPLED, leader="leader", receipt=True)
     cluster.finish(session)
     assert {name for name, _ in sent_messages(cluster, Verdict)} == {"new"}
-    assert replay(receipt(cluster, session, WARM, target, testbed), target) is None
+    assert replay(receipt(cluster, session, SAMPLED, target, testbed), target) is None
 
 
 def test_receipts_are_unsupported_under_quorum() -> None:
@@ -247,8 +247,8 @@ def test_receipts_are_unsupported_under_quorum() -> None:
 
 def test_signing_is_opt_in(testbed: LiveCluster, target: LoadedTarget) -> None:
     cluster = Cluster()
-    cluster.target(**signing(testbed, target))
-    session = cluster.open(WARM)
+    cluster.target(**signer_options(testbed, target))
+    session = cluster.open(SAMPLED)
     cluster.finish(session)
     end = cluster.ends[session]
     assert isinstance(end, Completed) and end.receipt is None
@@ -262,11 +262,11 @@ def test_signing_is_opt_in(testbed: LiveCluster, target: LoadedTarget) -> None:
 async def test_command_verifies_a_session_receipt(
     testbed: LiveCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    asked, file = asked_live(60, 0.8), tmp_path / "receipt.json"
+    request, file = asked_live(60, 0.8), tmp_path / "receipt.json"
     async with (
         open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader,
         open_node(testbed.config(Role.CLIENT, host=None, peers=(str(leader.address),))) as client,
-        open_session(client, asked, receipt=True) as session,
+        open_session(client, request, receipt=True) as session,
     ):
         await session.finish()
         signer = leader.node_id
@@ -296,20 +296,20 @@ async def test_a_node_without_a_key_signs_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [(["--commit", "quorum"], "requires --commit solo"), (["--prompts", "many.txt"], "for one prompt")],
 )
 def test_missing_receipt_support_is_reported_first(
-    arguments: list[str], said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    arguments: list[str], message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     prompt = [] if "--prompts" in arguments else ["Hi"]
     assert main(["run", *prompt, "--receipt", str(tmp_path / "x.json"), *arguments]) == 2
-    assert said in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
 def test_receipt_includes_image_rows(testbed, target):
     cluster = Cluster()
-    cluster.target(**signing(testbed, target))
+    cluster.target(**signer_options(testbed, target))
     terms = with_pictures(image(1), image(2, 120), temperature=1.0)
     session = cluster.open(terms, receipt=True)
     cluster.finish(session)

@@ -20,8 +20,8 @@ from tests.support.live_nodes import TARGET, LiveCluster, contract, drafter, tar
 from tests.support.releases import unpack
 
 ROOT = Path(__file__).parents[2]
-HANG = 120.0
-ALONE = ("--host", "127.0.0.1", "--no-mdns", "--json", "--until-eof")
+TIMEOUT_S = 120.0
+LOCAL_OPTIONS = ("--host", "127.0.0.1", "--no-mdns", "--json", "--until-eof")
 OLD, NEW = "old", "new"
 
 Start = Callable[..., subprocess.Popen[str]]
@@ -71,7 +71,7 @@ def dsdp(released: Path, testbed: LiveCluster) -> Iterator[Start]:
         process.communicate()
 
 
-def line(process: subprocess.Popen[str], event: str) -> dict[str, object]:
+def wait_for_event(process: subprocess.Popen[str], event: str) -> dict[str, object]:
     """The next JSON line with this event."""
     assert process.stdout is not None
     for text in process.stdout:
@@ -82,13 +82,13 @@ def line(process: subprocess.Popen[str], event: str) -> dict[str, object]:
 
 def serve(dsdp: Start, version: str, roles: str, *more: str) -> tuple[subprocess.Popen[str], str]:
     """A node, and its address."""
-    process = dsdp(version, "serve", "--roles", roles, "--model", TARGET, *ALONE, *more)
-    ready = line(process, "ready")
+    process = dsdp(version, "serve", "--roles", roles, "--model", TARGET, *LOCAL_OPTIONS, *more)
+    ready = wait_for_event(process, "ready")
     return process, f"{ready['host']}:{ready['port']}"
 
 
 def answer(process: subprocess.Popen[str]) -> dict[str, object]:
-    out, err = process.communicate(timeout=HANG)
+    out, err = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == 0, err
     return dict(json.loads(out))
 
@@ -103,53 +103,53 @@ def test_roles_of_both_versions_make_one_cluster(
 ) -> None:
     _, verifier = serve(dsdp, verifies, "verifier")
     # Delay the verifier's link, because TM-1 takes microseconds and could outrun every draft.
-    with SlowRelay(int(verifier.rpartition(":")[2]), rtt=0.02) as road:
-        leader, address = serve(dsdp, leads, "leader", "--peer", f"127.0.0.1:{road.port}")
+    with SlowRelay(int(verifier.rpartition(":")[2]), rtt=0.02) as relay:
+        leader, address = serve(dsdp, leads, "leader", "--peer", f"127.0.0.1:{relay.port}")
         serve(dsdp, drafts, "drafter", "--draft-model", drafter(1), "--peer", address)
         for _ in range(2):
-            line(leader, "linked")
-        asked = ("run", "hello", "--model", TARGET, "--peer", address, "--no-mdns", "--max-tokens", "200", "--json")
-        found = answer(dsdp(asks, *asked))
-        road.rtt = 0.0
-        plain = answer(dsdp(asks, *asked, "--drafters", "0"))
+            wait_for_event(leader, "linked")
+        request = ("run", "hello", "--model", TARGET, "--peer", address, "--no-mdns", "--max-tokens", "200", "--json")
+        found = answer(dsdp(asks, *request))
+        relay.rtt = 0.0
+        plain = answer(dsdp(asks, *request, "--drafters", "0"))
     assert found["token_ids"] == plain["token_ids"] and len(found["token_ids"]) == 200  # type: ignore[arg-type]
     assert found["accepted"], "no draft was accepted"
 
 
 @pytest.mark.slow
-def test_the_old_version_joins_with_a_limited_token_is_held_to_it_and_ignores_the_limits_of_others(
+def test_role_limits_apply_to_old_nodes_but_only_new_nodes_enforce_them(
     dsdp: Start, testbed: LiveCluster, released: Path, tmp_path: Path
 ) -> None:
-    def run(source: Path, home: Path, *words: str) -> str:
-        command = [sys.executable, "-m", "reference_nodes.cli.main", *words, "--home", str(home)]
+    def run(source: Path, home: Path, *args: str) -> str:
+        command = [sys.executable, "-m", "reference_nodes.cli.main", *args, "--home", str(home)]
         return subprocess.run(command, cwd=source, capture_output=True, text=True, check=True).stdout.strip()
 
     new, address = serve(dsdp, NEW, "leader")
     old, old_address = serve(dsdp, OLD, "leader")
     # An address that it cannot parse is skipped.
-    places = "--advertise", f"ws://{address}", "--advertise", address
-    token = run(ROOT, testbed.home, "token", "--fleet", "1", "--roles", "drafter", *places)
+    addresses = "--advertise", f"ws://{address}", "--advertise", address
+    token = run(ROOT, testbed.home, "token", "--fleet", "1", "--roles", "drafter", *addresses)
     run(released, tmp_path / "old", "join", token)
     limited = "--identity", str(tmp_path / "old/nodes/default"), "--peer", address, "--peer", old_address
     serve(dsdp, OLD, "verifier", *limited)
-    assert line(old, "linked")["roles"] == ["verifier"]
+    assert wait_for_event(old, "linked")["roles"] == ["verifier"]
     serve(dsdp, OLD, "drafter", "--draft-model", drafter(1), *limited)
-    assert line(new, "linked")["roles"] == ["drafter"]
+    assert wait_for_event(new, "linked")["roles"] == ["drafter"]
 
 
 @pytest.mark.slow
-def test_a_leader_of_the_old_version_uses_a_target_in_parts(dsdp: Start) -> None:
+def test_old_leader_uses_a_split_target(dsdp: Start) -> None:
     """It supports neither stages nor OFFERS, so the head closes the link and offers the target in its next HELLO."""
     _, head = serve(dsdp, NEW, "verifier", "--layers", "0:6")
     leader, address = serve(dsdp, OLD, "leader", "--peer", head)
-    line(leader, "linked")
-    dsdp(NEW, "serve", "--model", TARGET, "--layers", "6:", *ALONE, "--peer", head)
-    line(leader, "linked")
-    asked = ("run", "hello", "--model", TARGET, "--peer", address, "--no-mdns", "--max-tokens", "40", "--json")
-    split = answer(dsdp(OLD, *asked))
+    wait_for_event(leader, "linked")
+    dsdp(NEW, "serve", "--model", TARGET, "--layers", "6:", *LOCAL_OPTIONS, "--peer", head)
+    wait_for_event(leader, "linked")
+    request = ("run", "hello", "--model", TARGET, "--peer", address, "--no-mdns", "--max-tokens", "40", "--json")
+    split = answer(dsdp(OLD, *request))
     _, whole = serve(dsdp, OLD, "leader,verifier")
-    asked = ("run", "hello", "--model", TARGET, "--peer", whole, "--no-mdns", "--max-tokens", "40", "--json")
-    assert split["token_ids"] == answer(dsdp(OLD, *asked))["token_ids"]
+    request = ("run", "hello", "--model", TARGET, "--peer", whole, "--no-mdns", "--max-tokens", "40", "--json")
+    assert split["token_ids"] == answer(dsdp(OLD, *request))["token_ids"]
 
 
 @pytest.mark.slow
@@ -162,10 +162,10 @@ def test_a_quorum_of_both_versions_outlives_its_leader(dsdp: Start, testbed: Liv
         known += ("--peer", address)
     process, address = serve(dsdp, leads, "leader,verifier", *known)
     for _ in range(2):
-        line(process, "linked")
-    asked = dataclasses.replace(contract(1500, 0.8), commit_profile=CommitProfile.QUORUM)
+        wait_for_event(process, "linked")
+    request = dataclasses.replace(contract(1500, 0.8), commit_profile=CommitProfile.QUORUM)
 
-    async def play() -> None:
+    async def scenario() -> None:
         peers = (address, *known[1::2])
         async with open_node(testbed.config(Role.CLIENT, host=None, peers=peers)) as client:
             while len(client.links_to(Role.LEADER)) < len(peers):
@@ -173,13 +173,13 @@ def test_a_quorum_of_both_versions_outlives_its_leader(dsdp: Start, testbed: Liv
             leader = next(link.peer_id for link in client.links_to(Role.LEADER) if link.address == address)
             seen = 0
 
-            def strike(tokens: tuple[int, ...], origins: bytes) -> None:
+            def kill_leader(tokens: tuple[int, ...], origins: bytes) -> None:
                 nonlocal seen
                 before, seen = seen, seen + len(tokens)
                 if before < 100 <= seen:
                     process.kill()
 
-            done = await generate(client, asked, leader=leader, show=strike)
-            assert tuple(done.tokens) == target_only(asked) and done.stalls
+            done = await generate(client, request, leader=leader, show=kill_leader)
+            assert tuple(done.tokens) == target_only(request) and done.stalls
 
-    trio.run(play)
+    trio.run(scenario)

@@ -30,7 +30,7 @@ from tests.support.releases import unpack
 
 SAMPLES = Path(__file__).parents[1] / "released"
 RECEIPT = SAMPLES / "receipt-0.3.0.json"
-ASKED = ["Hi", "--system", "Be short.", "-n", "12", "-t", "0.8", "--top-k", "40", "--seed", str(2**64 - 1)]
+RUN_ARGS = ["Hi", "--system", "Be short.", "-n", "12", "-t", "0.8", "--top-k", "40", "--seed", str(2**64 - 1)]
 """The arguments to version 0.3.0's `dsdp run` that produced the sample receipt."""
 
 
@@ -38,15 +38,15 @@ def test_a_receipt_checks(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
     assert main(["check", str(RECEIPT), "--home", str(tmp_path)]) == 0
     assert capsys.readouterr().out.endswith(f"the same: {TARGET} reproduces all 12 tokens on this machine\n")
     document = json.loads(RECEIPT.read_text("utf-8"))
-    assert Receipt.parse(document).document() == document | {"seed": ASKED[-1]}
+    assert Receipt.parse(document).document() == document | {"seed": RUN_ARGS[-1]}
 
 
 @in_trio
 async def test_contract_and_receipt_are_compatible_with_old_check(tmp_path: Path) -> None:
     testbed, file = LiveCluster.create(tmp_path), tmp_path / "new.json"
     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as node:
-        where = ["--peer", str(node.address), "--home", str(tmp_path), "--name", testbed.identity().name]
-        assert await trio.to_thread.run_sync(main, ["run", *ASKED, "--receipt", str(file), *where]) == 0
+        options = ["--peer", str(node.address), "--home", str(tmp_path), "--name", testbed.identity().name]
+        assert await trio.to_thread.run_sync(main, ["run", *RUN_ARGS, "--receipt", str(file), *options]) == 0
     old, new = (json.loads(each.read_text("utf-8")) for each in (RECEIPT, file))
     assert (new["contract"], new["tokens"]) == (old["contract"], old["tokens"])
     check = [sys.executable, "-m", "reference_nodes.cli.main", "check", str(file), "--home", str(tmp_path)]
@@ -60,15 +60,15 @@ def test_a_four_bit_receipt_of_0_4_0_is_checked_with_its_rounding(tmp_path: Path
 
 def test_saved_up_state_loads(tmp_path: Path) -> None:
     shutil.copy(SAMPLES / "up-0.2.0.json", tmp_path / FILE)
-    kept = load_state(tmp_path)
-    assert kept.part == RoleAssignment((Role.DRAFTER,), "smollm2-1.7b", "smollm2:q4", "it drafts")
-    assert (kept.peers, kept.found) == (("192.0.2.1:7171",), None)
+    saved = load_state(tmp_path)
+    assert saved.part == RoleAssignment((Role.DRAFTER,), "smollm2-1.7b", "smollm2:q4", "it drafts")
+    assert (saved.peers, saved.found) == (("192.0.2.1:7171",), None)
 
     shutil.copy(SAMPLES / "up-0.3.0.json", tmp_path / FILE)
-    kept, roles = load_state(tmp_path), (Role.DRAFTER, Role.VERIFIER)
-    assert kept.part == RoleAssignment(roles, "smollm2-1.7b", "smollm2:q4", "it has room for some layers", "0:12")
-    assert kept.peers == ("192.0.2.1:7171", "[2001:db8::1]:7171")
-    assert kept.found == DraftResults("smollm2-1.7b", (Draft("smollm2:q4", 2.1, True, 1.9), Draft("ngram", 1.2)))
+    saved, roles = load_state(tmp_path), (Role.DRAFTER, Role.VERIFIER)
+    assert saved.part == RoleAssignment(roles, "smollm2-1.7b", "smollm2:q4", "it has room for some layers", "0:12")
+    assert saved.peers == ("192.0.2.1:7171", "[2001:db8::1]:7171")
+    assert saved.found == DraftResults("smollm2-1.7b", (Draft("smollm2:q4", 2.1, True, 1.9), Draft("ngram", 1.2)))
 
 
 def test_options_model_and_guests_of_0_4_0() -> None:
@@ -106,8 +106,8 @@ trio.run(main)
 @in_trio
 async def test_authority_identities_and_votes_of_the_first_version(tmp_path: Path) -> None:
     home, source = tmp_path / "home", unpack("0.1.0", tmp_path / "old")
-    asked = replace(contract(30, 0.8), commit_profile=CommitProfile.QUORUM)
-    command = [sys.executable, "-c", FIRST_VERSION, str(home), encode_payload(asked).hex()]
+    request = replace(contract(30, 0.8), commit_profile=CommitProfile.QUORUM)
+    command = [sys.executable, "-c", FIRST_VERSION, str(home), encode_payload(request).hex()]
     made = subprocess.run(command, cwd=source, stdout=subprocess.PIPE, check=True, timeout=HANG_TIMEOUT_S)
     cluster_id, node_id, session, code = json.loads(made.stdout)
     assert Path(code).is_relative_to(source)
@@ -119,7 +119,7 @@ async def test_authority_identities_and_votes_of_the_first_version(tmp_path: Pat
         open_node(testbed.config(Role.CLIENT, host=None, peers=(str(node.address),))) as newcomer,
     ):
         ledger = node.host.machine.roles[Role.VOTER].seats[bytes.fromhex(session)].ledger
-        assert (ledger.contract, ledger.model) == (asked, TARGET)
-        assert tuple(ledger.chain.tokens) == asked.prompt + target_only(asked) and ledger.group == (old.node_id,)
+        assert (ledger.contract, ledger.model) == (request, TARGET)
+        assert tuple(ledger.chain.tokens) == request.prompt + target_only(request) and ledger.group == (old.node_id,)
         # The old authority issued the new node's certificate, and the old identity accepts it.
         assert tuple((await generate(newcomer, contract())).tokens) == target_only(contract())

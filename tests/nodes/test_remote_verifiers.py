@@ -25,7 +25,7 @@ from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.scripted_model import write_scripted_model
 from tests.support.tiny_hf import write_folder
 
-SAID = ["Forty", " two"]
+RESPONSE = ["Forty", " two"]
 
 
 @pytest.fixture
@@ -51,8 +51,8 @@ async def cluster(testbed, own, *others):
         yield leader
 
 
-async def typed(capsys, leader, *words):
-    code = await trio.to_thread.run_sync(main, [*words, "--peer", leader.address])
+async def run_cli(capsys, leader, *args):
+    code = await trio.to_thread.run_sync(main, [*args, "--peer", leader.address])
     return code, "".join(capsys.readouterr())
 
 
@@ -64,16 +64,16 @@ async def test_one_name_is_answered_from_one_set_of_weights(testbed, capsys):
 
     async def profiles(**more):
         async with AsyncExitStack() as stack:
-            asked = [open_session(leader, replace(contract, **more)) for _ in range(6)]
-            sessions = [await stack.enter_async_context(each) for each in asked]
+            requests = [open_session(leader, replace(contract, **more)) for _ in range(6)]
+            sessions = [await stack.enter_async_context(each) for each in requests]
             return {(await anext(each)).profile for each in sessions}
 
     async with cluster(testbed, None, first, other, first) as leader:
         used, unused, copy = (link.peer for link in leader.links_to(Role.VERIFIER))
         assert await profiles() == {used.models[0].profile} == {copy.models[0].profile}
         assert await profiles(profile=unused.models[0].profile) == {unused.models[0].profile}
-        _, told = await typed(capsys, leader, "status")
-        assert "node1: twin on node3 is not used: its weights " in told and "node2 and node4" in told
+        _, output = await run_cli(capsys, leader, "status")
+        assert "node1: twin on node3 is not used: its weights " in output and "node2 and node4" in output
         leader.host.machine.roles[Role.LEADER].preferred = (unused.node_id,)
         assert await profiles() == {unused.models[0].profile}
         assert notices(leader)[0].text.startswith("twin on node2 and node4 is not used")
@@ -81,42 +81,42 @@ async def test_one_name_is_answered_from_one_set_of_weights(testbed, capsys):
 
 @in_trio
 async def test_remote_model_works_with_a_local_tokenizer(testbed, capsys):
-    own, foreign = (write_scripted_model(testbed.home / name, SAID) for name in ("own", "foreign"))
+    own, foreign = (write_scripted_model(testbed.home / name, RESPONSE) for name in ("own", "foreign"))
     async with cluster(testbed, own, foreign) as leader:
         leader.upkeep, catalogue = ControllerStub("own"), Catalogue(leader)
         await catalogue.name([str(own)])
         with pytest.raises(RequestError, match=r"no tokenizer for it.*dsdp pull PATH"):  # Its vocabulary is the same.
             await catalogue.find("foreign")
-        _, told = await typed(capsys, leader, "status")
-        assert "there are problems.\n  This machine has no tokenizer for foreign. Copy " in told
-        assert await typed(capsys, leader, "run", "Hi", "-q", "-m", str(foreign)) == (0, "Forty two\n")
+        _, output = await run_cli(capsys, leader, "status")
+        assert "there are problems.\n  This machine has no tokenizer for foreign. Copy " in output
+        assert await run_cli(capsys, leader, "run", "Hi", "-q", "-m", str(foreign)) == (0, "Forty two\n")
 
         copy = shutil.copytree(
             foreign, testbed.home / "copy" / "foreign", ignore=shutil.ignore_patterns("*.safetensors")
         )
         assert main(["pull", str(copy)]) == 0 and capsys.readouterr()
-        assert (await typed(capsys, leader, "status"))[1].startswith("All is well: foreign and own are available.")
+        assert (await run_cli(capsys, leader, "status"))[1].startswith("All is well: foreign and own are available.")
         assert (await Catalogue(leader).find("foreign")).vocabulary.files.path == copy
-        assert await typed(capsys, leader, "run", "Hi", "-q", "-m", "foreign") == (0, "Forty two\n")
+        assert await run_cli(capsys, leader, "run", "Hi", "-q", "-m", "foreign") == (0, "Forty two\n")
 
         def from_python():
             with dsdp.connect(leader.address, model="foreign") as connected:
                 return (answer := connected.stream("Hi")).read(), answer.model
 
         assert await trio.to_thread.run_sync(from_python) == ("Forty two", "foreign")
-        code, told = await typed(capsys, leader, "run", "Hi", "-m", "tm-1")
-        assert code == 2 and "there is own, foreign" in told
+        code, output = await run_cli(capsys, leader, "run", "Hi", "-m", "tm-1")
+        assert code == 2 and "there is own, foreign" in output
 
 
 @in_trio
 async def test_no_tokenizer_is_assumed_behind_a_leader_without_a_verifier(testbed, capsys, monkeypatch):
-    usual, foreign = (write_scripted_model(testbed.home / name, SAID) for name in ("usual", "foreign"))
+    usual, foreign = (write_scripted_model(testbed.home / name, RESPONSE) for name in ("usual", "foreign"))
     async with cluster(testbed, None, foreign) as leader:
         monkeypatch.setattr(asked_leader, "DEFAULT_MODEL", "tm-1")
-        code, told = await typed(capsys, leader, "run", "Hi")
-        assert code == 2 and "specify the leader's model with --model" in told
+        code, output = await run_cli(capsys, leader, "run", "Hi")
+        assert code == 2 and "specify the leader's model with --model" in output
         monkeypatch.setattr(asked_leader, "DEFAULT_MODEL", str(usual))
-        code, told = await typed(capsys, leader, "run", "Hi")
-        assert code == 2 and "serves foreign, whose tokenizer is not on this machine" in told
+        code, output = await run_cli(capsys, leader, "run", "Hi")
+        assert code == 2 and "serves foreign, whose tokenizer is not on this machine" in output
         assert main(["pull", str(foreign)]) == 0 and capsys.readouterr()
-        assert await typed(capsys, leader, "run", "Hi", "-q") == (0, "Forty two\n")
+        assert await run_cli(capsys, leader, "run", "Hi", "-q") == (0, "Forty two\n")

@@ -46,8 +46,8 @@ def test_offers_distinguish_revisions(hub: Hub, tmp_path: Path, monkeypatch: pyt
     def offer(machine: str, layers: str) -> ModelOffer:
         monkeypatch.setenv("DSDP_HOME", str(tmp_path / machine))
         obtain_layers(NAME, lambda files: part_of(files, layers))
-        some = load_some(NAME, layers, lambda text: None, Compute(cache_tokens=64))
-        return some.own if isinstance(some, LoadedHead) else some.offer
+        loaded = load_some(NAME, layers, lambda text: None, Compute(cache_tokens=64))
+        return loaded.own if isinstance(loaded, LoadedHead) else loaded.offer
 
     allow_only(monkeypatch, hub.url)
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
@@ -62,8 +62,8 @@ def test_offers_distinguish_revisions(hub: Hub, tmp_path: Path, monkeypatch: pyt
 @pytest.mark.parametrize("lost", [False, True])
 def test_a_stage_with_other_weights_is_named(monkeypatch: pytest.MonkeyPatch, lost: bool) -> None:
     """Also when it could replace a lost stage."""
-    weights, usual = [bytes(32)], simulated_cluster.holds
-    monkeypatch.setattr(simulated_cluster, "holds", lambda *arguments: replace(usual(*arguments), profile=weights[0]))
+    weights, original = [bytes(32)], simulated_cluster.holds
+    monkeypatch.setattr(simulated_cluster, "holds", lambda *arguments: replace(original(*arguments), profile=weights[0]))
     testbed = simulated_cluster.Cluster()
     head = testbed.head()
     if lost:
@@ -82,14 +82,14 @@ def test_machines_are_upgraded_one_at_a_time(hub: Hub, tmp_path: Path, old: str)
     released, testbed = unpack("0.3.0", tmp_path / "released"), LiveCluster.create(tmp_path)
     nodes = ExitStack()
 
-    def start(name: str, *words: str) -> subprocess.Popen[str]:
+    def start(name: str, *args: str) -> subprocess.Popen[str]:
         testbed.identity()
         source, disk = released if name == old else ROOT, str(tmp_path / name / "data")
-        here = {"HF_ENDPOINT": hub.url, "HF_HUB_OFFLINE": "0", "HF_HOME": disk, "DSDP_HOME": disk}
-        command = [sys.executable, "-m", "reference_nodes.cli.main", *words, "--model", NAME, "--no-mdns", "--json"]
+        env = {"HF_ENDPOINT": hub.url, "HF_HUB_OFFLINE": "0", "HF_HOME": disk, "DSDP_HOME": disk}
+        command = [sys.executable, "-m", "reference_nodes.cli.main", *args, "--model", NAME, "--no-mdns", "--json"]
         process = subprocess.Popen(
             [*command, "--home", str(testbed.home), "--name", f"node{testbed.made}"],
-            cwd=source, env=os.environ | here, stdout=subprocess.PIPE, text=True,
+            cwd=source, env=os.environ | env, stdout=subprocess.PIPE, text=True,
         )  # fmt: skip
         nodes.enter_context(process)
         nodes.callback(process.kill)
@@ -100,8 +100,8 @@ def test_machines_are_upgraded_one_at_a_time(hub: Hub, tmp_path: Path, old: str)
         return next(line for line in map(json.loads, process.stdout) if line["event"] == event)
 
     def tokens(asker: str, peer: str) -> list[int]:
-        asked = start(asker, "run", "hello", "--raw", "--max-tokens", "20", "--peer", peer)
-        return list(json.loads(asked.communicate()[0])["token_ids"])
+        client = start(asker, "run", "hello", "--raw", "--max-tokens", "20", "--peer", peer)
+        return list(json.loads(client.communicate()[0])["token_ids"])
 
     with nodes:
         head = start("head", "serve", "--layers", "0:1", "--host", "127.0.0.1")

@@ -42,7 +42,7 @@ from tests.support.scripted_model import write_scripted_model
 from tests.support.tiny_hf import write_folder, write_tokenizer
 
 ROLES = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
-ASKED = contract(12, 0.8)
+CONTRACT = contract(12, 0.8)
 TESTS = Path(__file__).parents[1]
 CELLS = {
     "Someone on the network": (
@@ -90,25 +90,25 @@ def testbed(tmp_path):
 
 
 async def answer(client):
-    async with open_session(client, ASKED) as session:
+    async with open_session(client, CONTRACT) as session:
         await session.finish()
         return session.tokens
 
 
 @asynccontextmanager
-async def undisturbed_answer(testbed, asked=ASKED, roles=ROLES):
+async def undisturbed_answer(testbed, request=CONTRACT, roles=ROLES):
     """Pause a remote client's answer for the block, then check that it ends with the target's own tokens."""
     async with open_node(testbed.config(*roles, leader=LeaderConfig(group_size=1))) as node, AsyncExitStack() as stack:
-        client, brake = await join(stack, testbed, node.address, Role.CLIENT), VerdictGate(node, wait_for_drafts=False)
-        brake.stop(len(asked.prompt) + 3)
-        async with open_session(client, asked) as session:
+        client, gate = await join(stack, testbed, node.address, Role.CLIENT), VerdictGate(node, wait_for_drafts=False)
+        gate.stop(len(request.prompt) + 3)
+        async with open_session(client, request) as session:
             try:
-                await brake.stopped()
+                await gate.stopped()
                 yield node, client, session
             finally:
-                brake.go()
+                gate.go()
             await session.finish()
-        assert session.tokens == target_only(asked)
+        assert session.tokens == target_only(request)
 
 
 @asynccontextmanager
@@ -166,8 +166,8 @@ async def test_the_network_cannot_read_change_replay_or_pose(testbed, tmp_path, 
     async with open_node(testbed.config(*ROLES)) as node, AsyncExitStack() as stack:
         relay, leader = Relay(node), node.host.machine.roles[Role.LEADER]
         client = await join(stack, testbed, await relay.start(node.nursery), Role.CLIENT)
-        assert await answer(client) == target_only(ASKED)
-        assert ASKED.vocabulary_digest not in relay.sent + relay.received, "HELLO and OPEN both carry it"
+        assert await answer(client) == target_only(CONTRACT)
+        assert CONTRACT.vocabulary_digest not in relay.sent + relay.received, "HELLO and OPEN both carry it"
 
         async with await trio.open_tcp_stream("127.0.0.1", node.port) as replayed:
             await replayed.send_all(bytes(relay.sent))
@@ -202,7 +202,7 @@ async def test_the_network_sees_sizes_and_can_cut_links(testbed):
 
 
 def forged_verdict():
-    return Verdict(round=4, accepted=0, token=7, digest=chain_of(ASKED, (*target_only(ASKED)[:3], 7)).short, margin=0)
+    return Verdict(round=4, accepted=0, token=7, digest=chain_of(CONTRACT, (*target_only(CONTRACT)[:3], 7)).short, margin=0)
 
 
 @in_trio
@@ -217,9 +217,9 @@ async def test_drafter_cannot_change_or_end_a_response(testbed):
 async def test_a_drafter_reads_the_text_and_wastes_bounded_work(testbed):
     async with undisturbed_answer(testbed) as (node, _, session), member(testbed, node, Role.DRAFTER) as peer:
         event = await peer.message(Attach)
-        assert (event.message.contract, event.message.committed) == (ASKED, target_only(ASKED)[:3])
+        assert (event.message.contract, event.message.committed) == (CONTRACT, target_only(CONTRACT)[:3])
         await peer.send(event.channel, Attached(model=TARGET))
-        chain = chain_of(ASKED, event.message.committed)
+        chain = chain_of(CONTRACT, event.message.committed)
         flood = [Propose(position=chain.position, base=chain.short, tokens=(token,)) for token in range(200)]
         assert await is_refused(peer, event.channel, *flood)
         drafted = node.host.machine.roles[Role.LEADER].sessions[session.id].stats().drafted
@@ -240,7 +240,7 @@ async def test_a_member_cannot_touch_or_see_other_sessions(testbed, role):
 
         # Even the session's id and channel numbers are of no use on another link.
         held = node.host.machine.roles[Role.LEADER].sessions[session.id]
-        reopen = Open(session=session.id, contract=ASKED, max_drafters=0, origins=0)
+        reopen = Open(session=session.id, contract=CONTRACT, max_drafters=0, origins=0)
         attempts = [(held.client, reopen), (held.client, Close())]
         for (_, channel), message in [*attempts, (held.verifier.key, forged_verdict()), (held.verifier.key, Vacate())]:
             async with member(testbed, node, role) as peer:
@@ -249,13 +249,13 @@ async def test_a_member_cannot_touch_or_see_other_sessions(testbed, role):
 
 @in_trio
 async def test_a_voter_shows_a_session_only_to_its_client(testbed):
-    asked = replace(ASKED, commit_profile=int(CommitProfile.QUORUM))
-    async with undisturbed_answer(testbed, asked, (*ROLES, Role.VOTER)) as (node, client, session):
+    request = replace(CONTRACT, commit_profile=int(CommitProfile.QUORUM))
+    async with undisturbed_answer(testbed, request, (*ROLES, Role.VOTER)) as (node, client, session):
         assert len((await ask_status(node.address, client.identity))["voter"]["sessions"]) == 1
         other = limited(testbed, Role.CLIENT)
         async with open_asker(node.address, other) as asker:
             assert session.id.hex() not in str(await asker.status())
-            asker._connection.send(1, Resume(session=session.id, position=len(asked.prompt), digest=bytes(32)))
+            asker._connection.send(1, Resume(session=session.id, position=len(request.prompt), digest=bytes(32)))
             while not (events := [event for event in await asker._exchange() if event.channel == 1]):
                 pass
             assert events[0].message.code == ErrorCode.PREFIX_UNKNOWN
@@ -266,9 +266,9 @@ async def test_verifier_controls_its_responses(testbed):
     async with open_node(testbed.config(Role.CLIENT, Role.LEADER)) as node, AsyncExitStack() as stack:
         verifier = await join(stack, testbed, node.address, Role.VERIFIER, target=TARGET)
         await node.wait_for(Role.VERIFIER)
-        assert await answer(node) == target_only(ASKED)
-        make_liar(verifier, {ASKED.sampling.seed})
-        assert await answer(node) != target_only(ASKED)
+        assert await answer(node) == target_only(CONTRACT)
+        make_liar(verifier, {CONTRACT.sampling.seed})
+        assert await answer(node) != target_only(CONTRACT)
 
 
 @in_trio
@@ -277,7 +277,7 @@ async def test_stage_controls_its_responses(testbed, monkeypatch):
         stage = await join(stack, testbed, node.address, Role.STAGE, target=TARGET, layers="5:")
         while not node.hello.models:
             await node.peers.wait_for_change()
-        assert await answer(node) == target_only(ASKED)
+        assert await answer(node) == target_only(CONTRACT)
         (link,) = stage.links_to()
         send = link.send
 
@@ -285,7 +285,7 @@ async def test_stage_controls_its_responses(testbed, monkeypatch):
             send(channel, replace(message, rows=bytes(len(message.rows))) if isinstance(message, Passed) else message)
 
         monkeypatch.setattr(link, "send", zeroed)
-        assert await answer(node) != target_only(ASKED)
+        assert await answer(node) != target_only(CONTRACT)
 
 
 @in_trio
@@ -293,7 +293,7 @@ async def test_a_leader_decides_its_sessions(testbed):
     other_target = TARGET.replace("s=7", "s=8")
     async with open_node(testbed.config(*ROLES, target=other_target)) as node, AsyncExitStack() as stack:
         client = await join(stack, testbed, node.address, Role.CLIENT)
-        assert await answer(client) == target_only(ASKED, other_target) != target_only(ASKED)
+        assert await answer(client) == target_only(CONTRACT, other_target) != target_only(CONTRACT)
 
 
 # ---------------------------------------------------------------- a model's files

@@ -31,14 +31,14 @@ from tests.support.hub_server import Hub, allow_only, serving
 from tests.support.live_nodes import BackgroundNode, LiveCluster, in_trio
 from tests.support.scripted_model import write_scripted_model
 
-SAID = ["Forty", " two", " indeed"]
-FULL = "HuggingFaceTB/SmolLM2-360M-Instruct"
+RESPONSE = ["Forty", " two", " indeed"]
+HUB_NAME = "HuggingFaceTB/SmolLM2-360M-Instruct"
 HELLO: Any = [{"role": "user", "content": "hello"}]
 
 
 @pytest.fixture(autouse=True)
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
-    write_scripted_model(tmp_path / "hub" / FULL, SAID)
+    write_scripted_model(tmp_path / "hub" / HUB_NAME, RESPONSE)
     with serving(tmp_path / "hub") as server:
         monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
         allow_only(monkeypatch, server.url)
@@ -58,33 +58,33 @@ async def served(testbed: LiveCluster, model: str) -> AsyncIterator[Node]:
 
     await trio.to_thread.run_sync(obtain, model)
     async with trio.open_nursery() as nursery:
-        guest = await BackgroundNode.start(nursery, testbed.config(Role.LEADER, Role.VERIFIER, target=model))
+        background = await BackgroundNode.start(nursery, testbed.config(Role.LEADER, Role.VERIFIER, target=model))
         for folder in (constants.HF_HUB_CACHE, testbed.home.parent / "home"):
             shutil.rmtree(folder, ignore_errors=True)
-        yield guest.node
-        await guest.leave()
+        yield background.node
+        await background.leave()
 
 
 @asynccontextmanager
 async def gateway(testbed: LiveCluster, node: Node) -> AsyncIterator[HttpSide]:
     async with trio.open_nursery() as nursery:
-        guest = await BackgroundNode.start(nursery, testbed.config(Role.CLIENT, peers=(str(node.address),)))
-        await guest.node.leader_link(None, 60)
-        yield await start_http(guest.node)
-        await guest.leave()
+        background = await BackgroundNode.start(nursery, testbed.config(Role.CLIENT, peers=(str(node.address),)))
+        await background.node.leader_link(None, 60)
+        yield await start_http(background.node)
+        await background.leave()
 
 
 @in_trio
 async def test_hub_model_is_served_through_a_machine_without_it(testbed: LiveCluster, hub: Hub) -> None:
     async with served(testbed, "smollm2-360m") as node:
         hub.sent.clear()
-        async with gateway(testbed, node) as side, client_of(side) as client:
-            assert [model.id async for model in client.models.list()] == [FULL]
-            for name in (FULL, "smollm2-360m"):
+        async with gateway(testbed, node) as server, client_of(server) as client:
+            assert [model.id async for model in client.models.list()] == [HUB_NAME]
+            for name in (HUB_NAME, "smollm2-360m"):
                 answer = await client.chat.completions.create(model=name, messages=HELLO, temperature=0)
-                assert (answer.choices[0].message.content, answer.model) == ("".join(SAID), FULL)
-            with pytest.raises(openai.NotFoundError, match=f"Available models: '{FULL}'"):
-                await client.chat.completions.create(model=f"{FULL}:q4", messages=HELLO)
+                assert (answer.choices[0].message.content, answer.model) == ("".join(RESPONSE), HUB_NAME)
+            with pytest.raises(openai.NotFoundError, match=f"Available models: '{HUB_NAME}'"):
+                await client.chat.completions.create(model=f"{HUB_NAME}:q4", messages=HELLO)
     assert hub.sent["tokenizer.json"] and not hub.sent["model.safetensors"]
 
 
@@ -95,16 +95,16 @@ async def test_chat_and_python_get_responses(
     def use(cluster: dsdp.Cluster) -> None:
         with cluster:
             answer = cluster.stream("hello")
-            assert (answer.read(), answer.model) == ("".join(SAID), FULL)
+            assert (answer.read(), answer.model) == ("".join(RESPONSE), HUB_NAME)
             args = SimpleNamespace(
                 system=None, max_tokens=9, temperature=0.0, top_p=1.0, top_k=0, seed=1, stop=[], drafters=0,
                 commit="solo", quiet=True,
             )  # fmt: skip
             chat = chat_command.Chat(args, cluster)  # type: ignore[arg-type]
             chat.take("hello")
-            assert chat.unanswered == 0 and capsys.readouterr().out == "".join(SAID) + "\n"
+            assert chat.unanswered == 0 and capsys.readouterr().out == "".join(RESPONSE) + "\n"
 
-    async with served(testbed, FULL) as node:
+    async with served(testbed, HUB_NAME) as node:
         name = testbed.identity().name
         for model in (None, "smollm2-360m"):
             cluster = dsdp.connect(str(node.address), home=testbed.home, name=name, mdns=False, model=model)
@@ -115,12 +115,12 @@ async def test_chat_and_python_get_responses(
 async def test_a_folder_of_that_name_is_not_read(
     testbed: LiveCluster, tmp_path: Path, hub: Hub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with served(testbed, FULL) as node:
-        write_scripted_model(tmp_path / "here" / FULL, ["Wrong"])
+    async with served(testbed, HUB_NAME) as node:
+        write_scripted_model(tmp_path / "here" / HUB_NAME, ["Wrong"])
         monkeypatch.chdir(tmp_path / "here")
-        async with gateway(testbed, node) as side, client_of(side) as client:
-            answer = await client.chat.completions.create(model=FULL, messages=HELLO, temperature=0)
-            assert answer.choices[0].message.content == "".join(SAID)
+        async with gateway(testbed, node) as server, client_of(server) as client:
+            answer = await client.chat.completions.create(model=HUB_NAME, messages=HELLO, temperature=0)
+            assert answer.choices[0].message.content == "".join(RESPONSE)
     with pytest.raises(ModelError, match="is not a model name that every machine can resolve"):
         Vocabulary("here", served=bytes(32))
 
@@ -130,43 +130,43 @@ async def test_another_model_of_that_name_is_refused_and_looked_for_again(
     testbed: LiveCluster, hub: Hub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(catalogue, "AGAIN_SECONDS", 0.0)
-    async with served(testbed, FULL) as node:
-        write_scripted_model(hub.folder / FULL, ["Wrong", " altogether"])
-        async with gateway(testbed, node) as side, client_of(side) as client:
-            with pytest.raises(openai.InternalServerError, match=f"local model {FULL} has a different vocabulary"):
-                await client.chat.completions.create(model=FULL, messages=HELLO)
+    async with served(testbed, HUB_NAME) as node:
+        write_scripted_model(hub.folder / HUB_NAME, ["Wrong", " altogether"])
+        async with gateway(testbed, node) as server, client_of(server) as client:
+            with pytest.raises(openai.InternalServerError, match=f"local model {HUB_NAME} has a different vocabulary"):
+                await client.chat.completions.create(model=HUB_NAME, messages=HELLO)
             shutil.rmtree(constants.HF_HUB_CACHE)
-            write_scripted_model(hub.folder / FULL, SAID)
-            answer = await client.chat.completions.create(model=FULL, messages=HELLO, temperature=0)
-            assert answer.choices[0].message.content == "".join(SAID)
+            write_scripted_model(hub.folder / HUB_NAME, RESPONSE)
+            answer = await client.chat.completions.create(model=HUB_NAME, messages=HELLO, temperature=0)
+            assert answer.choices[0].message.content == "".join(RESPONSE)
 
 
 @in_trio
 async def test_a_folder_that_was_served_here_is_known_by_its_name(testbed: LiveCluster, tmp_path: Path) -> None:
     """This works from any directory. Another machine must specify the folder."""
-    folder = write_scripted_model(tmp_path / "models" / "mine", SAID)
+    folder = write_scripted_model(tmp_path / "models" / "mine", RESPONSE)
     config = testbed.config(Role.LEADER, Role.VERIFIER, target=str(folder))
     async with trio.open_nursery() as nursery:
-        guest = await BackgroundNode.start(nursery, config)
-        (offer,) = guest.node.hello.models
+        background = await BackgroundNode.start(nursery, config)
+        (offer,) = background.node.hello.models
         assert offer.name == "mine" and vocabulary_for(None, ["mine"], {"mine": offer.vocabulary_digest}).size
-        async with gateway(testbed, guest.node) as side, client_of(side) as client:
+        async with gateway(testbed, background.node) as server, client_of(server) as client:
             answer = await client.chat.completions.create(model="mine", messages=HELLO, temperature=0)
-            assert answer.choices[0].message.content == "".join(SAID)
+            assert answer.choices[0].message.content == "".join(RESPONSE)
         shutil.rmtree(tmp_path / "home")
         assert recall("mine", offer.vocabulary_digest) is None
         with pytest.raises(UsageError, match="whose tokenizer is not on this machine"):
             vocabulary_for(None, ["mine"], {"mine": offer.vocabulary_digest})
-        await guest.leave()
+        await background.leave()
 
 
 def test_served_model_name_variants() -> None:
     four, eight = "acme/a-GGUF:a-Q4_K_M.gguf", "acme/a-GGUF:a-Q8_0.gguf"
-    served = [FULL, f"{FULL}:q4", four, eight, "mine"]
-    assert meant("smollm2-360m", served) == FULL and meant("smollm2-360m:q4", served) == f"{FULL}:q4"
+    served = [HUB_NAME, f"{HUB_NAME}:q4", four, eight, "mine"]
+    assert meant("smollm2-360m", served) == HUB_NAME and meant("smollm2-360m:q4", served) == f"{HUB_NAME}:q4"
     assert meant("acme/a-GGUF:q8_0", served) == eight and meant("acme/a-GGUF", [four]) == four
     assert meant("acme/a-GGUF", served) == four  # As for `--model`.
     assert meant("acme/a-GGUF", [eight, "acme/a-GGUF:a-F16.gguf"]) is None
     assert meant("smollm2", served) is meant("acme/b", served) is None
     assert meant("mine", served) == "mine"
-    assert vocabulary_for("smollm2-360m", [FULL]).name == FULL
+    assert vocabulary_for("smollm2-360m", [HUB_NAME]).name == HUB_NAME

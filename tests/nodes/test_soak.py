@@ -28,7 +28,7 @@ from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, contra
 
 SECONDS = float(os.environ.get("DSDP_SOAK_SECONDS", "3600"))
 SEED = int(os.environ.get("DSDP_SOAK_SEED", "1"))
-PORTS = Path("/proc/self/fd")
+FD_DIRECTORY = Path("/proc/self/fd")
 HOSTS = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
 
 
@@ -54,7 +54,7 @@ class Soak:
     server: Node
     client: Node
     hosts: list[str]
-    guests: list[BackgroundNode] = field(default_factory=list)
+    drafters: list[BackgroundNode] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
     done: dict[str, int] = field(default_factory=dict)
     begun: float = field(default_factory=time.monotonic)
@@ -75,7 +75,7 @@ class Soak:
             assert session.tokens == target_only(terms), f"wrong token: DSDP_SOAK_SEED={SEED}, {terms}"
 
     async def join(self) -> None:
-        if len(self.guests) < 3:
+        if len(self.drafters) < 3:
             config = self.testbed.config(
                 Role.DRAFTER,
                 identity=self.testbed.identity(),
@@ -83,11 +83,11 @@ class Soak:
                 draft_for=TARGET,
                 peers=(self.server.address,),
             )
-            self.guests.append(await BackgroundNode.start(self.nursery, config))
+            self.drafters.append(await BackgroundNode.start(self.nursery, config))
 
     async def leave(self) -> None:
-        if self.guests:
-            await self.guests.pop(self.rng.randrange(len(self.guests))).leave()
+        if self.drafters:
+            await self.drafters.pop(self.rng.randrange(len(self.drafters))).leave()
 
     async def sleep(self) -> None:
         """Simulate waking from sleep."""
@@ -125,7 +125,7 @@ class Soak:
             seconds=time.monotonic() - self.begun,
             memory=int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE"),
             objects=len(gc.get_objects()),
-            descriptors=len(list(PORTS.iterdir())),
+            descriptors=len(list(FD_DIRECTORY.iterdir())),
             tasks=statistics.tasks_living,
         )
         self.samples.append(sample)
@@ -143,25 +143,25 @@ async def soak(home: Path, seconds: float) -> Soak:
         async with open_node(testbed.config(Role.CLIENT, host=None, peers=(server.address,))) as client:
             await client.wait_for(Role.LEADER)
             run = Soak(testbed, nursery, rng, server, client, hosts)
-            strikes: list[Callable[[], Awaitable[Any]]] = [run.join, run.leave, run.sleep, run.move, run.renew]
+            faults: list[Callable[[], Awaitable[Any]]] = [run.join, run.leave, run.sleep, run.move, run.renew]
             due = 0.0
-            while (passed := time.monotonic() - run.begun) < seconds:
-                strike = rng.choice(strikes)
-                await strike()
-                run.done[strike.__name__] = run.done.get(strike.__name__, 0) + 1
+            while (elapsed := time.monotonic() - run.begun) < seconds:
+                fault = rng.choice(faults)
+                await fault()
+                run.done[fault.__name__] = run.done.get(fault.__name__, 0) + 1
                 await run.sessions()
                 run.done["rounds"] = run.done.get("rounds", 0) + 1
-                if passed >= due:
-                    while run.guests:
+                if elapsed >= due:
+                    while run.drafters:
                         await run.leave()
                     run.measure()
-                    due = passed + seconds / 40
+                    due = elapsed + seconds / 40
             nursery.cancel_scope.cancel()
     return run
 
 
 @pytest.mark.campaign
-@pytest.mark.skipif(not PORTS.exists(), reason="counts descriptors as Linux lists them")
+@pytest.mark.skipif(not FD_DIRECTORY.exists(), reason="counts descriptors as Linux lists them")
 def test_no_resource_leaks(tmp_path: Path) -> None:
     run = trio.run(soak, tmp_path, SECONDS)
     warm, last = run.samples[len(run.samples) // 10 + 1], run.samples[-1]

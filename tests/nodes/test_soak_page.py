@@ -32,18 +32,18 @@ from tests.support.releases import unpack
 SECONDS = float(os.environ.get("DSDP_SOAK_SECONDS", "3600"))
 SEED = int(os.environ.get("DSDP_SOAK_SEED", "1"))
 ROOT = Path(__file__).resolve().parents[2]
-HANG = 120.0
+TIMEOUT_S = 120.0
 MODEL = f"{TARGET}@60,1,0.1"
 """A simulated 60 ms per forward pass, without CPU load."""
-LEADS = ("--roles", "leader,verifier", "--model", MODEL)
+LEADER_ARGS = ("--roles", "leader,verifier", "--model", MODEL)
 TOKENS = 100
 """per response"""
 QUESTIONS = 10
 """per chat"""
-PACE = 4.0
+THINK_TIME_S = 4.0
 """Seconds between an answer and the next question."""
 ENDED = "!document.querySelector('.answer.open')"
-KEPT = """(async () => {
+READ_SAVED_CHATS = """(async () => {
   const { all } = await import("/page/store.js");
   const { path, textOf } = await import("/page/branches.js");
   return (await all()).map((chat) => path(chat).map((message) => [message.role, textOf(message)]));
@@ -55,12 +55,12 @@ class Machine:
 
     started: ClassVar[set[Machine]] = set()
 
-    def __init__(self, testbed: LiveCluster, port: int, *words: str) -> None:
+    def __init__(self, testbed: LiveCluster, port: int, *args: str) -> None:
         testbed.identity()
         self.name = f"node{testbed.made}"
         self.port = port
         self._words = (
-            *("serve", *words, "--home", str(testbed.home), "--name", self.name, "--host", "127.0.0.1"),
+            *("serve", *args, "--home", str(testbed.home), "--name", self.name, "--host", "127.0.0.1"),
             *("--port", str(port), "--no-mdns", "--json", "--until-eof"),
         )
         self._log = testbed.home / f"{self.name}.log"
@@ -82,14 +82,14 @@ class Machine:
             )
         self.started.add(self)
         threading.Thread(target=self._read, args=(self._process,), daemon=True).start()
-        assert self._ready.wait(HANG) and self._process.poll() is None, self._log.read_text("utf-8")[-2000:]
+        assert self._ready.wait(TIMEOUT_S) and self._process.poll() is None, self._log.read_text("utf-8")[-2000:]
 
     def _read(self, process: subprocess.Popen[str]) -> None:
         assert process.stdout is not None
         for line in process.stdout:
-            told = json.loads(line)
-            if told.get("event") == "ready":
-                self.page = told.get("page", "")
+            event = json.loads(line)
+            if event.get("event") == "ready":
+                self.page = event.get("page", "")
                 self._ready.set()
         self._ready.set()
 
@@ -103,7 +103,7 @@ class Machine:
 
     def _end(self, number: signal.Signals) -> None:
         self._process.send_signal(number)
-        self._process.wait(HANG)
+        self._process.wait(TIMEOUT_S)
 
     @property
     def memory(self) -> int:
@@ -119,7 +119,7 @@ class Soak:
     rng: random.Random
     done: dict[str, int] = field(default_factory=dict)
     samples: list[dict[str, Any]] = field(default_factory=list)
-    asked: list[list[list[str]]] = field(default_factory=list)
+    chats: list[list[list[str]]] = field(default_factory=list)
     """expected [role, text] of each message, per chat"""
 
     def count(self, what: str, number: int = 1) -> None:
@@ -144,13 +144,13 @@ def free_ports(count: int) -> list[int]:
 def machines(testbed: LiveCluster) -> tuple[Machine, list[Machine]]:
     """Return the web UI's machine, and two that lead and verify."""
     first, second, third, http = free_ports(4)
-    one = Machine(testbed, first, *LEADS, "--peer", f"127.0.0.1:{second}")
-    two = Machine(testbed, second, *LEADS, "--peer", f"127.0.0.1:{first}")
+    one = Machine(testbed, first, *LEADER_ARGS, "--peer", f"127.0.0.1:{second}")
+    two = Machine(testbed, second, *LEADER_ARGS, "--peer", f"127.0.0.1:{first}")
     peers = ("--peer", f"127.0.0.1:{first}", "--peer", f"127.0.0.1:{second}")
     return Machine(testbed, third, "--roles", "voter", "--http", str(http), *peers), [one, two]
 
 
-def begin(page: Browser, address: str) -> None:
+def open_page(page: Browser, address: str) -> None:
     """Load the page, and enable responses that survive a machine failure."""
     page.visit("about:blank")
     page.visit(address)
@@ -162,11 +162,11 @@ def begin(page: Browser, address: str) -> None:
 
 def ask(page: Browser, run: Soak) -> str:
     """Send the next prompt, and return the target-only response."""
-    if not run.asked or len(run.asked[-1]) >= 2 * QUESTIONS:
-        if run.asked:
+    if not run.chats or len(run.chats[-1]) >= 2 * QUESTIONS:
+        if run.chats:
             page.js("document.getElementById('new-chat').click()")
-        run.asked.append([])
-    chat, text = run.asked[-1], f"Question {run.rng.randrange(1 << 30)}?"
+        run.chats.append([])
+    chat, text = run.chats[-1], f"Question {run.rng.randrange(1 << 30)}?"
     chat.append(["user", text])
     answer = expected_text(TOKENS, messages=[{"role": role, "content": content} for role, content in chat])
     chat.append(["assistant", answer])
@@ -178,11 +178,11 @@ def ask(page: Browser, run: Soak) -> str:
 
 def measure(page: Browser, run: Soak, server: Machine, seconds: float) -> None:
     page.call("HeapProfiler.collectGarbage")
-    told = {entry["name"]: entry["value"] for entry in page.call("Performance.getMetrics")["metrics"]}
+    metrics = {entry["name"]: entry["value"] for entry in page.call("Performance.getMetrics")["metrics"]}
     sample = {
         "seconds": round(seconds),
-        "page_heap": int(told["JSHeapUsedSize"]),
-        "page_nodes": int(told["Nodes"]),
+        "page_heap": int(metrics["JSHeapUsedSize"]),
+        "page_nodes": int(metrics["Nodes"]),
         "server": server.memory,
     }
     run.samples.append(sample)
@@ -190,7 +190,7 @@ def measure(page: Browser, run: Soak, server: Machine, seconds: float) -> None:
 
 
 def soak(browser: Browser, testbed: LiveCluster, released: Path) -> Soak:
-    run, guests = Soak(random.Random(SEED)), list[tuple[Machine, bool]]()
+    run, helpers = Soak(random.Random(SEED)), list[tuple[Machine, bool]]()
     numbers = itertools.count(1)
     server, pair = machines(testbed)
     everybody = [server, *pair]
@@ -198,72 +198,72 @@ def soak(browser: Browser, testbed: LiveCluster, released: Path) -> Soak:
         machine.start(released)
     browser.size(1280, 800)
     browser.call("Performance.enable")
-    begin(browser, server.page)
+    open_page(browser, server.page)
     ask(browser, run)
     browser.until(ENDED)
     for machine in everybody:  # including the web UI's machine, after which the page is reloaded
         machine.leave()
         machine.start(ROOT)
-    begin(browser, server.page)
+    open_page(browser, server.page)
     browser.until("document.querySelector('#chat-list .name')")
     browser.js("document.querySelector('#chat-list .name').click()")
     browser.until("document.querySelector('.answer')")
     peers = [word for machine in pair for word in ("--peer", f"127.0.0.1:{machine.port}")]
-    helps = ("--roles", "drafter", "--model", MODEL, "--draft-model")
+    drafter_args = ("--roles", "drafter", "--model", MODEL, "--draft-model")
 
     def join() -> None:
-        guest = Machine(testbed, free_ports(1)[0], *helps, drafter(next(numbers)), *peers)
-        guest.start(released)
-        guests.append((guest, False))
+        helper = Machine(testbed, free_ports(1)[0], *drafter_args, drafter(next(numbers)), *peers)
+        helper.start(released)
+        helpers.append((helper, False))
 
     def upgrade() -> None:
-        for place, (guest, upgraded) in enumerate(guests):
+        for index, (helper, upgraded) in enumerate(helpers):
             if not upgraded:
-                guest.leave()
-                guest.start(ROOT)
-                guests[place] = guest, True
+                helper.leave()
+                helper.start(ROOT)
+                helpers[index] = helper, True
                 return
 
     def leave() -> None:
-        if guests:
-            guest, _ = guests.pop(run.rng.randrange(len(guests)))
-            run.rng.choice((guest.leave, guest.die))()
+        if helpers:
+            helper, _ = helpers.pop(run.rng.randrange(len(helpers)))
+            run.rng.choice((helper.leave, helper.die))()
 
     def replace() -> None:
         """Replace the leading machine with a new one that runs the old version."""
         gone, other = pair
         gone.die()
-        pair[:] = other, Machine(testbed, gone.port, *LEADS, "--peer", f"127.0.0.1:{other.port}")
+        pair[:] = other, Machine(testbed, gone.port, *LEADER_ARGS, "--peer", f"127.0.0.1:{other.port}")
         pair[1].start(released)
 
     def renew() -> None:
         pair[1].leave()
         pair[1].start(ROOT)
 
-    strikes = [join, upgrade, leave, replace, renew]
+    faults = [join, upgrade, leave, replace, renew]
     begun = time.monotonic()
     due = 0.0
     for number in itertools.count():
-        if (passed := time.monotonic() - begun) >= SECONDS:
+        if (elapsed := time.monotonic() - begun) >= SECONDS:
             break
-        if passed >= due:
-            measure(browser, run, server, passed)
-            due = passed + SECONDS / 30
+        if elapsed >= due:
+            measure(browser, run, server, elapsed)
+            due = elapsed + SECONDS / 30
         answer = ask(browser, run)
-        strike = strikes[number % len(strikes)]
-        strike()
-        run.count(strike.__name__)
-        browser.until(ENDED, HANG)
+        fault = faults[number % len(faults)]
+        fault()
+        run.count(fault.__name__)
+        browser.until(ENDED, TIMEOUT_S)
         shown = browser.js("document.querySelector('#now > li:last-child .text').textContent")
         notes = browser.js("document.querySelectorAll('#now .note').length")
         foot = browser.js("document.querySelector('#now > li:last-child footer').textContent")
-        assert shown == answer, f"DSDP_SOAK_SEED={SEED}, after {strike.__name__}: {foot}"
+        assert shown == answer, f"DSDP_SOAK_SEED={SEED}, after {fault.__name__}: {foot}"
         run.count("answers")
         run.count("interrupted", int(notes > 0))
-        time.sleep(PACE)
-    measure(browser, run, server, passed)
-    kept = browser.js(KEPT)
-    assert sorted(kept) == sorted(run.asked), "every chat is stored unchanged"
+        time.sleep(THINK_TIME_S)
+    measure(browser, run, server, elapsed)
+    saved = browser.js(READ_SAVED_CHATS)
+    assert sorted(saved) == sorted(run.chats), "every chat is stored unchanged"
     return run
 
 

@@ -55,7 +55,7 @@ def paths(value, path=()):
         yield from paths(value[key], (*path, key))
 
 
-def changed(*changes):
+def mutate(*changes):
     document = deepcopy(FULL)
     for path, value in sorted(changes, key=lambda change: -len(change[0])):
         holder = document
@@ -69,7 +69,7 @@ PATHS = list(paths(FULL))
 KEYS = st.sampled_from(sorted({path[-1] for path in PATHS if isinstance(path[-1], str)} | {"error", "asked_at"}))
 LEAVES = st.sampled_from(ODD) | st.integers() | st.floats() | st.text(max_size=4)
 JSON = st.recursive(LEAVES, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(KEYS, inner, max_size=4))
-MUTATED = st.lists(st.tuples(st.sampled_from(PATHS), JSON), max_size=4).map(lambda changes: changed(*changes))
+MUTATED = st.lists(st.tuples(st.sampled_from(PATHS), JSON), max_size=4).map(lambda changes: mutate(*changes))
 
 
 def received(document, certified=None):
@@ -87,7 +87,7 @@ def check_pure_readers(document, certified=None):
     check_printable(json.dumps(cluster_view(nodes[0], ""), allow_nan=False, ensure_ascii=False))
 
 
-async def check_asking_readers(document, certified):
+async def check_network_readers(document, certified):
     async def over_link():
         return json.dumps(document)
 
@@ -99,13 +99,13 @@ async def check_asking_readers(document, certified):
 
     link = SimpleNamespace(up=True, peer_id=SENDER, certified=certified, ask_status=over_link)
     node = Mock(links_to=lambda role: [link])
-    node.host.machine.roles, node.peers.names, said = {}, {SENDER: "default"}, []
+    node.host.machine.roles, node.peers.names, output = {}, {SENDER: "default"}, []
     async with trio.open_nursery() as node.nursery:
         await learn_name(node, link, b"o" * 32)
     await explain(node, error := RequestError("none", code="model_unavailable"), TARGET)
     json.dumps([cluster_view(await leader_status(node), ""), await leader.estimated_speedup(link)], allow_nan=False)
     with (
-        patch.object(leader, "say", said.append),
+        patch.object(leader, "say", output.append),
         patch("reference_nodes.cli.asking.ask_status", at_address),
         patch("reference_nodes.trust.load_identity"),
         patch.multiple(_known_nodes, ask_status=at_address, known_here=lambda identity: (["here:1"], ())),
@@ -116,22 +116,22 @@ async def check_asking_readers(document, certified):
         assert all(each["node"] == node_id_text(SENDER) for each in await _known_nodes.with_known(None, nobody, 1))
         await local.LocalCluster.wire(Mock())
     assert all(each.severity is diagnose.Severity.WARNING for each in findings)
-    said += [text for each in findings for text in (each.text, each.advice)]
-    check_printable("\n".join([str(error), *node.peers.names.values(), *said]))
+    output += [text for each in findings for text in (each.text, each.advice)]
+    check_printable("\n".join([str(error), *node.peers.names.values(), *output]))
 
 
 @settings(max_examples=60, derandomize=True)
 @given(JSON | MUTATED, st.none() | st.frozensets(st.sampled_from(Role)))
 def test_no_document_breaks_a_reader_or_the_terminal(document, certified):
     check_pure_readers(document, certified)
-    trio.run(check_asking_readers, document, certified)
+    trio.run(check_network_readers, document, certified)
 
 
 @pytest.mark.usual("7")
 @pytest.mark.parametrize("number", range(len(ODD)))
 def test_no_field_value_breaks_a_reader(number):
     for path in PATHS:
-        check_pure_readers(changed((path, ODD[number])))
+        check_pure_readers(mutate((path, ODD[number])))
 
 
 @settings(max_examples=60, derandomize=True)

@@ -39,7 +39,7 @@ def test_an_old_code_page_is_not_guessed() -> None:
         decode("first\r\na café".encode("cp1252"), "it")
 
 
-def test_a_line_ends_where_its_writer_ended_it() -> None:
+def test_lines_split_only_on_cr_and_lf() -> None:
     text = decode("a\u2028b\r\nc\x85\r\rd\n".encode(), "it")
     assert lines(text) == ["a\u2028b", "c\x85", "", "d"]
 
@@ -84,14 +84,14 @@ def test_prompts_in_every_encoding_and_with_every_line_end(tmp_path: Path, encod
         ("p.jsonl", '{"messages": [{"role": "user", "content": "a, b"}]}\n{"instruction": "c", "input": ""}'),
     ],
 )
-def test_prompts_as_people_keep_them(tmp_path: Path, name: str, text: str) -> None:
+def test_common_prompt_file_formats(tmp_path: Path, name: str, text: str) -> None:
     file = tmp_path / name
     file.write_text(text, "utf-8", newline="")
     assert [prompt.text for prompt in read_prompts(file)] == ["a, b", "c"]
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "said"),
+    ("name", "text", "message"),
     [
         ("p.jsonl", '{"question": "a", "text": "b"}', "line 1: question and text could each be the prompt"),
         ("p.jsonl", '{"prompt": "a"}\n{"prompt": 3}', "line 2: expected"),
@@ -105,12 +105,12 @@ def test_prompts_as_people_keep_them(tmp_path: Path, name: str, text: str) -> No
         ("p.jsonl", "", "holds no prompts"),
     ],
 )
-def test_invalid_prompt_is_reported(tmp_path: Path, name: str, text: str, said: str) -> None:
+def test_invalid_prompt_is_reported(tmp_path: Path, name: str, text: str, message: str) -> None:
     file = tmp_path / name
     file.write_text(text, "utf-8")
     with pytest.raises(UsageError) as refused:
         read_prompts(file)
-    assert said in str(refused.value) and str(file) in str(refused.value)
+    assert message in str(refused.value) and str(file) in str(refused.value)
 
 
 def test_a_conversation_keeps_its_roles() -> None:

@@ -31,12 +31,12 @@ Engines = tuple[Engine, Engine]
 Cluster = tuple[DraftNode, dict[str, Any]]
 
 DRAFTS = 5
-HANG = 300.0
+TIMEOUT_S = 300.0
 SEED = 20
 PROMPTS = [[*range(number, 60, 3), *range(40 + number, 20, -1)] for number in (1, 2, 3)]
 BLOCKS = {"num_gpu_blocks_override": 10}
 """Enough blocks for the longest request, but not for three of half that length."""
-TERMS: dict[str, dict[str, Any]] = {
+SAMPLING_CASES: dict[str, dict[str, Any]] = {
     "greedy": {"temperature": 0.0},
     "T = 0.8": {"temperature": 0.8, "seed": SEED},
     "top-p and top-k": {"temperature": 1.2, "seed": SEED, "top_p": 0.9, "top_k": 40},
@@ -74,40 +74,40 @@ def engines(model: Path, cluster: Cluster, tmp_path_factory: pytest.TempPathFact
         yield first.wait(), second.wait()
 
 
-def until_drafted(engine: Engine, terms: dict[str, Any]) -> dict[str, Any]:
+def until_drafted(engine: Engine, params: dict[str, Any]) -> dict[str, Any]:
     """Ask until drafts are accepted: nodes take a moment to find each other."""
-    end = time.monotonic() + HANG
+    end = time.monotonic() + TIMEOUT_S
     while time.monotonic() < end:
-        said = engine.say(PROMPTS[:1], **terms)
-        if said["accepted"]:
-            return said
-    raise AssertionError(f"no draft was accepted in {HANG:.0f} s; the engine's log: {engine.log.read_text()[-3000:]}")
+        result = engine.say(PROMPTS[:1], **params)
+        if result["accepted"]:
+            return result
+    raise AssertionError(f"no draft was accepted in {TIMEOUT_S:.0f} s; the engine's log: {engine.log.read_text()[-3000:]}")
 
 
-@pytest.mark.parametrize("name", TERMS)
+@pytest.mark.parametrize("name", SAMPLING_CASES)
 def test_drafts_do_not_change_the_text(name: str, engines: Engines) -> None:
-    terms = {"max_tokens": 200, "ignore_eos": True, **TERMS[name]}
-    until_drafted(engines[1], terms)
+    params = {"max_tokens": 200, "ignore_eos": True, **SAMPLING_CASES[name]}
+    until_drafted(engines[1], params)
     for together in (False, True):
-        right, said = (engine.say(PROMPTS, together=together, **terms) for engine in engines)
-        assert said["tokens"] == right["tokens"]
-        assert right["drafted"] == 0 < said["accepted"] and said["steps"] < right["steps"]
+        expected, result = (engine.say(PROMPTS, together=together, **params) for engine in engines)
+        assert result["tokens"] == expected["tokens"]
+        assert expected["drafted"] == 0 < result["accepted"] and result["steps"] < expected["steps"]
 
 
-def test_a_request_may_keep_its_prompt_to_itself(engines: Engines) -> None:
-    terms = {"max_tokens": 100, "temperature": 0.0, "extra_args": {"dsdp_max_drafters": 0}}
-    right, said = (engine.say(PROMPTS, **terms) for engine in engines)
-    assert said["tokens"] == right["tokens"] and said["drafted"] == 0
+def test_request_can_opt_out_of_drafting(engines: Engines) -> None:
+    params = {"max_tokens": 100, "temperature": 0.0, "extra_args": {"dsdp_max_drafters": 0}}
+    expected, result = (engine.say(PROMPTS, **params) for engine in engines)
+    assert result["tokens"] == expected["tokens"] and result["drafted"] == 0
 
 
 def test_preempted_requests_resume(engines: Engines) -> None:
-    terms = {"max_tokens": 600, "ignore_eos": True, "temperature": 0.8, "seed": SEED}
-    right, said = (engine.say(PROMPTS, **terms) for engine in engines)
-    assert said["tokens"] == right["tokens"] and said["accepted"] > 0
-    assert said["preempted"] > 0
+    params = {"max_tokens": 600, "ignore_eos": True, "temperature": 0.8, "seed": SEED}
+    expected, result = (engine.say(PROMPTS, **params) for engine in engines)
+    assert result["tokens"] == expected["tokens"] and result["accepted"] > 0
+    assert result["preempted"] > 0
 
 
-def engines_node(engine: Engine) -> int:
+def node_pid(engine: Engine) -> int:
     """The process that leads the engine's sessions."""
     for status in Path("/proc").glob("[0-9]*/status"):
         try:
@@ -125,30 +125,30 @@ def engines_node(engine: Engine) -> int:
 def test_a_death_in_mid_stream_changes_nothing(victim: str, engines: Engines, cluster: Cluster) -> None:
     alone, drafted = engines
     node, _ = cluster
-    terms = {"max_tokens": 400, "ignore_eos": True, "temperature": 0.8, "seed": SEED}
-    until_drafted(drafted, terms)
+    params = {"max_tokens": 400, "ignore_eos": True, "temperature": 0.8, "seed": SEED}
+    until_drafted(drafted, params)
     dead: list[int] = []
 
-    def strike(said: int) -> None:
-        if said > 300 and not dead:
-            dead.append(said)
+    def inject_fault(num_tokens: int) -> None:
+        if num_tokens > 300 and not dead:
+            dead.append(num_tokens)
             if victim == "drafter":
                 node.kill()
             else:
-                os.kill(engines_node(drafted), signal.SIGKILL)
+                os.kill(node_pid(drafted), signal.SIGKILL)
 
-    assert drafted.say(PROMPTS, strike, **terms)["tokens"] == alone.say(PROMPTS, **terms)["tokens"]
+    assert drafted.say(PROMPTS, inject_fault, **params)["tokens"] == alone.say(PROMPTS, **params)["tokens"]
     assert dead
     if victim == "drafter":
         node.start()
-    assert until_drafted(drafted, terms)["tokens"] == alone.say(PROMPTS[:1], **terms)["tokens"]
+    assert until_drafted(drafted, params)["tokens"] == alone.say(PROMPTS[:1], **params)["tokens"]
 
 
 class Unix(http.client.HTTPConnection):
     """HTTP over a Unix socket, which needs no free port."""
 
     def __init__(self, path: Path) -> None:
-        super().__init__("localhost", timeout=HANG)
+        super().__init__("localhost", timeout=TIMEOUT_S)
         self.path = str(path)
 
     def connect(self) -> None:
@@ -173,8 +173,8 @@ def server(arguments: dict[str, Any], folder: Path) -> Iterator[Path]:
     with log.open("wb") as file:
         process = subprocess.Popen(command, stdout=file, stderr=file, env=os.environ | ENVIRONMENT)
     try:
-        end = time.monotonic() + HANG
-        while not _healthy(http.client.HTTPConnection("127.0.0.1", port, HANG) if port else Unix(folder / "socket")):
+        end = time.monotonic() + TIMEOUT_S
+        while not _healthy(http.client.HTTPConnection("127.0.0.1", port, TIMEOUT_S) if port else Unix(folder / "socket")):
             assert process.poll() is None and time.monotonic() < end, log.read_text()[-3000:]
             time.sleep(0.5)
         yield folder / "socket"
@@ -195,7 +195,7 @@ def test_vllm_as_a_draft_server_matches_transformers(
     model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # vLLM may compile again for a new batch size.
-    monkeypatch.setattr("dsdpmodels.translate._server_draft.REQUEST_TIMEOUT_S", HANG)
+    monkeypatch.setattr("dsdpmodels.translate._server_draft.REQUEST_TIMEOUT_S", TIMEOUT_S)
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     arguments = {"model": str(model), "port": port, "max_model_len": 256, "dtype": "float32", "enforce_eager": True}
@@ -204,16 +204,16 @@ def test_vllm_as_a_draft_server_matches_transformers(
 
 
 def test_streams_of_the_server(engines: Engines, model: Path, cluster: Cluster, tmp_path: Path) -> None:
-    terms = {"max_tokens": 150, "temperature": 0.8, "seed": SEED, "ignore_eos": True}
-    right = engines[0].say(PROMPTS[:1], **terms)["tokens"][0]
+    params = {"max_tokens": 150, "temperature": 0.8, "seed": SEED, "ignore_eos": True}
+    expected = engines[0].say(PROMPTS[:1], **params)["tokens"][0]
     arguments = {"model": model, **ARGUMENTS, **dsdp_arguments(DRAFTS, cluster[1])}
     del arguments["disable_log_stats"]  # no such flag
     pieces: list[list[int]] = []
     with server(arguments, tmp_path) as path:
-        end = time.monotonic() + HANG
+        end = time.monotonic() + TIMEOUT_S
         while not pieces or max(map(len, pieces)) < 2:  # several tokens in one piece: drafts were accepted
             assert time.monotonic() < end
-            body = {"model": str(model), "prompt": PROMPTS[0], "stream": True, "return_token_ids": True, **terms}
+            body = {"model": str(model), "prompt": PROMPTS[0], "stream": True, "return_token_ids": True, **params}
             connection = Unix(path)
             connection.request("POST", "/v1/completions", json.dumps(body), {"Content-Type": "application/json"})
             answer = connection.getresponse()
@@ -221,14 +221,14 @@ def test_streams_of_the_server(engines: Engines, model: Path, cluster: Cluster, 
             lines = [line[6:].strip() for line in answer if line.startswith(b"data: ")]
             assert lines.pop() == b"[DONE]"
             pieces = [json.loads(line)["choices"][0]["token_ids"] for line in lines]
-            assert [token for piece in pieces for token in piece] == right
+            assert [token for piece in pieces for token in piece] == expected
 
 
 def test_simulator_predicts_the_engine(model: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A short run of `dsdp bench fidelity --engine vllm`."""
     few = ["--rtt", "5", "--sessions", "2", "--max-prompts", "2", "--max-tokens", "60", "--repeat", "1"]
-    asked = ["bench", "fidelity", "--engine", "vllm", "--model", str(model), "--draft-model", str(model), *few]
-    assert main([*asked, "--json"]) == 0
+    args = ["bench", "fidelity", "--engine", "vllm", "--model", str(model), "--draft-model", str(model), *few]
+    assert main([*args, "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     (cell,) = found["cells"]
     assert found["engine"].startswith("vLLM ") and found["tokens"] == 120

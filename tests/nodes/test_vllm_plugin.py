@@ -43,14 +43,14 @@ from tests.support.vllm_stubs import (
 )
 
 DRAFTS = 5
-PACE = 0.05
+MAX_FORWARD_S = 0.05
 """Maximum seconds per simulated forward pass."""
 PEER = {"peers": ["127.0.0.1:7171"]}
 
 # ---------------------------------------------------------------- imports and options
 
 
-ONLY = """
+IMPORT_PROBE = """
 import importlib.abc, sys
 class Wall(importlib.abc.MetaPathFinder):
     def find_spec(self, name, path, target=None):
@@ -63,7 +63,7 @@ print(*sorted({{name.partition(".")[0] for name in sys.modules}} - set(sys.stdli
 
 
 def loaded_with(module: str, then: str = "", refused: str = "set()") -> set[str]:
-    code = ONLY.format(module=module, then=then, refused=refused)
+    code = IMPORT_PROBE.format(module=module, then=then, refused=refused)
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     return {name for name in done.stdout.split() if not name.startswith(("_", "sitecustomize"))}
 
@@ -81,7 +81,7 @@ def test_node_needs_only_core_dependencies_and_trio() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "drafts", "told"),
+    ("options", "drafts", "message"),
     [
         ({"peer": []}, 5, "has no 'peer'; the method dsdp takes peers, discover"),
         ({}, None, "num_speculative_tokens is None"),
@@ -98,10 +98,10 @@ def test_node_needs_only_core_dependencies_and_trio() -> None:
         ({"discover": False}, 5, "name draft nodes in peers"),
     ],
 )
-def test_invalid_options_get_clear_errors(said: dict[str, Any], drafts: int | None, told: str) -> None:
+def test_invalid_options_get_clear_errors(options: dict[str, Any], drafts: int | None, message: str) -> None:
     with pytest.raises(ValueError) as caught:
-        options_of(said, drafts)
-    assert told in str(caught.value)
+        options_of(options, drafts)
+    assert message in str(caught.value)
 
 
 def test_draft_nodes_are_looked_for_where_none_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,10 +136,10 @@ def test_method_registers_the_coupled_sampling_processor(monkeypatch: pytest.Mon
 
 
 def test_request_is_converted_to_a_contract() -> None:
-    asked = params(temperature=0.8, top_k=-1, top_p=0.9, seed=-1, max_tokens=50, all_stop_token_ids={9, 2})
-    told = request_of(asked, [1, 2, 3], seed_of(asked, "r", ENGINE), Options(coupled=True), 40)
-    assert told == Request([1, 2, 3], 37, [2, 9], 0.8, 0, 0.9, 2**64 - 1, True, 8)
-    resumed = request_of(asked, [1, 2, 3, 4], 5, Options(), 100, done=1)
+    settings = params(temperature=0.8, top_k=-1, top_p=0.9, seed=-1, max_tokens=50, all_stop_token_ids={9, 2})
+    request = request_of(settings, [1, 2, 3], seed_of(settings, "r", ENGINE), Options(coupled=True), 40)
+    assert request == Request([1, 2, 3], 37, [2, 9], 0.8, 0, 0.9, 2**64 - 1, True, 8)
+    resumed = request_of(settings, [1, 2, 3, 4], 5, Options(), 100, done=1)
     assert resumed is not None and resumed.max_tokens == 49 and not resumed.coupled
     greedy = request_of(params(ignore_eos=True, stop_token_ids=[4], all_stop_token_ids={2, 4}), [1], 0, Options(), 100)
     assert greedy is not None and greedy.stop_tokens == [4]
@@ -148,24 +148,24 @@ def test_request_is_converted_to_a_contract() -> None:
 
 
 def test_drafters_get_penalties_and_constraints() -> None:
-    def told(**asked: Any) -> Request:
-        found = request_of(params(all_stop_token_ids={2}, **asked), [1], 0, Options(), 100)
+    def convert(**settings: Any) -> Request:
+        found = request_of(params(all_stop_token_ids={2}, **settings), [1], 0, Options(), 100)
         assert found is not None
         return found
 
-    def form(**asked: Any) -> SimpleNamespace:
+    def form(**settings: Any) -> SimpleNamespace:
         names = ("json", "json_object", "regex", "choice", "grammar", "disable_any_whitespace")
-        return SimpleNamespace(**{**dict.fromkeys(names), **asked})
+        return SimpleNamespace(**{**dict.fromkeys(names), **settings})
 
-    penalties = told(presence_penalty=1.5, repetition_penalty=9.0, logit_bias={7: -100.0}).weighs
-    assert penalties == {"presence": 1.5, "repetition": 4.0, "bias": {7: -100.0}} and told().weighs == {}
-    assert told(structured_outputs=form(regex="a+")).grammar == (GrammarKind.REGEX, "a+")
-    assert told(structured_outputs=form(choice=["a", "b"])).grammar == (GrammarKind.LARK, 'start: "a" | "b"\n')
+    penalties = convert(presence_penalty=1.5, repetition_penalty=9.0, logit_bias={7: -100.0}).weighs
+    assert penalties == {"presence": 1.5, "repetition": 4.0, "bias": {7: -100.0}} and convert().weighs == {}
+    assert convert(structured_outputs=form(regex="a+")).grammar == (GrammarKind.REGEX, "a+")
+    assert convert(structured_outputs=form(choice=["a", "b"])).grammar == (GrammarKind.LARK, 'start: "a" | "b"\n')
     for schema in ({"type": "array"}, '{"type": "array"}'):
-        kind, text = told(structured_outputs=form(json=schema)).grammar or (0, "")
+        kind, text = convert(structured_outputs=form(json=schema)).grammar or (0, "")
         assert kind == GrammarKind.JSON_SCHEMA and json.loads(text)["type"] == "array"
-    assert told(structured_outputs=form(grammar="root ::= x")).grammar is None
-    assert told().grammar is None
+    assert convert(structured_outputs=form(grammar="root ::= x")).grammar is None
+    assert convert().grammar is None
 
 
 @pytest.mark.parametrize(
@@ -174,8 +174,8 @@ def test_drafters_get_penalties_and_constraints() -> None:
     + [({"dsdp_max_drafters": bad}, 8, None) for bad in ("0", -1, 1.5, True)],
 )
 def test_request_or_operator_limits_prompt_sharing(extra: Any, default: int, drafters: int | None) -> None:
-    told = request_of(params(extra_args=extra), [1], 0, Options(max_drafters=default), 100)
-    assert (None if told is None else told.max_drafters) == drafters
+    request = request_of(params(extra_args=extra), [1], 0, Options(max_drafters=default), 100)
+    assert (None if request is None else request.max_drafters) == drafters
 
 
 def test_requests_without_a_seed_draw_their_own() -> None:
@@ -183,7 +183,7 @@ def test_requests_without_a_seed_draw_their_own() -> None:
     assert len(seeds) == 4 and seed_of(params(), "a", "x") in seeds
 
 
-def test_processes_of_one_engine_on_several_machines_draw_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_multi_node_engine_has_one_id(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each makes a configuration of its own, with an `instance_id` of its own."""
 
     def config(number: str, **parallel: Any) -> Any:
@@ -206,7 +206,7 @@ def test_torch_sampling_matches_the_protocol(size: int, rows: int, seed: int) ->
     logits = rng.normal(0, 4, (rows, size)).astype(np.float32)
     logits[rng.random(logits.shape) < 0.2] = 1.5  # ties
     logits[rng.random(logits.shape) < 0.1] = -np.inf
-    terms, positions, right = [], [], []
+    terms, positions, expected = [], [], []
     for row in logits:
         rule = SamplingParameters(
             draw.choice([1, 100, 52429, 65536, 200000]),
@@ -217,9 +217,9 @@ def test_torch_sampling_matches_the_protocol(size: int, rows: int, seed: int) ->
         key, position = draw.getrandbits(64), draw.choice([5, 17, 100000, 2**33 + 5])
         terms.append((rule.temperature_q16, rule.top_k, rule.top_p_q16, key - (key >> 63 << 64), rule.min_p_q16))
         positions.append(position)
-        right.append(CoupledSampler(rule, key).choose(row, position).token)
+        expected.append(CoupledSampler(rule, key).choose(row, position).token)
     chosen = Choice(size).choose(torch.from_numpy(logits), torch.tensor(terms), torch.tensor(positions), True)
-    assert chosen.tolist() == right
+    assert chosen.tolist() == expected
 
 
 def test_processor_forces_one_token_for_coupled_requests(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -230,28 +230,28 @@ def test_processor_forces_one_token_for_coupled_requests(monkeypatch: pytest.Mon
         DRAWN[2] = 77
         states = RequestStates()
         processor = CoupledRule(None, states)
-        asked = {
+        settings = {
             0: params(temperature=0.8, seed=5, min_p=0.2, top_k=1 << 40),
             1: params(),
             2: params(temperature=1.3, top_p=0.5),
         }
-        assert [processor.add_request(slot, each) for slot, each in asked.items()] == [True, False, True]
+        assert [processor.add_request(slot, each) for slot, each in settings.items()] == [True, False, True]
         processor.apply_staged_writes()
         before = torch.from_numpy(np.random.default_rng(3).normal(0, 3, (4, states.vocab_size)).astype(np.float32))
         rows = torch.tensor([2, 0, 0, 1], dtype=torch.int32)  # slot 0 has a draft
-        places = SimpleNamespace(
+        context = SimpleNamespace(
             idx_mapping_np=np.array([2, 0, 1]), expanded_idx_mapping=rows, pos=torch.tensor([9, 4, 5, 8])
         )
-        after = processor.apply(before.clone(), places)
+        after = processor.apply(before.clone(), context)
         assert torch.equal(after[3], before[3])
         for row, (slot, position, seed) in enumerate([(2, 10, 77), (0, 5, 5), (0, 6, 5)]):
-            rule = SamplingParameters.from_floats(asked[slot].temperature, 0, asked[slot].top_p, asked[slot].min_p)
+            rule = SamplingParameters.from_floats(settings[slot].temperature, 0, settings[slot].top_p, settings[slot].min_p)
             token = CoupledSampler(rule, seed).choose(before[row].numpy(), position).token
             assert torch.isfinite(after[row]).nonzero().tolist() == [[token]]
             assert after[row, token] == before[row, token]
         processor.add_request(0, params())  # another request in the slot
         processor.apply_staged_writes()
-        assert torch.equal(processor.apply(before.clone(), places)[1], before[1])
+        assert torch.equal(processor.apply(before.clone(), context)[1], before[1])
         with pytest.raises(ValueError, match="dsdp_max_drafters is 'no'"):
             processor.validate_params(params(extra_args={"dsdp_max_drafters": "no"}))
 
@@ -267,8 +267,8 @@ def test_the_device_finds_the_same_drafts_as_the_host(monkeypatch: pytest.Monkey
     ends = rows[:, BASE].astype(np.int64) + rng.integers(-3, HISTORY + 4, 400)
     history = rng.integers(0, 2, (400, HISTORY))
     for row in range(0, 400, 2):  # half of them accept their drafts
-        said = min(max(int(ends[row] - rows[row, BASE]), 0), HISTORY)
-        history[row, HISTORY - said :] = rows[row, TOKENS : TOKENS + said]
+        accepted = min(max(int(ends[row] - rows[row, BASE]), 0), HISTORY)
+        history[row, HISTORY - accepted :] = rows[row, TOKENS : TOKENS + accepted]
     tokens, counts = drafts_in(rows, ends, history, DRAFTS)
     assert 50 < (counts > 0).sum() < 350
     with stand_ins(monkeypatch):
@@ -296,8 +296,8 @@ def test_one_pass_over_the_engines_arrays_finds_the_same_drafts(monkeypatch: pyt
     places = rng.permutation(count)
     streams = rng.integers(0, 2, (count, 60 + behind)).astype(np.int32)
     for row in range(0, count, 2):  # half of them accept their drafts
-        base, said = board[slots[row], BASE], min(max(0, ends[row] - board[slots[row], BASE]), WIDTH)
-        streams[places[row], base : base + said] = board[slots[row], TOKENS : TOKENS + said]
+        base, accepted = board[slots[row], BASE], min(max(0, ends[row] - board[slots[row], BASE]), WIDTH)
+        streams[places[row], base : base + accepted] = board[slots[row], TOKENS : TOKENS + accepted]
     serials = np.ones(count, np.int64)
     rows = board[slots]
     rows[:, COUNT] *= (rows[:, SERIAL] == 1) & (slots >= 0)
@@ -340,12 +340,12 @@ async def test_an_engine_gets_the_drafts_of_a_node(
             drafts = engine.step(truth[:1])
             done, accepted = 1, 0
             while accepted < 4 * DRAFTS:
-                with trio.move_on_after(PACE):  # the forward of a real engine takes its time too
+                with trio.move_on_after(MAX_FORWARD_S):  # the forward of a real engine takes its time too
                     while engine.reach() < 2:
-                        await trio.sleep(PACE / 50)
-                news = truth[done : done + len(drafts) + 1]
-                done += len(news)
-                drafts = engine.step(news)
+                        await trio.sleep(MAX_FORWARD_S / 50)
+                sampled = truth[done : done + len(drafts) + 1]
+                done += len(sampled)
+                drafts = engine.step(sampled)
                 assert drafts == truth[done : done + len(drafts)]
                 accepted += len(drafts)
             engine.end()
@@ -360,7 +360,7 @@ def test_later_ranks_take_the_drafts_of_the_first(tmp_path: Path, monkeypatch: p
 
 
 @pytest.mark.parametrize("release", ["0.32", "0.35"])
-def test_a_fault_of_the_plugin_is_a_line_in_the_log(
+def test_plugin_error_is_only_logged(
     release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     with stand_ins(monkeypatch):
@@ -405,12 +405,12 @@ def test_step_wait_time_is_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert 0 < each["q1"] <= each["median"] <= each["q3"] and each["accepted_per_step"] == 0
 
 
-def test_the_report_of_the_benchmark_for_people() -> None:
+def test_benchmark_text_report() -> None:
     from dsdplab.bench.vllm import DSDP, Way, vllm_text
 
     way = Way(DSDP, 0.8)
-    said = {"tokens": [[1, 2, 3, 4]], "seconds": 2.0, "steps": 2, "drafted": 4, "accepted": 2}
-    assert way.add(said) == [1, 2, 3, 4]
+    result = {"tokens": [[1, 2, 3, 4]], "seconds": 2.0, "steps": 2, "drafted": 4, "accepted": 2}
+    assert way.add(result) == [1, 2, 3, 4]
     report = {
         "model": "m",
         "vllm": "0.32.0",
@@ -546,7 +546,7 @@ def test_a_node_that_died_is_started_again_later(nodes: Any) -> None:
     assert len(made) == 3
 
 
-def test_a_node_that_refused_is_left_alone_for_longer(nodes: Any) -> None:
+def test_refusal_lengthens_the_restart_backoff(nodes: Any) -> None:
     made, drafting, clock, settle = nodes
     settle()
     made[0].refused, made[0].alive = True, False
@@ -564,11 +564,11 @@ def test_missing_identity_is_reported(tmp_path: Path, capfd: pytest.CaptureFixtu
         assert drafts.process.wait(60) == REFUSED and drafts.refused
     finally:
         drafts.close()
-    (said,) = capfd.readouterr().err.splitlines()
-    assert "the engine runs without drafts" in said and "dsdp join" in said
+    (line,) = capfd.readouterr().err.splitlines()
+    assert "the engine runs without drafts" in line and "dsdp join" in line
 
 
-def test_a_node_that_cannot_start_is_a_line_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
+def test_node_startup_failure_is_only_logged(caplog: pytest.LogCaptureFixture) -> None:
     def start() -> Any:
         raise OSError("no space left")
 
@@ -586,9 +586,9 @@ def test_a_request_that_no_contract_can_hold_does_not_end_the_node(bad: dict[str
 
     offer = offer_of({"name": "e", "tokenizer": str(write_tokenizer(tmp_path)), "max_context": MAX_CONTEXT})
     assert (offer.vocabulary_size, offer.vocabulary_digest) == vocabulary()
-    said = json.dumps({"slot": 0, "serial": 1, **vars_of(Request([1], 5)), **bad})
+    line = json.dumps({"slot": 0, "serial": 1, **vars_of(Request([1], 5)), **bad})
     service = service_of(offer)
-    assert service._begin(json.loads(said), None, None, 0.0) == [] and not service.sessions
+    assert service._begin(json.loads(line), None, None, 0.0) == [] and not service.sessions
 
 
 def vars_of(request: Request) -> dict[str, Any]:

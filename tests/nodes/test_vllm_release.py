@@ -94,7 +94,7 @@ def test_the_processor_is_loaded_and_refuses_bad_requests() -> None:
     assert processor.add_request(1, SamplingParams(temperature=0.8, seed=4))
     processor.apply_staged_writes()
     slots = torch.tensor([1], dtype=torch.int32)
-    places = LogitsContext(
+    context = LogitsContext(
         expanded_idx_mapping=slots,
         idx_mapping=slots,
         idx_mapping_np=np.array([1]),
@@ -104,7 +104,7 @@ def test_the_processor_is_loaded_and_refuses_bad_requests() -> None:
         seq_lens_upper_bound_np=np.array([8]),
     )
     logits = torch.zeros((1, states.vocab_size))
-    assert torch.isfinite(processor.apply(logits, places)).sum() == 1
+    assert torch.isfinite(processor.apply(logits, context)).sum() == 1
 
 
 def test_the_runner_builds_the_speculator(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -113,9 +113,9 @@ def test_the_runner_builds_the_speculator(model: Path, monkeypatch: pytest.Monke
 
         config = speculative(model)
         states: Any = RequestStates()
-        whole: Any = SimpleNamespace(
+        vllm_config: Any = SimpleNamespace(
             speculative_config=config, model_config=config.target_model_config, instance_id="0123"
         )
-        speculator = init_speculator(whole, states.device, states)
+        speculator = init_speculator(vllm_config, states.device, states)
         assert type(speculator).__name__ == "Speculator"
         speculator.shutdown()

@@ -18,8 +18,8 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 torch.utils.backend_registration._setup_privateuseone_for_python_backend("standin")
 DEVICE, CPU = torch.device("standin", 0), torch.device("cpu")
-WAITS = {"_local_scalar_dense", "item", "is_nonzero", "nonzero", "bincount", "equal", "masked_select", "_unique2"}
-MIXED = {"copy_", "index", "index_put_", "index_put", "_index_put_impl_", "_has_compatible_shallow_copy_type"}
+SYNC_OPS = {"_local_scalar_dense", "item", "is_nonzero", "nonzero", "bincount", "equal", "masked_select", "_unique2"}
+CROSS_DEVICE_OPS = {"copy_", "index", "index_put_", "index_put", "_index_put_impl_", "_has_compatible_shallow_copy_type"}
 count = Counter[str]()
 """"operations" on the device, copies "to device", "waits" of the host, and numbers "gathered" by indices."""
 
@@ -56,43 +56,43 @@ def _tensors(values: Any) -> list[Any]:
     return [each for each in tree_leaves(values) if isinstance(each, torch.Tensor)]
 
 
-def _plain(value: Any) -> Any:
+def _unwrap(value: Any) -> Any:
     return value.real_ if isinstance(value, DeviceTensor) else CPU if isinstance(value, torch.device) else value
 
 
-def _run(operation: Any, given: Any, named: Any) -> Any:
-    name, tensors = operation.overloadpacket.__name__, _tensors((given, named))
+def _run(operation: Any, args: Any, kwargs: Any) -> Any:
+    name, tensors = operation.overloadpacket.__name__, _tensors((args, kwargs))
     known = {id(each.real_): each for each in tensors if isinstance(each, DeviceTensor)}
-    wanted = named.get("device") or next((each for each in given if isinstance(each, torch.device)), None)
-    goes = bool(known) if wanted is None else torch.device(wanted).type == DEVICE.type
-    if not known and not goes:
-        return operation(*given, **named)
-    goes = isinstance(given[0], DeviceTensor) if name == "copy_" else goes
-    here = any(each.ndim and not isinstance(each, DeviceTensor) for each in tensors)
-    if known and here and name not in MIXED:
+    wanted = kwargs.get("device") or next((each for each in args if isinstance(each, torch.device)), None)
+    to_device = bool(known) if wanted is None else torch.device(wanted).type == DEVICE.type
+    if not known and not to_device:
+        return operation(*args, **kwargs)
+    to_device = isinstance(args[0], DeviceTensor) if name == "copy_" else to_device
+    has_cpu_input = any(each.ndim and not isinstance(each, DeviceTensor) for each in tensors)
+    if known and has_cpu_input and name not in CROSS_DEVICE_OPS:
         raise RuntimeError(f"{operation}: tensors on two devices")
-    found = operation(*tree_map(_plain, given), **tree_map(_plain, named))
-    if goes and any(each.dtype == torch.float64 for each in _tensors(found)):
+    found = operation(*tree_map(_unwrap, args), **tree_map(_unwrap, kwargs))
+    if to_device and any(each.dtype == torch.float64 for each in _tensors(found)):
         raise RuntimeError(f"{operation}: float64 on the device")
-    count["to device"] += here and goes
-    count["waits"] += not goes or name in WAITS
+    count["to device"] += has_cpu_input and to_device
+    count["waits"] += not to_device or name in SYNC_OPS
     count["operations"] += not operation.is_view
     count["gathered"] += found.numel() if name == "index" else 0
 
-    def there(value: Any) -> Any:
+    def wrap(value: Any) -> Any:
         if not isinstance(value, torch.Tensor):
             return value
         return known[id(value)] if id(value) in known and not operation.is_view else DeviceTensor(value)
 
-    return tree_map(there, found) if goes else found
+    return tree_map(wrap, found) if to_device else found
 
 
-class _Everything(TorchDispatchMode):
+class _DispatchMode(TorchDispatchMode):
     def __torch_dispatch__(self, operation: Any, _: Any, given: Any = (), named: Any = None) -> Any:
         return _run(operation, given, named or {})
 
 
-class _Made(TorchFunctionMode):
+class _FactoryMode(TorchFunctionMode):
     """Intercepts `torch.tensor(..., device=...)`, which bypasses the dispatcher."""
 
     def __torch_function__(self, function: Any, _: Any, given: Any = (), named: Any = None) -> Any:
@@ -105,5 +105,5 @@ class _Made(TorchFunctionMode):
 @contextmanager
 def present() -> Iterator[None]:
     """The device works within this block."""
-    with _Made(), _Everything():
+    with _FactoryMode(), _DispatchMode():
         yield

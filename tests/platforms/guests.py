@@ -19,8 +19,8 @@ from tests.support.tiny_llama import SMALL, write_model
 
 WINDOWS, ARM, OLD_X86 = (str(PLATFORMS / "bin" / f"python-{name}") for name in ("windows", "arm64", "x86"))
 DSDP = ("-m", "reference_nodes.cli.main")
-ALONE = ("--no-mdns", "--host", "127.0.0.1")
-HANG = 3600
+LOCAL_OPTIONS = ("--no-mdns", "--host", "127.0.0.1")
+TIMEOUT_S = 3600
 RUNGS = {1: ["frame/*", "choice/*"], 2: ["transcript/*greedy*"], 3: ["*greedy"], 4: ["chaos/verifier-killed"]}
 
 
@@ -30,12 +30,12 @@ def at(python: str, path: Path) -> str:
 
 
 @contextmanager
-def started(python: str, *words: str) -> Iterator[Any]:
+def started(python: str, *args: str) -> Iterator[Any]:
     """Start a process that exits when stdin closes. Wine needs pipes for stdout and stderr."""
     moved = {name: at(python, Path(os.environ[name])) for name in ("DSDP_HOME", "HF_HUB_CACHE") if name in os.environ}
     pipe = subprocess.PIPE
     with subprocess.Popen(
-        [python, *words], cwd=ROOT, env=os.environ | moved, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT,
+        [python, *args], cwd=ROOT, env=os.environ | moved, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT,
         encoding="utf-8", errors="replace",
     ) as process:  # fmt: skip
         try:
@@ -45,32 +45,32 @@ def started(python: str, *words: str) -> Iterator[Any]:
             raise
 
 
-def run(python: str, *words: str) -> str:
+def run(python: str, *args: str) -> str:
     """The output of a command that has to succeed."""
-    with started(python, *words) as process:
-        said, _ = process.communicate(timeout=HANG)
-    assert process.returncode == 0, said
-    return said
+    with started(python, *args) as process:
+        output, _ = process.communicate(timeout=TIMEOUT_S)
+    assert process.returncode == 0, output
+    return output
 
 
-def answer(python: str, *words: str) -> dict[str, Any]:
+def run_json(python: str, *args: str) -> dict[str, Any]:
     """Return the JSON output of a dsdp command."""
-    return json.loads(re.findall(r"^\{.*", run(python, *DSDP, *words, "--json"), re.M)[-1])
+    return json.loads(re.findall(r"^\{.*", run(python, *DSDP, *args, "--json"), re.M)[-1])
 
 
-def until(process: Any, pattern: str) -> re.Match[str]:
-    said = ""
+def wait_for_line(process: Any, pattern: str) -> re.Match[str]:
+    output = ""
     for line in process.stdout:
         if found := re.search(pattern, line):
             return found
-        said += line
-    pytest.fail(f"it has ended without {pattern}:\n{said}")
+        output += line
+    pytest.fail(f"it has ended without {pattern}:\n{output}")
 
 
-def check_demo(python: str, *words: str) -> None:
+def check_demo(python: str, *args: str) -> None:
     """Check that the default model's output matches this machine's, with and without drafts."""
-    asked = ["demo", "--temperature", "0.8", "--seed", "5", "--repeat", "1", *words]
-    demo, here = answer(python, *asked), answer(sys.executable, *asked, "--no-mdns")
+    command = ["demo", "--temperature", "0.8", "--seed", "5", "--repeat", "1", *args]
+    demo, here = run_json(python, *command), run_json(sys.executable, *command, "--no-mdns")
     assert demo["identical"] and demo["lost_nodes"] == []
     assert (demo["text"], demo["profile"]) == (here["text"], here["profile"])
 
@@ -82,37 +82,37 @@ def check_tests(python: str, tests: Sequence[str]) -> None:
 
 def check_rung(python: str, own_name: str, rung: int, folder: Path, patience: int) -> None:
     """Run sample conformance cases on the reference nodes. `own_name` is that Python's command on its own platform."""
-    testee = f"{own_name} -m conformance.examples.python --nodes reference_nodes.door"
-    words = [word for case in RUNGS[rung] for word in ("--case", case)]
-    words += ["--rung", str(rung), "--seed", "1", "--patience", str(patience), "--json", at(python, folder / "report")]
-    said = run(python, "-m", "conformance", "run", "--exec", testee, *words)
+    adapter = f"{own_name} -m conformance.examples.python --nodes reference_nodes.door"
+    args = [word for case in RUNGS[rung] for word in ("--case", case)]
+    args += ["--rung", str(rung), "--seed", "1", "--patience", str(patience), "--json", at(python, folder / "report")]
+    output = run(python, "-m", "conformance", "run", "--exec", adapter, *args)
     report = json.loads((folder / "report").read_text("utf-8"))
-    assert {case["verdict"] for case in report["cases"]} == {"PASS"}, said
+    assert {case["verdict"] for case in report["cases"]} == {"PASS"}, output
 
 
 def check_cluster(python: str, tmp_path: Path) -> None:
     """It joins this machine as a pipeline stage and a drafter, gives this machine's tokens, and is drained."""
-    linux, model, theirs = sys.executable, write_model(tmp_path / "small", SMALL), at(python, tmp_path / "theirs")
+    linux, model, remote_home = sys.executable, write_model(tmp_path / "small", SMALL), at(python, tmp_path / "theirs")
     run(linux, *DSDP, "init")
     with started(linux, *DSDP, "token", "--host", "127.0.0.1") as inviting:
-        run(python, *DSDP, "join", "--home", theirs, until(inviting, r"dsdp-join-1-[a-z2-7-]+")[0])
+        run(python, *DSDP, "join", "--home", remote_home, wait_for_line(inviting, r"dsdp-join-1-[a-z2-7-]+")[0])
 
-    def serve(where: str, *words: str) -> tuple[Any, str]:
-        common = ["--model", at(where, model), "--cache-tokens", "2048", "--json", "--until-eof", *ALONE]
-        node = nodes.enter_context(started(where, *DSDP, "serve", *common, *words))
-        return node, f"127.0.0.1:{json.loads(until(node, '^.*event.: .ready.*')[0])['port']}"
+    def serve(where: str, *args: str) -> tuple[Any, str]:
+        common = ["--model", at(where, model), "--cache-tokens", "2048", "--json", "--until-eof", *LOCAL_OPTIONS]
+        node = nodes.enter_context(started(where, *DSDP, "serve", *common, *args))
+        return node, f"127.0.0.1:{json.loads(wait_for_line(node, '^.*event.: .ready.*')[0])['port']}"
 
     def tokens(peer: str) -> list[int]:
-        how = ["--raw", "-n", "24", "-t", "0.8", "--seed", "5", "t1 t2 t1 t2 t1"]
-        return answer(linux, "run", "--no-mdns", "--peer", peer, "--model", str(model), *how)["token_ids"]
+        options = ["--raw", "-n", "24", "-t", "0.8", "--seed", "5", "t1 t2 t1 t2 t1"]
+        return run_json(linux, "run", "--no-mdns", "--peer", peer, "--model", str(model), *options)["token_ids"]
 
     with ExitStack() as nodes:
         whole = tokens(serve(linux, "--roles", "leader,verifier")[1])
     with ExitStack() as nodes:
-        part = ["--layers", "2:", "--roles", "drafter", "--draft-model", "ngram"]
-        stage, address = serve(python, "--home", theirs, *part)
+        stage_args = ["--layers", "2:", "--roles", "drafter", "--draft-model", "ngram"]
+        stage, address = serve(python, "--home", remote_home, *stage_args)
         head, address = serve(linux, "--layers", "0:2", "--peer", address)
-        until(head, r'"serves".*"models": \["')
+        wait_for_line(head, r'"serves".*"models": \["')
         assert tokens(address) == whole and len(whole) == 24
-        assert answer(python, "drain", "--home", theirs)["drained"]
-        assert stage.wait(HANG) == 0
+        assert run_json(python, "drain", "--home", remote_home)["drained"]
+        assert stage.wait(TIMEOUT_S) == 0

@@ -67,8 +67,8 @@ class Product:
 
     def of(self, x: np.ndarray, packed: np.ndarray, heights: Sequence[int]) -> list[np.ndarray]:
         """For each height, multiply that many rows of `x` by the packed weights: float32 [height, columns]."""
-        said = self._run(self._code, x, packed, len(packed) // 8, heights)
-        return np.split(np.frombuffer(said, np.float32).reshape(sum(heights), -1), np.cumsum(heights)[:-1])
+        output = self._run(self._code, x, packed, len(packed) // 8, heights)
+        return np.split(np.frombuffer(output, np.float32).reshape(sum(heights), -1), np.cumsum(heights)[:-1])
 
     def cost(self, *heights: int) -> list[float]:
         """Instructions for each multiply-add."""
@@ -90,7 +90,7 @@ class Product:
     def _run(
         self, code: bytes, x: np.ndarray, packed: np.ndarray, groups: int, heights: Sequence[int], *options: str
     ) -> bytes:
-        (system, write, leave), depth, columns = CALLS[self._arch], x.shape[1], 64 * groups
+        (system, write, exit_call), depth, columns = CALLS[self._arch], x.shape[1], 64 * groups
         calls = "\n".join(
             f"call void @gemm(ptr @x, i64 {depth}, i64 {rows}, ptr @w, i64 {depth}, i64 {groups}, ptr @out, "
             f"i64 {columns}, i64 0, ptr @scratch)\n"
@@ -107,7 +107,7 @@ class Product:
             define i32 @dsdp_offer() {{ ret i32 0 }}
             define void @_start() "stackrealign" {{
                 {calls}
-                call void @system(i64 0, ptr null, i64 0, i64 {leave})
+                call void @system(i64 0, ptr null, i64 0, i64 {exit_call})
                 unreachable
             }}"""
         (self._folder / "gemm.o").write_bytes(code)

@@ -21,11 +21,11 @@ from tests.models.products import HEIGHTS, multiplied, operands
 from tests.platforms.instructions import Product
 
 pytestmark = pytest.mark.platforms
-MOST = {3: 0.35, 4: 0.2, "4mx": 0.35, 5: 0.35, 6: 0.35, 8: 0.35, 16: 0.35}
+MAX_INSTRUCTIONS = {3: 0.35, 4: 0.2, "4mx": 0.35, 5: 0.35, 6: 0.35, 8: 0.35, 16: 0.35}
 """Instructions for each multiply-add, with four rows."""
 
 
-@pytest.mark.parametrize("bits", MOST)
+@pytest.mark.parametrize("bits", MAX_INSTRUCTIONS)
 @pytest.mark.parametrize(
     ("cpu", "dots"),
     [("cortex-a72", ""), ("cortex-a76", "sdot"), ("apple-m1", "sdot"), ("neoverse-v2", "sdot smmla sudot")],
@@ -38,7 +38,7 @@ def test_arm(tmp_path: Path, cpu: str, dots: str, bits: int) -> None:
     useful = {4: {"sdot", "smmla"}, 8: {"sdot", "sudot"}, 16: set()}.get(bits, {"sdot"})
     assert set(re.findall(r"\b(sdot|smmla|sudot)\b", product.assembly)) == useful.intersection(dots.split())
     if dots:
-        assert product.cost(4)[0] <= MOST[bits]
+        assert product.cost(4)[0] <= MAX_INSTRUCTIONS[bits]
 
 
 @pytest.mark.parametrize("cpu", ["cortex-a72", "cortex-a76"])

@@ -38,18 +38,18 @@ def test_each_family_has_the_same_bits_on_arm(tmp_path, monkeypatch):
 
 
 def check_bits_on_arm(models, rows):
-    asked = "-m", "tests.platforms.rows", str(rows), *map(str, models)
-    there, here = (guests.run(python, *asked).splitlines()[-1].split() for python in (ARM, sys.executable))
-    assert there == here and len(set(here)) == len(models)
+    args = "-m", "tests.platforms.rows", str(rows), *map(str, models)
+    emulated, native = (guests.run(python, *args).splitlines()[-1].split() for python in (ARM, sys.executable))
+    assert emulated == native and len(set(native)) == len(models)
 
 
 def test_the_core_on_arm() -> None:
     guests.check_tests(ARM, ["tests/core"])
 
 
-@pytest.mark.parametrize("rung", guests.RUNGS)
-def test_conformance_level_on_arm(tmp_path: Path, rung: int) -> None:
-    guests.check_rung(ARM, ARM, rung, tmp_path, patience=12)
+@pytest.mark.parametrize("level", guests.RUNGS)
+def test_conformance_level_on_arm(tmp_path: Path, level: int) -> None:
+    guests.check_rung(ARM, ARM, level, tmp_path, patience=12)
 
 
 @pytest.mark.parametrize("cpu", ["cortex-a76", "cortex-a72", "Nehalem"])

@@ -84,9 +84,9 @@ def test_software_device_is_benchmarked_once_and_not_used(model: Path) -> None:
 
 
 def test_a_joining_machine_times_the_device(model: Path) -> None:
-    said: list[str] = []
-    found = forward_here(str(model), Compute(device="cuda", threads=1), said.append)
-    assert 0 < found.seconds < np.inf and "100% of it on Vulkan0" in said[-1]
+    output: list[str] = []
+    found = forward_here(str(model), Compute(device="cuda", threads=1), output.append)
+    assert 0 < found.seconds < np.inf and "100% of it on Vulkan0" in output[-1]
 
 
 def test_up_warns_that_output_is_not_bit_identical(model: Path) -> None:
@@ -98,8 +98,8 @@ def test_up_warns_that_output_is_not_bit_identical(model: Path) -> None:
         try:
             assert node.stdout is not None
             lines = takewhile(lambda line: not line.startswith("Press Ctrl-C"), node.stdout)
-            said = dict(line.split(maxsplit=1) for line in lines)
+            output = dict(line.split(maxsplit=1) for line in lines)
         finally:
             node.kill()
-    assert said["engine"].startswith("llama.cpp: you chose the device cuda; the model fits on the GPU Vulkan0")
-    assert "not guaranteed to be bit-identical" in said["note"] and "`--device cpu`" in said["note"]
+    assert output["engine"].startswith("llama.cpp: you chose the device cuda; the model fits on the GPU Vulkan0")
+    assert "not guaranteed to be bit-identical" in output["note"] and "`--device cpu`" in output["note"]

@@ -18,7 +18,7 @@ from tests.platforms.locations import PLATFORMS, ROOT
 
 pytestmark = pytest.mark.platforms
 
-THEIR_PYTHON = f"Z:{PLATFORMS}/windows/python.exe".replace("/", "\\")
+WINDOWS_PYTHON = f"Z:{PLATFORMS}/windows/python.exe".replace("/", "\\")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -32,7 +32,7 @@ def wine() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def nothing_of_this_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def isolated_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in [name for name in os.environ if name.startswith(("HF_", "PYTEST_"))]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
@@ -61,16 +61,16 @@ def test_tests_pass_on_windows(tests: Sequence[str]) -> None:
     guests.check_tests(WINDOWS, tests)
 
 
-@pytest.mark.parametrize("rung", guests.RUNGS)
-def test_conformance_level(tmp_path: Path, rung: int) -> None:
-    guests.check_rung(WINDOWS, THEIR_PYTHON, rung, tmp_path, patience=6)
+@pytest.mark.parametrize("level", guests.RUNGS)
+def test_conformance_level(tmp_path: Path, level: int) -> None:
+    guests.check_rung(WINDOWS, WINDOWS_PYTHON, level, tmp_path, patience=6)
 
 
 def test_in_a_cluster_with_linux(tmp_path: Path) -> None:
     guests.check_cluster(WINDOWS, tmp_path)
 
 
-def test_the_script_of_the_task_starts_a_failed_node_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_script_restarts_a_failed_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With a stand-in for dsdp.exe, made as pip makes the real one, that fails at its first start."""
     program = (
         "import os, sys; print(*sys.argv[1:], os.environ['HF_HOME'])\n"
@@ -83,7 +83,7 @@ def test_the_script_of_the_task_starts_a_failed_node_again(tmp_path: Path, monke
     folder = tmp_path / "Program Files"
     for each in (folder / "Scripts", tmp_path / "dsdp"):
         each.mkdir(parents=True)
-    (folder / "Scripts" / "dsdp.exe").write_bytes(launcher + f"#!{THEIR_PYTHON}\n".encode() + packed.getvalue())
+    (folder / "Scripts" / "dsdp.exe").write_bytes(launcher + f"#!{WINDOWS_PYTHON}\n".encode() + packed.getvalue())
     script = shutil.copy(ROOT / "deploy" / "dsdp-task.cmd", folder)
     data, script = (at(WINDOWS, each).replace("/", "\\") for each in (tmp_path, Path(script)))
     start = f"import os, subprocess; os.environ['ProgramData'] = {data!r}; subprocess.run([{script!r}], check=True)"

@@ -1,8 +1,7 @@
 """Import layering: which modules may import which, and what the core must not use.
 
 The rules come from the package docstrings: ``dsdproto`` is sans-IO and deterministic, ``conformance`` treats nodes as
-black boxes, and no layer imports a higher one. A "floor" is a layer, and a "room" is a package or standalone module.
-:data:`ORDER` lists them all.
+black boxes, and no layer imports a higher one. :data:`ORDER` lists the layers.
 """
 
 from __future__ import annotations
@@ -27,9 +26,9 @@ MODELS = sorted((ROOT / "dsdpmodels").rglob("*.py"))
 NODES = sorted((ROOT / "reference_nodes").rglob("*.py"))
 LAB = sorted((ROOT / "dsdplab").rglob("*.py"))
 
-CORE_MAY = {"cbor2", "cryptography", "numpy", "dsdproto"}
+CORE_DEPENDENCIES = {"cbor2", "cryptography", "numpy", "dsdproto"}
 # Modules with I/O or nondeterminism: sockets, clocks, threads, processes, files, randomness and logging.
-WORLD = frozenset(
+IMPURE_MODULES = frozenset(
     name
     for line in (
         "_thread asyncio concurrent contextvars ctypes datetime faulthandler fileinput ftplib getpass glob",
@@ -39,9 +38,9 @@ WORLD = frozenset(
     )
     for name in line.split()
 )
-WORLDLY_CALLS = frozenset({"open", "input", "print", "exec", "eval", "hash", "__import__"})
+IMPURE_CALLS = frozenset({"open", "input", "print", "exec", "eval", "hash", "__import__"})
 
-FLOORS = (
+WIRE_LAYERS = (
     ("dsdproto.registry",),
     ("dsdproto.errors",),
     ("dsdproto.wire",),
@@ -159,7 +158,7 @@ conformance.__main__
 """Packages and standalone modules, lowest layer first. Each imports only itself and entries on earlier lines. A module
 that is listed separately from its package is its own layer.
 """
-FLOOR = {room: floor for floor, line in enumerate(ORDER.replace("\n    ", " ").splitlines()) for room in line.split()}
+LAYER = {entry: layer for layer, line in enumerate(ORDER.replace("\n    ", " ").splitlines()) for entry in line.split()}
 
 
 def module_of(path: Path) -> str:
@@ -169,7 +168,7 @@ def module_of(path: Path) -> str:
 
 def imports(tree: ast.AST) -> Iterator[tuple[int, str]]:
     """(line, absolute module) of every import at module level or inside functions, type-checking ones left out."""
-    for node in _running(tree):
+    for node in _runtime_statements(tree):
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -190,13 +189,13 @@ def _statements(node: ast.AST) -> Iterator[ast.AST]:
         yield from _statements(child)
 
 
-def _running(node: ast.AST) -> Iterator[ast.AST]:
+def _runtime_statements(node: ast.AST) -> Iterator[ast.AST]:
     yield node
     children = _blocks(node)
     if isinstance(node, ast.If) and isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING":
         children = list(node.orelse)
     for child in children:
-        yield from _running(child)
+        yield from _runtime_statements(child)
 
 
 def parse(path: Path) -> ast.AST:
@@ -230,12 +229,12 @@ def core_faults(tree: ast.AST) -> list[str]:
         top = name.split(".")[0]
         if not top:
             faults.append(f"line {line}: a relative import; the core's are absolute")
-        elif top in WORLD or (top not in sys.stdlib_module_names and top not in CORE_MAY):
+        elif top in IMPURE_MODULES or (top not in sys.stdlib_module_names and top not in CORE_DEPENDENCIES):
             faults.append(f"line {line}: imports {name}")
         if name.startswith("numpy.random"):
             faults.append(f"line {line}: imports {name}")
     for node in ast.walk(tree):
-        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in WORLDLY_CALLS:
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in IMPURE_CALLS:
             faults.append(f"line {node.lineno}: calls {node.func.id}()")
         if isinstance(node, ast.Attribute) and node.attr == "random" and isinstance(node.value, ast.Name):
             faults.append(f"line {node.lineno}: uses {node.value.id}.random")
@@ -321,19 +320,19 @@ def test_platform_specific_calls_stay_in_dsdpsystem() -> None:
     assert {module: found[0] for module, text in sources.items() if (found := lacking.search(text))} == {}
 
 
-def floor_of(module: str) -> int | None:
-    for floor, names in enumerate(FLOORS):
+def wire_layer_of(module: str) -> int | None:
+    for layer, names in enumerate(WIRE_LAYERS):
         if any(module == name or module.startswith(name + ".") for name in names):
-            return floor
+            return layer
     return None
 
 
-@pytest.mark.parametrize("path", [path for path in CORE if floor_of(module_of(path)) is not None], ids=module_of)
+@pytest.mark.parametrize("path", [path for path in CORE if wire_layer_of(module_of(path)) is not None], ids=module_of)
 def test_core_layers_import_only_downwards(path: Path) -> None:
-    mine = floor_of(module_of(path))
+    mine = wire_layer_of(module_of(path))
     for line, name in imports(_module_level(parse(path))):
         if name.startswith("dsdproto."):
-            theirs = floor_of(name)
+            theirs = wire_layer_of(name)
             assert theirs is not None, f"line {line}: {name} is above the wire layer"
             assert theirs <= mine, f"line {line}: {name} is in a higher layer"
 
@@ -349,11 +348,11 @@ def _module_level(tree: ast.AST) -> ast.AST:
     return Strip().visit(tree)
 
 
-def room_of(module: str) -> str | None:
+def order_entry_of(module: str) -> str | None:
     """Return the longest entry of :data:`ORDER` that is a prefix of the module's name."""
     parts = module.split(".")
     names = (".".join(parts[:end]) for end in range(len(parts), 0, -1))
-    return next((name for name in names if name in FLOOR), None)
+    return next((name for name in names if name in LAYER), None)
 
 
 def known_modules(tree: ast.AST, package: str) -> Iterator[tuple[int, str]]:
@@ -378,13 +377,13 @@ def known_to(path: Path) -> list[tuple[int, str]]:
 
 
 def order_faults(module: str, known: Iterable[tuple[int, str]]) -> list[str]:
-    mine = room_of(module)
+    mine = order_entry_of(module)
     if mine is None:
         return [f"{module} is on no floor: ORDER in tests/project/test_imports.py has a place for every room"]
     return [
         f"{module}, line {line}: {mine} must not know {theirs}"
         for line, name in known
-        if (theirs := room_of(name)) not in (None, mine) and FLOOR[theirs] >= FLOOR[mine]
+        if (theirs := order_entry_of(name)) not in (None, mine) and LAYER[theirs] >= LAYER[mine]
     ]
 
 
@@ -420,7 +419,7 @@ def test_upward_import_is_detected(module: str, line: str) -> None:
     assert len(order_faults(module, known_modules(ast.parse(line), module.rpartition(".")[0]))) == 1
 
 
-def circles(graph: dict[str, set[str]]) -> list[str]:
+def modules_in_cycles(graph: dict[str, set[str]]) -> list[str]:
     """Return the modules that are part of an import cycle."""
     left = {module: set(used) for module, used in graph.items()}
     # Prune modules without incoming or outgoing edges, which cannot be in a cycle.
@@ -443,7 +442,7 @@ def import_graph(paths: list[Path]) -> dict[str, set[str]]:
     }
 
 
-BACK = {
+ALLOWED_BACK_EDGES = {
     "conformance.chaos.reader": {"conformance.chaos.town"},
     "conformance.live.testee": {"conformance.live.happy"},
     "dsdplab.simulator.disk": {"dsdplab.simulator.host"},
@@ -455,12 +454,12 @@ BACK = {
 
 @pytest.mark.parametrize("paths", [MODELS, NODES, LAB, SUITE], ids=["models", "nodes", "lab", "suite"])
 def test_no_import_cycles(paths: list[Path]) -> None:
-    assert circles({module: used - BACK.get(module, set()) for module, used in import_graph(paths).items()}) == []
+    assert modules_in_cycles({module: used - ALLOWED_BACK_EDGES.get(module, set()) for module, used in import_graph(paths).items()}) == []
 
 
 def test_cycle_is_reported_without_its_dependents() -> None:
     graph = {"a": {"b"}, "b": {"c"}, "c": {"b", "d"}, "d": set(), "e": {"a"}}
-    assert circles(graph) == ["b imports c", "c imports b"]
+    assert modules_in_cycles(graph) == ["b imports c", "c imports b"]
 
 
 def test_sources_use_the_present_paths() -> None:
@@ -487,7 +486,7 @@ def test_roles_do_not_know_the_wire() -> None:
             assert not name.startswith(hidden), f"{module_of(path)}, line {line}: {name}"
 
 
-def circle_in(graph: dict[str, set[str]]) -> list[str]:
+def find_cycle(graph: dict[str, set[str]]) -> list[str]:
     """Return the first import cycle found, in import order, or an empty list."""
     done: set[str] = set()
 
@@ -511,7 +510,7 @@ def test_no_import_cycles_in_the_core() -> None:
         module_of(path): {name for _, name in imports(_module_level(parse(path))) if name in known} - {module_of(path)}
         for path in CORE
     }
-    assert circle_in(graph) == []
+    assert find_cycle(graph) == []
 
 
 def seen_by_type_checkers(trees: dict[str, ast.AST]) -> dict[str, set[str]]:
@@ -533,7 +532,7 @@ def seen_by_type_checkers(trees: dict[str, ast.AST]) -> dict[str, set[str]]:
 
 def test_roles_have_no_import_cycles_even_for_types() -> None:
     roles = {module_of(path): parse(path) for path in CORE if module_of(path).startswith("dsdproto.roles")}
-    assert circle_in(seen_by_type_checkers(roles)) == []
+    assert find_cycle(seen_by_type_checkers(roles)) == []
 
 
 def test_type_only_import_cycle_is_detected() -> None:
@@ -543,11 +542,11 @@ def test_type_only_import_cycle_is_detected() -> None:
         "a.c": "def f():\n    from a import A",
     }
     graph = seen_by_type_checkers({module: ast.parse(text) for module, text in texts.items()})
-    assert circle_in(graph) == ["a", "a.b", "a.c", "a"]
-    assert circle_in(graph | {"a.c": set()}) == []
+    assert find_cycle(graph) == ["a", "a.b", "a.c", "a"]
+    assert find_cycle(graph | {"a.c": set()}) == []
 
 
-LONGEST = 60
+MAX_FUNCTION_LINES = 60
 """Lines of a function, from the one with ``def`` to its last: signature, docstring, comments and empty lines count,
 decorators do not. What is defined in a function is a part of it."""
 
@@ -555,7 +554,7 @@ decorators do not. What is defined in a function is a part of it."""
 def long_functions(tree: ast.AST) -> list[str]:
     functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
     lengths = [(node.name, (node.end_lineno or node.lineno) - node.lineno + 1) for node in functions]
-    return [f"{name}: {lines} lines" for name, lines in lengths if lines > LONGEST]
+    return [f"{name}: {lines} lines" for name, lines in lengths if lines > MAX_FUNCTION_LINES]
 
 
 def test_functions_of_the_core_fit_on_a_screen() -> None:

@@ -45,7 +45,7 @@ def plain_install(system: str, machine: str) -> set[str]:
     return {each.name for each in map(Requirement, PLAIN) if each.marker is None or each.marker.evaluate(there)}
 
 
-def test_a_plain_install_has_nodes_models_and_page_and_the_released_extras_stay() -> None:
+def test_base_dependencies_and_released_extras() -> None:
     assert {"trio", "zeroconf", "tokenizers", "huggingface_hub", "starlette"} <= plain_install("linux", "x86_64")
     released = "nodes models http gguf torch vllm suite bench plots parquet test-core test programs"
     assert set(released.split()) <= set(EXTRAS)
@@ -65,17 +65,17 @@ def test_llvmlite_is_asked_for_where_it_has_wheels() -> None:
         ("FOR_VLLM", "Install into vLLM's environment", {"cbor2", "cryptography", "numpy", "trio"}),
     ],
 )
-def test_the_short_lists_are_those_of_the_project(variable: str, heading: str, names: set[str]) -> None:
+def test_documented_dependency_lists_match_pyproject(variable: str, heading: str, names: set[str]) -> None:
     """`test_imports.py` checks that these suffice for the core, and `test_vllm_plugin.py` for the plugin."""
     documented = shlex.split(re.findall(r"^pip install (.*)$", section("install.md", heading), re.M)[0])
-    assert documented == made(variable) == [each for each in PLAIN if Requirement(each).name in names]
+    assert documented == makefile_list(variable) == [each for each in PLAIN if Requirement(each).name in names]
 
 
 def test_make_core_has_the_tools_of_its_extra() -> None:
-    assert made("CORE_TESTS") == EXTRAS["test-core"]
+    assert makefile_list("CORE_TESTS") == EXTRAS["test-core"]
 
 
-def made(variable: str) -> list[str]:
+def makefile_list(variable: str) -> list[str]:
     lists = dict(re.findall(r"^(\w+) *:= (.*)$", (ROOT / "Makefile").read_text("utf-8"), re.M))
     return shlex.split(lists[variable].replace("$(CORE)", lists["CORE"]))
 
@@ -119,7 +119,7 @@ class Environment:
 
 
 @pytest.fixture
-def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Environment:
+def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Environment:
     made = Environment(tmp_path)
     monkeypatch.syspath_prepend(made.site)
     monkeypatch.setattr(_provenance, "ROOT", made.site)
@@ -129,8 +129,8 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Environment:
     return made
 
 
-def test_pip_with_a_wheel_that_is_there_and_then_gone(here: Environment) -> None:
-    wheel = here.from_wheel()
+def test_pip_with_a_wheel_that_is_there_and_then_gone(install: Environment) -> None:
+    wheel = install.from_wheel()
     assert missing_text("zmq.asyncio") == f"zmq is not installed: PY -m pip install '{wheel}[bench]'"
     assert missing_text("trio") == f"trio is not installed: PY -m pip install '{wheel}'"
     assert missing_text("llvmlite") == f"llvmlite is not installed: PY -m pip install '{wheel}[models]'"
@@ -142,55 +142,55 @@ def test_pip_with_a_wheel_that_is_there_and_then_gone(here: Environment) -> None
     assert install_elsewhere() == "run pipx install with the wheel or URL that this machine was installed from"
 
 
-def test_pip_with_a_folder(here: Environment) -> None:
-    here.came_from(here.folder.as_uri(), dir_info={})
-    assert install_command("gguf") == f"PY -m pip install '{here.folder}[gguf]'"
-    assert install_elsewhere().startswith(f"make a wheel here with pip wheel --no-deps {here.folder}, copy it")
-    assert origin() == f"from {here.folder}"
+def test_pip_with_a_folder(install: Environment) -> None:
+    install.came_from(install.folder.as_uri(), dir_info={})
+    assert install_command("gguf") == f"PY -m pip install '{install.folder}[gguf]'"
+    assert install_elsewhere().startswith(f"make a wheel here with pip wheel --no-deps {install.folder}, copy it")
+    assert origin() == f"from {install.folder}"
 
 
-def test_pip_with_git_stays_at_its_commit(here: Environment) -> None:
-    here.from_git()
+def test_pip_with_git_stays_at_its_commit(install: Environment) -> None:
+    install.from_git()
     assert install_command("gguf") == f"PY -m pip install 'dsdp[gguf] @ git+{URL}@{COMMIT}'"
     assert install_elsewhere() == f"run pipx install git+{URL}@{COMMIT}"
     assert origin() == f"from git+{URL} at 0123456789"
 
 
-def test_local_repository_install_suggests_copying_a_wheel(here: Environment) -> None:
-    here.from_git(here.folder.as_uri())
-    assert f"pip wheel --no-deps git+{here.folder.as_uri()}@{COMMIT}, copy it" in install_elsewhere()
+def test_local_repository_install_suggests_copying_a_wheel(install: Environment) -> None:
+    install.from_git(install.folder.as_uri())
+    assert f"pip wheel --no-deps git+{install.folder.as_uri()}@{COMMIT}, copy it" in install_elsewhere()
 
 
-def test_without_a_record_and_without_pip(here: Environment, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_record_and_without_pip(install: Environment, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_install, "find_spec", lambda name: None)
     assert install_command("models") == "uv pip install --python PY 'llvmlite>=0.46'"
 
 
-def test_pipx_keeps_its_extras_and_its_branch(here: Environment) -> None:
-    here.from_git()
-    here.by_pipx(f"dsdp[plots,torch] @ git+{URL}@main")
+def test_pipx_keeps_its_extras_and_its_branch(install: Environment) -> None:
+    install.from_git()
+    install.by_pipx(f"dsdp[plots,torch] @ git+{URL}@main")
     assert install_command("gguf") == f"pipx install --force 'dsdp[gguf,plots,torch] @ git+{URL}@main'"
     assert pip_command("zeroconf") == "pipx runpip dsdp install zeroconf"
-    wheel = here.from_wheel()
-    here.by_pipx(f"{wheel}[plots]")
+    wheel = install.from_wheel()
+    install.by_pipx(f"{wheel}[plots]")
     assert install_command("gguf") == f"pipx install --force '{wheel}[gguf,plots]'"
-    here.by_pipx(str(wheel), suffix="-old")
+    install.by_pipx(str(wheel), suffix="-old")
     assert install_command("models") == f"pipx runpip dsdp install '{wheel}[models]'"
 
 
-def test_uv_keeps_its_extras_its_python_and_what_was_added(here: Environment) -> None:
-    here.from_git()
-    here.by_uv(f'{{ name = "dsdp", extras = ["plots"], git = "{URL}?rev=main" }}', 'python = "3.12"')
+def test_uv_keeps_its_extras_its_python_and_what_was_added(install: Environment) -> None:
+    install.from_git()
+    install.by_uv(f'{{ name = "dsdp", extras = ["plots"], git = "{URL}?rev=main" }}', 'python = "3.12"')
     assert install_command("gguf") == f"uv tool install --python 3.12 'dsdp[gguf,plots] @ git+{URL}@main'"
     assert install_elsewhere() == f"run uv tool install git+{URL}@{COMMIT}"
-    here.by_uv('{ name = "dsdp" }, { name = "accelerate" }')
+    install.by_uv('{ name = "dsdp" }, { name = "accelerate" }')
     assert install_command("gguf") == f"uv pip install --python PY 'dsdp[gguf] @ git+{URL}@{COMMIT}'"
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"main_package": 1, "url": 2}', "tool = 1"])
 @pytest.mark.parametrize("name", ["pipx_metadata.json", "uv-receipt.toml", "site/dsdp-9.dist-info/direct_url.json"])
-def test_unknown_install_record_falls_back_to_package_names(here: Environment, name: str, text: str) -> None:
-    (here.prefix / name).write_text(text)
+def test_unknown_install_record_falls_back_to_package_names(install: Environment, name: str, text: str) -> None:
+    (install.prefix / name).write_text(text)
     assert install_command("models") == "PY -m pip install 'llvmlite>=0.46'"
 
 
@@ -203,36 +203,36 @@ def test_unknown_install_record_falls_back_to_package_names(here: Environment, n
         ("https://example.org/d.git?token=secret", "PY -m pip install 'llvmlite>=0.46'"),
     ],
 )
-def test_credentials_are_never_shown(here: Environment, url: str, shown: str) -> None:
-    here.from_git(url)
+def test_credentials_are_never_shown(install: Environment, url: str, shown: str) -> None:
+    install.from_git(url)
     assert shown in install_command("models")
     assert "secret" not in install_command("models") + install_elsewhere() + origin()
 
 
-def test_windows_gets_its_own_quotes(here: Environment, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_windows_gets_its_own_quotes(install: Environment, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "platform", "win32")
     assert install_command("bench") == '''PY -m pip install "xllamacpp==1; sys_platform != 'win32'" "pyzmq>=27"'''
 
 
-def test_a_checkout_names_its_origin_only_while_that_has_the_same_code(here: Environment) -> None:
+def test_a_checkout_names_its_origin_only_while_that_has_the_same_code(install: Environment) -> None:
     def git(*words: str) -> str:
         command = ["git", "-c", "user.name=n", "-c", "user.email=n@example.org", "-c", "commit.gpgsign=false", *words]
-        return subprocess.check_output(command, cwd=here.site, text=True).strip()
+        return subprocess.check_output(command, cwd=install.site, text=True).strip()
 
-    (here.site / "SPEC.md").touch()
-    (here.site / "pyproject.toml").write_text('[project]\ndependencies = ["newer>=1"]\noptional-dependencies = {}')
-    assert missing_text("newer") == f"newer is not installed: PY -m pip install -e {here.site}"
-    assert origin() == f"from the checkout {here.site}"
+    (install.site / "SPEC.md").touch()
+    (install.site / "pyproject.toml").write_text('[project]\ndependencies = ["newer>=1"]\noptional-dependencies = {}')
+    assert missing_text("newer") == f"newer is not installed: PY -m pip install -e {install.site}"
+    assert origin() == f"from the checkout {install.site}"
     git("init", "-q")
     git("add", ".")
     git("commit", "-qm", "first")
     git("remote", "add", "origin", "git@example.org:me/d.git")
     commit = git("rev-parse", "HEAD")
-    assert origin() == f"from the checkout {here.site} at {commit[:10]}"
+    assert origin() == f"from the checkout {install.site} at {commit[:10]}"
     assert install_elsewhere().startswith("make a wheel here"), "it was never pushed"
     git("update-ref", "refs/remotes/origin/main", "HEAD")
     assert install_elsewhere() == f"run pipx install git+ssh://git@example.org/me/d.git@{commit}"
     git("remote", "set-url", "origin", "https://me:secret@example.org/d.git")
     assert install_elsewhere() == f"run pipx install git+{URL}@{commit}"
-    (here.site / "SPEC.md").write_text("changed")
+    (install.site / "SPEC.md").write_text("changed")
     assert install_elsewhere().startswith("make a wheel here") and origin().endswith(" with changes")

@@ -18,7 +18,7 @@ import pytest
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
-KEPT = ("PIP_", "UV_INDEX", "UV_DEFAULT_INDEX", "HF_HUB_", "HF_ENDPOINT", "SSL_", "REQUESTS_", "HTTP", "NO_PROXY")
+INHERITED_ENV = ("PIP_", "UV_INDEX", "UV_DEFAULT_INDEX", "HF_HUB_", "HF_ENDPOINT", "SSL_", "REQUESTS_", "HTTP", "NO_PROXY")
 """Prefixes of the environment variables needed to reach the index and the hub."""
 GIT = "git -c user.name=n -c user.email=n@example.org -c commit.gpgsign=false"
 
@@ -28,7 +28,7 @@ class User:
     home: Path
     environment: dict[str, str]
 
-    def types(self, line: str) -> str:
+    def run(self, line: str) -> str:
         done = subprocess.run(line, shell=True, cwd=self.home, env=self.environment, capture_output=True, text=True)
         assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
         return done.stdout.strip()
@@ -37,14 +37,14 @@ class User:
         """Run the command that the installed copy suggests for a missing package, and return it."""
         code = f"from reference_nodes.cli.packages import missing_text; print(missing_text('{package}'))"
         assert not self.has(package)
-        line = self.types(f'{self.python} -c "{code}"').partition(" is not installed: ")[2]
-        self.types(line)
+        line = self.run(f'{self.python} -c "{code}"').partition(" is not installed: ")[2]
+        self.run(line)
         assert self.has(package), line
         return line
 
     def has(self, package: str) -> bool:
         code = f"from importlib.util import find_spec; print(find_spec('{package}'))"
-        return self.types(f'{self.python} -c "{code}"') != "None"
+        return self.run(f'{self.python} -c "{code}"') != "None"
 
     @property
     def python(self) -> Path:
@@ -67,53 +67,53 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.fixture
 def user(tmp_path: Path, shop: Path) -> Iterator[User]:
-    kept = {name: value for name, value in os.environ.items() if name.upper().startswith(KEPT)}
-    del kept["HF_HUB_OFFLINE"]
+    inherited = {name: value for name, value in os.environ.items() if name.upper().startswith(INHERITED_ENV)}
+    del inherited["HF_HUB_OFFLINE"]
     path = f"{tmp_path}/.local/bin:{shop}/tools/bin:{os.defpath}"
-    yield User(tmp_path, kept | {"HOME": str(tmp_path), "PATH": path})
+    yield User(tmp_path, inherited | {"HOME": str(tmp_path), "PATH": path})
     shutil.rmtree(tmp_path)
 
 
-def demo_and_up_run(user: User) -> None:
-    assert json.loads(user.types("dsdp demo --max-tokens 8 --json"))["identical"] is True
+def check_demo_and_up(user: User) -> None:
+    assert json.loads(user.run("dsdp demo --max-tokens 8 --json"))["identical"] is True
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
         ports = f"--port {one.getsockname()[1]} --http {two.getsockname()[1]}"
     command = f"dsdp up --json --unattended --interface lo --no-mdns {ports}".split()
     with subprocess.Popen(command, cwd=user.home, env=user.environment, stdout=subprocess.PIPE, text=True) as node:
         try:
             assert node.stdout is not None
-            ready = next(said for said in map(json.loads, node.stdout) if said["event"] == "ready")
+            ready = next(event for event in map(json.loads, node.stdout) if event["event"] == "ready")
             fetch = build_opener(ProxyHandler({})).open
             assert b"<title>" in fetch(ready["page"]).read()
             body = json.dumps({"messages": [{"role": "user", "content": "Say hi"}], "max_tokens": 4}).encode()
-            asked = Request(f"{ready['api']}/chat/completions", body, {"Content-Type": "application/json"})
-            assert json.load(fetch(asked))["choices"][0]["message"]["content"]
+            request = Request(f"{ready['api']}/chat/completions", body, {"Content-Type": "application/json"})
+            assert json.load(fetch(request))["choices"][0]["message"]["content"]
         finally:
             node.terminate()
     assert (user.home / ".local/share/dsdp/cluster").is_dir() and (user.home / ".local/share/dsdp/models").is_dir()
 
 
 def test_pipx_with_a_wheel(user: User, shop: Path) -> None:
-    user.types(f"pip wheel --no-deps git+{(shop / 'repository').as_uri()}")
+    user.run(f"pip wheel --no-deps git+{(shop / 'repository').as_uri()}")
     (wheel,) = user.home.glob("*.whl")
-    user.types(f"pipx install ./{wheel.name}")
-    assert "from" not in user.types("dsdp --version")
-    demo_and_up_run(user)
+    user.run(f"pipx install ./{wheel.name}")
+    assert "from" not in user.run("dsdp --version")
+    check_demo_and_up(user)
     assert user.follows_advice("pytest") == f"pipx install --force '{wheel}[test-core]'"
     wheel.unlink()
     assert user.follows_advice("pyarrow") == "pipx runpip dsdp install 'pyarrow>=18'"
-    user.types("pipx uninstall dsdp")
+    user.run("pipx uninstall dsdp")
     assert not (user.home / ".local/bin/dsdp").exists()
 
 
 def test_uv_with_a_git_url(user: User, shop: Path) -> None:
     repository = shop / "repository"
-    user.types(f"uv tool install --python {shop}/tools/bin/python git+{repository.as_uri()}")
-    demo_and_up_run(user)
+    user.run(f"uv tool install --python {shop}/tools/bin/python git+{repository.as_uri()}")
+    check_demo_and_up(user)
     user.follows_advice("pytest")
     assert user.follows_advice("pyarrow").endswith(f"'dsdp[parquet,test-core] @ git+{repository.as_uri()}'")
-    commit = user.types(f"cd {repository} && {GIT} commit -q --allow-empty -m two && git rev-parse HEAD")
-    user.types("uv tool upgrade dsdp")
-    assert user.types("dsdp --version").endswith(f" at {commit[:10]}") and user.has("pytest")
-    user.types("uv tool uninstall dsdp")
+    commit = user.run(f"cd {repository} && {GIT} commit -q --allow-empty -m two && git rev-parse HEAD")
+    user.run("uv tool upgrade dsdp")
+    assert user.run("dsdp --version").endswith(f" at {commit[:10]}") and user.has("pytest")
+    user.run("uv tool uninstall dsdp")
     assert not (user.home / ".local/bin/dsdp").exists()

@@ -38,7 +38,7 @@ def options_of(workload: str) -> argparse.Namespace:
     return make_parser().parse_args(expanded(container["args"], variables))
 
 
-def behind(service: str, port: int, name: str) -> str:
+def workload_of(service: str, port: int, name: str) -> str:
     """The one workload of a service. It must have the port under that name."""
     spec = SERVICES[service]
     (workload,) = (each for each in WORKLOADS if selects(spec["selector"], each, f"{each}-0"))
@@ -54,7 +54,7 @@ def test_container_addresses_match_the_services(workload: str) -> None:
     dialed = set()
     for kind, service, port in (peer.split(":") for peer in options.peer):
         assert kind == "dns" and SERVICES[service]["clusterIP"] == "None"
-        dialed |= set(options_of(behind(service, int(port), "link")).roles)
+        dialed |= set(options_of(workload_of(service, int(port), "link")).roles)
     assert Role.LEADER in dialed
     program, *words = container["lifecycle"]["preStop"]["exec"]["command"]
     assert program == "dsdp" and make_parser().parse_args(words).name == options.name
@@ -72,22 +72,22 @@ def test_the_guide_makes_a_token_with_the_roles_of_a_container_and_no_more(workl
     scaler = of_kind("HorizontalPodAutoscaler").get(workload)
     assert token.fleet > (scaler["maxReplicas"] if scaler else WORKLOADS[workload]["replicas"])
     ((service, port),) = (address.split(":") for address in token.advertise)
-    assert behind(service, int(port), "link") == "dsdp-leader"
+    assert workload_of(service, int(port), "link") == "dsdp-leader"
     assert not selects(SERVICES[service]["selector"], "dsdp-leader", "dsdp-leader-1")
 
 
-def test_leaders_are_found_before_they_are_ready_but_get_no_questions() -> None:
+def test_unready_leaders_are_published_only_for_links() -> None:
     for name, spec in SERVICES.items():
         (port,) = spec["ports"]
-        if behind(name, port["port"], port["name"]) == "dsdp-leader":
+        if workload_of(name, port["port"], port["name"]) == "dsdp-leader":
             assert spec.get("publishNotReadyAddresses", False) == (port["name"] == "link"), name
 
 
 @in_trio
-async def test_a_leader_has_the_path_of_the_probe_and_the_metrics_of_the_autoscalers(tmp_path: Path) -> None:
-    async with served(LiveCluster.create(tmp_path), api_key="secret") as (_, side):
-        assert (await ask(side, "GET", container_of("dsdp-leader")["readinessProbe"]["httpGet"]["path"]))[0] == 200
-        metrics = (await ask(side, "GET", "/metrics", authorization="Bearer secret"))[2]
+async def test_leader_serves_the_readiness_probe_and_autoscaler_metrics(tmp_path: Path) -> None:
+    async with served(LiveCluster.create(tmp_path), api_key="secret") as (_, server):
+        assert (await ask(server, "GET", container_of("dsdp-leader")["readinessProbe"]["httpGet"]["path"]))[0] == 200
+        metrics = (await ask(server, "GET", "/metrics", authorization="Bearer secret"))[2]
     (job,) = read(FOLDER / "metrics" / "prometheus.yaml")[0]["scrape_configs"]
     (found,) = job["dns_sd_configs"]
     service, namespace, *_ = found["names"][0].split(".")

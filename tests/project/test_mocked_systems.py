@@ -70,16 +70,16 @@ def test_threads_go_to_the_performance_cores_of_linux(
 def test_performance_cores_on_macos(
     pretend: Pretend, monkeypatch: pytest.MonkeyPatch, levels: dict[str, int], fast: int
 ) -> None:
-    said = {"hw.nperflevels": struct.pack("<i", len(levels))} if levels else {}
+    sysctls = {"hw.nperflevels": struct.pack("<i", len(levels))} if levels else {}
     for number, (name, count) in enumerate(levels.items()):
-        said[f"hw.perflevel{number}.name"] = name.encode() + b"\0"
-        said[f"hw.perflevel{number}.physicalcpu"] = struct.pack("<i", count)
+        sysctls[f"hw.perflevel{number}.name"] = name.encode() + b"\0"
+        sysctls[f"hw.perflevel{number}.physicalcpu"] = struct.pack("<i", count)
 
     def sysctlbyname(name: bytes, value: Any, size: Any, *new: object) -> int:
-        if name.decode() not in said:
+        if name.decode() not in sysctls:
             return -1
-        value.raw = said[name.decode()]
-        size._obj.value = len(said[name.decode()])
+        value.raw = sysctls[name.decode()]
+        size._obj.value = len(sysctls[name.decode()])
         return 0
 
     pretend(_processors, "darwin")

@@ -105,8 +105,8 @@ def runner_of(line: str) -> str | None:
 
 
 def test_every_printed_command_has_a_test() -> None:
-    nobody = {part: each.where for each in all_lines() for part in parts(each) if runner_of(part) is None}
-    assert nobody == {}, "add the tests that run these commands to RUN_BY"
+    untested = {part: each.where for each in all_lines() for part in parts(each) if runner_of(part) is None}
+    assert untested == {}, "add the tests that run these commands to RUN_BY"
     assert len(all_lines()) > 200
 
 
@@ -122,11 +122,11 @@ def test_printed_options_exist() -> None:
     parser, wrong = make_parser(), {}
     for each in all_lines():
         for part in (part for part in parts(each) if words_of(part)[0] == "dsdp"):
-            its, (_, *words) = parser, words_of(part)
+            subparser, (_, *words) = parser, words_of(part)
             for word in words:
-                below = [action.choices for action in its._actions if isinstance(action, argparse._SubParsersAction)]
-                its = below[0].get(word, its) if below else its
-            known = {option for action in its._actions for option in action.option_strings}
+                below = [action.choices for action in subparser._actions if isinstance(action, argparse._SubParsersAction)]
+                subparser = below[0].get(word, subparser) if below else subparser
+            known = {option for action in subparser._actions for option in action.option_strings}
             unknown = {word.partition("=")[0] for word in words if re.match(r"--[a-z]", word)} - known
             if unknown:
                 wrong[part] = (each.where, unknown)

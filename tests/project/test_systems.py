@@ -29,11 +29,11 @@ from reference_nodes.network.interfaces import list_interfaces
 from reference_nodes.paths import publish_directory, replace_file, sync_directory
 
 MB = 1 << 20
-HANG = 240.0
+TIMEOUT_S = 240.0
 WINDOWS = sys.platform == "win32"
 
 
-def test_a_socket_is_written_to_where_its_number_is_no_file_descriptor(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_socket_on_windows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_network, "sys", SimpleNamespace(platform="win32"))
     near, far = socket.socketpair()
     with near, far:
@@ -109,7 +109,7 @@ def test_a_folder_is_published_in_the_place_of_an_empty_one(tmp_path: Path) -> N
     assert (tmp_path / "node" / "key").read_bytes() == b"a\nb"
 
 
-def test_work_that_could_not_be_removed_is_removed_later_and_none_that_is_in_use(tmp_path: Path) -> None:
+def test_cleanup_removes_only_unused_scratch_directories(tmp_path: Path) -> None:
     (tmp_path / ".work-left").mkdir()
     with scratch(tmp_path) as work:
         clean(tmp_path)
@@ -137,7 +137,7 @@ def test_a_process_is_killed_with_its_children() -> None:
     ) as process:
         assert process.stdout is not None and process.stdout.readline()
         _processes.kill_all(process.pid)
-        process.communicate(timeout=HANG)  # EOF comes only after every process with the pipe has exited.
+        process.communicate(timeout=TIMEOUT_S)  # EOF comes only after every process with the pipe has exited.
 
 
 def test_the_suite_reads_commands_with_this_systems_paths(tmp_path: Path) -> None:
@@ -147,7 +147,7 @@ def test_the_suite_reads_commands_with_this_systems_paths(tmp_path: Path) -> Non
         ExecDoor("'node")
 
 
-def test_a_node_is_found_and_takes_only_a_request_that_is_meant_for_it(tmp_path: Path) -> None:
+def test_node_ignores_a_stale_drain_request(tmp_path: Path) -> None:
     ask_to_drain(tmp_path)
     with announced(tmp_path) as first:
         assert first and process_of(tmp_path) == os.getpid() and not take_request(tmp_path)
@@ -165,7 +165,7 @@ def test_a_node_is_drained_without_a_signal(tmp_path: Path, monkeypatch: pytest.
     pipe = subprocess.PIPE
     with subprocess.Popen([sys.executable, "-m", "reference_nodes.cli.main", *words], stdin=pipe, stdout=pipe) as node:
         assert node.stdout is not None and json.loads(node.stdout.readline())["event"] == "ready"
-        monkeypatch.setattr(drain_command, "TAKEN_WITHIN", HANG)
+        monkeypatch.setattr(drain_command, "TAKEN_WITHIN", TIMEOUT_S)
         monkeypatch.setattr(drain_command, "os", None)
         assert main(["drain"]) == 0
-        assert node.wait(HANG) == 0
+        assert node.wait(TIMEOUT_S) == 0

@@ -37,10 +37,10 @@ def none() -> None:
     pass
 
 
-def changed(module: Any, name: str, **arguments: Any) -> None:
+def override_arguments(module: Any, name: str, **arguments: Any) -> None:
     """Patch a function so that these arguments override the caller's."""
     function = getattr(module, name)
-    setattr(module, name, lambda *given, **named: function(*given, **named | arguments))
+    setattr(module, name, lambda *args, **kwargs: function(*args, **kwargs | arguments))
 
 
 # ---------------------------------------------------------------- authorities
@@ -54,13 +54,13 @@ def hears_any_number_of_guesses() -> None:
 @fault
 def counts_strangers() -> None:
     decide = JoinDesk.decide
-    JoinDesk.decide = lambda self, join, *given: decide(self, replace(join, secret_id=self.token.secret_id), *given)  # type: ignore[method-assign]
+    JoinDesk.decide = lambda self, join, *args: decide(self, replace(join, secret_id=self.token.secret_id), *args)  # type: ignore[method-assign]
 
 
 @fault
 def gives_the_client_all_roles() -> None:
     welcome = join_service.welcome
-    join_service.welcome = lambda *given: welcome(*given[:-1], _tokens.TokenPolicy())
+    join_service.welcome = lambda *args: welcome(*args[:-1], _tokens.TokenPolicy())
 
 
 @fault
@@ -72,9 +72,9 @@ def takes_any_proof() -> None:
 def counts_bad_proofs_as_guesses() -> None:
     decide = JoinDesk.decide
 
-    def counting(self: JoinDesk, *given: Any) -> Any:
+    def counting(self: JoinDesk, *args: Any) -> Any:
         try:
-            return decide(self, *given)
+            return decide(self, *args)
         except PeerError:
             self.wrong += 1
             raise
@@ -86,8 +86,8 @@ def counts_bad_proofs_as_guesses() -> None:
 def lets_two_in() -> None:
     decide = JoinDesk.decide
 
-    def forgetting(self: JoinDesk, *given: Any) -> Any:
-        answer = decide(self, *given)
+    def forgetting(self: JoinDesk, *args: Any) -> Any:
+        answer = decide(self, *args)
         self.admitted = None
         return answer
 
@@ -119,8 +119,8 @@ def gives_all_one_subject() -> None:
 def speaks_first() -> None:
     accept = tls.accept
 
-    async def greeting(*given: Any, **named: Any) -> Any:
-        stream = await accept(*given, **named)
+    async def greeting(*args: Any, **kwargs: Any) -> Any:
+        stream = await accept(*args, **kwargs)
         await stream.send_all(encode_message(0, Ping(sequence=1)))
         return stream
 
@@ -154,7 +154,7 @@ def closes_a_fleet_to_guesses() -> None:
 
 @fault
 def names_no_fleet() -> None:
-    changed(_tokens, "issue", fleet=None)
+    override_arguments(_tokens, "issue", fleet=None)
 
 
 @fault
@@ -167,29 +167,29 @@ def takes_all_for_newcomers() -> None:
     _gate._offers = lambda record, protocol: protocol == ALPN_JOIN
 
 
-def renews(**terms: Any) -> None:
-    anew = renewal._reissue
+def override_renewal(**terms: Any) -> None:
+    reissue = renewal._reissue
 
-    def otherwise(*given: Any) -> Any:
-        changed(_tokens, "issue", **terms)
-        return anew(*given)
+    def patched(*args: Any) -> Any:
+        override_arguments(_tokens, "issue", **terms)
+        return reissue(*args)
 
-    renewal._reissue = otherwise
+    renewal._reissue = patched
 
 
 @fault
 def renews_without_the_fleet() -> None:
-    renews(fleet=None)
+    override_renewal(fleet=None)
 
 
 @fault
 def renews_with_all_roles() -> None:
-    renews(roles=None)
+    override_renewal(roles=None)
 
 
 @fault
 def renews_for_long() -> None:
-    renews(lifetime=authority.NODE_LIFETIME)
+    override_renewal(lifetime=authority.NODE_LIFETIME)
 
 
 @fault
@@ -204,7 +204,7 @@ def renews_for_any_key() -> None:
 
 @fault
 def renewal_drops_roles() -> None:
-    changed(_recovery, "issue", roles=None)
+    override_arguments(_recovery, "issue", roles=None)
 
 
 def fleet(home: str, port: str) -> int:
@@ -254,9 +254,9 @@ def takes_any_answer() -> None:
 def keeps_what_it_discards() -> None:
     check = join._check
 
-    def keeping(joined: Any, *given: Any) -> Any:
+    def keeping(joined: Any, *args: Any) -> Any:
         Path(sys.argv[sys.argv.index("--home") + 1], "left").write_bytes(joined.certificate)
-        return check(joined, *given)
+        return check(joined, *args)
 
     join._check = keeping
 

@@ -1,7 +1,4 @@
-"""Run the conformance suite against reference nodes in subprocesses, through ``--dial``.
-
-A "testee" is an implementation under test, and a "rung" is a conformance level.
-"""
+"""Run the conformance suite against reference nodes in subprocesses, through ``--dial``."""
 
 from __future__ import annotations
 
@@ -66,8 +63,8 @@ def judged(
     jobs: int = 8,
     listen: tuple[tuple[str, int], ...] = (),
 ) -> list[Result]:
-    with DialDoor(dial, (role,), listen) as door:
-        return Runner(door, Options(seed=seed, jobs=jobs, patience=3.0)).run(cases)
+    with DialDoor(dial, (role,), listen) as adapter:
+        return Runner(adapter, Options(seed=seed, jobs=jobs, patience=3.0)).run(cases)
 
 
 def some_cases(first: int, step: int = 8) -> pytest.MarkDecorator:
@@ -85,8 +82,8 @@ def judged_exec(
     command: list[str], *, part: slice = slice(None), seed: int = 1, patience: float = 3.0, stages: bool = False
 ) -> list[Result]:
     """Run level 3 for every role against an implementation that starts its own nodes."""
-    with ExecDoor(command) as door:
-        return Runner(door, Options(seed=seed, jobs=8, patience=patience)).run(all_cases(stages)[part])
+    with ExecDoor(command) as adapter:
+        return Runner(adapter, Options(seed=seed, jobs=8, patience=patience)).run(all_cases(stages)[part])
 
 
 def faults(results: Iterable[Result]) -> list[str]:

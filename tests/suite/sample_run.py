@@ -1,6 +1,6 @@
 """A synthetic conformance run with every verdict, for tests of the runner and the reports.
 
-A fake adapter ("door") provides implementations that the case functions script. The logged traffic is the worked
+A fake adapter provides implementations that the case functions script. The logged traffic is the worked
 example of SPEC.md, with some bytes corrupted.
 """
 
@@ -91,7 +91,7 @@ class FakeAdapter:
 # ---------------------------------------------------------------- cases, one for each verdict
 
 
-def talk(trial: Trial) -> None:
+def log_example_traffic(trial: Trial) -> None:
     """Log the worked example's handshake and first round, with the suite in every role but the leader."""
     trial.wire.event("client", "connected as client, node 92c081dc")
     for step in handshake() + session()[:12]:
@@ -103,7 +103,7 @@ def passes(t: Any) -> None:
     t.trial.note("grease key 193")
 
 
-def asks(t: Any) -> None:
+def fails_on_vectors(t: Any) -> None:
     t.trial.wire.asked(b'{"id": 7, "verb": "compute", "function": "philox", "seed": "18446744073709551615"}\n')
     t.trial.wire.answered(b'{"id": 7, "ok": {"words": [1, 2, 3, 4]}}')
     t.trial.failed("S-RNG-1", "philox with counter 0 and key 0 gives other words", [0x6627E8D5, 0xE169C58D], [1, 2])
@@ -111,7 +111,7 @@ def asks(t: Any) -> None:
 
 
 async def fails(t: Any) -> None:
-    talk(t.trial)
+    log_example_traffic(t.trial)
     wire = t.trial.wire
     wire.sent("leader-1", encode_frame(0x42, 3, bytes.fromhex("a3010102031903e8")), "a VERIFY that is cut short")
     wire.sent("leader-1", bytes.fromhex("0000"), "one byte at a time")
@@ -124,7 +124,7 @@ async def fails(t: Any) -> None:
 
 
 async def too_slow(t: Any) -> None:
-    talk(t.trial)
+    log_example_traffic(t.trial)
     raise Inconclusive("PONG came after 1.4 s, expected within 1 s")
 
 
@@ -174,9 +174,9 @@ VERDICTS = {
 def registry() -> Registry:
     cases = Registry()
     static, replay, live = Rung.STATIC, Rung.TRANSCRIPT, Rung.LIVE
-    for case_id, title, clauses, rung, check in (
+    for case_id, title, clauses, level, check in (
         ("prefix/empty", "The empty prefix is named by the contract", ("S-2", "S-PFX-1"), static, passes),
-        ("philox/known-answers", "Philox4x32-10 gives the known answers", ("S-RNG-1",), static, asks),
+        ("philox/known-answers", "Philox4x32-10 gives the known answers", ("S-RNG-1",), static, fails_on_vectors),
         ("coupled/ties", "Equal scores go to the lowest id", ("S-SAMP-3",), static, fails_as_known),
         ("coupled/greedy", "Temperature 0 takes the first in rank", ("S-SAMP-3",), static, passes),
         ("identity/ed25519", "Ed25519 statements verify", ("N-7",), static, not_offered),
@@ -186,9 +186,9 @@ def registry() -> Registry:
         ("verify/truncated", "A truncated VERIFY is refused", ("V-6", "B-1"), live, fails),
         ("heartbeat/pong-at-once", "PING is answered at once", ("H-2",), live, too_slow),
     ):
-        role = Role.VERIFIER if rung is live else None
+        role = Role.VERIFIER if level is live else None
         quote = "A VERDICT holds together" if case_id == "verify/truncated" else ""
-        case(case_id, title, clauses=clauses, rung=rung, role=role, quote=quote, registry=cases)(check)
+        case(case_id, title, clauses=clauses, rung=level, role=role, quote=quote, registry=cases)(check)
     partition = case(
         "chaos/partition", "No two histories after a partition", clauses=("Q-34", "K-3"), rung=Rung.CHAOS,
         role=Role.VOTER, registry=cases,
@@ -203,13 +203,13 @@ async def chaos(t: Any) -> None:
 
 def sample(keep: Keep = Keep.TROUBLE, name: str = "rusty-dsdp") -> Report:
     """Return the deterministic report of a run over all sample cases."""
-    door = FakeAdapter(name=name)
+    adapter = FakeAdapter(name=name)
     options = Options(seed=4711, expectations=EXPECTED)
     clock = Clock()
-    results = Runner(door, options, clock=clock).run(registry())
+    results = Runner(adapter, options, clock=clock).run(registry())
     return report(
         results,
-        door.about(),
+        adapter.about(),
         options,
         started="2026-11-23T05:40:00Z",
         seconds=12.5,

@@ -14,7 +14,7 @@ from conformance.spec_files import SPEC
 FROZEN = SPEC.parent / "spec" / "candidate.txt"
 
 
-def fixed(text: str) -> list[str]:
+def normative_outline(text: str) -> list[str]:
     """What may not change in a SPEC.md: each clause with its number of requirements, each message with its fields."""
     clauses = [each for each in read(text).values() if each.document == CORE]
     lines = [f"{each.id} r{each.revision} {each.level.name} {len(sentences(each))}" for each in clauses]
@@ -29,17 +29,17 @@ def frozen() -> list[str]:
 
 
 def test_the_core_is_the_candidate() -> None:
-    assert fixed(SPEC.read_text("utf-8")) == frozen()
+    assert normative_outline(SPEC.read_text("utf-8")) == frozen()
 
 
 def test_only_wording_may_change() -> None:
     text = SPEC.read_text("utf-8")
     reworded = text.replace("whose item is not a map", "that is not a map")
-    assert reworded != text and fixed(reworded) == frozen()
+    assert reworded != text and normative_outline(reworded) == frozen()
     for old, new in (
         ("whose item is not a map.", "whose item is not a map. It MUST say so."),
         ("**B-8** (MUST)", "**B-8r2** (MUST)"),
         ("| 3 | base | bstr 16 |", "| 3 | base | bstr 32 |"),
         ("#### PING (0x06)", "#### PING (0x07)"),
     ):
-        assert fixed(text.replace(old, new)) != frozen(), new
+        assert normative_outline(text.replace(old, new)) != frozen(), new

@@ -146,8 +146,8 @@ def assert_same(shown: list[DissectedFrame], stream: bytes) -> None:
 
 
 def cut_up(stream: bytes, rng: random.Random) -> list[bytes]:
-    places = sorted({0, 1, 5, 9, *rng.sample(range(len(stream)), 60), len(stream)})
-    return [stream[begin:end] for begin, end in pairwise(places)]
+    offsets = sorted({0, 1, 5, 9, *rng.sample(range(len(stream)), 60), len(stream)})
+    return [stream[begin:end] for begin, end in pairwise(offsets)]
 
 
 # ---------------------------------------------------------------- connections over TLS
@@ -169,15 +169,15 @@ async def relay(target: tuple[str, int], pieces: list[Piece], near: trio.SocketS
 @needs_tshark
 @in_trio
 async def test_a_session_between_reference_nodes(tshark: Tshark, monkeypatch: pytest.MonkeyPatch) -> None:
-    keys, town, pieces = tshark.folder / "keys", LiveCluster.create(tshark.folder), []
+    keys, testbed, pieces = tshark.folder / "keys", LiveCluster.create(tshark.folder), []
     monkeypatch.setenv("SSLKEYLOGFILE", str(keys))
-    asked = replace(contract(12, 0.8), prompt=tuple(n % 500 for n in range(6000)))  # more than a TLS record holds
-    async with open_node(town.config(Role.LEADER, Role.VERIFIER)) as leader, trio.open_nursery() as nursery:
+    request = replace(contract(12, 0.8), prompt=tuple(n % 500 for n in range(6000)))  # more than a TLS record holds
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader, trio.open_nursery() as nursery:
         serve = partial(trio.serve_tcp, partial(relay, parse_address(leader.address), pieces), 0, host="127.0.0.1")
         (listener,) = await nursery.start(serve)
         through = "{}:{}".format(*listener.socket.getsockname())
-        config = town.config(Role.CLIENT, host=None, peers=(through,))
-        async with open_node(config) as client, open_session(client, asked) as session:
+        config = testbed.config(Role.CLIENT, host=None, peers=(through,))
+        async with open_node(config) as client, open_session(client, request) as session:
             async for _ in session:
                 pass
         nursery.cancel_scope.cancel()
@@ -191,13 +191,13 @@ async def test_a_session_between_reference_nodes(tshark: Tshark, monkeypatch: py
         assert not any(one.lines(*MARKS) for one in side)
     assert down[0].lines("dsdp.hello.roles") == ["roles: LEADER (2)", "roles: VERIFIER (4)"]
     (opening,) = [one.fields() for one in up if one.number("type") == MessageType.OPEN]
-    assert [each for each in opening if not each[0].startswith("dsdp.open.")] == list(fields_of(asked))
+    assert [each for each in opening if not each[0].startswith("dsdp.open.")] == list(fields_of(request))
     tokens = [int(value) for one in down for name, value in one.fields() if name == "dsdp.block.tokens"]
-    assert tuple(tokens) == session.tokens == target_only(asked)
+    assert tuple(tokens) == session.tokens == target_only(request)
     assert [line for one in down for line in one.lines("dsdp.end.finish")] == ["finish: LENGTH (2)"]
 
 
-def filled(cls: type) -> Any:
+def full_message(cls: type) -> Any:
     """Return a message with all fields. A contract gets valid parameters and the maximum seed."""
     message = sample(cls, full=True)
     if not hasattr(message, "contract"):
@@ -210,7 +210,7 @@ def filled(cls: type) -> Any:
 
 def every_message() -> bytes:
     """Each type with its least and with all of its fields, and values at the ends of their ranges."""
-    messages = [make(cls) for cls in MESSAGES.values() for make in (sample, filled)]
+    messages = [make(cls) for cls in MESSAGES.values() for make in (sample, full_message)]
     messages += [m.Error(code=280, clause="", text="größer 😀 %s", message_type=52)]
     messages += [m.Part(offset=2**32, data=bytes(20000)), m.Passed(job=1, rows=b"", compute_us=0)]
     return b"".join(encode_message(number * 33_000_000, each) for number, each in enumerate(messages))
@@ -227,7 +227,7 @@ async def test_every_message_under_every_alpn_name(tshark: Tshark, monkeypatch: 
         pieces: list[Piece] = []
         near, far = memory_stream_pair()
         for end in (near, far):
-            end.send_all = partial(_noted, pieces, end is near, end.send_all)
+            end.send_all = partial(_record_send, pieces, end is near, end.send_all)
         dialer = TlsStream(near, tls.client_context(identity, alpn))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(TlsStream(far, tls.server_context(identity, alpn), server_side=True).do_handshake)
@@ -242,7 +242,7 @@ async def test_every_message_under_every_alpn_name(tshark: Tshark, monkeypatch: 
     assert_same(tshark.frames(pcap(connections), "-o", f"tls.keylog_file:{keys}"), stream * len(names))
 
 
-async def _noted(pieces: list[Piece], up: bool, send: Any, data: bytes) -> None:
+async def _record_send(pieces: list[Piece], up: bool, send: Any, data: bytes) -> None:
     pieces.append((up, bytes(data)))
     await send(data)
 
@@ -274,7 +274,7 @@ def wrong_frames(count: int) -> list[Frame]:
     frames += [Frame(MessageType.BLOCK, 1, cbor.encode({1: 0, 2: bytes(size)})) for size in (0, 4, 768, 771)]
     frames += [Frame(code, 0, payload) for code in (0xC0, 0xC1, 0xE1) for payload in (b"\xa0", b"\x01", b"")]
     frames += [Frame(MessageType.PING, 0, cbor.encode(dict.fromkeys(range(1, 2000, 2), 0)))]
-    rng, samples = random.Random(SEED), [filled(cls) for cls in MESSAGES.values()]
+    rng, samples = random.Random(SEED), [full_message(cls) for cls in MESSAGES.values()]
     for _ in range(count):
         message = rng.choice(samples)
         payload = bytearray(encode_payload(message))

@@ -65,7 +65,7 @@ def by_document(
 
 
 @pytest.mark.parametrize(
-    ("outcomes", "state", "words"),
+    ("outcomes", "state", "text"),
     [
         ({}, "passed", "4 of 4 cases passed"),
         ({TREES: NO}, "passed", "without TREES"),
@@ -81,9 +81,9 @@ def by_document(
         ({FOLLOWS: failed("V-15")}, "passed", "4 of 4"),
     ],
 )
-def test_core_state_follows_verifier_outcomes(outcomes: dict[str, Outcome | None], state: str, words: str) -> None:
+def test_core_state_follows_verifier_outcomes(outcomes: dict[str, Outcome | None], state: str, text: str) -> None:
     core = by_document(outcomes)["core"]
-    assert core.state == state and words in core.text
+    assert core.state == state and text in core.text
 
 
 def test_interrupted_run_leaves_core_partial() -> None:
@@ -152,9 +152,9 @@ def test_a_failed_case_names_its_requirements(monkeypatch: pytest.MonkeyPatch) -
     results = [result(CASES["verifier/greedy"], failed("C-5")), result(CASES[FOLLOWS], NO)]
     made = report(results, about, Options(1), started="", seconds=1, command="", platform="", suite=SUITE)
     made = Report.from_json(made.to_json())
-    said, shown = summary(made, colour=False), page(made)
-    assert f"  requirement C-5.1: {requirements()['C-5.1'].text}\n" in said and "F-1.1" not in said
-    assert "by document, as verifier:\n  core:       failed " in said and "  followers:  unsupported " in said
+    output, shown = summary(made, colour=False), page(made)
+    assert f"  requirement C-5.1: {requirements()['C-5.1'].text}\n" in output and "F-1.1" not in output
+    assert "by document, as verifier:\n  core:       failed " in output and "  followers:  unsupported " in output
     assert "<b>C-5.1</b>" in shown and "0 of 2 requirements held" in shown
     assert (made.cases[0].requirements, made.cases[1].document) == (["C-5.1", "F-1.1"], "followers")
 
@@ -168,7 +168,7 @@ def test_cases_are_selected_by_document(capsys: pytest.CaptureFixture[str]) -> N
 def test_report_from_0_3_0_loads(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     old = Path(__file__).parent.parent / "released" / "conformance-report-0.3.0.json"
     assert cli.main(["report", str(old), "--html", str(tmp_path / "r.html"), "--badges", str(tmp_path)]) == 1
-    said = capsys.readouterr().out
-    assert "FAIL frame/one" in said and "by document" not in said
+    output = capsys.readouterr().out
+    assert "FAIL frame/one" in output and "by document" not in output
     badges = [f"{prefix}-{level}.svg" for prefix in ("level", "rung") for level in (1, 2, 3, 4)]
     assert sorted(path.name for path in tmp_path.glob("*.svg")) == badges

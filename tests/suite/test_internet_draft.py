@@ -64,7 +64,7 @@ NOT break T-2.3, Q-9 or SHA-256 (RFC 8446, section 2), says Philox4x32; see sect
 """
 
 
-def written(folder: Path, text: str) -> Path:
+def write_spec(folder: Path, text: str) -> Path:
     (folder / "SPEC.md").write_text(text, "utf-8")
     return folder / "SPEC.md"
 
@@ -75,8 +75,8 @@ def rendered(folder: Path, spec: Path) -> tuple[str, str]:
     (folder / "draft.xml").write_bytes(made.stdout)
     options = ["--no-network", "--skip-config-files", "--cache", folder, "--text", "--html", "draft.xml"]
     done = subprocess.run([sys.executable, "-m", "xml2rfc.run", *options], cwd=folder, capture_output=True, text=True)
-    said = [line.strip() for line in (done.stdout + done.stderr).splitlines()]
-    assert said == ["Created file draft.txt", "Created file draft.html"], done.stderr
+    output = [line.strip() for line in (done.stdout + done.stderr).splitlines()]
+    assert output == ["Created file draft.txt", "Created file draft.html"], done.stderr
     return (folder / "draft.txt").read_text("utf-8"), (folder / "draft.html").read_text("utf-8")
 
 
@@ -121,7 +121,7 @@ def test_cross_references_lead_somewhere_and_each_work_is_cited(core: Element) -
 
 
 def test_inline_markup_and_links(tmp_path: Path) -> None:
-    made = fromstring(draft(written(tmp_path, SMALL)))
+    made = fromstring(draft(write_spec(tmp_path, SMALL)))
     clause = made.find(".//t[@anchor='T-1']")
     assert [each.text for each in clause.iter("bcp14")] == ["MUST", "MUST NOT"]
     assert [(each.text, each.attrib["target"]) for each in clause.iter("xref")] == [
@@ -137,7 +137,7 @@ def test_inline_markup_and_links(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_xml2rfc_takes_each_kind_of_block(tmp_path: Path) -> None:
-    text, html = rendered(tmp_path, written(tmp_path, SMALL))
+    text, html = rendered(tmp_path, write_spec(tmp_path, SMALL))
     assert text.count(DIGEST) == 2 and "3.  third" in text and text.count(FOLDED) == 1
     assert "OPEN ---&gt; DONE" in html and html.count("line wrapping per") == 1
     assert "has not been submitted" in " ".join(text.split()) and "IETF Trust" not in text
@@ -163,7 +163,7 @@ def test_folding_loses_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "said"),
+    ("old", "new", "message"),
     [
         ("### 1.1 Figures", "### 1.2 Figures", "'1.2 Figures' would be number 1.1"),
         ("## 2 References", "## 2 Works", "has to be References"),
@@ -174,6 +174,6 @@ def test_folding_loses_nothing() -> None:
         ("3. third", "***\n\n3. third", "cannot show hr"),
     ],
 )
-def test_unconvertible_markdown_is_rejected(tmp_path: Path, old: str, new: str, said: str) -> None:
-    with pytest.raises(ValueError, match=said):
-        draft(written(tmp_path, SMALL.replace(old, new)))
+def test_unconvertible_markdown_is_rejected(tmp_path: Path, old: str, new: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        draft(write_spec(tmp_path, SMALL.replace(old, new)))

@@ -57,6 +57,6 @@ __main__.main()
 
 @pytest.mark.slow
 def test_a_leader_that_times_out_while_it_reads_a_long_log_may_try_again():
-    with ExecDoor([sys.executable, "-c", SLOW_READER]) as door:
-        (result,) = Runner(door, Options(seed=1)).run([load()["voter/takeover-long-log"]])
+    with ExecDoor([sys.executable, "-c", SLOW_READER]) as adapter:
+        (result,) = Runner(adapter, Options(seed=1)).run([load()["voter/takeover-long-log"]])
     assert (result.outcome.verdict, result.again) == (Verdict.PASS, ""), result.outcome

@@ -49,8 +49,8 @@ def test_a_dialer_may_refuse_a_certificate_with_one_error():
 
 def test_a_voter_may_be_full():
     command = patched_example("live.VoterConfig = partial(live.VoterConfig, max_sessions=1)")
-    with ExecDoor(command) as door:
-        first, second = (Runner(door, Options(seed)).run([load()["voter/promise"]])[0].outcome for seed in (1, 2))
+    with ExecDoor(command) as adapter:
+        first, second = (Runner(adapter, Options(seed)).run([load()["voter/promise"]])[0].outcome for seed in (1, 2))
     assert (first.verdict, second.verdict) == (Verdict.PASS, Verdict.SKIP) and "Q-63" in second.reason
 
 

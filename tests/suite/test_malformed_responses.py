@@ -10,7 +10,7 @@ from conformance.reach._responses import outcomes_of, started
 from conformance.runner import Options, Runner
 from conformance.verdict import DOOR, Failed, Verdict
 
-TESTEE = """
+FAKE_IMPLEMENTATION = """
 import json, sys
 roles = ["client", "leader", "drafter", "verifier", "voter"]
 for line in sys.stdin:
@@ -24,8 +24,8 @@ for line in sys.stdin:
 @pytest.mark.parametrize("answer", ["{}", '{"node": "a", "address": "no port"}'])
 @pytest.mark.parametrize("name", ["voter/promise", "chaos/verifier-killed"])
 def test_a_malformed_start_fails_the_case(name, answer):
-    with ExecDoor([sys.executable, "-c", TESTEE, answer]) as door:
-        (result,) = Runner(door, Options(seed=1)).run([load()[name]])
+    with ExecDoor([sys.executable, "-c", FAKE_IMPLEMENTATION, answer]) as adapter:
+        (result,) = Runner(adapter, Options(seed=1)).run([load()[name]])
     assert result.outcome.verdict is Verdict.FAIL, result.outcome
     assert result.outcome.findings[0].clause == DOOR and "gave no address" in result.outcome.reason
 

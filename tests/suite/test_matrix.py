@@ -39,8 +39,8 @@ def matrix(folder: Path, commands: list[str], *more: str) -> tuple[int, dict[tup
 
 
 def test_each_pair_meets_in_each_pairing_with_either_side_dialing() -> None:
-    stocks = [Stock([name], None, About(name, "1", "", ALL, ("start",))) for name in "xyz"]
-    cells = list(planned(stocks))
+    implementations = [Stock([name], None, About(name, "1", "", ALL, ("start",))) for name in "xyz"]
+    cells = list(planned(implementations))
     assert len(cells) == 9 * (3 + 5)
     ids = {case.id for cell in cells for case in cell.cases}
     assert len(ids) == 2 * len(cells)
@@ -71,10 +71,10 @@ def test_the_nodes_of_a_cell_are_those_of_its_two_implementations(
     states = {key[2]: cell["state"] for key, cell in cells.items() if key[1] == "leader-verifier"}
     assert (status, states) == (1, {"AA": "passed", "AB": "failed", "BA": "unsupported", "BB": "unsupported"})
     assert {key[0] for key in cells} == {"core"} and cells["core", "client-leader", "AA"]["state"] == "not run"
-    said, page = capsys.readouterr().out, (tmp_path / "m.html").read_text()
-    assert "  A-B   unsupported      unsupported      failed\n" in said and "unsupported: B has no leader role" in said
-    assert "no nodes today" in said and "no nodes today" in page
-    assert "\x1b" not in said and "&lt;b&gt;" in page
+    output, page = capsys.readouterr().out, (tmp_path / "m.html").read_text()
+    assert "  A-B   unsupported      unsupported      failed\n" in output and "unsupported: B has no leader role" in output
+    assert "no nodes today" in output and "no nodes today" in page
+    assert "\x1b" not in output and "&lt;b&gt;" in page
 
     failed = cells["core", "leader-verifier", "AB"]["cases"][0]
     assert main([*shlex.split(failed["reproduce"])[1:], "-q"]) == 1

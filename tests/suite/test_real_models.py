@@ -27,8 +27,8 @@ live.Node.perform = perform
 
 
 def run(patches, *names):
-    with ExecDoor(patched_example(*patches)) as door:
-        return Runner(door, Options(seed=1, jobs=8, patience=3.0)).run([load()[name] for name in names])
+    with ExecDoor(patched_example(*patches)) as adapter:
+        return Runner(adapter, Options(seed=1, jobs=8, patience=3.0)).run([load()[name] for name in names])
 
 
 def test_verifier_with_a_profile_is_checked_against_its_own_stream():
@@ -36,7 +36,7 @@ def test_verifier_with_a_profile_is_checked_against_its_own_stream():
     assert {result.outcome.verdict for result in results} == {Verdict.PASS}
 
 
-def test_one_bit_that_depends_on_the_number_of_rows_fails_it():
+def test_batch_dependent_margin_fails_the_invariance_case():
     (result,) = run([RENAMED, ROUNDING.format("done.rows > 1")], "verifier/drafts-change-nothing")
     assert (result.outcome.verdict, result.outcome.findings[0].clause) == (Verdict.FAIL, "S-SAMP-13")
 

@@ -11,7 +11,7 @@ from conformance.clauses import known
 from conformance.requirements import faults, sentences, tables
 
 C5 = {"C-5": known()["C-5"]}
-RIGHT: dict[str, dict[str, Any]] = {
+VALID_TABLE: dict[str, dict[str, Any]] = {
     "C-5.1": {"quote": "IDENTITY_MISMATCH", "nodes": ["hello-any-node-id"]},
     "C-5.2": {"quote": "CLUSTER_MISMATCH", "nodes": ["hello-any-cluster"]},
     "C-5.3": {"quote": "HANDSHAKE_TIMEOUT", "excuse": "nobody can wait as long as that"},
@@ -36,11 +36,11 @@ def test_clause_is_split_into_sentences() -> None:
 
 
 def test_a_sentence_that_is_added_is_noticed() -> None:
-    assert faults(C5, RIGHT) == []
+    assert faults(C5, VALID_TABLE) == []
     clause = C5["C-5"]
-    behind = faults({"C-5": replace(clause, text=f"{clause.text} It MUST smile.")}, RIGHT)
+    behind = faults({"C-5": replace(clause, text=f"{clause.text} It MUST smile.")}, VALID_TABLE)
     assert behind == ["C-5.4: neither a mutant nor an exemption: It MUST smile."]
-    before = faults({"C-5": replace(clause, text=f"It MUST smile. {clause.text}")}, RIGHT)
+    before = faults({"C-5": replace(clause, text=f"It MUST smile. {clause.text}")}, VALID_TABLE)
     assert [line.partition(":")[0] for line in before] == ["C-5.1", "C-5.2", "C-5.3", "C-5.4"]
 
 
@@ -49,10 +49,10 @@ def test_a_sentence_that_is_added_is_noticed() -> None:
     [
         ("C-5.4", {"quote": "x"}, "no such requirement"),
         ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT"}, "neither a mutant nor an exemption"),
-        ("C-5.3", {**RIGHT["C-5.3"], "quote": "MUST"}, "also matches another sentence"),
-        ("C-5.3", {**RIGHT["C-5.3"], "excuse": "hard"}, "without an adequate reason"),
-        ("C-5.3", {**RIGHT["C-5.3"], "node": "x"}, "unknown key 'node'"),
-        ("C-5.3", {**RIGHT["C-5.3"], "same": ["C-5.1"]}, "`excuse` cannot be combined"),
+        ("C-5.3", {**VALID_TABLE["C-5.3"], "quote": "MUST"}, "also matches another sentence"),
+        ("C-5.3", {**VALID_TABLE["C-5.3"], "excuse": "hard"}, "without an adequate reason"),
+        ("C-5.3", {**VALID_TABLE["C-5.3"], "node": "x"}, "unknown key 'node'"),
+        ("C-5.3", {**VALID_TABLE["C-5.3"], "same": ["C-5.1"]}, "`excuse` cannot be combined"),
         ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT", "nodes": ["nobody"]}, "there is no mutant nobody"),
         ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT", "nodes": ["tls-tickets"]}, "tls-tickets breaks T-7"),
         ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT", "nodes": ["hello-any-cluster"]}, "listed for another requirement"),
@@ -60,5 +60,5 @@ def test_a_sentence_that_is_added_is_noticed() -> None:
     ],
 )
 def test_faults_of_a_table_are_found(name: str, entry: dict[str, Any], fault: str) -> None:
-    found = faults(C5, {**RIGHT, name: entry})
+    found = faults(C5, {**VALID_TABLE, name: entry})
     assert [line for line in found if line.startswith(f"{name}: ") and fault in line], found

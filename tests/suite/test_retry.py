@@ -33,7 +33,7 @@ from tests.suite.sample_run import FakeAdapter
 Step = Callable[[Trial], None]
 
 
-class Bench:
+class Harness:
     """Cases with a scripted outcome per attempt, on a clock that only they advance."""
 
     def __init__(self, **options: Any) -> None:
@@ -42,7 +42,7 @@ class Bench:
         self.cases = Registry()
         self.trials: list[Trial] = []
 
-    def add(self, name: str, *tries: Step, rung: Rung = Rung.LIVE) -> Bench:
+    def add(self, name: str, *tries: Step, rung: Rung = Rung.LIVE) -> Harness:
         def ask(t: Any) -> None:
             self.trials.append(t.trial)
             tries[t.trial.again](t.trial)
@@ -88,16 +88,16 @@ def raises(error: Exception) -> Step:
 SILENT = raises(Silence("V-6", "nothing came"))
 
 
-def refereed(trial: Trial) -> None:
+def add_referee_finding(trial: Trial) -> None:
     trial.history.append(Finding("V-6", "the referee saw it"))
 
 
 @pytest.mark.parametrize("rung", [Rung.STATIC, Rung.LIVE])
 def test_retry_uses_a_longer_timeout(rung: Rung) -> None:
-    bench = Bench(patience=2.0).add("slow", SILENT, passes, rung=rung).add("mute", SILENT, SILENT, rung=rung)
-    slow, mute = bench.run()
+    harness = Harness(patience=2.0).add("slow", SILENT, passes, rung=rung).add("mute", SILENT, SILENT, rung=rung)
+    slow, mute = harness.run()
     assert (slow.outcome.verdict, mute.outcome.verdict) == (Verdict.PASS, Verdict.FAIL)
-    assert sorted(trial.patience for trial in bench.trials) == [2.0, 2.0, 6.0, 6.0]
+    assert sorted(trial.patience for trial in harness.trials) == [2.0, 2.0, 6.0, 6.0]
     assert "nothing came" in slow.again and "nothing came" in mute.outcome.notes[-1]
 
 
@@ -105,34 +105,34 @@ def test_retry_uses_a_longer_timeout(rung: Rung) -> None:
 @pytest.mark.parametrize("twice", [False, True])
 def test_a_case_that_stays_inconclusive_fails_the_run(rung: Rung, twice: bool) -> None:
     late = raises(Inconclusive("late"))
-    bench = Bench().add("late", late, late if twice else passes, rung=rung)
-    made = report(bench.run(), FakeAdapter().about(), bench.options, started="", seconds=1, command="", platform="")
-    assert bench.order == ["late", "late"]
+    harness = Harness().add("late", late, late if twice else passes, rung=rung)
+    made = report(harness.run(), FakeAdapter().about(), harness.options, started="", seconds=1, command="", platform="")
+    assert harness.order == ["late", "late"]
     assert made.passed is not twice
     assert headline(made).startswith("1 inconclusive" if twice else "No failures in 1 judged cases")
 
 
 def test_the_second_try_waits_for_the_other_cases() -> None:
-    bench = Bench().add("a", SILENT, passes).add("b", passes)
-    bench.run()
-    assert bench.order == ["a", "b", "a"]
+    harness = Harness().add("a", SILENT, passes).add("b", passes)
+    harness.run()
+    assert harness.order == ["a", "b", "a"]
 
 
 @pytest.mark.parametrize(
-    "wrong", [raises(Wrong("V-10", "another token")), raises(Failed("S-17", "another stream")), refereed]
+    "wrong", [raises(Wrong("V-10", "another token")), raises(Failed("S-17", "another stream")), add_referee_finding]
 )
-def test_wrong_content_fails_at_once_even_if_the_suite_stood_still(wrong: Step) -> None:
-    bench = Bench()
-    (result,) = bench.add("race", bench.stalled(wrong), passes).run()
+def test_wrong_content_is_not_retried_after_a_suite_stall(wrong: Step) -> None:
+    harness = Harness()
+    (result,) = harness.add("race", harness.stalled(wrong), passes).run()
     assert (result.outcome.verdict, result.again) == (Verdict.FAIL, "")
 
 
 def test_wrong_content_is_not_hidden_behind_a_silence() -> None:
     def both(trial: Trial) -> None:
-        refereed(trial)
+        add_referee_finding(trial)
         SILENT(trial)
 
-    (result,) = Bench().add("both", both, passes).run()
+    (result,) = Harness().add("both", both, passes).run()
     assert result.outcome.verdict is Verdict.FAIL
 
 
@@ -169,7 +169,7 @@ def test_a_session_that_ends_while_the_suite_connects_is_not_opened_twice() -> N
     held = []
 
     async def connect(_: Role) -> object:
-        held.append(life.verdicts.locked())
+        held.append(scenario.verdicts.locked())
         client.over = True
         return peer
 
@@ -179,37 +179,37 @@ def test_a_session_that_ends_while_the_suite_connects_is_not_opened_twice() -> N
     peer = SimpleNamespace(alive=nothing, hang_up=nothing)
     client: Any = SimpleNamespace(over=False, closes=False, left=50, stream=SimpleNamespace(peer=peer))
     t: Any = SimpleNamespace(trial=Trial(load()["lives/leader-1"], seed=1), own_model=lambda: None, connect=connect)
-    life = LeaderScenario(t)
-    life.clients.append(client)
-    assert trio.run(life.session_is_opened_twice) is None
+    scenario = LeaderScenario(t)
+    scenario.clients.append(client)
+    assert trio.run(scenario.session_is_opened_twice) is None
     assert held == [True]
 
 
-def test_a_mutant_is_not_waited_for_twice() -> None:
-    (result,) = Bench(confirm=False).add("mute", SILENT, passes).run()
+def test_timeout_is_not_retried_without_confirm() -> None:
+    (result,) = Harness(confirm=False).add("mute", SILENT, passes).run()
     assert result.outcome.verdict is Verdict.FAIL
 
 
 def test_always_silent_node_is_not_always_retried() -> None:
-    bench = Bench()
+    harness = Harness()
     for number in range(_retry.MAX_FAILED_RETRIES + 3):
-        bench.add(str(number), SILENT, SILENT)
-    results = bench.run()
+        harness.add(str(number), SILENT, SILENT)
+    results = harness.run()
     assert {result.outcome.verdict for result in results} == {Verdict.FAIL}
-    assert sum(trial.again for trial in bench.trials) == _retry.MAX_FAILED_RETRIES
+    assert sum(trial.again for trial in harness.trials) == _retry.MAX_FAILED_RETRIES
     assert "not retried" in results[-1].outcome.notes[-1]
 
 
 @pytest.mark.parametrize(("first", "fail_fast"), [(SILENT, True), (raises(Gone("no TLS", timed=True)), False)])
 def test_fatal_failure_is_confirmed_first(first: Step, fail_fast: bool) -> None:
-    bench = Bench(fail_fast=fail_fast).add("a", first, passes).add("b", first, first).add("c", passes)
-    assert [result.outcome.verdict for result in bench.run()] == [Verdict.PASS, Verdict.FAIL, Verdict.SKIP]
-    assert bench.order == ["a", "a", "b", "b"] and "made/b" in bench.runner.interrupted
+    harness = Harness(fail_fast=fail_fast).add("a", first, passes).add("b", first, first).add("c", passes)
+    assert [result.outcome.verdict for result in harness.run()] == [Verdict.PASS, Verdict.FAIL, Verdict.SKIP]
+    assert harness.order == ["a", "a", "b", "b"] and "made/b" in harness.runner.interrupted
 
 
 def test_the_reports_name_a_case_that_passed_at_its_second_try() -> None:
-    bench = Bench().add("slow", SILENT, passes)
-    made = report(bench.run(), FakeAdapter().about(), bench.options, started="", seconds=1, command="", platform="")
+    harness = Harness().add("slow", SILENT, passes)
+    made = report(harness.run(), FakeAdapter().about(), harness.options, started="", seconds=1, command="", platform="")
     assert "PASS         made/slow: at first it failed, and a time limit" in summary(made, colour=False)
     assert "retried: at first it failed" in page(made)
 
@@ -246,19 +246,19 @@ class Sessions(RandomScenario):
         return f"{self.rng.random()} s"
 
 
-def told(asked: Case, vocabulary: int, **how: Any) -> tuple[list[str], list[bytes]]:
-    t = SimpleNamespace(trial=Trial(asked, seed=1, **how), vocabulary=vocabulary, ids=[])
+def run_scenario(test_case: Case, vocabulary: int, **options: Any) -> tuple[list[str], list[bytes]]:
+    t = SimpleNamespace(trial=Trial(test_case, seed=1, **options), vocabulary=vocabulary, ids=[])
     trio.run(lambda: tell(t, kind=Sessions, life=Sessions))
     return t.trial.notes, t.ids
 
 
 def test_scenario_is_identical_alone_in_a_run_and_on_retry() -> None:
-    asked = load()["lives/leader-1"]
-    tries = [told(asked, 1028), told(asked, 1900, again=True), told(asked, 3000, repeat=1)]
+    test_case = load()["lives/leader-1"]
+    tries = [run_scenario(test_case, 1028), run_scenario(test_case, 1900, again=True), run_scenario(test_case, 3000, repeat=1)]
     assert all(notes == tries[0][0] for notes, _ in tries)
     ids = [name for _, names in tries for name in names]
     assert ids and len(set(ids)) == len(ids), "session ids must be unique, because nodes remember them"
-    assert told(asked, 2000) == tries[0]
+    assert run_scenario(test_case, 2000) == tries[0]
 
 
 @pytest.mark.parametrize("size", [5, 8, 256, 4096, 151_936])
@@ -281,7 +281,7 @@ def test_failures_after_waits_are_marked_as_timed() -> None:
                 steps = [step for step in body if not isinstance(step, ast.Assign)] if isinstance(body, list) else []
                 for wait, after in pairwise(steps):
                     waits = isinstance(wait, ast.With) and "move_on_after" in ast.unparse(wait.items[-1])
-                    said = ast.unparse(after) if waits and isinstance(after, ast.Raise) else ""
-                    if said.startswith("raise Failed(") and "timed=" not in said:
+                    statement = ast.unparse(after) if waits and isinstance(after, ast.Raise) else ""
+                    if statement.startswith("raise Failed(") and "timed=" not in statement:
                         unmarked.append(f"{path.name}:{after.lineno}")
     assert unmarked == []

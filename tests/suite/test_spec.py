@@ -40,7 +40,7 @@ from tests.support.spec_text import CLAUSE, ROOT, between, clauses, prose, rows,
 CODE = ("dsdproto", "reference_nodes", "conformance")
 LEVELS = ("MAY", "SHOULD", "MUST")
 NO_CLAUSES = {"UTF-8", "SHA-256", "P-256", "P-384", "TM-1", "X-509"}
-FAMILIES = re.compile(r"\b((?:S-(?:PFX|RNG|SAMP|TM1|PAR)|TRIE|ROLE|REJ|SEC|DI|CH|ST|LY|RC|FL|[A-Z])-\d+)\b")
+CLAUSE_ID = re.compile(r"\b((?:S-(?:PFX|RNG|SAMP|TM1|PAR)|TRIE|ROLE|REJ|SEC|DI|CH|ST|LY|RC|FL|[A-Z])-\d+)\b")
 """What looks like a clause id of this document, in running text."""
 
 
@@ -69,7 +69,7 @@ def check_key_words(text: str) -> None:
 
 def check_references(text: str) -> None:
     known = clauses(text)
-    for match in FAMILIES.finditer(text):
+    for match in CLAUSE_ID.finditer(text):
         if match[1] not in NO_CLAUSES:
             line = text.count("\n", 0, match.start()) + 1
             assert match[1] in known, f"line {line} refers to {match[1]}, which is no clause"
@@ -103,7 +103,7 @@ def cited_in_code() -> dict[str, str]:
                     if whole and node.value not in NO_CLAUSES:
                         found[node.value] = f"{where}:{node.lineno}"
             for number, line in enumerate(source.splitlines(), 1):
-                for match in FAMILIES.finditer(line):
+                for match in CLAUSE_ID.finditer(line):
                     if match[1] not in NO_CLAUSES:
                         found.setdefault(match[1], f"{where}:{number}")
     return found
@@ -168,10 +168,10 @@ def check_parameters(text: str) -> None:
     kinds = re.findall(r"^\| (\d) \| ([A-Z_]+)\b", section(text, "11.7 Further parameters"), re.M)
     assert kinds == [(str(int(kind)), kind.name) for kind in registry.GrammarKind]
     row = np.array([1.0, 2.5, -0.1, 2.25, 2.5], np.float32)
-    asked = Parameters(
+    parameters = Parameters(
         bias_tokens=(3,), bias_values=(BIAS_ZERO - (1 << 14),), repetition=72090, frequency=147456, presence=229376
     )
-    bits = " ".join(f"{value:08x}" for value in penalised(row, (1, 2, 4, 4), 2, asked).view(np.uint32))
+    bits = " ".join(f"{value:08x}" for value in penalised(row, (1, 2, 4, 4), 2, parameters).view(np.uint32))
     assert f"`{bits}`" in prose(text, "17.8 Grammars, bias, penalties, min-p")
 
 
@@ -357,12 +357,12 @@ def check_times(text: str) -> None:
 
 def check_turns(text: str) -> None:
     """Check the leader rotation example against the voter's arithmetic."""
-    said = prose(text, "16.8 Views")
-    found = re.search(r"n = (\d), promised view (\d+): its leader is number (\d)", said)
+    paragraphs = prose(text, "16.8 Views")
+    found = re.search(r"n = (\d), promised view (\d+): its leader is number (\d)", paragraphs)
     assert found
     n, promised, leader = map(int, found.groups())
     assert quorum.leader_of(promised, n) == leader
-    turns = re.findall(r"number (\d)[^,.]*?(?:\([^)]*\))? waits ([\d.]+) s and asks for view (\d+)", said, re.I)
+    turns = re.findall(r"number (\d)[^,.]*?(?:\([^)]*\))? waits ([\d.]+) s and asks for view (\d+)", paragraphs, re.I)
     assert {int(number) for number, _, _ in turns} == set(range(n))
     for number, wait, view in turns:
         distance = quorum.distance(promised, int(number), n)

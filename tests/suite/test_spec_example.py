@@ -34,10 +34,10 @@ def frames() -> list[tuple[str, str, int, object]]:
 
 
 def test_the_example_is_complete() -> None:
-    said = [type(message).__name__ for _, _, _, message in frames()]
-    assert len(said) == len(example.handshake()) + len(example.session())
-    assert {"Hello", "Ready", "Open", "Opened", "Block", "End", "Attach", "Attached", "Propose", "Advance"} <= set(said)
-    assert {"Detach", "Assign", "Assigned", "Verify", "Verdict", "Release"} <= set(said)
+    decoded = [type(message).__name__ for _, _, _, message in frames()]
+    assert len(decoded) == len(example.handshake()) + len(example.session())
+    assert {"Hello", "Ready", "Open", "Opened", "Block", "End", "Attach", "Attached", "Propose", "Advance"} <= set(decoded)
+    assert {"Detach", "Assign", "Assigned", "Verify", "Verdict", "Release"} <= set(decoded)
 
 
 def test_the_example_satisfies_the_client() -> None:
@@ -158,7 +158,7 @@ def ids(string: bytes) -> list[int]:
     return [int.from_bytes(string[at : at + 3], "big") for at in range(0, len(string), 3)]
 
 
-def by_hand() -> list[tuple[int, int, dict[int, object], bytes]]:
+def decode_independently() -> list[tuple[int, int, dict[int, object], bytes]]:
     """(type, channel, fields, payload) of every frame of the appendix."""
     out = []
     for block in re.findall(r"^\w+ -> \w+: .*\n((?:    [0-9a-f ]+\n?)+)", between(spec(), "session"), re.M):
@@ -172,12 +172,12 @@ def by_hand() -> list[tuple[int, int, dict[int, object], bytes]]:
 
 def test_the_example_by_a_second_implementation() -> None:
     """Names, choices and margins, from the text alone: `conformance.reference` and the lines above."""
-    said = by_hand()
-    hellos = [payload for kind, _, _, payload in said if kind == 0x02]
-    readies = [fields[1] for kind, _, fields, _ in said if kind == 0x04]
+    decoded = decode_independently()
+    hellos = [payload for kind, _, _, payload in decoded if kind == 0x02]
+    readies = [fields[1] for kind, _, fields, _ in decoded if kind == 0x04]
     assert readies == [sha256(hellos[0] + hellos[1] + bytes.fromhex("a201010283010305")).digest()] * 2
 
-    (opened,) = [(fields, payload) for kind, _, fields, payload in said if kind == 0x20]
+    (opened,) = [(fields, payload) for kind, _, fields, payload in decoded if kind == 0x20]
     contract, payload = opened[0][2], opened[1]
     # In OPEN, the contract follows the map header, key 1 with its 16 bytes, and key 2.
     start = 1 + 1 + 17 + 1
@@ -186,7 +186,7 @@ def test_the_example_by_a_second_implementation() -> None:
     limit = len(tokens) + contract[3]
     model = {"v": 4096, "s": 7, "e": 0, "a": 65536, "d": 0}
     pending: dict[int, object] = {}
-    for kind, _, fields, _ in said:
+    for kind, _, fields, _ in decoded:
         if kind == 0x44:
             pending = fields
         if kind != 0x46:
@@ -210,5 +210,5 @@ def test_the_example_by_a_second_implementation() -> None:
         digests = reference.chain(payload[start : cbor(payload, start)[1]], tokens)
         want = {1: pending[1], 2: node, 3: own, 4: digests[-1][:16], 5: margin, 6: finish}
         assert fields == {key: value for key, value in want.items() if value is not None}
-    (end,) = [fields for kind, _, fields, _ in said if kind == 0x26]
+    (end,) = [fields for kind, _, fields, _ in decoded if kind == 0x26]
     assert digests is not None and (end[1], end[2], end[3]) == (finish, len(tokens), digests[-1])

@@ -19,19 +19,19 @@ REMEDY = "run: python -m conformance.update_spec"
 
 
 @pytest.fixture(scope="module")
-def made() -> dict[str, str]:
+def generated() -> dict[str, str]:
     return pages.pages(spec())
 
 
-def test_the_files_are_those_of_this_specification(made: dict[str, str]) -> None:
-    written = {path.name: path.read_text("utf-8") for path in (ROOT / "spec").iterdir() if path.name in made}
-    assert written == made, REMEDY
-    assert between(spec(), "roles") == pages.roles_table(made), REMEDY
+def test_the_files_are_those_of_this_specification(generated: dict[str, str]) -> None:
+    written = {path.name: path.read_text("utf-8") for path in (ROOT / "spec").iterdir() if path.name in generated}
+    assert written == generated, REMEDY
+    assert between(spec(), "roles") == pages.roles_table(generated), REMEDY
 
 
 @pytest.mark.parametrize("role", pages.FIRST)
-def test_a_role_reads_each_of_its_clauses_and_no_other_plane(role: Role, made: dict[str, str]) -> None:
-    text = made[f"{role.name.lower()}.md"]
+def test_a_role_reads_each_of_its_clauses_and_no_other_plane(role: Role, generated: dict[str, str]) -> None:
+    text = generated[f"{role.name.lower()}.md"]
     copied = read(text)
     assert list(copied) == page_clauses(role)
     for name, clause in copied.items():
@@ -62,14 +62,14 @@ def test_core_clauses_without_a_role_page() -> None:
 
 
 @pytest.mark.parametrize("role", pages.FIRST)
-def test_role_page_defines_its_error_codes(role: Role, made: dict[str, str]) -> None:
-    text = made[f"{role.name.lower()}.md"]
+def test_role_page_defines_its_error_codes(role: Role, generated: dict[str, str]) -> None:
+    text = generated[f"{role.name.lower()}.md"]
     named = {code.name for code in ErrorCode if code.name in text}
     assert named == set(re.findall(r"^\| 0x\w{4} \| (\w+) ", text, re.M))
 
 
-def test_drafter_page_is_complete_and_short(made: dict[str, str]) -> None:
-    text = made["drafter.md"]
+def test_drafter_page_is_complete_and_short(generated: dict[str, str]) -> None:
+    text = generated["drafter.md"]
     before_first_test, rest = text.split("dsdp-conformance issue")
     assert {"T-3", "N-1", "R-10", "S-11", "D-14"} <= read(before_first_test).keys()
     assert {"S-RNG-1", "S-RNG-2", "S-SAMP-5", "S-SAMP-7", "S-TM1-4"} <= read(rest).keys()
@@ -78,21 +78,21 @@ def test_drafter_page_is_complete_and_short(made: dict[str, str]) -> None:
     assert pages.count_words(text) < 10_200
 
 
-def test_every_must_is_in_the_list(made: dict[str, str]) -> None:
+def test_every_must_is_in_the_list(generated: dict[str, str]) -> None:
     musts = [name for name, clause in read(spec()).items() if clause.level is Level.MUST]
-    assert re.findall(r"^\d+\. \[([^\]]+)\]", made["musts.md"], re.M) == musts
+    assert re.findall(r"^\d+\. \[([^\]]+)\]", generated["musts.md"], re.M) == musts
 
 
-def test_table_lists_message_recipients(made: dict[str, str]) -> None:
-    table = {message["name"]: message for message in json.loads(made["registry.json"])["messages"]}
+def test_table_lists_message_recipients(generated: dict[str, str]) -> None:
+    table = {message["name"]: message for message in json.loads(generated["registry.json"])["messages"]}
     assert (table["PROPOSE"]["senders"], table["PROPOSE"]["receivers"]) == (["drafter"], ["leader"])
     assert (table["RESUME"]["receivers"], table["OPEN"]["receivers"]) == (["voter"], ["leader"])
     tokens = next(field for field in table["PROPOSE"]["fields"] if field["name"] == "tokens")
     assert tokens["kind"] == "tokens" and tokens["max_items"] > 1
 
 
-def test_the_rules_of_the_table_are_those_of_their_clauses(made: dict[str, str]) -> None:
-    table, clauses = json.loads(made["registry.json"]), read(spec())
+def test_the_rules_of_the_table_are_those_of_their_clauses(generated: dict[str, str]) -> None:
+    table, clauses = json.loads(generated["registry.json"]), read(spec())
     rules = table["rules"]
     for kind, clause in (("ascending", "R-6"), ("one_byte_for_each_token", "R-8")):
         assert all(f"`{name.partition('.')[2]}`" in clauses[clause].text for name in rules[kind])

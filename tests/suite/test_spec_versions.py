@@ -60,8 +60,8 @@ def test_changes_are_grouped_by_kind() -> None:
     assert found.meaning[0].added == ["One more."] and found.meaning[0].removed == []
     assert [each.id for each in found.words] == ["V-2"] and len(found.words[0].removed) == 1
     assert found.numbers == ["- finish 0: STOP_TOKEN", "+ finish 7: STOP_TOKEN"]
-    said = text(found)
-    assert "V-4 (MUST, revision" in said and "    + One more." in said and "now to next: 0 new clauses" in said
+    output = text(found)
+    assert "V-4 (MUST, revision" in output and "    + One more." in output and "now to next: 0 new clauses" in output
 
 
 def test_changes_can_be_filtered_by_role(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,4 +1,4 @@
-"""Conformance level ("rung") 4, in which the suite is the network between nodes.
+"""Conformance level 4, in which the suite is the network between nodes.
 
 The network and the stream checker are tested alone, and then with real nodes. The default run has one case of each kind
 against the reference nodes. The full set and the example implementation are slow tests.
@@ -43,8 +43,8 @@ def trial_of(name: str = "chaos/storm") -> Trial:
 
 
 def run(command: list[str], cases: list[Case], seed: int = SEED) -> dict[str, Result]:
-    with ExecDoor(command) as door:
-        results = Runner(door, Options(seed=seed, jobs=8, patience=3.0)).run(cases)
+    with ExecDoor(command) as adapter:
+        results = Runner(adapter, Options(seed=seed, jobs=8, patience=3.0)).run(cases)
     return {each.case.id: each for each in results}
 
 
@@ -53,7 +53,7 @@ def chaos_cases() -> list[Case]:
     return [case for case in CASES if case.rung is Rung.CHAOS]
 
 
-def wrong(results: dict[str, Result]) -> dict[str, Any]:
+def not_passed(results: dict[str, Result]) -> dict[str, Any]:
     return {name: each.outcome for name, each in results.items() if each.outcome.verdict is not Verdict.PASS}
 
 
@@ -77,13 +77,13 @@ class Pair:
 
 
 @asynccontextmanager
-async def over_a_wire(bend: Callable[[Wire], object] = lambda wire: None) -> AsyncIterator[Pair]:
+async def proxied_connection(configure: Callable[[Wire], object] = lambda wire: None) -> AsyncIterator[Pair]:
     async with trio.open_nursery() as nursery:
         (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
         wire = Wire("near->far", lambda: listener.socket.getsockname()[:2], random.Random(SEED), trial_of())
         await wire.open()
         nursery.start_soon(wire.serve)
-        bend(wire)
+        configure(wire)
         near = await trio.open_tcp_stream(*wire.address)
         yield Pair(wire, near, await listener.accept())
         nursery.cancel_scope.cancel()
@@ -103,7 +103,7 @@ def in_trio(test: Callable[[], Awaitable[None]]) -> Callable[[], None]:
 
 @in_trio
 async def test_bytes_pass_both_ways_and_in_order() -> None:
-    async with over_a_wire(lambda wire: wire.slow(delay=0.001, jitter=0.002, piece=7)) as pair:
+    async with proxied_connection(lambda wire: wire.slow(delay=0.001, jitter=0.002, piece=7)) as pair:
         text = random.Random(SEED).randbytes(5000)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(pair.near.send_all, text)
@@ -114,8 +114,8 @@ async def test_bytes_pass_both_ways_and_in_order() -> None:
 
 
 @in_trio
-async def test_a_truncated_way_ends_after_exactly_so_many_bytes() -> None:
-    async with over_a_wire() as pair:
+async def test_truncation_ends_the_stream_at_the_exact_byte() -> None:
+    async with proxied_connection() as pair:
         pair.wire.truncate(pair.wire.there, 100)
         await pair.near.send_all(bytes(300))
         assert await pair.read(pair.far, 300) == bytes(100)
@@ -124,7 +124,7 @@ async def test_a_truncated_way_ends_after_exactly_so_many_bytes() -> None:
 
 @in_trio
 async def test_held_data_is_delivered_later_and_reverse_path_stays_open() -> None:
-    async with over_a_wire() as pair:
+    async with proxied_connection() as pair:
         pair.wire.hold(pair.wire.there)
         await pair.near.send_all(b"later")
         await pair.far.send_all(b"now")
@@ -136,7 +136,7 @@ async def test_held_data_is_delivered_later_and_reverse_path_stays_open() -> Non
 
 @in_trio
 async def test_half_close_leaves_the_other_direction_open() -> None:
-    async with over_a_wire() as pair:
+    async with proxied_connection() as pair:
         await pair.near.send_all(b"x")
         assert await pair.read(pair.far, 1) == b"x"
         pair.wire.half_close(pair.wire.there)
@@ -147,7 +147,7 @@ async def test_half_close_leaves_the_other_direction_open() -> None:
 
 @in_trio
 async def test_reset_reaches_both_ends_and_closed_link_rejects_connections() -> None:
-    async with over_a_wire() as pair:
+    async with proxied_connection() as pair:
         await pair.near.send_all(b"x")
         assert await pair.read(pair.far, 1) == b"x"
         pair.wire.part()
@@ -160,17 +160,17 @@ async def test_reset_reaches_both_ends_and_closed_link_rejects_connections() -> 
 
 
 def test_seed_determines_faults() -> None:
-    def story(seed: int) -> list[str]:
+    def faults_for(seed: int) -> list[str]:
         trial = Trial(CASES["chaos/storm"], seed=seed)
         wire = Wire("near->far", lambda: None, random.Random(1), trial)
-        town = SimpleNamespace(rng=random.Random(seed), trial=trial, tell=trial.wire.event, all_is_well=wire.free)
-        tell = partial(one_after_the_other, town, (), until=lambda: False, wires=(wire,), most=12)  # type: ignore[arg-type]
-        told = trio.run(tell, clock=trio.testing.MockClock(autojump_threshold=0))
-        assert trial.notes == [f"seed {seed}: {', '.join(told)}"] and not wire.shut
-        return told
+        cluster = SimpleNamespace(rng=random.Random(seed), trial=trial, tell=trial.wire.event, all_is_well=wire.free)
+        inject = partial(one_after_the_other, cluster, (), until=lambda: False, wires=(wire,), most=12)  # type: ignore[arg-type]
+        injected = trio.run(inject, clock=trio.testing.MockClock(autojump_threshold=0))
+        assert trial.notes == [f"seed {seed}: {', '.join(injected)}"] and not wire.shut
+        return injected
 
     trial_of()
-    assert story(1) == story(1) != story(2)
+    assert faults_for(1) == faults_for(1) != faults_for(2)
 
 
 # ---------------------------------------------------------------- the stream checker
@@ -182,10 +182,10 @@ def reader_of(*, quorum: bool = False, **changes: Any) -> Reader:
     profile = CommitProfile.QUORUM if quorum else CommitProfile.SOLO
     session = make_session(trial.rng, Model(64), commit_profile=int(profile), max_tokens=8)
     authority = SimpleNamespace(identity=lambda name: SimpleNamespace(name=name, node_id=bytes(32)))
-    town: Any = SimpleNamespace(
+    cluster: Any = SimpleNamespace(
         trial=trial, readers=[], pool=SimpleNamespace(authority=authority), tell=trial.wire.event, nodes={}
     )
-    reader = Reader(town, session, **{"origins": False, **changes})
+    reader = Reader(cluster, session, **{"origins": False, **changes})
     model = session.model
     opened = Opened(
         position=len(session.prompt),
@@ -268,10 +268,10 @@ def test_premature_end_is_detected() -> None:
         trio.run(reader.finished)
 
 
-@pytest.mark.parametrize(("away", "verdict"), [(1.0, Verdict.FAIL), (12.0, Verdict.INCONCLUSIVE)])
-def test_a_leader_need_not_wait_for_a_verifier_that_a_busy_machine_starts_late(away: float, verdict: Verdict) -> None:
+@pytest.mark.parametrize(("downtime_s", "verdict"), [(1.0, Verdict.FAIL), (12.0, Verdict.INCONCLUSIVE)])
+def test_verifier_lost_is_inconclusive_after_a_slow_restart(downtime_s: float, verdict: Verdict) -> None:
     reader = reader_of()
-    reader.town.nodes["v"] = SimpleNamespace(roles=(Role.VERIFIER,), away=away)  # type: ignore[assignment]
+    reader.town.nodes["v"] = SimpleNamespace(roles=(Role.VERIFIER,), away=downtime_s)  # type: ignore[assignment]
     reader.errors.append(Error(code=ErrorCode.VERIFIER_LOST, clause="L-4", text=""))
     reader.failure = "VERIFIER_LOST"
     with pytest.raises(Conclusion) as caught:
@@ -292,10 +292,10 @@ def test_errors_have_a_scope_and_a_code_that_fits() -> None:
 def test_model_variants_share_a_name_but_differ_in_output() -> None:
     public = Model(64)
     session = make_session(random.Random(SEED), public)
-    spoken = [Voice(64, s=seed, public=public) for seed in (1000, 1001)]
-    assert {voice.name for voice in spoken} == {public.name} and spoken[0].profile != spoken[1].profile
-    said = [either(session, spoken)(session.prompt + (5,) * n) for n in range(20)]
-    assert sum(first != second for first, second in said) > 10
+    variants = [Voice(64, s=seed, public=public) for seed in (1000, 1001)]
+    assert {variant.name for variant in variants} == {public.name} and variants[0].profile != variants[1].profile
+    outputs = [either(session, variants)(session.prompt + (5,) * n) for n in range(20)]
+    assert sum(first != second for first, second in outputs) > 10
 
 
 # ---------------------------------------------------------------- cases
@@ -311,8 +311,8 @@ def test_dial_adapter_skips_chaos_cases(tmp_path: Any) -> None:
     from conformance.door.dial import Dial, DialDoor
     from conformance.reach.pki import Authority
 
-    door = DialDoor(Dial("127.0.0.1", 1, Authority.new()))
-    lacks = door.lacks(chaos_cases()[0])
+    adapter = DialDoor(Dial("127.0.0.1", 1, Authority.new()))
+    lacks = adapter.lacks(chaos_cases()[0])
     assert lacks is not None and lacks.verdict is Verdict.SKIP
 
 
@@ -320,11 +320,11 @@ def test_dial_adapter_skips_chaos_cases(tmp_path: Any) -> None:
 def test_the_reference_nodes_pass_a_sample() -> None:
     cases = [case for case in chaos_cases() if case.id in QUICK]
     assert len(cases) == len(QUICK)
-    assert not wrong(run(REFERENCE, cases))
+    assert not not_passed(run(REFERENCE, cases))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [REFERENCE, EXAMPLE], ids=["reference", "example"])
 def test_every_case_passes(command: list[str]) -> None:
     cases = [case for case in chaos_cases() if command is REFERENCE or case.family not in ("member", "fetcher")]
-    assert not wrong(run(command, cases))
+    assert not not_passed(run(command, cases))

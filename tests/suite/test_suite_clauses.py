@@ -131,7 +131,7 @@ def test_an_id_that_is_there_twice_is_refused() -> None:
 # ---------------------------------------------------------------- coverage
 
 
-def test_each_must_has_a_case_or_an_excuse() -> None:
+def test_each_must_has_a_case_or_an_exemption() -> None:
     """`dsdp-conformance list --uncovered` shows what is missing."""
     assert coverage.coverage(load()).faults() == []
 
@@ -141,7 +141,7 @@ def made_case(*clauses: str) -> Case:
 
 
 @pytest.mark.parametrize(
-    ("cases", "excuses", "fault"),
+    ("cases", "exemptions", "fault"),
     [
         ([], {}, "V-7: a MUST with neither"),
         ([made_case("V-7")], {"V-7": "it cannot be seen from outside"}, "V-7: exempted, but tested by made/up"),
@@ -150,8 +150,8 @@ def made_case(*clauses: str) -> Case:
         ([made_case("V-7", "X-1")], {}, "X-1: has cases, but SPEC.md has no such"),
     ],
 )
-def test_faults_of_the_tables_are_found(cases: list[Case], excuses: dict[str, str], fault: str) -> None:
-    faults = coverage.coverage(cases, excuses).faults()
+def test_faults_of_the_tables_are_found(cases: list[Case], exemptions: dict[str, str], fault: str) -> None:
+    faults = coverage.coverage(cases, exemptions).faults()
     assert [line for line in faults if line.startswith(fault)], faults
 
 

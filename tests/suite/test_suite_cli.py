@@ -24,17 +24,17 @@ from tests.suite.sample_run import VERDICTS, FakeAdapter, registry, sample
 @pytest.fixture
 def faked(monkeypatch: pytest.MonkeyPatch) -> FakeAdapter:
     """Replace the suite's cases and adapter with the synthetic ones."""
-    door = FakeAdapter()
+    adapter = FakeAdapter()
     monkeypatch.setattr(commands, "_registry", registry)
-    monkeypatch.setattr(commands, "_door", lambda options: door)
-    return door
+    monkeypatch.setattr(commands, "_door", lambda options: adapter)
+    return adapter
 
 
 def test_help_guides_a_new_user(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as left:
+    with pytest.raises(SystemExit) as caught:
         cli.main(["--help"])
-    assert left.value.code == 0
-    said = capsys.readouterr().out
+    assert caught.value.code == 0
+    output = capsys.readouterr().out
     for word in (
         "run",
         "list",
@@ -47,14 +47,14 @@ def test_help_guides_a_new_user(capsys: pytest.CaptureFixture[str]) -> None:
         "IMPLEMENTERS.md",
         "levels",
     ):
-        assert word in said
+        assert word in output
 
 
 @pytest.mark.parametrize("command", ["run", "matrix", "list", "vectors", "report", "compare", "issue"])
 def test_each_command_explains_itself(command: str, capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as left:
+    with pytest.raises(SystemExit) as caught:
         cli.main([command, "--help"])
-    assert left.value.code == 0
+    assert caught.value.code == 0
     assert f"dsdp-conformance {command}" in capsys.readouterr().out
 
 
@@ -69,31 +69,31 @@ def test_examples_in_the_help_parse() -> None:
 
 def test_a_run_writes_every_report(faked: FakeAdapter, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     files = {kind: tmp_path / f"report.{kind}" for kind in ("json", "html", "junit")}
-    words = [word for kind, path in files.items() for word in (f"--{kind}", str(path))]
-    words += ["--badges", str(tmp_path / "badges")]
-    assert cli.main(["run", "--exec", "./testee", "--seed", "7", *words]) == 1
+    args = [word for kind, path in files.items() for word in (f"--{kind}", str(path))]
+    args += ["--badges", str(tmp_path / "badges")]
+    assert cli.main(["run", "--exec", "./testee", "--seed", "7", *args]) == 1
     made = Report.load(files["json"])
     assert [case.id for case in made.cases] == list(VERDICTS)
     assert made.run.seed == 7
     assert made.run.command.startswith("dsdp-conformance run --exec ./testee --seed 7")
     assert files["html"].read_text("utf-8").startswith("<!doctype html>")
     badges = sorted((tmp_path / "badges").glob("rung-*"))
-    assert [path.name for path in badges] == [f"rung-{rung}.svg" for rung in (1, 2, 3, 4)]
+    assert [path.name for path in badges] == [f"rung-{level}.svg" for level in (1, 2, 3, 4)]
     assert "DSDP static vectors: failed" in badges[0].read_text("utf-8")
     assert "DSDP core (verifier): failed" in (tmp_path / "badges" / "core.svg").read_text("utf-8")
     assert ElementTree.parse(files["junit"]).getroot().tag == "testsuites"
-    said = capsys.readouterr()
-    assert "seed 7" in said.err
-    assert "level 1" in said.out
+    output = capsys.readouterr()
+    assert "seed 7" in output.err
+    assert "level 1" in output.out
 
 
 def test_example_runs_through_exec(tmp_path: Path) -> None:
     path = tmp_path / "report.json"
-    testee = shlex.join([sys.executable, "-m", "conformance.examples.python"])
-    words = [
+    command = shlex.join([sys.executable, "-m", "conformance.examples.python"])
+    args = [
         "run",
         "--exec",
-        testee,
+        command,
         "--case",
         "prefix",
         "--case",
@@ -104,7 +104,7 @@ def test_example_runs_through_exec(tmp_path: Path) -> None:
         "--wire",
         "all",
     ]
-    assert cli.main(words) == 0
+    assert cli.main(args) == 0
     made = Report.load(path)
     assert made.summary == {"PASS": len(made.cases)}
     assert made.badges[0].state == "partial"
@@ -123,9 +123,9 @@ def test_the_seed_is_drawn_and_printed(faked: FakeAdapter, capsys: pytest.Captur
 def test_expected_failures_do_not_fail_the_run(faked: FakeAdapter, tmp_path: Path) -> None:
     known_failures = tmp_path / "known.toml"
     known_failures.write_text('["coupled/ties"]\nreason = "issue 12"\n', "utf-8")
-    words = ["run", "--exec", "./testee", "--quiet", "--case", "coupled/ties"]
-    assert cli.main(words) == 1
-    assert cli.main([*words, "--expect", str(known_failures)]) == 0
+    args = ["run", "--exec", "./testee", "--quiet", "--case", "coupled/ties"]
+    assert cli.main(args) == 1
+    assert cli.main([*args, "--expect", str(known_failures)]) == 0
     assert cli.main(["run", "--exec", "x", "--quiet", "--case", "coupled", "--expect", str(known_failures)]) == 0
     known_failures.write_text('["coupled/greedy"]\nreason = "issue 12"\n', "utf-8")
     assert cli.main(["run", "--exec", "x", "--quiet", "--case", "coupled/greedy", "--expect", str(known_failures)]) == 1
@@ -167,7 +167,7 @@ def test_a_dialed_node_is_asked_live_cases_only(faked: FakeAdapter, capsys: pyte
 
 
 @pytest.mark.parametrize(
-    ("words", "wrong"),
+    ("args", "wrong"),
     [
         (["--case", "verfy"], "no case matches 'verfy'"),
         (["--section", "99"], "section '99' of SPEC.md has no clauses"),
@@ -178,14 +178,14 @@ def test_a_dialed_node_is_asked_live_cases_only(faked: FakeAdapter, capsys: pyte
     ],
 )
 def test_usage_errors_are_reported(
-    words: list[str], wrong: str, faked: FakeAdapter, capsys: pytest.CaptureFixture[str]
+    args: list[str], wrong: str, faked: FakeAdapter, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert cli.main(["run", "--exec", "./testee", "--quiet", *words]) == 2
+    assert cli.main(["run", "--exec", "./testee", "--quiet", *args]) == 2
     assert wrong in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ["run"],
         ["run", "--exec", "x", "--dial", "y"],
@@ -197,10 +197,10 @@ def test_usage_errors_are_reported(
         [],
     ],
 )
-def test_wrong_options_are_refused(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as left:
-        cli.main(words)
-    assert left.value.code == 2
+def test_wrong_options_are_refused(args: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as caught:
+        cli.main(args)
+    assert caught.value.code == 2
     assert "usage: dsdp-conformance" in capsys.readouterr().err
 
 
@@ -219,8 +219,8 @@ def test_missing_package_is_reported(missing: str) -> None:
 
 @pytest.mark.slow
 def test_the_command_runs_as_a_module() -> None:
-    words = [sys.executable, "-m", "conformance", "list", "--case", "philox"]
-    done = subprocess.run(words, capture_output=True, text=True, check=True)
+    args = [sys.executable, "-m", "conformance", "list", "--case", "philox"]
+    done = subprocess.run(args, capture_output=True, text=True, check=True)
     assert done.stdout.startswith("level 1: static vectors")
 
 
@@ -229,10 +229,10 @@ def test_the_command_runs_as_a_module() -> None:
 
 def test_list_shows_cases(faked: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["list", "--rung", "3"]) == 0
-    said = capsys.readouterr().out
-    assert "level 3: live peer (2 cases)" in said
-    assert "verify/truncated" in said
-    assert "prefix/empty" not in said
+    output = capsys.readouterr().out
+    assert "level 3: live peer (2 cases)" in output
+    assert "verify/truncated" in output
+    assert "prefix/empty" not in output
 
 
 def test_list_as_json(faked: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
@@ -261,11 +261,11 @@ def test_list_shows_coverage_per_requirement(capsys: pytest.CaptureFixture[str])
 
 def test_list_uncovered(faked: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["list", "--uncovered"]) == 1
-    said = capsys.readouterr().out
-    assert "V-7 " in said
-    assert "V-6 " not in said
-    assert "MUST clauses have neither a case nor an exemption" in said
-    assert said.splitlines()[-1].startswith("0 of ") and "requirements of core and quorum" in said
+    output = capsys.readouterr().out
+    assert "V-7 " in output
+    assert "V-6 " not in output
+    assert "MUST clauses have neither a case nor an exemption" in output
+    assert output.splitlines()[-1].startswith("0 of ") and "requirements of core and quorum" in output
 
 
 # ---------------------------------------------------------------- vectors
@@ -323,8 +323,8 @@ def test_comparing_two_reports(tmp_path: Path, capsys: pytest.CaptureFixture[str
 def test_issue_creates_credentials_for_both_sides(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory = tmp_path / "certificates"
     assert cli.main(["issue", str(directory)]) == 0
-    said = capsys.readouterr().out
-    assert "--dial HOST:PORT" in said
+    output = capsys.readouterr().out
+    assert "--dial HOST:PORT" in output
     assert {path.name for path in (directory / "testee").iterdir()} == {"node.key", "node.pem", "authority.pem"}
 
 
@@ -333,12 +333,12 @@ def test_broken_pipe_is_not_an_error(monkeypatch: pytest.MonkeyPatch, faked: Fak
         def write(self, text: str) -> int:
             raise BrokenPipeError
 
-    kept = (tmp_path / "stdout").open("w")
+    file = (tmp_path / "stdout").open("w")
     gone = Gone()
-    gone.fileno = kept.fileno  # type: ignore[method-assign]
+    gone.fileno = file.fileno  # type: ignore[method-assign]
     monkeypatch.setattr(sys, "stdout", gone)
     assert cli.main(["list"]) == 2
-    kept.close()
+    file.close()
 
 
 def test_a_wheel_holds_every_file_of_the_suite() -> None:

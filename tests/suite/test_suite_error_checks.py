@@ -17,24 +17,24 @@ PROMPT = b"".join(token.to_bytes(3, "big") for token in TOKENS)
 SECRET = bytes(range(100, 116))
 
 
-def said(text: str = "the round is 3, not 2", clause: str = "V-2", code: int = ErrorCode.MESSAGE_INVALID) -> list[str]:
+def findings(text: str = "the round is 3, not 2", clause: str = "V-2", code: int = ErrorCode.MESSAGE_INVALID) -> list[str]:
     error = Error(code=int(code), clause=clause, text=text)
     return [fault.finding.said for fault in faults(error, [b"", PROMPT], [SECRET])]
 
 
 @pytest.mark.parametrize("clause", ["V-2", "S-PFX-3", "S-TM1-1", "TRIE-5", "S-SAMP-10"])
 def test_a_clause_is_named(clause: str) -> None:
-    assert said(clause=clause) == []
+    assert findings(clause=clause) == []
 
 
 @pytest.mark.parametrize("clause", ["", "V", "V-7r2", "clause V-7", "v-7", "V-7, V-8"])
 def test_invalid_clause_id_is_detected(clause: str) -> None:
-    assert said(clause=clause) == ["ERROR MESSAGE_INVALID does not name the clause that was broken"]
+    assert findings(clause=clause) == ["ERROR MESSAGE_INVALID does not name the clause that was broken"]
 
 
 def test_overload_needs_no_clause() -> None:
-    assert said(clause="", code=ErrorCode.OVERLOADED) == []
-    assert said(clause="", code=ErrorCode.INTERNAL) == []
+    assert findings(clause="", code=ErrorCode.OVERLOADED) == []
+    assert findings(clause="", code=ErrorCode.INTERNAL) == []
 
 
 @pytest.mark.parametrize(
@@ -48,17 +48,17 @@ def test_overload_needs_no_clause() -> None:
     ],
 )
 def test_a_prompt_in_a_text_is_found(text: str) -> None:
-    assert said(text) == ["the text of ERROR MESSAGE_INVALID contains the prompt"]
+    assert findings(text) == ["the text of ERROR MESSAGE_INVALID contains the prompt"]
 
 
 @pytest.mark.parametrize("text", ["token 4000 of a vocabulary of 4000", "11, 33 and 777", "position 4000, 33 allowed"])
 def test_the_values_that_are_wrong_may_be_named(text: str) -> None:
-    assert said(text) == []
+    assert findings(text) == []
 
 
 @pytest.mark.parametrize("form", [SECRET.hex(), SECRET.hex().upper(), b64encode(SECRET).decode()])
 def test_a_secret_in_a_text_is_found(form: str) -> None:
-    assert said(f"wrong secret {form}") == ["the text of ERROR MESSAGE_INVALID contains a secret"]
+    assert findings(f"wrong secret {form}") == ["the text of ERROR MESSAGE_INVALID contains a secret"]
 
 
 def test_the_prompt_is_that_of_the_opening_message() -> None:

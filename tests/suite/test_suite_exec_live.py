@@ -1,4 +1,4 @@
-"""Conformance level ("rung") 3 through ``--exec``: the example runs every role, and start failures are reported."""
+"""Conformance level 3 through ``--exec``: the example runs every role, and start failures are reported."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from conformance.verdict import Verdict
 from dsdproto.commit.records import Forgotten, Promised
 from dsdproto.registry import Role
 
-TESTEE = [sys.executable, "-m", "conformance.examples.python"]
+EXAMPLE_COMMAND = [sys.executable, "-m", "conformance.examples.python"]
 CHOSEN = {
     "client": ("client/whole-stream", "client/byte-by-byte", "client-link/dials-and-works"),
     "drafter": ("drafter/coupled", "drafter/trees-and-scores", "drafter-link/certificate-self-signed"),
@@ -35,15 +35,15 @@ def cases() -> dict[str, Case]:
 
 
 def run(command: list[str], cases: list[Case]) -> dict[str, Result]:
-    with ExecDoor(command) as door:
-        results = Runner(door, Options(seed=1, jobs=4, patience=3.0)).run(cases)
+    with ExecDoor(command) as adapter:
+        results = Runner(adapter, Options(seed=1, jobs=4, patience=3.0)).run(cases)
     return {each.case.id: each for each in results}
 
 
 @pytest.mark.slow
 def test_example_runs_every_role(cases: dict[str, Case]) -> None:
     """A few cases of each role, side by side against one process; with ``-m slow`` all of them."""
-    results = run(TESTEE, [cases[name] for names in CHOSEN.values() for name in names])
+    results = run(EXAMPLE_COMMAND, [cases[name] for names in CHOSEN.values() for name in names])
     wrong = {name: each.outcome for name, each in results.items() if each.outcome.verdict is not Verdict.PASS}
     assert not wrong
 
@@ -95,8 +95,8 @@ def test_cases_of_a_feature_are_for_nodes_that_have_it(cases: dict[str, Case], t
 def test_nodes_of_one_implementation_interoperate(tmp_path: Path) -> None:
     """A client, a leader with verifier and voter, and a drafter, all started through the exec adapter."""
     authority = Authority.new(tmp_path)
-    lines = iter(_talk(authority, tmp_path))
-    child = subprocess.Popen(TESTEE, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    lines = iter(_start_requests(authority, tmp_path))
+    child = subprocess.Popen(EXAMPLE_COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     assert child.stdin is not None and child.stdout is not None
 
     def ask(request: dict) -> dict:
@@ -125,7 +125,7 @@ def test_nodes_of_one_implementation_interoperate(tmp_path: Path) -> None:
     assert kinds[:2] == ["Founded", "Promised"] and "Accepted" in kinds
 
 
-def _talk(authority: Authority, directory: Path) -> list[dict]:
+def _start_requests(authority: Authority, directory: Path) -> list[dict]:
     out = []
     for roles, config in (
         (["leader", "verifier", "voter"], {"target": TARGET, "group_size": 1, "store": str(directory / "store")}),

@@ -30,22 +30,22 @@ def go_version() -> tuple[int, int]:
     """Return the installed Go version, or (0, 0)."""
     if shutil.which("go") is None:
         return 0, 0
-    said = subprocess.run(["go", "version"], capture_output=True, text=True, check=True).stdout
-    found = re.search(r"go(\d+)\.(\d+)", said)
+    output = subprocess.run(["go", "version"], capture_output=True, text=True, check=True).stdout
+    found = re.search(r"go(\d+)\.(\d+)", output)
     return (int(found[1]), int(found[2])) if found else (0, 0)
 
 
 needs_go = pytest.mark.skipif(go_version() < (1, 19), reason="there is no Go 1.19 or later here")
 
 
-def go(*words: str) -> str:
-    done = subprocess.run(["go", *words], capture_output=True, text=True, cwd=EXAMPLE)
+def go(*args: str) -> str:
+    done = subprocess.run(["go", *args], capture_output=True, text=True, cwd=EXAMPLE)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
 
 @pytest.fixture(scope="module")
-def testee(tmp_path_factory: pytest.TempPathFactory) -> str:
+def example_command(tmp_path_factory: pytest.TempPathFactory) -> str:
     """The command that starts the example."""
     program = tmp_path_factory.mktemp("go") / "dsdp"
     go("build", "-o", str(program), ".")
@@ -54,8 +54,8 @@ def testee(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @pytest.mark.slow
 @needs_go
-def test_static_vectors_and_transcripts(testee: str, tmp_path: Path) -> None:
-    verdicts = run_suite([testee], tmp_path / "report.json", "--rung", "1", "--rung", "2")
+def test_static_vectors_and_transcripts(example_command: str, tmp_path: Path) -> None:
+    verdicts = run_suite([example_command], tmp_path / "report.json", "--rung", "1", "--rung", "2")
     assert all_but(verdicts, "parameters", "guests"), verdicts
 
 
@@ -87,9 +87,9 @@ def test_example_uses_only_the_standard_library() -> None:
 
 @pytest.mark.slow
 @needs_go
-def test_level_3(testee: str, tmp_path: Path) -> None:
+def test_level_3(example_command: str, tmp_path: Path) -> None:
     roles = [part for role in Role if role is not Role.STAGE for part in ("--role", role.name.lower())]
-    found = run_suite([testee], tmp_path / "report.json", "--rung", "3", "--case", "*", *roles)["3"]
+    found = run_suite([example_command], tmp_path / "report.json", "--rung", "3", "--case", "*", *roles)["3"]
     assert set(found) <= {"PASS", "SKIP", "UNSUPPORTED"}, found
     cases = json.loads((tmp_path / "report.json").read_text())["cases"]
     skipped = {case["id"]: case["reason"] for case in cases if case["verdict"] == "SKIP"}
@@ -100,17 +100,17 @@ def test_level_3(testee: str, tmp_path: Path) -> None:
 
 
 def outcome_of(command, case_id):
-    with ExecDoor(command) as door:
-        (result,) = Runner(door, Options(seed=1)).run([load()[case_id]])
+    with ExecDoor(command) as adapter:
+        (result,) = Runner(adapter, Options(seed=1)).run([load()[case_id]])
     return result.outcome
 
 
 @pytest.mark.slow
 @needs_go
 @pytest.mark.parametrize("case_id", DIMENSIONS)
-def test_a_planted_bug_fails_its_case(case_id, testee, tmp_path):
+def test_a_planted_bug_fails_its_case(case_id, example_command, tmp_path):
     bug = DIMENSIONS[case_id]
-    assert outcome_of(testee, case_id).verdict is Verdict.PASS
+    assert outcome_of(example_command, case_id).verdict is Verdict.PASS
     outcome = outcome_of(planted(bug, "go", tmp_path), case_id)
     assert outcome.verdict is (Verdict.FAIL if known()[bug.clause].level is Level.MUST else Verdict.WARN)
     assert bug.clause in {finding.clause for finding in outcome.findings}

@@ -20,7 +20,7 @@ GUIDE = (Path(__file__).parents[2] / "conformance" / "IMPLEMENTERS.md").read_tex
 INDENT = " " * 3
 
 
-def first_testee() -> str:
+def quick_start_example() -> str:
     block = re.search(r"   ```python\n(.*?)   ```\n", GUIDE, re.DOTALL)
     assert block is not None
     return "".join(line.removeprefix(INDENT) for line in block[1].splitlines(keepends=True))
@@ -28,12 +28,12 @@ def first_testee() -> str:
 
 def test_quick_start_example_passes_a_family(tmp_path: Path) -> None:
     path = tmp_path / "mine.py"
-    path.write_text(first_testee())
+    path.write_text(quick_start_example())
     load()
     cases = [case for case in CASES if case.family in ("frame", "philox", "fixed")]
     cases += [case for case in CASES if case.family == "cbor"][:5]
-    with ExecDoor([sys.executable, str(path)]) as door:
-        results = Runner(door, Options(seed=1)).run(cases)
+    with ExecDoor([sys.executable, str(path)]) as adapter:
+        results = Runner(adapter, Options(seed=1)).run(cases)
     verdicts = {each.case.id: each.outcome.verdict for each in results}
     assert {verdict for name, verdict in verdicts.items() if name.startswith("frame/")} == {Verdict.PASS}
     assert {verdict for name, verdict in verdicts.items() if not name.startswith("frame/")} == {Verdict.UNSUPPORTED}
@@ -45,19 +45,19 @@ def test_every_verb_function_and_layer_is_described() -> None:
 
 
 def test_the_exchange_shown_is_a_real_one() -> None:
-    asked = re.search(r"^--> (.*)$", GUIDE, re.MULTILINE)
-    said = re.search(r"^<-- (.*)$", GUIDE, re.MULTILINE)
-    assert asked is not None and said is not None
-    request = json.loads(asked[1])
-    assert {"id": request["id"], **answer(request)} == json.loads(said[1])
+    sent = re.search(r"^--> (.*)$", GUIDE, re.MULTILINE)
+    received = re.search(r"^<-- (.*)$", GUIDE, re.MULTILINE)
+    assert sent is not None and received is not None
+    request = json.loads(sent[1])
+    assert {"id": request["id"], **answer(request)} == json.loads(received[1])
 
 
 def test_there_is_an_example_for_each_verb() -> None:
-    asked = [json.loads(line) for line in re.findall(r"^--> (.*)$", GUIDE, re.MULTILINE)]
-    said = [json.loads(line) for line in re.findall(r"^<-- (.*)$", GUIDE, re.MULTILINE)]
-    assert {request["verb"] for request in asked} | {"describe", "replay"} == set(VERBS)
-    answers = {each["id"]: each for each in said}
-    for request in asked[1:]:
+    sent = [json.loads(line) for line in re.findall(r"^--> (.*)$", GUIDE, re.MULTILINE)]
+    received = [json.loads(line) for line in re.findall(r"^<-- (.*)$", GUIDE, re.MULTILINE)]
+    assert {request["verb"] for request in sent} | {"describe", "replay"} == set(VERBS)
+    answers = {each["id"]: each for each in received}
+    for request in sent[1:]:
         if request["verb"] in ("decode", "encode", "compute"):
             assert {"id": request["id"], **answer(request)} == answers[request["id"]]
 

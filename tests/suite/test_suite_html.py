@@ -159,9 +159,9 @@ def test_the_page_runs_without_complaint_and_asks_for_nothing(opened: chromium.B
     methods = [event.get("method") for event in opened.events]
     assert "Runtime.exceptionThrown" not in methods
     assert "Log.entryAdded" not in methods, [e for e in opened.events if e.get("method") == "Log.entryAdded"]
-    asked = [e["params"]["request"]["url"] for e in opened.events if e.get("method") == "Network.requestWillBeSent"]
-    assert [url for url in asked if not url.startswith("file:")] == []
-    assert len(asked) == 1
+    urls = [e["params"]["request"]["url"] for e in opened.events if e.get("method") == "Network.requestWillBeSent"]
+    assert [url for url in urls if not url.startswith("file:")] == []
+    assert len(urls) == 1
 
 
 def test_the_filter_narrows_the_list(opened: chromium.Browser) -> None:
@@ -279,8 +279,8 @@ CONTRAST = """
 def test_every_text_can_be_read(opened: chromium.Browser, dark: bool) -> None:
     """Contrast of at least 4.5 to 1 (WCAG 2.2, level AA), in both themes."""
     opened.dark(dark)
-    ground = opened.js("getComputedStyle(document.body).backgroundColor")
-    assert (sum(map(int, re.findall(r"\d+", ground)[:3])) < 200) == dark
+    background = opened.js("getComputedStyle(document.body).backgroundColor")
+    assert (sum(map(int, re.findall(r"\d+", background)[:3])) < 200) == dark
     assert opened.js(CONTRAST) == []
 
 

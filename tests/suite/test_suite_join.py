@@ -27,7 +27,7 @@ from reference_nodes.trust import init_cluster
 
 SCRIPT = Path(__file__).with_name("broken_joining.py")
 MAIN = "import sys; from reference_nodes.cli.main import main; sys.exit(main(sys.argv[1:]))"
-PATIENCE = 4.0
+TIMEOUT_FACTOR = 4.0
 
 SAMPLE = (
     "join-authority/certificates",
@@ -36,7 +36,7 @@ SAMPLE = (
 )
 """A few cases of each kind; all of them run with ``-m slow``."""
 
-OF_EXTENSIONS = (
+EXTENSION_FAULTS = (
     ("gives_the_client_all_roles", "join-authority/client-roles", "RC-3"),
     ("takes_a_machine_too_many", "join-fleet/places", "FL-2"),
     ("counts_a_key_again", "join-fleet/places", "FL-2"),
@@ -52,7 +52,7 @@ OF_EXTENSIONS = (
     ("tries_one_address", "join-newcomer/websocket-of-another-kind", "W-5"),
 )
 BROKEN = (
-    *OF_EXTENSIONS,
+    *EXTENSION_FAULTS,
     ("hears_any_number_of_guesses", "join-authority/guesses", "J-8"),
     ("takes_any_proof", "join-authority/faulty-requests", "J-5"),
     ("counts_bad_proofs_as_guesses", "join-authority/faulty-requests", "J-5"),
@@ -78,7 +78,7 @@ def no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("no_proxy", "*")
 
 
-def commands_of(home: Path, *program: str) -> JoinDoor:
+def make_adapter(home: Path, *program: str) -> JoinDoor:
     """``dsdp token`` and ``dsdp join``, the first for an authority in ``home``; and a node with a fleet."""
     init_cluster(cluster_dir(home), "ours")
     dsdp = shlex.join([sys.executable, *(program or ("-c", MAIN))])
@@ -87,16 +87,16 @@ def commands_of(home: Path, *program: str) -> JoinDoor:
     return JoinDoor(token, f"{dsdp} join --home {{home}} {{token}}", None, fleet)
 
 
-def joining() -> list[Case]:
+def join_cases() -> list[Case]:
     return [case for case in load() if case.joining]
 
 
-def judged(door: JoinDoor, cases: list[Case], jobs: int = 3) -> list[Result]:
-    with door:
-        return Runner(door, Options(seed=20, patience=PATIENCE, jobs=jobs)).run(cases)
+def run_cases(adapter: JoinDoor, cases: list[Case], jobs: int = 3) -> list[Result]:
+    with adapter:
+        return Runner(adapter, Options(seed=20, patience=TIMEOUT_FACTOR, jobs=jobs)).run(cases)
 
 
-def wrong(results: list[Result]) -> list[str]:
+def not_passed(results: list[Result]) -> list[str]:
     return [
         f"{r.outcome.verdict} {r.case.id}: {r.outcome.reason} {r.outcome.findings} {r.outcome.trace}"
         for r in results
@@ -106,8 +106,8 @@ def wrong(results: list[Result]) -> list[str]:
 
 @pytest.mark.slow
 def test_reference_passes_sample_join_cases(tmp_path: Path) -> None:
-    results = judged(commands_of(tmp_path), [load()[name] for name in SAMPLE])
-    assert wrong(results) == []
+    results = run_cases(make_adapter(tmp_path), [load()[name] for name in SAMPLE])
+    assert not_passed(results) == []
     logged = " ".join(entry.text for result in results for entry in result.wire.entries)
     assert "(a token)" in logged and not TOKEN.search(logged), "tokens are secrets, and reports are passed around"
     for result in results:
@@ -116,15 +116,15 @@ def test_reference_passes_sample_join_cases(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_reference_passes_all_join_cases(tmp_path: Path) -> None:
-    cases = joining()
+    cases = join_cases()
     assert len(cases) > 40
-    assert wrong(judged(commands_of(tmp_path), cases)) == []
+    assert not_passed(run_cases(make_adapter(tmp_path), cases)) == []
 
 
 @pytest.mark.usual("takes_any_proof", "lets_two_in")
 @pytest.mark.parametrize(("fault", "case_id", "clause"), BROKEN, ids=[fault for fault, _, _ in BROKEN])
 def test_broken_commands_are_detected(fault: str, case_id: str, clause: str, tmp_path: Path) -> None:
-    (result,) = judged(commands_of(tmp_path, str(SCRIPT), fault), [load()[case_id]])
+    (result,) = run_cases(make_adapter(tmp_path, str(SCRIPT), fault), [load()[case_id]])
     assert result.outcome.verdict is Verdict.FAIL, result.outcome
     assert [finding.clause for finding in result.outcome.findings] == [clause], result.outcome
 
@@ -134,7 +134,7 @@ def test_broken_commands_are_detected(fault: str, case_id: str, clause: str, tmp
     ("fault", "verdict"), [("none", Verdict.PASS), ("renews_fleets_without_a_secret", Verdict.WARN)]
 )
 def test_renewal_without_a_secret_is_checked(fault, verdict, tmp_path):
-    (result,) = judged(commands_of(tmp_path, str(SCRIPT), fault), [load()["join-fleet/no-secret"]])
+    (result,) = run_cases(make_adapter(tmp_path, str(SCRIPT), fault), [load()["join-fleet/no-secret"]])
     assert result.outcome.verdict is verdict, result.outcome
 
 
@@ -152,18 +152,18 @@ def test_tokenless_renewal_is_checked(fault, warned, tmp_path):
         try:
             port = next(event["port"] for event in map(json.loads, node.stdout) if "port" in event)
             token = shlex.join([*program, "token", *home, "--roles", "drafter", "--advertise", f"127.0.0.1:{port}"])
-            results = judged(JoinDoor(token, None), [case for case in joining() if "/tokenless-" in case.id])
+            results = run_cases(JoinDoor(token, None), [case for case in join_cases() if "/tokenless-" in case.id])
         finally:
             node.kill()
     verdicts = {result.case.id.rpartition("-")[2]: result.outcome.verdict for result in results}
     expected = {name: Verdict.WARN if name in warned else Verdict.PASS for name in ("renewal", "refused")}
-    assert verdicts == expected, wrong(results)
+    assert verdicts == expected, not_passed(results)
 
 
 @pytest.mark.slow
 def test_counting_failed_joins_of_strangers_gives_a_warning(tmp_path: Path) -> None:
-    door = commands_of(tmp_path, str(SCRIPT), "counts_strangers")
-    (result,) = judged(door, [load()["join-authority/guesses-of-strangers"]])
+    adapter = make_adapter(tmp_path, str(SCRIPT), "counts_strangers")
+    (result,) = run_cases(adapter, [load()["join-authority/guesses-of-strangers"]])
     assert result.outcome.verdict is Verdict.WARN, result.outcome
 
 
@@ -171,9 +171,9 @@ def test_counting_failed_joins_of_strangers_gives_a_warning(tmp_path: Path) -> N
 def test_without_a_home_newcomers_come_one_by_one(tmp_path: Path) -> None:
     """They always join the same cluster, so an implementation with a single identity store can be tested."""
     dsdp = shlex.join([sys.executable, "-c", MAIN])
-    door = JoinDoor(None, f"{dsdp} join --home {shlex.quote(str(tmp_path))} {{token}}")
+    adapter = JoinDoor(None, f"{dsdp} join --home {shlex.quote(str(tmp_path))} {{token}}")
     cases = [load()[f"join-newcomer/{name}"] for name in ("joins", "other-authority")]
-    assert wrong(judged(door, cases)) == []
+    assert not_passed(run_cases(adapter, cases)) == []
     assert (tmp_path / "nodes" / "default").is_dir()
 
 
@@ -184,23 +184,23 @@ def test_cases_are_selected_by_adapter() -> None:
     token, join = load()["join-authority/once"], load()["join-newcomer/joins"]
     static = next(case for case in load() if case.rung is Rung.STATIC)
     live = next(case for case in load() if case.role is Role.VERIFIER)
-    door = JoinDoor("dsdp token", None)
-    assert door.lacks(token) is None
-    assert isinstance(door.lacks(join), Unsupported)
-    assert isinstance(door.lacks(static), Skipped) and isinstance(door.lacks(live), Skipped)
+    adapter = JoinDoor("dsdp token", None)
+    assert adapter.lacks(token) is None
+    assert isinstance(adapter.lacks(join), Unsupported)
+    assert isinstance(adapter.lacks(static), Skipped) and isinstance(adapter.lacks(live), Skipped)
     assert isinstance(DialDoor(Dial("127.0.0.1", 1, Authority.new())).lacks(token), Unsupported)
 
 
 @pytest.mark.parametrize(
-    ("token", "join", "said"),
+    ("token", "join", "message"),
     [
         ("", None, "--token-command needs a command"),
         ("dsdp 'token", None, "--token-command.*No closing quotation"),
         (None, "dsdp join", r"--join-command 'dsdp join' must contain the placeholder \{token\}"),
     ],
 )
-def test_unusable_command_is_reported(token: str | None, join: str | None, said: str) -> None:
-    with pytest.raises(LocalError, match=said):
+def test_unusable_command_is_reported(token: str | None, join: str | None, message: str) -> None:
+    with pytest.raises(LocalError, match=message):
         JoinDoor(token, join)
 
 
@@ -220,7 +220,7 @@ def test_a_program_that_is_not_there(tmp_path: Path) -> None:
     assert caught.value.finding.clause == DOOR
 
 
-def test_a_command_that_does_not_end_is_ended(tmp_path: Path) -> None:
+def test_hung_command_is_killed(tmp_path: Path) -> None:
     """Its children are killed too, even if it ignores SIGTERM."""
     code = "import signal, sys, time; signal.signal(15, signal.SIG_IGN); print('ready', flush=True); time.sleep(600)"
 
@@ -238,16 +238,16 @@ def test_a_command_that_does_not_end_is_ended(tmp_path: Path) -> None:
 
 
 def test_token_command_alone_selects_only_join_cases(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[Case] = []
+    selected: list[Case] = []
 
     class Recorder(Runner):
         def run(self, cases) -> list[Result]:  # type: ignore[no-untyped-def]
-            asked.extend(cases)
+            selected.extend(cases)
             return []
 
     monkeypatch.setattr(commands, "Runner", Recorder)
     cli.main(["run", "--token-command", "dsdp token", "--quiet"])
-    assert {case.joining for case in asked} == {TOKEN_COMMAND, JOIN_COMMAND, FLEET_COMMAND}
+    assert {case.joining for case in selected} == {TOKEN_COMMAND, JOIN_COMMAND, FLEET_COMMAND}
 
 
 def test_joining_has_no_role(capsys: pytest.CaptureFixture[str]) -> None:
@@ -261,6 +261,6 @@ def test_report_records_the_adapter() -> None:
 
 
 def test_a_failure_within_a_command_is_one_finding() -> None:
-    (result,) = judged(JoinDoor(shlex.join([sys.executable, "-c", ""]), None), [load()["join-authority/renewal"]])
+    (result,) = run_cases(JoinDoor(shlex.join([sys.executable, "-c", ""]), None), [load()["join-authority/renewal"]])
     assert [finding.clause for finding in result.outcome.findings] == [DOOR]
     assert "printed no token" in result.outcome.reason

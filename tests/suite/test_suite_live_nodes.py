@@ -1,4 +1,4 @@
-"""The reference nodes pass conformance level ("rung") 3: every case via ``--exec``, and a sample via ``--dial``."""
+"""The reference nodes pass conformance level 3: every case via ``--exec``, and a sample via ``--dial``."""
 
 from __future__ import annotations
 
@@ -75,10 +75,10 @@ def test_reference_nodes_pass_level_3(part: slice) -> None:
     if part == slice(None):
         assert counts[Verdict.PASS] > 900, counts
         # Leaders request audits only if configured to (clause L-22).
-        judging = {("Followed", "token"), ("Followed", "margin")}
+        audit_fields = {("Followed", "token"), ("Followed", "margin")}
         # TM-1 has no draft head here, so head drafts cannot be requested. The variant "verifier-guessing" covers them.
         others = {("Verify", "guesses"), ("Renewed", "certificate"), ("Passed", "compute_us")}
-        unmet = never_sent(results) - {*judging, *others, *JOINING}
+        unmet = never_sent(results) - {*audit_fields, *others, *JOINING}
         assert not unmet, "no case sends these fields"
 
 
@@ -95,16 +95,16 @@ def test_a_sample_through_dial(role: Role, tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_largest_report_has_every_optional_field():
     cases = [each for each in load() if each.id.endswith("/largest-report")]
-    with ExecDoor([sys.executable, "-m", "reference_nodes.door"]) as door:
-        results = Runner(door, Options(seed=1, patience=3.0)).run(cases[:1])
+    with ExecDoor([sys.executable, "-m", "reference_nodes.door"]) as adapter:
+        results = Runner(adapter, Options(seed=1, patience=3.0)).run(cases[:1])
     assert [result.outcome.verdict for result in results] == [Verdict.PASS]
     assert not {record for record, _ in never_sent(results)} & {"PeerReport", "NodeReport", "LocalModel"}
 
 
 def test_another_persons_question_never_reaches_a_guest() -> None:
     cases = cases_of(Role.LEADER, "guest-drafts", "guest-and-others", "guest-late")
-    with ExecDoor([sys.executable, "-m", "reference_nodes.door"]) as door:
-        results = Runner(door, Options(seed=1, patience=3.0)).run(cases)
+    with ExecDoor([sys.executable, "-m", "reference_nodes.door"]) as adapter:
+        results = Runner(adapter, Options(seed=1, patience=3.0)).run(cases)
     assert faults(results) == [] and [result.outcome.verdict for result in results] == [Verdict.PASS] * 3
 
 

@@ -36,7 +36,7 @@ from reference_nodes.trust import TrustError
 from reference_nodes.trust.certificates import certificate_node_id, check_node_certificate
 from tests.suite.node_processes import cases_of
 
-HANG = 30.0
+TIMEOUT_S = 30.0
 
 # ---------------------------------------------------------------- certificates
 
@@ -170,7 +170,7 @@ def test_walks_are_those_of_the_protocol(seed: int) -> None:
             tokens.append(token)
             parents.append(parent)
             paths.append((*paths[parent], token))
-    right = session.walk(tuple(tokens), tuple(parents))
+    expected = session.walk(tuple(tokens), tuple(parents))
     s = session.contract.sampling
     model = TestModel.parse(session.model.name)
     done = walk(
@@ -182,8 +182,8 @@ def test_walks_are_those_of_the_protocol(seed: int) -> None:
         len(session.prompt) + 6 - session.position,
         (),
     )
-    assert (right.tokens, right.margin) == (done.tokens, done.margin)
-    assert right.accepted == (done.accepted[-1] if done.accepted else 0)
+    assert (expected.tokens, expected.margin) == (done.tokens, done.margin)
+    assert expected.accepted == (done.accepted[-1] if done.accepted else 0)
 
 
 # ---------------------------------------------------------------- each peer's protocol checker
@@ -197,17 +197,17 @@ def trial_of(name: str = "verifier-link/ping-pong", **how: Any) -> Trial:
 Script = Callable[[trio.SSLStream[Any], Authority], Awaitable[None]]
 
 
-async def against(script: Script, act: Callable[[Peer], Awaitable[None]], **how: Any) -> None:
+async def run_against_mock(script: Script, act: Callable[[Peer], Awaitable[None]], **how: Any) -> None:
     """Connect a suite peer to a mock implementation that runs ``script`` after TLS. ``how`` configures the trial."""
     authority = Authority.new()
-    testee = authority.identity("testee")
+    identity = authority.identity("testee")
 
     async def serve(stream: trio.SocketStream) -> None:
-        tls = trio.SSLStream(stream, testee.context(True), server_side=True, https_compatible=True)
+        tls = trio.SSLStream(stream, identity.context(True), server_side=True, https_compatible=True)
         await tls.do_handshake()
         rng = random.Random(5)
-        hello = hello_of(testee, rng, (int(Role.VERIFIER), int(Role.LEADER)))
-        mirror = Peer("testee", trial, tls, testee, hello, dialer=False)
+        hello = hello_of(identity, rng, (int(Role.VERIFIER), int(Role.LEADER)))
+        mirror = Peer("testee", trial, tls, identity, hello, dialer=False)
         mirror.manual = True
         nursery.start_soon(mirror.read)
         await mirror.greet()
@@ -215,7 +215,7 @@ async def against(script: Script, act: Callable[[Peer], Awaitable[None]], **how:
         await trio.sleep_forever()
 
     trial = trial_of(**how)
-    with trio.fail_after(HANG):
+    with trio.fail_after(TIMEOUT_S):
         async with trio.open_nursery() as nursery:
             listener = (await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1")))[0]
             dial = Dial("127.0.0.1", listener.socket.getsockname()[1], authority)
@@ -262,7 +262,7 @@ def test_forbidden_messages_are_detected(clause: str) -> None:
         assert caught.value.finding.clause == clause
         peer.judge.violation = None
 
-    trio.run(against, script, act)
+    trio.run(run_against_mock, script, act)
 
 
 def test_grease_and_pings_are_hidden_from_cases() -> None:
@@ -274,7 +274,7 @@ def test_grease_and_pings_are_hidden_from_cases() -> None:
         assert (await peer.expect(Pong, 0, "H-2")).sequence == 77
         assert peer.waiting(0) == []
 
-    trio.run(against, script, act)
+    trio.run(run_against_mock, script, act)
 
 
 def test_referee_sees_a_ping_after_the_awaited_frame() -> None:
@@ -289,7 +289,7 @@ def test_referee_sees_a_ping_after_the_awaited_frame() -> None:
             await peer.raw(wire(Ping(sequence=5)))
         assert 5 in peer.history.pings[peer.history.parties[peer.dialer]]
 
-    trio.run(against, script, act)
+    trio.run(run_against_mock, script, act)
 
 
 def test_timeout_fails_the_clause() -> None:
@@ -302,12 +302,12 @@ def test_timeout_fails_the_clause() -> None:
         with pytest.raises(Failed, match="left the connection open"):
             await peer.over("E-6", within=0.05)
 
-    trio.run(against, script, act)
+    trio.run(run_against_mock, script, act)
 
 
 WAITS: dict[str, Callable[[Peer], Awaitable[Any]]] = {
     "expecting another message type": lambda peer: peer.expect(Pong, 0, "H-2"),
-    "expecting silence": lambda peer: peer.silent(0, "H-1", HANG),
+    "expecting silence": lambda peer: peer.silent(0, "H-1", TIMEOUT_S),
     "expecting a message on another channel": lambda peer: peer.expect(Pong, 3, "H-2"),
     "expecting any message": lambda peer: peer.anything(3, "V-1", "something"),
     "expecting a new channel": lambda peer: peer.opening(Open, "L-1"),
@@ -316,10 +316,10 @@ WAITS: dict[str, Callable[[Peer], Awaitable[Any]]] = {
 
 def test_stalled_node_may_disconnect_during_a_send() -> None:
     now = [0.0]
-    spoken = trio.Event()
+    sent = trio.Event()
 
     async def script(stream: trio.SSLStream[Any], _: Authority) -> None:
-        await spoken.wait()
+        await sent.wait()
         text = "nothing came for four intervals"
         await stream.send_all(wire(Error(code=int(ErrorCode.HEARTBEAT_TIMEOUT), clause="H-3", text=text)))
         await stream.transport_stream.send_eof()
@@ -328,11 +328,11 @@ def test_stalled_node_may_disconnect_during_a_send() -> None:
         now[0] += 40.0
         for number in (1, 2):
             await peer.send(Ping(sequence=number))
-        spoken.set()
+        sent.set()
         with pytest.raises(Inconclusive, match=r"the suite itself sent nothing for 40\.0 s"):
             await peer.expect(Pong, 0, "H-2")
 
-    trio.run(partial(against, clock=lambda: now[0]), script, act)
+    trio.run(partial(run_against_mock, clock=lambda: now[0]), script, act)
 
 
 @pytest.mark.parametrize("late", [True, False])
@@ -360,7 +360,7 @@ def test_stalled_node_may_disconnect(wait: str, late: bool) -> None:
             await trio.testing.wait_all_tasks_blocked()
             waits.set()
 
-    trio.run(partial(against, clock=lambda: now[0]), script, act)
+    trio.run(partial(run_against_mock, clock=lambda: now[0]), script, act)
 
 
 def test_serial_case_runs_alone() -> None:
@@ -469,24 +469,24 @@ def test_node_that_closes_after_hello_fails_every_case() -> None:
         "no-protocol",
     )
     with listening(hang_up) as dial:
-        door = DialDoor(Dial(dial.host, dial.port, authority), (Role.VERIFIER,))
-        with door:
+        adapter = DialDoor(Dial(dial.host, dial.port, authority), (Role.VERIFIER,))
+        with adapter:
             cases: list[Case] = cases_of(Role.VERIFIER, *names, "greedy", "verify-round-zero")
             assert len(cases) == len(names) + 2
-            results = Runner(door, Options(seed=1, jobs=4)).run(cases)
+            results = Runner(adapter, Options(seed=1, jobs=4)).run(cases)
     assert {r.case.id: r.outcome.verdict for r in results if r.outcome.verdict is not Verdict.FAIL} == {}
 
 
 def test_adapter_selects_applicable_cases() -> None:
-    door = DialDoor(Dial("127.0.0.1", 1, Authority.new()), (Role.VERIFIER,))
+    adapter = DialDoor(Dial("127.0.0.1", 1, Authority.new()), (Role.VERIFIER,))
     rng = random.Random(1)
-    door._site = Site(door.dial, hello_of(Authority.new().identity(), rng, (3, 4), features=(3,)))
+    adapter._site = Site(adapter.dial, hello_of(Authority.new().identity(), rng, (3, 4), features=(3,)))
     static = Case("x/y", "", ("C-3",), Rung.STATIC, lambda t: None)
-    assert isinstance(door.lacks(static), Skipped)
+    assert isinstance(adapter.lacks(static), Skipped)
     by_id = {case.id: case for role in Role for case in cases_of(role)}
-    assert door.lacks(by_id["verifier/greedy"]) is None
-    assert isinstance(door.lacks(by_id["drafter/coupled"]), Skipped), "another role is under test"
-    assert "TREES" in str(door.lacks(by_id["verifier/tree"]))
-    door.roles = ()
-    assert door.lacks(by_id["drafter/coupled"]) is None
-    assert "leader" in str(door.lacks(by_id["leader/close"]))
+    assert adapter.lacks(by_id["verifier/greedy"]) is None
+    assert isinstance(adapter.lacks(by_id["drafter/coupled"]), Skipped), "another role is under test"
+    assert "TREES" in str(adapter.lacks(by_id["verifier/tree"]))
+    adapter.roles = ()
+    assert adapter.lacks(by_id["drafter/coupled"]) is None
+    assert "leader" in str(adapter.lacks(by_id["leader/close"]))

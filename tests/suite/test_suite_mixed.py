@@ -1,4 +1,4 @@
-"""Clusters that mix the nodes of several implementations ("testees"): `run --exec A --exec B`."""
+"""Clusters that mix the nodes of several implementations: `run --exec A --exec B`."""
 
 from __future__ import annotations
 
@@ -30,27 +30,27 @@ EXAMPLE = f"'{sys.executable}' -m conformance.examples.python"
 ALL = ("client", "leader", "drafter", "verifier", "voter")
 
 
-def stock(name: str, *roles: str) -> Stock:
+def implementation(name: str, *roles: str) -> Stock:
     return Stock([name], None, About(name, "1", "", roles or ALL))
 
 
 @given(seed=st.integers(0, 1 << 32), count=st.integers(2, 5), rounds=st.integers(1, 6))
 def test_nodes_are_assigned_round_robin(seed: int, count: int, rounds: int) -> None:
-    stocks = [stock(str(number)) for number in range(count)]
-    cast = [NodeAssignment(stocks, random.Random(seed)) for _ in range(2)]
-    first, again = ([casting.next(["leader"]) for _ in range(rounds * count)] for casting in cast)
+    implementations = [implementation(str(number)) for number in range(count)]
+    assignments = [NodeAssignment(implementations, random.Random(seed)) for _ in range(2)]
+    first, again = ([assignment.next(["leader"]) for _ in range(rounds * count)] for assignment in assignments)
     assert first == again
     for start in range(0, len(first), count):
-        assert set(first[start : start + count]) == set(stocks)
+        assert set(first[start : start + count]) == set(implementations)
 
 
 def test_nodes_are_assigned_by_role() -> None:
-    stocks = [stock("drafts", "drafter"), stock("leads", "leader", "voter")]
-    casting = NodeAssignment(stocks, random.Random(1))
-    assert [casting.next(["leader", "voter"]).about.name for _ in range(3)] == ["leads"] * 3
-    assert casting.next(["drafter"]).about.name == "drafts"
+    implementations = [implementation("drafts", "drafter"), implementation("leads", "leader", "voter")]
+    assignment = NodeAssignment(implementations, random.Random(1))
+    assert [assignment.next(["leader", "voter"]).about.name for _ in range(3)] == ["leads"] * 3
+    assert assignment.next(["drafter"]).about.name == "drafts"
     with pytest.raises(Unsupported, match="no verifier role"):
-        casting.next(["verifier"])
+        assignment.next(["verifier"])
 
 
 def test_other_levels_need_one_implementation(capsys: pytest.CaptureFixture[str]) -> None:
@@ -61,8 +61,8 @@ def test_other_levels_need_one_implementation(capsys: pytest.CaptureFixture[str]
 @pytest.mark.slow
 def test_nodes_of_both_implementations_are_tested() -> None:
     load()
-    with MixedAdapter([ExecDoor(EXAMPLE), ExecDoor(EXAMPLE)]) as door:
-        (result,) = Runner(door, Options(seed=1, patience=3.0)).run([CASES["chaos/promises-survive"]])
+    with MixedAdapter([ExecDoor(EXAMPLE), ExecDoor(EXAMPLE)]) as adapter:
+        (result,) = Runner(adapter, Options(seed=1, patience=3.0)).run([CASES["chaos/promises-survive"]])
     assert result.outcome.verdict is Verdict.PASS
     assert result.outcome.notes == ["b (voter) is dsdproto example"]
 
@@ -82,12 +82,12 @@ def languages(folder: Path) -> list[str]:
     return found
 
 
-def met(report: Path) -> set[tuple[str, str]]:
+def role_pairs(report: Path) -> set[tuple[str, str]]:
     """Return the pairs of roles from different implementations that shared a cluster."""
     pairs = set()
     for case in json.loads(report.read_text())["cases"]:
-        cast = [re.fullmatch(r"\S+ \((.*)\) is (.*)", note) for note in case["notes"]]
-        for (roles, name), (others, other) in product([found.groups() for found in cast if found], repeat=2):
+        assignments = [re.fullmatch(r"\S+ \((.*)\) is (.*)", note) for note in case["notes"]]
+        for (roles, name), (others, other) in product([found.groups() for found in assignments if found], repeat=2):
             if name != other:
                 pairs |= {(f"{name} {a}", f"{other} {b}") for a in roles.split(", ") for b in others.split(", ")}
     return pairs
@@ -96,17 +96,17 @@ def met(report: Path) -> set[tuple[str, str]]:
 @pytest.mark.slow
 def test_every_case_passes_in_mixed_clusters(tmp_path: Path) -> None:
     """Test each pair of languages, and all of them together."""
-    there = languages(tmp_path)
-    if len(there) < 2:
+    available = languages(tmp_path)
+    if len(available) < 2:
         pytest.skip("there is neither Node.js nor Go here")
     pairs: set[tuple[str, str]] = set()
-    for number, group in enumerate(dict.fromkeys([*combinations(there, 2), tuple(there)])):
+    for number, group in enumerate(dict.fromkeys([*combinations(available, 2), tuple(available)])):
         report = tmp_path / f"{number}.json"
         found = run_suite(list(group), report, "--rung", "4", "--case", "chaos", "--case", "lives")["4"]
         assert set(found) == {"PASS"} and found["PASS"] >= 34, (group, found)
-        pairs |= met(report)
+        pairs |= role_pairs(report)
     names = {name.rpartition(" ")[0] for pair in pairs for name in pair}
-    assert len(names) == len(there)
+    assert len(names) == len(available)
     for one, other in permutations(names, 2):
         for role in ("drafter", "verifier", "voter"):
             assert (f"{one} leader", f"{other} {role}") in pairs

@@ -20,21 +20,21 @@ def node_version() -> int:
     """Major version of the Node.js that is installed; 0: none."""
     if shutil.which("node") is None:
         return 0
-    said = subprocess.run(["node", "--version"], capture_output=True, text=True, check=True).stdout
-    found = re.match(r"v(\d+)\.", said)
+    output = subprocess.run(["node", "--version"], capture_output=True, text=True, check=True).stdout
+    found = re.match(r"v(\d+)\.", output)
     return int(found.group(1)) if found else 0
 
 
 needs_node = pytest.mark.skipif(node_version() < 20, reason="there is no Node.js 20 or later here")
 
 
-TESTEE = f"node '{EXAMPLE / 'testee.mjs'}'"
+EXAMPLE_COMMAND = f"node '{EXAMPLE / 'testee.mjs'}'"
 
 
 @pytest.mark.slow
 @needs_node
 def test_static_vectors_and_transcripts(tmp_path: Path) -> None:
-    verdicts = run_suite([TESTEE], tmp_path / "report.json", "--rung", "1", "--rung", "2")
+    verdicts = run_suite([EXAMPLE_COMMAND], tmp_path / "report.json", "--rung", "1", "--rung", "2")
     assert all_but(verdicts, "guests"), verdicts
 
 
@@ -44,7 +44,7 @@ def test_static_vectors_and_transcripts(tmp_path: Path) -> None:
 def test_level_3(part: slice, tmp_path: Path) -> None:
     cases = all_cases()[part]
     named = [word for case in cases for word in ("--case", case.id)]
-    found = run_suite([TESTEE], tmp_path / "report.json", "--rung", "3", *named)["3"]
+    found = run_suite([EXAMPLE_COMMAND], tmp_path / "report.json", "--rung", "3", *named)["3"]
     assert found.total() == len(cases)
     assert set(found) <= {"PASS", "SKIP", "UNSUPPORTED", "WARN"} and found["SKIP"] <= 2, found
     if part == slice(None):

@@ -80,19 +80,19 @@ class Cluster:
         for by_dialer in (True, False):
             link.hear(self.now, by_dialer, 0, m.Ready(negotiated=bytes(32)))
 
-    def say(self, who: str, message: Any, channel: int | None = None, *, after: float = 0.01) -> None:
+    def send(self, who: str, message: Any, channel: int | None = None, *, after: float = 0.01) -> None:
         """Record a message. `v` means from `v` to the leader, and `>v` from the leader to `v`."""
         self.now += after
         link = self.links[who.lstrip(">")]
         usual = 1 if who.lstrip(">") == "k" else 2
         link.hear(self.now, not who.startswith(">"), usual if channel is None else channel, message)
 
-    def tell(self, *steps: tuple[str, Any]) -> Cluster:
+    def play(self, *steps: tuple[str, Any]) -> Cluster:
         for who, message in steps:
             if callable(message) and not isinstance(message, type):
                 message(self)
             else:
-                self.say(who, message)
+                self.send(who, message)
         return self
 
     @property
@@ -100,7 +100,7 @@ class Cluster:
         return [breach.clause for breach in self.referee.breaches]
 
     @property
-    def debts(self) -> set[tuple[str, str]]:
+    def obligations(self) -> set[tuple[str, str]]:
         return {(debt.party.name, debt.clause) for debt in self.referee.owed()}
 
 
@@ -115,50 +115,50 @@ VERDICT = m.Verdict(round=1, accepted=2, token=12, digest=prefix(10, 11, 12).sho
 ADVANCE = m.Advance(position=6, ref=2, tokens=(12,))
 BLOCK = m.Block(position=3, tokens=(10, 11, 12))
 SECOND = m.Verify(round=2, position=6, base=prefix(10, 11, 12).short, tokens=())
-BEGUN = [
+FIRST_ROUND = [
     ("k", OPEN), (">v", ASSIGN), ("v", ASSIGNED), (">k", OPENED), (">d", ATTACH), ("d", m.Attached(model="draft")),
     ("d", PROPOSE), (">v", VERIFY), ("v", VERDICT), (">d", ADVANCE), (">k", BLOCK),
 ]  # fmt: skip
 
 
-def last(round_: int = 2) -> list[tuple[str, Any]]:
+def final_round(round_: int = 2) -> list[tuple[str, Any]]:
     """The rest of the stream, in one verdict, and its end."""
     base = prefix(10, 11, 12)
-    ask = m.Verify(round=round_, position=6, base=base.short, tokens=(13, 14))
-    said = m.Verdict(round=round_, accepted=2, token=15, digest=prefix(*STREAM).short, margin=1, finish=Finish.LENGTH)
+    verify = m.Verify(round=round_, position=6, base=base.short, tokens=(13, 14))
+    verdict = m.Verdict(round=round_, accepted=2, token=15, digest=prefix(*STREAM).short, margin=1, finish=Finish.LENGTH)
     end = m.End(finish=Finish.LENGTH, position=9, digest=prefix(*STREAM).digest)
-    return [(">v", ask), ("v", said), (">k", m.Block(position=6, tokens=(13, 14, 15))), (">k", end)]
+    return [(">v", verify), ("v", verdict), (">k", m.Block(position=6, tokens=(13, 14, 15))), (">k", end)]
 
 
-def whole() -> list[tuple[str, Any]]:
-    return [*BEGUN, *last(), (">v", m.Release()), (">d", m.Detach(reason=DetachReason.SESSION_ENDED))]
+def full_session() -> list[tuple[str, Any]]:
+    return [*FIRST_ROUND, *final_round(), (">v", m.Release()), (">d", m.Detach(reason=DetachReason.SESSION_ENDED))]
 
 
 def test_valid_history_has_no_violations_or_pending_obligations() -> None:
-    cluster = Cluster().tell(*whole())
-    assert (cluster.referee.breaches, cluster.debts) == ([], set())
+    cluster = Cluster().play(*full_session())
+    assert (cluster.referee.breaches, cluster.obligations) == ([], set())
 
 
 def test_open_channels_must_be_closed() -> None:
-    cluster = Cluster().tell(*whole()[:-2])
-    assert cluster.debts == {("a", "L-13")}
-    cluster.tell((">v", m.Release()))
+    cluster = Cluster().play(*full_session()[:-2])
+    assert cluster.obligations == {("a", "L-13")}
+    cluster.play((">v", m.Release()))
     assert [debt.about[0].link.name for debt in cluster.referee.owed()] == ["d->a"]  # type: ignore[attr-defined]
 
 
 def test_failed_session_releases_all_peers() -> None:
     failed = m.Error(code=ErrorCode.VERIFIER_LOST, clause="L-4", text="")
-    assert Cluster().tell(*BEGUN, (">k", failed)).debts == {("a", "L-13")}
+    assert Cluster().play(*FIRST_ROUND, (">k", failed)).obligations == {("a", "L-13")}
 
 
 def test_pending_obligations() -> None:
-    cluster = Cluster().tell(*BEGUN)
-    assert cluster.debts == {("a", "L-6")}
-    assert cluster.tell((">v", SECOND)).debts == {("v", "V-7")}
-    said = m.Verdict(round=2, accepted=0, token=13, digest=prefix(10, 11, 12, 13).short, margin=1)
-    assert cluster.tell(("v", said)).debts == {("a", "L-6"), ("a", "K-3"), ("a", "D-18")}
-    cluster.tell(("k", m.Ping(sequence=1)), ("k", m.Close()))
-    assert ("a", "S-15") in cluster.debts
+    cluster = Cluster().play(*FIRST_ROUND)
+    assert cluster.obligations == {("a", "L-6")}
+    assert cluster.play((">v", SECOND)).obligations == {("v", "V-7")}
+    verdict = m.Verdict(round=2, accepted=0, token=13, digest=prefix(10, 11, 12, 13).short, margin=1)
+    assert cluster.play(("v", verdict)).obligations == {("a", "L-6"), ("a", "K-3"), ("a", "D-18")}
+    cluster.play(("k", m.Ping(sequence=1)), ("k", m.Close()))
+    assert ("a", "S-15") in cluster.obligations
 
 
 def another_verifier(committed: tuple[int, ...] = (10, 11, 12)) -> list[tuple[str, Any]]:
@@ -168,14 +168,14 @@ def another_verifier(committed: tuple[int, ...] = (10, 11, 12)) -> list[tuple[st
 
 
 def drafter_leaves(cluster: Cluster) -> None:
-    cluster.say("d", m.Detach(reason=DetachReason.LEAVING))
+    cluster.send("d", m.Detach(reason=DetachReason.LEAVING))
 
 
 def attached_again(cluster: Cluster) -> None:
-    cluster.say(">d", replace(ATTACH, committed=(10, 11, 12)), 4)
+    cluster.send(">d", replace(ATTACH, committed=(10, 11, 12)), 4)
 
 
-WRONG: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
+VIOLATIONS: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
     "round numbers do not restart at a new verifier": ("V-2", "a", [*another_verifier(), (">w", SECOND)]),
     "a new verifier is sent a truncated prefix": (
         "V-4", "a", [*another_verifier(committed=(10, 11)), (">w", replace(SECOND, round=1))],
@@ -202,16 +202,16 @@ WRONG: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
     "a verdict has a wrong digest": (
         "V-6", "v", [(">v", SECOND), ("v", m.Verdict(round=2, accepted=0, token=13, digest=bytes(16), margin=1))],
     ),
-    "an id is used twice": ("S-20", "k", [("", lambda c: c.say("k", OPEN, 3))]),
+    "an id is used twice": ("S-20", "k", [("", lambda c: c.send("k", OPEN, 3))]),
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("what", WRONG)
+@pytest.mark.parametrize("what", VIOLATIONS)
 def test_each_violation_is_reported_once_against_its_sender(what: str) -> None:
-    clause, party, steps = WRONG[what]
-    cluster = Cluster().tell(*BEGUN)
+    clause, party, steps = VIOLATIONS[what]
+    cluster = Cluster().play(*FIRST_ROUND)
     assert not cluster.referee.breaches
-    cluster.tell(*steps)
+    cluster.play(*steps)
     cluster.referee.weigh(cluster.now + 2.0)
     assert [(breach.clause, breach.party) for breach in cluster.referee.breaches] == [(clause, party)]
     assert " s, " in cluster.referee.breaches[0].said and "channel" in cluster.referee.breaches[0].said
@@ -220,7 +220,7 @@ def test_each_violation_is_reported_once_against_its_sender(what: str) -> None:
 def test_links_may_be_seen_in_another_order_than_they_were_used_in() -> None:
     """The leader detached `d` before attaching `e`, but the referee observed the detach later."""
     detach = m.Detach(reason=DetachReason.UNHELPFUL)
-    cluster = Cluster().tell(*BEGUN, (">e", replace(ATTACH, committed=(10, 11, 12))), (">d", detach))
+    cluster = Cluster().play(*FIRST_ROUND, (">e", replace(ATTACH, committed=(10, 11, 12))), (">d", detach))
     cluster.referee.weigh(cluster.now + 2.0)
     assert not cluster.clauses
 
@@ -231,17 +231,17 @@ def test_deliberate_violations_do_not_blame_peers() -> None:
         for party in link.parties:
             party.judged = party.name != "v"
     lie = m.Verdict(round=1, accepted=2, token=12, digest=bytes(16), margin=1)
-    cluster.tell(*BEGUN[:8], ("v", lie), (">d", ADVANCE), (">k", BLOCK))
-    assert (cluster.referee.breaches, cluster.debts) == ([], set())
+    cluster.play(*FIRST_ROUND[:8], ("v", lie), (">d", ADVANCE), (">k", BLOCK))
+    assert (cluster.referee.breaches, cluster.obligations) == ([], set())
 
 
-def test_the_link_to_a_node_that_was_started_again_is_the_one_to_keep() -> None:
+def test_link_to_a_restarted_node_must_be_kept() -> None:
     cluster = Cluster()
     cluster.up("v", b"restarts")
-    cluster.say(">v", m.Goodbye(reason=0), 0)
-    cluster.say(">d", m.Ping(sequence=1), 0)
+    cluster.send(">v", m.Goodbye(reason=0), 0)
+    cluster.send(">d", m.Ping(sequence=1), 0)
     assert not cluster.clauses  # it may be about to leave
-    cluster.say(">d", m.StatusRequest(), 0, after=2.0)
+    cluster.send(">d", m.StatusRequest(), 0, after=2.0)
     assert cluster.clauses == ["C-14"]
 
 
@@ -254,24 +254,24 @@ def test_revised_clause_does_not_fail_older_nodes() -> None:
     assert concluded(trial.case, trial, None, then).verdict is Verdict.PASS
 
 
-def heard(who: str, number: int) -> list[tuple[str, Any]]:
+def ping_barrier(who: str, number: int) -> list[tuple[str, Any]]:
     """The node has received all earlier messages and has had time to act."""
-    ping = (f">{who}", lambda c: c.say(f">{who}", m.Ping(sequence=number), 0))
-    pong = ("", lambda c: c.say(who, m.Pong(sequence=number), 0))
+    ping = (f">{who}", lambda c: c.send(f">{who}", m.Ping(sequence=number), 0))
+    pong = ("", lambda c: c.send(who, m.Pong(sequence=number), 0))
     return [ping, pong, ("", lambda c: setattr(c, "now", c.now + 0.3))]
 
 
 def test_drafter_must_respect_reduced_credit_once_seen() -> None:
     less = m.Advance(position=6, ref=0, tokens=(), credit=1)
     more = m.Propose(position=6, base=prefix(10, 11, 12).short, tokens=(1, 2))
-    assert not Cluster().tell(*BEGUN, (">d", less), ("d", more)).clauses  # they may have crossed
-    assert Cluster().tell(*BEGUN, (">d", less), *heard("d", 1), ("d", more)).clauses == ["D-6"]
+    assert not Cluster().play(*FIRST_ROUND, (">d", less), ("d", more)).clauses  # they may have crossed
+    assert Cluster().play(*FIRST_ROUND, (">d", less), *ping_barrier("d", 1), ("d", more)).clauses == ["D-6"]
 
 
 def test_no_messages_after_a_seen_close() -> None:
     detach, more = m.Detach(reason=DetachReason.UNHELPFUL), m.Propose(position=3, base=prefix().short, tokens=(1,))
-    assert not Cluster().tell(*BEGUN, (">d", detach), ("d", more)).clauses
-    assert Cluster().tell(*BEGUN, (">d", detach), *heard("d", 1), ("d", more)).clauses == ["CH-8"]
+    assert not Cluster().play(*FIRST_ROUND, (">d", detach), ("d", more)).clauses
+    assert Cluster().play(*FIRST_ROUND, (">d", detach), *ping_barrier("d", 1), ("d", more)).clauses == ["CH-8"]
 
 
 def test_conforming_peers_must_not_be_rejected() -> None:
@@ -279,10 +279,10 @@ def test_conforming_peers_must_not_be_rejected() -> None:
     for lawful, clauses in ((False, []), (True, ["E-1"])):
         cluster = Cluster()
         cluster.referee.lawful = lawful
-        assert cluster.tell(*BEGUN, (">d", refusal)).clauses == clauses
+        assert cluster.play(*FIRST_ROUND, (">d", refusal)).clauses == clauses
 
 
-def test_a_silent_link_is_asked_about_again_and_again() -> None:
+def test_idle_link_needs_repeated_heartbeats() -> None:
     cluster = Cluster()
     link, leader = cluster.links["d"], cluster.links["d"].parties[False]
 
@@ -292,9 +292,9 @@ def test_a_silent_link_is_asked_about_again_and_again() -> None:
 
     for number in (1, 2):
         assert due() == {"H-1", "H-3"}
-        cluster.say(">d", m.Ping(sequence=number), 0)
+        cluster.send(">d", m.Ping(sequence=number), 0)
         assert due() == {"H-3"}
-        cluster.say("d", m.Pong(sequence=number), 0)
+        cluster.send("d", m.Pong(sequence=number), 0)
 
 
 @pytest.mark.parametrize(("intervals", "clauses"), [(0, []), (4, ["H-3"])], ids=["crossed", "arrived"])
@@ -302,78 +302,78 @@ def test_timeout_needs_a_request_and_may_cross_a_late_reply(intervals: int, clau
     cluster = Cluster()
     cluster.links["d"].parties[True].judged = False  # as the suite is, which has no heartbeat of its own
     interval = hello("a", [Role.LEADER]).limits.heartbeat_ms / 1000
-    cluster.say(">d", m.Ping(sequence=1), 0, after=interval)
-    cluster.say("d", m.Pong(sequence=1), 0, after=2 * interval)
+    cluster.send(">d", m.Ping(sequence=1), 0, after=interval)
+    cluster.send("d", m.Pong(sequence=1), 0, after=2 * interval)
     given_up = m.Error(code=ErrorCode.HEARTBEAT_TIMEOUT, clause="H-3", text="")
-    cluster.say(">d", given_up, 0, after=intervals * interval)
+    cluster.send(">d", given_up, 0, after=intervals * interval)
     assert cluster.clauses == clauses
 
 
 # ---------------------------------------------------------------- sessions of `quorum`
 
-VOTED = replace(CONTRACT, commit_profile=2)
+QUORUM_CONTRACT = replace(CONTRACT, commit_profile=2)
 GROUP = b"".join(hello(name, []).node_id for name in "axy")
 
 
-def voted(*tokens: int) -> Any:
-    chain = prompt_of(VOTED)
+def quorum_prefix(*tokens: int) -> Any:
+    chain = prompt_of(QUORUM_CONTRACT)
     chain.extend(tokens)
     return chain
 
 
 ENLIST = m.Enlist(
-    session=SESSION, contract=VOTED, group=GROUP, view=0, committed=3, model="target", profile=PROFILE,
+    session=SESSION, contract=QUORUM_CONTRACT, group=GROUP, view=0, committed=3, model="target", profile=PROFILE,
     profile_text="", max_drafters=1,
 )  # fmt: skip
-ENLISTED = m.Enlisted(view=0, height=0, committed=3, position=3, digest=voted().digest, tokens=())
-FIRST = m.Prepare(view=0, height=1, position=3, base=voted().digest, tokens=(10, 11), digest=voted(10, 11).digest)
-VOTE = m.Vote(view=0, height=1, digest=voted(10, 11).digest)
-COMMIT = m.Commit(view=0, height=1, position=5, digest=voted(10, 11).digest)
-FOUNDED = [
-    ("k", replace(OPEN, contract=VOTED)), (">x", ENLIST), (">y", ENLIST), ("x", ENLISTED),
-    (">v", replace(ASSIGN, contract=VOTED)), ("v", ASSIGNED), (">k", replace(OPENED, group=GROUP, view=0)),
-    (">v", m.Verify(round=1, position=3, base=voted().short, tokens=())),
-    ("v", m.Verdict(round=1, accepted=0, token=10, digest=voted(10).short, margin=1)),
-    (">v", m.Verify(round=2, position=4, base=voted(10).short, tokens=())),
-    ("v", m.Verdict(round=2, accepted=0, token=11, digest=voted(10, 11).short, margin=1)),
+ENLISTED = m.Enlisted(view=0, height=0, committed=3, position=3, digest=quorum_prefix().digest, tokens=())
+FIRST = m.Prepare(view=0, height=1, position=3, base=quorum_prefix().digest, tokens=(10, 11), digest=quorum_prefix(10, 11).digest)
+VOTE = m.Vote(view=0, height=1, digest=quorum_prefix(10, 11).digest)
+COMMIT = m.Commit(view=0, height=1, position=5, digest=quorum_prefix(10, 11).digest)
+QUORUM_OPENING = [
+    ("k", replace(OPEN, contract=QUORUM_CONTRACT)), (">x", ENLIST), (">y", ENLIST), ("x", ENLISTED),
+    (">v", replace(ASSIGN, contract=QUORUM_CONTRACT)), ("v", ASSIGNED), (">k", replace(OPENED, group=GROUP, view=0)),
+    (">v", m.Verify(round=1, position=3, base=quorum_prefix().short, tokens=())),
+    ("v", m.Verdict(round=1, accepted=0, token=10, digest=quorum_prefix(10).short, margin=1)),
+    (">v", m.Verify(round=2, position=4, base=quorum_prefix(10).short, tokens=())),
+    ("v", m.Verdict(round=2, accepted=0, token=11, digest=quorum_prefix(10, 11).short, margin=1)),
 ]  # fmt: skip
 LAST = m.Prepare(
-    view=0, height=2, position=5, base=voted(10, 11).digest, tokens=STREAM[2:], digest=voted(*STREAM).digest,
+    view=0, height=2, position=5, base=quorum_prefix(10, 11).digest, tokens=STREAM[2:], digest=quorum_prefix(*STREAM).digest,
     finish=Finish.LENGTH,
 )  # fmt: skip
 
 
 def test_pending_obligations_under_quorum() -> None:
-    cluster = Cluster().tell(*FOUNDED)
-    assert cluster.debts == {("y", "Q-10"), ("a", "L-6")}
-    assert cluster.tell((">x", FIRST)).debts == {("y", "Q-10"), ("x", "Q-20")}
-    cluster.tell(("y", ENLISTED))
-    assert cluster.debts == {("a", "Q-33"), ("x", "Q-20")}
-    cluster.tell((">y", FIRST), ("x", VOTE), ("y", VOTE))
-    assert cluster.debts == {("a", "Q-39"), ("a", "Q-35"), ("a", "L-6")}
-    cluster.tell((">x", COMMIT), (">y", COMMIT), (">k", m.Block(position=3, tokens=(10, 11))))
-    assert cluster.debts == {("a", "L-6")}
-    cluster.tell(
-        (">v", m.Verify(round=3, position=5, base=voted(10, 11).short, tokens=())),
-        ("v", m.Verdict(round=3, accepted=0, token=12, digest=voted(10, 11, 12).short, margin=1)),
+    cluster = Cluster().play(*QUORUM_OPENING)
+    assert cluster.obligations == {("y", "Q-10"), ("a", "L-6")}
+    assert cluster.play((">x", FIRST)).obligations == {("y", "Q-10"), ("x", "Q-20")}
+    cluster.play(("y", ENLISTED))
+    assert cluster.obligations == {("a", "Q-33"), ("x", "Q-20")}
+    cluster.play((">y", FIRST), ("x", VOTE), ("y", VOTE))
+    assert cluster.obligations == {("a", "Q-39"), ("a", "Q-35"), ("a", "L-6")}
+    cluster.play((">x", COMMIT), (">y", COMMIT), (">k", m.Block(position=3, tokens=(10, 11))))
+    assert cluster.obligations == {("a", "L-6")}
+    cluster.play(
+        (">v", m.Verify(round=3, position=5, base=quorum_prefix(10, 11).short, tokens=())),
+        ("v", m.Verdict(round=3, accepted=0, token=12, digest=quorum_prefix(10, 11, 12).short, margin=1)),
     )
-    assert cluster.debts == {("a", "Q-36")}
+    assert cluster.obligations == {("a", "Q-36")}
     assert not cluster.clauses
 
 
-def ended() -> list[tuple[str, Any]]:
+def quorum_ending() -> list[tuple[str, Any]]:
     """The final block is voted on and delivered."""
-    vote, block = m.Vote(view=0, height=2, digest=voted(*STREAM).digest), m.Block(position=3, tokens=STREAM)
-    end = m.End(finish=Finish.LENGTH, position=9, digest=voted(*STREAM).digest)
-    rest = m.Verdict(round=3, accepted=3, token=15, digest=voted(*STREAM).short, margin=1, finish=Finish.LENGTH)
+    vote, block = m.Vote(view=0, height=2, digest=quorum_prefix(*STREAM).digest), m.Block(position=3, tokens=STREAM)
+    end = m.End(finish=Finish.LENGTH, position=9, digest=quorum_prefix(*STREAM).digest)
+    rest = m.Verdict(round=3, accepted=3, token=15, digest=quorum_prefix(*STREAM).short, margin=1, finish=Finish.LENGTH)
     return [
         (">x", FIRST), ("x", VOTE),
-        (">v", m.Verify(round=3, position=5, base=voted(10, 11).short, tokens=STREAM[2:5])), ("v", rest),
+        (">v", m.Verify(round=3, position=5, base=quorum_prefix(10, 11).short, tokens=STREAM[2:5])), ("v", rest),
         (">x", LAST), ("x", vote), (">k", block), (">k", end),
     ]  # fmt: skip
 
 
-def restarts(cluster: Cluster, instance: bytes = b"restarts") -> None:
+def restart_leader(cluster: Cluster, instance: bytes = b"restarts") -> None:
     """Restart the leader without its in-memory state."""
     for name in ("k", "v", "x", "y"):
         cluster.links[name].end(cluster.now)
@@ -383,61 +383,61 @@ def restarts(cluster: Cluster, instance: bytes = b"restarts") -> None:
         leader.hello = replace(leader.hello, instance=instance)
 
 
-LATER = [(">x", replace(ENLIST, view=3))]
-VOTED_WRONG: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
+ENLIST_VIEW_3 = [(">x", replace(ENLIST, view=3))]
+QUORUM_VIOLATIONS: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
     "a verifier gets a later view before anybody has promised it": (
-        "Q-30", "a", [*LATER, (">v", replace(ASSIGN, contract=VOTED))],
+        "Q-30", "a", [*ENLIST_VIEW_3, (">v", replace(ASSIGN, contract=QUORUM_CONTRACT))],
     ),
-    "a drafter gets an unpromised view": ("Q-30", "a", [*LATER, (">d", replace(ATTACH, contract=VOTED))]),
-    "a block is proposed in an unpromised view": ("Q-30", "a", [*FOUNDED[:3], (">x", FIRST)]),
-    "more followers than the client allowed": ("ROLE-1", "a", [FOUNDED[0], (">x", replace(ENLIST, followers=1))]),
+    "a drafter gets an unpromised view": ("Q-30", "a", [*ENLIST_VIEW_3, (">d", replace(ATTACH, contract=QUORUM_CONTRACT))]),
+    "a block is proposed in an unpromised view": ("Q-30", "a", [*QUORUM_OPENING[:3], (">x", FIRST)]),
+    "more followers than the client allowed": ("ROLE-1", "a", [QUORUM_OPENING[0], (">x", replace(ENLIST, followers=1))]),
     "a voter reports state it never received": (
         "Q-17", "x",
-        [*FOUNDED[:3], ("x", replace(ENLISTED, committed=4, position=4, digest=voted(10).digest, tokens=(10,)))],
+        [*QUORUM_OPENING[:3], ("x", replace(ENLISTED, committed=4, position=4, digest=quorum_prefix(10).digest, tokens=(10,)))],
     ),
     "a leader asks for its view again after a restart": (
-        "Q-15", "a", [*FOUNDED, (">x", FIRST), ("", restarts), (">x", ENLIST)],
+        "Q-15", "a", [*QUORUM_OPENING, (">x", FIRST), ("", restart_leader), (">x", ENLIST)],
     ),
     "a voter that voted for the end is told that its leader resigned": (
         "Q-37", "a",
-        [*FOUNDED, *ended(), ("", lambda c: c.say(">x", m.Dismiss(reason=DismissReason.RESIGNED), after=2.0))],
+        [*QUORUM_OPENING, *quorum_ending(), ("", lambda c: c.send(">x", m.Dismiss(reason=DismissReason.RESIGNED), after=2.0))],
     ),
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("what", VOTED_WRONG)
+@pytest.mark.parametrize("what", QUORUM_VIOLATIONS)
 def test_each_quorum_violation_is_detected(what: str) -> None:
-    clause, party, steps = VOTED_WRONG[what]
-    cluster = Cluster().tell(*steps)
+    clause, party, steps = QUORUM_VIOLATIONS[what]
+    cluster = Cluster().play(*steps)
     assert [(breach.clause, breach.party) for breach in cluster.referee.breaches] == [(clause, party)]
 
 
 @pytest.mark.parametrize(("known", "clauses"), [(3, []), (5, ["Q-17"])])
 def test_a_log_may_depart_from_the_stream_where_it_is_not_committed(known: int, clauses: list[str]) -> None:
-    cluster = Cluster().tell(*FOUNDED, (">x", FIRST), ("x", VOTE), (">k", m.Block(position=3, tokens=(10, 11))))
+    cluster = Cluster().play(*QUORUM_OPENING, (">x", FIRST), ("x", VOTE), (">k", m.Block(position=3, tokens=(10, 11))))
     cluster.links["y"].parties[True].whole = False  # it may have received a COMMIT on an unobserved link
-    cluster.say(">y", replace(ENLIST, view=3, committed=5), 4)
-    cluster.say("y", replace(ENLISTED, committed=known, position=6, digest=voted(20, 21, 22).digest, tokens=(22,)), 4)
+    cluster.send(">y", replace(ENLIST, view=3, committed=5), 4)
+    cluster.send("y", replace(ENLISTED, committed=known, position=6, digest=quorum_prefix(20, 21, 22).digest, tokens=(22,)), 4)
     assert cluster.clauses == clauses
 
 
 def test_abandoned_view_may_be_requested_again() -> None:
-    cluster = Cluster().tell(*LATER, (">x", m.Dismiss(reason=DismissReason.RESIGNED)))
-    cluster.say(">x", replace(ENLIST, view=3), 4, after=2.0)
-    assert not cluster.clauses and cluster.debts == {("x", "Q-10")}
+    cluster = Cluster().play(*ENLIST_VIEW_3, (">x", m.Dismiss(reason=DismissReason.RESIGNED)))
+    cluster.send(">x", replace(ENLIST, view=3), 4, after=2.0)
+    assert not cluster.clauses and cluster.obligations == {("x", "Q-10")}
 
 
 @pytest.mark.parametrize(("refused", "clauses"), [(True, []), (False, ["Q-45"])])
 def test_rejected_leader_may_retry_with_another_profile(refused: bool, clauses: list[str]) -> None:
-    cluster = Cluster().tell(*LATER)
+    cluster = Cluster().play(*ENLIST_VIEW_3)
     if refused:
-        cluster.say("x", m.Error(code=ErrorCode.LEADER_ALIVE, clause="Q-14", text="has a leader"))
-    cluster.say(">y", replace(ENLIST, view=3, profile=bytes(32)), after=2.0)
+        cluster.send("x", m.Error(code=ErrorCode.LEADER_ALIVE, clause="Q-14", text="has a leader"))
+    cluster.send(">y", replace(ENLIST, view=3, profile=bytes(32)), after=2.0)
     assert cluster.clauses == clauses
 
 
 def test_view_may_be_requested_again_after_crash_before_promise() -> None:
-    assert not Cluster().tell(*LATER, ("", restarts), *LATER).clauses
+    assert not Cluster().play(*ENLIST_VIEW_3, ("", restart_leader), *ENLIST_VIEW_3).clauses
 
 
 @pytest.mark.parametrize(("enlist", "clauses"), [(ENLIST, ["Q-17"]), (replace(ENLIST, followers=1), [])])
@@ -446,29 +446,29 @@ def test_voter_is_checked_only_against_observed_messages(enlist: m.Enlist, claus
 
     After an invalid ENLIST the referee does not track COMMITs, so it cannot judge the claim.
     """
-    cluster = Cluster().tell(*FOUNDED, (">x", FIRST))
+    cluster = Cluster().play(*QUORUM_OPENING, (">x", FIRST))
     for message, instance in ((enlist, b"a second"), (ENLIST, b"the last")):
-        restarts(cluster, instance)
+        restart_leader(cluster, instance)
         cluster.links["x"].parties[False].judged = False
-        cluster.say(">x", message)
-    cluster.say("x", replace(ENLISTED, committed=5, position=5, digest=FIRST.digest, tokens=(10, 11)))
+        cluster.send(">x", message)
+    cluster.send("x", replace(ENLISTED, committed=5, position=5, digest=FIRST.digest, tokens=(10, 11)))
     assert cluster.clauses == clauses
 
 
 def test_reader_is_notified_of_a_changed_target() -> None:
     cluster = Cluster()
     opened = replace(OPENED, group=GROUP, view=0)
-    cluster.tell(*FOUNDED)
+    cluster.play(*QUORUM_OPENING)
     link = cluster.referee.link("k->x", *(Party(name, judged=True, whole=True) for name in ("k", "x")), alone=False)
     link.hear(cluster.now, False, 0, hello("x", [Role.VOTER]))
     link.hear(cluster.now, True, 0, hello("k", [Role.CLIENT]))
     for by_dialer in (True, False):
         link.hear(cluster.now, by_dialer, 0, m.Ready(negotiated=bytes(32)))
-    link.hear(cluster.now, True, 1, m.Resume(session=SESSION, position=3, digest=voted().digest))
+    link.hear(cluster.now, True, 1, m.Resume(session=SESSION, position=3, digest=quorum_prefix().digest))
     link.hear(cluster.now, False, 1, opened)
-    assert ("x", "Q-54") not in cluster.debts
+    assert ("x", "Q-54") not in cluster.obligations
     cluster.referee.ballots[link.parties[False].node, SESSION].target = "target", bytes(32)
-    assert ("x", "Q-54") in cluster.debts
+    assert ("x", "Q-54") in cluster.obligations
 
 
 # ---------------------------------------------------------------- recorded sessions
@@ -479,7 +479,7 @@ def recorded(kind: str) -> list[dict[str, Any]]:
     return [each["request"]["transcript"] for name in names for each in load(name, HERE, KIND)]
 
 
-def test_no_right_node_is_blamed_for_a_recorded_session() -> None:
+def test_valid_recordings_have_no_violations() -> None:
     sessions = [of_transcript(transcript) for transcript in recorded("session")]
     assert len(sessions) > 50
     assert [session.breaches for session in sessions if session.breaches] == []
@@ -526,8 +526,8 @@ def test_scenario_depends_only_on_its_seed() -> None:
 
 
 def test_extra_scenario_is_selectable_by_name() -> None:
-    asked = ["lives/voter-25", "lives/voter-1", "lives/voter-*", "lives/nobody-3", "voter/promise", "lives/voter-25"]
-    assert [each.id for each in named(load_cases(), asked)] == ["lives/voter-25"]
+    names = ["lives/voter-25", "lives/voter-1", "lives/voter-*", "lives/nobody-3", "voter/promise", "lives/voter-25"]
+    assert [each.id for each in named(load_cases(), names)] == ["lives/voter-25"]
 
 
 def test_planted_errors_fit_the_examples() -> None:
@@ -542,32 +542,32 @@ def test_planted_errors_fit_the_examples() -> None:
 
 def test_under_quorum_close_is_answered_after_the_vote_on_the_closing_block() -> None:
     closing = replace(FIRST, finish=Finish.CLOSED)
-    end = m.End(finish=Finish.CLOSED, position=3, digest=voted().digest)
-    cluster = Cluster().tell(*FOUNDED, ("k", m.Close()))
-    assert ("a", "S-15") in cluster.debts
-    assert ("a", "S-15") not in cluster.tell((">x", closing)).debts
-    assert ("a", "S-15") in cluster.tell(("x", VOTE)).debts
-    assert not cluster.tell((">k", end)).clauses
-    assert Cluster().tell(*FOUNDED, ("k", m.Close()), (">x", closing), (">k", end)).clauses == ["Q-37"]
+    end = m.End(finish=Finish.CLOSED, position=3, digest=quorum_prefix().digest)
+    cluster = Cluster().play(*QUORUM_OPENING, ("k", m.Close()))
+    assert ("a", "S-15") in cluster.obligations
+    assert ("a", "S-15") not in cluster.play((">x", closing)).obligations
+    assert ("a", "S-15") in cluster.play(("x", VOTE)).obligations
+    assert not cluster.play((">k", end)).clauses
+    assert Cluster().play(*QUORUM_OPENING, ("k", m.Close()), (">x", closing), (">k", end)).clauses == ["Q-37"]
 
 
 def test_under_quorum_a_session_may_go_on_if_its_client_leaves_before_opened() -> None:
-    cluster = Cluster().tell(*FOUNDED[:5])
+    cluster = Cluster().play(*QUORUM_OPENING[:5])
     cluster.links["k"].end(cluster.now)
-    assert ("a", "L-13") not in cluster.debts
-    cluster.tell((">x", m.Dismiss(reason=DismissReason.SESSION_ENDED)))
-    assert ("a", "L-13") in cluster.debts and not cluster.clauses, "if it ends instead, it must release all its peers"
+    assert ("a", "L-13") not in cluster.obligations
+    cluster.play((">x", m.Dismiss(reason=DismissReason.SESSION_ENDED)))
+    assert ("a", "L-13") in cluster.obligations and not cluster.clauses, "if it ends instead, it must release all its peers"
 
 
 def test_a_lost_verifier_is_replaced_while_votes_are_outstanding() -> None:
-    cluster = Cluster().tell(*FOUNDED, (">x", FIRST))
-    assert ("a", "L-4") not in cluster.debts
+    cluster = Cluster().play(*QUORUM_OPENING, (">x", FIRST))
+    assert ("a", "L-4") not in cluster.obligations
     cluster.links["v"].end(cluster.now)
-    assert ("a", "L-4") in cluster.debts
+    assert ("a", "L-4") in cluster.obligations
 
 
 def test_fields_that_are_passed_on_stay_as_they_were() -> None:
     other = replace(CONTRACT, max_tokens=7)
-    assert Cluster().tell(*BEGUN[:1], (">v", replace(ASSIGN, contract=other))).clauses == ["S-12"]
-    assert Cluster().tell(*BEGUN[:4], (">d", replace(ATTACH, contract=other))).clauses == ["S-12"]
-    assert Cluster().tell(*BEGUN[:3], (">k", replace(OPENED, profile_text="other"))).clauses == ["S-16"]
+    assert Cluster().play(*FIRST_ROUND[:1], (">v", replace(ASSIGN, contract=other))).clauses == ["S-12"]
+    assert Cluster().play(*FIRST_ROUND[:4], (">d", replace(ATTACH, contract=other))).clauses == ["S-12"]
+    assert Cluster().play(*FIRST_ROUND[:3], (">k", replace(OPENED, profile_text="other"))).clauses == ["S-16"]

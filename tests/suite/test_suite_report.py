@@ -205,13 +205,13 @@ def test_junit_holds_nothing_that_xml_cannot() -> None:
 
 
 def test_summary_shows_failures_and_how_to_reproduce_them() -> None:
-    said = summary(sample(), colour=False)
-    assert "level 1  static vectors       failed" in said
-    assert "V-6: a truncated VERIFY was answered with the wrong code" in said
-    assert "again: dsdp-conformance run --exec './testee --strict' --seed 4711 --case verify/truncated" in said
+    output = summary(sample(), colour=False)
+    assert "level 1  static vectors       failed" in output
+    assert "V-6: a truncated VERIFY was answered with the wrong code" in output
+    assert "again: dsdp-conformance run --exec './testee --strict' --seed 4711 --case verify/truncated" in output
     headline = "2 failed, 1 passed unexpectedly, 1 hit a suite error, 1 inconclusive; 8 cases judged"
-    assert said.rstrip().endswith(headline)
-    assert "\x1b" not in said
+    assert output.rstrip().endswith(headline)
+    assert "\x1b" not in output
     assert "\x1b[1;31m" in summary(sample(), colour=True)
 
 
@@ -223,10 +223,10 @@ def test_a_flood_of_failures_is_not_shown_in_full() -> None:
         failure | {"id": f"verify/number-{number}", "findings": [found | {"said": f"fault {'x' * number}"}]}
         for number in range(40)
     ]
-    said = summary(Report.from_json(content), colour=False)
-    assert said.count("again:") == 25
-    assert "15 more than are shown in detail" in said
-    assert all(f"verify/number-{number}" in said for number in range(40))
+    output = summary(Report.from_json(content), colour=False)
+    assert output.count("again:") == 25
+    assert "15 more than are shown in detail" in output
+    assert all(f"verify/number-{number}" in output for number in range(40))
 
 
 def test_equal_failures_are_grouped_across_values() -> None:
@@ -239,9 +239,9 @@ def test_equal_failures_are_grouped_across_values() -> None:
         for number in range(9)
     ]
     content["cases"].append(failure | {"id": "verify/another", "findings": [found | {"clause": "V-2"}]})
-    said = summary(Report.from_json(content), colour=False)
-    assert "FAIL 9 cases in the same way: verify/number-0, verify/number-1, verify/number-2" in said
-    assert "and 5 more" in said and said.count("again:") == 2
+    output = summary(Report.from_json(content), colour=False)
+    assert "FAIL 9 cases in the same way: verify/number-0, verify/number-1, verify/number-2" in output
+    assert "and 5 more" in output and output.count("again:") == 2
 
 
 def test_summary_explains_missing_verdicts() -> None:
@@ -250,8 +250,8 @@ def test_summary_explains_missing_verdicts() -> None:
     content["cases"] = [
         quiet | {"id": f"identity/number-{number}", "reason": f"no key {number}"} for number in range(7)
     ]
-    said = summary(Report.from_json(content), colour=False)
-    assert "not judged:\n  UNSUPPORTED    7  no key 0\n" in said
+    output = summary(Report.from_json(content), colour=False)
+    assert "not judged:\n  UNSUPPORTED    7  no key 0\n" in output
 
 
 def test_terminal_escapes_are_neutralized() -> None:
@@ -319,7 +319,7 @@ def test_log_separates_peers_directions_and_connections() -> None:
 
 
 @pytest.mark.parametrize(
-    ("payload", "clause", "says"),
+    ("payload", "clause", "expected"),
     [
         ("a2010102", "B-1", "not a CBOR item"),
         ("a202010101", "B-3", "map of 2"),
@@ -334,11 +334,11 @@ def test_log_separates_peers_directions_and_connections() -> None:
         ("a20107184107", "", "7: not assigned, odd: to be ignored"),
     ],
 )
-def test_malformed_frames_are_partly_annotated(payload: str, clause: str, says: str) -> None:
+def test_malformed_frames_are_partly_annotated(payload: str, clause: str, expected: str) -> None:
     (row,) = annotate.rows([entry(encode_frame(6, 0, bytes.fromhex(payload)))])
     (frame,) = row.frames
     assert frame.fault_clause == clause
-    assert any(says in part.value for part in frame.parts), frame.parts
+    assert any(expected in part.value for part in frame.parts), frame.parts
 
 
 def test_no_bytes_make_the_annotation_fail() -> None:
@@ -431,9 +431,9 @@ def test_comparison_lists_regressions_and_fixes() -> None:
     assert ids(found.new_failures) == ["prefix/empty"]
     assert ids(found.fixed) == ["coupled/ties", "verify/truncated"]
     assert ids(found.other) == ["identity/ed25519"]
-    said = text(found)
-    assert "new failures (1)" in said
-    assert "PASS -> FAIL" in said
+    output = text(found)
+    assert "new failures (1)" in output
+    assert "PASS -> FAIL" in output
 
 
 def test_added_and_removed_cases() -> None:

@@ -29,15 +29,15 @@ from dsdproto.registry import Role
 from tests.suite.sample_run import EXPECTED, VERDICTS, FakeAdapter, registry
 
 
-def one_case(check: Any, *, clauses: tuple[str, ...] = ("V-6",), **how: Any) -> Case:
+def one_case(check: Any, *, clauses: tuple[str, ...] = ("V-6",), **options: Any) -> Case:
     cases = Registry()
-    how.setdefault("rung", Rung.STATIC)
-    case("made/up", "made up", clauses=clauses, registry=cases, **how)(check)
+    options.setdefault("rung", Rung.STATIC)
+    case("made/up", "made up", clauses=clauses, registry=cases, **options)(check)
     return cases["made/up"]
 
 
-def run_one(made: Case, door: FakeAdapter | None = None, **options: Any) -> Result:
-    (result,) = Runner(door or FakeAdapter(), Options(seed=1, **options)).run([made])
+def run_one(test_case: Case, door: FakeAdapter | None = None, **options: Any) -> Result:
+    (result,) = Runner(door or FakeAdapter(), Options(seed=1, **options)).run([test_case])
     return result
 
 
@@ -112,9 +112,9 @@ def test_a_clause_that_does_not_exist_is_our_error() -> None:
 )
 def test_groups_of_exceptions_are_unpacked(raised: list[Exception], verdict: Verdict) -> None:
     """What the tasks of a nursery raise comes in (nested) groups."""
-    made = one_case(lambda t: None)
+    test_case = one_case(lambda t: None)
     group = ExceptionGroup("outer", [raised[0], ExceptionGroup("inner", raised[1:])])
-    assert concluded(made, Trial(made, seed=1), group).verdict is verdict
+    assert concluded(test_case, Trial(test_case, seed=1), group).verdict is verdict
 
 
 def test_an_error_leaves_a_trace() -> None:
@@ -130,9 +130,9 @@ def test_cases_unsupported_by_the_adapter_do_not_run() -> None:
     def check(t: Any) -> None:
         raise AssertionError("ran")
 
-    door = FakeAdapter(missing={"made/up": Unsupported("no trees")})
-    assert run_one(one_case(check), door).outcome.verdict is Verdict.UNSUPPORTED
-    assert door.trials == []
+    adapter = FakeAdapter(missing={"made/up": Unsupported("no trees")})
+    assert run_one(one_case(check), adapter).outcome.verdict is Verdict.UNSUPPORTED
+    assert adapter.trials == []
 
 
 # ---------------------------------------------------------------- brackets
@@ -146,20 +146,20 @@ def test_a_negative_case_counts_only_with_a_happy_path_behind_it(rung: Rung) -> 
     async def live(t: Any) -> None:
         t.trial.note("refused")
 
-    how: dict[str, Any] = {"rung": rung, "bracket": True, "role": Role.VERIFIER}
-    made = one_case(live if rung is Rung.LIVE else sync, **how)
-    door = FakeAdapter()
-    assert run_one(made, door).outcome.verdict is Verdict.PASS
-    assert door.happy == ["made/up"]
-    outcome = run_one(made, FakeAdapter(broken=True)).outcome
+    options: dict[str, Any] = {"rung": rung, "bracket": True, "role": Role.VERIFIER}
+    test_case = one_case(live if rung is Rung.LIVE else sync, **options)
+    adapter = FakeAdapter()
+    assert run_one(test_case, adapter).outcome.verdict is Verdict.PASS
+    assert adapter.happy == ["made/up"]
+    outcome = run_one(test_case, FakeAdapter(broken=True)).outcome
     assert outcome.verdict is Verdict.FAIL
     assert outcome.findings[0].clause == "E-3"
 
 
 def test_without_bracket_there_is_no_happy_path() -> None:
-    door = FakeAdapter(broken=True)
-    assert run_one(one_case(lambda t: None), door).outcome.verdict is Verdict.PASS
-    assert door.happy == []
+    adapter = FakeAdapter(broken=True)
+    assert run_one(one_case(lambda t: None), adapter).outcome.verdict is Verdict.PASS
+    assert adapter.happy == []
 
 
 # ---------------------------------------------------------------- time
@@ -171,11 +171,11 @@ def test_a_live_case_that_does_not_end_is_inconclusive() -> None:
     async def check(t: Any) -> None:
         await trio.sleep_forever()
 
-    made = one_case(check, rung=Rung.LIVE, role=Role.VERIFIER, timeout=60.0)
+    test_case = one_case(check, rung=Rung.LIVE, role=Role.VERIFIER, timeout=60.0)
     runner = Runner(FakeAdapter(), Options(seed=1, patience=2.0))
 
     async def main() -> None:
-        await runner._all_live([made])
+        await runner._all_live([test_case])
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     outcome = runner._results["made/up"].outcome
@@ -185,8 +185,8 @@ def test_a_live_case_that_does_not_end_is_inconclusive() -> None:
 
 def test_step_timeouts_scale_and_end_with_the_case() -> None:
     now = [0.0]
-    made = one_case(lambda t: None, timeout=10.0)
-    trial = Trial(made, seed=1, patience=3.0, clock=lambda: now[0])
+    test_case = one_case(lambda t: None, timeout=10.0)
+    trial = Trial(test_case, seed=1, patience=3.0, clock=lambda: now[0])
     assert trial.seconds() == 15.0
     assert trial.seconds(1) == 3.0
     now[0] = 29.9
@@ -197,12 +197,12 @@ def test_step_timeouts_scale_and_end_with_the_case() -> None:
 
 
 def test_no_more_live_cases_at_a_time_than_jobs() -> None:
-    running, most = 0, 0
+    running, peak = 0, 0
 
     async def check(t: Any) -> None:
-        nonlocal running, most
+        nonlocal running, peak
         running += 1
-        most = max(most, running)
+        peak = max(peak, running)
         await trio.testing.wait_all_tasks_blocked()
         running -= 1
 
@@ -211,7 +211,7 @@ def test_no_more_live_cases_at_a_time_than_jobs() -> None:
         case(f"made/case-{number}", "x", clauses=("V-6",), rung=Rung.LIVE, role=Role.VERIFIER, registry=cases)(check)
     results = Runner(FakeAdapter(), Options(seed=1, jobs=3)).run(cases)
     assert [result.outcome.verdict for result in results] == [Verdict.PASS] * 7
-    assert most == 3
+    assert peak == 3
 
 
 def test_level_4_starts_when_one_parallel_lane_is_left() -> None:
@@ -249,10 +249,10 @@ def test_randomness_depends_on_seed_and_case_alone() -> None:
 
 def test_retry_uses_new_sessions() -> None:
     """The implementation may remember the earlier sessions, which had other contracts."""
-    asked = load()["lives/group-1"]
-    trials = [Trial(asked, seed=1, again=again) for again in (False, True)]
-    lives = [LiveTestee(trial, cast(Any, None), Role.LEADER, cast(Any, None)) for trial in trials]
-    assert len({each.rng.randbytes(16) for each in (*trials, *lives)}) == 4
+    test_case = load()["lives/group-1"]
+    trials = [Trial(test_case, seed=1, again=again) for again in (False, True)]
+    targets = [LiveTestee(trial, cast(Any, None), Role.LEADER, cast(Any, None)) for trial in trials]
+    assert len({each.rng.randbytes(16) for each in (*trials, *targets)}) == 4
 
 
 # ---------------------------------------------------------------- interruptions
@@ -328,7 +328,7 @@ def test_dead_implementation_fails_one_case_and_stops_the_run() -> None:
 # ---------------------------------------------------------------- expectations
 
 
-def written(tmp_path: Path, text: str) -> Path:
+def write_expectations(tmp_path: Path, text: str) -> Path:
     path = tmp_path / "known.toml"
     path.write_text(text, "utf-8")
     return path
@@ -336,7 +336,7 @@ def written(tmp_path: Path, text: str) -> Path:
 
 def test_expectations_are_read(tmp_path: Path) -> None:
     text = '["coupled/ties"]\nverdict = "FAIL"\nreason = "issue 12"\nrevision = 1\n["prefix/empty"]\nreason = "x"\n'
-    found = expectations.read(written(tmp_path, text), registry())
+    found = expectations.read(write_expectations(tmp_path, text), registry())
     assert found == {
         "coupled/ties": expectations.Expectation(Verdict.FAIL, "issue 12"),
         "prefix/empty": expectations.Expectation(Verdict.FAIL, "x"),
@@ -359,7 +359,7 @@ def test_expectations_are_read(tmp_path: Path) -> None:
 )
 def test_a_wrong_expectations_file_is_refused(tmp_path: Path, text: str, wrong: str) -> None:
     with pytest.raises(expectations.ExpectationsError, match=wrong):
-        expectations.read(written(tmp_path, text), registry())
+        expectations.read(write_expectations(tmp_path, text), registry())
 
 
 def test_missing_expectations_file_is_reported(tmp_path: Path) -> None:
@@ -367,7 +367,7 @@ def test_missing_expectations_file_is_reported(tmp_path: Path) -> None:
         expectations.read(tmp_path / "none.toml", registry())
 
 
-def test_another_failure_than_the_expected_one_stays_as_it_is() -> None:
+def test_expectation_does_not_mask_a_different_failure() -> None:
     def check(t: Any) -> None:
         raise Inconclusive("late")
 
@@ -415,9 +415,9 @@ def test_selection(chosen: Selection, ids: list[str] | None) -> None:
     ],
 )
 def test_a_wrong_case_is_refused(change: dict[str, Any], wrong: str) -> None:
-    how = {"case_id": "made/up", "title": "x", "clauses": ("V-6",), "rung": Rung.STATIC, **change}
+    options = {"case_id": "made/up", "title": "x", "clauses": ("V-6",), "rung": Rung.STATIC, **change}
     with pytest.raises(LocalError, match=wrong):
-        case(**how, registry=registry())(lambda t: None)
+        case(**options, registry=registry())(lambda t: None)
 
 
 def test_the_level_is_the_strongest_of_the_clauses() -> None:
@@ -427,42 +427,42 @@ def test_the_level_is_the_strongest_of_the_clauses() -> None:
 
 
 def test_the_cases_of_the_suite_load_once() -> None:
-    first = [made.id for made in load()]
-    assert first == [made.id for made in load()]
+    first = [test_case.id for test_case in load()]
+    assert first == [test_case.id for test_case in load()]
 
 
 # ---------------------------------------------------------------- order, limits, progress reports
 
 
-def live_cases(check: Any, *names: str, **how: Any) -> Registry:
+def live_cases(check: Any, *names: str, **options: Any) -> Registry:
     cases = Registry()
     for name in names:
-        case(f"made/{name}", "x", clauses=("V-6",), rung=Rung.LIVE, role=Role.VERIFIER, registry=cases, **how)(check)
+        case(f"made/{name}", "x", clauses=("V-6",), rung=Rung.LIVE, role=Role.VERIFIER, registry=cases, **options)(check)
     return cases
 
 
-def test_one_by_one_keeps_the_order_and_asks_again_at_once() -> None:
-    asked: list[str] = []
+def test_serial_run_keeps_order_and_retries_immediately() -> None:
+    attempts: list[str] = []
 
     async def check(t: Any) -> None:
-        asked.append(t.trial.case.id)
-        if t.trial.case.id == "made/b" and asked.count("made/b") == 1:
+        attempts.append(t.trial.case.id)
+        if t.trial.case.id == "made/b" and attempts.count("made/b") == 1:
             raise Inconclusive("late")
 
     runner = Runner(FakeAdapter(), Options(seed=1, jobs=3, one_by_one=True))
     results = runner.run(live_cases(check, "c", "b", "a"))
-    assert asked == ["made/c", "made/b", "made/b", "made/a"]
+    assert attempts == ["made/c", "made/b", "made/b", "made/a"]
     assert [result.outcome.verdict for result in results] == [Verdict.PASS] * 3
 
 
 def test_time_limit_ends_running_and_pending_cases() -> None:
     """The run uses a mock clock that advances on each read."""
-    looks = itertools.count()
+    ticks = itertools.count()
 
     async def hangs(t: Any) -> None:
         await trio.sleep_forever()
 
-    runner = Runner(FakeAdapter(), Options(seed=1, limit=0.05), clock=lambda: next(looks) / 1000)
+    runner = Runner(FakeAdapter(), Options(seed=1, limit=0.05), clock=lambda: next(ticks) / 1000)
     results = runner.run(live_cases(hangs, "a", "b"))
     assert [result.outcome.verdict for result in results] == [Verdict.SKIP] * 2
     assert runner.interrupted == "stopped after 0 s (--limit)"

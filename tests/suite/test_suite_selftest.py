@@ -42,7 +42,7 @@ def test_minimum_number_of_mutants_and_odd_nodes() -> None:
 def test_patches_fit_their_modules() -> None:
     """A patch that no longer applies would test nothing. `make slow` and `.ci/run` catch this after core edits."""
     assert all(node.patches or isinstance(node, Odd) for node in fit.nodes())
-    assert [said for node in fit.nodes() if (said := fit.misfit(node))] == []
+    assert [error for node in fit.nodes() if (error := fit.misfit(node))] == []
 
 
 SOURCE = """class Desk:
@@ -63,38 +63,38 @@ SOURCE = """class Desk:
 def test_a_check_is_found_by_its_clause() -> None:
     renamed = SOURCE.replace("message", "request").replace("self.", "desk.")
     for source in (SOURCE, renamed):
-        assert "if False:\n            raise PeerError(ErrorCode.MESSAGE_INVALID" in without(source, "V-2")
-        assert without(source, "V-4", about="base").count("another") == 3
-    broken = without(SOURCE, "V-4", about="position")
+        assert "if False:\n            raise PeerError(ErrorCode.MESSAGE_INVALID" in disable_check(source, "V-2")
+        assert disable_check(source, "V-4", about="base").count("another") == 3
+    broken = disable_check(SOURCE, "V-4", about="position")
     assert len(broken.splitlines()) == len(SOURCE.splitlines()), "lines keep their numbers"
     compile(broken, "broken", "exec")
-    assert "if False:\n            return" in without(SOURCE, within="take", about="late")
+    assert "if False:\n            return" in disable_check(SOURCE, within="take", about="late")
 
 
-def without(source: str, clause: str = "", **how: str) -> str:
-    return Patch("desk", Unchecked(clause, **how)).applied(source).replace("(False)", "False")
+def disable_check(source: str, clause: str = "", **options: str) -> str:
+    return Patch("desk", Unchecked(clause, **options)).applied(source).replace("(False)", "False")
 
 
 def test_unknown_check_lists_alternatives() -> None:
-    there = r"(?s)Unchecked\(clause='V-4'\) must match exactly one check.*line 5, .*position.*line 9, .*base"
-    with pytest.raises(PatchError, match=there):
-        without(SOURCE, "V-4")
+    pattern = r"(?s)Unchecked\(clause='V-4'\) must match exactly one check.*line 5, .*position.*line 9, .*base"
+    with pytest.raises(PatchError, match=pattern):
+        disable_check(SOURCE, "V-4")
     with pytest.raises(PatchError, match=r"candidates:\n  none"):
-        without(SOURCE, "V-5")
+        disable_check(SOURCE, "V-5")
 
 
 def test_a_patch_that_does_not_fit_shows_the_nearest_text() -> None:
     """As a literal that can be pasted in the place of the old one."""
     old = "        if message.round != self.number:\n"
-    with pytest.raises(PatchError) as told:
+    with pytest.raises(PatchError) as caught:
         Patch("desk", old, "").applied(SOURCE)
-    line = str(told.value).splitlines()[-1].strip()
-    assert json.loads(line) == "        if message.round != self.round:\n" and "line 3" in str(told.value)
+    line = str(caught.value).splitlines()[-1].strip()
+    assert json.loads(line) == "        if message.round != self.round:\n" and "line 3" in str(caught.value)
     with pytest.raises(PatchError, match=r'line 1:\n +"while drops > strongest:"'):
         Patch("desk", "while drops > deepest:", "").applied("while drops > strongest:  # in the order of their rank\n")
 
 
-def test_a_mutant_breaks_a_must_that_its_cases_are_about() -> None:
+def test_mutant_clause_is_cited_by_its_killing_cases() -> None:
     cases = load()
     for mutant in MUTANTS.values():
         assert mutant.clause in known(), mutant.name
@@ -130,8 +130,8 @@ def test_a_mutant_is_the_reference_and_one_difference() -> None:
         "from conformance._formatting import SHOWN, shown\n"
         "print(SHOWN, shown(5))\n"
     )
-    said = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
-    assert said.stdout.split() == ["7", "5"]
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    assert result.stdout.split() == ["7", "5"]
 
 
 # ---------------------------------------------------------------- kill criteria
@@ -151,9 +151,9 @@ def test_mutant_kill_criteria() -> None:
     assert kill().killed
     assert kill(meant={"verify/a": "WARN"}).killed
     for verdict in ("PASS", "ERROR", "SKIP", "INCONCLUSIVE", "UNSUPPORTED"):
-        lives = kill(meant={"verify/a": "FAIL", "verify/b": verdict}, others=["verify/c"])
-        assert not lives.killed
-        assert f"verify/b says {verdict}" in lives.why_not and "verify/c" in lives.why_not
+        survivor = kill(meant={"verify/a": "FAIL", "verify/b": verdict}, others=["verify/c"])
+        assert not survivor.killed
+        assert f"verify/b says {verdict}" in survivor.why_not and "verify/c" in survivor.why_not
     assert not kill(trouble="it does not start").killed
     assert not kill(probe="FAIL").killed
     assert kill(probe="FAIL", hopeless=True).killed
@@ -204,10 +204,10 @@ def test_names_are_checked() -> None:
 def test_a_sample_is_killed(capsys: pytest.CaptureFixture[str]) -> None:
     names = ["any-digest", "verifier-any-round"]  # their patches quote no source
     assert cli.main(["selftest", "--quiet", "--json", "--only", *names]) == 0
-    said = json.loads(capsys.readouterr().out)
-    assert [said["mutants"], said["mutants_killed"], said["odd"]] == [2, 2, 0]
-    assert [each["name"] for each in said["kills"]] == names
-    assert all(control["counts"].keys() == {"PASS"} for control in said["controls"])
+    result = json.loads(capsys.readouterr().out)
+    assert [result["mutants"], result["mutants_killed"], result["odd"]] == [2, 2, 0]
+    assert [each["name"] for each in result["kills"]] == names
+    assert all(control["counts"].keys() == {"PASS"} for control in result["controls"])
 
 
 @pytest.mark.slow

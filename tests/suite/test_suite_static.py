@@ -1,4 +1,4 @@
-"""Conformance level ("rung") 1 through the exec adapter ("door").
+"""Conformance level 1 through the exec adapter.
 
 The example passes, a faulty implementation fails the right cases, and crashes are attributed to the implementation.
 """
@@ -24,7 +24,7 @@ from conformance.static.compare import difference, differs
 from conformance.verdict import Verdict
 from dsdproto.errors import LocalError
 
-TESTEE = [sys.executable, "-m", "conformance.examples.python"]
+EXAMPLE_COMMAND = [sys.executable, "-m", "conformance.examples.python"]
 
 
 @pytest.fixture(scope="module")
@@ -51,12 +51,12 @@ REPLY = "out.write(json.dumps({'id': request['id'], **said}) + chr(10)); out.flu
 
 
 def run(command: list[str], cases: list[Case], **options: object) -> dict[str, Result]:
-    with ExecDoor(command) as door:
-        results = Runner(door, Options(seed=1, **options)).run(cases)  # type: ignore[arg-type]
+    with ExecDoor(command) as adapter:
+        results = Runner(adapter, Options(seed=1, **options)).run(cases)  # type: ignore[arg-type]
     return {result.case.id: result for result in results}
 
 
-def some(cases: list[Case], *ids: str) -> list[Case]:
+def select(cases: list[Case], *ids: str) -> list[Case]:
     return [case for case in cases if case.id in ids]
 
 
@@ -65,19 +65,19 @@ def some(cases: list[Case], *ids: str) -> list[Case]:
 
 def test_example_passes_every_vector(cases: list[Case]) -> None:
     assert len(cases) > 2500
-    results = run(TESTEE, cases)
+    results = run(EXAMPLE_COMMAND, cases)
     wrong = {name: each.outcome for name, each in results.items() if each.outcome.verdict is not Verdict.PASS}
     assert not wrong
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kept", [None, 1024])
-def test_wide_rows_fail_a_sampler_that_keeps_only_the_best_tokens(kept, script):
+@pytest.mark.parametrize("top_k", [None, 1024])
+def test_wide_rows_fail_a_sampler_that_keeps_only_the_best_tokens(top_k, script):
     # The bits of positive floats sort as the floats do.
-    cut = f"given['row'] = sorted(sorted(given['row'], key=lambda entry: entry[1], reverse=True)[:{kept}])"
+    cut = f"given['row'] = sorted(sorted(given['row'], key=lambda entry: entry[1], reverse=True)[:{top_k}])"
     command = script(f"if given := request.get('input'): {cut}", "said = answer(request)", REPLY)
     results = run(command, [case for case in load() if case.family == "wide"])
-    sampled = dict.fromkeys(("wide/plain", "wide/top-k", "wide/top-p"), Verdict.FAIL if kept else Verdict.PASS)
+    sampled = dict.fromkeys(("wide/plain", "wide/top-k", "wide/top-p"), Verdict.FAIL if top_k else Verdict.PASS)
     assert {name: each.outcome.verdict for name, each in results.items()} == {"wide/greedy": Verdict.PASS, **sampled}
 
 
@@ -94,10 +94,10 @@ def test_requests_and_responses_match_the_schema() -> None:
             request = {**number, **each["request"]}
             shape = f"request.{request['verb']}"
             check(document, shape, request, each["id"])
-            said = {**number, **answer(each["request"])}
-            check(document, "answer", said, each["id"])
-            if "ok" in said and request["verb"] == "compute":
-                check(document, f"out.{request['function']}", said["ok"], each["id"])
+            response = {**number, **answer(each["request"])}
+            check(document, "answer", response, each["id"])
+            if "ok" in response and request["verb"] == "compute":
+                check(document, f"out.{request['function']}", response["ok"], each["id"])
 
 
 def check(document: dict, definition: str, value: object, name: str) -> None:
@@ -157,13 +157,13 @@ def test_a_planted_fault_fails_its_cases_and_no_others(fault: str, cases: list[C
 # ---------------------------------------------------------------- the exec adapter
 
 
-def test_a_crash_fails_that_case_and_the_next_one_is_asked(cases: list[Case], script) -> None:  # type: ignore[no-untyped-def]
+def test_crash_fails_only_the_current_case(cases: list[Case], script) -> None:  # type: ignore[no-untyped-def]
     command = script(
         "if request.get('bytes') == 'a0': print('boom', file=sys.stderr, flush=True); sys.exit(3)",
         "said = answer(request)",
         REPLY,
     )
-    results = run(command, some(cases, "cbor/uint-0", "cbor/map-0", "cbor/uint-1"))
+    results = run(command, select(cases, "cbor/uint-0", "cbor/map-0", "cbor/uint-1"))
     assert [results[name].outcome.verdict for name in ("cbor/uint-0", "cbor/map-0", "cbor/uint-1")] == [
         Verdict.PASS,
         Verdict.FAIL,
@@ -175,9 +175,9 @@ def test_a_crash_fails_that_case_and_the_next_one_is_asked(cases: list[Case], sc
 
 def test_silence_fails_the_case(cases: list[Case], script) -> None:  # type: ignore[no-untyped-def]
     command = script("if request.get('bytes') == 'a0': continue", "said = answer(request)", REPLY)
-    with ExecDoor(command, seconds=0.3) as door:
-        door.about()
-        results = Runner(door, Options(seed=1)).run(some(cases, "cbor/map-0", "cbor/uint-1"))
+    with ExecDoor(command, seconds=0.3) as adapter:
+        adapter.about()
+        results = Runner(adapter, Options(seed=1)).run(select(cases, "cbor/map-0", "cbor/uint-1"))
     verdicts = {each.case.id: each.outcome.verdict for each in results}
     assert verdicts == {"cbor/map-0": Verdict.FAIL, "cbor/uint-1": Verdict.PASS}
 
@@ -188,7 +188,7 @@ def test_declared_unsupported_is_not_a_failure(cases: list[Case], script) -> Non
         "if request['verb'] == 'describe': said['ok']['supports'].remove('fixed')",
         "if request.get('function') == 'tables': said = {'unsupported': 'later'}",
     )
-    results = run(script(*lines, REPLY), some(cases, "fixed/tables", "fixed/factor", "cbor/uint-0"))
+    results = run(script(*lines, REPLY), select(cases, "fixed/tables", "fixed/factor", "cbor/uint-0"))
     verdicts = {name: each.outcome.verdict for name, each in results.items()}
     unsupported = Verdict.UNSUPPORTED
     assert verdicts == {"fixed/tables": unsupported, "fixed/factor": unsupported, "cbor/uint-0": Verdict.PASS}
@@ -216,14 +216,14 @@ def test_malformed_response_is_rejected(line: bytes) -> None:
 
 @pytest.mark.parametrize("command", [["/nonexistent/testee"], [sys.executable, "-c", "raise SystemExit(4)"]])
 def test_startup_failure_is_reported(command: list[str]) -> None:
-    with ExecDoor(command) as door, pytest.raises(LocalError, match=r"cannot be started|status 4"):
-        door.about()
+    with ExecDoor(command) as adapter, pytest.raises(LocalError, match=r"cannot be started|status 4"):
+        adapter.about()
 
 
 def test_other_adapter_version_is_rejected(script) -> None:  # type: ignore[no-untyped-def]
     command = script("said = answer(request)", "said['ok']['door'] = 2", REPLY)
-    with ExecDoor(command) as door, pytest.raises(LocalError, match="`door` 2"):
-        door.about()
+    with ExecDoor(command) as adapter, pytest.raises(LocalError, match="`door` 2"):
+        adapter.about()
 
 
 def test_process_that_ignores_eof_is_killed() -> None:

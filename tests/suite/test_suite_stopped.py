@@ -47,26 +47,26 @@ def command(request: pytest.FixtureRequest, tmp_path: Path) -> list[str]:
 @pytest.mark.slow
 def test_a_node_that_was_stopped_keeps_its_links(command: list[str], tmp_path: Path) -> None:
     """Suspend it once before it sends PING, and once after, so that the reply arrives while it is suspended."""
-    number = tmp_path / "pid"
+    pid_file = tmp_path / "pid"
 
     async def stopped(t: LiveTestee) -> None:
-        peer, beat = await quiet(t)
-        await trio.sleep(beat / 4)  # data read after resuming would count as activity
-        with standing_still(int(number.read_text())):
-            await trio.sleep(5 * beat)
+        peer, heartbeat_s = await quiet(t)
+        await trio.sleep(heartbeat_s / 4)  # data read after resuming would count as activity
+        with suspend(int(pid_file.read_text())):
+            await trio.sleep(5 * heartbeat_s)
         ping = await peer.expect(Ping, 0, "H-3")
-        with standing_still(int(number.read_text())):
+        with suspend(int(pid_file.read_text())):
             await peer.send(Pong(sequence=ping.sequence), grease=False)
-            await trio.sleep(5 * beat)
+            await trio.sleep(5 * heartbeat_s)
         await peer.expect(Ping, 0, "H-3")
 
     case = Case("voter-link/stopped", "A node that was stopped asks first", ("H-3",), Rung.LIVE, stopped, Role.VOTER)
-    with ExecDoor(["sh", "-c", 'echo $$ > "$0"; exec "$@"', str(number), *command]) as door:
-        assert faults(Runner(door, Options(seed=1, patience=3.0)).run([case])) == []
+    with ExecDoor(["sh", "-c", 'echo $$ > "$0"; exec "$@"', str(pid_file), *command]) as adapter:
+        assert faults(Runner(adapter, Options(seed=1, patience=3.0)).run([case])) == []
 
 
 @contextmanager
-def standing_still(group: int) -> Iterator[None]:
+def suspend(group: int) -> Iterator[None]:
     os.killpg(group, signal.SIGSTOP)
     try:
         yield

@@ -17,15 +17,15 @@ MODULES = ("dsdproto.wire.frames", "dsdproto.commit.ledger", "dsdproto.roles.rea
 @pytest.mark.parametrize("module", MODULES)
 def test_each_mutation_is_distinct_and_compiles(module: str) -> None:
     source, found = source_of(module), places(module)
-    assert len({(place.patch.old, place.patch.new) for place in found}) == len(found) > 4
-    for place in found:
-        broken = place.patch.applied(source)
-        assert broken != source and 1 <= place.line <= source.count("\n")
-        compile(broken, place.name, "exec")
+    assert len({(site.patch.old, site.patch.new) for site in found}) == len(found) > 4
+    for site in found:
+        broken = site.patch.applied(source)
+        assert broken != source and 1 <= site.line <= source.count("\n")
+        compile(broken, site.name, "exec")
 
 
 def test_every_mutation_kind_is_generated() -> None:
-    kinds = Counter(place.kind for module in (*MODULES, "dsdproto.roles.voter") for place in places(module))
+    kinds = Counter(site.kind for module in (*MODULES, "dsdproto.roles.voter") for site in places(module))
     assert set(kinds) == {"check", "bound", "field", "number"} and sum(kinds.values()) > 60
 
 
@@ -35,8 +35,8 @@ def test_finished_sites_are_not_rerun(
 ) -> None:
     """Test one mutation site with the level 1 vectors. The second run has one site fewer."""
     path = tmp_path / "found.jsonl"
-    place = next(each for each in places(MODULES[0]) if each.kind == "bound" and each.function.endswith("_frames"))
-    monkeypatch.setattr(sweep, "drawn", lambda *_: [place])
+    site = next(each for each in places(MODULES[0]) if each.kind == "bound" and each.function.endswith("_frames"))
+    monkeypatch.setattr(sweep, "drawn", lambda *_: [site])
     monkeypatch.setattr("sys.argv", ["sweep", str(path), "--vectors", "--seconds", "0", "--jobs", "1"])
     assert sweep.main() == 0
     (found,) = map(json.loads, path.read_text("utf-8").splitlines())

@@ -29,10 +29,10 @@ class MockClock:
         return self.value
 
 
-def registered(check: Any, name: str = "made/up", **how: Any) -> Case:
+def make_case(check: Any, name: str = "made/up", **options: Any) -> Case:
     cases = Registry()
-    how = {"rung": Rung.LIVE, "role": Role.VERIFIER, **how}
-    case(name, "made up", clauses=("V-6",), registry=cases, **how)(check)
+    options = {"rung": Rung.LIVE, "role": Role.VERIFIER, **options}
+    case(name, "made up", clauses=("V-6",), registry=cases, **options)(check)
     return cases[name]
 
 
@@ -86,17 +86,17 @@ def test_factor_compares_wait_time_with_run_time() -> None:
     slowness = Slowness(now, lambda: (read[0], read[1]))
     assert slowness.factor() == 1.0
 
-    def later(seconds: float, ran: float, waited: float) -> float:
+    def advance(seconds: float, ran: float, waited: float) -> float:
         now.value += seconds
         read[0] += ran
         read[1] += waited
         return slowness.factor()
 
-    assert later(1.0, 0.5, 0.0) == 1.0
-    assert later(1.0, 0.25, 0.75) == 4.0
-    assert later(1.0, 0.0, 0.0) == 4.0, "an idle interval leaves the factor unchanged"
-    assert later(1.0, 0.01, 0.99) == MOST
-    assert later(WINDOW + 1, 0.5, 0.0) == 1.0, "samples outside the window are ignored"
+    assert advance(1.0, 0.5, 0.0) == 1.0
+    assert advance(1.0, 0.25, 0.75) == 4.0
+    assert advance(1.0, 0.0, 0.0) == 4.0, "an idle interval leaves the factor unchanged"
+    assert advance(1.0, 0.01, 0.99) == MOST
+    assert advance(WINDOW + 1, 0.5, 0.0) == 1.0, "samples outside the window are ignored"
 
 
 def test_unknown_load_counts_as_idle() -> None:
@@ -108,8 +108,8 @@ def test_unknown_load_counts_as_idle() -> None:
 
 def test_limits_grow_with_slowness_and_stalls() -> None:
     now, stalled = MockClock(), [0.0]
-    made = registered(_nothing, timeout=10.0)
-    trial = Trial(made, seed=1, clock=now, stalled=lambda: stalled[0], slowness=lambda: 3.0)
+    test_case = make_case(_nothing, timeout=10.0)
+    trial = Trial(test_case, seed=1, clock=now, stalled=lambda: stalled[0], slowness=lambda: 3.0)
     assert trial.seconds(2.0) == 6.0
     assert trial.limit == 30.0
     now.value += 31.0
@@ -128,13 +128,13 @@ async def _nothing(t: Any) -> None:
 
 def test_lanes_separate_conflicting_cases() -> None:
     cases = [
-        registered(_nothing, "made/a"),
-        registered(_nothing, "made/b", waits=10.0),
-        registered(_nothing, "made/c", serial="voters"),
-        registered(_nothing, "made/d", serial=ALONE),
-        registered(_nothing, "made/e", role=Role.LEADER),
-        registered(_nothing, "made/f", serial="voters"),
-        registered(_nothing, "made/g", rung=Rung.CHAOS),
+        make_case(_nothing, "made/a"),
+        make_case(_nothing, "made/b", waits=10.0),
+        make_case(_nothing, "made/c", serial="voters"),
+        make_case(_nothing, "made/d", serial=ALONE),
+        make_case(_nothing, "made/e", role=Role.LEADER),
+        make_case(_nothing, "made/f", serial="voters"),
+        make_case(_nothing, "made/g", rung=Rung.CHAOS),
     ]
     found = [(lane.width, [each.id[-1] for each in lane.cases]) for lane in lanes(cases, 4)]
     assert found == [(4, ["d", "b", "a"]), (1, ["c", "f"]), (4, ["e"]), (4, ["g"])]
@@ -143,7 +143,7 @@ def test_lanes_separate_conflicting_cases() -> None:
 # ---------------------------------------------------------------- retries
 
 
-def tried(*raised: BaseException | None) -> tuple[Verdict, list[str], int]:
+def run_attempts(*raised: BaseException | None) -> tuple[Verdict, list[str], int]:
     """Verdict, notes and tries of a case that raises these one after the other."""
     tries = 0
 
@@ -153,16 +153,16 @@ def tried(*raised: BaseException | None) -> tuple[Verdict, list[str], int]:
         if (error := raised[tries - 1]) is not None:
             raise error
 
-    (result,) = Runner(FakeAdapter(), Options(seed=1, jobs=4)).run([registered(check)])
+    (result,) = Runner(FakeAdapter(), Options(seed=1, jobs=4)).run([make_case(check)])
     return result.outcome.verdict, result.outcome.notes, tries
 
 
 def test_inconclusive_case_is_retried() -> None:
-    verdict, notes, tries = tried(Inconclusive("late"), None)
+    verdict, notes, tries = run_attempts(Inconclusive("late"), None)
     assert (verdict, tries) == (Verdict.PASS, 2)
     assert "late" in notes[0]
-    assert tried(Inconclusive("late"), Inconclusive("late again"))[::2] == (Verdict.INCONCLUSIVE, 2)
-    assert tried(Failed("V-6", "wrong"))[::2] == (Verdict.FAIL, 1)
+    assert run_attempts(Inconclusive("late"), Inconclusive("late again"))[::2] == (Verdict.INCONCLUSIVE, 2)
+    assert run_attempts(Failed("V-6", "wrong"))[::2] == (Verdict.FAIL, 1)
 
 
 def test_retry_uses_new_sessions() -> None:
@@ -174,7 +174,7 @@ def test_retry_uses_new_sessions() -> None:
         if len(ids) == 1:
             raise Inconclusive("late")
 
-    Runner(FakeAdapter(), Options(seed=1, jobs=4)).run([registered(check)])
+    Runner(FakeAdapter(), Options(seed=1, jobs=4)).run([make_case(check)])
     assert len(set(ids)) == 2
 
 
@@ -191,7 +191,7 @@ def test_failure_during_a_suite_stall_is_retried() -> None:
             await trio.lowlevel.checkpoint()
             raise Failed("V-6", "the testee gave up on the suite")
 
-    (result,) = Runner(FakeAdapter(), Options(seed=1), clock=now).run([registered(check)])
+    (result,) = Runner(FakeAdapter(), Options(seed=1), clock=now).run([make_case(check)])
     assert (result.outcome.verdict, tries) == (Verdict.PASS, 2)
     assert "stalled for 3" in result.outcome.notes[0] or "stalled for 2.9" in result.outcome.notes[0]
 
@@ -204,5 +204,5 @@ def test_tables_are_built_before_the_first_case() -> None:
     async def check(t: Any) -> None:
         ready.append(reference.tables.cache_info().currsize)
 
-    Runner(FakeAdapter(), Options(seed=1)).run([registered(check)])
+    Runner(FakeAdapter(), Options(seed=1)).run([make_case(check)])
     assert ready == [1]

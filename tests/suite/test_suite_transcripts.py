@@ -30,13 +30,13 @@ from dsdproto.registry import GREASE_TYPES, Role
 from dsdproto.roles.client import Completed, SessionItem
 from tests.support.releases import RELEASES, unpack
 
-TESTEE = [sys.executable, "-m", "conformance.examples.python"]
+EXAMPLE_COMMAND = [sys.executable, "-m", "conformance.examples.python"]
 FILES = vectors.files(HERE)
 PUBLISHED = {each["id"]: each for name in FILES for each in vectors.load(name, HERE, KIND)}
 
 
-def read(where: Scene, recorder: str) -> dict[str, Any]:
-    node = where.stage.nodes[recorder]
+def replay_node(scenario: Scene, recorder: str) -> dict[str, Any]:
+    node = scenario.stage.nodes[recorder]
     return replay(transcript(node, steps_of(node), "test"))
 
 
@@ -49,51 +49,51 @@ def of_plane(conclusions: dict[str, Any], plane: str) -> list[dict[str, Any]]:
 
 @pytest.mark.parametrize("make", SCENES, ids=lambda make: make.__name__)
 def test_the_stream_is_the_targets_own(make: Callable[[], Scene]) -> None:
-    where = scene(make)
-    streams = {recorder: of_plane(read(where, recorder), "session") for recorder in where.recorders}
-    for number, client in enumerate(where.clients):
+    scenario = scene(make)
+    streams = {recorder: of_plane(replay_node(scenario, recorder), "session") for recorder in scenario.recorders}
+    for number, client in enumerate(scenario.clients):
         tokens = list(client.tokens)
         assert tokens == alone(client.contract, len(tokens))
         if not tokens:
             continue
         # A resumed stream spans two consecutive channels.
-        seen = streams["client"][number:] if len(where.clients) == 1 else [streams["client"][number]]
+        seen = streams["client"][number:] if len(scenario.clients) == 1 else [streams["client"][number]]
         assert [token for channel in seen for token in channel["tokens"]] == tokens
         assert (seen[-1]["position"], seen[-1]["digest"]) == (client.chain.position, client.chain.digest.hex())
         assert all(channel["state"] == "closed" for channel in seen)
     for recorder, channels in streams.items():
-        if recorder == "leader" and where.name != "given-up":  # there, what the leader sent crossed the end
+        if recorder == "leader" and scenario.name != "given-up":  # there, what the leader sent crossed the end
             assert [each["tokens"] for each in channels] == [each["tokens"] for each in streams["client"]]
 
 
 @pytest.mark.parametrize("make", SCENES, ids=lambda make: make.__name__)
 def test_accounting_matches_end_message(make: Callable[[], Scene]) -> None:
-    where = scene(make)
-    if "leader" not in where.recorders:
+    scenario = scene(make)
+    if "leader" not in scenario.recorders:
         return
-    books = {each["session"]: each for each in read(where, "leader")["books"]}
-    items = [item for item in where.stage.nodes["client"].delivered if isinstance(item, SessionItem)]
+    accounts = {each["session"]: each for each in replay_node(scenario, "leader")["books"]}
+    items = [item for item in scenario.stage.nodes["client"].delivered if isinstance(item, SessionItem)]
     ends = {item.session.hex(): item.item.stats for item in items if isinstance(item.item, Completed)}
-    assert ends or where.name == "given-up"
+    assert ends or scenario.name == "given-up"
     for session, stats in ends.items():
         assert stats is not None
-        said = {"drafted": stats.drafted, "accepted": stats.accepted, "waste": list(stats.waste), "live": 0}
-        assert books[session] == {"session": session, **said}
+        expected = {"drafted": stats.drafted, "accepted": stats.accepted, "waste": list(stats.waste), "live": 0}
+        assert accounts[session] == {"session": session, **expected}
         assert stats.drafted == stats.accepted + sum(stats.waste)
 
 
 @pytest.mark.parametrize("make", SCENES, ids=lambda make: make.__name__)
 def test_both_channel_ends_agree(make: Callable[[], Scene]) -> None:
-    where = scene(make)
-    if "leader" not in where.recorders or where.name in ("drafter-lost", "verifier-lost", "given-up"):
+    scenario = scene(make)
+    if "leader" not in scenario.recorders or scenario.name in ("drafter-lost", "verifier-lost", "given-up"):
         return
-    mine = read(where, "leader")
-    for recorder in where.recorders:
+    mine = replay_node(scenario, "leader")
+    for recorder in scenario.recorders:
         if recorder == "leader":
             continue
-        numbers = [n for n, (_, peer) in enumerate(where.stage.nodes["leader"].sides.values())
-                   if peer == where.stage.nodes[recorder].machine.hello.node_id]  # fmt: skip
-        theirs = read(where, recorder)
+        numbers = [n for n, (_, peer) in enumerate(scenario.stage.nodes["leader"].sides.values())
+                   if peer == scenario.stage.nodes[recorder].machine.hello.node_id]  # fmt: skip
+        theirs = replay_node(scenario, recorder)
         there = [dict(channel) for channel in mine["channels"] if channel["connection"] in numbers]
         here = [dict(channel) for channel in theirs["channels"]]
         for channel in (*there, *here):
@@ -102,11 +102,11 @@ def test_both_channel_ends_agree(make: Callable[[], Scene]) -> None:
 
 
 def test_voter_logs_match_the_client_stream() -> None:
-    where = scene(next(make for make in SCENES if make.__name__ == "takeover"))
-    client = where.clients[0]
+    scenario = scene(next(make for make in SCENES if make.__name__ == "takeover"))
+    client = scenario.clients[0]
     for recorder in ("bob", "cid"):
-        votes = of_plane(read(where, recorder), "commit")
-        ledger = where.stage.nodes[recorder].machine.roles[Role.VOTER].seats[client.session].ledger  # type: ignore[attr-defined]
+        votes = of_plane(replay_node(scenario, recorder), "commit")
+        ledger = scenario.stage.nodes[recorder].machine.roles[Role.VOTER].seats[client.session].ledger  # type: ignore[attr-defined]
         assert max(channel["committed"] for channel in votes) == ledger.committed == client.chain.position
         assert {channel["view"] for channel in votes} == {0, 1}
 
@@ -118,9 +118,9 @@ def test_every_transcript_has_grease_both_ways() -> None:
         for number, connection in enumerate(conclusions["connections"]):
             if connection["state"] == "handshake" or name.startswith("breach/"):
                 continue
-            for way in ("in", "out"):
-                greasy = [frame for frame in conclusions["frames"] if frame[:2] == [number, way] and frame[3] in names]
-                assert greasy and all(frame[4] == "ignored" for frame in greasy), (name, number, way)
+            for direction in ("in", "out"):
+                greasy = [frame for frame in conclusions["frames"] if frame[:2] == [number, direction] and frame[3] in names]
+                assert greasy and all(frame[4] == "ignored" for frame in greasy), (name, number, direction)
 
 
 # ---------------------------------------------------------------- files
@@ -162,11 +162,11 @@ def test_recording_is_deterministic() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_chunk_boundaries_do_not_matter(seed: int) -> None:
-    where = scene(SCENES[1])
-    node = where.stage.nodes["leader"]
-    whole = replay({**transcript(node, [], ""), "steps": [[c, way, data.hex()] for c, way, data in steps_of(node)]})
+    scenario = scene(SCENES[1])
+    node = scenario.stage.nodes["leader"]
+    whole = replay({**transcript(node, [], ""), "steps": [[c, direction, data.hex()] for c, direction, data in steps_of(node)]})
     steps = cut(steps_of(node), random.Random(seed))
-    assert replay({**transcript(node, [], ""), "steps": [[c, way, data.hex()] for c, way, data in steps]}) == whole
+    assert replay({**transcript(node, [], ""), "steps": [[c, direction, data.hex()] for c, direction, data in steps]}) == whole
     assert b"".join(data for _, _, data in sorted(steps, key=lambda step: step[:2])) == b"".join(
         data for _, _, data in sorted(steps_of(node), key=lambda step: step[:2])
     )
@@ -195,14 +195,14 @@ def cases() -> list[Case]:
 
 
 def run(command: list[str], cases: list[Case]) -> dict[str, Result]:
-    with ExecDoor(command) as door:
-        return {each.case.id: each for each in Runner(door, Options(seed=1)).run(cases)}
+    with ExecDoor(command) as adapter:
+        return {each.case.id: each for each in Runner(adapter, Options(seed=1)).run(cases)}
 
 
 def test_example_passes_every_transcript(cases: list[Case]) -> None:
     assert len(cases) == len(PUBLISHED)
     wrong = {
-        name: each.outcome for name, each in run(TESTEE, cases).items() if each.outcome.verdict is not Verdict.PASS
+        name: each.outcome for name, each in run(EXAMPLE_COMMAND, cases).items() if each.outcome.verdict is not Verdict.PASS
     }
     assert not wrong
 

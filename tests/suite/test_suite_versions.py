@@ -21,35 +21,35 @@ from tests.support.releases import RELEASES, unpack
 
 RELEASED = {release.specification: version for version, release in RELEASES.items()}
 """The program that was released with each version of the specification."""
-KNOWN = {"announcement/roles-that-descend"}
+KNOWN_FAILURES = {"announcement/roles-that-descend"}
 """What the first release got wrong by its own specification."""
-UNREAD = "-link/error-arrives"
+FLAKY_SUFFIX = "-link/error-arrives"
 """Cases that it fails on a busy machine, because it closes connections with unread data."""
 
 
-def made(**how: Any) -> Case:
+def make_case(**options: Any) -> Case:
     cases = Registry()
-    how = {"clauses": ("V-6",), "rung": Rung.STATIC, **how}
-    case("made/up", "made up", registry=cases, **how)(lambda t: None)
+    options = {"clauses": ("V-6",), "rung": Rung.STATIC, **options}
+    case("made/up", "made up", registry=cases, **options)(lambda t: None)
     return cases["made/up"]
 
 
 def test_older_versions_select_fewer_cases() -> None:
-    asked = {name: {each.id for each in said(load(), version(name))} for name in (*names(), NOW)}
-    assert asked[NOW] == {each.id for each in load()}
-    assert asked["draft-1"] < asked["draft-2"] < asked["draft-3"] < asked["draft-4"] < asked["draft-5"]
-    assert asked["draft-5"] < asked["draft-6"] <= asked[NOW]
-    assert "trie/too-deep" in asked["draft-1"]
-    assert "trie/too-deep-to-wait" not in asked["draft-1"]
-    assert "verifier/state-names" not in asked["draft-2"]
+    selected = {name: {each.id for each in said(load(), version(name))} for name in (*names(), NOW)}
+    assert selected[NOW] == {each.id for each in load()}
+    assert selected["draft-1"] < selected["draft-2"] < selected["draft-3"] < selected["draft-4"] < selected["draft-5"]
+    assert selected["draft-5"] < selected["draft-6"] <= selected[NOW]
+    assert "trie/too-deep" in selected["draft-1"]
+    assert "trie/too-deep-to-wait" not in selected["draft-1"]
+    assert "verifier/state-names" not in selected["draft-2"]
 
 
 def test_a_version_that_is_not_frozen_yet_comes_last() -> None:
-    later = made(since="draft-999")
+    later = make_case(since="draft-999")
     assert [bool(said([later], version(name))) for name in (*names(), NOW)] == [False] * len(names()) + [True]
 
 
-def test_a_case_names_versions_that_there_are_or_will_be() -> None:
+def test_since_names_a_frozen_or_the_next_version() -> None:
     assert {each.since for each in load()} <= {"", *names(), f"draft-{len(names()) + 1}"}
 
 
@@ -57,18 +57,18 @@ def test_newer_clauses_do_not_fail_older_nodes() -> None:
     old = {name: clause for name, clause in known().items() if name != "V-21"}
     old["V-4"] = replace(old["V-4"], level=Level.SHOULD)
 
-    def judged(*broken: str) -> Verdict:
-        trial = Trial(made(), seed=1)
+    def verdict_for(*broken: str) -> Verdict:
+        trial = Trial(make_case(), seed=1)
         for clause in broken[1:]:
             trial.failed(clause, "wrong")
         return concluded(trial.case, trial, Failed(broken[0], "wrong"), old).verdict
 
-    assert judged("V-21") is Verdict.INFO
-    assert judged("V-21", "V-6") is Verdict.FAIL
-    assert judged("V-4") is Verdict.WARN
+    assert verdict_for("V-21") is Verdict.INFO
+    assert verdict_for("V-21", "V-6") is Verdict.FAIL
+    assert verdict_for("V-4") is Verdict.WARN
 
 
-def released(name: str, folder: Path) -> list[str]:
+def release_command(name: str, folder: Path) -> list[str]:
     """Return the command for the implementation released with that version, from this checkout's history."""
     unpack(RELEASED[name], folder)
     script = f"import os, sys; os.chdir({str(folder)!r}); sys.path.insert(0, {str(folder)!r})"
@@ -76,11 +76,11 @@ def released(name: str, folder: Path) -> list[str]:
     return [sys.executable, "-c", f"{script}; os.environ['PYTHONPATH'] = {str(folder)!r}; {run}"]
 
 
-def judged(command: list[str], name: str, *rungs: Rung) -> list[Result]:
+def run_suite(command: list[str], name: str, *rungs: Rung) -> list[Result]:
     old = version(name)
-    with ExecDoor(command) as door:
+    with ExecDoor(command) as adapter:
         cases = [each for each in said(load(), old) if each.rung in rungs]
-        return Runner(door, Options(seed=1, jobs=8, patience=3.0, clauses=old.clauses)).run(cases)
+        return Runner(adapter, Options(seed=1, jobs=8, patience=3.0, clauses=old.clauses)).run(cases)
 
 
 def faults(results: list[Result]) -> set[str]:
@@ -88,22 +88,22 @@ def faults(results: list[Result]) -> set[str]:
     return {result.case.id for result in results if result.outcome.verdict in bad}
 
 
-def passed(results: list[Result]) -> int:
+def count_passed(results: list[Result]) -> int:
     return sum(result.outcome.verdict is Verdict.PASS for result in results)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RELEASED)
 def test_release_conforms_to_its_specification(name: str, tmp_path: Path) -> None:
-    results = judged(released(name, tmp_path), name, Rung.STATIC, Rung.TRANSCRIPT)
-    assert faults(results) == (KNOWN if name == "draft-1" else set())
-    assert passed(results) > 3000
+    results = run_suite(release_command(name, tmp_path), name, Rung.STATIC, Rung.TRANSCRIPT)
+    assert faults(results) == (KNOWN_FAILURES if name == "draft-1" else set())
+    assert count_passed(results) > 3000
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RELEASED)
 def test_nodes_of_a_release_keep_its_specification(name: str, tmp_path: Path) -> None:
-    results = judged([*released(name, tmp_path), "--nodes", "reference_nodes.door"], name, Rung.LIVE)
-    failed = {case for case in faults(results) if not (name == "draft-1" and case.endswith(UNREAD))}
+    results = run_suite([*release_command(name, tmp_path), "--nodes", "reference_nodes.door"], name, Rung.LIVE)
+    failed = {case for case in faults(results) if not (name == "draft-1" and case.endswith(FLAKY_SUFFIX))}
     assert not failed, [result.outcome for result in results if result.case.id in failed]
-    assert passed(results) > 800
+    assert count_passed(results) > 800

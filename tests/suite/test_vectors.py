@@ -23,11 +23,11 @@ def said(request: dict[str, Any]) -> Answer:
     return read_answer(json.dumps({"id": 1, **answer(request)}).encode() + b"\n", 1)
 
 
-def number(bits: str) -> float:
+def parse_float32(bits: str) -> float:
     return unpack(">f", bytes.fromhex(bits))[0]
 
 
-def asked(file: str, function: str) -> list[dict[str, Any]]:
+def vectors_for(file: str, function: str) -> list[dict[str, Any]]:
     """The vectors of a file that ask for a function."""
     return [each for each in vectors.load(file) if each["request"].get("function") == function]
 
@@ -107,7 +107,7 @@ def test_the_short_form_loses_nothing(value: Any) -> None:
 
 
 def test_words_of_many_tokens_at_once() -> None:
-    for each in asked("philox", "word"):
+    for each in vectors_for("philox", "word"):
         given = each["request"]["input"]
         tokens = np.array([given["token"]], np.int64)
         array = philox.token_words(int(given["seed"]), given["domain"], int(given["position"]), tokens)
@@ -119,10 +119,10 @@ def test_fixed_point_over_arrays() -> None:
         "L": lambda inputs: fixed.log2_q24_array(np.array(inputs)),
         "G": lambda inputs: fixed.noise_q24_array(np.array(inputs, np.uint32)),
         "W": lambda inputs: fixed.weight_q40_array(np.array(inputs)),
-        "F": lambda inputs: fixed.logit_q24_array(np.array([number(bits) for bits in inputs], np.float32)),
+        "F": lambda inputs: fixed.logit_q24_array(np.array([parse_float32(bits) for bits in inputs], np.float32)),
     }
     seen = set()
-    for each in asked("fixed", "fixed"):
+    for each in vectors_for("fixed", "fixed"):
         given = each["request"]["input"]
         if given["name"] in functions:
             seen.add(given["name"])
@@ -131,14 +131,14 @@ def test_fixed_point_over_arrays() -> None:
 
 
 def test_choices_from_arrays_and_dense_rows() -> None:
-    for each in asked("coupled", "choose"):
+    for each in vectors_for("coupled", "choose"):
         given = each["request"]["input"]
         sampler = CoupledSampler(
             SamplingParameters(given["temperature"], given["top_k"], given["top_p"]), int(given["seed"])
         )
         ids, array = (
             [token for token, _ in given["row"]],
-            np.array([number(bits) for _, bits in given["row"]], np.float32),
+            np.array([parse_float32(bits) for _, bits in given["row"]], np.float32),
         )
         position = int(given["position"])
         if "error" in each["expect"]:
@@ -152,8 +152,8 @@ def test_choices_from_arrays_and_dense_rows() -> None:
 
 
 def test_dense_rows_of_the_test_model() -> None:
-    for each in asked("testmodel", "tm1_row")[::9]:
+    for each in vectors_for("testmodel", "tm1_row")[::9]:
         given = each["request"]["input"]
         dense = testmodel.TestModel.parse(given["model"]).row(testmodel.context_of(given["prefix"]))
         held = {int(token): float(dense[token]) for token in np.flatnonzero(np.isfinite(dense))}
-        assert held == {token: number(bits) for token, bits in each["expect"]["ok"]["row"]}, each["id"]
+        assert held == {token: parse_float32(bits) for token, bits in each["expect"]["ok"]["row"]}, each["id"]

@@ -16,11 +16,11 @@ from dsdproto.wire.messages import Resume
 
 
 class Voter:
-    """A peer that was sent RESUME on each channel of ``asked``, of which the client has left ``still`` open."""
+    """A peer that was sent RESUME on each of ``channels``, of which the client has not closed ``still_open``."""
 
-    def __init__(self, message: Resume, asked: list[int], still: set[int]) -> None:
-        self.waiting = [(channel, message) for channel in asked]
-        self.channels = SimpleNamespace(open=still)
+    def __init__(self, message: Resume, channels: list[int], still_open: set[int]) -> None:
+        self.waiting = [(channel, message) for channel in channels]
+        self.channels = SimpleNamespace(open=still_open)
 
     async def next_opening(self, *_: type) -> tuple[int, Resume] | None:
         return self.waiting.pop(0) if self.waiting else None

@@ -1,4 +1,4 @@
-"""Run the conformance CLI against implementations ("testees") in other languages."""
+"""Run the conformance CLI against implementations in other languages."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ def all_but(verdicts: dict[str, Counter[str]], *files: str) -> bool:
     return set(verdicts) == {"1", "2"} and set(verdicts["1"] - missing) == set(verdicts["2"]) == {"PASS"}
 
 
-def run_suite(testees: list[str], report: Path, *which: str) -> dict[str, Counter[str]]:
+def run_suite(commands: list[str], report: Path, *args: str) -> dict[str, Counter[str]]:
     """Run the suite against these commands, and return the verdict counts per level."""
     command = [sys.executable, "-m", "conformance", "run", "--json", str(report), "--quiet", "--seed", "1"]
-    command += ["--patience", "3", *(word for testee in testees for word in ("--exec", testee)), *which]
+    command += ["--patience", "3", *(word for each in commands for word in ("--exec", each)), *args]
     done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT)
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
     verdicts: dict[str, Counter[str]] = {}

@@ -27,16 +27,16 @@ def meet(
     where: Callable[[NodeMachine], list[tuple[int, int]]] = places,
 ) -> tuple[int, int]:
     """Deliver every message on every channel to every state of a node. Return the counts (delivered, rejected)."""
-    met = refused = 0
+    delivered = refused = 0
     for owner, state, now in states:
         if owner != name:
             continue
-        kept = pickle.dumps(state)  # unpickling is four times as fast as a deep copy
+        snapshot = pickle.dumps(state)  # unpickling is four times as fast as a deep copy
         for link, channel in where(state):
             for message in messages:
-                node = pickle.loads(kept)
+                node = pickle.loads(snapshot)
                 effects = node.handle(Received(link, channel, message), now + 0.001)
                 check_node(node)
-                met += 1
+                delivered += 1
                 refused += any(isinstance(effect, Refuse) for effect in effects)
-    return met, refused
+    return delivered, refused

@@ -40,12 +40,12 @@ SKELETON = (
     "@CALL{% if not loop.last %}@BETWEEN{% endif %}{% endfor %}@CLOSING{% endif %}{% endif %}<|done|>{% endfor %}"
     "<|turn|>assistant:@OPENED"
 )
-THOUGHT, JSON = "{{ m.reasoning_content }}", "{{ args|tojson }}"
+REASONING, JSON = "{{ m.reasoning_content }}", "{{ args|tojson }}"
 BARE = "{{ v if v is string else v|tojson }}"
 ENVELOPE = '{"name": "{{ name }}", "arguments": {{ args|tojson }}}'
 
 
-def pairs(one: str) -> str:
+def for_each_argument(one: str) -> str:
     return "{% for k, v in args.items() %}" + one + "{% endfor %}"
 
 
@@ -70,13 +70,13 @@ class Family:
         return re.sub("@([A-Z]+)", lambda found: parts[found[1]], SKELETON)
 
 
-THINK = f"<think>\n{THOUGHT}</think>\n\n"
-PYTHON_WORDS = "{{ v|tojson if v is mapping or (v is sequence and v is not string) else v }}"
+THINK = f"<think>\n{REASONING}</think>\n\n"
+PYTHON_VALUE = "{{ v|tojson if v is mapping or (v is sequence and v is not string) else v }}"
 FAMILIES = {
     "Qwen 3.5": Family(
         "Qwen XML",
         "<tool_call>\n<function={{ name }}>\n"
-        + pairs("<parameter={{ k }}>\n" + PYTHON_WORDS + "\n</parameter>\n")
+        + for_each_argument("<parameter={{ k }}>\n" + PYTHON_VALUE + "\n</parameter>\n")
         + "</function>\n</tool_call>",
         "\n",
         thought=THINK,
@@ -87,24 +87,24 @@ FAMILIES = {
     "Seed": Family(
         "Seed XML",
         "<seed:tool_call>\n<function={{ name }}>\n"
-        + pairs("<parameter={{ k }}>" + BARE + "</parameter>\n")
+        + for_each_argument("<parameter={{ k }}>" + BARE + "</parameter>\n")
         + "</function>\n</seed:tool_call>",
         "\n",
-        thought=f"<seed:think>{THOUGHT}</seed:think>\n",
+        thought=f"<seed:think>{REASONING}</seed:think>\n",
     ),
     "GLM 4.7": Family(
         "GLM",
         "<tool_call>{{ name }}"
-        + pairs("<arg_key>{{ k }}</arg_key><arg_value>" + BARE + "</arg_value>")
+        + for_each_argument("<arg_key>{{ k }}</arg_key><arg_value>" + BARE + "</arg_value>")
         + "</tool_call>",
-        thought=f"<think>{THOUGHT}</think>",
+        thought=f"<think>{REASONING}</think>",
         opened="<think>",
         special="<arg_key> </arg_key> <arg_value> </arg_value>",
     ),
     "Laguna": Family(
         "GLM",
         "<tool_call>{{ name }}\n"
-        + pairs("<arg_key>{{ k }}</arg_key>\n<arg_value>" + BARE + "</arg_value>\n")
+        + for_each_argument("<arg_key>{{ k }}</arg_key>\n<arg_value>" + BARE + "</arg_value>\n")
         + "</tool_call>",
         "\n",
         thought=THINK,
@@ -113,13 +113,13 @@ FAMILIES = {
     "Gemma 4": Family(
         "Gemma 4",
         "<|tool_call>call:{{ name }}{{ gemma(args) }}<tool_call|>",
-        thought=f"<|channel>thought\n{THOUGHT}\n<channel|>",
+        thought=f"<|channel>thought\n{REASONING}\n<channel|>",
         special='<|tool_call> <tool_call|> <|"|> <|channel> <channel|>',
     ),
     "LFM 2.5": Family(
         "LFM",
         "{{ name }}("
-        + pairs("{{ k }}={{ v|tojson if v is mapping else ([v]|string)[1:-1] }}{{ ', ' if not loop.last }}")
+        + for_each_argument("{{ k }}={{ v|tojson if v is mapping else ([v]|string)[1:-1] }}{{ ', ' if not loop.last }}")
         + ")",
         ", ",
         "<|tool_call_start|>[",
@@ -130,7 +130,7 @@ FAMILIES = {
     "Ministral 3": Family(
         "Mistral",
         "[TOOL_CALLS]{{ name }}[ARGS]" + JSON,
-        thought=f"[THINK]{THOUGHT}[/THINK]",
+        thought=f"[THINK]{REASONING}[/THINK]",
         special="[TOOL_CALLS] [ARGS] [THINK] [/THINK]",
     ),
     "Mistral Small 3.2": Family(
@@ -144,7 +144,7 @@ FAMILIES = {
         "Harmony",
         " to=functions.{{ name }}<|channel|>commentary json<|message|>" + JSON,
         None,
-        thought=f"<|channel|>analysis<|message|>{THOUGHT}<|end|><|start|>assistant",
+        thought=f"<|channel|>analysis<|message|>{REASONING}<|end|><|start|>assistant",
         words="<|channel|>{{ 'commentary' if m.tool_calls else 'final' }}<|message|>{{ m.content }}"
         "{{ '<|end|><|start|>assistant' if m.tool_calls }}",
         special="<|channel|> <|message|> <|end|> <|start|> <|constrain|>",
@@ -152,10 +152,10 @@ FAMILIES = {
     "Muse Glimmer": Family(
         "Muse",
         ' to={{ name }}<|message|><atem:function_calls>\n<atem:invoke name="{{ name }}">\n'
-        + pairs('<atem:parameter name="{{ k }}">' + BARE + "</atem:parameter>\n")
+        + for_each_argument('<atem:parameter name="{{ k }}">' + BARE + "</atem:parameter>\n")
         + "</atem:invoke>\n</atem:function_calls>",
         "<|eom|><|start|>assistant",
-        thought=f" to=self<|message|>{THOUGHT}<|eom|><|start|>assistant",
+        thought=f" to=self<|message|>{REASONING}<|eom|><|start|>assistant",
         words=" to=user<|message|>{{ m.content }}{{ '<|eom|><|start|>assistant' if m.tool_calls }}",
         special="<|message|> <|eom|> <|start|>",
     ),
@@ -164,13 +164,13 @@ FAMILIES = {
         '{{ name }}<|content_invoke_tool_json|>{"name":"{{ name }}","args":'
         "{{ dict(args|dictsort)|tojson(separators=(',', ':')) }}}<|end_message|>",
         "<|message_model|>",
-        thought=f"<|content_thinking|>{THOUGHT}<|end_message|><|message_model|>",
+        thought=f"<|content_thinking|>{REASONING}<|end_message|><|message_model|>",
         words="<|content_text|>{{ m.content }}{{ '<|end_message|><|message_model|>' if m.tool_calls }}",
         special="<|content_invoke_tool_json|> <|end_message|> <|message_model|> <|content_thinking|> <|content_text|>",
     ),
     "MiniMax M2": Family(
         "MiniMax",
-        '<invoke name="{{ name }}">\n' + pairs('<parameter name="{{ k }}">' + BARE + "</parameter>\n") + "</invoke>\n",
+        '<invoke name="{{ name }}">\n' + for_each_argument('<parameter name="{{ k }}">' + BARE + "</parameter>\n") + "</invoke>\n",
         "",
         "<minimax:tool_call>\n",
         "</minimax:tool_call>",
@@ -199,7 +199,7 @@ FAMILIES = {
         ",",
         "<|START_ACTION|>[",
         "\n]<|END_ACTION|>",
-        f"<|START_THINKING|>{THOUGHT}<|END_THINKING|>",
+        f"<|START_THINKING|>{REASONING}<|END_THINKING|>",
         "<|START_THINKING|>",
         special="<|START_ACTION|> <|END_ACTION|> <|START_THINKING|> <|END_THINKING|>",
     ),
@@ -244,12 +244,12 @@ class RandomTokenizer:
         self._ids = {vocabulary.bytes_of(token): token for token in range(vocabulary.size)}
         self._special = [vocabulary.bytes_of(token) for token in vocabulary.specials]
 
-    def __call__(self, text: str, chance: random.Random) -> list[int]:
+    def __call__(self, text: str, rng: random.Random) -> list[int]:
         found: list[int] = []
         for part in re.split(b"(%b)" % b"|".join(map(re.escape, self._special)), text.encode()):
             while part:
                 sizes = [len(part)] if part in self._special else [n for n in range(1, 6) if part[:n] in self._ids]
-                size = chance.choice(sizes)
+                size = rng.choice(sizes)
                 found.append(self._ids[part[:size]])
                 part = part[size:]
         return found
@@ -286,11 +286,11 @@ class Scripted:
             self.prompt = list(request.prefix)
             self._answers[request.key] = len(self.prompt), self.answer(self.prompt)
         begin, script = self._answers[request.key]
-        places = [len(request.prefix) - begin]
+        positions = [len(request.prefix) - begin]
         for parent in request.parents:
-            places.append(places[parent] + 1)
-        logits = np.zeros((len(places), self.vocab_size), np.float32)
-        logits[range(len(places)), [script[min(place, len(script) - 1)] for place in places]] = 50
+            positions.append(positions[parent] + 1)
+        logits = np.zeros((len(positions), self.vocab_size), np.float32)
+        logits[range(len(positions)), [script[min(position, len(script) - 1)] for position in positions]] = 50
         return _Rows(logits)
 
     def release(self, key: Hashable) -> None:
@@ -316,9 +316,9 @@ class ScriptedModel:
         """Make this model the target of nodes started within the block."""
         return mock.patch.object(offers, "load_target", return_value=self.target)
 
-    def will_say(self, text: str, chance: random.Random | None = None) -> list[int]:
+    def will_say(self, text: str, rng: random.Random | None = None) -> list[int]:
         """Script the response to all further prompts, and return its tokens."""
-        self.target.script = tokens = self._cut(text, chance or random.Random(0))
+        self.target.script = tokens = self._cut(text, rng or random.Random(0))
         return tokens
 
     def will_say_in_turn(self, *texts: str) -> None:
@@ -329,8 +329,8 @@ class ScriptedModel:
 @contextmanager
 def acting(folder: Path, family: Family) -> Iterator[ScriptedModel]:
     """Yield a scripted model that is served by its own node."""
-    actor = ScriptedModel(folder, family)
+    model = ScriptedModel(folder, family)
     with ExitStack() as stack:
-        with actor.loaded():
-            actor.side = stack.enter_context(http_server(folder / "testbed", actor.folder))
-        yield actor
+        with model.loaded():
+            model.side = stack.enter_context(http_server(folder / "testbed", model.folder))
+        yield model

@@ -16,7 +16,7 @@ from tests.support.tiny_hf import PIECES, config_json, random_tensors, tokenizer
 TEMPLATE = "{% for message in messages %}{{ message.content }}\n{% endfor %}"
 DRAFTS = "This device is ready to draft"
 ANDROID = "Mozilla/5.0 (Linux; Android 10; K) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0 Mobile Safari/537.36"
-ENDED = "document.querySelector('#now > .answer:last-child:not(.open)')"
+FINISHED_ANSWER = "document.querySelector('#now > .answer:last-child:not(.open)')"
 GREEDY = """for (const id of ["temperature", "top_k", "top_p", "repeat_penalty"]) {
     const field = document.getElementById(id);
     if (!field) continue;
@@ -102,11 +102,11 @@ class BrowserUser:
 
     def answer(self, seconds: float = 120.0) -> tuple[str, str]:
         """Wait for the response. Return its text, and the part attributed to this device."""
-        self.browser.until(ENDED, seconds)
-        assert not self.browser.js(f"{ENDED}.querySelector('.fault')?.textContent")
-        marked = f"[...{ENDED}.querySelectorAll('.text [title=\"drafted by this device\"]')]"
+        self.browser.until(FINISHED_ANSWER, seconds)
+        assert not self.browser.js(f"{FINISHED_ANSWER}.querySelector('.fault')?.textContent")
+        marked = f"[...{FINISHED_ANSWER}.querySelectorAll('.text [title=\"drafted by this device\"]')]"
         return (
-            self.browser.js(f"{ENDED}.querySelector('.text').textContent"),
+            self.browser.js(f"{FINISHED_ANSWER}.querySelector('.text').textContent"),
             self.browser.js(f"{marked}.map((each) => each.textContent).join('')"),
         )
 

@@ -77,8 +77,8 @@ class ControllerStub:
 @contextmanager
 def http_server(home: Path, target: str, **options: Any) -> Iterator[HttpSide]:
     """Run a node within the block, and yield its HTTP server."""
-    with running(home, target, **options) as (_, _, side):
-        yield side
+    with running(home, target, **options) as (_, _, server):
+        yield server
 
 
 @contextmanager
@@ -87,19 +87,19 @@ def running(home: Path, target: str, **options: Any) -> Iterator[tuple[LiveClust
     testbed = LiveCluster.create(home)
     started, found = threading.Event(), {}
 
-    async def live() -> None:
+    async def serve() -> None:
         config = testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=target)
         async with open_node(config) as node:
             found["side"] = await node.nursery.start(serve_http, node, HttpOptions(port=0, **options))
             found["node"] = node
             found["token"] = trio.lowlevel.current_trio_token()
-            found["over"] = over = trio.Event()
+            found["over"] = stop = trio.Event()
             started.set()
-            await over.wait()
+            await stop.wait()
 
     def run() -> None:
         try:
-            trio.run(live)
+            trio.run(serve)
         finally:
             started.set()
 

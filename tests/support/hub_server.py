@@ -43,7 +43,7 @@ class Answer:
     """the connection stays open after the cut, until the client gives up"""
 
 
-def mapped(path: Path) -> mmap.mmap | bytes:
+def map_file(path: Path) -> mmap.mmap | bytes:
     """Return the content of a file of any size."""
     with path.open("rb") as file:
         return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if path.stat().st_size else b""
@@ -52,7 +52,7 @@ def mapped(path: Path) -> mmap.mmap | bytes:
 @cache
 def digest_of(path: Path, size: int, changed: int) -> str:
     """Return the SHA-256 in hex, which is also a file's name in the hub cache."""
-    return path.name if re.fullmatch("[0-9a-f]{64}", path.name) else hashlib.sha256(mapped(path)).hexdigest()
+    return path.name if re.fullmatch("[0-9a-f]{64}", path.name) else hashlib.sha256(map_file(path)).hexdigest()
 
 
 def about(folder: Path) -> dict[str, Any]:
@@ -63,7 +63,7 @@ def about(folder: Path) -> dict[str, Any]:
         found["config"] = {key: config[key] for key in ("architectures", "model_type") if key in config}
     counts: Counter[str] = Counter()
     for path in folder.glob("*.safetensors"):
-        data = mapped(path)
+        data = map_file(path)
         entries = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
         for entry in (entry for name, entry in entries.items() if name != "__metadata__"):
             counts[entry["dtype"]] += math.prod(entry["shape"])
@@ -167,41 +167,41 @@ class Handler(BaseHTTPRequestHandler):
 
     def file(self, revision: str = "", ranges: bool = True) -> Answer:
         """Return the response for the requested file. `revision` overrides the requested revision."""
-        org, name, way, asked, file = unquote(urlsplit(self.path).path).removeprefix("/").split("/", 4)
-        revision = revision or asked
+        org, name, route, requested, file = unquote(urlsplit(self.path).path).removeprefix("/").split("/", 4)
+        revision = revision or requested
         commit = revision if revision in self.server.revisions else list(self.server.revisions)[-1]
         path = self.server.revisions[commit] / org / name / file
         if f"{org}/{name}" in self.server.gated:
             return _failure(403, "GatedRepo")
-        if revision in self.server.squashed and way != "store":
+        if revision in self.server.squashed and route != "store":
             return _failure(404, "RevisionNotFound")
         if not path.is_file():
             return _failure(404, "EntryNotFound" if path.parent.is_dir() else "RepoNotFound")
-        data, status = memoryview(mapped(path)), path.stat()
+        data, status = memoryview(map_file(path)), path.stat()
         weights = file.endswith((".safetensors", ".gguf"))
         if weights:
             digest = digest_of(path.resolve(), status.st_size, status.st_mtime_ns)
         else:
             digest = hashlib.sha1(b"blob %d\0%b" % (len(data), data)).hexdigest()  # small files are Git blobs
-        told, signature = {"X-Repo-Commit": commit, "ETag": f'"{digest}"'}, f"{SIGNATURE}{self.server.signed}"
-        if way == "store":
+        headers, signature = {"X-Repo-Commit": commit, "ETag": f'"{digest}"'}, f"{SIGNATURE}{self.server.signed}"
+        if route == "store":
             if urlsplit(self.path).query != signature:
                 return _failure(403)
-            told = {"ETag": f'"{digest[::-1]}"'}  # the blob store has its own ETags
+            headers = {"ETag": f'"{digest[::-1]}"'}  # the blob store has its own ETags
         elif weights and self.server.store:
-            place = f"{self.server.store}/{org}/{name}/store/{commit}/{file}?{signature}"
-            linked = {"X-Linked-Etag": told.pop("ETag"), "X-Linked-Size": str(len(data)), "Location": place}
-            return Answer(302, told | linked)
+            location = f"{self.server.store}/{org}/{name}/store/{commit}/{file}?{signature}"
+            linked = {"X-Linked-Etag": headers.pop("ETag"), "X-Linked-Size": str(len(data)), "Location": location}
+            return Answer(302, headers | linked)
         if file in self.server.wrong:
             data = memoryview(bytes(len(data)))
         cut = self.server.cut.pop(file, None) if self.command == "GET" else None
         if not ranges or not (wanted := self.headers.get("Range")):
-            return Answer(200, told, data, cut=cut)
+            return Answer(200, headers, data, cut=cut)
         first, last = wanted.removeprefix("bytes=").split("-")
         start, end = int(first), min(int(last or len(data)) + 1, len(data))
         if start >= end:
             return _failure(416)
-        return Answer(206, told | {"Content-Range": f"bytes {start}-{end - 1}/{len(data)}"}, data[start:end], cut=cut)
+        return Answer(206, headers | {"Content-Range": f"bytes {start}-{end - 1}/{len(data)}"}, data[start:end], cut=cut)
 
 
 def _failure(status: int, code: str = "") -> Answer:
@@ -216,15 +216,15 @@ def allow_only(monkeypatch: pytest.MonkeyPatch, url: str, *more: str) -> list[fl
     import huggingface_hub
     from huggingface_hub import constants
 
-    usual = huggingface_hub.get_session()
-    hooks = [hook for hook in usual.event_hooks["request"] if hook.__name__ != "check"]  # drop an earlier hub's hook
+    session = huggingface_hub.get_session()
+    hooks = [hook for hook in session.event_hooks["request"] if hook.__name__ != "check"]  # drop an earlier hub's hook
 
     def check(request: Any) -> None:
         if not str(request.url).startswith(tuple(f"{each}/" for each in (url, *more))):
             raise AssertionError(f"a test asks {request.url.host}")
 
     def client() -> Any:  # outlives the test; the default hook runs first and enforces offline mode
-        return type(usual)(
+        return type(session)(
             event_hooks={"request": [*hooks, check]}, follow_redirects=True, timeout=None, trust_env=False,
             verify=False,  # no TLS here, and loading CA certificates takes longer than most tests
         )  # fmt: skip

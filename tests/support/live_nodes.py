@@ -38,7 +38,7 @@ TARGET = "tm-1:v=512,s=7"
 PROMPT = (3, 1, 4, 1, 5)
 HANG_TIMEOUT_S = 60.0
 """Timeout in seconds for detecting hangs. It is not a performance bound."""
-GRACE = 0.5
+DRAFT_WAIT_S = 0.5
 """Seconds that a verdict waits for drafts."""
 
 
@@ -131,10 +131,10 @@ class BackgroundNode:
     @classmethod
     async def _run(cls, config: NodeConfig, task_status: trio.TaskStatus[BackgroundNode]) -> None:
         async with open_node(config) as node:
-            guest = cls(node)
-            task_status.started(guest)
-            await guest._leave.wait()
-        guest._left.set()
+            background = cls(node)
+            task_status.started(background)
+            await background._leave.wait()
+        background._left.set()
 
     async def leave(self) -> None:
         """Shut down the node gracefully."""
@@ -159,7 +159,7 @@ class ScriptedPeer:
         cls, identity: NodeIdentity, node: Node, role: Role, models: tuple[ModelOffer, ...] = ()
     ) -> ScriptedPeer:
         """Dial ``node`` and get as far as LinkUp."""
-        said = hello(
+        greeting = hello(
             "",
             [role],
             models,
@@ -168,9 +168,9 @@ class ScriptedPeer:
             features=(1, 3, 5),
             limits=Limits(max_payload=1 << 20, max_channels=64, heartbeat_ms=60_000),
         )
-        stranger = cls(identity, await TlsTransport(identity).dial("127.0.0.1", node.port or 0), said)
-        assert isinstance(await stranger.event(), LinkUp)
-        return stranger
+        peer = cls(identity, await TlsTransport(identity).dial("127.0.0.1", node.port or 0), greeting)
+        assert isinstance(await peer.event(), LinkUp)
+        return peer
 
     async def event(self) -> Event:
         """The next event of the connection."""
@@ -228,7 +228,7 @@ class VerdictGate:
         leading = host.machine.roles[Role.LEADER]
         assert isinstance(leading, Leader)
         self.leader = leading
-        if wait_for_drafts:  # The cost model would time the brake, and pause the drafters that it waits for.
+        if wait_for_drafts:  # The cost model would time this gate, and pause the drafters that it waits for.
             leading.config = replace(leading.config, never_slower=False)
         self._handle = host._handle
         host._handle = self._watch  # type: ignore[method-assign]
@@ -274,12 +274,12 @@ class VerdictGate:
             await self._resume.wait()
         if self._wait_for_drafts:
             # A proposal may never come, for example if the drafts crossed a verdict and were dropped.
-            with trio.move_on_after(GRACE):
+            with trio.move_on_after(DRAFT_WAIT_S):
                 await self.until(self._drafts_at_hand)
 
     def _drafts_at_hand(self) -> bool:
         return all(
-            not session.drafters or any(seat.known for seat in session.drafters.values())
+            not session.drafters or any(state.known for state in session.drafters.values())
             for session in self.leader.sessions.values()
             if session.in_flight is not None
         )

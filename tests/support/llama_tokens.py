@@ -75,11 +75,11 @@ class LlamaTokens:
 
     def encode(self, text: str, begin: bool = True) -> list[int]:
         """Return token ids, parsing special tokens. `begin` adds the file's BOS and EOS tokens, if configured."""
-        data, room = text.encode(), (ctypes.c_int32 * (len(text.encode()) + 8))()
+        data, buffer = text.encode(), (ctypes.c_int32 * (len(text.encode()) + 8))()
         vocabulary = self._library.llama_model_get_vocab(self._model)
-        count = self._library.llama_tokenize(vocabulary, data, len(data), room, len(room), begin, True)
+        count = self._library.llama_tokenize(vocabulary, data, len(data), buffer, len(buffer), begin, True)
         assert count >= 0
-        return list(room[:count])
+        return list(buffer[:count])
 
     def ends(self) -> list[int]:
         """Ids at which llama.cpp ends an answer."""

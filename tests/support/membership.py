@@ -26,8 +26,8 @@ def join_request(token, key=None, client_key=None, name="pod"):
 
 def join_machine(cluster, home):
     """Return the node and the client of a new machine, which is named after its home."""
-    desk, keys = JoinDesk(cluster, ["a:1"]), (new_key(), new_key())
-    joined = desk.decide(join_request(desk.token, *keys, name=home.name))
+    validator, keys = JoinDesk(cluster, ["a:1"]), (new_key(), new_key())
+    joined = validator.decide(join_request(validator.token, *keys, name=home.name))
     certificates = map(x509.load_der_x509_certificate, (joined.certificate, joined.client_certificate))
     return [save_identity(home, *each, cluster.certificate) for each in zip(("default", "client"), keys, certificates)]
 

@@ -31,7 +31,7 @@ PROGRAMS = (
 COMMAND = re.compile(rf"(?:[A-Z_]+=\S+ )*(?:/opt/dsdp/bin/)?(?:{'|'.join(PROGRAMS)})(?: |$)")
 MAY_QUOTE = re.compile(rf"`(?:[\"'{{]|[A-Z_]+=|/opt/|{'|'.join(PROGRAMS)})")
 """A prefilter: source without a match has no command in backquotes, even in concatenated strings."""
-MACHINE = re.compile(r"^\w+\$\s+")
+SHELL_PROMPT = re.compile(r"^\w+\$\s+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,28 +50,28 @@ def lines_of_guides() -> Iterator[Printed]:
         text, where = guide.read_text("utf-8"), guide.relative_to(ROOT).as_posix()
         for language, block in BLOCK.findall(text):
             for line in re.sub(r"\\\n\s*", " ", block).splitlines() if language in ("", "sh") else ():
-                said = re.split(r"\s+#\s|\s--+ prints", MACHINE.sub("", line.strip()))[0].strip()
-                if COMMAND.match(said):
-                    yield Printed(said, where, " ..." not in said and "-..." not in said)
-        for said in QUOTED.findall(BLOCK.sub("", text)):
-            if COMMAND.match(said) and " " in said:
-                yield Printed(said, where, False)
+                candidate = re.split(r"\s+#\s|\s--+ prints", SHELL_PROMPT.sub("", line.strip()))[0].strip()
+                if COMMAND.match(candidate):
+                    yield Printed(candidate, where, " ..." not in candidate and "-..." not in candidate)
+        for candidate in QUOTED.findall(BLOCK.sub("", text)):
+            if COMMAND.match(candidate) and " " in candidate:
+                yield Printed(candidate, where, False)
 
 
 def lines_of_help() -> Iterator[Printed]:
     """Yield commands from each ``--help`` epilog."""
 
-    def look(name: str, parser: argparse.ArgumentParser) -> Iterator[Printed]:
+    def walk(name: str, parser: argparse.ArgumentParser) -> Iterator[Printed]:
         for line in (parser.epilog or "").splitlines():
-            said = re.split(r"\s{2,}", MACHINE.sub("", line.strip()))[0]
-            if COMMAND.match(said):
-                yield Printed(said, f"{name} --help")
+            candidate = re.split(r"\s{2,}", SHELL_PROMPT.sub("", line.strip()))[0]
+            if COMMAND.match(candidate):
+                yield Printed(candidate, f"{name} --help")
         for action in parser._actions:
             if isinstance(action, argparse._SubParsersAction):
-                for command, its in action.choices.items():
-                    yield from look(f"{name} {command}", its)
+                for command, subparser in action.choices.items():
+                    yield from walk(f"{name} {command}", subparser)
 
-    yield from look("dsdp", make_parser())
+    yield from walk("dsdp", make_parser())
 
 
 def lines_of_messages() -> Iterator[Printed]:
@@ -95,9 +95,9 @@ def lines_of_messages() -> Iterator[Printed]:
                 text = node.value
             else:
                 continue
-            for said in QUOTED.findall(text):
-                if COMMAND.match(said) and " " in said:
-                    yield Printed(said, path.relative_to(ROOT).as_posix(), False)
+            for candidate in QUOTED.findall(text):
+                if COMMAND.match(candidate) and " " in candidate:
+                    yield Printed(candidate, path.relative_to(ROOT).as_posix(), False)
 
 
 @cache

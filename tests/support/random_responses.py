@@ -11,7 +11,7 @@ from tests.support.families import DONE, Family
 
 QUESTION = {"role": "user", "content": "Will it rain?"}
 LETTERS = [*"ab <>/=\"'\\\n,:{}[]()", "ø", "日本", "😀", "2", "true", "None", "\t", "\\n"]
-MARKS = ["</tool_call>", "<tool_call>", "</think>", "<think>", "</function>", "<parameter=z>"]
+MARKERS = ["</tool_call>", "<tool_call>", "</think>", "<think>", "</function>", "<parameter=z>"]
 """Markers that may appear inside values."""
 SCALARS = ("string", "string", "integer", "number", "boolean", "null")
 
@@ -36,38 +36,38 @@ class Sample:
         return whole[len(prompt) : whole.rindex(DONE)] + DONE
 
 
-def text(chance: random.Random, parts: list[str] = LETTERS + MARKS) -> str:
-    return "".join(chance.choices(parts, k=chance.randrange(7)))
+def text(rng: random.Random, parts: list[str] = LETTERS + MARKERS) -> str:
+    return "".join(rng.choices(parts, k=rng.randrange(7)))
 
 
-def value(chance: random.Random, depth: int = 0) -> tuple[dict[str, Any], Any]:
+def value(rng: random.Random, depth: int = 0) -> tuple[dict[str, Any], Any]:
     """A schema, and a value that fits it."""
-    kind = chance.choice((*SCALARS, *(("array", "object") if depth < 2 else ())))
+    kind = rng.choice((*SCALARS, *(("array", "object") if depth < 2 else ())))
     if kind == "object":
-        return members(chance, depth + 1)
+        return members(rng, depth + 1)
     if kind == "array":
-        schema, item = value(chance, depth + 1)
-        return {"type": kind, "items": schema}, [item] * chance.randrange(3)
+        schema, item = value(rng, depth + 1)
+        return {"type": kind, "items": schema}, [item] * rng.randrange(3)
     found = {
-        "string": text(chance), "integer": chance.randrange(-99, 10**12),
-        "number": chance.randrange(-999, 999, 2) / 8,  # never whole: a grammar spells the enum value 1.0 as 1
-        "boolean": chance.random() < 0.5, "null": None,
+        "string": text(rng), "integer": rng.randrange(-99, 10**12),
+        "number": rng.randrange(-999, 999, 2) / 8,  # never whole: a grammar spells the enum value 1.0 as 1
+        "boolean": rng.random() < 0.5, "null": None,
     }[kind]  # fmt: skip
-    ways: list[dict[str, Any]] = [{"type": kind}] * 3 + [{"enum": [found]}]
+    schemas: list[dict[str, Any]] = [{"type": kind}] * 3 + [{"enum": [found]}]
     if kind == "string":
-        ways += [{"type": kind, "maxLength": len(found) + 1}]
+        schemas += [{"type": kind, "maxLength": len(found) + 1}]
     if kind != "null" and found != "None":  # which a template may write for null too
-        ways += [{"anyOf": [{"type": kind}, {"type": "null"}]}]
-    return chance.choice(ways), found
+        schemas += [{"anyOf": [{"type": kind}, {"type": "null"}]}]
+    return rng.choice(schemas), found
 
 
-def members(chance: random.Random, depth: int = 0) -> tuple[dict[str, Any], dict[str, Any]]:
+def members(rng: random.Random, depth: int = 0) -> tuple[dict[str, Any], dict[str, Any]]:
     drawn = {
-        name: value(chance, depth)
-        for name in chance.sample(["a", "ab", "city", "file_path", "n2"], chance.randrange(4))
+        name: value(rng, depth)
+        for name in rng.sample(["a", "ab", "city", "file_path", "n2"], rng.randrange(4))
     }
-    given = {name: found for name, (_, found) in drawn.items() if chance.random() < 0.8}
-    needed = [name for name in given if chance.random() < 0.5]
+    given = {name: found for name, (_, found) in drawn.items() if rng.random() < 0.8}
+    needed = [name for name in given if rng.random() < 0.5]
     return {
         "type": "object",
         "properties": {name: schema for name, (schema, _) in drawn.items()},
@@ -75,16 +75,16 @@ def members(chance: random.Random, depth: int = 0) -> tuple[dict[str, Any], dict
     }, given
 
 
-def sample(family: Family, chance: random.Random, demanded: bool = False) -> Sample:
+def sample(family: Family, rng: random.Random, demanded: bool = False) -> Sample:
     """Return a random response. With ``demanded``, it has tool calls and no content."""
-    drawn = {name: members(chance) for name in ("get", "get_weather", "files.read-1")}
+    drawn = {name: members(rng) for name in ("get", "get_weather", "files.read-1")}
     tools = [{"type": "function", "function": {"name": name, "parameters": drawn[name][0]}} for name in drawn]
-    called = chance.choices(list(drawn), k=chance.randint(demanded, 1 if family.between is None else 3))
+    called = rng.choices(list(drawn), k=rng.randint(demanded, 1 if family.between is None else 3))
     thought = (
-        f"Hm {text(chance, [*LETTERS, '<tool_call>'])}."
-        if family.opened or (family.thought and chance.random() < 0.7)
+        f"Hm {text(rng, [*LETTERS, '<tool_call>'])}."
+        if family.opened or (family.thought and rng.random() < 0.7)
         else ""
     )
-    speaks = not demanded and (not called or (family.form != "JSON" and chance.random() < 0.5))
-    words = f"So {text(chance, LETTERS)}." if speaks else ""
+    has_content = not demanded and (not called or (family.form != "JSON" and rng.random() < 0.5))
+    words = f"So {text(rng, LETTERS)}." if has_content else ""
     return Sample(tools, thought, words, [(name, drawn[name][1]) for name in called])

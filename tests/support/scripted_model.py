@@ -1,4 +1,4 @@
-"""A "parrot": a real model with a fixed response, for tests that need known text."""
+"""A real model with a fixed response, for tests that need known text."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ def write_scripted_model(
     rows = first + len(pieces)
     weights = random_tensors(rows=rows)
     embedding, head = (np.zeros((rows, 64), np.float32) for _ in range(2))
-    spoken = [base["model"]["vocab"]["\n"], *range(first, rows), first if endless else END]
-    for place, (token, following) in enumerate(pairwise(spoken)):
-        embedding[token, place] = head[following, place] = 1
+    sequence = [base["model"]["vocab"]["\n"], *range(first, rows), first if endless else END]
+    for index, (token, following) in enumerate(pairwise(sequence)):
+        embedding[token, index] = head[following, index] = 1
     weights |= {"model.embed_tokens.weight": embedding, "lm_head.weight": head}
     for name in weights:
         if name.endswith(("o_proj.weight", "down_proj.weight")):
@@ -51,7 +51,7 @@ def write_scripted_model(
 
 
 def make_heavy(directory: Path, layers: int, wide: int) -> None:
-    """Pad a parrot to ``layers`` layers of MLP width ``wide`` (384 bytes per unit), so that it is memory-bound."""
+    """Pad the model to ``layers`` layers of MLP width ``wide`` (384 bytes per unit), so that it is memory-bound."""
     weights = {
         name: bf16_bits(np.asarray(value)) for name, value in read_tensors(directory / "model.safetensors").items()
     }

@@ -114,14 +114,14 @@ def contract(
 
 def target_only(contract: Contract, options: str = TARGET) -> tuple[int, ...]:
     """Decode with the target only, one token at a time. Every stream must equal this output."""
-    sampling, asked = contract.sampling, parameters_of(contract) or Parameters()
-    chosen = SamplingParameters(sampling.temperature, sampling.top_k, sampling.top_p, asked.min_p or 0)
+    sampling, parameters = contract.sampling, parameters_of(contract) or Parameters()
+    chosen = SamplingParameters(sampling.temperature, sampling.top_k, sampling.top_p, parameters.min_p or 0)
     sampler = CoupledSampler(chosen, sampling.seed)
     model = TestModel.parse(f"tm-1:{options}").target
     matcher = None
-    if asked.grammar is not None:
-        matcher = TableEngine(model.vocabulary).open(asked.kind or 0, asked.grammar, contract.stop_tokens)
-    adjuster = Adjuster(asked, len(contract.prompt), model.vocabulary, matcher)
+    if parameters.grammar is not None:
+        matcher = TableEngine(model.vocabulary).open(parameters.kind or 0, parameters.grammar, contract.stop_tokens)
+    adjuster = Adjuster(parameters, len(contract.prompt), model.vocabulary, matcher)
     inputs = list(contract.prompt)
     for image in contract.images or ():
         inputs[image.position : image.span.stop] = struct.unpack(f"<{len(image.span)}Q", image.data)
@@ -237,9 +237,9 @@ class Cluster:
         **more: Any,
     ) -> Stage:
         """A node that holds these layers, connected to heads (``target``, if none is named)."""
-        holding = holds(first, last, **more)
-        stage = Stage((holding,))
-        node = SimNode(name, NodeMachine(hello(name, [Role.STAGE], [holding]), {Role.STAGE: stage}))
+        offered = holds(first, last, **more)
+        stage = Stage((offered,))
+        node = SimNode(name, NodeMachine(hello(name, [Role.STAGE], [offered]), {Role.STAGE: stage}))
         node.run[Role.STAGE] = StageTable().run, lambda work: step(work) if isinstance(work, LayersWork) else 0.0
         self.world.add(node)
         for head in heads or ("target",):

@@ -13,7 +13,7 @@ from tests.support.tiny_gguf import bfloat
 
 PIECES = ["▁", "▁the", "▁a", "th", "he", "▁t", "▁h", "▁hello", "ll", "llo", "el", *"ethalowrdcé!.,<|>/s"]
 PAIRS = (("t", "h"), ("h", "e"), ("▁", "t"), ("▁", "h"), ("▁", "a"), ("▁t", "he"), ("l", "l"))
-TYPES = {
+LAYER_SHAPES = {
     "self_attn.q_proj": (64, 64), "self_attn.k_proj": (32, 64), "self_attn.v_proj": (32, 64),
     "self_attn.o_proj": (64, 64), "mlp.gate_proj": (128, 64), "mlp.up_proj": (128, 64), "mlp.down_proj": (64, 128),
 }  # fmt: skip
@@ -72,7 +72,7 @@ def random_tensors(seed: int = 0, rows: int = config_json()["vocab_size"]) -> di
     found = {name: bfloat(rng, rows, 64, scale=0.2) for name in ("model.embed_tokens.weight", "lm_head.weight")}
     for layer in range(2):
         p = f"model.layers.{layer}."
-        found |= {f"{p}{name}.weight": bfloat(rng, *shape, scale=0.2) for name, shape in TYPES.items()}
+        found |= {f"{p}{name}.weight": bfloat(rng, *shape, scale=0.2) for name, shape in LAYER_SHAPES.items()}
         found |= {
             f"{p}{name}.weight": np.ones(64, np.float32) for name in ("input_layernorm", "post_attention_layernorm")
         }

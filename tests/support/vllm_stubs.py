@@ -70,7 +70,7 @@ class Ranks:
 RUNNER = "vllm.v1.worker.gpu"
 
 
-def _own() -> bool:
+def _has_vllm() -> bool:
     """Whether vLLM 0.35 is there."""
     try:
         return find_spec(f"{RUNNER}.spec_decode.speculator_config") is not None
@@ -82,7 +82,7 @@ def _own() -> bool:
 def stand_ins(monkeypatch: pytest.MonkeyPatch, ranks: Ranks | None = None) -> Iterator[dict[str, str]]:
     """Install the vLLM stubs and reload the plugin within the block. Yield the registered methods."""
     methods: dict[str, str] = {}
-    own = _own()
+    installed = _has_vllm()
     group = {"get_tp_group": lambda: ranks or Ranks()}
     workers = {"vllm.v1.worker.cpu_worker": {"CPUWorker": Worker}, "vllm.v1.worker.gpu_worker": {"Worker": Worker}}
     modules: dict[str, dict[str, Any]] = {
@@ -101,7 +101,7 @@ def stand_ins(monkeypatch: pytest.MonkeyPatch, ranks: Ranks | None = None) -> It
     with monkeypatch.context() as patched:
         for name in [name for name in sys.modules if name.startswith("reference_nodes.vllm.")]:
             patched.delitem(sys.modules, name)
-        if own:
+        if installed:
             patched.setattr(f"{RUNNER}.spec_decode.speculator_config.register_speculative_method", methods.__setitem__)
             patched.setattr("vllm.distributed.get_tp_group", group["get_tp_group"])
             modules = workers  # the V1 runner's modules no longer exist
@@ -179,7 +179,7 @@ def new_request(name: str, prompt: Sequence[int], said: Sequence[int] = (), **ch
     return SimpleNamespace(**{**plain, **changed})
 
 
-def reach_of(drafting: Any, end: int) -> int:
+def count_drafts_ahead(drafting: Any, end: int) -> int:
     rows = drafting.chains(["r"])
     return 0 if rows is None or not rows[0, COUNT] else int(rows[0, BASE] + rows[0, COUNT]) - end
 
@@ -194,7 +194,7 @@ class Engine35:
         speculator.add_request(self.SLOT, new_request("r", prompt))
 
     def step(self, said: Sequence[int]) -> list[int]:
-        """Drafts after ``said``."""
+        """Append the sampled tokens ``said``, and return the next drafts."""
         self.stream += said
         self.states.write(self.SLOT, self.stream)
         batch = SimpleNamespace(num_reqs=1, req_ids=["r"], idx_mapping=torch.tensor([self.SLOT], dtype=torch.int32))
@@ -210,7 +210,7 @@ class Engine35:
 
     def reach(self) -> int:
         """Tokens that are drafted beyond the end of the stream."""
-        return reach_of(self.speculator._drafting, len(self.stream))
+        return count_drafts_ahead(self.speculator._drafting, len(self.stream))
 
     def end(self) -> None:
         self.speculator.on_requests_finished({"r"})
@@ -235,7 +235,7 @@ class Engine32:
 
     def reach(self) -> int:
         """Tokens that are drafted beyond the end of the stream."""
-        return reach_of(self.proposer._drafting, len(self.stream))
+        return count_drafts_ahead(self.proposer._drafting, len(self.stream))
 
     def end(self) -> None:
         self.runner.requests.clear()

@@ -39,14 +39,14 @@ def sample(cls: type, *, full: bool = False) -> Any:
     """A small valid instance: every field at its least value, optional ones absent unless ``full``."""
     values = {}
     for field in SPECS[cls].fields:
-        values[field.name] = _least(field.kind, full) if full or not field.optional else field.absent
+        values[field.name] = _min_value(field.kind, full) if full or not field.optional else field.absent
     fix = _FIXES.get(cls)
     if fix is not None:
         fix(values, full)
     return cls(**values)
 
 
-def _least(kind: Kind, full: bool) -> Any:
+def _min_value(kind: Kind, full: bool) -> Any:
     match kind:
         case Uint(low, _):
             return low

@@ -70,7 +70,7 @@ def test_loop_time_is_separate_from_job_time(tmp_path):
         assert 0.02 <= found.loop_s < found.end - found.begin - 0.019
 
 
-def test_lines_reach_the_file_in_bundles_and_all_of_them_in_the_end(tmp_path):
+def test_lines_are_written_in_batches_and_flushed_on_close(tmp_path):
     path = tmp_path / "jobs.jsonl"
     trace = JobTrace(path, lambda: 0)
     traced = trace.wrap(Role.DRAFTER, Model())
@@ -95,7 +95,7 @@ def test_a_trace_that_cannot_be_written_or_read_is_refused(tmp_path):
 # ---------------------------------------------------------------- costs of a node
 
 
-def lined_up(role, count, took, gap, at=0.0, sessions=1, before=(), **what):
+def make_jobs(role, count, duration, gap, at=0.0, sessions=1, before=(), **fields):
     """Return ``count`` consecutive jobs. ``before`` holds the indexes of those preceded by a message."""
     jobs = []
     for number in range(count):
@@ -103,28 +103,28 @@ def lined_up(role, count, took, gap, at=0.0, sessions=1, before=(), **what):
             Job(
                 role,
                 at,
-                at + took,
+                at + duration,
                 sessions,
                 sessions,
                 64,
                 False,
                 int(number in before),
-                **({"messages": 0, "loop_s": 0.0} | what),
+                **({"messages": 0, "loop_s": 0.0} | fields),
             )
         )
-        at += took + gap + (1.0 if number + 1 in before else 0.0)
+        at += duration + gap + (1.0 if number + 1 in before else 0.0)
     return jobs
 
 
 SERVED = Served(Span(0.0, 100.0), Span(100.0, 200.0), Span(200.0, 300.0), Span(300.0, 400.0), 0.0, 0)
 
 
-def test_a_verifiers_costs_are_a_step_a_session_and_a_message():
-    jobs = lined_up("verifier", 20, 0.02, 0.001, loop_s=0.0002)
-    jobs += lined_up("verifier", 20, 0.06, 0.0025, at=100.0, sessions=SESSIONS, loop_s=0.0002)
+def test_verifier_costs_per_step_session_and_message():
+    jobs = make_jobs("verifier", 20, 0.02, 0.001, loop_s=0.0002)
+    jobs += make_jobs("verifier", 20, 0.06, 0.0025, at=100.0, sessions=SESSIONS, loop_s=0.0002)
     # Three messages a step, half a millisecond each, besides what the loop does in any case.
-    jobs += lined_up("verifier", 20, 0.03, 0.009, at=200.0, messages=3, loop_s=0.0017)
-    found = verifier_costs([*jobs, *lined_up("drafter", 40, 0.01, 0.5, at=200.0)], SERVED)
+    jobs += make_jobs("verifier", 20, 0.03, 0.009, at=200.0, messages=3, loop_s=0.0017)
+    found = verifier_costs([*jobs, *make_jobs("drafter", 40, 0.01, 0.5, at=200.0)], SERVED)
     assert found == {"verify_overhead_s": 0.0007, "verify_session_s": 0.0005, "verify_message_s": 0.0005}
 
 
@@ -134,28 +134,28 @@ def test_a_verifiers_costs_are_a_step_a_session_and_a_message():
     ids=["batch faster than one session", "typical batch cost", "batch slower than separate sessions"],
 )
 def test_verifier_step_costs_are_never_negative(gap, overhead, session):
-    jobs = lined_up("verifier", 20, 0.02, 0.001)
-    jobs += lined_up("verifier", 20, 0.06, gap, at=100.0, sessions=SESSIONS)
+    jobs = make_jobs("verifier", 20, 0.02, 0.001)
+    jobs += make_jobs("verifier", 20, 0.06, gap, at=100.0, sessions=SESSIONS)
     found = verifier_costs(jobs, SERVED)
     assert (found["verify_overhead_s"], found["verify_session_s"]) == (overhead, session)
 
 
-def test_a_drafter_that_waited_for_a_message_was_not_slow():
-    quiet = lined_up("drafter", 20, 0.006, 0.0009, at=200.0, before=(5, 9), loop_s=0.0001)
-    busy = lined_up("drafter", 20, 0.006, 0.0009, at=240.0, messages=2, loop_s=0.0009)
+def test_waiting_for_messages_is_not_drafter_overhead():
+    quiet = make_jobs("drafter", 20, 0.006, 0.0009, at=200.0, before=(5, 9), loop_s=0.0001)
+    busy = make_jobs("drafter", 20, 0.006, 0.0009, at=240.0, messages=2, loop_s=0.0009)
     # Loop time spent on a message during a job is attributed to the message, not the step.
     assert drafter_costs(quiet + busy, SERVED) == {"draft_overhead_s": 0.001, "draft_message_s": 0.0004}
 
 
 def test_contended_drafter_is_timed_by_its_least_delayed_jobs():
-    jobs = lined_up("drafter", LEAST + 1, 0.006, 0.0004, at=200.0)
-    jobs += lined_up("drafter", 80, 0.006, 0.3, at=201.0)
+    jobs = make_jobs("drafter", LEAST + 1, 0.006, 0.0004, at=200.0)
+    jobs += make_jobs("drafter", 80, 0.006, 0.3, at=201.0)
     jobs = [dataclasses.replace(job, messages_before=1) for job in jobs]
     assert drafter_costs(jobs, SERVED)["draft_overhead_s"] == 0.0004
 
 
 def test_too_few_jobs_give_no_estimate():
-    few = lined_up("verifier", LEAST - 1, 0.02, 0.001)
+    few = make_jobs("verifier", LEAST - 1, 0.02, 0.001)
     with pytest.raises(ProfileError, match=f"{LEAST - 2} verifications were measured, {LEAST} are needed"):
         verifier_costs(few, SERVED)
     with pytest.raises(ProfileError, match="0 expansions"):

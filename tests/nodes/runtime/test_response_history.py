@@ -73,71 +73,71 @@ class DrafterHarness:
             self.handle(Received(link, self._channel, message))
         return self.done
 
-    def guesses(self, domain: bytes | None, answer: Sequence[int], link: int = LEADER) -> int:
+    def count_hits(self, domain: bytes | None, answer: Sequence[int], link: int = LEADER) -> int:
         """Return how many tokens of ``answer`` are proposed at the right position."""
         proposals = [each for each in self.session(domain, answer, link) if isinstance(each, Propose)]
-        said = {(each.position - 3 + at, token) for each in proposals for at, token in enumerate(each.tokens)}
-        return len(said & set(enumerate(answer)))
+        proposed = {(each.position - 3 + at, token) for each in proposals for at, token in enumerate(each.tokens)}
+        return len(proposed & set(enumerate(answer)))
 
 
 # ---------------------------------------------------------------- isolation
 
 
 def test_history_is_isolated_by_leader_and_domain() -> None:
-    desk = DrafterHarness()
+    harness = DrafterHarness()
     for _ in range(12):
-        desk.session(OURS, secret(0))
-        desk.session(None, secret(1))
-    assert desk.guesses(OURS, secret(0)) >= 12, f"seed {SEED}"
-    others = desk.guesses(THEIRS, secret(0)), desk.guesses(None, secret(0)), desk.guesses(OURS, secret(0), OTHER)
-    assert max(*others, desk.guesses(None, secret(1))) <= 2, f"seed {SEED}"
+        harness.session(OURS, secret(0))
+        harness.session(None, secret(1))
+    assert harness.count_hits(OURS, secret(0)) >= 12, f"seed {SEED}"
+    others = harness.count_hits(THEIRS, secret(0)), harness.count_hits(None, secret(0)), harness.count_hits(OURS, secret(0), OTHER)
+    assert max(*others, harness.count_hits(None, secret(1))) <= 2, f"seed {SEED}"
 
 
 @pytest.mark.parametrize("answer", [secret(0), (7, 8, 9, 7, 8, 10, 7, 8, 11, 7, 8, 12, 7, 8, 13)])
 def test_a_lookup_drafts_from_memory_where_it_finds_nothing_or_a_shorter_match(answer: tuple[int, ...]) -> None:
-    desk = DrafterHarness("ngram")
-    assert desk.guesses(OURS, answer) < len(answer) / 2
-    assert desk.guesses(OURS, answer) >= len(answer) - 1, f"seed {SEED}"
-    assert desk.guesses(THEIRS, answer) < len(answer) / 2
+    harness = DrafterHarness("ngram")
+    assert harness.count_hits(OURS, answer) < len(answer) / 2
+    assert harness.count_hits(OURS, answer) >= len(answer) - 1, f"seed {SEED}"
+    assert harness.count_hits(THEIRS, answer) < len(answer) / 2
 
 
 def test_domains_are_isolated() -> None:
     """Jobs are the model's only input, so equal jobs take equal time."""
 
     def ours(*theirs: Sequence[int]) -> list[Any]:
-        desk = DrafterHarness()
-        desk.session(OURS, secret(0)[:10])
+        harness = DrafterHarness()
+        harness.session(OURS, secret(0)[:10])
         for answer in theirs:
-            desk.session(THEIRS, answer)
-            desk.session(OURS, answer, OTHER)
-        return desk.session(OURS, secret(0))
+            harness.session(THEIRS, answer)
+            harness.session(OURS, answer, OTHER)
+        return harness.session(OURS, secret(0))
 
     assert ours() == ours(secret(0), secret(0), secret(0)) == ours(secret(1), secret(2) * 4)
 
 
 def test_responses_expire_while_idle() -> None:
-    desk = DrafterHarness()
-    desk.session(OURS, secret(0))
-    desk.now = 10.0
-    desk.session(OURS, secret(1))
+    harness = DrafterHarness()
+    harness.session(OURS, secret(0))
+    harness.now = 10.0
+    harness.session(OURS, secret(1))
     for left in ([secret(1)], []):
-        desk.now = desk.timers.pop(FORGET)
-        desk.handle(TimerFired(FORGET))
-        assert [answer for shelf in desk.drafter.remembered.shelves.values() for _, answer in shelf.answers] == left
-    assert desk.now == 10.0 + RESPONSE_TTL_S and FORGET not in desk.timers and not desk.drafter.remembered.shelves
+        harness.now = harness.timers.pop(FORGET)
+        harness.handle(TimerFired(FORGET))
+        assert [answer for shelf in harness.drafter.remembered.shelves.values() for _, answer in shelf.answers] == left
+    assert harness.now == 10.0 + RESPONSE_TTL_S and FORGET not in harness.timers and not harness.drafter.remembered.shelves
 
 
 def test_eviction_is_oldest_first_and_fair_between_owners() -> None:
-    kept, scores = ResponseHistory(), AcceptanceEstimator()
+    history, scores = ResponseHistory(), AcceptanceEstimator()
     owners = [(b"\1" * (number // 2), bytes([number])) for number in range(MAX_OWNERS + 1)]
     for number, owner in enumerate(owners):
-        kept.keep(owner, (number,), scores, 0.0)
-    assert list(kept.shelves) == owners[:MAX_OWNERS]
+        history.keep(owner, (number,), scores, 0.0)
+    assert list(history.shelves) == owners[:MAX_OWNERS]
     for token, size in ((1, MAX_OWNER_TOKENS // 2), (2, MAX_OWNER_TOKENS // 2), (3, 2)):
-        kept.keep((b"", b"\0"), (token,) * size, scores, 0.0)
-    assert [answer[0] for _, answer in kept.shelves[b"", b"\0"].answers] == [2, 3]
-    kept.keep((b"", b"\1"), (7,) * 2 * MAX_OWNER_TOKENS, scores, 0.0)
-    assert [len(answer) for _, answer in kept.shelves[b"", b"\1"].answers] == [MAX_OWNER_TOKENS]
+        history.keep((b"", b"\0"), (token,) * size, scores, 0.0)
+    assert [answer[0] for _, answer in history.shelves[b"", b"\0"].answers] == [2, 3]
+    history.keep((b"", b"\1"), (7,) * 2 * MAX_OWNER_TOKENS, scores, 0.0)
+    assert [len(answer) for _, answer in history.shelves[b"", b"\1"].answers] == [MAX_OWNER_TOKENS]
 
 
 # ---------------------------------------------------------------- the votes
@@ -147,11 +147,11 @@ TEXTS = st.lists(st.integers(0, 3), max_size=2 * MAX_MATCH_TOKENS)
 
 @given(st.lists(TEXTS, min_size=1, max_size=4), TEXTS, st.booleans())
 def test_history_bias_ranks_tokens_by_match_weight(answers: list[list[int]], answer: list[int], some: bool) -> None:
-    votes, said = np.zeros(5), [BEGIN, *answer]
+    votes, context = np.zeros(5), [BEGIN, *answer]
     for text in ([BEGIN, *earlier] for earlier in answers):
         for at in range(1, len(text)):
-            ends = range(1, min(at, len(said), MAX_MATCH_TOKENS) + 1)
-            votes[text[at]] += max((n for n in ends if text[at - n : at] == said[-n:]), default=0) ** 2
+            ends = range(1, min(at, len(context), MAX_MATCH_TOKENS) + 1)
+            votes[text[at]] += max((n for n in ends if text[at - n : at] == context[-n:]), default=0) ** 2
     found = Candidates(np.arange(5, dtype=np.int32) if some else None, np.zeros(5, np.float32))
     logits = HistoryBias(answers, 5).mixed(answer, found).logits
     assert np.array_equal(np.sign(logits[:, None] - logits), np.sign(votes[:, None] - votes))
@@ -167,18 +167,18 @@ def test_history_can_promote_a_new_candidate() -> None:
 # ---------------------------------------------------------------- opt-in
 
 
-@pytest.mark.parametrize(("whose", "memories"), [("", 0), ("salted", 2), ("all", 3)])
+@pytest.mark.parametrize(("policy", "num_histories"), [("", 0), ("salted", 2), ("all", 3)])
 @in_trio
-async def test_owner_controls_whose_responses_are_stored(tmp_path: Path, whose: str, memories: int) -> None:
+async def test_owner_controls_whose_responses_are_stored(tmp_path: Path, policy: str, num_histories: int) -> None:
     roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER, Role.DRAFTER)
-    async with open_node(LiveCluster.create(tmp_path).config(*roles, draft=drafter(1), remember=whose)) as node:
-        side = await node.nursery.start(serve_http, node, HttpOptions(port=0))
-        async with httpx.AsyncClient(base_url=side.address, trust_env=False) as client:
+    async with open_node(LiveCluster.create(tmp_path).config(*roles, draft=drafter(1), remember=policy)) as node:
+        server = await node.nursery.start(serve_http, node, HttpOptions(port=0))
+        async with httpx.AsyncClient(base_url=server.address, trust_env=False) as client:
             for salt in ({}, {"cache_salt": "one"}, {"cache_salt": "two"}, {}):
                 answer = await client.post("/v1/completions", json={"prompt": "Count.", "max_tokens": 9, **salt})
                 assert answer.json()["usage"]["completion_tokens"] == 9
         machine = node.host.machine.roles[Role.DRAFTER]
-        assert isinstance(machine, Drafter) and len(machine.remembered.shelves) == memories
+        assert isinstance(machine, Drafter) and len(machine.remembered.shelves) == num_histories
         assert all(len(answer) == 9 for shelf in machine.remembered.shelves.values() for _, answer in shelf.answers)
 
 

@@ -47,8 +47,8 @@ def test_web_ui_starts_with_the_fallback():
 def test_sample_prompts_finish(tmp_path):
     prompts = re.findall(r'class="sample">([^<]+)', PAGE)
     assert prompts
-    with http_server(tmp_path, "smollm2") as side, httpx.Client(timeout=None, trust_env=False) as client:
+    with http_server(tmp_path, "smollm2") as server, httpx.Client(timeout=None, trust_env=False) as client:
         for prompt in prompts:
             body = {"messages": [{"role": "user", "content": prompt}], "seed": 1, "max_tokens": 1000}
-            response = client.post(f"{side.api}/chat/completions", json=body | asdict(FALLBACK))
+            response = client.post(f"{server.api}/chat/completions", json=body | asdict(FALLBACK))
             assert response.json()["choices"][0]["finish_reason"] == "stop", prompt

@@ -46,9 +46,9 @@ def mutations(text, rng):
             yield before + new + after
 
 
-def read(dialect, begun, pieces, streamed=()):
-    thoughts, calls = [dialect.thought] if dialect.thought else [], Calls()
-    reader = Reader(thoughts, begun, dialect.forms(), TOOLS, streamed=streamed, expect_thought=True)
+def read(dialect, in_reasoning, pieces, streamed=()):
+    reasoning_formats, calls = [dialect.thought] if dialect.thought else [], Calls()
+    reader = Reader(reasoning_formats, in_reasoning, dialect.forms(), TOOLS, streamed=streamed, expect_thought=True)
     spans = [*(span for piece in pieces for span in reader.push(piece)), *reader.finish()]
     for span in spans:
         calls.add(span.kind, span.text)
@@ -65,7 +65,7 @@ def valid(calls):
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 40), marks=pytest.mark.slow)], ids=["few", "many"])
 def test_a_damaged_marker_never_gives_a_wrong_call(name, seeds):
     family = FAMILIES[name]
-    template, begun = ChatTemplate(family.template, {}, name), bool(family.opened)
+    template, in_reasoning = ChatTemplate(family.template, {}, name), bool(family.opened)
     dialect, prompt = dialect_of(template.as_it_is, template.literals, {}), template.as_it_is([QUESTION], TOOLS)
     for seed in seeds:
         rng = random.Random(seed)
@@ -77,17 +77,17 @@ def test_a_damaged_marker_never_gives_a_wrong_call(name, seeds):
             "tool_calls": [{"function": {"name": tool, "arguments": arguments}} for tool, arguments in intended],
         }
         intact = template.as_it_is([QUESTION, turn], TOOLS).removeprefix(prompt).partition(DONE)[0]
-        assert list(valid(read(dialect, begun, [intact])[2])) == intended
+        assert list(valid(read(dialect, in_reasoning, [intact])[2])) == intended
         for text in mutations(intact, rng):
             where = f"seed {seed}: {text!r}"
-            thought, content, calls = read(dialect, begun, [text])
+            reasoning, content, calls = read(dialect, in_reasoning, [text])
             delivered = list(valid(calls))
             assert len(delivered) == len(calls) and delivered == [each for each in intended if each in delivered], where
             for number in re.findall(r"7\d{3}", intact):
-                assert number in f"{thought}{content}{delivered}", f"a value vanished; {where}"
+                assert number in f"{reasoning}{content}{delivered}", f"a value vanished; {where}"
             pieces = re.findall(f"(?s).{{1,{rng.randint(1, 9)}}}", text)
-            assert read(dialect, begun, pieces) == (thought, content, calls), where
+            assert read(dialect, in_reasoning, pieces) == (reasoning, content, calls), where
             # With eager_input_streaming, a malformed call has already begun, and ends as invalid JSON.
-            _, eager_content, eager_calls = read(dialect, begun, pieces, streamed=None)
+            _, eager_content, eager_calls = read(dialect, in_reasoning, pieces, streamed=None)
             assert all(call in intended for call in valid(eager_calls)), where
             assert REASONING not in content + eager_content, where

@@ -21,7 +21,7 @@ END = 257
 """The tiny vocabulary's end token. Every other token used here is the byte with its id."""
 BYTES = LLTokenizer("byte")
 LETTERS = 'ab.-]^&"\\/ \nжé😀'
-SPELLED = dict(zip('\n"\\]-^é😀', (r"\n", r"\"", r"\\", r"\]", r"\x2d", r"\x5e", r"\u00e9", r"\U0001F600")))
+ESCAPES = dict(zip('\n"\\]-^é😀', (r"\n", r"\"", r"\\", r"\]", r"\x2d", r"\x5e", r"\u00e9", r"\U0001F600")))
 NAMES = ("root", "start", "A", "a", "a-b")
 
 
@@ -38,9 +38,9 @@ def compiled(grammar: str) -> LLMatcher:
 
 def ours(matcher: LLMatcher, text: str) -> tuple[bool, bool]:
     """Return whether the text is a valid prefix, and whether it is a complete match."""
-    place, data = matcher.deep_copy(), list(text.encode())
-    begins = place.try_consume_tokens(data) == len(data)
-    return begins, begins and place.is_accepting()
+    state, data = matcher.deep_copy(), list(text.encode())
+    is_prefix = state.try_consume_tokens(data) == len(data)
+    return is_prefix, is_prefix and state.is_accepting()
 
 
 def theirs(llama: LlamaTokens, grammar: str, text: str) -> tuple[bool, bool]:
@@ -50,68 +50,68 @@ def theirs(llama: LlamaTokens, grammar: str, text: str) -> tuple[bool, bool]:
     return count >= len(data), count > len(data)
 
 
-def random_grammar(chance: random.Random) -> str:
+def random_grammar(rng: random.Random) -> str:
     """Each rule's first alternative refers only to later rules, so every valid prefix can be completed."""
-    names = NAMES[: chance.randint(1, len(NAMES))]
+    names = NAMES[: rng.randint(1, len(NAMES))]
 
     def letter() -> str:
-        found = chance.choice(LETTERS[: chance.choice((3, 3, len(LETTERS)))])
-        return SPELLED.get(found, found)
+        found = rng.choice(LETTERS[: rng.choice((3, 3, len(LETTERS)))])
+        return ESCAPES.get(found, found)
 
     def item(known: tuple[str, ...], depth: int) -> str:
-        kind = chance.choice(("text", "text", "class", "class", "any", "rule", "rule", "group"))
+        kind = rng.choice(("text", "text", "class", "class", "any", "rule", "rule", "group"))
         if kind == "rule" and known:
-            found = chance.choice(known)
+            found = rng.choice(known)
         elif kind == "group" and depth < 2:
-            found = f"({' | '.join(sequence(known, depth + 1) for _ in range(chance.randint(1, 3)))})"
+            found = f"({' | '.join(sequence(known, depth + 1) for _ in range(rng.randint(1, 3)))})"
         elif kind == "class":
-            members = [chance.choice((letter(), letter(), "a-z", r"\u0400-\u04FF", " -/")) for _ in range(2)]
-            found = f"[{chance.choice(('', '', '^'))}{''.join(members)}]"
+            members = [rng.choice((letter(), letter(), "a-z", r"\u0400-\u04FF", " -/")) for _ in range(2)]
+            found = f"[{rng.choice(('', '', '^'))}{''.join(members)}]"
         else:
-            found = "." if kind == "any" else f'"{"".join(letter() for _ in range(chance.randint(1, 3)))}"'
+            found = "." if kind == "any" else f'"{"".join(letter() for _ in range(rng.randint(1, 3)))}"'
         if depth:  # llama.cpp tracks every parse, and nested repetitions have millions.
-            return found + chance.choice(("", "", "?"))
-        return found + chance.choice(("", "", "", "", "*", "+", "?", "{2}", "{0,2}", "{1,}", "{ 2, 3 }", "{0}"))
+            return found + rng.choice(("", "", "?"))
+        return found + rng.choice(("", "", "", "", "*", "+", "?", "{2}", "{0,2}", "{1,}", "{ 2, 3 }", "{0}"))
 
     def sequence(known: tuple[str, ...], depth: int) -> str:
-        return " ".join(item(known, depth) for _ in range(chance.choice((0, 1, 2, 2, 3, 3)))) or '""'
+        return " ".join(item(known, depth) for _ in range(rng.choice((0, 1, 2, 2, 3, 3)))) or '""'
 
     rules = []
     for number, name in enumerate(names):
-        ways = [sequence(names[number + 1 :], 0)]
-        for _ in range(chance.choice((0, 0, 1, 2))):
-            ways.append(f'"{letter()}" {chance.choice((name, f"{name}?", sequence(names, 0)))}')
-        rules.append(f"{name} ::= {' | '.join(ways)}{chance.choice(('', ' # start: a'))}")
-    return chance.choice(("\n", "\r\n", "\n\n")).join(rules)
+        alternatives = [sequence(names[number + 1 :], 0)]
+        for _ in range(rng.choice((0, 0, 1, 2))):
+            alternatives.append(f'"{letter()}" {rng.choice((name, f"{name}?", sequence(names, 0)))}')
+        rules.append(f"{name} ::= {' | '.join(alternatives)}{rng.choice(('', ' # start: a'))}")
+    return rng.choice(("\n", "\r\n", "\n\n")).join(rules)
 
 
-def hold_against(llama: LlamaTokens, seeds: range) -> None:
+def compare_random_grammars(llama: LlamaTokens, seeds: range) -> None:
     compared = 0
     for seed in seeds:
-        chance = random.Random(seed)
-        grammar = random_grammar(chance)
+        rng = random.Random(seed)
+        grammar = random_grammar(rng)
         if llama.follows(grammar, ()) is None:
             continue  # llama.cpp cannot repeat an expression that may be empty.
         matcher, compared = compiled(grammar), compared + 1
         for _ in range(3):
             text = ""
             for _ in range(6):
-                said = {letter: theirs(llama, grammar, text + letter) for letter in ("", *LETTERS)}
-                for letter, right in said.items():
-                    assert ours(matcher, text + letter) == right, f"seed {seed}: {text + letter!r} in\n{grammar}"
-                if not (onward := [letter for letter, (begins, _) in said.items() if letter and begins]):
+                results = {letter: theirs(llama, grammar, text + letter) for letter in ("", *LETTERS)}
+                for letter, expected in results.items():
+                    assert ours(matcher, text + letter) == expected, f"seed {seed}: {text + letter!r} in\n{grammar}"
+                if not (onward := [letter for letter, (is_prefix, _) in results.items() if letter and is_prefix]):
                     break
-                text += chance.choice(onward[: chance.choice((3, len(onward)))])
+                text += rng.choice(onward[: rng.choice((3, len(onward)))])
     assert compared > len(seeds) // 2
 
 
-def test_random_grammars_have_the_texts_that_they_have_in_llama_cpp(llama: LlamaTokens) -> None:
-    hold_against(llama, range(60))
+def test_random_grammars_match_llama_cpp(llama: LlamaTokens) -> None:
+    compare_random_grammars(llama, range(60))
 
 
 @pytest.mark.campaign
-def test_many_random_grammars_have_the_texts_that_they_have_in_llama_cpp(llama: LlamaTokens) -> None:
-    hold_against(llama, range(60, 5000))
+def test_many_random_grammars_match_llama_cpp(llama: LlamaTokens) -> None:
+    compare_random_grammars(llama, range(60, 5000))
 
 
 @pytest.mark.parametrize(
@@ -139,7 +139,7 @@ def test_extensions_of_0_3_0_are_accepted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("grammar", "words"),
+    ("grammar", "message"),
     [
         ('a ::= "x"', "`root` is missing"),
         ("root ::= b", "`b` is missing"),
@@ -157,8 +157,8 @@ def test_extensions_of_0_3_0_are_accepted() -> None:
     ],
     ids=lambda value: value[:30],
 )
-def test_unsupported_syntax_is_named(grammar: str, words: str) -> None:
-    with pytest.raises(GbnfError, match=words):
+def test_unsupported_syntax_is_named(grammar: str, message: str) -> None:
+    with pytest.raises(GbnfError, match=message):
         as_lark(grammar)
 
 

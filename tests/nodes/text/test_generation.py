@@ -18,7 +18,7 @@ from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.live_nodes import TARGET, LiveCluster, contract, in_trio, target_only
 
 LENGTH = 400
-ASKED = contract(LENGTH)
+CONTRACT = contract(LENGTH)
 
 
 @pytest.fixture(scope="module")
@@ -34,26 +34,26 @@ async def node_of(testbed: LiveCluster) -> AsyncIterator[Node]:
 
 @in_trio
 async def test_a_stop_string_ends_text_and_tokens_together(testbed: LiveCluster) -> None:
-    words = [str(token) for token in target_only(ASKED)]
+    words = [str(token) for token in target_only(CONTRACT)]
     stop = f"{words[20]} {words[21]}"
-    said: list[str] = []
+    chunks: list[str] = []
     shown: list[int] = []
 
     def say(pieces: Sequence[Piece]) -> None:
-        said.extend(text for text, _ in pieces)
+        chunks.extend(text for text, _ in pieces)
 
     async with node_of(testbed) as node:
         done = await generate(
             node,
-            ASKED,
+            CONTRACT,
             stream=Vocabulary(TARGET).stream(),
             stops=[stop],
             say=say,
             show=lambda tokens, origins: shown.extend(tokens),
         )
     whole = " ".join(words)
-    assert done.text == "".join(said) == whole[: whole.index(stop)]
-    assert done.stopped and tuple(done.tokens) == tuple(shown) == target_only(ASKED)[:22]
+    assert done.text == "".join(chunks) == whole[: whole.index(stop)]
+    assert done.stopped and tuple(done.tokens) == tuple(shown) == target_only(CONTRACT)[:22]
     # The leader reports its actual work, which slightly exceeds what was needed.
     assert done.finish is Finish.CLOSED and 22 <= done.rounds < LENGTH
     assert 0 < done.first <= done.last <= done.seconds
@@ -64,13 +64,13 @@ async def test_early_stop_returns_committed_tokens(testbed: LiveCluster) -> None
     seen: list[int] = []
     async with node_of(testbed) as node:
         done = await generate(
-            node, ASKED, show=lambda tokens, origins: seen.extend(tokens), enough=lambda: len(seen) >= 10
+            node, CONTRACT, show=lambda tokens, origins: seen.extend(tokens), enough=lambda: len(seen) >= 10
         )
-    assert 10 <= len(done.tokens) < LENGTH and done.tokens == seen == list(target_only(ASKED)[: len(seen)])
+    assert 10 <= len(done.tokens) < LENGTH and done.tokens == seen == list(target_only(CONTRACT)[: len(seen)])
     assert (done.text, done.stopped, done.finish) == ("", False, Finish.CLOSED)
 
 
-def test_a_stream_stands_still_until_tokens_come_again() -> None:
+def test_stall_lasts_until_the_next_token() -> None:
     done = Generation()
     items = [
         (0.1, Started("m", b"", "p")),

@@ -85,13 +85,13 @@ def test_special_stop_becomes_a_stop_token(create):
 
 def test_apis_apply_and_show_the_modelfile(create, tmp_path):
     name = create("brief", system=b"Arr.", params={"num_predict": 3, "temperature": 0})
-    with http_server(tmp_path / "node", name) as side:
+    with http_server(tmp_path / "node", name) as server:
         post = partial(httpx.post, timeout=120, trust_env=False)
         body = {"model": name, "messages": [USER], "stream": False}
-        assert post(f"{side.address}/v1/chat/completions", json=body).json()["usage"]["completion_tokens"] == 3
+        assert post(f"{server.address}/v1/chat/completions", json=body).json()["usage"]["completion_tokens"] == 3
         for options, count in (({}, 3), ({"num_predict": 5}, 5)):
-            assert post(f"{side.address}/api/chat", json=body | {"options": options}).json()["eval_count"] == count
-        shown = post(f"{side.address}/api/show", json={"model": name}).json()
+            assert post(f"{server.address}/api/chat", json=body | {"options": options}).json()["eval_count"] == count
+        shown = post(f"{server.address}/api/show", json={"model": name}).json()
     assert (shown["system"], shown["parameters"]) == ("Arr.", "num_predict 3\ntemperature 0")
 
 

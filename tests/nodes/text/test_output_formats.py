@@ -42,7 +42,7 @@ class Model:
 
     def __init__(self, folder: Path, family: Family) -> None:
         self.vocabulary = Vocabulary(write_family(folder, family))
-        self.cut, (self.end,) = RandomTokenizer(self.vocabulary), self.vocabulary.stop_tokens
+        self.tokenize, (self.end,) = RandomTokenizer(self.vocabulary), self.vocabulary.stop_tokens
         files = TokenizerFiles(folder)
         self._tokens = LLTokenizer(TokenizerWrapper(Words(json.loads(files.open().to_str()), files.entries())))
 
@@ -54,8 +54,8 @@ class Model:
         reader = reader_for(request, vocabulary, self._prompt(request))
         pieces = OutputDecoder(vocabulary.stream(), request.stop, reader, vocabulary.specials)
         parts = pieces.sort(tokens) + pieces.end()
-        thought, text = ("".join(text for text, _ in pieces_of(parts, kind)) for kind in (Kind.THOUGHT, Kind.TEXT))
-        return thought, text, [(call.name, json.loads(call.arguments)) for call in pieces.calls.all()]
+        reasoning, text = ("".join(text for text, _ in pieces_of(parts, kind)) for kind in (Kind.THOUGHT, Kind.TEXT))
+        return reasoning, text, [(call.name, json.loads(call.arguments)) for call in pieces.calls.all()]
 
     def matcher(self, request: Request) -> LibraryMatcher:
         found = parameters_of(request, Target("m", self.vocabulary, 4096, True, "any"), self._prompt(request))
@@ -63,24 +63,24 @@ class Model:
 
     def allows(self, request: Request, text: str) -> bool:
         try:
-            return bool(self.matcher(request).allowed(self.cut(text.removesuffix(DONE), random.Random(0)))[self.end])
+            return bool(self.matcher(request).allowed(self.tokenize(text.removesuffix(DONE), random.Random(0)))[self.end])
         except GrammarError:
             return False
 
-    def wander(self, matcher: LibraryMatcher, chance: random.Random) -> list[int] | None:
+    def sample_allowed(self, matcher: LibraryMatcher, rng: random.Random) -> list[int] | None:
         """Return random allowed tokens, or None if unfinished. Favors delimiters, so that strings end."""
         spelled = [self.vocabulary.bytes_of(token) for token in range(self.vocabulary.size)]
         weights = [30 if data[:1] in b"<>/'\"]}\n" else 1 if data.isascii() else 0.1 for data in spelled]
-        marks = [self.cut(mark, chance) for mark in ("\n</parameter>", "</think>")]
+        marks = [self.tokenize(mark, rng) for mark in ("\n</parameter>", "</think>")]
         stream: list[int] = []
         while len(stream) < 400:
             allowed = np.flatnonzero(matcher.allowed(stream)).tolist()
             if self.end in allowed:
                 return [*stream, self.end]
-            more = chance.choices(allowed, [weights[token] for token in allowed])
+            more = rng.choices(allowed, [weights[token] for token in allowed])
             try:
-                matcher.allowed([*stream, *(mark := chance.choice(marks))])
-                stream += mark if chance.random() < 0.3 else more
+                matcher.allowed([*stream, *(mark := rng.choice(marks))])
+                stream += mark if rng.random() < 0.3 else more
             except GrammarError:
                 stream += more
         return None
@@ -91,7 +91,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Model]:
     return cache(lambda name: Model(tmp_path_factory.mktemp("family") / "m", FAMILIES[name]))
 
 
-def ask(tools: list[Any], **more: Any) -> Request:
+def make_request(tools: list[Any], **more: Any) -> Request:
     return read_chat({"messages": [QUESTION], "tools": tools, **more})
 
 
@@ -104,7 +104,7 @@ def tool(schema: Any, strict: bool = True, **shared: Any) -> dict[str, Any]:
 # ---------------------------------------------------------------- format detection
 
 
-def test_each_template_finds_its_own_row_and_each_row_has_a_template(model: Callable[[str], Model]) -> None:
+def test_every_format_is_detected_from_its_template(model: Callable[[str], Model]) -> None:
     dialects = {name: model(name).vocabulary.dialect for name in FAMILIES}
     found = {name: (each.calls.name, each.known, each.thought is not None) for name, each in dialects.items()}
     assert found == {name: (family.form, True, bool(family.thought)) for name, family in FAMILIES.items()}
@@ -131,42 +131,42 @@ def test_templates_that_write_no_known_call(
 # ---------------------------------------------------------------- parsing and grammars
 
 
-def read_back(model: Model, family: Family, seeds: range) -> None:
+def check_round_trip(model: Model, family: Family, seeds: range) -> None:
     for seed in seeds:
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         demanded = seed % 2 == 1
-        said = sample(family, chance, demanded)
-        request = ask(said.tools, tool_choice="required" if demanded else "auto")
-        written = said.written(model.vocabulary)
-        assert model.read(request, model.cut(written, chance)) == (said.thought, said.words, said.calls), (
+        response = sample(family, rng, demanded)
+        request = make_request(response.tools, tool_choice="required" if demanded else "auto")
+        written = response.written(model.vocabulary)
+        assert model.read(request, model.tokenize(written, rng)) == (response.thought, response.words, response.calls), (
             seed,
             written,
         )
         # The grammar expects a special token's text as ordinary tokens, but here it would encode as that token.
-        spelled = any(token in json.dumps(said.calls) for token in family.special.split())
+        spelled = any(token in json.dumps(response.calls) for token in family.special.split())
         assert not demanded or spelled or model.allows(request, written), (seed, written)
 
 
 @pytest.mark.parametrize("name", FAMILIES)
 def test_template_output_is_parsed_and_allowed(model: Callable[[str], Model], name: str) -> None:
-    read_back(model(name), FAMILIES[name], range(8))
+    check_round_trip(model(name), FAMILIES[name], range(8))
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("name", FAMILIES)
 def test_template_output_is_parsed_and_allowed_at_scale(model: Callable[[str], Model], name: str) -> None:
-    read_back(model(name), FAMILIES[name], range(8, 1000))
+    check_round_trip(model(name), FAMILIES[name], range(8, 1000))
 
 
-def hold_against_jsonschema(model: Model, seeds: range) -> None:
+def check_against_jsonschema(model: Model, seeds: range) -> None:
     ended = 0
     for seed in seeds:
-        chance = random.Random(seed)
-        schema = (random_string if seed % 3 == 0 else random_schema)(chance)
+        rng = random.Random(seed)
+        schema = (random_string if seed % 3 == 0 else random_schema)(rng)
         offered = tool(schema, **{key: schema.pop(key) for key in ("$defs", "components") if key in schema})
-        request = ask([offered], tool_choice="required", parallel_tool_calls=False)
+        request = make_request([offered], tool_choice="required", parallel_tool_calls=False)
         try:
-            tokens = model.wander(model.matcher(request), chance)
+            tokens = model.sample_allowed(model.matcher(request), rng)
         except (RequestError, GrammarStuck):
             continue  # explicitly rejected, or unsatisfiable
         if tokens is not None:
@@ -178,32 +178,32 @@ def hold_against_jsonschema(model: Model, seeds: range) -> None:
 
 @pytest.mark.parametrize("name", OWN_NOTATION)
 def test_grammar_output_is_a_valid_call(model: Callable[[str], Model], name: str) -> None:
-    hold_against_jsonschema(model(name), range(25))
+    check_against_jsonschema(model(name), range(25))
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("name", FAMILIES)
 def test_grammar_output_is_a_valid_call_at_scale(model: Callable[[str], Model], name: str) -> None:
-    hold_against_jsonschema(model(name), range(25, 1500 if name in OWN_NOTATION else 100))
+    check_against_jsonschema(model(name), range(25, 1500 if name in OWN_NOTATION else 100))
 
 
 @pytest.mark.parametrize("name", ["Qwen 3", "Qwen 3.5", "Gemma 4", "Ministral 3", "gpt-oss", "Llama 3.1"])
 def test_strict_tool_leaves_text_and_reasoning_free(model: Callable[[str], Model], name: str) -> None:
-    mine, family, tools = model(name), FAMILIES[name], [tool({"type": "integer", "minimum": 5})]
+    subject, family, tools = model(name), FAMILIES[name], [tool({"type": "integer", "minimum": 5})]
 
     def written(words: str = "", number: int = 0) -> str:
-        thought = "Or <tool_call>{}?" if family.thought else ""
-        return Sample(tools, thought, words, [("f", {"a": number})] if number else []).written(mine.vocabulary)
+        reasoning = "Or <tool_call>{}?" if family.thought else ""
+        return Sample(tools, reasoning, words, [("f", {"a": number})] if number else []).written(subject.vocabulary)
 
-    free, fitting = ask(tools), ask(tools, json_schema={"const": "yes"})
-    assert [mine.allows(free, text) for text in (written("So <"), written(number=7), written(number=3))] == [1, 1, 0]
-    assert [mine.allows(fitting, text) for text in (written('"yes"'), written(number=7), written("no"))] == [1, 1, 0]
-    assert mine.allows(ask([], guided_regex="a+"), written("aa"))
-    assert family.between is None or mine.allows(free, written("So.", 7))
+    free, fitting = make_request(tools), make_request(tools, json_schema={"const": "yes"})
+    assert [subject.allows(free, text) for text in (written("So <"), written(number=7), written(number=3))] == [1, 1, 0]
+    assert [subject.allows(fitting, text) for text in (written('"yes"'), written(number=7), written("no"))] == [1, 1, 0]
+    assert subject.allows(make_request([], guided_regex="a+"), written("aa"))
+    assert family.between is None or subject.allows(free, written("So.", 7))
 
 
 @pytest.mark.parametrize("name", OWN_NOTATION)
-def test_schemas_of_programs_are_kept_in_each_notation(model: Callable[[str], Model], name: str) -> None:
+def test_common_schemas_are_enforced_in_each_notation(model: Callable[[str], Model], name: str) -> None:
     node = {"properties": {"of": {"type": "array", "items": {"$ref": "#/$defs/node"}, "maxItems": 1}}, "type": "object"}
     for schema, good, bad in (
         ({"$ref": "#/$defs/node"}, {"of": [{"of": []}]}, {"of": [{}, {}]}),
@@ -216,12 +216,12 @@ def test_schemas_of_programs_are_kept_in_each_notation(model: Callable[[str], Mo
     ):
         tools = [tool(schema, **{"$defs": {"node": node}})]
         texts = [Sample(tools, "Hm.", "", [("f", {"a": a})]).written(model(name).vocabulary) for a in (good, bad)]
-        assert [model(name).allows(ask(tools, tool_choice="required"), text) for text in texts] == [True, False], schema
+        assert [model(name).allows(make_request(tools, tool_choice="required"), text) for text in texts] == [True, False], schema
 
 
 def test_unenforceable_schema_is_rejected_for_strict_tools(model: Callable[[str], Model]) -> None:
     schema = {"type": "string", "format": "ipv6"}
     with pytest.raises(RequestError, match="the format 'ipv6', which Qwen XML tool calls cannot") as caught:
-        model("Qwen 3.5").matcher(ask([tool(schema)]))
+        model("Qwen 3.5").matcher(make_request([tool(schema)]))
     assert caught.value.param == "tools[0].function.parameters"
-    model("Qwen 3.5").matcher(ask([tool(schema, strict=False)], tool_choice="required"))
+    model("Qwen 3.5").matcher(make_request([tool(schema, strict=False)], tool_choice="required"))

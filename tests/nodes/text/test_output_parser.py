@@ -20,8 +20,8 @@ SCHEMA = {"properties": PROPERTIES, "$defs": {"word": {"type": "string"}}}
 TOOLS = [{"function": {"name": "f", "parameters": SCHEMA}}, {"function": {"name": "a:b"}}]
 
 
-def read(*pieces: str, cut: bool = False, **how: Any) -> tuple[str, str, list[Call]]:
-    reader, calls = Reader(THOUGHTS, False, CALLS, TOOLS, **how), Calls()
+def read(*pieces: str, cut: bool = False, **options: Any) -> tuple[str, str, list[Call]]:
+    reader, calls = Reader(THOUGHTS, False, CALLS, TOOLS, **options), Calls()
     spans = [*(span for piece in pieces for span in reader.push(piece)), *reader.finish(cut)]
     for kind, text, at in spans:
         calls.add(kind, text)
@@ -39,7 +39,7 @@ def hermes(arguments: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("said", "arguments"),
+    ("output", "arguments"),
     [
         # Only the schema distinguishes a number from a string.
         (xml(s="2", n="2", any="2", other="true"), '{"s": "2", "n": 2, "any": 2, "other": true}'),
@@ -69,28 +69,28 @@ def hermes(arguments: str) -> str:
         ('[TOOL_CALLS] [{"name": "f", "arguments": {}}]', "{}"),
     ],
 )  # fmt: skip
-def test_arguments(said: str, arguments: str) -> None:
-    assert read(said) == read(*said) == ("", "", [Call("f", arguments)])
+def test_arguments(output: str, arguments: str) -> None:
+    assert read(output) == read(*output) == ("", "", [Call("f", arguments)])
 
 
 def test_several_calls() -> None:
     one = '{"name": "f", "parameters": {}}'
-    for said in (f"{one}; {one}", f"[{one}, {one}]", f"<tool_call>[{one}, {one}]</tool_call>", xml() + xml()):
-        assert read(*said) == ("", "", [Call("f", "{}")] * 2)
-        assert read(*said, one=True) == ("", "", [Call("f", "{}")])
+    for output in (f"{one}; {one}", f"[{one}, {one}]", f"<tool_call>[{one}, {one}]</tool_call>", xml() + xml()):
+        assert read(*output) == ("", "", [Call("f", "{}")] * 2)
+        assert read(*output, one=True) == ("", "", [Call("f", "{}")])
     kimi = "<|tool_calls_section_begin|><|tool_call_begin|>functions.a:b:0<|tool_call_argument_begin|>{}"
     assert read(kimi)[2] == [Call("a:b", "{}")]
 
 
 @pytest.mark.parametrize(
-    "said",
+    "output",
     [
         "Write <tool_call>f is for calls.", xml().replace("=f", "=g"), '{"name": "f", "age": 3}', "[1] f(x)", "f to=x",
         "So: to=functions.f<|message|>{}", "Yes. <think>", "<tool_call>",
     ],
 )  # fmt: skip
-def test_call_lookalikes_stay_text(said: str) -> None:
-    assert read(*said) == ("", said, [])
+def test_call_lookalikes_stay_text(output: str) -> None:
+    assert read(*output) == ("", output, [])
 
 
 def test_non_call_json_is_not_buffered() -> None:
@@ -141,11 +141,11 @@ def test_under_a_grammar_nothing_is_recovered() -> None:
     assert read(xml(s=value), lenient=False)[2] == [Call("f", json.dumps({"s": value}))]
 
 
-@pytest.mark.parametrize("said", [xml(s="a", n="b").replace("=n", "=s"), hermes('{"s": a b}')])
-def test_a_malformed_call_is_text_unless_it_is_streamed(said: str) -> None:
-    assert read(*said, streamed=()) == ("", said, [])
+@pytest.mark.parametrize("output", [xml(s="a", n="b").replace("=n", "=s"), hermes('{"s": a b}')])
+def test_a_malformed_call_is_text_unless_it_is_streamed(output: str) -> None:
+    assert read(*output, streamed=()) == ("", output, [])
     with pytest.raises(json.JSONDecodeError):
-        json.loads(read(said)[2][0].arguments)
+        json.loads(read(output)[2][0].arguments)
 
 
 def test_call_counts_only_at_the_end_of_unclosed_reasoning() -> None:
@@ -161,11 +161,11 @@ def test_call_counts_only_at_the_end_of_unclosed_reasoning() -> None:
 def test_an_undeclared_argument_is_never_merged_into_a_value(properties: dict[str, Any]) -> None:
     tools = [{"function": {"name": "f", "parameters": {"properties": properties}}}]
     for tag in ("</parameter>\n", "<parameter=z>\n"):
-        said = xml(s="a", z="b").replace(tag, "", 1)
+        output = xml(s="a", z="b").replace(tag, "", 1)
         reader = Reader((), False, CALLS, tools, streamed=())
-        spans = [*reader.push(said), *reader.finish()]
+        spans = [*reader.push(output), *reader.finish()]
         recovered = not properties and tag.startswith("</")
-        assert "".join(span.text for span in spans) == ('f{"s": "a", "z": "b"}' if recovered else said)
+        assert "".join(span.text for span in spans) == ('f{"s": "a", "z": "b"}' if recovered else output)
 
 
 def test_lone_end_tag_closes_reasoning_unless_quoted() -> None:
@@ -182,13 +182,13 @@ def test_lone_end_tag_closes_reasoning_unless_quoted() -> None:
 
 
 def test_harmony_headers_do_not_leak() -> None:
-    thought, final = "<|channel|>analysis<|message|>Hm.<|end|><|start|>assistant", "<|channel|>final<|message|>Yes."
+    reasoning, final = "<|channel|>analysis<|message|>Hm.<|end|><|start|>assistant", "<|channel|>final<|message|>Yes."
     for stray in ("<|channel|>commentary to=assistant", "<|channel|>commentary"):
-        assert read(*stray + thought + final) == read(*thought + stray + final) == ("Hm.", "Yes.", [])
+        assert read(*stray + reasoning + final) == read(*reasoning + stray + final) == ("Hm.", "Yes.", [])
     for tag in ("<|channel|>", "<|message|>", "<|end|>", "<|start|>"):
-        assert read(*(thought + final).replace(tag, "")) == ("Hm.", "Yes.", []), tag
+        assert read(*(reasoning + final).replace(tag, "")) == ("Hm.", "Yes.", []), tag
     call = "<|channel|>commentary to=functions.f <|constrain|>JSON<|message|>{}"
-    assert read(*thought + call) == ("Hm.", "", [Call("f", "{}")])
+    assert read(*reasoning + call) == ("Hm.", "", [Call("f", "{}")])
 
 
 MARKS = sorted({*(mark for form in CALLS for mark in form.marks()), *(each.begin for each in THOUGHTS), "</think>"})
@@ -198,8 +198,8 @@ PARTS = st.sampled_from([*MARKS, *"f{}[](),:=\"'\\\n 1s", '<|"|>', '{"name": "f"
 @settings(deadline=None, max_examples=150)
 @given(st.lists(PARTS, max_size=14), st.booleans(), st.booleans(), st.booleans())
 def test_parsing_is_independent_of_chunking(parts: list[str], cut: bool, atomic: bool, expect: bool) -> None:
-    text, how = "".join(parts), {"cut": cut, "streamed": () if atomic else None, "expect_thought": expect}
-    assert read(text, **how) == read(*text, **how) == read(*parts, **how)
+    text, options = "".join(parts), {"cut": cut, "streamed": () if atomic else None, "expect_thought": expect}
+    assert read(text, **options) == read(*text, **options) == read(*parts, **options)
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ def request_with(budget, **fields):
 @asynccontextmanager
 async def serving(folder, family):
     """Yield a scripted model, and a function that returns its complete answer to a request."""
-    actor = ScriptedModel(folder, FAMILIES[family])
+    model = ScriptedModel(folder, FAMILIES[family])
     testbed = LiveCluster.create(folder / "testbed")
 
     async def ask(request):
@@ -43,30 +43,30 @@ async def serving(folder, family):
             await read_all(client, answer)
         return answer
 
-    with actor.loaded():
-        config = testbed.config(Role.LEADER, Role.VERIFIER, Role.VOTER, target=actor.folder, store=folder / "a.db")
+    with model.loaded():
+        config = testbed.config(Role.LEADER, Role.VERIFIER, Role.VOTER, target=model.folder, store=folder / "a.db")
         async with open_node(config) as node:
             roles = (Role.CLIENT, Role.DRAFTER, Role.VOTER)
-            config = testbed.config(*roles, target=actor.folder, draft="ngram", store=folder / "b.db")
+            config = testbed.config(*roles, target=model.folder, draft="ngram", store=folder / "b.db")
             peers = (str(node.address),)
             voter = testbed.config(Role.VOTER, peers=peers, store=folder / "c.db")
             async with open_node(replace(config, peers=peers)) as client, open_node(voter):
                 await node.wait_for(Role.VOTER, 2)
                 await client.wait_for(Role.LEADER, 1)
                 engine = engine_of(client.links_to(Role.LEADER)[0].peer.models, "m")
-                target = Target("m", actor.vocabulary, 4096, True, engine)
-                yield actor, ask
+                target = Target("m", model.vocabulary, 4096, True, engine)
+                yield model, ask
 
 
 @pytest.mark.parametrize("family", REASONERS)
 def test_the_cut_does_not_depend_on_blocks(tmp_path, family):
-    actor = ScriptedModel(tmp_path, FAMILIES[family])
-    vocabulary = actor.vocabulary
+    model = ScriptedModel(tmp_path, FAMILIES[family])
+    vocabulary = model.vocabulary
     prompt = vocabulary.encode_chat([QUESTION])
-    thought = "Hm 日本 so."
-    written = Sample([], thought, "Yes.", []).written(vocabulary)
+    reasoning = "Hm 日本 so."
+    written = Sample([], reasoning, "Yes.", []).written(vocabulary)
     for limit in range(32):
-        tokens = actor.will_say(written, random.Random(limit))
+        tokens = model.will_say(written, random.Random(limit))
         request = request_with(limit)
         whole, single = (ReasoningBudget(request, vocabulary, reader_for(request, vocabulary, prompt)) for _ in "ab")
         assert whole.take(tokens) == sum(single.take([token]) for token in tokens), f"seed {limit}"
@@ -76,9 +76,9 @@ def test_the_cut_does_not_depend_on_blocks(tmp_path, family):
             whole.take(vocabulary.encode_more("Yes."))
         pieces = OutputDecoder(vocabulary.stream(), (), reader_for(request, vocabulary, prompt), vocabulary.specials)
         parts = pieces.sort(whole.tokens) + pieces.end()
-        kept, text = ("".join(part.text for part in parts if part.kind == kind) for kind in ("thought", "text"))
-        assert thought.startswith(kept) and text == "Yes.", f"seed {limit}"
-        assert pieces.thought_tokens <= limit + 2 * kept.endswith(("日", "本")), f"seed {limit}"
+        truncated, text = ("".join(part.text for part in parts if part.kind == kind) for kind in ("thought", "text"))
+        assert reasoning.startswith(truncated) and text == "Yes.", f"seed {limit}"
+        assert pieces.thought_tokens <= limit + 2 * truncated.endswith(("日", "本")), f"seed {limit}"
 
 
 @pytest.mark.usual("Qwen 3.5")
@@ -86,7 +86,7 @@ def test_the_cut_does_not_depend_on_blocks(tmp_path, family):
 @in_trio
 async def test_text_schemas_and_calls_follow_the_cut(tmp_path, family):
     schema = {"response_format": {"type": "json_object"}}
-    async with serving(tmp_path, family) as (actor, ask):
+    async with serving(tmp_path, family) as (model, ask):
         for fields, text, calls in (
             ({"stream": True}, REASONING, []),
             ({"speculative": {"enabled": False}}, REASONING, []),
@@ -95,28 +95,28 @@ async def test_text_schemas_and_calls_follow_the_cut(tmp_path, family):
             ({"tools": TOOLS, "tool_choice": "required"}, "", [("f", {})]),
         ):
             sample = Sample(fields.get("tools", []), REASONING, text, calls)
-            expected = replace(sample, thought=REASONING[:45]).written(actor.vocabulary)
-            rest = text + DONE if text else expected.partition(actor.vocabulary.dialect.thought.closing)[2]
-            actor.will_say_in_turn(sample.written(actor.vocabulary), rest)
+            expected = replace(sample, thought=REASONING[:45]).written(model.vocabulary)
+            rest = text + DONE if text else expected.partition(model.vocabulary.dialect.thought.closing)[2]
+            model.will_say_in_turn(sample.written(model.vocabulary), rest)
             answer = await ask(request_with(45, **fields))
             assert (answer.done.thought, answer.done.text, answer.finish) == (REASONING[:45], text, "stop"), fields
             assert [(call.name, json.loads(call.arguments)) for call in answer.calls] == calls
-            prompt = actor.vocabulary.encode_chat([QUESTION], request_with(45, **fields).tools)
-            assert actor.vocabulary.whole(actor.target.prompt) + rest == actor.vocabulary.whole(prompt) + expected
+            prompt = model.vocabulary.encode_chat([QUESTION], request_with(45, **fields).tools)
+            assert model.vocabulary.whole(model.target.prompt) + rest == model.vocabulary.whole(prompt) + expected
             usage = answer.usage()
             assert usage["prompt_tokens"] == len(prompt)
-            assert usage["completion_tokens"] == len(actor.vocabulary.encode_more(expected))
+            assert usage["completion_tokens"] == len(model.vocabulary.encode_more(expected))
             assert usage["completion_tokens_details"]["reasoning_tokens"] == 45
             assert answer.stats.accepted == answer.accepted
             assert answer.stats.rounds + answer.accepted >= 45 + len(text)
             assert set(answer.done.origins) <= {0, *answer.done.drafters}
-        actor.will_say_in_turn(sample.written(actor.vocabulary), f"Not JSON{DONE}")
+        model.will_say_in_turn(sample.written(model.vocabulary), f"Not JSON{DONE}")
         assert (await ask(request_with(3, **schema, max_tokens=40))).done.text.startswith("{")
 
 
 @in_trio
 async def test_other_limits_still_hold(tmp_path):
-    async with serving(tmp_path, "Ministral 3") as (actor, ask):
+    async with serving(tmp_path, "Ministral 3") as (model, ask):
         for budget, fields, expected in (
             (0, {}, ("", "Cut.", "stop", 9)),
             (2, {"commit": "quorum"}, ("01", "Cut.", "stop", 11)),
@@ -126,15 +126,15 @@ async def test_other_limits_still_hold(tmp_path):
             (2, {"max_tokens": 5}, ("01", "", "length", 5)),
             (2, {"max_tokens": 7, "logprobs": True}, ("01", "C", "length", 7)),
         ):
-            actor.will_say_in_turn(f"[THINK]0123[/THINK]Own.{DONE}", f"Cut.{DONE}")
+            model.will_say_in_turn(f"[THINK]0123[/THINK]Own.{DONE}", f"Cut.{DONE}")
             answer = await ask(request_with(budget, **fields))
             assert (answer.done.thought, answer.done.text, answer.finish, answer.tokens) == expected
-        assert [entry.token for entry in answer.judged()] == actor.vocabulary.encode_more("C")
+        assert [entry.token for entry in answer.judged()] == model.vocabulary.encode_more("C")
 
-        actor.will_say_in_turn("[THINK]0123", f"Cut.{DONE}")
+        model.will_say_in_turn("[THINK]0123", f"Cut.{DONE}")
         assert (await ask(replace(request_with(2), messages=(), prompt="Q"))).done.text == "01\n\nCut."
 
-        actor.will_say_in_turn(*["[THINK]0123"] * (MAX_CLOSINGS + 1))
+        model.will_say_in_turn(*["[THINK]0123"] * (MAX_CLOSINGS + 1))
         answer = await ask(request_with(2))
         assert (answer.done.thought, answer.finish) == ("01", "length")
 

@@ -31,62 +31,62 @@ KINDS = ("null", "boolean", "integer", "number", "string", "array", "object")
 VALUES = (None, True, 0, 1, -7, 2.5, "", "a", "ab", "a;b|c", "-", "é", "a..b", " ", [], [1], ["a", "a"], {}, {"k": "a"},
           {"k": "b", "a": 1}, {"a": "x"}, {"ab": None}, 2**53, 1e-7)  # fmt: skip
 BOUNDS = (-(2**63), -3.4e38, -7, -0.5, 0, 0.1, 1, 2.5, 100, 2**53 + 1, 2**60, 2**63 - 1, 2**64 - 1, 1.79e308)
-NEAR = (*VALUES, 0.1, -0.5, 100, 101, 2**53 + 2, 2**60 + 1, 2**63, -(2**63) - 1)
+EDGE_VALUES = (*VALUES, 0.1, -0.5, 100, 101, 2**53 + 2, 2**60 + 1, 2**63, -(2**63) - 1)
 ATOMS = ("a", "b", r"\.", "-", r"\-", "]", "{", r"\<", "é", ".", r"\d", r"\w", r"\s", r"\S", "[ab]", "[^a]", "[^|&&;]",
          "[+--]", "[a~~b]", "[[:a]", r"[a[\]]", "[^]]", r"[\d.-]", r"[^\s]", r"[^\S]", r"\x2f", "(a|b;)",
          "(?:ab)")  # fmt: skip
-AHEAD = ("(?!-)", "(?!ab)", r"(?!.*\.\.)", "(?!.*b)", r"(?!\s*$)", "(?!^[-+.]*$)", "(?=.{1,3}$)", "(?=.*a)", "(?=a|b)")
+LOOKAHEADS = ("(?!-)", "(?!ab)", r"(?!.*\.\.)", "(?!.*b)", r"(?!\s*$)", "(?!^[-+.]*$)", "(?=.{1,3}$)", "(?=.*a)", "(?=a|b)")
 
 
-def random_pattern(chance: random.Random) -> str:
+def random_pattern(rng: random.Random) -> str:
     repeats = ("", "", "*", "+", "?", "{2}", "{1,2}", "+?")
-    body = "".join(chance.choice(ATOMS) + chance.choice(repeats) for _ in range(chance.randint(1, 3)))
-    begin = chance.choice(("", "^", "^", "^" + chance.choice(AHEAD), "^" + "".join(chance.sample(AHEAD, 2))))
-    return begin + body + chance.choice(("", "$", "$", "$|^b$"))
+    body = "".join(rng.choice(ATOMS) + rng.choice(repeats) for _ in range(rng.randint(1, 3)))
+    begin = rng.choice(("", "^", "^", "^" + rng.choice(LOOKAHEADS), "^" + "".join(rng.sample(LOOKAHEADS, 2))))
+    return begin + body + rng.choice(("", "$", "$", "$|^b$"))
 
 
-def random_schema(chance: random.Random, depth: int = 0) -> Any:
+def random_schema(rng: random.Random, depth: int = 0) -> Any:
     def inner() -> Any:
-        return random_schema(chance, depth + 1)
+        return random_schema(rng, depth + 1)
 
     def tagged(word: str) -> dict[str, Any]:
-        more = chance.choice(({}, {"type": "object"}, {"required": ["k"]}, {"type": ["object", "null"]}))
+        more = rng.choice(({}, {"type": "object"}, {"required": ["k"]}, {"type": ["object", "null"]}))
         return {"properties": {"k": {"const": word}, "a": inner()}, **more}
 
     plain = {
-        "type": lambda: chance.choice((chance.choice(KINDS), chance.sample(KINDS, 2))),
-        "enum": lambda: chance.sample(VALUES, 3),
-        "pattern": lambda: random_pattern(chance),
-        "multipleOf": lambda: chance.choice((2, 5, 0.5)),
-        "required": lambda: chance.sample(("a", "k", "ab"), chance.randint(1, 2)),
-        **dict.fromkeys(("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"), lambda: chance.choice(BOUNDS)),
-        **dict.fromkeys(COUNTS, lambda: chance.randint(0, 2)),
+        "type": lambda: rng.choice((rng.choice(KINDS), rng.sample(KINDS, 2))),
+        "enum": lambda: rng.sample(VALUES, 3),
+        "pattern": lambda: random_pattern(rng),
+        "multipleOf": lambda: rng.choice((2, 5, 0.5)),
+        "required": lambda: rng.sample(("a", "k", "ab"), rng.randint(1, 2)),
+        **dict.fromkeys(("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"), lambda: rng.choice(BOUNDS)),
+        **dict.fromkeys(COUNTS, lambda: rng.randint(0, 2)),
     }
     names = ({"enum": ["a", "k"]}, {"maxLength": 1}, {"type": "string"}, {"pattern": "^a"}, True)
     nested = {
-        "properties": lambda: {name: inner() for name in chance.sample(("a", "k", "ab"), 2)},
-        "patternProperties": lambda: {chance.choice(("^a", "b$", "^[^|&&;]+$")): inner()},
-        "propertyNames": lambda: chance.choice(names),
+        "properties": lambda: {name: inner() for name in rng.sample(("a", "k", "ab"), 2)},
+        "patternProperties": lambda: {rng.choice(("^a", "b$", "^[^|&&;]+$")): inner()},
+        "propertyNames": lambda: rng.choice(names),
         "prefixItems": lambda: [inner()],
-        "oneOf": lambda: chance.choice(([inner(), inner()], [tagged("a"), tagged("b")])),
-        "$ref": lambda: chance.choice(("#/$defs/d", "#/components/schemas/A%20B", "#/components/schemas/A B/anyOf/0")),
+        "oneOf": lambda: rng.choice(([inner(), inner()], [tagged("a"), tagged("b")])),
+        "$ref": lambda: rng.choice(("#/$defs/d", "#/components/schemas/A%20B", "#/components/schemas/A B/anyOf/0")),
         **dict.fromkeys(("items", "additionalProperties"), inner),
         **dict.fromkeys(("anyOf", "allOf"), lambda: [inner(), inner()]),
     }
-    if depth and chance.random() < 0.1:
-        return chance.random() < 0.7
-    schema = {"type": chance.choice(KINDS)} if chance.random() < 0.5 else {}
-    for _ in range(chance.randint(1, 3)):
-        makers = nested if depth < 2 and chance.random() < 0.5 else plain
-        keyword = chance.choice(list(makers))
+    if depth and rng.random() < 0.1:
+        return rng.random() < 0.7
+    schema = {"type": rng.choice(KINDS)} if rng.random() < 0.5 else {}
+    for _ in range(rng.randint(1, 3)):
+        makers = nested if depth < 2 and rng.random() < 0.5 else plain
+        keyword = rng.choice(list(makers))
         schema[keyword] = makers[keyword]()
     if not depth:
-        far = {"anyOf": [{"oneOf": [random_schema(chance, 2), random_schema(chance, 2)]}]}
-        schema |= {"$defs": {"d": random_schema(chance, 2)}, "components": {"schemas": {"A B": far}}}
+        far = {"anyOf": [{"oneOf": [random_schema(rng, 2), random_schema(rng, 2)]}]}
+        schema |= {"$defs": {"d": random_schema(rng, 2)}, "components": {"schemas": {"A B": far}}}
     return schema
 
 
-def hold_against(tongue: GrammarFixture, seeds: range, make: Any = random_schema) -> None:
+def check_against_jsonschema(tongue: GrammarFixture, seeds: range, make: Any = random_schema) -> None:
     counts = Counter[str]()
     for seed in seeds:
         schema = make(random.Random(seed))
@@ -95,7 +95,7 @@ def hold_against(tongue: GrammarFixture, seeds: range, make: Any = random_schema
             texts = [tongue.wander(matcher, 3 * seed + walk, most=40) for walk in range(3)]
         except (RequestError, GrammarError):
             continue
-        near = [json.dumps(value, ensure_ascii=False) for value in NEAR]
+        near = [json.dumps(value, ensure_ascii=False) for value in EDGE_VALUES]
         texts += [text for text in near if takes(tongue, matcher, text)]
         for text in filter(None, texts):
             counts["texts"] += 1
@@ -105,19 +105,19 @@ def hold_against(tongue: GrammarFixture, seeds: range, make: Any = random_schema
     assert counts["schemas"] > len(seeds) // 2 and counts["texts"] > 2 * len(seeds)
 
 
-def random_string(chance: random.Random) -> dict[str, Any]:
-    return {"type": "string", "pattern": random_pattern(chance)}
+def random_string(rng: random.Random) -> dict[str, Any]:
+    return {"type": "string", "pattern": random_pattern(rng)}
 
 
 @pytest.mark.parametrize("make", [random_schema, random_string])
 def test_random_schema_output_validates(tongue: GrammarFixture, make: Any) -> None:
-    hold_against(tongue, range(150), make)
+    check_against_jsonschema(tongue, range(150), make)
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("make", [random_schema, random_string])
 def test_random_schema_output_validates_at_scale(tongue: GrammarFixture, make: Any) -> None:
-    hold_against(tongue, range(150, 5000), make)
+    check_against_jsonschema(tongue, range(150, 5000), make)
 
 
 def allows(tongue: GrammarFixture, schema: Any, *values: Any) -> list[Any]:
@@ -172,7 +172,7 @@ def test_patterns_are_those_of_javascript(
 
 
 @pytest.mark.parametrize(
-    ("keywords", "words"),
+    ("keywords", "message"),
     [
         ({"pattern": "a(?<!b)"}, r"`pattern` has look-around, `\(\?<!`"),
         ({"pattern": "^(?!a|bc)"}, "`pattern` has look-around"),
@@ -184,9 +184,9 @@ def test_patterns_are_those_of_javascript(
     ],
 )
 def test_unenforceable_schema_is_rejected_when_strict(
-    tongue: GrammarFixture, keywords: dict[str, Any], words: str
+    tongue: GrammarFixture, keywords: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(RequestError, match=words):
+    with pytest.raises(RequestError, match=message):
         schema_text(keywords, "schema")
     assert schema_text(keywords, "schema", lenient=True) == schema_text({**keywords, "x-strict": False}, "schema")
     assert allows(tongue, {**keywords, "x-strict": False}, "a", {"k": 1}) == ["a", {"k": 1}]
@@ -200,7 +200,7 @@ def test_oversized_schema_is_rejected_early() -> None:
     for _ in range(40):
         nested = {"items": nested}
     copies = {"x": nested, "anyOf": [{"$ref": "#/x" + "/items" * depth} for depth in range(40)]}
-    for schema, words in (
+    for schema, message in (
         (deep, "100 levels"),
         ({"description": "a" * 600_000}, "more than 524288 bytes"),
         (copies, "more than 524288 bytes"),
@@ -208,7 +208,7 @@ def test_oversized_schema_is_rejected_early() -> None:
         ({"const": [1e30]}, "too large to generate exactly"),
         ({"const": "\ud800"}, r"a lone surrogate, '\\ud800'"),
     ):
-        with pytest.raises(RequestError, match=words):
+        with pytest.raises(RequestError, match=message):
             schema_text(schema, "schema")
 
 

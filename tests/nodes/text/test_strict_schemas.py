@@ -19,17 +19,17 @@ from tests.nodes.text.test_structured_output import taken
 __all__ = ["tongue"]
 
 
-def right(schema: dict[str, Any], *texts: str) -> list[str]:
+def valid_texts(schema: dict[str, Any], *texts: str) -> list[str]:
     """Return the JSON texts that satisfy the schema."""
     return [text for text in texts if Draft202012Validator(schema).is_valid(json.loads(text))]
 
 
-def one(*schemas: Any) -> dict[str, Any]:
+def one_of(*schemas: Any) -> dict[str, Any]:
     return {"oneOf": list(schemas)}
 
 
-def thing(needed: str, **properties: Any) -> dict[str, Any]:
-    return {"type": "object", "properties": properties, "required": needed.split()}
+def object_schema(required: str, **properties: Any) -> dict[str, Any]:
+    return {"type": "object", "properties": properties, "required": required.split()}
 
 
 TEXTS = ("1", "5", "6", "2.5", "null", '"a"', '"aa"', "[1]", "[]", "{}", '{"a": 1}', '{"b": 1}', '{"a": "x"}')
@@ -38,46 +38,46 @@ TEXTS = ("1", "5", "6", "2.5", "null", '"a"', '"aa"', "[1]", "[]", "{}", '{"a": 
 @pytest.mark.parametrize(
     "schema",
     [
-        one({"type": "integer"}, {"type": "null"}, {"type": ["string", "object"]}),
-        one({"type": "integer", "maximum": 5}, {"type": "integer", "exclusiveMinimum": 5}),
-        one({"type": "integer", "exclusiveMaximum": 6}, {"type": "number", "minimum": 6}),
-        one({"enum": [1, "a"]}, {"const": 5}, {"type": "string", "minLength": 2}),
-        one({"const": [1]}, {"const": []}, {"const": {"a": 1}}, {"const": None}),
-        one({"type": "array", "maxItems": 0}, {"type": "array", "minItems": 1, "items": {"type": "integer"}}),
-        one(
+        one_of({"type": "integer"}, {"type": "null"}, {"type": ["string", "object"]}),
+        one_of({"type": "integer", "maximum": 5}, {"type": "integer", "exclusiveMinimum": 5}),
+        one_of({"type": "integer", "exclusiveMaximum": 6}, {"type": "number", "minimum": 6}),
+        one_of({"enum": [1, "a"]}, {"const": 5}, {"type": "string", "minLength": 2}),
+        one_of({"const": [1]}, {"const": []}, {"const": {"a": 1}}, {"const": None}),
+        one_of({"type": "array", "maxItems": 0}, {"type": "array", "minItems": 1, "items": {"type": "integer"}}),
+        one_of(
             {"type": "array", "prefixItems": [{"const": 1}], "minItems": 1},
             {"prefixItems": [{"const": 2}], "minItems": 1, "type": "array"},
         ),
-        one(thing("a", a={"type": "integer"}), thing("a", a={"type": "string"})),
-        one(thing("a", a={}), thing("b", b={})),
-        one({"$ref": "#/$defs/a"}, {"$ref": "#/$defs/b"}) | {"$defs": {"a": thing("a", a={}), "b": {"type": "null"}}},
-        one(one({"type": "null"}, {"type": "string"}), {"anyOf": [{"const": 1}, {"const": 5}]}),
-        one(True, False),
+        one_of(object_schema("a", a={"type": "integer"}), object_schema("a", a={"type": "string"})),
+        one_of(object_schema("a", a={}), object_schema("b", b={})),
+        one_of({"$ref": "#/$defs/a"}, {"$ref": "#/$defs/b"}) | {"$defs": {"a": object_schema("a", a={}), "b": {"type": "null"}}},
+        one_of(one_of({"type": "null"}, {"type": "string"}), {"anyOf": [{"const": 1}, {"const": 5}]}),
+        one_of(True, False),
     ],
     ids=lambda schema: json.dumps(schema)[11:60],
 )
 def test_oneof_with_exclusive_branches(tongue: GrammarFixture, schema: dict[str, Any]) -> None:
     allowed = taken(tongue, json_shape(schema, ""), TEXTS)
-    assert allowed and allowed == right(schema, *allowed)
+    assert allowed and allowed == valid_texts(schema, *allowed)
 
 
 @pytest.mark.parametrize(
-    ("schema", "place"),
+    ("schema", "pointer"),
     [
-        (one({"type": "integer"}, {"type": "number"}), "#"),
-        (one({"type": "integer", "maximum": 5}, {"type": "integer", "minimum": 5}), "#"),
-        (one({"type": "string", "pattern": "a"}, {"type": "string", "pattern": "b"}), "#"),
-        (one(True, True), "#"),
-        (one(thing("a", a={}), thing("", b={})), "#"),  # {"a": 1} fits both, though one names no `a`
-        (thing("a", a={"type": "array", "items": one({}, {"type": "null"})}), "#/properties/a/items"),
-        ({"$defs": {"a/b": one({}, {})}, "$ref": "#/$defs/a~1b"}, "#/$defs/a~1b"),
-        ({"items": [one({}, {})], "type": "array"}, "#/items/0"),
+        (one_of({"type": "integer"}, {"type": "number"}), "#"),
+        (one_of({"type": "integer", "maximum": 5}, {"type": "integer", "minimum": 5}), "#"),
+        (one_of({"type": "string", "pattern": "a"}, {"type": "string", "pattern": "b"}), "#"),
+        (one_of(True, True), "#"),
+        (one_of(object_schema("a", a={}), object_schema("", b={})), "#"),  # {"a": 1} fits both, though one names no `a`
+        (object_schema("a", a={"type": "array", "items": one_of({}, {"type": "null"})}), "#/properties/a/items"),
+        ({"$defs": {"a/b": one_of({}, {})}, "$ref": "#/$defs/a~1b"}, "#/$defs/a~1b"),
+        ({"items": [one_of({}, {})], "type": "array"}, "#/items/0"),
     ],
 )
-def test_oneof_with_overlapping_branches_is_rejected(schema: dict[str, Any], place: str) -> None:
+def test_oneof_with_overlapping_branches_is_rejected(schema: dict[str, Any], pointer: str) -> None:
     with pytest.raises(RequestError, match=r"schemas \d and \d of `oneOf`") as fault:
         json_shape(schema, "format")
-    assert fault.value.param == "format" and f"(at {place})" in str(fault.value) and "`anyOf`" in str(fault.value)
+    assert fault.value.param == "format" and f"(at {pointer})" in str(fault.value) and "`anyOf`" in str(fault.value)
     assert json_shape(schema, "format", lenient=True).text
 
 
@@ -101,9 +101,9 @@ def test_discriminated_unions(tongue: GrammarFixture) -> None:
 
 def test_proof_steps_are_bounded() -> None:
     """Recursive schemas, and many alternatives that need pairwise comparison."""
-    ring = {"$defs": {"n": thing("n", n={"$ref": "#/$defs/n"})}}
+    ring = {"$defs": {"n": object_schema("n", n={"$ref": "#/$defs/n"})}}
     ring["oneOf"] = [{"$ref": "#/$defs/n"}, {"$ref": "#/$defs/n"}]
-    many = one(*(thing(f"k{number}", **{f"k{number}": {}}) for number in range(300)))
+    many = one_of(*(object_schema(f"k{number}", **{f"k{number}": {}}) for number in range(300)))
     for schema in (ring, many):
         with pytest.raises(RequestError, match="might match schemas"):
             json_shape(schema, "")
@@ -170,5 +170,5 @@ def test_whitespace_class_follows_json_schema(tongue: GrammarFixture, pattern: s
 
 def test_subschemas_have_json_pointers() -> None:
     schema = {"properties": {"a/b": {"anyOf": [{"items": {}}]}}, "if": True, "enum": [{"items": {}}]}
-    places = [place for place, _ in schemas_in(schema)]
-    assert places == ["#/properties/a~1b/anyOf/0/items", "#/properties/a~1b/anyOf/0", "#/properties/a~1b", "#"]
+    pointers = [pointer for pointer, _ in schemas_in(schema)]
+    assert pointers == ["#/properties/a~1b/anyOf/0/items", "#/properties/a~1b/anyOf/0", "#/properties/a~1b", "#"]

@@ -69,19 +69,19 @@ def test_vacuous_keywords_are_accepted(tongue: GrammarFixture) -> None:
 
 
 def test_calls_between_marks(tongue: GrammarFixture) -> None:
-    manner = Manner(marked=True, lines=True)
+    call_format = Manner(marked=True, lines=True)
     one, two, wrong = marked(RIGHT), f"{marked(RIGHT)}\n{marked(TIME)}", marked(WRONG)
     texts = (one, two, wrong, "Hi", f"Hi {one}", f"Hi {wrong}", "a < b", f"{one} and so")
     demanded, strict = ToolSettings(demanded=True), ToolSettings(strict=frozenset({"weather"}))
-    assert taken(tongue, shape_of_calls(TOOLS, demanded, manner, True, None), texts) == [one, two]
-    assert taken(tongue, shape_of_calls(TOOLS, demanded, manner, False, None), texts) == [one]
+    assert taken(tongue, shape_of_calls(TOOLS, demanded, call_format, True, None), texts) == [one, two]
+    assert taken(tongue, shape_of_calls(TOOLS, demanded, call_format, False, None), texts) == [one]
     assert taken(
-        tongue, shape_of_calls(TOOLS, ToolSettings(True, "time"), manner, True, None), [one, marked(TIME)]
+        tongue, shape_of_calls(TOOLS, ToolSettings(True, "time"), call_format, True, None), [one, marked(TIME)]
     ) == [marked(TIME)]
-    free = taken(tongue, shape_of_calls(TOOLS, strict, manner, True, None), texts)
+    free = taken(tongue, shape_of_calls(TOOLS, strict, call_format, True, None), texts)
     assert free == [one, two, "Hi", f"Hi {one}", "a < b", f"{one} and so"]
     answer = json_shape({"enum": ["yes"]}, "")
-    assert taken(tongue, shape_of_calls(TOOLS, ToolSettings(), manner, True, answer), (*texts, '"yes"')) == [
+    assert taken(tongue, shape_of_calls(TOOLS, ToolSettings(), call_format, True, answer), (*texts, '"yes"')) == [
         one, two, wrong, '"yes"'
     ]  # fmt: skip
 
@@ -120,10 +120,10 @@ def test_tools_fall_back_to_prompt_text() -> None:
     ],
 )
 def test_models_may_think_first(tongue: GrammarFixture, shape: OutputGrammar, text: str) -> None:
-    ways = (text, f"<think>{{ a</think>\n\n{text}", f"hm </think>{text}", f"<think>{text}", f"</think>x{text}")
-    assert taken(tongue, shape, ways) == [text]
-    assert taken(tongue, behind_thought(shape, begun=False), ways) == list(ways[:2])
-    assert taken(tongue, behind_thought(shape, begun=True), ways) == list(ways[1:3])
+    variants = (text, f"<think>{{ a</think>\n\n{text}", f"hm </think>{text}", f"<think>{text}", f"</think>x{text}")
+    assert taken(tongue, shape, variants) == [text]
+    assert taken(tongue, behind_thought(shape, begun=False), variants) == list(variants[:2])
+    assert taken(tongue, behind_thought(shape, begun=True), variants) == list(variants[1:3])
 
 
 class Letters:
@@ -137,7 +137,7 @@ class Letters:
 
 
 @pytest.mark.parametrize(
-    ("said", "begun", "shown"),
+    ("output", "begun", "shown"),
     [
         ("<think>a {</think>\n\n{}\n", False, "{}\n"),
         ("a</think>{}", True, "{}"),
@@ -146,13 +146,13 @@ class Letters:
         ("<think>cut", False, ""),
     ],
 )
-def test_reasoning_is_excluded_from_the_response(said: str, begun: bool, shown: str) -> None:
+def test_reasoning_is_excluded_from_the_response(output: str, begun: bool, shown: str) -> None:
     stream = Afterwards(Letters(), begun)
-    assert "".join([*(stream.push([ord(letter)]) for letter in said), stream.finish()]) == shown
+    assert "".join([*(stream.push([ord(letter)]) for letter in output), stream.finish()]) == shown
 
 
 @pytest.mark.parametrize(
-    ("said", "begun", "thought", "rest"),
+    ("output", "begun", "reasoning", "rest"),
     [
         ("<think>\nhm\n</think>\n\nYes.\n\nNo.", False, "hm\n", "Yes.\n\nNo."),
         ("\n<think></think>Yes.", False, "", "Yes."),
@@ -164,11 +164,11 @@ def test_reasoning_is_excluded_from_the_response(said: str, begun: bool, shown: 
         ("", False, "", ""),
     ],
 )
-def test_reasoning_is_separated_from_text(said: str, begun: bool, thought: str, rest: str) -> None:
-    for pieces in ([said], list(said)):
+def test_reasoning_is_separated_from_text(output: str, begun: bool, reasoning: str, rest: str) -> None:
+    for pieces in ([output], list(output)):
         reader = ReasoningParser(begun)
         found = [*map(reader.push, pieces), reader.finish()]
-        assert ("".join(first for first, _ in found), "".join(last for _, last in found)) == (thought, rest)
+        assert ("".join(first for first, _ in found), "".join(last for _, last in found)) == (reasoning, rest)
 
 
 def test_model_schemas_drop_annotations_and_forbid_extra_properties() -> None:

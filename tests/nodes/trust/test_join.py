@@ -1,4 +1,4 @@
-"""Joining a cluster: the token validator (the "desk") without sockets, and the full exchange over loopback TLS."""
+"""Joining a cluster: the token validator without sockets, and the full exchange over loopback TLS."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from reference_nodes.paths import AlreadyThere, BadName, cluster_dir, node_dir
 from reference_nodes.trust.members import members
 
 HOST = "127.0.0.1"
-PATIENCE = 30
+TIMEOUT_S = 30
 """seconds until a test gives up; no outcome depends on it"""
 
 
@@ -93,7 +93,7 @@ async def offering(cluster, *, used=True, **options):
         except JoinError as fault:
             outcome.append(fault)
 
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(TIMEOUT_S):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run)
             yield await receive.receive(), outcome
@@ -108,9 +108,9 @@ async def offering(cluster, *, used=True, **options):
 # ---------------------------------------------------------------- token validation
 
 
-def refused(desk: JoinDesk, message: Join, text: str) -> str:
+def assert_refused(validator: JoinDesk, message: Join, text: str) -> str:
     with pytest.raises(PeerError, match=text) as caught:
-        desk.decide(message)
+        validator.decide(message)
     assert caught.value.code is ErrorCode.JOIN_REFUSED
     assert caught.value.reply.text == caught.value.text
     return caught.value.clause
@@ -126,45 +126,45 @@ def test_the_token_names_the_cluster_and_pins_its_authority(cluster):
 
 @pytest.mark.parametrize("make", [trust.new_key, ed25519.Ed25519PrivateKey.generate])
 def test_the_holder_of_the_token_is_let_in_once(cluster, make):
-    desk = JoinDesk(cluster, ["h:1"])
+    validator = JoinDesk(cluster, ["h:1"])
     key = make()
-    message = request(desk.token, key)
-    joined = desk.decide(message, "h:2")
+    message = request(validator.token, key)
+    joined = validator.decide(message, "h:2")
     assert isinstance(joined, Joined)
-    assert (desk.admitted.name, desk.admitted.address) == ("new", "h:2")
-    assert desk.admitted.node_id == node_id_of(key.public_key())
-    assert refused(desk, message, "used already") == "J-6"
-    assert refused(desk, request(desk.token), "used already") == "J-6"
+    assert (validator.admitted.name, validator.admitted.address) == ("new", "h:2")
+    assert validator.admitted.node_id == node_id_of(key.public_key())
+    assert assert_refused(validator, message, "used already") == "J-6"
+    assert assert_refused(validator, request(validator.token), "used already") == "J-6"
 
 
 def test_wrong_secrets_are_counted_and_end_the_service(cluster):
-    desk = JoinDesk(cluster, ["h:1"])
+    validator = JoinDesk(cluster, ["h:1"])
     wrong = [
-        request(desk.token, secret=secrets.token_bytes(16)),
-        request(dataclasses.replace(desk.token, secret=bytes(16))),
+        request(validator.token, secret=secrets.token_bytes(16)),
+        request(dataclasses.replace(validator.token, secret=bytes(16))),
     ]
     for number in range(MAX_WRONG):
         # A request with an unknown token id does not count as a failed attempt.
-        assert refused(desk, request(desk.token, secret_id=secrets.token_bytes(8)), "not known here") == "J-4"
-        assert not desk.closed
-        assert refused(desk, wrong[number % 2], "not known here") == "J-4"
-    assert desk.closed
-    assert refused(desk, request(desk.token), "too many wrong") == "J-8"
-    assert desk.admitted is None
+        assert assert_refused(validator, request(validator.token, secret_id=secrets.token_bytes(8)), "not known here") == "J-4"
+        assert not validator.closed
+        assert assert_refused(validator, wrong[number % 2], "not known here") == "J-4"
+    assert validator.closed
+    assert assert_refused(validator, request(validator.token), "too many wrong") == "J-8"
+    assert validator.admitted is None
 
 
 def test_an_expired_token(cluster):
     clock = Clock()
-    desk = JoinDesk(cluster, ["h:1"], valid_for=60, clock=clock)
+    validator = JoinDesk(cluster, ["h:1"], valid_for=60, clock=clock)
     clock.now += 60
-    assert refused(desk, request(desk.token), "expired") == "J-6"
+    assert assert_refused(validator, request(validator.token), "expired") == "J-6"
 
 
 def test_a_faulty_request_does_not_spend_the_token(cluster):
-    desk = JoinDesk(cluster, ["h:1"])
+    validator = JoinDesk(cluster, ["h:1"])
     key = trust.new_key()
     other = spki_of(trust.new_key().public_key())
-    token = desk.token
+    token = validator.token
     stolen = sign(key, "dsdp-join/1", join_payload(token.secret_id, token.secret, other))
     for message, text in (
         (request(token, key, public_key=other), "not a signature by the joining node's key"),
@@ -173,17 +173,17 @@ def test_a_faulty_request_does_not_spend_the_token(cluster):
         (request(token, key, public_key=b"junk"), "SubjectPublicKeyInfo"),
         (request(token, key, name="../up"), "is not a valid node name"),
     ):
-        assert refused(desk, message, text) == "J-5"
-    assert desk.wrong == 0
-    assert isinstance(desk.decide(request(token, key)), Joined)
+        assert assert_refused(validator, message, text) == "J-5"
+    assert validator.wrong == 0
+    assert isinstance(validator.decide(request(token, key)), Joined)
 
 
 def test_proof_for_another_token_is_rejected(cluster):
     """Replaying a proof seen by an earlier service gives nothing: it covers the secret."""
-    desk = JoinDesk(cluster, ["h:1"])
+    validator = JoinDesk(cluster, ["h:1"])
     key = trust.new_key()
     earlier = request(JoinDesk(cluster, ["h:1"]).token, key)
-    assert refused(desk, request(desk.token, key, proof=earlier.proof), "not a signature by the joining") == "J-5"
+    assert assert_refused(validator, request(validator.token, key, proof=earlier.proof), "not a signature by the joining") == "J-5"
 
 
 # ---------------------------------------------------------------- the whole exchange
@@ -223,11 +223,11 @@ async def test_a_newcomer_becomes_a_node_that_others_accept(cluster, home):
 
 
 @pytest.mark.trio
-async def test_a_list_of_machines_has_the_names_that_people_gave_them(cluster, home, monkeypatch):
-    for called in ("kitchen.local", "Ann's laptop"):
-        monkeypatch.setattr(socket, "gethostname", lambda called=called: called)
+async def test_members_are_named_after_their_hostnames(cluster, home, monkeypatch):
+    for hostname in ("kitchen.local", "Ann's laptop"):
+        monkeypatch.setattr(socket, "gethostname", lambda hostname=hostname: hostname)
         async with offering(cluster) as (token, _):
-            await join(token.encode(), home / called)
+            await join(token.encode(), home / hostname)
     assert [member.name for member in members(cluster.directory)] == ["kitchen", "Ann-s-laptop"]
     monkeypatch.setattr(socket, "gethostname", lambda: "\u673a")
     assert machine_name() == "default"
@@ -385,8 +385,8 @@ async def test_concurrent_joins_are_limited(cluster, home, monkeypatch):
 @pytest.mark.parametrize("lie", ["cluster", "authority", "certificate", "junk"])
 @pytest.mark.trio
 async def test_malformed_authority_response(cluster, foreign, home, lie, monkeypatch):
-    def decide(desk, message, address=""):
-        honest = honestly(desk, message, address)
+    def decide(validator, message, address=""):
+        honest = original(validator, message, address)
         other = foreign.certificate.public_bytes(join_service.Encoding.DER)
         changes = {
             "cluster": {"cluster": bytes(16)},
@@ -396,7 +396,7 @@ async def test_malformed_authority_response(cluster, foreign, home, lie, monkeyp
         }
         return dataclasses.replace(honest, **changes[lie])
 
-    honestly = JoinDesk.decide
+    original = JoinDesk.decide
     monkeypatch.setattr(JoinDesk, "decide", decide)
     async with offering(cluster) as (token, _):
         with pytest.raises(JoinBroken):

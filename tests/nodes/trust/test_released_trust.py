@@ -45,8 +45,8 @@ def homes_of(version, root):
     """Let a release start a cluster in first/, admit lost/ and revoke it. Return its token, and its fleet's."""
     source, first = unpack(version, root / "source"), ["--home", str(root / "first"), "--json"]
 
-    def run(*words):
-        return json.loads(subprocess.run([*DSDP, *words], cwd=source, check=True, stdout=subprocess.PIPE).stdout)
+    def run(*args):
+        return json.loads(subprocess.run([*DSDP, *args], cwd=source, check=True, stdout=subprocess.PIPE).stdout)
 
     run("init", *first)
     offer = [*DSDP, "token", "--host", "127.0.0.1", "--ttl", "120", *first]
@@ -112,8 +112,8 @@ async def test_fleet_revocation_on_an_old_node(version, tmp_path, capsys):
     start = partial(subprocess.Popen, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     with start([*serve, "--home", str(tmp_path / "old")], cwd=unpack(version, tmp_path / "source")) as old:
         address = f"127.0.0.1:{json.loads(old.stdout.readline())['port']}"
-        words = ["revoke", "--fleet", fleet.id, "--peer", address, "--home", str(testbed.home), "--json"]
-        code, report = await trio.to_thread.run_sync(main, words), json.loads(capsys.readouterr().out)
+        args = ["revoke", "--fleet", fleet.id, "--peer", address, "--home", str(testbed.home), "--json"]
+        code, report = await trio.to_thread.run_sync(main, args), json.loads(capsys.readouterr().out)
         if version == "0.1.0":
             assert (code, [each["name"] for each in report["unconfirmed"]]) == (1, ["old"])
             assert await ask_status(address, listed)

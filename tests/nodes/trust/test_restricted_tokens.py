@@ -39,23 +39,23 @@ DRAFTER = frozenset({Role.DRAFTER})
 FLEET = TokenPolicy(DRAFTER, 2, timedelta(seconds=900))
 
 
-def stored(testbed: LiveCluster, terms: TokenPolicy, address: str = "a:1", ttl: float = 3000) -> JoinToken:
+def create_token(testbed: LiveCluster, terms: TokenPolicy, address: str = "a:1", ttl: float = 3000) -> JoinToken:
     token = new_token(testbed.cluster, [address], time.time() + ttl)
     store_token(testbed.cluster, token, terms, time.time())
     return token
 
 
-def limited(testbed: LiveCluster, identity: NodeIdentity, **terms: Any) -> NodeIdentity:
+def reissue(testbed: LiveCluster, identity: NodeIdentity, **terms: Any) -> NodeIdentity:
     return renew_identity(identity, issue(testbed.cluster, spki_of(identity.key.public_key()), "pod", **terms))
 
 
-@pytest.mark.parametrize("way", ["", "ws://"])
+@pytest.mark.parametrize("scheme", ["", "ws://"])
 @in_trio
-async def test_one_port_lets_a_drafter_join_once_and_renewal_keeps_it_one(tmp_path: Path, way: str) -> None:
+async def test_drafter_token_works_once_and_renewal_keeps_the_role(tmp_path: Path, scheme: str) -> None:
     testbed, tokens = LiveCluster.create(tmp_path / "first"), list[JoinToken]()
     async with open_node(testbed.config(Role.LEADER)) as first:
         async with trio.open_nursery() as nursery:
-            address = f"{way}{first.address}"
+            address = f"{scheme}{first.address}"
             nursery.start_soon(
                 lambda: invite(testbed.cluster, [address], valid_for=60, on_token=tokens.append, roles=DRAFTER)
             )
@@ -71,7 +71,7 @@ async def test_one_port_lets_a_drafter_join_once_and_renewal_keeps_it_one(tmp_pa
             RoleNotCertified, match=r"joined as drafter, and cannot be verifier.*--roles drafter,verifier"
         ):
             await open_node(testbed.config(Role.VERIFIER, identity=identity)).__aenter__()
-        old = limited(testbed, identity, roles=DRAFTER, lifetime=timedelta(days=3))
+        old = reissue(testbed, identity, roles=DRAFTER, lifetime=timedelta(days=3))
         async with open_node(testbed.config(Role.DRAFTER, identity=old, draft=drafter(1), peers=(address,))) as node:
             while node.identity is old:
                 await trio.sleep(0.01)
@@ -79,13 +79,13 @@ async def test_one_port_lets_a_drafter_join_once_and_renewal_keeps_it_one(tmp_pa
 
 
 @in_trio
-async def test_a_drafter_that_calls_itself_a_verifier_gets_no_link_and_its_signature_does_not_count(
+async def test_uncertified_verifier_cannot_link_or_sign(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     testbed = LiveCluster.create(tmp_path)
     monkeypatch.setattr("reference_nodes.node.check_roles", lambda *_: None)
     liar = testbed.config(
-        Role.CLIENT, Role.LEADER, Role.VERIFIER, identity=limited(testbed, testbed.identity(), roles=DRAFTER)
+        Role.CLIENT, Role.LEADER, Role.VERIFIER, identity=reissue(testbed, testbed.identity(), roles=DRAFTER)
     )
     async with open_node(liar) as node, open_node(testbed.config(Role.LEADER, peers=(str(node.address),))) as leader:
         while "RC-2" not in str(leader.peers.dialing()):
@@ -99,43 +99,43 @@ async def test_a_drafter_that_calls_itself_a_verifier_gets_no_link_and_its_signa
 
 def test_fleet_token_has_limits_and_survives_restarts_and_bad_secrets(tmp_path: Path) -> None:
     testbed, key, begin = LiveCluster.create(tmp_path), new_key(), time.time()
-    token = stored(testbed, FLEET)
+    token = create_token(testbed, FLEET)
 
-    def at(seconds: float, asked: Join) -> str:
+    def join_at(seconds: float, attempt: Join) -> str:
         try:
-            joined = JoinHandler(testbed.cluster, lambda: begin + seconds).decide(asked)
+            joined = JoinHandler(testbed.cluster, lambda: begin + seconds).decide(attempt)
         except PeerError as refusal:
             return refusal.text
         return "in" if joined.client_certificate is None else "with a client"
 
-    guessed = JoinHandler(testbed.cluster)
+    handler = JoinHandler(testbed.cluster)
     for _ in range(2 * MAX_WRONG):
         with pytest.raises(PeerError, match="not known here"):
-            guessed.decide(request(replace(token, secret=bytes(16))))
-    assert [at(0, request(token, key)), at(0, request(token))] == ["in", "in"]
-    assert "limit of 2 machine(s)" in at(800, request(token))
-    assert at(800, request(token, key)) == at(902, request(token)) == "in"
-    assert "limit of 2 machine(s)" in at(903, request(token))
-    assert "expired" in at(3001, request(token))
+            handler.decide(request(replace(token, secret=bytes(16))))
+    assert [join_at(0, request(token, key)), join_at(0, request(token))] == ["in", "in"]
+    assert "limit of 2 machine(s)" in join_at(800, request(token))
+    assert join_at(800, request(token, key)) == join_at(902, request(token)) == "in"
+    assert "limit of 2 machine(s)" in join_at(903, request(token))
+    assert "expired" in join_at(3001, request(token))
     assert not founded_alone(testbed.cluster)
 
 
 def test_single_token_ends_with_its_command_or_five_bad_secrets(tmp_path: Path) -> None:
     testbed = LiveCluster.create(tmp_path)
-    reception, token = JoinHandler(testbed.cluster), stored(testbed, TokenPolicy())
-    for asked in (*[replace(token, secret=bytes(16))] * MAX_WRONG, token):
+    handler, token = JoinHandler(testbed.cluster), create_token(testbed, TokenPolicy())
+    for attempt in (*[replace(token, secret=bytes(16))] * MAX_WRONG, token):
         with pytest.raises(PeerError, match="not known here"):
-            reception.decide(request(asked))
-    token = stored(testbed, TokenPolicy())
-    (kept,) = load_tokens(testbed.cluster)
-    (kept.directory / "held").touch()  # as left by a killed command
+            handler.decide(request(attempt))
+    token = create_token(testbed, TokenPolicy())
+    (record,) = load_tokens(testbed.cluster)
+    (record.directory / "held").touch()  # as left by a killed command
     with pytest.raises(PeerError, match="not known here"):
-        reception.decide(request(token))
-    token = stored(testbed, TokenPolicy())
-    (kept,) = load_tokens(testbed.cluster)
-    (kept.directory / "terms.json").write_text("[]")
+        handler.decide(request(token))
+    token = create_token(testbed, TokenPolicy())
+    (record,) = load_tokens(testbed.cluster)
+    (record.directory / "terms.json").write_text("[]")
     with pytest.raises(PeerError, match="see its log"):
-        reception.decide(request(token))
+        handler.decide(request(token))
 
 
 @in_trio
@@ -145,8 +145,8 @@ async def test_fleet_machine_renews_rejoins_and_is_revoked_with_its_token(
     testbed = LiveCluster.create(tmp_path / "first")
     create_identity(testbed.cluster, testbed.home)
 
-    async def dsdp(*words: str) -> Any:
-        assert await trio.to_thread.run_sync(main, [*words, "--home", str(testbed.home), "--json"]) == 0
+    async def dsdp(*args: str) -> Any:
+        assert await trio.to_thread.run_sync(main, [*args, "--home", str(testbed.home), "--json"]) == 0
         return json.loads(capsys.readouterr().out)
 
     async with open_node(testbed.config(Role.LEADER)) as first:
@@ -154,9 +154,9 @@ async def test_fleet_machine_renews_rejoins_and_is_revoked_with_its_token(
         identity = await join(made["token"], tmp_path / "pod")
         assert identity.in_fleet and identity.renew_before == timedelta(seconds=450) and not identity.expires_soon()
         terms = {"roles": DRAFTER, "fleet": bytes.fromhex(made["fleet"]), "lifetime": timedelta(seconds=900)}
-        ended = limited(testbed, identity, now=utc_now() - timedelta(hours=1), **terms)
+        ended = reissue(testbed, identity, now=utc_now() - timedelta(hours=1), **terms)
         assert not (await rejoined(ended, made["token"])).expires_soon()
-        due = limited(testbed, identity, now=utc_now() - timedelta(seconds=500), **terms)
+        due = reissue(testbed, identity, now=utc_now() - timedelta(seconds=500), **terms)
         config = testbed.config(Role.DRAFTER, identity=due, draft=drafter(1), peers=(str(first.address),))
         async with open_node(config) as node:
             while node.identity is due:
@@ -164,11 +164,11 @@ async def test_fleet_machine_renews_rejoins_and_is_revoked_with_its_token(
             assert node.identity.renew_before == timedelta(seconds=450) and node.identity.roles == DRAFTER
             listed = await dsdp("revoke")
             assert [(each["id"], each["joined"]) for each in listed["fleets"]] == [(made["fleet"], 1)]
-            (kept,) = load_tokens(testbed.cluster)
-            terms_file = (kept.directory / "terms.json").rename(tmp_path / "aside")
-            asked = Renew(name="pod", public_key=spki_of(identity.key.public_key()))
-            assert Renewal(first, print).take(node.node_id, asked).certificate is None
-            terms_file.rename(kept.directory / "terms.json")
+            (record,) = load_tokens(testbed.cluster)
+            terms_file = (record.directory / "terms.json").rename(tmp_path / "aside")
+            attempt = Renew(name="pod", public_key=spki_of(identity.key.public_key()))
+            assert Renewal(first, print).take(node.node_id, attempt).certificate is None
+            terms_file.rename(record.directory / "terms.json")
         await dsdp("revoke", "--fleet", made["fleet"][:4], "--no-mdns")
         assert set(read_revoked(testbed.cluster.directory).nodes) == {identity.node_id, fleet_entry(made["fleet"])}
         with pytest.raises(JoinRefused, match="not known here"):
@@ -176,10 +176,10 @@ async def test_fleet_machine_renews_rejoins_and_is_revoked_with_its_token(
 
 
 @in_trio
-async def test_a_clock_that_outruns_the_certificate_is_named(tmp_path: Path) -> None:
+async def test_expiry_error_reports_clock_skew(tmp_path: Path) -> None:
     testbed = LiveCluster.create(tmp_path / "first")
     async with open_node(testbed.config(Role.LEADER)) as first:
         with pytest.raises(Expired, match=r"clock is 1\d{3} s ahead"):
             await join(
-                stored(testbed, FLEET, str(first.address)), tmp_path / "pod", clock=lambda: time.time() + 17 * 60
+                create_token(testbed, FLEET, str(first.address)), tmp_path / "pod", clock=lambda: time.time() + 17 * 60
             )

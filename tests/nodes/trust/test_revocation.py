@@ -43,7 +43,7 @@ def testbed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LiveCluster:
     return LiveCluster.create(tmp_path)
 
 
-def elsewhere(testbed: LiveCluster, machine: str) -> NodeIdentity:
+def remote_identity(testbed: LiveCluster, machine: str) -> NodeIdentity:
     """An identity on a machine without the authority."""
     return create_identity(testbed.cluster, testbed.home / machine, machine)
 
@@ -59,8 +59,8 @@ def command(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(_publishing, "COLLECT_S", 0)
     monkeypatch.setattr(_publishing, "CONFIRM_S", 30)
 
-    async def run(home, *words):
-        code = await trio.to_thread.run_sync(dsdp, [*map(str, words), "--home", str(home), "--json"])
+    async def run(home, *args):
+        code = await trio.to_thread.run_sync(dsdp, [*map(str, args), "--home", str(home), "--json"])
         return code, json.loads(capsys.readouterr().out)
 
     return run
@@ -77,7 +77,7 @@ async def ignoring_revocation(config, task_status):
 
 @in_trio
 async def test_a_revoked_node_stops_until_it_is_reinstated(testbed, caplog, monkeypatch) -> None:
-    lost, middle = elsewhere(testbed, "lost"), elsewhere(testbed, "middle")
+    lost, middle = remote_identity(testbed, "lost"), remote_identity(testbed, "middle")
     async with (
         open_node(testbed.config(Role.LEADER, identity=middle)) as leader,
         open_node(testbed.config(Role.VERIFIER, peers=(leader.address,))),
@@ -101,7 +101,7 @@ async def test_a_revoked_node_stops_until_it_is_reinstated(testbed, caplog, monk
 
 @in_trio
 async def test_revocation_applies_to_all_local_identities(testbed, command, caplog) -> None:
-    lost, (node, client) = elsewhere(testbed, "lost"), join_machine(testbed.cluster, testbed.home / "two")
+    lost, (node, client) = remote_identity(testbed, "lost"), join_machine(testbed.cluster, testbed.home / "two")
     node.trust_store.add(revoke(testbed.cluster, lost.node_id))
     async with trio.open_nursery() as nursery:
         thief = await nursery.start(ignoring_revocation, testbed.config(Role.LEADER, Role.VERIFIER, identity=lost))
@@ -126,7 +126,7 @@ async def test_revocation_applies_to_all_local_identities(testbed, command, capl
 async def test_fleet_revocation_closes_links_after_slots_expire(testbed, command, caplog) -> None:
     fleet = new_fleet(testbed.cluster)[1]
     pod = fleet_machine(fleet, testbed.home / "pod")
-    config = testbed.config(Role.LEADER, Role.VERIFIER, identity=elsewhere(testbed, "two"))
+    config = testbed.config(Role.LEADER, Role.VERIFIER, identity=remote_identity(testbed, "two"))
     async with open_node(config) as two, trio.open_nursery() as nursery:
         config = testbed.config(Role.VERIFIER, identity=pod, peers=(two.address,))
         rented = await nursery.start(ignoring_revocation, config)
@@ -152,7 +152,7 @@ async def test_fleet_revocation_closes_links_after_slots_expire(testbed, command
 @in_trio
 async def test_another_member_takes_over_from_a_backup(testbed, command) -> None:
     backup, second = testbed.home / "backup", testbed.home / "second"
-    heir, early, third = (
+    successor, early, third = (
         join_machine(testbed.cluster, testbed.home / name)[0] for name in ("second", "early", "third")
     )
     token, fleet = new_fleet(testbed.cluster)
@@ -162,15 +162,15 @@ async def test_another_member_takes_over_from_a_backup(testbed, command) -> None
     third.trust_store.add(revoke(testbed.cluster, early.node_id))
     async with open_node(testbed.config(Role.LEADER, identity=third)) as node:
         assert (await command(second, "restore", backup, "--peer", node.address))[0] == 0
-        assert heir.trust_store.is_revoked(early.certificate)
-        save_known(heir.directory, KnownAddresses(nodes={node_id_text(late.node_id): ()}))
+        assert successor.trust_store.is_revoked(early.certificate)
+        save_known(successor.directory, KnownAddresses(nodes={node_id_text(late.node_id): ()}))
         code, report = await command(second, "revoke", short_node_id(late.node_id), "--peer", node.address)
         assert (code, report["told"], report["unreached"]) == (0, 1, [])
         for identity in (early, late_client):
             with pytest.raises(NodeRevoked, match="this machine"):
                 await ask_status(node.address, identity)
         assert (await command(testbed.home / "late", "status", "--no-mdns"))[1]["error"]["code"] == "revoked"
-    async with open_node(testbed.config(Role.LEADER, identity=heir)) as node:
+    async with open_node(testbed.config(Role.LEADER, identity=successor)) as node:
         pod = await join(replace(token, addresses=(node.address,)), testbed.home / "pod")
         assert fleet_of(pod.certificate) == fleet.id
 
@@ -185,8 +185,8 @@ async def test_command_lists_unreached_nodes_and_fails_without_effect(testbed, c
             lost.certificate
         )
     async with open_node(testbed.config(Role.LEADER, identity=asleep)) as awake:
-        for words, expected in ((["asleep", "--undo"], 1), (["lost"], 0), (["lost"], 1)):
-            code, report = await command(testbed.home, "revoke", *words, "--peer", awake.address)
+        for args, expected in ((["asleep", "--undo"], 1), (["lost"], 0), (["lost"], 1)):
+            code, report = await command(testbed.home, "revoke", *args, "--peer", awake.address)
             assert (code, report["number"], report["told"]) == (expected, 1, 1)
             assert ("nothing changed" in str(report.get("error"))) == bool(expected)
     assert asleep.trust_store.is_revoked(lost.certificate)
@@ -204,7 +204,7 @@ async def test_the_command_needs_no_confirmation_where_no_other_machine_is_left(
 async def test_a_backup_is_suggested_once_when_a_second_machine_connects(testbed, capsys) -> None:
     async with open_node(testbed.config(Role.LEADER)) as first, trio.open_nursery() as nursery:
         nursery.start_soon(suggest_backup, testbed.cluster, first)
-        for identity, notes in ((testbed.identity(), 0), (elsewhere(testbed, "two"), 1)):
+        for identity, notes in ((testbed.identity(), 0), (remote_identity(testbed, "two"), 1)):
             async with open_node(testbed.config(Role.CLIENT, identity=identity, peers=(first.address,))):
                 await until(partial(first.link_to, identity.node_id))
             assert capsys.readouterr().err.count("dsdp backup") == notes
@@ -240,8 +240,8 @@ async def test_a_machine_is_revoked_with_its_client(testbed: LiveCluster, capsys
     (member,) = members(testbed.cluster.directory)
     assert isinstance(member, Member) and (member.node, member.name) == (joined.node_id, "laptop")
 
-    def run(*words: str) -> int:
-        return dsdp(["revoke", *words, "--home", str(testbed.home), "--no-mdns"])
+    def run(*args: str) -> int:
+        return dsdp(["revoke", *args, "--home", str(testbed.home), "--no-mdns"])
 
     create_identity(testbed.cluster, testbed.home, "client")
     assert await trio.to_thread.run_sync(run, "--json") == 0

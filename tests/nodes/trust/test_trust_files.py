@@ -138,18 +138,18 @@ def test_forged_lists_are_ignored_and_logged_once(cluster, caplog):
 def test_a_refused_join_leaves_the_token_valid(cluster, tmp_path, monkeypatch, kind):
     lost = join_machine(cluster, tmp_path / "lost")[0]
     revoke(cluster, lost.node_id)
-    desk = JoinDesk(cluster, ["a:1"])
-    token = desk.token
+    handler = JoinDesk(cluster, ["a:1"])
+    token = handler.token
     if kind != "in memory":
         store_token(cluster, token, TokenPolicy(None, 1 if kind == "fleet" else None), time.time())
-        desk = JoinHandler(cluster)
+        handler = JoinHandler(cluster)
     with pytest.raises(PeerError, match=r"was revoked.*dsdp leave"):
-        desk.decide(join_request(token, lost.key))
+        handler.decide(join_request(token, lost.key))
     with monkeypatch.context() as patch, pytest.raises(PeerError, match="cannot record the join"):
         patch.setattr(disk, "write_new", disk_full)
-        desk.decide(join_request(token))
+        handler.decide(join_request(token))
     assert len(members(cluster.directory)) == 1
-    assert desk.decide(join_request(token)).certificate
+    assert handler.decide(join_request(token)).certificate
 
 
 def test_a_denied_machine_of_a_fleet_cannot_renew_by_joining(cluster, tmp_path):
@@ -180,12 +180,12 @@ def test_only_a_full_fleet_reads_its_slots_once(cluster, tmp_path, monkeypatch):
 
 
 def test_wrong_secrets_are_forgotten_with_their_token(cluster):
-    reception = JoinHandler(cluster)
+    handler = JoinHandler(cluster)
     for _ in range(3):
         token = new_token(cluster, ["a:1"], time.time() + 60)
         with store_token(cluster, token, TokenPolicy(), time.time()).held(), pytest.raises(PeerError):
-            reception.decide(join_request(replace(token, secret=bytes(16))))
-    assert len(reception._wrong) == 1
+            handler.decide(join_request(replace(token, secret=bytes(16))))
+    assert len(handler._wrong) == 1
 
 
 def test_a_token_survives_a_file_that_windows_saved(cluster):

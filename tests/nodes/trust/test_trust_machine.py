@@ -53,7 +53,7 @@ class Machine:
     identities: list
     """its node's, then its client's"""
     in_fleet: bool = False
-    heard: set = field(default_factory=set)
+    known_revocations: set = field(default_factory=set)
     disk_full: bool = False
     node: Process | None = None
 
@@ -140,16 +140,16 @@ class Cluster(RuleBasedStateMachine):
         return machine.identities[0].expires.timestamp() + slack >= self.now
 
     def must_refuse(self, machine, peer):
-        subjects = {self.revocations.get(number) for number in machine.heard}
+        subjects = {self.revocations.get(number) for number in machine.known_revocations}
         return peer in subjects or (peer.in_fleet and "fleet" in subjects)
 
     def must_accept(self, peer):
         return peer not in self.ever_revoked and not (peer.in_fleet and "fleet" in self.ever_revoked)
 
     def redeem(self, in_fleet, *keys):
-        desk = JoinHandler(self.cluster, lambda: self.now) if in_fleet else JoinDesk(self.cluster, ["a:1"])
+        handler = JoinHandler(self.cluster, lambda: self.now) if in_fleet else JoinDesk(self.cluster, ["a:1"])
         with suppress(PeerError):
-            return desk.decide(join_request(self.token if in_fleet else desk.token, *keys))
+            return handler.decide(join_request(self.token if in_fleet else handler.token, *keys))
 
     def deliver(self):
         """Let each node look at its store once, and carry messages until none is left."""
@@ -160,7 +160,7 @@ class Cluster(RuleBasedStateMachine):
         while pending := [(near, far) for near, far in ends if near.outbox]:
             near, far = pending[0]
             if near.up:
-                far.process.machine.heard |= near.process.machine.heard
+                far.process.machine.known_revocations |= near.process.machine.known_revocations
             while near.outbox:
                 far.process.revocation.take(near.outbox.pop(0), far.peer_id)
 
@@ -181,8 +181,8 @@ class Cluster(RuleBasedStateMachine):
             if der is not None:
                 certificate = x509.load_der_x509_certificate(der)
                 machine.identities.append(save_identity(machine.home, name, key, certificate, self.cluster.certificate))
-        seats = load_token(self.cluster, self.fleet).seats(self.now) if in_fleet else ()
-        recorded = [seat.node_id for seat in seats] + [member.node for member in members(self.cluster.directory)]
+        enrollments = load_token(self.cluster, self.fleet).seats(self.now) if in_fleet else ()
+        recorded = [enrollment.node_id for enrollment in enrollments] + [member.node for member in members(self.cluster.directory)]
         assert machine.identities[0].node_id in recorded
         if len(self.machines) < 6:
             self.add(machine)
@@ -228,7 +228,7 @@ class Cluster(RuleBasedStateMachine):
             assert self.first.disk_full
             return
         self.revocations[number := next(NUMBERS)] = subject
-        self.first.heard.add(number)
+        self.first.known_revocations.add(number)
         self.ever_revoked.add(subject)
 
     @rule(index=INDEX)
@@ -242,7 +242,7 @@ class Cluster(RuleBasedStateMachine):
     @rule()
     def back_up(self):
         back_up(self.cluster, self.root / "backup")
-        self.backed_up = set(self.first.heard)
+        self.backed_up = set(self.first.known_revocations)
 
     @rule(index=INDEX)
     def restore(self, index):
@@ -250,15 +250,15 @@ class Cluster(RuleBasedStateMachine):
         if self.must_accept(machine) and not (machine.in_fleet or machine.disk_full):
             self.cluster.directory.rename(self.root / f"lost-{next(NUMBERS)}")
             self.first, self.cluster = machine, restore(self.root / "backup", machine.home)
-            machine.heard |= self.backed_up
+            machine.known_revocations |= self.backed_up
 
     @initialize(forked=st.booleans(), order=st.permutations([1, 2, 3]))
     def revoke_on_both_sides_of_a_restore(self, forked, order):
         """Random steps rarely lead to two lists that do not know of each other, so some runs start there."""
         if forked:
-            early, heir, late = order
+            early, successor, late = order
             self.revoke(early, False)
-            self.restore(heir)
+            self.restore(successor)
             self.revoke(late, False)
             self.revoke(4, False)
 
@@ -290,7 +290,7 @@ class Cluster(RuleBasedStateMachine):
             for near, far in (pair, pair[::-1]):
                 assert not (near.up and self.must_refuse(near.process.machine, far.process.machine))
         self.cut(lambda end: not end.up)
-        for machine in (each for each in self.machines if each.heard):
+        for machine in (each for each in self.machines if each.known_revocations):
             processes = machine.node, Process(machine, machine.identities[-1])
             for process, peer in itertools.product(processes, self.machines):
                 if peer is not machine:
