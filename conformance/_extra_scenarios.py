@@ -28,12 +28,12 @@ def more(cases: Sequence[Case], count: int) -> list[Case]:
 
 def named(cases: Iterable[Case], ids: Iterable[str]) -> list[Case]:
     """Return the additional scenarios that ``ids`` names, such as `lives/voter-25` from a failure report."""
-    lives = {case.id: case for case in cases if case.family == FAMILY}
-    parts = [name.rpartition("-") for name in dict.fromkeys(ids) if name not in lives]
+    scenarios = {case.id: case for case in cases if case.family == FAMILY}
+    parts = [name.rpartition("-") for name in dict.fromkeys(ids) if name not in scenarios]
     return [
-        once_more(lives[f"{life}-1"], int(number))
-        for life, _, number in parts
-        if number.isdecimal() and f"{life}-1" in lives
+        once_more(scenarios[f"{prefix}-1"], int(number))
+        for prefix, _, number in parts
+        if number.isdecimal() and f"{prefix}-1" in scenarios
     ]
 
 
@@ -51,19 +51,19 @@ def shrunk(result: Result, ask: Ask, until: float) -> list[int] | None:
         again = ask(replace(result.case, check=partial(cast(Any, result.case.check), only=tuple(only))))
         return again.outcome.verdict is Verdict.FAIL and any(f.clause in clauses for f in again.outcome.findings)
 
-    kept = list(range(1, length + 1))
-    if not fails(kept):
+    remaining = list(range(1, length + 1))
+    if not fails(remaining):
         return None
     size = length // 2
     while size and time.monotonic() < until:
-        for start in range(0, len(kept), size):
-            fewer = kept[:start] + kept[start + size :]
+        for start in range(0, len(remaining), size):
+            fewer = remaining[:start] + remaining[start + size :]
             if time.monotonic() < until and fails(fewer):
-                kept = fewer
+                remaining = fewer
                 break
         else:
             size //= 2
-    return kept
+    return remaining
 
 
 def explain(results: Iterable[Result], ask: Ask) -> None:
@@ -72,10 +72,10 @@ def explain(results: Iterable[Result], ask: Ask) -> None:
     for result in results:
         if result.case.family != FAMILY or result.outcome.verdict is not Verdict.FAIL or time.monotonic() > until:
             continue
-        kept = shrunk(result, ask, until)
-        told = next((note for note in result.outcome.notes if note.startswith("story of")), "")
-        if kept is None:
+        remaining = shrunk(result, ask, until)
+        action_log = next((note for note in result.outcome.notes if note.startswith("story of")), "")
+        if remaining is None:
             result.outcome.notes.append("the same scenario did not fail a second time")
             continue
-        acts = [act for act in told.partition(": ")[2].split("; ") if act.partition(" ")[0] in map(str, kept)]
-        result.outcome.notes.append(f"it also fails with only these actions: {'; '.join(acts) or 'none'}")
+        actions = [act for act in action_log.partition(": ")[2].split("; ") if act.partition(" ")[0] in map(str, remaining)]
+        result.outcome.notes.append(f"it also fails with only these actions: {'; '.join(actions) or 'none'}")

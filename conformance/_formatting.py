@@ -47,8 +47,8 @@ def _text(value: Any) -> str:
 def _message(message: Any) -> str:
     """Format a message's present fields: `VERIFY round 1, position 3, base 49fe..., tokens [723, 531]`."""
     present = [(field.name, getattr(message, field.name)) for field in fields(message)]
-    said = ", ".join(f"{name} {_inner(name, value)}" for name, value in present if value is not None)
-    return f"{name_of(type(message))} {said}".rstrip()
+    text = ", ".join(f"{name} {_inner(name, value)}" for name, value in present if value is not None)
+    return f"{name_of(type(message))} {text}".rstrip()
 
 
 def _inner(name: str, value: Any) -> str:

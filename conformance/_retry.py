@@ -20,7 +20,7 @@ MAX_FAILED_RETRIES = 5
 its remaining failures alone could take hours."""
 BUSY_SLOWDOWN = 2.0
 """Slowdown factor at or above which the machine counts as busy."""
-EXACT = (DOOR, "S-10", "S-17", "K-4")
+EXACT_CLAUSES = (DOOR, "S-10", "S-17", "K-4")
 """Clauses on tokens and digests, and the rules of the `--exec` adapter. Delays never justify violating them."""
 
 
@@ -33,7 +33,7 @@ def excuse(trial: Trial, error: BaseException | None, findings: Sequence[Finding
     raised = leaves(error) if error is not None else ()
     content = [*trial.history, *(inner.finding for inner in raised if isinstance(inner, Wrong))]
     untimed = [finding for finding in findings if not finding.timed]
-    if any(finding in content or finding.clause in EXACT for finding in untimed):
+    if any(finding in content or finding.clause in EXACT_CLAUSES for finding in untimed):
         return ""
     if stall:
         return f"the suite itself stalled for {stall:.1f} s during the case"

@@ -45,10 +45,10 @@ def clauses_of(role: Role, cases: Collection[Case]) -> frozenset[str]:
 
 def musts(markdown: str, cases: Collection[Case]) -> str:
     """Return a numbered list of every MUST clause with its cases, per requirement where those are tracked."""
-    asked: dict[str, list[str]] = {}
+    by_clause: dict[str, list[str]] = {}
     for case in cases:
         for name in case.clauses:
-            asked.setdefault(name, []).append(case.id)
+            by_clause.setdefault(name, []).append(case.id)
     lines = ["# Every MUST and its test cases", "", NOTE, ""]
     found = [clause for clause in read(markdown).values() if clause.level is Level.MUST]
     for number, clause in enumerate(found, 1):
@@ -58,15 +58,15 @@ def musts(markdown: str, cases: Collection[Case]) -> str:
             own = [requirements()[name] for name in sentences(clause)]
             lines += [f"     - {each.id}: {each.text} {_held(each)}" for each in own]
         else:
-            lines.append(f"{start} {_first_words(clause)}: {_cases(clause, asked)}")
+            lines.append(f"{start} {_first_words(clause)}: {_cases(clause, by_clause)}")
     return "\n".join(lines) + "\n"
 
 
 def _held(each: Requirement) -> str:
-    said = [f"`{name}`" for name in each.cases] + [f"as {name}" for name in each.same]
+    parts = [f"`{name}`" for name in each.cases] + [f"as {name}" for name in each.same]
     if any(one.excuse for one in each.situations):
-        said.append(f"[{'partly ' * bool(said)}not externally observable](../conformance/survivors.md)")
-    return f"({', '.join(said) or 'no case yet'})"
+        parts.append(f"[{'partly ' * bool(parts)}not externally observable](../conformance/survivors.md)")
+    return f"({', '.join(parts) or 'no case yet'})"
 
 
 def _first_words(clause: Clause) -> str:
@@ -74,8 +74,8 @@ def _first_words(clause: Clause) -> str:
     return " ".join(text.split())
 
 
-def _cases(clause: Clause, asked: dict[str, list[str]]) -> str:
-    ids = sorted(asked.get(clause.id, []), key=lambda name: name.startswith("pairs/"))  # Specific cases say more.
+def _cases(clause: Clause, by_clause: dict[str, list[str]]) -> str:
+    ids = sorted(by_clause.get(clause.id, []), key=lambda name: name.startswith("pairs/"))  # Specific cases say more.
     if not ids:
         return f"no case. {excused().get(clause.id, '')}".strip()
     more = f" and {len(ids) - 4} more" if len(ids) > 5 else ""
@@ -118,7 +118,7 @@ def message_table() -> dict[str, Any]:
         "reserved": {
             "features": registry.RESERVED_FEATURES,
             "keys": registry.RESERVED_KEYS,
-            "types": [[kept[0], kept[-1]] for kept in (registry.RESERVED_TYPES, registry.STATE_TYPES)],
+            "types": [[reserved[0], reserved[-1]] for reserved in (registry.RESERVED_TYPES, registry.STATE_TYPES)],
         },
         "rules": _rules(),
         **{name: {member.name: int(member) for member in values} for name, values in enums.items()},

@@ -40,11 +40,11 @@ def write(parent: Element, node: SyntaxTreeNode, inline: Inline, width: int = WI
         raise ValueError(f"an Internet-Draft cannot show {node.type} {plain(node)!r}")
 
 
-def _paragraph(made: Element, text: SyntaxTreeNode, inline: Inline) -> None:
-    inline.write(made, text)
+def _paragraph(element: Element, text: SyntaxTreeNode, inline: Inline) -> None:
+    inline.write(element, text)
     if clause := START.match(text.content):  # The paragraph begins with a clause id, such as **C-5**.
-        made.set("anchor", clause[1])
-        label = made[0]  # The leading id labels the clause, so it must not be a cross-reference.
+        element.set("anchor", clause[1])
+        label = element[0]  # The leading id labels the clause, so it must not be a cross-reference.
         label[:], label.text = [], "".join(label.itertext())
 
 
@@ -52,8 +52,8 @@ def _fits(rows: list[Row], width: int) -> bool:
     """Return whether the table fits: each column needs its longest word, the wordiest up to :data:`MIN_PROSE_WIDTH`."""
     columns = [[plain(cell) for cell in column] for column in zip(*rows)]
     needed = [max((len(word) for cell in column for word in cell.split()), default=0) for column in columns]
-    most, place = max((max(map(len, column)), place) for place, column in enumerate(columns))
-    needed[place] = max(needed[place], min(most, MIN_PROSE_WIDTH))
+    longest, index = max((max(map(len, column)), index) for index, column in enumerate(columns))
+    needed[index] = max(needed[index], min(longest, MIN_PROSE_WIDTH))
     return sum(needed) + 3 * len(columns) + 1 <= width
 
 
@@ -73,9 +73,9 @@ def _entries(parent: Element, head: Row, rows: list[Row], inline: Inline) -> Non
     entries = SubElement(parent, "dl", newline="true")
     for row in rows:
         term, rest = SubElement(entries, "dt"), SubElement(entries, "dd")
-        for place, (name, cell) in enumerate(zip(head, row)):
+        for index, (name, cell) in enumerate(zip(head, row)):
             if cell.content:
-                line = rest if place else term
+                line = rest if index else term
                 if line.text is not None:
                     SubElement(line, "br")
                 append(line, f"{plain(name)}: " if name.content else "")

@@ -118,30 +118,30 @@ def _check_numbers(sections: list[Section], counted: list[str]) -> None:
 
 
 def _section(section: Section, inline: Inline) -> Element:
-    made = Element("section", anchor=section.anchor)
-    SubElement(made, "name").text = section.name
+    element = Element("section", anchor=section.anchor)
+    SubElement(element, "name").text = section.name
     for block in section.blocks:
-        blocks.write(made, block, inline)
+        blocks.write(element, block, inline)
     for each in section.sections:
         if each.number.endswith(".0"):  # xml2rfc counts from 1: this is the text before the first subsection
-            SubElement(SubElement(made, "t", anchor=each.anchor), "strong").text = each.title
-            made.extend(_section(each, inline)[1:])
+            SubElement(SubElement(element, "t", anchor=each.anchor), "strong").text = each.title
+            element.extend(_section(each, inline)[1:])
         else:
-            made.append(_section(each, inline))
-    return made
+            element.append(_section(each, inline))
+    return element
 
 
 def _references(section: Section) -> Element:
-    made = Element("references", anchor=section.anchor)
-    SubElement(made, "name").text = section.name
+    element = Element("references", anchor=section.anchor)
+    SubElement(element, "name").text = section.name
     for kind in section.sections:
-        group = SubElement(made, "references", anchor=kind.anchor)
+        group = SubElement(element, "references", anchor=kind.anchor)
         SubElement(group, "name").text = f"{kind.name} References"
         entries = [node.content for block in kind.blocks for node in block.walk() if node.type == "inline"]
         if kind.name == "Informative":
             entries.append(FOLDING)
         group.extend([reference(entry) for entry in entries])
-    return made
+    return element
 
 
 def _front(top: Section, inline: Inline) -> Element:

@@ -25,11 +25,11 @@ from dsdproto.registry import Role
 CORE, QUORUM = "core", "quorum"
 VERDICT_DELAY_S = 0.03
 """Seconds per verdict: slow enough that drafts are worth waiting for and that faults happen mid-stream."""
-TOKENS, DRAFTED = 20, 48
+TOKENS, TOKENS_WITH_DRAFTS = 20, 48
 """Stream length in tokens without and with drafts. Both take at most about twenty rounds."""
 TOKENS_BEFORE_FAULT = 3
 """Tokens delivered before a fault is injected."""
-LEADS = (Role.LEADER, Role.VOTER)  # The roles of a commit group member that can lead.
+LEADER_ROLES = (Role.LEADER, Role.VOTER)  # The roles of a commit group member that can lead.
 
 
 @dataclass(frozen=True)
@@ -56,26 +56,26 @@ class PairingRun:
         """Return one leader, or a commit group of three whose first member may be killed if ``crashes`` is set."""
         if not self.quorum:
             return [NodeSpec("a", (Role.LEADER,))]
-        return [NodeSpec(name, LEADS, crashes and name == "a") for name in "abc"]
+        return [NodeSpec(name, LEADER_ROLES, crashes and name == "a") for name in "abc"]
 
     async def nodes(self, firsts: Sequence[NodeSpec], seconds: Sequence[NodeSpec]) -> dict[str, Node]:
         """Start a full mesh of nodes. Clients start isolated, because they open a session on each link at once."""
-        made: dict[str, Node] = {}
+        nodes: dict[str, Node] = {}
         sides = [(self.first, firsts), (self.second, seconds)]
         if self.first_dials:
             sides.reverse()
-        for stock, parts in sides:
-            for part in parts:
-                to = tuple(made.values())
-                made[part.name] = await self.t.node(
-                    part.name, *part.roles, to=to, of=stock, crashes=part.crashes, start=False, **part.config
+        for implementation, specs in sides:
+            for spec in specs:
+                to = tuple(nodes.values())
+                nodes[spec.name] = await self.t.node(
+                    spec.name, *spec.roles, to=to, of=implementation, crashes=spec.crashes, start=False, **spec.config
                 )
-        for node in made.values():
+        for node in nodes.values():
             if Role.CLIENT in node.roles:
                 node.isolate()
-        for _, parts in sides:
-            await self.t.start(*(made[part.name] for part in parts))
-        return made
+        for _, specs in sides:
+            await self.t.start(*(nodes[spec.name] for spec in specs))
+        return nodes
 
     async def verifiers(self, nodes: Iterable[Node]) -> list[players.Player]:
         """Connect a mock verifier to each leader among ``nodes``."""
@@ -89,7 +89,7 @@ class PairingRun:
 
     async def through_a_fault(self, leader: Node, other: Node) -> None:
         """Check that a stream completes exactly when the link is cut or, under `quorum`, the leader is killed."""
-        reader = await self.read(leader, max_tokens=DRAFTED)
+        reader = await self.read(leader, max_tokens=TOKENS_WITH_DRAFTS)
         await reader.reached(TOKENS_BEFORE_FAULT)
         if reader.over:
             await reader.finished()
@@ -109,18 +109,18 @@ class PairingRun:
         raise Silence(clause, said)
 
 
-async def _client(meeting: PairingRun, *, loses_leader: bool) -> None:
-    t = meeting.t
-    session = t.session(quorum=meeting.quorum, max_tokens=TOKENS)
-    part = NodeSpec("k", (Role.CLIENT,), config={"session": asked_by(session)})
-    nodes = await meeting.nodes([part], meeting.leaders(crashes=loses_leader))
+async def _client(run: PairingRun, *, loses_leader: bool) -> None:
+    t = run.t
+    session = t.session(quorum=run.quorum, max_tokens=TOKENS)
+    spec = NodeSpec("k", (Role.CLIENT,), config={"session": asked_by(session)})
+    nodes = await run.nodes([spec], run.leaders(crashes=loses_leader))
     client = nodes.pop("k")
-    verifiers = await meeting.verifiers(nodes.values())
+    verifiers = await run.verifiers(nodes.values())
     for node in nodes.values():  # a leader that has served the suite is ready for the client
-        await (await meeting.read(node, max_tokens=1)).finished()
+        await (await run.read(node, max_tokens=1)).finished()
     client.rejoin()
-    said = "the client did not start a stream at every leader"
-    await meeting.until(lambda: all(len(each.hand.requests) > TOKENS_BEFORE_FAULT for each in verifiers), "S-1", said)
+    reason = "the client did not start a stream at every leader"
+    await run.until(lambda: all(len(each.hand.requests) > TOKENS_BEFORE_FAULT for each in verifiers), "S-1", reason)
     if loses_leader:
         await nodes["a"].crash()
         if len(verifiers[0].hand.requests) >= TOKENS:
@@ -130,49 +130,49 @@ async def _client(meeting: PairingRun, *, loses_leader: bool) -> None:
             raise Silence("Q-53" if loses_leader else "S-10", "a client's stream did not complete", "END", outcome)
 
 
-async def client_leader(meeting: PairingRun) -> None:
-    await _client(meeting, loses_leader=False)
+async def client_leader(run: PairingRun) -> None:
+    await _client(run, loses_leader=False)
 
 
-async def client_voter(meeting: PairingRun) -> None:
-    await _client(meeting, loses_leader=True)
+async def client_voter(run: PairingRun) -> None:
+    await _client(run, loses_leader=True)
 
 
-async def leader_drafter(meeting: PairingRun) -> None:
-    nodes = await meeting.nodes(meeting.leaders(crashes=True), [NodeSpec("d", (Role.DRAFTER,))])
-    verifier, *_ = await meeting.verifiers(nodes.values())
+async def leader_drafter(run: PairingRun) -> None:
+    nodes = await run.nodes(run.leaders(crashes=True), [NodeSpec("d", (Role.DRAFTER,))])
+    verifier, *_ = await run.verifiers(nodes.values())
     # A leader does not wait for the drafter's link, so the first streams may go without it.
-    with trio.move_on_after(meeting.t.trial.seconds(FORMING_SECONDS)) as waited:
+    with trio.move_on_after(run.t.trial.seconds(FORMING_SECONDS)) as waited:
         while verifier.hand is None or not any(request.tokens for request in verifier.hand.requests):
-            await (await meeting.read(nodes["a"], max_tokens=TOKENS // 2, temperature=0)).finished()
+            await (await run.read(nodes["a"], max_tokens=TOKENS // 2, temperature=0)).finished()
     if waited.cancelled_caught:
         raise Silence("D-16", "none of the drafter's tokens reached the verifier", "VERIFY with drafts", "none")
-    await meeting.through_a_fault(nodes["a"], nodes["d"])
+    await run.through_a_fault(nodes["a"], nodes["d"])
 
 
-async def leader_verifier(meeting: PairingRun) -> None:
-    nodes = await meeting.nodes(meeting.leaders(crashes=True), [NodeSpec("v", (Role.VERIFIER,))])
+async def leader_verifier(run: PairingRun) -> None:
+    nodes = await run.nodes(run.leaders(crashes=True), [NodeSpec("v", (Role.VERIFIER,))])
     for wire in nodes["v"].around():
         wire.slow(VERDICT_DELAY_S / 2)
     for style in (hands.honest, hands.lying):  # together they make trees
-        await players.drafter(meeting.t, style.__name__, nodes["a"], style)
-    await meeting.through_a_fault(nodes["a"], nodes["v"])
+        await players.drafter(run.t, style.__name__, nodes["a"], style)
+    await run.through_a_fault(nodes["a"], nodes["v"])
 
 
-async def leader_voter(meeting: PairingRun) -> None:
+async def leader_voter(run: PairingRun) -> None:
     """Make every majority depend on the voter: the third member is cut off from the leader, then takes over."""
-    nodes = await meeting.nodes(
-        [NodeSpec("a", LEADS, crashes=True), NodeSpec("c", LEADS)], [NodeSpec("b", (Role.VOTER,))]
+    nodes = await run.nodes(
+        [NodeSpec("a", LEADER_ROLES, crashes=True), NodeSpec("c", LEADER_ROLES)], [NodeSpec("b", (Role.VOTER,))]
     )
     a, b, c = (nodes[name] for name in "abc")
-    await meeting.verifiers((a, c))
-    reader = await meeting.read(a, max_tokens=TOKENS)
+    await run.verifiers((a, c))
+    reader = await run.read(a, max_tokens=TOKENS)
     c.wires["a"].part()
     await reader.reached(reader.count + TOKENS_BEFORE_FAULT)
     await a.crash()
     await reader.finished()
     changed_hands(reader)
-    await agreed(meeting.t, reader, (b,))
+    await agreed(run.t, reader, (b,))
 
 
 @dataclass(frozen=True)
@@ -191,8 +191,8 @@ class Pairing:
 
     def roles(self, document: str) -> tuple[tuple[Role, ...], tuple[Role, ...]]:
         """Return the roles that each side needs. Under `quorum` a leader is also a voter (clause Q-3)."""
-        first = LEADS if document == QUORUM and self.first is Role.LEADER else (self.first,)
-        return first, LEADS if document == QUORUM and self.first is Role.CLIENT else (self.second,)
+        first = LEADER_ROLES if document == QUORUM and self.first is Role.LEADER else (self.first,)
+        return first, LEADER_ROLES if document == QUORUM and self.first is Role.CLIENT else (self.second,)
 
 
 PAIRINGS = (

@@ -31,8 +31,8 @@ def text(matrix: Matrix, *, colour: bool) -> str:
             )
             lines.append(f"  {first}-{second}   {''.join(states)}".rstrip())
     lines += ["", *(f"unsupported: {reason}" for reason in _unsupported(matrix))]
-    if again := [case.id for cell in matrix.cells for case in cell.cases if case.again]:
-        lines.append(f"retried, because timing may have caused the first result: {', '.join(again)}")
+    if retried := [case.id for cell in matrix.cells for case in cell.cases if case.again]:
+        lines.append(f"retried, because timing may have caused the first result: {', '.join(retried)}")
     lines.append(painted(_headline(matrix), "1;32" if matrix.passed else "1;31", colour))
     return "\n".join(lines) + "\n"
 
@@ -69,5 +69,5 @@ def _unsupported(matrix: Matrix) -> list[str]:
 def _headline(matrix: Matrix) -> str:
     states = Counter(cell.state for cell in matrix.cells)
     counted = ", ".join(f"{states[state]} {state.value}" for state in BadgeState if states[state])
-    said = f"{len(matrix.cells)} pairings: {counted}; seed {matrix.run.seed}, {matrix.run.seconds:.0f} s"
-    return f"Not finished: {matrix.run.interrupted}; {said}" if matrix.run.interrupted else said
+    summary = f"{len(matrix.cells)} pairings: {counted}; seed {matrix.run.seed}, {matrix.run.seconds:.0f} s"
+    return f"Not finished: {matrix.run.interrupted}; {summary}" if matrix.run.interrupted else summary

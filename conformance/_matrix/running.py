@@ -18,7 +18,7 @@ from conformance.verdict import Conclusion
 from dsdproto.errors import LocalError
 
 
-class _Door(MixedAdapter):  # A "door" is the adapter through which the suite starts and drives an implementation.
+class _MatrixAdapter(MixedAdapter):
     def lacks(self, case: Case) -> Conclusion | None:
         """Return None, because cases are only planned for implementations that support them."""
         return None
@@ -42,14 +42,14 @@ def run(
     if len(commands) > len(LETTERS):
         raise LocalError(f"a matrix has at most {len(LETTERS)} implementations; pass fewer --exec options")
     started, begin = now(), time.monotonic()
-    with _Door([ExecDoor(command, patience=options.patience) for command in commands]) as door:
-        stocks = [each.stock() for each in door.doors]
-        cells = list(planned(stocks, [name for name in DOCUMENTS if name in documents or not documents]))
+    with _MatrixAdapter([ExecDoor(command, patience=options.patience) for command in commands]) as adapter:
+        launchers = [each.stock() for each in adapter.doors]
+        cells = list(planned(launchers, [name for name in DOCUMENTS if name in documents or not documents]))
         cases = [case for cell in cells for case in cell.cases]
-        runner = Runner(door, options, progress)
+        runner = Runner(adapter, options, progress)
         results = runner.run(Selection(ids=tuple(ids)).of(cases) if ids else cases)
-        about = door.about()
-    made = report(
+        about = adapter.about()
+    full_report = report(
         results,
         about,
         options,
@@ -59,10 +59,10 @@ def run(
         platform=machine(),
         interrupted=runner.interrupted,
     )
-    reports = {case.id: replace(case, reproduce=case.reproduce.replace(" run ", " matrix ", 1)) for case in made.cases}
-    testees = {
+    reports = {case.id: replace(case, reproduce=case.reproduce.replace(" run ", " matrix ", 1)) for case in full_report.cases}
+    implementations = {
         letter: Testee(each.name, each.version, each.door, list(each.roles), list(each.supports))
-        for letter, each in zip(LETTERS, (stock.about for stock in stocks))
+        for letter, each in zip(LETTERS, (launcher.about for launcher in launchers))
     }
     filled = [cell.filled(reports) for cell in cells]
-    return Matrix(FORMAT, made.suite, made.spec, testees, made.run, made.passed, filled)
+    return Matrix(FORMAT, full_report.suite, full_report.spec, implementations, full_report.run, full_report.passed, filled)

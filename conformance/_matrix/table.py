@@ -60,18 +60,18 @@ class Planned:
         if not self.cases:
             return self.cell
         found = [reports[case.id] for case in self.cases if case.id in reports]
-        made = badge(Rung.CHAOS, [case.verdict for case in found], len(self.cases))
+        summary = badge(Rung.CHAOS, [case.verdict for case in found], len(self.cases))
         # A drafter whose drafts never arrive breaks only a SHOULD, and a node may be unable to dial.
-        short = any(case.verdict in (Verdict.WARN, Verdict.UNSUPPORTED) for case in found)
+        has_gaps = any(case.verdict in (Verdict.WARN, Verdict.UNSUPPORTED) for case in found)
         worked = any(case.verdict in (Verdict.WARN, Verdict.PASS) for case in found)
-        mild = made.state in (BadgeState.PASSED, BadgeState.UNSUPPORTED)
-        state = BadgeState.PARTIAL if mild and short and worked else made.state
-        return replace(self.cell, state=state, text=made.text, cases=found)
+        no_failure = summary.state in (BadgeState.PASSED, BadgeState.UNSUPPORTED)
+        state = BadgeState.PARTIAL if no_failure and has_gaps and worked else summary.state
+        return replace(self.cell, state=state, text=summary.text, cases=found)
 
 
-def planned(stocks: Sequence[Stock], documents: Sequence[str] = DOCUMENTS) -> Iterator[Planned]:
-    """Yield cells for every ordered pair of ``stocks`` (implementations). Self-pairs help to attribute a failure."""
-    by_letter = dict(zip(LETTERS, stocks))
+def planned(launchers: Sequence[Stock], documents: Sequence[str] = DOCUMENTS) -> Iterator[Planned]:
+    """Yield cells for every ordered pair of implementations. Self-pairs help to attribute a failure."""
+    by_letter = dict(zip(LETTERS, launchers))
     for document, letters, pairing in product(documents, product(by_letter, repeat=2), PAIRINGS):
         if document not in pairing.documents:
             continue
@@ -86,21 +86,21 @@ def planned(stocks: Sequence[Stock], documents: Sequence[str] = DOCUMENTS) -> It
         yield Planned(cell, () if lacks else tuple(cases))
 
 
-def _lacks(stock: Stock, roles: Sequence[str]) -> list[str]:
-    if "start" not in stock.about.supports:
+def _lacks(launcher: Stock, roles: Sequence[str]) -> list[str]:
+    if "start" not in launcher.about.supports:
         return ["does not support start"]
-    return [f"has no {role} role" for role in roles if role not in stock.about.roles]
+    return [f"has no {role} role" for role in roles if role not in launcher.about.roles]
 
 
-def _case(cell: Cell, pairing: Pairing, stocks: Mapping[str, Stock], first_dials: bool) -> Case:
+def _case(cell: Cell, pairing: Pairing, launchers: Mapping[str, Stock], first_dials: bool) -> Case:
     first, second = pairing.first.name.lower(), pairing.second.name.lower()
     sides = [f"{first} of {cell.first}", f"{second} of {cell.second}"]
     dialer, acceptor = sides if first_dials else sides[::-1]
     name = f"{dialer}-dials-{acceptor}".replace(" of ", "-").lower()
-    check = partial(_meet, pairing, stocks[cell.first], stocks[cell.second], first_dials, cell.document == QUORUM)
+    check = partial(_run_pairing, pairing, launchers[cell.first], launchers[cell.second], first_dials, cell.document == QUORUM)
     title = f"A {dialer} dials a {acceptor}"
     return Case(f"{cell.document}/{name}", title, pairing.clauses, Rung.CHAOS, check, pairing.first, timeout=120.0)
 
 
-async def _meet(pairing: Pairing, first: Stock, second: Stock, first_dials: bool, quorum: bool, t: Town) -> None:
+async def _run_pairing(pairing: Pairing, first: Stock, second: Stock, first_dials: bool, quorum: bool, t: Town) -> None:
     await pairing.play(PairingRun(t, first, second, first_dials, quorum))

@@ -7,13 +7,13 @@ from functools import partial
 
 from conformance.case import Rung
 from conformance.chaos._configured import connected_to
-from conformance.chaos.cases_client import asked_by
+from conformance.chaos.cases_client import asked_by as client_config
 from conformance.chaos.cases_voter import lone
 from conformance.chaos.town import Town
 from conformance.live._cases_counters.quorum import LEDGER_COUNTERS, PROMPT, Start, cross, expect_stale
 from conformance.live._cases_counters.sessions import PREFIXES, WORKER_CLAUSES, worker_prefix
 from conformance.live._dimensions import BOUNDARIES, COUNTERS, counter, filler, register
-from conformance.live.cases_client import content
+from conformance.live.cases_client import content as expect_accepted
 from conformance.live.serving import Serving, model_of, serve
 from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee
@@ -50,7 +50,7 @@ async def _serve(t: LiveTestee, count: int, *, quorum: bool = False) -> Serving:
     await serving.start()
     while remaining := count - len(session.committed):
         await serving.send(min(count // BLOCKS, remaining))
-    await content(serving)
+    await expect_accepted(serving)
     return serving
 
 
@@ -59,7 +59,7 @@ async def client_stream(t: Town, *, boundary: int, quorum: bool) -> None:
     overflows = boundary > 1 << 16
     count = BLOCKS if overflows else boundary + 2
     request = t.session(max_tokens=m.U32 if overflows else count)
-    client = await t.node("k", Role.CLIENT, session=asked_by(request))
+    client = await t.node("k", Role.CLIENT, session=client_config(request))
     async with connected_to(client) as live:
         serving = await _serve(live, count, quorum=quorum)
         if quorum:
@@ -69,7 +69,7 @@ async def client_stream(t: Town, *, boundary: int, quorum: bool) -> None:
             t.trial.expect("Q-50", "RESUME does not name the prefix that the client received", wanted, resume)
             await serving.start()
         await serving.say(serving.end_of())
-        await content(serving)
+        await expect_accepted(serving)
         if serving.finish == Finish.LENGTH and not quorum:
             overlong = await _serve(live, count)
             await overlong.say(overlong.block_of(1), remark="beyond max_tokens", wild=True)
@@ -83,7 +83,7 @@ async def client_stream(t: Town, *, boundary: int, quorum: bool) -> None:
 
 async def client_end_alias(t: Town) -> None:
     """END closes the channel, so only the adapter can report that the client refused it."""
-    client = await t.node("k", Role.CLIENT, session=asked_by(t.session(max_tokens=1)))
+    client = await t.node("k", Role.CLIENT, session=client_config(t.session(max_tokens=1)))
     async with connected_to(client) as live:
         for bit in BOUNDARIES.values():
             serving = await serve(live)
@@ -91,7 +91,7 @@ async def client_end_alias(t: Town) -> None:
             while len(serving.session.committed) < len(serving.stream):
                 await serving.send(BLOCKS)
             await serving.say(serving.end_of(position=serving.session.position ^ bit), wild=True)
-            await content(serving)
+            await expect_accepted(serving)
     complete = sum("finish" in outcome for outcome in outcomes_of(await client.stop(wait=5.0)))
     t.trial.expect("S-10", "streams are reported as complete after an END with a wrong position", 0, complete)
 

@@ -113,17 +113,17 @@ class _Source:
                         return
 
 
-async def _expect(t: Town, clause: str, said: str, files: Files, *sources: _Source) -> None:
+async def _expect(t: Town, clause: str, reason: str, files: Files, *sources: _Source) -> None:
     """Check that the node obtains exactly ``files`` from the sources."""
     node = await t.node("f", Role.VERIFIER, start=False)
     addresses = [await source.listen(t) for source in sources]
     process = t.process(node.stock, shared=True)
     answer = await t.ask(process, "fetch", identity=node.request()["identity"], peers=addresses, model=MODEL)
-    t.trial.expect(clause, said, {name: _digest(data).hex() for name, data in files.items()}, answer.get("files"))
+    t.trial.expect(clause, reason, {name: _digest(data).hex() for name, data in files.items()}, answer.get("files"))
 
 
-async def _rejects(t: Town, clause: str, said: str, source: _Source) -> None:
-    await _expect(t, clause, said, {}, source)
+async def _rejects(t: Town, clause: str, reason: str, source: _Source) -> None:
+    await _expect(t, clause, reason, {}, source)
     await intact(t)  # A fetcher that rejects everything must not pass.
 
 

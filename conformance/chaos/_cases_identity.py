@@ -16,7 +16,7 @@ from dsdproto.wire.messages import Open
 async def restart(t: Town, *, role: Role) -> None:
     """Compare three processes of one node. The handshake checks node id and cluster against the certificate."""
     node = await t.node("n", role, crashes=True)
-    road = Road(t, await t.wire("suite->n", node))
+    connector = Road(t, await t.wire("suite->n", node))
     identity = t.pool.authority.identity("leader")
     seen: set[bytes] = set()
     first = None
@@ -26,7 +26,7 @@ async def restart(t: Town, *, role: Role) -> None:
         if first is not None:
             await node.crash()
             await node.start()
-        peer = await road.connect(Role.LEADER, identity=identity, name=f"leader-{len(t.peers) + 1}")
+        peer = await connector.connect(Role.LEADER, identity=identity, name=f"leader-{len(t.peers) + 1}")
         hello = peer.their
         assert hello is not None
         random_fields = [("C-14", "HELLO's `instance`", hello.instance), ("C-6", "HELLO's `nonce`", hello.nonce)]

@@ -7,7 +7,7 @@ from typing import Any, cast
 import trio
 
 from conformance.case import Rung, case
-from conformance.chaos.cases_client import asked_by, judged
+from conformance.chaos.cases_client import asked_by as client_config, judged as checked_outcomes
 from conformance.chaos.town import Node, Town
 from conformance.live.hello import hello_of
 from conformance.live.peer import Peer, described
@@ -21,7 +21,7 @@ HEARTBEAT_S = 0.4
 """Heartbeat interval in seconds."""
 
 
-async def _leader_at(t: Town, node: Node, name: str, **hello: Any) -> Peer:
+async def _connect_leader(t: Town, node: Node, name: str, **hello: Any) -> Peer:
     """Connect a mock leader directly to the node, bypassing the fault proxy, so that sent data arrives at once."""
     assert node.address is not None
     identity = t.pool.authority.identity(name)
@@ -39,7 +39,7 @@ async def _leader_at(t: Town, node: Node, name: str, **hello: Any) -> Peer:
 )  # fmt: skip
 async def stopped(t: Town) -> None:
     node = await t.node("v", Role.VERIFIER)
-    peer = await _leader_at(t, node, "leader")
+    peer = await _connect_leader(t, node, "leader")
     await peer.alive("H-2")
     await node.stop()
     last = (await peer.anything(0, "C-13", "GOODBYE")).message
@@ -52,38 +52,38 @@ async def stopped(t: Town) -> None:
     "chaos/process-stands-still", "A resumed process reads pending data and sends PING before it times out a peer",
     clauses=("H-3",), rung=Rung.CHAOS, role=Role.VERIFIER, since="draft-3",
 )  # fmt: skip
-async def stands_still(t: Town) -> None:
+async def suspended_process(t: Town) -> None:
     """Suspend a node with two peers. One answers a PING meanwhile; the other has not been pinged and never answers."""
     node = await t.node("v", Role.VERIFIER, crashes=True)
     assert node.process is not None
-    beat = HEARTBEAT_S * min(t.trial.slowness, 4.0)
-    unasked, asked = [await _leader_at(t, node, name, heartbeat_ms=round(1000 * beat)) for name in ("unasked", "asked")]
-    asked.manual = True
-    heard = t.trial.elapsed
-    ping = await asked.expect(Ping, 0, "H-1")
-    fresh = t.trial.elapsed
-    await unasked.alive("H-2")
-    unasked.manual = True
+    interval = HEARTBEAT_S * min(t.trial.slowness, 4.0)
+    unpinged, pinged = [await _connect_leader(t, node, name, heartbeat_ms=round(1000 * interval)) for name in ("unasked", "asked")]
+    pinged.manual = True
+    pinged_active_at = t.trial.elapsed
+    ping = await pinged.expect(Ping, 0, "H-1")
+    unpinged_active_at = t.trial.elapsed
+    await unpinged.alive("H-2")
+    unpinged.manual = True
     with node.process.frozen():
         t.tell(node.name, "frozen")
-        if t.trial.elapsed > min(fresh + 0.8 * beat, heard + 2.5 * beat):
+        if t.trial.elapsed > min(unpinged_active_at + 0.8 * interval, pinged_active_at + 2.5 * interval):
             raise Inconclusive("this machine was too slow to suspend the node between two heartbeats")
-        await trio.sleep(beat)  # Let the suspension take effect.
-        await asked.send(Pong(sequence=ping.sequence))
-        await trio.sleep(3.5 * beat)
-        asked.manual, thawed = False, trio.current_time()
+        await trio.sleep(interval)  # Let the suspension take effect.
+        await pinged.send(Pong(sequence=ping.sequence))
+        await trio.sleep(3.5 * interval)
+        pinged.manual, resumed_at = False, trio.current_time()
     t.tell(node.name, "resumed")
     # Avoid `expect`, which tolerates a node that times out the suite after such a long silence.
-    first = (await unasked.anything(0, "H-3", "PING")).message
+    first = (await unpinged.anything(0, "H-3", "PING")).message
     if not isinstance(first, Ping):
         raise Failed("H-3", "a resumed node timed out a peer without sending PING", "PING", described(first))
-    waited = (await unasked.anything(0, "H-3", "HEARTBEAT_TIMEOUT")).at - thawed
-    if waited < 0.9 * beat:
-        said = "a node resumed from suspension timed out its peer before the PONG was due"
-        raise Failed("H-3", said, f"{beat:g} s", f"{waited:.2f} s", timed=True)
-    if asked.judge.left:
-        said = "a resumed node timed out a peer whose PONG had arrived"
-        raise Failed("H-3", said, "nothing", described(asked.arrivals[-1].message), timed=True)
+    waited = (await unpinged.anything(0, "H-3", "HEARTBEAT_TIMEOUT")).at - resumed_at
+    if waited < 0.9 * interval:
+        reason = "a node resumed from suspension timed out its peer before the PONG was due"
+        raise Failed("H-3", reason, f"{interval:g} s", f"{waited:.2f} s", timed=True)
+    if pinged.judge.left:
+        reason = "a resumed node timed out a peer whose PONG had arrived"
+        raise Failed("H-3", reason, "nothing", described(pinged.arrivals[-1].message), timed=True)
 
 
 @case(
@@ -92,10 +92,10 @@ async def stands_still(t: Town) -> None:
 )  # fmt: skip
 async def cut_short(t: Town) -> None:
     session = t.session(max_tokens=12)
-    client = await t.node("k", Role.CLIENT, session=asked_by(session))
+    client = await t.node("k", Role.CLIENT, session=client_config(session))
     served = []
     for how in ("error", "goodbye", "loss", "silence"):
-        peer = await _leader_at(t, client, how, heartbeat_ms=round(1000 * HEARTBEAT_S))
+        peer = await _connect_leader(t, client, how, heartbeat_ms=round(1000 * HEARTBEAT_S))
         serving = await serve_over(cast(Any, t), peer)
         served.append(serving.session)
         await serving.start()
@@ -108,7 +108,7 @@ async def cut_short(t: Town) -> None:
             await peer.over("H-3")
         else:
             await (peer.leave() if how == "goodbye" else peer.hang_up())
-    for outcome in await judged(client, session, served):
+    for outcome in await checked_outcomes(client, session, served):
         if "finish" in outcome:
             raise Failed("E-4", "the client reported a stream without END as complete", "no `finish`", outcome)
 
@@ -118,9 +118,9 @@ async def cut_short(t: Town) -> None:
     clauses=("F-2",), rung=Rung.CHAOS, role=Role.CLIENT, since="draft-6",
 )  # fmt: skip
 async def prompt_too_long(t: Town) -> None:
-    client = await t.node("k", Role.CLIENT, session=asked_by(t.session(prompt=(5,) * 22_000)))
-    small = await _leader_at(t, client, "small", max_payload=65536)
-    large = await _leader_at(t, client, "large")
+    client = await t.node("k", Role.CLIENT, session=client_config(t.session(prompt=(5,) * 22_000)))
+    small = await _connect_leader(t, client, "small", max_payload=65536)
+    large = await _connect_leader(t, client, "large")
     await large.opening(Open, "S-1")
     await small.alive("F-2")
     longest = max(len(arrival.frame.payload) for arrival in small.arrivals)

@@ -51,11 +51,11 @@ class _Member:
     def has_loaded(self, model: Model) -> bool:
         return bool(self.states(model) & LOADED)
 
-    async def until(self, holds: Callable[[], object], clause: str, said: str) -> None:
+    async def until(self, condition: Callable[[], object], clause: str, said: str) -> None:
         with trio.move_on_after(self.t.trial.seconds(CHANGE_TIMEOUT_S)):
-            while not holds() and await self.peer.next(0):
+            while not condition() and await self.peer.next(0):
                 pass
-        if not holds():
+        if not condition():
             raise Failed(clause, said, timed=True)
 
     async def report(self, *keep_alive: m.KeepAlive, wanted: Model | None = None) -> None:
@@ -192,5 +192,5 @@ async def weights_priority(member: _Member) -> None:
     await member.start_session(member.desired)
     busy = await rate()
     if busy > max(LIMITED_BYTES_PER_S, idle / 2):
-        said = "the source does not slow down during a response"
-        raise Failed("WT-7", said, f"well below {idle / 1e6:.0f} MB/s", f"{busy / 1e6:.0f} MB/s", timed=True)
+        reason = "the source does not slow down during a response"
+        raise Failed("WT-7", reason, f"well below {idle / 1e6:.0f} MB/s", f"{busy / 1e6:.0f} MB/s", timed=True)

@@ -20,16 +20,16 @@ from dsdproto.wire.messages import Contract, End, Error
 PROMPT, STOPS = (11, 22, 33), (20, 33)
 """The prompt ends with a stop token, which must not end the stream."""
 FULL, STOPPED = (5, 6, 7), (5, STOPS[0])  # Streams that end at max_tokens and at a stop token.
-GIVEN_UP = Error(code=int(ErrorCode.VERIFIER_LOST), clause="L-4", text="made up by the suite")
-RIGHT, HANG_UP = "a valid END", "a lost link"
+LEADER_ERROR = Error(code=int(ErrorCode.VERIFIER_LOST), clause="L-4", text="made up by the suite")
+VALID_END, HANG_UP = "a valid END", "a lost link"
 WRONG_ENDS = ("an END with a flipped digest bit", "an END at the wrong position", "an END without the last token")
 ENDINGS = (  # Pairs of the tokens to send and how the mock leader then ends the stream.
-    (FULL, RIGHT), (STOPPED, RIGHT), *((FULL, how) for how in WRONG_ENDS),
+    (FULL, VALID_END), (STOPPED, VALID_END), *((FULL, ending) for ending in WRONG_ENDS),
     (FULL, "ERROR"), (FULL, HANG_UP), (STOPPED, HANG_UP),
 )  # fmt: skip
 
 
-def _final_message(session: Session, how: str) -> End | Error:
+def _final_message(session: Session, ending: str) -> End | Error:
     if session.tokens[-1] in session.contract.stop_tokens:
         finish = Finish.STOP_TOKEN
     else:
@@ -40,12 +40,12 @@ def _final_message(session: Session, how: str) -> End | Error:
         replace(end, position=end.position + 1),
         replace(end, position=end.position - 1, digest=session.digest_of(session.tokens[:-1])),
     )
-    return {RIGHT: end, **dict(zip(WRONG_ENDS, wrong))}.get(how, GIVEN_UP)
+    return {VALID_END: end, **dict(zip(WRONG_ENDS, wrong))}.get(ending, LEADER_ERROR)
 
 
 async def _client(t: Town) -> Node:
-    wish = asked_by(t.session(prompt=PROMPT, max_tokens=len(FULL))) | {"stop_tokens": list(STOPS)}
-    return await t.node("k", Role.CLIENT, session=wish)
+    request = asked_by(t.session(prompt=PROMPT, max_tokens=len(FULL))) | {"stop_tokens": list(STOPS)}
+    return await t.node("k", Role.CLIENT, session=request)
 
 
 def _need_stop_tokens(contract: Contract) -> None:
@@ -76,7 +76,7 @@ async def _deliver(serving: Serving, tokens: tuple[int, ...]) -> None:
     "client-minds-stop-tokens", "A client refuses tokens after any of its stop tokens, in the same BLOCK or the next",
     "S-8", role=Role.CLIENT,
 )  # fmt: skip
-async def client_minds_stop_tokens(t: Town) -> None:
+async def client_enforces_stop_tokens(t: Town) -> None:
     """Send tokens after each stop token. This relies on the suite configuring the client's stop tokens."""
     client = await _client(t)
     for stop in STOPS:
@@ -97,15 +97,15 @@ async def client_minds_stop_tokens(t: Town) -> None:
 )  # fmt: skip
 async def stop_tokens_after_resume(t: Town) -> None:
     """Level 3 can test this only if the client has stop tokens by default."""
-    road = Road(t, await t.wire("suite->k", await _client(t)))
+    connector = Road(t, await t.wire("suite->k", await _client(t)))
     for before, after in ((STOPPED, (6,)), ((5,), (STOPS[1], 6))):
         number = len(t.peers)
         voter, leader = (t.pool.authority.identity(f"{name}{number}") for name in ("voter", "leader"))
         group = leader.node_id + voter.node_id + t.rng.randbytes(32)
-        peer = await road.connect(Role.LEADER, Role.VOTER, identity=leader, name=leader.name)
+        peer = await connector.connect(Role.LEADER, Role.VOTER, identity=leader, name=leader.name)
         serving = await serve_over(cast(Any, t), peer, quorum=True, group=group)
         _need_stop_tokens(serving.session.contract)
-        serving.voter = await road.connect(Role.VOTER, identity=voter, name=voter.name)
+        serving.voter = await connector.connect(Role.VOTER, identity=voter, name=voter.name)
         await serving.start()
         await _deliver(serving, before)
         await serving.interrupt()
@@ -118,26 +118,26 @@ async def stop_tokens_after_resume(t: Town) -> None:
     "client-tells-the-end", "A client reports a stream as complete only after a valid END", "S-10", "S-9",
     "S-2", role=Role.CLIENT,
 )  # fmt: skip
-async def client_tells_the_end(t: Town) -> None:
+async def client_reports_completion(t: Town) -> None:
     """Deliver all tokens of each stream, so that only the final message determines the outcome."""
-    client, told = await _client(t), {}
-    for tokens, how in ENDINGS:
+    client, endings = await _client(t), {}
+    for tokens, ending in ENDINGS:
         serving = await _start_stream(t, client)
         peer, channel, session = serving.peer, serving.channel, serving.session
         configured = tuple(session.contract.stop_tokens) == STOPS and session.contract.max_tokens == len(FULL)
         await _deliver(serving, tokens if configured else serving.stream)
-        told[session.id.hex()] = how
-        if how != HANG_UP:
-            await peer.send(_final_message(session, how), channel, how, wild=how in WRONG_ENDS)
+        endings[session.id.hex()] = ending
+        if ending != HANG_UP:
+            await peer.send(_final_message(session, ending), channel, ending, wild=ending in WRONG_ENDS)
         await peer.alive("S-10")
-        t.trial.expect("S-10", f"the client must not reply after a stream ends with {how}", [], peer.waiting(channel))
+        t.trial.expect("S-10", f"the client must not reply after a stream ends with {ending}", [], peer.waiting(channel))
         await peer.hang_up()
     answer = await client.stop(wait=5.0)
     outcomes: dict[str, Any] = {outcome.get("session", ""): outcome for outcome in outcomes_of(answer)}
-    for session_id, how in told.items():
+    for session_id, ending in endings.items():
         outcome = outcomes.get(session_id, {})
-        if ("finish" in outcome) != (how == RIGHT):
-            wanted = "complete" if how == RIGHT else "not complete"
-            raise Failed("S-10", f"the client misreports a stream with {how}", wanted, outcome)
-        if how in WRONG_ENDS and outcome.get("error") != ErrorCode.ADVANCE_INVALID.name:
-            raise Failed("S-10", f"wrong or no client error for {how}", ErrorCode.ADVANCE_INVALID.name, outcome)
+        if ("finish" in outcome) != (ending == VALID_END):
+            wanted = "complete" if ending == VALID_END else "not complete"
+            raise Failed("S-10", f"the client misreports a stream with {ending}", wanted, outcome)
+        if ending in WRONG_ENDS and outcome.get("error") != ErrorCode.ADVANCE_INVALID.name:
+            raise Failed("S-10", f"wrong or no client error for {ending}", ErrorCode.ADVANCE_INVALID.name, outcome)

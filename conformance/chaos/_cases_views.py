@@ -17,41 +17,41 @@ from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Open
 
 
-async def _leader(t: Town, *roles: Role, **config: int) -> Road:
-    """Start a leader in the test cluster with a mock verifier. Return a `Road`, which connects further mock peers."""
+async def _start_leader(t: Town, *roles: Role, **config: int) -> Road:
+    """Start a leader in the test cluster with a mock verifier. Return a connector for further mock peers."""
     node = await t.node("a", Role.LEADER, *roles, **config)  # type: ignore[arg-type]
-    road = Road(t, await t.wire("suite->a", node))
-    peer = await t.link(road.wire, Role.VERIFIER, identity=t.pool.authority.identity("v"), models=(t.model.offer(),))
+    connector = Road(t, await t.wire("suite->a", node))
+    peer = await t.link(connector.wire, Role.VERIFIER, identity=t.pool.authority.identity("v"), models=(t.model.offer(),))
     if peer is None:
         raise Inconclusive("the verifier could not connect to the leader")
     t.nursery.start_soon(VerifierHand(t, peer, t.model).serve)  # type: ignore[arg-type]
     await peer.alive("H-2")
-    return road
+    return connector
 
 
-async def _connected(road: Road, role: Role) -> Peer:
-    name = f"{role.name.lower()}-{len(road.town.peers)}"
-    peer = await road.connect(role, identity=road.town.pool.authority.identity(name), name=name)
+async def _connect(connector: Road, role: Role) -> Peer:
+    name = f"{role.name.lower()}-{len(connector.town.peers)}"
+    peer = await connector.connect(role, identity=connector.town.pool.authority.identity(name), name=name)
     await peer.alive("H-2")
     return peer
 
 
-async def _voters(road: Road, count: int) -> None:
+async def _add_voters(connector: Road, count: int) -> None:
     for _ in range(count):
-        road.nursery.start_soon(MemberHand(road, await _connected(road, Role.VOTER), road.town.model).serve)
+        connector.nursery.start_soon(MemberHand(connector, await _connect(connector, Role.VOTER), connector.town.model).serve)
 
 
-async def _open(road: Road) -> Stream:
-    client, session = await _connected(road, Role.CLIENT), road.town.session(quorum=True, max_tokens=2)
+async def _open(connector: Road) -> Stream:
+    client, session = await _connect(connector, Role.CLIENT), connector.town.session(quorum=True, max_tokens=2)
     message = Open(session=session.id, contract=session.contract, max_drafters=0, origins=0)
     return Stream(client, await client.open(message), session, origins=False)
 
 
 @chaos_case("leader-without-voter", "A leader without the voter role refuses `quorum`, even with voters present", "Q-3")
 async def leader_without_voter(t: Town) -> None:
-    road = await _leader(t)
-    await _voters(road, 3)
-    stream = await _open(road)
+    connector = await _start_leader(t)
+    await _add_voters(connector, 3)
+    stream = await _open(connector)
     codes = [ErrorCode.QUORUM_UNAVAILABLE]
     if not any("voter" in node.stock.about.roles for node in t.nodes.values()):
         codes.append(ErrorCode.COMMIT_PROFILE_UNSUPPORTED)  # It need not implement `quorum` at all (clause K-1).
@@ -60,12 +60,12 @@ async def leader_without_voter(t: Town) -> None:
 
 @chaos_case("four-of-five", "A leader with group size five opens no session with only four voters", "Q-1", "Q-4")
 async def four_of_five(t: Town) -> None:
-    road = await _leader(t, Role.VOTER, group_size=5)
-    await _voters(road, 3)
-    stream = await _open(road)
+    connector = await _start_leader(t, Role.VOTER, group_size=5)
+    await _add_voters(connector, 3)
+    stream = await _open(connector)
     await stream.peer.refused(stream.channel, "Q-4", ErrorCode.QUORUM_UNAVAILABLE)
-    await _voters(road, 1)
-    stream = await _open(road)
+    await _add_voters(connector, 1)
+    stream = await _open(connector)
     t.trial.expect("Q-1", "wrong voter count in OPENED", 5, len(members_of((await stream.start()).group or b"")))
     await stream.finish()
 

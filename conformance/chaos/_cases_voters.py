@@ -1,6 +1,6 @@
 """Voter durability cases (section 16.10): state that must survive a kill, a corrupt last record, a full voter.
 
-`lone` starts a real voter in a `Group` with two mock leaders. `Group.lead` enlists it for a view, and returns the
+Each case starts a real voter in a `Group` with two mock leaders. `Group.lead` enlists it for a view, and returns the
 leader's channel (`Leading`) on which the case sends blocks.
 """
 
@@ -20,11 +20,11 @@ from dsdproto.wire.messages import Enlisted, Error
 
 LENGTH = int(Finish.LENGTH)
 MISMATCH, UNKNOWN = ErrorCode.LEDGER_MISMATCH, ErrorCode.SESSION_UNKNOWN
-MAX_SESSIONS, AT_ONCE = 1056, 32
+MAX_SESSIONS, BATCH_SIZE = 1056, 32
 """Sessions to try before concluding that a voter has no limit, and the batch size for opening them."""
 
 
-def _another(t: Town, group: Group) -> Group:
+def _with_new_session(t: Town, group: Group) -> Group:
     return replace(group, session=t.twin(group.session))
 
 
@@ -42,17 +42,17 @@ async def _restart(voter: Node) -> None:
     "Q-60", "Q-61", "Q-10", "Q-20", "Q-12", "Q-63", role=Role.VOTER,
 )  # fmt: skip
 async def ledgers_survive(t: Town) -> None:
-    voter, cut = await lone(t)  # The log of session `cut` is truncated in a later view.
-    empty, gone, last = (_another(t, cut) for _ in range(3))  # No blocks; ended; written just before each kill.
-    prompt, peer = cut.session.prompt, await cut.link(0)
+    voter, truncated = await lone(t)  # This session's log is truncated in a later view.
+    empty, ended, last = (_with_new_session(t, truncated) for _ in range(3))  # `last` is written before each kill.
+    prompt, peer = truncated.session.prompt, await truncated.link(0)
     profile = t.rng.randbytes(32)
-    await (await gone.lead(peer=peer)).dismiss(int(DismissReason.SESSION_ENDED))
-    leading = await cut.lead(peer=peer)
+    await (await ended.lead(peer=peer)).dismiss(int(DismissReason.SESSION_ENDED))
+    leading = await truncated.lead(peer=peer)
     await leading.prepare(prompt, (5, 6))
     await leading.commit()
     await leading.prepare((*prompt, 5, 6), (7, 8, 9))
     await _resign(leading)
-    leading = await cut.lead(3, peer=peer, profile=profile, profile_text="")
+    leading = await truncated.lead(3, peer=peer, profile=profile, profile_text="")
     leading.height = 6
     await leading.prepare((*prompt, 5, 6, 7), (4,), LENGTH)
     await empty.lead(3, peer=peer)
@@ -61,20 +61,20 @@ async def ledgers_survive(t: Town) -> None:
     await (await last.lead()).prepare((*prompt, 5), (6,))
     await _restart(voter)
 
-    client = await cut.t.connect(Role.CLIENT, identity=t.pool.authority.identity("client"), name="client")
-    opened = await (await resume_at(client, cut, prompt)).started(3)
+    client = await truncated.t.connect(Role.CLIENT, identity=t.pool.authority.identity("client"), name="client")
+    opened = await (await resume_at(client, truncated, prompt)).started(3)
     t.trial.expect("Q-60", "a restarted voter's OPENED lacks the latest ENLIST's `profile`", profile, opened.profile)
-    await client.refused((await resume_at(client, gone, prompt)).channel, "Q-63", UNKNOWN)
-    peer = await cut.link(0)
+    await client.refused((await resume_at(client, ended, prompt)).channel, "Q-63", UNKNOWN)
+    peer = await truncated.link(0)
     for message, clause, code in (
-        (gone.enlist_of(3), "Q-63", UNKNOWN),
+        (ended.enlist_of(3), "Q-63", UNKNOWN),
         (empty.enlist_of(3, contract=replace(empty.session.contract, max_tokens=7)), "Q-10", MISMATCH),
         (empty.enlist_of(3, group=empty.ids[:64] + bytes(32)), "Q-10", MISMATCH),
         (empty.enlist_of(0), "Q-10", ErrorCode.VIEW_STALE),
     ):
         await peer.refused(await peer.open(message), clause, code)
-    answer = (await cut.lead(6, peer=peer)).answer
-    cut.check_report(answer, 3, 7, (*prompt, 5, 6, 7, 4), len(prompt) + 2, len(prompt))
+    answer = (await truncated.lead(6, peer=peer)).answer
+    truncated.check_report(answer, 3, 7, (*prompt, 5, 6, 7, 4), len(prompt) + 2, len(prompt))
     t.trial.expect("Q-60", "a restarted voter has lost the stream's finish reason", LENGTH, answer.finish)
     last.check_report((await last.lead(peer=peer)).answer, 0, 2, (*prompt, 5, 6), len(prompt), len(prompt))
 
@@ -83,8 +83,8 @@ def _sizes(store: Path) -> dict[Path, int]:
     return {path: path.stat().st_size for path in store.rglob("*") if path.is_file()}
 
 
-def _last_record(name: str, title: str, spoil: Callable[[bytes], bytes], since: str = "") -> None:
-    """Register a case that corrupts the store. ``spoil`` rewrites the bytes that the last block appended to a file."""
+def _last_record(name: str, title: str, corrupt: Callable[[bytes], bytes], since: str = "") -> None:
+    """Register a store damage case. ``corrupt`` rewrites the bytes that the last block appended to a file."""
 
     async def check(t: Town) -> None:
         voter, group = await lone(t)
@@ -99,7 +99,7 @@ def _last_record(name: str, title: str, spoil: Callable[[bytes], bytes], since: 
         if growth <= 0:
             raise Skipped("cannot simulate a torn write: storing the last block did not grow any file of the store")
         data = path.read_bytes()
-        path.write_bytes(data[:-growth] + spoil(data[-growth:]))
+        path.write_bytes(data[:-growth] + corrupt(data[-growth:]))
         try:
             await voter.start()
         except Failed as refusal:
@@ -108,8 +108,8 @@ def _last_record(name: str, title: str, spoil: Callable[[bytes], bytes], since: 
         peer = await group.link(0)
         answer = (await peer.anything(await peer.open(group.enlist_of(0)), "Q-10", "ENLISTED or ERROR")).message
         if isinstance(answer, Enlisted) and answer.digest != group.session.digest_of(leading.blocks[2]):
-            said = "the voter rejoined without the last block that it voted for"
-            raise Failed("Q-61", said, "height 2, or a refusal", answer)
+            reason = "the voter rejoined without the last block that it voted for"
+            raise Failed("Q-61", reason, "height 2, or a refusal", answer)
 
     chaos_case(f"last-record-{name}", title, "Q-61", role=Role.VOTER, since=since)(check)
 
@@ -131,14 +131,14 @@ _last_record(
     role=Role.VOTER,
 )  # fmt: skip
 async def voter_full(t: Town) -> None:
-    _, led = await lone(t)
-    waiting, prompt, peer = _another(t, led), led.session.prompt, await led.link(0)
-    leading, left = await led.lead(peer=peer), await waiting.lead(peer=peer)
-    await left.prepare(prompt, (5,))
-    await _resign(left)
+    _, active = await lone(t)
+    waiting, prompt, peer = _with_new_session(t, active), active.session.prompt, await active.link(0)
+    leading, resigning = await active.lead(peer=peer), await waiting.lead(peer=peer)
+    await resigning.prepare(prompt, (5,))
+    await _resign(resigning)
     refusals: list[Error] = []
-    for _ in range(MAX_SESSIONS // AT_ONCE):
-        groups = [_another(t, led) for _ in range(AT_ONCE)]
+    for _ in range(MAX_SESSIONS // BATCH_SIZE):
+        groups = [_with_new_session(t, active) for _ in range(BATCH_SIZE)]
         for group, channel in [(group, await peer.open(group.enlist_of(0))) for group in groups]:
             answer = (await peer.anything(channel, "Q-63", "ENLISTED or OVERLOADED")).message
             if isinstance(answer, Error):
@@ -146,8 +146,8 @@ async def voter_full(t: Town) -> None:
             else:
                 await _resign(Leading(group, peer, channel, 0, answer))
         if refusals:
-            said = "a voter at its session limit refuses with the wrong ERROR code"
-            t.trial.expect("Q-63", said, int(ErrorCode.OVERLOADED), refusals[0].code)
+            reason = "a voter at its session limit refuses with the wrong ERROR code"
+            t.trial.expect("Q-63", reason, int(ErrorCode.OVERLOADED), refusals[0].code)
             break
     await leading.prepare(prompt, (5,))
     waiting.check_report((await waiting.lead(3, peer=peer)).answer, 0, 1, (*prompt, 5), len(prompt), len(prompt))

@@ -14,18 +14,18 @@ class NodeAssignment:
     cases every role of one implementation meets every role of the others."""
 
     def __init__(self, stocks: Sequence[Stock], rng: random.Random) -> None:
-        self._stocks = stocks
+        self._launchers = stocks
         self._rng = rng
-        self._due: list[Stock] = []
+        self._queue: list[Stock] = []
 
     def next(self, roles: Sequence[str]) -> Stock:
         """Return the implementation for the next node. Raise Unsupported if none has these roles."""
-        able = [stock for stock in self._stocks if set(roles) <= set(stock.about.roles)]
-        if not able:
-            missing = [role for role in roles if role not in self._stocks[0].about.roles]
+        capable = [launcher for launcher in self._launchers if set(roles) <= set(launcher.about.roles)]
+        if not capable:
+            missing = [role for role in roles if role not in self._launchers[0].about.roles]
             raise Unsupported(f"the implementation has no {missing[0]} role")
-        if not any(stock in able for stock in self._due):
-            self._due += self._rng.sample(self._stocks, len(self._stocks))
-        chosen = next(stock for stock in self._due if stock in able)
-        self._due.remove(chosen)
+        if not any(launcher in capable for launcher in self._queue):
+            self._queue += self._rng.sample(self._launchers, len(self._launchers))
+        chosen = next(launcher for launcher in self._queue if launcher in capable)
+        self._queue.remove(chosen)
         return chosen

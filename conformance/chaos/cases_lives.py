@@ -38,9 +38,9 @@ class ClusterScenario(RandomScenario):
 
     async def begin(self) -> None:
         self.members = await self.t.voters(crashes="abc")
-        await self._verifier()
+        await self._add_verifier()
 
-    async def _verifier(self) -> None:
+    async def _add_verifier(self) -> None:
         name = f"v{len(self.verifiers)}"
         node = await self.t.node(name, Role.VERIFIER, to=self.members, crashes=True)
         for wire in node.wires.values():
@@ -62,10 +62,10 @@ class ClusterScenario(RandomScenario):
 
     @act(1)
     async def client_closes(self) -> str | None:
-        there = [reader for reader in self.readers if not reader.over and reader.resumed == 0]
-        if not there:
+        active = [reader for reader in self.readers if not reader.over and reader.resumed == 0]
+        if not active:
             return None
-        reader = self.rng.choice(there)
+        reader = self.rng.choice(active)
         self.lost.add(reader)
         await reader.close()
         return f"{reader.name} closes its session"
@@ -92,7 +92,7 @@ class ClusterScenario(RandomScenario):
     async def verifier_comes(self) -> str | None:
         if len(self.verifiers) > 1:
             return None
-        await self._verifier()
+        await self._add_verifier()
         return "another verifier joins"
 
     @act(3)
@@ -135,9 +135,9 @@ class ClusterScenario(RandomScenario):
                 await reader.settled()
             else:
                 await reader.finished()
-        await self._remembered()
+        await self._check_durability()
 
-    async def _remembered(self) -> None:
+    async def _check_durability(self) -> None:
         """Restart all voters, and check that each still serves a completed stream that it voted for, with its END."""
         done = [reader for reader in self.readers if reader.quorum and reader.end is not None]
         if not done:
@@ -148,16 +148,16 @@ class ClusterScenario(RandomScenario):
         await self.t.start(*self.members)
         for node in self.members:
             with trio.move_on_after(self.trial.seconds(FOUND_OUT)) as scope:
-                while not await self._knows(node, reader):
+                while not await self._serves_or_rejects(node, reader):
                     await trio.sleep(0.2)
             if scope.cancelled_caught:
-                said = f"after a restart, {node.name} did not send END for a completed stream"
-                raise Failed("Q-60", said, "END", "none", timed=True)
+                reason = f"after a restart, {node.name} did not send END for a completed stream"
+                raise Failed("Q-60", reason, "END", "none", timed=True)
 
-    async def _knows(self, node: Node, reader: Reader) -> bool:
+    async def _serves_or_rejects(self, node: Node, reader: Reader) -> bool:
         """Return whether ``node`` delivers the stream and its END, or answers SESSION_UNKNOWN."""
-        again = self.t.reader(reader.session, name=f"auditor-{node.name}")
-        return await again.visit(reader, node) or any(e.code == ErrorCode.SESSION_UNKNOWN for e in again.errors)
+        auditor = self.t.reader(reader.session, name=f"auditor-{node.name}")
+        return await auditor.visit(reader, node) or any(e.code == ErrorCode.SESSION_UNKNOWN for e in auditor.errors)
 
 
 life_cases(

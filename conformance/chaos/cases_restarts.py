@@ -55,15 +55,15 @@ class RestartScenario(VotingScenario):
     @act(4)
     async def stream_ends(self) -> str:
         """End the stream and drop the leader, so the node must learn whether the end is committed (clause Q-40)."""
-        told, killed = self.rng.random() < 0.5, self.rng.random() < 0.6
+        send_commit, killed = self.rng.random() < 0.5, self.rng.random() < 0.6
         if self.leading is None:
             await self.next_leader()
         voter = self.others[self.group.leader_of(2 if self.view % 3 == 0 else 0).node_id]
         await voter.link()
-        await self.finish(told=told)
+        await self.finish(told=send_commit)
         for other in self.others.values():  # After a later restart, the node may ask about this session again.
-            seat = other.seat(self.group.session.id)  # The mock voter's record of this session.
-            seat.log, seat.label, seat.known, seat.finish = self.log, self.label, self.committed, int(Finish.CLOSED)
+            ledger = other.seat(self.group.session.id)  # The mock voter's record of this session.
+            ledger.log, ledger.label, ledger.known, ledger.finish = self.log, self.label, self.committed, int(Finish.CLOSED)
         assert self.leading is not None
         await self.leading.peer.hang_up()
         self.leading = None
@@ -73,7 +73,7 @@ class RestartScenario(VotingScenario):
         await self.all_read()
         await voter.peer.leave()
         await self.begin()
-        how = f"{'told' if told else 'not told'} that it is committed{', and killed' if killed else ''}"
+        how = f"{'told' if send_commit else 'not told'} that it is committed{', and killed' if killed else ''}"
         return f"the stream ends; the node is {how}; another one begins"
 
     async def end(self) -> None:

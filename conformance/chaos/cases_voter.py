@@ -50,9 +50,9 @@ class Road:
 async def lone(t: Town) -> tuple[Node, Group]:
     """Start a voter that may be killed. Return it with a commit group whose other two members are mocks."""
     voter = await t.node("b", Role.VOTER, crashes=True)
-    road = Road(t, await t.wire("suite->b", voter))
+    connector = Road(t, await t.wire("suite->b", voter))
     first, last = (t.pool.authority.identity(name) for name in ("first", "last"))
-    return voter, Group(road, t.session(quorum=True), first, last, voter.node_id)
+    return voter, Group(connector, t.session(quorum=True), first, last, voter.node_id)
 
 
 async def some_blocks(leading: Leading) -> tuple[int, ...]:
@@ -94,8 +94,8 @@ async def names_survive(t: Town) -> None:
     voter, group = await lone(t)
     leading = await group.lead()
     await leading.dismiss(DismissReason.SESSION_ENDED)  # The log is empty, so the voter forgets it at once.
-    for back in (False, True):
-        if back:
+    for restart in (False, True):
+        if restart:
             await voter.crash()
             await voter.start()
         peer = await group.link(0)
@@ -127,8 +127,8 @@ async def damaged_store(t: Town) -> None:
     channel = await peer.open(group.enlist_of(0))
     arrival = await peer.anything(channel, "Q-10", "ENLISTED or ERROR")
     if isinstance(arrival.message, Enlisted) and (arrival.message.height, arrival.message.position) != (12, len(log)):
-        said = "the voter rejoined with an incomplete log after its store was corrupted"
-        raise Failed("Q-61", said, f"height 12, position {len(log)}, or a refusal", arrival.message)
+        reason = "the voter rejoined with an incomplete log after its store was corrupted"
+        raise Failed("Q-61", reason, f"height 12, position {len(log)}, or a refusal", arrival.message)
 
 
 def spoilt(store: Path) -> list[str]:

@@ -71,7 +71,7 @@ class Tap:
                 return
             far = await trio.open_tcp_stream(*target)
             with trio.fail_after(HANDSHAKE):
-                dialer = trio.SSLStream(near, _accepting(self.far.identity), server_side=True)
+                dialer = trio.SSLStream(near, _server_context(self.far.identity), server_side=True)
                 await dialer.do_handshake()
                 alpn = dialer.selected_alpn_protocol() or ""
                 context = self.near.identity.context(False, alpn=alpn)
@@ -80,25 +80,25 @@ class Tap:
         except (*BROKEN, trio.TooSlowError):
             return
         else:
-            await self._pass(dialer, acceptor, alpn)
+            await self._relay(dialer, acceptor, alpn)
         finally:
             end_of(near, reset=True)
             with suppress(UnboundLocalError):
                 end_of(far, reset=True)
 
-    async def _pass(self, dialer: Stream, acceptor: Stream, alpn: str) -> None:
+    async def _relay(self, dialer: Stream, acceptor: Stream, alpn: str) -> None:
         link = None
         if alpn == ALPN:
             ends = [Party(node.name, judged=True, whole=True) for node in (self.near, self.far)]
             link = self.town.trial.referee.link(f"{self.near.name}->{self.far.name}", *ends)
             link.doubts = self.town.doubts(self.wire)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._flow, link, True, dialer, acceptor, nursery.cancel_scope)
-            nursery.start_soon(self._flow, link, False, acceptor, dialer, nursery.cancel_scope)
+            nursery.start_soon(self._forward, link, True, dialer, acceptor, nursery.cancel_scope)
+            nursery.start_soon(self._forward, link, False, acceptor, dialer, nursery.cancel_scope)
         if link is not None:
             link.end(self.town.trial.elapsed)
 
-    async def _flow(
+    async def _forward(
         self, link: Link | None, by_dialer: bool, source: Stream, sink: Stream, both: trio.CancelScope
     ) -> None:
         """Forward one direction until it ends. A broken connection cancels both directions."""
@@ -121,7 +121,7 @@ class Tap:
         both.cancel()
 
 
-def _accepting(identity: Identity) -> ssl.SSLContext:
+def _server_context(identity: Identity) -> ssl.SSLContext:
     context = identity.context(True)
     context.set_alpn_protocols([ALPN, ALPN_STATE])
     return context

@@ -23,14 +23,14 @@ class MixedAdapter:
         self._processes: Pool | None = None
 
     def about(self) -> About:
-        each = [door.about() for door in self.doors]
-        *others, last = each
+        descriptions = [adapter.about() for adapter in self.doors]
+        *others, last = descriptions
         return About(
             name=" + ".join([*(f"{about.name} {about.version}" for about in others), last.name]),
             version=last.version,
-            door=" ".join(about.door for about in each),
-            roles=tuple(dict.fromkeys(role for about in each for role in about.roles)),
-            supports=tuple(name for name in each[0].supports if all(name in about.supports for about in each)),
+            door=" ".join(about.door for about in descriptions),
+            roles=tuple(dict.fromkeys(role for about in descriptions for role in about.roles)),
+            supports=tuple(name for name in descriptions[0].supports if all(name in about.supports for about in descriptions)),
         )
 
     def lacks(self, case: Case) -> Conclusion | None:
@@ -48,9 +48,9 @@ class MixedAdapter:
     @asynccontextmanager
     async def live_trial(self, trial: Trial) -> AsyncIterator[Town]:
         if self._processes is None:
-            self._processes = Pool(tuple(door.stock() for door in self.doors), patience=self.doors[0].patience)
-        async with chaos_trial(trial, self._processes) as town:
-            yield town
+            self._processes = Pool(tuple(adapter.stock() for adapter in self.doors), patience=self.doors[0].patience)
+        async with chaos_trial(trial, self._processes) as cluster:
+            yield cluster
 
     def __enter__(self) -> MixedAdapter:
         return self
@@ -58,5 +58,5 @@ class MixedAdapter:
     def __exit__(self, *error: object) -> None:
         if self._processes is not None:
             self._processes.close()
-        for door in self.doors:
-            door.process.close()
+        for adapter in self.doors:
+            adapter.process.close()

@@ -46,9 +46,9 @@ def faults(error: Error, prompts: Iterable[bytes], secrets: Iterable[bytes] = ()
     """Yield the ERROR's violations. Its text must contain none of ``prompts`` (token strings) or ``secrets``."""
     name = ErrorCode(error.code).name if error.code in ErrorCode._value2member_map_ else f"{error.code:#06x}"
     if error.code not in OWN_AFFAIR and not CLAUSE.fullmatch(error.clause):
-        said = f"ERROR {name} does not name the clause that was broken"
-        yield Failed("E-1", said, "an id such as D-7", error.clause or "an empty text")
-    if any(_holds(error.text, prompt) for prompt in prompts):
+        reason = f"ERROR {name} does not name the clause that was broken"
+        yield Failed("E-1", reason, "an id such as D-7", error.clause or "an empty text")
+    if any(_leaks_prompt(error.text, prompt) for prompt in prompts):
         yield Failed("E-1", f"the text of ERROR {name} contains the prompt", "only the invalid values", error.text)
     if any(
         form.lower() in error.text.lower() for secret in secrets for form in (secret.hex(), b64encode(secret).decode())
@@ -58,14 +58,14 @@ def faults(error: Error, prompts: Iterable[bytes], secrets: Iterable[bytes] = ()
 
 def judge_error(trial: Trial, error: Error, prompts: Iterable[bytes] = (), secrets: Iterable[bytes] = ()) -> None:
     """Record each of the ERROR's violations in the trial once, without ending the case."""
-    told = {(finding.clause, finding.said) for finding in trial.findings}
+    recorded = {(finding.clause, finding.said) for finding in trial.findings}
     for fault in faults(error, prompts, secrets):
         found = fault.finding
-        if (found.clause, found.said) not in told:
+        if (found.clause, found.said) not in recorded:
             trial.failed(found.clause, found.said, found.wanted, found.got)
 
 
-def _holds(text: str, prompt: bytes) -> bool:
+def _leaks_prompt(text: str, prompt: bytes) -> bool:
     """Return whether the text contains consecutive tokens of the prompt, in decimal or hexadecimal."""
     tokens = [int.from_bytes(prompt[at : at + TOKEN_BYTES], "big") for at in range(0, len(prompt), TOKEN_BYTES)]
     if len(tokens) < A_FEW:

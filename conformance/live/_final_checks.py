@@ -16,12 +16,12 @@ MAX_FINDINGS = 5
 async def settled(trial: Trial) -> None:
     """Wait until all obligations that are pending now are met. One that exceeds its time limit is a breach."""
     referee, start = trial.referee, trial.elapsed
-    first = {(debt.clause, debt.party, debt.about) for debt in referee.owed()}
+    first = {(obligation.clause, obligation.party, obligation.about) for obligation in referee.owed()}
     while first:
         now = trial.elapsed
-        due = [debt for debt in referee.owed() if (debt.clause, debt.party, debt.about) in first]
-        late = [debt for debt in due if now > start + trial.seconds(debt.limit)]
-        referee.breaches += [debt.breach(now) for debt in late]
+        due = [obligation for obligation in referee.owed() if (obligation.clause, obligation.party, obligation.about) in first]
+        late = [obligation for obligation in due if now > start + trial.seconds(obligation.limit)]
+        referee.breaches += [obligation.breach(now) for obligation in late]
         if late or not due:
             return
         await trio.sleep(OFTEN)
@@ -32,11 +32,11 @@ async def watched(trial: Trial) -> None:
     since: dict[tuple[object, ...], float] = {}
     while True:
         now = trio.current_time()
-        debts = {(debt.clause, debt.party, debt.about): debt for debt in trial.referee.owed(going_on=True)}
-        since = {key: since.get(key, now) for key in debts}
-        for key, debt in debts.items():
-            if now > since[key] + trial.seconds(debt.limit):
-                breach = debt.breach(trial.elapsed)
+        obligations = {(obligation.clause, obligation.party, obligation.about): obligation for obligation in trial.referee.owed(going_on=True)}
+        since = {key: since.get(key, now) for key in obligations}
+        for key, obligation in obligations.items():
+            if now > since[key] + trial.seconds(obligation.limit):
+                breach = obligation.breach(trial.elapsed)
                 raise Failed(breach.clause, breach.said, timed=True)
         await trio.sleep(NOW_AND_THEN)
 

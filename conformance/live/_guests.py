@@ -88,19 +88,19 @@ class Guest:
     @property
     def sessions(self) -> set[bytes]:
         """Ids of the sessions that this guest was attached to, on any of its links."""
-        heard = (arrival.message for link in self.links for arrival in link.arrivals)
-        return {message.session for message in heard if isinstance(message, Attach)}
+        received = (arrival.message for link in self.links for arrival in link.arrivals)
+        return {message.session for message in received if isinstance(message, Attach)}
 
     async def welcome(self) -> bool:
         """Register the key. Return whether the node had capacity for it."""
-        self.known = await self._tell(WELCOME)
+        self.known = await self._call_adapter(WELCOME)
         return self.known
 
     async def put_out(self) -> None:
         self.known = False
-        await self._tell("put_out")
+        await self._call_adapter("put_out")
 
-    async def _tell(self, verb: str) -> bool:
+    async def _call_adapter(self, verb: str) -> bool:
         assert self.t.site.tell is not None
         return await self.t.site.tell(self.t.trial, verb, self.key)
 
@@ -115,9 +115,9 @@ class Guest:
         """Like :meth:`dial`, over a WebSocket that is already open."""
         t = self.t
         identity = t.identity()  # Never presented; it only supplies the cluster id.
-        usual: dict[str, Any] = {"roles": (Role.DRAFTER,), "models": (t.own_model().drafter().offer(),)}
-        said = hello_of(identity, t.rng, **{"node_id": self.node_id, **usual, **hello})
-        peer = GuestPeer(f"guest-{len(t.peers) + 1}", t.trial, cast(Any, tunnel), identity, said)
+        defaults: dict[str, Any] = {"roles": (Role.DRAFTER,), "models": (t.own_model().drafter().offer(),)}
+        message = hello_of(identity, t.rng, **{"node_id": self.node_id, **defaults, **hello})
+        peer = GuestPeer(f"guest-{len(t.peers) + 1}", t.trial, cast(Any, tunnel), identity, message)
         peer.site = t.site
         self.links.append(peer)
         t.peers.append(peer)
@@ -129,10 +129,10 @@ class Guest:
     async def drafts(self) -> DrafterHand:
         """Open a new link that accepts every session and mostly proposes the target's tokens."""
         model = self.t.own_model().drafter(60_000)
-        hand = DrafterHand(self.t, await self.dial(models=(model.offer(),)), model)
-        self.t.nursery.start_soon(hand.serve)
-        await hand.peer.alive("H-2")
-        return hand
+        drafter = DrafterHand(self.t, await self.dial(models=(model.offer(),)), model)
+        self.t.nursery.start_soon(drafter.serve)
+        await drafter.peer.alive("H-2")
+        return drafter
 
 
 @asynccontextmanager

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._recovery import Recovery
 from conformance.live._session_helpers import VerdictGate, asked
-from conformance.live.cases_leader import solo
-from conformance.live.cases_takeover import TURN, Scene, other_member, read_all, scene
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S, Scene, other_member, read_all, scene as prepare_takeover
 from conformance.live.sessions import Session
 from conformance.live.streams import open_stream
 from conformance.live.testee import LiveTestee
@@ -24,7 +24,7 @@ class Recovered:
     """A session whose new ``verifier`` withholds its first verdict until ``gate`` opens."""
 
     session: Session
-    verifier: hands.VerifierHand
+    verifier: mocks.VerifierHand
     gate: VerdictGate
     read_to_end: Callable[[], Awaitable[object]]
 
@@ -38,7 +38,7 @@ async def _read_at_voter(t: LiveTestee, previous: Scene) -> None:
 async def recover(
     t: LiveTestee,
     recovery: Recovery,
-    twist: hands.Twist | None = None,
+    twist: mocks.Twist | None = None,
     *,
     contract: dict[str, Any] | None = None,
     hello: dict[str, Any] | None = None,
@@ -50,7 +50,7 @@ async def recover(
     ``twist`` may replace the new verifier's verdicts. The keyword options apply only to a reassignment.
     """
     gate = VerdictGate(0)
-    add_verifier = partial(hands.verifier, t, t.own_model(), connect=hello, grammars=grammars)
+    add_verifier = partial(mocks.verifier, t, t.own_model(), connect=hello, grammars=grammars)
     read_to_end: Callable[[], Awaitable[object]]
 
     async def answer(*arguments: Any) -> Verdict | None:
@@ -59,14 +59,14 @@ async def recover(
 
     if recovery is Recovery.TAKEOVER:
         await t.need_role(Role.VOTER)
-        previous = await scene(t, max_drafters=8)
+        previous = await prepare_takeover(t, max_drafters=8)
         await other_member(t, previous)
         session = previous.group.session
         lost = previous.leading.peer
         read_to_end = partial(_read_at_voter, t, previous)
     else:
         first = await add_verifier(twist=VerdictGate(1))
-        session = solo(t, **(contract or {}))
+        session = solo_session(t, **(contract or {}))
         stream = await open_stream(t, session, logprobs=logprobs, **(hello or {}))
         await stream.start()
         await asked(first, 2)
@@ -75,5 +75,5 @@ async def recover(
     verifier = await add_verifier(twist=answer)
     await lost.hang_up()
     clause = "Q-41" if recovery is Recovery.TAKEOVER else "L-4"
-    await verifier.until(lambda: bool(verifier.requests), clause, f"no VERIFY after the {recovery}", TURN)
+    await verifier.until(lambda: bool(verifier.requests), clause, f"no VERIFY after the {recovery}", TAKEOVER_TIMEOUT_S)
     return Recovered(session, verifier, gate, read_to_end)

@@ -1,4 +1,4 @@
-"""A mock head: the verifier that drives a pipeline stage. It reserves the stage's layers (takes a *seat*) and sends
+"""A mock head: the verifier that drives a pipeline stage. It reserves the stage's layers with SEAT and sends
 activations (*rows*). For the test model TM-1 a row is one 64-bit integer, so the expected output is known exactly."""
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ BUSY = 3.0
 """Seconds for the stage to notice that the previous case's head is gone."""
 START = reference.context_of([])
 Place = tuple[int, int, int]
-"""(place, parent's place, token), where a place is a slot of the stage's KV cache."""
+"""(KV cache slot, parent's slot, token)."""
 
 
 class _NodeUnderTest(Protocol):
@@ -44,7 +44,7 @@ async def offer_of(t: _NodeUnderTest) -> ModelOffer:
 
 @dataclass
 class MockHead:
-    """A mock head with a seat at the stage under test."""
+    """A mock head that has reserved the layers of the stage under test."""
 
     peer: Peer
     channel: int
@@ -53,7 +53,7 @@ class MockHead:
     last: int
     job: int = 0
     contexts: dict[int, int] = field(default_factory=dict)
-    """The state that the stage's layers must hold, by place."""
+    """The state that the stage's layers must hold, by slot."""
     due: list[tuple[int, list[int]]] = field(default_factory=list)
     """The expected rows of each unanswered job."""
 
@@ -63,16 +63,16 @@ class MockHead:
 
     def rows_of(self, places: Sequence[Place], **more: Any) -> Rows:
         """Return the next ROWS, and record the response that it needs."""
-        entering, leaving = [], []
+        inputs, outputs = [], []
         for slot, parent, token in places:
             context = START if slot == parent else self.contexts[parent]
-            entering.append(reference.tm1_layer(self.first, context, token))
-            leaving.append(reference.tm1_layer(self.last, context, token))
+            inputs.append(reference.tm1_layer(self.first, context, token))
+            outputs.append(reference.tm1_layer(self.last, context, token))
             self.contexts[slot] = reference.context_after(context, token)
         self.job += 1
-        self.due.append((self.job, [] if more.get("quiet") else leaving))
+        self.due.append((self.job, [] if more.get("quiet") else outputs))
         slots, parents = tuple([place[0] for place in places]), tuple([place[1] for place in places])
-        rows = b"".join([row.to_bytes(8, "big") for row in entering])
+        rows = b"".join([row.to_bytes(8, "big") for row in inputs])
         message = {"job": self.job, "slots": slots, "parents": parents, "rows": rows, **more}
         return Rows(**message)
 
@@ -82,9 +82,9 @@ class MockHead:
         job, rows = self.due.pop(0)
         if passed.job != job:
             raise Failed("LY-5", "PASSED does not name the oldest unanswered job", job, passed.job)
-        said = [int.from_bytes(passed.rows[at : at + 8], "big") for at in range(0, len(passed.rows), 8)]
-        if said != rows or len(passed.rows) != 8 * len(rows):
-            raise Failed("S-TM1-6", "the stage's output activations (`rows` in PASSED) are wrong", rows, said)
+        got = [int.from_bytes(passed.rows[at : at + 8], "big") for at in range(0, len(passed.rows), 8)]
+        if got != rows or len(passed.rows) != 8 * len(rows):
+            raise Failed("S-TM1-6", "the stage's output activations (`rows` in PASSED) are wrong", rows, got)
 
     async def compute(self, places: Sequence[Place], **more: Any) -> None:
         await self.ask(places, **more)
@@ -98,7 +98,7 @@ def seat_of(offer: ModelOffer, **changes: Any) -> Seat:
 
 
 async def seat(t: _NodeUnderTest, peer: Peer | None = None, **changes: Any) -> MockHead:
-    """Take a seat for the stage's layers."""
+    """Send SEAT for the stage's layers, retrying while it is busy."""
     offer = await offer_of(t)
     message = seat_of(offer, **changes)
     peer = peer or await t.connect(Role.VERIFIER, features=FEATURES)
@@ -110,11 +110,11 @@ async def seat(t: _NodeUnderTest, peer: Peer | None = None, **changes: Any) -> M
                 break
             await trio.sleep(0.1)
     if not isinstance(answer.message, Seated):
-        said = "the pipeline stage does not accept a request (SEAT) to run model layers that it offers"
-        raise Failed("LY-2", said, "SEATED", answer.message, timed=waited.cancelled_caught)
+        reason = "the pipeline stage does not accept a request (SEAT) to run model layers that it offers"
+        raise Failed("LY-2", reason, "SEATED", answer.message, timed=waited.cancelled_caught)
     return MockHead(peer, channel, offer, message.first, message.last)
 
 
 def chain(tokens: Sequence[int], start: int = 0) -> list[Place]:
-    """Return a token sequence in consecutive places from ``start``."""
+    """Return a token sequence in consecutive slots from ``start``."""
     return [(start + n, start + max(n - 1, 0), token) for n, token in enumerate(tokens)]

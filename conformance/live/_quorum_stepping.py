@@ -48,11 +48,11 @@ async def part(peer: Peer) -> None:
     await peer.hang_up()
 
 
-async def together(peer: Peer, *said: tuple[int, Any]) -> None:
+async def together(peer: Peer, *messages: tuple[int, Any]) -> None:
     """Send (channel, message) pairs in one write, so that they arrive together."""
-    for channel, message in said:
+    for channel, message in messages:
         peer.judge.said(channel, message)
-    await peer.raw(b"".join(encode_message(*each) for each in said), "in one write")
+    await peer.raw(b"".join(encode_message(*each) for each in messages), "in one write")
 
 
 @dataclass
@@ -75,14 +75,14 @@ class SteppedVerifier:
 
     @classmethod
     async def connect(cls, t: LiveTestee, **options: Any) -> SteppedVerifier:
-        made = cls()
-        made.hand = await hands.verifier(t, t.own_model(), twist=made._held, **options)
-        return made
+        verifier = cls()
+        verifier.hand = await hands.verifier(t, t.own_model(), twist=verifier._hold_verdict, **options)
+        return verifier
 
-    async def _held(self, hand: hands.VerifierHand, channel: int, _: Session, asked: Verify, right: Verdict) -> Verdict:
-        while asked.round > self.allowed:
+    async def _hold_verdict(self, hand: hands.VerifierHand, channel: int, _: Session, request: Verify, verdict: Verdict) -> Verdict:
+        while request.round > self.allowed:
             await hand.change.wait()
-        return right
+        return verdict
 
     def allow(self, rounds: int) -> None:
         """Allow ``rounds`` verdicts in total."""
@@ -155,16 +155,16 @@ class SteppedVoter:
             message = (await self.peer.anything(self.channel, clause, name_of(kind))).message
             if isinstance(message, Commit):
                 self.committed = message.height
-            tired = isinstance(message, Error) and message.code == ErrorCode.COMPUTE_FAILED
+            timed_out = isinstance(message, Error) and message.code == ErrorCode.COMPUTE_FAILED
             # A leader that has had no majority for its resignation time may resign (clause Q-43).
-            tired |= isinstance(message, Dismiss) and kind is not Dismiss and self.waited > VOTER_TIMEOUT_S
-            if tired:
+            timed_out |= isinstance(message, Dismiss) and kind is not Dismiss and self.waited > VOTER_TIMEOUT_S
+            if timed_out:
                 self._check_own_pace()
             if isinstance(message, kind):
                 return message
             if not isinstance(message, Commit):
-                said = f"{self.peer.name} expected {name_of(kind)} but received another message"
-                raise Failed(clause, said, name_of(kind), described(message), timed=tired)
+                reason = f"{self.peer.name} expected {name_of(kind)} but received another message"
+                raise Failed(clause, reason, name_of(kind), described(message), timed=timed_out)
 
     async def proposed(self, tokens: int, clause: str) -> Prepare:
         """Return the PREPARE that extends the log to at least ``tokens`` tokens after the prompt."""

@@ -1,8 +1,8 @@
 """Randomized scenarios: run a random sequence of events, then check that the node ends in a correct state.
 
 An ordinary case tests one thing with fresh peers, but many bugs come from state that earlier events left behind. So a
-*life* (scenario class) defines *acts* (events), and a *story* is a sequence of acts drawn from the run's seed. Each act
-has its own seed, so a story with some acts removed is still valid. That is how a failing story is shrunk
+scenario class defines actions, and each run draws a sequence of them from its seed. Each action has its own seed, so
+a sequence with some actions removed is still valid. That is how a failing one is shrunk
 (:mod:`conformance._extra_scenarios`).
 """
 
@@ -54,7 +54,7 @@ class RandomScenario:
 
     length: ClassVar[int] = 12
     acts: ClassVar[dict[str, int]] = {}
-    """The relative weight of each act, by name."""
+    """The relative weight of each action, by name."""
 
     def __init_subclass__(cls) -> None:
         found = [pair for kind in reversed(cls.__mro__) for pair in vars(kind).items()]
@@ -64,17 +64,17 @@ class RandomScenario:
     def __init__(self, trial: Trial) -> None:
         self.trial = trial
         self.rng = trial.dice(0)
-        """The random generator of the current act."""
+        """The random generator of the current action."""
 
     async def begin(self) -> None:
-        """Set up what the acts need."""
+        """Set up what the actions need."""
 
     async def end(self) -> None:
         """Stop injecting faults, and check that everything not abandoned finishes correctly."""
 
 
 def act(weight: int) -> Callable[[Act[L]], Act[L]]:
-    """Mark a method of a :class:`RandomScenario` as an act with this relative weight."""
+    """Mark a method of a :class:`RandomScenario` as an action with this relative weight."""
 
     def mark(method: Act[L]) -> Act[L]:
         method.weight = weight  # type: ignore[attr-defined]
@@ -84,7 +84,7 @@ def act(weight: int) -> Callable[[Act[L]], Act[L]]:
 
 
 def drawn(kind: type[RandomScenario], rng: random.Random) -> tuple[Step, ...]:
-    """Draw a story: a random sequence of acts."""
+    """Draw a random sequence of actions."""
     names, weights = list(kind.acts), list(kind.acts.values())
     return tuple(Step(name, rng.randrange(1 << 32)) for name in rng.choices(names, weights, k=kind.length))
 
@@ -92,32 +92,33 @@ def drawn(kind: type[RandomScenario], rng: random.Random) -> tuple[Step, ...]:
 async def tell(
     t: Any, *, kind: Callable[[Any], RandomScenario], life: type[RandomScenario], only: Collection[int] | None = None
 ) -> None:
-    """Run the story that the seed and the case id determine.
+    """Run the actions that the seed and the case id determine.
 
     :param kind: builds the :class:`RandomScenario` from the case's argument.
-    :param only: numbers of the acts to run, or None for all.
+    :param only: numbers of the actions to run, or None for all.
+    :param life: the scenario class whose actions are drawn.
     """
     trial: Trial = t.trial
     steps = drawn(life, random.Random(f"{trial.source}/story"))
-    told = kind(t)
-    happened: list[str] = []
+    scenario = kind(t)
+    log: list[str] = []
     trial.referee.lawful = True
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watched, trial)
-            await told.begin()
+            await scenario.begin()
             for number, step in enumerate(steps, 1):
                 if only is not None and number not in only:
                     continue
-                told.rng = trial.dice(step.seed)
-                words = await getattr(told, step.act)()
-                if words:
-                    happened.append(f"{number} {words}")
-                    trial.wire.event("story", happened[-1])
-            await told.end()
+                scenario.rng = trial.dice(step.seed)
+                description = await getattr(scenario, step.act)()
+                if description:
+                    log.append(f"{number} {description}")
+                    trial.wire.event("story", log[-1])
+            await scenario.end()
             nursery.cancel_scope.cancel()
     finally:
-        trial.note(f"story of seed {trial.seed}: {'; '.join(happened) or 'nothing happens'}")
+        trial.note(f"story of seed {trial.seed}: {'; '.join(log) or 'nothing happens'}")
 
 
 def life_cases(
@@ -130,7 +131,7 @@ def life_cases(
     name: str = "",
     since: str = "",
 ) -> None:
-    """Register the stories of every run as `lives/ROLE-1` and so on. ``--stories`` adds more.
+    """Register the default scenarios as `lives/ROLE-1` and so on. ``--stories`` adds more.
 
     :param name: replaces the role's name in the case id.
     :param since: as in :class:`conformance.case.Case`.
@@ -138,10 +139,10 @@ def life_cases(
     name = name or role.name.lower()
     for number in range(1, count + 1):
         check = partial(tell, kind=life, life=life)
-        how = {"rung": rung, "role": role, "timeout": 180.0, "waits": 6.0, "serial": "lives"}
-        case(f"lives/{name}-{number}", title, clauses=clauses, since=since, **how)(check)  # type: ignore[arg-type]
+        options = {"rung": rung, "role": role, "timeout": 180.0, "waits": 6.0, "serial": "lives"}
+        case(f"lives/{name}-{number}", title, clauses=clauses, since=since, **options)(check)  # type: ignore[arg-type]
 
 
 def once_more(like: Case, number: int) -> Case:
-    """Return a copy of the case with another number, which draws another story."""
+    """Return a copy of the case with another number, which draws other actions."""
     return replace(like, id=f"{like.id.rpartition('-')[0]}-{number}")

@@ -9,7 +9,7 @@ from typing import Any
 import trio
 
 from conformance.case import CheckFunction, Rung, case
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live.hands import VerifierHand
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session
@@ -43,11 +43,11 @@ class VerdictGate:
     _moved: trio.Event = field(default_factory=trio.Event)
 
     async def __call__(
-        self, hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict
+        self, verifier: VerifierHand, channel: int, session: Session, request: Verify, verdict: Verdict
     ) -> Verdict:
         while request.round > self.rounds:
             await self._moved.wait()
-        return right
+        return verdict
 
     def let(self, rounds: float = float("inf")) -> None:
         """Allow ``rounds`` more verdicts."""
@@ -56,38 +56,38 @@ class VerdictGate:
         self._moved = trio.Event()
 
 
-async def asked(hand: VerifierHand, count: int, clause: str = "L-6") -> None:
+async def asked(verifier: VerifierHand, count: int, clause: str = "L-6") -> None:
     """Wait until the verifier has received ``count`` VERIFY messages."""
-    await hand.until(lambda: len(hand.requests) >= count, clause, f"{hand.peer.name} gets no VERIFY number {count}")
+    await verifier.until(lambda: len(verifier.requests) >= count, clause, f"{verifier.peer.name} gets no VERIFY number {count}")
 
 
-async def under_way(t: LiveTestee, session: Session, brake: VerdictGate, **options: Any) -> tuple[VerifierHand, Stream]:
-    """Run a session up to the VERIFY at which ``brake`` pauses it. ``options`` go to the mock verifier."""
-    hand = await hands.verifier(t, session.model, twist=brake, **options)
+async def under_way(t: LiveTestee, session: Session, gate: VerdictGate, **options: Any) -> tuple[VerifierHand, Stream]:
+    """Run a session up to the VERIFY at which ``gate`` pauses it. ``options`` go to the mock verifier."""
+    verifier = await mocks.verifier(t, session.model, twist=gate, **options)
     stream = await open_stream(t, session)
     await stream.start()
-    await asked(hand, int(brake.rounds) + 1)
-    return hand, stream
+    await asked(verifier, int(gate.rounds) + 1)
+    return verifier, stream
 
 
 async def answering(t: LiveTestee, answer: Error | dict[str, Any], **options: Any) -> VerifierHand:
     """Connect a verifier for the case's own model that answers ASSIGN with an ERROR or with overridden fields."""
 
-    async def take(_: Assign) -> Error | Assigned:
-        return answer if isinstance(answer, Error) else replace(hand.assigned(), **answer)
+    async def on_assign(_: Assign) -> Error | Assigned:
+        return answer if isinstance(answer, Error) else replace(verifier.assigned(), **answer)
 
-    hand = await hands.verifier(t, t.own_model(), take=take, **options)
-    return hand
+    verifier = await mocks.verifier(t, t.own_model(), take=on_assign, **options)
+    return verifier
 
 
-async def expect_assigned_refused(hand: VerifierHand, clause: str, *codes: ErrorCode) -> None:
+async def expect_assigned_refused(verifier: VerifierHand, clause: str, *codes: ErrorCode) -> None:
     """Check that the leader refuses the verifier's ASSIGNED with one of ``codes``."""
-    await hand.until(lambda: bool(hand.errors or hand.requests), clause, "ASSIGNED for a wrong target is not refused")
+    await verifier.until(lambda: bool(verifier.errors or verifier.requests), clause, "ASSIGNED for a wrong target is not refused")
     wanted = " or ".join(code.name for code in codes)
-    if hand.requests:
+    if verifier.requests:
         raise Failed(clause, "the leader sends VERIFY although ASSIGNED named a wrong target model", wanted, "VERIFY")
-    if hand.errors[0].code not in codes:
-        raise Failed(clause, "the leader refuses a wrong target model with the wrong code", wanted, hand.errors[0])
+    if verifier.errors[0].code not in codes:
+        raise Failed(clause, "the leader refuses a wrong target model with the wrong code", wanted, verifier.errors[0])
 
 
 def engaged(peer: Peer) -> bool:

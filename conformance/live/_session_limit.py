@@ -31,8 +31,8 @@ class SessionLimit:
     def __init__(self, peers: Iterable[Peer]) -> None:
         self._peers = peers
         self._announced: int | None = None
-        self._listened = self._scarce = False
-        self._most = 1
+        self._capacity_checked = self._scarce = False
+        self._peak_sessions = 1
         """The most sessions that a single case has held. A node must accept at least one."""
         self._refused_at: dict[Trial, int] = {}
         """Number of sessions that each case held when it was last refused."""
@@ -50,7 +50,7 @@ class SessionLimit:
                 self._announced = max(self._announced or 1, message.sessions + message.room)
                 self._scarce |= self._announced < PARALLEL_CAPACITY
             case Assigned() | Attached():
-                self._most = max(self._most, self._held(peer.trial))
+                self._peak_sessions = max(self._peak_sessions, self._held(peer.trial))
             case Error(code=ErrorCode.OVERLOADED):
                 self._refused_at[peer.trial] = self._held(peer.trial)
 
@@ -64,9 +64,9 @@ class SessionLimit:
 
     async def reserve(self, peer: Peer) -> None:
         """Call before opening a session. Raises Skipped if it would exceed a limit that the node announced."""
-        if not self._listened and not peer.manual:
+        if not self._capacity_checked and not peer.manual:
             await peer.alive("H-2")  # CAPACITY follows READY, so it arrives before this PONG.
-            self._listened = True
+            self._capacity_checked = True
         await self.take_turn(peer.trial)
         assert peer.their is not None
         if peer.channels.opened_by(True) >= peer.their.limits.max_channels:
@@ -80,10 +80,10 @@ class SessionLimit:
         if held is None or not all(isinstance(e, Failed) and "OVERLOADED" in e.finding.got for e in leaves(error)):
             return None
         if not trial.again:  # The second try runs alone.
-            self._scarce |= self._most < PARALLEL_CAPACITY
+            self._scarce |= self._peak_sessions < PARALLEL_CAPACITY
             return Inconclusive("the node was at its session limit, perhaps because of other test cases")
         # A node that refuses below what it held before has leaked sessions, so that failure stands.
-        if held >= max(self._most, self._announced or 0):
+        if held >= max(self._peak_sessions, self._announced or 0):
             return Skipped(f"the case needs more than the {held} sessions that the node has room for (D-2, V-9)")
         return None
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import trio
 
-from conformance.live import hands
-from conformance.live.cases_leader import solo
+from conformance.live import hands as mocks
+from conformance.live.cases_leader import solo as solo_session
 from conformance.live.hands import DraftSession, VerifierHand
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session, of_contract
@@ -150,14 +150,14 @@ class SteppedSession:
         return self.verified.tokens
 
     async def begin(self, origins: bool) -> None:
-        self.verifier = await hands.verifier(self.t, self.verified.model, twist=self._held)
+        self.verifier = await mocks.verifier(self.t, self.verified.model, twist=self._hold_verdict)
         self.stream = await open_stream(self.t, replace(self.verified, committed=[]), origins=origins)
         await self.stream.start()
         await self.verifier.until(lambda: bool(self.verifier.requests), "L-6", "no VERIFY without drafters")
 
-    async def _held(self, hand: VerifierHand, channel: int, session: Session, asked: Verify, right: Verdict) -> Verdict:
+    async def _hold_verdict(self, verifier: VerifierHand, channel: int, session: Session, request: Verify, verdict: Verdict) -> Verdict:
         await self._go.acquire()
-        return right
+        return verdict
 
     async def drafter(self, *, answers: bool = True) -> ScriptedDrafter:
         """Connect another drafter and wait for its ATTACH."""
@@ -166,11 +166,11 @@ class SteppedSession:
         channel, attach = await self._late_attach(peer)
         session = of_contract(attach.session, attach.contract, model.target)
         session.extend(attach.committed)
-        puppet = ScriptedDrafter(DraftSession(peer, channel, attach, session, attach.credit), attach.credit)
-        self.puppets.append(puppet)
+        drafter = ScriptedDrafter(DraftSession(peer, channel, attach, session, attach.credit), attach.credit)
+        self.puppets.append(drafter)
         if answers:
-            await puppet.answer()
-        return puppet
+            await drafter.answer()
+        return drafter
 
     async def _late_attach(self, peer: Peer) -> tuple[int, Attach]:
         """Wait for ATTACH in mid-stream. That is only a SHOULD, so a leader that never sends it is not retried."""
@@ -190,14 +190,14 @@ class SteppedSession:
         """Release a VERDICT and wait for the next VERIFY, ``count`` times. The stream must not end meanwhile."""
         for _ in range(count):
             await self.release()
-            for puppet in self.puppets:
-                await puppet.hear()
+            for drafter in self.puppets:
+                await drafter.hear()
 
     async def release(self) -> None:
         """Like one :meth:`step`, without waiting for the drafters."""
         requests = self.verifier.requests
-        asked = requests[-1]
-        walked = self.verified.walk(asked.tokens, None if asked.parents is None else tuple(asked.parents))
+        request = requests[-1]
+        walked = self.verified.walk(request.tokens, None if request.parents is None else tuple(request.parents))
         self.verified.extend(walked.tokens)
         self.accepted += len(walked.tokens) - (walked.own is not None)
         self._go.release()
@@ -209,10 +209,10 @@ class SteppedSession:
         await stream.peer.send(Close(), stream.channel)
         while not isinstance(message := (await stream.peer.anything(stream.channel, "S-15", "END")).message, End):
             stream.take(message)
-        for puppet in self.puppets:
-            await puppet.over()
-            if puppet.error is not None:
-                raise Failed(clause, "a conforming drafter is refused", "DETACH", described(puppet.error))
+        for drafter in self.puppets:
+            await drafter.over()
+            if drafter.error is not None:
+                raise Failed(clause, "a conforming drafter is refused", "DETACH", described(drafter.error))
         return message
 
     async def books(self) -> Stats:
@@ -220,16 +220,16 @@ class SteppedSession:
         stats = (await self.close()).stats
         if stats is None or len(stats.waste) < len(CAUSES):
             raise Skipped("cannot check draft token counts: the leader's END lacks `stats` or some `waste` counters")
-        drafted = sum(len(puppet.seat.nodes) for puppet in self.puppets)
+        drafted = sum(len(drafter.seat.nodes) for drafter in self.puppets)
         if (stats.drafted, stats.accepted + sum(stats.waste)) != (drafted, drafted):
-            said = "`stats` does not count each drafted token exactly once"
-            raise Failed("TRIE-9", said, f"{drafted} drafted, and as many accepted or wasted", described(stats))
+            reason = "`stats` does not count each drafted token exactly once"
+            raise Failed("TRIE-9", reason, f"{drafted} drafted, and as many accepted or wasted", described(stats))
         return stats
 
 
 async def stepping(t: LiveTestee, *, origins: bool = False) -> SteppedSession:
     """Start a session and wait for its first VERIFY."""
     t.trial.referee.mocks.allow("D-10")  # A leader must tolerate any base (clause D-9).
-    made = SteppedSession(t, solo(t, max_tokens=400))
-    await made.begin(origins)
-    return made
+    session = SteppedSession(t, solo_session(t, max_tokens=400))
+    await session.begin(origins)
+    return session

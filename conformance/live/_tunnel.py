@@ -28,7 +28,7 @@ class Tunnel(trio.abc.Stream):
         self._machine = WSConnection(side)
         self._writing = trio.StrictFIFOLock()
         self._unread = b""
-        self._over = False
+        self._closed = False
 
     async def ask(
         self, host: str, subprotocols: Sequence[str], headers: Sequence[tuple[bytes, bytes]] = ()
@@ -44,11 +44,11 @@ class Tunnel(trio.abc.Stream):
         async with self._transport:
             await trio.sleep_forever()
 
-    async def tell(self, *said: events.Event) -> None:
+    async def tell(self, *outgoing: events.Event) -> None:
         """Send events, unless the node has closed the WebSocket."""
         async with self._writing:
-            if not self._over:
-                await self._transport.send_all(b"".join(map(self._machine.send, said)))
+            if not self._closed:
+                await self._transport.send_all(b"".join(map(self._machine.send, outgoing)))
 
     async def hear(self) -> events.Event | None:
         """Return the next event, or None if the node has disconnected or does not speak WebSocket."""
@@ -59,23 +59,23 @@ class Tunnel(trio.abc.Stream):
                 self._machine.receive_data(bytes(data))
         except (RemoteProtocolError, trio.BrokenResourceError):
             event = None
-        self._over |= event is None or isinstance(event, events.CloseConnection)
+        self._closed |= event is None or isinstance(event, events.CloseConnection)
         return event
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        said: list[events.Event] = []
+        outgoing: list[events.Event] = []
         rest = bytes(data)
         while rest:
             size = self._rng.choice(self.sizes)
             piece, rest = rest[:size], rest[size:]
-            said.append(events.BytesMessage(piece, message_finished=not rest or self._rng.random() < 0.5))
+            outgoing.append(events.BytesMessage(piece, message_finished=not rest or self._rng.random() < 0.5))
             if self._rng.random() < 0.1:
-                said.append(events.Ping(b"between"))
-        await self.tell(*said)
+                outgoing.append(events.Ping(b"between"))
+        await self.tell(*outgoing)
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         await trio.lowlevel.checkpoint()
-        while not (self._unread or self._over):
+        while not (self._unread or self._closed):
             match await self.hear():
                 case events.BytesMessage(data=data):
                     self._unread = bytes(data)

@@ -24,7 +24,7 @@ FEATURES = (1, 3, 5, int(Feature.FOLLOWERS), int(Feature.AUDITS))
 NEEDS = ("FOLLOWERS", "AUDITS")
 
 
-async def _judge(peer: Peer, session: Session, start: int) -> Assignment:
+async def _start_audit(peer: Peer, session: Session, start: int) -> Assignment:
     """Request an audit from position ``start``. Raise Unsupported if the verifier is full or not bit-exact."""
     channel = await peer.open(assign_of(session, follow=1, audit=start))
     answer = (await peer.anything(channel, "V-25", "ASSIGNED")).message
@@ -35,10 +35,10 @@ async def _judge(peer: Peer, session: Session, start: int) -> Assignment:
     return Assignment(peer, channel, session, answer)
 
 
-async def _says(work: Assignment, **wanted: Any) -> None:
-    said = await work.peer.expect(Followed, work.channel, "V-25")
-    if said != Followed(**wanted):
-        raise Failed("V-25", "FOLLOWED misreports the verifier's re-check of given tokens", Followed(**wanted), said)
+async def _expect_followed(audit: Assignment, **wanted: Any) -> None:
+    got = await audit.peer.expect(Followed, audit.channel, "V-25")
+    if got != Followed(**wanted):
+        raise Failed("V-25", "FOLLOWED misreports the verifier's re-check of given tokens", Followed(**wanted), got)
 
 
 @verifier_case(
@@ -60,9 +60,9 @@ async def judges(t: LiveTestee) -> None:
             right = session.choose(session.tokens[:at])
             (session.committed[wrong],) = session.other(session.tokens[:at])
             wanted = {"position": at, "differs": at, "token": right["token"], "margin": right["margin"]}
-        work = await _judge(peer, session, len(session.prompt))
-        await _says(work, **wanted)
-        await peer.send(Release(), work.channel)
+        audit = await _start_audit(peer, session, len(session.prompt))
+        await _expect_followed(audit, **wanted)
+        await peer.send(Release(), audit.channel)
 
 
 @verifier_case(
@@ -78,7 +78,7 @@ async def judges_a_part(t: LiveTestee) -> None:
     session.extend(session.other(session.tokens))
     start = session.position
     session.extend(session.ahead(20))
-    await _says(await _judge(peer, session, start), position=session.position)
+    await _expect_followed(await _start_audit(peer, session, start), position=session.position)
 
 
 @verifier_case(
@@ -89,11 +89,11 @@ async def no_session(t: LiveTestee) -> None:
     for follow in (False, True):
         session = await t.session(max_tokens=40)
         session.extend(session.ahead(3))
-        work = await _judge(peer, session, len(session.prompt))
-        await _says(work, position=session.position)
+        audit = await _start_audit(peer, session, len(session.prompt))
+        await _expect_followed(audit, position=session.position)
         bystander = await assign(peer, await t.session())  # Not earlier: an open session may delay the audit.
-        await peer.send(next_of(work, 1) if follow else work.request(), work.channel, "violates V-25")
-        await peer.refused(work.channel, "V-25", ErrorCode.MESSAGE_UNEXPECTED)
+        await peer.send(next_of(audit, 1) if follow else audit.request(), audit.channel, "violates V-25")
+        await peer.refused(audit.channel, "V-25", ErrorCode.MESSAGE_UNEXPECTED)
         await bystander.ask(bystander.session.ahead(2))
         await peer.send(Release(), bystander.channel)
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import trio
 
-from conformance.live import hands
-from conformance.live.cases_leader import leader_case, solo
+from conformance.live import hands as mocks
+from conformance.live.cases_leader import leader_case, solo as solo_session
 from conformance.live.hands import VerifierHand
 from conformance.live.sessions import Session
 from conformance.live.streams import Stream, open_stream
@@ -49,21 +49,21 @@ async def scene(
     busy: dict[bytes, str] = {}
     """The verifier that has a VERIFY outstanding, by session."""
 
-    async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Any:
+    async def on_verify(verifier: VerifierHand, channel: int, session: Session, request: Verify, verdict: Verdict) -> Any:
         if session.id in busy:
-            raise Failed("L-10", "two VERIFY of one session are in flight at once", busy[session.id], hand.peer.name)
-        busy[session.id] = hand.peer.name
+            raise Failed("L-10", "two VERIFY of one session are in flight at once", busy[session.id], verifier.peer.name)
+        busy[session.id] = verifier.peer.name
         await trio.sleep(0.005)
         busy.pop(session.id, None)
-        return replace(right, compute_us=SLOW)
+        return replace(verdict, compute_us=SLOW)
 
     model = t.own_model()
-    first = await hands.verifier(t, model, twist=twist, connect={"name": "first", "features": FEATURES})
+    first = await mocks.verifier(t, model, twist=on_verify, connect={"name": "first", "features": FEATURES})
     prompt = tuple(t.rng.randrange(4, model.v) for _ in range(60))
-    stream = await open_stream(t, solo(t, prompt=prompt, max_tokens=tokens), max_drafters=0, followers=followers)
+    stream = await open_stream(t, solo_session(t, prompt=prompt, max_tokens=tokens), max_drafters=0, followers=followers)
     await stream.start()
     options = {"name": "other", "features": features}
-    other = await hands.verifier(t, model, twist=twist, take=take, connect=options)
+    other = await mocks.verifier(t, model, twist=on_verify, take=take, connect=options)
     return Scene(first, other, stream, busy)
 
 
@@ -86,15 +86,15 @@ async def read_until(at: Scene, what: Any) -> None:
     needs=NEEDS,
 )
 async def follower_takes_over(t: LiveTestee) -> None:
-    at = await scene(t)
-    await read_until(at, lambda: len(at.other.follows) > 1)
-    told = at.other.follows[-1].position + len(at.other.follows[-1].tokens)
-    await read_until(at, lambda: at.stream.session.position > told + 5)
-    await at.first.peer.hang_up()
-    at.busy.clear()
-    await at.stream.finish()
-    t.trial.expect("L-4", "failover wrongly reassigns the standby verifier", [1], [a.follow for a in at.other.assigns])
-    if not at.other.requests:
+    setup = await scene(t)
+    await read_until(setup, lambda: len(setup.other.follows) > 1)
+    followed_to = setup.other.follows[-1].position + len(setup.other.follows[-1].tokens)
+    await read_until(setup, lambda: setup.stream.session.position > followed_to + 5)
+    await setup.first.peer.hang_up()
+    setup.busy.clear()
+    await setup.stream.finish()
+    t.trial.expect("L-4", "failover wrongly reassigns the standby verifier", [1], [a.follow for a in setup.other.assigns])
+    if not setup.other.requests:
         raise Failed("L-4", "the leader did not fail over to the standby verifier", "VERIFY", "nothing")
 
 
@@ -108,12 +108,12 @@ async def follower_takes_over(t: LiveTestee) -> None:
 )
 async def followers_as_allowed(t: LiveTestee) -> None:
     for allowed in (None, 0):
-        at = await scene(t, followers=allowed, tokens=40)
-        await at.stream.finish()
-        if at.other.assigns:
+        setup = await scene(t, followers=allowed, tokens=40)
+        await setup.stream.finish()
+        if setup.other.assigns:
             raise Failed("ROLE-1", "the prompt went to a verifier that the client did not allow", "nothing", "ASSIGN")
-        await at.first.peer.hang_up()
-        await at.other.peer.hang_up()
+        await setup.first.peer.hang_up()
+        await setup.other.peer.hang_up()
 
 
 @leader_case(
@@ -126,15 +126,15 @@ async def followers_as_allowed(t: LiveTestee) -> None:
     needs=NEEDS,
 )
 async def follower_of_an_earlier_version(t: LiveTestee) -> None:
-    at = await scene(t, features=FEATURES[:3], tokens=60)
+    setup = await scene(t, features=FEATURES[:3], tokens=60)
     for _ in range(20):
-        await at.stream.step()
-    await at.first.peer.hang_up()
-    at.busy.clear()
-    await at.stream.finish()
-    if at.other.follows or any(assign.follow is not None for assign in at.other.assigns):
-        said = "the leader uses a verifier as a standby although it lacks the FOLLOWERS feature"
-        raise Failed("C-10", said, "ASSIGN without `follow`", "`follow`")
+        await setup.stream.step()
+    await setup.first.peer.hang_up()
+    setup.busy.clear()
+    await setup.stream.finish()
+    if setup.other.follows or any(assign.follow is not None for assign in setup.other.assigns):
+        reason = "the leader uses a verifier as a standby although it lacks the FOLLOWERS feature"
+        raise Failed("C-10", reason, "ASSIGN without `follow`", "`follow`")
 
 
 @leader_case(
@@ -153,11 +153,11 @@ async def follower_refuses(t: LiveTestee) -> None:
             else None
         )
 
-    at = await scene(t, take=take)
-    await read_until(at, lambda: bool(at.other.assigns))
-    await at.first.peer.hang_up()
-    at.busy.clear()
-    await at.stream.finish()
+    setup = await scene(t, take=take)
+    await read_until(setup, lambda: bool(setup.other.assigns))
+    await setup.first.peer.hang_up()
+    setup.busy.clear()
+    await setup.stream.finish()
 
 
 @leader_case(
@@ -169,10 +169,10 @@ async def follower_refuses(t: LiveTestee) -> None:
     needs=NEEDS,
 )
 async def follower_differs(t: LiveTestee) -> None:
-    at = await scene(t)
-    await read_until(at, lambda: bool(at.other.follows))
-    at.other.differs = True
-    await at.stream.finish()
+    setup = await scene(t)
+    await read_until(setup, lambda: bool(setup.other.follows))
+    setup.other.differs = True
+    await setup.stream.finish()
 
 
 @leader_case(
@@ -189,17 +189,17 @@ async def follower_of_another_profile(t: LiveTestee) -> None:
     async def take(_: Any) -> Assigned:
         return Assigned(model=model.name, profile=bytes(31) + b"\7", profile_text="", max_nodes=3, max_context=4096)
 
-    at = await scene(t, take=take)
-    await read_until(at, lambda: bool(at.other.assigns))
+    setup = await scene(t, take=take)
+    await read_until(setup, lambda: bool(setup.other.assigns))
     refused = "ASSIGNED with another numeric profile was not refused"
-    await at.other.until(lambda: bool(at.other.errors), "L-5", refused)
+    await setup.other.until(lambda: bool(setup.other.errors), "L-5", refused)
     t.trial.expect(
         "L-5",
         "the leader refuses a standby verifier's mismatched numeric profile with the wrong ERROR code",
         int(ErrorCode.PROFILE_MISMATCH),
-        at.other.errors[0].code,
+        setup.other.errors[0].code,
     )
-    await at.stream.finish()
+    await setup.stream.finish()
 
 
 @leader_case(
@@ -210,16 +210,16 @@ async def follower_of_another_profile(t: LiveTestee) -> None:
     needs=NEEDS,
 )
 async def verifier_is_to_leave(t: LiveTestee) -> None:
-    at = await scene(t, followers=None)
+    setup = await scene(t, followers=None)
     leaving = Capacity(role=int(Role.VERIFIER), sessions=1, room=0, leaving_ms=30_000)
-    await at.first.peer.send(leaving)
-    await at.first.peer.alive("H-2")
-    more = [await open_stream(t, solo(t, max_tokens=8), max_drafters=0) for _ in range(2)]
+    await setup.first.peer.send(leaving)
+    await setup.first.peer.alive("H-2")
+    more = [await open_stream(t, solo_session(t, max_tokens=8), max_drafters=0) for _ in range(2)]
     for stream in more:
         await stream.start()
         await stream.finish()
-    t.trial.expect("L-17", "sessions are assigned to a verifier that is leaving", 1, len(at.first.assigns))
-    await read_until(at, lambda: bool(at.other.requests))
-    await at.first.until(lambda: bool(at.first.released), "L-17", "the leaving verifier was not released")
-    await at.stream.finish()
-    t.trial.expect("L-17", "the leaving verifier got another ASSIGN", 1, len(at.first.assigns))
+    t.trial.expect("L-17", "sessions are assigned to a verifier that is leaving", 1, len(setup.first.assigns))
+    await read_until(setup, lambda: bool(setup.other.requests))
+    await setup.first.until(lambda: bool(setup.first.released), "L-17", "the leaving verifier was not released")
+    await setup.stream.finish()
+    t.trial.expect("L-17", "the leaving verifier got another ASSIGN", 1, len(setup.first.assigns))

@@ -1,6 +1,4 @@
-"""Leader cases for section 11.7: routing of sessions with grammars or penalties, and grammar-forced tokens.
-`hands` connects mock peers. Their `twist` hook can delay or replace the `right` answer. `solo` makes a session.
-"""
+"""Leader cases for section 11.7: routing of sessions with grammars or penalties, and grammar-forced tokens."""
 
 from __future__ import annotations
 
@@ -8,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from conformance.live import hands
-from conformance.live.cases_leader import leader_case, pace, solo, whole
+from conformance.live import hands as mocks
+from conformance.live.cases_leader import leader_case, pace, solo as solo_session, whole as run_stream
 from conformance.live.cases_leader_verifiers import lying_verifier
 from conformance.live.cases_parameters import FEATURES, GRAMMAR, NEEDS, PENALTIES, asking
 from conformance.live.cases_quorum import VOTING, check_group, group_of, quorum_session
@@ -35,28 +33,28 @@ UNSUPPORTED = ErrorCode.PARAMETERS_UNSUPPORTED
 )
 async def parameters(t: LiveTestee) -> None:
     model = t.own_model()
-    old = await hands.verifier(t, model, connect={"name": "old-verifier"}, grammars="table/1")
-    other = await hands.verifier(t, model, connect={**KNOWS, "name": "other-engine"}, grammars="table/2\ntable/10")
-    right = await hands.verifier(t, model, connect=KNOWS, grammars="table/2\ntable/1", twist=pace(0.02))
-    old_drafter = await hands.drafter(t, model.drafter(), connect={"name": "old-drafter"})
-    drafter = await hands.drafter(t, model.drafter(60_000, 2), connect=KNOWS)
-    for asked in (GRAMMAR, replace(PENALTIES, engine="table/1", kind=0, grammar=GRAMMAR.grammar)):
-        session = solo(t, **asking(asked, max_tokens=20))
-        await whole(t, session, **KNOWS)
+    old = await mocks.verifier(t, model, connect={"name": "old-verifier"}, grammars="table/1")
+    other = await mocks.verifier(t, model, connect={**KNOWS, "name": "other-engine"}, grammars="table/2\ntable/10")
+    right = await mocks.verifier(t, model, connect=KNOWS, grammars="table/2\ntable/1", twist=pace(0.02))
+    old_drafter = await mocks.drafter(t, model.drafter(), connect={"name": "old-drafter"})
+    drafter = await mocks.drafter(t, model.drafter(60_000, 2), connect=KNOWS)
+    for requested in (GRAMMAR, replace(PENALTIES, engine="table/1", kind=0, grammar=GRAMMAR.grammar)):
+        session = solo_session(t, **asking(requested, max_tokens=20))
+        await run_stream(t, session, **KNOWS)
         t.trial.expect("S-PAR-1", "a verifier without PARAMETERS is assigned such a session", [], old.assigns)
         t.trial.expect("S-PAR-3", "a verifier without the grammar's engine is assigned the session", [], other.assigns)
-        hands.same_contract(right.assigns[-1], session)
+        mocks.same_contract(right.assigns[-1], session)
     t.trial.expect("S-PAR-1", "a drafter without PARAMETERS is attached to such a session", [], old_drafter.seats)
     t.trial.expect("L-12", "a PARAMETERS-capable drafter was not attached to every session", 2, len(drafter.seats))
 
 
 def _open_refused(name: str, title: str, *clauses: str, codes: tuple[ErrorCode, ...], **contract: Any) -> None:
     async def check(t: LiveTestee) -> None:
-        hand = await hands.verifier(t, t.own_model(), connect=KNOWS, grammars="table/1")
-        stream = await open_stream(t, solo(t, **contract), **KNOWS)
+        verifier = await mocks.verifier(t, t.own_model(), connect=KNOWS, grammars="table/1")
+        stream = await open_stream(t, solo_session(t, **contract), **KNOWS)
         await stream.peer.refused(stream.channel, clauses[0], *codes)
-        t.trial.expect(clauses[0], "an unsupported session is assigned to a verifier", [], hand.assigns)
-        await whole(t, solo(t, max_tokens=3), peer=stream.peer)
+        t.trial.expect(clauses[0], "an unsupported session is assigned to a verifier", [], verifier.assigns)
+        await run_stream(t, solo_session(t, max_tokens=3), peer=stream.peer)
 
     leader_case(f"parameters-{name}", title, *clauses, "E-3", needs=NEEDS, bracket=True)(check)
 
@@ -79,11 +77,11 @@ _open_refused(
     bracket=True,
 )
 async def no_verifier(t: LiveTestee) -> None:
-    hand = await hands.verifier(t, t.own_model())
-    stream = await open_stream(t, solo(t, **asking(PENALTIES)), **KNOWS)
+    verifier = await mocks.verifier(t, t.own_model())
+    stream = await open_stream(t, solo_session(t, **asking(PENALTIES)), **KNOWS)
     await stream.peer.refused(stream.channel, "S-PAR-1", UNSUPPORTED, ErrorCode.MODEL_UNAVAILABLE)
-    t.trial.expect("S-PAR-1", "a verifier without PARAMETERS is assigned such a session", [], hand.assigns)
-    await whole(t, solo(t, max_tokens=3), peer=stream.peer)
+    t.trial.expect("S-PAR-1", "a verifier without PARAMETERS is assigned such a session", [], verifier.assigns)
+    await run_stream(t, solo_session(t, max_tokens=3), peer=stream.peer)
 
 
 @leader_case(
@@ -94,10 +92,10 @@ async def no_verifier(t: LiveTestee) -> None:
     needs=NEEDS,
 )
 async def unknown(t: LiveTestee) -> None:
-    hand = await hands.verifier(t, t.own_model(), connect=KNOWS)
-    session = solo(t, **asking(cbor.encode({13: 1, 14: 2}), max_tokens=5))
-    await whole(t, session, **KNOWS)
-    hands.same_contract(hand.assigns[0], session)
+    verifier = await mocks.verifier(t, t.own_model(), connect=KNOWS)
+    session = solo_session(t, **asking(cbor.encode({13: 1, 14: 2}), max_tokens=5))
+    await run_stream(t, session, **KNOWS)
+    mocks.same_contract(verifier.assigns[0], session)
 
 
 @leader_case(
@@ -109,8 +107,8 @@ async def unknown(t: LiveTestee) -> None:
     bracket=True,
 )
 async def without_feature(t: LiveTestee) -> None:
-    await hands.verifier(t, t.own_model(), connect=KNOWS)
-    session, peer = solo(t, **asking(PENALTIES)), await t.connect(Role.CLIENT)
+    await mocks.verifier(t, t.own_model(), connect=KNOWS)
+    session, peer = solo_session(t, **asking(PENALTIES)), await t.connect(Role.CLIENT)
     message = Open(session=session.id, contract=session.contract, max_drafters=0, origins=0)
     channel = await peer.open(message, wild=True)
     await peer.refused(channel, "S-PAR-1", ErrorCode.MESSAGE_INVALID)
@@ -125,19 +123,19 @@ async def without_feature(t: LiveTestee) -> None:
     bracket=True,
 )
 async def grammar_invalid(t: LiveTestee) -> None:
-    async def take(_: Assign) -> Error:
+    async def on_assign(_: Assign) -> Error:
         return Error(code=int(ErrorCode.GRAMMAR_INVALID), clause="S-PAR-8", text="unknown keyword 'frobnicate'")
 
     names = ("one-verifier", "other-verifier")
     both = [
-        await hands.verifier(t, t.own_model(), connect={**KNOWS, "name": name}, grammars="table/1", take=take)
+        await mocks.verifier(t, t.own_model(), connect={**KNOWS, "name": name}, grammars="table/1", take=on_assign)
         for name in names
     ]
-    stream = await open_stream(t, solo(t, **asking(GRAMMAR)), **KNOWS)
+    stream = await open_stream(t, solo_session(t, **asking(GRAMMAR)), **KNOWS)
     error = await stream.peer.refused(stream.channel, "S-PAR-8", ErrorCode.GRAMMAR_INVALID)
     t.trial.expect("S-PAR-8", "the engine's error text does not reach the client", True, "frobnicate" in error.text)
-    asked = sum(len(hand.assigns) for hand in both)
-    t.trial.expect("S-PAR-8", "an invalid grammar is retried at another verifier", 1, asked)
+    num_assigns = sum(len(verifier.assigns) for verifier in both)
+    t.trial.expect("S-PAR-8", "an invalid grammar is retried at another verifier", 1, num_assigns)
 
 
 @leader_case(
@@ -152,7 +150,7 @@ async def grammar_invalid(t: LiveTestee) -> None:
 async def quorum_parameters(t: LiveTestee) -> None:
     new = {"connect": KNOWS}
     async with group_of(t, {}, new, new) as (old, *members):
-        await hands.verifier(t, t.own_model(), connect=KNOWS, grammars="table/1")
+        await mocks.verifier(t, t.own_model(), connect=KNOWS, grammars="table/1")
         stream = await open_stream(t, quorum_session(t, **asking(PENALTIES, max_tokens=8)), **KNOWS)
         await stream.start()
         check_group(t, stream, members)
@@ -174,16 +172,16 @@ async def quorum_parameters(t: LiveTestee) -> None:
 )
 async def forced_text(t: LiveTestee) -> None:
     model = t.own_model()
-    for forces, most in ((3, 30), (255, 400)):
-        hand = await hands.verifier(
+    for forces, max_tokens in ((3, 30), (255, 400)):
+        verifier = await mocks.verifier(
             t, model, connect={**KNOWS, "name": f"says-{forces}"}, grammars="table/1", forces=forces, twist=pace(0.02)
         )
-        await hands.drafter(t, model.drafter(), connect={**KNOWS, "name": f"drafter-{forces}"})
-        await whole(t, solo(t, **asking(ENDLESS, max_tokens=most)), **KNOWS)
-        rounds = len(hand.requests)
-        said = "the leader wastes verification rounds on grammar-forced tokens"
-        t.trial.expect("V-22", said, True, rounds <= most / (forces + 1) + 1)
-        await hand.peer.leave()
+        await mocks.drafter(t, model.drafter(), connect={**KNOWS, "name": f"drafter-{forces}"})
+        await run_stream(t, solo_session(t, **asking(ENDLESS, max_tokens=max_tokens)), **KNOWS)
+        rounds = len(verifier.requests)
+        reason = "the leader wastes verification rounds on grammar-forced tokens"
+        t.trial.expect("V-22", reason, True, rounds <= max_tokens / (forces + 1) + 1)
+        await verifier.peer.leave()
 
 
 ENDLESS = replace(GRAMMAR, grammar=b"\x0f\x00\x00\x00\x00")
@@ -191,7 +189,7 @@ ENDLESS = replace(GRAMMAR, grammar=b"\x0f\x00\x00\x00\x00")
 Lie = Callable[[Verdict, Session, Verify], Verdict]
 
 
-def _says(session: Session, verdict: Verdict, request: Verify, forced: tuple[int, ...], **more: Any) -> Verdict:
+def _with_forced(session: Session, verdict: Verdict, request: Verify, forced: tuple[int, ...], **more: Any) -> Verdict:
     """Return the verdict with ``forced`` appended, and the matching digest."""
     own = session.walk(request.tokens, None if request.parents is None else tuple(request.parents)).tokens
     digest = session.digest_of(session.tokens + own + forced)
@@ -219,16 +217,16 @@ _wrong_forced(
     lambda v, s, r: replace(v, forced=(4, 5)),
 )
 _wrong_forced(
-    "outside", "Forced text outside the vocabulary is refused", lambda v, s, r: _says(s, v, r, (4, s.model.v))
+    "outside", "Forced text outside the vocabulary is refused", lambda v, s, r: _with_forced(s, v, r, (4, s.model.v))
 )
 _wrong_forced(
     "behind-the-end",
     "Forced text that continues past a stop token is refused",
-    lambda v, s, r: _says(s, v, r, (0, 4)),
+    lambda v, s, r: _with_forced(s, v, r, (0, 4)),
 )
 _wrong_forced(
     "without-grammar",
     "Forced text in a session without a grammar is refused",
-    lambda v, s, r: _says(s, v, r, s.ahead(9)[-2:]),
+    lambda v, s, r: _with_forced(s, v, r, s.ahead(9)[-2:]),
     asking(PENALTIES),
 )

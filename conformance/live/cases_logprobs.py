@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live.cases_client import client_case
-from conformance.live.cases_leader import leader_case, pace, solo, whole
+from conformance.live.cases_leader import leader_case, pace, solo as solo_session, whole as run_stream
 from conformance.live.cases_leader_verifiers import lying_verifier
 from conformance.live.cases_parameters import FEATURES as PARAMETERS
 from conformance.live.cases_parameters import GRAMMAR, PENALTIES, STOPS, asking
@@ -55,8 +55,8 @@ async def said(t: LiveTestee) -> None:
 )
 async def own_row(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, **KNOWS)
-    for asked, stops, drafted in ((GRAMMAR, STOPS, 2), (PENALTIES, STOPS, 2), (ONE_WORD, STOPS[:1], 0)):
-        session = await t.session(**asking(asked, max_tokens=20, stop_tokens=stops))
+    for parameters, stops, drafted in ((GRAMMAR, STOPS, 2), (PENALTIES, STOPS, 2), (ONE_WORD, STOPS[:1], 0)):
+        session = await t.session(**asking(parameters, max_tokens=20, stop_tokens=stops))
         work = await assign(peer, session, logprobs=3)
         while (await work.ask(work.session.ahead(drafted))).finish is None:
             continue
@@ -83,23 +83,23 @@ async def without_feature(t: LiveTestee) -> None:
 )
 async def handed_on(t: LiveTestee) -> None:
     model = t.own_model()
-    old = await hands.verifier(t, model, connect={"name": "old-verifier"})
-    right = await hands.verifier(t, model, connect=KNOWS, twist=pace(0.02))
-    await hands.drafter(t, model.drafter(), connect=KNOWS)
+    old = await mocks.verifier(t, model, connect={"name": "old-verifier"})
+    right = await mocks.verifier(t, model, connect=KNOWS, twist=pace(0.02))
+    await mocks.drafter(t, model.drafter(), connect=KNOWS)
     for count in (0, 3):
-        await whole(t, solo(t, max_tokens=20), logprobs=count, **KNOWS)
+        await run_stream(t, solo_session(t, max_tokens=20), logprobs=count, **KNOWS)
         t.trial.expect("S-23", "a logprobs session is assigned to a verifier without LOGPROBS", [], old.assigns)
         t.trial.expect("S-23", "`logprobs` of ASSIGN is not that of OPEN", count, right.assigns[-1].logprobs)
-    await whole(t, solo(t, max_tokens=5), **KNOWS)
+    await run_stream(t, solo_session(t, max_tokens=5), **KNOWS)
 
 
 def _open_refused(name: str, title: str, code: ErrorCode, verifier: dict[str, Any], **contract: Any) -> None:
     async def check(t: LiveTestee) -> None:
-        hand = await hands.verifier(t, t.own_model(), connect=verifier)
-        stream = await open_stream(t, solo(t, **contract), logprobs=0, **KNOWS)
+        mock = await mocks.verifier(t, t.own_model(), connect=verifier)
+        stream = await open_stream(t, solo_session(t, **contract), logprobs=0, **KNOWS)
         await stream.peer.refused(stream.channel, "S-23", code)
-        t.trial.expect("S-23", "a refused logprobs session is still assigned to a verifier", [], hand.assigns)
-        await whole(t, solo(t, max_tokens=3), peer=stream.peer)
+        t.trial.expect("S-23", "a refused logprobs session is still assigned to a verifier", [], mock.assigns)
+        await run_stream(t, solo_session(t, max_tokens=3), peer=stream.peer)
 
     leader_case(f"logprobs-{name}", title, "S-23", "E-3", needs=NEEDS, bracket=True)(check)
 
@@ -115,12 +115,12 @@ _open_refused(
 
 
 def _wrong(name: str, title: str, lie: Callable[[bytes], bytes | None]) -> None:
-    def told(verdict: Verdict, session: Session, request: Verify) -> Verdict:
+    def corrupt_verdict(verdict: Verdict, session: Session, request: Verify) -> Verdict:
         assert verdict.logprobs is not None
         return replace(verdict, logprobs=lie(verdict.logprobs))
 
     lying_verifier(
-        f"logprobs-{name}", title, "S-23", told, ErrorCode.VERDICT_INVALID, needs=NEEDS, hello=KNOWS, logprobs=2
+        f"logprobs-{name}", title, "S-23", corrupt_verdict, ErrorCode.VERDICT_INVALID, needs=NEEDS, hello=KNOWS, logprobs=2
     )
 
 

@@ -14,7 +14,7 @@ from conformance.live.cases_verifier_refusals import assign_of
 from conformance.live.cases_voter import voter_case
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
-from conformance.live.sessions import WARM, Session
+from conformance.live.sessions import WARM as SAMPLED, Session
 from conformance.live.testee import LiveTestee
 from conformance.live.verifying import assign
 from conformance.live.voting import make_group
@@ -67,8 +67,8 @@ async def telling(t: LiveTestee, parameters: Parameters, without: Parameters, te
         plain = await t.session(prompt=prompt, temperature=temperature, max_tokens=60, stop_tokens=STOPS)
         stops = STOPS if parameters.grammar is None else tuple(sorted({*STOPS[:1], plain.say(plain.prompt)}))
         contracts = [
-            replace(plain.contract, parameters=encode_parameters(asked), stop_tokens=stops)
-            for asked in (parameters, without)
+            replace(plain.contract, parameters=encode_parameters(requested), stop_tokens=stops)
+            for requested in (parameters, without)
         ]
         session, other = (Session(plain.id, each, plain.model, plain.max_context) for each in contracts)
         if session.stream() != other.stream():
@@ -99,16 +99,16 @@ def _applied(
 
 _applied(
     "grammar", "A grammar decides which tokens may come next, and where the text ends", GRAMMAR,
-    "S-PAR-4", "S-PAR-7", "S-PAR-2", "V-22", each=((0, THE_GRAMMAR), (WARM, THE_GRAMMAR)),
+    "S-PAR-4", "S-PAR-7", "S-PAR-2", "V-22", each=((0, THE_GRAMMAR), (SAMPLED, THE_GRAMMAR)),
 )  # fmt: skip
 _applied(
     "penalties", "Penalties and min-p, with and without drafts", PENALTIES,
     "S-PAR-5", "S-PAR-6", "S-PAR-2", "S-PAR-1",
-    each=((0, ("frequency", "presence")), (0, ("repetition",)), (WARM, ("repetition",)), (WARM, ("min_p",))),
+    each=((0, ("frequency", "presence")), (0, ("repetition",)), (SAMPLED, ("repetition",)), (SAMPLED, ("min_p",))),
 )  # fmt: skip
 _applied(
     "all", "All parameters together", replace(PENALTIES, engine="table/1", kind=0, grammar=TABLE),
-    "S-PAR-2", "S-PAR-4", each=((0, ("repetition",)), (WARM, THE_GRAMMAR)),
+    "S-PAR-2", "S-PAR-4", each=((0, ("repetition",)), (SAMPLED, THE_GRAMMAR)),
 )  # fmt: skip
 
 
@@ -122,9 +122,9 @@ _applied(
 )
 async def taken_over(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
-    asked = replace(PENALTIES, engine="table/1", kind=0, grammar=TABLE)
+    requested = replace(PENALTIES, engine="table/1", kind=0, grammar=TABLE)
     for follow in (None, 1):
-        session = await t.session(**asking(asked, max_tokens=30))
+        session = await t.session(**asking(requested, max_tokens=30))
         for token in session.stream()[0][:-2][:6]:
             session.extend((token,))
         work = await assign(peer, session, follow=follow)

@@ -8,9 +8,9 @@ from typing import Any
 import trio
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from conformance.live import hands
-from conformance.live.cases_client import client_case, content
-from conformance.live.cases_leader import leader_case, solo, whole
+from conformance.live import hands as mocks
+from conformance.live.cases_client import client_case, content as expect_accepted
+from conformance.live.cases_leader import leader_case, solo as solo_session, whole as run_stream
 from conformance.live.cases_leader_verifiers import lying_verifier
 from conformance.live.cases_verifier import verifier_case
 from conformance.live.cases_verifier_followers import next_of
@@ -40,7 +40,7 @@ def payload(session: Session, start: int, tokens: tuple[int, ...], signed_at: in
 # ---------------------------------------------------------------- verifiers
 
 
-async def _ask(work: Assignment, start: int, drafts: tuple[int, ...] = ()) -> Verdict:
+async def _signed_round(work: Assignment, start: int, drafts: tuple[int, ...] = ()) -> Verdict:
     """Run one round and check the verdict's signature."""
     verdict, certificate = await work.ask(drafts), work.peer.certificate
     if verdict.signed_at is None or verdict.signature is None:
@@ -63,7 +63,7 @@ async def _signing(t: LiveTestee, **contract: Any) -> Assignment:
 async def signed(t: LiveTestee) -> None:
     work = await _signing(t, max_tokens=20)
     start = work.session.position
-    while (await _ask(work, start, work.session.ahead(2))).finish is None:
+    while (await _signed_round(work, start, work.session.ahead(2))).finish is None:
         continue
     plain = await assign(work.peer, await t.session(max_tokens=3))
     verdict = await plain.ask()
@@ -80,12 +80,12 @@ async def signed(t: LiveTestee) -> None:
 async def after_others(t: LiveTestee) -> None:
     work = await _signing(t, max_tokens=20)
     session = work.session
-    await _ask(work, session.position)
+    await _signed_round(work, session.position)
     await work.peer.send(next_of(work, 3), work.channel)
     await work.peer.expect(Followed, work.channel, "V-15")
     start = session.position
-    await _ask(work, start)
-    await _ask(work, start, session.ahead(2))
+    await _signed_round(work, start)
+    await _signed_round(work, start, session.ahead(2))
 
 
 # ---------------------------------------------------------------- leaders
@@ -104,7 +104,7 @@ class Signer:
 
     async def come(self) -> VerifierHand:
         connect = {"identity": self.identity, **KNOWS}
-        return await hands.verifier(self.t, self.model, twist=self.answer, take=self.take, connect=connect)
+        return await mocks.verifier(self.t, self.model, twist=self.answer, take=self.take, connect=connect)
 
     async def take(self, assign: Assign) -> Assigned:
         return Assigned(
@@ -144,11 +144,11 @@ class Signer:
 async def handed_on(t: LiveTestee) -> None:
     model = t.own_model()
     first, second = Signer(t, model, last=4), Signer(t, model)
-    old = await hands.verifier(t, model, connect={"name": "old-verifier"})
-    hand = await first.come()
-    stream = await open_stream(t, solo(t, max_tokens=20), receipt=1, **KNOWS)
+    old = await mocks.verifier(t, model, connect={"name": "old-verifier"})
+    verifier = await first.come()
+    stream = await open_stream(t, solo_session(t, max_tokens=20), receipt=1, **KNOWS)
     await stream.start()
-    await hand.peer.over("L-4")
+    await verifier.peer.over("L-4")
     await second.come()
     end = await stream.finish()
     t.trial.expect("S-24", "END's `receipt` differs from what verifiers signed", (first.said, second.said), end.receipt)
@@ -159,10 +159,10 @@ async def handed_on(t: LiveTestee) -> None:
     "receipt-no-verifier", "Where no verifier signs, OPEN is refused", "S-24", "E-3", needs=NEEDS, bracket=True
 )
 async def nobody_signs(t: LiveTestee) -> None:
-    await hands.verifier(t, t.own_model())
-    stream = await open_stream(t, solo(t), receipt=1, **KNOWS)
+    await mocks.verifier(t, t.own_model())
+    stream = await open_stream(t, solo_session(t), receipt=1, **KNOWS)
     await stream.peer.refused(stream.channel, "S-24", ErrorCode.PARAMETERS_UNSUPPORTED)
-    await whole(t, solo(t, max_tokens=3), peer=stream.peer)
+    await run_stream(t, solo_session(t, max_tokens=3), peer=stream.peer)
 
 
 lying_verifier(
@@ -182,8 +182,8 @@ lying_verifier(
 @client_case("receipt-unasked", "An unrequested receipt affects no other session", "E-3", needs=NEEDS)
 async def unasked(t: LiveTestee) -> None:
     """END closes its channel, so the client's reaction is not observable there."""
-    beside, serving = await serve(t, **KNOWS), await serve(t, **KNOWS)
-    await beside.start()
+    other, serving = await serve(t, **KNOWS), await serve(t, **KNOWS)
+    await other.start()
     await serving.start()
     await serving.send(len(serving.stream))
     stretch = Stretch(
@@ -194,5 +194,5 @@ async def unasked(t: LiveTestee) -> None:
     )
     await serving.say(serving.end_of(receipt=(stretch,)), wild=True)
     await serving.peer.alive("E-3")
-    await beside.send_all()
-    await content(beside)
+    await other.send_all()
+    await expect_accepted(other)

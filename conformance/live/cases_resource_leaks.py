@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from conformance.case import Rung, case
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._random_scenario import with_room
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
@@ -21,7 +21,7 @@ CROWDS, CROWD = 60, 5
 ENOUGH = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="E-7", text="stopped by the suite")
 
 
-async def _come_and_go(t: LiveTestee, begin: Callable[[Peer], Awaitable[int]], closing: object) -> None:
+async def _churn_sessions(t: LiveTestee, begin: Callable[[Peer], Awaitable[int]], closing: object) -> None:
     """Start and end many sessions. ``begin`` opens one on a link and returns its channel."""
     for number in range(CROWDS):
         peer = await t.connect(name="crowd")
@@ -45,7 +45,7 @@ async def verifier_room(t: LiveTestee) -> None:
     async def begin(peer: Peer) -> int:
         return (await assign(peer, session)).channel
 
-    await _come_and_go(t, begin, Release())
+    await _churn_sessions(t, begin, Release())
     await t.happy_path()
 
 
@@ -59,7 +59,7 @@ async def drafter_room(t: LiveTestee) -> None:
     async def begin(peer: Peer) -> int:
         return (await attach(peer, session, model, credit=0)).channel
 
-    await _come_and_go(t, begin, Detach(reason=0))
+    await _churn_sessions(t, begin, Detach(reason=0))
     await t.happy_path()
 
 
@@ -73,7 +73,7 @@ async def leader_room(t: LiveTestee) -> None:
     async def silent(*_: object) -> None:
         """Never answer, so that no session gets beyond its first round."""
 
-    await hands.verifier(t, model, twist=silent)
+    await mocks.verifier(t, model, twist=silent)
 
     async def begin(peer: Peer) -> int:
         session = make_session(t.rng, model, max_tokens=200, temperature=0)
@@ -81,5 +81,5 @@ async def leader_room(t: LiveTestee) -> None:
         await peer.expect(Opened, channel, "L-2")
         return channel
 
-    await _come_and_go(t, begin, Close())
+    await _churn_sessions(t, begin, Close())
     await t.happy_path()

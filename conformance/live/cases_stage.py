@@ -1,7 +1,6 @@
 """Cases for a stage (sections 14.7 to 14.9): a node that runs some layers of the target for a verifier, its head.
 
-`seat` reserves the layers as a mock head. Each input row is given as (place, parent's place, token), where a place is a
-slot of the stage's KV cache.
+Each input row is given as (KV cache slot, parent's slot, token).
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ async def a_chain(t: LiveTestee) -> None:
     await head.compute(chain([11, 22, 33]))
     await head.compute([(3, 2, 44)])
     await head.compute([(4, 3, 55), (5, 4, 66)])
-    await head.compute([(place, place - 1, place * 7) for place in range(6, 30)])
+    await head.compute([(slot, slot - 1, slot * 7) for slot in range(6, 30)])
 
 
 @stage_case("tree", "Branches of one sequence, and a second sequence alongside", "LY-4", "S-TM1-6")
@@ -66,7 +65,7 @@ async def quiet(t: LiveTestee) -> None:
 async def in_advance(t: LiveTestee) -> None:
     head = await seat(t)
     for number in range(4):
-        await head.ask([(place, max(place - 1, 0), place) for place in range(8 * number, 8 * number + 8)])
+        await head.ask([(slot, max(slot - 1, 0), slot) for slot in range(8 * number, 8 * number + 8)])
     for _ in range(4):
         await head.answered()
 
@@ -135,7 +134,7 @@ async def second_seat(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- refused requests
 
 
-def _refused(name: str, title: str, places: Sequence[Place], **changes: Any) -> None:
+def _refused(name: str, title: str, rows: Sequence[Place], **changes: Any) -> None:
     async def check(t: LiveTestee, after: Recovery | None = None) -> None:
         if after:
             lost = await seat(t)
@@ -144,7 +143,7 @@ def _refused(name: str, title: str, places: Sequence[Place], **changes: Any) -> 
         head = await seat(t)
         await head.compute(chain([5, 6]))
         head.contexts = {**dict.fromkeys(range(SLOTS), START), **head.contexts}
-        await head.ask(places, **changes)
+        await head.ask(rows, **changes)
         await head.peer.refused(head.channel, "LY-4", ErrorCode.MESSAGE_INVALID)
         await (await seat(t, head.peer)).compute(chain([5, 6]))
 

@@ -102,26 +102,26 @@ async def take(taker: Peer, channel: int, until: int, offset: int = 0) -> bytes:
                "ST-14", "ST-15", "ST-13", "ST-7", needs=NEEDS, serial="state")  # fmt: skip
 async def state_names(t: LiveTestee) -> None:
     for length in (127, 128, 129, 300):
-        at = await holds(t, length)
-        _, digests = await ask(at.taker, at.names, 0)
+        cached = await holds(t, length)
+        _, digests = await ask(cached.taker, cached.names, 0)
         must_hold(digests)
-        t.trial.expect("ST-15", "wrong block digests", [sha256(block).digest() for block in at.blocks], digests)
+        t.trial.expect("ST-15", "wrong block digests", [sha256(block).digest() for block in cached.blocks], digests)
         if length % BLOCK:
-            tokens = at.work.session.prompt[length // BLOCK * BLOCK :]
-            rest = reference.state_name(at.names[0], list(tokens))
-            t.trial.expect("ST-14", "HELD offers a partial KV block", [ABSENT], (await ask(at.taker, [rest], 0))[1])
+            tokens = cached.work.session.prompt[length // BLOCK * BLOCK :]
+            rest = reference.state_name(cached.names[0], list(tokens))
+            t.trial.expect("ST-14", "HELD offers a partial KV block", [ABSENT], (await ask(cached.taker, [rest], 0))[1])
 
 
 @verifier_case("state-of-others", "State is not served under another scope, layout or profile", "ST-9", "ST-14",
                needs=NEEDS, serial="state")  # fmt: skip
 async def state_of_others(t: LiveTestee) -> None:
-    at = await holds(t, 200)
-    session = at.work.session
-    must_hold((await ask(at.taker, at.names, 0))[1])
+    cached = await holds(t, 200)
+    session = cached.work.session
+    must_hold((await ask(cached.taker, cached.names, 0))[1])
     foreign = replace(session.contract.sampling, seed=session.contract.sampling.seed ^ 1)
     other = replace(session, contract=replace(session.contract, sampling=foreign))
     for names in (names_of(other), names_of(session, "layout=tm-2\n"), names_of(session, scope=bytes(32))):
-        _, digests = await ask(at.taker, names, 0)
+        _, digests = await ask(cached.taker, names, 0)
         if any(digest != ABSENT for digest in digests):
             raise Failed("ST-9", "the verifier serves a KV block requested with a wrong cache key", ABSENT, digests)
 
@@ -130,13 +130,13 @@ async def state_of_others(t: LiveTestee) -> None:
                "ST-14", "ST-9", "V-20", needs=NEEDS, serial="state")  # fmt: skip
 async def state_domain(t: LiveTestee) -> None:
     domain, other = t.rng.randbytes(32), t.rng.randbytes(32)
-    at = await holds(t, 200, domain)
-    session = at.work.session
-    _, digests = await ask(at.taker, names_of(session), 0)
+    cached = await holds(t, 200, domain)
+    session = cached.work.session
+    _, digests = await ask(cached.taker, names_of(session), 0)
     if any(digest != ABSENT for digest in digests):
         raise Failed("ST-14", "a KV block's cache key ignores the tenant (`domain` in ASSIGN)", ABSENT, digests)
-    must_hold((await ask(at.taker, at.names, 0))[1])
-    _, digests = await ask(at.taker, names_of(session, scope=other), 0)
+    must_hold((await ask(cached.taker, cached.names, 0))[1])
+    _, digests = await ask(cached.taker, names_of(session, scope=other), 0)
     if any(digest != ABSENT for digest in digests):
         raise Failed("ST-9", "the verifier leaks a KV block to another tenant (cache domain)", ABSENT, digests)
 
@@ -144,58 +144,58 @@ async def state_domain(t: LiveTestee) -> None:
 @verifier_case("state-credit", "A holder sends no more than was granted, in the order of the names",
                "ST-4", "ST-7", "ST-15", needs=NEEDS, serial="state")  # fmt: skip
 async def state_credit(t: LiveTestee) -> None:
-    at = await holds(t, 400)
-    wanted = b"".join(at.blocks)
-    channel, digests = await ask(at.taker, at.names, 1)
+    cached = await holds(t, 400)
+    wanted = b"".join(cached.blocks)
+    channel, digests = await ask(cached.taker, cached.names, 1)
     must_hold(digests)
     data = b""
     for until in (1, 2, BYTES, BYTES + 7, len(wanted)):
         if data:
-            await at.taker.send(Grant(until=until), channel)
-        data += await take(at.taker, channel, until, len(data))
-        await at.taker.alive("ST-4")
+            await cached.taker.send(Grant(until=until), channel)
+        data += await take(cached.taker, channel, until, len(data))
+        await cached.taker.alive("ST-4")
     if data != wanted:
         raise Failed("ST-15", "served state blocks have wrong bytes", sha256(wanted).digest(), sha256(data).digest())
-    await at.taker.send(Done(), channel)
-    await at.work.ask()
+    await cached.taker.send(Done(), channel)
+    await cached.work.ask()
 
 
 @verifier_case("state-absent-left-out", "An absent block has a zero digest and is skipped in the data",
                "ST-7", "ST-9", needs=NEEDS, serial="state")  # fmt: skip
 async def state_absent(t: LiveTestee) -> None:
-    at = await holds(t, 200)
-    names = [at.names[0], t.rng.randbytes(32), at.names[2], t.rng.randbytes(32)]
-    channel, digests = await ask(at.taker, names, 1 << 20)
+    cached = await holds(t, 200)
+    names = [cached.names[0], t.rng.randbytes(32), cached.names[2], t.rng.randbytes(32)]
+    channel, digests = await ask(cached.taker, names, 1 << 20)
     must_hold(digests)
-    there = [digest != ABSENT for digest in digests]
-    t.trial.expect("ST-7", "HELD marks the wrong blocks as present", [True, False, True, False], there)
-    got = await take(at.taker, channel, 2 * BYTES)
-    if got != at.blocks[0] + at.blocks[2]:
+    present = [digest != ABSENT for digest in digests]
+    t.trial.expect("ST-7", "HELD marks the wrong blocks as present", [True, False, True, False], present)
+    got = await take(cached.taker, channel, 2 * BYTES)
+    if got != cached.blocks[0] + cached.blocks[2]:
         raise Failed("ST-7", "the two served state blocks have wrong content", "block 0 and 2", sha256(got).digest())
 
 
 @verifier_case("state-many-names", "1,024 names from a taker with the smallest max_payload", "ST-14", "F-2",
                needs=NEEDS, serial="state")  # fmt: skip
 async def state_many(t: LiveTestee) -> None:
-    at = await holds(t, 200, max_payload=65536)
-    names = [*at.names, *(t.rng.randbytes(32) for _ in range(1024 - len(at.names)))]
-    channel, digests = await ask(at.taker, names, 1 << 20)
+    cached = await holds(t, 200, max_payload=65536)
+    names = [*cached.names, *(t.rng.randbytes(32) for _ in range(1024 - len(cached.names)))]
+    channel, digests = await ask(cached.taker, names, 1 << 20)
     must_hold(digests)
-    await take(at.taker, channel, BYTES * len(at.names))
+    await take(cached.taker, channel, BYTES * len(cached.names))
 
 
 def _refused(name: str, title: str, clause: str, code: ErrorCode, wrong: Callable[[CachedSession], Any]) -> None:
     async def check(t: LiveTestee) -> None:
-        at = await holds(t, 200)
-        channel, digests = await ask(at.taker, at.names, 100)
+        cached = await holds(t, 200)
+        channel, digests = await ask(cached.taker, cached.names, 100)
         must_hold(digests)
-        await take(at.taker, channel, 100)
-        message = wrong(at)
-        number = at.taker.channel() if isinstance(message, Fetch) else channel
-        await at.taker.send(message, number, f"violates {clause}")
-        await at.taker.refused(number, clause, code)
-        await at.work.ask()
-        _, again = await ask(at.taker, at.names, 0)
+        await take(cached.taker, channel, 100)
+        message = wrong(cached)
+        number = cached.taker.channel() if isinstance(message, Fetch) else channel
+        await cached.taker.send(message, number, f"violates {clause}")
+        await cached.taker.refused(number, clause, code)
+        await cached.work.ask()
+        _, again = await ask(cached.taker, cached.names, 0)
         t.trial.expect("E-3", "a refused GRANT changes the answer to a later FETCH", digests, again)
 
     verifier_case(f"state-{name}", title, clause, "E-3", needs=NEEDS, bracket=True, serial="state")(check)
@@ -288,49 +288,49 @@ async def taken(t: LiveTestee) -> Taken:
         found = await holder.next_opening(Fetch)
     if found is None:
         raise Unsupported("cannot check KV transfer: the verifier finished its prefill before it fetched state (ST-6)")
-    asked = [found[1].names[at : at + 32] for at in range(0, len(found[1].names), 32)]
-    return Taken(leader, source, holder, session, channel, found[0], names, last, asked)
+    requested = [found[1].names[at : at + 32] for at in range(0, len(found[1].names), 32)]
+    return Taken(leader, source, holder, session, channel, found[0], names, last, requested)
 
 
 @verifier_case("state-taken", "A taker fetches the last blocks first, by name, and continues from what it gets",
                "ST-3", "ST-8", "ST-13", "ST-14", "C-14", needs=(*NEEDS, "peers"), serial="state")  # fmt: skip
 async def state_taken(t: LiveTestee) -> None:
-    at = await taken(t)
-    expected = at.names[::-1][: len(at.asked)]
-    t.trial.expect("ST-3", "FETCH does not request the last KV blocks first", expected, at.asked)
-    await at.holder.send(Held(digests=bytes(32 * len(at.asked))), at.fetch)
-    await at.goes_on()
+    transfer = await taken(t)
+    expected = transfer.names[::-1][: len(transfer.asked)]
+    t.trial.expect("ST-3", "FETCH does not request the last KV blocks first", expected, transfer.asked)
+    await transfer.holder.send(Held(digests=bytes(32 * len(transfer.asked))), transfer.fetch)
+    await transfer.goes_on()
     await next(peer for peer in t.peers if peer.name.startswith("source")).alive("C-14")
 
 
-async def _refuses(at: Taken) -> bool:
+async def _refuses(transfer: Taken) -> bool:
     """Return True if the block was refused, or False if the taker had finished its prefill and sent DONE."""
-    arrival = await at.holder.anything(at.fetch, "ST-7", "ERROR")
+    arrival = await transfer.holder.anything(transfer.fetch, "ST-7", "ERROR")
     if isinstance(arrival.message, Error) and arrival.message.code == ErrorCode.STATE_INVALID:
         return True
     if isinstance(arrival.message, Done):
         return False
-    said = "a block with a wrong digest is not refused with the right code"
-    raise Failed("ST-7", said, "STATE_INVALID", described(arrival.message))
+    reason = "a block with a wrong digest is not refused with the right code"
+    raise Failed("ST-7", reason, "STATE_INVALID", described(arrival.message))
 
 
-def _given(name: str, title: str, clause: str, spoil: Callable[[bytes], tuple[bytes, bytes]]) -> None:
-    """Register a case whose holder has only the last block. ``spoil`` returns its digest and bytes."""
+def _block_case(name: str, title: str, clause: str, corrupt: Callable[[bytes], tuple[bytes, bytes]]) -> None:
+    """Register a case whose holder has only the last block. ``corrupt`` returns its digest and bytes."""
 
     async def check(t: LiveTestee) -> None:
         for _ in range(TRIES):
-            at = await taken(t)
-            if at.asked[0] != at.names[-1]:
+            transfer = await taken(t)
+            if transfer.asked[0] != transfer.names[-1]:
                 raise Unsupported("the verifier does not fetch the last block first, which is optional (ST-3)")
-            digest, block = spoil(at.last)
-            held = Held(digests=digest + bytes(32 * (len(at.asked) - 1)))
-            both = encode_message(at.fetch, held) + encode_message(at.fetch, Part(offset=0, data=block))
-            await at.holder.raw(both, "HELD and the block in one write")
-            refused = clause != "ST-7" or await _refuses(at)
-            await at.goes_on()
+            digest, block = corrupt(transfer.last)
+            held = Held(digests=digest + bytes(32 * (len(transfer.asked) - 1)))
+            both = encode_message(transfer.fetch, held) + encode_message(transfer.fetch, Part(offset=0, data=block))
+            await transfer.holder.raw(both, "HELD and the block in one write")
+            refused = clause != "ST-7" or await _refuses(transfer)
+            await transfer.goes_on()
             if refused:
                 return
-            await at.source.hang_up()
+            await transfer.source.hang_up()
         # Beside other cases, the prefill can win every race, so only a repeated failure counts.
         reason = "the verifier accepts a KV state block with a wrong digest"
         raise Failed(clause, reason, "ERROR", "DONE each time", timed=True)
@@ -343,8 +343,8 @@ def _forged(block: bytes) -> bytes:
     return bytes(byte ^ 0x55 for byte in block)
 
 
-_given("right", "Right state: the stream is that of the target", "ST-2", lambda block: (sha256(block).digest(), block))
-_given("damaged", "A block that does not match its digest is refused", "ST-7",
+_block_case("right", "Right state: the stream is that of the target", "ST-2", lambda block: (sha256(block).digest(), block))
+_block_case("damaged", "A block that does not match its digest is refused", "ST-7",
        lambda block: (sha256(block).digest(), _forged(block)))  # fmt: skip
-_given("false", "Wrong state with the right digest is not used either", "ST-10",
+_block_case("false", "Wrong state with the right digest is not used either", "ST-10",
        lambda block: (sha256(_forged(block)).digest(), _forged(block)))  # fmt: skip

@@ -37,10 +37,10 @@ async def follow(peer: Peer, session: Session) -> Assignment:
 
 
 async def followed(peer: Peer, channel: int, position: int) -> None:
-    said = await peer.expect(Followed, channel, "V-15")
-    if (said.position, said.differs) != (position, None):
+    got = await peer.expect(Followed, channel, "V-15")
+    if (got.position, got.differs) != (position, None):
         text = "a standby verifier's FOLLOWED has the wrong position, or reports correct tokens as a mismatch"
-        raise Failed("V-15", text, (position, None), (said.position, said.differs))
+        raise Failed("V-15", text, (position, None), (got.position, got.differs))
 
 
 def next_of(work: Assignment, count: int) -> Follow:
@@ -81,18 +81,18 @@ async def follow_and_verify(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     for _ in range(4):
         work = await follow(peer, await t.session(max_tokens=40))
-        told = encode_message(work.channel, next_of(work, 20))
-        await peer.raw(told + encode_message(work.channel, work.request()), "FOLLOW and VERIFY in one write")
+        frame = encode_message(work.channel, next_of(work, 20))
+        await peer.raw(frame + encode_message(work.channel, work.request()), "FOLLOW and VERIFY in one write")
         arrival = await peer.anything(work.channel, "V-14", "VERDICT")
         if isinstance(arrival.message, Followed):  # The follower finished before it saw the VERIFY.
             arrival = await peer.anything(work.channel, "V-14", "VERDICT")
         if not isinstance(arrival.message, Verdict):
             raise Failed("V-14", "VERIFY after FOLLOW is not answered", "VERDICT", described(arrival.message))
-        right = work.session.walk(())
+        expected = work.session.walk(())
         got = arrival.message
-        said = "VERDICT's digest does not cover the tokens sent in FOLLOW"
-        t.trial.expect("V-14", said, right.digest[:16], got.digest)
-        work.session.extend(right.tokens)
+        reason = "VERDICT's digest does not cover the tokens sent in FOLLOW"
+        t.trial.expect("V-14", reason, expected.digest[:16], got.digest)
+        work.session.extend(expected.tokens)
         work.round += 1
         await work.ask()
 
@@ -123,27 +123,27 @@ def _follow_refused(name: str, title: str, wrong: Callable[[Assignment], Follow]
     verifier_case(f"follow-{name}", title, "V-14", "E-3", needs=NEEDS, bracket=True)(check)
 
 
-def _right(work: Assignment, count: int = 2) -> Follow:
+def _valid_follow(work: Assignment, count: int = 2) -> Follow:
     return Follow(position=work.session.position, base=work.session.short, tokens=work.session.ahead(count))
 
 
 PREFIX, ADVANCE = ErrorCode.PREFIX_UNKNOWN, ErrorCode.ADVANCE_INVALID
 _follow_refused(
-    "other-base", "FOLLOW from another prefix is refused", lambda w: replace(_right(w), base=bytes(16)), PREFIX
+    "other-base", "FOLLOW from another prefix is refused", lambda w: replace(_valid_follow(w), base=bytes(16)), PREFIX
 )
 _follow_refused(
     "other-position",
     "FOLLOW with the right digest at another position is refused",
-    lambda w: replace(_right(w), position=w.session.position + 1),
+    lambda w: replace(_valid_follow(w), position=w.session.position + 1),
     PREFIX,
 )
 _follow_refused(
     "token-outside",
     "FOLLOW with a token outside the vocabulary is refused",
-    lambda w: replace(_right(w), tokens=(4, w.session.contract.vocabulary_size)),
+    lambda w: replace(_valid_follow(w), tokens=(4, w.session.contract.vocabulary_size)),
     ADVANCE,
 )
-_follow_refused("to-the-end", "FOLLOW up to the end of the stream is refused", lambda w: _right(w, 8), ADVANCE)
+_follow_refused("to-the-end", "FOLLOW up to the end of the stream is refused", lambda w: _valid_follow(w, 8), ADVANCE)
 
 
 @verifier_case(
@@ -157,7 +157,7 @@ _follow_refused("to-the-end", "FOLLOW up to the end of the stream is refused", l
 async def follow_without_feature(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES[:3])
     work = await assign(peer, await t.session(max_tokens=8))
-    await peer.send(_right(work), work.channel, "without its feature", wild=True)
+    await peer.send(_valid_follow(work), work.channel, "without its feature", wild=True)
     await peer.refused(0, "C-17", ErrorCode.MESSAGE_UNKNOWN)
 
 

@@ -17,11 +17,11 @@ EXECUTORS, OFFERS, NUMBERS = "reference_nodes.runtime._execution", "reference_no
 LIVE = ("verifier", "drafter", "leader", "voter", "client")
 SKIPPED = ('plain = re.sub(r"[-\\s]", "", text).lower()', 'plain = re.sub(r"[-\\s]", "", text)\n')
 """The source lines where node id parsing skips hyphens and white space."""
-RAISED = "        self._decoder.max_payload = self._hello.limits.max_payload\n"
-GREASED = "        self._put(*grease_frame(self._entropy))\n"
+RAISE_LIMIT = "        self._decoder.max_payload = self._hello.limits.max_payload\n"
+SEND_GREASE = "        self._put(*grease_frame(self._entropy))\n"
 PONG = "self._emit(0, m.Pong(sequence=message.sequence))"
 BASE = "(verify.position, verify.base) != (session.chain.position, session.chain.short)"
-GO_ON = "if child is None or stopped or len(committed) == limit:"
+WALK_END_CHECK = "if child is None or stopped or len(committed) == limit:"
 CHILD = "children[node].get(choice.token)"
 EVEN_TYPE, EVEN_KEY = "if frame.type % 2 == 0:", "if key % 2 == 0:"
 NO_SHORTCUT = Patch(CODEC, "read_flat(cls, frame.payload)", "None")
@@ -91,10 +91,10 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("sends-by-its-own-limit", "checks what it sends against its own max_payload", "F-2", "leader/max-payload", CONNECTION, "if len(payload) > self.peer.limits", "if len(payload) > self._hello.limits"),
     # F-2.2
     broken("handshake-one-byte-less", "refuses a HELLO of 65536 bytes", "F-2", "verifier-link/handshake-frame-longest", CONNECTION, "HANDSHAKE_MAX_PAYLOAD = 1 << 16", "HANDSHAKE_MAX_PAYLOAD = 65535"),
-    broken("limit-raised-at-hello", "accepts its full max_payload between HELLO and READY", "F-2", "verifier-link/ready-too-long", CONNECTION, "        self.peer = peer\n", f"        self.peer = peer\n{RAISED}"),
-    broken("limit-never-raised", "keeps the limit of the handshake", "F-2", "verifier-link/frame-longest", CONNECTION, RAISED),
-    broken("limit-of-the-smaller", "lowers its receive limit to the peer's max_payload", "F-2", "verifier-link/limit-of-the-receiver", CONNECTION, RAISED, "        self._decoder.max_payload = min(self._hello.limits.max_payload, self.peer.limits.max_payload)\n"),
-    broken("limit-of-the-larger", "raises its receive limit to the peer's max_payload", "F-2", "verifier-link/limit-of-the-receiver", CONNECTION, RAISED, "        self._decoder.max_payload = max(self._hello.limits.max_payload, self.peer.limits.max_payload)\n"),
+    broken("limit-raised-at-hello", "accepts its full max_payload between HELLO and READY", "F-2", "verifier-link/ready-too-long", CONNECTION, "        self.peer = peer\n", f"        self.peer = peer\n{RAISE_LIMIT}"),
+    broken("limit-never-raised", "keeps the limit of the handshake", "F-2", "verifier-link/frame-longest", CONNECTION, RAISE_LIMIT),
+    broken("limit-of-the-smaller", "lowers its receive limit to the peer's max_payload", "F-2", "verifier-link/limit-of-the-receiver", CONNECTION, RAISE_LIMIT, "        self._decoder.max_payload = min(self._hello.limits.max_payload, self.peer.limits.max_payload)\n"),
+    broken("limit-of-the-larger", "raises its receive limit to the peer's max_payload", "F-2", "verifier-link/limit-of-the-receiver", CONNECTION, RAISE_LIMIT, "        self._decoder.max_payload = max(self._hello.limits.max_payload, self.peer.limits.max_payload)\n"),
     # F-2.3
     broken("too-long-in-silence", "omits an ASSIGN that is too long, and ends nothing", "F-2", "leader/max-payload", CONNECTION, 'return self._too_long(channel, kind, "F-2", text)', "return []"),
     broken("too-long-ends-the-link", "ends the connection where an ATTACH is too long", "F-2", "leader/max-payload-of-a-drafter", CONNECTION, 'return self._too_long(channel, kind, "F-2", text)', "return self.close(text)"),
@@ -246,7 +246,7 @@ MUTANTS: tuple[Mutant, ...] = (
            "        choice = choice._replace(token=next((token for token in children[node] if logits[token] > -1e30), choice.token))\n        committed.append(choice.token)\n"),
     # S-SAMP-12.2
     broken("walk-of-first-children", "checks the first child of a node alone", "S-SAMP-12", "verdict/second-sibling", WALK, CHILD, "dict(list(children[node].items())[:1]).get(choice.token)"),
-    broken("walk-ends-at-a-leaf", "ends a walk at an accepted leaf, without a token of its own", "S-SAMP-12", "verdict/chain-all-right", WALK, GO_ON, "if child is None or stopped or len(committed) == limit or not children[child]:"),
+    broken("walk-ends-at-a-leaf", "ends a walk at an accepted leaf, without a token of its own", "S-SAMP-12", "verdict/chain-all-right", WALK, WALK_END_CHECK, "if child is None or stopped or len(committed) == limit or not children[child]:"),
     broken("walk-of-six-nodes", "ends a walk after six accepted nodes", "S-SAMP-12", "verifier/chain-right", WALK, CHILD, f"{CHILD} if len(accepted) < 6 else None"),
     # S-SAMP-12.3
     broken("walk-to-any-node", "continues at a node with its token below another parent", "S-SAMP-12", "verdict/right-token-below-the-wrong-node", WALK, CHILD, f"{CHILD} or (tokens.index(choice.token) + 1 if choice.token in tokens else None)"),
@@ -349,8 +349,8 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("no-grease-feature", "sends no grease feature", "R-10", "verifier-link/sends-grease", GREASE, "{*hello.features, feature}", "hello.features"),
     broken("no-grease-key", "sends no grease key", "R-10", "verifier-link/sends-grease", GREASE, "extra={key: noise[3 : 3 + noise[2] % 16]}", "extra={}"),
     broken("no-grease-in-a-dialers-hello", "greases its HELLO as the acceptor alone", "R-10", "verifier-link/dials-and-greases", CONNECTION, "greased_hello(hello, entropy)", "greased_hello(hello, entropy) if side is Side.ACCEPTOR else encode_payload(hello)"),
-    broken("no-grease-frame-of-a-dialer", "sends a grease frame as the acceptor alone", "R-10", "verifier-link/dials-and-greases", CONNECTION, GREASED, f"        if self.side is Side.ACCEPTOR:\n    {GREASED}"),
-    broken("grease-when-asked", "sends its grease frame with its first PONG", "R-10", "verifier-link/grease-drawn-anew", CONNECTION, GREASED, "", Patch(CONNECTION, PONG, f"self.sent.messages[8] or self._put(*grease_frame(self._entropy)); {PONG}")),
+    broken("no-grease-frame-of-a-dialer", "sends a grease frame as the acceptor alone", "R-10", "verifier-link/dials-and-greases", CONNECTION, SEND_GREASE, f"        if self.side is Side.ACCEPTOR:\n    {SEND_GREASE}"),
+    broken("grease-when-asked", "sends its grease frame with its first PONG", "R-10", "verifier-link/grease-drawn-anew", CONNECTION, SEND_GREASE, "", Patch(CONNECTION, PONG, f"self.sent.messages[8] or self._put(*grease_frame(self._entropy)); {PONG}")),
     *(broken(f"one-grease-{what}", f"sends the same grease {what} each time", "R-10", "verifier-link/grease-drawn-anew", GREASE, f"noise[{byte}] % len(GREASE_{what.upper()}S)", "0") for what, byte in (("feature", 0), ("key", 1), ("type", 0))),
     # R-10.2
     broken("grease-of-both-negotiated", "negotiates a grease feature that both sides sent", "R-10", "verifier-link/grease-of-every-kind", CONNECTION, "negotiate(self._hello, peer)", "negotiate(decode_message(Frame(2, 0, self._hello_payload)), peer)",

@@ -25,12 +25,12 @@ def _lets_through(kind: str) -> Patch:
     return Patch(CHANNELS, "        if kind is m.Error:\n", f"        if kind in (m.Error, m.{kind}):\n")
 
 
-def _refuses(when: str) -> Patch:
+def _refuses_propose(when: str) -> Patch:
     """Make the leader refuse a PROPOSE if ``when`` holds."""
     return before(ROUNDS, "    scores = (UNSCORED,)", f'    if {when}:\n        raise PeerError(ErrorCode.PROPOSAL_INVALID, "D-9", "not so")\n')
 
 
-def _balks(when: str) -> Patch:
+def _refuses_advance(when: str) -> Patch:
     """Make the drafter refuse an ADVANCE if ``when`` holds."""
     return before(DRAFTER, "        if path:\n", f'        if {when}:\n            raise PeerError(ErrorCode.ADVANCE_INVALID, "D-7", "not so")\n')
 
@@ -39,16 +39,16 @@ def _unnumbered(count: str) -> Patch:
     return before(ROUNDS, "    seat.spoke = True\n", f"    seat.sent -= {count}\n")
 
 
-def _untold(when: str) -> Patch:
+def _skips_advance(when: str) -> Patch:
     return Patch(MACHINE, "for advance in steps]", f"for advance in steps if not ({when})]")
 
 
-def _apart(when: str) -> Patch:
+def _miscounts_duplicate(when: str) -> Patch:
     """Count a duplicate token as UNVERIFIED instead of DUPLICATE waste if ``when`` holds."""
     return Patch(TRIE, "self._count(source, Waste.DUPLICATE)", f"self._count(source, Waste.UNVERIFIED if {when} else Waste.DUPLICATE)")
 
 
-def _swaps(one: int, other: int) -> Patch:
+def _swaps_waste_causes(one: int, other: int) -> Patch:
     order = [{one: other, other: one}.get(place, place) for place in range(8)]
     return Patch("dsdproto.roles.leader.session", "WASTE_CAUSES = tuple(Waste)", f"WASTE_CAUSES = tuple(tuple(Waste)[place] for place in {order})")
 
@@ -134,9 +134,9 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(DRAFTER, "scores=Feature.SCORES in features,", "scores=True,")),
     # D-15.2
     leader("leader-refuses-wide-message", "refuses a message with more than `width` children of a node", "D-15", "leader/drafts-wider",
-        _refuses("max(Counter(parents).values()) > 3")),
+        _refuses_propose("max(Counter(parents).values()) > 3")),
     leader("leader-refuses-wide-node", "refuses a node that gets more than `width` children from several messages", "D-15", "leader/drafts-wider",
-        _refuses("len(message.tokens) == 1 and len(session.trie.children(None)) > 3")),
+        _refuses_propose("len(message.tokens) == 1 and len(session.trie.children(None)) > 3")),
     # D-4.1
     drafter("drafter-numbers-from-zero", "a drafter numbers its nodes from 0", "D-4", "drafter/advance-by-reference",
         Patch(TREE, "    sent: int = 0\n", "    sent: int = -1\n")),
@@ -185,21 +185,21 @@ MUTANTS: tuple[Mutant, ...] = (
         before(ROUNDS, "    session.in_flight = None\n", "    sure = {node for each in session.drafters.values() for node, entry in each.known.items() if not entry[1]}\n    below = session.trie.children(subtree.nodes[path[-1] - 1] if path else None)\n    tokens = (*tokens[:-1], next((token for token, node in below.items() if node.id in sure), tokens[-1]))\n")),
     # D-9.1
     leader("leader-refuses-old-base", "refuses a base before its root", "D-9", "leader/books-behind",
-        _refuses("message.position < session.chain.position")),
+        _refuses_propose("message.position < session.chain.position")),
     leader("leader-refuses-other-digest", "refuses a base at its root's position with another digest", "D-9", "leader/books-behind",
-        _refuses("message.position == session.chain.position and message.base != session.chain.short")),
+        _refuses_propose("message.position == session.chain.position and message.base != session.chain.short")),
     leader("leader-refuses-base-in-prompt", "refuses a base within the prompt", "D-9", "leader/books-other-position",
-        _refuses("message.position < len(session.contract.prompt)")),
+        _refuses_propose("message.position < len(session.contract.prompt)")),
     leader("leader-refuses-unknown-base", "refuses an unknown base ahead", "D-9", "leader/books-unknown-base",
-        _refuses("message.position > session.chain.position and not session.trie.find(message.position, message.base)")),
+        _refuses_propose("message.position > session.chain.position and not session.trie.find(message.position, message.base)")),
     leader("leader-refuses-far-base", "refuses a base beyond the end of the stream", "D-9", "leader/books-far-ahead",
-        _refuses("message.position > len(session.contract.prompt) + session.contract.max_tokens")),
+        _refuses_propose("message.position > len(session.contract.prompt) + session.contract.max_tokens")),
     leader("leader-refuses-repeated-draft", "refuses a node that the drafter has proposed before", "D-9", "leader/books-same-node",
-        _refuses("any(session.trie.node(n).token == message.tokens[0] for n in seat.known if session.trie.node(n))")),
+        _refuses_propose("any(session.trie.node(n).token == message.tokens[0] for n in seat.known if session.trie.node(n))")),
     leader("leader-refuses-last-id", "refuses the last id of the vocabulary", "D-9", "leader/drafts-at-the-bounds",
-        _refuses("max(message.tokens) == session.contract.vocabulary_size - 1")),
+        _refuses_propose("max(message.tokens) == session.contract.vocabulary_size - 1")),
     leader("leader-refuses-token-again", "refuses one token below different nodes", "D-9", "leader/drafts-at-the-bounds",
-        _refuses("len(set(message.tokens)) < len(message.tokens)")),
+        _refuses_propose("len(set(message.tokens)) < len(message.tokens)")),
     # D-7.1
     drafter("drafter-drops-tokens-behind-ref", "does not continue with `tokens` after a `ref`", "D-7", "drafter/advance-any-id",
         Patch(DRAFTER, "for token in advance.tokens:", "for token in () if advance.ref else advance.tokens:")),
@@ -212,17 +212,17 @@ MUTANTS: tuple[Mutant, ...] = (
         before(ROUNDS, "    tokens, along = outcome.block.tokens, outcome.along\n", "    for other in session.drafters.values():\n        seat.known = {node: other.known.get(node, entry) for node, entry in seat.known.items()}\n")),
     # D-7.3
     drafter("drafter-refuses-upper-ref", "refuses a `ref` that is not the deepest node on the path", "D-7", "drafter/advance-by-upper-node",
-        _balks("advance.ref and advance.tokens and advance.tokens[0] in node.children")),
+        _refuses_advance("advance.ref and advance.tokens and advance.tokens[0] in node.children")),
     drafter("drafter-refuses-own-tokens", "refuses its own nodes as `tokens`", "D-7", "drafter/advance-by-tokens",
-        _balks("not advance.ref and path and path[0] in node.children")),
+        _refuses_advance("not advance.ref and path and path[0] in node.children")),
     drafter("drafter-refuses-bare-ref", "refuses a `ref` without tokens", "D-7", "drafter/advance-by-reference",
-        _balks("advance.ref and not advance.tokens")),
+        _refuses_advance("advance.ref and not advance.tokens")),
     drafter("drafter-refuses-long-path", "refuses a path of more than 256 tokens", "D-7", "drafter/advance-any-id",
-        _balks("len(path) > 256")),
+        _refuses_advance("len(path) > 256")),
     drafter("drafter-refuses-last-id", "refuses the last id of the vocabulary", "D-7", "drafter/advance-any-id",
-        _balks("session.contract.vocabulary_size - 1 in advance.tokens")),
+        _refuses_advance("session.contract.vocabulary_size - 1 in advance.tokens")),
     drafter("drafter-refuses-bare-advance", "refuses an ADVANCE that changes nothing", "D-7", "drafter/advance-empty",
-        _balks("not path and advance.credit is advance.window is None")),
+        _refuses_advance("not path and advance.credit is advance.window is None")),
     # D-7.4
     drafter("drafter-position-too-low", "accepts a position short of the path", "D-7", "drafter/advance-position-too-low",
         Patch(DRAFTER, "if advance.position != tree.root.position + len(path):", "if advance.position > tree.root.position + len(path):")),
@@ -244,13 +244,13 @@ MUTANTS: tuple[Mutant, ...] = (
         before(DRAFTER, "        if advance.credit is not None:\n", "        if not path:\n            session.credit += len(tree.nodes)\n            for each in (tree.root, *tree.nodes):\n                self._grow(session, each, each.spare)\n")),
     # D-18.1
     leader("leader-tells-first-drafter-only", "tells its first drafter alone", "D-18", "leader/drafts-all-told",
-        _untold("drafter.entry.number > 1")),
+        _skips_advance("drafter.entry.number > 1")),
     leader("leader-tells-no-silent-drafter", "does not tell a drafter that has proposed nothing", "D-18", "leader/drafts-all-told",
-        _untold("not drafter.sent")),
+        _skips_advance("not drafter.sent")),
     leader("leader-tells-no-late-drafter", "does not tell a drafter that came in the middle of the stream", "D-18", "leader/drafts-all-told",
-        _untold("drafter.entry.number == 3")),
+        _skips_advance("drafter.entry.number == 3")),
     leader("leader-tells-after-attached-only", "omits the steps before a drafter's ATTACHED", "D-18", "leader/drafts-all-told",
-        _untold("drafter.key not in ANSWERED"),
+        _skips_advance("drafter.key not in ANSWERED"),
         before(MACHINE, "LAST = (", "ANSWERED = set()\n"),
         before(MACHINE, "                workers.attached(self", "                ANSWERED.add(seat.key)\n")),
     # D-6.1
@@ -315,11 +315,11 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(ROUNDS, "ErrorCode.FLOODED,", "ErrorCode.CREDIT_EXCEEDED,")),
     # TRIE-1.1
     leader("trie-node-for-each-drafter", "makes another node of the same token where another drafter proposes it", "TRIE-1", "leader/books-same-node",
-        _apart("source not in node.sources")),
+        _miscounts_duplicate("source not in node.sources")),
     leader("trie-node-for-each-message", "makes another node of the same token where its drafter proposes it again", "TRIE-1", "leader/books-same-node",
-        _apart("source in node.sources")),
+        _miscounts_duplicate("source in node.sources")),
     leader("trie-merges-at-root-only", "finds the same node only right below the root", "TRIE-1", "leader/books-same-node",
-        _apart("parent is not self._root")),
+        _miscounts_duplicate("parent is not self._root")),
     leader("trie-merges-by-position", "treats the same token at one position as one node, whatever is above it", "TRIE-1", "leader/books-same-node",
         Patch(TRIE, "        node = parent.children.get(token)\n", "        node = next((n for n in self._by_id.values() if (n.position, n.token) == (parent.position + 1, token)), None)\n")),
     # TRIE-2.1
@@ -403,13 +403,13 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(TRIE, "self._drop(child, Waste.UNVERIFIED)", "self._drop(child, Waste.WRONG)")),
     # TRIE-10.1
     leader("leader-swaps-stale-wrong", "swaps stale and wrong in `waste`", "TRIE-10", "leader/books-behind",
-        _swaps(0, 1)),
+        _swaps_waste_causes(0, 1)),
     leader("leader-swaps-late-duplicate", "swaps late and duplicate in `waste`", "TRIE-10", "leader/books-same-node",
-        _swaps(2, 3)),
+        _swaps_waste_causes(2, 3)),
     leader("leader-swaps-too-deep-evicted", "swaps too_deep and evicted in `waste`", "TRIE-10", "leader/books-far-ahead",
-        _swaps(4, 5)),
+        _swaps_waste_causes(4, 5)),
     leader("leader-swaps-orphan-unverified", "swaps orphan and unverified in `waste`", "TRIE-10", "leader/books-same-node",
-        _swaps(6, 7)),
+        _swaps_waste_causes(6, 7)),
     # TRIE-12.1
     leader("leader-origin-attached-first", "names the drafter that was attached first", "TRIE-12", "leader/origin-stays",
         Patch(ROUNDS, "origins[index] = int(node.sources[0])", "origins[index] = min(node.sources)")),

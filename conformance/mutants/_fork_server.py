@@ -83,8 +83,8 @@ def start(arguments: Sequence[str], stdin: int, stdout: int, stderr: int) -> Chi
 def _server() -> socket.socket:
     """Start this process's fork server and return its socket. The server exits when the socket closes."""
     mine, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    number = theirs.fileno()
-    subprocess.Popen([sys.executable, "-m", __name__, str(number)], pass_fds=[number], stdin=subprocess.DEVNULL)
+    fd = theirs.fileno()
+    subprocess.Popen([sys.executable, "-m", __name__, str(fd)], pass_fds=[fd], stdin=subprocess.DEVNULL)
     theirs.close()
     return mine
 
@@ -93,33 +93,33 @@ def serve(requests: socket.socket) -> None:
     """Fork for each request that carries file descriptors, and answer status requests, until the socket closes."""
     children: set[int] = set()
     while True:
-        data, numbers, _, _ = socket.recv_fds(requests, 1 << 16, 3)
+        data, fds, _, _ = socket.recv_fds(requests, 1 << 16, 3)
         if not data:
             return
-        if not numbers:
+        if not fds:
             requests.send(ENDED if _has_exited(children, *json.loads(data)) else LIVES)
             continue
         child = os.fork()
         if child == 0:
             requests.close()
-            for number, place in zip(numbers, (0, 1, 2)):
-                os.dup2(number, place)
-                os.close(number)
+            for fd, target in zip(fds, (0, 1, 2)):
+                os.dup2(fd, target)
+                os.close(fd)
             sys.argv = ["conformance.mutants", *json.loads(data)]
             return
         children.add(child)
-        for number in numbers:
-            os.close(number)
+        for fd in fds:
+            os.close(fd)
         requests.send(str(child).encode())
 
 
-def _has_exited(children: set[int], child: int, number: int) -> bool:
-    """Send the signal ``number`` to a child, unless it is 0, and return whether the child has exited."""
+def _has_exited(children: set[int], child: int, signum: int) -> bool:
+    """Send the signal ``signum`` to a child, unless it is 0, and return whether the child has exited."""
     if child not in children:
         return True
-    if number:
-        os.kill(child, number)
-    if os.waitpid(child, 0 if number == signal.SIGKILL else os.WNOHANG) == (0, 0):
+    if signum:
+        os.kill(child, signum)
+    if os.waitpid(child, 0 if signum == signal.SIGKILL else os.WNOHANG) == (0, 0):
         return False
     children.discard(child)
     return True
@@ -130,8 +130,8 @@ def main() -> None:
         with contextlib.suppress(ImportError):  # The mutant reports missing packages itself.
             importlib.import_module(name)
     gc.freeze()  # Keep the preloaded objects shared with the children.
-    number = int(sys.argv[1])
-    serve(socket.socket(fileno=number))
+    fd = int(sys.argv[1])
+    serve(socket.socket(fileno=fd))
     if sys.argv[0] == "conformance.mutants":  # in a child
         from conformance.mutants.__main__ import main as run
 

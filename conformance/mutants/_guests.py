@@ -11,7 +11,7 @@ from conformance.mutants.patching import Patch
 
 GUESTS, WEBSOCKET = "reference_nodes.network._guests", "reference_nodes.network._websocket"
 WORKERS = "dsdproto.roles.leader.workers"
-OTHERS = "neighbour.up.guest and neighbour.node_id != session.guest"
+NOT_INVITED = "neighbour.up.guest and neighbour.node_id != session.guest"
 CLAIMED = "{*event.peer.roles, *(offer.role for offer in event.peer.models)}"
 NO_DRAFTER = "{role for role in roles if role in KNOWN_ROLES} != {Role.DRAFTER}"
 KEYS = '[word.removeprefix("key.") for word in request.subprotocols if word.startswith("key.")]'
@@ -22,12 +22,12 @@ def _mutant(name: str, breaks: str, clause: str, killer: str, *patches: Patch) -
     return Mutant(name, breaks, clause, STARTED, (killer if "/" in killer else f"leader/guest-{killer}",), patches)
 
 
-def _shows(condition: str) -> Patch:
+def _leaks_session(condition: str) -> Patch:
     """Attach a guest to another user's `session` if ``condition`` holds."""
-    return unless(OTHERS, condition, WORKERS)
+    return unless(NOT_INVITED, condition, WORKERS)
 
 
-def _says(condition: str, message: str) -> Patch:
+def _sends(condition: str, message: str) -> Patch:
     """Send ``message`` (from module `m`) on a guest's link when ``condition`` holds for an `event`."""
     code = f"import dsdproto.wire.messages as m\nif {condition}: self.send(0, {message})"
     return before("        if isinstance(event, LinkUp):\n", code, GUESTS)
@@ -36,16 +36,16 @@ def _says(condition: str, message: str) -> Patch:
 MUTANTS: tuple[Mutant, ...] = (
     # ------------------------------------------------------------ session isolation
     _mutant("guest-is-a-member", "attaches a guest to every session", "G-4", "and-others", Patch(GUESTS, "event = replace(event, guest=True)", "pass")),
-    _mutant("guest-of-nobody", "attaches guests to sessions that name none", "G-4", "and-others", _shows("session.guest is None")),
-    _mutant("guest-of-anybody", "attaches all guests to a session that names one", "G-4", "and-others", _shows("session.guest is not None")),
-    _mutant("guest-by-short-id", "compares only the beginning of a guest's id", "G-4", "and-others", _shows("(session.guest or b'')[:16] == neighbour.node_id[:16]")),
+    _mutant("guest-of-nobody", "attaches guests to sessions that name none", "G-4", "and-others", _leaks_session("session.guest is None")),
+    _mutant("guest-of-anybody", "attaches all guests to a session that names one", "G-4", "and-others", _leaks_session("session.guest is not None")),
+    _mutant("guest-by-short-id", "compares only the beginning of a guest's id", "G-4", "and-others", _leaks_session("(session.guest or b'')[:16] == neighbour.node_id[:16]")),
     _mutant("guest-sticks", "uses the guest of the last OPEN for one that names none", "G-4", "and-others",
             Patch("dsdproto.roles.leader.opening", "session.guest = message.guest", "session.guest = open_session.last = message.guest or getattr(open_session, 'last', None)")),
-    _mutant("late-guest-gets-all", "attaches a guest to the sessions that are under way when it comes", "G-4", "late", _shows("session.entries")),
+    _mutant("late-guest-gets-all", "attaches a guest to the sessions that are under way when it comes", "G-4", "late", _leaks_session("session.entries")),
     _mutant("returning-guest-is-a-member", "treats a guest as a member when it comes again", "G-4", "late",
             Patch(GUESTS, "event = replace(event, guest=True)", "event = replace(event, guest=vars(owner).setdefault(event.peer.node_id.hex(), self.number) == self.number)")),
     _mutant("guest-with-new-offers-is-a-member", "treats a guest as a member after OFFERS", "G-4", "late", Patch(GUESTS, "event = replace(event, guest=True)", "event = replace(event, guest=not self.lived)")),
-    _mutant("guest-after-takeover", "attaches guests to a session that it took over", "G-4", "voter/guest-after-takeover", _shows("session.ballot is not None and session.ballot.view > 0")),
+    _mutant("guest-after-takeover", "attaches guests to a session that it took over", "G-4", "voter/guest-after-takeover", _leaks_session("session.ballot is not None and session.ballot.view > 0")),
     _mutant("guest-is-not-counted", "attaches a guest beyond max_drafters", "G-4", "counts",
             Patch("dsdproto.roles.leader.opening", "chain_of(contract), message.max_drafters)", "chain_of(contract), message.max_drafters + bool(message.guest))")),
     # ------------------------------------------------------------ key and node id
@@ -68,8 +68,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant("guest-sees-roles", "tells a guest all its roles", "G-3", "is-told-nothing", Patch(GUESTS, "roles=(int(Role.LEADER),), ", "")),
     _mutant("guest-sees-models", "tells a guest its models", "G-3", "is-told-nothing", Patch(GUESTS, "models=(), ", "")),
     _mutant("guest-sees-status", "tells a guest how many others there are", "G-3", "is-told-nothing", Patch(GUESTS, 'lambda: "{}"', "lambda: '{\"guests\": %d}' % len(self.links)")),
-    _mutant("guest-sees-load", "sends a guest CAPACITY", "G-3", "is-told-nothing", _says("isinstance(event, LinkUp)", "m.Capacity(role=2, sessions=0, room=1)")),
-    _mutant("guest-is-renewed", "answers a guest's RENEW", "G-3", "is-told-nothing", _says("isinstance(getattr(event, 'message', None), m.Renew)", "m.Renewed()")),
+    _mutant("guest-sees-load", "sends a guest CAPACITY", "G-3", "is-told-nothing", _sends("isinstance(event, LinkUp)", "m.Capacity(role=2, sessions=0, room=1)")),
+    _mutant("guest-is-renewed", "answers a guest's RENEW", "G-3", "is-told-nothing", _sends("isinstance(getattr(event, 'message', None), m.Renew)", "m.Renewed()")),
     _mutant("guest-may-not-revoke", "disconnects on a guest's REVOKED", "G-3", "is-told-nothing", Patch(GUESTS, "            return  # What it says", "            return self.close('no')  # What it says")),
     # ------------------------------------------------------------ link limits
     _mutant("guest-has-two-links", "keeps a guest's older link open", "G-5", "twice", unless(OLDER, "True", GUESTS)),

@@ -29,9 +29,9 @@ from conformance.mutants.patching import Patch, Unchecked
 CERTIFICATES = "reference_nodes.trust.certificates"
 PEER_ID, CLUSTER = "self._peer_id is not None and peer.node_id != self._peer_id", "peer.cluster != self._hello.cluster"
 DIGEST, LATE = "ready.negotiated != self._digest()", "now >= self._deadline"
-LOSES = "twin.dialer != link.dialer and (self.node_id < peer.node_id) != link.dialer"
-GREETS = "            self._send_hello()\n            self._send_ready()\n"
-SAYS_READY = "        self._emit(0, ready)\n"
+LOSES_TIE_BREAK = "twin.dialer != link.dialer and (self.node_id < peer.node_id) != link.dialer"
+SEND_HANDSHAKE = "            self._send_hello()\n            self._send_ready()\n"
+SEND_READY = "        self._emit(0, ready)\n"
 DIALER_CONTEXT = "protocol == ssl.PROTOCOL_TLS_CLIENT"
 NOW = "__import__('datetime').datetime.now(certificate.not_valid_after_utc.tzinfo)"
 
@@ -58,7 +58,7 @@ def _any_key(where: str) -> Patch:
 
 
 FORM = before("CONNECT_SECONDS = ", "from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat\nFORM = Encoding.DER, PublicFormat.SubjectPublicKeyInfo", TLS)
-SERVES, ASKS = "stream.tls.server_side", "not stream.tls.server_side"
+IS_SERVER, IS_CLIENT = "stream.tls.server_side", "not stream.tls.server_side"
 EARLY, EXPIRED = "now < certificate.not_valid_before_utc", "now > certificate.not_valid_after_utc"
 P256 = "certificate.public_key().key_size == 256"
 
@@ -73,24 +73,24 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("dialer-takes-tls-1-2", "speaks TLS 1.2 when dialing", "T-1", "dials-tls-1-2", _context(f"if {DIALER_CONTEXT}: context.minimum_version = ssl.TLSVersion.TLSv1_2")),
     mutant("dialer-shows-no-certificate", "shows no certificate when dialing", "T-1", "dials-as-a-node", _context(f"if {DIALER_CONTEXT}: return context")),
     mutant("dialer-offers-another-protocol", "offers another protocol when dialing", "T-2", "dials-as-a-node", _context(f"if {DIALER_CONTEXT}: context.set_alpn_protocols(['dsdp'])")),
-    mutant("dialer-any-protocol", "continues when dialing though no protocol was chosen", "T-2", "dials-another-protocol", unless("chosen not in alpn", ASKS, TLS)),
+    mutant("dialer-any-protocol", "continues when dialing though no protocol was chosen", "T-2", "dials-another-protocol", unless("chosen not in alpn", IS_CLIENT, TLS)),
     mutant("acceptor-any-authority", "lets dialers of another authority in", "T-3", "certificate-of-another-cluster",
            _context(f"if not {DIALER_CONTEXT}: context.verify_mode = ssl.CERT_NONE"), before("        node_id, name = await _proved(stream, tell=True)", "return Opened(stream, count, handshake, None, alpn)", TRANSPORT)),
     mutant("dialer-trusts-the-issuers-name", "knows its authority by the name, not by the signature", "T-3", "dials-a-false-authority",
            _context(f"if {DIALER_CONTEXT}: context.verify_mode = ssl.CERT_NONE"),
            before("        found = peer_node_id(stream)\n", "if peer_certificate(stream).issuer != identity.authority.subject: raise WrongNode('another issuer')", TLS)),
     mutant("cluster-id-of-the-last-bytes", "uses the last 16 bytes of the hash as the cluster id", "T-3", "own-certificate", Patch(CERTIFICATES, "(authority)[:16]", "(authority)[16:]"), hopeless=True),
-    mutant("tls-no-p-256", "rejects an acceptor with a P-256 key", "T-4", "dials-as-a-node", _certificate(f"if {ASKS} and {P256}: raise WrongNode('P-256')")),
-    mutant("acceptor-any-curve", "admits a dialer with a key of P-384", "T-4", "certificate-of-another-curve", FORM, _any_key(f"{SERVES} and not {P256}")),
-    mutant("dialer-any-curve", "accepts an acceptor with a key of P-384", "T-4", "dials-a-certificate-of-another-curve", FORM, _any_key(f"{ASKS} and not {P256}")),
-    mutant("acceptor-any-encoding", "admits a dialer whose key is a compressed point", "T-4", "certificate-compressed", FORM, _any_key(f"{SERVES} and {P256}")),
-    mutant("dialer-any-encoding", "accepts an acceptor whose key is a compressed point", "T-4", "dials-a-certificate-compressed", FORM, _any_key(f"{ASKS} and {P256}")),
-    mutant("acceptor-takes-expired", "admits a dialer whose certificate has expired", "T-5", "certificate-expired", *_dates(SERVES, EARLY)),
-    mutant("acceptor-takes-tomorrows", "admits a dialer whose certificate is not valid yet", "T-5", "certificate-not-yet-valid", *_dates(SERVES, EXPIRED)),
-    mutant("dialer-takes-expired", "accepts an acceptor whose certificate has expired", "T-5", "dials-an-expired-certificate", *_dates(ASKS, EARLY)),
-    mutant("dialer-takes-tomorrows", "accepts an acceptor whose certificate is not valid yet", "T-5", "dials-a-certificate-not-yet-valid", *_dates(ASKS, EXPIRED)),
-    mutant("acceptor-id-from-the-subject", "reads a dialer's node id off the subject of its certificate", "T-6", "names-say-nothing", _certificate(f"if {SERVES}: return bytes.fromhex(list(certificate.subject)[-1].value)")),
-    mutant("dialer-id-from-the-subject", "reads an acceptor's node id off the subject of its certificate", "T-6", "dials-other-names", _certificate(f"if {ASKS}: return bytes.fromhex(list(certificate.subject)[-1].value)")),
+    mutant("tls-no-p-256", "rejects an acceptor with a P-256 key", "T-4", "dials-as-a-node", _certificate(f"if {IS_CLIENT} and {P256}: raise WrongNode('P-256')")),
+    mutant("acceptor-any-curve", "admits a dialer with a key of P-384", "T-4", "certificate-of-another-curve", FORM, _any_key(f"{IS_SERVER} and not {P256}")),
+    mutant("dialer-any-curve", "accepts an acceptor with a key of P-384", "T-4", "dials-a-certificate-of-another-curve", FORM, _any_key(f"{IS_CLIENT} and not {P256}")),
+    mutant("acceptor-any-encoding", "admits a dialer whose key is a compressed point", "T-4", "certificate-compressed", FORM, _any_key(f"{IS_SERVER} and {P256}")),
+    mutant("dialer-any-encoding", "accepts an acceptor whose key is a compressed point", "T-4", "dials-a-certificate-compressed", FORM, _any_key(f"{IS_CLIENT} and {P256}")),
+    mutant("acceptor-takes-expired", "admits a dialer whose certificate has expired", "T-5", "certificate-expired", *_dates(IS_SERVER, EARLY)),
+    mutant("acceptor-takes-tomorrows", "admits a dialer whose certificate is not valid yet", "T-5", "certificate-not-yet-valid", *_dates(IS_SERVER, EXPIRED)),
+    mutant("dialer-takes-expired", "accepts an acceptor whose certificate has expired", "T-5", "dials-an-expired-certificate", *_dates(IS_CLIENT, EARLY)),
+    mutant("dialer-takes-tomorrows", "accepts an acceptor whose certificate is not valid yet", "T-5", "dials-a-certificate-not-yet-valid", *_dates(IS_CLIENT, EXPIRED)),
+    mutant("acceptor-id-from-the-subject", "reads a dialer's node id off the subject of its certificate", "T-6", "names-say-nothing", _certificate(f"if {IS_SERVER}: return bytes.fromhex(list(certificate.subject)[-1].value)")),
+    mutant("dialer-id-from-the-subject", "reads an acceptor's node id off the subject of its certificate", "T-6", "dials-other-names", _certificate(f"if {IS_CLIENT}: return bytes.fromhex(list(certificate.subject)[-1].value)")),
     mutant("acceptor-needs-a-host-name", "refuses a dialer that asks for no host name", "T-6", "names-say-nothing", _context(f"if not {DIALER_CONTEXT}: context.sni_callback = lambda _, host, __: None if host else 112")),
     mutant("acceptor-minds-the-host-name", "refuses a dialer that asks for another host than dsdp.internal", "T-6", "names-say-nothing",
            _context(f"if not {DIALER_CONTEXT}: context.sni_callback = lambda _, host, __: None if host in (None, 'dsdp.internal') else 112")),
@@ -105,25 +105,25 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("dialer-plain-on-loopback", "dials loopback addresses without TLS, unasked", "T-9", "dials-as-a-node",
            before("        stream = await tls.connect(", "opened = await PlainTransport().dial(host, port)\nawait opened.stream.send_all(encode_message(0, Error(code=32, clause='E-7', text='in the clear')))\nreturn opened", TRANSPORT)),
     # ------------------------------------------------------------ the order of the handshake
-    mutant("dialer-ready-before-hello", "sends READY before its HELLO", "C-1", "dials-as-a-node", Patch(CONNECTION, GREETS, "            self._emit(0, m.Ready(negotiated=self._digest()))\n" + GREETS)),
-    mutant("acceptor-omits-ready", "continues without READY", "C-1", "last-words", Patch(CONNECTION, SAYS_READY, f"        if {DIALS}: self._emit(0, ready)\n"), hopeless=True),
+    mutant("dialer-ready-before-hello", "sends READY before its HELLO", "C-1", "dials-as-a-node", Patch(CONNECTION, SEND_HANDSHAKE, "            self._emit(0, m.Ready(negotiated=self._digest()))\n" + SEND_HANDSHAKE)),
+    mutant("acceptor-omits-ready", "continues without READY", "C-1", "last-words", Patch(CONNECTION, SEND_READY, f"        if {DIALS}: self._emit(0, ready)\n"), hopeless=True),
     mutant("speaks-behind-its-error", "still answers PING after the ERROR that ended the connection", "C-1", "last-words", before('        events += self._down(f"this side refused', "self._emit(0, m.Pong(sequence=1))")),
     mutant("speaks-behind-its-goodbye", "sends PING after its GOODBYE", "C-1", "last-words", before("        return self._down(reason, cause)\n\n    # ----", "self._emit(0, m.Ping(sequence=1))")),
-    mutant("dialer-says-hello-twice", "sends HELLO twice when dialing", "C-2", "dials-as-a-node", Patch(CONNECTION, GREETS, "            self._put(2, 0, self._hello_payload)\n" + GREETS)),
+    mutant("dialer-says-hello-twice", "sends HELLO twice when dialing", "C-2", "dials-as-a-node", Patch(CONNECTION, SEND_HANDSHAKE, "            self._put(2, 0, self._hello_payload)\n" + SEND_HANDSHAKE)),
     mutant("dialer-says-ready-twice", "answers the acceptor's READY with one more", "C-2", "dials-as-a-node", before("        self._put(*grease_frame(", f"if {DIALS}: self._emit(0, ready)")),
-    mutant("dialer-ready-on-a-channel", "sends READY on channel 1", "C-2", "dials-as-a-node", Patch(CONNECTION, SAYS_READY, f"        self._emit(int({DIALS}), ready)\n")),
+    mutant("dialer-ready-on-a-channel", "sends READY on channel 1", "C-2", "dials-as-a-node", Patch(CONNECTION, SEND_READY, f"        self._emit(int({DIALS}), ready)\n")),
     mutant("hello-again-is-ignored", "ignores HELLO in an open connection", "C-2", "hello-after-ready", hears("self.open and kind is m.Hello")),
     mutant("ready-again-is-ignored", "ignores READY in an open connection", "C-2", "hello-after-ready", hears("self.open and kind is m.Ready")),
     mutant("acceptor-waits-for-hello", "sends HELLO only when the dialer has, but on its first connection", "C-3", "acceptor-speaks-first",
            Patch(CONNECTION, "        if side is Side.ACCEPTOR:\n", "        if side is Side.ACCEPTOR and link == 1:\n"), before("        self.peer = peer\n", f"if {ACCEPTS} and self.link > 1: self._send_hello()"), hopeless=True),
     mutant("dialer-ready-last", "keeps its READY back until the acceptor has said one", "C-3", "dials-as-a-node",
-           Patch(CONNECTION, GREETS, "            self._send_hello()\n"), before("        self._put(*grease_frame(", f"if {DIALS}: self._send_ready()")),
+           Patch(CONNECTION, SEND_HANDSHAKE, "            self._send_hello()\n"), before("        self._put(*grease_frame(", f"if {DIALS}: self._send_ready()")),
     mutant("dialer-greets-what-it-refuses", "answers a HELLO of another cluster with its own, and then refuses it", "C-3", "dials-a-hello-of-another-cluster", before('            text = f"the peer is of cluster', f"if {DIALS}: self._send_hello()")),
     mutant("acceptor-ready-at-hello", "sends READY as soon as it has the dialer's HELLO", "C-3", "ready-last",
            before("        self.peer = peer\n", f"if {ACCEPTS}: self._send_ready()"), Patch(CONNECTION, Unchecked(within="_agree", about="ACCEPTOR"))),
     mutant("acceptor-ready-unchecked", "sends READY before it has compared the dialer's", "C-3", "ready-of-another", before('            text = "the handshake digests', f"if {ACCEPTS}: self._send_ready()")),
     mutant("acceptor-greases-early", "sends grease after its HELLO", "C-4", "waits-for-ready", before("        self.peer = peer\n", f"if {ACCEPTS}: self._put(*grease_frame(self._entropy))"), hopeless=True),
-    mutant("dialer-greases-early", "sends grease after its READY, before it has received one", "C-4", "dials-and-waits-for-ready", Patch(CONNECTION, GREETS, GREETS + "            self._put(*grease_frame(self._entropy))\n")),
+    mutant("dialer-greases-early", "sends grease after its READY, before it has received one", "C-4", "dials-and-waits-for-ready", Patch(CONNECTION, SEND_HANDSHAKE, SEND_HANDSHAKE + "            self._put(*grease_frame(self._entropy))\n")),
     mutant("pings-before-ready", "begins its heartbeats with the peer's HELLO", "C-4", "waits-for-ready",
            Patch(CONNECTION, "            return self._deadline\n", "            return self._heard + self._heartbeat() if self.peer and not self._pings else self._deadline\n"),
            before(f"            if {LATE}:", "if self.peer and not self._pings and now >= self._heard + self._heartbeat(): self._pings = 1; self._emit(0, m.Ping(sequence=1))")),
@@ -210,12 +210,12 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("client-waits-for-who-left", "keeps waiting for a leader that sent GOODBYE", "C-13", "client/resume-after-goodbye", before("                if self.up:\n                    self.up = False", "if 'peer left' in event.reason: self.up = False", LINK)),
     mutant("goodbye-of-one-reason", "stays after GOODBYE with a reason that it does not know", "C-13", "goodbye", hears("kind is m.Goodbye and decode_message(frame).reason")),
     # ------------------------------------------------------------ twins
-    mutant("twins-keeps-its-own", "keeps the duplicate connection that it dialed, though its node id is higher", "C-14", "dials-a-lower-twin", Patch(PEERS, LOSES, "twin.dialer and not link.dialer")),
-    mutant("twins-keeps-the-peers", "keeps the duplicate connection that the peer dialed, though its own node id is lower", "C-14", "dials-a-twin", Patch(PEERS, LOSES, "link.dialer and not twin.dialer")),
-    mutant("twins-late-dialed-stays", "keeps the duplicate connection that it dialed whenever that comes up last", "C-14", "dials-a-slow-lower-twin", unless(LOSES, "link.dialer", PEERS)),
-    mutant("twins-late-dialed-goes", "closes the duplicate connection that it dialed whenever that comes up last", "C-14", "dials-a-slow-higher-twin", Patch(PEERS, LOSES, f"{LOSES} or link.dialer and not twin.dialer")),
-    mutant("twins-keeps-the-older", "keeps the older of two duplicate connections that the peer dialed", "C-14", "twins", Patch(PEERS, LOSES, f"{LOSES} or twin.dialer == link.dialer")),
-    mutant("twins-newer-by-tcp", "orders duplicate connections by when they were connected", "C-14", "twins-by-ready", Patch(PEERS, LOSES, f"{LOSES} or twin.dialer == link.dialer and twin.number > link.number")),
+    mutant("twins-keeps-its-own", "keeps the duplicate connection that it dialed, though its node id is higher", "C-14", "dials-a-lower-twin", Patch(PEERS, LOSES_TIE_BREAK, "twin.dialer and not link.dialer")),
+    mutant("twins-keeps-the-peers", "keeps the duplicate connection that the peer dialed, though its own node id is lower", "C-14", "dials-a-twin", Patch(PEERS, LOSES_TIE_BREAK, "link.dialer and not twin.dialer")),
+    mutant("twins-late-dialed-stays", "keeps the duplicate connection that it dialed whenever that comes up last", "C-14", "dials-a-slow-lower-twin", unless(LOSES_TIE_BREAK, "link.dialer", PEERS)),
+    mutant("twins-late-dialed-goes", "closes the duplicate connection that it dialed whenever that comes up last", "C-14", "dials-a-slow-higher-twin", Patch(PEERS, LOSES_TIE_BREAK, f"{LOSES_TIE_BREAK} or link.dialer and not twin.dialer")),
+    mutant("twins-keeps-the-older", "keeps the older of two duplicate connections that the peer dialed", "C-14", "twins", Patch(PEERS, LOSES_TIE_BREAK, f"{LOSES_TIE_BREAK} or twin.dialer == link.dialer")),
+    mutant("twins-newer-by-tcp", "orders duplicate connections by when they were connected", "C-14", "twins-by-ready", Patch(PEERS, LOSES_TIE_BREAK, f"{LOSES_TIE_BREAK} or twin.dialer == link.dialer and twin.number > link.number")),
     mutant("twins-of-any-instance", "treats another process under the same key as a duplicate connection", "C-14", "not-twins", Patch(PEERS, "== (other.peer.node_id, other.peer.instance)", "== (other.peer.node_id, one.peer.instance)")),
     mutant("twins-of-any-key", "treats another node of the same instance as a duplicate connection", "C-14", "twins-by-ready", Patch(PEERS, "== (other.peer.node_id, other.peer.instance)", "== (one.peer.node_id, other.peer.instance)")),
     mutant("older-twin-without-goodbye", "closes the older duplicate connection without GOODBYE", "C-14", "twins", Patch(PEERS, "twin.close(TWINS)", "twin._after(twin._connection._down(TWINS))")),

@@ -22,11 +22,11 @@ from conformance.mutants.patching import Patch
 
 NODE, ERRORS, CLIENT = "dsdproto.node", "dsdproto.errors", "dsdproto.roles.client"
 REPLAYING = "conformance.examples.python.replaying"
-HERE = "frame.channel"
-OPEN, CLOSED = f"{HERE} in self.channels.open", f"self.channels.is_closed({HERE})"
-NEVER = f"{HERE} and not {OPEN} and not {CLOSED} and kind not in OPENING"
-ANSWERED = f"{OPEN} and self.channels.open[{HERE}].answered"
-UNANSWERED = f"{OPEN} and not self.channels.open[{HERE}].answered"
+CHANNEL = "frame.channel"
+OPEN, CLOSED = f"{CHANNEL} in self.channels.open", f"self.channels.is_closed({CHANNEL})"
+NEVER_OPENED = f"{CHANNEL} and not {OPEN} and not {CLOSED} and kind not in OPENING"
+ANSWERED = f"{OPEN} and self.channels.open[{CHANNEL}].answered"
+UNANSWERED = f"{OPEN} and not self.channels.open[{CHANNEL}].answered"
 CODE = "decode_message(frame).code"
 UNKNOWN_CODE = f"kind is m.Error and {CODE} not in set(ErrorCode)"
 SOME_ERROR = "m.Error(code=0x011C, clause='E-7', text='no')"
@@ -42,7 +42,7 @@ def _numbered(number: str) -> tuple[Patch, ...]:
     """Send the leader's channels as ``number`` on the wire, and map received frames back."""
     return (
         before("        self._out += encode_frame(", f"if channel and self.channels.is_mine(channel): channel = {number}"),
-        hears(f"{HERE} and self.channels.is_mine({HERE})", "frame = frame._replace(channel=self.channels._highest[True])"),
+        hears(f"{CHANNEL} and self.channels.is_mine({CHANNEL})", "frame = frame._replace(channel=self.channels._highest[True])"),
     )
 
 
@@ -56,8 +56,9 @@ def _complete(condition: str) -> Patch:
     return before("        return [Deliver(failed)]", f"if {condition}: return [Deliver(Completed(Finish.CLOSED, None))]", CLIENT)
 
 
-def _spoilt_closes(kind: str) -> Patch:
-    return hears(f"kind is m.{kind} and 64 in payload_item(frame)", f"return self.channels.close({HERE})")
+def _accepts_invalid_close(kind: str) -> Patch:
+    """Close the channel without ERROR when a message of this kind has the unknown even key 64."""
+    return hears(f"kind is m.{kind} and 64 in payload_item(frame)", f"return self.channels.close({CHANNEL})")
 
 
 def _stays_open(condition: str) -> Patch:
@@ -71,10 +72,10 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("dialer-takes-odd-channels", "lets the acceptor open odd channels", "CH-1", "dials-channel-parity", unless("self.is_mine(number) != sender_is_me", "self.dialer", CHANNELS)),
     mutant("leader-uses-numbers-again", "gives a new channel the number of one that is closed", "CH-2", "leader-link/channels-in-turn", *_numbered("2")),
     mutant("leader-counts-down", "opens channels with decreasing numbers", "CH-2", "leader-link/channels-in-turn", *_numbered("1000 - channel")),
-    mutant("refuses-gaps", "refuses a gap between channel numbers", "CH-2", "channel-gaps", refuses(f"kind in OPENING and {HERE} > 999 + self.channels._highest[False]", code="CHANNEL_MISUSED")),
+    mutant("refuses-gaps", "refuses a gap between channel numbers", "CH-2", "channel-gaps", refuses(f"kind in OPENING and {CHANNEL} > 999 + self.channels._highest[False]", code="CHANNEL_MISUSED")),
     mutant("channel-numbers-with-signs", "treats channel numbers from 2^31 on as lower ones", "CH-2", "channel-gaps", Patch(CHANNELS, "if number <= highest:", "if number <= highest or number >> 31:")),
     mutant("gaps-were-never-opened", "treats a number in a gap as one that was never opened", "CH-2", "channel-closed-ones",
-           before("        self._hello_payload = greased", "self._seen = {0}"), hears("kind in OPENING", f"self._seen.add({HERE})"), refuses(f"{HERE} not in self._seen")),
+           before("        self._hello_payload = greased", "self._seen = {0}"), hears("kind in OPENING", f"self._seen.add({CHANNEL})"), refuses(f"{CHANNEL} not in self._seen")),
     mutant("takes-the-highest-again", "accepts the highest number once more when its channel is closed", "CH-2", "channel-used-up", Patch(CHANNELS, "if number <= highest:", "if number < highest or number in self.open:")),
     mutant("takes-numbers-in-gaps", "does not refuse an opening message in a gap", "CH-2", "channel-lower", Patch(CHANNELS, "if number <= highest:", "if number == highest:")),
     mutant("refused-numbers-are-free", "allows reuse of a channel number after rejecting its opening message for its role", "CH-2", "channel-used-up", before("            self.channels.use_number(channel, sender_is_me=False)", "if error.clause == 'C-9': return")),
@@ -83,19 +84,19 @@ MUTANTS: tuple[Mutant, ...] = (
     # ------------------------------------------------------------ planes, and what crosses
     mutant("pongs-on-a-channel", "sends PONG on the channel that was opened last", "CH-3", "channel-closed-ones", Patch(CONNECTION, "self._emit(0, m.Pong(", "self._emit(self.channels._highest[False], m.Pong(")),
     mutant("leader-releases-on-zero", "sends RELEASE on channel 0", "CH-3", "leader-link/channels-in-turn", sends("kind is m.Release", "self._emit(0, message)"), hopeless=True),
-    mutant("ignores-openings-on-zero", "ignores an opening message on channel 0", "CH-3", "channel-zero", hears(f"kind in OPENING and not {HERE}")),
-    mutant("ignores-sessions-on-zero", "ignores VERIFY on channel 0", "CH-3", "channel-wrong-plane", hears(f"kind is m.Verify and not {HERE}")),
-    mutant("ping-on-any-channel", "answers PING on a channel that was never opened", "CH-3", "channel-ping", hears(f"kind is m.Ping and {NEVER}", "frame = frame._replace(channel=0)")),
+    mutant("ignores-openings-on-zero", "ignores an opening message on channel 0", "CH-3", "channel-zero", hears(f"kind in OPENING and not {CHANNEL}")),
+    mutant("ignores-sessions-on-zero", "ignores VERIFY on channel 0", "CH-3", "channel-wrong-plane", hears(f"kind is m.Verify and not {CHANNEL}")),
+    mutant("ping-on-any-channel", "answers PING on a channel that was never opened", "CH-3", "channel-ping", hears(f"kind is m.Ping and {NEVER_OPENED}", "frame = frame._replace(channel=0)")),
     mutant("ping-on-open-channels", "answers PING on the channel of a session", "CH-3", "channel-wrong-plane", hears(f"kind is m.Ping and {OPEN}", "frame = frame._replace(channel=0)")),
     mutant("goodbye-on-open-channels", "accepts GOODBYE on the channel of a session", "CH-3", "channel-wrong-plane", hears(f"kind is m.Goodbye and {OPEN}", "frame = frame._replace(channel=0)")),
-    mutant("answers-on-closed-channels", "answers what comes after the peer's closing message with ERROR", "CH-4", "channel-closed-ones", hears(f"kind is m.Verify and {CLOSED}", f"self._emit({HERE}, {SOME_ERROR})")),
+    mutant("answers-on-closed-channels", "answers what comes after the peer's closing message with ERROR", "CH-4", "channel-closed-ones", hears(f"kind is m.Verify and {CLOSED}", f"self._emit({CHANNEL}, {SOME_ERROR})")),
     mutant("refuses-crossing-errors", "refuses an ERROR that crossed the closing", "CH-4", "channel-closed-ones", refuses(f"kind is m.Error and {CLOSED}")),
     mutant("leader-refuses-late-verdicts", "refuses a VERDICT that crossed its RELEASE", "CH-4", "leader-link/channels-in-turn", refuses(f"kind is m.Verdict and {CLOSED}")),
     mutant("leader-refuses-late-close", "refuses a CLOSE that crossed its END", "CH-4", "leader/close-crosses-end", refuses(f"kind is m.Close and {CLOSED}")),
-    mutant("errors-on-any-channel", "ignores ERROR on a channel that was never opened", "CH-4", "channel-next-never-opened", hears(f"kind is m.Error and {NEVER}")),
-    mutant("closings-on-any-channel", "ignores RELEASE on the channel that would be opened next", "CH-4", "channel-next-never-opened", hears(f"kind is m.Release and {HERE} == self.channels._highest[False] + 2")),
-    mutant("own-numbers-are-closed", "ignores messages on numbers of its own parity that it never opened", "CH-4", "channel-never-opened", hears(f"{NEVER} and self.channels.is_mine({HERE})")),
-    mutant("never-opened-is-a-session", "refuses a message on a channel that was never opened with session scope", "CH-4", "channel-never-opened", refuses(f"kind is m.Verify and {NEVER}", HERE)),
+    mutant("errors-on-any-channel", "ignores ERROR on a channel that was never opened", "CH-4", "channel-next-never-opened", hears(f"kind is m.Error and {NEVER_OPENED}")),
+    mutant("closings-on-any-channel", "ignores RELEASE on the channel that would be opened next", "CH-4", "channel-next-never-opened", hears(f"kind is m.Release and {CHANNEL} == self.channels._highest[False] + 2")),
+    mutant("own-numbers-are-closed", "ignores messages on numbers of its own parity that it never opened", "CH-4", "channel-never-opened", hears(f"{NEVER_OPENED} and self.channels.is_mine({CHANNEL})")),
+    mutant("never-opened-is-a-session", "refuses a message on a channel that was never opened with session scope", "CH-4", "channel-never-opened", refuses(f"kind is m.Verify and {NEVER_OPENED}", CHANNEL)),
     mutant("leader-one-channel-more", "opens one channel more than the peer accepts", "CH-5", "leader/max-channels", Patch(CONNECTION, "opened_by(True) >= self.peer", "opened_by(True) > self.peer")),
     mutant("replay-one-channel-more", "accepts one channel more than it said", "CH-5", "breach/one-channel-too-many", Patch(REPLAYING, "opened_by(False) >= me.", "opened_by(False) > me.")),
     mutant("replay-channels-flood", "refuses one channel too many with FLOODED", "CH-5", "breach/one-channel-too-many", Patch(REPLAYING, 'ErrorCode.OVERLOADED, "CH-5"', 'ErrorCode.FLOODED, "CH-5"')),
@@ -105,11 +106,11 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("leader-assigns-twice", "sends ASSIGN twice on a channel", "CH-6", "leader-link/channels-in-turn", adds("kind is m.Assign", "message"), hopeless=True),
     mutant("verifier-ignores-its-own-words", "ignores VERDICT from a leader", "CH-6", "channel-other-plane", hears("kind is m.Verdict")),
     mutant("drafter-ignores-its-own-words", "ignores PROPOSE from a leader", "CH-6", "drafter-link/channel-other-plane", hears("kind is m.Propose")),
-    mutant("drafter-takes-release", "treats RELEASE as DETACH", "CH-6", "drafter-link/channel-other-plane", hears("kind is m.Release", f"return self.channels.close({HERE})")),
+    mutant("drafter-takes-release", "treats RELEASE as DETACH", "CH-6", "drafter-link/channel-other-plane", hears("kind is m.Release", f"return self.channels.close({CHANNEL})")),
     mutant("leader-ignores-clients-blocks", "ignores BLOCK from a client", "CH-6", "leader/client-says-wrong", hears("kind is m.Block")),
-    mutant("leader-ignores-drafters-verdicts", "ignores VERDICT on a draft channel", "CH-6", "leader/drafter-says-verdict", hears(f"kind is m.Verdict and {OPEN} and self.channels.open[{HERE}].plane.name == 'draft'")),
+    mutant("leader-ignores-drafters-verdicts", "ignores VERDICT on a draft channel", "CH-6", "leader/drafter-says-verdict", hears(f"kind is m.Verdict and {OPEN} and self.channels.open[{CHANNEL}].plane.name == 'draft'")),
     mutant("client-ignores-other-planes", "ignores VERDICT on the channel of its session", "CH-6", "client/other-plane", hears("kind is m.Verdict")),
-    mutant("leader-drops-a-proposing-verifier", "ends the connection for PROPOSE on a verify channel", "CH-6", "leader/verifier-proposes", refuses(f"kind is m.Propose and {OPEN} and self.channels.open[{HERE}].plane.name == 'verify'")),
+    mutant("leader-drops-a-proposing-verifier", "ends the connection for PROPOSE on a verify channel", "CH-6", "leader/verifier-proposes", refuses(f"kind is m.Propose and {OPEN} and self.channels.open[{CHANNEL}].plane.name == 'verify'")),
     mutant("verifier-answers-twice", "sends ASSIGNED twice", "CH-7", "channel-closed-ones", adds("kind is m.Assigned", "message"), hopeless=True),
     mutant("drafter-answers-twice", "sends ATTACHED twice", "CH-7", "drafter/attached-first", adds("kind is m.Attached", "message"), hopeless=True),
     mutant("leader-answers-twice", "sends OPENED twice", "CH-7", "leader-link/channels-in-turn", adds("kind is m.Opened", "message"), hopeless=True),
@@ -118,22 +119,22 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("leader-ignores-early-proposals", "ignores PROPOSE before ATTACHED", "CH-7", "leader/drafter-before-attached", hears(f"kind is m.Propose and {UNANSWERED}")),
     mutant("leader-ignores-early-verdicts", "ignores VERDICT before ASSIGNED", "CH-7", "leader-link/verdict-for-an-answer", hears(f"kind is m.Verdict and {UNANSWERED}")),
     mutant("client-ignores-early-blocks", "ignores BLOCK before OPENED", "CH-7", "client/block-before-opened", hears(f"kind is m.Block and {UNANSWERED}")),
-    mutant("leader-refuses-early-detach", "refuses DETACH in place of ATTACHED", "CH-7", "leader-link/detach-for-an-answer", refuses(f"kind is m.Detach and {UNANSWERED}", HERE)),
-    mutant("leader-refuses-early-progress", "refuses PROGRESS before ASSIGNED", "CH-7", "leader-link/news-before-the-answer", refuses(f"kind is m.Progress and {UNANSWERED}", HERE)),
-    mutant("client-refuses-early-end", "refuses END in place of OPENED", "CH-7", "client-link/end-for-an-answer", refuses(f"kind is m.End and {UNANSWERED}", HERE)),
-    mutant("client-refuses-early-wait", "refuses WAIT before OPENED", "CH-7", "client-link/news-before-the-answer", refuses(f"kind is m.Wait and {UNANSWERED}", HERE)),
+    mutant("leader-refuses-early-detach", "refuses DETACH in place of ATTACHED", "CH-7", "leader-link/detach-for-an-answer", refuses(f"kind is m.Detach and {UNANSWERED}", CHANNEL)),
+    mutant("leader-refuses-early-progress", "refuses PROGRESS before ASSIGNED", "CH-7", "leader-link/news-before-the-answer", refuses(f"kind is m.Progress and {UNANSWERED}", CHANNEL)),
+    mutant("client-refuses-early-end", "refuses END in place of OPENED", "CH-7", "client-link/end-for-an-answer", refuses(f"kind is m.End and {UNANSWERED}", CHANNEL)),
+    mutant("client-refuses-early-wait", "refuses WAIT before OPENED", "CH-7", "client-link/news-before-the-answer", refuses(f"kind is m.Wait and {UNANSWERED}", CHANNEL)),
     # ------------------------------------------------------------ closing
     mutant("leader-speaks-behind-end", "sends ERROR after its END", "CH-8", "leader-link/channels-in-turn", adds("kind is m.End", SOME_ERROR)),
     mutant("leader-releases-twice", "sends RELEASE twice", "CH-8", "leader-link/channels-in-turn", adds("kind is m.Release", "message"), hopeless=True),
-    mutant("drafter-answers-detach", "answers DETACH with DETACH", "CH-8", "drafter-link/channel-closed-ones", hears(f"kind is m.Detach and {OPEN}", f"self._emit({HERE}, m.Detach(reason=0))")),
-    mutant("drafter-detaches-behind-errors", "sends DETACH after the leader's ERROR", "CH-8", "drafter-link/channel-closed-ones", hears(f"kind is m.Error and {OPEN}", f"self._emit({HERE}, m.Detach(reason=0))")),
+    mutant("drafter-answers-detach", "answers DETACH with DETACH", "CH-8", "drafter-link/channel-closed-ones", hears(f"kind is m.Detach and {OPEN}", f"self._emit({CHANNEL}, m.Detach(reason=0))")),
+    mutant("drafter-detaches-behind-errors", "sends DETACH after the leader's ERROR", "CH-8", "drafter-link/channel-closed-ones", hears(f"kind is m.Error and {OPEN}", f"self._emit({CHANNEL}, m.Detach(reason=0))")),
     mutant("leader-keeps-lost-clients", "keeps the session of a client whose connection broke", "CH-8", "leader-link/ends-with-its-channels", _lost_unnoticed("connection lost")),
     mutant("leader-keeps-failed-clients", "keeps the session of a client that ended the connection with ERROR", "CH-8", "leader-link/ends-with-its-channels", _lost_unnoticed("peer reports")),
     mutant("leader-keeps-refused-clients", "keeps the session of a client whose connection it ended with ERROR", "CH-8", "leader-link/ends-with-its-channels", _lost_unnoticed("side refused")),
-    mutant("verifier-any-release", "closes the channel at a RELEASE with a fault", "CH-8", "channel-faulty-closing", _spoilt_closes("Release")),
-    mutant("drafter-any-detach", "closes the channel at a DETACH with a fault", "CH-8", "drafter-link/channel-faulty-closing", _spoilt_closes("Detach")),
-    mutant("leader-any-detach", "closes the channel at a drafter's DETACH with a fault", "CH-8", "leader-link/channel-faulty-closing", _spoilt_closes("Detach")),
-    mutant("client-closes-at-a-faulty-end", "closes the channel at an END with a fault", "CH-8", "client-link/channel-faulty-closing", _spoilt_closes("End")),
+    mutant("verifier-any-release", "closes the channel at a RELEASE with a fault", "CH-8", "channel-faulty-closing", _accepts_invalid_close("Release")),
+    mutant("drafter-any-detach", "closes the channel at a DETACH with a fault", "CH-8", "drafter-link/channel-faulty-closing", _accepts_invalid_close("Detach")),
+    mutant("leader-any-detach", "closes the channel at a drafter's DETACH with a fault", "CH-8", "leader-link/channel-faulty-closing", _accepts_invalid_close("Detach")),
+    mutant("client-closes-at-a-faulty-end", "closes the channel at an END with a fault", "CH-8", "client-link/channel-faulty-closing", _accepts_invalid_close("End")),
     # ------------------------------------------------------------ heartbeats
     mutant("pings-late", "sends PING after three intervals", "H-1", "ping-by-the-lower-interval", Patch(CONNECTION, PINGS, "silence >= 3 * step"), Patch(CONNECTION, "self._heard + step if", "self._heard + 3 * step if")),
     mutant("pings-only-once", "sends no PING after the first was answered", "H-1", "ping-after-interval", before("                self._emit(0, m.Ping(", "if self._pings > 1: return events")),
@@ -169,7 +170,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("unexpected-ends-the-link", "ends the connection for MESSAGE_UNEXPECTED on a session's channel", "E-2", "channel-other-plane", Patch(CHANNELS, "scope=Scope.SESSION, ", "")),
     mutant("invalid-verify-ends-the-link", "ends the connection for MESSAGE_INVALID on a channel that is open", "E-2", "verifier/verify-parent-wild", Patch(CONNECTION, "            return narrowed\n", "            return error.scope is Scope.SESSION\n")),
     mutant("invalid-opening-ends-the-link", "ends the connection for MESSAGE_INVALID in an opening message", "E-2", "verifier/assign-prompt-empty", Patch(CONNECTION, "or not narrowed:", "or error.scope is not Scope.SESSION:")),
-    mutant("unexpected-is-always-narrow", "sends MESSAGE_UNEXPECTED on the frame's channel where a clause says connection scope", "E-2", "channel-next-never-opened", hears(f"kind is m.Verify and {NEVER}", f"return self._emit({HERE}, m.Error(code=0x0E, clause='CH-4', text='never opened'))")),
+    mutant("unexpected-is-always-narrow", "sends MESSAGE_UNEXPECTED on the frame's channel where a clause says connection scope", "E-2", "channel-next-never-opened", hears(f"kind is m.Verify and {NEVER_OPENED}", f"return self._emit({CHANNEL}, m.Error(code=0x0E, clause='CH-4', text='never opened'))")),
     mutant("any-error-ends-the-link", "closes the connection at an ERROR on a session's channel", "E-3", "client/error-of-leader", hears("kind is m.Error", "frame = frame._replace(channel=0)")),
     mutant("one-flood-ends-all-links", "ends all its connections when one floods it", "E-3", "flood-leaves-others", before("                await owner.went_down(self)", "if 'FLOODED' in event.reason: owner.drop_all('flooded')", LINK)),
     mutant("leader-one-fate-of-a-client", "fails all sessions of a client when it refuses one", "E-3", "leader/client-says-wrong",
@@ -178,13 +179,13 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("client-goodbye-is-an-end", "reports a stream as complete whose leader sent GOODBYE", "E-4", "chaos/client-is-cut-short", _complete("'peer left' in failed.text")),
     mutant("client-loss-is-an-end", "reports a stream as complete whose connection was closed", "E-4", "chaos/client-is-cut-short", _complete("'connection lost' in failed.text")),
     mutant("client-timeout-is-an-end", "reports a stream as complete whose leader fell silent", "E-4", "chaos/client-is-cut-short", _complete("'HEARTBEAT_TIMEOUT' in failed.text")),
-    mutant("unknown-codes-end-no-link", "ignores ERROR with an unknown code on channel 0", "E-5", "error-not-answered", hears(f"{UNKNOWN_CODE} and not {HERE}")),
-    mutant("unknown-codes-end-no-session", "ignores ERROR with an unknown code on a session's channel", "E-5", "leader/client-gives-up", hears(f"{UNKNOWN_CODE} and {HERE}")),
+    mutant("unknown-codes-end-no-link", "ignores ERROR with an unknown code on channel 0", "E-5", "error-not-answered", hears(f"{UNKNOWN_CODE} and not {CHANNEL}")),
+    mutant("unknown-codes-end-no-session", "ignores ERROR with an unknown code on a session's channel", "E-5", "leader/client-gives-up", hears(f"{UNKNOWN_CODE} and {CHANNEL}")),
     mutant("scope-by-the-code", "ends the connection for an unknown low code on a session's channel", "E-5", "channel-closed-ones", hears(f"{UNKNOWN_CODE} and {CODE} < 0x100", "frame = frame._replace(channel=0)")),
-    mutant("refuses-even-codes-on-zero", "refuses an unknown even code on channel 0", "E-5", "error-not-answered", refuses(f"{UNKNOWN_CODE} and {CODE} % 2 == 0 and not {HERE}", code="MESSAGE_INVALID")),
-    mutant("refuses-even-codes", "refuses an unknown even code on a session's channel", "E-5", "verifier/error-from-leader", refuses(f"{UNKNOWN_CODE} and {CODE} % 2 == 0 and {HERE}", HERE, "MESSAGE_INVALID")),
-    mutant("refuses-odd-codes", "refuses an unknown odd code", "E-5", "client/error-of-leader", refuses(f"{UNKNOWN_CODE} and {CODE} % 2 and {HERE}", HERE, "MESSAGE_INVALID")),
-    mutant("session-error-answered", "answers ERROR on a session's channel with ERROR", "E-6", "verifier/error-from-leader", hears(f"kind is m.Error and {OPEN}", f"self._emit({HERE}, {SOME_ERROR})")),
+    mutant("refuses-even-codes-on-zero", "refuses an unknown even code on channel 0", "E-5", "error-not-answered", refuses(f"{UNKNOWN_CODE} and {CODE} % 2 == 0 and not {CHANNEL}", code="MESSAGE_INVALID")),
+    mutant("refuses-even-codes", "refuses an unknown even code on a session's channel", "E-5", "verifier/error-from-leader", refuses(f"{UNKNOWN_CODE} and {CODE} % 2 == 0 and {CHANNEL}", CHANNEL, "MESSAGE_INVALID")),
+    mutant("refuses-odd-codes", "refuses an unknown odd code", "E-5", "client/error-of-leader", refuses(f"{UNKNOWN_CODE} and {CODE} % 2 and {CHANNEL}", CHANNEL, "MESSAGE_INVALID")),
+    mutant("session-error-answered", "answers ERROR on a session's channel with ERROR", "E-6", "verifier/error-from-leader", hears(f"kind is m.Error and {OPEN}", f"self._emit({CHANNEL}, {SOME_ERROR})")),
     mutant("acceptor-refuses-early-errors", "answers a dialer's ERROR in place of READY with ERROR", "E-6", "is-refused", refuses(f"kind is m.Error and not self.open and not {DIALS}")),
     mutant("dialer-refuses-early-errors", "answers an acceptor's ERROR in place of READY with ERROR", "E-6", "dials-and-is-refused", refuses(f"kind is m.Error and not self.open and {DIALS}")),
     mutant("stays-behind-its-error", "sends ERROR on channel 0 and leaves it to the peer to close", "E-6", "last-words", _stays_open("self._connection.sent.messages[0x0C]")),

@@ -55,8 +55,8 @@ def source_of(module: str) -> str:
 def places(module: str) -> list[Place]:
     """Return all mutation sites of a module in source order."""
     source = source_of(module)
-    found = [place for place in _Finder(module, source).all() if place is not None]
-    return sorted(found, key=lambda place: (place.line, place.kind))
+    found = [site for site in _Finder(module, source).all() if site is not None]
+    return sorted(found, key=lambda site: (site.line, site.kind))
 
 
 class _Finder:

@@ -1,6 +1,6 @@
 """Builders, one per role under test, for mutants (nodes with one injected bug) that one case, the killer, must detect.
 
-`answers` is for test vectors, and `mortal` for chaos cases, which run several nodes. ``breaks`` describes the bug,
+`vector` is for test vectors, and `chaos` for chaos cases, which run several nodes. ``breaks`` describes the bug,
 ``besides`` lists the node's other roles, and ``hopeless`` means that no case is expected to pass with the bug.
 """
 
@@ -17,16 +17,16 @@ def before(module: str, piece: str, lines: str) -> Patch:
     return Patch(module, piece, lines + piece)
 
 
-def _made(
+def _build(
     role: str, besides: tuple[str, ...], name: str, breaks: str, clause: str, killer: str, *patches: Patch,
     hopeless: bool = False,
 ) -> Mutant:  # fmt: skip
     return Mutant(name, breaks, clause, role, (killer,), patches, besides, hopeless)
 
 
-answers = partial(_made, EXEC, ())
-mortal = partial(_made, CHAOS, ())
-drafter = partial(_made, "drafter", ())
-leader = partial(_made, "leader", ())
-leader_of_group = partial(_made, "leader", ("voter",))
-voter = partial(_made, "voter", ("leader",))
+answers = partial(_build, EXEC, ())
+mortal = partial(_build, CHAOS, ())
+drafter = partial(_build, "drafter", ())
+leader = partial(_build, "leader", ())
+leader_of_group = partial(_build, "leader", ("voter",))
+voter = partial(_build, "voter", ("leader",))

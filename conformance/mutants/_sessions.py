@@ -9,7 +9,7 @@ from conformance.mutants.patching import Patch, Unchecked
 
 MACHINE = "dsdproto.roles.leader.machine"
 OPENING = "dsdproto.roles.leader.opening"
-CHOOSING = "dsdproto.roles.leader._worker_selection"
+SELECTION = "dsdproto.roles.leader._worker_selection"
 WORKERS = "dsdproto.roles.leader.workers"
 ROUNDS = "dsdproto.roles.leader.rounds"
 ENDING = "dsdproto.roles.leader.ending"
@@ -62,7 +62,7 @@ def _vocabulary_if(condition: str) -> Patch:
 
 
 def _drafter_if(condition: str) -> Patch:
-    return Patch(CHOOSING, "(offer.vocabulary_size, offer.vocabulary_digest) == wanted:", f"({condition}):")
+    return Patch(SELECTION, "(offer.vocabulary_size, offer.vocabulary_digest) == wanted:", f"({condition}):")
 
 
 def _method_if(condition: str) -> Patch:
@@ -105,12 +105,12 @@ def _open_record(name: str) -> Patch:
 
 
 def _assign_with(contract: str) -> Patch:
-    return Patch(CHOOSING, "        contract=session.contract,\n", f"        contract=(lambda c, replace=__import__('dataclasses').replace: {contract})(session.contract),\n")
+    return Patch(SELECTION, "        contract=session.contract,\n", f"        contract=(lambda c, replace=__import__('dataclasses').replace: {contract})(session.contract),\n")
 
 
 def _successor_if(condition: str) -> Patch:
     """Replace the condition under which the ASSIGNED of a replacement verifier is refused."""
-    return Patch(CHOOSING, "if began is not None and not same_target(began, TargetInfo(message.model, message.profile, message.profile_text)):", f"if began is not None and ({condition}):")
+    return Patch(SELECTION, "if began is not None and not same_target(began, TargetInfo(message.model, message.profile, message.profile_text)):", f"if began is not None and ({condition}):")
 
 
 def _passes_on(error: str) -> Patch:
@@ -166,9 +166,9 @@ def _text(text: str) -> Patch:
 MARKED = "session.lost == 'marked'"
 UNMARKED = f"not {MARKED}"
 CLOSED = _marked(MACHINE, "                self._close(session, now)")
-FOREIGN = Patch(OFFERS, "        role=int(Role.VERIFIER),\n        name=short(backend.name),\n", "        role=int(Role.VERIFIER),\n        name='a-model-of-its-own',\n")
+OWN_MODEL = Patch(OFFERS, "        role=int(Role.VERIFIER),\n        name=short(backend.name),\n", "        role=int(Role.VERIFIER),\n        name='a-model-of-its-own',\n")
 CLAIM = "profile=backend.profile.digest if backend.profile.identical else None,"
-HASTY = Patch("dsdproto.roles.leader.config", "verifier_patience: float = 10.0", "verifier_patience: float = 2.0")
+SHORT_VERIFIER_TIMEOUT = Patch("dsdproto.roles.leader.config", "verifier_patience: float = 10.0", "verifier_patience: float = 2.0")
 NO_PROFILE_IN_NAMES = _named("replace(contract, profile=None)")
 NO_PROMPT_IN_NAMES = _before(SESSION, "    chain.extend(committed)", "chain._digests[-1] = chain._digests[0]")
 SIZE_IGNORED = _vocabulary_if("contract.vocabulary_digest != offer.vocabulary_digest")
@@ -180,10 +180,10 @@ NO_COUPLED = _method_if("contract.sampling.method != Method.OWN")
 LENGTH_FIRST = _finish_first("answered >= contract.max_tokens", "LENGTH")
 CONTEXT_SECOND = _finish_first("position >= max_context and last not in contract.stop_tokens", "CONTEXT_FULL")
 NUMBER = "number = len(session.entries) + 1"
-WISH = "session.origins = bool(message.origins) and leader.links[key[0]].has(Feature.ORIGINS)"
+SET_ORIGINS = "session.origins = bool(message.origins) and leader.links[key[0]].has(Feature.ORIGINS)"
 FRESH = "fresh = sorted(set(origins) - session.announced - {0})"
 ATTACHING = "                workers.attach_drafters(self, session)"
-ASKING = "        self.out.append(Send(*seat.key, ask(session, seat, plan.subtree, now, guesses)))"
+SEND_VERIFY = "        self.out.append(Send(*seat.key, ask(session, seat, plan.subtree, now, guesses)))"
 STOPS = "if stop and any(token in stop for token in (*before, *tokens[:-1])):"
 OUTSIDE = "if max(block.tokens) >= self.contract.vocabulary_size:"
 OPENED_AT = "if message.position != self.chain.position:"
@@ -297,9 +297,9 @@ MUTANTS: tuple[Mutant, ...] = (
     _broken("verifier-echoes-the-name", "answers with the contract's model, though that is empty", "S-5", "verifier/assign-any-model",
             Patch(REQUESTS, "model=offer.name,", "model=session.contract.model,")),
     _broken("leader-names-no-model", "does not name the model in a later ASSIGN", "S-5", "leader/verifiers-in-turn",
-            Patch(CHOOSING, "model=session.answers.model if session.answers else None,", "model=None,")),
+            Patch(SELECTION, "model=session.answers.model if session.answers else None,", "model=None,")),
     _broken("leader-names-model-after-tokens", "names the model in a later ASSIGN only when there are tokens", "S-5", "leader/verifiers-in-turn",
-            Patch(CHOOSING, "model=session.answers.model if session.answers else None,", "model=session.answers.model if session.committed else None,")),
+            Patch(SELECTION, "model=session.answers.model if session.answers else None,", "model=session.answers.model if session.committed else None,")),
     # ---------------------------------------------------------------- S-6
     _broken("verifier-short-profile", "compares half of the profile", "S-6", "verifier/assign-nearly-the-profile",
             Patch(CHECKS, "contract.profile != offer.profile:", "contract.profile[:16] != offer.profile[:16]:")),
@@ -308,11 +308,11 @@ MUTANTS: tuple[Mutant, ...] = (
     _broken("verifier-zeros-are-any-profile", "treats a `profile` of zeros as none", "S-6", "verifier/assign-nearly-the-profile",
             Patch(CHECKS, "if contract.profile is not None and", "if any(contract.profile or b'') and")),
     _broken("leader-takes-unclaimed-profile", "accepts an ASSIGNED without a profile where the contract has one", "S-6", "leader/assigned-no-profile",
-            Patch(CHOOSING, "if profile not in (None, message.profile):", "if profile not in (None, message.profile) and any(message.profile):")),
+            Patch(SELECTION, "if profile not in (None, message.profile):", "if profile not in (None, message.profile) and any(message.profile):")),
     _broken("leader-short-profile", "compares half of the profile of ASSIGNED", "S-6", "leader/assigned-nearly-the-profile",
-            Patch(CHOOSING, "if profile not in (None, message.profile):", "if profile and profile[:16] != message.profile[:16]:")),
+            Patch(SELECTION, "if profile not in (None, message.profile):", "if profile and profile[:16] != message.profile[:16]:")),
     _broken("leader-profile-as-model", "refuses an ASSIGNED of another profile with the wrong error code", "S-6", "leader/verifier-of-another-profile",
-            Patch(CHOOSING, "PROFILE_MISMATCH, \"S-6\"", "MODEL_UNAVAILABLE, \"S-6\"")),
+            Patch(SELECTION, "PROFILE_MISMATCH, \"S-6\"", "MODEL_UNAVAILABLE, \"S-6\"")),
     # ---------------------------------------------------------------- S-7
     _broken("leader-opened-at-zero", "does not count the prompt in OPENED", "S-7", "leader/solo-greedy",
             Patch(WORKERS, "        position=session.chain.position,\n", "        position=0,\n"), hopeless=True),
@@ -457,13 +457,13 @@ MUTANTS: tuple[Mutant, ...] = (
     _broken("client-other-model-as-invalid", "refuses OPENED of another model with the wrong error code", "S-14", "client/opened-other-model",
             Patch(CLIENT, "ErrorCode.MODEL_UNAVAILABLE,", "ErrorCode.ADVANCE_INVALID,")),
     _broken("leader-assigned-any-model", "continues with a verifier that answers with another model than the contract's", "S-14", "leader/assigned-other-model",
-            Patch(CHOOSING, Unchecked("S-14"))),
+            Patch(SELECTION, Unchecked("S-14"))),
     _broken("leader-assigned-longer-name", "accepts a model whose name begins with that of the contract", "S-14", "leader/assigned-other-model",
-            Patch(CHOOSING, "if model not in (\"\", message.model):", "if not message.model.startswith(model):")),
+            Patch(SELECTION, "if model not in (\"\", message.model):", "if not message.model.startswith(model):")),
     _broken("leader-opened-with-the-first-asked", "names in OPENED the verifier that it asked first, though another one took the session", "S-14", "leader/opened-names-who-answered",
             _before(OPENING, "    if contract.commit_profile == CommitProfile.QUORUM:", "session.held[b'first'] = answers"), Patch(WORKERS, "    assert answers is not None\n", "    answers = session.held[b'first']\n")),
     _broken("leader-later-assigned-unchecked", "believes the offer of a later verifier, whatever its ASSIGNED says", "S-14", "leader/successor-other-profile",
-            Patch(CHOOSING, Unchecked("L-5"))),
+            Patch(SELECTION, Unchecked("L-5"))),
     # ---------------------------------------------------------------- S-15
     _broken("leader-close-unheard-before-opened", "ignores CLOSE before OPENED", "S-15", "leader/close-before-opened",
             _only_if(MACHINE, "                self._close(session, now)", "session.opened")),
@@ -483,19 +483,19 @@ MUTANTS: tuple[Mutant, ...] = (
             _before(ENDING, "    return End(", "if not session.opened: session.chain.truncate(0)")),
     # ---------------------------------------------------------------- S-16
     _broken("verifier-profile-in-another-order", "has the lines of its own model's profile in another order", "S-16", "verifier/profile-and-text",
-            FOREIGN, _text("''.join(sorted(text.splitlines(True)))")),
+            OWN_MODEL, _text("''.join(sorted(text.splitlines(True)))")),
     _broken("verifier-profile-without-last-line-feed", "does not end the last line of its own model's profile", "S-16", "verifier/profile-and-text",
-            FOREIGN, _text("text[:-1]")),
+            OWN_MODEL, _text("text[:-1]")),
     _broken("verifier-profile-names-a-file", "names its own model's weights by a file, not by their digest", "S-16", "verifier/profile-and-text",
-            FOREIGN, _text("text.replace('=none', '=model.bin')")),
+            OWN_MODEL, _text("text.replace('=none', '=model.bin')")),
     _broken("verifier-profile-of-another-text", "hashes its own model's profile without the last line feed", "S-16", "verifier/profile-and-text",
-            FOREIGN, Patch(PROFILES, "sha256(self.text.encode())", "sha256(self.text.strip().encode())")),
+            OWN_MODEL, Patch(PROFILES, "sha256(self.text.encode())", "sha256(self.text.strip().encode())")),
     _broken("verifier-one-profile-for-tm1", "gives all TM-1 targets one profile", "S-16", "verifier/assign-with-profile",
             _text("text.replace(self.kernels, 'tm-1')"), hopeless=True),
     _broken("verifier-offers-zeros", "has zeros in its offer where it claims no profile", "S-16", "verifier/profile-and-text",
-            FOREIGN, Patch(OFFERS, CLAIM, "profile=bytes(32),")),
+            OWN_MODEL, Patch(OFFERS, CLAIM, "profile=bytes(32),")),
     _broken("verifier-claims-in-assigned", "claims no profile in its offer, and one in ASSIGNED", "S-16", "verifier/profile-and-text",
-            FOREIGN, Patch(OFFERS, CLAIM, "profile=None,"), Patch(REQUESTS, "offer.profile or bytes(32),", "__import__('hashlib').sha256(offer.profile_text.encode()).digest(),"), hopeless=True),
+            OWN_MODEL, Patch(OFFERS, CLAIM, "profile=None,"), Patch(REQUESTS, "offer.profile or bytes(32),", "__import__('hashlib').sha256(offer.profile_text.encode()).digest(),"), hopeless=True),
     _broken("verifier-tm1-on-one-thread", "reports `threads=1` of TM-1", "S-16", "verifier/assign-with-profile",
             _text("text.replace('=any', '=1')"), hopeless=True),
     _broken("tm1-profile-without-kernel-name", "omits `tm-1` before the name in `kernels`", "S-16", "tm1/offer-0",
@@ -507,15 +507,15 @@ MUTANTS: tuple[Mutant, ...] = (
             _delivers("[replace(block, tokens=(*block.tokens[:-1], block.tokens[-1] ^ 1)) if session.entries and not session.drafters else block]")),
     # ---------------------------------------------------------------- S-18
     _broken("leader-origins-never", "sends no origins", "S-18", "leader/origins",
-            Patch(OPENING, WISH, "session.origins = False")),
+            Patch(OPENING, SET_ORIGINS, "session.origins = False")),
     _broken("leader-origins-with-drafts-only", "omits `origins` from blocks that are the target's own", "S-18", "leader/origins-alone",
             Patch(ROUNDS, "if not session.origins:", "if not session.origins or not path:")),
     _broken("leader-origins-with-drafters-only", "sends no origins where `max_drafters` is 0", "S-18", "leader/origins-alone",
-            Patch(OPENING, WISH, f"{WISH} and message.max_drafters > 0")),
+            Patch(OPENING, SET_ORIGINS, f"{SET_ORIGINS} and message.max_drafters > 0")),
     _broken("leader-origins-wish-refused", "refuses an OPEN that asks for origins without the feature", "S-18", "leader/origins",
             _before(OPENING, "    check_method(contract)", "if message.origins and not leader.links[key[0]].has(Feature.ORIGINS): raise PeerError(ErrorCode.CONTRACT_INVALID, 'C-10', 'no ORIGINS')")),
     _broken("leader-origins-without-feature", "sends origins over a link without the feature", "S-18", "leader/origins",
-            Patch(OPENING, WISH, "session.origins = bool(message.origins)"), _before(CONNECTION, "        routine = self.channels.is_routine(channel, kind, sender_is_me=True)", "if kind is m.Block: return self._put(type_of(message), channel, encode_payload(message)) or []")),
+            Patch(OPENING, SET_ORIGINS, "session.origins = bool(message.origins)"), _before(CONNECTION, "        routine = self.channels.is_routine(channel, kind, sender_is_me=True)", "if kind is m.Block: return self._put(type_of(message), channel, encode_payload(message)) or []")),
     _broken("leader-announces-one-drafter", "announces only the first drafter of a session", "S-18", "leader/drafters-in-turn",
             Patch(ROUNDS, FRESH, f"{FRESH} if not session.announced else []")),
     _broken("leader-announces-a-block-late", "announces a number in the BLOCK after the first that uses it", "S-18", "leader/drafters-in-turn",
@@ -535,17 +535,17 @@ MUTANTS: tuple[Mutant, ...] = (
     _broken("leader-newcomer-verifies-too", "has a verifier that connects verify a session, without letting go of the first", "L-1", "leader/one-verifier-at-a-time",
             _before(MACHINE, ATTACHING, "if session.in_flight and any(o.name == session.contract.model for o in event.peer.models):\n    _failover.unseat_verifier(self, session)\n    workers.assign(self, session, now, link=event.link)")),
     _broken("leader-assigns-to-a-draft-model", "assigns a session to a verifier that offers the model as a drafter", "L-1", "leader/offers-that-do-not-fit",
-            Patch(CHOOSING, "for offer in neighbour.offers(Role.VERIFIER):\n            names", "for offer in neighbour.up.peer.models:\n            names")),
+            Patch(SELECTION, "for offer in neighbour.offers(Role.VERIFIER):\n            names", "for offer in neighbour.up.peer.models:\n            names")),
     _broken("leader-assigns-by-digest", "assigns a session to a verifier whose vocabulary has another size", "L-1", "leader/offers-that-do-not-fit",
             SIZE_IGNORED),
     _broken("leader-assigns-by-size", "assigns a session to a verifier whose vocabulary has another digest", "L-1", "leader/offers-that-do-not-fit",
             _vocabulary_if("contract.vocabulary_size != offer.vocabulary_size")),
     _broken("leader-assigns-to-any-name", "assigns a session to a verifier of another model", "L-1", "leader/offers-that-do-not-fit",
-            Patch(CHOOSING, Unchecked("L-3"))),
+            Patch(SELECTION, Unchecked("L-3"))),
     _broken("leader-reassigns-by-name", "does not check the vocabulary of a later verifier", "L-1", "leader/offers-that-do-not-fit",
-            _only_if(CHOOSING, "                check_vocabulary(contract, offer,", "not session.opened")),
+            _only_if(SELECTION, "                check_vocabulary(contract, offer,", "not session.opened")),
     _broken("leader-first-offer-only", "checks the first offer of a verifier alone", "L-1", "leader/offers-that-do-not-fit",
-            Patch(CHOOSING, "for offer in neighbour.offers(Role.VERIFIER):\n            names", "for offer in neighbour.offers(Role.VERIFIER)[:1]:\n            names")),
+            Patch(SELECTION, "for offer in neighbour.offers(Role.VERIFIER):\n            names", "for offer in neighbour.offers(Role.VERIFIER)[:1]:\n            names")),
     # ---------------------------------------------------------------- L-2
     _broken("leader-full-as-unavailable", "reports that there is no model when it is full", "L-2", "leader/overloaded",
             Patch(OPENING, "ErrorCode.OVERLOADED, \"L-2\", text, retry", "ErrorCode.MODEL_UNAVAILABLE, \"L-2\", text, retry")),
@@ -555,7 +555,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _broken("leader-open-waits-for-a-verifier", "lets an OPEN wait that no verifier fits", "L-3", "leader/open-no-verifier",
             Patch(OPENING, "    link, answers = _worker_selection.choose_verifier(leader, session)\n", "    try: link, answers = _worker_selection.choose_verifier(leader, session)\n    except PeerError: return _register(leader, session)\n")),
     _broken("leader-hides-what-there-is", "does not report which models there are", "L-3", "leader/open-says-what-there-is",
-            Patch(CHOOSING, "; there is {', '.join(names)}", "")),
+            Patch(SELECTION, "; there is {', '.join(names)}", "")),
     _broken("leader-refusal-with-its-own-code", "tells the client MODEL_UNAVAILABLE, whatever the verifier said", "L-3", "leader/verifier-refuses",
             _passes_on("replace(last, code=int(ErrorCode.MODEL_UNAVAILABLE))")),
     _broken("leader-refusal-with-its-own-clause", "does not pass on the clause of the verifier's refusal", "L-3", "leader/verifiers-refuse",
@@ -572,7 +572,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _broken("leader-one-successor-only", "asks no third verifier", "L-4", "leader/verifiers-in-turn",
             _before(WORKERS, "    _failover.make_way(", "session.held[b'asked'] = session.held.get(b'asked', 0) + 1\nif session.held[b'asked'] > 2: return")),
     _broken("leader-successor-one-token-behind", "omits the last verified token from `committed`", "L-4", "leader/verifiers-in-turn",
-            Patch(CHOOSING, "committed=session.committed,", "committed=session.committed[:-1],")),
+            Patch(SELECTION, "committed=session.committed,", "committed=session.committed[:-1],")),
     _broken("leader-lost-before-a-verdict", "ends a session whose verifier is lost before its first verdict", "L-4", "leader/verifiers-in-turn",
             Patch(WORKERS, "        if not session.opened and session.client is not None:\n            ending", "        if not session.rounds and session.client is not None:\n            ending")),
     _broken("leader-does-not-wait", "abandons a session as soon as it has no verifier", "L-4", "leader/verifier-returns",
@@ -582,11 +582,11 @@ MUTANTS: tuple[Mutant, ...] = (
     _broken("leader-patient-with-refusals", "restarts its timeout whenever a verifier rejects the session", "L-4", "leader/verifier-lost-again",
             Patch(WORKERS, "    if session.orphan_since is None:", "    if True:")),
     _broken("leader-waits-though-it-found-one", "abandons a session after the time of waiting, though it has found a verifier", "L-4", "leader/verifier-found-in-time",
-            HASTY, Patch(WORKERS, "    session.orphan_since = None\n    leader.out.append(CancelTimer((\"verifier\", session.id)))\n", "")),
+            SHORT_VERIFIER_TIMEOUT, Patch(WORKERS, "    session.orphan_since = None\n    leader.out.append(CancelTimer((\"verifier\", session.id)))\n", "")),
     _broken("leader-lost-as-unavailable", "ends a session without a verifier with the wrong error code", "L-4", "leader/verifier-lost",
-            HASTY, Patch(WORKERS, "ErrorCode.VERIFIER_LOST,", "ErrorCode.MODEL_UNAVAILABLE,")),
+            SHORT_VERIFIER_TIMEOUT, Patch(WORKERS, "ErrorCode.VERIFIER_LOST,", "ErrorCode.MODEL_UNAVAILABLE,")),
     _broken("leader-lost-as-closed", "ends a session without a verifier with END, as if it was closed", "L-4", "leader/verifier-lost",
-            HASTY, _before(MACHINE, "            error = workers.out_of_time(", "return ending.end(self, session, Finish.CLOSED)")),
+            SHORT_VERIFIER_TIMEOUT, _before(MACHINE, "            error = workers.out_of_time(", "return ending.end(self, session, Finish.CLOSED)")),
     _broken("leader-second-wait-for-ever", "waits indefinitely after the second loss of a verifier", "L-4", "leader/verifier-lost-again",
             Patch(WORKERS, "    session.orphan_since = None\n", "")),
     # ---------------------------------------------------------------- L-5
@@ -597,13 +597,13 @@ MUTANTS: tuple[Mutant, ...] = (
     _broken("leader-successor-any-name", "continues with a verifier that answers with the profile and another name", "L-5", "leader/successor-other-model",
             _successor_if("began.profile != message.profile")),
     _broken("leader-successor-refused-otherwise", "refuses a later verifier of another profile with the wrong error code", "L-5", "leader/successor-other-profile",
-            Patch(CHOOSING, "PROFILE_MISMATCH, \"L-5\"", "VERDICT_INVALID, \"L-5\"")),
+            Patch(SELECTION, "PROFILE_MISMATCH, \"L-5\"", "VERDICT_INVALID, \"L-5\"")),
     _broken("leader-no-profile-any-model", "continues with any model where OPENED claimed no profile", "L-5", "leader/no-profile-same-name",
-            _before(CHOOSING, "    if one.profile == NO_PROFILE:", "if one.profile == NO_PROFILE: return True")),
+            _before(SELECTION, "    if one.profile == NO_PROFILE:", "if one.profile == NO_PROFILE: return True")),
     _broken("leader-no-profile-no-successor", "continues with no verifier where OPENED claimed no profile", "L-5", "leader/no-profile-same-name",
-            _before(CHOOSING, "    if one.profile == NO_PROFILE:", "if one.profile == NO_PROFILE: return False")),
+            _before(SELECTION, "    if one.profile == NO_PROFILE:", "if one.profile == NO_PROFILE: return False")),
     _broken("leader-no-profile-for-ever", "skips a verifier that claims a profile where OPENED claimed none", "L-5", "leader/no-profile-then-one",
-            Patch(CHOOSING, "    if one.profile == NO_PROFILE:", "    if one.profile == other.profile == NO_PROFILE:")),
+            Patch(SELECTION, "    if one.profile == NO_PROFILE:", "    if one.profile == other.profile == NO_PROFILE:")),
     # ---------------------------------------------------------------- L-6
     _broken("leader-stalls-at-zero-drafters", "runs no round where `max_drafters` is 0", "L-6", "leader/solo-greedy",
             _stalls_if("not session.max_drafters"), hopeless=True),
@@ -644,7 +644,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _broken("leader-asks-again-for-drafts", "sends another VERIFY when drafts come while one is outstanding", "L-10", "leader/one-verifier-at-a-time",
             Patch(MACHINE, " or not seat.ready or session.in_flight is not None:", " or not seat.ready or session.in_flight is not None and not session.drafters:")),
     _broken("leader-asks-each-verifier-twice", "sends the first VERIFY of each verifier twice", "L-10", "leader/verifiers-two",
-            _before(MACHINE, ASKING, f"if not seat.round and session.drafters: {ASKING.strip()}")),
+            _before(MACHINE, SEND_VERIFY, f"if not seat.round and session.drafters: {SEND_VERIFY.strip()}")),
     # ---------------------------------------------------------------- L-11
     _broken("leader-attach-of-any-length", "sends an ATTACH that is longer than the drafter accepts", "L-11", "leader/max-payload-by-a-little",
             _sent_if("kind is m.Attach")),
@@ -662,7 +662,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _broken("leader-lost-client-keeps-the-drafters", "sends no DETACH when the client's link is lost", "L-13", "leader/client-gone",
             _detached_if("session.client[0] in leader.links")),
     _broken("leader-lost-verifier-keeps-the-drafters", "sends no DETACH when it ends a session with VERIFIER_LOST", "L-13", "leader/verifier-lost",
-            HASTY, _detached_if("session.orphan_since is None")),
+            SHORT_VERIFIER_TIMEOUT, _detached_if("session.orphan_since is None")),
     _broken("leader-refusal-keeps-the-drafters", "sends no DETACH when every verifier refuses a session", "L-13", "leader/refused-lets-go",
             _detached_if("session.opened")),
     _broken("leader-keeps-who-has-not-answered", "sends no RELEASE to a verifier that has not sent ASSIGNED", "L-13", "leader/client-says-wrong-early",

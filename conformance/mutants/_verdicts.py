@@ -9,9 +9,9 @@ from conformance.mutants.patching import Patch, Unchecked
 
 CHECKS, REQUESTS, RESULTS = (f"dsdproto.roles.verifier.{name}" for name in ("checks", "requests", "results"))
 VERIFIER, LEAVING, ITEM = (f"dsdproto.roles.verifier.{name}" for name in ("machine", "leaving", "session"))
-MEMORY, CACHE, TURNS = (f"dsdproto.roles.verifier.{name}" for name in ("_prefix_reuse", "cache", "_task_selection"))
+PREFIX_REUSE, CACHE, TASK_SELECTION = (f"dsdproto.roles.verifier.{name}" for name in ("_prefix_reuse", "cache", "_task_selection"))
 LEADER, ROUNDS, WORKERS = (f"dsdproto.roles.leader.{name}" for name in ("machine", "rounds", "workers"))
-CHOOSING, DOMAINS = "dsdproto.roles.leader._worker_selection", "dsdproto.roles.leader.shared_prefixes"
+SELECTION, DOMAINS = "dsdproto.roles.leader._worker_selection", "dsdproto.roles.leader.shared_prefixes"
 VERDICT, SESSION, WALK = "dsdproto.roles.verdict_check", "dsdproto.session", "dsdproto.sampling.walk"
 CHANNELS, EXECUTORS = "dsdproto.channels", "reference_nodes.runtime._verify_executor"
 
@@ -22,7 +22,7 @@ FINISH = "if (None if finish is None else int(finish)) != verdict.finish:"
 SAME_END = "if spec.plane != plane.name or speaker not in spec.senders or"
 ON_ERROR = "            case Error():\n                leaving.drop(self, key)\n"
 LOST = "                workers.verifier_lost(self, session, text, now, None if error is None else error.reply)\n"
-TAKE = "    unpack_logprobs(verdict.logprobs"
+UNPACK_LOGPROBS = "    unpack_logprobs(verdict.logprobs"
 
 
 def broken(name: str, breaks: str, clause: str, killer: str, module: str, old: str | Unchecked, new: str = "", *more: Patch) -> Mutant:
@@ -37,7 +37,7 @@ def _keeps_the_first(bound: str) -> str:
 
 
 FIRST = Patch(ROUNDS, "HELP_GAIN = 0.1\n", "HELP_GAIN = 0.1\n_FIRST = {}\n")
-QUEUES = (
+SLOW_MODEL = (
     Patch(EXECUTORS, "self.inline = inline\n        self.grammars", "self.inline = False\n        self.grammars"),
     Patch(EXECUTORS, "        scored = run_batch(work.score, self._score)\n", "        time.sleep(0.02)\n        scored = run_batch(work.score, self._score)\n"),
 )
@@ -96,7 +96,7 @@ MUTANTS: tuple[Mutant, ...] = (
            "    chain = chain_of(contract, assign.committed)\n", "    chain = chain_of(contract, assign.committed[:-1])\n"),
     broken("extends-by-one", "extends its prefix by the first token of a verdict alone", "V-4", "verifier/ends-every-way", RESULTS, "extend(walk.tokens + walk.forced)", "extend(walk.tokens[:1])"),
     # V-4.2
-    broken("assigns-the-prompt", "names a base at a later verifier that it has not told it", "V-4", "leader/bounds-of-a-later-verifier", CHOOSING, "committed=session.committed,", "committed=session.committed[:-1],"),
+    broken("assigns-the-prompt", "names a base at a later verifier that it has not told it", "V-4", "leader/bounds-of-a-later-verifier", SELECTION, "committed=session.committed,", "committed=session.committed[:-1],"),
     broken("base-before-the-drafts", "names a position that omits accepted drafts", "V-4", "leader/bounds-of-the-verifier", ROUNDS, "        position=subtree.position,\n", "        position=subtree.position - session.accepted,\n"),
     # V-4.3
     broken("any-first-base", "does not check the base of the first VERIFY", "V-4", "verifier/verify-first-base", CHECKS, BASE, f"session.round and {BASE}"),
@@ -166,14 +166,14 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("waits-for-a-liar", "refuses a verdict, and continues waiting for that verifier", "V-6", "leader/verdict-digest", LEADER, LOST, f"                if error is not None:\n                    return\n{LOST}"),
     # V-7.1
     broken("drops-the-overflow", "forgets the requests that do not fit into a forward pass", "V-7", "verifier/batch-beyond-a-forward", "dsdproto.roles.verifier.jobs",
-           "        session.in_job = True\n", "        session.in_job = True\n    if task.batch:\n        verifier.requests.clear()\n", *QUEUES),
+           "        session.in_job = True\n", "        session.in_job = True\n    if task.batch:\n        verifier.requests.clear()\n", *SLOW_MODEL),
     broken("never-the-largest", "never gets to a request that fills a forward pass", "V-7", "verifier/batch-beyond-a-forward", "dsdproto.policy.batching", "if batch and rows > self.max_rows:", "if rows >= self.max_rows:"),
     # V-7.2
-    broken("reads-one-piece", "stops prefilling a long prefix after its first chunks", "V-7", "verifier/long-prompt-beside-short", TURNS, "(session.is_behind(piece) and", "(session.is_behind(piece) and not session.cached and"),
+    broken("reads-one-piece", "stops prefilling a long prefix after its first chunks", "V-7", "verifier/long-prompt-beside-short", TASK_SELECTION, "(session.is_behind(piece) and", "(session.is_behind(piece) and not session.cached and"),
     # V-11.1
     broken("mixes-one-prompt", "verifies sessions of one prompt with the parameters of the first", "V-11", "verifier/one-prompt-twice", ITEM, "sampling=contract.sampling,", "sampling=_FIRST.setdefault(contract.prompt, contract.sampling),", Patch(ITEM, "RETURN_GAIN = ", "_FIRST = {}\nRETURN_GAIN = ")),
     broken("mixes-one-id", "treats sessions with the same id as one session", "V-11", "verifier/one-id-twice", REQUESTS, "    verifier.sessions[key] = session\n", "    verifier.sessions[key] = _BY_ID.setdefault(assign.session, session)\n", Patch(REQUESTS, "def take_assign(", "_BY_ID = {}\ndef take_assign(")),
-    broken("mixes-a-batch", "gives the sessions of a batch each other's rows", "V-11", "verifier/batch-beyond-a-forward", EXECUTORS, "zip(work.score, scored)", "zip(work.score, scored[::-1])", *QUEUES),
+    broken("mixes-a-batch", "gives the sessions of a batch each other's rows", "V-11", "verifier/batch-beyond-a-forward", EXECUTORS, "zip(work.score, scored)", "zip(work.score, scored[::-1])", *SLOW_MODEL),
     broken("sees-other-branches", "lets a node see the one before it, though that is on another branch", "V-11", "verifier/tree", "dsdpmodels.tm1", "advance(contexts[parent], int(token))", "advance(contexts[-1], int(token))"),
     # V-12.1
     broken("holds-the-released", "does not free the capacity of a session that is released", "V-12", "verifier/room-after-finish", VERIFIER, "                leaving.drop(self, key)\n            case Error():", "            case Error():"),
@@ -183,17 +183,17 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("holds-the-lost", "does not free the capacity of sessions whose link is lost", "V-12", "verifier/room-comes-back", VERIFIER, "leaving.link_lost(self, key, now)", "pass"),
     broken("keeps-after-an-error", "keeps the prefix of a session that ended with ERROR", "V-12", "verifier/forgotten", VERIFIER, ON_ERROR, "            case Error():\n                leaving.released(self, key, now)\n                leaving.drop(self, key)\n"),
     broken("keeps-without-a-domain", "keeps the prefix of a released session that has no domain", "V-12", "verifier/forgotten", LEAVING, "config.keeps and session.domain is not None:", "config.keeps:", Patch(LEAVING, "session, session.domain, now", "session, session.scope, now")),
-    broken("keeps-the-lost-for-all", "continues from the prefix of a lost link for another contract", "V-12", "verifier/forgotten-with-the-link", LEAVING, "session.chain.digest_at(0), now", "b'', now", Patch(MEMORY, "take(session.chain.digest_at(0), tokens)", "take(b'', tokens)")),
+    broken("keeps-the-lost-for-all", "continues from the prefix of a lost link for another contract", "V-12", "verifier/forgotten-with-the-link", LEAVING, "session.chain.digest_at(0), now", "b'', now", Patch(PREFIX_REUSE, "take(session.chain.digest_at(0), tokens)", "take(b'', tokens)")),
     broken("keeps-the-lost-for-long", "keeps the prefix of a lost link for ten minutes", "V-12", "verifier/forgotten-with-the-link", CACHE, "RETURN_SECONDS = 10.0", "RETURN_SECONDS = 600.0"),
     # V-20.1
     broken("shares-what-is-left", "continues from a released session of another domain", "V-20", "verifier/domains-apart", CACHE, " if left.domain == domain]", " if left.domain[:16] == domain[:16]]"),
-    broken("shares-what-runs", "continues from a running session of another domain", "V-20", "verifier/domains-apart", MEMORY, " and other.domain == domain", ""),
+    broken("shares-what-runs", "continues from a running session of another domain", "V-20", "verifier/domains-apart", PREFIX_REUSE, " and other.domain == domain", ""),
     broken("shares-without-a-domain", "treats sessions without a domain as sharing one", "V-20", "verifier/domains-apart", REQUESTS, "domain=assign.domain)", "domain=assign.domain or bytes(32))"),
     # V-20.3
     broken("counts-known-rows", "counts in `rows` what it had from another session", "V-20", "verifier/rows-that-are-known", RESULTS, "rows=done.rows,", "rows=done.rows + max(reused, 0),"),
     # V-20.4
     broken("domain-of-its-own", "sends the client's domain though OPEN names one", "V-20", "leader/domain-of-open", DOMAINS, "if asked is None:", "if asked is None or any(asked):"),
-    broken("later-domain-of-its-own", "sends another domain to a later verifier", "V-20", "leader/domain-of-open", CHOOSING, "domain=session.domain,", "domain=session.domain and (session.id * 2 if session.opened else session.domain),"),
+    broken("later-domain-of-its-own", "sends another domain to a later verifier", "V-20", "leader/domain-of-open", SELECTION, "domain=session.domain,", "domain=session.domain and (session.id * 2 if session.opened else session.domain),"),
     # V-20.5
     broken("domain-without-a-secret", "sends the SHA-256 of the client's node id alone", "V-20", "leader/domain-of-the-client", DOMAINS, "client + secret", "client"),
     broken("one-domain-for-all", "sends one domain for all clients", "V-20", "leader/domain-of-the-client", DOMAINS, "client + secret", "secret"),
@@ -202,6 +202,6 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("hands-on-zeros", "forwards a domain of zeros", "V-20", "leader/domain-of-zeros", DOMAINS, "asked if any(asked) else None", "asked"),
     broken("zeros-for-none", "treats a domain of zeros as none in OPEN", "V-20", "leader/domain-of-zeros", DOMAINS, "if asked is None:", "if asked is None or not any(asked):"),
     # V-13.1
-    broken("needs-the-times", "refuses a verdict without `compute_us` or `rows`", "V-13", "leader/verifier-times-lie", ROUNDS, TAKE, f"    if None in (verdict.rows, verdict.compute_us):\n        raise PeerError(ErrorCode.VERDICT_INVALID, 'V-13', 'no times')\n{TAKE}"),
-    broken("believes-the-rows", "refuses a verdict whose `rows` cannot be true", "V-13", "leader/verifier-times-lie", ROUNDS, TAKE, f"    if not 0 < (1 if verdict.rows is None else verdict.rows) < 1 << 20:\n        raise PeerError(ErrorCode.VERDICT_INVALID, 'V-13', 'rows')\n{TAKE}"),
+    broken("needs-the-times", "refuses a verdict without `compute_us` or `rows`", "V-13", "leader/verifier-times-lie", ROUNDS, UNPACK_LOGPROBS, f"    if None in (verdict.rows, verdict.compute_us):\n        raise PeerError(ErrorCode.VERDICT_INVALID, 'V-13', 'no times')\n{UNPACK_LOGPROBS}"),
+    broken("believes-the-rows", "refuses a verdict whose `rows` cannot be true", "V-13", "leader/verifier-times-lie", ROUNDS, UNPACK_LOGPROBS, f"    if not 0 < (1 if verdict.rows is None else verdict.rows) < 1 << 20:\n        raise PeerError(ErrorCode.VERDICT_INVALID, 'V-13', 'rows')\n{UNPACK_LOGPROBS}"),
 )  # fmt: skip

@@ -9,16 +9,16 @@ from conformance.mutants.patching import Patch, Unchecked
 
 BALLOT, LEDGER, QUORUM = "dsdproto.commit.ballot", "dsdproto.commit.ledger", "dsdproto.commit.quorum"
 COMMIT, ENDING, OPENING = "dsdproto.roles.leader.commit", "dsdproto.roles.leader.ending", "dsdproto.roles.leader.opening"
-LEADER, WORKERS, CHOOSING = "dsdproto.roles.leader.machine", "dsdproto.roles.leader.workers", "dsdproto.roles.leader._worker_selection"
+LEADER, WORKERS, SELECTION = "dsdproto.roles.leader.machine", "dsdproto.roles.leader.workers", "dsdproto.roles.leader._worker_selection"
 VOTER, READERS, CLIENT = "dsdproto.roles.voter", "dsdproto.roles.readers", "dsdproto.roles.client"
 GROUPS, CONFIG, CONNECTION = "dsdproto.wire.groups", "dsdproto.roles.leader.config", "dsdproto.connection"
-BESIDES = {"leader": ("voter",), "voter": ("leader",)}
+OTHER_ROLES = {"leader": ("voter",), "voter": ("leader",)}
 
 
 def _m(name: str, breaks: str, clause: str, killer: str, *patches: Patch) -> Mutant:
     """Return a mutant whose role is the family of its ``killer`` case."""
     role = killer.partition("/")[0]
-    return Mutant(name, breaks, clause, role, (killer,), patches, BESIDES.get(role, ()))
+    return Mutant(name, breaks, clause, role, (killer,), patches, OTHER_ROLES.get(role, ()))
 
 
 def _after(module: str, old: str, more: str) -> Patch:
@@ -46,15 +46,15 @@ def _dismisses(reason: str) -> Patch:
     return Patch(ENDING, "said = DismissReason.RESIGNED if lacks_end else reason", f"said = {reason}")
 
 
-def _best(key: str) -> Patch:
+def _ranks_logs_by(key: str) -> Patch:
     return Patch(BALLOT, "key=lambda pair: (pair[1].view, pair[1].height)", f"key=lambda pair: {key}")
 
 
-def _base(position: str) -> Patch:
+def _catches_up_from(position: str) -> Patch:
     return _before(BALLOT, "        return Prepare(\n", f"        report = __import__('dataclasses').replace(report, committed={position})\n")
 
 
-def _names(condition: str) -> Patch:
+def _skips_digest_check(condition: str) -> Patch:
     return Patch(READERS, "if not ledger.chain.names(reader.position, reader.digest):", f"if not ledger.chain.names(reader.position, reader.digest) and not ({condition}):")
 
 
@@ -62,7 +62,7 @@ def _waits_if(condition: str) -> Patch:
     return Patch(READERS, "if ledger.committed < reader.position:", f"if {condition}:")
 
 
-def _leaves_if(condition: str) -> Patch:
+def _drops_readers_if(condition: str) -> Patch:
     return Patch(VOTER, "if (message.model, message.profile) != (ledger.model, ledger.profile):", f"if {condition}:")
 
 
@@ -70,12 +70,12 @@ def _enlists(field: str, old: str, new: str) -> Patch:
     return Patch(COMMIT, f"            {field}={old},\n", f"            {field}={new},\n")
 
 
-ANY_NUMBER = Patch(GROUPS, " or len(members) % 2 == 0", "")
-TWICE = Patch(GROUPS, Unchecked(about="set"))
+ALLOW_EVEN_GROUP = Patch(GROUPS, " or len(members) % 2 == 0", "")
+ALLOW_DUPLICATE_ID = Patch(GROUPS, Unchecked(about="set"))
 NO_TIMER = Patch(COMMIT, 'leader.out.append(SetTimer(("gather", session.id), due))', "pass")
 GATHERS_LONG = Patch(CONFIG, "gather_for: float = 0.1", "gather_for: float = 1.5")
 REPORTED = "        member.report, member.waiting = report, None\n"
-BROUGHT_UP = "    # Votes that came on an earlier channel"
+AFTER_CATCH_UP = "    # Votes that came on an earlier channel"
 ADOPTED = "    if rest or finish is not None:\n        session.finish"
 CAUGHT_UP = "    prepare = ballot.catch_up(member, session.chain, session.finish)\n"
 OWN_TURN = "len(self.enlisted) >= self.majority - 1"
@@ -87,7 +87,7 @@ STALE = '_error(ErrorCode.VIEW_STALE, "Q-43", message.text)'
 HELD = "if not held or not self.chain.names(commit.position, commit.digest):"
 DISMISSED = "        else:\n            self._leader_gone(key, now, effects)"
 NOT_FOUNDED = "if message.reason == DismissReason.SESSION_ENDED and seat.ledger.empty:"
-IN_ANY_CASE = Patch(VOTER, "elif seat.leader is None and not seat.ledger.finished:", "elif not seat.ledger.finished:")
+IGNORE_LIVE_LEADER = Patch(VOTER, "elif seat.leader is None and not seat.ledger.finished:", "elif not seat.ledger.finished:")
 STORING = _after(VOTER, "        seat.tries = seat.tried = 0\n", "        seat.tried = -now\n")
 """Records when the voter starts to store a block, so that a mutant can pretend that this takes half a second."""
 RESUMES = "message = Resume(session=self.session, position=self.chain.position, digest=self.chain.digest)"
@@ -98,12 +98,12 @@ MUTANTS = (
     _m("group-leader-last", "names itself last in the group", "Q-1", "leader/quorum",
        Patch(COMMIT, "    return group\n", "    return group[::-1]\n")),
     _m("group-of-four", "makes a group of an even number where there are enough voters", "Q-1", "leader/quorum-many-voters",
-       Patch(COMMIT, "[:size]", "[:size + 1]"), ANY_NUMBER),
+       Patch(COMMIT, "[:size]", "[:size + 1]"), ALLOW_EVEN_GROUP),
     _m("group-of-eleven", "makes a group of more than nine where there are enough voters", "Q-1", "leader/quorum-many-voters",
        Patch(COMMIT, "[:size]", "[:11 if len(here) > 9 else size]"), Patch("dsdproto.registry", "MAX_GROUP = 9", "MAX_GROUP = 11")),
     _m("group-names-one-twice", "names a voter that was lost and came back twice", "Q-1", "leader/quorum-lost-last",
        Patch(COMMIT, " if node_id not in here]", "]"),
-       _enlists("group", "join_group(tuple(ballot.members))", "join_group((*ballot.members, [*ballot.members][-1])[:3])"), TWICE),
+       _enlists("group", "join_group(tuple(ballot.members))", "join_group((*ballot.members, [*ballot.members][-1])[:3])"), ALLOW_DUPLICATE_ID),
     _m("group-three-for-five", "makes a group of three where it is set to five and has met four", "Q-1", "chaos/four-of-five",
        _before(COMMIT, "    group = (own.node_id,", "    size = size if len(ranked) >= size - 1 else 3\n")),
     _m("group-other-order-opened", "names the members in another order in OPENED than in ENLIST", "Q-1", "leader/quorum-many-voters",
@@ -115,13 +115,13 @@ MUTANTS = (
                "    new = [each.node_id for each in leader.links.values() if each.does(Role.VOTER) and each.node_id not in ballot.members]\n"
                "    for gone, node in zip([m for m in ballot.to_ask() if _link_to(leader, m.node_id, ballot.own) is None], new):\n"
                "        ballot.members[node] = Member(node)\n        del ballot.members[gone.node_id]\n")),
-    _m("group-even-at-voter", "accepts an ENLIST with an even number of ids", "Q-1", "voter/enlist-group-wrong", ANY_NUMBER),
-    _m("group-twice-at-voter", "accepts an ENLIST that has an id twice", "Q-1", "voter/enlist-group-wrong", TWICE),
+    _m("group-even-at-voter", "accepts an ENLIST with an even number of ids", "Q-1", "voter/enlist-group-wrong", ALLOW_EVEN_GROUP),
+    _m("group-twice-at-voter", "accepts an ENLIST that has an id twice", "Q-1", "voter/enlist-group-wrong", ALLOW_DUPLICATE_ID),
     _m("group-cut-at-voter", "accepts an ENLIST whose last id is cut short", "Q-1", "voter/enlist-group-wrong", Patch(GROUPS, "len(group) % NODE_ID_BYTES or ", "")),
     _m("group-wrong-other-code", "rejects an ENLIST with an invalid group as LEDGER_MISMATCH", "Q-1", "voter/enlist-group-wrong",
        Patch("dsdproto.wire.checks", '_group("group", enlist.group)', "pass")),
-    _m("group-even-at-client", "accepts an OPENED with an even number of ids", "Q-1", "client/group-even", ANY_NUMBER),
-    _m("group-twice-at-client", "accepts an OPENED that has an id twice", "Q-1", "client/group-even", TWICE),
+    _m("group-even-at-client", "accepts an OPENED with an even number of ids", "Q-1", "client/group-even", ALLOW_EVEN_GROUP),
+    _m("group-twice-at-client", "accepts an OPENED that has an id twice", "Q-1", "client/group-even", ALLOW_DUPLICATE_ID),
     _m("view-next-whoever", "asks for the view after the promised one, whoever leads it", "Q-2", "voter/takeover-own-later-view",
        Patch(QUORUM, "return promised + distance(promised, number, n)", "return promised + 1")),
     _m("view-next-on-second-try", "asks for the view after its own when it tries again", "Q-2", "voter/takeover-again",
@@ -177,18 +177,18 @@ MUTANTS = (
        _after(OPENING, "    commit.begin(leader, session, event.view, event.group, now)\n", "    workers.attach_drafters(leader, session)\n")),
     _m("newcomer-before-adopting", "gives the session away when a link comes up while it asks for promises", "Q-30", "voter/takeover-workers-wait",
        Patch(LEADER, "if session.wants_workers:", "if session.finish is None:")),
-    _m("best-log-by-height", "continues from the log of the highest height, whatever its view", "Q-31", "voter/takeover-own-later-view", _best("pair[1].height")),
-    _m("best-log-by-length", "continues from its own longer log, though another is of a later view", "Q-31", "voter/takeover-other-later-view", _best("pair[1].position")),
-    _m("best-log-of-the-others", "omits the log of its own voter", "Q-31", "voter/takeover-own-later-view", _best("(pair[0].node_id != self.own, pair[1].view, pair[1].height)")),
+    _m("best-log-by-height", "continues from the log of the highest height, whatever its view", "Q-31", "voter/takeover-own-later-view", _ranks_logs_by("pair[1].height")),
+    _m("best-log-by-length", "continues from its own longer log, though another is of a later view", "Q-31", "voter/takeover-other-later-view", _ranks_logs_by("pair[1].position")),
+    _m("best-log-of-the-others", "omits the log of its own voter", "Q-31", "voter/takeover-own-later-view", _ranks_logs_by("(pair[0].node_id != self.own, pair[1].view, pair[1].height)")),
     _m("best-log-by-view-and-length", "takes its own log where one of the same view has a further block without tokens", "Q-31", "voter/takeover-finish-alone",
-       _best("(pair[1].view, pair[1].position, pair[0].node_id == self.own)")),
+       _ranks_logs_by("(pair[1].view, pair[1].position, pair[0].node_id == self.own)")),
     _m("best-log-with-any-finish", "keeps the finish of a log that is not the best", "Q-31", "voter/takeover-other-later-view",
        Patch(BALLOT, "        return best.finish\n", "        return best.finish or self.members[self.own].report.finish\n")),
     _m("takes-over-any-digest", "takes over with a report whose digest its tokens do not give", "Q-31", "voter/takeover-false-digest", Patch(BALLOT, Unchecked("Q-31", about="digest"))),
     _m("takes-over-any-position", "takes over with a report whose position its tokens do not give", "Q-31", "voter/takeover-false-position", Patch(BALLOT, Unchecked("Q-31", within="adopt", about="position"))),
     _m("takes-over-one-short", "takes over with a log that is one token shorter than a report knows to be committed", "Q-31", "voter/takeover-committed-beyond",
        Patch(COMMIT, "            ballot.check_known(culprit.report, session.chain)\n", "            if culprit.report.committed > session.chain.position + 1:\n                ballot.check_known(culprit.report, session.chain)\n"),
-       _base("min(report.committed, chain.position)")),
+       _catches_up_from("min(report.committed, chain.position)")),
     _m("false-report-not-refused", "resigns for a false report without refusing it", "Q-31", "voter/takeover-false-digest",
        Patch(COMMIT, "    leader.out.append(Refuse(*culprit.key, error))\n    ballot.lost(culprit.key)\n", "")),
     _m("false-report-other-code", "refuses a false report with the wrong error code", "Q-31", "voter/takeover-false-digest",
@@ -201,7 +201,7 @@ MUTANTS = (
     _m("absurd-report-resigns", "resigns for a report that claims more committed tokens than it holds", "Q-31", "voter/takeover-absurd-report",
        _after(LEADER, "                commit.member_gone(self, session, key, now)\n", "                if error is not None and not session.may_commit:\n                    commit.resign(self, session, error, now)\n")),
     _m("late-report-counts", "enlists a late voter that claims more committed tokens than were adopted", "Q-31", "voter/takeover-late-report",
-       Patch(BALLOT, Unchecked(within="enlist", about="adopted")), _base("min(report.committed, chain.position)")),
+       Patch(BALLOT, Unchecked(within="enlist", about="adopted")), _catches_up_from("min(report.committed, chain.position)")),
     _m("late-report-resigns", "resigns for a late report that claims more committed tokens than were adopted", "Q-31", "voter/takeover-late-report",
        _after(LEADER, "                commit.member_gone(self, session, key, now)\n", "                if error is not None and session.may_commit:\n                    commit.resign(self, session, error, now)\n")),
     _m("report-all-committed-refused", "refuses a report that knows all of its log to be committed", "Q-31", "voter/takeover-absurd-report",
@@ -228,8 +228,8 @@ MUTANTS = (
        Patch(BALLOT, "if not self.proposed:", "if not self.proposed or (report.height and report.digest == chain.digest):")),
     _m("no-prepare-without-tokens", "sends no PREPARE to a voter that knows the whole chain to be committed", "Q-33", "leader/quorum-voter-returns",
        Patch(BALLOT, "if not self.proposed:", "if not self.proposed or (report.committed == chain.position and finish is None):")),
-    _m("base-at-end-of-log", "catches a voter up from the end of its log", "Q-33", "leader/quorum-voter-returns", _base("report.position")),
-    _m("base-at-own-commit", "catches a voter up from what the leader knows to be committed", "Q-33", "voter/takeover-nothing-new", _base("self.committed")),
+    _m("base-at-end-of-log", "catches a voter up from the end of its log", "Q-33", "leader/quorum-voter-returns", _catches_up_from("report.position")),
+    _m("base-at-own-commit", "catches a voter up from what the leader knows to be committed", "Q-33", "voter/takeover-nothing-new", _catches_up_from("self.committed")),
     _m("base-at-prompt", "catches every voter up from the end of the prompt", "Q-33", "leader/quorum-voter-returns",
        _before(COMMIT, CAUGHT_UP, "    member.report = __import__('dataclasses').replace(member.report, committed=len(session.contract.prompt))\n")),
     _m("catches-up-to-the-commit", "catches a voter up only to the last committed block", "Q-33", "leader/quorum-voter-returns",
@@ -266,7 +266,7 @@ MUTANTS = (
        _after(BALLOT, "        self.adopted, self.height = True, best.height\n",
               "        for each in self.enlisted:\n            each.voted = best.height + 1 if best.tokens and each.report.digest == best.digest else 0\n")),
     _m("reported-block-counts", "counts as a vote what a voter that comes back reports of this view", "Q-34", "leader/quorum-voter-returns",
-       _before(COMMIT, BROUGHT_UP, "    if prepare and member.report.height == prepare.height and (done := ballot.vote(member, Vote(view=ballot.view, height=prepare.height, digest=prepare.digest))):\n"
+       _before(COMMIT, AFTER_CATCH_UP, "    if prepare and member.report.height == prepare.height and (done := ballot.vote(member, Vote(view=ballot.view, height=prepare.height, digest=prepare.digest))):\n"
                "        _committed(leader, session, ballot, done, now)\n")),
     _m("older-vote-counts", "counts a VOTE of an older view", "Q-34", "voter/takeover-old-vote", Patch(BALLOT, "vote.view != self.view or", "vote.view > self.view or")),
     _m("vote-lost-with-channel", "forgets the vote of a voter whose channel is lost", "Q-34", "voter/takeover-of-five", Patch(BALLOT, "member.sent = 0  #", "member.sent = member.voted = 0  #")),
@@ -322,7 +322,7 @@ MUTANTS = (
        Patch(COMMIT, "if member.sent < ballot.committed_height:", "if not ended and member.voted < ballot.committed_height:")),
     _m("commit-of-first-block", "names only the first of the blocks that are committed together", "Q-39", "leader/quorum-block-by-block",
        Patch(BALLOT, "self.committed, self.committed_height = proposal.position, proposal.height", "self.committed, self.committed_height = (committed or [proposal])[0].position, (committed or [proposal])[0].height")),
-    _m("no-commit-for-late-voter", "does not tell a voter that enlists later what is committed", "Q-39", "leader/quorum-voter-returns", _before(COMMIT, BROUGHT_UP, "    return\n")),
+    _m("no-commit-for-late-voter", "does not tell a voter that enlists later what is committed", "Q-39", "leader/quorum-voter-returns", _before(COMMIT, AFTER_CATCH_UP, "    return\n")),
     _m("commit-before-catching-up", "tells a late voter what is committed before it has caught it up", "Q-39", "leader/quorum-voter-returns",
        _after(COMMIT, CAUGHT_UP, "    _tell(leader, session, ballot, member)\n")),
     _m("commit-any-digest", "accepts a COMMIT with a digest that its log does not hold", "Q-39", "voter/commit-unknown",
@@ -358,11 +358,11 @@ MUTANTS = (
     _m("suspects-after-the-end", "suspects although the end is committed", "Q-40", "voter/suspects",
        Patch(VOTER, Unchecked(within="_suspect")), Patch(VOTER, "elif seat.leader is None and not seat.ledger.finished:", "elif seat.leader is None:")),
     _m("suspects-a-quiet-leader", "suspects a leader whose channel is open and quiet", "Q-40", "voter/suspects",
-       IN_ANY_CASE, _after(VOTER, "        seat.tries = seat.tried = 0\n", "        self._suspect(seat, now, effects)\n")),
+       IGNORE_LIVE_LEADER, _after(VOTER, "        seat.tries = seat.tried = 0\n", "        self._suspect(seat, now, effects)\n")),
     _m("suspects-for-replaced-channel", "suspects when a newer channel replaces that of its leader", "Q-40", "voter/suspects",
-       IN_ANY_CASE, _before(VOTER, "        effects.append(Persist(promised,", "        if any(isinstance(each, Refuse) for each in effects):\n            self._suspect(seat, now, effects)\n")),
+       IGNORE_LIVE_LEADER, _before(VOTER, "        effects.append(Persist(promised,", "        if any(isinstance(each, Refuse) for each in effects):\n            self._suspect(seat, now, effects)\n")),
     _m("suspects-on-after-enlist", "continues suspecting after an ENLIST that it took", "Q-40", "voter/suspects",
-       IN_ANY_CASE, Patch(VOTER, '        effects.append(CancelTimer(("suspect", message.session)))\n', "")),
+       IGNORE_LIVE_LEADER, Patch(VOTER, '        effects.append(CancelTimer(("suspect", message.session)))\n', "")),
     _m("keeps-unfounded-session", "keeps a session that was dismissed before its first block", "Q-40", "voter/never-founded", Patch(VOTER, Unchecked(within="_dismissed"))),
     _m("forgets-session-with-blocks", "forgets a session with blocks for SESSION_ENDED", "Q-40", "voter/suspects",
        Patch(VOTER, NOT_FOUNDED, "if message.reason == DismissReason.SESSION_ENDED:")),
@@ -409,9 +409,9 @@ MUTANTS = (
        _after(COMMIT, RESIGNS, "    leader.sessions[session.id] = session\n    session.ballot, session.finish = None, Finish.CLOSED\n")),
     # ---------------------------------------------------------------- model and profile
     _m("later-view-any-model", "takes over with a verifier of another model", "Q-45", "voter/takeover-same-model",
-       Patch(CHOOSING, "return began.model == answers.model if any_profile", "return True if any_profile")),
+       Patch(SELECTION, "return began.model == answers.model if any_profile", "return True if any_profile")),
     _m("later-view-other-profile", "takes over with another profile where that of the view before is there", "Q-45", "voter/takeover-keeps-profile",
-       Patch(CHOOSING, "began is not None and not same_target(began, answers)", "any_profile and same_target(began, answers)")),
+       Patch(SELECTION, "began is not None and not same_target(began, answers)", "any_profile and same_target(began, answers)")),
     _m("enlist-model-of-contract", "names in ENLIST the model of the contract, which may be empty", "Q-45", "leader/quorum-enlist-target", _enlists("model", "session.answers.model", "session.contract.model")),
     _m("enlist-without-text", "omits the text of the profile from ENLIST", "Q-45", "leader/quorum-enlist-target", _enlists("profile_text", "session.answers.profile_text", '""')),
     _m("enlist-made-up-profile", "names a profile in ENLIST where the verifier claims none", "Q-45", "leader/quorum-enlist-target",
@@ -419,7 +419,7 @@ MUTANTS = (
     _m("enlist-profile-of-view-before", "names in ENLIST the profile of the view before, and continues with another", "Q-45", "voter/takeover-same-model",
        Patch(OPENING, "_, session.answers = _worker_selection.choose_verifier(leader, session, any_profile=True)", "_worker_selection.choose_verifier(leader, session, any_profile=True)")),
     _m("founder-leaves-profile", "accepts an ASSIGNED before OPENED whose profile is not that of ENLIST", "Q-45", "leader/quorum-assigned-otherwise",
-       Patch(CHOOSING, "if began is not None and not same_target(began, TargetInfo(", "if session.opened and not same_target(began, TargetInfo(")),
+       Patch(SELECTION, "if began is not None and not same_target(began, TargetInfo(", "if session.opened and not same_target(began, TargetInfo(")),
     _m("later-view-leaves-profile", "continues with another profile than its ENLIST named when that verifier is lost", "Q-45", "voter/takeover-keeps-profile",
        _before(COMMIT, "    if session.verifier is None:\n        workers.assign(leader, session, now)\n",
                "    if session.view:\n        session.answers = workers.choose_verifier(leader, session, any_profile=True)[1]\n")),
@@ -457,7 +457,7 @@ MUTANTS = (
        Patch(READERS, "if ledger.finished:", "if ledger.finished and (effects or fresh):")),
     _m("serves-no-end-at-the-end", "sends no END to a client that resumes with the whole stream", "Q-50", "voter/resume-after-end",
        Patch(READERS, "if ledger.finished:", "if ledger.finished and (fresh or not effects):")),
-    _m("serves-one-view", "sends its readers away in each later view, also of the same target", "Q-50", "voter/resume-across-views", _leaves_if("True")),
+    _m("serves-one-view", "sends its readers away in each later view, also of the same target", "Q-50", "voter/resume-across-views", _drops_readers_if("True")),
     _m("unknown-as-prefix-unknown", "refuses a session that it does not know with PREFIX_UNKNOWN", "Q-50", "voter/resume-unknown",
        Patch(VOTER, 'raise self._unknown(message.session, "Q-50")', 'raise PeerError(ErrorCode.PREFIX_UNKNOWN, "Q-50", "not known")')),
     _m("unknown-waited-for", "lets a client wait for a session that it does not know", "Q-50", "voter/resume-unknown", Patch(VOTER, 'raise self._unknown(message.session, "Q-50")', "return")),
@@ -478,12 +478,12 @@ MUTANTS = (
        Patch(READERS, "if ledger.finished:", "if ledger.finish is not None and reader.position == ledger.chain.position:")),
     _m("serves-log-after-restart", "treats its whole log as committed after a restart", "Q-51", "chaos/voter-alone-restarts",
        _after(VOTER, "                    seat.ledger.replay_accepted(record)\n", "                    seat.ledger.committed = seat.ledger.chain.position\n")),
-    _m("any-digest-at-prompt", "serves from the end of the prompt with any digest", "Q-52", "voter/resume-any-digest", _names("reader.position == len(ledger.contract.prompt)")),
-    _m("any-digest-at-commit", "serves from the end of what is committed with any digest", "Q-52", "voter/resume-any-digest", _names("reader.position == ledger.committed")),
-    _m("any-digest-after-end", "serves a finished stream with any digest", "Q-52", "voter/resume-any-digest", _names("ledger.finished")),
+    _m("any-digest-at-prompt", "serves from the end of the prompt with any digest", "Q-52", "voter/resume-any-digest", _skips_digest_check("reader.position == len(ledger.contract.prompt)")),
+    _m("any-digest-at-commit", "serves from the end of what is committed with any digest", "Q-52", "voter/resume-any-digest", _skips_digest_check("reader.position == ledger.committed")),
+    _m("any-digest-after-end", "serves a finished stream with any digest", "Q-52", "voter/resume-any-digest", _skips_digest_check("ledger.finished")),
     _m("any-digest-after-waiting", "does not compare the digest of a client that had to wait", "Q-52", "voter/resume-any-digest",
-       _before(READERS, "                return []  #", "                reader.digest = b'w' * 32\n"), _names("reader.digest == b'w' * 32")),
-    _m("half-digest-suffices", "compares only the first half of the digest of RESUME", "Q-52", "voter/resume-any-digest", _names("ledger.chain.digest_at(reader.position)[:16] == reader.digest[:16]")),
+       _before(READERS, "                return []  #", "                reader.digest = b'w' * 32\n"), _skips_digest_check("reader.digest == b'w' * 32")),
+    _m("half-digest-suffices", "compares only the first half of the digest of RESUME", "Q-52", "voter/resume-any-digest", _skips_digest_check("ledger.chain.digest_at(reader.position)[:16] == reader.digest[:16]")),
     _m("serves-from-zero", "serves from position 0, prompt and all", "Q-52", "voter/resume-any-digest",
        Patch(READERS, "if message.position < len(", "if 0 < message.position < len(")),
     _m("refuses-end-of-prompt", "treats the end of the prompt as a position within it", "Q-52", "voter/resume-any-digest",
@@ -515,11 +515,11 @@ MUTANTS = (
     _m("close-waiting-at-commit", "answers CLOSE before OPENED with what is committed, not with what RESUME named", "Q-54", "voter/resume-close",
        _before(READERS, ENDS_READER, "        reader.position, reader.digest = min(reader.position, ledger.committed), None\n")),
     _m("close-waiting-unanswered", "does not answer CLOSE before OPENED", "Q-54", "voter/resume-close", _before(READERS, ENDS_READER, "        if reader.digest:\n            return []\n")),
-    _m("mixes-models", "serves the rest of a stream from another model than it said", "Q-54", "voter/resume-across-views", _leaves_if("message.profile != ledger.profile")),
+    _m("mixes-models", "serves the rest of a stream from another model than it said", "Q-54", "voter/resume-across-views", _drops_readers_if("message.profile != ledger.profile")),
     _m("mixes-with-no-profile", "treats a view that claims no profile as having the same profile", "Q-54", "voter/resume-across-views",
-       _leaves_if("message.model != ledger.model or message.profile not in (ledger.profile, bytes(32))")),
+       _drops_readers_if("message.model != ledger.model or message.profile not in (ledger.profile, bytes(32))")),
     _m("mixes-after-no-profile", "treats any profile as the same where OPENED claimed none", "Q-54", "voter/resume-across-views",
-       _leaves_if("message.model != ledger.model or ledger.profile not in (message.profile, bytes(32))")),
+       _drops_readers_if("message.model != ledger.model or ledger.profile not in (message.profile, bytes(32))")),
     _m("other-profile-other-code", "ends a reader's channel with the wrong error code when the profile changes", "Q-54", "voter/resume-other-profile",
        Patch(READERS, "PeerError(ErrorCode.VIEW_STALE,", "PeerError(ErrorCode.PROFILE_MISMATCH,")),
     _m("resumed-with-first-profile", "refuses the other profile that OPENED names after VIEW_STALE", "Q-54", "client/resume-other-profile",

@@ -1,5 +1,5 @@
 """Mutants (nodes with one injected bug) for a voter's promises, votes and storage. An entry lists name, bug, violated
-clause, the case that must detect it (`killer`), and source patches. `mortal` builds one for a chaos case."""
+clause, the case that must detect it (`killer`), and source patches."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
@@ -13,12 +13,12 @@ LEDGER = "dsdproto.commit.ledger"
 BALLOT = "dsdproto.commit.ballot"
 COMMIT = "dsdproto.roles.leader.commit"
 CONNECTION = "dsdproto.connection"
-REPLACE = Patch(VOTER, "import dataclass, field", "import dataclass, field, replace")
+IMPORT_REPLACE = Patch(VOTER, "import dataclass, field", "import dataclass, field, replace")
 SMALL = Patch(VOTER, "max_sessions: int = 1024", "max_sessions: int = 16")
 """A legal change that lowers the voter's session limit, so that one leader can reach it."""
 
 
-def _alike(contract: str, group: str) -> Patch:
+def _compares(contract: str, group: str) -> Patch:
     """Compare these expressions, instead of the message's fields, with the ledger's contract and group."""
     return Patch(VOTER, "(message.contract, group) != (", f"({contract}, {group}) != (")
 
@@ -28,12 +28,12 @@ def _alive(further: str) -> Patch:
     return Patch(VOTER, "> ledger.promised and seat.leader is not None:", f"> ledger.promised and seat.leader is not None {further}:")
 
 
-def _mends(when: str, fields: str) -> Patch:
+def _repairs(when: str, fields: str) -> Patch:
     """Accept a slightly wrong PREPARE by replacing these fields if ``when`` holds."""
     return before(LEDGER, "        end = prepare.position +", f'        if {when}:\n            prepare = __import__("dataclasses").replace(prepare, {fields})\n')
 
 
-def _duplicate(does: str) -> Patch:
+def _on_duplicate(does: str) -> Patch:
     return before(LEDGER, "            return self._repeated(prepare, end)\n", f"            {does}\n")
 
 
@@ -47,10 +47,10 @@ MUTANTS: tuple[Mutant, ...] = (
     # Q-10.1
     mortal("voter-first-promise-unstored", "does not store the promise that begins a ledger", "Q-10", "chaos/ledgers-survive",
         Patch(VOTER, "effects.append(Persist(promised, (Send(*key, ledger.report(message.committed)),)))", "effects.append(Persist(replace(promised, view=0) if ledger.empty else promised, (Send(*key, ledger.report(message.committed)),)))"),
-        REPLACE),
+        IMPORT_REPLACE),
     mortal("voter-later-promise-unstored", "stores a later promise only with the next block", "Q-10", "chaos/promises-survive",
         Patch(VOTER, "effects.append(Persist(promised, (Send(*key, ledger.report(message.committed)),)))", "effects.append(Persist(promised if ledger.empty else replace(promised, view=ledger.view), (Send(*key, ledger.report(message.committed)),)))"),
-        REPLACE),
+        IMPORT_REPLACE),
     mortal("voter-empty-ledger-unstored", "loses a ledger without blocks when it is killed", "Q-10", "chaos/ledgers-survive",
         before(VOTER, "        for session, seat in self.seats.items():\n", "        self.seats = {session: seat for session, seat in self.seats.items() if not seat.ledger.empty}\n")),
     # Q-10.2
@@ -67,18 +67,18 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(VOTER, "if sender != group[leader_of(message.view, len(group))]:", "if sender != group[message.view % min(3, len(group))]:")),
     # Q-12.1
     voter("voter-any-prompt", "does not compare the tokens of the prompt", "Q-12", "voter/enlist-other-terms",
-        _alike("replace(message.contract, prompt=ledger.contract.prompt)", "group"),
-        REPLACE),
+        _compares("replace(message.contract, prompt=ledger.contract.prompt)", "group"),
+        IMPORT_REPLACE),
     voter("voter-any-sampling", "does not compare `sampling`", "Q-12", "voter/enlist-other-terms",
-        _alike("replace(message.contract, sampling=ledger.contract.sampling)", "group"),
-        REPLACE),
+        _compares("replace(message.contract, sampling=ledger.contract.sampling)", "group"),
+        IMPORT_REPLACE),
     voter("voter-any-contract-profile", "does not compare the contract's optional `profile`", "Q-12", "voter/enlist-other-terms",
-        _alike("replace(message.contract, profile=ledger.contract.profile)", "group"),
-        REPLACE),
+        _compares("replace(message.contract, profile=ledger.contract.profile)", "group"),
+        IMPORT_REPLACE),
     voter("voter-group-in-any-order", "accepts the same members in another order", "Q-12", "voter/enlist-other-terms",
-        _alike("message.contract", "ledger.group if set(group) == set(ledger.group) else group")),
+        _compares("message.contract", "ledger.group if set(group) == set(ledger.group) else group")),
     voter("voter-group-that-grows", "accepts a group with further members", "Q-12", "voter/enlist-other-terms",
-        _alike("message.contract", "group[: len(ledger.group)]")),
+        _compares("message.contract", "group[: len(ledger.group)]")),
     voter("voter-terms-of-later-views", "does not compare contract and group for a higher view", "Q-12", "voter/enlist-other-terms",
         Patch(VOTER, "(message.contract, group) != (ledger.contract, ledger.group)", "message.view <= ledger.promised and (message.contract, group) != (ledger.contract, ledger.group)")),
     # Q-13.1
@@ -176,9 +176,9 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(LEDGER, "held = (self.view, self.height) >= (commit.view, commit.height)", "held = self.height >= commit.height")),
     # Q-22.1
     voter("voter-base-by-short-digest", "compares 16 bytes of the base", "Q-22", "voter/bases-nearly-right",
-        _mends("prepare.base[:16] == self.chain.digest_at(min(prepare.position, self.chain.position))[:16]", "base=self.chain.digest_at(prepare.position)")),
+        _repairs("prepare.base[:16] == self.chain.digest_at(min(prepare.position, self.chain.position))[:16]", "base=self.chain.digest_at(prepare.position)")),
     voter("voter-base-by-digest-alone", "finds the base by its digest, whatever position is named", "Q-22", "voter/bases-nearly-right",
-        _mends("prepare.base in self.chain._digests", "position=self.chain._digests.index(prepare.base)")),
+        _repairs("prepare.base in self.chain._digests", "position=self.chain._digests.index(prepare.base)")),
     voter("voter-base-one-into-prompt", "accepts a base one token before the end of the prompt", "Q-22", "voter/bases-nearly-right",
         Patch(LEDGER, "if prepare.position < len(", "if prepare.position + 1 < len(")),
     voter("voter-removes-last-committed", "lets a block remove the last committed token", "Q-22", "voter/committed-in-later-views",
@@ -213,18 +213,18 @@ MUTANTS: tuple[Mutant, ...] = (
         before(LEDGER, "        self._check_committed(prepare, end)\n", '        if self.finish is not None and end > self.chain.position:\n            raise mismatch("Q-25", "behind the end")\n')),
     # Q-23.3
     voter("voter-duplicate-cuts", "truncates its log after a duplicate", "Q-23", "voter/repeated",
-        _duplicate("self.chain.truncate(max(min(end, self.chain.position), self.committed))")),
+        _on_duplicate("self.chain.truncate(max(min(end, self.chain.position), self.committed))")),
     voter("voter-duplicate-lowers-label", "labels its log with the height of a duplicate", "Q-23", "voter/repeated",
-        _duplicate("self.height = prepare.height")),
+        _on_duplicate("self.height = prepare.height")),
     voter("voter-duplicate-brings-finish", "takes `finish` from a duplicate", "Q-23", "voter/duplicates",
-        _duplicate("self.finish = prepare.finish")),
+        _on_duplicate("self.finish = prepare.finish")),
     # Q-23.4
     voter("voter-silent-at-duplicates", "does not vote for a duplicate", "Q-23", "voter/repeated",
         Patch(VOTER, "seat.ledger.promise_again(), (vote,))", "seat.ledger.promise_again(), (vote,) if accepted else ())")),
     voter("voter-duplicate-of-last-only", "refuses a duplicate of an earlier block", "Q-23", "voter/repeated",
         Patch(LEDGER, "if end > self.chain.position or self.chain.digest_at(end) != prepare.digest:", "if self.chain.digest != prepare.digest:")),
     voter("voter-refuses-committed-duplicate", "refuses a duplicate that ends before what is committed", "Q-23", "voter/duplicates",
-        _duplicate("self._check_committed(prepare, end)")),
+        _on_duplicate("self._check_committed(prepare, end)")),
     voter("voter-duplicate-beyond-log", "votes for an old height that ends beyond its log", "Q-23", "voter/duplicates",
         Patch(LEDGER, "if end > self.chain.position or self.chain.digest_at(end) != prepare.digest:", "if end <= self.chain.position and self.chain.digest_at(end) != prepare.digest:")),
     voter("voter-any-earlier-height", "compares the digest only at the height of its label", "Q-23", "voter/duplicates",
@@ -250,9 +250,9 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(BALLOT, "not member.first <= vote.height", "not vote.height")),
     # Q-25.1
     voter("voter-block-by-short-digest", "compares 16 bytes of a block's digest", "Q-25", "voter/blocks-nearly-right",
-        _mends("PrefixChain(prepare.base, prepare.tokens).digest[:16] == prepare.digest[:16]", "digest=PrefixChain(prepare.base, prepare.tokens).digest")),
+        _repairs("PrefixChain(prepare.base, prepare.tokens).digest[:16] == prepare.digest[:16]", "digest=PrefixChain(prepare.base, prepare.tokens).digest")),
     voter("voter-empty-block-any-digest", "does not check the digest of a block without tokens", "Q-25", "voter/blocks-nearly-right",
-        _mends("not prepare.tokens", "digest=prepare.base")),
+        _repairs("not prepare.tokens", "digest=prepare.base")),
     voter("voter-checks-last-token", "checks only the last token of a block against the vocabulary", "Q-25", "voter/blocks-nearly-right",
         Patch(LEDGER, "and max(prepare.tokens) >=", "and prepare.tokens[-1] >=")),
     voter("voter-end-of-one-view", "lets a later view continue after a committed end", "Q-25", "voter/end-once-more",
@@ -287,7 +287,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mortal("voter-stores-no-height", "stores a block without its height, and counts blocks when it is back", "Q-60", "chaos/ledgers-survive",
         _stores("Accepted", "height=1"),
         Patch(VOTER, "                    seat.ledger.replay_accepted(record)", "                    seat.ledger.replay_accepted(replace(record, height=seat.ledger.height + 1))"),
-        REPLACE),
+        IMPORT_REPLACE),
     # Q-61.1
     mortal("voter-restores-one-session", "applies what it stored of its last session alone", "Q-61", "chaos/ledgers-survive",
         before(VOTER, "        for session, seat in self.seats.items():\n", "        self.seats = dict([*self.seats.items()][-1:])\n")),

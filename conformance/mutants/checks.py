@@ -67,8 +67,8 @@ class Unchecked:
 
     def _misfit(self, module: str, others: list[Check]) -> str:
         wanted = ", ".join(f"{name}={value!r}" for name, value in vars(self).items() if value)
-        there = "".join(f"\n  {check}" for check in others) or "\n  none"
-        return f"{module}: Unchecked({wanted}) must match exactly one check; candidates:{there}"
+        candidates = "".join(f"\n  {check}" for check in others) or "\n  none"
+        return f"{module}: Unchecked({wanted}) must match exactly one check; candidates:{candidates}"
 
 
 def checks(source: str) -> list[Check]:

@@ -53,9 +53,9 @@ def _does(node: Node) -> str:
 
 
 def main() -> int:
-    found = [said for node in nodes() if (said := misfit(node))]
-    for said in found:
-        print(said, file=sys.stderr)
+    found = [problem for node in nodes() if (problem := misfit(node))]
+    for problem in found:
+        print(problem, file=sys.stderr)
     print(f"the patches of {len(nodes()) - len(found)} of {len(nodes())} test nodes apply to the source")
     return int(bool(found))
 

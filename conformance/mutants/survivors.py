@@ -4,7 +4,7 @@
 
 ``--try`` runs all cases of the role against each surviving mutant (a minute each) and prints any case that detects it.
 Such an entry belongs in the mutant tables. New survivors come from :mod:`conformance.mutants.sweep`. An entry lists
-name, change, clause, why no case detects it, role, source patches (`_in`: module, old text, new text) and other roles.
+name, change, clause, why no case detects it, role, source patches (module, old text, new text) and other roles.
 """
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
@@ -42,7 +42,7 @@ class Survivor:
     besides: tuple[str, ...] = ()
 
 
-def _in(module: str, old: str | Unchecked, new: str = "") -> tuple[Patch, ...]:
+def _patch(module: str, old: str | Unchecked, new: str = "") -> tuple[Patch, ...]:
     return (Patch(module, old, new),)
 
 
@@ -50,72 +50,72 @@ SURVIVORS = (
     Survivor(
         "does-not-sync", "writes its promises and votes without syncing them to disk", "Q-60",
         "The suite can only kill the process, and the operating system still flushes its writes. Only a power failure would lose them.",
-        VOTER, _in("reference_nodes.votes.journal_file", '("synchronous", "FULL")', '("synchronous", "OFF")'), (LEADER,),
+        VOTER, _patch("reference_nodes.votes.journal_file", '("synchronous", "FULL")', '("synchronous", "OFF")'), (LEADER,),
     ),
     Survivor(
         "keeps-sessions-longer", "keeps a finished session for 80 minutes instead of 10", "Q-63",
         "Each node chooses its retention time, which is longer than a run of the suite.",
-        VOTER, _in("dsdproto.roles.voter", "retention: float = 600.0", "retention: float = 4800.0"), (LEADER,),
+        VOTER, _patch("dsdproto.roles.voter", "retention: float = 600.0", "retention: float = 4800.0"), (LEADER,),
     ),
     Survivor(
         "forgets-names-early", "remembers the ids of 1000 deleted sessions instead of 65536", "Q-63",
         "A test would have to store more than 1000 sessions on one voter, which takes minutes.",
-        VOTER, _in("dsdproto.roles.voter", "max_forgotten: int = 1 << 16", "max_forgotten: int = 1000"), (LEADER,),
+        VOTER, _patch("dsdproto.roles.voter", "max_forgotten: int = 1 << 16", "max_forgotten: int = 1000"), (LEADER,),
     ),
     Survivor(
         "stays-patient", "does not reset its takeover backoff after a successful takeover", "Q-42",
         "The delay depends on the voter's place in the takeover order and on its number of attempts, which peers cannot see. The same upper bound applies either way.",
-        VOTER, _in("dsdproto.roles.voter", "        seat.tries = seat.tried = 0\n", ""), (LEADER,),
+        VOTER, _patch("dsdproto.roles.voter", "        seat.tries = seat.tried = 0\n", ""), (LEADER,),
     ),
     Survivor(
         "one-block-more", "allows 17 uncommitted blocks before it pauses, instead of 16", "Q-36",
         "Each leader chooses its limit. The suite only tests that a limit exists.",
-        LEADER, _in("dsdproto.roles.leader.machine", "len(session.ballot.pending) >= self.config.pipeline", "len(session.ballot.pending) > self.config.pipeline"), (VOTER,),
+        LEADER, _patch("dsdproto.roles.leader.machine", "len(session.ballot.pending) >= self.config.pipeline", "len(session.ballot.pending) > self.config.pipeline"), (VOTER,),
     ),
     Survivor(
         "any-verifier", "assigns every session to the first matching verifier, regardless of load", "L-1",
         "A leader estimates load from its own timing measurements, and may have many valid reasons to prefer one verifier.",
-        LEADER, _in("dsdproto.roles.leader._worker_selection", "    return fit[_scheduling.choose(leader, session, fit)]\n", "    return min(fit, key=lambda each: each[0])\n"), (VOTER,),
+        LEADER, _patch("dsdproto.roles.leader._worker_selection", "    return fit[_scheduling.choose(leader, session, fit)]\n", "    return min(fit, key=lambda each: each[0])\n"), (VOTER,),
     ),
     Survivor(
         "invents-times", "reports that every forward pass took one microsecond", "V-13",
         "Only the verifier knows the real duration. The suite does test that reported times do not affect a leader's output tokens.",
-        "verifier", _in("dsdproto.roles.verifier.results", "compute_us=round(done.seconds * 1e6)", "compute_us=1"),
+        "verifier", _patch("dsdproto.roles.verifier.results", "compute_us=round(done.seconds * 1e6)", "compute_us=1"),
     ),
     Survivor(
         "owes-three", "accepts a third FOLLOW before it has answered the first", "V-15",
         "Only the node knows whether it had answered before the third one arrived, because the test model TM-1 computes faster than a message travels.",
-        "verifier", _in("dsdproto.roles.verifier.requests", "if len(follower.owed) >= MAX_OWED:", "if len(follower.owed) > MAX_OWED:"),
+        "verifier", _patch("dsdproto.roles.verifier.requests", "if len(follower.owed) >= MAX_OWED:", "if len(follower.owed) > MAX_OWED:"),
     ),
     Survivor(
         "never-full", "accepts any number of sessions", "D-2",
         "Each drafter chooses its session limit, and the suite opens only 600 sessions.",
-        "drafter", _in("dsdproto.roles.drafter", Unchecked("D-2", about="sessions")),
+        "drafter", _patch("dsdproto.roles.drafter", Unchecked("D-2", about="sessions")),
     ),
     Survivor(
         "any-number-of-guests", "accepts connections from any number of guests", "G-5",
         "Each leader chooses its limit, and the suite connects only 64 guests. It does test that guests cannot crowd out cluster members.",
-        LEADER, _in("reference_nodes.network._guests", "len(self.links) < MAX_GUESTS", "True"), (VOTER,),
+        LEADER, _patch("reference_nodes.network._guests", "len(self.links) < MAX_GUESTS", "True"), (VOTER,),
     ),
     Survivor(
         "boasts", "gives all of its drafts the best score", "D-5",
         "A score is an estimate, and the suite does not know the draft model's probabilities. Inflated scores cost the leader time but do not change the output.",
-        "drafter", _in("dsdproto.roles.drafter", "scores=bytes([node.score for node in members])", "scores=bytes(len(members))"),
+        "drafter", _patch("dsdproto.roles.drafter", "scores=bytes([node.score for node in members])", "scores=bytes(len(members))"),
     ),
     Survivor(
         "computes-in-heaps", "expands 16 nodes in one forward pass instead of 2", "D-16",
         "Batching is internal to the drafter, and its flow-control credit still limits what it sends.",
-        "drafter", _in("dsdproto.roles.drafter", "expansions: int = 2", "expansions: int = 16"),
+        "drafter", _patch("dsdproto.roles.drafter", "expansions: int = 2", "expansions: int = 16"),
     ),
     Survivor(
         "guesses-when", "always suggests a retry after one second when it refuses with OVERLOADED, regardless of load", "E-8",
         "The retry delay is an estimate, and a test cannot distinguish a poor estimate from an unlucky one.",
-        LEADER, _in("dsdproto.roles.leader.opening", "retry=leader.turnover.come_back(now, len(leader.sessions))", "retry=1.0"), (VOTER,),
+        LEADER, _patch("dsdproto.roles.leader.opening", "retry=leader.turnover.come_back(now, len(leader.sessions))", "retry=1.0"), (VOTER,),
     ),
     Survivor(
         "keeps-caches", "keeps a session's KV cache after DETACH", "ROLE-2",
         "A node's memory is not visible on the wire. The suite does test that it sends no more messages for the session.",
-        "drafter", _in("dsdproto.roles.drafter", "            self.cache.end(key)\n", ""),
+        "drafter", _patch("dsdproto.roles.drafter", "            self.cache.end(key)\n", ""),
     ),
 )  # fmt: skip
 

@@ -113,16 +113,16 @@ def try_place(place: Place, seed: int, vectors: bool = False) -> SiteResult:
     found = SiteResult(place.name, place.module, place.function, place.kind, str(patch.old), patch.new, place.clauses)
     families, roles = WHO[place.module]
     cases = list(load())
-    asked: list[tuple[Role, list[Case]]] = [((EXEC, ()), [case for case in cases if case.family in families])]
+    plan: list[tuple[Role, list[Case]]] = [((EXEC, ()), [case for case in cases if case.family in families])]
     for role in () if vectors else roles:
-        asked.append((role, [case for case in cases if _live(case, role[0], place)]))
-    for (role_name, besides), mine in asked[not families :]:
-        about = [case for case in mine if set(case.clauses) & set(place.clauses)]
-        rest = [case for case in mine if case not in about]
-        for some in (about, rest):
-            if not some:
+        plan.append((role, [case for case in cases if _live(case, role[0], place)]))
+    for (role_name, besides), role_cases in plan[not families :]:
+        citing = [case for case in role_cases if set(case.clauses) & set(place.clauses)]
+        rest = [case for case in role_cases if case not in citing]
+        for batch in (citing, rest):
+            if not batch:
                 continue
-            ids = (PROBES[role_name], *(case.id for case in some))
+            ids = (PROBES[role_name], *(case.id for case in batch))
             order = Order("none", role_name, besides, (), ids, seed, TIMEOUT_FACTOR, CASES_AT_ONCE, (patch,), True)
             answer = carry_out(order)
             killers = tuple(case for case, verdict in answer.verdicts.items() if verdict in ("FAIL", "WARN"))
@@ -131,8 +131,8 @@ def try_place(place: Place, seed: int, vectors: bool = False) -> SiteResult:
                     found, role=role_name, besides=besides, killers=killers, hopeless=PROBES[role_name] in killers,
                     trouble=answer.trouble, seconds=round(time.monotonic() - begin, 1),
                 )  # fmt: skip
-    asked_last = EXEC if vectors or not roles else roles[0][0]
-    return replace(found, role=asked_last, seconds=round(time.monotonic() - begin, 1))
+    reported_role = EXEC if vectors or not roles else roles[0][0]
+    return replace(found, role=reported_role, seconds=round(time.monotonic() - begin, 1))
 
 
 def _live(case: Case, role: str, place: Place) -> bool:
@@ -189,8 +189,8 @@ def main() -> int:
             found = finished.result()
             out.write(json.dumps(asdict(found)) + "\n")
             out.flush()
-            said = " ".join(found.killers[:3]) or found.trouble or "LIVES"
-            print(f"{found.place:<40} {found.function:<34} {said} ({found.seconds:g} s)", file=sys.stderr)
+            summary = " ".join(found.killers[:3]) or found.trouble or "LIVES"
+            print(f"{found.place:<40} {found.function:<34} {summary} ({found.seconds:g} s)", file=sys.stderr)
             if time.monotonic() < end and (place := next(rest, None)) is not None:
                 waiting.add(pool.submit(try_place, place, options.seed, options.vectors))
     return 0

@@ -62,14 +62,14 @@ def legal(given: Input) -> dict[str, Any]:
 
 def stream(given: Input) -> dict[str, Any]:
     contract = from_json(Contract, given["contract"])
-    asked, model, how = parameters_of(contract) or Parameters(), TestModel.parse(contract.model), contract.sampling
-    matcher = None if asked.grammar is None else _open(asked.grammar, model.vocabulary, contract.stop_tokens)
-    adjuster = Adjuster(asked, len(contract.prompt), model.vocabulary, matcher)
-    sampling = SamplingParameters(how.temperature, how.top_k, how.top_p, asked.min_p or 0)
-    rule, text = CoupledSampler(sampling, how.seed), list(contract.prompt)
+    requested, model, settings = parameters_of(contract) or Parameters(), TestModel.parse(contract.model), contract.sampling
+    matcher = None if requested.grammar is None else _open(requested.grammar, model.vocabulary, contract.stop_tokens)
+    adjuster = Adjuster(requested, len(contract.prompt), model.vocabulary, matcher)
+    sampling = SamplingParameters(settings.temperature, settings.top_k, settings.top_p, requested.min_p or 0)
+    sampler, text = CoupledSampler(sampling, settings.seed), list(contract.prompt)
     for _ in range(contract.max_tokens):
         adjuster.begin(text)
-        text.append(rule.choose(adjuster.row(model.row(context_of(text))), len(text)).token)
+        text.append(sampler.choose(adjuster.row(model.row(context_of(text))), len(text)).token)
         if text[-1] in contract.stop_tokens:
             break
     return {"tokens": text[len(contract.prompt) :]}

@@ -34,15 +34,15 @@ def tm1_state(given: Input) -> dict[str, Any]:
 def taker(given: Input) -> dict[str, Any]:
     """Replay a download (`FetchState`) of HELD, GRANT and PART messages. Return the blocks that each PART completes."""
     names = tuple(bytes([number]) * 32 for number in range(given["names"]))
-    portion = FetchState(names, tuple(range(1, len(names) + 1)), given["size"], int(given["until"]))
+    download = FetchState(names, tuple(range(1, len(names) + 1)), given["size"], int(given["until"]))
     results = []
     for step in given["steps"]:
         if "held" in step:
-            portion.held(from_json(Held, step["held"]))
+            download.held(from_json(Held, step["held"]))
         elif "grant" in step:
-            portion.until = int(step["grant"]["until"])
+            download.until = int(step["grant"]["until"])
         else:
-            results.append([number for number, _ in portion.part(from_json(Part, step["part"]))])
+            results.append([number for number, _ in download.part(from_json(Part, step["part"]))])
     return {"results": results}
 
 

@@ -1,13 +1,13 @@
 """Client cases for the boundaries of a stream: its start, the highest token id, and blocks after its end.
 
-`serve` connects a mock leader and returns its side of the client's session. `content` checks that the client accepts.
+`serve` connects a mock leader and returns its side of the client's session.
 """
 
 from __future__ import annotations
 
 from conformance.live._recovery import Recovery, repeat_after
 from conformance.live._session_helpers import live_case
-from conformance.live.cases_client import content
+from conformance.live.cases_client import content as expect_accepted
 from conformance.live.serving import Serving, serve, serve_after, serve_resumable
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Skipped
@@ -17,22 +17,22 @@ from dsdproto.wire.messages import Block, Close
 
 def _block(serving: Serving, *tokens: int) -> Block:
     """Return the next BLOCK with these tokens. A client cannot tell that the target would choose others."""
-    asked = serving.block_of().origins is not None
-    return serving.block_of(tokens=tokens, origins=bytes(len(tokens)) if asked else None)
+    with_origins = serving.block_of().origins is not None
+    return serving.block_of(tokens=tokens, origins=bytes(len(tokens)) if with_origins else None)
 
 
-def _ordinary(serving: Serving) -> int:
+def _non_stop_token(serving: Serving) -> int:
     """Return the highest token id that is not a stop token."""
     contract = serving.session.contract
     return next(token for token in reversed(range(contract.vocabulary_size)) if token not in contract.stop_tokens)
 
 
-async def _taken(serving: Serving, *tokens: int) -> None:
+async def _send_valid(serving: Serving, *tokens: int) -> None:
     await serving.say(_block(serving, *tokens))
     serving.session.extend(tokens)
 
 
-async def _refused(serving: Serving, *tokens: int) -> None:
+async def _expect_refused(serving: Serving, *tokens: int) -> None:
     await serving.say(_block(serving, *tokens), remark="violates S-8", wild=True)
     await serving.peer.refused(serving.channel, "S-8", ErrorCode.ADVANCE_INVALID)
 
@@ -61,11 +61,11 @@ async def leader_says_close(t: LiveTestee, after: Recovery | None = None) -> Non
 async def block_last_id(t: LiveTestee, after: Recovery | None = None) -> None:
     for place in (1, 2):
         serving = await serve_after(t, after)
-        good, outside = _ordinary(serving), serving.session.contract.vocabulary_size
+        good, outside = _non_stop_token(serving), serving.session.contract.vocabulary_size
         await serving.start()
-        await _taken(serving, good)
-        await content(serving)
-        await _refused(serving, *(outside if at == place else good for at in range(3)))
+        await _send_valid(serving, good)
+        await expect_accepted(serving)
+        await _expect_refused(serving, *(outside if at == place else good for at in range(3)))
 
 
 @live_case("client/block-behind-stop", "A BLOCK after one that ended with a stop token is refused", "S-8", bracket=True)
@@ -75,12 +75,12 @@ async def block_behind_stop(t: LiveTestee, after: Recovery | None = None) -> Non
     if not stops:
         raise Skipped("this case needs stop tokens, and the client's OPEN has none")
     await serving.start()
-    await _taken(serving, stops[-1])
-    await content(serving)
+    await _send_valid(serving, stops[-1])
+    await expect_accepted(serving)
     if after:
         await serving.interrupt()
         await serving.start()
-    await _refused(serving, _ordinary(serving))
+    await _expect_refused(serving, _non_stop_token(serving))
 
 
 @live_case(
@@ -90,12 +90,12 @@ async def block_behind_length(t: LiveTestee, after: Recovery | None = None) -> N
     serving = await (serve_resumable(t) if after else serve(t))
     await serving.start()
     while left := serving.session.contract.max_tokens - len(serving.session.committed):
-        await _taken(serving, *[_ordinary(serving)] * min(left, 256))
-    await content(serving)
+        await _send_valid(serving, *[_non_stop_token(serving)] * min(left, 256))
+    await expect_accepted(serving)
     if after:
         await serving.interrupt()
         await serving.start()
-    await _refused(serving, _ordinary(serving))
+    await _expect_refused(serving, _non_stop_token(serving))
 
 
 for _name in ("opened-too-early", "leader-says-close", "block-last-id", "block-behind-stop", "block-behind-length"):

@@ -10,8 +10,8 @@ import trio
 
 from conformance.live import hands
 from conformance.live.cases_channels import MISUSED, ORPHANS, UNEXPECTED, _open_channel, opener, opening
-from conformance.live.cases_client import content
-from conformance.live.cases_leader import pace, solo, whole
+from conformance.live.cases_client import content as expect_accepted
+from conformance.live.cases_leader import pace, solo as solo_session, whole as run_stream
 from conformance.live.every_role import link_case
 from conformance.live.hello import FEATURES
 from conformance.live.peer import Peer
@@ -63,7 +63,7 @@ async def _send_invalid(peer: Peer, message: Any, channel: int) -> None:
     await peer.frame(type_of(message), channel, encode_payload(message, {UNKNOWN_EVEN_KEY: 0}), "with an even key")
 
 
-async def _unanswered(peer: Peer, channel: int, clause: str) -> None:
+async def _expect_no_response(peer: Peer, channel: int, clause: str) -> None:
     """Check that the link is still up and that the node sends nothing on ``channel``."""
     await peer.alive(clause)
     await peer.silent(channel, clause, QUIET_S)
@@ -87,7 +87,7 @@ async def closed_ones(t: LiveTestee) -> None:
     for channel in closed:
         for message in (*ORPHANS[t.role], FAILED):  # ORPHANS: messages that are valid only on an open channel.
             await peer.frame(type_of(message), channel, encode_payload(message), "on a closed channel")
-    await _unanswered(peer, closed[0], "CH-4")
+    await _expect_no_response(peer, closed[0], "CH-4")
     for channel in closed:
         t.trial.expect("CH-8", "the node sends a message on a closed channel", [], peer.waiting(channel))
 
@@ -160,7 +160,7 @@ async def faulty_closing(t: LiveTestee) -> None:
         await serving.start()
         peer, channel, closing = serving.peer, serving.channel, serving.end_of()
     elif t.role is Role.LEADER:
-        peer, channel, _ = await _asked_to_draft(t)
+        peer, channel, _ = await _wait_for_attach(t)
     else:
         peer = await opener(t)
         channel = await _open_channel(t, peer)
@@ -172,7 +172,7 @@ async def faulty_closing(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- leader
 
 
-async def _asked_to_draft(t: LiveTestee, **hello: Any) -> tuple[Peer, int, Attach]:
+async def _wait_for_attach(t: LiveTestee, **hello: Any) -> tuple[Peer, int, Attach]:
     """Connect a drafter and wait for its ATTACH. The session stays in its first round."""
 
     async def never(*_: object) -> None:
@@ -180,15 +180,15 @@ async def _asked_to_draft(t: LiveTestee, **hello: Any) -> tuple[Peer, int, Attac
 
     await hands.verifier(t, t.own_model(), twist=never)
     peer = await t.connect(Role.DRAFTER, models=(t.own_model().drafter().offer(),), **hello)
-    await open_stream(t, solo(t))
+    await open_stream(t, solo_session(t))
     return peer, *await peer.opening(Attach, "L-1")
 
 
-async def _asked_to_verify(t: LiveTestee, **hello: Any) -> tuple[Peer, int, Peer]:
+async def _wait_for_assign(t: LiveTestee, **hello: Any) -> tuple[Peer, int, Peer]:
     """Connect a verifier and wait for its ASSIGN. Return the verifier, its channel and the client."""
     peer = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),), **hello)
     await peer.alive("H-2")
-    stream = await open_stream(t, solo(t))
+    stream = await open_stream(t, solo_session(t))
     return peer, (await peer.opening(Assign, "L-1"))[0], stream.peer
 
 
@@ -206,19 +206,19 @@ async def _refuses(peer: Peer, channel: int, clause: str, code: ErrorCode) -> No
     *("CH-1", "CH-2", "CH-3", "CH-4", "CH-5", "CH-6", "CH-7", "CH-8"),
 )
 async def in_turn(t: LiveTestee) -> None:
-    hand = await hands.verifier(t, t.own_model(), connect={"max_channels": 1})
+    verifier = await hands.verifier(t, t.own_model(), connect={"max_channels": 1})
     for count in (1, 2, 3):
-        stream = await whole(t, solo(t, max_tokens=2))
-        await hand.until(partial(lambda n: len(hand.released) == n, count), "L-13", "no RELEASE after END")
-        await hand.peer.raw(encode_message(hand.released[-1], SOME_VERDICT), "crosses RELEASE")
-        await hand.peer.alive("CH-4")
-    await _unanswered(stream.peer, stream.channel, "CH-8")
-    t.trial.expect("CH-4", "the leader must ignore a VERDICT after RELEASE", [], hand.peer.waiting(hand.released[0]))
+        stream = await run_stream(t, solo_session(t, max_tokens=2))
+        await verifier.until(partial(lambda n: len(verifier.released) == n, count), "L-13", "no RELEASE after END")
+        await verifier.peer.raw(encode_message(verifier.released[-1], SOME_VERDICT), "crosses RELEASE")
+        await verifier.peer.alive("CH-4")
+    await _expect_no_response(stream.peer, stream.channel, "CH-8")
+    t.trial.expect("CH-4", "the leader must ignore a VERDICT after RELEASE", [], verifier.peer.waiting(verifier.released[0]))
 
 
 @leader_case("ends-with-its-channels", "A session ends when its client's link ends in any way", "CH-8", "C-13", "E-6")
 async def ends_with_its_channels(t: LiveTestee) -> None:
-    hand = await hands.verifier(t, t.own_model(), twist=pace(0.05))
+    verifier = await hands.verifier(t, t.own_model(), twist=pace(0.05))
     internal = Error(code=int(ErrorCode.INTERNAL), clause="E-7", text="made up by the suite")
     ends: dict[str, Callable[[Peer], Awaitable[None]]] = {
         "hung up": Peer.hang_up,
@@ -227,16 +227,16 @@ async def ends_with_its_channels(t: LiveTestee) -> None:
         "was refused": lambda peer: peer.send(Pong(sequence=77), remark="unsolicited"),
     }
     for count, (how, end) in enumerate(ends.items(), 1):
-        stream = await open_stream(t, solo(t, max_tokens=2000, stop_tokens=()))
+        stream = await open_stream(t, solo_session(t, max_tokens=2000, stop_tokens=()))
         await stream.start()
         await end(stream.peer)
-        said = f"no RELEASE for the session of a client that {how}"
-        await hand.until(partial(lambda n: len(hand.released) == n, count), "CH-8", said)
+        reason = f"no RELEASE for the session of a client that {how}"
+        await verifier.until(partial(lambda n: len(verifier.released) == n, count), "CH-8", reason)
 
 
 @leader_case("detach-for-an-answer", "DETACH in place of ATTACHED is accepted", "CH-7")
 async def detach_for_an_answer(t: LiveTestee) -> None:
-    peer, channel, _ = await _asked_to_draft(t)
+    peer, channel, _ = await _wait_for_attach(t)
     await peer.send(Detach(reason=0), channel)
     await peer.alive("CH-7")
     await peer.silent(channel, "CH-7", QUIET_S, but=(Advance,))
@@ -244,7 +244,7 @@ async def detach_for_an_answer(t: LiveTestee) -> None:
 
 @leader_case("verdict-for-an-answer", "VERDICT in place of ASSIGNED is refused", "CH-7")
 async def verdict_for_an_answer(t: LiveTestee) -> None:
-    peer, channel, _ = await _asked_to_verify(t)
+    peer, channel, _ = await _wait_for_assign(t)
     await peer.send(SOME_VERDICT, channel, wild=True)
     await peer.refused(channel, "CH-7", UNEXPECTED)
 
@@ -254,7 +254,7 @@ async def verdict_for_an_answer(t: LiveTestee) -> None:
     "CH-7", "C-17", needs=("PROGRESS",), since="draft-2",
 )  # fmt: skip
 async def progress_first(t: LiveTestee) -> None:
-    peer, channel, client = await _asked_to_verify(t, features=WITH_PROGRESS)
+    peer, channel, client = await _wait_for_assign(t, features=WITH_PROGRESS)
     await peer.send(Progress(place=0, computed=1), channel)
     await peer.send(hands.VerifierHand(t, peer, t.own_model()).assigned(), channel)
     await peer.expect(Verify, channel, "CH-7")
@@ -265,7 +265,7 @@ async def progress_first(t: LiveTestee) -> None:
 
 @leader_case("scores-unagreed", "`scores` without the feature SCORES are refused", "C-10")
 async def scores_unagreed(t: LiveTestee) -> None:
-    peer, channel, attach = await _asked_to_draft(t, features=(int(Feature.TREES), int(Feature.ORIGINS)))
+    peer, channel, attach = await _wait_for_attach(t, features=(int(Feature.TREES), int(Feature.ORIGINS)))
     session = of_contract(attach.session, attach.contract, t.own_model())
     await peer.send(Attached(model=t.own_model().drafter().name), channel)
     scored = Propose(position=session.position, base=session.short, tokens=(4,), scores=b"\4")
@@ -288,7 +288,7 @@ async def end_for_an_answer(t: LiveTestee) -> None:
     t.trial.referee.mocks.allow("S-9")  # The suite cannot make the client send CLOSE first.
     serving = await serve(t)
     await serving.say(serving.end_of(finish=int(Finish.CLOSED)))
-    await _unanswered(serving.peer, serving.channel, "CH-7")
+    await _expect_no_response(serving.peer, serving.channel, "CH-7")
 
 
 @client_case("news-before-the-answer", "WAIT before OPENED is legal", "CH-7", needs=("PROGRESS",), since="draft-2")
@@ -297,7 +297,7 @@ async def wait_first(t: LiveTestee) -> None:
     await serving.say(Wait(place=1, computed=0))
     await serving.start()
     await serving.send_all()
-    await content(serving)
+    await expect_accepted(serving)
 
 
 @client_case("drafters-unagreed", "`drafters` without the feature ORIGINS are refused", "C-10")

@@ -46,7 +46,7 @@ def _with_client(token: JoinToken) -> Join:
     return request(token, client_key=client.public_key, client_proof=client.proof)
 
 
-async def _served(t: AuthorityTestee) -> tuple[JoinToken, Dial]:
+async def _wait_for_node(t: AuthorityTestee) -> tuple[JoinToken, Dial]:
     """Return the token and a dialer, once the token's node is listening."""
     token = await t.token()
     dial = Dial(*parse_address(token.addresses[0]), Authority.new())
@@ -57,39 +57,39 @@ async def _served(t: AuthorityTestee) -> tuple[JoinToken, Dial]:
     return token, dial
 
 
-async def _join(t: AuthorityTestee, token: JoinToken, key: Key | None = None, said: str = GOOD) -> Joined:
-    line = await t.visit(token)
-    joined = await t.admitted(line, request(token, key), "FL-2", said)
-    await line.close()
+async def _join(t: AuthorityTestee, token: JoinToken, key: Key | None = None, reason: str = GOOD) -> Joined:
+    connection = await t.visit(token)
+    joined = await t.admitted(connection, request(token, key), "FL-2", reason)
+    await connection.close()
     return joined
 
 
 @fleet_case("places", "A fleet of two admits two keys, repeatedly, but not a third", "FL-2", "J-6", "J-9")
-async def places(t: AuthorityTestee) -> None:
-    token, _ = await _served(t)
+async def machine_limit(t: AuthorityTestee) -> None:
+    token, _ = await _wait_for_node(t)
     first, second = new_key(), new_key()
     for key in (first, first, second, first):
         await _join(t, token, key, "a key is refused although the fleet has a place for it")
-    line = await t.visit(token)
-    await line.send(request(token), "a third key")
-    await t.refused(line, "FL-2", "a fleet of two admits a third machine")
+    connection = await t.visit(token)
+    await connection.send(request(token), "a third key")
+    await t.refused(connection, "FL-2", "a fleet of two admits a third machine")
 
 
 @fleet_case("guesses", "Wrong secrets do not invalidate a fleet token", "FL-2", "J-8")
-async def guesses(t: AuthorityTestee) -> None:
-    token, _ = await _served(t)
+async def wrong_secrets(t: AuthorityTestee) -> None:
+    token, _ = await _wait_for_node(t)
     for _ in range(MAX_WRONG + 1):
-        line = await t.visit(token)
-        await line.send(wrong_secret(t, token), "a wrong secret")
-        await t.refused(line, "J-4", "a wrong secret is not refused")
-        await line.close()
+        connection = await t.visit(token)
+        await connection.send(wrong_secret(t, token), "a wrong secret")
+        await t.refused(connection, "J-4", "a wrong secret is not refused")
+        await connection.close()
     if not await t.let_in_soon(token, RATE_LIMIT_WAIT_S):
         raise Failed("FL-2", "the correct join secret is refused after wrong ones were tried", "JOINED", "none")
 
 
 @fleet_case("certificates", "Certificates name their fleet, and JOINED has no client certificate", "FL-3")
 async def certificates(t: AuthorityTestee) -> None:
-    token, _ = await _served(t)
+    token, _ = await _wait_for_node(t)
     joined = await t.admitted(await t.visit(token), _with_client(token), "FL-2", GOOD)
     t.trial.expect("FL-3", "a multi-use token must not grant a client certificate", None, joined.client_certificate)
     fleets = _names(t.certified(joined), FLEET)
@@ -101,7 +101,7 @@ async def certificates(t: AuthorityTestee) -> None:
 
 @fleet_case("renewal", "The join port accepts links; renewal keeps fleet, roles and lifetime", "FL-1", "FL-4", "RC-3")
 async def renewal(t: AuthorityTestee) -> None:
-    (token, dial), key = await _served(t), new_key()
+    (token, dial), key = await _wait_for_node(t), new_key()
     joined = await _join(t, token, key)
     old = t.certified(joined)
     identity = Identity("newcomer", key, (old,), x509.load_der_x509_certificate(joined.authority), Path())
@@ -119,8 +119,8 @@ async def renewal(t: AuthorityTestee) -> None:
         renewed = await peer.expect(Renewed, 0, "J-12")
         nursery.cancel_scope.cancel()
     if renewed.certificate is None:
-        said = "a node that joined with a multi-use token is refused certificate renewal"
-        raise Failed("FL-4", said, "a certificate", "none")
+        reason = "a node that joined with a multi-use token is refused certificate renewal"
+        raise Failed("FL-4", reason, "a certificate", "none")
     new = x509.load_der_x509_certificate(renewed.certificate)
     for what, prefix in (("fleet", FLEET), ("roles", ROLE)):
         t.trial.expect("FL-4", f"renewal alters the certificate's {what}", _names(old, prefix), _names(new, prefix))
@@ -137,20 +137,20 @@ async def client_roles(t: AuthorityTestee) -> None:
     if joined.client_certificate is not None:
         given = _names(x509.load_der_x509_certificate(joined.client_certificate), ROLE)
         if not given or given - roles:
-            said = "the client certificate grants more roles than the node's own certificate"
-            raise Failed("RC-3", said, sorted(roles), sorted(given) or "all")
+            reason = "the client certificate grants more roles than the node's own certificate"
+            raise Failed("RC-3", reason, sorted(roles), sorted(given) or "all")
 
 
 @fleet_case("no-secret", "A fleet's or another CA's certificate does not replace the secret", "J-16", since="draft-6")
 async def no_secret(t: AuthorityTestee) -> None:
-    token, _ = await _served(t)
+    token, _ = await _wait_for_node(t)
     key = new_key()
     certificates = {
         "another CA's": der(Authority.new().certify("newcomer", key.public_key())),
         "a fleet's": (await _join(t, token, key)).certificate,
     }
     for whose, certificate in certificates.items():
-        line = await t.visit(token)
-        await line.send(request(token, key, secret_id=bytes(8), secret=bytes(16), certificate=certificate))
-        await t.refused(line, "J-16", f"{whose} certificate is renewed without a secret")
-        await line.close()
+        connection = await t.visit(token)
+        await connection.send(request(token, key, secret_id=bytes(8), secret=bytes(16), certificate=certificate))
+        await t.refused(connection, "J-16", f"{whose} certificate is renewed without a secret")
+        await connection.close()

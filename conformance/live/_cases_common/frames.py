@@ -14,7 +14,7 @@ from conformance.live._cases_leader.verdicts import in_turn
 from conformance.live._session_helpers import live_case
 from conformance.live.cases_bytes import HANDSHAKE_MAX
 from conformance.live.cases_handshake import refused_hello
-from conformance.live.cases_leader import pace, solo
+from conformance.live.cases_leader import pace, solo as solo_session
 from conformance.live.every_role import link_case
 from conformance.live.hands import VerifierHand
 from conformance.live.sessions import Model, NotTestModel, Session
@@ -35,7 +35,7 @@ def _header(length: int, type_: int, channel: int = 0) -> bytes:
     return length.to_bytes(3, "big") + encode_frame(type_, channel, b"")[3:]
 
 
-def _filled(message: object, size: int) -> bytes:
+def _padded(message: object, size: int) -> bytes:
     """Encode ``message``, padded with an unknown odd key to ``size`` bytes. ``size`` must be near 65536."""
     short = size - 1000
     return encode_payload(message, {65: bytes(short + size - len(encode_payload(message, {65: bytes(short)})))})
@@ -48,7 +48,7 @@ def _filled(message: object, size: int) -> bytes:
 async def handshake_frame_longest(t: LiveTestee) -> None:
     peer = await t.connect(greet=False)
     await peer.meet()
-    await peer.say_hello(_filled(peer.hello, HANDSHAKE_MAX))
+    await peer.say_hello(_padded(peer.hello, HANDSHAKE_MAX))
     await peer.say_ready()
     await peer.anything(0, "F-2", "READY")
     await peer.alive("F-2")
@@ -67,7 +67,7 @@ async def ready_too_long(t: LiveTestee) -> None:
 async def limit_of_the_receiver(t: LiveTestee) -> None:
     limit = (await t.hello()).limits.max_payload
     small = await t.connect(max_payload=HANDSHAKE_MAX)
-    await small.frame(MessageType.PING, 0, _filled(Ping(sequence=1), min(limit, HANDSHAKE_MAX + 1)))
+    await small.frame(MessageType.PING, 0, _padded(Ping(sequence=1), min(limit, HANDSHAKE_MAX + 1)))
     await small.expect(Pong, 0, "F-2")
     if limit < (1 << 24) - 1:
         large = await t.connect(max_payload=(1 << 24) - 1)
@@ -85,23 +85,23 @@ async def max_payload_of_a_drafter(t: LiveTestee) -> None:
     drafter = await t.connect(Role.DRAFTER, models=offers, max_payload=HANDSHAKE_MAX)
     await drafter.alive("H-2")
     prompt = tuple(t.rng.randrange(4, model.v) for _ in range(HANDSHAKE_MAX // 3))
-    session = solo(t, prompt=prompt, max_tokens=1, max_context=1 << 20)
+    session = solo_session(t, prompt=prompt, max_tokens=1, max_context=1 << 20)
     await in_turn(t, session, [{"twist": pace(0.05), "max_context": 1 << 20}])
     await drafter.alive("F-2")
 
 
 @live_case("leader/verdict-cut-off", "A VERDICT frame one byte short is not used; the verifier is lost", "F-5", "S-17")
 async def verdict_cut_off(t: LiveTestee) -> None:
-    async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> None:
+    async def on_verify(verifier: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict) -> None:
         (token,) = session.other(session.tokens)
-        other = replace(right, token=token, digest=session.digest_of((*session.tokens, token))[:16])
+        other = replace(correct, token=token, digest=session.digest_of((*session.tokens, token))[:16])
         payload = encode_payload(other)
-        hand.peer.manual = True  # or a PONG would fill the gap
-        await hand.peer.raw(_header(len(payload) + 1, MessageType.VERDICT, channel) + payload, "one byte short")
+        verifier.peer.manual = True  # or a PONG would fill the gap
+        await verifier.peer.raw(_header(len(payload) + 1, MessageType.VERDICT, channel) + payload, "one byte short")
         await trio.sleep(0.1)
-        await hand.peer.hang_up()
+        await verifier.peer.hang_up()
 
-    await in_turn(t, solo(t, max_tokens=4), [{"twist": twist}, {}], max_drafters=0)
+    await in_turn(t, solo_session(t, max_tokens=4), [{"twist": on_verify}, {}], max_drafters=0)
 
 
 # ---------------------------------------------------------------- on the channel of a session
@@ -155,7 +155,7 @@ async def private_code_points(t: LiveTestee) -> None:
 
 
 @link_case("grease-drawn-anew", "Grease features, keys and types vary, and the frame is sent unprompted", "R-10")
-async def grease_drawn_anew(t: LiveTestee) -> None:
+async def grease_varies(t: LiveTestee) -> None:
     drawn: dict[str, set[int]] = {"feature": set(), "key": set(), "type": set()}
     for _ in range(DRAWS):
         peer = await t.connect()
@@ -191,8 +191,8 @@ async def _canonical_names(t: LiveTestee) -> None:
             Model.parse(offer.name)
         except NotTestModel:
             if offer.name.partition(":")[0] == "tm-1":
-                said = "HELLO lists the test model TM-1 under a name that is not in canonical form"
-                raise Failed("S-TM1-5", said, "keys in the order v, s, e, a, d", offer.name) from None
+                reason = "HELLO lists the test model TM-1 under a name that is not in canonical form"
+                raise Failed("S-TM1-5", reason, "keys in the order v, s, e, a, d", offer.name) from None
 
 
 for _role in (Role.VERIFIER, Role.DRAFTER):

@@ -36,7 +36,7 @@ REDIAL_WAIT_S = 1.5
 # ---------------------------------------------------------------- never open
 
 
-async def _hangs_up(t: LiveTestee, stream: trio.SocketStream, drips: bool) -> None:
+async def _expect_close(t: LiveTestee, stream: trio.SocketStream, drips: bool) -> None:
     """Check that the node closes a connection whose TLS handshake never completes. No ERROR can be sent on it."""
     seconds = OPEN_SECONDS + t.trial.seconds(GRACE_S)
     async with stream:
@@ -82,14 +82,14 @@ async def never_open(t: LiveTestee) -> None:
         await unready.say_hello()
         t.nursery.start_soon(_drip, slow)
         for drips in (False, True):
-            nursery.start_soon(_hangs_up, t, await t.site.dial.tcp(t.trial.seconds()), drips)
+            nursery.start_soon(_expect_close, t, await t.site.dial.tcp(t.trial.seconds()), drips)
 
 
 @link_case(
     "dials-and-gets-no-tls", "A dialer times out a stalled TLS handshake", "C-5", needs=PEERS, waits=OPEN_SECONDS
 )
 async def dials_and_gets_no_tls(t: LiveTestee) -> None:
-    await _hangs_up(t, await t.knock(), drips=True)
+    await _expect_close(t, await t.knock(), drips=True)
 
 
 @link_case("dials-and-gets-no-ready", "A dialer times out if no READY arrives", "C-5", needs=PEERS, waits=OPEN_SECONDS)
@@ -115,9 +115,9 @@ async def _all_but_ready(t: LiveTestee, dials: bool, heartbeat_ms: int = 600_000
 
 async def _waits_for_ready(t: LiveTestee, dials: bool) -> None:
     peer = await _all_but_ready(t, dials, BEAT_MS)
-    heard = 2 if dials else 1
+    num_handshake_frames = 2 if dials else 1
     await trio.sleep(UNREADY_WAIT_S)
-    for arrival in peer.arrivals[heard:]:
+    for arrival in peer.arrivals[num_handshake_frames:]:
         if not isinstance(arrival.message, Error):
             got = described(arrival.message) if arrival.message else f"type {arrival.frame.type:#04x}"
             raise Failed("C-4", "the node sends traffic before it has received READY", "nothing", got)
@@ -165,17 +165,17 @@ async def nearly_right(t: LiveTestee) -> None:
 @link_case(
     "last-words", "After its ERROR or GOODBYE a node sends nothing and closes", "C-1", "C-2", "C-13", "C-14", "E-6"
 )
-async def last_words(t: LiveTestee) -> None:
+async def silent_after_close(t: LiveTestee) -> None:
     """Both links end with requests unanswered. The peer's read loop detects anything sent after the end."""
-    questions = encode_message(0, StatusRequest()) + encode_message(0, Ping(sequence=1))
+    requests = encode_message(0, StatusRequest()) + encode_message(0, Ping(sequence=1))
     identity, instance = t.identity("twin"), t.rng.randbytes(8)
     first = await t.connect(identity=identity, instance=instance)
     first.closes = False
     second = await t.connect(identity=identity, instance=instance)
     second.closes = False
     await first.expect(Goodbye, 0, "C-14")
-    await first.raw(questions, "cross the GOODBYE")
-    await second.raw(questions + encode_message(0, Pong(sequence=77)) + questions, "an invalid PONG between requests")
+    await first.raw(requests, "cross the GOODBYE")
+    await second.raw(requests + encode_message(0, Pong(sequence=77)) + requests, "an invalid PONG between requests")
     await second.over("E-6")
     await first.over("C-13")
 
@@ -185,10 +185,10 @@ async def last_words(t: LiveTestee) -> None:
 
 async def _twin(t: LiveTestee, lower: bool) -> tuple[Identity, bytes]:
     """Return an identity whose node id is lower (or higher) than that of the node under test, and an instance id."""
-    testee = (await t.hello()).node_id
-    if testee[0] == (0 if lower else 255):
+    node_id = (await t.hello()).node_id
+    if node_id[0] == (0 if lower else 255):
         raise Skipped("this case needs a peer id below or above the node's, whose id is too near the range's end")
-    return t.site.dial.authority.identity("twin", fits=lambda found: (found < testee) == lower), t.rng.randbytes(8)
+    return t.site.dial.authority.identity("twin", fits=lambda found: (found < node_id) == lower), t.rng.randbytes(8)
 
 
 @link_case("twins-by-ready", "The twin with the later READY is newer; a link with another key is not a twin", "C-14")

@@ -14,7 +14,7 @@ import trio
 from conformance.live import hands
 from conformance.live._mock_head import chain, seat
 from conformance.live._session_helpers import flip_last_bit, forbid_sessions, live_case
-from conformance.live.cases_leader import solo
+from conformance.live.cases_leader import solo as solo_session
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
 from conformance.live.sessions import Model, Session
@@ -49,7 +49,7 @@ def _image(t: LiveTestee, position: int = 1, hidden: int = 4, first: int = 0) ->
     return Image(position=position, height=5, width=7, hidden=hidden, digest=digest, data=data)
 
 
-def _with(session: Session, *images: Image) -> Session:
+def _with_images(session: Session, *images: Image) -> Session:
     contract = replace(session.contract, prompt=PROMPT, model=session.model.name, images=images)
     return ImageSession(session.id, contract, session.model, session.max_context)
 
@@ -81,7 +81,7 @@ async def _verifier_session(t: LiveTestee, *images: Image) -> Session:
     offers = [each for each in (await t.hello()).models if each.name == session.model.name]
     if not session.model.known or not any(each.image_hidden for each in offers):
         raise Unsupported("needs a TM-1 target that reads images")
-    return _with(session, *images)
+    return _with_images(session, *images)
 
 
 def _assign(session: Session, domain: bytes | None = None) -> Assign:
@@ -139,7 +139,7 @@ async def bad_rows(t: LiveTestee) -> None:
 @image_case("verifier/images-bad-spans", "Images that overlap or leave the prompt are refused", "IM-1")
 async def bad_spans(t: LiveTestee) -> None:
     peer = await t.connect(features=FEATURES)
-    session = _with(await t.session(), _image(t))
+    session = _with_images(await t.session(), _image(t))
     for positions in ((), (45,), (1, 35), (40, 1)):
         contract = to_item(session.contract) | {15: [to_item(_image(t, position)) for position in positions]}
         channel = peer.channel()
@@ -163,7 +163,7 @@ async def forwards_rows(t: LiveTestee) -> None:
     drafter = await t.connect(Role.DRAFTER, models=(old.model.drafter().offer(),), name="old-drafter")
     forbid_sessions(t, drafter, "IM-2", "it lacks IMAGES")
     image = _image(t)
-    stream = await open_stream(t, _with(solo(t), image), features=FEATURES)
+    stream = await open_stream(t, _with_images(solo_session(t), image), features=FEATURES)
     await _serve(stream.peer, stream.channel, stream.session)
     await stream.peer.refused(stream.channel, "IM-2", ErrorCode.PARAMETERS_UNSUPPORTED)
 
@@ -177,7 +177,7 @@ async def forwards_rows(t: LiveTestee) -> None:
         return channel
 
     first = await _connect_verifier(t, "first-verifier")
-    stream = await open_stream(t, _with(solo(t), image), peer=stream.peer)
+    stream = await open_stream(t, _with_images(solo_session(t), image), peer=stream.peer)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_serve, stream.peer, stream.channel, stream.session)
         await first.send(old.assigned(), await fetch(first))
@@ -194,7 +194,7 @@ async def forwards_rows(t: LiveTestee) -> None:
 async def voter_fetches(t: LiveTestee) -> None:
     group = await make_group(t)
     image = _image(t)
-    group.session = _with(group.session, image)
+    group.session = _with_images(group.session, image)
     peer = await group.link(0, features=FEATURES)
     channel = await peer.open(group.enlist_of(0))
     t.trial.expect("IM-7", "the voter skips the rows", image.size, await _serve(peer, channel, group.session))
@@ -204,18 +204,18 @@ async def voter_fetches(t: LiveTestee) -> None:
 @image_case("drafter/images", "A drafter attaches without the rows", "IM-2")
 async def drafter_needs_no_rows(t: LiveTestee) -> None:
     peer = await t.connect(features=FEATURES)
-    work = await attach(peer, _with(await t.session(), _image(t)), await t.model())
+    work = await attach(peer, _with_images(await t.session(), _image(t)), await t.model())
     await work.detach()
 
 
 @image_case("stage/images", "A run is answered once it is complete, however many ROWS it takes", "IM-8")
 async def stage_waits(t: LiveTestee) -> None:
-    seating = await seat(t, await t.connect(Role.VERIFIER, features=FEATURES))
-    places = chain(range(4, 10))
-    for index, place in enumerate(places):
-        ahead = len(places) - 1 - index
+    head = await seat(t, await t.connect(Role.VERIFIER, features=FEATURES))
+    rows = chain(range(4, 10))
+    for index, row in enumerate(rows):
+        ahead = len(rows) - 1 - index
         if not ahead:
-            await seating.peer.silent(seating.channel, "IM-8")
-        await seating.ask([place], coordinates=pack(">IIII", index, index, index, ahead))
-    for _ in places:
-        await seating.answered()
+            await head.peer.silent(head.channel, "IM-8")
+        await head.ask([row], coordinates=pack(">IIII", index, index, index, ahead))
+    for _ in rows:
+        await head.answered()

@@ -6,7 +6,7 @@ import trio
 
 from conformance.live.cases_channels import opener, opening
 from conformance.live.cases_dialer import PEERS
-from conformance.live.cases_liveness import BEAT_MS, MOST_SLOW, TRIES, quiet
+from conformance.live.cases_liveness import BEAT_MS, MOST_SLOW as MAX_SLOWDOWN, TRIES, quiet as connect_silent_peer
 from conformance.live.every_role import link_case
 from conformance.live.peer import described
 from conformance.live.testee import LiveTestee
@@ -65,7 +65,7 @@ async def status_at_once(t: LiveTestee) -> None:
 @link_case(
     "news-unagreed", "PROGRESS and WAIT without their feature are ignored on any channel", "C-17", since="draft-2"
 )
-async def news_unagreed(t: LiveTestee) -> None:
+async def progress_not_negotiated(t: LiveTestee) -> None:
     peer = await t.connect()
     for message in (Progress(place=1, computed=0), Wait(place=1, computed=0)):
         for channel in (0, 4001):
@@ -74,7 +74,7 @@ async def news_unagreed(t: LiveTestee) -> None:
 
 
 @link_case("news-unagreed-unread", "Unnegotiated PROGRESS and WAIT are not validated", "C-17", since="draft-4")
-async def news_unread(t: LiveTestee) -> None:
+async def progress_not_validated(t: LiveTestee) -> None:
     peer = await t.connect()
     for kind in (MessageType.PROGRESS, MessageType.WAIT):
         await peer.frame(int(kind), 0, b"\xa0", "without its feature, and without its fields")
@@ -97,9 +97,9 @@ async def extension_types_unknown(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- heartbeats
 
 
-async def _answers_another(t: LiveTestee) -> None:
-    peer, beat = await quiet(t)  # A peer that does not answer PING by itself, and its heartbeat interval in seconds.
-    ping = await peer.expect(Ping, 0, "H-1", within=8 * beat)
+async def _check_wrong_pong(t: LiveTestee) -> None:
+    peer, interval_s = await connect_silent_peer(t)  # This peer does not answer PING by itself.
+    ping = await peer.expect(Ping, 0, "H-1", within=8 * interval_s)
     await peer.send(Pong(sequence=ping.sequence ^ 1 << 31), remark="with the wrong sequence")
     await peer.refused(0, "H-2", ErrorCode.MESSAGE_UNEXPECTED)
 
@@ -110,42 +110,42 @@ async def _answers_another(t: LiveTestee) -> None:
     *("H-1", "H-2", "H-3"),
 )
 async def ping_left_open(t: LiveTestee) -> None:
-    peer, beat = await quiet(t)
-    first = await peer.expect(Ping, 0, "H-1", within=8 * beat)
+    peer, interval_s = await connect_silent_peer(t)
+    first = await peer.expect(Ping, 0, "H-1", within=8 * interval_s)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_answers_another, t)  # its PING is counted on its own connection
+        nursery.start_soon(_check_wrong_pong, t)  # its PING is counted on its own connection
         for sequence in range(3):
             await peer.send(Ping(sequence=sequence))
-            await peer.silent(0, "H-1", 1.6 * beat, but=(Pong,))
+            await peer.silent(0, "H-1", 1.6 * interval_s, but=(Pong,))
     if not any(isinstance(arrival.message, Pong) for arrival in peer.arrivals):
         raise Failed("H-2", "PING is not answered while the node's own PING is pending", "PONG", "nothing", timed=True)
     await peer.send(Pong(sequence=first.sequence))
-    second = await peer.expect(Ping, 0, "H-1", within=8 * beat)
+    second = await peer.expect(Ping, 0, "H-1", within=8 * interval_s)
     t.trial.expect("H-1", "PING does not count up by one", (first.sequence + 1) % (1 << 32), second.sequence)
     await peer.raw(encode_message(0, Pong(sequence=second.sequence)) * 2, "PONG, twice")
     await peer.refused(0, "H-2", ErrorCode.MESSAGE_UNEXPECTED)
 
 
 @link_case("silence-no-longer", "A silent peer is timed out soon after four heartbeat intervals", "H-3")
-async def silence_no_longer(t: LiveTestee) -> None:
-    took = []
+async def timeout_is_prompt(t: LiveTestee) -> None:
+    delays = []
     for _ in range(TRIES):
-        peer, beat = await quiet(t)
+        peer, interval_s = await connect_silent_peer(t)
         began = trio.current_time()
-        await peer.expect(Ping, 0, "H-1", within=8 * beat)
-        await peer.refused(0, "H-3", ErrorCode.HEARTBEAT_TIMEOUT, within=30 * beat)
-        took.append((peer.arrivals[-1].at - began) / beat)
-        if took[-1] <= MAX_SILENT_INTERVALS:
+        await peer.expect(Ping, 0, "H-1", within=8 * interval_s)
+        await peer.refused(0, "H-3", ErrorCode.HEARTBEAT_TIMEOUT, within=30 * interval_s)
+        delays.append((peer.arrivals[-1].at - began) / interval_s)
+        if delays[-1] <= MAX_SILENT_INTERVALS:
             return
-    if t.trial.slowness > MOST_SLOW:
+    if t.trial.slowness > MAX_SLOWDOWN:
         raise Inconclusive(f"cannot check timing: this machine is {t.trial.slowness:.0f} times slower than when idle")
-    said = "HEARTBEAT_TIMEOUT is late in every attempt"
-    raise Failed("H-3", said, "after 4 intervals", f"{min(took):.1f} at best", timed=True)
+    reason = "HEARTBEAT_TIMEOUT is late in every attempt"
+    raise Failed("H-3", reason, "after 4 intervals", f"{min(delays):.1f} at best", timed=True)
 
 
 @link_case("dials-and-beats", "A dialer also pings a silent peer and times it out", "H-1", "H-3", needs=PEERS)
-async def dials_and_beats(t: LiveTestee) -> None:
-    peer = await t.accept(heartbeat_ms=round(BEAT_MS * min(t.trial.slowness, MOST_SLOW)), greet=False)
+async def dialer_heartbeat(t: LiveTestee) -> None:
+    peer = await t.accept(heartbeat_ms=round(BEAT_MS * min(t.trial.slowness, MAX_SLOWDOWN)), greet=False)
     peer.manual = True
     await peer.greet()
     await peer.expect(Ping, 0, "H-1")
@@ -156,7 +156,7 @@ async def dials_and_beats(t: LiveTestee) -> None:
 
 
 @link_case("errors-tell", "ERROR names the violated clause, has a text, and points into the frame", "E-1")
-async def errors_tell(t: LiveTestee) -> None:
+async def error_contents(t: LiveTestee) -> None:
     message = (await opening(t))[1]
     for kind, channel, payload, code, clauses in (
         (MessageType.PONG, 0, encode_payload(Pong(sequence=77)), ErrorCode.MESSAGE_UNEXPECTED, ("H-2", "C-1")),
@@ -166,14 +166,14 @@ async def errors_tell(t: LiveTestee) -> None:
         peer = await opener(t)
         await peer.frame(int(kind), channel, payload, f"violates {clauses[0]}")
         error = await peer.refused(0, clauses[0], code)
-        for right, said, wanted in (
+        for ok, reason, wanted in (
             (error.clause in clauses, "names a clause that was not violated", clauses[0]),
             (error.text.strip(), "has no text", "what was wrong"),
             (error.message_type in (None, kind), "names the wrong message type", int(kind)),
             ((error.offset or 0) <= len(payload), "has an offset beyond the payload", f"0 to {len(payload)}"),
         ):
-            if not right:
-                raise Failed("E-1", f"ERROR {said}", wanted, described(error))
+            if not ok:
+                raise Failed("E-1", f"ERROR {reason}", wanted, described(error))
     peer = await t.connect(Role.DRAFTER)
     error = await peer.refused(await peer.open(message), "C-9", ErrorCode.ROLE_UNSUPPORTED)
     t.trial.expect("E-1", "the ERROR that ends a session has no text", True, bool(error.text.strip()))

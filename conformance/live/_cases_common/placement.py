@@ -97,8 +97,8 @@ async def no_repeats(t: LiveTestee) -> None:
     reports = _reports(peer)
     for before, report in pairwise(reports):
         if report in (before, replace(before, load=None), replace(before, addresses=None, load=None)):
-            said = "the node needlessly resends an unchanged model placement report"
-            raise Failed("PL-2", said, "no report", repr(report))
+            reason = "the node needlessly resends an unchanged model placement report"
+            raise Failed("PL-2", reason, "no report", repr(report))
 
 
 @link_case(

@@ -27,9 +27,9 @@ async def _join(t: AuthorityTestee) -> tuple[JoinToken, Joined, Join]:
 @authority_case("tokenless-renewal", "A renewed certificate has the same key, name and restrictions", "J-16")
 async def renewal(t: AuthorityTestee) -> None:
     token, joined, message = await _join(t)
-    line = await t.visit(token)
-    await line.send(message)
-    response = await line.next("J-3")
+    connection = await t.visit(token)
+    await connection.send(message)
+    response = await connection.next("J-3")
     if not isinstance(response, Joined):
         code = getattr(response, "code", None)
         t.trial.expect("J-16", "the renewal is neither granted nor refused", ErrorCode.JOIN_REFUSED, code)
@@ -54,7 +54,7 @@ async def renewal_refused(t: AuthorityTestee) -> None:
         "although its signature is invalid": replace(message, certificate=forged),
     }
     for how, join in invalid.items():
-        line = await t.visit(token)
-        await line.send(join)
-        await t.refused(line, "J-16", f"a certificate is renewed {how}")
-        await line.close()
+        connection = await t.visit(token)
+        await connection.send(join)
+        await t.refused(connection, "J-16", f"a certificate is renewed {how}")
+        await connection.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from conformance.live import hands
 from conformance.live.cases_dialer import PEERS
-from conformance.live.cases_leader import leader_case, solo, whole
+from conformance.live.cases_leader import leader_case, solo as solo_session, whole as run_stream
 from conformance.live.every_role import every_role, link_case
 from conformance.live.peer import Peer
 from conformance.live.streams import open_stream
@@ -92,10 +92,10 @@ async def poses(t: LiveTestee) -> None:
     await _refused(
         await t.connect(Role.VERIFIER, models=(model.offer(),), identity=_limited(t, "drafter"), greet=False)
     )
-    stream = await open_stream(t, solo(t))
+    stream = await open_stream(t, solo_session(t))
     await stream.peer.refused(stream.channel, "L-3", ErrorCode.MODEL_UNAVAILABLE, ErrorCode.VOCABULARY_MISMATCH)
     await hands.verifier(t, model, connect={"identity": _limited(t, "verifier")})
-    await whole(t, solo(t), peer=await t.connect(Role.CLIENT, identity=_limited(t, "client")))
+    await run_stream(t, solo_session(t), peer=await t.connect(Role.CLIENT, identity=_limited(t, "client")))
 
 
 @link_case(

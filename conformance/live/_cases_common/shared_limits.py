@@ -13,8 +13,8 @@ import trio
 from conformance.live import hands
 from conformance.live._session_helpers import VerdictGate, live_case
 from conformance.live.cases_channels import _open_channel
-from conformance.live.cases_client_quorum import Circle
-from conformance.live.cases_leader import solo, whole
+from conformance.live.cases_client_quorum import Circle as MockGroup
+from conformance.live.cases_leader import solo as solo_session, whole as run_stream
 from conformance.live.cases_quorum import VOTING, quorum_session
 from conformance.live.every_role import every_role
 from conformance.live.members import Member
@@ -65,7 +65,7 @@ async def leader_shares_limit(t: LiveTestee, *, roles: tuple[Role, ...], limit: 
 
     admitted = []
     for count in (1, 2):
-        stream = await open_stream(t, quorum_session(t) if Role.VOTER in roles else solo(t))
+        stream = await open_stream(t, quorum_session(t) if Role.VOTER in roles else solo_session(t))
         if count * len(roles) <= limit:
             await stream.start()
         elif not await _is_admitted(stream):
@@ -106,8 +106,8 @@ async def client_shares_limit(t: LiveTestee) -> None:
     await serving.start()
     await serving.peer.alive("H-2")
     await serving.peer.hang_up()
-    circle = Circle(serving, [full.peer, free])
-    await circle.go_on(await circle.anywhere())
+    mock_group = MockGroup(serving, [full.peer, free])
+    await mock_group.go_on(await mock_group.anywhere())
     await full.peer.alive("CH-5")
 
 
@@ -122,7 +122,7 @@ async def one_direction(t: LiveTestee) -> None:
     if t.role is Role.LEADER:
         peer = await t.connect(Role.CLIENT, Role.VERIFIER, models=(t.own_model().offer(),), max_channels=1)
         t.nursery.start_soon(hands.VerifierHand(t, peer, t.own_model()).serve)
-        await whole(t, solo(t), peer=peer)
+        await run_stream(t, solo_session(t), peer=peer)
     elif t.role is Role.VOTER:
         group = await make_group(t)
         peer = await group.link(0, Role.CLIENT, Role.LEADER, max_channels=1)

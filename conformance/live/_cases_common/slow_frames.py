@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from conformance.live.cases_channels import opening
-from conformance.live.cases_liveness import BEAT_MS, MOST_SLOW, quiet
+from conformance.live.cases_liveness import BEAT_MS, MOST_SLOW as MAX_SLOWDOWN, quiet as connect_silent_peer
 from conformance.live.every_role import every_role
 from conformance.live.peer import Peer
 from conformance.live.serving import serve_over
@@ -28,7 +28,7 @@ def _large_frame(message: Any, channel: int = 0) -> bytes:
 
 
 async def _connect(t: LiveTestee, role: Role) -> Peer:
-    return await t.connect(role, heartbeat_ms=round(BEAT_MS * min(t.trial.slowness, MOST_SLOW)))
+    return await t.connect(role, heartbeat_ms=round(BEAT_MS * min(t.trial.slowness, MAX_SLOWDOWN)))
 
 
 async def _send_slowly(peer: Peer, message: Any, channel: int, cuts: range) -> None:
@@ -63,7 +63,7 @@ async def slow_header(t: LiveTestee) -> None:
 
 @every_role("stalled-frame", "A peer that goes silent within a frame is timed out", "H-3", "H-1", since="draft-6")
 async def stalled_frame(t: LiveTestee) -> None:
-    peer, interval_s = await quiet(t)
+    peer, interval_s = await connect_silent_peer(t)
     await peer.raw(_large_frame(Ping(sequence=1))[:-1], "without its last byte")
     await peer.expect(Ping, 0, "H-1", within=8 * interval_s)
     await peer.refused(0, "H-3", ErrorCode.HEARTBEAT_TIMEOUT, within=30 * interval_s)

@@ -18,7 +18,7 @@ from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode
 from dsdproto.wire.messages import Error
 
-ELSEWHERE = "elsewhere.invalid"
+OTHER_HOST = "elsewhere.invalid"
 
 
 @link_case(
@@ -38,7 +38,7 @@ async def dials_tls_1_2(t: LiveTestee) -> None:
 
 
 @link_case("dials-a-certificate-not-yet-valid", "A dialer refuses a not yet valid certificate", "T-5", needs=PEERS)
-async def dials_tomorrow(t: LiveTestee) -> None:
+async def dials_not_yet_valid(t: LiveTestee) -> None:
     flaw = Flaw.NOT_YET_VALID
     await not_trusted(t, t.site.dial.authority.identity("stranger", flaw), "T-5", flaw.value)
 
@@ -60,30 +60,30 @@ async def dials_compressed(t: LiveTestee) -> None:
 
 
 @link_case("refusal-is-said", "An unsupported key type gets a TLS alert or IDENTITY_MISMATCH", "T-8", since="draft-2")
-async def refusal_is_said(t: LiveTestee) -> None:
+async def refusal_is_explicit(t: LiveTestee) -> None:
     peer = await t.connect(identity=t.site.dial.authority.identity("stranger", Flaw.OTHER_CURVE), greet=False)
-    said = "nothing"
+    got = "nothing"
     with trio.move_on_after(t.trial.seconds()):
         arrival = await peer.next(0)
-        said = peer.ended if arrival is None else described(arrival.message)
+        got = peer.ended if arrival is None else described(arrival.message)
         if arrival and isinstance(arrival.message, Error) and arrival.message.code == ErrorCode.IDENTITY_MISMATCH:
             return
-    if not said.startswith("TLS alert"):
+    if not got.startswith("TLS alert"):
         wanted = "an alert, or IDENTITY_MISMATCH"
-        raise Failed("T-8", "a dialer with a P-384 key is refused silently", wanted, said, timed=said == "nothing")
+        raise Failed("T-8", "a dialer with a P-384 key is refused silently", wanted, got, timed=got == "nothing")
 
 
 @link_case("names-say-nothing", "A dialer is identified by its key, not by certificate names or SNI", "T-6")
-async def names_say_nothing(t: LiveTestee) -> None:
-    for host in (None, ELSEWHERE):
+async def names_are_ignored(t: LiveTestee) -> None:
+    for host in (None, OTHER_HOST):
         identity = t.site.dial.authority.misnamed()
         tcp = await t.site.dial.tcp(t.trial.seconds())
         async with trio.SSLStream(tcp, identity.context(False), server_hostname=host, https_compatible=True) as stream:
             try:
                 await stream.do_handshake()
             except trio.BrokenResourceError as error:
-                said = f"a dialer that asks for {host or 'no host'} (SNI) is refused"
-                raise Failed("T-6", said, "a TLS connection", why(error)[0]) from error
+                reason = f"a dialer that asks for {host or 'no host'} (SNI) is refused"
+                raise Failed("T-6", reason, "a TLS connection", why(error)[0]) from error
             hello = hello_of(identity, t.rng, (int(t.usual_role),))
             peer = Peer(f"asks-for-{host or 'none'}", t.trial, stream, identity, hello)
             t.nursery.start_soon(peer.read)

@@ -22,11 +22,11 @@ from conformance.reach.dial import why
 from conformance.reach.pki import TLS_NAME, Flaw, Identity
 from conformance.verdict import Failed, Unsupported
 
-OTHER = "dsdp.tls.2"
+OTHER_SUBPROTOCOL = "dsdp.tls.2"
 FORWARDED = b"x-forwarded-for"
 
 
-async def _ask(
+async def _request_upgrade(
     t: LiveTestee, subprotocols: Sequence[str], headers: Sequence[tuple[bytes, bytes]] = ()
 ) -> tuple[Tunnel, events.AcceptConnection | None]:
     transport = await t.site.dial.tcp(t.trial.seconds())
@@ -39,7 +39,7 @@ async def _ask(
 
 async def _tunnel(t: LiveTestee) -> Tunnel:
     """Open a WebSocket. Raise Unsupported if the node accepts none."""
-    tunnel, answer = await _ask(t, [OTHER, SUBPROTOCOL])
+    tunnel, answer = await _request_upgrade(t, [OTHER_SUBPROTOCOL, SUBPROTOCOL])
     if answer is None:
         raise Unsupported(f"the node accepts no WebSocket at {PATH}")
     t.trial.expect("W-2", "the wrong subprotocol was selected", SUBPROTOCOL, answer.subprotocol)
@@ -86,7 +86,7 @@ async def text(t: LiveTestee) -> None:
 @link_case("websocket-of-another-kind", "A WebSocket without the subprotocol is refused", "W-2", bracket=True)
 async def another_kind(t: LiveTestee) -> None:
     await _link(t, await _tunnel(t), "W-1")
-    for offered in ([], [OTHER]):
+    for offered in ([], [OTHER_SUBPROTOCOL]):
         # A client library would reject a subprotocol that it did not offer, so read the HTTP status directly.
         request = (
             f"GET {PATH} HTTP/1.1\r\nHost: {t.site.dial.address}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
@@ -111,16 +111,16 @@ async def stranger(t: LiveTestee) -> None:
     await _link(t, await _tunnel(t), "W-1")
     identity = t.site.dial.authority.identity("stranger", Flaw.FOREIGN)
     for clause, headers in (("W-3", []), ("W-4", [(FORWARDED, b"127.0.0.1")])):
-        tunnel, answer = await _ask(t, [SUBPROTOCOL], headers)
+        tunnel, answer = await _request_upgrade(t, [SUBPROTOCOL], headers)
         with suppress(trio.BrokenResourceError), trio.move_on_after(t.trial.seconds()):
             if answer is not None and (data := await _inner(tunnel, identity).receive_some(CHUNK)):
                 raise Failed(clause, "the node sends data to a node of another cluster", "nothing", data[:32])
 
 
 @link_case("websocket-hint", "A node gets its link even if X-Forwarded-For is not an address", "W-4")
-async def hint(t: LiveTestee) -> None:
+async def invalid_forwarded_for(t: LiveTestee) -> None:
     await _link(t, await _tunnel(t), "W-1")
-    tunnel, answer = await _ask(t, [SUBPROTOCOL], [(FORWARDED, b"unknown")])
+    tunnel, answer = await _request_upgrade(t, [SUBPROTOCOL], [(FORWARDED, b"unknown")])
     if answer is None:
         raise Failed("W-4", "the node refuses a WebSocket request because of its X-Forwarded-For header", "101", "none")
     await (await _link(t, tunnel, "W-4")).alive("W-4")
@@ -129,13 +129,13 @@ async def hint(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- joining nodes
 
 
-async def _asked(t: NewcomerTestee, guest: Guest, transport: trio.SocketStream) -> Tunnel:
+async def _read_upgrade(t: NewcomerTestee, joiner: Guest, transport: trio.SocketStream) -> Tunnel:
     """Read the joining node's WebSocket request. If it skips that address, it must join at the next one."""
     tunnel = Tunnel(transport, ConnectionType.SERVER, t.rng)
     request = None
     with trio.move_on_after(t.trial.seconds(START_SECONDS)):
         if await transport.socket.recv(1, socket.MSG_PEEK) != b"G":
-            await _admit(t, guest, transport)
+            await _admit(t, joiner, transport)
             raise Unsupported("this case does not apply: the joining node skips WebSocket addresses")
         request = await tunnel.hear()
     if not isinstance(request, events.Request):
@@ -145,21 +145,21 @@ async def _asked(t: NewcomerTestee, guest: Guest, transport: trio.SocketStream) 
     return tunnel
 
 
-async def _admit(t: NewcomerTestee, guest: Guest, transport: trio.abc.Stream) -> None:
-    line, join = await guest.asks(transport)
-    await line.send(t.answer(join))
-    await line.close()
-    await guest.joined("W-5", "the joining node was admitted but does not report success")
+async def _admit(t: NewcomerTestee, joiner: Guest, transport: trio.abc.Stream) -> None:
+    connection, join = await joiner.asks(transport)
+    await connection.send(t.answer(join))
+    await connection.close()
+    await joiner.joined("W-5", "the joining node was admitted but does not report success")
 
 
 @newcomer_case(
     "websocket", "A node joins through the WebSocket address in its token", "W-5", "W-1", "W-2", extension="websocket"
 )
 async def joins(t: NewcomerTestee) -> None:
-    async with t.invited("ws/", "") as guest, await guest.dials() as transport:
-        tunnel = await _asked(t, guest, transport)
+    async with t.invited("ws/", "") as joiner, await joiner.dials() as transport:
+        tunnel = await _read_upgrade(t, joiner, transport)
         await tunnel.tell(events.AcceptConnection(SUBPROTOCOL))
-        await _admit(t, guest, tunnel)
+        await _admit(t, joiner, tunnel)
 
 
 @newcomer_case(
@@ -169,12 +169,12 @@ async def joins(t: NewcomerTestee) -> None:
     "W-2",
     extension="websocket",
 )
-async def goes_on(t: NewcomerTestee) -> None:
-    async with t.invited("ws/", "") as guest:
-        async with await guest.dials() as transport:
-            tunnel = await _asked(t, guest, transport)
+async def tries_next_address(t: NewcomerTestee) -> None:
+    async with t.invited("ws/", "") as joiner:
+        async with await joiner.dials() as transport:
+            tunnel = await _read_upgrade(t, joiner, transport)
             await tunnel.tell(events.AcceptConnection())
             with trio.move_on_after(t.trial.seconds()):
                 if data := await tunnel.receive_some():
                     raise Failed("W-2", "the joining node uses a WebSocket with no subprotocol", "nothing", data[:32])
-        await _admit(t, guest, await guest.dials("W-5"))
+        await _admit(t, joiner, await joiner.dials("W-5"))

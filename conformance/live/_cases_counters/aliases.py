@@ -10,8 +10,8 @@ from conformance.live import hands
 from conformance.live._dimensions import BOUNDARIES, COUNTERS, WITH_VOTERS, register
 from conformance.live._mock_head import seat
 from conformance.live._quorum_stepping import SteppedVerifier, founded, part, voters_only_here
-from conformance.live.cases_leader import solo
-from conformance.live.cases_liveness import quiet
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_liveness import quiet as connect_silent_peer
 from conformance.live.cases_quorum import quorum_session
 from conformance.live.drafting import attach
 from conformance.live.every_role import EVERY
@@ -34,7 +34,7 @@ BITS = (*BOUNDARIES.values(), 1 << 32)
 
 
 async def _pong(t: LiveTestee) -> Pending:
-    peer, _ = await quiet(t)
+    peer, _ = await connect_silent_peer(t)
     ping = await peer.expect(m.Ping, 0, "H-1")
     return peer, 0, m.Pong(sequence=ping.sequence)
 
@@ -69,7 +69,7 @@ async def _verify(t: LiveTestee) -> Pending:
 
 
 async def _verdict(t: LiveTestee) -> Pending:
-    session = solo(t)
+    session = solo_session(t)
     peer = await t.connect(Role.VERIFIER, models=(session.model.offer(),))
     await open_stream(t, session)
     channel, _ = await peer.opening(m.Assign, "L-1", lambda message: message.session == session.id)
@@ -101,8 +101,8 @@ async def _commit(t: LiveTestee) -> Pending:
 
 
 async def _rows(t: LiveTestee) -> Pending:
-    seating = await seat(t)
-    return seating.peer, seating.channel, seating.rows_of([(0, 0, 5)])
+    head = await seat(t)
+    return head.peer, head.channel, head.rows_of([(0, 0, 5)])
 
 
 async def refuses_aliases(t: LiveTestee, *, setup: Setup, field: str, clause: str, code: ErrorCode) -> None:

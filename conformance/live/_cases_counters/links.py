@@ -9,7 +9,7 @@ import trio
 
 from conformance.live import _mock_head, hands
 from conformance.live._dimensions import counter
-from conformance.live.cases_leader import solo, whole
+from conformance.live.cases_leader import solo as solo_session, whole as run_stream
 from conformance.live.drafting import attach
 from conformance.live.every_role import EVERY
 from conformance.live.peer import Peer
@@ -60,7 +60,7 @@ class _Sessions:
                 attachment = await attach(peer, await t.session(), await t.model(), credit=0)
                 await attachment.detach()
             case Role.LEADER:
-                await whole(t, solo(t, max_tokens=1), peer=peer)
+                await run_stream(t, solo_session(t, max_tokens=1), peer=peer)
             case Role.VOTER:
                 prompt = self._group.session.prompt
                 reader = await resume_at(peer, self._group, prompt)
@@ -137,7 +137,7 @@ async def channel_limit(t: LiveTestee, *, boundary: int) -> None:
         await serve(t, max_channels=boundary)
     else:
         await hands.verifier(t, t.own_model(), connect={"max_channels": boundary})
-        await whole(t, solo(t, max_tokens=1))
+        await run_stream(t, solo_session(t, max_tokens=1))
 
 
 for _role in RESPONDERS:

@@ -8,8 +8,8 @@ from functools import partial
 from conformance.live import hands
 from conformance.live._dimensions import BOUNDARIES, WITH_VOTERS, counter, filler
 from conformance.live._quorum_stepping import Log, asked, part, voters_only_here
-from conformance.live.cases_client_quorum import circle
-from conformance.live.cases_takeover import TURN
+from conformance.live.cases_client_quorum import circle as mock_group
+from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import Group, Leading, make_group, resume
 from dsdproto.registry import ErrorCode, Finish, Role
@@ -102,7 +102,7 @@ async def takeover(t: LiveTestee, *, boundary: int, field: str) -> None:
     await hands.verifier(t, t.own_model(), max_context=context)
     peer = await t.connect(Role.VOTER, identity=group.last)
     await part(second.peer)
-    voter = await asked(peer, group.session, "Q-41", within=TURN)
+    voter = await asked(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
     view = voter.enlist.view
     if view < second.view or view % GROUP_SIZE != 1:
         t.trial.failed("Q-2", "the node requests a view that is stale or not its own", second.view + 1, view)
@@ -110,8 +110,8 @@ async def takeover(t: LiveTestee, *, boundary: int, field: str) -> None:
     await voter.report(best)
     prepare = await voter.hears(m.Prepare, "Q-32")
     if prepare.height <= best.height or prepare.tokens[: len(best.tokens)] != best.tokens:
-        said = "the first PREPARE does not continue the best log"
-        t.trial.failed("Q-31", said, f"its tokens, at height {best.height + 1}", f"height {prepare.height}")
+        reason = "the first PREPARE does not continue the best log"
+        t.trial.failed("Q-31", reason, f"its tokens, at height {best.height + 1}", f"height {prepare.height}")
     await voter.vote(prepare)
     while prepare.finish is None:
         prepare = await voter.hears(m.Prepare, "Q-33")
@@ -120,7 +120,7 @@ async def takeover(t: LiveTestee, *, boundary: int, field: str) -> None:
 
 
 async def client_view(t: LiveTestee, *, boundary: int) -> None:
-    group = await circle(t, blocks=0)
+    group = await mock_group(t, blocks=0)
     serving = group.serving
     await serving.peer.hang_up()
     for view in (boundary - 1, boundary):

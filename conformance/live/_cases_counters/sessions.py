@@ -11,8 +11,8 @@ from conformance.live._dimensions import BOUNDARIES, counter, filler, require_pa
 from conformance.live._mock_head import chain, offer_of, seat
 from conformance.live._session_helpers import VerdictGate, asked, under_way
 from conformance.live._stepping import SteppedSession
-from conformance.live.cases_client import content
-from conformance.live.cases_leader import solo, whole
+from conformance.live.cases_client import content as expect_accepted
+from conformance.live.cases_leader import solo as solo_session, whole as run_stream
 from conformance.live.drafting import attach
 from conformance.live.serving import serve
 from conformance.live.sessions import Session
@@ -131,7 +131,7 @@ async def leader_prefix(t: LiveTestee, *, boundary: int, offset: int) -> None:
     require_payload(await t.connect(), boundary)
     context = boundary + MARGIN
     model = t.own_model()
-    session = solo(t, prompt=filler(boundary + offset), max_tokens=4, max_context=context)
+    session = solo_session(t, prompt=filler(boundary + offset), max_tokens=4, max_context=context)
     drafter = await t.connect(Role.DRAFTER, models=(model.drafter().offer(context),))
     t.nursery.start_soon(hands.DrafterHand(t, drafter, model.drafter()).serve)
     first, stream = await under_way(t, session, VerdictGate(1), max_context=context, max_nodes=1)
@@ -143,7 +143,7 @@ async def leader_prefix(t: LiveTestee, *, boundary: int, offset: int) -> None:
 async def leader_rounds(t: LiveTestee, *, boundary: int) -> None:
     gate = VerdictGate(boundary + 1)
     first = await hands.verifier(t, t.own_model(), twist=gate)
-    stream = await open_stream(t, solo(t, max_tokens=boundary + 3))
+    stream = await open_stream(t, solo_session(t, max_tokens=boundary + 3))
     await stream.start()
     for count in range(boundary + 2):
         await asked(first, count + 1, "V-2")
@@ -157,9 +157,9 @@ async def leader_limits(t: LiveTestee, *, boundary: int) -> None:
     """A stop token ends each stream, long before `max_tokens` or `max_context`."""
     for limit in wide_limits(boundary):
         verifier = await hands.verifier(t, t.own_model(), max_context=limit)
-        session = solo(t, max_tokens=limit, max_context=limit)
+        session = solo_session(t, max_tokens=limit, max_context=limit)
         contract = replace(session.contract, stop_tokens=session.ahead(4)[-1:])
-        await whole(t, replace(session, contract=contract))
+        await run_stream(t, replace(session, contract=contract))
         await verifier.peer.leave()
 
 
@@ -168,7 +168,7 @@ async def leader_draft_numbers(t: LiveTestee, *, boundary: int) -> None:
 
     Each round also has a correct draft token, so that the drafter stays useful and `ref` names recent numbers.
     """
-    stepped = SteppedSession(t, solo(t, max_tokens=3 * MAX_DRAFT_ROUNDS))
+    stepped = SteppedSession(t, solo_session(t, max_tokens=3 * MAX_DRAFT_ROUNDS))
     await stepped.begin(origins=False)
     drafter = await stepped.drafter()
     drafts = drafter.seat
@@ -200,13 +200,13 @@ async def client_stats(t: LiveTestee, *, boundary: int) -> None:
     count = 2 * boundary
     stats = m.Stats(rounds=len(serving.stream), drafted=count, verified=count, accepted=0, waste=(0, count))
     await serving.say(serving.end_of(stats=stats))
-    await content(serving)
+    await expect_accepted(serving)
 
 
 async def stage_jobs(t: LiveTestee, *, boundary: int) -> None:
-    seating = await seat(t)
+    head = await seat(t)
     for token in filler(boundary + 2):
-        await seating.compute(chain([token]))
+        await head.compute(chain([token]))
 
 
 async def _require_slots(t: LiveTestee, slots: int, context: int) -> None:
@@ -218,17 +218,17 @@ async def _require_slots(t: LiveTestee, slots: int, context: int) -> None:
 async def stage_slots(t: LiveTestee, *, boundary: int) -> None:
     """Two sequences use slots that differ only in the boundary's bit."""
     await _require_slots(t, boundary + 3, 3)
-    seating = await seat(t, slots=boundary + 3, max_context=3)
-    await seating.compute(chain([5, 6]))
-    await seating.compute(chain([7, 4], boundary))
-    await seating.compute([(2, 1, 5), (boundary + 2, boundary + 1, 5)])
+    head = await seat(t, slots=boundary + 3, max_context=3)
+    await head.compute(chain([5, 6]))
+    await head.compute(chain([7, 4], boundary))
+    await head.compute([(2, 1, 5), (boundary + 2, boundary + 1, 5)])
 
 
 async def stage_positions(t: LiveTestee, *, boundary: int) -> None:
     count = boundary + 2
     await _require_slots(t, count, count)
-    seating = await seat(t, slots=count, max_context=count)
-    await seating.compute(chain(filler(count)))
+    head = await seat(t, slots=count, max_context=count)
+    await head.compute(chain(filler(count)))
 
 
 WORKER_CLAUSES = {Role.VERIFIER: "V-4 V-10 S-9", Role.DRAFTER: "D-7 D-10"}

@@ -1,14 +1,13 @@
 """Drafter cases for section 12: boundary values, and state that an ADVANCE must leave unchanged.
 
-``work`` is the mock leader's side of a session, and ``work.ahead`` the draft nodes that extend its prefix. `_drafted`
-returns one with drafts outstanding. `settle` reads until the drafter is silent. Credit limits the outstanding nodes.
+``leader.ahead`` holds the draft nodes that extend the mock leader's prefix. Credit limits the outstanding nodes.
 """
 
 from __future__ import annotations
 
 import trio
 
-from conformance.live.cases_drafter import _attached, _drafted, _goes_on, drafter_case, settle
+from conformance.live.cases_drafter import _attached, _drafted as attach_with_drafts, _goes_on as expect_progress, drafter_case, settle as read_until_idle
 from conformance.live.cases_drafter_refusals import attach_of
 from conformance.live.drafting import attach
 from conformance.live.testee import LiveTestee
@@ -44,32 +43,32 @@ async def context_at_its_end(t: LiveTestee) -> None:
 
 @drafter_case("advance-any-id", "ADVANCE may carry the lowest and highest id, and 256 tokens after `ref`", "D-7")
 async def advance_any_id(t: LiveTestee) -> None:
-    work = await _drafted(t, chain=1, max_tokens=400)
-    node = work.ahead[0][work.session.position :]
-    ref = work.nodes.index(work.ahead[0]) + 1
-    await work.advance((*node, 0, *(work.model.v - 1,) * 255), ref=ref)
-    await work.follows()
+    leader = await attach_with_drafts(t, chain=1, max_tokens=400)
+    node = leader.ahead[0][leader.session.position :]
+    ref = leader.nodes.index(leader.ahead[0]) + 1
+    await leader.advance((*node, 0, *(leader.model.v - 1,) * 255), ref=ref)
+    await leader.follows()
 
 
 @drafter_case("advance-empty", "An empty path changes no draft node, node number or outstanding count", "D-7", "D-6")
 async def advance_empty(t: LiveTestee) -> None:
-    work = await _drafted(t, credit=3)
-    deep = max(work.ahead, key=len)
-    await work.advance((), window=1)
-    await work.advance(())
-    await settle(work)
-    await work.advance(deep[work.session.position :], ref=work.nodes.index(deep) + 1)
-    await _goes_on(work)
+    leader = await attach_with_drafts(t, credit=3)
+    deepest = max(leader.ahead, key=len)
+    await leader.advance((), window=1)
+    await leader.advance(())
+    await read_until_idle(leader)
+    await leader.advance(deepest[leader.session.position :], ref=leader.nodes.index(deepest) + 1)
+    await expect_progress(leader)
 
 
 @drafter_case("advance-node-off-path", "A `ref` that an earlier ADVANCE left off the path is refused", "D-7")
 async def advance_node_off_path(t: LiveTestee) -> None:
-    work = await _drafted(t)
-    deep, firsts = max(work.ahead, key=len), {node[work.session.position] for node in work.ahead}
-    await work.advance((next(token for token in range(work.model.v) if token not in firsts),))
-    wrong = Advance(position=len(deep), ref=work.nodes.index(deep) + 1, tokens=())
-    await work.peer.send(wrong, work.channel, "violates D-7")
-    await work.refused("D-7", ErrorCode.ADVANCE_INVALID)
+    leader = await attach_with_drafts(t)
+    deepest, firsts = max(leader.ahead, key=len), {node[leader.session.position] for node in leader.ahead}
+    await leader.advance((next(token for token in range(leader.model.v) if token not in firsts),))
+    wrong = Advance(position=len(deepest), ref=leader.nodes.index(deepest) + 1, tokens=())
+    await leader.peer.send(wrong, leader.channel, "violates D-7")
+    await leader.refused("D-7", ErrorCode.ADVANCE_INVALID)
 
 
 @drafter_case(
@@ -80,31 +79,31 @@ async def advance_wrong_in_part(t: LiveTestee) -> None:
     peer, model = await t.connect(Role.LEADER), await t.model()
     for steps, ref, tokens in ((0, 1, ()), (1, 1, ()), (1, 0, ()), (-1, 0, ()), (3, 0, (4, model.v, 5))):
         session = await t.session(max_tokens=40)
-        work = await attach(peer, session, model, credit=0)
+        leader = await attach(peer, session, model, credit=0)
         wrong = Advance(position=session.position + steps, ref=ref, tokens=tokens)
-        await peer.send(wrong, work.channel, "violates D-7")
-        await work.refused("D-7", ErrorCode.ADVANCE_INVALID)
+        await peer.send(wrong, leader.channel, "violates D-7")
+        await leader.refused("D-7", ErrorCode.ADVANCE_INVALID)
 
 
 @drafter_case("credit-with-a-step", "Credit set by an ADVANCE that moves the prefix stays in force", "D-6", "D-7")
 async def credit_with_a_step(t: LiveTestee) -> None:
-    work = await _attached(t)
-    before = len(work.nodes)
+    leader = await _attached(t)
+    before = len(leader.nodes)
     for credit in (0, None):
-        await work.advance(work.session.other(work.session.tokens), credit=credit)
-    await work.peer.alive("H-2")
-    await settle(work)
-    new = [node for node in work.nodes[before:] if node in work.ahead]
+        await leader.advance(leader.session.other(leader.session.tokens), credit=credit)
+    await leader.peer.alive("H-2")
+    await read_until_idle(leader)
+    new = [node for node in leader.nodes[before:] if node in leader.ahead]
     t.trial.expect("D-6", "the drafter proposes new tokens after ADVANCE set its token allowance to 0", 0, len(new))
 
 
 @drafter_case("credit-lowered-for-long", "No PROPOSE while the count is at a lowered credit", "D-6", since="draft-4")
 async def credit_lowered_for_long(t: LiveTestee) -> None:
-    work = await _drafted(t)
-    at, before = work.session.position, len(work.nodes)
-    await work.advance(max(work.ahead, key=len)[at : at + 1], credit=1)
-    await settle(work)
-    new = [node for node in work.nodes[before:] if node in work.ahead]
+    leader = await attach_with_drafts(t)
+    position, before = leader.session.position, len(leader.nodes)
+    await leader.advance(max(leader.ahead, key=len)[position : position + 1], credit=1)
+    await read_until_idle(leader)
+    new = [node for node in leader.nodes[before:] if node in leader.ahead]
     t.trial.expect("D-6", "the drafter proposes new tokens although its token allowance is used up", 0, len(new))
 
 
@@ -115,19 +114,19 @@ async def credit_lowered_for_long(t: LiveTestee) -> None:
 async def credit_lowered_in_a_round(t: LiveTestee) -> None:
     """The referee does the check, because it knows when the drafter has read the ADVANCE."""
     peer, model = await t.connect(Role.LEADER), await t.model()
-    works = [
+    leaders = [
         await attach(peer, await t.session(max_tokens=80, temperature=0), model, credit=11, window=window, width=3)
         for window in (3, 4, 6, 7)
     ]
     round_ = max(ROUND_S, t.trial.seconds(ROUND_S))
     for pause in (0.0, round_):
         await trio.sleep(pause)
-        for work in works:
-            await work.chance()
-            await work.take_waiting()
-            await work.advance(max(work.ahead, key=len, default=())[work.session.position :])
+        for leader in leaders:
+            await leader.chance()
+            await leader.take_waiting()
+            await leader.advance(max(leader.ahead, key=len, default=())[leader.session.position :])
     await trio.sleep(round_ / 8)
-    for work in works:
-        await work.advance((), credit=0)
+    for leader in leaders:
+        await leader.advance((), credit=0)
     await peer.alive("H-2")
     await trio.sleep(round_)

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from conformance.case import Rung, case
 from conformance.live import hands
-from conformance.live.cases_leader import solo, whole
+from conformance.live.cases_leader import solo as solo_session, whole as run_stream
 from conformance.live.hands import VerifierHand
 from conformance.live.sessions import Session
 from conformance.live.streams import open_stream
@@ -22,63 +22,63 @@ FEATURES = (1, 3, 5, int(Feature.GUESSES))
 OFFERED = 1
 
 
-async def _headed(t: LiveTestee, change: Callable[[Verdict, Session], Verdict] | None = None) -> VerifierHand:
+async def _connect_verifier(t: LiveTestee, change: Callable[[Verdict, Session], Verdict] | None = None) -> VerifierHand:
     """Connect a mock verifier that returns guesses on request. ``change`` may then corrupt each verdict."""
     head = t.own_model().drafter()
 
-    async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
-        if request.guesses and right.finish is None:
+    async def on_verify(verifier: VerifierHand, channel: int, session: Session, request: Verify, verdict: Verdict) -> Verdict:
+        if request.guesses and verdict.finish is None:
             parents = None if request.parents is None else tuple(request.parents)
             prefix = session.tokens + session.walk(request.tokens, parents).tokens
             guess = session.choose(prefix, head)["token"]
-            right = replace(right, guesses=(guess,))
+            verdict = replace(verdict, guesses=(guess,))
             if request.round % 2:
-                right = replace(right, guess_scores=b"\4", guess_us=1)
-        return right if change is None else change(right, session)
+                verdict = replace(verdict, guess_scores=b"\4", guess_us=1)
+        return verdict if change is None else change(verdict, session)
 
-    return await hands.verifier(t, t.own_model(), guesses=OFFERED, twist=twist, connect={"features": FEATURES})
+    return await hands.verifier(t, t.own_model(), guesses=OFFERED, twist=on_verify, connect={"features": FEATURES})
 
 
 @case("leader/guesses", "The leader requests no more guesses than offered, and commits only verified ones",
       clauses=("GS-1", "GS-3"), rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS)  # fmt: skip
 async def guesses(t: LiveTestee) -> None:
-    hand = await _headed(t)
-    await whole(t, solo(t), max_drafters=0)
-    if asked := [request.guesses for request in hand.requests if request.guesses]:
-        raise Failed("GS-1", "the leader requests draft-head tokens although `max_drafters` is 0", "none", asked)
-    stream = await whole(t, solo(t, max_tokens=48), origins=True)
-    if (most := max(request.guesses or 0 for request in hand.requests)) > OFFERED:
-        raise Failed("GS-1", "the leader requests more draft-head tokens than the verifier offers", OFFERED, most)
+    verifier = await _connect_verifier(t)
+    await run_stream(t, solo_session(t), max_drafters=0)
+    if requested := [request.guesses for request in verifier.requests if request.guesses]:
+        raise Failed("GS-1", "the leader requests draft-head tokens although `max_drafters` is 0", "none", requested)
+    stream = await run_stream(t, solo_session(t, max_tokens=48), origins=True)
+    if (maximum := max(request.guesses or 0 for request in verifier.requests)) > OFFERED:
+        raise Failed("GS-1", "the leader requests more draft-head tokens than the verifier offers", OFFERED, maximum)
     for node in stream.known.values():
-        t.trial.expect("GS-3", "wrong node id for the draft head in `drafters`", hand.peer.identity.node_id, node)
+        t.trial.expect("GS-3", "wrong node id for the draft head in `drafters`", verifier.peer.identity.node_id, node)
 
 
-def _refused(name: str, title: str, change: Callable[[Verdict, Session], Verdict]) -> None:
+def _refusal_case(name: str, title: str, change: Callable[[Verdict, Session], Verdict]) -> None:
     @case(f"leader/guesses-{name}", title, clauses=("GS-2",), rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS)
     async def refused(t: LiveTestee) -> None:
-        hand = await _headed(t, change)
-        await open_stream(t, solo(t, max_tokens=4))
-        await hand.until(lambda: bool(hand.errors or hand.released), "GS-2", "the verdict is not refused")
-        codes = [error.code for error in hand.errors]
+        verifier = await _connect_verifier(t, change)
+        await open_stream(t, solo_session(t, max_tokens=4))
+        await verifier.until(lambda: bool(verifier.errors or verifier.released), "GS-2", "the verdict is not refused")
+        codes = [error.code for error in verifier.errors]
         t.trial.expect("GS-2", "an invalid VERDICT gets the wrong ERROR", [int(ErrorCode.VERDICT_INVALID)], codes)
 
 
-_refused(
+_refusal_case(
     "too-many",
     "More guesses than were requested are refused",
     lambda verdict, _: verdict if verdict.finish else replace(verdict, guesses=(4,) * (OFFERED + 1), guess_scores=None),
 )
-_refused(
+_refusal_case(
     "behind-the-end",
     "Guesses after the end of the stream are refused",
     lambda verdict, _: replace(verdict, guesses=(4,)) if verdict.finish else verdict,
 )
-_refused(
+_refusal_case(
     "outside",
     "A guess outside the vocabulary is refused",
     lambda verdict, session: replace(verdict, guesses=(session.model.v,)),
 )
-_refused(
+_refusal_case(
     "scores",
     "Scores that do not match the guesses are refused",
     lambda verdict, _: replace(verdict, guess_scores=bytes(OFFERED + 1)),
@@ -94,12 +94,12 @@ async def verdicts(t: LiveTestee) -> None:
     offers = [offer for offer in peer.their.models if (offer.role, offer.name) == (Role.VERIFIER, work.answer.model)]
     offered, guessed = max([offer.guesses or 0 for offer in offers], default=0), tuple[int, ...]()
     while True:
-        asked = min(offered, (MAX_GUESSES, 0, 1, 3)[work.round % 4])
-        await peer.send(replace(work.request(guessed), guesses=asked or None), work.channel)
+        requested = min(offered, (MAX_GUESSES, 0, 1, 3)[work.round % 4])
+        await peer.send(replace(work.request(guessed), guesses=requested or None), work.channel)
         verdict = await work.judge(guessed)
-        guessed, most = verdict.guesses or (), asked if verdict.finish is None else 0
-        if len(guessed) > most or max(guessed, default=0) >= work.session.model.v:
-            raise Failed("GS-2", "VERDICT has too many or invalid draft-head tokens", f"at most {most}", guessed)
+        guessed, maximum = verdict.guesses or (), requested if verdict.finish is None else 0
+        if len(guessed) > maximum or max(guessed, default=0) >= work.session.model.v:
+            raise Failed("GS-2", "VERDICT has too many or invalid draft-head tokens", f"at most {maximum}", guessed)
         if verdict.guess_scores is not None:
             t.trial.expect("GS-2", "`guess_scores` has the wrong length", len(guessed), len(verdict.guess_scores))
         if verdict.finish is not None:

@@ -1,7 +1,6 @@
 """Leader cases for section 13: the outcome of each drafted token, as reported by `stats` of END and `origins`.
 
-The leader merges drafts into a trie rooted at the verified prefix (``at.root``). ``at.step`` releases one verdict, and
-``at.books`` ends the session and returns its `stats`. ``need`` skips the case if a mock drafter has too little credit.
+The leader merges drafts into a trie rooted at the verified prefix (``session.root``). Each step releases one verdict.
 """
 
 from __future__ import annotations
@@ -13,17 +12,17 @@ from conformance.verdict import Failed, Skipped
 from dsdproto.registry import DetachReason
 from dsdproto.wire.messages import Detach
 
-FARTHEST = (1 << 32) - 9
-LEAVES = Detach(reason=int(DetachReason.LEAVING))
+FAR_POSITION = (1 << 32) - 9
+DETACH_LEAVING = Detach(reason=int(DetachReason.LEAVING))
 DRAFTER_COUNT, MAX_NODES_EACH = 7, 64
 """Number of drafters that fill a trie, and maximum draft nodes from each."""
 
 
-async def _ends_with(at: SteppedSession, clause: str, *right: dict[str, int]) -> None:
-    """Close the session and check that its counts equal one of ``right``. Skip if the leader hit a trie size limit."""
-    stats = await at.books()
+async def _expect_stats(session: SteppedSession, clause: str, *allowed: dict[str, int]) -> None:
+    """Close the session and check that its counts equal one of ``allowed``. Skip if the leader hit a trie limit."""
+    stats = await session.books()
     got = {cause: count for cause, count in zip(("accepted", *CAUSES), (stats.accepted, *stats.waste)) if count}
-    wanted = [{cause: count for cause, count in each.items() if count} for each in right]
+    wanted = [{cause: count for cause, count in each.items() if count} for each in allowed]
     if got in wanted:
         return
     if got.keys() & {"too_deep", "evicted"} and "too_deep" not in wanted[0]:
@@ -36,14 +35,14 @@ async def _ends_with(at: SteppedSession, clause: str, *right: dict[str, int]) ->
     "TRIE-1", "TRIE-12", "TRIE-9", "TRIE-10", "D-9",
 )  # fmt: skip
 async def same_node(t: LiveTestee) -> None:
-    at = await stepping(t)
-    one, other = await at.drafter(), await at.drafter()
+    session = await stepping(t)
+    drafter, other = await session.drafter(), await session.drafter()
     other.need(5)
-    await one.propose(at.root, (4, 5))
-    await one.propose(at.root, (4,))
-    await other.propose(at.root, (4, 5, 6))
-    await other.propose(at.root, (7, 5))
-    await _ends_with(at, "TRIE-1", {"duplicate": 3, "unverified": 5})
+    await drafter.propose(session.root, (4, 5))
+    await drafter.propose(session.root, (4,))
+    await other.propose(session.root, (4, 5, 6))
+    await other.propose(session.root, (7, 5))
+    await _expect_stats(session, "TRIE-1", {"duplicate": 3, "unverified": 5})
 
 
 @leader_case(
@@ -51,16 +50,16 @@ async def same_node(t: LiveTestee) -> None:
     "TRIE-2", "D-10", "D-9",
 )  # fmt: skip
 async def ahead(t: LiveTestee) -> None:
-    at = await stepping(t)
-    one, other = await at.drafter(), await at.drafter()
-    one.need(6)
-    await one.propose(at.root, (4, 5))
-    await one.propose(at.root, (9,))
-    await one.propose((*at.root, 4, 5), (6,))
-    await one.propose((*at.root, 4), (7,))
-    await other.propose(at.root, (4, 5, 6))
-    await other.propose(at.root, (4, 7))
-    await _ends_with(at, "TRIE-2", {"duplicate": 5, "unverified": 5})
+    session = await stepping(t)
+    drafter, other = await session.drafter(), await session.drafter()
+    drafter.need(6)
+    await drafter.propose(session.root, (4, 5))
+    await drafter.propose(session.root, (9,))
+    await drafter.propose((*session.root, 4, 5), (6,))
+    await drafter.propose((*session.root, 4), (7,))
+    await other.propose(session.root, (4, 5, 6))
+    await other.propose(session.root, (4, 7))
+    await _expect_stats(session, "TRIE-2", {"duplicate": 5, "unverified": 5})
 
 
 @leader_case(
@@ -68,12 +67,12 @@ async def ahead(t: LiveTestee) -> None:
     "TRIE-2", "TRIE-9", "D-9",
 )  # fmt: skip
 async def unknown_base(t: LiveTestee) -> None:
-    at = await stepping(t)
-    one = await at.drafter()
-    one.need(4)
-    await one.propose(at.root, (4, 5))
-    await one.propose((*at.root, 6), (5, 7))
-    await _ends_with(at, "TRIE-2", {"unverified": 4}, {"unverified": 2, "orphan": 2})
+    session = await stepping(t)
+    drafter = await session.drafter()
+    drafter.need(4)
+    await drafter.propose(session.root, (4, 5))
+    await drafter.propose((*session.root, 6), (5, 7))
+    await _expect_stats(session, "TRIE-2", {"unverified": 4}, {"unverified": 2, "orphan": 2})
 
 
 @leader_case(
@@ -81,14 +80,14 @@ async def unknown_base(t: LiveTestee) -> None:
     "TRIE-2", "TRIE-10", "D-9", since="draft-2",
 )  # fmt: skip
 async def other_position(t: LiveTestee) -> None:
-    at = await stepping(t)
-    one = await at.drafter()
-    one.need(1)
-    await one.propose(at.root, (4,))
-    for base in (at.root, (*at.root, 4)):
-        for position in (0, len(base) - 1, len(base) + 1, FARTHEST):
-            await one.misname(base, position, (5, 6))
-    await _ends_with(at, "TRIE-2", {"wrong": 16, "unverified": 1})
+    session = await stepping(t)
+    drafter = await session.drafter()
+    drafter.need(1)
+    await drafter.propose(session.root, (4,))
+    for base in (session.root, (*session.root, 4)):
+        for position in (0, len(base) - 1, len(base) + 1, FAR_POSITION):
+            await drafter.misname(base, position, (5, 6))
+    await _expect_stats(session, "TRIE-2", {"wrong": 16, "unverified": 1})
 
 
 @leader_case(
@@ -97,19 +96,19 @@ async def other_position(t: LiveTestee) -> None:
 )  # fmt: skip
 async def behind(t: LiveTestee) -> None:
     """All bases but the last are at the same position, which a leader may have evicted."""
-    at = await stepping(t)
-    one = await at.drafter()
-    await at.step()
-    base, (a, b, c) = at.root, at.verified.ahead(3)
-    (x,), (y,) = at.verified.other(at.root[:-1]), at.verified.other((*base, a))
-    await at.step(2)
-    one.need(2)
-    await one.propose(base, (a, b, c, 4))  # two are stale, two live
-    await one.propose(base, (a, y, c))  # one is stale, two are wrong
-    await one.propose(base, (*at.verified.other(base), b))
-    await one.propose((*base[:-1], x), (a, b, 5))
-    await one.propose((*base, a, y), (6,))
-    await _ends_with(at, "TRIE-3", {"stale": 3, "wrong": 8, "unverified": 2}, {"stale": 12, "wrong": 1})
+    session = await stepping(t)
+    drafter = await session.drafter()
+    await session.step()
+    base, (a, b, c) = session.root, session.verified.ahead(3)
+    (x,), (y,) = session.verified.other(session.root[:-1]), session.verified.other((*base, a))
+    await session.step(2)
+    drafter.need(2)
+    await drafter.propose(base, (a, b, c, 4))  # two are stale, two live
+    await drafter.propose(base, (a, y, c))  # one is stale, two are wrong
+    await drafter.propose(base, (*session.verified.other(base), b))
+    await drafter.propose((*base[:-1], x), (a, b, 5))
+    await drafter.propose((*base, a, y), (6,))
+    await _expect_stats(session, "TRIE-3", {"stale": 3, "wrong": 8, "unverified": 2}, {"stale": 12, "wrong": 1})
 
 
 @leader_case(
@@ -117,39 +116,39 @@ async def behind(t: LiveTestee) -> None:
     "TRIE-8", "TRIE-9", "TRIE-10",
 )  # fmt: skip
 async def root_moves(t: LiveTestee) -> None:
-    at = await stepping(t)
-    one = await at.drafter()
-    one.need(6)
-    start, right = len(at.root), at.verified.ahead(3)
-    await one.propose(at.root, right)
-    await one.propose(at.root, (*at.verified.other(at.root), 4))
-    await one.propose((*at.root, right[0]), at.verified.other((*at.root, right[0])))
-    await at.step(2)
-    passed = min(len(at.root) - start, len(right))
-    books = {"accepted": at.accepted, "late": passed - at.accepted, "wrong": 3, "unverified": len(right) - passed}
-    await _ends_with(at, "TRIE-8", books)
+    session = await stepping(t)
+    drafter = await session.drafter()
+    drafter.need(6)
+    start, right = len(session.root), session.verified.ahead(3)
+    await drafter.propose(session.root, right)
+    await drafter.propose(session.root, (*session.verified.other(session.root), 4))
+    await drafter.propose((*session.root, right[0]), session.verified.other((*session.root, right[0])))
+    await session.step(2)
+    passed = min(len(session.root) - start, len(right))
+    expected = {"accepted": session.accepted, "late": passed - session.accepted, "wrong": 3, "unverified": len(right) - passed}
+    await _expect_stats(session, "TRIE-8", expected)
 
 
 @leader_case("books-next-draft", "Descendants of the new root stay in the trie", "TRIE-8", "TRIE-9")
 async def next_draft(t: LiveTestee) -> None:
-    at = await stepping(t)
-    one = await at.drafter()
-    one.need(5)
-    await one.propose(at.root, (*at.verified.ahead(1), 4, 5))
-    await at.step()
-    await one.propose(at.root, (4, 5))
-    await _ends_with(at, "TRIE-8", {"late": 1, "duplicate": 2, "unverified": 2})
+    session = await stepping(t)
+    drafter = await session.drafter()
+    drafter.need(5)
+    await drafter.propose(session.root, (*session.verified.ahead(1), 4, 5))
+    await session.step()
+    await drafter.propose(session.root, (4, 5))
+    await _expect_stats(session, "TRIE-8", {"late": 1, "duplicate": 2, "unverified": 2})
 
 
 @leader_case("books-drafter-left", "The nodes of a drafter that left stay in the trie", "D-13", "TRIE-9")
 async def drafter_left(t: LiveTestee) -> None:
-    at = await stepping(t)
-    one, other = await at.drafter(), await at.drafter()
-    one.need(3)
-    await one.propose(at.root, (4, 5, 6))
-    await one.leave(LEAVES)
-    await other.propose(at.root, (4, 5))
-    await _ends_with(at, "D-13", {"duplicate": 2, "unverified": 3})
+    session = await stepping(t)
+    drafter, other = await session.drafter(), await session.drafter()
+    drafter.need(3)
+    await drafter.propose(session.root, (4, 5, 6))
+    await drafter.leave(DETACH_LEAVING)
+    await other.propose(session.root, (4, 5))
+    await _expect_stats(session, "D-13", {"duplicate": 2, "unverified": 3})
 
 
 @leader_case(
@@ -157,32 +156,32 @@ async def drafter_left(t: LiveTestee) -> None:
     "TRIE-5", "TRIE-10", "D-9", since="draft-2",
 )  # fmt: skip
 async def far_ahead(t: LiveTestee) -> None:
-    at = await stepping(t)
-    one = await at.drafter()
-    one.need(2)
-    await one.misname((*at.root, 4), FARTHEST, (5, 6))
-    await _ends_with(at, "TRIE-5", {"too_deep": 2})
+    session = await stepping(t)
+    drafter = await session.drafter()
+    drafter.need(2)
+    await drafter.misname((*session.root, 4), FAR_POSITION, (5, 6))
+    await _expect_stats(session, "TRIE-5", {"too_deep": 2})
 
 
 @leader_case(
     "books-full-trie", "Likelier nodes from many drafters evict no node that is being verified", "TRIE-7", "TRIE-9"
 )
 async def full_trie(t: LiveTestee) -> None:
-    at = await stepping(t)
-    one = await at.drafter()
-    one.need(4)
-    await one.propose(at.root, at.verified.ahead(4), score=8)
-    await at.step()
-    tokens = iter(token for token in range(4, at.verified.model.v) if token != at.verified.say(at.root))
+    session = await stepping(t)
+    drafter = await session.drafter()
+    drafter.need(4)
+    await drafter.propose(session.root, session.verified.ahead(4), score=8)
+    await session.step()
+    tokens = iter(token for token in range(4, session.verified.model.v) if token != session.verified.say(session.root))
     for _ in range(DRAFTER_COUNT):
-        other = await at.drafter()
+        other = await session.drafter()
         for _, token in zip(range(min(other.room, MAX_NODES_EACH)), tokens):
-            await other.peer.send(other.proposal(at.root, (token,), score=0), other.seat.channel)
+            await other.peer.send(other.proposal(session.root, (token,), score=0), other.seat.channel)
         await other.hear()
-    await at.step()
-    stats = await at.books()
-    if stats.accepted != at.accepted:
-        raise Failed("TRIE-7", "`accepted` in `stats` does not match the verdicts", at.accepted, stats.accepted)
+    await session.step()
+    stats = await session.books()
+    if stats.accepted != session.accepted:
+        raise Failed("TRIE-7", "`accepted` in `stats` does not match the verdicts", session.accepted, stats.accepted)
 
 
 @leader_case(
@@ -190,17 +189,17 @@ async def full_trie(t: LiveTestee) -> None:
     "TRIE-12", "S-18", needs=("ORIGINS",),
 )  # fmt: skip
 async def origin_stays(t: LiveTestee) -> None:
-    at = await stepping(t, origins=True)
-    later, first = await at.drafter(), await at.drafter()
+    session = await stepping(t, origins=True)
+    later, first = await session.drafter(), await session.drafter()
     first.need(4)
-    await first.propose(at.root, at.verified.ahead(4))
-    await later.propose(at.root, at.verified.ahead(4), score=0)
-    await first.leave(LEAVES)
-    await at.step(2)
-    if not at.accepted:
+    await first.propose(session.root, session.verified.ahead(4))
+    await later.propose(session.root, session.verified.ahead(4), score=0)
+    await first.leave(DETACH_LEAVING)
+    await session.step(2)
+    if not session.accepted:
         raise Skipped("the leader sent none of the drafts for verification")
-    while at.stream.session.position < len(at.root):
-        await at.stream.step()
-    origins = [at.stream.known[number] for block in at.stream.blocks for number in block.origins or b"" if number]
-    wanted = [first.peer.identity.node_id] * at.accepted
+    while session.stream.session.position < len(session.root):
+        await session.stream.step()
+    origins = [session.stream.known[number] for block in session.stream.blocks for number in block.origins or b"" if number]
+    wanted = [first.peer.identity.node_id] * session.accepted
     t.trial.expect("TRIE-12", "`origins` does not name the drafter that proposed first", wanted, origins)

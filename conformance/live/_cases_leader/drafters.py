@@ -1,7 +1,4 @@
-"""Leader cases in which drafters join and leave a session: their limit, their numbers, and that none is awaited.
-
-A "hand" is a mock peer, and a drafter's "seat" one of its sessions. ``brake`` holds verdicts back until ``brake.let``.
-"""
+"""Leader cases in which drafters join and leave a session: their limit, their numbers, and that none is awaited."""
 
 from __future__ import annotations
 
@@ -9,7 +6,7 @@ from dataclasses import replace
 
 import trio
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._session_helpers import (
     WATCH_S,
     VerdictGate,
@@ -19,7 +16,7 @@ from conformance.live._session_helpers import (
     live_case,
     under_way,
 )
-from conformance.live.cases_leader import pace, solo, whole
+from conformance.live.cases_leader import pace, solo as solo_session, whole as run_stream
 from conformance.live.hands import DrafterHand, DraftSession
 from conformance.live.peer import Peer
 from conformance.live.streams import Stream, open_stream
@@ -31,13 +28,13 @@ from dsdproto.wire.messages import Attach, Attached, Block, Close, Detach, Propo
 LEAVING = Detach(reason=int(DetachReason.LEAVING))
 MAX_DRAFTER_NUMBER = 255
 """Maximum number of drafters that one session can number (clause S-18)."""
-TRIES = 40
+MAX_ROUNDS = 40
 """Rounds within which a drafter that is always right is expected to contribute a token."""
 
 
 @live_case("leader/drafters-nearly-fit", "Vocabulary size and full digest must match, also for late drafters", "S-3")
 async def drafters_nearly_fit(t: LiveTestee) -> None:
-    model, brake = t.own_model(), VerdictGate(1)
+    model, gate = t.own_model(), VerdictGate(1)
     offer = model.drafter().offer()
 
     async def decoys() -> None:
@@ -50,22 +47,22 @@ async def drafters_nearly_fit(t: LiveTestee) -> None:
             await peer.alive("H-2")
 
     await decoys()
-    _, stream = await under_way(t, solo(t, max_tokens=4), brake)
+    _, stream = await under_way(t, solo_session(t, max_tokens=4), gate)
     await decoys()
-    brake.let()
+    gate.let()
     await stream.finish()
 
 
 @live_case("leader/drafters-at-most-later", "`max_drafters` holds when drafters join late or leave", "ROLE-1", "S-12")
 async def drafters_at_most_later(t: LiveTestee) -> None:
-    model, brake = t.own_model(), VerdictGate(1)
-    verifier = await hands.verifier(t, model, twist=brake)
-    stream = await open_stream(t, solo(t, profile=model.profile, max_tokens=4), max_drafters=1)
+    model, gate = t.own_model(), VerdictGate(1)
+    verifier = await mocks.verifier(t, model, twist=gate)
+    stream = await open_stream(t, solo_session(t, profile=model.profile, max_tokens=4), max_drafters=1)
     await stream.start()
     await asked(verifier, 2)
     drafters: list[DrafterHand] = []
 
-    async def seated() -> list[DrafterHand]:
+    async def attached_drafters() -> list[DrafterHand]:
         """Return the attached drafters. A PING on each link first flushes any DETACH that preceded a later ATTACH."""
         await trio.sleep(WATCH_S)
         found = [each for each in drafters if each.peer.channels.open and not each.peer.ended]
@@ -77,49 +74,49 @@ async def drafters_at_most_later(t: LiveTestee) -> None:
         return found
 
     for number in (1, 2, 3):
-        drafters.append(await hands.drafter(t, model.drafter(60_000, number), hands.silent))
-    for each in await seated():
-        hands.same_contract(each.seats[0].attach, stream.session)
+        drafters.append(await mocks.drafter(t, model.drafter(60_000, number), mocks.silent))
+    for each in await attached_drafters():
+        mocks.same_contract(each.seats[0].attach, stream.session)
         await each.peer.send(LEAVING, each.seats[-1].channel)
-    drafters.append(await hands.drafter(t, model.drafter(60_000, 4), hands.silent))
-    await seated()
-    brake.let()
+    drafters.append(await mocks.drafter(t, model.drafter(60_000, 4), mocks.silent))
+    await attached_drafters()
+    gate.let()
     await stream.finish()
 
 
 @live_case("leader/drafters-keep-silent", "The leader never waits for a drafter's ATTACHED or PROPOSE", "L-6")
 async def drafters_keep_silent(t: LiveTestee) -> None:
-    async def once(hand: DrafterHand, seat: DraftSession) -> None:
-        if not seat.nodes and seat.credit:
-            await seat.propose(seat.session.ahead(2)[: seat.credit])
+    async def once(drafter: DrafterHand, drafts: DraftSession) -> None:
+        if not drafts.nodes and drafts.credit:
+            await drafts.propose(drafts.session.ahead(2)[: drafts.credit])
 
     model = t.own_model()
-    await hands.verifier(t, model, twist=pace(0.01))
+    await mocks.verifier(t, model, twist=pace(0.01))
     await (await t.connect(Role.DRAFTER, models=(model.drafter().offer(),), name="mute")).alive("H-2")
-    await hands.drafter(t, model.drafter(60_000, 2), hands.silent)
-    await hands.drafter(t, model.drafter(60_000, 3), once)
-    await whole(t, solo(t, max_tokens=6))
+    await mocks.drafter(t, model.drafter(60_000, 2), mocks.silent)
+    await mocks.drafter(t, model.drafter(60_000, 3), once)
+    await run_stream(t, solo_session(t, max_tokens=6))
 
 
 @live_case("leader/origins-alone", "Every BLOCK has `origins`, even without drafters", "S-18", needs=("ORIGINS",))
 async def origins_alone(t: LiveTestee) -> None:
-    await hands.verifier(t, t.own_model())
+    await mocks.verifier(t, t.own_model())
     for allowed in (0, 8):
-        await whole(t, solo(t, max_tokens=3), origins=True, max_drafters=allowed)
+        await run_stream(t, solo_session(t, max_tokens=3), origins=True, max_drafters=allowed)
 
 
-async def _heard(stream: Stream, brake: VerdictGate, hand: DrafterHand) -> None:
+async def _run_until_accepted(stream: Stream, gate: VerdictGate, drafter: DrafterHand) -> None:
     """Run rounds until a token comes from this drafter. The stream and the referee check its drafter number."""
-    for _ in range(TRIES):
-        await hand.peer.alive("H-2")
-        brake.let(1)
+    for _ in range(MAX_ROUNDS):
+        await drafter.peer.alive("H-2")
+        gate.let(1)
         block = await stream.step()
         if not isinstance(block, Block):
             break
-        if hand.peer.identity.node_id in [stream.known.get(number) for number in block.origins or b""]:
+        if drafter.peer.identity.node_id in [stream.known.get(number) for number in block.origins or b""]:
             return
-    reason = f"this case needs an accepted draft, but no token from {hand.peer.name} entered the stream"
-    raise hand.peer.trial.not_staged(reason)
+    reason = f"this case needs an accepted draft, but no token from {drafter.peer.name} entered the stream"
+    raise drafter.peer.trial.not_staged(reason)
 
 
 @live_case(
@@ -128,28 +125,28 @@ async def _heard(stream: Stream, brake: VerdictGate, hand: DrafterHand) -> None:
 )  # fmt: skip
 async def drafters_in_turn(t: LiveTestee) -> None:
     """One drafts at a time. The first sends DETACH while the second is attached; the second drops its link."""
-    model, brake = t.own_model(), VerdictGate(0)
-    await hands.verifier(t, model, twist=brake)
-    stream = await open_stream(t, solo(t, max_tokens=1000), origins=True)
+    model, gate = t.own_model(), VerdictGate(0)
+    await mocks.verifier(t, model, twist=gate)
+    stream = await open_stream(t, solo_session(t, max_tokens=1000), origins=True)
     await stream.start()
 
-    async def next_one(number: int) -> DrafterHand:
-        hand = await hands.drafter(t, model.drafter(65_535, number))
-        await _heard(stream, brake, hand)
-        hand.style = hands.silent
-        return hand
+    async def add_drafter(number: int) -> DrafterHand:
+        drafter = await mocks.drafter(t, model.drafter(65_535, number))
+        await _run_until_accepted(stream, gate, drafter)
+        drafter.style = mocks.silent
+        return drafter
 
-    first, second = await next_one(1), await next_one(2)
+    first, second = await add_drafter(1), await add_drafter(2)
     await first.peer.send(LEAVING, first.seats[0].channel)
     await first.peer.alive("H-2")
-    await next_one(3)
+    await add_drafter(3)
     await second.peer.hang_up()
-    await next_one(4)
+    await add_drafter(4)
     await stream.peer.send(Close(), stream.channel)
     await stream.finish()
 
 
-async def _attached(peer: Peer) -> int | None:
+async def _poll_attach(peer: Peer) -> int | None:
     """Return the channel of an ATTACH that arrives shortly, or None."""
     await peer.alive("H-2")
     with trio.move_on_after(WATCH_S):
@@ -164,15 +161,15 @@ async def _attached(peer: Peer) -> int | None:
 )  # fmt: skip
 async def drafters_without_number(t: LiveTestee) -> None:
     """Each drafter joins while a VERDICT is withheld, proposes that round's tokens plus one, and leaves afterward."""
-    model, brake = t.own_model(), VerdictGate(0)
-    verifier = await hands.verifier(t, model, twist=brake)
-    stream = await open_stream(t, solo(t, temperature=0, max_tokens=1000), origins=True)
+    model, gate = t.own_model(), VerdictGate(0)
+    verifier = await mocks.verifier(t, model, twist=gate)
+    stream = await open_stream(t, solo_session(t, temperature=0, max_tokens=1000), origins=True)
     await stream.start()
     await asked(verifier, 1)
     session, drafter, before = stream.session, model.drafter(), None
     for count in range(1, MAX_DRAFTER_NUMBER + 2):
         peer = await t.connect(Role.DRAFTER, models=(drafter.offer(),))
-        if (channel := await _attached(peer)) is None:
+        if (channel := await _poll_attach(peer)) is None:
             break
         if len(stream.known) == MAX_DRAFTER_NUMBER:
             raise Failed("S-18", "the leader attaches a drafter although no drafter id is free", "nothing", "ATTACH")
@@ -180,8 +177,8 @@ async def drafters_without_number(t: LiveTestee) -> None:
         tokens = session.ahead(len(verifier.requests[-1].tokens) + 2)
         await peer.send(Propose(position=session.position, base=session.short, tokens=tokens), channel)
         await peer.alive("H-2")
-        brake.let(2 if count == MAX_DRAFTER_NUMBER else 1)
-        await asked(verifier, int(brake.rounds) + 1)
+        gate.let(2 if count == MAX_DRAFTER_NUMBER else 1)
+        await asked(verifier, int(gate.rounds) + 1)
         while session.position < verifier.requests[-1].position:
             await stream.step()
         if before is not None:

@@ -1,6 +1,4 @@
-"""Leader cases for the end of a session: finish reason, last token, release of peers, and isolation of others.
-`hands` connects mock peers. Their `twist` hook can delay or replace the `right` answer. `solo` makes a session.
-"""
+"""Leader cases for the end of a session: finish reason, last token, release of peers, and isolation of others."""
 
 from __future__ import annotations
 
@@ -8,7 +6,7 @@ from dataclasses import replace
 
 import trio
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._session_helpers import (
     NO_ROOM,
     VerdictGate,
@@ -18,7 +16,7 @@ from conformance.live._session_helpers import (
     live_case,
     under_way,
 )
-from conformance.live.cases_leader import solo, whole
+from conformance.live.cases_leader import solo as solo_session, whole as run_stream
 from conformance.live.hands import DrafterHand, VerifierHand
 from conformance.live.sessions import Model, Session, make_session
 from conformance.live.streams import Stream, open_stream
@@ -42,23 +40,23 @@ def _with_new_last(t: LiveTestee, model: Model, length: int) -> tuple[Session, i
 @live_case("leader/finish-first-reason", "END has the first finish reason that applies; the prompt causes none", "S-9")
 async def finish_first_reason(t: LiveTestee) -> None:
     """The context is full with the third token. The prompt ends with a stop token."""
-    model, room = t.own_model(), len(PROMPT) + 3
-    await hands.verifier(t, model, max_context=room)
+    model, max_context = t.own_model(), len(PROMPT) + 3
+    await mocks.verifier(t, model, max_context=max_context)
     peer = await t.connect(Role.CLIENT)
     for max_tokens, stops in ((3, True), (4, True), (3, False), (4, False), (1, False)):
         plain, last = _with_new_last(t, model, 3)
         stop_tokens = tuple(sorted({*PROMPT, last} if stops else {*PROMPT}))
         contract = replace(plain.contract, max_tokens=max_tokens, stop_tokens=stop_tokens)
-        await whole(t, Session(plain.id, contract, model, room), peer=peer)
+        await run_stream(t, Session(plain.id, contract, model, max_context), peer=peer)
 
 
 @live_case("leader/no-stop-token", "An end-of-text token that is not in `stop_tokens` does not end the stream", "S-9")
 async def no_stop_token(t: LiveTestee) -> None:
     model = replace(t.own_model(), e=40_000)
-    await hands.verifier(t, model)
+    await mocks.verifier(t, model)
     while 0 not in (session := make_session(t.rng, model, max_tokens=6)).stream()[0][:-1]:
         continue
-    await whole(t, session)
+    await run_stream(t, session)
 
 
 async def _closed(stream: Stream) -> None:
@@ -73,38 +71,38 @@ async def _closed(stream: Stream) -> None:
 async def close_in_flight(t: LiveTestee) -> None:
     """The referee checks RELEASE, and DETACH for the drafter that never sent ATTACHED."""
     await (await t.connect(Role.DRAFTER, models=(t.own_model().drafter().offer(),), name="mute")).alive("H-2")
-    _, stream = await under_way(t, solo(t), VerdictGate(2))
+    _, stream = await under_way(t, solo_session(t), VerdictGate(2))
     await _closed(stream)
 
 
 @live_case("leader/close-without-verifier", "CLOSE is answered while the session waits for a verifier", "S-15")
 async def close_without_verifier(t: LiveTestee) -> None:
-    hand, stream = await under_way(t, solo(t), VerdictGate(2))
-    await hand.peer.leave()
-    await hand.peer.over("C-13")
+    mock, stream = await under_way(t, solo_session(t), VerdictGate(2))
+    await mock.peer.leave()
+    await mock.peer.over("C-13")
     await _closed(stream)
 
 
-async def _await_release(hand: VerifierHand | DrafterHand, kind: type) -> None:
+async def _await_release(mock: VerifierHand | DrafterHand, kind: type) -> None:
     """Wait until the leader has closed all channels that it opened to this peer."""
-    with trio.move_on_after(hand.t.trial.seconds()):
-        while engaged(hand.peer):
-            hand.peer.check()
+    with trio.move_on_after(mock.t.trial.seconds()):
+        while engaged(mock.peer):
+            mock.peer.check()
             await trio.sleep(0.02)
         return
-    said = f"{hand.peer.name} is not released after the session ends"
-    raise Failed("L-13", said, kind.__name__.upper(), "nothing", timed=True)
+    reason = f"{mock.peer.name} is not released after the session ends"
+    raise Failed("L-13", reason, kind.__name__.upper(), "nothing", timed=True)
 
 
 @live_case("leader/refused-lets-go", "Drafters are detached if no verifier accepts the session", "L-13", bracket=True)
 async def refused_lets_go(t: LiveTestee) -> None:
-    async def take(_: Assign) -> Error:
+    async def on_assign(_: Assign) -> Error:
         await drafter.peer.alive("H-2")
         return NO_ROOM
 
-    drafter = await hands.drafter(t, t.own_model().drafter(), hands.silent)
-    await hands.verifier(t, t.own_model(), take=take)
-    stream = await open_stream(t, solo(t))
+    drafter = await mocks.drafter(t, t.own_model().drafter(), mocks.silent)
+    await mocks.verifier(t, t.own_model(), take=on_assign)
+    stream = await open_stream(t, solo_session(t))
     await stream.peer.expect(Error, stream.channel, "L-3")
     await drafter.peer.alive("H-2")
     await _await_release(drafter, Detach)
@@ -116,11 +114,11 @@ async def refused_lets_go(t: LiveTestee) -> None:
 )  # fmt: skip
 async def fault_lets_go(t: LiveTestee) -> None:
     model = t.own_model()
-    first, stream = await under_way(t, solo(t), VerdictGate(1))
+    first, stream = await under_way(t, solo_session(t), VerdictGate(1))
     await first.peer.hang_up()
-    second = await hands.verifier(t, model, twist=VerdictGate(1))
+    second = await mocks.verifier(t, model, twist=VerdictGate(1))
     await asked(second, 2, "L-4")
-    drafters = [await hands.drafter(t, model.drafter(60_000, number), hands.silent) for number in (1, 2)]
+    drafters = [await mocks.drafter(t, model.drafter(60_000, number), mocks.silent) for number in (1, 2)]
     await stream.peer.send(Block(position=3, tokens=(4,)), stream.channel, "not allowed from a client", wild=True)
     await expect_session_error(stream, "S-1", ErrorCode.MESSAGE_UNEXPECTED)
     await _await_release(second, Release)
@@ -134,43 +132,43 @@ async def fault_lets_go(t: LiveTestee) -> None:
 async def others_go_on(t: LiveTestee) -> None:
     """One node verifies and drafts for all sessions, and there is no other. Each fault gets a session of its own."""
     t.trial.referee.mocks.allow("D-4")
-    model, brake = t.own_model(), VerdictGate(1)
-    kept, lied_to, failed, misled, gone = (solo(t, max_tokens=4) for _ in range(5))
+    model, gate = t.own_model(), VerdictGate(1)
+    healthy, bad_verdict, failed, bad_draft, client_lost = (solo_session(t, max_tokens=4) for _ in range(5))
 
-    async def twist(
-        hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict
+    async def on_verify(
+        mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict
     ) -> Verdict | None:
-        if session.id == lied_to.id:
-            return replace(right, digest=bytes(16))
+        if session.id == bad_verdict.id:
+            return replace(correct, digest=bytes(16))
         if session.id == failed.id:
-            await hand.peer.send(Error(code=int(ErrorCode.COMPUTE_FAILED), clause="V-8", text="it failed"), channel)
+            await mock.peer.send(Error(code=int(ErrorCode.COMPUTE_FAILED), clause="V-8", text="it failed"), channel)
             return None
-        return await brake(hand, channel, session, request, right)
+        return await gate(mock, channel, session, request, correct)
 
-    async def style(hand: DrafterHand, seat: hands.DraftSession) -> None:
-        if seat.session.id == misled.id and not seat.nodes:
-            await seat.propose((model.v,))
+    async def propose(mock: DrafterHand, drafts: mocks.DraftSession) -> None:
+        if drafts.session.id == bad_draft.id and not drafts.nodes:
+            await drafts.propose((model.v,))
 
     worker = await t.connect(Role.DRAFTER, Role.VERIFIER, models=(model.drafter().offer(), model.offer()))
-    verifier, drafter = VerifierHand(t, worker, model, twist=twist), DrafterHand(t, worker, model.drafter(), style)
+    verifier, drafter = VerifierHand(t, worker, model, twist=on_verify), DrafterHand(t, worker, model.drafter(), propose)
     t.nursery.start_soon(verifier.serve)
     t.nursery.start_soon(drafter.serve)
     await worker.alive("H-2")
     client = await t.connect(Role.CLIENT)
-    streams = [await open_stream(t, session, peer=client) for session in (kept, solo(t), lied_to, failed)]
-    streams.append(await open_stream(t, gone))
+    streams = [await open_stream(t, session, peer=client) for session in (healthy, solo_session(t), bad_verdict, failed)]
+    streams.append(await open_stream(t, client_lost))
     for stream in streams:
         await stream.start()
     await client.send(Block(position=3, tokens=(4,)), streams[1].channel, "not allowed from a client", wild=True)
     await streams[-1].peer.hang_up()
     await verifier.until(lambda: bool(verifier.errors), "V-6", "a verdict with a wrong digest is not refused")
-    streams.insert(1, await open_stream(t, misled, peer=client))
+    streams.insert(1, await open_stream(t, bad_draft, peer=client))
     await streams[1].start()
     await worker.alive("L-7")
-    brake.let()
+    gate.let()
     for stream in streams[:2]:
         try:
             await stream.finish()
         except Failed as error:
-            said = f"a fault in another session affects this one: {error.finding.said}"
-            raise Failed("L-7", said, error.finding.wanted, error.finding.got) from error
+            reason = f"a fault in another session affects this one: {error.finding.said}"
+            raise Failed("L-7", reason, error.finding.wanted, error.finding.got) from error

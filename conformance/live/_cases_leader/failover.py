@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._session_helpers import (
     NO_ROOM,
     WATCH_S,
@@ -22,7 +22,7 @@ from conformance.live._session_helpers import (
     live_case,
     under_way,
 )
-from conformance.live.cases_leader import solo
+from conformance.live.cases_leader import solo as solo_session
 from conformance.live.hands import VerifierHand
 from conformance.live.sessions import NO_PROFILE, Model, make_session
 from conformance.live.streams import Stream, open_stream
@@ -41,32 +41,32 @@ VERIFIER_WAIT_S = 10.0
 )  # fmt: skip
 async def verifiers_in_turn(t: LiveTestee) -> None:
     """One verifier is lost before its first verdict, the others after a few. The contract names no model."""
-    session = solo(t, model="", profile=t.own_model().profile, max_tokens=8)
-    hand, stream = await under_way(t, session, VerdictGate(0))  # A mock verifier that stalls after this many verdicts.
+    session = solo_session(t, model="", profile=t.own_model().profile, max_tokens=8)
+    verifier, stream = await under_way(t, session, VerdictGate(0))  # It stalls after this many verdicts.
     for rounds in (2, 3, 8):
-        verified = session.stream()[0][: hand.requests[-1].position - len(session.prompt)]
-        await hand.peer.hang_up()
-        hand = await hands.verifier(t, session.model, twist=VerdictGate(rounds))
-        await asked(hand, 1, "L-4")
-        assign = hand.assigns[0]
-        hands.same_contract(assign, session)
+        verified = session.stream()[0][: verifier.requests[-1].position - len(session.prompt)]
+        await verifier.peer.hang_up()
+        verifier = await mocks.verifier(t, session.model, twist=VerdictGate(rounds))
+        await asked(verifier, 1, "L-4")
+        assign = verifier.assigns[0]
+        mocks.same_contract(assign, session)
         t.trial.expect("S-5", "ASSIGN does not name the model of OPENED", session.model.name, assign.model)
         t.trial.expect("L-4", "ASSIGN after failover misstates the verified tokens", verified, assign.committed)
-        await asked(hand, min(rounds + 1, 8 - len(verified)))
+        await asked(verifier, min(rounds + 1, 8 - len(verified)))
     await stream.finish()
 
 
 @live_case("leader/next-verifiers-fail", "A session survives verifiers that refuse ASSIGN or never answer", "L-4")
 async def next_verifiers_fail(t: LiveTestee) -> None:
     model = t.own_model()
-    first, stream = await under_way(t, solo(t, max_tokens=5), VerdictGate(2))
+    first, stream = await under_way(t, solo_session(t, max_tokens=5), VerdictGate(2))
     full = await answering(t, NO_ROOM)
     await first.peer.hang_up()
     await full.until(lambda: bool(full.assigns), "L-4", "an available verifier gets no ASSIGN")
     mute = await t.connect(Role.VERIFIER, models=(model.offer(),))
     await mute.opening(Assign, "L-4")
     await mute.hang_up()
-    await hands.verifier(t, model)
+    await mocks.verifier(t, model)
     await stream.finish()
 
 
@@ -75,17 +75,17 @@ async def next_verifiers_fail(t: LiveTestee) -> None:
     "L-4", bracket=True, waits=VERIFIER_WAIT_S,
 )  # fmt: skip
 async def verifier_lost_again(t: LiveTestee) -> None:
-    async def come() -> None:
+    async def add_full_verifiers() -> None:
         while True:
             await trio.sleep(1.5)
             await answering(t, NO_ROOM)
 
-    first, stream = await under_way(t, solo(t), VerdictGate(1))
+    first, stream = await under_way(t, solo_session(t), VerdictGate(1))
     await first.peer.hang_up()
-    second = await hands.verifier(t, t.own_model(), twist=VerdictGate(1))
+    second = await mocks.verifier(t, t.own_model(), twist=VerdictGate(1))
     await asked(second, 2, "L-4")
     await second.peer.hang_up()
-    t.nursery.start_soon(come)
+    t.nursery.start_soon(add_full_verifiers)
     await expect_session_error(stream, "L-4", ErrorCode.VERIFIER_LOST, within=30.0)
 
 
@@ -95,16 +95,16 @@ async def verifier_lost_again(t: LiveTestee) -> None:
 )  # fmt: skip
 async def verifier_found_in_time(t: LiveTestee) -> None:
     steps = int(VERIFIER_WAIT_S) + 1
-    first, stream = await under_way(t, solo(t, max_tokens=steps + 3), VerdictGate(1))
+    first, stream = await under_way(t, solo_session(t, max_tokens=steps + 3), VerdictGate(1))
     await first.peer.hang_up()
     await trio.sleep(WATCH_S)
-    brake = VerdictGate(1)
-    await hands.verifier(t, t.own_model(), twist=brake)
+    gate = VerdictGate(1)
+    await mocks.verifier(t, t.own_model(), twist=gate)
     for _ in range(steps):
         await stream.step()
         await trio.sleep(1.0)
-        brake.let(1)
-    brake.let()
+        gate.let(1)
+    gate.let()
     await stream.finish()
 
 
@@ -113,16 +113,16 @@ async def verifier_found_in_time(t: LiveTestee) -> None:
 )
 async def one_verifier_at_a_time(t: LiveTestee) -> None:
     """A leader may move the session, but must then close the first verifier's channel."""
-    model, brake = t.own_model(), VerdictGate(1)
-    first, stream = await under_way(t, solo(t, max_tokens=6), brake)
-    second = await hands.verifier(t, model, twist=brake)
-    await hands.drafter(t, model.drafter(65_000))
+    model, gate = t.own_model(), VerdictGate(1)
+    first, stream = await under_way(t, solo_session(t, max_tokens=6), gate)
+    second = await mocks.verifier(t, model, twist=gate)
+    await mocks.drafter(t, model.drafter(65_000))
     await trio.sleep(WATCH_S)
     moved = bool(second.requests)
     await first.peer.alive("H-2")
     if moved and engaged(first.peer):
         raise Failed("L-1", "two verifiers verify one session", "RELEASE to the first", second.requests[0])
-    brake.let()
+    gate.let()
     await stream.finish()
 
 
@@ -130,11 +130,11 @@ def _successor_refused(name: str, title: str, answer: Callable[[Model], dict[str
     """The second verifier offers the first one's target, but its ASSIGNED differs. The contract names no target."""
 
     async def check(t: LiveTestee) -> None:
-        first, stream = await under_way(t, solo(t, model="", max_tokens=5), VerdictGate(2))
+        first, stream = await under_way(t, solo_session(t, model="", max_tokens=5), VerdictGate(2))
         other = await answering(t, answer(t.own_model()))
         await first.peer.hang_up()
         await expect_assigned_refused(other, "L-5", ErrorCode.PROFILE_MISMATCH, *codes)
-        await hands.verifier(t, t.own_model())
+        await mocks.verifier(t, t.own_model())
         await stream.finish()
 
     live_case(f"leader/successor-{name}", title, "L-5", "S-14")(check)
@@ -156,23 +156,23 @@ _successor_refused(
 )
 
 
-async def _unclaimed(t: LiveTestee, model: Model, **options: Any) -> VerifierHand:
+async def _connect_without_profile(t: LiveTestee, model: Model, **options: Any) -> VerifierHand:
     """Connect a verifier that sends the `profile_text` of the case's own target but claims no profile."""
     text = t.own_model().profile_text
     peer = await t.connect(Role.VERIFIER, models=(replace(model.offer(), profile=None, profile_text=text),))
 
-    async def take(_: Assign) -> object:
-        return replace(hand.assigned(), profile=NO_PROFILE, profile_text=text)
+    async def on_assign(_: Assign) -> object:
+        return replace(verifier.assigned(), profile=NO_PROFILE, profile_text=text)
 
-    hand = VerifierHand(t, peer, model, take=take, **options)
-    t.nursery.start_soon(hand.serve)
+    verifier = VerifierHand(t, peer, model, take=on_assign, **options)
+    t.nursery.start_soon(verifier.serve)
     await peer.alive("H-2")
-    return hand
+    return verifier
 
 
 async def _orphaned_without_profile(t: LiveTestee) -> Stream:
-    first = await _unclaimed(t, t.own_model(), twist=VerdictGate(2))
-    stream = await open_stream(t, solo(t, model="", max_tokens=5))
+    first = await _connect_without_profile(t, t.own_model(), twist=VerdictGate(2))
+    stream = await open_stream(t, solo_session(t, model="", max_tokens=5))
     await stream.start()
     await asked(first, 3)
     await first.peer.hang_up()
@@ -182,11 +182,11 @@ async def _orphaned_without_profile(t: LiveTestee) -> Stream:
 @live_case("leader/no-profile-same-name", "Without a profile, a stream fails over only to the same model name", "L-5")
 async def no_profile_same_name(t: LiveTestee) -> None:
     stream = await _orphaned_without_profile(t)
-    other = await _unclaimed(t, replace(t.own_model(), s=8))
+    other = await _connect_without_profile(t, replace(t.own_model(), s=8))
     await trio.sleep(WATCH_S)
     if other.requests:
         raise Failed("L-5", "the leader fails over to a verifier of another model", "nothing", other.requests[0])
-    await asked(await _unclaimed(t, t.own_model()), 1, "L-5")
+    await asked(await _connect_without_profile(t, t.own_model()), 1, "L-5")
     await stream.finish()
 
 
@@ -196,7 +196,7 @@ async def no_profile_same_name(t: LiveTestee) -> None:
 )  # fmt: skip
 async def no_profile_then_one(t: LiveTestee) -> None:
     stream = await _orphaned_without_profile(t)
-    await asked(await hands.verifier(t, t.own_model()), 1, "L-5")
+    await asked(await mocks.verifier(t, t.own_model()), 1, "L-5")
     await stream.finish()
 
 
@@ -208,5 +208,5 @@ async def context_of_the_successor(t: LiveTestee) -> None:
         first, stream = await under_way(t, session, VerdictGate(2), max_context=session.position + before)
         session.max_context = session.position + after
         await first.peer.hang_up()
-        await hands.verifier(t, session.model, max_context=session.max_context)
+        await mocks.verifier(t, session.model, max_context=session.max_context)
         await stream.finish()

@@ -1,6 +1,4 @@
-"""Cases for guests: drafters from outside the cluster (section 4.5). None may ever receive another user's prompt.
-`hands` connects mock peers. Their `twist` hook can delay or replace the `right` answer. `solo` makes a session.
-"""
+"""Cases for guests: drafters from outside the cluster (section 4.5). None may ever receive another user's prompt."""
 
 from __future__ import annotations
 
@@ -10,11 +8,11 @@ from typing import Any
 import trio
 
 from conformance.case import WELCOME, CheckFunction, Rung, case
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._guests import FORBIDDEN, SUBPROTOCOL, SWITCHING, Guest, GuestPeer, registered_guests, request
 from conformance.live._tunnel import PATH
-from conformance.live.cases_leader import pace, solo, whole
-from conformance.live.cases_takeover import TURN, other_member, read_all, scene
+from conformance.live.cases_leader import pace, solo as solo_session, whole as run_stream
+from conformance.live.cases_takeover import TURN, other_member, read_all, scene as prepare_takeover
 from conformance.live.peer import CHUNK, described
 from conformance.live.sessions import Session
 from conformance.live.streams import Stream, open_stream
@@ -52,19 +50,19 @@ def guest_case(
 # ---------------------------------------------------------------- a guest sees only its own sessions
 
 
-async def _saw_no_other(guest: Guest, *own: Stream) -> None:
+async def _expect_only_sessions(guest: Guest, *own: Stream) -> None:
     await guest.links[-1].alive("H-2")  # Any ATTACH in flight arrives before the PONG.
     if others := guest.sessions - {stream.session.id for stream in own}:
-        said = "a guest drafter gets the prompt of a session that did not invite it"
-        raise Failed("G-4", said, "no ATTACH", sorted(others))
+        reason = "a guest drafter gets the prompt of a session that did not invite it"
+        raise Failed("G-4", reason, "no ATTACH", sorted(others))
 
 
 @guest_case("drafts", "A guest is attached to the session that names it, and its drafts are used", "G-4", "G-1", "G-2")
 async def drafts(t: LiveTestee) -> None:
     async with registered_guests(t, 1) as (guest,):
-        await hands.verifier(t, t.own_model(), twist=pace(0.03))
+        await mocks.verifier(t, t.own_model(), twist=pace(0.03))
         await guest.drafts()
-        stream = await whole(t, solo(t, max_tokens=40), guest=guest.node_id, origins=True)
+        stream = await run_stream(t, solo_session(t, max_tokens=40), guest=guest.node_id, origins=True)
         if not guest.sessions:
             raise Failed("L-12", "a guest drafter gets no ATTACH for the session that invited it", "ATTACH", "none")
         if not any(any(block.origins or b"") for block in stream.blocks):
@@ -75,47 +73,47 @@ async def drafts(t: LiveTestee) -> None:
 @guest_case("and-others", "A guest gets no session that names no guest, or another guest", "G-4", "ROLE-1")
 async def and_others(t: LiveTestee) -> None:
     async with registered_guests(t, 3) as (guest, other, absent):
-        await hands.verifier(t, t.own_model())
+        await mocks.verifier(t, t.own_model())
         await guest.drafts()
         await other.drafts()
         # One client opens all sessions, as a node does for all users of its web UI.
         client = await t.connect(Role.CLIENT)
-        own = await whole(t, solo(t), peer=client, guest=guest.node_id)
+        own = await run_stream(t, solo_session(t), peer=client, guest=guest.node_id)
         for named in (None, absent.node_id, bytes(32), guest.node_id[:-1] + bytes([guest.node_id[-1] ^ 1])):
-            await whole(t, solo(t), peer=client, guest=named)
-        others = await whole(t, solo(t), peer=client, guest=other.node_id)
-        await _saw_no_other(guest, own)
-        await _saw_no_other(other, others)
+            await run_stream(t, solo_session(t), peer=client, guest=named)
+        others = await run_stream(t, solo_session(t), peer=client, guest=other.node_id)
+        await _expect_only_sessions(guest, own)
+        await _expect_only_sessions(other, others)
 
 
 @guest_case("late", "A guest that connects late, reconnects or sends OFFERS gets no other user's session", "G-4")
 async def late(t: LiveTestee) -> None:
-    go_on = trio.Event()
+    released = trio.Event()
 
-    async def held(hand: hands.VerifierHand, channel: int, session: Session, asked: Verify, right: Verdict) -> Verdict:
-        await go_on.wait()
-        return right
+    async def hold_verdict(mock: mocks.VerifierHand, channel: int, session: Session, verify: Verify, verdict: Verdict) -> Verdict:
+        await released.wait()
+        return verdict
 
     async with registered_guests(t, 2) as (guest, other):
-        await hands.verifier(t, t.own_model(), twist=held)
-        member = await hands.drafter(t, t.own_model().drafter())
-        streams = [await open_stream(t, solo(t), guest=named) for named in (guest.node_id, None, other.node_id)]
+        await mocks.verifier(t, t.own_model(), twist=hold_verdict)
+        member = await mocks.drafter(t, t.own_model().drafter())
+        streams = [await open_stream(t, solo_session(t), guest=named) for named in (guest.node_id, None, other.node_id)]
         for stream in streams:
             await stream.start()
         first = await guest.drafts()
-        await _saw_no_other(guest, streams[0])
+        await _expect_only_sessions(guest, streams[0])
         await first.peer.leave()
         await guest.drafts()
-        await _saw_no_other(guest, streams[0])
+        await _expect_only_sessions(guest, streams[0])
         # The guest's new link replaces an open one, and the cluster's drafter frees its slots.
         last = await guest.dial(features=(int(Feature.LAYERS),))
         if Feature.LAYERS in last.features:
             await last.send(Offers(models=last.hello.models))
         await member.peer.leave()
-        go_on.set()
+        released.set()
         for stream in streams:
             await stream.finish()
-        await _saw_no_other(guest, streams[0])
+        await _expect_only_sessions(guest, streams[0])
         if not guest.sessions:
             raise Failed("L-12", "a late-joining guest drafter gets no ATTACH for its session", "ATTACH", "none")
 
@@ -123,29 +121,29 @@ async def late(t: LiveTestee) -> None:
 @guest_case("after-takeover", "A guest gets no session that was taken over", "G-4", "Q-41", role=Role.VOTER)
 async def after_takeover(t: LiveTestee) -> None:
     async with registered_guests(t, 2) as (early, later):
-        at = await scene(t, max_drafters=8, max_tokens=30)
-        await hands.verifier(t, at.group.session.model, twist=pace(0.02))
+        takeover = await prepare_takeover(t, max_drafters=8, max_tokens=30)
+        await mocks.verifier(t, takeover.group.session.model, twist=pace(0.02))
         await early.drafts()
-        last = await other_member(t, at)
-        await at.leading.peer.hang_up()
+        last = await other_member(t, takeover)
+        await takeover.leading.peer.hang_up()
         await last.until(lambda: bool(last.enlists), "Q-41", "no ENLIST of the next view", TURN)  # type: ignore[misc]
         await later.drafts()
-        await read_all(t, at)
-        await _saw_no_other(early)
-        await _saw_no_other(later)
+        await read_all(t, takeover)
+        await _expect_only_sessions(early)
+        await _expect_only_sessions(later)
 
 
 @guest_case("counts", "A guest counts towards `max_drafters`", "G-4", "ROLE-1")
 async def counts(t: LiveTestee) -> None:
     async with registered_guests(t, 1) as (guest,):
-        await hands.verifier(t, t.own_model())
-        drafters = [await guest.drafts(), await hands.drafter(t, t.own_model().drafter())]
+        await mocks.verifier(t, t.own_model())
+        drafters = [await guest.drafts(), await mocks.drafter(t, t.own_model().drafter())]
         for allowed in (0, 1):
-            session = solo(t)
-            await whole(t, session, guest=guest.node_id, max_drafters=allowed)
+            session = solo_session(t)
+            await run_stream(t, session, guest=guest.node_id, max_drafters=allowed)
             for drafter in drafters:
                 await drafter.peer.alive("H-2")
-            got = sum(seat.attach.session == session.id for drafter in drafters for seat in drafter.seats)
+            got = sum(attachment.attach.session == session.id for drafter in drafters for attachment in drafter.seats)
             if got > allowed:
                 raise Failed("G-4", "more drafters get the prompt than the client allowed", f"{allowed} at most", got)
 
@@ -171,7 +169,7 @@ async def without_a_key(t: LiveTestee) -> None:
 
 
 @guest_case("put-out", "A removed guest loses its link and cannot reconnect", "G-1", bracket=True)
-async def put_out(t: LiveTestee) -> None:
+async def removed_guest(t: LiveTestee) -> None:
     async with registered_guests(t, 2) as (guest, other):
         link, stays = await guest.dial(), await other.dial()
         await guest.put_out()
@@ -217,10 +215,10 @@ async def another_role(t: LiveTestee) -> None:
 
 
 @guest_case("asks", "A guest that claims the client role cannot pipeline OPEN after READY", "G-3", bracket=True)
-async def asks(t: LiveTestee) -> None:
+async def pipelined_open(t: LiveTestee) -> None:
     async with registered_guests(t, 1) as (guest,):
-        verifier = await hands.verifier(t, t.own_model())
-        peer, session = await guest.dial(greet=False, roles=(Role.CLIENT, Role.DRAFTER)), solo(t)
+        verifier = await mocks.verifier(t, t.own_model())
+        peer, session = await guest.dial(greet=False, roles=(Role.CLIENT, Role.DRAFTER)), solo_session(t)
         opening = Open(session=session.id, contract=session.contract, max_drafters=0, origins=0)
         peer.judge.wild.add(1)
         await _refused(peer, "G-3", ErrorCode.ROLE_UNSUPPORTED, encode_message(1, opening))
@@ -241,7 +239,7 @@ async def offers_a_target(t: LiveTestee) -> None:
 
 
 @guest_case("is-told-nothing", "A guest learns of no role, model, status, load or certificate", "G-3")
-async def is_told_nothing(t: LiveTestee) -> None:
+async def no_cluster_data(t: LiveTestee) -> None:
     async with registered_guests(t, 1) as (guest,):
         peer = await guest.dial(features=(int(Feature.RENEWAL), int(Feature.LAYERS)))
         assert peer.their is not None
@@ -276,9 +274,9 @@ async def twice(t: LiveTestee) -> None:
 
 
 @guest_case("crowd", "Nodes can still connect when the leader's guest limit is reached", "G-5")
-async def crowd(t: LiveTestee) -> None:
+async def guest_limit(t: LiveTestee) -> None:
     async with registered_guests(t, 1) as guests:
-        verifier = await hands.verifier(t, t.own_model())
+        verifier = await mocks.verifier(t, t.own_model())
         await guests[0].dial()
         while len(guests) < MAX_GUESTS_TRIED and await (guest := Guest.new(t)).welcome():
             guests.append(guest)
@@ -292,6 +290,6 @@ async def crowd(t: LiveTestee) -> None:
             client = await t.connect(Role.CLIENT)
             await client.alive("G-5")
         except Failed as error:
-            said = f"a node cannot connect while guests are connected: {error.finding.said}"
-            raise Failed("G-5", said, "a link", "none", timed=error.finding.timed) from error
-        await whole(t, solo(t), peer=client)
+            reason = f"a node cannot connect while guests are connected: {error.finding.said}"
+            raise Failed("G-5", reason, "a link", "none", timed=error.finding.timed) from error
+        await run_stream(t, solo_session(t), peer=client)

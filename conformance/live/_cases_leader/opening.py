@@ -1,6 +1,4 @@
-"""Leader cases from OPEN to OPENED: which peers are given a session, and what the client receives.
-`hands` connects mock peers to the node under test, `t`. `solo` makes a session.
-"""
+"""Leader cases from OPEN to OPENED: which peers are given a session, and what the client receives."""
 
 from __future__ import annotations
 
@@ -9,7 +7,7 @@ from typing import Any
 
 import trio
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._session_helpers import (
     NO_ROOM,
     WATCH_S,
@@ -20,7 +18,7 @@ from conformance.live._session_helpers import (
     forbid_sessions,
     live_case,
 )
-from conformance.live.cases_leader import solo, whole
+from conformance.live.cases_leader import solo as solo_session, whole as run_stream
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import NO_PROFILE, Session
 from conformance.live.streams import open_stream
@@ -40,13 +38,13 @@ async def open_twice_early(t: LiveTestee) -> None:
     """The second OPEN has a different contract, because only the session id counts."""
     answer = trio.Event()
 
-    async def take(_: Assign) -> None:
+    async def on_assign(_: Assign) -> None:
         await answer.wait()
 
-    hand = await hands.verifier(t, t.own_model(), take=take)
-    stream = await open_stream(t, solo(t, max_tokens=3))
-    await hand.until(lambda: bool(hand.assigns), "L-1", "no ASSIGN")
-    again = await open_stream(t, replace(solo(t), id=stream.session.id))
+    verifier = await mocks.verifier(t, t.own_model(), take=on_assign)
+    stream = await open_stream(t, solo_session(t, max_tokens=3))
+    await verifier.until(lambda: bool(verifier.assigns), "L-1", "no ASSIGN")
+    again = await open_stream(t, replace(solo_session(t), id=stream.session.id))
     await again.peer.refused(again.channel, "S-1", ErrorCode.SESSION_EXISTS)
     answer.set()
     await stream.start()
@@ -57,13 +55,13 @@ async def open_twice_early(t: LiveTestee) -> None:
     "leader/client-says-wrong-early", "Leader-only messages from a client are refused before OPENED too", "S-1", "L-13",
     bracket=True,
 )  # fmt: skip
-async def client_says_wrong_early(t: LiveTestee) -> None:
+async def unexpected_before_opened(t: LiveTestee) -> None:
     """The verifier never answers, but must still get RELEASE."""
     verifier = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),))
     await verifier.alive("H-2")
     peer = await t.connect(Role.CLIENT)
     for message in (Block(position=3, tokens=(4,)), End(finish=int(Finish.CLOSED), position=3, digest=bytes(32))):
-        stream = await open_stream(t, solo(t), peer=peer)
+        stream = await open_stream(t, solo_session(t), peer=peer)
         channel, _ = await verifier.opening(Assign, "L-1")
         await peer.send(message, stream.channel, "not allowed from a client", wild=True)
         await expect_session_error(stream, "S-1", ErrorCode.MESSAGE_UNEXPECTED)
@@ -87,15 +85,15 @@ async def open_nearly_right(t: LiveTestee) -> None:
         ("K-1", ErrorCode.COMMIT_PROFILE_UNSUPPORTED, {"commit_profile": 0x100}),
     )
     for clause, code, changes in contracts:
-        stream = await open_stream(t, solo(t, **changes), peer=peer)
+        stream = await open_stream(t, solo_session(t, **changes), peer=peer)
         await peer.refused(stream.channel, clause, code)
 
 
 @live_case("leader/open-says-what-there-is", "The refusal of an unknown model names an available one", "L-3")
-async def open_says_what_there_is(t: LiveTestee) -> None:
+async def refusal_names_a_model(t: LiveTestee) -> None:
     """Other cases' verifiers are connected too, so any TM-1 model will do."""
-    await hands.verifier(t, t.own_model())
-    stream = await open_stream(t, solo(t, model="no-such-model"))
+    await mocks.verifier(t, t.own_model())
+    stream = await open_stream(t, solo_session(t, model="no-such-model"))
     error = await stream.peer.refused(stream.channel, "L-3", ErrorCode.MODEL_UNAVAILABLE)
     if "tm-1" not in error.text:
         raise Failed("L-3", "the refusal does not name an available model", t.own_model().name, error.text)
@@ -108,17 +106,17 @@ def _refusal_passed_on(name: str, title: str, codes: tuple[int, int], **more: An
             for code, clause in zip(codes, ("V-9", "S-7"))
         ]
 
-        async def take(_: Assign) -> Error:
-            said.append(errors[len(said) % 2])
-            return said[-1]
+        async def on_assign(_: Assign) -> Error:
+            sent.append(errors[len(sent) % 2])
+            return sent[-1]
 
-        said: list[Error] = []
+        sent: list[Error] = []
         for _ in errors:
-            await hands.verifier(t, t.own_model(), take=take)
-        stream = await open_stream(t, solo(t))
+            await mocks.verifier(t, t.own_model(), take=on_assign)
+        stream = await open_stream(t, solo_session(t))
         got = await stream.peer.expect(Error, stream.channel, "L-3")
-        if not said or (got.code, got.clause) != (said[-1].code, said[-1].clause) or said[-1].text not in got.text:
-            wanted = described(said[-1]) if said else "ASSIGN"
+        if not sent or (got.code, got.clause) != (sent[-1].code, sent[-1].clause) or sent[-1].text not in got.text:
+            wanted = described(sent[-1]) if sent else "ASSIGN"
             raise Failed("L-3", "the last verifier's ERROR is not relayed to the client", wanted, described(got))
 
     live_case(f"leader/{name}", title, "L-3", bracket=True, **more)(check)
@@ -142,9 +140,9 @@ def _assigned_refused(name: str, title: str, clause: str, code: ErrorCode, **ans
 
     async def check(t: LiveTestee) -> None:
         model = t.own_model()
-        hand = await answering(t, {key: value(model) if callable(value) else value for key, value in answer.items()})
-        stream = await open_stream(t, solo(t, profile=model.profile))
-        await expect_assigned_refused(hand, clause, code)
+        verifier = await answering(t, {key: value(model) if callable(value) else value for key, value in answer.items()})
+        stream = await open_stream(t, solo_session(t, profile=model.profile))
+        await expect_assigned_refused(verifier, clause, code)
         await stream.peer.expect(Error, stream.channel, clause)
 
     live_case(f"leader/assigned-{name}", title, clause, bracket=True)(check)
@@ -166,17 +164,17 @@ _assigned_refused(
 
 @live_case("leader/opened-names-who-answered", "OPENED names the target that answers, not one that refused", "S-14")
 async def opened_names_who_answered(t: LiveTestee) -> None:
-    async def take(_: Assign) -> Error | None:
-        return NO_ROOM if sum(len(hand.assigns) for hand in both) == 1 else None
+    async def on_assign(_: Assign) -> Error | None:
+        return NO_ROOM if sum(len(verifier.assigns) for verifier in both) == 1 else None
 
-    both = [await hands.verifier(t, replace(t.own_model(), s=seed), take=take) for seed in (7, 8)]
-    stream = await open_stream(t, solo(t, model="", max_tokens=4))
+    both = [await mocks.verifier(t, replace(t.own_model(), s=seed), take=on_assign) for seed in (7, 8)]
+    stream = await open_stream(t, solo_session(t, model="", max_tokens=4))
     arrival = await stream.peer.anything(stream.channel, "S-1", "OPENED")
     if not isinstance(arrival.message, Opened):
         raise Skipped("this case needs a leader that tries a second verifier, and this one does not")
     stream.peer.put_back(arrival)
     opened = await stream.start()
-    named = [hand.model for hand in both if (hand.model.name, hand.model.profile) == (opened.model, opened.profile)]
+    named = [verifier.model for verifier in both if (verifier.model.name, verifier.model.profile) == (opened.model, opened.profile)]
     if not named:
         raise Failed("S-14", "OPENED's model and `profile` match no verifier", "model and profile of one", opened)
     stream.session = Session(stream.session.id, stream.session.contract, named[0])
@@ -201,60 +199,60 @@ async def offers_that_do_not_fit(t: LiveTestee) -> None:
         await decoy.alive("H-2")
         forbid_sessions(t, decoy, "L-1", f"its offer has the wrong {what}", (Assign,))
 
-    async def fitting() -> Peer:
+    async def connect_matching() -> Peer:
         peer = await t.connect(Role.VERIFIER, models=(wrong["model name"], offer))
         await peer.alive("H-2")
         return peer
 
-    refused = await open_stream(t, solo(t), max_drafters=0)
+    refused = await open_stream(t, solo_session(t), max_drafters=0)
     await refused.peer.refused(refused.channel, "L-3", ErrorCode.MODEL_UNAVAILABLE, ErrorCode.VOCABULARY_MISMATCH)
-    first = await fitting()
-    stream = await open_stream(t, solo(t, max_tokens=3), max_drafters=0, peer=refused.peer)
+    first = await connect_matching()
+    stream = await open_stream(t, solo_session(t, max_tokens=3), max_drafters=0, peer=refused.peer)
     channel, _ = await first.opening(Assign, "L-1")
-    await first.send(hands.VerifierHand(t, first, model).assigned(), channel)
+    await first.send(mocks.VerifierHand(t, first, model).assigned(), channel)
     await stream.start()
     await first.hang_up()
     await trio.sleep(WATCH_S)
-    t.nursery.start_soon(hands.VerifierHand(t, await fitting(), model).serve)
+    t.nursery.start_soon(mocks.VerifierHand(t, await connect_matching(), model).serve)
     await stream.finish()
 
 
 @live_case("leader/max-payload-by-a-little", "Peers whose max_payload is below ATTACH or ASSIGN are skipped", "L-11")
 async def max_payload_by_a_little(t: LiveTestee) -> None:
     """The prompt alone would fit. The first verifier is lost; another with a large enough limit connects later."""
-    model, room = t.own_model(), 1 << 15
+    model, max_context = t.own_model(), 1 << 15
     if (await t.hello()).limits.max_payload < 2 * SMALLEST_MAX_PAYLOAD:
         raise Skipped("the leader's own max_payload is too small for this OPEN")
 
-    async def small(role: Role, offer: ModelOffer) -> None:
+    async def connect_small(role: Role, offer: ModelOffer) -> None:
         peer = await t.connect(
             role, models=(offer,), max_payload=SMALLEST_MAX_PAYLOAD, name=f"small-{role.name.lower()}"
         )
         forbid_sessions(t, peer, "L-11", "the message is longer than its max_payload")
         await peer.alive("H-2")
 
-    await small(Role.DRAFTER, model.drafter().offer(room))
-    first = await t.connect(Role.VERIFIER, models=(model.offer(room),))
+    await connect_small(Role.DRAFTER, model.drafter().offer(max_context))
+    first = await t.connect(Role.VERIFIER, models=(model.offer(max_context),))
     await first.alive("H-2")
-    stream = await open_stream(t, solo(t, prompt=(5,) * (SMALLEST_MAX_PAYLOAD // 3 - 1), max_context=room))
+    stream = await open_stream(t, solo_session(t, prompt=(5,) * (SMALLEST_MAX_PAYLOAD // 3 - 1), max_context=max_context))
     channel, _ = await first.opening(Assign, "L-11")
-    await first.send(hands.VerifierHand(t, first, model, max_context=room).assigned(), channel)
+    await first.send(mocks.VerifierHand(t, first, model, max_context=max_context).assigned(), channel)
     await stream.start()
-    await small(Role.VERIFIER, model.offer(room))
+    await connect_small(Role.VERIFIER, model.offer(max_context))
     await first.hang_up()
     await trio.sleep(WATCH_S)
-    await (await t.connect(Role.VERIFIER, models=(model.offer(room),))).opening(Assign, "L-4")
+    await (await t.connect(Role.VERIFIER, models=(model.offer(max_context),))).opening(Assign, "L-4")
 
 
 @live_case("leader/latecomers-get-nothing", "A peer that connects after a session has ended is not sent it", "ROLE-1")
 async def latecomers_get_nothing(t: LiveTestee) -> None:
     """One session is complete, one closed, and one was refused."""
     model = t.own_model()
-    refused = await open_stream(t, solo(t))
+    refused = await open_stream(t, solo_session(t))
     await refused.peer.expect(Error, refused.channel, "L-3")
-    await hands.verifier(t, model)
-    await whole(t, solo(t, max_tokens=2), peer=refused.peer)
-    closed = await open_stream(t, solo(t, max_tokens=500), peer=refused.peer)
+    await mocks.verifier(t, model)
+    await run_stream(t, solo_session(t, max_tokens=2), peer=refused.peer)
+    closed = await open_stream(t, solo_session(t, max_tokens=500), peer=refused.peer)
     await closed.start()
     await closed.peer.send(Close(), closed.channel)
     await closed.finish()

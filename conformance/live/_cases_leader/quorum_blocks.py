@@ -25,7 +25,7 @@ LEADER = Role.LEADER
 ENDED, RESIGNED = DismissReason.SESSION_ENDED, DismissReason.RESIGNED
 
 
-async def _no_further(stream: Stream, tokens: int, clause: str) -> None:
+async def _expect_only_tokens(stream: Stream, tokens: int, clause: str) -> None:
     """Check that the client gets ``tokens`` tokens in total, and nothing more for now."""
     await delivered(stream, tokens)
     stream.peer.trial.expect(clause, "the client is sent uncommitted tokens", tokens, len(stream.session.committed))
@@ -38,16 +38,16 @@ async def _no_further(stream: Stream, tokens: int, clause: str) -> None:
 )  # fmt: skip
 async def block_by_block(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds = await SteppedVerifier.connect(t)  # A mock verifier that answers only the rounds that `allow` permits.
-    stream, one, other = await founded(t, quorum_session(t))  # An open session's client, and its two mock voters.
+    verifier = await SteppedVerifier.connect(t)  # Answers only the rounds that `allow` permits.
+    stream, one, other = await founded(t, quorum_session(t))  # The client and two mock voters.
     blocks = []
     for count in (1, 2, 3):
-        rounds.allow(count)
+        verifier.allow(count)
         blocks.append(await one.proposed(count, "Q-36"))
         t.trial.expect("Q-32", "block numbers in PREPARE do not count up from 1", count, blocks[-1].height)
         await other.proposed(count, "Q-33")
     await one.vote(blocks[0])
-    await _no_further(stream, 1, "Q-35")
+    await _expect_only_tokens(stream, 1, "Q-35")
     await one.told(1, "Q-39")  # Wait for the COMMIT of this height.
     await other.vote(blocks[2])
     await other.told(3, "Q-39")
@@ -61,15 +61,15 @@ async def block_by_block(t: LiveTestee) -> None:
 )  # fmt: skip
 async def last_block(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds = await SteppedVerifier.connect(t)
+    verifier = await SteppedVerifier.connect(t)
     stream, one, other = await founded(t, quorum_session(t, max_tokens=2))
-    rounds.allow(1)
+    verifier.allow(1)
     first = await one.proposed(1, "Q-36")
-    rounds.allow(2)
+    verifier.allow(2)
     last = await one.proposed(2, "Q-36")
     await other.proposed(2, "Q-33")
     await other.vote(first)
-    await _no_further(stream, 1, "Q-37")
+    await _expect_only_tokens(stream, 1, "Q-37")
     await one.vote(last)
     await stream.finish()
     for voter, reason in ((one, ENDED), (other, RESIGNED)):
@@ -83,13 +83,13 @@ async def last_block(t: LiveTestee) -> None:
 )  # fmt: skip
 async def voter_returns(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds, session = await SteppedVerifier.connect(t), quorum_session(t)
+    verifier, session = await SteppedVerifier.connect(t), quorum_session(t)
     stream, one, other = await founded(t, session)
     prompt, tokens = len(session.prompt), session.ahead(4)
     for count in (1, 2, 3):
-        rounds.allow(count)
+        verifier.allow(count)
         await other.vote(await other.proposed(count, "Q-33"))
-    rounds.allow(4)
+    verifier.allow(4)
     await other.proposed(4, "Q-33")
     await delivered(stream, 3)
     # The voter lags; then it holds a block that it has not voted for; then it knows that all is committed.
@@ -106,7 +106,7 @@ async def voter_returns(t: LiveTestee) -> None:
         t.trial.expect("Q-33", "a voter's first PREPARE has the wrong block number, position or tokens", wanted, got)
         await one.told(max(3, log.committed), "Q-39")
         if log.committed == 3:
-            await _no_further(stream, 3, "Q-34")
+            await _expect_only_tokens(stream, 3, "Q-34")
             await one.vote(first)
             await delivered(stream, 4)
 
@@ -117,12 +117,12 @@ async def voter_returns(t: LiveTestee) -> None:
 )  # fmt: skip
 async def enlists_between_rounds(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds = await SteppedVerifier.connect(t)
+    verifier = await SteppedVerifier.connect(t)
     stream, one, late = await founding(t, quorum_session(t))
     await one.report()
     await stream.start()
-    rounds.allow(2)
-    await rounds.asked(3, "Q-36")
+    verifier.allow(2)
+    await verifier.asked(3, "Q-36")
     await late.report()
     first = await late.hears(Prepare, "Q-33")
     last = await one.proposed(2, "Q-36")
@@ -139,10 +139,10 @@ async def enlists_between_rounds(t: LiveTestee) -> None:
 )  # fmt: skip
 async def close_behind_blocks(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds = await SteppedVerifier.connect(t)
+    verifier = await SteppedVerifier.connect(t)
     stream, one, _ = await founded(t, quorum_session(t))
-    rounds.allow(2)
-    await rounds.asked(3, "Q-36")
+    verifier.allow(2)
+    await verifier.asked(3, "Q-36")
     await stream.peer.send(Close(), stream.channel)
     before, last = 0, await one.hears(Prepare, "Q-38")
     while last.finish is None:
@@ -150,7 +150,7 @@ async def close_behind_blocks(t: LiveTestee) -> None:
     t.trial.expect("Q-38", "the block that answers CLOSE has the wrong `finish`", Finish.CLOSED, last.finish)
     if last.tokens and last.height == before + 1:  # one PREPARE may complete several blocks
         raise Failed("Q-38", "the final block after the client's CLOSE is not empty", "none", last.tokens)
-    rounds.allow(3)  # this verdict comes too late
+    verifier.allow(3)  # this verdict comes too late
     await stream.peer.silent(stream.channel, "Q-37", QUIET_S, but=(Wait,))
     await one.vote(last)
     end = await stream.finish()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._quorum_stepping import (
     ANOTHER_PROFILE,
     BOTH,
@@ -35,7 +35,7 @@ from dsdproto.wire.messages import Assign, Assigned
 LEADER = Role.LEADER
 
 
-async def _gone(t: LiveTestee, *roles: Role) -> Peer:
+async def _add_lost_peer(t: LiveTestee, *roles: Role) -> Peer:
     """Connect a node and disconnect it again, so that the leader knows it as lost."""
     peer = await t.connect(*roles)
     await peer.alive("H-2")
@@ -52,19 +52,19 @@ async def many_voters(t: LiveTestee) -> None:
     model = t.own_model()
     await t.connect(LEADER)
     leads = [number in (3, 6) for number in range(MAX_GROUP + 1)]
-    voters = [await member(t, model, connect={"roles": BOTH} if able else {}) for able in leads]  # BOTH: leader, voter
-    await _gone(t, *BOTH)
-    await hands.verifier(t, model)
+    voters = [await member(t, model, connect={"roles": BOTH} if can_lead else {}) for can_lead in leads]
+    await _add_lost_peer(t, *BOTH)
+    await mocks.verifier(t, model)
     stream = await open_stream(t, quorum_session(t, max_tokens=2))
     group = (await stream.start()).group
-    kinds = {hand.peer.identity.node_id: able for hand, able in zip(voters, leads)}
+    kinds = {mock.peer.identity.node_id: can_lead for mock, can_lead in zip(voters, leads)}
     named = [kinds.get(node) for node in members_of(group or b"")[1:]]
     if None in named:
         raise Failed("Q-4", "the commit group includes a node that is not a connected voter, although enough are")
     wanted = sorted(leads, reverse=True)[: len(named)]
     t.trial.expect("Q-4", "the commit group does not list leader-capable voters first", wanted, named)
     await stream.finish()
-    for enlist in (enlist for hand in voters for enlist in hand.enlists):
+    for enlist in (enlist for mock in voters for enlist in mock.enlists):
         t.trial.expect("Q-1", "ENLIST and OPENED name different groups", group, enlist.group)
 
 
@@ -77,19 +77,19 @@ async def lost_last(t: LiveTestee) -> None:
     early, wanted, late = [await t.connect(*BOTH) for _ in range(3)]
     for peer in (early, late, wanted):
         await part(peer)
-    await _gone(t, Role.VOTER)
-    retired = (await _gone(t, *BOTH)).identity
+    await _add_lost_peer(t, Role.VOTER)
+    retired = (await _add_lost_peer(t, *BOTH)).identity
     await part(await t.connect(LEADER, identity=retired))
-    here = await t.connect(*BOTH, identity=(await _gone(t, *BOTH)).identity)
-    await here.alive("H-2")
-    rounds, session = await SteppedVerifier.connect(t), quorum_session(t)
+    connected = await t.connect(*BOTH, identity=(await _add_lost_peer(t, *BOTH)).identity)
+    await connected.alive("H-2")
+    verifier, session = await SteppedVerifier.connect(t), quorum_session(t)
     stream = await open_stream(t, session, max_drafters=0)
-    one = await asked(here, session, "Q-4")
-    right = [peer.identity.node_id for peer in (here, wanted)]
+    one = await asked(connected, session, "Q-4")
+    right = [peer.identity.node_id for peer in (connected, wanted)]
     t.trial.expect("Q-4", "the commit group has the wrong voters", right, members_of(one.enlist.group)[1:3])
     await one.report()
     await stream.start()
-    rounds.allow(1)
+    verifier.allow(1)
     await one.vote(await one.proposed(1, "Q-33"))
     await delivered(stream, 1)
     other = await asked(await t.connect(*BOTH, identity=wanted.identity), session, "Q-4")
@@ -100,11 +100,11 @@ async def lost_last(t: LiveTestee) -> None:
 @group_case(LEADER, "quorum-member-before-lost", "A connected voter is preferred to a lost one that can lead", "Q-4")
 async def member_before_lost(t: LiveTestee) -> None:
     await voters_only_here(t)
-    await _gone(t, *BOTH)
+    await _add_lost_peer(t, *BOTH)
     await SteppedVerifier.connect(t)
-    here = {(await member(t, t.own_model())).peer.identity.node_id for _ in range(2)}
+    connected = {(await member(t, t.own_model())).peer.identity.node_id for _ in range(2)}
     opened = await (await open_stream(t, quorum_session(t))).start()
-    if not here <= set(members_of(opened.group or b"")):
+    if not connected <= set(members_of(opened.group or b"")):
         raise Failed("Q-4", "the leader omits a connected voter from the commit group (`group` in OPENED)")
 
 
@@ -112,10 +112,10 @@ async def member_before_lost(t: LiveTestee) -> None:
     LEADER, "quorum-majority-away", "A leader that knows enough voters but is linked to none refuses at once", "Q-4",
 )  # fmt: skip
 async def majority_away(t: LiveTestee) -> None:
-    """A leader that wrongly accepted the session would found it with the voters that reconnect."""
+    """A leader that wrongly accepted the session would start it with the voters that reconnect."""
     await voters_only_here(t)
-    gone = [await _gone(t, *BOTH) for _ in range(2)]
-    await hands.verifier(t, t.own_model())
+    gone = [await _add_lost_peer(t, *BOTH) for _ in range(2)]
+    await mocks.verifier(t, t.own_model())
     stream = await open_stream(t, quorum_session(t))
     await stream.peer.alive("H-2")
     for peer in gone:
@@ -126,10 +126,10 @@ async def majority_away(t: LiveTestee) -> None:
 @group_case(LEADER, "quorum-own-voter", "The voter on the leader's own node behaves like any other", "Q-3", "Q-14")
 async def own_voter(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds, session = await SteppedVerifier.connect(t), quorum_session(t, max_tokens=2)
+    verifier, session = await SteppedVerifier.connect(t), quorum_session(t, max_tokens=2)
     peers = [await t.connect(*BOTH) for _ in range(2)]
-    stream, one, other = await founded(t, session, *peers)  # An open session's client, and its two mock voters.
-    rounds.allow(1)
+    stream, one, other = await founded(t, session, *peers)  # The client and two mock voters.
+    verifier.allow(1)
     await one.vote(await one.proposed(1, "Q-33"))
     await delivered(stream, 1)
     group = AnyGroup(t, session, one.peer.identity, other.peer.identity, stream.peer.peer_id, one.enlist.group)
@@ -138,7 +138,7 @@ async def own_voter(t: LiveTestee) -> None:
     await reader.read_to(session.tokens)
     view = members_of(group.ids).index(one.peer.identity.node_id)
     await one.peer.refused(await one.peer.open(group.enlist_of(view)), "Q-3", ErrorCode.LEADER_ALIVE)
-    rounds.allow(2)
+    verifier.allow(2)
     await one.vote(await one.proposed(2, "Q-33"))
     await stream.finish()
     await reader.read_to(session.tokens)
@@ -153,13 +153,13 @@ async def enlist_target(t: LiveTestee) -> None:
     await voters_only_here(t)
     model, peers = t.own_model(), [await t.connect(Role.VOTER) for _ in range(2)]
     for claimed, wanted in ((None, (model.profile, model.profile_text)), (NO_PROFILE, (NO_PROFILE, ""))):
-        rounds = await SteppedVerifier.connect(t, profile=claimed)
+        verifier = await SteppedVerifier.connect(t, profile=claimed)
         stream, one, _ = await founded(t, quorum_session(t, model=""), *peers)
         assert stream.opened is not None
-        for name, said in (("ENLIST", one.enlist), ("OPENED", stream.opened)):
-            got = (said.model, said.profile, said.profile_text)
+        for name, message in (("ENLIST", one.enlist), ("OPENED", stream.opened)):
+            got = (message.model, message.profile, message.profile_text)
             t.trial.expect("Q-45", f"{name} misstates the verifier's model or `profile`", (model.name, *wanted), got)
-        await part(rounds.hand.peer)
+        await part(verifier.hand.peer)
 
 
 @group_case(
@@ -180,16 +180,16 @@ async def enlist_allowances(t: LiveTestee) -> None:
     LEADER, "quorum-assigned-otherwise", "Before OPENED too, a leader keeps to the profile that ENLIST named", "Q-45",
 )  # fmt: skip
 async def assigned_otherwise(t: LiveTestee) -> None:
-    async def another(assign: Assign) -> Assigned:
+    async def other_profile(assign: Assign) -> Assigned:
         await voters[0].until(lambda: bool(voters[0].enlists), "Q-30", "no ENLIST")  # type: ignore[misc]
-        return replace(hand.assigned(), profile=ANOTHER_PROFILE, profile_text="")
+        return replace(mock.assigned(), profile=ANOTHER_PROFILE, profile_text="")
 
     await voters_only_here(t)
     voters = [await member(t, t.own_model()) for _ in range(2)]
-    hand = await hands.verifier(t, t.own_model(), take=another)
+    mock = await mocks.verifier(t, t.own_model(), take=other_profile)
     await open_stream(t, quorum_session(t))
-    await hand.until(lambda: bool(hand.errors or hand.requests), "Q-45", "ASSIGNED with a wrong profile is not refused")
-    t.trial.expect("Q-45", "the leader uses a verifier whose `profile` does not match ENLIST's", [], hand.requests)
+    await mock.until(lambda: bool(mock.errors or mock.requests), "Q-45", "ASSIGNED with a wrong profile is not refused")
+    t.trial.expect("Q-45", "the leader uses a verifier whose `profile` does not match ENLIST's", [], mock.requests)
 
 
 # ---------------------------------------------------------------- when a leader resigns
@@ -198,12 +198,12 @@ async def assigned_otherwise(t: LiveTestee) -> None:
 @group_case(LEADER, "quorum-voter-refuses", "A voter's refusal costs only its vote, except for VIEW_STALE", "Q-43")
 async def voter_refuses(t: LiveTestee) -> None:
     await voters_only_here(t)
-    await hands.verifier(t, t.own_model())
+    await mocks.verifier(t, t.own_model())
     peers = [await t.connect(Role.VOTER) for _ in range(2)]
-    of_enlist = (ErrorCode.LEADER_ALIVE, ErrorCode.OVERLOADED, ErrorCode.SESSION_UNKNOWN)
-    for code in (*of_enlist, ErrorCode.LEDGER_MISMATCH, ErrorCode.COMPUTE_FAILED, 0x7FFE):
+    enlist_errors = (ErrorCode.LEADER_ALIVE, ErrorCode.OVERLOADED, ErrorCode.SESSION_UNKNOWN)
+    for code in (*enlist_errors, ErrorCode.LEDGER_MISMATCH, ErrorCode.COMPUTE_FAILED, 0x7FFE):
         stream, one, other = await founding(t, quorum_session(t, max_tokens=1), *peers)
-        if code not in of_enlist:
+        if code not in enlist_errors:
             await one.report()
             await one.proposed(1, "Q-33")
         await one.say(error_of(code))
@@ -219,13 +219,13 @@ async def voter_refuses(t: LiveTestee) -> None:
 )  # fmt: skip
 async def voter_given_up(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds = await SteppedVerifier.connect(t)
+    verifier = await SteppedVerifier.connect(t)
     stream, one, silent = await founding(t, quorum_session(t, max_tokens=1))
     await one.report()
     await stream.start()
     await silent.peer.anything(silent.channel, "Q-44", "ERROR")
     one.since = t.trial.elapsed  # The leader has not been waiting for this voter so far.
-    rounds.allow(1)
+    verifier.allow(1)
     await one.vote(await one.proposed(1, "Q-43"))
     await stream.finish()
 
@@ -236,14 +236,14 @@ async def voter_given_up(t: LiveTestee) -> None:
 )  # fmt: skip
 async def resigns(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds = await SteppedVerifier.connect(t)
-    drafter = await hands.drafter(t, t.own_model().drafter(), hands.silent)
+    verifier = await SteppedVerifier.connect(t)
+    drafter = await mocks.drafter(t, t.own_model().drafter(), mocks.silent)
     stream, one, other = await founded(t, quorum_session(t), max_drafters=1)
     await one.say(error_of(ErrorCode.VIEW_STALE))
     await stream.peer.refused(stream.channel, "Q-43", ErrorCode.VIEW_STALE)
     await other.dismissed(DismissReason.RESIGNED, "Q-43")
-    rounds.allow(1)
-    await rounds.hand.until(lambda: bool(rounds.hand.released), "Q-43", "no RELEASE from a leader that resigns")
+    verifier.allow(1)
+    await verifier.hand.until(lambda: bool(verifier.hand.released), "Q-43", "no RELEASE from a leader that resigns")
     if drafter.seats:
         await drafter.until(lambda: drafter.seats[0].detached is not None, "Q-43", "no DETACH")  # type: ignore[misc]
 

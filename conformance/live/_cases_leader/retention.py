@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._session_helpers import live_case
-from conformance.live.cases_leader import solo, whole
+from conformance.live.cases_leader import solo as solo_session, whole as run_stream
 from conformance.live.drafting import attach
 from conformance.live.testee import LiveTestee
 from conformance.live.verifying import assign
@@ -23,12 +23,12 @@ retention_case = partial(live_case, needs=("RETENTION",), since="draft-6")
 
 @retention_case("leader/retention-consent", "Workers get no longer retention than the client asked for", "RT-1")
 async def consent(t: LiveTestee) -> None:
-    verifier = await hands.verifier(t, t.own_model(), connect={"features": FEATURES})
-    drafter = await hands.drafter(t, t.own_model().drafter(), connect={"features": FEATURES})
+    verifier = await mocks.verifier(t, t.own_model(), connect={"features": FEATURES})
+    drafter = await mocks.drafter(t, t.own_model().drafter(), connect={"features": FEATURES})
     ours = t.rng.randbytes(32)
     for domain, requested in ((ours, BOUNDS[1]), (ours, BOUNDS[0]), (ours, None), (bytes(32), 3600)):
-        session = solo(t, max_tokens=4)
-        await whole(t, session, domain=domain, retention_s=requested, features=FEATURES)
+        session = solo_session(t, max_tokens=4)
+        await run_stream(t, session, domain=domain, retention_s=requested, features=FEATURES)
         await drafter.peer.alive("H-2")
         attaches = [seat.attach for seat in drafter.seats]
         sent = [("ASSIGN", each.domain, each.retention_s) for each in verifier.assigns if each.session == session.id]
@@ -44,9 +44,9 @@ async def consent(t: LiveTestee) -> None:
 
 @retention_case("leader/retention-old-workers", "Workers without the feature serve the session", "RT-3", "C-10")
 async def old_workers(t: LiveTestee) -> None:
-    await hands.verifier(t, t.own_model(), connect={"features": OLD_FEATURES})
-    drafter = await hands.drafter(t, t.own_model().drafter(), connect={"features": OLD_FEATURES})
-    await whole(t, solo(t, max_tokens=4), retention_s=MAX_RETENTION_S, features=FEATURES)
+    await mocks.verifier(t, t.own_model(), connect={"features": OLD_FEATURES})
+    drafter = await mocks.drafter(t, t.own_model().drafter(), connect={"features": OLD_FEATURES})
+    await run_stream(t, solo_session(t, max_tokens=4), retention_s=MAX_RETENTION_S, features=FEATURES)
     await drafter.peer.alive("H-2")
 
 

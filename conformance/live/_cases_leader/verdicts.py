@@ -9,10 +9,10 @@ from typing import Any
 
 import trio
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._cases_verifier.verdicts import ROUNDS, stopping
 from conformance.live._session_helpers import flip_last_bit, live_case
-from conformance.live.cases_leader import pace, solo, whole
+from conformance.live.cases_leader import pace, solo as solo_session, whole as run_stream
 from conformance.live.hands import DrafterHand, DraftSession, VerifierHand
 from conformance.live.sessions import Session, make_session
 from conformance.live.streams import open_stream
@@ -38,22 +38,22 @@ async def in_turn(
     :param verifiers: options for :func:`hands.verifier`, one dict per verifier.
     :param options: options for :func:`open_stream`.
     """
-    there = [await hands.verifier(t, session.model, **verifiers[0])]
+    connected = [await mocks.verifier(t, session.model, **verifiers[0])]
     stream = await open_stream(t, session, **options)
     await stream.start()
     for more in verifiers[1:]:
-        await there[-1].until(lambda: bool(there[-1].assigns), "L-4", "the session is not reassigned")
-        there.append(await hands.verifier(t, session.model, **more))
+        await connected[-1].until(lambda: bool(connected[-1].assigns), "L-4", "the session is not reassigned")
+        connected.append(await mocks.verifier(t, session.model, **more))
     await stream.finish()
-    return there
+    return connected
 
 
-async def dies(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict | None:
-    """A mock verifier's ``twist`` (verdict hook): send the ``right`` verdict for two rounds, then disconnect."""
+async def disconnect_in_round_3(mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict) -> Verdict | None:
+    """Verdict hook for a mock verifier: send the correct verdict for two rounds, then disconnect."""
     await trio.sleep(0.02)
     if request.round < 3:
-        return right
-    await hand.peer.hang_up()
+        return correct
+    await mock.peer.hang_up()
     return None
 
 
@@ -62,25 +62,25 @@ async def dies(hand: VerifierHand, channel: int, session: Session, request: Veri
 
 @live_case("leader/rounds-many", "Rounds and positions keep counting beyond 255", "V-2", "V-4", "S-PFX-2", "S-PFX-4")
 async def rounds_many(t: LiveTestee) -> None:
-    await hands.verifier(t, t.own_model())
-    await whole(t, solo(t, max_tokens=ROUNDS, temperature=0), max_drafters=0)
+    await mocks.verifier(t, t.own_model())
+    await run_stream(t, solo_session(t, max_tokens=ROUNDS, temperature=0), max_drafters=0)
 
 
-async def _bushy(hand: DrafterHand, seat: DraftSession) -> None:
+async def _propose_branches(mock: DrafterHand, drafts: DraftSession) -> None:
     """Propose the right token, and next to it a wrong chain as deep as the window allows."""
-    depth = min(seat.attach.window, seat.credit - seat.outstanding - 1)
+    depth = min(drafts.attach.window, drafts.credit - drafts.outstanding - 1)
     if depth > 0:
-        await seat.propose(seat.session.ahead(1))
-        await seat.propose((1,) * depth)
+        await drafts.propose(drafts.session.ahead(1))
+        await drafts.propose((1,) * depth)
 
 
-async def _deep(hand: DrafterHand, seat: DraftSession) -> None:
+async def _propose_chains(mock: DrafterHand, drafts: DraftSession) -> None:
     """Propose right chains, from the third round on."""
-    if len(seat.session.committed) >= 2:
-        await hands.honest(hand, seat)
+    if len(drafts.session.committed) >= 2:
+        await mocks.honest(mock, drafts)
 
 
-def _bounds(name: str, title: str, *before: dict[str, Any]) -> None:
+def _limits_case(name: str, title: str, *before: dict[str, Any]) -> None:
     """Register a case in which the last verifier has tight limits. ``before`` has the options of earlier verifiers."""
 
     async def check(t: LiveTestee) -> None:
@@ -91,14 +91,14 @@ def _bounds(name: str, title: str, *before: dict[str, Any]) -> None:
             if bound == "max_context":
                 session.max_context = value
             for number in (1, 2):
-                await hands.drafter(t, model.drafter(65535, number), _deep if bound == "max_context" else _bushy)
+                await mocks.drafter(t, model.drafter(65535, number), _propose_chains if bound == "max_context" else _propose_branches)
             await in_turn(t, session, [*before, {"twist": pace(0.02), bound: value}])
 
     live_case(f"leader/{name}", title, "V-5", "V-2", "V-4", "S-17")(check)
 
 
-_bounds("bounds-of-the-verifier", "Two drafters propose the same trees: VERIFY respects the verifier's limits")
-_bounds("bounds-of-a-later-verifier", "A replacement verifier has its own round numbers and limits", {"twist": dies})
+_limits_case("bounds-of-the-verifier", "Two drafters propose the same trees: VERIFY respects the verifier's limits")
+_limits_case("bounds-of-a-later-verifier", "A replacement verifier has its own round numbers and limits", {"twist": disconnect_in_round_3})
 
 
 @live_case(
@@ -106,48 +106,48 @@ _bounds("bounds-of-a-later-verifier", "A replacement verifier has its own round 
 )
 async def drafts_outside(t: LiveTestee) -> None:
     t.trial.referee.mocks.allow("D-4")
-    async def outside(hand: DrafterHand, seat: DraftSession) -> None:
-        if seat.credit - seat.outstanding >= 2:
-            await seat.propose((*seat.session.ahead(1), seat.session.model.v))
+    async def outside(mock: DrafterHand, drafts: DraftSession) -> None:
+        if drafts.credit - drafts.outstanding >= 2:
+            await drafts.propose((*drafts.session.ahead(1), drafts.session.model.v))
 
-    await hands.drafter(t, t.own_model().drafter(), outside)
-    await in_turn(t, solo(t), [{"twist": pace(0.02)}])
+    await mocks.drafter(t, t.own_model().drafter(), outside)
+    await in_turn(t, solo_session(t), [{"twist": pace(0.02)}])
 
 
 @live_case("leader/verifier-takes-its-time", "Drafts, PROGRESS and delay do not trigger a second VERIFY", "V-3", "V-1")
 async def takes_its_time(t: LiveTestee) -> None:
-    async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
+    async def on_verify(mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict) -> Verdict:
         if request.round == 2:
-            if Feature.PROGRESS in hand.peer.features:
-                await hand.peer.send(Progress(place=0, computed=session.position), channel)
+            if Feature.PROGRESS in mock.peer.features:
+                await mock.peer.send(Progress(place=0, computed=session.position), channel)
             await trio.sleep(1.2)
-        return right
+        return correct
 
-    async def late(hand: DrafterHand, seat: DraftSession) -> None:
+    async def late(mock: DrafterHand, drafts: DraftSession) -> None:
         await trio.sleep(0.1)
-        await hands.honest(hand, seat)
+        await mocks.honest(mock, drafts)
 
-    await hands.drafter(t, t.own_model().drafter(), late)
-    verifier = {"twist": twist, "connect": {"features": (1, 3, 5, int(Feature.PROGRESS))}}
-    (hand,) = await in_turn(t, solo(t), [verifier])
-    t.trial.expect("V-1", "the leader wrongly sends ERROR to a slow but live verifier", [], hand.errors)
+    await mocks.drafter(t, t.own_model().drafter(), late)
+    verifier = {"twist": on_verify, "connect": {"features": (1, 3, 5, int(Feature.PROGRESS))}}
+    (mock,) = await in_turn(t, solo_session(t), [verifier])
+    t.trial.expect("V-1", "the leader wrongly sends ERROR to a slow but live verifier", [], mock.errors)
 
 
-def _astray(name: str, title: str, *others: dict[str, Any], since: str = "") -> None:
+def _prefix_unknown_case(name: str, title: str, *others: dict[str, Any], since: str = "") -> None:
     async def check(t: LiveTestee) -> None:
-        async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Any:
+        async def on_verify(mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict) -> Any:
             await trio.sleep(0.02)
-            if request.round < 3 or len(hand.assigns) > 1:
-                return right
-            return await hand.peer.send(PREFIX_UNKNOWN_ERROR, channel)
+            if request.round < 3 or len(mock.assigns) > 1:
+                return correct
+            return await mock.peer.send(PREFIX_UNKNOWN_ERROR, channel)
 
-        await in_turn(t, solo(t), [{"twist": twist}, *others])
+        await in_turn(t, solo_session(t), [{"twist": on_verify}, *others])
 
     live_case(f"leader/{name}", title, "V-4", "S-17", since=since)(check)
 
 
-_astray("prefix-unknown", "After PREFIX_UNKNOWN the session is reassigned", {})
-_astray("prefix-unknown-alone", "After PREFIX_UNKNOWN the only verifier gets a new ASSIGN", since="draft-3")
+_prefix_unknown_case("prefix-unknown", "After PREFIX_UNKNOWN the session is reassigned", {})
+_prefix_unknown_case("prefix-unknown-alone", "After PREFIX_UNKNOWN the only verifier gets a new ASSIGN", since="draft-3")
 
 
 # ---------------------------------------------------------------- domains
@@ -156,8 +156,8 @@ _astray("prefix-unknown-alone", "After PREFIX_UNKNOWN the only verifier gets a n
 async def _domains(t: LiveTestee, **options: Any) -> set[bytes | None]:
     """Return the domains in ASSIGN at the first and at a replacement verifier of one session."""
     model = replace(t.own_model(), v=t.site.vocabulary())
-    verifiers = await in_turn(t, make_session(t.rng, model, max_tokens=4), [{"twist": dies}, {}], **options)
-    return {assign.domain for hand in verifiers for assign in hand.assigns}
+    verifiers = await in_turn(t, make_session(t.rng, model, max_tokens=4), [{"twist": disconnect_in_round_3}, {}], **options)
+    return {assign.domain for mock in verifiers for assign in mock.assigns}
 
 
 @live_case("leader/domain-of-open", "`domain` of ASSIGN is that of OPEN, at each verifier", "V-20")
@@ -197,25 +197,25 @@ async def domain_of_the_client(t: LiveTestee) -> None:
 @live_case("leader/token-zero", "Token 0 is valid, and ends a stream only as a stop token", "S-TM1-5", "V-6", "S-9")
 async def token_zero(t: LiveTestee) -> None:
     model = replace(t.own_model(), e=65536)
-    hand = await hands.verifier(t, model)
+    mock = await mocks.verifier(t, model)
     for stop_tokens in ((), (0,)):
-        await whole(t, make_session(t.rng, model, max_tokens=3, temperature=0, stop_tokens=stop_tokens))
-    t.trial.expect("V-6", "a correct verdict is refused", [], hand.errors)
+        await run_stream(t, make_session(t.rng, model, max_tokens=3, temperature=0, stop_tokens=stop_tokens))
+    t.trial.expect("V-6", "a correct verdict is refused", [], mock.errors)
 
 
 @live_case("leader/margins-decide-nothing", "The smallest and the largest margin change no stream", "S-SAMP-9", "S-17")
 async def margins(t: LiveTestee) -> None:
-    async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
-        return replace(right, margin=(0, (1 << 32) - 1)[request.round % 2])
+    async def on_verify(mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict) -> Verdict:
+        return replace(correct, margin=(0, (1 << 32) - 1)[request.round % 2])
 
-    (hand,) = await in_turn(t, solo(t, max_tokens=6), [{"twist": twist}])
-    t.trial.expect("S-SAMP-9", "a verdict is refused for its margin", [], hand.errors)
+    (mock,) = await in_turn(t, solo_session(t, max_tokens=6), [{"twist": on_verify}])
+    t.trial.expect("S-SAMP-9", "a verdict is refused for its margin", [], mock.errors)
 
 
 # ---------------------------------------------------------------- refused verdicts
 
 
-def _lie(
+def _bad_verdict_case(
     name: str,
     title: str,
     clauses: tuple[str, ...],
@@ -223,7 +223,7 @@ def _lie(
     *codes: ErrorCode,
     end: Finish = Finish.LENGTH,
     later: bool = False,
-    style: hands.Style | None = None,
+    style: mocks.Style | None = None,
 ) -> None:
     """Register a case in which a verifier lies once and is refused, and another one finishes the stream.
 
@@ -234,31 +234,31 @@ def _lie(
     """
 
     async def check(t: LiveTestee) -> None:
-        told: list[object] = []
+        sent: list[object] = []
 
-        async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Any:
+        async def on_verify(mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict) -> Any:
             await trio.sleep(0.02)
-            if told or not (said := lie(right, session, request)):
-                return right
-            told.append(said)
-            if isinstance(said, dict):
-                await hand.peer.frame(int(MessageType.VERDICT), channel, cbor.encode(said), f"violates {clauses[0]}")
+            if sent or not (message := lie(correct, session, request)):
+                return correct
+            sent.append(message)
+            if isinstance(message, dict):
+                await mock.peer.frame(int(MessageType.VERDICT), channel, cbor.encode(message), f"violates {clauses[0]}")
             else:
-                await hand.peer.send(said, channel, f"violates {clauses[0]}", wild=True)
-            error = await hand.peer.refused(channel, clauses[0], *codes)
-            hand.errors.append(error)
-            return hand.note()
+                await mock.peer.send(message, channel, f"violates {clauses[0]}", wild=True)
+            error = await mock.peer.refused(channel, clauses[0], *codes)
+            mock.errors.append(error)
+            return mock.note()
 
-        session = solo(t, max_tokens=4 if end is Finish.LENGTH else 12)
+        session = solo_session(t, max_tokens=4 if end is Finish.LENGTH else 12)
         if end is Finish.STOP_TOKEN:
             session = stopping(session, 7)
         elif end is Finish.CONTEXT_FULL:
             session.max_context = session.position + 4
         if style is not None:
-            await hands.drafter(t, session.model.drafter(), style)
-        twists = (dies, twist, None) if later else (twist, None)
-        verifiers = await in_turn(t, session, [{"twist": each, "max_context": session.max_context} for each in twists])
-        if not told:
+            await mocks.drafter(t, session.model.drafter(), style)
+        hooks = (disconnect_in_round_3, on_verify, None) if later else (on_verify, None)
+        verifiers = await in_turn(t, session, [{"twist": each, "max_context": session.max_context} for each in hooks])
+        if not sent:
             raise Skipped("the leader sent no VERIFY to which this invalid verdict applies")
         liar = verifiers[-2]
         await liar.until(lambda: bool(liar.errors), clauses[0], "the invalid message was not refused")
@@ -267,63 +267,63 @@ def _lie(
     live_case(f"leader/{name}", title, *clauses, "L-4", "S-17")(check)
 
 
-def _another_token(right: Verdict, session: Session, request: Verify) -> Verdict:
-    return replace(right, accepted=0, token=session.other(session.tokens)[0])
+def _another_token(correct: Verdict, session: Session, request: Verify) -> Verdict:
+    return replace(correct, accepted=0, token=session.other(session.tokens)[0])
 
 
-def _node_behind_the_last(right: Verdict, session: Session, request: Verify) -> Verdict:
-    return replace(right, accepted=len(request.tokens) + 1)
+def _node_out_of_range(correct: Verdict, session: Session, request: Verify) -> Verdict:
+    return replace(correct, accepted=len(request.tokens) + 1)
 
 
-def _behind_a_stop_token(right: Verdict, session: Session, request: Verify) -> Verdict | None:
+def _past_stop_token(correct: Verdict, session: Session, request: Verify) -> Verdict | None:
     if request.tokens[:1] != (1,):
         return None
-    return replace(right, accepted=1, token=4, finish=None, digest=session.digest_of((*session.tokens, 1, 4))[:16])
+    return replace(correct, accepted=1, token=4, finish=None, digest=session.digest_of((*session.tokens, 1, 4))[:16])
 
 
-async def _stops(hand: DrafterHand, seat: DraftSession) -> None:
+async def _propose_stop_tokens(mock: DrafterHand, drafts: DraftSession) -> None:
     """Propose the stop token 1 at the next position and at the one after it."""
-    if seat.credit - seat.outstanding >= 3:
-        await seat.propose((1,))
-        await seat.propose((*seat.session.ahead(1), 1))
+    if drafts.credit - drafts.outstanding >= 3:
+        await drafts.propose((1,))
+        await drafts.propose((*drafts.session.ahead(1), 1))
 
 
-def _without_token(right: Verdict, session: Session, request: Verify) -> dict[int, Any]:
-    item = cbor.decode(encode_payload(replace(right, accepted=0, digest=session.short)))
+def _without_token(correct: Verdict, session: Session, request: Verify) -> dict[int, Any]:
+    item = cbor.decode(encode_payload(replace(correct, accepted=0, digest=session.short)))
     return {key: value for key, value in item.items() if key != 3}
 
 
-def _without_finish(right: Verdict, session: Session, request: Verify) -> Verdict | None:
-    return None if right.finish is None else replace(right, finish=None)
+def _without_finish(correct: Verdict, session: Session, request: Verify) -> Verdict | None:
+    return None if correct.finish is None else replace(correct, finish=None)
 
 
 # fmt: off
-_lie("verdict-first-token", "A first verdict whose token does not match its digest is not used at all", ("V-6",),
-     _another_token, INVALID, style=hands.silent)
-_lie("verdict-of-a-later-verifier", "The verdicts of a later verifier are checked too", ("V-6",),
+_bad_verdict_case("verdict-first-token", "A first verdict whose token does not match its digest is not used at all", ("V-6",),
+     _another_token, INVALID, style=mocks.silent)
+_bad_verdict_case("verdict-of-a-later-verifier", "The verdicts of a later verifier are checked too", ("V-6",),
      _another_token, INVALID, later=True)
-_lie("verdict-digest-last-bit", "A verdict whose digest is off by one bit is refused", ("V-6", "S-PFX-3", "S-PFX-4"),
+_bad_verdict_case("verdict-digest-last-bit", "A verdict whose digest is off by one bit is refused", ("V-6", "S-PFX-3", "S-PFX-4"),
      lambda v, s, r: replace(v, digest=flip_last_bit(v.digest)), INVALID)
-_lie("verdict-node-behind-the-last", "A verdict that accepts one node more than there are is refused", ("V-6",),
-     _node_behind_the_last, INVALID)
-_lie("verdict-first-round-zero", "A first verdict on round 0 is refused", ("V-2",),
+_bad_verdict_case("verdict-node-behind-the-last", "A verdict that accepts one node more than there are is refused", ("V-6",),
+     _node_out_of_range, INVALID)
+_bad_verdict_case("verdict-first-round-zero", "A first verdict on round 0 is refused", ("V-2",),
      lambda v, s, r: replace(v, round=0), INVALID)
-_lie("verdict-stops-for-nothing", "A verdict with `finish` 0 and no stop token is refused", ("V-6", "S-9"),
+_bad_verdict_case("verdict-stops-for-nothing", "A verdict with `finish` 0 and no stop token is refused", ("V-6", "S-9"),
      lambda v, s, r: replace(v, finish=int(Finish.STOP_TOKEN)), INVALID)
-_lie("verdict-wrong-finish", "A verdict with the wrong `finish` reason is refused", ("V-6", "S-9"),
+_bad_verdict_case("verdict-wrong-finish", "A verdict with the wrong `finish` reason is refused", ("V-6", "S-9"),
      lambda v, s, r: v.finish is not None and replace(v, finish=int(Finish.CONTEXT_FULL)), INVALID)
-_lie("verdict-past-length", "A verdict without `finish` at max_tokens is refused", ("V-6", "S-9"),
+_bad_verdict_case("verdict-past-length", "A verdict without `finish` at max_tokens is refused", ("V-6", "S-9"),
      _without_finish, INVALID)
-_lie("verdict-past-stop-token", "A verdict without `finish` at a stop token is refused", ("V-6", "S-9"),
+_bad_verdict_case("verdict-past-stop-token", "A verdict without `finish` at a stop token is refused", ("V-6", "S-9"),
      _without_finish, INVALID, end=Finish.STOP_TOKEN)
-_lie("verdict-past-context", "A verdict without `finish` at max_context is refused", ("V-6", "S-9"),
+_bad_verdict_case("verdict-past-context", "A verdict without `finish` at max_context is refused", ("V-6", "S-9"),
      _without_finish, INVALID, end=Finish.CONTEXT_FULL)
-_lie("verdict-behind-a-stop-token", "A verdict that continues after a drafted stop token is refused",
-     ("V-6", "S-SAMP-14"), _behind_a_stop_token, INVALID, end=Finish.STOP_TOKEN, style=_stops)
-_lie("verdict-without-token", "A verdict with neither `token` nor `finish` is refused", ("R-9", "V-6"),
+_bad_verdict_case("verdict-behind-a-stop-token", "A verdict that continues after a drafted stop token is refused",
+     ("V-6", "S-SAMP-14"), _past_stop_token, INVALID, end=Finish.STOP_TOKEN, style=_propose_stop_tokens)
+_bad_verdict_case("verdict-without-token", "A verdict with neither `token` nor `finish` is refused", ("R-9", "V-6"),
      _without_token, ErrorCode.MESSAGE_INVALID, INVALID)
-_lie("verifier-verifies", "VERIFY from a verifier is refused", ("V-1", "CH-6"), lambda v, s, r: r, UNEXPECTED)
-_lie("verifier-releases", "RELEASE from a verifier is refused", ("V-1", "CH-6"),
+_bad_verdict_case("verifier-verifies", "VERIFY from a verifier is refused", ("V-1", "CH-6"), lambda v, s, r: r, UNEXPECTED)
+_bad_verdict_case("verifier-releases", "RELEASE from a verifier is refused", ("V-1", "CH-6"),
      lambda v, s, r: Release(), UNEXPECTED)
 # fmt: on
 
@@ -331,10 +331,10 @@ _lie("verifier-releases", "RELEASE from a verifier is refused", ("V-1", "CH-6"),
 @live_case("leader/verdict-before-assigned", "A VERDICT in place of ASSIGNED is refused", "V-1", "CH-7")
 async def verdict_before_assigned(t: LiveTestee) -> None:
     t.trial.referee.mocks.allow("V-2")
-    async def take(_: object) -> Verdict:
+    async def on_assign(_: object) -> Verdict:
         return Verdict(round=1, accepted=0, token=4, digest=bytes(16), margin=0)
 
-    hand = await hands.verifier(t, t.own_model(), take=take)
-    await open_stream(t, solo(t))
-    await hand.until(lambda: bool(hand.errors), "V-1", "a VERDICT before ASSIGNED was not refused")
-    t.trial.expect("V-1", "a VERDICT before ASSIGNED gets the wrong ERROR code", int(UNEXPECTED), hand.errors[0].code)
+    mock = await mocks.verifier(t, t.own_model(), take=on_assign)
+    await open_stream(t, solo_session(t))
+    await mock.until(lambda: bool(mock.errors), "V-1", "a VERDICT before ASSIGNED was not refused")
+    t.trial.expect("V-1", "a VERDICT before ASSIGNED gets the wrong ERROR code", int(UNEXPECTED), mock.errors[0].code)

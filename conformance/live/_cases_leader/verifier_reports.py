@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._session_helpers import VerdictGate, asked, live_case, under_way
-from conformance.live.cases_leader import solo
+from conformance.live.cases_leader import solo as solo_session
 from conformance.live.hello import FEATURES
 from conformance.live.streams import open_stream
 from conformance.live.testee import LiveTestee
@@ -15,8 +15,8 @@ from dsdproto.wire.messages import Capacity, Progress, Wait
 @live_case("leader/progress-forwarded", "PROGRESS is forwarded as WAIT", "S-21", needs=("PROGRESS",), since="draft-6")
 async def progress_forwarded(t: LiveTestee) -> None:
     features = (*FEATURES, int(Feature.PROGRESS))
-    verifier = await hands.verifier(t, t.own_model(), twist=VerdictGate(0), connect={"features": features})
-    stream = await open_stream(t, solo(t), features=features)
+    verifier = await mocks.verifier(t, t.own_model(), twist=VerdictGate(0), connect={"features": features})
+    stream = await open_stream(t, solo_session(t), features=features)
     await asked(verifier, 1)
     (channel,) = verifier.peer.channels.open
     await verifier.peer.send(Progress(place=0, computed=1), channel)
@@ -32,8 +32,8 @@ async def progress_forwarded(t: LiveTestee) -> None:
 )
 async def verifier_drains(t: LiveTestee) -> None:
     gate = VerdictGate(2)
-    draining, stream = await under_way(t, solo(t), gate)
-    await hands.verifier(t, t.own_model())
+    draining, stream = await under_way(t, solo_session(t), gate)
+    await mocks.verifier(t, t.own_model())
     await draining.peer.send(Capacity(role=int(Role.VERIFIER), sessions=1, room=0, leaving_ms=30_000))
     gate.let()
     await stream.finish()

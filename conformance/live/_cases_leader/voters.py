@@ -1,5 +1,5 @@
 """Leader cases for sections 16.6 and 16.10: how it handles votes and a voter's refusals.
-`group_of` connects mock voters. Their `on_enlist` and `on_prepare` hooks can delay or replace the `right` answer.
+`group_of` connects mock voters. Their `on_enlist` and `on_prepare` hooks can delay or replace the correct answer.
 """
 
 from __future__ import annotations
@@ -9,12 +9,12 @@ from dataclasses import replace
 
 import trio
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._recovery import Recovery, repeat_after
 from conformance.live._session_helpers import VerdictGate, flip_last_bit
 from conformance.live.cases_leader import leader_case, pace
 from conformance.live.cases_quorum import VOTING, group_of, quorum_session
-from conformance.live.cases_takeover import TURN, other_member, scene
+from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S, other_member, scene as prepare_takeover
 from conformance.live.members import MemberHand
 from conformance.live.streams import open_stream
 from conformance.live.testee import LiveTestee
@@ -30,24 +30,24 @@ UNKNOWN = Error(code=int(ErrorCode.SESSION_UNKNOWN), clause="Q-63", text="simula
 _until: Callable[..., Awaitable[None]] = MemberHand.until
 
 
-async def _never(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> None:
+async def _never(mock: MemberHand, channel: int, prepare: Prepare, correct: Vote) -> None:
     """Never vote."""
 
 
 @leader_case("quorum-one-vote-for-all", "A VOTE for a later block counts for those before it", "Q-24", **VOTING)
 async def one_vote_for_all(t: LiveTestee) -> None:
-    async def last_only(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote | None:
+    async def last_only(mock: MemberHand, channel: int, prepare: Prepare, correct: Vote) -> Vote | None:
         with trio.move_on_after(0.0 if prepare.finish is not None else NEXT_PREPARE_WAIT_S):
-            while not any(isinstance(message, Prepare) for message in hand.peer.waiting(channel)):
+            while not any(isinstance(message, Prepare) for message in mock.peer.waiting(channel)):
                 await trio.sleep(NEXT_PREPARE_WAIT_S / 30)
             return None
-        return right
+        return correct
 
-    async def once(hand: MemberHand, enlist: Enlist, right: Enlisted) -> Enlisted | None:
-        return right if len(hand.enlists) == 1 else None
+    async def once(mock: MemberHand, enlist: Enlist, correct: Enlisted) -> Enlisted | None:
+        return correct if len(mock.enlists) == 1 else None
 
     async with group_of(t, {"on_prepare": last_only, "on_enlist": once}, {"on_prepare": _never}) as (voter, _):
-        await hands.verifier(t, t.own_model())
+        await mocks.verifier(t, t.own_model())
         stream = await open_stream(t, quorum_session(t, max_tokens=4))
         await stream.start()
         await _until(voter, lambda: voter.finish is not None, "Q-37", "the end of the stream is not proposed")
@@ -55,51 +55,51 @@ async def one_vote_for_all(t: LiveTestee) -> None:
         await stream.finish()
 
 
-def _wrong_vote(name: str, title: str, spoil: Callable[[Vote], Vote]) -> None:
+def _wrong_vote(name: str, title: str, corrupt: Callable[[Vote], Vote]) -> None:
     """Register a case with one corrupted VOTE. The other voter waits, so that nothing is committed meanwhile."""
 
     async def check(t: LiveTestee, after: Recovery | None = None) -> None:
         if after:
-            return await _wrong_first_vote(t, spoil)
+            return await _wrong_first_vote(t, corrupt)
 
-        async def wrong(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote | None:
-            return None if prepare.finish is None else spoil(right)
+        async def wrong(mock: MemberHand, channel: int, prepare: Prepare, correct: Vote) -> Vote | None:
+            return None if prepare.finish is None else corrupt(correct)
 
-        async def later(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote:
-            await _mismatch(members[0])
-            return right
+        async def later(mock: MemberHand, channel: int, prepare: Prepare, correct: Vote) -> Vote:
+            await _expect_mismatch(members[0])
+            return correct
 
         async with group_of(t, {"on_prepare": wrong}, {"on_prepare": later}) as members:
-            await hands.verifier(t, t.own_model())
+            await mocks.verifier(t, t.own_model())
             stream = await open_stream(t, quorum_session(t, max_tokens=1))
             await stream.start()
-            await _mismatch(members[0])
+            await _expect_mismatch(members[0])
             await stream.finish()
 
     leader_case(f"quorum-vote-{name}", title, "Q-24", **VOTING)(check)
     repeat_after(f"leader/quorum-vote-{name}", Recovery.TAKEOVER)
 
 
-async def _wrong_first_vote(t: LiveTestee, spoil: Callable[[Vote], Vote]) -> None:
+async def _wrong_first_vote(t: LiveTestee, corrupt: Callable[[Vote], Vote]) -> None:
     """Corrupt the first VOTE after a takeover. The verifier is paused, so that no later block exists."""
 
-    async def wrong(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote:
-        return spoil(right)
+    async def wrong(mock: MemberHand, channel: int, prepare: Prepare, correct: Vote) -> Vote:
+        return corrupt(correct)
 
     await t.need_role(Role.VOTER)
-    previous = await scene(t)
-    await hands.verifier(t, t.own_model(), twist=VerdictGate(0))
+    previous = await prepare_takeover(t)
+    await mocks.verifier(t, t.own_model(), twist=VerdictGate(0))
     voter = await other_member(t, previous, on_prepare=wrong)
     await previous.leading.peer.hang_up()
-    await _until(voter, lambda: bool(voter.prepares), "Q-41", "no PREPARE after the takeover", TURN)
-    await _mismatch(voter)
+    await _until(voter, lambda: bool(voter.prepares), "Q-41", "no PREPARE after the takeover", TAKEOVER_TIMEOUT_S)
+    await _expect_mismatch(voter)
 
 
-async def _mismatch(voter: MemberHand) -> None:
-    said = "a VOTE for a block that was not sent on its channel is not refused"
-    await _until(voter, lambda: bool(voter.errors), "Q-24", said)
+async def _expect_mismatch(voter: MemberHand) -> None:
+    reason = "a VOTE for a block that was not sent on its channel is not refused"
+    await _until(voter, lambda: bool(voter.errors), "Q-24", reason)
     if voter.errors[0].code != ErrorCode.LEDGER_MISMATCH:
-        raise Failed("Q-24", said, "LEDGER_MISMATCH", voter.errors[0])
+        raise Failed("Q-24", reason, "LEDGER_MISMATCH", voter.errors[0])
 
 
 _wrong_vote("other-view", "A VOTE of another view is refused", lambda vote: replace(vote, view=vote.view + 3))
@@ -117,35 +117,35 @@ _wrong_vote(
 async def vote_of_another_channel(t: LiveTestee) -> None:
     """A late voter is sent all blocks as one (clause Q-33), but votes for the first of them."""
 
-    async def late(hand: MemberHand, enlist: Enlist, right: Enlisted) -> Enlisted:
+    async def late(mock: MemberHand, enlist: Enlist, correct: Enlisted) -> Enlisted:
         await _until(early, lambda: early.finish is not None, "Q-37", "the end of the stream is not proposed")
-        return right
+        return correct
 
-    async def first_only(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote | None:
-        return right if prepare.finish is None else None
+    async def first_only(mock: MemberHand, channel: int, prepare: Prepare, correct: Vote) -> Vote | None:
+        return correct if prepare.finish is None else None
 
-    async def overheard(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote:
+    async def vote_for_first(mock: MemberHand, channel: int, prepare: Prepare, correct: Vote) -> Vote:
         if early.prepares[0].height == prepare.height:
             raise Skipped("this case needs several blocks, but the leader proposed the whole stream as one block")
-        return replace(right, height=early.prepares[0].height, digest=early.prepares[0].digest)
+        return replace(correct, height=early.prepares[0].height, digest=early.prepares[0].digest)
 
-    async with group_of(t, {"on_prepare": first_only}, {"on_enlist": late, "on_prepare": overheard}) as (early, voter):
-        await hands.verifier(t, t.own_model())
+    async with group_of(t, {"on_prepare": first_only}, {"on_enlist": late, "on_prepare": vote_for_first}) as (early, voter):
+        await mocks.verifier(t, t.own_model())
         await (await open_stream(t, quorum_session(t, max_tokens=3))).start()
-        await _mismatch(voter)
+        await _expect_mismatch(voter)
 
 
 @leader_case(
     "quorum-voter-mismatch", "A voter that refused a block is enlisted and caught up again", "Q-22", waits=2.0, **VOTING
 )
 async def voter_mismatch(t: LiveTestee) -> None:
-    async def once(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote | Error:
-        if len(hand.enlists) > 1:
-            return right
+    async def once(mock: MemberHand, channel: int, prepare: Prepare, correct: Vote) -> Vote | Error:
+        if len(mock.enlists) > 1:
+            return correct
         return Error(code=int(ErrorCode.LEDGER_MISMATCH), clause="Q-22", text="simulated by the suite")
 
     async with group_of(t, {"on_prepare": once}, {}) as (voter, _):
-        await hands.verifier(t, t.own_model(), twist=pace(0.2))
+        await mocks.verifier(t, t.own_model(), twist=pace(0.2))
         await (await open_stream(t, quorum_session(t, max_tokens=500))).start()
         await _until(
             voter,
@@ -165,15 +165,15 @@ async def voter_mismatch(t: LiveTestee) -> None:
 async def voter_forgot(t: LiveTestee) -> None:
     gate = trio.Event()
 
-    async def forgot(hand: MemberHand, enlist: Enlist, right: Enlisted) -> Error:
+    async def forgot(mock: MemberHand, enlist: Enlist, correct: Enlisted) -> Error:
         return UNKNOWN
 
-    async def later(hand: MemberHand, enlist: Enlist, right: Enlisted) -> Enlisted:
+    async def later(mock: MemberHand, enlist: Enlist, correct: Enlisted) -> Enlisted:
         await gate.wait()
-        return right
+        return correct
 
     async with group_of(t, {"on_enlist": forgot}, {"on_enlist": later}) as (lost, _):
-        await hands.verifier(t, t.own_model())
+        await mocks.verifier(t, t.own_model())
         stream = await open_stream(t, quorum_session(t, max_tokens=4))
         await _until(lost, lambda: bool(lost.enlists), "Q-30", "a member is not enlisted")
         await stream.peer.silent(stream.channel, "Q-63", NEXT_PREPARE_WAIT_S, but=(Wait,))

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 import trio
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._pairwise import FAILURE, LINK_FACTORS, POLL_S, Scenario, excluded, register
 from conformance.live.members import Member, MemberHand
 from conformance.live.peer import Peer, described
@@ -29,14 +29,14 @@ FAILOVERS = ("only verifier is lost", "verifier is lost beside a standby", "veri
 EVENTS = ("CLOSE", "client sends ERROR", "client is lost", *FAILOVERS, "drafter joins", "drafter is lost")
 
 
-async def _branching(hand: hands.DrafterHand, seat: hands.DraftSession) -> None:
+async def _branching(mock: mocks.DrafterHand, drafts: mocks.DraftSession) -> None:
     """Propose four right tokens, and a wrong branch below the first if the leader accepts trees."""
-    if not seat.outstanding and seat.credit:
-        chain = seat.session.ahead(min(seat.credit, 4))
-        if seat.attach.width > 1 and seat.credit > 4:
-            await seat.propose((*chain, *seat.session.other(seat.session.tokens + chain[:1])), (0, 1, 2, 3, 1))
+    if not drafts.outstanding and drafts.credit:
+        chain = drafts.session.ahead(min(drafts.credit, 4))
+        if drafts.attach.width > 1 and drafts.credit > 4:
+            await drafts.propose((*chain, *drafts.session.other(drafts.session.tokens + chain[:1])), (0, 1, 2, 3, 1))
         else:
-            await seat.propose(chain)
+            await drafts.propose(chain)
 
 
 class Solo(Scenario):
@@ -70,8 +70,8 @@ class Solo(Scenario):
         self.model = t.own_model()
         self.streams: dict[bytes, Stream] = {}
         self.running: set[bytes] = set()
-        self.verifiers: list[hands.VerifierHand] = []
-        self.drafters: list[hands.DrafterHand] = []
+        self.verifiers: list[mocks.VerifierHand] = []
+        self.drafters: list[mocks.DrafterHand] = []
         self.failovers_left = (row["verifier"] in (LOST, REASSIGNING, REPLACED)) + (row["event"] in FAILOVERS)
         self.waiting: set[bytes] = set()
         """Sessions for which the current verifiers are withholding an answer."""
@@ -94,7 +94,7 @@ class Solo(Scenario):
         state = self.row["verifier"]
         await self.reach("verifier", lambda: self.waiting == self.running)
         if self.drafters:
-            await self.reach("drafters", lambda: any(hand.seats for hand in self.drafters), within=0.3)
+            await self.reach("drafters", lambda: any(mock.seats for mock in self.drafters), within=0.3)
         if state in (LOST, REASSIGNING, REPLACED):
             await self.fail_over(FAILOVERS[0])
             await self.settle()
@@ -115,8 +115,8 @@ class Solo(Scenario):
             case "drafter joins":
                 self.draft(await self.connect(Role.DRAFTER, models=(self.model.drafter().offer(),)))
             case "drafter is lost":
-                linked = [hand for hand in self.drafters if hand.peer.hello.roles == (Role.DRAFTER,)]
-                await self.disconnect(max(linked, key=lambda hand: len(hand.seats)).peer)
+                linked = [mock for mock in self.drafters if mock.peer.hello.roles == (Role.DRAFTER,)]
+                await self.disconnect(max(linked, key=lambda mock: len(mock.seats)).peer)
             case _:
                 await self.fail_over(event)
 
@@ -124,7 +124,7 @@ class Solo(Scenario):
         failing, self.verifiers, self.failovers_left = self.verifiers, [], self.failovers_left - 1
         if "standby" in event:
             await self.add_verifiers()
-        for peer in (hand.peer for hand in failing):
+        for peer in (mock.peer for mock in failing):
             if "is lost" in event:
                 await self.disconnect(peer)
                 continue
@@ -164,8 +164,8 @@ class Solo(Scenario):
                 # Before OPENED, a leader that loses a peer may refuse the session (clauses L-3, Q-43).
                 refused = stream.opened is None and self.row["event"] in (*FAILOVERS, "voter is lost")
                 if stream.session.id in self.running and not refused:
-                    said = "a session fails although its peers conform and lost ones are replaced immediately"
-                    raise Failed("L-7", said, "END", described(message), timed=True)
+                    reason = "a session fails although its peers conform and lost ones are replaced immediately"
+                    raise Failed("L-7", reason, "END", described(message), timed=True)
                 break
             elif stream.take(message):
                 stream.whole()
@@ -175,7 +175,7 @@ class Solo(Scenario):
         self.running.discard(stream.session.id)
 
     def draft(self, peer: Peer) -> None:
-        self.drafters.append(hands.DrafterHand(self.t, peer, self.model.drafter(), _branching))
+        self.drafters.append(mocks.DrafterHand(self.t, peer, self.model.drafter(), _branching))
         self.nursery.start_soon(self.drafters[-1].serve)
 
     async def add_verifiers(self, *, answer_assign: bool = True) -> None:
@@ -188,13 +188,13 @@ class Solo(Scenario):
         self.verifiers, self.waiting = [], set()
         waiting, rounds = self.waiting, Counter[bytes]()
 
-        async def take(assign: Assign) -> None:
+        async def on_assign(assign: Assign) -> None:
             if not answer_assign:
                 waiting.add(assign.session)
                 await self.released.wait()
 
-        async def answer(
-            hand: hands.VerifierHand, channel: int, session: Session, _: Verify, verdict: Verdict
+        async def on_verify(
+            hand: mocks.VerifierHand, channel: int, session: Session, _: Verify, verdict: Verdict
         ) -> Verdict | None:
             rounds[session.id] += 1
             if rounds[session.id] > ROUNDS:
@@ -208,7 +208,7 @@ class Solo(Scenario):
 
         for _ in range(2 if max_channels == 1 and self.row["other session"] != "none" else 1):
             peer = await self.connect(Role.VERIFIER, *[Role.DRAFTER] * drafts, **hello)
-            hand = hands.VerifierHand(self.t, peer, self.model, max_nodes, max_context, twist=answer, take=take)
+            hand = mocks.VerifierHand(self.t, peer, self.model, max_nodes, max_context, twist=on_verify, take=on_assign)
             self.verifiers.append(hand)
             self.nursery.start_soon(hand.serve)
             if drafts:
@@ -225,9 +225,9 @@ class SlowMember(Member):
     holding: bool = False
     held: list[tuple[Peer, int, Vote]] = field(default_factory=list)
 
-    async def _voted(self, hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote | None:
+    async def _voted(self, mock: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote | None:
         if self.holding:
-            self.held.append((hand.peer, channel, right))
+            self.held.append((mock.peer, channel, right))
         return None if self.holding else right
 
     async def release(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, ClassVar
 
 from conformance.live._pairwise import FAILURE, FRAGMENT_BYTES, LINK_FACTORS, Scenario, excluded, register
-from conformance.live.cases_client_quorum import circle
+from conformance.live.cases_client_quorum import circle as mock_group
 from conformance.live.cases_lives.voter import VotingScenario
 from conformance.live.peer import Peer
 from conformance.live.serving import Serving, serve
@@ -105,7 +105,7 @@ class Client(Scenario):
         if self.row["event"].startswith("END"):
             self.trial.referee.mocks.allow("S-9", "S-10")
         state = self.row["state"]
-        group = await circle(self.t, blocks=0) if state in ("streaming under quorum", "resumed") else None
+        group = await mock_group(self.t, blocks=0) if state in ("streaming under quorum", "resumed") else None
         serving = group.serving if group else await serve(self.t)
         for peer in self.t.peers:
             peer.fragment = FRAGMENT_BYTES if self.row["frames"] == "fragmented" else 0
@@ -113,8 +113,8 @@ class Client(Scenario):
             group.voters.append(serving.peer)
         if group and state == "resumed":
             await serving.say(FAILURE)
-            at = await group.anywhere()  # Wait for the client's RESUME at any mock voter of the commit group.
-            serving.peer, serving.channel = at.peer, at.channel
+            resumed = await group.anywhere()  # Wait for the client's RESUME at any mock voter of the commit group.
+            serving.peer, serving.channel = resumed.peer, resumed.channel
         if state in ("streaming under solo", "resumed"):
             await serving.start()
         for _ in range(int(self.row["blocks"])):

@@ -78,23 +78,23 @@ class Verifier(Worker):
         self.optional = {"model": first.model.name, "domain": self.t.rng.randbytes(32), "age_ms": 1000}
         peer = await self.link(TREES)
         other = await self.link(TREES) if row["other session"] == "another link" else peer
-        works = [await self.assign(peer, first), await self.assign(other, second)]
+        jobs = [await self.assign(peer, first), await self.assign(other, second)]
         if row["state"] == "after a verdict":
-            await works[0].ask(first.ahead(1))
+            await jobs[0].ask(first.ahead(1))
         elif row["state"] == "VERIFY in flight":
-            await peer.send(works[0].request(*self.drafts(works[0])), works[0].channel)
-        await self.event(peer, works[0].channel, Release())
+            await peer.send(jobs[0].request(*self.drafts(jobs[0])), jobs[0].channel)
+        await self.event(peer, jobs[0].channel, Release())
         again = await self.link(TREES) if peer.history.ended else peer
-        works = [
-            await self.assign(again, work.session) if work is works[0] or work.peer.history.ended else work
-            for work in works
+        jobs = [
+            await self.assign(again, job.session) if job is jobs[0] or job.peer.history.ended else job
+            for job in jobs
         ]
-        while works := [work for work in works if work.session.finish_at(work.session.tokens) is None]:
-            batch = [(work, self.drafts(work)) for work in works]
-            for work, drafts in batch:
-                await work.peer.send(work.request(*drafts), work.channel)
-            for work, drafts in batch:
-                await work.judge(*drafts)
+        while jobs := [job for job in jobs if job.session.finish_at(job.session.tokens) is None]:
+            batch = [(job, self.drafts(job)) for job in jobs]
+            for job, drafts in batch:
+                await job.peer.send(job.request(*drafts), job.channel)
+            for job, drafts in batch:
+                await job.judge(*drafts)
 
     async def session(self) -> Session:
         sampling = SAMPLING[self.row["sampling"]]
@@ -111,10 +111,10 @@ class Verifier(Worker):
         optional: dict[str, Any] = {} if self.row["optional fields"] == "none" else self.optional
         return await with_room(self.trial, partial(assign, peer, session, **optional))
 
-    def drafts(self, work: Assignment) -> tuple[tuple[int, ...], tuple[int, ...] | None]:
-        session, kind = work.session, self.row["drafts"]
-        size = min(work.answer.max_nodes, session.max_context - session.position, 8)
-        if kind == "tree" and size and Feature.TREES in work.peer.features:
+    def drafts(self, job: Assignment) -> tuple[tuple[int, ...], tuple[int, ...] | None]:
+        session, kind = job.session, self.row["drafts"]
+        size = min(job.answer.max_nodes, session.max_context - session.position, 8)
+        if kind == "tree" and size and Feature.TREES in job.peer.features:
             return random_tree(self.t.rng, session, size)
         if kind == "tree" or not size:
             self.missed.add("drafts")
@@ -151,23 +151,23 @@ class Drafter(Worker):
         other = await self.link(features) if row["other session"] == "another link" else peer
         self.missed |= set() if peer.features == features else {"features"}
         width, window = 3 if Feature.TREES in peer.features else 1, int(row["window"])
-        work = await attach(peer, session, model, credit=int(row["credit of ATTACH"]), window=window, width=width)
+        job = await attach(peer, session, model, credit=int(row["credit of ATTACH"]), window=window, width=width)
         interrupted = await attach(other, second, model, credit=4)
-        if work.credit:
-            await work.chance()
+        if job.credit:
+            await job.chance()
         await self.event(other, interrupted.channel, Detach(reason=0))
-        await work.take_waiting()
+        await job.take_waiting()
         path = {"empty": (), "the target's": session.ahead(2)}.get(row["path"], session.other(session.tokens))
         credit = None if row["credit of ADVANCE"] == "absent" else int(row["credit of ADVANCE"])
-        await work.advance(path, credit=credit, window=window if work.credit else None)
+        await job.advance(path, credit=credit, window=window if job.credit else None)
         # The referee enforces a lower credit only shortly after the drafter has read it.
         await peer.alive("H-2")
         await trio.sleep(1.2 * MOMENT * self.trial.patience * self.trial.slowness)
-        await work.take_waiting()
-        await work.advance(session.other(session.tokens))
-        if work.credit:
-            await work.chance()
-        await work.follows()
+        await job.take_waiting()
+        await job.advance(session.other(session.tokens))
+        if job.credit:
+            await job.chance()
+        await job.follows()
 
 
 class Stage(Worker):

@@ -7,15 +7,15 @@ from functools import partial
 import trio
 
 from conformance.live import _quorum_stepping as quorum
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._dimensions import TRANSITIONS, WITH_VOTERS, filler, register, require_payload
 from conformance.live._quorum_stepping import error_of, part
 from conformance.live._recovery import Recovery
 from conformance.live._session_helpers import WATCH_S, VerdictGate, asked, engaged, under_way
 from conformance.live._stepping import ScriptedDrafter
-from conformance.live.cases_leader import solo, whole
-from conformance.live.cases_quorum import MOST_AHEAD, quorum_session
-from conformance.live.cases_takeover import TURN, scene
+from conformance.live.cases_leader import solo as solo_session, whole as run_stream
+from conformance.live.cases_quorum import MOST_AHEAD as MAX_UNCOMMITTED, quorum_session
+from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S, scene as prepare_takeover
 from conformance.live.peer import described
 from conformance.live.sessions import of_contract
 from conformance.live.streams import open_stream
@@ -34,7 +34,7 @@ class _Walk:
     def __init__(self, t: LiveTestee) -> None:
         self._t = t
         self._entered = 0
-        self.session = solo(t, max_tokens=400)
+        self.session = solo_session(t, max_tokens=400)
 
     async def to(self, state: str) -> None:
         t = self._t
@@ -49,12 +49,12 @@ class _Walk:
             elif step == "failing-over":
                 await part(self._verifier)
             else:
-                await self._verifier.send(hands.VerifierHand(t, self._verifier, model).assigned(), self._channel)
+                await self._verifier.send(mocks.VerifierHand(t, self._verifier, model).assigned(), self._channel)
                 await self._verifier.expect(m.Verify, self._channel, "L-6")
 
 
 async def max_drafters(t: LiveTestee, *, state: str) -> None:
-    add_drafter = partial(hands.drafter, t, t.own_model().drafter(), hands.silent)
+    add_drafter = partial(mocks.drafter, t, t.own_model().drafter(), mocks.silent)
     drafters = [await add_drafter(), await add_drafter()]
     await _Walk(t).to(state)
     drafters.append(await add_drafter())
@@ -80,7 +80,7 @@ async def credit(t: LiveTestee, *, state: str) -> None:
     await walk.to("running")
     channel, attach = await peer.opening(m.Attach, "L-12")
     session = of_contract(attach.session, attach.contract, model)
-    drafter = ScriptedDrafter(hands.DraftSession(peer, channel, attach, session, attach.credit), attach.credit)
+    drafter = ScriptedDrafter(mocks.DraftSession(peer, channel, attach, session, attach.credit), attach.credit)
     await drafter.answer()
     drafter.need(1)
     await drafter.propose(session.prompt, (1,))
@@ -110,8 +110,8 @@ async def detached_drafter(t: LiveTestee, *, state: str) -> None:
 async def full_channels(t: LiveTestee) -> None:
     """A leader may queue the second session. If it refuses, the reason is capacity, so that the client can retry."""
     gate = VerdictGate(0)
-    _, first = await under_way(t, solo(t, max_tokens=2), gate, connect={"max_channels": 1})
-    second = await open_stream(t, solo(t, max_tokens=2))
+    _, first = await under_way(t, solo_session(t, max_tokens=2), gate, connect={"max_channels": 1})
+    second = await open_stream(t, solo_session(t, max_tokens=2))
     await second.peer.alive("H-2")
     await trio.sleep(WATCH_S)
     gate.let()
@@ -124,8 +124,8 @@ async def full_channels(t: LiveTestee) -> None:
 async def channel_freed(t: LiveTestee, *, how: str) -> None:
     model = t.own_model()
     peer = await t.connect(Role.VERIFIER, models=(model.offer(),), max_channels=1)
-    verifier = hands.VerifierHand(t, peer, model)
-    stream = await open_stream(t, solo(t))
+    verifier = mocks.VerifierHand(t, peer, model)
+    stream = await open_stream(t, solo_session(t))
     channel, _ = await peer.opening(m.Assign, "L-1")
     if how == "refusal":
         await peer.send(error_of(ErrorCode.CONTEXT_TOO_LONG), channel)
@@ -137,14 +137,14 @@ async def channel_freed(t: LiveTestee, *, how: str) -> None:
         await stream.peer.send(error_of(ErrorCode.COMPUTE_FAILED) if how == "error" else m.Close(), stream.channel)
         await peer.expect(m.Release, channel, "L-13")
     t.nursery.start_soon(verifier.serve)
-    await whole(t, solo(t, max_tokens=2))
+    await run_stream(t, solo_session(t, max_tokens=2))
 
 
 async def successor_channels(t: LiveTestee) -> None:
     """Two sessions fail over to a verifier with one channel. The referee reports a second ASSIGN."""
-    first, _ = await under_way(t, solo(t), VerdictGate(0))
-    await (await open_stream(t, solo(t))).start()
-    successor = await hands.verifier(t, t.own_model(), twist=VerdictGate(0), connect={"max_channels": 1})
+    first, _ = await under_way(t, solo_session(t), VerdictGate(0))
+    await (await open_stream(t, solo_session(t))).start()
+    successor = await mocks.verifier(t, t.own_model(), twist=VerdictGate(0), connect={"max_channels": 1})
     await first.peer.hang_up()
     await asked(successor, 1, "L-4")
     await trio.sleep(WATCH_S)
@@ -154,11 +154,11 @@ async def successor_payload(t: LiveTestee) -> None:
     """The verifier returns with a `max_payload` that ASSIGN would exceed."""
     length = MIN_PAYLOAD // 3
     require_payload(await t.connect(), length)
-    session = solo(t, prompt=filler(length), max_tokens=1, max_context=MIN_PAYLOAD)
+    session = solo_session(t, prompt=filler(length), max_tokens=1, max_context=MIN_PAYLOAD)
     first, _ = await under_way(t, session, VerdictGate(0), max_context=MIN_PAYLOAD)
     await part(first.peer)
     hello = {"identity": first.peer.identity, "max_payload": MIN_PAYLOAD}
-    successor = await hands.verifier(t, session.model, max_context=MIN_PAYLOAD, connect=hello)
+    successor = await mocks.verifier(t, session.model, max_context=MIN_PAYLOAD, connect=hello)
     await trio.sleep(WATCH_S)
     t.trial.expect("L-11", "ASSIGN exceeds the max_payload of the new connection", 0, len(successor.assigns))
 
@@ -166,25 +166,25 @@ async def successor_payload(t: LiveTestee) -> None:
 async def pipeline(t: LiveTestee, *, after: Recovery) -> None:
     """Verdicts arrive at once and votes never, until the leader pauses or gives up on its voter."""
     await t.need_role(Role.VOTER)
-    max_tokens = 4 * MOST_AHEAD
+    max_tokens = 4 * MAX_UNCOMMITTED
     if after is Recovery.TAKEOVER:
-        before = await scene(t, max_tokens=max_tokens)
-        await hands.verifier(t, t.own_model())
+        before = await prepare_takeover(t, max_tokens=max_tokens)
+        await mocks.verifier(t, t.own_model())
         peer = await t.connect(Role.VOTER, identity=before.group.last)
         await part(before.leading.peer)
-        voter = await quorum.asked(peer, before.group.session, "Q-41", within=TURN)
+        voter = await quorum.asked(peer, before.group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
         await voter.report()
     else:
         await t.keep("voters")
-        first = await hands.verifier(t, t.own_model(), twist=VerdictGate(0))
+        first = await mocks.verifier(t, t.own_model(), twist=VerdictGate(0))
         _, voter, _ = await quorum.founded(t, quorum_session(t, max_tokens=max_tokens))
-        await hands.verifier(t, t.own_model())
+        await mocks.verifier(t, t.own_model())
         await first.peer.hang_up()
     lowest = (await voter.hears(m.Prepare, "Q-33")).height
     with trio.move_on_after(quorum.VOTER_TIMEOUT_S):
         while (arrival := await voter.peer.next(voter.channel)) and isinstance(arrival.message, m.Prepare):
-            if arrival.message.height - lowest > MOST_AHEAD:
-                raise Failed("Q-36", f"the leader proposes more than {MOST_AHEAD} blocks without a vote")
+            if arrival.message.height - lowest > MAX_UNCOMMITTED:
+                raise Failed("Q-36", f"the leader proposes more than {MAX_UNCOMMITTED} blocks without a vote")
 
 
 CHECKS = (

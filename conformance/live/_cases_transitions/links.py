@@ -9,11 +9,11 @@ from typing import Any
 
 import trio
 
-from conformance.live import _mock_head, hands
+from conformance.live import _mock_head, hands as mocks
 from conformance.live._dimensions import TRANSITIONS, max_payload, register
 from conformance.live._quorum_stepping import error_of, part
-from conformance.live.cases_leader import solo
-from conformance.live.cases_liveness import BEAT_MS, MOST_SLOW
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_liveness import BEAT_MS, MOST_SLOW as MAX_SLOWDOWN
 from conformance.live.drafting import attach
 from conformance.live.every_role import EVERY
 from conformance.live.peer import Peer
@@ -63,20 +63,20 @@ async def _resuming_client(t: LiveTestee, **hello: Any) -> States:
 async def _leader(t: LiveTestee, **hello: Any) -> States:
     model = t.own_model()
     verifier = await t.connect(Role.VERIFIER, models=(model.offer(),), **hello)
-    stream = await open_stream(t, solo(t), **hello)
+    stream = await open_stream(t, solo_session(t), **hello)
     channel, _ = await verifier.opening(m.Assign, "L-1")
     yield "assigning", verifier
     yield "opening", stream.peer
-    await verifier.send(hands.VerifierHand(t, verifier, model).assigned(), channel)
+    await verifier.send(mocks.VerifierHand(t, verifier, model).assigned(), channel)
     await stream.start()
     await verifier.expect(m.Verify, channel, "L-6")
     yield "verifying", verifier
     yield "streaming", stream.peer
-    drafter = await hands.drafter(t, model.drafter(), hands.silent, connect=hello)
+    drafter = await mocks.drafter(t, model.drafter(), mocks.silent, connect=hello)
     yield "attached", drafter.peer
     await part(verifier)
     yield "failing-over", stream.peer
-    successor = await hands.verifier(t, model, connect=hello)
+    successor = await mocks.verifier(t, model, connect=hello)
     await stream.finish()
     yield "ended", stream.peer
     yield "released", successor.peer
@@ -159,7 +159,7 @@ async def _enter(t: LiveTestee, walk: Callable[..., States], state: str, **hello
 
 async def heartbeat(t: LiveTestee, enter: Enter) -> None:
     """Respond late to one PING, which restarts the timeout, and not at all to the next."""
-    offered_ms = round(BEAT_MS * min(t.trial.slowness, MOST_SLOW))
+    offered_ms = round(BEAT_MS * min(t.trial.slowness, MAX_SLOWDOWN))
     interval_s = min(offered_ms, (await t.hello()).limits.heartbeat_ms) / 1000
     peer = await enter(heartbeat_ms=offered_ms)
     peer.manual = True
@@ -172,8 +172,8 @@ async def heartbeat(t: LiveTestee, enter: Enter) -> None:
     await peer.refused(0, "H-3", ErrorCode.HEARTBEAT_TIMEOUT, within=8 * interval_s / t.trial.slowness)
     silence_s = peer.arrivals[-1].at - began
     if silence_s < 3.5 * interval_s:
-        said = "the heartbeat timeout did not restart after a late PONG"
-        raise Failed("H-3", said, f"{4 * interval_s:g} s", f"{silence_s:.2f} s", timed=True)
+        reason = "the heartbeat timeout did not restart after a late PONG"
+        raise Failed("H-3", reason, f"{4 * interval_s:g} s", f"{silence_s:.2f} s", timed=True)
 
 
 async def frame_limit(t: LiveTestee, enter: Enter) -> None:

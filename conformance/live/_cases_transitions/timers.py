@@ -11,7 +11,7 @@ from functools import partial
 import trio
 
 from conformance.case import Level
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._dimensions import TRANSITIONS, WITH_VOTERS, Check, register
 from conformance.live._quorum_stepping import (
     SteppedVerifier,
@@ -23,9 +23,9 @@ from conformance.live._quorum_stepping import (
     voters_only_here,
 )
 from conformance.live._session_helpers import VerdictGate, expect_session_error, under_way
-from conformance.live.cases_leader import solo
+from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_quorum import quorum_session
-from conformance.live.cases_takeover import TURN, scene
+from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S, scene as prepare_takeover
 from conformance.live.members import member
 from conformance.live.serving import serve_resumable
 from conformance.live.streams import open_stream
@@ -51,11 +51,11 @@ async def _seconds(expiry: Awaitable[object]) -> float:
 
 
 async def _without_verifier(t: LiveTestee, outage_s: float | None) -> float:
-    verifier, stream = await under_way(t, solo(t), VerdictGate(0))
+    verifier, stream = await under_way(t, solo_session(t), VerdictGate(0))
     if outage_s is not None:
         await verifier.peer.hang_up()
         await trio.sleep(outage_s)
-        verifier = await hands.verifier(t, t.own_model(), twist=VerdictGate(1))
+        verifier = await mocks.verifier(t, t.own_model(), twist=VerdictGate(1))
         await stream.step()
     await verifier.peer.hang_up()
     return await _seconds(expect_session_error(stream, "L-4", ErrorCode.VERIFIER_LOST, MAX_TIMEOUT_S))
@@ -123,8 +123,8 @@ async def restarts(t: LiveTestee, *, outage: Outage, clause: str) -> None:
     t.forget_own_model()
     second_s = await outage(t, OUTAGE * first_s)
     if second_s < MIN_RATIO * first_s:
-        said = "the timeout does not restart after a recovery"
-        raise Failed(clause, said, f"about {first_s:.1f} s, as without one", f"{second_s:.1f} s", timed=True)
+        reason = "the timeout does not restart after a recovery"
+        raise Failed(clause, reason, f"about {first_s:.1f} s, as without one", f"{second_s:.1f} s", timed=True)
 
 
 async def enlist_timeout(t: LiveTestee) -> None:
@@ -140,14 +140,14 @@ async def enlist_timeout(t: LiveTestee) -> None:
 
 async def resigns_after_takeover(t: LiveTestee, *, lost: Role) -> None:
     await t.need_role(Role.VOTER)
-    before = await scene(t)
+    setup = await prepare_takeover(t)
     verifier = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),))
-    peer = await t.connect(Role.VOTER, identity=before.group.last)
-    await part(before.leading.peer)
-    voter = await asked(peer, before.group.session, "Q-41", within=TURN)
+    peer = await t.connect(Role.VOTER, identity=setup.group.last)
+    await part(setup.leading.peer)
+    voter = await asked(peer, setup.group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
     await voter.report()
     channel, _ = await verifier.opening(m.Assign, "Q-30")
-    await verifier.send(hands.VerifierHand(t, verifier, t.own_model()).assigned(), channel)
+    await verifier.send(mocks.VerifierHand(t, verifier, t.own_model()).assigned(), channel)
     await verifier.expect(m.Verify, channel, "L-6")
     prepare = await voter.hears(m.Prepare, "Q-32")
     await voter.vote(prepare)
@@ -162,16 +162,16 @@ async def resigns_after_takeover(t: LiveTestee, *, lost: Role) -> None:
 
 async def suspects_again(t: LiveTestee, *, how: str) -> None:
     """After a failed takeover, a later leader stores a block and is lost too."""
-    before = await scene(t)
-    group = before.group
-    await hands.verifier(t, t.own_model())
+    setup = await prepare_takeover(t)
+    group = setup.group
+    await mocks.verifier(t, t.own_model())
     peer = await t.connect(Role.VOTER, identity=group.last)
-    await part(before.leading.peer)
-    attempt = await asked(peer, group.session, "Q-41", within=TURN)
+    await part(setup.leading.peer)
+    attempt = await asked(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
     await attempt.say(error_of(ErrorCode.VIEW_STALE))
     view = 30
     leading = await group.lead(view)
-    await leading.prepare(before.log, (group.session.say(before.log),))
+    await leading.prepare(setup.log, (group.session.say(setup.log),))
     if how == "resignation":
         await leading.dismiss(int(DismissReason.RESIGNED))
     elif how == "error":
@@ -179,22 +179,22 @@ async def suspects_again(t: LiveTestee, *, how: str) -> None:
     else:
         await leading.peer.hang_up()
     # Any later view will do: the node skips one if its leader is still busy with the failed attempt.
-    await asked(peer, group.session, "Q-41", within=TURN, skip=range(view))
+    await asked(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S, skip=range(view))
 
 
 async def keeps_suspecting(t: LiveTestee, *, message: str) -> None:
     """Only an accepted ENLIST ends the suspicion (Q-40). The verifier comes last, so no takeover precedes it."""
-    before = await scene(t)
-    group = before.group
+    setup = await prepare_takeover(t)
+    group = setup.group
     peer = await t.connect(Role.CLIENT, Role.LEADER, Role.VOTER, identity=group.last)
-    await part(before.leading.peer)
+    await part(setup.leading.peer)
     if message == "resume":
-        await (await resume_at(peer, group, before.prompt)).started()
+        await (await resume_at(peer, group, setup.prompt)).started()
     else:
         channel = await peer.open(group.enlist_of(0), remark="for another member's view")
         await peer.refused(channel, "Q-11", ErrorCode.LEDGER_MISMATCH)
-    await hands.verifier(t, t.own_model())
-    await asked(peer, group.session, "Q-41", within=TURN)
+    await mocks.verifier(t, t.own_model())
+    await asked(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
 
 
 TIMERS = (

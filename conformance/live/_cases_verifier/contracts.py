@@ -44,7 +44,7 @@ async def _nearly_right(t: LiveTestee) -> None:
         await _refusal(t, peer, await t.session(**changes), clause, code)
 
 
-async def _vocabularies_told(t: LiveTestee) -> None:
+async def _error_describes_vocabularies(t: LiveTestee) -> None:
     """No format is prescribed, so accept a decimal or hexadecimal size and the first three bytes of a digest."""
     model = await t.model()
     size, digest = model.v + 1237, t.rng.randbytes(32)
@@ -65,7 +65,7 @@ for _name in ("verifier/assign", "drafter/attach"):
         f"{_name}-nearly-right", "A contract is refused for a wrong vocabulary size, digest bit or method high byte",
         "S-3", "S-4", bracket=True,
     )(_nearly_right)  # fmt: skip
-    live_case(f"{_name}-vocabularies-told", "VOCABULARY_MISMATCH describes both sides", "S-3")(_vocabularies_told)
+    live_case(f"{_name}-vocabularies-told", "VOCABULARY_MISMATCH describes both sides", "S-3")(_error_describes_vocabularies)
 
 
 async def _keys_refused(peer: Peer, message: Any) -> None:
@@ -175,5 +175,5 @@ async def own_rule(t: LiveTestee) -> None:
         if (await peer.expect(Verdict, channel, "V-10")).token != token:
             return
         session.extend((token,))
-    said = "the verifier uses shared-seed sampling (COUPLED) although its own sampler (OWN) was requested"
-    raise Failed("S-22", said, "its own rule", "the coupled one")
+    reason = "the verifier uses shared-seed sampling (COUPLED) although its own sampler (OWN) was requested"
+    raise Failed("S-22", reason, "its own rule", "the coupled one")

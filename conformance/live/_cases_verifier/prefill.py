@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from conformance.case import Rung, case
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._mock_head import FEATURES, MockHead, Place, chain, offer_of, seat
-from conformance.live.cases_leader import solo, whole
+from conformance.live.cases_leader import solo as solo_session, whole as run_stream
 from conformance.live.peer import described
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Failed, Unsupported
@@ -22,20 +22,20 @@ ASSISTING = (*FEATURES, int(Feature.PREFILL), int(Feature.ASSIST))
 REFUSALS = (ErrorCode.MODEL_UNAVAILABLE, ErrorCode.CONTEXT_TOO_LONG, ErrorCode.OVERLOADED, ErrorCode.COMPUTE_FAILED)
 
 
-async def _state(t: LiveTestee, head: MockHead, places: Sequence[Place]) -> None:
-    """Check that KEPT messages carry the KV state of the positions ``places``, and that a correct PASSED follows."""
+async def _expect_state(t: LiveTestee, head: MockHead, positions: Sequence[Place]) -> None:
+    """Check that KEPT messages carry the KV state of ``positions``, and that a correct PASSED follows."""
     got = b""
     while not isinstance((arrival := await head.peer.anything(head.channel, "PF-1", "KEPT")).message, Passed):
         if not isinstance(arrival.message, Kept):
-            said = "a pipeline stage sends another message where its KV state (KEPT) is due"
-            raise Failed("PF-1", said, "KEPT", described(arrival.message))
+            reason = "a pipeline stage sends another message where its KV state (KEPT) is due"
+            raise Failed("PF-1", reason, "KEPT", described(arrival.message))
         got += arrival.message.state
     head.peer.put_back(arrival)
     await head.answered()
     # Each layer of the test model TM-1 stores the same state: one 64-bit context value per position (PF-2).
-    due = b"".join([head.contexts[place].to_bytes(8, "big") for place, _, _ in places]) * (head.last - head.first)
-    t.trial.expect("PF-1", "the KV state sent before PASSED has the wrong size in bytes", len(due), len(got))
-    t.trial.expect("PF-2", "KEPT carries the wrong KV state for its positions", due, got)
+    expected = b"".join([head.contexts[slot].to_bytes(8, "big") for slot, _, _ in positions]) * (head.last - head.first)
+    t.trial.expect("PF-1", "the KV state sent before PASSED has the wrong size in bytes", len(expected), len(got))
+    t.trial.expect("PF-2", "KEPT carries the wrong KV state for its positions", expected, got)
 
 
 @case("stage/hands-over-state", "KEPT precedes PASSED exactly for those ROWS that request state",
@@ -46,11 +46,11 @@ async def hands_over(t: LiveTestee) -> None:
     peer = await t.connect(Role.VERIFIER, features=(*FEATURES, int(Feature.PREFILL)))
     head = await seat(t, peer, first=min(first + 1, last - 1))
     # Four ROWS of (KV slot, parent's slot, token). The third requests no state, so it must get no KEPT.
-    pieces = chain([11, 22, 33]), [(9, 2, 44), (4, 9, 55)], [(5, 4, 66)], [(6, 5, 77)]
-    for places, state in zip(pieces, (1, 1, None, 1)):
-        await head.ask(places, state=state)
-    for places in (pieces[0], pieces[1], [], pieces[3]):
-        await _state(t, head, places)
+    batches = chain([11, 22, 33]), [(9, 2, 44), (4, 9, 55)], [(5, 4, 66)], [(6, 5, 77)]
+    for positions, state in zip(batches, (1, 1, None, 1)):
+        await head.ask(positions, state=state)
+    for positions in (batches[0], batches[1], [], batches[3]):
+        await _expect_state(t, head, positions)
 
 
 @case("stage/restores-state", "A stage continues from KV state that it was sent",
@@ -83,10 +83,10 @@ async def restores(t: LiveTestee) -> None:
       clauses=("PF-5",), rung=Rung.LIVE, role=Role.LEADER, needs=("ASSIST",))  # fmt: skip
 async def consent(t: LiveTestee) -> None:
     # A mock verifier records the leader's ASSIGN messages for a session that allows no followers (standby verifiers).
-    hand = await hands.verifier(t, t.own_model(), connect={"features": (1, 3, 5, int(Feature.ASSIST))})
-    await whole(t, solo(t, max_tokens=4))
-    said = "ASSIGN must have `assist` 0 if the session allows no standby verifiers"
-    t.trial.expect("PF-5", said, {0}, {assign.assist for assign in hand.assigns})
+    verifier = await mocks.verifier(t, t.own_model(), connect={"features": (1, 3, 5, int(Feature.ASSIST))})
+    await run_stream(t, solo_session(t, max_tokens=4))
+    reason = "ASSIGN must have `assist` 0 if the session allows no standby verifiers"
+    t.trial.expect("PF-5", reason, {0}, {assign.assist for assign in verifier.assigns})
 
 
 @case("verifier/assists", "A verifier serves or refuses SEAT in the same way as a stage",
@@ -95,7 +95,7 @@ async def assists(t: LiveTestee) -> None:
     model = await t.model()
     if not model.known:
         raise Unsupported("the suite can only check the layers of its test model TM-1 (S-TM1-6)")
-    offer, places = model.offer(4096), chain([11, 22, 33])
+    offer, positions = model.offer(4096), chain([11, 22, 33])
     peer = await t.connect(Role.VERIFIER, features=ASSISTING, models=(offer,))
     channel = await peer.open(Seat(model=model.name, first=8, last=16, slots=8, max_context=8))
     answer = (await peer.anything(channel, "PF-6", "SEATED")).message
@@ -105,8 +105,8 @@ async def assists(t: LiveTestee) -> None:
     if not isinstance(answer, Seated):
         raise Failed("PF-6", "SEAT (a request to run layers) gets an invalid answer", "SEATED", described(answer))
     head = MockHead(peer, channel, offer, 8, 16)
-    await head.ask(places, state=1)
+    await head.ask(positions, state=1)
     arrival = await peer.anything(channel, "PF-1", "KEPT")
     if not isinstance(arrival.message, Vacate):  # It may withdraw to serve another case's session.
         peer.put_back(arrival)
-        await _state(t, head, places)
+        await _expect_state(t, head, positions)

@@ -32,7 +32,7 @@ PREFIX_RETENTION_S = 10.0
 # ---------------------------------------------------------------- capacity
 
 
-def _room(name: str, title: str, end: Callable[[Assignment], Awaitable[None]]) -> None:
+def _capacity_case(name: str, title: str, end: Callable[[Assignment], Awaitable[None]]) -> None:
     """Register a case that ends many sessions with ``end``. Links stay open, as closing them also frees capacity."""
 
     async def check(t: LiveTestee) -> None:
@@ -43,79 +43,79 @@ def _room(name: str, title: str, end: Callable[[Assignment], Awaitable[None]]) -
             peer = await t.connect(name="crowd")
             for _ in range(sessions):
                 try:
-                    work = await with_room(t.trial, partial(assign, peer, replace(session, committed=[])))
+                    assignment = await with_room(t.trial, partial(assign, peer, replace(session, committed=[])))
                 except Failed as failed:
                     if "OVERLOADED" not in failed.finding.got:
                         raise
                     raise Failed("V-12", "ended sessions still use capacity", "ASSIGNED", "OVERLOADED") from failed
-                await end(work)
+                await end(assignment)
 
     verifier_case(f"room-after-{name}", title, "V-12", "V-9", serial="lives")(check)
 
 
-async def _finished(work: Assignment) -> None:
-    await work.ask()
-    await work.release()
+async def _finished(assignment: Assignment) -> None:
+    await assignment.ask()
+    await assignment.release()
 
 
-async def _failed(work: Assignment) -> None:
-    await work.peer.send(LEADER_ERROR, work.channel)
+async def _failed(assignment: Assignment) -> None:
+    await assignment.peer.send(LEADER_ERROR, assignment.channel)
 
 
-async def _refused(work: Assignment) -> None:
-    await work.peer.send(replace(work.request(), base=bytes(16)), work.channel, "violates V-4")
-    await work.peer.refused(work.channel, "V-4", ErrorCode.PREFIX_UNKNOWN)
+async def _refused(assignment: Assignment) -> None:
+    await assignment.peer.send(replace(assignment.request(), base=bytes(16)), assignment.channel, "violates V-4")
+    await assignment.peer.refused(assignment.channel, "V-4", ErrorCode.PREFIX_UNKNOWN)
 
 
-_room("finish", "Hundreds of streams finish and are released: each frees its capacity", _finished)
-_room("error", "Hundreds of sessions end with the leader's ERROR: each frees its capacity", _failed)
-_room("refusal", "Hundreds of sessions end with the verifier's ERROR: each frees its capacity", _refused)
+_capacity_case("finish", "Hundreds of streams finish and are released: each frees its capacity", _finished)
+_capacity_case("error", "Hundreds of sessions end with the leader's ERROR: each frees its capacity", _failed)
+_capacity_case("refusal", "Hundreds of sessions end with the verifier's ERROR: each frees its capacity", _refused)
 
 
 # ---------------------------------------------------------------- computed prefixes
 
 
-async def _alike(t: LiveTestee, count: int) -> list[Session]:
+async def _sessions_sharing_prefix(t: LiveTestee, count: int) -> list[Session]:
     """Return sessions whose prompts share a prefix that no other case uses."""
     model = await t.model()
     if await t.max_context() < 2 * SHARED_PREFIX_TOKENS:
         raise Skipped(f"the verifier's max_context is below {2 * SHARED_PREFIX_TOKENS}, too small for this case")
-    beginning = tuple(t.rng.randrange(model.v) for _ in range(SHARED_PREFIX_TOKENS))
-    return [await t.session(prompt=(*beginning, *model.prompt(t.rng))) for _ in range(count)]
+    prefix = tuple(t.rng.randrange(model.v) for _ in range(SHARED_PREFIX_TOKENS))
+    return [await t.session(prompt=(*prefix, *model.prompt(t.rng))) for _ in range(count)]
 
 
-async def _read(peer: Peer, session: Session, domain: bytes | None = None) -> tuple[Assignment, int]:
+async def _prefill(peer: Peer, session: Session, domain: bytes | None = None) -> tuple[Assignment, int]:
     """Run the first round. Return the assignment and the number of positions that the verifier reports as cached."""
-    work = await assign(peer, replace(session, committed=[]), domain=domain)
-    return work, (await work.ask()).cached or 0
+    assignment = await assign(peer, replace(session, committed=[]), domain=domain)
+    return assignment, (await assignment.ask()).cached or 0
 
 
-async def _unknown(peer: Peer, session: Session, domain: bytes | None, clause: str, what: str) -> Assignment:
-    work, had = await _read(peer, session, domain)
-    if had:
-        raise Failed(clause, f"the verifier wrongly reuses the KV cache of {what}", "`cached` 0", had)
-    return work
+async def _expect_cache_miss(peer: Peer, session: Session, domain: bytes | None, clause: str, what: str) -> Assignment:
+    assignment, cached = await _prefill(peer, session, domain)
+    if cached:
+        raise Failed(clause, f"the verifier wrongly reuses the KV cache of {what}", "`cached` 0", cached)
+    return assignment
 
 
 @verifier_case("domains-apart", "No cache is shared across domains, or without a domain", "V-20", "V-12")
 async def domains_apart(t: LiveTestee) -> None:
     peer, ours = await t.connect(), t.rng.randbytes(32)
     for running in (True, False):
-        for session, domain in zip(await _alike(t, 4), (ours, flip_last_bit(ours), None, None)):
+        for session, domain in zip(await _sessions_sharing_prefix(t, 4), (ours, flip_last_bit(ours), None, None)):
             what = f"a {'running' if running else 'released'} session outside the domain"
-            work = await _unknown(peer, session, domain, "V-20", what)
+            assignment = await _expect_cache_miss(peer, session, domain, "V-20", what)
             if not running:
-                await work.release()
+                await assignment.release()
 
 
 @verifier_case("forgotten", "Nothing stays cached after ERROR, or after RELEASE without a domain", "V-12", "V-20")
 async def forgotten(t: LiveTestee) -> None:
     peer = await t.connect()
     for domain, end in ((None, Assignment.release), (t.rng.randbytes(32), _failed)):
-        (session,) = await _alike(t, 1)
-        await end((await _read(peer, session, domain))[0])
+        (session,) = await _sessions_sharing_prefix(t, 1)
+        await end((await _prefill(peer, session, domain))[0])
         await peer.alive("H-2")
-        await _unknown(peer, session, domain, "V-12", "a session that it had to discard")
+        await _expect_cache_miss(peer, session, domain, "V-12", "a session that it had to discard")
 
 
 @verifier_case(
@@ -124,16 +124,16 @@ async def forgotten(t: LiveTestee) -> None:
 )  # fmt: skip
 async def forgotten_with_the_link(t: LiveTestee) -> None:
     lost, peer = await t.connect(), await t.connect()
-    (soon, other), (late,) = await _alike(t, 2), await _alike(t, 1)
+    (soon, other), (late,) = await _sessions_sharing_prefix(t, 2), await _sessions_sharing_prefix(t, 1)
     for session in (soon, late):
-        await _read(lost, session)
+        await _prefill(lost, session)
     await lost.hang_up()
     await trio.sleep(0.2)  # Let the verifier notice that the link is closed.
-    await _unknown(peer, other, None, "V-12", "the prefix of another contract, whose link was lost")
-    if (await _read(peer, soon))[1]:
+    await _expect_cache_miss(peer, other, None, "V-12", "the prefix of another contract, whose link was lost")
+    if (await _prefill(peer, soon))[1]:
         await peer.leave()
         await trio.sleep(PREFIX_RETENTION_S + t.trial.seconds(3.0))
-        await _unknown(
+        await _expect_cache_miss(
             await t.connect(), late, None, "V-12", f"a prefix whose link was lost over {PREFIX_RETENTION_S:g} s ago"
         )
 
@@ -142,10 +142,10 @@ async def forgotten_with_the_link(t: LiveTestee) -> None:
     "rows-that-are-known", "`rows` does not count what was computed for another session", "V-20",
     serial=ALONE, since="draft-3",
 )  # fmt: skip
-async def rows_that_are_known(t: LiveTestee) -> None:
-    peer, domain, (first, second) = await t.connect(), t.rng.randbytes(32), await _alike(t, 2)
-    await (await _read(peer, first, domain))[0].release()
+async def cached_rows_not_counted(t: LiveTestee) -> None:
+    peer, domain, (first, second) = await t.connect(), t.rng.randbytes(32), await _sessions_sharing_prefix(t, 2)
+    await (await _prefill(peer, first, domain))[0].release()
     verdict = await (await assign(peer, second, domain=domain)).ask()
-    most = len(second.prompt) - (verdict.cached or 0) + 1
-    if verdict.cached and (verdict.rows or 0) > most:
-        raise Failed("V-20", "VERDICT counts cached tokens as computed (`rows`)", f"at most {most}", verdict.rows)
+    max_rows = len(second.prompt) - (verdict.cached or 0) + 1
+    if verdict.cached and (verdict.rows or 0) > max_rows:
+        raise Failed("V-20", "VERDICT counts cached tokens as computed (`rows`)", f"at most {max_rows}", verdict.rows)

@@ -110,10 +110,10 @@ async def batch_beyond_a_forward(t: LiveTestee) -> None:
         if not isinstance(answer, Assigned):
             break
         works.append(Assignment(peer, channel, session, answer))
-    most = min(works[0].answer.max_nodes, works[0].answer.max_context // 2)
-    drafts = [(1,) * (min(most, 1) if number % 4 else most) for number in range(len(works))]
-    asked = b"".join(encode_message(work.channel, work.request(draft)) for work, draft in zip(works, drafts))
-    await peer.raw(asked, "VERIFY of all sessions at once")
+    max_drafts = min(works[0].answer.max_nodes, works[0].answer.max_context // 2)
+    drafts = [(1,) * (min(max_drafts, 1) if number % 4 else max_drafts) for number in range(len(works))]
+    requests = b"".join(encode_message(work.channel, work.request(draft)) for work, draft in zip(works, drafts))
+    await peer.raw(requests, "VERIFY of all sessions at once")
     for work, draft in zip(works, drafts):
         await work.judge(draft, within=10.0)
 
@@ -138,7 +138,7 @@ async def trees_at_the_context(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- refused requests
 
 
-def _refused(
+def _refusal_case(
     name: str,
     title: str,
     clauses: tuple[str, ...],
@@ -173,25 +173,25 @@ def _too_wide(work: Assignment) -> object:
     return work.request(tuple(range(count)), (0,) * count)
 
 
-_refused("verify-first-round-two", "A first VERIFY of round 2 is refused", ("V-2",),
+_refusal_case("verify-first-round-two", "A first VERIFY of round 2 is refused", ("V-2",),
          lambda w: replace(w.request(), round=2), ErrorCode.MESSAGE_INVALID, rounds=0)  # fmt: skip
-_refused("verify-first-base", "A first VERIFY whose base is off by one bit is refused", ("V-4", "S-PFX-3", "S-PFX-4"),
+_refusal_case("verify-first-base", "A first VERIFY whose base is off by one bit is refused", ("V-4", "S-PFX-3", "S-PFX-4"),
          lambda w: replace(w.request(), base=flip_last_bit(w.session.short)), UNKNOWN, rounds=0)  # fmt: skip
-_refused("verify-position-ahead", "The right digest at a later position is refused", ("V-4", "S-PFX-3"),
+_refusal_case("verify-position-ahead", "The right digest at a later position is refused", ("V-4", "S-PFX-3"),
          lambda w: replace(w.request(), position=w.session.position + 1), UNKNOWN)  # fmt: skip
-_refused("verify-position-of-stream", "A position that does not count the prompt is refused", ("V-4", "S-PFX-2"),
+_refusal_case("verify-position-of-stream", "A position that does not count the prompt is refused", ("V-4", "S-PFX-2"),
          lambda w: replace(w.request(), position=len(w.session.committed)), UNKNOWN)  # fmt: skip
-_refused("verify-below-the-prompt", "After ASSIGN with `committed`, the prompt is not a valid base", ("V-4",),
+_refusal_case("verify-below-the-prompt", "After ASSIGN with `committed`, the prompt is not a valid base", ("V-4",),
          lambda w: replace(w, session=replace(w.session, committed=[])).request(), UNKNOWN,
          rounds=0, committed=3)  # fmt: skip
-_refused("verify-first-token-outside", "A first draft token outside the vocabulary is refused", ("V-5",),
+_refusal_case("verify-first-token-outside", "A first draft token outside the vocabulary is refused", ("V-5",),
          lambda w: w.request(((1 << 24) - 1, 4)), PROPOSAL)  # fmt: skip
-_refused("verify-sibling-twice-deep", "The same token twice below a node off the path is refused", ("V-5",),
+_refusal_case("verify-sibling-twice-deep", "The same token twice below a node off the path is refused", ("V-5",),
          lambda w: w.request((1, 5, 6, 5), (0, 1, 1, 1)), PROPOSAL, needs=("TREES",))  # fmt: skip
-_refused("verify-too-wide", "More siblings than max_nodes are refused", ("V-5",), _too_wide, PROPOSAL, needs=("TREES",))
-_refused("leader-says-verdict", "VERDICT from a leader is refused", ("V-1", "CH-6"),
+_refusal_case("verify-too-wide", "More siblings than max_nodes are refused", ("V-5",), _too_wide, PROPOSAL, needs=("TREES",))
+_refusal_case("leader-says-verdict", "VERDICT from a leader is refused", ("V-1", "CH-6"),
          lambda w: Verdict(round=1, accepted=0, token=4, digest=w.session.short, margin=0), UNEXPECTED)  # fmt: skip
-_refused("leader-says-assigned", "ASSIGNED from a leader is refused", ("V-1", "CH-6"),
+_refusal_case("leader-says-assigned", "ASSIGNED from a leader is refused", ("V-1", "CH-6"),
          lambda w: w.answer, UNEXPECTED, rounds=0)  # fmt: skip
 
 
@@ -206,7 +206,7 @@ async def after_stop_token(t: LiveTestee) -> None:
     await with_bystander(t, act)
 
 
-def _ended(name: str, title: str, since: str = "", **contract: Any) -> None:
+def _ended_prefix_case(name: str, title: str, since: str = "", **contract: Any) -> None:
     async def check(t: LiveTestee) -> None:
         session, peer = await t.session(**contract), await t.connect()
         session.extend((4, 5, 6))
@@ -215,5 +215,5 @@ def _ended(name: str, title: str, since: str = "", **contract: Any) -> None:
     verifier_case(name, title, "V-9", "S-9", since=since)(check)
 
 
-_ended("assign-beyond-length", "A prefix that continues past max_tokens is refused", max_tokens=2)
-_ended("assign-beyond-stop", "A prefix that continues past a stop token is refused", "draft-4", stop_tokens=(5,))
+_ended_prefix_case("assign-beyond-length", "A prefix that continues past max_tokens is refused", max_tokens=2)
+_ended_prefix_case("assign-beyond-stop", "A prefix that continues past a stop token is refused", "draft-4", stop_tokens=(5,))

@@ -8,9 +8,9 @@ from typing import Any
 from conformance.case import CheckFunction, Rung, case
 from conformance.live._quorum_stepping import ANOTHER_PROFILE, QUIET_S, error_of, together
 from conformance.live._session_helpers import flip_last_bit
-from conformance.live.cases_client import content
-from conformance.live.cases_client_quorum import circle
-from conformance.live.cases_voter import founded, with_log
+from conformance.live.cases_client import content as expect_accepted
+from conformance.live.cases_client_quorum import circle as mock_group
+from conformance.live.cases_voter import founded as enlist_voter, with_log
 from conformance.live.serving import Serving
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import Leading, resume, resume_at
@@ -25,10 +25,10 @@ def _case(role: Role, name: str, title: str, *clauses: str, **more: Any) -> Call
     return case(f"{role.name.lower()}/{name}", title, clauses=clauses, rung=Rung.LIVE, role=role, timeout=90.0, **more)
 
 
-async def _succeeded(leading: Leading, **target: Any) -> Leading:
+async def _lead_next_view(leader: Leading, **target: Any) -> Leading:
     """Resign, and lead the same node's next view."""
-    await leading.dismiss(DismissReason.RESIGNED)
-    return await leading.group.lead(leading.view + 3, peer=leading.peer, **target)
+    await leader.dismiss(DismissReason.RESIGNED)
+    return await leader.group.lead(leader.view + 3, peer=leader.peer, **target)
 
 
 # ---------------------------------------------------------------- COMMIT
@@ -38,24 +38,24 @@ async def _succeeded(leading: Leading, **target: Any) -> Leading:
 async def commit_behind_prepare(t: LiveTestee) -> None:
     client = await t.connect(CLIENT)
     for reason in (None, DismissReason.RESIGNED):
-        group, leading, prompt = await founded(t)  # `leading` is a mock leader's channel to the voter under test.
-        prepare = leading.prepare_of(prompt, (5, 6), finish=CLOSED)
-        leading.blocks[1] = (*prompt, 5, 6)
-        said = [prepare, leading.commit_of(1), *([] if reason is None else [Dismiss(reason=reason)])]
-        await together(leading.peer, *((leading.channel, message) for message in said))
-        await leading.peer.alive("H-2")
+        group, leader, prompt = await enlist_voter(t)  # `leader` is the mock leader's channel.
+        prepare = leader.prepare_of(prompt, (5, 6), finish=CLOSED)
+        leader.blocks[1] = (*prompt, 5, 6)
+        messages = [prepare, leader.commit_of(1), *([] if reason is None else [Dismiss(reason=reason)])]
+        await together(leader.peer, *((leader.channel, message) for message in messages))
+        await leader.peer.alive("H-2")
         reader = await resume_at(client, group, prompt)
         await reader.started()
-        await reader.read_to(leading.blocks[1])
+        await reader.read_to(leader.blocks[1])
         await reader.ends(CLOSED)
 
 
 @_case(VOTER, "commit-of-an-older-label", "COMMIT of a block that an earlier view proposed is refused", "Q-39")
 async def commit_of_an_older_label(t: LiveTestee) -> None:
     t.trial.referee.mocks.allow("Q-39")
-    _, leading, _ = await with_log(t)
-    later = await _succeeded(leading)
-    await later.peer.send(leading.commit_of(3, view=later.view), later.channel)
+    _, leader, _ = await with_log(t)
+    later = await _lead_next_view(leader)
+    await later.peer.send(leader.commit_of(3, view=later.view), later.channel)
     await later.peer.refused(later.channel, "Q-39", ErrorCode.LEDGER_MISMATCH)
 
 
@@ -67,7 +67,7 @@ async def commit_of_an_older_label(t: LiveTestee) -> None:
     "Q-52", "E-3",
 )  # fmt: skip
 async def any_digest(t: LiveTestee) -> None:
-    group, leading, log = await with_log(t, blocks=2, committed=1)
+    group, leader, log = await with_log(t, blocks=2, committed=1)
     client, prompt = await t.connect(CLIENT), group.session.prompt
 
     async def refused(tokens: tuple[int, ...]) -> None:
@@ -77,12 +77,12 @@ async def any_digest(t: LiveTestee) -> None:
             await client.refused(reader.channel, "Q-52", ErrorCode.PREFIX_UNKNOWN)
 
     await refused(prompt)
-    await refused(leading.blocks[1])
+    await refused(leader.blocks[1])
     await client.refused((await resume_at(client, group, ())).channel, "Q-52", ErrorCode.PREFIX_UNKNOWN)
     waiting = await resume_at(client, group, log, bytes(32))
     await client.alive("H-2")
-    await leading.prepare(log, (), CLOSED)
-    await leading.commit()
+    await leader.prepare(log, (), CLOSED)
+    await leader.commit()
     await client.refused(waiting.channel, "Q-52", ErrorCode.PREFIX_UNKNOWN)
     await refused(log)
     await (await resume_at(client, group, prompt)).started()
@@ -93,15 +93,15 @@ async def any_digest(t: LiveTestee) -> None:
     "Q-51", "Q-50",
 )  # fmt: skip
 async def far_ahead(t: LiveTestee) -> None:
-    group, leading, log = await with_log(t, blocks=3, committed=1)
-    client, kept = await t.connect(CLIENT), leading.blocks[2]
-    other = (*kept, 4 if log[len(kept)] != 4 else 5)
+    group, leader, log = await with_log(t, blocks=3, committed=1)
+    client, prefix = await t.connect(CLIENT), leader.blocks[2]
+    other = (*prefix, 4 if log[len(prefix)] != 4 else 5)
     readers = [await resume_at(client, group, tokens) for tokens in (other, (*other, 5, 6, 7))]
     await client.alive("H-2")
-    await leading.commit(2)
+    await leader.commit(2)
     await client.silent(readers[0].channel, "Q-51", QUIET_S)
-    later = await _succeeded(leading)
-    await later.prepare(kept, (*other[len(kept) :], 5, 6, 7))
+    later = await _lead_next_view(leader)
+    await later.prepare(prefix, (*other[len(prefix) :], 5, 6, 7))
     await client.alive("H-2")
     for reader in readers:
         t.trial.expect("Q-51", "a voter answers RESUME before it has caught up", [], client.waiting(reader.channel))
@@ -113,23 +113,23 @@ async def far_ahead(t: LiveTestee) -> None:
 
 @_case(VOTER, "resume-end-alone", "An end without tokens is served when it is committed, not before", "Q-51", "Q-50")
 async def end_alone(t: LiveTestee) -> None:
-    group, leading, log = await with_log(t, blocks=1, committed=0)
-    await leading.prepare(log, (), CLOSED)
-    await leading.commit(1)
+    group, leader, log = await with_log(t, blocks=1, committed=0)
+    await leader.prepare(log, (), CLOSED)
+    await leader.commit(1)
     reader = await resume(t, group, log)
     await reader.started(0)
     await reader.peer.silent(reader.channel, "Q-51", QUIET_S)
-    await leading.commit(2)
+    await leader.commit(2)
     await reader.ends(CLOSED)
 
 
 @_case(VOTER, "resume-long", "A resumed stream longer than one BLOCK is served completely", "Q-50")
 async def resume_long(t: LiveTestee) -> None:
-    group, leading, prompt = await founded(t, max_tokens=2000)
+    group, leader, prompt = await enlist_voter(t, max_tokens=2000)
     tokens = tuple(4 + number % 500 for number in range(1100))
-    await leading.prepare(prompt, tokens)
-    await leading.commit()
-    await leading.peer.alive("H-2")
+    await leader.prepare(prompt, tokens)
+    await leader.commit()
+    await leader.peer.alive("H-2")
     reader = await resume(t, group, prompt)
     await reader.started(0)
     await reader.read_to(prompt + tokens)
@@ -137,14 +137,14 @@ async def resume_long(t: LiveTestee) -> None:
 
 @_case(VOTER, "resume-close-one", "CLOSE from one resumed client affects no other, nor the session", "Q-54")
 async def close_one(t: LiveTestee) -> None:
-    group, leading, log = await with_log(t, blocks=2, committed=1)
+    group, leader, log = await with_log(t, blocks=2, committed=1)
     client = await t.connect(CLIENT)
-    leaves, stays = [await resume_at(client, group, leading.blocks[1]) for _ in range(2)]
+    leaves, stays = [await resume_at(client, group, leader.blocks[1]) for _ in range(2)]
     for reader in (leaves, stays):
         await reader.started(0)
     await client.send(Close(), leaves.channel)
     await leaves.ends(CLOSED)
-    await leading.commit(2)
+    await leader.commit(2)
     await stays.read_to(log)
 
 
@@ -153,24 +153,24 @@ async def close_one(t: LiveTestee) -> None:
     "Q-54", "Q-45", "Q-50",
 )  # fmt: skip
 async def across_views(t: LiveTestee) -> None:
-    group, leading, log = await with_log(t, blocks=1, committed=1)
+    group, leader, log = await with_log(t, blocks=1, committed=1)
     client, model = await t.connect(CLIENT), group.session.model
     readers = [await resume_at(client, group, log) for _ in range(2)]
     for reader in readers:
         await reader.started(0)
-    leading = await _succeeded(leading)
-    await leading.prepare(log, (5,))
-    await leading.commit()
+    leader = await _lead_next_view(leader)
+    await leader.prepare(log, (5,))
+    await leader.commit()
     log += (5,)
     for reader in readers:
         await reader.read_to(log)
     for target in ((model.name, bytes(32), ""), (model.name, ANOTHER_PROFILE, "text"), ("other", ANOTHER_PROFILE, "")):
-        leading = await _succeeded(leading, model=target[0], profile=target[1], profile_text=target[2])
+        leader = await _lead_next_view(leader, model=target[0], profile=target[1], profile_text=target[2])
         for reader in readers:
             await client.refused(reader.channel, "Q-54", ErrorCode.VIEW_STALE)
         readers = [await resume_at(client, group, log)]
         opened = await client.expect(Opened, readers[0].channel, "Q-50")
-        t.trial.expect("Q-50", "the voter's OPENED has the wrong election term (view)", leading.view, opened.view)
+        t.trial.expect("Q-50", "the voter's OPENED has the wrong election term (view)", leader.view, opened.view)
         got = (opened.model, opened.profile, opened.profile_text)
         t.trial.expect("Q-45", "OPENED misreports the current leader's target model", target, got)
     await client.hang_up()  # the referee does not follow a leader that changes the model
@@ -181,10 +181,10 @@ async def across_views(t: LiveTestee) -> None:
     "Q-51", since="draft-4",
 )  # fmt: skip
 async def behind_other_profile(t: LiveTestee) -> None:
-    group, leading, log = await with_log(t)
+    group, leader, log = await with_log(t)
     reader = await resume(t, group, log)
     await reader.peer.alive("H-2")
-    later = await _succeeded(leading, profile=ANOTHER_PROFILE, profile_text="")
+    later = await _lead_next_view(leader, profile=ANOTHER_PROFILE, profile_text="")
     await later.prepare(log, ())
     await later.commit()
     await reader.peer.expect(Opened, reader.channel, "Q-51")
@@ -193,22 +193,22 @@ async def behind_other_profile(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- a client
 
 
-def _interrupted(name: str, title: str, how: Callable[[Serving], Awaitable[None]], blocks: int = 2) -> None:
+def _interruption_case(name: str, title: str, how: Callable[[Serving], Awaitable[None]], blocks: int = 2) -> None:
     @_case(CLIENT, f"resume-after-{name}", title, "Q-53", "Q-50")
     async def check(t: LiveTestee) -> None:
-        at = await circle(t, blocks=blocks)  # A mock leader and two mock voters, in mid-stream with the client.
-        await how(at.serving)
-        await at.go_on(await at.anywhere())  # Wait for RESUME at any voter, and serve the rest of the stream there.
+        group = await mock_group(t, blocks=blocks)  # A leader and two voters, in mid-stream with the client.
+        await how(group.serving)
+        await group.go_on(await group.anywhere())  # Wait for RESUME at any voter, and serve the rest there.
 
 
-_interrupted(
+_interruption_case(
     "opened", "A stream that is interrupted before its first block is resumed", lambda at: at.peer.hang_up(), blocks=0
 )
-_interrupted(
+_interruption_case(
     "connection-error", "A stream is resumed after an ERROR that ends the link",
     lambda at: at.peer.send(error_of(ErrorCode.HEARTBEAT_TIMEOUT)),
 )  # fmt: skip
-_interrupted(
+_interruption_case(
     "prefix-unknown", "A stream is resumed after a PREFIX_UNKNOWN that does not answer RESUME",
     lambda at: at.say(error_of(ErrorCode.PREFIX_UNKNOWN)),
 )  # fmt: skip
@@ -219,27 +219,27 @@ _interrupted(
     "the profile that it names", "Q-53", "Q-54", "Q-50",
 )  # fmt: skip
 async def other_profile(t: LiveTestee) -> None:
-    at = await circle(t)
-    serving = at.serving
-    await at.voters.pop().hang_up()
+    group = await mock_group(t)
+    serving = group.serving
+    await group.voters.pop().hang_up()
     await serving.peer.hang_up()
-    first = await at.anywhere()
+    first = await group.anywhere()
     serving.peer, serving.channel = first.peer, first.channel
     await serving.say(serving.opened_of(view=1))
     await serving.send()
     await serving.say(error_of(ErrorCode.VIEW_STALE))
-    serving.channel = (await at.anywhere()).channel
+    serving.channel = (await group.anywhere()).channel
     profile = serving.session.contract.profile or ANOTHER_PROFILE
     await serving.say(serving.opened_of(view=2, profile=profile, profile_text=""))
     await serving.send_all()
-    await content(serving)
+    await expect_accepted(serving)
 
 
 @_case(CLIENT, "resume-answered-ahead", "OPENED at a later position than RESUME named is refused", "Q-50", "S-7")
 async def answered_ahead(t: LiveTestee) -> None:
-    at = await circle(t)
-    await at.serving.peer.hang_up()
-    first = await at.anywhere()
-    wrong = at.serving.opened_of(position=at.serving.session.position + 1, view=1)
+    group = await mock_group(t)
+    await group.serving.peer.hang_up()
+    first = await group.anywhere()
+    wrong = group.serving.opened_of(position=group.serving.session.position + 1, view=1)
     await first.peer.send(wrong, first.channel, wild=True)
     await first.peer.refused(first.channel, "Q-50", ErrorCode.PREFIX_UNKNOWN)

@@ -1,6 +1,4 @@
-"""Cases for sections 16.7 and 16.8: when a node takes over a session, from which log, and with which target.
-`hands` connects mock peers. Their `twist` hook can delay or replace the `right` answer.
-"""
+"""Cases for sections 16.7 and 16.8: when a node takes over a session, from which log, and with which target."""
 
 from __future__ import annotations
 
@@ -10,7 +8,7 @@ from typing import Any
 
 import trio
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._dimensions import require_payload
 from conformance.live._quorum_stepping import (
     ANOTHER_PROFILE,
@@ -31,7 +29,7 @@ from conformance.live._quorum_stepping import (
 )
 from conformance.live.cases_leader_followers import FEATURES, NEEDS, SLOW
 from conformance.live.cases_quorum import quorum_session
-from conformance.live.cases_takeover import TURN
+from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee
@@ -61,15 +59,15 @@ class TakeoverSetup:
     peers: list[Peer]
     leading: Leading
 
-    async def pass_on(self) -> list[SteppedVoter]:
+    async def resign(self) -> list[SteppedVoter]:
         """Resign, and wait until the node under test has sent ENLIST for its view to all other members."""
         # On a busy machine, the node may already have tried to take over between two views of the setup.
         received = [arrival.message for peer in self.peers for arrival in peer.arrivals]
         stale = {each.view for each in received if isinstance(each, Enlist) and each.view < self.leading.view}
         await self.leading.dismiss(RESIGNED)
         session = self.group.session
-        someone = await asked(self.peers[-1], session, "Q-41", within=TURN, skip=stale)
-        return [*[await asked(peer, session, "Q-30", skip=stale) for peer in self.peers[:-1]], someone]
+        last = await asked(self.peers[-1], session, "Q-41", within=TAKEOVER_TIMEOUT_S, skip=stale)
+        return [*[await asked(peer, session, "Q-30", skip=stale) for peer in self.peers[:-1]], last]
 
     async def reader(self) -> Reading:
         """Return a resumed client that has read the first block."""
@@ -110,22 +108,22 @@ async def prepare_takeover(
 # ---------------------------------------------------------------- the best log
 
 
-def _adopts(name: str, title: str, own: Log, other: Log, promised: int = 0) -> None:
+def _adoption_case(name: str, title: str, own: Log, other: Log, promised: int = 0) -> None:
     """Register a case in which the node takes over with log ``own``, receives ``other``, and must adopt the better."""
     best = max(own, other, key=lambda log: (log.view, log.height))
 
     @group_case(VOTER, f"takeover-{name}", title, "Q-31", "Q-32", "Q-33", "Q-34", "Q-2", "Q-30", "Q-1")
     async def check(t: LiveTestee) -> None:
-        at = await prepare_takeover(t, own, promised=promised)
-        session, rounds, reader = at.group.session, await SteppedVerifier.connect(t), await at.reader()
-        voter = next(each for each in await at.pass_on() if each.peer is not at.leading.peer)
+        setup = await prepare_takeover(t, own, promised=promised)
+        session, verifier, reader = setup.group.session, await SteppedVerifier.connect(t), await setup.reader()
+        voter = next(each for each in await setup.resign() if each.peer is not setup.leading.peer)
         await voter.report(other)
         log, height, base = session.prompt + best.tokens, best.height, len(session.prompt) + other.committed
 
-        async def next_block(said: str) -> None:
+        async def next_block(reason: str) -> None:
             block = await voter.hears(Prepare, "Q-32")
             got = (block.height, block.position, block.tokens, block.finish)
-            t.trial.expect("Q-32", said, (height + 1, base, log[base:], best.finish), got)
+            t.trial.expect("Q-32", reason, (height + 1, base, log[base:], best.finish), got)
             await reader.peer.silent(reader.channel, "Q-34", QUIET_S)
             await voter.vote(block)
             await reader.read_to(log)
@@ -136,33 +134,33 @@ def _adopts(name: str, title: str, own: Log, other: Log, promised: int = 0) -> N
         if best.finish is not None:
             await reader.ends(best.finish)
             return
-        rounds.allow(1)
+        verifier.allow(1)
         log += (session.say(log),)
         await next_block("the first new block does not follow the best log")
 
 
-_adopts(
+_adoption_case(
     "own-later-view", "The leader's own log wins if its view is later, even against a longer and higher one",
     Log(2, 2, (*COMMITTED_TOKENS, 7)), Log(0, 5, (*COMMITTED_TOKENS, 8, 9, 10, 11), committed=2), promised=2,
 )  # fmt: skip
-_adopts(
+_adoption_case(
     "other-later-view", "A long log of a later view replaces the leader's own longer, finished log",
     Log(0, 4, (*COMMITTED_TOKENS, *[7] * 1200), CLOSED), Log(3, 2, (*COMMITTED_TOKENS, *[8] * 1100)), promised=3,
 )  # fmt: skip
-_adopts("same-log", "A block that a majority reports is still voted on again", LONGER, LONGER)
-_adopts("finish-alone", "An end without tokens is proposed again", FIRST, replace(FIRST, height=2, finish=CLOSED))
-_adopts("nothing-new", "With nothing to adopt, a lagging voter waits for the first new block", FIRST, Log())
+_adoption_case("same-log", "A block that a majority reports is still voted on again", LONGER, LONGER)
+_adoption_case("finish-alone", "An end without tokens is proposed again", FIRST, replace(FIRST, height=2, finish=CLOSED))
+_adoption_case("nothing-new", "With nothing to adopt, a lagging voter waits for the first new block", FIRST, Log())
 
 
-def _resigns(name: str, title: str, clause: str, answer: Callable[[SteppedVoter], Enlisted | Error]) -> None:
+def _resignation_case(name: str, title: str, clause: str, answer: Callable[[SteppedVoter], Enlisted | Error]) -> None:
     @group_case(VOTER, f"takeover-{name}", title, *dict.fromkeys((clause, "Q-43")))
     async def check(t: LiveTestee) -> None:
-        at = await prepare_takeover(t)
+        setup = await prepare_takeover(t)
         await SteppedVerifier.connect(t)
-        honest, other = await at.pass_on()
-        said = answer(other)
-        await other.say(said)
-        if isinstance(said, Enlisted):
+        honest, other = await setup.resign()
+        response = answer(other)
+        await other.say(response)
+        if isinstance(response, Enlisted):
             error = await other.hears(Error, clause)
             t.trial.expect(clause, "ENLISTED is refused with the wrong code", ErrorCode.LEDGER_MISMATCH, error.code)
         await honest.report(LONGER)  # A leader that failed to resign would continue with this.
@@ -170,31 +168,31 @@ def _resigns(name: str, title: str, clause: str, answer: Callable[[SteppedVoter]
 
 
 _BEST = Log(0, 3, (*COMMITTED_TOKENS, 7, 8, 9), committed=2)
-_resigns(
+_resignation_case(
     "false-digest", "The best ENLISTED has a digest that does not match its tokens: the leader resigns", "Q-31",
     lambda voter: voter.report_of(_BEST, digest=bytes(32)),
 )  # fmt: skip
-_resigns(
+_resignation_case(
     "false-position", "The best ENLISTED has a position that does not match its tokens: the leader resigns", "Q-31",
     lambda voter: voter.report_of(_BEST, position=len(voter.session.prompt) + len(_BEST.tokens) + 1),
 )  # fmt: skip
-_resigns(
+_resignation_case(
     "committed-beyond", "An ENLISTED claims one more committed token than the best log has: the leader resigns",
     "Q-31", lambda voter: voter.report_of(replace(_BEST, height=1, committed=5)),
 )  # fmt: skip
-_resigns(
+_resignation_case(
     "stale", "VIEW_STALE in answer to ENLIST: the leader resigns, though it could have a majority", "Q-43",
     lambda voter: error_of(ErrorCode.VIEW_STALE),
 )  # fmt: skip
 
 
-def _goes_on(name: str, title: str, *, late: bool) -> None:
+def _discarded_report_case(name: str, title: str, *, late: bool) -> None:
     @group_case(VOTER, f"takeover-{name}", title, "Q-31")
     async def check(t: LiveTestee) -> None:
-        at = await prepare_takeover(t)
+        setup = await prepare_takeover(t)
         await SteppedVerifier.connect(t)
-        reader = await at.reader()
-        honest, other = await at.pass_on()
+        reader = await setup.reader()
+        honest, other = await setup.resign()
         if not late:
             await other.report(replace(_BEST, committed=6))
             await other.hears(Error, "Q-31")
@@ -205,11 +203,11 @@ def _goes_on(name: str, title: str, *, late: bool) -> None:
             await other.hears(Error, "Q-31")
         await honest.vote(block)
         await honest.told(block.height, "Q-31")
-        await reader.read_to(at.group.session.prompt + LONGER.tokens)
+        await reader.read_to(setup.group.session.prompt + LONGER.tokens)
 
 
-_goes_on("absurd-report", "An ENLISTED that claims more committed than it holds is discarded", late=False)
-_goes_on("late-report", "A late ENLISTED that claims more committed than was adopted is discarded", late=True)
+_discarded_report_case("absurd-report", "An ENLISTED that claims more committed than it holds is discarded", late=False)
+_discarded_report_case("late-report", "A late ENLISTED that claims more committed than was adopted is discarded", late=True)
 
 
 # ---------------------------------------------------------------- majorities
@@ -218,10 +216,10 @@ _goes_on("late-report", "A late ENLISTED that claims more committed than was ado
 @group_case(VOTER, "takeover-old-vote", "A VOTE from the previous view commits nothing", "Q-34")
 async def old_vote(t: LiveTestee) -> None:
     t.trial.referee.mocks.allow("Q-24")
-    at = await prepare_takeover(t)
+    setup = await prepare_takeover(t)
     await SteppedVerifier.connect(t)
-    reader = await at.reader()
-    _, voter = await at.pass_on()
+    reader = await setup.reader()
+    _, voter = await setup.resign()
     await voter.report(LONGER)
     block = await voter.hears(Prepare, "Q-32")
     await voter.say(Vote(view=0, height=block.height, digest=block.digest))
@@ -233,10 +231,10 @@ async def old_vote(t: LiveTestee) -> None:
     "Q-30", "Q-34",
 )  # fmt: skip
 async def of_five(t: LiveTestee) -> None:
-    at = await prepare_takeover(t, size=5)
+    setup = await prepare_takeover(t, size=5)
     await SteppedVerifier.connect(t)
-    reader = await at.reader()
-    spare, one, other, _ = await at.pass_on()
+    reader = await setup.reader()
+    spare, one, other, _ = await setup.resign()
     await one.report(LONGER)
     await one.peer.silent(one.channel, "Q-30", QUIET_S)
     await other.report(LONGER)
@@ -244,7 +242,7 @@ async def of_five(t: LiveTestee) -> None:
     await spare.report(LONGER)
     await one.vote(await one.hears(Prepare, "Q-33"))
     await part(one.peer)
-    one = await asked(await t.connect(*BOTH, identity=one.peer.identity), at.group.session, "Q-44")
+    one = await asked(await t.connect(*BOTH, identity=one.peer.identity), setup.group.session, "Q-44")
     await one.report(replace(LONGER, view=block.view, height=block.height))
     await one.vote(await one.hears(Prepare, "Q-33"))
     await reader.peer.silent(reader.channel, "Q-34", QUIET_S)
@@ -258,12 +256,12 @@ async def of_five(t: LiveTestee) -> None:
     "Q-30", "Q-43",
 )  # fmt: skip
 async def unsupported(t: LiveTestee) -> None:
-    at = await prepare_takeover(t, size=5)
+    setup = await prepare_takeover(t, size=5)
     await SteppedVerifier.connect(t)
-    _, one, *others = await at.pass_on()
+    _, one, *others = await setup.resign()
     await one.report(LONGER)
-    channel = await at.leading.peer.open(at.group.enlist_of(0))
-    await at.leading.peer.expect(Enlisted, channel, "Q-30")
+    channel = await setup.leading.peer.open(setup.group.enlist_of(0))
+    await setup.leading.peer.expect(Enlisted, channel, "Q-30")
     for other in others:
         await other.report(LONGER)
     await one.dismissed(RESIGNED, "Q-43")  # The node's own voter has a leader, so it refuses.
@@ -272,15 +270,15 @@ async def unsupported(t: LiveTestee) -> None:
 @group_case(VOTER, "takeover-after-resigning", "A leader that resigned discards the session", "Q-43")
 async def after_resigning(t: LiveTestee) -> None:
     """A node that took over once does so again, unless its leader role still holds the session."""
-    at = await prepare_takeover(t)
+    setup = await prepare_takeover(t)
     await SteppedVerifier.connect(t)
-    old, voter = await at.pass_on()
+    old, voter = await setup.resign()
     await voter.say(error_of(ErrorCode.VIEW_STALE))
     await old.dismissed(RESIGNED, "Q-43")
-    at.leading = await at.group.lead(3, peer=at.peers[0])
-    await at.leading.prepare(at.group.session.prompt + LONGER.tokens, ())
-    await at.leading.dismiss(RESIGNED)
-    await asked(at.peers[1], at.group.session, "Q-43", within=TURN)
+    setup.leading = await setup.group.lead(3, peer=setup.peers[0])
+    await setup.leading.prepare(setup.group.session.prompt + LONGER.tokens, ())
+    await setup.leading.dismiss(RESIGNED)
+    await asked(setup.peers[1], setup.group.session, "Q-43", within=TAKEOVER_TIMEOUT_S)
 
 
 @group_case(
@@ -288,13 +286,13 @@ async def after_resigning(t: LiveTestee) -> None:
     since="draft-2",
 )  # fmt: skip
 async def workers_wait(t: LiveTestee) -> None:
-    at = await prepare_takeover(t, allowed={"max_drafters": 2})
+    setup = await prepare_takeover(t, allowed={"max_drafters": 2})
     model = t.own_model()
-    rounds = await SteppedVerifier.connect(t)
+    verifier = await SteppedVerifier.connect(t)
     drafters = [await t.connect(Role.DRAFTER, models=(model.drafter().offer(),))]
-    await at.pass_on()
+    await setup.resign()
     drafters.append(await t.connect(Role.DRAFTER, models=(model.drafter().offer(),)))
-    for peer in (*drafters, rounds.hand.peer):
+    for peer in (*drafters, verifier.hand.peer):
         await peer.alive("H-2")
         if peer.channels.open:
             raise Failed("Q-30", f"the new leader gives {peer.name} the session before any voter has accepted it")
@@ -303,14 +301,14 @@ async def workers_wait(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- data that does not fit in a message
 
 
-async def _finished(t: LiveTestee, pieces: tuple[int, ...], **contract: Any) -> tuple[Group, Leading]:
+async def _write_finished_log(t: LiveTestee, lengths: tuple[int, ...], **contract: Any) -> tuple[Group, Leading]:
     """Give the node a finished log with blocks of these lengths. All but the last are committed."""
     await voters_only_here(t)
-    group = await make_group(t, max_tokens=sum(pieces), **contract)
+    group = await make_group(t, max_tokens=sum(lengths), **contract)
     leading = await group.lead(peer=await group.link(0, *BOTH))
     position, digest = group.session.position, group.session.digest
-    for height, count in enumerate(pieces, 1):  # Extend the digest incrementally, because blocks may be long.
-        tokens, finish = (5,) * count, int(Finish.LENGTH) if height == len(pieces) else None
+    for height, count in enumerate(lengths, 1):  # Extend the digest incrementally, because blocks may be long.
+        tokens, finish = (5,) * count, int(Finish.LENGTH) if height == len(lengths) else None
         end = PrefixChain(digest, tokens).digest
         block = Prepare(view=0, height=height, position=position, base=digest, tokens=tokens, digest=end, finish=finish)
         await leading.peer.send(block, leading.channel)
@@ -327,11 +325,11 @@ async def _finished(t: LiveTestee, pieces: tuple[int, ...], **contract: Any) -> 
 async def long_prompt(t: LiveTestee) -> None:
     prompt = (5,) * (SMALLEST_MAX_PAYLOAD // 3)
     require_payload(await t.connect(), len(prompt))
-    group, leading = await _finished(t, (1,), prompt=prompt)
+    group, leader = await _write_finished_log(t, (1,), prompt=prompt)
     small = await t.connect(VOTER, identity=group.last, max_payload=SMALLEST_MAX_PAYLOAD)
     await small.alive("H-2")
     await leading.dismiss(RESIGNED)
-    voter = await asked(leading.peer, group.session, "Q-41", within=TURN)
+    voter = await asked(leading.peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
     await voter.report()
     await voter.vote(await voter.hears(Prepare, "Q-33"))
     await voter.dismissed(DismissReason.SESSION_ENDED, "Q-33")
@@ -347,7 +345,7 @@ async def _enlisted_in_time(t: LiveTestee, peer: Peer, session: Session) -> Step
     """
     for _ in range(TAKEOVER_ATTEMPTS):
         began = t.trial.elapsed
-        voter = await asked(peer, session, "Q-41", within=TURN)
+        voter = await asked(peer, session, "Q-41", within=TAKEOVER_TIMEOUT_S)
         await voter.report()
         arrival = await peer.anything(voter.channel, "Q-33", "ERROR")
         answer = arrival.message
@@ -363,7 +361,7 @@ async def _enlisted_in_time(t: LiveTestee, peer: Peer, session: Session) -> Step
     since="draft-4",
 )  # fmt: skip
 async def long_log(t: LiveTestee) -> None:
-    group, leading = await _finished(t, (*[MAX_PROMPT // 16] * 16, 1))
+    group, leading = await _write_finished_log(t, (*[MAX_PROMPT // 16] * 16, 1))
     await leading.dismiss(RESIGNED)
     voter = await _enlisted_in_time(t, leading.peer, group.session)
     error = await voter.hears(Error, "Q-33")
@@ -376,15 +374,15 @@ async def long_log(t: LiveTestee) -> None:
 @group_case(VOTER, "takeover-same-model", "A later view keeps the model, and announces its own profile", "Q-45")
 async def same_model(t: LiveTestee) -> None:
     """The contract names no model, and a verifier of another model claims the previous view's profile."""
-    at, model = await prepare_takeover(t, model=""), t.own_model()
-    await hands.verifier(t, replace(model, s=model.s + 1), profile=model.profile)
+    setup, model = await prepare_takeover(t, model=""), t.own_model()
+    await mocks.verifier(t, replace(model, s=model.s + 1), profile=model.profile)
     await SteppedVerifier.connect(t, profile=ANOTHER_PROFILE)
-    _, voter = await at.pass_on()
+    _, voter = await setup.resign()
     wanted, enlist = (model.name, ANOTHER_PROFILE, ""), voter.enlist
     t.trial.expect("Q-45", "wrong ENLIST model or profile", wanted, (enlist.model, enlist.profile, enlist.profile_text))
     await voter.report(LONGER)
     await voter.hears(Prepare, "Q-32")
-    opened = (await at.reader()).opened
+    opened = (await setup.reader()).opened
     assert opened is not None
     t.trial.expect("Q-45", "wrong OPENED model or profile", wanted, (opened.model, opened.profile, opened.profile_text))
 
@@ -393,11 +391,11 @@ async def same_model(t: LiveTestee) -> None:
     VOTER, "takeover-keeps-profile", "A later view prefers the previous view's profile, and then keeps to it", "Q-45",
 )  # fmt: skip
 async def keeps_profile(t: LiveTestee) -> None:
-    at, model = await prepare_takeover(t), t.own_model()
+    setup, model = await prepare_takeover(t), t.own_model()
     before, same, after = [
         await SteppedVerifier.connect(t, profile=each) for each in (ANOTHER_PROFILE, None, ANOTHER_PROFILE)
     ]
-    _, voter = await at.pass_on()
+    _, voter = await setup.resign()
     t.trial.expect("Q-45", "a takeover changed the model's numeric profile", model.profile, voter.enlist.profile)
     await part(same.hand.peer)
     await voter.report(LONGER)
@@ -412,13 +410,13 @@ async def keeps_profile(t: LiveTestee) -> None:
     VOTER, "takeover-carries-on", "ENLIST of a later view allows as many drafters and followers as the first", "Q-45",
     since="draft-4",
 )  # fmt: skip
-async def carries_on(t: LiveTestee) -> None:
-    most = await followers(t, 8)
-    at = await prepare_takeover(t, allowed={"max_drafters": 65535, "followers": most})
+async def limits_carry_over(t: LiveTestee) -> None:
+    max_followers = await followers(t, 8)
+    setup = await prepare_takeover(t, allowed={"max_drafters": 65535, "followers": max_followers})
     await SteppedVerifier.connect(t)
-    enlist = (await at.pass_on())[0].enlist
+    enlist = (await setup.resign())[0].enlist
     got = (enlist.max_drafters, enlist.followers or None)
-    t.trial.expect("Q-45", "the new leader's ENLIST changes `max_drafters` or `followers`", (65535, most), got)
+    t.trial.expect("Q-45", "the new leader's ENLIST changes `max_drafters` or `followers`", (65535, max_followers), got)
 
 
 @group_case(
@@ -426,16 +424,16 @@ async def carries_on(t: LiveTestee) -> None:
     "L-16", needs=NEEDS, since="draft-3",
 )  # fmt: skip
 async def without_followers(t: LiveTestee) -> None:
-    async def slow(hand: hands.VerifierHand, channel: int, _: Session, request: Verify, right: Verdict) -> Verdict:
-        return replace(right, compute_us=SLOW)  # so that followers would be worth having
+    async def slow(mock: mocks.VerifierHand, channel: int, _: Session, request: Verify, verdict: Verdict) -> Verdict:
+        return replace(verdict, compute_us=SLOW)  # so that followers would be worth having
 
-    at = await prepare_takeover(t, prompt=(5,) * 60)
-    verifiers = [await hands.verifier(t, t.own_model(), twist=slow, connect={"features": FEATURES}) for _ in range(3)]
-    _, voter = await at.pass_on()
+    setup = await prepare_takeover(t, prompt=(5,) * 60)
+    verifiers = [await mocks.verifier(t, t.own_model(), twist=slow, connect={"features": FEATURES}) for _ in range(3)]
+    _, voter = await setup.resign()
     await voter.report(LONGER)
     for _ in range(4):
         await voter.vote(await voter.hears(Prepare, "Q-33"))
-    busy = [hand.peer.name for hand in verifiers if hand.peer.channels.open]
+    busy = [mock.peer.name for mock in verifiers if mock.peer.channels.open]
     if len(busy) > 2:  # its verifier, and one to which the session may be moving
         raise Failed("Q-45", "more verifiers are assigned the session than its client allowed", "two at most", busy)
 
@@ -450,10 +448,10 @@ async def suspects(t: LiveTestee) -> None:
     await voters_only_here(t)
     await SteppedVerifier.connect(t)
     first, last = await t.connect(Role.LEADER), await t.connect(*BOTH)
-    calm: dict[bytes, str] = {}
+    healthy: dict[bytes, str] = {}
     lost: dict[bytes, str] = {}
 
-    async def led(
+    async def lead_session(
         kind: dict[bytes, str], how: str, blocks: int = 1, finish: int | None = None, peer: Peer = first, view: int = 0
     ) -> Leading:
         group = replace(await make_group(t), first=peer.identity, last=last.identity)
@@ -464,36 +462,36 @@ async def suspects(t: LiveTestee) -> None:
         return leading
 
     # Start the sessions that must cause no suspicion first, so that their timers expire before the others'.
-    await led(calm, "while its leader is connected")
-    leading = await led(calm, "when the end is committed", finish=CLOSED)
+    await lead_session(healthy, "while its leader is connected")
+    leading = await lead_session(healthy, "when the end is committed", finish=CLOSED)
     await leading.commit()
     await leading.dismiss(RESIGNED)
-    leading = await led(calm, "after it has accepted an ENLIST")
+    leading = await lead_session(healthy, "after it has accepted an ENLIST")
     channel = first.channel()
     await together(first, (leading.channel, Dismiss(reason=RESIGNED)), (channel, leading.group.enlist_of(3)))
-    leading = await led(calm, "when a newer channel has replaced its leader's")
+    leading = await lead_session(healthy, "when a newer channel has replaced its leader's")
     await leading.group.lead(peer=first)
-    leading = await led(calm, "when it has refused a rival of its leader")
+    leading = await lead_session(healthy, "when it has refused a rival of its leader")
     await last.refused(await last.open(leading.group.enlist_of(2)), "Q-14", ErrorCode.LEADER_ALIVE)
-    await (await led(calm, "in a session that was never founded", blocks=0)).dismiss(DismissReason.SESSION_ENDED)
+    await (await lead_session(healthy, "in a session that was never founded", blocks=0)).dismiss(DismissReason.SESSION_ENDED)
 
-    await (await led(lost, "after the loss of the link", peer=await t.connect(Role.LEADER))).peer.hang_up()
-    await (await led(lost, "after RESIGNED")).dismiss(RESIGNED)
-    await (await led(lost, "after RESIGNED without a block", blocks=0)).dismiss(RESIGNED)
-    await (await led(lost, "after RESIGNED following an uncommitted end", finish=CLOSED)).dismiss(RESIGNED)
-    await (await led(lost, "after SESSION_ENDED without a committed end")).dismiss(DismissReason.SESSION_ENDED)
-    await first.send(error_of(ErrorCode.COMPUTE_FAILED), (await led(lost, "after an ERROR from its leader")).channel)
-    leading = await led(lost, "after an ERROR of its own")
+    await (await lead_session(lost, "after the loss of the link", peer=await t.connect(Role.LEADER))).peer.hang_up()
+    await (await lead_session(lost, "after RESIGNED")).dismiss(RESIGNED)
+    await (await lead_session(lost, "after RESIGNED without a block", blocks=0)).dismiss(RESIGNED)
+    await (await lead_session(lost, "after RESIGNED following an uncommitted end", finish=CLOSED)).dismiss(RESIGNED)
+    await (await lead_session(lost, "after SESSION_ENDED without a committed end")).dismiss(DismissReason.SESSION_ENDED)
+    await first.send(error_of(ErrorCode.COMPUTE_FAILED), (await lead_session(lost, "after an ERROR from its leader")).channel)
+    leading = await lead_session(lost, "after an ERROR of its own")
     await first.send(leading.commit_of(digest=bytes(32)), leading.channel)
-    leading = await led(lost, "after an ENLIST that it has refused", view=3)
+    leading = await lead_session(lost, "after an ENLIST that it has refused", view=3)
     await leading.dismiss(RESIGNED)
     await first.open(leading.group.enlist_of(0))
 
-    _, enlist = await last.opening(Enlist, "Q-41", lambda each: each.session in calm | lost, within=TURN)
-    with trio.move_on_after(t.trial.seconds(TURN)):
+    _, enlist = await last.opening(Enlist, "Q-41", lambda each: each.session in healthy | lost, within=TAKEOVER_TIMEOUT_S)
+    with trio.move_on_after(t.trial.seconds(TAKEOVER_TIMEOUT_S)):
         while True:
-            if enlist.session in calm:
-                raise Failed("Q-40", f"a voter wrongly suspects leader failure {calm[enlist.session]}")
+            if enlist.session in healthy:
+                raise Failed("Q-40", f"a voter wrongly suspects leader failure {healthy[enlist.session]}")
             lost.pop(enlist.session, None)
             if not lost or (opened := await last.next_opening(Enlist)) is None:
                 break

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from conformance.live._session_helpers import flip_last_bit
-from conformance.live.cases_voter import ALIVE, MISMATCH, STALE, founded, voter_case, with_log
+from conformance.live.cases_voter import ALIVE, MISMATCH, STALE, founded as enlist_voter, voter_case, with_log
 from conformance.live.peer import Peer
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import Group, Leading, make_group
@@ -27,39 +27,39 @@ async def _refuses(peer: Peer, message: Enlist, clause: str, code: ErrorCode) ->
     await peer.refused(await peer.open(message), clause, code)
 
 
-async def _resign(leading: Leading) -> None:
-    await leading.dismiss(int(DismissReason.RESIGNED))
-    await leading.peer.alive("H-2")
+async def _resign(leader: Leading) -> None:
+    await leader.dismiss(int(DismissReason.RESIGNED))
+    await leader.peer.alive("H-2")
 
 
-async def _next(leading: Leading, view: int | None = None, committed: int | None = None) -> Leading:
+async def _reenlist(leader: Leading, view: int | None = None, committed: int | None = None) -> Leading:
     """Resign, then enlist the voter again over the same link, by default for this leader's next view."""
-    await _resign(leading)
-    return await leading.group.lead(leading.view + 3 if view is None else view, committed, leading.peer)
+    await _resign(leader)
+    return await leader.group.lead(leader.view + 3 if view is None else view, committed, leader.peer)
 
 
-async def _holds(leading: Leading, label: tuple[int, int], log: Prefix, finish: int | None = None) -> Leading:
+async def _expect_log(leader: Leading, label: tuple[int, int], log: Prefix, finish: int | None = None) -> Leading:
     """Check that the voter reports this log to the same leader on a new channel, and return that channel."""
-    again = await _next(leading, leading.view)
-    answer, prompt = again.answer, len(leading.group.session.prompt)
+    again = await _reenlist(leader, leader.view)
+    answer, prompt = again.answer, len(leader.group.session.prompt)
     again.group.check_report(answer, *label, log, answer.committed, prompt)
     again.peer.trial.expect("Q-23", "the voter's ENLISTED has the wrong finish reason", finish, answer.finish)
     return again
 
 
-async def _mismatch(leading: Leading, message: Any, clause: str) -> Leading:
+async def _expect_mismatch(leader: Leading, message: Any, clause: str) -> Leading:
     """Check that ``message`` is refused and changes nothing. Return a new channel of the same view."""
-    before = await _next(leading, leading.view)
+    before = await _reenlist(leader, leader.view)
     await before.peer.send(message, before.channel, f"violates {clause}")
     await before.peer.refused(before.channel, clause, MISMATCH)
-    after = await leading.group.lead(leading.view, peer=leading.peer)
+    after = await leader.group.lead(leader.view, peer=leader.peer)
     after.peer.trial.expect(clause, "a refused message changed the log", before.answer, after.answer)
     return after
 
 
-async def _again(leading: Leading, message: Prepare) -> None:
-    await leading.peer.send(message, leading.channel)
-    await leading.voted(message)
+async def _prepare_and_vote(leader: Leading, message: Prepare) -> None:
+    await leader.peer.send(message, leader.channel)
+    await leader.voted(message)
 
 
 # ---------------------------------------------------------------- promises
@@ -71,11 +71,11 @@ async def enlist_by_others(t: LiveTestee) -> None:
     last, stranger = await group.link(2), await t.connect(Role.LEADER, name="stranger")
     for peer in (last, stranger):
         await _refuses(peer, group.enlist_of(0), "Q-11", MISMATCH)
-    leading = await group.lead()
-    await _resign(leading)
-    for peer, view in ((last, 3), (last, 4), (stranger, 2), (leading.peer, 5)):
+    leader = await group.lead()
+    await _resign(leader)
+    for peer, view in ((last, 3), (last, 4), (stranger, 2), (leader.peer, 5)):
         await _refuses(peer, group.enlist_of(view), "Q-11", MISMATCH)
-    await group.lead(0, peer=leading.peer)
+    await group.lead(0, peer=leader.peer)
 
 
 @voter_case("enlist-in-five", "In a group of five, views rotate through all five; the voter may be last", "Q-11")
@@ -90,8 +90,8 @@ async def enlist_in_five(t: LiveTestee) -> None:
 
 @voter_case("enlist-other-terms", "ENLIST with a changed contract field or member is refused in any view", "Q-12")
 async def enlist_other_terms(t: LiveTestee) -> None:
-    group, leading, prompt = await founded(t)
-    await _resign(leading)
+    group, leader, prompt = await enlist_voter(t)
+    await _resign(leader)
     contract = group.session.contract
     others: tuple[dict[str, Any], ...] = (
         {"contract": replace(contract, prompt=(*prompt[:-1], prompt[-1] ^ 1))},
@@ -104,8 +104,8 @@ async def enlist_other_terms(t: LiveTestee) -> None:
     )
     for view in (0, 15):
         for changes in others:
-            await _refuses(leading.peer, group.enlist_of(view, **changes), "Q-12", MISMATCH)
-    await group.lead(0, peer=leading.peer)
+            await _refuses(leader.peer, group.enlist_of(view, **changes), "Q-12", MISMATCH)
+    await group.lead(0, peer=leader.peer)
 
 
 @voter_case(
@@ -113,9 +113,9 @@ async def enlist_other_terms(t: LiveTestee) -> None:
     "Q-10", "Q-13",
 )  # fmt: skip
 async def older_views(t: LiveTestee) -> None:
-    group, leading, _ = await with_log(t)
-    await _resign(leading)
-    peer, channels, data = leading.peer, [], b""
+    group, leader, _ = await with_log(t)
+    await _resign(leader)
+    peer, channels, data = leader.peer, [], b""
     for message in (group.enlist_of(3), group.enlist_of(0)):
         channels.append(peer.channel())
         peer.judge.said(channels[-1], message)
@@ -132,23 +132,23 @@ async def older_views(t: LiveTestee) -> None:
 
 @voter_case("leader-alive-always", "LEADER_ALIVE before any block, in a later view, and to the leader itself", "Q-14")
 async def leader_alive_always(t: LiveTestee) -> None:
-    group, leading, prompt = await founded(t)
+    group, leader, prompt = await enlist_voter(t)
     last = await group.link(2)
     for view in (0, 3):
         await _refuses(last, group.enlist_of(view + 2), "Q-14", ALIVE)
-        await _refuses(leading.peer, group.enlist_of(view + 3), "Q-14", ALIVE)
-        await leading.prepare(prompt, (5, 6))
-        leading = await _next(leading)
+        await _refuses(leader.peer, group.enlist_of(view + 3), "Q-14", ALIVE)
+        await leader.prepare(prompt, (5, 6))
+        leader = await _reenlist(leader)
 
 
 @voter_case("leader-gone-by-error", "After an ERROR from either side, a voter promises a higher view", "Q-14")
 async def leader_gone_by_error(t: LiveTestee) -> None:
-    group, leading, prompt = await founded(t)
-    peer = leading.peer
-    await peer.send(Error(code=int(ErrorCode.COMPUTE_FAILED), clause="Q-44", text="simulated"), leading.channel)
-    leading = await group.lead(3, peer=peer)
-    await peer.send(leading.prepare_of(prompt, (5,), digest=bytes(32)), leading.channel, "violates Q-25")
-    await peer.refused(leading.channel, "Q-25", MISMATCH)
+    group, leader, prompt = await enlist_voter(t)
+    peer = leader.peer
+    await peer.send(Error(code=int(ErrorCode.COMPUTE_FAILED), clause="Q-44", text="simulated"), leader.channel)
+    leader = await group.lead(3, peer=peer)
+    await peer.send(leader.prepare_of(prompt, (5,), digest=bytes(32)), leader.channel, "violates Q-25")
+    await peer.refused(leader.channel, "Q-25", MISMATCH)
     await group.lead(6, peer=peer)
 
 
@@ -157,51 +157,51 @@ async def leader_gone_by_error(t: LiveTestee) -> None:
     "Q-16", "Q-14", "Q-13",
 )  # fmt: skip
 async def one_channel_always(t: LiveTestee) -> None:
-    group, leading, prompt = await founded(t)
-    newer = await _next(leading)
-    for peer in (leading.peer, await group.link(3)):
+    group, leader, prompt = await enlist_voter(t)
+    newer = await _reenlist(leader)
+    for peer in (leader.peer, await group.link(3)):
         older, newer = newer, await group.lead(3, peer=peer)
         await older.peer.refused(older.channel, "Q-16", ErrorCode.SESSION_EXISTS)
-    await leading.peer.leave()
+    await leader.peer.leave()
     await _refuses(await group.link(2), group.enlist_of(5), "Q-14", ALIVE)
     await newer.prepare(prompt, (5,))
 
 
 @voter_case("report-from-anywhere", "ENLISTED has the log's view and height, and the requested tokens", "Q-17")
 async def report_from_anywhere(t: LiveTestee) -> None:
-    group, leading, log = await with_log(t, committed=2)
-    known, prompt = len(leading.blocks[2]), len(group.session.prompt)
-    for asked in (prompt + 1, known + 1, len(log) + 3):
-        leading = await _next(leading, committed=asked)
-        group.check_report(leading.answer, 0, 3, log, known, asked)
-    await _resign(leading)
-    await _refuses(leading.peer, group.enlist_of(leading.view, prompt - 1), "Q-17", MISMATCH)
+    group, leader, log = await with_log(t, committed=2)
+    known, prompt = len(leader.blocks[2]), len(group.session.prompt)
+    for requested in (prompt + 1, known + 1, len(log) + 3):
+        leader = await _reenlist(leader, committed=requested)
+        group.check_report(leader.answer, 0, 3, log, known, requested)
+    await _resign(leader)
+    await _refuses(leader.peer, group.enlist_of(leader.view, prompt - 1), "Q-17", MISMATCH)
     new = await make_group(t)
     await _refuses(await new.link(0), new.enlist_of(0, len(new.session.prompt) - 1), "Q-17", MISMATCH)
 
 
 @voter_case("report-while-storing", "A block still being stored when ENLIST arrives is included in ENLISTED", "Q-17")
 async def report_while_storing(t: LiveTestee) -> None:
-    group, leading, log = await with_log(t, committed=0)
-    peer, prompt = leading.peer, len(group.session.prompt)
+    group, leader, log = await with_log(t, committed=0)
+    peer, prompt = leader.peer, len(group.session.prompt)
     channel, enlist = peer.channel(), group.enlist_of(0)
     peer.judge.said(channel, enlist)
-    data = encode_message(leading.channel, leading.prepare_of(log, (5, 6))) + encode_message(channel, enlist)
+    data = encode_message(leader.channel, leader.prepare_of(log, (5, 6))) + encode_message(channel, enlist)
     await peer.raw(data, "PREPARE and ENLIST in one write")
     group.check_report(await peer.expect(Enlisted, channel, "Q-17"), 0, 4, (*log, 5, 6), prompt, prompt)
 
 
 @voter_case("report-just-fits", "`max_payload` applies to the encoded ENLISTED, not to the whole log", "Q-17")
 async def report_just_fits(t: LiveTestee) -> None:
-    group, leading, prompt = await founded(t, max_tokens=100_000)
+    group, leader, prompt = await enlist_voter(t, max_tokens=100_000)
     tokens = (4,) * (SMALLEST_MAX_PAYLOAD // 3)
     half = len(tokens) // 2  # A single PREPARE could exceed the node's own `max_payload` (F-2).
-    await leading.prepare(prompt, tokens[:half])
-    await leading.prepare(prompt + tokens[:half], tokens[half:])
-    await _resign(leading)
+    await leader.prepare(prompt, tokens[:half])
+    await leader.prepare(prompt + tokens[:half], tokens[half:])
+    await _resign(leader)
     peer = await group.link(0, max_payload=SMALLEST_MAX_PAYLOAD)
     await _refuses(peer, group.enlist_of(0), "Q-17", ErrorCode.CONTEXT_TOO_LONG)
-    spare = len(encode_payload(leading.answer)) + 32  # the other fields, and room for an odd one
+    spare = len(encode_payload(leader.answer)) + 32  # the other fields, and room for an odd one
     again = await group.lead(0, len(prompt) + spare, peer)
     t.trial.expect("Q-17", "ENLISTED has the wrong number of tokens", len(tokens) - spare, len(again.answer.tokens))
 
@@ -212,19 +212,19 @@ async def report_just_fits(t: LiveTestee) -> None:
 @voter_case("blocks-of-older-views", "PREPARE and COMMIT of an older view are refused on a newer one's channel", "Q-21")
 async def blocks_of_older_views(t: LiveTestee) -> None:
     _, old, log = await with_log(t)
-    leading = await _mismatch(await _next(old), old.prepare_of(log, (5,)), "Q-21")
-    await _mismatch(leading, old.commit_of(3), "Q-21")
+    leader = await _expect_mismatch(await _reenlist(old), old.prepare_of(log, (5,)), "Q-21")
+    await _expect_mismatch(leader, old.commit_of(3), "Q-21")
 
 
 @voter_case("bases-nearly-right", "A base is refused if its last digest bit, position or one token is off", "Q-22")
 async def bases_nearly_right(t: LiveTestee) -> None:
-    group, leading, prompt = await founded(t)
-    leading = await _mismatch(leading, leading.prepare_of(prompt[:-1], (prompt[-1], 5)), "Q-22")
-    await leading.prepare(prompt, (5, 6, 7))
+    group, leader, prompt = await enlist_voter(t)
+    leader = await _expect_mismatch(leader, leader.prepare_of(prompt[:-1], (prompt[-1], 5)), "Q-22")
+    await leader.prepare(prompt, (5, 6, 7))
     inner = (*prompt, 5)
     digest = group.session.digest_of(inner)
     for changes in ({"base": flip_last_bit(digest)}, {"position": len(inner) + 1}):
-        leading = await _mismatch(leading, leading.prepare_of(inner, (8,), **changes), "Q-22")
+        leader = await _expect_mismatch(leader, leader.prepare_of(inner, (8,), **changes), "Q-22")
 
 
 @voter_case(
@@ -232,13 +232,13 @@ async def bases_nearly_right(t: LiveTestee) -> None:
     "Q-22", "Q-25",
 )  # fmt: skip
 async def committed_in_later_views(t: LiveTestee) -> None:
-    group, leading, _ = await with_log(t, committed=2)
-    prompt, kept = group.session.prompt, leading.blocks[2]
-    leading = await _next(leading)
-    for base, tokens in ((kept[:-1], ()), (kept[:-1], (kept[-1] ^ 1, 5)), (prompt, kept[len(prompt) : -1])):
-        leading = await _mismatch(leading, leading.prepare_of(base, tokens), "Q-22")
-    await leading.prepare(prompt, kept[len(prompt) :])
-    await _holds(leading, (3, 4), kept)
+    group, leader, _ = await with_log(t, committed=2)
+    prompt, committed_log = group.session.prompt, leader.blocks[2]
+    leader = await _reenlist(leader)
+    for base, tokens in ((committed_log[:-1], ()), (committed_log[:-1], (committed_log[-1] ^ 1, 5)), (prompt, committed_log[len(prompt) : -1])):
+        leader = await _expect_mismatch(leader, leader.prepare_of(base, tokens), "Q-22")
+    await leader.prepare(prompt, committed_log[len(prompt) :])
+    await _expect_log(leader, (3, 4), committed_log)
 
 
 @voter_case(
@@ -246,26 +246,26 @@ async def committed_in_later_views(t: LiveTestee) -> None:
     "Q-23", "Q-24",
 )  # fmt: skip
 async def cuts_and_labels(t: LiveTestee) -> None:
-    group, leading, log = await with_log(t, committed=0)
+    group, leader, log = await with_log(t, committed=0)
     prompt = group.session.prompt
-    leading = await _next(leading)
-    leading.height = 1  # the best log was another voter's, with fewer blocks
-    await leading.prepare(prompt, log[len(prompt) : -1])
-    leading = await _holds(leading, (3, 2), log[:-1])
-    leading.height = 8  # The voter has missed some blocks.
-    await leading.prepare(prompt, (*log[len(prompt) : -1], 0, group.session.model.v - 1))
-    await _holds(leading, (3, 9), (*log[:-1], 0, group.session.model.v - 1))
+    leader = await _reenlist(leader)
+    leader.height = 1  # the best log was another voter's, with fewer blocks
+    await leader.prepare(prompt, log[len(prompt) : -1])
+    leader = await _expect_log(leader, (3, 2), log[:-1])
+    leader.height = 8  # The voter has missed some blocks.
+    await leader.prepare(prompt, (*log[len(prompt) : -1], 0, group.session.model.v - 1))
+    await _expect_log(leader, (3, 9), (*log[:-1], 0, group.session.model.v - 1))
 
 
 @voter_case("finish-is-cut-off", "A block based at or before an uncommitted `finish` removes it", "Q-23")
 async def finish_is_cut_off(t: LiveTestee) -> None:
-    _, leading, prompt = await founded(t)
+    _, leader, prompt = await enlist_voter(t)
     log = (*prompt, 5, 6)
     for base, tokens in ((log, (7,)), (log, ()), (log[:-1], (8,))):
-        await leading.prepare(prompt, (5, 6), CLOSED)
-        leading = await _next(leading)
-        await leading.prepare(base, tokens)
-        leading = await _next(await _holds(leading, (leading.view, leading.height), base + tokens))
+        await leader.prepare(prompt, (5, 6), CLOSED)
+        leader = await _reenlist(leader)
+        await leader.prepare(base, tokens)
+        leader = await _reenlist(await _expect_log(leader, (leader.view, leader.height), base + tokens))
 
 
 @voter_case(
@@ -273,18 +273,18 @@ async def finish_is_cut_off(t: LiveTestee) -> None:
     "Q-23", "Q-24", "Q-25",
 )  # fmt: skip
 async def duplicates(t: LiveTestee) -> None:
-    _, leading, prompt = await founded(t)
-    leading = await _next(leading)
-    first = leading.prepare_of(prompt, (5, 6))
-    await leading.prepare(prompt, (5, 6))
-    await leading.prepare((*prompt, 5, 6), (7,))
-    await leading.commit()
-    last, log = leading.prepare_of((*prompt, 5, 6, 7), (8,)), (*prompt, 5, 6, 7, 8)
+    _, leader, prompt = await enlist_voter(t)
+    leader = await _reenlist(leader)
+    first = leader.prepare_of(prompt, (5, 6))
+    await leader.prepare(prompt, (5, 6))
+    await leader.prepare((*prompt, 5, 6), (7,))
+    await leader.commit()
+    last, log = leader.prepare_of((*prompt, 5, 6, 7), (8,)), (*prompt, 5, 6, 7, 8)
     for message in (last, first, replace(last, finish=CLOSED)):
-        await _again(leading, message)
-    leading = await _holds(leading, (3, 3), log)
+        await _prepare_and_vote(leader, message)
+    leader = await _expect_log(leader, (3, 3), log)
     for base, tokens, height in ((log[:-1], (9,), 2), (log, (9,), 3), (log, (9,), 1)):
-        leading = await _mismatch(leading, leading.prepare_of(base, tokens, height=height), "Q-23")
+        leader = await _expect_mismatch(leader, leader.prepare_of(base, tokens, height=height), "Q-23")
 
 
 @voter_case(
@@ -292,22 +292,22 @@ async def duplicates(t: LiveTestee) -> None:
     "Q-25",
 )  # fmt: skip
 async def blocks_nearly_right(t: LiveTestee) -> None:
-    group, leading, log = await with_log(t)
+    group, leader, log = await with_log(t)
     digest = group.session.digest_of((*log, 5))
     for message in (
-        leading.prepare_of(log, (5,), digest=flip_last_bit(digest)),
-        leading.prepare_of(log, (), digest=digest, finish=CLOSED),
-        leading.prepare_of(log, (5, group.session.model.v, 6)),
+        leader.prepare_of(log, (5,), digest=flip_last_bit(digest)),
+        leader.prepare_of(log, (), digest=digest, finish=CLOSED),
+        leader.prepare_of(log, (5, group.session.model.v, 6)),
     ):
-        leading = await _mismatch(leading, message, "Q-25")
+        leader = await _expect_mismatch(leader, message, "Q-25")
 
 
 async def _ended(group: Group) -> tuple[Leading, Prefix]:
     """Commit a stream to its end. Return the leader's channel and the log."""
-    leading, prompt = await group.lead(), group.session.prompt
-    await leading.prepare(prompt, (5, 6), LENGTH)
-    await leading.commit()
-    return leading, (*prompt, 5, 6)
+    leader, prompt = await group.lead(), group.session.prompt
+    await leader.prepare(prompt, (5, 6), LENGTH)
+    await leader.commit()
+    return leader, (*prompt, 5, 6)
 
 
 @voter_case(
@@ -315,20 +315,20 @@ async def _ended(group: Group) -> tuple[Leading, Prefix]:
     "Q-25",
 )  # fmt: skip
 async def end_once_more(t: LiveTestee) -> None:
-    leading, log = await _ended(await make_group(t))
+    leader, log = await _ended(await make_group(t))
     for base, tokens in ((log[:-2], (5, 6)), (log, ())):
-        leading = await _next(leading)
-        leading = await _mismatch(leading, leading.prepare_of(log, (7,)), "Q-25")
-        await leading.prepare(base, tokens, LENGTH)
+        leader = await _reenlist(leader)
+        leader = await _expect_mismatch(leader, leader.prepare_of(log, (7,)), "Q-25")
+        await leader.prepare(base, tokens, LENGTH)
         for more, finish in (((7,), LENGTH), ((), None), ((), CLOSED)):
-            leading = await _mismatch(leading, leading.prepare_of(log, more, finish=finish), "Q-25")
+            leader = await _expect_mismatch(leader, leader.prepare_of(log, more, finish=finish), "Q-25")
 
 
 # ---------------------------------------------------------------- forgetting
 
 
 @voter_case("names-are-kept", "The oldest of many forgotten sessions cannot be restarted in any view", "Q-63")
-async def names_are_kept(t: LiveTestee) -> None:
+async def ended_ids_are_remembered(t: LiveTestee) -> None:
     one = await make_group(t)
     peer = await one.link(0)
     groups = [replace(one, session=replace(one.session, id=t.rng.randbytes(16))) for _ in range(20)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._random_scenario import FEATURES, RandomScenario, act
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
@@ -20,7 +20,7 @@ QUICK_MS = 400
 
 
 class Surrounded(RandomScenario):
-    """Base scenario for a leader. A run draws `@act` methods at random, by weight; a "hand" is a mock peer.
+    """Base scenario for a leader. A run draws `@act` methods at random, by weight.
 
     Verifiers are slow until the last action, so that events happen mid-stream.
     """
@@ -29,8 +29,8 @@ class Surrounded(RandomScenario):
         super().__init__(t.trial)
         self.t = t
         self.model = t.own_model()
-        self.verifiers: list[hands.VerifierHand] = []
-        self.drafters: list[hands.DrafterHand] = []
+        self.verifiers: list[mocks.VerifierHand] = []
+        self.drafters: list[mocks.DrafterHand] = []
         self.away: list[Identity] = []
         """Drafters that may reconnect."""
         self.told = False
@@ -47,24 +47,24 @@ class Surrounded(RandomScenario):
 
     # ------------------------------------------------------------ verifiers
 
-    async def verifier(self, profile: bytes | None = None, **hello: object) -> hands.VerifierHand:
-        pace = self.rng.choice((0.01, 0.02, 0.04))
+    async def verifier(self, profile: bytes | None = None, **hello: object) -> mocks.VerifierHand:
+        delay_s = self.rng.choice((0.01, 0.02, 0.04))
 
         async def slowly(
-            hand: hands.VerifierHand, channel: int, _: Session, __: Verify, right: Verdict
+            mock: mocks.VerifierHand, channel: int, _: Session, __: Verify, verdict: Verdict
         ) -> Verdict | None:
-            if hand.peer.manual:
+            if mock.peer.manual:
                 await trio.sleep_forever()
-            await trio.sleep(0 if self.told else pace)
+            await trio.sleep(0 if self.told else delay_s)
             if self.verdicts.locked():
                 async with self.verdicts:
                     pass
-            return right if channel in hand.peer.channels.open else None
+            return verdict if channel in mock.peer.channels.open else None
 
         connect = {"features": self.rng.choice(FEATURES), **hello}
-        hand = await hands.verifier(self.t, self.model, connect=connect, twist=slowly, profile=profile)
-        self.verifiers.append(hand)
-        return hand
+        mock = await mocks.verifier(self.t, self.model, connect=connect, twist=slowly, profile=profile)
+        self.verifiers.append(mock)
+        return mock
 
     @act(3)
     async def verifier_changes(self) -> str:
@@ -92,21 +92,21 @@ class Surrounded(RandomScenario):
     @act(2)
     async def verifier_fails(self) -> str | None:
         """Send COMPUTE_FAILED for one session, and keep the link."""
-        hand = self.rng.choice(self.verifiers)
-        there = [number for number in hand.peer.channels.open if number]
-        if not there:
+        mock = self.rng.choice(self.verifiers)
+        candidates = [number for number in mock.peer.channels.open if number]
+        if not candidates:
             return None
         if len(self.verifiers) < 2:
             await self.verifier()
         failed = Error(code=ErrorCode.COMPUTE_FAILED, clause="V-8", text="the model fails, says the suite")
-        await hand.peer.send(failed, self.rng.choice(there))
+        await mock.peer.send(failed, self.rng.choice(candidates))
         return "a verifier's model fails for one session"
 
     @act(1)
     async def verifier_hangs(self) -> str:
         """Make the only verifier hang with its link up, so that only heartbeats can reveal it."""
         hanging = await self.verifier(heartbeat_ms=QUICK_MS)
-        for other in [hand for hand in self.verifiers if hand is not hanging]:
+        for other in [mock for mock in self.verifiers if mock is not hanging]:
             self.verifiers.remove(other)
             await other.peer.leave()
         await trio.sleep(0.1)
@@ -118,20 +118,20 @@ class Surrounded(RandomScenario):
     @act(2)
     async def neighbour_restarts(self) -> str:
         """Restart a peer: its old link is still up when the new instance connects (clause C-14)."""
-        there: list[hands.VerifierHand | hands.DrafterHand] = [*self.verifiers, *self.drafters]
-        old = self.rng.choice(there)
+        candidates: list[mocks.VerifierHand | mocks.DrafterHand] = [*self.verifiers, *self.drafters]
+        old = self.rng.choice(candidates)
         identity = old.peer.identity
         old.peer.manual = True
-        if isinstance(old, hands.VerifierHand):
+        if isinstance(old, mocks.VerifierHand):
             self.verifiers.remove(old)
             await self.verifier(identity=identity)
         else:
             self.drafters.remove(old)
             connect = {"identity": identity, "features": self.rng.choice(FEATURES)}
-            self.drafters.append(await hands.drafter(self.t, old.model, connect=connect))
+            self.drafters.append(await mocks.drafter(self.t, old.model, connect=connect))
         await trio.sleep(0.2)
         await old.peer.hang_up()
-        return f"a {'verifier' if isinstance(old, hands.VerifierHand) else 'drafter'} is started again"
+        return f"a {'verifier' if isinstance(old, mocks.VerifierHand) else 'drafter'} is started again"
 
     # ------------------------------------------------------------ drafters
 
@@ -140,33 +140,33 @@ class Surrounded(RandomScenario):
         if len(self.drafters) >= 4:
             return None
         style = self.rng.choice(
-            (hands.honest, hands.honest, hands.lying, hands.silent, self._falls_silent(), self._leaves())
+            (mocks.honest, mocks.honest, mocks.lying, mocks.silent, self._falls_silent(), self._leaves())
         )
         back = self.away.pop() if self.away and self.rng.random() < 0.6 else None
         connect = {"features": self.rng.choice(FEATURES), **({"identity": back} if back is not None else {})}
         model = self.model.drafter(52429, self.rng.randrange(1, 9))
-        self.drafters.append(await hands.drafter(self.t, model, style, connect=connect))
+        self.drafters.append(await mocks.drafter(self.t, model, style, connect=connect))
         return f"a drafter comes{' back' if back else ''} ({style.__name__.strip('_')})"
 
-    def _falls_silent(self) -> hands.Style:
+    def _falls_silent(self) -> mocks.Style:
         last = self.rng.randint(1, 4)
 
-        async def falls_silent(hand: hands.DrafterHand, seat: hands.DraftSession) -> None:
-            if len(seat.nodes) < 4 * last:
-                await hands.honest(hand, seat)
+        async def falls_silent(mock: mocks.DrafterHand, drafts: mocks.DraftSession) -> None:
+            if len(drafts.nodes) < 4 * last:
+                await mocks.honest(mock, drafts)
 
         return falls_silent
 
-    def _leaves(self) -> hands.Style:
+    def _leaves(self) -> mocks.Style:
         last = self.rng.randint(1, 4)
 
-        async def leaves(hand: hands.DrafterHand, seat: hands.DraftSession) -> None:
-            if seat.channel not in seat.peer.channels.open:
+        async def leaves(mock: mocks.DrafterHand, drafts: mocks.DraftSession) -> None:
+            if drafts.channel not in drafts.peer.channels.open:
                 return
-            if len(seat.nodes) < 4 * last:
-                await hands.honest(hand, seat)
+            if len(drafts.nodes) < 4 * last:
+                await mocks.honest(mock, drafts)
             else:
-                await seat.peer.send(Detach(reason=DetachReason.LEAVING), seat.channel)
+                await drafts.peer.send(Detach(reason=DetachReason.LEAVING), drafts.channel)
 
         return leaves
 
@@ -174,24 +174,24 @@ class Surrounded(RandomScenario):
     async def drafter_goes(self) -> str | None:
         if not self.drafters:
             return None
-        hand = self.drafters.pop(self.rng.randrange(len(self.drafters)))
-        how = await self.gone(hand.peer)
-        self.away.append(hand.peer.identity)
+        mock = self.drafters.pop(self.rng.randrange(len(self.drafters)))
+        how = await self.gone(mock.peer)
+        self.away.append(mock.peer.identity)
         return f"a drafter {how}"
 
     @act(3)
     async def drafters_follow_each_other(self) -> str:
         """Replace one useful drafter with another in mid-stream."""
-        for hand in self.drafters:
-            await self.gone(hand.peer)
+        for mock in self.drafters:
+            await self.gone(mock.peer)
         self.drafters = []
         for number in (1, 2):
-            helps = await hands.drafter(self.t, self.model.drafter(60_000, number))
+            drafter = await mocks.drafter(self.t, self.model.drafter(60_000, number))
             await trio.sleep(HELPS)
             if number == 1:
-                await self.gone(helps.peer)
+                await self.gone(drafter.peer)
             else:
-                self.drafters.append(helps)
+                self.drafters.append(drafter)
         return "a drafter helps and goes, and the next one helps"
 
     @act(2)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from conformance.live._random_scenario import RandomScenario, act, life_cases
-from conformance.live.cases_client import content
-from conformance.live.cases_client_quorum import Circle, circle
+from conformance.live.cases_client import content as expect_accepted
+from conformance.live.cases_client_quorum import Circle as MockGroup, circle as mock_group
 from conformance.live.serving import Resumed
 from conformance.live.testee import LiveTestee
 from dsdproto.registry import ErrorCode, Role
@@ -19,24 +19,24 @@ class ClientScenario(RandomScenario):
     def __init__(self, t: LiveTestee) -> None:
         super().__init__(t.trial)
         self.t = t
-        self.circle: Circle  # The mock commit group. `circle.serving` is the channel that currently serves the client.
+        self.circle: MockGroup  # `circle.serving` is the channel that currently serves the client.
         self.view = 0
 
     async def begin(self) -> None:
         await self.t.bystander()
-        self.circle = await circle(self.t, blocks=1)
+        self.circle = await mock_group(self.t, blocks=1)
         # The founder is a member too. If it never answered, the client would wait longer each time it tried there.
         self.circle.voters.append(self.circle.serving.peer)
 
-    async def _elsewhere(self) -> Resumed:
+    async def _wait_for_resume(self) -> Resumed:
         """Wait for the client's RESUME at any voter, and serve from there in the next view."""
-        at = await self.circle.anywhere()
+        resumed = await self.circle.anywhere()
         serving = self.circle.serving
-        serving.peer, serving.channel = at.peer, at.channel
+        serving.peer, serving.channel = resumed.peer, resumed.channel
         self.view += 1
-        return at
+        return resumed
 
-    async def _served(self) -> None:
+    async def _accept_resume(self) -> None:
         """Answer RESUME correctly and send a few more tokens. The view may have another numeric profile, unless the
         client asked for one (clauses Q-45, Q-50)."""
         serving = self.circle.serving
@@ -52,8 +52,8 @@ class ClientScenario(RandomScenario):
         serving = self.circle.serving
         code = self.rng.choice((ErrorCode.VIEW_STALE, ErrorCode.OVERLOADED, ErrorCode.QUORUM_LOST))
         await serving.say(Error(code=int(code), clause="Q-54", text="says the suite"))
-        await self._elsewhere()
-        await self._served()
+        await self._wait_for_resume()
+        await self._accept_resume()
         return f"the serving node sends {code.name}"
 
     @act(2)
@@ -62,8 +62,8 @@ class ClientScenario(RandomScenario):
         await old.hang_up()
         self.circle.voters.remove(old)
         self.circle.voters.append(await self.t.connect(Role.VOTER, identity=old.identity, name="voter"))
-        await self._elsewhere()
-        await self._served()
+        await self._wait_for_resume()
+        await self._accept_resume()
         return "the serving node dies"
 
     @act(2)
@@ -72,11 +72,11 @@ class ClientScenario(RandomScenario):
         serving, count = self.circle.serving, self.rng.randint(2, 4)
         await serving.say(Error(code=int(ErrorCode.QUORUM_LOST), clause="Q-54", text="says the suite"))
         for _ in range(count):
-            at = await self._elsewhere()
+            resumed = await self._wait_for_resume()
             code = self.rng.choice((ErrorCode.SESSION_UNKNOWN, ErrorCode.OVERLOADED))
-            await at.peer.send(Error(code=int(code), clause="Q-50", text="simulated by the suite"), at.channel)
-        await self._elsewhere()
-        await self._served()
+            await resumed.peer.send(Error(code=int(code), clause="Q-50", text="simulated by the suite"), resumed.channel)
+        await self._wait_for_resume()
+        await self._accept_resume()
         return f"RESUME is refused {count} times in a row"
 
     @act(3)
@@ -84,17 +84,17 @@ class ClientScenario(RandomScenario):
         """Answer with another model. The client must refuse its tokens (clause S-14) and resume elsewhere."""
         serving = self.circle.serving
         await serving.say(Error(code=int(ErrorCode.VIEW_STALE), clause="Q-54", text="says the suite"))
-        await self._elsewhere()
+        await self._wait_for_resume()
         wrong = serving.opened_of(view=self.view, model=f"{serving.session.model.name},d=9")
         await serving.say(wrong, wild=True)
         await serving.peer.refused(serving.channel, "S-14", ErrorCode.MODEL_UNAVAILABLE)
-        await self._elsewhere()
-        await self._served()
+        await self._wait_for_resume()
+        await self._accept_resume()
         return "a voter sends OPENED with another model"
 
     async def end(self) -> None:
         await self.circle.serving.send_all()
-        await content(self.circle.serving)
+        await expect_accepted(self.circle.serving)
 
 
 life_cases(

@@ -34,9 +34,9 @@ class DrafterScenario(RandomScenario):
     async def _leader(self) -> None:
         self.leaders.append(await self.t.connect(features=self.rng.choice(FEATURES)))
 
-    def _any(self) -> Attachment | None:
-        there = [work for work in self.works if work.session.finish_at(work.session.tokens) is None]
-        return self.rng.choice(there) if there else None
+    def _random_session(self) -> Attachment | None:
+        active = [attachment for attachment in self.works if attachment.session.finish_at(attachment.session.tokens) is None]
+        return self.rng.choice(active) if active else None
 
     @act(5)
     async def session_begins(self) -> str | None:
@@ -54,18 +54,18 @@ class DrafterScenario(RandomScenario):
 
     @act(12)
     async def prefix_moves(self) -> str | None:
-        work = self._any()
-        if work is None:
+        attachment = self._random_session()
+        if attachment is None:
             return None
-        await work.take_waiting()
-        session = work.session
-        room = work.end - session.position - 1
-        right = session.ahead(min(self.rng.randint(0, 4), max(room, 0))) if session.model.known else ()
-        wrong = session.other(session.tokens + right)[:room] if self.rng.random() < 0.5 else ()
+        await attachment.take_waiting()
+        session = attachment.session
+        remaining = attachment.end - session.position - 1
+        right = session.ahead(min(self.rng.randint(0, 4), max(remaining, 0))) if session.model.known else ()
+        wrong = session.other(session.tokens + right)[:remaining] if self.rng.random() < 0.5 else ()
         credit = self.rng.choice((None, None, None, 0, 2, 8, 32))
         if not right and not wrong and credit is None:
             return None
-        await work.advance(right + wrong, credit=credit)
+        await attachment.advance(right + wrong, credit=credit)
         return f"ADVANCE by {len(right)} target tokens and {len(wrong)} others" + (
             f", credit {credit}" if credit is not None else ""
         )
@@ -73,20 +73,20 @@ class DrafterScenario(RandomScenario):
     @act(3)
     async def it_is_heard(self) -> str | None:
         """Let both sides process the messages in flight."""
-        for work in self.works:
-            await work.peer.alive("H-2")
-            await work.take_waiting()
+        for attachment in self.works:
+            await attachment.peer.alive("H-2")
+            await attachment.take_waiting()
         await trio.sleep(A_MOMENT)
         return "the drafter's proposals are read"
 
     @act(2)
     async def session_goes(self) -> str | None:
-        work = self._any()
-        if work is None:
+        attachment = self._random_session()
+        if attachment is None:
             return None
-        self.works.remove(work)
-        await work.detach()
-        await work.peer.alive("H-2")
+        self.works.remove(attachment)
+        await attachment.detach()
+        await attachment.peer.alive("H-2")
         return "the drafter is detached"
 
     @act(2)
@@ -94,20 +94,20 @@ class DrafterScenario(RandomScenario):
         old = self.rng.choice(self.leaders)
         await self._leader()
         self.leaders.remove(old)
-        self.works = [work for work in self.works if work.peer is not old]
+        self.works = [attachment for attachment in self.works if attachment.peer is not old]
         await old.hang_up()
         return "a leader dies, another one comes"
 
     @act(2)
     async def crowd_comes_and_goes(self) -> str:
         peer, model = await self.t.connect(name="crowd"), await self.t.model()
-        works = []
+        attachments = []
         for _ in range(CROWD):
             session = await self.t.session()
-            works.append(await with_room(self.trial, partial(attach, peer, session, model, credit=0)))
+            attachments.append(await with_room(self.trial, partial(attach, peer, session, model, credit=0)))
         if self.rng.random() < 0.5:
-            for work in works:
-                await work.detach()
+            for attachment in attachments:
+                await attachment.detach()
             await peer.alive("H-2")
             await peer.leave()
             return f"{CROWD} sessions come and are detached"
@@ -116,9 +116,9 @@ class DrafterScenario(RandomScenario):
 
     async def end(self) -> None:
         session = await self.t.session(max_tokens=40)
-        work = await with_room(self.trial, partial(attach, self.leaders[-1], session, await self.t.model()))
-        await work.works()
-        await work.follows()
+        attachment = await with_room(self.trial, partial(attach, self.leaders[-1], session, await self.t.model()))
+        await attachment.works()
+        await attachment.follows()
 
 
 life_cases(

@@ -49,7 +49,7 @@ class Client:
                 case Block() as block:
                     self.tokens += block.tokens
                 case End() as end:
-                    self._judge(end)
+                    self._check_stream(end)
                     break
                 case Error(code=ErrorCode.SESSION_UNKNOWN | ErrorCode.PREFIX_UNKNOWN) as error:
                     self.failed = described(error)
@@ -68,13 +68,13 @@ class Client:
         name = self.session.digest_of(self.tokens)
         self.channel = await self.peer.open(Resume(session=self.session.id, position=len(self.tokens), digest=name))
 
-    def _judge(self, end: End) -> None:
+    def _check_stream(self, end: End) -> None:
         stream, finish = self.session.stream()
         if self.closes and end.finish == Finish.CLOSED:
             stream, finish = stream[: len(self.tokens) - len(self.session.prompt)], Finish.CLOSED
         if (self.tokens[len(self.session.prompt) :], end.finish) != (stream, finish):
-            said = "the stream differs from what the target alone produces"
-            raise Failed("S-17", said, (len(stream), finish.name), (len(self.tokens), end.finish))
+            reason = "the stream differs from what the target alone produces"
+            raise Failed("S-17", reason, (len(stream), finish.name), (len(self.tokens), end.finish))
 
 
 class GroupScenario(Surrounded):
@@ -97,15 +97,15 @@ class GroupScenario(Surrounded):
             self.members.append(member)
 
     def _session(self) -> Session:
-        tokens, warm = self.rng.randint(40, 150), self.rng.choice((0, 52429))
+        tokens, temperature = self.rng.randint(40, 150), self.rng.choice((0, 52429))
         profile = int(CommitProfile.QUORUM)
-        return make_session(self.rng, self.model, max_tokens=tokens, temperature=warm, commit_profile=profile)
+        return make_session(self.rng, self.model, max_tokens=tokens, temperature=temperature, commit_profile=profile)
 
     @property
-    def _going_on(self) -> list[Client]:
+    def _active_clients(self) -> list[Client]:
         return [client for client in self.clients if not client.over]
 
-    def _reads(self, client: Client) -> None:
+    def _start_reading(self, client: Client) -> None:
         self.clients.append(client)
         self.t.nursery.start_soon(client.read)
 
@@ -113,7 +113,7 @@ class GroupScenario(Surrounded):
 
     @act(5)
     async def client_opens(self) -> str | None:
-        if len(self._going_on) >= SESSIONS:
+        if len(self._active_clients) >= SESSIONS:
             return None
         session, count = self._session(), self.rng.choice((0, 1, 2, 8))
         peer = await self.t.connect(Role.CLIENT)
@@ -127,17 +127,17 @@ class GroupScenario(Surrounded):
             return channel
 
         channel = await with_room(self.trial, begin)
-        self._reads(Client(self.t, session, peer, channel, session.prompt))
+        self._start_reading(Client(self.t, session, peer, channel, session.prompt))
         return f"a client opens a session of {session.contract.max_tokens} tokens, {count} drafters at most"
 
     @act(5)
     async def session_is_inherited(self) -> str | None:
         """Lead a session for some blocks as a mock member, then resign. The next view is the node's."""
-        if len(self._going_on) >= SESSIONS:
+        if len(self._active_clients) >= SESSIONS:
             return None
         session, count, (first, last) = self._session(), self.rng.choice((0, 1, 2)), self.members
-        testee = (await self.t.hello()).node_id
-        group = Group(self.t, session, first.identity, last.identity, testee)
+        node_id = (await self.t.hello()).node_id
+        group = Group(self.t, session, first.identity, last.identity, node_id)
         leading = await group.lead(peer=first.peer, max_drafters=count)
         log, (stream, finish) = session.prompt, session.stream()
         blocks = self.rng.randint(1, 4)
@@ -151,22 +151,22 @@ class GroupScenario(Surrounded):
         await leading.commit(height)
         known = len(leading.blocks[height])
         for member in (first, last) if self.rng.random() < 0.5 else (first,):
-            seat = member.seat(session.id)  # The mock voter's record of this session.
-            seat.log, seat.label, seat.known = log, (0, blocks), known
-            seat.finish = int(finish) if len(log) == len(session.prompt) + len(stream) else None
+            ledger = member.seat(session.id)  # The mock voter's record of this session.
+            ledger.log, ledger.label, ledger.known = log, (0, blocks), known
+            ledger.finish = int(finish) if len(log) == len(session.prompt) + len(stream) else None
         peer = await self.t.connect(Role.CLIENT)
         client = Client(self.t, session, peer, 0, log[: self.rng.randint(len(session.prompt), known)])
         await client.resume()
-        self._reads(client)
+        self._start_reading(client)
         await leading.dismiss(int(DismissReason.RESIGNED))
         return f"the node takes over a session after {blocks} blocks, {count} drafters at most"
 
     @act(2)
     async def client_stays_away(self) -> str | None:
         """Disconnect a client and resume later. The stream continues meanwhile (clause L-14)."""
-        if not self._going_on:
+        if not self._active_clients:
             return None
-        client = self.rng.choice(self._going_on)
+        client = self.rng.choice(self._active_clients)
         await client.peer.hang_up()
         await trio.sleep(self.rng.uniform(0.0, 0.3))
         client.peer = await self.t.connect(Role.CLIENT)
@@ -176,9 +176,9 @@ class GroupScenario(Surrounded):
 
     @act(1)
     async def client_closes(self) -> str | None:
-        if not self._going_on:
+        if not self._active_clients:
             return None
-        client = self.rng.choice(self._going_on)
+        client = self.rng.choice(self._active_clients)
         client.closes = True
         if client.channel in client.peer.channels.open:
             await client.peer.send(Close(), client.channel)
@@ -189,9 +189,9 @@ class GroupScenario(Surrounded):
     @act(3)
     async def higher_view(self) -> str | None:
         """Make a member promise a higher view. The node resigns, and leads again when its turn comes."""
-        led = [(member, key) for member in self.members for key, seat in member.seats.items() if seat.enlists]
-        going_on = {client.session.id for client in self._going_on}
-        led = [(member, key) for member, key in led if key in going_on]
+        led = [(member, key) for member in self.members for key, ledger in member.seats.items() if ledger.enlists]
+        active = {client.session.id for client in self._active_clients}
+        led = [(member, key) for member, key in led if key in active]
         if not led:
             return None
         member, session = self.rng.choice(led)
@@ -219,12 +219,12 @@ class GroupScenario(Surrounded):
         """Replace all verifiers by one with another numeric profile, which only later views may use."""
         old, self.verifiers = self.verifiers, []
         await self.verifier(self.rng.randbytes(32))
-        for hand in old:
-            await hand.peer.leave()
+        for verifier in old:
+            await verifier.peer.leave()
         for member in self.members:
-            for key, seat in member.seats.items():
-                if seat.enlists:
-                    member.stale[key] = seat.enlists[-1].view
+            for key, ledger in member.seats.items():
+                if ledger.enlists:
+                    member.stale[key] = ledger.enlists[-1].view
         return "the target has another numeric profile from now on"
 
     async def end(self) -> None:
@@ -236,8 +236,8 @@ class GroupScenario(Surrounded):
                 if client.failed:
                     raise Failed("Q-50", "a voter fails to resume a session that it replicates", "END", client.failed)
                 continue
-            said = "a `quorum` stream stalls although all required peers are connected"
-            raise Failed("Q-41", said, "further blocks", f"{len(client.tokens)} tokens", timed=True)
+            reason = "a `quorum` stream stalls although all required peers are connected"
+            raise Failed("Q-41", reason, "further blocks", f"{len(client.tokens)} tokens", timed=True)
         await trio.sleep(QUIET)
 
 

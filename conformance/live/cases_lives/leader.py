@@ -61,8 +61,8 @@ class LeaderScenario(Surrounded):
         if sum(not client.over for client in self.clients) >= SESSIONS:
             return None
         count, tokens = self.rng.choice((0, 1, 2, 8)), self.rng.randint(40, 160)
-        warm = self.rng.choice((0, 52429))
-        session = make_session(self.rng, self.model, max_tokens=tokens, temperature=warm)
+        temperature = self.rng.choice((0, 52429))
+        session = make_session(self.rng, self.model, max_tokens=tokens, temperature=temperature)
         origins, followers = self.rng.random() < 0.5, self.rng.choice((None, None, 1, 2))
         stream = await open_stream(self.t, session, max_drafters=count, origins=origins, followers=followers)
         await stream.start()
@@ -71,13 +71,13 @@ class LeaderScenario(Surrounded):
         self.t.nursery.start_soon(client.read)
         return f"a client opens a session of {tokens} tokens, {count} drafters at most"
 
-    def _any(self) -> Client | None:
-        there = [client for client in self.clients if not client.over]
-        return self.rng.choice(there) if there else None
+    def _random_client(self) -> Client | None:
+        active = [client for client in self.clients if not client.over]
+        return self.rng.choice(active) if active else None
 
     @act(2)
     async def client_goes(self) -> str | None:
-        client = self._any()
+        client = self._random_client()
         if client is None:
             return None
         peer, channel = client.stream.peer, client.stream.channel
@@ -94,7 +94,7 @@ class LeaderScenario(Surrounded):
     @act(1)
     async def session_is_opened_twice(self) -> str | None:
         """Open a running session from another client. That must be refused and affect nothing (clause S-1)."""
-        client = self._any()
+        client = self._random_client()
         if client is None or client.closes:
             return None
         # The id of a session that has ended is free, so this one must not end before the second OPEN is read.
@@ -114,7 +114,7 @@ class LeaderScenario(Surrounded):
 
     @act(1)
     async def client_closes(self) -> str | None:
-        client = self._any()
+        client = self._random_client()
         if client is None:
             return None
         client.closes = True
@@ -128,12 +128,12 @@ class LeaderScenario(Surrounded):
                 while not client.over:
                     await client.change.wait()
                 if client.failed:
-                    said = "a session failed although a verifier for its target was connected, or connected soon"
-                    raise Failed("L-4", said, "END", client.failed)
+                    reason = "a session failed although a verifier for its target was connected, or connected soon"
+                    raise Failed("L-4", reason, "END", client.failed)
                 continue
-            said = "a stream stalls although all required peers are connected"
+            reason = "a stream stalls although all required peers are connected"
             got = f"{len(client.stream.session.committed)} tokens"
-            raise Failed("L-6", said, "further blocks", got, timed=True)
+            raise Failed("L-6", reason, "further blocks", got, timed=True)
 
 
 life_cases(

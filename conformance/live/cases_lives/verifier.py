@@ -46,25 +46,25 @@ class VerifierScenario(RandomScenario):
     async def _leader(self) -> None:
         self.leaders.append(await self.t.connect(features=self.rng.choice(FEATURES)))
 
-    async def _work(self, peer: Peer, session: Session) -> None:
+    async def _assign(self, peer: Peer, session: Session) -> None:
         self.works.append(Work(await with_room(self.trial, partial(assign, peer, session))))
 
-    def _any(self, feature: Feature | None = None) -> Work | None:
-        there = [work for work in self.works if not work.over]
-        there = [work for work in there if feature is None or feature in work.assignment.peer.features]
-        return self.rng.choice(there) if there else None
+    def _random_session(self, feature: Feature | None = None) -> Work | None:
+        active = [work for work in self.works if not work.over]
+        active = [work for work in active if feature is None or feature in work.assignment.peer.features]
+        return self.rng.choice(active) if active else None
 
     @act(6)
     async def session_begins(self) -> str | None:
         if len(self.works) >= SESSIONS:
             return None
         session = await self.t.session(max_tokens=self.rng.randint(8, 40), temperature=self.rng.choice((0, 52429)))
-        await self._work(self.rng.choice(self.leaders), session)
+        await self._assign(self.rng.choice(self.leaders), session)
         return "a session is assigned"
 
     @act(10)
     async def rounds(self) -> str | None:
-        work = self._any()
+        work = self._random_session()
         if work is None:
             return None
         work.follows = False
@@ -81,7 +81,7 @@ class VerifierScenario(RandomScenario):
     @act(4)
     async def reads_along(self) -> str | None:
         """Send FOLLOW with tokens from another verifier, and wait for FOLLOWED."""
-        work = self._any(Feature.FOLLOWERS)
+        work = self._random_session(Feature.FOLLOWERS)
         if work is None:
             return None
         session, peer, channel = work.assignment.session, work.assignment.peer, work.assignment.channel
@@ -106,7 +106,7 @@ class VerifierScenario(RandomScenario):
     @act(3)
     async def session_goes(self) -> str | None:
         """Release a session, perhaps with a VERIFY pending, and perhaps assign it again with its verified tokens."""
-        work = self._any()
+        work = self._random_session()
         if work is None:
             return None
         assignment = work.assignment
@@ -116,7 +116,7 @@ class VerifierScenario(RandomScenario):
         await assignment.peer.alive("H-2")
         self.works.remove(work)
         if self.rng.random() < 0.6:
-            await self._work(self.rng.choice(self.leaders), work.assignment.session)
+            await self._assign(self.rng.choice(self.leaders), work.assignment.session)
             return "a session is released and assigned again"
         return "a session is released"
 
@@ -131,7 +131,7 @@ class VerifierScenario(RandomScenario):
         self.works = [work for work in self.works if work.assignment.peer is not old]
         taken = [work for work in orphans if not work.over and self.rng.random() < 0.5]
         for work in taken:
-            await self._work(self.leaders[-1], work.assignment.session)
+            await self._assign(self.leaders[-1], work.assignment.session)
         return f"a leader dies with {len(orphans)} sessions, {len(taken)} go on at another one"
 
     @act(2)

@@ -47,14 +47,14 @@ class Hunt:
 def batches(role: Role) -> Iterator[list[Case]]:
     """Yield batches of cases in execution order. Leader and voter count as one node."""
     roles = TOGETHER.get(role, (role,))
-    there = [case for case in load() if case.role in roles]
-    lives = [case for case in there if FAMILY in (case.family, case.serial)]
-    live = [case for case in there if case.rung is Rung.LIVE and case not in lives]
+    relevant = [case for case in load() if case.role in roles]
+    scenarios = [case for case in relevant if FAMILY in (case.family, case.serial)]
+    live = [case for case in relevant if case.rung is Rung.LIVE and case not in scenarios]
     single = [case for case in live if case.bracket and not case.waits]
-    yield [case for case in lives if case.role is role]
-    yield [case for case in lives if case.role is not role]
+    yield [case for case in scenarios if case.role is role]
+    yield [case for case in scenarios if case.role is not role]
     yield [case for case in live if case not in single]
-    yield [case for case in there if case.rung is Rung.CHAOS and case not in lives]
+    yield [case for case in relevant if case.rung is Rung.CHAOS and case not in scenarios]
     yield single
     yield [case for case in load() if case.rung < Rung.LIVE]
 
@@ -71,15 +71,15 @@ def hunt(error: Planted, seed: int, limit: float = inf, *, lives: bool = False) 
     end, asked, left = time.monotonic() + limit, 0, 0
     with tempfile.TemporaryDirectory(prefix="dsdp-planted-") as directory:
         command = planted(error, error.example, Path(directory))
-        with ExecDoor(command) as door:
+        with ExecDoor(command) as adapter:
             for cases in list(batches(Role[error.role.upper()]))[:LIVES] if lives else likeliest_first(error):
-                how = Options(seed, jobs=JOBS, fail_fast=True, limit=end - time.monotonic())
-                results = Runner(door, how).run(cases)
-                fallen = [result for result in results if result.outcome.verdict is Verdict.FAIL]
-                silent = sum(result.outcome.verdict in (Verdict.SKIP, Verdict.INCONCLUSIVE) for result in results)
-                asked, left = asked + len(cases) - silent, left + silent
-                if fallen:
-                    return Hunt(fallen[0], asked, left)
+                options = Options(seed, jobs=JOBS, fail_fast=True, limit=end - time.monotonic())
+                results = Runner(adapter, options).run(cases)
+                failures = [result for result in results if result.outcome.verdict is Verdict.FAIL]
+                inconclusive = sum(result.outcome.verdict in (Verdict.SKIP, Verdict.INCONCLUSIVE) for result in results)
+                asked, left = asked + len(cases) - inconclusive, left + inconclusive
+                if failures:
+                    return Hunt(failures[0], asked, left)
     return Hunt(None, asked, left)
 
 
@@ -97,11 +97,11 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--minutes", type=float, default=inf, help="time limit per bug in minutes (default: none)")
     options = parser.parse_args()
-    aside = kept_aside(PLANTED)
-    half = sorted(aside) if options.aside else [name for name in PLANTED if name not in aside]
+    held_out = kept_aside(PLANTED)
+    half = sorted(held_out) if options.aside else [name for name in PLANTED if name not in held_out]
     drawn = {error.name: error for error in DRAWN.values()}
     known = PLANTED | drawn | {error.name: error for error in DIMENSIONS.values()}
-    names, fallen = options.name or (list(drawn) if options.drawn else half), 0
+    names, num_found = options.name or (list(drawn) if options.drawn else half), 0
     for name in names:
         error, begin, used = known[name], time.monotonic(), computed()
         found = hunt(error, options.seed, 60 * options.minutes, lives=options.lives)
@@ -110,11 +110,11 @@ def main() -> int:
             what = f"{found.asked} cases, {found.left} without a result"
             print(f"PASSES  {name}: {error.does} ({error.clause}); {what}; {took}", flush=True)
             continue
-        fallen += 1
+        num_found += 1
         finding = found.result.outcome.findings[0]
         print(f"found   {name}: {found.result.case.id}, {finding.clause}: {finding.said}; {took}", flush=True)
-    print(f"{fallen} of {len(names)} found")
-    return int(fallen < len(names))
+    print(f"{num_found} of {len(names)} found")
+    return int(num_found < len(names))
 
 
 if __name__ == "__main__":
