@@ -35,7 +35,7 @@ async def in_turn(
 ) -> list[VerifierHand]:
     """Run a whole stream, starting at the first verifier. Each later one connects once the previous has ASSIGN.
 
-    :param verifiers: options for :func:`hands.verifier`, one dict per verifier.
+    :param verifiers: options for :func:`mocks.verifier`, one dict per verifier.
     :param options: options for :func:`open_stream`.
     """
     connected = [await mocks.verifier(t, session.model, **verifiers[0])]
