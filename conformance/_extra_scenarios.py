@@ -9,35 +9,35 @@ from functools import partial
 from typing import Any, cast
 
 from conformance.case import Case
-from conformance.live._random_scenario import once_more
+from conformance.live._random_scenario import with_number
 from conformance.runner import Result
 from conformance.verdict import Verdict
 
 FAMILY = "lives"
-SECONDS = 90.0
+SHRINK_BUDGET_S = 90.0
 """Total time budget in seconds for shrinking the failing scenarios of a run."""
-Ask = Callable[[Case], Result]
+RunCase = Callable[[Case], Result]
 
 
-def more(cases: Sequence[Case], count: int) -> list[Case]:
+def extra_cases(cases: Sequence[Case], count: int) -> list[Case]:
     """Return ``count`` additional cases for each kind of randomized scenario among ``cases``."""
     first = [case for case in cases if case.family == FAMILY and case.id.endswith("-1")]
     taken = sum(case.family == FAMILY for case in cases)
-    return [once_more(case, 1 + taken + number) for case in first for number in range(count)]
+    return [with_number(case, 1 + taken + number) for case in first for number in range(count)]
 
 
-def named(cases: Iterable[Case], ids: Iterable[str]) -> list[Case]:
+def cases_by_id(cases: Iterable[Case], ids: Iterable[str]) -> list[Case]:
     """Return the additional scenarios that ``ids`` names, such as `lives/voter-25` from a failure report."""
     scenarios = {case.id: case for case in cases if case.family == FAMILY}
     parts = [name.rpartition("-") for name in dict.fromkeys(ids) if name not in scenarios]
     return [
-        once_more(scenarios[f"{prefix}-1"], int(number))
+        with_number(scenarios[f"{prefix}-1"], int(number))
         for prefix, _, number in parts
         if number.isdecimal() and f"{prefix}-1" in scenarios
     ]
 
 
-def shrunk(result: Result, ask: Ask, until: float) -> list[int] | None:
+def shrink(result: Result, ask: RunCase, until: float) -> list[int] | None:
     """Return the numbers of the fewest actions found to still violate the same clause, or None if the whole scenario
     does not fail again.
 
@@ -66,16 +66,18 @@ def shrunk(result: Result, ask: Ask, until: float) -> list[int] | None:
     return remaining
 
 
-def explain(results: Iterable[Result], ask: Ask) -> None:
+def explain(results: Iterable[Result], ask: RunCase) -> None:
     """Shrink each failed scenario, and add the remaining actions to its notes."""
-    until = time.monotonic() + SECONDS
+    until = time.monotonic() + SHRINK_BUDGET_S
     for result in results:
         if result.case.family != FAMILY or result.outcome.verdict is not Verdict.FAIL or time.monotonic() > until:
             continue
-        remaining = shrunk(result, ask, until)
+        remaining = shrink(result, ask, until)
         action_log = next((note for note in result.outcome.notes if note.startswith("story of")), "")
         if remaining is None:
             result.outcome.notes.append("the same scenario did not fail a second time")
             continue
-        actions = [act for act in action_log.partition(": ")[2].split("; ") if act.partition(" ")[0] in map(str, remaining)]
+        actions = [
+            act for act in action_log.partition(": ")[2].split("; ") if act.partition(" ")[0] in map(str, remaining)
+        ]
         result.outcome.notes.append(f"it also fails with only these actions: {'; '.join(actions) or 'none'}")

@@ -24,7 +24,7 @@ EXACT_CLAUSES = (DOOR, "S-10", "S-17", "K-4")
 """Clauses on tokens and digests, and the rules of the `--exec` adapter. Delays never justify violating them."""
 
 
-def excuse(trial: Trial, error: BaseException | None, findings: Sequence[Finding], stall: float) -> str:
+def timing_explanation(trial: Trial, error: BaseException | None, findings: Sequence[Finding], stall: float) -> str:
     """Return a phrase that says how timing may explain the findings of a case, or "" if it cannot.
 
     :param error: the exception that the case raised, if any. `Wrong` marks incorrect content, such as a bad token.

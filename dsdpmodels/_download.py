@@ -13,16 +13,16 @@ from dataclasses import replace
 from pathlib import Path
 
 from ._engine_selection import check_target_engine, served_by
-from ._memory_check import DEFAULT, check_room, listed, wanted
+from ._memory_check import DEFAULT, check_memory, estimate_from_headers, estimate_from_listing
 from ._vision import fetch_from_peers
 from .base import ModelError, UnsupportedModel
 from .compute import Compute
 from .files import _peers
-from .files._gguf.conversion_cache import mark_of
+from .files._gguf.conversion_cache import read_metadata
 from .files._hub import partial_download as hub_layers
 from .files._hub.cache import HubName, cache_folder, parse_name
-from .files._hub.download import Look, explained, text_here
-from .files._hub.listing import Listing, chosen
+from .files._hub.download import PreDownloadCheck, cached_tokenizer, hub_errors
+from .files._hub.listing import Listing, plan_download
 from .files._hub.preview import previewed
 from .files._store import PART_OF, find_part, part_path
 from .files.gguf_files import Progress
@@ -77,12 +77,12 @@ def obtain(
             raise
         if not in_part and (some := locate_layers(name)) is not None:  # local headers give the size without the hub
             served_by(some, compute)
-            check_room([wanted(some, name, option, compute)])
+            check_memory([estimate_from_headers(some, name, option, compute)])
 
         def precheck(hub: HubName, wanted_files: Sequence[str], listing: Listing) -> None:
-            found = listed(hub, wanted_files, listing, name, option, compute)
+            found = estimate_from_listing(hub, wanted_files, listing, name, option, compute)
             if not in_part:
-                check_room([found], say)
+                check_memory([found], say)
             else:
                 _check_engine(found.files, listing, name)
 
@@ -90,19 +90,21 @@ def obtain(
                 served_by(files, compute)
                 if not in_part:  # check again with the recurrent state, and the header's sizes if the hub had none
                     own = not found.weights and files.kind == "llama"
-                    check_room([wanted(files, name, option, compute) if own else replace(found, files=files)])
+                    check_memory(
+                        [estimate_from_headers(files, name, option, compute) if own else replace(found, files=files)]
+                    )
 
-            judge_download(name, check_files)(hub, wanted_files, listing)
+            header_check(name, check_files)(hub, wanted_files, listing)
 
         download(name, progress, say, precheck)
         files, say = locate(name), silent
     served_by(files, compute)
     if not in_part:
-        check_room([wanted(files, name, option, compute)], say)
+        check_memory([estimate_from_headers(files, name, option, compute)], say)
     return files
 
 
-def download(name: str, progress: Progress = quiet, say: Say = silent, look: Look | None = None) -> None:
+def download(name: str, progress: Progress = quiet, say: Say = silent, look: PreDownloadCheck | None = None) -> None:
     """Download a whole model from peers, or else `pull` it from the hub. Raises as `pull` does."""
     whole = name.removesuffix(Q4)
     if _peers.fetch_model(whole, progress, say):
@@ -114,7 +116,7 @@ def download(name: str, progress: Progress = quiet, say: Say = silent, look: Loo
     pull(name, progress, say, look)
 
 
-def judge_download(name: str, judge: Callable[[ModelFiles], object]) -> Look:
+def header_check(name: str, judge: Callable[[ModelFiles], object]) -> PreDownloadCheck:
     """Return a check for `pull` that passes config.json or the GGUF header to `judge`, which may raise to refuse."""
 
     def precheck(hub: HubName, files: Sequence[str], listing: Listing) -> None:
@@ -137,9 +139,9 @@ def without_weights(name: str, progress: Progress = quiet) -> Iterator[ModelFile
     hub = parse_name(whole)
     with ExitStack() as stack:
         files = None
-        if hub is not None and locate_layers(whole) is None and text_here(hub) is None:
-            with explained(hub):
-                listing, wanted_files = chosen(hub, text_only=True)
+        if hub is not None and locate_layers(whole) is None and cached_tokenizer(hub) is None:
+            with hub_errors(hub):
+                listing, wanted_files = plan_download(hub, text_only=True)
                 if wanted_files[-1].endswith(".gguf"):
                     files = stack.enter_context(previewed(hub, wanted_files[-1], listing, progress))
         if files is None:
@@ -174,14 +176,14 @@ def obtain_layers(
         hub = parse_name(name.removesuffix(Q4)) if can_be_fetched(name) else None
 
         def precheck(hub: HubName, wanted_files: Sequence[str], listing: Listing) -> None:
-            _check_engine(listed(hub, wanted_files, listing, name, compute=compute).files, listing, name)
+            _check_engine(estimate_from_listing(hub, wanted_files, listing, name, compute=compute).files, listing, name)
 
         if not locate_layers(name) and (hub is None or hub_layers.begin(hub, progress, precheck) is None):
             files = obtain(name, progress, say, compute=compute, in_part=True)
         else:
             files = locate_some(name)
     if (layers := part(files)) is not None and files.path is not None:
-        if mark_of(files.path).get("needs_whole"):
+        if read_metadata(files.path).get("needs_whole"):
             return obtain(name, progress, say, compute=compute, in_part=True)
         _peers.fetch_layers(files.path, layers, progress, say)
         hub_layers.complete(files.path, layers, progress, say)

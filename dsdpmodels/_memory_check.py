@@ -16,7 +16,7 @@ from .base import ModelError
 from .compute import NO_BATCH_INVARIANCE, Compute
 from .engines import engine_for
 from .files._families import BLOCK_ARCHITECTURES
-from .files._gguf.conversion_cache import mark_of
+from .files._gguf.conversion_cache import read_metadata
 from .files._gguf.weight_types import FLOATS, FOUR_BITS, MXFP4, bits_per_weight
 from .files._hub.cache import HubName
 from .files._hub.listing import Listing
@@ -28,7 +28,7 @@ from .files.scratch import Say, silent, size_text
 
 FLOAT, SIXTEEN, EIGHT, FOUR = 4, 2, 34 / 32, 20 / 32
 """Bytes per weight in memory, for 32-, 16-, 8- and 4-bit formats."""
-BESIDE, BESIDE_FOUR = 1.15, 1.3
+OVERHEAD, OVERHEAD_4BIT = 1.15, 1.3
 """Peak memory relative to the weights' size. It is higher for four-bit weights, which are made from larger ones."""
 Q4_K_M = 5 / 8
 """Approximate bytes per weight of a GGUF file in that quantization."""
@@ -99,18 +99,18 @@ class ModelToLoad:
         return choose(self.files, self.compute, self.weights, self.in_part)
 
 
-def wanted(
+def estimate_from_headers(
     files: ModelFiles, typed: str, option: str = "--model", compute: Compute = DEFAULT, share: float = 1.0
 ) -> ModelToLoad:
     """Build a `ModelToLoad` from a model's headers. `share`: the fraction of layers to load. Raises
     UnsupportedModel.
     """
-    weights = {} if files.path is None else mark_of(files.path).get("contents") or contents(files.path)
+    weights = {} if files.path is None else read_metadata(files.path).get("contents") or contents(files.path)
     counts = {kind: int(share * count) for kind, count in weights.items()}
     return ModelToLoad(files, counts, typed, option, compute, in_part=share < 1.0)
 
 
-def listed(
+def estimate_from_listing(
     name: HubName,
     files: Sequence[str],
     listing: Listing,
@@ -139,11 +139,11 @@ def own_bytes(weights: Mapping[str, int], four_bits: bool = False, beside: bool 
         if kind == "U8":  # two MXFP4 weights, or the scale of 32
             each, overhead = bits_per_weight(MXFP4) / 4.25, 1.0
         elif four_bits or kind in FOUR_BITS:
-            each, overhead = FOUR, BESIDE_FOUR
+            each, overhead = FOUR, OVERHEAD_4BIT
         elif kind in FLOATS:
-            each, overhead = SIXTEEN, BESIDE
+            each, overhead = SIXTEEN, OVERHEAD
         else:
-            each, overhead = bits_per_weight(kind) / 8 if mixed else EIGHT, BESIDE_FOUR
+            each, overhead = bits_per_weight(kind) / 8 if mixed else EIGHT, OVERHEAD_4BIT
         total += count * each * (overhead if beside else 1.0)
     return int(total)
 
@@ -164,13 +164,13 @@ def _torch_bytes(model: ModelToLoad) -> int:
     if device.type != "cpu":
         return 0
     if model.files.path is not None and not model.in_part:  # excludes the vision part, includes dequantization
-        return int(weight_bytes(read_json(model.files.path / "config.json"), compute) * BESIDE)
+        return int(weight_bytes(read_json(model.files.path / "config.json"), compute) * OVERHEAD)
     stored = max(weights, key=lambda kind: weights[kind])
     held = precision({"F32": torch.float32, "F16": torch.float16}.get(stored, torch.bfloat16), device)
-    return int(_unpacked(weights) * held.itemsize * BESIDE)
+    return int(_unpacked(weights) * held.itemsize * OVERHEAD)
 
 
-def check_room(models: Sequence[ModelToLoad], say: Say = silent) -> None:
+def check_memory(models: Sequence[ModelToLoad], say: Say = silent) -> None:
     """Raise :class:`NoRoom` unless all these models fit in memory together. Warn through `say` if they need swap.
 
     Raises what :func:`~dsdpmodels._engine_selection.choose` raises.
@@ -180,7 +180,7 @@ def check_room(models: Sequence[ModelToLoad], say: Say = silent) -> None:
     if not any(model.weights for model in models):
         return  # The test model must run without the model packages, one of which measures memory.
     free = memory.free_bytes()
-    if sum(_unpacked(model.weights) for model in models) * FLOAT * BESIDE <= free:
+    if sum(_unpacked(model.weights) for model in models) * FLOAT * OVERHEAD <= free:
         return  # they fit in any engine
     sizes = [model.bytes() for model in models]
     total, limit = sum(sizes), memory.reachable_bytes()

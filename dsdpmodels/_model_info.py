@@ -10,7 +10,7 @@ from ._engine_selection import OWN, choose, served_by
 from .base import BackendError, ModelError
 from .compute import Compute
 from .files._context import max_context_of
-from .files._gguf.conversion_cache import mark_of
+from .files._gguf.conversion_cache import read_metadata
 from .files._gguf.reader import parts_of
 from .files._hub.partial_download import holes
 from .files._store import Stored, remove, stored
@@ -40,7 +40,7 @@ def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
     if files.path is None:
         return {"model": files.name, "kind": files.kind, "vocabulary": vocabulary_of(files)[0]}
     config = read_json(files.path / "config.json")
-    weights = Counter(mark_of(files.path).get("contents") or contents(files.path))
+    weights = Counter(read_metadata(files.path).get("contents") or contents(files.path))
     found: dict[str, Any] = {
         "model": files.name,
         "path": str(files.gguf or files.path),

@@ -13,11 +13,11 @@ from ._cgroups import folders
 
 SHARE = 1 / 3
 """Fraction of free memory that one model's cache may use, leaving space for a drafter and another node."""
-ASKED_SHARE = 2 / 3
+REQUESTED_SHARE = 2 / 3
 """Fraction of free memory that a target's cache may use for a user-requested context. The rest is for a drafter."""
 MAX_CONTEXTS = 64
 """Maximum cache size in full contexts, which equals the number of sessions that run concurrently."""
-ROOM = 256
+DRAFT_POSITIONS = 256
 """Extra cache positions for the draft tree of a session that fills its context."""
 LIMITS = (
     ("memory.max", "memory.current"),
@@ -72,8 +72,8 @@ def cache_tokens(bytes_each: int, max_context: int, free: int | None = None) -> 
     free = free_bytes() if free is None else free
     fitting = int(free * SHARE) // bytes_each
     if _context_requested.get():
-        fitting = max(fitting, min(max_context + 2 * ROOM, int(free * ASKED_SHARE) // bytes_each))
-    return max(2 * ROOM, min(fitting, MAX_CONTEXTS * (max_context + ROOM)))
+        fitting = max(fitting, min(max_context + 2 * DRAFT_POSITIONS, int(free * REQUESTED_SHARE) // bytes_each))
+    return max(2 * DRAFT_POSITIONS, min(fitting, MAX_CONTEXTS * (max_context + DRAFT_POSITIONS)))
 
 
 def cache_and_sessions(
@@ -85,7 +85,7 @@ def cache_and_sessions(
 
     :param positions: the cache size, if the user has set one.
     """
-    spare = int(free * SHARE) - (positions or max_context + ROOM) * bytes_each
+    spare = int(free * SHARE) - (positions or max_context + DRAFT_POSITIONS) * bytes_each
     sessions = min(max(1, spare // 2 // max(1, session_bytes)), MAX_CONTEXTS)
     return positions or cache_tokens(bytes_each, max_context, free - int(sessions * session_bytes / SHARE)), sessions
 

@@ -111,7 +111,9 @@ class Verifiers:
 
     def leave(self, within: float, now: float) -> list[Effect]:
         """See :meth:`Verifier.leave`."""
-        return [effect for n, each in self.members.items() for effect in self._translate(n, each.leave(within, now), now)]
+        return [
+            effect for n, each in self.members.items() for effect in self._translate(n, each.leave(within, now), now)
+        ]
 
     @property
     def _oldest(self) -> int:

@@ -8,7 +8,7 @@ from dsdproto._scheduler import tuning
 from dsdproto._scheduler.estimates import Finding
 from dsdproto._scheduler.planner import Mode, Option
 from dsdproto.registry import Role
-from dsdproto.roles.leader._gains import over_own, planner_for
+from dsdproto.roles.leader._gains import planner_for, speedup_over_local_drafts
 from dsdproto.roles.leader.links import Peer
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.roles.leader.totals import Share, Totals
@@ -72,7 +72,7 @@ def contributions(leader: LeaderState, verifier: Peer) -> dict[bytes, Contributi
     """Return the measured contribution of each other node to a verifier, where it is known."""
     planner = planner_for(leader, verifier)
     return {
-        node: Contribution(pairing.added, over_own(planner, verifier, model, pairing)[0])
+        node: Contribution(pairing.added, speedup_over_local_drafts(planner, verifier, model, pairing)[0])
         for (node, model), pairing in planner.pairings.items()
         if node != verifier.node_id and pairing.added is not Finding.UNKNOWN
     }

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 
 HIGHEST_PORT = (1 << 16) - 1
-EACH = "dns:"
+DNS_PREFIX = "dns:"
 """Prefix of a name for which each resolved address is dialed."""
 TUNNELS = {"wss://": 443, "ws://": 80}
 """WebSocket URL prefixes and their default ports."""
@@ -39,8 +39,8 @@ def split_peer(text: str) -> tuple[str, int] | None:
     if url := _URL.fullmatch(text):
         prefix = url[1].lower()
         return prefix + url[2], TUNNELS[prefix] if url[3] is None else int(url[3])
-    if text.startswith(EACH) and (found := split_address(text.removeprefix(EACH))) and found[0]:
-        return EACH + found[0], found[1]
+    if text.startswith(DNS_PREFIX) and (found := split_address(text.removeprefix(DNS_PREFIX))) and found[0]:
+        return DNS_PREFIX + found[0], found[1]
     found = split_address(text)
     return found if found and found[0] else None
 
@@ -58,15 +58,15 @@ def peer_fault(text: str) -> str:
     return "" if peer_address(text) else f"{text!r}: the port must be in 1..65535"
 
 
-def split_way(host: str) -> tuple[str, str]:
+def split_prefix(host: str) -> tuple[str, str]:
     """Split the host of a (host, port) pair into its prefix (empty if none) and its name or IP address."""
-    prefix = next((prefix for prefix in (EACH, *TUNNELS) if host.startswith(prefix)), "")
+    prefix = next((prefix for prefix in (DNS_PREFIX, *TUNNELS) if host.startswith(prefix)), "")
     return prefix, host.removeprefix(prefix).strip("[]")
 
 
 def address_text(host: str, port: int | str) -> str:
     """Format an address as HOST:PORT or [IPV6]:PORT, keeping the host's prefix."""
-    prefix, name = split_way(host)
+    prefix, name = split_prefix(host)
     return f"{prefix}[{name}]:{port}" if ":" in name else f"{prefix}{name}:{port}"
 
 

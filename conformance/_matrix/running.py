@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 
-from conformance._matrix.table import DOCUMENTS, FORMAT, LETTERS, Matrix, planned
+from conformance._matrix.table import DOCUMENTS, FORMAT, LETTERS, Matrix, plan_cells
 from conformance.case import Case
 from conformance.door.exec import ExecDoor
 from conformance.door.mixed import MixedAdapter
@@ -44,7 +44,7 @@ def run(
     started, begin = now(), time.monotonic()
     with _MatrixAdapter([ExecDoor(command, patience=options.patience) for command in commands]) as adapter:
         launchers = [each.stock() for each in adapter.doors]
-        cells = list(planned(launchers, [name for name in DOCUMENTS if name in documents or not documents]))
+        cells = list(plan_cells(launchers, [name for name in DOCUMENTS if name in documents or not documents]))
         cases = [case for cell in cells for case in cell.cases]
         runner = Runner(adapter, options, progress)
         results = runner.run(Selection(ids=tuple(ids)).of(cases) if ids else cases)
@@ -59,10 +59,14 @@ def run(
         platform=machine(),
         interrupted=runner.interrupted,
     )
-    reports = {case.id: replace(case, reproduce=case.reproduce.replace(" run ", " matrix ", 1)) for case in full_report.cases}
+    reports = {
+        case.id: replace(case, reproduce=case.reproduce.replace(" run ", " matrix ", 1)) for case in full_report.cases
+    }
     implementations = {
         letter: Testee(each.name, each.version, each.door, list(each.roles), list(each.supports))
         for letter, each in zip(LETTERS, (launcher.about for launcher in launchers))
     }
     filled = [cell.filled(reports) for cell in cells]
-    return Matrix(FORMAT, full_report.suite, full_report.spec, implementations, full_report.run, full_report.passed, filled)
+    return Matrix(
+        FORMAT, full_report.suite, full_report.spec, implementations, full_report.run, full_report.passed, filled
+    )

@@ -69,7 +69,7 @@ class Planned:
         return replace(self.cell, state=state, text=summary.text, cases=found)
 
 
-def planned(launchers: Sequence[Stock], documents: Sequence[str] = DOCUMENTS) -> Iterator[Planned]:
+def plan_cells(launchers: Sequence[Stock], documents: Sequence[str] = DOCUMENTS) -> Iterator[Planned]:
     """Yield cells for every ordered pair of implementations. Self-pairs help to attribute a failure."""
     by_letter = dict(zip(LETTERS, launchers))
     for document, letters, pairing in product(documents, product(by_letter, repeat=2), PAIRINGS):
@@ -97,7 +97,9 @@ def _case(cell: Cell, pairing: Pairing, launchers: Mapping[str, Stock], first_di
     sides = [f"{first} of {cell.first}", f"{second} of {cell.second}"]
     dialer, acceptor = sides if first_dials else sides[::-1]
     name = f"{dialer}-dials-{acceptor}".replace(" of ", "-").lower()
-    check = partial(_run_pairing, pairing, launchers[cell.first], launchers[cell.second], first_dials, cell.document == QUORUM)
+    check = partial(
+        _run_pairing, pairing, launchers[cell.first], launchers[cell.second], first_dials, cell.document == QUORUM
+    )
     title = f"A {dialer} dials a {acceptor}"
     return Case(f"{cell.document}/{name}", title, pairing.clauses, Rung.CHAOS, check, pairing.first, timeout=120.0)
 

@@ -8,9 +8,9 @@ from functools import partial
 from conformance.case import Rung
 from conformance.chaos._configured import connected_to
 from conformance.chaos.cases_client import asked_by as client_config
-from conformance.chaos.cases_voter import lone
+from conformance.chaos.cases_voter import start_single_voter
 from conformance.chaos.town import Town
-from conformance.live._cases_counters.quorum import LEDGER_COUNTERS, PROMPT, Start, cross, expect_stale
+from conformance.live._cases_counters.quorum import LEDGER_COUNTERS, PROMPT, Start, cross_boundary, expect_stale
 from conformance.live._cases_counters.sessions import PREFIXES, WORKER_CLAUSES, worker_prefix
 from conformance.live._dimensions import BOUNDARIES, COUNTERS, counter, filler, register
 from conformance.live.cases_client import content as expect_accepted
@@ -98,9 +98,9 @@ async def client_end_alias(t: Town) -> None:
 
 async def stored_ledger(t: Town, *, boundary: int, field: str) -> None:
     start = Start.below(boundary, field)
-    voter, group = await lone(t)
+    voter, group = await start_single_voter(t)
     group.session = t.session(quorum=True, prompt=PROMPT, max_tokens=m.U32)
-    leading, log = await cross(group, start)
+    leading, log = await cross_boundary(group, start)
     await voter.crash()
     await leading.peer.over("E-6")
     await voter.start()

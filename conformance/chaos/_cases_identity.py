@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from conformance.chaos.cases_voter import Road
+from conformance.chaos.cases_voter import PeerConnector
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Town
 from conformance.live.every_role import EVERY
@@ -16,7 +16,7 @@ from dsdproto.wire.messages import Open
 async def restart(t: Town, *, role: Role) -> None:
     """Compare three processes of one node. The handshake checks node id and cluster against the certificate."""
     node = await t.node("n", role, crashes=True)
-    connector = Road(t, await t.wire("suite->n", node))
+    connector = PeerConnector(t, await t.wire("suite->n", node))
     identity = t.pool.authority.identity("leader")
     seen: set[bytes] = set()
     first = None

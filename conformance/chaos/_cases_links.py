@@ -7,7 +7,8 @@ from typing import Any, cast
 import trio
 
 from conformance.case import Rung, case
-from conformance.chaos.cases_client import asked_by as client_config, judged as checked_outcomes
+from conformance.chaos.cases_client import asked_by as client_config
+from conformance.chaos.cases_client import judged as checked_outcomes
 from conformance.chaos.town import Node, Town
 from conformance.live.hello import hello_of
 from conformance.live.peer import Peer, described
@@ -57,7 +58,9 @@ async def suspended_process(t: Town) -> None:
     node = await t.node("v", Role.VERIFIER, crashes=True)
     assert node.process is not None
     interval = HEARTBEAT_S * min(t.trial.slowness, 4.0)
-    unpinged, pinged = [await _connect_leader(t, node, name, heartbeat_ms=round(1000 * interval)) for name in ("unasked", "asked")]
+    unpinged, pinged = [
+        await _connect_leader(t, node, name, heartbeat_ms=round(1000 * interval)) for name in ("unasked", "asked")
+    ]
     pinged.manual = True
     pinged_active_at = t.trial.elapsed
     ping = await pinged.expect(Ping, 0, "H-1")

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any, cast
 
 from conformance.chaos.cases_client import asked_by
-from conformance.chaos.cases_voter import Road
+from conformance.chaos.cases_voter import PeerConnector
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node, Town
 from conformance.live._session_helpers import flip_last_bit
@@ -97,7 +97,7 @@ async def client_enforces_stop_tokens(t: Town) -> None:
 )  # fmt: skip
 async def stop_tokens_after_resume(t: Town) -> None:
     """Level 3 can test this only if the client has stop tokens by default."""
-    connector = Road(t, await t.wire("suite->k", await _client(t)))
+    connector = PeerConnector(t, await t.wire("suite->k", await _client(t)))
     for before, after in ((STOPPED, (6,)), ((5,), (STOPS[1], 6))):
         number = len(t.peers)
         voter, leader = (t.pool.authority.identity(f"{name}{number}") for name in ("voter", "leader"))
@@ -130,7 +130,9 @@ async def client_reports_completion(t: Town) -> None:
         if ending != HANG_UP:
             await peer.send(_final_message(session, ending), channel, ending, wild=ending in WRONG_ENDS)
         await peer.alive("S-10")
-        t.trial.expect("S-10", f"the client must not reply after a stream ends with {ending}", [], peer.waiting(channel))
+        t.trial.expect(
+            "S-10", f"the client must not reply after a stream ends with {ending}", [], peer.waiting(channel)
+        )
         await peer.hang_up()
     answer = await client.stop(wait=5.0)
     outcomes: dict[str, Any] = {outcome.get("session", ""): outcome for outcome in outcomes_of(answer)}

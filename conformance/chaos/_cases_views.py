@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from conformance.chaos.cases_voter import Road, lone, some_blocks
+from conformance.chaos.cases_voter import PeerConnector, prepare_two_blocks, start_single_voter
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Town
 from conformance.live._quorum_stepping import ANOTHER_PROFILE, QUIET_S
@@ -17,11 +17,13 @@ from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Open
 
 
-async def _start_leader(t: Town, *roles: Role, **config: int) -> Road:
+async def _start_leader(t: Town, *roles: Role, **config: int) -> PeerConnector:
     """Start a leader in the test cluster with a mock verifier. Return a connector for further mock peers."""
     node = await t.node("a", Role.LEADER, *roles, **config)  # type: ignore[arg-type]
-    connector = Road(t, await t.wire("suite->a", node))
-    peer = await t.link(connector.wire, Role.VERIFIER, identity=t.pool.authority.identity("v"), models=(t.model.offer(),))
+    connector = PeerConnector(t, await t.wire("suite->a", node))
+    peer = await t.link(
+        connector.wire, Role.VERIFIER, identity=t.pool.authority.identity("v"), models=(t.model.offer(),)
+    )
     if peer is None:
         raise Inconclusive("the verifier could not connect to the leader")
     t.nursery.start_soon(VerifierHand(t, peer, t.model).serve)  # type: ignore[arg-type]
@@ -29,19 +31,21 @@ async def _start_leader(t: Town, *roles: Role, **config: int) -> Road:
     return connector
 
 
-async def _connect(connector: Road, role: Role) -> Peer:
+async def _connect(connector: PeerConnector, role: Role) -> Peer:
     name = f"{role.name.lower()}-{len(connector.town.peers)}"
     peer = await connector.connect(role, identity=connector.town.pool.authority.identity(name), name=name)
     await peer.alive("H-2")
     return peer
 
 
-async def _add_voters(connector: Road, count: int) -> None:
+async def _add_voters(connector: PeerConnector, count: int) -> None:
     for _ in range(count):
-        connector.nursery.start_soon(MemberHand(connector, await _connect(connector, Role.VOTER), connector.town.model).serve)
+        connector.nursery.start_soon(
+            MemberHand(connector, await _connect(connector, Role.VOTER), connector.town.model).serve
+        )
 
 
-async def _open(connector: Road) -> Stream:
+async def _open(connector: PeerConnector) -> Stream:
     client, session = await _connect(connector, Role.CLIENT), connector.town.session(quorum=True, max_tokens=2)
     message = Open(session=session.id, contract=session.contract, max_drafters=0, origins=0)
     return Stream(client, await client.open(message), session, origins=False)
@@ -75,9 +79,9 @@ async def four_of_five(t: Town) -> None:
     "promised view and serves only committed tokens", "Q-3", "Q-45", "Q-51", role=Role.VOTER,
 )  # fmt: skip
 async def voter_alone_restarts(t: Town) -> None:
-    voter, group = await lone(t)  # A real voter, in a commit group with two mock leaders.
+    voter, group = await start_single_voter(t)  # A real voter, in a commit group with two mock leaders.
     leading = await group.lead()
-    log = await some_blocks(leading)
+    log = await prepare_two_blocks(leading)
     await leading.dismiss(DismissReason.RESIGNED)
     leading = await group.lead(3, peer=leading.peer, profile=ANOTHER_PROFILE, profile_text="text")
     await leading.prepare(log, (), int(Finish.CLOSED))

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from conformance.chaos.cases_voter import lone
+from conformance.chaos.cases_voter import start_single_voter
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node, Town
 from conformance.live.voting import Group, Leading, resume_at
@@ -42,7 +42,7 @@ async def _restart(voter: Node) -> None:
     "Q-60", "Q-61", "Q-10", "Q-20", "Q-12", "Q-63", role=Role.VOTER,
 )  # fmt: skip
 async def ledgers_survive(t: Town) -> None:
-    voter, truncated = await lone(t)  # This session's log is truncated in a later view.
+    voter, truncated = await start_single_voter(t)  # This session's log is truncated in a later view.
     empty, ended, last = (_with_new_session(t, truncated) for _ in range(3))  # `last` is written before each kill.
     prompt, peer = truncated.session.prompt, await truncated.link(0)
     profile = t.rng.randbytes(32)
@@ -87,7 +87,7 @@ def _last_record(name: str, title: str, corrupt: Callable[[bytes], bytes], since
     """Register a store damage case. ``corrupt`` rewrites the bytes that the last block appended to a file."""
 
     async def check(t: Town) -> None:
-        voter, group = await lone(t)
+        voter, group = await start_single_voter(t)
         store, prompt = Path(voter.config["store"]), group.session.prompt
         leading = await group.lead()
         await leading.prepare(prompt, (5, 6))
@@ -131,7 +131,7 @@ _last_record(
     role=Role.VOTER,
 )  # fmt: skip
 async def voter_full(t: Town) -> None:
-    _, active = await lone(t)
+    _, active = await start_single_voter(t)
     waiting, prompt, peer = _with_new_session(t, active), active.session.prompt, await active.link(0)
     leading, resigning = await active.lead(peer=peer), await waiting.lead(peer=peer)
     await resigning.prepare(prompt, (5,))

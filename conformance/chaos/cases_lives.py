@@ -8,13 +8,13 @@ from conformance.case import Rung
 from conformance.chaos import schedule
 from conformance.chaos.reader import Reader
 from conformance.chaos.town import Node, Town
-from conformance.live._random_scenario import RandomScenario, act, life_cases
+from conformance.live._random_scenario import RandomScenario, act, register_scenario
 from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, Role
 
-LATE = 0.015  # Seconds of delay on the verifiers' links, so that faults happen mid-stream.
-SESSIONS = 4
-FOUND_OUT = 20.0
+LINK_DELAY_S = 0.015  # Seconds of delay on the verifiers' links, so that faults happen mid-stream.
+MAX_SESSIONS = 4
+RECOVERY_TIMEOUT_S = 20.0
 """Seconds that a restarted voter may take to learn that a stream has ended."""
 
 
@@ -44,14 +44,14 @@ class ClusterScenario(RandomScenario):
         name = f"v{len(self.verifiers)}"
         node = await self.t.node(name, Role.VERIFIER, to=self.members, crashes=True)
         for wire in node.wires.values():
-            wire.slow(LATE)
+            wire.slow(LINK_DELAY_S)
         self.verifiers.append(node)
 
     # ------------------------------------------------------------ sessions
 
     @act(5)
     async def client_opens(self) -> str | None:
-        if sum(not reader.over for reader in self.readers) >= SESSIONS:
+        if sum(not reader.over for reader in self.readers) >= MAX_SESSIONS:
             return None
         quorum, count, tokens = self.rng.random() < 0.7, self.rng.choice((0, 1, 8)), self.rng.randint(20, 80)
         at = self.rng.choice(self.members)
@@ -147,7 +147,7 @@ class ClusterScenario(RandomScenario):
             await node.crash()
         await self.t.start(*self.members)
         for node in self.members:
-            with trio.move_on_after(self.trial.seconds(FOUND_OUT)) as scope:
+            with trio.move_on_after(self.trial.seconds(RECOVERY_TIMEOUT_S)) as scope:
                 while not await self._serves_or_rejects(node, reader):
                     await trio.sleep(0.2)
             if scope.cancelled_caught:
@@ -160,7 +160,7 @@ class ClusterScenario(RandomScenario):
         return await auditor.visit(reader, node) or any(e.code == ErrorCode.SESSION_UNKNOWN for e in auditor.errors)
 
 
-life_cases(
+register_scenario(
     ClusterScenario,
     "Nodes of all roles are killed, restarted and replaced: every stream is exact and durable",
     "L-13", "Q-40", "Q-50", "Q-53", "Q-60", "S-17",

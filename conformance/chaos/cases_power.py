@@ -8,7 +8,7 @@ from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import QUICK_MS, Town
 from dsdproto.registry import Role
 
-LATE = 0.015  # Seconds of delay on the verifiers' links, so that the power fails mid-stream.
+LINK_DELAY_S = 0.015  # Seconds of delay on the verifiers' links, so that the power fails mid-stream.
 
 
 @chaos_case(
@@ -21,7 +21,7 @@ async def power_lost(t: Town) -> None:
     for name in ("v", "w"):
         node = await t.node(name, Role.VERIFIER, to=nodes, crashes=True, heartbeat_ms=QUICK_MS)
         for wire in node.wires.values():
-            wire.slow(LATE)
+            wire.slow(LINK_DELAY_S)
         verifiers.append(node)
     reader = await t.read(t.session(quorum=True, max_tokens=150), nodes[0])
     for victim in (nodes[2], *verifiers):

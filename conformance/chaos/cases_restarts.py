@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from conformance.case import Rung
-from conformance.chaos.cases_voter import Road
+from conformance.chaos.cases_voter import PeerConnector
 from conformance.chaos.town import Node, Town
-from conformance.live._random_scenario import act, life_cases
-from conformance.live.cases_lives.voter import BOTH, VotingScenario
+from conformance.live._random_scenario import act, register_scenario
+from conformance.live.cases_lives.voter import LEADER_AND_VOTER, VotingScenario
 from conformance.live.members import Member
 from conformance.live.peer import Peer
 from conformance.live.voting import Group
@@ -21,7 +21,7 @@ class RestartScenario(VotingScenario):
         super().__init__(t.trial)
         self.t = t
         self.node: Node
-        self.road: Road  # Connects mock peers to the node, across its restarts.
+        self.road: PeerConnector  # Connects mock peers to the node, across its restarts.
         self.first, self.last = (t.pool.authority.identity(name) for name in ("first", "last"))
         self.others: dict[bytes, Member] = {}
         """The two mock voters, by node id."""
@@ -29,8 +29,8 @@ class RestartScenario(VotingScenario):
 
     async def new_group(self) -> Group:
         if not self.t.nodes:
-            self.node = await self.t.node("b", *BOTH, crashes=True)
-            self.road = Road(self.t, await self.t.wire("suite->b", self.node))
+            self.node = await self.t.node("b", *LEADER_AND_VOTER, crashes=True)
+            self.road = PeerConnector(self.t, await self.t.wire("suite->b", self.node))
             self.others = {each.node_id: Member(self.road, self.t.model, each) for each in (self.first, self.last)}
         session = self.t.session(quorum=True, max_tokens=8000)
         return Group(self.road, session, self.first, self.last, self.node.node_id)
@@ -63,7 +63,12 @@ class RestartScenario(VotingScenario):
         await self.finish(told=send_commit)
         for other in self.others.values():  # After a later restart, the node may ask about this session again.
             ledger = other.seat(self.group.session.id)  # The mock voter's record of this session.
-            ledger.log, ledger.label, ledger.known, ledger.finish = self.log, self.label, self.committed, int(Finish.CLOSED)
+            ledger.log, ledger.label, ledger.known, ledger.finish = (
+                self.log,
+                self.label,
+                self.committed,
+                int(Finish.CLOSED),
+            )
         assert self.leading is not None
         await self.leading.peer.hang_up()
         self.leading = None
@@ -80,7 +85,7 @@ class RestartScenario(VotingScenario):
         await self.stream_ends()
 
 
-life_cases(
+register_scenario(
     RestartScenario,
     "A voter that is killed repeatedly keeps its votes and reaches the end of every stream",
     "Q-17", "Q-40", "Q-50", "Q-60", "Q-61",

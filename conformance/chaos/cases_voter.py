@@ -20,12 +20,12 @@ from conformance.verdict import Failed, Inconclusive
 from dsdproto.registry import DismissReason, ErrorCode, Role
 from dsdproto.wire.messages import Enlisted
 
-LARGE = 1024
+MIN_FILE_BYTES = 1024
 """Minimum size in bytes of a file to corrupt. Smaller files cannot hold the case's twelve blocks."""
 
 
 @dataclass
-class Road:
+class PeerConnector:
     """Connects mock peers to a node under test, whose address may change with each restart."""
 
     town: Town
@@ -47,15 +47,15 @@ class Road:
         return peer
 
 
-async def lone(t: Town) -> tuple[Node, Group]:
+async def start_single_voter(t: Town) -> tuple[Node, Group]:
     """Start a voter that may be killed. Return it with a commit group whose other two members are mocks."""
     voter = await t.node("b", Role.VOTER, crashes=True)
-    connector = Road(t, await t.wire("suite->b", voter))
+    connector = PeerConnector(t, await t.wire("suite->b", voter))
     first, last = (t.pool.authority.identity(name) for name in ("first", "last"))
     return voter, Group(connector, t.session(quorum=True), first, last, voter.node_id)
 
 
-async def some_blocks(leading: Leading) -> tuple[int, ...]:
+async def prepare_two_blocks(leading: Leading) -> tuple[int, ...]:
     """Prepare two blocks without committing them, and return the whole log."""
     log = leading.group.session.prompt
     for _ in range(2):
@@ -71,9 +71,9 @@ async def some_blocks(leading: Leading) -> tuple[int, ...]:
     "Q-60", "Q-61", "Q-10", "Q-13", "Q-17", role=Role.VOTER,
 )  # fmt: skip
 async def promises_survive(t: Town) -> None:
-    voter, group = await lone(t)
+    voter, group = await start_single_voter(t)
     leading = await group.lead()
-    log = await some_blocks(leading)
+    log = await prepare_two_blocks(leading)
     await leading.peer.hang_up()
     later = await group.lead(2)
     await voter.crash()
@@ -91,7 +91,7 @@ async def promises_survive(t: Town) -> None:
     "Q-63", "Q-40", "Q-61", role=Role.VOTER,
 )  # fmt: skip
 async def names_survive(t: Town) -> None:
-    voter, group = await lone(t)
+    voter, group = await start_single_voter(t)
     leading = await group.lead()
     await leading.dismiss(DismissReason.SESSION_ENDED)  # The log is empty, so the voter forgets it at once.
     for restart in (False, True):
@@ -109,7 +109,7 @@ async def names_survive(t: Town) -> None:
 )  # fmt: skip
 async def damaged_store(t: Town) -> None:
     """Corrupt the store. A voter that still has all its votes passes: the damage may hit a copy or unused space."""
-    voter, group = await lone(t)
+    voter, group = await start_single_voter(t)
     leading = await group.lead()
     log = group.session.prompt
     for _ in range(12):
@@ -117,7 +117,7 @@ async def damaged_store(t: Town) -> None:
         log += (5, 6)
     await voter.crash()
     await leading.peer.over("E-6")
-    t.trial.note(f"damaged: {', '.join(spoilt(Path(voter.config['store']))) or 'nothing was there'}")
+    t.trial.note(f"damaged: {', '.join(corrupt_files(Path(voter.config['store']))) or 'nothing was there'}")
     try:
         await voter.start()
     except Failed as refusal:
@@ -131,9 +131,9 @@ async def damaged_store(t: Town) -> None:
         raise Failed("Q-61", reason, f"height 12, position {len(log)}, or a refusal", arrival.message)
 
 
-def spoilt(store: Path) -> list[str]:
+def corrupt_files(store: Path) -> list[str]:
     """Corrupt 32 bytes in the middle of each large file, and return the names of those files."""
-    found = sorted(path for path in store.rglob("*") if path.is_file() and path.stat().st_size >= LARGE)
+    found = sorted(path for path in store.rglob("*") if path.is_file() and path.stat().st_size >= MIN_FILE_BYTES)
     for path in found:
         with path.open("r+b") as file:
             file.seek(path.stat().st_size // 2)

@@ -20,8 +20,8 @@ from conformance.referee import Link, Party
 from conformance.trial import Trial
 from dsdproto.registry import ALPN, ALPN_STATE
 
-HANDSHAKE = 10.0
-FAREWELL = 0.5
+HANDSHAKE_TIMEOUT_S = 10.0
+CLOSE_TIMEOUT_S = 0.5
 """Seconds allowed for the last bytes of a gracefully closed link."""
 Stream = trio.SSLStream[trio.SocketStream]
 
@@ -70,7 +70,7 @@ class Tap:
             if target is None:
                 return
             far = await trio.open_tcp_stream(*target)
-            with trio.fail_after(HANDSHAKE):
+            with trio.fail_after(HANDSHAKE_TIMEOUT_S):
                 dialer = trio.SSLStream(near, _server_context(self.far.identity), server_side=True)
                 await dialer.do_handshake()
                 alpn = dialer.selected_alpn_protocol() or ""
@@ -107,7 +107,7 @@ class Tap:
                 if link is not None:
                     link.feed(self.town.trial.elapsed, by_dialer, bytes(data))
                 await sink.send_all(data)
-            with trio.move_on_after(FAREWELL):
+            with trio.move_on_after(CLOSE_TIMEOUT_S):
                 await sink.aclose()
         except trio.BrokenResourceError as error:
             cause = error.__cause__  # Python 3.11.2 reports an EOF as a plain SSLError.

@@ -30,7 +30,9 @@ class MixedAdapter:
             version=last.version,
             door=" ".join(about.door for about in descriptions),
             roles=tuple(dict.fromkeys(role for about in descriptions for role in about.roles)),
-            supports=tuple(name for name in descriptions[0].supports if all(name in about.supports for about in descriptions)),
+            supports=tuple(
+                name for name in descriptions[0].supports if all(name in about.supports for about in descriptions)
+            ),
         )
 
     def lacks(self, case: Case) -> Conclusion | None:

@@ -15,7 +15,7 @@ from dsdproto.wire import cbor
 from dsdproto.wire.messages import Error
 
 CLAUSE = re.compile(r"[A-Z][A-Z0-9]*(-[A-Z][A-Z0-9]*)?-\d+")
-OWN_AFFAIR = frozenset(
+LOCAL_FAILURES = frozenset(
     {
         ErrorCode.HEARTBEAT_TIMEOUT, ErrorCode.HANDSHAKE_TIMEOUT, ErrorCode.INTERNAL, ErrorCode.SHUTTING_DOWN,
         ErrorCode.OVERLOADED, ErrorCode.COMPUTE_FAILED, ErrorCode.VERIFIER_LOST, ErrorCode.QUORUM_UNAVAILABLE,
@@ -25,7 +25,7 @@ OWN_AFFAIR = frozenset(
 """Codes that report the node's own condition rather than a violation, and so need not name a clause."""
 WITH_CONTRACT = frozenset({MessageType.OPEN, MessageType.ATTACH, MessageType.ASSIGN, MessageType.ENLIST})
 TOKEN_BYTES = 3
-A_FEW = 3
+LEAK_TOKENS = 3
 """Number of consecutive prompt tokens that an error text would not contain by chance."""
 
 
@@ -45,7 +45,7 @@ def prompt_of(type_: int, payload: bytes) -> bytes:
 def faults(error: Error, prompts: Iterable[bytes], secrets: Iterable[bytes] = ()) -> Iterator[Failed]:
     """Yield the ERROR's violations. Its text must contain none of ``prompts`` (token strings) or ``secrets``."""
     name = ErrorCode(error.code).name if error.code in ErrorCode._value2member_map_ else f"{error.code:#06x}"
-    if error.code not in OWN_AFFAIR and not CLAUSE.fullmatch(error.clause):
+    if error.code not in LOCAL_FAILURES and not CLAUSE.fullmatch(error.clause):
         reason = f"ERROR {name} does not name the clause that was broken"
         yield Failed("E-1", reason, "an id such as D-7", error.clause or "an empty text")
     if any(_leaks_prompt(error.text, prompt) for prompt in prompts):
@@ -56,7 +56,7 @@ def faults(error: Error, prompts: Iterable[bytes], secrets: Iterable[bytes] = ()
         yield Failed("E-1", f"the text of ERROR {name} contains a secret", "none", error.text)
 
 
-def judge_error(trial: Trial, error: Error, prompts: Iterable[bytes] = (), secrets: Iterable[bytes] = ()) -> None:
+def check_error(trial: Trial, error: Error, prompts: Iterable[bytes] = (), secrets: Iterable[bytes] = ()) -> None:
     """Record each of the ERROR's violations in the trial once, without ending the case."""
     recorded = {(finding.clause, finding.said) for finding in trial.findings}
     for fault in faults(error, prompts, secrets):
@@ -68,11 +68,11 @@ def judge_error(trial: Trial, error: Error, prompts: Iterable[bytes] = (), secre
 def _leaks_prompt(text: str, prompt: bytes) -> bool:
     """Return whether the text contains consecutive tokens of the prompt, in decimal or hexadecimal."""
     tokens = [int.from_bytes(prompt[at : at + TOKEN_BYTES], "big") for at in range(0, len(prompt), TOKEN_BYTES)]
-    if len(tokens) < A_FEW:
+    if len(tokens) < LEAK_TOKENS:
         return False
-    pieces = {prompt[at : at + A_FEW * TOKEN_BYTES].hex() for at in range(0, len(prompt) - 6, TOKEN_BYTES)}
+    pieces = {prompt[at : at + LEAK_TOKENS * TOKEN_BYTES].hex() for at in range(0, len(prompt) - 6, TOKEN_BYTES)}
     if any(piece in text.lower() for piece in pieces):
         return True
     numbers = [int(number) for number in re.findall(r"\d+", text)]
-    rows = {tuple(tokens[at : at + A_FEW]) for at in range(len(tokens) - A_FEW + 1)}
-    return any(tuple(numbers[at : at + A_FEW]) in rows for at in range(len(numbers) - A_FEW + 1))
+    rows = {tuple(tokens[at : at + LEAK_TOKENS]) for at in range(len(tokens) - LEAK_TOKENS + 1)}
+    return any(tuple(numbers[at : at + LEAK_TOKENS]) in rows for at in range(len(numbers) - LEAK_TOKENS + 1))

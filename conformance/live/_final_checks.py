@@ -8,40 +8,47 @@ import trio
 from conformance.trial import Trial
 from conformance.verdict import Failed, Finding
 
-OFTEN, NOW_AND_THEN = 0.02, 0.1
+WAIT_POLL_S, WATCH_POLL_S = 0.02, 0.1
 MAX_FINDINGS = 5
 """Maximum number of findings reported per case. Later ones usually follow from the first."""
 
 
-async def settled(trial: Trial) -> None:
+async def wait_for_obligations(trial: Trial) -> None:
     """Wait until all obligations that are pending now are met. One that exceeds its time limit is a breach."""
     referee, start = trial.referee, trial.elapsed
     first = {(obligation.clause, obligation.party, obligation.about) for obligation in referee.owed()}
     while first:
         now = trial.elapsed
-        due = [obligation for obligation in referee.owed() if (obligation.clause, obligation.party, obligation.about) in first]
+        due = [
+            obligation
+            for obligation in referee.owed()
+            if (obligation.clause, obligation.party, obligation.about) in first
+        ]
         late = [obligation for obligation in due if now > start + trial.seconds(obligation.limit)]
         referee.breaches += [obligation.breach(now) for obligation in late]
         if late or not due:
             return
-        await trio.sleep(OFTEN)
+        await trio.sleep(WAIT_POLL_S)
 
 
-async def watched(trial: Trial) -> None:
+async def watch_obligations(trial: Trial) -> None:
     """Raise Failed as soon as an obligation exceeds its time limit. Only for cases in which all peers conform."""
     since: dict[tuple[object, ...], float] = {}
     while True:
         now = trio.current_time()
-        obligations = {(obligation.clause, obligation.party, obligation.about): obligation for obligation in trial.referee.owed(going_on=True)}
+        obligations = {
+            (obligation.clause, obligation.party, obligation.about): obligation
+            for obligation in trial.referee.owed(going_on=True)
+        }
         since = {key: since.get(key, now) for key in obligations}
         for key, obligation in obligations.items():
             if now > since[key] + trial.seconds(obligation.limit):
                 breach = obligation.breach(trial.elapsed)
                 raise Failed(breach.clause, breach.said, timed=True)
-        await trio.sleep(NOW_AND_THEN)
+        await trio.sleep(WATCH_POLL_S)
 
 
-def tell(trial: Trial) -> None:
+def record_findings(trial: Trial) -> None:
     """Record the referee's findings against the nodes under test in the trial."""
     breaches = list(dict.fromkeys(trial.referee.breaches))
     trial.history += [

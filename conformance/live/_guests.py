@@ -54,8 +54,8 @@ async def request(
     t.nursery.start_soon(tunnel.hold)
     with trio.move_on_after(t.trial.seconds()):
         with suppress(trio.BrokenResourceError):
-            await tunnel.tell(events.Request(t.site.dial.address, target, [], [*headers], [*subprotocols]))
-        answer = await tunnel.hear()
+            await tunnel.send_events(events.Request(t.site.dial.address, target, [], [*headers], [*subprotocols]))
+        answer = await tunnel.next_event()
         if isinstance(answer, events.AcceptConnection):
             t.trial.expect("G-1", "the wrong subprotocol was selected", SUBPROTOCOL, answer.subprotocol)
             return tunnel, SWITCHING
@@ -96,7 +96,7 @@ class Guest:
         self.known = await self._call_adapter(WELCOME)
         return self.known
 
-    async def put_out(self) -> None:
+    async def remove(self) -> None:
         self.known = False
         await self._call_adapter("put_out")
 
@@ -148,4 +148,4 @@ async def registered_guests(t: LiveTestee, count: int) -> AsyncIterator[list[Gue
         with trio.CancelScope(shield=True):
             for guest in guests:
                 if guest.known:
-                    await guest.put_out()
+                    await guest.remove()

@@ -9,9 +9,11 @@ from typing import Any
 
 from conformance.live import hands as mocks
 from conformance.live._recovery import Recovery
-from conformance.live._session_helpers import VerdictGate, asked
+from conformance.live._session_helpers import VerdictGate, wait_for_verify
 from conformance.live.cases_leader import solo as solo_session
-from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S, Scene, other_member, read_all, scene as prepare_takeover
+from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
+from conformance.live.cases_takeover import Scene, other_member, read_all
+from conformance.live.cases_takeover import scene as prepare_takeover
 from conformance.live.sessions import Session
 from conformance.live.streams import open_stream
 from conformance.live.testee import LiveTestee
@@ -69,7 +71,7 @@ async def recover(
         session = solo_session(t, **(contract or {}))
         stream = await open_stream(t, session, logprobs=logprobs, **(hello or {}))
         await stream.start()
-        await asked(first, 2)
+        await wait_for_verify(first, 2)
         lost = first.peer
         read_to_end = stream.finish
     verifier = await add_verifier(twist=answer)

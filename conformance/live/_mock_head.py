@@ -18,10 +18,10 @@ from dsdproto.wire.messages import Error, Hello, ModelOffer, Passed, Rows, Seat,
 
 FEATURES = (1, 3, 5, int(Feature.LAYERS))
 SLOTS, CONTEXT = 48, 32
-BUSY = 3.0
+BUSY_TIMEOUT_S = 3.0
 """Seconds for the stage to notice that the previous case's head is gone."""
 START = reference.context_of([])
-Place = tuple[int, int, int]
+RowInput = tuple[int, int, int]
 """(KV cache slot, parent's slot, token)."""
 
 
@@ -57,11 +57,11 @@ class MockHead:
     due: list[tuple[int, list[int]]] = field(default_factory=list)
     """The expected rows of each unanswered job."""
 
-    async def ask(self, places: Sequence[Place], **more: Any) -> None:
+    async def ask(self, places: Sequence[RowInput], **more: Any) -> None:
         """Send positions to be computed."""
         await self.peer.send(self.rows_of(places, **more), self.channel)
 
-    def rows_of(self, places: Sequence[Place], **more: Any) -> Rows:
+    def rows_of(self, places: Sequence[RowInput], **more: Any) -> Rows:
         """Return the next ROWS, and record the response that it needs."""
         inputs, outputs = [], []
         for slot, parent, token in places:
@@ -86,7 +86,7 @@ class MockHead:
         if got != rows or len(passed.rows) != 8 * len(rows):
             raise Failed("S-TM1-6", "the stage's output activations (`rows` in PASSED) are wrong", rows, got)
 
-    async def compute(self, places: Sequence[Place], **more: Any) -> None:
+    async def compute(self, places: Sequence[RowInput], **more: Any) -> None:
         await self.ask(places, **more)
         await self.answered()
 
@@ -97,12 +97,12 @@ def seat_of(offer: ModelOffer, **changes: Any) -> Seat:
     return Seat(model=offer.name, **values) if "model" not in values else Seat(**values)
 
 
-async def seat(t: _NodeUnderTest, peer: Peer | None = None, **changes: Any) -> MockHead:
+async def reserve_stage(t: _NodeUnderTest, peer: Peer | None = None, **changes: Any) -> MockHead:
     """Send SEAT for the stage's layers, retrying while it is busy."""
     offer = await offer_of(t)
     message = seat_of(offer, **changes)
     peer = peer or await t.connect(Role.VERIFIER, features=FEATURES)
-    with trio.move_on_after(BUSY) as waited:
+    with trio.move_on_after(BUSY_TIMEOUT_S) as waited:
         while True:
             channel = await peer.open(message)
             answer = await peer.anything(channel, "LY-2", "SEATED")
@@ -115,6 +115,6 @@ async def seat(t: _NodeUnderTest, peer: Peer | None = None, **changes: Any) -> M
     return MockHead(peer, channel, offer, message.first, message.last)
 
 
-def chain(tokens: Sequence[int], start: int = 0) -> list[Place]:
+def chain(tokens: Sequence[int], start: int = 0) -> list[RowInput]:
     """Return a token sequence in consecutive slots from ``start``."""
     return [(start + n, start + max(n - 1, 0), token) for n, token in enumerate(tokens)]

@@ -1,7 +1,7 @@
 """Support for models other than TM-1. A node may offer any model; no clause requires a particular one.
 
 To test a drafter, the suite needs only the size and digest of its vocabulary (clause D-2), not what the tokens mean. A
-:class:`Refrain` stands in for the target. Cases that need the next token of the node's own model are
+:class:`PeriodicModel` stands in for the target. Cases that need the next token of the node's own model are
 :class:`~conformance.verdict.Unsupported`, because the suite can only compute TM-1 exactly.
 """
 
@@ -16,13 +16,13 @@ from conformance.verdict import Unsupported
 from dsdproto.registry import Role
 from dsdproto.wire.messages import ModelOffer
 
-PERIOD, TIMES = 7, 3
+PERIOD, PROMPT_REPEATS = 7, 3
 ZERO = 0
 """The logit of a row's only token, as float32 bits."""
 
 
 @dataclass(frozen=True)
-class Refrain(Model):
+class PeriodicModel(Model):
     """A mock target that repeats every :data:`PERIOD` tokens, so that n-gram lookup predicts it.
 
     :param vocabulary: the vocabulary's digest (clause S-11). ``v`` is its size.
@@ -56,7 +56,7 @@ class Refrain(Model):
 
     def prompt(self, rng: random.Random) -> tuple[int, ...]:
         usual = range(4, self.v) if self.v >= 4 + PERIOD else range(self.v)
-        return tuple(rng.sample(usual, min(PERIOD, len(usual)))) * TIMES
+        return tuple(rng.sample(usual, min(PERIOD, len(usual)))) * PROMPT_REPEATS
 
     def row(self, prefix: tuple[int, ...]) -> dict[int, int]:
         if len(prefix) >= PERIOD:
@@ -65,13 +65,13 @@ class Refrain(Model):
 
 
 @dataclass(frozen=True)
-class Foreign(Model):
+class UnknownModel(Model):
     """A model that the node under test offers and the suite does not have."""
 
     offered: ModelOffer | None = None
 
     @classmethod
-    def of(cls, offer: ModelOffer) -> Foreign:
+    def of(cls, offer: ModelOffer) -> UnknownModel:
         return cls(offer.vocabulary_size, offered=offer)
 
     @property
@@ -102,14 +102,14 @@ class Foreign(Model):
     @property
     def target(self) -> Model:
         """The model itself, or for a drafter the mock target that the suite uses with it."""
-        return Refrain(self.v, vocabulary=self.digest) if self.offer_made.role == Role.DRAFTER else self
+        return PeriodicModel(self.v, vocabulary=self.digest) if self.offer_made.role == Role.DRAFTER else self
 
     def row(self, prefix: tuple[int, ...]) -> dict[int, int]:
         role = Role(self.offer_made.role).name.lower()
         raise Unsupported(f"the suite can only predict TM-1 test models, and this {role} offers none (S-TM1-5)")
 
 
-def offered(offers: Iterable[ModelOffer], role: Role) -> Model | None:
+def choose_model(offers: Iterable[ModelOffer], role: Role) -> Model | None:
     """Return the model to test a role with: a TM-1 model if offered, else the first offer, else None."""
     mine = [offer for offer in offers if offer.role == role]
     for offer in mine:
@@ -117,4 +117,4 @@ def offered(offers: Iterable[ModelOffer], role: Role) -> Model | None:
             return Model.parse(offer.name)
         except NotTestModel:
             continue
-    return Foreign.of(mine[0]) if mine else None
+    return UnknownModel.of(mine[0]) if mine else None

@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 import trio
 
 from conformance.case import Rung, case
-from conformance.live._final_checks import settled
+from conformance.live._final_checks import wait_for_obligations
 from conformance.live.peer import Peer
 from conformance.live.testee import LiveTestee
 from dsdproto.registry import ErrorCode, Role
@@ -94,7 +94,7 @@ class Scenario:
         for peer in self.t.peers:
             if not peer.history.ended:
                 await peer.alive("H-2")
-        await settled(self.trial)
+        await wait_for_obligations(self.trial)
 
 
 _drawn: dict[tuple[str, int], list[dict[str, str]]] = {}

@@ -21,7 +21,7 @@ from dsdproto.wire.messages import Commit, Dismiss, Enlist, Enlisted, Error, Goo
 
 M = TypeVar("M")
 
-BOTH = (Role.LEADER, Role.VOTER)
+LEADER_AND_VOTER = (Role.LEADER, Role.VOTER)
 ANOTHER_PROFILE = bytes(31) + b"\7"
 QUIET_S = 0.15
 """Seconds to watch for something that the node must not do yet."""
@@ -41,14 +41,14 @@ def error_of(code: int) -> Error:
     return Error(code=int(code), clause="E-3", text="simulated by the suite")
 
 
-async def part(peer: Peer) -> None:
+async def disconnect(peer: Peer) -> None:
     """Send GOODBYE, and wait until the node has closed the link."""
     await peer.send(Goodbye(reason=0), grease=False)
     await peer.over("C-13")
     await peer.hang_up()
 
 
-async def together(peer: Peer, *messages: tuple[int, Any]) -> None:
+async def send_together(peer: Peer, *messages: tuple[int, Any]) -> None:
     """Send (channel, message) pairs in one write, so that they arrive together."""
     for channel, message in messages:
         peer.judge.said(channel, message)
@@ -71,15 +71,17 @@ class SteppedVerifier:
     """A mock verifier that answers only as many rounds as the case allows."""
 
     allowed: int = 0
-    hand: hands.VerifierHand = field(init=False)
+    mock: hands.VerifierHand = field(init=False)
 
     @classmethod
     async def connect(cls, t: LiveTestee, **options: Any) -> SteppedVerifier:
         verifier = cls()
-        verifier.hand = await hands.verifier(t, t.own_model(), twist=verifier._hold_verdict, **options)
+        verifier.mock = await hands.verifier(t, t.own_model(), twist=verifier._hold_verdict, **options)
         return verifier
 
-    async def _hold_verdict(self, hand: hands.VerifierHand, channel: int, _: Session, request: Verify, verdict: Verdict) -> Verdict:
+    async def _hold_verdict(
+        self, hand: hands.VerifierHand, channel: int, _: Session, request: Verify, verdict: Verdict
+    ) -> Verdict:
         while request.round > self.allowed:
             await hand.change.wait()
         return verdict
@@ -87,11 +89,11 @@ class SteppedVerifier:
     def allow(self, rounds: int) -> None:
         """Allow ``rounds`` verdicts in total."""
         self.allowed = rounds
-        self.hand.note()
+        self.mock.note()
 
-    async def asked(self, rounds: int, clause: str) -> None:
+    async def wait_for_verify(self, rounds: int, clause: str) -> None:
         """Wait for this round's VERIFY, which shows that the leader has processed all earlier verdicts."""
-        await self.hand.until(lambda: len(self.hand.requests) >= rounds, clause, f"no VERIFY for round {rounds}")
+        await self.mock.until(lambda: len(self.mock.requests) >= rounds, clause, f"no VERIFY for round {rounds}")
 
 
 @dataclass(frozen=True)
@@ -149,7 +151,7 @@ class SteppedVoter:
     async def vote(self, prepare: Prepare) -> None:
         await self.say(Vote(view=prepare.view, height=prepare.height, digest=prepare.digest))
 
-    async def hears(self, kind: type[M], clause: str) -> M:
+    async def expect(self, kind: type[M], clause: str) -> M:
         """Return the next message, which must be a ``kind``. COMMIT messages before it are recorded and skipped."""
         while True:
             message = (await self.peer.anything(self.channel, clause, name_of(kind))).message
@@ -166,20 +168,20 @@ class SteppedVoter:
                 reason = f"{self.peer.name} expected {name_of(kind)} but received another message"
                 raise Failed(clause, reason, name_of(kind), described(message), timed=timed_out)
 
-    async def proposed(self, tokens: int, clause: str) -> Prepare:
+    async def wait_for_prepare(self, tokens: int, clause: str) -> Prepare:
         """Return the PREPARE that extends the log to at least ``tokens`` tokens after the prompt."""
         while True:
-            prepare = await self.hears(Prepare, clause)
+            prepare = await self.expect(Prepare, clause)
             if prepare.position + len(prepare.tokens) >= len(self.session.prompt) + tokens:
                 return prepare
 
-    async def told(self, height: int, clause: str) -> None:
+    async def wait_for_commit(self, height: int, clause: str) -> None:
         """Wait for a COMMIT of at least this height."""
         while self.committed < height:
-            await self.hears(Commit, clause)
+            await self.expect(Commit, clause)
 
-    async def dismissed(self, reason: DismissReason, clause: str) -> None:
-        got = (await self.hears(Dismiss, clause)).reason
+    async def expect_dismiss(self, reason: DismissReason, clause: str) -> None:
+        got = (await self.expect(Dismiss, clause)).reason
         self.peer.trial.expect(clause, f"DISMISS to {self.peer.name} has the wrong reason", reason, got)
 
     @property
@@ -192,7 +194,7 @@ class SteppedVoter:
             raise Inconclusive(f"the suite itself was delayed by {lost:.1f} s, and the leader dropped {self.peer.name}")
 
 
-async def asked(
+async def wait_for_enlist(
     peer: Peer, session: Session, clause: str, *, within: float | None = None, skip: Container[int] = ()
 ) -> SteppedVoter:
     """Wait for this session's ENLIST, ignoring those for the views in ``skip``."""
@@ -202,9 +204,9 @@ async def asked(
     return SteppedVoter(peer, channel, enlist, session, peer.trial.elapsed)
 
 
-async def voters_only_here(t: LiveTestee) -> None:
+async def lock_voters(t: LiveTestee) -> None:
     """Require the leader and voter roles, and keep other cases from connecting voters until this one ends."""
-    for role in BOTH:
+    for role in LEADER_AND_VOTER:
         await t.need_role(role)
     await t.keep("voters")
 
@@ -214,7 +216,7 @@ async def followers(t: LiveTestee, count: int) -> int | None:
     return count if Feature.FOLLOWERS in (await t.hello()).features else None
 
 
-async def founding(
+async def start_group(
     t: LiveTestee, session: Session, *peers: Peer, **opening: Any
 ) -> tuple[Stream, SteppedVoter, SteppedVoter]:
     """Send OPEN and wait until both other voters have ENLIST. Pass them as ``peers`` if they are already connected."""
@@ -222,21 +224,21 @@ async def founding(
     for peer in peers:
         await peer.alive("H-2")
     stream = await open_stream(t, session, **{"max_drafters": 0, **opening})
-    return stream, await asked(peers[0], session, "Q-30"), await asked(peers[1], session, "Q-30")
+    return stream, await wait_for_enlist(peers[0], session, "Q-30"), await wait_for_enlist(peers[1], session, "Q-30")
 
 
-async def founded(
+async def open_group(
     t: LiveTestee, session: Session, *peers: Peer, **opening: Any
 ) -> tuple[Stream, SteppedVoter, SteppedVoter]:
-    """Like :func:`founding`, but also answer ENLIST and wait for OPENED."""
-    stream, one, other = await founding(t, session, *peers, **opening)
+    """Like :func:`start_group`, but also answer ENLIST and wait for OPENED."""
+    stream, one, other = await start_group(t, session, *peers, **opening)
     await one.report()
     await other.report()
     await stream.start()
     return stream, one, other
 
 
-async def delivered(stream: Stream, tokens: int) -> None:
+async def read_tokens(stream: Stream, tokens: int) -> None:
     """Read the stream until the client has ``tokens`` tokens in total, or END."""
     while len(stream.session.committed) < tokens and stream.end is None:
         await stream.step()

@@ -17,21 +17,21 @@ from typing import Any, ClassVar, TypeVar
 import trio
 
 from conformance.case import Case, Rung, case
-from conformance.live._final_checks import watched
+from conformance.live._final_checks import watch_obligations
 from conformance.trial import Trial
 from conformance.verdict import Failed
 from dsdproto.registry import Role
 
 L = TypeVar("L", bound="RandomScenario")
 T = TypeVar("T")
-AGAIN = 0.1
+RETRY_INTERVAL_S = 0.1
 FEATURES = ((), (1, 3, 5), (1, 3, 5, 7), (1, 3, 5, 7), (1, 7))
 """Feature sets from which each mock peer picks one to announce."""
 Act = Callable[[L], Awaitable[str | None]]
 """Performs one event and returns a short description, or None if the event cannot happen now."""
 
 
-async def with_room(trial: Trial, begin: Callable[[], Awaitable[T]]) -> T:
+async def retry_if_overloaded(trial: Trial, begin: Callable[[], Awaitable[T]]) -> T:
     """Call ``begin`` to start a session, retrying on OVERLOADED: the node may not have seen other sessions end yet."""
     until = trial.elapsed + trial.seconds()
     while True:
@@ -40,7 +40,7 @@ async def with_room(trial: Trial, begin: Callable[[], Awaitable[T]]) -> T:
         except Failed as failed:
             if "OVERLOADED" not in failed.finding.got or trial.elapsed > until:
                 raise
-        await trio.sleep(AGAIN)
+        await trio.sleep(RETRY_INTERVAL_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,13 +83,13 @@ def act(weight: int) -> Callable[[Act[L]], Act[L]]:
     return mark
 
 
-def drawn(kind: type[RandomScenario], rng: random.Random) -> tuple[Step, ...]:
+def draw_steps(kind: type[RandomScenario], rng: random.Random) -> tuple[Step, ...]:
     """Draw a random sequence of actions."""
     names, weights = list(kind.acts), list(kind.acts.values())
     return tuple(Step(name, rng.randrange(1 << 32)) for name in rng.choices(names, weights, k=kind.length))
 
 
-async def tell(
+async def execute_scenario(
     t: Any, *, kind: Callable[[Any], RandomScenario], life: type[RandomScenario], only: Collection[int] | None = None
 ) -> None:
     """Run the actions that the seed and the case id determine.
@@ -99,13 +99,13 @@ async def tell(
     :param life: the scenario class whose actions are drawn.
     """
     trial: Trial = t.trial
-    steps = drawn(life, random.Random(f"{trial.source}/story"))
+    steps = draw_steps(life, random.Random(f"{trial.source}/story"))
     scenario = kind(t)
     log: list[str] = []
     trial.referee.lawful = True
     try:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(watched, trial)
+            nursery.start_soon(watch_obligations, trial)
             await scenario.begin()
             for number, step in enumerate(steps, 1):
                 if only is not None and number not in only:
@@ -121,7 +121,7 @@ async def tell(
         trial.note(f"story of seed {trial.seed}: {'; '.join(log) or 'nothing happens'}")
 
 
-def life_cases(
+def register_scenario(
     life: type[RandomScenario],
     title: str,
     *clauses: str,
@@ -138,11 +138,11 @@ def life_cases(
     """
     name = name or role.name.lower()
     for number in range(1, count + 1):
-        check = partial(tell, kind=life, life=life)
+        check = partial(execute_scenario, kind=life, life=life)
         options = {"rung": rung, "role": role, "timeout": 180.0, "waits": 6.0, "serial": "lives"}
         case(f"lives/{name}-{number}", title, clauses=clauses, since=since, **options)(check)  # type: ignore[arg-type]
 
 
-def once_more(like: Case, number: int) -> Case:
+def with_number(like: Case, number: int) -> Case:
     """Return a copy of the case with another number, which draws other actions."""
     return replace(like, id=f"{like.id.rpartition('-')[0]}-{number}")

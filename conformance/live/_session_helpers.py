@@ -19,7 +19,7 @@ from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Assign, Assigned, Attach, Block, Detach, Error, Release, Verdict, Verify
 
-NO_ROOM = Error(code=int(ErrorCode.OVERLOADED), clause="V-9", text="full, simulated by the suite")
+OVERLOADED_ERROR = Error(code=int(ErrorCode.OVERLOADED), clause="V-9", text="full, simulated by the suite")
 WATCH_S = 0.2
 """Seconds to watch for a forbidden action. A slower leader goes undetected, but none fails wrongly."""
 
@@ -56,21 +56,25 @@ class VerdictGate:
         self._moved = trio.Event()
 
 
-async def asked(verifier: VerifierHand, count: int, clause: str = "L-6") -> None:
+async def wait_for_verify(verifier: VerifierHand, count: int, clause: str = "L-6") -> None:
     """Wait until the verifier has received ``count`` VERIFY messages."""
-    await verifier.until(lambda: len(verifier.requests) >= count, clause, f"{verifier.peer.name} gets no VERIFY number {count}")
+    await verifier.until(
+        lambda: len(verifier.requests) >= count, clause, f"{verifier.peer.name} gets no VERIFY number {count}"
+    )
 
 
-async def under_way(t: LiveTestee, session: Session, gate: VerdictGate, **options: Any) -> tuple[VerifierHand, Stream]:
+async def run_until_paused(
+    t: LiveTestee, session: Session, gate: VerdictGate, **options: Any
+) -> tuple[VerifierHand, Stream]:
     """Run a session up to the VERIFY at which ``gate`` pauses it. ``options`` go to the mock verifier."""
     verifier = await mocks.verifier(t, session.model, twist=gate, **options)
     stream = await open_stream(t, session)
     await stream.start()
-    await asked(verifier, int(gate.rounds) + 1)
+    await wait_for_verify(verifier, int(gate.rounds) + 1)
     return verifier, stream
 
 
-async def answering(t: LiveTestee, answer: Error | dict[str, Any], **options: Any) -> VerifierHand:
+async def verifier_with_response(t: LiveTestee, answer: Error | dict[str, Any], **options: Any) -> VerifierHand:
     """Connect a verifier for the case's own model that answers ASSIGN with an ERROR or with overridden fields."""
 
     async def on_assign(_: Assign) -> Error | Assigned:
@@ -82,7 +86,9 @@ async def answering(t: LiveTestee, answer: Error | dict[str, Any], **options: An
 
 async def expect_assigned_refused(verifier: VerifierHand, clause: str, *codes: ErrorCode) -> None:
     """Check that the leader refuses the verifier's ASSIGNED with one of ``codes``."""
-    await verifier.until(lambda: bool(verifier.errors or verifier.requests), clause, "ASSIGNED for a wrong target is not refused")
+    await verifier.until(
+        lambda: bool(verifier.errors or verifier.requests), clause, "ASSIGNED for a wrong target is not refused"
+    )
     wanted = " or ".join(code.name for code in codes)
     if verifier.requests:
         raise Failed(clause, "the leader sends VERIFY although ASSIGNED named a wrong target model", wanted, "VERIFY")
@@ -90,7 +96,7 @@ async def expect_assigned_refused(verifier: VerifierHand, clause: str, *codes: E
         raise Failed(clause, "the leader refuses a wrong target model with the wrong code", wanted, verifier.errors[0])
 
 
-def engaged(peer: Peer) -> bool:
+def has_open_session(peer: Peer) -> bool:
     """Return whether the leader has given this peer a session that is still open."""
     opened = {each.frame.channel for each in peer.arrivals if isinstance(each.message, Assign | Attach)}
     closed = {each.frame.channel for each in peer.arrivals if isinstance(each.message, Release | Detach | Error)}

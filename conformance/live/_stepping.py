@@ -23,7 +23,7 @@ from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Advance, Attach, Attached, Close, Detach, End, Error, Propose, Stats, Verdict, Verify
 
 Prefix = tuple[int, ...]
-CAUSES = ("stale", "wrong", "late", "duplicate", "too_deep", "evicted", "orphan", "unverified")
+WASTE_CAUSES = ("stale", "wrong", "late", "duplicate", "too_deep", "evicted", "orphan", "unverified")
 """Names of the registry "waste causes", in order."""
 SHORT_WAIT_S = 0.2
 LIKELY_SCORE = 4
@@ -34,24 +34,24 @@ LIKELY_SCORE = 4
 class ScriptedDrafter:
     """A mock drafter that sends only what the case tells it to."""
 
-    seat: DraftSession
-    greatest: int
+    state: DraftSession
+    max_credit: int
     """The greatest credit that the leader has announced."""
     error: Error | None = None
 
     @property
     def peer(self) -> Peer:
-        return self.seat.peer
+        return self.state.peer
 
     @property
-    def room(self) -> int:
+    def credit_left(self) -> int:
         """Number of further draft nodes that the leader must accept (clause D-6)."""
-        return self.greatest - self.seat.outstanding
+        return self.max_credit - self.state.outstanding
 
     async def say(self, message: Any, *, wild: bool = False) -> None:
         """Send a message and wait until the leader has processed it."""
-        await self.peer.send(message, self.seat.channel, wild=wild)
-        await self.hear()
+        await self.peer.send(message, self.state.channel, wild=wild)
+        await self.receive_pending()
 
     async def answer(self) -> None:
         await self.say(Attached(model=self.peer.hello.models[0].name))
@@ -63,10 +63,10 @@ class ScriptedDrafter:
         paths = [base]
         for token, parent in zip(tokens, parents or range(len(tokens))):
             paths.append((*paths[parent], token))
-        self.seat.nodes += paths[1:]
+        self.state.nodes += paths[1:]
         return Propose(
             position=len(base),
-            base=self.seat.session.digest_of(base)[:16],
+            base=self.state.session.digest_of(base)[:16],
             tokens=tokens,
             parents=None if parents is None else bytes(parents),
             scores=bytes([score]) * len(tokens) if Feature.SCORES in self.peer.features else None,
@@ -77,52 +77,54 @@ class ScriptedDrafter:
     ) -> None:
         await self.say(self.proposal(base, tokens, parents, score))
 
-    async def misname(self, base: Prefix, position: int, tokens: Prefix) -> None:
+    async def propose_at_position(self, base: Prefix, position: int, tokens: Prefix) -> None:
         """Propose below the digest of ``base`` with a wrong position. The nodes are numbered but have no valid path."""
         message = replace(self.proposal(base, tokens), position=position)
-        self.seat.nodes[-len(tokens) :] = [()] * len(tokens)
+        self.state.nodes[-len(tokens) :] = [()] * len(tokens)
         await self.say(message)
 
-    async def hear(self) -> None:
+    async def receive_pending(self) -> None:
         """Process everything that the leader has sent so far."""
         await self.peer.alive("H-2")
-        while self.peer.waiting(self.seat.channel):
+        while self.peer.waiting(self.state.channel):
             await self._next()
 
     async def receive_until(self, position: int) -> None:
         """Wait until the leader has announced ``position`` or closed the channel. Sends no PING (clause C-11)."""
-        while self.error is None and self.seat.detached is None and self.seat.session.position < position:
+        while self.error is None and self.state.detached is None and self.state.session.position < position:
             await self._next()
 
     async def over(self) -> None:
         """Wait until the leader has closed the channel."""
-        while self.error is None and self.seat.detached is None:
+        while self.error is None and self.state.detached is None:
             await self._next()
 
     async def _next(self) -> None:
-        match (await self.peer.anything(self.seat.channel, "L-13", "DETACH")).message:
+        match (await self.peer.anything(self.state.channel, "L-13", "DETACH")).message:
             case Advance() as advance:
-                self.seat.take(advance)
-                self.greatest = max(self.greatest, self.seat.credit)
+                self.state.take(advance)
+                self.max_credit = max(self.max_credit, self.state.credit)
             case Detach(reason=reason):
-                self.seat.detached = reason
+                self.state.detached = reason
             case Error() as error:
                 self.error = error
             case other:
                 raise Failed("D-9", "unexpected message to a drafter", "ADVANCE or DETACH", described(other))
 
-    def need(self, nodes: int) -> None:
+    def require_credit(self, nodes: int) -> None:
         """Raise Skipped if fewer than ``nodes`` of credit are left."""
-        if self.room < nodes:
-            raise Skipped(f"the case must propose {nodes} more draft tokens, but the leader allows only {self.room}")
+        if self.credit_left < nodes:
+            raise Skipped(
+                f"the case must propose {nodes} more draft tokens, but the leader allows only {self.credit_left}"
+            )
 
     async def leave(self, last: Detach | Error) -> None:
         await self.say(last)
-        self.seat.detached = last.reason if isinstance(last, Detach) else -1
+        self.state.detached = last.reason if isinstance(last, Detach) else -1
 
     async def refused(self, clause: str, *codes: ErrorCode) -> None:
         """Check that the leader closes this channel with one of ``codes`` and keeps the link."""
-        self.peer.trial.referee.mocks.expect_error(self.peer.history, self.seat.channel)
+        self.peer.trial.referee.mocks.expect_error(self.peer.history, self.state.channel)
         with trio.move_on_after(self.peer.trial.seconds()):
             await self.over()
         if self.error is None or self.error.code not in codes:
@@ -140,7 +142,7 @@ class SteppedSession:
     verified: Session
     verifier: VerifierHand = field(init=False)
     stream: Stream = field(init=False)
-    puppets: list[ScriptedDrafter] = field(default_factory=list)
+    drafters: list[ScriptedDrafter] = field(default_factory=list)
     accepted: int = 0
     """Number of draft nodes that verdicts have accepted."""
     _go: trio.Semaphore = field(default_factory=lambda: trio.Semaphore(0))
@@ -155,19 +157,21 @@ class SteppedSession:
         await self.stream.start()
         await self.verifier.until(lambda: bool(self.verifier.requests), "L-6", "no VERIFY without drafters")
 
-    async def _hold_verdict(self, verifier: VerifierHand, channel: int, session: Session, request: Verify, verdict: Verdict) -> Verdict:
+    async def _hold_verdict(
+        self, verifier: VerifierHand, channel: int, session: Session, request: Verify, verdict: Verdict
+    ) -> Verdict:
         await self._go.acquire()
         return verdict
 
     async def drafter(self, *, answers: bool = True) -> ScriptedDrafter:
         """Connect another drafter and wait for its ATTACH."""
-        model = self.verified.model.drafter(60_000, len(self.puppets) + 1)
+        model = self.verified.model.drafter(60_000, len(self.drafters) + 1)
         peer = await self.t.connect(Role.DRAFTER, models=(model.offer(),))
         channel, attach = await self._late_attach(peer)
         session = of_contract(attach.session, attach.contract, model.target)
         session.extend(attach.committed)
         drafter = ScriptedDrafter(DraftSession(peer, channel, attach, session, attach.credit), attach.credit)
-        self.puppets.append(drafter)
+        self.drafters.append(drafter)
         if answers:
             await drafter.answer()
         return drafter
@@ -190,8 +194,8 @@ class SteppedSession:
         """Release a VERDICT and wait for the next VERIFY, ``count`` times. The stream must not end meanwhile."""
         for _ in range(count):
             await self.release()
-            for drafter in self.puppets:
-                await drafter.hear()
+            for drafter in self.drafters:
+                await drafter.receive_pending()
 
     async def release(self) -> None:
         """Like one :meth:`step`, without waiting for the drafters."""
@@ -209,25 +213,25 @@ class SteppedSession:
         await stream.peer.send(Close(), stream.channel)
         while not isinstance(message := (await stream.peer.anything(stream.channel, "S-15", "END")).message, End):
             stream.take(message)
-        for drafter in self.puppets:
+        for drafter in self.drafters:
             await drafter.over()
             if drafter.error is not None:
                 raise Failed(clause, "a conforming drafter is refused", "DETACH", described(drafter.error))
         return message
 
-    async def books(self) -> Stats:
+    async def final_stats(self) -> Stats:
         """End the session and return its `stats`, which must add up. Raise Skipped if END has none."""
         stats = (await self.close()).stats
-        if stats is None or len(stats.waste) < len(CAUSES):
+        if stats is None or len(stats.waste) < len(WASTE_CAUSES):
             raise Skipped("cannot check draft token counts: the leader's END lacks `stats` or some `waste` counters")
-        drafted = sum(len(drafter.seat.nodes) for drafter in self.puppets)
+        drafted = sum(len(drafter.state.nodes) for drafter in self.drafters)
         if (stats.drafted, stats.accepted + sum(stats.waste)) != (drafted, drafted):
             reason = "`stats` does not count each drafted token exactly once"
             raise Failed("TRIE-9", reason, f"{drafted} drafted, and as many accepted or wasted", described(stats))
         return stats
 
 
-async def stepping(t: LiveTestee, *, origins: bool = False) -> SteppedSession:
+async def start_stepped_session(t: LiveTestee, *, origins: bool = False) -> SteppedSession:
     """Start a session and wait for its first VERIFY."""
     t.trial.referee.mocks.allow("D-10")  # A leader must tolerate any base (clause D-9).
     session = SteppedSession(t, solo_session(t, max_tokens=400))

@@ -30,13 +30,13 @@ class Tunnel(trio.abc.Stream):
         self._unread = b""
         self._closed = False
 
-    async def ask(
+    async def upgrade(
         self, host: str, subprotocols: Sequence[str], headers: Sequence[tuple[bytes, bytes]] = ()
     ) -> events.AcceptConnection | None:
         """Do the client handshake, offering compression as browsers do. Return None if it is not accepted."""
         offers = [PerMessageDeflate()]
-        await self.tell(events.Request(host, PATH, [*offers], [*headers], [*subprotocols]))
-        answer = await self.hear()
+        await self.send_events(events.Request(host, PATH, [*offers], [*headers], [*subprotocols]))
+        answer = await self.next_event()
         return answer if isinstance(answer, events.AcceptConnection) else None
 
     async def hold(self) -> None:
@@ -44,13 +44,13 @@ class Tunnel(trio.abc.Stream):
         async with self._transport:
             await trio.sleep_forever()
 
-    async def tell(self, *outgoing: events.Event) -> None:
+    async def send_events(self, *outgoing: events.Event) -> None:
         """Send events, unless the node has closed the WebSocket."""
         async with self._writing:
             if not self._closed:
                 await self._transport.send_all(b"".join(map(self._machine.send, outgoing)))
 
-    async def hear(self) -> events.Event | None:
+    async def next_event(self) -> events.Event | None:
         """Return the next event, or None if the node has disconnected or does not speak WebSocket."""
         try:
             while (event := next(self._machine.events(), None)) is None:
@@ -71,16 +71,16 @@ class Tunnel(trio.abc.Stream):
             outgoing.append(events.BytesMessage(piece, message_finished=not rest or self._rng.random() < 0.5))
             if self._rng.random() < 0.1:
                 outgoing.append(events.Ping(b"between"))
-        await self.tell(*outgoing)
+        await self.send_events(*outgoing)
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         await trio.lowlevel.checkpoint()
         while not (self._unread or self._closed):
-            match await self.hear():
+            match await self.next_event():
                 case events.BytesMessage(data=data):
                     self._unread = bytes(data)
                 case events.Ping() as ping:
-                    await self.tell(ping.response())
+                    await self.send_events(ping.response())
                 case events.TextMessage():
                     raise Failed("W-1", "the node sends a WebSocket text message", "binary messages", "text")
         taken = self._unread[:max_bytes]

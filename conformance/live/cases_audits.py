@@ -10,7 +10,7 @@ from typing import Any
 
 from conformance.case import ALONE
 from conformance.live.cases_verifier import verifier_case
-from conformance.live.cases_verifier_followers import next_of
+from conformance.live.cases_verifier_followers import next_follow
 from conformance.live.cases_verifier_refusals import assign_of
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session
@@ -49,7 +49,7 @@ async def _expect_followed(audit: Assignment, **wanted: Any) -> None:
     needs=NEEDS,
     serial=ALONE,
 )
-async def judges(t: LiveTestee) -> None:
+async def full_audit(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     for wrong in (None, 0, 21, 39):
         session = await t.session(max_tokens=40)
@@ -72,7 +72,7 @@ async def judges(t: LiveTestee) -> None:
     needs=NEEDS,
     serial=ALONE,
 )
-async def judges_a_part(t: LiveTestee) -> None:
+async def partial_audit(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     session = await t.session(max_tokens=40)
     session.extend(session.other(session.tokens))
@@ -92,7 +92,7 @@ async def no_session(t: LiveTestee) -> None:
         audit = await _start_audit(peer, session, len(session.prompt))
         await _expect_followed(audit, position=session.position)
         bystander = await assign(peer, await t.session())  # Not earlier: an open session may delay the audit.
-        await peer.send(next_of(audit, 1) if follow else audit.request(), audit.channel, "violates V-25")
+        await peer.send(next_follow(audit, 1) if follow else audit.request(), audit.channel, "violates V-25")
         await peer.refused(audit.channel, "V-25", ErrorCode.MESSAGE_UNEXPECTED)
         await bystander.ask(bystander.session.ahead(2))
         await peer.send(Release(), bystander.channel)

@@ -12,7 +12,8 @@ from typing import Any
 import trio
 
 from conformance.live import hands as mocks
-from conformance.live.cases_leader import leader_case, solo as solo_session
+from conformance.live.cases_leader import leader_case
+from conformance.live.cases_leader import solo as solo_session
 from conformance.live.hands import VerifierHand
 from conformance.live.sessions import Session
 from conformance.live.streams import Stream, open_stream
@@ -23,12 +24,12 @@ from dsdproto.wire.messages import Assigned, Capacity, Error, Verdict, Verify
 
 FEATURES = (1, 3, 5, int(Feature.FOLLOWERS))
 NEEDS = ("FOLLOWERS",)
-SLOW = 500_000
+SLOW_FORWARD_US = 500_000
 """Forward pass duration that the mock verifiers report, in microseconds."""
 
 
 @dataclass
-class Scene:
+class FollowerSetup:
     """A stream at one of two verifiers; the other may follow it."""
 
     first: VerifierHand
@@ -38,36 +39,42 @@ class Scene:
     busy: dict[bytes, str]
 
 
-async def scene(
+async def start_with_standby(
     t: LiveTestee,
     *,
     followers: int | None = 1,
     features: tuple[int, ...] = FEATURES,
     take: Any = None,
     tokens: int = 120,
-) -> Scene:
+) -> FollowerSetup:
     busy: dict[bytes, str] = {}
     """The verifier that has a VERIFY outstanding, by session."""
 
-    async def on_verify(verifier: VerifierHand, channel: int, session: Session, request: Verify, verdict: Verdict) -> Any:
+    async def on_verify(
+        verifier: VerifierHand, channel: int, session: Session, request: Verify, verdict: Verdict
+    ) -> Any:
         if session.id in busy:
-            raise Failed("L-10", "two VERIFY of one session are in flight at once", busy[session.id], verifier.peer.name)
+            raise Failed(
+                "L-10", "two VERIFY of one session are in flight at once", busy[session.id], verifier.peer.name
+            )
         busy[session.id] = verifier.peer.name
         await trio.sleep(0.005)
         busy.pop(session.id, None)
-        return replace(verdict, compute_us=SLOW)
+        return replace(verdict, compute_us=SLOW_FORWARD_US)
 
     model = t.own_model()
     first = await mocks.verifier(t, model, twist=on_verify, connect={"name": "first", "features": FEATURES})
     prompt = tuple(t.rng.randrange(4, model.v) for _ in range(60))
-    stream = await open_stream(t, solo_session(t, prompt=prompt, max_tokens=tokens), max_drafters=0, followers=followers)
+    stream = await open_stream(
+        t, solo_session(t, prompt=prompt, max_tokens=tokens), max_drafters=0, followers=followers
+    )
     await stream.start()
     options = {"name": "other", "features": features}
     other = await mocks.verifier(t, model, twist=on_verify, take=take, connect=options)
-    return Scene(first, other, stream, busy)
+    return FollowerSetup(first, other, stream, busy)
 
 
-async def read_until(at: Scene, what: Any) -> None:
+async def read_until(at: FollowerSetup, what: Any) -> None:
     """Read the stream until ``what()`` is true. Raise Unsupported if the stream ends first."""
     while not what():
         await at.stream.step()
@@ -86,14 +93,16 @@ async def read_until(at: Scene, what: Any) -> None:
     needs=NEEDS,
 )
 async def follower_takes_over(t: LiveTestee) -> None:
-    setup = await scene(t)
+    setup = await start_with_standby(t)
     await read_until(setup, lambda: len(setup.other.follows) > 1)
     followed_to = setup.other.follows[-1].position + len(setup.other.follows[-1].tokens)
     await read_until(setup, lambda: setup.stream.session.position > followed_to + 5)
     await setup.first.peer.hang_up()
     setup.busy.clear()
     await setup.stream.finish()
-    t.trial.expect("L-4", "failover wrongly reassigns the standby verifier", [1], [a.follow for a in setup.other.assigns])
+    t.trial.expect(
+        "L-4", "failover wrongly reassigns the standby verifier", [1], [a.follow for a in setup.other.assigns]
+    )
     if not setup.other.requests:
         raise Failed("L-4", "the leader did not fail over to the standby verifier", "VERIFY", "nothing")
 
@@ -108,7 +117,7 @@ async def follower_takes_over(t: LiveTestee) -> None:
 )
 async def followers_as_allowed(t: LiveTestee) -> None:
     for allowed in (None, 0):
-        setup = await scene(t, followers=allowed, tokens=40)
+        setup = await start_with_standby(t, followers=allowed, tokens=40)
         await setup.stream.finish()
         if setup.other.assigns:
             raise Failed("ROLE-1", "the prompt went to a verifier that the client did not allow", "nothing", "ASSIGN")
@@ -126,7 +135,7 @@ async def followers_as_allowed(t: LiveTestee) -> None:
     needs=NEEDS,
 )
 async def follower_of_an_earlier_version(t: LiveTestee) -> None:
-    setup = await scene(t, features=FEATURES[:3], tokens=60)
+    setup = await start_with_standby(t, features=FEATURES[:3], tokens=60)
     for _ in range(20):
         await setup.stream.step()
     await setup.first.peer.hang_up()
@@ -153,7 +162,7 @@ async def follower_refuses(t: LiveTestee) -> None:
             else None
         )
 
-    setup = await scene(t, take=take)
+    setup = await start_with_standby(t, take=take)
     await read_until(setup, lambda: bool(setup.other.assigns))
     await setup.first.peer.hang_up()
     setup.busy.clear()
@@ -169,7 +178,7 @@ async def follower_refuses(t: LiveTestee) -> None:
     needs=NEEDS,
 )
 async def follower_differs(t: LiveTestee) -> None:
-    setup = await scene(t)
+    setup = await start_with_standby(t)
     await read_until(setup, lambda: bool(setup.other.follows))
     setup.other.differs = True
     await setup.stream.finish()
@@ -189,7 +198,7 @@ async def follower_of_another_profile(t: LiveTestee) -> None:
     async def take(_: Any) -> Assigned:
         return Assigned(model=model.name, profile=bytes(31) + b"\7", profile_text="", max_nodes=3, max_context=4096)
 
-    setup = await scene(t, take=take)
+    setup = await start_with_standby(t, take=take)
     await read_until(setup, lambda: bool(setup.other.assigns))
     refused = "ASSIGNED with another numeric profile was not refused"
     await setup.other.until(lambda: bool(setup.other.errors), "L-5", refused)
@@ -210,7 +219,7 @@ async def follower_of_another_profile(t: LiveTestee) -> None:
     needs=NEEDS,
 )
 async def verifier_is_to_leave(t: LiveTestee) -> None:
-    setup = await scene(t, followers=None)
+    setup = await start_with_standby(t, followers=None)
     leaving = Capacity(role=int(Role.VERIFIER), sessions=1, room=0, leaving_ms=30_000)
     await setup.first.peer.send(leaving)
     await setup.first.peer.alive("H-2")

@@ -7,9 +7,11 @@ from dataclasses import replace
 from typing import Any
 
 from conformance.live import hands as mocks
-from conformance.live.cases_leader import leader_case, pace, solo as solo_session, whole as run_stream
+from conformance.live.cases_leader import leader_case, pace
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
 from conformance.live.cases_leader_verifiers import lying_verifier
-from conformance.live.cases_parameters import FEATURES, GRAMMAR, NEEDS, PENALTIES, asking
+from conformance.live.cases_parameters import FEATURES, GRAMMAR, NEEDS, PENALTIES, contract_with
 from conformance.live.cases_quorum import VOTING, check_group, group_of, quorum_session
 from conformance.live.sessions import Session
 from conformance.live.streams import open_stream
@@ -18,7 +20,7 @@ from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire import cbor
 from dsdproto.wire.messages import Assign, Error, Open, Verdict, Verify
 
-KNOWS: dict[str, Any] = {"features": FEATURES}  # HELLO options of a mock peer that supports PARAMETERS.
+WITH_FEATURE: dict[str, Any] = {"features": FEATURES}  # HELLO options of a mock peer that supports PARAMETERS.
 UNSUPPORTED = ErrorCode.PARAMETERS_UNSUPPORTED
 
 
@@ -34,13 +36,15 @@ UNSUPPORTED = ErrorCode.PARAMETERS_UNSUPPORTED
 async def parameters(t: LiveTestee) -> None:
     model = t.own_model()
     old = await mocks.verifier(t, model, connect={"name": "old-verifier"}, grammars="table/1")
-    other = await mocks.verifier(t, model, connect={**KNOWS, "name": "other-engine"}, grammars="table/2\ntable/10")
-    right = await mocks.verifier(t, model, connect=KNOWS, grammars="table/2\ntable/1", twist=pace(0.02))
+    other = await mocks.verifier(
+        t, model, connect={**WITH_FEATURE, "name": "other-engine"}, grammars="table/2\ntable/10"
+    )
+    right = await mocks.verifier(t, model, connect=WITH_FEATURE, grammars="table/2\ntable/1", twist=pace(0.02))
     old_drafter = await mocks.drafter(t, model.drafter(), connect={"name": "old-drafter"})
-    drafter = await mocks.drafter(t, model.drafter(60_000, 2), connect=KNOWS)
+    drafter = await mocks.drafter(t, model.drafter(60_000, 2), connect=WITH_FEATURE)
     for requested in (GRAMMAR, replace(PENALTIES, engine="table/1", kind=0, grammar=GRAMMAR.grammar)):
-        session = solo_session(t, **asking(requested, max_tokens=20))
-        await run_stream(t, session, **KNOWS)
+        session = solo_session(t, **contract_with(requested, max_tokens=20))
+        await run_stream(t, session, **WITH_FEATURE)
         t.trial.expect("S-PAR-1", "a verifier without PARAMETERS is assigned such a session", [], old.assigns)
         t.trial.expect("S-PAR-3", "a verifier without the grammar's engine is assigned the session", [], other.assigns)
         mocks.same_contract(right.assigns[-1], session)
@@ -50,8 +54,8 @@ async def parameters(t: LiveTestee) -> None:
 
 def _open_refused(name: str, title: str, *clauses: str, codes: tuple[ErrorCode, ...], **contract: Any) -> None:
     async def check(t: LiveTestee) -> None:
-        verifier = await mocks.verifier(t, t.own_model(), connect=KNOWS, grammars="table/1")
-        stream = await open_stream(t, solo_session(t, **contract), **KNOWS)
+        verifier = await mocks.verifier(t, t.own_model(), connect=WITH_FEATURE, grammars="table/1")
+        stream = await open_stream(t, solo_session(t, **contract), **WITH_FEATURE)
         await stream.peer.refused(stream.channel, clauses[0], *codes)
         t.trial.expect(clauses[0], "an unsupported session is assigned to a verifier", [], verifier.assigns)
         await run_stream(t, solo_session(t, max_tokens=3), peer=stream.peer)
@@ -64,7 +68,7 @@ _open_refused(
     "A grammar whose engine no verifier has is refused at OPEN",
     "S-PAR-3",
     codes=(UNSUPPORTED,),
-    **asking(replace(GRAMMAR, engine="table/2")),
+    **contract_with(replace(GRAMMAR, engine="table/2")),
 )
 
 
@@ -78,7 +82,7 @@ _open_refused(
 )
 async def no_verifier(t: LiveTestee) -> None:
     verifier = await mocks.verifier(t, t.own_model())
-    stream = await open_stream(t, solo_session(t, **asking(PENALTIES)), **KNOWS)
+    stream = await open_stream(t, solo_session(t, **contract_with(PENALTIES)), **WITH_FEATURE)
     await stream.peer.refused(stream.channel, "S-PAR-1", UNSUPPORTED, ErrorCode.MODEL_UNAVAILABLE)
     t.trial.expect("S-PAR-1", "a verifier without PARAMETERS is assigned such a session", [], verifier.assigns)
     await run_stream(t, solo_session(t, max_tokens=3), peer=stream.peer)
@@ -92,9 +96,9 @@ async def no_verifier(t: LiveTestee) -> None:
     needs=NEEDS,
 )
 async def unknown(t: LiveTestee) -> None:
-    verifier = await mocks.verifier(t, t.own_model(), connect=KNOWS)
-    session = solo_session(t, **asking(cbor.encode({13: 1, 14: 2}), max_tokens=5))
-    await run_stream(t, session, **KNOWS)
+    verifier = await mocks.verifier(t, t.own_model(), connect=WITH_FEATURE)
+    session = solo_session(t, **contract_with(cbor.encode({13: 1, 14: 2}), max_tokens=5))
+    await run_stream(t, session, **WITH_FEATURE)
     mocks.same_contract(verifier.assigns[0], session)
 
 
@@ -107,8 +111,8 @@ async def unknown(t: LiveTestee) -> None:
     bracket=True,
 )
 async def without_feature(t: LiveTestee) -> None:
-    await mocks.verifier(t, t.own_model(), connect=KNOWS)
-    session, peer = solo_session(t, **asking(PENALTIES)), await t.connect(Role.CLIENT)
+    await mocks.verifier(t, t.own_model(), connect=WITH_FEATURE)
+    session, peer = solo_session(t, **contract_with(PENALTIES)), await t.connect(Role.CLIENT)
     message = Open(session=session.id, contract=session.contract, max_drafters=0, origins=0)
     channel = await peer.open(message, wild=True)
     await peer.refused(channel, "S-PAR-1", ErrorCode.MESSAGE_INVALID)
@@ -128,10 +132,12 @@ async def grammar_invalid(t: LiveTestee) -> None:
 
     names = ("one-verifier", "other-verifier")
     both = [
-        await mocks.verifier(t, t.own_model(), connect={**KNOWS, "name": name}, grammars="table/1", take=on_assign)
+        await mocks.verifier(
+            t, t.own_model(), connect={**WITH_FEATURE, "name": name}, grammars="table/1", take=on_assign
+        )
         for name in names
     ]
-    stream = await open_stream(t, solo_session(t, **asking(GRAMMAR)), **KNOWS)
+    stream = await open_stream(t, solo_session(t, **contract_with(GRAMMAR)), **WITH_FEATURE)
     error = await stream.peer.refused(stream.channel, "S-PAR-8", ErrorCode.GRAMMAR_INVALID)
     t.trial.expect("S-PAR-8", "the engine's error text does not reach the client", True, "frobnicate" in error.text)
     num_assigns = sum(len(verifier.assigns) for verifier in both)
@@ -148,10 +154,10 @@ async def grammar_invalid(t: LiveTestee) -> None:
     **VOTING,
 )
 async def quorum_parameters(t: LiveTestee) -> None:
-    new = {"connect": KNOWS}
+    new = {"connect": WITH_FEATURE}
     async with group_of(t, {}, new, new) as (old, *members):
-        await mocks.verifier(t, t.own_model(), connect=KNOWS, grammars="table/1")
-        stream = await open_stream(t, quorum_session(t, **asking(PENALTIES, max_tokens=8)), **KNOWS)
+        await mocks.verifier(t, t.own_model(), connect=WITH_FEATURE, grammars="table/1")
+        stream = await open_stream(t, quorum_session(t, **contract_with(PENALTIES, max_tokens=8)), **WITH_FEATURE)
         await stream.start()
         check_group(t, stream, members)
         await stream.finish()
@@ -174,10 +180,15 @@ async def forced_text(t: LiveTestee) -> None:
     model = t.own_model()
     for forces, max_tokens in ((3, 30), (255, 400)):
         verifier = await mocks.verifier(
-            t, model, connect={**KNOWS, "name": f"says-{forces}"}, grammars="table/1", forces=forces, twist=pace(0.02)
+            t,
+            model,
+            connect={**WITH_FEATURE, "name": f"says-{forces}"},
+            grammars="table/1",
+            forces=forces,
+            twist=pace(0.02),
         )
-        await mocks.drafter(t, model.drafter(), connect={**KNOWS, "name": f"drafter-{forces}"})
-        await run_stream(t, solo_session(t, **asking(ENDLESS, max_tokens=max_tokens)), **KNOWS)
+        await mocks.drafter(t, model.drafter(), connect={**WITH_FEATURE, "name": f"drafter-{forces}"})
+        await run_stream(t, solo_session(t, **contract_with(ENDLESS, max_tokens=max_tokens)), **WITH_FEATURE)
         rounds = len(verifier.requests)
         reason = "the leader wastes verification rounds on grammar-forced tokens"
         t.trial.expect("V-22", reason, True, rounds <= max_tokens / (forces + 1) + 1)
@@ -205,9 +216,9 @@ def _wrong_forced(name: str, title: str, lie: Lie, contract: dict[str, Any] | No
         ErrorCode.VERDICT_INVALID,
         more=("V-6",),
         needs=NEEDS,
-        hello=KNOWS,
+        hello=WITH_FEATURE,
         grammars="table/1",
-        contract=asking(ENDLESS) if contract is None else contract,
+        contract=contract_with(ENDLESS) if contract is None else contract,
     )
 
 
@@ -228,5 +239,5 @@ _wrong_forced(
     "without-grammar",
     "Forced text in a session without a grammar is refused",
     lambda v, s, r: _with_forced(s, v, r, s.ahead(9)[-2:]),
-    asking(PENALTIES),
+    contract_with(PENALTIES),
 )

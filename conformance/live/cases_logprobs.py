@@ -8,10 +8,12 @@ from typing import Any
 
 from conformance.live import hands as mocks
 from conformance.live.cases_client import client_case
-from conformance.live.cases_leader import leader_case, pace, solo as solo_session, whole as run_stream
+from conformance.live.cases_leader import leader_case, pace
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
 from conformance.live.cases_leader_verifiers import lying_verifier
 from conformance.live.cases_parameters import FEATURES as PARAMETERS
-from conformance.live.cases_parameters import GRAMMAR, PENALTIES, STOPS, asking
+from conformance.live.cases_parameters import GRAMMAR, PENALTIES, STOPS, contract_with
 from conformance.live.cases_verifier import verifier_case
 from conformance.live.cases_verifier_refusals import assign_of
 from conformance.live.serving import serve
@@ -23,7 +25,7 @@ from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Verdict, Verify
 
 FEATURES = (*PARAMETERS, int(Feature.LOGPROBS))
-KNOWS: dict[str, Any] = {"features": FEATURES}  # HELLO options of a mock peer that supports LOGPROBS.
+WITH_FEATURE: dict[str, Any] = {"features": FEATURES}  # HELLO options of a mock peer that supports LOGPROBS.
 NEEDS = ("LOGPROBS",)
 ONE_WORD = replace(GRAMMAR, grammar=b"\x0f\x01\x01\x01\x01\x10\x00\x00\x00\x00")
 """A grammar that allows any one token, and then only the end."""
@@ -38,8 +40,8 @@ ONE_WORD = replace(GRAMMAR, grammar=b"\x0f\x01\x01\x01\x01\x10\x00\x00\x00\x00")
     "S-17",
     needs=NEEDS,
 )
-async def said(t: LiveTestee) -> None:
-    peer = await t.connect(Role.LEADER, **KNOWS)
+async def verdicts_have_logprobs(t: LiveTestee) -> None:
+    peer = await t.connect(Role.LEADER, **WITH_FEATURE)
     for count in (0, 2, 20):
         work = await assign(peer, await t.session(max_tokens=20), logprobs=count)
         while (await work.ask((*work.session.ahead(2), *work.session.other(work.session.tokens)))).finish is None:
@@ -53,10 +55,10 @@ async def said(t: LiveTestee) -> None:
     "S-SAMP-15",
     needs=(*NEEDS, "PARAMETERS"),
 )
-async def own_row(t: LiveTestee) -> None:
-    peer = await t.connect(Role.LEADER, **KNOWS)
+async def uses_raw_logits(t: LiveTestee) -> None:
+    peer = await t.connect(Role.LEADER, **WITH_FEATURE)
     for parameters, stops, drafted in ((GRAMMAR, STOPS, 2), (PENALTIES, STOPS, 2), (ONE_WORD, STOPS[:1], 0)):
-        session = await t.session(**asking(parameters, max_tokens=20, stop_tokens=stops))
+        session = await t.session(**contract_with(parameters, max_tokens=20, stop_tokens=stops))
         work = await assign(peer, session, logprobs=3)
         while (await work.ask(work.session.ahead(drafted))).finish is None:
             continue
@@ -81,22 +83,22 @@ async def without_feature(t: LiveTestee) -> None:
     "S-17",
     needs=NEEDS,
 )
-async def handed_on(t: LiveTestee) -> None:
+async def logprobs_are_forwarded(t: LiveTestee) -> None:
     model = t.own_model()
     old = await mocks.verifier(t, model, connect={"name": "old-verifier"})
-    right = await mocks.verifier(t, model, connect=KNOWS, twist=pace(0.02))
-    await mocks.drafter(t, model.drafter(), connect=KNOWS)
+    right = await mocks.verifier(t, model, connect=WITH_FEATURE, twist=pace(0.02))
+    await mocks.drafter(t, model.drafter(), connect=WITH_FEATURE)
     for count in (0, 3):
-        await run_stream(t, solo_session(t, max_tokens=20), logprobs=count, **KNOWS)
+        await run_stream(t, solo_session(t, max_tokens=20), logprobs=count, **WITH_FEATURE)
         t.trial.expect("S-23", "a logprobs session is assigned to a verifier without LOGPROBS", [], old.assigns)
         t.trial.expect("S-23", "`logprobs` of ASSIGN is not that of OPEN", count, right.assigns[-1].logprobs)
-    await run_stream(t, solo_session(t, max_tokens=5), **KNOWS)
+    await run_stream(t, solo_session(t, max_tokens=5), **WITH_FEATURE)
 
 
 def _open_refused(name: str, title: str, code: ErrorCode, verifier: dict[str, Any], **contract: Any) -> None:
     async def check(t: LiveTestee) -> None:
         mock = await mocks.verifier(t, t.own_model(), connect=verifier)
-        stream = await open_stream(t, solo_session(t, **contract), logprobs=0, **KNOWS)
+        stream = await open_stream(t, solo_session(t, **contract), logprobs=0, **WITH_FEATURE)
         await stream.peer.refused(stream.channel, "S-23", code)
         t.trial.expect("S-23", "a refused logprobs session is still assigned to a verifier", [], mock.assigns)
         await run_stream(t, solo_session(t, max_tokens=3), peer=stream.peer)
@@ -109,7 +111,7 @@ _open_refused(
     "quorum",
     "Logprobs under `quorum` are refused",
     ErrorCode.COMMIT_PROFILE_UNSUPPORTED,
-    KNOWS,
+    WITH_FEATURE,
     commit_profile=2,
 )
 
@@ -120,7 +122,14 @@ def _wrong(name: str, title: str, lie: Callable[[bytes], bytes | None]) -> None:
         return replace(verdict, logprobs=lie(verdict.logprobs))
 
     lying_verifier(
-        f"logprobs-{name}", title, "S-23", corrupt_verdict, ErrorCode.VERDICT_INVALID, needs=NEEDS, hello=KNOWS, logprobs=2
+        f"logprobs-{name}",
+        title,
+        "S-23",
+        corrupt_verdict,
+        ErrorCode.VERDICT_INVALID,
+        needs=NEEDS,
+        hello=WITH_FEATURE,
+        logprobs=2,
     )
 
 
@@ -136,7 +145,7 @@ _wrong("outside", "Logprobs of an invalid token id are refused", lambda data: da
     "logprobs-unasked", "A client refuses logprobs that it did not request", "S-23", "E-3", needs=NEEDS, bracket=True
 )
 async def unasked(t: LiveTestee) -> None:
-    serving = await serve(t, **KNOWS)
+    serving = await serve(t, **WITH_FEATURE)
     await serving.start()
     await serving.say(serving.block_of(1, logprobs=bytes(3)), wild=True)
     await serving.peer.refused(serving.channel, "S-23", ErrorCode.ADVANCE_INVALID)

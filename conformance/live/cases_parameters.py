@@ -9,12 +9,13 @@ import trio
 
 from conformance.live.cases_drafter import drafter_case
 from conformance.live.cases_verifier import decode, verifier_case
-from conformance.live.cases_verifier_followers import followed
+from conformance.live.cases_verifier_followers import expect_followed
 from conformance.live.cases_verifier_refusals import assign_of
 from conformance.live.cases_voter import voter_case
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
-from conformance.live.sessions import WARM as SAMPLED, Session
+from conformance.live.sessions import WARM as SAMPLED
+from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee
 from conformance.live.verifying import assign
 from conformance.live.voting import make_group
@@ -41,7 +42,7 @@ STOPS = (0, 6)
 UNSUPPORTED, INVALID = ErrorCode.PARAMETERS_UNSUPPORTED, ErrorCode.CONTRACT_INVALID
 
 
-def asking(parameters: Parameters | bytes, **more: Any) -> dict[str, Any]:
+def contract_with(parameters: Parameters | bytes, **more: Any) -> dict[str, Any]:
     """Return the contract fields that request these parameters."""
     data = parameters if isinstance(parameters, bytes) else encode_parameters(parameters)
     return {"parameters": data, "stop_tokens": STOPS, **more}
@@ -52,18 +53,20 @@ def asking(parameters: Parameters | bytes, **more: Any) -> dict[str, Any]:
 
 TRIES = 20
 """Maximum sessions to try for one in which a parameter matters. Three are usually enough."""
-LONG = 200
+PROMPT_TOKENS = 200
 """Prompt length in tokens: long enough that the target repeats some of them."""
 
 
-async def telling(t: LiveTestee, parameters: Parameters, without: Parameters, temperature: int) -> Session:
+async def find_sensitive_session(
+    t: LiveTestee, parameters: Parameters, without: Parameters, temperature: int
+) -> Session:
     """Return a session whose stream would differ under ``without``, or the last one tried. With a grammar, one of the
     stop tokens is the token that the target would choose first without the grammar.
     """
     for _ in range(TRIES):
         await trio.sleep(0)  # Let other tasks read their messages.
         model = await t.model()
-        prompt = tuple(t.rng.randrange(4, model.v) for _ in range(LONG))
+        prompt = tuple(t.rng.randrange(4, model.v) for _ in range(PROMPT_TOKENS))
         plain = await t.session(prompt=prompt, temperature=temperature, max_tokens=60, stop_tokens=STOPS)
         stops = STOPS if parameters.grammar is None else tuple(sorted({*STOPS[:1], plain.say(plain.prompt)}))
         contracts = [
@@ -87,7 +90,7 @@ def _applied(
         for temperature, names in each:
             left_out: dict[str, Any] = dict.fromkeys(names)
             without = replace(parameters, **left_out)
-            alone = await telling(t, parameters, without, temperature)
+            alone = await find_sensitive_session(t, parameters, without, temperature)
             drafted = Session(t.rng.randbytes(16), alone.contract, alone.model, alone.max_context)
             await decode(await assign(peer, alone))
             work = await assign(peer, drafted)
@@ -124,12 +127,12 @@ async def taken_over(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     requested = replace(PENALTIES, engine="table/1", kind=0, grammar=TABLE)
     for follow in (None, 1):
-        session = await t.session(**asking(requested, max_tokens=30))
+        session = await t.session(**contract_with(requested, max_tokens=30))
         for token in session.stream()[0][:-2][:6]:
             session.extend((token,))
         work = await assign(peer, session, follow=follow)
         if follow:
-            await followed(peer, work.channel, session.position)
+            await expect_followed(peer, work.channel, session.position)
         await decode(work)
 
 
@@ -142,7 +145,7 @@ def _refused(
         peer = await t.connect(Role.LEADER, features=FEATURES)
         bystander = await assign(peer, await t.session(max_tokens=30))
         for follow in (None, 1) if Feature.FOLLOWERS in peer.features else (None,):
-            session = await t.session(**{**asking(parameters), **contract})
+            session = await t.session(**{**contract_with(parameters), **contract})
             channel = await peer.open(assign_of(session, follow=follow))
             await peer.refused(channel, clauses[0], code)
             await bystander.ask(bystander.session.drafts(2))
@@ -191,7 +194,7 @@ _refused("no-stop-token", "A grammar without a stop token is refused", GRAMMAR, 
 )  # fmt: skip
 async def without_feature(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES[:3])
-    channel = await peer.open(assign_of(await t.session(**asking(PENALTIES))), wild=True)
+    channel = await peer.open(assign_of(await t.session(**contract_with(PENALTIES))), wild=True)
     await peer.refused(channel, "S-PAR-1", ErrorCode.MESSAGE_INVALID)
 
 
@@ -202,7 +205,7 @@ async def without_feature(t: LiveTestee) -> None:
 async def drafter_takes_them(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     for parameters in (replace(GRAMMAR, engine="somebody's/9"), PENALTIES, cbor.encode({13: 1, 14: 2})):
-        work = await attach(peer, await t.session(**asking(parameters, max_tokens=40)), await t.model())
+        work = await attach(peer, await t.session(**contract_with(parameters, max_tokens=40)), await t.model())
         await work.works()
         await work.detach()
 
@@ -211,7 +214,7 @@ async def drafter_takes_them(t: LiveTestee) -> None:
     "parameters", "A voter stores a session whose parameters it does not know", "S-PAR-1", "Q-10", "Q-20", needs=NEEDS
 )
 async def voter_stores_them(t: LiveTestee) -> None:
-    group = await make_group(t, t.own_model(), **asking(cbor.encode({13: 1, 14: 2})))
+    group = await make_group(t, t.own_model(), **contract_with(cbor.encode({13: 1, 14: 2})))
     peer: Peer = await group.link(0, features=FEATURES)
     leading = await group.lead(peer=peer)
     await leading.prepare(group.session.prompt, (4, 5))

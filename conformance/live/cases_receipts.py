@@ -9,11 +9,14 @@ import trio
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from conformance.live import hands as mocks
-from conformance.live.cases_client import client_case, content as expect_accepted
-from conformance.live.cases_leader import leader_case, solo as solo_session, whole as run_stream
+from conformance.live.cases_client import client_case
+from conformance.live.cases_client import content as expect_accepted
+from conformance.live.cases_leader import leader_case
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
 from conformance.live.cases_leader_verifiers import lying_verifier
 from conformance.live.cases_verifier import verifier_case
-from conformance.live.cases_verifier_followers import next_of
+from conformance.live.cases_verifier_followers import next_follow
 from conformance.live.hands import VerifierHand
 from conformance.live.serving import serve
 from conformance.live.sessions import Model, Session
@@ -25,7 +28,7 @@ from dsdproto.identity import RECEIPT_CONTEXT, sign, verify
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Assign, Assigned, Followed, Stretch, Verdict, Verify
 
-KNOWS: dict[str, Any] = {"features": (1, 3, 5, int(Feature.FOLLOWERS), int(Feature.RECEIPTS))}  # HELLO options.
+WITH_FEATURE: dict[str, Any] = {"features": (1, 3, 5, int(Feature.FOLLOWERS), int(Feature.RECEIPTS))}  # HELLO options.
 NEEDS = ("RECEIPTS",)
 SIGNED_AT = 1_700_000_000
 
@@ -52,7 +55,7 @@ async def _signed_round(work: Assignment, start: int, drafts: tuple[int, ...] = 
 
 
 async def _signing(t: LiveTestee, **contract: Any) -> Assignment:
-    peer = await t.connect(Role.LEADER, **KNOWS)
+    peer = await t.connect(Role.LEADER, **WITH_FEATURE)
     work = await assign(peer, await t.session(**contract), receipt=1)
     right = peer.certificate.public_bytes(Encoding.DER)
     t.trial.expect("V-24", "`certificate` of ASSIGNED is not the verifier's own", right, work.answer.certificate)
@@ -81,7 +84,7 @@ async def after_others(t: LiveTestee) -> None:
     work = await _signing(t, max_tokens=20)
     session = work.session
     await _signed_round(work, session.position)
-    await work.peer.send(next_of(work, 3), work.channel)
+    await work.peer.send(next_follow(work, 3), work.channel)
     await work.peer.expect(Followed, work.channel, "V-15")
     start = session.position
     await _signed_round(work, start)
@@ -103,7 +106,7 @@ class Signer:
         """The last stretch that it signed: a receipt entry for a run of tokens from one verifier."""
 
     async def come(self) -> VerifierHand:
-        connect = {"identity": self.identity, **KNOWS}
+        connect = {"identity": self.identity, **WITH_FEATURE}
         return await mocks.verifier(self.t, self.model, twist=self.answer, take=self.take, connect=connect)
 
     async def take(self, assign: Assign) -> Assigned:
@@ -141,12 +144,12 @@ class Signer:
     "L-4",
     needs=NEEDS,
 )
-async def handed_on(t: LiveTestee) -> None:
+async def signatures_are_forwarded(t: LiveTestee) -> None:
     model = t.own_model()
     first, second = Signer(t, model, last=4), Signer(t, model)
     old = await mocks.verifier(t, model, connect={"name": "old-verifier"})
     verifier = await first.come()
-    stream = await open_stream(t, solo_session(t, max_tokens=20), receipt=1, **KNOWS)
+    stream = await open_stream(t, solo_session(t, max_tokens=20), receipt=1, **WITH_FEATURE)
     await stream.start()
     await verifier.peer.over("L-4")
     await second.come()
@@ -160,7 +163,7 @@ async def handed_on(t: LiveTestee) -> None:
 )
 async def nobody_signs(t: LiveTestee) -> None:
     await mocks.verifier(t, t.own_model())
-    stream = await open_stream(t, solo_session(t), receipt=1, **KNOWS)
+    stream = await open_stream(t, solo_session(t), receipt=1, **WITH_FEATURE)
     await stream.peer.refused(stream.channel, "S-24", ErrorCode.PARAMETERS_UNSUPPORTED)
     await run_stream(t, solo_session(t, max_tokens=3), peer=stream.peer)
 
@@ -172,7 +175,7 @@ lying_verifier(
     lambda verdict, session, request: replace(verdict, signed_at=SIGNED_AT, signature=b"\1"),
     ErrorCode.VERDICT_INVALID,
     needs=NEEDS,
-    hello=KNOWS,
+    hello=WITH_FEATURE,
 )
 
 
@@ -182,7 +185,7 @@ lying_verifier(
 @client_case("receipt-unasked", "An unrequested receipt affects no other session", "E-3", needs=NEEDS)
 async def unasked(t: LiveTestee) -> None:
     """END closes its channel, so the client's reaction is not observable there."""
-    other, serving = await serve(t, **KNOWS), await serve(t, **KNOWS)
+    other, serving = await serve(t, **WITH_FEATURE), await serve(t, **WITH_FEATURE)
     await other.start()
     await serving.start()
     await serving.send(len(serving.stream))

@@ -7,7 +7,7 @@ from functools import partial
 
 from conformance.case import Rung, case
 from conformance.live import hands as mocks
-from conformance.live._random_scenario import with_room
+from conformance.live._random_scenario import retry_if_overloaded
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
 from conformance.live.sessions import Model, make_session
@@ -16,18 +16,18 @@ from conformance.live.verifying import assign
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Close, Detach, Error, Open, Opened, Release
 
-CROWDS, CROWD = 60, 5
+NUM_LINKS, SESSIONS_PER_LINK = 60, 5
 """Number of consecutive links, and of sessions on each."""
-ENOUGH = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="E-7", text="stopped by the suite")
+ABORT = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="E-7", text="stopped by the suite")
 
 
 async def _churn_sessions(t: LiveTestee, begin: Callable[[Peer], Awaitable[int]], closing: object) -> None:
     """Start and end many sessions. ``begin`` opens one on a link and returns its channel."""
-    for number in range(CROWDS):
+    for number in range(NUM_LINKS):
         peer = await t.connect(name="crowd")
-        channels = [await with_room(t.trial, partial(begin, peer)) for _ in range(CROWD)]
+        channels = [await retry_if_overloaded(t.trial, partial(begin, peer)) for _ in range(SESSIONS_PER_LINK)]
         for channel in channels if number % 2 else ():
-            await peer.send(closing if channel % 4 == 1 else ENOUGH, channel)
+            await peer.send(closing if channel % 4 == 1 else ABORT, channel)
         if number % 4 > 1:
             await peer.alive("E-3")
             await peer.leave()
@@ -39,7 +39,7 @@ async def _churn_sessions(t: LiveTestee, begin: Callable[[Peer], Awaitable[int]]
     "verifier/room-comes-back", "Hundreds of sessions are assigned, then released, failed or lost: capacity is freed",
     clauses=("V-9", "V-12", "CH-8"), rung=Rung.LIVE, role=Role.VERIFIER, serial="lives",
 )  # fmt: skip
-async def verifier_room(t: LiveTestee) -> None:
+async def verifier_capacity(t: LiveTestee) -> None:
     session = await t.session(max_tokens=4)
 
     async def begin(peer: Peer) -> int:
@@ -53,7 +53,7 @@ async def verifier_room(t: LiveTestee) -> None:
     "drafter/room-comes-back", "Hundreds of sessions are attached, then detached, failed or lost: capacity is freed",
     clauses=("D-2", "D-13", "CH-8"), rung=Rung.LIVE, role=Role.DRAFTER, serial="lives",
 )  # fmt: skip
-async def drafter_room(t: LiveTestee) -> None:
+async def drafter_capacity(t: LiveTestee) -> None:
     session, model = await t.session(max_tokens=4), await t.model()
 
     async def begin(peer: Peer) -> int:
@@ -67,7 +67,7 @@ async def drafter_room(t: LiveTestee) -> None:
     "leader/room-comes-back", "Hundreds of sessions are opened, then closed, aborted or lost: capacity is freed",
     clauses=("L-2", "L-13", "S-15"), rung=Rung.LIVE, role=Role.LEADER, serial="lives",
 )  # fmt: skip
-async def leader_room(t: LiveTestee) -> None:
+async def leader_capacity(t: LiveTestee) -> None:
     model = Model(t.site.vocabulary())
 
     async def silent(*_: object) -> None:

@@ -9,7 +9,17 @@ from collections.abc import Sequence
 from typing import Any
 
 from conformance.case import Rung, case
-from conformance.live._mock_head import CONTEXT, FEATURES, SLOTS, START, Place, chain, offer_of, seat, seat_of
+from conformance.live._mock_head import (
+    CONTEXT,
+    FEATURES,
+    SLOTS,
+    START,
+    RowInput,
+    chain,
+    offer_of,
+    reserve_stage,
+    seat_of,
+)
 from conformance.live._recovery import Recovery, repeat_after
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Failed
@@ -30,7 +40,7 @@ def stage_case(name: str, title: str, *clauses: str, **more: object):  # type: i
 
 @stage_case("chain", "A sequence is computed row by row and in batches", "LY-5", "LY-6", "S-TM1-6", "LY-4")
 async def a_chain(t: LiveTestee) -> None:
-    head = await seat(t)
+    head = await reserve_stage(t)
     await head.compute(chain([11, 22, 33]))
     await head.compute([(3, 2, 44)])
     await head.compute([(4, 3, 55), (5, 4, 66)])
@@ -39,7 +49,7 @@ async def a_chain(t: LiveTestee) -> None:
 
 @stage_case("tree", "Branches of one sequence, and a second sequence alongside", "LY-4", "S-TM1-6")
 async def a_tree(t: LiveTestee) -> None:
-    head = await seat(t)
+    head = await reserve_stage(t)
     await head.compute([*chain([5, 6, 7]), *chain([8, 9], start=10)])
     await head.compute([(20, 2, 1), (21, 2, 4), (22, 20, 4), (23, 11, 4), (24, 22, 9), (25, 1, 7)])
     await head.compute([(26, 24, 3), (27, 25, 3), (28, 23, 3)])
@@ -47,7 +57,7 @@ async def a_tree(t: LiveTestee) -> None:
 
 @stage_case("overwritten", "A reused place holds the row that came last", "LY-4", "S-TM1-6")
 async def overwritten(t: LiveTestee) -> None:
-    head = await seat(t)
+    head = await reserve_stage(t)
     await head.compute(chain([5, 6, 7, 8]))
     await head.compute([(2, 1, 99), (3, 2, 8)])
     await head.compute([(4, 3, 1), (0, 0, 12)])
@@ -56,14 +66,14 @@ async def overwritten(t: LiveTestee) -> None:
 
 @stage_case("quiet", "Rows sent with `quiet` are still computed", "LY-5", "S-TM1-6")
 async def quiet(t: LiveTestee) -> None:
-    head = await seat(t)
+    head = await reserve_stage(t)
     await head.compute(chain([5, 6, 7]), quiet=1)
     await head.compute([(3, 2, 8)], quiet=0)
 
 
 @stage_case("in-advance", "Four ROWS may be in flight; the answers come in order", "LY-5")
 async def in_advance(t: LiveTestee) -> None:
-    head = await seat(t)
+    head = await reserve_stage(t)
     for number in range(4):
         await head.ask([(slot, max(slot - 1, 0), slot) for slot in range(8 * number, 8 * number + 8)])
     for _ in range(4):
@@ -88,9 +98,9 @@ async def the_offer(t: LiveTestee) -> None:
 async def some_layers(t: LiveTestee) -> None:
     offer = await offer_of(t)
     first, last = offer.layers or (0, 1)
-    head = await seat(t, first=last - 1)
+    head = await reserve_stage(t, first=last - 1)
     await head.compute(chain([5, 6, 7]))
-    again = await seat(t, head.peer, last=first + 1)
+    again = await reserve_stage(t, head.peer, last=first + 1)
     await again.compute(chain([5, 6, 7]))
 
 
@@ -107,24 +117,24 @@ async def not_offered(t: LiveTestee) -> None:
         if code is too_long and offer.max_context == (1 << 32) - 1:
             continue  # SEAT cannot ask for more.
         await peer.refused(await peer.open(seat_of(offer, **changes)), "LY-2", code)
-    await (await seat(t, peer)).compute(chain([5, 6]))
+    await (await reserve_stage(t, peer)).compute(chain([5, 6]))
 
 
 @stage_case("one-head", "Another head is refused, until the first one is gone", "LY-2", "LY-3")
 async def one_head(t: LiveTestee) -> None:
-    head = await seat(t)
+    head = await reserve_stage(t)
     other = await t.connect(Role.VERIFIER, features=FEATURES)
     await other.refused(await other.open(seat_of(head.offer)), "LY-2", ErrorCode.OVERLOADED)
     await head.compute(chain([5, 6]))
     await head.peer.send(Vacate(), head.channel)
-    await (await seat(t, other)).compute(chain([7, 8]))
+    await (await reserve_stage(t, other)).compute(chain([7, 8]))
 
 
 @stage_case("second-seat", "A head's new seat replaces its old one, and starts empty", "LY-2", "LY-3")
 async def second_seat(t: LiveTestee) -> None:
-    head = await seat(t)
+    head = await reserve_stage(t)
     await head.compute(chain([5, 6]))
-    again = await seat(t, head.peer)
+    again = await reserve_stage(t, head.peer)
     await head.peer.expect(Vacate, head.channel, "LY-2")
     again.contexts = dict(head.contexts)
     await again.ask([(2, 1, 7)])
@@ -134,18 +144,18 @@ async def second_seat(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- refused requests
 
 
-def _refused(name: str, title: str, rows: Sequence[Place], **changes: Any) -> None:
+def _refused(name: str, title: str, rows: Sequence[RowInput], **changes: Any) -> None:
     async def check(t: LiveTestee, after: Recovery | None = None) -> None:
         if after:
-            lost = await seat(t)
+            lost = await reserve_stage(t)
             await lost.compute(chain(range(5, 17)))
             await lost.peer.hang_up()
-        head = await seat(t)
+        head = await reserve_stage(t)
         await head.compute(chain([5, 6]))
         head.contexts = {**dict.fromkeys(range(SLOTS), START), **head.contexts}
         await head.ask(rows, **changes)
         await head.peer.refused(head.channel, "LY-4", ErrorCode.MESSAGE_INVALID)
-        await (await seat(t, head.peer)).compute(chain([5, 6]))
+        await (await reserve_stage(t, head.peer)).compute(chain([5, 6]))
 
     stage_case(name, title, "LY-4", "E-3")(check)
     repeat_after(f"stage/{name}", Recovery.REASSIGNMENT)
@@ -163,7 +173,7 @@ async def uneven(t: LiveTestee) -> None:
     good = cbor.decode(encode_payload(Rows(job=1, slots=(0, 1), parents=(0, 0), rows=bytes(16))))
     peer = await t.connect(Role.VERIFIER, features=FEATURES)
     for key, value in ((3, bytes(9)), (4, bytes(17))):  # three parents; seventeen bytes for two rows
-        head = await seat(t, peer)
+        head = await reserve_stage(t, peer)
         await head.peer.frame(MessageType.ROWS, head.channel, cbor.encode({**good, key: value}))
         await head.peer.refused(head.channel, "LY-4", ErrorCode.MESSAGE_INVALID)
-        await (await seat(t, head.peer)).compute(chain([5, 6]))
+        await (await reserve_stage(t, head.peer)).compute(chain([5, 6]))

@@ -58,7 +58,7 @@ class CachedSession:
     blocks: list[bytes]
 
 
-async def holds(t: LiveTestee, length: int, domain: bytes | None = None, **hello: Any) -> CachedSession:
+async def prefill_and_connect(t: LiveTestee, length: int, domain: bytes | None = None, **hello: Any) -> CachedSession:
     """Have the node compute a prompt of ``length`` tokens, then connect to it as a taker."""
     model = await t.model()
     prompt = tuple(t.rng.randrange(4, model.v) for _ in range(length))
@@ -70,7 +70,7 @@ async def holds(t: LiveTestee, length: int, domain: bytes | None = None, **hello
     return CachedSession(taker, work, names, blocks)
 
 
-async def ask(taker: Peer, names: list[bytes], until: int, count: int | None = None) -> tuple[int, list[bytes]]:
+async def send_fetch(taker: Peer, names: list[bytes], until: int, count: int | None = None) -> tuple[int, list[bytes]]:
     """Send FETCH. Return the channel and a digest for each name."""
     channel = await taker.open(Fetch(names=b"".join(names), until=until))
     held = await taker.expect(Held, channel, "ST-7")
@@ -87,7 +87,7 @@ def must_hold(digests: list[bytes]) -> None:
         raise Unsupported("the verifier does not serve its KV cache to peers, which is optional (ST-1)")
 
 
-async def take(taker: Peer, channel: int, until: int, offset: int = 0) -> bytes:
+async def read_parts(taker: Peer, channel: int, until: int, offset: int = 0) -> bytes:
     """Read the bytes from ``offset`` to ``until``, and check that no more came."""
     data = b""
     while offset + len(data) < until:
@@ -102,26 +102,28 @@ async def take(taker: Peer, channel: int, until: int, offset: int = 0) -> bytes:
                "ST-14", "ST-15", "ST-13", "ST-7", needs=NEEDS, serial="state")  # fmt: skip
 async def state_names(t: LiveTestee) -> None:
     for length in (127, 128, 129, 300):
-        cached = await holds(t, length)
-        _, digests = await ask(cached.taker, cached.names, 0)
+        cached = await prefill_and_connect(t, length)
+        _, digests = await send_fetch(cached.taker, cached.names, 0)
         must_hold(digests)
         t.trial.expect("ST-15", "wrong block digests", [sha256(block).digest() for block in cached.blocks], digests)
         if length % BLOCK:
             tokens = cached.work.session.prompt[length // BLOCK * BLOCK :]
             rest = reference.state_name(cached.names[0], list(tokens))
-            t.trial.expect("ST-14", "HELD offers a partial KV block", [ABSENT], (await ask(cached.taker, [rest], 0))[1])
+            t.trial.expect(
+                "ST-14", "HELD offers a partial KV block", [ABSENT], (await send_fetch(cached.taker, [rest], 0))[1]
+            )
 
 
 @verifier_case("state-of-others", "State is not served under another scope, layout or profile", "ST-9", "ST-14",
                needs=NEEDS, serial="state")  # fmt: skip
 async def state_of_others(t: LiveTestee) -> None:
-    cached = await holds(t, 200)
+    cached = await prefill_and_connect(t, 200)
     session = cached.work.session
-    must_hold((await ask(cached.taker, cached.names, 0))[1])
+    must_hold((await send_fetch(cached.taker, cached.names, 0))[1])
     foreign = replace(session.contract.sampling, seed=session.contract.sampling.seed ^ 1)
     other = replace(session, contract=replace(session.contract, sampling=foreign))
     for names in (names_of(other), names_of(session, "layout=tm-2\n"), names_of(session, scope=bytes(32))):
-        _, digests = await ask(cached.taker, names, 0)
+        _, digests = await send_fetch(cached.taker, names, 0)
         if any(digest != ABSENT for digest in digests):
             raise Failed("ST-9", "the verifier serves a KV block requested with a wrong cache key", ABSENT, digests)
 
@@ -130,13 +132,13 @@ async def state_of_others(t: LiveTestee) -> None:
                "ST-14", "ST-9", "V-20", needs=NEEDS, serial="state")  # fmt: skip
 async def state_domain(t: LiveTestee) -> None:
     domain, other = t.rng.randbytes(32), t.rng.randbytes(32)
-    cached = await holds(t, 200, domain)
+    cached = await prefill_and_connect(t, 200, domain)
     session = cached.work.session
-    _, digests = await ask(cached.taker, names_of(session), 0)
+    _, digests = await send_fetch(cached.taker, names_of(session), 0)
     if any(digest != ABSENT for digest in digests):
         raise Failed("ST-14", "a KV block's cache key ignores the tenant (`domain` in ASSIGN)", ABSENT, digests)
-    must_hold((await ask(cached.taker, cached.names, 0))[1])
-    _, digests = await ask(cached.taker, names_of(session, scope=other), 0)
+    must_hold((await send_fetch(cached.taker, cached.names, 0))[1])
+    _, digests = await send_fetch(cached.taker, names_of(session, scope=other), 0)
     if any(digest != ABSENT for digest in digests):
         raise Failed("ST-9", "the verifier leaks a KV block to another tenant (cache domain)", ABSENT, digests)
 
@@ -144,15 +146,15 @@ async def state_domain(t: LiveTestee) -> None:
 @verifier_case("state-credit", "A holder sends no more than was granted, in the order of the names",
                "ST-4", "ST-7", "ST-15", needs=NEEDS, serial="state")  # fmt: skip
 async def state_credit(t: LiveTestee) -> None:
-    cached = await holds(t, 400)
+    cached = await prefill_and_connect(t, 400)
     wanted = b"".join(cached.blocks)
-    channel, digests = await ask(cached.taker, cached.names, 1)
+    channel, digests = await send_fetch(cached.taker, cached.names, 1)
     must_hold(digests)
     data = b""
     for until in (1, 2, BYTES, BYTES + 7, len(wanted)):
         if data:
             await cached.taker.send(Grant(until=until), channel)
-        data += await take(cached.taker, channel, until, len(data))
+        data += await read_parts(cached.taker, channel, until, len(data))
         await cached.taker.alive("ST-4")
     if data != wanted:
         raise Failed("ST-15", "served state blocks have wrong bytes", sha256(wanted).digest(), sha256(data).digest())
@@ -163,13 +165,13 @@ async def state_credit(t: LiveTestee) -> None:
 @verifier_case("state-absent-left-out", "An absent block has a zero digest and is skipped in the data",
                "ST-7", "ST-9", needs=NEEDS, serial="state")  # fmt: skip
 async def state_absent(t: LiveTestee) -> None:
-    cached = await holds(t, 200)
+    cached = await prefill_and_connect(t, 200)
     names = [cached.names[0], t.rng.randbytes(32), cached.names[2], t.rng.randbytes(32)]
-    channel, digests = await ask(cached.taker, names, 1 << 20)
+    channel, digests = await send_fetch(cached.taker, names, 1 << 20)
     must_hold(digests)
     present = [digest != ABSENT for digest in digests]
     t.trial.expect("ST-7", "HELD marks the wrong blocks as present", [True, False, True, False], present)
-    got = await take(cached.taker, channel, 2 * BYTES)
+    got = await read_parts(cached.taker, channel, 2 * BYTES)
     if got != cached.blocks[0] + cached.blocks[2]:
         raise Failed("ST-7", "the two served state blocks have wrong content", "block 0 and 2", sha256(got).digest())
 
@@ -177,25 +179,25 @@ async def state_absent(t: LiveTestee) -> None:
 @verifier_case("state-many-names", "1,024 names from a taker with the smallest max_payload", "ST-14", "F-2",
                needs=NEEDS, serial="state")  # fmt: skip
 async def state_many(t: LiveTestee) -> None:
-    cached = await holds(t, 200, max_payload=65536)
+    cached = await prefill_and_connect(t, 200, max_payload=65536)
     names = [*cached.names, *(t.rng.randbytes(32) for _ in range(1024 - len(cached.names)))]
-    channel, digests = await ask(cached.taker, names, 1 << 20)
+    channel, digests = await send_fetch(cached.taker, names, 1 << 20)
     must_hold(digests)
-    await take(cached.taker, channel, BYTES * len(cached.names))
+    await read_parts(cached.taker, channel, BYTES * len(cached.names))
 
 
 def _refused(name: str, title: str, clause: str, code: ErrorCode, wrong: Callable[[CachedSession], Any]) -> None:
     async def check(t: LiveTestee) -> None:
-        cached = await holds(t, 200)
-        channel, digests = await ask(cached.taker, cached.names, 100)
+        cached = await prefill_and_connect(t, 200)
+        channel, digests = await send_fetch(cached.taker, cached.names, 100)
         must_hold(digests)
-        await take(cached.taker, channel, 100)
+        await read_parts(cached.taker, channel, 100)
         message = wrong(cached)
         number = cached.taker.channel() if isinstance(message, Fetch) else channel
         await cached.taker.send(message, number, f"violates {clause}")
         await cached.taker.refused(number, clause, code)
         await cached.work.ask()
-        _, again = await ask(cached.taker, cached.names, 0)
+        _, again = await send_fetch(cached.taker, cached.names, 0)
         t.trial.expect("E-3", "a refused GRANT changes the answer to a later FETCH", digests, again)
 
     verifier_case(f"state-{name}", title, clause, "E-3", needs=NEEDS, bracket=True, serial="state")(check)
@@ -228,14 +230,14 @@ async def state_elsewhere(t: LiveTestee) -> None:
 
 # ---------------------------------------------------------------- taker
 
-LONG = 16_010
+PROMPT_TOKENS = 16_010
 """Prompt length in tokens for which the fastest test model's prefill takes longer than connection setup."""
 TRIES = 3
 """Attempts per case: on a busy machine, a taker may finish its prefill before it sees the bad block."""
 
 
 @dataclass
-class Taken:
+class Transfer:
     """A session whose state the node under test fetches from the suite."""
 
     leader: Peer
@@ -263,17 +265,17 @@ class Taken:
         await self.leader.send(Release(), self.channel)
 
 
-async def taken(t: LiveTestee) -> Taken:
+async def start_transfer(t: LiveTestee) -> Transfer:
     """Name a mock verifier as a source and wait for the node's FETCH. Raise Unsupported if none comes."""
     model = await t.model()
-    if await t.max_context() < LONG + 100:
-        raise Unsupported(f"the verifier's context is too short for a prompt of {LONG} tokens")
+    if await t.max_context() < PROMPT_TOKENS + 100:
+        raise Unsupported(f"the verifier's context is too short for a prompt of {PROMPT_TOKENS} tokens")
     identity = t.identity("source")
     models = (model.offer(),)
     source = await t.accept(Role.VERIFIER, name="source", identity=identity, features=FEATURES, models=models)
     leader = await t.connect(Role.LEADER, features=FEATURES)
     fresh = t.trial.dice(t.rng.randbytes(16).hex())  # On a retry, the node has the first prompt cached.
-    prompt = tuple(fresh.randrange(4, model.v) for _ in range(LONG))
+    prompt = tuple(fresh.randrange(4, model.v) for _ in range(PROMPT_TOKENS))
     session = await t.session(prompt=prompt, max_tokens=200)
     names, last = names_of(session), blocks_of(session)[-1]  # Too slow to compute after ASSIGN.
     message = Assign(session=session.id, contract=session.contract, committed=(), sources=identity.node_id)
@@ -289,13 +291,13 @@ async def taken(t: LiveTestee) -> Taken:
     if found is None:
         raise Unsupported("cannot check KV transfer: the verifier finished its prefill before it fetched state (ST-6)")
     requested = [found[1].names[at : at + 32] for at in range(0, len(found[1].names), 32)]
-    return Taken(leader, source, holder, session, channel, found[0], names, last, requested)
+    return Transfer(leader, source, holder, session, channel, found[0], names, last, requested)
 
 
 @verifier_case("state-taken", "A taker fetches the last blocks first, by name, and continues from what it gets",
                "ST-3", "ST-8", "ST-13", "ST-14", "C-14", needs=(*NEEDS, "peers"), serial="state")  # fmt: skip
 async def state_taken(t: LiveTestee) -> None:
-    transfer = await taken(t)
+    transfer = await start_transfer(t)
     expected = transfer.names[::-1][: len(transfer.asked)]
     t.trial.expect("ST-3", "FETCH does not request the last KV blocks first", expected, transfer.asked)
     await transfer.holder.send(Held(digests=bytes(32 * len(transfer.asked))), transfer.fetch)
@@ -303,7 +305,7 @@ async def state_taken(t: LiveTestee) -> None:
     await next(peer for peer in t.peers if peer.name.startswith("source")).alive("C-14")
 
 
-async def _refuses(transfer: Taken) -> bool:
+async def _refuses(transfer: Transfer) -> bool:
     """Return True if the block was refused, or False if the taker had finished its prefill and sent DONE."""
     arrival = await transfer.holder.anything(transfer.fetch, "ST-7", "ERROR")
     if isinstance(arrival.message, Error) and arrival.message.code == ErrorCode.STATE_INVALID:
@@ -319,7 +321,7 @@ def _block_case(name: str, title: str, clause: str, corrupt: Callable[[bytes], t
 
     async def check(t: LiveTestee) -> None:
         for _ in range(TRIES):
-            transfer = await taken(t)
+            transfer = await start_transfer(t)
             if transfer.asked[0] != transfer.names[-1]:
                 raise Unsupported("the verifier does not fetch the last block first, which is optional (ST-3)")
             digest, block = corrupt(transfer.last)
@@ -343,7 +345,9 @@ def _forged(block: bytes) -> bytes:
     return bytes(byte ^ 0x55 for byte in block)
 
 
-_block_case("right", "Right state: the stream is that of the target", "ST-2", lambda block: (sha256(block).digest(), block))
+_block_case(
+    "right", "Right state: the stream is that of the target", "ST-2", lambda block: (sha256(block).digest(), block)
+)
 _block_case("damaged", "A block that does not match its digest is refused", "ST-7",
        lambda block: (sha256(block).digest(), _forged(block)))  # fmt: skip
 _block_case("false", "Wrong state with the right digest is not used either", "ST-10",

@@ -32,18 +32,18 @@ async def follow(peer: Peer, session: Session) -> Assignment:
     if not isinstance(answer, Assigned):
         raise Failed("V-14", "wrong answer to an ASSIGN for standby (`follow` 1)", "ASSIGNED", described(answer))
     check_assigned(answer, session)
-    await followed(peer, channel, session.position)
+    await expect_followed(peer, channel, session.position)
     return Assignment(peer, channel, session, answer)
 
 
-async def followed(peer: Peer, channel: int, position: int) -> None:
+async def expect_followed(peer: Peer, channel: int, position: int) -> None:
     got = await peer.expect(Followed, channel, "V-15")
     if (got.position, got.differs) != (position, None):
         text = "a standby verifier's FOLLOWED has the wrong position, or reports correct tokens as a mismatch"
         raise Failed("V-15", text, (position, None), (got.position, got.differs))
 
 
-def next_of(work: Assignment, count: int) -> Follow:
+def next_follow(work: Assignment, count: int) -> Follow:
     """Return FOLLOW with the stream's next ``count`` tokens, and advance the session past them."""
     session = work.session
     message = Follow(position=session.position, base=session.short, tokens=session.ahead(count))
@@ -63,8 +63,8 @@ async def follows(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     work = await follow(peer, await t.session(max_tokens=30))
     for count in (1, 5, 9):
-        await peer.send(next_of(work, count), work.channel)
-        await followed(peer, work.channel, work.session.position)
+        await peer.send(next_follow(work, count), work.channel)
+        await expect_followed(peer, work.channel, work.session.position)
     await work.ask(work.session.ahead(2))
     await decode(work)
 
@@ -81,7 +81,7 @@ async def follow_and_verify(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     for _ in range(4):
         work = await follow(peer, await t.session(max_tokens=40))
-        frame = encode_message(work.channel, next_of(work, 20))
+        frame = encode_message(work.channel, next_follow(work, 20))
         await peer.raw(frame + encode_message(work.channel, work.request()), "FOLLOW and VERIFY in one write")
         arrival = await peer.anything(work.channel, "V-14", "VERDICT")
         if isinstance(arrival.message, Followed):  # The follower finished before it saw the VERIFY.
@@ -106,8 +106,8 @@ async def follow_again(t: LiveTestee) -> None:
     for count in (1, 6):
         await work.ask(work.session.ahead(1))
         await work.ask()
-        await peer.send(next_of(work, count), work.channel)
-        await followed(peer, work.channel, work.session.position)
+        await peer.send(next_follow(work, count), work.channel)
+        await expect_followed(peer, work.channel, work.session.position)
     await decode(work)
 
 

@@ -8,11 +8,23 @@ from conformance.mutants.broken_bytes import CBOR, READER_DECIDES
 from conformance.mutants.kinds import EXEC, Mutant
 from conformance.mutants.patching import Patch, Unchecked
 
-FRAMES, CODEC, SCHEMA, KINDS, CHECKS, TOKENS = (f"dsdproto.wire.{name}" for name in ("frames", "codec", "schema", "kinds", "checks", "tokens"))
+FRAMES, CODEC, SCHEMA, KINDS, CHECKS, TOKENS = (
+    f"dsdproto.wire.{name}" for name in ("frames", "codec", "schema", "kinds", "checks", "tokens")
+)
 FIXED, COUPLED, PHILOX, WALK = (f"dsdproto.sampling.{name}" for name in ("fixed", "coupled", "philox", "walk"))
-IDENTITY, CONNECTION, GREASE, VERSIONS, PREFIX, TM1 = (f"dsdproto.{name}" for name in ("identity", "connection", "grease", "versions", "prefix", "testmodel"))
-VERIFY_CHECKS, RESULTS, ROUNDS = "dsdproto.roles.verifier.checks", "dsdproto.roles.verifier.results", "dsdproto.roles.leader.rounds"
-EXECUTORS, OFFERS, NUMBERS = "reference_nodes.runtime._execution", "reference_nodes.runtime.offers", "conformance.examples.python.numbers"
+IDENTITY, CONNECTION, GREASE, VERSIONS, PREFIX, TM1 = (
+    f"dsdproto.{name}" for name in ("identity", "connection", "grease", "versions", "prefix", "testmodel")
+)
+VERIFY_CHECKS, RESULTS, ROUNDS = (
+    "dsdproto.roles.verifier.checks",
+    "dsdproto.roles.verifier.results",
+    "dsdproto.roles.leader.rounds",
+)
+EXECUTORS, OFFERS, NUMBERS = (
+    "reference_nodes.runtime._execution",
+    "reference_nodes.runtime.offers",
+    "conformance.examples.python.numbers",
+)
 
 LIVE = ("verifier", "drafter", "leader", "voter", "client")
 SKIPPED = ('plain = re.sub(r"[-\\s]", "", text).lower()', 'plain = re.sub(r"[-\\s]", "", text)\n')
@@ -28,14 +40,35 @@ NO_SHORTCUT = Patch(CODEC, "read_flat(cls, frame.payload)", "None")
 """Disables the decoder's fast path, which would bypass the patched code for common messages."""
 
 
-def broken(name: str, breaks: str, clause: str, killer: str, module: str, old: str | Unchecked, new: str = "", *more: Patch, hopeless: bool = False) -> Mutant:
+def broken(
+    name: str,
+    breaks: str,
+    clause: str,
+    killer: str,
+    module: str,
+    old: str | Unchecked,
+    new: str = "",
+    *more: Patch,
+    hopeless: bool = False,
+) -> Mutant:
     """Return a mutant in the role of its ``killer`` case, or an `--exec` mutant if that case is a vector."""
     role = killer.partition("/")[0].removesuffix("-link")
     besides = ("leader",) if role == "voter" else ()
-    return Mutant(name, breaks, clause, role if role in LIVE else EXEC, (killer,), (Patch(module, old, new), *more), besides, hopeless)
+    return Mutant(
+        name,
+        breaks,
+        clause,
+        role if role in LIVE else EXEC,
+        (killer,),
+        (Patch(module, old, new), *more),
+        besides,
+        hopeless,
+    )
 
 
-def _reader(name: str, breaks: str, clause: str, killer: str, old: str | Unchecked, new: str = "", *more: Patch) -> Mutant:
+def _reader(
+    name: str, breaks: str, clause: str, killer: str, old: str | Unchecked, new: str = "", *more: Patch
+) -> Mutant:
     return broken(name, breaks, clause, killer, CBOR, old, new, READER_DECIDES, *more)
 
 
@@ -46,7 +79,15 @@ def _skips(name: str, breaks: str, killer: str, pattern: str) -> Mutant:
 
 def _pong(name: str, breaks: str, clause: str, killer: str, payload: str) -> Mutant:
     """Return a mutant that sends the expression ``payload`` in PONG. In it, `right` is the correct payload."""
-    return broken(name, breaks, clause, killer, CONNECTION, PONG, f"right = encode_payload(m.Pong(sequence=message.sequence)); self._put(8, 0, {payload})")
+    return broken(
+        name,
+        breaks,
+        clause,
+        killer,
+        CONNECTION,
+        PONG,
+        f"right = encode_payload(m.Pong(sequence=message.sequence)); self._put(8, 0, {payload})",
+    )
 
 
 MUTANTS: tuple[Mutant, ...] = (

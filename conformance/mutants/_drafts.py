@@ -4,7 +4,7 @@ the case that must detect it (`killer`), and source patches. Its builder picks t
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
-from conformance.mutants._one_killer import answers, before, drafter, leader
+from conformance.mutants._one_killer import before, drafter, leader, vector
 from conformance.mutants.kinds import Mutant
 from conformance.mutants.patching import Patch, Unchecked
 
@@ -27,12 +27,20 @@ def _lets_through(kind: str) -> Patch:
 
 def _refuses_propose(when: str) -> Patch:
     """Make the leader refuse a PROPOSE if ``when`` holds."""
-    return before(ROUNDS, "    scores = (UNSCORED,)", f'    if {when}:\n        raise PeerError(ErrorCode.PROPOSAL_INVALID, "D-9", "not so")\n')
+    return before(
+        ROUNDS,
+        "    scores = (UNSCORED,)",
+        f'    if {when}:\n        raise PeerError(ErrorCode.PROPOSAL_INVALID, "D-9", "not so")\n',
+    )
 
 
 def _refuses_advance(when: str) -> Patch:
     """Make the drafter refuse an ADVANCE if ``when`` holds."""
-    return before(DRAFTER, "        if path:\n", f'        if {when}:\n            raise PeerError(ErrorCode.ADVANCE_INVALID, "D-7", "not so")\n')
+    return before(
+        DRAFTER,
+        "        if path:\n",
+        f'        if {when}:\n            raise PeerError(ErrorCode.ADVANCE_INVALID, "D-7", "not so")\n',
+    )
 
 
 def _unnumbered(count: str) -> Patch:
@@ -45,12 +53,20 @@ def _skips_advance(when: str) -> Patch:
 
 def _miscounts_duplicate(when: str) -> Patch:
     """Count a duplicate token as UNVERIFIED instead of DUPLICATE waste if ``when`` holds."""
-    return Patch(TRIE, "self._count(source, Waste.DUPLICATE)", f"self._count(source, Waste.UNVERIFIED if {when} else Waste.DUPLICATE)")
+    return Patch(
+        TRIE,
+        "self._count(source, Waste.DUPLICATE)",
+        f"self._count(source, Waste.UNVERIFIED if {when} else Waste.DUPLICATE)",
+    )
 
 
 def _swaps_waste_causes(one: int, other: int) -> Patch:
     order = [{one: other, other: one}.get(place, place) for place in range(8)]
-    return Patch("dsdproto.roles.leader.session", "WASTE_CAUSES = tuple(Waste)", f"WASTE_CAUSES = tuple(tuple(Waste)[place] for place in {order})")
+    return Patch(
+        "dsdproto.roles.leader.session",
+        "WASTE_CAUSES = tuple(Waste)",
+        f"WASTE_CAUSES = tuple(tuple(Waste)[place] for place in {order})",
+    )
 
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -176,9 +192,9 @@ MUTANTS: tuple[Mutant, ...] = (
     leader("leader-base-at-leaves-only", "does not accept a base node that already has children", "D-10", "leader/books-ahead",
         before(TRIE, "        if isinstance(start, Node):\n", "        if start is not None and start is not self._root and start.children:\n            start = None\n")),
     # D-5.1
-    answers("score-cut-off", "cuts a score off in place of rounding it", "D-5", "score/rounds-up",
+    vector("score-cut-off", "cuts a score off in place of rounding it", "D-5", "score/rounds-up",
         Patch("conformance.examples.python.numbers", "round(-16 * math.log2(given", "int(-16 * math.log2(given")),
-    answers("score-wraps", "lets a score above 255 wrap round", "D-5", "score/beyond-the-cap",
+    vector("score-wraps", "lets a score above 255 wrap round", "D-5", "score/beyond-the-cap",
         Patch("conformance.examples.python.numbers", '{"score": min(255, round(', '{"score": (255).__and__(round(')),
     # D-5.2
     leader("leader-believes-sure-drafts", "commits a draft of score 0 in place of the target's own token", "D-5", "leader/drafts-sure-and-wrong",
@@ -339,7 +355,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(TRIE, "elif self._past[place - root][1] == token:", "elif True:")),
     leader("trie-right-below-wrong", "continues along the verified tokens below a wrong one", "TRIE-3", "leader/books-behind",
         Patch(TRIE, "                place = Waste.WRONG\n", "                place = self._root if place + 1 == root else place + 1\n")),
-    answers("trie-stale-as-a-chain", "follows a late tree as if it were a chain", "TRIE-3", "trie/stale-branches",
+    vector("trie-stale-as-a-chain", "follows a late tree as if it were a chain", "TRIE-3", "trie/stale-branches",
         Patch(TRIE, "places[parent - 1] if parent else start", "(places[-1] if places else start) if isinstance(start, int) else places[parent - 1] if parent else start")),
     # TRIE-3.2
     leader("trie-drops-below-stale", "counts the nodes below the last stale token as STALE too", "TRIE-3", "leader/books-behind",
@@ -350,28 +366,28 @@ MUTANTS: tuple[Mutant, ...] = (
     leader("trie-any-root-digest", "does not compare the digest of a base at the root's position", "TRIE-3", "leader/books-behind",
         before(TRIE, "        if behind == 0 or self._past[-behind][0] != digest:", "        if behind == 0:\n            return self._root\n")),
     # TRIE-5.1
-    answers("trie-any-size", "keeps any number of nodes", "TRIE-5", "trie/too-many",
+    vector("trie-any-size", "keeps any number of nodes", "TRIE-5", "trie/too-many",
         Patch(TRIE, "if excess <= 0:", "if True:")),
-    answers("trie-any-depth", "keeps nodes at any depth", "TRIE-5", "trie/too-deep",
+    vector("trie-any-depth", "keeps nodes at any depth", "TRIE-5", "trie/too-deep",
         Patch(TRIE, Unchecked(within="_grow", about="max_ahead"))),
     # TRIE-5.2
-    answers("trie-one-shallower", "counts a node at the bound as TOO_DEEP", "TRIE-5", "trie/too-deep",
+    vector("trie-one-shallower", "counts a node at the bound as TOO_DEEP", "TRIE-5", "trie/too-deep",
         Patch(TRIE, "if parent.position >= self._root.position + self.max_ahead:", "if parent.position >= self._root.position + self.max_ahead - 1:")),
-    answers("trie-wrong-below-too-deep", "counts the nodes below a node that is too deep as WRONG", "TRIE-5", "trie/too-deep",
+    vector("trie-wrong-below-too-deep", "counts the nodes below a node that is too deep as WRONG", "TRIE-5", "trie/too-deep",
         Patch(TRIE, "            return Waste.TOO_DEEP\n", "            return Waste.WRONG\n")),
-    answers("trie-depth-from-the-start", "counts depth from where the root was at first", "TRIE-5", "trie/depth-counts-from-the-root",
+    vector("trie-depth-from-the-start", "counts depth from where the root was at first", "TRIE-5", "trie/depth-counts-from-the-root",
         Patch(TRIE, "if parent.position >= self._root.position + self.max_ahead:", "if parent.position >= self._root.position - len(self._past) + self.max_ahead:")),
     # TRIE-5.3
     leader("trie-parks-far-bases", "parks a proposal whose base is beyond the bound", "TRIE-5", "leader/books-far-ahead",
         Patch(TRIE, "elif proposal.position > root + self.max_ahead:", "elif False:")),
-    answers("trie-base-at-the-bound", "counts a proposal whose unknown base is at the bound as TOO_DEEP", "TRIE-5", "trie/too-deep-to-wait",
+    vector("trie-base-at-the-bound", "counts a proposal whose unknown base is at the bound as TOO_DEEP", "TRIE-5", "trie/too-deep-to-wait",
         Patch(TRIE, "elif proposal.position > root + self.max_ahead:", "elif proposal.position >= root + self.max_ahead:")),
     # TRIE-7.1
     leader("leader-pins-nothing", "a live leader does not tell its trie what is being verified", "TRIE-7", "leader/books-full-trie",
         Patch(ROUNDS, "session.trie.pinned = frozenset(subtree.nodes)", "pass"),
         Patch(ROUNDS, "    observe_trials(session, subtree, path)\n", "")),
     # TRIE-8.1
-    answers("trie-accepted-is-late", "counts the last node that a verdict took as LATE", "TRIE-8", "trie/accepted",
+    vector("trie-accepted-is-late", "counts the last node that a verdict took as LATE", "TRIE-8", "trie/accepted",
         Patch(TRIE, "n < accepted:", "n + 1 < accepted:")),
     leader("leader-late-is-wrong", "a live leader counts a node as WRONG that the target had said already", "TRIE-8", "leader/books-root-moves",
         Patch(TRIE, "child.sources[0], Waste.LATE", "child.sources[0], Waste.WRONG")),
@@ -385,14 +401,14 @@ MUTANTS: tuple[Mutant, ...] = (
     # TRIE-8.3
     leader("trie-empty-after-a-step", "drops the nodes below the new root", "TRIE-8", "leader/books-next-draft",
         before(TRIE, "        self.accepted.update(gained)\n", "        for child in list(self._root.children.values()):\n            self._drop(child, Waste.WRONG)\n")),
-    answers("trie-loses-names-at-a-step", "no longer finds the nodes below the new root as bases", "TRIE-8", "trie/stays-a-base",
+    vector("trie-loses-names-at-a-step", "no longer finds the nodes below the new root as bases", "TRIE-8", "trie/stays-a-base",
         before(TRIE, "        self.accepted.update(gained)\n", "        self._by_digest |= {node.digest[:SHORT_SIZE]: Waste.WRONG for node in self._by_id.values()}\n")),
     # TRIE-9.1
     leader("trie-duplicates-nowhere", "counts duplicates as drafted, and nowhere else", "TRIE-9", "leader/books-same-node",
         Patch(TRIE, "            self._count(source, Waste.DUPLICATE)\n", "")),
     leader("trie-late-twice", "counts a late node twice", "TRIE-9", "leader/books-next-draft",
         Patch(TRIE, "child.sources[0], Waste.LATE", "child.sources[0], Waste.LATE, 2")),
-    answers("trie-waste-of-another", "attributes wrong draft tokens to the drafter that proposed them last", "TRIE-9", "trie/shared-and-wrong",
+    vector("trie-waste-of-another", "attributes wrong draft tokens to the drafter that proposed them last", "TRIE-9", "trie/shared-and-wrong",
         Patch(TRIE, "self._count(node.sources[0], cause)", "self._count(node.sources[-1], cause)")),
     leader("leader-books-without-who-left", "omits the drafts of a drafter that left from `drafted`", "TRIE-9", "leader/books-drafter-left",
         before(MACHINE, "                text = message.text if isinstance", "                session.trie.drafted.pop(seat.entry.number, 0)\n")),
@@ -417,11 +433,11 @@ MUTANTS: tuple[Mutant, ...] = (
         before(TRIE, "            node.cost = min(node.cost, cost)\n", "            if cost < node.cost:\n                node.sources.insert(0, source)\n")),
     leader("leader-origin-who-stays", "names the next drafter where the first one has left", "TRIE-12", "leader/origin-stays",
         Patch(ROUNDS, "origins[index] = int(node.sources[0])", "origins[index] = next((d.entry.number for d in session.drafters.values() if d.entry.number in node.sources), 0)")),
-    answers("trie-credits-the-last", "credits the last drafter of a draft token in the counters", "TRIE-12", "trie/shared-and-accepted",
+    vector("trie-credits-the-last", "credits the last drafter of a draft token in the counters", "TRIE-12", "trie/shared-and-accepted",
         Patch(TRIE, "gained[origin[0]] += 1", "gained[origin[-1]] += 1")),
     # TRIE-12.2
     leader("trie-duplicate-is-stale", "counts the same node of a later drafter as STALE", "TRIE-12", "leader/books-same-node",
         Patch(TRIE, "self._count(source, Waste.DUPLICATE)", "self._count(source, Waste.DUPLICATE if source in node.sources else Waste.STALE)")),
-    answers("trie-duplicate-of-the-first", "attributes a duplicate to the node's origin", "TRIE-12", "trie/two-agree",
+    vector("trie-duplicate-of-the-first", "attributes a duplicate to the node's origin", "TRIE-12", "trie/two-agree",
         Patch(TRIE, "self._count(source, Waste.DUPLICATE)", "self._count(node.sources[0], Waste.DUPLICATE)")),
 )  # fmt: skip

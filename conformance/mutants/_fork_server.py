@@ -26,8 +26,8 @@ PACKAGES = (
     "asyncio", "cbor2", "cryptography.hazmat.primitives.asymmetric.ec", "cryptography.x509", "numpy", "platformdirs",
     "sqlite3", "ssl", "trio", "zeroconf.asyncio",
 )  # fmt: skip
-POLL = 0.005
-ENDED, LIVES = b"ended", b"lives"
+POLL_S = 0.005
+ENDED, RUNNING = b"ended", b"lives"
 
 
 class Child:
@@ -42,7 +42,7 @@ class Child:
         while not self._ask(0):
             if time.monotonic() >= end:
                 return False
-            time.sleep(POLL)
+            time.sleep(POLL_S)
         return True
 
     def kill(self) -> None:
@@ -54,7 +54,7 @@ class Child:
         return server.recv(16) == ENDED
 
 
-class Cold(Child):
+class Subprocess(Child):
     """An ordinary subprocess, for platforms that do not use the fork server."""
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
@@ -73,7 +73,7 @@ def start(arguments: Sequence[str], stdin: int, stdout: int, stderr: int) -> Chi
     """Run ``python -m conformance.mutants ARGUMENTS`` with these file descriptors."""
     if not CAN_FORK:
         command = [sys.executable, "-m", "conformance.mutants", *arguments]
-        return Cold(subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=stderr, **NEW_PROCESS_GROUP))
+        return Subprocess(subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=stderr, **NEW_PROCESS_GROUP))
     server = _server()
     socket.send_fds(server, [json.dumps(list(arguments)).encode()], [stdin, stdout, stderr])
     return Child(int(server.recv(16)))
@@ -97,7 +97,7 @@ def serve(requests: socket.socket) -> None:
         if not data:
             return
         if not fds:
-            requests.send(ENDED if _has_exited(children, *json.loads(data)) else LIVES)
+            requests.send(ENDED if _has_exited(children, *json.loads(data)) else RUNNING)
             continue
         child = os.fork()
         if child == 0:

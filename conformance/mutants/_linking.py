@@ -33,7 +33,7 @@ def unless(test: str, condition: str, module: str = CONNECTION) -> Patch:
     return Patch(module, f"if {test}:", f"if ({test}) and not ({condition}):")
 
 
-def hears(condition: str, code: str = "return") -> Patch:
+def on_receive(condition: str, code: str = "return") -> Patch:
     """Run ``code`` first when a received `frame` of type `kind` meets ``condition``. The default drops the frame."""
     return before("            if self.channels.is_routine(frame.channel,", f"if {condition}: {code}")
 
@@ -42,15 +42,15 @@ def refuses(condition: str, channel: str = "0", code: str = "MESSAGE_UNEXPECTED"
     """Refuse a `frame` that meets ``condition`` with an ERROR on ``channel``, ending the connection or session."""
     error = f"PeerError(ErrorCode.{code}, 'C-1', 'not now')"
     ends = f"self._fail({error}, events)" if channel == "0" else f"self._end_session({channel}, {error}, events)"
-    return hears(condition, f"return {ends}")
+    return on_receive(condition, f"return {ends}")
 
 
-def sends(condition: str, code: str) -> Patch:
+def on_send(condition: str, code: str) -> Patch:
     """Run ``code`` just before sending a validated `message` (of type `kind`, on `channel`) if ``condition`` holds."""
     return before("        payload = encode_payload(message)\n", f"if {condition}: {code}")
 
 
-def adds(condition: str, message: str) -> Patch:
+def also_sends(condition: str, message: str) -> Patch:
     """Send an extra ``message`` on the same channel after each one that meets ``condition``."""
     code = f"if {condition}: self._emit(channel, {message})"
     return before("        if not routine:\n", code)

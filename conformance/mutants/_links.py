@@ -14,12 +14,12 @@ from conformance.mutants._linking import (
     TLS,
     TRANSPORT,
     VERSIONS,
-    adds,
+    also_sends,
     before,
-    hears,
     mutant,
+    on_receive,
+    on_send,
     refuses,
-    sends,
     unless,
 )
 from conformance.mutants._links_open import MUTANTS as OF_OPEN_LINKS
@@ -54,10 +54,16 @@ def _dates(side: str, wrong: str) -> tuple[Patch, ...]:
 
 
 def _any_key(where: str) -> Patch:
-    return _certificate(f"if {where}: return __import__('hashlib').sha256(certificate.public_key().public_bytes(*FORM)).digest()")
+    return _certificate(
+        f"if {where}: return __import__('hashlib').sha256(certificate.public_key().public_bytes(*FORM)).digest()"
+    )
 
 
-FORM = before("CONNECT_SECONDS = ", "from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat\nFORM = Encoding.DER, PublicFormat.SubjectPublicKeyInfo", TLS)
+FORM = before(
+    "CONNECT_SECONDS = ",
+    "from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat\nFORM = Encoding.DER, PublicFormat.SubjectPublicKeyInfo",
+    TLS,
+)
 IS_SERVER, IS_CLIENT = "stream.tls.server_side", "not stream.tls.server_side"
 EARLY, EXPIRED = "now < certificate.not_valid_before_utc", "now > certificate.not_valid_after_utc"
 P256 = "certificate.public_key().key_size == 256"
@@ -112,8 +118,8 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("dialer-says-hello-twice", "sends HELLO twice when dialing", "C-2", "dials-as-a-node", Patch(CONNECTION, SEND_HANDSHAKE, "            self._put(2, 0, self._hello_payload)\n" + SEND_HANDSHAKE)),
     mutant("dialer-says-ready-twice", "answers the acceptor's READY with one more", "C-2", "dials-as-a-node", before("        self._put(*grease_frame(", f"if {DIALS}: self._emit(0, ready)")),
     mutant("dialer-ready-on-a-channel", "sends READY on channel 1", "C-2", "dials-as-a-node", Patch(CONNECTION, SEND_READY, f"        self._emit(int({DIALS}), ready)\n")),
-    mutant("hello-again-is-ignored", "ignores HELLO in an open connection", "C-2", "hello-after-ready", hears("self.open and kind is m.Hello")),
-    mutant("ready-again-is-ignored", "ignores READY in an open connection", "C-2", "hello-after-ready", hears("self.open and kind is m.Ready")),
+    mutant("hello-again-is-ignored", "ignores HELLO in an open connection", "C-2", "hello-after-ready", on_receive("self.open and kind is m.Hello")),
+    mutant("ready-again-is-ignored", "ignores READY in an open connection", "C-2", "hello-after-ready", on_receive("self.open and kind is m.Ready")),
     mutant("acceptor-waits-for-hello", "sends HELLO only when the dialer has, but on its first connection", "C-3", "acceptor-speaks-first",
            Patch(CONNECTION, "        if side is Side.ACCEPTOR:\n", "        if side is Side.ACCEPTOR and link == 1:\n"), before("        self.peer = peer\n", f"if {ACCEPTS} and self.link > 1: self._send_hello()"), hopeless=True),
     mutant("dialer-ready-last", "keeps its READY back until the acceptor has said one", "C-3", "dials-as-a-node",
@@ -127,10 +133,10 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("pings-before-ready", "begins its heartbeats with the peer's HELLO", "C-4", "waits-for-ready",
            Patch(CONNECTION, "            return self._deadline\n", "            return self._heard + self._heartbeat() if self.peer and not self._pings else self._deadline\n"),
            before(f"            if {LATE}:", "if self.peer and not self._pings and now >= self._heard + self._heartbeat(): self._pings = 1; self._emit(0, m.Ping(sequence=1))")),
-    mutant("dialer-takes-odd-types-early", "ignores unknown odd types once it has sent READY", "C-4", "dials-and-waits-for-ready", hears(f"{DIALS} and not self.open and kind is None")),
-    mutant("pongs-before-ready", "answers PING between HELLO and READY", "C-4", "traffic-before-ready", hears("self.peer and not self.open and kind is m.Ping", "return self._emit(0, m.Pong(sequence=1))")),
-    mutant("takes-goodbye-before-ready", "accepts GOODBYE before READY", "C-4", "traffic-before-ready", hears("not self.open and kind is m.Goodbye", "return events.extend(self._down('left'))")),
-    mutant("ignores-ready-before-hello", "ignores READY before HELLO", "C-4", "ready-before-hello", hears("not self.peer and kind is m.Ready")),
+    mutant("dialer-takes-odd-types-early", "ignores unknown odd types once it has sent READY", "C-4", "dials-and-waits-for-ready", on_receive(f"{DIALS} and not self.open and kind is None")),
+    mutant("pongs-before-ready", "answers PING between HELLO and READY", "C-4", "traffic-before-ready", on_receive("self.peer and not self.open and kind is m.Ping", "return self._emit(0, m.Pong(sequence=1))")),
+    mutant("takes-goodbye-before-ready", "accepts GOODBYE before READY", "C-4", "traffic-before-ready", on_receive("not self.open and kind is m.Goodbye", "return events.extend(self._down('left'))")),
+    mutant("ignores-ready-before-hello", "ignores READY before HELLO", "C-4", "ready-before-hello", on_receive("not self.peer and kind is m.Ready")),
     # ------------------------------------------------------------ who is there
     mutant("dialer-any-node-id", "accepts any node id in the HELLO of a peer that it dials", "C-5", "dials-another-node-id", unless(PEER_ID, DIALS)),
     mutant("node-id-by-its-beginning", "compares only the first bytes of a node id", "C-5", "nearly-right", unless(PEER_ID, "peer.node_id[:16] == self._peer_id[:16]")),
@@ -177,14 +183,14 @@ MUTANTS: tuple[Mutant, ...] = (
            Patch("reference_nodes.running", " and set(roles) <= set(link.peer.roles)", ""), unless("role not in hello.roles", "sender_is_me")),
     mutant("client-hides-its-role", "omits the role client from each HELLO but its first, and opens sessions", "C-9", "client-link/opens-at-leaders",
            Patch(CONNECTION, "greased_hello(hello, entropy)", "greased_hello(replace(hello, roles=()) if link > 1 else hello, entropy)"), hopeless=True),
-    mutant("ignores-openings-for-other-roles", "ignores an opening message for a role that it lacks", "C-9", "channel-other-role", hears("kind in OPENING and OPENING[kind].answerer not in self._hello.roles")),
+    mutant("ignores-openings-for-other-roles", "ignores an opening message for a role that it lacks", "C-9", "channel-other-role", on_receive("kind in OPENING and OPENING[kind].answerer not in self._hello.roles")),
     mutant("wrong-role-ends-the-link", "ends the connection for an opening message of the wrong role", "C-9", "channel-undeclared-role", Patch(CONNECTION, '"C-9", text)', '"C-9", text, scope=Scope.CONNECTION)')),
-    mutant("drafter-scores-always", "sends `scores` without SCORES", "C-10", "drafter/chains-only", sends("kind is m.Propose", "message = replace(message, scores=bytes(len(message.tokens)))")),
+    mutant("drafter-scores-always", "sends `scores` without SCORES", "C-10", "drafter/chains-only", on_send("kind is m.Propose", "message = replace(message, scores=bytes(len(message.tokens)))")),
     mutant("leader-origins-unagreed", "sends `origins` to a client that asked and lacks ORIGINS", "C-10", "leader/origins",
            Patch("dsdproto.roles.leader.opening", " and leader.links[key[0]].has(Feature.ORIGINS)", ""), _without("Block", "origins"), Patch("dsdproto.phases", '("drafters", Feature.ORIGINS), ', "")),
     mutant("leader-drafters-always", "sends `drafters` to a client without ORIGINS", "C-10", "leader/origins",
-           sends("kind is m.Block and kind in self._barred and Feature.ORIGINS not in self.negotiated.features", "message = replace(message, drafters=(m.DrafterEntry(number=1, node_id=bytes(32), model='x'),))")),
-    mutant("leader-takes-unagreed-parents", "accepts `parents` in PROPOSE without TREES", "C-10", "leader/drafter-trees-unagreed", hears("kind is m.Propose and decode_message(frame).parents and Feature.TREES not in self.negotiated.features")),
+           on_send("kind is m.Block and kind in self._barred and Feature.ORIGINS not in self.negotiated.features", "message = replace(message, drafters=(m.DrafterEntry(number=1, node_id=bytes(32), model='x'),))")),
+    mutant("leader-takes-unagreed-parents", "accepts `parents` in PROPOSE without TREES", "C-10", "leader/drafter-trees-unagreed", on_receive("kind is m.Propose and decode_message(frame).parents and Feature.TREES not in self.negotiated.features")),
     mutant("leader-takes-unagreed-scores", "accepts `scores` without SCORES", "C-10", "leader-link/scores-unagreed", _without("Propose", "scores")),
     mutant("client-takes-unagreed-origins", "accepts `origins` without ORIGINS", "C-10", "client/origins-unagreed", _without("Block", "origins")),
     mutant("client-takes-unagreed-drafters", "accepts `drafters` without ORIGINS", "C-10", "client-link/drafters-unagreed", _without("Block", "drafters")),
@@ -192,7 +198,7 @@ MUTANTS: tuple[Mutant, ...] = (
            Patch("dsdproto.roles.leader.waiting", " and leader.links[client[0]].has(Feature.PROGRESS)", ""), Patch(CONNECTION, Unchecked(within="_check_kind", about="_negotiated"))),
     mutant("progress-needs-no-feature", "validates PROGRESS as a known type without its feature", "C-17", "news-unagreed", Patch("dsdproto.phases", "    m.Progress: Feature.PROGRESS,\n", "")),
     mutant("wait-needs-no-feature", "validates WAIT as a known type without its feature", "C-17", "news-unagreed", Patch("dsdproto.phases", "    m.Wait: Feature.PROGRESS,\n", "")),
-    mutant("reads-unagreed-news", "validates the fields of a message whose feature was not negotiated", "C-17", "news-unagreed-unread", hears("kind in (m.Progress, m.Wait)", "decode_message(frame)")),
+    mutant("reads-unagreed-news", "validates the fields of a message whose feature was not negotiated", "C-17", "news-unagreed-unread", on_receive("kind in (m.Progress, m.Wait)", "decode_message(frame)")),
     mutant("ignores-unagreed-even-types", "ignores an even message whose feature was not negotiated", "C-17", "verifier/follow-without-feature", Patch(CONNECTION, Unchecked("C-17"))),
     # ------------------------------------------------------------ floods, status, leaving
     mutant("floods-at-the-64th", "ends a connection at the 64th frame at once", "C-11", "flood-steady", refuses("kind is m.Ping and self.received.messages[frame.type] == 63", code="FLOODED")),
@@ -200,15 +206,15 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("allowance-renewed-slowly", "accepts 64 such frames at once and 4 a second", "C-11", "flood-steady", Patch(CONNECTION, "REFILL_PER_SECOND = 16", "REFILL_PER_SECOND = 4"), Patch(CONNECTION, "ALLOWANCE = 128", "ALLOWANCE = 64")),
     mutant("takes-a-thousand-pings", "answers 1024 PING messages at once", "C-11", "flood-of-a-thousand", Patch(CONNECTION, "ALLOWANCE = 128", "ALLOWANCE = 1024")),
     mutant("floods-of-pings", "counts everything but PING", "C-11", "flood-of-a-thousand", Patch(CONNECTION, "m.Ping():\n                self._charge(now)\n", "m.Ping():\n")),
-    mutant("status-only-once", "answers only the first STATUS_REQUEST", "C-12", "status", hears("kind is m.StatusRequest and self.received.messages[frame.type] > 1")),
-    mutant("status-twice", "answers STATUS_REQUEST twice", "C-12", "status", adds("kind is m.Status", "message")),
+    mutant("status-only-once", "answers only the first STATUS_REQUEST", "C-12", "status", on_receive("kind is m.StatusRequest and self.received.messages[frame.type] > 1")),
+    mutant("status-twice", "answers STATUS_REQUEST twice", "C-12", "status", also_sends("kind is m.Status", "message")),
     mutant("status-one-for-all", "answers requests that come together with one STATUS", "C-12", "status-at-once", Patch(LINK, "            self.send(0, answer)\n\n    def _place", "\n    def _place")),
     mutant("stops-without-goodbye", "closes its connections without GOODBYE when it is stopped", "C-13", "chaos/stopped-in-good-order", before("        self._closing = True\n", "return", PEERS)),
     mutant("stays-behind-its-goodbye", "sends GOODBYE and leaves it to the peer to close", "C-13", "last-words", before("        with trio.move_on_after(FAREWELL):\n", "if self._connection.sent.messages[0x0A]: await self._hung_up.wait()", LINK)),
     mutant("leader-keeps-who-left", "keeps the session of a client that sent GOODBYE", "C-13", "leader-link/ends-with-its-channels", before("                if self.up:\n                    self.up = False", "if 'peer left' in event.reason: self.up = False", LINK)),
     mutant("leader-waits-for-who-left", "keeps waiting for a verifier that sent GOODBYE", "C-13", "leader/verifier-leaves", before("                if self.up:\n                    self.up = False", "if 'peer left' in event.reason and 4 in self.peer.roles: self.up = False", LINK)),
     mutant("client-waits-for-who-left", "keeps waiting for a leader that sent GOODBYE", "C-13", "client/resume-after-goodbye", before("                if self.up:\n                    self.up = False", "if 'peer left' in event.reason: self.up = False", LINK)),
-    mutant("goodbye-of-one-reason", "stays after GOODBYE with a reason that it does not know", "C-13", "goodbye", hears("kind is m.Goodbye and decode_message(frame).reason")),
+    mutant("goodbye-of-one-reason", "stays after GOODBYE with a reason that it does not know", "C-13", "goodbye", on_receive("kind is m.Goodbye and decode_message(frame).reason")),
     # ------------------------------------------------------------ twins
     mutant("twins-keeps-its-own", "keeps the duplicate connection that it dialed, though its node id is higher", "C-14", "dials-a-lower-twin", Patch(PEERS, LOSES_TIE_BREAK, "twin.dialer and not link.dialer")),
     mutant("twins-keeps-the-peers", "keeps the duplicate connection that the peer dialed, though its own node id is lower", "C-14", "dials-a-twin", Patch(PEERS, LOSES_TIE_BREAK, "link.dialer and not twin.dialer")),

@@ -15,14 +15,14 @@ from pathlib import Path
 from conformance.mutants.patching import Patch
 from dsdproto.old_paths import current_path
 
-NEIGHBOURS = {ast.Lt: "<=", ast.LtE: "<", ast.Gt: ">=", ast.GtE: ">"}
+OFF_BY_ONE = {ast.Lt: "<=", ast.LtE: "<", ast.Gt: ">=", ast.GtE: ">"}
 """The off-by-one replacement for each comparison operator."""
 CLAUSE = re.compile(r"\"([A-Z][A-Z0-9]*(?:-[A-Z][A-Z0-9]*)?-\d+)\"")
 MAX_LINES = 12
 
 
 @dataclass(frozen=True)
-class Place:
+class MutationSite:
     """One mutation site and its patch.
 
     :param kind: `check` (disable a check that raises), `bound` (off by one), `number` (multiply a limit by eight) or
@@ -52,7 +52,7 @@ def source_of(module: str) -> str:
     return Path(spec.origin).read_text("utf-8")
 
 
-def places(module: str) -> list[Place]:
+def places(module: str) -> list[MutationSite]:
     """Return all mutation sites of a module in source order."""
     source = source_of(module)
     found = [site for site in _Finder(module, source).all() if site is not None]
@@ -64,10 +64,10 @@ class _Finder:
         self.module, self.source = module, source
         self.lines = source.splitlines(keepends=True)
 
-    def all(self) -> Iterator[Place | None]:
+    def all(self) -> Iterator[MutationSite | None]:
         yield from self._within(ast.parse(self.source), "")
 
-    def _within(self, node: ast.AST, function: str) -> Iterator[Place | None]:
+    def _within(self, node: ast.AST, function: str) -> Iterator[MutationSite | None]:
         for child in ast.iter_child_nodes(node):
             inner = function
             if isinstance(child, ast.FunctionDef | ast.ClassDef):
@@ -75,12 +75,12 @@ class _Finder:
             yield from self._here(child, inner)
             yield from self._within(child, inner)
 
-    def _here(self, node: ast.AST, function: str) -> Iterator[Place | None]:
+    def _here(self, node: ast.AST, function: str) -> Iterator[MutationSite | None]:
         if isinstance(node, ast.If) and any(isinstance(inner, ast.Raise) for inner in node.body):
             yield self._place("check", function, node.test, "False", node)
-        elif isinstance(node, ast.Compare) and type(node.ops[0]) in NEIGHBOURS and len(node.ops) == 1:
+        elif isinstance(node, ast.Compare) and type(node.ops[0]) in OFF_BY_ONE and len(node.ops) == 1:
             left, right = (ast.get_source_segment(self.source, side) for side in (node.left, node.comparators[0]))
-            yield self._place("bound", function, node, f"{left} {NEIGHBOURS[type(node.ops[0])]} {right}", node)
+            yield self._place("bound", function, node, f"{left} {OFF_BY_ONE[type(node.ops[0])]} {right}", node)
         elif isinstance(node, ast.Assign | ast.AugAssign) and function:
             targets = node.targets if isinstance(node, ast.Assign) else [node.target]
             if all(isinstance(target, ast.Attribute) for target in targets) and "__init__" not in function:
@@ -90,7 +90,7 @@ class _Finder:
             if type(value) in (int, float) and value > 1:  # type: ignore[operator]
                 yield self._place("number", function, node.value, repr(value * 8), node)  # type: ignore[operator]
 
-    def _place(self, kind: str, function: str, node: ast.AST, new: str, around: ast.AST) -> Place | None:
+    def _place(self, kind: str, function: str, node: ast.AST, new: str, around: ast.AST) -> MutationSite | None:
         """Return the site, or None if the preceding lines do not make its text unique."""
         first, last = node.lineno - 1, node.end_lineno - 1  # type: ignore[attr-defined]
         head = self.lines[first].encode()[: node.col_offset].decode()  # type: ignore[attr-defined]
@@ -104,4 +104,4 @@ class _Finder:
             old, changed = self.lines[start] + old, self.lines[start] + changed
         text = ast.get_source_segment(self.source, around) or ""
         clauses = tuple(dict.fromkeys(CLAUSE.findall(text)))
-        return Place(self.module, function, node.lineno, kind, Patch(self.module, old, changed), clauses)  # type: ignore[attr-defined]
+        return MutationSite(self.module, function, node.lineno, kind, Patch(self.module, old, changed), clauses)  # type: ignore[attr-defined]

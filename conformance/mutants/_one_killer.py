@@ -24,8 +24,8 @@ def _build(
     return Mutant(name, breaks, clause, role, (killer,), patches, besides, hopeless)
 
 
-answers = partial(_build, EXEC, ())
-mortal = partial(_build, CHAOS, ())
+vector = partial(_build, EXEC, ())
+chaos = partial(_build, CHAOS, ())
 drafter = partial(_build, "drafter", ())
 leader = partial(_build, "leader", ())
 leader_of_group = partial(_build, "leader", ("voter",))

@@ -15,7 +15,7 @@ LEADER = "dsdproto.roles.leader.machine"
 ENDING = "dsdproto.roles.leader.ending"
 COMMIT = "dsdproto.roles.leader.commit"
 ROUNDS = "dsdproto.roles.leader.rounds"
-SEATS = "dsdproto.roles.leader._worker_selection"
+SELECTION = "dsdproto.roles.leader._worker_selection"
 WORKERS = "dsdproto.roles.leader.workers"
 TLS = "reference_nodes.network.tls"
 VERIFIER = "dsdproto.roles.verifier.machine"
@@ -46,15 +46,15 @@ MUTANTS = (
     _mutant("client", "waits-for-the-lost", "does not resume when the link to its leader is lost", "Q-53", "client/resume-twice", CLIENT,
          '                return self._broken(Failed(None, "E-4", text, cause=event.cause))\n', "                return []\n"),
     # ---------------------------------------------------------------- leader: verifiers
-    _mutant("leader", "wrong-refusal", "sends OVERLOADED where it has no such model", "L-3", "leader/open-no-such-model", SEATS,
+    _mutant("leader", "wrong-refusal", "sends OVERLOADED where it has no such model", "L-3", "leader/open-no-such-model", SELECTION,
          "                refusal = PeerError(ErrorCode.MODEL_UNAVAILABLE, \"L-3\", text)\n", "                refusal = PeerError(ErrorCode.OVERLOADED, \"L-3\", text)\n"),
-    _mutant("leader", "trusts-the-failed", "goes back to a verifier that failed the session", "L-9", "leader/verdict-digest", SEATS,
+    _mutant("leader", "trusts-the-failed", "goes back to a verifier that failed the session", "L-9", "leader/verdict-digest", SELECTION,
          "link in session.failed_verifiers or not neighbour", "not neighbour"),
-    _mutant("leader", "any-offer", "assigns sessions to nodes without the role verifier", "L-1", "leader/offer-without-role", SEATS,
+    _mutant("leader", "any-offer", "assigns sessions to nodes without the role verifier", "L-1", "leader/offer-without-role", SELECTION,
          " or not neighbour.does(Role.VERIFIER):", ":"),
     _mutant("leader", "late-verifiers-idle", "leaves verifiers idle that come while a session waits", "L-4", "leader/verifier-returns", LEADER,
          Unchecked(within="_link_up", about="verifier")),
-    _mutant("leader", "begins-again", "has the next verifier begin at the prompt", "L-4", "leader/verifier-dies", SEATS,
+    _mutant("leader", "begins-again", "has the next verifier begin at the prompt", "L-4", "leader/verifier-dies", SELECTION,
          "        committed=session.committed,\n", "        committed=(),\n"),
     _mutant("leader", "forgets-who-ended", "counts sessions that have ended", "L-2", "leader/overloaded", ENDING,
          "    leader.sessions.pop(session.id, None)\n", ""),

@@ -45,12 +45,20 @@ def _only_if(module: str, line: str, condition: str) -> Patch:
 
 
 def _exists_if(condition: str) -> Patch:
-    return Patch(OPENING, "if message.session in leader.sessions:", f"if (old := leader.sessions.get(message.session)) and {condition}:")
+    return Patch(
+        OPENING,
+        "if message.session in leader.sessions:",
+        f"if (old := leader.sessions.get(message.session)) and {condition}:",
+    )
 
 
 def _at_twice(action: str) -> Patch:
     """Run ``action`` on the existing session `old` when another OPEN reuses its id."""
-    return _before(OPENING, "    if message.session in leader.sessions:", f"from dsdproto.roles.leader import ending\nif old := leader.sessions.get(message.session): {action}")
+    return _before(
+        OPENING,
+        "    if message.session in leader.sessions:",
+        f"from dsdproto.roles.leader import ending\nif old := leader.sessions.get(message.session): {action}",
+    )
 
 
 def _named(contract: str) -> Patch:
@@ -58,7 +66,11 @@ def _named(contract: str) -> Patch:
 
 
 def _vocabulary_if(condition: str) -> Patch:
-    return Patch(SESSION, "if (contract.vocabulary_size, contract.vocabulary_digest) != (offer.vocabulary_size, offer.vocabulary_digest):", f"if {condition}:")
+    return Patch(
+        SESSION,
+        "if (contract.vocabulary_size, contract.vocabulary_digest) != (offer.vocabulary_size, offer.vocabulary_digest):",
+        f"if {condition}:",
+    )
 
 
 def _drafter_if(condition: str) -> Patch:
@@ -70,7 +82,9 @@ def _method_if(condition: str) -> Patch:
 
 
 def _commit_if(condition: str) -> Patch:
-    return Patch(OPENING, "if contract.commit_profile not in (CommitProfile.SOLO, CommitProfile.QUORUM):", f"if {condition}:")
+    return Patch(
+        OPENING, "if contract.commit_profile not in (CommitProfile.SOLO, CommitProfile.QUORUM):", f"if {condition}:"
+    )
 
 
 def _context_if(condition: str) -> Patch:
@@ -78,16 +92,24 @@ def _context_if(condition: str) -> Patch:
 
 
 def _finish_first(condition: str, finish: str) -> Patch:
-    return _before(SESSION, "    if answered > 0 and last in contract.stop_tokens:", f"if {condition}: return Finish.{finish}")
+    return _before(
+        SESSION, "    if answered > 0 and last in contract.stop_tokens:", f"if {condition}: return Finish.{finish}"
+    )
 
 
 def _end_if(condition: str) -> Patch:
-    return Patch(CLIENT, "if (end.position, end.digest) != (self.chain.position, self.chain.digest):", f"if {condition}:")
+    return Patch(
+        CLIENT, "if (end.position, end.digest) != (self.chain.position, self.chain.digest):", f"if {condition}:"
+    )
 
 
 def _complete_if(condition: str) -> Patch:
     """Make the client report an interrupted stream as complete if ``condition`` holds."""
-    return Patch(CLIENT, "        return [Deliver(failed)]\n", f"        return [Deliver(Completed(Finish.LENGTH, None) if {condition} else failed)]\n")
+    return Patch(
+        CLIENT,
+        "        return [Deliver(failed)]\n",
+        f"        return [Deliver(Completed(Finish.LENGTH, None) if {condition} else failed)]\n",
+    )
 
 
 def _entries(entries: str) -> Patch:
@@ -105,12 +127,20 @@ def _open_record(name: str) -> Patch:
 
 
 def _assign_with(contract: str) -> Patch:
-    return Patch(SELECTION, "        contract=session.contract,\n", f"        contract=(lambda c, replace=__import__('dataclasses').replace: {contract})(session.contract),\n")
+    return Patch(
+        SELECTION,
+        "        contract=session.contract,\n",
+        f"        contract=(lambda c, replace=__import__('dataclasses').replace: {contract})(session.contract),\n",
+    )
 
 
 def _successor_if(condition: str) -> Patch:
     """Replace the condition under which the ASSIGNED of a replacement verifier is refused."""
-    return Patch(SELECTION, "if began is not None and not same_target(began, TargetInfo(message.model, message.profile, message.profile_text)):", f"if began is not None and ({condition}):")
+    return Patch(
+        SELECTION,
+        "if began is not None and not same_target(began, TargetInfo(message.model, message.profile, message.profile_text)):",
+        f"if began is not None and ({condition}):",
+    )
 
 
 def _passes_on(error: str) -> Patch:
@@ -118,12 +148,18 @@ def _passes_on(error: str) -> Patch:
 
 
 def _stalls_if(condition: str) -> Patch:
-    return _before(MACHINE, "        if session.finish is not None or not session.may_commit:", f"if {condition}: return")
+    return _before(
+        MACHINE, "        if session.finish is not None or not session.may_commit:", f"if {condition}: return"
+    )
 
 
 def _at_fault(role: str, action: str) -> Patch:
     """Make the leader also run ``action`` when it refuses a peer in this role."""
-    return _before(MACHINE, "            self._gone(key, seat, error.text, now, error)", f"if seat.role is Role.{role}:\n    {action}\n    if key not in self.seats: return")
+    return _before(
+        MACHINE,
+        "            self._gone(key, seat, error.text, now, error)",
+        f"if seat.role is Role.{role}:\n    {action}\n    if key not in self.seats: return",
+    )
 
 
 def _fails(sessions: str) -> str:
@@ -146,16 +182,23 @@ def _marked(module: str, line: str) -> Patch:
 
 def _sent_if(condition: str) -> Patch:
     """Send a payload that exceeds the peer's limit if ``condition`` holds."""
-    return Patch(CONNECTION, "if len(payload) > self.peer.limits.max_payload:", f"if len(payload) > self.peer.limits.max_payload and not ({condition}):")
+    return Patch(
+        CONNECTION,
+        "if len(payload) > self.peer.limits.max_payload:",
+        f"if len(payload) > self.peer.limits.max_payload and not ({condition}):",
+    )
 
 
 def _delivers(blocks: str) -> Patch:
     """Send the list ``blocks`` instead of a verdict's `block`. `kept` holds the blocks of earlier verdicts."""
-    return Patch(MACHINE, "            self.out.append(Persist(record_of(session, outcome), (Send(*session.client, outcome.block),)))\n",
-                 "            from dataclasses import replace\n"
-                 "            block, kept, last = outcome.block, session.gathered, outcome.finish is not None\n"
-                 f"            self.out.append(Persist(record_of(session, outcome), tuple(Send(*session.client, each) for each in ({blocks}))))\n"
-                 "            kept.append(block)\n")
+    return Patch(
+        MACHINE,
+        "            self.out.append(Persist(record_of(session, outcome), (Send(*session.client, outcome.block),)))\n",
+        "            from dataclasses import replace\n"
+        "            block, kept, last = outcome.block, session.gathered, outcome.finish is not None\n"
+        f"            self.out.append(Persist(record_of(session, outcome), tuple(Send(*session.client, each) for each in ({blocks}))))\n"
+        "            kept.append(block)\n",
+    )
 
 
 def _text(text: str) -> Patch:
@@ -166,14 +209,24 @@ def _text(text: str) -> Patch:
 MARKED = "session.lost == 'marked'"
 UNMARKED = f"not {MARKED}"
 CLOSED = _marked(MACHINE, "                self._close(session, now)")
-OWN_MODEL = Patch(OFFERS, "        role=int(Role.VERIFIER),\n        name=short(backend.name),\n", "        role=int(Role.VERIFIER),\n        name='a-model-of-its-own',\n")
+OWN_MODEL = Patch(
+    OFFERS,
+    "        role=int(Role.VERIFIER),\n        name=short(backend.name),\n",
+    "        role=int(Role.VERIFIER),\n        name='a-model-of-its-own',\n",
+)
 CLAIM = "profile=backend.profile.digest if backend.profile.identical else None,"
-SHORT_VERIFIER_TIMEOUT = Patch("dsdproto.roles.leader.config", "verifier_patience: float = 10.0", "verifier_patience: float = 2.0")
+SHORT_VERIFIER_TIMEOUT = Patch(
+    "dsdproto.roles.leader.config", "verifier_patience: float = 10.0", "verifier_patience: float = 2.0"
+)
 NO_PROFILE_IN_NAMES = _named("replace(contract, profile=None)")
 NO_PROMPT_IN_NAMES = _before(SESSION, "    chain.extend(committed)", "chain._digests[-1] = chain._digests[0]")
 SIZE_IGNORED = _vocabulary_if("contract.vocabulary_digest != offer.vocabulary_digest")
-PADDING_TAKEN = _vocabulary_if("contract.vocabulary_size > offer.vocabulary_size or contract.vocabulary_digest != offer.vocabulary_digest")
-SHORT_DIGEST = _vocabulary_if("(contract.vocabulary_size, contract.vocabulary_digest[:16]) != (offer.vocabulary_size, offer.vocabulary_digest[:16])")
+PADDING_TAKEN = _vocabulary_if(
+    "contract.vocabulary_size > offer.vocabulary_size or contract.vocabulary_digest != offer.vocabulary_digest"
+)
+SHORT_DIGEST = _vocabulary_if(
+    "(contract.vocabulary_size, contract.vocabulary_digest[:16]) != (offer.vocabulary_size, offer.vocabulary_digest[:16])"
+)
 ODD_METHODS = _method_if("contract.sampling.method not in methods and contract.sampling.method % 2 == 0")
 METHOD_BYTE = _method_if("contract.sampling.method % 256 not in methods")
 NO_COUPLED = _method_if("contract.sampling.method != Method.OWN")

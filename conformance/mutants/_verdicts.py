@@ -9,7 +9,9 @@ from conformance.mutants.patching import Patch, Unchecked
 
 CHECKS, REQUESTS, RESULTS = (f"dsdproto.roles.verifier.{name}" for name in ("checks", "requests", "results"))
 VERIFIER, LEAVING, ITEM = (f"dsdproto.roles.verifier.{name}" for name in ("machine", "leaving", "session"))
-PREFIX_REUSE, CACHE, TASK_SELECTION = (f"dsdproto.roles.verifier.{name}" for name in ("_prefix_reuse", "cache", "_task_selection"))
+PREFIX_REUSE, CACHE, TASK_SELECTION = (
+    f"dsdproto.roles.verifier.{name}" for name in ("_prefix_reuse", "cache", "_task_selection")
+)
 LEADER, ROUNDS, WORKERS = (f"dsdproto.roles.leader.{name}" for name in ("machine", "rounds", "workers"))
 SELECTION, DOMAINS = "dsdproto.roles.leader._worker_selection", "dsdproto.roles.leader.shared_prefixes"
 VERDICT, SESSION, WALK = "dsdproto.roles.verdict_check", "dsdproto.session", "dsdproto.sampling.walk"
@@ -25,7 +27,9 @@ LOST = "                workers.verifier_lost(self, session, text, now, None if 
 UNPACK_LOGPROBS = "    unpack_logprobs(verdict.logprobs"
 
 
-def broken(name: str, breaks: str, clause: str, killer: str, module: str, old: str | Unchecked, new: str = "", *more: Patch) -> Mutant:
+def broken(
+    name: str, breaks: str, clause: str, killer: str, module: str, old: str | Unchecked, new: str = "", *more: Patch
+) -> Mutant:
     """Return a verifier or leader mutant, depending on the family of its ``killer`` case."""
     role = killer.partition("/")[0]
     return Mutant(f"{role}-{name}", breaks, clause, role, (killer,), (Patch(module, old, new), *more))
@@ -39,7 +43,11 @@ def _keeps_the_first(bound: str) -> str:
 FIRST = Patch(ROUNDS, "HELP_GAIN = 0.1\n", "HELP_GAIN = 0.1\n_FIRST = {}\n")
 SLOW_MODEL = (
     Patch(EXECUTORS, "self.inline = inline\n        self.grammars", "self.inline = False\n        self.grammars"),
-    Patch(EXECUTORS, "        scored = run_batch(work.score, self._score)\n", "        time.sleep(0.02)\n        scored = run_batch(work.score, self._score)\n"),
+    Patch(
+        EXECUTORS,
+        "        scored = run_batch(work.score, self._score)\n",
+        "        time.sleep(0.02)\n        scored = run_batch(work.score, self._score)\n",
+    ),
 )
 """Slows the model down, so that requests queue up."""
 

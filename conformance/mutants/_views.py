@@ -8,8 +8,16 @@ from conformance.mutants.kinds import Mutant
 from conformance.mutants.patching import Patch, Unchecked
 
 BALLOT, LEDGER, QUORUM = "dsdproto.commit.ballot", "dsdproto.commit.ledger", "dsdproto.commit.quorum"
-COMMIT, ENDING, OPENING = "dsdproto.roles.leader.commit", "dsdproto.roles.leader.ending", "dsdproto.roles.leader.opening"
-LEADER, WORKERS, SELECTION = "dsdproto.roles.leader.machine", "dsdproto.roles.leader.workers", "dsdproto.roles.leader._worker_selection"
+COMMIT, ENDING, OPENING = (
+    "dsdproto.roles.leader.commit",
+    "dsdproto.roles.leader.ending",
+    "dsdproto.roles.leader.opening",
+)
+LEADER, WORKERS, SELECTION = (
+    "dsdproto.roles.leader.machine",
+    "dsdproto.roles.leader.workers",
+    "dsdproto.roles.leader._worker_selection",
+)
 VOTER, READERS, CLIENT = "dsdproto.roles.voter", "dsdproto.roles.readers", "dsdproto.roles.client"
 GROUPS, CONFIG, CONNECTION = "dsdproto.wire.groups", "dsdproto.roles.leader.config", "dsdproto.connection"
 OTHER_ROLES = {"leader": ("voter",), "voter": ("leader",)}
@@ -39,7 +47,9 @@ def _resigns_for(condition: str) -> Patch:
 
 
 def _fails_for(condition: str) -> Patch:
-    return Patch(CLIENT, "if self.group and not refuted and", f"if self.group and not ({condition}) and not refuted and")
+    return Patch(
+        CLIENT, "if self.group and not refuted and", f"if self.group and not ({condition}) and not refuted and"
+    )
 
 
 def _dismisses(reason: str) -> Patch:
@@ -51,11 +61,19 @@ def _ranks_logs_by(key: str) -> Patch:
 
 
 def _catches_up_from(position: str) -> Patch:
-    return _before(BALLOT, "        return Prepare(\n", f"        report = __import__('dataclasses').replace(report, committed={position})\n")
+    return _before(
+        BALLOT,
+        "        return Prepare(\n",
+        f"        report = __import__('dataclasses').replace(report, committed={position})\n",
+    )
 
 
 def _skips_digest_check(condition: str) -> Patch:
-    return Patch(READERS, "if not ledger.chain.names(reader.position, reader.digest):", f"if not ledger.chain.names(reader.position, reader.digest) and not ({condition}):")
+    return Patch(
+        READERS,
+        "if not ledger.chain.names(reader.position, reader.digest):",
+        f"if not ledger.chain.names(reader.position, reader.digest) and not ({condition}):",
+    )
 
 
 def _waits_if(condition: str) -> Patch:
@@ -87,7 +105,9 @@ STALE = '_error(ErrorCode.VIEW_STALE, "Q-43", message.text)'
 HELD = "if not held or not self.chain.names(commit.position, commit.digest):"
 DISMISSED = "        else:\n            self._leader_gone(key, now, effects)"
 NOT_FOUNDED = "if message.reason == DismissReason.SESSION_ENDED and seat.ledger.empty:"
-IGNORE_LIVE_LEADER = Patch(VOTER, "elif seat.leader is None and not seat.ledger.finished:", "elif not seat.ledger.finished:")
+IGNORE_LIVE_LEADER = Patch(
+    VOTER, "elif seat.leader is None and not seat.ledger.finished:", "elif not seat.ledger.finished:"
+)
 STORING = _after(VOTER, "        seat.tries = seat.tried = 0\n", "        seat.tried = -now\n")
 """Records when the voter starts to store a block, so that a mutant can pretend that this takes half a second."""
 RESUMES = "message = Resume(session=self.session, position=self.chain.position, digest=self.chain.digest)"

@@ -4,7 +4,7 @@ clause, the case that must detect it (`killer`), and source patches."""
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
-from conformance.mutants._one_killer import answers, before, leader_of_group, mortal, voter
+from conformance.mutants._one_killer import before, chaos, leader_of_group, vector, voter
 from conformance.mutants.kinds import Mutant
 from conformance.mutants.patching import Patch
 
@@ -25,12 +25,20 @@ def _compares(contract: str, group: str) -> Patch:
 
 def _alive(further: str) -> Patch:
     """Add a condition for answering LEADER_ALIVE."""
-    return Patch(VOTER, "> ledger.promised and seat.leader is not None:", f"> ledger.promised and seat.leader is not None {further}:")
+    return Patch(
+        VOTER,
+        "> ledger.promised and seat.leader is not None:",
+        f"> ledger.promised and seat.leader is not None {further}:",
+    )
 
 
 def _repairs(when: str, fields: str) -> Patch:
     """Accept a slightly wrong PREPARE by replacing these fields if ``when`` holds."""
-    return before(LEDGER, "        end = prepare.position +", f'        if {when}:\n            prepare = __import__("dataclasses").replace(prepare, {fields})\n')
+    return before(
+        LEDGER,
+        "        end = prepare.position +",
+        f'        if {when}:\n            prepare = __import__("dataclasses").replace(prepare, {fields})\n',
+    )
 
 
 def _on_duplicate(does: str) -> Patch:
@@ -45,13 +53,13 @@ def _stores(kind: str, fields: str) -> Patch:
 
 MUTANTS: tuple[Mutant, ...] = (
     # Q-10.1
-    mortal("voter-first-promise-unstored", "does not store the promise that begins a ledger", "Q-10", "chaos/ledgers-survive",
+    chaos("voter-first-promise-unstored", "does not store the promise that begins a ledger", "Q-10", "chaos/ledgers-survive",
         Patch(VOTER, "effects.append(Persist(promised, (Send(*key, ledger.report(message.committed)),)))", "effects.append(Persist(replace(promised, view=0) if ledger.empty else promised, (Send(*key, ledger.report(message.committed)),)))"),
         IMPORT_REPLACE),
-    mortal("voter-later-promise-unstored", "stores a later promise only with the next block", "Q-10", "chaos/promises-survive",
+    chaos("voter-later-promise-unstored", "stores a later promise only with the next block", "Q-10", "chaos/promises-survive",
         Patch(VOTER, "effects.append(Persist(promised, (Send(*key, ledger.report(message.committed)),)))", "effects.append(Persist(promised if ledger.empty else replace(promised, view=ledger.view), (Send(*key, ledger.report(message.committed)),)))"),
         IMPORT_REPLACE),
-    mortal("voter-empty-ledger-unstored", "loses a ledger without blocks when it is killed", "Q-10", "chaos/ledgers-survive",
+    chaos("voter-empty-ledger-unstored", "loses a ledger without blocks when it is killed", "Q-10", "chaos/ledgers-survive",
         before(VOTER, "        for session, seat in self.seats.items():\n", "        self.seats = {session: seat for session, seat in self.seats.items() if not seat.ledger.empty}\n")),
     # Q-10.2
     voter("voter-promise-counts-later", "accepts an older view while the channel of the promised one has had no block", "Q-10", "voter/older-views",
@@ -116,7 +124,7 @@ MUTANTS: tuple[Mutant, ...] = (
     voter("voter-old-link-ends-leader", "treats the end of an older link as that of its leader's newer channel", "Q-14", "voter/one-channel-always",
         Patch(VOTER, "(clause Q-14)\n            self._by_leader.pop(seat.leader, None)\n", "(clause Q-14)\n")),
     # Q-15.1
-    answers("own-view-never-first", "refuses its own leader's ENLIST that begins the ledger", "Q-15", "voter/its-own-leader-begins-a-ledger",
+    vector("own-view-never-first", "refuses its own leader's ENLIST that begins the ledger", "Q-15", "voter/its-own-leader-begins-a-ledger",
         before(VOTER, "        if message.session in self.forgotten:\n", '        if seat is None and sender == self.node_id:\n            raise PeerError(ErrorCode.VIEW_STALE, "Q-15", "its own")\n')),
     # Q-16.2
     voter("voter-two-channels-on-a-link", "leaves an older channel on the same link open", "Q-16", "voter/one-channel-always",
@@ -156,7 +164,7 @@ MUTANTS: tuple[Mutant, ...] = (
     voter("voter-measures-whole-log", "checks its whole log against `max_payload`", "Q-17", "voter/report-just-fits",
         Patch(CONNECTION, "if len(payload) > self.peer.limits.max_payload:", 'if max(len(payload), 3 * getattr(message, "position", 0)) > self.peer.limits.max_payload:')),
     # Q-20.1
-    mortal("voter-stores-a-block-late", "votes at once, and stores a block when the next one comes", "Q-20", "chaos/ledgers-survive",
+    chaos("voter-stores-a-block-late", "votes at once, and stores a block when the next one comes", "Q-20", "chaos/ledgers-survive",
         Patch(VOTER, "        effects.append(Persist(accepted or seat.ledger.promise_again(), (vote,)))\n", "        waited, WAITING[key] = WAITING.get(key), accepted\n        effects.append(Persist(waited or seat.ledger.promise_again(), (vote,)))\n"),
         before(VOTER, "@dataclass(frozen=True, slots=True)\nclass VoterConfig", "WAITING = {}\n")),
     # Q-21.1
@@ -271,44 +279,44 @@ MUTANTS: tuple[Mutant, ...] = (
     voter("voter-no-base-before-commit", "refuses a block that begins before the end of what is committed", "Q-25", "voter/committed-in-later-views",
         Patch(LEDGER, "same = end >= self.committed and (", "same = prepare.position >= self.committed and (")),
     # Q-60.1
-    mortal("voter-stores-no-profile", "stores a promise without its profile", "Q-60", "chaos/ledgers-survive",
+    chaos("voter-stores-no-profile", "stores a promise without its profile", "Q-60", "chaos/ledgers-survive",
         _stores("Promised", "profile=bytes(32)")),
-    mortal("voter-stores-no-model", "stores a promise without its model", "Q-60", "chaos/ledgers-survive",
+    chaos("voter-stores-no-model", "stores a promise without its model", "Q-60", "chaos/ledgers-survive",
         _stores("Promised", 'model=""')),
-    mortal("voter-stores-another-group", "stores the group in another order", "Q-60", "chaos/ledgers-survive",
+    chaos("voter-stores-another-group", "stores the group in another order", "Q-60", "chaos/ledgers-survive",
         _stores("Founded", "group=record.group[:32] + record.group[64:] + record.group[32:64]")),
     # Q-60.2
-    mortal("voter-stores-no-finish", "stores a block without its `finish`", "Q-60", "chaos/ledgers-survive",
+    chaos("voter-stores-no-finish", "stores a block without its `finish`", "Q-60", "chaos/ledgers-survive",
         _stores("Accepted", "finish=None")),
-    mortal("voter-stores-no-view", "stores a block without its view", "Q-60", "chaos/ledgers-survive",
+    chaos("voter-stores-no-view", "stores a block without its view", "Q-60", "chaos/ledgers-survive",
         _stores("Accepted", "view=0")),
-    mortal("voter-stores-no-commit", "stores a block without how much is committed", "Q-60", "chaos/ledgers-survive",
+    chaos("voter-stores-no-commit", "stores a block without how much is committed", "Q-60", "chaos/ledgers-survive",
         _stores("Accepted", "committed=0")),
-    mortal("voter-stores-no-height", "stores a block without its height, and counts blocks when it is back", "Q-60", "chaos/ledgers-survive",
+    chaos("voter-stores-no-height", "stores a block without its height, and counts blocks when it is back", "Q-60", "chaos/ledgers-survive",
         _stores("Accepted", "height=1"),
         Patch(VOTER, "                    seat.ledger.replay_accepted(record)", "                    seat.ledger.replay_accepted(replace(record, height=seat.ledger.height + 1))"),
         IMPORT_REPLACE),
     # Q-61.1
-    mortal("voter-restores-one-session", "applies what it stored of its last session alone", "Q-61", "chaos/ledgers-survive",
+    chaos("voter-restores-one-session", "applies what it stored of its last session alone", "Q-61", "chaos/ledgers-survive",
         before(VOTER, "        for session, seat in self.seats.items():\n", "        self.seats = dict([*self.seats.items()][-1:])\n")),
-    mortal("voter-restores-first-promise", "keeps the first promise of a session, not the last", "Q-61", "chaos/promises-survive",
+    chaos("voter-restores-first-promise", "keeps the first promise of a session, not the last", "Q-61", "chaos/promises-survive",
         Patch(VOTER, "                case Promised():\n", "                case Promised() if not seat.ledger.model:\n"),
         Patch("reference_nodes.votes.store", "promised = record\n", "promised = promised or record\n")),
-    mortal("voter-restores-once", "loses at its second start what it had before the first", "Q-61", "chaos/ledgers-survive",
+    chaos("voter-restores-once", "loses at its second start what it had before the first", "Q-61", "chaos/ledgers-survive",
         Patch("reference_nodes.votes.store", "    if not ledger.empty:\n", "    if False:\n"),
         Patch("reference_nodes.votes.journal_sqlite", "        return [one for session, known in records.items() for one in fewer.get(session, known)] if fewer else ordered", "        return ordered")),
     # Q-61.2
-    mortal("voter-drops-damaged-end", "treats a damaged last record as one that was cut short", "Q-61", "chaos/last-record-damaged",
+    chaos("voter-drops-damaged-end", "treats a damaged last record as one that was cut short", "Q-61", "chaos/last-record-damaged",
         Patch("reference_nodes.votes.journal_sqlite", "if acknowledged > last:", "if acknowledged > last + 1:")),
-    mortal("voter-misses-no-end", "does not notice that its last record is gone", "Q-61", "chaos/last-record-missing",
+    chaos("voter-misses-no-end", "does not notice that its last record is gone", "Q-61", "chaos/last-record-missing",
         Patch("reference_nodes.votes.journal_sqlite", "self._mark.write(self._batch - 1)", "pass")),
     # Q-63.1
     voter("voter-forgets-at-the-end", "forgets a session as soon as it has ended", "Q-63", "voter/resume-after-end",
         Patch(VOTER, "if message.reason == DismissReason.SESSION_ENDED and seat.ledger.empty:", "if message.reason == DismissReason.SESSION_ENDED:")),
-    mortal("voter-room-from-leaderless", "makes room by forgetting a session that waits for a leader", "Q-63", "chaos/voter-full",
+    chaos("voter-room-from-leaderless", "makes room by forgetting a session that waits for a leader", "Q-63", "chaos/voter-full",
         Patch(VOTER, "if seat.leader is None and seat.ledger.finished]", "if seat.leader is None]"),
         SMALL),
-    mortal("voter-room-from-led", "makes room by forgetting a session that has a leader", "Q-63", "chaos/voter-full",
+    chaos("voter-room-from-led", "makes room by forgetting a session that has a leader", "Q-63", "chaos/voter-full",
         Patch(VOTER, "if seat.leader is None and seat.ledger.finished]", "]"),
         SMALL),
     # Q-63.3
@@ -324,10 +332,10 @@ MUTANTS: tuple[Mutant, ...] = (
     leader_of_group("leader-counts-forgetful", "treats SESSION_UNKNOWN as the promise of a voter with an empty log", "Q-63", "leader/quorum-voter-forgot",
         before(COMMIT, "    match message:\n", "    if isinstance(message, Error) and message.code == ErrorCode.SESSION_UNKNOWN:\n        at = session.chain.position\n        message = Enlisted(view=0, height=0, committed=at, position=at, digest=session.chain.digest, tokens=())\n")),
     # Q-63.5
-    mortal("voter-full-other-code", "sends SESSION_UNKNOWN when it is full", "Q-63", "chaos/voter-full",
+    chaos("voter-full-other-code", "sends SESSION_UNKNOWN when it is full", "Q-63", "chaos/voter-full",
         Patch(VOTER, "ErrorCode.OVERLOADED", "ErrorCode.SESSION_UNKNOWN"),
         SMALL),
-    mortal("voter-full-ends-link", "ends the connection when it is full", "Q-63", "chaos/voter-full",
+    chaos("voter-full-ends-link", "ends the connection when it is full", "Q-63", "chaos/voter-full",
         Patch(VOTER, 'ErrorCode.OVERLOADED, "Q-63", text, scope=Scope.SESSION', 'ErrorCode.OVERLOADED, "Q-63", text, scope=Scope.CONNECTION'),
         SMALL),
 )  # fmt: skip

@@ -22,7 +22,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from conformance.case import Case, Rung, load
-from conformance.mutants._mutation_sites import Place, places
+from conformance.mutants._mutation_sites import MutationSite, places
 from conformance.mutants.kinds import EXEC
 from conformance.mutants.trial_runs import PROBES, Order, carry_out
 
@@ -30,7 +30,7 @@ LEADER, VOTER = ("leader", ("voter",)), ("voter", ("leader",))
 VERIFIER, DRAFTER, CLIENT = ("verifier", ()), ("drafter", ()), ("client", ())
 Role = tuple[str, tuple[str, ...]]
 """The role under test, and the node's additional roles."""
-WHO: dict[str, tuple[tuple[str, ...], tuple[Role, ...]]] = {
+EXERCISED_BY: dict[str, tuple[tuple[str, ...], tuple[Role, ...]]] = {
     "dsdproto.channels": ((), (VERIFIER, LEADER)),
     "dsdproto.commit.ballot": (("commit",), (LEADER, VOTER)),
     "dsdproto.commit.ledger": (("voter",), (VOTER,)),
@@ -103,7 +103,7 @@ class SiteResult:
     seconds: float = 0.0
 
 
-def try_place(place: Place, seed: int, vectors: bool = False) -> SiteResult:
+def try_place(place: MutationSite, seed: int, vectors: bool = False) -> SiteResult:
     """Run cases until one detects the mutation, starting with those that cite the mutated code's clauses.
 
     :param vectors: run only level 1.
@@ -111,7 +111,7 @@ def try_place(place: Place, seed: int, vectors: bool = False) -> SiteResult:
     begin = time.monotonic()
     patch = place.patch
     found = SiteResult(place.name, place.module, place.function, place.kind, str(patch.old), patch.new, place.clauses)
-    families, roles = WHO[place.module]
+    families, roles = EXERCISED_BY[place.module]
     cases = list(load())
     plan: list[tuple[Role, list[Case]]] = [((EXEC, ()), [case for case in cases if case.family in families])]
     for role in () if vectors else roles:
@@ -135,7 +135,7 @@ def try_place(place: Place, seed: int, vectors: bool = False) -> SiteResult:
     return replace(found, role=reported_role, seconds=round(time.monotonic() - begin, 1))
 
 
-def _live(case: Case, role: str, place: Place) -> bool:
+def _live(case: Case, role: str, place: MutationSite) -> bool:
     """Return whether a live case is relevant to a mutation site and fast enough to be worth running."""
     if case.rung is not Rung.LIVE or case.role is None or case.role.name.lower() != role:
         return False
@@ -146,7 +146,7 @@ def _live(case: Case, role: str, place: Place) -> bool:
     return case.waits <= SLOW or place.kind == "number"
 
 
-def drawn(modules: Iterable[str], seed: int) -> list[Place]:
+def drawn(modules: Iterable[str], seed: int) -> list[MutationSite]:
     """Return all mutation sites of these modules, shuffled by ``seed``."""
     found = [place for module in modules for place in places(module)]
     random.Random(seed).shuffle(found)
@@ -162,7 +162,7 @@ def done(path: Path) -> Iterator[dict[str, object]]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m conformance.mutants.sweep", description="see the module docstring")
     parser.add_argument("file", type=Path, metavar="FILE", help="results file, with one JSON line per mutation site")
-    parser.add_argument("--module", action="append", choices=sorted(WHO), help="mutate only these modules")
+    parser.add_argument("--module", action="append", choices=sorted(EXERCISED_BY), help="mutate only these modules")
     parser.add_argument("--kind", action="append", choices=("check", "bound", "field", "number"), help="only this kind")
     parser.add_argument("--vectors", action="store_true", help="run only level 1, about two seconds per site")
     parser.add_argument("--seconds", type=float, default=80.0, metavar="X", help="start no new site after X seconds")
@@ -172,10 +172,10 @@ def main() -> int:
     tried = {(each["module"], each["old"], each["new"]) for each in done(options.file)}
     left = [
         place
-        for place in drawn(options.module or WHO, options.seed)
+        for place in drawn(options.module or EXERCISED_BY, options.seed)
         if (place.module, place.patch.old, place.patch.new) not in tried
         and (not options.kind or place.kind in options.kind)
-        and (not options.vectors or WHO[place.module][0])
+        and (not options.vectors or EXERCISED_BY[place.module][0])
     ]
     print(f"mutation sweep, seed {options.seed}: {len(tried)} mutants tried, {len(left)} left", file=sys.stderr)
     end = time.monotonic() + options.seconds

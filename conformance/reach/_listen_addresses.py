@@ -12,7 +12,7 @@ Address = tuple[str, int]
 
 
 @contextmanager
-def free_places(count: int) -> Iterator[tuple[Address, ...]]:
+def reserve_addresses(count: int) -> Iterator[tuple[Address, ...]]:
     """Yield ``count`` free loopback addresses. On Linux they stay reserved until the block ends.
 
     On Linux a bound socket reserves its port, yet lets a socket with SO_REUSEADDR listen there. On other systems it

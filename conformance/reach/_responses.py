@@ -8,7 +8,7 @@ from conformance.reach.dial import AddressError, parse_address
 from conformance.verdict import DOOR, Failed
 
 
-def started(answer: dict[str, Any], who: str) -> tuple[str, tuple[str, int]]:
+def parse_start_response(answer: dict[str, Any], who: str) -> tuple[str, tuple[str, int]]:
     """Return the name and the address of a node from the `ok` of `start`. Raises Failed."""
     name, address = answer.get("node"), answer.get("address")
     try:

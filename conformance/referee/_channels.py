@@ -11,7 +11,7 @@ from conformance.referee.history import Broken, Obligation, Observation, Party
 from dsdproto.channels import OPENING
 from dsdproto.wire.schema import SPECS
 
-LONG = 5.0
+MAX_IN_FLIGHT_S = 5.0
 """Seconds after a channel closes beyond which no message can still be in flight on it."""
 
 
@@ -84,7 +84,7 @@ class ObservedChannel:
         yield from ()
 
     def _check_after_close(self, event: Observation) -> None:
-        long = event.at > self.closed_at + LONG * self.link.referee.slowness()
+        long = event.at > self.closed_at + MAX_IN_FLIGHT_S * self.link.referee.slowness()
         if self.link.sound and (long or self.link.has_read(event.by, self.closed_at, event.at)):
             name, seconds = name_of(type(event.message)), event.at - self.closed_at
             raise Broken("CH-8", event.by, f"{name} on a channel that has been closed for {seconds:.1f} s", timed=True)

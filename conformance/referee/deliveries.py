@@ -66,14 +66,20 @@ class ClientChannel(ObservedChannel):
             if members[0] != told.by.node or len(set(members)) != len(members) or len(members) % 2 == 0:
                 problem = "the group is not an odd number of distinct nodes with the leader first"
                 raise Broken("Q-1", told.by, problem, "", [each.hex()[:8] for each in members])
-        verifiers = [channel for channel in lead.seats if isinstance(channel, VerifyChannel) and channel.assigned is not None]
-        sources = [(channel.assigned.model, channel.assigned.profile) for channel in verifiers if channel.assigned is not None]
+        verifiers = [
+            channel for channel in lead.seats if isinstance(channel, VerifyChannel) and channel.assigned is not None
+        ]
+        sources = [
+            (channel.assigned.model, channel.assigned.profile) for channel in verifiers if channel.assigned is not None
+        ]
         if lead.watched and (opened.model, opened.profile) not in sources:
             problem = "OPENED names a target model (name and numeric profile) that none of the session's verifiers runs"
             raise Broken("S-14", told.by, problem, sources, (opened.model, opened.profile))
         texts = [channel.assigned.profile_text for channel in verifiers if channel.assigned is not None]
         if lead.watched and not self.quorum and opened.profile_text not in texts:
-            problem = "OPENED describes the weights, dtype and kernels (`profile_text`) differently than the verifier did"
+            problem = (
+                "OPENED describes the weights, dtype and kernels (`profile_text`) differently than the verifier did"
+            )
             raise Broken("S-16", told.by, problem, texts, opened.profile_text)
         lead.opened, lead.opened_at, lead.target = opened, told.at, (opened.model, opened.profile)
 
@@ -170,7 +176,12 @@ class ClientChannel(ObservedChannel):
         channels = [channel for channel in lead.seats if isinstance(channel, VerifyChannel) and channel.open]
         if not lead.watched or (self.quorum and lead.over) or any(not channel.fair for channel in channels):
             return
-        if self.answered and not channels and lead.finish is None and (fresh := self._unused_verifier(lead)) is not None:
+        if (
+            self.answered
+            and not channels
+            and lead.finish is None
+            and (fresh := self._unused_verifier(lead)) is not None
+        ):
             problem = f"the verifier is lost, and the session must be assigned to {fresh.name}"
             yield self.due("L-4", self.answerer, problem, limit=5.0)
         if self.quorum:
@@ -192,7 +203,9 @@ class ClientChannel(ObservedChannel):
         if lead.over:
             yield self.due(lead.over_by, self.answerer, f"{lead.over}: the client must be notified")
         elif members > 1 and self.position < lead.count.end(members):
-            problem = f"a majority has voted up to position {lead.count.end(members)}, and the client must get the tokens"
+            problem = (
+                f"a majority has voted up to position {lead.count.end(members)}, and the client must get the tokens"
+            )
             yield self.due("Q-35", self.answerer, problem, self.position)
         elif members > 1 and lead.count.ended(members):
             yield self.due("Q-37", self.answerer, "a majority has voted for the end, and END must be sent")

@@ -14,7 +14,7 @@ from conformance.referee.history import SLACK, Broken, LinkView, Obligation, Obs
 from dsdproto.prefix import PrefixChain, extend_digest
 from dsdproto.wire.messages import Advance, Attach, Attached, Detach, Propose
 
-HEARD = 2.0
+MAX_DELIVERY_S = 2.0
 """Seconds after which an ADVANCE is assumed to have reached its drafter."""
 
 
@@ -48,12 +48,20 @@ class DraftChannel(ObservedChannel):
         message, lead = self.opening, self.lead
         assert lead is not None
         lead.goes_to(told)
-        others = [channel for channel in lead.seats if isinstance(channel, DraftChannel) and channel.open and channel is not self]
+        others = [
+            channel
+            for channel in lead.seats
+            if isinstance(channel, DraftChannel) and channel.open and channel is not self
+        ]
         twice = [channel for channel in others if channel.answerer.node == self.answerer.node]
         if twice:
             broken = Broken("L-12", told.by, "a drafter is attached twice to one session")
             told.link.referee.suspect(told, broken, lambda: self._exceeds_limit(twice, 0))
-        if any(channel.left_over(self.link) for channel in lead.seats if isinstance(channel, DraftChannel) and channel is not self):
+        if any(
+            channel.left_over(self.link)
+            for channel in lead.seats
+            if isinstance(channel, DraftChannel) and channel is not self
+        ):
             raise Broken("D-13", told.by, "a drafter that left the session was reattached over the same link")
         limit = lead.stream.max_drafters
         if limit is not None and len(others) >= limit:
@@ -116,7 +124,7 @@ class DraftChannel(ObservedChannel):
 
     def _credit(self, now: float) -> int:
         """Return the largest credit that the drafter may still consider current, allowing for ADVANCE in flight."""
-        cutoff = now - HEARD * self.link.referee.slowness()
+        cutoff = now - MAX_DELIVERY_S * self.link.referee.slowness()
         for number in reversed(range(len(self.credits))):
             at = self.credits[number][0]
             if at < cutoff or self.link.has_read(self.answerer, at, now):
@@ -157,7 +165,9 @@ class DraftChannel(ObservedChannel):
             node = self.nodes.get(advance.ref)
             found = self._path(node) if node is not None else None
             if found is None:
-                problem = "ADVANCE's `ref` names none of this drafter's draft tokens that extend the last announced prefix"
+                problem = (
+                    "ADVANCE's `ref` names none of this drafter's draft tokens that extend the last announced prefix"
+                )
                 raise Broken("D-7", told.by, problem, f"1 to {self.drafted}", advance.ref)
             path = found
         path = (*path, *advance.tokens)

@@ -17,11 +17,11 @@ from dsdproto.wire.codec import decode_message
 from dsdproto.wire.frames import Frame, FrameDecoder
 from dsdproto.wire.messages import Error, Goodbye, Hello, Offers, Ping, Pong, Ready
 
-MOMENT = 0.25
+REACTION_TIME_S = 0.25
 """Seconds that a node may need to act on what it has read."""
-QUIET = 2.5
+PING_OVERDUE_INTERVALS = 2.5
 """Heartbeat intervals of silence after which a PING is clearly overdue (clause H-1)."""
-CROSSES = 3.5
+PONG_GRACE_INTERVALS = 3.5
 """Heartbeat intervals after a PONG during which its receiver cannot time out the link (clause H-3 says four)."""
 FAULTS = (
     ErrorCode.FRAME_TOO_LONG,
@@ -43,7 +43,7 @@ FAULTS = (
     ErrorCode.LEDGER_MISMATCH,
 )
 """Error codes that accuse the peer of a protocol violation."""
-YOUNG = 1.0
+DUPLICATE_WINDOW_S = 1.0
 """Seconds after READY within which GOODBYE counts as dropping a duplicate link (clause C-14)."""
 
 
@@ -189,7 +189,7 @@ class Link:
 
     def has_read(self, party: Party, at: float, now: float) -> bool:
         """Return whether a PONG proves that ``party`` read what was sent at time ``at``, and had time to act."""
-        before = now - MOMENT * self.referee.slowness()
+        before = now - REACTION_TIME_S * self.referee.slowness()
         return any(sent > at and answered < before for sent, answered in self.read[party])
 
     def _on_channel_message(self, seat: ObservedChannel, told: Observation) -> None:
@@ -250,7 +250,7 @@ class Link:
     def _had_unanswered_ping(self, told: Observation) -> bool:
         """Return whether the sender of HEARTBEAT_TIMEOUT had an unanswered PING. A recent PONG counts as having crossed
         the ERROR: had it arrived, the timeout would have restarted."""
-        lately = told.at - CROSSES * self.interval
+        lately = told.at - PONG_GRACE_INTERVALS * self.interval
         return bool(self.pings[told.by]) or any(answered > lately for _, answered in self.read[told.to][-1:])
 
     def _check_heartbeat(self, at: float, by_dialer: bool) -> None:
@@ -262,7 +262,9 @@ class Link:
             return
         quiet = max(last, *self.ready.values()) + (self.quiet + SLACK) * self.referee.slowness()
         if at > quiet and not self.pings[party] and self.asked.get(party, 0.0) <= last:
-            problem = f"{party.name} received nothing on {self.name} for {at - last:.1f} s, and sent no PING ({at:.3f} s)"
+            problem = (
+                f"{party.name} received nothing on {self.name} for {at - last:.1f} s, and sent no PING ({at:.3f} s)"
+            )
             self.referee.breaches.append(Breach("H-1", party.name, at, problem, timed=True))
 
     @property
@@ -274,7 +276,7 @@ class Link:
     @property
     def quiet(self) -> float:
         """Seconds of silence after which a PING is clearly overdue."""
-        return QUIET * self.interval
+        return PING_OVERDUE_INTERVALS * self.interval
 
     def beats(self) -> Iterator[Obligation]:
         """Yield each side's obligations to send PING on a silent link, and then to close it (clauses H-1, H-3)."""
@@ -290,7 +292,7 @@ class Link:
     def _stale_link_violation(self, told: Observation) -> Broken | None:
         """Return a violation if the sender is still active after dropping a restarted peer's link for a stale one."""
         for goodbye in self.referee.left:
-            if goodbye.by.run == told.by.run and told.at > goodbye.at + YOUNG * self.referee.slowness():
+            if goodbye.by.run == told.by.run and told.at > goodbye.at + DUPLICATE_WINDOW_S * self.referee.slowness():
                 self.referee.left.remove(goodbye)
                 problem = f"{told.by.name} dropped the link to a restarted node and kept the one to its old instance"
                 return Broken("C-14", told.by, problem, timed=True)
@@ -298,7 +300,7 @@ class Link:
 
     def _on_goodbye(self, told: Observation) -> None:
         """Record a suspicious GOODBYE: a new link is a duplicate only between the same instances (clause C-14)."""
-        if not self.open or told.at > max(self.ready.values()) + YOUNG:
+        if not self.open or told.at > max(self.ready.values()) + DUPLICATE_WINDOW_S:
             return
         others = [link for link in self.referee.links if link.open and link is not self]
         nodes = {party.node for party in self.parties}

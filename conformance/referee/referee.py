@@ -152,7 +152,9 @@ class Referee:
             for each in self.suspicions
             if each.holds()
         )
-        links = [obligation for link in self.links for obligation in (*link.owed(), *(link.beats() if going_on else ()))]
+        links = [
+            obligation for link in self.links for obligation in (*link.owed(), *(link.beats() if going_on else ()))
+        ]
         for obligation in (*suspected, *self._duplicate_links(), *links):
             if obligation.party.judged:
                 yield obligation

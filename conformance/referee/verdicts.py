@@ -84,7 +84,11 @@ class VerifyChannel(ObservedChannel):
 
     def _too_many(self) -> bool:
         assert self.lead is not None
-        channels = [channel for channel in self.lead.seats if isinstance(channel, VerifyChannel) and channel.open and channel.fair]
+        channels = [
+            channel
+            for channel in self.lead.seats
+            if isinstance(channel, VerifyChannel) and channel.open and channel.fair
+        ]
         return sum(channel.follows and channel.link.sound for channel in channels) > self.lead.stream.followers + 1
 
     def _check_options(self, lead: LeaderSession, told: Observation) -> None:
@@ -243,7 +247,11 @@ class VerifyChannel(ObservedChannel):
         if not self.answered:
             yield self.due("CH-7", self.answerer, "ASSIGN has to be answered", self.told_at, limit=VERDICT_TIMEOUT_S)
         elif self.waiting is not None and any(
-            isinstance(channel, VerifyChannel) and channel is not self and channel.open and channel.waiting and channel.fair
+            isinstance(channel, VerifyChannel)
+            and channel is not self
+            and channel.open
+            and channel.waiting
+            and channel.fair
             for channel in lead.seats
         ):
             yield self.due("L-10", self.opener, "two verifiers have a VERIFY in flight for one session", self.rounds)

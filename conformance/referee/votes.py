@@ -62,7 +62,9 @@ class CommitChannel(ObservedChannel):
         if self.own.ended(told.by, told.at):
             raise Broken("Q-40", told.by, "a node took over a session that it knows has ended", timed=True)
         if stream.model not in (None, message.model) or message.contract.profile not in (None, message.profile):
-            problem = "a newly elected leader changes the model, or uses a numeric profile that the client did not allow"
+            problem = (
+                "a newly elected leader changes the model, or uses a numeric profile that the client did not allow"
+            )
             raise Broken("Q-45", told.by, problem, (stream.model, message.contract.profile))
         stream.model = message.model
         target = message.model, message.profile
@@ -81,7 +83,9 @@ class CommitChannel(ObservedChannel):
         if lead.is_over(told.at):
             raise Broken("Q-15", told.by, f"{lead.over}, but the leader reuses an election term", timed=True)
         if told.link.referee.led_before(told):
-            problem = f"a restarted node tried to lead election term (view) {self.opening.view} again; reuse is forbidden"
+            problem = (
+                f"a restarted node tried to lead election term (view) {self.opening.view} again; reuse is forbidden"
+            )
             raise Broken("Q-15", told.by, problem)
 
     def take(self, told: Observation) -> None:
@@ -104,7 +108,9 @@ class CommitChannel(ObservedChannel):
         self.answered = True
         if voter.below(view, told):
             problem = f"a voter accepted a leader for election term (view) {view} after it had accepted a later term"
-            raise Broken("Q-13", told.by, problem, f"none below {voter.promised}, which it has promised", view, timed=True)
+            raise Broken(
+                "Q-13", told.by, problem, f"none below {voter.promised}, which it has promised", view, timed=True
+            )
         if (enlisted.view, enlisted.height) < voter.label:
             problem = "ENLISTED omits blocks that this voter has voted for"
             raise Broken("Q-60", told.by, problem, voter.label, (enlisted.view, enlisted.height))
@@ -177,8 +183,12 @@ class CommitChannel(ObservedChannel):
         """Check that a view's first height is above that of the best reported log (clause Q-32)."""
         if self.count.blocks:
             return
-        channels = [channel for channel in lead.seats if isinstance(channel, CommitChannel) and channel.report is not None]
-        reports = sorted((channel.report.view, channel.report.height) for channel in channels if channel.report is not None)
+        channels = [
+            channel for channel in lead.seats if isinstance(channel, CommitChannel) and channel.report is not None
+        ]
+        reports = sorted(
+            (channel.report.view, channel.report.height) for channel in channels if channel.report is not None
+        )
         needed = len(self.members) // 2
         if not needed or len(reports) < needed or self.own.label[0] > reports[needed - 1][0]:
             return  # The log of the leader's own voter may be the best one, at a lower height.

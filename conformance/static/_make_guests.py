@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from hashlib import sha256
 
-from conformance.static.make_messages import INVALID, ask as decode_request
-from conformance.static.sample_messages import channel_of, code_of, pairs, said as decoded_message, sample
+from conformance.static.make_messages import INVALID
+from conformance.static.make_messages import ask as decode_request
+from conformance.static.sample_messages import channel_of, code_of, pairs, sample
+from conformance.static.sample_messages import said as decoded_message
 from conformance.static.vectors import Vector, compute, vector
 from conformance.static.wirebytes import bstr, fields, frame
 

@@ -26,10 +26,10 @@ KEYS = [
     *("engine", "kind", "grammar", "bias_tokens", "bias_values"),
     *("repetition", "window", "frequency", "presence", "min_p"),
 ]
-Asked = dict[str, Any]
+ParameterMap = dict[str, Any]
 
 
-def encoded(asked: Asked) -> bytes:
+def encoded(asked: ParameterMap) -> bytes:
     """Encode a parameter map without using the reference codec."""
     return fields([(key, _value(name, asked[name])) for key, name in enumerate(KEYS, 1) if name in asked])
 
@@ -56,7 +56,7 @@ def contract(parameters: bytes, **changes: Any) -> dict[str, Any]:
 
 def maps() -> list[Vector]:
     grammar = {"engine": "table/1", "kind": 0, "grammar": TABLE}
-    good: dict[str, Asked] = {
+    good: dict[str, ParameterMap] = {
         "empty": {},
         "grammar": grammar,
         "all": {**grammar, **EXAMPLE, "window": 64, "frequency": 0},
@@ -108,8 +108,8 @@ def _read(data: bytes) -> dict[str, Any]:
 # ---------------------------------------------------------------- rows
 
 
-def adjusted() -> list[Vector]:
-    variants: dict[str, Asked] = {
+def adjustment_vectors() -> list[Vector]:
+    variants: dict[str, ParameterMap] = {
         "bias": {"bias_tokens": [0, 2, 3], "bias_values": [6553600 + 98304, 0, 13107200]},
         "repetition": {"repetition": 72090},
         "repetition-below-1": {"repetition": 52429},
@@ -143,7 +143,7 @@ def _pairs(bits: dict[int, int]) -> list[list[Any]]:
     return [[token, f"{b:08x}"] for token, b in bits.items()]
 
 
-def least() -> list[Vector]:
+def min_p_vectors() -> list[Vector]:
     """Return vectors for min-p combined with temperature, top-k and top-p."""
     temperatures = {"plain": PLAIN, "warm": {**PLAIN, "temperature": 52429}, "greedy": {**PLAIN, "temperature": 0}}
     cuts = {**temperatures, "top-k": {**PLAIN, "top_k": 3}, "top-p": {**PLAIN, "top_p": 32768}}
@@ -154,7 +154,9 @@ def least() -> list[Vector]:
             for min_p in (1, 3277, 32768, 65536):
                 seed, position = 7, 100 * min_p + number
                 result = ref.choose(bits, {**sampling, "min_p": min_p}, seed, position)
-                request = compute("choose_min_p", row=_pairs(bits), **sampling, min_p=min_p, seed=seed, position=position)
+                request = compute(
+                    "choose_min_p", row=_pairs(bits), **sampling, min_p=min_p, seed=seed, position=position
+                )
                 answer = {"token": result["token"], "margin": result["margin"]}
                 title = f"min-p {min_p}/65536 of a row ({row_name}), {name}"
                 case = f"parameters/min-p-{row_name}-{name}-{min_p}"
@@ -205,7 +207,7 @@ def streams() -> list[Vector]:
                 terms = {**Terms().values, "vocabulary_size": size, "model": f"tm-1:v={size},s=7", "max_tokens": 24}
                 terms["vocabulary_digest"] = bytes(range(32))
                 terms["sampling"] = {"method": 0, "temperature": temperature, "top_k": 0, "top_p": 65536, "seed": seed}
-                tokens = alone(size, [11, 22, 33], temperature, seed, params, 24)
+                tokens = decode_reference(size, [11, 22, 33], temperature, seed, params, 24)
                 request = compute("stream", contract=numbers({**terms, "parameters": encoded(params)}))
                 title = f"a stream with {name}, temperature {temperature}, seed {seed}"
                 case = f"parameters/stream-{name}-{temperature}-{seed}"
@@ -221,7 +223,7 @@ def bias_decides() -> Vector:
     biased = next(token for token in range(61, 0, -4) if token != end)
     table = {"engine": "table/1", "kind": 0, "grammar": b"\x02\x00\x00\x00\x00"}
     params = {**table, "bias_tokens": [biased], "bias_values": [6553600 + 65536]}
-    tokens = alone(size, prompt, 0, 42, params, 1, [end])
+    tokens = decode_reference(size, prompt, 0, 42, params, 1, [end])
     if tokens != [biased]:
         raise ValueError("cannot build the test vector: the token with the logit bias was not the one sampled")
     terms = {**Terms().values, "vocabulary_size": size, "model": f"tm-1:v={size},s=7", "max_tokens": 1}
@@ -232,8 +234,8 @@ def bias_decides() -> Vector:
     return vector("parameters/stream-bias-decides", title, "S-PAR-2 S-PAR-4", request, ok={"tokens": tokens})
 
 
-def alone(
-    size: int, prompt: list[int], heat: int, seed: int, asked: Asked, most: int, stops: Sequence[int] = (0,)
+def decode_reference(
+    size: int, prompt: list[int], heat: int, seed: int, asked: ParameterMap, most: int, stops: Sequence[int] = (0,)
 ) -> list[int]:
     """Return up to ``most`` tokens decoded by the target without drafts, ending at a stop token."""
     model = {"v": size, "s": 7, "e": 0, "a": 65536, "d": 0}
@@ -266,4 +268,4 @@ def logprobs() -> list[Vector]:
 
 
 def make() -> list[Vector]:
-    return maps() + adjusted() + least() + masks() + streams() + logprobs()
+    return maps() + adjustment_vectors() + min_p_vectors() + masks() + streams() + logprobs()

@@ -41,7 +41,11 @@ class CachedPrefillExecutor(VerifyExecutor):
     def run(self, work: Any) -> Any:
         """See :class:`VerifyExecutor`."""
         item = work.prefill if isinstance(work, VerifyWork) and not work.score else None
-        return super().run(work) if item is None or len(item.prefix) < MIN_CACHED_TOKENS else self._cached_prefill(work, item)
+        return (
+            super().run(work)
+            if item is None or len(item.prefix) < MIN_CACHED_TOKENS
+            else self._cached_prefill(work, item)
+        )
 
     def _cached_prefill(self, work: VerifyWork, item: PrefillItem) -> VerifyDone:
         # The session already has `start` positions, and this chunk takes it to `until`. Positions up to `reused` are

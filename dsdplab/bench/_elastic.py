@@ -72,7 +72,9 @@ async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> d
         start = trio.current_time()
         async with trio.open_nursery() as nursery:
             for number, user in enumerate(users):
-                nursery.start_soon(_run_user, client, user, start, args.max_tokens, random.Random(f"{args.seed}/{number}"))
+                nursery.start_soon(
+                    _run_user, client, user, start, args.max_tokens, random.Random(f"{args.seed}/{number}")
+                )
             while (at := SAMPLE_INTERVAL_S * (len(series) + 1)) <= end:
                 await trio.sleep_until(start + at)
                 series.append({"at_s": at, "needed": fleet.needed, "verifiers": fleet.linked})

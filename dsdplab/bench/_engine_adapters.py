@@ -18,7 +18,7 @@ from dsdpmodels.loading import load_target
 
 OWN4, LLAMA4 = "own, 4 bits", "llama.cpp, 4 bits"
 OWN16, LLAMA16, TORCH = "own, 16 bits", "llama.cpp, 16 bits", "torch"
-FOUR, SIXTEEN = (OWN4, LLAMA4), (OWN16, LLAMA16, TORCH)
+ENGINES_4BIT, ENGINES_16BIT = (OWN4, LLAMA4), (OWN16, LLAMA16, TORCH)
 """Groups of engines whose measurements are interleaved, so they are in memory together."""
 FASTEST_KIND = "Q4_0"
 """The type that llama.cpp decodes fastest on a CPU, since it repacks these weights for its widest instructions."""
@@ -37,7 +37,7 @@ class Contender:
     """Compute the logits of each of these ids, as a chain after the prefix."""
 
 
-def together(groups: Sequence[Sequence[str]], weights: int) -> Iterator[Sequence[str]]:
+def split_by_memory(groups: Sequence[Sequence[str]], weights: int) -> Iterator[Sequence[str]]:
     """Split the groups so that each fits in memory, given `weights` bytes of weights."""
     for names in groups:
         if weights >= LARGE and TORCH in names:
@@ -48,7 +48,7 @@ def together(groups: Sequence[Sequence[str]], weights: int) -> Iterator[Sequence
 
 
 @contextmanager
-def opened(
+def open_engines(
     names: Sequence[str], files: ModelFiles, ggufs: Path, prefix: Sequence[int], threads: int, left_out: dict[str, str]
 ) -> Iterator[list[Contender]]:
     """Yield the engines that work here, with `prefix` prefilled. Add the others to `left_out`, with the reason."""
@@ -68,14 +68,14 @@ def _open(
     if name in (LLAMA4, LLAMA16):
         from dsdpmodels.llamacpp import open_draft
 
-        gguf = made_gguf(files, ggufs, FASTEST_KIND if name == LLAMA4 else "BF16")
+        gguf = ensure_gguf(files, ggufs, FASTEST_KIND if name == LLAMA4 else "BF16")
         return _drafting(open_draft(gguf, name, Compute("llama.cpp", "cpu", threads), SLOTS, SLOTS), prefix)
     engine = "torch" if name == TORCH else "own"
     chosen = ModelFiles("llama", files.name, files.path, "q4" if name == OWN4 else "")
     return _scoring(load_target(chosen, SLOTS, SLOTS, compute=Compute(engine, "cpu", threads)), prefix)
 
 
-def made_gguf(files: ModelFiles, folder: Path, kind: str) -> Path:
+def ensure_gguf(files: ModelFiles, folder: Path, kind: str) -> Path:
     """Return the path of a GGUF copy of the weights, writing it if needed."""
     path = folder / f"{kind}.gguf"
     if not path.exists():

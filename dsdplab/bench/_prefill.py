@@ -14,7 +14,17 @@ from hashlib import sha256
 from typing import Any
 
 from dsdplab.bench._mix import HELD_OUT
-from dsdplab.bench.state_world import COMPARED, DELAY, GIGABIT, Listener, Shaped, Target, cipher_cost, hello_of, node_id
+from dsdplab.bench.state_world import (
+    COMPARED,
+    DELAY,
+    GIGABIT,
+    Listener,
+    ShapedNetwork,
+    Target,
+    cipher_cost,
+    hello_of,
+    node_id,
+)
 from dsdplab.simulator.host import SimNode
 from dsdplab.simulator.world import SimLink
 from dsdpmodels.base import TreeRequest
@@ -66,7 +76,7 @@ class _Timed(Target):
         return self.results.pop()
 
 
-class _Lan(Shaped):
+class _Lan(ShapedNetwork):
     """A simulated network in which every link between verifier and stages has limited bandwidth."""
 
     def _carries_state(self, link: SimLink) -> bool:

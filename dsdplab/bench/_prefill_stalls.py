@@ -14,14 +14,14 @@ from reference_nodes.client import open_session
 from reference_nodes.node import Node
 
 CHATS = 8
-BEFORE = 8
+WARM_UP_TOKENS = 8
 """Tokens that each chat generates before the long prompt is sent."""
-ENOUGH = 1024
+CHAT_MAX_TOKENS = 1024
 """Token limit for each chat, high enough to outlast the long prefill."""
 
 
 @dataclass(slots=True)
-class Beside:
+class StallTimes:
     """The measured times, in seconds."""
 
     before: float = 0.0
@@ -42,12 +42,12 @@ class Beside:
         }
 
 
-async def measure_beside(node: Node, chats: list[Contract], long: Contract) -> Beside:
+async def measure_stalls(node: Node, chats: list[Contract], long: Contract) -> StallTimes:
     """Start the chats, and send the long prompt once each has produced a few tokens.
 
     :param chats: contracts for :data:`CHAT_MAX_TOKENS` tokens each, so that all run until the long prefill ends.
     """
-    times, prefill_started, prefill_done = Beside(), trio.Event(), trio.Event()
+    times, prefill_started, prefill_done = StallTimes(), trio.Event(), trio.Event()
     warming_up = len(chats)
 
     async def chat(contract: Contract) -> None:
@@ -65,7 +65,7 @@ async def measure_beside(node: Node, chats: list[Contract], long: Contract) -> B
                 last, tokens = now, tokens + len(item.tokens)
                 if prefill_done.is_set():
                     return
-                if tokens >= BEFORE and tokens - len(item.tokens) < BEFORE:
+                if tokens >= WARM_UP_TOKENS and tokens - len(item.tokens) < WARM_UP_TOKENS:
                     warming_up -= 1
                     if not warming_up:
                         prefill_started.set()

@@ -20,7 +20,7 @@ from reference_nodes.trust._receipt_signer import NodeNotary
 CHANGES = ("token", "token, signed anew", "seed", "parameter")
 
 
-def changed(receipt: Receipt, what: str, rng: random.Random, notary: NodeNotary) -> Receipt:
+def tamper(receipt: Receipt, what: str, rng: random.Random, notary: NodeNotary) -> Receipt:
     """Return the receipt with one of :data:`CHANGES` applied. ``notary`` signs on behalf of a lying verifier."""
     if what.startswith("token"):
         tokens, index = list(receipt.tokens), rng.randrange(len(receipt.tokens))
@@ -52,7 +52,7 @@ def signed(receipt: Receipt, notary: NodeNotary) -> Receipt:
     return made
 
 
-def is_found(receipt: Receipt, target: LoadedTarget) -> bool:
+def is_rejected(receipt: Receipt, target: LoadedTarget) -> bool:
     """Return whether `dsdp check` would reject the receipt."""
     try:
         check_signatures(receipt)

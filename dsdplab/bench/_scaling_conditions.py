@@ -23,7 +23,7 @@ from dsdplab.bench._live import until_idle
 from dsdplab.bench._mix import HELD_OUT
 from dsdplab.bench._scaling import POLL_S, USERS, halves
 from dsdplab.bench._up_cluster import DSDP, Started, start_machine, wait_for_event
-from dsdplab.bench.http_client import Line
+from dsdplab.bench.http_client import ChatConnection
 from dsdpmodels.files.models_store import locate_text
 from reference_nodes._display.fetching import ensure_model
 from reference_nodes.cli.options import Prompt
@@ -77,8 +77,7 @@ def prepare(model: str, prompts: Sequence[Prompt], max_tokens: int) -> Workload:
     ensure_model(model)
     first_draft(model)
     chats = [
-        [{"role": role, "content": text} for role, text in each.messages or [("user", each.text)]]
-        for each in prompts
+        [{"role": role, "content": text} for role, text in each.messages or [("user", each.text)]] for each in prompts
     ]
     # The suite's long prompt has 4,096 tokens: a list, and then a question.
     *lines, question = HELD_OUT.prompts()[12].text.splitlines()
@@ -112,7 +111,7 @@ class _Cluster:
             fields["cache_salt"] = name
 
         async def user(number: int) -> None:
-            async with Line(URL) as line:
+            async with ChatConnection(URL) as line:
                 text = (await line.ask(messages=chats[number], **fields)).text
             results[number] = text, time.perf_counter() - begin
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dsdplab.bench._cached_prefill import CachedPrefillExecutor
-from dsdplab.bench._simulated_cluster import HistoryFleet, Machines, Nodes, Stage, TimedResponse
+from dsdplab.bench._simulated_cluster import HistoryFleet, Machines, NodeOverhead, SimulatedCluster, TimedResponse
 from dsdplab.bench.alone import decode_side_by_side
 from dsdplab.bench.llamacpp import MODES, Chosen, context_for, missing, open_llamacpp
 from dsdplab.bench.spread import by_class, over, over_classes, spread
@@ -63,7 +63,7 @@ class Plan:
     max_tokens: int = 96
     prompts: int | None = None
     """Prompts per target size: 0 for all, or None for as many as take a few minutes."""
-    nodes: Nodes = field(default_factory=Nodes)
+    nodes: NodeOverhead = field(default_factory=NodeOverhead)
     """Node overhead around each forward pass."""
     llamacpp: bool = True
     """Whether to compare the plain target with llama.cpp, if that is installed."""
@@ -207,9 +207,11 @@ class Bench:
         clusters = []
         for cell in cells:
             machines = Machines(plan.model, plan.drafters, times, cell.rtt / 1e3, plan.nodes)
-            clusters.append(Stage(machines, models, self._contracts(cell.temperature)))
+            clusters.append(SimulatedCluster(machines, models, self._contracts(cell.temperature)))
             clusters[-1].ask(0, WARM_UP_TOKENS, len(plan.drafters))
-        baseline_tokens = min(ALONE_TOKENS // 2 if times >= 20 or is_large(plan.model) else ALONE_TOKENS, plan.max_tokens)
+        baseline_tokens = min(
+            ALONE_TOKENS // 2 if times >= 20 or is_large(plan.model) else ALONE_TOKENS, plan.max_tokens
+        )
         for prompt in range(count):
             self.progress(f"target x{times}", prompt, count)
             alone = clusters[0].ask(prompt, baseline_tokens, 0)
@@ -229,7 +231,7 @@ class Bench:
         """Measure a drafter that reuses past responses. It starts empty and sees no prompt twice, which would cheat."""
         plan, drafters = self.plan, len(self.plan.drafters)
         machines = Machines(plan.model, plan.drafters, 1, without.rtt / 1e3, plan.nodes)
-        cluster = Stage(machines, models, self.asked, HistoryFleet)
+        cluster = SimulatedCluster(machines, models, self.asked, HistoryFleet)
         earlier, tokens = range(len(self.kinds), len(self.ids)), 0
         for prompt in earlier:
             self.progress("earlier answers", prompt - earlier.start, len(earlier))
@@ -254,7 +256,10 @@ class Bench:
         wanted = {(prompt, cell.temperature): None for cell in cells for prompt in range(len(cell.drafted))}
         if missing := [key for key in wanted if key not in self._texts]:
             plain, max_tokens = models.target(Live(self.plan.model), "model"), self.plan.max_tokens
-            contracts = [self._contracts(temperature).of(Request(prompt, 0.0, 0, 1, max_tokens), False) for prompt, temperature in missing]
+            contracts = [
+                self._contracts(temperature).of(Request(prompt, 0.0, 0, 1, max_tokens), False)
+                for prompt, temperature in missing
+            ]
             begin = [plain.executor.begin] if isinstance(plain.executor, CachedPrefillExecutor) else []
             self._texts |= zip(missing, decode_side_by_side(plain.backend, contracts, self.progress, *begin))
         for cell in cells:

@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 import trio
 
 from dsdplab.bench._machine_load import sample_load
-from dsdplab.bench.http_client import Line, NoAnswer, TimedResponse
+from dsdplab.bench.http_client import ChatConnection, NoAnswer, TimedResponse
 from reference_nodes.cli.output import say, table
 from reference_nodes.errors import UsageError
 
@@ -86,7 +86,7 @@ class Runner:
         if self.system is not None:
             messages.insert(0, {"role": "system", "content": self.system})
         with trio.move_on_after(REQUEST_TIMEOUT_S):
-            async with Line(self.server.url) as line:
+            async with ChatConnection(self.server.url) as line:
                 response = await line.ask(
                     messages=messages,
                     max_tokens=self.max_tokens,

@@ -37,7 +37,7 @@ class StageError(DsdpError):
 
 
 @dataclass(frozen=True, slots=True)
-class Nodes:
+class NodeOverhead:
     """Node overhead around forward passes, in seconds, under the key names of a scenario's live devices."""
 
     verifier: Mapping[str, float] = field(
@@ -47,10 +47,10 @@ class Nodes:
     """Both defaults were measured on a two-CPU machine with AVX2."""
 
     @staticmethod
-    def of(costs: PairCosts) -> Nodes:
+    def of(costs: PairCosts) -> NodeOverhead:
         """Convert the overhead measured by `dsdp profile`."""
         verifier, drafter = costs.verifier, costs.drafter
-        return Nodes(
+        return NodeOverhead(
             {
                 "overhead": verifier["verify_overhead_s"],
                 "per_session": verifier["verify_session_s"],
@@ -70,7 +70,7 @@ class Machines:
     """Target size to emulate, as a multiple of the model's layer count."""
     rtt: float
     """Round-trip time in seconds between the target and each other machine."""
-    nodes: Nodes = field(default_factory=Nodes)
+    nodes: NodeOverhead = field(default_factory=NodeOverhead)
 
 
 @dataclass(slots=True)
@@ -103,7 +103,7 @@ class _SingleRequest(Workload):
         return None
 
 
-class AsNodes(Fleet):
+class NodeDefaultsFleet(Fleet):
     """A fleet whose leaders use the defaults of real nodes, which differ from a scenario's."""
 
     def _leader_config(self) -> LeaderConfig:
@@ -116,7 +116,7 @@ class _OptInClients(Clients):
         return super().open(client, link, channel, features)
 
 
-class HistoryFleet(AsNodes):
+class HistoryFleet(NodeDefaultsFleet):
     """A fleet whose clients allow drafters to store and reuse their responses."""
 
     def _role(self, role: Role, machine: NodeMachine, group: Group, name: str) -> Any:
@@ -129,7 +129,7 @@ def drafting_as_nodes() -> dict[str, int]:
     return {each.name: each.default for each in fields(DrafterConfig) if each.name in knobs}  # type: ignore[misc]
 
 
-class Stage:
+class SimulatedCluster:
     """A simulated cluster that persists across requests, so that leaders learn forward pass costs as real ones do.
 
     :param prompts: the available prompts. A request selects one by index.
@@ -137,7 +137,11 @@ class Stage:
     """
 
     def __init__(
-        self, machines: Machines | Scenario, models: LiveModels, prompts: TextContracts, fleet: type[Fleet] = AsNodes
+        self,
+        machines: Machines | Scenario,
+        models: LiveModels,
+        prompts: TextContracts,
+        fleet: type[Fleet] = NodeDefaultsFleet,
     ) -> None:
         scenario = scenario_of(machines) if isinstance(machines, Machines) else machines
         self._meter = Meter(scenario.slo)

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from dsdpmodels.compute import Compute
-from dsdpmodels.files.layer_names import wanted
+from dsdpmodels.files.layer_names import needs_tensor
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_head, load_stage, load_target
 from dsdproto.roles.work import RowsGiven, RowsWanted
@@ -24,14 +24,14 @@ SLOTS, CONTEXT = 512, 512
 PROMPT = range(1, 33)
 
 
-def measured(model: str, part: range) -> dict[str, Any]:
+def measure_in_subprocess(model: str, part: range) -> dict[str, Any]:
     """Run :func:`measure_memory` in a subprocess and return its result. Raises CalledProcessError."""
     command = [sys.executable, "-m", "dsdplab.bench._stage_memory", model, f"{part.start}:{part.stop}"]
     done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True)
     return dict(json.loads(done.stdout))
 
 
-def take(model: str, part: range, layers: int) -> dict[str, Any]:
+def measure_memory(model: str, part: range, layers: int) -> dict[str, Any]:
     """Load the layers, run a short prompt through them, and report the memory used."""
     files, compute = locate(model), Compute(threads=1, cache_tokens=SLOTS, max_context=CONTEXT)
     if len(part) == layers:
@@ -82,7 +82,7 @@ def _weights(model: str, part: range) -> int:
     opened = open_model(locate(model), part)
     total = 0
     for name, tensor in opened.weights.items():
-        if wanted(name, part):
+        if needs_tensor(name, part):
             total += (tensor if isinstance(tensor, np.ndarray) else tensor.stored).nbytes
     return total
 
@@ -91,4 +91,4 @@ if __name__ == "__main__":
     from dsdpmodels.loading import layers_of
 
     first, last = map(int, sys.argv[2].split(":"))
-    print(json.dumps(take(sys.argv[1], range(first, last), layers_of(locate(sys.argv[1])))))
+    print(json.dumps(measure_memory(sys.argv[1], range(first, last), layers_of(locate(sys.argv[1])))))

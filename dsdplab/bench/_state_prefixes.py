@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dsdplab.bench.llamacpp import missing, open_llamacpp
-from dsdplab.bench.state_world import COMPARED, Stage, Target, ask, equal_rows, node_id
+from dsdplab.bench.state_world import COMPARED, Target, VerifierCluster, equal_rows, node_id, time_next_token
 from dsdproto.wire.messages import Contract
 from reference_nodes.cli.output import table
 from reference_nodes.text.vocabulary import Vocabulary
@@ -26,7 +26,7 @@ DOMAIN = b"bench".ljust(32, b"\0")
 
 
 @dataclass(slots=True)
-class Front:
+class PrefixTimings:
     """Measurements for a shared system prompt of ``context`` tokens, on a link of ``gigabits`` Gbit/s."""
 
     context: int
@@ -50,11 +50,11 @@ class Front:
         :param cipher: seconds to encrypt or decrypt one byte.
         """
         there.fetches = False
-        cluster = Stage(self.gigabits, cipher, {"here": here, "there": there}, keeps=True, shares=True)
+        cluster = VerifierCluster(self.gigabits, cipher, {"here": here, "there": there}, keeps=True, shares=True)
         first, second = questions
-        self.read.append(ask(cluster, "here", first, domain=DOMAIN))
-        self.fetched.append(ask(cluster, "there", second, node_id("here"), DOMAIN))
-        self.shared.append(ask(cluster, "here", second, domain=DOMAIN))
+        self.read.append(time_next_token(cluster, "here", first, domain=DOMAIN))
+        self.fetched.append(time_next_token(cluster, "there", second, node_id("here"), DOMAIN))
+        self.shared.append(time_next_token(cluster, "here", second, domain=DOMAIN))
         self.positions = cluster.verifiers["there"].exchange.counters.adopted
         self.bytes = cluster.world.state_bytes
         (old, again), (new,) = [list(verifier.sessions) for verifier in cluster.verifiers.values()]
@@ -110,7 +110,7 @@ def llamacpp_seconds(vocabulary: Vocabulary, questions: Sequence[Contract], runs
     }
 
 
-def fronts_text(found: dict[str, Any]) -> str:
+def prefixes_text(found: dict[str, Any]) -> str:
     """Format the system prompt measurements as text."""
     head = ("system prompt", "Gbit/s", "read", "another verifier has it", "the same one has it", "MB")
     rows = [

@@ -21,7 +21,7 @@ from reference_nodes.text._session_stats import ratio
 CONTEXT = 2048
 
 
-class Beside:
+class LlamaBaseline:
     """Queries llama.cpp's server and collects results. If it is not running, ``address`` is None; see ``reason``."""
 
     def __init__(self, address: str | None, reason: str = "--no-llamacpp") -> None:
@@ -67,13 +67,15 @@ class Beside:
 
 
 @contextmanager
-def open_beside(files: ModelFiles, threads: int) -> Iterator[Beside]:
+def open_baseline(files: ModelFiles, threads: int) -> Iterator[LlamaBaseline]:
     """Start the server with `threads` compute threads, or skip it if that is 0."""
     with ExitStack() as stack:
         try:
-            found = Beside(stack.enter_context(open_llama_server(files, 1, CONTEXT, threads)) if threads else None)
+            found = LlamaBaseline(
+                stack.enter_context(open_llama_server(files, 1, CONTEXT, threads)) if threads else None
+            )
         except (BackendError, ImportError, OSError) as error:
-            found = Beside(None, str(error))
+            found = LlamaBaseline(None, str(error))
         yield found
 
 

@@ -22,11 +22,11 @@ from reference_nodes.trust import create_identity, init_cluster
 
 VERIFIERS = ("verifier-1", "verifier-2")
 OTHERS = ("leader", "voter-2", "voter-3")
-HERE = ("--host", LOOPBACK, "--no-mdns")
+LOOPBACK_OPTIONS = ("--host", LOOPBACK, "--no-mdns")
 
 
 @dataclass(slots=True)
-class Stage:
+class TakeoverCluster:
     """A cluster of real node processes. Between runs it has one verifier."""
 
     node: Node
@@ -43,7 +43,9 @@ class Stage:
         name = next(name for name in VERIFIERS if name not in self.verifiers)
         peers = [option for child in self.children.children for option in ("--peer", child.address)]
         port = ("--port", str(self.ports[name])) if name in self.ports else ()
-        child = await self.children.start(name, "--roles", "verifier", "--model", self.model, *HERE, *peers, *port)
+        child = await self.children.start(
+            name, "--roles", "verifier", "--model", self.model, *LOOPBACK_OPTIONS, *peers, *port
+        )
         await self.children.wait_ready(child)
         self.ports[name] = child.ready["port"]
         self.verifiers[name] = child
@@ -76,7 +78,7 @@ def _roles(peer: Any) -> tuple[int, ...]:
 
 
 @asynccontextmanager
-async def open_stage(model: str, logs: Path) -> AsyncIterator[Stage]:
+async def open_takeover_cluster(model: str, logs: Path) -> AsyncIterator[TakeoverCluster]:
     """Start all processes but the second verifier, and link them. Raises ChildFailed, ModelError, NodeError."""
     async with AsyncExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dsdp-")))
@@ -87,7 +89,9 @@ async def open_stage(model: str, logs: Path) -> AsyncIterator[Stage]:
         children = await stack.enter_async_context(open_children(home, logs))
         for name in OTHERS:
             peers = [option for child in children.children for option in ("--peer", child.address)]
-            child = await children.start(name, "--roles", "leader" if name == "leader" else "voter", *HERE, *peers)
+            child = await children.start(
+                name, "--roles", "leader" if name == "leader" else "voter", *LOOPBACK_OPTIONS, *peers
+            )
             await children.wait_ready(child)
         leader, *voters = children.children
         config = NodeConfig(
@@ -101,6 +105,6 @@ async def open_stage(model: str, logs: Path) -> AsyncIterator[Stage]:
         node = await stack.enter_async_context(open_node(config))
         await node.wait_for(Role.VOTER, len(OTHERS))
         await children.wait_linked(leader, voters)
-        cluster = Stage(node, children, model, leader)
+        cluster = TakeoverCluster(node, children, model, leader)
         await cluster.join()
         yield cluster

@@ -21,14 +21,14 @@ FLAGS = (
 )  # fmt: skip
 
 
-def found() -> str | None:
+def find_chromium() -> str | None:
     """Return the browser's path, or None if it is not installed."""
     return next((path for name in NAMES if (path := shutil.which(name))), None)
 
 
-def needed() -> str:
+def require_chromium() -> str:
     """Return the browser's path. Raises :class:`UsageError` if it is not installed."""
-    if (path := found()) is None:
+    if (path := find_chromium()) is None:
         raise UsageError("this needs a Chromium, which is not installed here; on Debian: apt install chromium")
     return path
 

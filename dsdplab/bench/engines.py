@@ -14,7 +14,15 @@ from pathlib import Path
 from typing import Any
 
 from dsdplab.bench import _one_file
-from dsdplab.bench._engine_adapters import FOUR, LLAMA4, OWN4, SIXTEEN, opened, random_ids, together
+from dsdplab.bench._engine_adapters import (
+    ENGINES_4BIT,
+    ENGINES_16BIT,
+    LLAMA4,
+    OWN4,
+    open_engines,
+    random_ids,
+    split_by_memory,
+)
 from dsdplab.bench._random_families import FAMILY_SLICES, write_slice
 from dsdplab.bench._random_qwen import REAL_WIDTHS, write_qwen
 from dsdplab.bench._temporary_home import temporary_home
@@ -65,7 +73,10 @@ class Timings:
 
 
 def bench_engines(
-    models: Sequence[str], rounds: int, threads: Sequence[int] = (), groups: Sequence[Sequence[str]] = (FOUR, SIXTEEN)
+    models: Sequence[str],
+    rounds: int,
+    threads: Sequence[int] = (),
+    groups: Sequence[Sequence[str]] = (ENGINES_4BIT, ENGINES_16BIT),
 ) -> dict[str, Any]:
     """Run the benchmark and return the ``--json`` report.
 
@@ -117,20 +128,20 @@ def _model(
     for timings in timed:
         if one_file:
             _measure_one_file(timings, files, size, rounds)
-        for names in () if one_file else together(groups, weights):
+        for names in () if one_file else split_by_memory(groups, weights):
             _measure(timings, names, files, scratch, size, rounds, left_out)
     ratios = {rows: {str(timings.threads): timings.over(rows) for timings in timed} for rows in RATIOS.values()}
     return {
         "threads": {str(timings.threads): timings.document() for timings in timed},
         "ratios": {name: ratios[rows] for name, rows in RATIOS.items()},
         "context": PROMPT if one_file else CONTEXT,
-        "plain_over_llamacpp": _least(ratios[1]),
-        "rows8_over_llamacpp": _least(ratios[8]),
+        "plain_over_llamacpp": _lowest_median(ratios[1]),
+        "rows8_over_llamacpp": _lowest_median(ratios[8]),
         "left_out": left_out,
     }
 
 
-def _least(ratios: dict[str, dict[str, float] | None]) -> float | None:
+def _lowest_median(ratios: dict[str, dict[str, float] | None]) -> float | None:
     """Return the lowest median ratio over all thread counts."""
     return min((each["median"] for each in ratios.values() if each is not None), default=None)
 
@@ -149,7 +160,7 @@ def _measure(
     progress, prefix = Progress(), random_ids(vocabulary, CONTEXT, 0)
     label = f"{files.name}, {timings.threads} {'thread' if timings.threads == 1 else 'threads'}"
     progress(f"{label}: loading", 0, rounds)
-    with opened(names, files, scratch, prefix, timings.threads, left_out) as contenders:
+    with open_engines(names, files, scratch, prefix, timings.threads, left_out) as contenders:
         for turn in range(rounds + 1):  # the first round pages in the weights and is discarded
             progress(f"{label}: {', '.join(names)}", turn, rounds + 1)
             for seed, rows in enumerate(ROWS, 1 + turn * len(ROWS)):

@@ -27,7 +27,7 @@ from dsdplab.bench.fidelity_cells import Request, Run, save_live
 from dsdplab.bench.fidelity_plan import DRAFTER_FILE, RECORD_FILE, VERIFIER_FILE
 from dsdplab.bench.vllm import draft_nodes, until_drafted
 from dsdplab.bench.vllm_engine import Engine, EngineFailed, dsdp_arguments, vllm_version
-from dsdplab.bench.vllm_profile import UNSEEN, BusyEngine, EngineStepper
+from dsdplab.bench.vllm_profile import NO_DRAFTERS, BusyEngine, EngineStepper
 from dsdplab.profile.grid import Grid
 from dsdplab.profile.load import Neighbour
 from dsdplab.profile.loading import ids_of
@@ -79,7 +79,9 @@ def _measure(args: argparse.Namespace, prompts: list[Prompt], folder: Path, logs
             Sampler(drafting, DRAFTER_GRID, BusyEngine(stepper)),
         )
         ids = [list(contract.prompt) for contract in requests]
-        texts = engine.say(ids, clients=1, max_tokens=args.max_tokens, temperature=0.0, extra_args=UNSEEN)["tokens"]
+        texts = engine.say(ids, clients=1, max_tokens=args.max_tokens, temperature=0.0, extra_args=NO_DRAFTERS)[
+            "tokens"
+        ]
         records = [record_said(drafter.executor, *each, WIDTH, names) for each in zip(requests, texts)]
         write_records(folder / RECORD_FILE, records)
         samplers[1].warm_up()

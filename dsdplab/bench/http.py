@@ -21,7 +21,7 @@ from typing import Any
 
 import trio
 
-from dsdplab.bench.http_client import Line, TimedResponse
+from dsdplab.bench.http_client import ChatConnection, TimedResponse
 from dsdplab.bench.llama_server import open_llama_server
 from dsdplab.bench.llamacpp import missing
 from dsdplab.bench.spread import spread, spread_text
@@ -83,7 +83,7 @@ async def bench_http(args: argparse.Namespace, prompts: list[Prompt], logs: Path
             )
         )
         server = await cluster.node.nursery.start(serve_http, cluster.node, HttpOptions(port=0))
-        async with Line(server.address) as connection:
+        async with ChatConnection(server.address) as connection:
             overhead = await _measure_overhead(cluster, connection, vocabulary, prompts, args)
         servers = {OURS: cluster.target.ready["api"].removesuffix("/v1")}
         if not note and not args.no_llamacpp:
@@ -112,7 +112,11 @@ async def bench_http(args: argparse.Namespace, prompts: list[Prompt], logs: Path
 
 
 async def _measure_overhead(
-    cluster: LocalCluster, connection: Line, vocabulary: Vocabulary, prompts: Sequence[Prompt], args: argparse.Namespace
+    cluster: LocalCluster,
+    connection: ChatConnection,
+    vocabulary: Vocabulary,
+    prompts: Sequence[Prompt],
+    args: argparse.Namespace,
 ) -> dict[str, Any]:
     """Run each prompt natively and over HTTP, alternating the order. Keep the fastest, least disturbed run of each."""
 
@@ -184,7 +188,7 @@ async def _load(
     answers: list[TimedResponse] = []
 
     async def user(number: int) -> None:
-        async with Line(address) as connection:
+        async with ChatConnection(address) as connection:
             for turn in range(args.questions):
                 prompt = prompts[(number * args.questions + turn) % len(prompts)]
                 fresh = replace(prompt, text=f"({chats}.{repeat}.{number}.{turn}) {prompt.text}")

@@ -36,17 +36,17 @@ class TimedResponse:
     """The server's count of generated tokens; 0 if it sent none."""
 
 
-class Line:
+class ChatConnection:
     """One user's keep-alive connection to a server. Use it as an async context manager.
 
     :param address: ``http://HOST:PORT[/PATH]`` of an OpenAI-compatible server, without ``/v1``.
     """
 
     def __init__(self, address: str) -> None:
-        self._place = urlsplit(address)
+        self._url = urlsplit(address)
         self._open: tuple[trio.SocketStream, h11.Connection] | None = None
 
-    async def __aenter__(self) -> Line:
+    async def __aenter__(self) -> ChatConnection:
         return self
 
     async def __aexit__(self, *ended: object) -> None:
@@ -60,13 +60,13 @@ class Line:
         except (trio.BrokenResourceError, h11.RemoteProtocolError):
             await self._close()
             if not reused:
-                raise NoAnswer(f"{self._place.netloc} closed the connection.") from None
+                raise NoAnswer(f"{self._url.netloc} closed the connection.") from None
         # Some servers close a keep-alive connection, which only shows when it is reused. Retry on a new one.
         return await self._ask(begin, fields)
 
     async def _ask(self, begin: float, fields: Mapping[str, Any]) -> TimedResponse:
         if self._open is None:
-            url = self._place
+            url = self._url
             try:
                 stream = await trio.open_tcp_stream(url.hostname or "", url.port or 80)
             except OSError as error:
@@ -96,9 +96,9 @@ class Line:
         else:
             await self._close()
         if status != 200:
-            raise NoAnswer(f"{self._place.netloc} answered with status {status}: {buffer.decode(errors='replace')!r}")
+            raise NoAnswer(f"{self._url.netloc} answered with status {status}: {buffer.decode(errors='replace')!r}")
         if not text:
-            raise NoAnswer(f"{self._place.netloc} sent an empty response.")
+            raise NoAnswer(f"{self._url.netloc} sent an empty response.")
         return TimedResponse(text, first, last, num_tokens)
 
     async def _close(self) -> None:
@@ -109,11 +109,11 @@ class Line:
     def _request(self, connection: h11.Connection, fields: Mapping[str, Any]) -> bytes:
         body = json.dumps({**fields, "stream": True}).encode()
         headers = [
-            ("Host", self._place.netloc),
+            ("Host", self._url.netloc),
             ("Content-Length", str(len(body))),
             ("Content-Type", "application/json"),
         ]
-        head = h11.Request(method="POST", target=f"{self._place.path.rstrip('/')}/v1/chat/completions", headers=headers)
+        head = h11.Request(method="POST", target=f"{self._url.path.rstrip('/')}/v1/chat/completions", headers=headers)
         return b"".join(connection.send(part) or b"" for part in (head, h11.Data(body), h11.EndOfMessage()))
 
 

@@ -30,7 +30,7 @@ SERVER, STAGES = "llama-server", ("ggml-rpc-server", "rpc-server")
 """Executable names. The RPC server had a different name in earlier versions."""
 LOOPBACK = "127.0.0.1"
 CONTEXT = 4096
-LOADED = 600.0
+LOAD_TIMEOUT_S = 600.0
 """Seconds to wait for a server to load its model."""
 
 
@@ -73,7 +73,7 @@ class RpcModel:
         kind = {"Content-Type": "application/json"}
         request = Request(f"{self.address}/completion", json.dumps(body | {"ignore_eos": True}).encode(), kind)
         try:
-            with urlopen(request, timeout=LOADED) as response:
+            with urlopen(request, timeout=LOAD_TIMEOUT_S) as response:
                 timings = json.load(response)["timings"]
         except (OSError, ValueError, KeyError) as error:
             raise BackendError(f"llama-server did not answer: {error!r}") from error
@@ -82,7 +82,7 @@ class RpcModel:
 
 
 @contextmanager
-def open_parted(programs: Programs, files: ModelFiles, cuts: Sequence[Sequence[range]]) -> Iterator[list[RpcModel]]:
+def open_rpc_models(programs: Programs, files: ModelFiles, cuts: Sequence[Sequence[range]]) -> Iterator[list[RpcModel]]:
     """Start one deployment per entry of `cuts`, which gives the layers of each machine.
 
     The weights have the same precision as DSDP's. llama.cpp places the output head with the last layers.
@@ -134,7 +134,7 @@ def _run(command: Sequence[object], log: Path, port: int, stack: ExitStack) -> N
     with log.open("wb") as file:
         process = stack.enter_context(subprocess.Popen([str(word) for word in command], stdout=file, stderr=file))
     stack.callback(process.kill)
-    end = time.monotonic() + LOADED
+    end = time.monotonic() + LOAD_TIMEOUT_S
     while time.monotonic() < end:
         if process.poll() is not None:
             log_tail = log.read_text(errors="replace").splitlines()[-5:]
@@ -144,21 +144,21 @@ def _run(command: Sequence[object], log: Path, port: int, stack: ExitStack) -> N
             return
         except ConnectionRefusedError:
             time.sleep(0.05)
-    raise BackendError(f"{Path(str(command[0])).name} is not listening after {LOADED:.0f} s")
+    raise BackendError(f"{Path(str(command[0])).name} is not listening after {LOAD_TIMEOUT_S:.0f} s")
 
 
 def _await_model(address: str, log: Path) -> None:
-    end = time.monotonic() + LOADED
+    end = time.monotonic() + LOAD_TIMEOUT_S
     while time.monotonic() < end:
         try:
-            urlopen(f"{address}/health", timeout=LOADED).close()
+            urlopen(f"{address}/health", timeout=LOAD_TIMEOUT_S).close()
             return
         except URLError as error:
             if getattr(error, "code", None) != 503:  # it is loading
                 log_tail = log.read_text(errors="replace").splitlines()[-5:]
                 raise BackendError(f"llama-server has exited: {' | '.join(log_tail)}") from error
             time.sleep(0.2)
-    raise BackendError(f"llama-server has not loaded the model after {LOADED:.0f} s")
+    raise BackendError(f"llama-server has not loaded the model after {LOAD_TIMEOUT_S:.0f} s")
 
 
 def _free_port() -> int:

@@ -108,7 +108,10 @@ class Engine:
         timings, choice = found["timings"], found["choices"][0]
         num_tokens = timings["predicted_n"]
         return Response(
-            self._ids(choice, num_tokens), seconds, timings["predicted_ms"] / 1e3 / max(1, num_tokens - 1), spent / seconds
+            self._ids(choice, num_tokens),
+            seconds,
+            timings["predicted_ms"] / 1e3 / max(1, num_tokens - 1),
+            spent / seconds,
         )
 
     def _ids(self, choice: dict[str, Any], count: int) -> tuple[int, ...]:

@@ -17,7 +17,7 @@ from typing import Any
 
 import trio
 
-from dsdplab.bench._prefill_stalls import CHATS, ENOUGH, measure_beside
+from dsdplab.bench._prefill_stalls import CHAT_MAX_TOKENS, CHATS, measure_stalls
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import vocabulary_of
@@ -29,9 +29,9 @@ from reference_nodes.cli.output import Progress, figures, say
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.node import Node, NodeConfig, open_node
 
-AT_ONCE = 8
+CACHED_SESSIONS = 8
 """Default KV cache size, in complete sessions."""
-TREE = 64
+DRAFT_POSITIONS = 64
 """KV cache positions that a verifier reserves for each session's drafts."""
 
 
@@ -73,9 +73,11 @@ class Run:
 async def bench_load(args: argparse.Namespace) -> dict[str, Any]:
     """Run the benchmark and return the ``--json`` report."""
     length = args.prompt_tokens + args.max_tokens
-    cache = args.cache_tokens or AT_ONCE * (length + TREE)
+    cache = args.cache_tokens or CACHED_SESSIONS * (length + DRAFT_POSITIONS)
     if args.long_prompt:
-        cache = max(cache, args.long_prompt + TREE + CHATS * (args.prompt_tokens + ENOUGH + TREE))
+        cache = max(
+            cache, args.long_prompt + DRAFT_POSITIONS + CHATS * (args.prompt_tokens + CHAT_MAX_TOKENS + DRAFT_POSITIONS)
+        )
     config = NodeConfig(
         roles=(Role.CLIENT, Role.LEADER, Role.VERIFIER),
         target=args.model,
@@ -115,11 +117,11 @@ async def _measure_long_prompt(node: Node, args: argparse.Namespace, vocabulary:
     say(f"measuring a prompt of {args.long_prompt} tokens while {CHATS} chats are running")
     rng = random.Random(f"{args.seed}/beside")
     chats = [
-        make_contract(vocabulary, rng.choices(range(vocabulary[0]), k=args.prompt_tokens), max_tokens=ENOUGH)
+        make_contract(vocabulary, rng.choices(range(vocabulary[0]), k=args.prompt_tokens), max_tokens=CHAT_MAX_TOKENS)
         for _ in range(CHATS)
     ]
     long = make_contract(vocabulary, rng.choices(range(vocabulary[0]), k=args.long_prompt), max_tokens=1)
-    return {"beside": (await measure_beside(node, chats, long)).document(args.long_prompt)}
+    return {"beside": (await measure_stalls(node, chats, long)).document(args.long_prompt)}
 
 
 async def _run(

@@ -29,7 +29,7 @@ WEIGHTS = "smollm2"
 NAMES = (WEIGHTS, *FAMILIES)
 SESSIONS = 4
 PROMPT = 40
-ROOM: dict[str, Any] = {"cache_tokens": 4096, "max_context": 1024}
+CACHE_LIMITS: dict[str, Any] = {"cache_tokens": 4096, "max_context": 1024}
 
 LEGEND = (
     "First number: how often the top token matches transformers in float32. Second: at how many positions the logits "
@@ -71,7 +71,7 @@ def bench_models(names: Sequence[str], tokens: int, compute: Compute) -> dict[st
             streams = _reference_streams(folder, tokens)
             for engine in engines:
                 progress(f"{name}, {engine}", number, len(names))
-                settings = Compute(engine, compute.device, compute.threads, **ROOM)
+                settings = Compute(engine, compute.device, compute.threads, **CACHE_LIMITS)
                 files = gguf if engine == LLAMA_CPP else folder
                 found.append(_evaluate(name, files, settings, streams, tokens))
                 gc.collect()
@@ -116,7 +116,9 @@ def _reference_streams(files: ModelFiles, tokens: int) -> list[list[int]]:
     return [model.generate(torch.tensor([prompt]), do_sample=False, **length)[0].tolist() for prompt in prompts]
 
 
-def _evaluate(name: str, files: ModelFiles | str, compute: Compute, streams: list[list[int]], tokens: int) -> ModelResult:
+def _evaluate(
+    name: str, files: ModelFiles | str, compute: Compute, streams: list[list[int]], tokens: int
+) -> ModelResult:
     if isinstance(files, str):
         return ModelResult(name, compute.engine, files)
     try:

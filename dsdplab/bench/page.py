@@ -19,7 +19,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
-from dsdplab.bench.chromium import Browser, needed
+from dsdplab.bench.chromium import Browser, require_chromium
 from dsdplab.bench.spread import spread, spread_text
 from reference_nodes.cli.output import say, table
 from reference_nodes.http._asgi import Sender
@@ -74,7 +74,7 @@ class Case:
 CASES = (Case(10, 0), Case(500, 0), Case(10, 8000))
 
 
-class Speaker:
+class StubChat:
     """A stub chat endpoint that sends ``tokens`` tokens at once, and then one word at a time."""
 
     def __init__(self) -> None:
@@ -100,7 +100,7 @@ class Speaker:
         buffer.end()
 
 
-class Quiet:
+class StubEvents:
     """A stub cluster event stream that never sends an event."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -110,13 +110,13 @@ class Quiet:
 
 async def bench_page(words: int, repeat: int) -> dict[str, Any]:
     """Run the benchmark and return the ``--json`` report. Raises :class:`UsageError` without a browser."""
-    path = needed()
-    endpoint = Speaker()
+    path = require_chromium()
+    endpoint = StubChat()
     app = Starlette(
         routes=[
             *page_routes(),
             Route("/v1/models", _models),
-            Route("/dsdp/cluster", Quiet()),
+            Route("/dsdp/cluster", StubEvents()),
             Route("/dsdp/markdown", markdown, methods=["POST"]),
             Route("/dsdp/chat", endpoint, methods=["POST"]),
         ]
@@ -143,7 +143,7 @@ async def bench_page(words: int, repeat: int) -> dict[str, Any]:
     }
 
 
-async def _measure(path: str, address: str, case: Case, endpoint: Speaker) -> dict[str, float]:
+async def _measure(path: str, address: str, case: Case, endpoint: StubChat) -> dict[str, float]:
     """Return the milliseconds per word spent on script, layout and style."""
     in_thread = trio.to_thread.run_sync
     browser = await in_thread(lambda: Browser(path).__enter__())

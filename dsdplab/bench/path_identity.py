@@ -10,7 +10,7 @@ import numpy as np
 from dsdpmodels.base import TargetBackend, TreeRequest
 
 CHAIN = 3  # drafts per chain; every third chain contains a wrong one
-BESIDE = 2  # wrong siblings of the first draft
+NUM_SIBLINGS = 2  # wrong siblings of the first draft
 CHUNK = 7  # prompt tokens per prefill chunk
 
 
@@ -74,7 +74,7 @@ def _tree(rng: np.random.Generator, vocabulary: int, coming: Sequence[int], numb
     chain = list(coming[:CHAIN])
     if number % 3 == 2 and len(chain) > 1:
         chain[1] = (chain[1] + 1) % vocabulary
-    wrong = [token for token in rng.choice(vocabulary, BESIDE, replace=False).tolist() if token != chain[0]]
+    wrong = [token for token in rng.choice(vocabulary, NUM_SIBLINGS, replace=False).tolist() if token != chain[0]]
     if number % 2:
         return [*wrong, *chain], [*(0 for _ in wrong), *(0 if i == 0 else len(wrong) + i for i in range(len(chain)))]
     return [*chain, *wrong], [*range(len(chain)), *(0 for _ in wrong)]

@@ -20,11 +20,11 @@ from typing import Any
 
 import trio
 
-from dsdplab.bench._receipt_tampering import CHANGES, broken_copy, changed, is_found, signed
+from dsdplab.bench._receipt_tampering import CHANGES, broken_copy, is_rejected, signed, tamper
 from dsdplab.bench._structured_requests import questions as structured_questions
 from dsdplab.bench.cluster import contracts, open_bench
 from dsdplab.bench.spread import spread, spread_text
-from dsdplab.bench.structured import CHAINS, KEY, KILL_AT, SECOND, plain
+from dsdplab.bench.structured import CHAINS, KEY, KILL_AT, SECOND, decode_baseline
 from dsdproto.roles.client import NOBODY
 from dsdproto.roles.work import VerifyWork
 from dsdproto.wire.messages import Contract
@@ -41,7 +41,7 @@ from reference_nodes.trust._receipt_signer import NodeNotary
 
 WAYS = ("chains", "trees", "verifier killed")
 """The conditions under which responses are generated: draft chains, draft trees, and a verifier failing mid-stream."""
-WARM = 0.8
+TEMPERATURE = 0.8
 """Temperature of the sampled requests."""
 WEIGHTS_EVERY = 25
 """One tampering attempt in this many changes a weight, which requires reloading the model."""
@@ -53,17 +53,17 @@ class Response:
     receipt: Receipt
 
 
-def asked(vocabulary: Vocabulary, target: LoadedTarget, count: int, args: argparse.Namespace) -> list[Contract]:
+def make_requests(vocabulary: Vocabulary, target: LoadedTarget, count: int, args: argparse.Namespace) -> list[Contract]:
     """Return `count` requests: greedy, at T = 0.8, and a quarter with a schema if the target supports grammars."""
     engine = next((name for name in target.executor.grammars if name.startswith("llguidance/")), None)
     num_structured = count // 4 if engine else 0
     prompts = questions(count - num_structured)
     found = [
-        contracts(vocabulary, [prompt], args.max_tokens, WARM * (index % 2), args.seed + index)[0]
+        contracts(vocabulary, [prompt], args.max_tokens, TEMPERATURE * (index % 2), args.seed + index)[0]
         for index, prompt in enumerate(prompts)
     ]
     if engine and num_structured:
-        with_schema = structured_questions(vocabulary, engine, args.max_tokens, WARM, args.seed)
+        with_schema = structured_questions(vocabulary, engine, args.max_tokens, TEMPERATURE, args.seed)
         found += [each.contract for each in with_schema[:: len(with_schema) // num_structured][:num_structured]]
     return found
 
@@ -77,11 +77,11 @@ async def bench_receipts(args: argparse.Namespace, logs: Path) -> dict[str, Any]
         notary = _notary(Path(scratch))
         if args.alone:
             answers = []
-            for contract in asked(vocabulary, target, args.answers, args):
-                text = await trio.to_thread.run_sync(plain, target.executor, contract)
+            for contract in make_requests(vocabulary, target, args.answers, args):
+                text = await trio.to_thread.run_sync(decode_baseline, target.executor, contract)
                 answers.append(Response("target alone", _local_receipt(contract, text.tokens, target, notary)))
         else:
-            answers = await _collect_receipts(args, logs, asked(vocabulary, target, each, args))
+            answers = await _collect_receipts(args, logs, make_requests(vocabulary, target, each, args))
         report = await trio.to_thread.run_sync(_time_checks, answers, target)
         tries = await trio.to_thread.run_sync(_try_tampering, answers, target, notary, args, Path(scratch))
     return {"model": vocabulary.name, **report, "tries": tries}
@@ -156,7 +156,7 @@ def _time_checks(answers: Sequence[Response], target: LoadedTarget) -> dict[str,
     for number, answer in enumerate(answers):
         progress("checking", number, len(answers))
         target.executor.run(VerifyWork((), None, (KEY,)))  # force a new prefill, as in the check
-        again = plain(target.executor, answer.receipt.contract)
+        again = decode_baseline(target.executor, answer.receipt.contract)
         begin = time.perf_counter()
         signers = check_signatures(answer.receipt)
         same[answer.way] += replay(answer.receipt, target) is None and again.tokens == answer.receipt.tokens
@@ -196,10 +196,10 @@ def _try_tampering(
         if has_weights and folder is not None and number % WEIGHTS_EVERY == WEIGHTS_EVERY - 1:
             what = "weight"
             with broken_copy(folder, scratch, rng) as copied:
-                noticed = is_found(receipt, load_verifier(str(copied)))
+                noticed = is_rejected(receipt, load_verifier(str(copied)))
         else:
             what = CHANGES[number % len(CHANGES)]
-            noticed = is_found(changed(receipt, what, rng, notary), target)
+            noticed = is_rejected(tamper(receipt, what, rng, notary), target)
         counts = found.setdefault(what, {"tried": 0, "found": 0})
         counts["tried"] += 1
         counts["found"] += noticed

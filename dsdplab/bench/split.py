@@ -16,10 +16,10 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from dsdplab.bench._simulated_cluster import Machines, Nodes, Stage, TimedResponse
-from dsdplab.bench._stage_memory import measured
+from dsdplab.bench._simulated_cluster import Machines, NodeOverhead, SimulatedCluster, TimedResponse
+from dsdplab.bench._stage_memory import measure_in_subprocess
 from dsdplab.bench.alone import decode_alone
-from dsdplab.bench.llama_rpc import Programs, RpcModel, open_parted
+from dsdplab.bench.llama_rpc import Programs, RpcModel, open_rpc_models
 from dsdplab.bench.spread import spread
 from dsdplab.simulator.plan.contracts import TextContracts
 from dsdplab.simulator.plan.live import Clock, LiveModels
@@ -68,7 +68,7 @@ class Plan:
 
 
 @dataclass(slots=True)
-class Wires:
+class NetworkClock:
     """A clock that advances by compute time plus the simulated network time of activations."""
 
     clock: Clock
@@ -143,7 +143,7 @@ def pieces(layers: int, machines: Sequence[int]) -> list[range]:
     return [range(*pair) for pair in pairwise(ends)]
 
 
-def in_pieces(files: ModelFiles, parts: Sequence[range], wires: Wires) -> LoadedTarget:
+def in_pieces(files: ModelFiles, parts: Sequence[range], wires: NetworkClock) -> LoadedTarget:
     """Load the target in this process as separate pieces, with simulated network time between them."""
     compute = Compute(threads=1, cache_tokens=SLOTS)
     head, stages = load_head(files, parts[0].stop, compute), [load_stage(files, part, compute) for part in parts[1:]]
@@ -180,7 +180,7 @@ class Bench:
         self.machines = sorted({1, *plan.parts})  # one machine is the baseline
         self._prompts = [vocabulary.encode(prompt) for prompt in prompts]
         self.asked = TextContracts((vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, self._prompts)
-        self._wires = Wires(clock, rate=plan.gigabits * 1.25e8)
+        self._wires = NetworkClock(clock, rate=plan.gigabits * 1.25e8)
 
     def texts(self) -> list[tuple[int, ...]]:
         """Return the unsplit target's output for each prompt, without drafts."""
@@ -207,7 +207,11 @@ class Bench:
         clusters = []
         for cell in cells:
             self._apply_layout(cell)
-            clusters.append(Stage(Machines(plan.model, plan.drafters, 1, cell.rtt / 1e3, Nodes()), models, self.asked))
+            clusters.append(
+                SimulatedCluster(
+                    Machines(plan.model, plan.drafters, 1, cell.rtt / 1e3, NodeOverhead()), models, self.asked
+                )
+            )
             clusters[-1].ask(0, WARM_UP_TOKENS, len(plan.drafters))
         for prompt, text in enumerate(texts):
             for number, (cell, cluster) in enumerate(zip(cells, clusters)):
@@ -230,7 +234,7 @@ class Bench:
             return
         programs = Programs.find(self.plan.llamacpp)
         self.progress("llama.cpp", 0, 1)
-        with open_parted(programs, self.files, [cuts(self.layers, number) for number in self.machines]) as found:
+        with open_rpc_models(programs, self.files, [cuts(self.layers, number) for number in self.machines]) as found:
             yield dict(zip(self.machines, found))
 
     def _apply_layout(self, cell: Cell) -> None:
@@ -275,7 +279,12 @@ def bench_split(
     measure_memory = plan.memory and not plan.model.startswith("tm-1") and sys.platform == "linux"  # needs /proc
     for parts in bench.machines if measure_memory else ():
         progress("memory", parts, max(bench.machines))
-        memory.append({"parts": parts, "machines": [measured(plan.model, part) for part in cuts(bench.layers, parts)]})
+        memory.append(
+            {
+                "parts": parts,
+                "machines": [measure_in_subprocess(plan.model, part) for part in cuts(bench.layers, parts)],
+            }
+        )
     same = [same for cell in cells for same in cell.same]
     return {
         "model": plan.model,

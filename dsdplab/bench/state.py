@@ -14,8 +14,16 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Any
 
-from dsdplab.bench._state_prefixes import QUESTION, Front, fronts_text, llamacpp_seconds, questions_of
-from dsdplab.bench.state_world import COMPARED, Stage, Target, ask, cipher_cost, equal_rows, node_id
+from dsdplab.bench._state_prefixes import QUESTION, PrefixTimings, llamacpp_seconds, prefixes_text, questions_of
+from dsdplab.bench.state_world import (
+    COMPARED,
+    Target,
+    VerifierCluster,
+    cipher_cost,
+    equal_rows,
+    node_id,
+    time_next_token,
+)
 from dsdplab.bench.takeover import contract_of
 from dsdpmodels.files.models_store import ModelError
 from dsdproto.registry import STATE_BLOCK
@@ -59,9 +67,11 @@ class Pair:
     def run(self, move: Move, contract: Contract) -> None:
         """Move a session from the first target to the second, which must prefill or transfer all of it."""
         self.there.fetches = move.how == "fetch"
-        cluster = Stage(move.gigabits or 1.0, self.cipher, {"here": self.here, "there": self.there})
-        ask(cluster, "here", contract)
-        move.seconds.append(ask(cluster, "there", contract, None if move.how == "read" else node_id("here")))
+        cluster = VerifierCluster(move.gigabits or 1.0, self.cipher, {"here": self.here, "there": self.there})
+        time_next_token(cluster, "here", contract)
+        move.seconds.append(
+            time_next_token(cluster, "there", contract, None if move.how == "read" else node_id("here"))
+        )
         move.fetched, move.bytes = cluster.verifiers["there"].exchange.counters.adopted, cluster.world.state_bytes
         (first,), (second,) = [list(verifier.sessions) for verifier in cluster.verifiers.values()]
         self.kept.add(first)
@@ -95,7 +105,7 @@ def bench_state(args: argparse.Namespace) -> dict[str, Any]:
         progress(f"{move.context} tokens, {move.how}{link}", number, len(moves) * args.runs)
         pair.run(move, contracts[move.context])
     pair.forget()
-    cases = [Front(context, rate) for context in args.context for rate in args.gigabits]
+    cases = [PrefixTimings(context, rate) for context in args.context for rate in args.gigabits]
     questions = {length: questions_of(contract_of(vocabulary, length + 2 * QUESTION)) for length in args.context}
     for number, case in enumerate(cases * args.runs):
         progress(f"system prompt of {case.context} tokens, {case.gigabits:g} Gbit/s", number, len(cases) * args.runs)
@@ -149,5 +159,5 @@ def state_text(found: dict[str, Any]) -> str:
         f"{found['model']}: {found['bytes_per_token']:,} bytes of state per token; {equal}; {found['runs']} run(s)\n\n"
         + table(head, rows)
         + "\n\n"
-        + fronts_text(found)
+        + prefixes_text(found)
     )

@@ -37,7 +37,7 @@ DELAY = 0.0001
 """One-way link delay in seconds."""
 RECORD, RECORDS = 1 << 14, 256
 """Bytes per TLS record, and the number of records encrypted to measure the cost."""
-WAITS = 0.001
+POLL_INTERVAL_S = 0.001
 """Polling interval in seconds for a verifier that is waiting for a transfer."""
 COMPARED = 16
 """Rows of logits that are compared after each move."""
@@ -75,8 +75,8 @@ class Target:
         if self.fetches and item is not None and not item.blocks:
             have = self.loaded.backend.cached(item.session, item.prefix)
             if len(item.prefix) - have >= STATE_BLOCK:
-                self._done = VerifyDone((), have, 0, WAITS)
-                return WAITS
+                self._done = VerifyDone((), have, 0, POLL_INTERVAL_S)
+                return POLL_INTERVAL_S
         begin = time.perf_counter()
         self._done = self.loaded.executor.run(work)
         took = time.perf_counter() - begin
@@ -88,7 +88,7 @@ class Target:
         return self._done
 
 
-class Shaped(World):
+class ShapedNetwork(World):
     """A simulated network in which state connections have limited bandwidth, and receiving on them takes CPU time.
 
     :param rate: bandwidth in bits per second.
@@ -143,14 +143,14 @@ def hello_of(name: str, role: Role, *models: ModelOffer) -> Hello:
     return hello(name, [role], models, features=features, limits=limits, agent="dsdp bench state")
 
 
-class Stage:
+class VerifierCluster:
     """A stub leader, and verifiers that transfer KV cache over a link of `gigabits` Gbit/s."""
 
     def __init__(self, gigabits: float, cipher: float, targets: Mapping[str, Target], **verifier: Any) -> None:
         """:param cipher: seconds to encrypt or decrypt one byte.
         :param verifier: fields of VerifierConfig.
         """
-        self.world = Shaped(gigabits * GIGABIT, cipher, tuple(targets.values()))
+        self.world = ShapedNetwork(gigabits * GIGABIT, cipher, tuple(targets.values()))
         self.listener = Listener()
         self.world.add(SimNode("leader", NodeMachine(hello_of("leader", Role.LEADER), {Role.LEADER: self.listener})))
         self.verifiers: dict[str, Verifier] = {}
@@ -163,8 +163,8 @@ class Stage:
             self.verifiers[name] = made
 
 
-def ask(
-    stage: Stage, name: str, contract: Contract, sources: bytes | None = None, domain: bytes | None = None
+def time_next_token(
+    stage: VerifierCluster, name: str, contract: Contract, sources: bytes | None = None, domain: bytes | None = None
 ) -> float:
     """Assign a session to a verifier, and return the seconds until its next token."""
     world, listener = stage.world, stage.listener

@@ -18,7 +18,7 @@ from typing import Any
 
 import trio
 
-from dsdplab.bench._structured_baseline import Beside, open_beside
+from dsdplab.bench._structured_baseline import LlamaBaseline, open_baseline
 from dsdplab.bench._structured_requests import Question, questions
 from dsdplab.bench.cluster import open_bench, stream
 from dsdplab.bench.spread import spread, spread_text
@@ -74,7 +74,7 @@ class Way:
         self.seconds += done.last - done.first
         self.whole += done.seconds
 
-    def over(self, beside: Beside) -> float | None:
+    def over(self, beside: LlamaBaseline) -> float | None:
         """Return tokens per second relative to llama.cpp's server, or None if either did not run."""
         return round(self.tokens / self.whole / beside.rate, 2) if beside.rate and self.whole else None
 
@@ -100,7 +100,7 @@ class BaselineResponse:
     """Seconds to the first token."""
 
 
-def plain(executor: VerifyExecutor, contract: Contract) -> BaselineResponse:
+def decode_baseline(executor: VerifyExecutor, contract: Contract) -> BaselineResponse:
     """Decode one token per forward pass, reusing the prefix shared with the previous prompt.
 
     Raises BackendError.
@@ -140,12 +140,12 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
     requests = {t: questions(vocabulary, engine, args.max_tokens, t, args.seed) for t in TEMPERATURES}
     requests = {t: some[:: max(1, len(some) // args.requests)] for t, some in requests.items()}
     valid: list[bool] = []
-    with open_beside(target.files, 0 if args.no_llamacpp else args.threads) as baseline:
+    with open_baseline(target.files, 0 if args.no_llamacpp else args.threads) as baseline:
         async with open_bench(args.model, drafters, logs, leaders, ("--threads", str(threads))) as cluster:
 
             async def ask(question: Question, temperature: float, counts: bool = True) -> None:
                 """Run each configuration and llama.cpp in turn, so that other load affects all of them equally."""
-                alone = await trio.to_thread.run_sync(plain, target.executor, question.contract)
+                alone = await trio.to_thread.run_sync(decode_baseline, target.executor, question.contract)
                 done = {}
                 for way in ways[:3]:
                     domain = sha256(f"{way.name} {temperature if counts else 'warm'}".encode()).digest()
@@ -194,7 +194,9 @@ def _leader(cluster: LocalCluster, way: Way) -> Child | None:
     return next((child for child in cluster.leaders if child.name == way.leader), None)
 
 
-async def _run_with_failure(cluster: LocalCluster, way: Way, requests: Sequence[tuple[Question, BaselineResponse]]) -> None:
+async def _run_with_failure(
+    cluster: LocalCluster, way: Way, requests: Sequence[tuple[Question, BaselineResponse]]
+) -> None:
     """Run all requests concurrently on two verifiers, and kill one after a quarter of the tokens."""
     say("running all requests concurrently, and killing a verifier")
     second = next(child for child in cluster.leaders if child.name == SECOND)

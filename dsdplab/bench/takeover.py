@@ -24,7 +24,7 @@ from typing import Any
 
 import trio
 
-from dsdplab.bench._takeover_cluster import Stage, open_stage
+from dsdplab.bench._takeover_cluster import TakeoverCluster, open_takeover_cluster
 from dsdplab.bench.alone import decode_alone
 from dsdplab.bench.failover import Run, with_quorum
 from dsdpmodels._testmodel.latency import Device
@@ -41,14 +41,14 @@ from reference_nodes.client import Session, SessionFailed, end_session, make_con
 from reference_nodes.text._default_prompts import QUESTIONS
 from reference_nodes.text.vocabulary import Vocabulary
 
-ABREAST = 32
+MAX_FOLLOWER_LAG = 32
 """Maximum tokens by which a follower (hot standby) may lag when the fault is injected."""
 BEFORE, AFTER = 24, 48
 """Minimum tokens to receive before and after the fault."""
-LASTED = 200
+REBALANCE_AFTER_TOKENS = 200
 """Tokens to receive before a rebalance, since the leader expects only long-running sessions to keep running."""
-LOOK_EVERY = 0.1
-TOGETHER = 0.001
+POLL_INTERVAL_S = 0.1
+SAME_ROUND_S = 0.001
 """Blocks that arrive within this many seconds count as committed together."""
 MAX_TOKENS = 2000
 """Maximum stream length in tokens."""
@@ -69,7 +69,7 @@ class Cell:
 
 
 @dataclass(slots=True)
-class Blow:
+class Fault:
     """The fault injected at a session's verifier, and its progress."""
 
     how: str
@@ -83,7 +83,7 @@ class Blow:
 
     def position(self, position: int) -> bool:
         """Record the number of tokens received, and return whether the run can stop."""
-        if position >= (LASTED if self.how == "rebalance" else BEFORE):
+        if position >= (REBALANCE_AFTER_TOKENS if self.how == "rebalance" else BEFORE):
             self.begun.set()
         if not self.over:
             self.run.at_token = position
@@ -100,14 +100,14 @@ def contract_of(vocabulary: Vocabulary, length: int) -> Contract:
     return make_contract((vocabulary.size, vocabulary.digest), prompt, max_tokens=MAX_TOKENS)
 
 
-async def one_run(stage: Stage, contract: Contract, cell: Cell, long: Contract) -> Run:
+async def one_run(stage: TakeoverCluster, contract: Contract, cell: Cell, long: Contract) -> Run:
     """Run one session with one fault. The cluster has a single verifier before and after.
 
     :param long: the request that other sessions use to overload the verifier.
     """
     (original,) = stage.verifiers.values()
     run = Run(cell.how, 0)
-    fault = Blow(cell.how, original, run)
+    fault = Fault(cell.how, original, run)
     request = with_quorum(contract) if cell.commit == "quorum" else contract
     leader_id = parse_node_id(stage.leader.node)
     try:
@@ -139,7 +139,7 @@ async def one_run(stage: Stage, contract: Contract, cell: Cell, long: Contract) 
     return run
 
 
-async def _inject_fault(stage: Stage, cell: Cell, fault: Blow, session: Session, long: Contract) -> None:
+async def _inject_fault(stage: TakeoverCluster, cell: Cell, fault: Fault, session: Session, long: Contract) -> None:
     """Start a second verifier, and inject the fault once the stream is running and its followers have caught up."""
     await fault.begun.wait()
     async with trio.open_nursery() as neighbours:
@@ -147,12 +147,12 @@ async def _inject_fault(stage: Stage, cell: Cell, fault: Blow, session: Session,
             for _ in range(NEIGHBOURS):
                 neighbours.start_soon(_neighbour, stage, long)
             while len([each for each in (await stage.sessions()).values() if each["at"]]) <= NEIGHBOURS:
-                await trio.sleep(LOOK_EVERY)
+                await trio.sleep(POLL_INTERVAL_S)
         await stage.join()
         while not fault.over:
             polled_at = time.perf_counter()
             found = (await stage.sessions())[session.id.hex()]
-            warm = [each for each in found["followers"] if each["lacks"] <= ABREAST]
+            warm = [each for each in found["followers"] if each["lacks"] <= MAX_FOLLOWER_LAG]
             if cell.how == "rebalance":
                 fault.over = found["at"] not in (None, fault.here.name)
                 if not fault.over:
@@ -161,11 +161,11 @@ async def _inject_fault(stage: Stage, cell: Cell, fault: Blow, session: Session,
                 fault.here.process.send_signal(signal.SIGKILL if cell.how == "kill" else DRAIN or signal.SIGTERM)
                 fault.run.struck, fault.over = time.perf_counter(), True
             if not fault.over:
-                await trio.sleep(LOOK_EVERY)
+                await trio.sleep(POLL_INTERVAL_S)
         neighbours.cancel_scope.cancel()
 
 
-async def _keep_prompt(stage: Stage, contract: Contract) -> None:
+async def _keep_prompt(stage: TakeoverCluster, contract: Contract) -> None:
     """Complete a session with this prompt, so that the next run finds it in the prefix cache.
 
     Verifiers do not cache the prefix of an aborted session.
@@ -176,7 +176,7 @@ async def _keep_prompt(stage: Stage, contract: Contract) -> None:
             pass
 
 
-async def _neighbour(stage: Stage, long: Contract) -> None:
+async def _neighbour(stage: TakeoverCluster, long: Contract) -> None:
     """Run another user's session with a long prompt, as background load."""
     with suppress(SessionFailed):
         async with open_session(stage.node, long, leader=parse_node_id(stage.leader.node), domain=NOBODY) as session:
@@ -196,7 +196,7 @@ class Work:
     progress: Progress
     done: int = 0
 
-    async def take(self, stage: Stage) -> None:
+    async def take(self, stage: TakeoverCluster) -> None:
         """Execute the remaining runs on this cluster, one at a time."""
         for cell, _ in self.left:
             self.progress(f"{cell.how} at {cell.context} tokens, {cell.commit}", self.done, self.total)
@@ -221,7 +221,7 @@ async def bench_takeover(args: argparse.Namespace, logs: Path) -> dict[str, Any]
 
     async def perform(number: int) -> None:
         (here := logs / f"stage-{number}").mkdir(parents=True)
-        async with open_stage(args.model, here) as stage:
+        async with open_takeover_cluster(args.model, here) as stage:
             await work.take(stage)
 
     async with trio.open_nursery() as nursery:
@@ -232,7 +232,7 @@ async def bench_takeover(args: argparse.Namespace, logs: Path) -> dict[str, Any]
     work.progress.finish()
     return {
         "model": args.model,
-        "computing": _computing(files),
+        "computing": _describe_compute(files),
         "jobs": args.jobs,
         "runs": args.runs,
         "cells": [_row(cell, work.runs[cell], alone[cell.context]) for cell in cells],
@@ -249,7 +249,7 @@ def _reference_outputs(files: ModelFiles, work: Work) -> dict[int, tuple[int, ..
     return alone
 
 
-def _computing(files: ModelFiles) -> dict[str, Any]:
+def _describe_compute(files: ModelFiles) -> dict[str, Any]:
     """Describe whether the target really computes or only simulates a device's latency."""
     if not files.device:
         return {"pretended": False}
@@ -269,7 +269,7 @@ def _length(run: Run) -> int:
 def _round(run: Run) -> float | None:
     """Return the median seconds between the last blocks before the fault. Simultaneous blocks count as one."""
     times = [at for at in run.times if run.struck is not None and at <= run.struck][-BEFORE:]
-    gaps = [late - early for early, late in itertools.pairwise(times) if late - early > TOGETHER]
+    gaps = [late - early for early, late in itertools.pairwise(times) if late - early > SAME_ROUND_S]
     return statistics.median(gaps) if gaps else None
 
 

@@ -53,7 +53,7 @@ ARGUMENTS = {
     "disable_log_stats": False,
     "seed": 0,
 }
-DOOR = "reference_nodes.vllm.custom_class"
+PLUGIN_MODULE = "reference_nodes.vllm.custom_class"
 """The module from which vLLM loads the DSDP plugin's worker and proposer classes."""
 COUNTERS = {
     "vllm:spec_decode_num_draft_tokens": "drafted",
@@ -64,10 +64,10 @@ COUNTERS = {
 
 def dsdp_arguments(drafts: int, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``vllm.LLM`` arguments for DSDP drafts. ``drafts=0`` disables drafting but keeps DSDP's sampler."""
-    arguments: dict[str, Any] = {"worker_cls": f"{DOOR}.Worker", "additional_config": {"dsdp": dict(options)}}
+    arguments: dict[str, Any] = {"worker_cls": f"{PLUGIN_MODULE}.Worker", "additional_config": {"dsdp": dict(options)}}
     arguments["async_scheduling"] = False  # as with any custom_class
     if drafts:
-        method = {"method": "custom_class", "model": f"{DOOR}.Proposer", "num_speculative_tokens": drafts}
+        method = {"method": "custom_class", "model": f"{PLUGIN_MODULE}.Proposer", "num_speculative_tokens": drafts}
         arguments["speculative_config"] = method
     return arguments
 

@@ -15,7 +15,7 @@ from dsdplab.profile.steps import shares, tiled
 STEPS = 6
 """Steps averaged into one sample. It is a mean because slow steps also count toward a response's time."""
 BUSY_TOKENS = 32
-UNSEEN = {"dsdp_max_drafters": 0}
+NO_DRAFTERS = {"dsdp_max_drafters": 0}
 """``extra_args`` that hide a request from draft nodes."""
 
 
@@ -45,7 +45,7 @@ class EngineStepper:
     def paces(self, tokens: int, prompts: Sequence[int], drafts: Sequence[int]) -> list[float]:
         """Return the seconds of each step for prompts of these lengths. The first step is the prefill."""
         options: dict[str, Any] = {"max_tokens": tokens, "temperature": 0.0, "ignore_eos": True}
-        options["extra_args"] = {**UNSEEN, "made_up": list(drafts)}
+        options["extra_args"] = {**NO_DRAFTERS, "made_up": list(drafts)}
         found: list[float] = self.engine.say([tiled(self.text, length) for length in prompts], **options)["paces"]
         return found
 

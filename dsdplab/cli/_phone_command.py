@@ -57,10 +57,10 @@ def run(args: argparse.Namespace) -> int:
     from dsdplab.bench._phone import Plan, bench_phone
     from dsdplab.bench._phone.prompts import EVERYDAY
     from dsdplab.bench._phone.report import faults, phone_text
-    from dsdplab.bench.chromium import needed
+    from dsdplab.bench.chromium import require_chromium
     from reference_nodes._display.fetching import ensure_model
 
-    chromium = needed()
+    chromium = require_chromium()
     prompts = read_prompts(args.prompts, args.max_prompts) if args.prompts else EVERYDAY[: args.max_prompts or None]
     rtts = tuple(dict.fromkeys(rtt for some in args.rtt for rtt in some)) if args.rtt else RTTS
     ensure_model(args.draft_model, option="--draft-model")

@@ -59,9 +59,11 @@ def numbers(text: str) -> tuple[int, ...]:
 
 
 def run(args: argparse.Namespace) -> int:
-    from dsdplab.bench._engine_adapters import FOUR, SIXTEEN
+    from dsdplab.bench._engine_adapters import ENGINES_4BIT, ENGINES_16BIT
     from dsdplab.bench.engines import bench_engines, engines_text
 
-    found = bench_engines(args.models, args.rounds, args.threads, (FOUR,) if args.four_bits else (FOUR, SIXTEEN))
+    found = bench_engines(
+        args.models, args.rounds, args.threads, (ENGINES_4BIT,) if args.four_bits else (ENGINES_4BIT, ENGINES_16BIT)
+    )
     print_report(args, found, engines_text)
     return 0

@@ -29,10 +29,10 @@ def add(kinds: Any) -> None:
 
 
 def _run(args: argparse.Namespace) -> int:
-    from dsdplab.simulator.plan.deploy import load_wishes, plan
+    from dsdplab.simulator.plan.deploy import load_spec, plan
     from dsdplab.simulator.plan.start import commands, text_of
 
-    planned = plan(load_wishes(args.file), (args.seed, args.seed + 1))
+    planned = plan(load_spec(args.file), (args.seed, args.seed + 1))
     if args.json:
         body = {
             "goal": planned.wishes.goal,

@@ -101,7 +101,7 @@ def add(kinds: Any) -> None:
     )
     apart.add_argument(
         "--temperature",
-        type=heat,
+        type=parse_temperature,
         metavar="T",
         help=f"also sample at this temperature; 0 for greedy only (default: {TEMPERATURE})",
     )
@@ -160,7 +160,7 @@ def multiples(text: str) -> tuple[int, ...]:
     return tuple(dict.fromkeys(parse(part.strip()) for part in text.split(",")))
 
 
-def heat(text: str) -> float:
+def parse_temperature(text: str) -> float:
     """Parse a temperature, for argparse."""
     if not 0.0 <= float(text) <= 2.0:
         raise argparse.ArgumentTypeError(f"{text} is not between 0 and 2")
@@ -184,7 +184,7 @@ def mix(args: argparse.Namespace, limit: int) -> list[Prompt]:
     return fit
 
 
-def asked(args: argparse.Namespace, usual: int) -> list[Prompt]:
+def load_prompts(args: argparse.Namespace, usual: int) -> list[Prompt]:
     """Return prompts from ``--prompts`` or the built-in set. ``usual`` is the default limit (0 for all)."""
     limit = usual if args.max_prompts is None else args.max_prompts
     return read_prompts(args.prompts, limit) if args.prompts else questions(limit)
@@ -270,7 +270,9 @@ def _scaling(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     with log_directory(None) as folder:
         if "loopback" in names:
             requests = contracts(Vocabulary(args.model), prompts, tokens, 0.0, 0)
-            long = replace(requests[0], prompt=long_prompt(args.model, LONG_PROMPT_TOKENS), max_tokens=LONG_ANSWER_TOKENS)
+            long = replace(
+                requests[0], prompt=long_prompt(args.model, LONG_PROMPT_TOKENS), max_tokens=LONG_ANSWER_TOKENS
+            )
             report |= run_trio(bench_scaling, args.model, requests, long, folder)
             texts.append(scaling_text(report))
         if emulated:
@@ -317,7 +319,7 @@ def _apart(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     from dsdplab.bench._mix import EARLIER_REQUESTS, tool_request
     from dsdplab.bench._separate_machines import Plan, bench_apart
     from dsdplab.bench._separate_machines_report import apart_text, differing
-    from dsdplab.bench._simulated_cluster import Nodes
+    from dsdplab.bench._simulated_cluster import NodeOverhead
     from dsdplab.profile.overhead import middle, pair_costs
     from reference_nodes.cli.local import check_models, draft_names
     from reference_nodes.cli.output import Progress, say
@@ -325,10 +327,10 @@ def _apart(args: argparse.Namespace, prompts: list[Prompt]) -> int:
 
     drafters = usual(args.model, apart=True)[:1] if args.drafters is None else draft_names(args.drafters, args.model)
     check_models(args.model, drafters)
-    nodes = Nodes()
+    nodes = NodeOverhead()
     if args.measure_nodes:
         # Take the median of three, since one may coincide with other load on the machine.
-        nodes = Nodes.of(middle([run_trio(pair_costs, args.model, drafters[0], say) for _ in range(3)]))
+        nodes = NodeOverhead.of(middle([run_trio(pair_costs, args.model, drafters[0], say) for _ in range(3)]))
     plan = Plan.usual(args.model, tuple(drafters))
     plan = replace(
         plan,

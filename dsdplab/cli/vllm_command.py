@@ -64,7 +64,7 @@ def run(args: argparse.Namespace) -> int:
     from dsdplab.bench.vllm import bench_vllm, vllm_text
     from reference_nodes.cli.demo_command import ensure_model, log_directory
 
-    prompts = speed_command.asked(args, PROMPTS)
+    prompts = speed_command.load_prompts(args, PROMPTS)
     ensure_model(args.model)
     with log_directory(None) as logs:
         report = bench_vllm(args, prompts, logs)

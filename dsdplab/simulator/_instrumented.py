@@ -157,7 +157,9 @@ class WatchedVerifier(Verifier):
                 case Send(link, channel, Done()):
                     self._fetches.discard((link, channel))
                 case Compute():
-                    self.may_hold = frozenset([*self._open, *(key for key, until in self._expiry.items() if now < until)])
+                    self.may_hold = frozenset(
+                        [*self._open, *(key for key, until in self._expiry.items() if now < until)]
+                    )
         return effects
 
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 ROW = 8
 """Bytes per row."""
 ROOT = -1
-Asking = Generator[RowsWanted, RowsGiven, VerifyDone]
+ForwardPass = Generator[RowsWanted, RowsGiven, VerifyDone]
 
 
 class Missing(Exception):
@@ -79,7 +79,7 @@ class HeadTable(TableVerifier):
         super().__init__(model)
         self._own, self._slots = own, slots
         self._parts = self._count = 0
-        self._under_way: dict[int, Asking] = {}
+        self._under_way: dict[int, ForwardPass] = {}
         """Forward passes in progress, by number."""
         self._turns: list[int] = []
         """For each part, the turn of the most recent replacement stage."""
@@ -130,7 +130,7 @@ class HeadTable(TableVerifier):
             return end.value
         return replace(wanted, forward=number)
 
-    def _forward(self, work: VerifyWork) -> Asking:
+    def _forward(self, work: VerifyWork) -> ForwardPass:
         texts, prefilled = [item.prefix for item in work.score], None
         if work.prefill is not None:
             prefix = work.prefill.prefix
@@ -220,7 +220,9 @@ class HeadTable(TableVerifier):
         while lacking := sorted((self._ancestors(places) | set(places)) - self._computed[part]):
             yield from self._request_rows(part, lacking, False)
 
-    def _request_rows(self, part: int, asked: Sequence[int], wanted: bool) -> Generator[RowsWanted, RowsGiven, list[int] | None]:
+    def _request_rows(
+        self, part: int, asked: Sequence[int], wanted: bool
+    ) -> Generator[RowsWanted, RowsGiven, list[int] | None]:
         """Return the stage's output rows, or None if it was replaced and its cache is empty."""
         parents = tuple([slot if (parent := self._parents[slot]) == ROOT else parent for slot in asked])
         rows = packed([self._sent[part][slot] for slot in asked])

@@ -12,7 +12,7 @@ from multiprocessing.pool import Pool
 
 
 @contextmanager
-def side_by_side(jobs: int) -> Iterator[Pool]:
+def process_pool(jobs: int) -> Iterator[Pool]:
     """Yield a pool that is terminated when the block exits.
 
     Only the parent receives Ctrl-C. If the workers did too, the pool could wait for them forever.

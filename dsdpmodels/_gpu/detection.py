@@ -72,13 +72,17 @@ def torch_card(wanted: str) -> Card | None:
 def llama_cpp_card(wanted: str) -> Card | None:
     """Return the GPU that `wanted` (see `Compute.device`) selects in llama.cpp, or None."""
     from dsdpmodels.llamacpp.devices import choose_device, free_bytes_of
-    from dsdpmodels.llamacpp.library import about, load_library
+    from dsdpmodels.llamacpp.library import library_version, load_library
 
     try:
         device = choose_device(library := load_library(), wanted)
     except BackendError:
         return None
-    return None if device.handle is None else Card(device.name, free_bytes_of(library, device), device.shared, about())
+    return (
+        None
+        if device.handle is None
+        else Card(device.name, free_bytes_of(library, device), device.shared, library_version())
+    )
 
 
 def _may_have(*places: str) -> bool:

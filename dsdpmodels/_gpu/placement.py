@@ -10,7 +10,7 @@ from dsdpmodels import memory
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.engines import LLAMA_CPP, TORCH, engine_for
-from dsdpmodels.files._gguf.conversion_cache import mark_of
+from dsdpmodels.files._gguf.conversion_cache import read_metadata
 from dsdpmodels.files.hf_files import read_config
 from dsdpmodels.files.hf_weights import contents
 from dsdpmodels.files.models_store import ModelFiles
@@ -53,7 +53,7 @@ def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str
         if is_local and own and (why := engine_for(files, engine).refusal(files)):
             return GpuPlacement(0.0, f"{engine} can't run it on the GPU: {why}")
         if config and files.path is not None:
-            weights = mark_of(files.path).get("contents") or contents(files.path) or weights
+            weights = read_metadata(files.path).get("contents") or contents(files.path) or weights
         size, cache = _bytes(files, engine, compute, config, weights)
     except (BackendError, ModelError) as error:
         return GpuPlacement(0.0, f"{engine} can't run it on the GPU: {error}")

@@ -90,7 +90,7 @@ class SimulatedTarget(Tm1Target):
         self._sleep(max(0.0, begin + milliseconds / 1000 - self._clock()))
 
 
-def pretended_target(
+def simulated_target(
     options: str, device: str, capacity: int | None = None, max_context: int | None = None
 ) -> SimulatedTarget:
     """Create a target from the name's `options` (after "tm-1:") and `device` (after "@"). Raises BadRequest."""

@@ -49,7 +49,7 @@ class Layers:
             self._contexts[slot] = context
 
 
-def held_of(model: TestModel, part: range, slots: int | None, max_context: int) -> StageInfo:
+def stage_info(model: TestModel, part: range, slots: int | None, max_context: int) -> StageInfo:
     """Describe some layers to other machines. Raises ModelError if the model lacks them."""
     if not 0 <= part.start < part.stop <= LAYERS:
         raise ModelError(f"invalid layer range: {model.name} has layers 0 to {LAYERS}, not {part.start} to {part.stop}")

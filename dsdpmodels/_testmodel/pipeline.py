@@ -12,11 +12,11 @@ import numpy as np
 
 from dsdpmodels.base import NumericProfile
 from dsdpmodels.own.scoring import TreeTarget
-from dsdpmodels.parts.split import Ask, SplitModel, before
+from dsdpmodels.parts.split import Ask, SplitModel, parent_slots
 from dsdpmodels.tm1 import MAX_CONTEXT, Tm1Target, parse_options
 from dsdproto.testmodel import TestModel
 
-from .layers import ROW, Layers, LayersStage, held_of
+from .layers import ROW, Layers, LayersStage, stage_info
 from .layers import SLOTS as SLOTS
 
 
@@ -27,7 +27,7 @@ class _Ends:
         self.slots, self.max_context, self._layers = slots, max_context, Layers(part, slots)
 
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
-        parents = before(positions, slots, paths)
+        parents = parent_slots(positions, slots, paths)
         return np.array(self._layers.through(tokens.tolist(), slots.tolist(), parents.tolist()), ROW)[:, None]
 
     def end(self, given: np.ndarray) -> np.ndarray:
@@ -49,7 +49,7 @@ class Tm1Head:
     def __init__(self, options: str, layers: int, slots: int | None = None, max_context: int | None = None) -> None:
         """`options`: the part of the model name after "tm-1:". Raises BadRequest and ModelError."""
         self._model = parse_options(options).target
-        self.held = held_of(self._model, range(layers), slots, max_context or MAX_CONTEXT)
+        self.held = stage_info(self._model, range(layers), slots, max_context or MAX_CONTEXT)
 
     def target(self, digests: Sequence[bytes], parts: int, slots: int, max_context: int, ask: Ask) -> TreeTarget:
         """Return the whole target model, whose other layers run on `parts` remote stages that `ask` reaches."""
@@ -64,4 +64,4 @@ class Tm1Stage(LayersStage):
 
     def __init__(self, options: str, part: range, slots: int | None = None, max_context: int | None = None) -> None:
         """`options`: the part of the model name after "tm-1:". Raises BadRequest and ModelError."""
-        super().__init__(held_of(parse_options(options).target, part, slots, max_context or MAX_CONTEXT))
+        super().__init__(stage_info(parse_options(options).target, part, slots, max_context or MAX_CONTEXT))

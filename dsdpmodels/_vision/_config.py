@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.files._digest_cache import noted
+from dsdpmodels.files._digest_cache import read_record
 from dsdpmodels.files._encoder_names import PROCESSOR_FILES
 from dsdpmodels.files._gguf.conversion_cache import header_of
 from dsdpmodels.files.safetensors_files import read_json
@@ -68,7 +68,7 @@ class Geometry:
 
 def family_of(folder: Path) -> Family | None:
     """Return the family that a model's configuration and tokenizer fit, whether or not it has an encoder."""
-    model_type = str(noted(folder / "config.json").get("model_type")).removesuffix("_text")
+    model_type = str(read_record(folder / "config.json").get("model_type")).removesuffix("_text")
     tokenizer = folder / "tokenizer.json"
     for family in (SMOLVLM, QWEN, GEMMA3, GEMMA4):
         if model_type in family.model_types and tokenizer.is_file():
@@ -83,7 +83,7 @@ def _contains(path: Path, version: int, text: str) -> bool:
 
 def processor_settings(folder: Path) -> dict[str, Any]:
     """Return the image processor's settings, or {}. Since version 5, transformers nests them in the processor's."""
-    separate, nested = (noted(folder / name) for name in PROCESSOR_FILES)
+    separate, nested = (read_record(folder / name) for name in PROCESSOR_FILES)
     return {key: value for key, value in (nested.get("image_processor") or separate).items() if value is not None}
 
 

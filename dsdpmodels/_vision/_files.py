@@ -14,14 +14,14 @@ from typing import Any, NamedTuple
 
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.files import _peers
-from dsdpmodels.files._digest_cache import noted
+from dsdpmodels.files._digest_cache import read_record
 from dsdpmodels.files._encoder_names import ENCODER_SUFFIX, PROCESSOR_FILES, PROJECTOR, VISION_TENSOR, encoder_files_of
-from dsdpmodels.files._gguf.conversion_cache import FORMAT, mark_of, place
+from dsdpmodels.files._gguf.conversion_cache import FORMAT, build_folder, read_metadata
 from dsdpmodels.files._hub import partial_download as hub_layers
 from dsdpmodels.files._hub.cache import Q4, is_intact, parse_name
 from dsdpmodels.files._hub.client import Remote, RemoteFile
-from dsdpmodels.files._hub.download import explained
-from dsdpmodels.files._hub.listing import chosen
+from dsdpmodels.files._hub.download import hub_errors
+from dsdpmodels.files._hub.listing import plan_download
 from dsdpmodels.files._store import ENCODER_OF, PART_OF, encoder_path, part_path, path_of, projectors_of
 from dsdpmodels.files._unsupported import text_fields
 from dsdpmodels.files.gguf_files import Progress
@@ -51,7 +51,7 @@ class EncoderFiles(NamedTuple):
 
 def has_tower(files: ModelFiles) -> bool:
     """Return whether a model's own weights include an image encoder."""
-    return bool(noted(files.directory / "config.json").get("vision_config"))
+    return bool(read_record(files.directory / "config.json").get("vision_config"))
 
 
 def image_family(files: ModelFiles) -> Family | None:
@@ -71,8 +71,8 @@ def find_encoder(files: ModelFiles) -> EncoderFiles | None:
         settings = next(filter(processor_settings, (files.directory, download)), None)
         if settings and _has_weights(files):
             return EncoderFiles(files.directory, settings)
-        return EncoderFiles(download, download) if mark_of(download) and not _missing(download) else None
-    hidden = text_fields(noted(files.directory / "config.json")).get("hidden_size")
+        return EncoderFiles(download, download) if read_metadata(download) and not _missing(download) else None
+    hidden = text_fields(read_record(files.directory / "config.json")).get("hidden_size")
     gguf = _gguf_of(files)
     for path in [*(projectors_of(name, gguf) if gguf else ()), download / PROJECTOR]:
         with suppress(OSError, ValueError, struct.error, UnsupportedModel):
@@ -113,8 +113,8 @@ def fetch_from_hub(files: ModelFiles) -> None:
     hub = parse_name(files.name.removesuffix(Q4))
     if hub is None or find_encoder(files):
         return
-    with explained(hub, encoder_path(str(hub))):
-        listing, model = chosen(hub)
+    with hub_errors(hub, encoder_path(str(hub))):
+        listing, model = plan_download(hub)
         extra = encoder_files_of(model[-1], listing.sizes)
         if not extra or has_tower(files) == model[-1].endswith(".gguf"):
             return
@@ -129,7 +129,7 @@ def _download(files: ModelFiles, remotes: Mapping[str, RemoteFile], progress: Pr
     folder = encoder_path(name)
     wanted = {x: remotes[x] for x in remotes if x in (*SETTINGS_FILES, PROJECTOR) or x.endswith(".safetensors")}
     etags = {file: remote.etag for file, remote in wanted.items()}
-    held = mark_of(files.directory).get("held", {})
+    held = read_metadata(files.directory).get("held", {})
     if any(etags.get(file, entry["etag"]) != entry["etag"] for file, entry in held.items()):
         raise ModelError(f"{name} has changed at its source: run `dsdp rm {name}`, then download it again")
 
@@ -139,15 +139,15 @@ def _download(files: ModelFiles, remotes: Mapping[str, RemoteFile], progress: Pr
         return {"format": FORMAT, ENCODER_OF: name, "etags": etags, "held": headers}
 
     with hub_layers.folder_lock(folder):
-        if mark_of(folder).get("etags") != etags:
-            place(folder, fill)
+        if read_metadata(folder).get("etags") != etags:
+            build_folder(folder, fill)
         if not _has_weights(files):
             hub_layers.fetch_ranges(folder, _missing(folder), wanted.__getitem__, what, progress, silent)
 
 
 def _gguf_of(files: ModelFiles) -> Path | None:
     """Return a model's GGUF file. Clients know only its converted folder, which identical files share."""
-    if files.gguf or not (source := mark_of(files.directory).get("gguf")):
+    if files.gguf or not (source := read_metadata(files.directory).get("gguf")):
         return files.gguf
     with suppress(ModelError):
         source = path_of(files.name.removesuffix(Q4)) or source
@@ -155,13 +155,13 @@ def _gguf_of(files: ModelFiles) -> Path | None:
 
 
 def _has_weights(files: ModelFiles) -> bool:
-    return PART_OF not in mark_of(files.directory) and is_intact(files.directory)
+    return PART_OF not in read_metadata(files.directory) and is_intact(files.directory)
 
 
 def _missing(folder: Path) -> dict[str, list[hub_layers.Span]]:
     """Return the byte ranges of vision tensors that a download still lacks, by file."""
     needed = [
         (file, [span for name, span in tensor_places(folder / file).items() if VISION_TENSOR.match(name)])
-        for file in mark_of(folder)["held"]
+        for file in read_metadata(folder)["held"]
     ]
     return hub_layers.missing_ranges(folder, needed)

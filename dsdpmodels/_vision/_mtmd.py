@@ -15,7 +15,7 @@ from dsdpmodels.base import BackendError, UnsupportedModel
 from dsdpmodels.compute import OWN_BUILD, PINNED_BUILD, Compute
 from dsdpmodels.cores import usual_threads
 from dsdpmodels.llamacpp.devices import choose_device
-from dsdpmodels.llamacpp.library import _log, complaint, load_library, select_tiled_matmul
+from dsdpmodels.llamacpp.library import _log, load_library, pop_errors, select_tiled_matmul
 from dsdpmodels.llamacpp.structs import BOOL, FLOAT, INT, POINTER
 from dsdproto.registry import MAX_IMAGE_ROWS
 
@@ -62,7 +62,7 @@ class MtmdEncoder:
         self._hidden = projector_fields(path)["projection_dim"]
         self._context = self._call("init_from_file", POINTER, bytes(path), _byte_vocabulary(llama), params)
         if not self._context:
-            raise UnsupportedModel(f"llama.cpp cannot load {path.name}: {complaint()}")
+            raise UnsupportedModel(f"llama.cpp cannot load {path.name}: {pop_errors()}")
 
     def _call(self, name: str, result: Any, *arguments: Any) -> Any:
         function = getattr(self._library, f"mtmd_{name}")
@@ -77,13 +77,13 @@ class MtmdEncoder:
         chunks = call("input_chunks_init", POINTER)
         try:
             if call("tokenize", INT, self._context, chunks, byref(self._text), byref(bitmap), c_size_t(1)):
-                raise BackendError(f"llama.cpp cannot preprocess the image: {complaint()}")
+                raise BackendError(f"llama.cpp cannot preprocess the image: {pop_errors()}")
             count = call("input_chunks_size", c_size_t, chunks)
             parts = [call("input_chunks_get", POINTER, chunks, c_size_t(index)) for index in range(count)]
             # For SmolVLM, mtmd splits the tile further. The whole tile comes last.
             whole = [part for part in parts if call("input_chunk_get_type", INT, part) == IMAGE_CHUNK][-1]
             if call("encode_chunk", INT, self._context, whole):
-                raise BackendError(f"llama.cpp cannot encode the image: {complaint()}")
+                raise BackendError(f"llama.cpp cannot encode the image: {pop_errors()}")
             shape = call("input_chunk_get_n_tokens", c_size_t, whole), self._hidden
             return np.ctypeslib.as_array(call("get_output_embd", ctypes.POINTER(FLOAT), self._context), shape).copy()
         finally:

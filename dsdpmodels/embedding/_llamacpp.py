@@ -13,7 +13,7 @@ from dsdpmodels.base import BackendError, UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.cores import usual_threads
 from dsdpmodels.llamacpp.devices import choose_device
-from dsdpmodels.llamacpp.library import complaint, load_library
+from dsdpmodels.llamacpp.library import load_library, pop_errors
 from dsdpmodels.llamacpp.structs import BOOL, FLOAT, INT, POINTER, Batch
 
 from ._limits import CHUNK_TOKENS, limits_of
@@ -42,7 +42,7 @@ class LlamaCppEncoder:
         params.n_gpu_layers = ALL_LAYERS if device.handle else 0
         model = library.llama_model_load_from_file(bytes(path), params)
         if not model:
-            raise UnsupportedModel(f"llama.cpp cannot load it: {complaint()}")
+            raise UnsupportedModel(f"llama.cpp cannot load it: {pop_errors()}")
 
         params = library.llama_context_default_params()
         params.embeddings = True
@@ -52,7 +52,7 @@ class LlamaCppEncoder:
         params.offload_kqv = params.op_offload = device.handle is not None
         self._context = library.llama_init_from_model(model, params)
         if not self._context:
-            raise BackendError(f"llama.cpp cannot allocate {self.max_tokens} positions: {complaint()}")
+            raise BackendError(f"llama.cpp cannot allocate {self.max_tokens} positions: {pop_errors()}")
 
         width = "llama_model_n_embd_out" if hasattr(library, "llama_model_n_embd_out") else "llama_model_n_embd"
         self._width = self._declare(width, INT, POINTER)(model)
@@ -95,5 +95,5 @@ class LlamaCppEncoder:
         """Append tokens to the text, and return the vector that is pooled over them alone."""
         library = self._library
         if library.llama_decode(self._context, Batch(n_tokens=len(tokens), token=(INT * len(tokens))(*tokens))):
-            raise BackendError(f"llama.cpp failed to compute {len(tokens)} tokens: {complaint()}")
+            raise BackendError(f"llama.cpp failed to compute {len(tokens)} tokens: {pop_errors()}")
         return np.ctypeslib.as_array(self._pooled(self._context, 0), (self._width,)).copy()

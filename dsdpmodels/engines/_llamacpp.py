@@ -5,7 +5,7 @@ from __future__ import annotations
 from dsdpmodels import llamacpp
 from dsdpmodels.base import DraftBackend, TargetBackend
 from dsdpmodels.files._gguf.conversion_cache import header_of
-from dsdpmodels.files._gguf.export import unwritten
+from dsdpmodels.files._gguf.export import export_refusal
 from dsdpmodels.files.hf_files import read_config
 from dsdpmodels.files.models_store import ModelFiles
 
@@ -20,7 +20,7 @@ BUNDLED_VISION_ERROR = (
 def refusal(files: ModelFiles) -> str:
     """Return why llama.cpp cannot run the model, or "". Directories and `:q4` models must be exportable to GGUF."""
     if files.gguf is None or files.options:
-        why = unwritten(read_config(files.directory))
+        why = export_refusal(read_config(files.directory))
         return why and f"{why}. {USE_GGUF_ADVICE}"
     keys, tensors = header_of(files.gguf)
     return llamacpp.refusal(keys) or (BUNDLED_VISION_ERROR if any(name.startswith("v.") for name in tensors) else "")

@@ -8,7 +8,7 @@ TM-1 can also be split into pipeline stages: the first is the *head*, and all `L
 
 from __future__ import annotations
 
-from dsdpmodels._testmodel.latency import pretended_target
+from dsdpmodels._testmodel.latency import simulated_target
 from dsdpmodels._testmodel.pipeline import Tm1Head, Tm1Stage
 from dsdpmodels.base import DraftBackend, TargetBackend
 from dsdpmodels.compute import Compute
@@ -31,7 +31,9 @@ def state_bytes(files: ModelFiles) -> tuple[int, int]:
 
 def load_target(request: LoadRequest) -> TargetBackend:
     files, limits = request.files, (request.cache_tokens, request.compute.max_context)
-    return pretended_target(files.options, files.device, *limits) if files.device else tm1_target(files.options, *limits)
+    return (
+        simulated_target(files.options, files.device, *limits) if files.device else tm1_target(files.options, *limits)
+    )
 
 
 def load_draft(request: LoadRequest) -> DraftBackend:

@@ -17,7 +17,7 @@ from pathlib import Path
 import numpy as np
 
 from dsdpmodels.base import DraftBackend, ModelError, TargetBackend, UnsupportedModel
-from dsdpmodels.files._gguf.conversion_cache import mark_of
+from dsdpmodels.files._gguf.conversion_cache import read_metadata
 from dsdpmodels.files._gguf.weight_types import FOUR_BITS, bits_per_weight
 from dsdpmodels.files._shipped_draft import read_shipped
 from dsdpmodels.files.hf_files import LlamaConfig, function_digest, read_config
@@ -25,10 +25,10 @@ from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import vocabulary
 from dsdpmodels.own._blocks import open_draft_head
 from dsdpmodels.own._loader import Opened, build, open_model
-from dsdpmodels.own._loader import fitting as fitting
+from dsdpmodels.own._loader import fitting_layers_end as fitting_layers_end
 from dsdpmodels.own._logit_cap import capped_candidates, output_head
-from dsdpmodels.own._pipeline import LlamaHead, held
-from dsdpmodels.own._stage_memory import cell_bytes, session_size
+from dsdpmodels.own._pipeline import LlamaHead, stage_info
+from dsdpmodels.own._stage_memory import bytes_per_position, session_size
 from dsdpmodels.own.draft import LlamaDraft
 from dsdpmodels.own.heads import ShortHead, WholeHead, common_ids
 from dsdpmodels.own.idle_layers import with_idle_layers
@@ -50,11 +50,11 @@ def refusal(files: ModelFiles) -> str:
 def state_bytes(files: ModelFiles) -> tuple[int, int]:
     if files.kind == "draft":  # a bundled draft model's config.json does not describe a whole model
         return 0, 0
-    config, kinds = read_config(files.directory), mark_of(files.directory).get("contents", ())
+    config, kinds = read_config(files.directory), read_metadata(files.directory).get("contents", ())
     four_bits = files.options or any(bits_per_weight(kind) < 8 if config.stack else kind in FOUR_BITS for kind in kinds)
     layers = range(config.layers)
     element = 2 if four_bits else 4
-    return cell_bytes(config, layers, element), session_size(config, layers, element)
+    return bytes_per_position(config, layers, element), session_size(config, layers, element)
 
 
 def load_target(request: LoadRequest) -> TargetBackend:
@@ -67,7 +67,7 @@ def load_target(request: LoadRequest) -> TargetBackend:
     if request.layers_times != 1:
         opened = Opened(*with_idle_layers(opened.config, opened.weights, request.layers_times))
     model, head, size = _with_head(request, opened)
-    layers = held(files.name, model, opened) if request.layers_times == 1 else None
+    layers = stage_info(files.name, model, opened) if request.layers_times == 1 else None
     draft_head = open_draft_head(files.name, model, opened.draft_head)
     return LlamaTarget(files.name, model, head, size, digest, held=layers, draft_head=draft_head)
 
@@ -115,7 +115,7 @@ def load_head(request: LoadRequest, layers: int) -> ComputesHead:
 def load_stage(request: LoadRequest, part: range) -> ComputesPart:
     opened = open_model(request.files, part)
     model, _ = _build(request, opened)
-    return LlamaStage(model, held(request.files.name, model, opened))
+    return LlamaStage(model, stage_info(request.files.name, model, opened))
 
 
 def _build(request: LoadRequest, opened: Opened) -> tuple[Llama, np.ndarray | None]:

@@ -9,12 +9,12 @@ import numpy as np
 from dsdpmodels.base import UnsupportedModel
 
 from ._families import ROPE_TENSORS, family_of_gguf, from_folder, from_gguf
-from ._gguf.blocks import BLOCK, Blocks, Matrix, halved
+from ._gguf.blocks import BLOCK, Blocks, Matrix, deinterleave_order
 from ._gguf.weight_types import MXFP4
 from .gguf_files import GgufFile
 from .hf_files import LlamaConfig, block_family
 from .hf_weights import open_weights
-from .layer_names import wanted
+from .layer_names import needs_tensor
 from .safetensors_files import MXFP4_PARTS, Rounded
 
 
@@ -79,11 +79,11 @@ def weights_in_gguf(file: GgufFile, c: LlamaConfig, part: range | None) -> dict[
             continue
         name = from_gguf(family.gguf, tensor.name, c.layers)
         if len(tensor.shape) == 1 and not name.endswith("_gate.weight"):  # ggml drops the axis of a single row
-            if wanted(name, part):
+            if needs_tensor(name, part):
                 found[name] = np.asarray(file.unpacked(tensor), np.float32)
             continue
         matrix = Blocks(tensor.tensor_type.name, tensor.data.reshape(-1, tensor.data.shape[-1]), tensor.shape[0])
         if family.gguf.interleaved and name.endswith(("q_proj.weight", "k_proj.weight")):
-            matrix = matrix[halved(matrix.shape[0], c.heads if "q_proj" in name else c.kv_heads)]
+            matrix = matrix[deinterleave_order(matrix.shape[0], c.heads if "q_proj" in name else c.kv_heads)]
         found[name] = matrix
     return found

@@ -17,7 +17,7 @@ _unsaved: dict[tuple[Path, str], list[Any]] = {}
 """The entries that could not be written, by cache file and name."""
 
 
-def noted(path: Path) -> dict[str, Any]:
+def read_record(path: Path) -> dict[str, Any]:
     """Read a JSON object written by `note`. Return an empty dict if it is missing or invalid."""
     try:
         value = json.loads(path.read_text("utf-8"))
@@ -31,7 +31,7 @@ def note(path: Path, value: Mapping[str, Any]) -> None:
     replace_file(path, json.dumps(value).encode() + b"\n", 0o644)
 
 
-class Seen:
+class DigestEntry:
     """The cache entry for a set of files, valid while their size and timestamps are unchanged."""
 
     def __init__(self, store: Path, files: Sequence[Path]) -> None:
@@ -46,7 +46,7 @@ class Seen:
 
     def recall(self) -> str:
         """Return the cached value, or "" if there is none or a file has changed."""
-        entry = _unsaved.get((self._store, self._name)) or noted(self._store).get(self._name)
+        entry = _unsaved.get((self._store, self._name)) or read_record(self._store).get(self._name)
         if isinstance(entry, list) and entry[:2] == [self.size, self._mtime_ns] and entry[3:] in ([], [self._changed]):
             return str(entry[2])  # earlier versions did not store the last number
         return ""
@@ -55,7 +55,7 @@ class Seen:
         """Cache `value`. If the cache cannot be written, only this process remembers it."""
         if self.recall() == value:
             return
-        entries = {name: entry for name, entry in noted(self._store).items() if Path(name).exists()}
+        entries = {name: entry for name, entry in read_record(self._store).items() if Path(name).exists()}
         entries[self._name] = [self.size, self._mtime_ns, value, self._changed]
         try:
             self._store.parent.mkdir(parents=True, exist_ok=True)

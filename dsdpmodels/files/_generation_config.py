@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ._digest_cache import noted
+from ._digest_cache import read_record
 
 FILE = "generation_config.json"
 SETTINGS = {
@@ -22,7 +22,7 @@ SETTINGS = {
 
 def read_sampling(directory: Path) -> dict[str, float]:
     """Return a model folder's valid :data:`SETTINGS`. They are only advice, so invalid ones are skipped."""
-    return _valid(noted(directory / FILE))
+    return _valid(read_record(directory / FILE))
 
 
 def write_sampling(fields: Mapping[str, Any], directory: Path) -> None:

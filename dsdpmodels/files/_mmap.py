@@ -22,7 +22,7 @@ def map_file(path: Path) -> np.ndarray:
     return np.frombuffer(memory, np.uint8)
 
 
-def give_back(array: np.ndarray) -> None:
+def release_pages(array: np.ndarray) -> None:
     """Release the pages of a read-only memory-mapped array to the OS. Do nothing for other arrays."""
     memory: object = array
     while isinstance(memory, np.ndarray):

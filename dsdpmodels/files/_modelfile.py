@@ -14,7 +14,7 @@ from typing import Any
 from dsdpmodels.base import ModelError
 from dsdpmodels.disk import from_json
 
-from ._digest_cache import note, noted
+from ._digest_cache import note, read_record
 from ._generation_config import FILE
 from ._hub.cache import Q4
 from ._store import COPY_OF, PART_OF, TEXT_OF, find_part, part_path
@@ -80,8 +80,8 @@ def shared_modelfile(name: str, folder: Path) -> dict[str, Path]:
     if not name.startswith(PREFIX) or not (layers := _layers(name)):
         return {}
     path = folder / f"{part_path(name).name}.{FILE}"
-    config = noted(folder / FILE) | {KEY: layers}
-    if noted(path) != config:
+    config = read_record(folder / FILE) | {KEY: layers}
+    if read_record(path) != config:
         note(path, config)
     return {FILE: path}
 
@@ -92,7 +92,7 @@ def _layers(name: str) -> dict[str, str]:
         layers = [(kind.removeprefix(MEDIA_TYPE), path) for kind, path in ollama_layers(name.removeprefix(PREFIX))]
     except ModelError:
         folder = find_part(name, COPY_OF) or find_part(name, PART_OF) or find_part(name, TEXT_OF)
-        return noted(folder / FILE).get(KEY, {}) if folder else {}
+        return read_record(folder / FILE).get(KEY, {}) if folder else {}
     kinds = ("system", "params", "messages", "template")
     return {kind: path.read_bytes().decode(errors="replace") for kind, path in layers if kind in kinds}
 

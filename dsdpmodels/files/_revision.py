@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 
-from ._gguf.conversion_cache import mark_of
+from ._gguf.conversion_cache import read_metadata
 from ._store import weights_in
 from .models_store import ModelFiles
 
@@ -22,6 +22,6 @@ def weights_id(files: ModelFiles) -> bytes | None:
     if files.path is None:
         return None
     # A partial download cannot be hashed, so its folder's metadata records the etag of each file.
-    etags = {files.path / file: entry["etag"] for file, entry in mark_of(files.path).get("held", {}).items()}
+    etags = {files.path / file: entry["etag"] for file, entry in read_metadata(files.path).get("held", {}).items()}
     found = sorted(etags.get(file.path) or file.digest() for file in weights_in(files.gguf or files.path))
     return hashlib.sha256(" ".join(found).encode()).digest()

@@ -17,7 +17,7 @@ from pathlib import Path
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import replace_file
 
-from ._gguf.conversion_cache import noted
+from ._gguf.conversion_cache import read_record
 from ._hub.cache import parse_name
 from ._store import own_models, part_path, path_of, recorded_folder
 from ._store import served_name as served_name
@@ -61,7 +61,9 @@ def has_tokenizer(name: str) -> bool:
         with suppress(ModelError, UnsupportedModel, OSError):
             return ollama_file(base_name.removeprefix(PREFIX)).is_file()
     records = (home() / "models").glob("served/*.json")
-    return any(noted(record).get("name") in (base_name, base_name + Q4) and recorded_folder(record) for record in records)
+    return any(
+        read_record(record).get("name") in (base_name, base_name + Q4) and recorded_folder(record) for record in records
+    )
 
 
 def alias(model: str) -> str:

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from dsdpmodels.base import ModelError
 
-from ._gguf.conversion_cache import mark_of
+from ._gguf.conversion_cache import read_metadata
 from ._store import weights_in
 from .models_store import ModelFiles
 
@@ -31,7 +31,7 @@ class WeightsGuard:
         self._stats: dict[str, os.stat_result] = {}
         self._changed = False
         # dsdp itself adds layers to a partial download, and never rewrites those that are there.
-        if files.path and "part_of" not in mark_of(files.path):
+        if files.path and "part_of" not in read_metadata(files.path):
             with suppress(OSError):  # Loading explains which file is missing.
                 paths = [str(file.path.resolve()) for file in weights_in(files.gguf or files.path)]
                 self._stats = {path: os.stat(path) for path in paths}

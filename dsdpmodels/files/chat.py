@@ -24,9 +24,9 @@ from ._chat.segments import CLOSE as CLOSE
 from ._chat.segments import INTERNAL as INTERNAL
 from ._chat.segments import OPEN as OPEN
 from ._chat.segments import Markup, Output, escape
-from ._chat.segments import either as either
+from ._chat.segments import any_token_pattern as any_token_pattern
+from ._chat.segments import fix_surrogates as fix_surrogates
 from ._chat.segments import unescaped as unescaped
-from ._chat.segments import whole as whole
 
 _REMOVAL = re.compile(r"""\breplace\(\s*["']([^"']+)["']\s*,\s*(?:""|'')""")
 """Matches where a template deletes a string from a message, as SmolLM3's does with `/no_think`."""

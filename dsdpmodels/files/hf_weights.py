@@ -12,22 +12,22 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
 
-from ._gguf.blocks import pieces
+from ._gguf.blocks import row_chunks
 from ._gguf.config import TENSORS, TOP
-from ._gguf.conversion_cache import add_weights, mark_of
+from ._gguf.conversion_cache import add_weights, read_metadata
 from ._unsupported import mlx_layout
-from .layer_names import LAYER, llama_name, wanted
+from .layer_names import LAYER, llama_name, needs_tensor
 from .safetensors_files import MXFP4_PARTS, Rounded, bf16_bits, from_bf16, read_json, read_tensors, tensor_types
 
 log = logging.getLogger("dsdp.models")
 
 INDEX = "model.safetensors.index.json"
-WHOLE = "model.safetensors"
-"""The file of a model that is not sharded. `PART` matches the shards of one that is, and `INDEX` lists them."""
-PART = re.compile(r"(.+)-(\d+)-of-(\d+)\.safetensors")
-IDLE = re.compile(r".*\.(rotary_emb\.inv_freq|masked_bias|attn\.bias)")
+SINGLE_FILE = "model.safetensors"
+"""The file of a model that is not sharded. `SHARD` matches the shards of one that is, and `INDEX` lists them."""
+SHARD = re.compile(r"(.+)-(\d+)-of-(\d+)\.safetensors")
+UNUSED_TENSOR = re.compile(r".*\.(rotary_emb\.inv_freq|masked_bias|attn\.bias)")
 """Tensors in older checkpoints that the forward pass never reads, because their values are computed."""
-OWN = re.compile(rf"({'|'.join(TOP.values())}|model\.layers\.\d+\.({'|'.join(TENSORS.values())}))\.weight")
+LLAMA_TENSOR = re.compile(rf"({'|'.join(TOP.values())}|model\.layers\.\d+\.({'|'.join(TENSORS.values())}))\.weight")
 """Matches the tensors of a Llama model."""
 
 
@@ -40,9 +40,9 @@ def weight_files(directory: Path) -> dict[Path, list[str] | None]:
     if (directory / INDEX).is_file():
         return _indexed(directory)
     found = sorted(directory.glob("*.safetensors"))
-    if (directory / WHOLE) in found:
-        return {directory / WHOLE: None}
-    parts = [PART.fullmatch(path.name) for path in found]
+    if (directory / SINGLE_FILE) in found:
+        return {directory / SINGLE_FILE: None}
+    parts = [SHARD.fullmatch(path.name) for path in found]
     sets = {(part[1], int(part[3])) for part in parts if part}
     if len(sets) > 1 or (len(found) > 1 and not all(parts)):
         names = ", ".join(path.name for path in found)
@@ -77,9 +77,9 @@ def check_folder(directory: Path, own: bool) -> None:
 
     `own`: whether the built-in engine runs the model. Other engines prefer model.safetensors to the index.
     """
-    whole = directory / WHOLE
+    whole = directory / SINGLE_FILE
     if not own and whole.is_file() and set(weight_files(directory)) != {whole}:
-        raise UnsupportedModel(f"{directory}: has both {WHOLE} and the parts in {INDEX}; move one of them away")
+        raise UnsupportedModel(f"{directory}: has both {SINGLE_FILE} and the parts in {INDEX}; move one of them away")
     if not own and (why := mlx_layout(name for path in weight_files(directory) for name in tensor_types(path))):
         raise UnsupportedModel(f"{directory}: {why}")
     if (directory / "adapter_config.json").is_file():
@@ -97,7 +97,7 @@ def foreign_tensor(directory: Path, more: Collection[str] = (), takes: Callable[
 
     def known(name: str) -> bool:
         part = LAYER.fullmatch(name)
-        return bool(takes(name) if takes else OWN.fullmatch(name) or (part is not None and part[2] in more))
+        return bool(takes(name) if takes else LLAMA_TENSOR.fullmatch(name) or (part is not None and part[2] in more))
 
     names = filter(None, map(llama_name, weight_names(directory)))
     return next((f"it has a tensor {name!r}" for name in names if not known(name)), "")
@@ -109,7 +109,7 @@ def weight_names(directory: Path) -> list[str]:
         name
         for path, names in weight_files(directory).items()
         for name, (kind, _) in tensor_types(path).items()
-        if (names is None or name in names) and not IDLE.fullmatch(name)
+        if (names is None or name in names) and not UNUSED_TENSOR.fullmatch(name)
         if kind.startswith(("F", "BF")) or name.endswith(MXFP4_PARTS)
     ]
 
@@ -148,7 +148,7 @@ def open_weights(
         hint = "; pickle files are never loaded, convert them to safetensors" if pickled else ""
         raise UnsupportedModel(f"{directory}: no *.safetensors file{hint}")
     weights: dict[str, np.ndarray | Rounded] = {}
-    rounded = set(filter(None, [mark_of(directory).get("rounded")]))
+    rounded = set(filter(None, [read_metadata(directory).get("rounded")]))
     for path, names in files.items():
         found = read_tensors(path)
         for name in found if names is None else names:
@@ -158,7 +158,7 @@ def open_weights(
                 continue
             value = found[name]
             if value.dtype.kind == "f" and not (exact_vectors and value.ndim == 1 and value.dtype == np.float32):
-                if str(value.dtype) not in rounded and wanted(name, part) and _rounding_is_lossy(value):
+                if str(value.dtype) not in rounded and needs_tensor(name, part) and _rounding_is_lossy(value):
                     rounded.add(str(value.dtype))
                 weights[ours] = Rounded(value)
             else:
@@ -170,5 +170,5 @@ def open_weights(
 
 def _rounding_is_lossy(tensor: np.ndarray) -> bool:
     """Return whether rounding the tensor to bfloat16 changes it."""
-    parts = map(np.asarray, pieces(tensor))
+    parts = map(np.asarray, row_chunks(tensor))
     return any(not np.array_equal(from_bf16(bf16_bits(part)), part, equal_nan=True) for part in parts)

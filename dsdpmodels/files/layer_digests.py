@@ -8,15 +8,15 @@ import hashlib
 import json
 from collections.abc import Mapping, Sequence
 
-from ._digest_cache import Seen
+from ._digest_cache import DigestEntry
 from ._gguf.blocks import Matrix
 from .hf_files import LARGE, weights_digest
 from .layer_names import LAYER
 
-REST = ""
+NON_LAYER_KEY = ""
 """The key for all tensors that belong to no layer."""
 
-EARLIER = {
+LEGACY_DIGESTS = {
     # smollm2, then SmolLM2-135M-Instruct, -360M-Instruct and -1.7B-Instruct as the hub has them
     "b9cc62ac52cd8b669f8db4db9fa23eed849cb4677bb76a513b1be142ad97cfda": (
         "f3305f0aaef8dbdaa05c2b85dcf4be88c878db2811be41caec783f5c148bd090"
@@ -31,23 +31,25 @@ EARLIER = {
         "28b63138ef219ac369e6a07a24d7689ae06114826366a4fe4d4b94ecd97927f4"
     ),
 }
-"""The digests that earlier versions announce for released models, keyed by the result of :func:`joined`."""
+"""The digests that earlier versions announce for released models, keyed by the result of :func:`combine_digests`."""
 
 
-def layer_digests(weights: Mapping[str, Matrix], part: Sequence[int], seen: Seen | None = None) -> dict[str, str]:
-    """Return the hex SHA-256 of each layer in `part` by layer number, plus `REST` if `part` includes layer 0.
+def layer_digests(
+    weights: Mapping[str, Matrix], part: Sequence[int], seen: DigestEntry | None = None
+) -> dict[str, str]:
+    """Return the hex SHA-256 of each layer in `part` by layer number, plus `NON_LAYER_KEY` if `part` includes layer 0.
 
     For large files, the digests are cached in `seen`.
     """
     known = _load_cached(seen)
     missing = [str(layer) for layer in part if str(layer) not in known]
-    if 0 in part and REST not in known:
-        missing.append(REST)
+    if 0 in part and NON_LAYER_KEY not in known:
+        missing.append(NON_LAYER_KEY)
     if missing:
         tensors: dict[str, dict[str, Matrix]] = {layer: {} for layer in missing}
         for name, tensor in weights.items():
             found = LAYER.fullmatch(name)
-            layer, short = (REST, name) if found is None else (str(int(found[1])), found[2])
+            layer, short = (NON_LAYER_KEY, name) if found is None else (str(int(found[1])), found[2])
             if layer in tensors:
                 tensors[layer][short] = tensor
         known |= {layer: weights_digest(own) for layer, own in tensors.items()}
@@ -56,14 +58,14 @@ def layer_digests(weights: Mapping[str, Matrix], part: Sequence[int], seen: Seen
     return known
 
 
-def joined(digests: Mapping[str, str], part: range) -> str:
-    """Combine the digests of consecutive layers into one hex digest. A range that starts at 0 includes `REST`."""
+def combine_digests(digests: Mapping[str, str], part: range) -> str:
+    """Combine the digests of consecutive layers into one hex digest. A range from 0 includes `NON_LAYER_KEY`."""
     found = hashlib.sha256()
-    for layer in ([REST] if part.start == 0 else []) + [str(layer) for layer in part]:
+    for layer in ([NON_LAYER_KEY] if part.start == 0 else []) + [str(layer) for layer in part]:
         found.update(bytes.fromhex(digests[layer]))
-    return EARLIER.get(found.hexdigest(), found.hexdigest())
+    return LEGACY_DIGESTS.get(found.hexdigest(), found.hexdigest())
 
 
-def _load_cached(seen: Seen | None) -> dict[str, str]:
+def _load_cached(seen: DigestEntry | None) -> dict[str, str]:
     text = "" if seen is None else seen.recall()
     return dict(json.loads(text)) if text else {}

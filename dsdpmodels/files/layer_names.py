@@ -19,7 +19,7 @@ def llama_name(name: str) -> str | None:
     return None if name.startswith(_SMOLVLM_ENCODER) else name.replace("model.text_model.", "model.")
 
 
-def wanted(name: str, part: range | None) -> bool:
+def needs_tensor(name: str, part: range | None) -> bool:
     """Return whether the layers in `part` (None: all) need this tensor. Non-layer tensors belong to layer 0."""
     found = LAYER.fullmatch(name)
     if name.startswith(ENCODERS):

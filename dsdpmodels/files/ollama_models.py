@@ -11,7 +11,7 @@ from ._names import existing_spelling
 from .safetensors_files import read_json
 
 PREFIX = "ollama:"
-USUAL = ("~/.ollama/models", "/usr/share/ollama/.ollama/models")
+DEFAULT_FOLDERS = ("~/.ollama/models", "/usr/share/ollama/.ollama/models")
 """Ollama's default model folders: the user's, and that of the Linux system service."""
 MEDIA_TYPE = "application/vnd.ollama.image."
 WEIGHTS, ADAPTER = f"{MEDIA_TYPE}model", f"{MEDIA_TYPE}adapter"
@@ -19,7 +19,7 @@ WEIGHTS, ADAPTER = f"{MEDIA_TYPE}model", f"{MEDIA_TYPE}adapter"
 
 def folders() -> list[Path]:
     """Return Ollama's model folders. OLLAMA_MODELS overrides the defaults, as it does in Ollama."""
-    places = [os.environ["OLLAMA_MODELS"]] if os.environ.get("OLLAMA_MODELS") else USUAL
+    places = [os.environ["OLLAMA_MODELS"]] if os.environ.get("OLLAMA_MODELS") else DEFAULT_FOLDERS
     return [Path(os.path.expanduser(place)) for place in places]  # does not fail for a user without a home
 
 

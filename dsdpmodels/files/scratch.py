@@ -12,7 +12,7 @@ from pathlib import Path
 from dsdpmodels.base import ModelError
 
 PREFIX = ".work-"
-OLDER = (".pull-", ".convert-")
+LEGACY_PREFIXES = (".pull-", ".convert-")
 """Folder prefixes used by version 0.1.0, which had no locks."""
 DAY = 86400.0
 
@@ -76,5 +76,5 @@ def clean(parent: Path) -> None:
             _remove(lock.with_suffix(""), lock)
     for folder in parent.iterdir():
         with suppress(OSError):
-            if folder.name.startswith(OLDER) and time.time() - folder.stat().st_mtime > DAY:
+            if folder.name.startswith(LEGACY_PREFIXES) and time.time() - folder.stat().st_mtime > DAY:
                 shutil.rmtree(folder, ignore_errors=True)

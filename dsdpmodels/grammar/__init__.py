@@ -1,7 +1,7 @@
 """Structured output for models with a tokenizer: llguidance behind the interface of `dsdproto.sampling.grammar`."""
 
-from ._compile_limits import lays_over as lays_over
-from ._compile_limits import reason_of as reason_of
+from ._compile_limits import has_intersection as has_intersection
+from ._compile_limits import why_expensive as why_expensive
 from ._workers import OverBudget as OverBudget
 from .compiling import check_grammar as check_grammar
 from .engine import LibraryEngine as LibraryEngine

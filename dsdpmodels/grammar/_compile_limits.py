@@ -22,39 +22,39 @@ TRIAL_SECONDS = 0.8
 """CPU seconds allowed for compiling a grammar for the byte vocabulary and computing its first mask."""
 INLINE = "%json"
 """Starts an inline JSON schema in a Lark grammar."""
-APPLIED = ("const", "enum", "allOf", "anyOf", "oneOf", "$ref")
+INTERSECTING_KEYWORDS = ("const", "enum", "allOf", "anyOf", "oneOf", "$ref")
 """Keywords whose schemas are intersected with their sibling keywords."""
-BESIDE = (
+COSTLY_SIBLINGS = (
     "properties", "required", "additionalProperties", "minProperties", "maxProperties", "items", "prefixItems",
     "minItems", "maxItems", "pattern", "format", "minLength", "maxLength", "minimum", "maximum", "exclusiveMinimum",
     "exclusiveMaximum",
 )  # fmt: skip
 """Sibling keywords that make such an intersection expensive."""
-ALWAYS = ("multipleOf", "patternProperties")
+COSTLY_KEYWORDS = ("multipleOf", "patternProperties")
 """Keywords that are blamed wherever they occur."""
-MANY = {"properties": 200, "oneOf": 50, "type": 7}
+ENTRY_THRESHOLDS = {"properties": 200, "oneOf": 50, "type": 7}
 """Entry counts above which compile time grows faster than the schema."""
-PATTERNS = 100
+PATTERN_THRESHOLD = 100
 """Number of strings with a `pattern` or `format` above which they are blamed. Each takes a millisecond."""
 
 
-def try_heavy(kind: int, text: str, source: str = "", limits: Mapping[str, Any] | None = None) -> None:
+def trial_compile(kind: int, text: str, source: str = "", limits: Mapping[str, Any] | None = None) -> None:
     """Test-compile a grammar in a worker process, for a vocabulary of single bytes.
 
     Raises GrammarError for an invalid grammar, and OverBudget for one that takes too much time or memory.
 
     `source` and `limits` are ignored; programs written for version 0.3.0 pass them.
     """
-    opened(_workers(), kind, text.encode(), (BYTES - 1,))
+    open_matcher(_workers(), kind, text.encode(), (BYTES - 1,))
 
 
-def opened(workers: Workers, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> GrammarMatcher:
+def open_matcher(workers: Workers, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> GrammarMatcher:
     """Call :meth:`Workers.open`, adding the likely cause to the error if a schema is too expensive."""
     try:
         return workers.open(kind, grammar, stop_tokens)
     except OverBudget as error:
         text = grammar.decode(errors="replace")
-        if reason := next((found for schema in _schemas(kind, text) if (found := reason_of(schema))), ""):
+        if reason := next((found for schema in _schemas(kind, text) if (found := why_expensive(schema))), ""):
             raise OverBudget(f"{error}, because of {reason}") from None
         raise
 
@@ -81,7 +81,7 @@ def _schemas(kind: int, text: str) -> Iterator[Any]:
             yield json.JSONDecoder().raw_decode(part.lstrip())[0]
 
 
-def lays_over(schema: Any) -> bool:
+def has_intersection(schema: Any) -> bool:
     """Return whether a value may have to match several parts of a schema at once."""
     return any(_intersection(node) for node in _objects(schema))
 
@@ -98,30 +98,30 @@ def _objects(schema: Any) -> Iterator[Mapping[str, Any]]:
             stack += node
 
 
-def reason_of(schema: Any) -> str:
+def why_expensive(schema: Any) -> str:
     """Return a short description of what makes a schema expensive, or an empty string."""
     patterns = 0
     for node in _objects(schema):
         patterns += "pattern" in node or "format" in node
         if reason := _reason(node):
             return reason
-    return f"{patterns} strings with a `pattern` or `format`" if patterns > PATTERNS else ""
+    return f"{patterns} strings with a `pattern` or `format`" if patterns > PATTERN_THRESHOLD else ""
 
 
 def _reason(node: Mapping[str, Any]) -> str:
-    for keyword in ALWAYS:
+    for keyword in COSTLY_KEYWORDS:
         if keyword in node:
             return f"`{keyword}`"
-    for keyword, threshold in MANY.items():
+    for keyword, threshold in ENTRY_THRESHOLDS.items():
         if isinstance(node.get(keyword), Mapping | list) and len(node[keyword]) > threshold:
             return f"{len(node[keyword])} entries of `{keyword}`"
     return _intersection(node)
 
 
 def _intersection(node: Mapping[str, Any]) -> str:
-    applied = [keyword for keyword in APPLIED if keyword in node]
+    applied = [keyword for keyword in INTERSECTING_KEYWORDS if keyword in node]
     parts = node.get("allOf")
     if isinstance(parts, list) and len(parts) > 1:
         return "`allOf`"
-    siblings = [keyword for keyword in BESIDE if keyword in node]
+    siblings = [keyword for keyword in COSTLY_SIBLINGS if keyword in node]
     return f"`{applied[0]}` beside `{[*applied[1:], *siblings][0]}`" if applied and applied[1:] + siblings else ""

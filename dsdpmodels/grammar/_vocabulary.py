@@ -22,7 +22,7 @@ def check_kind(raw: Mapping[str, Any]) -> bool:
     return "ByteLevel" in kinds
 
 
-class Words:
+class TokenizerAdapter:
     """The tokenizer object that `llguidance.TokenizerWrapper` wraps.
 
     `raw`: the tokenizer's JSON; `entries`: its vocabulary by id. Raises UnsupportedModel.

@@ -30,7 +30,7 @@ from dsdpsystem._memory import writable
 
 from ._compile_limits import writes_json
 from ._matcher import STACK_BYTES, LibraryMatcher, build
-from ._vocabulary import Words
+from ._vocabulary import TokenizerAdapter
 from ._workers import BYTES, MAX_GRAMMAR_MEMORY, MAX_POOL_MEMORY, Reply, Source, WorkerRequest
 from .digits import Digits
 
@@ -50,7 +50,7 @@ class _Vocabulary:
         if directory:
             files = TokenizerFiles(Path(directory))
             entries = files.entries()
-            adapter = Words(json.loads(files.open().to_str()), entries)
+            adapter = TokenizerAdapter(json.loads(files.open().to_str()), entries)
             tokens, self._size = LLTokenizer(TokenizerWrapper(adapter)), len(entries)
             self._digits = Digits(adapter.tokens[: self._size])
         else:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from dsdproto.sampling.grammar import GrammarError
 
-from ._compile_limits import try_heavy
+from ._compile_limits import trial_compile
 from ._matcher import LIMITS as LIMITS
 from ._matcher import STACK_BYTES, build, text_of
 from ._matcher import fault_of as fault_of
@@ -21,7 +21,7 @@ Result = TypeVar("Result")
 
 def check_grammar(kind: int, grammar: bytes) -> None:
     """Raise GrammarError if a grammar is invalid or too expensive. Runs in a worker, and needs no tokenizer."""
-    try_heavy(kind, text_of(grammar))
+    trial_compile(kind, text_of(grammar))
 
 
 def compile_grammar(tokens: LLTokenizer, kind: int, grammar: bytes) -> LLMatcher:

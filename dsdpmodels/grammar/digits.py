@@ -12,7 +12,7 @@ import numpy as np
 
 MAX_DIGITS = 40
 """Maximum consecutive digits. A 128-bit integer has 39."""
-BEHIND = b".eE,]} \t\r\n"
+AFTER_DIGIT = b".eE,]} \t\r\n"
 """The bytes that may follow a digit in JSON, outside of strings."""
 
 
@@ -23,7 +23,7 @@ class Digits:
         self._counts = [len(data) if data.isdigit() else 0 for data in tokens]
         first = [data[:1] for data in tokens]
         self._starts_with_digit = np.array([data.isdigit() for data in first])
-        self._invalid_after_number = np.array([not data.isdigit() and data not in BEHIND for data in first])
+        self._invalid_after_number = np.array([not data.isdigit() and data not in AFTER_DIGIT for data in first])
 
     def bound(self, allowed: np.ndarray, stream: Sequence[int], stops: Sequence[int]) -> None:
         """Remove digit tokens from ``allowed`` if ``stream`` ends in a number that is at the limit and may end here."""

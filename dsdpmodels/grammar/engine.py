@@ -15,7 +15,7 @@ from dsdpmodels.files._tokenizer.loader import TokenizerFiles
 from dsdpmodels.files.safetensors_files import read_json
 from dsdproto.sampling.grammar import GrammarError, GrammarMatcher
 
-from ._compile_limits import opened
+from ._compile_limits import open_matcher
 from ._matcher import LibraryMatcher as LibraryMatcher
 from ._vocabulary import check_kind
 from ._workers import Workers
@@ -51,7 +51,7 @@ class LibraryEngine:
         """Return a matcher in its initial state. Raises GrammarError, also for a grammar that matches no text."""
         if unknown := [token for token in stop_tokens if token >= self._size]:
             raise GrammarError(f"the stop token {unknown[0]} is not in the vocabulary, which has {self._size} ids")
-        return opened(self._workers, kind, grammar, stop_tokens)
+        return open_matcher(self._workers, kind, grammar, stop_tokens)
 
 
 def _size_and_digest(files: TokenizerFiles) -> tuple[int, str]:

@@ -139,7 +139,9 @@ class ChainEngine(Engine):
         """Split rows into forward passes at pinned checkpoints, and before drafts that could not be rolled back."""
         start, end, context = rows[0].position, rows[-1].position + 1, session.context
         cuts = [session.marks.prompt, session.marks.fork]
-        too_many_rows = end - start > context.snapshots + 1 if context.snapshots else committed - start > MAX_RECOMPUTED_ROWS
+        too_many_rows = (
+            end - start > context.snapshots + 1 if context.snapshots else committed - start > MAX_RECOMPUTED_ROWS
+        )
         if context.model.recurrent and end > committed and too_many_rows:
             cuts.append(committed - 1)
         done = 0
@@ -169,8 +171,14 @@ class ChainEngine(Engine):
         used = min(checkpoints.packed, window) + start - checkpoints.packed
         full = window > 0 and used + max(rows, DRAFT_CELLS if start <= committed else 0) > context.window_cells
         # Whether the drafts in this pass, if any, can be undone without a checkpoint.
-        undoable = not context.model.recurrent or start + rows <= committed or (start < committed and rows <= context.snapshots + 1)
-        pinned = any(start - since_checkpoint < at < start + self._forward.least for at in (checkpoints.prompt, checkpoints.fork))
+        undoable = (
+            not context.model.recurrent
+            or start + rows <= committed
+            or (start < committed and rows <= context.snapshots + 1)
+        )
+        pinned = any(
+            start - since_checkpoint < at < start + self._forward.least for at in (checkpoints.prompt, checkpoints.fork)
+        )
         if since_checkpoint and (
             full
             or pinned

@@ -119,7 +119,9 @@ class HeadedContext(_HiddenStateContext):
             # Where a sequence diverges from an earlier one, the preceding state is gone, so one row is slightly off.
             head.decode(rows, np.stack([self._pending_states.get((at - 1, text[at - 1]), zeros) for at in positions]))
             self._processed += [row.token for row in rows]
-        self._pending_states = {key: state for key, state in self._pending_states.items() if key[0] >= len(text) - 1 - guessing}
+        self._pending_states = {
+            key: state for key, state in self._pending_states.items() if key[0] >= len(text) - 1 - guessing
+        }
         return len(rows) - 1
 
     def guess(self, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:

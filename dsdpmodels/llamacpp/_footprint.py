@@ -91,16 +91,23 @@ def plan(footprint: Footprint, context: int, cells: int | None, free: int, snaps
         min_states, max_states = ((count * snapshots, marks) for count, marks in (MIN_SAVED_STATES, MAX_SAVED_STATES))
         free = max(0, free - footprint.session(*min_states))  # one session is the minimum for serving anything
         share = int(free * memory.SHARE)
-        spare = max(0, min(share // 2, share - position * (cells or CELLS_PER_POSITION * (context + memory.ROOM))))
-        copies = max_states if footprint.state and spare >= PREFERRED_SESSIONS * footprint.session(*max_states) else min_states
+        spare = max(
+            0, min(share // 2, share - position * (cells or CELLS_PER_POSITION * (context + memory.DRAFT_POSITIONS)))
+        )
+        copies = (
+            max_states
+            if footprint.state and spare >= PREFERRED_SESSIONS * footprint.session(*max_states)
+            else min_states
+        )
         each, first = footprint.session(*copies), footprint.session(*min_states)
         sessions = min((first + spare) // each, 2 * memory.MAX_CONTEXTS)  # half may be finished but still cached
         free -= int((sessions * each - first) / memory.SHARE)
     if cells is None:
         cells = max(
-            memory.cache_tokens(position, CELLS_PER_POSITION * context, free), CELLS_PER_POSITION * 2 * memory.ROOM
+            memory.cache_tokens(position, CELLS_PER_POSITION * context, free),
+            CELLS_PER_POSITION * 2 * memory.DRAFT_POSITIONS,
         )
-        context = min(context, cells // CELLS_PER_POSITION - memory.ROOM)
+        context = min(context, cells // CELLS_PER_POSITION - memory.DRAFT_POSITIONS)
     return Plan(cells, context, sessions, *copies)
 
 
@@ -143,7 +150,9 @@ def estimate(metadata: Mapping[str, Any]) -> Footprint:
     for layer in range(layers):
         heads = get("attention.head_count", layer)
         kv_heads = get("attention.head_count_kv", layer, heads)
-        interval = get("full_attention_interval", default=4 if str(family).startswith("qwen") and state_size else 1) or 1
+        interval = (
+            get("full_attention_interval", default=4 if str(family).startswith("qwen") and state_size else 1) or 1
+        )
         if get("attention.recurrent_layers", layer, (layer + 1) % interval) or get("wkv.head_size"):
             kv_heads = 0
         # Nemotron has feed-forward-only layers. Falcon-H1 has both attention and a recurrent state in every layer.

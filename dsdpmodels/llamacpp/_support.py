@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.compute import OWN_BUILD
-from dsdpmodels.files._gguf.config import CHAT, other_purpose
+from dsdpmodels.files._gguf.config import MODEL_HINT, why_not_generative
 from dsdpmodels.files._gguf.reader import ARRAY, MAGIC, STRING
 from dsdpmodels.files._gguf.tokenizer import tokenizer_refusal
 from dsdpmodels.files._unsupported import unsupported_key
 
-from .library import LibraryError, about, complaint, load_library
+from .library import LibraryError, library_version, load_library, pop_errors
 
 NEWER_BUILD_ADVICE = f"Get a newer build of llama.cpp, and set {OWN_BUILD}=/path/to/libllama.so"
 
@@ -27,7 +27,7 @@ def refusal(metadata: Mapping[str, Any]) -> str:
     Missing keys are not checked, so the architecture alone is enough for a preliminary result.
     """
     family = str(metadata.get("general.architecture", ""))
-    if why := other_purpose(metadata) or unsupported_key(metadata):
+    if why := why_not_generative(metadata) or unsupported_key(metadata):
         return why
     try:
         library = load_library()
@@ -36,9 +36,9 @@ def refusal(metadata: Mapping[str, Any]) -> str:
     keys: dict[str, str | list[str]] = {"general.architecture": family, "tokenizer.ggml.model": "no_vocab"}
     generates = _is_autoregressive(library, keys)
     if generates is None:
-        return f"llama.cpp in {about()} does not know the architecture {family!r}. {NEWER_BUILD_ADVICE}"
+        return f"llama.cpp in {library_version()} does not know the architecture {family!r}. {NEWER_BUILD_ADVICE}"
     if not generates:
-        return f"the architecture {family!r} does not generate text token by token. {CHAT}"
+        return f"the architecture {family!r} does not generate text token by token. {MODEL_HINT}"
     if "tokenizer.ggml.model" not in metadata:
         return ""
     if why := tokenizer_refusal(metadata):
@@ -47,8 +47,11 @@ def refusal(metadata: Mapping[str, Any]) -> str:
         name = str(metadata["tokenizer.ggml.pre"])
         tokens = [*string.ascii_letters, "ab"]  # the library assumes that id 11 exists
         tokenizer: dict[str, str | list[str]] = {"model": "gpt2", "pre": name, "tokens": tokens, "merges": ["a b"]}
-        if _is_autoregressive(library, keys | {f"tokenizer.ggml.{key}": value for key, value in tokenizer.items()}) is None:
-            return f"llama.cpp in {about()} does not know the pre-tokenizer {name!r}. {NEWER_BUILD_ADVICE}"
+        if (
+            _is_autoregressive(library, keys | {f"tokenizer.ggml.{key}": value for key, value in tokenizer.items()})
+            is None
+        ):
+            return f"llama.cpp in {library_version()} does not know the pre-tokenizer {name!r}. {NEWER_BUILD_ADVICE}"
     return ""
 
 
@@ -65,7 +68,7 @@ def _is_autoregressive(library: ctypes.CDLL, keys: Mapping[str, str | list[str]]
         path.write_bytes(_header(keys))
         handle = library.llama_model_load_from_file(bytes(path), params)
     # Discard the errors that the library logged, so that a later exception does not report them.
-    complaint()
+    pop_errors()
     if not handle:
         return None
     other = library.llama_model_has_encoder(handle) or library.llama_model_is_diffusion(handle)

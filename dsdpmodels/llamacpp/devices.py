@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 from dataclasses import dataclass
 
-from .library import LibraryError, about
+from .library import LibraryError, library_version
 
 _GPU, _INTEGRATED_GPU = 1, 2  # values of ggml_backend_dev_type
 _METAL = ("Metal", "MTL")
@@ -41,7 +41,8 @@ def choose_device(library: ctypes.CDLL, wanted: str) -> Device:
         return fitting[int(number or 0)]
     seen = ", ".join(device.name for device in found) or "CPUs only"
     raise LibraryError(
-        f"{about()} has no device {wanted!r}; it was built for {seen}. Choose another --device, or install a build "
+        f"{library_version()} has no device {wanted!r}; it was built for {seen}. "
+        "Choose another --device, or install a build "
         "for that GPU (see `dsdp doctor`)"
     )
 

@@ -139,7 +139,9 @@ class Engine:
         """Prefill the positions of `prefix` from `num_cached` up to `end`."""
         (session,) = self._sessions.reserve({key: end + self._forward.least})
         last = len(prefix) - 1  # the next request needs this position's logits
-        self._extend(key, session, num_cached, [Row(int(prefix[at]), at, (0,), at == last) for at in range(num_cached, end)])
+        self._extend(
+            key, session, num_cached, [Row(int(prefix[at]), at, (0,), at == last) for at in range(num_cached, end)]
+        )
 
     def _needs(self, requests: Sequence[TreeRequest], wanted: Sequence[Collection[int]]) -> dict[Hashable, int]:
         """Validate the requests, and return the cache cells that each session needs."""

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.base import ModelError, UnsupportedModel
-from dsdpmodels.files._gguf.conversion_cache import mark_of, place, sha256_of
+from dsdpmodels.files._gguf.conversion_cache import build_folder, read_metadata, sha256_of
 from dsdpmodels.files._gguf.export import write_gguf
 from dsdpmodels.files.hf_files import read_config, read_weights, weights_digest
 from dsdpmodels.files.models_store import Q4, ModelFiles, home
@@ -43,7 +43,7 @@ def gguf_of(files: ModelFiles, say: Say = silent) -> Path:
         export(files, work / file.name)
         return {"packed_of": _name(files), "gguf_sha256": sha256_of(work / file.name)}
 
-    if not (mark_of(file.parent) and file.is_file()):
+    if not (read_metadata(file.parent) and file.is_file()):
         size = sum(part.stat().st_size for part in opened.files) // (3 if files.options else 1)
         try:
             check_space(f"a GGUF file of {files.name} for llama.cpp", size, models)
@@ -52,7 +52,7 @@ def gguf_of(files: ModelFiles, say: Say = silent) -> Path:
                 f"{error}; or use `--engine own` (the built-in engine), which does not need this file"
             ) from None
         say(f"writing a GGUF file of {files.name} for llama.cpp (first use only)")
-        place(file.parent, fill)
+        build_folder(file.parent, fill)
     return file
 
 

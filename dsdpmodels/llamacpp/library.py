@@ -46,7 +46,7 @@ def _log(level: int, text: bytes, user_data: int | None) -> None:
         _recent_errors.append(text.decode("utf-8", "replace").strip())
 
 
-def complaint() -> str:
+def pop_errors() -> str:
     """Return and clear the library's most recent error messages; "" if there are none."""
     text = "; ".join(filter(None, _recent_errors))
     _recent_errors.clear()
@@ -76,7 +76,7 @@ def load_library() -> ctypes.CDLL:
             what += f" (build {number})"
     else:
         file = _packaged_library()
-        what, advice = about(), f"Install the pinned version: {INSTALL}"
+        what, advice = library_version(), f"Install the pinned version: {INSTALL}"
     os.environ[TILED] = "0"
     try:
         library = open_build(file)
@@ -182,7 +182,7 @@ def _declare(library: ctypes.CDLL) -> bool:
     return True
 
 
-def about() -> str:
+def library_version() -> str:
     """Return the package name and version, which ends with llama.cpp's build number.
 
     A user-supplied build does not report its number, so it is identified by a digest of its files.

@@ -15,7 +15,7 @@ from dsdpmodels._invariance_probe import Probed
 from dsdpmodels.base import BackendError, Counters, DraftBackend, NumericProfile, TargetBackend, UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.cores import usable_processors, usual_threads
-from dsdpmodels.files._gguf.conversion_cache import header_of, mark_of, sha256_of
+from dsdpmodels.files._gguf.conversion_cache import header_of, read_metadata, sha256_of
 from dsdpmodels.files._gguf.reader import parts_of
 from dsdpmodels.files._gguf.weight_types import FLOATS
 from dsdpmodels.files.models_store import ModelFiles
@@ -33,7 +33,7 @@ from .devices import PROCESSOR, choose_device, free_bytes_of
 from .draft import LlamaCppDraft
 from .engine import Engine, Forward
 from .exported import gguf_of
-from .library import TILED, about, load_library, processor_features, select_tiled_matmul
+from .library import TILED, library_version, load_library, processor_features, select_tiled_matmul
 from .model import Context, Model
 from .sessions import Sessions
 from .target import ChainTarget, LlamaCppTarget
@@ -47,8 +47,8 @@ TILE_ROWS = 16
 BULK = 512
 """Prefill batch size on a GPU, which smaller batches leave idle. Used only without batch invariance."""
 MIN_ROWS = 2
-"""Minimum batch size on a CPU, even if the probe finds that a single row is bit-identical: see `LONE`."""
-LONE = 256
+"""Minimum batch size on a CPU, even if the probe finds that a single row is bit-identical: see `SINGLE_ROW_LIMIT`."""
+SINGLE_ROW_LIMIT = 256
 """Position up to which a single row stays bit-identical. Beyond it, several threads share that row's attention,
 unless it uses the reference kernels."""
 MAX_PADDING = 4
@@ -65,7 +65,7 @@ def load_target(
     Raises LibraryError, UnsupportedModel, BackendError.
     """
     gguf = gguf_of(files, say)
-    sha256 = mark_of(files.directory if gguf == files.gguf else gguf.parent).get("gguf_sha256")  # hashed earlier
+    sha256 = read_metadata(files.directory if gguf == files.gguf else gguf.parent).get("gguf_sha256")  # hashed earlier
     return open_target(gguf, files.name, compute, cache_tokens, max_context, _vocab_size(files), sha256, say)
 
 
@@ -107,7 +107,7 @@ def open_target(
     hardware = processor_features(model.library) if on_cpu else model.device.name
     if on_cpu and model.offloaded:
         hardware = f"{model.offloaded} of {model.layers} layers on {model.device.name}; {hardware}"
-    library = f"llama.cpp in {about()}; {hardware}"
+    library = f"llama.cpp in {library_version()}; {hardware}"
     if compute.batch_invariant:
         forward, probed = _invariant_forward(model, gguf, threads, max_context, f"{weights} {library}", say)
         attention = "flash attention" if model.batch_invariant else "flash attention not forced"
@@ -137,7 +137,7 @@ def _invariant_forward(
     floor, single_row_limit = probed.floor, 0
     if floor is not None and on_cpu:
         if floor == 1 and single_rows:
-            single_row_limit = max_context if model.reference_kernels or threads == 1 else LONE
+            single_row_limit = max_context if model.reference_kernels or threads == 1 else SINGLE_ROW_LIMIT
         floor = max(floor, MIN_ROWS)
     if floor is not None and floor > MAX_PADDING and (on_cpu or model.recurrent):
         floor = None  # a recurrent state would have to roll back over the padding in every round
@@ -247,7 +247,7 @@ def _engine(
     def open_context(positions: int) -> Context:
         return model.open(positions, threads, forward.most, forward.bulk, budget.snapshots if budget.marks else None)
 
-    sessions = Sessions(open_context, budget.cells, counters, budget.sessions, budget.context + memory.ROOM)
+    sessions = Sessions(open_context, budget.cells, counters, budget.sessions, budget.context + memory.DRAFT_POSITIONS)
     shared = (sessions, forward, size, budget.context, counters, budget.cells // CELLS_PER_POSITION)
     # With checkpoints (marks), trees run one branch at a time. A target computes only those that it `walks` into.
     return ChainEngine(*shared, marks=budget.marks, walks=probed is not None) if budget.marks else Engine(*shared)

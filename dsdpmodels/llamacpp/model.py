@@ -10,12 +10,12 @@ from typing import NamedTuple
 import numpy as np
 
 from dsdpmodels.base import BackendError, UnsupportedModel
-from dsdpmodels.files._gguf.config import other_purpose
+from dsdpmodels.files._gguf.config import why_not_generative
 
 from ._footprint import WINDOW_SLACK_CELLS, Footprint
 from ._reference_kernels import reference_switch
 from .devices import Device
-from .library import complaint
+from .library import pop_errors
 from .structs import FLASH_ATTENTION_AUTO, FLASH_ATTENTION_OFF, FLASH_ATTENTION_ON, INT, SPLIT_NONE, Batch
 
 MAX_SEQUENCES = 34
@@ -66,10 +66,10 @@ class Model:
         """Whether new contexts must give a row bit-identical logits in every batch."""
         self.reference_kernels = False
         """Whether new contexts compute a single row with ggml's reference kernels."""
-        complaint()
+        pop_errors()
         self._handle = library.llama_model_load_from_file(str(path).encode(), params)
         if not self._handle:
-            raise UnsupportedModel(f"{path}: llama.cpp can't load it: {complaint() or 'no reason given'}")
+            raise UnsupportedModel(f"{path}: llama.cpp can't load it: {pop_errors() or 'no reason given'}")
         text = ctypes.create_string_buffer(256)
         library.llama_model_desc(self._handle, text, len(text))
         self.description = text.value.decode("utf-8", "replace")
@@ -126,7 +126,7 @@ class Model:
         pools = int(self._metadata(f"{family}.pooling_type") or 0)
         causal = self._metadata(f"{family}.attention.causal") != "false"
         keys = {"general.architecture": family, f"{family}.pooling_type": pools, f"{family}.attention.causal": causal}
-        if why := other_purpose(keys):
+        if why := why_not_generative(keys):
             raise UnsupportedModel(f"{path}: {why}")
         if library.llama_model_is_diffusion(self._handle) or library.llama_model_has_encoder(self._handle):
             raise UnsupportedModel(f"{path}: {self.description} does not generate text token by token")
@@ -180,11 +180,11 @@ class Context:
         params.flash_attn_type = model.flash_attention
         params.swa_full = trees  # otherwise rolling back past the window's cells succeeds, then computes garbage
         params.offload_kqv = params.op_offload = model.device.handle is not None
-        complaint()
+        pop_errors()
         self._handle = library.llama_init_from_model(handle, params)
         if not self._handle:
             raise BackendError(
-                f"llama.cpp can't allocate a cache of {positions} positions: {complaint() or 'no reason given'}"
+                f"llama.cpp can't allocate a cache of {positions} positions: {pop_errors() or 'no reason given'}"
             )
         if hasattr(library, "llama_get_causal_attn") and not library.llama_get_causal_attn(self._handle):
             raise UnsupportedModel(f"{model.description} does not generate text token by token")
@@ -220,10 +220,10 @@ class Context:
         )
         if self._use_reference is not None:
             self._use_reference(count == 1)
-        complaint()
+        pop_errors()
         code = self._library.llama_decode(self._handle, batch)
         if code:
-            raise BackendError(f"llama.cpp failed to compute {count} rows (code {code}): {complaint()}")
+            raise BackendError(f"llama.cpp failed to compute {count} rows (code {code}): {pop_errors()}")
 
     def logits(self, row: int) -> np.ndarray:
         """Return the logits of a wanted row of the last batch, by index: float32 [model.vocab_size], read-only."""
@@ -279,12 +279,12 @@ class Context:
         data = np.empty(library.llama_state_seq_get_size_ext(self._handle, sequence, flags), np.uint8)
         written = library.llama_state_seq_get_data_ext(self._handle, data.ctypes.data, len(data), sequence, flags)
         if written != len(data):
-            raise BackendError(f"llama.cpp can't copy a cache: {complaint()}")
+            raise BackendError(f"llama.cpp can't copy a cache: {pop_errors()}")
         return data
 
     def _put(self, data: np.ndarray, sequence: int, flags: int) -> None:
         if not self._library.llama_state_seq_set_data_ext(self._handle, data.ctypes.data, len(data), sequence, flags):
-            raise BackendError(f"llama.cpp can't restore a copy of a cache: {complaint()}")
+            raise BackendError(f"llama.cpp can't restore a copy of a cache: {pop_errors()}")
 
     def set_threads(self, threads: int) -> None:
         """Set the number of threads for later forward passes."""

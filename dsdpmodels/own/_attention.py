@@ -22,9 +22,9 @@ from functools import reduce
 from llvmlite import ir
 
 from ._compilation_units import compile_separately
-from ._thread_pool import RangeEmitter, share, thread_count
+from ._thread_pool import RangeEmitter, parallel_for, thread_count
 from .jit import LANES, Emitter, f32, f32p, f32x8, i16, i16p, i32, i32p, i64, i64p
-from .panels import least, parts
+from .panels import ceil_div, smin
 from .shape import Shape
 
 AHEAD = 24
@@ -77,7 +77,7 @@ class _KvReader:
     def fetch(self, position: ir.Value, part: Sequence[int]) -> None:
         """Prefetch the vectors `part` of the position that is `AHEAD` positions after this one."""
         e, b = self._e, self._e.b
-        cell = self._at(least(b, b.add(position, i64(AHEAD)), b.sub(self._length, i64(1))))
+        cell = self._at(smin(b, b.add(position, i64(AHEAD)), b.sub(self._length, i64(1))))
         in_line = CACHE_LINE_BYTES // (2 if self._bf16 else 4)
         for line in sorted({j * LANES // in_line for j in part}):
             e.prefetch(e.at(cell, line * in_line))
@@ -107,7 +107,7 @@ class _KvReader:
         e, b = self._e, self._e.b
         each = b.sdiv(b.add(queries, i64(count - 1)), queries)
         end = b.mul(b.add(query, i64(size)), each)
-        with e.loop(b.mul(query, each), least(b, end, i64(count))) as i:
+        with e.loop(b.mul(query, each), smin(b, end, i64(count))) as i:
             self.fetch(b.add(first, i), range(self._width // LANES))
 
 
@@ -298,16 +298,25 @@ class Attention:
 
         `buffers` is (keys, values, slot stride between heads, score buffer, score buffer stride), then any sinks.
         """
-        args = [self._bundles, self._first_rows, self._shared, wide, i64(ldw), *self._rows[1:], *buffers, *self._anchors]
+        args = [
+            self._bundles,
+            self._first_rows,
+            self._shared,
+            wide,
+            i64(ldw),
+            *self._rows[1:],
+            *buffers,
+            *self._anchors,
+        ]
         units = self._e.b.mul(self._bundles, i64(self._shape.heads // self._shape.together))
-        share(self._e, self._team, self._kernel, args, units)
+        parallel_for(self._e, self._team, self._kernel, args, units)
 
     def _bundle(self) -> ir.Value:
         """Record each bundle's first row and number of shared positions. Returns the number of bundles."""
         e, b, (rows, positions, paths, ldp) = self._e, self._e.b, self._rows
         # With few KV heads, smaller bundles leave about two units of work for each thread.
         work = b.mul(rows, i64(self._shape.heads // self._shape.together))
-        max_rows = least(b, i64(self._max_bundle_rows), parts(b, b.sdiv(work, thread_count(e, self._team)), 2))
+        max_rows = smin(b, i64(self._max_bundle_rows), ceil_div(b, b.sdiv(work, thread_count(e, self._team)), 2))
         count = e.var(i64(0))
         b.store(i64(0), self._first_rows)
         with e.loop(i64(0), rows) as r:
@@ -316,9 +325,11 @@ class Attention:
             if self._max_bundle_rows > 1:
                 with b.if_then(b.icmp_signed(">", r, i64(0))):
                     first_row = b.load(e.at(self._first_rows, last))
-                    limit = least(b, b.load(e.at(self._shared, last)), _length(e, positions, r))
+                    limit = smin(b, b.load(e.at(self._shared, last)), _length(e, positions, r))
                     e.set(same, self._common(e.at(paths, b.mul(first_row, ldp)), e.at(paths, b.mul(r, ldp)), limit))
-                    similar = b.icmp_signed(">=", b.add(e.get(same), i64(MAX_UNSHARED)), _length(e, positions, first_row))
+                    similar = b.icmp_signed(
+                        ">=", b.add(e.get(same), i64(MAX_UNSHARED)), _length(e, positions, first_row)
+                    )
                     e.set(joins, b.and_(similar, b.icmp_signed("<", b.sub(r, first_row), max_rows)))
             with b.if_else(e.get(joins)) as (then, otherwise):
                 with then:
@@ -336,7 +347,7 @@ class Attention:
         same = e.var(most)
         with e.loop(i64(0), most) as p:
             differ = b.icmp_signed("!=", b.load(e.at(one, p)), b.load(e.at(other, p)))
-            e.set(same, least(b, e.get(same), b.select(differ, p, most)))
+            e.set(same, smin(b, e.get(same), b.select(differ, p, most)))
         return e.get(same)
 
     def _before_windows(self, e: Emitter, positions: ir.Value, rows: ir.Value) -> ir.Value:
@@ -346,8 +357,8 @@ class Attention:
         b = e.b
         shortest = e.var(_length(e, positions, i64(0)))
         with e.loop(i64(1), rows) as r:
-            e.set(shortest, least(b, e.get(shortest), _length(e, positions, r)))
-        return b.and_(b.sub(e.get(shortest), least(b, e.get(shortest), i64(self._shape.window))), i64(-SPAN))
+            e.set(shortest, smin(b, e.get(shortest), _length(e, positions, r)))
+        return b.and_(b.sub(e.get(shortest), smin(b, e.get(shortest), i64(self._shape.window))), i64(-SPAN))
 
     def _attend(self, cell: ir.Type) -> ir.Function:
         """Emit attention for a range of work units, each a (group of query heads, bundle) pair.
@@ -378,7 +389,7 @@ class Attention:
             paths, spans = e.at(all_paths, b.mul(first_row, ldp)), b.and_(b.load(e.at(all_shared, bundle)), i64(-SPAN))
             skipped = self._before_windows(e, e.at(anchors, first_row), rows)
             paths = e.at(paths, skipped)
-            shared = b.select(b.icmp_signed(">", rows, i64(1)), b.sub(spans, least(b, spans, skipped)), i64(0))
+            shared = b.select(b.icmp_signed(">", rows, i64(1)), b.sub(spans, smin(b, spans, skipped)), i64(0))
             if sinks:
                 with e.loop(i64(0), b.mul(rows, i64(together))) as query:
                     b.store(b.load(e.at(sinks[0], head, b.srem(query, i64(together)))), e.at(norms, query))

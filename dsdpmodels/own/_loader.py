@@ -19,13 +19,13 @@ from dsdpmodels import memory
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import LATEST_PACKING, PACKING, Compute
 from dsdpmodels.files._block_weights import weights_in_folder, weights_in_gguf
-from dsdpmodels.files._digest_cache import Seen
+from dsdpmodels.files._digest_cache import DigestEntry
 from dsdpmodels.files._families import DRAFT_HEAD
 from dsdpmodels.files._gguf.blocks import Matrix, floats, read_blocks
 from dsdpmodels.files._gguf.reader import parts_of
 from dsdpmodels.files.hf_files import LlamaConfig, known_digest, read_config
 from dsdpmodels.files.hf_weights import INDEX, open_weights, weight_files
-from dsdpmodels.files.layer_digests import joined, layer_digests
+from dsdpmodels.files.layer_digests import combine_digests, layer_digests
 from dsdpmodels.files.models_store import Q4, ModelFiles, home
 from dsdpmodels.files.scratch import Say, silent
 
@@ -34,22 +34,22 @@ from ._stage_memory import (
     USEFUL,
     Matrices,
     budget,
+    bytes_per_position,
     cache_tokens,
-    cell_bytes,
+    kv_element_bytes,
     layers_within,
-    number_bytes,
     places,
     session_size,
     size_of,
 )
-from ._weight_cache import Form, made_earlier
+from ._weight_cache import CacheEntry, has_legacy_entries
 from .layers import FINAL, head_of, head_packing, plan_layers, tensor, version_in_effect
 from .llama import Llama
 from .packing import SIXTEEN
 
-READ = "weights-layers.json"
+DIGESTS_FILE = "weights-layers.json"
 """File in the models folder that caches the digests of weights that were already read."""
-READ_EARLIER = "weights-files.json"
+LEGACY_DIGESTS_FILE = "weights-files.json"
 """The equivalent file of older versions, which had one digest for a whole model."""
 DEFAULT = Compute()
 MIN_CACHED_BYTES = 100_000_000
@@ -69,20 +69,20 @@ class Opened:
     draft_head: Mapping[str, Matrix] = field(default_factory=dict)
     """The tensors of the model's draft head. They are not in `weights`, since no logit depends on them."""
 
-    def seen(self, store: str) -> Seen | None:
+    def seen(self, store: str) -> DigestEntry | None:
         """Return these files' entry in the digest cache `store`, or None if there are no files."""
-        return Seen(home() / "models" / store, self.files) if self.files else None
+        return DigestEntry(home() / "models" / store, self.files) if self.files else None
 
     @cached_property
     def digests(self) -> Mapping[str, str]:
         """Digests of the layers in `part` and their associated tensors; see `layer_digests`."""
         part = range(self.config.layers) if self.part is None else self.part
-        return layer_digests(self.weights, part, self.seen(READ))
+        return layer_digests(self.weights, part, self.seen(DIGESTS_FILE))
 
     @property
     def digest(self) -> str:
         """The hex digest of all weights."""
-        return joined(self.digests, range(self.config.layers))
+        return combine_digests(self.digests, range(self.config.layers))
 
 
 def open_model(files: ModelFiles, part: range | None = None) -> Opened:
@@ -163,14 +163,17 @@ def build(
     version = 1 if files.kind == "draft" else version_in_effect(c, opened.weights, q4, _packing_version(compute))
     (layers, head), context = _by_layer(c, opened.weights, q4, version), min(room[1], c.max_positions)
     part = range(c.layers) if opened.part is None else opened.part
-    element = number_bytes([*chain(*layers), *head])
+    element = kv_element_bytes([*chain(*layers), *head])
     matrices = [*chain(*layers[part.start : part.stop]), *(head if part.start == 0 else [])]
     size, sessions = size_of(matrices), 0
     if len(part) < c.layers:
         _check_splittable(files.name, c)
         slots = places(room[0], part) if room[0] else cache_tokens(c, part, element, size, context)
     else:  # subtract the memory that the weights are about to take
-        each, free = (cell_bytes(c, part, element), session_size(c, part, element)), max(0, memory.free_bytes() - size)
+        each, free = (
+            (bytes_per_position(c, part, element), session_size(c, part, element)),
+            max(0, memory.free_bytes() - size),
+        )
         slots, sessions = memory.cache_and_sessions(*each, context, room[0], free)
     cached = None
     if opened.files and size >= MIN_CACHED_BYTES and any(packing is not SIXTEEN for packing, _ in matrices):
@@ -180,7 +183,7 @@ def build(
     return model, None if cached is None else cached.head
 
 
-def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT) -> int:
+def fitting_layers_end(files: ModelFiles, first: int, compute: Compute = DEFAULT) -> int:
     """Return the end of the longest layer range from `first` that fits in memory, or `first` if no layer fits.
 
     This includes a KV cache for the context that `compute` requests, or for `USEFUL` tokens by default. Reads only the
@@ -190,11 +193,11 @@ def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT) -> int:
     c, q4 = opened.config, files.options == "q4"
     version = version_in_effect(c, opened.weights, q4, _packing_version(compute))
     layers, head = _by_layer(c, opened.weights, q4, version)
-    positions = compute.cache_tokens or min(compute.max_context or USEFUL, c.max_positions) + memory.ROOM
+    positions = compute.cache_tokens or min(compute.max_context or USEFUL, c.max_positions) + memory.DRAFT_POSITIONS
     positions = places(positions, range(first, c.layers))
-    element, overhead = number_bytes([*chain(*layers), *head]), cell_bytes(c, range(0))
+    element, overhead = kv_element_bytes([*chain(*layers), *head]), bytes_per_position(c, range(0))
     sizes = [
-        size_of(layers[one.start]) + session_size(c, one) + positions * (cell_bytes(c, one, element) - overhead)
+        size_of(layers[one.start]) + session_size(c, one) + positions * (bytes_per_position(c, one, element) - overhead)
         for one in (range(layer, layer + 1) for layer in range(first, c.layers))
     ]
     last = first + layers_within(budget() - (0 if first else size_of(head)), sizes, positions, 0, overhead)
@@ -203,14 +206,14 @@ def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT) -> int:
     return last
 
 
-def _cache_entry(files: ModelFiles, opened: Opened, part: range, q4: bool, version: int) -> Form:
+def _cache_entry(files: ModelFiles, opened: Opened, part: range, q4: bool, version: int) -> CacheEntry:
     """Return the on-disk cache entry for the model's packed weights."""
     models, name = home() / "models", _name(files)
     if len(part) < opened.config.layers:
-        return Form(models, joined(opened.digests, part), name, q4, part, version)
-    entry = Form(models, opened.digest, name, q4, version=version)
-    digests = opened.seen(READ_EARLIER)
-    if version > 1 or digests is None or entry.folder.exists() or not made_earlier(models):
+        return CacheEntry(models, combine_digests(opened.digests, part), name, q4, part, version)
+    entry = CacheEntry(models, opened.digest, name, q4, version=version)
+    digests = opened.seen(LEGACY_DIGESTS_FILE)
+    if version > 1 or digests is None or entry.folder.exists() or not has_legacy_entries(models):
         return entry
     legacy = replace(entry, weights=known_digest(opened.weights, digests))
     return legacy if legacy.folder.exists() else entry

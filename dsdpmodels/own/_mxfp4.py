@@ -15,7 +15,7 @@ from dsdpmodels.files._gguf.blocks import Blocks, Matrix
 
 from ._isa import InstructionSet
 from ._planes import EACH_BYTE, Planes
-from ._quantization import part_by_part
+from ._quantization import map_chunks
 from .jit import LANES, Allocate, Emitter, i32x8
 from .panels import padded
 from .quantised import BLOCK
@@ -57,7 +57,7 @@ def pack_mxfp4(weights: Sequence[Matrix], allocate: Allocate) -> np.ndarray:
         scales = (np.pad(exponents, (missing, (0, 0))).clip(1).astype(np.uint16) - 1) << 7
         panels[..., :SCALE_WORDS].view(np.uint16)[:] = scales.reshape(-1, LANES, blocks).swapaxes(1, 2)
 
-    part_by_part(weights, pack_rows)
+    map_chunks(weights, pack_rows)
     return packed
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dsdpmodels.files.hf_files import function_digest
-from dsdpmodels.files.layer_digests import joined
+from dsdpmodels.files.layer_digests import combine_digests
 from dsdpmodels.parts import StageInfo
 from dsdpmodels.parts.split import Ask, SplitModel
 
@@ -23,7 +23,7 @@ MAX_ROWS = 256
 """Maximum token positions in one forward pass."""
 
 
-def held(name: str, model: Llama, opened: Opened) -> StageInfo:
+def stage_info(name: str, model: Llama, opened: Opened) -> StageInfo:
     """Return the description of this machine's layers that it sends to other pipeline stages."""
     c, bits = model.config, [packing.kernel for packing in model.packings]
     kernels = " ".join([*(KERNEL_CLASSES[kind] for kind in bits), *model.more_kernels])
@@ -38,7 +38,7 @@ class LlamaHead:
     def __init__(self, name: str, model: Llama, head: Head, vocab_size: int, opened: Opened) -> None:
         """`head` covers at least `vocab_size` ids."""
         self._name, self._model, self._head, self._size, self._opened = name, model, head, vocab_size, opened
-        self.held = held(name, model, opened)
+        self.held = stage_info(name, model, opened)
         self._draft_head = open_draft_head(name, model, opened.draft_head)
 
     def target(self, digests: Sequence[bytes], parts: int, slots: int, max_context: int, ask: Ask) -> TreeTarget:
@@ -49,7 +49,7 @@ class LlamaHead:
         """
         model, c = self._model, self._model.config
         others = {str(layer): digest.hex() for layer, digest in enumerate(digests, model.part.stop)}
-        weights = function_digest(c, {}, joined({**self._opened.digests, **others}, range(c.layers)))
+        weights = function_digest(c, {}, combine_digests({**self._opened.digests, **others}, range(c.layers)))
         if (slots, max_context) != (model.slots, model.max_context):
             model.make_room(slots, max_context)
             if self._draft_head is not None:

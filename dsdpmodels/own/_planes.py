@@ -18,9 +18,9 @@ from dsdpmodels.files._gguf.blocks import Blocks, Matrix
 from dsdpmodels.files._gguf.k_quants import K_QUANTS
 
 from ._isa import InstructionSet
-from ._quantization import part_by_part
+from ._quantization import map_chunks
 from .jit import LANES, Allocate, Emitter, f32p, i32, i32p, i32x8, i64
-from .panels import TILE, Kind, RowUpdate, keep_sums, padded, sums_before, wide_tile
+from .panels import TILE, Kind, RowUpdate, load_sums, padded, store_sums, wide_tile
 from .products import i8
 from .quantised import BLOCK, RECORD, Nibbles, block_scales, row_scales
 
@@ -66,7 +66,7 @@ def pack_planes(bits: int, weights: Sequence[Matrix], allocate: Allocate) -> np.
         by_scale = scales.reshape(-1, LANES, blocks, 2).transpose(0, 2, 3, 1)
         panels[:, :, 0].view(np.float16)[:] = by_scale.reshape(-1, blocks, 2 * LANES)
 
-    part_by_part(weights, pack_rows)
+    map_chunks(weights, pack_rows)
     return packed
 
 
@@ -115,7 +115,7 @@ class Planes(Kind):
         e = Emitter(module, f"tile_{self.name}_{rows}x{together}", TILE)
         x, stride, depth, w, first, last, ahead, pace, sums = e.fn.args
         b, panel = e.b, self.panel(e.b, depth)
-        totals = sums_before(e, sums, first, rows * together)
+        totals = load_sums(e, sums, first, rows * together)
         values = e.var(e.at(x, b.mul(b.sdiv(first, i64(BLOCK)), stride)))
         weights, fetched = e.var(e.at(w, self.place(b, first))), e.var(ahead)
         with e.loop(first, last, BLOCK):
@@ -128,7 +128,7 @@ class Planes(Kind):
             e.set(fetched, e.at(fetching, b.sdiv(b.mul(pace, i64(self._words)), i64(2 * LANES))))
             e.set(values, e.at(record, stride))
             e.set(weights, e.at(block, self._words))
-        keep_sums(e, totals, sums)
+        store_sums(e, totals, sums)
         return e.finish()
 
     def _block(self, e: Emitter, panel: ir.Value, rows: Sequence[ir.Value], totals: Sequence[ir.Value]) -> None:

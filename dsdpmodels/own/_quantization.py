@@ -11,10 +11,10 @@ import numpy as np
 from llvmlite import ir
 
 from dsdpmodels.cores import usual_threads
-from dsdpmodels.files._gguf.blocks import Blocks, Matrix, leave
+from dsdpmodels.files._gguf.blocks import Blocks, Matrix, release_matrix
 
 from .jit import LANES, Emitter, Library, f32p, i16p, i16x8, i32, i32p, i32x8, i64
-from .panels import least
+from .panels import smin
 
 T = TypeVar("T")
 GROUP = 32
@@ -26,7 +26,7 @@ i8x8 = ir.VectorType(ir.IntType(8), LANES)
 i32x4 = ir.VectorType(i32, 4)
 
 
-def part_by_part(matrices: Sequence[Matrix], work: Callable[[int, Matrix], T]) -> list[T]:
+def map_chunks(matrices: Sequence[Matrix], work: Callable[[int, Matrix], T]) -> list[T]:
     """Call `work(row offset, chunk of rows)` for all rows of vertically stacked matrices, on all cores.
 
     All matrices but the last must have a multiple of 8 rows. Mapped file pages are released right after use.
@@ -36,7 +36,7 @@ def part_by_part(matrices: Sequence[Matrix], work: Callable[[int, Matrix], T]) -
         try:
             return work(*part)
         finally:
-            leave(part[1])
+            release_matrix(part[1])
 
     starts, parts = 0, []
     for matrix in matrices:
@@ -51,17 +51,17 @@ def part_by_part(matrices: Sequence[Matrix], work: Callable[[int, Matrix], T]) -
             return list(pool.map(do, parts))
     finally:
         for matrix in matrices:
-            leave(matrix)  # including pages that the OS mapped by read-ahead
+            release_matrix(matrix)  # including pages that the OS mapped by read-ahead
 
 
-def in_panels(rows: Matrix) -> np.ndarray:
+def pad_rows(rows: Matrix) -> np.ndarray:
     """Return rows as bfloat16 bits or float32, padded with zero rows to a multiple of 8."""
     weight = np.ascontiguousarray(rows.floats() if isinstance(rows, Blocks) else rows)
     missing = -len(weight) % LANES
     return np.concatenate((weight, np.zeros((missing, weight.shape[1]), weight.dtype))) if missing else weight
 
 
-def sizes(weight: np.ndarray) -> np.ndarray:
+def abs_max(weight: np.ndarray) -> np.ndarray:
     """Return the maximum absolute weight of each row, float32 [N]. It is NaN if the row contains NaN."""
     found = np.empty(len(weight), np.float32)
     _compiled("sizes", weight)(_address(weight), *weight.shape, _address(found))
@@ -93,14 +93,14 @@ def sixteen_bits(weight: np.ndarray, factor: np.ndarray) -> np.ndarray:
     return ints
 
 
-def heaviest(whole: np.ndarray, block: int) -> np.ndarray:
+def max_block_sums(whole: np.ndarray, block: int) -> np.ndarray:
     """Return each row's maximum sum of |q| over blocks of `block` k (a multiple of 8): int16 [N, K] to int32 [N]."""
     sums = np.empty(len(whole), np.int32)
     _compiled("heaviest")(_address(whole), *whole.shape, block, _address(sums))
     return sums
 
 
-def side_by_side(words: np.ndarray, panels: np.ndarray, gap: int = 0) -> None:
+def interleave(words: np.ndarray, panels: np.ndarray, gap: int = 0) -> None:
     """Interleave columns, uint32 [N, W] (N a multiple of 8, W of 4), into panels of eight: uint32 [N / 8, D, 8].
 
     `gap` is the number of panel lines to skip before every four lines.
@@ -232,7 +232,7 @@ def _max_block_sums(module: ir.Module) -> None:
         end = b.add(first, depth)
         with e.loop(i64(0), blocks) as number:
             start, sums = b.add(first, b.mul(number, block)), e.var(zero)
-            with e.loop(start, least(b, b.add(start, block), end), LANES) as k:
+            with e.loop(start, smin(b, b.add(start, block), end), LANES) as k:
                 q = b.sext(e.load8(e.at(ints, b.sdiv(k, i64(2))), i16x8), i32x8)
                 size = b.select(b.icmp_signed("<", q, zero), b.sub(zero, q), q)
                 e.set(sums, b.add(e.get(sums), size))

@@ -22,11 +22,11 @@ import numpy as np
 START = -1
 """Pseudo-slot for the state before the first position."""
 BRANCH, LATEST, PREVIOUS, PERIODIC = "staying", "following", "passed", "spaced"
-MARKS = {BRANCH: 2, LATEST: 2, PREVIOUS: 1, PERIODIC: 2}
+CHECKPOINT_LIMITS = {BRANCH: 2, LATEST: 2, PREVIOUS: 1, PERIODIC: 2}
 """Checkpoints per session, by kind (see `RecurrentCache`). The cache is not told when a session ends, so this includes
 spares.
 """
-TAPE = 64
+LOG_ROWS = 64
 """Input log rows per session, equal to the largest draft tree of a request."""
 GRID = 64
 """Positions between periodic checkpoints near the end of a sequence. They get sparser further back."""
@@ -37,7 +37,7 @@ Compute = Callable[["Route", np.ndarray, np.ndarray, np.ndarray, np.ndarray], np
 """Runs one forward pass. Arguments: route, inputs, positions, slots, paths."""
 
 
-class Advice(NamedTuple):
+class CheckpointHints(NamedTuple):
     """The caller's hints about the sequences, [rows] each. They place checkpoints, and change no result."""
 
     committed: np.ndarray
@@ -46,12 +46,12 @@ class Advice(NamedTuple):
     """Whether other sequences are likely to diverge from this one at the row's position."""
 
     @staticmethod
-    def behind(rows: np.ndarray, advice: Advice | None) -> np.ndarray:
+    def append_to(rows: np.ndarray, advice: CheckpointHints | None) -> np.ndarray:
         """Append the hints to rows for a pipeline stage as two more columns: float32 [rows, width + 2]."""
         return np.column_stack([rows, *(advice or np.zeros((2, len(rows))))]).astype(np.float32)
 
     @classmethod
-    def told(cls, columns: np.ndarray, slots: int) -> Advice:
+    def from_columns(cls, columns: np.ndarray, slots: int) -> CheckpointHints:
         """Parse those two columns. They come from another machine, so any values are tolerated."""
         return cls(np.nan_to_num(columns[:, 0]).clip(0, slots).astype(np.int64), columns[:, 1] == 1)
 
@@ -125,13 +125,15 @@ class RecurrentCache:
     def __init__(self, sessions: int) -> None:
         """Size the cache for `sessions` sessions, each of which takes :func:`session_bytes`."""
         self.sessions = sessions
-        self.advice: Advice | None = None
+        self.advice: CheckpointHints | None = None
         """Hints for the next forward pass. None means that all its rows are drafts."""
         self.tape: dict[int, dict[Hashable, Any]] = {}
         """The input log: step inputs by slot and layer, oldest first."""
         self.replayed = self.recomputed = 0
         """Counters: steps replayed from the log, and rows recomputed because of gaps in it."""
-        self._kinds: dict[str, dict[int, Checkpoint]] = {kind: {} for kind in MARKS}  # the least recently used first
+        self._kinds: dict[str, dict[int, Checkpoint]] = {
+            kind: {} for kind in CHECKPOINT_LIMITS
+        }  # the least recently used first
         self._inputs: dict[int, np.ndarray] = {}
         self._num_periodic = 0
 
@@ -143,7 +145,7 @@ class RecurrentCache:
     def reach(self, path: np.ndarray) -> int:
         """Return how many leading positions of a path (int32 [length] slots) are available without recomputation."""
         length = _nearest(self.marks, path)
-        for slot in path[length : length + TAPE].tolist():  # a longer replay would also stall a forward pass
+        for slot in path[length : length + LOG_ROWS].tolist():  # a longer replay would also stall a forward pass
             if slot not in self.tape:
                 break
             length += 1
@@ -176,7 +178,7 @@ class RecurrentCache:
         try:
             return self._run(compute, route, given, positions, slots, paths)
         finally:
-            for slot in list(self.tape)[: max(0, len(self.tape) - TAPE * self.sessions)]:
+            for slot in list(self.tape)[: max(0, len(self.tape) - LOG_ROWS * self.sessions)]:
                 del self.tape[slot]
 
     def _catch_up(self, compute: Compute, path: np.ndarray, known: dict[int, Checkpoint]) -> None:
@@ -200,7 +202,9 @@ class RecurrentCache:
             for slot in slots.tolist() if end < len(path) else ():
                 self.tape.pop(slot, None)
 
-    def _route(self, row_paths: Sequence[np.ndarray], earlier: Sequence[np.ndarray], known: dict[int, Checkpoint]) -> Route:
+    def _route(
+        self, row_paths: Sequence[np.ndarray], earlier: Sequence[np.ndarray], known: dict[int, Checkpoint]
+    ) -> Route:
         """Plan replays from the nearest checkpoints to the ends of `earlier`, then the new rows."""
         route, replays = Route(), dict[int, Step]()
         for path in earlier:
@@ -230,7 +234,7 @@ class RecurrentCache:
         for slot, checkpoint in marks.items():
             if slot in wanted[PERIODIC]:
                 checkpoint.made = self._num_periodic = self._num_periodic + 1
-            found = [kind for kind in MARKS if kinds[kind].pop(slot, None) or slot in wanted.get(kind, ())]
+            found = [kind for kind in CHECKPOINT_LIMITS if kinds[kind].pop(slot, None) or slot in wanted.get(kind, ())]
             if found:
                 kinds[found[0]][slot] = checkpoint
         for path in wanted[BRANCH].values():
@@ -244,7 +248,7 @@ class RecurrentCache:
                         kinds[PERIODIC][slot] = checkpoint
                 kinds[PREVIOUS] |= {slot: kinds[LATEST].pop(slot) for slot in left}
         kinds[PERIODIC] = dict(sorted(kinds[PERIODIC].items(), key=lambda each: -self._eviction_priority(each[1])))
-        for kind, count in MARKS.items():
+        for kind, count in CHECKPOINT_LIMITS.items():
             for slot in list(kinds[kind])[: -count * self.sessions]:
                 del kinds[kind][slot]
 
@@ -269,13 +273,17 @@ class Recurs(Protocol):
 
 def session_bytes(checkpoint: int, step: int) -> int:
     """Return the maximum bytes per session, given the bytes of one checkpoint and of one log row (`step`)."""
-    return sum(MARKS.values()) * checkpoint + TAPE * step
+    return sum(CHECKPOINT_LIMITS.values()) * checkpoint + LOG_ROWS * step
 
 
-def _wanted(row_paths: Sequence[np.ndarray], advice: Advice) -> tuple[dict[int, np.ndarray], dict[int, np.ndarray]]:
+def _wanted(
+    row_paths: Sequence[np.ndarray], advice: CheckpointHints
+) -> tuple[dict[int, np.ndarray], dict[int, np.ndarray]]:
     """Return the paths that need a `LATEST` checkpoint and those that need a `BRANCH` one, by final slot."""
     committed = _by_end([row_path[:length] for row_path, length in zip(row_paths, advice.committed)])
-    passed = _by_end([row_path[:-1] for row_path, length in zip(row_paths, advice.committed) if len(row_path) <= length])
+    passed = _by_end(
+        [row_path[:-1] for row_path, length in zip(row_paths, advice.committed) if len(row_path) <= length]
+    )
     latest = {slot: path for slot, path in committed.items() if slot not in passed}
     return latest, _by_end([row_path[:-1] for row_path, parts in zip(row_paths, advice.parts) if parts])
 
@@ -286,7 +294,11 @@ def _by_end(paths: Sequence[np.ndarray]) -> dict[int, np.ndarray]:
 
 def _checkpoints_on(checkpoints: dict[int, Checkpoint], path: np.ndarray) -> list[int]:
     """Return the slots of the checkpoints that lie on a path."""
-    return [slot for slot, checkpoint in checkpoints.items() if checkpoint.length <= len(path) and path[checkpoint.length - 1] == slot]
+    return [
+        slot
+        for slot, checkpoint in checkpoints.items()
+        if checkpoint.length <= len(path) and path[checkpoint.length - 1] == slot
+    ]
 
 
 def _nearest(checkpoints: dict[int, Checkpoint], path: np.ndarray) -> int:

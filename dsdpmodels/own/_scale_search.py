@@ -18,7 +18,7 @@ from llvmlite import ir
 
 from dsdpmodels.files._gguf.blocks import Matrix
 
-from ._quantization import GROUP, in_panels, part_by_part
+from ._quantization import GROUP, map_chunks, pad_rows
 from .jit import LANES, Emitter, Library, f32, f32p, f32x8, i16p, i32, i64
 
 LEVELS = 15.0
@@ -51,12 +51,12 @@ def row_norms(matrix: Matrix, scales: np.ndarray) -> np.ndarray:
     scales = np.ascontiguousarray(scales, np.float32)
 
     def squares(_: int, rows: Matrix) -> np.ndarray:
-        weight = in_panels(rows)
+        weight = pad_rows(rows)
         found = np.empty(len(weight), np.float32)
         _run("squares", weight, scales, found)
         return found[: rows.shape[0]]
 
-    norms: np.ndarray = np.sqrt(np.concatenate(part_by_part([matrix], squares)))
+    norms: np.ndarray = np.sqrt(np.concatenate(map_chunks([matrix], squares)))
     return norms
 
 

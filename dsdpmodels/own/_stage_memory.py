@@ -16,10 +16,10 @@ from dsdproto.policy._layer_split import offered
 from ._blocks import position_bytes, state_bytes
 from .packing import Packing
 
-FILLED = 0.8
+LAYER_SHARE = 0.8
 """Fraction of available memory for layers and their cache. A draft model and the program need the rest."""
 PROGRAM = 200 << 20
-"""Bytes reserved for the program itself. On a small machine, this exceeds what `FILLED` leaves."""
+"""Bytes reserved for the program itself. On a small machine, this exceeds what `LAYER_SHARE` leaves."""
 USEFUL = 2048
 """Default context to reserve memory for, in tokens: enough for a conversation of a few turns."""
 
@@ -30,10 +30,10 @@ Matrices = Sequence[tuple[Packing, Sequence[Matrix]]]
 def budget() -> int:
     """Return the bytes available for layers and their cache."""
     total = memory.free_bytes() + memory.taken_bytes()
-    return min(int(FILLED * total), total - PROGRAM)
+    return min(int(LAYER_SHARE * total), total - PROGRAM)
 
 
-def left_beside() -> int:
+def draft_budget() -> int:
     """Return the bytes left for a draft model."""
     return memory.free_bytes() + memory.taken_bytes() - budget() - PROGRAM
 
@@ -57,14 +57,17 @@ def layers_within(room: int, sizes: Sequence[int], positions: int, each: int, be
 def cache_tokens(c: LlamaConfig, part: range, number: int, size: int, context: int) -> int:
     """Return the cache size in positions for a range of layers: at least one full context, if memory allows.
 
-    :param number: as in :func:`cell_bytes`.
+    :param number: as in :func:`bytes_per_position`.
     :param size: bytes of the weights.
     :param context: the context length in positions.
     """
     states = session_size(c, part)  # Recurrent states: one session's, plus one for each further context.
-    size, each = size + states, cell_bytes(c, part) + -(-states // context)
+    size, each = size + states, bytes_per_position(c, part) + -(-states // context)
     default = memory.cache_tokens(each, context, max(0, memory.free_bytes() - size))
-    return max(default, min(places(context + memory.ROOM, part), (budget() - size) // cell_bytes(c, part, number)))
+    return max(
+        default,
+        min(places(context + memory.DRAFT_POSITIONS, part), (budget() - size) // bytes_per_position(c, part, number)),
+    )
 
 
 def places(positions: int, part: range) -> int:
@@ -75,7 +78,7 @@ def places(positions: int, part: range) -> int:
     return offered(positions) if part.start else positions
 
 
-def cell_bytes(c: LlamaConfig, part: range, number: int = 4) -> int:
+def bytes_per_position(c: LlamaConfig, part: range, number: int = 4) -> int:
     """Return the maximum bytes per cached position: keys, values and stored hidden rows.
 
     `number` is the bytes per key or value element.
@@ -86,11 +89,11 @@ def cell_bytes(c: LlamaConfig, part: range, number: int = 4) -> int:
 
 
 def session_size(c: LlamaConfig, part: range, number: int = 4) -> int:
-    """Return the maximum bytes of one session's recurrent states and windows. `number` is as in `cell_bytes`."""
+    """Return the maximum bytes of a session's recurrent states and windows. For `number`, see `bytes_per_position`."""
     return state_bytes(c.stack, part, number) if c.stack else 0
 
 
-def number_bytes(matrices: Matrices) -> int:
+def kv_element_bytes(matrices: Matrices) -> int:
     """Return the bytes per KV cache element for a model with these matrices."""
     return 2 if any(packing.bits < 8 for packing, _ in matrices[:-1]) else 4
 

@@ -23,9 +23,9 @@ from .jit import Emitter, Library, aligned, i32, i64, i64p
 
 PARTS = 4  # parts per thread, so that a slow thread causes only a short delay
 SPINS_BEFORE_YIELD = 64  # spin iterations before yielding the processor to other processes
-LEFT = 0xFFFFFFFF  # mask of the ticket bits that count remaining parts; the higher bits identify the job
+REMAINING_MASK = 0xFFFFFFFF  # mask of the ticket bits that count remaining parts; the higher bits identify the job
 
-TICKET, DONE, WORK, ARGUMENTS, COUNT, SHARES, THREADS, TURN = (8 * line for line in range(8))
+TICKET, DONE, WORK, ARGUMENTS, COUNT, NUM_PARTS, THREADS, JOB_ID = (8 * line for line in range(8))
 """Word offsets of the fields in a team's shared state, each in its own cache line."""
 CLOSED = -1  # the ticket value that sends worker threads back to sleep
 _STOPPED = -2  # the ticket value that ends them
@@ -36,7 +36,7 @@ _part = ir.FunctionType(ir.VoidType(), [i64p, i64, i64, i64])
 class RangeEmitter(Emitter):
     """Emits a function that processes the range `first` up to `last` of a job, on thread number `worker`.
 
-    `given` holds the arguments passed to :func:`share`: addresses and i64 values.
+    `given` holds the arguments passed to :func:`parallel_for`: addresses and i64 values.
     """
 
     def __init__(self, module: ir.Module, name: str, kinds: Sequence[ir.Type]) -> None:
@@ -48,7 +48,7 @@ class RangeEmitter(Emitter):
         ]
 
 
-def share(
+def parallel_for(
     e: Emitter, team: ir.Value, work: ir.Function, given: Sequence[ir.Value], count: ir.Value, least: int = 2
 ) -> None:
     """Emit a parallel loop that runs `work`, a `RangeEmitter`, over 0 up to `count`.
@@ -85,9 +85,9 @@ def _emit_dispatch(module: ir.Module) -> ir.Function:
     b = e.b
     max_parts = b.mul(b.load(e.at(team, THREADS)), i64(PARTS))
     num_parts = b.select(b.icmp_signed("<", count, max_parts), count, max_parts)
-    job_id = b.add(b.load(e.at(team, TURN)), i64(1))
+    job_id = b.add(b.load(e.at(team, JOB_ID)), i64(1))
     for place, value in (
-        (WORK, work), (ARGUMENTS, b.ptrtoint(arguments, i64)), (COUNT, count), (SHARES, num_parts), (TURN, job_id),
+        (WORK, work), (ARGUMENTS, b.ptrtoint(arguments, i64)), (COUNT, count), (NUM_PARTS, num_parts), (JOB_ID, job_id),
         (DONE, i64(0)),
     ):  # fmt: skip
         b.store(value, e.at(team, place))
@@ -117,14 +117,14 @@ def _emit_run_parts(module: ir.Module) -> ir.Function:
     b.branch(poll)
     b.position_at_end(poll)
     ticket = b.load_atomic(e.at(team, TICKET), "acquire", 8)
-    left = b.and_(ticket, i64(LEFT))
+    left = b.and_(ticket, i64(REMAINING_MASK))
     b.cbranch(b.or_(b.icmp_signed("<", ticket, i64(0)), b.icmp_signed("==", left, i64(0))), done, claim)
     b.position_at_end(claim)
     # A ticket identifies its job, so a thread that claims it knows that the fields belong to that job and are stable.
     taken = b.cmpxchg(e.at(team, TICKET), ticket, b.sub(ticket, i64(1)), "acq_rel", "acquire")
     b.cbranch(b.extract_value(taken, 1), do, poll)
     b.position_at_end(do)
-    count, num_parts = b.load(e.at(team, COUNT)), b.load(e.at(team, SHARES))
+    count, num_parts = b.load(e.at(team, COUNT)), b.load(e.at(team, NUM_PARTS))
     index = b.sub(num_parts, left)
     first = b.sdiv(b.mul(index, count), num_parts)
     last = b.sdiv(b.mul(b.add(index, i64(1)), count), num_parts)
@@ -172,7 +172,7 @@ def _worker_library() -> Library:
     e.set(waited, i64(0))
     b.branch(poll)
     b.position_at_end(busy)
-    b.cbranch(b.icmp_signed("==", b.and_(ticket, i64(LEFT)), i64(0)), idle, do)
+    b.cbranch(b.icmp_signed("==", b.and_(ticket, i64(REMAINING_MASK)), i64(0)), idle, do)
     b.position_at_end(do)
     b.call(run_parts, [team, worker])
     e.set(waited, i64(0))

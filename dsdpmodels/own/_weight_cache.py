@@ -20,9 +20,9 @@ from typing import Any
 import numpy as np
 
 from dsdpmodels.base import ModelError
-from dsdpmodels.files._digest_cache import Seen
+from dsdpmodels.files._digest_cache import DigestEntry
 from dsdpmodels.files._gguf.blocks import Matrix
-from dsdpmodels.files._gguf.conversion_cache import mark_of, place, set_mark, sha256_of
+from dsdpmodels.files._gguf.conversion_cache import build_folder, read_metadata, sha256_of, write_metadata
 from dsdpmodels.files._mmap import map_file
 from dsdpmodels.files.models_store import Q4
 from dsdpmodels.files.scratch import Say, silent, size_text
@@ -37,7 +37,7 @@ CHECKED = "packed-files.json"
 """File that caches the digests of packed files that were already verified."""
 ALL = "all"
 """Value of the metadata field `layers` for a file that holds all layers."""
-SECONDS = 5.0
+PROGRESS_INTERVAL_S = 5.0
 """Seconds between progress messages."""
 log = logging.getLogger("dsdp.models")
 
@@ -60,14 +60,14 @@ class CachedWeights:
         return self.layers[begin : self.taken]
 
 
-def made_earlier(models: Path) -> bool:
+def has_legacy_entries(models: Path) -> bool:
     """Return whether `models` has packed weights from an older version, which keyed them by another digest."""
-    metas = [mark_of(folder) for folder in models.glob("packed-*")]
+    metas = [read_metadata(folder) for folder in models.glob("packed-*")]
     return any("packed_of" in meta and "layers" not in meta for meta in metas)
 
 
 @dataclass(frozen=True)
-class Form:
+class CacheEntry:
     """The cache entry for one packing of a model's weights."""
 
     models: Path
@@ -99,7 +99,7 @@ class Form:
         """
         try:
             if not self._is_intact():
-                with self._alone(say):
+                with self._lock(say):
                     if not self._is_intact():
                         self._make(plan, say)
             return self._map()
@@ -108,7 +108,7 @@ class Form:
             return None
 
     @contextmanager
-    def _alone(self, say: Say) -> Iterator[None]:
+    def _lock(self, say: Say) -> Iterator[None]:
         """Hold a file lock, so that one process packs while the others wait."""
         from filelock import FileLock, Timeout
 
@@ -127,13 +127,13 @@ class Form:
             with suppress(OSError):
                 lock_path.unlink()
 
-    def _digest_entry(self) -> Seen:
+    def _digest_entry(self) -> DigestEntry:
         """Return the cached digest entry, which saves hashing the file again while it is unchanged."""
-        return Seen(self.models / CHECKED, [self.folder / FILE])
+        return DigestEntry(self.models / CHECKED, [self.folder / FILE])
 
     def _is_intact(self) -> bool:
         """Return whether the file exists and is intact. Raises OSError, or ModelError if a later version made it."""
-        meta = mark_of(self.folder)
+        meta = read_metadata(self.folder)
         if meta.get("layout", 0) > LAYOUT:
             raise ModelError(f"{self.folder} was made by a later version of dsdp, so this one cannot read it")
         if meta.get("layout") != LAYOUT or meta.get("weights") != self.weights or not (self.folder / FILE).is_file():
@@ -145,11 +145,11 @@ class Form:
         return bool(sha256 == meta.get("sha256"))
 
     def _map(self) -> CachedWeights:
-        meta = mark_of(self.folder)
+        meta = read_metadata(self.folder)
         before = str(meta["packed_of"]).removesuffix(Q4)
         if Path(before).is_absolute() and not Path(before).exists():
             with suppress(OSError):
-                set_mark(self.folder, meta | {"packed_of": self.name})  # the model was moved
+                write_metadata(self.folder, meta | {"packed_of": self.name})  # the model was moved
         data = map_file(self.folder / FILE)
         return CachedWeights(data[: meta["head"]], data[meta["head"] :])
 
@@ -172,7 +172,7 @@ class Form:
                     file.write(panels)
                     sha256.update(panels)
                     now = time.monotonic()
-                    if now - last >= SECONDS:
+                    if now - last >= PROGRESS_INTERVAL_S:
                         last, done = now, file.tell() / size
                         say(f"{self.name}: {100 * done:.0f} % packed, {(now - begin) * (1 / done - 1):.0f} s left")
                 file.flush()
@@ -182,10 +182,10 @@ class Form:
                 "head": head, "layers": self._layers, "packing": self.version,
             }  # fmt: skip
 
-        place(self.folder, fill)
+        build_folder(self.folder, fill)
         self._digest_entry().keep(sha256.hexdigest())
         for other in self.models.glob("packed-*"):
-            meta = mark_of(other)
+            meta = read_metadata(other)
             identity = meta.get("packed_of"), meta.get("layers", ALL), meta.get("packing", 1)
             if other != self.folder and identity == (self.name, self._layers, self.version):
                 shutil.rmtree(other, ignore_errors=True)

@@ -16,7 +16,7 @@ from dsdpmodels.files._gguf.blocks import Matrix, zeros_like
 from dsdpmodels.files.hf_files import LlamaConfig
 
 LAYER = "model.layers."
-SILENT = ("self_attn.o_proj.weight", "mlp.down_proj.weight")
+OUTPUT_PROJECTIONS = ("self_attn.o_proj.weight", "mlp.down_proj.weight")
 """The projections through which a layer adds to the residual stream. They are zero in the added layers."""
 
 
@@ -34,7 +34,7 @@ def with_idle_layers(
         if not name.startswith(LAYER):
             continue
         number, _, part = name.removeprefix(LAYER).partition(".")
-        if part in SILENT:
+        if part in OUTPUT_PROJECTIONS:
             tensor = zeros_like(tensor)
         for copy in range(1, times):
             found[f"{LAYER}{copy * config.layers + int(number)}.{part}"] = tensor

@@ -19,14 +19,14 @@ from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._gguf.blocks import Matrix
 
 from ._isa import X86, InstructionSet
-from ._quantization import heaviest, in_panels, part_by_part, side_by_side, sixteen_bits, sizes
+from ._quantization import abs_max, interleave, map_chunks, max_block_sums, pad_rows, sixteen_bits
 from .jit import LANES, Allocate, Emitter, aligned, f32, f32p, i16, i32p, i32x8, i64
-from .panels import CHUNK_ROWS, TILE, TOGETHER, Kind, keep_sums, least, padded, product, sums_before
+from .panels import CHUNK_ROWS, TILE, TOGETHER, Kind, load_sums, padded, product, smin, store_sums
 
 BLOCK = 192  # k that are summed as integers
 LARGEST = 8191  # maximum quantized activation
 RECORD = BLOCK // 2 + 1  # words of a row's block: 192 values of two bytes, and their scale
-HEAVIEST = (2**31 - 1) // LARGEST - BLOCK  # maximum sum of |q| in a block; rounding can add up to BLOCK
+MAX_BLOCK_SUM = (2**31 - 1) // LARGEST - BLOCK  # maximum sum of |q| in a block; rounding can add up to BLOCK
 
 i16x8 = ir.VectorType(i16, LANES)
 
@@ -57,13 +57,13 @@ def pack_together(weights: Sequence[Matrix], allocate: Allocate = aligned) -> np
     packed[n // LANES :] = 0
 
     def pack_rows(first: int, rows: Matrix) -> None:
-        ints, scales = _round_columns(in_panels(rows))
+        ints, scales = _round_columns(pad_rows(rows))
         scales[rows.shape[0] :] = 0
         panels = packed[first // LANES :][: len(ints) // LANES]
-        side_by_side(ints.view(np.uint32), panels)
+        interleave(ints.view(np.uint32), panels)
         panels[:, -1] = scales.view(np.uint32).reshape(-1, LANES)
 
-    part_by_part(weights, pack_rows)
+    map_chunks(weights, pack_rows)
     return packed
 
 
@@ -72,13 +72,15 @@ def _round_columns(weight: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 
     The scales are powers of two found by integer arithmetic, so every machine gets the same result.
     """
-    largest = sizes(weight)
+    largest = abs_max(weight)
     if not np.isfinite(largest).all():
         raise UnsupportedModel("the model's weights hold infinity or NaN: the file is damaged, or was saved that way")
     _, exponent = np.frexp(largest)
     shift = np.minimum(15 - exponent, 126)  # the largest now fits 16 bits; 2^-126 is the smallest normal float32
     ints = sixteen_bits(weight, np.ldexp(np.float32(1), shift))
-    excess = np.frexp((np.maximum(heaviest(ints, BLOCK), 1) - 1) // HEAVIEST)[1]  # bits by which a block overflows
+    excess = np.frexp((np.maximum(max_block_sums(ints, BLOCK), 1) - 1) // MAX_BLOCK_SUM)[
+        1
+    ]  # bits by which a block overflows
     factor = np.ldexp(np.float32(1), shift - excess)
     return sixteen_bits(weight, factor) if excess.any() else ints, 1 / factor
 
@@ -116,7 +118,7 @@ class Words(Kind):
         b = e.b
         target = e.var(out)
         with e.loop(i64(0), depth, BLOCK) as start:
-            length, values, record = least(b, i64(BLOCK), b.sub(depth, start)), e.at(x, start), e.get(target)
+            length, values, record = smin(b, i64(BLOCK), b.sub(depth, start)), e.at(x, start), e.get(target)
             largest = e.var(e.const8(1e-30))
             with e.loop(i64(0), length, LANES) as k:
                 size = e.unary("llvm.fabs", e.load8(e.at(values, k)))
@@ -136,10 +138,10 @@ class Words(Kind):
         x, stride, depth, w, first, last, ahead, pace, sums = e.fn.args
         b, panel = e.b, self.panel(e.b, depth)
         cells = [(r, p) for r in range(rows) for p in panels]
-        total = dict(zip(cells, sums_before(e, sums, first, len(cells))))
+        total = dict(zip(cells, load_sums(e, sums, first, len(cells))))
         values, fetched = e.var(e.at(x, b.mul(b.sdiv(first, i64(BLOCK)), stride))), e.var(ahead)
         with e.loop(first, last, BLOCK) as start:
-            record, words = e.get(values), b.sdiv(least(b, i64(BLOCK), b.sub(last, start)), i64(2))
+            record, words = e.get(values), b.sdiv(smin(b, i64(BLOCK), b.sub(last, start)), i64(2))
             base = [e.at(w, b.mul(panel, i64(p)), self.place(b, start)) for p in panels]
             int_sums = self._isa.word_sums(e, rows, together)
             with e.loop(i64(0), words, self._isa.turn) as j:
@@ -157,7 +159,7 @@ class Words(Kind):
                 for p in panels:
                     e.set(total[r, p], e.fma(int_sums.floats(r, p), scale, e.get(total[r, p])))
             e.set(values, e.at(record, stride))
-        keep_sums(e, total.values(), sums)
+        store_sums(e, total.values(), sums)
         return e.finish()
 
     def scales(self, e: Emitter, panels: Sequence[ir.Value], depth: ir.Value) -> list[ir.Value]:

@@ -17,9 +17,9 @@ from llvmlite import ir
 from dsdpmodels.files._gguf.blocks import Blocks, Matrix
 
 from ._isa import X86, InstructionSet
-from ._quantization import part_by_part
+from ._quantization import map_chunks
 from .jit import LANES, Allocate, Emitter, aligned, f32, f32p, i16x8, i32p, i32x8, i64
-from .panels import TILE, Kind, keep_sums, padded, product, sums_before
+from .panels import TILE, Kind, load_sums, padded, product, store_sums
 
 BLOCK = 32  # k per scale
 LARGEST = 32767  # maximum quantized activation: 32 products with 128 stay far below 2^31
@@ -47,7 +47,7 @@ def pack_together(weights: Sequence[Matrix], allocate: Allocate = aligned) -> np
         assert isinstance(rows, Blocks)
         _fill(packed[first // LANES :], *rows.eight_bits())
 
-    part_by_part(weights, pack_rows)
+    map_chunks(weights, pack_rows)
     return packed
 
 
@@ -122,7 +122,7 @@ class Bytes(Kind):
         b, panel = e.b, self.panel(e.b, depth)
         before = b.sdiv(first, i64(BLOCK))
         cells = [(r, p) for r in range(rows) for p in panels]
-        total = dict(zip(cells, sums_before(e, sums, first, len(cells))))
+        total = dict(zip(cells, load_sums(e, sums, first, len(cells))))
         values, fetched = e.var(e.at(x, b.mul(before, stride))), e.var(ahead)
         weights = e.var(e.at(w, self.place(b, first)))
         scales = e.var(e.at(w, self.place(b, depth), b.mul(before, i64(LANES // 2))))
@@ -145,7 +145,7 @@ class Bytes(Kind):
             e.set(values, e.at(record, stride))
             e.set(weights, e.at(block, WORDS))
             e.set(scales, e.at(steps, LANES // 2))
-        keep_sums(e, total.values(), sums)
+        store_sums(e, total.values(), sums)
         return e.finish()
 
     def scales(self, e: Emitter, panels: Sequence[ir.Value], depth: ir.Value) -> list[ir.Value]:

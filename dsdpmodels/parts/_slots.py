@@ -8,7 +8,7 @@ import numpy as np
 
 from dsdpmodels.base import BadRequest, ContextFull
 
-NOBODY = -1
+UNSET = -1
 
 
 class SlotTable:
@@ -16,9 +16,9 @@ class SlotTable:
 
     def __init__(self, slots: int, max_context: int) -> None:
         self.slots, self.max_context = slots, max_context
-        self.parents = np.full(slots, NOBODY, np.int32)
+        self.parents = np.full(slots, UNSET, np.int32)
         """the slot of the preceding position; for position 0, the slot itself"""
-        self.positions = np.full(slots, NOBODY, np.int32)
+        self.positions = np.full(slots, UNSET, np.int32)
 
     def put(self, slots: Sequence[int], parents: Sequence[int]) -> np.ndarray:
         """Assign rows to these slots, overwriting them, and return their positions as int32 [rows].
@@ -34,10 +34,10 @@ class SlotTable:
             raise BadRequest(f"a row refers to a KV cache slot outside 0 to {self.slots - 1}")
         if len(set(slots)) < len(slots):
             raise BadRequest("two rows of one forward pass must not have the same slot in the KV cache")
-        known, stored = dict.fromkeys(slots, NOBODY), self.positions
+        known, stored = dict.fromkeys(slots, UNSET), self.positions
         for slot, parent in zip(slots, parents):
-            before = NOBODY if parent == slot else known.get(parent, stored[parent])
-            if before == NOBODY and parent != slot:
+            before = UNSET if parent == slot else known.get(parent, stored[parent])
+            if before == UNSET and parent != slot:
                 raise BadRequest(
                     f"the token in KV cache slot {slot} cannot follow slot {parent}, in which nothing was computed"
                 )

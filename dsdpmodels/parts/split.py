@@ -135,11 +135,11 @@ class SplitModel:
     def _work(
         self, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, rows: np.ndarray, wanted: bool
     ) -> LayersWork:
-        parents = tuple(before(positions, slots, paths).tolist())
+        parents = tuple(parent_slots(positions, slots, paths).tolist())
         coordinates = b"" if self.coordinates is None else self.coordinates.encode(slots, positions)
         return LayersWork(tuple(slots.tolist()), parents, rows.tobytes(), wanted, coordinates=coordinates)
 
 
-def before(positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
+def parent_slots(positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
     """Return the slot of each row's preceding position, or the row's own slot at position 0."""
     return np.where(positions > 0, paths[np.arange(len(slots)), np.maximum(positions - 1, 0)], slots)

@@ -43,7 +43,7 @@ class Span:
         visible = np.zeros((self.rows, self._width), bool)
         for row, columns in enumerate(self._columns):
             visible[row, columns] = True
-        self._seen = moved(visible)
+        self._visible = moved(visible)
         self._masks: dict[tuple[int, torch.dtype], Tensor] = {}
         self._cached_distances: Tensor | None = None
 
@@ -72,7 +72,7 @@ class Span:
             found = F.scaled_dot_product_attention(flat[None], keys[None], values[None], mask, scale=scaling)[0]
             return found.unflatten(1, (rows, share)).transpose(0, 1)
         scores = ((flat * scaling) @ keys.mT).float().unflatten(1, (rows, share))  # [key heads, rows, share, width]
-        visible = self._seen
+        visible = self._visible
         if softcap is not None:
             scores = torch.tanh(scores / softcap) * softcap
         if chosen is not None:
@@ -90,7 +90,7 @@ class Span:
     def _mask(self, share: int, dtype: torch.dtype) -> Tensor:
         """Return the additive mask, [rows * share, width]. PyTorch would convert a bool mask again in every layer."""
         if (share, dtype) not in self._masks:
-            hidden = ~self._seen.repeat_interleave(share, 0)
+            hidden = ~self._visible.repeat_interleave(share, 0)
             self._masks[share, dtype] = torch.zeros_like(hidden, dtype=dtype).masked_fill_(hidden, -torch.inf)
         return self._masks[share, dtype]
 

@@ -23,7 +23,7 @@ import torch
 
 from dsdpmodels.base import BadRequest, NumericProfile, UnsupportedModel
 from dsdpmodels.memory import MAX_CONTEXTS
-from dsdpmodels.own._recurrent_cache import Advice, Route
+from dsdpmodels.own._recurrent_cache import CheckpointHints, Route
 from dsdpmodels.own.scoring import TreeTarget
 from dsdpmodels.own.stage import paths_of
 from dsdpmodels.parts import StageInfo
@@ -33,13 +33,13 @@ from dsdpmodels.parts.split import Ask, SplitModel
 from .identity import tensors_digest, tensors_of
 from .model import PathModel
 
-MANY = 64
+DUMMY_EMBEDDINGS = 64
 """The number of distinct dummy embeddings."""
-POSITIONS = 4096
+SLOTS_PER_SESSION = 4096
 """Cache positions per session whose recurrent state a part holds. A group negotiates only the number of slots."""
 
 
-class Elsewhere(torch.nn.Module):  # type: ignore[misc]  # torch's types are not read
+class RemoteLayer(torch.nn.Module):  # type: ignore[misc]  # torch's types are not read
     """A pass-through placeholder for a layer that is on another machine."""
 
     given: torch.Tensor | None = None
@@ -54,8 +54,8 @@ class Elsewhere(torch.nn.Module):  # type: ignore[misc]  # torch's types are not
         return (rows,) if self.in_tuple else rows
 
 
-def _elsewhere(decoder: Any) -> Elsewhere:
-    layer = Elsewhere()
+def _elsewhere(decoder: Any) -> RemoteLayer:
+    layer = RemoteLayer()
     layer.in_tuple = decoder.config.model_type == "falcon_h1"
     return layer
 
@@ -66,7 +66,11 @@ def try_out(whole: Any) -> int:
     Returns the hidden size, which serves as the vocabulary size because the part has no output head.
     """
     width: int = whole.config.get_text_config().hidden_size
-    table = torch.sin(torch.arange(MANY * width) * 0.7).view(MANY, width).repeat(-(-width // MANY), 1)[:width]
+    table = (
+        torch.sin(torch.arange(DUMMY_EMBEDDINGS * width) * 0.7)
+        .view(DUMMY_EMBEDDINGS, width)
+        .repeat(-(-width // DUMMY_EMBEDDINGS), 1)[:width]
+    )
     whole.set_input_embeddings(torch.nn.Embedding.from_pretrained(table.to(whole.dtype)))
     _, layers = layers_in(whole.get_decoder())
     own = {id(weight) for weight in layers.parameters()}
@@ -139,7 +143,7 @@ class PartModel(PathModel):
         self._loaded = {number: self._layers[number] for number in part}
         self._after = torch.nn.ModuleList([_elsewhere(self._decoder)])
         self._hidden_size: int = self._decoder.config.get_text_config().hidden_size
-        self.width = self._hidden_size + (0 if self.trail is None else len(Advice._fields))
+        self.width = self._hidden_size + (0 if self.trail is None else len(CheckpointHints._fields))
         """Elements per row sent between machines."""
         self._output = torch.empty(0)
         self._hook: Any = None
@@ -147,7 +151,7 @@ class PartModel(PathModel):
 
     def reserve(self, slots: int, sessions: int | None = None) -> None:
         """See `PathModel`. By default `sessions` is derived from `slots`, in the same way on every machine."""
-        super().reserve(slots, sessions or min(-(-slots // POSITIONS), MAX_CONTEXTS))
+        super().reserve(slots, sessions or min(-(-slots // SLOTS_PER_SESSION), MAX_CONTEXTS))
 
     def take(self, part: range) -> None:
         """Run only the layers in `part` from now on. They must be among the loaded layers."""
@@ -167,13 +171,13 @@ class PartModel(PathModel):
         advice = None if self.trail is None else self.trail.advice
         self.forward(tokens, positions, slots, paths)
         output = self._numpy(self._output[0, : len(tokens)])
-        return output if self.trail is None else Advice.behind(output, advice)
+        return output if self.trail is None else CheckpointHints.append_to(output, advice)
 
     def through(self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Run these layers on their input rows. Input and output are float32 [rows, width]."""
         rows, hints = np.split(given, [self._hidden_size], axis=1)
         if self.trail is not None:
-            self.trail.advice = Advice.told(hints, self.slots)
+            self.trail.advice = CheckpointHints.from_columns(hints, self.slots)
         return np.column_stack([self._along(self._through, rows, positions, slots, paths), hints])
 
     def _through(self, route: Route, given: np.ndarray, *places: np.ndarray) -> np.ndarray:

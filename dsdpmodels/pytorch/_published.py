@@ -58,7 +58,11 @@ def dequantize_on_load(config: Any) -> None:
     method = settings.get("quant_method") if isinstance(settings, Mapping) else None
     try:
         if method in DEQUANTIZERS:
-            settings = config.quantization_config = {**settings, "quant_method": DEQUANTIZERS[method], "dequantize": True}
+            settings = config.quantization_config = {
+                **settings,
+                "quant_method": DEQUANTIZERS[method],
+                "dequantize": True,
+            }
         AutoHfQuantizer.from_config(settings).validate_environment(device_map=None, weights_only=True)
     except Exception as error:  # a missing package or device, or an unknown method
         how = f"with {method}" if method else "without a quant_method, as in MLX models"

@@ -125,7 +125,9 @@ class Recurrence:
         def step(state: Tensor, *row: Tensor) -> tuple[Tensor, Tensor]:
             x, time, into, out = (each.float() for each in row)
             time = time if bias is None else time + bias
-            time = (F.softplus(time) if options.get("dt_softplus") else time).clamp(*options.get("dt_limit", (0.0, None)))
+            time = (F.softplus(time) if options.get("dt_softplus") else time).clamp(
+                *options.get("dt_limit", (0.0, None))
+            )
             into, out = (each.repeat_interleave(heads // len(each), 0) for each in (into, out))
             state = state * (time * a).exp()[:, None, None]
             state.addcmul_((x * time[:, None])[..., None], into[:, None])
@@ -151,7 +153,11 @@ def _rebind(whole: Any, replacement: Callable[[str, Any], Any]) -> None:
     for module in whole.modules():
         original = inspect.unwrap(type(module).forward)
         names: Mapping[str, Any] = original.__globals__
-        if changed := {name: replacement(name, names[name]) for name in FUNCTIONS if name in original.__code__.co_names}:
-            patched = FunctionType(original.__code__, {**names, **changed}, None, original.__defaults__, original.__closure__)
+        if changed := {
+            name: replacement(name, names[name]) for name in FUNCTIONS if name in original.__code__.co_names
+        }:
+            patched = FunctionType(
+                original.__code__, {**names, **changed}, None, original.__defaults__, original.__closure__
+            )
             patched.__kwdefaults__ = original.__kwdefaults__
             module.forward = MethodType(patched, module)

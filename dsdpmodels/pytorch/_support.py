@@ -25,7 +25,7 @@ from dsdpmodels.compute import Compute
 from ._published import quantisation, text_part
 from .check import Reference, followed
 from .devices import find_device, precision
-from .families import GGUF, config_of, kind_of, set_experts, shallow
+from .families import GGUF, config_of, model_class, set_experts, shallow
 from .model import PathModel
 from .quiet import quietly
 
@@ -96,7 +96,7 @@ def _dry_run(text: str) -> _Sizes | str:
             config = config_of(json.loads(text), Path(folder))
         stored = config.dtype or config.get_text_config().dtype
         stored = stored or (torch.float32 if quantisation(config) is None else torch.bfloat16)
-        kind, config = text_part(kind_of(config), config)
+        kind, config = text_part(model_class(config), config)
         with followed(kind), quietly():
             hf_model = _dummy_model(kind, config)
             weights = sum(weight.numel() for weight in hf_model.parameters())

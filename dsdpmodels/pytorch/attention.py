@@ -25,7 +25,7 @@ from ._in_place import Span
 
 NAME = "dsdp_paths"
 BUCKET = 256  # a row's attended range is padded to multiples of this many positions
-UNSAID = -1  # the caller did not pass a window
+UNSET = -1  # the caller did not pass a window
 ALIGNED = 8  # fast kernels need sizes that are multiples of this
 
 Pool = tuple[torch.Tensor, ...]
@@ -147,9 +147,7 @@ class Plan:
         mask = at < lengths
         return mask if window is None else mask & (at >= lengths - window)
 
-    def _group(
-        self, rows: Sequence[int], mask: np.ndarray, slots: np.ndarray, before: np.ndarray, begin: int
-    ) -> Group:
+    def _group(self, rows: Sequence[int], mask: np.ndarray, slots: np.ndarray, before: np.ndarray, begin: int) -> Group:
         differ = None
         if len(before) == len(slots):
             found = np.flatnonzero(before != slots)
@@ -193,7 +191,7 @@ def attend(
     value: torch.Tensor,
     attention_mask: torch.Tensor | None,
     scaling: float | None = None,
-    sliding_window: int | None = UNSAID,
+    sliding_window: int | None = UNSET,
     softcap: float | None = None,
     s_aux: torch.Tensor | None = None,
     dsdp_plan: Plan | None = None,
@@ -221,7 +219,7 @@ def attend(
     queries = query[0].transpose(0, 1).reshape(rows, key.shape[1], heads // key.shape[1], size)
     out = queries.new_zeros(*queries.shape[:3], value.shape[-1])
     gathered: tuple[torch.Tensor, ...] = ()
-    window = window_of(module) if sliding_window == UNSAID else sliding_window
+    window = window_of(module) if sliding_window == UNSET else sliding_window
     if dsdp_plan.cache.in_place:
         span, table = dsdp_plan.span(window or None), None if position_bias is None else position_bias.table
         sink = s_aux if sinks is None else sinks[0, :, :, 0].T

@@ -15,7 +15,7 @@ import torch
 
 from dsdpmodels._invariance_probe import Compute, ComputesChains, Probed, answers, probe, probe_chains, sizes
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.own._recurrent_cache import Advice
+from dsdpmodels.own._recurrent_cache import CheckpointHints
 
 from ._recurrent import without_kernels
 from .model import PathModel
@@ -23,11 +23,11 @@ from .model import PathModel
 LENGTH = 32  # positions that are compared with the family's own attention
 WINDOW = 8  # sliding window during that comparison, so that the test sequence exceeds it
 CONTEXT = 300  # positions before the probed rows: more than one attention bucket
-HELD = 16  # cache slots that those positions share
-DEAR = 16  # on a CPU, padding to more rows than this costs more than large batches save
+CONTEXT_SLOTS = 16  # cache slots that those positions share
+MAX_CPU_PADDING = 16  # on a CPU, padding to more rows than this costs more than large batches save
 PROBED = 1 / 4  # fraction of the layers that run at every batch size
 TOLERANCE = {torch.float32: 1e-3}  # relative to the logits' norm; 16-bit types round after each layer, and use ROUGH
-ROUGH = 0.05
+HALF_TOLERANCE = 0.05
 
 
 class Reference:
@@ -43,7 +43,7 @@ class Reference:
         ids = torch.from_numpy(self._tokens[None]).to(whole.device)
         with torch.inference_mode(), self._narrow():
             self._logits = whole(input_ids=ids, use_cache=False).logits[0, :, :vocab_size].float().cpu().numpy()
-        self._tolerance = TOLERANCE.get(whole.dtype, ROUGH)
+        self._tolerance = TOLERANCE.get(whole.dtype, HALF_TOLERANCE)
 
     def compare(self, model: PathModel) -> None:
         """Raise UnsupportedModel unless `model` reproduces the reference along a draft tree path.
@@ -95,19 +95,19 @@ def _has_window(owner: Any) -> bool:
 
 def chains(model: PathModel, depth: int) -> ComputesChains:
     """Return a probe function that computes logits for chains of up to `depth` tokens after a fixed context."""
-    held = np.arange(HELD, dtype=np.int32)
+    held = np.arange(CONTEXT_SLOTS, dtype=np.int32)
     context = np.resize(held, max(1, min(CONTEXT, model.max_context - depth)))
     # `trail` caches the states of recurrent layers. Have it save a checkpoint where the context ends.
     if model.trail is not None:
-        model.trail.advice = Advice(np.full(HELD, context[-1] + 1), np.zeros(HELD, bool))
-    model.forward(held, held, held, np.tile(held, (HELD, 1)))
+        model.trail.advice = CheckpointHints(np.full(CONTEXT_SLOTS, context[-1] + 1), np.zeros(CONTEXT_SLOTS, bool))
+    model.forward(held, held, held, np.tile(held, (CONTEXT_SLOTS, 1)))
     if model.trail is not None:
         model.trail.marks[context[-1]].length = len(context)  # the state of a few positions stands in for all
     rng = np.random.default_rng(3)
 
     def compute(asked: Sequence[Sequence[int]]) -> np.ndarray:
         tokens, depths = np.concatenate(asked), np.concatenate([np.arange(len(chain)) for chain in asked])
-        slots = HELD + np.arange(len(tokens), dtype=np.int32)
+        slots = CONTEXT_SLOTS + np.arange(len(tokens), dtype=np.int32)
         tails = (slots - depths)[:, None] + np.minimum(np.arange(depth), depths[:, None])
         rows = tokens, len(context) + depths, slots, np.column_stack([np.tile(context, (len(tokens), 1)), tails])
         order = rng.permutation(len(tokens))  # so that errors in a batch's last rows show in their children
@@ -140,4 +140,8 @@ def settle_chains(model: PathModel, most: int, cpu: bool) -> tuple[Probed, int]:
 
 def _affordable_floor(floor_of: Callable[[int], int | None], most: int, cpu: bool) -> tuple[int | None, int]:
     floor = floor_of(most)
-    return (floor_of(DEAR), DEAR) if cpu and floor is not None and floor > DEAR else (floor, most)
+    return (
+        (floor_of(MAX_CPU_PADDING), MAX_CPU_PADDING)
+        if cpu and floor is not None and floor > MAX_CPU_PADDING
+        else (floor, most)
+    )

@@ -56,7 +56,7 @@ def config_of(raw: Mapping[str, Any], directory: Path) -> Any:
             types = set(getattr(config.get_text_config(), "layer_types", None) or ())
     except Exception as error:  # a validation error, a missing attribute, or anything else from a family's code
         raise UnsupportedModel(f"not a configuration of {family}: {error}") from error
-    kind = kind_of(config)
+    kind = model_class(config)
     if kind is None:
         raise UnsupportedModel(f"{family} is not a causal language model")
     if (others := types - ATTENTIONS - OTHERS) and config.get_text_config().model_type != INDEXED:
@@ -75,7 +75,7 @@ def _layer_counts(raw: Mapping[str, Any]) -> Iterator[Any]:
             yield value
 
 
-def kind_of(config: Any) -> Any:
+def model_class(config: Any) -> Any:
     """Return the causal language model class for a configuration, or None."""
     found = MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), None)
     if found is None and not config.is_encoder_decoder:  # a multimodal model without a text-only class
@@ -83,7 +83,7 @@ def kind_of(config: Any) -> Any:
     return found[0] if isinstance(found, tuple) else found
 
 
-def recurs(kind: Any, config: Any) -> bool:
+def is_recurrent(kind: Any, config: Any) -> bool:
     """Return whether the model has recurrent layers, on this or any other pipeline stage."""
     types = getattr(config.get_text_config(), "layer_types", None)
     return bool(set(types) - ATTENTIONS if types else kind._is_stateful)
@@ -113,7 +113,7 @@ def shallow(decoder: Any, share: float = 0.0) -> Iterator[None]:
             del layer.forward
 
 
-def longest(config: Any, wanted: int) -> int:
+def context_limit(config: Any, wanted: int) -> int:
     """Return the maximum context length, up to `wanted`, within which a position's encoding is fixed.
 
     Some RoPE types change all frequencies once *any* row of a batch is beyond a certain position.

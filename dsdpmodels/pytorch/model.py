@@ -20,9 +20,9 @@ from ._recurrent import Recurrence
 from ._vectors import BatchInvariantMode
 from .attention import NAME, Cache, Plan
 from .devices import reads_in_place
-from .families import recurs, shallow
+from .families import is_recurrent, shallow
 
-FIRST = 256  # initial cache slots, used until the size of a slot is known
+INITIAL_SLOTS = 256  # initial cache slots, used until the size of a slot is known
 
 
 class DecoderOutput:
@@ -81,11 +81,11 @@ class PathModel:
         if whole.config.get_text_config() is not whole.config:
             place = place.partition(".")[0]  # also replace the module that would insert image embeddings
         whole.set_submodule(place, self._stub_decoder)
-        self._recurrence, self._is_recurrent = Recurrence(), recurs(type(whole), whole.config)
+        self._recurrence, self._is_recurrent = Recurrence(), is_recurrent(type(whole), whole.config)
         self._recurrence.adapt(self._decoder)
         patch_lookback_modules(self._decoder, self._recurrence)
         self._hidden_bytes = 0
-        self.reserve(FIRST)
+        self.reserve(INITIAL_SLOTS)
 
     def reserve(self, slots: int, sessions: int = 1) -> None:
         """Replace the cache with an empty one that has `slots` slots and recurrent states for `sessions` sessions."""

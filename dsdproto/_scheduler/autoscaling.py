@@ -38,9 +38,9 @@ class Load:
 class CapacityModel:
     """The limits of one verifier of a target, whose replicas are assumed identical, and the prefill rate of all."""
 
-    widest: int = 64
+    max_rows: int = 64
     """maximum rows in a forward pass"""
-    places: int = 64
+    max_sessions: int = 64
     """maximum sessions per verifier"""
     full: Load | None = None
     """load of a verifier the last time that a session had to queue there"""
@@ -54,13 +54,13 @@ class CapacityModel:
 
     def verifiers(self, load: Load, now: float, replicas: Sequence[ForwardTime]) -> float:
         """Return the verifiers needed for short enough rounds without queueing, at most one per session."""
-        needed = load.sessions / self.places
+        needed = load.sessions / self.max_sessions
         if self.full is not None:
             # It is unknown whether session slots or the KV cache ran out. The next wait corrects a low estimate.
             needed = max(needed, min(load.sessions / self.full.sessions, load.tokens / self.full.tokens))
         if replicas:
             for_speed = median([self._for_speed(load, now, each) for each in replicas])
-            needed = max(needed, load.sessions * load.rows / self.widest, for_speed)
+            needed = max(needed, load.sessions * load.rows / self.max_rows, for_speed)
         return min(needed, load.sessions)
 
     def _prefill_rate(self, now: float) -> float:
@@ -70,7 +70,7 @@ class CapacityModel:
         # The line runs from one session's rows to those of a full verifier, whatever the current batch size is.
         low = round(load.rows)
         high = low + 1
-        while high < self.widest and forward.seconds(high) < tuning.MAX_ROUND_SLOWDOWN * forward.seconds(low):
+        while high < self.max_rows and forward.seconds(high) < tuning.MAX_ROUND_SLOWDOWN * forward.seconds(low):
             high += 1 + high // 8
         b = max(forward.seconds(high) - forward.seconds(low), 0.0) / (high - low)
         a = max(forward.seconds(low) - b * low, 1e-9)

@@ -7,14 +7,14 @@ from typing import NamedTuple
 
 from dsdproto._scheduler import tuning
 from dsdproto._scheduler.completion import Response, Route
-from dsdproto.policy._migration import Placement, Stay
+from dsdproto.policy._migration import MigrationCosts, Placement
 
 
 class Move(NamedTuple):
     """A migration that is worth its prefill."""
 
     link: int
-    stay: Stay
+    stay: MigrationCosts
     prefill_s: float = 0.0
     """without a KV cache transfer"""
     idle: bool = False
@@ -26,14 +26,16 @@ class Move(NamedTuple):
         return self.idle and self.stay.here > ratio * self.stay.there
 
 
-def compare(here: Route, there: Route, response: Response) -> Stay:
+def compare(here: Route, there: Route, response: Response) -> MigrationCosts:
     """Return the time per remaining token on two verifiers, and that of the prefill on the second."""
     decode_s = replace(there, uncached=0).cost(response) - there.delay
     remaining = response.tokens
-    return Stay(here.cost(response) / remaining, decode_s / remaining, 1.0, remaining, there.prefill_seconds(response))
+    return MigrationCosts(
+        here.cost(response) / remaining, decode_s / remaining, 1.0, remaining, there.prefill_seconds(response)
+    )
 
 
-def plan_move(placement: Placement, link: int, costs: Stay, transfer: float, idle: bool) -> Move | None:
+def plan_move(placement: Placement, link: int, costs: MigrationCosts, transfer: float, idle: bool) -> Move | None:
     """Return the move to ``link`` if it pays. ``transfer``: fraction of the prefill that a KV cache transfer leaves."""
     net = replace(costs, reading=costs.reading * min(transfer, 1.0))
     # On an idle machine the prefill delays nobody, so any saving is enough.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-NOBODY: Mapping[Hashable, float] = {}
+NO_SESSIONS: Mapping[Hashable, float] = {}
 SLACK = 1.5
 """Multiple of its usual turnaround time after which a session counts as late."""
 
@@ -21,13 +21,13 @@ class BatchDelay:
     open: bool = False
     _expected: set[Hashable] = field(default_factory=set)
 
-    def begin(self, returns: Mapping[Hashable, float] = NOBODY, present: int = 0, forward: float = 0.0) -> float:
+    def begin(self, returns: Mapping[Hashable, float] = NO_SESSIONS, present: int = 0, forward: float = 0.0) -> float:
         """Hold back the next forward pass, and return the seconds until :meth:`end` is due.
 
-        0 means to batch only what has already arrived. See :func:`patience`; here ``returns`` is keyed by session.
+        0 means to batch only what has already arrived. See :func:`plan_wait`; here ``returns`` is keyed by session.
         """
         quickest = sorted(returns, key=lambda session: returns[session])
-        wait, count = patience([returns[session] for session in quickest], present, forward)
+        wait, count = plan_wait([returns[session] for session in quickest], present, forward)
         self.open, self._expected = True, set(quickest[:count])
         return wait
 
@@ -43,7 +43,7 @@ class BatchDelay:
         self._expected.clear()
 
 
-def patience(returns: Sequence[float], present: int, forward: float) -> tuple[float, int]:
+def plan_wait(returns: Sequence[float], present: int, forward: float) -> tuple[float, int]:
     """Return the seconds to wait, and how many of the fastest sessions to wait for.
 
     A session is waited for if that costs the others less time than it would lose by missing the batch.

@@ -16,11 +16,11 @@ from dsdproto._scheduler.tuning import HORIZON_TOKENS, MAX_DEPTH, MIN_PASS_S, TR
 
 GAIN = 0.1
 """Weight of a new round in a moving average."""
-READY = 16
+PREFILL_ROUNDS = 16
 """Rounds that drafters may spend on prefill before rounds without drafts count against them."""
 QUICK = MIN_PASS_S
 """Forward pass time, in seconds, below which speeds are not compared, because message latency is just as long."""
-CROWD = 0.2
+MAX_OTHER_LOAD = 0.2
 """Share of a verifier used by other sessions above which a session's speed says nothing about its drafters."""
 TRIAL, APPEALS, PROBE, SETTLED, LEAST_REST, LONGEST_REST, MARGIN, CLEAR, STALE = 12, 2, 4, 2, 64, 1024, 1.03, 1.5, 384
 """Unused, and kept for programs that import them."""
@@ -68,7 +68,7 @@ class Pace:
     still: int = 0
     """rounds for which no drafter has run"""
     age: int = 0
-    fresh: int = READY
+    fresh: int = PREFILL_ROUNDS
     """remaining rounds in which drafters may still be prefilling; 0 once they have proposed"""
     met: frozenset[Hashable] = frozenset()
     """the drafters seen so far"""
@@ -92,7 +92,7 @@ class Pace:
 
     def begin(self) -> None:
         """Start another session, whose prompt the drafters have to prefill."""
-        self.fresh = READY
+        self.fresh = PREFILL_ROUNDS
 
     def observe(
         self,
@@ -113,10 +113,10 @@ class Pace:
         planner, working = self._planner, bool(drafters) and not self.resting
         self.still = 0 if working else self.still + 1
         self.fresh = 0 if drafts else max(self.fresh - working, 0)
-        if not drafters <= self.met or crowd > CROWD or forward < QUICK:
+        if not drafters <= self.met or crowd > MAX_OTHER_LOAD or forward < QUICK:
             planner.forward.forget(Contender.REMOTE)
             self.met, self._costs, self.drafted = self.met | drafters, DrafterEstimate(), None
-            self.resting, self.judged, self.left, self.fresh = False, False, TRIAL_ROUNDS, READY
+            self.resting, self.judged, self.left, self.fresh = False, False, TRIAL_ROUNDS, PREFILL_ROUNDS
             return
         # A paused drafter finishes its step first, and one that resumes has tokens to prefill.
         if not seconds or self.still == 1 or (working and self.fresh):
@@ -126,7 +126,7 @@ class Pace:
         if drafters and self.left <= 0:
             decision = planner.decide([Option(Mode.REMOTE, self._costs)], HORIZON_TOKENS)
             self.resting, self.judged = decision.mode is Mode.NONE, planner.mode is Mode.NONE
-            self.left, self.fresh = 1 if decision is BASELINE else TRIAL_ROUNDS, 0 if working else READY
+            self.left, self.fresh = 1 if decision is BASELINE else TRIAL_ROUNDS, 0 if working else PREFILL_ROUNDS
 
     def _record(self, tokens: int, seconds: float, working: bool) -> None:
         planner = self._planner

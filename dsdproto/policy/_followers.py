@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class FollowerCandidate:
     """A candidate follower, as seen by the leader."""
 
     busy: float = 0.0
@@ -32,7 +32,7 @@ class FollowerPolicy:
         """Return whether a session whose prefill takes ``seconds`` should have a follower."""
         return seconds >= self.least_seconds
 
-    def choose(self, places: Sequence[Place], draw: int) -> int | None:
+    def choose(self, places: Sequence[FollowerCandidate], draw: int) -> int | None:
         """Return the index of the less busy of two random candidates, or None if none qualifies.
 
         Always taking the best would send all sessions of a failed verifier to the same replacement.

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Stay:
+class MigrationCosts:
     """Inputs of a migration decision: a session's speed on its current verifier and on a candidate."""
 
     here: float
@@ -46,6 +46,6 @@ class Placement:
         """Return whether a round of ``here`` seconds is clearly slower than one of ``there`` seconds."""
         return here > self.gain * there
 
-    def pays(self, stay: Stay) -> bool:
+    def pays(self, stay: MigrationCosts) -> bool:
         """Return whether migrating is worth the prefill on the other verifier."""
         return self.uneven(stay.here, stay.there) and stay.saves > self.worth * stay.reading

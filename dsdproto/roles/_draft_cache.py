@@ -17,7 +17,7 @@ from dsdproto.effects import Key
 from dsdproto.policy._draft_context import positions_to_skip_when_idle
 from dsdproto.roles._draft_session import DraftSession
 from dsdproto.roles.verifier._prefix_reuse import PrefixReuse
-from dsdproto.roles.verifier.cache import MIN_PREFIX, Left, common
+from dsdproto.roles.verifier.cache import MIN_PREFIX, CachedPrefix, common
 from dsdproto.roles.work import CacheLayout, DraftWork, ExpandItem
 
 CATCH_UP_TOKENS = 16
@@ -74,14 +74,14 @@ class DraftCache:
             self._windows[session.key] = _Window(session.cached, session.skipped)
             self._windows = {prefix.key: self._windows[prefix.key] for prefix in cache.kept}
 
-    def next_behind(self) -> Left | None:
+    def next_behind(self) -> CachedPrefix | None:
         """Return the newest cached prefix that is behind, if any."""
         for prefix in reversed(self.memory.cache.kept):
             if not prefix.superseded and self._idle_window(prefix).cached < len(prefix.tokens):
                 return prefix
         return None
 
-    def catch_up(self, prefix: Left) -> DraftWork:
+    def catch_up(self, prefix: CachedPrefix) -> DraftWork:
         """Return a job that prefills the next chunk of ``prefix``. No cache operations may be :attr:`pending`."""
         cached, skipped = self._idle_window(prefix)
         if cached in skipped:
@@ -91,7 +91,7 @@ class DraftCache:
         context = prefix.tokens[: min(skipped.start, end)] + prefix.tokens[skipped.stop : end]
         return DraftWork((), (), catch_up=((prefix.key, context),))
 
-    def _idle_window(self, prefix: Left) -> _Window:
+    def _idle_window(self, prefix: CachedPrefix) -> _Window:
         window = self._windows[prefix.key]
         skipped = positions_to_skip_when_idle(len(prefix.tokens), *window)
         if skipped == window.skipped:

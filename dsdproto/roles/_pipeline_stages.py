@@ -40,7 +40,7 @@ from dsdproto.roles._pipeline_state import Forward, RemoteLayers
 from dsdproto.roles._stage_client import MIN_TIMEOUT_S, RowChunk, StageClient, cut
 from dsdproto.roles.layout import Layout, about_other_files, fits, of_other_files, unlike
 from dsdproto.roles.layout import cut as cut_target
-from dsdproto.roles.stage import said
+from dsdproto.roles.stage import format_layers
 from dsdproto.roles.work import RowsGiven, RowsWanted
 from dsdproto.wire.messages import Error, ModelOffer, Passed, Seat, Seated, Vacate
 
@@ -48,9 +48,9 @@ GROUP = "group"
 """Timer tag: (GROUP, None) for timeouts, (GROUP, key) when a stage's link can take the next message."""
 PIECE = 1 << 19
 """Maximum bytes of rows in one message (clause LY-8)."""
-MOMENT = 0.001
+MIN_TIMER_DELAY_S = 0.001
 """Minimum timer delay in seconds, so that a clock rounding error cannot cause a busy loop."""
-SHUNNED = 10.0
+COOLDOWN_S = 10.0
 """Cooldown in seconds for a stage that refused, failed or timed out."""
 
 
@@ -104,7 +104,7 @@ class Group(Speaker):
             lost = [part.why for part in self.parts if part.vacant and part.why]
             return "; ".join(lost and lost + self._other_files)
         held = [(each.first, each.last) for each in self._offers(0.0)]
-        ranges = " and ".join([said(*gap) for gap in gaps(*self._others, held)])
+        ranges = " and ".join([format_layers(*gap) for gap in gaps(*self._others, held)])
         if not ranges:
             return ""
         others = [
@@ -254,7 +254,7 @@ class Group(Speaker):
 
     def _start_cooldown(self, key: Key, why: str, now: float) -> None:
         """Put a stage that refused, failed or timed out on cooldown, and look for a replacement."""
-        self._cooldowns[self._links[key[0]].peer.node_id] = now + SHUNNED
+        self._cooldowns[self._links[key[0]].peer.node_id] = now + COOLDOWN_S
         self._lose(key, why, now)
         self._assign_vacant(now)
 
@@ -262,7 +262,7 @@ class Group(Speaker):
         """Release all stages while the pipeline is incomplete. Another head may hold the rest and be waiting for these.
         Each head retries after a different delay, which breaks the deadlock.
         """
-        self._backoff_until = now + SHUNNED * (0.5 + self._jitter)
+        self._backoff_until = now + COOLDOWN_S * (0.5 + self._jitter)
         for key in list(self.seats):
             self.out.append(Send(*key, Vacate()))
             self._lose(key, "", now)
@@ -278,7 +278,8 @@ class Group(Speaker):
         part.lost = now if part.lost is None else part.lost
         if why:
             them = "it" if stage.last == stage.first + 1 else "them"
-            part.why = f"{said(stage.first, stage.last)} ran on {stage.name} ({why}), and no other machine holds {them}"
+            lost = format_layers(stage.first, stage.last)
+            part.why = f"{lost} ran on {stage.name} ({why}), and no other machine holds {them}"
         for forward in self._forwards.values():
             if forward.part is part:
                 forward.results = []
@@ -321,7 +322,9 @@ class Group(Speaker):
 
     def _without_images(self, part: RemoteLayers) -> str:
         """Return the name of a stage of ``part`` that cannot be sent coordinates, or an empty string."""
-        return next((stage.name for stage in part.seats if Feature.IMAGES not in self._links[stage.key[0]].features), "")
+        return next(
+            (stage.name for stage in part.seats if Feature.IMAGES not in self._links[stage.key[0]].features), ""
+        )
 
     def _go_ahead(self) -> None:
         """Unblock forward passes that need no rows back, unless the first stage is backlogged."""
@@ -396,7 +399,7 @@ class Group(Speaker):
         due = min(times)
         if due <= now:  # A stage is overdue, but has no replacement.
             due = now + MIN_TIMEOUT_S
-        due = max(due, now + MOMENT)
+        due = max(due, now + MIN_TIMER_DELAY_S)
         if self._alarm is None or due < self._alarm:
             self._alarm = due
             self.out.append(SetTimer((GROUP, None), due))

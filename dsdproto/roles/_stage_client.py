@@ -17,17 +17,17 @@ from dsdproto.registry import MAX_ROWS, UNANSWERED_ROWS, ErrorCode, Scope
 from dsdproto.roles.work import LayersWork
 from dsdproto.wire.messages import Passed, Rows
 
-ROUNDS = 8
+TIMEOUT_FACTOR = 8
 """Response timeout as a multiple of the usual response time. It applies only if a replacement stage exists."""
 MIN_TIMEOUT_S = 1.0
 """Minimum response timeout in seconds."""
-UNKNOWN = 10.0
+INITIAL_TIMEOUT_S = 10.0
 """Response timeout in seconds until a response time has been measured."""
-SEATING = 60.0
+SEATED_TIMEOUT_S = 60.0
 """Seconds that a stage may take to allocate memory and send SEATED."""
-GAIN = 0.2
+RTT_SMOOTHING = 0.2
 """Weight of the latest sample in the moving average of the round-trip time."""
-FIXED = 8
+OVERHEAD_ROWS = 8
 """Approximate fixed cost of a message, in rows."""
 
 
@@ -110,12 +110,12 @@ class StageClient:
             raise PeerError(ErrorCode.MESSAGE_INVALID, "LY-5", text, scope=Scope.SESSION)
         # Exclude the time spent waiting for the previous response.
         seconds = now - max(sent, self._answered)
-        self._row_seconds = max(seconds / (len(piece.work.slots) + FIXED), 0.9 * self._row_seconds)
+        self._row_seconds = max(seconds / (len(piece.work.slots) + OVERHEAD_ROWS), 0.9 * self._row_seconds)
         self._answered, self.last_s = now, seconds
         self.latency_s = now - sent
         took = seconds if passed.compute_us is None else min(passed.compute_us / 1e6, seconds)
         self.cost.observe(len(piece.work.slots), took)
-        self.away += GAIN * (seconds - took - self.away)
+        self.away += RTT_SMOOTHING * (seconds - took - self.away)
         return piece
 
     @property
@@ -132,18 +132,22 @@ class StageClient:
 
     def refuses(self, now: float) -> bool:
         """Return whether the wait for SEATED has timed out."""
-        return not self.seated and now >= self.since + SEATING
+        return not self.seated and now >= self.since + SEATED_TIMEOUT_S
 
     @property
     def late(self) -> float | None:
         """The deadline for the stage's next response, or None if nothing is pending."""
         if not self.seated:
-            return self.since + UNKNOWN
+            return self.since + INITIAL_TIMEOUT_S
         if not self._unanswered:
             return None
         piece, _, sent = self._unanswered[0]
-        usual = ROUNDS * self._row_seconds * (len(piece.work.slots) + awaited(piece.work.coordinates) + FIXED)
-        return max(sent, self._answered) + (max(MIN_TIMEOUT_S, usual) if usual else UNKNOWN)
+        usual = (
+            TIMEOUT_FACTOR
+            * self._row_seconds
+            * (len(piece.work.slots) + awaited(piece.work.coordinates) + OVERHEAD_ROWS)
+        )
+        return max(sent, self._answered) + (max(MIN_TIMEOUT_S, usual) if usual else INITIAL_TIMEOUT_S)
 
 
 def cut(work: LayersWork, most: int) -> list[LayersWork]:

@@ -16,12 +16,12 @@ from dsdproto.registry import ErrorCode, Feature
 from dsdproto.roles._pipeline_stages import GROUP, Group
 from dsdproto.roles.layout import Layout
 from dsdproto.roles.verifier import Verifier, VerifierConfig
-from dsdproto.roles.verifier._admission import LATEST
+from dsdproto.roles.verifier._admission import MAX_PROGRESS_INTERVAL_S
 from dsdproto.roles.verifier.jobs import begin
 from dsdproto.roles.work import RowsWanted, VerifyDone
 from dsdproto.wire.messages import Assign, Progress
 
-COME_BACK = 5.0
+RETRY_AFTER_S = 5.0
 """Retry delay, in seconds, sent with a refusal because some layers are unavailable."""
 
 
@@ -75,7 +75,7 @@ class Head(Verifier):
         if self._offered and group.given_up != self._given_up:
             self._given_up = not self._given_up
             self.announcer.tell(self._load(), now, self.out, at_once=True)
-        if group.waits and now >= self._progress_sent_at + LATEST:
+        if group.waits and now >= self._progress_sent_at + MAX_PROGRESS_INTERVAL_S:
             self._progress_sent_at = now
             self._send_progress()
         elif not group.waits and self._progress_sent_at > float("-inf"):
@@ -132,5 +132,5 @@ class Head(Verifier):
         if not self._offered:
             raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "S-5", text)
         if self._given_up:
-            raise PeerError(ErrorCode.OVERLOADED, "V-9", text, retry=COME_BACK)
+            raise PeerError(ErrorCode.OVERLOADED, "V-9", text, retry=RETRY_AFTER_S)
         Verifier._assign(self, key, assign, now)

@@ -137,9 +137,11 @@ class Stage(Speaker):
         offer = next((offer for offer in self.offers if offer.name == seat.model), None)
         first, last = (0, 0) if offer is None or offer.layers is None else offer.layers
         if offer is None or not first <= seat.first < seat.last <= last:
-            available = ", ".join([f"{each.name!r}, {said(*each.layers)}" for each in self.offers if each.layers])
+            available = ", ".join(
+                [f"{each.name!r}, {format_layers(*each.layers)}" for each in self.offers if each.layers]
+            )
             text = (
-                f"this pipeline stage lacks {said(seat.first, seat.last)} of "
+                f"this pipeline stage lacks {format_layers(seat.first, seat.last)} of "
                 f"{seat.model!r}; it has {available or 'nothing'}"
             )
             raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "LY-2", text)
@@ -295,7 +297,7 @@ def _passed(batch: list[Rows], output: bytes, compute_us: int) -> list[Passed]:
     return answers
 
 
-def said(first: int, last: int) -> str:
+def format_layers(first: int, last: int) -> str:
     """Format a range of layers for display. ``last`` is exclusive."""
     return f"layer {first}" if last == first + 1 else f"layers {first} to {last - 1}"
 

@@ -230,7 +230,10 @@ def parameters_from_floats(
         raise ParameterError("logit_bias", f"{len(bias)} tokens", f"given for at most {MAX_BIASED} tokens")
     if window is not None and not 0 < window < 1 << 32:
         raise ParameterError("repetition_window", window, "a number of tokens, at least 1")
-    frequency_q16, presence_q16 = _units("frequency_penalty", frequency, -2, 2), _units("presence_penalty", presence, -2, 2)
+    frequency_q16, presence_q16 = (
+        _units("frequency_penalty", frequency, -2, 2),
+        _units("presence_penalty", presence, -2, 2),
+    )
     repetition_q16, min_p_q16 = _units("repetition_penalty", repetition, 0.25, 4), _units("min_p", min_p, 0, 1)
     return Parameters(
         bias_tokens=tuple(bias),

@@ -163,4 +163,3 @@ class KvReceiver:
             found.append(self.blocks.pop(self.front))
             self.front += 1
         return tuple(found)
-

@@ -83,17 +83,17 @@ def ensure_models(
 
     Raises ModelError and UnsupportedModel, including when the models do not fit in memory together.
     """
-    from dsdpmodels._memory_check import check_room, wanted
+    from dsdpmodels._memory_check import check_memory, estimate_from_headers
 
     loaded, shared, whole = [], False, Role.VERIFIER in roles or Role.STAGE in roles
     if Role.DRAFTER in roles and draft_model is not None:
         files = ensure_model(draft_model, compute=compute, option="--draft-model")
-        loaded.append(wanted(files, draft_model, "--draft-model", compute))
+        loaded.append(estimate_from_headers(files, draft_model, "--draft-model", compute))
         shared = files.kind == "draft"  # This kind shares tensors with its target.
         whole = whole or shared
     if model is not None and layers is not None and not shared:
         ensure_layers(model, layers, compute)
     elif model is not None and (whole or Role.DRAFTER in roles):
         files = ensure_model(model, text_only=not whole, compute=compute, in_part=layers is not None)
-        loaded += [wanted(files, model, compute=compute)] if whole and layers is None else []
-    check_room(loaded, say)
+        loaded += [estimate_from_headers(files, model, compute=compute)] if whole and layers is None else []
+    check_memory(loaded, say)

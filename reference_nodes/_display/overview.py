@@ -194,7 +194,9 @@ class Overview:
                 guests |= {drafter["node"].text} if drafter["guest"] else set()
         shares = {node: share_text(count / tokens) for node, count in accepted.items() if tokens}
         machines = sorted(self._machines, key=lambda each: ("leader" not in each.roles, each.name))
-        rows = {each.name: "; ".join(self._describe_roles(each, shares.pop(each.node, ""))) or "idle" for each in machines}
+        rows = {
+            each.name: "; ".join(self._describe_roles(each, shares.pop(each.node, ""))) or "idle" for each in machines
+        }
         for node, name in self.missing().items():
             drafted = f"; it drafted {share} of the text" if (share := shares.pop(node, "")) and accepted[node] else ""
             rows[f"{name} ({short(node)})" if name in rows else name] = f"is not connected{drafted}"

@@ -26,6 +26,8 @@ async def draft_with(node: Node, loaded: LoadedDraft) -> None:
         others = (offer for offer in node.hello.models if offer.role != Role.DRAFTER)
         node.hello = machine.hello = replace(node.hello, models=(*others, loaded.offer))
         limits = capacity_of(loaded.backend), sessions_of(loaded.backend, node.config.max_drafted)
-        return machine.perform(Role.DRAFTER, drafter.change(loaded.offer, *limits, prefix_cache_of(loaded.backend)), now)
+        return machine.perform(
+            Role.DRAFTER, drafter.change(loaded.offer, *limits, prefix_cache_of(loaded.backend)), now
+        )
 
     await node.host.call(change)

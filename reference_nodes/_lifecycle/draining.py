@@ -15,7 +15,7 @@ from reference_nodes.running import Node
 
 LEAVE_SECONDS = 60.0
 """Seconds that sessions have to move to another node or finish."""
-LOOK_EVERY = 0.05
+POLL_INTERVAL_S = 0.05
 DRAIN = getattr(signal, "SIGUSR1", None)
 """Signal to drain all sessions, including those that no other node can take over. None if the OS lacks it."""
 SIGNALS = tuple(number for number in (*SHUTDOWN_SIGNALS, DRAIN) if number is not None)
@@ -69,11 +69,13 @@ async def leave(node: Node, within: float = LEAVE_SECONDS, *, finish: bool = Tru
     await node.host.call(lambda machine, now: machine.leave(within, now))
     with trio.move_on_after(within):
         while remaining():
-            await trio.sleep(LOOK_EVERY)
+            await trio.sleep(POLL_INTERVAL_S)
     return remaining()
 
 
-async def farewell(signals: AsyncIterator[int], running: Callable[[], Node | None], say: Callable[[str], None]) -> None:
+async def wait_for_shutdown(
+    signals: AsyncIterator[int], running: Callable[[], Node | None], say: Callable[[str], None]
+) -> None:
     """Return when the process should exit: after a signal, once the node has drained, or at once on a second signal.
 
     :param signals: yields :data:`SIGNALS` and :data:`REQUESTED` as they arrive.

@@ -18,7 +18,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.head import Head
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.leader._worker_selection import weights_in_use, weights_of
-from dsdproto.roles.leader.audits import judges_at_all
+from dsdproto.roles.leader.audits import is_auditor
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes._display.names import machine_name, with_names
 from reference_nodes.network import _key_log
@@ -28,7 +28,7 @@ from reference_nodes.trust.identity import how_to_renew
 
 log = logging.getLogger("dsdp.node")
 
-LOOK_SECONDS = 60.0
+CHECK_INTERVAL_S = 60.0
 """Maximum seconds between checks. A change of peers also triggers one."""
 
 
@@ -62,7 +62,7 @@ def notices(node: Node) -> list[Notice]:
     return [notice for find in found for notice in find(node)]
 
 
-async def tell(node: Node) -> None:
+async def log_notices(node: Node) -> None:
     """Log each notice once, until cancelled. A notice whose text counts down days is logged again each day."""
     logged: set[Notice] = set()
     while True:
@@ -70,7 +70,7 @@ async def tell(node: Node) -> None:
             if notice not in logged:
                 logged.add(notice)
                 log.warning("%s %s", notice.text, notice.advice)
-        with trio.move_on_after(LOOK_SECONDS):
+        with trio.move_on_after(CHECK_INTERVAL_S):
             await node.peers.wait_for_change()
 
 
@@ -217,7 +217,7 @@ def _unchecked(node: Node) -> Iterable[Notice]:
         return
     auditors: dict[tuple[str, str], set[bytes]] = {}
     for neighbour in leader.links.values():
-        for offer in neighbour.offers(Role.VERIFIER) if judges_at_all(neighbour) else ():
+        for offer in neighbour.offers(Role.VERIFIER) if is_auditor(neighbour) else ():
             auditors.setdefault((offer.name, offer.profile_text or ""), set()).add(neighbour.node_id)
     inexact = sorted({name for name, profile in auditors if not profile or not promises_bits(profile)})
     if auditors and len(inexact) == len({name for name, _ in auditors}):

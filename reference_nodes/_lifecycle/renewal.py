@@ -33,7 +33,7 @@ from reference_nodes.addresses import address_text, peer_address
 from reference_nodes.errors import NodeError
 from reference_nodes.joining._recovery import request_certificate
 from reference_nodes.joining.join import JoinError, JoinUnreachable, join
-from reference_nodes.network._browsing import announced_nodes, asking_places
+from reference_nodes.network._browsing import announced_nodes, discovery_interfaces
 from reference_nodes.network._happy_eyeballs import first_success
 from reference_nodes.network._known_addresses import known_here, load_all_known
 from reference_nodes.network._log_once import LogOnce
@@ -57,9 +57,9 @@ from reference_nodes.trust.members import barred as barred
 
 log = logging.getLogger("dsdp.renewal")
 
-LOOK_EVERY = 60.0
+CHECK_INTERVAL_S = 60.0
 """Maximum seconds between certificate checks."""
-ASK_AGAIN = 3600.0
+RETRY_AFTER_S = 3600.0
 """Maximum seconds before an unanswered renewal request is repeated."""
 STEPS = 16
 """Minimum number of checks during a certificate's renewal window."""
@@ -68,7 +68,7 @@ CLOCK_POLL_S = 5.0
 BROWSE_S = 2.0
 MAX_DISCOVERED = 256
 """Maximum announced addresses to ask, since anybody can announce one (clause SEC-2)."""
-NOT_ANEW = timedelta(days=1)
+MIN_CERTIFICATE_AGE = timedelta(days=1)
 """A certificate younger than this is not replaced, which limits the load on the CA."""
 
 
@@ -80,7 +80,7 @@ class Renewal:
 
     def __init__(self, node: Node, use: Callable[[NodeIdentity], None]) -> None:
         self._node, self._use = node, use
-        self._requested_at = self._joined = -ASK_AGAIN
+        self._requested_at = self._joined = -RETRY_AFTER_S
         self._log_once = LogOnce(log)
 
     async def run(self) -> None:
@@ -101,7 +101,7 @@ class Renewal:
             if 0 <= (utc_now() - checked).total_seconds() < interval:
                 continue
             checked = utc_now()
-            interval = ASK_AGAIN
+            interval = RETRY_AFTER_S
             try:
                 found = await trio.to_thread.run_sync(local_identities, _base(own), own.cluster_id)
             except OSError as error:
@@ -114,7 +114,7 @@ class Renewal:
                 except (NodeError, OSError) as error:
                     self._log_once(logging.WARNING, f"cannot renew the certificate of {identity.name!r}: {error}")
                     if identity.node_id == own.node_id and not identity.valid:
-                        interval = LOOK_EVERY
+                        interval = CHECK_INTERVAL_S
 
     def _peer_addresses(self) -> list[str]:
         announced = self._node.peers.announced.values()
@@ -126,18 +126,18 @@ class Renewal:
             identity, token = self._node.identity, self._node.config.token
             assert identity is not None
             step = identity.renew_before.total_seconds() / STEPS
-            if token is not None and trio.current_time() >= self._joined + min(LOOK_EVERY, step):
+            if token is not None and trio.current_time() >= self._joined + min(CHECK_INTERVAL_S, step):
                 self._joined = trio.current_time()
-                await rejoined(identity, token)
+                await rejoin_if_overdue(identity, token)
             try:
                 await trio.to_thread.run_sync(self._refresh_certificate)
             except (NodeError, OSError) as error:
                 log.warning("cannot renew or reload this node's certificate: %s", error)
             identity = self._node.identity
-            retry_s = min(ASK_AGAIN, step)
+            retry_s = min(RETRY_AFTER_S, step)
             if identity is not None and identity.expires_soon() and trio.current_time() >= self._requested_at + retry_s:
                 self._request_renewal(identity)
-            with trio.move_on_after(min(LOOK_EVERY, step)):
+            with trio.move_on_after(min(CHECK_INTERVAL_S, step)):
                 await self._node.peers.wait_for_change()
 
     def _refresh_certificate(self) -> None:
@@ -217,7 +217,7 @@ def authority_of(identity: NodeIdentity) -> Cluster | None:
 
 def renew_here(cluster: Cluster, identity: NodeIdentity) -> NodeIdentity:
     """Renew the certificate of an identity on the CA's own machine, unless it was issued recently."""
-    if identity.valid and utc_now() - identity.certificate.not_valid_before_utc < NOT_ANEW:
+    if identity.valid and utc_now() - identity.certificate.not_valid_before_utc < MIN_CERTIFICATE_AGE:
         return identity
     return renew_identity(identity, _reissue(cluster, identity.certificate, identity.name, ""))
 
@@ -259,7 +259,7 @@ async def recover(
         except JoinUnreachable:
             if not mdns:
                 raise
-            nodes = await announced_nodes(asking_places(interfaces, identity), identity.cluster_id, BROWSE_S)
+            nodes = await announced_nodes(discovery_interfaces(interfaces, identity), identity.cluster_id, BROWSE_S)
             await renew(identity, islice(chain(*nodes), MAX_DISCOVERED))
     except (NodeError, OSError) as error:
         log.warning("cannot renew the certificate of %r: %s", name, one_line(str(error)))
@@ -277,7 +277,7 @@ def _reissue(cluster: Cluster, old: x509.Certificate, name: str, address: str) -
     return token.seat(key, name, address, time.time())
 
 
-async def rejoined(identity: NodeIdentity, token: str) -> NodeIdentity:
+async def rejoin_if_overdue(identity: NodeIdentity, token: str) -> NodeIdentity:
     """Rejoin with ``token`` if a fleet certificate is still not renewed halfway through its renewal window."""
     if identity.in_fleet and identity.expires - utc_now() < identity.renew_before / 2:
         try:

@@ -31,7 +31,7 @@ LOOK_EVERY = 1.0
 """Seconds between checks of open links against revocation lists that other processes on this machine have stored."""
 REINSTATE_WAIT_S = 6.0
 """Seconds that a revoked node waits at startup for a list that reinstates it. Peers redial within this time."""
-NAMED = 4
+MAX_LOGGED_NAMES = 4
 """Maximum number of machines named in one log line."""
 
 
@@ -127,13 +127,15 @@ class Revocation:
             known |= {each.node: each.name for each in members(cluster_dir(self._identity.directory.parent.parent))}
         names = {link.peer_id: link.name for link in closed} | {node: known[node] for node in added & known.keys()}
         labels = sorted(f"{name} ({short_node_id(node)})" for node, name in names.items())
-        who = ", ".join(labels[:NAMED]) + (f" and {len(labels) - NAMED} more" if len(labels) > NAMED else "")
+        who = ", ".join(labels[:MAX_LOGGED_NAMES]) + (
+            f" and {len(labels) - MAX_LOGGED_NAMES} more" if len(labels) > MAX_LOGGED_NAMES else ""
+        )
         # Short-lived CLI clients, which do not listen, need no warning.
         level = logging.WARNING if self._node.peers.own else logging.INFO
         log.log(level, "revoked by the cluster's authority: %s", who or f"{len(added)} id(s) unknown to this node")
 
 
-def beside(revocation: Revocation, renewal: Any) -> Any:
+def trust_message_handler(revocation: Revocation, renewal: Any) -> Any:
     """Return a link's handler for the messages that belong to no role."""
 
     def take(peer_id: bytes, message: Any) -> Any:

@@ -32,7 +32,7 @@ class Elsewhere(NodeError):
 
 
 @contextmanager
-def announced(directory: Path) -> Iterator[bool]:
+def hold_pid_file(directory: Path) -> Iterator[bool]:
     """Hold the PID file during the block. Yields False, and changes nothing, if another process holds it."""
     with ExitStack() as stack:
         try:

@@ -8,7 +8,7 @@ import sys
 from contextlib import suppress
 from typing import TextIO
 
-OBEYED = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+CONTROL_CHARS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """Control characters other than tab and newline. They could move a terminal's cursor or set its colors or title."""
 LAYOUT = re.compile("[\n\u2028\u2029\u202a-\u202e\u2066-\u2069]")
 """Line separators and bidirectional overrides."""
@@ -21,7 +21,7 @@ class Styled(str):
 
 def plain(text: str) -> str:
     """Replace control characters in ``text`` with printable symbols."""
-    return OBEYED.sub(_printable_symbol, text.replace("\r\n", "\n"))
+    return CONTROL_CHARS.sub(_printable_symbol, text.replace("\r\n", "\n"))
 
 
 def one_line(text: str) -> str:

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from reference_nodes.addresses import EACH, address_text, into_token, peer_address, split_way
+from reference_nodes.addresses import DNS_PREFIX, address_text, into_token, peer_address, split_prefix
 from reference_nodes.cli.output import say
 
 if TYPE_CHECKING:
@@ -30,7 +30,11 @@ def add_advertise(parser: argparse._ActionsContainer) -> None:
 
 def _advertisable(text: str) -> str:
     found = _parse_host_port(text, 1)
-    if found is None or split_way(found[0])[0] == EACH or not _IN_TOKEN.fullmatch(into_token(address_text(*found))):
+    if (
+        found is None
+        or split_prefix(found[0])[0] == DNS_PREFIX
+        or not _IN_TOKEN.fullmatch(into_token(address_text(*found)))
+    ):
         raise argparse.ArgumentTypeError(f"{text!r} is not an address; use HOST, HOST:PORT, [IPV6]:PORT or wss://NAME")
     if found[0] in ("0.0.0.0", "::"):
         raise argparse.ArgumentTypeError(f"{text!r} is a wildcard address; joining machines need one they can dial")
@@ -38,7 +42,7 @@ def _advertisable(text: str) -> str:
 
 
 def _parse_host_port(text: str, port: int) -> tuple[str, int] | None:
-    bare = text.count(":") > 1 and not text.startswith(("[", EACH)) and "/" not in text
+    bare = text.count(":") > 1 and not text.startswith(("[", DNS_PREFIX)) and "/" not in text
     return peer_address(f"[{text}]:{port}") if bare else peer_address(text) or peer_address(f"{text}:{port}")
 
 

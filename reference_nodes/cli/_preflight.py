@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dsdpmodels.base import BackendError, ModelError
-from dsdpmodels.files._hub.cache import SHORT
+from dsdpmodels.files._hub.cache import ALIASES
 from dsdpmodels.files._store import stored
 from dsdpmodels.files.models_store import PULLABLE, Q4, meant
 from dsdpmodels.files.ollama_models import PREFIX, ollama_file
@@ -38,7 +38,7 @@ def reject_model_as_prompt(args: argparse.Namespace, prompt: str | None) -> None
 
 def _model_name(word: str) -> str | None:
     with suppress(ModelError, BackendError, OSError):
-        known = [*PULLABLE, *SHORT, *(model.name for model in stored())]
+        known = [*PULLABLE, *ALIASES, *(model.name for model in stored())]
         if meant(word.removesuffix(Q4), known) or (word.endswith(".gguf") and os.path.isfile(word)):
             return word
         if ollama_file(word.removeprefix(PREFIX)).is_file():

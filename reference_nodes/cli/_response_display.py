@@ -20,7 +20,7 @@ STOPPED = "stop_string"
 """Finish reason for a response that ended at a stop string. Other reasons use the protocol's names."""
 
 
-def tell_stall(stall: Stall) -> None:
+def report_stall(stall: Stall) -> None:
     """Report an interrupted stream, and its recovery, on stderr."""
     if stall.resumed is None:
         say("")

@@ -108,7 +108,7 @@ class Options:
                 if rest := self._words({key: value for key, value in self._typed.items() if key not in discovery}):
                     say(f"note: options not saved, because the start failed: {rest}")
 
-    def took(self) -> None:
+    def commit(self) -> None:
         """Save the command-line options, once the start has succeeded or the running node has received them."""
         self._committed = True
         # A running node saves the model itself. Its next start would take another writer's value for a user's edit.
@@ -146,7 +146,9 @@ class Options:
         several = isinstance(action.default, list)
         values = value if several and isinstance(value, list) else [value]
         if not all(type(each) in (str, int, float) and "\0" not in str(each) for each in values):
-            raise self._usage_error(key, f"the value must be {'a list of strings' if several else 'a number or a string'}")
+            raise self._usage_error(
+                key, f"the value must be {'a list of strings' if several else 'a number or a string'}"
+            )
         try:
             parsed = [action.type(str(each)) if callable(action.type) else str(each) for each in values]
         except (argparse.ArgumentTypeError, ValueError) as error:

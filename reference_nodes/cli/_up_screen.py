@@ -16,7 +16,7 @@ from reference_nodes.cli._engine_report import determinism_warning
 from reference_nodes.cli.output import say
 from reference_nodes.cli.serving import json_line, json_ready
 from reference_nodes.control._assignment import RoleAssignment
-from reference_nodes.control._membership import Place
+from reference_nodes.control._membership import Membership
 from reference_nodes.control._model_advice import Advice
 from reference_nodes.http import HttpSide
 from reference_nodes.network.interfaces import is_loopback
@@ -44,11 +44,11 @@ def print_row(label: str, text: str) -> None:
         label = ""
 
 
-def tell_ready(
+def print_ready(
     node: Node,
     side: HttpSide | None,
     part: RoleAssignment,
-    membership: Place,
+    membership: Membership,
     args: argparse.Namespace,
     advice: Advice | None,
     rows: dict[str, str],

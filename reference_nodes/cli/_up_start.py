@@ -26,7 +26,7 @@ from reference_nodes.cli._enrolling import token_in_environment
 from reference_nodes.cli._supervisor import supervise
 from reference_nodes.cli._up_phone import GuestUrls
 from reference_nodes.cli._up_running import talk_to_node
-from reference_nodes.cli._up_screen import print_update, tell_ready
+from reference_nodes.cli._up_screen import print_ready, print_update
 from reference_nodes.cli._up_tokens import issue_join_tokens, suggest_backup
 from reference_nodes.cli.network import multicast_fault, serving_places
 from reference_nodes.cli.options import UsageError, compute_of, home_of
@@ -34,10 +34,10 @@ from reference_nodes.cli.output import say, say_in_silence
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.cli.serving import serve
 from reference_nodes.control._addresses import maintain_addresses
-from reference_nodes.control._controller import Controller, with_part
+from reference_nodes.control._controller import Controller, with_assignment
 from reference_nodes.control._initial_roles import Preparation, prefetch
 from reference_nodes.control._local_models import absolute_name
-from reference_nodes.control._membership import Place, enter
+from reference_nodes.control._membership import Membership, enter
 from reference_nodes.control._model_advice import Advice, advise
 from reference_nodes.control._saved_state import SavedState, is_damaged, load_state, save_state
 from reference_nodes.control._settings import UpSettings
@@ -150,7 +150,7 @@ async def _up(
         running, page = True, None if server is None else server.page
         if on_started is not None:
             on_started()
-        tell_ready(node, server, assignment, place, args, advice, rows, guest_urls.first)
+        print_ready(node, server, assignment, place, args, advice, rows, guest_urls.first)
 
     async def opened(node: Node) -> None:
         sharing.attach(node, controller.state)
@@ -168,9 +168,13 @@ async def _up(
 
     async def run_node() -> int:
         nonlocal advice, rows
-        config = with_part(network, assignment)
+        config = with_assignment(network, assignment)
         with still("checking the models", say_in_silence):
-            advice = await trio.to_thread.run_sync(advise, config.target) if config.target and not assignment.layers else None
+            advice = (
+                await trio.to_thread.run_sync(advise, config.target)
+                if config.target and not assignment.layers
+                else None
+            )
             computed = config.target or config.draft, config.compute, assignment.layers is not None
             rows = await trio.to_thread.run_sync(engine_rows, *computed, abandon_on_cancel=True)
         return await serve(
@@ -215,7 +219,7 @@ def _present(interfaces: tuple[str, ...] | None) -> tuple[str, ...] | None:
     return tuple(name for name in interfaces or () if present_interfaces([name])) or None
 
 
-async def _network(args: argparse.Namespace, place: Place, settings: UpSettings) -> NodeConfig:
+async def _network(args: argparse.Namespace, place: Membership, settings: UpSettings) -> NodeConfig:
     """Return the node's configuration, before roles and models are assigned."""
     args.host = None
     hosts, interfaces = serving_places(args)

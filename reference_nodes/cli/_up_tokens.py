@@ -17,13 +17,13 @@ from reference_nodes.cli.output import say
 from reference_nodes.cli.serving import json_line
 
 if TYPE_CHECKING:
-    from reference_nodes.control._membership import Place
+    from reference_nodes.control._membership import Membership
     from reference_nodes.joining.join import Admitted
     from reference_nodes.node import Node
     from reference_nodes.trust import Cluster
 
 
-async def issue_join_tokens(place: Place, args: argparse.Namespace, node: Node, page: str | None = None) -> None:
+async def issue_join_tokens(place: Membership, args: argparse.Namespace, node: Node, page: str | None = None) -> None:
     """Issue join tokens until cancelled. ``page`` is the web UI's URL, repeated below each later token."""
     from dsdproto.identity import node_id_text
     from dsdpsystem._install import install_elsewhere

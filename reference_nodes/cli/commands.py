@@ -47,7 +47,7 @@ GROUPS = {
 
 COMMANDS = {name: summary for group in GROUPS.values() for name, summary in group.items()}
 
-WORKSHOP = ("bench", "profile", "record", "sim")
+LAB_COMMANDS = ("bench", "profile", "record", "sim")
 """Commands that no node needs. They are loaded by name: nothing here imports ``dsdplab``."""
 
 WITHOUT_TLS = ("init", "leave", "backup", "renew", "drain", "list", "qr", "url", "sim")
@@ -56,5 +56,5 @@ WITHOUT_TLS = ("init", "leave", "backup", "renew", "drain", "list", "qr", "url",
 
 def module_of(command: str) -> str:
     """Return the name of the module whose ``add(parsers)`` creates the command's parser."""
-    package = "dsdplab" if command in WORKSHOP else "reference_nodes"
+    package = "dsdplab" if command in LAB_COMMANDS else "reference_nodes"
     return f"{package}.cli.{command}" + ("" if command == "sim" else "_command")

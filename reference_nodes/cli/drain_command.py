@@ -17,7 +17,7 @@ from reference_nodes.cli.output import say
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.errors import NodeError
 
-LOOK_EVERY = 0.1
+POLL_INTERVAL_S = 0.1
 TAKEN_WITHIN = 1.0
 """Seconds to wait for the node to pick up the request file, before a signal is sent instead."""
 
@@ -58,7 +58,7 @@ async def _request_drain(directory: Path, process: int) -> None:
     ask_to_drain(directory)
     with trio.move_on_after(TAKEN_WITHIN):
         while (directory / REQUEST).exists():
-            await trio.sleep(LOOK_EVERY)
+            await trio.sleep(POLL_INTERVAL_S)
     if DRAIN is not None and take_request(directory) and process_of(directory) == process:
         os.kill(process, DRAIN)
 
@@ -82,7 +82,7 @@ async def _drain(args: argparse.Namespace) -> int:
     if not args.json:
         say("stopping: waiting for active sessions to finish or move")
     while process_of(directory) == process:
-        await trio.sleep(LOOK_EVERY)
+        await trio.sleep(POLL_INTERVAL_S)
     seconds = round(time.monotonic() - begin, 1)
     if args.json:
         print(json.dumps({"drained": True, "seconds": seconds}))

@@ -27,7 +27,7 @@ from reference_nodes._display.overview import tokenizer_advice
 from reference_nodes._display.status_view import StatusView
 from reference_nodes._local.terminal_output import Styled, echo
 from reference_nodes.cli._request_options import gather_voters, request_of
-from reference_nodes.cli._response_display import document, report_cutoff, summary_text, tell_stall, wire_bytes
+from reference_nodes.cli._response_display import document, report_cutoff, report_stall, summary_text, wire_bytes
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.options import CLIENT_NAME, Prompt, UsageError, client_name
 from reference_nodes.cli.output import Painter, WholeAnswer, say
@@ -90,7 +90,7 @@ class Leader:
                     done = await read_all(
                         self.node,
                         answer,
-                        watch=None if args.quiet else tell_stall,
+                        watch=None if args.quiet else report_stall,
                         news=None if args.json or args.quiet else WaitingLine(),
                         say=None if shown is None else shown.say,
                         think=None if shown is None else shown.think,
@@ -116,7 +116,7 @@ class Leader:
         delivery = None if done.stalls else wire_bytes(self.node, link.number) - before
         speedup = await estimated_speedup(link) if done.drafted and not done.stalls and not args.quiet else None
         if args.drafters and not done.drafted and not done.stalls and not args.quiet:
-            await tell_passed(link)
+            await report_skipped_drafters(link)
         report = document(done, done.text, delivery) | {"speedup_estimated": speedup}
         if not args.json and not args.quiet:
             if answer.finish == "length":
@@ -261,7 +261,7 @@ async def leader_status(link: Link) -> dict[str, Any]:
     return {}
 
 
-async def tell_passed(link: Link) -> None:
+async def report_skipped_drafters(link: Link) -> None:
     """Print the leader's notices about drafters that it skipped because of a different vocabulary."""
     for notice in StatusView(await leader_status(link))["notices"]:
         if notice["code"].text == "other-vocabulary":

@@ -87,7 +87,7 @@ def run(args: argparse.Namespace) -> int:
         else:
             print("no models yet: dsdp pull smollm2, or dsdp pull ORG/NAME from the Hugging Face hub")
     else:
-        found = explained(args.model, compute_of(args))
+        found = describe_model(args.model, compute_of(args))
         print(json.dumps(found) if args.json else text_of(found))
         return 1 if found.get("engine", "") is None else 0
     return 0
@@ -116,7 +116,7 @@ def _remove_with_warning(args: argparse.Namespace) -> None:
         say(f"warning: {risk} It will have to download or convert the model again.")
 
 
-def explained(name: str, compute: Compute) -> dict[str, Any]:
+def describe_model(name: str, compute: Compute) -> dict[str, Any]:
     """Return a model's details and suitable draft models, without downloading its weights.
 
     Raises ModelError, UnsupportedModel.
@@ -181,11 +181,11 @@ def _output_formats(files: ModelFiles) -> dict[str, Any]:
 
 def drafts_for(target: str) -> list[dict[str, Any]]:
     """Return a target's draft models. ``speedup`` is measured on this machine, estimated, or None if unknown."""
-    from reference_nodes.control._saved_state import remembered
+    from reference_nodes.control._saved_state import measured_drafts
     from reference_nodes.draft_models import candidates
     from reference_nodes.paths import home
 
-    known = {draft.name: draft.brought or draft.expected for draft in remembered(home(), target)}
+    known = {draft.name: draft.brought or draft.expected for draft in measured_drafts(home(), target)}
     rows = []
     for each in candidates(target):
         likely = None if target.startswith("tm-1") else round(each.expected, 1)
@@ -196,7 +196,7 @@ def drafts_for(target: str) -> list[dict[str, Any]]:
 
 
 def text_of(found: dict[str, Any]) -> str:
-    """Format the result of :func:`explained` as text."""
+    """Format the result of :func:`describe_model` as text."""
     rows: dict[str, Any] = {"architecture": found.get("architecture") or found.get("kind")}
     if found.get("parameters"):
         kinds = ", ".join(

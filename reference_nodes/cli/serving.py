@@ -85,8 +85,8 @@ async def serve(
 
     Raises what :func:`reference_nodes.node.open_node` raises, and ConfigError from the HTTP server.
     """
-    from reference_nodes._lifecycle.draining import SIGNALS, farewell
-    from reference_nodes._local.pid_file import announced
+    from reference_nodes._lifecycle.draining import SIGNALS, wait_for_shutdown
+    from reference_nodes._local.pid_file import hold_pid_file
     from reference_nodes.draft_models._store import persist
     from reference_nodes.node import open_node
     from reference_nodes.runtime.descriptors import raise_limit
@@ -114,7 +114,7 @@ async def serve(
 
     async def end_on_signal() -> None:
         """Wait for a stop request, let the node hand off its sessions, then cancel everything."""
-        await farewell(stop_signals, node_to_stop, say)
+        await wait_for_shutdown(stop_signals, node_to_stop, say)
         logging.getLogger("dsdp.serve").info("leaving")
         nursery.cancel_scope.cancel()
 
@@ -131,7 +131,7 @@ async def serve(
 
     with crashes(), trio.open_signal_receiver(*SIGNALS) as signals, ExitStack() as stack:
         identity = config.identity
-        findable = identity is not None and stack.enter_context(announced(identity.directory))
+        findable = identity is not None and stack.enter_context(hold_pid_file(identity.directory))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_pass_on_signals, signals, send_signal)
             if identity is not None and findable:
@@ -142,7 +142,7 @@ async def serve(
             if as_json and LOADING_VARIABLE in os.environ:
                 nursery.start_soon(report_loading)
             try:
-                async with open_node(config, tell) as node:
+                async with open_node(config, report_progress) as node:
                     running.append(node)
                     if identity is not None:
                         nursery.start_soon(persist, node.host.machine, identity.directory)
@@ -166,7 +166,7 @@ async def serve(
     return FAILED if failed else 0
 
 
-def tell(text: str) -> None:
+def report_progress(text: str) -> None:
     """Report startup progress, which may take minutes. Use the log if INFO is on and stderr is not a terminal."""
     log = logging.getLogger("dsdp.serve")
     if log.isEnabledFor(logging.INFO) and not sys.stderr.isatty():

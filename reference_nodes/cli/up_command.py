@@ -143,7 +143,7 @@ def run(args: argparse.Namespace) -> int:
     with options.tried():
         _warn_unused_key(args)
         recover_identities(args, wait=args.token is None)
-        return start(args, _http(args), options.took)
+        return start(args, _http(args), options.commit)
 
 
 def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[], None]) -> int:

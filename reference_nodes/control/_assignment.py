@@ -17,7 +17,7 @@ from reference_nodes.draft_models import speedup as speedup
 
 FASTER, SLOWEST = 1.3, 4.0
 """The placement thresholds of versions up to 0.5.0. They have no effect, and remain so that imports keep working."""
-CROWD = 0.2
+BUSY_THRESHOLD = 0.2
 """Fraction of the verifier used by other sessions above which another verifier helps more than a drafter."""
 
 AS_ASKED = "as asked"
@@ -94,7 +94,7 @@ def _first_assignment(model: str, costs: Costs, reason: Reason | None) -> RoleAs
         timing = f"the target cannot run here, and takes {cluster_time}"
     if reason is Reason.FASTER:
         return RoleAssignment(verifier, model, None, f"{timing}: this machine verifies")
-    if reason and costs.added and costs.crowd > CROWD:
+    if reason and costs.added and costs.crowd > BUSY_THRESHOLD:
         return RoleAssignment(
             verifier, model, None, f"there are concurrent users, and {timing}: this machine shares the load"
         )

@@ -37,9 +37,9 @@ from reference_nodes.text._session_stats import Generation
 
 TOKENS = 32
 """Length of the sample response, in tokens."""
-ROOM = 1.2
+MEMORY_FACTOR = 1.2
 """Memory that a target needs, as a multiple of the size of its weights."""
-NO_ROWS = 0.05
+DEFAULT_ROW_COST = 0.05
 """Default cost of an extra row in a forward pass, as a fraction of the first row's."""
 
 
@@ -57,7 +57,7 @@ def measure(
     :param done: the cluster's response to it.
     """
     tried = try_all(draft_models, model, SampleResponse(contract, tuple(done.tokens)), compute, say)
-    return weigh(seconds_per_token(done), forward_here(model, compute, say), tried, Cluster())
+    return combine_costs(seconds_per_token(done), forward_here(model, compute, say), tried, Cluster())
 
 
 def forward_here(model: str, compute: Compute, say: Say) -> Forward:
@@ -95,7 +95,7 @@ def seconds_here(model: str, compute: Compute) -> float:
 
 
 def _needed(size: Size | None, choice: Choice) -> float:
-    needed = 0.0 if size is None else ROOM * size.parameters * size.bits / 8
+    needed = 0.0 if size is None else MEMORY_FACTOR * size.parameters * size.bits / 8
     if choice.on_gpu == 1 or not (choice.card and choice.card.shared):  # an integrated GPU uses system memory
         needed *= 1 - choice.on_gpu
     return needed
@@ -109,12 +109,12 @@ def _size(model: str, text: ModelFiles) -> Size | None:
     return replace(size, layers=shape.layers, hidden=shape.hidden, head=shape.head)
 
 
-def weigh(there: float, here: Forward, tried: Sequence[Tried], cluster: Cluster) -> Costs:
+def combine_costs(there: float, here: Forward, tried: Sequence[Tried], cluster: Cluster) -> Costs:
     """Combine the measurements into the input for :func:`~reference_nodes.control._assignment.decide`.
 
     :param there: seconds per token of the cluster's target.
     """
-    rows: float | Sequence[float] = cluster.rows or here.rows or NO_ROWS
+    rows: float | Sequence[float] = cluster.rows or here.rows or DEFAULT_ROW_COST
     own = [each for each in tried if each.name not in cluster.drafting]
     others = [each for each in tried if each.name in cluster.drafting]
     added: Mapping[str, float] = {}

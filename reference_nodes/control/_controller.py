@@ -64,7 +64,7 @@ NotifyCallback = Callable[[str | RoleAssignment | tuple[bool, str]], None]
 """Displays a line of text, a new role assignment, or (whether sessions survive a machine failure, an explanation)."""
 
 
-def with_part(config: NodeConfig, part: RoleAssignment) -> NodeConfig:
+def with_assignment(config: NodeConfig, part: RoleAssignment) -> NodeConfig:
     """Return the configuration with the roles and models of the assignment ``part`` added."""
     target = part.model if {Role.VERIFIER, Role.STAGE} & set(part.roles) else None
     roles = tuple(dict.fromkeys((*config.roles, *part.roles)))
@@ -193,7 +193,7 @@ class Controller:
         match action:
             case e.Notify(update):
                 if isinstance(update, RoleAssignment):
-                    self._node.config = with_part(self._node.config, update)
+                    self._node.config = with_assignment(self._node.config, update)
                 self._notify(update)
             case e.Save(saved):
                 self._save(saved)

@@ -48,7 +48,7 @@ ANSWER_SECONDS = 5.0
 """Seconds to wait for a leader's status document."""
 
 
-async def keep_looking(
+async def monitor_drafters(
     node: Node, found: DraftResults, drafts: str, compute: Compute, say: Say, keep: Callable[[DraftResults, str], None]
 ) -> None:
     """Run until cancelled, comparing the models in ``found`` while the node is idle.
@@ -70,7 +70,7 @@ async def keep_looking(
 
 async def _better_drafter(node: Node, found: DraftResults, drafts: str) -> tuple[DraftResults, str | None, str]:
     """Return the updated results, a model that should be clearly faster if any, and a message for after the swap."""
-    if computes(node) or not _speedups(node, drafts, ()):
+    if is_verifying(node) or not _speedups(node, drafts, ()):
         return found, None, ""
     known = await trio.to_thread.run_sync(candidates, found.target)
     if not (expected := _speedups(node, drafts, known)):
@@ -109,7 +109,7 @@ def _speedups(node: Node, drafts: str, known: Sequence[Candidate]) -> dict[str, 
 
 async def _change(node: Node, name: str, target: str, compute: Compute) -> bool:
     """Switch to the draft model ``name`` once this machine is idle. Return whether it could be loaded."""
-    while computes(node):
+    while is_verifying(node):
         await trio.sleep(QUIET_SECONDS)
     try:
         loaded = await trio.to_thread.run_sync(partial(load_drafter, name, target, compute=compute))
@@ -140,6 +140,6 @@ async def accounts(node: Node) -> list[Account]:
     return [account for document in documents if (account := account_of(document, me)) is not None]
 
 
-def computes(node: Node) -> bool:
+def is_verifying(node: Node) -> bool:
     """Return whether this machine is verifying any session."""
     return any(verifier.sessions for verifier in node.verifiers)

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import trio
 
 from dsdpmodels.base import ModelError
-from dsdpmodels.own._stage_memory import left_beside
+from dsdpmodels.own._stage_memory import draft_budget
 from dsdproto.registry import Role
 from reference_nodes._display.fetching import ensure_model, ensure_models
 from reference_nodes._display.progress import say
@@ -25,9 +25,14 @@ from reference_nodes.control import _events as e
 from reference_nodes.control._assignment import FOUNDER, RoleAssignment, chosen
 from reference_nodes.control._benchmark import forward_here
 from reference_nodes.control._draft_results import DraftResults
-from reference_nodes.control._layer_assignment import missing_part, spare_part, told, whole_or_first
+from reference_nodes.control._layer_assignment import (
+    add_standby_layers,
+    assign_missing_layers,
+    describe_layers,
+    whole_or_first,
+)
 from reference_nodes.control._local_models import is_portable_name, source_at
-from reference_nodes.control._prefill_assist import helping, offer
+from reference_nodes.control._prefill_assist import add_prefill_layers, prefill_hint
 from reference_nodes.control._probing import _peers_in_reach, drafts_for, explore, first_draft, served_by_cluster
 from reference_nodes.control._runner import in_thread
 from reference_nodes.control._saved_state import SavedState
@@ -96,19 +101,21 @@ class Preparation:
                 return await replace(self, settings=replace(self.settings, model=model)).run(request)
             case e.ChooseRoles(default_model):
                 joined = self.settings.roles is None and not self.settings.first
-                assignment, drafts = await (self._choose_by_benchmark() if joined else self._as_asked(default_model))
+                assignment, drafts = await (
+                    self._choose_by_benchmark() if joined else self._choose_from_options(default_model)
+                )
                 return await self._with_prefill(assignment), drafts
 
     async def _choose_by_benchmark(self) -> tuple[RoleAssignment, DraftResults | None]:
         """Choose a joining machine's roles: take layers that the cluster lacks, or else decide by benchmark."""
         settings, network = self.settings, (self.identity, self.peers, self.interfaces)
         nodes = await _peers_in_reach(*network)
-        if stage := await _blocking(missing_part, nodes, settings.model, settings.compute, say):
+        if stage := await _blocking(assign_missing_layers, nodes, settings.model, settings.compute, say):
             return stage, None
         assignment, drafts = await explore(*network, settings.model, settings.draft_model, settings.compute)
         if settings.read_prompts:  # The option decides, even if the trial found this machine fit to verify.
             return replace(assignment, roles=tuple(role for role in assignment.roles if role != Role.VERIFIER)), drafts
-        assignment = await _blocking(spare_part, assignment, nodes, settings.model, settings.compute, say)
+        assignment = await _blocking(add_standby_layers, assignment, nodes, settings.model, settings.compute, say)
         if Role.VERIFIER in assignment.roles and assignment.model is not None:
             try:
                 await _blocking(ensure_model, assignment.model, compute=settings.compute)
@@ -117,7 +124,7 @@ class Preparation:
                 assignment = replace(assignment, roles=(), why="it could not download the model")
         return assignment, drafts
 
-    async def _as_asked(self, default_model: str) -> tuple[RoleAssignment, DraftResults | None]:
+    async def _choose_from_options(self, default_model: str) -> tuple[RoleAssignment, DraftResults | None]:
         """Use the roles from ``--roles``, or those of a cluster's first machine, and choose models for them."""
         settings, compute, network = self.settings, self.settings.compute, (self.identity, self.peers, self.interfaces)
         roles, model = FOUNDER if settings.roles is None else settings.roles, settings.model or default_model
@@ -135,12 +142,13 @@ class Preparation:
         elif Role.VERIFIER in roles:
             await _blocking(ensure_model, model, compute=compute)
         if Role.DRAFTER in roles and draft is None:
-            draft, drafts = await _blocking(first_draft, model, None if layers is None else left_beside(), compute)
+            draft, drafts = await _blocking(first_draft, model, None if layers is None else draft_budget(), compute)
         if settings.roles is not None:
             return chosen(roles, model, draft), drafts
         if layers is None:
             return RoleAssignment(FOUNDER, model, draft, "the first machine does everything"), drafts
-        why = f"it can hold only {told(layers, files)}; the model is available once other machines load the rest"
+        share = describe_layers(layers, files)
+        why = f"it can hold only {share}; the model is available once other machines load the rest"
         return RoleAssignment(FOUNDER, model, draft, why, layers), drafts
 
     async def _cluster_model(self, default_model: str) -> str:
@@ -159,8 +167,8 @@ class Preparation:
         if settings.read_prompts and Role.STAGE not in part.roles:
             check_roles(self.identity.certificate, (Role.STAGE,))
             model = settings.model or part.model or await served_by_cluster(*network)
-            return await _blocking(helping, part, model, await _peers_in_reach(*network), settings.compute)
-        useful = "" if settings.limited else await _blocking(offer, part, ())
-        if sentence := useful and await _blocking(offer, part, await _peers_in_reach(*network)):
+            return await _blocking(add_prefill_layers, part, model, await _peers_in_reach(*network), settings.compute)
+        useful = "" if settings.limited else await _blocking(prefill_hint, part, ())
+        if sentence := useful and await _blocking(prefill_hint, part, await _peers_in_reach(*network)):
             say(f"note: {sentence}")
         return part

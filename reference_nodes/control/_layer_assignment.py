@@ -19,7 +19,7 @@ from dsdpmodels.files.scratch import Say
 from dsdpmodels.loading import fitting, layers_of, name_of
 from dsdproto.policy._layer_split import gaps
 from dsdproto.registry import Role
-from dsdproto.roles.stage import said
+from dsdproto.roles.stage import format_layers
 from dsdproto.wire.messages import HeadReport
 from reference_nodes._display.fetching import ensure_layers, ensure_model
 from reference_nodes._display.status_view import StatusView
@@ -122,7 +122,9 @@ def whole_or_first(model: str, compute: Compute) -> tuple[ModelFiles, str | None
         return ensure_layers(model, layers, compute), layers
 
 
-def missing_part(nodes: Sequence[_Report], model: str | None, compute: Compute, say: Say) -> RoleAssignment | None:
+def assign_missing_layers(
+    nodes: Sequence[_Report], model: str | None, compute: Compute, say: Say
+) -> RoleAssignment | None:
     """Return the role assignment for joining a cluster whose model lacks layers, or None if it lacks none.
 
     :param model: the location of the model's files, if they are not available under the cluster's name for it.
@@ -143,16 +145,16 @@ def missing_part(nodes: Sequence[_Report], model: str | None, compute: Compute, 
     if layers is None:  # these files are a different model, of which no node holds any layers
         return None
     return RoleAssignment(
-        (Role.VOTER, Role.STAGE), model or lacking, None, f"the cluster lacked {told(layers, files)}", layers
+        (Role.VOTER, Role.STAGE), model or lacking, None, f"the cluster lacked {describe_layers(layers, files)}", layers
     )
 
 
-def spare_part(
+def add_standby_layers(
     part: RoleAssignment, nodes: Sequence[_Report], model: str | None, compute: Compute, say: Say
 ) -> RoleAssignment:
     """Add standby layers to a voter-only ``part`` if the cluster's model is split.
 
-    The machine takes over those layers when their holder leaves. See :func:`missing_part` for the arguments.
+    The machine takes over those layers when their holder leaves. See :func:`assign_missing_layers` for the arguments.
     """
     shared = _split_model(nodes, incomplete=False)
     if shared is None or part.roles != (Role.VOTER,):
@@ -166,11 +168,11 @@ def spare_part(
     except ModelError as error:
         say(f"note: this machine cannot hold standby layers for failover: {error}")
         return part
-    why = f"{part.why}, and holds {told(layers, files)} on standby in case their machine leaves"
+    why = f"{part.why}, and holds {describe_layers(layers, files)} on standby in case their machine leaves"
     return RoleAssignment((Role.VOTER, Role.STAGE), model or shared, None, why, layers)
 
 
-def told(layers: str, files: ModelFiles) -> str:
+def describe_layers(layers: str, files: ModelFiles) -> str:
     """Describe a layer range for display."""
     first, last = (int(number) for number in layers.split(":"))
-    return f"{said(first, last)} of the {layers_of(files)} of {name_of(files)}"
+    return f"{format_layers(first, last)} of the {layers_of(files)} of {name_of(files)}"

@@ -168,7 +168,9 @@ class LoadedModels:
         if isinstance(loaded, Target):
             assert isinstance(instance, Verifier)
             self._install_router(machine)
-            number, effects = self._verifiers.add(instance, () if isinstance(loaded, LoadedHead) else (loaded.offer,), now)
+            number, effects = self._verifiers.add(
+                instance, () if isinstance(loaded, LoadedHead) else (loaded.offer,), now
+            )
             self._targets[number], self._executors.members[number] = loaded, loaded.executor
             # Links negotiate features once, so a feature that this target lacks must be withdrawn before it is offered.
             features = features_of(node.config, self._targets.values())
@@ -188,7 +190,9 @@ class LoadedModels:
         drafter = machine.roles[Role.DRAFTER]
         assert isinstance(drafter, Drafter)
         limits = capacity_of(loaded.backend), sessions_of(loaded.backend, self._node.config.max_drafted)
-        return machine.perform(Role.DRAFTER, drafter.change(loaded.offer, *limits, prefix_cache_of(loaded.backend)), now)
+        return machine.perform(
+            Role.DRAFTER, drafter.change(loaded.offer, *limits, prefix_cache_of(loaded.backend)), now
+        )
 
     def _install_router(self, machine: NodeMachine) -> None:
         """Install the multi-target router. This is deferred so that a node with one fixed target has no overhead."""

@@ -10,7 +10,7 @@ from pathlib import Path
 from dsdpmodels import _model_info, memory
 from dsdpmodels._download import can_be_fetched, is_from_peers
 from dsdpmodels._engine_selection import served_by
-from dsdpmodels._memory_check import wanted
+from dsdpmodels._memory_check import estimate_from_headers
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import _peers
@@ -133,7 +133,7 @@ def capacity() -> int:
 
 def bytes_of(files: ModelFiles, compute: Compute, share: float = 1.0) -> int:
     """Return the bytes of memory that the fraction ``share`` of a model's layers needs. Raises :data:`MODEL_ERRORS`."""
-    model = wanted(files, files.name, compute=compute, share=share)
+    model = estimate_from_headers(files, files.name, compute=compute, share=share)
     return model.bytes() + model.mapped()
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import trio
 
 from dsdproto.identity import JoinToken
-from reference_nodes.addresses import address_text, split_way
+from reference_nodes.addresses import address_text, split_prefix
 from reference_nodes.control._cluster_switch import is_alone, move
 from reference_nodes.joining.join import JoinError, join, places_in
 from reference_nodes.network import tls
@@ -28,11 +28,11 @@ from reference_nodes.trust import (
 
 JOIN_OFFSET, PAGE_OFFSET = 1, 2
 """Offsets from the node's port of the two join services: for the printed token, and for tokens from the web UI."""
-KNOCK_SECONDS = 3.0
+PROBE_TIMEOUT_S = 3.0
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Membership:
     """This machine's membership in the cluster."""
 
     identity: NodeIdentity
@@ -46,7 +46,7 @@ class Place:
     """messages to show to the user"""
 
 
-async def enter(home: Path, name: str, token: str | None) -> Place:
+async def enter(home: Path, name: str, token: str | None) -> Membership:
     """Create a cluster, join one, or resume this machine's stored identity.
 
     Given a token, the machine leaves a cluster that it created if nobody has joined that one. A token for the machine's
@@ -58,17 +58,17 @@ async def enter(home: Path, name: str, token: str | None) -> Place:
         return await _join_with_token(home, name, JoinToken.parse(token))
     if node_dir(home, name).exists():
         identity = load_identity(home, name)
-        return Place(identity, _authority(home, identity), "known")
+        return Membership(identity, _authority(home, identity), "known")
     if cluster_dir(home).exists():
         cluster = load_cluster(cluster_dir(home))
-        return Place(create_identity(cluster, home, name), cluster, "known")
+        return Membership(create_identity(cluster, home, name), cluster, "known")
     cluster, identity = begin(home, "dsdp", name)
     if name != CLIENT_NAME and not node_dir(home, CLIENT_NAME).exists():
         create_identity(cluster, home, CLIENT_NAME)
-    return Place(identity, cluster, "founded")
+    return Membership(identity, cluster, "founded")
 
 
-async def _join_with_token(home: Path, name: str, token: JoinToken) -> Place:
+async def _join_with_token(home: Path, name: str, token: JoinToken) -> Membership:
     notes: tuple[str, ...] = ()
     if is_alone(home, name, token):
         identity, archived = await move(home, name, token)
@@ -81,8 +81,8 @@ async def _join_with_token(home: Path, name: str, token: JoinToken) -> Place:
                 raise
             note = f"note: {error.text} This machine is in that cluster already, and continues without a token."
             identity = load_identity(home, name)
-            return Place(identity, _authority(home, identity), "known", notes=(note,))
-    return Place(identity, _authority(home, identity), "joined", await _nodes_at(token, identity), notes)
+            return Membership(identity, _authority(home, identity), "known", notes=(note,))
+    return Membership(identity, _authority(home, identity), "joined", await _nodes_at(token, identity), notes)
 
 
 def _belongs(home: Path, name: str, token: JoinToken) -> bool:
@@ -105,9 +105,9 @@ async def _nodes_at(token: JoinToken, identity: NodeIdentity) -> tuple[str, ...]
 
     async def probe(place: tuple[str, int]) -> str:
         host, port = place
-        for node_port in (port,) if split_way(host)[0] else (port, port - JOIN_OFFSET, port - PAGE_OFFSET):
+        for node_port in (port,) if split_prefix(host)[0] else (port, port - JOIN_OFFSET, port - PAGE_OFFSET):
             try:
-                stream = await tls.connect(host, node_port, identity, timeout=KNOCK_SECONDS)
+                stream = await tls.connect(host, node_port, identity, timeout=PROBE_TIMEOUT_S)
             except (ConnectError, OverflowError) as error:
                 if node_port == port and isinstance(error, TimedOut):
                     break  # The join cannot have used this address.

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from dsdpmodels import memory
-from dsdpmodels._memory_check import FOUR, KNOWN, SIXTEEN, own_bytes, wanted
+from dsdpmodels._memory_check import FOUR, KNOWN, SIXTEEN, estimate_from_headers, own_bytes
 from dsdpmodels.files.models_store import Q4, ModelError, locate
 from dsdpmodels.files.scratch import size_text
 from dsdpmodels.files.tokens import Text
@@ -59,7 +59,7 @@ def advise(model: str) -> Advice:
     Raises ModelError, BackendError.
     """
     files = locate(model)
-    weights = sum(wanted(files, model).weights.values())
+    weights = sum(estimate_from_headers(files, model).weights.values())
     if files.path is None or not weights:
         return Advice("none: the protocol's test model writes numbers")
     four = files.options == "q4"

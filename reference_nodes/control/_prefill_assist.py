@@ -51,7 +51,7 @@ def _unsupported_reason(files: ModelFiles) -> str:
     return f"{files.name} has {stack.why_no_transfer}" if stack and stack.why_no_transfer else ""
 
 
-def helping(part: RoleAssignment, model: str, nodes: Sequence[Peer], compute: Compute) -> RoleAssignment:
+def add_prefill_layers(part: RoleAssignment, model: str, nodes: Sequence[Peer], compute: Compute) -> RoleAssignment:
     """Download some layers of ``model``, and return ``part`` with them and the stage role added. The roles are pinned.
 
     Raises ModelError, UnsupportedModel.
@@ -69,7 +69,7 @@ def helping(part: RoleAssignment, model: str, nodes: Sequence[Peer], compute: Co
     return replace(part, roles=roles, model=model, why=AS_ASKED, layers=f"{first}:{last}")
 
 
-def offer(part: RoleAssignment, nodes: Sequence[Peer]) -> str:
+def prefill_hint(part: RoleAssignment, nodes: Sequence[Peer]) -> str:
     """Return a hint to use ``--assist-prefill`` if this machine could help, or an empty string. No network access."""
     if part.model is None or not _is_free(part):
         return ""

@@ -15,7 +15,7 @@ from pathlib import Path
 import trio
 
 from dsdpmodels._download import is_from_peers
-from dsdpmodels._memory_check import BESIDE_FOUR, DEFAULT, check_room, wanted
+from dsdpmodels._memory_check import DEFAULT, OVERHEAD_4BIT, check_memory, estimate_from_headers
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import _peers
@@ -26,7 +26,7 @@ from reference_nodes._display.fetching import ensure_model, read_vocabulary
 from reference_nodes._display.progress import Progress, say
 from reference_nodes.client import make_contract
 from reference_nodes.control._assignment import AS_ASKED, Costs, RoleAssignment, decide, gains_of
-from reference_nodes.control._benchmark import TOKENS, forward_here, seconds_per_token, weigh
+from reference_nodes.control._benchmark import TOKENS, combine_costs, forward_here, seconds_per_token
 from reference_nodes.control._cluster_load import Cluster, _from_load
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._local_models import is_portable_name
@@ -49,7 +49,7 @@ from reference_nodes.network._peer_reports import Peer
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.paths import CLIENT_NAME
 from reference_nodes.sessions import NoLeader
-from reference_nodes.text._default_prompts import USUAL
+from reference_nodes.text._default_prompts import DEFAULT_PROMPTS
 from reference_nodes.text._on_demand import cluster_model
 from reference_nodes.text.generation import generate
 from reference_nodes.text.vocabulary import Vocabulary
@@ -124,7 +124,7 @@ async def explore(
         say(f"generating {TOKENS} sample tokens with {served}, to benchmark draft models against them")
         contract = make_contract(
             (vocabulary.size, vocabulary.digest),
-            vocabulary.encode(USUAL[1]),
+            vocabulary.encode(DEFAULT_PROMPTS[1]),
             max_tokens=TOKENS,
             stop_tokens=vocabulary.stop_tokens,
             model=served if len(offered) > 1 else "",
@@ -240,7 +240,7 @@ class RoleProbe:
             tried = survey(self.name, self.said, self.compute, say, ensure_model, served=self.served, besides=besides)
         skip_target = drafts_only or self.elsewhere
         here = Forward(inf, ()) if skip_target else forward_here(self.name, self.compute, say)
-        return weigh(self.there, here, tried, self.cluster)
+        return combine_costs(self.there, here, tried, self.cluster)
 
 
 def asking_identity(identity: NodeIdentity) -> NodeIdentity:
@@ -288,7 +288,7 @@ def first_draft(
     fetch_tokenizers(target)
     found = {each.name: each for each in candidates(target)}
     known = {name: each.expected if apart else each.shared for name, each in found.items() if _fits(each.size, room)}
-    whole = [wanted(locate(target), target, compute=compute)] if room is None else []
+    whole = [estimate_from_headers(locate(target), target, compute=compute)] if room is None else []
     failed: list[str] = []
     while name := next(iter(usual(target, apart=apart, without=failed)), None):
         failed.append(name)
@@ -297,7 +297,7 @@ def first_draft(
             continue
         try:
             files = ensure_model(name, compute=compute, option="--draft-model")
-            check_room([*whole, wanted(files, name, "--draft-model", compute)])
+            check_memory([*whole, estimate_from_headers(files, name, "--draft-model", compute)])
         except (ModelError, BackendError) as error:
             say(f"note: no drafts from {name}: {error}")
             continue
@@ -307,4 +307,4 @@ def first_draft(
 
 
 def _fits(size: Size | None, room: int | None) -> bool:
-    return room is None or size is None or BESIDE_FOUR * size.parameters * size.bits / 8 <= room
+    return room is None or size is None or OVERHEAD_4BIT * size.parameters * size.bits / 8 <= room

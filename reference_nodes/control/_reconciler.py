@@ -76,7 +76,7 @@ class Reconciler:
     @property
     def settled(self) -> bool:
         """Whether no work remains other than recurring measurements."""
-        times = self.state.steward.due, *(until for _, until in self._members.values())
+        times = self.state.placement.due, *(until for _, until in self._members.values())
         return not (self._jobs or self.state.since.keys() - {"compare"} or self.state.failures or min(times) < inf)
 
     def handle(self, event: e.Event, now: float) -> list[e.Action]:
@@ -113,7 +113,7 @@ class Reconciler:
         if before is None:
             state.seen, state.models = seen, list(seen.initial)
             state.reset()
-            state.steward.lost = state.now  # It cannot know yet which machines are about to connect.
+            state.placement.lost = state.now  # It cannot know yet which machines are about to connect.
             if self._requested is not None:
                 _model_changes.request(state, self._requested)
 
@@ -123,9 +123,14 @@ class Reconciler:
         assert seen is not None
         state, linked = self.state, {x.hello.node_id: (x, inf) for x in seen.peers if x.report and x.report.node}
         relinking = {node: (x, min(until, state.now + RELINK_S)) for node, (x, until) in self._members.items()}
-        relinking = {node: each for node, each in relinking.items() if node not in linked and not state.reached(each[1])}
+        relinking = {
+            node: each for node, each in relinking.items() if node not in linked and not state.reached(each[1])
+        }
         self._members = linked | relinking
-        peers = [*(peer for peer in seen.peers if peer.hello.node_id not in relinking), *(x for x, _ in relinking.values())]
+        peers = [
+            *(peer for peer in seen.peers if peer.hello.node_id not in relinking),
+            *(x for x, _ in relinking.values()),
+        ]
         state.seen = replace(seen, peers=tuple(peers)) if relinking else seen
 
     # ------------------------------------------------------------ jobs
@@ -173,10 +178,10 @@ class Reconciler:
             state.holds = state.holds or state.part.span  # The plan assigns no layers to a pinned machine.
         machines, layers = state.machines()
         if state.model is not None:
-            if change := state.steward.look(machines, layers, state.quiet(), state.now):
+            if change := state.placement.look(machines, layers, state.quiet(), state.now):
                 span = change.share.layers if change.share else None
                 state.holds, state.urgent, state.evicted = ALL if span == (0, layers) else span, change.urgent, False
-            state.reached(state.steward.due)
+            state.reached(state.placement.due)
             # The model may have become available during a long download, and then responses must not be interrupted.
             heads = [state.seen.head, *(peer.report.head for peer in state.seen.peers if peer.report)]
             whole = any(head and head.complete and head.model == state.model for head in heads)

@@ -17,7 +17,7 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files import _served_names
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.scratch import Say, silent
-from dsdpmodels.own._stage_memory import left_beside
+from dsdpmodels.own._stage_memory import draft_budget
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes.control import _events as e
@@ -81,7 +81,7 @@ class Runner:
                 case e.ProbeMemory(location, trusted, weights):
                     return await in_thread(self._probe, location, trusted, weights)
                 case e.EstimateSize(location):
-                    return await in_thread(lambda: (bytes_of(locate(location), compute), capacity(), left_beside()))
+                    return await in_thread(lambda: (bytes_of(locate(location), compute), capacity(), draft_budget()))
                 case e.Fetch():
                     return await self._fetch(request)
                 case e.Load(name, _, (first, end)):
@@ -196,7 +196,7 @@ class Runner:
             return target, request.draft_model, None
         if not request.download:
             return target, next(filter(is_here, usual(target, apart=request.remote)), FALLBACK_DRAFTER), None
-        room = capacity() if request.holds in (None, e.ALL) else left_beside()
+        room = capacity() if request.holds in (None, e.ALL) else draft_budget()
         return target, *first_draft(target, room, self._compute, apart=request.remote)
 
     async def _switch(self, request: e.Switch) -> bool:

@@ -117,7 +117,7 @@ def save_state(directory: Path, memory: SavedState) -> None:
     replace_file(directory / FILE, json.dumps(document, indent=1).encode() + b"\n", 0o600)
 
 
-def keep_to(directory: Path, found: DraftResults, drafts: str) -> None:
+def save_draft_model(directory: Path, found: DraftResults, drafts: str) -> None:
     """Save ``drafts`` as the draft model for the next start, leaving the roles unchanged."""
     memory = load_state(directory)
     if memory.part is not None:
@@ -127,7 +127,7 @@ def keep_to(directory: Path, found: DraftResults, drafts: str) -> None:
             log.warning("cannot save the draft model %s for the next start: %s", drafts, error)
 
 
-def remembered(base: Path, target: str) -> list[Draft]:
+def measured_drafts(base: Path, target: str) -> list[Draft]:
     """Return the draft models that were measured for a target on this machine, under any of its identities."""
     found = [load_state(path.parent).found for path in sorted(node_dir(base, "x").parent.glob(f"*/{FILE}"))]
     drafts = [draft for each in found if each is not None and each.target == target for draft in each.drafts]

@@ -14,7 +14,7 @@ import trio
 from dsdpmodels._download import is_from_peers
 from dsdpmodels._vision import shared_encoder
 from dsdpmodels.base import ModelError
-from dsdpmodels.files._digest_cache import note, noted
+from dsdpmodels.files._digest_cache import note, read_record
 from dsdpmodels.files._encoder_names import ENCODER_SUFFIX
 from dsdpmodels.files._modelfile import shared_modelfile
 from dsdpmodels.files._peers import Source, shared_files
@@ -49,7 +49,7 @@ def is_private(location: str) -> bool:
 
 def has_consent(directory: Path, use: str, location: str) -> bool:
     """Return whether the owner of an identity directory shares a private model as :data:`TARGET` or :data:`DRAFT`."""
-    return location.removesuffix(Q4) in texts(noted(directory / CONSENT_FILE).get(use))
+    return location.removesuffix(Q4) in texts(read_record(directory / CONSENT_FILE).get(use))
 
 
 def consent_given(settings: UpSettings, saved: SavedState) -> dict[str, str]:
@@ -79,7 +79,7 @@ def save_consent(directory: Path, settings: UpSettings, saved: SavedState) -> No
             path.unlink()
         for use, location in consent_given(settings, saved).items():
             if not has_consent(directory, use, location):
-                consent = noted(path)
+                consent = read_record(path)
                 note(path, consent | {use: [*texts(consent.get(use)), location]})
                 who = "the cluster's machines" + (" and guests" if use == DRAFT else "")
                 say(f"note: {who} may download {location}; `--share-weights off` prevents that")

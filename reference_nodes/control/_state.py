@@ -92,7 +92,7 @@ class NodeState:
         """how much of the model fits in its memory; None until probed"""
         self.unfit = ""
         """why it cannot run the model at all"""
-        self.layers, self.steward = 1, PlacementController(self.me)
+        self.layers, self.placement = 1, PlacementController(self.me)
         """the model's layer count, and the controller that decides its share"""
         self.serving_since: float | None = None
         self.failed_loads = 0

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from dsdproto.registry import ModelState, Role
-from dsdproto.roles.stage import said
+from dsdproto.roles.stage import format_layers
 from reference_nodes._local.terminal_output import plain
 from reference_nodes._problems import Problem
 from reference_nodes.control._cluster_view import id_text
@@ -108,7 +108,7 @@ def why(state: NodeState) -> str:
         return state.part.why
     if share is None or state.holds is None:
         return "other machines run the model"
-    what = state.model if state.holds == ALL else f"{said(*state.holds)} of {state.model}"
+    what = state.model if state.holds == ALL else f"{format_layers(*state.holds)} of {state.model}"
     return {
         Reason.OWN: "the first machine does everything" if state.settings.first else f"it is dedicated to {what}",
         Reason.FASTER: f"a token takes {1000 * (state.speed.seconds or 0):.0f} ms here, so responses finish sooner",

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 
 from reference_nodes.control._assignment import RoleAssignment
-from reference_nodes.control._controller import Controller, with_part
+from reference_nodes.control._controller import Controller, with_assignment
 from reference_nodes.control._initial_roles import Preparation
 from reference_nodes.control._model_register import DesiredModel
 from reference_nodes.control._saved_state import SavedState, save_state
@@ -29,7 +29,7 @@ async def open_member(config: NodeConfig, stored: Sequence[str]) -> AsyncIterato
     settings = UpSettings(first=True)
     controller = Controller(identity, settings, lambda update: None)
     part = await controller.prepare(Preparation(settings, identity, (), None).run)
-    async with open_node(with_part(replace(config, upkept=True), part)) as node:
+    async with open_node(with_assignment(replace(config, upkept=True), part)) as node:
         Sharing(identity.directory, ()).attach(node, controller.state)
         await controller.attach(node)
         node.nursery.start_soon(controller.run)

@@ -9,7 +9,7 @@ from dsdproto._scheduler.drafter import DrafterEstimate
 from dsdproto._scheduler.estimates import Duration, HitRate
 from dsdproto._scheduler.planner import DraftPlanner, Mode, Option
 from reference_nodes.draft_models.candidates import Candidate
-from reference_nodes.draft_models.estimates import WRITING
+from reference_nodes.draft_models.estimates import MAPPING_SLOWDOWN
 
 MIN_TRIALS = 100.0
 """Scored drafts before a model is compared with others."""
@@ -53,4 +53,4 @@ def speedups(
 
 def _work(candidate: Candidate) -> float:
     """Return the relative cost of a draft token: weight bytes read, times a slowdown if its tokens are mapped."""
-    return 0.0 if candidate.size is None else candidate.size.read * (1.0 if candidate.same_words else WRITING)
+    return 0.0 if candidate.size is None else candidate.size.read * (1.0 if candidate.same_words else MAPPING_SLOWDOWN)

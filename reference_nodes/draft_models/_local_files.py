@@ -13,7 +13,7 @@ from pathlib import Path
 from dsdpmodels._model_info import stored
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.files._hub.cache import parse_name
-from dsdpmodels.files._hub.download import text_here
+from dsdpmodels.files._hub.download import cached_tokenizer
 from dsdpmodels.files._store import TEXT_OF, find_part
 from dsdpmodels.files.hf_files import read_json
 from dsdpmodels.files.models_store import PULLABLE, Q4, ModelFiles, locate, locate_some, locate_text
@@ -52,7 +52,7 @@ def text_of(target: str) -> ModelFiles | None:
         return locate_text(whole) if whole in PULLABLE else locate_some(whole)
     except (ModelError, BackendError):
         hub = parse_name(whole) if is_of_the_hub(whole) else None
-        folder = (hub and text_here(hub)) or find_part(whole, TEXT_OF)
+        folder = (hub and cached_tokenizer(hub)) or find_part(whole, TEXT_OF)
         return None if folder is None else ModelFiles("hf", whole, folder)
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.files._hub.cache import parse_name
-from dsdpmodels.files._hub.download import described_here
+from dsdpmodels.files._hub.download import cached_gguf_tokenizer
 from dsdpmodels.files._tokenizer.loader import TokenizerFiles
 from dsdpmodels.files.models_store import Q4, ModelFiles, home, locate_text
 from dsdpmodels.files.tokens import vocabulary
@@ -51,7 +51,7 @@ def _tokenizer_folder(name: str) -> Path | None:
     if (text := text_of(name)) is not None:
         return text.path
     hub = parse_name(name.removesuffix(Q4))
-    return None if hub is None else described_here(hub, home() / "models")
+    return None if hub is None else cached_gguf_tokenizer(hub, home() / "models")
 
 
 @cache

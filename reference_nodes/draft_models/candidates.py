@@ -24,13 +24,13 @@ from reference_nodes.draft_models.estimates import AGREEMENT, acceptance, estima
 from reference_nodes.draft_models.families import family_of
 from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, Size, size_of
 
-ANY = f"smollm2{Q4}"
+FALLBACK_MODEL = f"smollm2{Q4}"
 """Fallback draft model for any target with a tokenizer. If the vocabularies differ, its tokens are mapped."""
-REPEATS = ("ngram", "ngram:3-1")
+NGRAM_DRAFTERS = ("ngram", "ngram:3-1")
 """N-gram lookup drafters, which have no weights and work with any vocabulary."""
-SMALL = 0.5
+MAX_SIZE_RATIO = 0.5
 """Maximum bytes that a draft model reads per token, as a fraction of the target's."""
-COPIED = 500_000_000
+MAX_SELF_DRAFT_PARAMETERS = 500_000_000
 """Largest target, in parameters, for which a 4-bit copy of itself is worth the time to quantize."""
 _GGUF = re.compile(r"gguf|^ollama:|[-._](i?q\d|mxfp4)", re.IGNORECASE)
 """Recognizes a GGUF model by its name when the file has not been downloaded."""
@@ -64,8 +64,8 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
     :param target: any value of ``--model``, downloaded or not.
     :param served: the real target's name, if ``target`` only supplies its vocabulary.
 
-    Models with the target's vocabulary come first, then those whose tokens are mapped (including :data:`ANY`),
-    then :data:`REPEATS`. Each group is sorted by estimated speedup.
+    Models with the target's vocabulary come first, then those with mapped tokens (including :data:`FALLBACK_MODEL`),
+    then :data:`NGRAM_DRAFTERS`. Each group is sorted by estimated speedup.
     """
     base, _, options = target.partition(":")
     if base.partition("@")[0] == "tm-1":
@@ -102,10 +102,16 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
             draft_size = (size_of(name) if is_here(name) else None) or draft_size
             add(name, draft_size, compare(name, text), member.same_words, fetched=is_here(name), gated=member.gated)
     if text is not None or is_of_the_hub(target):
-        add(ANY, size_of(ANY), compare(ANY, text), claimed=False, fetched=is_here(ANY))
+        add(
+            FALLBACK_MODEL,
+            size_of(FALLBACK_MODEL),
+            compare(FALLBACK_MODEL, text),
+            claimed=False,
+            fetched=is_here(FALLBACK_MODEL),
+        )
     ranked = sorted(found.values(), key=lambda each: (not each.same_words, -each.expected))
     rate = acceptance(None, size, same_words=True)
-    return [*ranked, *(_with_estimates(Candidate(name), size, rate) for name in REPEATS)]
+    return [*ranked, *(_with_estimates(Candidate(name), size, rate) for name in NGRAM_DRAFTERS)]
 
 
 def fetch_tokenizers(target: str, served: str = "") -> None:
@@ -128,7 +134,7 @@ def _with_estimates(candidate: Candidate, target: Size | None, rate: float) -> C
 def _small(draft: Size, target: Size | None, itself: bool) -> bool:
     if target is None or not target.read:
         return not itself
-    return draft.read <= SMALL * target.read and (not itself or target.parameters <= COPIED)
+    return draft.read <= MAX_SIZE_RATIO * target.read and (not itself or target.parameters <= MAX_SELF_DRAFT_PARAMETERS)
 
 
 def _tm1(options: str) -> list[str]:

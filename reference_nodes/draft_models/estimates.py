@@ -13,13 +13,13 @@ from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, WHOLE, Size
 
 # Acceptance rates of the draft model's first choice, measured on greedy responses to the tuning half of the prompt mix
 # of `dsdp bench speed`, without its long prompt. Prompt classes are weighted equally. Chat alone is up to 0.17 lower.
-ITSELF = 0.93
+SELF_ACCEPTANCE = 0.93
 """Acceptance rate of a model's 4-bit copy drafting for the original, measured with smollm2."""
 AGREEMENT = {
     ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct:q4"): 0.82,
     ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "smollm2:q4"): 0.74,
     ("HuggingFaceTB/SmolLM2-360M-Instruct", "smollm2:q4"): 0.78,
-    ("HuggingFaceTB/SmolLM2-135M-Instruct", "smollm2:q4"): ITSELF,
+    ("HuggingFaceTB/SmolLM2-135M-Instruct", "smollm2:q4"): SELF_ACCEPTANCE,
     # These pairs have different vocabularies, and were measured on eight short responses, half of them reasoning.
     ("HuggingFaceTB/SmolLM3-3B", "HuggingFaceTB/SmolLM2-360M-Instruct:q4"): 0.69,
     ("HuggingFaceTB/SmolLM3-3B", "smollm2:q4"): 0.61,
@@ -28,13 +28,13 @@ AGREEMENT = {
 RELATED, AT, PER_E = 0.75, 0.08, 0.04
 """Log-linear fit through the SmolLM2 pairs above, for models of one family. The acceptance rate is RELATED for a draft
 model with AT times the target's parameters, and rises by PER_E for each factor of e in size."""
-BY_TEXT, WRITING = 0.5, 1.2
+MAPPED_ACCEPTANCE, MAPPING_SLOWDOWN = 0.5, 1.2
 """Acceptance rate and slowdown factor for a draft model with a different vocabulary. The rate is set below
 SmolLM3's, whose training data resembles SmolLM2's. Mapping and its extra forward passes make each draft token take
 that many times as long."""
 TEXT_AT = 135e6
 """Parameters of the drafter behind that rate. Larger drafters are assumed to improve at the rate PER_E."""
-REPEATS = 0.1
+NGRAM_ACCEPTANCE = 0.1
 """Effective acceptance rate of ``ngram``. The measured rate is 0.2, but its hits come in long runs or not at all."""
 BYTES_PER_SECOND, SLOW = 2e10, 5e9
 """Weight read bandwidth in bytes per second: of the built-in engine and llama.cpp, and of PyTorch in float32."""
@@ -64,14 +64,16 @@ def acceptance(draft: Size | None, target: Size | None, *, same_words: bool, its
     ``draft`` is None for ``ngram``, and ``target`` is None if its size is unknown.
     """
     if draft is None:
-        return REPEATS
+        return NGRAM_ACCEPTANCE
     if itself:
-        return ITSELF
+        return SELF_ACCEPTANCE
     if not same_words:
-        return BY_TEXT + PER_E * log(max(draft.parameters / TEXT_AT, 1.0))
+        return MAPPED_ACCEPTANCE + PER_E * log(max(draft.parameters / TEXT_AT, 1.0))
     if target is None or not (target.parameters and draft.parameters):
         return RELATED
-    return min(max(RELATED + PER_E * log(draft.parameters / target.parameters / AT), BY_TEXT), ITSELF)
+    return min(
+        max(RELATED + PER_E * log(draft.parameters / target.parameters / AT), MAPPED_ACCEPTANCE), SELF_ACCEPTANCE
+    )
 
 
 def rows_of(target: Size | None) -> tuple[float, ...]:
@@ -83,7 +85,7 @@ def estimate(
     draft: Size | None, target: Size | None, right: float, *, same_words: bool = True, shared: bool = False
 ) -> float:
     """Estimate the speedup from a draft model with acceptance rate ``right``, if both models run on similar CPUs."""
-    seconds = _seconds(draft) * (1.0 if same_words else WRITING)
+    seconds = _seconds(draft) * (1.0 if same_words else MAPPING_SLOWDOWN)
     target_s = _seconds(target) if target is not None and target.read else 10 * seconds
     return speedup(DraftCost(right, seconds), target_s, rows_of(target), shared=shared)
 

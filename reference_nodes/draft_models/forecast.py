@@ -20,7 +20,7 @@ from dsdpmodels._engine_selection import LLAMA_CPP, OWN, PROCESSOR, TORCH, Choic
 from dsdpmodels.base import ModelError, TargetBackend, TreeRequest
 from dsdpmodels.compute import Compute
 from dsdpmodels.engines import LoadRequest, engine_for
-from dsdpmodels.files._gguf.conversion_cache import mark_of
+from dsdpmodels.files._gguf.conversion_cache import read_metadata
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_target
 from reference_nodes.draft_models._local_files import judged
@@ -29,7 +29,7 @@ from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, Size
 
 ROWS = (2, 4, MAX_DRAFTS)
 """Numbers of extra rows that are measured. Others are interpolated."""
-LOOKS = 5
+TIMED_PASSES = 5
 """Number of timed passes per measurement, after one warm-up pass."""
 
 
@@ -75,7 +75,7 @@ def forecast(target: ModelFiles, size: Size | None, compute: Compute) -> Forward
 
 def choice_for(target: ModelFiles, size: Size | None, compute: Compute) -> Choice:
     """Return the engine choice for a target. Takes the arguments of :func:`forecast`; raises like :func:`choose`."""
-    if target.path is not None and mark_of(target.path).get("text_of"):  # only the metadata of a remote GGUF file
+    if target.path is not None and read_metadata(target.path).get("text_of"):  # only the metadata of a remote GGUF file
         target = replace(judged(target), gguf=target.path / "missing.gguf")
     if size is None:
         return choose(judged(target), compute)
@@ -104,7 +104,7 @@ def curve(some: Mapping[int, float]) -> tuple[float, ...]:
 def _seconds(backend: TargetBackend, drafts: int) -> float:
     """Return the median seconds of a forward pass with ``drafts`` extra rows, using a new session for each pass."""
     times = []
-    for run in range(1 + LOOKS):
+    for run in range(1 + TIMED_PASSES):
         begin = time.perf_counter()
         (rows,) = backend.score([TreeRequest((drafts, run), (0,), (0,) * drafts, range(drafts))])
         rows.row(drafts)

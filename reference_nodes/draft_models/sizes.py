@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.base import ModelError, UnsupportedModel
-from dsdpmodels.files._gguf.conversion_cache import mark_of
+from dsdpmodels.files._gguf.conversion_cache import read_metadata
 from dsdpmodels.files._hub.cache import parse_name, snapshots_with
 from dsdpmodels.files._store import TEXT_OF, find_part
 from dsdpmodels.files.hf_files import read_json
@@ -70,7 +70,7 @@ def size_of_files(files: ModelFiles) -> Size | None:
         return None
     try:
         found = size_of_config(read_json(files.path / "config.json"))
-        count = sum((mark_of(files.path).get("contents") or contents(files.path)).values())
+        count = sum((read_metadata(files.path).get("contents") or contents(files.path)).values())
     except (UnsupportedModel, OSError):
         return None
     if found is None:

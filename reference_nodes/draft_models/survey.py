@@ -12,12 +12,12 @@ from collections.abc import Callable, Container, Sequence
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
 from reference_nodes.draft_models._benchmark import SampleResponse, Tried, share, try_draft
-from reference_nodes.draft_models.candidates import REPEATS, Candidate, as_drafter, candidates, fetch_tokenizers
+from reference_nodes.draft_models.candidates import NGRAM_DRAFTERS, Candidate, as_drafter, candidates, fetch_tokenizers
 from reference_nodes.runtime.offers import Say
 
 MAX_SHORTLIST = 3
 """Maximum number of local models with weights to shortlist. Each takes a few seconds to load."""
-FETCHING = 1.15
+MIN_DOWNLOAD_GAIN = 1.15
 """Factor by which a model's estimated speedup must exceed the best local model's to justify downloading it."""
 
 Fetch = Callable[[str], object]
@@ -42,9 +42,9 @@ def usual(target: str, *, apart: bool = False, without: Container[str] = ()) -> 
     # Skip gated models: `survey` can fall back to another model if a download is refused, but this function cannot.
     remote = [each for each in with_weights if not each.fetched and not each.gated]
     best = max(local, key=gain, default=None)
-    if remote and (best is None or max(map(gain, remote)) >= FETCHING * gain(best)):
+    if remote and (best is None or max(map(gain, remote)) >= MIN_DOWNLOAD_GAIN * gain(best)):
         # On the target's machine, a large draft model may be clearly slower overall despite the best acceptance rate.
-        enough = max(map(gain, remote)) / FETCHING
+        enough = max(map(gain, remote)) / MIN_DOWNLOAD_GAIN
         best = _smallest([each for each in remote if gain(each) >= enough])
     weightless = [each.name for each in found if each.size is None]
     return [best.name, *weightless] if best else weightless
@@ -93,13 +93,19 @@ def shortlist(found: Sequence[Candidate]) -> list[str]:
     local = [candidate for candidate in found if candidate.fetched]
     with_weights = sorted((each for each in local if each.size is not None), key=lambda each: -each.expected)
     weightless = [each for each in local if each.size is None]
-    return [each.name for each in (*with_weights[:MAX_SHORTLIST], *(weightless[:1] if weightless[0].name in REPEATS else weightless))]
+    return [
+        each.name
+        for each in (
+            *with_weights[:MAX_SHORTLIST],
+            *(weightless[:1] if weightless[0].name in NGRAM_DRAFTERS else weightless),
+        )
+    ]
 
 
 def worth_fetching(found: Sequence[Candidate]) -> list[Candidate]:
     """Return the models not yet downloaded that should clearly beat the local ones, in order of preference."""
     best = max((each.expected for each in _prefer_related(found) if each.fetched and each.size), default=1.0)
-    remote = [each for each in found if not each.fetched and each.expected >= FETCHING * best]
+    remote = [each for each in found if not each.fetched and each.expected >= MIN_DOWNLOAD_GAIN * best]
     ranked = []
     while remote:
         ranked.append(_smallest(_prefer_related(remote)))
@@ -121,7 +127,7 @@ def _prefer_related(
 
 def _smallest(options: Sequence[Candidate]) -> Candidate:
     """Return the smallest candidate whose estimated speedup is close to the best."""
-    enough = max(each.expected for each in options) / FETCHING
+    enough = max(each.expected for each in options) / MIN_DOWNLOAD_GAIN
     near = [each for each in options if each.expected >= enough]
     return min(near, key=lambda each: each.size.parameters if each.size else 0)
 

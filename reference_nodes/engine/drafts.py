@@ -33,9 +33,9 @@ MAX_BACKLOG = 1 << 25
 """Maximum bytes queued for the subprocess, including long prompts. Beyond this it is too slow and is terminated."""
 REFUSED = 3
 """Exit status of the subprocess for an unusable configuration. It has logged the reason, and a restart would fail."""
-BEGIN, SAID, END = 1, 2, 3
+BEGIN, SAMPLED, END = 1, 2, 3
 """Kinds of message to the subprocess: a request starts, tokens were sampled, a request ends."""
-HEAD = 16
+HEADER_BYTES = 16
 """Bytes before each message: kind and length of the rest, int64 each."""
 
 
@@ -123,7 +123,7 @@ class Drafts:
         """Send the sampled tokens to the node. This is the first half of :meth:`step`."""
         counts = np.fromiter(map(len, said), np.int64, len(said))
         tokens = np.fromiter(chain.from_iterable(said), np.int64, int(counts.sum()))
-        self._post(SAID, np.concatenate(([len(slots)], slots, self._serials[slots], counts, tokens)).tobytes())
+        self._post(SAMPLED, np.concatenate(([len(slots)], slots, self._serials[slots], counts, tokens)).tobytes())
 
     def chains(self, slots: np.ndarray) -> np.ndarray:
         """Return the published rows for :func:`reference_nodes.engine._shared_drafts.drafts_in`. Safe to call from any

@@ -41,7 +41,7 @@ from reference_nodes._local.terminal_output import begin_log
 from reference_nodes.client import make_contract
 from reference_nodes.config import config_of
 from reference_nodes.engine._shared_drafts import WIDTH, Board
-from reference_nodes.engine.drafts import BEGIN, END, HEAD, REFUSED, SAID
+from reference_nodes.engine.drafts import BEGIN, END, HEADER_BYTES, REFUSED, SAMPLED
 from reference_nodes.node import open_node
 from reference_nodes.running import Node
 
@@ -49,7 +49,7 @@ log = logging.getLogger("dsdp.engine")
 
 GRAMMARS = "engine"
 """Grammar engine name in the model offer. Drafters interpret the grammar text with whichever library they have."""
-LOOK = 0.001
+POLL_INTERVAL_S = 0.001
 """Minimum seconds between checks for new drafts; well below any engine's forward pass."""
 ROLES = ("client", "leader", "verifier")
 
@@ -77,7 +77,7 @@ class Service:
         if kind == END:
             slot, serial = numbers.tolist()
             return self._end(slot, serial, machine, clients, now)
-        assert kind == SAID
+        assert kind == SAMPLED
         rows = int(numbers[0])
         slots, serials, counts = (numbers[1 + i * rows : 1 + (i + 1) * rows].tolist() for i in range(3))
         tokens, at, effects = numbers[1 + 3 * rows :].tolist(), 0, []
@@ -193,12 +193,12 @@ async def _listen(service: Service, node: Node) -> None:
     async with open_stdin() as pipe:
         while data := await pipe.receive_some(1 << 20):
             received += data
-            while len(received) >= HEAD:
+            while len(received) >= HEADER_BYTES:
                 kind, length = (int.from_bytes(received[at : at + 8], "little") for at in (0, 8))
-                if len(received) < HEAD + length:
+                if len(received) < HEADER_BYTES + length:
                     break
-                body = bytes(received[HEAD : HEAD + length])
-                del received[: HEAD + length]
+                body = bytes(received[HEADER_BYTES : HEADER_BYTES + length])
+                del received[: HEADER_BYTES + length]
                 await node.host.call(partial(_handle_message, service, kind, body))
 
 
@@ -216,7 +216,7 @@ async def _watch(service: Service, node: Node) -> None:
         await node.host.until_message(seen)
         seen = node.host.messages
         service.publish(node.host.machine)
-        await trio.sleep(LOOK)
+        await trio.sleep(POLL_INTERVAL_S)
 
 
 def main() -> None:

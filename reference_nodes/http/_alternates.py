@@ -33,7 +33,7 @@ class AlternateApi:
     """Whether the address is loopback or unspecified, and so only usable on that machine itself."""
 
 
-def others(node: Node) -> list[AlternateApi]:
+def alternate_apis(node: Node) -> list[AlternateApi]:
     """Return the other HTTP-serving machines that this node knows. Empty under ``dsdp serve``."""
     found = []
     for other in () if node.upkeep is None else node.upkeep.document()["elsewhere"]:
@@ -59,7 +59,7 @@ def for_client(service: Service, headers: Mapping[str, str]) -> list[AlternateAp
         service.access.check(headers)
     except ApiError:
         return []
-    return [other for other in others(service.node) if not other.local]
+    return [other for other in alternate_apis(service.node) if not other.local]
 
 
 class LinkHeaderMiddleware:

@@ -22,7 +22,7 @@ MAX_BODY_WITH_IMAGES = 32 << 20
 BODY_SECONDS = 30.0
 """Seconds to wait for the next chunk of a request body."""
 EVENTS = b"text/event-stream; charset=utf-8"
-STAND_IN = secrets.token_hex(16)
+PLACEHOLDER = secrets.token_hex(16)
 """Random placeholder used during JSON serialization. It is never sent, so no text contains it."""
 
 
@@ -82,15 +82,15 @@ def compact(document: dict[str, Any]) -> bytes:
 
     def placeholder(value: Verbatim) -> str:
         texts.append(value.text.replace("\n", " ").replace("\r", " "))
-        return STAND_IN
+        return PLACEHOLDER
 
     written = json.dumps(document, ensure_ascii=False, separators=(",", ":"), default=placeholder)
     if texts:
-        written = "".join(piece + text for piece, text in zip(written.split(f'"{STAND_IN}"'), [*texts, ""]))
+        written = "".join(piece + text for piece, text in zip(written.split(f'"{PLACEHOLDER}"'), [*texts, ""]))
     return written.encode("utf-8", "backslashreplace")
 
 
-def answer_to(error: ApiError, document: dict[str, Any] | None = None) -> Response:
+def error_response(error: ApiError, document: dict[str, Any] | None = None) -> Response:
     """Return an error response. ``document`` overrides the OpenAI-format body."""
     return JSONResponse(document or error.document, error.status, error.headers)
 

@@ -21,9 +21,9 @@ from dsdpmodels.base import BackendError, ModelError, UnsupportedModel
 from dsdpmodels.embedding import EmbeddingModel, Embeddings, InputError, stored_models
 from dsdpmodels.embedding._base import MAX_TEXT_BYTES
 from dsdpmodels.files.models_store import meant
-from reference_nodes.http._asgi import ClientGone, Verbatim, answer_to, compact, read_body, while_connected
+from reference_nodes.http._asgi import ClientGone, Verbatim, compact, error_response, read_body, while_connected
 from reference_nodes.http._errors import ApiError, invalid
-from reference_nodes.http._generation import IGNORED, _listed
+from reference_nodes.http._generation import IGNORED, _ignored_header
 from reference_nodes.http._listing import listed
 from reference_nodes.http._retention import parse_duration
 from reference_nodes.http._unsupported_fields import LABELS
@@ -110,7 +110,7 @@ class _Handler:
                 response = await self._respond(body)
             except ApiError as error:
                 self._service.metrics.refused(error.code)
-                response = answer_to(error, None if self._endpoint is Endpoint.OPENAI else {"error": error.text})
+                response = error_response(error, None if self._endpoint is Endpoint.OPENAI else {"error": error.text})
             await response(scope, receive, send)
 
         await while_connected(receive, respond)
@@ -149,7 +149,7 @@ class _Handler:
                 pool.keep_alive(model.name, request.keep_alive_s)
         durations = {"total_duration": time.monotonic_ns() - start_ns, "load_duration": load_ns}
         content = await in_lane(lane_for(result.vectors.nbytes), partial(self._serialize, request, result, durations))
-        headers = {IGNORED.decode(): _listed(request.ignored).decode()} if request.ignored else None
+        headers = {IGNORED.decode(): _ignored_header(request.ignored).decode()} if request.ignored else None
         return Response(content, headers=headers, media_type="application/json")
 
     async def _find(self, name: str) -> EmbeddingModel:

@@ -78,13 +78,13 @@ def invalid(param: str, text: str, code: str = "invalid_value") -> ApiError:
     return ApiError(400, f"`{param}` {text}", param=param, code=code)
 
 
-def not_asked(error: RequestError) -> ApiError:
+def from_request_error(error: RequestError) -> ApiError:
     """Return the HTTP error for a request that failed before it reached the cluster."""
     status = _REQUEST_ERROR_STATUS.get(error.code or "", 400)
     return ApiError(status, error.text, param=error.param, code=error.code, retry=error.retry)
 
 
-def refused(failure: Failed) -> ApiError:
+def from_session_failure(failure: Failed) -> ApiError:
     """Return the HTTP error for a session that a leader failed, or whose leader was lost."""
     # No code means that no error message arrived: the leader was lost.
     status, code = (502, "interrupted") if failure.code is None else _STATUS.get(failure.code, (500, "failed"))

@@ -25,17 +25,17 @@ from reference_nodes.http._asgi import (
     MAX_BODY_WITH_IMAGES,
     ClientGone,
     Sender,
-    answer_to,
+    error_response,
     read_body,
     while_connected,
 )
-from reference_nodes.http._errors import ApiError, invalid, not_asked, refused
+from reference_nodes.http._errors import ApiError, from_request_error, from_session_failure, invalid
 from reference_nodes.http._image_parts import only_tools_have_images, with_placeholders
-from reference_nodes.http._multiple_choices import answer_several
-from reference_nodes.http._openai_responses import DONE, WAITING, Form, event
+from reference_nodes.http._multiple_choices import generate_choices
+from reference_nodes.http._openai_responses import DONE, KEEPALIVE, ResponseBuilder, event
 from reference_nodes.http.api import Api, Writer
 from reference_nodes.http.fields import parse_json
-from reference_nodes.http.logprobs import of_chat, of_completion
+from reference_nodes.http.logprobs import chat_logprobs, completion_logprobs
 from reference_nodes.http.service import Service
 from reference_nodes.http.tools import Call
 from reference_nodes.sessions import NoLeader, SessionFailed
@@ -53,7 +53,7 @@ from reference_nodes.text.parsing import THINK, Kind
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
 
-Likely = Callable[[Sequence[ScoredToken], Vocabulary], dict[str, Any]]
+LogprobFormatter = Callable[[Sequence[ScoredToken], Vocabulary], dict[str, Any]]
 """Formats the logprobs of generated tokens for one API."""
 SHORT_BYTES = 1 << 15
 """A larger body is parsed off the event loop."""
@@ -91,7 +91,7 @@ class GenerationEndpoint:
             if sender.begun:
                 await sender.end(api.broken_off(error))
             else:
-                await answer_to(error, api.refusal(error))(scope, receive, sender)
+                await error_response(error, api.refusal(error))(scope, receive, sender)
 
         try:
             self._service.access.check(Http(scope).headers)
@@ -104,11 +104,11 @@ class GenerationEndpoint:
 
         async def respond() -> None:
             huge = _is_huge(body, len(body))
-            error = await fault_of(partial(self._load, body)) if huge and self._service.node.upkeep else None
+            error = await catch_api_error(partial(self._load, body)) if huge and self._service.node.upkeep else None
             async with AsyncExitStack() as slot:
                 if huge:
                     await slot.enter_async_context(self._huge)
-                if error := error or await fault_of(partial(self._serve, api, body, sender, slot)):
+                if error := error or await catch_api_error(partial(self._serve, api, body, sender, slot)):
                     await refuse(error)
 
         await while_connected(receive, respond)
@@ -136,21 +136,21 @@ class GenerationEndpoint:
         if only_tools_have_images(request) and not await can_encode(self._service.node, target):
             request = with_placeholders(request, api.field_name)
         self._report_ignored(request, sender)
-        if error := await fault_of(partial(self.answer, api, request, target, sender)):
+        if error := await catch_api_error(partial(self.answer, api, request, target, sender)):
             raise api.named(error)
 
     @staticmethod
     def _report_ignored(request: Request, sender: Sender, keywords: Iterable[str] = ()) -> None:
         """Set the header that lists the ignored fields and the unenforced schema ``keywords``."""
         if names := [*(f"schema.{keyword}" for keyword in keywords), *request.ignored]:
-            sender.headers[:] = {**dict(sender.headers), IGNORED: _listed(names)}.items()
+            sender.headers[:] = {**dict(sender.headers), IGNORED: _ignored_header(names)}.items()
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         """Run a request on the cluster and send the response."""
         if request.count > 1:
             if not api.several:
                 raise invalid("n", "can only be 1 on this endpoint.", "unsupported_value")
-            await answer_several(lambda one, output: self.answer(api, one, target, output), request, sender)
+            await generate_choices(lambda one, output: self.answer(api, one, target, output), request, sender)
             return
         async with open_answer(self._service.node, target, request) as answer:
             self._report_ignored(request, sender, answer.unenforced)
@@ -196,7 +196,7 @@ async def _read(api: Api, body: bytes) -> Request:
     return await in_lane(lane_for(len(body), schemas), read) if schemas or len(body) > SHORT_BYTES else read()
 
 
-def _listed(names: Iterable[str]) -> bytes:
+def _ignored_header(names: Iterable[str]) -> bytes:
     """Return the value of the :data:`IGNORED` header, truncated between two names."""
     text = ", ".join(quote(name[:64], safe="", errors="replace") or '""' for name in islice(names, MAX_NAMED))
     return (text if len(text) <= MAX_NAMED else f"{text[: MAX_NAMED - 3].rpartition(', ')[0]}, ...").encode()
@@ -204,28 +204,30 @@ def _listed(names: Iterable[str]) -> bytes:
 
 async def write_chat(answer: ResponseStream, request: Request, sender: Sender) -> None:
     """Send a response in the ``/v1/chat/completions`` format."""
-    await _send_openai(answer, request, sender, of_chat, chat=True)
+    await _send_openai(answer, request, sender, chat_logprobs, chat=True)
 
 
 async def write_completion(answer: ResponseStream, request: Request, sender: Sender) -> None:
     """Send a response in the ``/v1/completions`` format."""
-    await _send_openai(answer, request, sender, of_completion, chat=False)
+    await _send_openai(answer, request, sender, completion_logprobs, chat=False)
 
 
-async def _send_openai(answer: ResponseStream, request: Request, sender: Sender, formatter: Likely, *, chat: bool) -> None:
-    form = Form(answer.target.name, chat, request.include_usage)
-    writer = Chunks(answer, form, None if request.logprobs is None else formatter)
+async def _send_openai(
+    answer: ResponseStream, request: Request, sender: Sender, formatter: LogprobFormatter, *, chat: bool
+) -> None:
+    form = ResponseBuilder(answer.target.name, chat, request.include_usage)
+    writer = OpenAIWriter(answer, form, None if request.logprobs is None else formatter)
     writer.thinks = chat and request.thoughts != "inline"
-    await tell(answer, request, sender, writer)
+    await send_response(answer, request, sender, writer)
 
 
-class Chunks(Writer):
+class OpenAIWriter(Writer):
     """Encodes the OpenAI response documents that :class:`Form` builds.
 
     :param likely: formats logprobs; None if they were not requested.
     """
 
-    def __init__(self, answer: ResponseStream, form: Form, likely: Likely | None = None) -> None:
+    def __init__(self, answer: ResponseStream, form: ResponseBuilder, likely: LogprobFormatter | None = None) -> None:
         self._answer, self._form, self._formatter = answer, form, likely
         self._num_scored = 0
         """Number of tokens whose logprobs have been sent."""
@@ -257,13 +259,13 @@ class Chunks(Writer):
         return [event(self._form.arguments(text))]
 
     def waiting(self) -> bytes:
-        return WAITING
+        return KEEPALIVE
 
     def end(self, calls: Sequence[Call]) -> Iterable[bytes]:
         return [*map(event, self._form.end(self._answer, calls, self._logprobs())), DONE]
 
 
-async def tell(answer: ResponseStream, request: Request, sender: Sender, writer: Writer) -> None:
+async def send_response(answer: ResponseStream, request: Request, sender: Sender, writer: Writer) -> None:
     """Send reasoning, text and tool calls, either as one document or as a stream."""
     await answer.begun()
     # If the API has no reasoning field, reasoning goes inline in the text, unless the output is constrained.
@@ -273,7 +275,9 @@ async def tell(answer: ResponseStream, request: Request, sender: Sender, writer:
     route = _ReasoningRouter(apart=writer.thinks, shown=shown, opened=opened)
     if not request.stream:
         parts = route([part async for item in answer if isinstance(item, TextDelta) for part in item.parts])
-        thought, text = ("".join(text for part_kind, text in parts if part_kind is kind) for kind in (Kind.THOUGHT, Kind.TEXT))
+        thought, text = (
+            "".join(text for part_kind, text in parts if part_kind is kind) for kind in (Kind.THOUGHT, Kind.TEXT)
+        )
         await sender.whole(writer.whole(text, answer.calls, thought))
         return
     encoders = {
@@ -321,7 +325,7 @@ class _ReasoningRouter:
         return found
 
 
-async def unhurried(answer: ResponseStream, seconds: float = QUIET_SECONDS) -> AsyncIterator[Item | None]:
+async def with_keepalive(answer: ResponseStream, seconds: float = QUIET_SECONDS) -> AsyncIterator[Item | None]:
     """Yield a response's events, and None after every ``seconds`` without one."""
     while True:
         with trio.move_on_after(seconds) as quiet:
@@ -332,16 +336,16 @@ async def unhurried(answer: ResponseStream, seconds: float = QUIET_SECONDS) -> A
         yield None if quiet.cancelled_caught else item
 
 
-async def fault_of(work: Callable[[], Awaitable[None]]) -> ApiError | None:
+async def catch_api_error(work: Callable[[], Awaitable[None]]) -> ApiError | None:
     """Run ``work``, and return its failure as an :class:`ApiError`, or None on success."""
     try:
         await work()
     except ApiError as error:
         return error
     except RequestError as error:
-        return not_asked(error)
+        return from_request_error(error)
     except SessionFailed as error:
-        return refused(error.failure)
+        return from_session_failure(error.failure)
     except NoLeader as error:
         return ApiError(503, str(error), code="no_leader")
     except trio.BrokenResourceError:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from reference_nodes.http._generation import IGNORED, _listed
+from reference_nodes.http._generation import IGNORED, _ignored_header
 from reference_nodes.http._tracking import unread_at_root
 from reference_nodes.http._unsupported_fields import LABELS
 
@@ -21,7 +21,7 @@ class IgnoredFieldsMiddleware:
         async def send_with_header(message: Message) -> None:
             if message["type"] == "http.response.start" and message["status"] < 300:
                 headers = list(message.get("headers", ()))
-                names = _listed(name for name in unread if name not in LABELS)
+                names = _ignored_header(name for name in unread if name not in LABELS)
                 if names and IGNORED not in dict(headers):
                     message = {**message, "headers": [*headers, (IGNORED, names)]}
             await send(message)

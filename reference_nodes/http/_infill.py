@@ -9,8 +9,8 @@ from typing import Any
 
 from reference_nodes.http._asgi import Sender
 from reference_nodes.http._errors import invalid
-from reference_nodes.http._generation import unhurried
-from reference_nodes.http._openai_responses import WAITING, event
+from reference_nodes.http._generation import with_keepalive
+from reference_nodes.http._openai_responses import KEEPALIVE, event
 from reference_nodes.http.api import Translated
 from reference_nodes.http.fields import agreed, checked
 from reference_nodes.http.translation import Translation
@@ -58,7 +58,7 @@ class Completion(Translated):
         if request.stream:
             await sender.begin_events()
         text, sent, end = "", 0, None
-        async for item in unhurried(answer):
+        async for item in with_keepalive(answer):
             more = item.text if isinstance(item, TextDelta) and not self._prefill_only else ""
             text += more
             end = self._end(text, sent, late=0 < self._seconds < answer.done.last - answer.done.first)
@@ -66,7 +66,7 @@ class Completion(Translated):
             certain = len(text.rstrip()) if end is None else end
             if request.stream and (item is None or certain > sent):
                 piece = {"content": text[sent:certain], "stop": False}
-                await sender.more(WAITING if item is None else event(piece))
+                await sender.more(KEEPALIVE if item is None else event(piece))
             sent = certain
             if end is not None:
                 await answer.end_early()

@@ -12,7 +12,7 @@ from starlette.types import Receive, Scope, Send
 from dsdproto.identity import JoinToken, short_node_id
 from reference_nodes.config import NodeConfig
 from reference_nodes.errors import NodeError
-from reference_nodes.http._asgi import ClientGone, Sender, answer_to, read_body, while_connected
+from reference_nodes.http._asgi import ClientGone, Sender, error_response, read_body, while_connected
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http._openai_responses import event
 from reference_nodes.http.options import EVERYWHERE, usual_addresses
@@ -71,7 +71,7 @@ class JoinTokenEndpoint:
         if sender.begun:
             await sender.end(event(error.document))
         else:
-            await answer_to(error)(scope, receive, sender)
+            await error_response(error)(scope, receive, sender)
 
     async def _offer(self, on_token: Callable[[JoinToken], None]) -> Admitted:
         """Issue a token and wait for a node to join. Raises :class:`ApiError`, and errors from the CA or the join."""

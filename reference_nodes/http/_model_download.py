@@ -15,13 +15,13 @@ from dsdpmodels.files.models_store import pull
 from reference_nodes.http._asgi import ClientGone, Sender, read_body, while_connected
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http._generation import QUIET_SECONDS
-from reference_nodes.http._openai_responses import WAITING, event
+from reference_nodes.http._openai_responses import KEEPALIVE, event
 from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.service import Service
 
 log = logging.getLogger("dsdp.http")
 
-LOOK_SECONDS = 0.5
+POLL_INTERVAL_S = 0.5
 """Seconds between progress checks."""
 
 
@@ -61,7 +61,7 @@ class Fetch:
             if self._latest is not sent or trio.current_time() > since + QUIET_SECONDS:
                 yield self._latest if self._latest is not sent else None
                 sent, since = self._latest, trio.current_time()
-            with trio.move_on_after(LOOK_SECONDS):
+            with trio.move_on_after(POLL_INTERVAL_S):
                 await self.over.wait()
         if self._fault is not None:
             raise self._fault
@@ -110,7 +110,7 @@ class DownloadEndpoint:
         await sender.begin_events()
         try:
             async for item in fetch.events():
-                await sender.more(WAITING if item is None else event(item))
+                await sender.more(KEEPALIVE if item is None else event(item))
             await sender.end()
         except ApiError as error:
             await sender.end(event(error.document))

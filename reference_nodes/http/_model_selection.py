@@ -48,7 +48,7 @@ async def list_models(http: Http) -> Response:
     return JSONResponse({"served": served, "loadable": loadable, "here": here, "suggested": suggested})
 
 
-async def wish_model(http: Http) -> Response:
+async def set_default_model(http: Http) -> Response:
     """Set the default model to ``{"name": ...}``, like `dsdp up --model`. Responds with 202 before it is loaded."""
     service: Service = http.app.state.service
     service.access.check_change(http.headers)

@@ -23,10 +23,10 @@ DATA = b"data: {"
 """Prefix of a server-sent event that carries a JSON object."""
 
 
-class Strand(Sender):
+class ChoiceSender(Sender):
     """The sender for one choice. Its writer sees a separate response; the output goes into the shared one."""
 
-    def __init__(self, together: Together, number: int) -> None:
+    def __init__(self, together: MergedResponse, number: int) -> None:
         super().__init__(together.sender)
         self._merged, self._index = together, number
         self.headers = together.sender.headers
@@ -60,7 +60,7 @@ class Strand(Sender):
         return event(self._merged.one_of_all(document, self._index))
 
 
-class Together:
+class MergedResponse:
     """State shared by all choices of one request."""
 
     def __init__(self, sender: Sender) -> None:
@@ -105,16 +105,16 @@ class Together:
         await self.sender.whole({**found[0], "choices": choices, "usage": self.usage})
 
 
-async def answer_several(
+async def generate_choices(
     answer: Callable[[Request, Sender], Awaitable[None]], request: Request, sender: Sender
 ) -> None:
     """Call ``answer`` concurrently for each choice. The first error cancels all of them and is raised."""
-    merged, faults = Together(sender), list[Exception]()
+    merged, faults = MergedResponse(sender), list[Exception]()
 
     async def run_choice(index: int) -> None:
         seed = None if request.seed is None else (request.seed + index) % (1 << 64)
         try:
-            await answer(replace(request, seed=seed, count=1), Strand(merged, index))
+            await answer(replace(request, seed=seed, count=1), ChoiceSender(merged, index))
         except Exception as error:
             faults.append(error)
             nursery.cancel_scope.cancel()

@@ -14,7 +14,7 @@ from reference_nodes.text._response import ResponseStream
 Logprobs = dict[str, Any] | None
 """Logprobs of the tokens in one document; None if not requested."""
 DONE = b"data: [DONE]\n\n"
-WAITING = b": still working\n\n"
+KEEPALIVE = b": still working\n\n"
 """A keep-alive: a server-sent event comment, which clients ignore."""
 
 
@@ -24,7 +24,7 @@ def event(document: dict[str, Any], name: str = "") -> bytes:
     return head + b"data: " + compact(document) + b"\n\n"
 
 
-class Form:
+class ResponseBuilder:
     """Builds the JSON documents of one response.
 
     :param chat: true for ``/v1/chat/completions``, false for ``/v1/completions``.

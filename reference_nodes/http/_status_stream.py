@@ -15,12 +15,12 @@ from dsdproto.identity import short_node_id
 from dsdproto.registry import Role
 from dsdproto.roles.client import Interrupted, Resumed
 from reference_nodes._display.names import peer_status
-from reference_nodes.http._alternates import others
+from reference_nodes.http._alternates import alternate_apis
 from reference_nodes.http._asgi import Sender, while_connected
 from reference_nodes.http._errors import ApiError
-from reference_nodes.http._generation import unhurried
-from reference_nodes.http._openai_responses import WAITING, event
-from reference_nodes.http.chat._response_buffer import figures, named
+from reference_nodes.http._generation import with_keepalive
+from reference_nodes.http._openai_responses import KEEPALIVE, event
+from reference_nodes.http.chat._response_buffer import figures, with_drafter_ids
 from reference_nodes.http.service import Service
 from reference_nodes.http.static import page_version
 from reference_nodes.http.view import cluster_view
@@ -32,7 +32,7 @@ from reference_nodes.text.request import Request
 
 LOOK_SECONDS = 1.0
 """Seconds between status polls."""
-ASK_SECONDS = 3.0
+STATUS_TIMEOUT_S = 3.0
 """Seconds to wait for a remote leader's status."""
 
 
@@ -42,13 +42,13 @@ async def write_pieces(answer: ResponseStream, request: Request, sender: Sender)
     For applications with their own UI. The built-in web UI uses :class:`~reference_nodes.http.chat.ResponseBuffer`.
     """
     await sender.begin_events()
-    async for item in unhurried(answer, LOOK_SECONDS):
+    async for item in with_keepalive(answer, LOOK_SECONDS):
         match item:
             case None:
                 waiting = answer.session.waiting
-                await sender.more(WAITING if waiting is None else event({"waiting": waiting_text(waiting)}))
+                await sender.more(KEEPALIVE if waiting is None else event({"waiting": waiting_text(waiting)}))
             case TextDelta(pieces) if pieces:
-                await sender.more(event({"pieces": named(pieces, answer), "tokens": answer.tokens}))
+                await sender.more(event({"pieces": with_drafter_ids(pieces, answer), "tokens": answer.tokens}))
             case Interrupted(reason):
                 await sender.more(event({"interrupted": reason}))
             case Resumed():
@@ -109,7 +109,7 @@ def _up_section(node: Node) -> dict[str, Any] | None:
         return None
     up = node.upkeep.document()
     shown = {name: up[name] for name in ("model", "doing", "trouble", "survival", "loadable")}
-    return shown | {"elsewhere": [asdict(other) for other in others(node)]}
+    return shown | {"elsewhere": [asdict(other) for other in alternate_apis(node)]}
 
 
 async def leader_status(node: Node) -> Mapping[str, Any] | None:
@@ -117,7 +117,7 @@ async def leader_status(node: Node) -> Mapping[str, Any] | None:
     if Role.LEADER in node.host.machine.roles:
         return status_document(node)
     for link in node.links_to(Role.LEADER):
-        with trio.move_on_after(ASK_SECONDS):
+        with trio.move_on_after(STATUS_TIMEOUT_S):
             if document := await peer_status(link):
                 return {key: field.value for key, field in document.items()}
     return None

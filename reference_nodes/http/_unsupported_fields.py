@@ -29,7 +29,7 @@ HINTS = (
 )  # fmt: skip
 """Fields that are only reported, although they look like a sampling parameter or a misspelling."""
 
-SAME_ANYWAY: Mapping[str, tuple[Any, ...]] = {
+NO_OP_VALUES: Mapping[str, tuple[Any, ...]] = {
     "echo": (False,), "suffix": ("",), "modalities": (["text"],), "audio": (),
     "web_search_options": (), "functions": ([],), "function_call": ("none", "auto"),
     "logprobs": (False,), "top_logprobs": (0,), "n_probs": (0,),
@@ -50,7 +50,7 @@ SAME_ANYWAY: Mapping[str, tuple[Any, ...]] = {
 }  # fmt: skip
 """Unsupported fields, each with the no-op values that are accepted."""
 
-INSTEAD = {
+EQUIVALENTS = {
     "n_predict": "max_tokens", "num_predict": "max_tokens", "max_new_tokens": "max_tokens", "max_length": "max_tokens",
     "max_output_tokens": "max_tokens", "stop_sequences": "stop", "stopping_strings": "stop", "temp": "temperature",
     "input": "messages", "streaming": "stream", "sampler_seed": "seed", "ban_eos_token": "ignore_eos",
@@ -59,6 +59,6 @@ INSTEAD = {
 """Maps other servers' field names to the equivalent field here. They are accepted if they repeat its value."""
 
 
-def meant(name: str, known: Iterable[str]) -> str | None:
+def suggest_field(name: str, known: Iterable[str]) -> str | None:
     """Return the known field that an unknown name probably means, or None."""
-    return INSTEAD.get(name) or next(iter(difflib.get_close_matches(name.lower()[:64], known, 1, 0.85)), None)
+    return EQUIVALENTS.get(name) or next(iter(difflib.get_close_matches(name.lower()[:64], known, 1, 0.85)), None)

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from reference_nodes.http._errors import ApiError
 
-OUTSIDE = frozenset((
+CONTAINER_HOSTS = frozenset((
     "host.docker.internal", "gateway.docker.internal", "kubernetes.docker.internal", "host.containers.internal",
     "host.lima.internal", "host.rancher-desktop.internal", "host.orb.internal", "host.minikube.internal",
 ))  # fmt: skip
@@ -52,7 +52,7 @@ class Access:
         if self.allows_origin(headers.get("origin")):
             _check_host(headers.get("host", ""))
         else:
-            check_place(headers)
+            check_same_origin(headers)
 
     def check_change(self, headers: Mapping[str, str]) -> None:
         """Raise :class:`ApiError` unless a request has the admin key, which allows changing the cluster."""
@@ -73,7 +73,7 @@ def _keys(headers: Mapping[str, str]) -> list[str]:
     return [key for key in given if key]
 
 
-def check_place(headers: Mapping[str, str]) -> None:
+def check_same_origin(headers: Mapping[str, str]) -> None:
     """Raise :class:`ApiError` if the Host or Origin header shows that a foreign web page sent the request."""
     host = headers.get("host", "")
     _check_host(host)
@@ -114,7 +114,7 @@ def _is_safe_host(host: str) -> bool:
         name = urlsplit(f"//{host}").hostname or ""
     except ValueError:
         return False
-    if name == "localhost" or name.endswith(".localhost") or name in OUTSIDE:
+    if name == "localhost" or name.endswith(".localhost") or name in CONTAINER_HOSTS:
         return True
     try:
         ipaddress.ip_address(name)

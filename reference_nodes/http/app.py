@@ -18,17 +18,17 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from reference_nodes.http._alternates import LinkHeaderMiddleware
-from reference_nodes.http._asgi import answer_to
+from reference_nodes.http._asgi import error_response
 from reference_nodes.http._cors import AllowedOriginsMiddleware
 from reference_nodes.http._embeddings import embedding_routes
-from reference_nodes.http._errors import ApiError, not_asked
+from reference_nodes.http._errors import ApiError, from_request_error
 from reference_nodes.http._generation import GenerationEndpoint, write_chat, write_completion
 from reference_nodes.http._ignored_header import IgnoredFieldsMiddleware
 from reference_nodes.http._join_tokens import JoinTokenEndpoint
 from reference_nodes.http._listing import ListedModel, all_models, describe_model
 from reference_nodes.http._llama_server import llama_server_routes
 from reference_nodes.http._model_download import DownloadEndpoint
-from reference_nodes.http._model_selection import list_models, wish_model
+from reference_nodes.http._model_selection import list_models, set_default_model
 from reference_nodes.http._status_stream import StatusEndpoint
 from reference_nodes.http.access import origin_not_allowed
 from reference_nodes.http.api import Api, FunctionApi
@@ -43,13 +43,13 @@ from reference_nodes.http.service import Service
 from reference_nodes.http.static import page_routes
 from reference_nodes.text.errors import RequestError
 
-BARE = ("/chat/completions", "/completions", "/responses", "/embeddings", "/models")
+UNVERSIONED_PATHS = ("/chat/completions", "/completions", "/responses", "/embeddings", "/models")
 """Paths that clients request when their base URL lacks the ``/v1`` suffix."""
-TWICE = re.compile("/v1(?=/(v1|api)/)")
+REDUNDANT_V1 = re.compile("/v1(?=/(v1|api)/)")
 """Matches a redundant ``/v1``, from clients that append the full path to a base URL that already has it."""
 CHAT = partial(FunctionApi, partial(read_chat, logprobs=True), write_chat, True, takes_images=True)
 COMPLETION = partial(FunctionApi, partial(read_completion, logprobs=True), write_completion, True)
-FORMS: dict[str, Callable[[], Api]] = {"/v1/messages": Messages, "/api/": Ollama}
+ERROR_FORMATS: dict[str, Callable[[], Api]] = {"/v1/messages": Messages, "/api/": Ollama}
 """Path prefixes whose error format differs from OpenAI's."""
 
 
@@ -72,7 +72,7 @@ def make_app(service: Service, guests: GuestManager | None = None) -> Starlette:
             *chat_routes(service),
             Route("/dsdp/models", list_models, methods=["GET"]),
             Route("/dsdp/models", DownloadEndpoint(service), methods=["POST"]),
-            Route("/dsdp/wish", wish_model, methods=["POST"]),
+            Route("/dsdp/wish", set_default_model, methods=["POST"]),
             Route("/dsdp/cluster", StatusEndpoint(service, guests.listed if guests else None), methods=["GET"]),
             *(guests.routes if guests else ()),
             Route("/dsdp/tokens", JoinTokenEndpoint(service), methods=["POST"]),
@@ -87,7 +87,7 @@ def make_app(service: Service, guests: GuestManager | None = None) -> Starlette:
             Exception: _internal_error,
         },
         middleware=[
-            Middleware(Tidy),
+            Middleware(NormalizePathMiddleware),
             Middleware(AllowedOriginsMiddleware, service.access),
             Middleware(LinkHeaderMiddleware, service),
             Middleware(IgnoredFieldsMiddleware),
@@ -97,7 +97,7 @@ def make_app(service: Service, guests: GuestManager | None = None) -> Starlette:
     return app
 
 
-class Tidy:
+class NormalizePathMiddleware:
     """Middleware that normalizes paths: both ``//v1/models/`` and ``/models`` become ``/v1/models``."""
 
     def __init__(self, app: ASGIApp) -> None:
@@ -105,19 +105,19 @@ class Tidy:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http":
-            path = TWICE.sub("", re.sub("/+", "/", scope["path"]), 1).rstrip("/") or "/"
-            scope["path"] = f"/v1{path}" if path.startswith(BARE) else path
+            path = REDUNDANT_V1.sub("", re.sub("/+", "/", scope["path"]), 1).rstrip("/") or "/"
+            scope["path"] = f"/v1{path}" if path.startswith(UNVERSIONED_PATHS) else path
         await self._app(scope, receive, send)
 
 
 def _error_response(http: Http, error: ApiError) -> Response:
-    api = next((api for prefix, api in FORMS.items() if http.scope["path"].startswith(prefix)), None)
-    return answer_to(error, api and api().refusal(error))
+    api = next((api for prefix, api in ERROR_FORMATS.items() if http.scope["path"].startswith(prefix)), None)
+    return error_response(error, api and api().refusal(error))
 
 
 async def _refuse(http: Http, error: Exception) -> Response:
     if isinstance(error, RequestError):
-        error = not_asked(error)
+        error = from_request_error(error)
     assert isinstance(error, ApiError)
     http.app.state.service.metrics.refused(error.code)
     return _error_response(http, error)

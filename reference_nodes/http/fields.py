@@ -15,7 +15,7 @@ from reference_nodes.text._nesting import deeper_than
 Value = TypeVar("Value")
 MAX_VALUES = 1 << 18
 """Maximum commas in a body, equal to the maximum tokens in a sequence. Parsing more would be slow and pointless."""
-DEEPEST = 200
+MAX_DEPTH = 200
 """Maximum nesting depth of a body, because later consumers such as chat templates are recursive."""
 KINDS: dict[type, str] = {str: "a string", int: "a whole number", float: "a number", bool: "true or false",
                           list: "an array", dict: "an object"}  # fmt: skip
@@ -167,14 +167,14 @@ def parse_json(body: bytes) -> Any:
         )
     try:
         found = json.loads(body, object_pairs_hook=_reject_duplicate_keys, parse_constant=_no_constant)
-        if deeper_than(found, DEEPEST):
+        if deeper_than(found, MAX_DEPTH):
             raise RecursionError
         return found
     except UnicodeDecodeError as error:
         what = f"byte 0x{body[error.start]:02x} at position {error.start}"
         raise ApiError(400, f"The body is not in {error.encoding.upper()}: {what}.", code="invalid_json") from error
     except RecursionError:
-        text = f"The body is nested too deeply: the limit is {DEEPEST} levels."
+        text = f"The body is nested too deeply: the limit is {MAX_DEPTH} levels."
         raise ApiError(400, text, code="invalid_json") from None
     except ValueError as error:
         raise ApiError(400, f"The body is not JSON: {error}.", code="invalid_json") from error

@@ -17,7 +17,7 @@ from reference_nodes.http._listing import is_loaded
 from reference_nodes.http._status_stream import leader_status
 from reference_nodes.http.service import Service
 from reference_nodes.running import Node
-from reference_nodes.text.catalogue import AWAY_SECONDS
+from reference_nodes.text.catalogue import RETRY_AFTER_S
 
 GOOD_SECONDS = 1.0
 """Seconds to cache the result. Some probes poll many times a second, and a check may need a request to a leader."""
@@ -38,9 +38,9 @@ class Health:
         async with self._lock:
             if trio.current_time() >= self._until:
                 loaded = any(is_loaded(self._service, target) for target in await self._service.catalogue.all())
-                self._healthy = loaded and await verified(self._service.node)
+                self._healthy = loaded and await has_verifier(self._service.node)
                 self._until = trio.current_time() + GOOD_SECONDS
-        retry_headers = {"Retry-After": str(AWAY_SECONDS)}
+        retry_headers = {"Retry-After": str(RETRY_AFTER_S)}
         status = "leaving" if is_leaving(self._service.node) else "ok" if self._healthy else "no model"
         body: dict[str, Any] = {"status": status}
         if problems := self._service.node.current_problems():
@@ -51,7 +51,7 @@ class Health:
         await response(scope, receive, send)
 
 
-async def verified(node: Node) -> bool:
+async def has_verifier(node: Node) -> bool:
     """Return whether a verifier is available for this node's requests."""
     if node.links_to(Role.LEADER, Role.VERIFIER):
         return True

@@ -24,11 +24,11 @@ ROLES = {
     "function": "tool", "thinking": "thinking",
 }  # fmt: skip
 """Maps API roles to the roles that chat templates use. A ``thinking`` message becomes part of the next response."""
-WRITTEN = {"text": "text", "input_text": "text", "output_text": "text", "refusal": "refusal"}
+TEXT_PARTS = {"text": "text", "input_text": "text", "output_text": "text", "refusal": "refusal"}
 """Content part types that are text, and the field that holds the text."""
-THOUGHT = ("thinking", "reasoning", "redacted_thinking")
+REASONING_PARTS = ("thinking", "reasoning", "redacted_thinking")
 """Content part types that hold the reasoning of an earlier response."""
-GO_ON = ("prefix", "partial")
+CONTINUE_FIELDS = ("prefix", "partial")
 """Message fields that request continuation of that message."""
 REASONING = ("reasoning_content", "reasoning", "thinking")
 """Message fields that hold the reasoning of an earlier response."""
@@ -47,7 +47,7 @@ def read_conversation(fields: Fields) -> tuple[tuple[Message, ...], ResponsePref
     if not given:
         raise invalid("messages", "is empty.")
     messages = read_messages(given)
-    if not (fields.take("continue_final_message", bool) or any(map(given[-1].get, GO_ON))):
+    if not (fields.take("continue_final_message", bool) or any(map(given[-1].get, CONTINUE_FIELDS))):
         return messages, None
     if fields.take("add_generation_prompt", bool):
         raise invalid("add_generation_prompt", "must be false when a message is continued.")
@@ -103,7 +103,7 @@ def _message(value: object, where: str, is_last: bool) -> dict[str, Any]:
         found["content"] = content_of([*read_image_list(fields), *parts])
     else:
         found["content"] = text_of(content, fields.name("content"))
-    for key in GO_ON:
+    for key in CONTINUE_FIELDS:
         if fields.raw(key) and not is_last:
             raise invalid(fields.name(key), "is only valid in the last message.", "unsupported_parameter")
     for key in ("images", "audio", "annotations"):
@@ -128,13 +128,13 @@ def _read_parts(value: object, name: str, images: bool) -> list[Part]:
             continue
         part = Fields(item, f"{name}[{number}]")
         kind = part.take("type", str) or "text"
-        if kind in WRITTEN:
-            parts.append(part.need(WRITTEN[kind], str))
+        if kind in TEXT_PARTS:
+            parts.append(part.need(TEXT_PARTS[kind], str))
             part.accept("annotations", [])
             part.accept("logprobs", [])
         elif is_text(item):
             parts.append(_source(part, kind))
-        elif kind in THOUGHT:
+        elif kind in REASONING_PARTS:
             part.skip(kind)
         elif kind in IMAGE_TYPES and images:
             parts.append(read_image_part(part, kind))
@@ -148,7 +148,7 @@ def is_text(part: Mapping[str, Any]) -> bool:
     kind, source = part.get("type") or "text", part.get("source")
     if kind == "document":
         return isinstance(source, Mapping) and source.get("type") in ("text", "content")
-    return kind in (*WRITTEN, "search_result")
+    return kind in (*TEXT_PARTS, "search_result")
 
 
 def _source(part: Fields, kind: str) -> str:

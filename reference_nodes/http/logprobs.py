@@ -42,7 +42,7 @@ def read_logprobs(fields: Fields, chat: bool) -> int | None:
     return count
 
 
-def of_chat(found: Sequence[ScoredToken], vocabulary: Vocabulary) -> dict[str, Any]:
+def chat_logprobs(found: Sequence[ScoredToken], vocabulary: Vocabulary) -> dict[str, Any]:
     """Return the ``logprobs`` field of a ``/v1/chat/completions`` choice."""
 
     def entry(token: int, cost: int) -> dict[str, Any]:
@@ -56,7 +56,7 @@ def of_chat(found: Sequence[ScoredToken], vocabulary: Vocabulary) -> dict[str, A
     return {"content": content, "refusal": None}
 
 
-def of_completion(found: Sequence[ScoredToken], vocabulary: Vocabulary) -> dict[str, Any]:
+def completion_logprobs(found: Sequence[ScoredToken], vocabulary: Vocabulary) -> dict[str, Any]:
     """Return the ``logprobs`` field of a ``/v1/completions`` choice. The top logprobs include the sampled token."""
 
     def token_text(token: int) -> str:

@@ -15,7 +15,7 @@ from reference_nodes.http._reasoning import BUDGETS, read_reasoning
 from reference_nodes.http._retention import with_retention
 from reference_nodes.http._tracking import unwrap
 from reference_nodes.http._unsupported import ignored_fields
-from reference_nodes.http._unsupported_fields import HINTS, INSTEAD, LABELS, SAME_ANYWAY, meant
+from reference_nodes.http._unsupported_fields import EQUIVALENTS, HINTS, LABELS, NO_OP_VALUES, suggest_field
 from reference_nodes.http.fields import Fields, agreed, checked
 from reference_nodes.http.history import read_conversation
 from reference_nodes.http.logprobs import read_logprobs
@@ -39,7 +39,7 @@ KNOWN = (
     "model", "messages", "prompt", "max_tokens", "max_completion_tokens", "temperature", "top_p", "top_k", "seed",
     "stop", "stream", "stream_options", "speculative", "commit", "cache_salt", "tools", "tool_choice",
     "parallel_tool_calls", "reasoning_effort", "enable_thinking", "thinking", *BUDGETS,
-    "chat_template_kwargs", "stop_token_ids", "ignore_eos", "n", "best_of", *SHAPES, *PENALTIES, *SAME_ANYWAY,
+    "chat_template_kwargs", "stop_token_ids", "ignore_eos", "n", "best_of", *SHAPES, *PENALTIES, *NO_OP_VALUES,
 )  # fmt: skip
 """Fields for which a likely misspelling is rejected rather than ignored."""
 MAX_UNKNOWN = 32
@@ -133,9 +133,9 @@ def _check_foreign(fields: Fields) -> None:
     """Consume other servers' fields that ask for nothing. Raises :class:`ApiError` for those that affect the output."""
     fields.discard(*LABELS)
     fields.accept("cache_prompt", True)
-    for alias, name in INSTEAD.items():
+    for alias, name in EQUIVALENTS.items():
         fields.accept(alias, fields.tracked.get(name))
-    for name, neutral in SAME_ANYWAY.items():
+    for name, neutral in NO_OP_VALUES.items():
         fields.accept(name, *neutral)
         if fields.has(name):
             raise invalid(name, "is not supported; omit it.", "unsupported_parameter")
@@ -146,7 +146,7 @@ def _check_foreign(fields: Fields) -> None:
     for name, value in unknown.items():
         if name in KNOWN:
             raise invalid(name, "is not valid for this endpoint.", "unsupported_parameter")
-        if instead := meant(name, KNOWN):
+        if instead := suggest_field(name, KNOWN):
             raise invalid(name, f"is not a known field; did you mean `{instead}`?", "unsupported_parameter")
         if isinstance(value, int | float) and not isinstance(value, bool):  # probably a sampling parameter
             raise invalid(name, "is not a known field; omit it.", "unsupported_parameter")

@@ -19,7 +19,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
 from dsdpsystem._network import write_socket
 from reference_nodes.config import ConfigError
-from reference_nodes.http._asgi import answer_to
+from reference_nodes.http._asgi import error_response
 from reference_nodes.http._body_budget import SCOPE_KEY, Reservation
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.connection import Connection
@@ -153,7 +153,7 @@ class Connections:
         free = MAX_CONNECTIONS + (OWNER_CONNECTIONS if caller == OWNER else 0) - self._requests.total()
         if not within_share(self._requests[caller], free, GATEWAY_RATIO):
             error = ApiError(503, "Too many requests are in progress. Try again later.", code="overloaded", retry=1)
-            return await answer_to(error)(scope, receive, send)
+            return await error_response(error)(scope, receive, send)
         del self._evictable[slot]
         self._requests[caller] += 1
         reservation = scope[SCOPE_KEY] = Reservation(caller)

@@ -19,7 +19,7 @@ from reference_nodes.text.parsing import Call as Call
 from reference_nodes.text.request import Tool
 
 NAME = TOOL_NAME
-DEEP = 64
+MAX_ARGUMENT_DEPTH = 64
 """Maximum nesting depth of a call's arguments. Deeper arguments are passed to templates as text."""
 
 
@@ -105,7 +105,7 @@ def _arguments(text: str) -> object:
         found = json.loads(text)
     except (ValueError, RecursionError):
         return text
-    return text if deeper_than(found, DEEP) else found
+    return text if deeper_than(found, MAX_ARGUMENT_DEPTH) else found
 
 
 # ---------------------------------------------------------------- in a response

@@ -13,7 +13,7 @@ from reference_nodes.network.interfaces import choose_interfaces, list_interface
 from reference_nodes.trust import NodeIdentity
 
 
-def asking_places(wanted: Sequence[str], identity: NodeIdentity | None = None) -> tuple[str, ...]:
+def discovery_interfaces(wanted: Sequence[str], identity: NodeIdentity | None = None) -> tuple[str, ...]:
     """Return the interfaces on which a client looks for leaders. Raises InterfaceError.
 
     These are ``wanted`` (names or addresses) if given. Otherwise they are all physical interfaces, loopback, and those

@@ -118,9 +118,11 @@ class Gate:
                 self._visits.remove(visit)  # Guests have bounds of their own, and take no member's place.
                 await arrival()
         except NodeError as error:
-            self._say(visit.source, str(error), error.code not in AWAY and not isinstance(error, self._expected_errors))
+            self._log_refusal(
+                visit.source, str(error), error.code not in AWAY and not isinstance(error, self._expected_errors)
+            )
         except Exception as error:  # Even a peer that triggers a bug must end only its own connection.
-            self._say(visit.source, f"internal error: {error!r}")
+            self._log_refusal(visit.source, f"internal error: {error!r}")
         finally:
             with suppress(ValueError):
                 self._visits.remove(visit)
@@ -134,7 +136,9 @@ class Gate:
             held = Counter(each.source for each in self._visits)
             ((busiest, count),) = held.most_common(1)
             if count <= held[pending.source]:
-                self._say(pending.source, f"this node has reached its limit of {self._max_pending} concurrent handshakes.")
+                self._log_refusal(
+                    pending.source, f"this node has reached its limit of {self._max_pending} concurrent handshakes."
+                )
                 return False
             oldest = next(each for each in self._visits if each.source == busiest)
             self._visits.remove(oldest)
@@ -157,7 +161,7 @@ class Gate:
         _lru_insert(self._authenticated, source, True)
         return result
 
-    def _say(self, source: str, text: str, warn: bool = True) -> None:
+    def _log_refusal(self, source: str, text: str, warn: bool = True) -> None:
         level = logging.WARNING if warn else logging.INFO
         due, suppressed = self._log_state.get(level, (-math.inf, 0))
         if trio.current_time() < due:

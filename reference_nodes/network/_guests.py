@@ -90,7 +90,9 @@ class GuestLinks:
         return partial(self._run, stream, guest_id(key), where)
 
     def _accepts(self, guest: bytes) -> bool:
-        has_capacity = self._open[guest] < MAX_CONNECTIONS_PER_GUEST and (guest in self.links or len(self.links) < MAX_GUESTS)
+        has_capacity = self._open[guest] < MAX_CONNECTIONS_PER_GUEST and (
+            guest in self.links or len(self.links) < MAX_GUESTS
+        )
         return guest in self.known and has_capacity and Role.LEADER in self._host.machine.roles
 
     async def _run(self, stream: trio.abc.Stream, guest: bytes, where: str) -> None:

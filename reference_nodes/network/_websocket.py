@@ -20,7 +20,7 @@ from wsproto import ConnectionType, WSConnection, events
 from wsproto.utilities import LocalProtocolError, RemoteProtocolError
 
 from dsdproto.registry import GUEST_PROTOCOL, TUNNEL_PROTOCOL
-from reference_nodes.addresses import TUNNEL_PATH, TUNNELS, address_text, split_way
+from reference_nodes.addresses import TUNNEL_PATH, TUNNELS, address_text, split_prefix
 from reference_nodes.network.connect_errors import ConnectError, NoGuest, NoTunnel, explain
 
 CHUNK = 1 << 16
@@ -42,7 +42,7 @@ class WebSocketStream(trio.abc.Stream):
         self._unread = b""
         self._over = False
 
-    async def tell(self, event: events.Event) -> None:
+    async def send_event(self, event: events.Event) -> None:
         """Send one WebSocket event."""
         async with self._writing:
             try:
@@ -51,7 +51,7 @@ class WebSocketStream(trio.abc.Stream):
                 raise trio.BrokenResourceError from error
             await self._transport.send_all(data)
 
-    async def hear(self) -> events.Event | None:
+    async def next_event(self) -> events.Event | None:
         """Return the next event, or None at EOF. May raise one of :data:`HTTP_ERRORS` during the handshake."""
         while (event := next(self._socket.events(), None)) is None:
             if not (data := await self._transport.receive_some(CHUNK)):
@@ -60,21 +60,21 @@ class WebSocketStream(trio.abc.Stream):
         return event
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        await self.tell(events.BytesMessage(bytes(data)))
+        await self.send_event(events.BytesMessage(bytes(data)))
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         await trio.lowlevel.checkpoint_if_cancelled()
         while not (self._unread or self._over):
-            match await self.hear():
+            match await self.next_event():
                 case events.BytesMessage(data=data):  # Long messages arrive in fragments, and are never buffered whole.
                     self._unread = bytes(data)
                 case events.Ping() as ping:
-                    await self.tell(ping.response())
+                    await self.send_event(ping.response())
                 case events.Pong():
                     pass
                 case events.TextMessage():
                     self._over = True
-                    await self.tell(events.CloseConnection(UNSUPPORTED_DATA))
+                    await self.send_event(events.CloseConnection(UNSUPPORTED_DATA))
                 case _:
                     self._over = True
         data = self._unread[:max_bytes]
@@ -87,7 +87,7 @@ class WebSocketStream(trio.abc.Stream):
     async def aclose(self) -> None:
         try:
             with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-                await self.tell(events.CloseConnection(NORMAL))
+                await self.send_event(events.CloseConnection(NORMAL))
         finally:
             await self._transport.aclose()
 
@@ -102,7 +102,7 @@ async def accept(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[
     if request.target != TUNNEL_PATH or TUNNEL_PROTOCOL not in request.subprotocols:
         await transport.send_all(_refusal("400 Bad Request" if request.target == TUNNEL_PATH else "404 Not Found"))
         raise NoTunnel(f"{where} was refused: a WebSocket must use the subprotocol {TUNNEL_PROTOCOL} at {TUNNEL_PATH}.")
-    await stream.tell(events.AcceptConnection(subprotocol=TUNNEL_PROTOCOL))
+    await stream.send_event(events.AcceptConnection(subprotocol=TUNNEL_PROTOCOL))
     # Each proxy appends to the header. Earlier entries may have been supplied by the client.
     forwarded = b",".join(value for name, value in request.extra_headers if name == b"x-forwarded-for")
     return stream, forwarded.rpartition(b",")[2].strip().decode("latin-1")
@@ -118,7 +118,7 @@ async def accept_guest(
     if request.target != TUNNEL_PATH or GUEST_PROTOCOL not in request.subprotocols or not (keys and takes(keys[0])):
         await transport.send_all(_refusal("403 Forbidden"))
         raise NoGuest(f"refused the guest browser at {where}: its WebSocket key, path or subprotocol is invalid.")
-    await stream.tell(events.AcceptConnection(subprotocol=GUEST_PROTOCOL))
+    await stream.send_event(events.AcceptConnection(subprotocol=GUEST_PROTOCOL))
     return stream, keys[0]
 
 
@@ -127,7 +127,7 @@ async def _read_request(transport: trio.abc.Stream, begun: bytes, where: str) ->
     stream = WebSocketStream(transport, socket)
     try:
         socket.receive_data(begun)
-        request = await stream.hear()
+        request = await stream.next_event()
     except HTTP_ERRORS as error:
         await transport.send_all(_refusal("400 Bad Request"))
         raise NoTunnel(f"{where} sent neither a TLS handshake nor a WebSocket request.", ADVICE) from error
@@ -147,7 +147,7 @@ async def dial(host: str, port: int, reach: Reach) -> WebSocketStream:
 
     Raises :class:`ConnectError`; errors from ``reach`` propagate.
     """
-    (scheme, name), where = split_way(host), address_text(host, port)
+    (scheme, name), where = split_prefix(host), address_text(host, port)
     proxy = _proxy_for(name, port, "https" if scheme == "wss://" else "http")
     transport: trio.abc.Stream = await (reach(name, port) if proxy is None else _reach_proxy(proxy, reach))
     try:
@@ -159,8 +159,8 @@ async def dial(host: str, port: int, reach: Reach) -> WebSocketStream:
             transport = await _wrap_tls(transport, name)
         stream = WebSocketStream(transport, WSConnection(ConnectionType.CLIENT))
         named = address_text(name, port).removesuffix(f":{TUNNELS[scheme]}")
-        await stream.tell(events.Request(host=named, target=TUNNEL_PATH, subprotocols=[TUNNEL_PROTOCOL]))
-        match await stream.hear():
+        await stream.send_event(events.Request(host=named, target=TUNNEL_PATH, subprotocols=[TUNNEL_PROTOCOL]))
+        match await stream.next_event():
             case events.AcceptConnection(subprotocol=chosen) if chosen == TUNNEL_PROTOCOL:
                 return stream
             case events.RejectConnection(status_code=status):

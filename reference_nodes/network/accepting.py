@@ -11,10 +11,10 @@ import trio
 
 log = logging.getLogger("dsdp.accept")
 
-SHORT = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
+RESOURCE_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
 """Errors that mean a temporary shortage of file descriptors or memory."""
-AGAIN_SECONDS = 0.1
-SAY_EVERY = 60.0
+RETRY_DELAY_S = 0.1
+LOG_INTERVAL_S = 60.0
 """Seconds between warnings while a resource shortage lasts."""
 
 Handler = Callable[[trio.SocketStream], Awaitable[object]]
@@ -37,11 +37,11 @@ async def _accept(listener: trio.SocketListener, handler: Handler, nursery: trio
             try:
                 stream = await listener.accept()
             except OSError as error:
-                if error.errno not in SHORT:
+                if error.errno not in RESOURCE_ERRORS:
                     raise
-                if trio.current_time() >= last_logged + SAY_EVERY:
+                if trio.current_time() >= last_logged + LOG_INTERVAL_S:
                     last_logged = trio.current_time()
                     log.warning("cannot accept new connections for now: %s. See `ulimit -n`", error.strerror)
-                await trio.sleep(AGAIN_SECONDS)
+                await trio.sleep(RETRY_DELAY_S)
                 continue
             nursery.start_soon(handler, stream)

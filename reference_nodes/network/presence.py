@@ -27,7 +27,7 @@ log = logging.getLogger("dsdp.presence")
 
 LOOK_EVERY = 2.0
 """Seconds between polls of the interfaces."""
-ASLEEP = 20.0
+LONG_SLEEP_S = 20.0
 """Seconds of system sleep after which peers are assumed to have dropped their links."""
 ANY = ("0.0.0.0", "::")
 
@@ -117,7 +117,7 @@ class Presence:
         self._requested_port = port
         self.places = ListenAddresses((), ())
         self.port: int | None = None
-        self._peers, self._look, self._description, self._label = peers, look, description, label
+        self._peers, self._get_addresses, self._description, self._label = peers, look, description, label
         self._listening: dict[str, trio.CancelScope] = {}
         self._announcers: dict[Interface, _Announcer] = {}
         self._discovered = DiscoveredNodes(peers.discovered)
@@ -137,7 +137,11 @@ class Presence:
     @property
     def announced(self) -> dict[str, tuple[str, ...]]:
         """The announced addresses, by interface name."""
-        return {interface.name: announcer.addresses for interface, announcer in self._announcers.items() if announcer.addresses}
+        return {
+            interface.name: announcer.addresses
+            for interface, announcer in self._announcers.items()
+            if announcer.addresses
+        }
 
     def describe(self, description: Description) -> None:
         """Update the description. A new instance is announced at the next poll; discovered nodes are retained."""
@@ -158,7 +162,7 @@ class Presence:
         async with trio.open_nursery() as self._nursery:
             for listener in listeners:
                 self._serve(listener)
-            self.places = self._look()
+            self.places = self._get_addresses()
             faults = await self._sync_announcers()
             if faults and not self._announcers:
                 raise faults[0]
@@ -166,17 +170,17 @@ class Presence:
             while True:
                 wall, monotonic = time.time(), trio.current_time()
                 await trio.sleep_until(next_poll(LOOK_EVERY))
-                await self._follow(time.time() - wall - (trio.current_time() - monotonic))
+                await self._poll(time.time() - wall - (trio.current_time() - monotonic))
 
-    async def _follow(self, slept: float) -> None:
+    async def _poll(self, slept: float) -> None:
         """Poll the interfaces and apply changes. ``slept`` is the seconds of system sleep since the last poll."""
-        if slept > ASLEEP:
+        if slept > LONG_SLEEP_S:
             log.warning("this machine slept for %.0f s: reconnecting and announcing the node again", slept)
             self._peers.drop_all(f"this machine slept for {slept:.0f} s", DownCause.TIMED_OUT)
             self._stop_announcers(self._announcers)
         errors: list[str] = []
         try:
-            places = self._look()
+            places = self._get_addresses()
         except OSError as error:  # for example, out of file descriptors: assume that nothing changed
             places = self.places
             errors.append(f"the addresses of this machine cannot be read: {error}")
@@ -231,7 +235,9 @@ class Presence:
             interface: self.places.announced(interface) if self.port is not None else ()
             for interface in self.places.interfaces
         }
-        self._stop_announcers([each for each, announcer in self._announcers.items() if wanted.get(each) != announcer.addresses])
+        self._stop_announcers(
+            [each for each, announcer in self._announcers.items() if wanted.get(each) != announcer.addresses]
+        )
         faults = []
         for interface, addresses in wanted.items():
             if interface not in self._announcers:

@@ -19,7 +19,7 @@ from dsdproto.wire.parameters import Parameters
 
 NOTHING = Candidates(np.zeros(0, np.int32), np.zeros(0, np.float32))
 """No candidates, which ends this branch of the draft tree."""
-FEW = 8
+MAX_FALLBACK_TOKENS = 8
 """If the grammar allows none of the drafter's candidates but at most this many tokens, those are drafted instead."""
 
 
@@ -35,7 +35,7 @@ class _SessionConstraints:
 
 
 @dataclass(slots=True)
-class Followers:
+class DraftConstraints:
     """The grammar and penalty state of all sessions that one drafter serves.
 
     :param engine: compiles grammars for the vocabulary; with None, only table grammars are supported. It may differ
@@ -105,7 +105,7 @@ def _legal(allowed: np.ndarray, found: Candidates) -> Candidates:
     if keep.any():
         return Candidates(ids[keep], found.logits[keep])
     ids = np.flatnonzero(allowed).astype(np.int32)
-    return Candidates(ids, np.zeros(len(ids), np.float32)) if len(ids) <= FEW else NOTHING
+    return Candidates(ids, np.zeros(len(ids), np.float32)) if len(ids) <= MAX_FALLBACK_TOKENS else NOTHING
 
 
 def _penalised(adjuster: Adjuster, text: Sequence[int], found: Candidates, size: int) -> Candidates:

@@ -22,7 +22,7 @@ from dsdproto.roles.work import (
 )
 from dsdproto.sampling.grammar import GrammarEngine
 from dsdproto.wire.messages import Contract
-from reference_nodes.runtime._draft_constraints import Followers
+from reference_nodes.runtime._draft_constraints import DraftConstraints
 from reference_nodes.runtime._execution import Samplers, run_batch, update_cache
 from reference_nodes.runtime._history_bias import MAX_MATCH_TOKENS, ContextLookup, HistoryBias
 
@@ -45,7 +45,7 @@ class DraftExecutor:
         self.backend = backend
         self.inline = inline
         self._samplers = Samplers(backend)
-        self._constraints = Followers(backend.vocab_size, grammars)
+        self._constraints = DraftConstraints(backend.vocab_size, grammars)
         self._biases: dict[Hashable, HistoryBias] = {}
         self._skips_context = skips_context
         self._lookups: dict[Hashable, ContextLookup] = {}

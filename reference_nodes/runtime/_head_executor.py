@@ -12,7 +12,7 @@ from dsdpmodels.base import TargetBackend
 from dsdpmodels.parts import ComputesHead
 from dsdproto.roles.work import GrammarDone, GrammarWork, RowsGiven, RowsWanted, VerifyDone, VerifyWork
 from dsdproto.sampling.grammar import GrammarEngine
-from reference_nodes.runtime._stage_executor import FORGOTTEN as FORGOTTEN
+from reference_nodes.runtime._stage_executor import IDLE_CACHE_SLOTS as IDLE_CACHE_SLOTS
 from reference_nodes.runtime._stage_executor import StageExecutor as StageExecutor
 from reference_nodes.runtime.executors import VerifyExecutor
 

@@ -13,7 +13,7 @@ from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.parts import ComputesPart, GivesState, RestoresState
 from dsdproto.roles.work import LayersDone, LayersWork, SeatWork, VacateWork
 
-FORGOTTEN = 256
+IDLE_CACHE_SLOTS = 256
 """KV cache positions that a stage retains while it is not assigned to a pipeline."""
 
 
@@ -34,7 +34,7 @@ class StageExecutor:
                 self.backend.make_room(work.slots, work.max_context, range(work.first, work.last))
                 return None
             if isinstance(work, VacateWork):
-                self.backend.make_room(FORGOTTEN, FORGOTTEN)
+                self.backend.make_room(IDLE_CACHE_SLOTS, IDLE_CACHE_SLOTS)
                 return None
             begin = time.perf_counter()
             if work.restore:

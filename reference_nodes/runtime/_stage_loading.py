@@ -20,7 +20,7 @@ from dsdpmodels.loading import layers_of, load_head, load_stage
 from dsdpmodels.parts import StageInfo, TakesHelp
 from dsdproto.registry import Role
 from dsdproto.roles.layout import Layout
-from dsdproto.roles.stage import Stage, said
+from dsdproto.roles.stage import Stage, format_layers
 from dsdproto.roles.verifier._assistant import Assistant
 from dsdproto.roles.verifier._pipeline import Pipeline, PipelineConfig
 from dsdproto.wire.messages import ModelOffer
@@ -84,7 +84,7 @@ def load_some(name: str, layers: str, say: Say, compute: Compute) -> LoadedHead 
     """
     files = locate_some(name)
     part, inline = part_of(files, layers), files.kind in INLINE
-    say(f"loading {said(part.start, part.stop)} of {files.name}")
+    say(f"loading {format_layers(part.start, part.stop)} of {files.name}")
     guard = WeightsGuard(files)
     if part.start:
         stage = load_stage(files, part, compute, say)

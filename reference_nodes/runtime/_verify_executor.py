@@ -63,9 +63,7 @@ class VerifyExecutor:
     :param grammars: engines for the target's vocabulary; ``table/1`` is always there.
     """
 
-    def __init__(
-        self, backend: TargetBackend, *, inline: bool = False, grammars: Sequence[GrammarEngine] = ()
-    ) -> None:
+    def __init__(self, backend: TargetBackend, *, inline: bool = False, grammars: Sequence[GrammarEngine] = ()) -> None:
         self.backend = backend
         self.inline = inline
         self.grammars = {engine.name: engine for engine in (*grammars, TableEngine(backend.vocab_size))}
@@ -101,7 +99,9 @@ class VerifyExecutor:
             if prefill.pipeline is None:
                 prefilled, differs = self._prefill(prefill)
             else:
-                stage_rows, differs = self._prefill_pipelined(prefill.session, prefill.pipeline, cached[prefill.session])
+                stage_rows, differs = self._prefill_pipelined(
+                    prefill.session, prefill.pipeline, cached[prefill.session]
+                )
                 prefilled = self.backend.cached(prefill.session, prefill.prefix)
         cached |= {item.session: self.backend.cached(item.session, item.inputs) for item in work.score}
         rows = _rows(work.score, cached)
@@ -121,7 +121,13 @@ class VerifyExecutor:
         Return None if they have to run separately. That also finds the item at fault if the backend refuses the batch.
         """
         prefill, backend = work.prefill, self.backend
-        if prefill is None or not work.score or prefill.blocks or prefill.pipeline is not None or work.export is not None:
+        if (
+            prefill is None
+            or not work.score
+            or prefill.blocks
+            or prefill.pipeline is not None
+            or work.export is not None
+        ):
             return None
         if not isinstance(backend, BatchesPrefill) or not backend.batches_prefill:
             return None

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from reference_nodes.text._output_decoder import OutputDecoder
-from reference_nodes.text._reasoning import LAST
+from reference_nodes.text._reasoning import TAIL_TOKENS
 from reference_nodes.text.constraint import binds_calls
 from reference_nodes.text.parsing import Reader
 from reference_nodes.text.request import Request
@@ -60,7 +60,7 @@ class ReasoningBudget:
         # The model may have started the end tag, unless that is a single token.
         tag = form.end.strip()
         longest = len(form.end) - 1 if vocabulary.id_of(tag) is None else form.end.index(tag)
-        tail = vocabulary.whole(self.tokens[-LAST:])
+        tail = vocabulary.whole(self.tokens[-TAIL_TOKENS:])
         written = max(size for size in range(longest + 1) if tail.endswith(text[:size]))
         tokens = vocabulary.encode_more(text[written:])[: max_tokens - len(self.tokens)]
         self._add(tokens)

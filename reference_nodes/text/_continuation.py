@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 
 from dsdpmodels.files._chat.segments import Content, Markup, Output, Segment
-from reference_nodes.text._reasoning import LAST, is_thinking
+from reference_nodes.text._reasoning import TAIL_TOKENS, is_thinking
 from reference_nodes.text.parsing import THINK, ReasoningFormat
 from reference_nodes.text.request import Message, ResponsePrefix
 from reference_nodes.text.vocabulary import Vocabulary
@@ -73,11 +73,11 @@ def _without_block(vocabulary: Vocabulary, form: ReasoningFormat, prompt: Sequen
     """Remove the open or empty reasoning block with which a template ends the prompt."""
     if is_thinking(vocabulary, prompt) is False:
         return prompt
-    tail = before = vocabulary.decode_more(prompt[-LAST:])
+    tail = before = vocabulary.decode_more(prompt[-TAIL_TOKENS:])
     for tag in (form.end.strip(), form.begin.strip()):
         if before.rstrip().endswith(tag):
             before = before.rstrip().removesuffix(tag)
     size = len(tail) - len(before)
-    count = next(n for n in range(1, LAST + 1) if len(vocabulary.decode_more(prompt[-n:])) >= size)
+    count = next(n for n in range(1, TAIL_TOKENS + 1) if len(vocabulary.decode_more(prompt[-n:])) >= size)
     # The tag may start in the middle of a token.
     return vocabulary.extend(prompt[:-count], [Content(vocabulary.decode_more(prompt[-count:])[:-size])])

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from reference_nodes.text.prompt_files import Prompt, read_prompts
 
-USUAL = (
+DEFAULT_PROMPTS = (
     Prompt("A train leaves at 3 pm at 60 km/h. When has it gone 150 km?"),
     Prompt("Explain in a few sentences why the sky is blue and the evening sun is red."),
     Prompt("Write a Python function that returns the second largest number of a list, and explain how it works."),

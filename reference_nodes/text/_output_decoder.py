@@ -39,7 +39,7 @@ class Stream(Protocol):
     def finish(self) -> str: ...
 
 
-class Mute:
+class NullDetokenizer:
     """A detokenizer that returns no text, for callers that need only tokens."""
 
     def push(self, ids: Sequence[int]) -> str:

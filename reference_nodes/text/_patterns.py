@@ -27,7 +27,7 @@ class Unenforceable(ValueError):
     """A pattern or schema uses a feature that the grammar engine cannot enforce. The message names the feature."""
 
 
-def translated(pattern: str) -> list[str]:
+def translate_pattern(pattern: str) -> list[str]:
     """Return engine patterns whose common matches all match ``pattern``. Raises :class:`Unenforceable`."""
     pieces, found = list(_pieces(pattern)), []
     dots = any(piece.startswith("(?") and "s" in piece and "<" not in piece for piece in pieces)

@@ -18,7 +18,7 @@ from reference_nodes.text._continuation import continue_prompt, with_typed_outpu
 from reference_nodes.text._image_prompt import image_prompt
 from reference_nodes.text._images import files_in, fit_contract, images_in, num_image_tokens, without_images
 from reference_nodes.text._infill import infill_prompt
-from reference_nodes.text._tool_grammars import told
+from reference_nodes.text._tool_grammars import with_tools_in_prompt
 from reference_nodes.text._truncation import truncate
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
@@ -41,10 +41,10 @@ class Fitted(NamedTuple):
 
 def prompt_of(target: Target, request: Request) -> list[int]:
     """Return the prompt's token IDs. Raises :class:`RequestError` if the target cannot accept the prompt."""
-    return fitted(target, request).tokens
+    return build_prompt(target, request).tokens
 
 
-def fitted(target: Target, request: Request) -> Fitted:
+def build_prompt(target: Target, request: Request) -> Fitted:
     """Build the prompt. If the request allows, drop old turns to leave room for a response. Raises RequestError."""
     prompt = _fit(target, request)
     if request.prefix is None:
@@ -117,7 +117,9 @@ def _encode(target: Target, request: Request) -> Fitted:
     tiles: tuple[Image, ...] = ()
     with _as_request_error(target, field):
         if images:
-            prompt, tiles = image_prompt(vocabulary.tokenizer, *_conversation(target, request), request.variables, max_context)
+            prompt, tiles = image_prompt(
+                vocabulary.tokenizer, *_conversation(target, request), request.variables, max_context
+            )
         elif request.messages:
             prompt = vocabulary.encode_chat(*_conversation(target, request), request.variables, max_context)
         elif isinstance(request.prompt, str) and request.infill is not None:
@@ -139,7 +141,7 @@ def _conversation(target: Target, request: Request) -> tuple[Sequence[Message], 
     conversation = target.vocabulary.modelfile.conversation(request.messages)
     messages = [with_typed_output(target.vocabulary, message) for message in conversation]
     if request.tools and not target.vocabulary.takes_tools:
-        return told(messages, request.tools, request.calls.demanded), ()
+        return with_tools_in_prompt(messages, request.tools, request.calls.demanded), ()
     return messages, request.tools
 
 

@@ -9,7 +9,7 @@ from reference_nodes.text.parsing import THINK, Kind, Reader, Span
 from reference_nodes.text.vocabulary import Vocabulary
 
 BEGIN, END = THINK.begin, THINK.end
-LAST = 48
+TAIL_TOKENS = 48
 """Number of trailing prompt tokens to search for a tag that opens or closes reasoning."""
 
 
@@ -17,7 +17,7 @@ def is_thinking(vocabulary: Vocabulary, prompt: Sequence[int]) -> bool | None:
     """Return whether the prompt ends inside reasoning; None if the model does not reason or has finished reasoning."""
     if (form := vocabulary.dialect.thought) is None:
         return None
-    end = vocabulary.whole(prompt[-LAST:]).rstrip()
+    end = vocabulary.whole(prompt[-TAIL_TOKENS:]).rstrip()
     return None if end.endswith(form.end.strip()) and not form.opener else end.endswith(form.begin.strip())
 
 
@@ -29,7 +29,7 @@ def stream_of(vocabulary: Vocabulary, prompt: Sequence[int], bound: bool, goes_o
     """
     thinking = is_thinking(vocabulary, prompt) if bound else None
     stream: Stream = vocabulary.stream(begin=not (bound or goes_on))
-    return stream if thinking is None else Afterwards(stream, thinking)
+    return stream if thinking is None else SkipReasoningStream(stream, thinking)
 
 
 def thought_and_text(spans: Iterable[Span]) -> tuple[str, str]:
@@ -57,7 +57,7 @@ class ReasoningParser:
         return thought_and_text(self._reader.finish())
 
 
-class Afterwards:
+class SkipReasoningStream:
     """A detokenizer that drops a leading ``<think>`` block. For ``begun``, see :class:`ReasoningParser`."""
 
     def __init__(self, stream: Stream, begun: bool) -> None:

@@ -13,7 +13,7 @@ from reference_nodes.text.keywords import escaped, resolve, schemas_in
 STANDARD_REF = re.compile(r"#(/(\$defs|definitions)/[^/]*)?")
 
 
-def gathered(schema: Mapping[str, Any], most: int) -> dict[str, Any] | None:
+def hoist_references(schema: Mapping[str, Any], most: int) -> dict[str, Any] | None:
     """Return a copy with all such references' targets in ``$defs``, or None if they exceed ``most`` characters.
 
     Otherwise a schema under an unknown keyword would never be checked, and one inside another could be rewritten.

@@ -31,7 +31,7 @@ from reference_nodes.text._domains import cache_domain
 from reference_nodes.text._image_encoding import encode_images
 from reference_nodes.text._infill import infill_ends
 from reference_nodes.text._model_defaults import with_model_defaults
-from reference_nodes.text._prompt import fitted
+from reference_nodes.text._prompt import build_prompt
 from reference_nodes.text._prompt import prompt_of as prompt_of
 from reference_nodes.text._reasoning import is_thinking
 from reference_nodes.text._session_stream import Item as Item
@@ -50,7 +50,7 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 SHORT_CHARACTERS = 4000
 """Requests up to this size that need no grammar are tokenized on the event loop, not in a worker thread."""
-FIGURES_SECONDS = 1.0
+STATS_TIMEOUT_S = 1.0
 """Seconds to wait for the leader's statistics after a response ends at a stop string."""
 
 
@@ -69,7 +69,7 @@ class ResponseStream(SessionStream):
         request: Request,
         begin: float,
         left_out: int = 0,
-        spare: float | None = FIGURES_SECONDS,
+        spare: float | None = STATS_TIMEOUT_S,
         unenforced: Sequence[str] = (),
     ) -> None:
         vocabulary, constrained = target.vocabulary, request.shape is not None or request.calls.binds
@@ -179,11 +179,22 @@ def reader_for(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) 
     # Waiting for an end tag delays all text, so a stream does that only where reasoning is expected.
     # It would also let the model run past a stop string.
     expected = request.variables.get("enable_thinking") is True and vocabulary.has_thinking_switch
-    expect_thought = bool(request.messages) and thinking is False and not request.stop and (expected or not request.stream)
+    expect_thought = (
+        bool(request.messages) and thinking is False and not request.stop and (expected or not request.stream)
+    )
     return Reader(
-        reasoning_formats, begun, forms, request.tools, one=request.one_call, words=words, lenient=not constrained, streamed=streamed,
-        expect_thought=expect_thought and not in_text, specials=dialect.tokens, in_text=in_text,
-    )  # fmt: skip
+        reasoning_formats,
+        begun,
+        forms,
+        request.tools,
+        one=request.one_call,
+        words=words,
+        lenient=not constrained,
+        streamed=streamed,
+        expect_thought=expect_thought and not in_text,
+        specials=dialect.tokens,
+        in_text=in_text,
+    )
 
 
 def _timing_fields(name: str, tokens: int, seconds: float) -> dict[str, float]:
@@ -197,7 +208,7 @@ def _timing_fields(name: str, tokens: int, seconds: float) -> dict[str, float]:
 
 @asynccontextmanager
 async def open_answer(
-    node: Node, target: Target, request: Request, *, leader: bytes | None = None, spare: float | None = FIGURES_SECONDS
+    node: Node, target: Target, request: Request, *, leader: bytes | None = None, spare: float | None = STATS_TIMEOUT_S
 ) -> AsyncIterator[ResponseStream]:
     """Send a request and yield its response. Leaving the block early ends the session.
 
@@ -264,7 +275,7 @@ def _contract(target: Target, request: Request, unenforced: set[str]) -> tuple[C
     """Return the contract, its variant for after a reasoning budget (if any), and the number of dropped messages."""
     if request.chat_defaults:
         request = chat_sampling(target.vocabulary.files.path).apply(request)
-    prompt, left_out, images = fitted(target, request)
+    prompt, left_out, images = build_prompt(target, request)
     vocabulary = target.vocabulary
     remaining = target.max_context - len(prompt)
     seed = int.from_bytes(os.urandom(8)) if request.seed is None else request.seed

@@ -17,7 +17,7 @@ from reference_nodes.client import end_session
 from reference_nodes.running import Node
 from reference_nodes.sessions import Item as SessionItem
 from reference_nodes.sessions import Session, SessionFailed
-from reference_nodes.text._output_decoder import Mute, OutputDecoder, OutputPart, Piece, Stream, pieces_of
+from reference_nodes.text._output_decoder import NullDetokenizer, OutputDecoder, OutputPart, Piece, Stream, pieces_of
 from reference_nodes.text._session_stats import Generation
 from reference_nodes.text.parsing import Reader
 
@@ -79,7 +79,7 @@ class SessionStream:
         self.finish: str | None = None
         """Finish reason, ``stop`` or ``length``, once the response has ended."""
         self._node, self.session = node, session
-        self._pieces = OutputDecoder(stream or Mute(), stops, reader, specials)
+        self._pieces = OutputDecoder(stream or NullDetokenizer(), stops, reader, specials)
         """Converts tokens to text, reasoning and tool calls, and detects stop strings."""
         self._logprobs: list[tuple[int, Logprob]] = []
         """Tokens with their log probabilities, if those were requested."""
@@ -125,7 +125,9 @@ class SessionStream:
     def judged(self, begin: int = 0) -> list[ScoredToken]:
         """Return the released tokens with their log probabilities, from index ``begin`` on, if those were requested."""
         released = zip(self._pieces.places[begin:], self._pieces.spoken[begin:])
-        return [ScoredToken(offset, *self._logprobs[number]) for offset, number in released if number < len(self._logprobs)]
+        return [
+            ScoredToken(offset, *self._logprobs[number]) for offset, number in released if number < len(self._logprobs)
+        ]
 
     def _end(self) -> TextDelta:
         """Set the finish reason at the end of the stream, and return the text that was held back."""
@@ -143,7 +145,10 @@ class SessionStream:
         if self._stats_timeout_s is None:
             await self._drain()
             return
-        with trio.move_on_after(self._stats_timeout_s), suppress(SessionFailed):  # A failure now loses only the statistics.
+        with (
+            trio.move_on_after(self._stats_timeout_s),
+            suppress(SessionFailed),
+        ):  # A failure now loses only the statistics.
             await self._drain()
 
     async def _drain(self) -> None:

@@ -13,9 +13,9 @@ from itertools import chain
 from typing import Any
 
 from reference_nodes.text._formats import FORMATS, HOST_LENGTH, PYDANTIC, STANDARD, UUID, ZOD_DURATION
-from reference_nodes.text._patterns import ANY, Unenforceable, literal, translated
+from reference_nodes.text._patterns import ANY, Unenforceable, literal, translate_pattern
 from reference_nodes.text.keywords import resolve, schemas_in
-from reference_nodes.text.one_of import part_options
+from reference_nodes.text.one_of import make_exclusive
 
 NUMBERS = {"minimum": math.inf, "exclusiveMinimum": math.inf, "maximum": -math.inf, "exclusiveMaximum": -math.inf}
 """Numeric bound keywords, each with the direction that leads into the allowed range."""
@@ -43,7 +43,7 @@ Faults = Iterator[tuple[str, str]]
 """Keywords that cannot be enforced, each with an error message."""
 
 
-def made_exact(
+def make_enforceable(
     asked: dict[str, Any], given: Mapping[str, Any], lenient: bool, unenforced: set[str] | None = None
 ) -> str:
     """Modify ``asked`` so that all output the engine allows is valid under ``given``. Return an error message or "".
@@ -71,7 +71,7 @@ def _rewrite(asked: dict[str, Any], given: Mapping[str, Any]) -> Faults:
     yield from malformed
     if malformed:  # The analysis of `oneOf` relies on valid types.
         yield from (("oneOf", "the schema is malformed") for _, schema in schemas if "oneOf" in schema)
-    elif fault := part_options(asked, given):
+    elif fault := make_exclusive(asked, given):
         yield "oneOf", fault
     for _, schema in schemas:
         _rewrite_property_names(schema, asked)
@@ -146,7 +146,7 @@ def _translate_strings(schema: dict[str, Any]) -> Faults:
     patterns = []
     try:
         if own is not None and (own, schema.get("format")) != (ZOD_DURATION, "duration"):
-            patterns = translated(own)
+            patterns = translate_pattern(own)
     except Unenforceable as error:
         yield "pattern", f"`pattern` has {error}"
     if pattern := _format(schema, described=own is not None):
@@ -167,7 +167,7 @@ def _translate_strings(schema: dict[str, Any]) -> Faults:
 def _keys(patterns: Mapping[str, Any]) -> dict[str, Any]:
     found = {}
     for pattern, values in patterns.items():
-        first, *more = translated(pattern)
+        first, *more = translate_pattern(pattern)
         if more or first in found:
             raise Unenforceable(
                 "look-around, which is unsupported here"

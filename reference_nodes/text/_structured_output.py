@@ -12,12 +12,12 @@ from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import Any
 
-from dsdpmodels.grammar import lays_over
+from dsdpmodels.grammar import has_intersection
 from dsdproto.registry import MAX_GRAMMAR, GrammarKind
 from reference_nodes.errors import UsageError
 from reference_nodes.text._nesting import deeper_than
-from reference_nodes.text._references import gathered
-from reference_nodes.text._strict_schemas import made_exact
+from reference_nodes.text._references import hoist_references
+from reference_nodes.text._strict_schemas import make_enforceable
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.keywords import INNER, LISTED, NAMED
 from reference_nodes.text.parsing import THINK, Dialect, regex, thought_grammar
@@ -31,7 +31,7 @@ STRICT = "x-strict"
 """Top-level schema keyword. ``false`` acts like ``strict: false``, for APIs that have no such field."""
 MAX_BYTES, MAX_DEPTH = 4 * MAX_GRAMMAR, 100
 """Maximum size in bytes and nesting depth of a schema, including its annotations."""
-NOTES = frozenset((
+ANNOTATIONS = frozenset((
     "title", "description", "examples", "default", "$comment", "deprecated", "readOnly", "writeOnly", "x-guidance",
     "components", STRICT,
 ))  # fmt: skip
@@ -41,7 +41,7 @@ OPENING = ("additionalProperties", "patternProperties", "unevaluatedProperties",
 LITERAL = re.compile(r'"(?:\\.|[^"\\])*+"?|//[^\n]*|/(?:\\.|[^/\\\n])*+/?|#[^\n]*|(?<![\w-])start(?![\w-])')
 """Matches strings, regexes, comments and the name ``start`` in a Lark grammar. Unterminated literals match too, or the
 search would restart at each of their quotes."""
-THINKER = Dialect(THINK)
+THINK_DIALECT = Dialect(THINK)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,8 +86,8 @@ def schema_text(
         return json.dumps(schema)
     lenient = lenient or schema.get(STRICT) is False
     given = _checked_copy(dict(schema), param)
-    prepared = _strip_annotations(given, not lays_over(given))
-    if fault := made_exact(prepared, given, lenient, unenforced):
+    prepared = _strip_annotations(given, not has_intersection(given))
+    if fault := make_enforceable(prepared, given, lenient, unenforced):
         raise _rejected(param, fault)
     guidance = {**SPACING, "coerce_one_of": True, **({"lenient": True} if lenient else {})}
     if not CONTROL.search(json.dumps(prepared, ensure_ascii=False)):
@@ -103,7 +103,7 @@ def _checked_copy(schema: Mapping[str, Any], param: str) -> dict[str, Any]:
         size = len(json.dumps(schema, ensure_ascii=False).encode())
     except UnicodeEncodeError as error:
         raise _rejected(param, f"the schema contains a lone surrogate, {error.object[error.start]!a}") from error
-    if size > MAX_BYTES or (found := gathered(schema, MAX_BYTES)) is None:
+    if size > MAX_BYTES or (found := hoist_references(schema, MAX_BYTES)) is None:
         raise _rejected(param, f"the schema has more than {MAX_BYTES} bytes")
     return found
 
@@ -126,7 +126,7 @@ def _strip_annotations(schema: Any, close: bool) -> Any:
             found[keyword] = {name: _strip_annotations(inner, close) for name, inner in value.items()}
         elif keyword in LISTED and isinstance(value, list):
             found[keyword] = [_strip_annotations(inner, close) for inner in value]
-        elif keyword not in NOTES:
+        elif keyword not in ANNOTATIONS:
             found[keyword] = _strip_annotations(value, close) if keyword in INNER else value
     named = schema.get("properties")
     if close and isinstance(named, Mapping) and not any(keyword in schema for keyword in OPENING):
@@ -145,7 +145,9 @@ def choice_shape(words: Sequence[str], param: str) -> OutputGrammar:
     return OutputGrammar(GrammarKind.LARK, f"start: CHOICE\nCHOICE: {' | '.join(map(quoted, words))}\n", param)
 
 
-def behind_thought(shape: OutputGrammar, begun: bool, dialect: Dialect = THINKER, words: bool = True) -> OutputGrammar:
+def with_reasoning_prefix(
+    shape: OutputGrammar, begun: bool, dialect: Dialect = THINK_DIALECT, words: bool = True
+) -> OutputGrammar:
     """Return a grammar that allows a reasoning block before ``shape``.
 
     :param begun: the prompt ends with the tag that opens the reasoning block; otherwise the block is optional.

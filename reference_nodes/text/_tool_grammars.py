@@ -39,7 +39,7 @@ class ToolSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class Manner:
+class JsonCallStyle:
     """How a model writes JSON tool calls. A ``Dialect`` also covers the other formats."""
 
     marked: bool
@@ -53,14 +53,14 @@ class Manner:
         return hermes("\n" if self.lines else "", self.arguments) if self.marked else bare_json(self.arguments)
 
 
-def manner_of(template: str) -> Manner:
+def detect_call_style(template: str) -> JsonCallStyle:
     """Detect the JSON tool-call format from the literal text of a chat template."""
     marked = BEGIN in template
     named = not marked and '"parameters": ' in template  # Llama 3's format
-    return Manner(marked, f"{BEGIN}\n" in template, "parameters" if named else "arguments")
+    return JsonCallStyle(marked, f"{BEGIN}\n" in template, "parameters" if named else "arguments")
 
 
-def shapes_of_tools(tools: Sequence[Mapping[str, Any]], wanted: ToolSettings) -> Iterator[OutputGrammar]:
+def argument_grammars(tools: Sequence[Mapping[str, Any]], wanted: ToolSettings) -> Iterator[OutputGrammar]:
     """Yield the argument grammar of each tool that may be called. Raises RequestError."""
     size = 0
     for number, tool in enumerate(tools):
@@ -75,10 +75,10 @@ def shapes_of_tools(tools: Sequence[Mapping[str, Any]], wanted: ToolSettings) ->
             yield shape
 
 
-def shape_of_calls(
+def tool_call_grammar(
     tools: Sequence[Mapping[str, Any]],
     wanted: ToolSettings,
-    manner: Dialect | Manner,
+    manner: Dialect | JsonCallStyle,
     several: bool,
     answer: OutputGrammar | None,
 ) -> OutputGrammar:
@@ -91,7 +91,7 @@ def shape_of_calls(
     """
     dialect = manner if isinstance(manner, Dialect) else Dialect(calls=manner.form)
     names = [name for name in map(_name, tools) if wanted.only in (None, name)]
-    shapes = list(shapes_of_tools(tools, wanted))
+    shapes = list(argument_grammars(tools, wanted))
     among = [(name, shape.text, shape.param) for name, shape in zip(names, shapes)]
     unenforced = {keyword for shape in (*shapes, answer) if shape for keyword in shape.unenforced}
     if answer is not None and dialect.calls.name == BARE.name and not wanted.demanded:
@@ -129,7 +129,7 @@ def _name(tool: Mapping[str, Any]) -> str:
     return name
 
 
-def told(
+def with_tools_in_prompt(
     messages: Sequence[Mapping[str, Any]], tools: Sequence[Mapping[str, Any]], required: bool = True
 ) -> tuple[Mapping[str, Any], ...]:
     """Return the messages with the tools listed in the system prompt, for a template without tool support."""

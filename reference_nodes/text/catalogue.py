@@ -45,7 +45,7 @@ MAX_IDLE_TOKENIZERS = 8
 
 DEFAULT_SECONDS = 2.0
 """Seconds that a client caches the name of the cluster's default model."""
-AWAY_SECONDS = 5
+RETRY_AFTER_S = 5
 """Retry-after hint in seconds, for a target that may be restarting."""
 PLACEHOLDER_NAMES = ("", "google/gemini-2.5-flash")
 """What llama.vim and llama.vscode send as the model when their user has named none."""
@@ -130,10 +130,10 @@ class Catalogue:
     def _absent(self, name: str | None, known: str) -> RequestError:
         """Return the error for a target that is not served. ``known`` lists the available targets."""
         if not known:
-            return RequestError("No verifier is connected now.", code="model_unavailable", retry=AWAY_SECONDS)
+            return RequestError("No verifier is connected now.", code="model_unavailable", retry=RETRY_AFTER_S)
         if name and meant(name, self._seen):
             text = f"The model {name!r} is not available right now. Available models: {known}."
-            return RequestError(text, param="model", code="model_unavailable", retry=AWAY_SECONDS)
+            return RequestError(text, param="model", code="model_unavailable", retry=RETRY_AFTER_S)
         what = f"The model {name!r} is not served here" if name else "`model` is missing"
         return RequestError(f"{what}. Available models: {known}.", param="model", code="model_not_found")
 

@@ -15,13 +15,13 @@ from functools import lru_cache
 from itertools import islice, takewhile
 from typing import Any, TypeVar
 
-from dsdpmodels.grammar import OverBudget, check_grammar, reason_of
+from dsdpmodels.grammar import OverBudget, check_grammar, why_expensive
 from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.text._reasoning import is_thinking
-from reference_nodes.text._structured_output import STRICT, OutputGrammar, behind_thought
-from reference_nodes.text._tool_grammars import shape_of_calls, shapes_of_tools
+from reference_nodes.text._structured_output import STRICT, OutputGrammar, with_reasoning_prefix
+from reference_nodes.text._tool_grammars import argument_grammars, tool_call_grammar
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.keywords import schemas_in
@@ -51,13 +51,15 @@ def parameters_of(
         )
     vocabulary, shape = target.vocabulary, request.shape
     if calls := binds_calls(request):
-        shape = shape_of_calls(request.tools, request.calls, vocabulary.dialect, not request.one_call, shape)
+        shape = tool_call_grammar(request.tools, request.calls, vocabulary.dialect, not request.one_call, shape)
     if shape is None:
         return parameters
     if unenforced is not None:
         unenforced |= shape.unenforced
     try:
-        return replace(parameters, **bound(shape, vocabulary, prompt, _engine(target, shape.param), words=not calls))
+        return replace(
+            parameters, **grammar_fields(shape, vocabulary, prompt, _engine(target, shape.param), words=not calls)
+        )
     except GrammarError as error:
         raise _refusal(request, shape, error) from error
 
@@ -70,7 +72,7 @@ def binds_calls(request: Request) -> bool:
     return bool(request.tools) and (wanted.binds or answer is not None)
 
 
-def bound(
+def grammar_fields(
     shape: OutputGrammar, vocabulary: Vocabulary, prompt: Sequence[int] | None, engine: str, words: bool = True
 ) -> dict[str, Any]:
     """Return the parameter fields that constrain the response to ``prompt`` to ``shape``. Raises GrammarError.
@@ -78,7 +80,7 @@ def bound(
     :param words: whether the response is text for the user; False for a tool-call grammar.
     """
     thinking = None if prompt is None else is_thinking(vocabulary, prompt)
-    whole = shape if thinking is None else behind_thought(shape, thinking, vocabulary.dialect, words)
+    whole = shape if thinking is None else with_reasoning_prefix(shape, thinking, vocabulary.dialect, words)
     # The grammar is validated without the tokenizer, so a byte stands in for each special token.
     tried = TOKEN.sub(lambda found: "<[1]>" if int(found[1]) in vocabulary.specials else found[0], whole.text)
     _check(whole.kind, (whole.text if whole is shape and words else tried).encode())
@@ -105,7 +107,7 @@ _check = lru_cache(maxsize=64)(check_grammar)
 
 def _refusal(request: Request, shape: OutputGrammar, error: GrammarError) -> RequestError:
     """Return an error that names the invalid field: among several tools, the one whose schema fails on its own."""
-    for part in _until_deadline(shapes_of_tools(request.tools, request.calls)) if shape.param == "tools" else ():
+    for part in _until_deadline(argument_grammars(request.tools, request.calls)) if shape.param == "tools" else ():
         try:
             _check(part.kind, part.text.encode())
         except GrammarError as found:
@@ -139,7 +141,7 @@ def _until_deadline(parts: Iterable[Part]) -> Iterator[Part]:
 def _locate_error(shape: OutputGrammar, fault: str) -> str:
     """Locate an error in a schema: the innermost subschema that fails on its own with the same message."""
     whole = json.loads(shape.text) if shape.kind == GrammarKind.JSON_SCHEMA else None
-    if not isinstance(whole, dict) or reason_of(whole):
+    if not isinstance(whole, dict) or why_expensive(whole):
         return ""
     shared = {keyword: whole[keyword] for keyword in SHARED if keyword in whole}
     for place, schema in _until_deadline(islice(schemas_in(whole), MAX_TRIED)):

@@ -18,7 +18,7 @@ BOUNDS = {"string": "Length", "array": "Items", "object": "Properties"}
 """Suffix of the min/max size keywords, by JSON type."""
 STEPS = 20_000
 """Maximum number of schemas to examine, over all proofs for one document."""
-WORDS = 16
+VALUES_PER_STEP = 16
 """Number of ``enum`` values or property names that count as one step."""
 DEPTH = 12
 """Maximum depth of properties and items to follow, since references may be cyclic."""
@@ -59,16 +59,16 @@ class Exclusion:
         """Return whether no value of this JSON type matches all parts."""
         schemas = [schema for schema, _ in parts]
         listed = sum(len(_list(schema, "enum")) + len(_list(schema, "required")) for schema in schemas)
-        if not self.spend(len(parts) + listed // WORDS):
+        if not self.spend(len(parts) + listed // VALUES_PER_STEP):
             return False
         if not all(_may_be(kind, schema) for schema in schemas) or _bounds_conflict(kind, schemas):
             return True
-        values = [some for some in map(words_of, schemas) if some is not None]
+        values = [some for some in map(enum_values, schemas) if some is not None]
         if values:
             left = set(values[0]).intersection(*values[1:])
             if not any(found == kind and _within(kind, value, schemas) for found, value in left):
                 return True
-        needed = takewhile(lambda inner: self.spend(len(inner) // WORDS), _needed(kind, parts))
+        needed = takewhile(lambda inner: self.spend(len(inner) // VALUES_PER_STEP), _needed(kind, parts))
         if any(self.impossible(inner, depth + 1) for inner in needed):
             return True
         return self._no_option(kind, parts, depth)
@@ -119,7 +119,7 @@ def _is_integer(schema: Mapping[str, Any]) -> bool:
     return "integer" in kinds and "number" not in kinds
 
 
-def words_of(schema: Any) -> set[tuple[str, Hashable]] | None:
+def enum_values(schema: Any) -> set[tuple[str, Hashable]] | None:
     """Return a schema's ``const`` or ``enum`` values, each with its JSON type, or None if it has neither."""
     if not isinstance(schema, Mapping) or not ("const" in schema or isinstance(schema.get("enum"), list)):
         return None
@@ -209,7 +209,7 @@ def tag_of(options: Sequence[Any]) -> str | None:
 def _differ(schemas: Iterable[Any]) -> bool:
     seen: set[tuple[str, Hashable]] = set()
     for schema in schemas:
-        values = words_of(schema)
+        values = enum_values(schema)
         if not values or not seen.isdisjoint(values):
             return False
         seen |= values

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from reference_nodes.text.exclusive import WORDS, Exclusion, tag_of
+from reference_nodes.text.exclusive import VALUES_PER_STEP, Exclusion, tag_of
 from reference_nodes.text.keywords import resolve, schemas_in
 
 
-def part_options(asked: dict[str, Any], given: Mapping[str, Any]) -> str:
+def make_exclusive(asked: dict[str, Any], given: Mapping[str, Any]) -> str:
     """Ensure that output matches exactly one option of each ``oneOf``. Return an error message, or "" on success.
 
     :param asked: the schema that will constrain the output: ``given``, or stricter. It is modified in place: options
@@ -51,4 +51,4 @@ def _size(option: Any) -> int:
     """Return the steps that it takes to search an option for a discriminator."""
     named = option.get("properties", {}) if isinstance(option, dict) else {}
     num_values = sum(len(inner.get("enum", ())) for inner in named.values() if isinstance(inner, dict))
-    return 1 + (len(named) + num_values) // WORDS
+    return 1 + (len(named) + num_values) // VALUES_PER_STEP

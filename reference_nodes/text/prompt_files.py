@@ -15,7 +15,7 @@ from reference_nodes.errors import UsageError
 FIELDS = ("prompt", "question", "instruction", "text", "query", "input", "content")
 """Field names that may hold the prompt. ``prompt`` always wins; without it, exactly one of the others must be set."""
 KINDS = ("class", "category")
-SHOWN = 60
+MAX_QUOTED_CHARS = 60
 _FENCE = re.compile(r"\s*(`{3,}|~{3,})[ \w-]*$", re.MULTILINE)
 
 
@@ -129,7 +129,7 @@ def _prompt(entry: Any, where: str) -> Prompt:
 def _unknown(entry: Any, where: str) -> UsageError:
     found = str(entry) if isinstance(entry, str) else json.dumps(entry, ensure_ascii=False)
     more = " (multi-line JSON must be a single valid list of prompts)" if found.strip() in ("[", "{") else ""
-    return UsageError(f'{where}: expected {{"prompt": "some text"}}, found {found[:SHOWN]!r}{more}')
+    return UsageError(f'{where}: expected {{"prompt": "some text"}}, found {found[:MAX_QUOTED_CHARS]!r}{more}')
 
 
 def conversation(value: Any, where: str) -> tuple[tuple[str, str], ...]:

@@ -89,7 +89,9 @@ class StoredToken:
 
     def seats(self, now: float) -> list[Enrollment]:
         """Return the enrolled machines with unexpired certificates, and delete the records of the others."""
-        return [enrollment for path in sorted(self.directory.glob("*.seat")) if (enrollment := _valid_enrollment(path, now))]
+        return [
+            enrollment for path in sorted(self.directory.glob("*.seat")) if (enrollment := _valid_enrollment(path, now))
+        ]
 
     def seat(self, public_key: bytes, name: str, address: str, now: float) -> x509.Certificate:
         """Issue and record a certificate. Raises :class:`TokenExhausted`, and what :func:`issue` raises."""
@@ -102,7 +104,7 @@ class StoredToken:
         terms = self.terms
         if terms.machines is None and self.seats(now):
             raise TokenExhausted(USED)
-        if terms.machines is not None and not self._has_room(public_key, terms.machines, now):
+        if terms.machines is not None and not self._has_capacity(public_key, terms.machines, now):
             raise TokenExhausted(
                 f"the join token has reached its limit of {terms.machines} machine(s); "
                 f"slots of departed machines are freed within {terms.lifetime.total_seconds():.0f} s"
@@ -133,7 +135,7 @@ class StoredToken:
     def _seat_path(self, node_id: bytes) -> Path:
         return self.directory / f"{node_id.hex()}.seat"
 
-    def _has_room(self, public_key: bytes, limit: int, now: float) -> bool:
+    def _has_capacity(self, public_key: bytes, limit: int, now: float) -> bool:
         """Each file holds a slot until it is removed, so only a new key in a full fleet needs their expiry times."""
         if self._seat_path(node_id_of(load_public_key(public_key))).exists():
             return True
@@ -193,7 +195,9 @@ def store_token(cluster: Cluster, token: JoinToken, terms: TokenPolicy, now: flo
         retention = 0 if old.terms.machines is None else RETENTION_S
         if old.abandoned or (now >= old.expires + retention and not old.seats(now)):
             old.void()
-    stored = StoredToken(cluster, token_id(token.secret_id), hashlib.sha256(token.secret).digest(), token.expires, terms)
+    stored = StoredToken(
+        cluster, token_id(token.secret_id), hashlib.sha256(token.secret).digest(), token.expires, terms
+    )
     document = {
         "digest": stored.digest.hex(),
         "expires": stored.expires,

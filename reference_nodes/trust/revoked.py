@@ -146,7 +146,9 @@ def _issued_until(cluster: Cluster, now: float) -> dict[bytes, _Expiry]:
         # A restored CA does not know what was signed after its backup, perhaps with a wrong clock.
         expiry = max(expiry, cluster.certificate.not_valid_after_utc.timestamp())
     bounds = [(expiry + RECOVERY_PERIOD.total_seconds(), node) for node in ids]
-    bounds += [(_last_expiry(token, now), machine.node_id) for token in fleet_tokens(cluster) for machine in token.seats(now)]
+    bounds += [
+        (_last_expiry(token, now), machine.node_id) for token in fleet_tokens(cluster) for machine in token.seats(now)
+    ]
     return {node: _Expiry(bound) for bound, node in sorted(bounds)}
 
 

@@ -98,7 +98,12 @@ class Choice:
         return torch.where(min_p > 0, (16 << 24) - self._log(min_p.clamp(min=1)), fixed.DROP_MAX)
 
     def _cut(
-        self, logits: torch.Tensor, drops: torch.Tensor, excluded: torch.Tensor, top_k: torch.Tensor, top_p: torch.Tensor
+        self,
+        logits: torch.Tensor,
+        drops: torch.Tensor,
+        excluded: torch.Tensor,
+        top_k: torch.Tensor,
+        top_p: torch.Tensor,
     ) -> torch.Tensor:
         """Return the mask of tokens that top-k or top-p excludes, [R, V] (S-SAMP-7)."""
         order = torch.sort(logits, dim=1, descending=True, stable=True).indices

@@ -45,9 +45,9 @@ class CoupledRule(LogitsProcessor):  # type: ignore[misc]
 
     def add_request(self, req_idx: int, sampling_params: Any) -> bool:
         """Record a request's sampling parameters, and return whether this processor changes its logits."""
-        from reference_nodes.vllm.requests import by_the_rule, rule_of, seed_at
+        from reference_nodes.vllm.requests import rule_of, seed_at, uses_coupled_sampling
 
-        self._coupled[req_idx] = coupled = by_the_rule(sampling_params)
+        self._coupled[req_idx] = coupled = uses_coupled_sampling(sampling_params)
         terms = (0, 0, 0, 0, 0)
         if coupled:
             rule = rule_of(sampling_params)

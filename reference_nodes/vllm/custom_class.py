@@ -24,7 +24,7 @@ from dsdproto.sampling import CoupledSampler, SamplingParameters
 from reference_nodes.vllm.drafting import Drafting, drafting_for
 from reference_nodes.vllm.matching import compile_match, match
 from reference_nodes.vllm.options import options_of
-from reference_nodes.vllm.requests import by_the_rule, engine_of, request_of, rule_of, seed_of
+from reference_nodes.vllm.requests import engine_of, request_of, rule_of, seed_of, uses_coupled_sampling
 
 if current_platform.is_cpu():
     from vllm.v1.worker.cpu_worker import CPUWorker as Base
@@ -33,7 +33,7 @@ else:
 
 log = logging.getLogger("vllm.dsdp")
 
-MORE = (
+EXTRA_SAMPLING_FIELDS = (
     *("presence_penalty", "frequency_penalty", "min_tokens", "logit_bias", "allowed_token_ids"),
     *("structured_outputs", "logprobs", "bad_words"),
 )
@@ -147,7 +147,9 @@ def sample(runner: Any, original: Any, logits: torch.Tensor, spec_decode_metadat
     This is needed because vLLM 0.32 rejects custom logits processors together with speculative decoding.
     """
     batch = runner.input_batch
-    coupled_rows = [row for row, name in enumerate(batch.req_ids) if _is_purely_coupled(runner.requests[name].sampling_params)]
+    coupled_rows = [
+        row for row, name in enumerate(batch.req_ids) if _is_purely_coupled(runner.requests[name].sampling_params)
+    ]
     if not coupled_rows:
         return original(logits, spec_decode_metadata)
     rows = logits.float().cpu().numpy()
@@ -188,8 +190,8 @@ def _walk(sampler: CoupledSampler, rows: np.ndarray, position: int, drafts: Sequ
 
 
 def _is_purely_coupled(params: Any) -> bool:
-    has_extras = params.repetition_penalty != 1 or any(getattr(params, name) for name in MORE)
-    return by_the_rule(params) and not has_extras
+    has_extras = params.repetition_penalty != 1 or any(getattr(params, name) for name in EXTRA_SAMPLING_FIELDS)
+    return uses_coupled_sampling(params) and not has_extras
 
 
 @lru_cache(4096)

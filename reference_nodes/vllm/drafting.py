@@ -24,16 +24,16 @@ from reference_nodes.vllm.options import Options
 
 log = logging.getLogger("vllm.dsdp")
 
-PAUSE = 10.0
+RESTART_DELAY_S = 10.0
 """Initial seconds before restarting a dead node. The delay doubles each time the node dies soon after starting."""
-LONGEST_PAUSE = 600.0
-TOO_FAR = 256
+MAX_RESTART_DELAY_S = 600.0
+MAX_LAG_TOKENS = 256
 """Maximum tokens that the node may lag behind a sequence before it counts as overloaded."""
-RELIEF = 1.0
+SHED_INTERVAL_S = 1.0
 """Minimum seconds between two requests that lose their drafts because of overload."""
 NO_SLOT = -1
 
-Said = tuple[Sequence[str], Sequence[int], Sequence[Sequence[int]]]
+StepOutput = tuple[Sequence[str], Sequence[int], Sequence[Sequence[int]]]
 """One step's output: request ids, sequence lengths including the new tokens, and the new tokens."""
 
 
@@ -53,9 +53,9 @@ class Drafting:
         self._max_requests = most
         self._start = start
         self._clock = clock
-        self._started_at = self._restart_at = -LONGEST_PAUSE
-        self._shed_at = -RELIEF
-        self._pause = PAUSE
+        self._started_at = self._restart_at = -MAX_RESTART_DELAY_S
+        self._shed_at = -SHED_INTERVAL_S
+        self._pause = RESTART_DELAY_S
         self._slots: dict[str, int] = {}
         """Slot by request id. Only the background thread writes it."""
         self._ends: dict[str, int] = {}
@@ -77,7 +77,7 @@ class Drafting:
             self.followed.add(request)
             self._jobs.put(partial(self._begin, request, make))
 
-    def say(self, what: Callable[[], Said]) -> None:
+    def say(self, what: Callable[[], StepOutput]) -> None:
         """Report sampled tokens. ``what`` is called in the background thread and may wait for the device."""
         self._jobs.put(partial(self._send_tokens, what))
 
@@ -127,7 +127,7 @@ class Drafting:
         """Start the node if it is not running and the backoff has elapsed. Return whether it is running."""
         if self.drafts is None and self._clock() >= self._restart_at:
             if self._last is not None and self._last.refused:  # a bad configuration would fail again: back off fully
-                self._last, self._restart_at = None, self._clock() + LONGEST_PAUSE
+                self._last, self._restart_at = None, self._clock() + MAX_RESTART_DELAY_S
                 return False
             self._started_at = self._clock()
             self._restart_at = self._started_at + self._pause
@@ -141,7 +141,11 @@ class Drafting:
         self._ends.clear()
         drafts, self.drafts = self.drafts, None
         now = self._clock()
-        self._pause = PAUSE if now - self._started_at > LONGEST_PAUSE else min(2 * self._pause, LONGEST_PAUSE)
+        self._pause = (
+            RESTART_DELAY_S
+            if now - self._started_at > MAX_RESTART_DELAY_S
+            else min(2 * self._pause, MAX_RESTART_DELAY_S)
+        )
         self._restart_at = now + self._pause
         if drafts is not None:
             drafts.close()
@@ -157,7 +161,7 @@ class Drafting:
             self._slots[request] = slot
             self._changes += 1
 
-    def _send_tokens(self, what: Callable[[], Said]) -> None:
+    def _send_tokens(self, what: Callable[[], StepOutput]) -> None:
         slots, new_tokens, reported = [], [], []
         for request, end, new in zip(*what()):
             if not new or request not in self._slots:
@@ -173,12 +177,14 @@ class Drafting:
             assert self.drafts is not None
             slot_array = np.array(slots, np.int64)
             self.drafts.tell(slot_array, new_tokens)
-            self._shed_load(self.drafts.behind(slot_array, np.array([self._ends[request] for request in reported])), reported)
+            self._shed_load(
+                self.drafts.behind(slot_array, np.array([self._ends[request] for request in reported])), reported
+            )
 
     def _shed_load(self, behind: np.ndarray, requests: Sequence[str]) -> None:
         """Shed load: drop the request that lags most, since timely drafts for some beat late drafts for all."""
         worst = int(behind.argmax())
-        if behind[worst] > TOO_FAR and self._clock() >= self._shed_at + RELIEF:
+        if behind[worst] > MAX_LAG_TOKENS and self._clock() >= self._shed_at + SHED_INTERVAL_S:
             self._shed_at = self._clock()
             log.info(
                 "DSDP: drafting cannot keep up with %d requests; the one that lags most continues without drafts",

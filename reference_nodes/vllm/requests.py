@@ -26,11 +26,11 @@ MAX_STOP_TOKENS = 64
 """Maximum stop tokens in a contract. If a request ends at an omitted one, the engine closes its session anyway."""
 
 
-DRAWN: dict[int, int] = {}
+SLOT_SEEDS: dict[int, int] = {}
 """Generated seeds of unseeded requests, by vLLM runner slot. Drafters and the sampler must use the same seed."""
 
 
-def by_the_rule(params: Any) -> bool:
+def uses_coupled_sampling(params: Any) -> bool:
     """Return whether coupled sampling applies to these SamplingParams. Greedy requests do not need it."""
     return bool(params.temperature > 0)
 
@@ -65,7 +65,7 @@ def seed_at(slot: int, params: Any) -> int:
     """Like :func:`seed_of`, for the sampler, which knows only the request's slot and not its id."""
     if params.seed is not None:
         return int(params.seed) & (2**64 - 1)
-    return DRAWN[slot] if slot in DRAWN else secrets.randbits(64)
+    return SLOT_SEEDS[slot] if slot in SLOT_SEEDS else secrets.randbits(64)
 
 
 def request_of(
@@ -94,14 +94,14 @@ def request_of(
         top_k=min(max(params.top_k, 0), TOP_K_MAX),
         top_p=params.top_p,
         seed=seed,
-        coupled=options.coupled and by_the_rule(params),
+        coupled=options.coupled and uses_coupled_sampling(params),
         max_drafters=drafters,
-        weighs=weighed(params),
+        weighs=logit_adjustments(params),
         grammar=grammar_of(params.structured_outputs) if stops else None,
     )
 
 
-def weighed(params: Any) -> dict[str, Any]:
+def logit_adjustments(params: Any) -> dict[str, Any]:
     """Return the logit bias and penalties of these SamplingParams, clamped to what a contract can express."""
     clamped = {
         "frequency": min(max(params.frequency_penalty or 0.0, -2.0), 2.0),

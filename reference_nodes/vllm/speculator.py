@@ -17,9 +17,9 @@ from vllm.v1.worker.gpu.spec_decode.speculator import BaseSpeculator
 
 from reference_nodes.engine._shared_drafts import BASE, COUNT, TOKENS, WIDTH
 from reference_nodes.engine.drafts import HISTORY
-from reference_nodes.vllm.drafting import Drafting, Said, drafting_for
+from reference_nodes.vllm.drafting import Drafting, StepOutput, drafting_for
 from reference_nodes.vllm.options import options_of
-from reference_nodes.vllm.requests import DRAWN, engine_of, request_of, seed_of
+from reference_nodes.vllm.requests import SLOT_SEEDS, engine_of, request_of, seed_of
 
 log = logging.getLogger("vllm.dsdp")
 
@@ -57,7 +57,7 @@ class Speculator(BaseSpeculator):  # type: ignore[misc]
         params, request = new_req_data.sampling_params, new_req_data.req_id
         if params is None:
             return
-        seed = DRAWN[req_index] = seed_of(params, request, self._engine)
+        seed = SLOT_SEEDS[req_index] = seed_of(params, request, self._engine)
         if self._drafting is None:
             return
         if new_req_data.lora_request is not None or new_req_data.mm_features or new_req_data.prompt_token_ids is None:
@@ -123,7 +123,9 @@ class Speculator(BaseSpeculator):  # type: ignore[misc]
             return fillers
         ends = self._states.total_len.gpu[slots].long()
         history = self._states.all_token_ids.gpu[slots[:, None], (ends[:, None] + self._behind).clamp(min=0)].long()
-        step = torch.cat((num_sampled[: len(slots), None].long(), ends[:, None], history[:, -self._max_drafts - 1 :]), 1)
+        step = torch.cat(
+            (num_sampled[: len(slots), None].long(), ends[:, None], history[:, -self._max_drafts - 1 :]), 1
+        )
         get_output = partial(_step_output, list(requests), *self._copy_to_host(step))
         rows = self._drafting.chains(requests)
         if rows is not None:
@@ -145,7 +147,7 @@ class Speculator(BaseSpeculator):  # type: ignore[misc]
         return copy, event
 
 
-def _step_output(requests: Sequence[str], step: torch.Tensor, ready: Any) -> Said:
+def _step_output(requests: Sequence[str], step: torch.Tensor, ready: Any) -> StepOutput:
     """Build a result for :meth:`Drafting.say`. Each row of ``step``: new token count, length, the last tokens."""
     if ready is not None:
         ready.synchronize()

@@ -48,7 +48,7 @@ LARGE, LARGE_QUICK = Device(0.207, 0.017, 0.033), Device(0.142, 0.008, 0.016)
 """SmolLM2-1.7B on one core, on two different machines."""
 MIDDLE = Device(0.051, 0.003, 0.009)
 """SmolLM2-360M on a core."""
-SLOW_GPU, CARD = Device(0.040, 0.00006, 0.00012), Device(0.015, 0.00006, 0.00012)
+SLOW_GPU, GPU = Device(0.040, 0.00006, 0.00012), Device(0.015, 0.00006, 0.00012)
 TAB, SLOW_TAB, NATIVE = Device(0.016, 0.006, 0.006), Device(0.070, 0.030, 0.030), Device(0.008, 0.002, 0.002)
 """SmolLM2-135M in a browser, in a low-end phone's browser, and in the built-in engine."""
 
@@ -124,7 +124,9 @@ class Machines(World):
 
     def _schedule_finish(self) -> None:
         if self.jobs:
-            self.at(self.now + max(min(each[0] for each in self.jobs.values()), 0.0) * len(self.jobs), self._finish_jobs)
+            self.at(
+                self.now + max(min(each[0] for each in self.jobs.values()), 0.0) * len(self.jobs), self._finish_jobs
+            )
 
     def _finish_jobs(self) -> None:
         self._advance_jobs()
@@ -236,7 +238,7 @@ def mean(values: Iterable[float]) -> float:
     return sum(listed) / len(listed)
 
 
-def first_answers(target: Device, phone: Device, rtt: float, homes: int = 8) -> float:
+def first_response_speedup(target: Device, phone: Device, rtt: float, homes: int = 8) -> float:
     """Return the speedup of a new leader's first short response, over ``homes`` clusters."""
     made = [Home(target, luck=1 + 7919 * number).join("phone", phone, rtt) for number in range(homes)]
     return target.step / mean(home.ask(64, "phone") for home in made)
@@ -244,9 +246,9 @@ def first_answers(target: Device, phone: Device, rtt: float, homes: int = 8) -> 
 
 if __name__ == "__main__":
     print("ms a token, ms a draft token: first answer / five in a row, at round trips of 5 and 100 ms")
-    for target, phone in product((LARGE, LARGE_QUICK, MIDDLE, CARD), (TAB, SLOW_TAB, NATIVE)):
+    for target, phone in product((LARGE, LARGE_QUICK, MIDDLE, GPU), (TAB, SLOW_TAB, NATIVE)):
         cells = [
-            f"{first_answers(target, phone, rtt):.2f} / "
+            f"{first_response_speedup(target, phone, rtt):.2f} / "
             f"{target.step / Home(target).join('phone', phone, rtt).ask(120, 'phone', 5):.2f}"
             for rtt in (0.005, 0.1)
         ]

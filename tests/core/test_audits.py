@@ -22,7 +22,7 @@ from tests.support.simulated_cluster import contract
 AUDIT_ALL = LeaderConfig(audit=1.0)
 
 
-def lies(run: Callable[[Any], Any], seeds: Collection[int], shift: int = 1) -> Callable[[Any], Any]:
+def with_wrong_tokens(run: Callable[[Any], Any], seeds: Collection[int], shift: int = 1) -> Callable[[Any], Any]:
     """Make a verifier return a wrong token wherever the target chooses one, in sessions with these seeds."""
 
     def lying(work: Any) -> Any:
@@ -41,7 +41,7 @@ def lies(run: Callable[[Any], Any], seeds: Collection[int], shift: int = 1) -> C
 def make_liar(testbed: FollowerCluster, name: str, seeds: Collection[int]) -> None:
     node = testbed.world.nodes[name]
     run, duration = node.run[Role.VERIFIER]
-    node.run[Role.VERIFIER] = (lies(run, seeds), duration)
+    node.run[Role.VERIFIER] = (with_wrong_tokens(run, seeds), duration)
 
 
 def finish_audits(testbed: FollowerCluster) -> None:

@@ -17,20 +17,20 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Enlisted, Vote
-from tests.support.commit_cases import GROUP, PROMPT, TERMS, digest
+from tests.support.commit_cases import CONTRACT, GROUP, PROMPT_LENGTH, digest
 
 OWN, SECOND, THIRD = GROUP
 
 
 def report(
-    tokens: tuple[int, ...] = (), view: int = 0, height: int = 0, committed: int = PROMPT, **more: Any
+    tokens: tuple[int, ...] = (), view: int = 0, height: int = 0, committed: int = PROMPT_LENGTH, **more: Any
 ) -> Enlisted:
     """Return the ENLISTED message of a voter whose log after the prompt is ``tokens``."""
     fields: dict[str, Any] = {
         "view": view,
         "height": height,
         "committed": committed,
-        "position": PROMPT + len(tokens),
+        "position": PROMPT_LENGTH + len(tokens),
         "digest": digest(tokens),
         "tokens": tokens,
     }
@@ -38,7 +38,7 @@ def report(
 
 
 def open_ballot(view: int = 0, group: tuple[bytes, ...] = GROUP) -> Ballot:
-    return Ballot.open(view, group[0], group, PROMPT, 0.0)
+    return Ballot.open(view, group[0], group, PROMPT_LENGTH, 0.0)
 
 
 def with_reports(ballot: Ballot, **reports: Enlisted) -> Ballot:
@@ -102,38 +102,40 @@ LOGS = [
 @pytest.mark.parametrize("swapped", [False, True])
 def test_q31_the_best_log_is_adopted(one, other, adopted, swapped):
     ballot = with_reports(open_ballot(2), own=other if swapped else one, second=one if swapped else other)
-    chain = chain_of(TERMS)
+    chain = chain_of(CONTRACT)
     assert ballot.adopt(chain) is None
-    assert chain.tokens_from(PROMPT) == adopted
+    assert chain.tokens_from(PROMPT_LENGTH) == adopted
     assert ballot.height == max((one.view, one.height), (other.view, other.height))[1]
 
 
 def test_q31_the_end_is_adopted_with_its_log_even_without_tokens():
     ballot = with_reports(open_ballot(1), own=report((5,), 0, 1), second=report((5,), 0, 2, finish=6))
-    assert ballot.adopt(chain_of(TERMS)) == 6
+    assert ballot.adopt(chain_of(CONTRACT)) == 6
 
 
 def test_q31_inconsistent_report_is_rejected():
-    short = with_reports(open_ballot(1), own=report(), second=report((5, 6), 0, 2, position=PROMPT + 3))
-    assert_rejected(lambda: short.adopt(chain_of(TERMS)), "Q-31")
+    short = with_reports(open_ballot(1), own=report(), second=report((5, 6), 0, 2, position=PROMPT_LENGTH + 3))
+    assert_rejected(lambda: short.adopt(chain_of(CONTRACT)), "Q-31")
     other = with_reports(open_ballot(1), own=report(), second=report((5, 6), 0, 2, digest=digest((5, 7))))
-    chain = chain_of(TERMS)
+    chain = chain_of(CONTRACT)
     assert_rejected(lambda: other.adopt(chain), "Q-31")
-    assert chain.position == PROMPT and not other.adopted
+    assert chain.position == PROMPT_LENGTH and not other.adopted
 
 
 def test_q31_commit_height_is_bounded_by_the_best_log():
     ballot = with_reports(open_ballot(1), own=report(), second=report())
-    chain = chain_of(TERMS)
+    chain = chain_of(CONTRACT)
     ballot.adopt(chain)
-    claim = report((5, 6, 7, 8), 0, 4, committed=PROMPT + 4)
+    claim = report((5, 6, 7, 8), 0, 4, committed=PROMPT_LENGTH + 4)
     assert_rejected(lambda: ballot.enlist(ballot.members[THIRD], claim, chain), "Q-31")
     assert not ballot.members[THIRD].enlisted
 
 
 def test_q31_commit_height_is_bounded_by_the_own_log():
     ballot = with_reports(open_ballot(1), own=report())
-    assert_rejected(lambda: ballot.enlist(ballot.members[SECOND], report(committed=PROMPT + 4), chain_of(TERMS)), "Q-31")
+    assert_rejected(
+        lambda: ballot.enlist(ballot.members[SECOND], report(committed=PROMPT_LENGTH + 4), chain_of(CONTRACT)), "Q-31"
+    )
     assert not ballot.members[SECOND].enlisted
 
 
@@ -141,8 +143,10 @@ def test_q31_commit_height_is_bounded_by_the_own_log():
 
 
 def test_q33_each_voter_gets_all_from_its_own_commit_position_on():
-    ballot = with_reports(open_ballot(), own=report(), second=report((5, 6), 0, 2), third=report((5,), 0, 1, committed=PROMPT + 1))
-    chain = chain_of(TERMS)
+    ballot = with_reports(
+        open_ballot(), own=report(), second=report((5, 6), 0, 2), third=report((5,), 0, 1, committed=PROMPT_LENGTH + 1)
+    )
+    chain = chain_of(CONTRACT)
     ballot.adopt(chain)
     ballot.propose(chain, None, (), 0.0)
     for node, tokens in ((OWN, (5, 6)), (SECOND, (5, 6)), (THIRD, (6,))):
@@ -154,7 +158,7 @@ def test_q33_each_voter_gets_all_from_its_own_commit_position_on():
 
 def test_q33_nothing_is_sent_before_a_block_of_this_view_exists():
     ballot = with_reports(open_ballot(1), own=report(), second=report())
-    chain = chain_of(TERMS)
+    chain = chain_of(CONTRACT)
     ballot.adopt(chain)
     assert ballot.catch_up(ballot.members[SECOND], chain, None) is None
     assert ballot.members[SECOND].sent == 0
@@ -169,9 +173,9 @@ def ballot_with_blocks(blocks: int, n: int = 3) -> tuple[Ballot, tuple[bytes, ..
     ballot = open_ballot(group=group)
     for number, node in enumerate(group):
         ballot.members[node].key, ballot.members[node].report = (number, 1), report()
-    ballot.adopt(chain_of(TERMS))
+    ballot.adopt(chain_of(CONTRACT))
     for height in range(1, blocks + 1):
-        ballot.propose(chain_of(TERMS, tuple(range(height))), None, (), 0.0)
+        ballot.propose(chain_of(CONTRACT, tuple(range(height))), None, (), 0.0)
     for member in ballot.members.values():
         member.sent = blocks
     return ballot, group
@@ -189,7 +193,7 @@ def test_q24_vote_for_an_unsent_block_is_rejected():
 def test_q24_caught_up_voter_cannot_vote_for_earlier_blocks():
     ballot, group = ballot_with_blocks(2)
     member = ballot.members[group[1]]
-    ballot.catch_up(member, chain_of(TERMS, (0, 1)), None)
+    ballot.catch_up(member, chain_of(CONTRACT, (0, 1)), None)
     assert_rejected(lambda: ballot.vote(member, Vote(view=0, height=1, digest=digest((0,)))), "Q-24")
     ballot.vote(member, Vote(view=0, height=2, digest=digest((0, 1))))
     assert member.voted == 2
@@ -207,16 +211,16 @@ def test_q34_majority_votes_commit_in_order(n, votes):
         committed += [each.height for each in fresh]
         reached = max(h for h in range(5) if sum(voted >= h for voted in best.values()) >= majority(n))
         assert committed == list(range(1, reached + 1))
-        assert (ballot.committed_height, ballot.committed) == (reached, PROMPT + reached)
+        assert (ballot.committed_height, ballot.committed) == (reached, PROMPT_LENGTH + reached)
         assert [each.height for each in ballot.pending] == list(range(reached + 1, 5))
 
 
 def test_q39_commit_reports_height_of_this_view():
     ballot, group = ballot_with_blocks(2)
-    chain = chain_of(TERMS, (0, 1))
+    chain = chain_of(CONTRACT, (0, 1))
     assert ballot.commit(chain) is None
     for node in group[:2]:
         ballot.vote(ballot.members[node], Vote(view=0, height=1, digest=digest((0,))))
     message = ballot.commit(chain)
     assert message is not None
-    assert (message.view, message.height, message.position, message.digest) == (0, 1, PROMPT + 1, digest((0,)))
+    assert (message.view, message.height, message.position, message.digest) == (0, 1, PROMPT_LENGTH + 1, digest((0,)))

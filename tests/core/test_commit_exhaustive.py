@@ -42,7 +42,7 @@ from dsdproto.wire.messages import (
     Verify,
     Vote,
 )
-from tests.support.exhaustive import meet, places
+from tests.support.exhaustive import channels_to_try, deliver_all
 from tests.support.simulated_cluster import Cluster, contract
 
 TERMS = contract(max_tokens=12, commit=CommitProfile.QUORUM)
@@ -167,13 +167,13 @@ STATES = collect_states()
 
 def places_and_local(machine: NodeMachine) -> list[tuple[int, int]]:
     """Return the channels to test, including both ends of the local link."""
-    return [*places(machine), (LOCAL_NEAR, 2002), (LOCAL_FAR, 2001)]
+    return [*channels_to_try(machine), (LOCAL_NEAR, 2002), (LOCAL_FAR, 2001)]
 
 
 @pytest.mark.usual("bob")
 @pytest.mark.parametrize("name", NODES)
 def test_every_state_handles_every_message(name):
-    handled, refused = meet(STATES, name, SAMPLES, places_and_local)
+    handled, refused = deliver_all(STATES, name, SAMPLES, places_and_local)
     assert handled > 1000
     assert refused > handled / 20, "invalid messages must get an error"
 

@@ -11,7 +11,7 @@ from dsdproto.errors import PeerError
 from dsdproto.policy.routing import RoundRobin
 from dsdproto.registry import DismissReason, ErrorCode, Role
 from dsdproto.roles.leader import Leader, LeaderConfig
-from dsdproto.roles.leader.commit import MAX_MET
+from dsdproto.roles.leader.commit import MAX_KNOWN_VOTERS
 from dsdproto.roles.leader.session import TakeOver, TargetInfo
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import (
@@ -29,7 +29,7 @@ from dsdproto.wire.messages import (
     Verify,
     Vote,
 )
-from tests.support.commit_cases import GROUP, HELLOS, PROMPT, SESSION, TERMS, digest
+from tests.support.commit_cases import CONTRACT, GROUP, HELLOS, PROMPT_LENGTH, SESSION, digest
 from tests.support.simulated_cluster import contract, hello, offer
 
 OWN = hello("ada", [Role.LEADER, Role.VOTER, Role.VERIFIER], [offer(Role.VERIFIER, "m")])
@@ -43,8 +43,8 @@ def report(tokens: tuple[int, ...] = (), view: int = 0, height: int = 0, **more:
     fields: dict[str, Any] = {
         "view": view,
         "height": height,
-        "committed": PROMPT,
-        "position": PROMPT + len(tokens),
+        "committed": PROMPT_LENGTH,
+        "position": PROMPT_LENGTH + len(tokens),
         "digest": digest(tokens),
         "tokens": tokens,
     }
@@ -82,7 +82,7 @@ class LeaderHarness:
         for link, name in ((BOB, "bob"), (CID, "cid")):
             self.do(LinkUp(link, HELLOS[name], frozenset(), True))
         target = TargetInfo("m", b"\x01" * 32, "tm-1")
-        self.do(TakeOver(SESSION, TERMS, GROUP, 3, (), False, target, 8))
+        self.do(TakeOver(SESSION, CONTRACT, GROUP, 3, (), False, target, 8))
 
     def enlist_channel(self, link: int) -> Key:
         """Return the channel of the last ENLIST sent on ``link``."""
@@ -99,11 +99,11 @@ class LeaderHarness:
 
 def test_a_takeover_does_not_hash_the_log_again(monkeypatch):
     """Timers start at the event, so hashing would shorten the time that voters have to reply."""
-    chain, ada = chain_of(TERMS, (5, 6)), LeaderHarness()
+    chain, ada = chain_of(CONTRACT, (5, 6)), LeaderHarness()
     for link, name in ((BOB, "bob"), (CID, "cid")):
         ada.do(LinkUp(link, HELLOS[name], frozenset(), True))
     monkeypatch.delattr("dsdproto.prefix.sha256")
-    ada.do(TakeOver(SESSION, TERMS, GROUP, 3, (5, 6), True, TargetInfo("m", b"\x01" * 32, "tm-1"), 8, chain=chain))
+    ada.do(TakeOver(SESSION, CONTRACT, GROUP, 3, (5, 6), True, TargetInfo("m", b"\x01" * 32, "tm-1"), 8, chain=chain))
     assert [enlist.committed for _, enlist in ada.all(Enlist)] == [chain.position] * 2
 
 
@@ -123,7 +123,7 @@ def test_a_takeover_takes_one_turn_of_the_router():
 def test_q31_inconsistent_voter_alone_is_rejected():
     ada = LeaderHarness()
     ada.take_over()
-    ada.answer(BOB, report(committed=PROMPT + 4))
+    ada.answer(BOB, report(committed=PROMPT_LENGTH + 4))
     ((key, error),) = ada.refused
     assert key == ada.enlist_channel(BOB) and (error.code, error.clause) == (ErrorCode.LEDGER_MISMATCH, "Q-31")
     ada.answer(CID, report((5, 6), 0, 2))
@@ -131,12 +131,12 @@ def test_q31_inconsistent_voter_alone_is_rejected():
     assert {link for link, _ in ada.all(Prepare)} == {CID, LOCAL_NEAR}
 
 
-CLAIM = report((5, 6, 7, 8), 0, 4, committed=PROMPT + 4)
+CLAIM = report((5, 6, 7, 8), 0, 4, committed=PROMPT_LENGTH + 4)
 BEST = report((5,), 1, 2)
 LIES = {
     "more committed than the best log holds": (CLAIM, BEST),
     "a log with a wrong digest": (report((5, 6), 2, 9, digest=digest((5, 7))), BEST),
-    "a log with a gap": (report((5, 6), 2, 9, position=PROMPT + 3), BEST),
+    "a log with a gap": (report((5, 6), 2, 9, position=PROMPT_LENGTH + 3), BEST),
 }
 
 
@@ -167,7 +167,7 @@ def test_q31_late_inconsistent_voter_loses_only_its_channel():
     for link in (CID, LOCAL_NEAR):
         ada.answer(link, Vote(view=3, height=3, digest=digest((5, 6))))
     ballot = ada.leader.sessions[SESSION].ballot
-    assert ballot is not None and ballot.committed == PROMPT + 2
+    assert ballot is not None and ballot.committed == PROMPT_LENGTH + 2
 
 
 # ---------------------------------------------------------------- group creation (clauses Q-1, Q-4)
@@ -177,7 +177,7 @@ def open_session(ada: LeaderHarness) -> tuple[str, ...] | PeerError:
     """Open a session, and return the names of its group's members, or the error."""
     ada.link(CLIENT, "client", Role.CLIENT)
     before = len(ada.refused)
-    ada.do(Received(CLIENT, 1, Open(session=SESSION, contract=TERMS, max_drafters=0, origins=0)))
+    ada.do(Received(CLIENT, 1, Open(session=SESSION, contract=CONTRACT, max_drafters=0, origins=0)))
     if len(ada.refused) > before:
         assert ada.refused[-1][0] == (CLIENT, 1) and not ada.leader.sessions
         return ada.refused[-1][1]
@@ -278,11 +278,11 @@ def test_q4_returning_voter_is_enlisted_and_counted():
 
 def test_q4_known_voters_are_evicted_oldest_first():
     ada = LeaderHarness(group_size=9)
-    for number in range(MAX_MET + 5):
+    for number in range(MAX_KNOWN_VOTERS + 5):
         ada.link(100, f"node{number}")
         ada.do(LinkDown(100, "gone"))
     assert [hello.node_id.rstrip(b"\0").decode() for hello in ada.leader.met.values()] == [
-        f"node{number}" for number in range(5, MAX_MET + 5)
+        f"node{number}" for number in range(5, MAX_KNOWN_VOTERS + 5)
     ]
 
 
@@ -348,7 +348,7 @@ def test_q30_late_worker_attaches_only_to_a_founding_session(founds):
         ada.link(BOB, "bob")
         ada.link(CID, "cid")
         ada.link(CLIENT, "client", Role.CLIENT)
-        ada.do(Received(CLIENT, 1, Open(session=SESSION, contract=TERMS, max_drafters=2, origins=0)))
+        ada.do(Received(CLIENT, 1, Open(session=SESSION, contract=CONTRACT, max_drafters=2, origins=0)))
     else:
         ada.take_over()
     ada.do(LinkUp(DAN, hello("dan", [Role.DRAFTER], [offer(Role.DRAFTER, "d")]), frozenset(), True))
@@ -362,7 +362,7 @@ def test_c9_a_member_that_is_no_voter_is_not_enlisted():
     ada = LeaderHarness()
     ada.link(BOB, "bob", Role.LEADER)
     ada.link(CID, "cid", Role.VOTER)
-    ada.do(TakeOver(SESSION, TERMS, GROUP, 3, (), False, TargetInfo("m", b"\x01" * 32, "tm-1"), 8))
+    ada.do(TakeOver(SESSION, CONTRACT, GROUP, 3, (), False, TargetInfo("m", b"\x01" * 32, "tm-1"), 8))
     assert {link for link, _ in ada.all(Enlist)} == {CID}
 
 

@@ -17,7 +17,7 @@ from dsdproto.prefix import PrefixError
 from dsdproto.registry import ErrorCode, Finish, Scope
 from dsdproto.wire.groups import join_group
 from dsdproto.wire.messages import Commit, Prepare
-from tests.support.commit_cases import GROUP, PROMPT, SESSION, TERMS, commit, digest, enlist, ledger, prepare
+from tests.support.commit_cases import CONTRACT, GROUP, PROMPT_LENGTH, SESSION, commit, digest, enlist, ledger, prepare
 
 Clause = str
 
@@ -47,7 +47,7 @@ def snapshot(log: Ledger) -> tuple[Any, ...]:
 
 
 def stream(log: Ledger) -> tuple[int, ...]:
-    return log.chain.tokens_from(PROMPT)
+    return log.chain.tokens_from(PROMPT_LENGTH)
 
 
 # ---------------------------------------------------------------- blocks, one rule at a time
@@ -56,7 +56,7 @@ def stream(log: Ledger) -> tuple[int, ...]:
 def test_an_empty_ledger_holds_the_prompt_and_nothing_else():
     log = ledger()
     assert log.empty and not log.finished
-    assert log.committed == log.chain.position == PROMPT
+    assert log.committed == log.chain.position == PROMPT_LENGTH
     assert (log.view, log.height) == (0, 0)
 
 
@@ -67,13 +67,13 @@ def test_block_extends_the_log_and_returns_records():
         session=SESSION,
         view=0,
         height=1,
-        position=PROMPT,
+        position=PROMPT_LENGTH,
         tokens=(5, 6),
         digest=digest((5, 6)),
-        committed=PROMPT,
+        committed=PROMPT_LENGTH,
     )
     assert stream(log) == (5, 6) and (log.view, log.height) == (0, 1)
-    assert log.committed == PROMPT, "accepted tokens are not committed yet"
+    assert log.committed == PROMPT_LENGTH, "accepted tokens are not committed yet"
 
 
 @pytest.mark.parametrize("view", [1, 3])
@@ -89,12 +89,12 @@ def test_q22_the_base_must_be_in_the_log():
     log.accept(prepare(0, 1, (), (5, 6)))
     assert_rejected(lambda: log.accept(prepare(0, 2, (5, 6, 7), (8,))), "Q-22", log)  # beyond its end
     assert_rejected(lambda: log.accept(prepare(0, 2, (5, 7), (8,))), "Q-22", log)  # another prefix
-    assert_rejected(lambda: log.accept(prepare(0, 2, (5, 7), (8,), position=PROMPT + 1)), "Q-22", log)
+    assert_rejected(lambda: log.accept(prepare(0, 2, (5, 7), (8,), position=PROMPT_LENGTH + 1)), "Q-22", log)
 
 
 def test_q22_the_base_lies_behind_the_prompt():
     log = ledger()
-    early = prepare(0, 1, (), (5,), position=PROMPT - 1, base=log.chain.digest_at(PROMPT - 1))
+    early = prepare(0, 1, (), (5,), position=PROMPT_LENGTH - 1, base=log.chain.digest_at(PROMPT_LENGTH - 1))
     assert_rejected(lambda: log.accept(early), "Q-22", log)
 
 
@@ -165,7 +165,7 @@ def test_q23_conflicting_blocks_are_rejected():
 def test_q25_digest_and_vocabulary():
     log = ledger()
     assert_rejected(lambda: log.accept(prepare(0, 1, (), (5,), digest=bytes(32))), "Q-25", log)
-    assert_rejected(lambda: log.accept(prepare(0, 1, (), (TERMS.vocabulary_size,))), "Q-25", log)
+    assert_rejected(lambda: log.accept(prepare(0, 1, (), (CONTRACT.vocabulary_size,))), "Q-25", log)
 
 
 def test_q39_commit_names_what_the_log_holds():
@@ -176,7 +176,7 @@ def test_q39_commit_names_what_the_log_holds():
     assert_rejected(lambda: log.commit(commit(0, 1, (5, 6, 7))), "Q-39", log)
     assert log.commit(commit(0, 1, (5, 6))) is True
     assert log.commit(commit(0, 1, (5, 6))) is False, "a duplicate COMMIT changes nothing"
-    assert log.committed == PROMPT + 2
+    assert log.committed == PROMPT_LENGTH + 2
 
 
 def test_q39_a_commit_of_the_new_view_needs_a_block_of_the_new_view():
@@ -190,11 +190,11 @@ def test_q17_report_holds_what_the_leader_lacks():
     log = ledger()
     log.accept(prepare(0, 3, (), (5, 6, 7), finish=int(Finish.LENGTH)))
     log.commit(commit(0, 3, (5, 6, 7)))
-    report = log.report(PROMPT + 1)
+    report = log.report(PROMPT_LENGTH + 1)
     assert (report.view, report.height, report.tokens) == (0, 3, (6, 7))
-    assert (report.position, report.digest) == (PROMPT + 3, digest((5, 6, 7)))
-    assert (report.committed, report.finish) == (PROMPT + 3, Finish.LENGTH)
-    assert log.report(PROMPT + 3).tokens == log.report(PROMPT + 99).tokens == ()
+    assert (report.position, report.digest) == (PROMPT_LENGTH + 3, digest((5, 6, 7)))
+    assert (report.committed, report.finish) == (PROMPT_LENGTH + 3, Finish.LENGTH)
+    assert log.report(PROMPT_LENGTH + 3).tokens == log.report(PROMPT_LENGTH + 99).tokens == ()
 
 
 # ---------------------------------------------------------------- against a naive model
@@ -290,10 +290,10 @@ def test_any_leaders_against_the_naive_model(steps):
                 assert accepted == naive.commit(message, of)
         assert stream(log) == tuple(naive.tokens)
         assert (log.view, log.height, log.finish) == (*naive.label, naive.finish)
-        assert (log.committed, log.finished) == (PROMPT + naive.committed, naive.finished)
+        assert (log.committed, log.finished) == (PROMPT_LENGTH + naive.committed, naive.finished)
         assert log.chain.digest == digest(naive.tokens), "the digest matches the tokens"
         assert stream(log)[: len(fixed)] == fixed, "committed tokens never change"
-        fixed = stream(log)[: log.committed - PROMPT]
+        fixed = stream(log)[: log.committed - PROMPT_LENGTH]
 
 
 def _accept_in_both(log: Ledger, naive: Naive, message: Prepare, base: tuple[int, ...]) -> None:
@@ -317,7 +317,7 @@ def _accept_in_both(log: Ledger, naive: Naive, message: Prepare, base: tuple[int
 # ---------------------------------------------------------------- after a restart
 
 
-FOUNDED = Founded(session=SESSION, contract=TERMS, group=join_group(GROUP))
+FOUNDED = Founded(session=SESSION, contract=CONTRACT, group=join_group(GROUP))
 
 
 def replay(records: list[Any]) -> Ledger:
@@ -344,16 +344,14 @@ def durable(log: Ledger) -> tuple[Any, ...]:
 def test_each_prefix_of_the_records_gives_the_state_that_they_describe(steps):
     log, records = ledger(), [FOUNDED]
     records.append(log.promise_again())
-    states = [(1, durable(ledger_unpromised()), PROMPT), (2, durable(log), log.committed)]
+    states = [(1, durable(ledger_unpromised()), PROMPT_LENGTH), (2, durable(log), log.committed)]
     for step in steps:
         record: Any = None
         match step:
             case ("promise", more):
                 record = log.promise(enlist(log.promised + more, model=f"m{log.promised}", max_drafters=more))
             case ("prepare", cut, _, tokens, height, _, finish):
-                message = prepare(
-                    log.promised, max(1, log.height + height), stream(log)[:cut], tokens, finish=finish
-                )
+                message = prepare(log.promised, max(1, log.height + height), stream(log)[:cut], tokens, finish=finish)
                 try:
                     record = log.accept(message)
                 except PeerError:
@@ -367,7 +365,7 @@ def test_each_prefix_of_the_records_gives_the_state_that_they_describe(steps):
     for count, expected, committed in states:
         again = replay(records[:count])
         assert durable(again) == expected
-        assert PROMPT <= again.committed <= committed, "uncommitted tokens must not be restored as committed"
+        assert PROMPT_LENGTH <= again.committed <= committed, "uncommitted tokens must not be restored as committed"
     assert replay(records).finished == log.finished
 
 
@@ -378,7 +376,13 @@ def ledger_unpromised() -> Ledger:
 def test_inconsistent_record_is_detected():
     log = ledger_unpromised()
     wrong = Accepted(
-        session=SESSION, view=0, height=1, position=PROMPT, tokens=(5,), digest=bytes(32), committed=PROMPT
+        session=SESSION,
+        view=0,
+        height=1,
+        position=PROMPT_LENGTH,
+        tokens=(5,),
+        digest=bytes(32),
+        committed=PROMPT_LENGTH,
     )
     with pytest.raises(PrefixError, match="does not fit"):
         log.replay_accepted(wrong)

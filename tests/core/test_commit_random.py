@@ -12,7 +12,19 @@ from dsdproto.effects import LOCAL_FAR, LinkDown, LinkUp, Persist, Refuse, Send,
 from dsdproto.registry import DismissReason
 from dsdproto.roles.voter import Voter, VoterConfig
 from dsdproto.wire.messages import Close, Dismiss, Enlisted, Error, Resume, Vote
-from tests.support.commit_cases import ADA, CID, EVE, HELLOS, PROMPT, SESSION, Bench, commit, digest, enlist, prepare
+from tests.support.commit_cases import (
+    ADA,
+    CID,
+    EVE,
+    HELLOS,
+    PROMPT_LENGTH,
+    SESSION,
+    VoterHarness,
+    commit,
+    digest,
+    enlist,
+    prepare,
+)
 
 LINK = {0: ADA, 1: LOCAL_FAR, 2: CID}
 """Link from bob's voter to the leader of each view, keyed by view mod 3."""
@@ -38,7 +50,7 @@ STEP = st.one_of(
 )
 
 
-class DurabilityChecker(Bench):
+class DurabilityChecker(VoterHarness):
     """A harness that fails if a VOTE or ENLISTED is sent without waiting for a Persist effect."""
 
     def __init__(self, voter: Voter | None = None) -> None:
@@ -79,7 +91,7 @@ def restored(records: list[Any]) -> Voter:
     return voter
 
 
-def session_ledger(bench: Bench) -> Ledger | None:
+def session_ledger(bench: VoterHarness) -> Ledger | None:
     seat = bench.voter.seats.get(SESSION)
     return None if seat is None else seat.ledger
 
@@ -94,7 +106,7 @@ def test_state_is_stored_before_sending_and_commits_are_stable(steps):
         ledger = session_ledger(bench)
         seat = bench.voter.seats.get(SESSION)
         at = seat.leader if seat is not None and seat.leader is not None else (ADA, 1)
-        stream = () if ledger is None else ledger.chain.tokens_from(PROMPT)
+        stream = () if ledger is None else ledger.chain.tokens_from(PROMPT_LENGTH)
         view, height = (0, 0) if ledger is None else (ledger.promised, ledger.height)
         match step:
             case ("enlist", wanted, right):
@@ -113,7 +125,7 @@ def test_state_is_stored_before_sending_and_commits_are_stable(steps):
                 bench.get(*at, Error(code=0x011C, clause="Q-44", text="no"))
             case ("resume", ahead):
                 held = (*stream, 0, 1, 0)[: max(0, len(fixed) + ahead)]
-                position = PROMPT + len(held)
+                position = PROMPT_LENGTH + len(held)
                 channel += 2
                 bench.get(EVE, channel, Resume(session=SESSION, position=position, digest=digest(held)))
             case ("close",):
@@ -131,7 +143,7 @@ def test_state_is_stored_before_sending_and_commits_are_stable(steps):
                 before = restored(bench.disk).seats.get(SESSION)
                 fixed, promised = (), 0
                 if before is not None:
-                    fixed = before.ledger.chain.tokens_from(PROMPT)[: before.ledger.committed - PROMPT]
+                    fixed = before.ledger.chain.tokens_from(PROMPT_LENGTH)[: before.ledger.committed - PROMPT_LENGTH]
                     promised = before.ledger.promised
                 bench = DurabilityChecker(restored(disk))
                 bench.disk = disk
@@ -141,9 +153,9 @@ def test_state_is_stored_before_sending_and_commits_are_stable(steps):
         if ledger is None:
             fixed, promised = (), 0
             continue
-        now = ledger.chain.tokens_from(PROMPT)
+        now = ledger.chain.tokens_from(PROMPT_LENGTH)
         assert now[: len(fixed)] == fixed, "committed tokens never change"
-        assert ledger.committed - PROMPT >= len(fixed), "the commit position never decreases"
+        assert ledger.committed - PROMPT_LENGTH >= len(fixed), "the commit position never decreases"
         assert ledger.promised >= promised, "the promised view never decreases"
-        fixed, promised = now[: ledger.committed - PROMPT], ledger.promised
+        fixed, promised = now[: ledger.committed - PROMPT_LENGTH], ledger.promised
         assert ledger.chain.digest == digest(now)

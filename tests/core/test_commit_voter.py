@@ -28,13 +28,13 @@ from dsdproto.wire.messages import (
 from tests.support.commit_cases import (
     ADA,
     CID,
+    CONTRACT,
     EVE,
     GROUP,
     HELLOS,
-    PROMPT,
+    PROMPT_LENGTH,
     SESSION,
-    TERMS,
-    Bench,
+    VoterHarness,
     commit,
     digest,
     enlist,
@@ -46,92 +46,92 @@ RESIGNED = Dismiss(reason=int(DismissReason.RESIGNED))
 ENDED = Dismiss(reason=int(DismissReason.SESSION_ENDED))
 
 
-def enlisted_voter(view: int = 0, name: str = "bob", tokens: tuple[int, ...] = ()) -> Bench:
+def enlisted_voter(view: int = 0, name: str = "bob", tokens: tuple[int, ...] = ()) -> VoterHarness:
     """A voter that follows the leader of a view, on channel 1, with one block if there are tokens."""
-    bench = Bench(name)
-    assert isinstance(bench.say((ADA, 2, CID)[view % 3], 1, enlist(view))[-1], Enlisted)
+    bench = VoterHarness(name)
+    assert isinstance(bench.deliver((ADA, 2, CID)[view % 3], 1, enlist(view))[-1], Enlisted)
     if tokens:
-        assert isinstance(bench.say((ADA, 2, CID)[view % 3], 1, prepare(view, 1, (), tokens))[-1], Vote)
+        assert isinstance(bench.deliver((ADA, 2, CID)[view % 3], 1, prepare(view, 1, (), tokens))[-1], Vote)
     return bench
 
 
 def resume(tokens: tuple[int, ...] = (), **more: Any) -> Resume:
-    return Resume(**{"session": SESSION, "position": PROMPT + len(tokens), "digest": digest(tokens)} | more)
+    return Resume(**{"session": SESSION, "position": PROMPT_LENGTH + len(tokens), "digest": digest(tokens)} | more)
 
 
 # ---------------------------------------------------------------- promises
 
 
 def test_q10_founding_and_promise_are_stored_before_enlisted_is_sent():
-    bench = Bench()
+    bench = VoterHarness()
     effects = bench.get(ADA, 1, enlist(0, max_drafters=3))
     assert not [effect for effect in effects if isinstance(effect, (Send, Refuse))]
     (sent,) = bench.sync()
     assert isinstance(sent, Send) and isinstance(sent.message, Enlisted) and (sent.link, sent.channel) == (ADA, 1)
     founded, promised = bench.disk
-    assert founded == Founded(session=SESSION, contract=TERMS, group=join_group(GROUP))
+    assert founded == Founded(session=SESSION, contract=CONTRACT, group=join_group(GROUP))
     assert isinstance(promised, Promised) and (promised.view, promised.model, promised.max_drafters) == (0, "m", 3)
 
 
 def test_q11_only_the_views_leader_may_ask_and_only_members():
-    assert refusal(Bench().say(CID, 1, enlist(0))) == (ErrorCode.LEDGER_MISMATCH, "Q-11")
-    assert refusal(Bench().say(EVE, 1, enlist(0))) == (ErrorCode.LEDGER_MISMATCH, "Q-11")
-    assert refusal(Bench().say(ADA, 1, enlist(2))) == (ErrorCode.LEDGER_MISMATCH, "Q-11")
-    assert refusal(Bench("eve").say(ADA, 1, enlist(0))) == (ErrorCode.LEDGER_MISMATCH, "Q-11")
-    assert not Bench().voter.seats
+    assert refusal(VoterHarness().deliver(CID, 1, enlist(0))) == (ErrorCode.LEDGER_MISMATCH, "Q-11")
+    assert refusal(VoterHarness().deliver(EVE, 1, enlist(0))) == (ErrorCode.LEDGER_MISMATCH, "Q-11")
+    assert refusal(VoterHarness().deliver(ADA, 1, enlist(2))) == (ErrorCode.LEDGER_MISMATCH, "Q-11")
+    assert refusal(VoterHarness("eve").deliver(ADA, 1, enlist(0))) == (ErrorCode.LEDGER_MISMATCH, "Q-11")
+    assert not VoterHarness().voter.seats
 
 
 def test_q1_invalid_group_is_rejected():
     for group in (join_group(GROUP[:2]), join_group((GROUP[0], GROUP[0], GROUP[1])), b"x" * 33):
-        assert refusal(Bench().say(ADA, 1, enlist(0, group=group))) == (ErrorCode.LEDGER_MISMATCH, "Q-1")
+        assert refusal(VoterHarness().deliver(ADA, 1, enlist(0, group=group))) == (ErrorCode.LEDGER_MISMATCH, "Q-1")
 
 
 def test_q12_contract_and_group_stay():
-    other = replace(TERMS, max_tokens=41)
+    other = replace(CONTRACT, max_tokens=41)
     again = {"contract": other}, {"group": join_group((GROUP[0], GROUP[2], GROUP[1]))}
     for more in again:
-        assert refusal(enlisted_voter().say(ADA, 3, enlist(0, **more))) == (ErrorCode.LEDGER_MISMATCH, "Q-12")
+        assert refusal(enlisted_voter().deliver(ADA, 3, enlist(0, **more))) == (ErrorCode.LEDGER_MISMATCH, "Q-12")
 
 
 def test_q13_an_older_view_is_stale_and_the_promised_one_reconnects():
     bench = enlisted_voter(2)
-    assert refusal(bench.say(ADA, 1, enlist(0))) == (ErrorCode.VIEW_STALE, "Q-13")
+    assert refusal(bench.deliver(ADA, 1, enlist(0))) == (ErrorCode.VIEW_STALE, "Q-13")
     bench.do(LinkDown(CID, "lost"))
     bench.do(LinkUp(CID, HELLOS["cid"], frozenset(), True))
-    assert isinstance(bench.say(CID, 1, enlist(2))[-1], Enlisted)
+    assert isinstance(bench.deliver(CID, 1, enlist(2))[-1], Enlisted)
 
 
 def test_q14_a_leader_that_is_connected_is_not_deposed():
     bench = enlisted_voter(0)
-    assert refusal(bench.say(CID, 1, enlist(2))) == (ErrorCode.LEADER_ALIVE, "Q-14")
-    assert isinstance(bench.say(ADA, 1, prepare(0, 1, (), (5,)))[-1], Vote), "the voter keeps voting"
-    bench.say(ADA, 1, RESIGNED)
-    assert isinstance(bench.say(CID, 3, enlist(2))[-1], Enlisted)
+    assert refusal(bench.deliver(CID, 1, enlist(2))) == (ErrorCode.LEADER_ALIVE, "Q-14")
+    assert isinstance(bench.deliver(ADA, 1, prepare(0, 1, (), (5,)))[-1], Vote), "the voter keeps voting"
+    bench.deliver(ADA, 1, RESIGNED)
+    assert isinstance(bench.deliver(CID, 3, enlist(2))[-1], Enlisted)
 
 
 def test_q15_no_view_twice_from_the_own_node():
-    bench = Bench()
-    assert isinstance(bench.say(LOCAL_FAR, 1, enlist(1))[-1], Enlisted), "the ledger is new"
-    bench.say(LOCAL_FAR, 1, RESIGNED)
-    assert refusal(bench.say(LOCAL_FAR, 3, enlist(1))) == (ErrorCode.VIEW_STALE, "Q-15")
-    assert isinstance(bench.say(LOCAL_FAR, 5, enlist(4))[-1], Enlisted)
+    bench = VoterHarness()
+    assert isinstance(bench.deliver(LOCAL_FAR, 1, enlist(1))[-1], Enlisted), "the ledger is new"
+    bench.deliver(LOCAL_FAR, 1, RESIGNED)
+    assert refusal(bench.deliver(LOCAL_FAR, 3, enlist(1))) == (ErrorCode.VIEW_STALE, "Q-15")
+    assert isinstance(bench.deliver(LOCAL_FAR, 5, enlist(4))[-1], Enlisted)
 
 
 def test_q15_holds_after_a_restart_too():
-    bench = Bench()
-    bench.say(LOCAL_FAR, 1, enlist(1))
+    bench = VoterHarness()
+    bench.deliver(LOCAL_FAR, 1, enlist(1))
     again = Voter(VoterConfig(), HELLOS["bob"].node_id)
     again.restore(bench.disk)
-    assert refusal(Bench(voter=again).say(LOCAL_FAR, 1, enlist(1))) == (ErrorCode.VIEW_STALE, "Q-15")
+    assert refusal(VoterHarness(voter=again).deliver(LOCAL_FAR, 1, enlist(1))) == (ErrorCode.VIEW_STALE, "Q-15")
 
 
 def test_q16_a_second_channel_of_the_view_ends_the_first():
     bench = enlisted_voter(0)
-    refused, answer = bench.say(ADA, 3, enlist(0))
+    refused, answer = bench.deliver(ADA, 3, enlist(0))
     assert (refused.code, refused.clause) == (ErrorCode.SESSION_EXISTS, "Q-16") and isinstance(answer, Enlisted)
-    code, _ = refusal(bench.say(ADA, 1, prepare(0, 1, (), (5,))))
+    code, _ = refusal(bench.deliver(ADA, 1, prepare(0, 1, (), (5,))))
     assert code is ErrorCode.MESSAGE_UNEXPECTED
-    assert isinstance(bench.say(ADA, 3, prepare(0, 1, (), (5,)))[-1], Vote)
+    assert isinstance(bench.deliver(ADA, 3, prepare(0, 1, (), (5,)))[-1], Vote)
 
 
 def test_q17_report_includes_pending_writes_and_follows_them():
@@ -145,7 +145,10 @@ def test_q17_report_includes_pending_writes_and_follows_them():
 
 
 def test_q17_commit_position_inside_the_prompt_is_rejected():
-    assert refusal(Bench().say(ADA, 1, enlist(0, committed=PROMPT - 1))) == (ErrorCode.LEDGER_MISMATCH, "Q-17")
+    assert refusal(VoterHarness().deliver(ADA, 1, enlist(0, committed=PROMPT_LENGTH - 1))) == (
+        ErrorCode.LEDGER_MISMATCH,
+        "Q-17",
+    )
 
 
 # ---------------------------------------------------------------- votes
@@ -188,15 +191,15 @@ def test_a_leader_that_contradicts_the_ledger_loses_its_channel_and_the_voter_su
 
 def test_unexpected_messages_are_rejected_with_a_reason():
     bench = enlisted_voter(0)
-    assert refusal(bench.say(ADA, 1, Vote(view=0, height=1, digest=bytes(32))))[0] is ErrorCode.MESSAGE_UNEXPECTED
-    assert refusal(Bench().say(ADA, 1, prepare(0, 1, (), (5,))))[0] is ErrorCode.MESSAGE_UNEXPECTED
+    assert refusal(bench.deliver(ADA, 1, Vote(view=0, height=1, digest=bytes(32))))[0] is ErrorCode.MESSAGE_UNEXPECTED
+    assert refusal(VoterHarness().deliver(ADA, 1, prepare(0, 1, (), (5,))))[0] is ErrorCode.MESSAGE_UNEXPECTED
 
 
 def test_q39_the_end_is_stored_once_it_is_committed():
     bench = enlisted_voter(0)
-    bench.say(ADA, 1, prepare(0, 1, (), (5,), finish=int(Finish.STOP_TOKEN)))
-    bench.say(ADA, 1, commit(0, 1, (5,)))
-    assert bench.disk[-1] == Committed(session=SESSION, height=1, position=PROMPT + 1)
+    bench.deliver(ADA, 1, prepare(0, 1, (), (5,), finish=int(Finish.STOP_TOKEN)))
+    bench.deliver(ADA, 1, commit(0, 1, (5,)))
+    assert bench.disk[-1] == Committed(session=SESSION, height=1, position=PROMPT_LENGTH + 1)
     effects = bench.get(ADA, 1, ENDED)
     assert not [effect for effect in effects if isinstance(effect, SetTimer)], "failure detection has stopped"
 
@@ -233,21 +236,26 @@ def test_q40_q41_a_voter_suspects_and_waits_for_its_turn(name, turn, lost):
 
 def test_q41_local_leader_takes_over_with_known_state():
     bench = enlisted_voter(0, "cid")
-    bench.say(ADA, 1, prepare(0, 1, (), (5, 6)))
-    bench.say(ADA, 1, commit(0, 1, (5, 6)))
-    bench.say(ADA, 1, prepare(0, 2, (5, 6), (7,), finish=int(Finish.LENGTH)))
-    bench.say(ADA, 1, RESIGNED)
+    bench.deliver(ADA, 1, prepare(0, 1, (), (5, 6)))
+    bench.deliver(ADA, 1, commit(0, 1, (5, 6)))
+    bench.deliver(ADA, 1, prepare(0, 2, (5, 6), (7,), finish=int(Finish.LENGTH)))
+    bench.deliver(ADA, 1, RESIGNED)
     (takeover,) = [effect.event for effect in bench.do(TimerFired(("suspect", SESSION))) if isinstance(effect, Tell)]
     assert isinstance(takeover, TakeOver)
     assert (takeover.view, takeover.committed, takeover.finished) == (2, (5, 6), True)
-    assert (takeover.session, takeover.contract, takeover.group, takeover.answers.model) == (SESSION, TERMS, GROUP, "m")
-    assert (takeover.chain.tokens, takeover.chain.digest) == ((*TERMS.prompt, 5, 6), commit(0, 1, (5, 6)).digest)
+    assert (takeover.session, takeover.contract, takeover.group, takeover.answers.model) == (
+        SESSION,
+        CONTRACT,
+        GROUP,
+        "m",
+    )
+    assert (takeover.chain.tokens, takeover.chain.digest) == ((*CONTRACT.prompt, 5, 6), commit(0, 1, (5, 6)).digest)
     assert bench.voter.seats[SESSION].ledger.chain.last == 7, "the voter's own log is not cut"
 
 
 def test_q42_each_try_waits_longer_and_asks_for_a_later_view():
     bench = enlisted_voter(0)
-    bench.say(ADA, 1, RESIGNED)
+    bench.deliver(ADA, 1, RESIGNED)
     waits, views = [], []
     for _ in range(7):
         effects = bench.do(TimerFired(("suspect", SESSION)))
@@ -255,15 +263,15 @@ def test_q42_each_try_waits_longer_and_asks_for_a_later_view():
         views += [effect.event.view for effect in effects if isinstance(effect, Tell)]
     assert waits == pytest.approx([0.6, 1.2, 2.4, 4.8, 5.0, 5.0, 5.0])
     assert views == [1, 4, 7, 10, 13, 16, 19]
-    assert isinstance(bench.say(CID, 1, enlist(20))[-1], Enlisted)
+    assert isinstance(bench.deliver(CID, 1, enlist(20))[-1], Enlisted)
     assert bench.voter.seats[SESSION].tries == 7, "a promise alone does not reset the backoff"
-    bench.say(CID, 1, prepare(20, 1, (), (5,)))
+    bench.deliver(CID, 1, prepare(20, 1, (), (5,)))
     assert (bench.voter.seats[SESSION].tries, bench.voter.seats[SESSION].tried) == (0, 0)
 
 
 def test_q40_a_promise_ends_the_suspicion():
     bench = enlisted_voter(0)
-    bench.say(ADA, 1, RESIGNED)
+    bench.deliver(ADA, 1, RESIGNED)
     assert CancelTimer(("suspect", SESSION)) in bench.get(CID, 1, enlist(2))
     assert bench.do(TimerFired(("suspect", SESSION))) == [], "a late firing is harmless"
 
@@ -277,9 +285,9 @@ def test_q40_after_a_restart_a_voter_suspects():
 
 def test_q40_unstarted_session_is_forgotten_on_dismiss():
     bench = enlisted_voter(0)
-    bench.say(ADA, 1, ENDED)
+    bench.deliver(ADA, 1, ENDED)
     assert bench.disk[-1] == Forgotten(session=SESSION) and not bench.voter.seats
-    assert refusal(bench.say(ADA, 3, enlist(0))) == (ErrorCode.SESSION_UNKNOWN, "Q-63")
+    assert refusal(bench.deliver(ADA, 3, enlist(0))) == (ErrorCode.SESSION_UNKNOWN, "Q-63")
 
 
 # ---------------------------------------------------------------- clients
@@ -287,56 +295,56 @@ def test_q40_unstarted_session_is_forgotten_on_dismiss():
 
 def test_q50_client_gets_past_and_future_commits():
     bench = enlisted_voter(0)
-    bench.say(ADA, 1, prepare(0, 1, (), (5, 6, 7)))
-    bench.say(ADA, 1, prepare(0, 2, (5, 6, 7), (8,), finish=int(Finish.STOP_TOKEN)))
-    bench.say(ADA, 1, commit(0, 1, (5, 6, 7)))
-    opened, block = bench.say(EVE, 1, resume((5,)))
+    bench.deliver(ADA, 1, prepare(0, 1, (), (5, 6, 7)))
+    bench.deliver(ADA, 1, prepare(0, 2, (5, 6, 7), (8,), finish=int(Finish.STOP_TOKEN)))
+    bench.deliver(ADA, 1, commit(0, 1, (5, 6, 7)))
+    opened, block = bench.deliver(EVE, 1, resume((5,)))
     assert isinstance(opened, Opened)
-    assert (opened.position, opened.group, opened.view) == (PROMPT + 1, join_group(GROUP), 0)
-    assert block == Block(position=PROMPT + 1, tokens=(6, 7))
-    later, end = bench.say(ADA, 1, commit(0, 2, (5, 6, 7, 8)))
-    assert later == Block(position=PROMPT + 3, tokens=(8,))
-    assert end == End(finish=int(Finish.STOP_TOKEN), position=PROMPT + 4, digest=digest((5, 6, 7, 8)))
+    assert (opened.position, opened.group, opened.view) == (PROMPT_LENGTH + 1, join_group(GROUP), 0)
+    assert block == Block(position=PROMPT_LENGTH + 1, tokens=(6, 7))
+    later, end = bench.deliver(ADA, 1, commit(0, 2, (5, 6, 7, 8)))
+    assert later == Block(position=PROMPT_LENGTH + 3, tokens=(8,))
+    assert end == End(finish=int(Finish.STOP_TOKEN), position=PROMPT_LENGTH + 4, digest=digest((5, 6, 7, 8)))
 
 
 def test_q50_an_unknown_session():
-    assert refusal(Bench().say(EVE, 1, resume())) == (ErrorCode.SESSION_UNKNOWN, "Q-50")
+    assert refusal(VoterHarness().deliver(EVE, 1, resume())) == (ErrorCode.SESSION_UNKNOWN, "Q-50")
 
 
 def test_q51_a_voter_that_is_behind_waits():
     bench = enlisted_voter(0, tokens=(5, 6))
-    assert bench.say(EVE, 1, resume((5, 6))) == [], "accepted tokens are not committed yet"
-    (opened,) = bench.say(ADA, 1, commit(0, 1, (5, 6)))
-    assert isinstance(opened, Opened) and opened.position == PROMPT + 2
+    assert bench.deliver(EVE, 1, resume((5, 6))) == [], "accepted tokens are not committed yet"
+    (opened,) = bench.deliver(ADA, 1, commit(0, 1, (5, 6)))
+    assert isinstance(opened, Opened) and opened.position == PROMPT_LENGTH + 2
 
 
 def test_q52_unknown_prefix_is_rejected():
     bench = enlisted_voter(0, tokens=(5, 6))
-    bench.say(ADA, 1, commit(0, 1, (5, 6)))
-    for message in (resume((7,)), resume(position=PROMPT - 1), resume((5,), digest=bytes(32))):
-        assert refusal(bench.say(EVE, 1, message)) == (ErrorCode.PREFIX_UNKNOWN, "Q-52")
+    bench.deliver(ADA, 1, commit(0, 1, (5, 6)))
+    for message in (resume((7,)), resume(position=PROMPT_LENGTH - 1), resume((5,), digest=bytes(32))):
+        assert refusal(bench.deliver(EVE, 1, message)) == (ErrorCode.PREFIX_UNKNOWN, "Q-52")
 
 
 def test_q52_mismatch_is_detected_after_catch_up():
     bench = enlisted_voter(0, tokens=(5, 6))
-    assert bench.say(EVE, 1, resume((5, 7))) == []
-    assert refusal(bench.say(ADA, 1, commit(0, 1, (5, 6)))) == (ErrorCode.PREFIX_UNKNOWN, "Q-52")
+    assert bench.deliver(EVE, 1, resume((5, 7))) == []
+    assert refusal(bench.deliver(ADA, 1, commit(0, 1, (5, 6)))) == (ErrorCode.PREFIX_UNKNOWN, "Q-52")
 
 
 def test_q54_close_ends_the_channel_and_not_the_session():
     bench = enlisted_voter(0, tokens=(5, 6))
-    bench.say(ADA, 1, commit(0, 1, (5, 6)))
-    bench.say(EVE, 1, resume((5,)))
-    (end,) = bench.say(EVE, 1, Close())
-    assert end == End(finish=int(Finish.CLOSED), position=PROMPT + 2, digest=digest((5, 6)))
+    bench.deliver(ADA, 1, commit(0, 1, (5, 6)))
+    bench.deliver(EVE, 1, resume((5,)))
+    (end,) = bench.deliver(EVE, 1, Close())
+    assert end == End(finish=int(Finish.CLOSED), position=PROMPT_LENGTH + 2, digest=digest((5, 6)))
     assert not bench.voter.readers.at and SESSION in bench.voter.seats
 
 
 def test_q54_profile_change_disconnects_readers():
     bench = enlisted_voter(0, tokens=(5,))
-    bench.say(EVE, 1, resume())
-    bench.say(ADA, 1, RESIGNED)
-    answers = bench.say(CID, 1, enlist(2, profile=b"\x02" * 32))
+    bench.deliver(EVE, 1, resume())
+    bench.deliver(ADA, 1, RESIGNED)
+    answers = bench.deliver(CID, 1, enlist(2, profile=b"\x02" * 32))
     assert refusal(answers)[0] is ErrorCode.VIEW_STALE
     assert not bench.voter.readers.at
 
@@ -346,17 +354,17 @@ def test_q54_profile_change_disconnects_readers():
 
 def test_q61_a_restart_takes_up_where_the_records_end():
     bench = enlisted_voter(0)
-    bench.say(ADA, 1, prepare(0, 1, (), (5, 6)))
-    bench.say(ADA, 1, commit(0, 1, (5, 6)))
-    bench.say(ADA, 1, prepare(0, 2, (5, 6), (7,)))
-    bench.say(ADA, 1, RESIGNED)
-    bench.say(CID, 1, enlist(2))
+    bench.deliver(ADA, 1, prepare(0, 1, (), (5, 6)))
+    bench.deliver(ADA, 1, commit(0, 1, (5, 6)))
+    bench.deliver(ADA, 1, prepare(0, 2, (5, 6), (7,)))
+    bench.deliver(ADA, 1, RESIGNED)
+    bench.deliver(CID, 1, enlist(2))
     again = Voter(VoterConfig(), HELLOS["bob"].node_id)
     again.restore(bench.disk)
     seat = again.seats[SESSION]
     assert (seat.ledger.promised, seat.ledger.view, seat.ledger.height) == (2, 0, 2)
-    assert seat.ledger.chain.tokens_from(PROMPT) == (5, 6, 7)
-    assert seat.ledger.committed == PROMPT + 2, "the commit position comes from the last block"
+    assert seat.ledger.chain.tokens_from(PROMPT_LENGTH) == (5, 6, 7)
+    assert seat.ledger.committed == PROMPT_LENGTH + 2, "the commit position comes from the last block"
     assert seat.leader is None and seat.number == 1
 
 
@@ -369,59 +377,59 @@ def test_q61_invalid_records_are_a_local_error():
 
 
 def test_q63_expired_session_keeps_only_its_id():
-    bench = Bench(config=VoterConfig(retention=8.0))
-    bench.say(ADA, 1, enlist(0))
+    bench = VoterHarness(config=VoterConfig(retention=8.0))
+    bench.deliver(ADA, 1, enlist(0))
     bench.now = 100.0
     (timer,) = bench.do(TimerFired(("forget", SESSION)))
     assert timer == SetTimer(("forget", SESSION), 101.0), "it has a leader"
-    bench.say(ADA, 1, RESIGNED)
+    bench.deliver(ADA, 1, RESIGNED)
     effects = bench.do(TimerFired(("forget", SESSION)))
     assert Persist(Forgotten(session=SESSION), ()) in effects and CancelTimer(("suspect", SESSION)) in effects
-    assert refusal(bench.say(CID, 1, enlist(2))) == (ErrorCode.SESSION_UNKNOWN, "Q-63")
-    assert refusal(bench.say(EVE, 1, resume())) == (ErrorCode.SESSION_UNKNOWN, "Q-50")
+    assert refusal(bench.deliver(CID, 1, enlist(2))) == (ErrorCode.SESSION_UNKNOWN, "Q-63")
+    assert refusal(bench.deliver(EVE, 1, resume())) == (ErrorCode.SESSION_UNKNOWN, "Q-50")
 
 
 def test_q63_session_limit():
-    bench = Bench(config=VoterConfig(max_sessions=1))
-    bench.say(ADA, 1, enlist(0))
-    assert refusal(bench.say(ADA, 3, enlist(0, session=b"\x08" * 16))) == (ErrorCode.OVERLOADED, "Q-63")
+    bench = VoterHarness(config=VoterConfig(max_sessions=1))
+    bench.deliver(ADA, 1, enlist(0))
+    assert refusal(bench.deliver(ADA, 3, enlist(0, session=b"\x08" * 16))) == (ErrorCode.OVERLOADED, "Q-63")
 
 
 def test_q63_capacity_is_reserved_for_other_leaders():
-    bench = Bench(config=VoterConfig(max_sessions=17))
-    replies = [bench.say(ADA, number, enlist(0, session=bytes([number]) * 16)) for number in range(20, 37)]
+    bench = VoterHarness(config=VoterConfig(max_sessions=17))
+    replies = [bench.deliver(ADA, number, enlist(0, session=bytes([number]) * 16)) for number in range(20, 37)]
     assert len(bench.voter.seats) == 16 and refusal(replies[-1]) == (ErrorCode.OVERLOADED, "Q-63")
-    assert isinstance(bench.say(CID, 1, enlist(2))[-1], Enlisted)
+    assert isinstance(bench.deliver(CID, 1, enlist(2))[-1], Enlisted)
 
 
 def test_q63_ended_sessions_are_evicted_oldest_first():
-    bench = Bench(config=VoterConfig(max_sessions=2))
+    bench = VoterHarness(config=VoterConfig(max_sessions=2))
     for number in (1, 2):
         bench.now = float(number)
         session = bytes([number]) * 16
-        bench.say(ADA, number, enlist(0, session=session))
-        bench.say(ADA, number, prepare(0, 1, (), (5,), finish=int(Finish.STOP_TOKEN)))
-        bench.say(ADA, number, commit(0, 1, (5,)))
-    assert refusal(bench.say(ADA, 3, enlist(0))) == (ErrorCode.OVERLOADED, "Q-63"), (
+        bench.deliver(ADA, number, enlist(0, session=session))
+        bench.deliver(ADA, number, prepare(0, 1, (), (5,), finish=int(Finish.STOP_TOKEN)))
+        bench.deliver(ADA, number, commit(0, 1, (5,)))
+    assert refusal(bench.deliver(ADA, 3, enlist(0))) == (ErrorCode.OVERLOADED, "Q-63"), (
         "their leader has not released the sessions"
     )
     for number in (1, 2):
-        bench.say(ADA, number, ENDED)
-    assert isinstance(bench.say(ADA, 3, enlist(0))[-1], Enlisted)
+        bench.deliver(ADA, number, ENDED)
+    assert isinstance(bench.deliver(ADA, 3, enlist(0))[-1], Enlisted)
     assert list(bench.voter.seats) == [b"\x02" * 16, SESSION] and list(bench.voter.forgotten) == [b"\x01" * 16]
     assert Forgotten(session=b"\x01" * 16) in bench.disk
-    assert isinstance(bench.say(ADA, 4, enlist(0, session=b"\x04" * 16))[-1], Enlisted)
-    assert refusal(bench.say(ADA, 5, enlist(0, session=b"\x05" * 16))) == (ErrorCode.OVERLOADED, "Q-63"), (
+    assert isinstance(bench.deliver(ADA, 4, enlist(0, session=b"\x04" * 16))[-1], Enlisted)
+    assert refusal(bench.deliver(ADA, 5, enlist(0, session=b"\x05" * 16))) == (ErrorCode.OVERLOADED, "Q-63"), (
         "both sessions are still active"
     )
 
 
 def test_q63_names_are_bounded_oldest_first():
-    bench = Bench(config=VoterConfig(max_forgotten=2))
+    bench = VoterHarness(config=VoterConfig(max_forgotten=2))
     for number in range(3):
         session = bytes([number]) * 16
-        bench.say(ADA, 2 * number + 1, enlist(0, session=session))
-        bench.say(ADA, 2 * number + 1, ENDED)
+        bench.deliver(ADA, 2 * number + 1, enlist(0, session=session))
+        bench.deliver(ADA, 2 * number + 1, ENDED)
     assert list(bench.voter.forgotten) == [b"\x01" * 16, b"\x02" * 16]
 
 
@@ -430,7 +438,7 @@ def test_q42_voter_timeouts_always_differ():
     waits = []
     for name in ("bob", "cid"):
         bench = enlisted_voter(0, name, (5,))
-        bench.say(ADA, 1, RESIGNED)
+        bench.deliver(ADA, 1, RESIGNED)
         bench.voter.seats[SESSION].tries = 40
         bench.now = 0.0
         timers = [e for e in bench.do(TimerFired(("suspect", SESSION))) if isinstance(e, SetTimer)]

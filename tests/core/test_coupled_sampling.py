@@ -300,7 +300,9 @@ def test_infinity_wins_and_huge_logits_saturate_alike():
     assert CoupledSampler(GREEDY, 0).choose(dense(3e38, np.inf), 0).token == 1
     rows = [dense(3e38, 2.0**28, 0.0), dense(np.inf, 1e30, 0.0)]
     for position in range(20):
-        assert CoupledSampler(SAMPLED, 0).choose(rows[0], position) == CoupledSampler(SAMPLED, 0).choose(rows[1], position)
+        assert CoupledSampler(SAMPLED, 0).choose(rows[0], position) == CoupledSampler(SAMPLED, 0).choose(
+            rows[1], position
+        )
 
 
 def test_top_k_prefers_the_lower_id_among_equals():

@@ -51,12 +51,17 @@ def test_redundant_drafter_is_paused() -> None:
     drafters: list[Drafter] = [cluster.drafter("one", 0.9), cluster.drafter("two", 0.9)]
     assert run_session(cluster) < 1.05 * run_session(single)
     shares = []
-    for each in (cluster, *map(twin_drafter_cluster, (2, 3))):  # In a single session, the timing of the second trial is random.
+    for each in (
+        cluster,
+        *map(twin_drafter_cluster, (2, 3)),
+    ):  # In a single session, the timing of the second trial is random.
         few, many = sorted(count_sent(each, name, Propose) for name in ("one", "two"))
         shares.append(few / many)
     assert max(shares) < 0.7 and sum(shares) / len(shares) < 0.6
     # The first pause lasts beyond position 250. Another trial follows it.
-    early = [node for _, node, _, message in cluster.world.log if isinstance(message, Propose) and message.position < 250]
+    early = [
+        node for _, node, _, message in cluster.world.log if isinstance(message, Propose) and message.position < 250
+    ]
     few, many = sorted(early.count(name) for name in ("one", "two"))
     assert few < many / 2
     # Every multi-step ADVANCE matched the drafter's state.

@@ -74,7 +74,7 @@ def test_draining_costs_no_more_than_two_rounds(after: float) -> None:
 @pytest.mark.parametrize("after", [0.0, 0.12, 0.255])
 def test_failover_costs_only_the_follower_lag(after: float) -> None:
     testbed, session = start_session()
-    testbed.until_abreast()
+    testbed.wait_for_follower()
     now = wait(testbed, after)
     testbed.world.crash(testbed.serving())
     wait(testbed, 0.5)

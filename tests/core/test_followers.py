@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dsdplab.simulator.world import ALL_FEATURES, SimLink
-from dsdproto.policy._followers import FollowerPolicy, Place
+from dsdproto.policy._followers import FollowerCandidate, FollowerPolicy
 from dsdproto.registry import CommitProfile, ErrorCode, Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.leader._followers import abreast
@@ -28,14 +28,14 @@ from tests.support.simulated_cluster import Cluster, contract, target_only
 
 OLD_FEATURES = frozenset({1, 3, 5})
 """Features of a node that was built before FOLLOWERS."""
-ALWAYS = LeaderConfig(following=FollowerPolicy(least_seconds=0.0))
+ALWAYS_FOLLOW = LeaderConfig(following=FollowerPolicy(least_seconds=0.0))
 NAMES = ("one", "two", "three")
 
 
 class FollowerCluster(Cluster):
     """A leader without a model, and verifiers on separate machines. Prefill takes 2 ms per position."""
 
-    def __init__(self, *names: str, leader: LeaderConfig = ALWAYS, **verifier: Any) -> None:
+    def __init__(self, *names: str, leader: LeaderConfig = ALWAYS_FOLLOW, **verifier: Any) -> None:
         super().__init__(leader=leader)
         self.leader = self.leader_node()
         self.lines: dict[str, SimLink] = {}
@@ -61,7 +61,7 @@ class FollowerCluster(Cluster):
     def at(self, link: int) -> str:
         return self.leader.links[link].node_id.rstrip(b"\0").decode()
 
-    def until_abreast(self) -> str:
+    def wait_for_follower(self) -> str:
         """Run until a follower has caught up, and return its name."""
         (session,) = self.leader.sessions.values()
         self.finish(until=lambda: abreast(session) is not None)
@@ -106,7 +106,7 @@ def test_follower_avoids_a_full_prefill_on_failover(followers: int) -> None:
     session = testbed.open(LONG, leader="leader", followers=followers)
     if followers:
         testbed.finish(until=lambda: bool(testbed.leader.sessions))
-        spare = testbed.until_abreast()
+        spare = testbed.wait_for_follower()
     else:
         testbed.finish(until=lambda: len(testbed.streams[session]) > 40)
         spare = next(name for name in NAMES[:2] if name != testbed.serving())
@@ -147,7 +147,7 @@ def test_failover_to_a_current_follower_within_a_second() -> None:
     testbed = FollowerCluster()
     session = testbed.open(LONG, leader="leader", followers=1)
     testbed.finish(until=lambda: bool(testbed.leader.sessions))
-    spare, first, now = testbed.until_abreast(), testbed.serving(), testbed.world.now
+    spare, first, now = testbed.wait_for_follower(), testbed.serving(), testbed.world.now
     run, _ = testbed.world.nodes[first].run[Role.VERIFIER]
     testbed.world.nodes[first].run[Role.VERIFIER] = (run, lambda work: 1e6)
     testbed.finish(session)
@@ -201,7 +201,7 @@ def test_followers_are_evicted_for_sessions_without_error() -> None:
     terms = [contract(prompt(900), max_tokens=300), *(contract(prompt(950 + i), max_tokens=40) for i in (1, 2, 3))]
     sessions = [testbed.open(terms[0], leader="leader", followers=1)]
     testbed.finish(until=lambda: bool(testbed.leader.sessions))
-    spare = testbed.until_abreast()
+    spare = testbed.wait_for_follower()
     sessions += [testbed.open(each, leader="leader") for each in terms[1:]]
     testbed.finish(*sessions)
     for session, each in zip(sessions, terms):
@@ -294,8 +294,8 @@ def test_verifier_faults_do_not_change_the_stream(events: list[tuple[str, int, i
     testbed.check(session, terms)
 
 
-@given(st.lists(st.builds(Place, st.floats(0, 1), st.booleans()), max_size=6), st.integers(0, 1 << 64))
-def test_follower_has_spare_capacity_and_prefers_another_machine(places: list[Place], draw: int) -> None:
+@given(st.lists(st.builds(FollowerCandidate, st.floats(0, 1), st.booleans()), max_size=6), st.integers(0, 1 << 64))
+def test_follower_has_spare_capacity_and_prefers_another_machine(places: list[FollowerCandidate], draw: int) -> None:
     policy = FollowerPolicy()
     chosen = policy.choose(places, draw)
     fit = [place for place in places if place.busy <= policy.most_busy]
@@ -306,7 +306,7 @@ def test_follower_has_spare_capacity_and_prefers_another_machine(places: list[Pl
 
 
 def test_follower_is_the_better_of_two_random_choices() -> None:
-    places = [Place(busy=0.1 * i) for i in range(7)]
+    places = [FollowerCandidate(busy=0.1 * i) for i in range(7)]
     found = [FollowerPolicy().choose(places, draw) for draw in range(200)]
     assert set(found) == set(range(6)), "any verifier but the busiest can be chosen"
     assert found.count(0) > found.count(5)

@@ -22,7 +22,7 @@ from dsdproto.session import chain_of
 from dsdproto.state import _receiver
 from dsdproto.state.names import TM1_LAYOUT, Form, block_names
 from dsdproto.wire.messages import Assign, Done, Error, Fetch, Grant, Held, Part, Release
-from tests.core.test_followers import ALWAYS, FollowerCluster, prompt
+from tests.core.test_followers import ALWAYS_FOLLOW, FollowerCluster, prompt
 from tests.support.simulated_cluster import contract, hello, offer
 
 FORM = Form(b"\x01" * 32, TM1_LAYOUT, 4096)
@@ -49,7 +49,7 @@ def _timed(run: Any) -> tuple[Any, Any]:
 class TransferCluster(FollowerCluster):
     """A cluster with KV transfer. ``intercept`` is called for each message of the state plane."""
 
-    def __init__(self, *names: str, leader: LeaderConfig = ALWAYS, **verifier: Any) -> None:
+    def __init__(self, *names: str, leader: LeaderConfig = ALWAYS_FOLLOW, **verifier: Any) -> None:
         super().__init__(*names, leader=leader, state=FORM, **verifier)
         self.intercept: Any = None
         self.state_links: list[SimLink] = []

@@ -179,5 +179,7 @@ def linear_costs(fixed: float, row: float) -> list[float]:
         (8, 64, [linear_costs(1, 0.1)] * 2, 60.0, 1),  # network latency dominates
     ],
 )
-def test_micro_batch_count(sessions: int, rows: int, machines: list[list[float]], latency: float, expected: int) -> None:
+def test_micro_batch_count(
+    sessions: int, rows: int, machines: list[list[float]], latency: float, expected: int
+) -> None:
     assert abreast(sessions, rows, machines, latency) == expected

@@ -173,7 +173,7 @@ class VerifierHarness:
         return job.work
 
     @property
-    def said(self) -> list[type]:
+    def sent_types(self) -> list[type]:
         return [type(effect.message) for effect in self.effects if isinstance(effect, Send) and effect.channel]
 
 
@@ -182,25 +182,27 @@ OPENED = GrammarDone(TableEngine(V).open(0, b"\x0f\x00\x00\x00\x00", (0,)))
 
 def finish_prefill(harness: VerifierHarness) -> None:
     """Complete the prefill job."""
-    (job,) = (effect for effect in harness.effects if isinstance(effect, Compute) and isinstance(effect.work, VerifyWork))
+    (job,) = (
+        effect for effect in harness.effects if isinstance(effect, Compute) and isinstance(effect.work, VerifyWork)
+    )
     harness.take(Computed(job.job, VerifyDone((), 2, 0, 0.0)))
 
 
 def test_assigned_waits_for_the_grammar() -> None:
     harness = VerifierHarness()
     work = harness.assign()
-    assert (work.engine, work.kind, work.stop_tokens) == ("table/1", 0, (0,)) and Assigned not in harness.said
+    assert (work.engine, work.kind, work.stop_tokens) == ("table/1", 0, (0,)) and Assigned not in harness.sent_types
     harness.take(Computed(harness.job, OPENED))
-    assert harness.said == [Assigned]
+    assert harness.sent_types == [Assigned]
 
 
 def test_follower_is_silent_before_assigned() -> None:
     harness = VerifierHarness()
     harness.assign(follow=1)
     finish_prefill(harness)
-    assert harness.said == []
+    assert harness.sent_types == []
     harness.take(Computed(harness.job, OPENED))
-    assert harness.said == [Assigned, Followed]
+    assert harness.sent_types == [Assigned, Followed]
 
 
 @pytest.mark.parametrize("error, code", [(None, ErrorCode.GRAMMAR_INVALID), ("broke", ErrorCode.COMPUTE_FAILED)])

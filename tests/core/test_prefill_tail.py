@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dsdproto.effects import Compute, Computed, SetTimer, TimerFired
-from dsdproto.roles.verifier._prefill_tail import OPENS, OPENS_WITHIN
+from dsdproto.roles.verifier._prefill_tail import GRAMMAR_TIMER, GRAMMAR_WAIT_S
 from dsdproto.roles.work import GrammarDone, PrefillItem, VerifyDone, VerifyWork
 from dsdproto.wire.messages import Assigned
 from tests.core.test_parameters import OPENED, VerifierHarness
@@ -25,7 +25,7 @@ def test_prompt_tail_and_forced_tokens_share_a_pass() -> None:
     assert started_prefill(harness) is None
     harness.take(Computed(harness.job, FORCED_START))
     job, item = started_prefill(harness) or (None, None)
-    assert harness.said == [Assigned]
+    assert harness.sent_types == [Assigned]
     assert item is not None and item.prefix == (*PROMPT, 1, 2, 3) and item.budget == 6
     harness.take(Computed(job, VerifyDone((), 6, 0, 0.0)))
     (session,) = harness.machine.sessions.values()
@@ -35,9 +35,9 @@ def test_prompt_tail_and_forced_tokens_share_a_pass() -> None:
 def test_a_slow_grammar_does_not_keep_the_prompt_waiting() -> None:
     harness = VerifierHarness(remembers=True)
     harness.assign()
-    (until,) = [each.at for each in harness.effects if isinstance(each, SetTimer) and each.key == OPENS]
-    assert until == 1.0 + OPENS_WITHIN
-    harness.effects = harness.machine.handle(TimerFired(OPENS), until)
+    (until,) = [each.at for each in harness.effects if isinstance(each, SetTimer) and each.key == GRAMMAR_TIMER]
+    assert until == 1.0 + GRAMMAR_WAIT_S
+    harness.effects = harness.machine.handle(TimerFired(GRAMMAR_TIMER), until)
     _, item = started_prefill(harness) or (None, None)
     assert item is not None and item.prefix == PROMPT
 

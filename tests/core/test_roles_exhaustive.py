@@ -42,7 +42,7 @@ from dsdproto.wire.messages import (
     Verdict,
     Verify,
 )
-from tests.support.exhaustive import meet
+from tests.support.exhaustive import deliver_all
 from tests.support.simulated_cluster import Cluster, contract, offer
 
 TERMS = contract(max_tokens=12)
@@ -97,7 +97,9 @@ def shape(machine: NodeMachine) -> tuple[Any, ...]:
             match role:
                 case Leader():
                     verifier = session.verifier
-                    parts.append((session.opened, verifier and verifier.ready, session.in_flight is None, session.waited))
+                    parts.append(
+                        (session.opened, verifier and verifier.ready, session.in_flight is None, session.waited)
+                    )
                     parts += [(follower.ready, follower.owed) for follower in session.followers.values()]
                     for d in session.drafters.values():
                         parts.append((bool(d.known), d.lag.since is None, d.rounds > 0))
@@ -148,7 +150,7 @@ STATES = collect_states()
 )
 def test_every_state_handles_every_message(name, stride):
     states = [state for state in STATES if state[0] == name]
-    handled, refused = meet(states[::stride], name, SAMPLES)
+    handled, refused = deliver_all(states[::stride], name, SAMPLES)
     assert handled > 200
     assert refused > handled / 20  # invalid messages get explicit errors
 

@@ -15,7 +15,7 @@ from dsdproto.sampling.logprobs import logprob_of
 from dsdproto.testmodel import TestModel, context_of
 from dsdproto.wire.logprobs import Logprob
 from dsdproto.wire.messages import Assign, Contract, Verdict
-from tests.core.test_sessions_parameters import LINES, apart, constrained, contract_with, sent_messages
+from tests.core.test_sessions_parameters import LINES, add_remote_verifiers, constrained, contract_with, sent_messages
 from tests.support import simulated_cluster as made
 from tests.support.simulated_cluster import TARGET, Cluster, contract, target_only
 
@@ -69,7 +69,7 @@ def test_every_token_has_logprobs_with_any_drafter(agreements: tuple[float, ...]
 
 def test_logprobs_survive_failover() -> None:
     cluster = Cluster()
-    apart(cluster, "one", "two")
+    add_remote_verifiers(cluster, "one", "two")
     terms = contract(max_tokens=60, temperature=1.0)
     session = cluster.open(terms, leader="leader", logprobs=2, followers=1)
     cluster.finish(until=lambda: len(cluster.streams[session]) > 20)
@@ -86,7 +86,7 @@ def test_no_text_is_forced_where_each_token_needs_a_row(monkeypatch: pytest.Monk
     monkeypatch.setattr(made, "VOCABULARY", 8)
     monkeypatch.setattr(made, "TARGET", eight)
     cluster = Cluster()
-    apart(cluster, "target", options=eight)
+    add_remote_verifiers(cluster, "target", options=eight)
     terms = contract_with(constrained(LINES), stop=(0, 1, 2, 3), max_tokens=20, temperature=1.0, prompt=(4, 5))
     session = cluster.open(terms, leader="leader", logprobs=20)
     cluster.finish(session)

@@ -90,7 +90,7 @@ def test_drafters_apply_target_constraints(parameters: Parameters, temperature: 
     assert end.stats.accepted > 30 and not waste[Waste.WRONG], waste
 
 
-def apart(cluster: Cluster, *verifiers: str, options: str = made.TARGET) -> None:
+def add_remote_verifiers(cluster: Cluster, *verifiers: str, options: str = made.TARGET) -> None:
     """Put the leader and the verifiers on separate nodes, so that their messages appear in the log."""
     cluster.leader_node()
     for name in verifiers:
@@ -109,7 +109,7 @@ def tiny_target(monkeypatch: pytest.MonkeyPatch) -> str:
 @pytest.mark.parametrize("drafted", [False, True])
 def test_verifier_emits_grammar_forced_tokens(drafted: bool, tiny_target: str) -> None:
     cluster = Cluster()
-    apart(cluster, "target", options=tiny_target)
+    add_remote_verifiers(cluster, "target", options=tiny_target)
     if drafted:
         cluster.drafter("drafter", 0.9, leader="leader")
     terms = contract_with(constrained(LINES), stop=(0, 1, 2, 3), max_tokens=50, temperature=1.0, prompt=(4, 5))
@@ -127,7 +127,7 @@ def test_verifier_emits_grammar_forced_tokens(drafted: bool, tiny_target: str) -
 def test_long_forced_text_ends_where_the_verdict_is_full(tiny_target: str) -> None:
     """A grammar that allows one token for ever."""
     cluster = Cluster()
-    apart(cluster, "target", options=tiny_target)
+    add_remote_verifiers(cluster, "target", options=tiny_target)
     terms = contract_with(constrained(bytes([0b00001, 0, 0, 0, 0])), max_tokens=600, prompt=(4, 5))
     session = cluster.open(terms, leader="leader")
     cluster.finish(session)
@@ -150,7 +150,7 @@ def test_first_node_to_detect_an_error_reports_it(
     parameters: Parameters, stop: tuple[int, ...], code: ErrorCode, words: str
 ) -> None:
     cluster = Cluster()
-    apart(cluster, "one", "two")
+    add_remote_verifiers(cluster, "one", "two")
     session = cluster.open(contract_with(parameters, stop), leader="leader")
     cluster.finish(session)
     end = cluster.ends[session]
@@ -160,7 +160,7 @@ def test_first_node_to_detect_an_error_reports_it(
 
 def test_a_key_that_no_verifier_knows_is_refused() -> None:
     cluster = Cluster()
-    apart(cluster, "one", "two")
+    add_remote_verifiers(cluster, "one", "two")
     session = cluster.open(contract(parameters=b"\xa1\x0b\x01"), leader="leader")
     cluster.finish(session)
     end = cluster.ends[session]
@@ -186,19 +186,19 @@ def test_peers_of_earlier_versions_are_left_out() -> None:
 
 def test_opening_a_grammar_delays_that_session_alone() -> None:
     cluster = Cluster()
-    apart(cluster, "target")
+    add_remote_verifiers(cluster, "target")
     node = cluster.world.nodes["target"]
     run, took = node.run[Role.VERIFIER]
     node.run[Role.VERIFIER] = run, lambda work: 5.0 if isinstance(work, GrammarWork) else took(work)
     plain, slow = contract(max_tokens=60), contract_with(constrained(), max_tokens=20, prompt=tuple(range(4, 200)))
     sessions = [cluster.open(terms, leader="leader", drafters=0) for terms in (plain, slow)]
     cluster.finish(sessions[0])
-    assert cluster.world.now < 60 * 2 * made.FORWARD and not cluster.streams[sessions[1]]
+    assert cluster.world.now < 60 * 2 * made.FORWARD_S and not cluster.streams[sessions[1]]
     cluster.finish(sessions[1])
     for session, terms in zip(sessions, (plain, slow)):
         cluster.check(session, terms)
     # The prefill ran in the meantime.
-    assert cluster.world.now < 5.1 + 20 * 1.2 * made.FORWARD
+    assert cluster.world.now < 5.1 + 20 * 1.2 * made.FORWARD_S
     assert [message.computed for _, message in sent_messages(cluster, Assigned) if message.computed] == [195]
 
 

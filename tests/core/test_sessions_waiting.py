@@ -74,7 +74,13 @@ def test_queued_sessions_get_their_position() -> None:
     for session, each in zip(sessions, terms):
         testbed.check(session, each)
     assert max(held) <= 1000
-    assert [session in testbed.progress and testbed.progress[session][0].place for session in sessions[3:]] == [1, 2, 3, 4, 5]
+    assert [session in testbed.progress and testbed.progress[session][0].place for session in sessions[3:]] == [
+        1,
+        2,
+        3,
+        4,
+        5,
+    ]
     places = [item.place for item in testbed.progress[sessions[-1]]]
     assert places == sorted(places, reverse=True) and places[0] == 5
     # Each prefix was computed once, so no session was preempted.

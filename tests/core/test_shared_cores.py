@@ -7,7 +7,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.roles.leader import Leader, LeaderConfig
 from reference_nodes.runtime.executors import DraftExecutor
-from tests.support.simulated_cluster import EXPAND, FORWARD, TARGET, Cluster, contract, hello, offer
+from tests.support.simulated_cluster import DRAFT_STEP_S, FORWARD_S, TARGET, Cluster, contract, hello, offer
 
 
 def response_seconds(shared_cores):
@@ -20,13 +20,13 @@ def response_seconds(shared_cores):
     leader = Leader(LeaderConfig(shared_cores=shared_cores), machine.channel)
     machine.roles = {Role.LEADER: leader, Role.DRAFTER: Drafter(DrafterConfig(model))}
     node = SimNode("drafter", machine)
-    node.run[Role.DRAFTER] = (DraftExecutor(tm1_draft(options)).run, lambda work: EXPAND)
+    node.run[Role.DRAFTER] = (DraftExecutor(tm1_draft(options)).run, lambda work: DRAFT_STEP_S)
     cluster.world.add(node)
     cluster.world.connect("drafter", "target", cluster.delay)
 
     def forward_seconds(work):
         drafters = [drafter for session in leader.sessions.values() for drafter in session.drafters.values()]
-        return FORWARD if all(drafter.takes_turns or drafter.rests for drafter in drafters) else 3 * FORWARD
+        return FORWARD_S if all(drafter.takes_turns or drafter.rests for drafter in drafters) else 3 * FORWARD_S
 
     target = cluster.world.nodes["target"]
     target.run[Role.VERIFIER] = (target.run[Role.VERIFIER][0], forward_seconds)

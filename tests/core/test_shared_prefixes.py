@@ -220,7 +220,9 @@ def test_verifier_exports_only_blocks_of_the_domain(
 
 
 @pytest.mark.parametrize("max_blocks", [8, 1000])
-def test_shared_prefix_is_fetched_despite_a_long_unshared_suffix(monkeypatch: pytest.MonkeyPatch, max_blocks: int) -> None:
+def test_shared_prefix_is_fetched_despite_a_long_unshared_suffix(
+    monkeypatch: pytest.MonkeyPatch, max_blocks: int
+) -> None:
     """The last blocks are requested first and the sender has none. That must not exhaust memory or end the fetch."""
     monkeypatch.setattr(_receiver, "PORTION", 4 * FORM.block_bytes)
     exchange = Exchange(FORM, TransferPolicy(most_bytes=max_blocks * FORM.block_bytes))

@@ -16,8 +16,8 @@ from dsdproto.registry import ErrorCode, Role
 from dsdproto.roles.leader import totals
 from dsdproto.wire.messages import Advance, Attach, Block, Capacity, Error, Open
 from tests.core.phones import (
-    CARD,
     CLIENT,
+    GPU,
     LARGE,
     LARGE_QUICK,
     MIDDLE,
@@ -27,7 +27,7 @@ from tests.core.phones import (
     TAB,
     Device,
     Home,
-    first_answers,
+    first_response_speedup,
 )
 
 USELESS = replace(TAB, rates=(0.0,))
@@ -60,11 +60,11 @@ def begin(home: Home, guest: str | None, **more: int) -> bytes:
         (LARGE_QUICK, TAB, 0.1, 1.4),
         (MIDDLE, TAB, 0.1, 1.08),
         (MIDDLE, SLOW_TAB, 0.005, 0.995),
-        (CARD, TAB, 0.1, 0.995),
+        (GPU, TAB, 0.1, 0.995),
     ],
 )
 def test_first_response_with_a_phone(target: Device, phone: Device, rtt: float, min_speedup: float) -> None:
-    assert first_answers(target, phone, rtt, homes=3) > min_speedup
+    assert first_response_speedup(target, phone, rtt, homes=3) > min_speedup
 
 
 @pytest.mark.parametrize("guest", [True, False])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-Place = tuple[str | int, ...]
+JsonPath = tuple[str | int, ...]
 
 USER = {"role": "user", "content": "hello"}
 SCHEMA = {
@@ -124,7 +124,8 @@ BODIES: dict[str, tuple[str, dict[str, Any]]] = {
     "messages": ("/v1/messages", MESSAGES),
     "count": ("/v1/messages/count_tokens", {"messages": MESSAGES["messages"][:2], "system": "be kind"}),
     "responses": ("/v1/responses", RESPONSES),
-    "ollama": ("/api/chat", {**OLLAMA, "format": SMALL_SCHEMA, "messages": [*CONVERSATION, {"role": "tool", "tool_name": "f"}]}),
+    "ollama": ("/api/chat", {**OLLAMA, "format": SMALL_SCHEMA,
+                             "messages": [*CONVERSATION, {"role": "tool", "tool_name": "f"}]}),
     "generate": ("/api/generate", {**OLLAMA, "format": "json", "prompt": "hello", "system": "be kind", "raw": False}),
     "show": ("/api/show", {"model": "parrot", "name": "parrot"}),
     "page": ("/dsdp/chat", {**MINIMAL_CHAT, "begun": "so", "thought": "hm", "truncation": "auto"}),
@@ -132,18 +133,18 @@ BODIES: dict[str, tuple[str, dict[str, Any]]] = {
 }  # fmt: skip
 
 
-def places(value: Any, path: Place = ()) -> Iterator[tuple[Place, Any]]:
+def walk_json(value: Any, path: JsonPath = ()) -> Iterator[tuple[JsonPath, Any]]:
     """Yield (path, value) for a value and everything nested in it."""
     yield path, value
     inner = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
     for step, item in inner:
-        yield from places(item, (*path, step))
+        yield from walk_json(item, (*path, step))
 
 
-def changed(value: Any, path: Place, new: Any) -> Any:
+def replace_at(value: Any, path: JsonPath, new: Any) -> Any:
     """Return a copy with ``new`` at ``path``."""
     if not path:
         return new
     copy = value.copy()
-    copy[path[0]] = changed(value[path[0]], path[1:], new)
+    copy[path[0]] = replace_at(value[path[0]], path[1:], new)
     return copy

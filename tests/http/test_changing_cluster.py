@@ -10,12 +10,12 @@ import pytest
 import trio
 
 from dsdpmodels import _model_info
-from dsdpmodels.files._hub.cache import SHORT
+from dsdpmodels.files._hub.cache import ALIASES
 from dsdpmodels.files.models_store import PULLABLE
 from reference_nodes._lifecycle.draining import leave
 from reference_nodes.http import _generation, _model_selection, serving
 from reference_nodes.text.catalogue import Catalogue, Target
-from tests.http.test_http_programs import CHAT, HELLO, ask, served
+from tests.http.test_http_programs import CHAT, HELLO, ask, serve_node
 from tests.support.http_node import ControllerStub
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 from tests.support.scripted_model import write_scripted_model
@@ -53,7 +53,7 @@ async def test_models_are_listed_and_looked_at_without_being_loaded(
 ) -> None:
     folder = write_scripted_model(tmp_path / OTHER, ["Hi"])
     monkeypatch.setattr(_model_info, "stored", lambda: [_model_info.Stored(str(folder), 0, folder)])
-    async with served(testbed) as (node, server):
+    async with serve_node(testbed) as (node, server):
         node.upkeep = controller = ControllerStub(TARGET, [OTHER, "third"])
 
         async def names(path: str) -> list[str]:
@@ -84,7 +84,7 @@ async def test_waiting_for_a_model_is_nonblocking_and_cancellable(
     testbed: LiveCluster, waiting: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_generation, "HUGE_BYTES", 0)
-    async with served(testbed) as (node, server):
+    async with serve_node(testbed) as (node, server):
         node.upkeep = ControllerStub(TARGET, [OTHER])
         body = json.dumps({"model": OTHER, "messages": [HELLO]}).encode()
         streams = []
@@ -102,7 +102,7 @@ async def test_waiting_for_a_model_is_nonblocking_and_cancellable(
 
 @in_trio
 async def test_only_the_owner_changes_the_clusters_model(testbed: LiveCluster) -> None:
-    async with served(testbed, api_key="secret") as (node, server):
+    async with serve_node(testbed, api_key="secret") as (node, server):
 
         async def select_model(name: object, key: str = server.page_key) -> tuple[int, str]:
             status, _, answer = await ask(server, "POST", "/dsdp/wish", {"name": name}, x_api_key=key)
@@ -111,12 +111,16 @@ async def test_only_the_owner_changes_the_clusters_model(testbed: LiveCluster) -
         assert await select_model(OTHER) == (409, "model_fixed")
         node.upkeep = controller = ControllerStub(TARGET, [OTHER])
         assert await select_model(OTHER, "secret") == (403, "page_key_needed")
-        assert [(await select_model(name))[0] for name in (" ", 1, "none")] == [400, 400, 409] and controller.model == TARGET
+        assert [(await select_model(name))[0] for name in (" ", 1, "none")] == [
+            400,
+            400,
+            409,
+        ] and controller.model == TARGET
         assert await select_model(OTHER) == (202, "") and controller.model == OTHER
 
 
 def test_every_short_name_is_suggested() -> None:
-    assert set(_model_selection.SUGGESTED) == {*PULLABLE, *SHORT}
+    assert set(_model_selection.SUGGESTED) == {*PULLABLE, *ALIASES}
 
 
 @in_trio
@@ -126,7 +130,7 @@ async def test_clients_with_the_key_learn_of_the_apis_that_they_can_reach(testbe
     wrong = (None, 1, "javascript:alert(1)", "http://a.example:1/v1\r\nx: y", "http://a.example:1/v1>", "http://ü:1/v1")
     bad = {str(number): api for number, api in enumerate([*wrong, *(f"http://{host}:7180/v1" for host in local)])}
     link = ", ".join(f'<{api}>; rel="alternate"' for api in good.values())
-    async with served(testbed, api_key="secret") as (node, server):
+    async with serve_node(testbed, api_key="secret") as (node, server):
         assert node.api == server.api
         node.upkeep = ControllerStub(TARGET, apis={**bad, **good})
         for body, status in (({"messages": [HELLO], "max_tokens": 1, "stream": True}, 200), ({}, 400)):
@@ -140,7 +144,7 @@ async def test_clients_with_the_key_learn_of_the_apis_that_they_can_reach(testbe
 
 @in_trio
 async def test_a_leader_that_drains_sends_load_balancers_away(testbed: LiveCluster) -> None:
-    async with served(testbed) as (node, server):
+    async with serve_node(testbed) as (node, server):
         assert (await ask(server, "GET", "/health"))[::2] == (200, {"status": "ok"})
         await leave(node)
         assert (await ask(server, "GET", "/health"))[::2] == (503, {"status": "leaving"})
@@ -151,7 +155,7 @@ async def test_the_api_of_a_machine_follows_its_address(testbed: LiveCluster, mo
     addresses = ["192.0.2.1"]
     monkeypatch.setattr(serving, "EVERYWHERE", ("127.0.0.1",))  # so that the test listens nowhere else
     monkeypatch.setattr(serving, "usual_addresses", lambda: addresses)
-    async with served(testbed) as (node, server):
+    async with serve_node(testbed) as (node, server):
         addresses[0] = "192.0.2.9"
         with trio.fail_after(60):
             while node.api != server.api.replace("192.0.2.1", "192.0.2.9"):

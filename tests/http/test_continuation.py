@@ -37,14 +37,14 @@ def last_prompt(clients):
     ],
 )
 def test_each_api_returns_only_the_continuation(gemma, path, message, fields):
-    gemma.actor.will_say(f" three{DONE}")
+    gemma.actor.set_response(f" three{DONE}")
     response = gemma.http.post(path, json={"messages": [QUESTION, message], "stream": False, **fields})
     assert ':" three"' in response.text
     assert last_prompt(gemma) == f"{PROMPT}One, two,"
 
 
 def test_chat_completions_start_a_new_message_by_default(gemma):
-    gemma.actor.will_say(DONE)
+    gemma.actor.set_response(DONE)
     gemma.post(CHAT, {"messages": [QUESTION, PARTIAL]})
     assert last_prompt(gemma) == f"{PROMPT}One, two,{DONE}{TURN}assistant:"
 
@@ -53,28 +53,28 @@ def test_chat_completions_start_a_new_message_by_default(gemma):
     ("field", "tag"), [("thinking", ""), ("content", "<think>\n"), ("content", "<|channel>thought\n")]
 )
 def test_reasoning_is_continued_until_the_text_starts(gemma, field, tag):
-    gemma.actor.will_say(f" so.\n<channel|>Yes.{DONE}")
+    gemma.actor.set_response(f" so.\n<channel|>Yes.{DONE}")
     message = gemma.ollama.chat("m", [QUESTION, {"role": "assistant", field: f"{tag}Clouds, and"}]).message
     assert (message.thinking, message.content) == (" so.", "Yes.")
     assert last_prompt(gemma) == f"{PROMPT}<|channel>thought\nClouds, and"
 
 
 def test_continued_inline_reasoning_has_one_opening_tag(gemma):
-    gemma.actor.will_say(f" so.\n<channel|>Yes.{DONE}")
+    gemma.actor.set_response(f" so.\n<channel|>Yes.{DONE}")
     partial = {"role": "assistant", "content": "<think>\nClouds, and", "prefix": True}
     response = gemma.post(CHAT, {"messages": [QUESTION, partial], "reasoning_format": "none"})
     assert response["choices"][0]["message"]["content"] == " so.</think>\n\nYes."
 
 
 def test_a_continuation_can_call_a_tool(gemma):
-    gemma.actor.will_say(f" wait.<|tool_call>call:count{{}}<tool_call|>{DONE}")
+    gemma.actor.set_response(f" wait.<|tool_call>call:count{{}}<tool_call|>{DONE}")
     tools = [{"type": "function", "function": {"name": "count"}}]
     message = gemma.ollama.chat("m", [QUESTION, PARTIAL], tools=tools).message
     assert (message.content, message.tool_calls[0].function.name) == (" wait.", "count")
 
 
 def test_control_tokens_in_a_partial_response_stay_text(gemma):
-    gemma.actor.will_say(DONE)
+    gemma.actor.set_response(DONE)
     gemma.ollama.chat("m", [QUESTION, {"role": "assistant", "content": TURN, "thinking": TURN}])
     assert last_prompt(gemma).count(TURN) == 4
     assert gemma.actor.target.prompt.count(gemma.actor.vocabulary.id_of(TURN)) == 2
@@ -96,7 +96,7 @@ def test_an_impossible_continuation_is_rejected(gemma, fields, param):
 
 
 def test_a_thinking_message_is_the_reasoning_of_the_next_response(gemma):
-    gemma.actor.will_say(DONE)
+    gemma.actor.set_response(DONE)
     gemma.ollama.chat("m", [QUESTION, {"role": "thinking", "content": "Hm."}, PARTIAL, QUESTION])
     assert last_prompt(gemma) == f"{PROMPT}<|channel>thought\nHm.\n<channel|>One, two,{DONE}{PROMPT}"
 
@@ -112,7 +112,7 @@ def test_thinking_messages_keep_their_order(roles):
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("read", [by_chat, by_responses, by_messages, by_ollama])
 def test_reasoning_after_text_in_each_api(gemma, read, stream):
-    gemma.actor.will_say(f"Well. <|channel>thought\nHm.<channel|>Yes.{DONE}")
+    gemma.actor.set_response(f"Well. <|channel>thought\nHm.<channel|>Yes.{DONE}")
     assert read(gemma, [], stream) == ("Hm.", "Well. Yes.", [])
 
 

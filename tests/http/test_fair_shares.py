@@ -21,7 +21,7 @@ from reference_nodes.http._errors import ApiError
 from reference_nodes.http.chat import _parser_process
 from reference_nodes.http.connection import MAX_AHEAD, Connection
 from reference_nodes.text._callers import OWNER, Caller, FairThreads, current_caller
-from tests.http.test_guests import house
+from tests.http.test_guests import guest_server
 from tests.support.live_nodes import LiveCluster, in_trio
 
 CLIENT, GUEST, OTHER_GUEST = Caller("client", 1), Caller("guest", 1), Caller("guest", 2)
@@ -50,7 +50,7 @@ async def begin_post(stream, path, key="none", length=9):
 @two_addresses
 @in_trio
 async def test_a_full_api_serves_probes_the_owner_and_another_address(config):
-    async with house(config, api_key="key") as site:
+    async with guest_server(config, api_key="key") as site:
         dial = partial(connect, site, site.side.address)
         busy = [await dial("127.0.0.2") for _ in range(17)]
         assert [await begin_post(each, "/dsdp/text", "key") for each in busy] == [100] * 16 + [503]
@@ -66,7 +66,7 @@ async def test_a_full_api_serves_probes_the_owner_and_another_address(config):
 @two_addresses
 @in_trio
 async def test_anonymous_caller_evicts_only_its_own_requests(config):
-    async with house(config) as site:
+    async with guest_server(config) as site:
         body = b'{"ticket": "%b"}' % (await site.ticket()).encode()
         dial, path = partial(connect, site, site.node.address), "/dsdp/guest/enter"
         phone = await dial("127.0.0.1")
@@ -84,7 +84,7 @@ async def test_anonymous_caller_evicts_only_its_own_requests(config):
 async def test_both_ports_share_the_body_budget_and_return_it(config, monkeypatch):
     monkeypatch.setattr(_body_budget, "WAIT_TIMEOUT_S", 0)
     monkeypatch.setattr(server, "MAX_CONNECTIONS", 64)
-    async with house(config) as site:
+    async with guest_server(config) as site:
 
         async def post(address, key="none", length=MAX_BODY):
             return await begin_post(await connect(site, address, None), "/dsdp/text", key, length)
@@ -176,7 +176,7 @@ async def test_a_guests_markdown_does_not_delay_the_owners(config, monkeypatch):
         return b"[]"
 
     monkeypatch.setattr(_parser_process.ParserProcess, "call", call)
-    async with house(config) as site, trio.open_nursery() as nursery:
+    async with guest_server(config) as site, trio.open_nursery() as nursery:
         guest, owner = await site.client(await site.key()), await site.owner()
         nursery.start_soon(partial(guest.post, "/dsdp/markdown", json={"texts": ["slow"]}))
         try:

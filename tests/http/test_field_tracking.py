@@ -20,7 +20,7 @@ from reference_nodes.http.messages import Messages
 from reference_nodes.http.ollama import Ollama, OllamaPrompt
 from reference_nodes.http.responses import Responses
 from reference_nodes.text.request import Request
-from tests.http.bodies import BODIES, CALL, USER, Place, changed, places
+from tests.http.bodies import BODIES, CALL, USER, JsonPath, replace_at, walk_json
 from tests.http.client_types import variants
 from tests.http.test_generated_bodies import model as model
 from tests.http.test_generated_bodies import side as side
@@ -55,13 +55,13 @@ def outcome(api: str, body: dict[str, Any]) -> Request | None:
         return None
 
 
-def is_reported(request: Request, place: Place) -> bool:
+def is_reported(request: Request, place: JsonPath) -> bool:
     path = "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in place)[1:]
     names = [name.partition(":")[0] for name in request.ignored]
     return any(f"{path}.".startswith((f"{name}.", f"{name}[")) for name in names)
 
 
-def has_no_effect(body: dict[str, Any], request: Request, place: Place) -> bool:
+def has_no_effect(body: dict[str, Any], request: Request, place: JsonPath) -> bool:
     """Return whether a field is a label, or concerns a tool that the client itself withholds or has loaded."""
     if LABELS & set(place) or place[-2:] in (("json_schema", "name"), ("format", "name")):
         return True
@@ -96,7 +96,7 @@ def test_no_change_to_an_official_clients_request_goes_unnoticed(api: str, strid
         if request is None:
             continue
         num_accepted += 1
-        for place, value in places(body):
+        for place, value in walk_json(body):
             if isinstance(value, list) or has_no_effect(body, request, place) or is_reported(request, place):
                 continue
             if isinstance(value, dict):
@@ -105,7 +105,7 @@ def test_no_change_to_an_official_clients_request_goes_unnoticed(api: str, strid
                 new = value + "z"
             else:
                 new = not value if isinstance(value, bool) else value * 2
-            if new != value and outcome(api, changed(body, place, new)) == request:
+            if new != value and outcome(api, replace_at(body, place, new)) == request:
                 unnoticed[place] = body[place[0]]
     assert not unnoticed, "\n".join(map(str, unnoticed.items()))
     assert num_accepted > 20

@@ -18,7 +18,7 @@ import pytest
 
 from reference_nodes.http import HttpSide
 from reference_nodes.http._asgi import MAX_BODY
-from reference_nodes.http._errors import ApiError, not_asked
+from reference_nodes.http._errors import ApiError, from_request_error
 from reference_nodes.http.api import Api
 from reference_nodes.http.app import CHAT, COMPLETION, make_app
 from reference_nodes.http.fields import read_json
@@ -31,7 +31,7 @@ from reference_nodes.text.catalogue import Target
 from reference_nodes.text.constraint import parameters_of
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.http.bodies import BODIES, Place, changed, places
+from tests.http.bodies import BODIES, JsonPath, replace_at, walk_json
 from tests.support.http_node import CONTEXT_LENGTH, http_server, write_tool_model
 
 TEMPLATE = (
@@ -64,16 +64,18 @@ def side(model: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpS
 # ---------------------------------------------------------------- never a 500
 
 
-def all_changes() -> list[tuple[str, Place, Any]]:
-    return [(name, place, odd) for name, (_, body) in BODIES.items() for place, _ in places(body) for odd in EDGE_VALUES]
+def all_changes() -> list[tuple[str, JsonPath, Any]]:
+    return [
+        (name, place, odd) for name, (_, body) in BODIES.items() for place, _ in walk_json(body) for odd in EDGE_VALUES
+    ]
 
 
-def check_no_server_errors(side: HttpSide, changes: list[tuple[str, Place, Any]]) -> None:
+def check_no_server_errors(side: HttpSide, changes: list[tuple[str, JsonPath, Any]]) -> None:
     faults = []
     with httpx.Client(base_url=side.address, timeout=120, trust_env=False) as client:
         for name, place, new in changes:
             path, body = BODIES[name]
-            answer = client.post(path, content=json.dumps(changed(body, place, new)))
+            answer = client.post(path, content=json.dumps(replace_at(body, place, new)))
             if answer.status_code not in (200, 400, 404) or '"internal"' in answer.text:
                 faults.append(f"{name} {place} = {new!a:.60}: {answer.status_code} {answer.text:.200}")
     assert not faults, "\n".join(faults[:40])
@@ -126,7 +128,7 @@ def prepare(target: Target, path: str, body: bytes) -> bool:
             parameters_of(request, target, prompt_of(target, request))
             return True
         except RequestError as error:
-            api.named(not_asked(error))
+            api.named(from_request_error(error))
     return False
 
 
@@ -140,11 +142,11 @@ def enlarge(value: Any, filler: str, size: int) -> Any:
     return {**value, **{f"{name}{number}": item for name, item in value.items() for number in range(times)}}
 
 
-def all_growths() -> list[tuple[str, Place, Any, str]]:
+def all_growths() -> list[tuple[str, JsonPath, Any, str]]:
     return [
         (name, place, value, filler)
         for name, (path, body) in BODIES.items()
-        for place, value in places(body)
+        for place, value in walk_json(body)
         if path in APIS and isinstance(value, str | list | dict)
         for filler in (FILLERS if place[-1:] and place[-1] in PARSED else FILLERS[: 1 + isinstance(value, list)])
     ]
@@ -178,17 +180,21 @@ def seconds(work: Callable[[], object]) -> float:
     return min(found)
 
 
-def check_linear_cost(target: Target, growths: list[tuple[str, Place, Any, str]], size: int, meters: dict[Meter, float]) -> None:
+def check_linear_cost(
+    target: Target, growths: list[tuple[str, JsonPath, Any, str]], size: int, meters: dict[Meter, float]
+) -> None:
     """``meters`` maps each cost measure to its noise floor."""
     faults = []
     for name, place, value, filler in growths:
         path, body = BODIES[name]
-        small, large = (json.dumps(changed(body, place, enlarge(value, filler, each))) for each in (size, 10 * size))
+        small, large = (json.dumps(replace_at(body, place, enlarge(value, filler, each))) for each in (size, 10 * size))
         for meter, noise_floor in meters.items() if len(large) <= MAX_BODY else ():
             large_cost = meter(work := partial(prepare, target, path, large.encode()))
             if meter is seconds and noise_floor < large_cost < 1 and not work():
                 continue  # It is refused within a second.
-            if large_cost > noise_floor and large_cost > 15 * (small_cost := meter(partial(prepare, target, path, small.encode()))):
+            if large_cost > noise_floor and large_cost > 15 * (
+                small_cost := meter(partial(prepare, target, path, small.encode()))
+            ):
                 faults.append(f"{name} {place} with {filler!r}: {meter.__name__} {small_cost:g}, then {large_cost:g}")
     assert not faults, "\n".join(faults)
 
@@ -206,4 +212,6 @@ def test_some_fields_cost_no_more_than_their_size(model: str) -> None:
 @pytest.mark.campaign
 @pytest.mark.parametrize(("size", "context"), [(10_000, 1 << 17), (100_000, CONTEXT_LENGTH)])
 def test_no_field_costs_more_than_its_size(model: str, size: int, context: int) -> None:
-    check_linear_cost(Target("parrot", Vocabulary(model), context, True, "engine"), all_growths(), size, {seconds: 0.1, memory: 1e7})
+    check_linear_cost(
+        Target("parrot", Vocabulary(model), context, True, "engine"), all_growths(), size, {seconds: 0.1, memory: 1e7}
+    )

@@ -12,17 +12,20 @@ from typing import Any
 import pytest
 import trio
 
-from dsdplab.bench.chromium import Browser, found
+from dsdplab.bench.chromium import Browser, find_chromium
 from dsdproto.registry import Role
 from reference_nodes.http import HttpOptions, HttpSide, serve_http, static
 from reference_nodes.http.guests import _management
 from reference_nodes.http.guests._models import GuestModels
 from reference_nodes.node import Node, open_node
 from tests.lan.programs import needs
-from tests.support.guest_page import DRAFTS, BrowserUser, write_model
+from tests.support.guest_page import READY_TO_DRAFT, BrowserUser, write_model
 from tests.support.live_nodes import LiveCluster, VerdictGate, in_trio
 
-pytestmark = [pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install"), needs("zbarimg")]
+pytestmark = [
+    pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium: see .ci/install"),
+    needs("zbarimg"),
+]
 
 STORED_CHUNKS_JS = """(async () => {
     const { openDatabase } = await import("/page/database.js");
@@ -60,14 +63,14 @@ class Visit:
 
     async def scan(self) -> str:
         address = await self.read_qr_code()
-        await self.person.take_phone()
+        await self.person.emulate_phone()
         await self.person.open(address)
         return address
 
 
 @pytest.fixture(scope="module")
 def chromium() -> Iterator[Browser]:
-    with Browser(str(found())) as browser:
+    with Browser(str(find_chromium())) as browser:
         yield browser
 
 
@@ -101,7 +104,7 @@ async def test_a_browser_reads_the_code_and_drafts(tmp_path: Path, chromium: Bro
         assert "ticket" not in await phone.js("location.href")
         assert not site.node.guests.links and await phone.js(STORED_CHUNKS_JS) == []
         await phone.click("Download and draft")
-        await phone.sees(DRAFTS)
+        await phone.sees(READY_TO_DRAFT)
         await phone.ask("hello", 16, temperature=0.8, seed=5)
         text, mine = await phone.answer()
         assert mine and "% drafted by this device" in await phone.text()
@@ -110,7 +113,7 @@ async def test_a_browser_reads_the_code_and_drafts(tmp_path: Path, chromium: Bro
         assert await phone.js("document.documentElement.scrollWidth <= innerWidth")
         log = [event["params"]["entry"] for event in chromium.events if event["method"] == "Log.entryAdded"]
         assert [entry for entry in log if entry["level"] == "error"] == [], "the page logged errors"
-        assert await phone.thrown() == []
+        assert await phone.uncaught_errors() == []
 
 
 @pytest.mark.slow
@@ -132,13 +135,13 @@ async def test_tab_does_not_draft_while_it_is_too_slow(
         await phone.click("Download and draft")
         await phone.sees("It takes 60000 ms per token, and the server 1000 ms")
         assert not site.node.guests.links
-        await phone.sees(DRAFTS)
+        await phone.sees(READY_TO_DRAFT)
         target_ms[0] = 2.0
         await phone.sees("and the server 2.0 ms")
         while site.node.guests.links:
             await trio.lowlevel.checkpoint()
         target_ms[0] = 1000.0
-        await phone.sees(DRAFTS)
+        await phone.sees(READY_TO_DRAFT)
 
 
 @pytest.mark.slow
@@ -150,12 +153,12 @@ async def test_stale_chunks_are_removed_and_damaged_ones_replaced(
         phone, store = site.person, "import('/page/draft-store.js')"
         await site.scan()
         await phone.click("Download and draft")
-        await phone.sees(DRAFTS)
+        await phone.sees(READY_TO_DRAFT)
         (chunk,) = await phone.js(STORED_CHUNKS_JS)
         for digest in ("0", chunk[0], "g"):
             assert await phone.js(f"{store}.then(({{ keepPiece }}) => keepPiece('{digest}', 0, new Uint8Array(4)))")
         await phone.open(f"http://{site.node.address}")
-        await phone.sees(DRAFTS)
+        await phone.sees(READY_TO_DRAFT)
         assert await phone.js(STORED_CHUNKS_JS) == [chunk]
         assert await phone.js(f"{store}.then(async ({{ findPiece }}) => (await findPiece(...{chunk})).length)") > 4
         # Consent applies to one model of one size.
@@ -185,7 +188,9 @@ async def test_a_paragraph_taller_than_the_screen_stays_in_sight(tmp_path: Path,
         chat = "document.getElementById('talk')"
         await site.person.until(f"{chat}.scrollTop > 0 && {chat}.scrollHeight - {chat}.scrollTop < innerHeight", 10)
         # With a slow model, each word re-creates the paragraph.
-        replace_last = "const last = document.querySelector('.answer .text').lastChild; last.replaceWith(last.cloneNode(true))"
+        replace_last = (
+            "const last = document.querySelector('.answer .text').lastChild; last.replaceWith(last.cloneNode(true))"
+        )
         assert await site.person.js(f"(() => {{ {replace_last}; return {chat}.scrollTop; }})()") > 0
 
 

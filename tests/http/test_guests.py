@@ -26,7 +26,7 @@ from dsdproto.identity import guest_id
 from dsdproto.registry import GUEST_PROTOCOL, Role
 from dsdproto.roles.leader.totals import Share
 from dsdproto.wire.messages import Attach, ModelOffer, Status, StatusRequest
-from reference_nodes._local.pid_file import announced
+from reference_nodes._local.pid_file import hold_pid_file
 from reference_nodes.cli._up_phone import GUEST_URL_FILE, GuestUrls
 from reference_nodes.cli.main import main
 from reference_nodes.cli.qr_command import BLOCKS, MARGIN
@@ -89,8 +89,8 @@ class GuestServer:
         """Open a guest link up to READY. Return it, or the HTTP status of the rejection."""
         transport = await self.stack.enter_async_context(await trio.open_tcp_stream("127.0.0.1", self.node.port or 0))
         stream = WebSocketStream(transport, WSConnection(ConnectionType.CLIENT))
-        await stream.tell(events.Request("node", "/dsdp/link", subprotocols=[GUEST_PROTOCOL, f"key.{key}"]))
-        if isinstance(answer := await stream.hear(), events.RejectConnection):
+        await stream.send_event(events.Request("node", "/dsdp/link", subprotocols=[GUEST_PROTOCOL, f"key.{key}"]))
+        if isinstance(answer := await stream.next_event(), events.RejectConnection):
             return answer.status_code
         size, digest = vocabulary(target) if target else vocabulary()
         offer = ModelOffer(
@@ -104,7 +104,7 @@ class GuestServer:
 
 
 @asynccontextmanager
-async def house(config: NodeConfig, **options: Any) -> AsyncIterator[GuestServer]:
+async def guest_server(config: NodeConfig, **options: Any) -> AsyncIterator[GuestServer]:
     async with open_node(config) as node, AsyncExitStack() as stack:
         side = await node.nursery.start(serve_http, node, HttpOptions(port=0, **{"public_url": PUBLIC, **options}))
         yield GuestServer(node, side, stack)
@@ -138,7 +138,7 @@ def code_of(response: httpx.Response) -> tuple[int, str]:
 @in_trio
 async def test_ticket_is_single_use_and_its_key_digest_persists(testbed: LiveCluster) -> None:
     config = testbed.config(*ROLES)
-    async with house(config) as first:
+    async with guest_server(config) as first:
         assert (await (await first.client()).get("/")).status_code == 400, "before any invitation there is no page"
         assert code_of(await (await first.client(at_page=True)).post("/dsdp/guests")) == (403, "page_key_needed")
         ticket = await first.ticket()
@@ -150,7 +150,7 @@ async def test_ticket_is_single_use_and_its_key_digest_persists(testbed: LiveClu
         unused = await first.ticket()
     stored = (config.identity.directory / _registry.FILE).read_text()
     assert guest_id(key).hex() in stored and key not in stored
-    async with house(config) as second:
+    async with guest_server(config) as second:
         assert code_of(await second.enter(unused)) == (403, "bad_ticket")
         assert (await (await second.client(key)).post("/dsdp/guest", json={"name": "Ada"})).status_code == 204
         assert isinstance(await second.link(key), ScriptedPeer)
@@ -207,7 +207,7 @@ async def test_invisible_characters_make_no_name(tmp_path: Path, blank: str) -> 
 @in_trio
 async def test_removed_guest_loses_all_access_immediately(testbed: LiveCluster) -> None:
     config = testbed.config(*ROLES)
-    async with house(config) as site:
+    async with guest_server(config) as site:
         key, other = await site.key(), await site.key()
         tab, phone, gate = await site.link(key), await site.client(key), VerdictGate(site.node, wait_for_drafts=False)
         gate.stop(0)
@@ -241,7 +241,7 @@ async def test_removed_guest_loses_all_access_immediately(testbed: LiveCluster) 
 )
 @in_trio
 async def test_qr_code_address(testbed: LiveCluster, advertised: tuple[str, ...], roles: Any, wanted: str) -> None:
-    async with house(testbed.config(*roles, advertised=advertised), public_url=None) as site:
+    async with guest_server(testbed.config(*roles, advertised=advertised), public_url=None) as site:
         body = (await (await site.owner()).post("/dsdp/guests")).json()
         assert (body.get("address") or body["error"]["code"]).startswith(wanted)
 
@@ -268,8 +268,8 @@ async def test_dsdp_qr_shows_the_current_guest_url(testbed: LiveCluster, capsys:
     config = testbed.config(*ROLES)
     urls = GuestUrls(config.identity.directory, as_json=False)
     options = urls.attach(HttpOptions(port=0))
-    with announced(config.identity.directory):
-        async with house(config, on_code=options.on_code, on_guest=options.on_guest) as site:
+    with hold_pid_file(config.identity.directory):
+        async with guest_server(config, on_code=options.on_code, on_guest=options.on_guest) as site:
             code, shown = qr(testbed, config.identity)
             assert code == 0 and shown.split()[-1] == urls.first
             lines = re.findall("\x1b\\[30;107m(.*)\x1b", shown)
@@ -285,7 +285,7 @@ async def test_dsdp_qr_shows_the_current_guest_url(testbed: LiveCluster, capsys:
 def test_the_guest_url_is_private_and_expires_with_the_node(testbed: LiveCluster) -> None:
     identity = testbed.identity()
     urls, file = GuestUrls(identity.directory, as_json=False), identity.directory / GUEST_URL_FILE
-    with announced(identity.directory):
+    with hold_pid_file(identity.directory):
         assert qr(testbed, identity) == (1, "")
         urls.attach(HttpOptions(port=0)).on_code(Invitation(PUBLIC, [[1]]))
         assert qr(testbed, identity, "cp1252")[1].split() == [PUBLIC], "this terminal has no block characters"
@@ -302,7 +302,7 @@ def test_the_guest_url_is_private_and_expires_with_the_node(testbed: LiveCluster
 async def test_a_guest_reaches_the_chat_and_nothing_else(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     apps = []
     monkeypatch.setattr("reference_nodes.http.serving.make_app", lambda *args: apps.append(make_app(*args)) or apps[0])
-    async with house(testbed.config(*ROLES), api_key="secret") as site:
+    async with guest_server(testbed.config(*ROLES), api_key="secret") as site:
         key = await site.key()
         phone, at_page, owner = await site.client(key), await site.client(key, at_page=True), await site.owner()
         routes = [route for route in apps[0].routes if isinstance(route, Route) and route.path != "/"]
@@ -331,7 +331,7 @@ async def test_a_guest_reaches_the_chat_and_nothing_else(testbed: LiveCluster, m
 
 @in_trio
 async def test_guest_drafts_only_its_own_requests_and_shares_no_cache(testbed: LiveCluster, model: str) -> None:
-    async with house(testbed.config(*ROLES, target=model)) as site:
+    async with guest_server(testbed.config(*ROLES, target=model)) as site:
         key, text = await site.key(), "the same long question " * 4
         tab, phone, owner = await site.link(key, target=model), await site.client(key), await site.owner()
         callers = [(owner, None), (owner, guest_id(key).hex()), (await site.client(await site.key()), None)]
@@ -347,7 +347,7 @@ async def test_guest_drafts_only_its_own_requests_and_shares_no_cache(testbed: L
 
 @in_trio
 async def test_a_guest_has_one_link_as_a_drafter_and_is_no_member(testbed: LiveCluster) -> None:
-    async with house(testbed.config(*ROLES)) as site:
+    async with guest_server(testbed.config(*ROLES)) as site:
         key = await site.key()
         assert await site.link("0" * 32) == 403
         assert "G-3" in await (await site.link(key, Role.CLIENT, Role.DRAFTER)).end()
@@ -361,7 +361,7 @@ async def test_a_guest_has_one_link_as_a_drafter_and_is_no_member(testbed: LiveC
 
 @in_trio
 async def test_status_names_a_guest_that_has_drafted(testbed: LiveCluster) -> None:
-    async with house(testbed.config(*ROLES)) as site:
+    async with guest_server(testbed.config(*ROLES)) as site:
         key = await site.key("laptop")
         totals = site.node.host.machine.roles[Role.LEADER].totals
         totals.tokens, totals.drafters[guest_id(key)] = 10, Share("tab", drafted=9, accepted=4)
@@ -371,7 +371,7 @@ async def test_status_names_a_guest_that_has_drafted(testbed: LiveCluster) -> No
 @in_trio
 async def test_a_guest_has_limits_of_its_own(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_app, "GUEST_MAX_CONTEXT", 16)
-    async with house(testbed.config(*ROLES)) as site:
+    async with guest_server(testbed.config(*ROLES)) as site:
         phone, other = await site.client(await site.key()), await site.client(await site.key())
         assert (await chat(phone, "x", max_tokens=999))["done"]["usage"]["total_tokens"] == 16
         error = (await chat(phone, "x" * 20))["error"]
@@ -393,10 +393,10 @@ async def test_the_draft_model_is_served_where_there_is_one(
     testbed: LiveCluster, model: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("reference_nodes.http._status_stream.LOOK_SECONDS", 0.02)
-    async with house(testbed.config(*ROLES)) as site:
+    async with guest_server(testbed.config(*ROLES)) as site:
         seen = await watch(await site.client(await site.key()), lambda event: event["guest"]["why"])
         assert seen["guest"]["draft"] is None and "small enough" in seen["guest"]["why"]
-    async with house(testbed.config(*ROLES, Role.DRAFTER, target=model, draft=f"{model}:q4")) as site:
+    async with guest_server(testbed.config(*ROLES, Role.DRAFTER, target=model, draft=f"{model}:q4")) as site:
         phone = await site.client(await site.key())
         await chat(phone, "the")
         seen = (await watch(phone, lambda event: event["guest"]["draft"]))["guest"]
@@ -412,7 +412,7 @@ async def test_the_draft_model_is_served_where_there_is_one(
 async def test_no_guest_request_causes_a_server_error(testbed: LiveCluster, caplog: pytest.LogCaptureFixture) -> None:
     print("seed", seed := 49)
     rng = random.Random(seed)
-    async with house(testbed.config(*ROLES)) as site:
+    async with guest_server(testbed.config(*ROLES)) as site:
         key = await site.key()
         upgrade = "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: a2V5"
         good = [

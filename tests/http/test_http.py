@@ -34,7 +34,7 @@ from reference_nodes.text.vocabulary import Vocabulary
 from tests.nodes.test_quorum_nodes import three
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, VerdictGate, drafter, in_trio, target_only
 
-AT_ONCE = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
+STANDALONE_ROLES = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
 ROOT = Path(__file__).resolve().parents[2]
 MESSAGES: Any = [{"role": "system", "content": "Count."}, {"role": "user", "content": "From one."}]
 
@@ -52,9 +52,9 @@ async def start_http(node: Node, **options: Any) -> HttpSide:
 
 
 @asynccontextmanager
-async def served(testbed: LiveCluster, **options: Any) -> AsyncIterator[tuple[Node, HttpSide]]:
+async def serve_node(testbed: LiveCluster, **options: Any) -> AsyncIterator[tuple[Node, HttpSide]]:
     """Run a standalone node with its HTTP server."""
-    async with open_node(testbed.config(*AT_ONCE)) as node:
+    async with open_node(testbed.config(*STANDALONE_ROLES)) as node:
         yield node, await start_http(node, **options)
 
 
@@ -78,7 +78,7 @@ def expected_text(max_tokens: int, temperature: float = 0.0, seed: int = 0, mess
 
 @in_trio
 async def test_chat_matches_the_target_alone(testbed: LiveCluster) -> None:
-    async with served(testbed) as (_, http), client_of(http) as client:
+    async with serve_node(testbed) as (_, http), client_of(http) as client:
         answer = await client.chat.completions.create(
             model=TARGET, messages=MESSAGES, max_tokens=30, temperature=0.8, seed=5
         )
@@ -100,7 +100,7 @@ async def test_the_blocking_client_reads_a_stream(testbed: LiveCluster) -> None:
                 )
             )  # fmt: skip
 
-    async with served(testbed) as (_, http):
+    async with serve_node(testbed) as (_, http):
         *chunks, last = await trio.to_thread.run_sync(read)
     assert "".join(chunk.choices[0].delta.content or "" for chunk in chunks) == expected_text(30)
     assert [chunk.choices[0].finish_reason for chunk in chunks] == [None] * (len(chunks) - 1) + ["length"]
@@ -109,7 +109,7 @@ async def test_the_blocking_client_reads_a_stream(testbed: LiveCluster) -> None:
 
 @in_trio
 async def test_drafts_are_used_and_counted_unless_a_request_wants_none(testbed: LiveCluster) -> None:
-    async with served(testbed) as (node, http), client_of(http) as client:
+    async with serve_node(testbed) as (node, http), client_of(http) as client:
         VerdictGate(node)
         config = testbed.config(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
         async with open_node(config):
@@ -127,7 +127,7 @@ async def test_drafts_are_used_and_counted_unless_a_request_wants_none(testbed: 
 @in_trio
 async def test_salted_requests_share_with_those_of_the_same_salt_alone(testbed: LiveCluster) -> None:
     long: Any = [{"role": "user", "content": " ".join(map(str, range(100, 200)))}]
-    async with served(testbed) as (node, http), client_of(http) as client:
+    async with serve_node(testbed) as (node, http), client_of(http) as client:
         verifier = node.host.machine.roles[Role.VERIFIER]
         reused = []
         for salt in (None, None, "a", "a", "b", None):
@@ -144,7 +144,7 @@ async def test_a_stop_string_ends_text_and_session_wherever_tokens_begin(testbed
     words = whole.split()
     # The end of one token, the space, and the beginning of another.
     stop = f"{words[20][-1]} {words[21][0]}"
-    async with served(testbed) as (node, http), client_of(http) as client:
+    async with serve_node(testbed) as (node, http), client_of(http) as client:
         for stream in (False, True):
             answer: Any = await client.chat.completions.create(
                 model=TARGET, messages=MESSAGES, temperature=0, stop=[stop], stream=stream
@@ -170,7 +170,7 @@ async def test_completion_accepts_text_or_token_ids(testbed: LiveCluster) -> Non
         (vocabulary.size, vocabulary.digest), ids, max_tokens=9, stop_tokens=vocabulary.stop_tokens
     )
     expected = " ".join(map(str, target_only(contract)))
-    async with served(testbed) as (_, http), client_of(http) as client:
+    async with serve_node(testbed) as (_, http), client_of(http) as client:
         ask = partial(client.completions.create, model=TARGET, max_tokens=9, temperature=0)
         for prompt in ("one two", ids):
             answer = await ask(prompt=prompt)
@@ -185,7 +185,7 @@ async def test_completion_accepts_text_or_token_ids(testbed: LiveCluster) -> Non
 
 @in_trio
 async def test_disconnect_frees_the_session(testbed: LiveCluster) -> None:
-    async with served(testbed) as (node, http), client_of(http) as client:
+    async with serve_node(testbed) as (node, http), client_of(http) as client:
         gate = VerdictGate(node)
         for stream in (True, False):
             gate.stop(30)
@@ -209,7 +209,7 @@ async def test_disconnect_frees_the_session(testbed: LiveCluster) -> None:
 
 @in_trio
 async def test_concurrent_responses_are_isolated(testbed: LiveCluster) -> None:
-    async with served(testbed) as (_, http), client_of(http) as client:
+    async with serve_node(testbed) as (_, http), client_of(http) as client:
         found: dict[int, str | None] = {}
 
         async def ask(number: int) -> None:
@@ -262,7 +262,7 @@ async def first_of(*waits: Callable[[], Awaitable[None]]) -> None:
 
 @in_trio
 async def test_refusals_reach_the_client_as_its_own_errors(testbed: LiveCluster) -> None:
-    async with served(testbed, api_key="key") as (node, http), client_of(http, "key") as client:
+    async with serve_node(testbed, api_key="key") as (node, http), client_of(http, "key") as client:
         ask = partial(client.chat.completions.create, model=TARGET, messages=MESSAGES)
         with pytest.raises(openai.BadRequestError, match="presence_penalty") as bad:
             await ask(presence_penalty=3.0)
@@ -304,7 +304,7 @@ async def test_cluster_loss_is_reported_before_and_during_a_stream(testbed: Live
 async def test_curl(testbed: LiveCluster, tmp_path: Path) -> None:
     body = tmp_path / "chat.json"
     body.write_text(json.dumps({"messages": MESSAGES, "max_tokens": 5, "temperature": 0, "stream": True}), "utf-16")
-    async with served(testbed) as (_, http):
+    async with serve_node(testbed) as (_, http):
         run = partial(trio.run_process, capture_stdout=True)
         done = await run(["curl", "-sN", "--noproxy", "*", f"{http.api}/chat/completions", "--data-binary", f"@{body}"])
         lines = done.stdout.decode().split("\n\n")
@@ -322,7 +322,7 @@ def fetch(url: str) -> str:
 
 @in_trio
 async def test_metrics_parse_and_are_consistent(testbed: LiveCluster) -> None:
-    async with served(testbed) as (node, http), client_of(http) as client:
+    async with serve_node(testbed) as (node, http), client_of(http) as client:
         VerdictGate(node)
         config = testbed.config(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
         async with open_node(config):
@@ -373,7 +373,7 @@ def test_the_benchmark_compares_the_same_text(capsys: pytest.CaptureFixture[str]
 
 @in_trio
 async def test_full_cluster_tells_clients_to_retry(testbed: LiveCluster) -> None:
-    async with open_node(testbed.config(*AT_ONCE, leader=LeaderConfig(max_sessions=1))) as node:
+    async with open_node(testbed.config(*STANDALONE_ROLES, leader=LeaderConfig(max_sessions=1))) as node:
         http = await start_http(node)
         gate = VerdictGate(node)
         gate.stop(30)
@@ -407,7 +407,7 @@ HEAD = b"POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100
 @in_trio
 async def test_stalled_client_blocks_no_others(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_asgi, "BODY_SECONDS", 0.2)
-    async with served(testbed) as (_, http), await dial(http) as stalled, client_of(http) as client:
+    async with serve_node(testbed) as (_, http), await dial(http) as stalled, client_of(http) as client:
         await stalled.send_all(HEAD)
         assert (await client.completions.create(model=TARGET, prompt="x", max_tokens=3)).usage is not None
         assert b" 408 " in await stalled.receive_some()
@@ -416,7 +416,7 @@ async def test_stalled_client_blocks_no_others(testbed: LiveCluster, monkeypatch
 @in_trio
 async def test_idle_client_is_disconnected(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "IDLE_SECONDS", 0.2)
-    async with served(testbed) as (_, http), await dial(http) as silent:
+    async with serve_node(testbed) as (_, http), await dial(http) as silent:
         await silent.send_all(HEAD[:20])
         assert await rest_of(silent) == b""
 
@@ -436,7 +436,7 @@ async def test_a_client_that_reads_nothing_does_not_keep_the_node_from_ending(
     head = f"POST /v1/chat/completions HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
     with trio.socket.socket() as sending:
         sending.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_RCVBUF, 4096)
-        async with served(testbed) as (node, http):
+        async with serve_node(testbed) as (node, http):
             gate = VerdictGate(node, wait_for_drafts=False)
             await sending.connect(("127.0.0.1", int(http.address.rpartition(":")[2])))
             await sending.send(head.encode() + body)
@@ -447,7 +447,7 @@ async def test_a_client_that_reads_nothing_does_not_keep_the_node_from_ending(
 @in_trio
 async def test_a_body_has_a_limit(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_asgi, "MAX_BODY", 1000)
-    async with served(testbed) as (_, http):
+    async with serve_node(testbed) as (_, http):
         for length in (b"Content-Length: 1001", b"Transfer-Encoding: chunked", b"Content-Length: " + b"9" * 19):
             stream = await dial(http)
             await stream.send_all(b"POST /v1/completions HTTP/1.1\r\nHost: localhost\r\n" + length + b"\r\n\r\n")
@@ -464,7 +464,7 @@ async def test_a_body_has_a_limit(testbed: LiveCluster, monkeypatch: pytest.Monk
 
 @in_trio
 async def test_listen_failure_is_reported(testbed: LiveCluster) -> None:
-    async with served(testbed) as (node, http):
+    async with serve_node(testbed) as (node, http):
         port = int(http.address.rpartition(":")[2])
         with pytest.raises(ConfigError, match=r"cannot serve HTTP at 127.0.0.1 port \d+"):
             await serve_http(node, HttpOptions(port=port))

@@ -21,7 +21,7 @@ from reference_nodes.http.ollama import Ollama
 from reference_nodes.http.responses import Responses
 from reference_nodes.node import open_node
 from reference_nodes.text._response import Item, ResponseStream
-from tests.http.test_http import AT_ONCE, expected_text, start_http
+from tests.http.test_http import STANDALONE_ROLES, expected_text, start_http
 from tests.http.test_http_programs import ask
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, VerdictGate, in_trio
 from tests.support.scripted_model import write_scripted_model
@@ -85,7 +85,7 @@ async def test_silence_is_filled_with_keepalives(testbed: LiveCluster, monkeypat
     monkeypatch.setattr(_generation, "QUIET_SECONDS", 0.001)
     expected = expected_text(9, messages=HELLO)
     async with (
-        open_node(testbed.config(*AT_ONCE)) as node,
+        open_node(testbed.config(*STANDALONE_ROLES)) as node,
         openai.AsyncOpenAI(base_url=(server := await start_http(node)).api, api_key="none") as openai_client,
         anthropic.AsyncAnthropic(base_url=server.address, api_key="none") as anthropic_client,
     ):
@@ -110,7 +110,7 @@ async def test_silence_is_filled_with_keepalives(testbed: LiveCluster, monkeypat
 
 @in_trio
 async def test_client_url_variants(testbed: LiveCluster) -> None:
-    async with open_node(testbed.config(*AT_ONCE)) as node:
+    async with open_node(testbed.config(*STANDALONE_ROLES)) as node:
         server = await start_http(node, api_key="k")
         key = {"X_Api_Key": "k"}
         body = {"messages": HELLO, "max_tokens": 3}
@@ -138,7 +138,7 @@ async def test_reasoning_is_separate_from_text(testbed: LiveCluster, tmp_path: P
     model = write_scripted_model(tmp_path / "thinker", REASONING_TOKENS, template)
     fields: Any = {"model": "thinker"}
     async with (
-        open_node(testbed.config(*AT_ONCE, target=str(model))) as node,
+        open_node(testbed.config(*STANDALONE_ROLES, target=str(model))) as node,
         openai.AsyncOpenAI(base_url=(server := await start_http(node)).api, api_key="none") as openai_client,
         anthropic.AsyncAnthropic(base_url=server.address, api_key="none") as anthropic_client,
     ):
@@ -164,7 +164,9 @@ async def test_reasoning_is_separate_from_text(testbed: LiveCluster, tmp_path: P
         ollama_client = ollama.AsyncClient(host=server.address)
         answer = (await ollama_client.chat("thinker", HELLO, options={"temperature": 0})).message
         assert (answer.thinking, answer.content) == ("Say rain.", "It rains.")
-        parts = [part async for part in await ollama_client.chat("thinker", HELLO, stream=True, options={"temperature": 0})]
+        parts = [
+            part async for part in await ollama_client.chat("thinker", HELLO, stream=True, options={"temperature": 0})
+        ]
         assert "".join(part.message.thinking or "" for part in parts) == "Say rain."
         assert "".join(part.message.content or "" for part in parts) == "It rains."
         chat = await openai_client.chat.completions.create(messages=HELLO, temperature=0, **fields)

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from dsdplab.bench.chromium import Browser, found
+from dsdplab.bench.chromium import Browser, find_chromium
 from reference_nodes.http import HttpSide
 from reference_nodes.http.chat._incremental_markdown import units_of
 from reference_nodes.http.requests import read_chat
 from tests.support.guest_page import GREEDY
 from tests.support.http_node import CONTEXT_LENGTH, http_server, write_tool_model
 
-pytestmark = pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
+pytestmark = pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium: see .ci/install")
 
 PIECES = [
     "Two **ways**:\n\n", "1. `sorted` ", "gives a *new* list\n", "2. `sort` does not\n\n",
@@ -40,7 +40,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
 
 @pytest.fixture(scope="module")
 def chromium() -> Iterator[Browser]:
-    path = found()
+    path = find_chromium()
     assert path is not None
     with Browser(path) as browser:
         yield browser

@@ -36,7 +36,9 @@ async def ignore_body(scope: Scope, receive: Receive, send: Send) -> None:
     await Sender(send).whole({})
 
 
-def run_client(app: Application, client: Callable[[Any], Awaitable[None]], *, lockstep: bool = False, idle: float = 75) -> None:
+def run_client(
+    app: Application, client: Callable[[Any], Awaitable[None]], *, lockstep: bool = False, idle: float = 75
+) -> None:
     """Run a client against the application. With ``lockstep``, each send blocks until the peer reads it."""
 
     async def main() -> None:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from reference_nodes.http.chat._incremental_markdown import LONG, IncrementalMarkdown, Unit, units_of
+from reference_nodes.http.chat._incremental_markdown import SPLIT_LENGTH, IncrementalMarkdown, Unit, units_of
 
 TEXT = """# A *title* here
 
@@ -118,7 +118,7 @@ def test_cost_per_word_is_independent_of_length(name: str, line: str, head: str)
             changed = parser.push(half)
             sizes.append(len(json.dumps(parser.units[changed:])) if changed is not None else 0)
     early, late = max(sizes[:100]), max(sizes[-100:])
-    assert late <= 1.3 * early and late < 30 * LONG
+    assert late <= 1.3 * early and late < 30 * SPLIT_LENGTH
     whole = "".join(visible_text(node) for _, _, node in parser.units)
     parser.finish()
     assert "".join(visible_text(node) for _, _, node in parser.units) == whole.rstrip(" ")

@@ -134,7 +134,9 @@ def test_a_conversation_of_home_assistant() -> None:
         {"role": "tool", "content": '{"done": true}'},
         {"role": "tool", "content": '{"done": false}'},
     ]
-    found = read(messages=history, keep_alive="-1s", options={"num_ctx": 8192}, think=False, tools=[WEATHER], stream=True)
+    found = read(
+        messages=history, keep_alive="-1s", options={"num_ctx": 8192}, think=False, tools=[WEATHER], stream=True
+    )
     assert [message.get("name") for message in found.messages[3:]] == ["on", "off"]
     assert found.messages[2]["tool_calls"][0]["function"]["arguments"] == {"area": "kitchen"}
     assert found.variables["enable_thinking"] is False and found.ignored == ("options.num_ctx",)

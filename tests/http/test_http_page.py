@@ -14,7 +14,7 @@ import trio
 import trio.testing
 from huggingface_hub import constants
 
-from dsdplab.bench.chromium import Browser, found
+from dsdplab.bench.chromium import Browser, find_chromium
 from dsdproto.registry import Role
 from dsdproto.roles.client import Waiting
 from dsdproto.wire.messages import Propose
@@ -22,16 +22,16 @@ from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.http import _status_stream as live_side
 from reference_nodes.joining.join import join
 from reference_nodes.node import open_node
-from tests.http.test_http import AT_ONCE, expected_text, first_of, served, start_http
+from tests.http.test_http import STANDALONE_ROLES, expected_text, first_of, serve_node, start_http
 from tests.nodes.test_quorum_nodes import three
-from tests.support.families import DONE, FAMILIES, acting
+from tests.support.families import DONE, FAMILIES, serve_scripted_model
 from tests.support.guest_page import GREEDY
 from tests.support.http_node import ControllerStub
-from tests.support.hub_server import allow_only, serving
+from tests.support.hub_server import allow_only, serve_hub
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, VerdictGate, drafter, in_trio
 from tests.support.tiny_hf import write_folder
 
-pytestmark = pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
+pytestmark = pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium: see .ci/install")
 
 MESSAGES = [{"role": "user", "content": "Count."}]
 LAST_REPLY = "document.querySelector('#now > li:last-child .text p')"
@@ -52,7 +52,7 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
 
 @pytest.fixture(scope="module")
 def chromium() -> Iterator[Browser]:
-    path = found()
+    path = find_chromium()
     assert path is not None
     with Browser(path) as browser:
         yield browser
@@ -95,7 +95,7 @@ class Page:
 async def test_colored_chat_survives_drafter_failure(testbed: LiveCluster, chromium: Browser) -> None:
     page = Page(chromium)
     configure = partial(testbed.config, heartbeat_ms=60_000)  # A busy machine must not look like a dead peer.
-    async with open_node(configure(*AT_ONCE)) as node, trio.open_nursery() as nursery:
+    async with open_node(configure(*STANDALONE_ROLES)) as node, trio.open_nursery() as nursery:
         server = await start_http(node)
         gate = VerdictGate(node)
         config = configure(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
@@ -136,18 +136,20 @@ async def test_colored_chat_survives_drafter_failure(testbed: LiveCluster, chrom
 async def test_reasoning_is_collapsed_stored_and_continued(tmp_path: Path, chromium: Browser) -> None:
     page, fold = Page(chromium), "document.querySelector('details.thought')"
     seen = f"[{fold}.open, {fold}.lastChild.textContent, document.querySelector('.answer .text').textContent]"
-    click_continue = "[...document.querySelectorAll('.answer button')].find((each) => each.textContent === 'Continue').click()"
-    with acting(tmp_path, FAMILIES["gpt-oss"]) as actor:
+    click_continue = (
+        "[...document.querySelectorAll('.answer button')].find((each) => each.textContent === 'Continue').click()"
+    )
+    with serve_scripted_model(tmp_path, FAMILIES["gpt-oss"]) as actor:
         await page.open(actor.side.page)
         first, second = (
             "<|channel|>analysis<|message|><b>One",
             " two.<|end|><|start|>assistant<|channel|>final<|message|>Y",
         )
-        await page.ask("Think.", len(actor.will_say(first)))
+        await page.ask("Think.", len(actor.set_response(first)))
         await page.until(ENDED)
         assert await page.js(seen) == [False, "<b>One", ""]
         for previous, more in ((first, second), (first + second, f"es.{DONE}")):
-            await page.js(f"document.getElementById('longest').value = {len(actor.will_say(more))}")
+            await page.js(f"document.getElementById('longest').value = {len(actor.set_response(more))}")
             await page.js(click_continue)
             await page.until(ENDED)
             assert actor.vocabulary.whole(actor.target.prompt).endswith(f"assistant:{previous}")
@@ -183,7 +185,7 @@ async def test_a_takeover_is_shown_as_it_happens(tmp_path: Path, chromium: Brows
 @in_trio
 async def test_response_survives_a_page_reload(testbed: LiveCluster, chromium: Browser) -> None:
     page = Page(chromium)
-    async with served(testbed) as (node, server):
+    async with serve_node(testbed) as (node, server):
         gate = VerdictGate(node, wait_for_drafts=False)
         gate.stop(30)
         await page.open(server.page)
@@ -225,7 +227,7 @@ async def test_response_survives_a_page_reload(testbed: LiveCluster, chromium: B
 @in_trio
 async def test_text_is_escaped_and_response_can_be_stopped(testbed: LiveCluster, chromium: Browser) -> None:
     page = Page(chromium)
-    async with served(testbed) as (node, server):
+    async with serve_node(testbed) as (node, server):
         gate = VerdictGate(node)
         gate.stop(60)
         await page.open(server.page)
@@ -249,7 +251,7 @@ async def test_text_is_escaped_and_response_can_be_stopped(testbed: LiveCluster,
 @in_trio
 async def test_machine_joins_through_the_web_ui(testbed: LiveCluster, tmp_path: Path, chromium: Browser) -> None:
     page = Page(chromium)
-    async with served(testbed, home=testbed.home) as (_, server):
+    async with serve_node(testbed, home=testbed.home) as (_, server):
         await page.open(server.page)
         await page.js("document.getElementById('invite').click()")
         await page.until("!document.getElementById('command').hidden")
@@ -268,9 +270,9 @@ async def test_model_download_selection_and_fallback_links(
     write_folder(tmp_path / "hub" / "acme" / "tiny")
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-    with serving(tmp_path / "hub") as hub:
+    with serve_hub(tmp_path / "hub") as hub:
         allow_only(monkeypatch, hub.url)
-        async with served(testbed, home=testbed.home) as (node, server):
+        async with serve_node(testbed, home=testbed.home) as (node, server):
             await page.open(server.page)
             await page.until("document.getElementById('model').textContent")
             await page.js("document.getElementById('model').click()")
@@ -322,12 +324,12 @@ async def test_open_page_reloads_after_an_upgrade(
     testbed: LiveCluster, chromium: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     page = Page(chromium)
-    async with served(testbed) as (_, server):
+    async with serve_node(testbed) as (_, server):
         port = int(server.address.rpartition(":")[2].rstrip("/"))
         await page.open(server.address)
         await page.js("window.older = true")
     monkeypatch.setattr(live_side, "page_version", lambda: "newer")
-    async with open_node(testbed.config(*AT_ONCE)) as node:
+    async with open_node(testbed.config(*STANDALONE_ROLES)) as node:
         await node.nursery.start(serve_http, node, HttpOptions(port=port))
         while True:
             with suppress(RuntimeError):  # raised by the browser during navigation
@@ -338,11 +340,11 @@ async def test_open_page_reloads_after_an_upgrade(
 @in_trio
 async def test_page_requires_the_key(testbed: LiveCluster, chromium: Browser) -> None:
     page = Page(chromium)
-    async with served(testbed, home=testbed.home) as (_, server):
+    async with serve_node(testbed, home=testbed.home) as (_, server):
         await page.open(server.address)
         await page.js("document.getElementById('invite').click()")
         await page.until("document.getElementById('invitation-text').textContent.includes('needs the admin key')")
-    async with served(testbed, api_key="secret") as (_, server):
+    async with serve_node(testbed, api_key="secret") as (_, server):
         await page.size(1200, 800)
         await page.visit(server.address)
         await page.until("document.getElementById('locked').open")
@@ -375,7 +377,7 @@ CONTRAST = """(() => {
 @in_trio
 async def test_ui_supports_phones_dark_mode_and_keyboard(testbed: LiveCluster, chromium: Browser) -> None:
     page = Page(chromium)
-    async with served(testbed) as (_, server):
+    async with serve_node(testbed) as (_, server):
         await page.open(server.page, 320, 640, True)
         await page.ask("Count. " * 30)
         await page.until(ENDED)

@@ -16,7 +16,7 @@ from dsdproto.registry import Role
 from reference_nodes.http import HttpSide, health
 from reference_nodes.http.requests import read_chat
 from reference_nodes.node import Node, open_node
-from tests.http.test_http import AT_ONCE, start_http
+from tests.http.test_http import STANDALONE_ROLES, start_http
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, in_trio
 from tests.support.scripted_model import write_scripted_model
 
@@ -32,8 +32,10 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
 
 
 @asynccontextmanager
-async def served(testbed: LiveCluster, target: str = TARGET, **options: Any) -> AsyncIterator[tuple[Node, HttpSide]]:
-    async with open_node(testbed.config(*AT_ONCE, target=target)) as node:
+async def serve_node(
+    testbed: LiveCluster, target: str = TARGET, **options: Any
+) -> AsyncIterator[tuple[Node, HttpSide]]:
+    async with open_node(testbed.config(*STANDALONE_ROLES, target=target)) as node:
         yield node, await start_http(node, **options)
 
 
@@ -59,7 +61,7 @@ async def test_recorded_client_requests_succeed(testbed: LiveCluster, tmp_path: 
     model = write_scripted_model(tmp_path / "smollm2", ["Hi", " there."], tools + show)
     config = json.loads((model / "config.json").read_text())
     (model / "config.json").write_text(json.dumps(config | {"max_position_embeddings": 4096}))
-    async with served(testbed, str(model)) as (_, server):
+    async with serve_node(testbed, str(model)) as (_, server):
         for program in PROGRAMS:
             body = program["body"].replace('"model"', '"temperature":0,"model"', "temperature" not in program["body"])
             status, headers, answer = await ask(server, "POST", program["path"], body.encode())
@@ -80,7 +82,7 @@ async def test_recorded_client_requests_succeed(testbed: LiveCluster, tmp_path: 
 
 @in_trio
 async def test_client_url_variants(testbed: LiveCluster) -> None:
-    async with served(testbed) as (_, server):
+    async with serve_node(testbed) as (_, server):
         for path in ("/v1/models", "/models", "//v1/models/", "/v1//models"):
             assert (await ask(server, "GET", path))[2]["data"][0]["id"] == TARGET, path
         body = {"messages": [HELLO], "max_tokens": 2}
@@ -97,8 +99,11 @@ async def test_client_url_variants(testbed: LiveCluster) -> None:
 @in_trio
 async def test_web_pages_with_a_key(testbed: LiveCluster) -> None:
     page = {"Origin": "http://localhost:3000", "Sec_Fetch_Site": "cross-site"}
-    preflight = {"Access_Control_Request_Method": "POST", "Access_Control_Request_Headers": "authorization,content-type"}
-    async with served(testbed, api_key="k") as (node, server):
+    preflight = {
+        "Access_Control_Request_Method": "POST",
+        "Access_Control_Request_Headers": "authorization,content-type",
+    }
+    async with serve_node(testbed, api_key="k") as (node, server):
         local = {"Access_Control_Request_Private_Network": "true"}
         status, headers, _ = await ask(server, "OPTIONS", CHAT, **page, **preflight, **local)
         assert status == 200 and headers["access-control-allow-origin"] == "*"
@@ -122,7 +127,7 @@ async def test_web_pages_with_a_key(testbed: LiveCluster) -> None:
 @in_trio
 async def test_bad_input_is_not_a_server_error(testbed: LiveCluster) -> None:
     deep = {"function": {"name": "f", "arguments": "[" * 5000}}
-    async with served(testbed) as (_, server):
+    async with serve_node(testbed) as (_, server):
         called = [HELLO, {"role": "assistant", "tool_calls": [deep]}, HELLO]
         assert (await ask(server, "POST", CHAT, {"messages": called, "max_tokens": 2}))[0] == 200
         assert (await ask(server, "GET", "/v1/models", Origin="http://["))[0] == 403
@@ -138,7 +143,7 @@ async def test_bad_input_is_not_a_server_error(testbed: LiveCluster) -> None:
 @in_trio
 async def test_a_prompt_far_too_long_is_refused(testbed: LiveCluster, tmp_path: Path) -> None:
     model = write_scripted_model(tmp_path / "smollm2", ["Hi", " there."])
-    async with served(testbed, str(model)) as (_, server):
+    async with serve_node(testbed, str(model)) as (_, server):
         for path, body in (
             (CHAT, {"messages": [{"role": "user", "content": "the é" * 100_000}]}),
             ("/v1/completions", {"prompt": "the é" * 100_000}),
@@ -189,7 +194,7 @@ async def test_gateway_tells_clients_to_retry_while_its_target_restarts(
 @in_trio
 async def test_departed_target_is_503_and_unknown_target_is_404(testbed: LiveCluster) -> None:
     other = "tm-1:v=512,s=8"
-    async with trio.open_nursery() as nursery, served(testbed) as (node, server):
+    async with trio.open_nursery() as nursery, serve_node(testbed) as (node, server):
         guest = await BackgroundNode.start(
             nursery, testbed.config(Role.VERIFIER, target=other, peers=(str(node.address),))
         )
@@ -252,7 +257,10 @@ def test_arguments_are_read_or_stay_text(arguments: Any, read: Any) -> None:
 def test_results_are_matched_to_calls() -> None:
     calls = [{"id": name, "function": {"name": name}} for name in "ab"]
     results: list[dict[str, str]] = [{}, {"tool_call_id": "b"}]
-    history = [{"role": "assistant", "tool_calls": calls}, *({"role": "tool", "content": "", **more} for more in results)]
+    history = [
+        {"role": "assistant", "tool_calls": calls},
+        *({"role": "tool", "content": "", **more} for more in results),
+    ]
     found = read_chat({"messages": [*history, {"role": "tool", "content": ""}]}).messages
     assert [(message.get("tool_call_id"), message.get("name")) for message in found[1:]] == [
         ("a", "a"), ("b", "b"), (None, None),

@@ -15,7 +15,7 @@ from reference_nodes.http import HttpOptions, find_key, parse_place
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.access import Access
 from reference_nodes.http.fields import read_json
-from reference_nodes.http.requests import LABELS, SAME_ANYWAY, read_chat, read_completion
+from reference_nodes.http.requests import LABELS, NO_OP_VALUES, read_chat, read_completion
 from reference_nodes.http.view import cluster_view
 from reference_nodes.text._output_decoder import StopCutter
 
@@ -71,9 +71,9 @@ def test_openai_defaults() -> None:
     assert read_completion({"prompt": "x"}).max_tokens == 16
 
 
-@pytest.mark.parametrize("name", SAME_ANYWAY)
+@pytest.mark.parametrize("name", NO_OP_VALUES)
 def test_unsupported_fields_are_rejected_unless_neutral(name: str) -> None:
-    for value in (*SAME_ANYWAY[name], None):
+    for value in (*NO_OP_VALUES[name], None):
         chat(**{name: value})
     for value in (3, "other", [1], {"type": "json_object"}):
         assert refusal(chat, **{name: value}).param == name
@@ -169,7 +169,7 @@ def test_another_encoding_is_named_as_the_cause() -> None:
 FIELDS = st.sampled_from(
     ["messages", "prompt", "model", "stop", "seed", "temperature", "top_p", "top_k", "stream", "stream_options",
      "max_tokens", "max_completion_tokens", "speculative", "commit", "role", "content", "type", "text", "enabled",
-     "include_usage", "cache_salt", *SAME_ANYWAY, *LABELS]
+     "include_usage", "cache_salt", *NO_OP_VALUES, *LABELS]
 )  # fmt: skip
 ANYTHING = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text() | st.sampled_from(["user", "text", "quorum"]),

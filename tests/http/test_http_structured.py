@@ -113,7 +113,9 @@ async def _check_schemas(client: openai.AsyncOpenAI) -> None:
         streamed = await stream.get_final_completion()
     assert streamed.choices[0].message.parsed == forecast.parsed
     some: Any = {"type": "json_object"}
-    assert matches_schema((await chat.create(messages=OSLO, response_format=some, **COMMON)).choices[0].message.content, {})
+    assert matches_schema(
+        (await chat.create(messages=OSLO, response_format=some, **COMMON)).choices[0].message.content, {}
+    )
 
 
 async def _check_tool_calls(client: openai.AsyncOpenAI) -> None:
@@ -139,7 +141,9 @@ async def _check_tool_calls(client: openai.AsyncOpenAI) -> None:
 
 async def _check_field_aliases(client: openai.AsyncOpenAI) -> None:
     async def generate(**fields: Any) -> str:
-        answer = await client.chat.completions.create(messages=user_turn("Is the sky blue?"), extra_body=fields, **COMMON)
+        answer = await client.chat.completions.create(
+            messages=user_turn("Is the sky blue?"), extra_body=fields, **COMMON
+        )
         return answer.choices[0].message.content or ""
 
     assert re.fullmatch("(yes|no)!{2}", await generate(guided_regex="(yes|no)!{2}"))
@@ -182,7 +186,9 @@ async def _check_rejections(client: openai.AsyncOpenAI) -> None:
             await client.chat.completions.create(messages=OSLO, extra_body=fields, **COMMON)
         assert bad.value.param == param
     lenient: Any = {"type": "json_schema", "json_schema": {"name": "x", "strict": False, "schema": unknown}}
-    answer = await client.chat.completions.create(messages=user_turn("List colours."), response_format=lenient, **COMMON)
+    answer = await client.chat.completions.create(
+        messages=user_turn("List colours."), response_format=lenient, **COMMON
+    )
     assert (answer.choices[0].message.content or "").startswith("[")
 
 

@@ -15,7 +15,7 @@ from reference_nodes.http._errors import ApiError
 from reference_nodes.http.requests import read_chat
 from reference_nodes.http.tools import Call, CallReader
 from reference_nodes.node import open_node
-from tests.http.test_http import AT_ONCE, client_of, start_http
+from tests.http.test_http import STANDALONE_ROLES, client_of, start_http
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.scripted_model import write_scripted_model
 
@@ -134,7 +134,7 @@ async def test_a_model_calls_a_tool(tmp_path: Path) -> None:
     testbed = LiveCluster.create(tmp_path / "testbed")
     for target in (model, plain):
         async with (
-            open_node(testbed.config(*AT_ONCE, target=str(target))) as node,
+            open_node(testbed.config(*STANDALONE_ROLES, target=str(target))) as node,
             client_of(await start_http(node)) as client,
         ):
             ask: Any = partial(client.chat.completions.create, model=target.name, messages=[HELLO], temperature=0)

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from PIL import Image
 
 import dsdp
-from dsdplab.bench.chromium import found
+from dsdplab.bench.chromium import find_chromium
 from dsdpmodels._vision import ImageSupport
 from reference_nodes.http._asgi import MAX_BODY
 from reference_nodes.http._errors import ApiError
@@ -30,7 +30,7 @@ from reference_nodes.text._images import decode_inline, files_in
 from reference_nodes.trust import create_identity
 from tests.http.test_http_chat import ask, chromium, page, texts  # noqa: F401
 from tests.nodes.cli.test_chat import dsdp as command
-from tests.support.http_node import JSON, http_server, running, write_tool_model
+from tests.support.http_node import JSON, http_server, run_http_node, write_tool_model
 from tests.support.mock_encoder import (
     CONTEXT,
     DAMAGED,
@@ -68,7 +68,7 @@ def home(tmp_path_factory):
 def served(home, shared_encoder):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DSDP_HOME", str(home))
-        with running(home, str(write_vision_model(home / "tiny", TEMPLATE + REASONING))) as (testbed, node, side):
+        with run_http_node(home, str(write_vision_model(home / "tiny", TEMPLATE + REASONING))) as (testbed, node, side):
             create_identity(testbed.cluster, home, CLIENT_NAME)
             yield node.address, side
 
@@ -194,7 +194,11 @@ def tool_results(data):
     yield "/v1/messages", {"system": "Hi", "messages": [user(result)]}, "messages[0].content[0]:image"
     output = {"type": "function_call_output", "output": [{"type": "input_image", "image_url": data_url(data)}]}
     yield "/v1/responses", {"input": [user(), output]}, "input[1]:input_image"
-    yield "/v1/chat/completions", {"messages": [user(), image_message(data) | {"role": "tool"}]}, "messages[1]:image_url"
+    yield (
+        "/v1/chat/completions",
+        {"messages": [user(), image_message(data) | {"role": "tool"}]},
+        "messages[1]:image_url",
+    )
     yield "/api/chat", {"messages": [user(), {"role": "tool", "images": [b64(data)]}]}, "messages[1]:image"
 
 
@@ -275,7 +279,9 @@ def test_text_requests_do_not_wait_for_the_encoder(http, encoder, monkeypatch):
     monkeypatch.setattr(_image_encoding, "cache_domain", lambda *_: arrived.release())
     encoder.unblocked.clear()
     with ThreadPoolExecutor(HUGE_AT_ONCE) as threads:
-        waiting = [threads.submit(chat, http, image_message(bytes(HUGE_BYTES + index))) for index in range(HUGE_AT_ONCE)]
+        waiting = [
+            threads.submit(chat, http, image_message(bytes(HUGE_BYTES + index))) for index in range(HUGE_AT_ONCE)
+        ]
         assert all(arrived.acquire(timeout=120) for _ in waiting)
         assert chat(http, user(), user="a" * HUGE_BYTES).is_success
         assert not any(request.done() for request in waiting)
@@ -342,7 +348,7 @@ def attach(browser, event, data, kind="png"):
     }})()""")
 
 
-@pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
+@pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium: see .ci/install")
 def test_web_ui_sends_stores_and_exports_images(page, server, encoder, contracts, monkeypatch):  # noqa: F811
     def send(text):
         count = len(texts(page, ".answer"))

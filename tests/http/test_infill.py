@@ -17,7 +17,7 @@ from reference_nodes.text._infill import FAMILIES, infill_prompt
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import Infill
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.support.families import Family, ScriptedModel, acting, write_family
+from tests.support.families import Family, ScriptedModel, serve_scripted_model, write_family
 
 CODER = Family("", "", special="<|fim_prefix|> <|fim_suffix|> <|fim_middle|> <|file_sep|> <|fim_pad|>")
 PREFIX, SUFFIX = "def add(a, b):\n    ", "\n\nprint(add(1, 2))"
@@ -26,7 +26,7 @@ PROMPT = f"<|fim_prefix|>{PREFIX}<|fim_suffix|>{SUFFIX}<|fim_middle|>"
 
 @pytest.fixture(scope="module")
 def coder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScriptedModel]:
-    with acting(tmp_path_factory.mktemp("coder"), CODER) as model:
+    with serve_scripted_model(tmp_path_factory.mktemp("coder"), CODER) as model:
         yield model
 
 
@@ -36,7 +36,7 @@ def infill(coder: ScriptedModel, **more: Any) -> httpx.Response:
 
 
 def test_each_api_infills_until_the_model_stops(coder: ScriptedModel) -> None:
-    coder.will_say("return a + b<|file_sep|>other.py")
+    coder.set_response("return a + b<|file_sep|>other.py")
     client, fields = openai.OpenAI(base_url=coder.side.api, api_key="none"), {"prompt": PREFIX, "suffix": SUFFIX}
     other = ollama.Client(host=coder.side.address)
     for ask in (
@@ -50,7 +50,7 @@ def test_each_api_infills_until_the_model_stops(coder: ScriptedModel) -> None:
 
 @pytest.mark.parametrize("stream", [False, True])
 def test_the_request_of_an_editor(coder: ScriptedModel, stream: bool) -> None:
-    coder.will_say("c = a + b\n\n    return c\n\ndef other():<|fim_pad|>")
+    coder.set_response("c = a + b\n\n    return c\n\ndef other():<|fim_pad|>")
     answer = infill(
         coder, input_extra=[{"filename": "a.py", "text": "A = 1\n", "time": 7}], n_predict=128, n_indent=4, stop=[],
         top_k=40, top_p=0.9, samplers=["top_k", "top_p", "infill"], cache_prompt=True, t_max_prompt_ms=500,
@@ -65,7 +65,7 @@ def test_the_request_of_an_editor(coder: ScriptedModel, stream: bool) -> None:
 
 
 def test_the_default_fields_of_llama_vim_and_llama_vscode(coder: ScriptedModel) -> None:
-    coder.will_say("a + b<|fim_pad|>")
+    coder.set_response("a + b<|fim_pad|>")
     vim = infill(coder, model="", id_slot=0, response_fields=["content", "timings/predicted_n"]).json()
     assert (vim["content"], vim["timings/predicted_n"]) == ("a + b", vim["tokens_predicted"])
     for count, ignored in ((1, None), (3, "n_cmpl")):
@@ -77,7 +77,7 @@ def test_the_default_fields_of_llama_vim_and_llama_vscode(coder: ScriptedModel) 
 
 
 def test_late_completion_ends_at_newline_and_prefill_returns_none(coder: ScriptedModel) -> None:
-    coder.will_say("c = a + b\n    return c<|fim_pad|>")
+    coder.set_response("c = a + b\n    return c<|fim_pad|>")
     assert infill(coder, t_max_predict_ms=1e-9).json()["content"] == "c = a + b\n"
     assert infill(coder, n_predict=0).json()["content"] == ""
 
@@ -87,7 +87,7 @@ def post(coder, path, **body):
 
 
 def test_continue_streams_from_completion(coder):
-    coder.will_say("return a + b <|fim_pad|>more")
+    coder.set_response("return a + b <|fim_pad|>more")
     response = post(coder, "/completion", prompt=PROMPT, stream=True, n_predict=4096, mirostat=0, stop=["<|fim_pad|>"])
     events = [json.loads(line.removeprefix("data: ")) for line in response.text.split("\n") if line]
     assert "".join(event["content"] for event in events) == "return a + b "

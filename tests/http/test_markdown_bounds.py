@@ -201,7 +201,7 @@ def test_live_response_is_not_blocked_by_stored_texts(server: HttpSide, monkeypa
     go, arrived, texts = threading.Event(), threading.Semaphore(0), api._texts
     monkeypatch.setattr(_parser_process.STORED, "call", lambda *_: go.wait() and b"[]")
     monkeypatch.setattr(api, "_texts", lambda body: arrived.release() or texts(body))
-    links = [send(server, "/dsdp/markdown", {"texts": ["a"]}) for _ in range(api.AT_ONCE)]
+    links = [send(server, "/dsdp/markdown", {"texts": ["a"]}) for _ in range(api.MAX_CONCURRENT)]
     try:
         assert all(arrived.acquire(timeout=60) for _ in links)
         assert read_response(send(server, "/dsdp/markdown", {"texts": ["a"]}))[0] == 503

@@ -14,7 +14,13 @@ from typing import Any
 
 import pytest
 
-from reference_nodes.http.chat._incremental_markdown import LONG, NESTED, IncrementalMarkdown, Unit, units_of
+from reference_nodes.http.chat._incremental_markdown import (
+    SPLIT_LENGTH,
+    THROTTLE_LENGTH,
+    IncrementalMarkdown,
+    Unit,
+    units_of,
+)
 
 TEXT_ATTRIBUTES = ("href", "title", "data-label", "alttext", "value", "data-language")
 FRAGMENTS = (
@@ -124,7 +130,10 @@ def test_common_model_markdown_is_tolerated(text: str, shown: str) -> None:
 
 def test_text_inside_markup_is_preserved() -> None:
     text = '3. a\n7. [b](http://例.org/é "c") [d](/e)\n\n```py f.py\n$$\n```\n\n$x_1$'
-    assert " ".join(page_text(units_of(text), TEXT_ATTRIBUTES).split()) == "3 a 7 http://例.org/é c b /e d py f.py $$ x_1 x1"
+    assert (
+        " ".join(page_text(units_of(text), TEXT_ATTRIBUTES).split())
+        == "3 a 7 http://例.org/é c b /e d py f.py $$ x_1 x1"
+    )
 
 
 def test_a_formula_with_an_empty_line_is_one_while_it_is_written() -> None:
@@ -137,11 +146,11 @@ def test_a_formula_with_an_empty_line_is_one_while_it_is_written() -> None:
 def test_unparsed_text_is_shown_immediately() -> None:
     """A cancelled response never gets a final parse."""
     parser = IncrementalMarkdown()
-    parser.push("> " + "word " * NESTED)
+    parser.push("> " + "word " * THROTTLE_LENGTH)
     assert parser.push("last") is not None and page_text(parser.units).endswith("last")
 
 
 def test_large_code_chunk_is_split_only_once() -> None:
-    parser, code = IncrementalMarkdown(), "x = 1\n" * 2 * LONG
+    parser, code = IncrementalMarkdown(), "x = 1\n" * 2 * SPLIT_LENGTH
     parser.push(f"```\n{code}")
     assert len(parser.units) == 2 and page_text(parser.units) == code

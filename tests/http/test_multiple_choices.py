@@ -10,7 +10,7 @@ import pytest
 
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.requests import read_chat
-from tests.http.test_http import MESSAGES, client_of, expected_text, served
+from tests.http.test_http import MESSAGES, client_of, expected_text, serve_node
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 
 REQUEST: Any = {"model": TARGET, "messages": MESSAGES, "max_tokens": 20, "temperature": 0.8, "seed": 5, "n": 3}
@@ -19,7 +19,7 @@ EXPECTED = [expected_text(20, 0.8, seed) for seed in (5, 6, 7)]
 
 @in_trio
 async def test_each_choice_has_its_own_seed(tmp_path: Path) -> None:
-    async with served(LiveCluster.create(tmp_path)) as (_, server), client_of(server) as client:
+    async with serve_node(LiveCluster.create(tmp_path)) as (_, server), client_of(server) as client:
         whole = await client.chat.completions.create(**REQUEST)
         assert [choice.message.content for choice in whole.choices] == EXPECTED
         assert [choice.index for choice in whole.choices] == [0, 1, 2]

@@ -18,7 +18,7 @@ from dsdpmodels.embedding._base import encode
 from dsdpmodels.embedding._config import ACTIVATIONS, POOLING_FLAGS
 from dsdpmodels.embedding._limits import limits_of
 from dsdpmodels.embedding._worker import load_encoder
-from dsdpmodels.files._digest_cache import note, noted
+from dsdpmodels.files._digest_cache import note, read_record
 from tests.support.embedding_models import varied_texts
 from tests.support.http_node import http_server
 
@@ -123,7 +123,7 @@ def test_random_folder_matches_sentence_transformers_or_is_refused(seed, folder,
     ).save(str(tmp_path), create_model_card=False)
     if rng.random() < 0.5:  # The settings of older versions.
         path = tmp_path / "sentence_bert_config.json"
-        note(path, noted(path) | {"do_lower_case": True, "max_seq_length": rng.randint(8, 200)})
+        note(path, read_record(path) | {"do_lower_case": True, "max_seq_length": rng.randint(8, 200)})
         path.rename(tmp_path / f"sentence_{rng.choice(['bert', 'roberta'])}_config.json")
 
     if unsupported:

@@ -19,7 +19,7 @@ from reference_nodes.http import HttpSide, app
 from reference_nodes.http._generation import MAX_NAMED
 from reference_nodes.http.messages import Messages
 from reference_nodes.http.requests import read_chat
-from reference_nodes.text._prompt import fitted, length_of
+from reference_nodes.text._prompt import build_prompt, length_of
 from reference_nodes.text._reasoning import stream_of
 from reference_nodes.text._thread_pools import THREADS, Lane, in_lane
 from reference_nodes.text.catalogue import Target
@@ -78,9 +78,11 @@ def test_truncation_keeps_whole_turns_and_leaves_room_for_the_response(
     turn = [HELLO, {"role": "assistant", "content": "so"}]
     history = [SYSTEM, HELLO, call, {"role": "tool", "content": "rain"}, *turn * 40, HELLO]
     target = Target("parrot", Vocabulary(model), context, True)
-    tokens, left_out, _ = fitted(target, read_chat({"messages": history, "truncation": "auto", "max_tokens": max_tokens}))
+    tokens, left_out, _ = build_prompt(
+        target, read_chat({"messages": history, "truncation": "auto", "max_tokens": max_tokens})
+    )
     kept = read_chat({"messages": [SYSTEM, *history[1 + left_out :]]})
-    assert kept.messages[1]["role"] == "user" and fitted(target, kept) == (tokens, 0, ())
+    assert kept.messages[1]["role"] == "user" and build_prompt(target, kept) == (tokens, 0, ())
     limit = context - (max_tokens or context // 4)
     assert limit // 4 <= len(tokens) <= limit
 
@@ -88,10 +90,10 @@ def test_truncation_keeps_whole_turns_and_leaves_room_for_the_response(
 def test_fitting_chat_is_kept_and_oversized_last_turn_is_rejected(model: str) -> None:
     request = read_chat({"messages": [HELLO, {"role": "assistant", "content": "so"}, LONG[0]], "truncation": "auto"})
     length = length_of(Target("parrot", Vocabulary(model), CONTEXT_LENGTH, True), request)
-    assert fitted(Target("parrot", Vocabulary(model), length * 4 // 3, True), request).left_out == 0
-    assert fitted(Target("parrot", Vocabulary(model), length + 1, True), request).left_out == 2
+    assert build_prompt(Target("parrot", Vocabulary(model), length * 4 // 3, True), request).left_out == 0
+    assert build_prompt(Target("parrot", Vocabulary(model), length + 1, True), request).left_out == 2
     with pytest.raises(RequestError, match="holds 50"):
-        fitted(Target("parrot", Vocabulary(model), 50, True), request)
+        build_prompt(Target("parrot", Vocabulary(model), 50, True), request)
 
 
 def test_count_tokens_accepts_overlong_chats_that_end_with_the_assistant(client: httpx.Client, model: str) -> None:
@@ -127,7 +129,8 @@ def test_tool_result_text_is_kept_and_other_parts_are_reported() -> None:
     reply = [{"type": "server_tool_use"}, {"type": "tool_use", "id": "a", "name": "f", "input": {}}]
     question = [{"type": "document", "context": "old", "source": {"type": "content", "content": [text]}}]
     history = [
-        {"role": role, "content": parts} for role, parts in (("user", question), ("assistant", reply), ("user", [result]))
+        {"role": role, "content": parts}
+        for role, parts in (("user", question), ("assistant", reply), ("user", [result]))
     ]
     request = Messages().read({"messages": history})
     assert request.messages[0]["content"] == "old\nrain"
@@ -155,7 +158,9 @@ def test_a_model_is_loaded_or_unloaded_without_messages(client: httpx.Client) ->
 
 def test_anthropics_strict_client_lists_models_and_warms_the_cache(server: HttpSide) -> None:
     keys: Any = {"auth_token": "none", "default_headers": {"X-Api-Key": "k"}}
-    with anthropic.Anthropic(base_url=server.address, max_retries=0, _strict_response_validation=True, **keys) as client:
+    with anthropic.Anthropic(
+        base_url=server.address, max_retries=0, _strict_response_validation=True, **keys
+    ) as client:
         body: Any = {"model": next(iter(client.models.list())).id, "max_tokens": 0, "messages": [HELLO]}
         with client.messages.stream(**body) as stream:
             answers = [client.messages.create(**body), stream.get_final_message()]

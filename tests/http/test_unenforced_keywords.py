@@ -37,7 +37,7 @@ KEYWORDS = [
 @pytest.fixture(scope="module")
 def gemma(tmp_path_factory):
     with clients_of(tmp_path_factory.mktemp("gemma"), FAMILIES["Gemma 4"]) as clients:
-        clients.actor.will_say("a")
+        clients.actor.set_response("a")
         yield clients
 
 

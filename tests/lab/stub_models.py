@@ -39,5 +39,7 @@ def _write_first_layers(source: Path, destination: Path) -> None:
     config = json.loads((source / "config.json").read_text("utf-8"))
     (destination / "config.json").write_text(json.dumps({**config, "num_hidden_layers": LAYERS}))
     dropped = tuple(f"model.layers.{layer}." for layer in range(LAYERS, config["num_hidden_layers"]))
-    kept = {name: each for name, each in read_tensors(source / "model.safetensors").items() if not name.startswith(dropped)}
+    kept = {
+        name: each for name, each in read_tensors(source / "model.safetensors").items() if not name.startswith(dropped)
+    }
     write_safetensors(destination / "model.safetensors", kept)

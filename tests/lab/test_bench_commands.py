@@ -7,10 +7,10 @@ import shlex
 
 import pytest
 
-from dsdplab.bench.chromium import found
+from dsdplab.bench.chromium import find_chromium
 from reference_nodes.cli.main import main
 
-NO_BROWSER = pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
+NO_BROWSER = pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium: see .ci/install")
 
 
 @pytest.mark.parametrize(

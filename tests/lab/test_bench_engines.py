@@ -12,16 +12,16 @@ import pytest
 
 from dsdplab.bench import _engine_adapters, _head, _random_qwen, engines, random_llama
 from dsdplab.bench._engine_adapters import (
-    FOUR,
+    ENGINES_4BIT,
+    ENGINES_16BIT,
     LARGE,
     LLAMA4,
     LLAMA16,
     OWN4,
     OWN16,
-    SIXTEEN,
     TORCH,
-    made_gguf,
-    together,
+    ensure_gguf,
+    split_by_memory,
 )
 from dsdplab.bench._random_families import FAMILY_SLICES
 from dsdplab.bench.engines import ROWS, Timings, bench_engines, engines_text
@@ -44,7 +44,7 @@ def test_all_engines_get_the_same_weights(tmp_path: Path) -> None:
     files = ModelFiles("llama", "tiny", write_random(tmp_path / "tiny", TINY))
     ids = np.random.default_rng(5).integers(0, TINY.vocabulary, 40).tolist()
     own = load_target(files, 512, 512)
-    other = open_target(made_gguf(files, tmp_path, "BF16"), "tiny", Compute(threads=1), 512, 512)
+    other = open_target(ensure_gguf(files, tmp_path, "BF16"), "tiny", Compute(threads=1), 512, 512)
     request = TreeRequest("s", ids[:1], ids[1:], range(len(ids) - 1))
     ours, theirs = (np.stack([t.score([request])[0].row(node) for node in range(len(ids))]) for t in (own, other))
     assert np.abs(ours - theirs).max() < 0.1 * ours.std()
@@ -117,9 +117,9 @@ def test_synthetic_head_has_75_percent_acceptance(monkeypatch: pytest.MonkeyPatc
 
 
 def test_pytorch_runs_alone_for_large_models() -> None:
-    assert list(together([FOUR, SIXTEEN], LARGE - 1)) == [FOUR, SIXTEEN]
-    assert list(together([FOUR, SIXTEEN], LARGE)) == [FOUR, [TORCH], [OWN16, LLAMA16]]
-    assert list(together([[TORCH]], LARGE)) == [[TORCH]]
+    assert list(split_by_memory([ENGINES_4BIT, ENGINES_16BIT], LARGE - 1)) == [ENGINES_4BIT, ENGINES_16BIT]
+    assert list(split_by_memory([ENGINES_4BIT, ENGINES_16BIT], LARGE)) == [ENGINES_4BIT, [TORCH], [OWN16, LLAMA16]]
+    assert list(split_by_memory([[TORCH]], LARGE)) == [[TORCH]]
 
 
 def test_ratios_compare_what_ran_back_to_back() -> None:
@@ -128,8 +128,8 @@ def test_ratios_compare_what_ran_back_to_back() -> None:
         timings.add(OWN4, 8, 0.1 * pace)
         timings.add(LLAMA4, 8, 0.3 * pace)
     assert timings.over(8) == {"median": 3.0, "q1": 3.0, "q3": 3.0}
-    assert engines._least({"1": timings.over(8), "2": {"median": 2.5}}) == 2.5
-    assert Timings(1).over(8) is None and engines._least({"1": None}) is None
+    assert engines._lowest_median({"1": timings.over(8), "2": {"median": 2.5}}) == 2.5
+    assert Timings(1).over(8) is None and engines._lowest_median({"1": None}) is None
 
 
 def test_without_llamacpp_the_reason_is_given(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -138,7 +138,7 @@ def test_without_llamacpp_the_reason_is_given(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setitem(random_llama.SIZES, "tiny", TINY)
     monkeypatch.setattr(library, "PACKAGE", "no_such_package")
     library.load_library.cache_clear()
-    found = bench_engines(["tiny"], 2, [1], [FOUR])
+    found = bench_engines(["tiny"], 2, [1], [ENGINES_4BIT])
     library.load_library.cache_clear()
     assert "[gguf]'" in found["models"]["tiny"]["left_out"][LLAMA4]
     assert found["plain_over_llamacpp"] == {"tiny": None} and OWN4 in found["models"]["tiny"]["threads"]["1"]

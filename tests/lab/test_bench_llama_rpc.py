@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from dsdplab.bench import llama_rpc
-from dsdplab.bench.llama_rpc import Programs, open_parted
+from dsdplab.bench.llama_rpc import Programs, open_rpc_models
 from dsdplab.bench.split import Plan, bench_split, cuts
 from dsdplab.cli.split_command import split_text
 from dsdpmodels.base import BackendError
 from dsdpmodels.files.models_store import locate
 from reference_nodes.cli.options import Prompt
 from reference_nodes.errors import UsageError
-from tests.lab.test_live_devices import ticking
+from tests.lab.test_live_devices import ticking_clock
 from tests.support.tiny_hf import write_folder
 from tests.support.tiny_llama import SMALL, write_model
 
@@ -76,7 +76,7 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_rpc_layer_split_matches_ours(programs: Path, tmp_path: Path) -> None:
     files = locate(str(write_folder(tmp_path / "model")))
-    with open_parted(Programs.find(programs), files, [cuts(24, number) for number in (1, 2, 3)]) as found:
+    with open_rpc_models(Programs.find(programs), files, [cuts(24, number) for number in (1, 2, 3)]) as found:
         assert [each.pace([1, 2], 7, 0.0) for each in found] == [20.0] * 3
         assert [[relay.count for relay in each.relays] for each in found] == [[], [14], [14, 14]]
     given = [json.loads(line) for line in (programs / "given").read_text().splitlines()][2:]  # after two trials
@@ -90,7 +90,7 @@ def test_split_benchmark_includes_rpc_baseline(programs: Path, tmp_path: Path, m
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     model = str(write_model(tmp_path / "model", SMALL))
     plan = Plan(model, ("ngram",), (1, 2), (5.0,), max_tokens=6, few=4, memory=False, llamacpp=programs)
-    found = bench_split(plan, [Prompt("t1 t2")], lambda *_: None, ticking())
+    found = bench_split(plan, [Prompt("t1 t2")], lambda *_: None, ticking_clock())
     for cell in found["cells"]:
         assert cell["llamacpp_tokens_per_s"]["median"] == 20.0
         ours = cell["drafted_tokens_per_s"]["median"]
@@ -104,7 +104,7 @@ def test_errors_are_reported(programs: Path, tmp_path: Path) -> None:
     files = locate(str(write_folder(tmp_path / "model")))
     write_program(programs / "llama-server", "raise SystemExit('error: invalid argument: --rpc')")
     with pytest.raises(BackendError, match="llama-server has exited: error: invalid argument: --rpc"):  # noqa: SIM117
-        with open_parted(Programs.find(programs), files, [cuts(24, 2)]):
+        with open_rpc_models(Programs.find(programs), files, [cuts(24, 2)]):
             pass
     (programs / "rpc-server").unlink()
     with pytest.raises(UsageError, match=r"no ggml-rpc-server in .* build llama.cpp with -DGGML_RPC=ON"):

@@ -28,7 +28,7 @@ from tests.support.tiny_hf import tokenizer_json, write_folder, write_tokenizer
 
 pytestmark = pytest.mark.slow
 
-NO_BROWSER = pytest.mark.skipif(chromium.found() is None, reason="there is no Chromium: see .ci/install")
+NO_BROWSER = pytest.mark.skipif(chromium.find_chromium() is None, reason="there is no Chromium: see .ci/install")
 PROMPT, TOKENS, FORWARD = 20, 24, 0.2
 
 

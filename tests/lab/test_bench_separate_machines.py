@@ -37,7 +37,7 @@ from reference_nodes.cli.main import main
 from reference_nodes.cli.options import Prompt, UsageError, read_prompts
 from reference_nodes.text._default_prompts import questions
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.lab.test_live_devices import ticking
+from tests.lab.test_live_devices import ticking_clock
 from tests.support.live_nodes import TARGET, drafter
 from tests.support.tiny_llama import SMALL, config_of, random_weights, write_model
 
@@ -59,7 +59,7 @@ def plan(**more: object) -> Plan:
 
 
 def test_figures_come_by_distance_and_class() -> None:
-    found = bench_apart(plan(), PROMPTS, no_progress, clock=ticking())
+    found = bench_apart(plan(), PROMPTS, no_progress, clock=ticking_clock())
     json.dumps(found)
     assert found["identical"] and not differing(found)
     assert set(found["speedup_apart"]) == set(found["speedup_apart_least"]) == {"1"}
@@ -96,7 +96,7 @@ def test_dependent_options_require_apart(option: list[str], capsys: pytest.Captu
 def test_report_weighs_classes_equally_and_has_sampled_and_history_runs() -> None:
     prompts = [*PROMPTS, Prompt("call", kind="tools"), Prompt("hello", kind="chat")]
     more = {"rtts": (0.5,), "temperature": 0.7, "earlier": (Prompt("before"),)}
-    found = bench_apart(plan(**more), prompts, no_progress, clock=ticking())
+    found = bench_apart(plan(**more), prompts, no_progress, clock=ticking_clock())
     (greedy,), (sampled,), (remembering,) = (found[key] for key in ("cells", "cells_sampled", "cells_remembering"))
     classes = [greedy["speedup_by_class"][kind] for kind in ("words", "sums", "tools", "chat")]
     assert found["headline"]["speedup"] == pytest.approx(np.prod(classes) ** 0.25, abs=0.001)
@@ -108,7 +108,7 @@ def test_report_weighs_classes_equally_and_has_sampled_and_history_runs() -> Non
 
 def test_single_chunk_responses_have_no_speed() -> None:
     with pytest.raises(UsageError, match="every response arrived all at once"):
-        bench_apart(plan(max_tokens=1), PROMPTS, no_progress, clock=ticking())
+        bench_apart(plan(max_tokens=1), PROMPTS, no_progress, clock=ticking_clock())
 
 
 def test_its_drafters_have_the_settings_of_nodes() -> None:
@@ -118,9 +118,13 @@ def test_its_drafters_have_the_settings_of_nodes() -> None:
 
 def test_concurrent_responses_match_serial_ones_in_a_small_cache(tmp_path: Path) -> None:
     target = load_target(ModelFiles("llama", "random", write_model(tmp_path, SMALL, 5)), 70, 40)
-    contracts = [_testing.contract((5,) * size, 12, (512, bytes(32)), temperature=0.9, seed=size) for size in (1, 9, 33, 4)]
+    contracts = [
+        _testing.contract((5,) * size, 12, (512, bytes(32)), temperature=0.9, seed=size) for size in (1, 9, 33, 4)
+    ]
     contracts[1] = replace(contracts[1], stop_tokens=decode_alone(target, contracts[1]).tokens[3:4])
-    assert decode_side_by_side(target, contracts, no_progress) == [decode_alone(target, each).tokens for each in contracts]
+    assert decode_side_by_side(target, contracts, no_progress) == [
+        decode_alone(target, each).tokens for each in contracts
+    ]
     assert target.counters.evictions == 0
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from dsdplab.bench import _machine_load, _servers
 from dsdplab.bench._servers import Server, parse_server, scaled_seconds
-from dsdplab.bench.http_client import Line, NoAnswer, TimedResponse, read_event
+from dsdplab.bench.http_client import ChatConnection, NoAnswer, TimedResponse, read_event
 from reference_nodes.cli.main import main
 from reference_nodes.errors import UsageError
 from tests.support.http_node import http_server
@@ -33,13 +33,13 @@ def no_pauses(monkeypatch):
 
 def test_servers_take_turns_on_the_same_uncached_requests(urls, monkeypatch, capsys):
     sent = []
-    ask = Line.ask
+    ask = ChatConnection.ask
 
     async def record(line, **fields):
-        sent.append((line._place.geturl(), json.dumps(fields["messages"])))
+        sent.append((line._url.geturl(), json.dumps(fields["messages"])))
         return await ask(line, **fields)
 
-    monkeypatch.setattr(Line, "ask", record)
+    monkeypatch.setattr(ChatConnection, "ask", record)
     monkeypatch.setattr(_machine_load, "_other_seconds", lambda: 1000.0 * len(sent))  # The servers' own work.
     monkeypatch.setattr(_servers, "DOCUMENT_CHARACTERS", 200)
     monkeypatch.setattr(_servers, "_random_tag", map("({}) ".format, range(100)).__next__)

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from dsdplab.bench._stage_memory import measured
+from dsdplab.bench._stage_memory import measure_in_subprocess
 from dsdplab.bench.split import HOP, Plan, bench_split, cuts, pieces
 from dsdplab.cli.split_command import split_text
 from reference_nodes.cli.options import Prompt
-from tests.lab.test_live_devices import ticking
+from tests.lab.test_live_devices import ticking_clock
 from tests.support.live_nodes import TARGET, drafter
 from tests.support.tiny_llama import SMALL, write_model
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 def test_each_stage_adds_compute_time_and_a_round_trip() -> None:
     plan = Plan(TARGET, (drafter(1, 0.95),), (1, 3), (0.0, 20.0), max_tokens=24, few=8, lost=(600,))
-    found = json.loads(json.dumps(bench_split(plan, [Prompt("one"), Prompt("two")], lambda *_: None, ticking())))
+    found = json.loads(json.dumps(bench_split(plan, [Prompt("one"), Prompt("two")], lambda *_: None, ticking_clock())))
     assert found["identical_fraction"] == 1.0
     token_ms = {(cell["parts"], cell["rtt_ms"]): 1000 / cell["alone_tokens_per_s"]["median"] for cell in found["cells"]}
     assert token_ms[1, 20] == pytest.approx(token_ms[1, 0], abs=0.1), "nothing crosses a link"
@@ -48,6 +48,6 @@ def test_stage_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     model = str(write_model(tmp_path / "model", SMALL))
     for layers, weights in ((range(1, 4), 1.1), (range(4), 1.6)):
-        found = measured(model, layers)
+        found = measure_in_subprocess(model, layers)
         assert found["layers"] == [layers.start, layers.stop] and found["weights_mb"] == weights
         assert 20 < found["memory_mb"] < found["peak_mb"] < 400  # nearly all of which is Python here

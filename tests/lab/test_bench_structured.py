@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from dsdplab.bench._structured_baseline import Beside
+from dsdplab.bench._structured_baseline import LlamaBaseline
 from dsdplab.bench._structured_requests import Question, questions
 from dsdplab.bench.structured import BaselineResponse, Way
 from dsdproto.wire.parameters import decode_parameters
@@ -44,7 +44,9 @@ def test_report_compares_with_llama_cpp() -> None:
     alone = BaselineResponse((1, 2, 3), seconds=3.0, first=1.0)
     way = Way("no drafter")
     way.add(alone, Generation(tokens=[1, 2, 3], first=0.5, last=1.0, seconds=1.0))
-    baseline = Beside("an address")
+    baseline = LlamaBaseline("an address")
     baseline.add(2.0, 3, right=True)
-    assert way.over(baseline) == 2.0 and way.over(Beside(None)) is None
-    assert baseline.document()["tokens_per_second"] == 1.5 and Beside(None).document() == {"not_run": "--no-llamacpp"}
+    assert way.over(baseline) == 2.0 and way.over(LlamaBaseline(None)) is None
+    assert baseline.document()["tokens_per_second"] == 1.5 and LlamaBaseline(None).document() == {
+        "not_run": "--no-llamacpp"
+    }

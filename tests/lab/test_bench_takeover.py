@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from dsdplab.bench import takeover
 from dsdplab.bench.failover import Run
-from dsdplab.bench.takeover import LONG, NEIGHBOURS, Blow, Cell, takeover_text
+from dsdplab.bench.takeover import LONG, NEIGHBOURS, Cell, Fault, takeover_text
 from dsdpmodels._testmodel.latency import Device, SimulatedTarget
 from dsdpmodels.base import BadRequest, TreeRequest, state_form
 from dsdpmodels.files.models_store import locate
@@ -142,10 +142,10 @@ def test_the_pause_of_a_move_is_counted_from_the_last_moment_at_the_old_verifier
     ended: list[float] = []
     run = Run("rebalance", 0)
     verifier: Any = SimpleNamespace(name="old", ended=False)
-    fault = Blow("rebalance", verifier, run)
+    fault = Fault("rebalance", verifier, run)
     trio.run(main, clock=MockClock(autojump_threshold=0))
     assert fault.over and run.struck is not None
-    assert begin + 3.0 - takeover.LOOK_EVERY <= run.struck <= begin + 3.0
+    assert begin + 3.0 - takeover.POLL_INTERVAL_S <= run.struck <= begin + 3.0
     assert len(started) == len(ended) == NEIGHBOURS and min(ended) > begin + 3.0, "others keep it busy until then"
 
 
@@ -156,6 +156,6 @@ def test_report_discloses_simulated_compute() -> None:
     assert (cell["lost"], cell["repeated"], cell["changed"]) == (0, 0, 0)
     found = {"model": "tm-1", "runs": 2, "jobs": 3, "cells": [cell]}
     for name, words in ((f"tm-1@{DEVICE}", True), ("tm-1", False)):
-        text = takeover_text(found | {"computing": takeover._computing(locate(name))})
+        text = takeover_text(found | {"computing": takeover._describe_compute(locate(name))})
         assert ("Compute time is simulated: 14 ms per forward pass" in text) == words
         assert "3 clusters side by side" in text

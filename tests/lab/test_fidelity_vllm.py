@@ -22,7 +22,7 @@ from dsdplab.profile.grid import Grid
 from dsdplab.profile.overhead import PairCosts
 from dsdplab.profile.record import ABSENT, StreamRecord, write_records
 from reference_nodes.cli.main import main
-from tests.support.vllm_stubs import Engine32, config, params, stand_ins, write_tokenizer
+from tests.support.vllm_stubs import Engine32, config, install_stubs, params, write_tokenizer
 
 FORWARD, DRAFT, PROMPT = 0.030, 0.004, 0.1
 """Seconds per vLLM step (with or without drafts), per draft token, and added to a step by a prefill."""
@@ -39,7 +39,9 @@ def folder(tmp_path: Path) -> Callable[..., Path]:
 
     def write(wrong: int = 0, streams: int = 2) -> Path:
         step = Step(1, 1, 64, constant_deciles(FORWARD), 9)
-        Profile("verifier", "t", {}, (step,), (Prefill(29, 0, constant_deciles(PROMPT), 9),)).save(tmp_path / VERIFIER_FILE)
+        Profile("verifier", "t", {}, (step,), (Prefill(29, 0, constant_deciles(PROMPT), 9),)).save(
+            tmp_path / VERIFIER_FILE
+        )
         steps = tuple(Step(rows, 1, 64, constant_deciles(rows * DRAFT), 9) for rows in (1, 2))
         Profile("drafter", "d", {}, steps, ()).save(tmp_path / DRAFTER_FILE)
         ranks = tuple(ABSENT if wrong and at % wrong == wrong - 1 else 0 for at in range(TOKENS))
@@ -205,7 +207,7 @@ def test_a_session_has_no_more_rows_than_an_engine_takes() -> None:
 
 
 def test_synthetic_drafts_are_opt_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with stand_ins(monkeypatch):
+    with install_stubs(monkeypatch):
         from dsdplab.bench._vllm_synthetic import Proposer
 
         proposer = Proposer(config(write_tokenizer(tmp_path), DRAFTS, {"peers": ["127.0.0.1:1"], "max_drafters": 0}))

@@ -18,7 +18,7 @@ from dsdproto.policy.routing import ShortestQueue
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader, LeaderConfig, _scheduling, shared_prefixes
 from dsdproto.roles.leader._context_limits import is_outgrowing, reachable_position
-from dsdproto.roles.leader._followers import load_told
+from dsdproto.roles.leader._followers import on_capacity
 from dsdproto.roles.leader._gains import planner_for
 from dsdproto.wire.messages import Capacity
 from reference_nodes._drafter_status import contributions
@@ -99,7 +99,7 @@ def test_a_slow_machine_only_stands_by(speeds):
 def test_load_from_another_leader_diverts_a_session():
     network = HomeNetwork([FIRST, Machine()])
     network.wait(20.0)
-    load_told(network.leader, LOCAL_NEAR, Capacity(role=int(Role.VERIFIER), sessions=2, room=6), network.now)
+    on_capacity(network.leader, LOCAL_NEAR, Capacity(role=int(Role.VERIFIER), sessions=2, room=6), network.now)
     assert verifier_of(network, Request(tokens=16, pause=2.0)) == 1
 
 

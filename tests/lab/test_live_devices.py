@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from dsdplab.bench._simulated_cluster import Machines, Stage, StageError
+from dsdplab.bench._simulated_cluster import Machines, SimulatedCluster, StageError
 from dsdplab.bench.alone import decode_alone
 from dsdplab.simulator.plan import ScenarioError, parse, run
 from dsdplab.simulator.plan.axes import axis_of
@@ -33,7 +33,7 @@ FORWARD = 0.01
 """Seconds per forward pass."""
 
 
-def ticking() -> Callable[[], float]:
+def ticking_clock() -> Callable[[], float]:
     """Return a clock that advances by :data:`FORWARD` on each call."""
     ticks = count()
     return lambda: next(ticks) * FORWARD
@@ -55,7 +55,7 @@ def test_clock_advances_by_real_forward_times() -> None:
     alone = {"kind": "closed", "clients": 1, "prompt": 1, "output": 20}
     rows: list[Any] = []
     report = run(
-        parse(live(workload=alone, drafting={"drafters": 0})), on_row=rows.append, models=LiveModels(ticking())
+        parse(live(workload=alone, drafting={"drafters": 0})), on_row=rows.append, models=LiveModels(ticking_clock())
     )
     # One forward pass per token plus one round trip. One-token prompts need no prefill.
     first = rows[0]
@@ -66,7 +66,7 @@ def test_clock_advances_by_real_forward_times() -> None:
 
 
 def test_runs_with_the_same_clock_are_identical() -> None:
-    first, again = (run(parse(live()), models=LiveModels(ticking())) for _ in range(2))
+    first, again = (run(parse(live()), models=LiveModels(ticking_clock())) for _ in range(2))
     assert first.figures == again.figures
     assert first["requests.done"] > 0 and first["speculation.acceptance"] > 0.5
     assert first["speculation.tokens_per_round"] > 1.5
@@ -75,8 +75,8 @@ def test_runs_with_the_same_clock_are_identical() -> None:
 
 def test_device_scale_multiplies_time_per_token() -> None:
     table = live(drafting={"drafters": 0}, duration=8.0)
-    usual = run(parse(table), models=LiveModels(ticking()))
-    slow = run(parse(table, ["device.gpu.scale=3"]), models=LiveModels(ticking()))
+    usual = run(parse(table), models=LiveModels(ticking_clock()))
+    slow = run(parse(table, ["device.gpu.scale=3"]), models=LiveModels(ticking_clock()))
     assert slow["latency.tpot.mean"] == pytest.approx(3 * usual["latency.tpot.mean"], rel=0.02)
 
 
@@ -90,7 +90,7 @@ def test_nodes_share_a_model_and_not_their_sessions() -> None:
     workload = {"kind": "closed", "clients": 4, "prompt": 24, "output": 30}
     table = live(workload=workload, duration=1.0, drain=9.0, drafting={"drafters": 0})
     table["group"][0]["count"] = table["group"][1]["count"] = 2
-    report = run(parse(table), models=LiveModels(ticking()))
+    report = run(parse(table), models=LiveModels(ticking_clock()))
     assert report["requests.done"] == report["requests.arrived"] >= 8
     # The last position of a prompt belongs to the first score.
     assert computed(report) == 23 * report["requests.arrived"]
@@ -98,7 +98,7 @@ def test_nodes_share_a_model_and_not_their_sessions() -> None:
 
 def test_model_state_is_cleared_between_runs(tmp_path: Path) -> None:
     model = str(write_model(tmp_path / "model", SMALL))
-    models = LiveModels(ticking())
+    models = LiveModels(ticking_clock())
     run(
         parse(live(duration=0.3, drafting={"drafters": 0}), [f"device.gpu.model={model}", "device.cpu.model=ngram"]),
         models=models,
@@ -111,7 +111,7 @@ def test_model_state_is_cleared_between_runs(tmp_path: Path) -> None:
 
 def test_a_node_comes_back_with_an_empty_memory() -> None:
     table = live(fault=[{"kind": "kill", "who": "target-0", "at": 0.5, "length": 0.2}], patience={"retries": 8})
-    report = run(parse(table), models=LiveModels(ticking()), paired=False)
+    report = run(parse(table), models=LiveModels(ticking_clock()), paired=False)
     assert report["faults.strikes"] == {"kill": 1}
     assert report["requests.done"] > 0
 
@@ -149,14 +149,18 @@ def test_questions_of_a_file_are_asked_in_turn(tmp_path: Path) -> None:
     prompt = {"kind": "prompts", "file": "questions.jsonl"}
     table = live(workload={"kind": "closed", "clients": 1, "prompt": prompt, "output": 5}, duration=0.5)
     rows: list[Any] = []
-    run(parse(table, folder=str(tmp_path)), on_row=rows.append, models=LiveModels(ticking()))
+    run(parse(table, folder=str(tmp_path)), on_row=rows.append, models=LiveModels(ticking_clock()))
     assert [row.prompt for row in rows[:4]] == [3, 4, 3, 4]
 
 
 def test_response_matches_target_with_any_drafter() -> None:
     vocabulary = Vocabulary(TARGET)
-    contracts = TextContracts((vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, [(3, 1, 4, 1, 5), (9, 2, 6)])
-    stage = Stage(Machines(TARGET, (drafter(1), drafter(2)), 1, 0.002), LiveModels(ticking()), contracts)
+    contracts = TextContracts(
+        (vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, [(3, 1, 4, 1, 5), (9, 2, 6)]
+    )
+    stage = SimulatedCluster(
+        Machines(TARGET, (drafter(1), drafter(2)), 1, 0.002), LiveModels(ticking_clock()), contracts
+    )
     for prompt in (0, 1, 0):
         contract = contracts.of(Request(prompt, 0.0, 0, 1, 40), False)
         whole = decode_alone(tm1_target(TARGET.partition(":")[2]), contract).tokens
@@ -168,7 +172,7 @@ def test_response_matches_target_with_any_drafter() -> None:
 def test_request_without_response_is_an_error() -> None:
     vocabulary = Vocabulary(TARGET)
     contracts = TextContracts((vocabulary.size, vocabulary.digest), (), [(1,) * 20_000])
-    stage = Stage(Machines(TARGET, (), 1, 0.002), LiveModels(ticking()), contracts)
+    stage = SimulatedCluster(Machines(TARGET, (), 1, 0.002), LiveModels(ticking_clock()), contracts)
     with pytest.raises(StageError, match=r"prompt 1 was not answered: (refused|failed), "):
         stage.ask(0, 4, 0)
 
@@ -216,7 +220,7 @@ def test_invalid_scenario_is_rejected(setting: str, path: str, text: str) -> Non
 )
 def test_a_model_that_cannot_take_part_is_refused(setting: str, path: str, text: str) -> None:
     with pytest.raises(ScenarioError) as caught:
-        run(parse(live(), [setting]), models=LiveModels(ticking()))
+        run(parse(live(), [setting]), models=LiveModels(ticking_clock()))
     assert caught.value.path == path
     assert text in caught.value.text
 

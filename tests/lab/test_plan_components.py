@@ -16,7 +16,7 @@ from dsdplab.simulator.plan.contracts import Planned
 from dsdplab.simulator.plan.luck import exponential, key_of, lognormal, stream, uniform
 from dsdplab.simulator.plan.memory import KvMemory
 from dsdplab.simulator.plan.oracle import DraftOracle, prompt_of, seed_of, token_at, walk
-from dsdplab.simulator.plan.rounds._clients import ATTACH_BYTES, OPEN_BYTES, longer
+from dsdplab.simulator.plan.rounds._clients import ATTACH_BYTES, OPEN_BYTES, extra_bytes
 from dsdplab.simulator.plan.row import Row
 from dsdplab.simulator.plan.scenario import Markov, Recorded
 from dsdplab.simulator.plan.series import MOST, Series
@@ -104,8 +104,8 @@ def test_round_level_open_and_attach_sizes_match_the_codec(number: int, prompt: 
     contract, session = Planned().of(request, False), bytes(16)
     opening = Open(session=session, contract=contract, max_drafters=1, origins=0)
     attaching = Attach(session=session, contract=contract, committed=(), credit=0, window=1, width=1)
-    assert OPEN_BYTES + longer(request) == size_of(opening)
-    assert ATTACH_BYTES + longer(request) == size_of(replace(attaching, cache_domain=bytes(32)))
+    assert OPEN_BYTES + extra_bytes(request) == size_of(opening)
+    assert ATTACH_BYTES + extra_bytes(request) == size_of(replace(attaching, cache_domain=bytes(32)))
 
 
 # ---------------------------------------------------------------- sketch and series

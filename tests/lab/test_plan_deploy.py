@@ -15,9 +15,9 @@ from dsdplab.simulator.plan.deploy import (
     Choice,
     choices,
     cuts_of,
-    load_wishes,
+    examples,
+    load_spec,
     plan,
-    ready,
     table_of,
     value_of,
 )
@@ -26,9 +26,11 @@ from reference_nodes.cli.main import main, make_parser
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name != "home")) for name in ready()])
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.slow] * (name != "home")) for name in examples()]
+)
 def test_the_choice_beats_the_obvious_one_with_other_seeds(name: str) -> None:
-    requirements = replace(load_wishes(name), duration=8.0)
+    requirements = replace(load_spec(name), duration=8.0)
     planned = plan(requirements, seeds=(1,))
     found, naive = (value_of(requirements, choice, (21, 22)) for choice in (planned.choice, planned.obvious))
     assert found > naive if GOALS[requirements.goal][1] else found < naive
@@ -39,7 +41,7 @@ def test_the_choice_beats_the_obvious_one_with_other_seeds(name: str) -> None:
 
 
 def test_oversized_target_is_split_into_simulated_stages() -> None:
-    requirements = load_wishes("office")
+    requirements = load_spec("office")
     requirements = replace(requirements, model=replace(requirements.model, memory=90.0))
     assert cuts_of(requirements) == (("centre-0", 0, 28), ("closet-0", 28, 32))
     found = list(choices(requirements))
@@ -56,7 +58,7 @@ def test_oversized_target_is_split_into_simulated_stages() -> None:
 
 
 def test_machines_that_do_nothing_are_switched_off() -> None:
-    table = table_of(load_wishes("rented"), Choice(("far",)), 1)
+    table = table_of(load_spec("rented"), Choice(("far",)), 1)
     assert [group["name"] for group in table["group"]] == ["far", "gate"]
 
 
@@ -64,7 +66,7 @@ def test_command_reports_file_errors(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert main(["sim", "plan", "offce"]) == 1
     assert "did you mean 'office'" in capsys.readouterr().err
     path = tmp_path / "none.toml"
-    path.write_text(ready()["home"].read_text(encoding="utf-8").replace("asks = true", ""), encoding="utf-8")
+    path.write_text(examples()["home"].read_text(encoding="utf-8").replace("asks = true", ""), encoding="utf-8")
     assert main(["sim", "plan", str(path), "--json"]) == 1
     assert "no machine sends requests" in capsys.readouterr().err
 
@@ -72,7 +74,7 @@ def test_command_reports_file_errors(tmp_path: Path, capsys: pytest.CaptureFixtu
 @pytest.mark.slow
 def test_the_command_prints_choice_and_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "home.toml"
-    path.write_text("duration = 6.0\n" + ready()["home"].read_text(encoding="utf-8"), encoding="utf-8")
+    path.write_text("duration = 6.0\n" + examples()["home"].read_text(encoding="utf-8"), encoding="utf-8")
     assert main(["sim", "plan", str(path), "--json"]) == 0
     body = json.loads(capsys.readouterr().out)
     assert body["choice"]["targets"] == ["desktop"] and body["gain"] > 1.0

@@ -92,7 +92,11 @@ def test_run_without_responses_has_no_result() -> None:
 
 def test_ratios_match_manual_calculation() -> None:
     cell, four, awc_cell = (Cell(600, 0.01, policy) for policy in ("ours", "static4", "awc"))
-    results = {cell: make_result(150, 0.04, 90), four: make_result(100, 0.05, 0.0), awc_cell: make_result(120, 0.05, 60)}
+    results = {
+        cell: make_result(150, 0.04, 90),
+        four: make_result(100, 0.05, 0.0),
+        awc_cell: make_result(120, 0.05, 60),
+    }
     found = compare.ratios(results, cell)
     assert found["throughput_over_static4"] == 1.5
     assert found["throughput_over_awc"] == 1.25

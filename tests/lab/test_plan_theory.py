@@ -41,7 +41,11 @@ def scenario(acceptance: float, size: int, tokens: int, **overrides: Any) -> dic
         "duration": 1.0,
         "drain": 1e6,
         "device": {
-            "gpu": {"kind": "affine", "base": overrides.get("verify", VERIFY), "per_row": overrides.get("per_row", 0.0)},
+            "gpu": {
+                "kind": "affine",
+                "base": overrides.get("verify", VERIFY),
+                "per_row": overrides.get("per_row", 0.0),
+            },
             "cpu": {"kind": "affine", "base": overrides.get("draft", DRAFT)},
         },
         "group": [

@@ -28,7 +28,8 @@ TOO_SLOW = re.compile(r"sim paper(?! --quick)")
 LINES = [
     each
     for each in sorted(all_lines(messages=False), key=lambda each: each.line)
-    if runner_of(each.line) == LAB and (each.whole or (each.where.endswith(".md") and not PLACEHOLDER.search(each.line)))
+    if runner_of(each.line) == LAB
+    and (each.whole or (each.where.endswith(".md") and not PLACEHOLDER.search(each.line)))
     if "--cluster" not in each.line  # It needs a running cluster.
     if not TOO_SLOW.search(each.line) and len(each.line.split()) > 2  # shorter ones refer to a command group
 ]
@@ -78,7 +79,9 @@ class Workspace:
         line, folder = printed.line, self._page(page)
         for name in re.findall(r"[\w-]+\.(?:jsonl?|csv)\b", re.sub(OUTPUT_OPTION + r"\S+", "", line)):
             if not (folder / name).exists():
-                writers = [each for each in [*LINES, *SETUP_COMMANDS] if re.search(OUTPUT_OPTION + re.escape(name), each.line)]
+                writers = [
+                    each for each in [*LINES, *SETUP_COMMANDS] if re.search(OUTPUT_OPTION + re.escape(name), each.line)
+                ]
                 assert writers, f"no printed command writes {name}"
                 writers.sort(key=lambda each: page_of(each) == "help")  # a guide builds on another guide
                 writer = min(writers, key=lambda each: (page_of(each) != page, "--quick" not in each.line))

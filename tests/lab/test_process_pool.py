@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from dsdplab.simulator.pool import side_by_side
+from dsdplab.simulator.pool import process_pool
 
 
 @pytest.fixture(autouse=True)
@@ -35,7 +35,7 @@ def test_ctrl_c_while_processes_start_leaves_none_behind(monkeypatch: pytest.Mon
         return started[-1]
 
     monkeypatch.setattr(multiprocessing.util, "spawnv_passfds", interrupted)
-    with pytest.raises(KeyboardInterrupt), side_by_side(2):
+    with pytest.raises(KeyboardInterrupt), process_pool(2):
         pytest.fail("Ctrl-C was lost")
     assert len(started) == 2 and signal.getsignal(signal.SIGINT) is signal.default_int_handler
     for number in started:

@@ -20,7 +20,7 @@ from dsdproto.testmodel import TestModel
 from reference_nodes.cli.main import main
 from reference_nodes.cli.options import Prompt
 from reference_nodes.runtime.offers import load_drafter, load_verifier
-from reference_nodes.text._default_prompts import USUAL
+from reference_nodes.text._default_prompts import DEFAULT_PROMPTS
 from reference_nodes.text.vocabulary import Vocabulary
 
 TARGET = "tm-1:v=512,s=7"
@@ -169,7 +169,7 @@ def test_the_command_has_prompts_of_its_own(tmp_path, capsys):
     out = tmp_path / "r.jsonl"
     options = ["--model", TARGET, "--draft-model", "ngram", "-n", "4", "-t", "0.8", "--seed", "3", "-o", str(out)]
     assert main(["record", *options]) == 0
-    assert len(read_records(out)) == len(USUAL)
+    assert len(read_records(out)) == len(DEFAULT_PROMPTS)
     assert "first choice right" in capsys.readouterr().out.replace("first, second, ... choice", "first choice")
 
 

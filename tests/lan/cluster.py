@@ -205,7 +205,7 @@ class Cluster:
         self.ready(machine)
         self.all_linked()
 
-    def mend(self) -> None:
+    def recover(self) -> None:
         """End all faults, restart what is dead, and wait until all are linked."""
         self.lan.heal()
         dead = [machine for machine in MACHINES if self.processes[machine].ended]
@@ -214,7 +214,7 @@ class Cluster:
                 self.processes[machine].close()
                 self.start(machine)
             else:
-                self.processes[machine].go_on()
+                self.processes[machine].resume()
         for machine in dead:
             self.ready(machine)
         self.all_linked()
@@ -225,7 +225,7 @@ class Cluster:
         for seconds in (SLOW, FORWARD):
             for machine in NODES:
                 if not self.processes[machine].ended:
-                    self.processes[machine].tell(do="forward", seconds=seconds)
+                    self.processes[machine].send_command(do="forward", seconds=seconds)
             if seconds == SLOW:
                 yield
 
@@ -255,7 +255,7 @@ class Cluster:
             missing = {machine: sorted(self.links(machine)) for machine in MACHINES}
             raise AssertionError(f"{error}: {missing}\n{self.tails()}") from None
 
-    def until_apart(self, one: str, other: str) -> None:
+    def until_disconnected(self, one: str, other: str) -> None:
         """Wait until ``one`` has noticed that it has no link to ``other``."""
         self.watch.until(lambda: other not in self.links(one), f"{one} notices that {other} is gone")
 
@@ -266,14 +266,14 @@ class Cluster:
         number = next(self._names)
         terms = contract(number, tokens, temperature)
         stream = Stream(self, f"s{number}", expected_tokens(number, tokens, temperature))
-        self.reader.tell(do="open", name=stream.name, contract=terms, leader=self.ids[leader])
+        self.reader.send_command(do="open", name=stream.name, contract=terms, leader=self.ids[leader])
         return stream
 
     def status(self) -> dict[str, Any]:
         """The status document of each machine that the client is linked to."""
         name = f"q{next(self._names)}"
         since = len(self.reader.lines)
-        self.reader.tell(do="status", name=name)
+        self.reader.send_command(do="status", name=name)
 
         def answer() -> dict[str, Any] | None:
             lines = self.reader.lines[since:]

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from tests.lan.processes import HANG, Watch
+from tests.lan.processes import HANG_TIMEOUT_S, Watch
 from tests.lan.terminals import Terminal
 
 PRELOADED = ("reference_nodes.cli.main", "reference_nodes.cli.up_command", "reference_nodes.cli.serve_command",
@@ -90,11 +90,11 @@ class Forked(Terminal):
             self._take(output)
 
     def _wait(self) -> int:
-        self._child.join(HANG)
+        self._child.join(HANG_TIMEOUT_S)
         assert self._child.exitcode is not None, f"`{self.line}` hangs"
         return self._child.exitcode
 
     def close(self) -> None:
         self._child.kill()
-        self._child.join(HANG)
-        self._reader.join(HANG)
+        self._child.join(HANG_TIMEOUT_S)
+        self._reader.join(HANG_TIMEOUT_S)

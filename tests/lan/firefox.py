@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdplab.bench.chromium import Browser
-from tests.lan.processes import HANG, LEASH
+from tests.lan.processes import DIE_WITH_PARENT, HANG_TIMEOUT_S
 
 RELAY = "until exec 3<>/dev/tcp/127.0.0.1/2828; do sleep 0.2; done 2>/dev/null; cat <&3 & exec cat >&3"
 """Relays stdin and stdout to Marionette, which listens in the machine's namespace."""
@@ -27,13 +27,13 @@ class Firefox(contextlib.ExitStack):
         firefox = ["firefox-esr", "--headless", "--marionette", "--no-remote", "--profile", str(profile)]
         quiet: dict[str, Any] = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
         self._start([*command, *firefox], env=os.environ | {"HOME": str(profile)}, **quiet)
-        relay = ["timeout", str(10 * HANG), "bash", "-c", RELAY]
+        relay = ["timeout", str(10 * HANG_TIMEOUT_S), "bash", "-c", RELAY]
         self._relay = self._start([*command, *relay], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         self._next()
         self.call("WebDriver:NewSession", timeouts={"script": 600_000})
 
     def _start(self, command: Sequence[str], **more: Any) -> Any:
-        process = self.enter_context(subprocess.Popen([*LEASH, *command], **more))
+        process = self.enter_context(subprocess.Popen([*DIE_WITH_PARENT, *command], **more))
         self.callback(process.terminate)
         return process
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from dsdpmodels._cgroups import folders
 from tests.lan.namespaces import NamespaceLan
-from tests.lan.processes import HANG, LEASH
+from tests.lan.processes import DIE_WITH_PARENT, HANG_TIMEOUT_S
 from tests.lan.terminals import Machines
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -52,7 +52,7 @@ class FreshMachines(Machines):
     def serve_hub(self, folder: Path, stack: contextlib.ExitStack) -> None:
         for machine in self.lan.machines:
             serving = sys.executable, "-m", "tests.support.hub_server", str(folder)
-            command = [*LEASH, *self.lan.command(machine), *serving]
+            command = [*DIE_WITH_PARENT, *self.lan.command(machine), *serving]
             hub = stack.enter_context(
                 subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
             )
@@ -67,7 +67,12 @@ class FreshMachines(Machines):
         """Run any program, and return its output."""
         environment = {**os.environ, **self.environment[machine], "PYTHONPATH": str(ROOT)}
         done = subprocess.run(
-            [*self.command(machine), *words], env=environment, input=text, capture_output=True, text=True, timeout=HANG
+            [*self.command(machine), *words],
+            env=environment,
+            input=text,
+            capture_output=True,
+            text=True,
+            timeout=HANG_TIMEOUT_S,
         )
         assert done.returncode == 0, f"{words}: {done.stderr}"
         return done.stdout

@@ -55,11 +55,11 @@ class Internet(Machines):
         """Forward a port from the provider's public address to the rented machine."""
         self._nft("provider", f"add rule router arriving iifname eth0 {protocol} dport {port} dnat to 172.31.0.2")
 
-    def lock_in(self) -> None:
+    def block_outbound(self) -> None:
         """Block the laptop's traffic beyond its router."""
         self._nft("home", "add rule router passing drop")
 
-    def shrink(self) -> None:
+    def disable_laptop_target(self) -> None:
         """Prevent the laptop from loading any target."""
         (self.folder / "sitecustomize.py").write_text(NO_TARGET_STARTUP)
         self.environment["laptop"]["PYTHONPATH"] = f"{self.folder}:{ROOT}"

@@ -20,10 +20,10 @@ from typing import Any
 
 import httpx
 
-from tests.lan.processes import HANG
+from tests.lan.processes import HANG_TIMEOUT_S
 from tests.lan.sandbox import Sandbox
 from tests.lan.terminals import Machines, Terminal
-from tests.lan.test_deploy import of_container
+from tests.lan.test_deploy import container_deployment
 from tests.support.manifests import (
     KUSTOMIZATION,
     SERVICES,
@@ -38,7 +38,7 @@ from tests.support.manifests import (
 HOST = "host"
 """The machine that runs the name server and the test. Every other machine is one pod's network."""
 DOMAIN = f"{KUSTOMIZATION['namespace']}.svc.cluster.local"
-IMAGE = of_container()
+IMAGE = container_deployment()
 POLL_INTERVAL_S = 0.2
 
 
@@ -56,11 +56,11 @@ def inside(namespace: str) -> Iterator[None]:
 
 def until(condition: Callable[[], Any], what: str) -> None:
     """Poll a condition, because probes have no change notifications."""
-    for _ in range(round(HANG / POLL_INTERVAL_S)):
+    for _ in range(round(HANG_TIMEOUT_S / POLL_INTERVAL_S)):
         if condition():
             return
         threading.Event().wait(POLL_INTERVAL_S)
-    raise AssertionError(f"not within {HANG:g} s: {what}")
+    raise AssertionError(f"not within {HANG_TIMEOUT_S:g} s: {what}")
 
 
 @dataclass
@@ -81,7 +81,7 @@ class Pod:
         """The host PID of the container's first process."""
         return int(Path(f"/proc/{self.terminal.pid}/task/{self.terminal.pid}/children").read_text())
 
-    def passes(self, probe: str, seconds: float = HANG) -> bool:
+    def passes(self, probe: str, seconds: float = HANG_TIMEOUT_S) -> bool:
         """Run a probe. One that the container does not define passes."""
         assert not self.terminal.over, f"{self.name} has ended:\n{''.join(self.terminal.lines)}"
         if (definition := self.container.get(probe)) is None:
@@ -90,12 +90,14 @@ class Pod:
             if get := definition.get("httpGet"):
                 url = f"http://{self.ip}:{port_of(self.container, get['port'])}{get['path']}"
                 return httpx.get(url, timeout=seconds, trust_env=False, verify=False).status_code < 400
-            socket.create_connection((self.ip, port_of(self.container, definition["tcpSocket"]["port"])), seconds).close()
+            socket.create_connection(
+                (self.ip, port_of(self.container, definition["tcpSocket"]["port"])), seconds
+            ).close()
         except (OSError, httpx.TransportError):
             return False
         return True
 
-    def entering(self) -> list[str]:
+    def exec_prefix(self) -> list[str]:
         """Return the command prefix that runs a program in the container."""
         user = str(self.sandbox.user)
         spaces = ("--mount", "--net", "--pid", "--uts", "--root", "--wd")
@@ -170,7 +172,7 @@ class Kubelet:
         pod.ready = False
         self.publish()
         hook = pod.container["lifecycle"]["preStop"]["exec"]["command"]
-        self._machines.begun(Terminal([*pod.entering(), *hook], {}, "preStop"))
+        self._machines.begun(Terminal([*pod.exec_prefix(), *hook], {}, "preStop"))
         output = pod.terminal.ends()
         del self.pods[pod.name]
         self.publish()

@@ -32,7 +32,7 @@ from dsdproto.testmodel import TestModel
 from reference_nodes._lifecycle.draining import leave
 from reference_nodes.node import Node, config_of, open_node
 from reference_nodes.runtime.executors import Executor, VerifyExecutor
-from tests.lan.probe import commands, say
+from tests.lan.probe import commands, emit
 
 
 class SlowExecutor:
@@ -78,7 +78,7 @@ async def report_links(node: Node) -> None:
     while True:
         nodes = sorted(node_id_text(link.peer_id) for link in node.peers.links.values() if link.up)
         if nodes != known:
-            say("links", nodes=nodes)
+            emit("links", nodes=nodes)
             known = nodes
         await node.peers.wait_for_change()
 
@@ -92,9 +92,13 @@ async def serve(options: dict[str, Any]) -> None:
             if options.get("errs"):
                 executor = VerifyExecutor(ErringTarget(TestModel.parse(options["config"]["target"])))
             forward, prefill_s = options["forward"], options.get("reads")
-            slow = SlowExecutor(executor, forward) if prefill_s is None else SlowPrefillExecutor(executor, forward, prefill_s)
+            slow = (
+                SlowExecutor(executor, forward)
+                if prefill_s is None
+                else SlowPrefillExecutor(executor, forward, prefill_s)
+            )
             executors[Role.VERIFIER] = slow
-        say("ready", port=node.port, node=node_id_text(node.node_id))
+        emit("ready", port=node.port, node=node_id_text(node.node_id))
         nursery.start_soon(report_links, node)
         async for command in commands():
             match command:
@@ -102,7 +106,7 @@ async def serve(options: dict[str, Any]) -> None:
                     slow.set_latency(seconds)
                 case {"do": "drain"}:
                     await leave(node)
-                    say("drained")
+                    emit("drained")
         nursery.cancel_scope.cancel()
 
 
@@ -110,6 +114,6 @@ if __name__ == "__main__":
     logging.basicConfig(level="INFO", format="%(asctime)s %(name)s %(message)s", stream=sys.stderr)
     settings = json.loads(sys.argv[1])
     if settings.get("deferred"):
-        say("imported")
+        emit("imported")
         sys.stdin.buffer.raw.readline()
     trio.run(serve, settings)

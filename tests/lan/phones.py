@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from dsdplab.bench.chromium import Browser, found
+from dsdplab.bench.chromium import Browser, find_chromium
 from tests.lan.fresh_machines import FreshMachines
 from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import Terminal
@@ -57,9 +57,11 @@ class Home(FreshMachines):
     @contextlib.contextmanager
     def browser(self, machine: str, *flags: str, preferences: Any = None) -> Iterator[BrowserUser]:
         """Start Chromium on a machine, with a fresh profile."""
-        command = shlex.join([*self.command(machine), str(found()), "--no-proxy-server", *flags])
+        command = shlex.join([*self.command(machine), str(find_chromium()), "--no-proxy-server", *flags])
         script = Path(tempfile.mkdtemp(dir=self.folder)) / "start"
-        script.write_text(CHROMIUM_WRAPPER.format(command=command, preferences=shlex.quote(json.dumps(preferences or {}))))
+        script.write_text(
+            CHROMIUM_WRAPPER.format(command=command, preferences=shlex.quote(json.dumps(preferences or {})))
+        )
         script.chmod(0o700)
         with Browser(str(script)) as browser:
             yield BrowserUser(browser)
@@ -72,7 +74,7 @@ class Home(FreshMachines):
         return int(device["stats64"]["rx"]["bytes"])
 
     @contextlib.contextmanager
-    def deaf_after(self, size: int) -> Iterator[None]:
+    def drop_after(self, size: int) -> Iterator[None]:
         """Drop all traffic to the phone after ``size`` more bytes."""
         chain = f"chain in {{ type filter hook input priority 0; quota over {size} bytes drop; }}"
         rules = f"table inet deaf {{ {chain}; }}"

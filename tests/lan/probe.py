@@ -16,7 +16,7 @@ from typing import Any
 import trio
 
 
-def say(event: str, **fields: Any) -> None:
+def emit(event: str, **fields: Any) -> None:
     print(json.dumps({"event": event, **fields}), flush=True)
 
 
@@ -37,7 +37,7 @@ async def receive_lines(stream: trio.abc.Stream) -> None:
             *lines, rest = (rest + data).split(b"\n")
             for line in lines:
                 sent, _, text = line.decode().partition(" ")
-                say("got", text=text, seconds=time.monotonic() - float(sent))
+                emit("got", text=text, seconds=time.monotonic() - float(sent))
     except trio.BrokenResourceError:
         return
 
@@ -59,7 +59,7 @@ async def main(options: dict[str, Any]) -> None:
     async with trio.open_nursery() as nursery:
         (listener,) = await trio.open_tcp_listeners(options["port"], host=options["host"])
         nursery.start_soon(trio.serve_listeners, receive_lines, [listener])
-        say("ready", port=listener.socket.getsockname()[1])
+        emit("ready", port=listener.socket.getsockname()[1])
         peers = {}
         for name, address in options["peers"].items():
             peers[name], outbox = trio.open_memory_channel[str](100)

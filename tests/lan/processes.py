@@ -15,10 +15,10 @@ from typing import Any
 
 from tests.lan.lan import Lan
 
-HANG = 180.0
+HANG_TIMEOUT_S = 180.0
 """Timeout in seconds for detecting hangs. It is not a performance bound."""
 TAIL_LINES = 20
-LEASH = ("setpriv", "--pdeathsig", "KILL") if shutil.which("setpriv") else ()
+DIE_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL") if shutil.which("setpriv") else ()
 """Kill children when the parent dies, because a stopped process cannot see EOF on stdin."""
 
 
@@ -32,7 +32,7 @@ class Watch:
     def __init__(self) -> None:
         self.changed = threading.Condition()
 
-    def until(self, condition: Callable[[], Any], what: str, seconds: float = HANG) -> Any:
+    def until(self, condition: Callable[[], Any], what: str, seconds: float = HANG_TIMEOUT_S) -> Any:
         """Wait until ``condition`` is truthy, and return its value. It is checked after each line of output."""
         with self.changed:
             found = self.changed.wait_for(condition, seconds)
@@ -54,7 +54,7 @@ class Process:
         self.lines: list[dict[str, Any]] = []
         """events printed so far"""
         self.ended = False
-        command = [*LEASH, *lan.command(machine), sys.executable, "-m", module, json.dumps(document)]
+        command = [*DIE_WITH_PARENT, *lan.command(machine), sys.executable, "-m", module, json.dumps(document)]
         with log.open("ab") as file:
             self._process = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=file, text=True, bufsize=1
@@ -81,7 +81,7 @@ class Process:
 
         return self.watch.until(look, f"{self.machine} says {event!r}; the end of its log:\n{self.tail()}")
 
-    def tell(self, **command: Any) -> None:
+    def send_command(self, **command: Any) -> None:
         """Send a command: one JSON line."""
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps(command) + "\n")
@@ -89,21 +89,21 @@ class Process:
     def kill(self) -> None:
         """SIGKILL; returns when the process is gone."""
         self._process.kill()
-        self._process.wait(HANG)
-        self._reader.join(HANG)
+        self._process.wait(HANG_TIMEOUT_S)
+        self._reader.join(HANG_TIMEOUT_S)
 
     def leave(self) -> None:
         """Shut down gracefully."""
         assert self._process.stdin is not None
         self._process.stdin.close()
-        self._process.wait(HANG)
-        self._reader.join(HANG)
+        self._process.wait(HANG_TIMEOUT_S)
+        self._reader.join(HANG_TIMEOUT_S)
 
     def stop(self) -> None:
         """SIGSTOP."""
         self._process.send_signal(signal.SIGSTOP)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """SIGCONT."""
         self._process.send_signal(signal.SIGCONT)
 

@@ -27,7 +27,7 @@ from reference_nodes.client import SessionFailed, make_contract, open_session
 from reference_nodes.network.link import Link
 from reference_nodes.node import Node, config_of, open_node
 from tests.lan.member import report_links
-from tests.lan.probe import commands, say
+from tests.lan.probe import commands, emit
 
 ANSWER_SECONDS = 5.0
 
@@ -47,14 +47,14 @@ async def read(node: Node, name: str, contract: Contract, leader: str | None, fo
             async for item in session:
                 match item:
                     case Committed(position, tokens):
-                        say("Committed", name=name, position=position, tokens=list(tokens))
+                        emit("Committed", name=name, position=position, tokens=list(tokens))
                     case Completed(finish):
-                        say("Completed", name=name, finish=int(finish))
+                        emit("Completed", name=name, finish=int(finish))
                     case _:
                         view, reason = getattr(item, "view", None), getattr(item, "reason", None)
-                        say(type(item).__name__, name=name, view=view, reason=reason)
+                        emit(type(item).__name__, name=name, view=view, reason=reason)
     except SessionFailed as error:
-        say(Failed.__name__, name=name, text=str(error))
+        emit(Failed.__name__, name=name, text=str(error))
 
 
 async def status(node: Node, name: str) -> None:
@@ -70,12 +70,12 @@ async def status(node: Node, name: str) -> None:
     async with trio.open_nursery() as nursery:
         for link in [link for link in node.peers.links.values() if link.up]:
             nursery.start_soon(ask, link)
-    say("status", name=name, nodes=documents)
+    emit("status", name=name, nodes=documents)
 
 
 async def serve(options: dict[str, Any]) -> None:
     async with open_node(config_of(options["config"])) as node, trio.open_nursery() as nursery:
-        say("ready", port=node.port, node=node_id_text(node.node_id))
+        emit("ready", port=node.port, node=node_id_text(node.node_id))
         nursery.start_soon(report_links, node)
         async for command in commands():
             match command:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.lan.namespaces import NamespaceLan
-from tests.lan.processes import HANG, LEASH, Watch
+from tests.lan.processes import DIE_WITH_PARENT, HANG_TIMEOUT_S, Watch
 
 DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
 
@@ -32,7 +32,7 @@ class Terminal:
         self.over = False
         self.watch = Watch()
         self._process = subprocess.Popen(
-            [*LEASH, *command],
+            [*DIE_WITH_PARENT, *command],
             env={**os.environ, **environment, "PYTHONUNBUFFERED": "1"},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -64,7 +64,7 @@ class Terminal:
             self.over = True
             self.watch.changed.notify_all()
 
-    def shows(self, pattern: str, seconds: float = HANG) -> str:
+    def shows(self, pattern: str, seconds: float = HANG_TIMEOUT_S) -> str:
         """Wait for output that matches ``pattern``. Return the match, or its first group."""
 
         def look() -> str | None:
@@ -80,13 +80,13 @@ class Terminal:
     def ends(self, expected: int = 0) -> str:
         """Wait for exit, assert that the exit code is ``expected``, and return all output."""
         code = self._wait()
-        self._reader.join(HANG)
+        self._reader.join(HANG_TIMEOUT_S)
         text = "".join(self.lines)
         assert code == expected, f"`{self.line}` ended with {code}:\n{text}"
         return text
 
     def _wait(self) -> int:
-        return self._process.wait(HANG)
+        return self._process.wait(HANG_TIMEOUT_S)
 
     def interrupt(self, expected: int = 0) -> str:
         """Ctrl-C."""
@@ -96,8 +96,8 @@ class Terminal:
     def close(self) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.pid, signal.SIGKILL)
-        self._process.wait(HANG)
-        self._reader.join(HANG)
+        self._process.wait(HANG_TIMEOUT_S)
+        self._reader.join(HANG_TIMEOUT_S)
         assert self._process.stdout is not None
         self._process.stdout.close()
 

@@ -69,7 +69,7 @@ def nginx(internet: Internet) -> tuple[Section, Terminal]:
 
 
 def proxy(internet: Internet) -> tuple[Section, Terminal]:
-    internet.lock_in()
+    internet.block_outbound()
     (config := internet.folder / "tinyproxy.conf").write_text("Port 8888\nListen 192.168.1.1\nConnectPort 443\n")
     internet.shell("home", f"exec tinyproxy -d -c {config}", {})
     name, value = NGINX.line("laptop", "export").split()[1].split("=")
@@ -112,7 +112,7 @@ def ask(internet: Internet, question: str) -> tuple[str, dict[str, int]]:
 
 def check_setup(setup: Setup, folder: Path) -> None:
     with open_internet(folder) as internet:
-        internet.shrink()
+        internet.disable_laptop_target()
         section, cloud = setup(internet)
         laptop, node = join(internet, section, cloud.shows(TOKEN), cloud)
         assert cloud.shows(r"joined +\S+ from (?:ws://)?([\d.]+)") == ("10.8.0.2" if section is VPN else "203.0.113.77")

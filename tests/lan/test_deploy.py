@@ -31,7 +31,7 @@ class Deployment:
     stop: signal.Signals
 
 
-def of_container() -> Deployment:
+def container_deployment() -> Deployment:
     text = re.sub(r"\\\n", " ", (ROOT / "deploy" / "Containerfile").read_text("utf-8"))
     steps = dict(line.split(" ", 1) for line in text.splitlines() if line and not line.startswith("#"))
     assert ast.literal_eval(steps["ENTRYPOINT"]) == ["dsdp"] and steps["USER"] != "root"
@@ -66,7 +66,7 @@ def end(terminal: Terminal, number: signal.Signals) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("deployment", [of_container(), service_deployment()], ids=["container", "service"])
+@pytest.mark.parametrize("deployment", [container_deployment(), service_deployment()], ids=["container", "service"])
 def test_service_runs_and_restarts(machines: Machines, deployment: Deployment) -> None:
     """The test model takes the place of one that would be fetched."""
     (root := machines.folder / "root").mkdir()

@@ -12,7 +12,7 @@ import pytest
 from reference_nodes.joining.join import machine_name
 from reference_nodes.paths import home, models_dir
 from tests.lan.lan import namespaces_fault
-from tests.lan.processes import HANG
+from tests.lan.processes import HANG_TIMEOUT_S
 from tests.lan.terminals import Machines
 from tests.support.live_nodes import TARGET, drafter
 
@@ -78,7 +78,10 @@ def test_drafts_of_the_second_machine_reach_a_chat(machines: Machines) -> None:
     body = json.dumps({"model": "smollm2", "stream": True, "max_tokens": 150, "temperature": 0, "messages": [question]})
     curl = [*machines.lan.command("one"), "curl", "-sSN", f"{api}/chat/completions"]
     response = subprocess.run(
-        [*curl, "-H", "Content-Type: application/json", "-d", body], capture_output=True, text=True, timeout=HANG
+        [*curl, "-H", "Content-Type: application/json", "-d", body],
+        capture_output=True,
+        text=True,
+        timeout=HANG_TIMEOUT_S,
     )
     events = [line.removeprefix("data: ") for line in response.stdout.splitlines() if line.startswith("data: ")]
     assert events[-1] == "[DONE]", response

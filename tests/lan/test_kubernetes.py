@@ -21,7 +21,7 @@ import yaml
 from tests.lan.kubelet import HOST, Kubelet, Pod, inside, until
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces
-from tests.lan.processes import HANG
+from tests.lan.processes import HANG_TIMEOUT_S
 from tests.lan.programs import certificate, needs
 from tests.lan.terminals import DSDP, Machines, Terminal
 from tests.support.live_nodes import TARGET, drafter
@@ -141,7 +141,7 @@ def run_guide_steps(kubelet: Kubelet, script: str) -> str:
     first = kubelet.pods.get("dsdp-leader-0")
     kubectl = f"""kubectl() {{
         case "$*" in
-            "-n dsdp exec dsdp-leader-0 -- "*) shift 5; {shlex.join(first.entering()) if first else "false"} "$@" ;;
+            "-n dsdp exec dsdp-leader-0 -- "*) shift 5; {shlex.join(first.exec_prefix()) if first else "false"} "$@" ;;
             "-n dsdp create secret generic "*=/dev/stdin)
                 key=${{7#--from-file=}}; mkdir -p "{kubelet.secrets}/$6"; cat > "{kubelet.secrets}/$6/${{key%=*}}" ;;
             *) false ;;
@@ -157,7 +157,7 @@ class Api:
         assert leader in kubelet.endpoints("dsdp-api")
         self._url = f"http://{leader.ip}:{SERVICES['dsdp-api']['ports'][0]['port']}"
         key = (kubelet.secrets / "dsdp-api-key" / "key").read_text()
-        self._options: dict[str, Any] = {"headers": {"X-Api-Key": key}, "timeout": HANG, "trust_env": False}
+        self._options: dict[str, Any] = {"headers": {"X-Api-Key": key}, "timeout": HANG_TIMEOUT_S, "trust_env": False}
 
     def pieces(self, tokens: int, **more: Any) -> Iterator[str]:
         body = {"prompt": "Once", "max_tokens": tokens, "seed": 7, "stream": True, **more}
@@ -271,7 +271,7 @@ def check_external_join(machines: Machines, kubelet: Kubelet) -> None:
     kubelet.run("laptop", "env", "-i", f"PYTHONPATH={ROOT}", *own, *shlex.split(line)).shows(r"linked .*leader")
     with inside(machines.lan.namespace("laptop")):
         body = {"prompt": "Once", "max_tokens": 20}
-        answer = httpx.post("http://127.0.0.1:7180/v1/completions", json=body, timeout=HANG, trust_env=False)
+        answer = httpx.post("http://127.0.0.1:7180/v1/completions", json=body, timeout=HANG_TIMEOUT_S, trust_env=False)
     assert answer.status_code == 200 and answer.json()["usage"]["completion_tokens"] == 20, answer.text
 
 

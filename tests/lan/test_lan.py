@@ -34,7 +34,7 @@ class Probes:
         """Send a unique word, and return it."""
         self._count += 1
         word = f"{source}{target}{self._count}"
-        self.probes[source].tell(to=target, text=word)
+        self.probes[source].send_command(to=target, text=word)
         return word
 
     def latency(self, target: str, word: str) -> float | None:
@@ -94,7 +94,9 @@ def test_a_partition_of_two_leaves_the_third(probes: Probes) -> None:
         probes.arrives(source, target)
     assert [probes.latency("b", words[0]), probes.latency("a", words[1])] == [None, None]
     probes.lan.heal()
-    probes.watch.until(lambda: probes.latency("b", words[0]) and probes.latency("a", words[1]), "both arrive after the heal")
+    probes.watch.until(
+        lambda: probes.latency("b", words[0]) and probes.latency("a", words[1]), "both arrive after the heal"
+    )
 
 
 def test_an_unplugged_machine_is_alone(probes: Probes) -> None:
@@ -104,7 +106,9 @@ def test_an_unplugged_machine_is_alone(probes: Probes) -> None:
     probes.arrives("b", "a")
     assert not any(probes.latency(target, word) for target, word in words)
     probes.lan.plug("c")
-    probes.watch.until(lambda: all(probes.latency(target, word) for target, word in words), "all arrives once plugged in")
+    probes.watch.until(
+        lambda: all(probes.latency(target, word) for target, word in words), "all arrives once plugged in"
+    )
 
 
 def test_lost_packets_are_retransmitted(probes: Probes) -> None:

@@ -11,19 +11,19 @@ from typing import Any
 
 import pytest
 
-from dsdplab.bench.chromium import found
+from dsdplab.bench.chromium import find_chromium
 from dsdpmodels.files._hub.cache import HubName, snapshot
 from tests.lan.firefox import Firefox
 from tests.lan.lan import namespaces_fault
 from tests.lan.phones import Home, open_home
 from tests.lan.programs import needs, nginx_of_the_guide
-from tests.support.guest_page import DRAFTS, BrowserUser, write_model
+from tests.support.guest_page import READY_TO_DRAFT, BrowserUser, write_model
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.alone,
     pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
-    pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install"),
+    pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium: see .ci/install"),
     needs("zbarimg"),
 ]
 
@@ -58,16 +58,16 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
 def new_guest(home: Home, *flags: str, preferences: Any = None) -> Iterator[BrowserUser]:
     """A new phone, which has opened a new code."""
     with home.browser("phone", *flags, preferences=preferences) as phone:
-        phone.take_phone().open(home.code())
+        phone.emulate_phone().open(home.code())
         yield phone
-        assert phone.thrown() == []
+        assert phone.uncaught_errors() == []
 
 
 @contextlib.contextmanager
 def drafting_guest(home: Home, *flags: str, preferences: Any = None) -> Iterator[BrowserUser]:
     with new_guest(home, *flags, preferences=preferences) as phone:
         phone.click("Download and draft")
-        phone.sees(DRAFTS)
+        phone.sees(READY_TO_DRAFT)
         yield phone
 
 
@@ -108,7 +108,7 @@ def test_phone_drafts_over_plain_http(home: Home) -> None:
     assert address.startswith("http://10.77.0.1:7171/#ticket=") and "plain HTTP" in home.owner.text()
     with home.browser("phone") as phone:
         before = home.received()
-        phone.take_phone().open(address)
+        phone.emulate_phone().open(address)
         assert not phone.browser.js("isSecureContext")
         home.owner.sees(" has joined.")
         phone.sees("a draft model of 10 MB")
@@ -116,7 +116,7 @@ def test_phone_drafts_over_plain_http(home: Home) -> None:
         assert phone.answer()[0] and home.received() - before < CHUNK_BYTES / 4, "chat works without a download"
         assert not any(word in phone.text() for word in ("Machines", "Add a", "tokens/s,"))
         phone.click("Download and draft")
-        phone.sees(DRAFTS)
+        phone.sees(READY_TO_DRAFT)
         wait_for_drafters(home, 1)
         assert_drafts_losslessly(home, phone)
 
@@ -152,9 +152,9 @@ def test_by_https_behind_nginx_after_a_restart(home: Home) -> None:
                 home.node.interrupt()
                 phone.sees("is not responding")
                 home.up("--forget public-url")
-                phone.sees(DRAFTS)
+                phone.sees(READY_TO_DRAFT)
                 phone.open("https://llm.example.com")
-                phone.sees(DRAFTS)
+                phone.sees(READY_TO_DRAFT)
                 assert home.received() - before < CHUNK_BYTES / 4, "the stored key and weights are reused"
                 phone.ask("hello", 8)
                 assert phone.answer()[0]
@@ -169,13 +169,13 @@ def test_phone_drafts_in_firefox(home: Home) -> None:
         laptop = BrowserUser(browser)  # type: ignore[arg-type]
         laptop.open(home.code())
         laptop.click("Download and draft")
-        laptop.sees(DRAFTS)
+        laptop.sees(READY_TO_DRAFT)
         assert not browser.js("isSecureContext")
         home.owner.sees("Linux computer has joined.")
         assert_drafts_losslessly(home, laptop)
         before = home.received()
         laptop.open(browser.js("location.origin"))
-        laptop.sees(DRAFTS)
+        laptop.sees(READY_TO_DRAFT)
         assert home.received() - before < CHUNK_BYTES / 4
 
 
@@ -198,7 +198,7 @@ def test_guest_is_named_remembered_and_removed(home: Home) -> None:
     with drafting_guest(home) as phone:
         unused_link = home.code()
         phone.open(unused_link)
-        phone.click(DRAFTS)
+        phone.click(READY_TO_DRAFT)
         phone.browser.until("document.getElementById('guest-name').value.startsWith('Android phone')")
         phone.browser.js("document.getElementById('guest-name').value = '<img src=x> Ada'")
         phone.click("Rename")
@@ -217,7 +217,7 @@ def test_guest_is_named_remembered_and_removed(home: Home) -> None:
         phone.sees("no longer a guest")
         home.owner.browser.until(f"!{row}")
         phone.browser.visit(unused_link)  # in the same tab, where only the fragment changes
-        phone.sees(DRAFTS)
+        phone.sees(READY_TO_DRAFT)
         assert home.received() - before < CHUNK_BYTES / 4
     with home.browser("phone") as stranger:
         stranger.open(unused_link)
@@ -236,14 +236,14 @@ def test_two_tabs_of_one_guest_take_turns(home: Home) -> None:
             first.sees("Another tab drafts")
             second.ask("hello")
             second.answer()
-            second.sees(DRAFTS)
+            second.sees(READY_TO_DRAFT)
             assert "Another tab drafts" in first.text()
             first.browser.press("Tab")
             second.sees("Another tab drafts")
-            first.sees(DRAFTS)
+            first.sees(READY_TO_DRAFT)
             second.browser.press("Tab")
             first.sees("Another tab drafts")
-        first.sees(DRAFTS)
+        first.sees(READY_TO_DRAFT)
 
 
 # ---------------------------------------------------------------- faults
@@ -263,7 +263,7 @@ def test_a_hidden_tab_a_locked_screen_and_a_lost_wifi(home: Home, long_answer: s
             with fault():
                 wait_for_drafters(home, 0)
             assert phone.answer()[0] == long_answer, fault
-            phone.sees(DRAFTS)
+            phone.sees(READY_TO_DRAFT)
         assert_drafts_losslessly(home, phone)
 
 
@@ -271,10 +271,10 @@ def test_a_network_that_falls_silent(home: Home, long_answer: str) -> None:
     """Packets are dropped without closing any connection."""
     with drafting_guest(home) as phone:
         start_long_answer(phone)
-        with home.deaf_after(0):
+        with home.drop_after(0):
             phone.sees("Connection lost. Reconnecting")
         assert phone.answer()[0] == long_answer
-        phone.sees(DRAFTS)
+        phone.sees(READY_TO_DRAFT)
 
 
 @pytest.mark.parametrize("closed", [False, True], ids=["by itself", "at the next visit"])
@@ -282,7 +282,7 @@ def test_download_resumes(home: Home, closed: bool) -> None:
     with new_guest(home) as phone:
         phone.sees("Download and draft")
         origin = phone.browser.js("location.origin")
-        with home.deaf_after(CHUNK_BYTES * 3 // 2):
+        with home.drop_after(CHUNK_BYTES * 3 // 2):
             phone.click("Download and draft")
             phone.browser.until("document.getElementById('loaded').value > 0.5")
             with home.off_the_wifi():
@@ -292,7 +292,7 @@ def test_download_resumes(home: Home, closed: bool) -> None:
             before = home.received()
         if closed:
             phone.open(origin)
-        phone.sees(DRAFTS)
+        phone.sees(READY_TO_DRAFT)
         assert home.received() - before < 2 * CHUNK_BYTES, "the first chunk is not downloaded again"
 
 
@@ -317,12 +317,12 @@ def test_storage_that_is_full(home: Home) -> None:
         phone.browser.call("Storage.overrideQuotaForOrigin", origin=origin, quotaSize=1)
         phone.open(address)
         phone.click("Download and draft")
-        phone.sees(DRAFTS)
+        phone.sees(READY_TO_DRAFT)
         phone.ask("hello", 8)
         assert phone.answer()[0]
         phone.sees("cannot store the draft model")
         phone.sees("cannot store the chat: its storage is full")
-        assert "#guest=" in phone.browser.js("location.href") and phone.thrown() == []
+        assert "#guest=" in phone.browser.js("location.href") and phone.uncaught_errors() == []
 
 
 def test_memory_that_is_refused(home: Home) -> None:
@@ -336,7 +336,7 @@ def test_memory_that_is_refused(home: Home) -> None:
         assert phone.answer()[0]
         phone.browser.js("taken = null")
         phone.browser.call("HeapProfiler.collectGarbage")
-        phone.sees(DRAFTS)
+        phone.sees(READY_TO_DRAFT)
 
 
 def test_browser_without_jit_can_only_chat(home: Home) -> None:

@@ -54,7 +54,9 @@ class CommandRunner:
     def join(self, machine: str, options: str = "") -> Terminal:
         """Join with the latest token."""
         count = MACHINES.index(machine)
-        line = self.first.shows(rf"(?s)(?:.*?dsdp up dsdp-join-\S+){{{count - 1}}}.*?(dsdp up dsdp-join-\S+)", LOAD_TIMEOUT_S)
+        line = self.first.shows(
+            rf"(?s)(?:.*?dsdp up dsdp-join-\S+){{{count - 1}}}.*?(dsdp up dsdp-join-\S+)", LOAD_TIMEOUT_S
+        )
         terminal = self.machines.type(machine, line + options)
         terminal.shows("Press Ctrl-C", LOAD_TIMEOUT_S)
         return terminal

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from dsdplab.simulator.plan._deployment_spec import ready
+from dsdplab.simulator.plan._deployment_spec import examples
 from reference_nodes.cli.main import main
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces
 from tests.lan.terminals import Machines
-from tests.lan.test_printed import newest
+from tests.lan.test_printed import token_source
 from tests.support.live_nodes import TARGET, drafter
 
 pytestmark = [
@@ -56,7 +56,7 @@ def test_the_commands_of_a_plan_start_what_was_planned(
     commands = [line.split(maxsplit=1) for line in printed.splitlines() if "  dsdp " in line]
     assert [machine for machine, _ in commands] == ["card-0", "desk-0", "gate-0"], printed
     first = machines.type(*commands[0])
-    token = newest(first)
+    token = token_source(first)
     second = machines.type(commands[1][0], commands[1][1].replace("TOKEN", token()))
     first.shows(r"linked .*drafter")
     second.shows(r"this machine +drafter")
@@ -66,7 +66,7 @@ def test_the_commands_of_a_plan_start_what_was_planned(
         assert answer["tokens"] == 40 and answer["accepted"] > 0, answer
 
 
-@pytest.mark.parametrize("name", ready())
+@pytest.mark.parametrize("name", examples())
 def test_the_commands_of_ready_plans_start_them(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """As printed, but with TM-1 in place of their models, which no namespace can fetch."""
     assert main(["sim", "plan", name]) == 0
@@ -76,7 +76,7 @@ def test_the_commands_of_ready_plans_start_them(name: str, tmp_path: Path, capsy
     (client,) = re.findall(r"`dsdp chat` on (\S+) asks", printed)
     with open_namespaces(tuple(commands), None) as lan, contextlib.ExitStack() as stack:
         machines, (first, *others) = Machines(lan, tmp_path, stack), commands.items()
-        token = newest(machines.type(*first))
+        token = token_source(machines.type(*first))
         for machine, command in others:
             terminal = machines.type(machine, command.replace("TOKEN", token()))
             if "--roles drafter" in command:

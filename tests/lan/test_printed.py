@@ -88,7 +88,7 @@ def test_commands_work_as_printed(machines: Machines) -> None:
     run("ip", "-n", machines.lan.namespace("two"), "link", "set", "wlan0", "up")
 
     first = machines.type("one", f"dsdp up --model {TARGET} --no-http")
-    token = newest(first)
+    token = token_source(first)
     machines.type("two", f"dsdp join {token()}").ends()
     homes = Homes(machines.folder, machines.folder / "one", machines.folder / "two")
     (machines.folder / "key.txt").write_text("a-key-that-is-long-enough\n")
@@ -115,7 +115,7 @@ def test_commands_work_as_printed(machines: Machines) -> None:
     assert node_id_text(LAPTOP).startswith("aebagb")
 
 
-def newest(first: Terminal) -> Callable[[], str]:
+def token_source(first: Terminal) -> Callable[[], str]:
     """Return a getter for the first machine's latest join token. Tokens are single-use."""
     used: list[str] = []
 

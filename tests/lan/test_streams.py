@@ -54,7 +54,7 @@ def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str
 def cluster(clusters: Callable[[str], Cluster], kind: str) -> Cluster:
     """A running, connected cluster, with the previous test's faults cleared."""
     found = clusters(kind)
-    found.mend()
+    found.recover()
     return found
 
 
@@ -110,7 +110,7 @@ def test_the_leader_hangs(cluster: Cluster) -> None:
     cluster.processes[LEADER].stop()
     stream.until_event("Resumed")
     stream.more(TOKENS_DURING_FAULT)
-    cluster.processes[LEADER].go_on()
+    cluster.processes[LEADER].resume()
     finish(cluster, stream)
 
 
@@ -120,9 +120,9 @@ def test_a_follower_hangs(cluster: Cluster) -> None:
     stream = begin(cluster)
     with cluster.slow():
         cluster.processes[FOLLOWER].stop()
-        cluster.until_apart(LEADER, FOLLOWER)
+        cluster.until_disconnected(LEADER, FOLLOWER)
     stream.more(TOKENS_DURING_FAULT)
-    cluster.processes[FOLLOWER].go_on()
+    cluster.processes[FOLLOWER].resume()
     finish(cluster, stream)
 
 
@@ -135,7 +135,7 @@ def test_both_followers_hang(cluster: Cluster) -> None:
         cluster.processes[machine].stop()
     stream.until_event("Interrupted")
     for machine in (FOLLOWER, OTHER):
-        cluster.processes[machine].go_on()
+        cluster.processes[machine].resume()
     stream.more(TOKENS_DURING_FAULT)
     finish(cluster, stream)
 
@@ -173,7 +173,7 @@ def test_all_drafters_are_killed(cluster: Cluster) -> None:
     for machine in DRAFTERS:
         cluster.kill(machine)
     stream.more(TOKENS_DURING_FAULT)
-    cluster.mend()
+    cluster.recover()
     finish(cluster, stream)
 
 
@@ -196,7 +196,7 @@ def test_a_follower_is_unplugged(cluster: Cluster) -> None:
     stream = begin(cluster)
     with cluster.slow():
         cluster.lan.unplug(FOLLOWER)
-        cluster.until_apart(LEADER, FOLLOWER)
+        cluster.until_disconnected(LEADER, FOLLOWER)
     stream.more(TOKENS_DURING_FAULT)
     cluster.lan.plug(FOLLOWER)
     finish(cluster, stream)
@@ -212,7 +212,7 @@ def test_one_way_between_leader_and_follower(cluster: Cluster, source: str, targ
     stream = begin(cluster)
     with cluster.slow():
         cluster.lan.cut(source, target)
-        cluster.until_apart(target, source)
+        cluster.until_disconnected(target, source)
     stream.more(TOKENS_DURING_FAULT)
     cluster.lan.heal()
     finish(cluster, stream)
@@ -223,7 +223,7 @@ def test_leader_and_follower_are_partitioned(cluster: Cluster) -> None:
     stream = begin(cluster)
     with cluster.slow():
         cluster.lan.part(LEADER, FOLLOWER)
-        cluster.until_apart(LEADER, FOLLOWER)
+        cluster.until_disconnected(LEADER, FOLLOWER)
     stream.more(TOKENS_DURING_FAULT)
     cluster.lan.heal()
     finish(cluster, stream)
@@ -330,5 +330,5 @@ def test_random_fault_sequence(cluster: Cluster, seed: int) -> None:
         with cluster.slow() if rng.random() < 0.5 else contextlib.nullcontext():
             print(f"seed {seed}, after {len(stream.tokens)} tokens: {inject_fault(cluster, rng)}")
             stream.more(rng.randrange(10, TOKENS_DURING_FAULT // 2))
-        cluster.mend()
+        cluster.recover()
     finish(cluster, stream)

@@ -55,14 +55,20 @@ class Verifiers:
         if ROLES[machine] == "verifier":
             config["target"] = TARGET
         module = "tests.lan.reader" if machine == READER else "tests.lan.member"
-        document = {"config": config, "forward": FORWARD_S, "reads": PREFILL_S, "errs": errs, "deferred": machine == SECOND}
+        document = {
+            "config": config,
+            "forward": FORWARD_S,
+            "reads": PREFILL_S,
+            "errs": errs,
+            "deferred": machine == SECOND,
+        }
         log = self.home / f"{machine}.log"
         self.processes[machine] = Process(self.lan, machine, module, document, self.watch, log)
 
     def start(self, machine: str, *, errs: bool = False) -> None:
         """Start a machine's node, and wait until it can be reached."""
         if machine == SECOND:
-            self.processes[machine].tell(do="start")
+            self.processes[machine].send_command(do="start")
         else:
             self.spawn(machine, errs=errs)
         process = self.processes[machine]
@@ -78,7 +84,7 @@ class Verifiers:
         terms |= {"temperature": 0.8}
         stream = Stream(self, f"s{next(self._names)}", target_only(contract_of(terms)), len(PROMPT))
         leader = self.ids[LEADER]
-        self.reader.tell(do="open", name=stream.name, contract=terms, leader=leader, followers=followers)
+        self.reader.send_command(do="open", name=stream.name, contract=terms, leader=leader, followers=followers)
         return stream
 
     def status(self, machine: str) -> dict[str, Any]:
@@ -90,7 +96,7 @@ class Verifiers:
 
         while True:
             name, since = f"q{next(self._names)}", len(self.reader.lines)
-            self.reader.tell(do="status", name=name)
+            self.reader.send_command(do="status", name=name)
             found = self.watch.until(answer, "the nodes answer a STATUS_REQUEST")["nodes"]
             if self.ids[machine] in found:  # else the client has no link to it yet
                 document: dict[str, Any] = found[self.ids[machine]]

@@ -15,7 +15,7 @@ import numpy as np
 from dsdpmodels.llamacpp.quantise import quantise
 from tests.support.tiny_gguf import byte_letters
 
-WORDS = 512
+VOCAB_SIZE = 512
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class Layout:
 
 
 COMMON_KEYS = {
-    "context_length": 4096, "embedding_length": 256, "feed_forward_length": 256, "vocab_size": WORDS,
+    "context_length": 4096, "embedding_length": 256, "feed_forward_length": 256, "vocab_size": VOCAB_SIZE,
     "attention.head_count": 4, "attention.head_count_kv": 2, "attention.key_length": 64, "attention.value_length": 64,
     "attention.layer_norm_rms_epsilon": 1e-6, "rope.freq_base": 1e6,
 }  # fmt: skip
@@ -121,7 +121,7 @@ POPULAR = {
             "hyper_connection.count": 2, "hyper_connection.low_rank": 32, "attention.indexer.head_count": 2,
             "attention.indexer.key_length": 64, "attention.indexer.top_k": 64, "attention.compress_ratios": [0, 4] * 2,
             "ple.layers": [2], "ple.ngram_size": 3, "ple.heads_per_ngram": 2, "ple.conv_kernel": 4,
-            "ple.eos_token_id": WORDS - 1, "embedding_length_per_layer_input": 64,
+            "ple.eos_token_id": VOCAB_SIZE - 1, "embedding_length_per_layer_input": 64,
         },
         _each(STREAMS + QWEN_EXPERTS, DELTA, GATED + INDEXER, DELTA + NGRAMS, GATED + INDEXER),
         "token_embd.:512x256 output.:512x256 output_hc_norm.:512 output_hc_down.:32x512 output_hc_up.:512x32 "
@@ -273,18 +273,18 @@ def _random_tensor(rng: np.random.Generator, tensor: str, shape: list[int]) -> n
 
 
 def _tokenizer(splitter: str) -> dict[str, Any]:
-    """`WORDS` entries, of the kind that the family has."""
+    """`VOCAB_SIZE` entries, of the kind that the family has."""
     letters, gemma = "etaoinshrdlucmfw", splitter.startswith("gemma")
     first = ["<pad>", "<bos>", "<unk>", *(f"<0x{byte:02X}>" for byte in range(256)), "▁", *letters]
     first, kinds = (first, [3, 3, 2, *[6] * 256]) if gemma else (byte_letters(), [])
-    pairs = [(one, other) for one in letters for other in letters][: WORDS - 1 - len(first)]
+    pairs = [(one, other) for one in letters for other in letters][: VOCAB_SIZE - 1 - len(first)]
     keys = {
         "model": {"gemma4": "gemma4", "gemma3": "llama"}.get(splitter, "gpt2"),
         "tokens": [*first, *map("".join, pairs), "<eos>"],
-        "token_type": [*kinds, *[1] * (WORDS - 1 - len(kinds)), 3],
+        "token_type": [*kinds, *[1] * (VOCAB_SIZE - 1 - len(kinds)), 3],
         "bos_token_id": 1,
-        "eos_token_id": WORDS - 1,
-        **({"scores": [0.0] * WORDS} if splitter == "gemma3" else {"merges": [" ".join(pair) for pair in pairs]}),
+        "eos_token_id": VOCAB_SIZE - 1,
+        **({"scores": [0.0] * VOCAB_SIZE} if splitter == "gemma3" else {"merges": [" ".join(pair) for pair in pairs]}),
         **({} if gemma else {"pre": splitter}),
     }
     return {f"tokenizer.ggml.{key}": value for key, value in keys.items()}

@@ -60,7 +60,7 @@ def operands(bits: int | str, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
     return x, matrix8.pack_q8(q.astype(np.int8), steps[0])
 
 
-def multiplied(gemm: Callable[..., None], x: np.ndarray, packed: np.ndarray) -> np.ndarray:
+def run_gemm(gemm: Callable[..., None], x: np.ndarray, packed: np.ndarray) -> np.ndarray:
     """float32 [rows, COLUMNS]."""
     (rows, depth), out = x.shape, np.empty((len(x), COLUMNS), np.float32)
     scratch = np.empty(matrix16.scratch_bytes(depth), np.uint8)

@@ -26,13 +26,13 @@ class Plain:
         return found
 
 
-def read(target: Any, key: str, text: Sequence[int], chunk: int) -> None:
+def prefill_in_chunks(target: Any, key: str, text: Sequence[int], chunk: int) -> None:
     """Prefill in chunks, as a verifier does for a prompt or a follower for verified tokens."""
     while text and target.prefill(key, text, chunk) < len(text):
         pass
 
 
-def live(
+def run_scenario(
     targets: Sequence[Any],
     reference: Any,
     rows: int,
@@ -64,11 +64,13 @@ def live(
         elif draw < 0.12:  # a new chat turn, whose template rewrote the end of the previous one
             target.rename(key, "over")
             target.rename("over", key)
-            texts[key] = texts[key][: max(1, len(texts[key]) - rng.integers(0, 12))] + random_tokens(rng.integers(1, 30))
+            texts[key] = texts[key][: max(1, len(texts[key]) - rng.integers(0, 12))] + random_tokens(
+                rng.integers(1, 30)
+            )
         elif draw < 0.13:
             target.release(key)
         elif draw < 0.25:
-            read(targets[(active + 1) % len(targets)], key, texts[key][:-1], int(rng.integers(5, 40)))
+            prefill_in_chunks(targets[(active + 1) % len(targets)], key, texts[key][:-1], int(rng.integers(5, 40)))
         elif draw < 0.30:
             active = (active + 1) % len(targets)
         meanwhile()
@@ -76,7 +78,9 @@ def live(
         for each in (key, other)[: rng.integers(1, 3)]:
             count, reach = int(rng.integers(0, 13)), int(rng.choice([0, 3]))
             parents = [int(rng.integers(max(0, at - reach), at + 1)) for at in range(count)]
-            requests.append(TreeRequest(each, texts[each], rng.permutation(reference.vocab_size)[:count].tolist(), parents))
+            requests.append(
+                TreeRequest(each, texts[each], rng.permutation(reference.vocab_size)[:count].tolist(), parents)
+            )
         for request, scored in zip(requests, targets[active].score(requests)):
             node, text = 0, list(request.prefix)
             while True:

@@ -73,7 +73,7 @@ class Tiny:
         return self.model(input_ids=torch.tensor([TEXT]), use_cache=False).logits[0].numpy()
 
     @torch.inference_mode()
-    def guessed(self, text: list[int], drafts: list[int], shift: int = 1) -> np.ndarray:
+    def head_logits(self, text: list[int], drafts: list[int], shift: int = 1) -> np.ndarray:
         """Return the draft head's logits after a text and some drafts, computed with transformers modules."""
         inner, norms = self.model.model, {}
         for name in NORMS:
@@ -104,6 +104,6 @@ def logits_of(target: Any, text: list[int] = TEXT) -> np.ndarray:
     return found
 
 
-def off(found: np.ndarray, wanted: np.ndarray) -> float:
+def relative_error(found: np.ndarray, wanted: np.ndarray) -> float:
     """Return the error without outlier rows, in which rounding makes a mixture pick another nearly tied expert."""
     return float(np.quantile(np.linalg.norm(found - wanted, axis=-1) / np.linalg.norm(wanted, axis=-1), 0.8))

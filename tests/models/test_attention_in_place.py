@@ -18,7 +18,7 @@ from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.pytorch import _in_place, devices, load_draft, load_target, loading, model
 from tests.models.popular_folders import KINDS, write
 
-ONE = Compute(threads=1)
+ONE_THREAD = Compute(threads=1)
 TEXT = np.random.default_rng(1).integers(20, 200, 300).tolist()
 TREE = range(30, 37), [0, 0, 0, 0, 1, 2, 5], range(8)
 """The tokens, parents and nodes of a tree with four leaves."""
@@ -35,7 +35,7 @@ def files_of(name: str, folder: Path) -> ModelFiles:
     return ModelFiles("hf", name, write(name, folder / name) if name in KINDS else write_random_model(name, folder))
 
 
-def trees(draft: Any, length: int) -> np.ndarray:
+def tree_logits(draft: Any, length: int) -> np.ndarray:
     """Return the logits of two batched sessions for two passes. The second continues a branch other than the first."""
     texts = {"a": TEXT[:length], "b": TEXT[5:25]}
     calls = [[ExpandRequest(key, text + more, *TREE) for key, text in texts.items()] for more in ([], [31])]
@@ -43,17 +43,18 @@ def trees(draft: Any, length: int) -> np.ndarray:
 
 
 @pytest.mark.parametrize(
-    "name", [name if name in DEFAULT_FAMILIES else pytest.param(name, marks=pytest.mark.slow) for name in (*FAMILIES, *KINDS)]
+    "name",
+    [name if name in DEFAULT_FAMILIES else pytest.param(name, marks=pytest.mark.slow) for name in (*FAMILIES, *KINDS)],
 )
 def test_logits_are_those_of_the_other_attention(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    draft: Any = load_draft(files_of(name, tmp_path), ONE, 900, 600)
-    wanted = trees(draft, 70)
+    draft: Any = load_draft(files_of(name, tmp_path), ONE_THREAD, 900, 600)
+    wanted = tree_logits(draft, 70)
     draft._engine.model._cache.in_place = True
     for wide in (_in_place.WIDE, 0):  # the second run copies the slots in use
         monkeypatch.setattr(_in_place, "WIDE", wide)
         monkeypatch.setattr(_in_place, "SPARSE", 0)
         draft.release("a"), draft.release("b")
-        assert (np.linalg.norm(trees(draft, 70) - wanted, axis=1) < 1e-4 * np.linalg.norm(wanted, axis=1)).all()
+        assert (np.linalg.norm(tree_logits(draft, 70) - wanted, axis=1) < 1e-4 * np.linalg.norm(wanted, axis=1)).all()
 
 
 class Counting(TorchDispatchMode):
@@ -78,8 +79,8 @@ class Counting(TorchDispatchMode):
 def test_one_call_for_each_layer_and_no_copy_of_the_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "reads_in_place", lambda device: True)
     files = files_of("llama", tmp_path)
-    assert not load_target(files, ONE, 900, 600).profile.identical
-    draft: Any = load_draft(files, ONE, 2000, 600)
+    assert not load_target(files, ONE_THREAD, 900, 600).profile.identical
+    draft: Any = load_draft(files, ONE_THREAD, 2000, 600)
     cache, layers, counts = draft._engine.model._cache, loading.layers_of(files.directory), {}
     draft.expand([ExpandRequest(key, TEXT[key:100]) for key in range(2)])
     for cache.in_place in (True, False):
@@ -92,7 +93,7 @@ def test_one_call_for_each_layer_and_no_copy_of_the_cache(tmp_path: Path, monkey
 
 def test_sparse_slots_are_gathered_without_reading_the_gaps() -> None:
     span = _in_place.Span(np.array([[3, 4, 90_000]]), np.array([3]), None, torch.from_numpy)
-    assert span._seen.shape == (1, 3)
+    assert span._visible.shape == (1, 3)
 
 
 def test_gpus_use_it_unless_batch_invariance_is_requested(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -137,7 +137,7 @@ def logits(target: TargetBackend) -> np.ndarray:
     return np.stack([rows.row(node) for node in range(len(TOKENS))])
 
 
-def exactly(files: ModelFiles) -> np.ndarray:
+def reference_logits(files: ModelFiles) -> np.ndarray:
     """The same logits in float64, from the file's weights."""
     assert files.path is not None and files.gguf is not None
     c, tensors = read_config(files.path), read_blocks(GgufFile(files.gguf))
@@ -193,7 +193,7 @@ def test_a_file_is_served_in_its_own_precision(
     assert not (files.path / "model.safetensors").exists()  # no dequantized copy was written
     rounded = load_target(ModelFiles("llama", "tiny", files.path))  # the same weights as bfloat16
     assert rounded.profile.digest != target.profile.digest
-    exact = exactly(files)
+    exact = reference_logits(files)
     error, rounding = (np.abs(logits(model) - exact).mean() / exact.std() for model in (target, rounded))
     assert error < 0.05 if "4" in layers else error < 0.1 * rounding < 0.01
 

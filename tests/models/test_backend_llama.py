@@ -42,7 +42,7 @@ def our_logits(path: Path, tokens: list[int]) -> np.ndarray:
     return np.stack([rows.row(j) for j in range(len(tokens))])
 
 
-def their_logits(path: Path, tokens: list[int]) -> np.ndarray:
+def transformers_logits(path: Path, tokens: list[int]) -> np.ndarray:
     torch = pytest.importorskip("torch")
     transformers = pytest.importorskip("transformers")
     torch.set_num_threads(1)
@@ -64,7 +64,7 @@ def their_logits(path: Path, tokens: list[int]) -> np.ndarray:
 def test_logits_agree_with_transformers(tmp_path: Path, shape: dict[str, int], changes: dict[str, Any]) -> None:
     path = write_model(tmp_path, shape, seed=5, **changes)
     tokens = [int(t) for t in np.random.default_rng(0).integers(0, shape["vocab"], 150)]
-    ours, theirs = our_logits(path, tokens), their_logits(path, tokens)
+    ours, theirs = our_logits(path, tokens), transformers_logits(path, tokens)
     assert np.abs(theirs).max() > 5  # otherwise the comparison below is vacuous
     np.testing.assert_allclose(ours, theirs, atol=5e-3 * np.abs(theirs).max())
     assert (ours.argmax(1) == theirs.argmax(1)).mean() > 0.98
@@ -82,7 +82,7 @@ def test_smollm2_logits_agree_with_transformers() -> None:
 
     tokens = Text(path).encode_chat([{"role": "user", "content": "Explain how a bicycle stays upright."}])
     tokens += [int(t) for t in np.random.default_rng(0).integers(0, 49152, 40)]
-    ours, theirs = our_logits(path, tokens), their_logits(path, tokens)
+    ours, theirs = our_logits(path, tokens), transformers_logits(path, tokens)
     np.testing.assert_allclose(ours, theirs, atol=0.2)  # transformers in bfloat16: 1.4
     assert (ours.argmax(1) == theirs.argmax(1)).all()
 

@@ -58,7 +58,9 @@ def write(folder: Path, family: str, kind: str) -> Path:
 model_of = cache(random_model)
 
 
-def target_of(path: Path, compute: Compute = ONE_THREAD, cells: int = 1 << 14, context: int = 1 << 13) -> LlamaCppTarget:
+def target_of(
+    path: Path, compute: Compute = ONE_THREAD, cells: int = 1 << 14, context: int = 1 << 13
+) -> LlamaCppTarget:
     return open_target(path, path.stem, compute, cells, context)
 
 
@@ -115,7 +117,8 @@ def test_tokens_match_transformers(folder: Path, family: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("family", "kind", "threads"), [("gemma3_text", "BF16", ONE_THREAD), ("phi3", "Q8_0", ONE_THREAD), ("phi3", "Q8_0", TWO_THREADS)]
+    ("family", "kind", "threads"),
+    [("gemma3_text", "BF16", ONE_THREAD), ("phi3", "Q8_0", ONE_THREAD), ("phi3", "Q8_0", TWO_THREADS)],
 )
 def test_a_long_session_keeps_its_bits(folder: Path, family: str, kind: str, threads: Compute) -> None:
     """At 256 positions another attention takes over for single rows, at 512 the cache is moved."""

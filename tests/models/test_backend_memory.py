@@ -26,8 +26,8 @@ MB = 1 << 20
 
 def test_default_cache_is_a_third_of_free_memory_up_to_demand() -> None:
     assert memory.cache_tokens(1000, 8192, free=3 * MB) == MB // 1000
-    assert memory.cache_tokens(1000, 8192, free=0) == 2 * memory.ROOM
-    assert memory.cache_tokens(1000, 8192, free=1 << 50) == 64 * (8192 + memory.ROOM)
+    assert memory.cache_tokens(1000, 8192, free=0) == 2 * memory.DRAFT_POSITIONS
+    assert memory.cache_tokens(1000, 8192, free=1 << 50) == 64 * (8192 + memory.DRAFT_POSITIONS)
     assert memory.free_bytes() > MB
 
 
@@ -152,7 +152,7 @@ def test_options_set_cache_capacity(tmp_path) -> None:
 
 def test_offered_context_reserves_space_for_a_tree() -> None:
     compute = Compute(cache_tokens=1000, max_context=5000)
-    assert load_verifier("tm-1:v=64,s=3", compute=compute).offer.max_context == 1000 - memory.ROOM
+    assert load_verifier("tm-1:v=64,s=3", compute=compute).offer.max_context == 1000 - memory.DRAFT_POSITIONS
 
 
 def test_drafts_are_evicted_before_any_prefix(tmp_path) -> None:

@@ -12,7 +12,7 @@ from llvmlite import ir
 
 from dsdpmodels.files.hf_files import parse_config
 from dsdpmodels.own import llama
-from dsdpmodels.own._thread_pool import RangeEmitter, ThreadPool, share
+from dsdpmodels.own._thread_pool import RangeEmitter, ThreadPool, parallel_for
 from dsdpmodels.own.jit import Emitter, Library, i64, i64p
 from dsdpmodels.own.llama import Head, Llama
 from tests.support.tiny_llama import ODD, SMALL, config_of, random_weights
@@ -58,7 +58,7 @@ def counting() -> Library:
     e = Emitter(module, "count", [i64p, i64, i64, i64p], public=True)
     counts, times, length, pool = e.fn.args
     with e.loop(i64(0), times):
-        share(e, pool, add_one, [counts], length)
+        parallel_for(e, pool, add_one, [counts], length)
     e.finish()
     return Library(module)
 
@@ -80,7 +80,7 @@ def test_every_call_wakes_every_worker():
     e.b.call(e.b.inttoptr(e.given[0], ir.FunctionType(ir.VoidType(), [i64]).as_pointer()), [e.worker])
     part = e.finish()
     e = Emitter(module, "run", [i64, i64p], public=True)
-    share(e, e.fn.args[1], part, [e.fn.args[0]], i64(3))
+    parallel_for(e, e.fn.args[1], part, [e.fn.args[0]], i64(3))
     e.finish()
     run = Library(module).function("run")
     barrier = threading.Barrier(3)

@@ -25,8 +25,8 @@ from dsdpmodels.loading import load_draft, load_target
 from dsdpmodels.own import _loader
 from tests.models import popular_folders
 from tests.models.popular_gguf import popular_gguf
-from tests.models.random_scenarios import live, read
-from tests.models.stacks import DENSE, FAMILIES, MIXTURE, TEXT, Tiny, logits_of, off, target_of
+from tests.models.random_scenarios import prefill_in_chunks, run_scenario
+from tests.models.stacks import DENSE, FAMILIES, MIXTURE, TEXT, Tiny, logits_of, relative_error, target_of
 from tests.models.test_split_model import Group
 
 TinyFactory = Callable[..., Tiny]
@@ -49,7 +49,7 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TinyFactory]:
 @pytest.mark.parametrize("family", FAMILIES)
 def test_logits_are_those_of_transformers(tiny: TinyFactory, family: str) -> None:
     for files in (tiny(family).folder, tiny(family).gguf()):
-        assert files.kind == "llama" and off(logits_of(target_of(files)), tiny(family).logits) < 3e-3
+        assert files.kind == "llama" and relative_error(logits_of(target_of(files)), tiny(family).logits) < 3e-3
 
 
 @SLOW
@@ -61,7 +61,12 @@ def test_logits_are_those_of_transformers(tiny: TinyFactory, family: str) -> Non
     ],
 )
 def test_mixture_config_variants(tiny: TinyFactory, changes: dict[str, Any]) -> None:
-    assert off(logits_of(target_of(tiny("qwen3_moe", **changes).folder, 2)), tiny("qwen3_moe", **changes).logits) < 3e-3
+    assert (
+        relative_error(
+            logits_of(target_of(tiny("qwen3_moe", **changes).folder, 2)), tiny("qwen3_moe", **changes).logits
+        )
+        < 3e-3
+    )
 
 
 @pytest.mark.slow
@@ -70,7 +75,7 @@ def test_folders_as_they_are_published(tiny: TinyFactory, tmp_path: Path, name: 
     """With a vision tower, and sizes that are not multiples of the vector width."""
     folder = popular_folders.write(name, tmp_path, **({"moe_intermediate_size": 64} if "a3b" in name else {}))
     wanted = popular_folders.by_transformers(name, folder)(input_ids=popular_folders.torch.tensor([TEXT])).logits
-    assert off(logits_of(target_of(locate(str(folder)))), wanted[0].detach().numpy()) < 3e-3
+    assert relative_error(logits_of(target_of(locate(str(folder)))), wanted[0].detach().numpy()) < 3e-3
 
 
 @pytest.mark.parametrize(
@@ -81,7 +86,7 @@ def test_quantized_files_match_llama_cpp(tiny: TinyFactory, tmp_path: Path, kind
     files = locate(str(popular_gguf(tmp_path, "qwen3.6-35b-a3b", kind)))
     own = target_of(files)
     assert f"layers: {bits}-bit weights" in own.profile.dtype and f"head: {bits}-bit" in own.profile.dtype
-    assert off(logits_of(own, TEXT[:24]), logits_of(target_of(files, engine="llama.cpp"), TEXT[:24])) < 0.15
+    assert relative_error(logits_of(own, TEXT[:24]), logits_of(target_of(files, engine="llama.cpp"), TEXT[:24])) < 0.15
 
 
 @pytest.mark.slow
@@ -93,7 +98,7 @@ def test_four_bit_weights_match_q4_1_and_are_cached(tiny: TinyFactory, tmp_path:
             weight.data.numpy()[:] = dequantize(quantize(weight.data.numpy(), Q.Q4_1), Q.Q4_1)
     found = logits_of(target_of(files))
     monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
-    assert off(found, rounded.logits) < 0.2 and np.array_equal(logits_of(target_of(files)), found)
+    assert relative_error(found, rounded.logits) < 0.2 and np.array_equal(logits_of(target_of(files)), found)
     assert any((home() / "models").glob("packed-*-q4"))
 
 
@@ -110,10 +115,10 @@ def test_block_model_as_drafter(tiny: TinyFactory) -> None:
     draft = load_draft(tiny(DENSE).folder, None, 900, 600, Compute(threads=1))
     for length in (40, 71, 68):
         (found,) = draft.expand([ExpandRequest("s", TEXT[:length], TEXT[length:][:4], range(4), range(5))])
-        assert off(np.stack([row.logits for row in found]), tiny(DENSE).logits[length - 1 :][:5]) < 3e-3
+        assert relative_error(np.stack([row.logits for row in found]), tiny(DENSE).logits[length - 1 :][:5]) < 3e-3
 
 
-def in_parts(files: Any, seed: int) -> tuple[Any, Callable[[], None]]:
+def split_target(files: Any, seed: int) -> tuple[Any, Callable[[], None]]:
     """Return a four-layer target split three ways, and a function that occasionally drops a stage."""
     group = Group(files, [1, 3], 4, compute=Compute(threads=1, cache_tokens=4096, max_context=600))
     rng = np.random.default_rng(seed)
@@ -131,15 +136,23 @@ def in_parts(files: Any, seed: int) -> tuple[Any, Callable[[], None]]:
 def test_rows_are_those_of_the_target_alone(tiny: TinyFactory, family: str, rows: int) -> None:
     """A two-thread target and a split target with stage failures follow each other and take over."""
     files = tiny(family, **({} if family in (DENSE, MIXTURE) else {"num_hidden_layers": 4})).folder
-    (split, drop_stage), reference = in_parts(files, rows), target_of(files)
+    (split, drop_stage), reference = split_target(files, rows), target_of(files)
     assert split.profile == reference.profile and reference.profile.identical
-    live([target_of(files, threads=2), split], reference, rows, seed=rows, longest=100, meanwhile=drop_stage, sessions="abcd")
+    run_scenario(
+        [target_of(files, threads=2), split],
+        reference,
+        rows,
+        seed=rows,
+        longest=100,
+        meanwhile=drop_stage,
+        sessions="abcd",
+    )
 
 
 def test_only_pure_attention_models_export_state(tiny: TinyFactory) -> None:
     hybrid, (one, other) = target_of(tiny(DENSE).folder), (target_of(tiny("mixtral").folder) for _ in range(2))
     assert state_form(hybrid) is None and hybrid.all_layers() is None and one.all_layers() is not None
-    read(one, "s", TEXT, 64)
+    prefill_in_chunks(one, "s", TEXT, 64)
     assert other.adopt("s", TEXT, 0, [one.export("s", TEXT, 0)]) == 64
     assert np.array_equal(*(each.score([TreeRequest("s", TEXT)])[0].row(0) for each in (one, other)))
 
@@ -161,7 +174,7 @@ def test_states_fit_in_memory(tiny: TinyFactory, monkeypatch: pytest.MonkeyPatch
     assert target.capacity * position + target.max_sessions * session <= 30 * session
     trail = target._engine.model.trail
     for key in range(20):
-        read(target, str(key), [key, *TEXT], 64)
+        prefill_in_chunks(target, str(key), [key, *TEXT], 64)
     arrays = [row for taken in trail.tape.values() for row in taken.values()]
     for mark in trail.marks.values():
         arrays += [each for state, window in mark.states.values() for each in (state, *window)]
@@ -227,16 +240,16 @@ def test_the_draft_head_is_that_of_transformers_modules(tiny: TinyFactory, famil
     """Head errors never change the output, so compare logits. Also after several rounds and with a shared prefix."""
     made = tiny(family)
     target = {
-        "folder": lambda: target_of(made.folder), "parts": lambda: in_parts(made.folder, 0)[0],
+        "folder": lambda: target_of(made.folder), "parts": lambda: split_target(made.folder, 0)[0],
     }.get(form, lambda: target_of(made.gguf(), engine=form))()  # fmt: skip
-    read(target, "s", TEXT[:40], 16)
+    prefill_in_chunks(target, "s", TEXT[:40], 16)
     for key, length in (("s", 45), ("s", 48), ("other", 60), ("s", 52)):
         if key == "other":
             target.share(key, "s", 47)
         drafts, found = head_drafts(target, key, TEXT[:length])
-        wanted = np.stack([made.guessed(TEXT[:length], drafts[:count]) for count in range(3)])
-        assert target.has_head and off(found, wanted) < 0.01, (key, length)
-    assert off(found[0], made.guessed(TEXT[:length], [], shift=0)) > 0.3
+        wanted = np.stack([made.head_logits(TEXT[:length], drafts[:count]) for count in range(3)])
+        assert target.has_head and relative_error(found, wanted) < 0.01, (key, length)
+    assert relative_error(found[0], made.head_logits(TEXT[:length], [], shift=0)) > 0.3
     assert target.guess("nobody", TEXT, 3, pytest.fail) == target.guess("s", TEXT, 3, pytest.fail) == []
 
 

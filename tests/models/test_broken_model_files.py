@@ -98,7 +98,8 @@ def test_excessive_nesting_is_rejected(whole: Path, tmp_path: Path) -> None:
 
 @fast
 @given(section=st.sampled_from(sorted(tokenizer_json())), value=odd_values, about=st.dictionaries(
-    st.sampled_from(["chat_template", "added_tokens_decoder", "bos_token", "split_special_tokens"]), odd_values))  # fmt: skip
+    st.sampled_from(["chat_template", "added_tokens_decoder", "bos_token", "split_special_tokens"]),
+    odd_values))  # fmt: skip
 def test_a_tokenizer_with_other_values(tmp_path: Path, section: str, value: Any, about: dict[str, Any]) -> None:
     write_tokenizer(tmp_path, about, **{section: value})
     for read in (vocabulary, lambda path: Text(path).encode_chat([{"role": "user", "content": "hello"}])):

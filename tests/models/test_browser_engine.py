@@ -164,7 +164,11 @@ def test_branches_of_a_tree_share_slots_and_leave_each_other_alone(tmp_path: Pat
 
 def test_top_tokens_come_from_common_and_seen_tokens(tmp_path: Path) -> None:
     seen = [3, *range(NUM_COMMON + 1, VOCAB_SIZE, 2), VOCAB_SIZE, -1]
-    queries = [("likeliest", VOCAB_SIZE, list(range(VOCAB_SIZE))), ("likeliest", 300, seen), ("likeliest", VOCAB_SIZE, [])]
+    queries = [
+        ("likeliest", VOCAB_SIZE, list(range(VOCAB_SIZE))),
+        ("likeliest", 300, seen),
+        ("likeliest", VOCAB_SIZE, []),
+    ]
     _, everything, best, common = run_calls(tmp_path, image_of(folder_of(tmp_path)), [("forward", [5], [0]), *queries])
     assert everything == sorted(everything, key=lambda each: -each["logit"])
     assert best == [each for each in everything if each["token"] < NUM_COMMON or each["token"] in seen][:300]
@@ -179,7 +183,9 @@ def test_a_shipped_draft_model_takes_tensors_of_its_target_and_keeps_its_shortli
     (draft / "config.json").write_text(json.dumps(json.loads(Path(target, "config.json").read_text()) | notes))
     own = {name: value for name, value in read_weights(Path(target)).items() if name != EMBEDDING}
     write_safetensors(draft / "model.safetensors", own | {"dsdp.shortlist": np.array(shortlist, np.int32)})
-    *results, listed = run_calls(tmp_path, image_of(str(draft), target), [*forward_calls(VOCAB_SIZE), ("likeliest", 9, [8])])
+    *results, listed = run_calls(
+        tmp_path, image_of(str(draft), target), [*forward_calls(VOCAB_SIZE), ("likeliest", 9, [8])]
+    )
     check_near(logits_in(results), native_logits(target, packing=1))
     assert {each["token"] for each in listed} == {*shortlist, 8}
     with pytest.raises(Unfit, match="shares tensors with its target"):
@@ -320,5 +326,7 @@ def test_real_models_choose_as_they_do_natively(tmp_path: Path, name: str) -> No
     text = words.encode("Paris is a city. The capital of France is")
     ((native,),) = load_drafter(name, "smollm2").backend.expand([ExpandRequest("s", tuple(text))])
     for kind in KINDS:
-        _, (best,) = run_calls(tmp_path, image, [("forward", text, list(range(len(text)))), ("likeliest", 1, text)], kind)
+        _, (best,) = run_calls(
+            tmp_path, image, [("forward", text, list(range(len(text)))), ("likeliest", 1, text)], kind
+        )
         assert best["token"] == native.ids[native.logits.argmax()]

@@ -61,7 +61,9 @@ def test_default_context_is_capped_by_the_model(long: str, tmp_path: Path) -> No
     assert offered_context(long) == (32768, "32,768 tokens; --max-context sets up to 131,072")
     assert load_drafter(long).offer.max_context == 32768
     short = str(write_folder(tmp_path / "short"))
-    assert offered_context(short) == offered_context(short, max_context=999) == (256, "256 tokens, the model's own limit")
+    assert (
+        offered_context(short) == offered_context(short, max_context=999) == (256, "256 tokens, the model's own limit")
+    )
     assert offered_context(long, cache_tokens=1256)[1].startswith("1,000 tokens, limited by --cache-tokens")
     assert offered_context("tm-1") == (16384, "16,384 tokens")
 

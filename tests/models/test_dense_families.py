@@ -18,7 +18,7 @@ from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_target
 from dsdpmodels.own import llama
 from dsdpmodels.own.kernels import compile_forward
-from tests.models.test_backend_llama import their_logits
+from tests.models.test_backend_llama import transformers_logits
 from tests.models.test_batch_invariance import campaign
 from tests.support.tiny_gguf import TOKENS as GGUF_TOKENS
 from tests.support.tiny_gguf import family_tensors, write_gguf
@@ -68,7 +68,7 @@ def test_a_folder_is_computed_as_transformers_does(folders: Any, family: str) ->
     assert (files.kind, files.refusal) == ("llama", "")
     target = load_target(files)
     assert target.vocab_size == VOCABULARY and "as i16" in target.profile.dtype
-    check_close(logits(target), their_logits(folders(family), PROMPT), 2e-3)
+    check_close(logits(target), transformers_logits(folders(family), PROMPT), 2e-3)
 
 
 @pytest.mark.usual("qwen3-four bits", "mistral-sixteen bits")

@@ -14,13 +14,13 @@ from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.embedding import EmbeddingModel, EncoderProcess, InputError, _llamacpp, find_model, stored_models
 from dsdpmodels.embedding._base import MAX_CONTEXT, MAX_TEXT_BYTES, encode
 from dsdpmodels.embedding._worker import load_encoder
-from dsdpmodels.files._digest_cache import note, noted
+from dsdpmodels.files._digest_cache import note, read_record
 from dsdpmodels.files._embedding import EmbeddingOnly
 from dsdpmodels.files.models_store import locate
 from reference_nodes.cli.main import main
 from tests.support import tiny_gguf
 from tests.support.embedding_models import CONTEXT, write_bert_gguf, write_modules
-from tests.support.hub_server import allow_only, serving
+from tests.support.hub_server import allow_only, serve_hub
 from tests.support.tiny_hf import write_folder
 
 
@@ -31,7 +31,7 @@ def test_pull_list_and_remove(name, tmp_path, monkeypatch):
     folder = write_modules(write_folder(tmp_path / "hub/acme/tiny"), {})
     (folder / "config.json").write_text('{"architectures": ["BertModel"], "model_type": "bert"}')
     write_bert_gguf(folder / "bert.gguf")
-    with serving(tmp_path / "hub") as hub:
+    with serve_hub(tmp_path / "hub") as hub:
         allow_only(monkeypatch, hub.url)
         assert main(["pull", name]) == 0
     model = find_model("acme/tiny", stored_models())
@@ -75,7 +75,7 @@ def test_unknown_module_is_rejected(tmp_path):
 
 def update(path, settings):
     path.parent.mkdir(exist_ok=True)
-    note(path, noted(path) | settings)
+    note(path, read_record(path) | settings)
 
 
 @pytest.mark.parametrize(

@@ -26,9 +26,9 @@ from dsdpmodels.own import _loader
 from reference_nodes.cli.models_command import text_of
 from tests.models.block_families import CASES, FILES, TEXT, Tiny
 from tests.models.popular_gguf import popular_gguf
-from tests.models.random_scenarios import live, read
-from tests.models.stacks import logits_of, off, target_of
-from tests.models.test_blocks import in_parts
+from tests.models.random_scenarios import prefill_in_chunks, run_scenario
+from tests.models.stacks import logits_of, relative_error, target_of
+from tests.models.test_blocks import split_target
 
 TOLERANCE = 3e-3
 BLOCK_CASES = [name for name in CASES if name != "qwen3-yarn"]
@@ -51,7 +51,7 @@ def config_of(model):
 def test_folders_match_transformers(tiny, name):
     files = tiny[name].folder
     assert (files.kind, files.refusal) == ("llama", "")
-    assert off(logits_of(target_of(files), TEXT), tiny[name].logits) < TOLERANCE
+    assert relative_error(logits_of(target_of(files), TEXT), tiny[name].logits) < TOLERANCE
 
 
 @pytest.mark.usual("granite", "lfm2.5-8b-a1b")
@@ -64,7 +64,9 @@ def test_gguf_files_match_llama_cpp(tiny, tmp_path, monkeypatch, name):
         raw["rope_parameters"]["truncate"] = True
         monkeypatch.setattr(_loader, "read_config", lambda _: parse_config(raw, name))
     # llama.cpp's cache has 16 bits.
-    assert off(logits_of(target_of(files), TEXT), logits_of(target_of(files, engine="llama.cpp"), TEXT)) < 0.025
+    assert (
+        relative_error(logits_of(target_of(files), TEXT), logits_of(target_of(files, engine="llama.cpp"), TEXT)) < 0.025
+    )
 
 
 def variants(stack):
@@ -121,7 +123,7 @@ def test_every_special_feature_changes_the_logits_and_the_digest(tiny, monkeypat
     for feature, stack in found.items():
         changed = replace(config, stack=stack)
         monkeypatch.setattr(_loader, "read_config", lambda _, changed=changed: changed)
-        assert off(logits_of(target_of(files), TEXT), tiny[name].logits) > TOLERANCE, feature
+        assert relative_error(logits_of(target_of(files), TEXT), tiny[name].logits) > TOLERANCE, feature
         assert stack.pinned or function_digest(changed, {}, "weights") != function_digest(config, {}, "weights")
 
 
@@ -133,10 +135,10 @@ def test_bits_are_equal_across_batches_trees_threads_and_splits(tiny, name):
     targets = [target_of(files, threads=2)]
     drop_stage = tuple
     if name != "gemma-4-e2b":
-        split, drop_stage = in_parts(files, seed=1)
+        split, drop_stage = split_target(files, seed=1)
         assert split.profile == reference.profile
         targets.append(split)
-    live(targets, reference, 200, seed=1, longest=160, meanwhile=drop_stage)
+    run_scenario(targets, reference, 200, seed=1, longest=160, meanwhile=drop_stage)
 
 
 @pytest.mark.slow
@@ -145,7 +147,7 @@ def test_q4_stays_close_and_is_cached(tiny, monkeypatch, name):
     files = locate(f"{tiny[name].folder.path}:q4")
     target = target_of(files)
     logits = logits_of(target, TEXT)
-    assert "4-bit weights" in target.profile.dtype and off(logits, tiny[name].logits) < 0.7
+    assert "4-bit weights" in target.profile.dtype and relative_error(logits, tiny[name].logits) < 0.7
     monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
     assert np.array_equal(logits_of(target_of(files), TEXT), logits)
 
@@ -156,7 +158,7 @@ def test_prefill_skips_the_last_blocks_without_changing_bits(tiny, name):
     text = TEXT * 3
     target = target_of(tiny[name].folder)
     expected = logits_of(target, text)[-1]
-    read(target, "a", text, 100)
+    prefill_in_chunks(target, "a", text, 100)
     assert target.score([TreeRequest("a", text)])[0].row(0).tobytes() == expected.tobytes()
 
 
@@ -175,7 +177,7 @@ def test_a_q4_drafter_caps_its_logits(tiny):
 
 def test_layers_without_rope_share_the_transferable_cache(tiny):
     source, receiver = (target_of(tiny["smollm3"].folder) for _ in range(2))
-    read(source, "a", TEXT, 90)
+    prefill_in_chunks(source, "a", TEXT, 90)
     assert state_form(source) is not None and source.all_layers() is not None
     assert receiver.adopt("a", TEXT, 0, [source.export("a", TEXT, 0)]) == 64
 
@@ -245,7 +247,7 @@ def test_multimodal_folders_run_their_text_model(tiny, tmp_path, name, outer, ar
     merged = {f"language_model.{key}": value for key, value in load_file(folder / "model.safetensors").items()}
     merged["vision_tower.norm.weight"] = merged["language_model.model.norm.weight"].clone()
     save_file(merged, folder / "model.safetensors")
-    assert off(logits_of(target_of(locate(str(folder))), TEXT), tiny[name].logits) < TOLERANCE
+    assert relative_error(logits_of(target_of(locate(str(folder))), TEXT), tiny[name].logits) < TOLERANCE
 
 
 VALUES = st.none() | st.booleans() | st.integers(-2, 2**40) | st.floats() | st.text(max_size=3)

@@ -202,7 +202,9 @@ def test_random_vocabularies_stop_where_llama_cpp_stops(tmp_path: Path, seed: in
     # Of several spellings in one vocabulary, llama.cpp takes whichever its hash table has first.
     marks = ["<|stop|>", *rng.sample(STOP_LIKE.split(), 14), *(rng.choice(each.split()) for each in INFILL)]
     keys = rng.sample(["eot", "eom", "fim_pad", "fim_rep", "fim_sep", "fim_pre", "padding"], rng.randrange(4))
-    compare_stop_tokens(tmp_path, marks, {f"tokenizer.ggml.{key}_token_id": 258 + rng.randrange(len(marks)) for key in keys})
+    compare_stop_tokens(
+        tmp_path, marks, {f"tokenizer.ggml.{key}_token_id": 258 + rng.randrange(len(marks)) for key in keys}
+    )
 
 
 def compare_stop_tokens(tmp_path: Path, marks: list[str], keys: dict[str, int]) -> None:

@@ -19,7 +19,7 @@ from dsdpmodels.files.models_store import ModelFiles
 from dsdpsystem import _gpus
 from dsdpsystem._gpus import Gpu, found_gpus
 from reference_nodes.cli._engine_report import engine_rows, gpu_findings
-from reference_nodes.cli.models_command import explained, text_of
+from reference_nodes.cli.models_command import describe_model, text_of
 from tests.support.tiny_hf import write_folder
 
 RTX = "NVIDIA GeForce RTX 4070, 12282"
@@ -145,7 +145,7 @@ def test_commands_report_an_unused_gpu(monkeypatch: pytest.MonkeyPatch, tmp_path
     assert list(engine_rows(model, Compute())) == ["engine"]
     mock_platform(monkeypatch, "linux", RTX)
     idle = engine_rows(model, Compute())["gpu"]
-    assert idle.startswith(f"{card}: idle") and idle in " ".join(text_of(explained(model, Compute())).split())
+    assert idle.startswith(f"{card}: idle") and idle in " ".join(text_of(describe_model(model, Compute())).split())
     assert [(each.code, card in each.text) for each in gpu_findings()] == [("gpu-idle", True)]
     assert engine_rows(model, Compute(device="cpu"))["gpu"] == card and engine_rows("tm-1", Compute()) == {}
     monkeypatch.setitem(_engine_selection.FINDS_GPU, TORCH, lambda: True)

@@ -23,7 +23,7 @@ from dsdpmodels._gpu.detection import Card
 from dsdpmodels.base import NumericProfile, TreeRequest
 from dsdpmodels.compute import NO_GPU, Compute
 from dsdpmodels.engines import _llamacpp, _own
-from dsdpmodels.files._gguf.conversion_cache import set_mark
+from dsdpmodels.files._gguf.conversion_cache import write_metadata
 from dsdpmodels.files._gguf.export import write_gguf as export
 from dsdpmodels.files._gguf.reader import read_gguf
 from dsdpmodels.files.hf_files import read_config, read_weights, weights_digest
@@ -122,7 +122,9 @@ def test_partial_offload_is_used_when_faster(remote: ModelFiles, gpu: Any, monke
     assert choose(remote, AUTO, LARGE).engine == OWN, "the built-in engine can split it across machines"
 
 
-def test_pytorch_takes_a_model_whole_or_not_at_all(remote: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pytorch_takes_a_model_whole_or_not_at_all(
+    remote: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(_gpu_placement, "_bytes", lambda *_: (8 * GB, GB))
     files, gpu.engines = replace(remote, gguf=None, kind="hf", refusal="it is no Llama"), {TORCH}
     assert choose(files, AUTO).on_gpu == 1
@@ -191,7 +193,7 @@ def test_the_file_for_llama_cpp_is_made_once_listed_and_removed(folder: ModelFil
 def test_joining_machine_is_rated_by_its_gpu(remote: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The cluster's model is a GGUF file on the hub, whose size is known only from its name."""
     forecast, timed, messages = import_module("reference_nodes.draft_models.forecast"), [], list[str]()
-    set_mark(remote.directory, {"text_of": "acme/Big-8B-GGUF"})
+    write_metadata(remote.directory, {"text_of": "acme/Big-8B-GGUF"})
     monkeypatch.setattr(_benchmark, "locate_text", lambda name: ModelFiles("hf", name, remote.path))
     monkeypatch.setattr(_benchmark, "size_of", lambda name: Size(8 * GB, 8 * GB, 8.5))
     monkeypatch.setattr(_benchmark, "free_bytes", lambda: 2 * GB)
@@ -219,4 +221,6 @@ def test_missing_batch_invariance_gives_a_warning(kernels: str, device: str, adv
         node: Any = SimpleNamespace(hello=hello, config=SimpleNamespace(layers=None, compute=Compute(device=device)))
         return determinism_warning(node)
 
-    assert warning(True) == "" and all(part in warning(False) for part in ("not guaranteed", "target's own choice", advice))
+    assert warning(True) == "" and all(
+        part in warning(False) for part in ("not guaranteed", "target's own choice", advice)
+    )

@@ -21,7 +21,7 @@ from llguidance import LLTokenizer, TokenizerWrapper
 from dsdpmodels.files.models_store import locate_text
 from dsdpmodels.grammar import LibraryEngine, check_grammar, grammar_engine
 from dsdpmodels.grammar._matcher import build
-from dsdpmodels.grammar._vocabulary import Words
+from dsdpmodels.grammar._vocabulary import TokenizerAdapter
 from dsdpmodels.grammar.digits import MAX_DIGITS, Digits
 from dsdpmodels.grammar.engine import LibraryMatcher
 from dsdproto.registry import MAX_FORCED, MAX_GRAMMAR, GrammarKind
@@ -42,7 +42,7 @@ class GrammarFixture:
         engine = grammar_engine(directory)
         assert engine is not None
         self.engine: LibraryEngine = engine
-        self.words = Words(json.loads(engine._files.open().to_str()), engine._files.entries())
+        self.words = TokenizerAdapter(json.loads(engine._files.open().to_str()), engine._files.entries())
         self.bytes = self.words.tokens[:-1]
         # Otherwise strings rarely end, and mostly contain partial UTF-8 characters.
         self.weights = np.array([8.0 if data in (b'"', b"}", b"]") else 0.1 + (data < b"\x80") for data in self.bytes])
@@ -55,7 +55,7 @@ class GrammarFixture:
     def _library(self) -> tuple[LLTokenizer, Digits]:
         return LLTokenizer(TokenizerWrapper(self.words)), Digits(self.bytes)
 
-    def near(self, text: str, kind: int = GrammarKind.JSON_SCHEMA) -> LibraryMatcher:
+    def open_local(self, text: str, kind: int = GrammarKind.JSON_SCHEMA) -> LibraryMatcher:
         """Return an in-process matcher, which is faster than a worker for thousands of masks."""
         tokens, digits = self._library
         return LibraryMatcher(build(tokens, kind, text.encode()), len(self.bytes), (STOP,), digits)
@@ -63,7 +63,7 @@ class GrammarFixture:
     def decode(self, tokens: Sequence[int]) -> str:
         return b"".join(self.bytes[token] for token in tokens if token != STOP).decode()
 
-    def wander(self, matcher: GrammarMatcher, seed: int, most: int = 300) -> str | None:
+    def sample(self, matcher: GrammarMatcher, seed: int, most: int = 300) -> str | None:
         """Return a seeded random text that the grammar allows, or None if it exceeds `most` tokens."""
         rng, stream = np.random.default_rng(seed), []
         while len(stream) < most:
@@ -87,7 +87,7 @@ def tongue(tmp_path_factory: pytest.TempPathFactory) -> GrammarFixture:
     return GrammarFixture(write_tokenizer(tmp_path_factory.mktemp("tiny")))
 
 
-def is_right(text: str, schema: Any) -> bool:
+def matches_schema(text: str, schema: Any) -> bool:
     # Without the usual registry, jsonschema would fetch what a schema refers to.
     return Draft202012Validator(schema, registry=REGISTRY).is_valid(json.loads(text))
 
@@ -123,8 +123,8 @@ SCHEMAS = st.recursive(
 @settings(max_examples=80, deadline=None, derandomize=True)
 @given(schema=SCHEMAS, seed=st.integers(0, 1000))
 def test_allowed_output_matches_the_schema(tongue: GrammarFixture, schema: dict[str, Any], seed: int) -> None:
-    text = tongue.wander(tongue.near(json.dumps({**schema, "x-guidance": PLAIN})), seed)
-    assert text is None or is_right(text, schema), text
+    text = tongue.sample(tongue.open_local(json.dumps({**schema, "x-guidance": PLAIN})), seed)
+    assert text is None or matches_schema(text, schema), text
 
 
 @pytest.mark.parametrize("file", SAMPLE)
@@ -133,19 +133,19 @@ def test_public_schemas_are_kept_or_refused_by_name(tongue: GrammarFixture, file
         schema = group["schema"]
         try:
             shape = json_shape(schema, "format")
-            matcher = tongue.near(shape.text)
+            matcher = tongue.open_local(shape.text)
         except (GrammarError, RequestError) as error:
             assert any(keyword in str(error) for keyword in (*schema, "$dynamicAnchor")), error
             continue
-        texts = [tongue.wander(matcher, seed) for seed in range(8)]
+        texts = [tongue.sample(matcher, seed) for seed in range(8)]
         assert any(texts), group["description"]
-        assert all(is_right(text, schema) for text in texts if text is not None), texts
+        assert all(matches_schema(text, schema) for text in texts if text is not None), texts
         for test in group["tests"]:
             if not test["valid"]:
-                assert not takes(tongue, matcher, json.dumps(test["data"], ensure_ascii=False)), test["description"]
+                assert not accepts(tongue, matcher, json.dumps(test["data"], ensure_ascii=False)), test["description"]
 
 
-def takes(tongue: GrammarFixture, matcher: GrammarMatcher, text: str) -> bool:
+def accepts(tongue: GrammarFixture, matcher: GrammarMatcher, text: str) -> bool:
     try:
         return bool(matcher.allowed(tongue.words(text))[STOP])
     except GrammarError:
@@ -156,7 +156,7 @@ def test_valid_instances_are_accepted(tongue: GrammarFixture) -> None:
     for group in (*SAMPLE["properties"], *SAMPLE["enum"], *SAMPLE["ref"][:2]):
         valid = [json.dumps(test["data"], ensure_ascii=False) for test in group["tests"] if test["valid"]]
         matcher = tongue.open(group["schema"])
-        assert all(takes(tongue, matcher, text) for text in valid), group["description"]
+        assert all(accepts(tongue, matcher, text) for text in valid), group["description"]
 
 
 # ---------------------------------------------------------------- matcher states
@@ -184,7 +184,7 @@ def test_text_that_the_grammar_leaves_no_choice_about_is_forced(tongue: GrammarF
 
 
 def test_forced_text_is_looked_for_once(tongue: GrammarFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    matcher = tongue.near(schema_text({"type": "object", "properties": {"name": {}}, "required": ["name"]}, ""))
+    matcher = tongue.open_local(schema_text({"type": "object", "properties": {"name": {}}, "required": ["name"]}, ""))
     whole, calls = matcher.forced(()), list[int]()
     assert len(whole) > 2
     allowed = LibraryMatcher.allowed
@@ -251,7 +251,7 @@ def test_byte_level_tokenizers(tmp_path: Path) -> None:
     assert directory is not None
     tongue = GrammarFixture(directory)
     schema = {"enum": ["say <|im_end|> now", "naïve"]}
-    assert {tongue.wander(tongue.open(schema), seed) for seed in range(12)} == {'"say <|im_end|> now"', '"naïve"'}
+    assert {tongue.sample(tongue.open(schema), seed) for seed in range(12)} == {'"say <|im_end|> now"', '"naïve"'}
     field = "temperature_celsius"
     schema = {"type": "object", "properties": {field: {"type": "integer"}}, "required": [field]}
     forced = tongue.open(schema).forced(())
@@ -284,7 +284,7 @@ def test_exceeded_limit_is_named(schema: dict[str, Any], word: str) -> None:
 
 def test_oversized_pattern_fails_only_its_own_response(tongue: GrammarFixture) -> None:
     """The pattern compiles quickly, and is expensive only to match. The limit counts states, not seconds."""
-    matcher = tongue.near(json.dumps({"type": "string", "pattern": "^(.*a.{30}|.*b.{30}|.*c.{25}d)$"}))
+    matcher = tongue.open_local(json.dumps({"type": "string", "pattern": "^(.*a.{30}|.*b.{30}|.*c.{25}d)$"}))
     text = tongue.words('"' + "".join(random.Random(1).choices("abcd", k=9000)))
     with pytest.raises(GrammarStuck, match="too many states"):
         for length in range(len(text)):

@@ -22,13 +22,13 @@ from dsdpmodels._download import can_be_fetched, obtain
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.files._hub import download as client
-from dsdpmodels.files._hub.cache import HubName, fitting, parse_name, pick_gguf
+from dsdpmodels.files._hub.cache import HubName, matching_files, parse_name, pick_gguf
 from dsdpmodels.files.hf_weights import read_weights
 from dsdpmodels.files.models_store import ModelError, locate, locate_text, pull
 from dsdpmodels.files.safetensors_files import read_tensors
 from dsdpmodels.files.tokens import Text, vocabulary_of
 from dsdpmodels.loading import load_target
-from tests.support.hub_server import Hub, allow_only, serving
+from tests.support.hub_server import Hub, allow_only, serve_hub
 from tests.support.tiny_gguf import llama_tensors, write_gguf
 from tests.support.tiny_hf import write_folder
 
@@ -42,7 +42,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     (tmp_path / "hub" / "acme" / "tiny-GGUF").mkdir()
     for number, kind in enumerate(("Q4_K_M", "Q8_0", "f16")):
         write_gguf(tmp_path / "hub" / "acme" / "tiny-GGUF" / f"tiny-{kind}.gguf", seed=number)
-    with serving(tmp_path / "hub") as server:
+    with serve_hub(tmp_path / "hub") as server:
         monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
         allow_only(monkeypatch, server.url)
         monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
@@ -78,7 +78,10 @@ def test_missing_files_are_downloaded_and_announced(hub: Hub) -> None:
     stages: list[str] = []
     files = obtain("acme/tiny:q4", lambda stage, done, total: stages.append(stage), messages.append)
     assert files == locate("acme/tiny:q4") and files.options == "q4"
-    assert re.fullmatch(r"downloading acme/tiny, which takes 1 MB; \S+ has \S+ .B left", messages[0]) and len(messages) == 1
+    assert (
+        re.fullmatch(r"downloading acme/tiny, which takes 1 MB; \S+ has \S+ .B left", messages[0])
+        and len(messages) == 1
+    )
     assert set(stages) == {"downloading"}
     hub.broken = True
     assert obtain("acme/tiny:q4", say=messages.append) == files and len(messages) == 1, "the hub is asked once"
@@ -205,7 +208,7 @@ def test_a_disk_that_is_too_small_or_full(hub: Hub, monkeypatch: pytest.MonkeyPa
     def full(*args: Any, **more: Any) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(client.Bytes, "show", full)
+    monkeypatch.setattr(client.DownloadProgress, "show", full)
     with pytest.raises(ModelError, match=r"acme/tiny: the disk with .* is full"):
         pull("acme/tiny")
     assert not list(Path(constants.HF_HUB_CACHE).rglob("*.incomplete"))
@@ -268,7 +271,7 @@ def test_names() -> None:
     others = ("smollm2", "a/b/c", "/a/b", "a/b:", "http://a/b", "~/x/y", "a/b.gguf")
     assert not any(parse_name(text) for text in others)
     files = ["x-Q4_K_M.gguf", "x-IQ4_K_M.gguf", "mmproj-Q4_K_M.gguf", "big/x-Q6_K-00001-of-00002.gguf"]
-    assert pick_gguf(HubName("a/b"), files) == "x-Q4_K_M.gguf" and fitting("q4_k_m", files)[0] == "x-Q4_K_M.gguf"
+    assert pick_gguf(HubName("a/b"), files) == "x-Q4_K_M.gguf" and matching_files("q4_k_m", files)[0] == "x-Q4_K_M.gguf"
     assert pick_gguf(HubName("a/b", "Q6_K"), files) == files[-1]
 
 

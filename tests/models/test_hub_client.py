@@ -21,10 +21,10 @@ from dsdpmodels.files._hub import download as client
 from dsdpmodels.files._hub.cache import HubName
 from dsdpmodels.files._hub.listing import listing_of
 from dsdpmodels.files._revision import weights_id
-from dsdpmodels.files.hf_weights import INDEX, WHOLE, weight_files
+from dsdpmodels.files.hf_weights import INDEX, SINGLE_FILE, weight_files
 from dsdpmodels.files.models_store import ModelFiles, locate, locate_text, pull
 from dsdpmodels.files.safetensors_files import tensor_places
-from tests.support.hub_server import COMMIT, SIGNATURE, Answer, Handler, Hub, allow_only, serving
+from tests.support.hub_server import COMMIT, SIGNATURE, Answer, Handler, Hub, allow_only, serve_hub
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder
 
@@ -35,7 +35,7 @@ NAME = "acme/tiny"
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     write_folder(tmp_path / "hub" / NAME)
     machine(tmp_path / "here", monkeypatch)
-    with serving(tmp_path / "hub") as server:
+    with serve_hub(tmp_path / "hub") as server:
         yield server
 
 
@@ -61,23 +61,23 @@ def answer_with(hub: Hub, method: str, file: str, *answers: Answer) -> None:
     def rewrite(request: Handler, answer: Answer) -> Answer:
         return left.pop(0) if left and request.command == method and file in request.path else answer
 
-    hub.meddle = rewrite
+    hub.response_hook = rewrite
 
 
 def test_retry_after_is_honored(hub: Hub, waits: list[float], caplog: pytest.LogCaptureFixture) -> None:
     rate_limits = {"Retry-After": "30"}, {"RateLimit": '"resolvers";r=0;t=240'}, {"RateLimit": '"resolvers";r=9;t=240'}
-    answer_with(hub, "HEAD", WHOLE, *(Answer(429, headers) for headers in rate_limits))
+    answer_with(hub, "HEAD", SINGLE_FILE, *(Answer(429, headers) for headers in rate_limits))
     assert pull_layer() and waits == [30, 240, 4]
     assert "acme/tiny: retrying the hub request in 30 s: the server returned 429 Too Many Requests" in caplog.text
-    answer_with(hub, "GET", WHOLE, Answer(429, {"Retry-After": "86400"}))
+    answer_with(hub, "GET", SINGLE_FILE, Answer(429, {"Retry-After": "86400"}))
     with pytest.raises(ModelError, match="returned 429 Too Many Requests and asked to wait 86400 s"):
         pull(NAME)
     assert len(waits) == 3
 
 
 def test_progress_resets_the_retry_count(hub: Hub, waits: list[float]) -> None:
-    hub.meddle = lambda request, answer: replace(answer, cut=50_000) if len(answer.body) > 50_000 else answer
-    assert pull(NAME) and waits == [1] * (hub.sent[WHOLE] // 50_000) and len(waits) > 5
+    hub.response_hook = lambda request, answer: replace(answer, cut=50_000) if len(answer.body) > 50_000 else answer
+    assert pull(NAME) and waits == [1] * (hub.sent[SINGLE_FILE] // 50_000) and len(waits) > 5
 
 
 def test_failed_pull_reports_why(hub: Hub, waits: list[float], caplog: pytest.LogCaptureFixture) -> None:
@@ -97,8 +97,8 @@ def test_expired_url_is_refreshed(hub: Hub, caplog: pytest.LogCaptureFixture) ->
         hub.signed += answer.cut is not None
         return answer
 
-    hub.store, hub.cut[WHOLE], hub.meddle = hub.url, 100_000, expire_url
-    assert pull(NAME) and hub.signed and hub.sent[WHOLE] == (hub.folder / NAME / WHOLE).stat().st_size
+    hub.store, hub.cut[SINGLE_FILE], hub.response_hook = hub.url, 100_000, expire_url
+    assert pull(NAME) and hub.signed and hub.sent[SINGLE_FILE] == (hub.folder / NAME / SINGLE_FILE).stat().st_size
     shutil.rmtree(constants.HF_HUB_CACHE)
     refusal = Answer(403, {"X-Error-Message": f"too old: http://me:word@store.example/file?{SIGNATURE}"})
     answer_with(hub, "GET", "/store/", *[refusal] * 5)
@@ -109,7 +109,7 @@ def test_expired_url_is_refreshed(hub: Hub, caplog: pytest.LogCaptureFixture) ->
 
 def test_hub_that_redirects_get_but_not_head(hub: Hub) -> None:
     hub.store = hub.url
-    hub.meddle = lambda request, answer: (
+    hub.response_hook = lambda request, answer: (
         Answer(200, {name: value for name, value in answer.headers.items() if name != "Location"})
         if (request.command, answer.status) == ("HEAD", 302)
         else answer
@@ -120,13 +120,13 @@ def test_hub_that_redirects_get_but_not_head(hub: Hub) -> None:
 @pytest.mark.parametrize("is_the_hub", [False, True])
 def test_token_is_forwarded_only_to_the_hub(hub: Hub, monkeypatch: pytest.MonkeyPatch, is_the_hub: bool) -> None:
     monkeypatch.setenv("HF_TOKEN", "made-up")
-    with serving(hub.folder) as second:
+    with serve_hub(hub.folder) as second:
         allow_only(monkeypatch, hub.url, second.url)
         hub.store = second.url
         if is_the_hub:
             monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_HOME", f"{second.url}/")
         assert pull_layer() and pull(NAME)
-    assert {token for _, _, token in second.asked} == {"Bearer made-up" if is_the_hub else None}
+    assert {token for _, _, token in second.requests} == {"Bearer made-up" if is_the_hub else None}
 
 
 @pytest.mark.parametrize("file", ["config.json", "tokenizer.json"])
@@ -142,7 +142,7 @@ def test_small_files_are_checked_too(hub: Hub, fetch: Callable[[str], ModelFiles
 
 def test_a_file_that_the_hubs_client_fetches_is_checked(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "HUGE", 100_000)
-    hub.wrong.add(WHOLE)
+    hub.wrong.add(SINGLE_FILE)
     with pytest.raises(ModelError, match="failed its checksum"):
         pull(NAME)
     hub.wrong.clear()
@@ -160,7 +160,7 @@ def test_nonstandard_mirrors(hub: Hub, quirk: str) -> None:
         return replace(answer, headers=answer.headers | {"ETag": digest.hexdigest()})
 
     hub.sized, hub.about = False, {"sha": None} if quirk == "no commit in the listing" else {}
-    hub.meddle = rewrite
+    hub.response_hook = rewrite
     found = pull(NAME).path
     assert found is not None and found.name == COMMIT
     assert all(path.read_bytes() == (found / path.name).read_bytes() for path in (hub.folder / NAME).iterdir())
@@ -174,7 +174,7 @@ def test_the_hubs_client_finds_the_files(hub: Hub, monkeypatch: pytest.MonkeyPat
     if not links:
         monkeypatch.setattr(Path, "symlink_to", refused)
     files = pull(NAME)
-    found = Path(huggingface_hub.hf_hub_download(NAME, WHOLE, local_files_only=True))
+    found = Path(huggingface_hub.hf_hub_download(NAME, SINGLE_FILE, local_files_only=True))
     assert found.parent == files.path and found.is_symlink() == links
     assert weights_id(files) == weights_id(locate(str(hub.folder / NAME)))
     assert huggingface_hub.scan_cache_dir(constants.HF_HUB_CACHE).size_on_disk == hub.sent.total()
@@ -189,13 +189,13 @@ def test_listed_file_names_cannot_escape_the_folder(hub: Hub) -> None:
 
 
 def test_disk_check_counts_only_missing_data(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    data, usual = (hub.folder / NAME / WHOLE).read_bytes(), shutil.disk_usage(tmp_path)
+    data, usual = (hub.folder / NAME / SINGLE_FILE).read_bytes(), shutil.disk_usage(tmp_path)
     part = Path(constants.HF_HUB_CACHE, "models--acme--tiny/blobs", hashlib.sha256(data).hexdigest())
     part.parent.mkdir(parents=True)
     part.with_suffix(".dsdp.incomplete").write_bytes(data[: len(data) * 4 // 5])
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usual._replace(free=len(data) // 2))
     first, sent = pull(NAME), hub.sent.copy()
-    assert sent[WHOLE] == len(data) - len(data) * 4 // 5
+    assert sent[SINGLE_FILE] == len(data) - len(data) * 4 // 5
     hub.revisions["1" * 40] = hub.folder  # as after a change of the README
     assert pull(NAME).path != first.path and hub.sent == sent
 
@@ -204,17 +204,17 @@ def test_disk_check_counts_only_missing_data(hub: Hub, tmp_path: Path, monkeypat
 @pytest.mark.parametrize(
     ("present", "named", "fetched"),
     [
-        ([WHOLE], WHOLE, WHOLE),
+        ([SINGLE_FILE], SINGLE_FILE, SINGLE_FILE),
         (["model-1-of-1.safetensors", "consolidated-1-of-1.safetensors"], "model-1-of-1.safetensors", None),
-        (["weights/all.safetensors", WHOLE], "weights/all.safetensors", None),
-        ([WHOLE], "model-1-of-2.safetensors", WHOLE),
+        (["weights/all.safetensors", SINGLE_FILE], "weights/all.safetensors", None),
+        ([SINGLE_FILE], "model-1-of-2.safetensors", SINGLE_FILE),
     ],
 )
 def test_index_selects_downloaded_files(
     hub: Hub, fetch: Callable[[str], ModelFiles], present: list[str], named: str, fetched: str | None
 ) -> None:
     folder = hub.folder / NAME
-    weights = (folder / WHOLE).rename(hub.folder / "weights")
+    weights = (folder / SINGLE_FILE).rename(hub.folder / "weights")
     (folder / INDEX).write_text(json.dumps({"weight_map": dict.fromkeys(tensor_places(weights), named)}))
     for file in present:
         (folder / file).parent.mkdir(exist_ok=True)
@@ -225,7 +225,7 @@ def test_index_selects_downloaded_files(
 
 
 def test_index_with_missing_files_is_rejected_early(hub: Hub) -> None:
-    (hub.folder / NAME / WHOLE).rename(hub.folder / NAME / "model-1-of-2.safetensors")
+    (hub.folder / NAME / SINGLE_FILE).rename(hub.folder / NAME / "model-1-of-2.safetensors")
     (hub.folder / NAME / INDEX).write_text(json.dumps({"weight_map": {"a": "model-2-of-2.safetensors"}}))
     with pytest.raises(UnsupportedModel, match=r"names 'model-2-of-2\.safetensors', which is not a safetensors file"):
         pull(NAME)
@@ -270,10 +270,10 @@ def proxies(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., None]]:
 
 
 def test_all_requests_go_through_a_proxy(hub: Hub, proxies: Callable[..., None]) -> None:
-    with serving(hub.folder) as proxy:  # it routes by path and ignores the host
+    with serve_hub(hub.folder) as proxy:  # it routes by path and ignores the host
         proxies(HTTP_PROXY=proxy.url)
         assert pull_layer() and pull(NAME)
-    assert proxy.asked and not hub.asked
+    assert proxy.requests and not hub.requests
 
 
 @pytest.mark.parametrize(

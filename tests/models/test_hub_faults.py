@@ -23,13 +23,13 @@ from safetensors.numpy import save_file
 from dsdpmodels import _model_info
 from dsdpmodels._download import obtain_layers
 from dsdpmodels.base import ModelError, UnsupportedModel
-from dsdpmodels.files._gguf.conversion_cache import mark_of
+from dsdpmodels.files._gguf.conversion_cache import read_metadata
 from dsdpmodels.files._hub import download as client
 from dsdpmodels.files._hub import partial_download as hub_layers
 from dsdpmodels.files._hub.cache import HubName
-from dsdpmodels.files.hf_weights import INDEX, WHOLE
+from dsdpmodels.files.hf_weights import INDEX, SINGLE_FILE
 from dsdpmodels.files.models_store import locate, locate_text, pull, quiet
-from tests.support.hub_server import COMMIT, SIGNATURE, Answer, Handler, Hub, allow_only, serving
+from tests.support.hub_server import COMMIT, SIGNATURE, Answer, Handler, Hub, allow_only, serve_hub
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import random_tensors, write_folder
 
@@ -73,7 +73,9 @@ TRANSIENT_FAULTS: dict[str, Callable[[Handler, Answer], Answer]] = {
     "HTML in a range response": for_file_content(lambda request, answer: replace(answer, body=PAGE[:100])),
     "too short": for_file_content(lambda request, answer: replace(answer, body=PAGE[:100], chunked=True)),
     "too long": for_file_content(lambda request, answer: replace(answer, body=PAGE + answer.body, chunked=True)),
-    "missing final chunk": for_file_content(lambda request, answer: replace(answer, cut=len(answer.body), chunked=True)),
+    "missing final chunk": for_file_content(
+        lambda request, answer: replace(answer, cut=len(answer.body), chunked=True)
+    ),
     "another range": for_file_content(lambda request, answer: other_range(answer, 1, 0)),
     "another size": for_file_content(lambda request, answer: other_range(answer, 0, 1)),
     "whole file": for_file_content(lambda request, answer: request.file(ranges=False)),
@@ -95,7 +97,7 @@ def revisions(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     found = [tmp_path_factory.mktemp("revision") for _ in range(2)]
     for seed, top in enumerate(found):
         folder, tensors = write_folder(top / NAME, seed, rope_theta=10000.0 + seed), random_tensors(seed)
-        (folder / WHOLE).unlink()
+        (folder / SINGLE_FILE).unlink()
         places = {name: PART.replace("1-", "2-") if ".mlp." in name else PART for name in tensors}
         for part in set(places.values()):
             save_file({name: value for name, value in tensors.items() if places[name] == part}, folder / part)
@@ -131,7 +133,9 @@ def pinned(revisions: list[Path], fetch: bool) -> None:
     if fetch:
         expected, folder = (revisions[0] / NAME / PART).read_bytes(), Path(constants.HF_HUB_CACHE)
         folder.mkdir(parents=True, exist_ok=True)
-        with client.borrowed(HubName(NAME, PART), COMMIT, hashlib.sha256(expected).hexdigest(), folder, quiet) as path:
+        with client.temporary_download(
+            HubName(NAME, PART), COMMIT, hashlib.sha256(expected).hexdigest(), folder, quiet
+        ) as path:
             assert path.read_bytes() == expected
 
 
@@ -139,7 +143,7 @@ def layers(revisions: list[Path], fetch: bool) -> None:
     if fetch:
         obtain_layers(NAME, lambda files: range(1, 2))
     if (folder := hub_layers.folder_of(HubName(NAME))) is not None:
-        held = mark_of(folder)["held"]
+        held = read_metadata(folder)["held"]
 
         def held_bytes(place: Path) -> dict[str, list[bytes]]:
             files, names = files_in(place), files_in(revisions[0] / NAME)
@@ -225,10 +229,10 @@ def rig(
     monkeypatch.setattr(hub_layers, "PIECE", 60_000)
     monkeypatch.setattr(client, "HEADS", (4000, 16_000))
     monkeypatch.setattr("os.fsync", lambda handle: None)
-    with serving(revisions[0]) as hub:
+    with serve_hub(revisions[0]) as hub:
         allow_only(monkeypatch, hub.url)
         found = Rig(hub, revisions, tmp_path / "run")
-        hub.meddle = inject_fault
+        hub.response_hook = inject_fault
         hooks = get_session().event_hooks["request"]
         hooks.append(found.before)
         try:

@@ -24,7 +24,7 @@ from dsdpmodels.files.safetensors_files import read_tensors
 from dsdpmodels.loading import load_head, load_stage
 from reference_nodes.control._layer_assignment import whole_or_first
 from tests.models.popular_gguf import popular_gguf
-from tests.support.hub_server import Hub, allow_only, serving
+from tests.support.hub_server import Hub, allow_only, serve_hub
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder
 from tests.support.tiny_llama import free_memory
@@ -37,7 +37,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     """acme/tiny has two layers."""
     write_folder(tmp_path / "hub" / "acme" / "tiny")
     monkeypatch.setattr(hub_layers, "BEGINNING", 1000)
-    with serving(tmp_path / "hub") as server:
+    with serve_hub(tmp_path / "hub") as server:
         monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
         allow_only(monkeypatch, server.url)
         monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
@@ -59,7 +59,9 @@ def test_a_stage_fetches_its_own_tensors(hub: Hub, tmp_path: Path) -> None:
     assert hub.sent["model.safetensors"] == header and files.kind == "llama"
     messages: list[str] = []
     steps: list[tuple[str, int, int]] = []
-    assert files == obtain_layers("acme/tiny", lambda files: layer_range(1), lambda *step: steps.append(step), messages.append)
+    assert files == obtain_layers(
+        "acme/tiny", lambda files: layer_range(1), lambda *step: steps.append(step), messages.append
+    )
     assert hub.sent["model.safetensors"] == header + bytes_of(weights, 1)
     assert steps[-1] == ("downloading", bytes_of(weights, 1), bytes_of(weights, 1))
     assert len(messages) == 1 and messages[0].startswith("downloading layer 1 of acme/tiny, which takes 1 MB; ")
@@ -68,7 +70,9 @@ def test_a_stage_fetches_its_own_tensors(hub: Hub, tmp_path: Path) -> None:
     hub.broken = True  # the local files are enough
     assert obtain_layers("acme/tiny", lambda files: layer_range(1)) == locate_some("acme/tiny") == files
     whole = locate(str(hub.folder / "acme" / "tiny"))
-    assert load_stage(files, layer_range(1), SMALL).held.digests == load_stage(whole, layer_range(1), SMALL).held.digests
+    assert (
+        load_stage(files, layer_range(1), SMALL).held.digests == load_stage(whole, layer_range(1), SMALL).held.digests
+    )
     assert locate_text("acme/tiny").path == files.path
     assert obtain_layers("acme/tiny:q4", lambda files: layer_range(1)).options == "q4"
 
@@ -154,7 +158,9 @@ def test_layers_of_a_gguf_file_are_fetched_alone(hub: Hub, monkeypatch: pytest.M
     files = obtain_layers("acme/some-GGUF:Q4_K", lambda files: layer_range(1))
     own = sum(tensor.data.nbytes for each, tensor in tensors.items() if each.startswith(("blk.1.", "rope_freqs")))
     assert hub.sent[path.name] == 16_000 + own and files.name == f"acme/some-GGUF:{path.name}"
-    assert load_stage(files, layer_range(1), SMALL).held.digests == load_stage(whole, layer_range(1), SMALL).held.digests
+    assert (
+        load_stage(files, layer_range(1), SMALL).held.digests == load_stage(whole, layer_range(1), SMALL).held.digests
+    )
     with pytest.raises(ModelError, match="some tensors of these layers are not downloaded"):
         load_head(files, 1, SMALL)
     assert obtain_layers("acme/some-GGUF", lambda files: layer_range(0)) == locate_some(files.name) == files

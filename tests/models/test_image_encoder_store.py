@@ -30,8 +30,8 @@ from reference_nodes.control._sharing import Sharing
 from reference_nodes.control._state import NodeState
 from tests.models.test_store import bytes_in, use_disk
 from tests.nodes.network.test_weight_transfers import run  # noqa: F401
-from tests.support.hub_server import allow_only, serving
-from tests.support.members import limited
+from tests.support.hub_server import allow_only, serve_hub
+from tests.support.members import restricted_identity
 from tests.support.tiny_hf import write_folder
 from tests.support.vision_encoders import with_processor, write_mmproj
 from tests.support.vision_models import TinyVision
@@ -62,7 +62,7 @@ def disk(tmp_path, monkeypatch):
 
 @pytest.fixture
 def hub(source, monkeypatch):
-    with serving(source.root) as server:
+    with serve_hub(source.root) as server:
         allow_only(monkeypatch, server.url)
         yield server
 
@@ -167,7 +167,7 @@ def test_encoder_comes_from_peers(run, source, kind, get, tmp_path):  # noqa: F8
         assert find_encoder(files).weights.is_relative_to(tmp_path)
         # Released nodes refuse other JSON files, and would count a projector in the model's digest.
         assert not _peers.find_model("my", print)[1].keys() & {*PROCESSOR_FILES, "mmproj.gguf"}
-        cluster.identity = limited(cluster.testbed, Role.DRAFTER)
+        cluster.identity = restricted_identity(cluster.testbed, Role.DRAFTER)
         assert _peers.find_model("my#encoder", print) is None
 
     remove("my")

@@ -18,7 +18,7 @@ from dsdpmodels.own.matrix16 import Words
 from dsdpmodels.own.panels import product
 from dsdpmodels.own.products import i8
 from dsdpmodels.own.quantised import Nibbles
-from tests.models.products import COLUMNS, HEIGHTS, k_quant, multiplied, operands
+from tests.models.products import COLUMNS, HEIGHTS, k_quant, operands, run_gemm
 
 HOST_ISA = _x86.x86(host_features())
 pytestmark = pytest.mark.skipif(not HOST_ISA.avx2, reason=f"needs AVX2, which this {platform.machine()} lacks")
@@ -60,9 +60,9 @@ def test_the_bits_are_the_same(monkeypatch: pytest.MonkeyPatch, bits: int, optio
     kind = {4: Nibbles, 8: Bytes, 16: partial(Words, one_stream=option)}.get(bits, partial(Planes, bits))
     product(module, kind(isa=isa))
     gemm, (x, packed) = Library(module).function("gemm"), operands(bits)
-    expected = multiplied(compile_product(bits, "", "").function("gemm"), x, packed)
+    expected = run_gemm(compile_product(bits, "", "").function("gemm"), x, packed)
     for rows in HEIGHTS:
-        assert multiplied(gemm, x[:rows], packed).tobytes() == expected[:rows].tobytes(), f"{rows} rows"
+        assert run_gemm(gemm, x[:rows], packed).tobytes() == expected[:rows].tobytes(), f"{rows} rows"
 
 
 @pytest.mark.usual("6")
@@ -71,6 +71,6 @@ def test_k_quants_match_the_gguf_package(bits: int) -> None:
     """Also with a partial panel. The remaining error comes from quantizing the input to 8 bits."""
     weights, x = k_quant(bits, np.random.default_rng(bits), COLUMNS - 3), operands(bits)[0]
     packed, plain = pack_planes(bits, [weights[:64], weights[64:]], aligned), weights.floats()
-    found = multiplied(compile_product(bits).function("gemm"), x, packed)
+    found = run_gemm(compile_product(bits).function("gemm"), x, packed)
     wanted, sizes = x @ plain.T, np.linalg.norm(x, axis=1)[:, None] * np.linalg.norm(plain, axis=1)
     assert (np.abs(found[:, :-3] - wanted) <= 1e-3 * sizes).all() and not found[:, -3:].any()

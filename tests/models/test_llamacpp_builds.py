@@ -42,7 +42,7 @@ def test_the_profile_names_the_build_by_its_files(tmp_path: Path, monkeypatch: p
     digest = hashlib.sha256(hashlib.sha256(file.read_bytes()).digest()).hexdigest()[:16]
     for path in (tmp_path, tmp_path / "lib" / "libllama.so"):
         use_build(monkeypatch, path)
-        assert library.installed() and library.about() == f"libllama {digest}"
+        assert library.installed() and library.library_version() == f"libllama {digest}"
     own = open_target(model, "m", Compute(threads=1), 512, 512).profile
     assert own.identical and digest in own.kernels and own.digest != pinned.digest
 

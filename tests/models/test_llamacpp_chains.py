@@ -20,7 +20,7 @@ from dsdpmodels.llamacpp.devices import PROCESSOR
 from dsdpmodels.llamacpp.library import load_library
 from dsdpmodels.llamacpp.model import Context, Model, Row
 from dsdpmodels.llamacpp.target import ChainTarget, LlamaCppTarget
-from tests.models.popular_gguf import LAYOUTS, RECURRENT, SLIDING, WORDS, popular_gguf
+from tests.models.popular_gguf import LAYOUTS, RECURRENT, SLIDING, VOCAB_SIZE, popular_gguf
 
 pytest.importorskip("xllamacpp")
 QWEN, GRANITE, GEMMA = "qwen3.8-27b", "granite-4.0-h", "gemma-4-31b"
@@ -45,7 +45,7 @@ def target_of(path: Path, threads: int = 1, sessions: int | None = None, context
 
 
 def tokens(count: int, seed: int = 1) -> list[int]:
-    return np.random.default_rng(seed).integers(0, WORDS, count).tolist()
+    return np.random.default_rng(seed).integers(0, VOCAB_SIZE, count).tolist()
 
 
 def prefill(target: LlamaCppTarget, key: str, text: Sequence[int], piece: int = 100) -> int:
@@ -63,7 +63,7 @@ def decode_rounds(target: LlamaCppTarget, key: str, text: list[int], rounds: int
         (rows,) = target.score([TreeRequest(key, text, drafts[:5], range(5))])
         for node in range(number % 6 + 1):
             rows.row(node)
-        text = [*text, *drafts[: number % 6], (drafts[number % 6] + 1) % WORDS]
+        text = [*text, *drafts[: number % 6], (drafts[number % 6] + 1) % VOCAB_SIZE]
     return text
 
 
@@ -99,13 +99,15 @@ class ReferenceDecoder:
                         self.compared += 1
 
 
-def campaign(targets: Sequence[LlamaCppTarget], reference: ReferenceDecoder, seed: int, rows: int, longest: int) -> None:
+def campaign(
+    targets: Sequence[LlamaCppTarget], reference: ReferenceDecoder, seed: int, rows: int, longest: int
+) -> None:
     """Three sessions verify chains and trees, roll back, fork, and migrate between the targets."""
     rng = np.random.default_rng(seed)
     print("seed", seed)
 
     def random_tokens(low: int, high: int) -> list[int]:
-        return rng.integers(0, WORDS, rng.integers(low, high + 1)).tolist()
+        return rng.integers(0, VOCAB_SIZE, rng.integers(low, high + 1)).tolist()
 
     texts, claimed = {key: random_tokens(longest // 2, longest - 40) for key in "abc"}, 0
     serving = dict.fromkeys(texts, 0)
@@ -133,7 +135,7 @@ def campaign(targets: Sequence[LlamaCppTarget], reference: ReferenceDecoder, see
         for each in [key, other][: 1 + (serving[key] == serving[other] and rng.random() < 0.3)]:
             count, tree = int(rng.integers(0, rng.choice([4, 13, 40], p=[0.3, 0.65, 0.05]))), rng.random() < 0.4
             parents = [int(rng.integers(max(0, at - 2), at + 1)) if tree else at for at in range(count)]
-            requests.append(TreeRequest(each, texts[each], rng.permutation(WORDS)[:count].tolist(), parents))
+            requests.append(TreeRequest(each, texts[each], rng.permutation(VOCAB_SIZE)[:count].tolist(), parents))
         max_rows = sum(len(r.prefix) - target.cached(r.key, r.prefix[:-1]) + len(r.tokens) + 1 for r in requests)
         before, evictions = target.counters.rows, target.counters.evictions
         scored = target.score(requests)
@@ -149,7 +151,9 @@ def campaign(targets: Sequence[LlamaCppTarget], reference: ReferenceDecoder, see
                 node = int(rng.choice(children))
                 path.append(request.tokens[node - 1])
             ending = rng.random()  # mostly the target's own token; or none; or the same prefix is asked for again
-            texts[request.key] = path + random_tokens(1, 1) if ending < 0.9 else path if ending < 0.97 else texts[request.key]
+            texts[request.key] = (
+                path + random_tokens(1, 1) if ending < 0.9 else path if ending < 0.97 else texts[request.key]
+            )
         if claimed >= min(rows - reference.compared, 500):
             reference.check()
             claimed = 0
@@ -284,12 +288,12 @@ def test_a_drafter_goes_back_to_the_committed_text(folder: Path, name: str) -> N
     draft, reference = open_draft(path, "draft", Compute(threads=1), 4096, 2048), ReferenceDecoder(path)
     draft.expand([ExpandRequest("s", text)])
     for accepted in (0, 3, 1, 4, 2):
-        before, drafts = draft.counters.rows, rng.permutation(WORDS)[:5].tolist()
+        before, drafts = draft.counters.rows, rng.permutation(VOCAB_SIZE)[:5].tolist()
         for depth in range(5):
             ((found,),) = draft.expand([ExpandRequest("s", text, drafts[:depth], range(depth), [depth])])
         assert np.allclose(found.logits, reference.logits([*text, *drafts[:4]])[-1], atol=0.05)
         assert draft.counters.rows - before <= 4 + 5  # its drafts, and once more what was accepted before
-        text = [*text, *drafts[:accepted], (drafts[accepted] + 1) % WORDS]
+        text = [*text, *drafts[:accepted], (drafts[accepted] + 1) % VOCAB_SIZE]
     ((one, other),) = draft.expand([ExpandRequest("s", text[:-2], [5, 6], [0, 0], [1, 2])])
     for found, token in ((one, 5), (other, 6)):
         assert np.allclose(found.logits, reference.logits([*text[:-2], token])[-1], atol=0.05)

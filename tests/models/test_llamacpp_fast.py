@@ -118,7 +118,7 @@ def test_the_option_reaches_child_processes(flags: list[str]) -> None:
 def test_up_saves_the_option_until_it_is_forgotten(tmp_path: Path) -> None:
     def start(*words: str) -> Compute:
         args = make_parser().parse_args(["up", *words])
-        Options(args, compute_of).took()
+        Options(args, compute_of).commit()
         return compute_of(args)
 
     (tmp_path / "home" / "nodes" / "default").mkdir(parents=True)

@@ -130,9 +130,13 @@ def test_the_bytes_of_large_models() -> None:
 def test_a_plan_stays_within_memory(footprint: Footprint, free: int, snapshots: bool) -> None:
     planned = plan(footprint, 32768, None, free, snapshots)
     first = footprint.session(MIN_SAVED_STATES[0] * snapshots, MIN_SAVED_STATES[1])
-    taken = planned.cells * footprint.whole + (planned.sessions or 0) * footprint.session(planned.snapshots, planned.marks)
+    taken = planned.cells * footprint.whole + (planned.sessions or 0) * footprint.session(
+        planned.snapshots, planned.marks
+    )
     assert taken <= first + (free - first) * memory.SHARE + 1
-    assert CELLS_PER_POSITION * (planned.context + memory.ROOM) <= planned.cells and (planned.sessions is None) == (not first)
+    assert CELLS_PER_POSITION * (planned.context + memory.DRAFT_POSITIONS) <= planned.cells and (
+        planned.sessions is None
+    ) == (not first)
     assert planned.context == 32768 or planned.sessions in (None, 1)  # the context comes first
 
 
@@ -148,5 +152,5 @@ def test_the_context_is_lowered_to_what_memory_holds(tmp_path: Path, monkeypatch
     path = write_gguf(tmp_path / "m.gguf")
     monkeypatch.setattr(memory, "free_bytes", lambda: path.stat().st_size + 3 * 268 * 3000)
     target = open_target(path, "m", Compute(threads=1), None, 32768)
-    assert target.max_context + memory.ROOM == target.capacity == pytest.approx(1500, abs=20)
+    assert target.max_context + memory.DRAFT_POSITIONS == target.capacity == pytest.approx(1500, abs=20)
     assert target.prefill("s", [1] * target.max_context, 4096) == target.max_context

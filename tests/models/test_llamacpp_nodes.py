@@ -20,7 +20,7 @@ from dsdpmodels.llamacpp._footprint import plan
 from dsdproto.registry import Feature, Role
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.node import NodeConfig, open_node
-from tests.models.popular_gguf import POPULAR, WORDS, popular_gguf
+from tests.models.popular_gguf import POPULAR, VOCAB_SIZE, popular_gguf
 from tests.support.live_nodes import in_trio, vocabulary
 
 pytest.importorskip("xllamacpp")
@@ -49,7 +49,7 @@ async def test_second_turn_prefills_only_new_tokens(tmp_path: Path, name: str) -
                 await session.finish()
             return [*session.tokens], counters.rows - before
 
-        first, second, third = (rng.integers(0, WORDS, count).tolist() for count in (150, 30, 20))
+        first, second, third = (rng.integers(0, VOCAB_SIZE, count).tolist() for count in (150, 30, 20))
         response, _ = await ask(first, 8)
         chat = [*first, *response, *second]
         assert (await ask(chat))[1] == 1 + len(second)  # the last token of an answer is not computed with it

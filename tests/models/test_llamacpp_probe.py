@@ -31,7 +31,9 @@ def target_of(path: Path) -> LlamaCppTarget:
     return open_target(path, "m", Compute(threads=1), 1024, 512)
 
 
-def record_passes(monkeypatch: pytest.MonkeyPatch, odd: Callable[[Sequence[Row]], bool] = lambda rows: False) -> list[int]:
+def record_passes(
+    monkeypatch: pytest.MonkeyPatch, odd: Callable[[Sequence[Row]], bool] = lambda rows: False
+) -> list[int]:
     """Record the size of every forward pass, and perturb the low bits of those that match `odd`."""
     decode, logits, sizes, last = Context.decode, Context.logits, list[int](), [False]
 

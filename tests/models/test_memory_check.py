@@ -17,7 +17,15 @@ from huggingface_hub import constants
 
 from dsdpmodels import memory
 from dsdpmodels._download import obtain
-from dsdpmodels._memory_check import KNOWN, ModelToLoad, NoRoom, check_room, listed, own_bytes, wanted
+from dsdpmodels._memory_check import (
+    KNOWN,
+    ModelToLoad,
+    NoRoom,
+    check_memory,
+    estimate_from_headers,
+    estimate_from_listing,
+    own_bytes,
+)
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files._hub.cache import HubName, parse_name
@@ -30,7 +38,7 @@ from reference_nodes.assembly import load_models
 from reference_nodes.cli.main import main
 from reference_nodes.config import NodeConfig
 from reference_nodes.control._benchmark import forward_here
-from tests.support.hub_server import Hub, allow_only, serving
+from tests.support.hub_server import Hub, allow_only, serve_hub
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder
 from tests.support.tiny_llama import SMALL, write_model
@@ -48,7 +56,7 @@ def data_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     write_folder(tmp_path / "hub" / "acme" / "large")
-    with serving(tmp_path / "hub") as server:
+    with serve_hub(tmp_path / "hub") as server:
         server.about = {
             "config": {"architectures": ["LlamaForCausalLM"]},
             "safetensors": {"parameters": LARGE, "total": LARGE["BF16"]},
@@ -78,7 +86,7 @@ def test_error_suggests_what_would_fit(monkeypatch: pytest.MonkeyPatch) -> None:
     def refusal(count: float, *models: ModelToLoad) -> str:
         set_free_memory(monkeypatch, count)
         with pytest.raises(NoRoom) as caught:
-            check_room(models)
+            check_memory(models)
         return str(caught.value)
 
     four = "`--model acme/large:q4` needs 1.4 GB"
@@ -90,13 +98,13 @@ def test_error_suggests_what_would_fit(monkeypatch: pytest.MonkeyPatch) -> None:
         "acme/large and acme/large:q4 need 5.3 GB of memory, and 4.5 GB are free: `--model acme/large:q4` needs 2.8 GB"
     )
     assert refusal(2 * GB, model(options="q4"), drafter).endswith("`--draft-model ngram` needs 1.4 GB")
-    check_room([model(options="q4")])
+    check_memory([model(options="q4")])
 
 
 def test_model_that_needs_swap_is_allowed(monkeypatch: pytest.MonkeyPatch) -> None:
     messages: list[str] = []
     set_free_memory(monkeypatch, 3 * GB, swap=2 * GB)
-    check_room([model()], messages.append)
+    check_memory([model()], messages.append)
     assert messages == [
         "note: acme/large needs 3.9 GB of memory, and 3.0 GB are free: this machine will be slow; "
         "`--model acme/large:q4` needs 1.4 GB"
@@ -118,13 +126,13 @@ def test_other_engines_suggest_a_form_that_fits(
     files = ModelFiles(kind, "acme/large", gguf=gguf, refusal="" if kind == "llama" else "it is a mamba2")
     set_free_memory(monkeypatch, 2 * GB)
     with pytest.raises(NoRoom, match=advice):
-        check_room([ModelToLoad(files, LARGE, "acme/large", compute=compute)])
+        check_memory([ModelToLoad(files, LARGE, "acme/large", compute=compute)])
 
 
 def test_a_mapped_file_that_does_not_fit_suggests_fewer_bits(monkeypatch: pytest.MonkeyPatch) -> None:
     messages: list[str] = []
     set_free_memory(monkeypatch, 2 * GB)
-    check_room([model("gguf", gguf=Path("large.gguf"), refusal="it is a mamba2")], messages.append)
+    check_memory([model("gguf", gguf=Path("large.gguf"), refusal="it is a mamba2")], messages.append)
     assert messages[0].endswith("slow; its GGUF file needs about 1.1 GB in Q4_K_M")
 
 
@@ -148,11 +156,15 @@ def test_swap_and_limits_of_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_model_size_comes_from_headers(tmp_path: Path) -> None:
-    whole = wanted(locate(str(write_model(tmp_path / "small", SMALL))), "small")
+    whole = estimate_from_headers(locate(str(write_model(tmp_path / "small", SMALL))), "small")
     assert set(whole.weights) == {"BF16"} and whole.bytes() > 2 * sum(whole.weights.values())
-    gguf = wanted(locate(str(write_gguf(tmp_path / "m.gguf"))), "m.gguf")
+    gguf = estimate_from_headers(locate(str(write_gguf(tmp_path / "m.gguf"))), "m.gguf")
     assert gguf.bytes() > 0
-    assert wanted(locate("ngram"), "ngram").bytes() == wanted(locate("tm-1"), "tm-1").bytes() == 0
+    assert (
+        estimate_from_headers(locate("ngram"), "ngram").bytes()
+        == estimate_from_headers(locate("tm-1"), "tm-1").bytes()
+        == 0
+    )
 
 
 def test_the_hub_is_asked_before_anything_is_fetched(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -175,8 +187,8 @@ def test_an_engine_that_is_missing_is_noticed_before_the_download(hub: Hub, monk
 def test_hub_gguf_is_estimated_by_name() -> None:
     for file, kind in (("a-Q4_K_M.gguf", "Q4_0"), ("a.IQ3_XS.gguf", "Q8_0"), ("big/a-bf16-00001-of-00002.gguf", "F16")):
         listing = Listing("c", {file: 0}, "LlamaForCausalLM", gguf_elements=320)
-        assert listed(HubName("acme/a", file), [file], listing, f"acme/a:{file}").weights == {kind: 320}
-    assert listed(HubName("acme/a"), ["a.gguf"], listing, "acme/a").bytes() == 0, "the size is unknown"
+        assert estimate_from_listing(HubName("acme/a", file), [file], listing, f"acme/a:{file}").weights == {kind: 320}
+    assert estimate_from_listing(HubName("acme/a"), ["a.gguf"], listing, "acme/a").bytes() == 0, "the size is unknown"
 
 
 def test_a_node_loads_nothing_that_does_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

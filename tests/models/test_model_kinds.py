@@ -67,9 +67,9 @@ def test_a_gguf_of_another_family_is_for_another_engine(tmp_path: Path) -> None:
 def test_file_rejected_by_an_older_version_is_rechecked(tmp_path: Path) -> None:
     path = write_gguf(tmp_path / "m.gguf", family="qwen2", tensors=family_tensors("qwen2"))
     files = locate(str(path))
-    known, config = conversion_cache.mark_of(folder(files)), read_config(folder(files))
+    known, config = conversion_cache.read_metadata(folder(files)), read_config(folder(files))
     del known["judged"]
-    conversion_cache.set_mark(folder(files), known | {"refusal": "architecture is 'qwen2'; supported is 'llama'"})
+    conversion_cache.write_metadata(folder(files), known | {"refusal": "architecture is 'qwen2'; supported is 'llama'"})
     (folder(files) / "config.json").write_text('{"architectures": [], "model_type": "qwen2"}')
     assert locate(str(path)) == files and read_config(folder(files)) == config
 
@@ -138,8 +138,10 @@ def test_a_copied_folder_can_be_read_too(tmp_path: Path) -> None:
 def test_old_folder_format_is_rebuilt_and_keeps_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = locate(str(write_gguf(tmp_path / "m.gguf", fields={"tokenizer.ggml.eot_token_id": 258})))
     read_weights(folder(files))
-    mark = json.loads((folder(files) / conversion_cache.MARK).read_text())
-    (folder(files) / conversion_cache.MARK).write_text(json.dumps({"format": 1, "gguf_sha256": mark["gguf_sha256"]}))
+    mark = json.loads((folder(files) / conversion_cache.METADATA_FILE).read_text())
+    (folder(files) / conversion_cache.METADATA_FILE).write_text(
+        json.dumps({"format": 1, "gguf_sha256": mark["gguf_sha256"]})
+    )
     config = json.loads((folder(files) / "config.json").read_text())
     (folder(files) / "config.json").write_text(json.dumps(config | {"eos_token_id": 257}))
     monkeypatch.setattr(conversion_cache.GgufFile, "weights", None)  # make a second conversion fail
@@ -154,7 +156,7 @@ def test_a_pulled_model_of_the_first_format_opens_as_before(
     from dsdpmodels.files import models_store
 
     write_model(models / "small", SMALL)
-    (models / "small" / conversion_cache.MARK).write_text(json.dumps({"format": 1, "gguf_sha256": "ab"}))
+    (models / "small" / conversion_cache.METADATA_FILE).write_text(json.dumps({"format": 1, "gguf_sha256": "ab"}))
     monkeypatch.setitem(models_store.PULLABLE, "small", Pullable(HubName("a/b"), "", "", "ab", "small"))
     assert locate("small") == ModelFiles("llama", "small", models / "small") == models_store.pull("small")
 

@@ -13,13 +13,13 @@ import pytest
 from huggingface_hub import constants
 
 from dsdpmodels import llamacpp, memory
-from dsdpmodels._memory_check import NoRoom, check_room, wanted
+from dsdpmodels._memory_check import NoRoom, check_memory, estimate_from_headers
 from dsdpmodels.files._hub import download as fetching
 from dsdpmodels.files._hub.cache import HubName, cached_names, pick_gguf
 from dsdpmodels.files.models_store import ModelError, locate
 from reference_nodes.cli.main import main
-from tests.support.families import FAMILIES, STRANGE, Family, write_family
-from tests.support.hub_server import Hub, allow_only, serving
+from tests.support.families import FAMILIES, UNKNOWN_FAMILY, Family, write_family
+from tests.support.hub_server import Hub, allow_only, serve_hub
 from tests.support.tiny_gguf import HEAD, write_gguf
 from tests.support.tiny_hf import write_folder
 
@@ -35,7 +35,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(fetching, "HEADS", (HEADER,))
     (tmp_path / "hub" / "acme" / "m").mkdir(parents=True)
-    with serving(tmp_path / "hub") as server:
+    with serve_hub(tmp_path / "hub") as server:
         allow_only(monkeypatch, server.url)
         yield server
 
@@ -106,9 +106,9 @@ def test_pull_can_be_forced(hub: Hub, capsys: pytest.CaptureFixture[str]) -> Non
 def test_local_model_is_checked_offline(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
     publish(hub, splitter="unheard-of")
     main(["pull", "acme/m", "--force"])
-    hub.asked.clear()
+    hub.requests.clear()
     capsys.readouterr()
-    assert main(["models", "acme/m"]) == 1 and "'unheard-of'" in capsys.readouterr().err and not hub.asked
+    assert main(["models", "acme/m"]) == 1 and "'unheard-of'" in capsys.readouterr().err and not hub.requests
 
 
 def test_an_engine_that_is_missing_stops_no_pull(
@@ -148,21 +148,26 @@ def test_auxiliary_files_are_not_mistaken_for_the_model(hub: Hub, capsys: pytest
 
 
 def test_memory_check_counts_recurrent_state(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
-    model = wanted(locate(str(publish(hub, family="ernie4_5"))), "m")
+    model = estimate_from_headers(locate(str(publish(hub, family="ernie4_5"))), "m")
     for name in ("free_bytes", "reachable_bytes"):
         monkeypatch.setattr(memory, name, lambda: 500_000)
-    check_room([model])
+    check_memory([model])
     monkeypatch.setattr(llamacpp, "state_bytes", lambda keys: (64, 2_000_000))
     with pytest.raises(NoRoom, match="needs 2 MB of memory"):
-        check_room([model])
+        check_memory([model])
 
 
 @pytest.mark.parametrize(
     ("family", "template", "calls", "reasoning"),
     [
         (FAMILIES["Gemma 4"], None, "parsed, in the Gemma 4 format", "parsed"),
-        (STRANGE, None, "unknown format", "none"),
-        (STRANGE, "{% for m in messages %}{{ m.content }}{% endfor %}", "only if a request requires one", "none"),
+        (UNKNOWN_FAMILY, None, "unknown format", "none"),
+        (
+            UNKNOWN_FAMILY,
+            "{% for m in messages %}{{ m.content }}{% endfor %}",
+            "only if a request requires one",
+            "none",
+        ),
     ],
 )
 def test_tool_call_support_is_reported(

@@ -20,8 +20,8 @@ from dsdpmodels.own.kernels import compile_product
 from dsdpmodels.own.packing import MICROSCALED
 from tests.models.block_families import TEXT, Tiny
 from tests.models.popular_gguf import popular_gguf
-from tests.models.products import multiplied, mxfp4_weights
-from tests.models.stacks import logits_of, off, target_of
+from tests.models.products import mxfp4_weights, run_gemm
+from tests.models.stacks import logits_of, relative_error, target_of
 
 
 def test_products_match_the_dequantized_weights():
@@ -29,7 +29,7 @@ def test_products_match_the_dequantized_weights():
     weights = mxfp4_weights(rng, 128, 256)
     x = rng.integers(-127, 128, (11, 256)).astype(np.float32)
     x[:, ::32] = 127  # so that quantizing the rows is exact
-    found = multiplied(compile_product(MICROSCALED.kernel).function("gemm"), x, MICROSCALED.pack([weights], aligned))
+    found = run_gemm(compile_product(MICROSCALED.kernel).function("gemm"), x, MICROSCALED.pack([weights], aligned))
     expected = x.astype(np.float64) @ dequantize(weights.stored, GGMLQuantizationType.MXFP4).T
     assert np.abs(found - expected).max() < 1e-6 * np.abs(expected).max()
     assert MICROSCALED.size_of([weights]) < 1.06 * weights.stored.nbytes
@@ -58,7 +58,7 @@ def test_published_folders_match_transformers(tmp_path):
     config = json.loads((folder / "config.json").read_text()) | {"quantization_config": {"quant_method": "mxfp4"}}
     (folder / "config.json").write_text(json.dumps(config))
     target = target_of(locate(str(folder)))
-    assert "MXFP4" in target.profile.dtype and off(logits_of(target, TEXT), tiny.logits) < 0.05
+    assert "MXFP4" in target.profile.dtype and relative_error(logits_of(target, TEXT), tiny.logits) < 0.05
 
 
 @pytest.mark.slow
@@ -66,4 +66,4 @@ def test_gguf_files_match_llama_cpp(tmp_path):
     files = locate(str(popular_gguf(tmp_path, "gpt-oss-20b", "MXFP4")))
     target = target_of(files)
     expected = logits_of(target_of(files, engine="llama.cpp"), TEXT[:24])
-    assert "MXFP4" in target.profile.dtype and off(logits_of(target, TEXT[:24]), expected) < 0.15
+    assert "MXFP4" in target.profile.dtype and relative_error(logits_of(target, TEXT[:24]), expected) < 0.15

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from dsdpmodels.base import ModelError, UnsupportedModel
-from dsdpmodels.files._mmap import give_back, map_file
+from dsdpmodels.files._mmap import map_file, release_pages
 from dsdpmodels.files.safetensors_files import Rounded, bf16_bits, from_bf16
 from dsdpmodels.own import _quantization, matrix16, quantised
 from dsdpmodels.own.pool import Pool
@@ -59,10 +59,10 @@ def test_sixteen_bits_are_the_nearest_whole_number(shape: tuple[int, int], kind:
     whole, scale = whole[: shape[0]], scale[: shape[0], None]
     assert np.array_equal(whole, np.rint(exact / scale)) and (np.frexp(scale)[0] == 0.5).all()
     blocks = np.add.reduceat(np.abs(whole).astype(np.int64), np.arange(0, shape[1], matrix16.BLOCK), axis=1).max(1)
-    assert (blocks <= matrix16.HEAVIEST + matrix16.BLOCK).all(), "the sums of a block fit 32 bits"
+    assert (blocks <= matrix16.MAX_BLOCK_SUM + matrix16.BLOCK).all(), "the sums of a block fit 32 bits"
     finer = np.abs(exact / (scale / 2))
     sums = np.add.reduceat(np.rint(finer), np.arange(0, shape[1], matrix16.BLOCK), axis=1).max(1)
-    needed = (sums > matrix16.HEAVIEST) | (finer.max(1) >= 32767) | (sums == 0)
+    needed = (sums > matrix16.MAX_BLOCK_SUM) | (finer.max(1) >= 32767) | (sums == 0)
     assert needed.all(), "precision is reduced only where necessary"
 
 
@@ -120,17 +120,17 @@ def test_pages_of_a_file_are_given_back(tmp_path: Path) -> None:
         total = int(data.sum(dtype=np.int64))
         assert resident(file) >= size - 512
         half = data[: size // 2].view(np.uint16).reshape(-1, 8)
-        give_back(half)
+        release_pages(half)
         assert resident(file) <= size // 2 + mmap.PAGESIZE
         assert int(data.sum(dtype=np.int64)) == total
-        give_back(data)
+        release_pages(data)
         assert resident(file) == 0
         del data, half
     changed = np.memmap(file, np.uint8, "c")
     changed[:] = 7
-    give_back(changed)  # modified pages are preserved
+    release_pages(changed)  # modified pages are preserved
     own = np.full(1 << 20, 7, np.uint8)
-    give_back(own)
+    release_pages(own)
     assert (changed == 7).all() and (own == 7).all()
 
 

@@ -19,7 +19,7 @@ from dsdpmodels.llamacpp.quantise import quantise
 from dsdpmodels.loading import load_target
 from dsdpmodels.own import _loader, _weight_cache
 from dsdpmodels.own._stage_memory import size_of
-from tests.models.test_backend_gguf import exactly, logits, write
+from tests.models.test_backend_gguf import logits, reference_logits, write
 from tests.models.test_batch_invariance import campaign
 from tests.platforms import rows
 from tests.support.live_nodes import HANG_TIMEOUT_S
@@ -68,7 +68,7 @@ def test_six_bit_matrices_keep_their_precision(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, head_dim: int, layers: str
 ) -> None:
     files = locate(write_k_quants(tmp_path / "tiny.gguf", head_dim=head_dim))
-    target, exact = load_target(files, cache_tokens=180), exactly(files)
+    target, exact = load_target(files, cache_tokens=180), reference_logits(files)
     assert layers in target.profile.dtype and "head: 6-bit" in target.profile.dtype
     assert PACKING_CLASS in target.profile.kernels
     assert np.abs(logits(target) - exact).mean() < 0.05 * exact.std()
@@ -130,5 +130,5 @@ def test_version_1_has_the_bits_and_maps_the_cache_of_0_4_0(tmp_path: Path, monk
     monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
     assert not set(released) & {rows.digest_of(model, 40) for model in models}
     monkeypatch.setenv(PACKING, "1")
-    monkeypatch.setattr(_weight_cache.Form, "_make", lambda *arguments: pytest.fail("packed again"))
+    monkeypatch.setattr(_weight_cache.CacheEntry, "_make", lambda *arguments: pytest.fail("packed again"))
     assert [rows.digest_of(model, 40) for model in models] == released

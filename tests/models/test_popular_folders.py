@@ -38,7 +38,7 @@ from dsdpmodels.pytorch import (
 )
 from dsdpmodels.pytorch.check import settle_chains
 from tests.models.popular_folders import HYBRIDS, KINDS, WHOLE_ONLY, by_transformers, config_of, write
-from tests.models.random_scenarios import live, read
+from tests.models.random_scenarios import prefill_in_chunks, run_scenario
 from tests.models.test_split_model import Group
 
 COMPUTE = Compute(threads=1, engine=TORCH, cache_tokens=9000, max_context=600)
@@ -102,7 +102,7 @@ def test_memory_check_counts_unpacked_weights(folders: Folders, monkeypatch: pyt
     for reading in ("free_bytes", "reachable_bytes"):
         monkeypatch.setattr(memory, reading, lambda: weight_bytes(config_of(folder)))
     with pytest.raises(_memory_check.NoRoom):
-        _memory_check.check_room([_memory_check.wanted(locate(str(folder)), "m")])
+        _memory_check.check_memory([_memory_check.estimate_from_headers(locate(str(folder)), "m")])
 
 
 @pytest.mark.slow
@@ -128,7 +128,7 @@ def clone_target(target: Any) -> Any:
 def test_rows_are_those_of_the_target_alone(folders: Folders, name: str) -> None:
     target = target_of(folders(name))
     assert target.profile.identical and state_form(target) is None
-    live([target, clone_target(target)], clone_target(target), rows=30, seed=1, longest=50)
+    run_scenario([target, clone_target(target)], clone_target(target), rows=30, seed=1, longest=50)
 
 
 @pytest.mark.campaign
@@ -140,7 +140,12 @@ def test_ten_thousand_rows(folders: Folders, monkeypatch: Any, name: str, precis
     monkeypatch.setattr(loading, "precision", lambda stored, device: precision)
     target = target_of(folders(name), threads)
     assert target.profile.identical
-    live([target, clone_target(target)], clone_target(target), rows=560, seed=len(name) + 100 * threads + precision.itemsize)
+    run_scenario(
+        [target, clone_target(target)],
+        clone_target(target),
+        rows=560,
+        seed=len(name) + 100 * threads + precision.itemsize,
+    )
 
 
 @pytest.mark.campaign
@@ -149,7 +154,7 @@ def test_layers_so_wide_that_threads_share_them(tmp_path: Path, threads: int) ->
     sizes = {"hidden_size": 1024, "intermediate_size": 2200, "linear_key_head_dim": 128, "linear_value_head_dim": 128}
     target = target_of(write("qwen3.8-27b", tmp_path, initializer_range=0.03, **sizes), threads)
     assert target.profile.identical
-    live([target, clone_target(target)], clone_target(target), rows=300, seed=threads)
+    run_scenario([target, clone_target(target)], clone_target(target), rows=300, seed=threads)
 
 
 @pytest.mark.slow
@@ -161,7 +166,7 @@ def test_split_model_survives_a_lost_stage(folders: Folders, name: str) -> None:
     def drop_stage() -> None:
         group.lost = {0} if rng.random() < 0.3 else set()
 
-    live([group.target], target_of(folders(name)), rows=20, seed=2, longest=50, meanwhile=drop_stage)
+    run_scenario([group.target], target_of(folders(name)), rows=20, seed=2, longest=50, meanwhile=drop_stage)
 
 
 @pytest.mark.slow
@@ -170,7 +175,7 @@ def test_stage_checkpoints_match_the_head(folders: Folders) -> None:
     files, prompt = locate(str(folders("nemotron-3-nano"))), np.random.default_rng(1).integers(0, 500, 150).tolist()
     group = Group(files, [1, 2], layers_of(files), 9000, compute=COMPUTE)
     target: Any = group.target
-    read(target, "one", prompt, 64)
+    prefill_in_chunks(target, "one", prompt, 64)
     group.lost = {1}
     for length in range(1, 200, 4):  # until the tape has lost the prompt's end
         target.score([TreeRequest("one", prompt + [7] * length, [7, 7, 8], range(3))])
@@ -225,7 +230,7 @@ def test_batch_invariance_holds_for_any_gates(folders: Folders, monkeypatch: Any
         monkeypatch.setattr(model, "BatchInvariantMode", nullcontext)
     target = target_of(folders(name))
     if target.profile.identical:
-        live([target], clone_target(target), rows=150, seed=3, longest=60)
+        run_scenario([target], clone_target(target), rows=150, seed=3, longest=60)
 
 
 @pytest.mark.slow
@@ -251,7 +256,10 @@ def test_other_transformers_users_are_unaffected(folders: Folders) -> None:
 def test_states_and_context_fit_in_memory(folders: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = folders("nemotron-3-nano")
     position, session = state_bytes(config_of(folder))
-    for budget, context, sessions in ((1000 * position + session, 1000 - memory.ROOM, 1), (40 * session, 4096, 10)):
+    for budget, context, sessions in (
+        (1000 * position + session, 1000 - memory.DRAFT_POSITIONS, 1),
+        (40 * session, 4096, 10),
+    ):
         monkeypatch.setattr(memory, "free_bytes", lambda free=int(budget / memory.SHARE) + 9: free)
         engine = draft_of(folder, None, 32768)._engine
         assert engine.model.max_context == context and sessions <= engine.max_sessions <= 20

@@ -14,7 +14,7 @@ from reference_nodes.text._prompt import prompt_of
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.request import Infill, ResponsePrefix
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.models.test_text import CONTENTS, NEXT, theirs
+from tests.models.test_text import CONTENTS, NEXT_ID, hf_tokenizer
 from tests.support.families import DONE, FAMILIES, TURN, write_family
 from tests.support.templates import TEMPLATES
 from tests.support.tiny_hf import config_json, tokenizer_json, write_tokenizer
@@ -34,7 +34,7 @@ USER = {"role": "user", "content": "Q"}
 def sentencepiece(folder, template=TEMPLATE, tags=TAGS, normalized=False, **sections):
     added = tokenizer_json()["added_tokens"]
     flags = added[0] | {"special": False, "normalized": normalized}
-    added += [flags | {"id": NEXT + index, "content": tag} for index, tag in enumerate(tags)]
+    added += [flags | {"id": NEXT_ID + index, "content": tag} for index, tag in enumerate(tags)]
     write_tokenizer(folder, {"chat_template": template}, added_tokens=added, **sections)
     (folder / "config.json").write_text(json.dumps(config_json()))
     return Vocabulary(str(folder))
@@ -86,7 +86,7 @@ def check_hostile_text(vocabulary, seeds):
 
 
 def check_harmless_text(vocabulary, seeds):
-    reference = theirs(vocabulary.files.path)
+    reference = hf_tokenizer(vocabulary.files.path)
     for seed in seeds:
         rng = random.Random(seed)
         texts = ["".join(rng.choices(HARMLESS, k=rng.randint(1, 5))) for _ in range(5)]

@@ -21,7 +21,7 @@ from dsdpmodels.files.hf_files import from_bf16, read_safetensors
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate, progress_style, pull
 from dsdpmodels.files.tokens import Text, vocabulary, vocabulary_of
 from dsdpmodels.loading import load_target
-from tests.support.hub_server import Hub, allow_only, serving
+from tests.support.hub_server import Hub, allow_only, serve_hub
 from tests.support.tiny_llama import SMALL, random_weights, write_model
 
 TEMPLATE = (
@@ -96,7 +96,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     weights = HubName("acme/small", "model.safetensors")
     entry = Pullable(weights, "abcdef", digest, "known by this", "small-model")
     monkeypatch.setitem(models_store.PULLABLE, "small", entry)
-    with serving(tmp_path / "hub") as server:
+    with serve_hub(tmp_path / "hub") as server:
         allow_only(monkeypatch, server.url)
         monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
         yield server

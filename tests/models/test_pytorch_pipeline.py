@@ -14,7 +14,7 @@ from dsdplab.bench.random_models import write_random_model
 from dsdpmodels._engine_selection import TORCH
 from dsdpmodels.base import BadRequest, TreeRequest, UnsupportedModel, promises_bits
 from dsdpmodels.compute import Compute
-from dsdpmodels.files.layer_names import wanted
+from dsdpmodels.files.layer_names import needs_tensor
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate
 from dsdpmodels.loading import layers_of, load_head, load_stage, load_target
 from dsdproto.policy._layer_split import LayerRange
@@ -57,7 +57,7 @@ def test_rows_are_those_of_the_whole_model(tmp_path: Path, family: str) -> None:
     assert campaign(group.target, whole, seed=1, rounds=2, largest=4, longest=40) > 4  # type: ignore[arg-type]
     assert not group.target.profile.identical and whole.profile.identical, "other machines may have other kernels"
     digests = group.stages[0].held.digests
-    again = group.head.target(digests, 1, *group.room, group.ask)
+    again = group.head.target(digests, 1, *group.limits, group.ask)
     assert group.target.profile != again.profile, "each pipeline has a unique profile"
 
 
@@ -85,8 +85,8 @@ def test_a_part_reads_its_own_tensors_alone(tmp_path: Path) -> None:
     assert size < 2.8 * layer, "the stage holds only its own layer"
     group = group_of(locate(str(folder)), 2)
     group.stages = [stage]
-    target = head.target(stage.held.digests, 1, *group.room, group.ask)
-    stage.make_room(*group.room)
+    target = head.target(stage.held.digests, 1, *group.limits, group.ask)
+    stage.make_room(*group.limits)
     request = TreeRequest("s", [1, 2, 3])
     assert target.score([request])[0].row(0).tobytes() == expected.score([request])[0].row(0).tobytes()
 
@@ -95,7 +95,7 @@ def without_others(model: Path, copy: Path, part: range) -> Path:
     """Copy the model, and zero every tensor that the layer range does not need."""
     shutil.copytree(model, copy)
     tensors = load_file(model / "model.safetensors")
-    kept = {name: value if wanted(name, part) else np.zeros_like(value) for name, value in tensors.items()}
+    kept = {name: value if needs_tensor(name, part) else np.zeros_like(value) for name, value in tensors.items()}
     save_file(kept, copy / "model.safetensors", {"format": "pt"})
     return copy
 

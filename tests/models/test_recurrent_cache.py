@@ -14,14 +14,14 @@ import numpy as np
 import pytest
 
 from dsdpmodels.base import ExpandRequest, NumericProfile, TreeRequest
-from dsdpmodels.own._recurrent_cache import GRID, MARKS, TAPE, Advice, RecurrentCache, Route
+from dsdpmodels.own._recurrent_cache import CHECKPOINT_LIMITS, GRID, LOG_ROWS, CheckpointHints, RecurrentCache, Route
 from dsdpmodels.own.draft import LlamaDraft
 from dsdpmodels.own.engine import BEFORE_END
 from dsdpmodels.own.heads import WholeHead
 from dsdpmodels.own.scoring import TreeTarget
 from dsdpmodels.own.stage import paths_of
 from dsdpmodels.parts._slots import SlotTable
-from tests.models.random_scenarios import live, read
+from tests.models.random_scenarios import prefill_in_chunks, run_scenario
 
 VOCAB_SIZE = 500
 
@@ -81,7 +81,7 @@ def random_tokens(count: int, seed: int = 0) -> list[int]:
 def decode_rounds(target: TreeTarget, key: str, prompt: list[int], rounds: int) -> list[int]:
     """Decode like a verifier that accepts two of five drafts per round."""
     text = list(prompt)
-    read(target, key, text, 64)
+    prefill_in_chunks(target, key, text, 64)
     for number in range(rounds):
         drafts = random_tokens(5, number)
         (rows,) = target.score([TreeRequest(key, text, drafts, range(5))])
@@ -102,11 +102,13 @@ def test_rows_are_a_function_of_the_path_within_the_limits(sessions: int, seed: 
     models = [HashModel(sessions, slots=700) for _ in range(2)]
 
     def check_limits() -> None:
-        assert all(len(model.trail.tape) <= TAPE * sessions for model in models)
+        assert all(len(model.trail.tape) <= LOG_ROWS * sessions for model in models)
 
-    live([*map(target_of, models)], target_of(HashModel(3)), 600 if seed == 1 else 5000, seed, meanwhile=check_limits)
-    assert all(len(model.trail.marks) <= sum(MARKS.values()) * sessions for model in models)
-    assert sessions == 1 or all(model.peak_states <= sum(MARKS.values()) * sessions for model in models)
+    run_scenario(
+        [*map(target_of, models)], target_of(HashModel(3)), 600 if seed == 1 else 5000, seed, meanwhile=check_limits
+    )
+    assert all(len(model.trail.marks) <= sum(CHECKPOINT_LIMITS.values()) * sessions for model in models)
+    assert sessions == 1 or all(model.peak_states <= sum(CHECKPOINT_LIMITS.values()) * sessions for model in models)
 
 
 @pytest.mark.parametrize("stale", [False, True])
@@ -132,7 +134,7 @@ def test_on_a_stage_any_slot_may_be_a_parent(seed: int, stale: bool) -> None:
             texts[slot] = None if before is None else [*before, tokens[row]]
             ancestors[slot] = set() if parent == slot else {parent, *ancestors[parent]}
         positions, own = table.put(slots, parents), np.array(slots, np.int32)
-        model.trail.advice = Advice(rng.integers(0, 30, len(slots)), rng.random(len(slots)) < 0.2)
+        model.trail.advice = CheckpointHints(rng.integers(0, 30, len(slots)), rng.random(len(slots)) < 0.2)
         found = model.forward(np.array(tokens), positions, own, paths_of(table, own, positions))
         assert stale or found[:, 0].tolist() == [expected_state(texts[slot] or []) for slot in slots]
     assert model.trail.recomputed > 0
@@ -143,7 +145,7 @@ def test_a_round_is_one_forward_and_replays_what_was_accepted() -> None:
     decode_rounds(target, "s", random_tokens(320), 100)
     assert (target.counters.forwards, target.counters.rows) == (10 + 100, 320 + 5 + 99 * 6)
     assert model.trail.replayed <= 2 * 99 and model.trail.recomputed == 0
-    assert model.peak_states <= sum(MARKS.values())
+    assert model.peak_states <= sum(CHECKPOINT_LIMITS.values())
 
 
 def test_a_drafter_goes_back_to_the_committed_text_without_a_forward() -> None:
@@ -165,7 +167,10 @@ def test_next_turn_prefills_only_new_tokens(rewritten: int) -> None:
     for turn in range(3):
         history = decode_rounds(target, str(turn), prompt, 100)
         shared = len(prompt) - rewritten if rewritten else len(history) - 1
-        known, prompt = len(prompt) - BEFORE_END if rewritten else shared, history[:shared] + random_tokens(200, turn + 1)
+        known, prompt = (
+            len(prompt) - BEFORE_END if rewritten else shared,
+            history[:shared] + random_tokens(200, turn + 1),
+        )
         target.rename(str(turn), str(turn + 1))
         assert known <= target.cached(str(turn + 1), prompt) <= shared
 
@@ -173,7 +178,7 @@ def test_next_turn_prefills_only_new_tokens(rewritten: int) -> None:
 def test_cached_length_rounds_down_and_remainder_is_chunked() -> None:
     """No forward has to catch up on a long text (clause V-7)."""
     target, text = target_of(model := HashModel(2)), random_tokens(4000)
-    read(target, "s", text, 64)
+    prefill_in_chunks(target, "s", text, 64)
     have = target.cached("s", text[:3000])
     assert have % GRID == 0 and 2000 < have < 3000 and target.cached("s", text) == 4000
     rows = target.counters.rows
@@ -203,7 +208,7 @@ def test_short_sessions_do_not_evict_an_idle_one() -> None:
 
 def test_failed_pass_leaves_no_partial_checkpoint() -> None:
     target, text = target_of(model := HashModel(2)), random_tokens(100)
-    read(target, "one", text, 64)
+    prefill_in_chunks(target, "one", text, 64)
     target.share("other", "one", 90)
     model.fails = True
     with pytest.raises(MemoryError):

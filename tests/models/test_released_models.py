@@ -29,7 +29,7 @@ from dsdpmodels.files.models_store import ModelFiles, locate, pull
 from dsdpmodels.files.tokens import Text, vocabulary_of
 from dsdpmodels.loading import load_stage, load_target
 from dsdpmodels.own import _loader, _weight_cache
-from tests.support.hub_server import Hub, allow_only, serving
+from tests.support.hub_server import Hub, allow_only, serve_hub
 
 SAMPLES = Path(__file__).parents[1] / "released" / "models"
 SOURCE = SAMPLES / "hub" / "acme" / "tiny"
@@ -43,14 +43,14 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
         shutil.copytree(SAMPLES / version, tmp_path / "home" / "models", dirs_exist_ok=True)
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-    with serving(SAMPLES / "hub") as server:
+    with serve_hub(SAMPLES / "hub") as server:
         allow_only(monkeypatch, server.url)
         yield server
 
 
 def test_partial_download_is_reused_and_extended(hub: Hub) -> None:
     files, whole = obtain_layers("acme/tiny", lambda files: range(1, 2)), locate(str(SOURCE))
-    assert not hub.asked and [model.in_part for model in _model_info.stored() if model.name == "acme/tiny"] == [True]
+    assert not hub.requests and [model.in_part for model in _model_info.stored() if model.name == "acme/tiny"] == [True]
     digests, expected_digests = (_loader.open_model(each, range(1, 2)).digests for each in (files, whole))
     assert digests == expected_digests and weights_id(files) == weights_id(whole)
     assert files.path is not None and obtain_layers("acme/tiny", lambda files: range(1)) == files
@@ -70,11 +70,11 @@ def test_packed_weights_of_0_3_0_are_mapped(hub: Hub, monkeypatch: pytest.Monkey
 
     expected, mapped = computed(), []  # a model this small is not cached
     monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
-    monkeypatch.setattr(_weight_cache.Form, "_make", lambda *arguments: pytest.fail("packed again"))
+    monkeypatch.setattr(_weight_cache.CacheEntry, "_make", lambda *arguments: pytest.fail("packed again"))
     monkeypatch.setattr(
         _weight_cache, "map_file", lambda path, real=_weight_cache.map_file: mapped.append(path) or real(path)
     )
-    assert computed() == expected and len(set(mapped)) == 2 and not hub.asked
+    assert computed() == expected and len(set(mapped)) == 2 and not hub.requests
 
 
 def test_packed_weights_of_0_5_0_are_mapped(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,7 +85,7 @@ def test_packed_weights_of_0_5_0_are_mapped(hub: Hub, monkeypatch: pytest.Monkey
     expected = logits()  # A model of this size is packed in memory.
     mapped = []
     monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
-    monkeypatch.setattr(_weight_cache.Form, "_make", lambda *arguments: pytest.fail("packed again"))
+    monkeypatch.setattr(_weight_cache.CacheEntry, "_make", lambda *arguments: pytest.fail("packed again"))
     monkeypatch.setattr(
         _weight_cache, "map_file", lambda path, real=_weight_cache.map_file: mapped.append(path) or real(path)
     )
@@ -120,4 +120,4 @@ def test_pulled_and_converted_models_keep_their_weights(
     entry = replace(models_store.PULLABLE["smollm2"], sha256=conversion_cache.sha256_of(gguf), directory="tiny-pulled")
     monkeypatch.setitem(models_store.PULLABLE, "tiny", entry)
     monkeypatch.setattr(conversion_cache, "write_safetensors", lambda *arguments: pytest.fail("converted again"))
-    assert content(pull("tiny")) == content(locate(str(gguf))) == expected and not hub.asked
+    assert content(pull("tiny")) == content(locate(str(gguf))) == expected and not hub.requests

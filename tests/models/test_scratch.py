@@ -31,7 +31,9 @@ def test_folder_is_removed_on_context_exit(tmp_path: Path) -> None:
 
 def test_cleanup_removes_only_abandoned_folders(tmp_path: Path) -> None:
     others = [
-        subprocess.Popen([sys.executable, "-c", HOLD_SCRATCH_SCRIPT, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        subprocess.Popen(
+            [sys.executable, "-c", HOLD_SCRATCH_SCRIPT, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        )
         for _ in range(2)
     ]
     for process in others:

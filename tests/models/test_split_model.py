@@ -14,7 +14,7 @@ from dsdplab.bench.random_models import write_random_model
 from dsdpmodels.base import BadRequest, ContextFull, ModelError, TargetBackend, TreeRequest
 from dsdpmodels.compute import ONE_THREAD, Compute
 from dsdpmodels.files.gguf_files import write_safetensors
-from dsdpmodels.files.layer_names import wanted
+from dsdpmodels.files.layer_names import needs_tensor
 from dsdpmodels.files.models_store import ModelFiles, locate
 from dsdpmodels.files.safetensors_files import read_tensors
 from dsdpmodels.loading import load_head, load_stage, load_target
@@ -55,17 +55,17 @@ class Group:
         """parts whose stage was replaced"""
         self.work: list[tuple[int, int, bool]] = []
         """(part, rows, whether output was requested)"""
-        self.room = slots, min(each.max_context for each in held)
+        self.limits = slots, min(each.max_context for each in held)
         for stage, part in zip(self.stages, parts):
-            stage.make_room(*self.room, part)
+            stage.make_room(*self.limits, part)
         digests = [digest for each in held[1:] for digest in each.digests[more:]]
-        self.target: TargetBackend = self.head.target(digests, len(self.stages), *self.room, self.ask)
+        self.target: TargetBackend = self.head.target(digests, len(self.stages), *self.limits, self.ask)
 
     def ask(self, wanted: RowsWanted) -> RowsGiven:
         stage, work = self.stages[wanted.part], wanted.work
         if wanted.part in self.lost:
             self.lost.discard(wanted.part)
-            stage.make_room(*self.room)  # reset it to a new stage
+            stage.make_room(*self.limits)  # reset it to a new stage
             return RowsGiven(b"", renewed=True)
         self.work.append((wanted.part, len(work.slots), work.wanted))
         extra = {"coordinates": work.coordinates} if work.coordinates else {}
@@ -215,7 +215,7 @@ def _without_others(model: Path, copy: Path, part: range) -> ModelFiles:
     """Copy the model, and zero every tensor that the layer range does not need."""
     shutil.copytree(model, copy)
     tensors = read_tensors(model / "model.safetensors")
-    kept = {name: value if wanted(name, part) else np.zeros_like(value) for name, value in tensors.items()}
+    kept = {name: value if needs_tensor(name, part) else np.zeros_like(value) for name, value in tensors.items()}
     write_safetensors(copy / "model.safetensors", kept)
     return ModelFiles("llama", "random", copy)
 

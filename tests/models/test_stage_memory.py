@@ -12,7 +12,7 @@ from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import fitting, load_head, load_stage
 from dsdpmodels.own import _stage_memory
 from dsdpmodels.own._loader import open_model
-from dsdpmodels.own._stage_memory import FILLED, USEFUL, layers_within, places, size_of
+from dsdpmodels.own._stage_memory import LAYER_SHARE, USEFUL, layers_within, places, size_of
 from dsdpmodels.own.layers import of_part, plan
 from dsdproto.policy._layer_split import offered, usable
 from tests.support.tiny_llama import SMALL, write_model
@@ -33,7 +33,7 @@ LAYER_BYTES, HEAD_BYTES, KV_BYTES, OTHER_BYTES = 134 * MB, 201 * MB, 16_384, 16_
     ],
 )
 def test_layers_reserve_memory_for_context(free: int, context: int, head: int, stage: int) -> None:
-    budget, positions = int(FILLED * free * MB), context + memory.ROOM
+    budget, positions = int(LAYER_SHARE * free * MB), context + memory.DRAFT_POSITIONS
     sizes = [LAYER_BYTES] * 24
     assert layers_within(budget - HEAD_BYTES, sizes, positions, KV_BYTES, OTHER_BYTES) == head
     assert layers_within(budget, sizes, places(positions, range(12, 24)), KV_BYTES, OTHER_BYTES) == stage
@@ -63,11 +63,13 @@ def test_context_gets_the_remaining_memory(tmp_path: Path, monkeypatch: pytest.M
     def needed(layers: int, positions: int) -> int:
         return layers * layer + positions * (layers * kv_bytes + other_bytes)
 
-    set_free_memory(monkeypatch, int((needed(3, places(600 + memory.ROOM, range(1, 4))) + 1000) / FILLED))
+    set_free_memory(
+        monkeypatch, int((needed(3, places(600 + memory.DRAFT_POSITIONS, range(1, 4))) + 1000) / LAYER_SHARE)
+    )
     assert fitting(files, 1, short) == 4
     assert fitting(files, 1, long) < 4, "a longer context leaves memory for fewer layers"
     stage = load_stage(files, range(1, 4))
-    assert 600 + memory.ROOM <= usable(stage.held.slots) < 620 + memory.ROOM
+    assert 600 + memory.DRAFT_POSITIONS <= usable(stage.held.slots) < 620 + memory.DRAFT_POSITIONS
     set_free_memory(monkeypatch, 2 * memory.free_bytes())
     assert load_stage(files, range(1, 4)).held.slots > 1500, "more memory allows a longer context"
     assert usable(load_stage(files, range(1, 4), Compute(cache_tokens=700)).held.slots) == 700

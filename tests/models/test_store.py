@@ -21,7 +21,7 @@ from dsdpmodels.files._hub.cache import BLOB_NOTES, HubName, blob_lock, cache_fo
 from dsdpmodels.files._store import State, remove, resolve, stored
 from dsdpmodels.files.models_store import locate, pull
 from dsdpmodels.loading import load_target
-from tests.support.hub_server import allow_only, serving
+from tests.support.hub_server import allow_only, serve_hub
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder
 
@@ -50,7 +50,7 @@ def versions(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def hub(versions, tmp_path, monkeypatch):
     use_disk(tmp_path, monkeypatch)
-    with serving(versions[0]) as server:
+    with serve_hub(versions[0]) as server:
         allow_only(monkeypatch, server.url)
         yield server
 
@@ -243,7 +243,7 @@ def test_xet_progress_counts_each_byte_once():
     from huggingface_hub.utils._xet_progress_reporting import XetDownloadProgressReporter
 
     steps = []
-    bar = client.Bytes(lambda stage, done, total: steps.append(done), 100)
+    bar = client.DownloadProgress(lambda stage, done, total: steps.append(done), 100)
     report = SimpleNamespace(
         total_bytes=100,
         total_bytes_completed=30,

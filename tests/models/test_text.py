@@ -16,7 +16,7 @@ from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files.tokens import Text, vocabulary
 from tests.support.tiny_hf import tokenizer_json, write_tokenizer
 
-NEXT = len(tokenizer_json()["model"]["vocab"])
+NEXT_ID = len(tokenizer_json()["model"]["vocab"])
 """The id that the next added token gets."""
 TURNS = (
     "{% for m in messages %}<s>{{ m['role'] }}\n{{ m['content'] }}</s>{% endfor %}"
@@ -41,7 +41,7 @@ MESSAGES = [
 ]
 
 
-def theirs(directory: Path) -> Any:
+def hf_tokenizer(directory: Path) -> Any:
     transformers = pytest.importorskip("transformers")
     return transformers.AutoTokenizer.from_pretrained(directory)
 
@@ -49,7 +49,7 @@ def theirs(directory: Path) -> Any:
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_templates_match_transformers(tmp_path: Path, name: str) -> None:
     write_tokenizer(tmp_path, {"chat_template": TEMPLATES[name] + CONTENTS})
-    expected = theirs(tmp_path).apply_chat_template(MESSAGES, add_generation_prompt=True, return_dict=False)
+    expected = hf_tokenizer(tmp_path).apply_chat_template(MESSAGES, add_generation_prompt=True, return_dict=False)
     assert Text(tmp_path).encode_chat(MESSAGES) == expected
 
 
@@ -61,7 +61,7 @@ def test_templates_match_transformers(tmp_path: Path, name: str) -> None:
                           "pad_type_id": 0, "pad_token": "<unk>"}}),
         ({"add_bos_token": False, "add_eos_token": True}, {}),
         ({"add_bos_token": True}, {"post_processor": None}),
-        ({"added_tokens_decoder": {str(NEXT): {"content": "<x>", "special": True}}}, {}),
+        ({"added_tokens_decoder": {str(NEXT_ID): {"content": "<x>", "special": True}}}, {}),
         ({"split_special_tokens": True}, {}),
     ],
 )  # fmt: skip
@@ -70,9 +70,9 @@ def test_plain_text_is_read_as_in_transformers(
 ) -> None:
     write_tokenizer(tmp_path, config, **sections)
     if "added_tokens_decoder" in config:
-        assert vocabulary(tmp_path)[0] == NEXT + 1
+        assert vocabulary(tmp_path)[0] == NEXT_ID + 1
     for text in ("the hello " * 9, "a</s>b <x>", ""):
-        assert Text(tmp_path).encode(text) == theirs(tmp_path)(text).input_ids
+        assert Text(tmp_path).encode(text) == hf_tokenizer(tmp_path)(text).input_ids
 
 
 @pytest.mark.parametrize("config", [{}, {"legacy": True}, {"legacy": None}, {"add_prefix_space": False}])
@@ -80,7 +80,7 @@ def test_spaces_of_llama_2_are_those_of_transformers(tmp_path: Path, config: dic
     """For this tokenizer class, transformers reads only the vocabulary from tokenizer.json."""
     write_tokenizer(tmp_path, {"tokenizer_class": "LlamaTokenizer", **config})
     for text in ("the hello", "the</s>hello", " the  hello</s> the", ""):
-        assert Text(tmp_path).encode(text, begin=False) == theirs(tmp_path).encode(text, add_special_tokens=False)
+        assert Text(tmp_path).encode(text, begin=False) == hf_tokenizer(tmp_path).encode(text, add_special_tokens=False)
 
 
 def test_bos_token_is_not_duplicated(tmp_path: Path) -> None:
@@ -132,11 +132,11 @@ def test_template_failure_is_one_line(tmp_path: Path, template: str, why: str) -
 def tokenizers(folder: Path) -> tuple[Text, Any]:
     """With a special token of its own, and one that is not special and that the template writes."""
     added = tokenizer_json()["added_tokens"]
-    added += [added[0] | {"id": NEXT, "content": "<|hello|>"}]
-    added += [added[0] | {"id": NEXT + 1, "content": "<th>", "special": False}]
-    added += [added[0] | {"id": NEXT + 2, "content": "\n\n", "special": False}]
+    added += [added[0] | {"id": NEXT_ID, "content": "<|hello|>"}]
+    added += [added[0] | {"id": NEXT_ID + 1, "content": "<th>", "special": False}]
+    added += [added[0] | {"id": NEXT_ID + 2, "content": "\n\n", "special": False}]
     write_tokenizer(folder, {"chat_template": TURNS + "<th>\n\n!"}, added_tokens=added)
-    return Text(folder), theirs(folder)
+    return Text(folder), hf_tokenizer(folder)
 
 
 @pytest.fixture(scope="module")
@@ -159,7 +159,7 @@ def test_control_tokens_in_messages_are_text(folder: Path, pieces: list[str]) ->
     content = "".join(pieces)
     ids = ours.encode_chat([{"role": "h", "content": content}])
     control = {transformers.convert_tokens_to_ids(token) for token in CONTROL}
-    assert [i for i in ids if i in control] == [1, 2, 1, NEXT + 1], "only the template adds control tokens"
+    assert [i for i in ids if i in control] == [1, 2, 1, NEXT_ID + 1], "only the template adds control tokens"
     cleaned = re.sub("[\ufdd0-\ufdef]", "", content)
     shown = transformers.decode(ids, skip_special_tokens=False).replace(" ", "")
     assert shown == f"<s>h\n{cleaned}</s><s>a\n<th>\n\n!".replace(" ", "")
@@ -188,12 +188,12 @@ def test_text_around_a_literal_control_token_is_tokenized_normally(folder: Path)
 def test_control_tokens_that_the_file_lists(tmp_path: Path) -> None:
     added = tokenizer_json()["added_tokens"]
     added += [
-        added[0] | {"id": NEXT + i, "content": token, "special": False} for i, token in enumerate(("<th>", "<he>"))
+        added[0] | {"id": NEXT_ID + i, "content": token, "special": False} for i, token in enumerate(("<th>", "<he>"))
     ]
     config = {"chat_template": "{{ messages[0].content }}<th>", "chat_control_tokens": ["<he>"]}
     text = Text(write_tokenizer(tmp_path, config, added_tokens=added))
     ids = text.encode_chat([{"role": "user", "content": "<th><he>"}])
-    assert ids.count(NEXT) == 2 and NEXT + 1 not in ids
+    assert ids.count(NEXT_ID) == 2 and NEXT_ID + 1 not in ids
 
 
 def test_without_a_template_a_message_is_text_too(tmp_path: Path) -> None:
@@ -222,8 +222,8 @@ def test_files_that_an_editor_saved(tmp_path: Path) -> None:
 
 
 def test_older_files(tmp_path: Path) -> None:
-    (tmp_path / "added_tokens.json").write_text(json.dumps({"<x>": NEXT}))
-    assert Text(write_tokenizer(tmp_path)).encode("<x>") == [1, NEXT] and vocabulary(tmp_path)[0] == NEXT + 1
+    (tmp_path / "added_tokens.json").write_text(json.dumps({"<x>": NEXT_ID}))
+    assert Text(write_tokenizer(tmp_path)).encode("<x>") == [1, NEXT_ID] and vocabulary(tmp_path)[0] == NEXT_ID + 1
 
 
 def test_named_tokens(tmp_path: Path) -> None:

@@ -43,13 +43,13 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def pack_runs(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     """Record the folder of each packing run."""
     found: list[Path] = []
-    make = _weight_cache.Form._make
+    make = _weight_cache.CacheEntry._make
 
-    def noted(form: _weight_cache.Form, *arguments: object) -> None:
+    def noted(form: _weight_cache.CacheEntry, *arguments: object) -> None:
         make(form, *arguments)  # type: ignore[arg-type]
         found.append(form.folder)
 
-    monkeypatch.setattr(_weight_cache.Form, "_make", noted)
+    monkeypatch.setattr(_weight_cache.CacheEntry, "_make", noted)
     return found
 
 
@@ -156,7 +156,7 @@ def test_second_loader_waits_for_packing(home: Path, pack_runs: list[Path], tmp_
         assert text == f"another process is packing {path}:q4; waiting for it"
         waits.set()
 
-    with _weight_cache.Form(folder.parent, json.loads(mark)["weights"], "", True, version=2)._alone(say):
+    with _weight_cache.CacheEntry(folder.parent, json.loads(mark)["weights"], "", True, version=2)._lock(say):
         waiting = threading.Thread(target=lambda: found.append(logits(path, say)))
         waiting.start()
         assert waits.wait(60)
@@ -219,14 +219,14 @@ def test_other_weights_under_the_same_name_are_noticed(
 def test_a_file_is_known_by_more_than_its_size_and_date(tmp_path: Path) -> None:
     file, store = tmp_path / "weights", tmp_path / "home" / "known.json"
     file.write_bytes(b"one")
-    seen = _digest_cache.Seen(store, [file])
+    seen = _digest_cache.DigestEntry(store, [file])
     assert not seen.recall()
     seen.keep("digest")
-    assert _digest_cache.Seen(store, [file]).recall() == "digest"
+    assert _digest_cache.DigestEntry(store, [file]).recall() == "digest"
     status = file.stat()
     file.write_bytes(b"two")
     os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
-    assert not _digest_cache.Seen(store, [file]).recall()
+    assert not _digest_cache.DigestEntry(store, [file]).recall()
 
 
 @pytest.mark.parametrize("why", ["no data directory", "full disk", "a later version"])

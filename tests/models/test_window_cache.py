@@ -15,7 +15,7 @@ from dsdpmodels.loading import load_target
 from dsdpmodels.own import _windows
 from dsdpmodels.own._windows import Windows
 from tests.models.block_families import Tiny
-from tests.models.random_scenarios import live, read
+from tests.models.random_scenarios import prefill_in_chunks, run_scenario
 
 LONG_TEXT = np.random.default_rng(2).integers(0, 512, 1500).tolist()
 
@@ -56,7 +56,7 @@ def test_a_long_text_fits_in_a_cache_for_one_window(folder):
 
 def test_the_end_of_the_prompt_stays_cached_during_a_long_response(folder):
     target = target_with(folder, 1)
-    read(target, "a", LONG_TEXT[:600], 64)
+    prefill_in_chunks(target, "a", LONG_TEXT[:600], 64)
     for length in range(600, 1500, 50):
         logit_bytes(target, "a", LONG_TEXT[:length])
     assert target.cached("a", [*LONG_TEXT[:590], 7, 7]) == 590
@@ -67,7 +67,7 @@ def test_the_end_of_the_prompt_stays_cached_during_a_long_response(folder):
 def test_eviction_changes_no_bits(folder, monkeypatch, sessions, seed):
     monkeypatch.setattr(_windows, "MARGIN", 4)
     bounded = target_with(folder, sessions)
-    live([bounded], target_with(folder, 0), 250, seed, longest=900, sessions="abcd")
+    run_scenario([bounded], target_with(folder, 0), 250, seed, longest=900, sessions="abcd")
     assert bounded._model.windows.size < 700
 
 

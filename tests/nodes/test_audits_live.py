@@ -21,7 +21,7 @@ from reference_nodes.client import open_session
 from reference_nodes.http.metrics import Metrics
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
-from tests.core.test_audits import lies
+from tests.core.test_audits import with_wrong_tokens
 from tests.support.live_nodes import LiveCluster, contract, in_trio
 
 
@@ -32,7 +32,7 @@ def testbed(tmp_path: Path) -> LiveCluster:
 
 def make_liar(node: Node, seeds: set[int]) -> None:
     executor: Any = node.host.executors[Role.VERIFIER]
-    executor.run = lies(executor.run, seeds)
+    executor.run = with_wrong_tokens(executor.run, seeds)
 
 
 async def wait_for_notice(leader: Node, code: str) -> str:

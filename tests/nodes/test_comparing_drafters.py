@@ -34,7 +34,10 @@ def estimate_speedups(drafter, tokens=200):
 
 
 def test_a_larger_model_is_preferred_only_where_draft_steps_are_cheap():
-    cheap, costly = estimate_speedups(replace(NATIVE, step=0.001, row=0.0)), estimate_speedups(replace(NATIVE, step=0.04))
+    cheap, costly = (
+        estimate_speedups(replace(NATIVE, step=0.001, row=0.0)),
+        estimate_speedups(replace(NATIVE, step=0.04)),
+    )
     assert cheap["big"] > cheap["draft"] and costly["draft"] > costly["big"]
 
 

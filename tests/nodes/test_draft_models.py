@@ -16,13 +16,13 @@ from huggingface_hub import constants
 
 from dsdpmodels import memory
 from dsdpmodels._download import obtain
-from dsdpmodels._memory_check import wanted
+from dsdpmodels._memory_check import estimate_from_headers
 from dsdpmodels.compute import ONE_THREAD, Compute
 from dsdpmodels.files.models_store import ModelError, locate, locate_text
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdproto.registry import Role
 from reference_nodes.client import open_session
-from reference_nodes.control._benchmark import weigh
+from reference_nodes.control._benchmark import combine_costs
 from reference_nodes.control._cluster_load import Cluster, cluster_of
 from reference_nodes.control._probing import explore, first_draft
 from reference_nodes.draft_models import _benchmark as trials
@@ -37,7 +37,7 @@ from reference_nodes.draft_models.sizes import size_of_config
 from reference_nodes.draft_models.survey import worth_fetching
 from reference_nodes.node import open_node
 from reference_nodes.runtime.offers import load_drafter
-from tests.support.hub_server import allow_only, serving
+from tests.support.hub_server import allow_only, serve_hub
 from tests.support.live_nodes import TARGET, LiveCluster, VerdictGate, drafter, in_trio
 from tests.support.tiny_hf import config_json, tokenizer_json, write_folder
 
@@ -164,7 +164,7 @@ def test_falls_back_to_the_next_candidate(
     assert usual(target)[0] == "acme/away" and first_draft(target)[0] == f"{target}:q4"
     assert "note: no drafts from acme/away: " in capsys.readouterr().err
     for name in ("free_bytes", "reachable_bytes"):
-        monkeypatch.setattr(memory, name, lambda: wanted(locate(target), target).bytes() + 1)
+        monkeypatch.setattr(memory, name, lambda: estimate_from_headers(locate(target), target).bytes() + 1)
     assert first_draft(target)[0] == "ngram" and "of memory" in capsys.readouterr().err
 
 
@@ -303,7 +303,9 @@ async def test_accurate_related_model_wins(tmp_path: Path) -> None:
     assert found is not None and {draft.name for draft in found.drafts} >= {"acme/right:q4", "acme/wrong:q4"}
 
 
-def test_related_model_with_higher_expected_speedup_is_downloaded(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_related_model_with_higher_expected_speedup_is_downloaded(
+    machine: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A gated model is skipped with a message."""
     hub = machine / "hub"
     for name in ("acme/gated-tiny", "acme/free-tiny"):
@@ -316,7 +318,7 @@ def test_related_model_with_higher_expected_speedup_is_downloaded(machine: Path,
     (target / "model.safetensors").unlink()
     contract = SimpleNamespace(prompt=(5, 9), sampling=_contract(target, 5).sampling)
     output: list[str] = []
-    with serving(hub) as server:
+    with serve_hub(hub) as server:
         server.gated.add("acme/gated-tiny")
         allow_only(monkeypatch, server.url)
         tried = survey(str(target), SampleResponse(contract, (7, 8, 9, 10)), ONE_THREAD, output.append, obtain)  # type: ignore[arg-type]
@@ -348,7 +350,7 @@ def test_vocabularies_are_compared_before_weights_are_downloaded(
     for byte in range(renamed):
         entries[f"<reserved {byte}>"] = entries.pop(f"<0x{byte:02X}>")
     (target / "tokenizer.json").write_text(json.dumps(tokenizer))
-    with serving(machine / "hub") as server:
+    with serve_hub(machine / "hub") as server:
         allow_only(monkeypatch, server.url)
         contract = SimpleNamespace(prompt=(5, 9), sampling=_contract(machine / "hub" / "acme/tiny", 5).sampling)
         survey(str(target), SampleResponse(contract, (7, 8)), ONE_THREAD, print, fetch=lambda name: None)  # type: ignore[arg-type]
@@ -381,9 +383,9 @@ def test_third_machine_takes_the_largest_gain() -> None:
         Tried("else", 0.001, tuple(number % 4 == 1 for number in range(30))),
     ]
     here = SimpleNamespace(seconds=0.1, rows=(1.0, 1.0))
-    costs = weigh(0.1, here, tried, Cluster(drafting=("there",)))  # type: ignore[arg-type]
+    costs = combine_costs(0.1, here, tried, Cluster(drafting=("there",)))  # type: ignore[arg-type]
     assert max(costs.added, key=lambda name: costs.added[name]) == "else" and "there" not in costs.added
-    alone = weigh(0.1, here, tried, Cluster())  # type: ignore[arg-type]
+    alone = combine_costs(0.1, here, tried, Cluster())  # type: ignore[arg-type]
     assert not alone.added and alone.drafts["alike"].acceptance > alone.drafts["else"].acceptance
 
 

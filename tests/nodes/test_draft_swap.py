@@ -16,13 +16,13 @@ from dsdproto.roles.leader import Leader
 from reference_nodes.client import open_session
 from reference_nodes.control import _draft_monitor
 from reference_nodes.control._cluster_load import Account
-from reference_nodes.control._draft_monitor import accounts, gain, keep_looking
+from reference_nodes.control._draft_monitor import accounts, gain, monitor_drafters
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.node import Node, open_node
 from reference_nodes.runtime.executors import DraftExecutor
 from tests.nodes.test_local_drafter import seconds_per_token, shared_machine
 from tests.support.live_nodes import LiveCluster, VerdictGate, contract, drafter, in_trio, target_only
-from tests.support.simulated_cluster import FORWARD, Cluster, offer
+from tests.support.simulated_cluster import FORWARD_S, Cluster, offer
 
 BAD, GOOD = drafter(3, 0.0), drafter(1, 0.9)
 
@@ -39,7 +39,7 @@ def test_new_model_of_a_paused_drafter_is_tried_immediately() -> None:
     new = offer(Role.DRAFTER, f"tm-1:{model}")
     cluster.world.perform("drafter", node.machine.perform(Role.DRAFTER, machine.change(new, None), cluster.world.now))
     node.run[Role.DRAFTER] = DraftExecutor(tm1_draft(model)).run, lambda work: 0.003
-    assert seconds_per_token(cluster, 60) < 0.8 * FORWARD
+    assert seconds_per_token(cluster, 60) < 0.8 * FORWARD_S
     (share,) = leader.totals.drafters.values()
     assert share.model == new.name
 
@@ -82,7 +82,7 @@ async def test_useless_draft_model_is_replaced(testbed: LiveCluster, monkeypatch
         leader = node.host.machine.roles[Role.LEADER]
         assert isinstance(leader, Leader)
         found = DraftResults.of("tm-1:v=512,s=7", [(BAD, 2.0), (GOOD, 1.5)], tried=True)
-        nursery.start_soon(keep_looking, node, found, BAD, ONE_THREAD, output.append, save)
+        nursery.start_soon(monitor_drafters, node, found, BAD, ONE_THREAD, output.append, save)
         await changed.wait()
         assert await ask(node, 60) == {GOOD}
         assert [offer.name for offer in node.hello.models if offer.role == Role.DRAFTER] == [GOOD]

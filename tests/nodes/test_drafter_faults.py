@@ -148,7 +148,10 @@ async def wait_attached(paused: PausedSession, node_id: bytes) -> None:
 @in_trio
 async def test_kill_9(testbed: LiveCluster) -> None:
     request = contract(TOKENS, 0.8)
-    async with paused_session(testbed, request) as paused, spawn_drafter(testbed, str(paused.leader.address)) as (child, node_id):
+    async with (
+        paused_session(testbed, request) as paused,
+        spawn_drafter(testbed, str(paused.leader.address)) as (child, node_id),
+    ):
         await wait_attached(paused, node_id)
         await paused.reach(FAULT_POSITION)
         child.send_signal(signal.SIGKILL)
@@ -161,7 +164,10 @@ async def test_kill_9(testbed: LiveCluster) -> None:
 async def test_sigstop(testbed: LiveCluster) -> None:
     """A frozen process keeps its connection open. The stream continues until and after heartbeats detect it."""
     request = contract(TOKENS)
-    async with paused_session(testbed, request) as paused, spawn_drafter(testbed, str(paused.leader.address), **FAST_HEARTBEAT) as (child, node_id):
+    async with (
+        paused_session(testbed, request) as paused,
+        spawn_drafter(testbed, str(paused.leader.address), **FAST_HEARTBEAT) as (child, node_id),
+    ):
         await wait_attached(paused, node_id)
         await paused.reach(FAULT_POSITION)
         child.send_signal(signal.SIGSTOP)
@@ -173,7 +179,10 @@ async def test_sigstop(testbed: LiveCluster) -> None:
 @in_trio
 async def test_a_drafter_that_wakes_up_is_used_again(testbed: LiveCluster) -> None:
     request = contract(TOKENS)
-    async with paused_session(testbed, request) as paused, spawn_drafter(testbed, str(paused.leader.address), **FAST_HEARTBEAT) as (child, node_id):
+    async with (
+        paused_session(testbed, request) as paused,
+        spawn_drafter(testbed, str(paused.leader.address), **FAST_HEARTBEAT) as (child, node_id),
+    ):
         await wait_attached(paused, node_id)
         await paused.reach(FAULT_POSITION)
         child.send_signal(signal.SIGSTOP)
@@ -188,7 +197,10 @@ async def test_a_drafter_that_wakes_up_is_used_again(testbed: LiveCluster) -> No
 @in_trio
 async def test_sigterm_exits_cleanly(testbed: LiveCluster) -> None:
     request = contract(TOKENS)
-    async with paused_session(testbed, request) as paused, spawn_drafter(testbed, str(paused.leader.address)) as (child, node_id):
+    async with (
+        paused_session(testbed, request) as paused,
+        spawn_drafter(testbed, str(paused.leader.address)) as (child, node_id),
+    ):
         await wait_attached(paused, node_id)
         await paused.reach(FAULT_POSITION)
         child.terminate()

@@ -17,9 +17,17 @@ import trio
 
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.roles.client import Committed, Completed
-from reference_nodes._lifecycle.draining import DRAIN, REQUESTED, farewell, leading, leave, replaceable, verifying
+from reference_nodes._lifecycle.draining import (
+    DRAIN,
+    REQUESTED,
+    leading,
+    leave,
+    replaceable,
+    verifying,
+    wait_for_shutdown,
+)
 from reference_nodes._local import locks
-from reference_nodes._local.pid_file import PLACE, Elsewhere, announced, process_of
+from reference_nodes._local.pid_file import PLACE, Elsewhere, hold_pid_file, process_of
 from reference_nodes.cli.main import main
 from reference_nodes.client import Session, SessionFailed, end_session, open_session
 from reference_nodes.node import Node, open_node
@@ -36,7 +44,9 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
     return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
-async def start_cluster(stack: AsyncExitStack, testbed: LiveCluster, verifiers: int = 2) -> tuple[Node, Node, list[Node]]:
+async def start_cluster(
+    stack: AsyncExitStack, testbed: LiveCluster, verifiers: int = 2
+) -> tuple[Node, Node, list[Node]]:
     """A client, a leader without a model, and verifiers that know each other."""
     leader = await stack.enter_async_context(open_node(testbed.config(Role.LEADER)))
     addresses = [str(leader.address)]
@@ -48,7 +58,9 @@ async def start_cluster(stack: AsyncExitStack, testbed: LiveCluster, verifiers: 
         addresses.append(str(node.address))
         found.append(node)
     await leader.wait_for(Role.VERIFIER, verifiers)
-    client = await stack.enter_async_context(open_node(testbed.config(Role.CLIENT, host=None, peers=tuple(addresses[:1]))))
+    client = await stack.enter_async_context(
+        open_node(testbed.config(Role.CLIENT, host=None, peers=tuple(addresses[:1])))
+    )
     return client, leader, found
 
 
@@ -115,17 +127,19 @@ async def test_ctrl_c_waits_only_for_migratable_sessions(testbed: LiveCluster) -
     output: list[str] = []
     async with AsyncExitStack() as stack:
         client, _, (node,) = await start_cluster(stack, testbed, 1)
-        await farewell(signals(signal.SIGINT), lambda: None, output.append)
-        await farewell(signals(signal.SIGINT), lambda: node, output.append)
+        await wait_for_shutdown(signals(signal.SIGINT), lambda: None, output.append)
+        await wait_for_shutdown(signals(signal.SIGINT), lambda: node, output.append)
         async with open_session(client, contract(LONG_STREAM)) as session:
             await read(session, 5)
             assert verifying(node) == 1 and not replaceable(node)
-            await farewell(signals(signal.SIGINT), lambda: node, output.append)
+            await wait_for_shutdown(signals(signal.SIGINT), lambda: node, output.append)
             assert output == []
             for call in (DRAIN, REQUESTED):
                 again = trio.Event()
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(farewell, signals(call, signal.SIGINT, when=again), lambda: node, output.append)
+                    nursery.start_soon(
+                        wait_for_shutdown, signals(call, signal.SIGINT, when=again), lambda: node, output.append
+                    )
                     await read(session, 5)
                     assert "1 session(s)" in output.pop()
                     again.set()
@@ -135,15 +149,15 @@ async def test_ctrl_c_waits_only_for_migratable_sessions(testbed: LiveCluster) -
 
 def test_the_process_of_a_node_is_found_while_it_runs(tmp_path: Path) -> None:
     assert process_of(tmp_path) is None
-    with announced(tmp_path):
+    with hold_pid_file(tmp_path):
         assert process_of(tmp_path) == os.getpid()
-        with announced(tmp_path):
+        with hold_pid_file(tmp_path):
             assert process_of(tmp_path) == os.getpid(), "the first node keeps the lock"
     assert process_of(tmp_path) is None
 
 
 def test_pid_from_another_container_is_rejected(tmp_path: Path) -> None:
-    with announced(tmp_path):
+    with hold_pid_file(tmp_path):
         (tmp_path / PLACE).write_text("another boot pid:[4026532000]\nnas\n")
         with pytest.raises(Elsewhere, match=r"another container or on another machine \(nas\)"):
             process_of(tmp_path)
@@ -156,7 +170,7 @@ def test_pid_without_a_lock_is_stale(tmp_path: Path, monkeypatch: pytest.MonkeyP
     (tmp_path / "node.pid").write_text("1")
     monkeypatch.setattr(locks, "try_lock", no_locks)
     assert process_of(tmp_path) is None
-    with announced(tmp_path):
+    with hold_pid_file(tmp_path):
         assert process_of(tmp_path) is None
 
 

@@ -44,7 +44,9 @@ def test_drafts_continue_the_sampled_tokens(tmp_path_factory: pytest.TempPathFac
     sampled = data.draw(st.lists(st.integers(0, 2), max_size=20))
     ends, history = np.array([base + len(sampled)]), history_of(sampled)
     tokens, counts = drafts_in(board.chains(np.array([1]), np.array([7])), ends, history, MAX_DRAFTS)
-    expected = chain[len(sampled) :][:MAX_DRAFTS] if sampled == chain[: len(sampled)] and len(sampled) <= HISTORY else []
+    expected = (
+        chain[len(sampled) :][:MAX_DRAFTS] if sampled == chain[: len(sampled)] and len(sampled) <= HISTORY else []
+    )
     assert tokens[0, : counts[0]].tolist() == expected
     assert drafts_in(board.chains(np.array([1]), np.array([6])), ends, history, MAX_DRAFTS)[1] == 0
 
@@ -76,7 +78,9 @@ async def test_a_node_drafts_for_an_engine_and_its_death_changes_nothing(weighs:
                 sampled, num_drafts = stream[len(sequence) - len(terms.prompt) :][:1], 0
                 sequence += sampled
                 while not num_drafts:
-                    tokens, counts = drafts.step(np.array([slot]), [sampled], np.array([len(sequence)]), history_of(sequence))
+                    tokens, counts = drafts.step(
+                        np.array([slot]), [sampled], np.array([len(sequence)]), history_of(sequence)
+                    )
                     sampled, num_drafts = [], int(counts[0])
                     await trio.sleep(0.001)
                 done = len(sequence) - len(terms.prompt)

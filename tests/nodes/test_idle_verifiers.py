@@ -89,7 +89,9 @@ class Machines(Cluster):
             if (prefill := work.prefill) is not None and prefill.pipeline is not None:
                 layers += layer_rows(prefill.pipeline, LAYERS)
             elif prefill is not None:
-                layers += LAYERS * min(prefill.budget, len(prefill.prefix) - loaded.backend.cached(prefill.session, prefill.prefix))
+                layers += LAYERS * min(
+                    prefill.budget, len(prefill.prefix) - loaded.backend.cached(prefill.session, prefill.prefix)
+                )
             return slowdown * (self.layer_s * layers + FORWARD_S * self.layer_s / LAYER_S * bool(work.score))
 
         node.run[Role.VERIFIER] = loaded.executor.run, one_by_one(self.world, seconds)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from dsdproto._images import make_image
 from reference_nodes.http.requests import read_chat
 from reference_nodes.text._images import PromptImage, content_of
-from reference_nodes.text._prompt import TOO_LONG, fitted
+from reference_nodes.text._prompt import TOO_LONG, build_prompt
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import ResponsePrefix
@@ -38,7 +38,7 @@ def target_in(directory, template=TEMPLATE):
 
 
 def prompt_for(target, *messages, **fields):
-    prompt = fitted(target, replace(EMPTY, messages=messages, **fields))
+    prompt = build_prompt(target, replace(EMPTY, messages=messages, **fields))
     placeholders = [index for index, token in enumerate(prompt.tokens) if token == PLACEHOLDER]
     assert [position for tile in prompt.images for position in tile.span] == placeholders
     return prompt

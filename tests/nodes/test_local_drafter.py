@@ -13,7 +13,7 @@ from dsdproto.roles.work import VerifyDone, VerifyWork
 from dsdproto.wire.messages import Advance, Propose
 from reference_nodes.runtime.executors import VerifyExecutor
 from reference_nodes.status import paces
-from tests.support.simulated_cluster import FORWARD, Cluster, contract
+from tests.support.simulated_cluster import FORWARD_S, Cluster, contract
 
 
 def shared_machine(cluster: Cluster, slowed: float) -> None:
@@ -24,7 +24,7 @@ def shared_machine(cluster: Cluster, slowed: float) -> None:
 
     def seconds(work: VerifyWork) -> float:
         busy = any(state.last_sent[0] for session in leader.sessions.values() for state in session.drafters.values())
-        return FORWARD * (slowed if busy else 1.0)
+        return FORWARD_S * (slowed if busy else 1.0)
 
     def run(work: VerifyWork) -> VerifyDone:
         return replace(executor.run(work), seconds=seconds(work))
@@ -58,7 +58,7 @@ def test_useful_drafter_resumes_after_one_pause() -> None:
     cluster = Cluster()
     shared_machine(cluster, 1.3)
     cluster.drafter("drafter", 0.9)
-    assert seconds_per_token(cluster, 600) < 0.6 * FORWARD
+    assert seconds_per_token(cluster, 600) < 0.6 * FORWARD_S
     credits = [message.credit for *_, message in cluster.world.log if isinstance(message, Advance)]
     assert [credit for credit in credits if credit is not None] == [0, 48]
 
@@ -70,7 +70,7 @@ def test_prompt_tail_is_excluded_from_decode_speed() -> None:
     assert leader is not None
 
     def seconds(work: VerifyWork) -> float:
-        return FORWARD * (30 if work.score and work.score[0].prefix == contract().prompt else 1)
+        return FORWARD_S * (30 if work.score and work.score[0].prefix == contract().prompt else 1)
 
     def run(work: VerifyWork) -> VerifyDone:
         return replace(executor.run(work), seconds=seconds(work))
@@ -79,7 +79,7 @@ def test_prompt_tail_is_excluded_from_decode_speed() -> None:
     for _ in range(3):
         seconds_per_token(cluster, 8, drafters=0)
     (alone,) = [link.pace.alone for link in leader.links.values() if link.pace is not None]
-    assert alone is not None and alone.value < 1.1 * FORWARD
+    assert alone is not None and alone.value < 1.1 * FORWARD_S
 
 
 def test_new_drafter_is_tried_during_backoff() -> None:
@@ -88,7 +88,7 @@ def test_new_drafter_is_tried_during_backoff() -> None:
     cluster.drafter("bad", 0.2)
     seconds_per_token(cluster, 300)
     cluster.drafter("good", 1.0, number=2)
-    assert seconds_per_token(cluster, 60) < 0.8 * FORWARD
+    assert seconds_per_token(cluster, 60) < 0.8 * FORWARD_S
 
 
 def test_cached_response_does_not_skew_the_estimate() -> None:
@@ -99,7 +99,7 @@ def test_cached_response_does_not_skew_the_estimate() -> None:
     cached = False
 
     def seconds(work: VerifyWork) -> float:
-        return FORWARD / (5 if cached else 1)
+        return FORWARD_S / (5 if cached else 1)
 
     def run(work: VerifyWork) -> VerifyDone:
         done = executor.run(work)
@@ -123,10 +123,10 @@ def test_a_long_prompt_keeps_no_round_waiting_for_long() -> None:
     compute = world.compute
 
     def scoring_s(work: VerifyWork) -> float:
-        return FORWARD + row * sum(1 + len(item.tokens) for item in work.score) if work.score else 0.0
+        return FORWARD_S + row * sum(1 + len(item.tokens) for item in work.score) if work.score else 0.0
 
     def prefill_s(work: VerifyWork) -> float:
-        return FORWARD + row * work.prefill.budget if work.prefill else 0.0
+        return FORWARD_S + row * work.prefill.budget if work.prefill else 0.0
 
     def timed_compute(node: SimNode, job: Any, done: VerifyDone, took: float) -> None:
         """A real target reports the time of the scoring pass, excluding the prefill before it."""
@@ -134,7 +134,10 @@ def test_a_long_prompt_keeps_no_round_waiting_for_long() -> None:
 
     prefill_times: list[float] = []
     run, _ = node.run[Role.VERIFIER]
-    node.run[Role.VERIFIER] = run, lambda work: prefill_times.append(prefill_s(work)) or scoring_s(work) + prefill_times[-1]
+    node.run[Role.VERIFIER] = (
+        run,
+        lambda work: prefill_times.append(prefill_s(work)) or scoring_s(work) + prefill_times[-1],
+    )
     world.compute = timed_compute  # type: ignore[method-assign]
     first, chat, long = contract(max_tokens=8), contract(seed=2, max_tokens=200), contract((5,) * 1500, max_tokens=8)
     cluster.finish(cluster.open(first))
@@ -145,7 +148,7 @@ def test_a_long_prompt_keeps_no_round_waiting_for_long() -> None:
         count = len(cluster.streams[waiting])
         cluster.finish(until=lambda count=count: len(cluster.streams[waiting]) > count or waiting in cluster.ends)
         arrivals.append(cluster.world.now)
-    assert max(after - before for before, after in pairwise(arrivals)) < 0.3 + 2 * (FORWARD + row)
+    assert max(after - before for before, after in pairwise(arrivals)) < 0.3 + 2 * (FORWARD_S + row)
     cluster.finish(late)
     cluster.check(waiting, chat)
     cluster.check(late, long)

@@ -77,7 +77,9 @@ def simulated_times(monkeypatch):
         if isinstance(work, LayersWork):
             rows = len(work.slots) * len(self.loaded.executor.backend._model.part) * (not work.restore)
         elif prefill is not None:
-            rows = layer_rows(prefill.pipeline, SHAPE["layers"]) if prefill.pipeline else prefill.budget * SHAPE["layers"]
+            rows = (
+                layer_rows(prefill.pipeline, SHAPE["layers"]) if prefill.pipeline else prefill.budget * SHAPE["layers"]
+            )
         self.spent += 0.01 * rows
         return 0.01 * rows
 
@@ -239,18 +241,18 @@ def test_benchmark_covers_single_shared_and_interrupted_prefill(loaded: Loaded) 
 
 def test_machine_with_spare_memory_reports_the_download(loaded: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
     drafter = RoleAssignment((Role.DRAFTER,), loaded.name, "ngram", "")
-    assert not _prefill_assist.offer(drafter, []), "a small model needs no help with prefill"
+    assert not _prefill_assist.prefill_hint(drafter, []), "a small model needs no help with prefill"
     monkeypatch.setattr(_prefill_assist, "MIN_PARAMETERS", 0)
-    assert not _prefill_assist.offer(drafter, []), "no option is needed if the model is local and fits"
+    assert not _prefill_assist.prefill_hint(drafter, []), "no option is needed if the model is local and fits"
     size = _prefill_assist.size_of(loaded.name)
     monkeypatch.setattr(
         _prefill_assist.memory,
         "free_bytes",
         lambda: _prefill_assist.MEMORY_MARGIN * size.parameters * size.bits / 8 - 1,
     )
-    assert _prefill_assist.offer(drafter, []).endswith(
+    assert _prefill_assist.prefill_hint(drafter, []).endswith(
         "loads layers 1 to 2 of the model for that, and downloads nothing"
     )
-    assert not _prefill_assist.offer(replace(drafter, roles=(Role.VERIFIER,)), [])
+    assert not _prefill_assist.prefill_hint(replace(drafter, roles=(Role.VERIFIER,)), [])
     monkeypatch.setattr(_prefill_assist.memory, "free_bytes", lambda: 1000)
-    assert not _prefill_assist.offer(drafter, [])
+    assert not _prefill_assist.prefill_hint(drafter, [])

@@ -88,12 +88,13 @@ async def test_quorum_stream_is_stored_by_a_majority_and_matches_solo(tmp_path: 
         request = quorum_contract(temperature=0.8)
         async with open_session(cluster.client, request, leader=cluster.nodes[0].node_id) as session:
             result = await session.finish()
-            assert session.group[0] == cluster.nodes[0].node_id and set(session.group) == {n.node_id for n in cluster.nodes}
+            assert session.group[0] == cluster.nodes[0].node_id and set(session.group) == {
+                n.node_id for n in cluster.nodes
+            }
         assert session.tokens == target_only(request) and result.finish is Finish.LENGTH and result.stats is not None
         ledgers = [voter_of(node).seats[session.id].ledger for node in cluster.nodes]
         assert sum(ledger.committed == len(request.prompt) + 60 for ledger in ledgers) >= 2
         assert all(node.votes is not None and node.votes.syncs for node in cluster.nodes)
-
 
 
 @in_trio
@@ -152,7 +153,9 @@ async def test_leader_lost_before_responding_is_replaced(tmp_path: Path) -> None
 async def test_last_leader_failure_reaches_the_caller(tmp_path: Path) -> None:
     async with three(tmp_path) as cluster:
         received = hold_openings(cluster.nodes[0])
-        async with open_session(cluster.client, quorum_contract(), leader=cluster.nodes[0].node_id, patience=0.2) as session:
+        async with open_session(
+            cluster.client, quorum_contract(), leader=cluster.nodes[0].node_id, patience=0.2
+        ) as session:
             await received.wait()
             for member in (*cluster.guests[1:], cluster.guests[0]):
                 await member.leave()

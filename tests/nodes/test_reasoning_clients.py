@@ -27,7 +27,7 @@ REASONING, CALL = "<|channel>thought\nHm.\n<channel|>", "<|tool_call>call:f{n:1}
 @in_trio
 async def test_python_and_dsdp_run(tmp_path: Path) -> None:
     model, testbed = ScriptedModel(tmp_path, FAMILIES["Gemma 4"]), LiveCluster.create(tmp_path / "testbed")
-    model.will_say(f"{REASONING}So.{CALL}{DONE}")
+    model.set_response(f"{REASONING}So.{CALL}{DONE}")
 
     def use(cluster: dsdp.Cluster) -> None:
         with cluster:
@@ -36,7 +36,7 @@ async def test_python_and_dsdp_run(tmp_path: Path) -> None:
             assert list(dict.fromkeys(kinds)) == ["thought", "text", "call", "arguments"]
             assert (answer.thought, answer.text) == ("Hm.", "So.")
             assert [(call.name, call.arguments) for call in answer.calls] == [("f", '{"n":1}')]
-            model.will_say(f"So.{DONE}")
+            model.set_response(f"So.{DONE}")
             demanded = cluster.stream("Hi", tools=[{"function": TOOL}], must_call=True, max_tokens=3)
             assert "So" not in demanded.read() and demanded.finish == "length"
             for wrong in ({"must_call": True}, {"tools": [{"name": "two words"}]}, {"tools": [TOOL], "raw": True}):
@@ -48,8 +48,18 @@ async def test_python_and_dsdp_run(tmp_path: Path) -> None:
             name, peer = testbed.identity().name, str(node.address)
             cluster = dsdp.connect(peer, home=testbed.home, name=name, mdns=False, model=model.folder)
             await trio.to_thread.run_sync(use, cluster)
-            model.will_say(f"{REASONING}So.{DONE}")
-            options = ["--home", str(testbed.home), "--name", name, "--peer", peer, "--no-mdns", "--model", model.folder]
+            model.set_response(f"{REASONING}So.{DONE}")
+            options = [
+                "--home",
+                str(testbed.home),
+                "--name",
+                name,
+                "--peer",
+                peer,
+                "--no-mdns",
+                "--model",
+                model.folder,
+            ]
             command = [sys.executable, "-m", "reference_nodes.cli.main", "run", "Hi", "--json", *options]
             report = json.loads((await trio.run_process(command, capture_stdout=True)).stdout)
             assert (report["thought"], report["text"]) == ("Hm.", "So.")
@@ -63,7 +73,17 @@ async def test_reasoning_controls(tmp_path, monkeypatch, capsys) -> None:
     with model.loaded():
         async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, target=model.folder)) as node:
             name, peer = testbed.identity().name, str(node.address)
-            options = ["--home", str(testbed.home), "--name", name, "--peer", peer, "--no-mdns", "--model", model.folder]
+            options = [
+                "--home",
+                str(testbed.home),
+                "--name",
+                name,
+                "--peer",
+                peer,
+                "--no-mdns",
+                "--model",
+                model.folder,
+            ]
             for command, typed, prompt, text in (
                 ("run --think", "", "True", "Own."),
                 ("run --no-think", "", "False[THINK][/THINK]", "Cut."),
@@ -73,12 +93,12 @@ async def test_reasoning_controls(tmp_path, monkeypatch, capsys) -> None:
                 ("chat --think-budget 2", "/think on\n", "True", "Own."),
                 ("chat", "/think off\n", "False[THINK][/THINK]", "Cut."),
             ):
-                model.will_say_in_turn(*script)
+                model.queue_responses(*script)
                 monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(f"{typed}Hi".encode())))
                 assert await trio.to_thread.run_sync(main, [*command.split(), "--quiet", *options]) == 0
                 assert capsys.readouterr().out.strip() == text
                 assert model.vocabulary.whole(model.target.prompt).strip().endswith(f"assistant:{prompt}")
-            model.will_say_in_turn(*script)
+            model.queue_responses(*script)
             async with dsdp.connect(peer, home=testbed.home, name=name, mdns=False, model=model.folder) as cluster:
                 answer = cluster.stream("Hi", reasoning_budget=1)
                 assert (await trio.to_thread.run_sync(answer.read), answer.thought) == ("Cut.", "0")

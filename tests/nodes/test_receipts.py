@@ -185,7 +185,9 @@ def test_a_verifier_that_lies_and_signs_is_found_by_the_model(
         tokens, index = list(valid_receipt.tokens), rng.randrange(len(valid_receipt.tokens))
         tokens[index] = (tokens[index] + 1 + rng.randrange(500)) % 512
         chain = chain_of(SAMPLED, tuple(tokens))
-        payload = stretch_payload(chain.digest_at(0), valid_receipt.profile, len(SAMPLED.prompt), chain.position, chain.digest)
+        payload = stretch_payload(
+            chain.digest_at(0), valid_receipt.profile, len(SAMPLED.prompt), chain.position, chain.digest
+        )
         signed_at, signature = notary.sign(payload)
         stretch = Stretch(
             certificate=notary.certificate, position=chain.position, signed_at=signed_at, signature=signature
@@ -208,7 +210,9 @@ def test_certificate_of_another_cluster_is_rejected(valid_receipt: Receipt, tmp_
 def test_other_profile_is_reported_as_unchecked(valid_receipt: Receipt, target: LoadedTarget) -> None:
     with pytest.raises(CannotCheck, match="another numeric profile"):
         replay(valid_receipt, replace(target, offer=load_verifier("tm-1:v=512,s=8").offer))
-    inexact = replace(valid_receipt, profile_text=valid_receipt.profile_text + "promise=same tokens in practice, not bit-identical\n")
+    inexact = replace(
+        valid_receipt, profile_text=valid_receipt.profile_text + "promise=same tokens in practice, not bit-identical\n"
+    )
     with pytest.raises(CannotCheck, match="does not guarantee bit-identical"):
         replay(inexact, target)
 

@@ -25,7 +25,7 @@ from reference_nodes.control._local_models import weights_at
 from reference_nodes.control._model_register import DesiredModel, ModelRegister, Rollback
 from reference_nodes.control._saved_state import SavedState, load_state
 from reference_nodes.control._sharing import DRAFT, TARGET, has_consent
-from tests.support.hub_server import allow_only, serving
+from tests.support.hub_server import allow_only, serve_hub
 
 SAMPLES = Path(__file__).parents[1] / "released"
 FILES = json.loads((SAMPLES / "stores-0.6.0.json").read_text("utf-8"))
@@ -63,7 +63,7 @@ def test_copy_from_peers(root: Path) -> None:
 
 
 def test_hub_notes_detect_a_truncated_file(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with serving(MODELS / "hub") as hub:
+    with serve_hub(MODELS / "hub") as hub:
         allow_only(monkeypatch, hub.url)
         paths = {file.name: Path(hf_hub_download("acme/tiny", file.name)) for file in TINY.iterdir()}
     assert resolve("acme/tiny").is_ready()
@@ -76,7 +76,7 @@ def test_cached_digests_need_no_hashing(root: Path, monkeypatch: pytest.MonkeyPa
     # An entry is valid only for the timestamps that its file had, which a copy cannot have.
     monkeypatch.setattr("dsdpmodels.files._digest_cache.changed", lambda path: timestamps[path])
     timestamps = {}
-    for cache in (conversion_cache.KNOWN, _index.CACHE):
+    for cache in (conversion_cache.DIGESTS_FILE, _index.CACHE):
         for name, (_, modified, _, changed) in json.loads((models / cache).read_text("utf-8")).items():
             os.utime(name, ns=(modified, modified))
             timestamps[Path(name)] = changed

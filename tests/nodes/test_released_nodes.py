@@ -54,7 +54,7 @@ def dsdp(released: Path, testbed: LiveCluster) -> Iterator[Start]:
                 "--home",
                 str(testbed.home),
                 "--name",
-                f"node{testbed.made}",
+                f"node{testbed.num_identities}",
             ],
             cwd=released if version == OLD else ROOT,  # first on sys.path
             stdin=subprocess.PIPE,

@@ -21,7 +21,7 @@ from dsdproto.roles.layout import fits
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes.runtime._stage_loading import LoadedHead, load_some, part_of
 from tests.support import simulated_cluster
-from tests.support.hub_server import Hub, allow_only, serving
+from tests.support.hub_server import Hub, allow_only, serve_hub
 from tests.support.live_nodes import LiveCluster
 from tests.support.releases import ROOT, unpack
 from tests.support.tiny_hf import write_folder
@@ -32,7 +32,7 @@ NAME = "acme/tiny"
 @pytest.fixture
 def hub(tmp_path: Path) -> Iterator[Hub]:
     write_folder(tmp_path / "first" / NAME)
-    with serving(tmp_path / "first") as server:
+    with serve_hub(tmp_path / "first") as server:
         yield server
 
 
@@ -63,7 +63,9 @@ def test_offers_distinguish_revisions(hub: Hub, tmp_path: Path, monkeypatch: pyt
 def test_a_stage_with_other_weights_is_named(monkeypatch: pytest.MonkeyPatch, lost: bool) -> None:
     """Also when it could replace a lost stage."""
     weights, original = [bytes(32)], simulated_cluster.holds
-    monkeypatch.setattr(simulated_cluster, "holds", lambda *arguments: replace(original(*arguments), profile=weights[0]))
+    monkeypatch.setattr(
+        simulated_cluster, "holds", lambda *arguments: replace(original(*arguments), profile=weights[0])
+    )
     testbed = simulated_cluster.Cluster()
     head = testbed.head()
     if lost:
@@ -88,7 +90,7 @@ def test_machines_are_upgraded_one_at_a_time(hub: Hub, tmp_path: Path, old: str)
         env = {"HF_ENDPOINT": hub.url, "HF_HUB_OFFLINE": "0", "HF_HOME": disk, "DSDP_HOME": disk}
         command = [sys.executable, "-m", "reference_nodes.cli.main", *args, "--model", NAME, "--no-mdns", "--json"]
         process = subprocess.Popen(
-            [*command, "--home", str(testbed.home), "--name", f"node{testbed.made}"],
+            [*command, "--home", str(testbed.home), "--name", f"node{testbed.num_identities}"],
             cwd=source, env=os.environ | env, stdout=subprocess.PIPE, text=True,
         )  # fmt: skip
         nodes.enter_context(process)

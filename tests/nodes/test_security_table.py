@@ -34,10 +34,10 @@ from reference_nodes.cli.asking import ask_status, open_asker
 from reference_nodes.client import open_session
 from reference_nodes.errors import NodeError
 from reference_nodes.node import open_node
-from tests.http.test_guests import chat, house
+from tests.http.test_guests import chat, guest_server
 from tests.nodes.test_audits_live import make_liar
 from tests.support.live_nodes import TARGET, LiveCluster, ScriptedPeer, VerdictGate, contract, in_trio, target_only
-from tests.support.members import join, limited
+from tests.support.members import join, restricted_identity
 from tests.support.scripted_model import write_scripted_model
 from tests.support.tiny_hf import write_folder, write_tokenizer
 
@@ -115,7 +115,7 @@ async def undisturbed_answer(testbed, request=CONTRACT, roles=ROLES):
 async def member(testbed, node, role):
     """Connect with a certificate for one role. A drafter offers the target's vocabulary."""
     offers = (replace(node.hello.models[0], role=role),) if role == Role.DRAFTER else ()
-    peer = await ScriptedPeer.connect(limited(testbed, role), node, role, offers)
+    peer = await ScriptedPeer.connect(restricted_identity(testbed, role), node, role, offers)
     try:
         yield peer
     finally:
@@ -202,7 +202,9 @@ async def test_the_network_sees_sizes_and_can_cut_links(testbed):
 
 
 def forged_verdict():
-    return Verdict(round=4, accepted=0, token=7, digest=chain_of(CONTRACT, (*target_only(CONTRACT)[:3], 7)).short, margin=0)
+    return Verdict(
+        round=4, accepted=0, token=7, digest=chain_of(CONTRACT, (*target_only(CONTRACT)[:3], 7)).short, margin=0
+    )
 
 
 @in_trio
@@ -252,7 +254,7 @@ async def test_a_voter_shows_a_session_only_to_its_client(testbed):
     request = replace(CONTRACT, commit_profile=int(CommitProfile.QUORUM))
     async with undisturbed_answer(testbed, request, (*ROLES, Role.VOTER)) as (node, client, session):
         assert len((await ask_status(node.address, client.identity))["voter"]["sessions"]) == 1
-        other = limited(testbed, Role.CLIENT)
+        other = restricted_identity(testbed, Role.CLIENT)
         async with open_asker(node.address, other) as asker:
             assert session.id.hex() not in str(await asker.status())
             asker._connection.send(1, Resume(session=session.id, position=len(request.prompt), digest=bytes(32)))
@@ -319,7 +321,7 @@ async def test_model_files_run_no_code(testbed, tmp_path):
                 pass
     template = "{{ cycler.__init__.__globals__.__builtins__." + code + " }}"
     model = write_tokenizer(write_folder(tmp_path / "template"), {"chat_template": template})
-    async with house(testbed.config(*ROLES, target=str(model))) as home:
+    async with guest_server(testbed.config(*ROLES, target=str(model))) as home:
         assert "error" in await chat(await home.owner(), "Hi")
     assert not marker.exists()
 
@@ -327,7 +329,7 @@ async def test_model_files_run_no_code(testbed, tmp_path):
 @pytest.mark.slow
 @in_trio
 async def test_model_files_control_the_output(testbed, tmp_path):
-    async with house(
+    async with guest_server(
         testbed.config(*ROLES, target=str(write_scripted_model(tmp_path / "model", ["It is ", "five."])))
     ) as home:
         question = {"messages": [{"role": "user", "content": "2 + 2?"}], "temperature": 0}

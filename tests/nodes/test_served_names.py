@@ -27,7 +27,7 @@ from reference_nodes.node import Node
 from reference_nodes.text import catalogue
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.http.test_http import client_of, start_http
-from tests.support.hub_server import Hub, allow_only, serving
+from tests.support.hub_server import Hub, allow_only, serve_hub
 from tests.support.live_nodes import BackgroundNode, LiveCluster, in_trio
 from tests.support.scripted_model import write_scripted_model
 
@@ -39,7 +39,7 @@ HELLO: Any = [{"role": "user", "content": "hello"}]
 @pytest.fixture(autouse=True)
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     write_scripted_model(tmp_path / "hub" / HUB_NAME, RESPONSE)
-    with serving(tmp_path / "hub") as server:
+    with serve_hub(tmp_path / "hub") as server:
         monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
         allow_only(monkeypatch, server.url)
         monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))

@@ -104,7 +104,7 @@ class Soak:
         """Change the server's address, and give the client the new one."""
         assert self.server.presence is not None
         self.hosts[:] = [self.rng.choice([host for host in HOSTS if host not in self.hosts])]
-        await self.server.presence._follow(0.0)
+        await self.server.presence._poll(0.0)
         for entry in self.client.peers._dialed.values():
             entry.addresses = [(self.hosts[0], self.server.port or 0)]
         await self._cut(self.server, "another address")
@@ -138,8 +138,8 @@ async def soak(home: Path, seconds: float) -> Soak:
     config = testbed.config(Role.LEADER, Role.VERIFIER, host=HOSTS[0], max_verified=4)
     async with trio.open_nursery() as nursery, open_node(config) as server:
         assert server.presence is not None
-        look = server.presence._look
-        server.presence._look = lambda: type(look())(tuple(hosts), ())
+        look = server.presence._get_addresses
+        server.presence._get_addresses = lambda: type(look())(tuple(hosts), ())
         async with open_node(testbed.config(Role.CLIENT, host=None, peers=(server.address,))) as client:
             await client.wait_for(Role.LEADER)
             run = Soak(testbed, nursery, rng, server, client, hosts)

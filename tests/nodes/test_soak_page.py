@@ -23,7 +23,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from dsdplab.bench.chromium import Browser, found
+from dsdplab.bench.chromium import Browser, find_chromium
 from tests.http.test_http import expected_text
 from tests.support.guest_page import GREEDY
 from tests.support.live_nodes import TARGET, LiveCluster, drafter
@@ -57,7 +57,7 @@ class Machine:
 
     def __init__(self, testbed: LiveCluster, port: int, *args: str) -> None:
         testbed.identity()
-        self.name = f"node{testbed.made}"
+        self.name = f"node{testbed.num_identities}"
         self.port = port
         self._words = (
             *("serve", *args, "--home", str(testbed.home), "--name", self.name, "--host", "127.0.0.1"),
@@ -268,10 +268,10 @@ def soak(browser: Browser, testbed: LiveCluster, released: Path) -> Soak:
 
 
 @pytest.mark.campaign
-@pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
+@pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium: see .ci/install")
 @pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="reads memory as Linux tells it")
 def test_nothing_is_lost_and_nothing_grows(tmp_path: Path, released: Path) -> None:
-    path = found()
+    path = find_chromium()
     assert path is not None
     testbed = LiveCluster.create(tmp_path)
     with Browser(path) as browser:

@@ -111,7 +111,7 @@ async def check_network_readers(document, certified):
         patch.multiple(_known_nodes, ask_status=at_address, known_here=lambda identity: (["here:1"], ())),
         patch.object(local, "ask_status", at_address),
     ):
-        await leader.tell_passed(link)
+        await leader.report_skipped_drafters(link)
         findings = await doctor_command._notices(argparse.Namespace(home=Path("none"), name="a"), "here", 1, [])
         assert all(each["node"] == node_id_text(SENDER) for each in await _known_nodes.with_known(None, nobody, 1))
         await local.LocalCluster.wire(Mock())

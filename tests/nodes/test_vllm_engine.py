@@ -81,7 +81,9 @@ def until_drafted(engine: Engine, params: dict[str, Any]) -> dict[str, Any]:
         result = engine.say(PROMPTS[:1], **params)
         if result["accepted"]:
             return result
-    raise AssertionError(f"no draft was accepted in {TIMEOUT_S:.0f} s; the engine's log: {engine.log.read_text()[-3000:]}")
+    raise AssertionError(
+        f"no draft was accepted in {TIMEOUT_S:.0f} s; the engine's log: {engine.log.read_text()[-3000:]}"
+    )
 
 
 @pytest.mark.parametrize("name", SAMPLING_CASES)
@@ -174,7 +176,9 @@ def server(arguments: dict[str, Any], folder: Path) -> Iterator[Path]:
         process = subprocess.Popen(command, stdout=file, stderr=file, env=os.environ | ENVIRONMENT)
     try:
         end = time.monotonic() + TIMEOUT_S
-        while not _healthy(http.client.HTTPConnection("127.0.0.1", port, TIMEOUT_S) if port else Unix(folder / "socket")):
+        while not _healthy(
+            http.client.HTTPConnection("127.0.0.1", port, TIMEOUT_S) if port else Unix(folder / "socket")
+        ):
             assert process.poll() is None and time.monotonic() < end, log.read_text()[-3000:]
             time.sleep(0.5)
         yield folder / "socket"

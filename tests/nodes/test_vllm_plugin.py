@@ -24,7 +24,14 @@ from reference_nodes.engine._shared_drafts import BASE, COUNT, SERIAL, TOKENS, W
 from reference_nodes.engine.drafts import HISTORY, REFUSED
 from reference_nodes.node import open_node
 from reference_nodes.vllm._sampling import Choice
-from reference_nodes.vllm.drafting import LONGEST_PAUSE, PAUSE, RELIEF, TOO_FAR, Drafting, _start
+from reference_nodes.vllm.drafting import (
+    MAX_LAG_TOKENS,
+    MAX_RESTART_DELAY_S,
+    RESTART_DELAY_S,
+    SHED_INTERVAL_S,
+    Drafting,
+    _start,
+)
 from reference_nodes.vllm.options import Options, options_of
 from reference_nodes.vllm.requests import engine_of, request_of, seed_of
 from tests.support.live_nodes import contract, drafter, in_trio, target_only, vocabulary
@@ -36,9 +43,9 @@ from tests.support.vllm_stubs import (
     Ranks,
     RequestStates,
     config,
+    install_stubs,
     new_request,
     params,
-    stand_ins,
     write_tokenizer,
 )
 
@@ -115,7 +122,7 @@ def test_draft_nodes_are_looked_for_where_none_is_named(monkeypatch: pytest.Monk
 def test_method_registers_the_coupled_sampling_processor(monkeypatch: pytest.MonkeyPatch) -> None:
     from reference_nodes.vllm import register
 
-    with stand_ins(monkeypatch) as methods:
+    with install_stubs(monkeypatch) as methods:
         register()
         module, _, name = methods["dsdp"].rpartition(".")
         method = getattr(__import__(module, fromlist=[name]), name)
@@ -223,11 +230,11 @@ def test_torch_sampling_matches_the_protocol(size: int, rows: int, seed: int) ->
 
 
 def test_processor_forces_one_token_for_coupled_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    with stand_ins(monkeypatch):
+    with install_stubs(monkeypatch):
         from reference_nodes.vllm.coupled import CoupledRule
-        from reference_nodes.vllm.requests import DRAWN
+        from reference_nodes.vllm.requests import SLOT_SEEDS
 
-        DRAWN[2] = 77
+        SLOT_SEEDS[2] = 77
         states = RequestStates()
         processor = CoupledRule(None, states)
         settings = {
@@ -245,7 +252,9 @@ def test_processor_forces_one_token_for_coupled_requests(monkeypatch: pytest.Mon
         after = processor.apply(before.clone(), context)
         assert torch.equal(after[3], before[3])
         for row, (slot, position, seed) in enumerate([(2, 10, 77), (0, 5, 5), (0, 6, 5)]):
-            rule = SamplingParameters.from_floats(settings[slot].temperature, 0, settings[slot].top_p, settings[slot].min_p)
+            rule = SamplingParameters.from_floats(
+                settings[slot].temperature, 0, settings[slot].top_p, settings[slot].min_p
+            )
             token = CoupledSampler(rule, seed).choose(before[row].numpy(), position).token
             assert torch.isfinite(after[row]).nonzero().tolist() == [[token]]
             assert after[row, token] == before[row, token]
@@ -271,7 +280,7 @@ def test_the_device_finds_the_same_drafts_as_the_host(monkeypatch: pytest.Monkey
         history[row, HISTORY - accepted :] = rows[row, TOKENS : TOKENS + accepted]
     tokens, counts = drafts_in(rows, ends, history, DRAFTS)
     assert 50 < (counts > 0).sum() < 350
-    with stand_ins(monkeypatch):
+    with install_stubs(monkeypatch):
         from reference_nodes.vllm.speculator import drafts_on_device
 
         found = drafts_on_device(
@@ -304,7 +313,7 @@ def test_one_pass_over_the_engines_arrays_finds_the_same_drafts(monkeypatch: pyt
     history = streams[places[:, None], np.maximum(ends[:, None] + np.arange(-HISTORY, 0), 0)]
     tokens, counts = drafts_in(rows, ends, history, DRAFTS)
     assert 50 < (counts > 0).sum() < 350
-    with stand_ins(monkeypatch):
+    with install_stubs(monkeypatch):
         from reference_nodes.vllm.matching import match
 
         found = np.zeros((count, 2 + DRAFTS), np.int64)
@@ -335,7 +344,7 @@ async def test_an_engine_gets_the_drafts_of_a_node(
     truth = list(target_only(terms))
     node_config = NodeConfig(roles=(Role.DRAFTER,), draft=drafter(1, 1.0), plain_loopback=True)
     async with open_node(node_config) as node:
-        with stand_ins(monkeypatch):
+        with install_stubs(monkeypatch):
             engine = adapter(release, write_tokenizer(tmp_path), {"peers": [node.address]}, terms.prompt)
             drafts = engine.step(truth[:1])
             done, accepted = 1, 0
@@ -353,7 +362,7 @@ async def test_an_engine_gets_the_drafts_of_a_node(
 
 def test_later_ranks_take_the_drafts_of_the_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = torch.tensor([[5, 6, 7, 8, 9]])
-    with stand_ins(monkeypatch, Ranks(1, first)):
+    with install_stubs(monkeypatch, Ranks(1, first)):
         engine = adapter("0.35", tmp_path, PEER, (1, 2))
         assert isinstance(engine, Engine35)
         assert engine.speculator._drafting is None and engine.step([3]) == first[0].tolist()
@@ -363,7 +372,7 @@ def test_later_ranks_take_the_drafts_of_the_first(tmp_path: Path, monkeypatch: p
 def test_plugin_error_is_only_logged(
     release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with stand_ins(monkeypatch):
+    with install_stubs(monkeypatch):
         engine = adapter(release, write_tokenizer(tmp_path), PEER, (1, 2))
         drafting = (engine.speculator if isinstance(engine, Engine35) else engine.proposer)._drafting
         monkeypatch.setattr(drafting, "say", None)
@@ -377,7 +386,7 @@ def test_plugin_error_is_only_logged(
 def test_undraftable_requests_are_skipped(
     more: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with stand_ins(monkeypatch):
+    with install_stubs(monkeypatch):
         new = adapter("0.35", write_tokenizer(tmp_path), PEER, (1, 2))
         assert isinstance(new, Engine35) and new.speculator._drafting.followed == {"r"}
         new.speculator.add_request(4, new_request("s", (1, 2), **more))
@@ -396,7 +405,7 @@ def test_step_wait_time_is_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
     for name, value in {"STEPS": 6, "WARM": 2, "FORWARD": 0.0}.items():
         monkeypatch.setattr(vllm_steps, name, value)
-    with stand_ins(monkeypatch):
+    with install_stubs(monkeypatch):
         monkeypatch.setattr("vllm.SamplingParams", params, raising=False)
         found = vllm_steps.bench_steps(write_tokenizer(tmp_path), DRAFTS, PEER, [1, 3], 1)
     assert list(found) == ["1", "3"]
@@ -495,12 +504,12 @@ def test_a_node_that_cannot_keep_up_gets_less_to_do(nodes: Any) -> None:
     drafting.begin("a", lambda: Request([1], 9))
     drafting.begin("b", lambda: Request([2], 9))
     settle()
-    made[0].lag = {1: TOO_FAR + 1, 2: TOO_FAR + 5}
+    made[0].lag = {1: MAX_LAG_TOKENS + 1, 2: MAX_LAG_TOKENS + 5}
     for end in (2, 3):
         drafting.say(lambda end=end: (["a", "b"], [end, end], [[5], [5]]))
         settle()
         assert made[0].calls[-1] == (("end", 2) if end == 2 else ("tell", [1], [[5]]))
-    clock[0] += RELIEF
+    clock[0] += SHED_INTERVAL_S
     drafting.say(lambda: (["a"], [4], [[5]]))
     settle()
     assert made[0].calls[-1] == ("end", 1)
@@ -528,18 +537,18 @@ def test_a_node_that_died_is_started_again_later(nodes: Any) -> None:
     drafting.begin("b", lambda: Request([2], 9))
     settle()
     assert len(made) == 1  # too early
-    clock[0] += 2 * PAUSE
+    clock[0] += 2 * RESTART_DELAY_S
     drafting.begin("b", lambda: Request([2], 9))
     settle()
     assert len(made) == 2 and made[1].calls == [("begin", (2,))]
     made[1].alive = False
     drafting.say(lambda: (["b"], [2], [[5]]))
     settle()
-    clock[0] += 2 * PAUSE
+    clock[0] += 2 * RESTART_DELAY_S
     drafting.begin("c", lambda: Request([3], 9))
     settle()
     assert len(made) == 2  # it crashed twice soon after starting
-    clock[0] += LONGEST_PAUSE
+    clock[0] += MAX_RESTART_DELAY_S
     drafting.end("a")
     drafting.begin("c", lambda: Request([3], 9))
     settle()
@@ -550,7 +559,7 @@ def test_refusal_lengthens_the_restart_backoff(nodes: Any) -> None:
     made, drafting, clock, settle = nodes
     settle()
     made[0].refused, made[0].alive = True, False
-    for wait, started in ((2 * PAUSE, 1), (2 * PAUSE, 1), (LONGEST_PAUSE, 2)):
+    for wait, started in ((2 * RESTART_DELAY_S, 1), (2 * RESTART_DELAY_S, 1), (MAX_RESTART_DELAY_S, 2)):
         clock[0] += wait
         drafting.begin("a", lambda: Request([1], 9))
         settle()

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from tests.support.vllm_stubs import RequestStates, stand_ins
+from tests.support.vllm_stubs import RequestStates, install_stubs
 
 pytestmark = pytest.mark.vllm
 
@@ -108,7 +108,7 @@ def test_the_processor_is_loaded_and_refuses_bad_requests() -> None:
 
 
 def test_the_runner_builds_the_speculator(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with stand_ins(monkeypatch):
+    with install_stubs(monkeypatch):
         from vllm.v1.worker.gpu.spec_decode import init_speculator
 
         config = speculative(model)

@@ -38,7 +38,7 @@ async def test_voter_stops_on_a_full_disk_and_recovers(swarm: Swarm, monkeypatch
         await swarm.ask(two)
         full.clear()
         await swarm.until(lambda: not two.node.current_problems(), 30)
-        await swarm.again(three)
+        await swarm.restart(three)
         await session.finish()
     assert tuple(session.tokens) == target_only(request)
     await swarm.until(lambda: len(one.node.links_to()) == 2, 5)
@@ -76,7 +76,7 @@ async def test_node_with_a_damaged_journal_serves_without_voting(swarm: Swarm) -
     path = one.node.votes.path
     await swarm.kill(one)
     path.write_bytes(b"damaged" * 1000)
-    await swarm.again(one)
+    await swarm.restart(one)
     path.unlink()
     await trio.sleep(10)
     await swarm.ask(one)

@@ -19,7 +19,14 @@ from torch.utils._pytree import tree_leaves, tree_map
 torch.utils.backend_registration._setup_privateuseone_for_python_backend("standin")
 DEVICE, CPU = torch.device("standin", 0), torch.device("cpu")
 SYNC_OPS = {"_local_scalar_dense", "item", "is_nonzero", "nonzero", "bincount", "equal", "masked_select", "_unique2"}
-CROSS_DEVICE_OPS = {"copy_", "index", "index_put_", "index_put", "_index_put_impl_", "_has_compatible_shallow_copy_type"}
+CROSS_DEVICE_OPS = {
+    "copy_",
+    "index",
+    "index_put_",
+    "index_put",
+    "_index_put_impl_",
+    "_has_compatible_shallow_copy_type",
+}
 count = Counter[str]()
 """"operations" on the device, copies "to device", "waits" of the host, and numbers "gathered" by indices."""
 
@@ -103,7 +110,7 @@ class _FactoryMode(TorchFunctionMode):
 
 
 @contextmanager
-def present() -> Iterator[None]:
+def enabled() -> Iterator[None]:
     """The device works within this block."""
     with _FactoryMode(), _DispatchMode():
         yield

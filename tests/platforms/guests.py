@@ -21,18 +21,22 @@ WINDOWS, ARM, OLD_X86 = (str(PLATFORMS / "bin" / f"python-{name}") for name in (
 DSDP = ("-m", "reference_nodes.cli.main")
 LOCAL_OPTIONS = ("--no-mdns", "--host", "127.0.0.1")
 TIMEOUT_S = 3600
-RUNGS = {1: ["frame/*", "choice/*"], 2: ["transcript/*greedy*"], 3: ["*greedy"], 4: ["chaos/verifier-killed"]}
+CASES_BY_LEVEL = {1: ["frame/*", "choice/*"], 2: ["transcript/*greedy*"], 3: ["*greedy"], 4: ["chaos/verifier-killed"]}
 
 
-def at(python: str, path: Path) -> str:
+def native_path(python: str, path: Path) -> str:
     """Convert a path for that platform's Python."""
     return f"Z:{path}" if python == WINDOWS else str(path)
 
 
 @contextmanager
-def started(python: str, *args: str) -> Iterator[Any]:
+def spawn(python: str, *args: str) -> Iterator[Any]:
     """Start a process that exits when stdin closes. Wine needs pipes for stdout and stderr."""
-    moved = {name: at(python, Path(os.environ[name])) for name in ("DSDP_HOME", "HF_HUB_CACHE") if name in os.environ}
+    moved = {
+        name: native_path(python, Path(os.environ[name]))
+        for name in ("DSDP_HOME", "HF_HUB_CACHE")
+        if name in os.environ
+    }
     pipe = subprocess.PIPE
     with subprocess.Popen(
         [python, *args], cwd=ROOT, env=os.environ | moved, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT,
@@ -47,7 +51,7 @@ def started(python: str, *args: str) -> Iterator[Any]:
 
 def run(python: str, *args: str) -> str:
     """The output of a command that has to succeed."""
-    with started(python, *args) as process:
+    with spawn(python, *args) as process:
         output, _ = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == 0, output
     return output
@@ -80,11 +84,20 @@ def check_tests(python: str, tests: Sequence[str]) -> None:
     assert " passed" in run(python, "-m", "pytest", *options, *tests)
 
 
-def check_rung(python: str, own_name: str, rung: int, folder: Path, patience: int) -> None:
+def check_level(python: str, own_name: str, rung: int, folder: Path, patience: int) -> None:
     """Run sample conformance cases on the reference nodes. `own_name` is that Python's command on its own platform."""
     adapter = f"{own_name} -m conformance.examples.python --nodes reference_nodes.door"
-    args = [word for case in RUNGS[rung] for word in ("--case", case)]
-    args += ["--rung", str(rung), "--seed", "1", "--patience", str(patience), "--json", at(python, folder / "report")]
+    args = [word for case in CASES_BY_LEVEL[rung] for word in ("--case", case)]
+    args += [
+        "--rung",
+        str(rung),
+        "--seed",
+        "1",
+        "--patience",
+        str(patience),
+        "--json",
+        native_path(python, folder / "report"),
+    ]
     output = run(python, "-m", "conformance", "run", "--exec", adapter, *args)
     report = json.loads((folder / "report").read_text("utf-8"))
     assert {case["verdict"] for case in report["cases"]} == {"PASS"}, output
@@ -92,14 +105,26 @@ def check_rung(python: str, own_name: str, rung: int, folder: Path, patience: in
 
 def check_cluster(python: str, tmp_path: Path) -> None:
     """It joins this machine as a pipeline stage and a drafter, gives this machine's tokens, and is drained."""
-    linux, model, remote_home = sys.executable, write_model(tmp_path / "small", SMALL), at(python, tmp_path / "theirs")
+    linux, model, remote_home = (
+        sys.executable,
+        write_model(tmp_path / "small", SMALL),
+        native_path(python, tmp_path / "theirs"),
+    )
     run(linux, *DSDP, "init")
-    with started(linux, *DSDP, "token", "--host", "127.0.0.1") as inviting:
+    with spawn(linux, *DSDP, "token", "--host", "127.0.0.1") as inviting:
         run(python, *DSDP, "join", "--home", remote_home, wait_for_line(inviting, r"dsdp-join-1-[a-z2-7-]+")[0])
 
     def serve(where: str, *args: str) -> tuple[Any, str]:
-        common = ["--model", at(where, model), "--cache-tokens", "2048", "--json", "--until-eof", *LOCAL_OPTIONS]
-        node = nodes.enter_context(started(where, *DSDP, "serve", *common, *args))
+        common = [
+            "--model",
+            native_path(where, model),
+            "--cache-tokens",
+            "2048",
+            "--json",
+            "--until-eof",
+            *LOCAL_OPTIONS,
+        ]
+        node = nodes.enter_context(spawn(where, *DSDP, "serve", *common, *args))
         return node, f"127.0.0.1:{json.loads(wait_for_line(node, '^.*event.: .ready.*')[0])['port']}"
 
     def tokens(peer: str) -> list[int]:

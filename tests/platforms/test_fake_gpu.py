@@ -15,7 +15,7 @@ from dsdpmodels.base import TreeRequest
 from dsdpmodels.compute import EQUAL_BITS, Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.pytorch import load_draft, load_target, loading
-from tests.models.test_attention_in_place import ONE, TEXT, TREE, files_of, trees
+from tests.models.test_attention_in_place import ONE_THREAD, TEXT, TREE, files_of, tree_logits
 from tests.models.test_split_model import Group
 
 pytestmark = pytest.mark.platforms
@@ -33,7 +33,7 @@ def on_the_device() -> Iterator[Any]:
     """Enable the mock device, and yield its counters."""
     from tests.platforms import fake_device
 
-    with pytest.MonkeyPatch.context() as patch, fake_device.present():
+    with pytest.MonkeyPatch.context() as patch, fake_device.enabled():
         patch.setattr(loading, "device_for", lambda compute: fake_device.DEVICE)
         yield fake_device.count
 
@@ -45,16 +45,16 @@ def close(found: np.ndarray, wanted: np.ndarray) -> bool:
 @pytest.mark.parametrize("name", ["llama", "gemma2", "gpt_oss", "glm-4.7-flash", *HYBRIDS])
 def test_logits_are_those_of_the_cpu(name: str, tmp_path: Path) -> None:
     files = files_of(name, tmp_path)
-    wanted = trees(load_draft(files, ONE, 900, 600), 40)
+    wanted = tree_logits(load_draft(files, ONE_THREAD, 900, 600), 40)
     with on_the_device():
-        draft: Any = load_draft(files, ONE, 900, 600)
-        assert draft._engine.model.device.type == "standin" and close(trees(draft, 40), wanted)
+        draft: Any = load_draft(files, ONE_THREAD, 900, 600)
+        assert draft._engine.model.device.type == "standin" and close(tree_logits(draft, 40), wanted)
 
 
 @pytest.mark.parametrize("name", ["llama", "gemma2"])
 def test_device_calls_are_independent_of_the_tree(name: str, tmp_path: Path) -> None:
     with on_the_device() as count:
-        target, counts = load_target(files_of(name, tmp_path), ONE, 4000, 600), []
+        target, counts = load_target(files_of(name, tmp_path), ONE_THREAD, 4000, 600), []
         for key in range(4):
             target.prefill(key, TEXT[key:], len(TEXT))
         for step, (sessions, parents) in enumerate(((1, []), (1, range(7)), (1, TREE[1]), (4, TREE[1]))):
@@ -70,13 +70,13 @@ def test_device_calls_are_independent_of_the_tree(name: str, tmp_path: Path) -> 
 def test_equal_bits_can_be_asked_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(EQUAL_BITS, "1")
     with on_the_device():
-        assert load_target(files_of("llama", tmp_path), ONE, 900, 600).profile.identical
+        assert load_target(files_of("llama", tmp_path), ONE_THREAD, 900, 600).profile.identical
 
 
 @pytest.mark.parametrize("name", ["llama", "qwen3.8-27b"])
 def test_a_head_and_a_stage(name: str, tmp_path: Path) -> None:
     files, request = locate(str(files_of(name, tmp_path).path)), TreeRequest("s", TEXT[:40], *TREE[:2])
-    wanted = load_target(files, ONE, 900, 600).score([request])[0].row(7)
+    wanted = load_target(files, ONE_THREAD, 900, 600).score([request])[0].row(7)
     with on_the_device():
         compute = Compute("torch", threads=1, cache_tokens=9000, max_context=600)
         group = Group(files, [1], loading.layers_of(files.directory), 9000, compute=compute)

@@ -17,7 +17,7 @@ from dsdpmodels.own.jit import Emitter, Library, f32p, i32p, i64, i64p
 from dsdpmodels.own.kernels import compile_product
 from dsdpmodels.own.panels import PRODUCT
 from dsdproto.sampling import CoupledSampler, SamplingParameters, fixed
-from tests.models.products import HEIGHTS, multiplied, operands
+from tests.models.products import HEIGHTS, operands, run_gemm
 from tests.platforms.instructions import Product
 
 pytestmark = pytest.mark.platforms
@@ -32,7 +32,7 @@ MAX_INSTRUCTIONS = {3: 0.35, 4: 0.2, "4mx": 0.35, 5: 0.35, 6: 0.35, 8: 0.35, 16:
 )
 def test_arm(tmp_path: Path, cpu: str, dots: str, bits: int) -> None:
     product, (x, packed) = Product(cpu, bits, tmp_path), operands(bits)
-    expected = multiplied(compile_product(bits).function("gemm"), x, packed)
+    expected = run_gemm(compile_product(bits).function("gemm"), x, packed)
     for rows, found in zip(HEIGHTS, product.of(x, packed, HEIGHTS), strict=True):
         assert found.tobytes() == expected[:rows].tobytes(), f"{rows} rows"
     useful = {4: {"sdot", "smmla"}, 8: {"sdot", "sudot"}, 16: set()}.get(bits, {"sdot"})

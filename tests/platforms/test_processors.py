@@ -47,9 +47,9 @@ def test_the_core_on_arm() -> None:
     guests.check_tests(ARM, ["tests/core"])
 
 
-@pytest.mark.parametrize("level", guests.RUNGS)
+@pytest.mark.parametrize("level", guests.CASES_BY_LEVEL)
 def test_conformance_level_on_arm(tmp_path: Path, level: int) -> None:
-    guests.check_rung(ARM, ARM, level, tmp_path, patience=12)
+    guests.check_level(ARM, ARM, level, tmp_path, patience=12)
 
 
 @pytest.mark.parametrize("cpu", ["cortex-a76", "cortex-a72", "Nehalem"])

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.platforms import guests
-from tests.platforms.guests import WINDOWS, at, run, started
+from tests.platforms.guests import WINDOWS, native_path, run, spawn
 from tests.platforms.locations import PLATFORMS, ROOT
 
 pytestmark = pytest.mark.platforms
@@ -25,7 +25,7 @@ WINDOWS_PYTHON = f"Z:{PLATFORMS}/windows/python.exe".replace("/", "\\")
 def wine() -> Iterator[None]:
     """Keep Wine's server alive, so that it does not restart for each command."""
     assert Path(WINDOWS).exists(), "run tests/platforms/setup/windows.sh first"
-    with started(WINDOWS, "-S", "-c", "print(flush=True); input()") as keeper:
+    with spawn(WINDOWS, "-S", "-c", "print(flush=True); input()") as keeper:
         keeper.stdout.readline()
         yield
         subprocess.run([WINDOWS, "--stop"])
@@ -61,9 +61,9 @@ def test_tests_pass_on_windows(tests: Sequence[str]) -> None:
     guests.check_tests(WINDOWS, tests)
 
 
-@pytest.mark.parametrize("level", guests.RUNGS)
+@pytest.mark.parametrize("level", guests.CASES_BY_LEVEL)
 def test_conformance_level(tmp_path: Path, level: int) -> None:
-    guests.check_rung(WINDOWS, WINDOWS_PYTHON, level, tmp_path, patience=6)
+    guests.check_level(WINDOWS, WINDOWS_PYTHON, level, tmp_path, patience=6)
 
 
 def test_in_a_cluster_with_linux(tmp_path: Path) -> None:
@@ -85,7 +85,7 @@ def test_task_script_restarts_a_failed_node(tmp_path: Path, monkeypatch: pytest.
         each.mkdir(parents=True)
     (folder / "Scripts" / "dsdp.exe").write_bytes(launcher + f"#!{WINDOWS_PYTHON}\n".encode() + packed.getvalue())
     script = shutil.copy(ROOT / "deploy" / "dsdp-task.cmd", folder)
-    data, script = (at(WINDOWS, each).replace("/", "\\") for each in (tmp_path, Path(script)))
+    data, script = (native_path(WINDOWS, each).replace("/", "\\") for each in (tmp_path, Path(script)))
     start = f"import os, subprocess; os.environ['ProgramData'] = {data!r}; subprocess.run([{script!r}], check=True)"
     run(WINDOWS, "-c", start)
     log = (tmp_path / "dsdp" / "dsdp.log").read_text("utf-8")

@@ -157,7 +157,9 @@ def test_the_container_can_be_built_and_runs() -> None:
     image = "dsdp-test"
     subprocess.run([BUILDER, "build", "-f", "deploy/Containerfile", "-t", image, "."], cwd=ROOT, check=True)
     try:
-        result = subprocess.run([BUILDER, "run", "--rm", image, "--version"], capture_output=True, text=True, check=True)
+        result = subprocess.run(
+            [BUILDER, "run", "--rm", image, "--version"], capture_output=True, text=True, check=True
+        )
         assert result.stdout.startswith("dsdp ")
     finally:
         subprocess.run([BUILDER, "rmi", "-f", image], capture_output=True)

@@ -454,7 +454,12 @@ ALLOWED_BACK_EDGES = {
 
 @pytest.mark.parametrize("paths", [MODELS, NODES, LAB, SUITE], ids=["models", "nodes", "lab", "suite"])
 def test_no_import_cycles(paths: list[Path]) -> None:
-    assert modules_in_cycles({module: used - ALLOWED_BACK_EDGES.get(module, set()) for module, used in import_graph(paths).items()}) == []
+    assert (
+        modules_in_cycles(
+            {module: used - ALLOWED_BACK_EDGES.get(module, set()) for module, used in import_graph(paths).items()}
+        )
+        == []
+    )
 
 
 def test_cycle_is_reported_without_its_dependents() -> None:

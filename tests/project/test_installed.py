@@ -18,7 +18,17 @@ import pytest
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
-INHERITED_ENV = ("PIP_", "UV_INDEX", "UV_DEFAULT_INDEX", "HF_HUB_", "HF_ENDPOINT", "SSL_", "REQUESTS_", "HTTP", "NO_PROXY")
+INHERITED_ENV = (
+    "PIP_",
+    "UV_INDEX",
+    "UV_DEFAULT_INDEX",
+    "HF_HUB_",
+    "HF_ENDPOINT",
+    "SSL_",
+    "REQUESTS_",
+    "HTTP",
+    "NO_PROXY",
+)
 """Prefixes of the environment variables needed to reach the index and the hub."""
 GIT = "git -c user.name=n -c user.email=n@example.org -c commit.gpgsign=false"
 

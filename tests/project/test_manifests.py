@@ -13,7 +13,7 @@ from dsdproto.registry import Role
 from reference_nodes._lifecycle.draining import LEAVE_SECONDS
 from reference_nodes.cli.main import make_parser
 from reference_nodes.http import parse_place
-from tests.http.test_http_programs import ask, served
+from tests.http.test_http_programs import ask, serve_node
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.manifests import (
     CONFIG_MAPS,
@@ -85,7 +85,7 @@ def test_unready_leaders_are_published_only_for_links() -> None:
 
 @in_trio
 async def test_leader_serves_the_readiness_probe_and_autoscaler_metrics(tmp_path: Path) -> None:
-    async with served(LiveCluster.create(tmp_path), api_key="secret") as (_, server):
+    async with serve_node(LiveCluster.create(tmp_path), api_key="secret") as (_, server):
         assert (await ask(server, "GET", container_of("dsdp-leader")["readinessProbe"]["httpGet"]["path"]))[0] == 200
         metrics = (await ask(server, "GET", "/metrics", authorization="Bearer secret"))[2]
     (job,) = read(FOLDER / "metrics" / "prometheus.yaml")[0]["scrape_configs"]

@@ -124,7 +124,9 @@ def test_printed_options_exist() -> None:
         for part in (part for part in parts(each) if words_of(part)[0] == "dsdp"):
             subparser, (_, *words) = parser, words_of(part)
             for word in words:
-                below = [action.choices for action in subparser._actions if isinstance(action, argparse._SubParsersAction)]
+                below = [
+                    action.choices for action in subparser._actions if isinstance(action, argparse._SubParsersAction)
+                ]
                 subparser = below[0].get(word, subparser) if below else subparser
             known = {option for action in subparser._actions for option in action.option_strings}
             unknown = {word.partition("=")[0] for word in words if re.match(r"--[a-z]", word)} - known

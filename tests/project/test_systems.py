@@ -22,7 +22,7 @@ from dsdpmodels import cores, memory
 from dsdpmodels.files.scratch import clean, scratch
 from dsdproto.errors import LocalError
 from dsdpsystem import _files, _network, _processes, _windows
-from reference_nodes._local.pid_file import announced, ask_to_drain, process_of, take_request
+from reference_nodes._local.pid_file import ask_to_drain, hold_pid_file, process_of, take_request
 from reference_nodes.cli import drain_command
 from reference_nodes.cli.main import main
 from reference_nodes.network.interfaces import list_interfaces
@@ -149,10 +149,10 @@ def test_the_suite_reads_commands_with_this_systems_paths(tmp_path: Path) -> Non
 
 def test_node_ignores_a_stale_drain_request(tmp_path: Path) -> None:
     ask_to_drain(tmp_path)
-    with announced(tmp_path) as first:
+    with hold_pid_file(tmp_path) as first:
         assert first and process_of(tmp_path) == os.getpid() and not take_request(tmp_path)
         ask_to_drain(tmp_path)
-        with announced(tmp_path) as second:
+        with hold_pid_file(tmp_path) as second:
             assert not second
         assert take_request(tmp_path) and not take_request(tmp_path)
     assert process_of(tmp_path) is None

@@ -137,8 +137,8 @@ def prints_no_token() -> None:
 
 @fault
 def takes_a_machine_too_many() -> None:
-    has_room = _tokens.StoredToken._has_room
-    _tokens.StoredToken._has_room = lambda self, key, limit, now: has_room(self, key, limit + 1, now)
+    has_room = _tokens.StoredToken._has_capacity
+    _tokens.StoredToken._has_capacity = lambda self, key, limit, now: has_room(self, key, limit + 1, now)
 
 
 @fault
@@ -231,13 +231,13 @@ def asks_at_another_path() -> None:
 
 @fault
 def takes_any_websocket() -> None:
-    hear = _websocket.WebSocketStream.hear
+    hear = _websocket.WebSocketStream.next_event
 
     async def content(self: Any) -> Any:
         event = await hear(self)
         return replace(event, subprotocol=TUNNEL_PROTOCOL) if isinstance(event, AcceptConnection) else event
 
-    _websocket.WebSocketStream.hear = content  # type: ignore[method-assign]
+    _websocket.WebSocketStream.next_event = content  # type: ignore[method-assign]
 
 
 @fault

@@ -25,7 +25,7 @@ ROLES = {Role.LEADER: "leader,voter", Role.VOTER: "leader,voter"}
 
 
 @contextmanager
-def running(role: Role, directory: Path, *, listen: tuple[tuple[str, int], ...] = ()) -> Iterator[Dial]:
+def reference_node(role: Role, directory: Path, *, listen: tuple[tuple[str, int], ...] = ()) -> Iterator[Dial]:
     """Run a reference node that accepts the suite's connections and dials ``listen``. It is always stopped on exit."""
     authority, identity = issue(directory)
     more = [part for host, port in listen for part in ("--peer", f"{host}:{port}")]
@@ -54,7 +54,7 @@ def cases_of(role: Role, *names: str) -> list[Case]:
     return [case for case in found if not names or case.id.partition("/")[2] in names]
 
 
-def judged(
+def run_dial_cases(
     dial: Dial,
     role: Role,
     cases: Iterable[Case],
@@ -78,7 +78,7 @@ def all_cases(stages: bool = False) -> list[Case]:
     return [case for role in Role if stages or role is not Role.STAGE for case in cases_of(role)]
 
 
-def judged_exec(
+def run_exec_cases(
     command: list[str], *, part: slice = slice(None), seed: int = 1, patience: float = 3.0, stages: bool = False
 ) -> list[Result]:
     """Run level 3 for every role against an implementation that starts its own nodes."""

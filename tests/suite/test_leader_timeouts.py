@@ -34,7 +34,7 @@ def test_the_suite_blames_itself_only_for_a_measured_delay(message, delay):
     trial = Trial(load()["leader/quorum-voter-returns"], seed=1, slowness=lambda: 8.0, **readers)
     voter = SteppedVoter(SimpleNamespace(name="voter", trial=trial, anything=anything), 2, None, None, since=0.0)
     with pytest.raises(Inconclusive if delay else Failed) as caught:
-        trio.run(voter.told, 1, "Q-39")
+        trio.run(voter.wait_for_commit, 1, "Q-39")
     if delay:
         assert "delayed by 1.8 s" in str(caught.value)
     else:

@@ -7,7 +7,7 @@ import trio
 
 from conformance.case import load
 from conformance.door.exec import ExecDoor
-from conformance.live._other_models import Foreign
+from conformance.live._other_models import UnknownModel
 from conformance.live.cases_dialer import _may_be_a_refusal
 from conformance.live.cases_verify_refusals import _too_many
 from conformance.live.newcomer import NoService
@@ -31,7 +31,7 @@ def test_a_verifier_may_take_as_many_nodes_as_verify_holds():
 def test_a_verifier_may_claim_no_profile():
     async def model():
         vocabulary = {"vocabulary_size": 9, "vocabulary_digest": bytes(32)}
-        return Foreign.of(ModelOffer(role=int(Role.VERIFIER), name="m", max_context=64, **vocabulary))
+        return UnknownModel.of(ModelOffer(role=int(Role.VERIFIER), name="m", max_context=64, **vocabulary))
 
     with pytest.raises(Unsupported, match="no numeric profile"):
         trio.run(load()["verifier/assign-with-profile"].check, SimpleNamespace(model=model))

@@ -6,7 +6,7 @@ import pytest
 
 from conformance.case import load
 from conformance.door.exec import ExecDoor
-from conformance.reach._responses import outcomes_of, started
+from conformance.reach._responses import outcomes_of, parse_start_response
 from conformance.runner import Options, Runner
 from conformance.verdict import DOOR, Failed, Verdict
 
@@ -33,9 +33,9 @@ def test_a_malformed_start_fails_the_case(name, answer):
 @pytest.mark.parametrize("change", [{"node": None}, {"node": 7}, {"address": 7}, {"address": "127.0.0.1:²"}])
 def test_start_needs_a_name_and_an_address(change):
     good = {"node": "a", "address": "127.0.0.1:7"}
-    assert started(good, "a voter") == ("a", ("127.0.0.1", 7))
+    assert parse_start_response(good, "a voter") == ("a", ("127.0.0.1", 7))
     with pytest.raises(Failed, match="start of a voter"):
-        started(good | change, "a voter")
+        parse_start_response(good | change, "a voter")
 
 
 @pytest.mark.parametrize("sessions", [None, {}, [7], [{"tokens": 7}], [{"session": []}]])

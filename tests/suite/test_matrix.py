@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from conformance._matrix.table import planned
+from conformance._matrix.table import plan_cells
 from conformance.chaos.pool import Stock
 from conformance.cli import main
 from conformance.testee import About
@@ -40,7 +40,7 @@ def matrix(folder: Path, commands: list[str], *more: str) -> tuple[int, dict[tup
 
 def test_each_pair_meets_in_each_pairing_with_either_side_dialing() -> None:
     implementations = [Stock([name], None, About(name, "1", "", ALL, ("start",))) for name in "xyz"]
-    cells = list(planned(implementations))
+    cells = list(plan_cells(implementations))
     assert len(cells) == 9 * (3 + 5)
     ids = {case.id for cell in cells for case in cell.cases}
     assert len(ids) == 2 * len(cells)
@@ -50,7 +50,7 @@ def test_each_pair_meets_in_each_pairing_with_either_side_dialing() -> None:
 def test_missing_capability_is_unsupported() -> None:
     solo = Stock(["solo"], None, About("solo", "1", "", ("leader", "verifier"), ("start",)))
     codec = Stock(["codec"], None, About("codec", "1", "", ALL))
-    cells = list(planned([solo, codec]))
+    cells = list(plan_cells([solo, codec]))
     assert [case.id for cell in cells for case in cell.cases] == [
         "core/leader-a-dials-verifier-a",
         "core/verifier-a-dials-leader-a",
@@ -72,7 +72,9 @@ def test_the_nodes_of_a_cell_are_those_of_its_two_implementations(
     assert (status, states) == (1, {"AA": "passed", "AB": "failed", "BA": "unsupported", "BB": "unsupported"})
     assert {key[0] for key in cells} == {"core"} and cells["core", "client-leader", "AA"]["state"] == "not run"
     output, page = capsys.readouterr().out, (tmp_path / "m.html").read_text()
-    assert "  A-B   unsupported      unsupported      failed\n" in output and "unsupported: B has no leader role" in output
+    assert (
+        "  A-B   unsupported      unsupported      failed\n" in output and "unsupported: B has no leader role" in output
+    )
     assert "no nodes today" in output and "no nodes today" in page
     assert "\x1b" not in output and "&lt;b&gt;" in page
 

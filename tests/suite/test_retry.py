@@ -17,7 +17,7 @@ import conformance
 from conformance import _retry
 from conformance.case import Case, Registry, Rung, case, load
 from conformance.door import dial
-from conformance.live._random_scenario import RandomScenario, act, tell
+from conformance.live._random_scenario import RandomScenario, act, execute_scenario
 from conformance.live.cases_lives.leader import LeaderScenario
 from conformance.live.joining import Line
 from conformance.live.sessions import Model, make_session
@@ -146,7 +146,7 @@ def test_node_timeout_is_excused_under_load(delays: int, slowness: float, lost: 
     stalled[0] += lost
     trial.delays += ["it said VERIFIER_LOST"] * delays
     error = Failed("L-4", "a session failed")
-    assert bool(_retry.excuse(trial, error, [error.finding], 0.0)) is excused
+    assert bool(_retry.timing_explanation(trial, error, [error.finding], 0.0)) is excused
 
 
 def test_a_join_that_the_suite_sent_slowly_is_a_delay() -> None:
@@ -248,13 +248,17 @@ class Sessions(RandomScenario):
 
 def run_scenario(test_case: Case, vocabulary: int, **options: Any) -> tuple[list[str], list[bytes]]:
     t = SimpleNamespace(trial=Trial(test_case, seed=1, **options), vocabulary=vocabulary, ids=[])
-    trio.run(lambda: tell(t, kind=Sessions, life=Sessions))
+    trio.run(lambda: execute_scenario(t, kind=Sessions, life=Sessions))
     return t.trial.notes, t.ids
 
 
 def test_scenario_is_identical_alone_in_a_run_and_on_retry() -> None:
     test_case = load()["lives/leader-1"]
-    tries = [run_scenario(test_case, 1028), run_scenario(test_case, 1900, again=True), run_scenario(test_case, 3000, repeat=1)]
+    tries = [
+        run_scenario(test_case, 1028),
+        run_scenario(test_case, 1900, again=True),
+        run_scenario(test_case, 3000, repeat=1),
+    ]
     assert all(notes == tries[0][0] for notes, _ in tries)
     ids = [name for _, names in tries for name in names]
     assert ids and len(set(ids)) == len(ids), "session ids must be unique, because nodes remember them"

@@ -36,7 +36,9 @@ def frames() -> list[tuple[str, str, int, object]]:
 def test_the_example_is_complete() -> None:
     decoded = [type(message).__name__ for _, _, _, message in frames()]
     assert len(decoded) == len(example.handshake()) + len(example.session())
-    assert {"Hello", "Ready", "Open", "Opened", "Block", "End", "Attach", "Attached", "Propose", "Advance"} <= set(decoded)
+    assert {"Hello", "Ready", "Open", "Opened", "Block", "End", "Attach", "Attached", "Propose", "Advance"} <= set(
+        decoded
+    )
     assert {"Detach", "Assign", "Assigned", "Verify", "Verdict", "Release"} <= set(decoded)
 
 

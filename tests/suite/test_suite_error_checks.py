@@ -17,7 +17,9 @@ PROMPT = b"".join(token.to_bytes(3, "big") for token in TOKENS)
 SECRET = bytes(range(100, 116))
 
 
-def findings(text: str = "the round is 3, not 2", clause: str = "V-2", code: int = ErrorCode.MESSAGE_INVALID) -> list[str]:
+def findings(
+    text: str = "the round is 3, not 2", clause: str = "V-2", code: int = ErrorCode.MESSAGE_INVALID
+) -> list[str]:
     error = Error(code=int(code), clause=clause, text=text)
     return [fault.finding.said for fault in faults(error, [b"", PROMPT], [SECRET])]
 

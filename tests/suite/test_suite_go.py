@@ -21,7 +21,7 @@ from conformance.mutants.planted.nodes import planted
 from conformance.runner import Options, Runner
 from conformance.verdict import Verdict
 from dsdproto.registry import Role
-from tests.support.example_adapters import ROOT, all_but, run_suite
+from tests.support.example_adapters import ROOT, passed_except, run_suite
 
 EXAMPLE = ROOT / "conformance" / "examples" / "go"
 
@@ -56,7 +56,7 @@ def example_command(tmp_path_factory: pytest.TempPathFactory) -> str:
 @needs_go
 def test_static_vectors_and_transcripts(example_command: str, tmp_path: Path) -> None:
     verdicts = run_suite([example_command], tmp_path / "report.json", "--rung", "1", "--rung", "2")
-    assert all_but(verdicts, "parameters", "guests"), verdicts
+    assert passed_except(verdicts, "parameters", "guests"), verdicts
 
 
 @pytest.mark.slow

@@ -135,7 +135,7 @@ def test_every_clause_reads_well(clause) -> None:
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[chromium.Browser]:
-    path = chromium.found()
+    path = chromium.find_chromium()
     if path is None:
         pytest.skip("no Chromium here; .ci/install installs it, as root on a system with apt")
     with chromium.Browser(path) as started:

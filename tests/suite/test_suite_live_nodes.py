@@ -12,7 +12,7 @@ import pytest
 
 from conformance.case import load
 from conformance.door.exec import ExecDoor
-from conformance.reach._listen_addresses import free_places
+from conformance.reach._listen_addresses import reserve_addresses
 from conformance.runner import Options, Result, Runner
 from conformance.verdict import Verdict
 from conformance.wirelog import Direction
@@ -21,7 +21,7 @@ from dsdproto.registry import Role
 from dsdproto.wire.codec import decode_message
 from dsdproto.wire.frames import FrameDecoder
 from dsdproto.wire.schema import SPECS, wire_classes
-from tests.suite.node_processes import cases_of, faults, judged, judged_exec, running, some_cases
+from tests.suite.node_processes import cases_of, faults, reference_node, run_dial_cases, run_exec_cases, some_cases
 
 LINK = (
     "acceptor-speaks-first",
@@ -68,7 +68,7 @@ def _present(data: bytes) -> Iterator[tuple[str, str]]:
 @some_cases(7, 24)
 def test_reference_nodes_pass_level_3(part: slice) -> None:
     """On a busy machine, a verifier may finish its prefill before it can fetch state, which ST-6 allows."""
-    results = judged_exec([*EXAMPLE, "--nodes", "reference_nodes.door"], part=part, stages=True)
+    results = run_exec_cases([*EXAMPLE, "--nodes", "reference_nodes.door"], part=part, stages=True)
     assert [fault for fault in faults(results) if "finished its prefill before it fetched state" not in fault] == []
     counts = Counter(result.outcome.verdict for result in results)
     assert counts[Verdict.PASS] >= len(results) - 6, counts
@@ -87,8 +87,8 @@ def test_reference_nodes_pass_level_3(part: slice) -> None:
 def test_a_sample_through_dial(role: Role, tmp_path: Path) -> None:
     cases = cases_of(role, *LINK, *SAMPLE[role])
     assert len(cases) == len(LINK) + len(SAMPLE[role]), "a sampled case was renamed"
-    with free_places(1) as listen, running(role, tmp_path, listen=listen) as dial:
-        results = judged(dial, role, cases, listen=listen)
+    with reserve_addresses(1) as listen, reference_node(role, tmp_path, listen=listen) as dial:
+        results = run_dial_cases(dial, role, cases, listen=listen)
     assert faults(results) == []
 
 
@@ -114,5 +114,5 @@ def test_example_alone_passes_level_3(part: slice) -> None:
     """The example has its own links and storage, on asyncio. It lacks some extensions."""
     features = [f"feature {name}" for name in ("STATE", "ROLES", "PLACEMENT", "WEIGHTS")]
     lacks = (*features, "accepts no WebSocket", "support welcome")
-    found = faults(judged_exec(EXAMPLE, part=part))
+    found = faults(run_exec_cases(EXAMPLE, part=part))
     assert [fault for fault in found if not any(each in fault for each in lacks)] == []

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.suite.node_processes import all_cases, some_cases
-from tests.support.example_adapters import ROOT, all_but, run_suite
+from tests.support.example_adapters import ROOT, passed_except, run_suite
 
 EXAMPLE = ROOT / "conformance" / "examples" / "node"
 
@@ -35,7 +35,7 @@ EXAMPLE_COMMAND = f"node '{EXAMPLE / 'testee.mjs'}'"
 @needs_node
 def test_static_vectors_and_transcripts(tmp_path: Path) -> None:
     verdicts = run_suite([EXAMPLE_COMMAND], tmp_path / "report.json", "--rung", "1", "--rung", "2")
-    assert all_but(verdicts, "guests"), verdicts
+    assert passed_except(verdicts, "guests"), verdicts
 
 
 @pytest.mark.slow

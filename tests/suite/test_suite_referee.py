@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
-from conformance._extra_scenarios import named
+from conformance._extra_scenarios import cases_by_id
 from conformance.case import load as load_cases
 from conformance.clauses import known
 from conformance.cli import main
 from conformance.commands import FAILED, PASSED
-from conformance.live._random_scenario import RandomScenario, act, drawn
+from conformance.live._random_scenario import RandomScenario, act, draw_steps
 from conformance.mutants.planted import DIMENSIONS, DRAWN, PLANTED, kept_aside
 from conformance.mutants.planted.nodes import EXAMPLES
 from conformance.referee import Link, Party, Referee
@@ -125,7 +125,9 @@ def final_round(round_: int = 2) -> list[tuple[str, Any]]:
     """The rest of the stream, in one verdict, and its end."""
     base = prefix(10, 11, 12)
     verify = m.Verify(round=round_, position=6, base=base.short, tokens=(13, 14))
-    verdict = m.Verdict(round=round_, accepted=2, token=15, digest=prefix(*STREAM).short, margin=1, finish=Finish.LENGTH)
+    verdict = m.Verdict(
+        round=round_, accepted=2, token=15, digest=prefix(*STREAM).short, margin=1, finish=Finish.LENGTH
+    )
     end = m.End(finish=Finish.LENGTH, position=9, digest=prefix(*STREAM).digest)
     return [(">v", verify), ("v", verdict), (">k", m.Block(position=6, tokens=(13, 14, 15))), (">k", end)]
 
@@ -326,7 +328,9 @@ ENLIST = m.Enlist(
     profile_text="", max_drafters=1,
 )  # fmt: skip
 ENLISTED = m.Enlisted(view=0, height=0, committed=3, position=3, digest=quorum_prefix().digest, tokens=())
-FIRST = m.Prepare(view=0, height=1, position=3, base=quorum_prefix().digest, tokens=(10, 11), digest=quorum_prefix(10, 11).digest)
+FIRST = m.Prepare(
+    view=0, height=1, position=3, base=quorum_prefix().digest, tokens=(10, 11), digest=quorum_prefix(10, 11).digest
+)
 VOTE = m.Vote(view=0, height=1, digest=quorum_prefix(10, 11).digest)
 COMMIT = m.Commit(view=0, height=1, position=5, digest=quorum_prefix(10, 11).digest)
 QUORUM_OPENING = [
@@ -338,9 +342,14 @@ QUORUM_OPENING = [
     ("v", m.Verdict(round=2, accepted=0, token=11, digest=quorum_prefix(10, 11).short, margin=1)),
 ]  # fmt: skip
 LAST = m.Prepare(
-    view=0, height=2, position=5, base=quorum_prefix(10, 11).digest, tokens=STREAM[2:], digest=quorum_prefix(*STREAM).digest,
+    view=0,
+    height=2,
+    position=5,
+    base=quorum_prefix(10, 11).digest,
+    tokens=STREAM[2:],
+    digest=quorum_prefix(*STREAM).digest,
     finish=Finish.LENGTH,
-)  # fmt: skip
+)
 
 
 def test_pending_obligations_under_quorum() -> None:
@@ -388,19 +397,25 @@ QUORUM_VIOLATIONS: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
     "a verifier gets a later view before anybody has promised it": (
         "Q-30", "a", [*ENLIST_VIEW_3, (">v", replace(ASSIGN, contract=QUORUM_CONTRACT))],
     ),
-    "a drafter gets an unpromised view": ("Q-30", "a", [*ENLIST_VIEW_3, (">d", replace(ATTACH, contract=QUORUM_CONTRACT))]),
+    "a drafter gets an unpromised view": (
+        "Q-30", "a", [*ENLIST_VIEW_3, (">d", replace(ATTACH, contract=QUORUM_CONTRACT))],
+    ),
     "a block is proposed in an unpromised view": ("Q-30", "a", [*QUORUM_OPENING[:3], (">x", FIRST)]),
-    "more followers than the client allowed": ("ROLE-1", "a", [QUORUM_OPENING[0], (">x", replace(ENLIST, followers=1))]),
+    "more followers than the client allowed": (
+        "ROLE-1", "a", [QUORUM_OPENING[0], (">x", replace(ENLIST, followers=1))],
+    ),
     "a voter reports state it never received": (
         "Q-17", "x",
-        [*QUORUM_OPENING[:3], ("x", replace(ENLISTED, committed=4, position=4, digest=quorum_prefix(10).digest, tokens=(10,)))],
+        [*QUORUM_OPENING[:3],
+         ("x", replace(ENLISTED, committed=4, position=4, digest=quorum_prefix(10).digest, tokens=(10,)))],
     ),
     "a leader asks for its view again after a restart": (
         "Q-15", "a", [*QUORUM_OPENING, (">x", FIRST), ("", restart_leader), (">x", ENLIST)],
     ),
     "a voter that voted for the end is told that its leader resigned": (
         "Q-37", "a",
-        [*QUORUM_OPENING, *quorum_ending(), ("", lambda c: c.send(">x", m.Dismiss(reason=DismissReason.RESIGNED), after=2.0))],
+        [*QUORUM_OPENING, *quorum_ending(),
+         ("", lambda c: c.send(">x", m.Dismiss(reason=DismissReason.RESIGNED), after=2.0))],
     ),
 }  # fmt: skip
 
@@ -417,7 +432,9 @@ def test_a_log_may_depart_from_the_stream_where_it_is_not_committed(known: int, 
     cluster = Cluster().play(*QUORUM_OPENING, (">x", FIRST), ("x", VOTE), (">k", m.Block(position=3, tokens=(10, 11))))
     cluster.links["y"].parties[True].whole = False  # it may have received a COMMIT on an unobserved link
     cluster.send(">y", replace(ENLIST, view=3, committed=5), 4)
-    cluster.send("y", replace(ENLISTED, committed=known, position=6, digest=quorum_prefix(20, 21, 22).digest, tokens=(22,)), 4)
+    cluster.send(
+        "y", replace(ENLISTED, committed=known, position=6, digest=quorum_prefix(20, 21, 22).digest, tokens=(22,)), 4
+    )
     assert cluster.clauses == clauses
 
 
@@ -519,7 +536,7 @@ class Weather(RandomScenario):
 
 
 def test_scenario_depends_only_on_its_seed() -> None:
-    draw: Callable[[int], Any] = lambda seed: drawn(Weather, random.Random(seed))  # noqa: E731
+    draw: Callable[[int], Any] = lambda seed: draw_steps(Weather, random.Random(seed))  # noqa: E731
     assert draw(1) == draw(1) != draw(2)
     names = [step.act for step in draw(1)]
     assert len(names) == 40 and names.count("rain") > names.count("sun") > 0
@@ -527,7 +544,7 @@ def test_scenario_depends_only_on_its_seed() -> None:
 
 def test_extra_scenario_is_selectable_by_name() -> None:
     names = ["lives/voter-25", "lives/voter-1", "lives/voter-*", "lives/nobody-3", "voter/promise", "lives/voter-25"]
-    assert [each.id for each in named(load_cases(), names)] == ["lives/voter-25"]
+    assert [each.id for each in cases_by_id(load_cases(), names)] == ["lives/voter-25"]
 
 
 def test_planted_errors_fit_the_examples() -> None:
@@ -556,7 +573,9 @@ def test_under_quorum_a_session_may_go_on_if_its_client_leaves_before_opened() -
     cluster.links["k"].end(cluster.now)
     assert ("a", "L-13") not in cluster.obligations
     cluster.play((">x", m.Dismiss(reason=DismissReason.SESSION_ENDED)))
-    assert ("a", "L-13") in cluster.obligations and not cluster.clauses, "if it ends instead, it must release all its peers"
+    assert ("a", "L-13") in cluster.obligations and not cluster.clauses, (
+        "if it ends instead, it must release all its peers"
+    )
 
 
 def test_a_lost_verifier_is_replaced_while_votes_are_outstanding() -> None:

@@ -437,7 +437,9 @@ def test_the_cases_of_the_suite_load_once() -> None:
 def live_cases(check: Any, *names: str, **options: Any) -> Registry:
     cases = Registry()
     for name in names:
-        case(f"made/{name}", "x", clauses=("V-6",), rung=Rung.LIVE, role=Role.VERIFIER, registry=cases, **options)(check)
+        case(f"made/{name}", "x", clauses=("V-6",), rung=Rung.LIVE, role=Role.VERIFIER, registry=cases, **options)(
+            check
+        )
     return cases
 
 

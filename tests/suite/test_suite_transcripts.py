@@ -119,7 +119,9 @@ def test_every_transcript_has_grease_both_ways() -> None:
             if connection["state"] == "handshake" or name.startswith("breach/"):
                 continue
             for direction in ("in", "out"):
-                greasy = [frame for frame in conclusions["frames"] if frame[:2] == [number, direction] and frame[3] in names]
+                greasy = [
+                    frame for frame in conclusions["frames"] if frame[:2] == [number, direction] and frame[3] in names
+                ]
                 assert greasy and all(frame[4] == "ignored" for frame in greasy), (name, number, direction)
 
 
@@ -164,9 +166,14 @@ def test_recording_is_deterministic() -> None:
 def test_chunk_boundaries_do_not_matter(seed: int) -> None:
     scenario = scene(SCENES[1])
     node = scenario.stage.nodes["leader"]
-    whole = replay({**transcript(node, [], ""), "steps": [[c, direction, data.hex()] for c, direction, data in steps_of(node)]})
+    whole = replay(
+        {**transcript(node, [], ""), "steps": [[c, direction, data.hex()] for c, direction, data in steps_of(node)]}
+    )
     steps = cut(steps_of(node), random.Random(seed))
-    assert replay({**transcript(node, [], ""), "steps": [[c, direction, data.hex()] for c, direction, data in steps]}) == whole
+    assert (
+        replay({**transcript(node, [], ""), "steps": [[c, direction, data.hex()] for c, direction, data in steps]})
+        == whole
+    )
     assert b"".join(data for _, _, data in sorted(steps, key=lambda step: step[:2])) == b"".join(
         data for _, _, data in sorted(steps_of(node), key=lambda step: step[:2])
     )
@@ -202,7 +209,9 @@ def run(command: list[str], cases: list[Case]) -> dict[str, Result]:
 def test_example_passes_every_transcript(cases: list[Case]) -> None:
     assert len(cases) == len(PUBLISHED)
     wrong = {
-        name: each.outcome for name, each in run(EXAMPLE_COMMAND, cases).items() if each.outcome.verdict is not Verdict.PASS
+        name: each.outcome
+        for name, each in run(EXAMPLE_COMMAND, cases).items()
+        if each.outcome.verdict is not Verdict.PASS
     }
     assert not wrong
 

@@ -19,7 +19,7 @@ from dsdproto import testmodel
 from dsdproto.sampling import CoupledSampler, RowError, SamplingParameters, fixed, philox
 
 
-def said(request: dict[str, Any]) -> Answer:
+def call_example(request: dict[str, Any]) -> Answer:
     return read_answer(json.dumps({"id": 1, **answer(request)}).encode() + b"\n", 1)
 
 
@@ -48,7 +48,7 @@ def test_every_file_is_made() -> None:
 def test_package_matches_published_vectors(name: str) -> None:
     wrong = {}
     for each in vectors.load(name):
-        found = difference(each, said(each["request"]))
+        found = difference(each, call_example(each["request"]))
         if found is not None:
             wrong[each["id"]] = found
     assert not wrong

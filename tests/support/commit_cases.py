@@ -16,8 +16,8 @@ from dsdproto.wire.messages import Commit, Enlist, Prepare
 from tests.support.simulated_cluster import contract, hello
 
 SESSION = bytes(15) + b"\x07"
-TERMS = contract((3, 1, 4), max_tokens=40, commit=CommitProfile.QUORUM)
-PROMPT = len(TERMS.prompt)
+CONTRACT = contract((3, 1, 4), max_tokens=40, commit=CommitProfile.QUORUM)
+PROMPT_LENGTH = len(CONTRACT.prompt)
 NAMES = ("ada", "bob", "cid")
 HELLOS = {name: hello(name, [Role.LEADER, Role.VOTER], []) for name in (*NAMES, "eve")}
 GROUP = tuple(HELLOS[name].node_id for name in NAMES)
@@ -25,10 +25,10 @@ ADA, BOB, CID, EVE = 1, 2, 3, 4
 """the voter's link ids, named after the leader at the other end"""
 
 
-def enlist(view: int = 0, committed: int = PROMPT, **more: Any) -> Enlist:
+def enlist(view: int = 0, committed: int = PROMPT_LENGTH, **more: Any) -> Enlist:
     fields: dict[str, Any] = {
         "session": SESSION,
-        "contract": TERMS,
+        "contract": CONTRACT,
         "group": join_group(GROUP),
         "view": view,
         "committed": committed,
@@ -41,7 +41,7 @@ def enlist(view: int = 0, committed: int = PROMPT, **more: Any) -> Enlist:
 
 def digest(tokens: Iterable[int]) -> bytes:
     """Full digest of prompt and these tokens, computed from the start."""
-    return chain_of(TERMS, tuple(tokens)).digest
+    return chain_of(CONTRACT, tuple(tokens)).digest
 
 
 def prepare(view: int, height: int, onto: tuple[int, ...], tokens: tuple[int, ...], **more: Any) -> Prepare:
@@ -49,7 +49,7 @@ def prepare(view: int, height: int, onto: tuple[int, ...], tokens: tuple[int, ..
     fields: dict[str, Any] = {
         "view": view,
         "height": height,
-        "position": PROMPT + len(onto),
+        "position": PROMPT_LENGTH + len(onto),
         "base": digest(onto),
         "tokens": tokens,
         "digest": digest(onto + tokens),
@@ -59,19 +59,19 @@ def prepare(view: int, height: int, onto: tuple[int, ...], tokens: tuple[int, ..
 
 def commit(view: int, height: int, stream: tuple[int, ...], **more: Any) -> Commit:
     """A COMMIT of everything up to the end of ``stream``."""
-    position = PROMPT + len(stream)
+    position = PROMPT_LENGTH + len(stream)
     fields: dict[str, Any] = {"view": view, "height": height, "position": position, "digest": digest(stream)}
     return Commit(**fields | more)
 
 
 def ledger(promised: int = 0) -> Ledger:
     """An empty ledger that promised a view."""
-    made = Ledger.founded(Founded(session=SESSION, contract=TERMS, group=join_group(GROUP)), GROUP)
+    made = Ledger.founded(Founded(session=SESSION, contract=CONTRACT, group=join_group(GROUP)), GROUP)
     made.promise(enlist(promised))
     return made
 
 
-class Bench:
+class VoterHarness:
     """A harness for one voter (``bob`` by default), linked to its group. Writes complete only on ``sync``."""
 
     def __init__(self, name: str = "bob", config: VoterConfig | None = None, voter: Voter | None = None) -> None:
@@ -100,7 +100,7 @@ class Bench:
         self.pending.clear()
         return then
 
-    def say(self, link: int, channel: int, message: Any) -> list[Any]:
+    def deliver(self, link: int, channel: int, message: Any) -> list[Any]:
         """Deliver a message, complete the writes, and return the voter's replies and errors."""
         effects = self.get(link, channel, message)
         found: list[Any] = [effect for effect in effects if isinstance(effect, (Send, Refuse))]

@@ -13,7 +13,7 @@ from conformance.static import vectors
 ROOT = Path(__file__).parents[2]
 
 
-def all_but(verdicts: dict[str, Counter[str]], *files: str) -> bool:
+def passed_except(verdicts: dict[str, Counter[str]], *files: str) -> bool:
     """Return whether levels 1 and 2 passed, except for the unsupported vectors in these files."""
     missing = Counter({"UNSUPPORTED": sum(len(vectors.load(name)) for name in files)})
     return set(verdicts) == {"1", "2"} and set(verdicts["1"] - missing) == set(verdicts["2"]) == {"PASS"}

@@ -14,17 +14,17 @@ States = Sequence[tuple[str, NodeMachine, float]]
 """(node name, snapshot of its state machine, time of the snapshot)."""
 
 
-def places(machine: NodeMachine) -> list[tuple[int, int]]:
+def channels_to_try(machine: NodeMachine) -> list[tuple[int, int]]:
     """Channels that are open, and one on each link that is not."""
     fresh = [(link, 1001 + (up.dialer is True)) for link, up in machine.links.items()]
     return sorted(machine.owners) + fresh
 
 
-def meet(
+def deliver_all(
     states: States,
     name: str,
     messages: Sequence[Any],
-    where: Callable[[NodeMachine], list[tuple[int, int]]] = places,
+    where: Callable[[NodeMachine], list[tuple[int, int]]] = channels_to_try,
 ) -> tuple[int, int]:
     """Deliver every message on every channel to every state of a node. Return the counts (delivered, rejected)."""
     delivered = refused = 0

@@ -170,7 +170,9 @@ FAMILIES = {
     ),
     "MiniMax M2": Family(
         "MiniMax",
-        '<invoke name="{{ name }}">\n' + for_each_argument('<parameter name="{{ k }}">' + BARE + "</parameter>\n") + "</invoke>\n",
+        '<invoke name="{{ name }}">\n'
+        + for_each_argument('<parameter name="{{ k }}">' + BARE + "</parameter>\n")
+        + "</invoke>\n",
         "",
         "<minimax:tool_call>\n",
         "</minimax:tool_call>",
@@ -207,7 +209,7 @@ FAMILIES = {
     "Granite 3": Family("Granite 3", ENVELOPE, ", ", "<|tool_call|>[", "]", special="<|tool_call|>"),
     "Llama 3.1": Family("JSON", ENVELOPE.replace("arguments", "parameters"), None, special="<|python_tag|>"),
 }
-STRANGE = Family("", "CALL {{ name }} WITH " + JSON)
+UNKNOWN_FAMILY = Family("", "CALL {{ name }} WITH " + JSON)
 """A format that the parser does not support."""
 
 
@@ -316,18 +318,18 @@ class ScriptedModel:
         """Make this model the target of nodes started within the block."""
         return mock.patch.object(offers, "load_target", return_value=self.target)
 
-    def will_say(self, text: str, rng: random.Random | None = None) -> list[int]:
+    def set_response(self, text: str, rng: random.Random | None = None) -> list[int]:
         """Script the response to all further prompts, and return its tokens."""
         self.target.script = tokens = self._cut(text, rng or random.Random(0))
         return tokens
 
-    def will_say_in_turn(self, *texts: str) -> None:
+    def queue_responses(self, *texts: str) -> None:
         """Script the next sessions, with one token per byte."""
         self.target.queued = list(map(self.vocabulary.encode_more, texts))
 
 
 @contextmanager
-def acting(folder: Path, family: Family) -> Iterator[ScriptedModel]:
+def serve_scripted_model(folder: Path, family: Family) -> Iterator[ScriptedModel]:
     """Yield a scripted model that is served by its own node."""
     model = ScriptedModel(folder, family)
     with ExitStack() as stack:

@@ -14,7 +14,7 @@ from dsdpmodels.files.safetensors_files import bf16_bits, write_safetensors
 from tests.support.tiny_hf import PIECES, config_json, random_tensors, tokenizer_json, write_tokenizer
 
 TEMPLATE = "{% for message in messages %}{{ message.content }}\n{% endfor %}"
-DRAFTS = "This device is ready to draft"
+READY_TO_DRAFT = "This device is ready to draft"
 ANDROID = "Mozilla/5.0 (Linux; Android 10; K) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0 Mobile Safari/537.36"
 FINISHED_ANSWER = "document.querySelector('#now > .answer:last-child:not(.open)')"
 GREEDY = """for (const id of ["temperature", "top_k", "top_p", "repeat_penalty"]) {
@@ -53,7 +53,7 @@ class BrowserUser:
     def __init__(self, browser: Browser) -> None:
         self.browser = browser
 
-    def take_phone(self) -> BrowserUser:
+    def emulate_phone(self) -> BrowserUser:
         self.browser.size(390, 780, mobile=True)
         self.browser.call("Emulation.setUserAgentOverride", userAgent=ANDROID)
         return self
@@ -110,6 +110,6 @@ class BrowserUser:
             self.browser.js(f"{marked}.map((each) => each.textContent).join('')"),
         )
 
-    def thrown(self) -> list[str]:
+    def uncaught_errors(self) -> list[str]:
         """Return the uncaught exceptions since the page was loaded."""
         return [str(event) for event in self.browser.events if event.get("method") == "Runtime.exceptionThrown"]

@@ -77,12 +77,12 @@ class ControllerStub:
 @contextmanager
 def http_server(home: Path, target: str, **options: Any) -> Iterator[HttpSide]:
     """Run a node within the block, and yield its HTTP server."""
-    with running(home, target, **options) as (_, _, server):
+    with run_http_node(home, target, **options) as (_, _, server):
         yield server
 
 
 @contextmanager
-def running(home: Path, target: str, **options: Any) -> Iterator[tuple[LiveCluster, Node, HttpSide]]:
+def run_http_node(home: Path, target: str, **options: Any) -> Iterator[tuple[LiveCluster, Node, HttpSide]]:
     """Like :func:`http_server`, and also yield the cluster and the node."""
     testbed = LiveCluster.create(home)
     started, found = threading.Event(), {}

@@ -100,9 +100,9 @@ class Hub(ThreadingHTTPServer):
         """the valid signature; all others have expired"""
         self.squashed: set[str] = set()
         """deleted commits; other unknown commits resolve to the newest, as on some mirrors"""
-        self.asked: list[tuple[str, str, str | None]] = []
+        self.requests: list[tuple[str, str, str | None]] = []
         """method, path and Authorization of each request"""
-        self.meddle: Callable[[Handler, Answer], Answer] = lambda request, answer: answer
+        self.response_hook: Callable[[Handler, Answer], Answer] = lambda request, answer: answer
         """a hook that may replace each response"""
 
     def handle_error(self, request: Any, client_address: Any) -> None:
@@ -124,8 +124,8 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         path = unquote(urlsplit(self.path).path)
-        self.server.asked.append((self.command, path, self.headers.get("Authorization")))
-        answer = self.server.meddle(self, self._listing(path) if path.startswith("/api/") else self.file())
+        self.server.requests.append((self.command, path, self.headers.get("Authorization")))
+        answer = self.server.response_hook(self, self._listing(path) if path.startswith("/api/") else self.file())
         body = answer.body[: answer.cut] if self.command == "GET" else b""
         if answer.cut != -1:
             length = {"Transfer-Encoding": "chunked"} if answer.chunked else {"Content-Length": str(len(answer.body))}
@@ -201,7 +201,9 @@ class Handler(BaseHTTPRequestHandler):
         start, end = int(first), min(int(last or len(data)) + 1, len(data))
         if start >= end:
             return _failure(416)
-        return Answer(206, headers | {"Content-Range": f"bytes {start}-{end - 1}/{len(data)}"}, data[start:end], cut=cut)
+        return Answer(
+            206, headers | {"Content-Range": f"bytes {start}-{end - 1}/{len(data)}"}, data[start:end], cut=cut
+        )
 
 
 def _failure(status: int, code: str = "") -> Answer:
@@ -239,7 +241,7 @@ def allow_only(monkeypatch: pytest.MonkeyPatch, url: str, *more: str) -> list[fl
 
 
 @contextmanager
-def serving(folder: Path) -> Iterator[Hub]:
+def serve_hub(folder: Path) -> Iterator[Hub]:
     """A hub in a thread of its own."""
     hub = Hub(folder)
     thread = threading.Thread(target=hub.serve_forever, kwargs={"poll_interval": 0.01})
@@ -253,6 +255,6 @@ def serving(folder: Path) -> Iterator[Hub]:
 
 
 if __name__ == "__main__":
-    with serving(Path(sys.argv[1])) as server:
+    with serve_hub(Path(sys.argv[1])) as server:
         print(server.url, flush=True)
         sys.stdin.read()

@@ -93,15 +93,15 @@ class LiveCluster:
 
     home: Path
     cluster: Cluster
-    made: int = 0
+    num_identities: int = 0
 
     @classmethod
     def create(cls, home: Path) -> LiveCluster:
         return cls(home, init_cluster(home / "cluster", "test"))
 
     def identity(self) -> NodeIdentity:
-        self.made += 1
-        return create_identity(self.cluster, self.home, f"node{self.made}")
+        self.num_identities += 1
+        return create_identity(self.cluster, self.home, f"node{self.num_identities}")
 
     def config(self, *roles: Role, **more: Any) -> NodeConfig:
         values: dict[str, Any] = {

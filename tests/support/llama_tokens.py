@@ -87,7 +87,7 @@ class LlamaTokens:
         count = self._library.llama_vocab_n_tokens(vocabulary)
         return [number for number in range(count) if self._library.llama_vocab_is_eog(vocabulary, number)]
 
-    def follows(self, grammar: str, tokens: Sequence[int]) -> int | None:
+    def count_accepted(self, grammar: str, tokens: Sequence[int]) -> int | None:
         """Return how many tokens llama.cpp's grammar engine accepts, or None if it rejects the GBNF."""
         library = self._library
         vocabulary = library.llama_model_get_vocab(self._model)

@@ -5,7 +5,7 @@ from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.trust import issue, new_key, save_identity
 
 
-def limited(testbed, *roles):
+def restricted_identity(testbed, *roles):
     """Return an identity as `dsdp token --roles` and `dsdp join` leave it."""
     testbed.made += 1
     key, name = new_key(), f"member-{testbed.made:05}"
@@ -15,7 +15,7 @@ def limited(testbed, *roles):
 
 async def join(stack, testbed, address, *roles, **options):
     """Start a node that is limited to ``roles``, and return it once it has a link to ``address``."""
-    identity = options.pop("identity", None) or limited(testbed, *roles)
+    identity = options.pop("identity", None) or restricted_identity(testbed, *roles)
     config = NodeConfig(roles=roles, identity=identity, host=None, peers=(address,), **options)
     node = await stack.enter_async_context(open_node(config))
     while not node.links_to():

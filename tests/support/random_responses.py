@@ -62,10 +62,7 @@ def value(rng: random.Random, depth: int = 0) -> tuple[dict[str, Any], Any]:
 
 
 def members(rng: random.Random, depth: int = 0) -> tuple[dict[str, Any], dict[str, Any]]:
-    drawn = {
-        name: value(rng, depth)
-        for name in rng.sample(["a", "ab", "city", "file_path", "n2"], rng.randrange(4))
-    }
+    drawn = {name: value(rng, depth) for name in rng.sample(["a", "ab", "city", "file_path", "n2"], rng.randrange(4))}
     given = {name: found for name, (_, found) in drawn.items() if rng.random() < 0.8}
     needed = [name for name in given if rng.random() < 0.5]
     return {

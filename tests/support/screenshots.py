@@ -13,8 +13,8 @@ from pathlib import Path
 import trio
 
 from dsdplab.bench._up_cluster import DSDP, _free_ports, cores, start_machine, wait_for_event
-from dsdplab.bench.chromium import Browser, found
-from tests.support.guest_page import DRAFTS, BrowserUser
+from dsdplab.bench.chromium import Browser, find_chromium
+from tests.support.guest_page import READY_TO_DRAFT, BrowserUser
 
 HOST = "127.0.0.1"
 MODEL = "smollm2-1.7b"
@@ -29,7 +29,7 @@ def up_command(name: str, port: int, *options: str) -> list[str]:
 
 
 async def main(directory: Path, homes: Path) -> None:
-    chromium = found()
+    chromium = find_chromium()
     if chromium is None:
         raise SystemExit("Chromium is not installed; see .ci/install")
     cpus = cores()
@@ -66,7 +66,7 @@ def capture_guest(chromium: str, url: str, path: Path) -> None:
         guest = BrowserUser(browser)
         guest.open(url)
         guest.click("Download and draft")
-        guest.sees(DRAFTS)
+        guest.sees(READY_TO_DRAFT)
         ask(guest, GUEST_QUESTION, max_tokens=100)
         save(browser, path)
 

@@ -48,8 +48,8 @@ from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
 VOCABULARY = 512
 VOCABULARY_DIGEST = bytes(range(32))
 TARGET = f"v={VOCABULARY},s=7"
-FORWARD = 0.027
-EXPAND = 0.003
+FORWARD_S = 0.027
+DRAFT_STEP_S = 0.003
 
 
 def hello(name: str, roles: list[Role], models: list[ModelOffer]) -> Hello:
@@ -178,7 +178,7 @@ class Cluster:
         node = SimNode(name, machine)
         node.run[Role.VERIFIER] = (
             VerifyExecutor(tm1_target(options)).run,
-            lambda work: FORWARD + 0.0007 * sum(len(item.tokens) for item in getattr(work, "score", ())),
+            lambda work: FORWARD_S + 0.0007 * sum(len(item.tokens) for item in getattr(work, "score", ())),
         )
         self.world.add(node)
         return leader
@@ -195,7 +195,7 @@ class Cluster:
         patience: float = 10.0,
         payload: int = 1 << 20,
         forwards: int = 1,
-        step: Callable[[Any], float] = lambda work: FORWARD / 4 if isinstance(work, VerifyWork) else 0.0,
+        step: Callable[[Any], float] = lambda work: FORWARD_S / 4 if isinstance(work, VerifyWork) else 0.0,
         **config: Any,
     ) -> Head:
         """Add a pipeline head: a verifier node with the target's first layers, and optionally a leader.
@@ -233,7 +233,7 @@ class Cluster:
         first: int,
         last: int,
         *heads: str,
-        step: Callable[[LayersWork], float] = lambda work: FORWARD / 4,
+        step: Callable[[LayersWork], float] = lambda work: FORWARD_S / 4,
         **more: Any,
     ) -> Stage:
         """A node that holds these layers, connected to heads (``target``, if none is named)."""
@@ -262,7 +262,7 @@ class Cluster:
         leader: str = "target",
         number: int = 1,
         digest: bytes | None = None,
-        step: float = EXPAND,
+        step: float = DRAFT_STEP_S,
         context: int | None = None,
         **config: Any,
     ) -> Drafter:

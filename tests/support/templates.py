@@ -1,7 +1,7 @@
 """Small chat templates, each with restrictions that some published template has."""
 
 from tests.support import guest_page, scripted_model
-from tests.support.families import FAMILIES, STRANGE
+from tests.support.families import FAMILIES, UNKNOWN_FAMILY
 
 TOOLS = "{{ tools | tojson if tools }}"
 CALLS = "{% for c in m.tool_calls %}<call>{{ c.function.name }}{{ c.function.arguments | tojson }}{% endfor %}"
@@ -67,7 +67,7 @@ RESTRICTED = {
 TEMPLATES = {
     **RESTRICTED,
     **{name: family.template for name, family in FAMILIES.items()},
-    "unknown call format": STRANGE.template,
+    "unknown call format": UNKNOWN_FAMILY.template,
     "parrot": scripted_model.TEMPLATE,
     "no roles": guest_page.TEMPLATE,
 }

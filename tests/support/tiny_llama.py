@@ -99,8 +99,8 @@ def write_model(
 
 def free_memory(monkeypatch: pytest.MonkeyPatch, room: float) -> None:
     """Mock ``room`` bytes of free memory for model layers, with nothing reserved for a KV cache."""
-    monkeypatch.setattr(_loader, "USEFUL", -memory.ROOM)
+    monkeypatch.setattr(_loader, "USEFUL", -memory.DRAFT_POSITIONS)
     monkeypatch.setattr(memory, "taken_bytes", lambda: 0)
-    monkeypatch.setattr(memory, "free_bytes", lambda: int(room / _stage_memory.FILLED))
+    monkeypatch.setattr(memory, "free_bytes", lambda: int(room / _stage_memory.LAYER_SHARE))
     monkeypatch.setattr(_stage_memory, "PROGRAM", 0)
     monkeypatch.setattr(memory, "reachable_bytes", memory.free_bytes)

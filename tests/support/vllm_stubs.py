@@ -79,7 +79,7 @@ def _has_vllm() -> bool:
 
 
 @contextmanager
-def stand_ins(monkeypatch: pytest.MonkeyPatch, ranks: Ranks | None = None) -> Iterator[dict[str, str]]:
+def install_stubs(monkeypatch: pytest.MonkeyPatch, ranks: Ranks | None = None) -> Iterator[dict[str, str]]:
     """Install the vLLM stubs and reload the plugin within the block. Yield the registered methods."""
     methods: dict[str, str] = {}
     installed = _has_vllm()

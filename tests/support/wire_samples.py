@@ -130,9 +130,7 @@ def _values(kind: Kind) -> st.SearchStrategy[Any]:
         case Text(limit):
             return st.text(max_size=limit // 4)
         case Tokens(low, high):
-            return st.lists(
-                st.integers(0, MAX_VOCABULARY - 1), min_size=low, max_size=min(high, low + 40)
-            ).map(tuple)
+            return st.lists(st.integers(0, MAX_VOCABULARY - 1), min_size=low, max_size=min(high, low + 40)).map(tuple)
         case Uints(high, count):
             return st.lists(st.integers(0, high), max_size=min(count, SMALL_LISTS)).map(tuple)
         case Sub(record):

@@ -62,7 +62,11 @@ def legal(given: Input) -> dict[str, Any]:
 
 def stream(given: Input) -> dict[str, Any]:
     contract = from_json(Contract, given["contract"])
-    requested, model, settings = parameters_of(contract) or Parameters(), TestModel.parse(contract.model), contract.sampling
+    requested, model, settings = (
+        parameters_of(contract) or Parameters(),
+        TestModel.parse(contract.model),
+        contract.sampling,
+    )
     matcher = None if requested.grammar is None else _open(requested.grammar, model.vocabulary, contract.stop_tokens)
     adjuster = Adjuster(requested, len(contract.prompt), model.vocabulary, matcher)
     sampling = SamplingParameters(settings.temperature, settings.top_k, settings.top_p, requested.min_p or 0)
@@ -83,7 +87,7 @@ def logprob(given: Input) -> dict[str, Any]:
     return {"cost": cost, "likeliest": [list(pair) for pair in likeliest]}
 
 
-def opened(model: TestModel, work: GrammarWork) -> GrammarDone:
+def compile_grammar(model: TestModel, work: GrammarWork) -> GrammarDone:
     """Compile the grammar that the verifier's state machine requested, and return the matcher or the error."""
     try:
         return GrammarDone(TableEngine(model.vocabulary).open(work.kind, work.grammar, work.stop_tokens))

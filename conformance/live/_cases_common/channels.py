@@ -11,7 +11,9 @@ import trio
 from conformance.live import hands
 from conformance.live.cases_channels import MISUSED, ORPHANS, UNEXPECTED, _open_channel, opener, opening
 from conformance.live.cases_client import content as expect_accepted
-from conformance.live.cases_leader import pace, solo as solo_session, whole as run_stream
+from conformance.live.cases_leader import pace
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
 from conformance.live.every_role import link_case
 from conformance.live.hello import FEATURES
 from conformance.live.peer import Peer
@@ -213,7 +215,9 @@ async def in_turn(t: LiveTestee) -> None:
         await verifier.peer.raw(encode_message(verifier.released[-1], SOME_VERDICT), "crosses RELEASE")
         await verifier.peer.alive("CH-4")
     await _expect_no_response(stream.peer, stream.channel, "CH-8")
-    t.trial.expect("CH-4", "the leader must ignore a VERDICT after RELEASE", [], verifier.peer.waiting(verifier.released[0]))
+    t.trial.expect(
+        "CH-4", "the leader must ignore a VERDICT after RELEASE", [], verifier.peer.waiting(verifier.released[0])
+    )
 
 
 @leader_case("ends-with-its-channels", "A session ends when its client's link ends in any way", "CH-8", "C-13", "E-6")

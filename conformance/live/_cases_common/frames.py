@@ -10,11 +10,12 @@ from dataclasses import replace
 import trio
 
 from conformance.case import Rung, case
-from conformance.live._cases_leader.verdicts import in_turn
+from conformance.live._cases_leader.verdicts import run_with_verifiers
 from conformance.live._session_helpers import live_case
 from conformance.live.cases_bytes import HANDSHAKE_MAX
 from conformance.live.cases_handshake import refused_hello
-from conformance.live.cases_leader import pace, solo as solo_session
+from conformance.live.cases_leader import pace
+from conformance.live.cases_leader import solo as solo_session
 from conformance.live.every_role import link_case
 from conformance.live.hands import VerifierHand
 from conformance.live.sessions import Model, NotTestModel, Session
@@ -86,13 +87,15 @@ async def max_payload_of_a_drafter(t: LiveTestee) -> None:
     await drafter.alive("H-2")
     prompt = tuple(t.rng.randrange(4, model.v) for _ in range(HANDSHAKE_MAX // 3))
     session = solo_session(t, prompt=prompt, max_tokens=1, max_context=1 << 20)
-    await in_turn(t, session, [{"twist": pace(0.05), "max_context": 1 << 20}])
+    await run_with_verifiers(t, session, [{"twist": pace(0.05), "max_context": 1 << 20}])
     await drafter.alive("F-2")
 
 
 @live_case("leader/verdict-cut-off", "A VERDICT frame one byte short is not used; the verifier is lost", "F-5", "S-17")
 async def verdict_cut_off(t: LiveTestee) -> None:
-    async def on_verify(verifier: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict) -> None:
+    async def on_verify(
+        verifier: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict
+    ) -> None:
         (token,) = session.other(session.tokens)
         other = replace(correct, token=token, digest=session.digest_of((*session.tokens, token))[:16])
         payload = encode_payload(other)
@@ -101,7 +104,7 @@ async def verdict_cut_off(t: LiveTestee) -> None:
         await trio.sleep(0.1)
         await verifier.peer.hang_up()
 
-    await in_turn(t, solo_session(t, max_tokens=4), [{"twist": on_verify}, {}], max_drafters=0)
+    await run_with_verifiers(t, solo_session(t, max_tokens=4), [{"twist": on_verify}, {}], max_drafters=0)
 
 
 # ---------------------------------------------------------------- on the channel of a session

@@ -12,7 +12,7 @@ from typing import Any
 import trio
 
 from conformance.live import hands
-from conformance.live._mock_head import chain, seat
+from conformance.live._mock_head import chain, reserve_stage
 from conformance.live._session_helpers import flip_last_bit, forbid_sessions, live_case
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.drafting import attach
@@ -210,7 +210,7 @@ async def drafter_needs_no_rows(t: LiveTestee) -> None:
 
 @image_case("stage/images", "A run is answered once it is complete, however many ROWS it takes", "IM-8")
 async def stage_waits(t: LiveTestee) -> None:
-    head = await seat(t, await t.connect(Role.VERIFIER, features=FEATURES))
+    head = await reserve_stage(t, await t.connect(Role.VERIFIER, features=FEATURES))
     rows = chain(range(4, 10))
     for index, row in enumerate(rows):
         ahead = len(rows) - 1 - index

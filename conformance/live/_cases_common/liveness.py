@@ -6,7 +6,9 @@ import trio
 
 from conformance.live.cases_channels import opener, opening
 from conformance.live.cases_dialer import PEERS
-from conformance.live.cases_liveness import BEAT_MS, MOST_SLOW as MAX_SLOWDOWN, TRIES, quiet as connect_silent_peer
+from conformance.live.cases_liveness import BEAT_MS, TRIES
+from conformance.live.cases_liveness import MOST_SLOW as MAX_SLOWDOWN
+from conformance.live.cases_liveness import quiet as connect_silent_peer
 from conformance.live.every_role import link_case
 from conformance.live.peer import described
 from conformance.live.testee import LiveTestee

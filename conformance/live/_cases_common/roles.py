@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from conformance.live import hands
 from conformance.live.cases_dialer import PEERS
-from conformance.live.cases_leader import leader_case, solo as solo_session, whole as run_stream
+from conformance.live.cases_leader import leader_case
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
 from conformance.live.every_role import every_role, link_case
 from conformance.live.peer import Peer
 from conformance.live.streams import open_stream

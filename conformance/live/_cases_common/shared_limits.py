@@ -14,7 +14,8 @@ from conformance.live import hands
 from conformance.live._session_helpers import VerdictGate, live_case
 from conformance.live.cases_channels import _open_channel
 from conformance.live.cases_client_quorum import Circle as MockGroup
-from conformance.live.cases_leader import solo as solo_session, whole as run_stream
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
 from conformance.live.cases_quorum import VOTING, quorum_session
 from conformance.live.every_role import every_role
 from conformance.live.members import Member

@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from conformance.live.cases_channels import opening
-from conformance.live.cases_liveness import BEAT_MS, MOST_SLOW as MAX_SLOWDOWN, quiet as connect_silent_peer
+from conformance.live.cases_liveness import BEAT_MS
+from conformance.live.cases_liveness import MOST_SLOW as MAX_SLOWDOWN
+from conformance.live.cases_liveness import quiet as connect_silent_peer
 from conformance.live.every_role import every_role
 from conformance.live.peer import Peer
 from conformance.live.serving import serve_over

@@ -33,7 +33,7 @@ async def _request_upgrade(
     tunnel = Tunnel(transport, ConnectionType.CLIENT, t.trial.dice(f"{t.trial.source}/cuts"))
     t.nursery.start_soon(tunnel.hold)
     with trio.move_on_after(t.trial.seconds()):
-        return tunnel, await tunnel.ask(t.site.dial.address, subprotocols, headers)
+        return tunnel, await tunnel.upgrade(t.site.dial.address, subprotocols, headers)
     return tunnel, None
 
 
@@ -79,7 +79,7 @@ async def text(t: LiveTestee) -> None:
     tunnel = await _tunnel(t)
     peer = await _link(t, tunnel, "W-1")
     await peer.alive("H-2")
-    await tunnel.tell(events.TextMessage("text"))
+    await tunnel.send_events(events.TextMessage("text"))
     await peer.over("W-1")
 
 
@@ -137,7 +137,7 @@ async def _read_upgrade(t: NewcomerTestee, joiner: Guest, transport: trio.Socket
         if await transport.socket.recv(1, socket.MSG_PEEK) != b"G":
             await _admit(t, joiner, transport)
             raise Unsupported("this case does not apply: the joining node skips WebSocket addresses")
-        request = await tunnel.hear()
+        request = await tunnel.next_event()
     if not isinstance(request, events.Request):
         raise Failed("W-5", "the joining node does not request a WebSocket", "a request", "none", timed=True)
     t.trial.expect("W-5", "the joining node requests the wrong path", PATH, request.target)
@@ -158,7 +158,7 @@ async def _admit(t: NewcomerTestee, joiner: Guest, transport: trio.abc.Stream) -
 async def joins(t: NewcomerTestee) -> None:
     async with t.invited("ws/", "") as joiner, await joiner.dials() as transport:
         tunnel = await _read_upgrade(t, joiner, transport)
-        await tunnel.tell(events.AcceptConnection(SUBPROTOCOL))
+        await tunnel.send_events(events.AcceptConnection(SUBPROTOCOL))
         await _admit(t, joiner, tunnel)
 
 
@@ -173,7 +173,7 @@ async def tries_next_address(t: NewcomerTestee) -> None:
     async with t.invited("ws/", "") as joiner:
         async with await joiner.dials() as transport:
             tunnel = await _read_upgrade(t, joiner, transport)
-            await tunnel.tell(events.AcceptConnection())
+            await tunnel.send_events(events.AcceptConnection())
             with trio.move_on_after(t.trial.seconds()):
                 if data := await tunnel.receive_some():
                     raise Failed("W-2", "the joining node uses a WebSocket with no subprotocol", "nothing", data[:32])

@@ -8,8 +8,8 @@ from typing import Any
 
 from conformance.live import hands
 from conformance.live._dimensions import BOUNDARIES, COUNTERS, WITH_VOTERS, register
-from conformance.live._mock_head import seat
-from conformance.live._quorum_stepping import SteppedVerifier, founded, part, voters_only_here
+from conformance.live._mock_head import reserve_stage
+from conformance.live._quorum_stepping import SteppedVerifier, disconnect, lock_voters, open_group
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_liveness import quiet as connect_silent_peer
 from conformance.live.cases_quorum import quorum_session
@@ -81,9 +81,9 @@ async def _verdict(t: LiveTestee) -> Pending:
 
 async def _vote(t: LiveTestee) -> Pending:
     verifier = await SteppedVerifier.connect(t)
-    _, voter, _ = await founded(t, quorum_session(t))
+    _, voter, _ = await open_group(t, quorum_session(t))
     verifier.allow(1)
-    prepare = await voter.hears(m.Prepare, "Q-33")
+    prepare = await voter.expect(m.Prepare, "Q-33")
     return voter.peer, voter.channel, m.Vote(view=prepare.view, height=prepare.height, digest=prepare.digest)
 
 
@@ -101,13 +101,13 @@ async def _commit(t: LiveTestee) -> Pending:
 
 
 async def _rows(t: LiveTestee) -> Pending:
-    head = await seat(t)
+    head = await reserve_stage(t)
     return head.peer, head.channel, head.rows_of([(0, 0, 5)])
 
 
 async def refuses_aliases(t: LiveTestee, *, setup: Setup, field: str, clause: str, code: ErrorCode) -> None:
     if setup is _vote:
-        await voters_only_here(t)
+        await lock_voters(t)
     await t.hello()
     for bit in BITS:
         earlier = len(t.peers)
@@ -121,7 +121,7 @@ async def refuses_aliases(t: LiveTestee, *, setup: Setup, field: str, clause: st
         await peer.refused(channel, clause, *codes)
         for used in t.peers[earlier:]:
             if not used.ended:
-                await part(used)
+                await disconnect(used)
 
 
 FIELDS: tuple[tuple[Role, Setup, str, str, ErrorCode], ...] = (

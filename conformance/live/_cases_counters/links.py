@@ -9,7 +9,8 @@ import trio
 
 from conformance.live import _mock_head, hands
 from conformance.live._dimensions import counter
-from conformance.live.cases_leader import solo as solo_session, whole as run_stream
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
 from conformance.live.drafting import attach
 from conformance.live.every_role import EVERY
 from conformance.live.peer import Peer
@@ -68,7 +69,7 @@ class _Sessions:
                 await reader.read_to((*prompt, 5))
                 await reader.ends(int(Finish.LENGTH))
             case Role.STAGE:
-                seat = await _mock_head.seat(t, peer)
+                seat = await _mock_head.reserve_stage(t, peer)
                 await seat.compute(_mock_head.chain([5]))
                 await peer.send(m.Vacate(), seat.channel)
 

@@ -7,7 +7,7 @@ from functools import partial
 
 from conformance.live import hands
 from conformance.live._dimensions import BOUNDARIES, WITH_VOTERS, counter, filler
-from conformance.live._quorum_stepping import Log, asked, part, voters_only_here
+from conformance.live._quorum_stepping import Log, disconnect, lock_voters, wait_for_enlist
 from conformance.live.cases_client_quorum import circle as mock_group
 from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
 from conformance.live.testee import LiveTestee
@@ -54,10 +54,10 @@ async def write_log(group: Group, start: Start) -> tuple[Leading, tuple[int, ...
     return leading, log
 
 
-async def cross(group: Group, start: Start) -> tuple[Leading, tuple[int, ...]]:
+async def cross_boundary(group: Group, start: Start) -> tuple[Leading, tuple[int, ...]]:
     """Take every counter beyond its start: a later view commits two more blocks."""
     first, log = await write_log(group, start)
-    await part(first.peer)
+    await disconnect(first.peer)
     second = await group.lead(start.view + GROUP_SIZE, len(log))
     group.check_report(second.answer, start.view, start.height, log, len(log), len(log))
     for token in (6, 7):
@@ -70,14 +70,14 @@ async def cross(group: Group, start: Start) -> tuple[Leading, tuple[int, ...]]:
 async def expect_stale(group: Group, view: int) -> None:
     peer = await group.link(view)
     await peer.refused(await peer.open(group.enlist_of(view)), "Q-13", ErrorCode.VIEW_STALE)
-    await part(peer)
+    await disconnect(peer)
 
 
 async def voter_ledger(t: LiveTestee, *, boundary: int, field: str) -> None:
     start = Start.below(boundary, field)
     group = await make_group(t, prompt=PROMPT, max_tokens=start.position + 2)
-    second, log = await cross(group, start)
-    await part(second.peer)
+    second, log = await cross_boundary(group, start)
+    await disconnect(second.peer)
     await expect_stale(group, start.view)
     last = await group.lead(m.U32, len(log) - 1)
     group.check_report(last.answer, second.view, second.height, log, len(log), len(log) - 1)
@@ -92,31 +92,31 @@ async def voter_ledger(t: LiveTestee, *, boundary: int, field: str) -> None:
 
 async def takeover(t: LiveTestee, *, boundary: int, field: str) -> None:
     """The node's own log ends below the boundary, and another voter reports a better one beyond it."""
-    await voters_only_here(t)
+    await lock_voters(t)
     start = Start.below(boundary, field)
     context = start.position + 16
     group = await make_group(t, prompt=PROMPT, max_tokens=start.position + 2, max_context=context)
     first, log = await write_log(group, start)
-    await part(first.peer)
+    await disconnect(first.peer)
     second = await group.lead(start.view + GROUP_SIZE, len(log))
     await hands.verifier(t, t.own_model(), max_context=context)
     peer = await t.connect(Role.VOTER, identity=group.last)
-    await part(second.peer)
-    voter = await asked(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
+    await disconnect(second.peer)
+    voter = await wait_for_enlist(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
     view = voter.enlist.view
     if view < second.view or view % GROUP_SIZE != 1:
         t.trial.failed("Q-2", "the node requests a view that is stale or not its own", second.view + 1, view)
     best = Log(second.view if field == "view" else start.view, start.height + 1, (*log[1:], 6))
     await voter.report(best)
-    prepare = await voter.hears(m.Prepare, "Q-32")
+    prepare = await voter.expect(m.Prepare, "Q-32")
     if prepare.height <= best.height or prepare.tokens[: len(best.tokens)] != best.tokens:
         reason = "the first PREPARE does not continue the best log"
         t.trial.failed("Q-31", reason, f"its tokens, at height {best.height + 1}", f"height {prepare.height}")
     await voter.vote(prepare)
     while prepare.finish is None:
-        prepare = await voter.hears(m.Prepare, "Q-33")
+        prepare = await voter.expect(m.Prepare, "Q-33")
         await voter.vote(prepare)
-    await voter.told(prepare.height, "Q-39")
+    await voter.wait_for_commit(prepare.height, "Q-39")
 
 
 async def client_view(t: LiveTestee, *, boundary: int) -> None:

@@ -8,11 +8,12 @@ from functools import partial
 
 from conformance.live import hands
 from conformance.live._dimensions import BOUNDARIES, counter, filler, require_payload
-from conformance.live._mock_head import chain, offer_of, seat
-from conformance.live._session_helpers import VerdictGate, asked, under_way
+from conformance.live._mock_head import chain, offer_of, reserve_stage
+from conformance.live._session_helpers import VerdictGate, run_until_paused, wait_for_verify
 from conformance.live._stepping import SteppedSession
 from conformance.live.cases_client import content as expect_accepted
-from conformance.live.cases_leader import solo as solo_session, whole as run_stream
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
 from conformance.live.drafting import attach
 from conformance.live.serving import serve
 from conformance.live.sessions import Session
@@ -134,7 +135,7 @@ async def leader_prefix(t: LiveTestee, *, boundary: int, offset: int) -> None:
     session = solo_session(t, prompt=filler(boundary + offset), max_tokens=4, max_context=context)
     drafter = await t.connect(Role.DRAFTER, models=(model.drafter().offer(context),))
     t.nursery.start_soon(hands.DrafterHand(t, drafter, model.drafter()).serve)
-    first, stream = await under_way(t, session, VerdictGate(1), max_context=context, max_nodes=1)
+    first, stream = await run_until_paused(t, session, VerdictGate(1), max_context=context, max_nodes=1)
     await hands.verifier(t, model, max_context=context)
     await first.peer.hang_up()
     await stream.finish()
@@ -146,7 +147,7 @@ async def leader_rounds(t: LiveTestee, *, boundary: int) -> None:
     stream = await open_stream(t, solo_session(t, max_tokens=boundary + 3))
     await stream.start()
     for count in range(boundary + 2):
-        await asked(first, count + 1, "V-2")
+        await wait_for_verify(first, count + 1, "V-2")
     await hands.verifier(t, t.own_model())
     await first.peer.hang_up()
     if stats := (await stream.finish()).stats:
@@ -171,7 +172,7 @@ async def leader_draft_numbers(t: LiveTestee, *, boundary: int) -> None:
     stepped = SteppedSession(t, solo_session(t, max_tokens=3 * MAX_DRAFT_ROUNDS))
     await stepped.begin(origins=False)
     drafter = await stepped.drafter()
-    drafts = drafter.seat
+    drafts = drafter.state
     session = stepped.verified
     per_round = min(boundary // 16, MAX_NODES)
     while len(drafts.nodes) < boundary + 3 * per_round:
@@ -185,7 +186,7 @@ async def leader_draft_numbers(t: LiveTestee, *, boundary: int) -> None:
             raise Skipped("the leader released the drafter, most of whose tokens are waste (D-19)")
         drafts.nodes += [()] * per_round
         await drafter.peer.send(outdated, drafts.channel)
-    await drafter.hear()
+    await drafter.receive_pending()
     attached = drafts.detached is None
     if (stats := (await stepped.close()).stats) and attached:
         counts = (stats.drafted, stats.accepted + sum(stats.waste))
@@ -204,7 +205,7 @@ async def client_stats(t: LiveTestee, *, boundary: int) -> None:
 
 
 async def stage_jobs(t: LiveTestee, *, boundary: int) -> None:
-    head = await seat(t)
+    head = await reserve_stage(t)
     for token in filler(boundary + 2):
         await head.compute(chain([token]))
 
@@ -218,7 +219,7 @@ async def _require_slots(t: LiveTestee, slots: int, context: int) -> None:
 async def stage_slots(t: LiveTestee, *, boundary: int) -> None:
     """Two sequences use slots that differ only in the boundary's bit."""
     await _require_slots(t, boundary + 3, 3)
-    head = await seat(t, slots=boundary + 3, max_context=3)
+    head = await reserve_stage(t, slots=boundary + 3, max_context=3)
     await head.compute(chain([5, 6]))
     await head.compute(chain([7, 4], boundary))
     await head.compute([(2, 1, 5), (boundary + 2, boundary + 1, 5)])
@@ -227,7 +228,7 @@ async def stage_slots(t: LiveTestee, *, boundary: int) -> None:
 async def stage_positions(t: LiveTestee, *, boundary: int) -> None:
     count = boundary + 2
     await _require_slots(t, count, count)
-    head = await seat(t, slots=count, max_context=count)
+    head = await reserve_stage(t, slots=count, max_context=count)
     await head.compute(chain(filler(count)))
 
 

@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import trio
 
-from conformance.live.cases_drafter import _attached, _drafted as attach_with_drafts, _goes_on as expect_progress, drafter_case, settle as read_until_idle
+from conformance.live.cases_drafter import _attached, drafter_case
+from conformance.live.cases_drafter import _drafted as attach_with_drafts
+from conformance.live.cases_drafter import _goes_on as expect_progress
+from conformance.live.cases_drafter import settle as read_until_idle
 from conformance.live.cases_drafter_refusals import attach_of
 from conformance.live.drafting import attach
 from conformance.live.testee import LiveTestee

@@ -7,7 +7,8 @@ from dataclasses import replace
 
 from conformance.case import Rung, case
 from conformance.live import hands
-from conformance.live.cases_leader import solo as solo_session, whole as run_stream
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
 from conformance.live.hands import VerifierHand
 from conformance.live.sessions import Session
 from conformance.live.streams import open_stream
@@ -26,7 +27,9 @@ async def _connect_verifier(t: LiveTestee, change: Callable[[Verdict, Session], 
     """Connect a mock verifier that returns guesses on request. ``change`` may then corrupt each verdict."""
     head = t.own_model().drafter()
 
-    async def on_verify(verifier: VerifierHand, channel: int, session: Session, request: Verify, verdict: Verdict) -> Verdict:
+    async def on_verify(
+        verifier: VerifierHand, channel: int, session: Session, request: Verify, verdict: Verdict
+    ) -> Verdict:
         if request.guesses and verdict.finish is None:
             parents = None if request.parents is None else tuple(request.parents)
             prefix = session.tokens + session.walk(request.tokens, parents).tokens

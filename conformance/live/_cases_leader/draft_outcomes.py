@@ -5,7 +5,7 @@ The leader merges drafts into a trie rooted at the verified prefix (``session.ro
 
 from __future__ import annotations
 
-from conformance.live._stepping import CAUSES, SteppedSession, stepping
+from conformance.live._stepping import WASTE_CAUSES, SteppedSession, start_stepped_session
 from conformance.live.cases_leader import leader_case
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Failed, Skipped
@@ -20,8 +20,8 @@ DRAFTER_COUNT, MAX_NODES_EACH = 7, 64
 
 async def _expect_stats(session: SteppedSession, clause: str, *allowed: dict[str, int]) -> None:
     """Close the session and check that its counts equal one of ``allowed``. Skip if the leader hit a trie limit."""
-    stats = await session.books()
-    got = {cause: count for cause, count in zip(("accepted", *CAUSES), (stats.accepted, *stats.waste)) if count}
+    stats = await session.final_stats()
+    got = {cause: count for cause, count in zip(("accepted", *WASTE_CAUSES), (stats.accepted, *stats.waste)) if count}
     wanted = [{cause: count for cause, count in each.items() if count} for each in allowed]
     if got in wanted:
         return
@@ -35,9 +35,9 @@ async def _expect_stats(session: SteppedSession, clause: str, *allowed: dict[str
     "TRIE-1", "TRIE-12", "TRIE-9", "TRIE-10", "D-9",
 )  # fmt: skip
 async def same_node(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
-    other.need(5)
+    other.require_credit(5)
     await drafter.propose(session.root, (4, 5))
     await drafter.propose(session.root, (4,))
     await other.propose(session.root, (4, 5, 6))
@@ -50,9 +50,9 @@ async def same_node(t: LiveTestee) -> None:
     "TRIE-2", "D-10", "D-9",
 )  # fmt: skip
 async def ahead(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
-    drafter.need(6)
+    drafter.require_credit(6)
     await drafter.propose(session.root, (4, 5))
     await drafter.propose(session.root, (9,))
     await drafter.propose((*session.root, 4, 5), (6,))
@@ -67,9 +67,9 @@ async def ahead(t: LiveTestee) -> None:
     "TRIE-2", "TRIE-9", "D-9",
 )  # fmt: skip
 async def unknown_base(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter = await session.drafter()
-    drafter.need(4)
+    drafter.require_credit(4)
     await drafter.propose(session.root, (4, 5))
     await drafter.propose((*session.root, 6), (5, 7))
     await _expect_stats(session, "TRIE-2", {"unverified": 4}, {"unverified": 2, "orphan": 2})
@@ -80,13 +80,13 @@ async def unknown_base(t: LiveTestee) -> None:
     "TRIE-2", "TRIE-10", "D-9", since="draft-2",
 )  # fmt: skip
 async def other_position(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter = await session.drafter()
-    drafter.need(1)
+    drafter.require_credit(1)
     await drafter.propose(session.root, (4,))
     for base in (session.root, (*session.root, 4)):
         for position in (0, len(base) - 1, len(base) + 1, FAR_POSITION):
-            await drafter.misname(base, position, (5, 6))
+            await drafter.propose_at_position(base, position, (5, 6))
     await _expect_stats(session, "TRIE-2", {"wrong": 16, "unverified": 1})
 
 
@@ -96,13 +96,13 @@ async def other_position(t: LiveTestee) -> None:
 )  # fmt: skip
 async def behind(t: LiveTestee) -> None:
     """All bases but the last are at the same position, which a leader may have evicted."""
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter = await session.drafter()
     await session.step()
     base, (a, b, c) = session.root, session.verified.ahead(3)
     (x,), (y,) = session.verified.other(session.root[:-1]), session.verified.other((*base, a))
     await session.step(2)
-    drafter.need(2)
+    drafter.require_credit(2)
     await drafter.propose(base, (a, b, c, 4))  # two are stale, two live
     await drafter.propose(base, (a, y, c))  # one is stale, two are wrong
     await drafter.propose(base, (*session.verified.other(base), b))
@@ -116,24 +116,29 @@ async def behind(t: LiveTestee) -> None:
     "TRIE-8", "TRIE-9", "TRIE-10",
 )  # fmt: skip
 async def root_moves(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter = await session.drafter()
-    drafter.need(6)
+    drafter.require_credit(6)
     start, right = len(session.root), session.verified.ahead(3)
     await drafter.propose(session.root, right)
     await drafter.propose(session.root, (*session.verified.other(session.root), 4))
     await drafter.propose((*session.root, right[0]), session.verified.other((*session.root, right[0])))
     await session.step(2)
     passed = min(len(session.root) - start, len(right))
-    expected = {"accepted": session.accepted, "late": passed - session.accepted, "wrong": 3, "unverified": len(right) - passed}
+    expected = {
+        "accepted": session.accepted,
+        "late": passed - session.accepted,
+        "wrong": 3,
+        "unverified": len(right) - passed,
+    }
     await _expect_stats(session, "TRIE-8", expected)
 
 
 @leader_case("books-next-draft", "Descendants of the new root stay in the trie", "TRIE-8", "TRIE-9")
 async def next_draft(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter = await session.drafter()
-    drafter.need(5)
+    drafter.require_credit(5)
     await drafter.propose(session.root, (*session.verified.ahead(1), 4, 5))
     await session.step()
     await drafter.propose(session.root, (4, 5))
@@ -142,9 +147,9 @@ async def next_draft(t: LiveTestee) -> None:
 
 @leader_case("books-drafter-left", "The nodes of a drafter that left stay in the trie", "D-13", "TRIE-9")
 async def drafter_left(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
-    drafter.need(3)
+    drafter.require_credit(3)
     await drafter.propose(session.root, (4, 5, 6))
     await drafter.leave(DETACH_LEAVING)
     await other.propose(session.root, (4, 5))
@@ -156,10 +161,10 @@ async def drafter_left(t: LiveTestee) -> None:
     "TRIE-5", "TRIE-10", "D-9", since="draft-2",
 )  # fmt: skip
 async def far_ahead(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter = await session.drafter()
-    drafter.need(2)
-    await drafter.misname((*session.root, 4), FAR_POSITION, (5, 6))
+    drafter.require_credit(2)
+    await drafter.propose_at_position((*session.root, 4), FAR_POSITION, (5, 6))
     await _expect_stats(session, "TRIE-5", {"too_deep": 2})
 
 
@@ -167,19 +172,19 @@ async def far_ahead(t: LiveTestee) -> None:
     "books-full-trie", "Likelier nodes from many drafters evict no node that is being verified", "TRIE-7", "TRIE-9"
 )
 async def full_trie(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter = await session.drafter()
-    drafter.need(4)
+    drafter.require_credit(4)
     await drafter.propose(session.root, session.verified.ahead(4), score=8)
     await session.step()
     tokens = iter(token for token in range(4, session.verified.model.v) if token != session.verified.say(session.root))
     for _ in range(DRAFTER_COUNT):
         other = await session.drafter()
-        for _, token in zip(range(min(other.room, MAX_NODES_EACH)), tokens):
-            await other.peer.send(other.proposal(session.root, (token,), score=0), other.seat.channel)
-        await other.hear()
+        for _, token in zip(range(min(other.credit_left, MAX_NODES_EACH)), tokens):
+            await other.peer.send(other.proposal(session.root, (token,), score=0), other.state.channel)
+        await other.receive_pending()
     await session.step()
-    stats = await session.books()
+    stats = await session.final_stats()
     if stats.accepted != session.accepted:
         raise Failed("TRIE-7", "`accepted` in `stats` does not match the verdicts", session.accepted, stats.accepted)
 
@@ -189,9 +194,9 @@ async def full_trie(t: LiveTestee) -> None:
     "TRIE-12", "S-18", needs=("ORIGINS",),
 )  # fmt: skip
 async def origin_stays(t: LiveTestee) -> None:
-    session = await stepping(t, origins=True)
+    session = await start_stepped_session(t, origins=True)
     later, first = await session.drafter(), await session.drafter()
-    first.need(4)
+    first.require_credit(4)
     await first.propose(session.root, session.verified.ahead(4))
     await later.propose(session.root, session.verified.ahead(4), score=0)
     await first.leave(DETACH_LEAVING)
@@ -200,6 +205,8 @@ async def origin_stays(t: LiveTestee) -> None:
         raise Skipped("the leader sent none of the drafts for verification")
     while session.stream.session.position < len(session.root):
         await session.stream.step()
-    origins = [session.stream.known[number] for block in session.stream.blocks for number in block.origins or b"" if number]
+    origins = [
+        session.stream.known[number] for block in session.stream.blocks for number in block.origins or b"" if number
+    ]
     wanted = [first.peer.identity.node_id] * session.accepted
     t.trial.expect("TRIE-12", "`origins` does not name the drafter that proposed first", wanted, origins)

@@ -10,13 +10,15 @@ from conformance.live import hands as mocks
 from conformance.live._session_helpers import (
     WATCH_S,
     VerdictGate,
-    asked,
     flip_last_bit,
     forbid_sessions,
     live_case,
-    under_way,
+    run_until_paused,
+    wait_for_verify,
 )
-from conformance.live.cases_leader import pace, solo as solo_session, whole as run_stream
+from conformance.live.cases_leader import pace
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
 from conformance.live.hands import DrafterHand, DraftSession
 from conformance.live.peer import Peer
 from conformance.live.streams import Stream, open_stream
@@ -47,7 +49,7 @@ async def drafters_nearly_fit(t: LiveTestee) -> None:
             await peer.alive("H-2")
 
     await decoys()
-    _, stream = await under_way(t, solo_session(t, max_tokens=4), gate)
+    _, stream = await run_until_paused(t, solo_session(t, max_tokens=4), gate)
     await decoys()
     gate.let()
     await stream.finish()
@@ -59,7 +61,7 @@ async def drafters_at_most_later(t: LiveTestee) -> None:
     verifier = await mocks.verifier(t, model, twist=gate)
     stream = await open_stream(t, solo_session(t, profile=model.profile, max_tokens=4), max_drafters=1)
     await stream.start()
-    await asked(verifier, 2)
+    await wait_for_verify(verifier, 2)
     drafters: list[DrafterHand] = []
 
     async def attached_drafters() -> list[DrafterHand]:
@@ -165,7 +167,7 @@ async def drafters_without_number(t: LiveTestee) -> None:
     verifier = await mocks.verifier(t, model, twist=gate)
     stream = await open_stream(t, solo_session(t, temperature=0, max_tokens=1000), origins=True)
     await stream.start()
-    await asked(verifier, 1)
+    await wait_for_verify(verifier, 1)
     session, drafter, before = stream.session, model.drafter(), None
     for count in range(1, MAX_DRAFTER_NUMBER + 2):
         peer = await t.connect(Role.DRAFTER, models=(drafter.offer(),))
@@ -178,7 +180,7 @@ async def drafters_without_number(t: LiveTestee) -> None:
         await peer.send(Propose(position=session.position, base=session.short, tokens=tokens), channel)
         await peer.alive("H-2")
         gate.let(2 if count == MAX_DRAFTER_NUMBER else 1)
-        await asked(verifier, int(gate.rounds) + 1)
+        await wait_for_verify(verifier, int(gate.rounds) + 1)
         while session.position < verifier.requests[-1].position:
             await stream.step()
         if before is not None:

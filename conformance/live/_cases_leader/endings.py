@@ -8,15 +8,16 @@ import trio
 
 from conformance.live import hands as mocks
 from conformance.live._session_helpers import (
-    NO_ROOM,
+    OVERLOADED_ERROR,
     VerdictGate,
-    asked,
-    engaged,
     expect_session_error,
+    has_open_session,
     live_case,
-    under_way,
+    run_until_paused,
+    wait_for_verify,
 )
-from conformance.live.cases_leader import solo as solo_session, whole as run_stream
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
 from conformance.live.hands import DrafterHand, VerifierHand
 from conformance.live.sessions import Model, Session, make_session
 from conformance.live.streams import Stream, open_stream
@@ -71,13 +72,13 @@ async def _closed(stream: Stream) -> None:
 async def close_in_flight(t: LiveTestee) -> None:
     """The referee checks RELEASE, and DETACH for the drafter that never sent ATTACHED."""
     await (await t.connect(Role.DRAFTER, models=(t.own_model().drafter().offer(),), name="mute")).alive("H-2")
-    _, stream = await under_way(t, solo_session(t), VerdictGate(2))
+    _, stream = await run_until_paused(t, solo_session(t), VerdictGate(2))
     await _closed(stream)
 
 
 @live_case("leader/close-without-verifier", "CLOSE is answered while the session waits for a verifier", "S-15")
 async def close_without_verifier(t: LiveTestee) -> None:
-    mock, stream = await under_way(t, solo_session(t), VerdictGate(2))
+    mock, stream = await run_until_paused(t, solo_session(t), VerdictGate(2))
     await mock.peer.leave()
     await mock.peer.over("C-13")
     await _closed(stream)
@@ -86,7 +87,7 @@ async def close_without_verifier(t: LiveTestee) -> None:
 async def _await_release(mock: VerifierHand | DrafterHand, kind: type) -> None:
     """Wait until the leader has closed all channels that it opened to this peer."""
     with trio.move_on_after(mock.t.trial.seconds()):
-        while engaged(mock.peer):
+        while has_open_session(mock.peer):
             mock.peer.check()
             await trio.sleep(0.02)
         return
@@ -98,7 +99,7 @@ async def _await_release(mock: VerifierHand | DrafterHand, kind: type) -> None:
 async def refused_lets_go(t: LiveTestee) -> None:
     async def on_assign(_: Assign) -> Error:
         await drafter.peer.alive("H-2")
-        return NO_ROOM
+        return OVERLOADED_ERROR
 
     drafter = await mocks.drafter(t, t.own_model().drafter(), mocks.silent)
     await mocks.verifier(t, t.own_model(), take=on_assign)
@@ -114,10 +115,10 @@ async def refused_lets_go(t: LiveTestee) -> None:
 )  # fmt: skip
 async def fault_lets_go(t: LiveTestee) -> None:
     model = t.own_model()
-    first, stream = await under_way(t, solo_session(t), VerdictGate(1))
+    first, stream = await run_until_paused(t, solo_session(t), VerdictGate(1))
     await first.peer.hang_up()
     second = await mocks.verifier(t, model, twist=VerdictGate(1))
-    await asked(second, 2, "L-4")
+    await wait_for_verify(second, 2, "L-4")
     drafters = [await mocks.drafter(t, model.drafter(60_000, number), mocks.silent) for number in (1, 2)]
     await stream.peer.send(Block(position=3, tokens=(4,)), stream.channel, "not allowed from a client", wild=True)
     await expect_session_error(stream, "S-1", ErrorCode.MESSAGE_UNEXPECTED)
@@ -150,12 +151,17 @@ async def others_go_on(t: LiveTestee) -> None:
             await drafts.propose((model.v,))
 
     worker = await t.connect(Role.DRAFTER, Role.VERIFIER, models=(model.drafter().offer(), model.offer()))
-    verifier, drafter = VerifierHand(t, worker, model, twist=on_verify), DrafterHand(t, worker, model.drafter(), propose)
+    verifier, drafter = (
+        VerifierHand(t, worker, model, twist=on_verify),
+        DrafterHand(t, worker, model.drafter(), propose),
+    )
     t.nursery.start_soon(verifier.serve)
     t.nursery.start_soon(drafter.serve)
     await worker.alive("H-2")
     client = await t.connect(Role.CLIENT)
-    streams = [await open_stream(t, session, peer=client) for session in (healthy, solo_session(t), bad_verdict, failed)]
+    streams = [
+        await open_stream(t, session, peer=client) for session in (healthy, solo_session(t), bad_verdict, failed)
+    ]
     streams.append(await open_stream(t, client_lost))
     for stream in streams:
         await stream.start()

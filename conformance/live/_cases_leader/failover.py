@@ -10,17 +10,17 @@ import trio
 
 from conformance.live import hands as mocks
 from conformance.live._session_helpers import (
-    NO_ROOM,
+    OVERLOADED_ERROR,
     WATCH_S,
     VerdictGate,
-    answering,
-    asked,
-    engaged,
     expect_assigned_refused,
     expect_session_error,
     flip_last_bit,
+    has_open_session,
     live_case,
-    under_way,
+    run_until_paused,
+    verifier_with_response,
+    wait_for_verify,
 )
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.hands import VerifierHand
@@ -42,25 +42,25 @@ VERIFIER_WAIT_S = 10.0
 async def verifiers_in_turn(t: LiveTestee) -> None:
     """One verifier is lost before its first verdict, the others after a few. The contract names no model."""
     session = solo_session(t, model="", profile=t.own_model().profile, max_tokens=8)
-    verifier, stream = await under_way(t, session, VerdictGate(0))  # It stalls after this many verdicts.
+    verifier, stream = await run_until_paused(t, session, VerdictGate(0))  # It stalls after this many verdicts.
     for rounds in (2, 3, 8):
         verified = session.stream()[0][: verifier.requests[-1].position - len(session.prompt)]
         await verifier.peer.hang_up()
         verifier = await mocks.verifier(t, session.model, twist=VerdictGate(rounds))
-        await asked(verifier, 1, "L-4")
+        await wait_for_verify(verifier, 1, "L-4")
         assign = verifier.assigns[0]
         mocks.same_contract(assign, session)
         t.trial.expect("S-5", "ASSIGN does not name the model of OPENED", session.model.name, assign.model)
         t.trial.expect("L-4", "ASSIGN after failover misstates the verified tokens", verified, assign.committed)
-        await asked(verifier, min(rounds + 1, 8 - len(verified)))
+        await wait_for_verify(verifier, min(rounds + 1, 8 - len(verified)))
     await stream.finish()
 
 
 @live_case("leader/next-verifiers-fail", "A session survives verifiers that refuse ASSIGN or never answer", "L-4")
 async def next_verifiers_fail(t: LiveTestee) -> None:
     model = t.own_model()
-    first, stream = await under_way(t, solo_session(t, max_tokens=5), VerdictGate(2))
-    full = await answering(t, NO_ROOM)
+    first, stream = await run_until_paused(t, solo_session(t, max_tokens=5), VerdictGate(2))
+    full = await verifier_with_response(t, OVERLOADED_ERROR)
     await first.peer.hang_up()
     await full.until(lambda: bool(full.assigns), "L-4", "an available verifier gets no ASSIGN")
     mute = await t.connect(Role.VERIFIER, models=(model.offer(),))
@@ -78,12 +78,12 @@ async def verifier_lost_again(t: LiveTestee) -> None:
     async def add_full_verifiers() -> None:
         while True:
             await trio.sleep(1.5)
-            await answering(t, NO_ROOM)
+            await verifier_with_response(t, OVERLOADED_ERROR)
 
-    first, stream = await under_way(t, solo_session(t), VerdictGate(1))
+    first, stream = await run_until_paused(t, solo_session(t), VerdictGate(1))
     await first.peer.hang_up()
     second = await mocks.verifier(t, t.own_model(), twist=VerdictGate(1))
-    await asked(second, 2, "L-4")
+    await wait_for_verify(second, 2, "L-4")
     await second.peer.hang_up()
     t.nursery.start_soon(add_full_verifiers)
     await expect_session_error(stream, "L-4", ErrorCode.VERIFIER_LOST, within=30.0)
@@ -95,7 +95,7 @@ async def verifier_lost_again(t: LiveTestee) -> None:
 )  # fmt: skip
 async def verifier_found_in_time(t: LiveTestee) -> None:
     steps = int(VERIFIER_WAIT_S) + 1
-    first, stream = await under_way(t, solo_session(t, max_tokens=steps + 3), VerdictGate(1))
+    first, stream = await run_until_paused(t, solo_session(t, max_tokens=steps + 3), VerdictGate(1))
     await first.peer.hang_up()
     await trio.sleep(WATCH_S)
     gate = VerdictGate(1)
@@ -114,13 +114,13 @@ async def verifier_found_in_time(t: LiveTestee) -> None:
 async def one_verifier_at_a_time(t: LiveTestee) -> None:
     """A leader may move the session, but must then close the first verifier's channel."""
     model, gate = t.own_model(), VerdictGate(1)
-    first, stream = await under_way(t, solo_session(t, max_tokens=6), gate)
+    first, stream = await run_until_paused(t, solo_session(t, max_tokens=6), gate)
     second = await mocks.verifier(t, model, twist=gate)
     await mocks.drafter(t, model.drafter(65_000))
     await trio.sleep(WATCH_S)
     moved = bool(second.requests)
     await first.peer.alive("H-2")
-    if moved and engaged(first.peer):
+    if moved and has_open_session(first.peer):
         raise Failed("L-1", "two verifiers verify one session", "RELEASE to the first", second.requests[0])
     gate.let()
     await stream.finish()
@@ -130,8 +130,8 @@ def _successor_refused(name: str, title: str, answer: Callable[[Model], dict[str
     """The second verifier offers the first one's target, but its ASSIGNED differs. The contract names no target."""
 
     async def check(t: LiveTestee) -> None:
-        first, stream = await under_way(t, solo_session(t, model="", max_tokens=5), VerdictGate(2))
-        other = await answering(t, answer(t.own_model()))
+        first, stream = await run_until_paused(t, solo_session(t, model="", max_tokens=5), VerdictGate(2))
+        other = await verifier_with_response(t, answer(t.own_model()))
         await first.peer.hang_up()
         await expect_assigned_refused(other, "L-5", ErrorCode.PROFILE_MISMATCH, *codes)
         await mocks.verifier(t, t.own_model())
@@ -174,7 +174,7 @@ async def _orphaned_without_profile(t: LiveTestee) -> Stream:
     first = await _connect_without_profile(t, t.own_model(), twist=VerdictGate(2))
     stream = await open_stream(t, solo_session(t, model="", max_tokens=5))
     await stream.start()
-    await asked(first, 3)
+    await wait_for_verify(first, 3)
     await first.peer.hang_up()
     return stream
 
@@ -186,7 +186,7 @@ async def no_profile_same_name(t: LiveTestee) -> None:
     await trio.sleep(WATCH_S)
     if other.requests:
         raise Failed("L-5", "the leader fails over to a verifier of another model", "nothing", other.requests[0])
-    await asked(await _connect_without_profile(t, t.own_model()), 1, "L-5")
+    await wait_for_verify(await _connect_without_profile(t, t.own_model()), 1, "L-5")
     await stream.finish()
 
 
@@ -196,7 +196,7 @@ async def no_profile_same_name(t: LiveTestee) -> None:
 )  # fmt: skip
 async def no_profile_then_one(t: LiveTestee) -> None:
     stream = await _orphaned_without_profile(t)
-    await asked(await mocks.verifier(t, t.own_model()), 1, "L-5")
+    await wait_for_verify(await mocks.verifier(t, t.own_model()), 1, "L-5")
     await stream.finish()
 
 
@@ -205,7 +205,7 @@ async def context_of_the_successor(t: LiveTestee) -> None:
     """A smaller context ends the stream earlier; a larger one lets it pass the first verifier's limit."""
     for before, after in ((40, 5), (4, 40)):
         session = make_session(t.rng, Model(t.site.vocabulary()), max_tokens=8)
-        first, stream = await under_way(t, session, VerdictGate(2), max_context=session.position + before)
+        first, stream = await run_until_paused(t, session, VerdictGate(2), max_context=session.position + before)
         session.max_context = session.position + after
         await first.peer.hang_up()
         await mocks.verifier(t, session.model, max_context=session.max_context)

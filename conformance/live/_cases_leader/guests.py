@@ -11,8 +11,11 @@ from conformance.case import WELCOME, CheckFunction, Rung, case
 from conformance.live import hands as mocks
 from conformance.live._guests import FORBIDDEN, SUBPROTOCOL, SWITCHING, Guest, GuestPeer, registered_guests, request
 from conformance.live._tunnel import PATH
-from conformance.live.cases_leader import pace, solo as solo_session, whole as run_stream
-from conformance.live.cases_takeover import TURN, other_member, read_all, scene as prepare_takeover
+from conformance.live.cases_leader import pace
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
+from conformance.live.cases_takeover import TURN, other_member, read_all
+from conformance.live.cases_takeover import scene as prepare_takeover
 from conformance.live.peer import CHUNK, described
 from conformance.live.sessions import Session
 from conformance.live.streams import Stream, open_stream
@@ -90,7 +93,9 @@ async def and_others(t: LiveTestee) -> None:
 async def late(t: LiveTestee) -> None:
     released = trio.Event()
 
-    async def hold_verdict(mock: mocks.VerifierHand, channel: int, session: Session, verify: Verify, verdict: Verdict) -> Verdict:
+    async def hold_verdict(
+        mock: mocks.VerifierHand, channel: int, session: Session, verify: Verify, verdict: Verdict
+    ) -> Verdict:
         await released.wait()
         return verdict
 
@@ -172,7 +177,7 @@ async def without_a_key(t: LiveTestee) -> None:
 async def removed_guest(t: LiveTestee) -> None:
     async with registered_guests(t, 2) as (guest, other):
         link, stays = await guest.dial(), await other.dial()
-        await guest.put_out()
+        await guest.remove()
         await link.over("G-1")
         await _forbidden(t, "a key that was withdrawn", guest.subprotocols)
         await stays.alive("G-1")

@@ -9,16 +9,17 @@ import trio
 
 from conformance.live import hands as mocks
 from conformance.live._session_helpers import (
-    NO_ROOM,
+    OVERLOADED_ERROR,
     WATCH_S,
-    answering,
     expect_assigned_refused,
     expect_session_error,
     flip_last_bit,
     forbid_sessions,
     live_case,
+    verifier_with_response,
 )
-from conformance.live.cases_leader import solo as solo_session, whole as run_stream
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import NO_PROFILE, Session
 from conformance.live.streams import open_stream
@@ -140,7 +141,9 @@ def _assigned_refused(name: str, title: str, clause: str, code: ErrorCode, **ans
 
     async def check(t: LiveTestee) -> None:
         model = t.own_model()
-        verifier = await answering(t, {key: value(model) if callable(value) else value for key, value in answer.items()})
+        verifier = await verifier_with_response(
+            t, {key: value(model) if callable(value) else value for key, value in answer.items()}
+        )
         stream = await open_stream(t, solo_session(t, profile=model.profile))
         await expect_assigned_refused(verifier, clause, code)
         await stream.peer.expect(Error, stream.channel, clause)
@@ -165,7 +168,7 @@ _assigned_refused(
 @live_case("leader/opened-names-who-answered", "OPENED names the target that answers, not one that refused", "S-14")
 async def opened_names_who_answered(t: LiveTestee) -> None:
     async def on_assign(_: Assign) -> Error | None:
-        return NO_ROOM if sum(len(verifier.assigns) for verifier in both) == 1 else None
+        return OVERLOADED_ERROR if sum(len(verifier.assigns) for verifier in both) == 1 else None
 
     both = [await mocks.verifier(t, replace(t.own_model(), s=seed), take=on_assign) for seed in (7, 8)]
     stream = await open_stream(t, solo_session(t, model="", max_tokens=4))
@@ -174,7 +177,11 @@ async def opened_names_who_answered(t: LiveTestee) -> None:
         raise Skipped("this case needs a leader that tries a second verifier, and this one does not")
     stream.peer.put_back(arrival)
     opened = await stream.start()
-    named = [verifier.model for verifier in both if (verifier.model.name, verifier.model.profile) == (opened.model, opened.profile)]
+    named = [
+        verifier.model
+        for verifier in both
+        if (verifier.model.name, verifier.model.profile) == (opened.model, opened.profile)
+    ]
     if not named:
         raise Failed("S-14", "OPENED's model and `profile` match no verifier", "model and profile of one", opened)
     stream.session = Session(stream.session.id, stream.session.contract, named[0])
@@ -234,7 +241,9 @@ async def max_payload_by_a_little(t: LiveTestee) -> None:
     await connect_small(Role.DRAFTER, model.drafter().offer(max_context))
     first = await t.connect(Role.VERIFIER, models=(model.offer(max_context),))
     await first.alive("H-2")
-    stream = await open_stream(t, solo_session(t, prompt=(5,) * (SMALLEST_MAX_PAYLOAD // 3 - 1), max_context=max_context))
+    stream = await open_stream(
+        t, solo_session(t, prompt=(5,) * (SMALLEST_MAX_PAYLOAD // 3 - 1), max_context=max_context)
+    )
     channel, _ = await first.opening(Assign, "L-11")
     await first.send(mocks.VerifierHand(t, first, model, max_context=max_context).assigned(), channel)
     await stream.start()

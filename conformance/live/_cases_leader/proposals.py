@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from conformance.live._stepping import CAUSES, Prefix, ScriptedDrafter, SteppedSession, stepping
+from conformance.live._stepping import WASTE_CAUSES, Prefix, ScriptedDrafter, SteppedSession, start_stepped_session
 from conformance.live.cases_leader import leader_case
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Failed, Skipped
@@ -35,22 +35,22 @@ def _require_trees(drafter: ScriptedDrafter) -> None:
     "D-9", "D-4", "D-3",
 )  # fmt: skip
 async def at_the_bounds(t: LiveTestee) -> None:
-    session = await stepping(t)  # Advances one verdict per `step`. `root` is its verified prefix.
+    session = await start_stepped_session(t)  # Advances one verdict per `step`. `root` is its verified prefix.
     drafter = await session.drafter()
-    drafter.need(6)  # Skip the case unless the leader grants credit for this many draft nodes.
+    drafter.require_credit(6)  # Skip the case unless the leader grants credit for this many draft nodes.
     last = session.verified.model.v - 1
     await drafter.propose(session.root, (last, last, 0))
-    if Feature.TREES in drafter.peer.features and drafter.seat.attach.width > 1:
+    if Feature.TREES in drafter.peer.features and drafter.state.attach.width > 1:
         await drafter.propose(session.root, (4, 5, 5), (0, 0, 1))
     await session.close()
 
 
 @leader_case("drafts-wider", "A draft node with more than `width` children is not an error", "D-15", needs=("TREES",))
 async def wider(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter = await session.drafter()
-    count = drafter.seat.attach.width + 1
-    drafter.need(count + 1)
+    count = drafter.state.attach.width + 1
+    drafter.require_credit(count + 1)
     await drafter.propose(session.root, tuple(range(4, 4 + count)), (0,) * count)
     await drafter.propose(session.root, (4 + count,))
     await session.close("D-15")
@@ -58,10 +58,10 @@ async def wider(t: LiveTestee) -> None:
 
 @leader_case("drafts-sure-and-wrong", "Scores do not decide: best on a wrong token, worst on the right", "D-5", "S-17")
 async def sure_and_wrong(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter = await session.drafter()
     for _ in range(3):
-        drafter.need(4)
+        drafter.require_credit(4)
         (right,) = session.verified.ahead(1)
         await drafter.propose(session.root, session.verified.other(session.root), score=0)
         await drafter.propose(session.root, (right,), score=255)
@@ -75,11 +75,11 @@ async def sure_and_wrong(t: LiveTestee) -> None:
     "D-4", "D-7", "D-9",
 )  # fmt: skip
 async def all_numbered(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter = await session.drafter()
     await session.step()
     for _ in range(2):
-        drafter.need(6)
+        drafter.require_credit(6)
         root, off = session.root, session.verified.other(session.root)
         await drafter.propose(root[:-1], root[-1:])
         await drafter.propose(root[:-1], session.verified.other(root[:-1]))
@@ -93,9 +93,9 @@ async def all_numbered(t: LiveTestee) -> None:
 
 @leader_case("drafts-own-numbers", "`ref` to a shared draft node uses each drafter's own numbering", "D-7", "D-4")
 async def own_numbers(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
-    other.need(3)
+    other.require_credit(3)
     await drafter.propose(session.root, session.verified.ahead(2))
     await other.propose(session.root, session.verified.other(session.root))
     await other.propose(session.root, session.verified.ahead(2))
@@ -108,22 +108,24 @@ async def own_numbers(t: LiveTestee) -> None:
     "D-18", "D-7",
 )  # fmt: skip
 async def all_get_advance(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     await session.drafter()
     slow = await session.drafter(answers=False)
     await session.step(2)
-    if slow.seat.detached is None and slow.error is None:
+    if slow.state.detached is None and slow.error is None:
         await slow.answer()
     await session.drafter()
     await session.step()
     reached = len(session.root)
     for _ in range(MAX_WAIT_ROUNDS):
-        working = [each.seat for each in session.puppets if each.seat.credit and each.seat.detached is None]
+        working = [each.state for each in session.drafters if each.state.credit and each.state.detached is None]
         announced = min((seat.session.position for seat in working), default=reached)
         if announced >= reached:
             return
         await session.step()
-    raise Failed("D-18", f"a drafter gets no ADVANCE for verified tokens in {MAX_WAIT_ROUNDS} rounds", reached, announced)
+    raise Failed(
+        "D-18", f"a drafter gets no ADVANCE for verified tokens in {MAX_WAIT_ROUNDS} rounds", reached, announced
+    )
 
 
 # ---------------------------------------------------------------- credit
@@ -131,24 +133,24 @@ async def all_get_advance(t: LiveTestee) -> None:
 
 async def _exhaust_credit(drafter: ScriptedDrafter, base: Prefix, first: Prefix) -> None:
     """Exhaust the credit with a chain below ``base`` that begins with ``first``."""
-    if drafter.room > MAX_CREDIT_USED:
-        raise Skipped(f"this case must fill the draft token allowance, but {drafter.greatest} tokens are too many")
-    if drafter.room > 0:
-        await drafter.propose(base, (*first, *(4,) * drafter.room)[: drafter.room])
+    if drafter.credit_left > MAX_CREDIT_USED:
+        raise Skipped(f"this case must fill the draft token allowance, but {drafter.max_credit} tokens are too many")
+    if drafter.credit_left > 0:
+        await drafter.propose(base, (*first, *(4,) * drafter.credit_left)[: drafter.credit_left])
 
 
 @leader_case(
     "credit-in-full", "Each drafter may use the greatest credit announced, and reuse what ADVANCE frees", "D-6"
 )
 async def credit_in_full(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
     for _ in range(2):
         await _exhaust_credit(drafter, session.root, session.verified.other(session.root))
         await _exhaust_credit(other, session.root, session.verified.ahead(1))
         before = session.root
         await session.step()
-        if drafter.seat.session.position > len(before):
+        if drafter.state.session.position > len(before):
             await drafter.propose(before, session.verified.other(before))  # it crossed the ADVANCE
     for each in (drafter, other):
         await _exhaust_credit(each, session.root, (5,))
@@ -158,23 +160,23 @@ async def credit_in_full(t: LiveTestee) -> None:
 @leader_case("credit-over-rounds", "One node over the credit is refused, counting earlier messages and rounds", "D-6")
 async def credit_over_rounds(t: LiveTestee) -> None:
     """A leader need not count dropped nodes. If it does not refuse, `stats` of END shows whether it kept them all."""
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter = await session.drafter()
-    drafter.need(3)
+    drafter.require_credit(3)
     await drafter.propose(session.root, (*session.verified.ahead(1), 4, 5))
     await session.step()
     await _exhaust_credit(drafter, session.root, (6,))
     await drafter.propose(session.root, (7,))
     try:
-        stats = await session.books()
+        stats = await session.final_stats()
     except (Failed, Skipped):
         if drafter.error is None:
             raise
         await drafter.refused("D-6", ErrorCode.CREDIT_EXCEEDED)
         return
-    if (retained := stats.waste[CAUSES.index("unverified")]) > drafter.greatest:
+    if (retained := stats.waste[WASTE_CAUSES.index("unverified")]) > drafter.max_credit:
         reason = "the leader keeps more draft tokens than it allowed the drafter to send"
-        raise Failed("D-6", reason, drafter.greatest, retained)
+        raise Failed("D-6", reason, drafter.max_credit, retained)
 
 
 # ---------------------------------------------------------------- refused proposals
@@ -184,10 +186,10 @@ Act = Callable[[SteppedSession, ScriptedDrafter], Awaitable[None]]
 
 def _refusal_case(name: str, title: str, clause: str, act: Act, *codes: ErrorCode) -> None:
     async def check(t: LiveTestee) -> None:
-        session = await stepping(t)
+        session = await start_stepped_session(t)
         drafter = await session.drafter()
         await session.step()
-        drafter.need(4)
+        drafter.require_credit(4)
         await act(session, drafter)
         await drafter.refused(clause, *codes)
         await session.step()
@@ -203,7 +205,7 @@ def _propose_with_field(key: int, feature: Feature, *values: int) -> Act:
             raise Skipped(f"the leader does not support {feature.name}")
         message = Propose(position=len(session.root), base=session.verified.short, tokens=(4, 5))
         item = {**cbor.decode(encode_payload(message)), key: bytes(values)}
-        await drafter.peer.frame(int(MessageType.PROPOSE), drafter.seat.channel, cbor.encode(item), "violates D-3")
+        await drafter.peer.frame(int(MessageType.PROPOSE), drafter.state.channel, cbor.encode(item), "violates D-3")
 
     return act
 
@@ -227,18 +229,36 @@ async def _advances(session: SteppedSession, drafter: ScriptedDrafter) -> None:
 
 def _flood(make: Callable[[SteppedSession], tuple[Prefix, Prefix]]) -> Act:
     async def act(session: SteppedSession, drafter: ScriptedDrafter) -> None:
-        frame = encode_message(drafter.seat.channel, drafter.proposal(*make(session)))
+        frame = encode_message(drafter.state.channel, drafter.proposal(*make(session)))
         await drafter.peer.raw(frame * FLOOD_MESSAGES, f"{FLOOD_MESSAGES} PROPOSE messages without a new node")
 
     return act
 
 
 FLOODED, EXCEEDED = ErrorCode.FLOODED, ErrorCode.CREDIT_EXCEEDED
-_refusal_case("parents-short", "Fewer parents than tokens are refused", "D-3", _propose_with_field(4, Feature.TREES, 0), INVALID)
-_refusal_case("own-parent", "A node that is its own parent is refused", "D-3", _propose_with_field(4, Feature.TREES, 0, 2), INVALID)
-_refusal_case("scores-long", "More scores than tokens are refused", "D-3", _propose_with_field(5, Feature.SCORES, 4, 4, 4), INVALID)
-_refusal_case("twins-below", "Two siblings with the same token in one PROPOSE are refused", "D-3", _duplicate_siblings, PROPOSAL)
-_refusal_case("outside-later", "A token outside the vocabulary is refused after valid ones", "D-4", _outside_later, PROPOSAL)
+_refusal_case(
+    "parents-short", "Fewer parents than tokens are refused", "D-3", _propose_with_field(4, Feature.TREES, 0), INVALID
+)
+_refusal_case(
+    "own-parent",
+    "A node that is its own parent is refused",
+    "D-3",
+    _propose_with_field(4, Feature.TREES, 0, 2),
+    INVALID,
+)
+_refusal_case(
+    "scores-long",
+    "More scores than tokens are refused",
+    "D-3",
+    _propose_with_field(5, Feature.SCORES, 4, 4, 4),
+    INVALID,
+)
+_refusal_case(
+    "twins-below", "Two siblings with the same token in one PROPOSE are refused", "D-3", _duplicate_siblings, PROPOSAL
+)
+_refusal_case(
+    "outside-later", "A token outside the vocabulary is refused after valid ones", "D-4", _outside_later, PROPOSAL
+)
 _refusal_case("outside-behind", "A token outside the vocabulary is refused below an old base", "D-4", _outside_behind,
          PROPOSAL)  # fmt: skip
 _refusal_case("advance", "ADVANCE from a drafter is refused", "D-1", _advances, ErrorCode.MESSAGE_UNEXPECTED)
@@ -257,7 +277,7 @@ async def _expect_no_reattach(session: SteppedSession) -> None:
     """Check that no drafter is attached twice. Connecting a new one makes the leader reconsider all of them."""
     await session.drafter()
     await session.step()
-    for each in session.puppets:
+    for each in session.drafters:
         if sum(isinstance(arrival.message, Attach) for arrival in each.peer.arrivals) > 1:
             raise Failed("D-13", f"{each.peer.name} left or was removed, but gets ATTACH again on the same link")
 
@@ -267,7 +287,7 @@ async def _expect_no_reattach(session: SteppedSession) -> None:
     "D-13", "D-1",
 )  # fmt: skip
 async def stay_out(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     failed, wrong, early = await session.drafter(), await session.drafter(), await session.drafter(answers=False)
     await failed.leave(Error(code=int(ErrorCode.COMPUTE_FAILED), clause="D-8", text="failure simulated by the suite"))
     await wrong.propose(session.root, (session.verified.model.v,))
@@ -278,12 +298,12 @@ async def stay_out(t: LiveTestee) -> None:
 
 @leader_case("drafter-released-stays-out", "A drafter that was released is not attached again", "D-13")
 async def released_stays_out(t: LiveTestee) -> None:
-    session = await stepping(t)
+    session = await start_stepped_session(t)
     drafter = await session.drafter()
     for _ in range(MAX_WAIT_ROUNDS):
-        if drafter.seat.detached is not None:
+        if drafter.state.detached is not None:
             return await _expect_no_reattach(session)
-        if drafter.seat.credit > drafter.seat.outstanding:
+        if drafter.state.credit > drafter.state.outstanding:
             await drafter.propose(session.root, session.verified.other(session.root))
         await session.step()
     raise Skipped(f"this case needs the leader to drop an always-wrong drafter; it did not in {MAX_WAIT_ROUNDS} rounds")

@@ -6,13 +6,13 @@ from conformance.live._quorum_stepping import (
     QUIET_S,
     Log,
     SteppedVerifier,
-    asked,
-    delivered,
-    founded,
-    founding,
+    disconnect,
     group_case,
-    part,
-    voters_only_here,
+    lock_voters,
+    open_group,
+    read_tokens,
+    start_group,
+    wait_for_enlist,
 )
 from conformance.live.cases_quorum import quorum_session
 from conformance.live.streams import Stream
@@ -27,7 +27,7 @@ ENDED, RESIGNED = DismissReason.SESSION_ENDED, DismissReason.RESIGNED
 
 async def _expect_only_tokens(stream: Stream, tokens: int, clause: str) -> None:
     """Check that the client gets ``tokens`` tokens in total, and nothing more for now."""
-    await delivered(stream, tokens)
+    await read_tokens(stream, tokens)
     stream.peer.trial.expect(clause, "the client is sent uncommitted tokens", tokens, len(stream.session.committed))
     await stream.peer.silent(stream.channel, clause, QUIET_S, but=(Wait,))
 
@@ -37,22 +37,22 @@ async def _expect_only_tokens(stream: Stream, tokens: int, clause: str) -> None:
     "Q-32", "Q-33", "Q-34", "Q-35", "Q-36", "Q-39",
 )  # fmt: skip
 async def block_by_block(t: LiveTestee) -> None:
-    await voters_only_here(t)
+    await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)  # Answers only the rounds that `allow` permits.
-    stream, one, other = await founded(t, quorum_session(t))  # The client and two mock voters.
+    stream, one, other = await open_group(t, quorum_session(t))  # The client and two mock voters.
     blocks = []
     for count in (1, 2, 3):
         verifier.allow(count)
-        blocks.append(await one.proposed(count, "Q-36"))
+        blocks.append(await one.wait_for_prepare(count, "Q-36"))
         t.trial.expect("Q-32", "block numbers in PREPARE do not count up from 1", count, blocks[-1].height)
-        await other.proposed(count, "Q-33")
+        await other.wait_for_prepare(count, "Q-33")
     await one.vote(blocks[0])
     await _expect_only_tokens(stream, 1, "Q-35")
-    await one.told(1, "Q-39")  # Wait for the COMMIT of this height.
+    await one.wait_for_commit(1, "Q-39")  # Wait for the COMMIT of this height.
     await other.vote(blocks[2])
-    await other.told(3, "Q-39")
-    await one.told(3, "Q-39")
-    await delivered(stream, 3)
+    await other.wait_for_commit(3, "Q-39")
+    await one.wait_for_commit(3, "Q-39")
+    await read_tokens(stream, 3)
 
 
 @group_case(
@@ -60,21 +60,21 @@ async def block_by_block(t: LiveTestee) -> None:
     "Q-36", "Q-37", "Q-40",
 )  # fmt: skip
 async def last_block(t: LiveTestee) -> None:
-    await voters_only_here(t)
+    await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
-    stream, one, other = await founded(t, quorum_session(t, max_tokens=2))
+    stream, one, other = await open_group(t, quorum_session(t, max_tokens=2))
     verifier.allow(1)
-    first = await one.proposed(1, "Q-36")
+    first = await one.wait_for_prepare(1, "Q-36")
     verifier.allow(2)
-    last = await one.proposed(2, "Q-36")
-    await other.proposed(2, "Q-33")
+    last = await one.wait_for_prepare(2, "Q-36")
+    await other.wait_for_prepare(2, "Q-33")
     await other.vote(first)
     await _expect_only_tokens(stream, 1, "Q-37")
     await one.vote(last)
     await stream.finish()
     for voter, reason in ((one, ENDED), (other, RESIGNED)):
-        await voter.told(last.height, "Q-37")
-        await voter.dismissed(reason, "Q-37")
+        await voter.wait_for_commit(last.height, "Q-37")
+        await voter.expect_dismiss(reason, "Q-37")
 
 
 @group_case(
@@ -82,33 +82,33 @@ async def last_block(t: LiveTestee) -> None:
     "Q-33", "Q-34", "Q-39", "Q-1",
 )  # fmt: skip
 async def voter_returns(t: LiveTestee) -> None:
-    await voters_only_here(t)
+    await lock_voters(t)
     verifier, session = await SteppedVerifier.connect(t), quorum_session(t)
-    stream, one, other = await founded(t, session)
+    stream, one, other = await open_group(t, session)
     prompt, tokens = len(session.prompt), session.ahead(4)
     for count in (1, 2, 3):
         verifier.allow(count)
-        await other.vote(await other.proposed(count, "Q-33"))
+        await other.vote(await other.wait_for_prepare(count, "Q-33"))
     verifier.allow(4)
-    await other.proposed(4, "Q-33")
-    await delivered(stream, 3)
+    await other.wait_for_prepare(4, "Q-33")
+    await read_tokens(stream, 3)
     # The voter lags; then it holds a block that it has not voted for; then it knows that all is committed.
     for log in (Log(0, 2, tokens[:2], committed=1), Log(0, 4, tokens, committed=3), Log(0, 4, tokens, committed=4)):
-        await part(one.peer)
+        await disconnect(one.peer)
         await t.connect(Role.VOTER, name="stranger")
-        one = await asked(await t.connect(Role.VOTER, identity=one.peer.identity), session, "Q-44")
+        one = await wait_for_enlist(await t.connect(Role.VOTER, identity=one.peer.identity), session, "Q-44")
         t.trial.expect("Q-1", "the commit group changed when a voter reconnected", other.enlist.group, one.enlist.group)
         await one.report(log)
-        first = await one.hears(Prepare, "Q-33")
+        first = await one.expect(Prepare, "Q-33")
         t.trial.expect("Q-39", "a lagging voter gets COMMIT before its catch-up PREPARE", 0, one.committed)
         wanted = (4, prompt + log.committed, tokens[log.committed :])
         got = (first.height, first.position, first.tokens)
         t.trial.expect("Q-33", "a voter's first PREPARE has the wrong block number, position or tokens", wanted, got)
-        await one.told(max(3, log.committed), "Q-39")
+        await one.wait_for_commit(max(3, log.committed), "Q-39")
         if log.committed == 3:
             await _expect_only_tokens(stream, 3, "Q-34")
             await one.vote(first)
-            await delivered(stream, 4)
+            await read_tokens(stream, 4)
 
 
 @group_case(
@@ -116,16 +116,16 @@ async def voter_returns(t: LiveTestee) -> None:
     "Q-36", "Q-33",
 )  # fmt: skip
 async def enlists_between_rounds(t: LiveTestee) -> None:
-    await voters_only_here(t)
+    await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
-    stream, one, late = await founding(t, quorum_session(t))
+    stream, one, late = await start_group(t, quorum_session(t))
     await one.report()
     await stream.start()
     verifier.allow(2)
-    await verifier.asked(3, "Q-36")
+    await verifier.wait_for_verify(3, "Q-36")
     await late.report()
-    first = await late.hears(Prepare, "Q-33")
-    last = await one.proposed(2, "Q-36")
+    first = await late.expect(Prepare, "Q-33")
+    last = await one.wait_for_prepare(2, "Q-36")
     got = (first.height, first.digest)
     t.trial.expect("Q-36", "a voter is not caught up to the latest block", (last.height, last.digest), got)
 
@@ -138,15 +138,15 @@ async def enlists_between_rounds(t: LiveTestee) -> None:
     "Q-38", "Q-36", "Q-37",
 )  # fmt: skip
 async def close_behind_blocks(t: LiveTestee) -> None:
-    await voters_only_here(t)
+    await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
-    stream, one, _ = await founded(t, quorum_session(t))
+    stream, one, _ = await open_group(t, quorum_session(t))
     verifier.allow(2)
-    await verifier.asked(3, "Q-36")
+    await verifier.wait_for_verify(3, "Q-36")
     await stream.peer.send(Close(), stream.channel)
-    before, last = 0, await one.hears(Prepare, "Q-38")
+    before, last = 0, await one.expect(Prepare, "Q-38")
     while last.finish is None:
-        before, last = last.height, await one.hears(Prepare, "Q-38")
+        before, last = last.height, await one.expect(Prepare, "Q-38")
     t.trial.expect("Q-38", "the block that answers CLOSE has the wrong `finish`", Finish.CLOSED, last.finish)
     if last.tokens and last.height == before + 1:  # one PREPARE may complete several blocks
         raise Failed("Q-38", "the final block after the client's CLOSE is not empty", "none", last.tokens)
@@ -156,21 +156,21 @@ async def close_behind_blocks(t: LiveTestee) -> None:
     end = await stream.finish()
     got = (end.finish, len(stream.session.committed))
     t.trial.expect("Q-38", "END after CLOSE has the wrong finish reason or token count", (Finish.CLOSED, 2), got)
-    await one.dismissed(ENDED, "Q-38")
+    await one.expect_dismiss(ENDED, "Q-38")
 
 
 @group_case(
     LEADER, "quorum-close-behind-the-end", "CLOSE after a block that ends the stream changes nothing", "Q-38", "Q-36",
 )  # fmt: skip
 async def close_behind_the_end(t: LiveTestee) -> None:
-    await voters_only_here(t)
+    await lock_voters(t)
     (await SteppedVerifier.connect(t)).allow(1)
-    stream, one, _ = await founded(t, quorum_session(t, max_tokens=1))
-    last = await one.proposed(1, "Q-36")
+    stream, one, _ = await open_group(t, quorum_session(t, max_tokens=1))
+    last = await one.wait_for_prepare(1, "Q-36")
     await stream.peer.send(Close(), stream.channel)
     await stream.peer.alive("H-2")
     await one.vote(last)
-    await one.dismissed(ENDED, "Q-38")
+    await one.expect_dismiss(ENDED, "Q-38")
     t.trial.expect("Q-38", "END's `finish` differs from PREPARE's", Finish.LENGTH, (await stream.finish()).finish)
 
 
@@ -179,20 +179,20 @@ async def close_behind_the_end(t: LiveTestee) -> None:
     "Q-38",
 )  # fmt: skip
 async def close_before_opened(t: LiveTestee) -> None:
-    await voters_only_here(t)
+    await lock_voters(t)
     verifier = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),))
     await verifier.alive("H-2")
     peers = [await t.connect(Role.VOTER) for _ in range(2)]
     for promised in (True, False):
         session = quorum_session(t)
-        stream, *voters = await founding(t, session, *peers)
+        stream, *voters = await start_group(t, session, *peers)
         if promised:
             for voter in voters:
                 await voter.report()
             await verifier.opening(Assign, "L-1")
         await stream.peer.send(Close(), stream.channel)
         for voter in voters:
-            await voter.dismissed(ENDED, "Q-38")
+            await voter.expect_dismiss(ENDED, "Q-38")
         end = await stream.peer.expect(End, stream.channel, "Q-38")
         wanted = (Finish.CLOSED, len(session.prompt), session.digest)
         t.trial.expect("Q-38", "END of an empty stream is incorrect", wanted, (end.finish, end.position, end.digest))

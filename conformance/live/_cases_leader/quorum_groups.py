@@ -7,18 +7,18 @@ from dataclasses import replace
 from conformance.live import hands as mocks
 from conformance.live._quorum_stepping import (
     ANOTHER_PROFILE,
-    BOTH,
+    LEADER_AND_VOTER,
     AnyGroup,
     SteppedVerifier,
-    asked,
-    delivered,
+    disconnect,
     error_of,
     followers,
-    founded,
-    founding,
     group_case,
-    part,
-    voters_only_here,
+    lock_voters,
+    open_group,
+    read_tokens,
+    start_group,
+    wait_for_enlist,
 )
 from conformance.live.cases_quorum import quorum_session
 from conformance.live.members import member
@@ -39,7 +39,7 @@ async def _add_lost_peer(t: LiveTestee, *roles: Role) -> Peer:
     """Connect a node and disconnect it again, so that the leader knows it as lost."""
     peer = await t.connect(*roles)
     await peer.alive("H-2")
-    await part(peer)
+    await disconnect(peer)
     return peer
 
 
@@ -48,12 +48,12 @@ async def _add_lost_peer(t: LiveTestee, *roles: Role) -> Peer:
     "Q-1", "Q-4",
 )  # fmt: skip
 async def many_voters(t: LiveTestee) -> None:
-    await voters_only_here(t)
+    await lock_voters(t)
     model = t.own_model()
     await t.connect(LEADER)
     leads = [number in (3, 6) for number in range(MAX_GROUP + 1)]
-    voters = [await member(t, model, connect={"roles": BOTH} if can_lead else {}) for can_lead in leads]
-    await _add_lost_peer(t, *BOTH)
+    voters = [await member(t, model, connect={"roles": LEADER_AND_VOTER} if can_lead else {}) for can_lead in leads]
+    await _add_lost_peer(t, *LEADER_AND_VOTER)
     await mocks.verifier(t, model)
     stream = await open_stream(t, quorum_session(t, max_tokens=2))
     group = (await stream.start()).group
@@ -73,34 +73,34 @@ async def many_voters(t: LiveTestee) -> None:
     "when it reconnects", "Q-4", "Q-1", "Q-33",
 )  # fmt: skip
 async def lost_last(t: LiveTestee) -> None:
-    await voters_only_here(t)
-    early, wanted, late = [await t.connect(*BOTH) for _ in range(3)]
+    await lock_voters(t)
+    early, wanted, late = [await t.connect(*LEADER_AND_VOTER) for _ in range(3)]
     for peer in (early, late, wanted):
-        await part(peer)
+        await disconnect(peer)
     await _add_lost_peer(t, Role.VOTER)
-    retired = (await _add_lost_peer(t, *BOTH)).identity
-    await part(await t.connect(LEADER, identity=retired))
-    connected = await t.connect(*BOTH, identity=(await _add_lost_peer(t, *BOTH)).identity)
+    retired = (await _add_lost_peer(t, *LEADER_AND_VOTER)).identity
+    await disconnect(await t.connect(LEADER, identity=retired))
+    connected = await t.connect(*LEADER_AND_VOTER, identity=(await _add_lost_peer(t, *LEADER_AND_VOTER)).identity)
     await connected.alive("H-2")
     verifier, session = await SteppedVerifier.connect(t), quorum_session(t)
     stream = await open_stream(t, session, max_drafters=0)
-    one = await asked(connected, session, "Q-4")
+    one = await wait_for_enlist(connected, session, "Q-4")
     right = [peer.identity.node_id for peer in (connected, wanted)]
     t.trial.expect("Q-4", "the commit group has the wrong voters", right, members_of(one.enlist.group)[1:3])
     await one.report()
     await stream.start()
     verifier.allow(1)
-    await one.vote(await one.proposed(1, "Q-33"))
-    await delivered(stream, 1)
-    other = await asked(await t.connect(*BOTH, identity=wanted.identity), session, "Q-4")
+    await one.vote(await one.wait_for_prepare(1, "Q-33"))
+    await read_tokens(stream, 1)
+    other = await wait_for_enlist(await t.connect(*LEADER_AND_VOTER, identity=wanted.identity), session, "Q-4")
     await other.report()
-    await other.proposed(1, "Q-33")
+    await other.wait_for_prepare(1, "Q-33")
 
 
 @group_case(LEADER, "quorum-member-before-lost", "A connected voter is preferred to a lost one that can lead", "Q-4")
 async def member_before_lost(t: LiveTestee) -> None:
-    await voters_only_here(t)
-    await _add_lost_peer(t, *BOTH)
+    await lock_voters(t)
+    await _add_lost_peer(t, *LEADER_AND_VOTER)
     await SteppedVerifier.connect(t)
     connected = {(await member(t, t.own_model())).peer.identity.node_id for _ in range(2)}
     opened = await (await open_stream(t, quorum_session(t))).start()
@@ -113,8 +113,8 @@ async def member_before_lost(t: LiveTestee) -> None:
 )  # fmt: skip
 async def majority_away(t: LiveTestee) -> None:
     """A leader that wrongly accepted the session would start it with the voters that reconnect."""
-    await voters_only_here(t)
-    gone = [await _add_lost_peer(t, *BOTH) for _ in range(2)]
+    await lock_voters(t)
+    gone = [await _add_lost_peer(t, *LEADER_AND_VOTER) for _ in range(2)]
     await mocks.verifier(t, t.own_model())
     stream = await open_stream(t, quorum_session(t))
     await stream.peer.alive("H-2")
@@ -125,13 +125,13 @@ async def majority_away(t: LiveTestee) -> None:
 
 @group_case(LEADER, "quorum-own-voter", "The voter on the leader's own node behaves like any other", "Q-3", "Q-14")
 async def own_voter(t: LiveTestee) -> None:
-    await voters_only_here(t)
+    await lock_voters(t)
     verifier, session = await SteppedVerifier.connect(t), quorum_session(t, max_tokens=2)
-    peers = [await t.connect(*BOTH) for _ in range(2)]
-    stream, one, other = await founded(t, session, *peers)  # The client and two mock voters.
+    peers = [await t.connect(*LEADER_AND_VOTER) for _ in range(2)]
+    stream, one, other = await open_group(t, session, *peers)  # The client and two mock voters.
     verifier.allow(1)
-    await one.vote(await one.proposed(1, "Q-33"))
-    await delivered(stream, 1)
+    await one.vote(await one.wait_for_prepare(1, "Q-33"))
+    await read_tokens(stream, 1)
     group = AnyGroup(t, session, one.peer.identity, other.peer.identity, stream.peer.peer_id, one.enlist.group)
     reader = await resume_at(stream.peer, group, session.prompt)
     await reader.started(0)
@@ -139,7 +139,7 @@ async def own_voter(t: LiveTestee) -> None:
     view = members_of(group.ids).index(one.peer.identity.node_id)
     await one.peer.refused(await one.peer.open(group.enlist_of(view)), "Q-3", ErrorCode.LEADER_ALIVE)
     verifier.allow(2)
-    await one.vote(await one.proposed(2, "Q-33"))
+    await one.vote(await one.wait_for_prepare(2, "Q-33"))
     await stream.finish()
     await reader.read_to(session.tokens)
     await reader.ends(int(Finish.LENGTH))
@@ -150,16 +150,16 @@ async def own_voter(t: LiveTestee) -> None:
 
 @group_case(LEADER, "quorum-enlist-target", "ENLIST and OPENED name the target as the verifier's HELLO does", "Q-45")
 async def enlist_target(t: LiveTestee) -> None:
-    await voters_only_here(t)
+    await lock_voters(t)
     model, peers = t.own_model(), [await t.connect(Role.VOTER) for _ in range(2)]
     for claimed, wanted in ((None, (model.profile, model.profile_text)), (NO_PROFILE, (NO_PROFILE, ""))):
         verifier = await SteppedVerifier.connect(t, profile=claimed)
-        stream, one, _ = await founded(t, quorum_session(t, model=""), *peers)
+        stream, one, _ = await open_group(t, quorum_session(t, model=""), *peers)
         assert stream.opened is not None
         for name, message in (("ENLIST", one.enlist), ("OPENED", stream.opened)):
             got = (message.model, message.profile, message.profile_text)
             t.trial.expect("Q-45", f"{name} misstates the verifier's model or `profile`", (model.name, *wanted), got)
-        await part(verifier.hand.peer)
+        await disconnect(verifier.mock.peer)
 
 
 @group_case(
@@ -167,11 +167,11 @@ async def enlist_target(t: LiveTestee) -> None:
     "Q-45", since="draft-4",
 )  # fmt: skip
 async def enlist_allowances(t: LiveTestee) -> None:
-    await voters_only_here(t)
+    await lock_voters(t)
     await SteppedVerifier.connect(t)
     peers = [await t.connect(Role.VOTER) for _ in range(2)]
     for allowed in ((1, await followers(t, 1)), (65535, await followers(t, 8))):
-        _, one, _ = await founded(t, quorum_session(t), *peers, max_drafters=allowed[0], followers=allowed[1])
+        _, one, _ = await open_group(t, quorum_session(t), *peers, max_drafters=allowed[0], followers=allowed[1])
         got = (one.enlist.max_drafters, one.enlist.followers or None)
         t.trial.expect("Q-45", "ENLIST does not repeat OPEN's `max_drafters` and `followers` limits", allowed, got)
 
@@ -184,7 +184,7 @@ async def assigned_otherwise(t: LiveTestee) -> None:
         await voters[0].until(lambda: bool(voters[0].enlists), "Q-30", "no ENLIST")  # type: ignore[misc]
         return replace(mock.assigned(), profile=ANOTHER_PROFILE, profile_text="")
 
-    await voters_only_here(t)
+    await lock_voters(t)
     voters = [await member(t, t.own_model()) for _ in range(2)]
     mock = await mocks.verifier(t, t.own_model(), take=other_profile)
     await open_stream(t, quorum_session(t))
@@ -197,18 +197,18 @@ async def assigned_otherwise(t: LiveTestee) -> None:
 
 @group_case(LEADER, "quorum-voter-refuses", "A voter's refusal costs only its vote, except for VIEW_STALE", "Q-43")
 async def voter_refuses(t: LiveTestee) -> None:
-    await voters_only_here(t)
+    await lock_voters(t)
     await mocks.verifier(t, t.own_model())
     peers = [await t.connect(Role.VOTER) for _ in range(2)]
     enlist_errors = (ErrorCode.LEADER_ALIVE, ErrorCode.OVERLOADED, ErrorCode.SESSION_UNKNOWN)
     for code in (*enlist_errors, ErrorCode.LEDGER_MISMATCH, ErrorCode.COMPUTE_FAILED, 0x7FFE):
-        stream, one, other = await founding(t, quorum_session(t, max_tokens=1), *peers)
+        stream, one, other = await start_group(t, quorum_session(t, max_tokens=1), *peers)
         if code not in enlist_errors:
             await one.report()
-            await one.proposed(1, "Q-33")
+            await one.wait_for_prepare(1, "Q-33")
         await one.say(error_of(code))
         await other.report()
-        await other.vote(await other.proposed(1, "Q-43"))
+        await other.vote(await other.wait_for_prepare(1, "Q-43"))
         await stream.start()
         await stream.finish()
 
@@ -218,15 +218,15 @@ async def voter_refuses(t: LiveTestee) -> None:
     waits=2.0,
 )  # fmt: skip
 async def voter_given_up(t: LiveTestee) -> None:
-    await voters_only_here(t)
+    await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
-    stream, one, silent = await founding(t, quorum_session(t, max_tokens=1))
+    stream, one, silent = await start_group(t, quorum_session(t, max_tokens=1))
     await one.report()
     await stream.start()
     await silent.peer.anything(silent.channel, "Q-44", "ERROR")
     one.since = t.trial.elapsed  # The leader has not been waiting for this voter so far.
     verifier.allow(1)
-    await one.vote(await one.proposed(1, "Q-43"))
+    await one.vote(await one.wait_for_prepare(1, "Q-43"))
     await stream.finish()
 
 
@@ -235,15 +235,15 @@ async def voter_given_up(t: LiveTestee) -> None:
     "Q-43", "Q-40", "L-13",
 )  # fmt: skip
 async def resigns(t: LiveTestee) -> None:
-    await voters_only_here(t)
+    await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
     drafter = await mocks.drafter(t, t.own_model().drafter(), mocks.silent)
-    stream, one, other = await founded(t, quorum_session(t), max_drafters=1)
+    stream, one, other = await open_group(t, quorum_session(t), max_drafters=1)
     await one.say(error_of(ErrorCode.VIEW_STALE))
     await stream.peer.refused(stream.channel, "Q-43", ErrorCode.VIEW_STALE)
-    await other.dismissed(DismissReason.RESIGNED, "Q-43")
+    await other.expect_dismiss(DismissReason.RESIGNED, "Q-43")
     verifier.allow(1)
-    await verifier.hand.until(lambda: bool(verifier.hand.released), "Q-43", "no RELEASE from a leader that resigns")
+    await verifier.mock.until(lambda: bool(verifier.mock.released), "Q-43", "no RELEASE from a leader that resigns")
     if drafter.seats:
         await drafter.until(lambda: drafter.seats[0].detached is not None, "Q-43", "no DETACH")  # type: ignore[misc]
 
@@ -252,9 +252,9 @@ async def resigns(t: LiveTestee) -> None:
     LEADER, "quorum-stale-at-once", "VIEW_STALE for the first ENLIST ends the session, with no takeover", "Q-43",
 )  # fmt: skip
 async def stale_at_once(t: LiveTestee) -> None:
-    await voters_only_here(t)
+    await lock_voters(t)
     await SteppedVerifier.connect(t)
-    stream, one, other = await founding(t, quorum_session(t))
+    stream, one, other = await start_group(t, quorum_session(t))
     await one.say(error_of(ErrorCode.VIEW_STALE))
-    await other.dismissed(DismissReason.SESSION_ENDED, "Q-43")
+    await other.expect_dismiss(DismissReason.SESSION_ENDED, "Q-43")
     await stream.peer.refused(stream.channel, "Q-43", ErrorCode.VIEW_STALE)

@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable
 from conformance.case import Level, Rung, case
 from conformance.live import hands as mocks
 from conformance.live.cases_drafter import settle
-from conformance.live.cases_leader import solo as solo_session, whole as run_stream
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
 from conformance.live.testee import LiveTestee
@@ -43,7 +44,9 @@ async def history_is_isolated(t: LiveTestee) -> None:
         await work.chance()
         await settle(work)
         if any(node[-HINT_TOKENS - LEAK_TOKENS :] == secret[: HINT_TOKENS + LEAK_TOKENS] for node in work.nodes):
-            raise Failed("RM-2", f"the drafter leaks {who}", "unrelated drafts", secret[HINT_TOKENS : HINT_TOKENS + LEAK_TOKENS])
+            raise Failed(
+                "RM-2", f"the drafter leaks {who}", "unrelated drafts", secret[HINT_TOKENS : HINT_TOKENS + LEAK_TOKENS]
+            )
         await work.detach()
 
     await probe("one domain's answer to another domain", leader, another, remembered)

@@ -10,9 +10,11 @@ from typing import Any
 import trio
 
 from conformance.live import hands as mocks
-from conformance.live._cases_verifier.verdicts import ROUNDS, stopping
+from conformance.live._cases_verifier.verdicts import ROUNDS, with_stop_tokens
 from conformance.live._session_helpers import flip_last_bit, live_case
-from conformance.live.cases_leader import pace, solo as solo_session, whole as run_stream
+from conformance.live.cases_leader import pace
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
 from conformance.live.hands import DrafterHand, DraftSession, VerifierHand
 from conformance.live.sessions import Session, make_session
 from conformance.live.streams import open_stream
@@ -30,7 +32,7 @@ Lie = Callable[[Verdict, Session, Verify], Any]
 """Maps (correct verdict, session, request) to the message to send instead, or to None or False to stay honest."""
 
 
-async def in_turn(
+async def run_with_verifiers(
     t: LiveTestee, session: Session, verifiers: Sequence[dict[str, Any]], **options: Any
 ) -> list[VerifierHand]:
     """Run a whole stream, starting at the first verifier. Each later one connects once the previous has ASSIGN.
@@ -48,7 +50,9 @@ async def in_turn(
     return connected
 
 
-async def disconnect_in_round_3(mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict) -> Verdict | None:
+async def disconnect_in_round_3(
+    mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict
+) -> Verdict | None:
     """Verdict hook for a mock verifier: send the correct verdict for two rounds, then disconnect."""
     await trio.sleep(0.02)
     if request.round < 3:
@@ -91,14 +95,20 @@ def _limits_case(name: str, title: str, *before: dict[str, Any]) -> None:
             if bound == "max_context":
                 session.max_context = value
             for number in (1, 2):
-                await mocks.drafter(t, model.drafter(65535, number), _propose_chains if bound == "max_context" else _propose_branches)
-            await in_turn(t, session, [*before, {"twist": pace(0.02), bound: value}])
+                await mocks.drafter(
+                    t, model.drafter(65535, number), _propose_chains if bound == "max_context" else _propose_branches
+                )
+            await run_with_verifiers(t, session, [*before, {"twist": pace(0.02), bound: value}])
 
     live_case(f"leader/{name}", title, "V-5", "V-2", "V-4", "S-17")(check)
 
 
 _limits_case("bounds-of-the-verifier", "Two drafters propose the same trees: VERIFY respects the verifier's limits")
-_limits_case("bounds-of-a-later-verifier", "A replacement verifier has its own round numbers and limits", {"twist": disconnect_in_round_3})
+_limits_case(
+    "bounds-of-a-later-verifier",
+    "A replacement verifier has its own round numbers and limits",
+    {"twist": disconnect_in_round_3},
+)
 
 
 @live_case(
@@ -106,17 +116,20 @@ _limits_case("bounds-of-a-later-verifier", "A replacement verifier has its own r
 )
 async def drafts_outside(t: LiveTestee) -> None:
     t.trial.referee.mocks.allow("D-4")
+
     async def outside(mock: DrafterHand, drafts: DraftSession) -> None:
         if drafts.credit - drafts.outstanding >= 2:
             await drafts.propose((*drafts.session.ahead(1), drafts.session.model.v))
 
     await mocks.drafter(t, t.own_model().drafter(), outside)
-    await in_turn(t, solo_session(t), [{"twist": pace(0.02)}])
+    await run_with_verifiers(t, solo_session(t), [{"twist": pace(0.02)}])
 
 
 @live_case("leader/verifier-takes-its-time", "Drafts, PROGRESS and delay do not trigger a second VERIFY", "V-3", "V-1")
 async def takes_its_time(t: LiveTestee) -> None:
-    async def on_verify(mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict) -> Verdict:
+    async def on_verify(
+        mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict
+    ) -> Verdict:
         if request.round == 2:
             if Feature.PROGRESS in mock.peer.features:
                 await mock.peer.send(Progress(place=0, computed=session.position), channel)
@@ -129,25 +142,29 @@ async def takes_its_time(t: LiveTestee) -> None:
 
     await mocks.drafter(t, t.own_model().drafter(), late)
     verifier = {"twist": on_verify, "connect": {"features": (1, 3, 5, int(Feature.PROGRESS))}}
-    (mock,) = await in_turn(t, solo_session(t), [verifier])
+    (mock,) = await run_with_verifiers(t, solo_session(t), [verifier])
     t.trial.expect("V-1", "the leader wrongly sends ERROR to a slow but live verifier", [], mock.errors)
 
 
 def _prefix_unknown_case(name: str, title: str, *others: dict[str, Any], since: str = "") -> None:
     async def check(t: LiveTestee) -> None:
-        async def on_verify(mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict) -> Any:
+        async def on_verify(
+            mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict
+        ) -> Any:
             await trio.sleep(0.02)
             if request.round < 3 or len(mock.assigns) > 1:
                 return correct
             return await mock.peer.send(PREFIX_UNKNOWN_ERROR, channel)
 
-        await in_turn(t, solo_session(t), [{"twist": on_verify}, *others])
+        await run_with_verifiers(t, solo_session(t), [{"twist": on_verify}, *others])
 
     live_case(f"leader/{name}", title, "V-4", "S-17", since=since)(check)
 
 
 _prefix_unknown_case("prefix-unknown", "After PREFIX_UNKNOWN the session is reassigned", {})
-_prefix_unknown_case("prefix-unknown-alone", "After PREFIX_UNKNOWN the only verifier gets a new ASSIGN", since="draft-3")
+_prefix_unknown_case(
+    "prefix-unknown-alone", "After PREFIX_UNKNOWN the only verifier gets a new ASSIGN", since="draft-3"
+)
 
 
 # ---------------------------------------------------------------- domains
@@ -156,7 +173,9 @@ _prefix_unknown_case("prefix-unknown-alone", "After PREFIX_UNKNOWN the only veri
 async def _domains(t: LiveTestee, **options: Any) -> set[bytes | None]:
     """Return the domains in ASSIGN at the first and at a replacement verifier of one session."""
     model = replace(t.own_model(), v=t.site.vocabulary())
-    verifiers = await in_turn(t, make_session(t.rng, model, max_tokens=4), [{"twist": disconnect_in_round_3}, {}], **options)
+    verifiers = await run_with_verifiers(
+        t, make_session(t.rng, model, max_tokens=4), [{"twist": disconnect_in_round_3}, {}], **options
+    )
     return {assign.domain for mock in verifiers for assign in mock.assigns}
 
 
@@ -205,10 +224,12 @@ async def token_zero(t: LiveTestee) -> None:
 
 @live_case("leader/margins-decide-nothing", "The smallest and the largest margin change no stream", "S-SAMP-9", "S-17")
 async def margins(t: LiveTestee) -> None:
-    async def on_verify(mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict) -> Verdict:
+    async def on_verify(
+        mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict
+    ) -> Verdict:
         return replace(correct, margin=(0, (1 << 32) - 1)[request.round % 2])
 
-    (mock,) = await in_turn(t, solo_session(t, max_tokens=6), [{"twist": on_verify}])
+    (mock,) = await run_with_verifiers(t, solo_session(t, max_tokens=6), [{"twist": on_verify}])
     t.trial.expect("S-SAMP-9", "a verdict is refused for its margin", [], mock.errors)
 
 
@@ -236,7 +257,9 @@ def _bad_verdict_case(
     async def check(t: LiveTestee) -> None:
         sent: list[object] = []
 
-        async def on_verify(mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict) -> Any:
+        async def on_verify(
+            mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict
+        ) -> Any:
             await trio.sleep(0.02)
             if sent or not (message := lie(correct, session, request)):
                 return correct
@@ -251,13 +274,15 @@ def _bad_verdict_case(
 
         session = solo_session(t, max_tokens=4 if end is Finish.LENGTH else 12)
         if end is Finish.STOP_TOKEN:
-            session = stopping(session, 7)
+            session = with_stop_tokens(session, 7)
         elif end is Finish.CONTEXT_FULL:
             session.max_context = session.position + 4
         if style is not None:
             await mocks.drafter(t, session.model.drafter(), style)
         hooks = (disconnect_in_round_3, on_verify, None) if later else (on_verify, None)
-        verifiers = await in_turn(t, session, [{"twist": each, "max_context": session.max_context} for each in hooks])
+        verifiers = await run_with_verifiers(
+            t, session, [{"twist": each, "max_context": session.max_context} for each in hooks]
+        )
         if not sent:
             raise Skipped("the leader sent no VERIFY to which this invalid verdict applies")
         liar = verifiers[-2]
@@ -297,40 +322,109 @@ def _without_finish(correct: Verdict, session: Session, request: Verify) -> Verd
     return None if correct.finish is None else replace(correct, finish=None)
 
 
-# fmt: off
-_bad_verdict_case("verdict-first-token", "A first verdict whose token does not match its digest is not used at all", ("V-6",),
-     _another_token, INVALID, style=mocks.silent)
-_bad_verdict_case("verdict-of-a-later-verifier", "The verdicts of a later verifier are checked too", ("V-6",),
-     _another_token, INVALID, later=True)
-_bad_verdict_case("verdict-digest-last-bit", "A verdict whose digest is off by one bit is refused", ("V-6", "S-PFX-3", "S-PFX-4"),
-     lambda v, s, r: replace(v, digest=flip_last_bit(v.digest)), INVALID)
-_bad_verdict_case("verdict-node-behind-the-last", "A verdict that accepts one node more than there are is refused", ("V-6",),
-     _node_out_of_range, INVALID)
-_bad_verdict_case("verdict-first-round-zero", "A first verdict on round 0 is refused", ("V-2",),
-     lambda v, s, r: replace(v, round=0), INVALID)
-_bad_verdict_case("verdict-stops-for-nothing", "A verdict with `finish` 0 and no stop token is refused", ("V-6", "S-9"),
-     lambda v, s, r: replace(v, finish=int(Finish.STOP_TOKEN)), INVALID)
-_bad_verdict_case("verdict-wrong-finish", "A verdict with the wrong `finish` reason is refused", ("V-6", "S-9"),
-     lambda v, s, r: v.finish is not None and replace(v, finish=int(Finish.CONTEXT_FULL)), INVALID)
-_bad_verdict_case("verdict-past-length", "A verdict without `finish` at max_tokens is refused", ("V-6", "S-9"),
-     _without_finish, INVALID)
-_bad_verdict_case("verdict-past-stop-token", "A verdict without `finish` at a stop token is refused", ("V-6", "S-9"),
-     _without_finish, INVALID, end=Finish.STOP_TOKEN)
-_bad_verdict_case("verdict-past-context", "A verdict without `finish` at max_context is refused", ("V-6", "S-9"),
-     _without_finish, INVALID, end=Finish.CONTEXT_FULL)
-_bad_verdict_case("verdict-behind-a-stop-token", "A verdict that continues after a drafted stop token is refused",
-     ("V-6", "S-SAMP-14"), _past_stop_token, INVALID, end=Finish.STOP_TOKEN, style=_propose_stop_tokens)
-_bad_verdict_case("verdict-without-token", "A verdict with neither `token` nor `finish` is refused", ("R-9", "V-6"),
-     _without_token, ErrorCode.MESSAGE_INVALID, INVALID)
-_bad_verdict_case("verifier-verifies", "VERIFY from a verifier is refused", ("V-1", "CH-6"), lambda v, s, r: r, UNEXPECTED)
-_bad_verdict_case("verifier-releases", "RELEASE from a verifier is refused", ("V-1", "CH-6"),
-     lambda v, s, r: Release(), UNEXPECTED)
-# fmt: on
+_bad_verdict_case(
+    "verdict-first-token",
+    "A first verdict whose token does not match its digest is not used at all",
+    ("V-6",),
+    _another_token,
+    INVALID,
+    style=mocks.silent,
+)
+_bad_verdict_case(
+    "verdict-of-a-later-verifier",
+    "The verdicts of a later verifier are checked too",
+    ("V-6",),
+    _another_token,
+    INVALID,
+    later=True,
+)
+_bad_verdict_case(
+    "verdict-digest-last-bit",
+    "A verdict whose digest is off by one bit is refused",
+    ("V-6", "S-PFX-3", "S-PFX-4"),
+    lambda v, s, r: replace(v, digest=flip_last_bit(v.digest)),
+    INVALID,
+)
+_bad_verdict_case(
+    "verdict-node-behind-the-last",
+    "A verdict that accepts one node more than there are is refused",
+    ("V-6",),
+    _node_out_of_range,
+    INVALID,
+)
+_bad_verdict_case(
+    "verdict-first-round-zero",
+    "A first verdict on round 0 is refused",
+    ("V-2",),
+    lambda v, s, r: replace(v, round=0),
+    INVALID,
+)
+_bad_verdict_case(
+    "verdict-stops-for-nothing",
+    "A verdict with `finish` 0 and no stop token is refused",
+    ("V-6", "S-9"),
+    lambda v, s, r: replace(v, finish=int(Finish.STOP_TOKEN)),
+    INVALID,
+)
+_bad_verdict_case(
+    "verdict-wrong-finish",
+    "A verdict with the wrong `finish` reason is refused",
+    ("V-6", "S-9"),
+    lambda v, s, r: v.finish is not None and replace(v, finish=int(Finish.CONTEXT_FULL)),
+    INVALID,
+)
+_bad_verdict_case(
+    "verdict-past-length",
+    "A verdict without `finish` at max_tokens is refused",
+    ("V-6", "S-9"),
+    _without_finish,
+    INVALID,
+)
+_bad_verdict_case(
+    "verdict-past-stop-token",
+    "A verdict without `finish` at a stop token is refused",
+    ("V-6", "S-9"),
+    _without_finish,
+    INVALID,
+    end=Finish.STOP_TOKEN,
+)
+_bad_verdict_case(
+    "verdict-past-context",
+    "A verdict without `finish` at max_context is refused",
+    ("V-6", "S-9"),
+    _without_finish,
+    INVALID,
+    end=Finish.CONTEXT_FULL,
+)
+_bad_verdict_case(
+    "verdict-behind-a-stop-token",
+    "A verdict that continues after a drafted stop token is refused",
+    ("V-6", "S-SAMP-14"),
+    _past_stop_token,
+    INVALID,
+    end=Finish.STOP_TOKEN,
+    style=_propose_stop_tokens,
+)
+_bad_verdict_case(
+    "verdict-without-token",
+    "A verdict with neither `token` nor `finish` is refused",
+    ("R-9", "V-6"),
+    _without_token,
+    ErrorCode.MESSAGE_INVALID,
+    INVALID,
+)
+_bad_verdict_case(
+    "verifier-verifies", "VERIFY from a verifier is refused", ("V-1", "CH-6"), lambda v, s, r: r, UNEXPECTED
+)
+_bad_verdict_case(
+    "verifier-releases", "RELEASE from a verifier is refused", ("V-1", "CH-6"), lambda v, s, r: Release(), UNEXPECTED
+)
 
 
 @live_case("leader/verdict-before-assigned", "A VERDICT in place of ASSIGNED is refused", "V-1", "CH-7")
 async def verdict_before_assigned(t: LiveTestee) -> None:
     t.trial.referee.mocks.allow("V-2")
+
     async def on_assign(_: object) -> Verdict:
         return Verdict(round=1, accepted=0, token=4, digest=bytes(16), margin=0)
 

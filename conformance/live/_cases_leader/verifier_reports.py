@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from conformance.live import hands as mocks
-from conformance.live._session_helpers import VerdictGate, asked, live_case, under_way
+from conformance.live._session_helpers import VerdictGate, live_case, run_until_paused, wait_for_verify
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.hello import FEATURES
 from conformance.live.streams import open_stream
@@ -17,7 +17,7 @@ async def progress_forwarded(t: LiveTestee) -> None:
     features = (*FEATURES, int(Feature.PROGRESS))
     verifier = await mocks.verifier(t, t.own_model(), twist=VerdictGate(0), connect={"features": features})
     stream = await open_stream(t, solo_session(t), features=features)
-    await asked(verifier, 1)
+    await wait_for_verify(verifier, 1)
     (channel,) = verifier.peer.channels.open
     await verifier.peer.send(Progress(place=0, computed=1), channel)
     await stream.peer.opening(Wait, "S-21", lambda wait: (wait.place, wait.computed) == (0, 1))
@@ -32,7 +32,7 @@ async def progress_forwarded(t: LiveTestee) -> None:
 )
 async def verifier_drains(t: LiveTestee) -> None:
     gate = VerdictGate(2)
-    draining, stream = await under_way(t, solo_session(t), gate)
+    draining, stream = await run_until_paused(t, solo_session(t), gate)
     await mocks.verifier(t, t.own_model())
     await draining.peer.send(Capacity(role=int(Role.VERIFIER), sessions=1, room=0, leaving_ms=30_000))
     gate.let()

@@ -14,7 +14,9 @@ from conformance.live._recovery import Recovery, repeat_after
 from conformance.live._session_helpers import VerdictGate, flip_last_bit
 from conformance.live.cases_leader import leader_case, pace
 from conformance.live.cases_quorum import VOTING, group_of, quorum_session
-from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S, other_member, scene as prepare_takeover
+from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
+from conformance.live.cases_takeover import other_member
+from conformance.live.cases_takeover import scene as prepare_takeover
 from conformance.live.members import MemberHand
 from conformance.live.streams import open_stream
 from conformance.live.testee import LiveTestee
@@ -129,7 +131,10 @@ async def vote_of_another_channel(t: LiveTestee) -> None:
             raise Skipped("this case needs several blocks, but the leader proposed the whole stream as one block")
         return replace(correct, height=early.prepares[0].height, digest=early.prepares[0].digest)
 
-    async with group_of(t, {"on_prepare": first_only}, {"on_enlist": late, "on_prepare": vote_for_first}) as (early, voter):
+    async with group_of(t, {"on_prepare": first_only}, {"on_enlist": late, "on_prepare": vote_for_first}) as (
+        early,
+        voter,
+    ):
         await mocks.verifier(t, t.own_model())
         await (await open_stream(t, quorum_session(t, max_tokens=3))).start()
         await _expect_mismatch(voter)

@@ -11,13 +11,13 @@ import trio
 from conformance.live import _mock_head
 from conformance.live._baseline import predictable_session
 from conformance.live._pairwise import FAILURE, LINK_FACTORS, Scenario, excluded, register
-from conformance.live._random_scenario import with_room
+from conformance.live._random_scenario import retry_if_overloaded
 from conformance.live.cases_verifier import random_tree
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
 from conformance.live.verifying import Assignment, assign
-from conformance.referee.links import MOMENT
+from conformance.referee.links import REACTION_TIME_S
 from dsdproto.registry import Feature, Role
 from dsdproto.wire.messages import Detach, Release, Vacate
 
@@ -86,8 +86,7 @@ class Verifier(Worker):
         await self.event(peer, jobs[0].channel, Release())
         again = await self.link(TREES) if peer.history.ended else peer
         jobs = [
-            await self.assign(again, job.session) if job is jobs[0] or job.peer.history.ended else job
-            for job in jobs
+            await self.assign(again, job.session) if job is jobs[0] or job.peer.history.ended else job for job in jobs
         ]
         while jobs := [job for job in jobs if job.session.finish_at(job.session.tokens) is None]:
             batch = [(job, self.drafts(job)) for job in jobs]
@@ -109,7 +108,7 @@ class Verifier(Worker):
 
     async def assign(self, peer: Peer, session: Session) -> Assignment:
         optional: dict[str, Any] = {} if self.row["optional fields"] == "none" else self.optional
-        return await with_room(self.trial, partial(assign, peer, session, **optional))
+        return await retry_if_overloaded(self.trial, partial(assign, peer, session, **optional))
 
     def drafts(self, job: Assignment) -> tuple[tuple[int, ...], tuple[int, ...] | None]:
         session, kind = job.session, self.row["drafts"]
@@ -162,7 +161,7 @@ class Drafter(Worker):
         await job.advance(path, credit=credit, window=window if job.credit else None)
         # The referee enforces a lower credit only shortly after the drafter has read it.
         await peer.alive("H-2")
-        await trio.sleep(1.2 * MOMENT * self.trial.patience * self.trial.slowness)
+        await trio.sleep(1.2 * REACTION_TIME_S * self.trial.patience * self.trial.slowness)
         await job.take_waiting()
         await job.advance(session.other(session.tokens))
         if job.credit:
@@ -180,18 +179,18 @@ class Stage(Worker):
         **FACTORS,
     }
 
-    def places(self) -> list[_mock_head.Place]:
+    def places(self) -> list[_mock_head.RowInput]:
         tokens, tree = self.t.rng.sample(range(4, 64), 6), self.row["rows"] == "tree"
         return [(n, max(n - 1, 0) // (2 if tree else 1), token) for n, token in enumerate(tokens)]
 
     async def play(self) -> None:
         peer = await self.link(_mock_head.FEATURES)
-        seat = await _mock_head.seat(self.t, peer)  # Reserve the stage's layers as a mock head.
+        seat = await _mock_head.reserve_stage(self.t, peer)  # Reserve the stage's layers as a mock head.
         if self.row["state"] != "just seated":
             await (seat.compute if self.row["state"] == "after PASSED" else seat.ask)(self.places())
         await self.event(peer, seat.channel, Vacate())
         peer = await self.link(_mock_head.FEATURES) if peer.history.ended else peer
-        await (await _mock_head.seat(self.t, peer)).compute(self.places())
+        await (await _mock_head.reserve_stage(self.t, peer)).compute(self.places())
 
 
 TITLE = "Combinations of event, state, limits and roles: "

@@ -9,13 +9,16 @@ import trio
 from conformance.live import _quorum_stepping as quorum
 from conformance.live import hands as mocks
 from conformance.live._dimensions import TRANSITIONS, WITH_VOTERS, filler, register, require_payload
-from conformance.live._quorum_stepping import error_of, part
+from conformance.live._quorum_stepping import disconnect, error_of
 from conformance.live._recovery import Recovery
-from conformance.live._session_helpers import WATCH_S, VerdictGate, asked, engaged, under_way
+from conformance.live._session_helpers import WATCH_S, VerdictGate, has_open_session, run_until_paused, wait_for_verify
 from conformance.live._stepping import ScriptedDrafter
-from conformance.live.cases_leader import solo as solo_session, whole as run_stream
-from conformance.live.cases_quorum import MOST_AHEAD as MAX_UNCOMMITTED, quorum_session
-from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S, scene as prepare_takeover
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
+from conformance.live.cases_quorum import MOST_AHEAD as MAX_UNCOMMITTED
+from conformance.live.cases_quorum import quorum_session
+from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
+from conformance.live.cases_takeover import scene as prepare_takeover
 from conformance.live.peer import described
 from conformance.live.sessions import of_contract
 from conformance.live.streams import open_stream
@@ -47,7 +50,7 @@ class _Walk:
                     await open_stream(t, self.session, max_drafters=1)
                 self._channel, _ = await self._verifier.opening(m.Assign, "L-4")
             elif step == "failing-over":
-                await part(self._verifier)
+                await disconnect(self._verifier)
             else:
                 await self._verifier.send(mocks.VerifierHand(t, self._verifier, model).assigned(), self._channel)
                 await self._verifier.expect(m.Verify, self._channel, "L-6")
@@ -59,7 +62,7 @@ async def max_drafters(t: LiveTestee, *, state: str) -> None:
     await _Walk(t).to(state)
     drafters.append(await add_drafter())
     await trio.sleep(WATCH_S)
-    if (count := sum(engaged(drafter.peer) for drafter in drafters)) > 1:
+    if (count := sum(has_open_session(drafter.peer) for drafter in drafters)) > 1:
         raise Failed("ROLE-1", "more drafters are attached than the client allows", 1, count, timed=True)
 
 
@@ -82,13 +85,13 @@ async def credit(t: LiveTestee, *, state: str) -> None:
     session = of_contract(attach.session, attach.contract, model)
     drafter = ScriptedDrafter(mocks.DraftSession(peer, channel, attach, session, attach.credit), attach.credit)
     await drafter.answer()
-    drafter.need(1)
+    drafter.require_credit(1)
     await drafter.propose(session.prompt, (1,))
     await walk.to(state)
-    await drafter.hear()
-    if drafter.seat.detached is not None or drafter.room >= MAX_NODES:
+    await drafter.receive_pending()
+    if drafter.state.detached is not None or drafter.credit_left >= MAX_NODES:
         raise Skipped("the leader released the drafter, or gave more credit than one PROPOSE can use (D-6, D-19)")
-    await drafter.say(drafter.proposal(session.prompt, filler(drafter.room + 1)), wild=True)
+    await drafter.say(drafter.proposal(session.prompt, filler(drafter.credit_left + 1)), wild=True)
     await drafter.refused("D-6", ErrorCode.CREDIT_EXCEEDED)
 
 
@@ -110,7 +113,7 @@ async def detached_drafter(t: LiveTestee, *, state: str) -> None:
 async def full_channels(t: LiveTestee) -> None:
     """A leader may queue the second session. If it refuses, the reason is capacity, so that the client can retry."""
     gate = VerdictGate(0)
-    _, first = await under_way(t, solo_session(t, max_tokens=2), gate, connect={"max_channels": 1})
+    _, first = await run_until_paused(t, solo_session(t, max_tokens=2), gate, connect={"max_channels": 1})
     second = await open_stream(t, solo_session(t, max_tokens=2))
     await second.peer.alive("H-2")
     await trio.sleep(WATCH_S)
@@ -142,11 +145,11 @@ async def channel_freed(t: LiveTestee, *, how: str) -> None:
 
 async def successor_channels(t: LiveTestee) -> None:
     """Two sessions fail over to a verifier with one channel. The referee reports a second ASSIGN."""
-    first, _ = await under_way(t, solo_session(t), VerdictGate(0))
+    first, _ = await run_until_paused(t, solo_session(t), VerdictGate(0))
     await (await open_stream(t, solo_session(t))).start()
     successor = await mocks.verifier(t, t.own_model(), twist=VerdictGate(0), connect={"max_channels": 1})
     await first.peer.hang_up()
-    await asked(successor, 1, "L-4")
+    await wait_for_verify(successor, 1, "L-4")
     await trio.sleep(WATCH_S)
 
 
@@ -155,8 +158,8 @@ async def successor_payload(t: LiveTestee) -> None:
     length = MIN_PAYLOAD // 3
     require_payload(await t.connect(), length)
     session = solo_session(t, prompt=filler(length), max_tokens=1, max_context=MIN_PAYLOAD)
-    first, _ = await under_way(t, session, VerdictGate(0), max_context=MIN_PAYLOAD)
-    await part(first.peer)
+    first, _ = await run_until_paused(t, session, VerdictGate(0), max_context=MIN_PAYLOAD)
+    await disconnect(first.peer)
     hello = {"identity": first.peer.identity, "max_payload": MIN_PAYLOAD}
     successor = await mocks.verifier(t, session.model, max_context=MIN_PAYLOAD, connect=hello)
     await trio.sleep(WATCH_S)
@@ -171,16 +174,16 @@ async def pipeline(t: LiveTestee, *, after: Recovery) -> None:
         before = await prepare_takeover(t, max_tokens=max_tokens)
         await mocks.verifier(t, t.own_model())
         peer = await t.connect(Role.VOTER, identity=before.group.last)
-        await part(before.leading.peer)
-        voter = await quorum.asked(peer, before.group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
+        await disconnect(before.leading.peer)
+        voter = await quorum.wait_for_enlist(peer, before.group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
         await voter.report()
     else:
         await t.keep("voters")
         first = await mocks.verifier(t, t.own_model(), twist=VerdictGate(0))
-        _, voter, _ = await quorum.founded(t, quorum_session(t, max_tokens=max_tokens))
+        _, voter, _ = await quorum.open_group(t, quorum_session(t, max_tokens=max_tokens))
         await mocks.verifier(t, t.own_model())
         await first.peer.hang_up()
-    lowest = (await voter.hears(m.Prepare, "Q-33")).height
+    lowest = (await voter.expect(m.Prepare, "Q-33")).height
     with trio.move_on_after(quorum.VOTER_TIMEOUT_S):
         while (arrival := await voter.peer.next(voter.channel)) and isinstance(arrival.message, m.Prepare):
             if arrival.message.height - lowest > MAX_UNCOMMITTED:

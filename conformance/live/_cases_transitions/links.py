@@ -9,11 +9,13 @@ from typing import Any
 
 import trio
 
-from conformance.live import _mock_head, hands as mocks
+from conformance.live import _mock_head
+from conformance.live import hands as mocks
 from conformance.live._dimensions import TRANSITIONS, max_payload, register
-from conformance.live._quorum_stepping import error_of, part
+from conformance.live._quorum_stepping import disconnect, error_of
 from conformance.live.cases_leader import solo as solo_session
-from conformance.live.cases_liveness import BEAT_MS, MOST_SLOW as MAX_SLOWDOWN
+from conformance.live.cases_liveness import BEAT_MS
+from conformance.live.cases_liveness import MOST_SLOW as MAX_SLOWDOWN
 from conformance.live.drafting import attach
 from conformance.live.every_role import EVERY
 from conformance.live.peer import Peer
@@ -74,7 +76,7 @@ async def _leader(t: LiveTestee, **hello: Any) -> States:
     yield "streaming", stream.peer
     drafter = await mocks.drafter(t, model.drafter(), mocks.silent, connect=hello)
     yield "attached", drafter.peer
-    await part(verifier)
+    await disconnect(verifier)
     yield "failing-over", stream.peer
     successor = await mocks.verifier(t, model, connect=hello)
     await stream.finish()
@@ -129,7 +131,7 @@ async def _voter(t: LiveTestee, **hello: Any) -> States:
 
 async def _stage(t: LiveTestee, **hello: Any) -> States:
     peer = await t.connect(features=_mock_head.FEATURES, **hello)
-    seat = await _mock_head.seat(t, peer)
+    seat = await _mock_head.reserve_stage(t, peer)
     await seat.compute(_mock_head.chain([5]))
     yield "seated", peer
     await peer.send(m.Vacate(), seat.channel)
@@ -140,7 +142,7 @@ async def _reconnect(t: LiveTestee, **hello: Any) -> States:
     """The first link has other limits, and uses up its allowance."""
     first = await t.connect(max_payload=HANDSHAKE_PAYLOAD)
     await first.raw(GREASE_FRAME * BURST, "a burst")
-    await part(first)
+    await disconnect(first)
     yield "reconnected", await t.connect(identity=first.identity, instance=first.hello.instance, **hello)
 
 

@@ -15,17 +15,18 @@ from conformance.live import hands as mocks
 from conformance.live._dimensions import TRANSITIONS, WITH_VOTERS, Check, register
 from conformance.live._quorum_stepping import (
     SteppedVerifier,
-    asked,
+    disconnect,
     error_of,
-    founded,
-    founding,
-    part,
-    voters_only_here,
+    lock_voters,
+    open_group,
+    start_group,
+    wait_for_enlist,
 )
-from conformance.live._session_helpers import VerdictGate, expect_session_error, under_way
+from conformance.live._session_helpers import VerdictGate, expect_session_error, run_until_paused
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_quorum import quorum_session
-from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S, scene as prepare_takeover
+from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
+from conformance.live.cases_takeover import scene as prepare_takeover
 from conformance.live.members import member
 from conformance.live.serving import serve_resumable
 from conformance.live.streams import open_stream
@@ -51,7 +52,7 @@ async def _seconds(expiry: Awaitable[object]) -> float:
 
 
 async def _without_verifier(t: LiveTestee, outage_s: float | None) -> float:
-    verifier, stream = await under_way(t, solo_session(t), VerdictGate(0))
+    verifier, stream = await run_until_paused(t, solo_session(t), VerdictGate(0))
     if outage_s is not None:
         await verifier.peer.hang_up()
         await trio.sleep(outage_s)
@@ -63,18 +64,18 @@ async def _without_verifier(t: LiveTestee, outage_s: float | None) -> float:
 
 async def _without_majority(t: LiveTestee, outage_s: float | None) -> float:
     if outage_s is None:
-        await voters_only_here(t)
+        await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
     session = quorum_session(t)
-    stream, voter, other = await founded(t, session)
+    stream, voter, other = await open_group(t, session)
     await other.peer.hang_up()
     if outage_s is not None:
         await voter.peer.hang_up()
         await trio.sleep(outage_s)
-        voter = await asked(await t.connect(Role.VOTER, identity=voter.peer.identity), session, "Q-44")
+        voter = await wait_for_enlist(await t.connect(Role.VOTER, identity=voter.peer.identity), session, "Q-44")
         await voter.report()
         verifier.allow(1)
-        await voter.vote(await voter.hears(m.Prepare, "Q-33"))
+        await voter.vote(await voter.expect(m.Prepare, "Q-33"))
         await stream.step()
         await trio.sleep(outage_s / 2)  # A leader may check for a majority only periodically.
     await voter.peer.hang_up()
@@ -84,22 +85,22 @@ async def _without_majority(t: LiveTestee, outage_s: float | None) -> float:
 async def _without_vote(t: LiveTestee, outage_s: float | None) -> float:
     """The other voter keeps the majority."""
     if outage_s is None:
-        await voters_only_here(t)
+        await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
     other = await member(t, t.own_model())
     peer = await t.connect(Role.VOTER)
     session = quorum_session(t)
     await open_stream(t, session)
-    voter = await asked(peer, session, "Q-30")
+    voter = await wait_for_enlist(peer, session, "Q-30")
     await voter.report()
     verifier.allow(1)
-    prepare = await voter.hears(m.Prepare, "Q-33")
+    prepare = await voter.expect(m.Prepare, "Q-33")
     if outage_s is not None:
         await trio.sleep(outage_s)
         await voter.vote(prepare)
         verifier.allow(2)
-        await voter.hears(m.Prepare, "Q-33")
-    seconds = await _seconds(voter.hears(m.Error, "Q-44"))
+        await voter.expect(m.Prepare, "Q-33")
+    seconds = await _seconds(voter.expect(m.Error, "Q-44"))
     await peer.hang_up()
     await other.peer.hang_up()
     return seconds
@@ -128,14 +129,14 @@ async def restarts(t: LiveTestee, *, outage: Outage, clause: str) -> None:
 
 
 async def enlist_timeout(t: LiveTestee) -> None:
-    await voters_only_here(t)
+    await lock_voters(t)
     await SteppedVerifier.connect(t)
     session = quorum_session(t)
-    _, silent, other = await founding(t, session)
+    _, silent, other = await start_group(t, session)
     await other.report()
-    await silent.hears(m.Error, "Q-44")
-    again = await asked(silent.peer, session, "Q-44")
-    await again.hears(m.Error, "Q-44")
+    await silent.expect(m.Error, "Q-44")
+    again = await wait_for_enlist(silent.peer, session, "Q-44")
+    await again.expect(m.Error, "Q-44")
 
 
 async def resigns_after_takeover(t: LiveTestee, *, lost: Role) -> None:
@@ -143,15 +144,15 @@ async def resigns_after_takeover(t: LiveTestee, *, lost: Role) -> None:
     setup = await prepare_takeover(t)
     verifier = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),))
     peer = await t.connect(Role.VOTER, identity=setup.group.last)
-    await part(setup.leading.peer)
-    voter = await asked(peer, setup.group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
+    await disconnect(setup.leading.peer)
+    voter = await wait_for_enlist(peer, setup.group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
     await voter.report()
     channel, _ = await verifier.opening(m.Assign, "Q-30")
     await verifier.send(mocks.VerifierHand(t, verifier, t.own_model()).assigned(), channel)
     await verifier.expect(m.Verify, channel, "L-6")
-    prepare = await voter.hears(m.Prepare, "Q-32")
+    prepare = await voter.expect(m.Prepare, "Q-32")
     await voter.vote(prepare)
-    await voter.told(prepare.height, "Q-39")
+    await voter.wait_for_commit(prepare.height, "Q-39")
     if lost is Role.VOTER:
         await peer.hang_up()
         await verifier.expect(m.Release, channel, "Q-43", within=MAX_TIMEOUT_S)
@@ -166,8 +167,8 @@ async def suspects_again(t: LiveTestee, *, how: str) -> None:
     group = setup.group
     await mocks.verifier(t, t.own_model())
     peer = await t.connect(Role.VOTER, identity=group.last)
-    await part(setup.leading.peer)
-    attempt = await asked(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
+    await disconnect(setup.leading.peer)
+    attempt = await wait_for_enlist(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
     await attempt.say(error_of(ErrorCode.VIEW_STALE))
     view = 30
     leading = await group.lead(view)
@@ -179,7 +180,7 @@ async def suspects_again(t: LiveTestee, *, how: str) -> None:
     else:
         await leading.peer.hang_up()
     # Any later view will do: the node skips one if its leader is still busy with the failed attempt.
-    await asked(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S, skip=range(view))
+    await wait_for_enlist(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S, skip=range(view))
 
 
 async def keeps_suspecting(t: LiveTestee, *, message: str) -> None:
@@ -187,14 +188,14 @@ async def keeps_suspecting(t: LiveTestee, *, message: str) -> None:
     setup = await prepare_takeover(t)
     group = setup.group
     peer = await t.connect(Role.CLIENT, Role.LEADER, Role.VOTER, identity=group.last)
-    await part(setup.leading.peer)
+    await disconnect(setup.leading.peer)
     if message == "resume":
         await (await resume_at(peer, group, setup.prompt)).started()
     else:
         channel = await peer.open(group.enlist_of(0), remark="for another member's view")
         await peer.refused(channel, "Q-11", ErrorCode.LEDGER_MISMATCH)
     await mocks.verifier(t, t.own_model())
-    await asked(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
+    await wait_for_enlist(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
 
 
 TIMERS = (

@@ -10,8 +10,8 @@ from typing import Any
 import trio
 
 from conformance.live._dimensions import TRANSITIONS, register, require_payload
-from conformance.live._mock_head import chain, seat
-from conformance.live._quorum_stepping import error_of, part
+from conformance.live._mock_head import chain, reserve_stage
+from conformance.live._quorum_stepping import disconnect, error_of
 from conformance.live._session_helpers import WATCH_S
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
@@ -42,7 +42,7 @@ async def _error(t: LiveTestee, peer: Peer, channel: int) -> Peer:
 
 
 async def _reconnect(t: LiveTestee, peer: Peer, channel: int) -> Peer:
-    await part(peer)
+    await disconnect(peer)
     return await t.connect(identity=peer.identity, instance=peer.hello.instance, features=peer.hello.features)
 
 
@@ -83,10 +83,10 @@ async def drafter_credit(t: LiveTestee, *, interrupt: Interrupt) -> None:
 
 
 async def stage_limit(t: LiveTestee, *, interrupt: Interrupt, limit: str) -> None:
-    first = await seat(t)
+    first = await reserve_stage(t)
     await first.compute(chain([5, 6, 7, 4]))
     smaller: dict[str, Any] = {limit: 2}
-    second = await seat(t, await interrupt(t, first.peer, first.channel), **smaller)
+    second = await reserve_stage(t, await interrupt(t, first.peer, first.channel), **smaller)
     await second.compute(chain([6, 5]))
     rows = second.rows_of([(2, 1, 5), (3, 2, 5)])
     await second.peer.send(rows, second.channel, f"beyond `{limit}`", wild=True)

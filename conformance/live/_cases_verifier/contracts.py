@@ -65,7 +65,9 @@ for _name in ("verifier/assign", "drafter/attach"):
         f"{_name}-nearly-right", "A contract is refused for a wrong vocabulary size, digest bit or method high byte",
         "S-3", "S-4", bracket=True,
     )(_nearly_right)  # fmt: skip
-    live_case(f"{_name}-vocabularies-told", "VOCABULARY_MISMATCH describes both sides", "S-3")(_error_describes_vocabularies)
+    live_case(f"{_name}-vocabularies-told", "VOCABULARY_MISMATCH describes both sides", "S-3")(
+        _error_describes_vocabularies
+    )
 
 
 async def _keys_refused(peer: Peer, message: Any) -> None:

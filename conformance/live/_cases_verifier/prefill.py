@@ -10,8 +10,9 @@ from collections.abc import Sequence
 
 from conformance.case import Rung, case
 from conformance.live import hands as mocks
-from conformance.live._mock_head import FEATURES, MockHead, Place, chain, offer_of, seat
-from conformance.live.cases_leader import solo as solo_session, whole as run_stream
+from conformance.live._mock_head import FEATURES, MockHead, RowInput, chain, offer_of, reserve_stage
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
 from conformance.live.peer import described
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Failed, Unsupported
@@ -22,7 +23,7 @@ ASSISTING = (*FEATURES, int(Feature.PREFILL), int(Feature.ASSIST))
 REFUSALS = (ErrorCode.MODEL_UNAVAILABLE, ErrorCode.CONTEXT_TOO_LONG, ErrorCode.OVERLOADED, ErrorCode.COMPUTE_FAILED)
 
 
-async def _expect_state(t: LiveTestee, head: MockHead, positions: Sequence[Place]) -> None:
+async def _expect_state(t: LiveTestee, head: MockHead, positions: Sequence[RowInput]) -> None:
     """Check that KEPT messages carry the KV state of ``positions``, and that a correct PASSED follows."""
     got = b""
     while not isinstance((arrival := await head.peer.anything(head.channel, "PF-1", "KEPT")).message, Passed):
@@ -44,7 +45,7 @@ async def _expect_state(t: LiveTestee, head: MockHead, positions: Sequence[Place
 async def hands_over(t: LiveTestee) -> None:
     first, last = (await offer_of(t)).layers or (0, 1)
     peer = await t.connect(Role.VERIFIER, features=(*FEATURES, int(Feature.PREFILL)))
-    head = await seat(t, peer, first=min(first + 1, last - 1))
+    head = await reserve_stage(t, peer, first=min(first + 1, last - 1))
     # Four ROWS of (KV slot, parent's slot, token). The third requests no state, so it must get no KEPT.
     batches = chain([11, 22, 33]), [(9, 2, 44), (4, 9, 55)], [(5, 4, 66)], [(6, 5, 77)]
     for positions, state in zip(batches, (1, 1, None, 1)):
@@ -58,7 +59,7 @@ async def hands_over(t: LiveTestee) -> None:
       needs=("RESTORE", "PREFILL", "LAYERS"))  # fmt: skip
 async def restores(t: LiveTestee) -> None:
     peer = await t.connect(Role.VERIFIER, features=(*FEATURES, int(Feature.PREFILL), int(Feature.RESTORE)))
-    head = await seat(t, peer)
+    head = await reserve_stage(t, peer)
     await head.compute(chain([11, 22, 33]))
     state = b"".join([head.contexts[slot].to_bytes(8, "big") for slot in range(3)]) * (head.last - head.first)
     # The same text in other slots, which the stage has never computed.

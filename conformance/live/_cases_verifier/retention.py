@@ -10,7 +10,7 @@ import trio
 
 from conformance.case import ALONE
 from conformance.live._cases_verifier.verdicts import verifier_case
-from conformance.live._random_scenario import with_room
+from conformance.live._random_scenario import retry_if_overloaded
 from conformance.live._session_helpers import flip_last_bit
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
@@ -43,7 +43,9 @@ def _capacity_case(name: str, title: str, end: Callable[[Assignment], Awaitable[
             peer = await t.connect(name="crowd")
             for _ in range(sessions):
                 try:
-                    assignment = await with_room(t.trial, partial(assign, peer, replace(session, committed=[])))
+                    assignment = await retry_if_overloaded(
+                        t.trial, partial(assign, peer, replace(session, committed=[]))
+                    )
                 except Failed as failed:
                     if "OVERLOADED" not in failed.finding.got:
                         raise

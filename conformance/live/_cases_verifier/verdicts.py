@@ -30,7 +30,7 @@ def verifier_case(name: str, title: str, *clauses: str, **more: Any) -> Callable
     return case(f"verifier/{name}", title, clauses=clauses, rung=Rung.LIVE, role=Role.VERIFIER, **more)
 
 
-def stopping(session: Session, after: int) -> Session:
+def with_stop_tokens(session: Session, after: int) -> Session:
     """Return the session with stop tokens: the target's token after ``after`` tokens, and two that it never chooses."""
     stop = session.ahead(after + 1)[-1]
     highest = session.model.v - 1
@@ -54,7 +54,7 @@ async def ends_every_way(t: LiveTestee) -> None:
     peer = await t.connect()
     for committed in (0, 3, 4):
         for drafted in (4 - committed, 5 - committed, 8):
-            for session in (await t.session(max_tokens=5), stopping(await t.session(), 4)):
+            for session in (await t.session(max_tokens=5), with_stop_tokens(await t.session(), 4)):
                 session.committed = list(session.stream()[0][:-1][:committed])
                 work = await assign(peer, session)
                 while (await work.ask(session.ahead(drafted))).finish is None:
@@ -173,32 +173,84 @@ def _too_wide(work: Assignment) -> object:
     return work.request(tuple(range(count)), (0,) * count)
 
 
-_refusal_case("verify-first-round-two", "A first VERIFY of round 2 is refused", ("V-2",),
-         lambda w: replace(w.request(), round=2), ErrorCode.MESSAGE_INVALID, rounds=0)  # fmt: skip
-_refusal_case("verify-first-base", "A first VERIFY whose base is off by one bit is refused", ("V-4", "S-PFX-3", "S-PFX-4"),
-         lambda w: replace(w.request(), base=flip_last_bit(w.session.short)), UNKNOWN, rounds=0)  # fmt: skip
-_refusal_case("verify-position-ahead", "The right digest at a later position is refused", ("V-4", "S-PFX-3"),
-         lambda w: replace(w.request(), position=w.session.position + 1), UNKNOWN)  # fmt: skip
-_refusal_case("verify-position-of-stream", "A position that does not count the prompt is refused", ("V-4", "S-PFX-2"),
-         lambda w: replace(w.request(), position=len(w.session.committed)), UNKNOWN)  # fmt: skip
-_refusal_case("verify-below-the-prompt", "After ASSIGN with `committed`, the prompt is not a valid base", ("V-4",),
-         lambda w: replace(w, session=replace(w.session, committed=[])).request(), UNKNOWN,
-         rounds=0, committed=3)  # fmt: skip
-_refusal_case("verify-first-token-outside", "A first draft token outside the vocabulary is refused", ("V-5",),
-         lambda w: w.request(((1 << 24) - 1, 4)), PROPOSAL)  # fmt: skip
-_refusal_case("verify-sibling-twice-deep", "The same token twice below a node off the path is refused", ("V-5",),
-         lambda w: w.request((1, 5, 6, 5), (0, 1, 1, 1)), PROPOSAL, needs=("TREES",))  # fmt: skip
-_refusal_case("verify-too-wide", "More siblings than max_nodes are refused", ("V-5",), _too_wide, PROPOSAL, needs=("TREES",))
-_refusal_case("leader-says-verdict", "VERDICT from a leader is refused", ("V-1", "CH-6"),
-         lambda w: Verdict(round=1, accepted=0, token=4, digest=w.session.short, margin=0), UNEXPECTED)  # fmt: skip
-_refusal_case("leader-says-assigned", "ASSIGNED from a leader is refused", ("V-1", "CH-6"),
-         lambda w: w.answer, UNEXPECTED, rounds=0)  # fmt: skip
+_refusal_case(
+    "verify-first-round-two",
+    "A first VERIFY of round 2 is refused",
+    ("V-2",),
+    lambda w: replace(w.request(), round=2),
+    ErrorCode.MESSAGE_INVALID,
+    rounds=0,
+)
+_refusal_case(
+    "verify-first-base",
+    "A first VERIFY whose base is off by one bit is refused",
+    ("V-4", "S-PFX-3", "S-PFX-4"),
+    lambda w: replace(w.request(), base=flip_last_bit(w.session.short)),
+    UNKNOWN,
+    rounds=0,
+)
+_refusal_case(
+    "verify-position-ahead",
+    "The right digest at a later position is refused",
+    ("V-4", "S-PFX-3"),
+    lambda w: replace(w.request(), position=w.session.position + 1),
+    UNKNOWN,
+)
+_refusal_case(
+    "verify-position-of-stream",
+    "A position that does not count the prompt is refused",
+    ("V-4", "S-PFX-2"),
+    lambda w: replace(w.request(), position=len(w.session.committed)),
+    UNKNOWN,
+)
+_refusal_case(
+    "verify-below-the-prompt",
+    "After ASSIGN with `committed`, the prompt is not a valid base",
+    ("V-4",),
+    lambda w: replace(w, session=replace(w.session, committed=[])).request(),
+    UNKNOWN,
+    rounds=0,
+    committed=3,
+)
+_refusal_case(
+    "verify-first-token-outside",
+    "A first draft token outside the vocabulary is refused",
+    ("V-5",),
+    lambda w: w.request(((1 << 24) - 1, 4)),
+    PROPOSAL,
+)
+_refusal_case(
+    "verify-sibling-twice-deep",
+    "The same token twice below a node off the path is refused",
+    ("V-5",),
+    lambda w: w.request((1, 5, 6, 5), (0, 1, 1, 1)),
+    PROPOSAL,
+    needs=("TREES",),
+)
+_refusal_case(
+    "verify-too-wide", "More siblings than max_nodes are refused", ("V-5",), _too_wide, PROPOSAL, needs=("TREES",)
+)
+_refusal_case(
+    "leader-says-verdict",
+    "VERDICT from a leader is refused",
+    ("V-1", "CH-6"),
+    lambda w: Verdict(round=1, accepted=0, token=4, digest=w.session.short, margin=0),
+    UNEXPECTED,
+)
+_refusal_case(
+    "leader-says-assigned",
+    "ASSIGNED from a leader is refused",
+    ("V-1", "CH-6"),
+    lambda w: w.answer,
+    UNEXPECTED,
+    rounds=0,
+)
 
 
 @verifier_case("verify-after-stop-token", "VERIFY after a VERDICT with `finish` 0 is refused", "V-3", "V-1", "E-3")
 async def after_stop_token(t: LiveTestee) -> None:
     async def act(peer: Peer) -> None:
-        work = await assign(peer, stopping(await t.session(), 1))
+        work = await assign(peer, with_stop_tokens(await t.session(), 1))
         await decode(work)
         await peer.send(work.request(), work.channel, "the stream has ended")
         await peer.refused(work.channel, "V-3", UNEXPECTED)
@@ -216,4 +268,6 @@ def _ended_prefix_case(name: str, title: str, since: str = "", **contract: Any) 
 
 
 _ended_prefix_case("assign-beyond-length", "A prefix that continues past max_tokens is refused", max_tokens=2)
-_ended_prefix_case("assign-beyond-stop", "A prefix that continues past a stop token is refused", "draft-4", stop_tokens=(5,))
+_ended_prefix_case(
+    "assign-beyond-stop", "A prefix that continues past a stop token is refused", "draft-4", stop_tokens=(5,)
+)

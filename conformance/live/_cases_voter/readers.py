@@ -6,11 +6,12 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from conformance.case import CheckFunction, Rung, case
-from conformance.live._quorum_stepping import ANOTHER_PROFILE, QUIET_S, error_of, together
+from conformance.live._quorum_stepping import ANOTHER_PROFILE, QUIET_S, error_of, send_together
 from conformance.live._session_helpers import flip_last_bit
 from conformance.live.cases_client import content as expect_accepted
 from conformance.live.cases_client_quorum import circle as mock_group
-from conformance.live.cases_voter import founded as enlist_voter, with_log
+from conformance.live.cases_voter import founded as enlist_voter
+from conformance.live.cases_voter import with_log
 from conformance.live.serving import Serving
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import Leading, resume, resume_at
@@ -42,7 +43,7 @@ async def commit_behind_prepare(t: LiveTestee) -> None:
         prepare = leader.prepare_of(prompt, (5, 6), finish=CLOSED)
         leader.blocks[1] = (*prompt, 5, 6)
         messages = [prepare, leader.commit_of(1), *([] if reason is None else [Dismiss(reason=reason)])]
-        await together(leader.peer, *((leader.channel, message) for message in messages))
+        await send_together(leader.peer, *((leader.channel, message) for message in messages))
         await leader.peer.alive("H-2")
         reader = await resume_at(client, group, prompt)
         await reader.started()

@@ -12,22 +12,22 @@ from conformance.live import hands as mocks
 from conformance.live._dimensions import require_payload
 from conformance.live._quorum_stepping import (
     ANOTHER_PROFILE,
-    BOTH,
+    LEADER_AND_VOTER,
     QUIET_S,
     VOTER_TIMEOUT_S,
     AnyGroup,
     Log,
     SteppedVerifier,
     SteppedVoter,
-    asked,
+    disconnect,
     error_of,
     followers,
     group_case,
-    part,
-    together,
-    voters_only_here,
+    lock_voters,
+    send_together,
+    wait_for_enlist,
 )
-from conformance.live.cases_leader_followers import FEATURES, NEEDS, SLOW
+from conformance.live.cases_leader_followers import FEATURES, NEEDS, SLOW_FORWARD_US
 from conformance.live.cases_quorum import quorum_session
 from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
 from conformance.live.peer import Peer
@@ -66,8 +66,8 @@ class TakeoverSetup:
         stale = {each.view for each in received if isinstance(each, Enlist) and each.view < self.leading.view}
         await self.leading.dismiss(RESIGNED)
         session = self.group.session
-        last = await asked(self.peers[-1], session, "Q-41", within=TAKEOVER_TIMEOUT_S, skip=stale)
-        return [*[await asked(peer, session, "Q-30", skip=stale) for peer in self.peers[:-1]], last]
+        last = await wait_for_enlist(self.peers[-1], session, "Q-41", within=TAKEOVER_TIMEOUT_S, skip=stale)
+        return [*[await wait_for_enlist(peer, session, "Q-30", skip=stale) for peer in self.peers[:-1]], last]
 
     async def reader(self) -> Reading:
         """Return a resumed client that has read the first block."""
@@ -80,13 +80,13 @@ async def prepare_takeover(
     t: LiveTestee, own: Log = LONGER, *, promised: int = 0, size: int = 3, **contract: Any
 ) -> TakeoverSetup:
     """Give the node's voter the log ``own`` and a promise for view ``promised``. ``allowed`` adds fields to ENLIST."""
-    await voters_only_here(t)
+    await lock_voters(t)
     allowed = contract.pop("allowed", {})
     three = replace(await make_group(t), session=quorum_session(t, max_tokens=4000, **contract))
     others = [three.first, three.last, *(t.identity("member") for _ in range(size - 3))]
     members = three.ids + b"".join(each.node_id for each in others[2:])
     group = AnyGroup(t, three.session, three.first, three.last, three.testee, members)
-    peers = [await t.connect(*BOTH, identity=each, name="member") for each in others]
+    peers = [await t.connect(*LEADER_AND_VOTER, identity=each, name="member") for each in others]
     for peer in peers:
         await peer.alive("H-2")
     leading = await group.lead(peer=peers[0], **allowed)
@@ -121,7 +121,7 @@ def _adoption_case(name: str, title: str, own: Log, other: Log, promised: int = 
         log, height, base = session.prompt + best.tokens, best.height, len(session.prompt) + other.committed
 
         async def next_block(reason: str) -> None:
-            block = await voter.hears(Prepare, "Q-32")
+            block = await voter.expect(Prepare, "Q-32")
             got = (block.height, block.position, block.tokens, block.finish)
             t.trial.expect("Q-32", reason, (height + 1, base, log[base:], best.finish), got)
             await reader.peer.silent(reader.channel, "Q-34", QUIET_S)
@@ -148,7 +148,9 @@ _adoption_case(
     Log(0, 4, (*COMMITTED_TOKENS, *[7] * 1200), CLOSED), Log(3, 2, (*COMMITTED_TOKENS, *[8] * 1100)), promised=3,
 )  # fmt: skip
 _adoption_case("same-log", "A block that a majority reports is still voted on again", LONGER, LONGER)
-_adoption_case("finish-alone", "An end without tokens is proposed again", FIRST, replace(FIRST, height=2, finish=CLOSED))
+_adoption_case(
+    "finish-alone", "An end without tokens is proposed again", FIRST, replace(FIRST, height=2, finish=CLOSED)
+)
 _adoption_case("nothing-new", "With nothing to adopt, a lagging voter waits for the first new block", FIRST, Log())
 
 
@@ -161,10 +163,10 @@ def _resignation_case(name: str, title: str, clause: str, answer: Callable[[Step
         response = answer(other)
         await other.say(response)
         if isinstance(response, Enlisted):
-            error = await other.hears(Error, clause)
+            error = await other.expect(Error, clause)
             t.trial.expect(clause, "ENLISTED is refused with the wrong code", ErrorCode.LEDGER_MISMATCH, error.code)
         await honest.report(LONGER)  # A leader that failed to resign would continue with this.
-        await honest.dismissed(RESIGNED, clause)
+        await honest.expect_dismiss(RESIGNED, clause)
 
 
 _BEST = Log(0, 3, (*COMMITTED_TOKENS, 7, 8, 9), committed=2)
@@ -195,19 +197,21 @@ def _discarded_report_case(name: str, title: str, *, late: bool) -> None:
         honest, other = await setup.resign()
         if not late:
             await other.report(replace(_BEST, committed=6))
-            await other.hears(Error, "Q-31")
+            await other.expect(Error, "Q-31")
         await honest.report(replace(LONGER, committed=4))
-        block = await honest.hears(Prepare, "Q-31")
+        block = await honest.expect(Prepare, "Q-31")
         if late:
             await other.report(replace(_BEST, committed=5))
-            await other.hears(Error, "Q-31")
+            await other.expect(Error, "Q-31")
         await honest.vote(block)
-        await honest.told(block.height, "Q-31")
+        await honest.wait_for_commit(block.height, "Q-31")
         await reader.read_to(setup.group.session.prompt + LONGER.tokens)
 
 
 _discarded_report_case("absurd-report", "An ENLISTED that claims more committed than it holds is discarded", late=False)
-_discarded_report_case("late-report", "A late ENLISTED that claims more committed than was adopted is discarded", late=True)
+_discarded_report_case(
+    "late-report", "A late ENLISTED that claims more committed than was adopted is discarded", late=True
+)
 
 
 # ---------------------------------------------------------------- majorities
@@ -221,7 +225,7 @@ async def old_vote(t: LiveTestee) -> None:
     reader = await setup.reader()
     _, voter = await setup.resign()
     await voter.report(LONGER)
-    block = await voter.hears(Prepare, "Q-32")
+    block = await voter.expect(Prepare, "Q-32")
     await voter.say(Vote(view=0, height=block.height, digest=block.digest))
     await reader.peer.silent(reader.channel, "Q-34", QUIET_S)
 
@@ -238,17 +242,19 @@ async def of_five(t: LiveTestee) -> None:
     await one.report(LONGER)
     await one.peer.silent(one.channel, "Q-30", QUIET_S)
     await other.report(LONGER)
-    block = await other.hears(Prepare, "Q-30")
+    block = await other.expect(Prepare, "Q-30")
     await spare.report(LONGER)
-    await one.vote(await one.hears(Prepare, "Q-33"))
-    await part(one.peer)
-    one = await asked(await t.connect(*BOTH, identity=one.peer.identity), setup.group.session, "Q-44")
+    await one.vote(await one.expect(Prepare, "Q-33"))
+    await disconnect(one.peer)
+    one = await wait_for_enlist(
+        await t.connect(*LEADER_AND_VOTER, identity=one.peer.identity), setup.group.session, "Q-44"
+    )
     await one.report(replace(LONGER, view=block.view, height=block.height))
-    await one.vote(await one.hears(Prepare, "Q-33"))
+    await one.vote(await one.expect(Prepare, "Q-33"))
     await reader.peer.silent(reader.channel, "Q-34", QUIET_S)
-    await part(one.peer)
+    await disconnect(one.peer)
     await other.vote(block)
-    await other.told(block.height, "Q-34")
+    await other.wait_for_commit(block.height, "Q-34")
 
 
 @group_case(
@@ -264,7 +270,7 @@ async def unsupported(t: LiveTestee) -> None:
     await setup.leading.peer.expect(Enlisted, channel, "Q-30")
     for other in others:
         await other.report(LONGER)
-    await one.dismissed(RESIGNED, "Q-43")  # The node's own voter has a leader, so it refuses.
+    await one.expect_dismiss(RESIGNED, "Q-43")  # The node's own voter has a leader, so it refuses.
 
 
 @group_case(VOTER, "takeover-after-resigning", "A leader that resigned discards the session", "Q-43")
@@ -274,11 +280,11 @@ async def after_resigning(t: LiveTestee) -> None:
     await SteppedVerifier.connect(t)
     old, voter = await setup.resign()
     await voter.say(error_of(ErrorCode.VIEW_STALE))
-    await old.dismissed(RESIGNED, "Q-43")
+    await old.expect_dismiss(RESIGNED, "Q-43")
     setup.leading = await setup.group.lead(3, peer=setup.peers[0])
     await setup.leading.prepare(setup.group.session.prompt + LONGER.tokens, ())
     await setup.leading.dismiss(RESIGNED)
-    await asked(setup.peers[1], setup.group.session, "Q-43", within=TAKEOVER_TIMEOUT_S)
+    await wait_for_enlist(setup.peers[1], setup.group.session, "Q-43", within=TAKEOVER_TIMEOUT_S)
 
 
 @group_case(
@@ -292,7 +298,7 @@ async def workers_wait(t: LiveTestee) -> None:
     drafters = [await t.connect(Role.DRAFTER, models=(model.drafter().offer(),))]
     await setup.resign()
     drafters.append(await t.connect(Role.DRAFTER, models=(model.drafter().offer(),)))
-    for peer in (*drafters, verifier.hand.peer):
+    for peer in (*drafters, verifier.mock.peer):
         await peer.alive("H-2")
         if peer.channels.open:
             raise Failed("Q-30", f"the new leader gives {peer.name} the session before any voter has accepted it")
@@ -303,9 +309,9 @@ async def workers_wait(t: LiveTestee) -> None:
 
 async def _write_finished_log(t: LiveTestee, lengths: tuple[int, ...], **contract: Any) -> tuple[Group, Leading]:
     """Give the node a finished log with blocks of these lengths. All but the last are committed."""
-    await voters_only_here(t)
+    await lock_voters(t)
     group = await make_group(t, max_tokens=sum(lengths), **contract)
-    leading = await group.lead(peer=await group.link(0, *BOTH))
+    leading = await group.lead(peer=await group.link(0, *LEADER_AND_VOTER))
     position, digest = group.session.position, group.session.digest
     for height, count in enumerate(lengths, 1):  # Extend the digest incrementally, because blocks may be long.
         tokens, finish = (5,) * count, int(Finish.LENGTH) if height == len(lengths) else None
@@ -329,10 +335,10 @@ async def long_prompt(t: LiveTestee) -> None:
     small = await t.connect(VOTER, identity=group.last, max_payload=SMALLEST_MAX_PAYLOAD)
     await small.alive("H-2")
     await leading.dismiss(RESIGNED)
-    voter = await asked(leading.peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
+    voter = await wait_for_enlist(leading.peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
     await voter.report()
-    await voter.vote(await voter.hears(Prepare, "Q-33"))
-    await voter.dismissed(DismissReason.SESSION_ENDED, "Q-33")
+    await voter.vote(await voter.expect(Prepare, "Q-33"))
+    await voter.expect_dismiss(DismissReason.SESSION_ENDED, "Q-33")
     await small.alive("Q-33")
     t.trial.expect("Q-33", "the leader opens a channel for an ENLIST over the voter's max_payload", False, small.unread)
 
@@ -345,7 +351,7 @@ async def _enlisted_in_time(t: LiveTestee, peer: Peer, session: Session) -> Step
     """
     for _ in range(TAKEOVER_ATTEMPTS):
         began = t.trial.elapsed
-        voter = await asked(peer, session, "Q-41", within=TAKEOVER_TIMEOUT_S)
+        voter = await wait_for_enlist(peer, session, "Q-41", within=TAKEOVER_TIMEOUT_S)
         await voter.report()
         arrival = await peer.anything(voter.channel, "Q-33", "ERROR")
         answer = arrival.message
@@ -364,7 +370,7 @@ async def long_log(t: LiveTestee) -> None:
     group, leading = await _write_finished_log(t, (*[MAX_PROMPT // 16] * 16, 1))
     await leading.dismiss(RESIGNED)
     voter = await _enlisted_in_time(t, leading.peer, group.session)
-    error = await voter.hears(Error, "Q-33")
+    error = await voter.expect(Error, "Q-33")
     t.trial.expect("Q-33", "wrong ERROR code for a token log too long to send", ErrorCode.CONTEXT_TOO_LONG, error.code)
 
 
@@ -381,7 +387,7 @@ async def same_model(t: LiveTestee) -> None:
     wanted, enlist = (model.name, ANOTHER_PROFILE, ""), voter.enlist
     t.trial.expect("Q-45", "wrong ENLIST model or profile", wanted, (enlist.model, enlist.profile, enlist.profile_text))
     await voter.report(LONGER)
-    await voter.hears(Prepare, "Q-32")
+    await voter.expect(Prepare, "Q-32")
     opened = (await setup.reader()).opened
     assert opened is not None
     t.trial.expect("Q-45", "wrong OPENED model or profile", wanted, (opened.model, opened.profile, opened.profile_text))
@@ -397,11 +403,11 @@ async def keeps_profile(t: LiveTestee) -> None:
     ]
     _, voter = await setup.resign()
     t.trial.expect("Q-45", "a takeover changed the model's numeric profile", model.profile, voter.enlist.profile)
-    await part(same.hand.peer)
+    await disconnect(same.mock.peer)
     await voter.report(LONGER)
     await voter.peer.anything(voter.channel, "Q-32", "PREPARE or DISMISS")
     await trio.sleep(QUIET_S)
-    for other in (before.hand, after.hand):
+    for other in (before.mock, after.mock):
         await other.peer.alive("H-2")
         t.trial.expect("Q-45", "the new leader sends VERIFY to a verifier with other numerics", [], other.requests)
 
@@ -425,14 +431,14 @@ async def limits_carry_over(t: LiveTestee) -> None:
 )  # fmt: skip
 async def without_followers(t: LiveTestee) -> None:
     async def slow(mock: mocks.VerifierHand, channel: int, _: Session, request: Verify, verdict: Verdict) -> Verdict:
-        return replace(verdict, compute_us=SLOW)  # so that followers would be worth having
+        return replace(verdict, compute_us=SLOW_FORWARD_US)  # so that followers would be worth having
 
     setup = await prepare_takeover(t, prompt=(5,) * 60)
     verifiers = [await mocks.verifier(t, t.own_model(), twist=slow, connect={"features": FEATURES}) for _ in range(3)]
     _, voter = await setup.resign()
     await voter.report(LONGER)
     for _ in range(4):
-        await voter.vote(await voter.hears(Prepare, "Q-33"))
+        await voter.vote(await voter.expect(Prepare, "Q-33"))
     busy = [mock.peer.name for mock in verifiers if mock.peer.channels.open]
     if len(busy) > 2:  # its verifier, and one to which the session may be moving
         raise Failed("Q-45", "more verifiers are assigned the session than its client allowed", "two at most", busy)
@@ -445,9 +451,9 @@ async def without_followers(t: LiveTestee) -> None:
 async def suspects(t: LiveTestee) -> None:
     """Suspicion is visible only as a takeover, which is a SHOULD, so the sessions are compared with each other."""
     t.trial.referee.mocks.allow("Q-39")
-    await voters_only_here(t)
+    await lock_voters(t)
     await SteppedVerifier.connect(t)
-    first, last = await t.connect(Role.LEADER), await t.connect(*BOTH)
+    first, last = await t.connect(Role.LEADER), await t.connect(*LEADER_AND_VOTER)
     healthy: dict[bytes, str] = {}
     lost: dict[bytes, str] = {}
 
@@ -468,26 +474,32 @@ async def suspects(t: LiveTestee) -> None:
     await leading.dismiss(RESIGNED)
     leading = await lead_session(healthy, "after it has accepted an ENLIST")
     channel = first.channel()
-    await together(first, (leading.channel, Dismiss(reason=RESIGNED)), (channel, leading.group.enlist_of(3)))
+    await send_together(first, (leading.channel, Dismiss(reason=RESIGNED)), (channel, leading.group.enlist_of(3)))
     leading = await lead_session(healthy, "when a newer channel has replaced its leader's")
     await leading.group.lead(peer=first)
     leading = await lead_session(healthy, "when it has refused a rival of its leader")
     await last.refused(await last.open(leading.group.enlist_of(2)), "Q-14", ErrorCode.LEADER_ALIVE)
-    await (await lead_session(healthy, "in a session that was never founded", blocks=0)).dismiss(DismissReason.SESSION_ENDED)
+    await (await lead_session(healthy, "in a session that was never founded", blocks=0)).dismiss(
+        DismissReason.SESSION_ENDED
+    )
 
     await (await lead_session(lost, "after the loss of the link", peer=await t.connect(Role.LEADER))).peer.hang_up()
     await (await lead_session(lost, "after RESIGNED")).dismiss(RESIGNED)
     await (await lead_session(lost, "after RESIGNED without a block", blocks=0)).dismiss(RESIGNED)
     await (await lead_session(lost, "after RESIGNED following an uncommitted end", finish=CLOSED)).dismiss(RESIGNED)
     await (await lead_session(lost, "after SESSION_ENDED without a committed end")).dismiss(DismissReason.SESSION_ENDED)
-    await first.send(error_of(ErrorCode.COMPUTE_FAILED), (await lead_session(lost, "after an ERROR from its leader")).channel)
+    await first.send(
+        error_of(ErrorCode.COMPUTE_FAILED), (await lead_session(lost, "after an ERROR from its leader")).channel
+    )
     leading = await lead_session(lost, "after an ERROR of its own")
     await first.send(leading.commit_of(digest=bytes(32)), leading.channel)
     leading = await lead_session(lost, "after an ENLIST that it has refused", view=3)
     await leading.dismiss(RESIGNED)
     await first.open(leading.group.enlist_of(0))
 
-    _, enlist = await last.opening(Enlist, "Q-41", lambda each: each.session in healthy | lost, within=TAKEOVER_TIMEOUT_S)
+    _, enlist = await last.opening(
+        Enlist, "Q-41", lambda each: each.session in healthy | lost, within=TAKEOVER_TIMEOUT_S
+    )
     with trio.move_on_after(t.trial.seconds(TAKEOVER_TIMEOUT_S)):
         while True:
             if enlist.session in healthy:

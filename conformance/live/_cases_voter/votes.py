@@ -9,7 +9,8 @@ from dataclasses import replace
 from typing import Any
 
 from conformance.live._session_helpers import flip_last_bit
-from conformance.live.cases_voter import ALIVE, MISMATCH, STALE, founded as enlist_voter, voter_case, with_log
+from conformance.live.cases_voter import ALIVE, MISMATCH, STALE, voter_case, with_log
+from conformance.live.cases_voter import founded as enlist_voter
 from conformance.live.peer import Peer
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import Group, Leading, make_group
@@ -235,7 +236,11 @@ async def committed_in_later_views(t: LiveTestee) -> None:
     group, leader, _ = await with_log(t, committed=2)
     prompt, committed_log = group.session.prompt, leader.blocks[2]
     leader = await _reenlist(leader)
-    for base, tokens in ((committed_log[:-1], ()), (committed_log[:-1], (committed_log[-1] ^ 1, 5)), (prompt, committed_log[len(prompt) : -1])):
+    for base, tokens in (
+        (committed_log[:-1], ()),
+        (committed_log[:-1], (committed_log[-1] ^ 1, 5)),
+        (prompt, committed_log[len(prompt) : -1]),
+    ):
         leader = await _expect_mismatch(leader, leader.prepare_of(base, tokens), "Q-22")
     await leader.prepare(prompt, committed_log[len(prompt) :])
     await _expect_log(leader, (3, 4), committed_log)

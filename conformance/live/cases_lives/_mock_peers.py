@@ -13,13 +13,13 @@ from conformance.reach.pki import Identity
 from dsdproto.registry import DetachReason, ErrorCode
 from dsdproto.wire.messages import Detach, Error, Verdict, Verify
 
-HELPS = 0.15
+DRAFT_WAIT_S = 0.15
 """Seconds for a drafter's tokens to enter a stream."""
-QUICK_MS = 400
+SHORT_HEARTBEAT_MS = 400
 """Heartbeat interval in milliseconds of a peer that will hang. The leader detects that after four intervals."""
 
 
-class Surrounded(RandomScenario):
+class MockPeerScenario(RandomScenario):
     """Base scenario for a leader. A run draws `@act` methods at random, by weight.
 
     Verifiers are slow until the last action, so that events happen mid-stream.
@@ -105,7 +105,7 @@ class Surrounded(RandomScenario):
     @act(1)
     async def verifier_hangs(self) -> str:
         """Make the only verifier hang with its link up, so that only heartbeats can reveal it."""
-        hanging = await self.verifier(heartbeat_ms=QUICK_MS)
+        hanging = await self.verifier(heartbeat_ms=SHORT_HEARTBEAT_MS)
         for other in [mock for mock in self.verifiers if mock is not hanging]:
             self.verifiers.remove(other)
             await other.peer.leave()
@@ -187,7 +187,7 @@ class Surrounded(RandomScenario):
         self.drafters = []
         for number in (1, 2):
             drafter = await mocks.drafter(self.t, self.model.drafter(60_000, number))
-            await trio.sleep(HELPS)
+            await trio.sleep(DRAFT_WAIT_S)
             if number == 1:
                 await self.gone(drafter.peer)
             else:

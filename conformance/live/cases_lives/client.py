@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from conformance.live._random_scenario import RandomScenario, act, life_cases
+from conformance.live._random_scenario import RandomScenario, act, register_scenario
 from conformance.live.cases_client import content as expect_accepted
-from conformance.live.cases_client_quorum import Circle as MockGroup, circle as mock_group
+from conformance.live.cases_client_quorum import Circle as MockGroup
+from conformance.live.cases_client_quorum import circle as mock_group
 from conformance.live.serving import Resumed
 from conformance.live.testee import LiveTestee
 from dsdproto.registry import ErrorCode, Role
@@ -74,7 +75,9 @@ class ClientScenario(RandomScenario):
         for _ in range(count):
             resumed = await self._wait_for_resume()
             code = self.rng.choice((ErrorCode.SESSION_UNKNOWN, ErrorCode.OVERLOADED))
-            await resumed.peer.send(Error(code=int(code), clause="Q-50", text="simulated by the suite"), resumed.channel)
+            await resumed.peer.send(
+                Error(code=int(code), clause="Q-50", text="simulated by the suite"), resumed.channel
+            )
         await self._wait_for_resume()
         await self._accept_resume()
         return f"RESUME is refused {count} times in a row"
@@ -97,7 +100,7 @@ class ClientScenario(RandomScenario):
         await expect_accepted(self.circle.serving)
 
 
-life_cases(
+register_scenario(
     ClientScenario,
     "The serving node fails repeatedly: the client resumes where it stopped, and only with the same model",
     "Q-50", "Q-53", "S-8", "S-14",

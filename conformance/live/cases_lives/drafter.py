@@ -6,15 +6,15 @@ from functools import partial
 
 import trio
 
-from conformance.live._random_scenario import FEATURES, RandomScenario, act, life_cases, with_room
+from conformance.live._random_scenario import FEATURES, RandomScenario, act, register_scenario, retry_if_overloaded
 from conformance.live.drafting import Attachment, attach
 from conformance.live.peer import Peer
 from conformance.live.testee import LiveTestee
 from dsdproto.registry import Feature, Role
 
 SESSIONS = 4  # Maximum number of long-lived sessions at once.
-CROWD = 5  # Number of short-lived sessions in a burst.
-A_MOMENT = 0.3
+BURST_SESSIONS = 5  # Number of short-lived sessions in a burst.
+SETTLE_S = 0.3
 """Seconds for the drafter to act on what it has read."""
 
 
@@ -35,7 +35,9 @@ class DrafterScenario(RandomScenario):
         self.leaders.append(await self.t.connect(features=self.rng.choice(FEATURES)))
 
     def _random_session(self) -> Attachment | None:
-        active = [attachment for attachment in self.works if attachment.session.finish_at(attachment.session.tokens) is None]
+        active = [
+            attachment for attachment in self.works if attachment.session.finish_at(attachment.session.tokens) is None
+        ]
         return self.rng.choice(active) if active else None
 
     @act(5)
@@ -49,7 +51,7 @@ class DrafterScenario(RandomScenario):
         peer, model = self.rng.choice(self.leaders), await self.t.model()
         width = self.rng.choice((1, 3)) if Feature.TREES in peer.features else 1
         begin = partial(attach, peer, session, model, credit=credit, window=window, width=width)
-        self.works.append(await with_room(self.trial, begin))
+        self.works.append(await retry_if_overloaded(self.trial, begin))
         return f"the drafter is attached with a credit of {credit}"
 
     @act(12)
@@ -76,7 +78,7 @@ class DrafterScenario(RandomScenario):
         for attachment in self.works:
             await attachment.peer.alive("H-2")
             await attachment.take_waiting()
-        await trio.sleep(A_MOMENT)
+        await trio.sleep(SETTLE_S)
         return "the drafter's proposals are read"
 
     @act(2)
@@ -102,26 +104,28 @@ class DrafterScenario(RandomScenario):
     async def crowd_comes_and_goes(self) -> str:
         peer, model = await self.t.connect(name="crowd"), await self.t.model()
         attachments = []
-        for _ in range(CROWD):
+        for _ in range(BURST_SESSIONS):
             session = await self.t.session()
-            attachments.append(await with_room(self.trial, partial(attach, peer, session, model, credit=0)))
+            attachments.append(await retry_if_overloaded(self.trial, partial(attach, peer, session, model, credit=0)))
         if self.rng.random() < 0.5:
             for attachment in attachments:
                 await attachment.detach()
             await peer.alive("H-2")
             await peer.leave()
-            return f"{CROWD} sessions come and are detached"
+            return f"{BURST_SESSIONS} sessions come and are detached"
         await peer.hang_up()
-        return f"{CROWD} sessions come and are lost"
+        return f"{BURST_SESSIONS} sessions come and are lost"
 
     async def end(self) -> None:
         session = await self.t.session(max_tokens=40)
-        attachment = await with_room(self.trial, partial(attach, self.leaders[-1], session, await self.t.model()))
+        attachment = await retry_if_overloaded(
+            self.trial, partial(attach, self.leaders[-1], session, await self.t.model())
+        )
         await attachment.works()
         await attachment.follows()
 
 
-life_cases(
+register_scenario(
     DrafterScenario,
     "Leaders attach a drafter, advance along or off its drafts, change its credit and die: all proposals conform",
     "D-2", "D-4", "D-6", "D-7", "D-10", "D-14",

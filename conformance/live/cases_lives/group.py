@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 import trio
 
-from conformance.live._random_scenario import act, life_cases, with_room
-from conformance.live.cases_lives._mock_peers import Surrounded
+from conformance.live._random_scenario import act, register_scenario, retry_if_overloaded
+from conformance.live.cases_lives._mock_peers import MockPeerScenario
 from conformance.live.members import Member, Prefix
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session, make_session
@@ -17,14 +17,14 @@ from conformance.verdict import Failed
 from dsdproto.registry import CommitProfile, DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Block, Close, End, Error, Open, Opened, Resume
 
-DONE = 40.0
+FINISH_TIMEOUT_S = 40.0
 """Seconds for a stream to end once faults have stopped, including any view changes."""
 SESSIONS = 3
-AGAIN = 0.1  # Seconds before a client resumes after an ERROR.
-SOON = 1.5  # Seconds to wait for a mock member to refuse the node's stale view.
-A_MOMENT = 0.4
+RESUME_DELAY_S = 0.1  # Seconds before a client resumes after an ERROR.
+REFUSAL_TIMEOUT_S = 1.5  # Seconds to wait for a mock member to refuse the node's stale view.
+SETTLE_S = 0.4
 """Seconds for the node to act on what it has read."""
-QUIET = 1.6
+QUIET_S = 1.6
 """Seconds to watch after the last stream, during which no new view should be requested."""
 
 
@@ -55,7 +55,7 @@ class Client:
                     self.failed = described(error)
                     break
                 case Error():
-                    await trio.sleep(AGAIN)
+                    await trio.sleep(RESUME_DELAY_S)
                     await self.resume()
                 case Opened():
                     continue
@@ -77,7 +77,7 @@ class Client:
             raise Failed("S-17", reason, (len(stream), finish.name), (len(self.tokens), end.finish))
 
 
-class GroupScenario(Surrounded):
+class GroupScenario(MockPeerScenario):
     """The node under test founds sessions or takes them over in view 1. The suite plays the other members."""
 
     length = 14  # Number of `@act` methods drawn per run. `Surrounded` adds those for verifiers and drafters.
@@ -126,7 +126,7 @@ class GroupScenario(Surrounded):
             await peer.expect(Opened, channel, "L-3")
             return channel
 
-        channel = await with_room(self.trial, begin)
+        channel = await retry_if_overloaded(self.trial, begin)
         self._start_reading(Client(self.t, session, peer, channel, session.prompt))
         return f"a client opens a session of {session.contract.max_tokens} tokens, {count} drafters at most"
 
@@ -197,13 +197,13 @@ class GroupScenario(Surrounded):
         member, session = self.rng.choice(led)
         member.stale[session] = member.seats[session].enlists[-1].view
         refusals = member.refusals
-        with trio.move_on_after(SOON):
+        with trio.move_on_after(REFUSAL_TIMEOUT_S):
             while member.refusals == refusals:
                 await trio.sleep(0.01)
         if member.refusals != refusals:
             # Outside the timeout, because canceling a PING in mid-send breaks the TLS stream.
             await member.peer.alive("H-2")
-            await trio.sleep(A_MOMENT)
+            await trio.sleep(SETTLE_S)
         return "a member has promised a higher view"
 
     @act(2)
@@ -230,7 +230,7 @@ class GroupScenario(Surrounded):
     async def end(self) -> None:
         await super().end()
         for client in self.clients:
-            with trio.move_on_after(self.trial.seconds(DONE)):
+            with trio.move_on_after(self.trial.seconds(FINISH_TIMEOUT_S)):
                 while not client.over:
                     await client.change.wait()
                 if client.failed:
@@ -238,10 +238,10 @@ class GroupScenario(Surrounded):
                 continue
             reason = "a `quorum` stream stalls although all required peers are connected"
             raise Failed("Q-41", reason, "further blocks", f"{len(client.tokens)} tokens", timed=True)
-        await trio.sleep(QUIET)
+        await trio.sleep(QUIET_S)
 
 
-life_cases(
+register_scenario(
     GroupScenario,
     "A `quorum` leader gains and loses views while its peers change: each stream is exact and ends once",
     "Q-31", "Q-32", "Q-37", "Q-40", "Q-43", "Q-45", "ROLE-1",

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 import trio
 
-from conformance.live._random_scenario import act, life_cases
-from conformance.live.cases_lives._mock_peers import Surrounded
+from conformance.live._random_scenario import act, register_scenario
+from conformance.live.cases_lives._mock_peers import MockPeerScenario
 from conformance.live.peer import described
 from conformance.live.sessions import make_session
 from conformance.live.streams import Stream, open_stream
@@ -16,7 +16,7 @@ from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Close, Error, Opened
 
-DONE = 30.0
+FINISH_TIMEOUT_S = 30.0
 """Seconds for a stream to end once faults have stopped."""
 SESSIONS = 4
 
@@ -49,7 +49,7 @@ class Client:
         self.change.set()
 
 
-class LeaderScenario(Surrounded):
+class LeaderScenario(MockPeerScenario):
     """Adds client actions to `Surrounded`'s verifier and drafter actions. A run draws `@act` methods by weight."""
 
     def __init__(self, t: LiveTestee) -> None:
@@ -124,7 +124,7 @@ class LeaderScenario(Surrounded):
     async def end(self) -> None:
         await super().end()
         for client in self.clients:
-            with trio.move_on_after(self.trial.seconds(DONE)):
+            with trio.move_on_after(self.trial.seconds(FINISH_TIMEOUT_S)):
                 while not client.over:
                     await client.change.wait()
                 if client.failed:
@@ -136,7 +136,7 @@ class LeaderScenario(Surrounded):
             raise Failed("L-6", reason, "further blocks", got, timed=True)
 
 
-life_cases(
+register_scenario(
     LeaderScenario,
     "Verifiers, drafters and clients come, go and fail: each stream is exact, and nothing stays open",
     "L-4", "L-5", "L-6", "L-7", "L-13", "S-17",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
-from conformance.live._random_scenario import FEATURES, RandomScenario, act, life_cases, with_room
+from conformance.live._random_scenario import FEATURES, RandomScenario, act, register_scenario, retry_if_overloaded
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee
@@ -14,7 +14,7 @@ from dsdproto.registry import Feature, Role
 from dsdproto.wire.messages import Follow, Followed
 
 SESSIONS = 4  # Maximum number of long-lived sessions at once.
-CROWD = 5  # Number of short-lived sessions in a burst.
+BURST_SESSIONS = 5  # Number of short-lived sessions in a burst.
 
 
 @dataclass(eq=False)
@@ -47,7 +47,7 @@ class VerifierScenario(RandomScenario):
         self.leaders.append(await self.t.connect(features=self.rng.choice(FEATURES)))
 
     async def _assign(self, peer: Peer, session: Session) -> None:
-        self.works.append(Work(await with_room(self.trial, partial(assign, peer, session))))
+        self.works.append(Work(await retry_if_overloaded(self.trial, partial(assign, peer, session))))
 
     def _random_session(self, feature: Feature | None = None) -> Work | None:
         active = [work for work in self.works if not work.over]
@@ -139,17 +139,17 @@ class VerifierScenario(RandomScenario):
         """Assign many sessions, then release them or drop their link."""
         peer = await self.t.connect(name="crowd")
         works = []
-        for _ in range(CROWD):
+        for _ in range(BURST_SESSIONS):
             session = await self.t.session(max_tokens=4)
-            works.append(await with_room(self.trial, partial(assign, peer, session)))
+            works.append(await retry_if_overloaded(self.trial, partial(assign, peer, session)))
         if self.rng.random() < 0.5:
             for work in works:
                 await work.release()
             await peer.alive("H-2")
             await peer.leave()
-            return f"{CROWD} sessions are assigned and released"
+            return f"{BURST_SESSIONS} sessions are assigned and released"
         await peer.hang_up()
-        return f"{CROWD} sessions are assigned and lost"
+        return f"{BURST_SESSIONS} sessions are assigned and lost"
 
     async def end(self) -> None:
         for work in self.works:
@@ -158,7 +158,7 @@ class VerifierScenario(RandomScenario):
             await work.assignment.release()
 
 
-life_cases(
+register_scenario(
     VerifierScenario,
     "Leaders send ASSIGN, VERIFY and FOLLOW, die and return: each verdict is exact, and capacity is freed",
     "V-2", "V-9", "V-10", "V-12",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from conformance.live._random_scenario import RandomScenario, act, life_cases
+from conformance.live._random_scenario import RandomScenario, act, register_scenario
 from conformance.live.peer import Peer
 from conformance.live.sessions import Model
 from conformance.live.testee import LiveTestee
@@ -12,14 +12,14 @@ from conformance.live.voting import Group, Leading, Reading, make_group, resume_
 from conformance.trial import Trial
 from dsdproto.registry import DismissReason, Finish, Role
 
-LONG = 300
+LONG_BLOCK_TOKENS = 300
 """More tokens than fit in one BLOCK."""
-FOUND_OUT = 6.0
+END_TIMEOUT_S = 6.0
 """Seconds for a node to learn that a stream has ended."""
-A_MOMENT = 0.3
-QUIET = 1.2
+SETTLE_S = 0.3
+QUIET_S = 1.2
 """Seconds to watch after a stream ends, during which no new view should be requested."""
-BOTH = (Role.LEADER, Role.VOTER)
+LEADER_AND_VOTER = (Role.LEADER, Role.VOTER)
 
 
 class VotingScenario(RandomScenario):
@@ -56,7 +56,7 @@ class VotingScenario(RandomScenario):
         await self.lead()
 
     async def lead(self, committed: int | None = None) -> None:
-        peer = await self.group.link(self.view, *BOTH)
+        peer = await self.group.link(self.view, *LEADER_AND_VOTER)
         self.leading = await self.group.lead(self.view, committed, peer)
 
     async def propose(self, tokens: tuple[int, ...], finish: int | None = None) -> None:
@@ -73,7 +73,7 @@ class VotingScenario(RandomScenario):
     async def block_comes(self) -> str | None:
         if self.leading is None:
             return None
-        count = self.rng.choice((1, 2, 5, LONG))
+        count = self.rng.choice((1, 2, 5, LONG_BLOCK_TOKENS))
         await self.propose(tuple(self.rng.randrange(4, self.group.session.model.v) for _ in range(count)))
         return f"a block of {count} tokens is stored"
 
@@ -146,8 +146,8 @@ class VotingScenario(RandomScenario):
         """Check that every client reads to the end, which the node may have to learn about first."""
         await self.read(self.group.session.prompt)
         for reading in self.readers:
-            await reading.read_to(self.log, within=FOUND_OUT)
-            await reading.ends(int(Finish.CLOSED), within=FOUND_OUT)
+            await reading.read_to(self.log, within=END_TIMEOUT_S)
+            await reading.ends(int(Finish.CLOSED), within=END_TIMEOUT_S)
 
 
 class VoterScenario(VotingScenario):
@@ -175,14 +175,14 @@ class VoterScenario(VotingScenario):
             await self.leading.dismiss(int(DismissReason.SESSION_ENDED))
         else:
             other = 2 if self.view % 3 == 0 else 0
-            await self.group.link(other, *BOTH)
+            await self.group.link(other, *LEADER_AND_VOTER)
             await self.leading.peer.alive("H-2")
-            await trio.sleep(A_MOMENT)
+            await trio.sleep(SETTLE_S)
             await self.leading.peer.hang_up()
-        await trio.sleep(QUIET)
+        await trio.sleep(QUIET_S)
 
 
-life_cases(
+register_scenario(
     VoterScenario,
     "Leaders propose, commit, die and succeed each other: clients read all committed tokens",
     "Q-10", "Q-20", "Q-50", "Q-51", "Q-60",

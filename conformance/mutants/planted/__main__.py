@@ -27,7 +27,7 @@ from conformance.verdict import Verdict
 from dsdproto.registry import Role
 
 JOBS = 4
-LIVES = 2
+SCENARIO_BATCHES = 2
 """Number of leading batches that hold randomized scenarios."""
 
 
@@ -72,7 +72,9 @@ def hunt(error: Planted, seed: int, limit: float = inf, *, lives: bool = False) 
     with tempfile.TemporaryDirectory(prefix="dsdp-planted-") as directory:
         command = planted(error, error.example, Path(directory))
         with ExecDoor(command) as adapter:
-            for cases in list(batches(Role[error.role.upper()]))[:LIVES] if lives else likeliest_first(error):
+            for cases in (
+                list(batches(Role[error.role.upper()]))[:SCENARIO_BATCHES] if lives else likeliest_first(error)
+            ):
                 options = Options(seed, jobs=JOBS, fail_fast=True, limit=end - time.monotonic())
                 results = Runner(adapter, options).run(cases)
                 failures = [result for result in results if result.outcome.verdict is Verdict.FAIL]
@@ -83,7 +85,7 @@ def hunt(error: Planted, seed: int, limit: float = inf, *, lives: bool = False) 
     return Hunt(None, asked, left)
 
 
-def computed() -> float:
+def cpu_seconds() -> float:
     """Return the CPU seconds used by this process and its finished children."""
     return sum(os.times()[:4])
 
@@ -103,9 +105,9 @@ def main() -> int:
     known = PLANTED | drawn | {error.name: error for error in DIMENSIONS.values()}
     names, num_found = options.name or (list(drawn) if options.drawn else half), 0
     for name in names:
-        error, begin, used = known[name], time.monotonic(), computed()
+        error, begin, used = known[name], time.monotonic(), cpu_seconds()
         found = hunt(error, options.seed, 60 * options.minutes, lives=options.lives)
-        took = f"{computed() - used:.0f} s of CPU time, {time.monotonic() - begin:.0f} s"
+        took = f"{cpu_seconds() - used:.0f} s of CPU time, {time.monotonic() - begin:.0f} s"
         if found.result is None:
             what = f"{found.asked} cases, {found.left} without a result"
             print(f"PASSES  {name}: {error.does} ({error.clause}); {what}; {took}", flush=True)

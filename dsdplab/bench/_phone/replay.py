@@ -11,7 +11,7 @@ from typing import Any
 
 from dsdplab.bench._phone.recording import Recording
 from dsdplab.bench._phone.stubs import Engine, StubModels
-from dsdplab.bench._simulated_cluster import HOUR, AsNodes, Nodes, Stage, TimedResponse
+from dsdplab.bench._simulated_cluster import HOUR, NodeDefaultsFleet, NodeOverhead, SimulatedCluster, TimedResponse
 from dsdplab.profile.measure import Report
 from dsdplab.simulator.cluster import node_id
 from dsdplab.simulator.plan.contracts import TextContracts
@@ -47,7 +47,10 @@ def replay_all(
     requests = TextContracts((offer.vocabulary_size, offer.vocabulary_digest), first.stop_tokens, prompts)
     settings = [Setting(rtt, own) for own in (False, True) for rtt in (None, *rtts)]
     engines = {TAB: tab, NATIVE: native}
-    clusters = {each: Stage(_scenario(each), StubModels(recording, engines), requests, _WithGuest) for each in settings}
+    clusters = {
+        each: SimulatedCluster(_scenario(each), StubModels(recording, engines), requests, _WithGuest)
+        for each in settings
+    }
     responses: dict[Setting, list[TimedResponse]] = {setting: [] for setting in settings}
     # Prompts are the outer loop, because the draft engines keep the KV cache of only one sequence.
     for number in range(len(prompts)):
@@ -58,7 +61,7 @@ def replay_all(
 
 
 def _scenario(setting: Setting) -> Scenario:
-    nodes = Nodes()
+    nodes = NodeOverhead()
     devices = {TARGET: nodes.verifier, NATIVE: nodes.drafter, TAB: nodes.drafter}
     # A guest sends requests over HTTP, so the session's client runs on the server.
     server = {"name": SERVER, "count": 1, "roles": ["client", "leader", "verifier"], "device": TARGET}
@@ -91,7 +94,7 @@ class _GuestsClients(Clients):
         return super().open(client, link, channel, features)
 
 
-class _WithGuest(AsNodes):
+class _WithGuest(NodeDefaultsFleet):
     """A simulated deployment in which the tab connects as a guest."""
 
     def _node(self, name: str, machine: NodeMachine, **what: Any) -> PlanNode:

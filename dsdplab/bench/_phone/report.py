@@ -89,7 +89,9 @@ def _cell(answers: Sequence[TimedResponse], without: Sequence[TimedResponse], ki
         "speedup_by_class": by_class([kinds[at] for at in timed], ratios),
         "ms_per_token": _ms(mine),
         "first_token_ms": _ms([response.figures["ttft_s"] or 0.0 for response in answers]),
-        "tokens_per_round": round(statistics.fmean(response.figures["tokens_per_round"] or 0.0 for response in answers), 3),
+        "tokens_per_round": round(
+            statistics.fmean(response.figures["tokens_per_round"] or 0.0 for response in answers), 3
+        ),
     }
 
 
@@ -101,7 +103,9 @@ def compare_outputs(
     alone: Sequence[tuple[int, ...]],
 ) -> dict[str, Any]:
     """Check that the replays equal ``recorded``, and that the real tab's responses equal the target's ``alone``."""
-    same = [tuple(one.tokens) == text for answers in replays.values() for one, text in zip(answers, recorded, strict=True)]
+    same = [
+        tuple(one.tokens) == text for answers in replays.values() for one, text in zip(answers, recorded, strict=True)
+    ]
     texts = {"replayed": {"answers": len(same), "same_text": sum(same)}}
     for name, sampled in (("greedy", False), ("sampled", True)):
         some = [at for at, contract in enumerate(contracts) if bool(contract.sampling.temperature) == sampled]

@@ -48,7 +48,7 @@ class RequestDriver(ClientDriver):
             self.ended = self.cluster.world.now
 
 
-def ask(lan: Lan, checker: Checker, number: int, leader: str, tokens: int, quorum: bool) -> RequestDriver:
+def start_request(lan: Lan, checker: Checker, number: int, leader: str, tokens: int, quorum: bool) -> RequestDriver:
     """Open session `number` on a leader that the client has a link to."""
     scenario = Scenario(
         seed=0,

@@ -85,7 +85,7 @@ class Site:
         self.pending -= 1
         action(*args)
 
-    def rewired(self) -> None:
+    def update_reachability(self) -> None:
         """Update reachability after machines joined or left, or the network changed."""
         for computer, other in permutations(self.computers.values(), 2):
             if self.lan.reaches(computer.name, other.name) != (other.name in computer.near):
@@ -173,7 +173,7 @@ class Computer:
         self._roles, self._drafts = frozenset({Role.CLIENT, *assignment.roles}), assignment.draft_model is not None
         self._peer_reports, self._requests, self._waking, self._alarm = {}, set(), False, inf
         site.lan.take_roles(self.name, self.runs, self._drafts)
-        site.rewired()
+        site.update_reachability()
         models = [_target(e.ALL if self.runs == WHOLE else self.runs)] if self.runs else []
         self._handle(replace(self._observe(), initial=(*models, *[_DRAFT_MODEL] * self._drafts)), starting=True)
 
@@ -198,7 +198,7 @@ class Computer:
         """:param silent: simulate a power loss, which does not close the links."""
         self._generation += 1
         self.site.lan.kill(self.name, self.site.rng.choice((0, 1, 99)), silent)
-        self.site.rewired()
+        self.site.update_reachability()
 
     def _later(self, seconds: float, action: Callable[..., None], *args: Any) -> None:
         self.site.later(seconds, self._if_alive, self._generation, action, args)

@@ -20,7 +20,7 @@ from math import inf
 from typing import Any
 
 from dsdplab.simulator._placement._model_changes import ModelChangeScenario
-from dsdplab.simulator._placement.client import RequestDriver, ask
+from dsdplab.simulator._placement.client import RequestDriver, start_request
 from dsdplab.simulator._placement.computer import NOISE, OBSERVE_S, Computer, Site
 from dsdplab.simulator._placement.limited import arbitrary_peer
 from dsdplab.simulator._placement.nodes import PEER_TIMEOUT_S, REDIAL, STEP, WHOLE, Lan
@@ -30,7 +30,7 @@ from dsdplab.simulator.host import SimNode
 from dsdplab.simulator.scenario import CLIENT, MEMBERS, Scenario
 from dsdplab.simulator.violation import Violation
 from dsdproto.policy._layer_split import gaps
-from dsdproto.roles._pipeline_stages import SHUNNED
+from dsdproto.roles._pipeline_stages import COOLDOWN_S
 from dsdproto.testmodel import LAYERS
 from reference_nodes.control.placement import AGREE, GRACE, Machine, ModelCapacity, Span, copies, survival
 
@@ -38,7 +38,9 @@ PROPAGATION_S, RETRY_INTERVAL_S = 4 * OBSERVE_S, 1.0
 """Seconds for a report and its replies to propagate, and seconds between client retries."""
 # GRACE is the wait before replacing a lost machine, AGREE the time for which a plan must be stable before it is
 # applied, and SHUNNED the cooldown for a stage that failed.
-RECOVERY_TIMEOUT_S = PEER_TIMEOUT_S + PROPAGATION_S + GRACE + AGREE + GRACE + SHUNNED + 2 * (RETRY_INTERVAL_S + REDIAL)
+RECOVERY_TIMEOUT_S = (
+    PEER_TIMEOUT_S + PROPAGATION_S + GRACE + AGREE + GRACE + COOLDOWN_S + 2 * (RETRY_INTERVAL_S + REDIAL)
+)
 """Maximum seconds from the last event until the model responds again, excluding load time."""
 SETTLE_TIMEOUT_S = 900.0
 """Seconds after which a cluster that has not settled counts as a violation."""
@@ -216,7 +218,9 @@ class PlacementScenario:
             machine = replace(machine, holds=span if capacity.takes(span, LAYERS) else None, fixed=True)
         elif capacity.whole and rng.random() < 0.25:
             machine = replace(machine, holds=WHOLE)
-        computer = Computer(site, machine, capacity, rng.choice(SPEEDS), rng.choice((1.0, 5.0, 20.0)), not site.computers)
+        computer = Computer(
+            site, machine, capacity, rng.choice(SPEEDS), rng.choice((1.0, 5.0, 20.0)), not site.computers
+        )
         traits = [trait for trait in ("fixed", "drafts", "stored") if getattr(machine, trait)]
         facts = [f"memory for {size} layers", f"{computer.seconds:.2f} s a forward", *traits]
         self._event("joins", f"{name} joins with {_describe_layers(machine.holds)}: {', '.join(facts)}")
@@ -248,7 +252,7 @@ class PlacementScenario:
         away = [] if self.lan.away else sorted(self.rng.sample(names, self.rng.randint(1, len(names) // 2)))
         self._event("partitions and their ends", f"cut off: {', '.join(away) or 'nobody'}")
         self.lan.part(away)
-        self.site.rewired()
+        self.site.update_reachability()
 
     # ------------------------------------------------------------ time
 
@@ -284,7 +288,11 @@ class PlacementScenario:
             self._expect_response(self._last_event_at, "an event")
         while True:
             self._run_until(self._is_settled)
-            if self._answer is None or self._switched < self._answer.began or not self._expect_response(self.lan.now, "rest"):
+            if (
+                self._answer is None
+                or self._switched < self._answer.began
+                or not self._expect_response(self.lan.now, "rest")
+            ):
                 break
         living = self._reachable()
         able = sum(each.holds == WHOLE or (not each.fixed and (each.room or ModelCapacity()).whole) for each in living)
@@ -357,7 +365,11 @@ class PlacementScenario:
 
         Returns the seconds by which to delay the role change.
         """
-        if self._response_due is not None or not self._request_checked or self.rng.random() > (0.8 if computer.runs else 0.1):
+        if (
+            self._response_due is not None
+            or not self._request_checked
+            or self.rng.random() > (0.8 if computer.runs else 0.1)
+        ):
             return 0.0
         quorum = self.rng.random() < 0.3 and self.lan.now > self._last_event_at + GRACE and len(self._reachable()) >= 3
         if self._send_request(3, quorum, 0.7, computer.name) is None:
@@ -430,7 +442,7 @@ class PlacementScenario:
         lan.forward, self._request_checked, self._sessions = forward, False, self._sessions + 1
         self._calm = lan.now > max(self._last_event_at + PEER_TIMEOUT_S + PROPAGATION_S, self._switched + REDIAL)
         leader = at if at in leaders else self.rng.choice(leaders)
-        self._answer = ask(lan, self._checker, self._sessions, leader, tokens, quorum)
+        self._answer = start_request(lan, self._checker, self._sessions, leader, tokens, quorum)
         self._wake_all()
         return self._answer
 

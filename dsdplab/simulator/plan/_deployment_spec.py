@@ -11,7 +11,7 @@ from dsdplab.simulator.plan.parts import Acceptance, Affine, Device, Link, Table
 from dsdplab.simulator.plan.schema import Amount, Number, Period, ScenarioError, nearest, read
 from reference_nodes._local import text_files
 
-READY = Path(__file__).parent / "machines"
+EXAMPLES_DIR = Path(__file__).parent / "machines"
 MAX_TARGETS = 4
 """Maximum number of machine groups that may hold the target, since every subset is tried."""
 
@@ -74,14 +74,14 @@ class Choice:
     """Draft tokens that each round waits for, or None for the adaptive policy of live leaders."""
 
 
-def ready() -> dict[str, Path]:
+def examples() -> dict[str, Path]:
     """Return the built-in example files, by name."""
-    return {path.stem: path for path in sorted(READY.glob("*.toml"))}
+    return {path.stem: path for path in sorted(EXAMPLES_DIR.glob("*.toml"))}
 
 
-def load_wishes(name: str) -> DeploymentSpec:
+def load_spec(name: str) -> DeploymentSpec:
     """Read a file, or a built-in example from :func:`examples`. Raises ScenarioError."""
-    known = ready()
+    known = examples()
     path = Path(name) if Path(name).is_file() else known.get(name)
     if path is None:
         text = f"no such file; the built-in examples are {', '.join(known)}{nearest(name, list(known))}"

@@ -125,7 +125,7 @@ class Newcomers:
             device = device_model(
                 scenario.device[group.device], Path(scenario.folder), "verifier", where, scenario.device
             )
-            speeds[name] = group.slots * speed_of(device, verified, fullest(scenario, verified))
+            speeds[name] = group.slots * speed_of(device, verified, max_batch_size(scenario, verified))
         return speeds
 
 
@@ -133,7 +133,7 @@ def capacity_of(scenario: Scenario, verified: Verified) -> float:
     """Return the ideal tokens per second of all verifiers, given this run's average round, or 0 if unknown."""
     if not verified.rounds or any(isinstance(device, Live) for device in scenario.device.values()):
         return 0.0
-    max_batch, total = fullest(scenario, verified), 0.0
+    max_batch, total = max_batch_size(scenario, verified), 0.0
     for group in scenario.group:
         if "verifier" in group.roles:
             device = scenario.device[group.device]
@@ -142,7 +142,7 @@ def capacity_of(scenario: Scenario, verified: Verified) -> float:
     return total
 
 
-def fullest(scenario: Scenario, verified: Verified) -> int:
+def max_batch_size(scenario: Scenario, verified: Verified) -> int:
     """Return the maximum number of this run's average sessions that fit in one forward pass."""
     limits, rounds = scenario.verifying, verified.rounds
     max_batch = min(limits.max_sessions, limits.max_rows * rounds // (rounds + verified.nodes))

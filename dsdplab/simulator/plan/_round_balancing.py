@@ -6,7 +6,7 @@ Stored scenarios keep their results through this baseline. Live leaders compare 
 from __future__ import annotations
 
 from dsdproto._scheduler.migration import Move
-from dsdproto.policy._migration import Stay
+from dsdproto.policy._migration import MigrationCosts
 from dsdproto.policy.cost import CostModel
 from dsdproto.roles.leader import _followers
 from dsdproto.roles.leader.session import Session
@@ -27,7 +27,7 @@ def propose(leader: LeaderState, sessions: list[Session]) -> list[tuple[Session,
             continue
         here = session.verifier.key[0]
         generated = session.chain.position - len(session.contract.prompt)
-        stay = Stay(
+        stay = MigrationCosts(
             here=_round_seconds(leader, here, here),
             there=_round_seconds(leader, to, here),
             tokens=session.tokens / session.rounds,
@@ -55,5 +55,5 @@ def _round_seconds(leader: LeaderState, link: int, known: int) -> float:
     if verifier.cost is not None and verifier.cost.forward and verifier.served:
         return verifier.cost.queue + verifier.cost.forward
     reference = leader.links[known].cost
-    busy = 0.0 if verifier.load is None else (verifier.load.busy or 0) / _followers.WHOLE
+    busy = 0.0 if verifier.load is None else (verifier.load.busy or 0) / _followers.FULL_UTILIZATION
     return 0.0 if reference is None else reference.alone * (1.0 + busy / 2)  # On average a request arrives mid-pass.

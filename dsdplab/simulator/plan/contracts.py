@@ -90,7 +90,7 @@ STRIDE = 17
 """Offset in tokens between the slices of running text for consecutive requests."""
 
 
-def asked_of(scenario: Scenario, target: Live) -> TextContracts:
+def text_contracts(scenario: Scenario, target: Live) -> TextContracts:
     """Return the contracts for a scenario with live devices. Raises ScenarioError for an unusable prompt file."""
     from reference_nodes.cli.options import Prompt, UsageError, read_prompts
     from reference_nodes.text._default_prompts import questions

@@ -21,8 +21,8 @@ from typing import Any
 
 from dsdplab.simulator.plan._deployment_spec import Choice as Choice
 from dsdplab.simulator.plan._deployment_spec import DeploymentSpec as DeploymentSpec
-from dsdplab.simulator.plan._deployment_spec import load_wishes as load_wishes
-from dsdplab.simulator.plan._deployment_spec import ready as ready
+from dsdplab.simulator.plan._deployment_spec import examples as examples
+from dsdplab.simulator.plan._deployment_spec import load_spec as load_spec
 from dsdplab.simulator.plan.loader import parse
 from dsdplab.simulator.plan.run import run
 from dsdplab.simulator.plan.schema import ScenarioError, plain

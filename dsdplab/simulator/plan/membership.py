@@ -14,7 +14,7 @@ from dsdproto.roles.verifier import Verifier
 
 LEAVE_SECONDS = 60.0
 """Seconds that sessions get to move or finish when a node drains, as with live nodes."""
-LOOK_EVERY = 0.25
+POLL_INTERVAL_S = 0.25
 
 
 def begin_to_leave(node: PlanNode, within: float) -> None:
@@ -52,7 +52,7 @@ class Membership:
         """Stop the node once it is no longer needed, or at time `latest`."""
         node, world = self._node(name), self.fleet.world
         if node.alive and world.now < latest and self._needed(node):
-            world.at(world.now + LOOK_EVERY, self._stop_when_idle, name, latest)
+            world.at(world.now + POLL_INTERVAL_S, self._stop_when_idle, name, latest)
         elif node.alive:
             world.kill(name, 0, silent=False)
             self.drive.node_died(name)

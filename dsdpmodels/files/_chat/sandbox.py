@@ -11,7 +11,7 @@ STEPS = 1_000_000
 """Maximum loop iterations and function calls per conversation, which take about a second."""
 MAX_CHARACTERS = 1 << 26
 """Maximum characters in a rendered conversation."""
-COUNT, LOOP = "count of steps", "steps of a loop"
+COUNTER_VARIABLE, LOOP_FILTER = "count of steps", "steps of a loop"
 """Internal variable and filter names. They contain spaces, so templates cannot refer to them."""
 
 
@@ -69,7 +69,7 @@ class Program:
         self.literals = "\0".join(pieces)
         """All string literals in the template, separated by NUL characters."""
         for loop in tree.find_all(nodes.For):
-            loop.iter = nodes.Filter(loop.iter, LOOP, [], [], None, None, lineno=loop.lineno)
+            loop.iter = nodes.Filter(loop.iter, LOOP_FILTER, [], [], None, None, lineno=loop.lineno)
         self._template = environment.from_string(tree)
 
     def run(self, steps: Steps, variables: Mapping[str, Any]) -> str:
@@ -77,7 +77,7 @@ class Program:
         from jinja2 import TemplateError
 
         pieces, size = [], 0
-        for piece in self._template.generate({**variables, COUNT: steps}):
+        for piece in self._template.generate({**variables, COUNTER_VARIABLE: steps}):
             pieces.append(piece)
             size += len(piece)
             if size > MAX_CHARACTERS:
@@ -97,7 +97,7 @@ def _environment() -> Any:
         """A sandbox that counts function calls as steps, because recursion can be endless too."""
 
         def call(__self, __context: Any, __function: Any, *args: Any, **kwargs: Any) -> Any:
-            __context.parent[COUNT].another()
+            __context.parent[COUNTER_VARIABLE].another()
             return super().call(__context, __function, *args, **kwargs)
 
     class Generation(Extension):
@@ -127,7 +127,7 @@ def _environment() -> Any:
         raise TemplateError(message)
 
     def counted(context: Any, items: Any) -> Counted:
-        return Counted(items, context.parent[COUNT])
+        return Counted(items, context.parent[COUNTER_VARIABLE])
 
     environment = Environment(trim_blocks=True, lstrip_blocks=True, extensions=[Generation, "jinja2.ext.loopcontrols"])
     functions: dict[str, Callable[..., Any]] = {
@@ -137,7 +137,7 @@ def _environment() -> Any:
         "dict": Dict(),
     }
     environment.globals.update(functions)
-    environment.filters |= {"tojson": _to_json, LOOP: pass_context(counted)}
+    environment.filters |= {"tojson": _to_json, LOOP_FILTER: pass_context(counted)}
     return environment
 
 

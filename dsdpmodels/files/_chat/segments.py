@@ -45,7 +45,7 @@ class Output:
     segments: tuple[Segment, ...]
 
 
-def whole(text: str) -> str:
+def fix_surrogates(text: str) -> str:
     """Join surrogate pairs and replace lone surrogates. JSON can carry them, but no tokenizer accepts them."""
     try:
         text.encode()
@@ -56,7 +56,7 @@ def whole(text: str) -> str:
 
 def sanitize(text: str) -> str:
     """Return valid Unicode without the characters that are reserved for markers."""
-    return text if text.isascii() else re.sub(INTERNAL, "", whole(text))
+    return text if text.isascii() else re.sub(INTERNAL, "", fix_surrogates(text))
 
 
 def escape(text: str, control: frozenset[str], removed: frozenset[str] = frozenset()) -> str:
@@ -70,7 +70,7 @@ def escape(text: str, control: frozenset[str], removed: frozenset[str] = frozens
         while token in text and len(token) > 1:  # Occurrences may overlap.
             text = text.replace(token, _wrap(token, 0))
         text = text.replace(token, _wrap(token, 0))
-    parts = re.split(f"({either(removed).pattern})", text) if removed else [text]
+    parts = re.split(f"({any_token_pattern(removed).pattern})", text) if removed else [text]
     parts[::2] = [_escape_edges(part, control) for part in parts[::2]]
     return "".join(parts)
 
@@ -114,6 +114,6 @@ def parse(text: str) -> Iterator[Segment]:
 
 
 @lru_cache(maxsize=16)
-def either(tokens: frozenset[str]) -> re.Pattern[str]:
+def any_token_pattern(tokens: frozenset[str]) -> re.Pattern[str]:
     """Return a pattern that matches any of the tokens, longest first. With no tokens, it never matches."""
     return re.compile("|".join(map(re.escape, sorted(tokens, key=len, reverse=True))) or "(?!)")

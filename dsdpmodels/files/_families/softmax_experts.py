@@ -6,7 +6,7 @@ from typing import Any
 
 from dsdpmodels.files._settings import Settings
 from dsdpmodels.files.dense import FAMILIES as LLAMA_TYPES
-from dsdpmodels.files.dense import visible
+from dsdpmodels.files.dense import full_attention_limit
 
 from ._architecture import Architecture
 from ._blocks import Block
@@ -30,7 +30,7 @@ def experts_or_mlp(s: Settings, number: int, **changes: Any) -> Block:
 
 def describe_mixtral(s: Settings) -> Architecture:
     mixer = attention(s, rope(s, ignored=".*"))
-    limit = visible(LLAMA_TYPES["mistral"], {"sliding_window": s.get("sliding_window")}, s.size(POSITIONS))
+    limit = full_attention_limit(LLAMA_TYPES["mistral"], {"sliding_window": s.get("sliding_window")}, s.size(POSITIONS))
     return Architecture(layers(s, lambda n: [mixer, experts_or_mlp(s, n)]), max_positions=limit, pinned=True)
 
 

@@ -1,7 +1,7 @@
 """GGUF matrices in their quantized blocks, which the built-in engine uses without converting them to bfloat16.
 
 The matmul kernels support two formats, both with 32 weights per block and float16 d and m: d * q + m with 4-bit q, and
-d * q with 8-bit q. Q4_0, Q4_1, Q8_0 and the types in `WHOLE` convert exactly. Q4_K fits the first, except for the last
+d * q with 8-bit q. Q4_0, Q4_1, Q8_0 and `INT8_EXACT` types convert exactly. Q4_K fits the first, except for the last
 bits of its scales. Any other quantized matrix is requantized to 8 bits, which loses as little as bfloat16. The families
 in `_families`, and models with 4-bit layers, also keep the other K-quants of 3 bits or more. The former keep MXFP4.
 """
@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.files._mmap import give_back
+from dsdpmodels.files._mmap import release_pages
 from dsdpmodels.files.dense import FAMILIES, hf_name
-from dsdpmodels.files.layer_names import wanted
+from dsdpmodels.files.layer_names import needs_tensor
 from dsdpmodels.files.safetensors_files import Rounded, from_bf16
 
 from .k_quants import K_QUANTS
@@ -27,9 +27,9 @@ from .weight_types import FOUR_BITS as FOUR_BITS
 if TYPE_CHECKING:
     from .reader import Tensor
 
-WHOLE = {"Q5_0": 22, "IQ4_NL": 18}
+INT8_EXACT = {"Q5_0": 22, "IQ4_NL": 18}
 """Other types whose weights are d times an 8-bit integer, with their block size in bytes. A block starts with d."""
-AT_ONCE = 1 << 22  # weights per chunk in `pieces`
+CHUNK_WEIGHTS = 1 << 22  # weights per chunk in `pieces`
 BLOCK, SUPER_BLOCK = 32, 256  # weights of a row that share a scale, and that share a second-level scale
 
 
@@ -104,14 +104,14 @@ class Blocks:
     def eight_bits(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the weights as d * q: q int8 [rows, width / 32, 32], d float16 [rows, width / 32].
 
-        Types other than Q8_0 and those in `WHOLE` are rounded.
+        Types other than Q8_0 and those in `INT8_EXACT` are rounded.
         """
         if self.kind == "Q8_0":
             blocks = self._in_blocks(BLOCK, 2 + BLOCK)
             return blocks[..., 2:].view(np.int8), self._finite(_as_float16(blocks[..., :2]))
         groups = self.floats().reshape(self.shape[0], -1, BLOCK)
-        if self.kind in WHOLE:
-            step = self._finite(_as_float16(self._in_blocks(BLOCK, WHOLE[self.kind])[..., :2]))
+        if self.kind in INT8_EXACT:
+            step = self._finite(_as_float16(self._in_blocks(BLOCK, INT8_EXACT[self.kind])[..., :2]))
         else:
             step = self._finite(_rounded(np.abs(groups).max(2) / 127))
         q = groups / np.where(step, step, 1)[..., None].astype(np.float32)
@@ -149,20 +149,20 @@ Matrix = np.ndarray | Blocks | Rounded
 """A matrix [N, K]: bfloat16 bits (uint16), float32, GGUF blocks, or floats that are rounded to bfloat16 on access."""
 
 
-def leave(matrix: Matrix) -> None:
+def release_matrix(matrix: Matrix) -> None:
     """Release the pages of a memory-mapped matrix, so that they no longer count as this process's memory."""
-    give_back(matrix if isinstance(matrix, np.ndarray) else matrix.stored)
+    release_pages(matrix if isinstance(matrix, np.ndarray) else matrix.stored)
 
 
-def pieces(matrix: Matrix) -> Iterator[Matrix]:
+def row_chunks(matrix: Matrix) -> Iterator[Matrix]:
     """Yield a tensor in chunks of rows, releasing each chunk's pages when the next is requested."""
     if not matrix.shape:
         yield matrix
         return
-    rows = max(1, AT_ONCE // max(1, math.prod(matrix.shape[1:])))
+    rows = max(1, CHUNK_WEIGHTS // max(1, math.prod(matrix.shape[1:])))
     for first in range(0, matrix.shape[0], rows):
         yield matrix[first : first + rows]
-        leave(matrix[: first + rows])  # includes pages that the OS mapped around this chunk
+        release_matrix(matrix[: first + rows])  # includes pages that the OS mapped around this chunk
 
 
 def floats(matrix: Matrix) -> np.ndarray:
@@ -199,7 +199,7 @@ def read_blocks(file: _File, part: range | None = None) -> dict[str, Matrix] | N
             continue
         shape = [int(size) for size in reversed(tensor.shape)]
         if len(shape) == 1:
-            if wanted(name, part):
+            if needs_tensor(name, part):
                 tensors[name] = file.unpacked(tensor)
             continue
         matrix = Blocks(tensor.tensor_type.name, tensor.data.reshape(shape[0], -1), shape[1])
@@ -207,12 +207,12 @@ def read_blocks(file: _File, part: range | None = None) -> dict[str, Matrix] | N
             quantised |= matrix.quantised
         for projection, heads in (("q_proj", "num_attention_heads"), ("k_proj", "num_key_value_heads")):
             if name.endswith(f"{projection}.weight") and FAMILIES[file.family].interleaved:
-                matrix = matrix[halved(shape[0], file.config[heads])]
+                matrix = matrix[deinterleave_order(shape[0], file.config[heads])]
         tensors[name] = matrix
     return tensors if quantised else None
 
 
-def halved(rows: int, heads: int) -> np.ndarray:
+def deinterleave_order(rows: int, heads: int) -> np.ndarray:
     """Return the row order that de-interleaves the two RoPE halves of each head, as Hugging Face stores them."""
     return np.arange(rows).reshape(heads, -1, 2).swapaxes(1, 2).reshape(-1)
 

@@ -21,36 +21,41 @@ from dsdpmodels.files.dense import hf_name as hf_name
 DIVISORS = "rope_freqs.weight"
 """Tensor by which llama.cpp divides the RoPE frequencies. GGUF files express Llama 3's RoPE scaling this way."""
 
-READ = {
+USED_KEYS = {
     "vocab_size", "context_length", "embedding_length", "block_count", "feed_forward_length", "attention.head_count",
     "attention.head_count_kv", "attention.key_length", "attention.layer_norm_rms_epsilon", "rope.freq_base",
     "rope.scaling.type", "rope.scaling.factor", "rope.scale_linear", "rope.scaling.yarn_beta_fast",
     "rope.scaling.yarn_beta_slow",
 }  # fmt: skip
 """GGUF keys, without the architecture prefix, from which the configuration is built."""
-IDLE = {"rope.scaling.original_context_length", "rope.scaling.finetuned", "tensor_data_layout", "expert_used_count"}
+IGNORED_KEYS = {
+    "rope.scaling.original_context_length",
+    "rope.scaling.finetuned",
+    "tensor_data_layout",
+    "expert_used_count",
+}
 """GGUF keys that have an effect only together with other keys, or in families that read them."""
-ENDS = {
+STOP_TOKENS = {
     "<|eot_id|>", "<|eom_id|>", "<|im_end|>", "<|end|>", "<|return|>", "<|call|>", "<|calls|>", "<|flush|>",
     "<end_of_turn>", "<turn|>", "<|tool_response>", "<end_of_utterance>",
     "<|endoftext|>", "<|end_of_text|>", "<eos>", "</s>", "<EOT>", "_<EOT>", "[EOT]", "[EOS]", "[e~[",
     "<｜end▁of▁sentence｜>", "<|ifm|im_end|>",
 }  # fmt: skip
 """End-of-turn tokens of various families. Files declare only one or two; llama.cpp recognizes the others by name."""
-INFILL_ENDS = {
+INFILL_STOP_TOKENS = {
     "fim_pad": ("<|fim_pad|>", "<fim-pad>", "<fim_pad>", "<PAD>", "[PAD]"),
     "fim_rep": ("<|fim_repo|>", "<|repo_name|>", "<fim-repo>", "<REPO>", "<reponame>"),
     "fim_sep": ("<|file_sep|>", "<|plamo:file_separator|>"),
 }
 """Fill-in-the-middle tokens that also end a response: for each key, the names to use if a file lacks that key."""
-NOT_ENDS = (
+STOP_EXCEPTIONS = (
     *(("<|end|>", {call, other}) for call in ("<|call|>", "<|calls|>") for other in ("<|return|>", "<|flush|>")),
     ("</s>", {"<|tool_response>"}),
 )
 """Pairs (token, others): in a vocabulary with `others`, the token ends only part of a response, such as reasoning."""
 POOLINGS = (1, 2, 3, 4)
 """Values of pooling_type that reduce a sequence to one result: mean, first token, last token and rank."""
-CHAT = "Use a text generation model, such as an instruct model"
+MODEL_HINT = "Use a text generation model, such as an instruct model"
 
 
 def config_of(
@@ -72,7 +77,7 @@ def config_of(
         "vocab_size": len(fields["tokenizer.ggml.tokens"]),
         "max_position_embeddings": get("context_length"),
         "bos_token_id": fields.get("tokenizer.ggml.bos_token_id"),
-        "eos_token_id": ends_of(fields),
+        "eos_token_id": stop_token_ids(fields),
         "pad_token_id": fields.get("tokenizer.ggml.padding_token_id"),
     }
     if blocks := family_of_gguf(fields):
@@ -158,20 +163,22 @@ def llama3_rope(theta: float, size: int, divisors: np.ndarray) -> dict[str, Any]
     return {"rope_type": "unknown", "rope_theta": theta}
 
 
-def ends_of(fields: Mapping[str, Any]) -> int | list[int] | None:
+def stop_token_ids(fields: Mapping[str, Any]) -> int | list[int] | None:
     """Return the token ids at which llama.cpp stops, in the format of config.json's `eos_token_id`."""
     ids = {token: number for number, token in enumerate(fields["tokenizer.ggml.tokens"])}
     named = [fields.get(f"tokenizer.ggml.{name}_token_id") for name in ("eos", "eot", "eom")]
-    for key, names in INFILL_ENDS.items():
+    for key, names in INFILL_STOP_TOKENS.items():
         named.append(fields.get(f"tokenizer.ggml.{key}_token_id", next((ids[t] for t in names if t in ids), None)))
-    found = {ids[token] for token in ENDS if token in ids} | {int(number) for number in named if number is not None}
-    for token, others in NOT_ENDS:
+    found = {ids[token] for token in STOP_TOKENS if token in ids} | {
+        int(number) for number in named if number is not None
+    }
+    for token, others in STOP_EXCEPTIONS:
         if others <= ids.keys() and token in ids:
             found.discard(ids[token])
     return sorted(found) if len(found) > 1 else next(iter(found), None)
 
 
-def other_purpose(fields: Mapping[str, Any]) -> str:
+def why_not_generative(fields: Mapping[str, Any]) -> str:
     """If the file is not a text generation model, return what it is and what to use instead; otherwise ""."""
     family, kind = fields.get("general.architecture"), fields.get("general.type", "model")
 
@@ -183,9 +190,9 @@ def other_purpose(fields: Mapping[str, Any]) -> str:
     if kind != "model" or not family:
         return f"it holds {kind!r} of architecture {family!r}, not a whole model. Use the main model file"
     if get("pooling_type") in POOLINGS:
-        return f"it is an embedding or reranking model ({family}, with pooling). {CHAT}"
+        return f"it is an embedding or reranking model ({family}, with pooling). {MODEL_HINT}"
     if not get("attention.causal", True):
-        return f"it is an encoder ({family}), which does not generate tokens. {CHAT}"
+        return f"it is an encoder ({family}), which does not generate tokens. {MODEL_HINT}"
     borrowed = (get("nextn_predict_layers"), get("attention.shared_kv_layers"))
     if get("target_layers") or get("block_count", -1) in borrowed:
         return f"it is a draft head ({family}), which runs only inside its target model. Use the target model's file"
@@ -233,7 +240,7 @@ def _block_refusal(family: _families.Family, fields: Mapping[str, Any], file: Gg
 def _unread_key(fields: Mapping[str, Any], keys: Settings) -> str:
     """Return a refusal for the first key that nothing has read and that would have an effect, or ""."""
     for name, value in keys.unread().items():
-        if name not in READ | IDLE and not _has_default_value(name, value, fields):
+        if name not in USED_KEYS | IGNORED_KEYS and not _has_default_value(name, value, fields):
             return f"{fields['general.architecture']}.{name} is {_short(value)}"
     return ""
 

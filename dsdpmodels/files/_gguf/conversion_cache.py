@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.files._digest_cache import Seen, note, noted
+from dsdpmodels.files._digest_cache import DigestEntry, note, read_record
 from dsdpmodels.files.gguf_files import GgufFile, Progress, describe, write_safetensors
 from dsdpmodels.files.scratch import scratch
 from dsdpsystem._files import changed, replace
@@ -24,34 +24,34 @@ from dsdpsystem._files import changed, replace
 from .reader import parts_of, read_gguf
 
 FORMAT = 3  # format version of a folder derived from a GGUF file; increment when the conversion changes
-PULLED = (1, 2, FORMAT)  # format versions in which a pulled model is still up to date
+PULLED_FORMATS = (1, 2, FORMAT)  # format versions in which a pulled model is still up to date
 JUDGED = 6
 """Version of the rules that derive refusals, stop tokens and sampling from a file's keys. Increment it on a change."""
-MARK = "dsdp-model.json"
+METADATA_FILE = "dsdp-model.json"
 WEIGHTS = "model.safetensors"
 BLOB = re.compile("(?:sha256-)?([0-9a-f]{64})")
 """Matches files that are named after their digest, as in the Hugging Face and Ollama caches."""
-KNOWN = "gguf-files.json"
+DIGESTS_FILE = "gguf-files.json"
 """File in the models folder that caches the SHA-256 digests of files."""
-LONG = 4_000_000_000
+SLOW_HASH_BYTES = 4_000_000_000
 """Bytes from which hashing takes long enough to warn the user."""
 log = logging.getLogger("dsdp.models")
 
 
-def mark_of(directory: Path) -> dict[str, Any]:
+def read_metadata(directory: Path) -> dict[str, Any]:
     """Return the folder's metadata, or an empty dict if the folder is incomplete."""
-    return noted(directory / MARK)
+    return read_record(directory / METADATA_FILE)
 
 
-def set_mark(directory: Path, mark: Mapping[str, Any]) -> None:
+def write_metadata(directory: Path, mark: Mapping[str, Any]) -> None:
     """Write the folder's metadata."""
-    note(directory / MARK, mark)
+    note(directory / METADATA_FILE, mark)
 
 
 def is_pulled(directory: Path, sha256: str) -> bool:
     """Return whether `directory` contains the pulled model with this digest, including its weights."""
-    metadata = mark_of(directory)
-    return metadata.get("format") in PULLED and metadata.get("gguf_sha256") == sha256
+    metadata = read_metadata(directory)
+    return metadata.get("format") in PULLED_FORMATS and metadata.get("gguf_sha256") == sha256
 
 
 def build(target: Path, sha256: str, write: Callable[[Path], None]) -> None:
@@ -61,7 +61,7 @@ def build(target: Path, sha256: str, write: Callable[[Path], None]) -> None:
         write(work)
         return {"format": FORMAT, "gguf_sha256": sha256}
 
-    place(target, fill)
+    build_folder(target, fill)
 
 
 def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
@@ -71,11 +71,11 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
     Raises UnsupportedModel.
     """
     # `Seen` caches a file's digest until the file changes, so that a large model is hashed only once.
-    cache = {part: Seen(models / KNOWN, [part]) for part in parts_of(gguf) if part.is_file()}
+    cache = {part: DigestEntry(models / DIGESTS_FILE, [part]) for part in parts_of(gguf) if part.is_file()}
     digests = _digests(gguf, {part: _digest_from_name(part) or cache[part].recall() for part in cache})
     digest = _combined_digest(digests)
     target = models / f"gguf-{digest[:16]}"
-    metadata = mark_of(target)
+    metadata = read_metadata(target)
     if metadata.get("format") != FORMAT or metadata.get("gguf_sha256") != digest or metadata.get("judged") != JUDGED:
 
         def fill(work: Path) -> dict[str, Any]:
@@ -88,13 +88,13 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
                 "contents": dict(file.contents.most_common()), "judged": JUDGED,
             }  # fmt: skip
 
-        place(target, fill)
+        build_folder(target, fill)
     elif metadata.get("gguf") != str(gguf.absolute()):
-        set_mark(target, metadata | {"gguf": str(gguf.absolute())})  # the file was moved
+        write_metadata(target, metadata | {"gguf": str(gguf.absolute())})  # the file was moved
     for part, digest in digests.items():
         if not _digest_from_name(part):
             cache[part].keep(digest)
-    return target, str(mark_of(target).get("refusal", ""))
+    return target, str(read_metadata(target).get("refusal", ""))
 
 
 Header = tuple[Mapping[str, Any], Mapping[str, tuple[str, tuple[int, ...]]]]
@@ -121,13 +121,13 @@ def describe_into(file: GgufFile, target: Path, name: str) -> Path:
         describe(file, work)
         return {"format": FORMAT, "text_of": name}
 
-    place(target, fill)
+    build_folder(target, fill)
     return target
 
 
 def is_described(target: Path, name: str) -> bool:
     """Return whether `describe_into` has created the folder."""
-    return mark_of(target) == {"format": FORMAT, "text_of": name}
+    return read_metadata(target) == {"format": FORMAT, "text_of": name}
 
 
 def add_weights(directory: Path, progress: Progress = lambda stage, done, total: None) -> bool:
@@ -136,7 +136,7 @@ def add_weights(directory: Path, progress: Progress = lambda stage, done, total:
     Returns False if the folder has neither weights nor a GGUF source. Raises UnsupportedModel if the GGUF file is gone
     or cannot be converted.
     """
-    metadata = mark_of(directory)
+    metadata = read_metadata(directory)
     if (directory / WEIGHTS).is_file() or not metadata.get("gguf"):
         return (directory / WEIGHTS).is_file()
     gguf = Path(metadata["gguf"])
@@ -154,17 +154,17 @@ def add_weights(directory: Path, progress: Progress = lambda stage, done, total:
     return True
 
 
-def place(target: Path, fill: Callable[[Path], dict[str, Any]]) -> None:
+def build_folder(target: Path, fill: Callable[[Path], dict[str, Any]]) -> None:
     """Build a folder with `fill(work)`, which returns its metadata, and move it to `target`, replacing any old one."""
     with scratch(target.parent) as work:
         metadata = fill(work)
-        set_mark(work, metadata)
-        if target.exists() and mark_of(target) != metadata:
+        write_metadata(work, metadata)
+        if target.exists() and read_metadata(target) != metadata:
             shutil.rmtree(target)  # an older format
         try:
             replace(work, target)
         except OSError:
-            if mark_of(target) != metadata:  # otherwise another process won the race with an equivalent copy
+            if read_metadata(target) != metadata:  # otherwise another process won the race with an equivalent copy
                 raise
 
 
@@ -176,7 +176,7 @@ def sha256_of(path: Path) -> str:
 
 def known_sha256(path: Path, models: Path) -> str:
     """Return `sha256_of(path)`, cached until the file changes."""
-    cache = Seen(models / KNOWN, [path])
+    cache = DigestEntry(models / DIGESTS_FILE, [path])
     digest = _digest_from_name(path) or cache.recall() or sha256_of(path)
     cache.keep(digest)
     return digest
@@ -186,7 +186,7 @@ def _digests(gguf: Path, known: Mapping[Path, str]) -> dict[Path, str]:
     """Return the SHA-256 of each of a model's files. `known`: digests that need not be computed again."""
     found = {part: known.get(part, "") for part in parts_of(gguf) if part.is_file()}
     size = sum(part.stat().st_size for part, digest in found.items() if not digest)
-    if size >= LONG:
+    if size >= SLOW_HASH_BYTES:
         log.warning("%s: hashing %.0f GB to identify the file (first use only)", gguf.name, size / 1e9)
     return {part: digest or sha256_of(part) for part, digest in found.items()}
 

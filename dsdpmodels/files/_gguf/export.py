@@ -18,7 +18,7 @@ from dsdpmodels.files.gguf_files import CONTROL, TENSORS, TOP, USER_DEFINED
 from dsdpmodels.files.hf_files import LlamaConfig, from_bf16, read_json
 from dsdpmodels.files.tokens import Text
 
-from .config import ENDS
+from .config import STOP_TOKENS
 
 if TYPE_CHECKING:
     from gguf import GGUFWriter
@@ -39,7 +39,7 @@ def write_gguf(
     """
     from gguf import GGMLQuantizationType, GGUFWriter, quants
 
-    if why := unwritten(config):
+    if why := export_refusal(config):
         raise UnsupportedModel(why)
     number = GGMLQuantizationType[kind]
     writer, family = GGUFWriter(path, config.family), FAMILIES[config.family]
@@ -64,7 +64,7 @@ def write_gguf(
     writer.close()
 
 
-def unwritten(config: LlamaConfig) -> str:
+def export_refusal(config: LlamaConfig) -> str:
     """Return why :func:`write_gguf` refuses this model, or "" if it does not."""
     if config.stack:
         return "only Llama, Mistral and dense Qwen 2.5 and 3 can be exported to GGUF"
@@ -131,8 +131,8 @@ def _add_tokenizer(writer: GGUFWriter, directory: Path, config: LlamaConfig) -> 
     # GGUF has three keys for stop tokens. Chat templates print the first, and readers know those in ENDS by name.
     adders = writer.add_eos_token_id, writer.add_eot_token_id, writer.add_eom_token_id
     eos = files.named.get("eos_token")
-    stops = sorted(Text(directory).eos_ids, key=lambda token: (tokens[token] != eos, tokens[token] in ENDS))
-    if lost := [tokens[token] for token in stops[len(adders) :] if tokens[token] not in ENDS]:
+    stops = sorted(Text(directory).eos_ids, key=lambda token: (tokens[token] != eos, tokens[token] in STOP_TOKENS))
+    if lost := [tokens[token] for token in stops[len(adders) :] if tokens[token] not in STOP_TOKENS]:
         raise UnsupportedModel(
             f"{directory}: GGUF holds {len(adders)} stop tokens, so the model would not stop at {lost}; "
             "remove those that it does not need from eos_token_id"

@@ -14,7 +14,7 @@ from typing import Any
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._families import ROPE_TENSORS, family_of_gguf
 from dsdpmodels.files._hub.client import RemoteFile
-from dsdpmodels.files._hub.download import HEADS, Bytes
+from dsdpmodels.files._hub.download import HEADS, DownloadProgress
 from dsdpmodels.files.gguf_files import GgufFile, Progress, describe
 from dsdpsystem._files import extend
 
@@ -76,7 +76,7 @@ def _fetch_header(remote: RemoteFile, path: Path, progress: Progress) -> list[tu
         extend(out, size)
         out.seek(0)
         for count in HEADER_SIZES:
-            remote.read(out, min(size, count), Bytes(progress, min(size, count)).show)
+            remote.read(out, min(size, count), DownloadProgress(progress, min(size, count)).show)
             out.flush()
             with suppress(ValueError, struct.error, OverflowError, MemoryError, RecursionError):
                 _, tensors, begin = read_gguf(path)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.files._tokenizer.pre_tokenizers import BEGINNING, SPLITTERS, WHOLE
+from dsdpmodels.files._tokenizer.pre_tokenizers import ADDS_BOS, IGNORES_MERGES, SPLITTERS
 
 NORMAL, UNKNOWN, CONTROL, USER_DEFINED, UNUSED, BYTE = range(1, 7)
 """Values of tokenizer.ggml.token_type."""
@@ -82,7 +82,7 @@ def _byte_level(fields: Mapping[str, Any]) -> Any:
     entries = _entries(fields)
     merges = [tuple(merge.split(" ")) for merge in fields["tokenizer.ggml.merges"]]
     model = models.BPE(
-        vocab={token: number for token, number, _ in entries}, merges=merges, ignore_merges=name in WHOLE
+        vocab={token: number for token, number, _ in entries}, merges=merges, ignore_merges=name in IGNORES_MERGES
     )
     tokenizer = Tokenizer(model)
     steps: list[Any] = [pre_tokenizers.Split(Regex(pattern), "isolated") for pattern in SPLITTERS[name]]
@@ -90,7 +90,7 @@ def _byte_level(fields: Mapping[str, Any]) -> Any:
         [*steps, pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)]
     )
     tokenizer.decoder = decoders.ByteLevel()
-    _add_special_tokens(tokenizer, entries, fields, add_bos=name in BEGINNING)
+    _add_special_tokens(tokenizer, entries, fields, add_bos=name in ADDS_BOS)
     return tokenizer
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import replace_file
-from dsdpmodels.files._digest_cache import noted
+from dsdpmodels.files._digest_cache import read_record
 from dsdpmodels.files._gguf.reader import parts_of
 from dsdpmodels.files._names import existing_spelling
 from dsdpmodels.files.hf_weights import weight_files
@@ -23,12 +23,12 @@ from dsdpmodels.files.safetensors_files import tensor_places
 from dsdpsystem._files import changed
 
 _NAME = re.compile(r"([\w.-]+/[\w.-]+)(?::([^:]+))?")
-SHORT = {
+ALIASES = {
     "smollm2-360m": "HuggingFaceTB/SmolLM2-360M-Instruct",
     "smollm2-1.7b": "HuggingFaceTB/SmolLM2-1.7B-Instruct",
 }
 """Aliases for hub models, for user input. Nodes exchange only the full names."""
-USUAL = "Q4_K_M"
+DEFAULT_QUANTIZATION = "Q4_K_M"
 """The default quantization, used if the repository has it."""
 Q4 = ":q4"  # model name suffix that selects the four-bit copy
 BRANCH = "main"
@@ -50,9 +50,9 @@ class HubName:
 
 
 def parse_name(text: str) -> HubName | None:
-    """Parse ORG/NAME[:FILE] or an alias in `SHORT`. Return None if `text` is neither."""
+    """Parse ORG/NAME[:FILE] or an alias in `ALIASES`. Return None if `text` is neither."""
     base, colon, file = text.partition(":")
-    found = _NAME.fullmatch(SHORT.get(base.lower(), base) + colon + file)
+    found = _NAME.fullmatch(ALIASES.get(base.lower(), base) + colon + file)
     if found is None or found[1].endswith((".gguf", ".safetensors")):
         return None  # the latter is a mistyped path
     return HubName(found[1], found[2] or "")
@@ -128,13 +128,13 @@ def cached_model(name: HubName) -> Path | None:
     if not name.file and folder and (any(folder.glob("*.safetensors")) or not models):
         return folder
     name = HubName(name.repository, model_of(name.file) or name.file)
-    if not fitting(name.file, models):
+    if not matching_files(name.file, models):
         return None
     with suppress(UnsupportedModel):
         return models[pick_gguf(name, models)]
     # A new revision may have renamed the file.
     current = [file for file, path in models.items() if snapshot(name) in path.parents]
-    return models[pick_gguf(name, fitting(name.file, current) or models)]
+    return models[pick_gguf(name, matching_files(name.file, current) or models)]
 
 
 def model_of(file: str) -> str:
@@ -190,9 +190,9 @@ def _is_intact_file(path: Path, version: tuple[int, int]) -> bool:
     if path.suffix == ".safetensors":
         return bool(tensor_places(path))
     if path.name == "config.json":
-        return bool(noted(path))
+        return bool(read_record(path))
     name = name_at(path)
-    return name is None or has_size(path, noted(cache_folder(name) / BLOB_NOTES / etag_of(path)).get("size"))
+    return name is None or has_size(path, read_record(cache_folder(name) / BLOB_NOTES / etag_of(path)).get("size"))
 
 
 def _required_files(model: Path) -> list[Path]:
@@ -213,17 +213,19 @@ def model_files(files: Iterable[str]) -> list[str]:
 def pick_gguf(name: HubName, files: Iterable[str]) -> str:
     """Return the .gguf file (or first shard) that `name` selects. Raises UnsupportedModel unless just one matches."""
     candidates = model_files(files)
-    found = fitting(name.file, candidates)
+    found = matching_files(name.file, candidates)
     if not name.file and len(found) > 1:
-        found = fitting(USUAL, candidates) or found
+        found = matching_files(DEFAULT_QUANTIZATION, candidates) or found
     found = sorted({parts_of(Path(file))[0].as_posix() for file in found})
     if len(found) != 1:
         what = "several files match" if found else "no file matches"
-        raise UnsupportedModel(f"{name}: {what}; use {name.repository}:FILE with one of {', '.join(candidates) or 'none'}")
+        raise UnsupportedModel(
+            f"{name}: {what}; use {name.repository}:FILE with one of {', '.join(candidates) or 'none'}"
+        )
     return found[0]
 
 
-def fitting(wanted: str, files: Iterable[str]) -> list[str]:
+def matching_files(wanted: str, files: Iterable[str]) -> list[str]:
     """Return the files named `wanted` or ending in that quantization, or all files if `wanted` is empty."""
     found = list(files)
     if not wanted or wanted in found:
@@ -236,7 +238,7 @@ def is_generative(model: Path) -> bool:
     """Return whether a cached model may generate text. The cache also holds others, such as embedding models."""
     if not model.is_dir():
         return True
-    kinds = str(noted(model / "config.json").get("architectures"))
+    kinds = str(read_record(model / "config.json").get("architectures"))
     return (model / "tokenizer.json").is_file() and ("CausalLM" in kinds or "Generation" in kinds)
 
 

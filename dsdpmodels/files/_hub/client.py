@@ -60,7 +60,7 @@ class Remote:
     def __init__(self, name: HubName, file: str, commit: str, size: int = 0) -> None:
         """`size` is the file size in bytes, used if the hub does not report one; 0 means unknown."""
         self._name, self._file, self._requested_commit = name, file, commit
-        self._metadata, self._headers = with_retries(name, lambda: place_of(name, file, commit))
+        self._metadata, self._headers = with_retries(name, lambda: file_metadata(name, file, commit))
         self._stale = False
         self.commit: str = self._metadata.commit_hash
         """The commit that was served. A mirror that stores only one revision returns it regardless of the request."""
@@ -119,7 +119,7 @@ class Remote:
         if end is not None and out.tell() >= end:
             return  # complete, even if the connection broke after the last byte
         if self._stale:  # the signed URL may have expired, or the file may have changed
-            self._metadata, self._headers = place_of(self._name, self._file, self._requested_commit)
+            self._metadata, self._headers = file_metadata(self._name, self._file, self._requested_commit)
             if self._metadata.etag != self.etag:
                 raise self._changed()
         self._stale = True
@@ -190,7 +190,7 @@ def has_digest(file: BinaryIO, etag: str) -> bool:
     return not re.fullmatch("[0-9a-f]{64}", etag) or etag == hashed("sha256")
 
 
-def place_of(name: HubName, file: str, commit: str) -> tuple[Any, dict[str, str]]:
+def file_metadata(name: HubName, file: str, commit: str) -> tuple[Any, dict[str, str]]:
     """Return the hub's metadata for a file (location, etag, size) and the headers to request the file with."""
     from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url
     from huggingface_hub.utils import build_hf_headers

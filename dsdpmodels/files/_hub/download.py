@@ -41,45 +41,45 @@ from .cache import (
     snapshots_with,
 )
 from .client import Remote, has_digest, reason, without_secrets
-from .client import place_of as place_of
-from .listing import TEXT as TEXT
-from .listing import Listing, chosen
+from .client import file_metadata as file_metadata
+from .listing import TEXT_FILES as TEXT_FILES
+from .listing import Listing, plan_download
 from .listing import files_of as files_of
 
-FULL = (errno.ENOSPC, errno.EDQUOT)
+DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 HEADS = (8 << 20, 32 << 20, 128 << 20)
 """Prefix sizes in bytes to try when downloading a .gguf header. Large vocabularies take 20 MB."""
 HUGE = 50_000_000_000
 """Size in bytes of the largest file that the hub serves over plain HTTP."""
 log = logging.getLogger("dsdp.models")
 
-Look = Callable[[HubName, Sequence[str], Listing], None]
+PreDownloadCheck = Callable[[HubName, Sequence[str], Listing], None]
 """A check that runs before a download, given the name, the chosen files and the hub's listing. It raises to refuse."""
 
 
-def unseen(name: HubName, files: Sequence[str], listing: Listing) -> None:
+def accept_all(name: HubName, files: Sequence[str], listing: Listing) -> None:
     """Accept every model. This is the default check."""
 
 
-def fetch(name: HubName, progress: Progress, say: Say = silent, look: Look = unseen) -> None:
+def fetch(name: HubName, progress: Progress, say: Say = silent, look: PreDownloadCheck = accept_all) -> None:
     """Download the missing and truncated files of a model and its image encoder.
 
     Calls `look(name, files, listing)` first, which may refuse the model, then `progress("downloading", bytes, total)`.
     Raises ModelError, or UnsupportedModel before anything is downloaded.
     """
-    with explained(name):
-        listing, files = chosen(name)
+    with hub_errors(name):
+        listing, files = plan_download(name)
         look(name, files, listing)
         files = encoder_files_of(files[-1], listing.sizes, listing.gguf_architecture) + files
         _download(name, listing.commit, {file: listing.sizes[file] for file in files}, progress, say)
 
 
-def text_here(name: HubName) -> Path | None:
+def cached_tokenizer(name: HubName) -> Path | None:
     """Return the cached folder with the tokenizer of a non-GGUF model, or None."""
     return None if name.file else next(iter(snapshots_with(name, "tokenizer.json")), None)
 
 
-def described_here(name: HubName, models: Path) -> Path | None:
+def cached_gguf_tokenizer(name: HubName, models: Path) -> Path | None:
     """Return the folder that `fetch_text` created in `models` for a GGUF model, or None."""
     folder = _text_folder(name, models)
     return folder if is_described(folder, str(name)) else None
@@ -94,14 +94,14 @@ def fetch_text(name: HubName, models: Path, progress: Progress, try_peers: Calla
 
     Only the first call runs `try_peers`, and then contacts the hub. Raises ModelError and UnsupportedModel.
     """
-    if (folder := text_here(name) or described_here(name, models)) is not None:
+    if (folder := cached_tokenizer(name) or cached_gguf_tokenizer(name, models)) is not None:
         return folder
     if find_part(str(name), TEXT_OF) is None:
         try_peers()
     if folder := find_part(str(name), TEXT_OF):
         return folder
-    with explained(name):
-        listing, wanted = chosen(name, text_only=True)
+    with hub_errors(name):
+        listing, wanted = plan_download(name, text_only=True)
         if wanted[0].endswith(".gguf"):
             with scratch(models) as work:
                 head = read_head(name, wanted[0], listing, work, progress)
@@ -124,9 +124,9 @@ def _download(name: HubName, commit: str, sizes: Mapping[str, int], progress: Pr
     missing = {file: remote for file, remote in remotes.items() if not has_size(folder / file, remote.size)}
     # A new revision shares most files with the previous one, and an earlier attempt may have left a partial file.
     new = {each.etag: each.size or 0 for each in missing.values() if not has_size(blobs / each.etag, each.size)}
-    needed = sum(max(0, size - size_there(_partial_path(blobs / etag))) for etag, size in new.items())
+    needed = sum(max(0, size - partial_size(_partial_path(blobs / etag))) for etag, size in new.items())
     check_space(name, needed, cache_folder(name).parent, say=say if new else silent, variable="HF_HOME")
-    bar = Bytes(progress, sum(new.values()))
+    bar = DownloadProgress(progress, sum(new.values()))
     notes = cache_folder(name) / BLOB_NOTES
     for file, remote in missing.items():
         notes.mkdir(parents=True, exist_ok=True)
@@ -140,7 +140,7 @@ def _download(name: HubName, commit: str, sizes: Mapping[str, int], progress: Pr
     point_to(name, commit)
 
 
-def size_there(part: Path) -> int:
+def partial_size(part: Path) -> int:
     """Return the size in bytes of a partial download, or 0 if there is none."""
     try:
         return part.stat().st_size
@@ -152,7 +152,7 @@ def _partial_path(blob: Path) -> Path:
     return blob.with_name(f"{blob.name}.dsdp.incomplete")
 
 
-def _fetch_file(remote: Remote, blob: Path, link: Path, bar: Bytes) -> None:
+def _fetch_file(remote: Remote, blob: Path, link: Path, bar: DownloadProgress) -> None:
     """Download a file into the cache's blobs, and link to it from its snapshot."""
     from huggingface_hub.utils import WeakFileLock
 
@@ -173,7 +173,7 @@ def _fetch_file(remote: Remote, blob: Path, link: Path, bar: Bytes) -> None:
             replace(blob if new else shutil.copyfile(blob, _partial_path(blob)), link)
 
 
-def _fetch_huge(name: HubName, file: str, remote: Remote, bar: Bytes, force: bool) -> None:
+def _fetch_huge(name: HubName, file: str, remote: Remote, bar: DownloadProgress, force: bool) -> None:
     """Download a file larger than `HUGE` with the hub's client, which has a separate protocol for such files."""
     from huggingface_hub import hf_hub_download
 
@@ -189,7 +189,7 @@ def _fetch_huge(name: HubName, file: str, remote: Remote, bar: Bytes, force: boo
         raise remote.other_bytes()
 
 
-def _receive(remote: Remote, part: Path, bar: Bytes, digest: str = "") -> None:
+def _receive(remote: Remote, part: Path, bar: DownloadProgress, digest: str = "") -> None:
     """Download a file to `part`, resuming an earlier attempt. Raises ModelError on a checksum mismatch."""
     part.touch()
     try:
@@ -197,18 +197,18 @@ def _receive(remote: Remote, part: Path, bar: Bytes, digest: str = "") -> None:
             out.seek(0, os.SEEK_END)
             remote.read_all(out, bar.show, digest)
     except (OSError, ModelError) as error:
-        if getattr(error, "errno", None) in FULL or not size_there(part):
+        if getattr(error, "errno", None) in DISK_FULL or not partial_size(part):
             part.unlink()
         raise
 
 
 def part_in(folder: Path, sha256: str) -> Path:
-    """Return the path that `borrowed` downloads a file to."""
+    """Return the path that `temporary_download` downloads a file to."""
     return folder / f"{sha256}.incomplete"
 
 
 @contextmanager
-def borrowed(name: HubName, commit: str, sha256: str, folder: Path, progress: Progress) -> Iterator[Path]:
+def temporary_download(name: HubName, commit: str, sha256: str, folder: Path, progress: Progress) -> Iterator[Path]:
     """Yield one file of a repository: the cached copy, or a download in `folder` that is deleted afterwards.
 
     An interrupted download in `folder` is resumed. Raises ModelError.
@@ -218,9 +218,9 @@ def borrowed(name: HubName, commit: str, sha256: str, folder: Path, progress: Pr
         yield cached
         return
     part = part_in(folder, sha256)
-    with explained(name, folder):
+    with hub_errors(name, folder):
         remote = Remote(name, name.file, commit)
-        _receive(remote, part, Bytes(progress, remote.size or 1), sha256)
+        _receive(remote, part, DownloadProgress(progress, remote.size or 1), sha256)
     try:
         yield part
     finally:
@@ -236,7 +236,7 @@ def read_head(name: HubName, file: str, listing: Listing, folder: Path, progress
         end = min(count, size)
         remove(head)
         with head.open("wb") as out:
-            remote.read(out, end, Bytes(progress, end).show, or_all=True)
+            remote.read(out, end, DownloadProgress(progress, end).show, or_all=True)
             extend(out, size)
         try:
             with np.errstate(all="ignore"):
@@ -255,7 +255,7 @@ def read_head(name: HubName, file: str, listing: Listing, folder: Path, progress
     raise UnsupportedModel(f"{name}: the header of {file} is too large")
 
 
-class Bytes:
+class DownloadProgress:
     """Download progress in bytes across several files. `part` is a tqdm replacement to pass to huggingface_hub."""
 
     def __init__(self, progress: Progress, total: int) -> None:
@@ -297,7 +297,7 @@ class Bytes:
 
 
 @contextmanager
-def explained(name: HubName, beside: Path | None = None) -> Iterator[None]:
+def hub_errors(name: HubName, beside: Path | None = None) -> Iterator[None]:
     """Convert the hub client's exceptions to a one-line ModelError, or suppress them if the model is already cached.
 
     `beside`: the destination of a download outside the cache, for which a cached model is not a substitute.
@@ -318,7 +318,7 @@ def explained(name: HubName, beside: Path | None = None) -> Iterator[None]:
         if needed or not is_whole(name):
             raise ModelError(f"{name} is not downloaded, and HF_HUB_OFFLINE prevents downloading it") from error
     except (OSError, errors.HTTPError, ValueError) as error:
-        if getattr(error, "errno", None) in FULL:
+        if getattr(error, "errno", None) in DISK_FULL:
             raise ModelError(f"{name}: the disk with {folder} is full") from error
         if not needed and is_whole(name):
             log.warning("%s: using the cached copy, because updating it from the hub failed: %s", name, reason(error))

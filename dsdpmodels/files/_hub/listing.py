@@ -17,18 +17,18 @@ from dsdpmodels.files._gguf.k_quants import K_QUANTS
 from dsdpmodels.files._gguf.reader import parts_of
 from dsdpmodels.files._tokenizer.loader import TEMPLATES
 from dsdpmodels.files.dense import FAMILIES, IN_GGUF
-from dsdpmodels.files.hf_weights import INDEX, PART, WHOLE
+from dsdpmodels.files.hf_weights import INDEX, SHARD, SINGLE_FILE
 
 from .cache import BRANCH, HubName, cache_folder, has_size, pick_gguf
 from .client import NOT_A_HUB_MESSAGE, PLAIN_NAME, Remote, UnexpectedResponse, with_retries
 
-TEXT = (
+TEXT_FILES = (
     "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json", "chat_template.jinja",
     "chat_template.json", "generation_config.json", "config.json",
 )  # fmt: skip
 """Tokenizer and configuration files. config.json is downloaded last, because its presence marks a complete model."""
 QUANTISED = re.compile(r"(?:^|[-._/])(I?Q\d|B?F(?:16|32))[^/]*\.gguf$", re.IGNORECASE)
-OUTSIDE = re.compile(r"^/|[\\:]|(^|/)\.\.(/|$)")
+UNSAFE_PATH = re.compile(r"^/|[\\:]|(^|/)\.\.(/|$)")
 """Matches file names that could escape the model's folder on any operating system."""
 
 
@@ -60,7 +60,7 @@ class Listing:
         return {"F16" if "F" in named else "Q4_0" if named.endswith("Q4") else usual: self.gguf_elements}
 
 
-def chosen(name: HubName, text_only: bool = False) -> tuple[Listing, list[str]]:
+def plan_download(name: HubName, text_only: bool = False) -> tuple[Listing, list[str]]:
     """Return the newest revision's listing and the files to download from it (see `files_of`).
 
     Raises UnsupportedModel and the errors of `Remote`.
@@ -98,7 +98,7 @@ def listing_of(name: HubName) -> Listing:
         return found
 
     info = with_retries(name, request)
-    sizes = {file.rfilename: file.size or 0 for file in info.siblings or () if not OUTSIDE.search(file.rfilename)}
+    sizes = {file.rfilename: file.size or 0 for file in info.siblings or () if not UNSAFE_PATH.search(file.rfilename)}
     gguf = info.gguf or {}
     config = info.config or {}
     file = gguf.get("architecture")
@@ -133,21 +133,21 @@ def files_of(
         raise UnsupportedModel(f"{name}: the repository has no tokenizer.json")
     templates = [file for file in sizes if file.startswith(f"{TEMPLATES}/") and file.endswith(".jinja")]
     weights += module_files(sizes)
-    return [*([] if text_only else weights), *templates, *(file for file in TEXT if file in sizes)]
+    return [*([] if text_only else weights), *templates, *(file for file in TEXT_FILES if file in sizes)]
 
 
 def _weights(name: HubName, sizes: Mapping[str, int], indexed: Collection[str] | None) -> list[str]:
     """Return the weight files, index first, so that an incomplete set of shards is never mistaken for the model."""
     found = sorted(file for file in sizes if file.endswith(".safetensors"))
     if INDEX not in sizes:
-        return [WHOLE] if WHOLE in found else [file for file in found if "/" not in file]
+        return [SINGLE_FILE] if SINGLE_FILE in found else [file for file in found if "/" not in file]
     if indexed is None:
-        return [INDEX, *(file for file in found if PART.fullmatch(file) and "/" not in file)]
+        return [INDEX, *(file for file in found if SHARD.fullmatch(file) and "/" not in file)]
     missing = sorted(set(indexed) - set(found))
     if indexed and not missing:
         return [INDEX, *sorted(indexed)]
-    if WHOLE in found:
-        return [WHOLE]  # the index is left over from the model that this one was derived from
+    if SINGLE_FILE in found:
+        return [SINGLE_FILE]  # the index is left over from the model that this one was derived from
     if not found:
         return []
     what = f"names {missing[0]!r}, which is not a safetensors file in this revision" if missing else "has no weight_map"

@@ -16,21 +16,21 @@ from typing import Any, BinaryIO
 from dsdpmodels.base import ModelError
 from dsdpmodels.disk import home
 from dsdpmodels.files._gguf import layer_offsets as _gguf_layers
-from dsdpmodels.files._gguf.conversion_cache import FORMAT, mark_of, place, set_mark
+from dsdpmodels.files._gguf.conversion_cache import FORMAT, build_folder, read_metadata, write_metadata
 from dsdpmodels.files._store import PART_OF, find_part, part_path
 from dsdpmodels.files.gguf_files import Progress
 from dsdpmodels.files.hf_weights import weight_files
-from dsdpmodels.files.layer_names import wanted
+from dsdpmodels.files.layer_names import needs_tensor
 from dsdpmodels.files.safetensors_files import tensor_places
 from dsdpmodels.files.scratch import Say, check_space, silent
 from dsdproto.policy._layer_split import gaps
-from dsdproto.roles.stage import said
+from dsdproto.roles.stage import format_layers
 from dsdpsystem._files import extend
 
 from .cache import BRANCH, HubName, parse_name
 from .client import Remote, RemoteFile
-from .download import Bytes, Look, explained, unseen
-from .listing import Listing, chosen
+from .download import DownloadProgress, PreDownloadCheck, accept_all, hub_errors
+from .listing import Listing, plan_download
 
 BEGINNING = 1 << 17
 """Bytes to request first from a weight file. Most headers are shorter."""
@@ -47,11 +47,11 @@ def folder_of(name: HubName) -> Path | None:
 
 def holes(folder: Path) -> int:
     """Return the number of bytes in a folder's sparse files that were never downloaded and use no disk space."""
-    held = mark_of(folder).get("held", {})
+    held = read_metadata(folder).get("held", {})
     return sum((folder / file).stat().st_size - _total(entry["ranges"]) for file, entry in held.items())
 
 
-def begin(name: HubName, progress: Progress, look: Look = unseen) -> Path | None:
+def begin(name: HubName, progress: Progress, look: PreDownloadCheck = accept_all) -> Path | None:
     """Return a folder with the model's configuration, tokenizer and weight headers, downloading them on first use.
 
     Returns None for a GGUF model that can only be used whole. `look`: as in `hub.fetch`.
@@ -60,10 +60,10 @@ def begin(name: HubName, progress: Progress, look: Look = unseen) -> Path | None
     if (found := folder_of(name)) is not None:
         return found
     target = part_path(str(name))
-    with folder_lock(target), explained(name, target.parent):
+    with folder_lock(target), hub_errors(name, target.parent):
         if (found := folder_of(name)) is not None:
             return found  # another process was faster
-        listing, files = chosen(name)
+        listing, files = plan_download(name)
         look(name, files, listing)
         if files[-1].endswith(".gguf"):
             return _begin_gguf(HubName(name.repository, Path(files[-1]).name), listing, files, progress)
@@ -72,7 +72,7 @@ def begin(name: HubName, progress: Progress, look: Look = unseen) -> Path | None
             held = download_headers(_remotes(name, listing, files), work, progress)
             return {"format": FORMAT, "part_of": str(name), "commit": listing.commit, "held": held}
 
-        place(target, fill)
+        build_folder(target, fill)
     return target
 
 
@@ -82,8 +82,8 @@ def _begin_gguf(name: HubName, listing: Listing, files: Sequence[str], progress:
         return {"format": FORMAT, "part_of": str(name), "commit": listing.commit} | headers
 
     try:
-        if mark_of(part_path(str(name))).get("part_of") != str(name):  # Or else it was begun under another name.
-            place(part_path(str(name)), fill)
+        if read_metadata(part_path(str(name))).get("part_of") != str(name):  # Or else it was begun under another name.
+            build_folder(part_path(str(name)), fill)
     except _gguf_layers.WholeFileRequired:
         return None
     return part_path(str(name))
@@ -94,12 +94,12 @@ def missing(folder: Path, part: range) -> dict[str, list[Span]]:
 
     Raises UnsupportedModel.
     """
-    return missing_ranges(folder, _needed(folder, mark_of(folder).get("held", {}), part))
+    return missing_ranges(folder, _needed(folder, read_metadata(folder).get("held", {}), part))
 
 
 def missing_ranges(folder: Path, needed: Iterable[tuple[str, list[Span]]]) -> dict[str, list[Span]]:
     """Return what is not downloaded yet of some files' byte ranges."""
-    held, found = mark_of(folder).get("held", {}), {}
+    held, found = read_metadata(folder).get("held", {}), {}
     for file, spans in needed:
         downloaded = _merge_spans((low, high) for low, high in held[file]["ranges"])
         found[file] = [gap for low, high in _merge_spans(spans) if low < high for gap in gaps(low, high, downloaded)]
@@ -113,7 +113,9 @@ def _needed(folder: Path, held: Mapping[str, Any], part: range) -> Iterator[tupl
             yield file, [(low, high) for layer in part for low, high in entry["layers"].get(str(layer), ())]
     for path, names in weight_files(folder).items() if held else ():
         offsets = tensor_places(path)
-        needed = [name for name in (offsets if names is None else names) if name in offsets and wanted(name, part)]
+        needed = [
+            name for name in (offsets if names is None else names) if name in offsets and needs_tensor(name, part)
+        ]
         yield path.relative_to(folder).as_posix(), [offsets[name] for name in needed]
 
 
@@ -124,12 +126,12 @@ def complete(folder: Path, part: range, progress: Progress, say: Say = silent) -
     """
     if not missing(folder, part):
         return
-    name = parse_name(mark_of(folder)["part_of"])
+    name = parse_name(read_metadata(folder)["part_of"])
     if name is None:
-        raise not_shared(mark_of(folder)["part_of"])
-    with folder_lock(folder), explained(name, folder):
+        raise not_shared(read_metadata(folder)["part_of"])
+    with folder_lock(folder), hub_errors(name, folder):
         if lacking := missing(folder, part):  # another process may have downloaded them meanwhile
-            what = f"{said(part.start, part.stop)} of {name}"
+            what = f"{format_layers(part.start, part.stop)} of {name}"
             fetch_ranges(folder, lacking, lambda file: _same_file(name, folder, file), what, progress, say)
 
 
@@ -150,7 +152,7 @@ def fetch_ranges(
     say: Say,
 ) -> None:
     """Check the disk space, and download byte ranges of a locked folder's files. `what` describes them to the user."""
-    bar = Bytes(progress, sum(map(_total, ranges.values())))
+    bar = DownloadProgress(progress, sum(map(_total, ranges.values())))
     check_space(what, bar.total, folder.parent, say=say)
     for file, spans in ranges.items():
         remote = open_remote(file)
@@ -163,7 +165,7 @@ def _same_file(name: HubName, folder: Path, file: str) -> Remote:
     """Return the hub file that the partial download came from. Raises ModelError if the file has since changed."""
     from huggingface_hub import errors
 
-    metadata, size = mark_of(folder), (folder / file).stat().st_size
+    metadata, size = read_metadata(folder), (folder / file).stat().st_size
     try:
         remote = Remote(name, file, metadata.get("commit", BRANCH), size)
     except errors.RevisionNotFoundError:  # the history was squashed, but the file may be unchanged
@@ -173,9 +175,9 @@ def _same_file(name: HubName, folder: Path, file: str) -> Remote:
     return remote
 
 
-def _fetch_piece(remote: RemoteFile, folder: Path, file: str, span: Span, bar: Bytes) -> None:
+def _fetch_piece(remote: RemoteFile, folder: Path, file: str, span: Span, bar: DownloadProgress) -> None:
     """Download one byte range into the sparse file, and record how much of it arrived."""
-    metadata, (start, end) = mark_of(folder), span
+    metadata, (start, end) = read_metadata(folder), span
     entry = metadata["held"][file]
     with (folder / file).open("r+b") as out:
         out.seek(start)
@@ -185,7 +187,7 @@ def _fetch_piece(remote: RemoteFile, folder: Path, file: str, span: Span, bar: B
             out.flush()
             os.fsync(out.fileno())
             entry["ranges"] = _merge_spans([*map(tuple, entry["ranges"]), (start, out.tell())])
-            set_mark(folder, metadata)
+            write_metadata(folder, metadata)
     bar.finish(end - start)
 
 
@@ -197,7 +199,7 @@ def download_headers(remotes: Mapping[str, RemoteFile], work: Path, progress: Pr
     """Download files into `work`, but only the headers of weight files. Return the metadata for the weight files."""
     weights = {file: remote.known_size() for file, remote in remotes.items() if file.endswith(".safetensors")}
     counts = {file: min(weights[file], BEGINNING) if file in weights else remotes[file].size or 0 for file in remotes}
-    bar, held = Bytes(progress, sum(counts.values())), {}
+    bar, held = DownloadProgress(progress, sum(counts.values())), {}
     for file, remote in remotes.items():
         (work / file).parent.mkdir(parents=True, exist_ok=True)
         with (work / file).open("w+b") as out:
@@ -211,7 +213,7 @@ def download_headers(remotes: Mapping[str, RemoteFile], work: Path, progress: Pr
     return held
 
 
-def _fetch_header(remote: RemoteFile, out: BinaryIO, bar: Bytes) -> int:
+def _fetch_header(remote: RemoteFile, out: BinaryIO, bar: DownloadProgress) -> int:
     """Extend `out` to the weight file's size and download its header. Return the number of bytes downloaded."""
     size = remote.known_size()
     extend(out, size)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._embedding import EmbeddingOnly
-from dsdpmodels.files._gguf.conversion_cache import set_mark
+from dsdpmodels.files._gguf.conversion_cache import write_metadata
 from dsdpmodels.files.gguf_files import Progress, describe
 from dsdpmodels.files.models_store import ModelFiles, judged, quiet
 from dsdpmodels.files.scratch import scratch
@@ -41,7 +41,7 @@ def _download_preview(work: Path, name: HubName, file: str, listing: Listing, pr
         gguf = read_head(name, file, listing, work, progress)
         describe(gguf, work)
         whole = int(gguf.fields.get("split.count", 0)) <= 1
-        set_mark(work, {"contents": dict(gguf.contents if whole else listing.weights(file))})
+        write_metadata(work, {"contents": dict(gguf.contents if whole else listing.weights(file))})
         files = judged(ModelFiles("gguf", str(name), work, gguf=gguf.path), gguf.refusal)
     else:
         with (work / file).open("w+b") as out:

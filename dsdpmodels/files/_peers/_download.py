@@ -19,10 +19,10 @@ from typing import Any
 
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
-from dsdpmodels.files._digest_cache import Seen
+from dsdpmodels.files._digest_cache import DigestEntry
 from dsdpmodels.files._generation_config import FILE as GENERATION_CONFIG
 from dsdpmodels.files._gguf import layer_offsets as _gguf_layers
-from dsdpmodels.files._gguf.conversion_cache import FORMAT, KNOWN, mark_of, place, set_mark
+from dsdpmodels.files._gguf.conversion_cache import DIGESTS_FILE, FORMAT, build_folder, read_metadata, write_metadata
 from dsdpmodels.files._hub import partial_download as hub_layers
 from dsdpmodels.files._hub.cache import parse_name
 from dsdpmodels.files._store import COPY_OF, PART_OF, TEXT_OF, encoder_path, find_part, part_path, peer_copy
@@ -32,7 +32,7 @@ from dsdpmodels.files.ollama_models import PREFIX
 from dsdpmodels.files.scratch import Say, check_space
 from dsdproto._weights import is_weight_file, model_digest
 from dsdproto.policy._layer_split import gaps
-from dsdproto.roles.stage import said
+from dsdproto.roles.stage import format_layers
 from dsdproto.wire.messages import Manifest
 
 from ._sources import PeerFile, SourceFailed, find_model
@@ -74,9 +74,9 @@ def fetch_headers(name: str, progress: Progress, digest: str = "") -> None:
 def fetch_layers(folder: Path, layers: range, progress: Progress, say: Say) -> None:
     """Download what a folder with headers lacks of these layers."""
     if hub_layers.missing(folder, layers):
-        name = mark_of(folder)[PART_OF]
+        name = read_metadata(folder)[PART_OF]
         with _downloading(name):
-            what = f"{said(layers.start, layers.stop)} of {name}"
+            what = f"{format_layers(layers.start, layers.stop)} of {name}"
             if missing := hub_layers.missing(folder, layers):  # Another process may have been faster.
                 _fetch_ranges(folder, missing, what, progress, say)
 
@@ -85,8 +85,8 @@ def fetch_model(name: str, progress: Progress, say: Say) -> bool:
     """Download what is missing of a whole model. Return whether the store now has a copy from peers."""
     fetch_headers(name, progress)
     if folder := find_part(name, PART_OF):
-        with _downloading(mark_of(folder).get(PART_OF, name)):
-            if PART_OF in (metadata := mark_of(folder)):  # Another process may have finished it.
+        with _downloading(read_metadata(folder).get(PART_OF, name)):
+            if PART_OF in (metadata := read_metadata(folder)):  # Another process may have finished it.
                 _finish(folder, metadata, progress, say)
     return peer_copy(name) is not None
 
@@ -96,9 +96,9 @@ def _finish(folder: Path, metadata: Mapping[str, Any], progress: Progress, say: 
     missing = {file: gaps(0, (folder / file).stat().st_size, held[file]["ranges"]) for file in held}
     _fetch_ranges(folder, missing, metadata[PART_OF], progress, say)
     for file, entry in held.items():  # Every chunk was verified, so loading need not hash the file again.
-        Seen(home() / "models" / KNOWN, [folder / file]).keep(entry["etag"])
+        DigestEntry(home() / "models" / DIGESTS_FILE, [folder / file]).keep(entry["etag"])
     first = {"first": metadata["first"]} if "first" in metadata else {}
-    set_mark(folder, {"format": FORMAT, COPY_OF: metadata[PART_OF], **first})
+    write_metadata(folder, {"format": FORMAT, COPY_OF: metadata[PART_OF], **first})
 
 
 def _create_folder(name: str, files: Mapping[str, PeerFile], progress: Progress) -> None:
@@ -123,14 +123,14 @@ def _create_folder(name: str, files: Mapping[str, PeerFile], progress: Progress)
 
     folder = part_path(name)
     check_space(name, sum(files[file].known_size() for file in files.keys() - weights), folder.parent)
-    place(folder, fill)
+    build_folder(folder, fill)
     shutil.rmtree(encoder_path(name), ignore_errors=True)  # It may belong to another version.
 
 
 def _fetch_ranges(
     folder: Path, missing: Mapping[str, list[hub_layers.Span]], what: str, progress: Progress, say: Say
 ) -> None:
-    metadata = mark_of(folder)
+    metadata = read_metadata(folder)
     digests = {file: entry["etag"] for file, entry in metadata["held"].items()}
 
     def has_same_weights(manifest: Manifest) -> bool:

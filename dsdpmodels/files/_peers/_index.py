@@ -11,8 +11,8 @@ from pathlib import Path
 
 from dsdpmodels.base import ModelError
 from dsdpmodels.disk import home
-from dsdpmodels.files._digest_cache import Seen
-from dsdpmodels.files._gguf.conversion_cache import BLOB, mark_of
+from dsdpmodels.files._digest_cache import DigestEntry
+from dsdpmodels.files._gguf.conversion_cache import BLOB, read_metadata
 from dsdpmodels.files._gguf.reader import parts_of
 from dsdpmodels.files._hub.cache import etag_of, name_at
 from dsdpmodels.files._store import PART_OF, Manifest, Origin, weights_in
@@ -33,7 +33,7 @@ def shared_files(folder: Path, gguf: Path | None) -> dict[str, Path]:
     """
     files = {file.path.relative_to(folder).as_posix(): file.path for file in Manifest("", Origin.LOCAL, folder).files()}
     text = {name: path for name, path in files.items() if not is_weight_file(name)}
-    if PART_OF in mark_of(folder):
+    if PART_OF in read_metadata(folder):
         return text
     if gguf is None:
         return files
@@ -43,7 +43,7 @@ def shared_files(folder: Path, gguf: Path | None) -> dict[str, Path]:
         first = hub.file
     else:
         first = f"model-00001-of-{len(shards):05}.gguf" if len(shards) > 1 else "model.gguf"
-        first = mark_of(gguf.parent).get("first", first)
+        first = read_metadata(gguf.parent).get("first", first)
     return text | {name.as_posix(): path for name, path in zip(parts_of(Path(first)), shards, strict=True)}
 
 
@@ -58,7 +58,7 @@ def index_file(name: str, path: Path, pause: Callable[[], None]) -> tuple[Manife
     if not lock.acquire(timeout=LOCK_TIMEOUT_S):
         raise TimeoutError
     try:
-        cached = Seen(home() / "models" / CACHE, [path])
+        cached = DigestEntry(home() / "models" / CACHE, [path])
         digests = bytes.fromhex(cached.recall()) or _hash(path, pause)
         if cached.size >= MIN_CACHED_BYTES:
             cached.keep(digests.hex())

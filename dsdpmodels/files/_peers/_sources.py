@@ -13,9 +13,9 @@ from time import monotonic, sleep
 from typing import BinaryIO
 
 from dsdpmodels.files._encoder_names import ENCODER_SUFFIX, PROCESSOR_FILES
-from dsdpmodels.files._hub.cache import fitting, parse_name
+from dsdpmodels.files._hub.cache import matching_files, parse_name
 from dsdpmodels.files._hub.client import OffsetCallback
-from dsdpmodels.files._hub.listing import TEXT
+from dsdpmodels.files._hub.listing import TEXT_FILES
 from dsdpmodels.files._names import spellings
 from dsdpmodels.files._store import PULLABLE
 from dsdpmodels.files._tokenizer.loader import TEMPLATES
@@ -100,11 +100,13 @@ def find_model(
 def _is_valid(manifest: Manifest, name: str) -> bool:
     asked = parse_name(name)
     full = parse_name(manifest.model)
-    abbreviated = asked and full and spellings(asked.repository, [full.repository]) and fitting(asked.file, [full.file])
+    abbreviated = (
+        asked and full and spellings(asked.repository, [full.repository]) and matching_files(asked.file, [full.file])
+    )
     same = abbreviated or spellings(name, [manifest.model])
     text = {file.name for file in manifest.files if not is_weight_file(file.name)}
     # Any other JSON file could pose as the folder's metadata.
-    known = all(file in (*TEXT, INDEX, *PROCESSOR_FILES) or file.startswith(f"{TEMPLATES}/") for file in text)
+    known = all(file in (*TEXT_FILES, INDEX, *PROCESSOR_FILES) or file.startswith(f"{TEMPLATES}/") for file in text)
     if same and has_valid_names(manifest) and known and "config.json" in text:
         return True
     log.warning("ignoring a peer's manifest for %s, because it names other files than a model has", name)

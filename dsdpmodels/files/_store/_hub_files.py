@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.base import ModelError
-from dsdpmodels.files._digest_cache import noted
+from dsdpmodels.files._digest_cache import read_record
 from dsdpmodels.files._hub.cache import (
     BLOB_NOTES,
     HubName,
@@ -37,7 +37,7 @@ def files_by_model(repository: HubName) -> dict[str, list[Path]]:
             if not path.is_dir():
                 found[model_of(path.relative_to(folder).as_posix())].append(path)
     for path in (*root.glob("blobs/*.incomplete"), *root.glob(f"{BLOB_NOTES}/*")):
-        note = noted(root / BLOB_NOTES / path.name.partition(".")[0])
+        note = read_record(root / BLOB_NOTES / path.name.partition(".")[0])
         found[model_of(str(note.get("file", "")))].append(path)
     return dict(found)
 

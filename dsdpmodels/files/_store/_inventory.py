@@ -12,7 +12,7 @@ from pathlib import Path
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.files._embedding import is_embedding
 from dsdpmodels.files._encoder_names import projectors_for
-from dsdpmodels.files._gguf.conversion_cache import mark_of
+from dsdpmodels.files._gguf.conversion_cache import read_metadata
 from dsdpmodels.files._hub import cache as hub_cache
 from dsdpmodels.files._hub.cache import Q4, HubName, cache_folder, parse_name
 from dsdpmodels.files._names import spellings
@@ -180,7 +180,7 @@ def _match_hub(name: HubName, entries: Mapping[str, _Entry]) -> _Entry | None:
     repositories = spellings(name.repository, (key.partition(":")[0] for key in entries if ":" in key))
     prefix = f"{min(repositories, default=name.repository)}:"
     files = hub_cache.model_files(key.removeprefix(prefix) for key in entries if key.startswith(prefix))
-    return entries[prefix + hub_cache.pick_gguf(name, files)] if hub_cache.fitting(name.file, files) else exact
+    return entries[prefix + hub_cache.pick_gguf(name, files)] if hub_cache.matching_files(name.file, files) else exact
 
 
 def _describe(entry: _Entry) -> Iterator[Stored]:
@@ -205,7 +205,7 @@ def _sizes(paths: Iterable[Path]) -> dict[Path, int]:
     for path in paths:
         files = path.rglob("*") if path.is_dir() else [path]
         sizes |= {file.resolve(): file.stat().st_size for file in files if file.is_file()}
-        for name, held in mark_of(path).get("held", {}).items():
+        for name, held in read_metadata(path).get("held", {}).items():
             if (file := (path / name).resolve()) in sizes:
                 sizes[file] = sum(end - start for start, end in held["ranges"])
     return sizes

@@ -13,7 +13,7 @@ from dsdpmodels.files._encoder_names import projectors_for
 from dsdpmodels.files._gguf.conversion_cache import known_sha256
 from dsdpmodels.files._gguf.reader import parts_of
 from dsdpmodels.files._hub.cache import Q4, etag_of, is_intact, name_at, snapshots, snapshots_with
-from dsdpmodels.files._hub.listing import TEXT
+from dsdpmodels.files._hub.listing import TEXT_FILES
 from dsdpmodels.files._tokenizer.loader import TEMPLATES
 from dsdpmodels.files.hf_weights import INDEX, weight_files
 from dsdpmodels.files.ollama_models import MEDIA_TYPE, PREFIX, ollama_layers
@@ -85,7 +85,7 @@ class Manifest:
             return []
         found = []
         with suppress(UnsupportedModel, OSError):
-            paths = [*(self.path / name for name in (*TEXT, INDEX)), *self.path.glob(f"{TEMPLATES}/*.jinja")]
+            paths = [*(self.path / name for name in (*TEXT_FILES, INDEX)), *self.path.glob(f"{TEMPLATES}/*.jinja")]
             found += [ManifestFile(path, path.stat().st_size) for path in paths if path.is_file()]
             found += weights_in(self.path)
         return found

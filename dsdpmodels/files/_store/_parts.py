@@ -13,7 +13,7 @@ from pathlib import Path
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import home
 from dsdpmodels.files._encoder_names import ENCODER_SUFFIX
-from dsdpmodels.files._gguf.conversion_cache import mark_of
+from dsdpmodels.files._gguf.conversion_cache import read_metadata
 from dsdpmodels.files._hub.cache import as_requested, parse_name, pick_gguf
 from dsdpmodels.files._names import name_key
 from dsdpmodels.files.ollama_models import PREFIX
@@ -45,11 +45,11 @@ def find_part(name: str, field: str) -> Path | None:
     hub = parse_name(name)
     name = str(hub or name)
     folder = part_path(name)
-    if mark_of(folder).get(field) == name:
+    if read_metadata(folder).get(field) == name:
         return folder
     files = {}
     for other in sorted(folder.parent.glob("part-*")):
-        metadata = mark_of(other)
+        metadata = read_metadata(other)
         if field in metadata and name_key(str(metadata[field])) == name_key(name) and (hub or name.startswith(PREFIX)):
             return other
         # A GGUF folder is keyed by file name, but users may give only the quantization, or omit the file.
@@ -67,6 +67,6 @@ def peer_copy(name: str) -> Manifest | None:
     """Return the manifest of a model that was downloaded whole from peers, or None."""
     if (folder := find_part(name, COPY_OF)) is None:
         return None
-    metadata = mark_of(folder)
+    metadata = read_metadata(folder)
     manifest = Manifest(as_requested(metadata[COPY_OF], name), Origin.PEERS, folder / metadata.get("first", ""))
     return manifest if manifest.is_ready() else None

@@ -15,8 +15,8 @@ from typing import NamedTuple
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
 from dsdpmodels.files._builtin_models import Pullable
-from dsdpmodels.files._digest_cache import noted
-from dsdpmodels.files._gguf.conversion_cache import MARK, mark_of, place
+from dsdpmodels.files._digest_cache import read_record
+from dsdpmodels.files._gguf.conversion_cache import METADATA_FILE, build_folder, read_metadata
 from dsdpmodels.files._hub.cache import Q4, HubName, name_at
 from dsdpmodels.files._names import spellings
 from dsdpmodels.files.ollama_models import PREFIX, ollama_file
@@ -50,7 +50,7 @@ class Record(NamedTuple):
 def register(manifest: Manifest) -> None:
     """Add a user's or Ollama's model to the store, without copying it. Raises OSError."""
     key = hashlib.sha256(os.fsencode(manifest.name)).hexdigest()[:16]
-    place(home() / "models" / f"registered-{key}", lambda work: {"registered": manifest.name})
+    build_folder(home() / "models" / f"registered-{key}", lambda work: {"registered": manifest.name})
 
 
 def records() -> list[Record]:
@@ -81,8 +81,8 @@ def _downloads() -> Iterator[Record]:
 
 
 def _folders() -> Iterator[Record]:
-    for path in sorted((home() / "models").glob(f"[!.]*/{MARK}")):
-        metadata = noted(path)
+    for path in sorted((home() / "models").glob(f"[!.]*/{METADATA_FILE}")):
+        metadata = read_record(path)
         if kind := next(filter(metadata.get, SOURCE_KEYS), None):
             yield Record(str(metadata[kind]), path.parent, kind)
 
@@ -91,9 +91,9 @@ def _served() -> Iterator[Record]:
     for note in sorted((home() / "models").glob("served/*.json")):
         if (folder := recorded_folder(note)) is None:
             continue
-        fields = noted(note)
+        fields = read_record(note)
         name = str(fields.get("name")).removesuffix(Q4)
-        gguf = fields.get("gguf") or mark_of(folder).get("gguf")  # Notes of 0.5.0 and earlier lack the field.
+        gguf = fields.get("gguf") or read_metadata(folder).get("gguf")  # Notes of 0.5.0 and earlier lack the field.
         if name.startswith(PREFIX):
             yield Record(name, note, "registered")
         elif not gguf or served_name(str(gguf)) == name:  # Identical GGUF files share one folder.
@@ -118,5 +118,5 @@ def path_of(name: str) -> Path | None:
 
 def recorded_folder(note: Path) -> Path | None:
     """Return the directory recorded in the JSON file `note`, or None if it is gone or has no tokenizer."""
-    path = noted(note).get("path")
+    path = read_record(note).get("path")
     return Path(path) if isinstance(path, str) and os.path.isfile(Path(path, "tokenizer.json")) else None

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from functools import cached_property
 from typing import Any
 
-from dsdpmodels.files._chat.segments import Markup, Segment, either, parse, sanitize
+from dsdpmodels.files._chat.segments import Markup, Segment, any_token_pattern, parse, sanitize
 
 from .loader import encoded
 from .token_bytes import steps
@@ -33,7 +33,7 @@ class ControlTokens:
         self._tokenizer = tokenizer
         self._names = {token: f"\ufdd2{number}\ufdd3" for number, token in enumerate(sorted(control))}
         self._ids = frozenset(map(tokenizer.token_to_id, control))
-        self._pattern = either(frozenset(control))
+        self._pattern = any_token_pattern(frozenset(control))
         self._copies: dict[bool, Any] = {}
 
     def encode(self, text: str) -> list[int]:

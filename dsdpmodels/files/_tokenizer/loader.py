@@ -12,7 +12,7 @@ from typing import Any, TypeVar, cast
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files.safetensors_files import read_json
 
-LONG = 10_000
+RELEASE_GIL_CHARS = 10_000
 """Text length in characters above which encoding releases the GIL. Encoding this much takes a few milliseconds."""
 TEMPLATES = "additional_chat_templates"
 """Folder of named chat templates, such as tool_use.jinja."""
@@ -34,7 +34,7 @@ def encoded(tokenizer: Any, text: str, special: bool = False) -> Any:
 
     Long texts are encoded without holding the GIL, so that other threads keep running.
     """
-    if len(text) <= LONG:
+    if len(text) <= RELEASE_GIL_CHARS:
         return tokenizer.encode(text, add_special_tokens=special)
     return tokenizer.encode_batch([text], add_special_tokens=special)[0]
 

@@ -94,9 +94,9 @@ _KINDS: tuple[tuple[str, tuple[str, ...]], ...] = (
 )
 SPLITTERS = {name: patterns for names, patterns in _KINDS for name in names.split()}
 """Patterns by the value of tokenizer.ggml.pre."""
-BEGINNING = {"llama-bpe", "llama3", "llama-v3", "falcon3", "falcon-h1", "pixtral", "midm-2.0", "lfm2", "tekken"}
+ADDS_BOS = {"llama-bpe", "llama3", "llama-v3", "falcon3", "falcon-h1", "pixtral", "midm-2.0", "lfm2", "tekken"}
 """Pre-tokenizers that add a BOS token unless the file specifies otherwise."""
-WHOLE = BEGINNING | {"glm4", "glm5", "minicpm5", "inkling2"}
+IGNORES_MERGES = ADDS_BOS | {"glm4", "glm5", "minicpm5", "inkling2"}
 """Pre-tokenizers for which a word in the vocabulary is one token, even if no merges produce it (`ignore_merges`)."""
 
 

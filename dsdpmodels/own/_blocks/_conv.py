@@ -12,7 +12,7 @@ from llvmlite import ir
 from dsdpmodels.files._families import ShortConv
 from dsdpmodels.own._thread_pool import RangeEmitter
 from dsdpmodels.own.jit import LANES, f32p, i32p, i64
-from dsdpmodels.own.panels import MANY, padded
+from dsdpmodels.own.panels import MIN_PARALLEL_ROWS, padded
 
 from ._kind import BlockState, Kernel, Kind, Rows, Size, Words
 
@@ -31,8 +31,8 @@ class ConvKind(Kind[ShortConv]):
         hidden = self.block.hidden
         e.product(e.matrix("in"), (3 * hidden, hidden), e.normed, (e.wide, self.width))
         given = [e.wide, e.common("window"), e.own("inputs"), e.own("taps")]
-        e.for_rows(self._store(e.module), given, MANY)
-        e.for_rows(self._convolve(e.module), given, MANY)
+        e.for_rows(self._store(e.module), given, MIN_PARALLEL_ROWS)
+        e.for_rows(self._convolve(e.module), given, MIN_PARALLEL_ROWS)
         e.output("out", hidden, (e.wide, self.width))
 
     def _cached(self, e: RangeEmitter, row: ir.Value, tap: int) -> ir.Value:

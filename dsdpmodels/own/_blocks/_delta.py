@@ -19,13 +19,13 @@ from llvmlite import ir
 
 from dsdpmodels.files._families import DeltaNet
 from dsdpmodels.own._steps import sigmoid, silu
-from dsdpmodels.own._thread_pool import RangeEmitter, share
+from dsdpmodels.own._thread_pool import RangeEmitter, parallel_for
 from dsdpmodels.own.jit import LANES, Emitter, f32, f32p, i64, i64p
 from dsdpmodels.own.norms import rmsnorm
-from dsdpmodels.own.panels import GROUP, MANY, padded
+from dsdpmodels.own.panels import GROUP, MIN_PARALLEL_ROWS, padded
 
 from ._kind import BlockState, Kernel, Kind, Size
-from ._states import AFTER, BEFORE, ROW, TAPED, Sizes, States
+from ._states import AFTER, BEFORE, ROW, WINDOW, Sizes, States
 
 STRIPS = (32, 24, 16, 8)
 """Candidate strip widths in columns. The first that divides a head is used. With 128 rows, a strip has 16 kB."""
@@ -76,19 +76,21 @@ class GatedDelta(Kind[DeltaNet]):
         for name, (first, count) in self._columns.items():
             e.product(e.matrix(name), (count, self.block.hidden), e.normed, (e.at(e.wide, first), self.width))
         count, given = e.common("steps"), [e.common("table"), e.own("number", i64), e.wide, e.common("prepared")]
-        share(e, e.team, self._record(e.module), given, count, MANY)
-        share(e, e.team, self._prepare(e.module), [*given, e.own("taps"), e.own("slopes"), e.own("biases")], count)
-        share(e, e.team, self._scan(e.module), [*given, count], i64(self.sizes.strips))
+        parallel_for(e, e.team, self._record(e.module), given, count, MIN_PARALLEL_ROWS)
+        parallel_for(
+            e, e.team, self._prepare(e.module), [*given, e.own("taps"), e.own("slopes"), e.own("biases")], count
+        )
+        parallel_for(e, e.team, self._scan(e.module), [*given, count], i64(self.sizes.strips))
         e.for_rows(self._finish(e.module), [e.wide, e.own("head norm")])
         e.output("out", self.block.values, (e.wide, self.width))
 
     def _word(self, e: RangeEmitter, step: ir.Value, word: int) -> ir.Value:
         """Load a word of a step from the step table, which is the first argument of `e`."""
-        return e.b.load(e.at(e.given[0], e.b.mul(step, i64(TAPED + self.block.taps)), word))
+        return e.b.load(e.at(e.given[0], e.b.mul(step, i64(WINDOW + self.block.taps)), word))
 
     def _logged_input(self, e: RangeEmitter, step: ir.Value, tap: int) -> ir.Value:
         """Return a logged row's address for the block in `e`'s second argument. The last tap is the step itself."""
-        return e.at(e.b.inttoptr(self._word(e, step, TAPED + tap), f32p), e.b.mul(e.given[1], i64(self.sizes.taped)))
+        return e.at(e.b.inttoptr(self._word(e, step, WINDOW + tap), f32p), e.b.mul(e.given[1], i64(self.sizes.taped)))
 
     def _record(self, module: ir.Module) -> ir.Function:
         """Emit a function that copies the rows of a range of steps to the input log."""

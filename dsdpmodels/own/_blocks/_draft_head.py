@@ -39,7 +39,9 @@ class DraftHead:
         self._final = top_level.norm("norm.weight", c.hidden)
         self._merge = Head(model, top_level.matrix("fc.weight", c.hidden, 2 * c.hidden)[0])
         blocks = plan_layer(c.stack, (next(c.stack.blocks(Attention)), c.stack.layers[-1][1]), layer, model.q4)
-        storage = InMemory(sum(packing.size_of(parts) for block in blocks for packing, parts in block.matrices.values()))
+        storage = InMemory(
+            sum(packing.size_of(parts) for block in blocks for packing, parts in block.matrices.values())
+        )
         self._blocks = [Loaded(block, 0, model.short, storage) for block in blocks]
         self.make_room()
 

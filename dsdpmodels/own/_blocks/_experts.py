@@ -15,9 +15,9 @@ from llvmlite import ir
 
 from dsdpmodels.files._families import Experts
 from dsdpmodels.own._steps import sigmoid
-from dsdpmodels.own._thread_pool import THREADS, RangeEmitter, share
+from dsdpmodels.own._thread_pool import THREADS, RangeEmitter, parallel_for
 from dsdpmodels.own.jit import LANES, Emitter, f32, f32p, i32, i64, i64p
-from dsdpmodels.own.panels import GROUP, MANY, padded
+from dsdpmodels.own.panels import GROUP, MIN_PARALLEL_ROWS, padded
 
 from ._kind import Kernel, Kind, Product
 from ._mlp import emit_hidden_layer, gated, intermediate_stride
@@ -56,7 +56,9 @@ class Mixture(Kind[Experts]):
         """Floats per row of each array."""
         x, small = self.block, padded(2 * self.block.chosen)
         routed = x.chosen * x.hidden, x.chosen * intermediate_stride(x.inner)
-        return _WorkArrays(padded(x.count) + GROUP, small, small, small, *routed, intermediate_stride(x.shared), x.hidden)
+        return _WorkArrays(
+            padded(x.count) + GROUP, small, small, small, *routed, intermediate_stride(x.shared), x.hidden
+        )
 
     @property
     def width(self) -> int:
@@ -71,7 +73,7 @@ class Mixture(Kind[Experts]):
             self._shared_mlp(e, wide)
         self._route(e, wide)
         self._run_experts(e, wide)
-        e.for_rows(self._add_up(e.module, bool(self.block.shared)), self._summands(e.x[0], wide), MANY)
+        e.for_rows(self._add_up(e.module, bool(self.block.shared)), self._summands(e.x[0], wide), MIN_PARALLEL_ROWS)
 
     def _arrays(self, e: Kernel) -> _WorkArrays:
         b = e.b
@@ -93,7 +95,7 @@ class Mixture(Kind[Experts]):
         x = self.block
         bias = e.own("router bias") if x.biases else e.own("selection bias") if x.selection_bias else i64(0)
         choose = self._choose_by_sigmoid if x.sigmoid else self._choose
-        e.for_rows(choose(e.module), [wide.scores, wide.weights, wide.places, bias], MANY)
+        e.for_rows(choose(e.module), [wide.scores, wide.weights, wide.places, bias], MIN_PARALLEL_ROWS)
 
     @staticmethod
     def _summands(out: ir.Value, wide: _WorkArrays) -> list[ir.Value]:
@@ -108,9 +110,13 @@ class Mixture(Kind[Experts]):
             e.set(threads, b.load(e.at(e.team, THREADS)))
         split_by_expert = b.icmp_signed(">=", count, b.mul(e.get(threads), i64(MIN_EXPERTS_PER_THREAD)))
         given = [groups, wide.sources, e.normed[0], wide.gathered, wide.between, e.product.scratch]
-        given += [e.common("scratch floats"), b.select(split_by_expert, no_team, e.team), *map(e.matrix, ("gate", "up", "down"))]
+        given += [
+            e.common("scratch floats"),
+            b.select(split_by_expert, no_team, e.team),
+            *map(e.matrix, ("gate", "up", "down")),
+        ]
         given += [e.own(name) if self.block.biases else i64(0) for name in ("in bias", "down bias")]
-        share(e, b.select(split_by_expert, e.team, no_team), self._compute(e.module), given, count)
+        parallel_for(e, b.select(split_by_expert, e.team, no_team), self._compute(e.module), given, count)
 
     def _choose(self, module: ir.Module) -> ir.Function:
         """Emit top-k routing for a range of rows. Weights are a softmax over the chosen experts or over all."""
@@ -125,7 +131,9 @@ class Mixture(Kind[Experts]):
                     b.store(b.fadd(b.load(score), b.load(e.at(e.given[3], expert))), score)
             top, total = b.load(e.at(scores, _argmax(e, scores, x.count))), e.var(f32(0))
 
-            def exp_weight(score: ir.Value, add_to_total: bool, top: ir.Value = top, total: ir.Value = total) -> ir.Value:
+            def exp_weight(
+                score: ir.Value, add_to_total: bool, top: ir.Value = top, total: ir.Value = total
+            ) -> ir.Value:
                 weight = b.extract_element(e.exp8(e.splat(b.fsub(score, top))), i32(0))
                 if add_to_total:
                     e.set(total, b.fadd(e.get(total), weight))
@@ -220,7 +228,9 @@ class Mixture(Kind[Experts]):
             product = Product(e, rows, e.at(scratch, b.mul(e.worker, scratch_floats)), team)
             bias = e.at(in_biases, b.mul(expert, i64(2 * x.inner))) if x.biases else None
             which = expert, x.count
-            inner = emit_hidden_layer(product, (gate, up), (x.inner, x.hidden), gated(x), expert_rows, buffer, which, bias)
+            inner = emit_hidden_layer(
+                product, (gate, up), (x.inner, x.hidden), gated(x), expert_rows, buffer, which, bias
+            )
             product(down, (x.hidden, x.inner), inner, expert_rows, expert=which)
             if x.biases:
                 with e.loop(i64(0), rows) as r, e.loop(i64(0), hidden, LANES) as i:
@@ -268,7 +278,7 @@ class MixtureBesideMlp(Mixture):
         e.norm(e.x, "experts norm", e.normed)
         self._run_experts(e, wide)
         e.elementwise(hidden, lambda part, _: part.const8(0.0), e.normed)
-        e.for_rows(self._add_up(e.module, with_shared=False), self._summands(e.normed[0], wide), MANY)
+        e.for_rows(self._add_up(e.module, with_shared=False), self._summands(e.normed[0], wide), MIN_PARALLEL_ROWS)
         e.norm(e.normed, "experts post norm", e.normed)
         e.norm(shared, "shared post norm", shared)
         e.elementwise(hidden, lambda part, x, y: part.b.fadd(x, y), e.normed, shared)

@@ -121,9 +121,7 @@ class Forward:
         before = Counter[Kind[Any]]()
         for each, cached in zip(blocks, cache_words):
             common = self._common[each.kind]
-            own = record(
-                common.compiled.own, {**each.words, **cached, **common.states[0].of_block(before[each.kind])}
-            )
+            own = record(common.compiled.own, {**each.words, **cached, **common.states[0].of_block(before[each.kind])})
             self._own.append(own)
             kernel = _address(common.compiled.library.function("block"))
             table.append([kernel, own.ctypes.data, common.record.ctypes.data])

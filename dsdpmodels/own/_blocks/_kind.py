@@ -22,11 +22,11 @@ from llvmlite import ir
 from dsdpmodels.files._families import Block
 from dsdpmodels.own._recurrent_cache import Route
 from dsdpmodels.own._steps import norm_rows
-from dsdpmodels.own._thread_pool import RangeEmitter, share
+from dsdpmodels.own._thread_pool import RangeEmitter, parallel_for
 from dsdpmodels.own._windows import Windows
 from dsdpmodels.own.jit import LANES, Emitter, Library, f32p, i32p, i64, i64p
 from dsdpmodels.own.norms import rmsnorm
-from dsdpmodels.own.panels import GROUP, MANY, PRODUCT, padded
+from dsdpmodels.own.panels import GROUP, MIN_PARALLEL_ROWS, PRODUCT, padded
 
 Words = Mapping[str, int | np.ndarray]
 """Named values for a record. An array is stored as its address."""
@@ -174,7 +174,7 @@ class Kernel(Emitter):
 
     def norm(self, source: Array, weight: str, out: Array) -> None:
         """Emit an RMSNorm of rows as wide as the residual stream, with the own word `weight`."""
-        self.for_rows(self._norm, [source[0], i64(source[1]), self.own(weight), out[0], i64(out[1])], MANY)
+        self.for_rows(self._norm, [source[0], i64(source[1]), self.own(weight), out[0], i64(out[1])], MIN_PARALLEL_ROWS)
 
     def project(self, kind: Kind[B]) -> None:
         """Emit a kind's input projections. One that its left neighbor's product includes has 0 groups."""
@@ -191,7 +191,7 @@ class Kernel(Emitter):
         with e.loop(e.first, e.last) as r, e.loop(i64(0), i64(columns), LANES) as i:
             places = [e.at(first, e.b.mul(r, i64(stride)), i) for first, (_, stride) in zip(e.given, arrays)]
             e.store8(function(e, *map(e.load8, places)), places[0])
-        self.for_rows(e.finish(), [first for first, _ in arrays], MANY)
+        self.for_rows(e.finish(), [first for first, _ in arrays], MIN_PARALLEL_ROWS)
 
     def output(self, matrix: str, depth: int, source: Array, bias: str = "") -> None:
         """Emit the block's last product, and add it to the residual stream. `bias` names an own word."""
@@ -224,7 +224,7 @@ class Kernel(Emitter):
 
     def for_rows(self, work: ir.Function, given: Sequence[ir.Value], least: int = 2) -> None:
         """Run a `RangeEmitter` over all rows, in parallel if there are at least `least` rows."""
-        share(self, self.team, work, given, self.rows, least)
+        parallel_for(self, self.team, work, given, self.rows, least)
 
     def _place(self, record: ir.Value, names: list[str], name: str) -> ir.Value:
         if name not in names:

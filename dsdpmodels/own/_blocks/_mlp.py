@@ -8,7 +8,7 @@ from llvmlite import ir
 
 from dsdpmodels.files._families import Experts, Mlp
 from dsdpmodels.own._steps import gelu, sigmoid, silu
-from dsdpmodels.own._thread_pool import RangeEmitter, share
+from dsdpmodels.own._thread_pool import RangeEmitter, parallel_for
 from dsdpmodels.own.jit import LANES, Emitter, f32p, i64
 from dsdpmodels.own.panels import GROUP, padded
 
@@ -73,7 +73,7 @@ def _emit_activation(
         if bias is not None:
             values = [e.b.fadd(value, e.load8(e.at(e.given[1], i, first))) for value, first in zip(values, (0, inner))]
         e.store8(activation(e, *values), place)
-    share(product.e, product.team, e.finish(), [between, i64(0) if bias is None else bias], product.rows)
+    parallel_for(product.e, product.team, e.finish(), [between, i64(0) if bias is None else bias], product.rows)
     return between, stride
 
 

@@ -19,7 +19,7 @@ from dsdpmodels.files._tensors import Tensors
 from dsdpmodels.files.hf_files import LlamaConfig
 from dsdpmodels.memory import MAX_CONTEXTS
 from dsdpmodels.own._image_tokens import detach_rows, text_ids
-from dsdpmodels.own._recurrent_cache import Advice, RecurrentCache, Route
+from dsdpmodels.own._recurrent_cache import CheckpointHints, RecurrentCache, Route
 from dsdpmodels.own._windows import Windows
 from dsdpmodels.own.jit import aligned
 from dsdpmodels.own.llama import Llama
@@ -63,7 +63,7 @@ class StackModel(Llama):
     def _load(self, weights: Mapping[str, Matrix], place: Place | None) -> None:
         stack = self._stack
         layers = planned(stack, weights, self.q4, self.version)
-        self.width += len(Advice._fields) * self.recurs
+        self.width += len(CheckpointHints._fields) * self.recurs
         self._gains = self._final
         # The head is linear, so the last norm can apply the logits' scale.
         self._final = (self._final + np.float32(stack.centred)) * np.float32(stack.logit_scale)
@@ -130,7 +130,7 @@ class StackModel(Llama):
         """Embed the tokens and run this stage's layers. Each returned row has `width` floats."""
         advice = None if self.trail is None else self.trail.advice
         rows = self._run_layers(tokens, positions, slots, paths)
-        return rows if self.trail is None else Advice.behind(rows, advice)
+        return rows if self.trail is None else CheckpointHints.append_to(rows, advice)
 
     def through(
         self,
@@ -144,7 +144,7 @@ class StackModel(Llama):
         """Run this stage's layers, or those from `skipped` to `layers`, on rows of `width` floats."""
         rows, hints = np.split(given, [self.config.hidden], axis=1)
         if self.trail is not None:
-            self.trail.advice = Advice.told(hints, self.slots)
+            self.trail.advice = CheckpointHints.from_columns(hints, self.slots)
         return np.column_stack([self._run_layers(rows, positions, slots, paths, layers, skipped), hints])
 
     def end(self, given: np.ndarray) -> np.ndarray:

@@ -17,8 +17,8 @@ from dsdpmodels.own.jit import aligned
 
 from ._kind import BlockState, Rows, Size, Words
 
-BEFORE, AFTER, ROW, TAPED = 0, 3, 6, 7
-"""Word offsets in a step: two `Place`s, its row or -1, and from `TAPED` on the addresses of its convolution window."""
+BEFORE, AFTER, ROW, WINDOW = 0, 3, 6, 7
+"""Word offsets in a step: two `Place`s, its row or -1, and from `WINDOW` on the addresses of its convolution window."""
 ALL = "all blocks"
 """The single key under which checkpoints and the log store all layers together, instead of one entry per layer."""
 
@@ -70,7 +70,10 @@ class States(BlockState):
             self._temporary = aligned((len(route.steps), self._threads, sizes.strip), np.float32)
         first, each = self._temporary.ctypes.data, self._temporary.strides[0]
         free = [Place(first + number * each, 0, sizes.strip) for number in reversed(range(len(route.steps)))]
-        known = {slot: (self._place(checkpoint.states[ALL][0]), checkpoint.states[ALL][1]) for slot, checkpoint in route.starts.items()}
+        known = {
+            slot: (self._place(checkpoint.states[ALL][0]), checkpoint.states[ALL][1])
+            for slot, checkpoint in route.starts.items()
+        }
         last_child, table = {step.parent: step.slot for step in route.steps}, []
         # A step without a row is replayed, so its log entry is already filled.
         for slot, parent, row, log_entry in route.steps:

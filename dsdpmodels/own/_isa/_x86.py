@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from llvmlite import ir
 
 from dsdpmodels.own.jit import LANES, Emitter, i32, i32p, i32x8
-from dsdpmodels.own.panels import AVX512_TILE_ROWS, FEW, TILE_ROWS, TOGETHER
+from dsdpmodels.own.panels import AVX512_TILE_ROWS, SMALL_BATCH, TILE_ROWS, TOGETHER
 from dsdpmodels.own.products import Products, WordSums, has, i8
 
 from ._portable import LOW_HALVES, VECTORS, Accumulator, InstructionSet, Places, Sums, nibbles
@@ -85,7 +85,7 @@ class X86(InstructionSet):
 
     def assembled(self, rows: int, panels: int) -> Callable[[Emitter, Places, Places, ir.Value], None] | None:
         plain = self.avx2 and self.f16c and self.fma and not (self.avx512 or self.vnni)
-        return _assembled_block if plain and rows > FEW and panels == TOGETHER else None
+        return _assembled_block if plain and rows > SMALL_BATCH and panels == TOGETHER else None
 
     def _products(self, e: Emitter) -> Products:
         return Products(e, self.avx2, self.f16c)

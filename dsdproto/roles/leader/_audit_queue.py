@@ -14,7 +14,7 @@ from dsdproto.wire.messages import Contract
 
 MAX_TOKENS = 1 << 18
 """Maximum queued tokens, including prompts: about 10 MB. Beyond it, the parts with the highest ``draw`` are dropped."""
-LATEST = 16
+MAX_CONTRADICTIONS = 16
 """Number of recent contradictions that are reported individually."""
 
 
@@ -110,7 +110,7 @@ class AuditQueue:
     """time of the next search for idle verifiers"""
     verifiers: dict[bytes, Tally] = field(default_factory=dict)
     """results by node id"""
-    contradictions: deque[Contradiction] = field(default_factory=lambda: deque(maxlen=LATEST))
+    contradictions: deque[Contradiction] = field(default_factory=lambda: deque(maxlen=MAX_CONTRADICTIONS))
 
     def add(self, part: AuditSpan) -> None:
         """Queue a part, and drop the lowest-priority parts if the queue is over its limit."""

@@ -35,20 +35,24 @@ def drafters_needed(leader: LeaderState) -> float:
     return sum([session.max_drafters > 0 for session in leader.sessions.values()]) / tuning.SESSIONS_PER_DRAFTER
 
 
-def computed(leader: LeaderState, session: Session, verifier: VerifierHandle, verdict: Verdict, now: float) -> None:
+def record_verdict(
+    leader: LeaderState, session: Session, verifier: VerifierHandle, verdict: Verdict, now: float
+) -> None:
     """Record the limits and the prefill that a verdict shows."""
     capacity, report = _capacity_model(leader, session), leader.links[verifier.key[0]].load
     if report is not None and report.room:
-        capacity.places = report.sessions + report.room
+        capacity.max_sessions = report.sessions + report.room
     if session.rounds == 1 and not session.view:  # After a takeover, the prompt is not new load.
         capacity.read(len(session.contract.prompt) - session.cached, now)
-    capacity.widest = max(verifier.max_nodes + 1, verdict.rows or 0, capacity.widest)
+    capacity.max_rows = max(verifier.max_nodes + 1, verdict.rows or 0, capacity.max_rows)
 
 
-def waits(leader: LeaderState, session: Session, link: int) -> None:
+def record_queued(leader: LeaderState, session: Session, link: int) -> None:
     """Record the load of the verifier on ``link``, which is full and has queued the session."""
     assigned, report = leader.served_at(link), leader.links[link].load
-    admitted = [each for each in assigned if each.verifier is not None and each.verifier.ready and not each.verifier.place]
+    admitted = [
+        each for each in assigned if each.verifier is not None and each.verifier.ready and not each.verifier.place
+    ]
     if admitted:
         # Assume that other leaders' sessions have the same sizes, and that the same fraction of them is queued.
         scale = 1.0 if report is None else max(1.0, report.sessions / len(assigned))

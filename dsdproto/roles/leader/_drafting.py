@@ -44,7 +44,7 @@ def _bind(planner: DraftPlanner, session: Session, drafter: DrafterHandle) -> No
     drafter.costs = drafter.pairing.drafter
 
 
-def recall_lag(leader: LeaderState, session: Session, drafter: DrafterHandle) -> None:
+def restore_lag(leader: LeaderState, session: Session, drafter: DrafterHandle) -> None:
     """Start a newly attached drafter from what was measured in earlier sessions."""
     _bind(planner_of(leader, session), session, drafter)
     drafter.lag = drafter.pairing.lag.for_next_session()
@@ -52,13 +52,13 @@ def recall_lag(leader: LeaderState, session: Session, drafter: DrafterHandle) ->
     drafter.unread = session.chain.position - max([session.cached, *session.held.values()])
 
 
-def keep_lags(session: Session) -> None:
+def save_lags(session: Session) -> None:
     """Keep the drafters' response times of a finished session for the next one."""
     for drafter in session.drafters.values():
         drafter.pairing.lag = drafter.lag
 
 
-def give_way(leader: LeaderState, session: Session) -> None:
+def pause_contending(leader: LeaderState, session: Session) -> None:
     """Pause drafters that would slow down other sessions.
 
     A drafter that does not take turns drafts as if its cores were free. They are not while its node verifies for
@@ -97,7 +97,9 @@ def _remote(session: Session) -> list[DrafterHandle]:
 # ---------------------------------------------------------------- measuring
 
 
-def time_forward(leader: LeaderState, session: Session, verifier: VerifierHandle, verdict: Verdict, seconds: float) -> None:
+def time_forward(
+    leader: LeaderState, session: Session, verifier: VerifierHandle, verdict: Verdict, seconds: float
+) -> None:
     """Record the duration of a forward pass whose rows were all computed. ``seconds``: since its VERIFY."""
     planner, state = planner_of(leader, session), session.drafting
     drafters = [each for each in session.drafters.values() if not each.rests and not each.takes_turns]
@@ -120,7 +122,7 @@ def time_forward(leader: LeaderState, session: Session, verifier: VerifierHandle
         planner.budget.earn(session.pace / planner.forward.single_row / state.sessions)
 
 
-def weigh(leader: LeaderState, session: Session, seat: VerifierHandle, added: Counter[int]) -> None:
+def record_contributions(leader: LeaderState, session: Session, seat: VerifierHandle, added: Counter[int]) -> None:
     """Record what each drafter adds to the others (L-21). ``added``: tokens that it alone proposed, by its number."""
     remote = _remote(session) if planner_of(leader, session).forward.single_row >= tuning.MIN_PASS_S else []
     active = [each for each in remote if not each.rests and each.rounds and each.lag.missed < GIVE_UP]

@@ -14,9 +14,9 @@ from dsdproto.roles.leader.session import EVERYTHING, Session, VerifierHandle
 from dsdproto.roles.leader.state import ChannelOwner, LeaderState
 from dsdproto.wire.messages import Follow, Release
 
-ABREAST = 32
+MAX_STANDBY_LAG = 32
 """Maximum lag, in tokens, of a follower that counts as caught up. Computing them takes at most a round or two."""
-CLOSE = 6
+MAX_SWITCH_LAG = 6
 """Maximum lag, in tokens, for a planned switch, which can wait for the right moment."""
 TIMEOUT_ROUNDS, MIN_TIMEOUT_S = 8.0, 1.0
 """Verifier timeout while a follower is caught up: a number of typical rounds, and minimum seconds (clause L-8)."""
@@ -28,12 +28,12 @@ TIMEOUT_ROUNDS, MIN_TIMEOUT_S = 8.0, 1.0
 def abreast(session: Session) -> VerifierHandle | None:
     """Return the follower that can take over immediately, if there is one."""
     best = _best(session)
-    return best if best is not None and is_abreast(session, best) else None
+    return best if best is not None and is_caught_up(session, best) else None
 
 
-def is_abreast(session: Session, seat: VerifierHandle) -> bool:
+def is_caught_up(session: Session, seat: VerifierHandle) -> bool:
     """Return whether a follower lags so little that its first round would take hardly longer than usual."""
-    return seat.ready and session.chain.position - seat.computed <= ABREAST
+    return seat.ready and session.chain.position - seat.computed <= MAX_STANDBY_LAG
 
 
 def _best(session: Session) -> VerifierHandle | None:
@@ -45,15 +45,15 @@ def is_close(session: Session, seat: VerifierHandle) -> bool:
     lag must be tiny or no longer shrinking.
     """
     lag = session.chain.position - seat.computed
-    return not seat.owed and is_abreast(session, seat) and (lag <= CLOSE or lag >= seat.step > 0)
+    return not seat.owed and is_caught_up(session, seat) and (lag <= MAX_SWITCH_LAG or lag >= seat.step > 0)
 
 
-def leaves(leader: LeaderState, link: int) -> bool:
+def is_draining(leader: LeaderState, link: int) -> bool:
     """Return whether the verifier on ``link`` is draining while this leader keeps running."""
     return link != LOCAL_NEAR and leader.links[link].leaves
 
 
-def patience(leader: LeaderState, session: Session, link: int) -> float | None:
+def failover_timeout(leader: LeaderState, session: Session, link: int) -> float | None:
     """Return the shorter verifier timeout, in seconds, for a session with a caught-up follower, or None."""
     cost = leader.links[link].cost
     if cost is None or abreast(session) is None:
@@ -75,7 +75,7 @@ def unseat_verifier(leader: LeaderState, session: Session) -> None:
     session.trie.pinned = frozenset()
 
 
-def change_over(leader: LeaderState, session: Session, now: float, seat: VerifierHandle | None = None) -> bool:
+def promote_follower(leader: LeaderState, session: Session, now: float, seat: VerifierHandle | None = None) -> bool:
     """Promote the follower ``seat``, or else the best one, for a session that has no verifier (clause L-4).
 
     Return False if there is no follower, or none has sent ASSIGNED yet.
@@ -96,7 +96,7 @@ def change_over(leader: LeaderState, session: Session, now: float, seat: Verifie
 def move(leader: LeaderState, session: Session, now: float) -> None:
     """Switch to a follower between two rounds, if the verifier is draining and a follower is ready (L-17)."""
     seat, best = session.verifier, abreast(session)
-    if seat is not None and leaves(leader, seat.key[0]) and best is not None and is_close(session, best):
+    if seat is not None and is_draining(leader, seat.key[0]) and best is not None and is_close(session, best):
         leave(leader, session, seat, now)
 
 
@@ -110,7 +110,7 @@ def leave(
     """Release the session's verifier and promote the follower ``to``, or else the best one."""
     leader.out.append(Send(*seat.key, Release()))
     unseat_verifier(leader, session)
-    change_over(leader, session, now, to)
+    promote_follower(leader, session, now, to)
 
 
 def follow_up(session: Session, seat: VerifierHandle) -> Send:

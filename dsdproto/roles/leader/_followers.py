@@ -15,46 +15,46 @@ from __future__ import annotations
 
 from dsdproto.effects import LOCAL_NEAR, Send, SetTimer
 from dsdproto.errors import PeerError
-from dsdproto.policy._followers import Place
+from dsdproto.policy._followers import FollowerCandidate
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.roles.leader._context_limits import last_position, reachable_position
 from dsdproto.roles.leader._failover import (
-    ABREAST,
+    MAX_STANDBY_LAG,
     MIN_TIMEOUT_S,
     abreast,
     dismiss,
     follow_up,
     forget,
     is_close,
-    leaves,
+    is_draining,
     release_all,
 )
 from dsdproto.roles.leader._scheduling import is_too_busy_to_follow
 from dsdproto.roles.leader._worker_selection import (
-    answers_of,
-    assign_of,
+    build_assign,
     check_assigned,
-    check_wishes,
+    check_features,
     same_target,
     sources_of,
+    target_info_of,
 )
 from dsdproto.roles.leader.links import Peer
 from dsdproto.roles.leader.session import EVERYTHING, Session, VerifierHandle
 from dsdproto.roles.leader.state import ChannelOwner, LeaderState, unexpected
 from dsdproto.wire.messages import Assigned, Capacity, Error, Followed, ModelOffer, Progress
 
-GATHER, GATHER_SECONDS = 16, 1.0
+FOLLOW_BATCH_TOKENS, FOLLOW_BATCH_S = 16, 1.0
 """Tokens to batch into one FOLLOW, and the maximum seconds to wait for them."""
-WHOLE = 1 << 16
+FULL_UTILIZATION = 1 << 16
 """The value of ``busy`` in a verifier's load report that means 100% utilization."""
-ASK_AGAIN = 10.0
+RETRY_AFTER_S = 10.0
 """Seconds before a verifier that had no capacity for a session may be tried again."""
 
 
 # ---------------------------------------------------------------- selecting and updating followers
 
 
-def look_after(leader: LeaderState, session: Session, now: float) -> None:
+def update_followers(leader: LeaderState, session: Session, now: float) -> None:
     """Send newly verified tokens to the followers, and add a follower if one is worthwhile."""
     wanted = _wanted(leader, session)
     for seat in list(session.followers.values()):
@@ -63,7 +63,7 @@ def look_after(leader: LeaderState, session: Session, now: float) -> None:
         link = find(leader, session, now)
         if link is not None:
             begin(leader, session, link, now)
-    if wanted and session.verifier is not None and leaves(leader, session.verifier.key[0]):
+    if wanted and session.verifier is not None and is_draining(leader, session.verifier.key[0]):
         _hand_over(leader, session, now)
 
 
@@ -93,7 +93,7 @@ def begin(leader: LeaderState, session: Session, link: int, now: float, moving: 
     session.followers[key], leader.seats[key] = seat, ChannelOwner(Role.VERIFIER, session)
     assist = leader.links[link].has(Feature.ASSIST)
     retention_s = session.retention_for(leader.links[link].up.features)
-    leader.out.append(Send(*key, assign_of(session, now, None if moving else 1, sources, assist, retention_s)))
+    leader.out.append(Send(*key, build_assign(session, now, None if moving else 1, sources, assist, retention_s)))
 
 
 def _wanted(leader: LeaderState, session: Session) -> int:
@@ -101,7 +101,7 @@ def _wanted(leader: LeaderState, session: Session) -> int:
     seat = session.verifier
     if seat is None or not seat.ready or not session.opened or session.finish is not None:
         return 0
-    if leaves(leader, seat.key[0]):
+    if is_draining(leader, seat.key[0]):
         return max(session.max_followers, 1)
     if session.moves_to is not None:
         return len(session.followers)
@@ -123,11 +123,14 @@ def find(leader: LeaderState, session: Session, now: float, moving: bool = False
     links = destinations(leader, session, now)
     if not moving:
         links = [link for link in links if link not in followers]
-        if not leaves(leader, session.verifier.key[0]):
+        if not is_draining(leader, session.verifier.key[0]):
             links = [link for link in links if not is_too_busy_to_follow(leader, session, link)]
     at = leader.links[session.verifier.key[0]].up.place
     others = [leader.links[link] for link in links]
-    places = [Place(_load_fraction(each.load, moving), together=each.up.place == at and not moving) for each in others]
+    places = [
+        FollowerCandidate(_load_fraction(each.load, moving), together=each.up.place == at and not moving)
+        for each in others
+    ]
     next_leader = _next_leader(session)
     for link in links:
         if link in followers or (leader.links[link].node_id == next_leader and not moving):
@@ -140,26 +143,28 @@ def destinations(leader: LeaderState, session: Session, now: float) -> list[int]
     """Return the links of the other verifiers that could continue the session."""
     assert session.verifier is not None and session.answers is not None
     taken = {session.verifier.key[0]} | session.failed_verifiers | session.doubted_verifiers
-    taken |= {link for link, at in session.full_verifiers.items() if now < at + ASK_AGAIN}
+    taken |= {link for link, at in session.full_verifiers.items() if now < at + RETRY_AFTER_S}
     here = session.verifier.max_context
     # Any verifier is better than one that is about to leave.
-    needed = 0 if leaves(leader, session.verifier.key[0]) else min(here, last_position(session))
+    needed = 0 if is_draining(leader, session.verifier.key[0]) else min(here, last_position(session))
     links = []
     for link, each in leader.verifiers.items():
         if link in taken or not each.has(Feature.FOLLOWERS):
             continue
         if each.leaves or (each.load is not None and not each.load.room):
             continue
-        offers = [o for o in each.offers(Role.VERIFIER) if o.max_context > session.chain.position + ABREAST]
+        offers = [o for o in each.offers(Role.VERIFIER) if o.max_context > session.chain.position + MAX_STANDBY_LAG]
         offers = [o for o in offers if reachable_position(session, o.max_context, here) >= needed]
-        if any(same_target(session.answers, answers_of(offer)) and _supports(session, each, offer) for offer in offers):
+        if any(
+            same_target(session.answers, target_info_of(offer)) and _supports(session, each, offer) for offer in offers
+        ):
             links.append(link)
     return links
 
 
 def _supports(session: Session, peer: Peer, offer: ModelOffer) -> bool:
     try:
-        check_wishes(session, peer, offer)
+        check_features(session, peer, offer)
     except PeerError:
         return False
     return True
@@ -171,7 +176,7 @@ def _load_fraction(load: Capacity | None, moving: bool) -> float:
     """
     if load is None:
         return 0.0
-    return load.sessions / (2 * (load.sessions + load.room)) if moving else (load.busy or 0) / WHOLE
+    return load.sessions / (2 * (load.sessions + load.room)) if moving else (load.busy or 0) / FULL_UTILIZATION
 
 
 def _next_leader(session: Session) -> bytes | None:
@@ -190,8 +195,8 @@ def _send_follow(leader: LeaderState, session: Session, seat: VerifierHandle, no
     if not seat.ready or seat.owed or seat.reads or not missing:
         return
     verifier = session.verifier
-    moving = verifier is not None and (leaves(leader, verifier.key[0]) or session.moves_to == seat.key[0])
-    if missing < GATHER and now < seat.told_at + GATHER_SECONDS and not moving:
+    moving = verifier is not None and (is_draining(leader, verifier.key[0]) or session.moves_to == seat.key[0])
+    if missing < FOLLOW_BATCH_TOKENS and now < seat.told_at + FOLLOW_BATCH_S and not moving:
         return
     if moving and is_close(session, seat):
         return  # The session switches to this follower after the round, so it must be idle by then.
@@ -222,8 +227,8 @@ def from_follower(leader: LeaderState, session: Session, seat: VerifierHandle, m
                 _contradicted(leader, session, seat, message.differs)
             elif abreast(session) is seat:  # With a standby ready, the verifier gets a shorter timeout.
                 leader.out.append(SetTimer(("answer", session.id), now + MIN_TIMEOUT_S))
-            look_after(leader, session, now)
-            if session.moves_to is not None or (session.verifier and leaves(leader, session.verifier.key[0])):
+            update_followers(leader, session, now)
+            if session.moves_to is not None or (session.verifier and is_draining(leader, session.verifier.key[0])):
                 leader.mark_due(session)
         case Progress():
             if seat.reads and message.place:  # The destination has queued the session after all.
@@ -271,7 +276,7 @@ def failed(session: Session, seat: VerifierHandle, code: int, now: float) -> Non
         session.failed_verifiers.add(link)
 
 
-def load_told(leader: LeaderState, link: int, load: Capacity, now: float) -> None:
+def on_capacity(leader: LeaderState, link: int, load: Capacity, now: float) -> None:
     """Handle a verifier's CAPACITY message, which reports its load or that it is draining (clause C-15)."""
     peer = leader.links.get(link)
     if peer is None or load.role != Role.VERIFIER:
@@ -283,7 +288,7 @@ def load_told(leader: LeaderState, link: int, load: Capacity, now: float) -> Non
     here = [(key, seat.session) for key, seat in leader.seats_at(link) if key in seat.session.followers]
     if load.leaving_ms is None:  # A migrating session expects its destination to be busy.
         here = [(key, session) for key, session in here if session.moves_to != link]
-    busy = (load.busy or 0) > WHOLE * leader.config.following.most_busy
+    busy = (load.busy or 0) > FULL_UTILIZATION * leader.config.following.most_busy
     if busy and load.leaving_ms is None:  # Release one at a time, starting with the shortest prefill.
         here = sorted(here, key=lambda each: each[1].chain.position)[:1]
     if busy or load.leaving_ms is not None:
@@ -291,4 +296,4 @@ def load_told(leader: LeaderState, link: int, load: Capacity, now: float) -> Non
             dismiss(leader, session, session.followers[key])
     if load.leaving_ms is not None:
         for session in leader.served_at(link):
-            look_after(leader, session, now)
+            update_followers(leader, session, now)

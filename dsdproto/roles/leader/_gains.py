@@ -44,7 +44,9 @@ def compare(
             drafter.pairing.gain.observe(tokens, token_s, seconds)
         for drafter in [each for each in session.drafters.values() if each.key[0] != seat.key[0]]:
             pairing = drafter.pairing
-            pairing.added = pairing.added.updated(*over_own(planner, verifier, drafter.entry.model, pairing))
+            pairing.added = pairing.added.updated(
+                *speedup_over_local_drafts(planner, verifier, drafter.entry.model, pairing)
+            )
             # A paused drafter has no rounds of its own, only a measured acceptance rate and step time.
             measured = gain.error < inf and round(drafter.costs.acceptance.trials) >= tuning.TRIAL_ROUNDS
             if drafter.rests and measured and pairing.added is Finding.UNKNOWN:
@@ -55,7 +57,9 @@ def compare(
     pace.alone = Mean(gain.alone_s / gain.tokens if gain.tokens else token_s, 1.0, planner.forward.passes)
 
 
-def over_own(planner: DraftPlanner, verifier: Peer, model: str, pairing: Pairing) -> tuple[float, float]:
+def speedup_over_local_drafts(
+    planner: DraftPlanner, verifier: Peer, model: str, pairing: Pairing
+) -> tuple[float, float]:
     """Return a drafter's measured speedup over the verifier with its own drafts, if any, and the standard error."""
     gain = pairing.gain
     if not verifier.offers(Role.DRAFTER):

@@ -13,7 +13,9 @@ from dsdproto.roles.leader.session import DrafterHandle, Session
 from dsdproto.wire.messages import Propose
 
 
-def proposal(session: Session, drafter: DrafterHandle, message: Propose, parents: Sequence[int], now: float) -> None:
+def record_proposal(
+    session: Session, drafter: DrafterHandle, message: Propose, parents: Sequence[int], now: float
+) -> None:
     """Time the draft steps of a proposal that follows an ADVANCE, and score it if the target got there first."""
     if drafter.takes_turns and drafter.step is None:
         drafter.busy = False
@@ -26,14 +28,19 @@ def proposal(session: Session, drafter: DrafterHandle, message: Propose, parents
     # `sent_at` is when the ADVANCE was sent. The delay is not a step time if it includes a prefill (`reading`).
     sent_at = drafter.lag.unanswered.get(message.position)
     timed_by_turns = drafter.takes_turns or (drafter.key[0] == LOCAL_NEAR and drafter.costs.step.samples)
-    if sent_at is not None and not drafter.lag.reading and not timed_by_turns and message.position != drafter.continues_at:
+    if (
+        sent_at is not None
+        and not drafter.lag.reading
+        and not timed_by_turns
+        and message.position != drafter.continues_at
+    ):
         depths = [0]
         for parent in parents:
             depths.append(depths[parent] + 1)
         drafter.costs.step.observe(max(now - sent_at - drafter.costs.rtt, 0.0) / max(depths))
 
 
-def verified(session: Session, tokens: Sequence[int]) -> None:
+def score_drafts(session: Session, tokens: Sequence[int]) -> None:
     """Score each drafter's drafts against newly verified tokens. Call it before the trie moves its root."""
     # `drafter.known` maps the trie nodes that a drafter proposed to (its node number, score, whether first choice).
     for drafter in session.drafters.values():

@@ -78,11 +78,11 @@ def choose_verifier(
             if not _is_bound_to(session, offer) and weights_of(offer) != in_use[offer.name, offer.vocabulary_digest]:
                 continue
             try:
-                check_wishes(session, neighbour, offer)
+                check_features(session, neighbour, offer)
             except PeerError as error:
                 lacking = error
                 continue
-            answers = answers_of(offer)
+            answers = target_info_of(offer)
             if (began := session.answers) is not None and not _may_follow(began, answers, any_profile):
                 continue
             other_profile = contract.profile not in (None, offer.profile)
@@ -144,11 +144,11 @@ def weights_in_use(leader: LeaderState) -> dict[tuple[str, bytes], str]:
 def _is_bound_to(session: Session, offer: ModelOffer) -> bool:
     """Return whether the output so far, or else the contract, requires exactly this target."""
     if session.answers is not None:
-        return same_target(session.answers, answers_of(offer))
+        return same_target(session.answers, target_info_of(offer))
     return session.contract.profile is not None and session.contract.profile == offer.profile
 
 
-def check_wishes(session: Session, neighbour: Peer, offer: ModelOffer) -> None:
+def check_features(session: Session, neighbour: Peer, offer: ModelOffer) -> None:
     """Raise PeerError if a verifier lacks a feature that the session requests (clauses S-PAR-1, S-PAR-3, S-23)."""
     contract = session.contract
     if session.logprobs is not None and not neighbour.has(Feature.LOGPROBS):
@@ -164,13 +164,13 @@ def check_wishes(session: Session, neighbour: Peer, offer: ModelOffer) -> None:
         text = f"the prompt has an image, but the verifier of {offer.name!r} does not support images; upgrade it"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "IM-2", text)
     check_images(contract, offer)
-    if not speaks_of(contract, neighbour.up.features):
+    if not supports_contract(contract, neighbour.up.features):
         text = f"the session sets extended sampling parameters, which the verifier of {offer.name!r} does not support"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "S-PAR-1", text)
     check_engine(parameters_of(contract, applies=False), offer)
 
 
-def speaks_of(contract: Contract, features: Collection[int]) -> bool:
+def supports_contract(contract: Contract, features: Collection[int]) -> bool:
     """Return whether a contract may be sent to a peer with these features (clauses S-PAR-1, IM-2)."""
     if contract.images and Feature.IMAGES not in features:
         return False
@@ -193,7 +193,7 @@ def _draw(session: bytes) -> float:
     return int.from_bytes(session[:6], "big") / (1 << 48)
 
 
-def drafters_in_turn(session: Session, peers: Iterable[int], busy: Mapping[int, int]) -> list[int]:
+def order_drafters(session: Session, peers: Iterable[int], busy: Mapping[int, int]) -> list[int]:
     """Return links in the order in which to attach their drafters. The client's own node comes first, because it is
     closest to the user. The rest are sorted by their number of sessions from this leader, then by connection order.
 
@@ -203,7 +203,7 @@ def drafters_in_turn(session: Session, peers: Iterable[int], busy: Mapping[int, 
     return sorted(peers, key=lambda link: (link != own, busy.get(link, 0)))
 
 
-def answers_of(offer: ModelOffer) -> TargetInfo:
+def target_info_of(offer: ModelOffer) -> TargetInfo:
     """Return the target identity from a verifier's HELLO offer, as its ASSIGNED will report it."""
     return TargetInfo(offer.name, offer.profile or NO_PROFILE, offer.profile_text or "")
 
@@ -248,7 +248,7 @@ def _profiles(neighbour: Peer) -> set[bytes]:
     return {offer.profile for offer in neighbour.offers(Role.VERIFIER) if offer.profile is not None}
 
 
-def assign_of(
+def build_assign(
     session: Session,
     now: float,
     follow: int | None = None,

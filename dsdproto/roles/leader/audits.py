@@ -18,7 +18,7 @@ from dsdproto.effects import Key, Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Feature, Method, Role, Scope
 from dsdproto.roles.leader._audit_queue import AuditSpan, Contradiction, RunningAudit
-from dsdproto.roles.leader._worker_selection import answers_of, same_target, speaks_of
+from dsdproto.roles.leader._worker_selection import same_target, supports_contract, target_info_of
 from dsdproto.roles.leader.links import Peer
 from dsdproto.roles.leader.session import Session, TargetInfo, VerifierHandle
 from dsdproto.roles.leader.state import LeaderState, unexpected
@@ -27,20 +27,20 @@ from dsdproto.wire.messages import Assign, Assigned, Error, Followed, Progress, 
 
 AUDIT = "audit"
 """Timer: check whether a verifier has time for an audit."""
-LOOK_EVERY = 1.0
+POLL_INTERVAL_S = 1.0
 """Seconds between those checks."""
-ASK_AGAIN = 10.0
+RETRY_AFTER_S = 10.0
 """Seconds before an overloaded verifier may be asked again."""
 AUDIT_TIMEOUT_S = 600.0
 """Seconds after which an audit times out and is given to another verifier."""
-WHOLE = 1 << 16
+FULL_UTILIZATION = 1 << 16
 """The value of ``busy`` in a verifier's load report that means 100% utilization."""
 
 
 # ---------------------------------------------------------------- sampling
 
 
-def said(leader: LeaderState, session: Session, seat: VerifierHandle, tokens: int) -> None:
+def record_span(leader: LeaderState, session: Session, seat: VerifierHandle, tokens: int) -> None:
     """Record that the session's verifier produced the last ``tokens`` tokens."""
     if not leader.config.audit or not session.max_followers:
         return
@@ -74,24 +74,24 @@ def ended(leader: LeaderState, session: Session) -> None:
 # ---------------------------------------------------------------- scheduling
 
 
-def look(leader: LeaderState, now: float) -> None:
+def schedule_audits(leader: LeaderState, now: float) -> None:
     """Time out overdue audits, and assign queued ones to idle verifiers."""
     queue = leader.audits
     if now < queue.looks:
         return
-    queue.looks = now + LOOK_EVERY
+    queue.looks = now + POLL_INTERVAL_S
     for key, running in list(queue.running.items()):
         if now >= running.since + AUDIT_TIMEOUT_S:
             leader.out.append(Send(*key, Release()))
             gone(leader, key, failed=True)
-    auditors = [link for link, each in leader.links.items() if judges_at_all(each) and each.node_id not in queue.unable]
+    auditors = [link for link, each in leader.links.items() if is_auditor(each) and each.node_id not in queue.unable]
     idle = _idle(leader, auditors, now)
     # One audit per session at a time, to stay within the followers that its client allowed (clause ROLE-1).
     in_audit = {running.part.session for running in queue.running.values()}
     for span in list(queue.waiting):
         if not idle:
             break
-        link = next((link for link in idle if can_judge(leader.links[link], span)), None)
+        link = next((link for link in idle if can_audit(leader.links[link], span)), None)
         if link is None or span.session in in_audit:
             continue
         idle.remove(link)
@@ -112,24 +112,24 @@ def _idle(leader: LeaderState, auditors: Sequence[int], now: float) -> list[int]
     for link in auditors:
         each = leader.links[link]
         busy = 0 if each.load is None else each.load.busy or 0
-        free = now >= queue.full.get(each.node_id, now) and busy <= WHOLE * leader.config.following.most_busy
+        free = now >= queue.full.get(each.node_id, now) and busy <= FULL_UTILIZATION * leader.config.following.most_busy
         if free and link not in auditing:
             found.append((len(leader.served_at(link)), busy, link))
     return [link for *_, link in sorted(found)]
 
 
-def judges_at_all(neighbour: Peer) -> bool:
+def is_auditor(neighbour: Peer) -> bool:
     """Return whether a node is a verifier that supports audits and is not draining."""
     knows = neighbour.has(Feature.AUDITS) and neighbour.has(Feature.FOLLOWERS)
     return knows and neighbour.does(Role.VERIFIER) and not neighbour.leaves
 
 
-def can_judge(neighbour: Peer, part: AuditSpan) -> bool:
+def can_audit(neighbour: Peer, part: AuditSpan) -> bool:
     """Return whether a verifier has the same target, enough context, and support for the contract's parameters."""
-    if neighbour.node_id in part.without or not speaks_of(part.contract, neighbour.up.features):
+    if neighbour.node_id in part.without or not supports_contract(part.contract, neighbour.up.features):
         return False
     for offer in neighbour.offers(Role.VERIFIER):
-        if offer.max_context >= part.end and same_target(part.answers, answers_of(offer)):
+        if offer.max_context >= part.end and same_target(part.answers, target_info_of(offer)):
             try:
                 check_engine(parameters_of(part.contract, applies=False), offer)
             except PeerError:
@@ -153,7 +153,7 @@ def _assign(span: AuditSpan) -> Assign:
 # ---------------------------------------------------------------- results
 
 
-def from_judge(leader: LeaderState, key: Key, message: object, now: float) -> None:
+def from_auditor(leader: LeaderState, key: Key, message: object, now: float) -> None:
     """Handle a message from an auditing verifier. Raises PeerError for a protocol violation."""
     queue = leader.audits
     running = queue.running[key]
@@ -176,7 +176,7 @@ def from_judge(leader: LeaderState, key: Key, message: object, now: float) -> No
             return
         case Error():
             if message.code == ErrorCode.OVERLOADED:
-                queue.full[running.judge] = now + ASK_AGAIN
+                queue.full[running.judge] = now + RETRY_AFTER_S
             elif message.code == ErrorCode.PARAMETERS_UNSUPPORTED and message.clause == "V-25":
                 _exclude_auditor(leader, running.judge, span.answers)
             gone(leader, key, failed=message.code != ErrorCode.OVERLOADED)
@@ -227,12 +227,20 @@ def _record_result(leader: LeaderState, span: AuditSpan, auditor: bytes, message
         return
     here = at - len(span.contract.prompt)
     doubt = Contradiction(
-        span.session, span.answers.model, at, span.said_by, span.tokens[here], auditor, message.token, message.margin or 0
+        span.session,
+        span.answers.model,
+        at,
+        span.said_by,
+        span.tokens[here],
+        auditor,
+        message.token,
+        message.margin or 0,
     )
     tally.contradicted += 1
     leader.audits.contradictions.append(doubt)
     leader.note(
-        f"{_name(doubt.said_by)} produced token {doubt.said} at position {at}, but {_name(auditor)} computes {doubt.own};"
+        f"{_name(doubt.said_by)} produced token {doubt.said} at position {at},"
+        f" but {_name(auditor)} computes {doubt.own};"
         f" both claim to run {doubt.model!r} with the same numeric profile, so one of them is faulty",
         span.session,
     )

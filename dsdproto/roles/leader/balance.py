@@ -12,7 +12,7 @@ from heapq import nsmallest
 
 from dsdproto._scheduler import tuning
 from dsdproto._scheduler.migration import Move, compare, plan_move
-from dsdproto.policy._migration import Stay
+from dsdproto.policy._migration import MigrationCosts
 from dsdproto.policy.transfer import TransferPolicy
 from dsdproto.registry import Feature
 from dsdproto.roles.leader import _failover, _followers, _scheduling
@@ -23,10 +23,10 @@ from dsdproto.roles.leader.state import LeaderState
 LOOK_EVERY = tuning.MIGRATION_INTERVAL_S
 MIGRATION_TIMEOUT_S = tuning.MIGRATION_TIMEOUT_S
 MIN_LEFT = tuning.EXPECTED_TOKENS // 2
-WHOLE = _followers.WHOLE
+WHOLE = _followers.FULL_UTILIZATION
 
 
-def look(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
+def rebalance(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
     """Start a migration if one is worthwhile. Checks at most once a second, and migrates one session at a time.
 
     :param if_overdue: also check if a verifier is overdue. Only a timer may pass this, since a check is expensive.
@@ -41,11 +41,11 @@ def look(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
     by_link: dict[int, list[Session]] = {}
     for session in leader.sessions.values():
         if session.moves_to is not None:
-            draining = session.verifier is not None and _failover.leaves(leader, session.verifier.key[0])
+            draining = session.verifier is not None and _failover.is_draining(leader, session.verifier.key[0])
             if now > balance.began + max(MIGRATION_TIMEOUT_S, 2.0 * balance.prefill_s) and not draining:
                 _cancel_migration(leader, session, now)
             elif _is_overdue(session):
-                arrive(leader, session, now)
+                complete_migration(leader, session, now)
                 leader.mark_due(session)
             return
         if session.verifier is not None and session.verifier.ready and session.opened and session.finish is None:
@@ -73,7 +73,7 @@ def look(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
         return
 
 
-def arrive(leader: LeaderState, session: Session, now: float) -> None:
+def complete_migration(leader: LeaderState, session: Session, now: float) -> None:
     """Complete a migration if the destination is ready and still the better choice.
 
     Call it between two rounds, or in place of an overdue one.
@@ -118,7 +118,7 @@ def _still_better(leader: LeaderState, session: Session, here: int, to: int) -> 
     assert placement is not None
     if there is not None and (not there.room or there.leaving_ms is not None):
         return False
-    if _failover.leaves(leader, here):
+    if _failover.is_draining(leader, here):
         return True
     if leader.balance.confirm is not None:
         return leader.balance.confirm(leader, session, to)
@@ -155,17 +155,19 @@ def _move(leader: LeaderState, session: Session, to: int) -> Move | None:
     there = leader.links[to]
     transfers = there.has(Feature.STATE) and TransferPolicy().pays(_scheduling.uncached(leader, session, to))
     transfer = there.migration.estimate(tuning.PRIOR_TRANSFER) if transfers and session.rounds else 1.0
-    return plan_move(leader.config.placement, to, estimate, transfer, idle=not there.served and not there.foreign_sessions)
+    return plan_move(
+        leader.config.placement, to, estimate, transfer, idle=not there.served and not there.foreign_sessions
+    )
 
 
-def _estimate(leader: LeaderState, session: Session, to: int) -> Stay | None:
+def _estimate(leader: LeaderState, session: Session, to: int) -> MigrationCosts | None:
     """Compare the session's verifier with the one on link ``to``. Return None if that one is not eligible."""
     assert session.verifier is not None
     here, there = [_scheduling.route_of(leader, session, link, session.model) for link in (session.verifier.key[0], to)]
     if leader.preferred and not (there.measured and leader.links[to].node_id in leader.preferred):
         return None
     if not here.measured:  # Only a custom placement moves a session without a known gain.
-        return Stay(here=0.0, there=0.0, tokens=1.0, left=1, reading=0.0)
+        return MigrationCosts(here=0.0, there=0.0, tokens=1.0, left=1, reading=0.0)
     if not there.measured:  # Outside `dsdp up`, a new verifier is usually a replica.
         there = replace(there, planner=here.planner)
     return compare(here, there, _scheduling.response_of(session, [here, there]))

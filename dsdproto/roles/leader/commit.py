@@ -16,23 +16,23 @@ from dsdproto.effects import LOCAL_NEAR, CancelTimer, Refuse, Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role, Scope
 from dsdproto.roles.leader import ending, workers
-from dsdproto.roles.leader._worker_selection import speaks_of
+from dsdproto.roles.leader._worker_selection import supports_contract
 from dsdproto.roles.leader.links import Peer
 from dsdproto.roles.leader.session import Key, Session
 from dsdproto.roles.leader.state import ChannelOwner, LeaderState, unexpected
 from dsdproto.wire.groups import join_group
 from dsdproto.wire.messages import Block, Contract, Enlist, Enlisted, Error, Hello, Prepare, Vote
 
-MAX_MET = 64
+MAX_KNOWN_VOTERS = 64
 """Maximum number of current and past voters that a leader tracks."""
 
 
-def meet(met: dict[bytes, Hello], hello: Hello) -> None:
+def track_voter(met: dict[bytes, Hello], hello: Hello) -> None:
     """Record that a voter connected or disconnected, by moving it to the end of ``met`` (clause Q-4)."""
     met.pop(hello.node_id, None)
     if Role.VOTER in hello.roles:
         met[hello.node_id] = hello
-        if len(met) > MAX_MET:
+        if len(met) > MAX_KNOWN_VOTERS:
             del met[next(iter(met))]
 
 
@@ -56,10 +56,10 @@ def form_group(
     here = {each.node_id: each.up.peer for each in links.values() if each.does(Role.VOTER)}
     here.pop(own.node_id)
     away = [hello for node_id, hello in reversed([*met.items()]) if node_id not in here]
-    if contract is not None and not speaks_of(contract, ()):
-        supporting = {each.node_id for each in links.values() if speaks_of(contract, each.up.features)}
+    if contract is not None and not supports_contract(contract, ()):
+        supporting = {each.node_id for each in links.values() if supports_contract(contract, each.up.features)}
         here = {node_id: hello for node_id, hello in here.items() if node_id in supporting}
-        away = [hello for hello in away if speaks_of(contract, hello.features)]
+        away = [hello for hello in away if supports_contract(contract, hello.features)]
     ranked = [*_leaders_first(here.values()), *_leaders_first(away)]
     group = (own.node_id, *(hello.node_id for hello in ranked))[:size]
     if len(group) < size or 1 + len(here) < majority(size):
@@ -172,7 +172,7 @@ def _adopt(leader: LeaderState, session: Session, ballot: Ballot, now: float) ->
     for member in ballot.enlisted:
         _catch_up_member(leader, session, ballot, member, now)
     if rest or finish is not None:
-        ending.let_go(leader, session)  # Release the founder's workers, which received only the prompt.
+        ending.release_workers(leader, session)  # Release the founder's workers, which received only the prompt.
         session.trie = leader.new_trie(session.chain)
     if finish is None:  # Otherwise it only remains to commit the end of the stream.
         _start_workers(leader, session, now)
@@ -187,7 +187,7 @@ def _start_workers(leader: LeaderState, session: Session, now: float) -> None:
     if session.verifier is None:
         workers.orphaned(leader, session, now)
     workers.attach_drafters(leader, session)
-    workers.open_up(leader, session)
+    workers.send_opened(leader, session)
     leader.mark_due(session)
 
 

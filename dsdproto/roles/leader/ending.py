@@ -43,7 +43,7 @@ def drop(leader: LeaderState, session: Session, reason: DismissReason = DismissR
     if session.ballot is not None:
         dismiss(leader, session, reason)
         leader.out += [CancelTimer((kind, session.id)) for kind in ("commit", "gather", "tell")]
-    let_go(leader, session)
+    release_workers(leader, session)
     audits.ended(leader, session)
     leader.totals.add(session)
     _forget_departed_peers(leader)
@@ -59,15 +59,15 @@ def client_gone(leader: LeaderState, session: Session) -> None:
     session.client = None
 
 
-def let_go(leader: LeaderState, session: Session) -> None:
+def release_workers(leader: LeaderState, session: Session) -> None:
     """Release verifier and drafters (clause L-13)."""
-    _drafting.keep_lags(session)
+    _drafting.save_lags(session)
     session.trie.close()
     session.in_flight = None
     _failover.release_all(leader, session)
     if session.verifier is not None:
         if session.rounds:
-            shared_prefixes.read(leader, session, session.verified_at)
+            shared_prefixes.record_prefix(leader, session, session.verified_at)
         if session.verifier.key[0] in leader.links:
             leader.out.append(Send(*session.verifier.key, Release()))
         _failover.unseat_verifier(leader, session)

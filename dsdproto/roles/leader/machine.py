@@ -122,7 +122,7 @@ class Leader(OldNames):
         if self.due:
             self._next_rounds(now)
         if self.audits.waiting or self.audits.running:
-            audits.look(self, now)
+            audits.schedule_audits(self, now)
         return self.taken()
 
     def leave(self, within: float, now: float) -> list[Effect]:
@@ -147,7 +147,7 @@ class Leader(OldNames):
         links = _scheduling.scheduled_links(self)
         for link in links:
             _scheduling.note_lateness(self, link, now)
-        balance.look(self, now, if_overdue=True)
+        balance.rebalance(self, now, if_overdue=True)
         if _probing.start_due(self, links, now) and (links or self.probes):
             self.out.append(SetTimer(_SCHEDULE, now + tuning.TICK_S))
 
@@ -165,7 +165,7 @@ class Leader(OldNames):
                     workers.attach_drafters(self, own)
             return
         if event.link not in (LOCAL_NEAR, LOCAL_FAR):
-            commit.meet(self.met, event.peer)
+            commit.track_voter(self.met, event.peer)
         for session in list(self.sessions.values()):
             if session.ballot is not None:
                 commit.ask_members(self, session, session.ballot, now)
@@ -182,7 +182,7 @@ class Leader(OldNames):
         self.verifiers.pop(event.link, None)
         self.probes.pop(event.link, None)
         if lost is not None and lost.node_id in self.met:
-            commit.meet(self.met, self.met[lost.node_id])
+            commit.track_voter(self.met, self.met[lost.node_id])
         for key in [key for key in self.audits.running if key[0] == event.link]:
             audits.gone(self, key)
         text = f"the link to the verifier was lost: {event.reason}"
@@ -237,7 +237,7 @@ class Leader(OldNames):
         key = (event.link, event.channel)
         message = event.message
         if isinstance(message, Capacity):
-            _followers.load_told(self, event.link, message, now)
+            _followers.on_capacity(self, event.link, message, now)
         elif isinstance(message, Open):
             _idle_scoring.cancel(self)
             if not self.sessions:
@@ -249,7 +249,7 @@ class Leader(OldNames):
         elif self.replay is not None and key == self.replay.key:
             _idle_scoring.received(self, self.replay, message, now)
         elif key in self.audits.running:
-            audits.from_judge(self, key, message, now)
+            audits.from_auditor(self, key, message, now)
         elif (owner := self.seats.get(key)) is not None:
             self._dispatch(key, owner, message, now)
 
@@ -376,7 +376,7 @@ class Leader(OldNames):
             return
         if session.followers:
             _failover.move(self, session, now)
-            balance.arrive(self, session, now)
+            balance.complete_migration(self, session, now)
             seat = session.verifier
             assert seat is not None
         if workers.move_to_longer_context(self, session, seat, now):
@@ -403,20 +403,20 @@ class Leader(OldNames):
         cost = sender.cost_of(session.model)
         outcome = take_verdict(session, seat, flight, verdict, cost, now)
         _draft_head.take(sender, session, seat, outcome.block.tokens, verdict, flight.guesses)
-        audits.said(self, session, seat, len(outcome.block.tokens))
+        audits.record_span(self, session, seat, len(outcome.block.tokens))
         if outcome.computed:
-            _autoscaling.computed(self, session, seat, verdict, now)
+            _autoscaling.record_verdict(self, session, seat, verdict, now)
             _drafting.time_forward(self, session, seat, verdict, now - flight.since)
         if self.config.never_slower and outcome.computed:
             waited = (verdict.queue_us or 0) / 1e6
             _gains.compare(self, session, seat, len(outcome.block.tokens), len(flight.alone), waited)
-        _drafting.weigh(self, session, seat, outcome.added)
+        _drafting.record_contributions(self, session, seat, outcome.added)
         if outcome.finish is not None:
             _idle_scoring.enqueue(self, session, now)
             workers.tell_the_end(self, session, outcome, now)
             self._commit(session, outcome, now)
             return
-        _drafting.give_way(self, session)
+        _drafting.pause_contending(self, session)
         _drafting.after_round(self, session)
         _local_drafts.look_up(self, session)
         # Start the next round before writing to disk: only delivery waits for storage.
@@ -429,8 +429,8 @@ class Leader(OldNames):
                 steps = advance_for(drafter, session, outcome, limits, now)
                 self.out += [Send(*drafter.key, advance) for advance in steps]
         self._next_round(session, now)
-        _followers.look_after(self, session, now)
-        balance.look(self, now)
+        _followers.update_followers(self, session, now)
+        balance.rebalance(self, now)
         self._commit(session, outcome, now)
 
     def _commit(self, session: Session, outcome: Outcome, now: float) -> None:
@@ -438,7 +438,7 @@ class Leader(OldNames):
         if session.ballot is not None:
             if outcome.finish is not None:
                 session.finish = outcome.finish
-                ending.let_go(self, session)
+                ending.release_workers(self, session)
             commit.gather(self, session, outcome.block, self.config.gather_for, now)
         elif session.client is not None:
             self.out.append(Persist(record_of(session, outcome), (Send(*session.client, outcome.block),)))
@@ -464,5 +464,5 @@ class Leader(OldNames):
         elif session.finish is None:
             commit.propose_gathered(self, session, now)
             session.finish = Finish.CLOSED
-            ending.let_go(self, session)
+            ending.release_workers(self, session)
             commit.propose(self, session, now)

@@ -21,13 +21,13 @@ from dsdproto.roles.leader.session import Session, TargetInfo, VerifierHandle
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import Capacity, Contract, Hello
 
-LEFT = {balance: state, commit: ending, _followers: _failover, workers: ending}
+MOVED_TO = {balance: state, commit: ending, _followers: _failover, workers: ending}
 """For each module, the module to which some of its names have moved."""
 
 
 def offered(module: ModuleType) -> dict[str, Any]:
     """Return the names that a module exposes under its old path."""
-    found = {**vars(LEFT.get(module, module)), **vars(module)}
+    found = {**vars(MOVED_TO.get(module, module)), **vars(module)}
     found = {name: value for name, value in found.items() if not name.startswith("__")}
     changed = {function.__name__: function for function in CHANGED.get(module, ())}
     return {name: with_list(value) if _emits_effects(value) else value for name, value in found.items()} | changed

@@ -90,11 +90,19 @@ class OldNames(LeaderState):
 
     @property
     def by_verifier(self) -> dict[Key, Session]:
-        return {key: session for key, session in self._sessions_by_channel(Role.VERIFIER).items() if key not in session.followers}
+        return {
+            key: session
+            for key, session in self._sessions_by_channel(Role.VERIFIER).items()
+            if key not in session.followers
+        }
 
     @property
     def by_follower(self) -> dict[Key, Session]:
-        return {key: session for key, session in self._sessions_by_channel(Role.VERIFIER).items() if key in session.followers}
+        return {
+            key: session
+            for key, session in self._sessions_by_channel(Role.VERIFIER).items()
+            if key in session.followers
+        }
 
     @property
     def fronts(self) -> SharedPrefixes:

@@ -59,7 +59,7 @@ def take_proposal(session: Session, seat: DrafterHandle, message: Propose, max_u
         above.add(parent)
     costs = [seat.acceptance.cost(score, first) for score, first in zip(scores, firsts)]
     result = session.trie.graft(message.position, message.base, message.tokens, parents, seat.entry.number, costs)
-    _measuring.proposal(session, seat, message, parents, now)
+    _measuring.record_proposal(session, seat, message, parents, now)
     seat.lag.proposed(now, message.position if session.chain.names(message.position, message.base) else None)
     for index, node_id in enumerate(result.nodes):
         if node_id is not None:
@@ -266,7 +266,7 @@ def take_verdict(
             session.overhead += OVERHEAD_GAIN * (extra - session.overhead)
     _observe_round(session, subtree, path, verdict, now)
     observe_trials(session, subtree, path)
-    _measuring.verified(session, tokens)
+    _measuring.score_drafts(session, tokens)
     block = _block(session, tokens, [subtree.nodes[number - 1] for number in path], verdict.logprobs)
     base, position, along = session.chain.digest, session.chain.position, nodes_along(session.trie, tokens)
     session.trie.commit(tokens, len(path))

@@ -34,11 +34,11 @@ def find(leader: LeaderState, session: Session, now: float) -> None:
         return
     for other in leader.sessions.values():
         if other.domain == session.domain and now >= other.noted + RETENTION_S / 2:
-            read(leader, other, now)  # Refresh the entry of a long-running session before it expires.
+            record_prefix(leader, other, now)  # Refresh the entry of a long-running session before it expires.
     session.held = leader.shared_prefixes.held(session.domain, _inputs(session), now)
 
 
-def read(leader: LeaderState, session: Session, now: float) -> None:
+def record_prefix(leader: LeaderState, session: Session, now: float) -> None:
     """Record in the index that the session's verifier has, or is about to prefill, its current tokens."""
     verifier = session.verifier
     peer = None if verifier is None else leader.links.get(verifier.key[0])

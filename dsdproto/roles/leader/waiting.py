@@ -10,7 +10,7 @@ from dsdproto.effects import Send
 from dsdproto.errors import PeerError
 from dsdproto.registry import Feature
 from dsdproto.roles.leader import _autoscaling, _failover, workers
-from dsdproto.roles.leader._followers import ASK_AGAIN
+from dsdproto.roles.leader._followers import RETRY_AFTER_S
 from dsdproto.roles.leader._worker_selection import choose_verifier
 from dsdproto.roles.leader.session import Session, VerifierHandle
 from dsdproto.roles.leader.state import LeaderState
@@ -24,7 +24,7 @@ def progress(leader: LeaderState, session: Session, seat: VerifierHandle, messag
     seat.computed = message.computed
     seat.heard, seat.place = now, message.place
     if message.place:
-        _autoscaling.waits(leader, session, seat.key[0])
+        _autoscaling.record_queued(leader, session, seat.key[0])
         session.full_verifiers[seat.key[0]] = now
         # A follower (hot standby) that has caught up can take over at once, so switch to it instead of waiting.
         if _failover.abreast(session) is not None:
@@ -55,7 +55,7 @@ def _free_verifier(leader: LeaderState, session: Session, now: float) -> int | N
     """Return the link of a verifier where no session of this leader is queued or awaiting ASSIGNED, or None."""
     seats = [other.verifier for other in leader.sessions.values() if other.verifier is not None]
     crowded = {seat.key[0] for seat in seats if seat.place or not seat.ready}
-    crowded |= {link for link, at in session.full_verifiers.items() if now < at + ASK_AGAIN}
+    crowded |= {link for link, at in session.full_verifiers.items() if now < at + RETRY_AFTER_S}
     try:
         return choose_verifier(leader, session, without=crowded)[0]
     except PeerError:

@@ -15,19 +15,19 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import DetachReason, DismissReason, ErrorCode, Feature, Role, Scope
 from dsdproto.roles.leader import _failover, _local_drafts, ending, shared_prefixes
 from dsdproto.roles.leader._context_limits import is_outgrowing
-from dsdproto.roles.leader._drafting import give_way, limits, plan, recall_lag
+from dsdproto.roles.leader._drafting import limits, pause_contending, plan, restore_lag
+from dsdproto.roles.leader._drafting import record_contributions as record_contributions
 from dsdproto.roles.leader._drafting import resting as resting
-from dsdproto.roles.leader._drafting import weigh as weigh
 from dsdproto.roles.leader._gains import compare as compare  # Version 0.3.0 had all "as" names here.
 from dsdproto.roles.leader._gains import planner_for
 from dsdproto.roles.leader._worker_selection import (
-    assign_of,
+    build_assign,
     check_assigned,
     choose_verifier,
     drafter_offer,
-    drafters_in_turn,
+    order_drafters,
     sources_of,
-    speaks_of,
+    supports_contract,
 )
 from dsdproto.roles.leader.rounds import AS_GOOD as AS_GOOD
 from dsdproto.roles.leader.rounds import Outcome, advance_for
@@ -38,9 +38,9 @@ from dsdproto.roles.leader.state import ChannelOwner, LeaderState
 from dsdproto.wire.groups import join_group
 from dsdproto.wire.messages import Assigned, Attach, Detach, DrafterEntry, Error, Opened, Release
 
-NEWS_EVERY = 5.0
+PROGRESS_INTERVAL_S = 5.0
 """Maximum seconds between a busy verifier's PROGRESS messages (clause V-18), and thus the minimum timeout."""
-UNHEARD = 0.25
+TIMEOUT_PER_POSITION_S = 0.25
 """Additional timeout, in seconds per prefix position, for a verifier that cannot report progress (clause L-8)."""
 
 
@@ -63,7 +63,9 @@ def assign(
         if not session.opened and session.client is not None:
             ending.drop(leader, session, DismissReason.SESSION_ENDED)
             # The last verifier's error is more useful to the client than "no verifier".
-            leader.out.append(Refuse(*session.client, refusal) if last is None else _forward_error(session.client, last))
+            leader.out.append(
+                Refuse(*session.client, refusal) if last is None else _forward_error(session.client, last)
+            )
         return
     _failover.make_way(leader, session, link)
     key, sources = (link, leader.open_channel(link)), sources_of(session, leader.links, link)
@@ -74,8 +76,8 @@ def assign(
     session.since = now if session.since is None else session.since
     assist = leader.links[link].has(Feature.ASSIST)
     retention_s = session.retention_for(leader.links[link].up.features)
-    leader.out.append(Send(*key, assign_of(session, now, sources=sources, assist=assist, retention_s=retention_s)))
-    shared_prefixes.read(leader, session, now)
+    leader.out.append(Send(*key, build_assign(session, now, sources=sources, assist=assist, retention_s=retention_s)))
+    shared_prefixes.record_prefix(leader, session, now)
 
 
 def assigned(leader: LeaderState, session: Session, seat: VerifierHandle, message: Assigned, now: float) -> None:
@@ -88,11 +90,11 @@ def assigned(leader: LeaderState, session: Session, seat: VerifierHandle, messag
     leader.out.append(CancelTimer(("verifier", session.id)))
     if not session.opened and session.client is not None:
         session.answers = TargetInfo(message.model, message.profile, message.profile_text)
-        open_up(leader, session)
+        send_opened(leader, session)
     leader.mark_due(session)
 
 
-def open_up(leader: LeaderState, session: Session) -> None:
+def send_opened(leader: LeaderState, session: Session) -> None:
     """Send OPENED to the client, once a verifier is ready and, under `quorum`, a majority has promised (Q-30)."""
     ballot, seat, answers = session.ballot, session.verifier, session.answers
     if session.opened or session.client is None or seat is None or not seat.ready or not session.may_commit:
@@ -117,7 +119,7 @@ def verifier_lost(leader: LeaderState, session: Session, text: str, now: float, 
     session.lost = text
     leader.out.append(CancelTimer(("drafts", session.id)))
     leader.note(f"verifier lost: {text}", session.id)
-    if _failover.change_over(leader, session, now):
+    if _failover.promote_follower(leader, session, now):
         leader.mark_due(session)
         return
     if session.opened:
@@ -152,11 +154,11 @@ def reassign(leader: LeaderState, session: Session, seat: VerifierHandle, link: 
 
 def patience(leader: LeaderState, session: Session, link: int) -> float:
     """Return the seconds that a verifier may stay silent while a request is pending (clause L-8)."""
-    if (quick := _failover.patience(leader, session, link)) is not None:
+    if (quick := _failover.failover_timeout(leader, session, link)) is not None:
         return min(quick, leader.config.answer_patience)
     if leader.links[link].has(Feature.PROGRESS):
-        return max(leader.config.answer_patience, NEWS_EVERY)
-    return leader.config.answer_patience + UNHEARD * session.chain.position
+        return max(leader.config.answer_patience, PROGRESS_INTERVAL_S)
+    return leader.config.answer_patience + TIMEOUT_PER_POSITION_S * session.chain.position
 
 
 def orphaned(leader: LeaderState, session: Session, now: float) -> None:
@@ -206,9 +208,9 @@ def attach_drafters(leader: LeaderState, session: Session) -> None:
     """Attach compatible connected drafters, up to the limits (clause L-12)."""
     # Register all drafters first, because each one's credit depends on the others.
     seats = _seat_drafters(leader, session)
-    give_way(leader, session)
+    pause_contending(leader, session)
     for seat in seats:
-        recall_lag(leader, session, seat)
+        restore_lag(leader, session, seat)
     if seats:
         plan(leader, session)
     for seat in seats:
@@ -241,7 +243,7 @@ def _seat_drafters(leader: LeaderState, session: Session) -> list[DrafterHandle]
     if len(session.drafters) >= session.max_drafters and (session.guest is None or not session.max_drafters):
         return seats
     busy = {link: neighbour.drafts for link, neighbour in leader.links.items()}
-    turns = drafters_in_turn(session, leader.links, busy)
+    turns = order_drafters(session, leader.links, busy)
     for link in sorted(turns, key=lambda link: not leader.links[link].up.guest):
         neighbour = leader.links[link]
         number = len(session.entries) + 1
@@ -253,7 +255,7 @@ def _seat_drafters(leader: LeaderState, session: Session) -> list[DrafterHandle]
             continue
         if neighbour.up.guest and neighbour.node_id != session.guest:
             continue
-        if not speaks_of(session.contract, neighbour.up.features):
+        if not supports_contract(session.contract, neighbour.up.features):
             continue
         entry = DrafterEntry(number=number, node_id=neighbour.node_id, model=neighbour.drafts_with or offer.name)
         if guest:
@@ -301,7 +303,7 @@ def attached(leader: LeaderState, session: Session, seat: DrafterHandle, model: 
     link = seat.key[0]
     seat.entry = session.entries[seat.entry.number] = replace(seat.entry, model=model)
     leader.links[link].drafts_with, leader.links[link].worth = model, None
-    recall_lag(leader, session, seat)
+    restore_lag(leader, session, seat)
 
 
 def tell_the_end(leader: LeaderState, session: Session, outcome: Outcome, now: float) -> None:

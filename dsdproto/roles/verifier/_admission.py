@@ -18,9 +18,9 @@ from dsdproto.wire.messages import Progress, Verify
 
 MAKE_ROOM = "make room"
 """Timer: an admitted session may have been idle long enough to be evicted for a queued one."""
-READ = "read"
+PREFILL_DONE = "read"
 """Timer, with the session's key: its prefill is complete, and a VERIFY should have arrived by now."""
-SOONEST, LATEST = 1.0, 5.0
+MIN_PROGRESS_INTERVAL_S, MAX_PROGRESS_INTERVAL_S = 1.0, 5.0
 """Seconds between two PROGRESS messages of a session: if its numbers have changed, and if they have not."""
 
 
@@ -135,7 +135,7 @@ class AdmissionQueue(Generic[S]):
 
     def tell(self, guests: Iterable[S], now: float, effects: list[Effect]) -> None:
         """Send rate-limited PROGRESS for sessions that are queued or await a verdict. Call it after each job."""
-        if now < self._reported_at + SOONEST:
+        if now < self._reported_at + MIN_PROGRESS_INTERVAL_S:
             return
         self._reported_at = now
         for guest in guests:
@@ -143,7 +143,9 @@ class AdmissionQueue(Generic[S]):
                 continue
             at, *numbers = guest.told
             changed = numbers != [self.admission.place(guest), guest.progress]
-            if now >= at + (SOONEST if changed else LATEST) and self._supports_progress(guest):
+            if now >= at + (
+                MIN_PROGRESS_INTERVAL_S if changed else MAX_PROGRESS_INTERVAL_S
+            ) and self._supports_progress(guest):
                 self._send_progress(guest, now, effects)
 
     def has_read(self, guest: S, now: float, effects: list[Effect]) -> None:
@@ -152,10 +154,10 @@ class AdmissionQueue(Generic[S]):
         """
         if guest.missing or guest.round or guest.pending is not None or not self._supports_progress(guest):
             return
-        if now >= guest.entered + SOONEST:
+        if now >= guest.entered + MIN_PROGRESS_INTERVAL_S:
             self._send_progress(guest, now, effects)
         else:
-            effects.append(SetTimer((READ, guest.key), guest.entered + SOONEST))
+            effects.append(SetTimer((PREFILL_DONE, guest.key), guest.entered + MIN_PROGRESS_INTERVAL_S))
 
     def _supports_progress(self, guest: S) -> bool:
         """Return whether the session's leader supports PROGRESS."""

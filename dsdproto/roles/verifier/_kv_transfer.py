@@ -33,11 +33,11 @@ SENT = "state sent"
 """Timer: the data queued for a transfer has been sent."""
 LATE = "state late"
 """Timer: check for uploads whose taker has timed out."""
-SHUNNED = 600.0
+COOLDOWN_S = 600.0
 """Cooldown in seconds for a holder that sent invalid state (clauses ST-7 and ST-10)."""
 SHARE = 4
 """While sessions are active, uploads get 1/SHARE of the verifier's time (clause ST-5)."""
-SAVED, STEP = 0.05, 0.001
+MAX_BUDGET_S, MIN_BUDGET_S = 0.05, 0.001
 """Maximum time budget that uploads can accumulate, and the minimum worth waking up for, in seconds."""
 TURN = "state turn"
 """Timer: uploads have time budget again."""
@@ -218,11 +218,14 @@ class Exchange(Speaker):
 
     def next_export(self, now: float, busy: bool) -> ExportItem | None:
         """Return the next block for the model to export, if the budget allows. ``busy``: sessions are active."""
-        self._budget_s, self._budget_updated_at = min(SAVED, self._budget_s + (now - self._budget_updated_at) / SHARE), now
+        self._budget_s, self._budget_updated_at = (
+            min(MAX_BUDGET_S, self._budget_s + (now - self._budget_updated_at) / SHARE),
+            now,
+        )
         if self._exporting is not None:
             return None
         if busy and self._budget_s <= 0:
-            self.out.append(SetTimer(TURN, now + SHARE * (STEP - self._budget_s)))
+            self.out.append(SetTimer(TURN, now + SHARE * (MIN_BUDGET_S - self._budget_s)))
             return None
         while (wanted := self.holder.next()) is not None:
             key, name = wanted
@@ -238,7 +241,7 @@ class Exchange(Speaker):
 
     def exported(self, found: tuple[bytes, bytes] | None, took: float) -> None:
         """Handle an export result: a block and its digest, or None if the model does not have the block."""
-        key, self._exporting, self._budget_s = self._exporting, None, max(-SAVED, self._budget_s - took)
+        key, self._exporting, self._budget_s = self._exporting, None, max(-MAX_BUDGET_S, self._budget_s - took)
         transfer = self.holder.transfers.get(key) if key is not None else None
         if key is None or transfer is None:
             return
@@ -425,5 +428,4 @@ class Exchange(Speaker):
         self.counters.refused += 1
         self.shunned = {node: until for node, until in self.shunned.items() if now < until}
         for node in nodes:
-            self.shunned[node] = now + SHUNNED
-
+            self.shunned[node] = now + COOLDOWN_S

@@ -12,9 +12,9 @@ from dsdproto.effects import Key
 from dsdproto.roles.verifier.config import VerifierConfig
 from dsdproto.roles.verifier.session import Session
 
-OPENS = "opens"
+GRAMMAR_TIMER = "opens"
 """Timer: the last prefill chunk stops waiting for the grammar to compile."""
-OPENS_WITHIN = 0.01
+GRAMMAR_WAIT_S = 0.01
 """Seconds to wait for a grammar. Most compile in 1 or 2 ms, while a forward pass takes 10 ms or more."""
 
 
@@ -34,7 +34,7 @@ def next_piece(session: Session, piece: int, config: VerifierConfig) -> tuple[tu
 def wait_for_grammars(sessions: Iterable[Session], piece: int, now: float) -> dict[Key, float]:
     """Return the deadline of each session whose last chunk waits for the tokens that its grammar forces."""
     return {
-        session.key: session.entered + OPENS_WITHIN
+        session.key: session.entered + GRAMMAR_WAIT_S
         for session in sessions
-        if session.opening and session.missing <= piece and now < session.entered + OPENS_WITHIN
+        if session.opening and session.missing <= piece and now < session.entered + GRAMMAR_WAIT_S
     }

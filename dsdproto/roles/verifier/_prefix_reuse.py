@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from dsdproto.effects import Key
 from dsdproto.roles.verifier._overlap import Overlap
-from dsdproto.roles.verifier.cache import FEW, MIN_PREFIX, PrefixCache, common
+from dsdproto.roles.verifier.cache import MIN_FORK, MIN_PREFIX, PrefixCache, common
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.work import CacheLayout
 
@@ -77,7 +77,7 @@ class PrefixReuse:
         branches stay cached.
         """
         length, entry = self.cache.source_for(domain, tokens)
-        if entry is None or length < (FEW if shares else MIN_PREFIX):
+        if entry is None or length < (MIN_FORK if shares else MIN_PREFIX):
             return 0
         if length >= MIN_PREFIX and (not shares or entry.is_continued_by(length)):
             self.cache.drop(entry.key)

@@ -20,7 +20,7 @@ RETURN_SECONDS = 10.0
 """Seconds that a prefix is cached after a lost link, for the same session only (clause V-12)."""
 MIN_PREFIX = 64
 """Minimum prefix length worth caching, in positions. Shorter ones are cheap to recompute."""
-FEW = 16
+MIN_FORK = 16
 """Minimum positions worth forking from a cached prefix, such as a system prompt that all chats begin with."""
 MAX_PREFIXES = 64
 """Maximum number of cached prefixes."""
@@ -29,7 +29,7 @@ TEMPLATE_TAIL = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Left:
+class CachedPrefix:
     """A cached prefix. The model holds its KV state under the key of the ended session."""
 
     key: Key
@@ -50,14 +50,14 @@ class Left:
 
     def is_continued_by(self, length: int) -> bool:
         """Return whether a match of ``length`` tokens makes the rest useless: it is short, or a replaced response."""
-        return len(self.tokens) - length < FEW or (self.prompt is not None and length >= self.prompt - 1)
+        return len(self.tokens) - length < MIN_FORK or (self.prompt is not None and length >= self.prompt - 1)
 
 
 @dataclass(slots=True)
 class PrefixCache:
     """Cached prefixes, ordered by ``fresh_until``, so that longer retention gives no priority in eviction."""
 
-    kept: list[Left] = field(default_factory=list)
+    kept: list[CachedPrefix] = field(default_factory=list)
 
     def keep(
         self,
@@ -76,10 +76,10 @@ class PrefixCache:
         :param prompt: length of the session's prompt.
         :param leader: node id of the leader whose share of the cache it takes.
         """
-        if len(tokens) < MIN_PREFIX and not (shares and len(tokens) >= FEW > self.nearest(domain, tokens)[0]):
+        if len(tokens) < MIN_PREFIX and not (shares and len(tokens) >= MIN_FORK > self.nearest(domain, tokens)[0]):
             return False
         fresh_until = now + min(seconds, RETENTION_S)
-        entry = Left(key, domain, tokens, now + seconds, prompt, leader=leader, fresh_until=fresh_until)
+        entry = CachedPrefix(key, domain, tokens, now + seconds, prompt, leader=leader, fresh_until=fresh_until)
         insort(self.kept, entry, key=lambda prefix: prefix.fresh_until)
         return True
 
@@ -103,18 +103,18 @@ class PrefixCache:
         self.kept.remove(best)
         return best.key, length
 
-    def nearest(self, domain: bytes, tokens: tuple[int, ...]) -> tuple[int, Left | None]:
+    def nearest(self, domain: bytes, tokens: tuple[int, ...]) -> tuple[int, CachedPrefix | None]:
         """Return the length of the longest match for ``tokens`` in this domain, and the matching prefix."""
         return max(self._matches(domain, tokens), key=lambda each: each[0], default=(0, None))
 
-    def source_for(self, domain: bytes, tokens: tuple[int, ...]) -> tuple[int, Left | None]:
+    def source_for(self, domain: bytes, tokens: tuple[int, ...]) -> tuple[int, CachedPrefix | None]:
         """Like :meth:`nearest`, but ties go to the newest: a recurrent model has saved its state where that forked."""
         return max(reversed(self._matches(domain, tokens)), key=lambda each: each[0], default=(0, None))
 
-    def _matches(self, domain: bytes, tokens: tuple[int, ...]) -> list[tuple[int, Left]]:
+    def _matches(self, domain: bytes, tokens: tuple[int, ...]) -> list[tuple[int, CachedPrefix]]:
         return [(common(left.tokens, tokens), left) for left in self.kept if left.domain == domain]
 
-    def forked(self, left: Left, length: int) -> None:
+    def forked(self, left: CachedPrefix, length: int) -> None:
         """Record that a session branches off ``left`` after ``length`` tokens.
 
         Near the end of the prompt, that is the next turn with the reasoning removed, or another very short question.

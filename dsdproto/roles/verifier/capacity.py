@@ -10,13 +10,13 @@ from dsdproto.wire.messages import Capacity
 
 CAPACITY = "capacity"
 """Timer: check whether the load has changed enough to report."""
-EVERY = 1.0
+REPORT_INTERVAL_S = 1.0
 """Minimum seconds between two CAPACITY messages."""
 SPAN = 4.0
 """Approximate window, in seconds, over which ``busy`` is averaged."""
 STEP = 1 / 8
 """Minimum change in utilization that is reported."""
-WHOLE = 1 << 16
+FULL_UTILIZATION = 1 << 16
 """Fixed-point value of ``busy`` in CAPACITY for a fully utilized verifier."""
 
 
@@ -56,7 +56,7 @@ class CapacityAnnouncer:
             return
         self._update_busy(now)
         report = self._capacity(load, now)
-        self.looks = now + EVERY
+        self.looks = now + REPORT_INTERVAL_S
         if at_once or self._last_report is None or _differ(report, self._last_report):
             self._last_report = report
             effects += [Send(link, 0, report) for link in sorted(self.leaders)]
@@ -65,7 +65,7 @@ class CapacityAnnouncer:
 
     def _update_busy(self, now: float) -> None:
         """Fold the compute time since the last call into :attr:`busy`."""
-        elapsed = now - (now - EVERY if self._since is None else self._since)
+        elapsed = now - (now - REPORT_INTERVAL_S if self._since is None else self._since)
         if elapsed > 0:
             share = min(1.0, self._worked / elapsed)
             self.busy += min(1.0, elapsed / SPAN) * (share - self.busy)
@@ -78,14 +78,14 @@ class CapacityAnnouncer:
             role=int(Role.VERIFIER),
             sessions=sessions,
             room=room if leaving is None else 0,
-            busy=round(WHOLE * self.busy),
+            busy=round(FULL_UTILIZATION * self.busy),
             leaving_ms=leaving,
         )
 
 
 def _differ(one: Capacity, other: Capacity) -> bool:
     """Return whether the difference between two reports is worth sending."""
-    busy = abs((one.busy or 0) - (other.busy or 0)) >= STEP * WHOLE
+    busy = abs((one.busy or 0) - (other.busy or 0)) >= STEP * FULL_UTILIZATION
     return busy or (one.sessions, one.room) != (other.sessions, other.room)
 
 

@@ -74,8 +74,7 @@ def prefix_of(assign: Assign, max_context: int) -> PrefixChain:
         raise PeerError(
             ErrorCode.CONTEXT_TOO_LONG,
             "S-7",
-            f"the prefix has {chain.position} tokens, this verifier's context holds {max_context} "
-            "and one must be free",
+            f"the prefix has {chain.position} tokens, this verifier's context holds {max_context} and one must be free",
         )
     stopped = not set(contract.stop_tokens).isdisjoint(assign.committed)  # also where tokens follow the stop token
     finish = Finish.STOP_TOKEN if stopped else finish_of(contract, chain, max_context)

@@ -163,7 +163,9 @@ class Followers(Generic[S]):
 
     def overdue(self, now: float) -> bool:
         """Return whether followers have waited so long for an idle gap that they must preempt other sessions."""
-        return now >= self._paused_until + QUIET and any(self._has_work(each) and not each.audit for each in self.all.values())
+        return now >= self._paused_until + QUIET and any(
+            self._has_work(each) and not each.audit for each in self.all.values()
+        )
 
     @staticmethod
     def _has_work(follower: Follower[S]) -> bool:

@@ -14,11 +14,11 @@ from dsdproto.effects import Compute, Key, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode
 from dsdproto.roles.verifier._pipeline_run import PIPELINE
-from dsdproto.roles.verifier._prefill_tail import OPENS, next_piece, wait_for_grammars
+from dsdproto.roles.verifier._prefill_tail import GRAMMAR_TIMER, next_piece, wait_for_grammars
 from dsdproto.roles.verifier._task_selection import Task, next_task
 from dsdproto.roles.verifier.followers import FOLLOW, PIECE, QUIET
-from dsdproto.roles.verifier.leaving import give_up_room, refuse
-from dsdproto.roles.verifier.requests import welcome
+from dsdproto.roles.verifier.leaving import refuse, release_kv_state
+from dsdproto.roles.verifier.requests import on_admitted
 from dsdproto.roles.verifier.session import Job, score_item
 from dsdproto.roles.verifier.state import BEGIN, FORGET, VerifierState
 from dsdproto.roles.work import PrefillItem, VerifyWork
@@ -108,14 +108,16 @@ def _choose(verifier: VerifierState, now: float) -> Task | None:
         waiting |= verifier.followers.all.keys()
     max_batch, batching = verifier.together, verifier.batching
     piped = verifier.pipeline.session
-    task = next_task(verifier.requests, inside, verifier.followers, waiting, batching, piece, last, now, max_batch, piped)
+    task = next_task(
+        verifier.requests, inside, verifier.followers, waiting, batching, piece, last, now, max_batch, piped
+    )
     if task is not None:
         return task
     _, later = verifier.followers.next(now, waiting)
     if later is not None:
         verifier.out.append(SetTimer(FOLLOW, later))
     if compiling:
-        verifier.out.append(SetTimer(OPENS, min(compiling.values())))
+        verifier.out.append(SetTimer(GRAMMAR_TIMER, min(compiling.values())))
         return None  # Pending cache operations go with the job that starts then.
     return Task() if verifier.memory.waits or verifier.pipeline.abandoned else None
 
@@ -125,9 +127,9 @@ def _settle(verifier: VerifierState, now: float) -> None:
     admitted, evicted = verifier.queue.settle(now, verifier.out)
     for session in evicted:
         session.away = session.idle_since is not None
-        give_up_room(verifier, session)
+        release_kv_state(verifier, session)
     for session in admitted:
-        welcome(verifier, session, now)
+        on_admitted(verifier, session, now)
     reserved = verifier.memory.reserved(verifier.config.cache_layout) if verifier.followers.all else 0
     for session in verifier.followers.in_the_way(verifier.queue.admission, reserved) if verifier.followers.all else ():
         text = "this follower (a standby copy of the session) was evicted to free capacity for active sessions"

@@ -54,7 +54,7 @@ def refuse(verifier: VerifierState, key: Key, error: PeerError) -> None:
     verifier.out.append(Refuse(*key, error))
 
 
-def give_up_room(verifier: VerifierState, session: Session) -> None:
+def release_kv_state(verifier: VerifierState, session: Session) -> None:
     """Release the KV state of an evicted session."""
     session.cached, session.shared = 0, None
     verifier.memory.forget(session.key, verifier.sessions)

@@ -52,7 +52,7 @@ from dsdproto.effects import (
 from dsdproto.errors import PeerError
 from dsdproto.registry import STATE_BLOCK, ErrorCode, Scope
 from dsdproto.roles.verifier import jobs, leaving, requests, results
-from dsdproto.roles.verifier._admission import READ, AdmissionQueue
+from dsdproto.roles.verifier._admission import PREFILL_DONE, AdmissionQueue
 from dsdproto.roles.verifier._kv_transfer import LATE, SENT, Prefix
 from dsdproto.roles.verifier._pipeline_run import PIPELINE
 from dsdproto.roles.verifier.capacity import CapacityAnnouncer
@@ -111,7 +111,7 @@ class Verifier(VerifierState):
                 self.gathering.end()
             case TimerFired(key=timer) if timer == PIPELINE:
                 self.pipeline.fired(now)
-            case TimerFired(key=(kind, key)) if kind == READ:
+            case TimerFired(key=(kind, key)) if kind == PREFILL_DONE:
                 if key in self.sessions:
                     self.queue.has_read(self.sessions[key], now, self.out)
             case TimerFired(key=timer) if timer == LATE or (isinstance(timer, tuple) and timer[0] == SENT):

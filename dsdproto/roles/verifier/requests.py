@@ -25,7 +25,7 @@ from dsdproto.roles.verifier.checks import (
 )
 from dsdproto.roles.verifier.followers import CHECK_EVERY, MAX_OWED
 from dsdproto.roles.verifier.grammars import opened, opening
-from dsdproto.roles.verifier.leaving import drop, give_up_room, refuse
+from dsdproto.roles.verifier.leaving import drop, refuse, release_kv_state
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.verifier.state import VerifierState
 from dsdproto.wire.messages import Assign, Assigned, Follow, Verify
@@ -70,9 +70,9 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
         _begin_to_audit(verifier, session, audit, now)
     elif assign.follow:
         _begin_to_follow(verifier, session, [chain.position])
-        welcome(verifier, session, now)
+        on_admitted(verifier, session, now)
     elif verifier.queue.enter(session, now, verifier.out):
-        welcome(verifier, session, now)
+        on_admitted(verifier, session, now)
     verifier.sessions[key] = session
     verifier.out += work
     if probing:
@@ -115,7 +115,7 @@ def grammar_opened(verifier: VerifierState, key: Key, event: Computed, now: floa
         refuse(verifier, key, error)
 
 
-def welcome(verifier: VerifierState, session: Session, now: float) -> None:
+def on_admitted(verifier: VerifierState, session: Session, now: float) -> None:
     """Set up a session that was just admitted or readmitted, reusing a cached prefix if possible."""
     verifier.memory.go_on(session, verifier.queue.admission.inside.values() if verifier.config.shares else None)
     session.invited = True
@@ -169,7 +169,7 @@ def take_verify(verifier: VerifierState, key: Key, verify: Verify, now: float) -
         session.idle_since, session.entered = None, now
         verifier.queue.come_back(session, now, verifier.out)
         if key not in verifier.queue.admission.inside:
-            give_up_room(verifier, session)
+            release_kv_state(verifier, session)
     session.asked(now)
     verifier.gathering.came(key)
     session.round = verify.round

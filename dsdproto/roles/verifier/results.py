@@ -112,7 +112,9 @@ def _on_prefill_result(verifier: VerifierState, job: Job, session: Session, done
     verifier.exchange.computed(session)
 
 
-def _on_follower_result(verifier: VerifierState, job: Job, follower: Follower[Session], event: Computed, now: float) -> None:
+def _on_follower_result(
+    verifier: VerifierState, job: Job, follower: Follower[Session], event: Computed, now: float
+) -> None:
     """Handle a finished job for a followed or audited session (clauses V-15 and V-21)."""
     verifier.followers.worked(now - job.started, now)
     session, before = follower.session, follower.session.cached

@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from reference_nodes.text._prompt import TOO_LONG, Fitted, fitted
+from reference_nodes.text._prompt import TOO_LONG, Fitted, build_prompt
 from reference_nodes.text._thread_pools import in_lane, lane_for, size_of_request
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
@@ -26,10 +26,10 @@ async def fit(target: Target, request: Request, begun: str, thought: str = "") -
 
 def _fit_or_advise(target: Target, request: Request) -> Fitted:
     try:
-        return fitted(target, request)
+        return build_prompt(target, request)
     except RequestError as error:
         if error.code == TOO_LONG and not request.truncate:
             with suppress(RequestError):
-                fitted(target, replace(request, truncate=True))
+                build_prompt(target, replace(request, truncate=True))
                 error.param = "truncation"
         raise

@@ -30,7 +30,7 @@ SPARE_SECONDS = 1.0
 """Highlighting is skipped with less CPU time left than this: the first use of a language takes up to 0.5 s."""
 
 
-def coloured(code: str, language: str) -> Iterator[Any]:
+def highlight(code: str, language: str) -> Iterator[Any]:
     """Yield the highlighted trees (see :mod:`~reference_nodes.http.chat.trees`) of a code block."""
     lexer = _lexer(language.lower()) if seconds_left() > SPARE_SECONDS else None
     if lexer is None or len(code) > MAX_CHARACTERS or max(map(len, code.split("\n"))) > LONGEST_LINE:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from markdown_it.token import Token
 
-from reference_nodes.http.chat._measure import lacks, said, weight
+from reference_nodes.http.chat._measure import loses_text, text_fragments, weight
 from reference_nodes.http.chat.formulas import UNFINISHED
 from reference_nodes.http.chat.trees import Source, Tree, reader, trees
 
@@ -35,13 +35,13 @@ Holder = tuple[int, Tree, str]
 
 LISTS = ("ul", "ol")
 
-LONG = 600
+SPLIT_LENGTH = 600
 """Characters after which a paragraph or code block is split."""
-NESTED = 4000
+THROTTLE_LENGTH = 4000
 """Characters after which a block that cannot be split is no longer reparsed for every word."""
 SHARE = 16
 """Such a block is reparsed once it has grown by 1/SHARE of its length."""
-SLOW = 3000
+SLOW_LENGTH = 3000
 """Characters beyond which parsing is too slow to run on the event loop."""
 SLOW_SECONDS = 0.1
 """After a parse this slow, even a short text must grow by 1/SHARE first, because other responses have to wait."""
@@ -51,7 +51,7 @@ MAX_BYTES = 2 << 20
 """Maximum size of the trees from one parse, as estimated by :func:`weight`."""
 MIN_BYTES, CHARACTER_BYTES = 1 << 15, 64
 """Tree size budget of a text: a base amount, plus an amount per character."""
-AHEAD = 12
+LOOKAHEAD = 12
 """Characters that must have arrived after a split point."""
 SENTENCE = re.compile(r"(?<=[.!?]) (?=[^\W\d])")
 WORD = re.compile(r" (?![-+*#>|=~`:<\s]|\d+[.)])")
@@ -142,7 +142,7 @@ class IncrementalMarkdown:
 
     def takes_long(self, text: str) -> bool:
         """Return whether :meth:`push` with this text is slow enough to need a thread."""
-        return len(self._tail.text) + len(text) > SLOW
+        return len(self._tail.text) + len(text) > SLOW_LENGTH
 
     def finish(self) -> int | None:
         """Reparse the complete text, unless it is too long. The return value is as for :meth:`push`."""
@@ -162,7 +162,7 @@ class IncrementalMarkdown:
         self.units[tail.first :], self._tail = found
         size = len(self._tail.lead) + len(self._tail.text)
         slow = self._worker is not None and time.monotonic() - begin > SLOW_SECONDS
-        self._unread, self._due = [], size / SHARE if size > NESTED or slow else 0
+        self._unread, self._due = [], size / SHARE if size > THROTTLE_LENGTH or slow else 0
         return True
 
 
@@ -187,11 +187,11 @@ def _read(tail: _Tail, whole: bool) -> tuple[list[Unit], _Tail]:
 
 def _split_point(text: str, kind: str) -> int | None:
     """Return where to split a long unit, or None. A split near the end suffices however much text arrived at once."""
-    if not LONG < len(text) <= MAX_CHARACTERS:
+    if not SPLIT_LENGTH < len(text) <= MAX_CHARACTERS:
         return None
     for cut in CUTS.get(kind, ()):
-        ends = (match.end() for match in cut.finditer(text, len(text) - LONG // 2))
-        if split := max((end for end in ends if end <= len(text) - AHEAD), default=None):
+        ends = (match.end() for match in cut.finditer(text, len(text) - SPLIT_LENGTH // 2))
+        if split := max((end for end in ends if end <= len(text) - LOOKAHEAD), default=None):
             return split
     return None
 
@@ -218,7 +218,7 @@ def _checked_units(tail: _Tail, whole: bool) -> list[_ParsedUnit]:
             return [*found[:number], replace(each, unit=rest)]
         # The language name after the fence is in the parent element, not in the code.
         attributes = holder[1:] if holder else ()
-        if size > budget or lacks("".join(said(["", *attributes, node])), text[begin:end]):
+        if size > budget or loses_text("".join(text_fragments(["", *attributes, node])), text[begin:end]):
             node = _plain(holder[0] if holder else "", source.units(begin), text[begin:end])
             found[number], size = replace(each, unit=(parent_index, holder, node)), weight(node)
         budget -= size

@@ -36,14 +36,14 @@ def weight(tree: Any) -> float:
     return float("inf")
 
 
-def said(tree: Any) -> Iterator[str]:
+def text_fragments(tree: Any) -> Iterator[str]:
     """Yield a tree's text and its :data:`SOURCE_ATTRIBUTES`, each only once: a duplicate could mask lost text."""
     if isinstance(tree, str):
         yield tree
         return
     for child in tree[1:]:
         if not isinstance(child, dict):
-            yield from said(child)
+            yield from text_fragments(child)
         elif "alttext" in child:  # the whole formula
             yield child["alttext"]
             return
@@ -53,7 +53,7 @@ def said(tree: Any) -> Iterator[str]:
             yield from (child[name] for name in SOURCE_ATTRIBUTES if name in child)
 
 
-def lacks(shown: str, written: str) -> bool:
+def loses_text(shown: str, written: str) -> bool:
     """Return whether ``shown`` lacks a letter, digit or non-ASCII symbol of ``written``. Markup uses none of these."""
     missing = Counter(ENTITY.sub("", written).casefold()) - Counter(shown.casefold())
     return any(character.isalnum() or not (character.isascii() or character.isspace()) for character in missing)

@@ -18,7 +18,7 @@ import trio
 from dsdproto.identity import short_node_id
 from dsdproto.roles.client import Interrupted, Resumed
 from reference_nodes.http._errors import ApiError
-from reference_nodes.http._generation import unhurried
+from reference_nodes.http._generation import with_keepalive
 from reference_nodes.http.chat._incremental_markdown import IncrementalMarkdown, Unit, units_of
 from reference_nodes.http.chat._parser_process import RUNNING
 from reference_nodes.text._output_decoder import pieces_of
@@ -26,7 +26,7 @@ from reference_nodes.text._response import ResponseStream, TextDelta
 from reference_nodes.text._wait_status import waiting_text
 from reference_nodes.text.parsing import Kind
 
-LOOK_SECONDS = 1.0
+STATUS_INTERVAL_S = 1.0
 """Seconds without text after which the web UI is told what the response is waiting for."""
 
 Piece = tuple[str, str | None]
@@ -81,7 +81,7 @@ class ResponseBuffer:
     async def follow(self, answer: ResponseStream) -> None:
         """Consume the whole response into the buffer. Raises SessionFailed."""
         await RUNNING.in_turn(RUNNING.call, 0, units_of, "")  # start the worker process during prefill
-        async for item in unhurried(answer, LOOK_SECONDS):
+        async for item in with_keepalive(answer, STATUS_INTERVAL_S):
             match item:
                 case None:
                     news = answer.session.waiting
@@ -90,7 +90,7 @@ class ResponseBuffer:
                     self._reasoning += (text for text, _ in pieces_of(item.parts, Kind.THOUGHT))
                     self._tokens, self._accepted = answer.tokens, answer.accepted
                     if pieces:
-                        await self.say(named(pieces, answer), answer.tokens, answer.accepted)
+                        await self.say(with_drafter_ids(pieces, answer), answer.tokens, answer.accepted)
                 case Interrupted(reason):
                     self._events.append({"interrupted": reason})
                 case Resumed():
@@ -175,7 +175,7 @@ class ResponseBuffer:
         if thought:
             yield {"thought": thought, "tokens": self._tokens, "accepted": self._accepted}
         if pieces or units:
-            delta = {"pieces": joined(pieces), "tokens": self._tokens, "accepted": self._accepted}
+            delta = {"pieces": merge_pieces(pieces), "tokens": self._tokens, "accepted": self._accepted}
             yield {**delta, "units": [first, units]}
         yield from news
 
@@ -185,7 +185,7 @@ def _without_traceback(fault: ApiError) -> ApiError:
     return ApiError(fault.status, fault.text, param=fault.param, code=fault.code, retry=fault.retry)
 
 
-def named(pieces: Iterable[tuple[str, int]], answer: ResponseStream) -> list[Piece]:
+def with_drafter_ids(pieces: Iterable[tuple[str, int]], answer: ResponseStream) -> list[Piece]:
     """Return the pieces with drafter numbers replaced by short node ids."""
     ids = {number: short_node_id(entry.node_id) for number, entry in answer.session.drafters.items()}
     return [(text, ids.get(number)) for text, number in pieces]
@@ -196,6 +196,8 @@ def figures(answer: ResponseStream) -> dict[str, Any]:
     return {"finish": answer.finish, "usage": answer.usage(), "timings": answer.timings()}
 
 
-def joined(pieces: Iterable[Piece]) -> list[Piece]:
+def merge_pieces(pieces: Iterable[Piece]) -> list[Piece]:
     """Merge adjacent pieces from the same drafter."""
-    return [("".join(text for text, _ in group), drafter) for drafter, group in groupby(pieces, key=lambda piece: piece[1])]
+    return [
+        ("".join(text for text, _ in group), drafter) for drafter, group in groupby(pieces, key=lambda piece: piece[1])
+    ]

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from reference_nodes.http._errors import ApiError
-from reference_nodes.http._generation import fault_of
+from reference_nodes.http._generation import catch_api_error
 from reference_nodes.http.chat._context_usage import fit
 from reference_nodes.http.chat._response_buffer import ResponseBuffer
 from reference_nodes.running import Node
@@ -67,7 +67,9 @@ class ResponseStore:
         self._responses[heard.name] = heard, scope
         self._node.nursery.start_soon(self._run_until_expired, heard, work, scope)
 
-    async def _run_until_expired(self, buffer: ResponseBuffer, work: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:
+    async def _run_until_expired(
+        self, buffer: ResponseBuffer, work: Callable[[], Awaitable[None]], scope: trio.CancelScope
+    ) -> None:
         try:
             with scope:
                 async with trio.open_nursery() as nursery:
@@ -83,13 +85,13 @@ class ResponseStore:
 
 async def _run(buffer: ResponseBuffer, work: Callable[[], Awaitable[None]]) -> None:
     try:
-        buffer.end(await fault_of(work))
+        buffer.end(await catch_api_error(work))
     except Exception:
         log.exception("internal error while generating a response")
         buffer.end(ApiError(500, "Internal server error. See the server log.", code="internal"))
 
 
-async def going_on(target: Target, request: Request, text: str) -> Request:
+async def continuation_request(target: Target, request: Request, text: str) -> Request:
     """Return a request that continues a response beginning with ``text``. Raises RequestError."""
     if not text:
         return request

@@ -27,7 +27,7 @@ from reference_nodes.http._asgi import ClientGone, Sender, read_body, while_conn
 from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._generation import QUIET_SECONDS, GenerationEndpoint
 from reference_nodes.http._listing import describe_model
-from reference_nodes.http._openai_responses import WAITING, event
+from reference_nodes.http._openai_responses import KEEPALIVE, event
 from reference_nodes.http.api import Api
 from reference_nodes.http.chat._attachments import read_file
 from reference_nodes.http.chat._context_usage import fit
@@ -50,7 +50,7 @@ MAX_TEXTS = 256
 """Maximum texts in one Markdown request."""
 MAX_CHARACTERS, MAX_BYTES = 1 << 20, 8 << 20
 """Maximum input characters and output bytes of one Markdown request. Further texts are returned as plain text."""
-AT_ONCE = 12
+MAX_CONCURRENT = 12
 """Maximum concurrent Markdown requests."""
 
 
@@ -99,7 +99,7 @@ async def tell(heard: ResponseBuffer, sender: Sender) -> None:
     """Stream all events of a response. Raises :class:`ApiError` if generation fails."""
     await sender.begin_events(event({"answer": heard.name}))
     async for item in heard.events(QUIET_SECONDS):
-        await sender.more(WAITING if item is None else event(item))
+        await sender.more(KEEPALIVE if item is None else event(item))
     await sender.end()
 
 
@@ -164,14 +164,14 @@ class _MarkdownEndpoint:
 
     def __init__(self, service: Service) -> None:
         self._service = service
-        self._of_owner, self._of_others = trio.CapacityLimiter(AT_ONCE), trio.CapacityLimiter(AT_ONCE)
+        self._of_owner, self._of_others = trio.CapacityLimiter(MAX_CONCURRENT), trio.CapacityLimiter(MAX_CONCURRENT)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         http = Http(scope, receive)
         self._service.access.check(http.headers)
         in_progress = self._of_owner if current_caller.get() == OWNER else self._of_others
         if not in_progress.available_tokens:
-            raise ApiError(503, f"{AT_ONCE} Markdown requests are in progress. Try again.", code="overloaded")
+            raise ApiError(503, f"{MAX_CONCURRENT} Markdown requests are in progress. Try again.", code="overloaded")
         async with in_progress:
             response = await markdown(http)
             await response(scope, receive, send)

@@ -16,7 +16,7 @@ from markdown_it import MarkdownIt
 from markdown_it.rules_block import StateBlock
 from markdown_it.rules_inline import StateInline
 
-from reference_nodes.http.chat._measure import lacks, said
+from reference_nodes.http.chat._measure import loses_text, text_fragments
 
 INLINE, BLOCK = "formula", "formula_block"
 """Parser token types for formulas."""
@@ -143,7 +143,7 @@ def _read(latex: str, large: bool) -> list[Any] | None:
     try:
         element = convert_to_element(PERCENT.sub(r"\\%", known), display="block" if large else "inline")
         tag, attributes, *children = tree = _tree(element)
-        if lacks(normalize("NFKC", "".join(said(tree))), normalize("NFKC", MARKUP.sub(" ", latex))):
+        if loses_text(normalize("NFKC", "".join(text_fragments(tree))), normalize("NFKC", MARKUP.sub(" ", latex))):
             return None
     except Exception:  # the library raises arbitrary exceptions, including RecursionError
         return None

@@ -14,7 +14,7 @@ from typing import Any
 
 from markdown_it.token import Token
 
-from reference_nodes.http.chat._highlighting import coloured
+from reference_nodes.http.chat._highlighting import highlight
 from reference_nodes.http.chat._reader import reader as reader
 from reference_nodes.http.chat.formulas import BLOCK, INLINE, formula
 
@@ -22,7 +22,7 @@ Tree = str | list[Any]
 LINE = re.compile(r"\r\n?|\n")
 ADDRESS = re.compile(r"(https?://|mailto:)", re.I)
 """URL schemes allowed in links."""
-NEAR = 4000
+MAX_SKIP = 4000
 """Maximum characters of markup to skip when searching the source for the next text fragment."""
 
 
@@ -50,7 +50,7 @@ class Source:
 
     def find(self, text: str, end: int) -> int | None:
         """Return the UTF-16 offset of the next ``text`` before ``end``, or None if it does not occur literally."""
-        at = self.text.find(text, self._cursor, min(end, self._cursor + len(text) + NEAR))
+        at = self.text.find(text, self._cursor, min(end, self._cursor + len(text) + MAX_SKIP))
         if at < 0:
             return None
         self._cursor = at + len(text)
@@ -94,7 +94,7 @@ def _attributes(token: Token) -> dict[str, Any]:
 def _code(token: Token) -> Tree:
     """Return the tree of a code block. ``data-language`` is the fence's info string, which starts with the language."""
     language, *_ = token.info.split(maxsplit=1) or [""]
-    return ["pre", {"data-language": token.info.strip()}, ["code", *coloured(token.content, language)]]
+    return ["pre", {"data-language": token.info.strip()}, ["code", *highlight(token.content, language)]]
 
 
 def _inline(token: Token, source: Source) -> Iterator[Tree]:

@@ -19,7 +19,7 @@ from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
 from dsdproto.identity import guest_id
-from reference_nodes.http._asgi import ClientGone, Sender, answer_to
+from reference_nodes.http._asgi import ClientGone, Sender, error_response
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.access import key_of
 from reference_nodes.http.service import Service
@@ -59,7 +59,7 @@ def _app(routes: Sequence[Route], service: Service, no_route: ApiError) -> Starl
     """Build an application that responds with the error ``no_route`` if no route matches."""
 
     async def refuse(http: Http, error: Exception) -> Response:
-        return answer_to(error if isinstance(error, ApiError) else no_route)
+        return error_response(error if isinstance(error, ApiError) else no_route)
 
     app = Starlette(routes=routes, exception_handlers=dict.fromkeys((ApiError, HTTPException, ClientGone), refuse))
     app.router.redirect_slashes = False
@@ -85,7 +85,7 @@ class GuestDispatcher:
         sender.headers.append((b"connection", b"close"))
         if len(visitor.under_way) >= visitor.most:
             text = f"{visitor.most} requests are already in progress. Try again."
-            return await answer_to(ApiError(429, text, code="too_many_requests", retry=1))(scope, receive, sender)
+            return await error_response(ApiError(429, text, code="too_many_requests", retry=1))(scope, receive, sender)
         with trio.move_on_after(visitor.seconds) as cancel_scope:
             visitor.under_way.add(cancel_scope)
             try:
@@ -93,4 +93,4 @@ class GuestDispatcher:
             finally:
                 visitor.under_way.remove(cancel_scope)
         if cancel_scope.cancelled_caught and not sender.begun:
-            await answer_to(ApiError(408, "This request was cancelled.", code="timeout"))(scope, receive, sender)
+            await error_response(ApiError(408, "This request was cancelled.", code="timeout"))(scope, receive, sender)

@@ -18,7 +18,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from dsdproto.registry import Role
-from reference_nodes.addresses import TUNNELS, address_text, split_way
+from reference_nodes.addresses import TUNNELS, address_text, split_prefix
 from reference_nodes.config import parse_address
 from reference_nodes.http._asgi import read_body
 from reference_nodes.http._errors import ApiError
@@ -48,7 +48,9 @@ class GuestManager:
         self._models = GuestModels(service.node, service.catalogue)
         self._apps: dict[bytes, GuestApp] = {}
         self._visitors: dict[bytes, Visitor] = {}
-        anonymous = anonymous_visitor([*page_routes(), Route("/dsdp/guest/enter", self._enter, methods=["POST"])], service)
+        anonymous = anonymous_visitor(
+            [*page_routes(), Route("/dsdp/guest/enter", self._enter, methods=["POST"])], service
+        )
         dispatcher = GuestDispatcher(anonymous, self._visitors)
         self._connections = Connections(dispatcher, dispatcher.identify)
         self._permanent_ticket: str | None = None
@@ -108,7 +110,7 @@ class GuestManager:
             text = "This machine is not listening on any network interface. Behind a proxy, use --public-url."
             raise ApiError(409, text, code="not_reachable")
         (host, port), *_ = addresses
-        tunnel, name = split_way(host)
+        tunnel, name = split_prefix(host)
         scheme = "https" if tunnel == "wss://" else "http"
         return f"{scheme}://{address_text(name, port)}".removesuffix(f":{TUNNELS.get(tunnel, 80)}")
 

@@ -106,7 +106,10 @@ def _best(target: Target, config: NodeConfig) -> Offer:
         filter(None, (config.draft, *(each.name for each in known if each.size and each.fetched)))
     ):
         try:
-            if _may_offer(name, config) and vocabulary_of(locate(name), vocabulary.files) == (vocabulary.size, vocabulary.digest):
+            if _may_offer(name, config) and vocabulary_of(locate(name), vocabulary.files) == (
+                vocabulary.size,
+                vocabulary.digest,
+            ):
                 return Offer(image_of(name, source))
         except (ModelError, BackendError, OSError) as error:
             log.info("guests cannot draft with %s: %s", name, error)

@@ -83,7 +83,9 @@ class GuestRegistry:
         """Rename a guest and return it, or None if it has been removed. Raises :class:`ApiError`."""
         async with self._writing:
             if guest in self.guests:
-                await self._save(self.guests | {guest: replace(self.guests[guest], name=self._unique_name(name, guest))})
+                await self._save(
+                    self.guests | {guest: replace(self.guests[guest], name=self._unique_name(name, guest))}
+                )
             return self.guests.get(guest)
 
     async def remove(self, guest: bytes) -> None:

@@ -31,7 +31,9 @@ class MessageWriter(Writer):
         """Index of the open block; number of tool calls started."""
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
-        blocks = [{"type": "thinking", "thinking": thought, "signature": ""}] if thought and self._shows_thinking else []
+        blocks = (
+            [{"type": "thinking", "thinking": thought, "signature": ""}] if thought and self._shows_thinking else []
+        )
         blocks += [{"type": "text", "text": text}] if text or not (calls or blocks) else []
         uses = [_use(call.name, verbatim(call)) for call in calls if not call.cut]
         return self._message([*blocks, *uses], self._ending(calls), self._usage())

@@ -8,7 +8,7 @@ from typing import Any
 
 from reference_nodes.http._asgi import Sender
 from reference_nodes.http._errors import ApiError
-from reference_nodes.http._generation import tell
+from reference_nodes.http._generation import send_response
 from reference_nodes.http._openai_responses import event
 from reference_nodes.http._retention import with_retention
 from reference_nodes.http.api import Translated
@@ -59,7 +59,7 @@ class Messages(Translated):
 
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
         writer = SilentWriter if self._prefill_only else MessageWriter
-        await tell(answer, request, sender, writer(answer, bool(self._ttls), self._shows_thinking))
+        await send_response(answer, request, sender, writer(answer, bool(self._ttls), self._shows_thinking))
 
     def refusal(self, error: ApiError) -> dict[str, Any]:
         kind = KINDS.get(error.status, "api_error" if error.status >= 500 else KINDS[400])

@@ -14,7 +14,7 @@ from reference_nodes.http.logprobs import read_logprobs
 from reference_nodes.http.translation import Translation
 from reference_nodes.text._structured_output import STRICT
 
-USUAL = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
+DEFAULT_SAMPLING = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
 """Ollama's default sampling parameters."""
 LATEST = ":latest"
 """Ollama's default tag, which many clients append to model names."""
@@ -44,7 +44,7 @@ def translate(body: Translation) -> None:
 def _options(body: Translation, options: Fields) -> None:
     length = options.take("num_predict", int)
     body.put("max_tokens", None if length is None else max(length, -1), "options.num_predict")
-    body.defaults.update(USUAL, max_tokens=-1)
+    body.defaults.update(DEFAULT_SAMPLING, max_tokens=-1)
     body.call("repetition_penalty", "options.repeat_penalty")
     for name, value in options.rest().items():
         body.put(name, value, f"options.{name}")

@@ -9,7 +9,7 @@ from typing import Any
 
 from reference_nodes.http._asgi import compact
 from reference_nodes.http.api import Writer
-from reference_nodes.http.logprobs import of_chat
+from reference_nodes.http.logprobs import chat_logprobs
 from reference_nodes.http.tools import Call, verbatim
 from reference_nodes.text._response import ResponseStream
 
@@ -70,7 +70,7 @@ class LineWriter(Writer):
             found["message"]["tool_calls"] = listed
         if logprobs := self._answer.judged(self._num_logprobs_sent):
             self._num_logprobs_sent += len(logprobs)
-            found["logprobs"] = of_chat(logprobs, self._answer.target.vocabulary)["content"]
+            found["logprobs"] = chat_logprobs(logprobs, self._answer.target.vocabulary)["content"]
         return {**found, "done": done}
 
     def _thinking(self, document: dict[str, Any], thought: str) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from typing import Any
 
 from reference_nodes.http._asgi import Sender
 from reference_nodes.http._errors import ApiError
-from reference_nodes.http._generation import GenerationEndpoint, tell
+from reference_nodes.http._generation import GenerationEndpoint, send_response
 from reference_nodes.http._listing import describe_model
 from reference_nodes.http._retention import parse_duration
 from reference_nodes.http.api import Api, Translated
@@ -42,7 +42,7 @@ class Ollama(Translated):
         return request if request.infill else replace(request, thoughts="apart", whole_calls=True)
 
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
-        await tell(answer, request, sender, LineWriter(answer, self.chat))
+        await send_response(answer, request, sender, LineWriter(answer, self.chat))
 
     def refusal(self, error: ApiError) -> dict[str, Any]:
         return {"error": error.text}

@@ -13,13 +13,13 @@ from reference_nodes.http.api import Writer
 from reference_nodes.http.tools import Call, arguments_of, verbatim
 from reference_nodes.text._response import ResponseStream
 
-ASKED: dict[str, Any] = {
+ECHOED_FIELDS: dict[str, Any] = {
     "instructions": None, "max_output_tokens": None, "metadata": {}, "parallel_tool_calls": True, "reasoning": None,
     "safety_identifier": None, "temperature": 1.0, "text": {"format": {"type": "text"}}, "tool_choice": "auto",
     "tools": [], "top_p": 1.0, "truncation": "disabled", "user": None,
 }  # fmt: skip
 """Request fields that a response echoes, with their defaults."""
-LONG = ("instructions", "metadata", "text")
+LARGE_FIELDS = ("instructions", "metadata", "text")
 """Echoed fields that keep-alive events omit. ``tools`` is sent empty instead, because clients require it."""
 
 PARTS = {"message": "output_text", "reasoning": "reasoning_text"}
@@ -53,7 +53,7 @@ class ResponseWriter(Writer):
             "object": "response",
             "created_at": int(time.time()),
             "model": answer.target.name if answer else asked.get("model"),
-            **{name: asked.get(name, default) for name, default in ASKED.items()},
+            **{name: asked.get(name, default) for name, default in ECHOED_FIELDS.items()},
             "background": False,
             "previous_response_id": None,
             "store": False,
@@ -79,7 +79,7 @@ class ResponseWriter(Writer):
 
     def waiting(self) -> bytes:
         # Codex ignores SSE comments. Instructions and tools can be tens of kilobytes, and were already sent twice.
-        brief = {name: value for name, value in self._response("in_progress").items() if name not in LONG}
+        brief = {name: value for name, value in self._response("in_progress").items() if name not in LARGE_FIELDS}
         return self._event("response.in_progress", response={**brief, "tools": []})
 
     def think(self, text: str) -> Iterator[bytes]:

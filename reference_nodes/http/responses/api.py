@@ -7,7 +7,7 @@ from typing import Any
 
 from reference_nodes.http._asgi import Sender
 from reference_nodes.http._errors import ApiError
-from reference_nodes.http._generation import tell
+from reference_nodes.http._generation import send_response
 from reference_nodes.http.api import Translated
 from reference_nodes.http.responses._request import translate
 from reference_nodes.http.responses._response import ResponseWriter
@@ -39,7 +39,7 @@ class Responses(Translated):
 
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
         self._writer = ResponseWriter(answer, self._request_fields, self._namespaces, self._tool_types)
-        await tell(answer, request, sender, self._writer)
+        await send_response(answer, request, sender, self._writer)
 
     def broken_off(self, error: ApiError) -> bytes:
         if self._writer is None:

@@ -19,7 +19,7 @@ from dsdpmodels.files._peers import Source, SourceFailed
 from dsdproto.errors import NodeError, PeerError
 from dsdproto.registry import ALPN_WEIGHTS, ErrorCode
 from dsdproto.wire import messages as m
-from reference_nodes.addresses import EACH
+from reference_nodes.addresses import DNS_PREFIX
 from reference_nodes.network import tls
 from reference_nodes.network._weights._stream import STREAM_ERRORS, MessageStream
 from reference_nodes.paths import DEFAULT_NAME
@@ -70,7 +70,7 @@ def find_sources(
         trusted = certified_roles(tls.peer_certificate(connection)) is None
         read = partial(_read, identity, address)
         name = (names or {}).get(node_id) or tls.peer_called(connection)
-        name = address[0].removeprefix(EACH) if name == DEFAULT_NAME else name
+        name = address[0].removeprefix(DNS_PREFIX) if name == DEFAULT_NAME else name
         sources.setdefault(node_id, Source(name, trusted, manifest, read))
         for scope in dialing.values() if trusted and manifest else ():
             scope.deadline = trio.current_time() + STRAGGLER_WAIT_S
@@ -122,7 +122,7 @@ async def _connect(identity: NodeIdentity, address: Address) -> AsyncIterator[tu
     host, port = address
     try:
         connection = await tls.connect(
-            host.removeprefix(EACH), port, identity, timeout=CONNECT_TIMEOUT_S, alpn=ALPN_WEIGHTS
+            host.removeprefix(DNS_PREFIX), port, identity, timeout=CONNECT_TIMEOUT_S, alpn=ALPN_WEIGHTS
         )
     except NodeError as error:
         raise SourceFailed(str(error)) from error

@@ -28,7 +28,7 @@ def command(script: str) -> list[str]:
 
 
 @contextmanager
-def puppet() -> Iterator[subprocess.Popen[str]]:
+def node_process() -> Iterator[subprocess.Popen[str]]:
     """Run puppet.mjs, which exits when its stdin closes."""
     with subprocess.Popen(command("puppet.mjs"), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         yield process
@@ -88,12 +88,12 @@ class Tab:
         if self.link is not None and (data := self.link.data_to_send()):
             self.do("bytes", data.hex())
 
-    def heard(self) -> list[tuple[int, Any]]:
+    def take_messages(self) -> list[tuple[int, Any]]:
         """Return the (channel, message) pairs that the tab has sent since the last call."""
         messages, self._messages = self._messages, []
         return messages
 
-    def did(self, kind: str, field: str = "value") -> list[Any]:
+    def take_events(self, kind: str, field: str = "value") -> list[Any]:
         """Return ``field`` of each event of this kind since the last call for that kind."""
         found = [event[field] for event in self._events if event["kind"] == kind]
         self._events = [event for event in self._events if event["kind"] != kind]

@@ -23,17 +23,36 @@ from dsdproto.wire.frames import encode_frame
 from tests.http.tab.node_driver import command
 from tests.suite.node_processes import cases_of
 from tests.suite.test_suite_nodejs import needs_node
-from tests.suite.test_vectors import said
+from tests.suite.test_vectors import call_example
 
 pytestmark = needs_node
 
 SAMPLING = ("philox", "word", "fixed", "choose", "choose_min_p", "siblings", "score", "adjust")
 FUNCTIONS = (*SAMPLING, "prefix", "contract", "drafter")
-PARSED_MESSAGES = ("HELLO", "READY", "PING", "PONG", "GOODBYE", "ERROR", "STATUS", "CAPACITY", "ATTACH", "ADVANCE", "DETACH")
+PARSED_MESSAGES = (
+    "HELLO",
+    "READY",
+    "PING",
+    "PONG",
+    "GOODBYE",
+    "ERROR",
+    "STATUS",
+    "CAPACITY",
+    "ATTACH",
+    "ADVANCE",
+    "DETACH",
+)
 """The messages whose fields a drafter reads."""
 CERTIFICATE_CASES = ("other-node-id", "other-cluster", "dials-another-node-id", "dials-a-hello-of-another-cluster")
 """Cases that check HELLO against a certificate. A guest has none, and trusts the node that served its page."""
-DUPLICATE_LINK_CASES = ("twins", "not-twins", "dials-a-twin", "dials-a-lower-twin", "dials-a-far-twin", "dials-one-that-restarts")
+DUPLICATE_LINK_CASES = (
+    "twins",
+    "not-twins",
+    "dials-a-twin",
+    "dials-a-lower-twin",
+    "dials-a-far-twin",
+    "dials-one-that-restarts",
+)
 """Cases with two links to one node. A tab has one link."""
 HISTORY_CASES = ("remembers-apart",)
 """Cases of a drafter that remembers other sessions. A tab does not."""
@@ -62,7 +81,9 @@ def applies(case: Case) -> bool:
 
 
 @pytest.mark.parametrize(
-    ("max_length", "min_count"), [(5000, 1300), pytest.param(1 << 30, 1446, marks=pytest.mark.slow)], ids=["short", "all"]
+    ("max_length", "min_count"),
+    [(5000, 1300), pytest.param(1 << 30, 1446, marks=pytest.mark.slow)],
+    ids=["short", "all"],
 )
 def test_the_vectors_that_concern_a_drafter(max_length: int, min_count: int) -> None:
     every = [each for name in vectors.files() for each in vectors.load(name)]
@@ -128,7 +149,7 @@ def test_random_bytes_parse_as_in_the_reference(layer: str, count: int) -> None:
     requests = [{"verb": "decode", "layer": layer, **random_request(rng, layer, messages)} for _ in range(count)]
     verdicts: Counter[bool] = Counter()
     for request, found in zip(requests, query_adapter(requests), strict=True):
-        wanted = said(request)
+        wanted = call_example(request)
         assert str(found.refusal) == str(wanted.refusal), request
         assert wanted.ok is None or differs(wanted.ok, found.ok) is None, request
         verdicts[wanted.ok is None] += 1

@@ -22,7 +22,7 @@ from dsdproto.sampling.adjust import Adjuster
 from dsdproto.testmodel import context_of
 from dsdproto.wire.messages import Advance, Attached, Contract, Detach, Propose
 from dsdproto.wire.parameters import Parameters, encode_parameters
-from tests.http.tab.node_driver import DRAFT, FEATURES, Tab, attach, contract, puppet
+from tests.http.tab.node_driver import DRAFT, FEATURES, Tab, attach, contract, node_process
 from tests.suite.test_suite_nodejs import needs_node
 
 pytestmark = needs_node
@@ -31,7 +31,7 @@ Process = subprocess.Popen[str]
 
 @pytest.fixture(scope="module")
 def process() -> Iterator[Process]:
-    with puppet() as running:
+    with node_process() as running:
         yield running
 
 
@@ -50,9 +50,9 @@ def run_to_first_draft(tab: Tab, channel: int, prompt: tuple[int, ...]) -> list[
     """Run a session up to its first draft, and return the row count of each forward pass."""
     tab.send(channel, attach(contract(prompt)))
     tab.do("wait", 500)
-    assert [type(message) for _, message in tab.heard()] == [Attached, Propose]
+    assert [type(message) for _, message in tab.take_messages()] == [Attached, Propose]
     tab.send(channel, Detach(reason=0))
-    return tab.did("forward")
+    return tab.take_events("forward")
 
 
 # ---------------------------------------------------------------- the link
@@ -63,20 +63,20 @@ def test_reconnect_backs_off_and_resets_after_a_stable_link(process: Process) ->
     tab.do("break", "connect")
     tab.do("start")
     tab.do("wait", 60_000)
-    pauses = [after - before for before, after in pairwise(tab.did("dial", "at"))]
+    pauses = [after - before for before, after in pairwise(tab.take_events("dial", "at"))]
     for pause, longest in zip(pauses[:7], (500, 1000, 2000, 4000, 8000, 15_000, 15_000), strict=True):
         assert 0.75 * longest <= pause <= longest
-    assert [(status["state"], status["fault"]) for status in tab.did("tell")] == [("away", "no network")]
+    assert [(status["state"], status["fault"]) for status in tab.take_events("tell")] == [("away", "no network")]
     tab.do("break", None)
-    while not tab.did("dial"):
+    while not tab.take_events("dial"):
         tab.do("wait", 1000)
     tab.accept()
     for _ in range(20):
         tab.do("wait", 1000)
     tab.do("lose")
     tab.do("wait", 501)
-    assert len(tab.did("dial")) == 1
-    states = [(status["state"], status["fault"]) for status in tab.did("tell")]
+    assert len(tab.take_events("dial")) == 1
+    states = [(status["state"], status["fault"]) for status in tab.take_events("tell")]
     assert states == [("ready", None), ("away", "the link was lost")]
 
 
@@ -84,7 +84,7 @@ def test_socket_that_never_opens_is_dropped_silently(process: Process) -> None:
     tab = Tab(process)
     tab.do("start")
     tab.do("wait", 10_501)
-    assert (tab.did("send"), tab.did("close", "at"), len(tab.did("dial"))) == ([], [10_000], 2)
+    assert (tab.take_events("send"), tab.take_events("close", "at"), len(tab.take_events("dial"))) == ([], [10_000], 2)
 
 
 def test_stop_sends_goodbye_and_restart_keeps_the_cache(process: Process) -> None:
@@ -93,13 +93,24 @@ def test_stop_sends_goodbye_and_restart_keeps_the_cache(process: Process) -> Non
     tab.do("wait", 30)
     tab.do("stop")
     tab.do("wait", 60_000)
-    assert (tab.ended, len(tab.did("dial")), tab.did("forward")) == ("the peer left (reason 0)", 1, [16, 16])
-    assert tab.did("tell")[-1] == {"state": "away", "sessions": 0, "steps": 0, "read": 32, "stepMs": 0, "fault": None}
-    tab.heard()
+    assert (tab.ended, len(tab.take_events("dial")), tab.take_events("forward")) == (
+        "the peer left (reason 0)",
+        1,
+        [16, 16],
+    )
+    assert tab.take_events("tell")[-1] == {
+        "state": "away",
+        "sessions": 0,
+        "steps": 0,
+        "read": 32,
+        "stepMs": 0,
+        "fault": None,
+    }
+    tab.take_messages()
     tab.do("start")
     tab.do("start")
     tab.accept()
-    assert (run_to_first_draft(tab, 2, token_range(40)), len(tab.did("dial"))) == ([8], 1)
+    assert (run_to_first_draft(tab, 2, token_range(40)), len(tab.take_events("dial"))) == ([8], 1)
 
 
 def test_stop_ends_the_dialing_too(process: Process) -> None:
@@ -107,20 +118,20 @@ def test_stop_ends_the_dialing_too(process: Process) -> None:
     tab.do("lose")
     tab.do("stop")
     tab.do("wait", 60_000)
-    assert len(tab.did("dial")) == 1
+    assert len(tab.take_events("dial")) == 1
 
 
 def test_a_text_message_ends_the_link(process: Process) -> None:
     tab = connected_tab(process)
     tab.do("text", "hello")
-    assert len(tab.did("close")) == 1 and "text" in tab.did("tell")[-1]["fault"]
+    assert len(tab.take_events("close")) == 1 and "text" in tab.take_events("tell")[-1]["fault"]
 
 
 def test_resumed_tab_pings_before_timing_out(process: Process) -> None:
     tab = connected_tab(process)
     tab.do("freeze", 60_000)
     tab.do("wait", 999)
-    assert (tab.ended, tab.did("close")) == (None, [])
+    assert (tab.ended, tab.take_events("close")) == (None, [])
     tab.do("wait", 4001)  # the reply to its PING arrives after the timeout
     assert tab.ended is not None and "HEARTBEAT_TIMEOUT" in tab.ended
 
@@ -149,12 +160,19 @@ def test_an_accepted_draft_is_not_computed_again(process: Process) -> None:
     tab = connected_tab(process)
     tab.send(2, attach(contract(token_range(5)), credit=4, width=1))
     tab.do("wait", 500)
-    assert tab.did("forward") == [5, 1, 1, 1]
+    assert tab.take_events("forward") == [5, 1, 1, 1]
     tab.send(2, Advance(position=9, ref=3, tokens=(1,), credit=1))
     tab.do("wait", 500)
-    assert tab.did("forward") == [1]
+    assert tab.take_events("forward") == [1]
     tab.send(2, Detach(reason=0))
-    assert tab.did("tell")[-1] == {"state": "ready", "sessions": 0, "steps": 5, "read": 4, "stepMs": 20, "fault": None}
+    assert tab.take_events("tell")[-1] == {
+        "state": "ready",
+        "sessions": 0,
+        "steps": 5,
+        "read": 4,
+        "stepMs": 20,
+        "fault": None,
+    }
 
 
 def test_the_newest_session_goes_first_and_stays_when_two_do_not_fit(process: Process) -> None:
@@ -162,9 +180,9 @@ def test_the_newest_session_goes_first_and_stays_when_two_do_not_fit(process: Pr
     tab.send(2, attach(contract(token_range(30, 100))))
     tab.send(4, attach(contract(token_range(30, 200))))
     tab.do("wait", 500)
-    assert [channel for channel, message in tab.heard() if isinstance(message, Propose)] == [4, 2]
+    assert [channel for channel, message in tab.take_messages() if isinstance(message, Propose)] == [4, 2]
     tab.send(4, Advance(position=35, ref=0, tokens=token_range(5)))
-    assert tab.heard() == [(2, Detach(reason=DetachReason.OVERLOADED))]
+    assert tab.take_messages() == [(2, Detach(reason=DetachReason.OVERLOADED))]
 
 
 def test_a_text_that_outgrows_the_cache_is_drafted_to_its_last_position_and_left(process: Process) -> None:
@@ -172,11 +190,11 @@ def test_a_text_that_outgrows_the_cache_is_drafted_to_its_last_position_and_left
     tab.send(2, attach(contract(token_range(20)), credit=64))
     for position in range(20, 32):
         tab.do("wait", 200)
-        last = tab.heard()
+        last = tab.take_messages()
         tab.send(2, Advance(position=position + 1, ref=0, tokens=(1,)))
     assert [(type(message), message.position) for _, message in last] == [(Propose, 31)]
-    assert tab.heard() == [(2, Detach(reason=DetachReason.LEAVING))]
-    assert "32 positions" in tab.did("tell")[-1]["fault"]
+    assert tab.take_messages() == [(2, Detach(reason=DetachReason.LEAVING))]
+    assert "32 positions" in tab.take_events("tell")[-1]["fault"]
     assert run_to_first_draft(tab, 4, token_range(31, 500))[-2:] == [16, 15]
 
 
@@ -185,7 +203,7 @@ def test_a_model_that_fails_costs_its_session_and_leaves_no_empty_slots_behind(p
     tab.do("break", "forward")
     tab.send(2, attach(contract(token_range(20))))
     tab.do("wait", 100)
-    assert tab.heard()[-1][1].code == ErrorCode.COMPUTE_FAILED
+    assert tab.take_messages()[-1][1].code == ErrorCode.COMPUTE_FAILED
     tab.do("break", None)
     assert run_to_first_draft(tab, 4, token_range(20)) == [16, 4]
 
@@ -199,7 +217,7 @@ def drafted_stream(process: Process, terms: Contract, count: int) -> list[int]:
     tab.send(2, attach(terms))
     while len(stream) < count:
         tab.do("wait", 3000)
-        stream += tab.heard()[-1][1].tokens
+        stream += tab.take_messages()[-1][1].tokens
         tab.send(2, Advance(position=len(terms.prompt) + len(stream), ref=len(stream), tokens=()))
     return stream
 
@@ -282,7 +300,7 @@ def test_drafts_match_the_reference_each_round(process: Process, seed: int, monk
         took = usual * rng.uniform(0.7, 1.3)
         tab.do("wait", took)
         reference.wait(took)
-        assert tab.heard() == reference.sent
+        assert tab.take_messages() == reference.sent
         trees += sum(isinstance(sent, Propose) and sent.parents is not None for _, sent in reference.sent)
         reference.sent.clear()
         count = rng.randint(1, 3)

@@ -183,7 +183,23 @@ def test_a_receipt_survives_binary64(seed: int, number: Callable[[str], Any], re
         check_signatures(Receipt.parse(shown))
 
 
-BAD_VALUES = (None, True, -1, 0.5, 10**400, float("inf"), float("nan"), "", "-1", "\ud800", [], [[]], [None], {}, {"a": 1})
+BAD_VALUES = (
+    None,
+    True,
+    -1,
+    0.5,
+    10**400,
+    float("inf"),
+    float("nan"),
+    "",
+    "-1",
+    "\ud800",
+    [],
+    [[]],
+    [None],
+    {},
+    {"a": 1},
+)
 
 
 def test_malformed_file_gets_a_clear_error(receipts: dict[Any, Document]) -> None:

@@ -33,7 +33,13 @@ from tests.nodes.control.up_cluster import Swarm, in_swarm
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, VerdictGate, drafter, in_trio
 
 RELEASED = Path(__file__).parents[2] / "released" / "status-0.3.0.json"
-UP_STATUS = {"model": TARGET, "why": "first", "doing": None, "trouble": None, "survival": {"safe": False, "text": "Add one."}}
+UP_STATUS = {
+    "model": TARGET,
+    "why": "first",
+    "doing": None,
+    "trouble": None,
+    "survival": {"safe": False, "text": "Add one."},
+}
 
 
 class FakeController:
@@ -128,7 +134,7 @@ async def test_commands_report_missing_layers_consistently(
 @in_swarm
 async def test_status_follows_placement_changes(swarm: Swarm) -> None:
     def status() -> str:
-        return overview_text([status_document(each.node) for each in swarm.living])
+        return overview_text([status_document(each.node) for each in swarm.running])
 
     capacity = ModelCapacity(False, 8, 8)
     await swarm.up(room=capacity, layers="0:8")
@@ -226,8 +232,14 @@ def test_response_survives_one_of_three_voters(released: list[Any]) -> None:
     [
         ({"models": []}, "Not ready: no model is available.\n  No leader reaches a machine with a model. Run `dsdp up"),
         ({"roles": ["verifier"]}, "Not ready: no model is available.\n  No leader is reachable. Run `dsdp up`"),
-        ({"models": [], "up": UP_STATUS | {"doing": "fetching it"}}, "is unavailable.\n  one is fetching it.\n  Try again"),
-        ({"up": UP_STATUS | {"model": "new"}}, f"Not ready: {TARGET} is available; new is unavailable.\n  A machine with"),
+        (
+            {"models": [], "up": UP_STATUS | {"doing": "fetching it"}},
+            "is unavailable.\n  one is fetching it.\n  Try again",
+        ),
+        (
+            {"up": UP_STATUS | {"model": "new"}},
+            f"Not ready: {TARGET} is available; new is unavailable.\n  A machine with",
+        ),
         ({"up": UP_STATUS | {"trouble": "no room"}}, "is available, but there are problems.\n  one: no room.\n"),
         ({"dialing": [{"peer": "old:1", "error": "refused"}]}, "All is well"),
         ({"dialing": [{"peer": "old:1", "error": "refused"}], "links": []}, "one cannot reach old:1: refused"),
@@ -255,4 +267,6 @@ def test_statistics_begin_with_the_drafted_share() -> None:
 def test_clauses_go_to_a_last_line() -> None:
     fault = PeerError(ErrorCode.MESSAGE_INVALID, "S-PAR-1", "it is odd")
     output = with_details(f"it ended: {fault}, and failed (clause Q-53). See TM-1 (RFC-1).")
-    assert output == "it ended: it is odd, and failed. See TM-1 (RFC-1).\n  details: clause S-PAR-1, Q-53 of the protocol"
+    assert (
+        output == "it ended: it is odd, and failed. See TM-1 (RFC-1).\n  details: clause S-PAR-1, Q-53 of the protocol"
+    )

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from dsdproto.registry import Role
-from reference_nodes._local.pid_file import announced, process_of, take_request
+from reference_nodes._local.pid_file import hold_pid_file, process_of, take_request
 from reference_nodes.cli._loaded import loaded_models
 from reference_nodes.cli.main import main
 from reference_nodes.node import open_node
@@ -48,7 +48,7 @@ async def running(testbed, target):
     config = testbed.config(Role.VERIFIER, Role.DRAFTER, identity=identity, target=target, draft="ngram")
 
     async def serve(task_status):
-        with announced(identity.directory):
+        with hold_pid_file(identity.directory):
             async with open_node(config) as node:
                 task_status.started(node)
                 while not take_request(identity.directory):

@@ -15,7 +15,7 @@ from dsdpmodels import _model_info
 from dsdpmodels.base import ModelError
 from dsdpmodels.embedding import find_model, stored_models
 from dsdpmodels.files import ollama_models
-from dsdpmodels.files._hub.cache import SHORT
+from dsdpmodels.files._hub.cache import ALIASES
 from dsdpmodels.files._served_names import alias, remember, served_name
 from dsdpmodels.files.models_store import Q4, locate, meant
 from dsdpmodels.files.tokens import vocabulary_of
@@ -69,7 +69,7 @@ def typed(request, tmp_path):
     kind, cache = request.param.removesuffix(Q4), tmp_path / "cache"
     if kind in ("hub", "short"):
         name = "acme/tiny" if kind == "hub" else "smollm2-360m"
-        shutil.copytree(write_folder(tmp_path / "source"), in_cache(cache, SHORT.get(name, name)), dirs_exist_ok=True)
+        shutil.copytree(write_folder(tmp_path / "source"), in_cache(cache, ALIASES.get(name, name)), dirs_exist_ok=True)
     elif kind == "hub-gguf":
         write_gguf(in_cache(cache, "acme/tiny-GGUF") / "tiny-F32.gguf")
         name = "acme/tiny-GGUF:f32"

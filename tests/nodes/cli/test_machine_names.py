@@ -24,7 +24,7 @@ def testbed(tmp_path: Path) -> LiveCluster:
 
 
 def named_config(testbed: LiveCluster, name: str, role: Role, leader: Node | None = None) -> NodeConfig:
-    identity = create_identity(testbed.cluster, testbed.home / f"home{testbed.made}", name)
+    identity = create_identity(testbed.cluster, testbed.home / f"home{testbed.num_identities}", name)
     if leader is None:
         return testbed.config(role, Role.VERIFIER, identity=identity)
     return testbed.config(role, identity=identity, peers=(leader.address,))

@@ -13,7 +13,7 @@ from dsdpmodels.files.tokens import Text, vocabulary_of
 from reference_nodes.cli.main import main
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._saved_state import SavedState, save_state
-from tests.support.hub_server import allow_only, serving
+from tests.support.hub_server import allow_only, serve_hub
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder, write_tokenizer
 
@@ -88,7 +88,7 @@ def test_a_model_of_the_hub_is_explained_without_its_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write_folder(tmp_path / "hub" / "acme" / "tiny")
-    with serving(tmp_path / "hub") as hub:
+    with serve_hub(tmp_path / "hub") as hub:
         allow_only(monkeypatch, hub.url)
         found = json.loads(run_models(capsys, "acme/tiny", "--json"))
         text = run_models(capsys, "acme/tiny")

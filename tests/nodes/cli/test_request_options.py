@@ -79,7 +79,9 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Serve:
     testbed, opens, sessions = LiveCluster.create(tmp_path), list[Open](), list[dict[str, Any]]()
     leader_open, client_open = opening.open_session, _response.open_session
     monkeypatch.setattr(opening, "open_session", lambda *all: (opens.append(all[2]), leader_open(*all))[1])
-    monkeypatch.setattr(_response, "open_session", lambda *all, **more: (sessions.append(more), client_open(*all, **more))[1])
+    monkeypatch.setattr(
+        _response, "open_session", lambda *all, **more: (sessions.append(more), client_open(*all, **more))[1]
+    )
     monkeypatch.setattr(sys, "stdin", sys.stdin)
 
     @asynccontextmanager

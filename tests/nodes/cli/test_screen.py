@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 from dsdproto.roles.client import Waiting
-from reference_nodes.cli._response_display import tell_stall
+from reference_nodes.cli._response_display import report_stall
 from reference_nodes.cli.output import WholeAnswer, say
 from reference_nodes.text._session_stats import Stall
 from reference_nodes.text._wait_status import WaitingLine
@@ -181,7 +181,7 @@ def test_wait_reason_appears_below_the_text() -> None:
         line(None)
         line(Waiting(0, 48, 49))
         assert terminal.lines == ["The sky", "prefill: 48 of 49 tokens"]
-        tell_stall(Stall(2, "lost", 0.0))
+        report_stall(Stall(2, "lost", 0.0))
         assert terminal.lines == ["The sky", "note: interrupted after 2 tokens: lost;"]
         answer.say([(" is blue.", 0)])
         assert terminal.lines == ["The sky is blue."]

@@ -16,7 +16,7 @@ import trio
 from dsdproto.errors import NodeError
 from dsdproto.registry import Role
 from reference_nodes import trust
-from reference_nodes._local.pid_file import announced
+from reference_nodes._local.pid_file import hold_pid_file
 from reference_nodes.cli import up_command
 from reference_nodes.cli._up_options import savable_options
 from reference_nodes.cli.main import main, make_parser
@@ -217,9 +217,7 @@ def test_a_start_that_fails_keeps_nothing(machine: Machine) -> None:
 
 
 @in_trio
-async def test_join_saves_network_options_and_drops_the_old_model(
-    machine: Machine, tmp_path: Path
-) -> None:
+async def test_join_saves_network_options_and_drops_the_old_model(machine: Machine, tmp_path: Path) -> None:
     await trio.to_thread.run_sync(machine.up, "--model", "tm-1", "--threads", "2")
     machine.on_start = fail
     async with offering(trust.init_cluster(cluster_dir(tmp_path / "other"), "other")) as (token, _):
@@ -232,7 +230,7 @@ async def test_join_saves_network_options_and_drops_the_old_model(
 
 def test_options_are_not_lost_while_a_node_runs(machine: Machine) -> None:
     machine.up("--model", "tm-1", "--port", "7300")
-    with announced(machine.directory):
+    with hold_pid_file(machine.directory):
         machine.up("--model", "tm-1:v=512")
         assert "next start" not in machine.output
         machine.on_start = lambda: change_options(machine.directory, {"model": "wished-elsewhere"})

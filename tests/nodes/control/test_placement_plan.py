@@ -175,7 +175,9 @@ def spans(machines: list[Machine]) -> dict[str, Span | None]:
 @pytest.mark.parametrize("seeds", [1000, pytest.param(200_000, marks=pytest.mark.campaign)])
 def test_any_machines(seeds: int) -> None:
     for seed in range(seeds):
-        machines = [replace(each, keeps=False) if each.fixed and not each.holds else each for each in random_machines(seed)]
+        machines = [
+            replace(each, keeps=False) if each.fixed and not each.holds else each for each in random_machines(seed)
+        ]
         context, wanted = f"seed {seed}: {machines}", spans(machines)
         assert plan(random.Random(seed).sample(machines, len(machines)), LAYERS) == plan(machines, LAYERS), context
         assert bool(copies([span for span in wanted.values() if span], LAYERS)) == can_hold(machines, LAYERS), context
@@ -188,7 +190,9 @@ def test_any_machines(seeds: int) -> None:
                 after = spans([replace(each, holds=wanted[each.id]) if each in moved else each for each in machines])
                 # Once all have moved, a machine that did not may turn out to be needed no more.
                 spare = [each.id for each in machines if count == len(moving) and each not in moving]
-                assert all(after[name] == wanted[name] or (name in spare and not after[name]) for name in after), context
+                assert all(after[name] == wanted[name] or (name in spare and not after[name]) for name in after), (
+                    context
+                )
 
 
 # ---------------------------------------------------------------- routing and fault tolerance

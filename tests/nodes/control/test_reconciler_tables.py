@@ -232,8 +232,12 @@ def test_start_fails_while_the_user_can_correct_it(saved, settings, error):
 
 
 def test_repeated_options_need_no_cluster():
-    saved = SavedState(RoleAssignment(DRAFTER_ROLES, "b", "ngram", ""), wish=B, asked={"model": "b", "roles": "drafter,voter"})
-    driver = Driver(saved, {e.ChooseRoles: NO_LEADER}, model="b", roles=DRAFTER_ROLES, typed=frozenset({"model", "roles"}))
+    saved = SavedState(
+        RoleAssignment(DRAFTER_ROLES, "b", "ngram", ""), wish=B, asked={"model": "b", "roles": "drafter,voter"}
+    )
+    driver = Driver(
+        saved, {e.ChooseRoles: NO_LEADER}, model="b", roles=DRAFTER_ROLES, typed=frozenset({"model", "roles"})
+    )
     assert driver.state.opening == saved.part
 
 

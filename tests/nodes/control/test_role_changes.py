@@ -47,33 +47,33 @@ RECOVERY_S = GRACE + 10
 async def test_with_three_machines_another_one_leads_and_the_first_may_die(swarm: Swarm) -> None:
     one, two = await swarm.up(), await swarm.up(room=ModelCapacity())
     await trio.sleep(GRACE + AGREE)
-    assert not two.parts and "requires three machines" in one.controller.document()["survival"]["text"]
+    assert not two.assignments and "requires three machines" in one.controller.document()["survival"]["text"]
     three = await swarm.up(seconds=0.9)
     await swarm.until(lambda: one.safe and two.safe, RECOVERY_S + AGREE)
-    assert three.roles == set(FOUNDER) and "if the other machine with the model fails" in three.parts[0].why
+    assert three.roles == set(FOUNDER) and "if the other machine with the model fails" in three.assignments[0].why
     await swarm.ask(three, quorum=True)
     # Only its reported speed is low. tests/lab/test_home_network.py routes between machines that really differ.
     assert three.node.host.machine.roles[Role.LEADER].preferred[0] == one.node.node_id
     terms = replace(contract(200), commit_profile=CommitProfile.QUORUM)
     async with open_session(two.node, terms, leader=one.node.node_id) as session:
         async for _ in session:
-            if session.tokens and one in swarm.living:
+            if session.tokens and one in swarm.running:
                 await swarm.kill(one)
     assert (
         tuple(session.tokens) == target_only(terms) and three.node.host.machine.roles[Role.LEADER].totals.takeovers == 1
     )
-    await swarm.again(one)
+    await swarm.restart(one)
     await trio.sleep(SETTLE + AGREE)
-    assert [len(each.parts) for each in (one, two, three)] == [0, 0, 1]
+    assert [len(each.assignments) for each in (one, two, three)] == [0, 0, 1]
 
 
 @in_swarm
 async def test_equal_machine_loads_the_target_and_keeps_it_while_busy(swarm: Swarm) -> None:
     one, two = await swarm.up(seconds=0.1), await swarm.up(seconds=0.1)
-    await swarm.until(lambda: two.parts, 60)
+    await swarm.until(lambda: two.assignments, 60)
     two.seconds = 2.0
     await trio.sleep(SETTLE + AGREE)
-    assert two.roles == set(FOUNDER) and two.serves == {TARGET} and len(two.parts) == 1
+    assert two.roles == set(FOUNDER) and two.serves == {TARGET} and len(two.assignments) == 1
     assert one.node.host.machine.roles[Role.LEADER].preferred == (one.node.node_id, two.node.node_id)
 
 
@@ -86,16 +86,16 @@ async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swar
     await swarm.ask(three)
     assert "no other machine can run the model" in one.controller.document()["survival"]["text"]
     await swarm.kill(two)
-    await swarm.until(lambda: three.parts, RECOVERY_S)
-    assert (three.parts[0].roles, three.parts[0].layers) == (STAGE, "8:16")
-    assert load_state(three.identity.directory).part == three.parts[0]
+    await swarm.until(lambda: three.assignments, RECOVERY_S)
+    assert (three.assignments[0].roles, three.assignments[0].layers) == (STAGE, "8:16")
+    assert load_state(three.identity.directory).part == three.assignments[0]
     await trio.sleep(GRACE)
     await swarm.ask(three)
-    await swarm.again(two)
-    await swarm.until(lambda: len(three.parts) == 2, SETTLE + 10)
-    assert three.roles == set(DRAFTER) and three.parts[1].draft_model == "ngram"
+    await swarm.restart(two)
+    await swarm.until(lambda: len(three.assignments) == 2, SETTLE + 10)
+    assert three.roles == set(DRAFTER) and three.assignments[1].draft_model == "ngram"
     await swarm.ask(three)
-    assert not one.parts and not two.parts
+    assert not one.assignments and not two.assignments
 
 
 @in_swarm
@@ -108,7 +108,7 @@ async def test_model_is_split_again_after_head_failure(swarm: Swarm) -> None:
     await swarm.until(lambda: two.serves or three.serves, RECOVERY_S + AGREE)
     await trio.sleep(AGREE)
     await swarm.ask(two)
-    assert len(two.parts) == len(three.parts) == 1
+    assert len(two.assignments) == len(three.assignments) == 1
 
 
 @in_swarm
@@ -119,7 +119,9 @@ async def test_head_restarts_for_a_stage_with_less_context(swarm: Swarm) -> None
     object.__setattr__(three.compute, "cache_tokens", 1024)
     await swarm.until(lambda: one.serves, 5)
     await swarm.kill(two)
-    await swarm.until(lambda: any(0 < offer.max_context < 1024 for offer in one.node.hello.models), RECOVERY_S + GRACE + 5)
+    await swarm.until(
+        lambda: any(0 < offer.max_context < 1024 for offer in one.node.hello.models), RECOVERY_S + GRACE + 5
+    )
     await swarm.ask(three)
 
 
@@ -134,7 +136,7 @@ async def test_slow_machine_is_benchmarked_only_before_it_opens(swarm: Swarm) ->
     assert two.roles == set(DRAFTER) and swarm.forecasts == 1
     await swarm.kill(two)
     two.seconds = 1.0
-    await swarm.again(two)
+    await swarm.restart(two)
     await swarm.until(lambda: two.serves == {OTHER}, RECOVERY_S)
 
 
@@ -144,7 +146,9 @@ async def test_overrated_third_machine_becomes_a_drafting_standby(swarm: Swarm) 
     await swarm.up(room=ModelCapacity())
     three = await swarm.up(VERIFIER, seconds=0.1, found=DraftResults.of(TARGET, [("ngram", 1.5)], tried=True))
     await trio.sleep(60)
-    assert [(assignment.roles, assignment.why[:16]) for assignment in three.parts] == [(FOUNDER, "it takes over if")]
+    assert [(assignment.roles, assignment.why[:16]) for assignment in three.assignments] == [
+        (FOUNDER, "it takes over if")
+    ]
 
 
 @in_swarm
@@ -153,8 +157,8 @@ async def test_faster_machine_takes_over_between_responses(swarm: Swarm) -> None
     await swarm.until(lambda: two.state.speed.seconds and one.state.speed.seconds, 30)
     async with open_session(one.node, contract()):
         await trio.sleep(SETTLE)
-        assert not two.parts and two.state.holds is None
-    await swarm.until(lambda: two.parts, AGREE)
+        assert not two.assignments and two.state.holds is None
+    await swarm.until(lambda: two.assignments, AGREE)
     await trio.sleep(AGREE)
     await swarm.ask(one)
     assert two.models.verifiers[TARGET].counters.forwards, "the first machine's leader asks the faster one"
@@ -176,7 +180,9 @@ async def test_pinned_verifier_follows_the_clusters_model(swarm: Swarm) -> None:
     one = await swarm.up(why=AS_ASKED)
     await one.controller.wish(OTHER)
     await swarm.until(lambda: one.serves == {OTHER}, 2 * SETTLE)
-    assert [(assignment.roles, assignment.model, assignment.why) for assignment in one.parts] == [(FOUNDER, OTHER, AS_ASKED)]
+    assert [(assignment.roles, assignment.model, assignment.why) for assignment in one.assignments] == [
+        (FOUNDER, OTHER, AS_ASKED)
+    ]
 
 
 @in_swarm
@@ -188,13 +194,13 @@ async def test_another_model_takes_the_place_of_the_first_on_all_machines(swarm:
     await swarm.until(lambda: OTHER in one.serves, 10)
     await swarm.ask(two, OTHER)
     await swarm.until(lambda: one.serves == three.serves == {OTHER}, 2 * SETTLE)
-    drafts = {offer.vocabulary_size for each in swarm.living for offer in each.node.hello.models}
+    drafts = {offer.vocabulary_size for each in swarm.running for offer in each.node.hello.models}
     assert drafts == {256} and (await Catalogue(two.node).find(None)).name == OTHER
-    assert [len(each.parts) for each in (one, two, three)] == [1, 1, 2]
+    assert [len(each.assignments) for each in (one, two, three)] == [1, 1, 2]
     gc.collect()
     assert old() is None, "the old model was not freed"
     await swarm.kill(one)
-    await swarm.again(one)
+    await swarm.restart(one)
     assert one.serves == {OTHER}
 
 
@@ -233,7 +239,7 @@ async def test_a_failed_download_is_retried_when_its_source_returns(swarm, monke
     await swarm.until(lambda: two.state.failures, RECOVERY_S)
     await trio.sleep(5)
     assert two.state.failures
-    await swarm.again(one)
+    await swarm.restart(one)
     await swarm.until(lambda: not two.state.failures, 5)
 
 
@@ -258,7 +264,7 @@ async def test_request_loads_a_local_model_temporarily(swarm: Swarm, monkeypatch
     await swarm.until(lambda: one.node.loaded[Role.DRAFTER].offer.vocabulary_size == 256, 20)
     await swarm.until(lambda: two.roles == set(DRAFTER), 40)
     await swarm.until(lambda: one.node.loaded[Role.DRAFTER].offer.vocabulary_size == 512, 5)
-    assert not one.parts and not two.parts, "no role change is saved for the next start"
+    assert not one.assignments and not two.assignments, "no role change is saved for the next start"
 
 
 @in_swarm
@@ -318,12 +324,12 @@ async def test_a_change_that_fails_to_load_is_undone_on_all_machines(
     await two.controller.wish(OTHER)
     await swarm.until(lambda: one.state.model == OTHER, 5)
     await swarm.kill(two)
-    await swarm.again(two)  # The machine that asked for the change still undoes it after a restart.
+    await swarm.restart(two)  # The machine that asked for the change still undoes it after a restart.
     await swarm.until(lambda: one.state.model == two.state.model == TARGET, 3 * AGREE)
     assert "ZeroDivisionError" in two.controller.document()["refused"][OTHER]
     await trio.sleep(2 * SETTLE)
     await swarm.ask(two)
-    assert not one.parts and not two.parts and load_state(two.identity.directory).rollback is None
+    assert not one.assignments and not two.assignments and load_state(two.identity.directory).rollback is None
 
 
 @in_swarm
@@ -397,7 +403,7 @@ async def test_a_better_draft_model_takes_over_and_is_saved(swarm: Swarm, monkey
 
     monkeypatch.setattr(_runner, "_better_drafter", compare)
     one = await swarm.up(found=DraftResults.of(TARGET, [("ngram", 1.1), (DRAFT, 1.5)], tried=True))
-    await swarm.until(lambda: "swapped" in one.said, 40)
+    await swarm.until(lambda: "swapped" in one.messages, 40)
     await swarm.ask(one)
     assert one.node.loaded[Role.DRAFTER].offer.name == load_state(one.identity.directory).part.draft_model == DRAFT
 
@@ -429,4 +435,4 @@ async def test_a_folder_of_the_same_name_replaces_the_model_everywhere(swarm: Sw
     await one.controller.wish(str(new))
     await swarm.until(lambda: "parrot" not in two.serves, 5)
     assert (await catalogue.find(None)).vocabulary.digest != before
-    assert any("differ from the cluster's" in line for line in two.said)
+    assert any("differ from the cluster's" in line for line in two.messages)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from dsdproto.registry import Role
 from reference_nodes.control._assignment import MAX_DRAFTS, Costs, DraftCost, RoleAssignment, decide, speedup
 from reference_nodes.control._draft_results import DraftResults
-from reference_nodes.control._saved_state import FILE, SavedState, keep_to, load_state, save_state
+from reference_nodes.control._saved_state import FILE, SavedState, load_state, save_draft_model, save_state
 
 NGRAM, SMALL = DraftCost(0.1, 1e-5), DraftCost(0.84, 0.005)
 
@@ -65,7 +65,7 @@ def test_measurements_are_saved(tmp_path: Path) -> None:
     state = SavedState(assignment, ("10.0.0.1:7171",), found)
     save_state(tmp_path, state)
     assert load_state(tmp_path) == state
-    keep_to(tmp_path, found, "ngram")
+    save_draft_model(tmp_path, found, "ngram")
     assert load_state(tmp_path) == replace(state, part=replace(assignment, draft_model="ngram"))
     for damaged in ("", "[]", '{"v": 9}', '{"v": 1, "part": {"roles": ["king"]}, "peers": []}'):
         (tmp_path / FILE).write_text(damaged)

@@ -14,7 +14,10 @@ def test_a_better_model_is_recommended_where_it_fits_and_is_quick_enough() -> No
         found = better_than(weights, four, int(room), rate)
         return found and found.name
 
-    assert recommended(small) == recommended(middle) == "smollm2-1.7b" and recommended(large) is recommended(large, four=True) is None
+    assert (
+        recommended(small) == recommended(middle) == "smollm2-1.7b"
+        and recommended(large) is recommended(large, four=True) is None
+    )
     assert recommended(small, room=3e9) == recommended(small, rate=8e9) == "smollm2-1.7b:q4"
     assert recommended(small, room=1e9) == "smollm2-360m" and recommended(small, rate=1e9) == "smollm2-360m:q4"
     assert recommended(small, room=1e8) is None

@@ -21,7 +21,13 @@ from reference_nodes.control import _initial_roles
 from reference_nodes.control._assignment import FOUNDER, RoleAssignment
 from reference_nodes.control._events import ChooseRoles
 from reference_nodes.control._initial_roles import Preparation
-from reference_nodes.control._layer_assignment import choose, layers_here, missing_part, spare_part, whole_or_first
+from reference_nodes.control._layer_assignment import (
+    add_standby_layers,
+    assign_missing_layers,
+    choose,
+    layers_here,
+    whole_or_first,
+)
 from reference_nodes.control._membership import enter
 from reference_nodes.control._saved_state import SavedState, load_state, save_state
 from reference_nodes.control._settings import UpSettings
@@ -92,7 +98,10 @@ async def test_the_first_machine_takes_what_fits(small_memory: str) -> None:
     settings = UpSettings(small_memory, "ngram", first=True)
     assignment, _ = await Preparation(settings, membership.identity, (), None).run(ChooseRoles(""))
     assert (assignment.roles, assignment.layers) == (FOUNDER, "0:1")
-    assert assignment.why.startswith("it can hold only layer 0 of the 4 of ") and "other machines load the rest" in assignment.why
+    assert (
+        assignment.why.startswith("it can hold only layer 0 of the 4 of ")
+        and "other machines load the rest" in assignment.why
+    )
     save_state(membership.identity.directory, SavedState(assignment))
     assert load_state(membership.identity.directory).part == assignment
 
@@ -109,7 +118,9 @@ async def test_next_machine_takes_missing_layers(small_memory: str, monkeypatch:
         return [head]
 
     monkeypatch.setattr(_initial_roles, "_peers_in_reach", peers_in_reach)
-    assignment, _ = await Preparation(UpSettings(small_memory), membership.identity, ("10.0.0.1:7171",), None).run(ChooseRoles(""))
+    assignment, _ = await Preparation(UpSettings(small_memory), membership.identity, ("10.0.0.1:7171",), None).run(
+        ChooseRoles("")
+    )
     assert (assignment.roles, assignment.layers) == ((Role.VOTER, Role.STAGE), "1:3")
 
 
@@ -117,10 +128,10 @@ def test_a_peer_cannot_make_a_newcomer_load_a_path_or_a_limited_peers_model(smal
     def head(model: str, limited: bool) -> list[Peer]:
         return [Peer(HELLO, PeerReport(head=HeadReport(model=model, layers=16, own=8, complete=0)), limited)]
 
-    assert missing_part(head(TARGET, False), None, Compute(), print).layers == "8:16"
-    assert missing_part(head(TARGET, True), None, Compute(), print) is None
-    assert missing_part(head(small_memory, False), None, Compute(), print).roles == (Role.VOTER,)
-    assert missing_part([{"group": "second floor"}], None, Compute(), print) is None
+    assert assign_missing_layers(head(TARGET, False), None, Compute(), print).layers == "8:16"
+    assert assign_missing_layers(head(TARGET, True), None, Compute(), print) is None
+    assert assign_missing_layers(head(small_memory, False), None, Compute(), print).roles == (Role.VOTER,)
+    assert assign_missing_layers([{"group": "second floor"}], None, Compute(), print) is None
 
 
 @in_trio
@@ -139,12 +150,12 @@ async def test_read_prompts_overrides_a_trial_that_chose_verifying(tmp_path, mon
 def test_idle_machine_holds_spare_layers(small_memory: str) -> None:
     nodes = [{"group": {"model": name_of(locate(small_memory)), "here": [0, 2], "elsewhere": [[2, 4]], "missing": ""}}]
     idle = RoleAssignment((Role.VOTER,), None, None, "no draft model runs here: it keeps votes")
-    assignment = spare_part(idle, nodes, small_memory, Compute(), print)
+    assignment = add_standby_layers(idle, nodes, small_memory, Compute(), print)
     assert (assignment.roles, assignment.layers, assignment.model) == ((Role.VOTER, Role.STAGE), "2:4", small_memory)
     assert assignment.why.startswith(idle.why) and "holds layers 2 to 3 of the 4 of" in assignment.why
     busy = replace(idle, roles=(Role.DRAFTER, Role.VOTER))
-    assert spare_part(busy, nodes, small_memory, Compute(), print) == busy
-    assert spare_part(idle, [{"verifier": {}}], small_memory, Compute(), print) == idle
+    assert add_standby_layers(busy, nodes, small_memory, Compute(), print) == busy
+    assert add_standby_layers(idle, [{"verifier": {}}], small_memory, Compute(), print) == idle
 
 
 def test_a_model_that_fits_nowhere_is_refused_with_the_reason(

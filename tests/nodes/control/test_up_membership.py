@@ -10,7 +10,7 @@ import trio
 
 from dsdproto.identity import JoinToken
 from reference_nodes import trust
-from reference_nodes._local.pid_file import announced
+from reference_nodes._local.pid_file import hold_pid_file
 from reference_nodes.cli.main import main
 from reference_nodes.control._cluster_switch import KEPT
 from reference_nodes.control._membership import enter
@@ -68,7 +68,7 @@ async def test_a_cluster_that_may_have_members_is_not_left(home: Path, other: tr
     membership = await enter(home, DEFAULT_NAME, None)
     assert membership.cluster is not None and members(membership.cluster.directory) == []
     async with offering(other, used=False) as (token, _):
-        with announced(membership.identity.directory):
+        with hold_pid_file(membership.identity.directory):
             await assert_join_refused(home, token, "a node of this machine's own cluster is running")
         remember(membership.cluster, Member(bytes(32), None, "laptop", "10.0.0.2:5", "2026-12-24"))
         await assert_join_refused(home, token, "belongs to cluster")

@@ -39,7 +39,7 @@ async def start(home: Path, *words: str, joined: bool = False) -> tuple[SavedSta
     settings = replace(settings_of(args), first=not joined)
     controller = Controller(identity, settings, print)
     await controller.prepare(Preparation(settings, identity, (), None).run)
-    options.took()
+    options.commit()
     return load_state(identity.directory), controller._reconciler._requested is not None
 
 
@@ -141,7 +141,7 @@ async def test_a_joined_machine_with_pinned_roles_takes_the_clusters_model(tmp_p
 
     async def model_for(role, peer):
         settings = UpSettings(roles=(Role.LEADER, role), draft_model="ngram", joining=True)
-        assignment, _ = await Preparation(settings, testbed.identity(), (peer,), None)._as_asked(TARGET)
+        assignment, _ = await Preparation(settings, testbed.identity(), (peer,), None)._choose_from_options(TARGET)
         return assignment.model
 
     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, target=OTHER)) as first:

@@ -20,7 +20,7 @@ from dsdproto.registry import CommitProfile, Role
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.control import _initial_roles, _runner
 from reference_nodes.control._assignment import AS_ASKED, FOUNDER, RoleAssignment
-from reference_nodes.control._controller import Controller, with_part
+from reference_nodes.control._controller import Controller, with_assignment
 from reference_nodes.control._initial_roles import Preparation
 from reference_nodes.control._model_register import DesiredModel
 from reference_nodes.control._saved_state import SavedState, save_state
@@ -48,9 +48,9 @@ class Member:
     seconds: float | None
     """its forward pass time; None if it is never measured, so that no machine loads the model for speed"""
     compute: Compute = field(default_factory=Compute)
-    parts: list[RoleAssignment] = field(default_factory=list)
+    assignments: list[RoleAssignment] = field(default_factory=list)
     """history of its role assignments"""
-    said: list[str] = field(default_factory=list)
+    messages: list[str] = field(default_factory=list)
     safe: bool = False
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     node: Node = field(init=False)
@@ -69,7 +69,7 @@ class Member:
         if isinstance(event, tuple):
             self.safe = event[0]
         else:
-            (self.said if isinstance(event, str) else self.parts).append(event)
+            (self.messages if isinstance(event, str) else self.assignments).append(event)
 
     @property
     def roles(self) -> set[Role]:
@@ -83,14 +83,14 @@ class Member:
 class Swarm:
     def __init__(self, home: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> None:
         self.testbed, self.nursery = LiveCluster.create(home), nursery
-        self.living: list[Member] = []
+        self.running: list[Member] = []
         monkeypatch.setattr(_runner, "room_for", self._capacity)
         self.forecasts = 0
         monkeypatch.setattr(_initial_roles, "forward_here", self._forecast)
         monkeypatch.setattr(_runner.Runner, "forward_times", lambda runner: self._forward_times(runner))
 
     def _of(self, compute: Compute) -> Member:
-        return next(each for each in self.living if each.compute is compute)
+        return next(each for each in self.running if each.compute is compute)
 
     def _capacity(self, model: str, compute: Compute) -> tuple[ModelCapacity, int]:
         room = self._of(compute).room
@@ -115,7 +115,7 @@ class Swarm:
         **more: Any,
     ) -> Member:
         """Start a new machine with this role assignment. ``more`` sets other fields of its saved state."""
-        first = not self.testbed.made
+        first = not self.testbed.num_identities
         member = Member(self.testbed.identity(), first, room, seconds)
         assignment = RoleAssignment(FOUNDER if first else roles, TARGET, None, why, layers)
         assignment = replace(assignment, draft_model="ngram" if Role.DRAFTER in assignment.roles else None)
@@ -124,39 +124,41 @@ class Swarm:
             assignment, wish=DesiredModel(int(first), TARGET), sources={TARGET: TARGET}, keeps=keeps, asked={}
         )
         save_state(member.identity.directory, replace(state, pinned=why == AS_ASKED, **more))
-        await self.again(member)
+        await self.restart(member)
         return member
 
-    async def again(self, member: Member) -> None:
+    async def restart(self, member: Member) -> None:
         """Restart a machine from its saved state."""
         self._starting = member
         await self.nursery.start(self._run_member, member)
 
     async def kill(self, member: Member) -> None:
         member.scope.cancel()
-        await self.until(lambda: member not in self.living, 5)
+        await self.until(lambda: member not in self.running, 5)
 
     async def _run_member(self, member: Member, task_status: trio.TaskStatus[None]) -> None:
         settings = UpSettings(compute=member.compute, first=member.first, limited=member.identity.roles is not None)
         member.controller = Controller(member.identity, settings, member.on_event)
         assignment = await member.controller.prepare(Preparation(settings, member.identity, (), None).run)
-        peers = tuple(f"127.0.0.1:{each.node.port}" for each in self.living)
-        config = with_part(NodeConfig((Role.CLIENT,), member.identity, peers=peers, seed=1, upkept=True), assignment)
+        peers = tuple(f"127.0.0.1:{each.node.port}" for each in self.running)
+        config = with_assignment(
+            NodeConfig((Role.CLIENT,), member.identity, peers=peers, seed=1, upkept=True), assignment
+        )
         with trio.CancelScope() as member.scope:
             async with open_node(config) as member.node:
-                self.living.append(member)
+                self.running.append(member)
                 await member.controller.attach(member.node)
                 member.node.nursery.start_soon(member.controller.run)
                 await self.until(lambda: member.node.upkeep, 1)
                 task_status.started()
                 await trio.sleep_forever()
-        self.living.remove(member)
+        self.running.remove(member)
 
     async def until(self, holds: Callable[[], object], seconds: float) -> None:
         """Wait for a condition, for at most ``seconds`` of virtual time."""
         end = trio.current_time() + seconds
         while not holds():
-            assert trio.current_time() < end, [(each.roles, each.said) for each in self.living]
+            assert trio.current_time() < end, [(each.roles, each.messages) for each in self.running]
             await trio.sleep(STEP)
 
     async def ask(self, member: Member, model: str = TARGET, *, quorum: bool = False) -> None:
@@ -173,7 +175,7 @@ class Swarm:
         limiter = trio.to_thread.current_default_thread_limiter()
         while True:
             await wait_all_tasks_blocked()
-            hosts = [each.node.host for each in self.living]
+            hosts = [each.node.host for each in self.running]
             computing = any(host.computes(role) for host in hosts for role in Role)
             if limiter.borrowed_tokens or computing or any(host._writer.is_writing for host in hosts):
                 await wait_all_tasks_blocked(0.001)

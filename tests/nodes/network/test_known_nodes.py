@@ -32,7 +32,7 @@ from reference_nodes.cli.diagnose import Severity, diagnose
 from reference_nodes.cli.network import asking_config
 from reference_nodes.control import _join_tokens
 from reference_nodes.control._addresses import MAX_ADDRESSES, MAX_NODES, _AddressBook, listens, maintain_addresses
-from reference_nodes.control._membership import Place
+from reference_nodes.control._membership import Membership
 from reference_nodes.control._saved_state import load_state, save_state
 from reference_nodes.http._join_tokens import reachable
 from reference_nodes.joining.join import join
@@ -200,7 +200,7 @@ async def test_a_new_address_gives_a_new_token(
         return JoinToken.parse(outputs[-1].partition("dsdp up ")[2].split()[0])
 
     async with trio.open_nursery() as nursery:
-        place = Place(testbed.identity(), testbed.cluster, "known")
+        place = Membership(testbed.identity(), testbed.cluster, "known")
         node = SimpleNamespace(config=SimpleNamespace(advertised=()), presence=presence)
         args = argparse.Namespace(name="default", json=False)
         nursery.start_soon(issue_join_tokens, place, args, node, "http://the-page")

@@ -39,7 +39,7 @@ from reference_nodes.runtime.executors import DraftExecutor
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.text.catalogue import Catalogue
 from reference_nodes.trust import create_identity
-from tests.http.test_guests import house
+from tests.http.test_guests import guest_server
 from tests.support.http_node import JSON
 from tests.support.live_nodes import (
     TARGET,
@@ -51,7 +51,7 @@ from tests.support.live_nodes import (
     in_trio,
     vocabulary,
 )
-from tests.support.members import join, limited
+from tests.support.members import join, restricted_identity
 
 ROLES = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
 
@@ -74,7 +74,9 @@ async def take_links(stack, node, identity):
 @in_trio
 async def test_a_drafter_gets_few_links(testbed):
     async with open_node(testbed.config(*ROLES)) as node, AsyncExitStack() as stack:
-        assert await take_links(stack, node, limited(testbed, Role.DRAFTER)) == _link_limits.MAX_WORKER_LINKS
+        assert (
+            await take_links(stack, node, restricted_identity(testbed, Role.DRAFTER)) == _link_limits.MAX_WORKER_LINKS
+        )
         for link in node.links_to():
             link._connection.rtt = 0.001
         assert Metrics(node).text().count(b"dsdp_link_round_trip_seconds{") == 1
@@ -83,12 +85,12 @@ async def test_a_drafter_gets_few_links(testbed):
 @in_trio
 async def test_a_full_node_serves_probes_guests_and_its_owner(testbed, monkeypatch):
     monkeypatch.setattr(_link_limits, "RESERVED_LINKS", 1)
-    async with house(testbed.config(*ROLES)) as home:
+    async with guest_server(testbed.config(*ROLES)) as home:
         home.node.peers._max_links = 8
         take = partial(take_links, home.stack, home.node)
         with monkeypatch.context() as remote:
             remote.setattr(_link_limits, "_is_local", lambda *_: False)
-            assert [await take(limited(testbed, Role.CLIENT)) for _ in range(5)] == [4, 2, 1, 1, 0]
+            assert [await take(restricted_identity(testbed, Role.CLIENT)) for _ in range(5)] == [4, 2, 1, 1, 0]
             assert [await take(testbed.identity()) for _ in range(2)] == [1, 0]
         assert (await (await home.client()).get("/dsdp/alive")).status_code == 200
         assert (await home.link(await home.key())).connection.peer.node_id == home.node.node_id
@@ -120,7 +122,7 @@ async def test_a_client_leaves_sessions_for_others_however_many_links_it_has(tes
 @in_trio
 async def test_drafter_attaches_once_across_links(testbed):
     async with open_node(testbed.config(*ROLES)) as node, AsyncExitStack() as stack:
-        identity, gate = limited(testbed, Role.DRAFTER), VerdictGate(node, wait_for_drafts=False)
+        identity, gate = restricted_identity(testbed, Role.DRAFTER), VerdictGate(node, wait_for_drafts=False)
         for number in (1, 2):
             await join(stack, testbed, node.address, Role.DRAFTER, identity=identity, draft=drafter(number))
         await node.wait_for(Role.DRAFTER, 2)
@@ -229,7 +231,9 @@ async def test_a_leader_is_no_larger_after_5000_drafters_than_after_500(testbed,
                 async with trio.open_nursery() as nursery:
                     for machine in machines:
                         models = (machine.config.offer,)
-                        peer = await ScriptedPeer.connect(limited(testbed, Role.DRAFTER), port, Role.DRAFTER, models)
+                        peer = await ScriptedPeer.connect(
+                            restricted_identity(testbed, Role.DRAFTER), port, Role.DRAFTER, models
+                        )
                         stack.push_async_callback(trio.aclose_forcefully, peer.stream)
                         nursery.start_soon(draft_over, peer, machine)
                     question = {"prompt": [1, count % 500], "max_tokens": 12}

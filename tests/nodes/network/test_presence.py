@@ -72,15 +72,15 @@ def test_the_node_listens_where_the_machine_is_now(caplog: pytest.LogCaptureFixt
             port = node.port
             assert port is not None and await answers("127.0.0.2", port)
             addresses[:] = ["127.0.0.3", "127.0.0.4"]
-            await node._follow(0.0)
+            await node._poll(0.0)
             await trio.testing.wait_all_tasks_blocked()
             assert node.hosts == ("127.0.0.3", "127.0.0.4") and node.port == port
             assert [await answers(f"127.0.0.{n}", port) for n in (2, 3, 4)] == [False, True, True]
             assert peers.own == {("127.0.0.3", port), ("127.0.0.4", port)}
             addresses.clear()
-            await node._follow(0.0)
+            await node._poll(0.0)
             assert node.hosts == () and not peers.dropped
-            await node._follow(3600.0)
+            await node._poll(3600.0)
             assert peers.dropped == [DownCause.TIMED_OUT]
             nursery.cancel_scope.cancel()
 
@@ -133,7 +133,7 @@ def test_errors_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
         async with trio.open_nursery() as nursery:
             await nursery.start(node.run, [])
             for _ in range(3):
-                await node._follow(0.0)
+                await node._poll(0.0)
             nursery.cancel_scope.cancel()
 
     trio.run(main)
@@ -155,7 +155,7 @@ def test_the_node_keeps_its_addresses_while_they_cannot_be_read(caplog: pytest.L
         node = Presence(Peers(), read_addresses, DESCRIPTION, "node")  # type: ignore[arg-type]
         async with trio.open_nursery() as nursery:
             await nursery.start(node.run, await trio.open_tcp_listeners(0, host="127.0.0.1"))
-            await node._follow(0.0)
+            await node._poll(0.0)
             assert node.hosts == ("127.0.0.1",)
             nursery.cancel_scope.cancel()
 

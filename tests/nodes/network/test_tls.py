@@ -244,7 +244,9 @@ async def test_a_self_made_certificate_with_the_right_names(alice, home):
     ids=["expired", "future"],
 )
 @pytest.mark.trio
-async def test_certificates_outside_their_validity_period(cluster, home, alice, skip_validity_check, age, server_side, client_side):
+async def test_certificates_outside_their_validity_period(
+    cluster, home, alice, skip_validity_check, age, server_side, client_side
+):
     odd = trust.create_identity(cluster, home, f"odd{age.days}", now=datetime.now(UTC) - age)
     acceptor = Acceptor(tls.server_context(odd))
     async with serving(acceptor) as port:

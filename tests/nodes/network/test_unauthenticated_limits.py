@@ -132,7 +132,7 @@ def test_listener_survives_any_first_bytes(good: bytes, at: int, noise: bytes, l
     async def main() -> None:
         port = Port()
         caught = []
-        port.gate._say = lambda *_: caught.append(sys.exception())
+        port.gate._log_refusal = lambda *_: caught.append(sys.exception())
         assert await port.visit("10.0.0.1", good[:at] + noise + good[at + lost :]) is None
         assert all(isinstance(error, NodeError | None) for error in caught), caught
 

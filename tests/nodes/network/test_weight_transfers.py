@@ -29,9 +29,9 @@ from reference_nodes.network._weights.client import find_sources
 from reference_nodes.node import open_node
 from reference_nodes.paths import DEFAULT_NAME
 from reference_nodes.trust.revoked import revoke
-from tests.support.hub_server import allow_only, serving
+from tests.support.hub_server import allow_only, serve_hub
 from tests.support.live_nodes import LiveCluster, in_trio
-from tests.support.members import limited
+from tests.support.members import restricted_identity
 from tests.support.scripted_model import make_heavy, write_scripted_model
 from tests.support.tiny_gguf import write_gguf
 
@@ -51,7 +51,9 @@ class Cluster:
         folder, gguf = (path, None) if path.is_dir() else (open_gguf(path, self.testbed.home / "derived")[0], path)
         model = server.SharedModel(name, _peers.shared_files(folder, gguf) | (extra or {}), is_target)
         config = (
-            self.testbed.config(identity=limited(self.testbed, *roles)) if roles else self.testbed.config(Role.CLIENT)
+            self.testbed.config(identity=restricted_identity(self.testbed, *roles))
+            if roles
+            else self.testbed.config(Role.CLIENT)
         )
         node = trio.from_thread.run(self._nursery.start, self._serve, config)
         node.weights.lookup = lambda asked: model
@@ -203,12 +205,12 @@ def test_the_hub_is_asked_only_if_peers_fail(run, folder, sent, monkeypatch, fai
 
     @run
     def _(cluster):
-        with serving(folder.parents[1]) as hub:
+        with serve_hub(folder.parents[1]) as hub:
             allow_only(monkeypatch, hub.url)
             cluster.share("acme/my", folder)
             assert not hub_layers.missing(obtain_layers("acme/my", lambda _: range(3)).path, range(3))
             assert has_weights_of(obtain("acme/my"), folder)
-            assert bool(hub.asked) == fails
+            assert bool(hub.requests) == fails
 
 
 @pytest.mark.slow
@@ -227,7 +229,7 @@ def test_a_copy_is_replaced_by_the_desired_version(run, folder, tmp_path):
 def test_a_drafter_gets_draft_weights_but_only_the_tokenizer_of_a_target(run, folder, tmp_path):
     @run
     def _(cluster):
-        cluster.identity = limited(cluster.testbed, Role.DRAFTER)
+        cluster.identity = restricted_identity(cluster.testbed, Role.DRAFTER)
         cluster.share("target", write_gguf(tmp_path / "target.gguf"))
         assert {path.suffix for path in locate_text("target").path.iterdir()} == {".json"}
         with pytest.raises(ModelError):

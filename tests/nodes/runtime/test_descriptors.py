@@ -21,7 +21,7 @@ from reference_nodes.network.accepting import accept_all
 from reference_nodes.runtime.descriptors import raise_limit
 from reference_nodes.trust import create_identity, init_cluster
 from reference_nodes.votes import open_votes
-from tests.support.commit_cases import GROUP, HELLOS, TERMS
+from tests.support.commit_cases import CONTRACT, GROUP, HELLOS
 from tests.support.live_nodes import in_trio
 
 resource = pytest.importorskip("resource")
@@ -74,7 +74,7 @@ def test_revocation_lookup_is_retried(tmp_path: Path, caplog: pytest.LogCaptureF
 def test_votes_are_stored_without_a_further_descriptor(tmp_path: Path) -> None:
     journal = open_votes(tmp_path, HELLOS["bob"].node_id)
     journal.load()
-    founded = [Founded(session=bytes([n]) * 16, contract=TERMS, group=join_group(GROUP)) for n in range(200)]
+    founded = [Founded(session=bytes([n]) * 16, contract=CONTRACT, group=join_group(GROUP)) for n in range(200)]
     with exhausted_descriptors():
         for record in founded:
             journal.append([(Role.VOTER, record)])

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dsdproto.effects import Compute, Computed, Deliver, Received
-from tests.nodes.runtime.test_host import GO, ROLE, Rig, Work, failing, rigged
+from tests.nodes.runtime.test_host import PROPOSAL, ROLE, Rig, Work, run_until_failure, run_with_host
 
 JOBS = 50
 
@@ -22,7 +22,7 @@ async def start_jobs(rig, on_result):
 
     rig.script.answers = {Received: lambda event: [Compute(0, None)], Computed: answer}
     rig.host.executors[ROLE] = Work(str)
-    await rig.host.post(GO)
+    await rig.host.post(PROPOSAL)
 
 
 async def run_jobs(rig, on_result):
@@ -37,7 +37,7 @@ def test_a_state_machine_can_call_trio_for_every_job_result():
         await run_jobs(rig, lambda: times.append(trio.current_time()))
         assert threading.get_ident() not in rig.host.executors[ROLE].threads
 
-    rigged(test)
+    run_with_host(test)
     assert len(times) == JOBS
 
 
@@ -75,7 +75,7 @@ def test_sys_exit_in_a_signal_handler_ends_the_program():
     previous = signal.signal(signal.SIGUSR1, leave)
     try:
         with pytest.raises(BaseExceptionGroup) as ended:
-            rigged(test)
+            run_with_host(test)
     finally:
         signal.signal(signal.SIGUSR1, previous)
     assert ended.group_contains(SystemExit)
@@ -90,4 +90,4 @@ def test_a_bug_while_a_result_is_handled_ends_the_host(where):
         rig.host._deliver = bug
         await start_jobs(rig, bug if where == "machine" else list)
 
-    assert isinstance(failing(test).__cause__, KeyError)
+    assert isinstance(run_until_failure(test).__cause__, KeyError)

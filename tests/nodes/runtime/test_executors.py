@@ -26,9 +26,7 @@ PROMPT = (5, 9, 2)
 
 
 def sampling(temperature: float = 0.0, seed: int = 7) -> Sampling:
-    return Sampling(
-        method=int(Method.COUPLED), temperature=round(temperature * 65536), top_k=0, top_p=65536, seed=seed
-    )
+    return Sampling(method=int(Method.COUPLED), temperature=round(temperature * 65536), top_k=0, top_p=65536, seed=seed)
 
 
 def stream(prompt: tuple[int, ...], count: int, chosen: Sampling) -> list[int]:

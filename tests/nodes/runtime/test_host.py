@@ -43,7 +43,7 @@ from reference_nodes.votes.journal import MemoryJournal, Record
 
 HELLO = hello("", [Role.DRAFTER])
 ROLE = Role.DRAFTER
-GO = Received(1, 2, Propose(position=1, base=bytes(16), tokens=(1,)))
+PROPOSAL = Received(1, 2, Propose(position=1, base=bytes(16), tokens=(1,)))
 
 
 @dataclass
@@ -99,7 +99,7 @@ class Rig:
         return self.items
 
 
-def rigged(test: Callable[[Rig], Any], **options: Any) -> None:
+def run_with_host(test: Callable[[Rig], Any], **options: Any) -> None:
     async def main() -> None:
         rig = Rig(**options)
         with trio.fail_after(1000):
@@ -112,7 +112,7 @@ def rigged(test: Callable[[Rig], Any], **options: Any) -> None:
     trio.run(main)
 
 
-def failing(test: Callable[[Rig], Any], **options: Any) -> HostFailed:
+def run_until_failure(test: Callable[[Rig], Any], **options: Any) -> HostFailed:
     """Run a test that makes the host fail, and return the single exception that its caller sees."""
     caught: list[HostFailed] = []
 
@@ -139,7 +139,7 @@ def failing(test: Callable[[Rig], Any], **options: Any) -> HostFailed:
 def test_effects_are_performed_in_order_and_for_live_links_alone() -> None:
     async def test(rig: Rig) -> None:
         error = PeerError(ErrorCode.PROPOSAL_INVALID, "D-4", "no")
-        message = GO.message
+        message = PROPOSAL.message
         rig.script.answers[Received] = lambda event: [
             Send(1, 2, message),
             Send(9, 2, message),
@@ -147,17 +147,17 @@ def test_effects_are_performed_in_order_and_for_live_links_alone() -> None:
             CloseLink(1, "enough"),
             Deliver("done"),
         ]
-        await rig.host.post(GO)
+        await rig.host.post(PROPOSAL)
         await rig.until(1)
         assert rig.port.done == [("send", 2, message), ("refuse", 4, error.code), ("close", "enough")]
         await rig.host.post(LinkDown(1, "gone"))
-        await rig.host.post(GO)
+        await rig.host.post(PROPOSAL)
         rig.script.answers[LinkUp] = lambda event: [Deliver("again")]
         await rig.up()
         await rig.until(2)
         assert len(rig.port.done) == 3
 
-    rigged(test)
+    run_with_host(test)
 
 
 def test_waiter_resumes_after_its_message_is_handled() -> None:
@@ -166,7 +166,7 @@ def test_waiter_resumes_after_its_message_is_handled() -> None:
 
         async def listen(seen: int) -> None:
             await rig.host.until_message(seen)
-            handled.append(rig.script.events.count(GO))
+            handled.append(rig.script.events.count(PROPOSAL))
 
         async with trio.open_nursery() as nursery:
             for seen in (0, 0, 1):
@@ -175,11 +175,11 @@ def test_waiter_resumes_after_its_message_is_handled() -> None:
             for expected in ([], [1, 1]):
                 await wait_all_tasks_blocked()
                 assert handled == expected
-                await rig.host.post(GO)
+                await rig.host.post(PROPOSAL)
         await listen(1)  # what came before the wait counts
         assert handled == [1, 1, 2, 2]
 
-    rigged(test)
+    run_with_host(test)
 
 
 def test_the_node_of_an_engine_sleeps_until_drafts_come() -> None:
@@ -199,10 +199,10 @@ def test_the_node_of_an_engine_sleeps_until_drafts_come() -> None:
             await rig.up()
             nursery.start_soon(process._watch, service, SimpleNamespace(host=rig.host))
             for _ in range(3):
-                await rig.host.post(GO)
-                await trio.sleep(process.LOOK / 4)
+                await rig.host.post(PROPOSAL)
+                await trio.sleep(process.POLL_INTERVAL_S / 4)
             assert published == [1]
-            await trio.sleep(2 * process.LOOK)
+            await trio.sleep(2 * process.POLL_INTERVAL_S)
             assert published == [1, 3]  # once for all that came meanwhile
             trio.lowlevel.add_instrument(steps)
             await trio.sleep(1.0)
@@ -246,11 +246,11 @@ def test_messages_that_come_together_are_taken_before_a_timer_that_the_first_set
         rig.script.answers[Received] = lambda event: [SetTimer("now", trio.current_time()), Deliver("message")]
         rig.script.answers[TimerFired] = lambda event: [Deliver("timer")]
         await wait_all_tasks_blocked()
-        events: deque[Any] = deque([GO, GO])
+        events: deque[Any] = deque([PROPOSAL, PROPOSAL])
         assert rig.host.take(events) and not events
         assert await rig.until(3) == ["message", "message", "timer"]
 
-    rigged(test)
+    run_with_host(test)
 
 
 def test_old_deadlines_do_not_pile_up() -> None:
@@ -282,15 +282,15 @@ def test_compute_comes_back_as_computed(inline: bool) -> None:
     async def test(rig: Rig) -> None:
         rig.script.answers[Received] = lambda event: [Compute(7, 5), Deliver("after")]
         rig.script.answers[Computed] = lambda event: [Deliver((event.job, event.result, event.error))]
-        await rig.host.post(GO)
+        await rig.host.post(PROPOSAL)
         assert await rig.until(2) == ["after", (7, 20, None)]
         rig.script.answers[Received] = lambda event: [Compute(8, 0)]
-        await rig.host.post(GO)
+        await rig.host.post(PROPOSAL)
         (*_, (job, result, error)) = await rig.until(3)
         assert (job, result) == (8, None) and "ZeroDivisionError" in error
         assert (threading.get_ident() in work.threads) is inline
 
-    rigged(test, executors={ROLE: work})
+    run_with_host(test, executors={ROLE: work})
 
 
 def test_the_core_task_runs_on_while_a_job_computes() -> None:
@@ -300,13 +300,13 @@ def test_the_core_task_runs_on_while_a_job_computes() -> None:
         rig.script.answers[Received] = lambda event: [Compute(1, None)]
         rig.script.answers[Computed] = lambda event: [Deliver("computed")]
         rig.script.answers[LinkDown] = lambda event: [Deliver("meanwhile")]
-        await rig.host.post(GO)
+        await rig.host.post(PROPOSAL)
         await rig.host.post(LinkDown(1, "gone"))
         assert await rig.until(1) == ["meanwhile"]
         release.set()
         assert await rig.until(2) == ["meanwhile", "computed"]
 
-    rigged(test, executors={ROLE: Work(lambda work: release.wait(60))})
+    run_with_host(test, executors={ROLE: Work(lambda work: release.wait(60))})
 
 
 def test_side_job_runs_concurrently() -> None:
@@ -315,22 +315,22 @@ def test_side_job_runs_concurrently() -> None:
     async def test(rig: Rig) -> None:
         rig.script.answers[Received] = lambda event: [Compute(1, "long"), Compute(2, "next"), Compute(3, "", True)]
         rig.script.answers[Computed] = lambda event: [Deliver(event.job)]
-        await rig.host.post(GO)
+        await rig.host.post(PROPOSAL)
         assert await rig.until(1) == [3]
         release.set()
         assert await rig.until(3) == [3, 1, 2]
 
-    rigged(test, executors={ROLE: Work(lambda work: work and release.wait(60))})
+    run_with_host(test, executors={ROLE: Work(lambda work: work and release.wait(60))})
 
 
 def test_job_without_an_executor_fails() -> None:
     async def test(rig: Rig) -> None:
         rig.script.answers[Received] = lambda event: [Compute(1, None)]
         rig.script.answers[Computed] = lambda event: [Deliver(event.error)]
-        await rig.host.post(GO)
+        await rig.host.post(PROPOSAL)
         assert "no executor" in (await rig.until(1))[0]
 
-    rigged(test)
+    run_with_host(test)
 
 
 @dataclass
@@ -359,7 +359,7 @@ def test_nothing_that_waits_for_a_record_happens_before_it_is_stored() -> None:
             Deliver(f"at once {number}"),
         ]
         for _ in range(3):
-            await rig.host.post(GO)
+            await rig.host.post(PROPOSAL)
             await trio.lowlevel.checkpoint()
         assert await rig.until(3) == ["at once 0", "at once 1", "at once 2"]
         assert disk.batches == []
@@ -369,7 +369,7 @@ def test_nothing_that_waits_for_a_record_happens_before_it_is_stored() -> None:
         # The first record was written alone, and those that arrived meanwhile as one batch.
         assert len(disk.batches) == 2
 
-    rigged(test, journal=disk)
+    run_with_host(test, journal=disk)
 
 
 def test_a_memory_journal_stores_at_once() -> None:
@@ -377,11 +377,11 @@ def test_a_memory_journal_stores_at_once() -> None:
 
     async def test(rig: Rig) -> None:
         rig.script.answers[Received] = lambda event: [Persist("x", (Deliver("stored"),)), Deliver("next")]
-        await rig.host.post(GO)
+        await rig.host.post(PROPOSAL)
         assert await rig.until(2) == ["stored", "next"]
         assert (journal.stored, list(journal.recent)) == (1, [(ROLE, "x")])
 
-    rigged(test, journal=journal)
+    run_with_host(test, journal=journal)
 
 
 def test_a_journal_that_cannot_store_ends_the_node() -> None:
@@ -390,9 +390,9 @@ def test_a_journal_that_cannot_store_ends_the_node() -> None:
 
     async def test(rig: Rig) -> None:
         rig.script.answers[Received] = lambda event: [Persist("x", (Deliver("never"),))]
-        await rig.host.post(GO)
+        await rig.host.post(PROPOSAL)
 
-    error = failing(test, journal=disk)
+    error = run_until_failure(test, journal=disk)
     assert "No space left" in str(error) and isinstance(error.__cause__, OSError)
 
 
@@ -402,9 +402,9 @@ def test_a_bug_in_a_machine_ends_the_node_loudly(caplog: pytest.LogCaptureFixtur
 
     async def test(rig: Rig) -> None:
         rig.script.answers[Received] = bug
-        await rig.host.post(GO)
+        await rig.host.post(PROPOSAL)
 
-    error = failing(test)
+    error = run_until_failure(test)
     assert "KeyError" in str(error) and isinstance(error.__cause__, KeyError)
     assert "Propose" in caplog.text and "Traceback" in caplog.text
 
@@ -415,12 +415,12 @@ def test_shutdown_releases_all_waiters() -> None:
 
     async def test(rig: Rig) -> None:
         rig.script.answers[Received] = bug
-        await rig.host.post(GO)
+        await rig.host.post(PROPOSAL)
         with pytest.raises(trio.BrokenResourceError):
             for _ in range(10_000):
-                await rig.host.post(GO)
+                await rig.host.post(PROPOSAL)
 
-    failing(test, mailbox=4)
+    run_until_failure(test, mailbox=4)
 
 
 def test_uncaught_peer_error_affects_only_that_peer() -> None:
@@ -429,11 +429,11 @@ def test_uncaught_peer_error_affects_only_that_peer() -> None:
 
     async def test(rig: Rig) -> None:
         rig.script.answers[Received] = fault
-        await rig.host.post(GO)
+        await rig.host.post(PROPOSAL)
         await rig.host.call(lambda machine, now: [])
         assert rig.port.done == [("refuse", 2, ErrorCode.PROPOSAL_INVALID)]
 
-    rigged(test)
+    run_with_host(test)
 
 
 def test_a_callers_mistake_comes_back_to_the_caller() -> None:
@@ -446,7 +446,7 @@ def test_a_callers_mistake_comes_back_to_the_caller() -> None:
         await rig.host.call(lambda machine, now: [Deliver("still here")])
         assert rig.items == ["still here"]
 
-    rigged(test)
+    run_with_host(test)
 
 
 def test_the_mailbox_is_bounded() -> None:
@@ -459,7 +459,7 @@ def test_the_mailbox_is_bounded() -> None:
         async def putter() -> None:
             nonlocal put
             for _ in range(10):
-                await rig.host.post(GO)
+                await rig.host.post(PROPOSAL)
                 put += 1
 
         rig.script.answers[Received] = lambda event: [Deliver("x")]

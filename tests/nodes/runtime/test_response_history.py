@@ -89,7 +89,11 @@ def test_history_is_isolated_by_leader_and_domain() -> None:
         harness.session(OURS, secret(0))
         harness.session(None, secret(1))
     assert harness.count_hits(OURS, secret(0)) >= 12, f"seed {SEED}"
-    others = harness.count_hits(THEIRS, secret(0)), harness.count_hits(None, secret(0)), harness.count_hits(OURS, secret(0), OTHER)
+    others = (
+        harness.count_hits(THEIRS, secret(0)),
+        harness.count_hits(None, secret(0)),
+        harness.count_hits(OURS, secret(0), OTHER),
+    )
     assert max(*others, harness.count_hits(None, secret(1))) <= 2, f"seed {SEED}"
 
 
@@ -124,7 +128,9 @@ def test_responses_expire_while_idle() -> None:
         harness.now = harness.timers.pop(FORGET)
         harness.handle(TimerFired(FORGET))
         assert [answer for shelf in harness.drafter.remembered.shelves.values() for _, answer in shelf.answers] == left
-    assert harness.now == 10.0 + RESPONSE_TTL_S and FORGET not in harness.timers and not harness.drafter.remembered.shelves
+    assert (
+        harness.now == 10.0 + RESPONSE_TTL_S and FORGET not in harness.timers and not harness.drafter.remembered.shelves
+    )
 
 
 def test_eviction_is_oldest_first_and_fair_between_owners() -> None:

@@ -45,7 +45,7 @@ def ours(matcher: LLMatcher, text: str) -> tuple[bool, bool]:
 
 def theirs(llama: LlamaTokens, grammar: str, text: str) -> tuple[bool, bool]:
     data = text.encode()
-    count = llama.follows(grammar, [*data, END])
+    count = llama.count_accepted(grammar, [*data, END])
     assert count is not None, "llama.cpp rejected the grammar"
     return count >= len(data), count > len(data)
 
@@ -90,7 +90,7 @@ def compare_random_grammars(llama: LlamaTokens, seeds: range) -> None:
     for seed in seeds:
         rng = random.Random(seed)
         grammar = random_grammar(rng)
-        if llama.follows(grammar, ()) is None:
+        if llama.count_accepted(grammar, ()) is None:
             continue  # llama.cpp cannot repeat an expression that may be empty.
         matcher, compared = compiled(grammar), compared + 1
         for _ in range(3):

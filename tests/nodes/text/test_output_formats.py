@@ -16,7 +16,7 @@ from llguidance import LLTokenizer, TokenizerWrapper
 
 from dsdpmodels.files._tokenizer.loader import TokenizerFiles
 from dsdpmodels.grammar._matcher import LibraryMatcher, build
-from dsdpmodels.grammar._vocabulary import Words
+from dsdpmodels.grammar._vocabulary import TokenizerAdapter
 from dsdproto.sampling.grammar import GrammarError, GrammarStuck
 from reference_nodes.http.requests import read_chat
 from reference_nodes.text._output_decoder import OutputDecoder, pieces_of
@@ -28,7 +28,7 @@ from reference_nodes.text.parsing import CALLS, Kind
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.nodes.text.test_schema_enforcement import random_schema, random_string
-from tests.support.families import DONE, FAMILIES, STRANGE, Family, RandomTokenizer, write_family
+from tests.support.families import DONE, FAMILIES, UNKNOWN_FAMILY, Family, RandomTokenizer, write_family
 from tests.support.random_responses import QUESTION, Sample, sample
 
 Read = tuple[str, str, list[tuple[str, Any]]]
@@ -44,7 +44,9 @@ class Model:
         self.vocabulary = Vocabulary(write_family(folder, family))
         self.tokenize, (self.end,) = RandomTokenizer(self.vocabulary), self.vocabulary.stop_tokens
         files = TokenizerFiles(folder)
-        self._tokens = LLTokenizer(TokenizerWrapper(Words(json.loads(files.open().to_str()), files.entries())))
+        self._tokens = LLTokenizer(
+            TokenizerWrapper(TokenizerAdapter(json.loads(files.open().to_str()), files.entries()))
+        )
 
     def _prompt(self, request: Request) -> list[int]:
         return self.vocabulary.encode_chat(request.messages, request.tools)
@@ -63,7 +65,9 @@ class Model:
 
     def allows(self, request: Request, text: str) -> bool:
         try:
-            return bool(self.matcher(request).allowed(self.tokenize(text.removesuffix(DONE), random.Random(0)))[self.end])
+            return bool(
+                self.matcher(request).allowed(self.tokenize(text.removesuffix(DONE), random.Random(0)))[self.end]
+            )
         except GrammarError:
             return False
 
@@ -114,7 +118,7 @@ def test_every_format_is_detected_from_its_template(model: Callable[[str], Model
 @pytest.mark.parametrize(
     ("template", "special", "form", "strange"),
     [
-        (STRANGE.template, "", "JSON", True),
+        (UNKNOWN_FAMILY.template, "", "JSON", True),
         ("{{ tools }} Call within <tool_call></tool_call>. {{ messages[0].content }}", "", "Hermes", False),
         ("{{ tools }} {{ messages[0].content }}", "<|tool_call_start|>", "LFM", False),
         ("{{ tools }} {{ messages[0].content }}", "", "JSON", False),
@@ -138,7 +142,11 @@ def check_round_trip(model: Model, family: Family, seeds: range) -> None:
         response = sample(family, rng, demanded)
         request = make_request(response.tools, tool_choice="required" if demanded else "auto")
         written = response.written(model.vocabulary)
-        assert model.read(request, model.tokenize(written, rng)) == (response.thought, response.words, response.calls), (
+        assert model.read(request, model.tokenize(written, rng)) == (
+            response.thought,
+            response.words,
+            response.calls,
+        ), (
             seed,
             written,
         )
@@ -216,7 +224,10 @@ def test_common_schemas_are_enforced_in_each_notation(model: Callable[[str], Mod
     ):
         tools = [tool(schema, **{"$defs": {"node": node}})]
         texts = [Sample(tools, "Hm.", "", [("f", {"a": a})]).written(model(name).vocabulary) for a in (good, bad)]
-        assert [model(name).allows(make_request(tools, tool_choice="required"), text) for text in texts] == [True, False], schema
+        assert [model(name).allows(make_request(tools, tool_choice="required"), text) for text in texts] == [
+            True,
+            False,
+        ], schema
 
 
 def test_unenforceable_schema_is_rejected_for_strict_tools(model: Callable[[str], Model]) -> None:

@@ -66,7 +66,7 @@ def test_the_cut_does_not_depend_on_blocks(tmp_path, family):
     reasoning = "Hm 日本 so."
     written = Sample([], reasoning, "Yes.", []).written(vocabulary)
     for limit in range(32):
-        tokens = model.will_say(written, random.Random(limit))
+        tokens = model.set_response(written, random.Random(limit))
         request = request_with(limit)
         whole, single = (ReasoningBudget(request, vocabulary, reader_for(request, vocabulary, prompt)) for _ in "ab")
         assert whole.take(tokens) == sum(single.take([token]) for token in tokens), f"seed {limit}"
@@ -97,7 +97,7 @@ async def test_text_schemas_and_calls_follow_the_cut(tmp_path, family):
             sample = Sample(fields.get("tools", []), REASONING, text, calls)
             expected = replace(sample, thought=REASONING[:45]).written(model.vocabulary)
             rest = text + DONE if text else expected.partition(model.vocabulary.dialect.thought.closing)[2]
-            model.will_say_in_turn(sample.written(model.vocabulary), rest)
+            model.queue_responses(sample.written(model.vocabulary), rest)
             answer = await ask(request_with(45, **fields))
             assert (answer.done.thought, answer.done.text, answer.finish) == (REASONING[:45], text, "stop"), fields
             assert [(call.name, json.loads(call.arguments)) for call in answer.calls] == calls
@@ -110,7 +110,7 @@ async def test_text_schemas_and_calls_follow_the_cut(tmp_path, family):
             assert answer.stats.accepted == answer.accepted
             assert answer.stats.rounds + answer.accepted >= 45 + len(text)
             assert set(answer.done.origins) <= {0, *answer.done.drafters}
-        model.will_say_in_turn(sample.written(model.vocabulary), f"Not JSON{DONE}")
+        model.queue_responses(sample.written(model.vocabulary), f"Not JSON{DONE}")
         assert (await ask(request_with(3, **schema, max_tokens=40))).done.text.startswith("{")
 
 
@@ -126,15 +126,15 @@ async def test_other_limits_still_hold(tmp_path):
             (2, {"max_tokens": 5}, ("01", "", "length", 5)),
             (2, {"max_tokens": 7, "logprobs": True}, ("01", "C", "length", 7)),
         ):
-            model.will_say_in_turn(f"[THINK]0123[/THINK]Own.{DONE}", f"Cut.{DONE}")
+            model.queue_responses(f"[THINK]0123[/THINK]Own.{DONE}", f"Cut.{DONE}")
             answer = await ask(request_with(budget, **fields))
             assert (answer.done.thought, answer.done.text, answer.finish, answer.tokens) == expected
         assert [entry.token for entry in answer.judged()] == model.vocabulary.encode_more("C")
 
-        model.will_say_in_turn("[THINK]0123", f"Cut.{DONE}")
+        model.queue_responses("[THINK]0123", f"Cut.{DONE}")
         assert (await ask(replace(request_with(2), messages=(), prompt="Q"))).done.text == "01\n\nCut."
 
-        model.will_say_in_turn(*["[THINK]0123"] * (MAX_CLOSINGS + 1))
+        model.queue_responses(*["[THINK]0123"] * (MAX_CLOSINGS + 1))
         answer = await ask(request_with(2))
         assert (answer.done.thought, answer.finish) == ("01", "length")
 

@@ -19,11 +19,11 @@ from hypothesis import strategies as st
 
 from dsdproto.sampling.grammar import GrammarError
 from reference_nodes.text._formats import ZOD_DURATION
-from reference_nodes.text._patterns import Unenforceable, translated
+from reference_nodes.text._patterns import Unenforceable, translate_pattern
 from reference_nodes.text._strict_schemas import COUNTS
 from reference_nodes.text._structured_output import schema_text
 from reference_nodes.text.errors import RequestError
-from tests.models.test_grammars import GrammarFixture, is_right, takes, tongue
+from tests.models.test_grammars import GrammarFixture, accepts, matches_schema, tongue
 
 __all__ = ["tongue"]
 
@@ -35,7 +35,17 @@ EDGE_VALUES = (*VALUES, 0.1, -0.5, 100, 101, 2**53 + 2, 2**60 + 1, 2**63, -(2**6
 ATOMS = ("a", "b", r"\.", "-", r"\-", "]", "{", r"\<", "é", ".", r"\d", r"\w", r"\s", r"\S", "[ab]", "[^a]", "[^|&&;]",
          "[+--]", "[a~~b]", "[[:a]", r"[a[\]]", "[^]]", r"[\d.-]", r"[^\s]", r"[^\S]", r"\x2f", "(a|b;)",
          "(?:ab)")  # fmt: skip
-LOOKAHEADS = ("(?!-)", "(?!ab)", r"(?!.*\.\.)", "(?!.*b)", r"(?!\s*$)", "(?!^[-+.]*$)", "(?=.{1,3}$)", "(?=.*a)", "(?=a|b)")
+LOOKAHEADS = (
+    "(?!-)",
+    "(?!ab)",
+    r"(?!.*\.\.)",
+    "(?!.*b)",
+    r"(?!\s*$)",
+    "(?!^[-+.]*$)",
+    "(?=.{1,3}$)",
+    "(?=.*a)",
+    "(?=a|b)",
+)
 
 
 def random_pattern(rng: random.Random) -> str:
@@ -91,16 +101,16 @@ def check_against_jsonschema(tongue: GrammarFixture, seeds: range, make: Any = r
     for seed in seeds:
         schema = make(random.Random(seed))
         try:
-            matcher = tongue.near(schema_text(schema, "schema"))
-            texts = [tongue.wander(matcher, 3 * seed + walk, most=40) for walk in range(3)]
+            matcher = tongue.open_local(schema_text(schema, "schema"))
+            texts = [tongue.sample(matcher, 3 * seed + walk, most=40) for walk in range(3)]
         except (RequestError, GrammarError):
             continue
         near = [json.dumps(value, ensure_ascii=False) for value in EDGE_VALUES]
-        texts += [text for text in near if takes(tongue, matcher, text)]
+        texts += [text for text in near if accepts(tongue, matcher, text)]
         for text in filter(None, texts):
             counts["texts"] += 1
             with warnings.catch_warnings(action="ignore", category=FutureWarning):  # about `&&` in a character class
-                assert is_right(text, schema), f"seed {seed}: {text} does not fit {json.dumps(schema)}"
+                assert matches_schema(text, schema), f"seed {seed}: {text} does not fit {json.dumps(schema)}"
         counts["schemas"] += 1
     assert counts["schemas"] > len(seeds) // 2 and counts["texts"] > 2 * len(seeds)
 
@@ -121,8 +131,8 @@ def test_random_schema_output_validates_at_scale(tongue: GrammarFixture, make: A
 
 
 def allows(tongue: GrammarFixture, schema: Any, *values: Any) -> list[Any]:
-    matcher = tongue.near(schema_text(schema, "schema"))
-    return [value for value in values if takes(tongue, matcher, json.dumps(value, ensure_ascii=False))]
+    matcher = tongue.open_local(schema_text(schema, "schema"))
+    return [value for value in values if accepts(tongue, matcher, json.dumps(value, ensure_ascii=False))]
 
 
 def test_oneof_of_objects_allows_only_objects(tongue: GrammarFixture) -> None:
@@ -216,7 +226,7 @@ def test_oversized_schema_is_rejected_early() -> None:
 @given(pieces=st.lists(st.sampled_from([*"[]^-\\(){}|$*.,1au\n", "(?=", "(?!", r"\ud83d", r"\s", r"\p{"]), max_size=9))
 def test_any_text_is_translated_as_a_pattern_or_refused(pieces: list[str]) -> None:
     try:
-        assert all(isinstance(pattern, str) for pattern in translated("".join(pieces)))
+        assert all(isinstance(pattern, str) for pattern in translate_pattern("".join(pieces)))
     except Unenforceable as error:
         assert re.match("look-around|a character class|a back-reference", str(error))
 
@@ -232,8 +242,8 @@ def test_any_text_is_translated_as_a_pattern_or_refused(pieces: list[str]) -> No
 )  # fmt: skip
 def test_pydantic_validates_the_output(tongue: GrammarFixture, kind: Any) -> None:
     adapter: Any = pydantic.TypeAdapter(kind)
-    matcher = tongue.near(schema_text(adapter.json_schema(), "schema"))
-    texts = [text for seed in range(6) if (text := tongue.wander(matcher, seed))]
+    matcher = tongue.open_local(schema_text(adapter.json_schema(), "schema"))
+    texts = [text for seed in range(6) if (text := tongue.sample(matcher, seed))]
     assert texts
     for text in texts:
         adapter.validate_json(text)

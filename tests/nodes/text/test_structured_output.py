@@ -12,17 +12,23 @@ from pydantic import BaseModel
 from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError
 from reference_nodes.errors import UsageError
-from reference_nodes.text._reasoning import Afterwards, ReasoningParser
+from reference_nodes.text._reasoning import ReasoningParser, SkipReasoningStream
 from reference_nodes.text._structured_output import (
     OutputGrammar,
-    behind_thought,
     choice_shape,
     json_shape,
     regex_shape,
     schema_of,
     schema_text,
+    with_reasoning_prefix,
 )
-from reference_nodes.text._tool_grammars import Manner, ToolSettings, manner_of, shape_of_calls, told
+from reference_nodes.text._tool_grammars import (
+    JsonCallStyle,
+    ToolSettings,
+    detect_call_style,
+    tool_call_grammar,
+    with_tools_in_prompt,
+)
 from tests.models.test_grammars import STOP, GrammarFixture, tongue
 
 __all__ = ["tongue"]
@@ -48,7 +54,7 @@ def marked(call: str) -> str:
     return f"<tool_call>\n{call}\n</tool_call>"
 
 
-def taken(tongue: GrammarFixture, shape: OutputGrammar, texts: Iterable[str]) -> list[str]:
+def accepted_texts(tongue: GrammarFixture, shape: OutputGrammar, texts: Iterable[str]) -> list[str]:
     """Return the texts that the grammar accepts as complete responses."""
     matcher, found = tongue.engine.open(shape.kind, shape.text.encode(), (STOP,)), []
     for text in texts:
@@ -63,50 +69,58 @@ def taken(tongue: GrammarFixture, shape: OutputGrammar, texts: Iterable[str]) ->
 def test_vacuous_keywords_are_accepted(tongue: GrammarFixture) -> None:
     """The engine takes neither the keyword nor a count that is written as 2.0."""
     schema = {"type": "array", "items": {"enum": [7]}, "uniqueItems": False, "minItems": 1.0, "maxItems": 2.0}
-    assert taken(tongue, json_shape(schema, ""), ("[]", "[7]", "[7, 7]", "[7, 7, 7]")) == ["[7]", "[7, 7]"]
+    assert accepted_texts(tongue, json_shape(schema, ""), ("[]", "[7]", "[7, 7]", "[7, 7, 7]")) == ["[7]", "[7, 7]"]
     with pytest.raises(GrammarError, match="uniqueItems"):
-        taken(tongue, json_shape({**schema, "uniqueItems": True}, ""), ())
+        accepted_texts(tongue, json_shape({**schema, "uniqueItems": True}, ""), ())
 
 
 def test_calls_between_marks(tongue: GrammarFixture) -> None:
-    call_format = Manner(marked=True, lines=True)
+    call_format = JsonCallStyle(marked=True, lines=True)
     one, two, wrong = marked(RIGHT), f"{marked(RIGHT)}\n{marked(TIME)}", marked(WRONG)
     texts = (one, two, wrong, "Hi", f"Hi {one}", f"Hi {wrong}", "a < b", f"{one} and so")
     demanded, strict = ToolSettings(demanded=True), ToolSettings(strict=frozenset({"weather"}))
-    assert taken(tongue, shape_of_calls(TOOLS, demanded, call_format, True, None), texts) == [one, two]
-    assert taken(tongue, shape_of_calls(TOOLS, demanded, call_format, False, None), texts) == [one]
-    assert taken(
-        tongue, shape_of_calls(TOOLS, ToolSettings(True, "time"), call_format, True, None), [one, marked(TIME)]
+    assert accepted_texts(tongue, tool_call_grammar(TOOLS, demanded, call_format, True, None), texts) == [one, two]
+    assert accepted_texts(tongue, tool_call_grammar(TOOLS, demanded, call_format, False, None), texts) == [one]
+    assert accepted_texts(
+        tongue, tool_call_grammar(TOOLS, ToolSettings(True, "time"), call_format, True, None), [one, marked(TIME)]
     ) == [marked(TIME)]
-    free = taken(tongue, shape_of_calls(TOOLS, strict, call_format, True, None), texts)
+    free = accepted_texts(tongue, tool_call_grammar(TOOLS, strict, call_format, True, None), texts)
     assert free == [one, two, "Hi", f"Hi {one}", "a < b", f"{one} and so"]
     answer = json_shape({"enum": ["yes"]}, "")
-    assert taken(tongue, shape_of_calls(TOOLS, ToolSettings(), call_format, True, answer), (*texts, '"yes"')) == [
-        one, two, wrong, '"yes"'
-    ]  # fmt: skip
+    assert accepted_texts(
+        tongue, tool_call_grammar(TOOLS, ToolSettings(), call_format, True, answer), (*texts, '"yes"')
+    ) == [one, two, wrong, '"yes"']
 
 
 def test_bare_calls(tongue: GrammarFixture) -> None:
     texts, strict = (RIGHT, WRONG, TIME, "Hi {", '{"name": "yes"}'), ToolSettings(strict=frozenset({"weather"}))
-    assert taken(tongue, shape_of_calls(TOOLS, ToolSettings(True), Manner(False), True, None), texts) == [RIGHT, TIME]
-    assert taken(tongue, shape_of_calls(TOOLS, strict, Manner(False), True, None), texts) == [RIGHT, TIME, "Hi {"]
+    assert accepted_texts(
+        tongue, tool_call_grammar(TOOLS, ToolSettings(True), JsonCallStyle(False), True, None), texts
+    ) == [RIGHT, TIME]
+    assert accepted_texts(tongue, tool_call_grammar(TOOLS, strict, JsonCallStyle(False), True, None), texts) == [
+        RIGHT,
+        TIME,
+        "Hi {",
+    ]
     answer = json_shape({"type": "object", "properties": {"name": {"const": "yes"}}, "required": ["name"]}, "")
-    assert taken(tongue, shape_of_calls(TOOLS, strict, Manner(False), True, answer), texts) == [
+    assert accepted_texts(tongue, tool_call_grammar(TOOLS, strict, JsonCallStyle(False), True, answer), texts) == [
         RIGHT, TIME, '{"name": "yes"}'
     ]  # fmt: skip
 
 
 def test_call_format_comes_from_the_template() -> None:
-    assert manner_of("<tool_call>\n{") == Manner(True, True)
-    assert manner_of("[<tool_call>]") == Manner(True, False)
-    assert manner_of('{"name": function name, "parameters": dictionary}') == Manner(False, False, "parameters")
-    assert manner_of("") == Manner(False)
+    assert detect_call_style("<tool_call>\n{") == JsonCallStyle(True, True)
+    assert detect_call_style("[<tool_call>]") == JsonCallStyle(True, False)
+    assert detect_call_style('{"name": function name, "parameters": dictionary}') == JsonCallStyle(
+        False, False, "parameters"
+    )
+    assert detect_call_style("") == JsonCallStyle(False)
 
 
 def test_tools_fall_back_to_prompt_text() -> None:
-    (system, user) = told([{"role": "user", "content": "Hi"}], TOOLS)
+    (system, user) = with_tools_in_prompt([{"role": "user", "content": "Hi"}], TOOLS)
     assert system["role"] == "system" and '"name": "weather"' in system["content"] and user["content"] == "Hi"
-    (both,) = told([{"role": "system", "content": "Be kind."}], TOOLS)
+    (both,) = with_tools_in_prompt([{"role": "system", "content": "Be kind."}], TOOLS)
     assert both["content"].startswith("Be kind.\n\nAnswer with a call")
 
 
@@ -121,9 +135,9 @@ def test_tools_fall_back_to_prompt_text() -> None:
 )
 def test_models_may_think_first(tongue: GrammarFixture, shape: OutputGrammar, text: str) -> None:
     variants = (text, f"<think>{{ a</think>\n\n{text}", f"hm </think>{text}", f"<think>{text}", f"</think>x{text}")
-    assert taken(tongue, shape, variants) == [text]
-    assert taken(tongue, behind_thought(shape, begun=False), variants) == list(variants[:2])
-    assert taken(tongue, behind_thought(shape, begun=True), variants) == list(variants[1:3])
+    assert accepted_texts(tongue, shape, variants) == [text]
+    assert accepted_texts(tongue, with_reasoning_prefix(shape, begun=False), variants) == list(variants[:2])
+    assert accepted_texts(tongue, with_reasoning_prefix(shape, begun=True), variants) == list(variants[1:3])
 
 
 class Letters:
@@ -147,7 +161,7 @@ class Letters:
     ],
 )
 def test_reasoning_is_excluded_from_the_response(output: str, begun: bool, shown: str) -> None:
-    stream = Afterwards(Letters(), begun)
+    stream = SkipReasoningStream(Letters(), begun)
     assert "".join([*(stream.push([ord(letter)]) for letter in output), stream.finish()]) == shown
 
 

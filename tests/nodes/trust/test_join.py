@@ -145,7 +145,10 @@ def test_wrong_secrets_are_counted_and_end_the_service(cluster):
     ]
     for number in range(MAX_WRONG):
         # A request with an unknown token id does not count as a failed attempt.
-        assert assert_refused(validator, request(validator.token, secret_id=secrets.token_bytes(8)), "not known here") == "J-4"
+        assert (
+            assert_refused(validator, request(validator.token, secret_id=secrets.token_bytes(8)), "not known here")
+            == "J-4"
+        )
         assert not validator.closed
         assert assert_refused(validator, wrong[number % 2], "not known here") == "J-4"
     assert validator.closed
@@ -183,7 +186,10 @@ def test_proof_for_another_token_is_rejected(cluster):
     validator = JoinDesk(cluster, ["h:1"])
     key = trust.new_key()
     earlier = request(JoinDesk(cluster, ["h:1"]).token, key)
-    assert assert_refused(validator, request(validator.token, key, proof=earlier.proof), "not a signature by the joining") == "J-5"
+    assert (
+        assert_refused(validator, request(validator.token, key, proof=earlier.proof), "not a signature by the joining")
+        == "J-5"
+    )
 
 
 # ---------------------------------------------------------------- the whole exchange

@@ -16,7 +16,7 @@ from dsdproto.errors import PeerError
 from dsdproto.identity import JoinToken, spki_of
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Join, Renew
-from reference_nodes._lifecycle.renewal import Renewal, rejoined
+from reference_nodes._lifecycle.renewal import Renewal, rejoin_if_overdue
 from reference_nodes.cli.main import main
 from reference_nodes.client import open_session
 from reference_nodes.joining._handler import JoinHandler, invite
@@ -79,9 +79,7 @@ async def test_drafter_token_works_once_and_renewal_keeps_the_role(tmp_path: Pat
 
 
 @in_trio
-async def test_uncertified_verifier_cannot_link_or_sign(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_uncertified_verifier_cannot_link_or_sign(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     testbed = LiveCluster.create(tmp_path)
     monkeypatch.setattr("reference_nodes.node.check_roles", lambda *_: None)
     liar = testbed.config(
@@ -155,7 +153,7 @@ async def test_fleet_machine_renews_rejoins_and_is_revoked_with_its_token(
         assert identity.in_fleet and identity.renew_before == timedelta(seconds=450) and not identity.expires_soon()
         terms = {"roles": DRAFTER, "fleet": bytes.fromhex(made["fleet"]), "lifetime": timedelta(seconds=900)}
         ended = reissue(testbed, identity, now=utc_now() - timedelta(hours=1), **terms)
-        assert not (await rejoined(ended, made["token"])).expires_soon()
+        assert not (await rejoin_if_overdue(ended, made["token"])).expires_soon()
         due = reissue(testbed, identity, now=utc_now() - timedelta(seconds=500), **terms)
         config = testbed.config(Role.DRAFTER, identity=due, draft=drafter(1), peers=(str(first.address),))
         async with open_node(config) as node:

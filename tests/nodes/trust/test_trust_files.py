@@ -19,7 +19,7 @@ from dsdproto.errors import PeerError
 from dsdproto.identity import JoinToken
 from dsdproto.registry import MAX_REVOKED
 from reference_nodes._lifecycle.renewal import deny
-from reference_nodes._local.pid_file import announced
+from reference_nodes._local.pid_file import hold_pid_file
 from reference_nodes.cli.main import main
 from reference_nodes.joining._handler import JoinHandler
 from reference_nodes.joining.join import JoinDesk
@@ -266,7 +266,7 @@ def test_leave_archives_the_whole_machine(cluster, tmp_path, capsys):
     home = tmp_path / "laptop"
     node, _ = join_machine(cluster, home)
     (home / "models").mkdir()
-    with announced(node.directory):
+    with hold_pid_file(node.directory):
         assert main(["leave", "--home", str(home)]) == 1 and "is running" in capsys.readouterr().err
     assert main(["leave", "--home", str(home), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["identities"] == ["client", "default"]

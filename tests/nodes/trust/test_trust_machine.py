@@ -182,7 +182,9 @@ class Cluster(RuleBasedStateMachine):
                 certificate = x509.load_der_x509_certificate(der)
                 machine.identities.append(save_identity(machine.home, name, key, certificate, self.cluster.certificate))
         enrollments = load_token(self.cluster, self.fleet).seats(self.now) if in_fleet else ()
-        recorded = [enrollment.node_id for enrollment in enrollments] + [member.node for member in members(self.cluster.directory)]
+        recorded = [enrollment.node_id for enrollment in enrollments] + [
+            member.node for member in members(self.cluster.directory)
+        ]
         assert machine.identities[0].node_id in recorded
         if len(self.machines) < 6:
             self.add(machine)

@@ -36,7 +36,7 @@ ATTACH_BYTES = size_of(
 """Size of an ATTACH message with that contract. ``OPEN_BYTES`` is the same for OPEN."""
 
 
-def longer(request: Request) -> int:
+def extra_bytes(request: Request) -> int:
     """Return how many more bytes a request's contract takes than :data:`SHORTEST`."""
     prompt = string_bytes(TOKEN_BYTES * request.prompt) - string_bytes(TOKEN_BYTES)
     return prompt + head_bytes(request.output) + head_bytes(seed_of(request.number, request.prompt)) - 2
@@ -98,7 +98,7 @@ class Clients:
         desk.open[leader.name] += 1
         question.leader = leader.name
         question.back, outbound = self.links.of(leader.name, desk.node.name)
-        now, extra = self.world.now, longer(request)
+        now, extra = self.world.now, extra_bytes(request)
         if desk.node.name in self.drafters:
             # Simulate this machine's earlier messages first, so that they leave in order.
             self.drafters[desk.node.name].catch_up(now)

@@ -23,7 +23,7 @@ from dsdproto.policy._batch_delay import BatchDelay
 from dsdproto.policy._prefill_chunking import ChunkSizer
 from dsdproto.policy.admission import Admission
 from dsdproto.policy.batching import Batching, next_prefill
-from dsdproto.roles.verifier._admission import LATEST, SOONEST
+from dsdproto.roles.verifier._admission import MAX_PROGRESS_INTERVAL_S, MIN_PROGRESS_INTERVAL_S
 from dsdproto.roles.verifier.session import RETURN_GAIN
 from dsdproto.wire.messages import Wait
 
@@ -189,7 +189,7 @@ class Verifier:
 
     def _due_for_update(self, now: float) -> list[Session]:
         """Return the waiting sessions that are due for a progress update."""
-        if now < self._last_update + SOONEST:
+        if now < self._last_update + MIN_PROGRESS_INTERVAL_S:
             return []
         self._last_update = now
         due = []
@@ -197,7 +197,7 @@ class Verifier:
             if session not in self.requests:
                 continue
             at, cached = session.told
-            if now >= at + (LATEST if cached == session.cached else SOONEST):
+            if now >= at + (MAX_PROGRESS_INTERVAL_S if cached == session.cached else MIN_PROGRESS_INTERVAL_S):
                 session.told = (now, session.cached)
                 due.append(session)
         return due
