@@ -2,7 +2,7 @@
 
 Two checks run as early as possible: `served_by` raises if the chosen engine does not support the model, and
 `check_memory` if it does not fit in memory, by an estimate from local headers or the hub's listing.
-A `Look` is a callback that runs such checks just before a download.
+A `PreDownloadCheck` is a callback that runs such checks just before a download.
 """
 
 from __future__ import annotations

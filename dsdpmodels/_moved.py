@@ -154,7 +154,6 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "READ": "DIGESTS_FILE",
         "READ_EARLIER": "LEGACY_DIGESTS_FILE",
         "WORTH_KEEPING": "MIN_CACHED_BYTES",
-        "fitting": "fitting_layers_end",
     },
     "dsdpmodels.own._pipeline": {"held": "stage_info"},
     "dsdpmodels.own._quantization": {

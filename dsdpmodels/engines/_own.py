@@ -1,9 +1,9 @@
 """The built-in CPU engine, implementing `Engine` and `SplitsModels`.
 
 Loading first opens a model's tensors in their files (`Opened`), then packs them for the kernels (`_build`). For a split
-model, `load_head` loads the first pipeline stage and `load_stage` a later one; `held` describes a machine's layers to
-the other stages. `Head` is something else: the output projection. A draft model applies it to the whole vocabulary
-(`WholeHead`), or at four bits to pick candidates that the exact weights then rescore (`ShortHead`).
+model, `load_head` loads the first pipeline stage and `load_stage` a later one; `stage_info` describes a machine's
+layers to the other stages. `Head` is something else: the output projection. A draft model applies it to the whole
+vocabulary (`WholeHead`), or at four bits to pick candidates that the exact weights then rescore (`ShortHead`).
 
 `config.stack` is set for the families of the block engine. `files.options` is "q4" for a four-bit copy.
 """
@@ -25,7 +25,7 @@ from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import vocabulary
 from dsdpmodels.own._blocks import open_draft_head
 from dsdpmodels.own._loader import Opened, build, open_model
-from dsdpmodels.own._loader import fitting_layers_end as fitting_layers_end
+from dsdpmodels.own._loader import fitting as fitting
 from dsdpmodels.own._logit_cap import capped_candidates, output_head
 from dsdpmodels.own._pipeline import LlamaHead, stage_info
 from dsdpmodels.own._stage_memory import bytes_per_position, session_size

@@ -183,7 +183,7 @@ def build(
     return model, None if cached is None else cached.head
 
 
-def fitting_layers_end(files: ModelFiles, first: int, compute: Compute = DEFAULT) -> int:
+def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT) -> int:
     """Return the end of the longest layer range from `first` that fits in memory, or `first` if no layer fits.
 
     This includes a KV cache for the context that `compute` requests, or for `USEFUL` tokens by default. Reads only the

@@ -65,7 +65,7 @@ def search(
 ) -> tuple[np.ndarray, np.ndarray]:
     """Improve on `step` and `low`, float16 [N, K / 32]. No group's weighted squared error grows.
 
-    `weight` is [N, K] as returned by `in_panels`; `importance` is positive float32 [K].
+    `weight` is [N, K] as returned by `pad_rows`; `importance` is positive float32 [K].
     """
     groups = importance.reshape(-1, GROUP)
     shares = groups / groups.cumsum(1)[:, -1:]  # unlike `sum`, `cumsum` has a fixed order

@@ -3,8 +3,8 @@
 The family's own decoder runs on every machine. Layers that are on other machines are replaced by pass-through modules,
 so a part can be tested like a model with fewer layers. Hidden states enter and leave between two layers.
 
-For a model with recurrent layers, each row ends in two extra numbers, the head's `Advice`. They make every stage keep
-its state checkpoints where the head does, including a replacement stage to which the rows are replayed.
+For a model with recurrent layers, each row ends in two extra numbers, the head's `CheckpointHints`. They make every
+stage keep its state checkpoints where the head does, including a replacement stage to which the rows are replayed.
 """
 
 from __future__ import annotations

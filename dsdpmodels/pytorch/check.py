@@ -26,7 +26,9 @@ CONTEXT = 300  # positions before the probed rows: more than one attention bucke
 CONTEXT_SLOTS = 16  # cache slots that those positions share
 MAX_CPU_PADDING = 16  # on a CPU, padding to more rows than this costs more than large batches save
 PROBED = 1 / 4  # fraction of the layers that run at every batch size
-TOLERANCE = {torch.float32: 1e-3}  # relative to the logits' norm; 16-bit types round after each layer, and use ROUGH
+TOLERANCE = {
+    torch.float32: 1e-3
+}  # relative to the logits' norm; 16-bit types round after each layer, and use HALF_TOLERANCE
 HALF_TOLERANCE = 0.05
 
 

@@ -1,7 +1,7 @@
 """Start ``dsdp up``: create or join the cluster, choose this machine's roles, and run the node.
 
-A :class:`Place` is this machine's membership in the cluster. Its ``cluster`` is set only on the *first* machine, which
-holds the certificate authority. The :class:`Controller` assigns this machine's roles and models.
+A :class:`Membership` is this machine's membership in the cluster. Its ``cluster`` is set only on the *first* machine,
+which holds the certificate authority. The :class:`Controller` assigns this machine's roles and models.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Choose a draft model from the candidates, by estimate or by benchmarking them on a response of the target.
 
 A ``Candidate`` has two estimated speedups: ``expected`` if it drafts on a separate machine, and ``shared`` if it drafts
-on the target's. One without a ``size`` has no weights, like the n-gram lookups in ``REPEATS``. A benchmark replays a
-recorded request and response (``SampleResponse``), and yields the draft model's speed and acceptance rate (``Tried``).
+on the target's. One without a ``size`` has no weights, like the n-gram lookups in ``NGRAM_DRAFTERS``. A benchmark
+replays a recorded request and response (``SampleResponse``), and yields the draft model's speed and acceptance rate
+(``Tried``).
 """
 
 from __future__ import annotations

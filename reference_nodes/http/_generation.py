@@ -222,7 +222,7 @@ async def _send_openai(
 
 
 class OpenAIWriter(Writer):
-    """Encodes the OpenAI response documents that :class:`Form` builds.
+    """Encodes the OpenAI response documents that :class:`ResponseBuilder` builds.
 
     :param likely: formats logprobs; None if they were not requested.
     """

@@ -85,11 +85,11 @@ def test_requests_one_after_another_and_two_at_once() -> None:
     run_client(echo, client)
 
 
-@pytest.mark.parametrize("request", [b"", GET])
-def test_idle_connection_is_closed(request: bytes) -> None:
+@pytest.mark.parametrize("sent", [b"", GET])
+def test_idle_connection_is_closed(sent: bytes) -> None:
     async def client(stream: Any) -> None:
-        if request:
-            await stream.send_all(request)
+        if sent:
+            await stream.send_all(sent)
             await read_response(stream)
         begin = trio.current_time()
         assert await read_to_eof(stream) == b""

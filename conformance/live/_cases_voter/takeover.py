@@ -331,7 +331,7 @@ async def _write_finished_log(t: LiveTestee, lengths: tuple[int, ...], **contrac
 async def long_prompt(t: LiveTestee) -> None:
     prompt = (5,) * (SMALLEST_MAX_PAYLOAD // 3)
     require_payload(await t.connect(), len(prompt))
-    group, leader = await _write_finished_log(t, (1,), prompt=prompt)
+    group, leading = await _write_finished_log(t, (1,), prompt=prompt)
     small = await t.connect(VOTER, identity=group.last, max_payload=SMALLEST_MAX_PAYLOAD)
     await small.alive("H-2")
     await leading.dismiss(RESIGNED)

@@ -80,7 +80,7 @@ class Client:
 class GroupScenario(MockPeerScenario):
     """The node under test founds sessions or takes them over in view 1. The suite plays the other members."""
 
-    length = 14  # Number of `@act` methods drawn per run. `Surrounded` adds those for verifiers and drafters.
+    length = 14  # Number of `@act` methods drawn per run. `MockPeerScenario` adds those for verifiers and drafters.
 
     def __init__(self, t: LiveTestee) -> None:
         super().__init__(t)

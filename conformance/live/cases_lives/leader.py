@@ -50,7 +50,7 @@ class Client:
 
 
 class LeaderScenario(MockPeerScenario):
-    """Adds client actions to `Surrounded`'s verifier and drafter actions. A run draws `@act` methods by weight."""
+    """Adds client actions to those of the mock verifiers and drafters. A run draws `@act` methods by weight."""
 
     def __init__(self, t: LiveTestee) -> None:
         super().__init__(t)

@@ -37,7 +37,7 @@ from reference_nodes.control.placement import AGREE, GRACE, Machine, ModelCapaci
 PROPAGATION_S, RETRY_INTERVAL_S = 4 * OBSERVE_S, 1.0
 """Seconds for a report and its replies to propagate, and seconds between client retries."""
 # GRACE is the wait before replacing a lost machine, AGREE the time for which a plan must be stable before it is
-# applied, and SHUNNED the cooldown for a stage that failed.
+# applied, and COOLDOWN_S the cooldown for a stage that failed.
 RECOVERY_TIMEOUT_S = (
     PEER_TIMEOUT_S + PROPAGATION_S + GRACE + AGREE + GRACE + COOLDOWN_S + 2 * (RETRY_INTERVAL_S + REDIAL)
 )

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 INT8_EXACT = {"Q5_0": 22, "IQ4_NL": 18}
 """Other types whose weights are d times an 8-bit integer, with their block size in bytes. A block starts with d."""
-CHUNK_WEIGHTS = 1 << 22  # weights per chunk in `pieces`
+CHUNK_WEIGHTS = 1 << 22  # weights per chunk in `row_chunks`
 BLOCK, SUPER_BLOCK = 32, 256  # weights of a row that share a scale, and that share a second-level scale
 
 

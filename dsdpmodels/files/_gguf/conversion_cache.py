@@ -70,7 +70,7 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
     Creates the folder if it is missing or has an older format.
     Raises UnsupportedModel.
     """
-    # `Seen` caches a file's digest until the file changes, so that a large model is hashed only once.
+    # `DigestEntry` caches a file's digest until the file changes, so that a large model is hashed only once.
     cache = {part: DigestEntry(models / DIGESTS_FILE, [part]) for part in parts_of(gguf) if part.is_file()}
     digests = _digests(gguf, {part: _digest_from_name(part) or cache[part].recall() for part in cache})
     digest = _combined_digest(digests)

@@ -128,7 +128,8 @@ def _add_tokenizer(writer: GGUFWriter, directory: Path, config: LlamaConfig) -> 
     writer.add_add_bos_token(files.open().encode("").ids[:1] == [bos])
     if isinstance(bos, int):
         writer.add_bos_token_id(bos)
-    # GGUF has three keys for stop tokens. Chat templates print the first, and readers know those in ENDS by name.
+    # GGUF has three keys for stop tokens. Chat templates print the first, and readers know those in STOP_TOKENS by
+    # name.
     adders = writer.add_eos_token_id, writer.add_eot_token_id, writer.add_eom_token_id
     eos = files.named.get("eos_token")
     stops = sorted(Text(directory).eos_ids, key=lambda token: (tokens[token] != eos, tokens[token] in STOP_TOKENS))

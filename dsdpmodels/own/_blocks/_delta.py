@@ -9,7 +9,7 @@ The steps of a forward pass arrive as a table (see `_states`). A log stores each
 convolution reads earlier rows from it.
 
 The kernel is generated as LLVM IR, on vectors of `LANES` (8) floats. `wide` is its work buffer, with one row per token.
-Each phase is a `RangeEmitter`, a function over a range of steps, strips or rows, which `share` divides among the
+Each phase is a `RangeEmitter`, a function over a range of steps, strips or rows, which `parallel_for` divides among the
 threads.
 """
 

@@ -39,8 +39,8 @@ KERNEL_CLASS = "dsdp-blocks-1"
 class StackModel(Llama):
     """The model for a configuration with a `stack` of blocks.
 
-    With recurrent layers, each row sent between pipeline stages ends with the first stage's `Advice`, so that all
-    stages checkpoint their states at the same positions.
+    With recurrent layers, each row sent between pipeline stages ends with the first stage's `CheckpointHints`, so that
+    all stages checkpoint their states at the same positions.
     """
 
     more_kernels = (KERNEL_CLASS,)

@@ -4,7 +4,7 @@ This module only does the accounting. The resulting cache operations are queued 
 (:meth:`PrefixReuse.errands`). Drafters use it too, through the methods that take keys.
 
 Prefixes are reused only within a cache *domain*, and only if enough tokens match: ``MIN_PREFIX`` to take one over or to
-share a running session's, and ``FEW`` to fork a cached one.
+share a running session's, and ``MIN_FORK`` to fork a cached one.
 """
 
 from __future__ import annotations
