@@ -267,15 +267,17 @@ class Peer:
         extra = {}
         if grease and self.rng.random() < 0.3 and type(message) not in (Hello, Ready):
             extra = {self.rng.choice(ODD_KEYS): self.noise()}
+        payload = encode_payload(message, extra)
+        audit = not wild and not remark
+        if audit and self.their is not None and len(payload) > (limit := self.their.limits.max_payload):
+            raise Skipped(f"the case needs a max_payload of {len(payload)} bytes, and the node's is {limit} (F-2)")
         if not isinstance(message, Pong | Status):
             self._tells(channel, described(message))
         if wild:
             self.judge.wild.add(channel)
         else:
             self.judge.said(channel, message)
-        payload = encode_payload(message, extra)
         self._prompts.add(prompt_of(type_of(message), payload))
-        audit = not wild and not remark
         await self.raw(encode_frame(type_of(message), channel, payload), remark, pieces=pieces, audit=audit)
 
     def _tells(self, channel: int, what: str) -> None:

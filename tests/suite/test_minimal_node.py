@@ -56,6 +56,15 @@ def test_missing_extensions_are_unsupported(role, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("role", "seed", "case", "verdict"),
+    [("leader", 4, "leader/max-payload", "SKIP"), ("voter", 2, "voter/report-just-fits", "PASS")],
+)
+def test_suite_stays_within_the_smallest_max_payload(role, seed, case, verdict, tmp_path):
+    assert run(role, seed, tmp_path, f"--case={case}").summary == {verdict: 1}
+
+
+@pytest.mark.slow
 def test_suite_stays_within_the_smallest_flood_limit(tmp_path):
     """This leader never releases the drafter, so the case sends two PINGs in each of its 100 rounds."""
     assert run("leader", 17, tmp_path, "--case=leader/drafter-released-stays-out").summary == {"SKIP": 1}

@@ -9,7 +9,6 @@ from typing import Any
 import trio
 
 from conformance.live import hands as mocks
-from conformance.live._dimensions import require_payload
 from conformance.live._quorum_stepping import (
     ANOTHER_PROFILE,
     LEADER_AND_VOTER,
@@ -330,7 +329,6 @@ async def _write_finished_log(t: LiveTestee, lengths: tuple[int, ...], **contrac
 )  # fmt: skip
 async def long_prompt(t: LiveTestee) -> None:
     prompt = (5,) * (SMALLEST_MAX_PAYLOAD // 3)
-    require_payload(await t.connect(), len(prompt))
     group, leading = await _write_finished_log(t, (1,), prompt=prompt)
     small = await t.connect(VOTER, identity=group.last, max_payload=SMALLEST_MAX_PAYLOAD)
     await small.alive("H-2")
