@@ -5,7 +5,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from conformance.case import Case, Rung
+from conformance.case import Case
+from conformance.case import Rung as Level
 from conformance.clauses import known
 from dsdproto.registry import Role
 
@@ -41,7 +42,7 @@ def in_order(cases: Collection[Case], roles: Collection[Role] = ()) -> list[Case
 
 
 def _place(case: Case, families: list[str]) -> tuple[int, ...]:
-    if case.rung < Rung.LIVE:
+    if case.rung < Level.LIVE:
         return (families.index(case.family) if case.family in families else len(families),)
     if case.role is None:
         return (len(ROLES),)

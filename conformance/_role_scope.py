@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from conformance.case import Case, Rung
+from conformance.case import Case
+from conformance.case import Rung as Level
 from conformance.clauses import CORE
 from dsdproto.registry import Role
 
@@ -41,7 +42,7 @@ def documents_of(role: Role) -> set[str]:
 
 def binds(case: Case, role: Role) -> bool:
     """Return whether a node with this role must pass the case if it implements the case's document."""
-    if case.rung >= Rung.LIVE:
+    if case.rung >= Level.LIVE:
         return case.role is role
     return _has_role(case, role) and _NOT_COMMON.intersection(case.needs) <= _REQUIRED[role]
 
@@ -55,7 +56,7 @@ def adds_evidence(case: Case, role: Role, supports: Collection[str]) -> bool:
     """Return whether the case tests the role through an optional verb or function that is in ``supports``."""
     optional = _ALWAYS_OPTIONAL | _OPTIONAL.get(role, set())
     offered = all(need in optional and need in supports for need in case.needs)
-    return case.rung < Rung.LIVE and _has_role(case, role) and offered
+    return case.rung < Level.LIVE and _has_role(case, role) and offered
 
 
 def _has_role(case: Case, role: Role) -> bool:

@@ -17,7 +17,8 @@ from conformance.chaos.cases_client import asked_by, judged
 from conformance.chaos.cases_quorum import agreed, changed_hands
 from conformance.chaos.pool import Stock
 from conformance.chaos.reader import Reader
-from conformance.chaos.town import FORMING_SECONDS, Node, Town
+from conformance.chaos.town import FORMING_SECONDS, Node
+from conformance.chaos.town import Town as ChaosCluster
 from conformance.live import hands
 from conformance.verdict import Inconclusive, Silence
 from dsdproto.registry import Role
@@ -46,7 +47,7 @@ class NodeSpec:
 class PairingRun:
     """One run of a scenario. Implementation ``first`` has the pairing's first role, and ``second`` the other."""
 
-    t: Town
+    t: ChaosCluster
     first: Stock  # A `Stock` starts the node processes of one implementation.
     second: Stock
     first_dials: bool

@@ -9,9 +9,10 @@ from itertools import product
 from string import ascii_uppercase
 
 from conformance._matrix.pairings import CORE, PAIRINGS, QUORUM, Pairing, PairingRun
-from conformance.case import Case, Rung
+from conformance.case import Case
+from conformance.case import Rung as Level
 from conformance.chaos.pool import Stock
-from conformance.chaos.town import Town
+from conformance.chaos.town import Town as ChaosCluster
 from conformance.report.model import BadgeState, CaseReport, Run, Spec, Suite, Testee, badge
 from conformance.verdict import Verdict
 
@@ -60,7 +61,7 @@ class Planned:
         if not self.cases:
             return self.cell
         found = [reports[case.id] for case in self.cases if case.id in reports]
-        summary = badge(Rung.CHAOS, [case.verdict for case in found], len(self.cases))
+        summary = badge(Level.CHAOS, [case.verdict for case in found], len(self.cases))
         # A drafter whose drafts never arrive breaks only a SHOULD, and a node may be unable to dial.
         has_gaps = any(case.verdict in (Verdict.WARN, Verdict.UNSUPPORTED) for case in found)
         worked = any(case.verdict in (Verdict.WARN, Verdict.PASS) for case in found)
@@ -101,8 +102,10 @@ def _case(cell: Cell, pairing: Pairing, launchers: Mapping[str, Stock], first_di
         _run_pairing, pairing, launchers[cell.first], launchers[cell.second], first_dials, cell.document == QUORUM
     )
     title = f"A {dialer} dials a {acceptor}"
-    return Case(f"{cell.document}/{name}", title, pairing.clauses, Rung.CHAOS, check, pairing.first, timeout=120.0)
+    return Case(f"{cell.document}/{name}", title, pairing.clauses, Level.CHAOS, check, pairing.first, timeout=120.0)
 
 
-async def _run_pairing(pairing: Pairing, first: Stock, second: Stock, first_dials: bool, quorum: bool, t: Town) -> None:
+async def _run_pairing(
+    pairing: Pairing, first: Stock, second: Stock, first_dials: bool, quorum: bool, t: ChaosCluster
+) -> None:
     await pairing.play(PairingRun(t, first, second, first_dials, quorum))

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
-from conformance.case import Rung
+from conformance.case import Rung as Level
 from conformance.chaos._configured import connected_to
 from conformance.chaos.cases_client import asked_by as client_config
 from conformance.chaos.cases_voter import start_single_voter
-from conformance.chaos.town import Town
+from conformance.chaos.town import Town as ChaosCluster
 from conformance.live._cases_counters.quorum import LEDGER_COUNTERS, PROMPT, Start, cross_boundary, expect_stale
 from conformance.live._cases_counters.sessions import PREFIXES, WORKER_CLAUSES, worker_prefix
 from conformance.live._dimensions import BOUNDARIES, COUNTERS, counter, filler, register
@@ -23,10 +23,10 @@ from dsdproto.registry import CommitProfile, ErrorCode, Finish, Role
 from dsdproto.wire import messages as m
 
 BLOCKS = 256
-_counter = partial(counter, rung=Rung.CHAOS, timeout=90.0)
+_counter = partial(counter, rung=Level.CHAOS, timeout=90.0)
 
 
-async def long_prefix(t: Town, *, boundary: int, role: Role, kind: str) -> None:
+async def long_prefix(t: ChaosCluster, *, boundary: int, role: Role, kind: str) -> None:
     async with connected_to(await t.node("w", role, max_context=2 * boundary)) as live:
         await worker_prefix(live, boundary=boundary, kind=kind)
 
@@ -54,7 +54,7 @@ async def _serve(t: LiveTestee, count: int, *, quorum: bool = False) -> Serving:
     return serving
 
 
-async def client_stream(t: Town, *, boundary: int, quorum: bool) -> None:
+async def client_stream(t: ChaosCluster, *, boundary: int, quorum: bool) -> None:
     """For 32 bits, the stream is short, but the prompt's length plus `max_tokens` overflows."""
     overflows = boundary > 1 << 16
     count = BLOCKS if overflows else boundary + 2
@@ -81,7 +81,7 @@ async def client_stream(t: Town, *, boundary: int, quorum: bool) -> None:
         t.trial.failed("S-8", "the client reports other tokens than it received")
 
 
-async def client_end_alias(t: Town) -> None:
+async def client_end_alias(t: ChaosCluster) -> None:
     """END closes the channel, so only the adapter can report that the client refused it."""
     client = await t.node("k", Role.CLIENT, session=client_config(t.session(max_tokens=1)))
     async with connected_to(client) as live:
@@ -96,7 +96,7 @@ async def client_end_alias(t: Town) -> None:
     t.trial.expect("S-10", "streams are reported as complete after an END with a wrong position", 0, complete)
 
 
-async def stored_ledger(t: Town, *, boundary: int, field: str) -> None:
+async def stored_ledger(t: ChaosCluster, *, boundary: int, field: str) -> None:
     start = Start.below(boundary, field)
     voter, group = await start_single_voter(t)
     group.session = t.session(quorum=True, prompt=PROMPT, max_tokens=m.U32)
@@ -120,4 +120,4 @@ for _field, _widths in LEDGER_COUNTERS.items():
     _check = partial(stored_ledger, field=_field)
     _counter(Role.VOTER, f"stored-{_field}", f"A restart with a {_field}", "Q-60 Q-61 Q-17", _check, _widths[-1:])
 _title = "`position` in END is refused if only its low bits are correct"
-register(COUNTERS, Role.CLIENT, "end-position-alias", _title, "S-10", client_end_alias, rung=Rung.CHAOS)
+register(COUNTERS, Role.CLIENT, "end-position-alias", _title, "S-10", client_end_alias, rung=Level.CHAOS)

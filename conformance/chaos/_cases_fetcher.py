@@ -10,7 +10,7 @@ from hashlib import sha256
 import trio
 
 from conformance.case import Level, Rung, case
-from conformance.chaos.town import Town
+from conformance.chaos.town import Town as ChaosCluster
 from conformance.reach.pki import Identity
 from conformance.verdict import Failed
 from dsdproto.errors import PeerError
@@ -46,7 +46,7 @@ def _chunk_list(data: bytes) -> bytes:
     return b"".join(_digest(data[start : start + CHUNK_BYTES]) for start in range(0, len(data), CHUNK_BYTES))
 
 
-def _files(t: Town) -> Files:
+def _files(t: ChaosCluster) -> Files:
     return {"config.json": b"{}", WEIGHTS: t.rng.randbytes(CHUNKS * CHUNK_BYTES - 7)}
 
 
@@ -83,7 +83,7 @@ class _Source:
                 return m.Range(data=data)
         return m.Error(code=int(ErrorCode.MODEL_UNAVAILABLE), clause="WT-4", text="no such range")
 
-    async def listen(self, t: Town) -> str:
+    async def listen(self, t: ChaosCluster) -> str:
         """Serve until the case ends, and return the address."""
         authority = t.pool.authority
         identity = authority.limited("verifier") if self.limited else authority.identity("source")
@@ -91,7 +91,7 @@ class _Source:
         t.nursery.start_soon(trio.serve_listeners, partial(self._serve, t, identity), [listener])
         return f"{HOST}:{listener.socket.getsockname()[1]}"
 
-    async def _serve(self, t: Town, identity: Identity, transport: trio.SocketStream) -> None:
+    async def _serve(self, t: ChaosCluster, identity: Identity, transport: trio.SocketStream) -> None:
         context = identity.context(True, alpn=ALPN_WEIGHTS)
         stream = trio.SSLStream(transport, context, server_side=True, https_compatible=True)
         decoder = FrameDecoder()
@@ -113,7 +113,7 @@ class _Source:
                         return
 
 
-async def _expect(t: Town, clause: str, reason: str, files: Files, *sources: _Source) -> None:
+async def _expect(t: ChaosCluster, clause: str, reason: str, files: Files, *sources: _Source) -> None:
     """Check that the node obtains exactly ``files`` from the sources."""
     node = await t.node("f", Role.VERIFIER, start=False)
     addresses = [await source.listen(t) for source in sources]
@@ -122,7 +122,7 @@ async def _expect(t: Town, clause: str, reason: str, files: Files, *sources: _So
     t.trial.expect(clause, reason, {name: _digest(data).hex() for name, data in files.items()}, answer.get("files"))
 
 
-async def _rejects(t: Town, clause: str, reason: str, source: _Source) -> None:
+async def _rejects(t: ChaosCluster, clause: str, reason: str, source: _Source) -> None:
     await _expect(t, clause, reason, {}, source)
     await intact(t)  # A fetcher that rejects everything must not pass.
 
@@ -130,17 +130,17 @@ async def _rejects(t: Town, clause: str, reason: str, source: _Source) -> None:
 fetcher_case = partial(case, clauses=("WT-5",), rung=Rung.CHAOS, role=Role.VERIFIER, needs=("fetch",))
 
 
-async def intact(t: Town) -> None:
+async def intact(t: ChaosCluster) -> None:
     files = _files(t)
     await _expect(t, "WT-5", "the node does not obtain an intact model", files, _Source(files))
 
 
 @fetcher_case("fetcher/limited-source", "The manifest of a source with limited roles is not used")
-async def limited_source(t: Town) -> None:
+async def limited_source(t: ChaosCluster) -> None:
     await _rejects(t, "WT-5", "the node uses a restricted source's manifest", _Source(_files(t), limited=True))
 
 
-async def corrupt(t: Town, *, offset: int, with_list: bool) -> None:
+async def corrupt(t: ChaosCluster, *, offset: int, with_list: bool) -> None:
     source = _Source(_files(t))
     original = source.files[WEIGHTS]
     changed = _flipped(original, offset)
@@ -151,7 +151,7 @@ async def corrupt(t: Town, *, offset: int, with_list: bool) -> None:
 
 
 @fetcher_case("fetcher/other-source", "After a mismatch, the download continues elsewhere", level=Level.SHOULD)
-async def other_source(t: Town) -> None:
+async def other_source(t: ChaosCluster) -> None:
     """Whichever source is asked for the last chunk first corrupts it, and the other does not."""
     faulty: list[_Source] = []
 
@@ -168,7 +168,7 @@ async def other_source(t: Town) -> None:
     await _expect(t, "WT-5", "the node does not continue with the other source", files, Source(files), Source(files))
 
 
-async def bad_name(t: Town, *, name: str) -> None:
+async def bad_name(t: ChaosCluster, *, name: str) -> None:
     await _rejects(t, "WT-6", f"the node accepts a manifest with {name!r}", _Source({**_files(t), name: b"x"}))
 
 

@@ -6,14 +6,14 @@ from functools import partial
 
 from conformance.chaos.cases_voter import PeerConnector
 from conformance.chaos.registering import chaos_case
-from conformance.chaos.town import Town
+from conformance.chaos.town import Town as ChaosCluster
 from conformance.live.every_role import EVERY
 from conformance.verdict import Failed
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Open
 
 
-async def restart(t: Town, *, role: Role) -> None:
+async def restart(t: ChaosCluster, *, role: Role) -> None:
     """Compare three processes of one node. The handshake checks node id and cluster against the certificate."""
     node = await t.node("n", role, crashes=True)
     connector = PeerConnector(t, await t.wire("suite->n", node))

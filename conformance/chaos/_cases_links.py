@@ -6,10 +6,12 @@ from typing import Any, cast
 
 import trio
 
-from conformance.case import Rung, case
+from conformance.case import Rung as Level
+from conformance.case import case
 from conformance.chaos.cases_client import asked_by as client_config
 from conformance.chaos.cases_client import judged as checked_outcomes
-from conformance.chaos.town import Node, Town
+from conformance.chaos.town import Node
+from conformance.chaos.town import Town as ChaosCluster
 from conformance.live.hello import hello_of
 from conformance.live.peer import Peer, described
 from conformance.live.serving import serve_over
@@ -22,7 +24,7 @@ HEARTBEAT_S = 0.4
 """Heartbeat interval in seconds."""
 
 
-async def _connect_leader(t: Town, node: Node, name: str, **hello: Any) -> Peer:
+async def _connect_leader(t: ChaosCluster, node: Node, name: str, **hello: Any) -> Peer:
     """Connect a mock leader directly to the node, bypassing the fault proxy, so that sent data arrives at once."""
     assert node.address is not None
     identity = t.pool.authority.identity(name)
@@ -36,9 +38,9 @@ async def _connect_leader(t: Town, node: Node, name: str, **hello: Any) -> Peer:
 
 @case(
     "chaos/stopped-in-good-order", "A node that is stopped sends GOODBYE and closes the connection",
-    clauses=("C-13",), rung=Rung.CHAOS, role=Role.VERIFIER, since="draft-4",
+    clauses=("C-13",), rung=Level.CHAOS, role=Role.VERIFIER, since="draft-4",
 )  # fmt: skip
-async def stopped(t: Town) -> None:
+async def stopped(t: ChaosCluster) -> None:
     node = await t.node("v", Role.VERIFIER)
     peer = await _connect_leader(t, node, "leader")
     await peer.alive("H-2")
@@ -51,9 +53,9 @@ async def stopped(t: Town) -> None:
 
 @case(
     "chaos/process-stands-still", "A resumed process reads pending data and sends PING before it times out a peer",
-    clauses=("H-3",), rung=Rung.CHAOS, role=Role.VERIFIER, since="draft-3",
+    clauses=("H-3",), rung=Level.CHAOS, role=Role.VERIFIER, since="draft-3",
 )  # fmt: skip
-async def suspended_process(t: Town) -> None:
+async def suspended_process(t: ChaosCluster) -> None:
     """Suspend a node with two peers. One answers a PING meanwhile; the other has not been pinged and never answers."""
     node = await t.node("v", Role.VERIFIER, crashes=True)
     assert node.process is not None
@@ -91,9 +93,9 @@ async def suspended_process(t: Town) -> None:
 
 @case(
     "chaos/client-is-cut-short", "After ERROR, GOODBYE, a timeout or a lost link, a client reports no complete stream",
-    clauses=("E-4",), rung=Rung.CHAOS, role=Role.CLIENT,
+    clauses=("E-4",), rung=Level.CHAOS, role=Role.CLIENT,
 )  # fmt: skip
-async def cut_short(t: Town) -> None:
+async def cut_short(t: ChaosCluster) -> None:
     session = t.session(max_tokens=12)
     client = await t.node("k", Role.CLIENT, session=client_config(session))
     served = []
@@ -118,9 +120,9 @@ async def cut_short(t: Town) -> None:
 
 @case(
     "chaos/client-prompt-too-long", "A client sends no OPEN that exceeds the leader's max_payload",
-    clauses=("F-2",), rung=Rung.CHAOS, role=Role.CLIENT, since="draft-6",
+    clauses=("F-2",), rung=Level.CHAOS, role=Role.CLIENT, since="draft-6",
 )  # fmt: skip
-async def prompt_too_long(t: Town) -> None:
+async def prompt_too_long(t: ChaosCluster) -> None:
     client = await t.node("k", Role.CLIENT, session=client_config(t.session(prompt=(5,) * 22_000)))
     small = await _connect_leader(t, client, "small", max_payload=65536)
     large = await _connect_leader(t, client, "large")

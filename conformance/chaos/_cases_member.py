@@ -8,9 +8,10 @@ from functools import wraps
 
 import trio
 
-from conformance.case import CheckFunction, Rung, case
+from conformance.case import CheckFunction, case
+from conformance.case import Rung as Level
 from conformance.chaos._configured import connected_to
-from conformance.chaos.town import Town
+from conformance.chaos.town import Town as ChaosCluster
 from conformance.live._cases_common.weights import exchange, weight_file
 from conformance.live.peer import Peer
 from conformance.live.sessions import Model, make_session
@@ -86,7 +87,7 @@ MemberCheck = Callable[[_Member], Awaitable[None]]
 def member_case(name: str, title: str, *clauses: str) -> Callable[[MemberCheck], CheckFunction]:
     def register(check: MemberCheck) -> CheckFunction:
         @wraps(check)
-        async def run(t: Town) -> None:
+        async def run(t: ChaosCluster) -> None:
             stored = [replace(t.model, s=t.model.s + 1 + index) for index in range(STORED_MODELS)]
             node = await t.node("m", Role.VERIFIER, stored=[model.name for model in stored])
             async with connected_to(node) as live:
@@ -97,7 +98,7 @@ def member_case(name: str, title: str, *clauses: str) -> Callable[[MemberCheck],
                 await member.report()
                 await check(member)
 
-        add = case(f"member/{name}", title, clauses=clauses, rung=Rung.CHAOS, role=Role.VERIFIER, needs=("member",))
+        add = case(f"member/{name}", title, clauses=clauses, rung=Level.CHAOS, role=Role.VERIFIER, needs=("member",))
         return add(run)
 
     return register

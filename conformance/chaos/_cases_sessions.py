@@ -8,7 +8,8 @@ from typing import Any, cast
 from conformance.chaos.cases_client import asked_by
 from conformance.chaos.cases_voter import PeerConnector
 from conformance.chaos.registering import chaos_case
-from conformance.chaos.town import Node, Town
+from conformance.chaos.town import Node
+from conformance.chaos.town import Town as ChaosCluster
 from conformance.live._session_helpers import flip_last_bit
 from conformance.live.serving import Serving, serve_over
 from conformance.live.sessions import Session
@@ -43,7 +44,7 @@ def _final_message(session: Session, ending: str) -> End | Error:
     return {VALID_END: end, **dict(zip(WRONG_ENDS, wrong))}.get(ending, LEADER_ERROR)
 
 
-async def _client(t: Town) -> Node:
+async def _client(t: ChaosCluster) -> Node:
     request = asked_by(t.session(prompt=PROMPT, max_tokens=len(FULL))) | {"stop_tokens": list(STOPS)}
     return await t.node("k", Role.CLIENT, session=request)
 
@@ -54,7 +55,7 @@ def _need_stop_tokens(contract: Contract) -> None:
         raise Skipped("the client's OPEN lacks the stop tokens or the length that `start` configured")
 
 
-async def _start_stream(t: Town, client: Node) -> Serving:
+async def _start_stream(t: ChaosCluster, client: Node) -> Serving:
     """Connect a new mock leader, and respond to the client's OPEN."""
     name = f"leader{len(t.peers) + 1}"
     peer = await t.link(await t.wire(f"{name}->k", client), Role.LEADER, identity=t.pool.authority.identity(name))
@@ -76,7 +77,7 @@ async def _deliver(serving: Serving, tokens: tuple[int, ...]) -> None:
     "client-minds-stop-tokens", "A client refuses tokens after any of its stop tokens, in the same BLOCK or the next",
     "S-8", role=Role.CLIENT,
 )  # fmt: skip
-async def client_enforces_stop_tokens(t: Town) -> None:
+async def client_enforces_stop_tokens(t: ChaosCluster) -> None:
     """Send tokens after each stop token. This relies on the suite configuring the client's stop tokens."""
     client = await _client(t)
     for stop in STOPS:
@@ -95,7 +96,7 @@ async def client_enforces_stop_tokens(t: Town) -> None:
     "client-stop-tokens-after-resume", "A resumed client refuses tokens that follow a stop token",
     "S-8", "Q-53", role=Role.CLIENT, since="draft-6",
 )  # fmt: skip
-async def stop_tokens_after_resume(t: Town) -> None:
+async def stop_tokens_after_resume(t: ChaosCluster) -> None:
     """Level 3 can test this only if the client has stop tokens by default."""
     connector = PeerConnector(t, await t.wire("suite->k", await _client(t)))
     for before, after in ((STOPPED, (6,)), ((5,), (STOPS[1], 6))):
@@ -118,7 +119,7 @@ async def stop_tokens_after_resume(t: Town) -> None:
     "client-tells-the-end", "A client reports a stream as complete only after a valid END", "S-10", "S-9",
     "S-2", role=Role.CLIENT,
 )  # fmt: skip
-async def client_reports_completion(t: Town) -> None:
+async def client_reports_completion(t: ChaosCluster) -> None:
     """Deliver all tokens of each stream, so that only the final message determines the outcome."""
     client, endings = await _client(t), {}
     for tokens, ending in ENDINGS:

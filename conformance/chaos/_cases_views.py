@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from conformance.chaos.cases_voter import PeerConnector, prepare_two_blocks, start_single_voter
 from conformance.chaos.registering import chaos_case
-from conformance.chaos.town import Town
+from conformance.chaos.town import Town as ChaosCluster
 from conformance.live._quorum_stepping import ANOTHER_PROFILE, QUIET_S
 from conformance.live.hands import VerifierHand
 from conformance.live.members import MemberHand
@@ -17,7 +17,7 @@ from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Open
 
 
-async def _start_leader(t: Town, *roles: Role, **config: int) -> PeerConnector:
+async def _start_leader(t: ChaosCluster, *roles: Role, **config: int) -> PeerConnector:
     """Start a leader in the test cluster with a mock verifier. Return a connector for further mock peers."""
     node = await t.node("a", Role.LEADER, *roles, **config)  # type: ignore[arg-type]
     connector = PeerConnector(t, await t.wire("suite->a", node))
@@ -52,7 +52,7 @@ async def _open(connector: PeerConnector) -> Stream:
 
 
 @chaos_case("leader-without-voter", "A leader without the voter role refuses `quorum`, even with voters present", "Q-3")
-async def leader_without_voter(t: Town) -> None:
+async def leader_without_voter(t: ChaosCluster) -> None:
     connector = await _start_leader(t)
     await _add_voters(connector, 3)
     stream = await _open(connector)
@@ -63,7 +63,7 @@ async def leader_without_voter(t: Town) -> None:
 
 
 @chaos_case("four-of-five", "A leader with group size five opens no session with only four voters", "Q-1", "Q-4")
-async def four_of_five(t: Town) -> None:
+async def four_of_five(t: ChaosCluster) -> None:
     connector = await _start_leader(t, Role.VOTER, group_size=5)
     await _add_voters(connector, 3)
     stream = await _open(connector)
@@ -78,7 +78,7 @@ async def four_of_five(t: Town) -> None:
     "voter-alone-restarts", "A voter without the leader role votes. After a restart it reports the target of the "
     "promised view and serves only committed tokens", "Q-3", "Q-45", "Q-51", role=Role.VOTER,
 )  # fmt: skip
-async def voter_alone_restarts(t: Town) -> None:
+async def voter_alone_restarts(t: ChaosCluster) -> None:
     voter, group = await start_single_voter(t)  # A real voter, in a commit group with two mock leaders.
     leading = await group.lead()
     log = await prepare_two_blocks(leading)

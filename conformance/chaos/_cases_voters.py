@@ -12,7 +12,8 @@ from pathlib import Path
 
 from conformance.chaos.cases_voter import start_single_voter
 from conformance.chaos.registering import chaos_case
-from conformance.chaos.town import Node, Town
+from conformance.chaos.town import Node
+from conformance.chaos.town import Town as ChaosCluster
 from conformance.live.voting import Group, Leading, resume_at
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
@@ -24,7 +25,7 @@ MAX_SESSIONS, BATCH_SIZE = 1056, 32
 """Sessions to try before concluding that a voter has no limit, and the batch size for opening them."""
 
 
-def _with_new_session(t: Town, group: Group) -> Group:
+def _with_new_session(t: ChaosCluster, group: Group) -> Group:
     return replace(group, session=t.twin(group.session))
 
 
@@ -41,7 +42,7 @@ async def _restart(voter: Node) -> None:
     "ledgers-survive", "A voter killed twice keeps contracts, labels, truncations, stream ends and the commit position",
     "Q-60", "Q-61", "Q-10", "Q-20", "Q-12", "Q-63", role=Role.VOTER,
 )  # fmt: skip
-async def ledgers_survive(t: Town) -> None:
+async def ledgers_survive(t: ChaosCluster) -> None:
     voter, truncated = await start_single_voter(t)  # This session's log is truncated in a later view.
     empty, ended, last = (_with_new_session(t, truncated) for _ in range(3))  # `last` is written before each kill.
     prompt, peer = truncated.session.prompt, await truncated.link(0)
@@ -86,7 +87,7 @@ def _sizes(store: Path) -> dict[Path, int]:
 def _last_record(name: str, title: str, corrupt: Callable[[bytes], bytes], since: str = "") -> None:
     """Register a store damage case. ``corrupt`` rewrites the bytes that the last block appended to a file."""
 
-    async def check(t: Town) -> None:
+    async def check(t: ChaosCluster) -> None:
         voter, group = await start_single_voter(t)
         store, prompt = Path(voter.config["store"]), group.session.prompt
         leading = await group.lead()
@@ -130,7 +131,7 @@ _last_record(
     "voter-full", "A full voter refuses new sessions with OVERLOADED and keeps its active ones", "Q-63",
     role=Role.VOTER,
 )  # fmt: skip
-async def voter_full(t: Town) -> None:
+async def voter_full(t: ChaosCluster) -> None:
     _, active = await start_single_voter(t)
     waiting, prompt, peer = _with_new_session(t, active), active.session.prompt, await active.link(0)
     leading, resigning = await active.lead(peer=peer), await waiting.lead(peer=peer)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import trio
 
-from conformance.case import Rung
+from conformance.case import Rung as Level
 from conformance.chaos import schedule
 from conformance.chaos.reader import Reader
-from conformance.chaos.town import Node, Town
+from conformance.chaos.town import Node
+from conformance.chaos.town import Town as ChaosCluster
 from conformance.live._random_scenario import RandomScenario, act, register_scenario
 from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, Role
@@ -26,7 +27,7 @@ class ClusterScenario(RandomScenario):
 
     length = 12
 
-    def __init__(self, t: Town) -> None:
+    def __init__(self, t: ChaosCluster) -> None:
         super().__init__(t.trial)
         self.t = t
         self.members: tuple[Node, ...] = ()
@@ -164,5 +165,5 @@ register_scenario(
     ClusterScenario,
     "Nodes of all roles are killed, restarted and replaced: every stream is exact and durable",
     "L-13", "Q-40", "Q-50", "Q-53", "Q-60", "S-17",
-    role=Role.LEADER, rung=Rung.CHAOS, count=1, name="town",
+    role=Role.LEADER, rung=Level.CHAOS, count=1, name="town",
 )  # fmt: skip

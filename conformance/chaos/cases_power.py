@@ -5,7 +5,8 @@ from __future__ import annotations
 import trio
 
 from conformance.chaos.registering import chaos_case
-from conformance.chaos.town import QUICK_MS, Town
+from conformance.chaos.town import QUICK_MS
+from conformance.chaos.town import Town as ChaosCluster
 from dsdproto.registry import Role
 
 LINK_DELAY_S = 0.015  # Seconds of delay on the verifiers' links, so that the power fails mid-stream.
@@ -15,7 +16,7 @@ LINK_DELAY_S = 0.015  # Seconds of delay on the verifiers' links, so that the po
     "power-lost", "Nodes lose power and restart at once: their new links are used while the old ones go silent",
     "C-14", "H-3", "Q-44", "L-4", "S-17",
 )  # fmt: skip
-async def power_lost(t: Town) -> None:
+async def power_lost(t: ChaosCluster) -> None:
     nodes = await t.voters(crashes="c", heartbeat_ms=QUICK_MS)
     verifiers = []
     for name in ("v", "w"):

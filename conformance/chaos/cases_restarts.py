@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from conformance.case import Rung
+from conformance.case import Rung as Level
 from conformance.chaos.cases_voter import PeerConnector
-from conformance.chaos.town import Node, Town
+from conformance.chaos.town import Node
+from conformance.chaos.town import Town as ChaosCluster
 from conformance.live._random_scenario import act, register_scenario
 from conformance.live.cases_lives.voter import LEADER_AND_VOTER, VotingScenario
 from conformance.live.members import Member
@@ -17,7 +18,7 @@ class RestartScenario(VotingScenario):
     # Number of `@act` methods drawn per run. `VotingScenario` adds those for blocks, commits and leader changes.
     length = 16
 
-    def __init__(self, t: Town) -> None:
+    def __init__(self, t: ChaosCluster) -> None:
         super().__init__(t.trial)
         self.t = t
         self.node: Node
@@ -89,5 +90,5 @@ register_scenario(
     RestartScenario,
     "A voter that is killed repeatedly keeps its votes and reaches the end of every stream",
     "Q-17", "Q-40", "Q-50", "Q-60", "Q-61",
-    role=Role.VOTER, rung=Rung.CHAOS, count=2, name="restarts",
+    role=Role.VOTER, rung=Level.CHAOS, count=2, name="restarts",
 )  # fmt: skip

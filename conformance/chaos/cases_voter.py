@@ -11,7 +11,8 @@ import trio
 
 from conformance.chaos.network import Wire
 from conformance.chaos.registering import chaos_case
-from conformance.chaos.town import Node, Town
+from conformance.chaos.town import Node
+from conformance.chaos.town import Town as ChaosCluster
 from conformance.live.peer import Peer
 from conformance.live.voting import Group, Leading
 from conformance.reach.pki import Identity
@@ -28,7 +29,7 @@ MIN_FILE_BYTES = 1024
 class PeerConnector:
     """Connects mock peers to a node under test, whose address may change with each restart."""
 
-    town: Town
+    town: ChaosCluster
     wire: Wire
 
     @property
@@ -47,7 +48,7 @@ class PeerConnector:
         return peer
 
 
-async def start_single_voter(t: Town) -> tuple[Node, Group]:
+async def start_single_voter(t: ChaosCluster) -> tuple[Node, Group]:
     """Start a voter that may be killed. Return it with a commit group whose other two members are mocks."""
     voter = await t.node("b", Role.VOTER, crashes=True)
     connector = PeerConnector(t, await t.wire("suite->b", voter))
@@ -70,7 +71,7 @@ async def prepare_two_blocks(leading: Leading) -> tuple[int, ...]:
     "promises-survive", "A voter is killed after promising a later view: once restarted, it refuses the older leader",
     "Q-60", "Q-61", "Q-10", "Q-13", "Q-17", role=Role.VOTER,
 )  # fmt: skip
-async def promises_survive(t: Town) -> None:
+async def promises_survive(t: ChaosCluster) -> None:
     voter, group = await start_single_voter(t)
     leading = await group.lead()
     log = await prepare_two_blocks(leading)
@@ -90,7 +91,7 @@ async def promises_survive(t: Town) -> None:
     "names-survive", "A voter is killed after forgetting a session: once restarted, it refuses to reopen that session",
     "Q-63", "Q-40", "Q-61", role=Role.VOTER,
 )  # fmt: skip
-async def names_survive(t: Town) -> None:
+async def names_survive(t: ChaosCluster) -> None:
     voter, group = await start_single_voter(t)
     leading = await group.lead()
     await leading.dismiss(DismissReason.SESSION_ENDED)  # The log is empty, so the voter forgets it at once.
@@ -107,7 +108,7 @@ async def names_survive(t: Town) -> None:
     "damaged-store", "A voter whose store is corrupt in the middle does not vote with the remaining data",
     "Q-61", role=Role.VOTER,
 )  # fmt: skip
-async def damaged_store(t: Town) -> None:
+async def damaged_store(t: ChaosCluster) -> None:
     """Corrupt the store. A voter that still has all its votes passes: the damage may hit a copy or unused space."""
     voter, group = await start_single_voter(t)
     leading = await group.lead()

@@ -6,9 +6,11 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager
 from typing import Any
 
-from conformance.case import Case, Rung
+from conformance.case import Case
+from conformance.case import Rung as Level
 from conformance.chaos.pool import Pool
-from conformance.chaos.town import Town, chaos_trial
+from conformance.chaos.town import Town as ChaosCluster
+from conformance.chaos.town import chaos_trial
 from conformance.door.exec import ExecDoor
 from conformance.testee import About
 from conformance.trial import Trial
@@ -37,7 +39,7 @@ class MixedAdapter:
 
     def lacks(self, case: Case) -> Conclusion | None:
         """Return why this adapter cannot run the case, or None if it can. Level 4 (`Rung.CHAOS`) is cluster tests."""
-        if case.rung is not Rung.CHAOS:
+        if case.rung is not Level.CHAOS:
             return Skipped("several --exec form a mixed cluster, which needs --level 4")
         for need in ("start", *case.needs):
             if not need.isupper() and need not in self.about().supports:
@@ -48,7 +50,7 @@ class MixedAdapter:
         raise NotImplementedError("levels 1 and 2 test a single implementation; see lacks()")
 
     @asynccontextmanager
-    async def live_trial(self, trial: Trial) -> AsyncIterator[Town]:
+    async def live_trial(self, trial: Trial) -> AsyncIterator[ChaosCluster]:
         if self._processes is None:
             self._processes = Pool(tuple(adapter.stock() for adapter in self.doors), patience=self.doors[0].patience)
         async with chaos_trial(trial, self._processes) as cluster:

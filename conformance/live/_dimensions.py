@@ -6,7 +6,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any
 
-from conformance.case import ALONE, Rung, case
+from conformance.case import ALONE, case
+from conformance.case import Rung as Level
 from conformance.live.peer import Peer
 from conformance.verdict import Skipped
 from dsdproto.registry import Role
@@ -23,7 +24,7 @@ _OTHER_FIELDS_BYTES = 1024
 
 def register(family: str, role: Role, name: str, title: str, clauses: str, check: Check, **options: Any) -> None:
     """Register `FAMILY/ROLE-NAME`. ``clauses`` is separated by spaces, and ``options`` go to :func:`case`."""
-    options.setdefault("rung", Rung.LIVE)
+    options.setdefault("rung", Level.LIVE)
     if role is Role.STAGE:
         options["serial"] = ALONE  # A stage serves one head at a time.
     case_id = f"{family}/{role.name.lower()}-{name}"

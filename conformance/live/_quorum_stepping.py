@@ -7,7 +7,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from conformance._formatting import name_of
-from conformance.case import CheckFunction, Rung, case
+from conformance.case import CheckFunction, case
+from conformance.case import Rung as Level
 from conformance.live import hands
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session
@@ -34,7 +35,7 @@ MAX_SUITE_DELAY_S = 1.0
 def group_case(role: Role, name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], Any]:
     """Register a level 3 case that connects voters to a leader. Such cases run one at a time."""
     name = f"{role.name.lower()}/{name}"
-    return case(name, title, clauses=clauses, rung=Rung.LIVE, role=role, timeout=180.0, serial="voters", **more)
+    return case(name, title, clauses=clauses, rung=Level.LIVE, role=role, timeout=180.0, serial="voters", **more)
 
 
 def error_of(code: int) -> Error:

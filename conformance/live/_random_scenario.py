@@ -16,7 +16,8 @@ from typing import Any, ClassVar, TypeVar
 
 import trio
 
-from conformance.case import Case, Rung, case
+from conformance.case import Case, case
+from conformance.case import Rung as Level
 from conformance.live._final_checks import watch_obligations
 from conformance.trial import Trial
 from conformance.verdict import Failed
@@ -126,7 +127,7 @@ def register_scenario(
     title: str,
     *clauses: str,
     role: Role,
-    rung: Rung = Rung.LIVE,
+    rung: Level = Level.LIVE,
     count: int = 1,
     name: str = "",
     since: str = "",

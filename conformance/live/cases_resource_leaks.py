@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from conformance.case import Rung, case
+from conformance.case import Rung as Level
+from conformance.case import case
 from conformance.live import hands as mocks
 from conformance.live._random_scenario import retry_if_overloaded
 from conformance.live.drafting import attach
@@ -37,7 +38,7 @@ async def _churn_sessions(t: LiveTestee, begin: Callable[[Peer], Awaitable[int]]
 
 @case(
     "verifier/room-comes-back", "Hundreds of sessions are assigned, then released, failed or lost: capacity is freed",
-    clauses=("V-9", "V-12", "CH-8"), rung=Rung.LIVE, role=Role.VERIFIER, serial="lives",
+    clauses=("V-9", "V-12", "CH-8"), rung=Level.LIVE, role=Role.VERIFIER, serial="lives",
 )  # fmt: skip
 async def verifier_capacity(t: LiveTestee) -> None:
     session = await t.session(max_tokens=4)
@@ -51,7 +52,7 @@ async def verifier_capacity(t: LiveTestee) -> None:
 
 @case(
     "drafter/room-comes-back", "Hundreds of sessions are attached, then detached, failed or lost: capacity is freed",
-    clauses=("D-2", "D-13", "CH-8"), rung=Rung.LIVE, role=Role.DRAFTER, serial="lives",
+    clauses=("D-2", "D-13", "CH-8"), rung=Level.LIVE, role=Role.DRAFTER, serial="lives",
 )  # fmt: skip
 async def drafter_capacity(t: LiveTestee) -> None:
     session, model = await t.session(max_tokens=4), await t.model()
@@ -65,7 +66,7 @@ async def drafter_capacity(t: LiveTestee) -> None:
 
 @case(
     "leader/room-comes-back", "Hundreds of sessions are opened, then closed, aborted or lost: capacity is freed",
-    clauses=("L-2", "L-13", "S-15"), rung=Rung.LIVE, role=Role.LEADER, serial="lives",
+    clauses=("L-2", "L-13", "S-15"), rung=Level.LIVE, role=Role.LEADER, serial="lives",
 )  # fmt: skip
 async def leader_capacity(t: LiveTestee) -> None:
     model = Model(t.site.vocabulary())

@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from conformance.case import Rung, case
+from conformance.case import Rung as Level
+from conformance.case import case
 from conformance.live._mock_head import (
     CONTEXT,
     FEATURES,
@@ -32,7 +33,7 @@ from dsdproto.wire.messages import Rows, Vacate
 def stage_case(name: str, title: str, *clauses: str, **more: object):  # type: ignore[no-untyped-def]
     """Register a level 3 stage case. A stage serves one head at a time, so these run one at a time."""
     more = {"serial": "seat", "needs": ("LAYERS",), **more}
-    return case(f"stage/{name}", title, clauses=clauses, rung=Rung.LIVE, role=Role.STAGE, **more)  # type: ignore[arg-type]
+    return case(f"stage/{name}", title, clauses=clauses, rung=Level.LIVE, role=Role.STAGE, **more)  # type: ignore[arg-type]
 
 
 # ---------------------------------------------------------------- rows

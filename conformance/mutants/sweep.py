@@ -21,7 +21,8 @@ from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-from conformance.case import Case, Rung, load
+from conformance.case import Case, load
+from conformance.case import Rung as Level
 from conformance.mutants._mutation_sites import MutationSite, places
 from conformance.mutants.kinds import EXEC
 from conformance.mutants.trial_runs import PROBES, Order, carry_out
@@ -137,7 +138,7 @@ def try_place(place: MutationSite, seed: int, vectors: bool = False) -> SiteResu
 
 def _live(case: Case, role: str, place: MutationSite) -> bool:
     """Return whether a live case is relevant to a mutation site and fast enough to be worth running."""
-    if case.rung is not Rung.LIVE or case.role is None or case.role.name.lower() != role:
+    if case.rung is not Level.LIVE or case.role is None or case.role.name.lower() != role:
         return False
     if set(case.clauses) & set(place.clauses):
         return True

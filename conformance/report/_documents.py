@@ -12,7 +12,8 @@ from functools import cache
 
 from conformance._implementation_order import FIRST
 from conformance._role_scope import adds_evidence, binds
-from conformance.case import WELCOME, Case, Rung
+from conformance.case import WELCOME, Case
+from conformance.case import Rung as Level
 from conformance.clauses import ADVICE, CORE, DOCUMENTS, known
 from conformance.report.model import BadgeState, Document, counts
 from conformance.requirements import requirements
@@ -60,7 +61,7 @@ def documents(
 
 
 def _concerns(case: Case, roles: Collection[Role], result: Result | None) -> bool:
-    if case.rung >= Rung.LIVE:
+    if case.rung >= Level.LIVE:
         return case.role is None or case.role in roles
     supports = case.needs if result is not None and result.outcome.verdict.ran else ()
     return not roles or any(binds(case, role) or adds_evidence(case, role, supports) for role in roles)
@@ -133,7 +134,7 @@ def is_gap(result: Result) -> bool:
     """Return whether a case produced no result although its rules apply to the implementation."""
     case, verdict = result.case, result.outcome.verdict
     if verdict is Verdict.UNSUPPORTED:
-        return case.rung < Rung.LIVE or bool(case.joining) or case.id in FIRST.values()
+        return case.rung < Level.LIVE or bool(case.joining) or case.id in FIRST.values()
     return verdict is Verdict.SKIP and not result.asked
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 
 from conformance._role_scope import adds_evidence, documents_of, is_required
-from conformance.case import Case, Rung
+from conformance.case import Case
+from conformance.case import Rung as Level
 from conformance.report._documents import FAILED, UNSURE, breaks, is_gap
 from conformance.report.model import BadgeState, RoleVerdict
 from conformance.runner import Result
@@ -39,9 +40,9 @@ def role_verdict(role: Role, suite: Iterable[Case], results: Sequence[Result]) -
     remaining += [f"{_cases(ids)} not tested, {reason}: {_examples(ids)}" for reason, ids in gaps.items()]
 
     selected = {result.case.id for result in results}
-    for level in Rung:
+    for level in Level:
         if ids := [name for name, case in required.items() if case.rung is level and name not in selected]:
-            hint = "" if level is Rung.LIVE else " (needs --exec)"
+            hint = "" if level is Level.LIVE else " (needs --exec)"
             remaining.append(f"{_cases(ids)} of level {int(level)} not selected{hint}")
     states.append(BadgeState.PARTIAL if remaining or not required else BadgeState.PASSED)
     return RoleVerdict(role.name.lower(), states[0], remaining)

@@ -11,7 +11,8 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from conformance.case import Case, Registry, Rung, case
+from conformance.case import Case, Registry, case
+from conformance.case import Rung as Level
 from conformance.example_session import handshake, session
 from conformance.expectations import Expectation
 from conformance.report.make import Keep, report
@@ -173,7 +174,7 @@ VERDICTS = {
 
 def registry() -> Registry:
     cases = Registry()
-    static, replay, live = Rung.STATIC, Rung.TRANSCRIPT, Rung.LIVE
+    static, replay, live = Level.STATIC, Level.TRANSCRIPT, Level.LIVE
     for case_id, title, clauses, level, check in (
         ("prefix/empty", "The empty prefix is named by the contract", ("S-2", "S-PFX-1"), static, passes),
         ("philox/known-answers", "Philox4x32-10 gives the known answers", ("S-RNG-1",), static, fails_on_vectors),
@@ -190,7 +191,7 @@ def registry() -> Registry:
         quote = "A VERDICT holds together" if case_id == "verify/truncated" else ""
         case(case_id, title, clauses=clauses, rung=level, role=role, quote=quote, registry=cases)(check)
     partition = case(
-        "chaos/partition", "No two histories after a partition", clauses=("Q-34", "K-3"), rung=Rung.CHAOS,
+        "chaos/partition", "No two histories after a partition", clauses=("Q-34", "K-3"), rung=Level.CHAOS,
         role=Role.VOTER, registry=cases,
     )  # fmt: skip
     partition(chaos)

@@ -7,7 +7,8 @@ import sys
 
 import pytest
 
-from conformance.case import Rung, load
+from conformance.case import Rung as Level
+from conformance.case import load
 from conformance.door.exec import ExecDoor
 from conformance.live._dimensions import COUNTERS, TRANSITIONS
 from conformance.runner import Options, Runner
@@ -42,7 +43,7 @@ def test_each_role_has_all_widths_and_transitions(role):
 @pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_reference_nodes_pass(family):
-    cases = [case for case in load() if case.family == family and case.rung is Rung.LIVE]
+    cases = [case for case in load() if case.family == family and case.rung is Level.LIVE]
     assert not_passed(REFERENCE, cases) == {}
 
 

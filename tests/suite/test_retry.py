@@ -15,7 +15,8 @@ import trio
 
 import conformance
 from conformance import _retry
-from conformance.case import Case, Registry, Rung, case, load
+from conformance.case import Case, Registry, case, load
+from conformance.case import Rung as Level
 from conformance.door import dial
 from conformance.live._random_scenario import RandomScenario, act, execute_scenario
 from conformance.live.cases_lives.leader import LeaderScenario
@@ -42,7 +43,7 @@ class Harness:
         self.cases = Registry()
         self.trials: list[Trial] = []
 
-    def add(self, name: str, *tries: Step, rung: Rung = Rung.LIVE) -> Harness:
+    def add(self, name: str, *tries: Step, rung: Level = Level.LIVE) -> Harness:
         def ask(t: Any) -> None:
             self.trials.append(t.trial)
             tries[t.trial.again](t.trial)
@@ -54,7 +55,7 @@ class Harness:
                 await trio.lowlevel.checkpoint()  # the loop notices a stall at its next turn
 
         case(f"made/{name}", "made up", clauses=("V-6",), rung=rung, role=Role.VERIFIER, registry=self.cases)(
-            live if rung is Rung.LIVE else ask
+            live if rung is Level.LIVE else ask
         )
         return self
 
@@ -92,8 +93,8 @@ def add_referee_finding(trial: Trial) -> None:
     trial.history.append(Finding("V-6", "the referee saw it"))
 
 
-@pytest.mark.parametrize("rung", [Rung.STATIC, Rung.LIVE])
-def test_retry_uses_a_longer_timeout(rung: Rung) -> None:
+@pytest.mark.parametrize("rung", [Level.STATIC, Level.LIVE])
+def test_retry_uses_a_longer_timeout(rung: Level) -> None:
     harness = Harness(patience=2.0).add("slow", SILENT, passes, rung=rung).add("mute", SILENT, SILENT, rung=rung)
     slow, mute = harness.run()
     assert (slow.outcome.verdict, mute.outcome.verdict) == (Verdict.PASS, Verdict.FAIL)
@@ -101,9 +102,9 @@ def test_retry_uses_a_longer_timeout(rung: Rung) -> None:
     assert "nothing came" in slow.again and "nothing came" in mute.outcome.notes[-1]
 
 
-@pytest.mark.parametrize("rung", [Rung.STATIC, Rung.LIVE])
+@pytest.mark.parametrize("rung", [Level.STATIC, Level.LIVE])
 @pytest.mark.parametrize("twice", [False, True])
-def test_a_case_that_stays_inconclusive_fails_the_run(rung: Rung, twice: bool) -> None:
+def test_a_case_that_stays_inconclusive_fails_the_run(rung: Level, twice: bool) -> None:
     late = raises(Inconclusive("late"))
     harness = Harness().add("late", late, late if twice else passes, rung=rung)
     made = report(harness.run(), FakeAdapter().about(), harness.options, started="", seconds=1, command="", platform="")

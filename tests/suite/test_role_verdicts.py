@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from conformance import cli
-from conformance.case import Rung, load
+from conformance.case import Rung as Level
+from conformance.case import load
 from conformance.report.html import page
 from conformance.report.make import report
 from conformance.report.model import Report
@@ -21,7 +22,7 @@ from dsdproto.registry import Role
 
 CASES = load()
 GUIDE = Path(cli.__file__).with_name("IMPLEMENTERS.md").read_text("utf-8")
-REPLAY = Selection(roles=(Role.DRAFTER,), rungs=(Rung.TRANSCRIPT,)).of(CASES)[0].id
+REPLAY = Selection(roles=(Role.DRAFTER,), rungs=(Level.TRANSCRIPT,)).of(CASES)[0].id
 TRIE = next(case.id for case in CASES if case.family == "trie")
 LIVE = "drafter/attached-first"
 MISSING = Outcome(Verdict.UNSUPPORTED, "it is missing")
@@ -46,7 +47,7 @@ def drafter_report(outcomes):
 @pytest.mark.parametrize("role", Role)
 def test_role_needs_the_functions_that_the_guide_lists(role):
     row = re.search(rf"^\| {role.name.lower()} \| (.*)", GUIDE, re.MULTILINE)[1]
-    needs = {case.needs[0] for case in Selection(roles=(role,)).of(CASES) if case.rung < Rung.LIVE}
+    needs = {case.needs[0] for case in Selection(roles=(role,)).of(CASES) if case.rung < Level.LIVE}
     assert needs == {"decode", "encode", "negotiate", *re.findall(r"`(\w+)`", row)}
 
 

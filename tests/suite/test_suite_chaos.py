@@ -18,7 +18,8 @@ import pytest
 import trio
 import trio.testing
 
-from conformance.case import CASES, Case, Rung, load
+from conformance.case import CASES, Case, load
+from conformance.case import Rung as Level
 from conformance.chaos.network import Wire
 from conformance.chaos.players import Voice, either
 from conformance.chaos.reader import Reader
@@ -50,7 +51,7 @@ def run(command: list[str], cases: list[Case], seed: int = SEED) -> dict[str, Re
 
 def chaos_cases() -> list[Case]:
     load()
-    return [case for case in CASES if case.rung is Rung.CHAOS]
+    return [case for case in CASES if case.rung is Level.CHAOS]
 
 
 def not_passed(results: dict[str, Result]) -> dict[str, Any]:

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from conformance.case import CASES, Case, Rung, load
+from conformance.case import CASES, Case, load
+from conformance.case import Rung as Level
 from conformance.door.exec import DRAFT, TARGET, ExecDoor
 from conformance.examples.python.store import Store
 from conformance.reach.pki import Authority, key_pem, pem
@@ -31,7 +32,7 @@ CHOSEN = {
 @pytest.fixture(scope="module")
 def cases() -> dict[str, Case]:
     load()
-    return {case.id: case for case in CASES if case.rung is Rung.LIVE}
+    return {case.id: case for case in CASES if case.rung is Level.LIVE}
 
 
 def run(command: list[str], cases: list[Case]) -> dict[str, Result]:

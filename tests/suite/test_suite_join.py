@@ -12,7 +12,8 @@ import pytest
 import trio
 
 from conformance import cli, commands
-from conformance.case import FLEET_COMMAND, JOIN_COMMAND, TOKEN_COMMAND, Case, Rung, load
+from conformance.case import FLEET_COMMAND, JOIN_COMMAND, TOKEN_COMMAND, Case, load
+from conformance.case import Rung as Level
 from conformance.door.dial import Dial, DialDoor
 from conformance.door.joining import TOKEN, JoinDoor, filled, running
 from conformance.reach.pki import Authority
@@ -182,7 +183,7 @@ def test_without_a_home_newcomers_come_one_by_one(tmp_path: Path) -> None:
 
 def test_cases_are_selected_by_adapter() -> None:
     token, join = load()["join-authority/once"], load()["join-newcomer/joins"]
-    static = next(case for case in load() if case.rung is Rung.STATIC)
+    static = next(case for case in load() if case.rung is Level.STATIC)
     live = next(case for case in load() if case.role is Role.VERIFIER)
     adapter = JoinDoor("dsdp token", None)
     assert adapter.lacks(token) is None

@@ -13,7 +13,7 @@ from xml.etree import ElementTree
 import jsonschema
 import pytest
 
-from conformance.case import Rung
+from conformance.case import Rung as Level
 from conformance.clauses import known
 from conformance.example_session import handshake, session
 from conformance.report import annotate, items
@@ -146,20 +146,20 @@ P, F, U, S = Verdict.PASS, Verdict.FAIL, Verdict.UNSUPPORTED, Verdict.SKIP
     ],
 )
 def test_badges(verdicts: list[Verdict], state: BadgeState) -> None:
-    assert badge(Rung.STATIC, verdicts).state is state
+    assert badge(Level.STATIC, verdicts).state is state
 
 
 def test_partial_run_does_not_pass_a_level() -> None:
-    part = badge(Rung.LIVE, [P, P], 7, [Role.VERIFIER])
+    part = badge(Level.LIVE, [P, P], 7, [Role.VERIFIER])
     assert (part.state, part.title) == (BadgeState.PARTIAL, "live peer (verifier)")
     assert part.text == "2 of 2 passed, 5 not selected"
-    assert badge(Rung.LIVE, [P, F], 7).state is BadgeState.FAILED
-    assert badge(Rung.LIVE, [], 7).text == "none of 7 cases selected"
+    assert badge(Level.LIVE, [P, F], 7).state is BadgeState.FAILED
+    assert badge(Level.LIVE, [], 7).text == "none of 7 cases selected"
 
 
 def test_level_requires_the_core_function_of_the_role() -> None:
     """A drafter that never drafts violates no rule."""
-    part = badge(Rung.LIVE, [P, P, U], missing=["drafter/attached-first"])
+    part = badge(Level.LIVE, [P, P, U], missing=["drafter/attached-first"])
     assert (part.state, part.text) == (
         BadgeState.PARTIAL,
         "2 of 3 passed, 1 unsupported, without drafter/attached-first",
@@ -168,7 +168,7 @@ def test_level_requires_the_core_function_of_the_role() -> None:
 
 def test_a_badge_for_a_page_is_a_picture_that_escapes_its_texts() -> None:
     made = sample(name=EVIL)
-    good = badge(Rung.STATIC, [P, P, U])
+    good = badge(Level.STATIC, [P, P, U])
     root = ElementTree.fromstring(svg(good, made))
     assert root.attrib["aria-label"] == "DSDP static vectors: 2/3 passed"
     assert float(root.attrib["width"]) > 100

@@ -16,7 +16,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from conformance.case import Case, Rung
+from conformance.case import Case
+from conformance.case import Rung as Level
 from conformance.door.exec import ExecDoor
 from conformance.live.cases_liveness import quiet
 from conformance.live.testee import LiveTestee
@@ -60,7 +61,7 @@ def test_a_node_that_was_stopped_keeps_its_links(command: list[str], tmp_path: P
             await trio.sleep(5 * heartbeat_s)
         await peer.expect(Ping, 0, "H-3")
 
-    case = Case("voter-link/stopped", "A node that was stopped asks first", ("H-3",), Rung.LIVE, stopped, Role.VOTER)
+    case = Case("voter-link/stopped", "A node that was stopped asks first", ("H-3",), Level.LIVE, stopped, Role.VOTER)
     with ExecDoor(["sh", "-c", 'echo $$ > "$0"; exec "$@"', str(pid_file), *command]) as adapter:
         assert faults(Runner(adapter, Options(seed=1, patience=3.0)).run([case])) == []
 

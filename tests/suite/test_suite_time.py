@@ -8,7 +8,8 @@ import pytest
 import trio
 
 from conformance import reference
-from conformance.case import ALONE, Case, Registry, Rung, case
+from conformance.case import ALONE, Case, Registry, case
+from conformance.case import Rung as Level
 from conformance.lanes import lanes
 from conformance.runner import Options, Runner
 from conformance.slowness import MOST, WINDOW, Slowness
@@ -31,7 +32,7 @@ class MockClock:
 
 def make_case(check: Any, name: str = "made/up", **options: Any) -> Case:
     cases = Registry()
-    options = {"rung": Rung.LIVE, "role": Role.VERIFIER, **options}
+    options = {"rung": Level.LIVE, "role": Role.VERIFIER, **options}
     case(name, "made up", clauses=("V-6",), registry=cases, **options)(check)
     return cases[name]
 
@@ -134,7 +135,7 @@ def test_lanes_separate_conflicting_cases() -> None:
         make_case(_nothing, "made/d", serial=ALONE),
         make_case(_nothing, "made/e", role=Role.LEADER),
         make_case(_nothing, "made/f", serial="voters"),
-        make_case(_nothing, "made/g", rung=Rung.CHAOS),
+        make_case(_nothing, "made/g", rung=Level.CHAOS),
     ]
     found = [(lane.width, [each.id[-1] for each in lane.cases]) for lane in lanes(cases, 4)]
     assert found == [(4, ["d", "b", "a"]), (1, ["c", "f"]), (4, ["e"]), (4, ["g"])]

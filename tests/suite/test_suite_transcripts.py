@@ -12,7 +12,8 @@ from typing import Any
 import jsonschema
 import pytest
 
-from conformance.case import CASES, Case, Rung, load
+from conformance.case import CASES, Case, load
+from conformance.case import Rung as Level
 from conformance.door import make_schema
 from conformance.door.exec import ExecDoor
 from conformance.examples.python.replaying import replay
@@ -198,7 +199,7 @@ def test_transcripts_and_conclusions_keep_to_the_schema() -> None:
 @pytest.fixture(scope="module")
 def cases() -> list[Case]:
     load()
-    return [case for case in CASES if case.rung is Rung.TRANSCRIPT]
+    return [case for case in CASES if case.rung is Level.TRANSCRIPT]
 
 
 def run(command: list[str], cases: list[Case]) -> dict[str, Result]:

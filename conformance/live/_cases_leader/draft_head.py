@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from conformance.case import Rung, case
+from conformance.case import Rung as Level
+from conformance.case import case
 from conformance.live import hands
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
@@ -43,7 +44,7 @@ async def _connect_verifier(t: LiveTestee, change: Callable[[Verdict, Session], 
 
 
 @case("leader/guesses", "The leader requests no more guesses than offered, and commits only verified ones",
-      clauses=("GS-1", "GS-3"), rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS)  # fmt: skip
+      clauses=("GS-1", "GS-3"), rung=Level.LIVE, role=Role.LEADER, needs=NEEDS)  # fmt: skip
 async def guesses(t: LiveTestee) -> None:
     verifier = await _connect_verifier(t)
     await run_stream(t, solo_session(t), max_drafters=0)
@@ -57,7 +58,7 @@ async def guesses(t: LiveTestee) -> None:
 
 
 def _refusal_case(name: str, title: str, change: Callable[[Verdict, Session], Verdict]) -> None:
-    @case(f"leader/guesses-{name}", title, clauses=("GS-2",), rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS)
+    @case(f"leader/guesses-{name}", title, clauses=("GS-2",), rung=Level.LIVE, role=Role.LEADER, needs=NEEDS)
     async def refused(t: LiveTestee) -> None:
         verifier = await _connect_verifier(t, change)
         await open_stream(t, solo_session(t, max_tokens=4))
@@ -89,7 +90,7 @@ _refusal_case(
 
 
 @case("verifier/guesses", "A verifier returns no more guesses than requested, and its verdicts do not change",
-      clauses=("GS-2", "GS-3"), rung=Rung.LIVE, role=Role.VERIFIER, needs=NEEDS)  # fmt: skip
+      clauses=("GS-2", "GS-3"), rung=Level.LIVE, role=Role.VERIFIER, needs=NEEDS)  # fmt: skip
 async def verdicts(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     work = await assign(peer, await t.session(max_tokens=24))

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from conformance.case import ALONE, CheckFunction, Rung, case
+from conformance.case import ALONE, CheckFunction, case
+from conformance.case import Rung as Level
 from conformance.live._session_helpers import flip_last_bit
 from conformance.live.cases_verifier import decode, require_short
 from conformance.live.cases_verifier_refusals import assign_of, with_bystander
@@ -27,7 +28,7 @@ CONCURRENT_SESSIONS = 40
 
 
 def verifier_case(name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], CheckFunction]:
-    return case(f"verifier/{name}", title, clauses=clauses, rung=Rung.LIVE, role=Role.VERIFIER, **more)
+    return case(f"verifier/{name}", title, clauses=clauses, rung=Level.LIVE, role=Role.VERIFIER, **more)
 
 
 def with_stop_tokens(session: Session, after: int) -> Session:

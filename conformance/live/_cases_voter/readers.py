@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from conformance.case import CheckFunction, Rung, case
+from conformance.case import CheckFunction, case
+from conformance.case import Rung as Level
 from conformance.live._quorum_stepping import ANOTHER_PROFILE, QUIET_S, error_of, send_together
 from conformance.live._session_helpers import flip_last_bit
 from conformance.live.cases_client import content as expect_accepted
@@ -23,7 +24,7 @@ CLOSED = int(Finish.CLOSED)
 
 
 def _case(role: Role, name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], Any]:
-    return case(f"{role.name.lower()}/{name}", title, clauses=clauses, rung=Rung.LIVE, role=role, timeout=90.0, **more)
+    return case(f"{role.name.lower()}/{name}", title, clauses=clauses, rung=Level.LIVE, role=role, timeout=90.0, **more)
 
 
 async def _lead_next_view(leader: Leading, **target: Any) -> Leading:

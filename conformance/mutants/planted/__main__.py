@@ -17,7 +17,8 @@ from math import inf
 from pathlib import Path
 
 from conformance._extra_scenarios import FAMILY
-from conformance.case import Case, Rung, load
+from conformance.case import Case, load
+from conformance.case import Rung as Level
 from conformance.door.exec import TOGETHER, ExecDoor
 from conformance.mutants.planted import DIMENSIONS, DRAWN, PLANTED, kept_aside
 from conformance.mutants.planted.errors import Planted
@@ -49,14 +50,14 @@ def batches(role: Role) -> Iterator[list[Case]]:
     roles = TOGETHER.get(role, (role,))
     relevant = [case for case in load() if case.role in roles]
     scenarios = [case for case in relevant if FAMILY in (case.family, case.serial)]
-    live = [case for case in relevant if case.rung is Rung.LIVE and case not in scenarios]
+    live = [case for case in relevant if case.rung is Level.LIVE and case not in scenarios]
     single = [case for case in live if case.bracket and not case.waits]
     yield [case for case in scenarios if case.role is role]
     yield [case for case in scenarios if case.role is not role]
     yield [case for case in live if case not in single]
-    yield [case for case in relevant if case.rung is Rung.CHAOS and case not in scenarios]
+    yield [case for case in relevant if case.rung is Level.CHAOS and case not in scenarios]
     yield single
-    yield [case for case in load() if case.rung < Rung.LIVE]
+    yield [case for case in load() if case.rung < Level.LIVE]
 
 
 def likeliest_first(error: Planted) -> list[list[Case]]:
