@@ -22,17 +22,17 @@ def folders(controller: str, mounted: Path = MOUNTED, own: Path = OWN) -> list[P
         lines = [line.split(":", 2) for line in own.read_text().splitlines()]
     except OSError:
         lines = []
-    tops = {mounted: "", mounted / controller: ""}
+    path_by_root = {mounted: "", mounted / controller: ""}
     for _, controllers, path in (line for line in lines if len(line) == 3):
         if not controllers:
-            tops[mounted] = path
+            path_by_root[mounted] = path
         elif controller in controllers.split(","):
             named = mounted / controller  # usually a link to a folder for several controllers, such as "cpu,cpuacct"
-            tops[named if named.is_dir() else mounted / controllers] = path
+            path_by_root[named if named.is_dir() else mounted / controllers] = path
     found = []
-    for top, path in tops.items():
+    for root, path in path_by_root.items():
         names = [] if ".." in path.split("/") else path.strip("/").split("/")
-        ends = [top.joinpath(*names[first:]) for first in range(len(names))]
-        group = next((each for each in ends if each.is_dir()), top.joinpath(*names))
-        found += [each for each in (group, *group.parents) if each.is_relative_to(top) and each.is_dir()]
+        candidates = [root.joinpath(*names[first:]) for first in range(len(names))]
+        group = next((each for each in candidates if each.is_dir()), root.joinpath(*names))
+        found += [each for each in (group, *group.parents) if each.is_relative_to(root) and each.is_dir()]
     return found

@@ -1,8 +1,7 @@
 """Resolve a model name to local files, downloading the model if necessary.
 
-Two checks run as early as possible: `served_by` raises if the chosen engine does not support the model, and
-`check_memory` if it does not fit in memory, by an estimate from local headers or the hub's listing.
-A `PreDownloadCheck` is a callback that runs such checks just before a download.
+A model is refused as early as possible if the chosen engine does not support it, or if it does not fit in memory, by
+an estimate from local headers or the hub's listing.
 """
 
 from __future__ import annotations
@@ -75,9 +74,9 @@ def obtain(
         _peers.fetch_headers(name.removesuffix(Q4), progress)
         if not can_be_fetched(name):
             raise
-        if not in_part and (some := locate_layers(name)) is not None:  # local headers give the size without the hub
-            served_by(some, compute)
-            check_memory([estimate_from_headers(some, name, option, compute)])
+        if not in_part and (headers := locate_layers(name)) is not None:  # local headers give the size without the hub
+            served_by(headers, compute)
+            check_memory([estimate_from_headers(headers, name, option, compute)])
 
         def precheck(hub: HubName, wanted_files: Sequence[str], listing: Listing) -> None:
             found = estimate_from_listing(hub, wanted_files, listing, name, option, compute)
@@ -89,9 +88,9 @@ def obtain(
             def check_files(files: ModelFiles) -> None:
                 served_by(files, compute)
                 if not in_part:  # check again with the recurrent state, and the header's sizes if the hub had none
-                    own = not found.weights and files.kind == "llama"
+                    use_headers = not found.weights and files.kind == "llama"
                     check_memory(
-                        [estimate_from_headers(files, name, option, compute) if own else replace(found, files=files)]
+                        [estimate_from_headers(files, name, option, compute) if use_headers else replace(found, files=files)]
                     )
 
             header_check(name, check_files)(hub, wanted_files, listing)
@@ -106,13 +105,13 @@ def obtain(
 
 def download(name: str, progress: Progress = quiet, say: Say = silent, look: PreDownloadCheck | None = None) -> None:
     """Download a whole model from peers, or else `pull` it from the hub. Raises as `pull` does."""
-    whole = name.removesuffix(Q4)
-    if _peers.fetch_model(whole, progress, say):
+    base_name = name.removesuffix(Q4)
+    if _peers.fetch_model(base_name, progress, say):
         with suppress(ModelError, UnsupportedModel, OSError):  # The first image tries again, and reports the error.
-            fetch_from_peers(locate(whole), progress)
+            fetch_from_peers(locate(base_name), progress)
         return
-    if is_from_peers(whole):
-        raise hub_layers.not_shared(whole)
+    if is_from_peers(base_name):
+        raise hub_layers.not_shared(base_name)
     pull(name, progress, say, look)
 
 
@@ -135,17 +134,17 @@ def without_weights(name: str, progress: Progress = quiet) -> Iterator[ModelFile
 
     Raises ModelError and UnsupportedModel.
     """
-    whole = name.removesuffix(Q4)
-    hub = parse_name(whole)
+    base_name = name.removesuffix(Q4)
+    hub = parse_name(base_name)
     with ExitStack() as stack:
         files = None
-        if hub is not None and locate_layers(whole) is None and cached_tokenizer(hub) is None:
+        if hub is not None and locate_layers(base_name) is None and cached_tokenizer(hub) is None:
             with hub_errors(hub):
                 listing, wanted_files = plan_download(hub, text_only=True)
                 if wanted_files[-1].endswith(".gguf"):
                     files = stack.enter_context(previewed(hub, wanted_files[-1], listing, progress))
         if files is None:
-            files = locate_text(whole, progress)
+            files = locate_text(base_name, progress)
             files = judged(files) if files.kind == "hf" else files
         yield _as_named(files, name)
 
@@ -198,14 +197,14 @@ def _check_engine(files: ModelFiles, listing: Listing, name: str) -> None:
 
 def is_from_peers(name: str) -> bool:
     """Return whether `name` is another machine's own model, of which some files were downloaded."""
-    whole = name.removesuffix(Q4)
-    on_hub = whole in PULLABLE or parse_name(whole) is not None
-    return not on_hub and _peers.is_fetchable_name(whole) and part_path(whole).exists()
+    base_name = name.removesuffix(Q4)
+    on_hub = base_name in PULLABLE or parse_name(base_name) is not None
+    return not on_hub and _peers.is_fetchable_name(base_name) and part_path(base_name).exists()
 
 
 def can_be_fetched(name: str) -> bool:
     """Return whether `name` is a hub model, or one whose headers came from peers, rather than a local path."""
-    whole = name.removesuffix(Q4)
-    if is_from_peers(whole):
-        return find_part(whole, PART_OF) is not None
-    return whole in PULLABLE or (parse_name(whole) is not None and not Path(whole).expanduser().exists())
+    base_name = name.removesuffix(Q4)
+    if is_from_peers(base_name):
+        return find_part(base_name, PART_OF) is not None
+    return base_name in PULLABLE or (parse_name(base_name) is not None and not Path(base_name).expanduser().exists())

@@ -139,25 +139,25 @@ def _automatic_choice(files: ModelFiles, compute: Compute) -> Choice:
             return Choice(OWN, "you chose the 4-bit version, which needs the built-in engine")
         family = "the Llama type, which" if files.dense else "a family that"
         return Choice(OWN, f"the model is of {family} the built-in engine runs fastest on a CPU")
-    able = gpu_engines(files)
+    candidates = gpu_engines(files)
     if files.refusal:
         reason = files.refusal.rpartition("config.json: ")[2].partition(". Supported")[0]  # printed at every start
-        return Choice(able[0], f"the built-in engine can't run it: {reason}")
-    finding = next((engine for engine in able if FINDS_GPU[engine]()), able[0])
-    return Choice(finding, f"you chose the device {compute.device}")
+        return Choice(candidates[0], f"the built-in engine can't run it: {reason}")
+    selected = next((engine for engine in candidates if FINDS_GPU[engine]()), candidates[0])
+    return Choice(selected, f"you chose the device {compute.device}")
 
 
 def _with_gpu(choice: Choice, files: ModelFiles, compute: Compute, weights: Mapping[str, int]) -> Choice:
     """Return the first engine that is better on a GPU, or else `choice`. The reason explains the GPU decision."""
-    own, reasons = choice.engine == OWN, []
-    for engine in gpu_engines(files) if own else [choice.engine]:
+    is_builtin, reasons = choice.engine == OWN, []
+    for engine in gpu_engines(files) if is_builtin else [choice.engine]:
         if not (engine in FINDS_GPU and is_installed(engine) and FINDS_GPU[engine]()):
             continue
-        placed = place(files, engine, compute, weights, own)
+        placed = place(files, engine, compute, weights, is_builtin)
         if placed.share or compute.device != "auto":
-            return Choice(engine, placed.why if own else f"{choice.why}; {placed.why}", placed.share, placed.card)
+            return Choice(engine, placed.why if is_builtin else f"{choice.why}; {placed.why}", placed.share, placed.card)
         reasons.append(placed.why)
-    if own and not reasons and files.options and FINDS_GPU[TORCH]():
+    if is_builtin and not reasons and files.options and FINDS_GPU[TORCH]():
         reasons.append("PyTorch finds a GPU, but only llama.cpp can run :q4 on it")
     return replace(choice, why="; ".join([choice.why, *reasons]), gpu_left=bool(reasons))
 

@@ -22,7 +22,7 @@ chain. Returns the rows of all chains, concatenated in order."""
 
 EVERY = 32  # `probe_chains` tries every batch size up to this
 DEPTH = 4  # tokens per short chain in `probe_chains`
-SEEN = 12  # minimum rows to compare per batch size, because a different kernel can match on some rows
+SEEN = 12  # per batch size, because a different kernel can match on some rows
 REPEATED = 3  # every n-th row repeats the same token, so that MoE models compute groups of unequal sizes
 
 
@@ -92,12 +92,12 @@ def answers(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> str:
     return _digest(compute(_tokens(np.random.default_rng(seed), vocab_size, most)))
 
 
-def _tokens(rng: np.random.Generator, vocab_size: int, most: int) -> list[int]:
-    if most < 1 or vocab_size < 1:
+def _tokens(rng: np.random.Generator, vocab_size: int, max_rows: int) -> list[int]:
+    if max_rows < 1 or vocab_size < 1:
         raise ValueError(
-            f"probing a model needs a batch size and a vocabulary size of at least 1, not {most} and {vocab_size}"
+            f"probing a model needs a batch size and a vocabulary size of at least 1, not {max_rows} and {vocab_size}"
         )
-    return rng.choice(vocab_size, most, replace=vocab_size < most).tolist()
+    return rng.choice(vocab_size, max_rows, replace=vocab_size < max_rows).tolist()
 
 
 def _floor(agrees: Callable[[int], bool], tried: Sequence[int]) -> int | None:

@@ -76,12 +76,12 @@ class ModelToLoad:
                 return state + own_bytes(self.weights, four_bits, beside=not self.in_part)
             # The embedding stays in the file, which offsets the remaining overhead.
             return state + int(sum(count * bits_per_weight(kind) for kind, count in self.weights.items())) // 8
-        held = _torch_bytes(self) if engine == TORCH else 0
+        resident = _torch_bytes(self) if engine == TORCH else 0
         if engine == LLAMA_CPP and not self.compute.batch_invariant:
-            held = self._file_bytes()  # repacking copies the weights out of the mapped file
-        if self.files.path is None or not (held or self.mapped()):  # a hub listing does not give the state size
-            return held
-        return held + engine_for(self.files, engine).state_bytes(self.files)[1]
+            resident = self._file_bytes()  # repacking copies the weights out of the mapped file
+        if self.files.path is None or not (resident or self.mapped()):  # a hub listing does not give the state size
+            return resident
+        return resident + engine_for(self.files, engine).state_bytes(self.files)[1]
 
     def mapped(self) -> int:
         """Return the bytes that llama.cpp memory-maps, and rereads for every token if they do not fit in memory."""
@@ -120,14 +120,14 @@ def estimate_from_listing(
 ) -> ModelToLoad:
     """Build a `ModelToLoad` from the hub listing of a model that is not downloaded yet."""
     gguf = files[-1].endswith(".gguf")
-    own = listing.architecture in (*ARCHITECTURES, *MULTIMODAL.values(), *BLOCK_ARCHITECTURES)
+    is_builtin = listing.architecture in (*ARCHITECTURES, *MULTIMODAL.values(), *BLOCK_ARCHITECTURES)
     found = ModelFiles(
-        "llama" if own else "gguf" if gguf else "hf",
+        "llama" if is_builtin else "gguf" if gguf else "hf",
         str(name),
         gguf=Path(files[-1]) if gguf else None,
         options="q4" if typed.endswith(Q4) else "",
-        refusal="" if own else f"architectures is [{listing.architecture}]",
-        architecture=listing.architecture if own else "",
+        refusal="" if is_builtin else f"architectures is [{listing.architecture}]",
+        architecture=listing.architecture if is_builtin else "",
     )
     return ModelToLoad(found, listing.weights(files[-1]) if listing.architecture else {}, typed, option, compute)
 
@@ -166,8 +166,8 @@ def _torch_bytes(model: ModelToLoad) -> int:
     if model.files.path is not None and not model.in_part:  # excludes the vision part, includes dequantization
         return int(weight_bytes(read_json(model.files.path / "config.json"), compute) * OVERHEAD)
     stored = max(weights, key=lambda kind: weights[kind])
-    held = precision({"F32": torch.float32, "F16": torch.float16}.get(stored, torch.bfloat16), device)
-    return int(_unpacked(weights) * held.itemsize * OVERHEAD)
+    dtype = precision({"F32": torch.float32, "F16": torch.float16}.get(stored, torch.bfloat16), device)
+    return int(_unpacked(weights) * dtype.itemsize * OVERHEAD)
 
 
 def check_memory(models: Sequence[ModelToLoad], say: Say = silent) -> None:
@@ -190,7 +190,7 @@ def check_memory(models: Sequence[ModelToLoad], say: Say = silent) -> None:
         return f"{names} need{'' if ' and ' in names else 's'} {size_text(count)} of memory"
 
     if limit is not None and total > limit:
-        smaller = next((text for text, size in _smaller(models, sizes) if size <= limit), "close other programs")
+        smaller = next((text for text, size in _smaller_options(models, sizes) if size <= limit), "close other programs")
         raise NoRoom(f"{needed(total)}, and {size_text(limit)} are free: {smaller}")
     sizes = [size + model.mapped() for model, size in zip(models, sizes)]
     total = sum(sizes)
@@ -216,7 +216,7 @@ def _four_bit_forms(model: ModelToLoad, others: int) -> Iterator[tuple[str, int]
         yield f"{form} needs about {size_text(needed)} in Q4_K_M", needed
 
 
-def _smaller(models: Sequence[ModelToLoad], sizes: Sequence[int]) -> Iterator[tuple[str, int]]:
+def _smaller_options(models: Sequence[ModelToLoad], sizes: Sequence[int]) -> Iterator[tuple[str, int]]:
     """Yield (suggestion, bytes needed) for options that use less memory, smallest change first."""
     total = sum(sizes)
     for model, size in sorted(zip(models, sizes), key=lambda each: -each[1]):
@@ -228,5 +228,5 @@ def _smaller(models: Sequence[ModelToLoad], sizes: Sequence[int]) -> Iterator[tu
         if model.option != "--model" and size:
             yield f"`{model.option} ngram` needs {size_text(total - size) if total > size else 'none'}", total - size
     for name, count in KNOWN.items():
-        for typed, needed in ((name, own_bytes({"BF16": count})), (name + Q4, own_bytes({"BF16": count}, True))):
-            yield f"`--model {typed}` needs {size_text(needed)}", needed
+        for model_name, needed in ((name, own_bytes({"BF16": count})), (name + Q4, own_bytes({"BF16": count}, True))):
+            yield f"`--model {model_name}` needs {size_text(needed)}", needed

@@ -10,7 +10,7 @@ from dsdplab.cli._report import print_report
 from reference_nodes.cli.options import add_command, add_json, count, counts
 from reference_nodes.cli.runner import run_trio
 
-HOW, COMMIT = ("kill", "drain", "rebalance"), ("solo", "quorum")
+HOW, COMMIT = ("kill", "drain", "rebalance"), ("solo", "quorum")  # choices for --how and --commit
 
 
 def add(kinds: Any) -> None:
@@ -40,7 +40,7 @@ def add(kinds: Any) -> None:
         "--context", type=counts, default=[200, 2000], metavar="N,N", help="prompt tokens (default: 200,2000)"
     )
     parser.add_argument(
-        "--followers", type=_numbers, default=(0, 1), metavar="N,N", help="hot standby verifiers (default: 0,1)"
+        "--followers", type=_follower_counts, default=(0, 1), metavar="N,N", help="hot standby verifiers (default: 0,1)"
     )
     parser.add_argument(
         "--commit",
@@ -69,7 +69,7 @@ def _subset_of(known: tuple[str, ...]) -> Callable[[str], tuple[str, ...]]:
     return parse
 
 
-def _numbers(text: str) -> tuple[int, ...]:
+def _follower_counts(text: str) -> tuple[int, ...]:
     return tuple(count(0, 3)(part) for part in text.split(","))
 
 

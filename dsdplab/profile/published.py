@@ -13,6 +13,7 @@ from typing import Any
 METHODS = {"eagle": "acc_eagle", "ngram": "acc_ngram"}
 """The field that holds the accepted lengths, by drafter."""
 ABSENT = 255
+"""The rank recorded when the target's token is not among the drafter's candidates."""
 
 
 def is_published(item: object) -> bool:
@@ -32,9 +33,9 @@ def streams_of(item: Mapping[str, Any]) -> list[dict[str, Any]]:
             continue
         if not isinstance(lengths, list) or not lengths or not all(type(each) is int and each > 0 for each in lengths):
             raise ValueError(f"{key}.acc_len must be a list of accepted lengths, each at least 1")
-        right = sum([each > 1 for each in lengths])
+        num_accepted = sum([each > 1 for each in lengths])
         # The data has no scores, so every draft gets the mean acceptance rate of its response.
-        score = min(255, round(-16 * log2(max(right, 0.5) / len(lengths))))
+        score = min(255, round(-16 * log2(max(num_accepted, 0.5) / len(lengths))))
         out.append(
             {
                 "v": 1,

@@ -53,7 +53,7 @@ class History:
     group: list[str]
     steps: list[Step] = field(default_factory=list)
     channels: dict[Key, int] = field(default_factory=dict)
-    _held: dict[Key, Prefix] = field(default_factory=dict)
+    _delivered: dict[Key, Prefix] = field(default_factory=dict)
     """The tokens that the client on each channel has so far."""
     _by_digest: dict[bytes, Prefix] = field(default_factory=dict)
     """Prefixes that were sent to a client, by digest."""
@@ -69,44 +69,44 @@ class History:
     def __post_init__(self) -> None:
         self._by_digest[chain_of(self.contract).digest] = ()
 
-    def stored(self, name: str, record: VoterRecord) -> None:
+    def record_write(self, name: str, record: VoterRecord) -> None:
         """Record a write that reached a voter's disk."""
-        x = self.group.index(name)
+        voter = self.group.index(name)
         if isinstance(record, Promised):
-            self.steps.append(Step("Promise", (x, record.view)))
+            self.steps.append(Step("Promise", (voter, record.view)))
         elif isinstance(record, Accepted):
             base = self._logs.get(name, ())[: self._length(record.position)]
-            log = self._logs[name] = base + record.tokens + _end(record.finish)
-            self.steps.append(Step("Accept", (x, record.view, record.height), ((f"store[{x}].log", log),)))
+            log = self._logs[name] = base + record.tokens + _finish_token(record.finish)
+            self.steps.append(Step("Accept", (voter, record.view, record.height), ((f"store[{voter}].log", log),)))
 
-    def voted(self, name: str, ledger: Ledger) -> None:
+    def record_voter_event(self, name: str, ledger: Ledger) -> None:
         """Record any commit that a voter learned from the event it just handled."""
         known = self._committed(ledger)
         if known != self._known.get(name, ()):
             self._known[name] = known
             self.steps.append(Step("Learn", (self.group.index(name), ledger.promised, known)))
 
-    def restarted(self, name: str, ledger: Ledger | None) -> None:
+    def record_restart(self, name: str, ledger: Ledger | None) -> None:
         """Record a voter's restart. ``ledger`` is None if its store has nothing for this session."""
-        x = self.group.index(name)
+        voter = self.group.index(name)
         known = self._known[name] = () if ledger is None else self._committed(ledger)
         then: tuple[tuple[str, int | Prefix], ...] = ()
         if ledger is not None:
             then = (
                 # A ledger that was created but whose first promise was lost is restored with view 0.
-                (f"(memory[{x}].promised < 0 -> 0 : memory[{x}].promised)", ledger.promised),
-                (f"memory[{x}].label / HEIGHTS", ledger.view),
-                (f"HEIGHT(memory[{x}].label)", ledger.height),
-                (f"memory[{x}].log", self._prefix(ledger.chain, ledger.chain.position, ledger.finish)),
+                (f"(memory[{voter}].promised < 0 -> 0 : memory[{voter}].promised)", ledger.promised),
+                (f"memory[{voter}].label / HEIGHTS", ledger.view),
+                (f"HEIGHT(memory[{voter}].label)", ledger.height),
+                (f"memory[{voter}].log", self._prefix(ledger.chain, ledger.chain.position, ledger.finish)),
             )
-        self.steps.append(Step("Restart", (x, known), then))
+        self.steps.append(Step("Restart", (voter, known), then))
 
-    def led(self, session: Session, ballot: Ballot) -> None:
+    def record_leader_event(self, session: Session, ballot: Ballot) -> None:
         """Record the new steps of a leader that has adopted a log and just handled an event."""
         view, chain = ballot.view, session.chain
         if not any(ballot is each for each in self._ballots):
             self._ballots.append(ballot)
-            enlisted = sum(1 << x for x, member in enumerate(ballot.members.values()) if member.enlisted)
+            enlisted = sum(1 << voter for voter, member in enumerate(ballot.members.values()) if member.enlisted)
             adopted = self._prefix(chain, chain.position, session.finish)
             self.steps.append(Step("Adopt", (view, enlisted), ((f"CHAIN({view})", adopted),)))
         steps = [
@@ -120,35 +120,35 @@ class History:
                 self._recorded.add((id(ballot), step))
                 self.steps.append(step)
 
-    def opened(self, name: str, key: Key, request: Open | Resume) -> None:
+    def record_opened(self, name: str, key: Key, request: Open | Resume) -> None:
         """Record that a leader or voter sent OPENED."""
         channel = self.channels[key] = len(self.channels)
         if isinstance(request, Open):
-            self._held[key] = ()
+            self._delivered[key] = ()
             self.steps.append(Step("Open", (channel,)))
         else:
-            held = self._held[key] = self._by_digest.get(request.digest, (FOREIGN,) * self._length(request.position))
-            self.steps.append(Step("Resume", (channel, self.group.index(name), held)))
+            delivered = self._delivered[key] = self._by_digest.get(request.digest, (FOREIGN,) * self._length(request.position))
+            self.steps.append(Step("Resume", (channel, self.group.index(name), delivered)))
 
-    def sent(self, key: Key, message: Block | End) -> None:
+    def record_delivery(self, key: Key, message: Block | End) -> None:
         """Record that a leader or voter sent tokens or the end of the stream, on a channel after its OPENED."""
-        self._held[key] += message.tokens if isinstance(message, Block) else _end(message.finish)
-        held = self._held[key]
+        self._delivered[key] += message.tokens if isinstance(message, Block) else _finish_token(message.finish)
+        delivered = self._delivered[key]
         if isinstance(message, Block):
-            self._by_digest[chain_of(self.contract, held).digest] = held
-        self.steps.append(Step("Deliver", (self.channels[key], self._length(message.position), held)))
+            self._by_digest[chain_of(self.contract, delivered).digest] = delivered
+        self.steps.append(Step("Deliver", (self.channels[key], self._length(message.position), delivered)))
 
     def _length(self, position: int) -> int:
         return position - len(self.contract.prompt)
 
     def _prefix(self, chain: PrefixChain, position: int, finish: int | None) -> Prefix:
-        return chain.tokens_from(len(self.contract.prompt))[: self._length(position)] + _end(finish)
+        return chain.tokens_from(len(self.contract.prompt))[: self._length(position)] + _finish_token(finish)
 
     def _committed(self, ledger: Ledger) -> Prefix:
         return self._prefix(ledger.chain, ledger.committed, ledger.finish if ledger.finished else None)
 
 
-def _end(finish: int | None) -> Prefix:
+def _finish_token(finish: int | None) -> Prefix:
     return () if finish is None else (-2 - finish,)
 
 
@@ -158,25 +158,25 @@ class _Recorder:
 
     histories: dict[bytes, History] = field(default_factory=dict)
     trace: list[tuple[float, str, str, str, Any]] = field(default_factory=list)
-    _read: int = 0
+    _trace_offset: int = 0
     _requests: dict[Key, Open | Resume] = field(default_factory=dict)
 
     def read_disks(self) -> None:
         """Record the disk writes since the last call. Call this before recording any other step."""
-        for _, kind, name, _, what in self.trace[self._read :]:
+        for _, kind, name, _, what in self.trace[self._trace_offset :]:
             if kind == "stored":
                 _, record = what
-                self.histories[record.session].stored(name, record)
-        self._read = len(self.trace)
+                self.histories[record.session].record_write(name, record)
+        self._trace_offset = len(self.trace)
 
-    def led(self, sessions: Iterable[Session]) -> None:
+    def record_leader_event(self, sessions: Iterable[Session]) -> None:
         for session in sessions:
             ballot = session.ballot
             assert ballot is not None
             if session.id not in self.histories:
                 self.histories[session.id] = History(session.contract, [*map(name_of, ballot.members)])
             if ballot.adopted:
-                self.histories[session.id].led(session, ballot)
+                self.histories[session.id].record_leader_event(session, ballot)
 
     def record_sends(self, name: str, event: Event | TakeOver | TurnDone, effects: list[Effect]) -> None:
         """Record messages sent to clients. ``name`` is the voter's node name, or empty for a leader."""
@@ -187,9 +187,9 @@ class _Recorder:
                 continue
             history = self.histories.get(self._requests[key].session)
             if history is not None and isinstance(effect.message, Opened):
-                history.opened(name, key, self._requests[key])
+                history.record_opened(name, key, self._requests[key])
             elif history is not None and isinstance(effect.message, Block | End) and key in history.channels:
-                history.sent(key, effect.message)
+                history.record_delivery(key, effect.message)
 
 
 def record(scenario: Scenario) -> tuple[Outcome, list[History]]:
@@ -201,7 +201,7 @@ def record(scenario: Scenario) -> tuple[Outcome, list[History]]:
             recorder.read_disks()
             before = dict(self.sessions)  # the event that commits a session's end also removes it
             effects = super().handle(event, now)
-            recorder.led((before | self.sessions).values())
+            recorder.record_leader_event((before | self.sessions).values())
             recorder.record_sends("", event, effects)
             return effects
 
@@ -210,14 +210,14 @@ def record(scenario: Scenario) -> tuple[Outcome, list[History]]:
             recorder.read_disks()
             super().restore(records)
             for session, history in recorder.histories.items():
-                seat = self.seats.get(session)
-                history.restarted(name_of(self.node_id), None if seat is None else seat.ledger)
+                voter_state = self.seats.get(session)
+                history.record_restart(name_of(self.node_id), None if voter_state is None else voter_state.ledger)
 
         def handle(self, event: Event, now: float) -> list[Effect]:
             recorder.read_disks()
             effects = super().handle(event, now)
-            for session, seat in self.seats.items():
-                recorder.histories[session].voted(name_of(self.node_id), seat.ledger)
+            for session, voter_state in self.seats.items():
+                recorder.histories[session].record_voter_event(name_of(self.node_id), voter_state.ledger)
             # The END in reply to CLOSE ends the channel, not the stream (clause Q-54).
             if not (isinstance(event, Received) and isinstance(event.message, Close)):
                 recorder.record_sends(name_of(self.node_id), event, effects)

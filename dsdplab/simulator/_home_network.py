@@ -33,7 +33,7 @@ LAYERS = 24
 ROW_BYTES, BYTES_SCALE = 8, 1024
 """A row, or one layer's state of a position, is 8 KiB on the link, as in SmolLM2-1.7B, but only 8 bytes in memory."""
 PASS_S, ROW_S = 0.1, 0.024
-"""At speed 1, a forward pass is bound by memory for the first time, or by computing for the second per row."""
+"""Seconds at speed 1: for a memory-bound forward pass, and per row of a compute-bound one."""
 DRAFT_SHARE = 0.1
 """A draft model's time, relative to the target's."""
 ACCEPTANCE = 0.7
@@ -64,19 +64,19 @@ class Request:
     prompt: int = 40
     tokens: int = 48
     pause: float = 3.0
-    """seconds before it"""
+    """idle seconds before the request is sent"""
 
 
 def draw(seed: int) -> tuple[list[Machine], list[Request]]:
     """Return two to eight machines with unequal speeds, links and changing loads, and ten requests."""
     rng = random.Random(seed)
 
-    def between(low: float, high: float) -> float:
+    def log_uniform(low: float, high: float) -> float:
         return exp(rng.uniform(log(low), log(high)))
 
     def loads(chance: float, latest: float) -> tuple[tuple[int, float, float], ...]:
         begin = rng.randrange(RESPONSES)
-        busy = begin, rng.uniform(0.0, latest), between(0.1, 0.6)
+        busy = begin, rng.uniform(0.0, latest), log_uniform(0.1, 0.6)
         free = begin + rng.randint(1, RESPONSES), rng.uniform(0.0, latest), 1.0
         return (busy, free) if rng.random() < chance else ()
 
@@ -84,9 +84,9 @@ def draw(seed: int) -> tuple[list[Machine], list[Request]]:
     # The first machine's load changes between responses, so that it hits the same work with and without the others.
     machines = [Machine(drafts=drafts, loads=loads(0.25, 0.0))]
     for _ in range(rng.randint(1, 7)):
-        link = between(0.0003, 0.3), between(1e6, 1e9)
-        machines.append(Machine(between(0.25, 3.0), *link, drafts and rng.random() < 0.5, loads(0.5, 4.0)))
-    prompts = [round(between(300, 1000) if rng.random() < 0.1 else between(20, 120)) for _ in range(RESPONSES)]
+        link = log_uniform(0.0003, 0.3), log_uniform(1e6, 1e9)
+        machines.append(Machine(log_uniform(0.25, 3.0), *link, drafts and rng.random() < 0.5, loads(0.5, 4.0)))
+    prompts = [round(log_uniform(300, 1000) if rng.random() < 0.1 else log_uniform(20, 120)) for _ in range(RESPONSES)]
     return machines, [Request(prompt, rng.randint(24, 64), rng.choice((0.0, 2.0, 10.0))) for prompt in prompts]
 
 

@@ -174,14 +174,15 @@ def check_prefixes(world: World) -> None:
 
 
 def _check_prefix(world: World, node: SimNode, session: Session, key: Key) -> None:
+    # Find the follower's node and link. Roles on one node use the in-process link from LOCAL_NEAR to LOCAL_FAR.
     found = (node, LOCAL_FAR) if key[0] == LOCAL_NEAR else world.other_end(node, key[0])
     if found is None:
         return
     verifier = found[0].machine.roles.get(Role.VERIFIER)
-    reader = verifier.sessions.get((found[1], key[1])) if isinstance(verifier, Verifier) else None
-    if reader is None:
+    follower = verifier.sessions.get((found[1], key[1])) if isinstance(verifier, Verifier) else None
+    if follower is None:
         return
-    last = min(reader.chain.position, session.chain.position)
-    if reader.chain.digest_at(last) != session.chain.digest_at(last):
+    last = min(follower.chain.position, session.chain.position)
+    if follower.chain.digest_at(last) != session.chain.digest_at(last):
         text = f"the standby verifier {found[0].name} diverges from the leader {node.name} at position {last}"
         raise Violation("prefix", text)

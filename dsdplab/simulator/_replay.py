@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 
 from dsdplab.simulator._history import FOREIGN, History, Prefix, record
 from dsdplab.simulator.mutants import planted
-from dsdplab.simulator.scenario import draw, hunted
+from dsdplab.simulator.scenario import draw as random_scenario, hunted as with_leader_failures
 from dsdplab.simulator.swarm import Swarm
 from dsdproto.errors import LocalError
 
@@ -79,7 +79,7 @@ def replay(
     with TemporaryDirectory() as folder, planted(mutant) if mutant else nullcontext():
         shutil.copy(model, Path(folder, "quorum.pml"))
         for seed in seeds:
-            outcome, histories = record(hunted(draw(seed)) if takeovers else draw(seed))
+            outcome, histories = record(with_leader_failures(random_scenario(seed)) if takeovers else random_scenario(seed))
             _count(result, histories)
             for history in histories:
                 result.failure = result.failure or _check(seed, history, Path(folder))

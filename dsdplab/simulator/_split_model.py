@@ -1,10 +1,7 @@
-"""The TM-1 test model split across machines: simulated executors for a head (first layers) and its stages.
+"""Simulated executors for the head and the stages of a pipeline that runs the deterministic test model.
 
-No table knows the whole model. A head's verdicts come from the rows that its stages return, so wrong data in any KV
-cache slot shows up in the next token. A stage's range of layers is a *part*.
-
-In TM-1, a position's activations (a *row*) and its cached state (a *context*) are each one integer. A *table* is an
-executor for this model. `SeatWork` assigns layers to a stage, `LayersWork` runs them, and `VacateWork` releases them.
+No executor has the whole model. A head's verdicts come from the activations that its stages return, so wrong data in
+any KV cache slot shows up in the next token.
 """
 
 from __future__ import annotations
@@ -29,14 +26,14 @@ from dsdproto.roles.work import (
     VerifyDone,
     VerifyWork,
 )
-from dsdproto.testmodel import CONTEXT_START, TestModel, through
+from dsdproto.testmodel import CONTEXT_START, TestModel, through as run_layers
 
 if TYPE_CHECKING:
     from dsdplab.simulator.world import World
 
 ROW = 8
-"""Bytes per row."""
-ROOT = -1
+"""Bytes of activations per position. In the test model, they are one integer, and so is a KV cache entry."""
+ROOT = -1  # the parent slot of a sequence's first token
 ForwardPass = Generator[RowsWanted, RowsGiven, VerifyDone]
 
 
@@ -48,11 +45,11 @@ class StageTable:
     """The executor for a stage's layers, with their state by slot."""
 
     def __init__(self) -> None:
-        self.seat: SeatWork | None = None
+        self.seat: SeatWork | None = None  # the assigned layers
         self._state: dict[int, int] = {}
 
     def run(self, work: SeatWork | LayersWork | VacateWork) -> LayersDone | None:
-        """Run the work. Raises LocalError for work that the state machine should have rejected."""
+        """Assign, run or release layers. Raises LocalError for work that the state machine should have rejected."""
         if not isinstance(work, LayersWork):
             self.seat, self._state = (work if isinstance(work, SeatWork) else None), {}
             return None
@@ -61,7 +58,7 @@ class StageTable:
         out = []
         for slot, parent, row in zip(work.slots, work.parents, rows_of(work.rows), strict=True):
             context = CONTEXT_START if slot == parent else self._state[parent]
-            after, self._state[slot] = through(self.seat.first, self.seat.last, row, context)
+            after, self._state[slot] = run_layers(self.seat.first, self.seat.last, row, context)
             out.append(after)
         return LayersDone(packed(out) if work.wanted else b"", 0.0)
 
@@ -77,13 +74,13 @@ class HeadTable(TableVerifier):
 
     def __init__(self, model: TestModel, own: int, slots: int = 1 << 16) -> None:
         super().__init__(model)
-        self._own, self._slots = own, slots
-        self._parts = self._count = 0
-        self._under_way: dict[int, ForwardPass] = {}
+        self._local_layers, self._slots = own, slots
+        self._num_stages = self._count = 0
+        self._in_flight: dict[int, ForwardPass] = {}
         """Forward passes in progress, by number."""
-        self._turns: list[int] = []
-        """For each part, the turn of the most recent replacement stage."""
-        self._forget()
+        self._generations: list[int] = []
+        """For each stage, the generation number of its most recent replacement."""
+        self._clear_cache()
 
     @property
     def roomy(self) -> bool:
@@ -92,12 +89,12 @@ class HeadTable(TableVerifier):
 
     def cut(self, layout: Layout) -> None:
         """Set how the target is split, and clear the cache."""
-        self._parts = len(layout.parts)
+        self._num_stages = len(layout.parts)
         self._slots = min(self._slots, layout.slots)
-        self._turns = [0] * self._parts
-        self._forget()
+        self._generations = [0] * self._num_stages
+        self._clear_cache()
 
-    def _forget(self) -> None:
+    def _clear_cache(self) -> None:
         self._slot_ids: dict[tuple[int, int], int] = {}
         """Slots by parent slot and token."""
         self._parents: list[int] = []
@@ -106,10 +103,10 @@ class HeadTable(TableVerifier):
         """Cached state of the head's own layers, by slot."""
         self._contexts: dict[int, int] = {ROOT: CONTEXT_START}
         """Output of the last layer, by slot."""
-        self._sent: list[dict[int, int]] = [{} for _ in range(self._parts)]
-        """For each part, its input rows by slot, kept so that they can be sent again to a replacement stage."""
-        self._computed: list[set[int]] = [set() for _ in range(self._parts)]
-        """For each part, the slots that its stage has computed."""
+        self._sent: list[dict[int, int]] = [{} for _ in range(self._num_stages)]
+        """For each stage, its input rows by slot, kept so that they can be sent again to a replacement stage."""
+        self._computed: list[set[int]] = [set() for _ in range(self._num_stages)]
+        """For each stage, the slots that it has computed."""
 
     def run(  # type: ignore[override]
         self, work: VerifyWork | GrammarWork | RowsGiven
@@ -120,54 +117,54 @@ class HeadTable(TableVerifier):
         if isinstance(work, VerifyWork):
             self._count += 1
             number, forward = self._count, self._forward(work)
-            self._under_way[number] = forward
+            self._in_flight[number] = forward
         else:
-            number, forward = work.forward, self._under_way[work.forward]
+            number, forward = work.forward, self._in_flight[work.forward]
         try:
             wanted = next(forward) if isinstance(work, VerifyWork) else forward.send(work)
         except StopIteration as end:
-            del self._under_way[number]
+            del self._in_flight[number]
             return end.value
         return replace(wanted, forward=number)
 
     def _forward(self, work: VerifyWork) -> ForwardPass:
-        texts, prefilled = [item.prefix for item in work.score], None
+        prefixes, prefilled = [item.prefix for item in work.score], None
         if work.prefill is not None:
             prefix = work.prefill.prefix
-            prefilled = min(len(prefix), self._known(prefix) + work.prefill.budget)
-            texts.append(prefix[:prefilled])
-        if len(self._parents) + sum(map(len, texts)) + sum([len(item.tokens) for item in work.score]) > self._slots:
-            assert len(self._under_way) == 1, "others are at work on what would be forgotten"
-            self._forget()
-        own = dict[tuple[int, int], int]()
-        for text in texts:
-            self._path(text, own)
-        nodes = [self._nodes(item, own) for item in work.score]
-        new = sorted(own.values())
+            prefilled = min(len(prefix), self._num_cached(prefix) + work.prefill.budget)
+            prefixes.append(prefix[:prefilled])
+        if len(self._parents) + sum(map(len, prefixes)) + sum([len(item.tokens) for item in work.score]) > self._slots:
+            assert len(self._in_flight) == 1, "others are at work on what would be forgotten"
+            self._clear_cache()
+        new_slots = dict[tuple[int, int], int]()
+        for text in prefixes:
+            self._path(text, new_slots)
+        nodes = [self._nodes(item, new_slots) for item in work.score]
+        new = sorted(new_slots.values())
         try:
             yield from self._compute(new, {slot for slots in nodes for slot in slots})
         except Missing as missing:
             why = str(missing)
             return VerifyDone((why,) * len(work.score), None if work.prefill is None else why, len(new), 0.0)
-        self._slot_ids |= own  # another pass may have computed the same prefix: the last one wins
+        self._slot_ids |= new_slots  # another pass may have computed the same prefix: the last one wins
         contexts = [[self._contexts[slot] for slot in slots] for slots in nodes]
         walks = tuple([self._walk(item, each) for item, each in zip(work.score, contexts)])
         return VerifyDone(walks, prefilled, len(new), 0.0)
 
     # ------------------------------------------------------------ slots
 
-    def _slot(self, parent: int, token: int, own: dict[tuple[int, int], int]) -> int:
-        """Return the slot for a token, allocating it in `own`, this pass's new slots, if necessary."""
+    def _slot(self, parent: int, token: int, new_slots: dict[tuple[int, int], int]) -> int:
+        """Return the slot for a token, allocating it in this pass's `new_slots` if necessary."""
         key = parent, token
         slot = self._slot_ids.get(key)
         if slot is None:
-            slot = own.setdefault(key, len(self._parents))
+            slot = new_slots.setdefault(key, len(self._parents))
             if slot == len(self._parents):
                 self._parents.append(parent)
                 self._tokens.append(token)
         return slot
 
-    def _known(self, tokens: Sequence[int]) -> int:
+    def _num_cached(self, tokens: Sequence[int]) -> int:
         """Return how many leading tokens are cached."""
         slot = ROOT
         for count, token in enumerate(tokens):
@@ -176,16 +173,16 @@ class HeadTable(TableVerifier):
             slot = self._slot_ids[slot, token]
         return len(tokens)
 
-    def _path(self, tokens: Iterable[int], own: dict[tuple[int, int], int]) -> int:
+    def _path(self, tokens: Iterable[int], new_slots: dict[tuple[int, int], int]) -> int:
         slot = ROOT
         for token in tokens:
-            slot = self._slot(slot, token, own)
+            slot = self._slot(slot, token, new_slots)
         return slot
 
-    def _nodes(self, item: ScoreItem, own: dict[tuple[int, int], int]) -> list[int]:
-        slots = [self._path(item.prefix, own)]
+    def _nodes(self, item: ScoreItem, new_slots: dict[tuple[int, int], int]) -> list[int]:
+        slots = [self._path(item.prefix, new_slots)]
         for token, parent in zip(item.tokens, item.parents):
-            slots.append(self._slot(slots[parent], token, own))
+            slots.append(self._slot(slots[parent], token, new_slots))
         return slots
 
     # ------------------------------------------------------------ layers
@@ -196,57 +193,57 @@ class HeadTable(TableVerifier):
         for slot in new:
             parent = self._parents[slot]
             context = CONTEXT_START if parent == ROOT else self._state[parent]
-            row, self._state[slot] = through(0, self._own, self._tokens[slot], context)
+            row, self._state[slot] = run_layers(0, self._local_layers, self._tokens[slot], context)
             rows.append(row)
-        for part in range(self._parts):
-            self._sent[part].update(zip(new, rows))
-            if part < self._parts - 1 and new:
-                rows = yield from self._through(part, new)
-        last = self._parts - 1
+        for stage in range(self._num_stages):
+            self._sent[stage].update(zip(new, rows))
+            if stage < self._num_stages - 1 and new:
+                rows = yield from self._run_stage(stage, new)
+        last = self._num_stages - 1
         yield from self._feed(last, [slot for slot in new if slot not in ends])
         if wanted := sorted(ends - self._contexts.keys()):
-            self._contexts.update(zip(wanted, (yield from self._through(last, wanted))))
+            self._contexts.update(zip(wanted, (yield from self._run_stage(last, wanted))))
 
-    def _through(self, part: int, places: Sequence[int]) -> Generator[RowsWanted, RowsGiven, list[int]]:
-        """Have a stage compute the slots in `places` and any missing ancestors. Raises Missing."""
+    def _run_stage(self, stage: int, slots: Sequence[int]) -> Generator[RowsWanted, RowsGiven, list[int]]:
+        """Have a stage compute `slots` and any missing ancestors. Raises MissingStage."""
         while True:
-            yield from self._feed(part, self._ancestors(places))
-            rows = yield from self._request_rows(part, places, True)
+            yield from self._feed(stage, self._ancestors(slots))
+            rows = yield from self._request_rows(stage, slots, True)
             if rows is not None:
                 return rows
 
-    def _feed(self, part: int, places: Collection[int]) -> Generator[RowsWanted, RowsGiven, None]:
+    def _feed(self, stage: int, slots: Collection[int]) -> Generator[RowsWanted, RowsGiven, None]:
         """Ensure that a stage has these slots and their ancestors."""
-        while lacking := sorted((self._ancestors(places) | set(places)) - self._computed[part]):
-            yield from self._request_rows(part, lacking, False)
+        while lacking := sorted((self._ancestors(slots) | set(slots)) - self._computed[stage]):
+            yield from self._request_rows(stage, lacking, False)
 
     def _request_rows(
-        self, part: int, asked: Sequence[int], wanted: bool
+        self, stage: int, slots: Sequence[int], wanted: bool
     ) -> Generator[RowsWanted, RowsGiven, list[int] | None]:
         """Return the stage's output rows, or None if it was replaced and its cache is empty."""
-        parents = tuple([slot if (parent := self._parents[slot]) == ROOT else parent for slot in asked])
-        rows = packed([self._sent[part][slot] for slot in asked])
-        work = LayersWork(tuple(asked), parents, rows, wanted)
-        given = yield RowsWanted(part, work, heard=self._turns[part])
+        parents = tuple([slot if (parent := self._parents[slot]) == ROOT else parent for slot in slots])
+        rows = packed([self._sent[stage][slot] for slot in slots])
+        work = LayersWork(tuple(slots), parents, rows, wanted)
+        given = yield RowsWanted(stage, work, heard=self._generations[stage])
         if given.error:
             raise Missing(given.error)
-        if given.renewed:
-            if given.turn > self._turns[part]:  # otherwise another pass has already handled it
-                self._turns[part] = given.turn
-                self._computed[part].clear()
+        if given.renewed:  # The stage was replaced.
+            if given.turn > self._generations[stage]:  # otherwise another pass has already handled it
+                self._generations[stage] = given.turn
+                self._computed[stage].clear()
             return None
-        self._computed[part].update(asked)
+        self._computed[stage].update(slots)
         return rows_of(given.rows)
 
     def _ancestors(self, new: Collection[int]) -> set[int]:
         """Return the ancestors of the `new` slots."""
-        found, own = set[int](), set(new)
+        found, new_slots = set[int](), set(new)
         for slot in new:
             slot = self._parents[slot]
             while slot != ROOT and slot not in found:
                 found.add(slot)
                 slot = self._parents[slot]
-        return found - own
+        return found - new_slots
 
 
 def one_by_one(world: World, seconds: Callable[[Any], float]) -> Callable[[Any], float]:

@@ -1,8 +1,7 @@
 """Checked targets for scenarios with KV cache transfer.
 
-Whatever state a target has received, cached or rolled back, each result is compared with that of a stateless model.
-Both run the deterministic test model TM-1: `Tm1Target` with a KV cache, and `TableVerifier` without one. A *walk* is
-the result of verifying one session's drafts: the accepted tokens, followed by the target's own.
+Whatever state a target has received, cached or rolled back, each verification result is compared with that of the same
+deterministic test model without a KV cache.
 """
 
 from __future__ import annotations
@@ -11,9 +10,9 @@ import logging
 from collections.abc import Callable, Collection, Hashable, Sequence
 from functools import lru_cache
 
-from dsdplab.simulator.tables import TableVerifier
+from dsdplab.simulator.tables import TableVerifier as StatelessVerifier
 from dsdplab.simulator.violation import Violation
-from dsdpmodels.tm1 import ROW_BYTES, Tm1Target
+from dsdpmodels.tm1 import ROW_BYTES, Tm1Target as DeterministicTarget
 from dsdproto.registry import STATE_BLOCK
 from dsdproto.roles.work import ExportItem, GrammarDone, GrammarWork, PrefillItem, VerifyDone, VerifyWork
 from dsdproto.testmodel import TestModel, advance, context_of, state_row
@@ -32,11 +31,11 @@ def block_of(prefix: tuple[int, ...]) -> bytes:
     return b"".join(rows)
 
 
-class ErringTarget(Tm1Target):
+class ErringTarget(DeterministicTarget):
     """Exports state with one bit flipped. The digest matches the corrupted data."""
 
     def export(self, key: Hashable, prefix: Sequence[int], start: int) -> bytes:
-        """See :meth:`Tm1Target.export`."""
+        """Return a KV cache block, with one bit of its last position flipped."""
         block = bytearray(super().export(key, prefix, start))
         block[-ROW_BYTES] ^= 1
         return bytes(block)
@@ -53,8 +52,8 @@ class WatchedTarget:
     def __init__(
         self, model: TestModel, may_hold: Callable[[], Collection[Hashable]], *, errs: bool = False, exact: bool = True
     ) -> None:
-        self._target = ErringTarget(model) if errs else Tm1Target(model)
-        self._executor, self._reference = VerifyExecutor(self._target), TableVerifier(model)
+        self._target = ErringTarget(model) if errs else DeterministicTarget(model)
+        self._executor, self._reference = VerifyExecutor(self._target), StatelessVerifier(model)
         self._may_hold, self._exact = may_hold, exact
 
     def run(self, work: VerifyWork | GrammarWork) -> VerifyDone | GrammarDone:
@@ -62,16 +61,16 @@ class WatchedTarget:
         if isinstance(work, GrammarWork):
             return self._executor.run(work)
         done = self._execute(work)
-        walks = self._reference.run(VerifyWork(work.score, None, ())).walks
-        for item, walk, expected in zip(work.score, done.walks, walks, strict=True):
-            if walk != expected:
+        expected_results = self._reference.run(VerifyWork(work.score, None, ())).walks
+        for item, result, expected in zip(work.score, done.walks, expected_results, strict=True):
+            if result != expected:
                 text = (
                     f"wrong verification result after {len(item.prefix)} tokens: "
-                    f"the target model returned {walk}, but recomputing gives {expected}"
+                    f"the target model returned {result}, but recomputing gives {expected}"
                 )
                 raise Violation("verdict", text)
         if self._exact and work.prefill is not None and work.prefill.blocks:
-            _check_adopted(work.prefill, done)
+            _check_imported_blocks(work.prefill, done)
         if self._exact and work.export is not None and done.exported is not None:
             _check_block(work.export, done.exported[0])
         leaked = self._target.sessions - set(self._may_hold())
@@ -90,7 +89,7 @@ class WatchedTarget:
             EXECUTORS.setLevel(level)
 
 
-def _check_adopted(item: PrefillItem, done: VerifyDone) -> None:
+def _check_imported_blocks(item: PrefillItem, done: VerifyDone) -> None:
     for number, block in enumerate(item.blocks, start=1):
         _check_block(ExportItem(item.session, item.prefix[: item.start + number * STATE_BLOCK]), block)
     if done.differs:

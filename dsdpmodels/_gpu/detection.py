@@ -35,7 +35,7 @@ class Card:
 @cache
 def torch_finds_gpu() -> bool:
     """Return whether PyTorch is installed and would use a GPU by default."""
-    if not _may_have(*DRIVERS) or find_spec("torch") is None:
+    if not _may_have_device(*DRIVERS) or find_spec("torch") is None:
         return False
     try:
         import torch
@@ -47,7 +47,7 @@ def torch_finds_gpu() -> bool:
 @cache
 def llama_cpp_finds_gpu() -> bool:
     """Return whether llama.cpp is installed and would use a GPU by default."""
-    if not os.environ.get(OWN_BUILD) and (not _may_have(*DRIVERS, VULKAN) or find_spec("xllamacpp") is None):
+    if not os.environ.get(OWN_BUILD) and (not _may_have_device(*DRIVERS, VULKAN) or find_spec("xllamacpp") is None):
         return False
     return llama_cpp_card("auto") is not None
 
@@ -85,5 +85,5 @@ def llama_cpp_card(wanted: str) -> Card | None:
     )
 
 
-def _may_have(*places: str) -> bool:
-    return sys.platform != "linux" or any(Path(place).exists() for place in places)
+def _may_have_device(*paths: str) -> bool:
+    return sys.platform != "linux" or any(Path(path).exists() for path in paths)

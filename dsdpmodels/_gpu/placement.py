@@ -25,7 +25,7 @@ CARDS = {LLAMA_CPP: llama_cpp_card, TORCH: torch_card}
 MIN_TORCH_POSITIONS = 2048
 """KV cache positions to reserve for PyTorch on a GPU. PyTorch cannot offload only part of a model, and a short context
 is better than falling back to the CPU."""
-FEW_BITS = 6.5
+LOW_BIT_THRESHOLD = 6.5
 """Models with fewer bits per weight than this are timed with four-bit weights."""
 
 
@@ -39,18 +39,18 @@ class GpuPlacement:
     card: Card | None = None
 
 
-def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str, int], own: bool) -> GpuPlacement:
+def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str, int], builtin_on_cpu: bool) -> GpuPlacement:
     """Decide the placement for an engine that has a GPU. If its size is unknown, assume the model fits and is faster.
 
     :param weights: the number of weights by type, used if the files do not provide it.
-    :param own: whether the built-in engine would run the model on the CPU.
+    :param builtin_on_cpu: whether the built-in engine would run the model on the CPU.
     """
     from dsdpmodels.llamacpp._offload import COMPUTE_BUFFER_BYTES
 
     try:
         config = read_json(files.path / "config.json") if files.path and (files.path / "config.json").is_file() else {}
         is_local = config and (files.gguf is None or files.gguf.is_file())
-        if is_local and own and (why := engine_for(files, engine).refusal(files)):
+        if is_local and builtin_on_cpu and (why := engine_for(files, engine).refusal(files)):
             return GpuPlacement(0.0, f"{engine} can't run it on the GPU: {why}")
         if config and files.path is not None:
             weights = read_metadata(files.path).get("contents") or contents(files.path) or weights
@@ -64,16 +64,16 @@ def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str
         f"it needs {size_text(size + cache + COMPUTE_BUFFER_BYTES)} on the GPU, where {size_text(card.free)} are free"
     )
     # The built-in engine can split a model across machines, which is better than paging it from disk.
-    if not share or (share < 1 and (engine == TORCH or (own and (1 - share) * size > memory.free_bytes()))):
+    if not share or (share < 1 and (engine == TORCH or (builtin_on_cpu and (1 - share) * size > memory.free_bytes()))):
         return GpuPlacement(0.0, memory_note)
     hidden = (config.get("text_config") or config).get("hidden_size")
     if compute.device == "auto" and isinstance(hidden, int):
-        four_bits = engine == LLAMA_CPP and 8 * size < FEW_BITS * sum(weights.values())
+        four_bits = engine == LLAMA_CPP and 8 * size < LOW_BIT_THRESHOLD * sum(weights.values())
         # Timings on the GPU, on the CPU and in the built-in engine, for a dummy model of the nearest benchmark width.
         times = race(engine, f"{card.name} {card.build}", hidden, four_bits)
-        slower = (share * times.gpu + (1 - share) * times.cpu) / (times.own if own else times.cpu)
-        if slower > 1:
-            how = "failed a trial" if math.isinf(slower) else f"was measured to take {slower:.1f} times as long"
+        slowdown = (share * times.gpu + (1 - share) * times.cpu) / (times.own if builtin_on_cpu else times.cpu)
+        if slowdown > 1:
+            how = "failed a trial" if math.isinf(slowdown) else f"was measured to take {slowdown:.1f} times as long"
             part = "" if share == 1 else f" with {share:.0%} of the model on it"
             flag = "mps" if card.name.startswith(("Metal", "MTL", "mps")) else "cuda"
             return GpuPlacement(0.0, f"the GPU {card.name} {how}{part} (`--device {flag}` uses it anyway)")

@@ -15,7 +15,7 @@ from dsdpmodels.base import BadRequest, Choose, Rows, TreeRequest
 from dsdpmodels.tm1 import Tm1Target, parse_options
 from dsdproto.testmodel import TestModel
 
-_FIGURES = re.compile(r"(\d{1,5}(?:\.\d+)?),(\d{1,5}(?:\.\d+)?),(\d{1,5}(?:\.\d+)?)")
+_TIMINGS = re.compile(r"(\d{1,5}(?:\.\d+)?),(\d{1,5}(?:\.\d+)?),(\d{1,5}(?:\.\d+)?)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,7 @@ class Device:
     @classmethod
     def parse(cls, text: str) -> Device:
         """Parse a string such as "14,2,2.5". Raises BadRequest."""
-        found = _FIGURES.fullmatch(text)
+        found = _TIMINGS.fullmatch(text)
         if found is None:
             raise BadRequest(
                 f"{text!r} is not a device timing like 14,2,2.5 (ms per forward pass, per extra "
@@ -79,7 +79,7 @@ class SimulatedTarget(Tm1Target):
         return scored
 
     def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
-        """See `Guesses`. Each guess takes as long as an additional row."""
+        """Return the target's own draft tokens (see `Guesses`). Each takes as long as an additional row."""
         begin = self._clock()
         guesses = super().guess(key, prefix, count, choose)
         self._sleep_until(begin, self.device.row * len(guesses))

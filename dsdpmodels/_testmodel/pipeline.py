@@ -1,7 +1,6 @@
 """The test model TM-1 split into a pipeline head and stages, for testing pipeline parallelism without a real model.
 
-TM-1's hidden state is one 64-bit integer per position. After the last layer it is the *context* that determines the
-logits. `held` describes a machine's layer range to the others, and `slots` is its cache size in positions.
+TM-1's hidden state is one 64-bit integer per position. After the last layer it determines the logits.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from .layers import ROW, Layers, LayersStage, stage_info
 from .layers import SLOTS as SLOTS
 
 
-class _Ends:
+class _LocalLayers:
     """The head's local steps before and after the remote stages (`ComputesEnds`). There is nothing to do after."""
 
     def __init__(self, part: range, slots: int, max_context: int) -> None:
@@ -39,7 +38,7 @@ class _Logits:
         self._model = model
 
     def logits(self, hidden: np.ndarray) -> np.ndarray:
-        """Return the logits for TM-1 contexts, [rows, 1]."""
+        """Return the logits for final hidden states, [rows, 1]."""
         return np.stack([self._model.row(context) for context in hidden[:, 0].tolist()])
 
 
@@ -50,12 +49,13 @@ class Tm1Head:
         """`options`: the part of the model name after "tm-1:". Raises BadRequest and ModelError."""
         self._model = parse_options(options).target
         self.held = stage_info(self._model, range(layers), slots, max_context or MAX_CONTEXT)
+        """This machine's layer range and KV cache size, as advertised to the others."""
 
     def target(self, digests: Sequence[bytes], parts: int, slots: int, max_context: int, ask: Ask) -> TreeTarget:
         """Return the whole target model, whose other layers run on `parts` remote stages that `ask` reaches."""
-        model, ends = self._model, _Ends(self.held.part, slots, max_context)
+        model, local_layers = self._model, _LocalLayers(self.held.part, slots, max_context)
         profile: NumericProfile = Tm1Target(model).profile
-        split = SplitModel(ends, parts, ask)
+        split = SplitModel(local_layers, parts, ask)
         return TreeTarget(model.name, split, _Logits(model), model.vocabulary, profile, Tm1Target.max_rows)
 
 

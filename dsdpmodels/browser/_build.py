@@ -36,35 +36,35 @@ FORMAT = 1
 
 def make(files: ModelFiles, target: ModelFiles | None) -> Image:
     """See `image_of`. Raises Unfit and UnsupportedModel."""
-    c = read_config(files.directory)
-    if c.stack:
+    config = read_config(files.directory)
+    if config.stack:  # set only for architectures other than the dense Llama types
         raise Unfit(f"A browser runs only Llama, Mistral and dense Qwen 2.5 and 3, and {files.name} is none of them.")
-    _layout(files.name, c, tied=True)  # check the smallest possible size before reading weights
+    _layout(files.name, config, tied=True)  # check the smallest possible size before reading weights
     weights, shortlist = _open(files, target)
-    layout = _layout(files.name, c, tied=HEAD not in weights)
+    layout = _layout(files.name, config, tied=HEAD not in weights)
     kernels = [hashlib.sha256(source(layout.shape, kind).encode()).hexdigest() for kind in KINDS]
     size, vocabulary = vocabulary_of(files, target)
-    if size > c.vocab_rows:
-        raise UnsupportedModel(f"{files.directory}: the tokenizer has {size} entries, the model only {c.vocab_rows}")
+    if size > config.vocab_rows:
+        raise UnsupportedModel(f"{files.directory}: the tokenizer has {size} entries, the model only {config.vocab_rows}")
     common = common_ids(size) if shortlist is None else shortlist[shortlist < size]
     tokens = np.concatenate((common, np.setdiff1d(np.arange(size, dtype=np.int32), common)))
     data = np.zeros(layout.sent, np.uint8)
-    for address, array in _contents(layout, c, weights, tokens, 1 if files.kind == "draft" else LATEST_PACKING):
+    for address, array in _contents(layout, config, weights, tokens, 1 if files.kind == "draft" else LATEST_PACKING):
         data[address - STACK :][: array.nbytes] = array.reshape(-1).view(np.uint8)
-    pieces = [data[first : first + CHUNK_BYTES] for first in range(0, len(data), CHUNK_BYTES)]
+    chunks = [data[first : first + CHUNK_BYTES] for first in range(0, len(data), CHUNK_BYTES)]
     manifest: dict[str, Any] = {
         "format": FORMAT,
         "name": files.name,
         "bytes": len(data),
         "piece": CHUNK_BYTES,
-        "checksums": [checksum(piece) for piece in pieces],
+        "checksums": [checksum(chunk) for chunk in chunks],
         "positions": layout.positions,
         "slots": layout.slots,
         "rows": ROWS,
         "vocabulary": {"size": size, "digest": vocabulary.hex()},
         "common": len(common),
-        "hidden": c.hidden,
-        "stride": padded(c.hidden),
+        "hidden": config.hidden,
+        "stride": padded(config.hidden),
         "base": STACK,
         "memory": layout.end,
         "at": layout.at,
@@ -72,16 +72,16 @@ def make(files: ModelFiles, target: ModelFiles | None) -> Image:
     digest = hashlib.sha256(json.dumps([manifest, kernels]).encode())
     digest.update(data.data)
     modules = {kind: partial(compiled, layout.shape, kind) for kind in KINDS}
-    return Image(manifest | {"digest": digest.hexdigest()}, pieces, modules)
+    return Image(manifest | {"digest": digest.hexdigest()}, chunks, modules)
 
 
-def _layout(name: str, c: LlamaConfig, tied: bool) -> Layout:
+def _layout(name: str, config: LlamaConfig, tied: bool) -> Layout:
     """Return the model's memory layout. Raises Unfit if it cannot be quantized or is too large."""
-    if any(width % FOUR.multiple for width in (c.hidden, c.intermediate, c.heads * c.head_dim)):
+    if any(width % FOUR.multiple for width in (config.hidden, config.intermediate, config.heads * config.head_dim)):
         raise Unfit(
             f"{name} cannot be quantized to four bits: its layer dimensions are not multiples of {FOUR.multiple}."
         )
-    layout = Layout(c, tied)
+    layout = Layout(config, tied)
     if layout.end > MAX_BYTES:
         raise Unfit(
             f"{name} is too large for a browser: it needs {-(-layout.end // 10**6):,} MB of memory or more, "
@@ -101,21 +101,21 @@ def _open(files: ModelFiles, target: ModelFiles | None) -> tuple[Mapping[str, Ma
 
 
 def _contents(
-    layout: Layout, c: LlamaConfig, weights: Mapping[str, Matrix], tokens: np.ndarray, version: int
+    layout: Layout, config: LlamaConfig, weights: Mapping[str, Matrix], tokens: np.ndarray, version: int
 ) -> Iterator[tuple[int, np.ndarray]]:
     """Yield (address, array) for the whole image. `tokens`: the ID of each head and embedding column, common first."""
-    for number, (places, matrices) in enumerate(zip(layout.layers, plan_layers(c, weights, True, version))):
+    for number, (addresses, matrices) in enumerate(zip(layout.layers, plan_layers(config, weights, True, version))):
         for name, matrix in matrices.items():
-            yield places[name], _packed(*matrix)
-        for name, vector in vectors(c, weights, number).items():
-            yield places[name], vector
-    at, head, final = layout.at, head_of(c, weights), floats(tensor(weights, FINAL, c.hidden))
+            yield addresses[name], _packed(*matrix)
+        for name, vector in vectors(config, weights, number).items():
+            yield addresses[name], vector
+    at, head, final = layout.at, head_of(config, weights), floats(tensor(weights, FINAL, config.hidden))
     yield at["head"], _packed(head_packing(head, True, version, lambda: final), [head[tokens]])
     if at["embedding"] != at["head"]:
-        yield at["embedding"], _packed(FOUR, [tensor(weights, EMBEDDING, c.vocab_rows, c.hidden)[tokens]])
+        yield at["embedding"], _packed(FOUR, [tensor(weights, EMBEDDING, config.vocab_rows, config.hidden)[tokens]])
     yield at["tokens"], tokens
     yield at["columns"], np.argsort(tokens).astype(np.int32)
-    yield from zip((at["cos"], at["sin"]), rope_tables(c, layout.positions))
+    yield from zip((at["cos"], at["sin"]), rope_tables(config, layout.positions))
     yield at["final"], final
     yield at["table"], np.array([[layer.get(name, 0) for name in LAYER_FIELDS] for layer in layout.layers], np.int64)
 

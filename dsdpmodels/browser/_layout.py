@@ -17,8 +17,9 @@ POSITIONS = 2048
 """KV cache size in tokens. With a longer prompt, the response would end before the browser finished its prefill."""
 ROWS = 16
 """Maximum rows per forward pass. Between passes, the browser services its link."""
-LINE = 64
+CACHE_LINE_BYTES = 64
 WIDEST_RECORD = max(WebAssembly(relaxed).nibble_record(RECORD) for relaxed in (True, False))
+"""32-bit words per block of quantized activations, in the module variant that needs the most."""
 
 
 class Layout:
@@ -32,26 +33,26 @@ class Layout:
         """one extra slot, which the browser uses to time a step"""
         self.end = STACK
         """the end address of all memory"""
-        self.layers = [self._place(self._layer()) for _ in range(c.layers)]
+        self.layers = [self._allocate(self._layer_sizes()) for _ in range(c.layers)]
         """each layer's addresses, by the names in `LAYER_FIELDS`"""
-        self.at = self._place(self._beside_layers(c, tied))
+        self.at = self._allocate(self._non_layer_sizes(c, tied))
         """all other addresses, by the names that `draft-engine.js` uses"""
         self.at.setdefault("embedding", self.at["head"])
         self.sent = self.end - STACK
         """size of the image in bytes"""
-        self.at |= self._place(self._buffers(c))
+        self.at |= self._allocate(self._buffers(c))
         for layer in self.layers:
-            layer |= self._place(dict.fromkeys(("keys", "values"), 2 * c.kv_heads * self.slots * c.head_dim))
+            layer |= self._allocate(dict.fromkeys(("keys", "values"), 2 * c.kv_heads * self.slots * c.head_dim))
 
-    def _place(self, sizes: Mapping[str, int]) -> dict[str, int]:
+    def _allocate(self, sizes: Mapping[str, int]) -> dict[str, int]:
         """Allocate the regions consecutively, each aligned to a cache line, and return their addresses."""
         found = {}
         for name, size in sizes.items():
             found[name] = self.end
-            self.end += size + -size % LINE
+            self.end += size + -size % CACHE_LINE_BYTES
         return found
 
-    def _layer(self) -> dict[str, int]:
+    def _layer_sizes(self) -> dict[str, int]:
         s = self.shape
         return {
             "qkv": q4_bytes(s.qkv, s.hidden),
@@ -63,7 +64,7 @@ class Layout:
             **({"qkv_bias": 4 * s.qkv} if s.biases else {}),
         }
 
-    def _beside_layers(self, c: LlamaConfig, tied: bool) -> dict[str, int]:
+    def _non_layer_sizes(self, c: LlamaConfig, tied: bool) -> dict[str, int]:
         return {
             **dict.fromkeys(("head",) if tied else ("head", "embedding"), q4_bytes(c.vocab_rows, c.hidden)),
             **dict.fromkeys(("tokens", "columns"), 4 * c.vocab_rows),

@@ -14,7 +14,7 @@ from ._request import LoadRequest
 
 __all__ = ["LLAMA_CPP", "OWN", "TORCH", "Engine", "LoadRequest", "SplitsModels", "engine_for"]
 
-OWN, LLAMA_CPP, TORCH = "own", "llama.cpp", "torch"
+OWN, LLAMA_CPP, TORCH = "own", "llama.cpp", "torch"  # --engine values; "own" is the built-in CPU engine
 _MODULES = {OWN: "._own", LLAMA_CPP: "._llamacpp", TORCH: "._torch"}
 
 
@@ -42,8 +42,8 @@ class Engine(Protocol):
 class SplitsModels(Protocol):
     """An engine that can run a model split across machines. See the functions of the same names in `loading`.
 
-    The *head* is the first pipeline stage, which also has the embeddings and the output head. Each other stage runs a
-    `part`, a range of layers. `fitting` returns the end of the longest range from `first` that fits in memory.
+    The pipeline head runs the first layers, the embeddings and the output head. Each other stage runs a
+    range of layers. `fitting` returns the end of the longest range from `first` that fits in memory.
     """
 
     def layers_of(self, files: ModelFiles) -> int: ...

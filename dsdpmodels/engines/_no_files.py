@@ -1,9 +1,6 @@
-"""An `Engine` for the models without files. They use their own context length unless one is set.
+"""An `Engine` for the models without files: the deterministic test model (TM-1) and the n-gram prompt lookup drafter.
 
-TM-1 is the protocol's integer test model, and `ngram` is a prompt lookup drafter. If `files.device` is set, it
-gives the latencies of a simulated device, and a TM-1 target sleeps accordingly.
-
-TM-1 can also be split into pipeline stages: the first is the *head*, and all `LAYERS` layers always fit in memory.
+They use their own context length unless one is set.
 """
 
 from __future__ import annotations
@@ -22,6 +19,7 @@ from ._request import LoadRequest
 
 
 def refusal(files: ModelFiles) -> str:
+    """Return no reason for refusal, since all these models are supported."""
     return ""
 
 
@@ -30,6 +28,7 @@ def state_bytes(files: ModelFiles) -> tuple[int, int]:
 
 
 def load_target(request: LoadRequest) -> TargetBackend:
+    """Load the test model. If its name includes device latencies, it sleeps accordingly."""
     files, limits = request.files, (request.cache_tokens, request.compute.max_context)
     return (
         simulated_target(files.options, files.device, *limits) if files.device else tm1_target(files.options, *limits)
@@ -46,10 +45,12 @@ def layers_of(files: ModelFiles) -> int:
 
 
 def fitting(files: ModelFiles, first: int, compute: Compute) -> int:
+    """Return the end of the longest layer range that fits in memory. The whole test model always fits."""
     return LAYERS
 
 
 def load_head(request: LoadRequest, layers: int) -> ComputesHead:
+    """Load the test model's first `layers` layers as the first pipeline stage."""
     return Tm1Head(request.files.options, layers, request.cache_tokens, request.compute.max_context)
 
 

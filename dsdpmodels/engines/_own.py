@@ -1,11 +1,6 @@
 """The built-in CPU engine, implementing `Engine` and `SplitsModels`.
 
-Loading first opens a model's tensors in their files (`Opened`), then packs them for the kernels (`_build`). For a split
-model, `load_head` loads the first pipeline stage and `load_stage` a later one; `stage_info` describes a machine's
-layers to the other stages. `Head` is something else: the output projection. A draft model applies it to the whole
-vocabulary (`WholeHead`), or at four bits to pick candidates that the exact weights then rescore (`ShortHead`).
-
-`config.stack` is set for the families of the block engine. `files.options` is "q4" for a four-bit copy.
+Loading first opens a model's tensors in their files, then packs them for the kernels.
 """
 
 from __future__ import annotations
@@ -44,13 +39,16 @@ log = logging.getLogger("dsdp.models")
 
 
 def refusal(files: ModelFiles) -> str:
+    """Return why this engine cannot run the model, or "" if it can."""
     return files.refusal
 
 
 def state_bytes(files: ModelFiles) -> tuple[int, int]:
+    """Return the cache's (bytes per position, bytes per session). Four-bit models use 16-bit cache elements."""
     if files.kind == "draft":  # a bundled draft model's config.json does not describe a whole model
         return 0, 0
     config, kinds = read_config(files.directory), read_metadata(files.directory).get("contents", ())
+    # `options` is set for a `:q4` copy, and `stack` for architectures other than the dense Llama types.
     four_bits = files.options or any(bits_per_weight(kind) < 8 if config.stack else kind in FOUR_BITS for kind in kinds)
     layers = range(config.layers)
     element = 2 if four_bits else 4
@@ -66,26 +64,27 @@ def load_target(request: LoadRequest) -> TargetBackend:
         raise ModelError(f"{files.name}: emulating a deeper model (layers_times) works only with a Llama-type model")
     if request.layers_times != 1:
         opened = Opened(*with_idle_layers(opened.config, opened.weights, request.layers_times))
-    model, head, size = _with_head(request, opened)
+    model, head, size = _build_with_output_head(request, opened)
     layers = stage_info(files.name, model, opened) if request.layers_times == 1 else None
     draft_head = open_draft_head(files.name, model, opened.draft_head)
     return LlamaTarget(files.name, model, head, size, digest, held=layers, draft_head=draft_head)
 
 
 def load_draft(request: LoadRequest) -> DraftBackend:
+    """Load a draft model. At four bits, its output head picks candidates that the exact weights then rescore."""
     files, shortlist, source = request.files, None, request.files.directory
     if files.kind == "draft":
         config, weights, shortlist, source = read_shipped(source, request.target)
         opened = Opened(config, weights)
     else:
         opened = open_model(files)
-    model, panels = _build(request, opened)
+    model, packed_head = _build(request, opened)
     size, rows = _vocabulary_size(source, opened), model.head_weight(opened.weights)
     if model.packings != (FOUR,):
-        return LlamaDraft(files.name, model, WholeHead(output_head(model, rows[:size], panels)), size)
+        return LlamaDraft(files.name, model, WholeHead(output_head(model, rows[:size], packed_head)), size)
     ids = _draftable_ids(size, opened.config, request.target) if shortlist is None else shortlist
-    listed = rows[: len(ids)] if shortlist is None else rows[ids]  # the first ids are the common ones
-    head = ShortHead(Head(model, listed, panels), rows, ids)
+    shortlist_rows = rows[: len(ids)] if shortlist is None else rows[ids]  # the first ids are the common ones
+    head = ShortHead(Head(model, shortlist_rows, packed_head), rows, ids)
     return LlamaDraft(files.name, model, capped_candidates(model, head), size)
 
 
@@ -97,8 +96,8 @@ def _draftable_ids(size: int, config: LlamaConfig, target: ModelFiles | None) ->
     """
     with suppress(ModelError, UnsupportedModel):
         if target is not None and target.path is not None:
-            its = read_config(target.path)
-            if (its.layers, its.hidden) == (config.layers, config.hidden):
+            target_config = read_config(target.path)
+            if (target_config.layers, target_config.hidden) == (config.layers, config.hidden):
                 return common_ids(size)
     return np.arange(size, dtype=np.int32)
 
@@ -108,11 +107,13 @@ def layers_of(files: ModelFiles) -> int:
 
 
 def load_head(request: LoadRequest, layers: int) -> ComputesHead:
+    """Load the first pipeline stage: the first `layers` layers, the embeddings and the output head."""
     opened = open_model(request.files, range(layers))
-    return LlamaHead(request.files.name, *_with_head(request, opened), opened)
+    return LlamaHead(request.files.name, *_build_with_output_head(request, opened), opened)
 
 
 def load_stage(request: LoadRequest, part: range) -> ComputesPart:
+    """Load a range of layers as a later pipeline stage."""
     opened = open_model(request.files, part)
     model, _ = _build(request, opened)
     return LlamaStage(model, stage_info(request.files.name, model, opened))
@@ -123,11 +124,11 @@ def _build(request: LoadRequest, opened: Opened) -> tuple[Llama, np.ndarray | No
     return build(request.files, opened, (request.cache_tokens, request.max_context), request.compute, request.say)
 
 
-def _with_head(request: LoadRequest, opened: Opened) -> tuple[Llama, Head, int]:
+def _build_with_output_head(request: LoadRequest, opened: Opened) -> tuple[Llama, Head, int]:
     """Return the model, its output head, and the size of its vocabulary."""
-    model, panels = _build(request, opened)
+    model, packed_head = _build(request, opened)
     size = _vocabulary_size(request.files.directory, opened)
-    return model, output_head(model, model.head_weight(opened.weights)[:size], panels), size
+    return model, output_head(model, model.head_weight(opened.weights)[:size], packed_head), size
 
 
 def _vocabulary_size(directory: Path, opened: Opened) -> int:

@@ -42,12 +42,12 @@ class DigestEntry:
         """Total size in bytes."""
         self._mtime_ns = max(status.st_mtime_ns for status in found)
         # Extracting an archive can change the content without changing size or mtime.
-        self._changed = max(changed(file) for file in files)
+        self._change_time = max(changed(file) for file in files)
 
     def recall(self) -> str:
         """Return the cached value, or "" if there is none or a file has changed."""
         entry = _unsaved.get((self._store, self._name)) or read_record(self._store).get(self._name)
-        if isinstance(entry, list) and entry[:2] == [self.size, self._mtime_ns] and entry[3:] in ([], [self._changed]):
+        if isinstance(entry, list) and entry[:2] == [self.size, self._mtime_ns] and entry[3:] in ([], [self._change_time]):
             return str(entry[2])  # earlier versions did not store the last number
         return ""
 
@@ -56,7 +56,7 @@ class DigestEntry:
         if self.recall() == value:
             return
         entries = {name: entry for name, entry in read_record(self._store).items() if Path(name).exists()}
-        entries[self._name] = [self.size, self._mtime_ns, value, self._changed]
+        entries[self._name] = [self.size, self._mtime_ns, value, self._change_time]
         try:
             self._store.parent.mkdir(parents=True, exist_ok=True)
             note(self._store, entries)

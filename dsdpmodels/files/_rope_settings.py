@@ -66,7 +66,7 @@ def _yarn(section: Settings, factor: float, original: int) -> dict[str, Any]:
         return 0.1 * weight * exact_log(factor) + 1 if factor > 1 else 1.0
 
     weights = section.number("mscale", 0.0), section.number("mscale_all_dim", 0.0)
-    usual = magnitude(weights[0]) / magnitude(weights[1]) if all(weights) else magnitude(1.0)
+    default_factor = magnitude(weights[0]) / magnitude(weights[1]) if all(weights) else magnitude(1.0)
     found = {
         "factor": factor,
         ORIGINAL: original,
@@ -76,7 +76,7 @@ def _yarn(section: Settings, factor: float, original: int) -> dict[str, Any]:
     if min(found.values()) <= 0:
         raise UnsupportedModel(f"YaRN's parameters must be positive, but are {found}")
     truncate = bool(section.get("truncate", True))
-    return found | {"truncate": truncate, "attention_factor": section.number("attention_factor", usual)}
+    return found | {"truncate": truncate, "attention_factor": section.number("attention_factor", default_factor)}
 
 
 def _longrope(section: Settings, factor: float, original: int, extended: bool) -> dict[str, Any]:
@@ -86,5 +86,5 @@ def _longrope(section: Settings, factor: float, original: int, extended: bool) -
     divisors = tuple(map(float, long if extended else short))
     if not all(0 < divisor < math.inf for divisor in divisors):
         raise UnsupportedModel("LongRoPE's factors must be positive")
-    usual = math.sqrt(1 + exact_log(factor) / exact_log(original)) if factor > 1 else 1.0
-    return {"divisors": divisors, "attention_factor": section.number("attention_factor", usual)}
+    default_factor = math.sqrt(1 + exact_log(factor) / exact_log(original)) if factor > 1 else 1.0
+    return {"divisors": divisors, "attention_factor": section.number("attention_factor", default_factor)}

@@ -52,7 +52,7 @@ def layer_digests(
             layer, short = (NON_LAYER_KEY, name) if found is None else (str(int(found[1])), found[2])
             if layer in tensors:
                 tensors[layer][short] = tensor
-        known |= {layer: weights_digest(own) for layer, own in tensors.items()}
+        known |= {layer: weights_digest(layer_tensors) for layer, layer_tensors in tensors.items()}
         if seen is not None and seen.size >= LARGE:
             seen.keep(json.dumps(known))
     return known
@@ -66,6 +66,6 @@ def combine_digests(digests: Mapping[str, str], part: range) -> str:
     return LEGACY_DIGESTS.get(found.hexdigest(), found.hexdigest())
 
 
-def _load_cached(seen: DigestEntry | None) -> dict[str, str]:
-    text = "" if seen is None else seen.recall()
+def _load_cached(cache: DigestEntry | None) -> dict[str, str]:
+    text = "" if cache is None else cache.recall()
     return dict(json.loads(text)) if text else {}

@@ -18,7 +18,7 @@ _CHUNK_POSITIONS = 512
 """Positions per chunk. Computing all at once would temporarily take ten times the tables' memory."""
 _MIN_FREQUENCY = 1e-20
 """A lower frequency is flushed to 0. Its sines would produce denormals, which are slow on some processors."""
-_DIGITS = Context(prec=60)
+_DECIMAL_CONTEXT = Context(prec=60)
 _HALF_PI = Fraction("1.570796326794896619231321691639751442098584699687552910487472296153908203143")
 
 
@@ -43,15 +43,15 @@ def tables(rope: Mapping[str, Any], head_dim: int, positions: int) -> tuple[np.n
     magnitude = float(rope.get("attention_factor", 1.0))
     cosine, sine = (np.empty((positions, len(frequency)), np.float32) for _ in range(2))
     for start in range(0, positions, _CHUNK_POSITIONS):
-        some = np.arange(start, min(start + _CHUNK_POSITIONS, positions), dtype=np.float64)
+        chunk = np.arange(start, min(start + _CHUNK_POSITIONS, positions), dtype=np.float64)
         rows = slice(start, start + _CHUNK_POSITIONS)
-        sine[rows], cosine[rows] = (magnitude * each for each in _sine_and_cosine(some[:, None] * frequency[None, :]))
+        sine[rows], cosine[rows] = (magnitude * each for each in _sine_and_cosine(chunk[:, None] * frequency[None, :]))
     return cosine, sine
 
 
 def exact_log(value: float) -> float:
     """Return the natural logarithm, correctly rounded. Raises ArithmeticError unless `value` is positive."""
-    return float(_DIGITS.ln(Decimal(value)))
+    return float(_DECIMAL_CONTEXT.ln(Decimal(value)))
 
 
 def _powers(theta: float, size: int) -> np.ndarray:
@@ -59,9 +59,9 @@ def _powers(theta: float, size: int) -> np.ndarray:
 
     The exponents are float64 values, as in earlier versions.
     """
-    base = _DIGITS.ln(Decimal(theta))
+    base = _DECIMAL_CONTEXT.ln(Decimal(theta))
     exponents = [Decimal(-i / size) for i in range(0, size, 2)]
-    return np.array([float(_DIGITS.exp(_DIGITS.multiply(base, exponent))) for exponent in exponents])
+    return np.array([float(_DECIMAL_CONTEXT.exp(_DECIMAL_CONTEXT.multiply(base, exponent))) for exponent in exponents])
 
 
 def _llama3(frequency: np.ndarray, rope: Mapping[str, Any]) -> np.ndarray:

@@ -45,13 +45,13 @@ def _with_large_stack(work: Callable[[], Result]) -> Result:
             failed.append(error)
 
     thread = threading.Thread(target=run, name="grammar")
-    usual = threading.stack_size(STACK_BYTES)
+    previous_size = threading.stack_size(STACK_BYTES)
     try:
         thread.start()
     except RuntimeError as error:
         raise GrammarError(f"too little memory is free to compile the grammar: {error}") from error
     finally:
-        threading.stack_size(usual)
+        threading.stack_size(previous_size)
     thread.join()
     if failed:
         raise failed[0]

@@ -1,6 +1,6 @@
 """Engine for models whose cache cannot be truncated at an arbitrary position.
 
-Each session is a single sequence (a *chain*), and a draft tree is computed one branch at a time.
+Each session is a single sequence, and a draft tree is computed one branch at a time.
 
 - **Recurrent layers** roll back through llama.cpp's *snapshots*, one per row of the last forward pass. Some
   architectures have none. A parallel branch would need its own state, and would read all weights again.
@@ -8,9 +8,8 @@ Each session is a single sequence (a *chain*), and a draft tree is computed one 
   in cell order: before the cache fills up, the window is moved to its front.
 
 To roll back further, a session restores a state checkpoint (see :class:`Checkpoints`).
-`Session.marks` holds them, with the shortest length that truncation can reach (`floor`), where the window was last
-moved (`packed`), and two positions that always get a checkpoint: near the end of the prompt (`prompt`), and where the
-sequence diverged before (`fork`). No rejected draft can undo a committed position.
+Two positions always get a checkpoint: near the end of the prompt, and where the sequence diverged before.
+No rejected draft can undo a committed position.
 """
 
 from __future__ import annotations
@@ -66,8 +65,8 @@ class ChainEngine(Engine):
         if session is None:
             return 0
         matching = session.matching(prefix)
-        reach = session.marks.reach(matching)
-        return matching if matching - reach < self._forward.least else reach  # so few rows just replace padding
+        resumable = session.marks.reach(matching)  # the longest prefix that a rollback can restore
+        return matching if matching - resumable < self._forward.least else resumable  # so few rows just replace padding
 
     def _rewind(self, session: Session[Context], length: int) -> None:
         _roll_back(session, length)
@@ -89,13 +88,13 @@ class ChainEngine(Engine):
         for number in range(node + 1, len(request.parents) + 1):
             if request.parents[number - 1] in below:
                 below.add(number)
-        trunk = lay_out(request.parents, closure(request.parents, below.intersection(wanted))).trunk
-        end, top = len(request.prefix) - 1, trunk.index(node)
+        deepest_path = lay_out(request.parents, closure(request.parents, below.intersection(wanted))).trunk
+        end, top = len(request.prefix) - 1, deepest_path.index(node)
         session = self._sessions.get(request.key)
         if session is not None and session.context.snapshots:
-            del trunk[top + session.context.snapshots + 1 :]
-        path = [*map(int, request.prefix), *(int(request.tokens[each - 1]) for each in trunk[1:])]
-        logits_at = {end + depth: each for depth, each in enumerate(trunk) if depth >= top and each in wanted}
+            del deepest_path[top + session.context.snapshots + 1 :]
+        path = [*map(int, request.prefix), *(int(request.tokens[each - 1]) for each in deepest_path[1:])]
+        logits_at = {end + depth: each for depth, each in enumerate(deepest_path) if depth >= top and each in wanted}
         matching = 0 if session is None else session.matching(path)
         missing = [at for at in logits_at if session is None or at >= matching or at not in session.logits]
         if missing or session is None:
@@ -103,7 +102,8 @@ class ChainEngine(Engine):
             session = self._advance(request.key, path, min(matching, *missing), committed, logits_at)
         return {each: session.logits[at] for at, each in logits_at.items()}
 
-    def _read(self, key: Hashable, prefix: Sequence[int], have: int, end: int) -> None:
+    def _read(self, key: Hashable, prefix: Sequence[int], num_cached: int, end: int) -> None:
+        """Prefill `prefix` up to `end`, with a checkpoint near the end of the prompt."""
         session = self._sessions.get(key)
         matching = 0 if session is None else session.matching(prefix)
         logits_at = [end - 1] if end == len(prefix) else []  # the next request needs these logits
@@ -129,26 +129,26 @@ class ChainEngine(Engine):
             if prompt > len(session.chain):
                 session.marks.prompt = prompt
             rows = [Row(path[at], at, (0,), at in logits_at) for at in range(len(session.chain), len(path))]
-            for piece in self._pieces(session, rows, committed):
-                self._append(session, piece, committed)
+            for batch in self._split_batches(session, rows, committed):
+                self._append(session, batch, committed)
         oldest = min([committed - 1, *logits_at])
         session.logits = {at: logits for at, logits in session.logits.items() if at >= oldest}
         return session
 
-    def _pieces(self, session: Session[Context], rows: Sequence[Row], committed: int) -> Iterator[Sequence[Row]]:
+    def _split_batches(self, session: Session[Context], rows: Sequence[Row], committed: int) -> Iterator[Sequence[Row]]:
         """Split rows into forward passes at pinned checkpoints, and before drafts that could not be rolled back."""
         start, end, context = rows[0].position, rows[-1].position + 1, session.context
-        cuts = [session.marks.prompt, session.marks.fork]
+        boundaries = [session.marks.prompt, session.marks.fork]
         too_many_rows = (
             end - start > context.snapshots + 1 if context.snapshots else committed - start > MAX_RECOMPUTED_ROWS
         )
         if context.model.recurrent and end > committed and too_many_rows:
-            cuts.append(committed - 1)
+            boundaries.append(committed - 1)
         done = 0
-        for cut in sorted(cut - start for cut in cuts):
-            if done + self._forward.least <= cut < len(rows):
-                yield from self._forward.pieces(rows[done:cut])
-                done = cut
+        for boundary in sorted(boundary - start for boundary in boundaries):
+            if done + self._forward.least <= boundary < len(rows):
+                yield from self._forward.pieces(rows[done:boundary])
+                done = boundary
         yield from self._forward.pieces(rows[done:])
 
     def _append(self, session: Session[Context], rows: Sequence[Row], committed: int) -> None:

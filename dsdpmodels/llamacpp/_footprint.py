@@ -1,9 +1,8 @@
 """Estimate the memory of sessions (KV cache, sliding windows, recurrent state), and divide free memory among them.
 
 A recurrent state cannot be truncated, and a short window only as far as its cells still exist, so sessions keep copies
-to roll back to. A *snapshot* is llama.cpp's copy of the recurrent state after one row of the last forward pass. A
-checkpoint (*mark*) is our own copy of the state and the window. Such sessions compute *chains*: one branch of a draft
-tree at a time. A *cell* is one position in the KV cache.
+to roll back to. llama.cpp snapshots the recurrent state after each row of the last forward pass, and we checkpoint
+both the state and the window. Such sessions compute one branch of a draft tree at a time.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from dsdpmodels import memory
 from dsdpmodels.compute import CONTEXT
 
 WINDOW_SLACK_CELLS = 256
-"""Cells of a sliding window's cache beyond the window."""
+"""KV cache cells (positions) of a sliding-window layer beyond the window."""
 CELLS_PER_POSITION = 2
 """Cache cells to budget per position, because session caches grow by doubling."""
 MIN_SAVED_STATES, MAX_SAVED_STATES = (3, 4), (7, 8)
@@ -34,7 +33,7 @@ FULL_ATTENTION_PERIODS = {
     "lfm2": 0,
 }
 """Every n-th layer has full attention (0: none), unless the file says otherwise. Other families default to 1."""
-HALF, FLOAT = 2, 4
+F16_BYTES, F32_BYTES = 2, 4
 """Bytes per element of a key or value, and of the recurrent state."""
 
 
@@ -58,10 +57,10 @@ class Footprint:
         """
         return self.state > 0 or context * self.sliding > 2 * self.session(*MIN_SAVED_STATES)
 
-    def session(self, snapshots: int, marks: int) -> int:
+    def session(self, snapshots: int, checkpoints: int) -> int:
         """Return the maximum bytes that such a session needs independently of its length."""
         checkpoint = self.state + self.window * self.sliding
-        return (1 + marks) * checkpoint + snapshots * self.state + WINDOW_SLACK_CELLS * self.sliding
+        return (1 + checkpoints) * checkpoint + snapshots * self.state + WINDOW_SLACK_CELLS * self.sliding
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +75,7 @@ class Plan:
     """Maximum concurrent sessions if they use checkpoints. None: they do not, and only `cells` limits them."""
     snapshots: int = 0
     marks: int = 0
+    """Maximum checkpoints per session."""
 
 
 def plan(footprint: Footprint, context: int, cells: int | None, free: int, snapshots: bool) -> Plan:
@@ -84,11 +84,11 @@ def plan(footprint: Footprint, context: int, cells: int | None, free: int, snaps
     `cells`: the cache size that the user requested. With None, use as many as fit and lower the context to match.
     `snapshots`: whether sessions can use snapshots.
     """
-    chains = footprint.chains(min(context, cells or context))
-    position = max(1, footprint.whole + (0 if chains else footprint.sliding))
+    uses_checkpoints = footprint.chains(min(context, cells or context))
+    position = max(1, footprint.whole + (0 if uses_checkpoints else footprint.sliding))
     sessions, copies = None, (0, 0)
-    if chains:
-        min_states, max_states = ((count * snapshots, marks) for count, marks in (MIN_SAVED_STATES, MAX_SAVED_STATES))
+    if uses_checkpoints:
+        min_states, max_states = ((count * snapshots, checkpoints) for count, checkpoints in (MIN_SAVED_STATES, MAX_SAVED_STATES))
         free = max(0, free - footprint.session(*min_states))  # one session is the minimum for serving anything
         share = int(free * memory.SHARE)
         spare = max(
@@ -168,4 +168,4 @@ def estimate(metadata: Mapping[str, Any]) -> Footprint:
             whole += kv_heads * (key + (0 if get("attention.key_length_mla") else value))
             whole += 2 * get("attention.indexer.key_length")
     state += width * get("hyper_connection.count") * get("ple.ngram_size") * max(0, get("ple.conv_kernel") - 1)
-    return Footprint(HALF * whole, HALF * sliding, window if sliding else 0, FLOAT * state)
+    return Footprint(F16_BYTES * whole, F16_BYTES * sliding, window if sliding else 0, F32_BYTES * state)

@@ -19,9 +19,9 @@ DEFAULT_CACHE_POSITIONS = 8192
 """KV cache positions to reserve on a GPU unless the user sets a context length. More would displace layers."""
 
 
-def cache_bytes(position: int, session: int, compute: Compute, usual: int = DEFAULT_CACHE_POSITIONS) -> int:
+def cache_bytes(position: int, session: int, compute: Compute, default_context: int = DEFAULT_CACHE_POSITIONS) -> int:
     """Return the bytes to reserve for the cache, given a model's `state_bytes` per position and per session."""
-    return (compute.cache_tokens or CELLS_PER_POSITION * (compute.max_context or usual)) * position + session
+    return (compute.cache_tokens or CELLS_PER_POSITION * (compute.max_context or default_context)) * position + session
 
 
 def layers_fitting(gguf: Path, free: int, compute: Compute) -> int | None:
@@ -30,16 +30,16 @@ def layers_fitting(gguf: Path, free: int, compute: Compute) -> int | None:
     The count starts with the output head, then goes from the last layer back. Raises UnsupportedModel and ModelError.
     """
     try:
-        parts = [read_gguf(part) for part in parts_of(gguf)]
+        shards = [read_gguf(shard) for shard in parts_of(gguf)]
     except (ValueError, struct.error, OSError) as error:
         raise unreadable(gguf, "a GGUF file", error) from error
-    sizes = {name: tensor.data.nbytes for _, tensors, _ in parts for name, tensor in tensors.items()}
+    sizes = {name: tensor.data.nbytes for _, tensors, _ in shards for name, tensor in tensors.items()}
     layers = Counter[str]()
     for name, size in sizes.items():
         if name.startswith("blk."):
             layers[name.split(".")[1]] += size
-    cache = cache_bytes(*state_bytes(parts[0][0]), compute) // max(1, len(layers))
-    each = [layers[str(number)] + cache for number in reversed(range(len(layers)))]
+    cache = cache_bytes(*state_bytes(shards[0][0]), compute) // max(1, len(layers))
+    layer_bytes = [layers[str(number)] + cache for number in reversed(range(len(layers)))]
     head = sizes.get("output.weight", sizes.get("token_embd.weight", 0))  # a tied head is copied to the GPU
-    count = sum(total <= free - COMPUTE_BUFFER_BYTES for total in accumulate([head, *each]))
-    return None if count > len(each) else count
+    count = sum(total <= free - COMPUTE_BUFFER_BYTES for total in accumulate([head, *layer_bytes]))
+    return None if count > len(layer_bytes) else count

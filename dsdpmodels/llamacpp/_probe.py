@@ -28,7 +28,7 @@ MIN_COMPARED_ROWS = 12
 """Minimum rows to compare per batch size, because a different kernel can produce identical bits for some rows."""
 ATTENTION_STEP_CELLS = 256
 """The step, in cells, by which llama.cpp widens its attention."""
-REPEATED = 3
+REPEAT_STRIDE = 3
 """Every n-th row repeats the same token, so that mixture-of-experts models compute groups of unequal sizes."""
 MIN_CACHED_MODEL_BYTES = 1 << 28
 """Minimum bytes of weights for the result to be cached."""
@@ -132,7 +132,7 @@ class _TreeProbe:
         chain = self._tokens[: size // 2]
         for _ in range(0, MIN_COMPARED_ROWS, size):
             tokens = self._rng.choice(self._tokens, size - len(chain), replace=False)
-            tokens[::REPEATED] = tokens[-1]
+            tokens[::REPEAT_STRIDE] = tokens[-1]
             leaves = self._rng.permutation(tokens).tolist()
             paths = [*((token,) for token in leaves), *(tuple(chain[: end + 1]) for end in range(len(chain)))]
             for path, row in zip(paths, self._forward(leaves, chain)):

@@ -1,8 +1,7 @@
 """Compute the uncached rows of draft trees in llama.cpp, using only batch sizes that give bit-identical logits.
 
-A `Row` is one token to compute, and is *wanted* if its logits are needed. A session's cached tokens, its *chain*, are
-llama.cpp's sequence 0. The deepest branch of a tree (the *trunk*) extends the chain and stays cached. The other nodes
-(*twigs*) use one temporary sequence per leaf; see :mod:`.trees`.
+A session's cached tokens are llama.cpp's sequence 0. The deepest branch of a tree extends that sequence and stays
+cached. The other branches use one temporary sequence per leaf; see :mod:`.trees`.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from .trees import closure, lay_out, split
 
 PADDING = MAX_SEQUENCES - 1
 """The sequence id of padding rows."""
-MAX_LEAVES = MAX_SEQUENCES - 2
+MAX_LEAVES = MAX_SEQUENCES - 2  # all except sequence 0 and the padding sequence
 MAX_COPY_RATIO = 32
 """Maximum positions that a fork may copy for each position that it avoids recomputing."""
 
@@ -33,6 +32,7 @@ class Forward:
     least: int
     """Minimum rows; smaller batches are padded."""
     most: int
+    """Maximum rows; larger batches are split."""
     lone: int = 0
     """The position up to which a single row is bit-identical without padding."""
     bulk: int = 0
@@ -42,17 +42,17 @@ class Forward:
 
     def pieces(self, rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
         """Split rows into batches of about equal size, which avoids a small remainder."""
-        first_wanted = next((number for number, row in enumerate(rows) if row.wanted), len(rows))
-        if self.bulk > self.most and first_wanted > self.most:
-            yield from _evenly(rows[:first_wanted], self.bulk)
-            rows = rows[first_wanted:]
-        yield from _evenly(rows, self.most)
+        first_with_logits = next((number for number, row in enumerate(rows) if row.wanted), len(rows))
+        if self.bulk > self.most and first_with_logits > self.most:
+            yield from _split_evenly(rows[:first_with_logits], self.bulk)
+            rows = rows[first_with_logits:]
+        yield from _split_evenly(rows, self.most)
 
 
-def _evenly(rows: Sequence[Row], max_rows: int) -> Iterator[Sequence[Row]]:
-    pieces = -(-len(rows) // max_rows)
-    for piece in range(pieces):
-        yield rows[piece * len(rows) // pieces : (piece + 1) * len(rows) // pieces]
+def _split_evenly(rows: Sequence[Row], max_rows: int) -> Iterator[Sequence[Row]]:
+    num_batches = -(-len(rows) // max_rows)
+    for index in range(num_batches):
+        yield rows[index * len(rows) // num_batches : (index + 1) * len(rows) // num_batches]
 
 
 class Engine:
@@ -181,6 +181,7 @@ class Engine:
     ) -> dict[int, np.ndarray]:
         """Compute a subtree whose leaves each get a sequence, and return the logits of its wanted nodes."""
         layout, end = lay_out(request.parents, nodes), len(request.prefix) - 1
+        # The prefix and the deepest branch form sequence 0.
         chain = [*map(int, request.prefix), *(int(request.tokens[node - 1]) for node in layout.trunk[1:])]
         logits_at = {end + depth for depth, node in enumerate(layout.trunk) if node in wanted}
         num_cached = min([session.matching(chain), *(at for at in logits_at if at not in session.logits)])
@@ -191,7 +192,7 @@ class Engine:
             Row(chain[at], at, (0, *(leaf for leaf, visible in enumerate(reach, 1) if at < visible)), at in logits_at)
             for at in range(num_cached, len(chain))
         ]
-        for node in layout.twigs:
+        for node in layout.twigs:  # nodes off the deepest branch
             depth[node] = depth[request.parents[node - 1]] + 1
             leaves = [leaf + 1 for leaf in layout.seen_by[node]]
             rows.append(Row(int(request.tokens[node - 1]), end + depth[node], leaves, node in wanted))
@@ -245,12 +246,12 @@ class Engine:
         """Compute the rows, and return the wanted logits in order."""
         min_rows = self._least(rows)
         found: list[np.ndarray] = []
-        for part in self._forward.pieces(rows):
-            context.decode(padded(part, min_rows))
-            if len(part) < min_rows:
+        for batch in self._forward.pieces(rows):
+            context.decode(padded(batch, min_rows))
+            if len(batch) < min_rows:
                 context.cut(PADDING)
-            found += [context.logits(number) for number, row in enumerate(part) if row.wanted]
-            self._count(part)
+            found += [context.logits(number) for number, row in enumerate(batch) if row.wanted]
+            self._count(batch)
         return found
 
 

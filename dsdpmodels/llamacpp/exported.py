@@ -1,6 +1,6 @@
 """Export models that have no .gguf file for llama.cpp. The file is written once, to the data directory.
 
-`files.options` is set for a four-bit (:q4) model. An export's folder is complete once it has a metadata file.
+An export's folder is complete once it has a metadata file.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def gguf_of(files: ModelFiles, say: Say = silent) -> Path:
 
     Raises UnsupportedModel for a RoPE type that cannot be exported, and ModelError if disk space is insufficient.
     """
-    if files.gguf is not None and not files.options:
+    if files.gguf is not None and not files.options:  # The only option is :q4.
         return files.gguf
     models, opened = home() / "models", open_model(files)
     if not files.options and any(models.glob("exported-*.gguf")):  # as versions up to 0.3.0 wrote them

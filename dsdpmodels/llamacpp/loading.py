@@ -1,7 +1,7 @@
 """Load a .gguf file as a target or draft backend, and determine its batch sizes and numeric profile.
 
 A target should be batch-invariant: a row's logits must not depend on the rest of the batch. A startup probe finds the
-*floor*, the smallest batch size from which that holds, and smaller batches are padded to it. The *numeric profile*
+smallest batch size from which that holds, and smaller batches are padded to it. The *numeric profile*
 identifies everything that the exact logits depend on, so that nodes can tell whether they compute the same results.
 """
 
@@ -98,10 +98,10 @@ def open_target(
 
     Raises LibraryError, UnsupportedModel, BackendError.
     """
-    head = _has_head(gguf) and has_heads(load_library())
-    model = _model(gguf, compute, fast=not compute.batch_invariant, head=head)
+    draft_head = _has_head(gguf) and has_heads(load_library())
+    model = _model(gguf, compute, fast=not compute.batch_invariant, head=draft_head)
     threads = thread_count(compute)
-    head = head and use_head(model, name)  # before the probe, so that it tests the final configuration
+    draft_head = draft_head and use_head(model, name)  # before the probe, so that it tests the final configuration
     on_cpu = model.offloaded < model.layers  # at least one layer runs on the CPU
     weights = sha256 or sha256_of(gguf)
     hardware = processor_features(model.library) if on_cpu else model.device.name
@@ -123,7 +123,7 @@ def open_target(
         weights, f"{model.description}, F16 cache", f"{library}; {settings}", identical=model.batch_invariant
     )
     kind = ChainTarget if isinstance(engine, ChainEngine) else LlamaCppTarget
-    return kind(name, engine, engine.vocab_size, engine.max_context, forward.most, profile, head)
+    return kind(name, engine, engine.vocab_size, engine.max_context, forward.most, profile, draft_head)
 
 
 def _invariant_forward(

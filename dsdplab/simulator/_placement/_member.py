@@ -34,6 +34,7 @@ class Member:
     name: str
     rng: random.Random
     first: bool = False
+    """whether it created the cluster"""
     has_memory: bool = True
     command: str | None = None
     """the ``--model`` on its command line, which a service repeats at every start"""
@@ -44,14 +45,17 @@ class Member:
     offline: bool = False
     """whether the hub is unreachable"""
     unwritable: tuple[str, ...] = ()
+    """names of the files whose writes fail"""
     state_file: SavedState | None = field(default_factory=SavedState)
     """None if it is damaged"""
     option: str | None = None
     """the model in ``options.toml``"""
     stored: set[str] = field(default_factory=set)
+    """names of the downloaded models"""
     now: float = 0.0
     """its monotonic clock, which stands still during sleep"""
     unsaved: bool = False
+    """whether the last attempt to save its state failed"""
 
     @property
     def state(self) -> NodeState:
@@ -63,8 +67,8 @@ class Member:
 
     def start(self, unix_time: float, served: str | None) -> None:
         """Start the node. ``served`` is the model that it can find in the cluster. Raises what would end a process."""
-        typed = frozenset({"model"} if self.command else ())
-        settings = UpSettings(self.command or self.option, typed=typed, first=self.first)
+        cli_options = frozenset({"model"} if self.command else ())
+        settings = UpSettings(self.command or self.option, typed=cli_options, first=self.first)
         settings = replace(settings, recovering=self.state_file is None)
         self.reconciler = Reconciler(id_text(node_id(self.name)), settings, self.state_file or SavedState())
         self._writer = StateWriter(settings, self._write_state, self._write_option)
@@ -75,7 +79,7 @@ class Member:
         self.handle(e.Start(unix_time))
         while self._requests:
             self.handle(self._finish(next(iter(self._requests))))
-        assignment = self.state.opening
+        assignment = self.state.opening  # the roles and models chosen at startup
         self._models = [DRAFTER] if assignment.draft_model else []
         self._models += [_target(assignment.model)] if assignment.model and Role.VERIFIER in assignment.roles else []
         self._switch(e.Switch(roles=frozenset({Role.CLIENT, *assignment.roles})))

@@ -15,14 +15,14 @@ from reference_nodes.control._events import ModelRequested, Source
 from reference_nodes.control._model_register import RECOVERED_STAMP, DesiredModel
 from reference_nodes.control._settings import DEFAULT_MODEL
 
-START_TIME = 1.8e9
+START_TIME = 1.8e9  # Unix time
 NIGHT_S = 8 * 3600.0
 CLOCK_ERRORS_S = (6e7, 3600.0, -3600.0, -START_TIME)
 CONVERGENCE_TIMEOUT_S = 900
 
 
 class ModelChangeScenario:
-    """``note`` logs an event: its time in seconds, its kind and a description."""
+    """One seeded run. ``note`` logs an event: its time in seconds, its kind and a description."""
 
     def __init__(self, seed: int, note: Callable[[float, str, str], None]) -> None:
         self._rng = random.Random(f"dsdp models {seed}")

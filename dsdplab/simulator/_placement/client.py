@@ -60,6 +60,6 @@ def start_request(lan: Lan, checker: Checker, number: int, leader: str, tokens: 
         temperature=0.8,
     )
     cluster = SimCluster(scenario, lan, clients=lan.clients)
-    answer = RequestDriver(cluster, checker, lan.rng, stream=1 + number % 8, sessions=number, began=lan.now)
-    answer.attempt()
-    return answer
+    driver = RequestDriver(cluster, checker, lan.rng, stream=1 + number % 8, sessions=number, began=lan.now)
+    driver.attempt()
+    return driver

@@ -1,9 +1,7 @@
 """One simulated ``dsdp up`` machine: the real Reconciler, with simulated disk, memory and report delivery.
 
 The Reconciler is the state machine that decides which roles and model layers a machine takes. This module passes it
-events and simulates the actions that it returns; `e` is the module that defines both. A `Span` is a range of layers,
-a `ModelCapacity` says how many layers fit in a machine's memory, and a `RoleAssignment` is an assignment of roles,
-models and layers.
+events and simulates the actions that it returns.
 """
 
 from __future__ import annotations
@@ -47,13 +45,13 @@ DRAFTER = "ngram"
 class Observer(Protocol):
     """Callbacks through which the scenario observes and checks the machines."""
 
-    def changes(self, computer: Computer) -> None: ...
-    def measured(self, computer: Computer, before: float | None) -> None: ...
-    def loads(self, seconds: float) -> None: ...
-    def cooldown(self, computer: Computer) -> None: ...
-    def before_roles(self, computer: Computer) -> float: ...
+    def changes(self, computer: Computer) -> None: ...  # It decided to hold different layers.
+    def measured(self, computer: Computer, before: float | None) -> None: ...  # It reported a new speed.
+    def loads(self, seconds: float) -> None: ...  # A download or load started.
+    def cooldown(self, computer: Computer) -> None: ...  # Its load failed, or may be retried.
+    def before_roles(self, computer: Computer) -> float: ...  # Returns the seconds by which to delay a role change.
     def took_roles(self, computer: Computer, before: Span | None) -> None: ...
-    def asked(self, at: float) -> bool: ...
+    def asked(self, at: float) -> bool: ...  # Returns whether the latest request was in progress at that time.
 
 
 @dataclass(slots=True)
@@ -62,7 +60,7 @@ class Site:
 
     lan: Lan
     rng: random.Random
-    judge: Observer
+    observer: Observer
     computers: dict[str, Computer] = field(default_factory=dict)
     limited: tuple[Peer, ...] = ()
     """Nodes with limited certificates, whose reports reach all machines."""
@@ -88,17 +86,18 @@ class Site:
     def update_reachability(self) -> None:
         """Update reachability after machines joined or left, or the network changed."""
         for computer, other in permutations(self.computers.values(), 2):
-            if self.lan.reaches(computer.name, other.name) != (other.name in computer.near):
-                computer.near ^= {other.name}
-                computer.gone[other.name] = inf if other.name in computer.near else self.lan.now + PEER_TIMEOUT_S
-                self.later(0.0 if other.name in computer.near else PEER_TIMEOUT_S, computer.wake)
+            if self.lan.reaches(computer.name, other.name) != (other.name in computer.reachable):
+                computer.reachable ^= {other.name}
+                computer.lost_at[other.name] = inf if other.name in computer.reachable else self.lan.now + PEER_TIMEOUT_S
+                self.later(0.0 if other.name in computer.reachable else PEER_TIMEOUT_S, computer.wake)
 
 
 @dataclass(eq=False, slots=True)
 class Computer:
     """One simulated machine, across all its restarts.
 
-    :param said: the layers and properties that the machine reports; initially those that it joins with.
+    :param reported: the layers and properties that the machine reports; initially those that it joins with.
+    :param room: how many layers fit in its memory.
     :param seconds: the true duration of a forward pass.
     :param loading: seconds to load the whole model from disk. Downloading it first takes twice as long in addition.
     :param first: whether this machine started the cluster.
@@ -114,9 +113,9 @@ class Computer:
     """Whether the next load will fail."""
     runs: Span | None = None
     """The layers that the node is running."""
-    near: set[str] = field(default_factory=set)
+    reachable: set[str] = field(default_factory=set)
     """Names of the reachable machines."""
-    gone: dict[str, float] = field(default_factory=dict)
+    lost_at: dict[str, float] = field(default_factory=dict)
     """For each unreachable machine, the time at which it is considered lost."""
     reconciler: Reconciler = field(init=False)
     _saved: SavedState = field(default_factory=SavedState)
@@ -236,11 +235,11 @@ class Computer:
     def _observe(self) -> e.Observed:
         site = self.site
         for name, other in site.computers.items():
-            if name in self.near and site.lan.now < max(self._relinked, other._relinked):
+            if name in self.reachable and site.lan.now < max(self._relinked, other._relinked):
                 self._peer_reports.pop(name, None)
-            elif name in self.near and other._as_peer is not None:
+            elif name in self.reachable and other._as_peer is not None:
                 self._peer_reports[name] = other._as_peer
-            elif site.lan.now >= self.gone.get(name, 0.0) - 1e-6:
+            elif site.lan.now >= self.lost_at.get(name, 0.0) - 1e-6:
                 self._peer_reports.pop(name, None)
         machine = site.lan.nodes[self.name].machine
         hello = replace(machine.hello, roles=tuple(sorted(self._roles)))
@@ -251,7 +250,7 @@ class Computer:
     def _busy(self) -> bool:
         """Return whether a session is using this machine."""
         lan = self.site.lan
-        return self.site.judge.asked(lan.now) and bool(lan.nodes[self.name].machine.owners)
+        return self.site.observer.asked(lan.now) and bool(lan.nodes[self.name].machine.owners)
 
     def _handle(self, event: e.Event, *, starting: bool = False) -> list[e.Action]:
         site, state = self.site, self.state
@@ -264,16 +263,16 @@ class Computer:
                 f"{self.name} selected the model {state.model!r}, which no authorized cluster member requested",
             )
         if failed != bool(state.failures):
-            site.judge.cooldown(self)
+            site.observer.cooldown(self)
         if self.said.holds != before.holds and not starting and not state.failures:
-            site.judge.changes(self)
+            site.observer.changes(self)
         if self.said.seconds != before.seconds and not starting:
-            site.judge.measured(self, before.seconds)
+            site.observer.measured(self, before.seconds)
         for action in actions:
             self._perform(action)
         if (peer := Peer(state.seen.hello, PeerReport(head=state.seen.head, node=self._report))) != self._as_peer:
             self._as_peer = peer
-            for name in sorted(self.near):
+            for name in sorted(self.reachable):
                 site.computers[name].wake()
         self._set_alarm()
         return actions
@@ -306,12 +305,12 @@ class Computer:
         match request:
             case e.Fetch(_, span) | e.Load(_, _, span):
                 whole = self.loading * ((span[1] - span[0]) / LAYERS or 1)
-                self.site.judge.loads(whole * (1 if self._stored else 3))
+                self.site.observer.loads(whole * (1 if self._stored else 3))
                 return whole if isinstance(request, e.Load) else 0.0 if self._stored else 2 * whole
             case e.ProbeMemory() if self.state.room is None:
                 return self.site.rng.uniform(1.0, PROBE_S)
             case e.Switch():
-                return self.site.judge.before_roles(self)
+                return self.site.observer.before_roles(self)
         return 0.0
 
     def _finish(self, request: e.Request) -> None:
@@ -358,7 +357,7 @@ class Computer:
             return False
         if request.roles not in (None, self._roles):
             self._relinked = self.site.lan.now + REDIAL * self.site.rng.random()
-            for each in (self, *(self.site.computers[name] for name in sorted(self.near))):
+            for each in (self, *(self.site.computers[name] for name in sorted(self.reachable))):
                 each.wake()
                 self.site.later(REDIAL, each.wake)
         before, self._roles = self.runs, request.roles or self._roles
@@ -368,7 +367,7 @@ class Computer:
             elif model is not None:
                 self.runs = None if not added else WHOLE if model.span == e.ALL else model.span
         self.site.lan.take_roles(self.name, self.runs, self._drafts)
-        self.site.judge.took_roles(self, before)
+        self.site.observer.took_roles(self, before)
         return True
 
 

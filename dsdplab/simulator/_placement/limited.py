@@ -28,6 +28,7 @@ def arbitrary_peer(rng: random.Random) -> Peer:
     def layer() -> int:
         return rng.choice((1, LAYERS // 2, LAYERS, MAX_LAYERS))
 
+    # Randomize the report's boolean fields, then its layer range and memory capacity, including extreme values.
     flags = {key: rng.randrange(2) for key in ("follows", "pinned", "busy", "ready", "keeps", "drafts", "stored")}
     node = m.NodeReport(
         desired=m.DesiredModel(stamp=rng.choice((0, 1, m.U64)), name=name(), weights=rng.choice((None, bytes(32)))),

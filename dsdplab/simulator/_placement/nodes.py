@@ -1,7 +1,7 @@
 """Role state machines for nodes whose layers change, on a simulated network that has no events while idle.
 
-A node holds the whole model, its first layers (a *head*), or later layers (a *stage*); a head's `Group` manages its
-stages. The `Table*` and `*Table` classes are executors that compute a cheap, deterministic test model.
+Each node runs a cheap, deterministic test model: all of it, its first layers as a pipeline head, or later layers as a
+pipeline stage.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dsdplab.simulator.disk import Disk
 from dsdplab.simulator.host import SimNode
 from dsdplab.simulator.network import Conditions, Dialing, FaultyWorld
 from dsdplab.simulator.scenario import CLIENT
-from dsdplab.simulator.tables import TableDrafter, TableVerifier
+from dsdplab.simulator.tables import TableDrafter as TestModelDrafter, TableVerifier as TestModelVerifier
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
 from dsdproto.roles._pipeline_stages import Group, GroupConfig
@@ -40,7 +40,7 @@ REDIAL = 1.0
 """Maximum seconds to reconnect a link."""
 STEP = 0.002
 """Duration in seconds of a message, a disk sync, and any work other than a forward pass."""
-SLOTS = 1 << 16
+KV_CACHE_SLOTS = 1 << 16
 DRAFT_MODEL = TestModel(VOCABULARY, MODEL_SEED, agreement_q16=52429, drafter=1)
 LEADER_CONFIG = LeaderConfig(gather_for=0.0)
 
@@ -75,7 +75,7 @@ class Lan(FaultyWorld):
     def part(self, away: Collection[str]) -> None:
         """Partition these machines from the rest, and reconnect any that were partitioned before."""
         before, self.away = self.away, frozenset(away)
-        for sender, receiver in self._roads:
+        for sender, receiver in self._roads:  # each direction of each link
             was, cut = (sender in before) != (receiver in before), (sender in away) != (receiver in away)
             if was != cut:
                 (self.block if cut else self.unblock)(sender, receiver)
@@ -115,16 +115,16 @@ class Lan(FaultyWorld):
             offers.append(_offer(Role.DRAFTER, DRAFT_MODEL.name, 0))
         if layers is not None:
             roles += [Role.STAGE] if layers[0] else [Role.LEADER, Role.VERIFIER]
-            offers += [_layers(*layers, SLOTS)] if layers[0] else [target] if layers == WHOLE else []
+            offers += [_layers(*layers, KV_CACHE_SLOTS)] if layers[0] else [target] if layers == WHOLE else []
         machine = NodeMachine(_hello(name, tuple(sorted(roles)), tuple(offers), node.life))
         voter = machine.roles[Role.VOTER] = Voter(VoterConfig(), node_id(name))
         voter.restore(record for role, record in node.stored if role is Role.VOTER)
         if Role.DRAFTER in roles:
             machine.roles[Role.DRAFTER] = Drafter(DrafterConfig(offers[0]))
-            node.run[Role.DRAFTER] = TableDrafter(DRAFT_MODEL).run, self._takes
+            node.run[Role.DRAFTER] = TestModelDrafter(DRAFT_MODEL).run, self._duration
         if Role.STAGE in roles:
             machine.roles[Role.STAGE] = Stage(tuple(offers))
-            node.run[Role.STAGE] = StageTable().run, self._takes
+            node.run[Role.STAGE] = StageTable().run, self._duration
         elif layers is not None:
             machine.roles[Role.VERIFIER] = self._verifier(node, machine, layers[1], VerifierConfig(target))
             machine.roles[Role.LEADER] = Leader(LEADER_CONFIG, machine.channel)
@@ -132,21 +132,21 @@ class Lan(FaultyWorld):
         node.perform(machine.perform(Role.VOTER, voter.wake(node.now), node.now))
         self._dial_again()
 
-    def _verifier(self, node: SimNode, machine: NodeMachine, own: int, config: VerifierConfig) -> Verifier:
-        if own == LAYERS:
-            node.run[Role.VERIFIER] = TableVerifier(model_of(0)).run, self._takes
+    def _verifier(self, node: SimNode, machine: NodeMachine, local_layers: int, config: VerifierConfig) -> Verifier:
+        if local_layers == LAYERS:
+            node.run[Role.VERIFIER] = TestModelVerifier(model_of(0)).run, self._duration
             return Verifier(config)
-        table = HeadTable(model_of(0), own)
-        node.run[Role.VERIFIER] = table.run, self._takes
+        executor = HeadTable(model_of(0), local_layers)
+        node.run[Role.VERIFIER] = executor.run, self._duration
 
         def complete(layout: Layout) -> VerifierConfig:
-            table.cut(layout)
+            executor.cut(layout)
             return config
 
-        group = Group(GroupConfig(_layers(0, own, SLOTS), LAYERS), machine.channel)
+        group = Group(GroupConfig(_layers(0, local_layers, KV_CACHE_SLOTS), LAYERS), machine.channel)
         return Head(config, group=group, complete=complete)
 
-    def _takes(self, work: Any) -> float:
+    def _duration(self, work: Any) -> float:
         return self.forward if isinstance(work, VerifyWork) else STEP
 
     def _dial(self, dialing: Dialing, attempt: int) -> None:

@@ -1,10 +1,9 @@
 """Run one randomized scenario: bursts of events, each followed by a quiet period, checking how the cluster reacts.
 
 This tests the automatic layer placement of ``dsdp up``. Machines join, die, return, change speed and are partitioned.
-Afterwards the cluster must settle (be *at rest*) without flapping, and serve requests if the model still fits.
+Afterwards the cluster must settle without flapping, and serve requests if the model still fits.
 
-A `Computer` is one simulated machine, whose Reconciler chooses its layers. Its `said` is the `Machine` record that it
-reports to peers, and its `room` says how many layers fit in its memory.
+Each simulated machine chooses its layers with the real Reconciler.
 """
 
 from __future__ import annotations
@@ -46,12 +45,12 @@ SETTLE_TIMEOUT_S = 900.0
 """Seconds after which a cluster that has not settled counts as a violation."""
 MAX_MACHINES = 6
 """Maximum number of machines in a run."""
-SPEEDS = tuple([0.1 * 1.5**step for step in range(10)])
+FORWARD_TIMES_S = tuple([0.1 * 1.5**step for step in range(10)])
 """Forward pass times in seconds. The slowest machines would get no sessions next to the fastest."""
 IDLE_S = 3600.0
 CONTEXTS = (1024, 4096, 8192)
 """Context lengths of machines that hold the whole model. A split model has the middle one."""
-SIZES = ((20,), (20, 20, 10, 0), (20, 10, 10, 6), (12, 10, 8, 6), (9, 7, 5, 3))
+MEMORY_SIZES = ((20,), (20, 20, 10, 0), (20, 10, 10, 6), (12, 10, 8, 6), (9, 7, 5, 3))
 """Memory sizes in layers; each run draws from one tuple. A head needs the memory of two extra layers."""
 
 
@@ -59,14 +58,15 @@ def can_hold(machines: Sequence[Machine], layers: int) -> bool:
     """Return whether these machines can hold a model together. Tries every order, independently of the planner."""
     if any(each.holds == (0, layers) or (not each.fixed and each.room and each.room.whole) for each in machines):
         return True
+    # A pinned (`fixed`) machine adds only the layers it has. Any other adds as many as fit in its memory (`room`).
     for order in permutations(machines):
-        reach = 0
+        covered = 0
         for each in order:
             if not each.fixed and each.room is not None:
-                reach = reach + each.room.stage if reach else min(each.room.head, layers - 1)
-            elif each.holds is not None and (0 < each.holds[0] <= reach or not each.holds[0] + reach):
-                reach = max(reach, each.holds[1])
-        if reach >= layers:
+                covered = covered + each.room.stage if covered else min(each.room.head, layers - 1)
+            elif each.holds is not None and (0 < each.holds[0] <= covered or not each.holds[0] + covered):
+                covered = max(covered, each.holds[1])
+        if covered >= layers:
             return True
     return False
 
@@ -123,7 +123,7 @@ class PlacementScenario:
         self.outcome = PlacementOutcome()
         self._checker = Checker(self.lan, contract_of(Scenario(0)), ())
         self.lan.observe, self.lan.on_sent = self._observed, self._checker.sent
-        self._sizes = self.rng.choice(SIZES)
+        self._sizes = self.rng.choice(MEMORY_SIZES)
         self._events = 0
         """Events since the cluster last settled. The next two fields cover the same period."""
         self._changes = Counter[str]()
@@ -135,14 +135,14 @@ class PlacementScenario:
         """Time of each machine's last placement change."""
         self._response_due: tuple[float, str] | None = None
         """If a response is due: since when, and after what."""
-        self._answer: RequestDriver | None = None
+        self._request: RequestDriver | None = None
         self._request_checked = True
         """Whether the latest request has ended and been checked."""
-        self._calm = False
+        self._was_stable = False
         """Whether the cluster had been quiet for a while when the current request began."""
         self._sessions = 0
         self._context_rng = random.Random(f"dsdp contexts {seed}")
-        self._served: int | None = 0
+        self._context_before_joins: int | None = 0
         """The longest context before any join since the cluster settled; None once anything else has happened."""
 
     # ------------------------------------------------------------ events
@@ -159,7 +159,7 @@ class PlacementScenario:
             for number in range(rng.choice((1, 1, 2, 3, 5))):
                 if number:
                     self._advance(rng.choice((1.0, 10.0, 25.0, 60.0)) * rng.random())
-                self._run_until(lambda: self._answer is None or self._answer.done or not self._answer.quorum)
+                self._run_until(lambda: self._request is None or self._request.done or not self._request.quorum)
                 self._inject_event(at_rest=not number)
             self._settle()
         self._send_limited_report()
@@ -169,12 +169,12 @@ class PlacementScenario:
     def _inject_event(self, at_rest: bool) -> None:
         """Inject one random event. `at_rest` is true for the first event of a burst."""
         rng, computers = self.rng, list(self.site.computers.values())
-        living, dead = [each for each in computers if each.alive], [each for each in computers if not each.alive]
-        measured, holders = [each for each in living if each.room.whole], [each for each in living if each.runs]
+        alive, dead = [each for each in computers if each.alive], [each for each in computers if not each.alive]
+        measured, holders = [each for each in alive if each.room.whole], [each for each in alive if each.runs]
         choices: list[tuple[Callable[[], None], float]] = [
             (self._join, 1.0 * (len(computers) < MAX_MACHINES)),
-            (lambda: self._die(rng.choice(living + holders), at_rest), 4.0 * bool(living)),
-            (lambda: self._come_back(rng.choice(dead)), 6.0 * bool(dead)),
+            (lambda: self._kill(rng.choice(alive + holders), at_rest), 4.0 * bool(alive)),
+            (lambda: self._restart(rng.choice(dead)), 6.0 * bool(dead)),
             (lambda: self._change_speed(rng.choice(measured)), 2.0 * bool(measured)),
             (self._partition, 4.0 if self.lan.away else 1.0),
         ]
@@ -196,8 +196,8 @@ class PlacementScenario:
     def _event(self, kind: str, text: str) -> None:
         self._note(kind, text)
         self._events += 1
-        joins_only = kind in ("joins", "returns") and self._served is not None
-        self._served = max(self._served or 0, self.lan.longest_context()) if joins_only else None
+        joins_only = kind in ("joins", "returns") and self._context_before_joins is not None
+        self._context_before_joins = max(self._context_before_joins or 0, self.lan.longest_context()) if joins_only else None
         self._last_event_at, self._response_due = self.lan.now, None
 
     def _join(self) -> None:
@@ -219,7 +219,7 @@ class PlacementScenario:
         elif capacity.whole and rng.random() < 0.25:
             machine = replace(machine, holds=WHOLE)
         computer = Computer(
-            site, machine, capacity, rng.choice(SPEEDS), rng.choice((1.0, 5.0, 20.0)), not site.computers
+            site, machine, capacity, rng.choice(FORWARD_TIMES_S), rng.choice((1.0, 5.0, 20.0)), not site.computers
         )
         traits = [trait for trait in ("fixed", "drafts", "stored") if getattr(machine, trait)]
         facts = [f"memory for {size} layers", f"{computer.seconds:.2f} s a forward", *traits]
@@ -229,22 +229,22 @@ class PlacementScenario:
         site.computers[name] = computer
         computer.start()
 
-    def _die(self, computer: Computer, at_rest: bool) -> None:
+    def _kill(self, computer: Computer, at_rest: bool) -> None:
         """Kill a machine, usually mid-response unless :func:`survival` lists it as a single point of failure."""
-        living, silent = self._reachable(), self.rng.random() < 0.5
-        safe = len(living) >= 3 and computer.said in living and computer.name not in survival(living, LAYERS)
-        if at_rest and safe and self.rng.random() < 0.7 and (answer := self._send_request(6, True, 0.02)) is not None:
-            self._run_until(lambda: answer.tokens > 0 or answer.done)
-            self.outcome.counts["deaths in mid-answer"] += not answer.done
+        alive, silent = self._reachable(), self.rng.random() < 0.5
+        safe = len(alive) >= 3 and computer.said in alive and computer.name not in survival(alive, LAYERS)
+        if at_rest and safe and self.rng.random() < 0.7 and (request := self._send_request(6, True, 0.02)) is not None:
+            self._run_until(lambda: request.tokens > 0 or request.done)
+            self.outcome.counts["deaths in mid-answer"] += not request.done
         self._event("deaths", f"{computer.name} {'loses power' if silent else 'is killed'}")
         computer.die(silent)
 
-    def _come_back(self, computer: Computer) -> None:
+    def _restart(self, computer: Computer) -> None:
         self._event("returns", f"{computer.name} comes back")
         computer.start()
 
     def _change_speed(self, computer: Computer) -> None:
-        computer.seconds = self.rng.choice([each for each in SPEEDS if each != computer.seconds])
+        computer.seconds = self.rng.choice([each for each in FORWARD_TIMES_S if each != computer.seconds])
         self._event("changes of speed", f"{computer.name} takes {computer.seconds:.2f} s a forward")
 
     def _partition(self) -> None:
@@ -289,26 +289,26 @@ class PlacementScenario:
         while True:
             self._run_until(self._is_settled)
             if (
-                self._answer is None
-                or self._switched < self._answer.began
+                self._request is None
+                or self._switched < self._request.began
                 or not self._expect_response(self.lan.now, "rest")
             ):
                 break
-        living = self._reachable()
-        able = sum(each.holds == WHOLE or (not each.fixed and (each.room or ModelCapacity()).whole) for each in living)
-        if len(living) >= 3 and able >= 2 and (needed := survival(living, LAYERS)):
+        alive = self._reachable()
+        num_capable = sum(each.holds == WHOLE or (not each.fixed and (each.room or ModelCapacity()).whole) for each in alive)
+        if len(alive) >= 3 and num_capable >= 2 and (needed := survival(alive, LAYERS)):
             raise Violation(
                 "second-copy",
-                f"{able} machines can hold the model, yet losing {needed[0]} alone would make it unavailable",
+                f"{num_capable} machines can hold the model, yet losing {needed[0]} alone would make it unavailable",
             )
-        best = min([each.seconds for each in living if each.keeps and each.holds == WHOLE and each.seconds], default=0)
-        for each in living:
+        best = min([each.seconds for each in alive if each.keeps and each.holds == WHOLE and each.seconds], default=0)
+        for each in alive:
             free = each.holds is None and not each.fixed and each.room and each.room.whole
             if free and (each.seconds or inf) <= best:
                 raise Violation("second-copy", f"{each.id} is fast enough and has the memory, but lacks the model")
-        if (context := self.lan.longest_context()) < (self._served or 0):
-            raise Violation("takes-away", f"a machine joined, and the context fell from {self._served} to {context}")
-        self._served = 0
+        if (context := self.lan.longest_context()) < (self._context_before_joins or 0):
+            raise Violation("takes-away", f"a machine joined, and the context fell from {self._context_before_joins} to {context}")
+        self._context_before_joins = 0
         self._events, self._loading = 0, 0.0
         self._changes.clear()
         self.outcome.lines.append((site.now, "at rest"))
@@ -383,13 +383,13 @@ class PlacementScenario:
         self.outcome.counts["heads started anew"] += restarted
         text = "starts anew" if restarted else f"runs with {_describe_layers(computer.runs)}"
         self.outcome.lines.append((self.site.now, f"{computer.name} {text}"))
-        answered = self._response_due is None and self._answer is not None and self._answer.began >= self._last_event_at
+        answered = self._response_due is None and self._request is not None and self._request.began >= self._last_event_at
         if before is not None and answered:
             self._expect_response(self.lan.now, "a change")
 
     def asked(self, at: float) -> bool:
         """Return whether the latest request was in progress at time `at`."""
-        return self._answer is not None and self._answer.began <= at < self._answer.ended
+        return self._request is not None and self._request.began <= at < self._request.ended
 
     def _observed(self, node: SimNode, event: Any) -> None:
         self._checker.observed(node, event)
@@ -440,35 +440,35 @@ class PlacementScenario:
         if not leaders or lan.now < self._switched + 4 * STEP:
             return None
         lan.forward, self._request_checked, self._sessions = forward, False, self._sessions + 1
-        self._calm = lan.now > max(self._last_event_at + PEER_TIMEOUT_S + PROPAGATION_S, self._switched + REDIAL)
+        self._was_stable = lan.now > max(self._last_event_at + PEER_TIMEOUT_S + PROPAGATION_S, self._switched + REDIAL)
         leader = at if at in leaders else self.rng.choice(leaders)
-        self._answer = start_request(lan, self._checker, self._sessions, leader, tokens, quorum)
+        self._request = start_request(lan, self._checker, self._sessions, leader, tokens, quorum)
         self._wake_all()
-        return self._answer
+        return self._request
 
     def _check_request(self) -> None:
         """Check the current request for interruptions and stalls, and record the recovery time once it completes."""
-        answer, now = self._answer, self.lan.now
-        assert answer is not None
-        if answer.broken and answer.started and self._calm and self._last_event_at < answer.began:
-            raise Violation("mid-answer", f"a response was interrupted though no machine had failed: {answer.broken}")
-        if answer.quorum and now > max(answer.began, self._last_event_at) + RECOVERY_TIMEOUT_S:
+        request, now = self._request, self.lan.now
+        assert request is not None
+        if request.broken and request.started and self._was_stable and self._last_event_at < request.began:
+            raise Violation("mid-answer", f"a response was interrupted though no machine had failed: {request.broken}")
+        if request.quorum and now > max(request.began, self._last_event_at) + RECOVERY_TIMEOUT_S:
             raise Violation(
                 "survives",
                 "a replicated (`quorum`) response must survive failures, "
-                f"but stalled at {answer.tokens} tokens for {RECOVERY_TIMEOUT_S:g} s",
+                f"but stalled at {request.tokens} tokens for {RECOVERY_TIMEOUT_S:g} s",
             )
-        if not answer.done:
+        if not request.done:
             return
         self._request_checked = True
         self._wake_all()
-        if not answer.complete:
-            self.outcome.lines.append((self.site.now, f"no answer: {answer.broken}"))
+        if not request.complete:
+            self.outcome.lines.append((self.site.now, f"no answer: {request.broken}"))
             return
         for computer in self.site.computers.values():
             computer.measure()
-        self._note("answers", f"an answer of {answer.tokens} tokens{' under quorum' if answer.quorum else ''}")
-        if self._response_due is not None and (answer.began >= self._response_due[0] or answer.quorum):
+        self._note("answers", f"an answer of {request.tokens} tokens{' under quorum' if request.quorum else ''}")
+        if self._response_due is not None and (request.began >= self._response_due[0] or request.quorum):
             (since, after), self._response_due, longest = self._response_due, None, self.outcome.longest
             longest[f"after {after}"] = max(longest.get(f"after {after}", 0.0), now - since)
             longest["without loading"] = max(longest.get("without loading", 0.0), now - since - self._loading)

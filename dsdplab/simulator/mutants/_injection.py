@@ -35,18 +35,18 @@ MUTANTS: dict[str, Mutant] = {}
 
 def mutant(
     breaks: str,
-    *places: tuple[Any, str],
+    *targets: tuple[Any, str],
     followers: bool = False,
     parts: bool = False,
     machines: bool = False,
     guests: bool = False,
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Register a bug. The decorated function builds the replacement for each of ``places`` from its original."""
+    """Register a bug. The decorated function builds the replacement for each of ``targets`` from its original."""
 
     def register(make: Callable[..., Any]) -> Callable[..., Any]:
         name = make.__name__.replace("_", "-")
         text = " ".join((make.__doc__ or "").split())
-        patches = tuple([(owner, attribute, make) for owner, attribute in places])
+        patches = tuple([(owner, attribute, make) for owner, attribute in targets])
         MUTANTS[name] = Mutant(name, breaks, text, patches, followers, parts, machines, guests)
         return make
 

@@ -22,6 +22,7 @@ Function = Callable[..., Any]
 @mutant("PL-8", (_startup, "_initial_register"), machines=True)
 def default_creates_a_version(original: Function) -> Function:
     """A first machine without saved state takes its model for a user's choice."""
+    # Treat the model as user-chosen whenever no desired model was saved.
     return lambda state, source, chosen, time: original(state, source, chosen or not state.saved.wish, time)
 
 
@@ -30,6 +31,7 @@ def only_the_requester_rolls_back(original: Function) -> Function:
     """Only the machine on which a change began can abandon it."""
 
     def lasted(self: NodeState, name: str, condition: object, seconds: float) -> Any:
+        # The original tests whether a condition has held for `seconds`. Disable the failure timer on other machines.
         requested_here = self.model in self.saved.sources
         return original(self, name, condition and (name != "failing" or requested_here), seconds)
 
@@ -50,7 +52,7 @@ def failed_option_write_is_forgotten(original: Function) -> Function:
         with suppress(OSError):
             original(self, saved, running=running)
         if running:
-            self._option = (saved.asked or {}).get("model")
+            self._option = (saved.asked or {}).get("model")  # Pretend that the requested model was written.
             original(self, saved, running=running)
 
     return write

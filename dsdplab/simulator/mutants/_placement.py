@@ -38,15 +38,15 @@ def nobody_stands_by(original: int) -> int:
 @mutant(RULE, (_plan, "answers"), machines=True)
 def any_machine_may_die(original: Callable[..., bool]) -> Callable[..., bool]:
     """A response is assumed to survive the loss of the only machine that has the model."""
-    return lambda *_: True
+    return lambda *_: True  # Any set of machines appears to have all layers loaded.
 
 
 @mutant(RULE, (_plan, "_assign_for_speed"), machines=True)
 def plan_forgets_who_has_the_model(original: Callable[..., Any]) -> Callable[..., Any]:
     """Copies are assigned to the highest-ranked machines, ignoring which have already loaded the model."""
 
-    def assign(able: Sequence[Machine], *args: Any) -> Any:
-        return original([replace(each, holds=None) for each in able], *args)
+    def assign(candidates: Sequence[Machine], *args: Any) -> Any:
+        return original([replace(each, holds=None) for each in candidates], *args)
 
     return assign
 
@@ -65,8 +65,8 @@ def one_measurement_is_believed(original: Callable[..., None]) -> Callable[..., 
 def every_change_is_urgent(original: Callable[..., Change | None]) -> Callable[..., Change | None]:
     """A machine changes roles even while sessions are using it."""
 
-    def look(*args: Any) -> Change | None:
+    def evaluate(*args: Any) -> Change | None:
         change = original(*args)
         return change and replace(change, urgent=True)
 
-    return look
+    return evaluate

@@ -43,12 +43,12 @@ def changing_over_loses_tokens(original: Callable[..., None]) -> Callable[..., N
 def silent_verifier_is_not_let_go(original: Callable[..., None]) -> Callable[..., None]:
     """A follower is promoted while the timed-out verifier still has an outstanding VERIFY."""
 
-    def answer_due(leader: Leader, session: Session, now: float) -> None:
+    def on_verdict_timeout(leader: Leader, session: Session, now: float) -> None:
         before = len(leader.out)
         original(leader, session, now)
         leader.out[before:] = [effect for effect in leader.out[before:] if not isinstance(effect, Refuse)]
 
-    return answer_due
+    return on_verdict_timeout
 
 
 @mutant("L-5", (_followers, "same_target"), (_worker_selection, "same_target"), followers=True)

@@ -1,7 +1,4 @@
-"""Injectable bugs for targets that are split across machines: a head with the first layers, and stages.
-
-A head's `Group` assigns each later range of layers (a *part*) to a stage; such an assignment is a *seat*. A stage
-serves one head at a time, its *tenant*. *Rows* are the activations that pass between them.
+"""Injectable bugs in pipeline parallelism, where a head runs the first layers and assigns the rest to stages.
 
 Each `@mutant` names the clause that the bug breaks and the attribute to patch. The function receives the original and
 returns its faulty replacement, which the fault simulator must detect.
@@ -28,10 +25,10 @@ def new_stage_is_taken_for_the_old_one(original: Callable[..., None]) -> Callabl
     """A stage that replaces a lost one is not sent the rows that the lost one had received."""
 
     def lose(self: Group, key: Key, why: str, now: float) -> None:
-        part, _ = self.seats[key]
-        known = part.renewed
+        layer_range, _ = self.seats[key]  # the layers assigned to the lost stage
+        generation = layer_range.renewed
         original(self, key, why, now)
-        part.renewed = known
+        layer_range.renewed = generation  # Hide that their KV cache is gone.
 
     return lose
 
@@ -40,10 +37,10 @@ def new_stage_is_taken_for_the_old_one(original: Callable[..., None]) -> Callabl
 def nobody_hears_of_a_later_target(original: Callable[..., None]) -> Callable[..., None]:
     """Peers that connected before all layers were placed are not told that the target is now available."""
 
-    def show(self: NodeMachine, role: Role, models: tuple[ModelOffer, ...], queue: Any, out: list[Effect]) -> None:
-        original(self, role, models, [], [])
+    def announce_models(self: NodeMachine, role: Role, models: tuple[ModelOffer, ...], queue: Any, out: list[Effect]) -> None:
+        original(self, role, models, [], [])  # Discard the announcements.
 
-    return show
+    return announce_models
 
 
 @mutant("LY-3", (Stage, "_vacate"), parts=True)
@@ -51,7 +48,7 @@ def seat_outlives_its_head(original: Callable[..., None]) -> Callable[..., None]
     """A stage stays assigned to a head whose link is down, and refuses other heads."""
 
     def vacate(self: Stage) -> None:
-        if self.tenant is not None and self.tenant.key[0] in self._nodes:
+        if self.tenant is not None and self.tenant.key[0] in self._nodes:  # its head is still connected
             original(self)
 
     return vacate
@@ -61,10 +58,10 @@ def seat_outlives_its_head(original: Callable[..., None]) -> Callable[..., None]
 def heads_wait_for_each_other(original: Callable[..., None]) -> Callable[..., None]:
     """Two heads that need the same stages deadlock, each keeping the ones it has."""
 
-    def let_go(self: Any, now: float) -> None:
+    def release_stages(self: Any, now: float) -> None:
         return None
 
-    return let_go
+    return release_stages
 
 
 @mutant("LY-7", (Group, "wanted"), parts=True)
@@ -72,6 +69,6 @@ def forward_asks_as_if_it_had_heard(original: Callable[..., None]) -> Callable[.
     """A request for rows made before the model learned of a new stage is treated as made afterwards."""
 
     def wanted(self: Group, job: Any, wanted: RowsWanted, now: float) -> None:
-        original(self, job, replace(wanted, heard=None), now)
+        original(self, job, replace(wanted, heard=None), now)  # Drop the request's stage generation number.
 
     return wanted

@@ -3,8 +3,8 @@
 Each `@mutant` names the clauses that the bug breaks and the attributes to patch. The function receives the original and
 returns its faulty replacement, which the fault simulator must detect.
 
-`Tm1Target` runs the test model TM-1, whose KV cache is one integer (a *context*) per position. It sends blocks of that
-cache with `export` and imports them with `adopt`. A `FetchState` tracks the download for one FETCH message.
+Several patch the export and import of KV cache blocks in the deterministic test model, which caches one integer per
+position.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 from dsdplab.simulator.mutants._injection import mutant
 from dsdpmodels import tm1
 from dsdpmodels.base import StateDiffers
-from dsdpmodels.tm1 import ROW_BYTES, Tm1Target
+from dsdpmodels.tm1 import ROW_BYTES, Tm1Target as DeterministicTarget
 from dsdproto.effects import Key
 from dsdproto.registry import DIGEST_BYTES, STATE_BLOCK
 from dsdproto.roles.verifier import Verifier, leaving
@@ -48,7 +48,7 @@ def what_was_replaced_is_not_rolled_back(original: Callable[..., int]) -> Callab
     return cached
 
 
-@mutant("ST-2", (Verifier, "_prefixes"), (Tm1Target, "export"), followers=True)
+@mutant("ST-2", (Verifier, "_prefixes"), (DeterministicTarget, "export"), followers=True)
 def last_block_is_given_before_it_is_full(original: Callable[..., Any]) -> Callable[..., Any]:
     """A partly computed block is sent to other verifiers, with its last positions blank."""
     if original.__name__ == "_prefixes":
@@ -60,7 +60,7 @@ def last_block_is_given_before_it_is_full(original: Callable[..., Any]) -> Calla
 
         return prefixes
 
-    def export(self: Tm1Target, key: Hashable, prefix: Sequence[int], start: int) -> bytes:
+    def export(self: DeterministicTarget, key: Hashable, prefix: Sequence[int], start: int) -> bytes:
         computed = prefix[: self.cached(key, prefix)]
         block: bytes = original(self, key, computed, start)
         return block.ljust(self.block_bytes, b"\0")
@@ -68,45 +68,45 @@ def last_block_is_given_before_it_is_full(original: Callable[..., Any]) -> Calla
     return export
 
 
-@mutant("ST-10", (Tm1Target, "adopt"), followers=True)
+@mutant("ST-10", (DeterministicTarget, "adopt"), followers=True)
 def fetched_position_counts_as_computed(original: Callable[..., int]) -> Callable[..., int]:
     """The next token comes from the hidden state of the last transferred position, which was never computed here."""
 
-    def adopt(self: Any, key: Hashable, prefix: Sequence[int], start: int, blocks: Sequence[bytes]) -> int:
+    def import_blocks(self: Any, key: Hashable, prefix: Sequence[int], start: int, blocks: Sequence[bytes]) -> int:
         before = self.cached(key, prefix)
         end = original(self, key, prefix, start, blocks)
         if end > before:
-            contexts = self._contexts._known[key][1]
-            contexts[-1] = contexts[-2]
+            kv_entries = self._contexts._known[key][1]
+            kv_entries[-1] = kv_entries[-2]
         return end
 
-    return adopt
+    return import_blocks
 
 
-@mutant("ST-10", (Tm1Target, "adopt"), followers=True)
+@mutant("ST-10", (DeterministicTarget, "adopt"), followers=True)
 def seam_is_not_looked_at(original: Callable[..., int]) -> Callable[..., int]:
     """Transferred state is used even if recomputing its last position gives a different result."""
 
-    def adopt(self: Any, key: Hashable, prefix: Sequence[int], start: int, blocks: Sequence[bytes]) -> int:
+    def import_blocks(self: Any, key: Hashable, prefix: Sequence[int], start: int, blocks: Sequence[bytes]) -> int:
         try:
             return original(self, key, prefix, start, blocks)
         except StateDiffers:
             end = start + STATE_BLOCK * len(blocks)
             rows = b"".join(blocks)[(self.cached(key, prefix) - start) * ROW_BYTES :]
-            contexts = [int.from_bytes(rows[at : at + 8], "big") for at in range(0, len(rows), ROW_BYTES)]
-            self._contexts.put(key, prefix[:end], contexts)
+            kv_entries = [int.from_bytes(rows[at : at + 8], "big") for at in range(0, len(rows), ROW_BYTES)]
+            self._contexts.put(key, prefix[:end], kv_entries)
             return end
 
-    return adopt
+    return import_blocks
 
 
 @mutant("ST-7", (FetchState, "held"), followers=True)
 def zero_digest_counts_as_a_block(original: Callable[..., None]) -> Callable[..., None]:
     """A receiver waits for blocks that the holder has reported as missing."""
 
-    def held(self: FetchState, message: Held) -> None:
+    def on_held_message(self: FetchState, message: Held) -> None:
         original(self, message)
         digests = [message.digests[at : at + DIGEST_BYTES] for at in range(0, len(message.digests), DIGEST_BYTES)]
         self.due = list(zip(self.numbers, digests, strict=True))
 
-    return held
+    return on_held_message

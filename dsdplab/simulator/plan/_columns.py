@@ -39,7 +39,7 @@ def counts(cells: Sequence[Any]) -> list[int]:
             return _number(cell.replace(found[1], ""), ".")
         return _number(cell, "," if re.search(r",\d\d?$", str(cell)) else ".")
 
-    return [int(each) for each in _each(cells, count)]
+    return [int(each) for each in _parse_cells(cells, count)]
 
 
 def times(cells: Sequence[Any], unit: float, point: bool) -> list[float]:
@@ -48,14 +48,14 @@ def times(cells: Sequence[Any], unit: float, point: bool) -> list[float]:
     :param unit: seconds per unit, for numeric cells.
     :param point: assume a decimal point if the numbers are ambiguous, because the file's format suggests one.
     """
-    found, faults = [], []
-    for mark in ".,":
+    found, errors = [], []
+    for decimal_separator in ".,":
         try:
-            found.append(_each(cells, partial(_time, unit=unit, mark=mark)))
+            found.append(_parse_cells(cells, partial(_time, unit=unit, mark=decimal_separator)))
         except BadCell as error:
-            faults.append(error)
+            errors.append(error)
     if not found:
-        raise max(faults, key=lambda error: error.row)  # from the interpretation that got furthest
+        raise max(errors, key=lambda error: error.row)  # from the interpretation that got furthest
     for row, (one, other) in enumerate(zip(found[0], found[-1])):
         cell = str(cells[row]).strip()
         if not DATE.fullmatch(cell):
@@ -67,7 +67,7 @@ def times(cells: Sequence[Any], unit: float, point: bool) -> list[float]:
     return found[0]
 
 
-def _each(cells: Sequence[Any], read: Callable[[Any], float]) -> list[float]:
+def _parse_cells(cells: Sequence[Any], read: Callable[[Any], float]) -> list[float]:
     found: list[float] = []
     for cell in cells:
         try:

@@ -1,7 +1,7 @@
 """Metrics for verifiers that join a running cluster: how soon they take their share of the load, and total throughput.
 
 A verifier's *share* of the tokens is proportional to its device's capacity among the verifiers present. It has reached
-its share once it has verified at least :data:`MIN_SHARE` of that within the last :data:`SPAN` seconds.
+its share once it has verified at least :data:`MIN_SHARE` of that within the last :data:`WINDOW_S` seconds.
 
 The *ideal* throughput assumes back-to-back forward passes, as full as the limits allow, with this run's average rows,
 tokens, contexts and prompts. It has no protocol, queueing or routing losses. A cluster with less load than that stays
@@ -39,8 +39,8 @@ class Newcomers:
     @property
     def names(self) -> list[str]:
         """Names of the verifiers that join during the run."""
-        stays, duration = self.fleet.stays, self.fleet.scenario.duration
-        return [name for name in self.fleet.verified if name in stays and 0.0 < stays[name].begins < duration]
+        lifetimes, duration = self.fleet.stays, self.fleet.scenario.duration
+        return [name for name in self.fleet.verified if name in lifetimes and 0.0 < lifetimes[name].begins < duration]
 
     def begin(self) -> None:
         """Start sampling, if any verifier joins late."""
@@ -59,24 +59,24 @@ class Newcomers:
         The ``over_ideal`` metrics are throughput divided by the ideal: before the first join, between the last join and
         the time when all newcomers have reached their shares, and afterwards.
         """
-        speeds, stays = self._speeds(), self.fleet.stays
-        begun = [stays[name].begins for name in self.names]
-        took = [self._seconds(name, speeds) for name in self.names]
+        speeds, lifetimes = self._speeds(), self.fleet.stays
+        join_times = [lifetimes[name].begins for name in self.names]
+        took = [self._ramp_up_seconds(name, speeds) for name in self.names]
         known = [seconds for seconds in took if seconds is not None]
-        balanced_at = max([begins + (seconds or 0.0) for begins, seconds in zip(begun, took)])
+        balanced_at = max([begins + (seconds or 0.0) for begins, seconds in zip(join_times, took)])
         begins, end = self.fleet.scenario.warmup, self.looks[-1][0]
         return {
-            "nodes": {name: {"at": at, "seconds": after} for name, at, after in zip(self.names, begun, took)},
+            "nodes": {name: {"at": at, "seconds": after} for name, at, after in zip(self.names, join_times, took)},
             "mean_seconds": sum(known) / len(known) if len(known) == len(took) else None,
             "most_seconds": max(known) if len(known) == len(took) else None,
-            "over_ideal_before": self._over_ideal(begins, min(begun), speeds),
-            "over_ideal_meanwhile": self._over_ideal(max(begun), balanced_at, speeds),
+            "over_ideal_before": self._over_ideal(begins, min(join_times), speeds),
+            "over_ideal_meanwhile": self._over_ideal(max(join_times), balanced_at, speeds),
             "over_ideal": self._over_ideal(balanced_at, end, speeds),
         }
 
     # ------------------------------------------------------------ shares
 
-    def _seconds(self, name: str, speeds: dict[str, float]) -> float | None:
+    def _ramp_up_seconds(self, name: str, speeds: dict[str, float]) -> float | None:
         """Return the seconds from a verifier's join until it reached its share."""
         begins, before = self.fleet.stays[name].begins, 0
         for now, tokens in self.looks:
@@ -93,8 +93,8 @@ class Newcomers:
         return None
 
     def _is_present(self, name: str, now: float) -> bool:
-        stay = self.fleet.stays.get(name)
-        return stay is None or (stay.begins <= now and (stay.ends is None or now < stay.ends))
+        lifetime = self.fleet.stays.get(name)
+        return lifetime is None or (lifetime.begins <= now and (lifetime.ends is None or now < lifetime.ends))
 
     # ------------------------------------------------------------ the ideal
 

@@ -52,7 +52,7 @@ LATENCIES = {
 def in_words(path: str) -> str:
     """Return the axis label for a report metric, with its unit."""
     area, _, rest = path.partition(".")
-    name, _, which = rest.partition(".")
-    if area == "latency" and name in LATENCIES and which != "count":
-        return f"{LATENCIES[name]}, {which} (ms)"
+    name, _, statistic = rest.partition(".")
+    if area == "latency" and name in LATENCIES and statistic != "count":
+        return f"{LATENCIES[name]}, {statistic} (ms)"
     return FIGURES.get(path) or label(path)

@@ -17,7 +17,7 @@ MIN_TOKENS_LEFT = 64
 
 
 def propose(leader: LeaderState, sessions: list[Session]) -> list[tuple[Session, Move]]:
-    """Return the moves that pay, for sessions of one verifier."""
+    """Return the migrations that save enough time to justify a new prefill, for sessions of one verifier."""
     placement = leader.config.placement
     assert placement is not None
     found = []
@@ -25,17 +25,17 @@ def propose(leader: LeaderState, sessions: list[Session]) -> list[tuple[Session,
         assert session.verifier is not None
         if not session.rounds or (to := _followers.find(leader, session, leader.now, moving=True)) is None:
             continue
-        here = session.verifier.key[0]
+        current = session.verifier.key[0]
         generated = session.chain.position - len(session.contract.prompt)
-        stay = MigrationCosts(
-            here=_round_seconds(leader, here, here),
-            there=_round_seconds(leader, to, here),
+        costs = MigrationCosts(
+            here=_round_seconds(leader, current, current),
+            there=_round_seconds(leader, to, current),
             tokens=session.tokens / session.rounds,
             left=min(session.contract.max_tokens - generated, max(generated, MIN_TOKENS_LEFT)),
-            reading=(leader.links[here].cost or CostModel()).reading(session.chain.position),
+            reading=(leader.links[current].cost or CostModel()).reading(session.chain.position),  # prefill seconds
         )
-        if placement.pays(stay):
-            found.append((session, Move(to, stay)))
+        if placement.pays(costs):
+            found.append((session, Move(to, costs)))
     return found
 
 
@@ -43,17 +43,18 @@ def confirm(leader: LeaderState, session: Session, to: int) -> bool:
     """Return whether to complete a move. The prefill lengthened the rounds there, so fewer sessions suffice."""
     placement = leader.config.placement
     assert placement is not None and session.verifier is not None
-    here = session.verifier.key[0]
-    source, destination = [leader.links[link].load for link in (here, to)]
+    current = session.verifier.key[0]
+    source, destination = [leader.links[link].load for link in (current, to)]
     fewer = source is not None and destination is not None and destination.sessions < source.sessions
-    return fewer or placement.uneven(_round_seconds(leader, here, here), _round_seconds(leader, to, here))
+    return fewer or placement.uneven(_round_seconds(leader, current, current), _round_seconds(leader, to, current))
 
 
-def _round_seconds(leader: LeaderState, link: int, known: int) -> float:
-    """Return a verifier's time per round. Without sessions there, assume the speed of the one on link ``known``."""
+def _round_seconds(leader: LeaderState, link: int, reference_link: int) -> float:
+    """Return a verifier's time per round. Without sessions there, assume the speed of that on ``reference_link``."""
     verifier = leader.links[link]
     if verifier.cost is not None and verifier.cost.forward and verifier.served:
         return verifier.cost.queue + verifier.cost.forward
-    reference = leader.links[known].cost
+    reference = leader.links[reference_link].cost
     busy = 0.0 if verifier.load is None else (verifier.load.busy or 0) / _followers.FULL_UTILIZATION
+    # Start from the time of a forward pass that has no other session's rows.
     return 0.0 if reference is None else reference.alone * (1.0 + busy / 2)  # On average a request arrives mid-pass.

@@ -7,9 +7,10 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from dsdplab.simulator.plan.scenario import Link
-from dsdplab.simulator.plan.sizes import SEGMENT, SEGMENT_BYTES
+from dsdplab.simulator.plan.sizes import SEGMENT as TCP_PAYLOAD_BYTES, SEGMENT_BYTES as HEADER_BYTES
 
 FASTEST_RETRANSMIT = 0.01
+"""Seconds that the default retransmission timeout adds to two round trips."""
 
 
 class Way(Protocol):
@@ -33,13 +34,13 @@ def transit(way: Way, now: float, size: int) -> float:
     """Return the arrival time of a message sent `now`, ignoring in-order delivery."""
     at = now
     if way.bandwidth:
-        at = way.free_at = max(now, way.free_at) + 8.0 * (size + SEGMENT_BYTES) / way.bandwidth
+        at = way.free_at = max(now, way.free_at) + 8.0 * (size + HEADER_BYTES) / way.bandwidth
     at += way.delay
     if way.jitter:
         at += way.jitter * way.luck()
     if way.loss:
         # A lost segment is retransmitted with exponential backoff, and blocks the data after it.
-        for _ in range(1 + size // SEGMENT):
+        for _ in range(1 + size // TCP_PAYLOAD_BYTES):
             wait = way.retransmit
             while way.luck() < way.loss:
                 at += wait

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from dsdplab.simulator.cluster import VOCABULARY_DIGEST
-from dsdplab.simulator.plan.oracle import VOCABULARY, begun, prompt_of, seed_of
+from dsdplab.simulator.plan.oracle import VOCABULARY, begun as with_shared_prefix, prompt_of, seed_of
 from dsdplab.simulator.plan.scenario import FromPrompts, Live, Scenario
 from dsdplab.simulator.plan.schema import ScenarioError
 from dsdplab.simulator.plan.workload import Request
@@ -49,7 +49,7 @@ class Planned:
         """Return the contract for a request."""
         seed, prompt = seed_of(request.number, request.prompt), _prompt(request.prompt)
         if request.front is not None:  # the prompt starts with a prefix that other requests share
-            prompt = begun(prompt, *request.front, request.number)
+            prompt = with_shared_prefix(prompt, *request.front, request.number)
         return _contract(prompt, request.output, (), self.vocabulary, seed, quorum)
 
 

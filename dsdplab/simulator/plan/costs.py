@@ -17,7 +17,7 @@ def costs_of(scenario: Scenario, window: Window, end: float) -> dict[str, Any] |
     """
     devices: dict[str, dict[str, float]] = {}
     for name, device in scenario.device.items():
-        groups = [group for group in scenario.group if name in _names(group)]
+        groups = [group for group in scenario.group if name in _device_names(group)]
         if not groups or not (device.price or device.idle_watts or device.busy_watts):
             continue
         uptime_s = sum([_node_seconds(group, window.began, end) for group in groups])
@@ -36,7 +36,7 @@ def costs_of(scenario: Scenario, window: Window, end: float) -> dict[str, Any] |
     }
 
 
-def _names(group: Group) -> set[str]:
+def _device_names(group: Group) -> set[str]:
     """Return the names of the devices that each node of the group uses."""
     return {group.computes_on(role)[1] for role in ("verifier", "drafter") if role in group.roles}
 
@@ -45,8 +45,8 @@ def _node_seconds(group: Group, begin: float, end: float) -> float:
     """Return the total seconds that the group's nodes are present between `begin` and `end`."""
     seconds = 0.0
     for index in range(group.count):
-        late = index * group.apart
-        joins = group.join + late if group.join else 0.0
-        leaves = group.leave + late if group.leave else end
+        stagger_s = index * group.apart
+        joins = group.join + stagger_s if group.join else 0.0
+        leaves = group.leave + stagger_s if group.leave else end
         seconds += max(0.0, min(end, leaves) - max(begin, joins))
     return seconds

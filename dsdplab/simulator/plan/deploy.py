@@ -3,9 +3,6 @@
 The input uses the scenario file syntax, with ``[[machine]]`` instead of ``[[group]]``. The planner tries every set of
 machines that can each hold the target or, if none can, the fewest that hold its layers together. For each it tries no
 drafters, drafters on the users' machines, and drafters on all remaining machines.
-
-`DeploymentSpec` is the parsed input, in which a machine that `asks` is one where users send requests. A `Choice` is one
-candidate deployment; if it splits the target, its `cuts` list (node, first layer, end layer) for each stage.
 """
 
 from __future__ import annotations
@@ -41,12 +38,15 @@ class Planned:
     """The best deployment and its metric, next to those of the naive ("obvious") deployment."""
 
     wishes: DeploymentSpec
+    """The parsed input file."""
     choice: Choice
     value: float
     obvious: Choice
     obvious_value: float
     tried: int
+    """Number of candidate deployments that were compared."""
     figure: str = field(init=False)
+    """Name of the deciding metric."""
 
     def __post_init__(self) -> None:
         self.figure = GOALS[self.wishes.goal][0]
@@ -62,23 +62,24 @@ class Planned:
 
 
 def choices(wishes: DeploymentSpec) -> Iterator[Choice]:
-    """Yield every deployment that is worth simulating."""
+    """Yield every deployment that is worth simulating for the machines and model in the parsed input file."""
     whole = [machine.name for machine in wishes.machine if machine.target and machine.memory >= wishes.model.memory]
     sets: list[tuple[tuple[str, ...], tuple[tuple[str, int, int], ...]]] = [
         (chosen, ()) for count in range(1, len(whole) + 1) for chosen in combinations(whole, count)
     ]
     if not sets:
         sets = [((), cuts_of(wishes))]
-    for targets, cuts in sets:
-        free = [machine for machine in wishes.machine if machine.drafter and machine.name not in _busy(targets, cuts)]
-        own = tuple([machine.name for machine in free if machine.asks])
-        for drafters in dict.fromkeys([(), own, tuple([machine.name for machine in free])]):
-            yield Choice(targets, cuts, drafters)
+    for targets, stages in sets:
+        free = [machine for machine in wishes.machine if machine.drafter and machine.name not in _target_groups(targets, stages)]
+        user_machines = tuple([machine.name for machine in free if machine.asks])
+        for drafters in dict.fromkeys([(), user_machines, tuple([machine.name for machine in free])]):
+            yield Choice(targets, stages, drafters)
 
 
 def cuts_of(wishes: DeploymentSpec) -> tuple[tuple[str, int, int], ...]:
     """Split the target's layers across the fewest machines, largest first. Raises ScenarioError.
 
+    Returns (node, first layer, end layer exclusive) for each pipeline stage.
     Each machine gets the layers that ``dsdp up`` would choose if the machines were started in this order.
     """
     from reference_nodes.control._layer_assignment import choose
@@ -91,20 +92,20 @@ def cuts_of(wishes: DeploymentSpec) -> tuple[tuple[str, int, int], ...]:
         for index in range(machine.count)
     ]
     nodes.sort(key=lambda node: -node[1])
-    cuts: list[tuple[str, int, int]] = []
+    stages: list[tuple[str, int, int]] = []
     for node, layers in nodes:
-        found = choose(wishes.model.layers, [(first, last) for _, first, last in cuts], partial(add, layers))
+        found = choose(wishes.model.layers, [(first, last) for _, first, last in stages], partial(add, layers))
         if found is not None:
-            cuts.append((node, *found))
-        if not gaps(0, wishes.model.layers, [(first, last) for _, first, last in cuts]):
-            return tuple(cuts)
+            stages.append((node, *found))
+        if not gaps(0, wishes.model.layers, [(first, last) for _, first, last in stages]):
+            return tuple(stages)
     available = sum([machine.count * machine.memory for machine in wishes.machine if machine.target])
     text = f"needs {wishes.model.memory:g} GB, but the machines that may hold it have {available:g} GB together"
     raise ScenarioError("model.memory", text)
 
 
-def _busy(targets: Sequence[str], cuts: Sequence[tuple[str, int, int]]) -> set[str]:
-    return {*targets, *[node.rpartition("-")[0] for node, _, _ in cuts]}
+def _target_groups(targets: Sequence[str], stages: Sequence[tuple[str, int, int]]) -> set[str]:
+    return {*targets, *[node.rpartition("-")[0] for node, _, _ in stages]}
 
 
 def obvious_of(wishes: DeploymentSpec) -> Choice:
@@ -115,15 +116,15 @@ def obvious_of(wishes: DeploymentSpec) -> Choice:
     targets = first.targets
     if whole:
         targets = (min(whole, key=lambda name: min([_round_trip(wishes, name, other) for other in clients])),)
-    busy = _busy(targets, first.cuts)
+    busy = _target_groups(targets, first.cuts)
     drafters = tuple([machine.name for machine in wishes.machine if machine.drafter and machine.name not in busy])
     return Choice(targets, first.cuts, drafters, window=4)
 
 
-def _round_trip(wishes: DeploymentSpec, one: str, other: str) -> float:
+def _round_trip(spec: DeploymentSpec, one: str, other: str) -> float:
     if one == other:
         return 0.0
-    return next((link.rtt for link in wishes.link if set(link.between) == {one, other}), inf)
+    return next((link.rtt for link in spec.link if set(link.between) == {one, other}), inf)
 
 
 # ---------------------------------------------------------------- evaluation
@@ -169,41 +170,41 @@ def table_of(wishes: DeploymentSpec, choice: Choice, seed: int) -> dict[str, Any
     }
 
 
-def _stages(wishes: DeploymentSpec, choice: Choice) -> dict[str, Any]:
+def _stages(spec: DeploymentSpec, choice: Choice) -> dict[str, Any]:
     """Return the devices for a split target. Each takes its layers' share of the whole model's time on that machine."""
-    by_name = {machine.name: machine for machine in wishes.machine}
+    by_name = {machine.name: machine for machine in spec.machine}
     names = [node.rpartition("-")[0] for node, _, _ in choice.cuts]
     devices: dict[str, Any] = {}
     for number, (name, (_, first, last)) in enumerate(zip(names, choice.cuts)):
-        device, share = plain(wishes.device[by_name[name].target]), (last - first) / wishes.model.layers
+        device, share = plain(spec.device[by_name[name].target]), (last - first) / spec.model.layers
         times = (
             ("scale",)
             if device["kind"] == "table"
             else ("base", "per_row", "per_session", "per_context", "per_prefill")
         )
         devices[f"stage-{number}"] = device | {key: device[key] * share for key in times}
-    trips = [_round_trip(wishes, one, other) for one, other in pairwise(names) if one != other]
+    trips = [_round_trip(spec, one, other) for one, other in pairwise(names) if one != other]
     if inf in trips:
         raise ScenarioError(
             "link",
             f"{' and '.join(dict.fromkeys(names))} hold the target together, "
             "and need links: add a [[link]] between them",
         )
-    parts: dict[str, Any] = {"kind": "stages", "stages": list(devices), "rtt": max(trips, default=0.0)}
+    pipeline: dict[str, Any] = {"kind": "stages", "stages": list(devices), "rtt": max(trips, default=0.0)}
     for key in ("price", "idle_watts", "busy_watts"):
-        parts[key] = sum([device[key] for device in devices.values()])
-    return devices | {"parts": parts}
+        pipeline[key] = sum([device[key] for device in devices.values()])
+    return devices | {"parts": pipeline}
 
 
 def value_of(wishes: DeploymentSpec, choice: Choice, seeds: Sequence[int]) -> float:
     """Return the goal's metric, averaged over the seeds. A run that completes no request gets the worst value."""
-    figure, maximize = GOALS[wishes.goal]
+    metric, maximize = GOALS[wishes.goal]
     values = []
     for seed in seeds:
         report = run(parse(table_of(wishes, choice, seed)))
         if wishes.goal != "latency" and "costs" not in report.figures:
             raise ScenarioError("device", f"the goal is {wishes.goal}, but no device has a price or power draw")
-        value = report[figure] if report["requests.done"] else None
+        value = report[metric] if report["requests.done"] else None
         values.append(value if value is not None else 0.0 if maximize else inf)
     return fmean(values)
 
@@ -213,5 +214,5 @@ def plan(wishes: DeploymentSpec, seeds: Sequence[int] = (1, 2)) -> Planned:
     maximize = GOALS[wishes.goal][1]
     found = [(value_of(wishes, choice, seeds), choice) for choice in choices(wishes)]
     value, best = (max if maximize else min)(found, key=lambda each: each[0])
-    obvious = obvious_of(wishes)
-    return Planned(wishes, best, value, obvious, value_of(wishes, obvious, seeds), len(found))
+    baseline = obvious_of(wishes)
+    return Planned(wishes, best, value, baseline, value_of(wishes, baseline, seeds), len(found))

@@ -1,9 +1,4 @@
-"""Time and count forward passes on a simulated device. Shared by message-level and round-level simulation.
-
-A `DeviceModel` gives the duration of a pass (`seconds`), with timing noise drawn from the random number generator
-`luck`, and the node's overhead around it (`between`). A `fused` device prefills a prompt chunk in the same pass that
-scores drafts; others need a separate pass. Statistics go to `meter.window`, the interval being measured.
-"""
+"""Time and count forward passes on a simulated device. Shared by message-level and round-level simulation."""
 
 from __future__ import annotations
 
@@ -20,6 +15,7 @@ class VerifyTimer:
 
     device: DeviceModel
     luck: Callable[[], float]
+    """Random number generator for timing noise."""
     meter: Meter
     name: str = ""
     """The device's name."""
@@ -34,28 +30,28 @@ class VerifyTimer:
         :param prefilled: length of the prompt prefix, of which ``positions`` tokens are prefilled in this job.
         :param others: additional seconds that the job takes.
         """
-        device, verified = self.device, self.meter.window.verified
-        beyond = rows - sessions - nodes  # rows for uncached prefix tokens
-        scored = alone = 0.0
-        if positions and not (sessions and device.fused):
-            alone = device.seconds(0, 0, prefilled, positions, self.luck)
+        device, stats = self.device, self.meter.window.verified
+        uncached_rows = rows - sessions - nodes  # rows for uncached prefix tokens
+        scoring_s = prefill_s = 0.0
+        if positions and not (sessions and device.fused):  # The prefill needs its own forward pass.
+            prefill_s = device.seconds(0, 0, prefilled, positions, self.luck)
         if sessions:
-            if not alone:
-                scored = device.seconds(rows, sessions, context + prefilled, positions, self.luck, beyond)
+            if not prefill_s:
+                scoring_s = device.seconds(rows, sessions, context + prefilled, positions, self.luck, uncached_rows)
             else:
-                scored = device.seconds(rows, sessions, context, 0, self.luck, beyond)
-            verified.nodes += nodes
-            verified.forwards += 1
-            verified.rounds += sessions
-            verified.context += context
-            verified.sessions.add(sessions)
-            verified.rows.add(rows)
-        verified.prefill += positions
-        verified.beyond += beyond
-        took = alone + scored + others
-        verified.busy += took
-        self.meter.window.busy[self.name] += took
-        return scored, took + device.between(sessions) if took else 0.0
+                scoring_s = device.seconds(rows, sessions, context, 0, self.luck, uncached_rows)
+            stats.nodes += nodes
+            stats.forwards += 1
+            stats.rounds += sessions
+            stats.context += context
+            stats.sessions.add(sessions)
+            stats.rows.add(rows)
+        stats.prefill += positions
+        stats.beyond += uncached_rows
+        busy_s = prefill_s + scoring_s + others
+        stats.busy += busy_s
+        self.meter.window.busy[self.name] += busy_s
+        return scoring_s, busy_s + device.between(sessions) if busy_s else 0.0  # Add the overhead between passes.
 
 
 @dataclass(slots=True)
@@ -64,6 +60,7 @@ class DraftTimer:
 
     device: DeviceModel
     luck: Callable[[], float]
+    """Random number generator for timing noise."""
     meter: Meter
     name: str = ""
     """The device's name."""
@@ -76,10 +73,10 @@ class DraftTimer:
         if not rows:
             return 0.0, 0.0
         device, window = self.device, self.meter.window
-        took = device.seconds(rows, sessions, context, prompt, self.luck)
-        drafted = window.drafted
-        drafted.forwards += 1
-        drafted.expanded += rows
-        drafted.busy += took
-        window.busy[self.name] += took
-        return took, took + device.between(sessions)
+        busy_s = device.seconds(rows, sessions, context, prompt, self.luck)
+        stats = window.drafted
+        stats.forwards += 1
+        stats.expanded += rows
+        stats.busy += busy_s
+        window.busy[self.name] += busy_s
+        return busy_s, busy_s + device.between(sessions)

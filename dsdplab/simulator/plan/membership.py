@@ -35,11 +35,11 @@ class Membership:
 
     def plan(self) -> None:
         """Schedule all joins and departures."""
-        for name, stay in self.fleet.stays.items():
-            if stay.begins:
-                self.fleet.world.at(stay.begins, self.fleet.start, name)
-            if stay.ends is not None:
-                self.fleet.world.at(stay.ends, self._leave, name)
+        for name, lifetime in self.fleet.stays.items():
+            if lifetime.begins:
+                self.fleet.world.at(lifetime.begins, self.fleet.start, name)
+            if lifetime.ends is not None:
+                self.fleet.world.at(lifetime.ends, self._leave, name)
 
     def _leave(self, name: str) -> None:
         node, now = self._node(name), self.fleet.world.now
@@ -48,11 +48,11 @@ class Membership:
             begin_to_leave(node, LEAVE_SECONDS)
         self._stop_when_idle(name, now + LEAVE_SECONDS)
 
-    def _stop_when_idle(self, name: str, latest: float) -> None:
-        """Stop the node once it is no longer needed, or at time `latest`."""
+    def _stop_when_idle(self, name: str, deadline: float) -> None:
+        """Stop the node once it is no longer needed, or at time `deadline`."""
         node, world = self._node(name), self.fleet.world
-        if node.alive and world.now < latest and self._needed(node):
-            world.at(world.now + POLL_INTERVAL_S, self._stop_when_idle, name, latest)
+        if node.alive and world.now < deadline and self._needed(node):
+            world.at(world.now + POLL_INTERVAL_S, self._stop_when_idle, name, deadline)
         elif node.alive:
             world.kill(name, 0, silent=False)
             self.drive.node_died(name)
@@ -62,10 +62,10 @@ class Membership:
         verifier, leader = (node.machine.roles.get(role) for role in (Role.VERIFIER, Role.LEADER))
         if isinstance(verifier, Verifier):
             served = verifier.sessions.keys() - verifier.followers.all.keys()
-            if any(link != LOCAL_FAR for link, _ in served):
+            if any(link != LOCAL_FAR for link, _ in served):  # Ignore the in-process link to its own leader.
                 return True
         leads = isinstance(leader, Leader) and bool(leader.sessions)
-        return leads or any(ask.node is node for ask in self.drive.live.values())
+        return leads or any(request.node is node for request in self.drive.live.values())
 
     def _node(self, name: str) -> PlanNode:
         node = self.fleet.world.nodes[name]

@@ -48,7 +48,7 @@ FORMATS = (
     Format("Azure", ("TIMESTAMP", "ContextTokens", "GeneratedTokens"), 1.0),
     Format("BurstGPT", ("Timestamp", "Request tokens", "Response tokens"), 1.0),
 )
-KNOWN = frozenset(field.lower() for form in FORMATS for field in form.fields)
+KNOWN = frozenset(field.lower() for trace_format in FORMATS for field in trace_format.fields)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,29 +64,29 @@ def read_trace(path: Path) -> tuple[TraceLine, ...]:
     """Return a trace's requests, sorted by time. Raises ScenarioError with the file and line."""
     try:
         text = text_files.read(path)
-        objects = text.lstrip().startswith("{")
-        table = None if objects else text_files.table(text, "its table", lambda names: len(KNOWN & set(names)) > 1)
+        is_json = text.lstrip().startswith("{")
+        table = None if is_json else text_files.table(text, "its table", lambda names: len(KNOWN & set(names)) > 1)
     except (OSError, text_files.TextError) as error:
         raise ScenarioError("workload.file", f"cannot be read: {error}", str(path)) from None
     separator, rows = table or (",", list(_objects(text, path)))
     names = rows[0][1] if rows else {}
-    form = max(FORMATS, key=lambda each: sum(field.lower() in names for field in each.fields))
+    trace_format = max(FORMATS, key=lambda each: sum(field.lower() in names for field in each.fields))
     lines: list[TraceLine] = []
-    for (number, _), made in zip(rows, _lines(rows, form, separator, path)):
-        if form.published and made.output < 1:
+    for (number, _), request in zip(rows, _lines(rows, trace_format, separator, path)):
+        if trace_format.published and request.output < 1:
             continue
-        if made.prompt < 1 or made.output < 1 or made.at < 0.0:
+        if request.prompt < 1 or request.output < 1 or request.at < 0.0:
             raise ScenarioError(f"line {number}", "token counts must be at least 1, times at least 0", str(path))
-        lines.append(made)
+        lines.append(request)
     if not lines:
         raise ScenarioError("", "holds no requests", str(path))
     lines.sort(key=lambda each: each.at)
-    first = lines[0].at if form.published or lines[0].at >= DATED else 0.0
+    first = lines[0].at if trace_format.published or lines[0].at >= DATED else 0.0
     return tuple(replace(line, at=line.at - first) for line in lines)
 
 
 def _published() -> str:
-    return ", ".join(form.name for form in FORMATS if form.published)
+    return ", ".join(trace_format.name for trace_format in FORMATS if trace_format.published)
 
 
 def _objects(text: str, path: Path) -> Iterator[Row]:
@@ -104,25 +104,25 @@ def _objects(text: str, path: Path) -> Iterator[Row]:
         yield number, {name.lower(): value for name, value in item.items() if name.lower() in KNOWN}
 
 
-def _wanted(form: Format) -> str:
-    if form.published:
-        return f"each line has {', '.join(form.fields)}"
+def _wanted(trace_format: Format) -> str:
+    if trace_format.published:
+        return f"each line has {', '.join(trace_format.fields)}"
     return f"each line is an object with {', '.join(FIELDS)}, or a row of such columns, or as {_published()} have it"
 
 
-def _lines(rows: Sequence[Row], form: Format, separator: str, path: Path) -> Iterator[TraceLine]:
+def _lines(rows: Sequence[Row], trace_format: Format, separator: str, path: Path) -> Iterator[TraceLine]:
     """Convert each row to a TraceLine. Raises ScenarioError."""
 
     def column(name: str, read: Callable[[Sequence[Any]], list[T]]) -> list[T]:
         try:
             return read([row.get(name.lower()) for _, row in rows])
         except BadCell as error:
-            raise ScenarioError(f"line {rows[error.row][0]}", f"{name} {error}; {_wanted(form)}", str(path)) from None
+            raise ScenarioError(f"line {rows[error.row][0]}", f"{name} {error}; {_wanted(trace_format)}", str(path)) from None
 
-    time, prompt, output = form.fields
-    at = column(time, partial(times, unit=form.unit, point=separator == ","))
+    time, prompt, output = trace_format.fields
+    at = column(time, partial(times, unit=trace_format.unit, point=separator == ","))
     # Azure's times are dates. If serial days were read as seconds, a week would pass in seven seconds.
-    if form.name == "Azure" and SPREADSHEET_DAYS[0] < min(at) < max(at) < min(SPREADSHEET_DAYS[1], min(at) + 8):
+    if trace_format.name == "Azure" and SPREADSHEET_DAYS[0] < min(at) < max(at) < min(SPREADSHEET_DAYS[1], min(at) + 8):
         raise ScenarioError(
             f"line {rows[0][0]}",
             f"{time} holds spreadsheet day numbers instead of dates; {DATE_FORMAT_HINT}",

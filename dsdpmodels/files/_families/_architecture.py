@@ -81,7 +81,7 @@ class Architecture:
 
     @property
     def why_no_split(self) -> str:
-        """Why the model cannot be split, or "" if any layer can start a pipeline stage, which gets only `x`."""
+        """Why the model cannot be split, or "" if any layer can start a pipeline stage, given hidden states."""
         if any(self.blocks(LayerInput)):
             return "per-layer embeddings"
         return "layers that share a KV cache" if any(block.shares_kv for block in self.blocks(Attention)) else ""

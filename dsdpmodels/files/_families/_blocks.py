@@ -18,7 +18,7 @@ from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._tensors import Parts, Tensors
 
 Activation = Literal["silu", "gelu"]
-_DIGITS = Context(prec=30, traps=[])
+_DECIMAL_CONTEXT = Context(prec=30, traps=[])
 
 
 class CacheShape(NamedTuple):
@@ -281,7 +281,7 @@ class DeltaNet(Block):
             slopes = t.numbers("linear_attn.A", self.value_heads)
         else:  # NumPy's exp differs in the last bits between processors.
             logs = t.numbers("linear_attn.A_log", self.value_heads).tolist()
-            slopes = np.array([-float(_DIGITS.exp(Decimal(log))) for log in logs], np.float32)
+            slopes = np.array([-float(_DECIMAL_CONTEXT.exp(Decimal(log))) for log in logs], np.float32)
         return super().vectors(t) | {
             "taps": np.ascontiguousarray(t.numbers("linear_attn.conv1d.weight", self.channels, self.taps).T),
             "slopes": np.pad(slopes, padding),

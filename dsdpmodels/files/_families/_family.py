@@ -87,10 +87,10 @@ def layer_numbers(s: Settings) -> range:
     return range(count)
 
 
-def layer_types(s: Settings, usual: Callable[[int], str], *known: str) -> list[str]:
-    """Return each layer's entry of `layer_types`, or `usual(number)` without that field. All must be `known`."""
+def layer_types(s: Settings, default_type: Callable[[int], str], *known: str) -> list[str]:
+    """Return each layer's entry of `layer_types`, or `default_type(number)` without it. All must be `known`."""
     numbers = layer_numbers(s)
-    types = list(s.get("layer_types") or map(usual, numbers))
+    types = list(s.get("layer_types") or map(default_type, numbers))
     if unknown := set(types) - set(known):
         raise UnsupportedModel(f"layer_types has {min(unknown)!r}")
     if len(types) != len(numbers):

@@ -78,10 +78,10 @@ def _attention(s: Settings, number: int, kind: str) -> Attention:
     sizes = {"head_dim": s.size("global_head_dim", 512), "num_key_value_heads": kv_heads} if kind == FULL else {}
     if (listed := s.get("per_layer_config")) is not None:
         sizes = {int(key): fields for key, fields in listed.items()}.get(number, {})
-    own = Settings(sizes)
-    dims = own.size("head_dim", s.size("head_dim"))
-    kv_heads = own.size("num_key_value_heads", s.size("num_key_value_heads"))
-    own.refuse_unread()
+    layer_settings = Settings(sizes)
+    dims = layer_settings.size("head_dim", s.size("head_dim"))
+    kv_heads = layer_settings.size("num_key_value_heads", s.size("num_key_value_heads"))
+    layer_settings.refuse_unread()
     positions = rope(s, s.get("rope_parameters", ROPES)[kind], dims, ("default", "proportional", "longrope"))
     block = attention(s, positions, head_dim=dims, kv_heads=kv_heads, window=window(s, kind), **ATTENTION)
     return replace(block, scale=1.0, value_norm=True, values_from_keys=from_keys)
@@ -103,10 +103,10 @@ def from_gguf(file: GgufContents, config: dict[str, Any]) -> dict[str, Any]:
     keys = file.keys
     sliding = keys["attention.sliding_window_pattern"]
     count = config["num_hidden_layers"]
-    own = count - config.get("num_kv_shared_layers", 0)
+    first_shared = count - config.get("num_kv_shared_layers", 0)
     kv_heads, inner = (_per_layer(config[name], count) for name in ("num_key_value_heads", "intermediate_size"))
     wide = inner[-1] != inner[0]
-    if inner != [inner[0]] * own + [inner[0] * (1 + wide)] * (count - own) or sliding[-1]:
+    if inner != [inner[0]] * first_shared + [inner[0] * (1 + wide)] * (count - first_shared) or sliding[-1]:
         raise UnsupportedModel("its layers differ from those of the published Gemma 4 models")
     local = keys["attention.key_length_swa"]
     keys.require("attention.value_length_swa", local)

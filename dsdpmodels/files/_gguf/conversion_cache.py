@@ -71,8 +71,8 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
     Raises UnsupportedModel.
     """
     # `DigestEntry` caches a file's digest until the file changes, so that a large model is hashed only once.
-    cache = {part: DigestEntry(models / DIGESTS_FILE, [part]) for part in parts_of(gguf) if part.is_file()}
-    digests = _digests(gguf, {part: _digest_from_name(part) or cache[part].recall() for part in cache})
+    cache = {shard: DigestEntry(models / DIGESTS_FILE, [shard]) for shard in parts_of(gguf) if shard.is_file()}
+    digests = _digests(gguf, {shard: _digest_from_name(shard) or cache[shard].recall() for shard in cache})
     digest = _combined_digest(digests)
     target = models / f"gguf-{digest[:16]}"
     metadata = read_metadata(target)
@@ -91,9 +91,9 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
         build_folder(target, fill)
     elif metadata.get("gguf") != str(gguf.absolute()):
         write_metadata(target, metadata | {"gguf": str(gguf.absolute())})  # the file was moved
-    for part, digest in digests.items():
-        if not _digest_from_name(part):
-            cache[part].keep(digest)
+    for shard, digest in digests.items():
+        if not _digest_from_name(shard):
+            cache[shard].keep(digest)
     return target, str(read_metadata(target).get("refusal", ""))
 
 
@@ -184,11 +184,11 @@ def known_sha256(path: Path, models: Path) -> str:
 
 def _digests(gguf: Path, known: Mapping[Path, str]) -> dict[Path, str]:
     """Return the SHA-256 of each of a model's files. `known`: digests that need not be computed again."""
-    found = {part: known.get(part, "") for part in parts_of(gguf) if part.is_file()}
-    size = sum(part.stat().st_size for part, digest in found.items() if not digest)
+    found = {shard: known.get(shard, "") for shard in parts_of(gguf) if shard.is_file()}
+    size = sum(shard.stat().st_size for shard, digest in found.items() if not digest)
     if size >= SLOW_HASH_BYTES:
         log.warning("%s: hashing %.0f GB to identify the file (first use only)", gguf.name, size / 1e9)
-    return {part: digest or sha256_of(part) for part, digest in found.items()}
+    return {shard: digest or sha256_of(shard) for shard, digest in found.items()}
 
 
 def _digest_from_name(gguf: Path) -> str:

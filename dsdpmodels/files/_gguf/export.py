@@ -41,7 +41,7 @@ def write_gguf(
 
     if why := export_refusal(config):
         raise UnsupportedModel(why)
-    number = GGMLQuantizationType[kind]
+    tensor_type = GGMLQuantizationType[kind]
     writer, family = GGUFWriter(path, config.family), FAMILIES[config.family]
     _add_config(writer, config)
     if tokenizer is None:
@@ -56,8 +56,8 @@ def write_gguf(
         for part, heads in (("q_proj", config.heads), ("k_proj", config.kv_heads)):
             if f".{part}." in name and family.interleaved:
                 value = interleaved(value, heads)
-        data = value.view(np.uint8) if kind == "BF16" else quants.quantize(from_bf16(value), number)
-        writer.add_tensor(_gguf_name(name, family), data, raw_dtype=number)
+        data = value.view(np.uint8) if kind == "BF16" else quants.quantize(from_bf16(value), tensor_type)
+        writer.add_tensor(_gguf_name(name, family), data, raw_dtype=tensor_type)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()
@@ -81,8 +81,8 @@ def fits_four_bits(weights: Mapping[str, np.ndarray]) -> bool:
         return False
     value = from_bf16(np.asarray(weights[name]))
     kind = GGMLQuantizationType.Q4_1
-    lost = quants.dequantize(quants.quantize(value, kind), kind) - value
-    return bool(np.square(lost).mean() < 1e-4 * np.square(value).mean())
+    error = quants.dequantize(quants.quantize(value, kind), kind) - value
+    return bool(np.square(error).mean() < 1e-4 * np.square(value).mean())
 
 
 def _add_config(writer: GGUFWriter, c: LlamaConfig) -> None:

@@ -43,10 +43,10 @@ def download_headers(
 
     Raises WholeFileRequired, UnsupportedModel, and the errors of `Remote`.
     """
-    held: dict[str, dict[str, Any]] = {}
+    downloads: dict[str, dict[str, Any]] = {}
     for file, remote in remotes.items():
         (work / file).parent.mkdir(parents=True, exist_ok=True)
-        held[file] = {"etag": remote.etag, "ranges": _fetch_header(remote, work / file, progress), "layers": {}}
+        downloads[file] = {"etag": remote.etag, "ranges": _fetch_header(remote, work / file, progress), "layers": {}}
     first = list(remotes)[-1]
     model = GgufFile(work / first)
     kinds = {tensor.tensor_type.name for name, tensor in model.tensors.items() if _LAYER.match(name)}
@@ -54,10 +54,10 @@ def download_headers(
     if needs_whole and not allow_whole:
         raise WholeFileRequired
     describe(model, work)
-    metadata = {"held": held, "first": first, "contents": dict(model.contents.most_common())}
+    metadata = {"held": downloads, "first": first, "contents": dict(model.contents.most_common())}
     if needs_whole:
         return metadata | {"needs_whole": True, "refusal": model.refusal}
-    for file, entry in held.items():
+    for file, entry in downloads.items():
         for name, tensor in read_gguf(work / file)[1].items():
             # Tensors outside any layer belong to layer 0. So does a draft head, which is numbered after the last layer.
             number = int(found[1]) if (found := _LAYER.match(name)) else 0

@@ -1,8 +1,7 @@
 """Download only some layers of a hub model, into an ordinary model folder whose weight files are sparse.
 
 The folder is in the data directory, because other programs expect complete files in the hub's cache. Its metadata file
-records each file's downloaded byte ranges under "held", so that downloads can resume and more layers can be
-added. `begin` creates the folder with only the headers, and `complete` downloads a `part`, a range of layers.
+records each file's downloaded byte ranges under "held", so that downloads can resume and more layers can be added.
 """
 
 from __future__ import annotations
@@ -47,14 +46,14 @@ def folder_of(name: HubName) -> Path | None:
 
 def holes(folder: Path) -> int:
     """Return the number of bytes in a folder's sparse files that were never downloaded and use no disk space."""
-    held = read_metadata(folder).get("held", {})
-    return sum((folder / file).stat().st_size - _total(entry["ranges"]) for file, entry in held.items())
+    downloads = read_metadata(folder).get("held", {})
+    return sum((folder / file).stat().st_size - _total(entry["ranges"]) for file, entry in downloads.items())
 
 
 def begin(name: HubName, progress: Progress, look: PreDownloadCheck = accept_all) -> Path | None:
     """Return a folder with the model's configuration, tokenizer and weight headers, downloading them on first use.
 
-    Returns None for a GGUF model that can only be used whole. `look`: as in `hub.fetch`.
+    Returns None for a GGUF model that can only be used whole. `look` runs before the download, and may refuse it.
     Raises ModelError and UnsupportedModel.
     """
     if (found := folder_of(name)) is not None:
@@ -69,8 +68,8 @@ def begin(name: HubName, progress: Progress, look: PreDownloadCheck = accept_all
             return _begin_gguf(HubName(name.repository, Path(files[-1]).name), listing, files, progress)
 
         def fill(work: Path) -> dict[str, Any]:
-            held = download_headers(_remotes(name, listing, files), work, progress)
-            return {"format": FORMAT, "part_of": str(name), "commit": listing.commit, "held": held}
+            downloads = download_headers(_remotes(name, listing, files), work, progress)
+            return {"format": FORMAT, "part_of": str(name), "commit": listing.commit, "held": downloads}
 
         build_folder(target, fill)
     return target
@@ -99,22 +98,22 @@ def missing(folder: Path, part: range) -> dict[str, list[Span]]:
 
 def missing_ranges(folder: Path, needed: Iterable[tuple[str, list[Span]]]) -> dict[str, list[Span]]:
     """Return what is not downloaded yet of some files' byte ranges."""
-    held, found = read_metadata(folder).get("held", {}), {}
+    downloads, found = read_metadata(folder).get("held", {}), {}
     for file, spans in needed:
-        downloaded = _merge_spans((low, high) for low, high in held[file]["ranges"])
+        downloaded = _merge_spans((low, high) for low, high in downloads[file]["ranges"])
         found[file] = [gap for low, high in _merge_spans(spans) if low < high for gap in gaps(low, high, downloaded)]
     return {file: spans for file, spans in found.items() if spans}
 
 
-def _needed(folder: Path, held: Mapping[str, Any], part: range) -> Iterator[tuple[str, list[Span]]]:
-    """Yield each weight file with the byte ranges of the layers in `part`. For GGUF, they come from the metadata."""
-    for file, entry in held.items():
+def _needed(folder: Path, downloads: Mapping[str, Any], layers: range) -> Iterator[tuple[str, list[Span]]]:
+    """Yield each weight file with the byte ranges of `layers`. For GGUF, they come from the metadata."""
+    for file, entry in downloads.items():
         if "layers" in entry:
-            yield file, [(low, high) for layer in part for low, high in entry["layers"].get(str(layer), ())]
-    for path, names in weight_files(folder).items() if held else ():
+            yield file, [(low, high) for layer in layers for low, high in entry["layers"].get(str(layer), ())]
+    for path, names in weight_files(folder).items() if downloads else ():
         offsets = tensor_places(path)
         needed = [
-            name for name in (offsets if names is None else names) if name in offsets and needs_tensor(name, part)
+            name for name in (offsets if names is None else names) if name in offsets and needs_tensor(name, layers)
         ]
         yield path.relative_to(folder).as_posix(), [offsets[name] for name in needed]
 
@@ -158,7 +157,7 @@ def fetch_ranges(
         remote = open_remote(file)
         for low, high in spans:
             for start in range(low, high, PIECE):
-                _fetch_piece(remote, folder, file, (start, min(high, start + PIECE)), bar)
+                _fetch_chunk(remote, folder, file, (start, min(high, start + PIECE)), bar)
 
 
 def _same_file(name: HubName, folder: Path, file: str) -> Remote:
@@ -175,14 +174,14 @@ def _same_file(name: HubName, folder: Path, file: str) -> Remote:
     return remote
 
 
-def _fetch_piece(remote: RemoteFile, folder: Path, file: str, span: Span, bar: DownloadProgress) -> None:
+def _fetch_chunk(remote: RemoteFile, folder: Path, file: str, span: Span, bar: DownloadProgress) -> None:
     """Download one byte range into the sparse file, and record how much of it arrived."""
     metadata, (start, end) = read_metadata(folder), span
     entry = metadata["held"][file]
     with (folder / file).open("r+b") as out:
         out.seek(start)
         try:
-            remote.read(out, end, lambda place: bar.show(place - start))
+            remote.read(out, end, lambda offset: bar.show(offset - start))
         finally:
             out.flush()
             os.fsync(out.fileno())
@@ -199,18 +198,18 @@ def download_headers(remotes: Mapping[str, RemoteFile], work: Path, progress: Pr
     """Download files into `work`, but only the headers of weight files. Return the metadata for the weight files."""
     weights = {file: remote.known_size() for file, remote in remotes.items() if file.endswith(".safetensors")}
     counts = {file: min(weights[file], BEGINNING) if file in weights else remotes[file].size or 0 for file in remotes}
-    bar, held = DownloadProgress(progress, sum(counts.values())), {}
+    bar, downloads = DownloadProgress(progress, sum(counts.values())), {}
     for file, remote in remotes.items():
         (work / file).parent.mkdir(parents=True, exist_ok=True)
         with (work / file).open("w+b") as out:
             if file in weights:
-                held[file] = {"etag": remote.etag, "ranges": [(0, _fetch_header(remote, out, bar))]}
+                downloads[file] = {"etag": remote.etag, "ranges": [(0, _fetch_header(remote, out, bar))]}
             else:
                 remote.read_all(out, bar.show)
         bar.finish(counts[file])
     for file in weights:
         tensor_places(work / file)  # report a malformed file before downloading its layers
-    return held
+    return downloads
 
 
 def _fetch_header(remote: RemoteFile, out: BinaryIO, bar: DownloadProgress) -> int:
@@ -223,7 +222,7 @@ def _fetch_header(remote: RemoteFile, out: BinaryIO, bar: DownloadProgress) -> i
     header = 8 + int.from_bytes(out.read(8), "little")
     out.seek(received)
     if header <= size:
-        remote.read(out, header, lambda place: None)
+        remote.read(out, header, lambda offset: None)
     return out.tell()
 
 

@@ -11,7 +11,7 @@ from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._embedding import EmbeddingOnly
 from dsdpmodels.files._gguf.conversion_cache import write_metadata
 from dsdpmodels.files.gguf_files import Progress, describe
-from dsdpmodels.files.models_store import ModelFiles, judged, quiet
+from dsdpmodels.files.models_store import ModelFiles, judged as with_engine_support, quiet
 from dsdpmodels.files.scratch import scratch
 
 from .cache import HubName, cache_folder
@@ -36,15 +36,15 @@ def previewed(name: HubName, file: str, listing: Listing, progress: Progress = q
 
 
 def _download_preview(work: Path, name: HubName, file: str, listing: Listing, progress: Progress) -> ModelFiles:
-    """Download the header or config.json into `work`. `judged` then records whether the built-in engine can run it."""
+    """Download the header or config.json into `work`, and record whether the built-in engine can run it."""
     if file.endswith(".gguf"):
         gguf = read_head(name, file, listing, work, progress)
         describe(gguf, work)
-        whole = int(gguf.fields.get("split.count", 0)) <= 1
-        write_metadata(work, {"contents": dict(gguf.contents if whole else listing.weights(file))})
-        files = judged(ModelFiles("gguf", str(name), work, gguf=gguf.path), gguf.refusal)
+        single_file = int(gguf.fields.get("split.count", 0)) <= 1
+        write_metadata(work, {"contents": dict(gguf.contents if single_file else listing.weights(file))})
+        files = with_engine_support(ModelFiles("gguf", str(name), work, gguf=gguf.path), gguf.refusal)
     else:
         with (work / file).open("w+b") as out:
-            Remote(name, file, listing.commit, listing.sizes[file]).read_all(out, lambda place: None)
-        files = judged(ModelFiles("hf", str(name), work))
+            Remote(name, file, listing.commit, listing.sizes[file]).read_all(out, lambda offset: None)
+        files = with_engine_support(ModelFiles("hf", str(name), work))
     return replace(files, refusal=files.refusal.replace(str(work), name.repository))

@@ -92,10 +92,10 @@ def fetch_model(name: str, progress: Progress, say: Say) -> bool:
 
 
 def _finish(folder: Path, metadata: Mapping[str, Any], progress: Progress, say: Say) -> None:
-    held = metadata["held"]
-    missing = {file: gaps(0, (folder / file).stat().st_size, held[file]["ranges"]) for file in held}
+    downloads = metadata["held"]
+    missing = {file: gaps(0, (folder / file).stat().st_size, downloads[file]["ranges"]) for file in downloads}
     _fetch_ranges(folder, missing, metadata[PART_OF], progress, say)
-    for file, entry in held.items():  # Every chunk was verified, so loading need not hash the file again.
+    for file, entry in downloads.items():  # Every chunk was verified, so loading need not hash the file again.
         DigestEntry(home() / "models" / DIGESTS_FILE, [folder / file]).keep(entry["etag"])
     first = {"first": metadata["first"]} if "first" in metadata else {}
     write_metadata(folder, {"format": FORMAT, COPY_OF: metadata[PART_OF], **first})
@@ -112,14 +112,14 @@ def _create_folder(name: str, files: Mapping[str, PeerFile], progress: Progress)
             if name.startswith(PREFIX) and GENERATION_CONFIG in files:  # It has the Modelfile's settings.
                 hub_layers.download_headers({GENERATION_CONFIG: files[GENERATION_CONFIG]}, work, progress)
             return metadata
-        held = hub_layers.download_headers(files, work, progress)
+        downloads = hub_layers.download_headers(files, work, progress)
         if not weights:
             (work / INDEX).unlink(missing_ok=True)
             return {"format": FORMAT, TEXT_OF: name, "digests": [file.etag for file in files.values()]}
         # transformers would unpickle any other file that the index names.
-        if set(weight_files(work)) != {work / file for file in held}:
+        if set(weight_files(work)) != {work / file for file in downloads}:
             raise UnsupportedModel(f"{name}: the peer's weight files are not those that the model's index lists")
-        return metadata | {"held": held}
+        return metadata | {"held": downloads}
 
     folder = part_path(name)
     check_space(name, sum(files[file].known_size() for file in files.keys() - weights), folder.parent)

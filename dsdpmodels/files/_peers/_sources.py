@@ -98,10 +98,10 @@ def find_model(
 
 
 def _is_valid(manifest: Manifest, name: str) -> bool:
-    asked = parse_name(name)
+    requested = parse_name(name)
     full = parse_name(manifest.model)
     abbreviated = (
-        asked and full and spellings(asked.repository, [full.repository]) and matching_files(asked.file, [full.file])
+        requested and full and spellings(requested.repository, [full.repository]) and matching_files(requested.file, [full.file])
     )
     same = abbreviated or spellings(name, [manifest.model])
     text = {file.name for file in manifest.files if not is_weight_file(file.name)}

@@ -1,7 +1,6 @@
 """Simulated clients: route each request to a leader, record its tokens, and issue the next request.
 
-This is part of round-level simulation, where messages are only sizes in bytes. A `Question` is an open request, and a
-`Desk` is a client node's routing state: its policy and its number of open requests per leader.
+This is part of round-level simulation, where messages are only sizes in bytes.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from dsdplab.simulator.plan.contracts import Planned
-from dsdplab.simulator.plan.driver import Desk, row_of
+from dsdplab.simulator.plan.driver import Desk as ClientRouting, row_of
 from dsdplab.simulator.plan.measure import Meter
 from dsdplab.simulator.plan.oracle import seed_of
 from dsdplab.simulator.plan.rounds._drafters import Drafter
@@ -18,7 +17,7 @@ from dsdplab.simulator.plan.rounds._leaders import Leader
 from dsdplab.simulator.plan.rounds.sessions import Question, Session
 from dsdplab.simulator.plan.rounds.traffic import Links, send
 from dsdplab.simulator.plan.scenario import Scenario
-from dsdplab.simulator.plan.sizes import head_bytes, size_of, string_bytes
+from dsdplab.simulator.plan.sizes import head_bytes as cbor_head_bytes, size_of, string_bytes
 from dsdplab.simulator.plan.workload import Request, Workload
 from dsdplab.simulator.plan.world import PlanWorld
 from dsdproto.policy.routing import Candidate
@@ -39,7 +38,7 @@ ATTACH_BYTES = size_of(
 def extra_bytes(request: Request) -> int:
     """Return how many more bytes a request's contract takes than :data:`SHORTEST`."""
     prompt = string_bytes(TOKEN_BYTES * request.prompt) - string_bytes(TOKEN_BYTES)
-    return prompt + head_bytes(request.output) + head_bytes(seed_of(request.number, request.prompt)) - 2
+    return prompt + cbor_head_bytes(request.output) + cbor_head_bytes(seed_of(request.number, request.prompt)) - 2
 
 
 @dataclass(slots=True, eq=False)
@@ -51,7 +50,7 @@ class Clients:
     workload: Workload
     meter: Meter
     links: Links
-    desks: list[tuple[Desk, list[Leader]]]
+    desks: list[tuple[ClientRouting, list[Leader]]]
     """Each client node's routing state, with the leaders that it is linked to."""
     drafters: dict[str, Drafter]
     """Drafters by node name."""
@@ -89,26 +88,26 @@ class Clients:
 
     def _submit(self, request: Request) -> None:
         self.coming -= 1
-        desk, leaders = self.desks[request.client % len(self.desks)]
-        question = Question(request, desk, gaps=[] if self.meter.has_rows else None, attempts=1)
-        self.live[request.number] = question
+        client, leaders = self.desks[request.client % len(self.desks)]
+        pending = Question(request, client, gaps=[] if self.meter.has_rows else None, attempts=1)
+        self.live[request.number] = pending
         self.meter.arrived(self.world.now, request.output)
-        candidates = [self._candidate(desk, leader) for leader in leaders]
-        leader = leaders[desk.router.choose(candidates, desk.draw())]
-        desk.open[leader.name] += 1
-        question.leader = leader.name
-        question.back, outbound = self.links.of(leader.name, desk.node.name)
+        candidates = [self._candidate(client, leader) for leader in leaders]
+        leader = leaders[client.router.choose(candidates, client.draw())]
+        client.open[leader.name] += 1
+        pending.leader = leader.name
+        pending.back, outbound = self.links.of(leader.name, client.node.name)
         now, extra = self.world.now, extra_bytes(request)
-        if desk.node.name in self.drafters:
+        if client.node.name in self.drafters:
             # Simulate this machine's earlier messages first, so that they leave in order.
-            self.drafters[desk.node.name].catch_up(now)
-        self.world.at(send(self.world, outbound, OPEN_BYTES + extra, now), leader.open, question, ATTACH_BYTES + extra)
+            self.drafters[client.node.name].catch_up(now)
+        self.world.at(send(self.world, outbound, OPEN_BYTES + extra, now), leader.open, pending, ATTACH_BYTES + extra)
 
-    def _candidate(self, desk: Desk, leader: Leader) -> Candidate:
+    def _candidate(self, client: ClientRouting, leader: Leader) -> Candidate:
         if self.scenario.routing.kind in ("random", "round-robin"):
-            return _NOTHING
-        (lane, _), cost = self.links.of(leader.name, desk.node.name), leader.known_cost
-        return Candidate(desk.open[leader.name], cost.queue, cost.forward, 0.0 if lane is None else lane.link.rtt)
+            return _UNMEASURED_CANDIDATE
+        (lane, _), cost = self.links.of(leader.name, client.node.name), leader.known_cost
+        return Candidate(client.open[leader.name], cost.queue, cost.forward, 0.0 if lane is None else lane.link.rtt)
 
     # ------------------------------------------------------------ responses
 
@@ -116,14 +115,14 @@ class Clients:
         """Record tokens that arrive at time `at`: immediately, unless measurement starts or ends before then."""
         if question.late or self.world.now < self.scenario.warmup <= at or at > self._horizon:
             question.late += 1
-            self.world.at(at, self._take, question, tokens)
+            self.world.at(at, self._deliver_block, question, tokens)
         else:
             self.meter.block(tokens, question.take(tokens, at), at)
 
-    def _take(self, question: Question, tokens: int) -> None:
+    def _deliver_block(self, pending: Question, tokens: int) -> None:
         now = self.world.now
-        question.late -= 1
-        self.meter.block(tokens, question.take(tokens, now), now)
+        pending.late -= 1
+        self.meter.block(tokens, pending.take(tokens, now), now)
 
     def end(self, session: Session) -> None:
         """Send END to the client, after the stream's last block."""
@@ -138,12 +137,12 @@ class Clients:
         at = send(self.world, session.question.back, size, self.world.now)
         self.world.at(at, self._ended, session.question, stats)
 
-    def _ended(self, question: Question, stats: Stats) -> None:
-        now, desk = self.world.now, question.desk
-        del self.live[question.request.number]
-        desk.open[question.leader] -= 1
-        self.meter.ended(row_of(question, "done", "", now, stats), now, stats)
-        after = self.workload.next(question.request, now)
+    def _ended(self, pending: Question, stats: Stats) -> None:
+        now, client = self.world.now, pending.desk
+        del self.live[pending.request.number]
+        client.open[pending.leader] -= 1
+        self.meter.ended(row_of(pending, "done", "", now, stats), now, stats)
+        after = self.workload.next(pending.request, now)
         if after is not None:
             self.coming += 1
             self.world.at(after.at, self._submit, after)
@@ -151,4 +150,4 @@ class Clients:
             self.world.stopped = True
 
 
-_NOTHING = Candidate()
+_UNMEASURED_CANDIDATE = Candidate()

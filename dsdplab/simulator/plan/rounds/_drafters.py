@@ -34,7 +34,7 @@ class Chances(dict[int, float]):
 
 
 CHANCES = Chances(enumerate(map(probability_of, range(1 << 10))))
-ATTACHED_BYTES = 18
+ATTACHED_BYTES = 18  # size of an ATTACHED message
 NEVER = 1 << 60
 """A position that no stream reaches."""
 
@@ -42,6 +42,7 @@ NEVER = 1 << 60
 class _DrafterHandle(Protocol):
     """The leader's state for this drafter in one session, which receives its proposals."""
 
+    # Queues a proposal that arrives at time `at`, and first differs from the target at position `wrong`.
     def hears(self, at: float, position: int, scores: list[int], wrong: int) -> None: ...
 
 
@@ -92,6 +93,7 @@ class Draft:
     read: bool = False
     """Whether the prompt has been prefilled."""
     alarm: float | None = None
+    """Time at which the unsent drafts will be sent."""
 
 
 @dataclass(slots=True, eq=False)
@@ -188,18 +190,18 @@ class Drafter:
         if not draft.there:
             return
         root, nodes = draft.position, len(draft.scores)
-        grown = position - root
+        new_tokens = position - root
         if nodes:
             learn = self.acceptance.first.observe
-            right = min(grown, nodes, draft.wrong - root)
-            for score in draft.raw[:right]:
+            num_correct = min(new_tokens, nodes, draft.wrong - root)
+            for score in draft.raw[:num_correct]:
                 learn(score, True)
-            if right < grown and right < nodes:
-                learn(draft.raw[right], False)
+            if num_correct < new_tokens and num_correct < nodes:
+                learn(draft.raw[num_correct], False)
         draft.position, (draft.credit, draft.window) = position, limits
-        if grown <= nodes and draft.wrong >= position:
-            del draft.scores[:grown], draft.raw[:grown]
-            draft.cost, draft.sent = sum(draft.scores), max(0, draft.sent - grown)
+        if new_tokens <= nodes and draft.wrong >= position:
+            del draft.scores[:new_tokens], draft.raw[:new_tokens]
+            draft.cost, draft.sent = sum(draft.scores), max(0, draft.sent - new_tokens)
             if draft.spare:
                 draft.spare = False
                 self._grow(draft)
@@ -275,8 +277,8 @@ class Drafter:
 
     def _grow(self, draft: Draft) -> None:
         """Append the computed token to the chain, if it is likely enough and within the credit."""
-        own = draft.scores
-        nodes = len(own)
+        chain_scores = draft.scores
+        nodes = len(chain_scores)
         position = draft.position + nodes
         rank, scores = draft.rank_at(draft.number, position - draft.prompt)
         raw = scores[0]
@@ -285,7 +287,7 @@ class Drafter:
         if (nodes and cost > self.floor) or nodes >= draft.credit:
             draft.spare = True
             return
-        own.append(score)
+        chain_scores.append(score)
         draft.raw.append(raw)
         draft.cost = cost
         if rank and draft.wrong == NEVER:
@@ -301,8 +303,8 @@ class Drafter:
             flush = draft.flush
             prospect = CHANCES[draft.cost] if draft.busy or self._should_extend(draft) else 0.0
             gain = 0.0 if sent else sum(reach_of(draft.scores))
-            more = (now if self._ends == inf else self._began) + flush.step if prospect else inf
-            due = flush.due(waiting, sent, draft.window, gain, prospect, now, more)
+            next_draft_at = (now if self._ends == inf else self._began) + flush.step if prospect else inf
+            due = flush.due(waiting, sent, draft.window, gain, prospect, now, next_draft_at)
             if due > now:
                 if due != draft.alarm and due < inf:
                     draft.alarm = due

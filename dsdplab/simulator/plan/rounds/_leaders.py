@@ -2,10 +2,8 @@
 
 This mirrors :mod:`dsdproto.roles.leader.rounds`, with a chain instead of a trie.
 
-There are no real tokens. A chain of drafts (*nodes*) is a list of *scores*, quantized negative log probabilities, and
-the position `wrong` at which it first differs from the target. A round accepts `path` drafts and yields `step` tokens.
-A `Question` is a client's open request, and a `DrafterHandle` is the leader's state for a session's drafter. The window
-policy looks at an `Outlook` of the drafts and costs, and chooses how many to verify or how long to wait for more.
+There are no real tokens. Drafts are represented by their quantized negative log probabilities, and the position at
+which they first differ from the target.
 """
 
 from __future__ import annotations
@@ -84,9 +82,9 @@ class Leader:
             )
         self.sessions += 1
         end = request.prompt + request.output
-        room = self.most_nodes + 1
+        max_rows = self.most_nodes + 1
         session = Session(
-            question, request.number, request.prompt, request.prompt, end, now, room, config.window_policy(),
+            question, request.number, request.prompt, request.prompt, end, now, max_rows, config.window_policy(),
             verified_at=now,
         )  # fmt: skip
         self.verifier.assign(session)
@@ -103,32 +101,32 @@ class Leader:
         drafts[name] += 1
         to, back = self.links.of(self.name, name)
         drafter, limits = self.drafters[name], session.window.limits(self.config.credit, self.config.window)
-        seat = session.seat = DrafterHandle(self, session, drafter, name, to, limits)
-        seat.lag = self.lags.get(name, seat.lag).for_next_session()
-        seat.draft = Draft(
+        handle = session.seat = DrafterHandle(self, session, drafter, name, to, limits)
+        handle.lag = self.lags.get(name, handle.lag).for_next_session()
+        handle.draft = Draft(
             session.question.request.number,
             session.prompt,
             session.position,
             session.end,
             drafter.process.rank_at,
             *limits,
-            seat,
+            handle,
             back,
         )
         size = attach_bytes + sum([head_bytes(limit) - 1 for limit in limits])
-        drafter.at(send(self.world, to, size, self.world.now), drafter.attach, seat.draft)
+        drafter.at(send(self.world, to, size, self.world.now), drafter.attach, handle.draft)
 
     # ------------------------------------------------------------ proposals
 
     def _receive_proposals(self, session: Session) -> None:
         """Process the proposals that have arrived by now."""
-        seat, now = session.seat, self.world.now
-        if seat is None:
+        handle, now = session.seat, self.world.now
+        if handle is None:
             return
-        seat.drafter.catch_up(now)
-        coming = seat.coming
-        while coming and coming[0][1] <= now:
-            self._add_proposal(session, seat, *coming.popleft()[1:])
+        handle.drafter.catch_up(now)
+        in_flight = handle.coming
+        while in_flight and in_flight[0][1] <= now:
+            self._add_proposal(session, handle, *in_flight.popleft()[1:])
 
     def heard(self, session: Session) -> None:
         """Handle the arrival of drafts that a session is waiting for."""
@@ -137,14 +135,14 @@ class Leader:
             self.verifier.request(session)
 
     def _add_proposal(
-        self, session: Session, seat: DrafterHandle, at: float, position: int, scores: list[int], wrong: int
+        self, session: Session, handle: DrafterHandle, at: float, position: int, scores: list[int], wrong: int
     ) -> None:
         """Process a proposed chain that starts at ``position`` and differs from the target from ``wrong`` on."""
         count, root, waste = len(scores), session.position, session.waste
         session.drafted += count
-        seat.sent += count
-        seat.spoke = True
-        seat.lag.proposed(at, position if position <= min(root, wrong) else None)
+        handle.sent += count
+        handle.spoke = True
+        handle.lag.proposed(at, position if position <= min(root, wrong) else None)
         if wrong < root < position:  # the stream has diverged from this chain, and its base was discarded
             waste[ORPHAN] += count
             return
@@ -157,27 +155,28 @@ class Leader:
         elif count:
             session.scores += scores
             session.wrong = wrong
-            seat.lag.answered(at)
+            handle.lag.answered(at)
 
     # ------------------------------------------------------------ verification requests
 
     def next_round(self, session: Session) -> bool:
         """Choose what to verify next, and return whether to send the request now."""
-        now, window, seat, cost = self.world.now, session.window, session.seat, self.cost
+        now, window, handle, cost = self.world.now, session.window, session.seat, self.cost
         adaptive, arrivals = type(window) is Adaptive, []
-        if seat is not None and seat.lag.since is not None and not (adaptive and cost.crowd > CROWDED):
-            remaining = seat.lag.remaining(now)
+        if handle is not None and handle.lag.since is not None and not (adaptive and cost.crowd > CROWDED):
+            remaining = handle.lag.remaining(now)
             if remaining is not None:
-                arrivals.append(Arrival(remaining, seat.lag.patience(now), seat.lag.tokens))
+                arrivals.append(Arrival(remaining, handle.lag.patience(now), handle.lag.tokens))
         if adaptive and not session.scores and not arrivals:
             choice = NOTHING  # there is nothing to choose from, and nothing to wait for
         else:
-            if seat is not None:
-                _calibrate(seat, session)
-            room = session.end - session.position
-            works = seat is not None and seat.lag.missed < GIVE_UP and seat.last_sent[0] > 0
-            costs = session.costs[: min(self.most_nodes, room)]
+            if handle is not None:
+                _calibrate(handle, session)
+            tokens_left = session.end - session.position
+            is_drafting = handle is not None and handle.lag.missed < GIVE_UP and handle.last_sent[0] > 0
+            costs = session.costs[: min(self.most_nodes, tokens_left)]
             reach = costs if session.counts else list(reach_of(costs))
+            # The window policy chooses how many drafts to verify, or how long to wait for more.
             choice = window.choose(
                 Outlook(
                     reach=reach,
@@ -186,8 +185,8 @@ class Leader:
                     price=cost.price,
                     crowd=cost.crowd,
                     arrivals=arrivals,
-                    drafters=int(works),
-                    room=room,
+                    drafters=int(is_drafting),
+                    room=tokens_left,
                     elapsed=now - session.verified_at,
                     rounds=session.rounds,
                     waited=session.waited,
@@ -201,8 +200,8 @@ class Leader:
         session.alarm = None
         if session.waits:
             session.waits = False
-            if seat is not None:
-                seat.drafter.watched -= 1
+            if handle is not None:
+                handle.drafter.watched -= 1
         session.nodes = choice.count
         session.verified += choice.count
         return True
@@ -222,10 +221,10 @@ class Leader:
 
         All verdicts of one forward pass carry the same timing, so they are observed together, on demand.
         """
-        self._learn()
+        self._update_cost_model()
         return self.cost
 
-    def _learn(self) -> None:
+    def _update_cost_model(self) -> None:
         if self._unobserved:
             self.cost.observe(*self._forward, self._unobserved)
             self._unobserved = 0
@@ -246,7 +245,7 @@ class Leader:
     def computed(self, rows: int, seconds: float) -> None:
         """Record a forward pass's rows and duration, before its verdicts are applied."""
         if (rows, seconds) != self._forward:
-            self._learn()
+            self._update_cost_model()
             self._forward = rows, seconds
 
     def verdict(self, session: Session, queue: float) -> bool:
@@ -255,74 +254,74 @@ class Leader:
         :param queue: seconds that the request waited for the forward pass.
         """
         self._receive_proposals(session)
-        now, nodes, path, step = self.world.now, session.nodes, session.path, session.step
+        now, nodes, accepted, new_tokens = self.world.now, session.nodes, session.path, session.step
         before, (rows, seconds) = session.position, self._forward
         session.waited = False
         session.rounds += 1
-        session.accepted += path
+        session.accepted += accepted
         self._unobserved += 1
         self.cost.shared(1 + nodes, rows, queue, seconds)
         if session.rounds > 1:
             extra = now - session.asked_at - seconds
             session.overhead += OVERHEAD_GAIN * ((extra if extra > 0.0 else 0.0) - session.overhead)
-        seat = session.seat
+        handle = session.seat
         if type(session.window) is not Adaptive:  # Adaptive does not learn from rounds
-            pace, lag = now - session.verified_at, None if seat is None else seat.lag.last
-            session.window.observe(Round(nodes, path, seconds, queue, pace, lag))
+            pace, lag = now - session.verified_at, None if handle is None else handle.lag.last
+            session.window.observe(Round(nodes, accepted, seconds, queue, pace, lag))
         session.verified_at = now
-        beyond = len(session.scores)
-        known = min(beyond, step, session.wrong - before)
-        if seat is not None:
-            if known == step:
-                _calibrate(seat, session)
-            _learn(seat, session.scores[: min(known + 1, step)], known, nodes, path)
-        self._commit(session, path, step, known)
+        num_received = len(session.scores)
+        known = min(num_received, new_tokens, session.wrong - before)
+        if handle is not None:
+            if known == new_tokens:
+                _calibrate(handle, session)
+            _update_drafter_stats(handle, session.scores[: min(known + 1, new_tokens)], known, nodes, accepted)
+        self._commit(session, accepted, new_tokens, known)
         if session.position == session.end:
-            self._end(session, before, step)
+            self._end(session, before, new_tokens)
             return False
-        if seat is not None:
+        if handle is not None:
             # Detach a drafter whose average of accepted drafts per round (`help`) is too low.
-            if seat.rounds >= self.config.hopeless_after and seat.help < self.config.hopeless:
+            if handle.rounds >= self.config.hopeless_after and handle.help < self.config.hopeless:
                 self.dismiss(session)
             else:
-                self._advance(session, seat, seat.sent - beyond + known if known else 0, step - known)
+                self._advance(session, handle, handle.sent - num_received + known if known else 0, new_tokens - known)
         request_now = self.next_round(session)
-        self._deliver(session, before, step)
+        self._deliver(session, before, new_tokens)
         return request_now
 
-    def _commit(self, session: Session, path: int, step: int, known: int) -> None:
-        """Extend the prefix by ``step`` tokens, of which ``known`` had been received as drafts."""
+    def _commit(self, session: Session, accepted: int, new_tokens: int, known: int) -> None:
+        """Extend the prefix by ``new_tokens`` tokens, of which ``known`` had been received as drafts."""
         nodes = len(session.scores)
-        session.position += step
-        session.waste[LATE] += known - path
-        if known == step:
-            del session.scores[:step], session.costs[:step]
+        session.position += new_tokens
+        session.waste[LATE] += known - accepted
+        if known == new_tokens:
+            del session.scores[:new_tokens], session.costs[:new_tokens]
         elif nodes:
             session.waste[WRONG] += nodes - known
             session.scores, session.costs = [], []
         if not session.scores:
             session.wrong = NEVER
 
-    def _advance(self, session: Session, seat: DrafterHandle, ref: int, tokens: int) -> None:
+    def _advance(self, session: Session, handle: DrafterHandle, ref: int, tokens: int) -> None:
         """Send ADVANCE: the new prefix is the drafter's node number ``ref``, followed by ``tokens`` more tokens."""
-        now, position, drafter, last = self.world.now, session.position, seat.drafter, seat.last_sent
+        now, position, drafter, last = self.world.now, session.position, handle.drafter, handle.last_sent
         credit, window = limits = session.window.limits(self.config.credit, self.config.window)
-        seat.lag.asked(None if session.scores or not credit else now, position)
+        handle.lag.asked(None if session.scores or not credit else now, position)
         if not credit:
-            seat.lag.rests()
+            handle.lag.rests()  # Without credit, the drafter is idle.
         if not credit and not last[0]:
             return
-        seat.spoke, seat.last_sent = False, limits
+        handle.spoke, handle.last_sent = False, limits
         size = advance_bytes(
             position, ref, tokens, None if credit == last[0] else credit, None if window == last[1] else window
         )
-        at = send(self.world, seat.to, size, now)
-        drafter.at(at, drafter.advance, seat.draft, position, limits)
+        at = send(self.world, handle.to, size, now)
+        drafter.at(at, drafter.advance, handle.draft, position, limits)
 
     def _deliver(self, session: Session, before: int, tokens: int) -> None:
-        question = session.question
-        at = send(self.world, question.back, block_bytes(before, tokens), self.world.now)
-        self.clients.block(question, tokens, at)
+        pending = session.question
+        at = send(self.world, pending.back, block_bytes(before, tokens), self.world.now)
+        self.clients.block(pending, tokens, at)
 
     def _end(self, session: Session, before: int, tokens: int) -> None:
         session.waste[UNVERIFIED] += len(session.scores)
@@ -335,34 +334,35 @@ class Leader:
 
     def dismiss(self, session: Session) -> None:
         """Detach the session's drafter."""
-        seat, session.seat = session.seat, None
-        if seat is not None:
-            self.drafts[seat.name] -= 1
-            at = send(self.world, seat.to, DETACH_BYTES, self.world.now)
-            seat.drafter.at(at, seat.drafter.detach, seat.draft)
+        handle, session.seat = session.seat, None
+        if handle is not None:
+            self.drafts[handle.name] -= 1
+            at = send(self.world, handle.to, DETACH_BYTES, self.world.now)
+            handle.drafter.at(at, handle.drafter.detach, handle.draft)
 
 
-def _calibrate(seat: DrafterHandle, session: Session) -> None:
+def _calibrate(handle: DrafterHandle, session: Session) -> None:
     """Convert the scores of new drafts to calibrated costs.
 
     Call this before the acceptance estimator is updated, unless the drafts will never be considered.
     """
     fresh = session.scores[len(session.costs) :]
     if fresh:
-        cost = seat.acceptance.first.cost
+        cost = handle.acceptance.first.cost
         session.costs += fresh if session.counts else [cost(score) for score in fresh]
 
 
-def _learn(seat: DrafterHandle, scores: list[int], right: int, nodes: int, path: int) -> None:
-    """Record a verdict that accepted ``path`` of a drafter's first ``nodes`` drafts.
+def _update_drafter_stats(handle: DrafterHandle, scores: list[int], num_correct: int, nodes: int, accepted: int) -> None:
+    """Record a verdict on a drafter's first ``nodes`` drafts, of which ``accepted`` were correct.
 
-    :param scores: scores of the drafts that the new tokens decide, verified or not. The first ``right`` are correct.
+    :param scores: scores of the drafts that the new tokens decide, verified or not.
+    :param num_correct: how many of them, from the first on, are correct.
     """
-    if not seat.session.counts:
+    if not handle.session.counts:
         for index, score in enumerate(scores):
-            seat.acceptance.first.observe(score, index < right)
+            handle.acceptance.first.observe(score, index < num_correct)
     if nodes:
-        seat.lag.brought(path)
-    if nodes or seat.spoke:
-        seat.rounds += 1
-        seat.help += HELP_GAIN * (path - seat.help)
+        handle.lag.brought(accepted)
+    if nodes or handle.spoke:
+        handle.rounds += 1
+        handle.help += HELP_GAIN * (accepted - handle.help)

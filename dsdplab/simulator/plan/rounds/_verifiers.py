@@ -1,10 +1,9 @@
 """Simulated verifiers, which batch sessions into forward passes and time them.
 
 This mirrors :mod:`dsdproto.roles.verifier`, assuming that the leader is on the same node and all sessions fit in the
-KV cache. If they do not fit, it raises `Interferes`, and the run falls back to message-level simulation.
+KV cache. If they do not fit, an exception makes the run fall back to message-level simulation.
 
-No model runs. Of a session's `nodes` drafts, the `path` before its first `wrong` position are accepted, and the round
-yields `step` tokens.
+No model runs. A session's drafts are accepted up to the position where they first differ from the target.
 """
 
 from __future__ import annotations
@@ -62,19 +61,19 @@ class Verifier:
                 f"{self.leader.name} is full with {len(self.admission.inside)} sessions "
                 "and others wait for room, so the run needs the slower, message-level simulation"
             )
-        if session.missing:
+        if session.missing:  # Its prompt needs a prefill.
             self._prefilling[session.key] = session
         self._start()
 
     def request(self, session: Session) -> None:
         """Queue a session's next round."""
         now = self.world.now
-        if session.answered is not None:
+        if session.answered is not None:  # Update the moving average of the time from a verdict to the next request.
             took = now - session.answered
-            usual = session.returns
-            session.returns = took if usual is None else usual + RETURN_GAIN * (took - usual)
+            average = session.returns
+            session.returns = took if average is None else average + RETURN_GAIN * (took - average)
             session.answered = None
-        self._batch_delay.came(session.key)
+        self._batch_delay.came(session.key)  # The next batch no longer waits for this session.
         session.asked_at = now
         self.requests.append(session)
         if not (self._busy or self._batch_delay.open):
@@ -82,7 +81,7 @@ class Verifier:
 
     def release(self, session: Session) -> None:
         """Release a finished session."""
-        self.admission.forecast.ended(session.grown)
+        self.admission.forecast.ended(session.grown)  # Record the response length.
         self.admission.leave(session)
         self._batch_delay.came(session.key)
         if not self._busy:
@@ -106,13 +105,13 @@ class Verifier:
         rows = nodes = context = accepted = tokens = drafted = 0
         for session in batch:
             position, num_drafts = session.position, session.nodes
-            session.path = path = min(num_drafts, session.wrong - position)
-            session.step = step = path if path == session.end - position else path + 1
+            session.path = num_accepted = min(num_drafts, session.wrong - position)
+            session.step = new_tokens = num_accepted if num_accepted == session.end - position else num_accepted + 1
             rows += session.rows
             nodes += num_drafts
             context += position
-            accepted += path
-            tokens += step
+            accepted += num_accepted
+            tokens += new_tokens
             drafted += num_drafts > 0
         verified = self.forwards.meter.window.verified
         verified.accepted += accepted
@@ -152,16 +151,16 @@ class Verifier:
         """Finish a forward pass that prefilled up to `until` and spent `scored` seconds scoring; apply its verdicts."""
         now, leader = self.world.now, self.leader
         self._busy = False
-        late = 0.0
+        prefill_s = 0.0
         if prefill is not None:
             before, prefill.cached = prefill.cached, until
-            late = now - started - scored
-            self._chunk_sizer.observe(until - before, late)
+            prefill_s = now - started - scored
+            self._chunk_sizer.observe(until - before, prefill_s)
             if not prefill.missing:
                 self._prefilling.pop(prefill.key, None)
         if batch:
             self._forward = now - started
-        answered: dict[Hashable, float] = {}
+        expected_delays: dict[Hashable, float] = {}
         for session in batch:
             session.cached = session.position + session.path
             if self._prefilling:
@@ -169,16 +168,16 @@ class Verifier:
             if session.position + session.step < session.end:
                 session.answered = now
                 if session.returns is not None:
-                    answered[session.key] = session.returns
+                    expected_delays[session.key] = session.returns
         if len(self.admission.inside) > 1:
-            wait = self._batch_delay.begin(answered, len(self.requests), self._forward)
+            wait = self._batch_delay.begin(expected_delays, len(self.requests), self._forward)
             self.world.at(now + wait, self._begin)
         self._start()
         if not batch:
             return
         due = self._due_for_update(now)
         leader.computed(rows, scored)
-        continues = [leader.verdict(session, started - session.asked_at + late) for session in batch]
+        continues = [leader.verdict(session, started - session.asked_at + prefill_s) for session in batch]
         for session in due:
             send(self.world, session.question.back, size_of(Wait(place=0, computed=session.cached)), now)
         for session, again in zip(batch, continues):

@@ -1,7 +1,7 @@
 """Build a scenario's nodes for round-level simulation, and detect scenarios that it does not support.
 
-Round-level simulation is a fast path that models verification rounds instead of individual messages. `Interferes` is
-raised when a run turns out to need the slower, message-level simulation.
+Round-level simulation is a fast path that models verification rounds instead of individual messages. A run may
+still turn out to need the slower, message-level simulation.
 """
 
 from __future__ import annotations

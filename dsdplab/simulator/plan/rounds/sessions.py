@@ -1,7 +1,7 @@
 """Session state for round-level simulation, shared by the leader and its verifier.
 
-This simulation has no real tokens or messages. Drafts are a chain of *scores* (quantized negative log probabilities of
-acceptance), and a `Lane` is one direction of a link, which only delays what is sent on it.
+This simulation has no real tokens or messages. Drafts are represented by scores (quantized negative log probabilities
+of acceptance), and links only delay what is sent on them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from dsdproto.roles.leader.session import WASTE_CAUSES
 
 @dataclass(slots=True, eq=False)
 class Question(Ask):
-    """An open request, and the lane on which its tokens return."""
+    """An open request, and the link on which its tokens return."""
 
     back: Lane | None = None
     late: int = 0

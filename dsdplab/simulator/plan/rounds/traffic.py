@@ -17,7 +17,7 @@ class Interferes(Exception):
 
 @dataclass(slots=True, eq=False)
 class Links:
-    """Lanes between nodes whose groups are linked, created on demand."""
+    """One-way links between nodes whose groups are linked, created on demand."""
 
     seed: int
     between: dict[frozenset[str], Link]
@@ -27,7 +27,7 @@ class Links:
     """Random number generators by sender."""
 
     def of(self, near: str, far: str) -> tuple[Lane | None, Lane | None]:
-        """Return the outbound and return lanes, which are None within a node."""
+        """Return the outbound and return links, which are None within a node."""
         lanes = self._lanes.get((near, far))
         if lanes is None:
             lanes = self._lanes[near, far] = (
@@ -53,13 +53,13 @@ def send(world: PlanWorld, lane: Lane | None, size: int, now: float) -> float:
     traffic = world.traffic
     traffic.messages += 1
     traffic.bytes += size
-    if lane.plain:
+    if lane.plain:  # unlimited bandwidth and no loss
         at = now + lane.delay
         if lane.jitter:
-            at += lane.jitter * lane.luck()
+            at += lane.jitter * lane.luck()  # uniform in [0, 1)
     else:
         at = transit(lane, now, size)
-    if at < lane.last:
+    if at < lane.last:  # Messages arrive in order.
         return lane.last
     lane.last = at
     return at
