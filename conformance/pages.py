@@ -18,7 +18,7 @@ import dsdproto.wire.messages  # noqa: F401  (fills the table)
 from conformance._implementation_order import FIRST, VECTORS
 from conformance._role_pages.outlines import page_clauses
 from conformance._role_pages.rendering import render
-from conformance.case import Case, Rung, load
+from conformance.case import Case, Rung as CaseLevel, load
 from conformance.clauses import Clause, Level, excused, read
 from conformance.requirements import HELD, Requirement, requirements, sentences
 from conformance.spec_files import direct, whole
@@ -39,8 +39,8 @@ NOTE = "<!-- made from SPEC.md by `python -m conformance.pages`; change it there
 def clauses_of(role: Role, cases: Collection[Case]) -> frozenset[str]:
     """Return the ids of the clauses on the role's page, and of those that its live cases and vectors cite."""
     families = {*VECTORS[None], *VECTORS[role]}
-    mine = (case for case in cases if case.role is role or (case.rung < Rung.LIVE and case.family in families))
-    return frozenset(page_clauses(role)).union(*(case.clauses for case in mine))
+    role_cases = (case for case in cases if case.role is role or (case.rung < CaseLevel.LIVE and case.family in families))
+    return frozenset(page_clauses(role)).union(*(case.clauses for case in role_cases))
 
 
 def musts(markdown: str, cases: Collection[Case]) -> str:
@@ -53,18 +53,19 @@ def musts(markdown: str, cases: Collection[Case]) -> str:
     found = [clause for clause in read(markdown).values() if clause.level is Level.MUST]
     for number, clause in enumerate(found, 1):
         start = f"{number}. [{clause.id}](../SPEC.md#{clause.anchor})"
-        if clause.document in HELD:
+        if clause.document in HELD:  # Its coverage is tracked per requirement.
             lines.append(f"{start} {clause.title}".rstrip())
-            own = [requirements()[name] for name in sentences(clause)]
-            lines += [f"     - {each.id}: {each.text} {_held(each)}" for each in own]
+            clause_requirements = [requirements()[name] for name in sentences(clause)]
+            lines += [f"     - {each.id}: {each.text} {_format_coverage(each)}" for each in clause_requirements]
         else:
-            lines.append(f"{start} {_first_words(clause)}: {_cases(clause, by_clause)}")
+            lines.append(f"{start} {_first_words(clause)}: {_format_cases(clause, by_clause)}")
     return "\n".join(lines) + "\n"
 
 
-def _held(each: Requirement) -> str:
-    parts = [f"`{name}`" for name in each.cases] + [f"as {name}" for name in each.same]
-    if any(one.excuse for one in each.situations):
+def _format_coverage(requirement: Requirement) -> str:
+    """List what covers a requirement: its cases, equivalent requirements, or an exemption from testing."""
+    parts = [f"`{name}`" for name in requirement.cases] + [f"as {name}" for name in requirement.same]
+    if any(situation.excuse for situation in requirement.situations):
         parts.append(f"[{'partly ' * bool(parts)}not externally observable](../conformance/survivors.md)")
     return f"({', '.join(parts) or 'no case yet'})"
 
@@ -74,7 +75,7 @@ def _first_words(clause: Clause) -> str:
     return " ".join(text.split())
 
 
-def _cases(clause: Clause, by_clause: dict[str, list[str]]) -> str:
+def _format_cases(clause: Clause, by_clause: dict[str, list[str]]) -> str:
     ids = sorted(by_clause.get(clause.id, []), key=lambda name: name.startswith("pairs/"))  # Specific cases say more.
     if not ids:
         return f"no case. {excused().get(clause.id, '')}".strip()

@@ -27,6 +27,7 @@ POINTER = re.compile(
 )
 """A heading whose text is in another file. Up to draft 5, SPEC.md had these itself, worded "Stands in"."""
 ADDED = re.compile(r"^\| in \| key \|.*\n.*\n((?:\|.*\n)+)", re.M)
+"""An extension's table of the fields that it adds to core messages."""
 _INDEX = re.compile(r"^\| heading \| within \|.*\n.*\n((?:\|.*\n)+)", re.M)
 _LINK = re.compile(r"\[(?P<title>.+)\]\((?P<target>(?P<file>[^#]+)#.+)\)")
 _NUMBERED_HEADING = re.compile(r"^#{2,3} (\d[\d.]*|Appendix [A-Z])", re.M)

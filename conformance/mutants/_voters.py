@@ -1,5 +1,5 @@
 """Mutants (nodes with one injected bug) for a voter's promises, votes and storage. An entry lists name, bug, violated
-clause, the case that must detect it (`killer`), and source patches."""
+clause, the case that must detect it, and source patches. `voter` entries test one node, `chaos` entries a cluster."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
@@ -14,25 +14,25 @@ BALLOT = "dsdproto.commit.ballot"
 COMMIT = "dsdproto.roles.leader.commit"
 CONNECTION = "dsdproto.connection"
 IMPORT_REPLACE = Patch(VOTER, "import dataclass, field", "import dataclass, field, replace")
-SMALL = Patch(VOTER, "max_sessions: int = 1024", "max_sessions: int = 16")
+LOW_SESSION_LIMIT = Patch(VOTER, "max_sessions: int = 1024", "max_sessions: int = 16")
 """A legal change that lowers the voter's session limit, so that one leader can reach it."""
 
 
-def _compares(contract: str, group: str) -> Patch:
+def _patch_enlist_comparison(contract: str, group: str) -> Patch:
     """Compare these expressions, instead of the message's fields, with the ledger's contract and group."""
     return Patch(VOTER, "(message.contract, group) != (", f"({contract}, {group}) != (")
 
 
-def _alive(further: str) -> Patch:
+def _restrict_leader_alive(condition: str) -> Patch:
     """Add a condition for answering LEADER_ALIVE."""
     return Patch(
         VOTER,
         "> ledger.promised and seat.leader is not None:",
-        f"> ledger.promised and seat.leader is not None {further}:",
+        f"> ledger.promised and seat.leader is not None {condition}:",
     )
 
 
-def _repairs(when: str, fields: str) -> Patch:
+def _repair_prepare(when: str, fields: str) -> Patch:
     """Accept a slightly wrong PREPARE by replacing these fields if ``when`` holds."""
     return before(
         LEDGER,
@@ -41,11 +41,12 @@ def _repairs(when: str, fields: str) -> Patch:
     )
 
 
-def _on_duplicate(does: str) -> Patch:
-    return before(LEDGER, "            return self._repeated(prepare, end)\n", f"            {does}\n")
+def _on_duplicate(statement: str) -> Patch:
+    """Run a statement when the ledger receives a duplicate PREPARE."""
+    return before(LEDGER, "            return self._repeated(prepare, end)\n", f"            {statement}\n")
 
 
-def _stores(kind: str, fields: str) -> Patch:
+def _alter_stored_record(kind: str, fields: str) -> Patch:
     """Replace these fields when a record of this kind is written to disk."""
     changed = f'        if type(record).__name__ == "{kind}":\n            record = __import__("dataclasses").replace(record, {fields})\n'
     return before("reference_nodes.votes.journal_sqlite", "        session, kind, body = record.session,", changed)
@@ -75,18 +76,18 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(VOTER, "if sender != group[leader_of(message.view, len(group))]:", "if sender != group[message.view % min(3, len(group))]:")),
     # Q-12.1
     voter("voter-any-prompt", "does not compare the tokens of the prompt", "Q-12", "voter/enlist-other-terms",
-        _compares("replace(message.contract, prompt=ledger.contract.prompt)", "group"),
+        _patch_enlist_comparison("replace(message.contract, prompt=ledger.contract.prompt)", "group"),
         IMPORT_REPLACE),
     voter("voter-any-sampling", "does not compare `sampling`", "Q-12", "voter/enlist-other-terms",
-        _compares("replace(message.contract, sampling=ledger.contract.sampling)", "group"),
+        _patch_enlist_comparison("replace(message.contract, sampling=ledger.contract.sampling)", "group"),
         IMPORT_REPLACE),
     voter("voter-any-contract-profile", "does not compare the contract's optional `profile`", "Q-12", "voter/enlist-other-terms",
-        _compares("replace(message.contract, profile=ledger.contract.profile)", "group"),
+        _patch_enlist_comparison("replace(message.contract, profile=ledger.contract.profile)", "group"),
         IMPORT_REPLACE),
     voter("voter-group-in-any-order", "accepts the same members in another order", "Q-12", "voter/enlist-other-terms",
-        _compares("message.contract", "ledger.group if set(group) == set(ledger.group) else group")),
+        _patch_enlist_comparison("message.contract", "ledger.group if set(group) == set(ledger.group) else group")),
     voter("voter-group-that-grows", "accepts a group with further members", "Q-12", "voter/enlist-other-terms",
-        _compares("message.contract", "group[: len(ledger.group)]")),
+        _patch_enlist_comparison("message.contract", "group[: len(ledger.group)]")),
     voter("voter-terms-of-later-views", "does not compare contract and group for a higher view", "Q-12", "voter/enlist-other-terms",
         Patch(VOTER, "(message.contract, group) != (ledger.contract, ledger.group)", "message.view <= ledger.promised and (message.contract, group) != (ledger.contract, ledger.group)")),
     # Q-13.1
@@ -106,11 +107,11 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(VOTER, "(own and message.view ==", "((own or message.view > 0) and message.view ==")),
     # Q-14.1
     voter("voter-deposes-before-blocks", "promises a higher view while its leader has sent no block", "Q-14", "voter/leader-alive-always",
-        _alive("and not ledger.empty")),
+        _restrict_leader_alive("and not ledger.empty")),
     voter("voter-deposes-later-leaders", "guards the leader of view 0 alone", "Q-14", "voter/leader-alive-always",
-        _alive("and not ledger.promised")),
+        _restrict_leader_alive("and not ledger.promised")),
     voter("voter-leader-deposes-itself", "promises a higher view to the leader whose channel is open", "Q-14", "voter/leader-alive-always",
-        _alive("and (message.view - ledger.promised) % len(group)")),
+        _restrict_leader_alive("and (message.view - ledger.promised) % len(group)")),
     voter("voter-promises-what-it-refuses", "has promised a view that it refused with LEADER_ALIVE", "Q-14", "voter/leader-alive",
         before(VOTER, "            raise PeerError(ErrorCode.LEADER_ALIVE", "            ledger.promised = message.view\n")),
     voter("voter-alive-after-dismiss", "sends LEADER_ALIVE after DISMISS", "Q-14", "voter/resigned",
@@ -184,9 +185,9 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(LEDGER, "held = (self.view, self.height) >= (commit.view, commit.height)", "held = self.height >= commit.height")),
     # Q-22.1
     voter("voter-base-by-short-digest", "compares 16 bytes of the base", "Q-22", "voter/bases-nearly-right",
-        _repairs("prepare.base[:16] == self.chain.digest_at(min(prepare.position, self.chain.position))[:16]", "base=self.chain.digest_at(prepare.position)")),
+        _repair_prepare("prepare.base[:16] == self.chain.digest_at(min(prepare.position, self.chain.position))[:16]", "base=self.chain.digest_at(prepare.position)")),
     voter("voter-base-by-digest-alone", "finds the base by its digest, whatever position is named", "Q-22", "voter/bases-nearly-right",
-        _repairs("prepare.base in self.chain._digests", "position=self.chain._digests.index(prepare.base)")),
+        _repair_prepare("prepare.base in self.chain._digests", "position=self.chain._digests.index(prepare.base)")),
     voter("voter-base-one-into-prompt", "accepts a base one token before the end of the prompt", "Q-22", "voter/bases-nearly-right",
         Patch(LEDGER, "if prepare.position < len(", "if prepare.position + 1 < len(")),
     voter("voter-removes-last-committed", "lets a block remove the last committed token", "Q-22", "voter/committed-in-later-views",
@@ -258,9 +259,9 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(BALLOT, "not member.first <= vote.height", "not vote.height")),
     # Q-25.1
     voter("voter-block-by-short-digest", "compares 16 bytes of a block's digest", "Q-25", "voter/blocks-nearly-right",
-        _repairs("PrefixChain(prepare.base, prepare.tokens).digest[:16] == prepare.digest[:16]", "digest=PrefixChain(prepare.base, prepare.tokens).digest")),
+        _repair_prepare("PrefixChain(prepare.base, prepare.tokens).digest[:16] == prepare.digest[:16]", "digest=PrefixChain(prepare.base, prepare.tokens).digest")),
     voter("voter-empty-block-any-digest", "does not check the digest of a block without tokens", "Q-25", "voter/blocks-nearly-right",
-        _repairs("not prepare.tokens", "digest=prepare.base")),
+        _repair_prepare("not prepare.tokens", "digest=prepare.base")),
     voter("voter-checks-last-token", "checks only the last token of a block against the vocabulary", "Q-25", "voter/blocks-nearly-right",
         Patch(LEDGER, "and max(prepare.tokens) >=", "and prepare.tokens[-1] >=")),
     voter("voter-end-of-one-view", "lets a later view continue after a committed end", "Q-25", "voter/end-once-more",
@@ -280,20 +281,20 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(LEDGER, "same = end >= self.committed and (", "same = prepare.position >= self.committed and (")),
     # Q-60.1
     chaos("voter-stores-no-profile", "stores a promise without its profile", "Q-60", "chaos/ledgers-survive",
-        _stores("Promised", "profile=bytes(32)")),
+        _alter_stored_record("Promised", "profile=bytes(32)")),
     chaos("voter-stores-no-model", "stores a promise without its model", "Q-60", "chaos/ledgers-survive",
-        _stores("Promised", 'model=""')),
+        _alter_stored_record("Promised", 'model=""')),
     chaos("voter-stores-another-group", "stores the group in another order", "Q-60", "chaos/ledgers-survive",
-        _stores("Founded", "group=record.group[:32] + record.group[64:] + record.group[32:64]")),
+        _alter_stored_record("Founded", "group=record.group[:32] + record.group[64:] + record.group[32:64]")),
     # Q-60.2
     chaos("voter-stores-no-finish", "stores a block without its `finish`", "Q-60", "chaos/ledgers-survive",
-        _stores("Accepted", "finish=None")),
+        _alter_stored_record("Accepted", "finish=None")),
     chaos("voter-stores-no-view", "stores a block without its view", "Q-60", "chaos/ledgers-survive",
-        _stores("Accepted", "view=0")),
+        _alter_stored_record("Accepted", "view=0")),
     chaos("voter-stores-no-commit", "stores a block without how much is committed", "Q-60", "chaos/ledgers-survive",
-        _stores("Accepted", "committed=0")),
+        _alter_stored_record("Accepted", "committed=0")),
     chaos("voter-stores-no-height", "stores a block without its height, and counts blocks when it is back", "Q-60", "chaos/ledgers-survive",
-        _stores("Accepted", "height=1"),
+        _alter_stored_record("Accepted", "height=1"),
         Patch(VOTER, "                    seat.ledger.replay_accepted(record)", "                    seat.ledger.replay_accepted(replace(record, height=seat.ledger.height + 1))"),
         IMPORT_REPLACE),
     # Q-61.1
@@ -315,10 +316,10 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(VOTER, "if message.reason == DismissReason.SESSION_ENDED and seat.ledger.empty:", "if message.reason == DismissReason.SESSION_ENDED:")),
     chaos("voter-room-from-leaderless", "makes room by forgetting a session that waits for a leader", "Q-63", "chaos/voter-full",
         Patch(VOTER, "if seat.leader is None and seat.ledger.finished]", "if seat.leader is None]"),
-        SMALL),
+        LOW_SESSION_LIMIT),
     chaos("voter-room-from-led", "makes room by forgetting a session that has a leader", "Q-63", "chaos/voter-full",
         Patch(VOTER, "if seat.leader is None and seat.ledger.finished]", "]"),
-        SMALL),
+        LOW_SESSION_LIMIT),
     # Q-63.3
     voter("voter-keeps-few-names", "keeps the ids of 16 forgotten sessions", "Q-63", "voter/names-are-kept",
         Patch(VOTER, "max_forgotten: int = 1 << 16", "max_forgotten: int = 16")),
@@ -334,8 +335,8 @@ MUTANTS: tuple[Mutant, ...] = (
     # Q-63.5
     chaos("voter-full-other-code", "sends SESSION_UNKNOWN when it is full", "Q-63", "chaos/voter-full",
         Patch(VOTER, "ErrorCode.OVERLOADED", "ErrorCode.SESSION_UNKNOWN"),
-        SMALL),
+        LOW_SESSION_LIMIT),
     chaos("voter-full-ends-link", "ends the connection when it is full", "Q-63", "chaos/voter-full",
         Patch(VOTER, 'ErrorCode.OVERLOADED, "Q-63", text, scope=Scope.SESSION', 'ErrorCode.OVERLOADED, "Q-63", text, scope=Scope.CONNECTION'),
-        SMALL),
+        LOW_SESSION_LIMIT),
 )  # fmt: skip

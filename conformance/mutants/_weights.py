@@ -10,6 +10,7 @@ SOURCES = "dsdpmodels.files._peers._sources"
 
 
 def _mutant(name: str, fault: str, clause: str, case: str, patch: Patch) -> Mutant:
+    """Return a file server with one injected bug (``fault``), which violates ``clause`` and must fail ``case``."""
     return Mutant(f"weights-{name}", fault, clause, "verifier", (f"verifier-link/weights-{case}",), (patch,))
 
 

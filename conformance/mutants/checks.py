@@ -54,18 +54,18 @@ class Unchecked:
 
     def applied(self, module: str, source: str) -> str:
         """Return ``source`` with the check disabled. Raise PatchError unless exactly one check matches."""
-        every = checks(source)
-        found = [check for check in every if self.fits(check)]
+        all_checks = checks(source)
+        found = [check for check in all_checks if self.fits(check)]
         if len(found) != 1:
-            raise PatchError(self._misfit(module, found or [c for c in every if self._near(c)]))
-        return _without(source, found[0].test)
+            raise PatchError(self._describe_mismatch(module, found or [c for c in all_checks if self._matches_partly(c)]))
+        return _disable_condition(source, found[0].test)
 
-    def _near(self, check: Check) -> bool:
+    def _matches_partly(self, check: Check) -> bool:
         """Return whether the check matches the clause or the function alone."""
         parts = (Unchecked(self.clause), Unchecked(within=self.within))
         return any(part.fits(check) for part in parts if part != Unchecked())
 
-    def _misfit(self, module: str, others: list[Check]) -> str:
+    def _describe_mismatch(self, module: str, others: list[Check]) -> str:
         wanted = ", ".join(f"{name}={value!r}" for name, value in vars(self).items() if value)
         candidates = "".join(f"\n  {check}" for check in others) or "\n  none"
         return f"{module}: Unchecked({wanted}) must match exactly one check; candidates:{candidates}"
@@ -73,27 +73,27 @@ class Unchecked:
 
 def checks(source: str) -> list[Check]:
     """Return all checks of a module in source order."""
-    return list(_within(ast.parse(source), ""))
+    return list(_find_checks(ast.parse(source), ""))
 
 
-def _within(node: ast.AST, function: str) -> Iterator[Check]:
+def _find_checks(node: ast.AST, function: str) -> Iterator[Check]:
     for child in ast.iter_child_nodes(node):
         inner = function
         if isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             inner = f"{function}.{child.name}".lstrip(".")
         if isinstance(child, ast.If):
-            cited = frozenset(text for part in child.body for text in _cited(part))
+            cited = frozenset(text for part in child.body for text in _cited_clauses(part))
             yield Check(child.test, child.lineno, inner, cited, frozenset(_names(child.test)))
-        yield from _within(child, inner)
+        yield from _find_checks(child, inner)
 
 
-def _cited(node: ast.AST) -> Iterator[str]:
+def _cited_clauses(node: ast.AST) -> Iterator[str]:
     if isinstance(node, ast.If):
         return
     if isinstance(node, ast.Constant) and isinstance(node.value, str) and CLAUSE.fullmatch(node.value):
         yield node.value
     for child in ast.iter_child_nodes(node):
-        yield from _cited(child)
+        yield from _cited_clauses(child)
 
 
 def _names(node: ast.AST) -> Iterator[str]:
@@ -104,7 +104,7 @@ def _names(node: ast.AST) -> Iterator[str]:
             yield child.attr
 
 
-def _without(source: str, test: ast.expr) -> str:
+def _disable_condition(source: str, test: ast.expr) -> str:
     """Replace the condition with False, preserving line numbers."""
     lines = source.splitlines(keepends=True)
     first, last = test.lineno - 1, (test.end_lineno or test.lineno) - 1

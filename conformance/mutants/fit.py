@@ -34,8 +34,8 @@ def misfit(node: Node) -> str:
             compile(source, module, "exec")
     except (PatchError, SyntaxError, ModuleNotFoundError) as error:
         return f"{place(node)}: {node.name}: {error}"
-    same = [module for module, source in sources.items() if source == source_of(module)]
-    return f"{place(node)}: {node.name}: changes nothing in {same[0]}" if same else ""
+    unchanged = [module for module, source in sources.items() if source == source_of(module)]
+    return f"{place(node)}: {node.name}: changes nothing in {unchanged[0]}" if unchanged else ""
 
 
 def place(node: Node) -> str:
@@ -43,12 +43,12 @@ def place(node: Node) -> str:
     for path in sorted(TABLES.glob("*.py")):
         for number, line in enumerate(path.read_text("utf-8").splitlines(), 1):
             # Some tables prefix the name with the role.
-            if f'"{node.name}"' in line or f'"{node.name.partition("-")[2]}", "{_does(node)}"' in line:
+            if f'"{node.name}"' in line or f'"{node.name.partition("-")[2]}", "{_description(node)}"' in line:
                 return f"conformance/mutants/{path.name}:{number}"
     return "conformance/mutants"
 
 
-def _does(node: Node) -> str:
+def _description(node: Node) -> str:
     return node.breaks if isinstance(node, Mutant) else node.is_odd if isinstance(node, Odd) else node.does
 
 

@@ -74,7 +74,7 @@ EXERCISED_BY: dict[str, tuple[tuple[str, ...], tuple[Role, ...]]] = {
     "dsdproto.trie": (("trie",), (LEADER,)),
     "dsdproto.versions": (("negotiate",), (VERIFIER,)),
 }
-"""For each module, the level 1 families and the roles whose live cases exercise it."""
+"""For each module, the families of test vectors (level 1) and the roles whose live cases exercise it."""
 OF_LINKS = ("dsdproto.connection", "dsdproto.channels", "dsdproto.versions", "dsdproto.wire.cbor",
             "dsdproto.wire.checks", "dsdproto.wire.frames", "dsdproto.wire.kinds", "dsdproto.wire.schema")  # fmt: skip
 OF_VOTES = ("dsdproto.commit.ballot", "dsdproto.roles.leader.commit")
@@ -98,8 +98,10 @@ class SiteResult:
     clauses: tuple[str, ...]
     role: str = ""
     besides: tuple[str, ...] = ()
+    """The node's roles in addition to ``role``."""
     killers: tuple[str, ...] = ()
     hopeless: bool = False
+    """Whether even the role's smoke test fails."""
     trouble: str = ""
     seconds: float = 0.0
 
@@ -116,40 +118,40 @@ def try_place(place: MutationSite, seed: int, vectors: bool = False) -> SiteResu
     cases = list(load())
     plan: list[tuple[Role, list[Case]]] = [((EXEC, ()), [case for case in cases if case.family in families])]
     for role in () if vectors else roles:
-        plan.append((role, [case for case in cases if _live(case, role[0], place)]))
-    for (role_name, besides), role_cases in plan[not families :]:
+        plan.append((role, [case for case in cases if _is_relevant(case, role[0], place)]))
+    for (role_name, other_roles), role_cases in plan[not families :]:
         citing = [case for case in role_cases if set(case.clauses) & set(place.clauses)]
         rest = [case for case in role_cases if case not in citing]
         for batch in (citing, rest):
             if not batch:
                 continue
             ids = (PROBES[role_name], *(case.id for case in batch))
-            order = Order("none", role_name, besides, (), ids, seed, TIMEOUT_FACTOR, CASES_AT_ONCE, (patch,), True)
+            order = Order("none", role_name, other_roles, (), ids, seed, TIMEOUT_FACTOR, CASES_AT_ONCE, (patch,), True)
             answer = carry_out(order)
             killers = tuple(case for case, verdict in answer.verdicts.items() if verdict in ("FAIL", "WARN"))
             if killers or answer.trouble:
                 return replace(
-                    found, role=role_name, besides=besides, killers=killers, hopeless=PROBES[role_name] in killers,
+                    found, role=role_name, besides=other_roles, killers=killers, hopeless=PROBES[role_name] in killers,
                     trouble=answer.trouble, seconds=round(time.monotonic() - begin, 1),
                 )  # fmt: skip
     reported_role = EXEC if vectors or not roles else roles[0][0]
     return replace(found, role=reported_role, seconds=round(time.monotonic() - begin, 1))
 
 
-def _live(case: Case, role: str, place: MutationSite) -> bool:
+def _is_relevant(case: Case, role: str, site: MutationSite) -> bool:
     """Return whether a live case is relevant to a mutation site and fast enough to be worth running."""
     if case.rung is not Level.LIVE or case.role is None or case.role.name.lower() != role:
         return False
-    if set(case.clauses) & set(place.clauses):
+    if set(case.clauses) & set(site.clauses):
         return True
-    if case.family.endswith("-link") != (place.module in OF_LINKS) or (case.serial and place.module not in OF_VOTES):
+    if case.family.endswith("-link") != (site.module in OF_LINKS) or (case.serial and site.module not in OF_VOTES):
         return False
-    return case.waits <= SLOW or place.kind == "number"
+    return case.waits <= SLOW or site.kind == "number"
 
 
 def drawn(modules: Iterable[str], seed: int) -> list[MutationSite]:
     """Return all mutation sites of these modules, shuffled by ``seed``."""
-    found = [place for module in modules for place in places(module)]
+    found = [site for module in modules for site in places(module)]
     random.Random(seed).shuffle(found)
     return found
 
@@ -171,19 +173,19 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=2, metavar="N", help="number of mutants to test concurrently")
     options = parser.parse_args()
     tried = {(each["module"], each["old"], each["new"]) for each in done(options.file)}
-    left = [
-        place
-        for place in drawn(options.module or EXERCISED_BY, options.seed)
-        if (place.module, place.patch.old, place.patch.new) not in tried
-        and (not options.kind or place.kind in options.kind)
-        and (not options.vectors or EXERCISED_BY[place.module][0])
+    remaining = [
+        site
+        for site in drawn(options.module or EXERCISED_BY, options.seed)
+        if (site.module, site.patch.old, site.patch.new) not in tried
+        and (not options.kind or site.kind in options.kind)
+        and (not options.vectors or EXERCISED_BY[site.module][0])
     ]
-    print(f"mutation sweep, seed {options.seed}: {len(tried)} mutants tried, {len(left)} left", file=sys.stderr)
+    print(f"mutation sweep, seed {options.seed}: {len(tried)} mutants tried, {len(remaining)} left", file=sys.stderr)
     end = time.monotonic() + options.seconds
     context = multiprocessing.get_context("spawn")
     with options.file.open("a", encoding="utf-8") as out, ProcessPoolExecutor(options.jobs, mp_context=context) as pool:
-        waiting = {pool.submit(try_place, place, options.seed, options.vectors) for place in left[: options.jobs]}
-        rest = iter(left[options.jobs :])
+        waiting = {pool.submit(try_place, site, options.seed, options.vectors) for site in remaining[: options.jobs]}
+        rest = iter(remaining[options.jobs :])
         while waiting:
             finished = next(as_completed(waiting))
             waiting.remove(finished)
@@ -192,8 +194,8 @@ def main() -> int:
             out.flush()
             summary = " ".join(found.killers[:3]) or found.trouble or "LIVES"
             print(f"{found.place:<40} {found.function:<34} {summary} ({found.seconds:g} s)", file=sys.stderr)
-            if time.monotonic() < end and (place := next(rest, None)) is not None:
-                waiting.add(pool.submit(try_place, place, options.seed, options.vectors))
+            if time.monotonic() < end and (site := next(rest, None)) is not None:
+                waiting.add(pool.submit(try_place, site, options.seed, options.vectors))
     return 0
 
 

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from conformance.trial import Trial
-from conformance.verdict import DOOR, Failed
+from conformance.verdict import DOOR as ADAPTER_VIOLATION, Failed
 from dsdpsystem._processes import NEW_PROCESS_GROUP, kill_all, split, terminate_all
 
 START_SECONDS = 20.0
@@ -42,8 +42,8 @@ class RunningCommand:
         assert self.process.stdout is not None
         rest = b""
         async for data in self.process.stdout:
-            *whole, rest = (rest + data).split(b"\n")
-            for line in whole:
+            *complete_lines, rest = (rest + data).split(b"\n")
+            for line in complete_lines:
                 self._add_line(line)
             rest = rest[-MAX_LINE:]
         self._add_line(rest)
@@ -86,7 +86,7 @@ class RunningCommand:
         for line in list(self.lines)[-SHOWN_LINES:]:
             self.trial.note(f"{self.name} printed: {line}")
         got = "\n".join(list(self.lines)[-SHOWN_LINES:]) or "nothing"
-        return Failed(DOOR, f"--{self.name} {said}", wanted, got, timed=timed)
+        return Failed(ADAPTER_VIOLATION, f"--{self.name} {said}", wanted, got, timed=timed)
 
     async def end(self) -> None:
         """Terminate the command and every process that it started."""
@@ -109,7 +109,7 @@ async def running(name: str, words: list[str], trial: Trial) -> AsyncIterator[Ru
         )
     except OSError as error:
         problem = f"--{name}: {words[0]} cannot be started: {error.strerror}"
-        raise Failed(DOOR, problem, "a program", "none") from error
+        raise Failed(ADAPTER_VIOLATION, problem, "a program", "none") from error
     command = RunningCommand(name, trial, process)
     trial.wire.event(name, "started")
     async with trio.open_nursery() as nursery:

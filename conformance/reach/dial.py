@@ -29,6 +29,7 @@ class Unreachable(DsdpError, Gone):
     """The node under test does not respond at its address, so no further case can run."""
 
     def __init__(self, text: str, *, timed: bool = False) -> None:
+        """:param timed: whether the failure is a timeout."""
         Gone.__init__(self, text, timed=timed)
 
 
@@ -58,6 +59,7 @@ class Dial:
 
     @property
     def address(self) -> str:
+        """The address as HOST:PORT or [IPV6]:PORT."""
         return written(self.host, self.port)
 
     async def tcp(self, seconds: float = CONNECT_SECONDS) -> trio.SocketStream:
@@ -86,6 +88,8 @@ class Dial:
         version: ssl.TLSVersion | None = None,
     ) -> trio.SSLStream[trio.SocketStream]:
         """Connect as ``identity`` and complete the TLS handshake, as far as a dialer can tell (clause T-8).
+
+        :param show: whether to present the client certificate.
 
         Raises :class:`Unreachable`, :class:`Refused`.
         """

@@ -6,11 +6,11 @@ from typing import Any
 
 from conformance.reach.process import SHOWN_STDERR, START_SECONDS, Answer, DoorBroken, DoorSilent, Process
 from conformance.trial import STEP_SECONDS, Trial
-from conformance.verdict import DOOR, Failed, Unsupported
+from conformance.verdict import DOOR as ADAPTER_VIOLATION, Failed, Unsupported
 
 
 class ExecClient:
-    """The handle through which a level 1 or 2 case calls the implementation under test."""
+    """The handle through which a case without a live node (level 1 or 2) calls the implementation under test."""
 
     def __init__(self, process: Process, trial: Trial, seconds: float = STEP_SECONDS) -> None:
         self.process = process
@@ -24,7 +24,7 @@ class ExecClient:
         """
         starts, fresh = self.process.starts, not self.process.running
         try:
-            if fresh and self.trial.again:
+            if fresh and self.trial.again:  # The case is being retried.
                 # A timeout killed the process. Allow the long timeout for its restart only, not for the request.
                 self.process.ask({"verb": "describe"}, self.seconds(fresh))
                 fresh = False
@@ -32,7 +32,7 @@ class ExecClient:
         except DoorBroken as error:
             for line in list(self.process.stderr)[-SHOWN_STDERR:]:
                 self.trial.note(f"stderr: {line}")
-            raise Failed(DOOR, str(error), "an answer", "none", timed=isinstance(error, DoorSilent)) from error
+            raise Failed(ADAPTER_VIOLATION, str(error), "an answer", "none", timed=isinstance(error, DoorSilent)) from error
         if self.process.starts > starts and starts:
             self.trial.note("the implementation was restarted")
         if answer.unsupported is not None:
@@ -40,11 +40,11 @@ class ExecClient:
         if answer.refusal is not None and answer.refusal.layer == "internal":
             for line in list(self.process.stderr)[-SHOWN_STDERR:]:
                 self.trial.note(f"stderr: {line}")
-            raise Failed(DOOR, f"{verb}: internal error: {answer.refusal.text}", "an answer", str(answer.refusal))
+            raise Failed(ADAPTER_VIOLATION, f"{verb}: internal error: {answer.refusal.text}", "an answer", str(answer.refusal))
         return answer
 
     def allow(self, seconds: float) -> None:
-        """Raise the response timeout for the rest of this case to at least ``seconds``, before `--patience`."""
+        """Raise the response timeout for the rest of this case to at least ``seconds``, before it is scaled."""
         self._seconds = max(self._seconds, seconds)
 
     def seconds(self, fresh: bool = False) -> float:

@@ -18,6 +18,7 @@ MAX_IN_FLIGHT_S = 5.0
 class ObservedChannel:
     """One observed channel, which connects two roles for one session.
 
+    :param told: the message that opened the channel.
     :param lead: the leader's state for the session, or None for a client that resumes at a voter.
     """
 
@@ -27,7 +28,7 @@ class ObservedChannel:
     def __init__(self, told: Observation, lead: LeaderSession | None) -> None:
         self.link = told.link
         self.number = told.channel
-        self.opener, self.answerer = told.by, told.to
+        self.opener, self.answerer = told.by, told.to  # sender and receiver
         self.opening: Any = told.message
         self.opened_at = told.at
         self.lead = lead
@@ -37,7 +38,7 @@ class ObservedChannel:
         self.void = False
         """Set after a violation. Nothing that follows on this channel is reported."""
         if lead is not None:
-            lead.seats.append(self)
+            lead.seats.append(self)  # Register as one of the session's channels.
 
     @property
     def open(self) -> bool:
@@ -84,8 +85,9 @@ class ObservedChannel:
         yield from ()
 
     def _check_after_close(self, event: Observation) -> None:
-        long = event.at > self.closed_at + MAX_IN_FLIGHT_S * self.link.referee.slowness()
-        if self.link.sound and (long or self.link.has_read(event.by, self.closed_at, event.at)):
+        """Raise a violation if the link is reliable and the sender must have known that the channel is closed."""
+        too_late = event.at > self.closed_at + MAX_IN_FLIGHT_S * self.link.referee.slowness()
+        if self.link.sound and (too_late or self.link.has_read(event.by, self.closed_at, event.at)):
             name, seconds = name_of(type(event.message)), event.at - self.closed_at
             raise Broken("CH-8", event.by, f"{name} on a channel that has been closed for {seconds:.1f} s", timed=True)
 

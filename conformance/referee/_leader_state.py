@@ -29,6 +29,7 @@ def _hash_prompt(contract: Contract) -> PrefixChain:
 
 
 def prompt_of(contract: Contract) -> PrefixChain:
+    """Return a new hash chain over the contract's prompt."""
     return _hash_prompt(contract).copy()
 
 
@@ -61,7 +62,10 @@ class Stream:
     """The committed finish reason, as reported by a leader or voter."""
 
     def deliver(self, base: int, tokens: Tokens, told: Observation, clause: str) -> None:
-        """Record a BLOCK. Raise Broken if it contradicts tokens that any client received (clauses K-4, Q-51)."""
+        """Record the observed BLOCK ``told``, whose tokens start at position ``base``.
+
+        Raise Broken if it contradicts tokens that any client received (clauses K-4, Q-51).
+        """
         known = self.sent.tokens_from(base)[: len(tokens)] if base <= self.sent.position else ()
         if known != tokens[: len(known)]:
             problem = f"a BLOCK at position {base} contradicts tokens that a client was sent earlier"
@@ -77,6 +81,7 @@ class LeaderSession:
     leader: Party
     stream: Stream
     slowness: Callable[[], float]
+    """Returns the current multiplier for all time limits."""
     view: int = 0
     verified: PrefixChain = field(init=False)
     """The prompt plus all tokens that verifiers returned to this leader."""
@@ -150,6 +155,7 @@ class LeaderSession:
         return False
 
     def end(self, at: float, why: str, clause: str = "L-13", told: Observation | None = None) -> None:
+        """Record the first reason that obliges the leader to release the session's peers."""
         if not self.over:
             self.over, self.over_by, self.over_at, self.over_told = why, clause, at, told
 
@@ -160,8 +166,8 @@ class LeaderSession:
 
     def is_over(self, now: float) -> bool:
         """Return whether the leader must know by ``now`` that it has to release the session's peers."""
-        told = self.over_told
-        read = told is not None and told.link.has_read(told.to, told.at, now)
+        event = self.over_told
+        read = event is not None and event.link.has_read(event.to, event.at, now)
         return bool(self.over) and (read or now > self.over_at + SLACK * self.slowness())
 
     def verdict(self, base: int, tokens: Tokens, finish: int | None) -> None:

@@ -17,6 +17,8 @@ from dsdproto.wire.schema import SPECS
 
 @dataclass
 class _Violation:
+    """A mock peer's message, the rule that it broke, and whether the node responded with ERROR."""
+
     told: Observation
     broken: Broken
     refused: bool = False
@@ -27,7 +29,7 @@ class MockAudit:
 
     def __init__(self) -> None:
         self.subject: tuple[str, ...] = ()
-        """The clauses that the case tests. It may break those of a plane, but not contradict HELLO unannounced."""
+        """The clauses that the case tests. Mocks may violate these, but contradicting HELLO still needs `allow`."""
         self._allowed: set[str] = set()
         self._violations: list[_Violation] = []
 
@@ -45,6 +47,7 @@ class MockAudit:
             self._violations.remove(violation)
 
     def observe_error(self, event: Observation) -> None:
+        """Mark the violations to which this ERROR responds."""
         for violation in self._in_scope(event.link, event.channel):
             violation.refused |= violation.told.to is event.by
 

@@ -1,6 +1,4 @@
-"""The referee's vote tally for a view (a leader's term), and what each voter must remember (clauses Q-34, Q-60).
-`Observation` is an observed message, `run[1]` identifies a process instance, and a `sound` link was never cut or held.
-"""
+"""The referee's vote tally for a view (a leader's term), and what each voter must remember (clauses Q-34, Q-60)."""
 
 from __future__ import annotations
 
@@ -43,14 +41,16 @@ class Ballot:
 
     def below(self, view: int, told: Observation) -> bool:
         """Return whether ``view`` is below the promised view, allowing for reordering between links."""
-        slack = SLACK * told.link.referee.slowness()
-        return view < self.promised and told.link.sound and told.at > self.promised_at + slack
+        tolerance_s = SLACK * told.link.referee.slowness()
+        # Timing proves nothing on a link that may have lost or delayed data.
+        return view < self.promised and told.link.sound and told.at > self.promised_at + tolerance_s
 
     def learn(self, told: Observation, position: int, ended: bool) -> None:
-        run = told.to.run[1]
-        self.committed[run] = max(self.committed.get(run, 0), position)
+        """Record that a COMMIT gave this instance of the voter a committed position, and perhaps the stream's end."""
+        instance = told.to.run[1]
+        self.committed[instance] = max(self.committed.get(instance, 0), position)
         if ended:
-            self.over.setdefault(run, (told.at, told.link, told.to))
+            self.over.setdefault(instance, (told.at, told.link, told.to))
 
     def leads_to_the_end(self, told: Observation) -> None:
         """Record that the leader on the voter's own node announced the committed end."""
@@ -71,13 +71,15 @@ class Ballot:
     def check_served(self, position: int, told: Observation) -> None:
         """Raise Broken if the voter sent a BLOCK up to ``position`` without knowing that it is committed."""
         max_committed = max(self.committed.values(), default=0)
-        if told.by.whole and self.all_heard and position > max_committed:
+        if told.by.whole and self.all_heard and position > max_committed:  # Requires seeing all of its links.
             problem = "a voter delivered tokens that no leader announced to it as committed"
             raise Broken("Q-51", told.by, problem, f"up to {max_committed}", position)
 
 
 @dataclass(frozen=True, slots=True)
 class Proposed:
+    """A block from PREPARE: its end position, prefix digest and finish reason."""
+
     end: int
     digest: bytes
     finish: int | None

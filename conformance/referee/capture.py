@@ -24,20 +24,22 @@ class NoCapture(DsdpError):
 def of_transcript(transcript: dict[str, Any]) -> Referee:
     """Check one node's transcript. Raise KeyError, ValueError or TypeError if it is malformed."""
     referee = Referee()
+    # Violations by all nodes are reported, but only the recorder has all of its links in the transcript.
     recorder = Party(f"recorder {transcript['recorder'][:8]}", judged=True, whole=True)
     links: list[Link] = []
     for number, connection in enumerate(transcript["connections"]):
         peer = Party(f"peer {connection['peer'][:8]}", judged=True)
-        mine = connection["side"] == "dialer"
-        links.append(referee.link(f"connection {number}", *((recorder, peer) if mine else (peer, recorder))))
+        recorder_dialed = connection["side"] == "dialer"
+        links.append(referee.link(f"connection {number}", *((recorder, peer) if recorder_dialed else (peer, recorder))))
     for index, (number, direction, data, *at) in enumerate(transcript["steps"]):
         seconds = float(at[0]) if at else index * STEP
         link = links[number]
         if direction == "lost":
             link.end(seconds)
         else:
+            # `parties[True]` is the dialer, so the second argument says whether the dialer sent the data.
             link.feed(seconds, (direction == "out") == (link.parties[True] is recorder), bytes.fromhex(data))
-    referee.weigh(inf)
+    referee.weigh(inf)  # Resolve all tentative violations.
     return referee
 
 
@@ -55,10 +57,10 @@ def of_wire(wire: list[dict[str, Any]]) -> Referee:
                 links[name] = referee.link(name, *ends)
             elif name in links and text.startswith(("closed by", "broken off", "the suite hangs up")):
                 links[name].end(entry["t"])
-        elif name in links and not entry["door"]:
+        elif name in links and not entry["door"]:  # Skip the test adapter's control traffic.
             link = links[name]
             if entry["size"] > len(entry["hex"]) // 2:
-                link.spoil()  # The log entry is truncated.
+                link.spoil()  # Stop checking the link, because the log entry is truncated.
             by_node = entry["direction"] == "received"
             link.feed(entry["t"], by_node == (link.parties[True] is node), bytes.fromhex(entry["hex"]))
     referee.weigh(inf)

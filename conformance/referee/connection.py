@@ -20,6 +20,7 @@ from dsdproto.wire.messages import Error, Goodbye, Hello, Ready
 from dsdproto.wire.schema import MESSAGES, SPECS
 
 HANDSHAKE_MAX = 65536
+"""Maximum payload of HELLO and READY, in bytes (clause F-2)."""
 
 
 class ConnectionChecker:
@@ -55,7 +56,7 @@ class ConnectionChecker:
             self._check_frame(frame, message)
         except PeerError as error:
             name = name_of(MESSAGES[frame.type]) if frame.type in MESSAGES else f"type {frame.type:#04x}"
-            self._violated(error.clause, f"the node sent a {name} that must be refused: {error.text}", frame)
+            self._record_violation(error.clause, f"the node sent a {name} that must be refused: {error.text}", frame)
             raise
         return message
 
@@ -80,7 +81,7 @@ class ConnectionChecker:
         """Record a legal message sent by this side."""
         self._track_channel(channel, message, mine=True)
 
-    def _violated(self, clause: str, problem: str, frame: Frame) -> None:
+    def _record_violation(self, clause: str, problem: str, frame: Frame) -> None:
         if self.violation is None:
             got = encode_frame(*frame)[:64]
             self.violation = Wrong(clause, f"{self.name}: {problem}", "", got)
@@ -88,27 +89,27 @@ class ConnectionChecker:
     def _check_frame(self, frame: Frame, message: Any) -> None:
         channel, kind = frame.channel, type(message)
         if self.hello is not None and len(frame.payload) > self.hello.limits.max_payload:
-            self._violated("F-2", f"a payload of {len(frame.payload)} bytes exceeds this peer's max_payload", frame)
+            self._record_violation("F-2", f"a payload of {len(frame.payload)} bytes exceeds this peer's max_payload", frame)
         if self.left:
-            self._violated("C-1", "a frame follows GOODBYE or the ERROR that ended the connection", frame)
+            self._record_violation("C-1", "a frame follows GOODBYE or the ERROR that ended the connection", frame)
             return
         if message is None:
             legal = frame.type in GREASE_TYPES or frame.type in PRIVATE_TYPES
             if not legal:
-                self._violated("R-2", f"frame type {frame.type:#04x} is neither assigned, private nor grease", frame)
+                self._record_violation("R-2", f"frame type {frame.type:#04x} is neither assigned, private nor grease", frame)
             elif frame.type in GREASE_TYPES and channel != 0:
-                self._violated("R-10", "grease on a channel other than 0", frame)
+                self._record_violation("R-10", "grease on a channel other than 0", frame)
             if not self._ready:
-                self._violated("C-4", "an unknown type before READY", frame)
+                self._record_violation("C-4", "an unknown type before READY", frame)
             payload_item(frame)
             return
         for used in unassigned(frame, message, self.their.roles if self.their else ()):
-            self._violated("R-2", f"{used} is neither assigned, private nor grease", frame)
+            self._record_violation("R-2", f"{used} is neither assigned, private nor grease", frame)
         handshake = kind in (Hello, Ready)
         if handshake and len(frame.payload) > HANDSHAKE_MAX:
-            self._violated("F-2", f"a payload of {len(frame.payload)} bytes in the handshake", frame)
+            self._record_violation("F-2", f"a payload of {len(frame.payload)} bytes in the handshake", frame)
         if handshake == self._ready and not isinstance(message, Error):
-            self._violated("C-4" if not handshake else "C-2", f"{name_of(kind)} is out of order", frame)
+            self._record_violation("C-4" if not handshake else "C-2", f"{name_of(kind)} is out of order", frame)
         self._ready |= kind is Ready
         if kind is Ready and self.hello is not None and self.their is not None:
             self.agree()
@@ -120,12 +121,12 @@ class ConnectionChecker:
             self.channels.close(channel)
             return
         if (SPECS[kind].plane == "connection") != (channel == 0):
-            self._violated("CH-3", f"{name_of(kind)} on channel {channel}", frame)
+            self._record_violation("CH-3", f"{name_of(kind)} on channel {channel}", frame)
             return
         if channel == 0 or channel in self.wild:
             return
         if channel in self._closed_by_node:
-            self._violated("CH-8", f"{name_of(kind)} on a channel that its sender has closed", frame)
+            self._record_violation("CH-8", f"{name_of(kind)} on a channel that its sender has closed", frame)
             return
         if kind in OPENING:
             self.channels.check_number(channel, sender_is_me=False)
@@ -138,14 +139,14 @@ class ConnectionChecker:
             if closing:
                 self._closed_by_node.add(channel)
         elif not self.channels.is_closed(channel):
-            self._violated("CH-4", f"{name_of(kind)} on channel {channel}, which was never opened", frame)
+            self._record_violation("CH-4", f"{name_of(kind)} on channel {channel}, which was never opened", frame)
             return
         needed = FEATURE_MESSAGES.get(kind)
         if needed is not None and int(needed) not in self.features:
-            self._violated("C-17", f"{name_of(kind)} without the feature {needed.name}", frame)
+            self._record_violation("C-17", f"{name_of(kind)} without the feature {needed.name}", frame)
         for field, feature in FEATURE_FIELDS.get(kind, ()):
             if attrgetter(field)(message) is not None and int(feature) not in self.features:
-                self._violated("C-10", f"{name_of(kind)}.{field} without the feature {feature.name}", frame)
+                self._record_violation("C-10", f"{name_of(kind)}.{field} without the feature {feature.name}", frame)
 
     def _check_roles(self, kind: type, frame: Frame) -> None:
         plane = OPENING[kind]
@@ -154,11 +155,11 @@ class ConnectionChecker:
             answerer = Role.VERIFIER if Role.VERIFIER in self.hello.roles else answerer  # clause PF-6
         for role, hello in ((plane.opener, self.their), (answerer, self.hello)):
             if hello is not None and role not in hello.roles:
-                self._violated(
+                self._record_violation(
                     "C-9", f"{name_of(kind)} on a link where one side lacks the role {Role(role).name.lower()}", frame
                 )
         if self.hello is not None and self.channels.opened_by(False) >= self.hello.limits.max_channels:
-            self._violated("CH-5", f"{name_of(kind)} exceeds this peer's max_channels", frame)
+            self._record_violation("CH-5", f"{name_of(kind)} exceeds this peer's max_channels", frame)
 
     def _track_channel(self, channel: int, message: Any, *, mine: bool) -> None:
         kind = type(message)

@@ -30,6 +30,7 @@ class ClientChannel(ObservedChannel):
     def __init__(self, told: Observation, lead: LeaderSession) -> None:
         self.position = len(told.message.contract.prompt)
         self.wants_end = False
+        """Whether the client has sent CLOSE."""
         self.known: dict[int, bytes] = {}
         """Node ids of drafters, by drafter number."""
         super().__init__(told, lead)
@@ -39,113 +40,115 @@ class ClientChannel(ObservedChannel):
         return self.opening.contract.commit_profile == CommitProfile.QUORUM
 
     def take(self, told: Observation) -> None:
+        """Check an observed message against the session plane's rules. Raise Broken on a violation."""
         match told.message:
             case Opened() as opened:
-                self._opened(opened, told)
+                self._check_opened(opened, told)
             case Block() as block:
-                self._block(block, told)
+                self._check_block(block, told)
             case End() as end:
-                self._end(end, told)
+                self._check_end(end, told)
             case Close():
                 self.wants_end = True
 
-    def _opened(self, opened: Opened, told: Observation) -> None:
-        lead, contract = self.lead, self.opening.contract
-        assert lead is not None
+    def _check_opened(self, opened: Opened, event: Observation) -> None:
+        session, contract = self.lead, self.opening.contract
+        assert session is not None
         self.answered = True
         if opened.position != self.position:
-            raise Broken("S-7", told.by, "`position` of OPENED is not the end of the prompt", self.position)
+            raise Broken("S-7", event.by, "`position` of OPENED is not the end of the prompt", self.position)
         if contract.model not in ("", opened.model) or contract.profile not in (None, opened.profile):
             problem = "OPENED names a different model or numeric profile than the client requested"
-            raise Broken("S-14", told.by, problem, contract.model)
+            raise Broken("S-14", event.by, problem, contract.model)
         if (opened.group is not None) != self.quorum or (opened.view is not None) != self.quorum:
             problem = "OPENED must have `group` and `view` if and only if the commit profile is `quorum`"
-            raise Broken("Q-1", told.by, problem)
+            raise Broken("Q-1", event.by, problem)
         if opened.group is not None:
             members = members_of(opened.group)
-            if members[0] != told.by.node or len(set(members)) != len(members) or len(members) % 2 == 0:
+            if members[0] != event.by.node or len(set(members)) != len(members) or len(members) % 2 == 0:
                 problem = "the group is not an odd number of distinct nodes with the leader first"
-                raise Broken("Q-1", told.by, problem, "", [each.hex()[:8] for each in members])
+                raise Broken("Q-1", event.by, problem, "", [each.hex()[:8] for each in members])
+        # OPENED must match one verifier's ASSIGNED. This is checked only if all verifier traffic is observed.
         verifiers = [
-            channel for channel in lead.seats if isinstance(channel, VerifyChannel) and channel.assigned is not None
+            channel for channel in session.seats if isinstance(channel, VerifyChannel) and channel.assigned is not None
         ]
         sources = [
             (channel.assigned.model, channel.assigned.profile) for channel in verifiers if channel.assigned is not None
         ]
-        if lead.watched and (opened.model, opened.profile) not in sources:
+        if session.watched and (opened.model, opened.profile) not in sources:
             problem = "OPENED names a target model (name and numeric profile) that none of the session's verifiers runs"
-            raise Broken("S-14", told.by, problem, sources, (opened.model, opened.profile))
+            raise Broken("S-14", event.by, problem, sources, (opened.model, opened.profile))
         texts = [channel.assigned.profile_text for channel in verifiers if channel.assigned is not None]
-        if lead.watched and not self.quorum and opened.profile_text not in texts:
+        if session.watched and not self.quorum and opened.profile_text not in texts:
             problem = (
                 "OPENED describes the weights, dtype and kernels (`profile_text`) differently than the verifier did"
             )
-            raise Broken("S-16", told.by, problem, texts, opened.profile_text)
-        lead.opened, lead.opened_at, lead.target = opened, told.at, (opened.model, opened.profile)
+            raise Broken("S-16", event.by, problem, texts, opened.profile_text)
+        session.opened, session.opened_at, session.target = opened, event.at, (opened.model, opened.profile)
 
-    def _block(self, block: Block, told: Observation) -> None:
-        lead, contract = self.lead, self.opening.contract
-        assert lead is not None
+    def _check_block(self, block: Block, event: Observation) -> None:
+        session, contract = self.lead, self.opening.contract
+        assert session is not None
         if not self.answered:
-            raise Broken("CH-7", told.by, "BLOCK before OPENED")
+            raise Broken("CH-7", event.by, "BLOCK before OPENED")
         if block.position != self.position:
-            raise Broken("S-8", told.by, "a BLOCK does not start where the previous one ended", self.position)
+            raise Broken("S-8", event.by, "a BLOCK does not start where the previous one ended", self.position)
         if max(block.tokens) >= contract.vocabulary_size:
-            raise Broken("S-8", told.by, "BLOCK has a token outside the vocabulary", contract.vocabulary_size)
-        lead.say(block.position, block.tokens, told, "S-8", "BLOCK")
+            raise Broken("S-8", event.by, "BLOCK has a token outside the vocabulary", contract.vocabulary_size)
+        session.say(block.position, block.tokens, event, "S-8", "BLOCK")  # Must match the verified prefix.
         for number, token in enumerate(block.tokens[:-1], 1):
             if finish_of(contract, block.position + number, token) is not None:
-                raise Broken("S-8", told.by, "a BLOCK continues after the token that ended the stream", "", token)
+                raise Broken("S-8", event.by, "a BLOCK continues after the token that ended the stream", "", token)
         self.position += len(block.tokens)
         if self.quorum:
-            CommitChannel.check_committed(lead, self.position, told)
-        lead.stream.deliver(block.position, block.tokens, told, "K-4")
+            CommitChannel.check_committed(session, self.position, event)
+        session.stream.deliver(block.position, block.tokens, event, "K-4")
         if (block.logprobs is None) != (self.opening.logprobs is None):
-            raise Broken("S-23", told.by, "a BLOCK must have `logprobs` if and only if OPEN requested them")
-        self._origins(block, lead, told)
+            raise Broken("S-23", event.by, "a BLOCK must have `logprobs` if and only if OPEN requested them")
+        self._check_origins(block, session, event)
 
-    def _origins(self, block: Block, lead: LeaderSession, told: Observation) -> None:
+    def _check_origins(self, block: Block, session: LeaderSession, event: Observation) -> None:
         """Check that each token was proposed by the drafter that `origins` credits (clauses S-18, TRIE-12)."""
         for entry in block.drafters or ():
             if self.known.setdefault(entry.number, entry.node_id) != entry.node_id:
-                raise Broken("S-18", told.by, f"BLOCK reuses drafter number {entry.number} for another drafter")
-        if not lead.leader.whole:
+                raise Broken("S-18", event.by, f"BLOCK reuses drafter number {entry.number} for another drafter")
+        if not session.leader.whole:
             return
-        channels = [channel for channel in lead.seats if isinstance(channel, DraftChannel | VerifyChannel)]
+        channels = [channel for channel in session.seats if isinstance(channel, DraftChannel | VerifyChannel)]
         for at, number in enumerate(block.origins or b"", block.position):
             if not number:
                 continue
             node = self.known.get(number)
             if node is None:
-                raise Broken("S-18", told.by, f"`origins` uses number {number}, which `drafters` did not announce")
+                raise Broken("S-18", event.by, f"`origins` uses number {number}, which `drafters` did not announce")
             of_drafter = [channel for channel in channels if channel.answerer.node == node]
-            if node != lead.leader.node and not any(channel.proposed(lead.verified, at) for channel in of_drafter):
+            if node != session.leader.node and not any(channel.proposed(session.verified, at) for channel in of_drafter):
                 problem = f"BLOCK's `origins` attributes the token at position {at} to a drafter that never proposed it"
-                raise Broken("S-18", told.by, problem, "", node.hex()[:8])
+                raise Broken("S-18", event.by, problem, "", node.hex()[:8])
 
-    def _end(self, end: End, told: Observation) -> None:
-        lead, contract = self.lead, self.opening.contract
-        assert lead is not None
-        if end.position != self.position or lead.verified.digest_at(self.position) != end.digest:
-            raise Broken("S-10", told.by, "END does not match the prefix formed by the blocks", self.position)
+    def _check_end(self, end: End, event: Observation) -> None:
+        session, contract = self.lead, self.opening.contract
+        assert session is not None
+        if end.position != self.position or session.verified.digest_at(self.position) != end.digest:
+            raise Broken("S-10", event.by, "END does not match the prefix formed by the blocks", self.position)
         closed = end.finish == Finish.CLOSED
         if closed and not self.wants_end:
-            raise Broken("S-9", told.by, "END says that the client closed the stream, which it did not")
-        members = len(members_of(lead.stream.group or b""))
+            raise Broken("S-9", event.by, "END says that the client closed the stream, which it did not")
+        members = len(members_of(session.stream.group or b""))
         # CLOSE before OPENED needs no vote, and a group of one votes without frames (clause Q-38).
-        needs_votes = self.quorum and lead.leader.whole and not (closed and (not self.answered or members < 2))
-        if needs_votes and not lead.count.ended(members):
-            raise Broken("Q-37", told.by, "END before a majority has voted for the end of the stream")
+        needs_votes = self.quorum and session.leader.whole and not (closed and (not self.answered or members < 2))
+        if needs_votes and not session.count.ended(members):
+            raise Broken("Q-37", event.by, "END before a majority has voted for the end of the stream")
         if closed:
             return
-        last = lead.verified.tokens_from(self.position - 1)[0]
-        assigned = [channel.assigned for channel in lead.seats if isinstance(channel, VerifyChannel)]
+        last = session.verified.tokens_from(self.position - 1)[0]
+        assigned = [channel.assigned for channel in session.seats if isinstance(channel, VerifyChannel)]
         max_context = min((each.max_context for each in assigned if each is not None), default=None)
         if max_context is None and end.finish == Finish.CONTEXT_FULL:
             return  # The verifier's traffic was not observed.
         wanted = finish_of(contract, self.position, last, max_context)
         if end.finish != wanted and self.position > len(contract.prompt):
-            raise Broken("S-9", told.by, "`finish` of END does not match the last token", wanted, end.finish)
+            raise Broken("S-9", event.by, "`finish` of END does not match the last token", wanted, end.finish)
 
     def ended(self, told: Observation | None) -> None:
         lead = self.lead
@@ -164,6 +167,7 @@ class ClientChannel(ObservedChannel):
     # ------------------------------------------------------------ pending obligations
 
     def owed(self) -> Iterator[Obligation]:
+        """Yield the messages that the leader still has to send."""
         lead = self.lead
         assert lead is not None
         if self.wants_end:
@@ -197,25 +201,25 @@ class ClientChannel(ObservedChannel):
             problem = f"the verifier is idle at position {lead.verified.position}, and VERIFY must be sent"
             yield self.due("L-6", self.answerer, problem, lead.verified.position)
 
-    def _quorum_obligations(self, lead: LeaderSession) -> Iterator[Obligation]:
+    def _quorum_obligations(self, session: LeaderSession) -> Iterator[Obligation]:
         """Yield the leader's obligations to send the client committed tokens and the end or failure of the stream."""
-        members = len(members_of(lead.stream.group or b""))
-        if lead.over:
-            yield self.due(lead.over_by, self.answerer, f"{lead.over}: the client must be notified")
-        elif members > 1 and self.position < lead.count.end(members):
+        members = len(members_of(session.stream.group or b""))
+        if session.over:
+            yield self.due(session.over_by, self.answerer, f"{session.over}: the client must be notified")
+        elif members > 1 and self.position < session.count.end(members):
             problem = (
-                f"a majority has voted up to position {lead.count.end(members)}, and the client must get the tokens"
+                f"a majority has voted up to position {session.count.end(members)}, and the client must get the tokens"
             )
             yield self.due("Q-35", self.answerer, problem, self.position)
-        elif members > 1 and lead.count.ended(members):
+        elif members > 1 and session.count.ended(members):
             yield self.due("Q-37", self.answerer, "a majority has voted for the end, and END must be sent")
 
-    def _unused_verifier(self, lead: LeaderSession) -> Party | None:
+    def _unused_verifier(self, session: LeaderSession) -> Party | None:
         """Return a suitable connected verifier that has not had this session yet, or None."""
-        had = {channel.link for channel in lead.seats if isinstance(channel, VerifyChannel)}
+        used_links = {channel.link for channel in session.seats if isinstance(channel, VerifyChannel)}
         for link in self.link.referee.links:
-            party = link.parties[link.parties[0].node == lead.leader.node]
-            if link.open and link.sound and not link.spoiled and link not in had and lead.suits(party):
+            party = link.parties[link.parties[0].node == session.leader.node]
+            if link.open and link.sound and not link.spoiled and link not in used_links and session.suits(party):
                 return party
         return None
 
@@ -245,50 +249,51 @@ class ResumeChannel(ObservedChannel):
     def take(self, told: Observation) -> None:
         match told.message:
             case Opened() as opened:
-                self._opened(opened, told)
+                self._check_opened(opened, told)
             case Block() as block:
-                self._block(block, told)
+                self._check_block(block, told)
             case End() as end:
-                self._end(end, told)
+                self._check_end(end, told)
             case Close():
                 self.wants_end = True
 
-    def _opened(self, opened: Opened, told: Observation) -> None:
+    def _check_opened(self, opened: Opened, event: Observation) -> None:
         self.answered = True
         if opened.position != self.position:
-            raise Broken("Q-50", told.by, "`position` of OPENED is not that of RESUME", self.position, opened.position)
+            raise Broken("Q-50", event.by, "`position` of OPENED is not that of RESUME", self.position, opened.position)
         if opened.group is None or opened.view is None:
-            raise Broken("Q-50", told.by, "OPENED from a voter must have `group` and `view`")
+            raise Broken("Q-50", event.by, "OPENED from a voter must have `group` and `view`")
         if self.stream is not None and self.stream.group not in (None, opened.group):
-            raise Broken("Q-50", told.by, "the group in a voter's OPENED differs from the session's original group")
-        if self.ballot is not None and self.ballot.below(opened.view, told):
+            raise Broken("Q-50", event.by, "the group in a voter's OPENED differs from the session's original group")
+        if self.ballot is not None and self.ballot.below(opened.view, event):
             problem = "a voter's OPENED has an older election term (`view`) than the one that the voter has promised"
-            raise Broken("Q-50", told.by, problem, self.ballot.promised, opened.view, timed=True)
+            raise Broken("Q-50", event.by, problem, self.ballot.promised, opened.view, timed=True)
         self.target = opened.model, opened.profile
 
-    def _block(self, block: Block, told: Observation) -> None:
+    def _check_block(self, block: Block, event: Observation) -> None:
         if not self.answered:
-            raise Broken("CH-7", told.by, "BLOCK before OPENED")
+            raise Broken("CH-7", event.by, "BLOCK before OPENED")
         if block.position != self.position:
-            raise Broken("S-8", told.by, "a BLOCK does not start where the previous one ended", self.position)
+            raise Broken("S-8", event.by, "a BLOCK does not start where the previous one ended", self.position)
         if block.origins is not None or block.drafters is not None:
-            raise Broken("Q-54", told.by, "a voter sent a BLOCK with `origins`")
+            raise Broken("Q-54", event.by, "a voter sent a BLOCK with `origins`")
         if self.stream is not None:
-            self.stream.deliver(block.position, block.tokens, told, "Q-51")
+            self.stream.deliver(block.position, block.tokens, event, "Q-51")
         self.position += len(block.tokens)
         if self.ballot is not None:
-            self.ballot.check_served(self.position, told)
+            self.ballot.check_served(self.position, event)
 
-    def _end(self, end: End, told: Observation) -> None:
+    def _check_end(self, end: End, event: Observation) -> None:
         if end.stats is not None:
-            raise Broken("Q-54", told.by, "a voter sent END with `stats`")
+            raise Broken("Q-54", event.by, "a voter sent END with `stats`")
         if end.position != self.position:
-            raise Broken("S-10", told.by, "END does not match the prefix formed by the blocks", self.position)
+            raise Broken("S-10", event.by, "END does not match the prefix formed by the blocks", self.position)
         known = self.stream is not None and self.position <= self.stream.sent.position
         if known and self.stream is not None and end.digest != self.stream.sent.digest_at(self.position):
-            raise Broken("S-10", told.by, "the digest in END does not match the blocks")
+            raise Broken("S-10", event.by, "the digest in END does not match the blocks")
 
     def owed(self) -> Iterator[Obligation]:
+        """Yield the messages that the voter still has to send."""
         if self.wants_end:
             yield self.due("Q-54", self.answerer, "CLOSE has to be answered with END")
         elif self.ballot is not None and self.link.sound:

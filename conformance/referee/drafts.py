@@ -1,7 +1,4 @@
-"""Referee rules for the draft plane (SPEC.md, section 12), between a leader and a drafter.
-
-Tokens that the leader announces are checked against the verified prefix by `LeaderSession.say`.
-"""
+"""Referee rules for the draft plane (SPEC.md, section 12), between a leader and a drafter."""
 
 from __future__ import annotations
 
@@ -42,39 +39,43 @@ class DraftChannel(ObservedChannel):
         self.named: dict[bytes, Node] = {}
         """Draft tree nodes by short digest."""
         self.credits = [(told.at, told.message.credit)]
+        """Each credit that the leader granted, as (time, credit)."""
         super().__init__(told, lead)
 
     def begin(self, told: Observation) -> None:
-        message, lead = self.opening, self.lead
-        assert lead is not None
-        lead.goes_to(told)
-        others = [
+        """Check the observed ATTACH against the session's other draft channels. Raise Broken on a violation."""
+        message, session = self.opening, self.lead
+        assert session is not None
+        session.goes_to(told)  # Check that the leader may add a worker to this session now.
+        other_drafters = [
             channel
-            for channel in lead.seats
+            for channel in session.seats
             if isinstance(channel, DraftChannel) and channel.open and channel is not self
         ]
-        twice = [channel for channel in others if channel.answerer.node == self.answerer.node]
-        if twice:
+        duplicates = [channel for channel in other_drafters if channel.answerer.node == self.answerer.node]
+        if duplicates:  # Only tentative, because a DETACH on another link may be observed late.
             broken = Broken("L-12", told.by, "a drafter is attached twice to one session")
-            told.link.referee.suspect(told, broken, lambda: self._exceeds_limit(twice, 0))
+            told.link.referee.suspect(told, broken, lambda: self._exceeds_limit(duplicates, 0))
         if any(
             channel.left_over(self.link)
-            for channel in lead.seats
+            for channel in session.seats
             if isinstance(channel, DraftChannel) and channel is not self
         ):
             raise Broken("D-13", told.by, "a drafter that left the session was reattached over the same link")
-        limit = lead.stream.max_drafters
-        if limit is not None and len(others) >= limit:
+        limit = session.stream.max_drafters
+        if limit is not None and len(other_drafters) >= limit:
             problem = "more drafters are attached to a session than its client allows"
-            broken = Broken("ROLE-1", told.by, problem, f"{limit} at most", len(others) + 1)
-            told.link.referee.suspect(told, broken, lambda: self._exceeds_limit(others, limit - 1))
-        lead.say(len(lead.contract.prompt), message.committed, told, "L-12", "`committed` of ATTACH")
+            broken = Broken("ROLE-1", told.by, problem, f"{limit} at most", len(other_drafters) + 1)
+            told.link.referee.suspect(told, broken, lambda: self._exceeds_limit(other_drafters, limit - 1))
+        # The announced tokens must match the verified prefix.
+        session.say(len(session.contract.prompt), message.committed, told, "L-12", "`committed` of ATTACH")
         self.announced.extend(message.committed)
 
-    def _exceeds_limit(self, others: list[DraftChannel], limit: int) -> bool:
-        """Return whether more than ``limit`` of ``others`` were still attached when this channel opened."""
+    def _exceeds_limit(self, other_drafters: list[DraftChannel], limit: int) -> bool:
+        """Return whether more than ``limit`` of ``other_drafters`` were still attached when this channel opened."""
         until = self.opened_at + SLACK * self.link.referee.slowness()
-        attached = [channel for channel in others if channel.link.sound and (channel.open or channel.closed_at > until)]
+        # Ignore links that may have lost data, and report nothing after an earlier violation.
+        attached = [channel for channel in other_drafters if channel.link.sound and (channel.open or channel.closed_at > until)]
         return self.fair and len(attached) > limit
 
     def left_over(self, link: LinkView) -> bool:
@@ -82,6 +83,7 @@ class DraftChannel(ObservedChannel):
         return self.link is link and self.closed and self.answered and not link.ended
 
     def take(self, told: Observation) -> None:
+        """Check an observed message against the draft plane's rules."""
         match told.message:
             case Attached():
                 self.answered = True
@@ -92,34 +94,34 @@ class DraftChannel(ObservedChannel):
 
     # ------------------------------------------------------------ the drafter
 
-    def _propose(self, propose: Propose, told: Observation) -> None:
+    def _propose(self, propose: Propose, event: Observation) -> None:
         parents = tuple(range(len(propose.tokens))) if propose.parents is None else tuple(propose.parents)
-        base = self._base(propose, told)
+        base = self._base(propose, event)
         if any(token >= self.opening.contract.vocabulary_size for token in propose.tokens):
-            raise Broken("D-4", told.by, "PROPOSE has a token outside the vocabulary")
+            raise Broken("D-4", event.by, "PROPOSE has a token outside the vocabulary")
         if len(set(zip(parents, propose.tokens))) != len(parents):
-            raise Broken("D-3", told.by, "PROPOSE has two sibling nodes with the same token")
-        made = [base]
+            raise Broken("D-3", event.by, "PROPOSE has two sibling nodes with the same token")
+        tree = [base]
         for token, parent in zip(propose.tokens, parents):
-            above = made[parent]
-            node = Node(above.position + 1, extend_digest(above.digest, token), token, above)
+            parent_node = tree[parent]
+            node = Node(parent_node.position + 1, extend_digest(parent_node.digest, token), token, parent_node)
             self.named.setdefault(node.digest[:16], node)
-            made.append(node)
-        self.nodes.update(enumerate(made[1:], self.drafted + 1))
+            tree.append(node)
+        self.nodes.update(enumerate(tree[1:], self.drafted + 1))
         self.drafted += len(propose.tokens)
         self._prune()
-        outstanding, credit = self.outstanding, self._credit(told.at)
+        outstanding, credit = self.outstanding, self._credit(event.at)
         if outstanding > credit:
             problem = f"a drafter has {outstanding} unverified draft tokens, more than the leader's limit (credit)"
-            raise Broken("D-6", told.by, problem, f"{credit} at most, by its credit", outstanding, timed=True)
+            raise Broken("D-6", event.by, problem, f"{credit} at most, by its credit", outstanding, timed=True)
 
-    def _base(self, propose: Propose, told: Observation) -> Node:
+    def _base(self, propose: Propose, event: Observation) -> Node:
         if self.announced.names(propose.position, propose.base):
             return Node(propose.position, self.announced.digest_at(propose.position), 0, None)
         known = self.named.get(propose.base)
         if known is None or known.position != propose.position:
             problem = "PROPOSE builds on a prefix that was neither announced on this channel nor proposed earlier"
-            raise Broken("D-10", told.by, problem, "", (propose.position, propose.base))
+            raise Broken("D-10", event.by, problem, "", (propose.position, propose.base))
         return known
 
     def _credit(self, now: float) -> int:
@@ -159,7 +161,7 @@ class DraftChannel(ObservedChannel):
 
     # ------------------------------------------------------------ the leader
 
-    def _advance(self, advance: Advance, told: Observation) -> None:
+    def _advance(self, advance: Advance, event: Observation) -> None:
         path: Tokens = ()
         if advance.ref:
             node = self.nodes.get(advance.ref)
@@ -168,18 +170,18 @@ class DraftChannel(ObservedChannel):
                 problem = (
                     "ADVANCE's `ref` names none of this drafter's draft tokens that extend the last announced prefix"
                 )
-                raise Broken("D-7", told.by, problem, f"1 to {self.drafted}", advance.ref)
+                raise Broken("D-7", event.by, problem, f"1 to {self.drafted}", advance.ref)
             path = found
         path = (*path, *advance.tokens)
         if self.announced.position + len(path) != advance.position:
             problem = "ADVANCE's `position` is not the previous prefix length plus the tokens that it adds"
-            raise Broken("D-7", told.by, problem, self.announced.position + len(path), advance.position)
+            raise Broken("D-7", event.by, problem, self.announced.position + len(path), advance.position)
         assert self.lead is not None
-        self.lead.say(self.announced.position, path, told, "D-18", "ADVANCE")
+        self.lead.say(self.announced.position, path, event, "D-18", "ADVANCE")
         self.announced.extend(path)
         self._prune()
         if advance.credit is not None:
-            self.credits.append((told.at, advance.credit))
+            self.credits.append((event.at, advance.credit))
 
     def proposed(self, prefix: PrefixChain, position: int) -> bool:
         """Return whether this drafter proposed the token at ``position`` of ``prefix``, after the same tokens."""
@@ -188,13 +190,13 @@ class DraftChannel(ObservedChannel):
     # ------------------------------------------------------------ pending obligations
 
     def owed(self) -> Iterator[Obligation]:
-        lead = self.lead
-        assert lead is not None
-        if lead.over:
-            yield self.due(lead.over_by, self.opener, f"{lead.over}: the drafter has to be sent DETACH")
+        session = self.lead
+        assert session is not None
+        if session.over:
+            yield self.due(session.over_by, self.opener, f"{session.over}: the drafter has to be sent DETACH")
             return
         if not self.answered:
             yield self.due("D-14", self.answerer, "ATTACH has to be answered")
-        elif self.credits[-1][1] and self.announced.position < lead.verified.position and lead.finish is None:
-            problem = f"the prefix is verified up to {lead.verified.position}, and the drafter must be sent ADVANCE"
+        elif self.credits[-1][1] and self.announced.position < session.verified.position and session.finish is None:
+            problem = f"the prefix is verified up to {session.verified.position}, and the drafter must be sent ADVANCE"
             yield self.due("D-18", self.opener, problem, self.announced.position)

@@ -48,7 +48,7 @@ class ChannelView(Protocol):
     """
 
     @property
-    def fair(self) -> bool: ...
+    def fair(self) -> bool: ...  # Still checked, because no violation has affected it.
 
 
 class LinkView(Protocol):
@@ -57,17 +57,19 @@ class LinkView(Protocol):
     name: str
     parties: tuple[Party, Party]
     seats: dict[int, Any]
+    """Channels by number."""
     spoiled: bool
+    """Whether checking has stopped, such as after a connection-level violation."""
     ended: bool
 
     @property
     def referee(self) -> RefereeView: ...
     @property
-    def sound(self) -> bool: ...
+    def sound(self) -> bool: ...  # Reliable: no data may have been lost or delayed.
     @property
     def open(self) -> bool: ...
     @property
-    def runs(self) -> set[tuple[bytes, bytes]]: ...
+    def runs(self) -> set[tuple[bytes, bytes]]: ...  # Node id and instance of both ends.
     def has_read(self, party: Party, at: float, now: float) -> bool: ...
 
 
@@ -75,10 +77,13 @@ class RefereeView(Protocol):
     """The referee interface used by channels; see :class:`conformance.referee.Referee`."""
 
     slowness: Callable[[], float]
+    """Returns the current multiplier for all time limits."""
 
     @property
     def links(self) -> Sequence[LinkView]: ...
+    # Records a tentative violation, which is reported if `holds` is still true a little later.
     def suspect(self, told: Observation, broken: Broken, holds: Callable[[], bool]) -> None: ...
+    # Whether an earlier instance of this ENLIST's sender led the same view.
     def led_before(self, told: Observation) -> bool: ...
 
 

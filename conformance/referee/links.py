@@ -50,14 +50,14 @@ DUPLICATE_WINDOW_S = 1.0
 class _Referee(RefereeView, Protocol):
     """The referee interface to which a link reports."""
 
-    breaches: list[Breach]
+    breaches: list[Breach]  # confirmed violations
     mocks: MockAudit
-    suspicions: list[Suspicion]
-    left: list[Observation]
-    lawful: bool
+    suspicions: list[Suspicion]  # tentative violations
+    left: list[Observation]  # GOODBYE messages that are legal only if their sender is shutting down
+    lawful: bool  # whether all mock peers follow the rules
 
-    def weigh(self, now: float) -> None: ...
-    def open(self, told: Observation) -> None: ...
+    def weigh(self, now: float) -> None: ...  # Resolves the tentative violations whose grace period has expired.
+    def open(self, told: Observation) -> None: ...  # Starts tracking the channel that this message opens.
 
 
 class Link:
@@ -116,11 +116,11 @@ class Link:
             for frame in self._decoders[by_dialer].feed(data):
                 message = self._check_frame(at, by_dialer, frame) if self._checkers else decode_message(frame)
                 if audit and message is not None:
-                    told = Observation(
+                    event = Observation(
                         at, self, self.parties[by_dialer], self.parties[not by_dialer], frame.channel, message
                     )
-                    for broken in connection_violations(told, len(frame.payload)):
-                        self.referee.mocks.record(told, broken)
+                    for broken in connection_violations(event, len(frame.payload)):
+                        self.referee.mocks.record(event, broken)
                 self._dispatch(at, by_dialer, frame.channel, message, audit=audit)
         except PeerError:
             self.spoil()  # The receiver must refuse the frame, which is checked elsewhere.
@@ -165,93 +165,93 @@ class Link:
     def _dispatch(self, at: float, by_dialer: bool, channel: int, message: Any, *, audit: bool = False) -> None:
         if self.ended or self.spoiled or message is None:
             return
-        told = Observation(at, self, self.parties[by_dialer], self.parties[not by_dialer], channel, message)
+        event = Observation(at, self, self.parties[by_dialer], self.parties[not by_dialer], channel, message)
         if isinstance(message, Error):
-            self.referee.mocks.observe_error(told)
+            self.referee.mocks.observe_error(event)
         if self.referee.suspicions:
             self.referee.weigh(at)
-        violation = self._stale_link_violation(told)
+        violation = self._stale_link_violation(event)
         if violation is not None and violation.party.judged:
-            self.referee.breaches.append(violation.breach(told))
+            self.referee.breaches.append(violation.breach(event))
         try:
             if channel == 0:
-                self._on_link_message(told)
+                self._on_link_message(event)
             elif type(message) in OPENING:
                 if channel not in self.seats:
-                    self.referee.open(told)
+                    self.referee.open(event)
             elif (observed := self.seats.get(channel)) is not None:
-                self._on_channel_message(observed, told)
+                self._on_channel_message(observed, event)
         except Broken as broken:
             deliberate = broken.clause in self.referee.mocks.subject
-            if audit and broken.party is told.by and not broken.timed and not deliberate:
-                self.referee.mocks.record(told, broken)
-            self._blame(broken, told)
+            if audit and broken.party is event.by and not broken.timed and not deliberate:
+                self.referee.mocks.record(event, broken)
+            self._blame(broken, event)
 
     def has_read(self, party: Party, at: float, now: float) -> bool:
         """Return whether a PONG proves that ``party`` read what was sent at time ``at``, and had time to act."""
         before = now - REACTION_TIME_S * self.referee.slowness()
         return any(sent > at and answered < before for sent, answered in self.read[party])
 
-    def _on_channel_message(self, seat: ObservedChannel, told: Observation) -> None:
-        if isinstance(told.message, Error):
-            fair = seat.open and seat.fair
-            seat.close(told.at, told)
-            if fair:
-                self._check_refusal(told)
-        elif seat.fair:
-            seat.hear(told)
-        elif type(told.message) is seat.closing:
-            seat.close(told.at, told)
+    def _on_channel_message(self, channel: ObservedChannel, event: Observation) -> None:
+        if isinstance(event.message, Error):
+            was_checked = channel.open and channel.fair
+            channel.close(event.at, event)
+            if was_checked:
+                self._check_refusal(event)
+        elif channel.fair:
+            channel.hear(event)
+        elif type(event.message) is channel.closing:
+            channel.close(event.at, event)
 
-    def _check_refusal(self, told: Observation) -> None:
+    def _check_refusal(self, event: Observation) -> None:
         """Raise Broken if an ERROR accuses a peer although all peers are known to follow the rules."""
-        if self.referee.lawful and self.sound and told.message.code in FAULTS:
-            problem = f"{told.by.name} refused a message from {told.to.name} that violated no rule"
-            raise Broken("E-1", told.by, problem)
+        if self.referee.lawful and self.sound and event.message.code in FAULTS:
+            problem = f"{event.by.name} refused a message from {event.to.name} that violated no rule"
+            raise Broken("E-1", event.by, problem)
 
-    def _blame(self, broken: Broken, told: Observation) -> None:
-        observed = self.seats.get(told.channel)
+    def _blame(self, broken: Broken, event: Observation) -> None:
+        observed = self.seats.get(event.channel)
         if observed is not None:
             observed.void = True
             if observed.lead is not None:
                 observed.lead.void = True
         if broken.party.judged:
-            self.referee.breaches.append(broken.breach(told))
+            self.referee.breaches.append(broken.breach(event))
 
-    def _on_link_message(self, told: Observation) -> None:
-        match told.message:
+    def _on_link_message(self, event: Observation) -> None:
+        match event.message:
             case Hello() as hello:
-                told.by.hello = hello
+                event.by.hello = hello
             case Offers(models=models):
-                if told.by.hello is not None:
-                    told.by.hello = replace(told.by.hello, models=models)  # clause C-18
+                if event.by.hello is not None:
+                    event.by.hello = replace(event.by.hello, models=models)  # clause C-18
             case Ready():
-                self.ready[told.by] = told.at
+                self.ready[event.by] = event.at
             case Ping() as ping:
-                self.asked[told.by] = told.at
-                waiting = self.pings[told.by]
-                waiting[ping.sequence] = told.at
+                self.asked[event.by] = event.at
+                waiting = self.pings[event.by]
+                waiting[ping.sequence] = event.at
                 if len(waiting) > 1:
-                    raise Broken("H-1", told.by, "PING before the previous PING was answered", next(iter(waiting)))
+                    raise Broken("H-1", event.by, "PING before the previous PING was answered", next(iter(waiting)))
             case Pong() as pong:
-                if pong.sequence not in self.pings[told.to]:
-                    raise Broken("H-2", told.by, "PONG without a matching PING")
-                self.read[told.by].append((self.pings[told.to].pop(pong.sequence), told.at))
+                if pong.sequence not in self.pings[event.to]:
+                    raise Broken("H-2", event.by, "PONG without a matching PING")
+                self.read[event.by].append((self.pings[event.to].pop(pong.sequence), event.at))
             case Goodbye():
-                self._on_goodbye(told)
-                self.end(told.at)
+                self._on_goodbye(event)
+                self.end(event.at)
             case Error(code=code):
-                self.end(told.at)
-                if code == ErrorCode.HEARTBEAT_TIMEOUT and self.sound and not self._had_unanswered_ping(told):
+                self.end(event.at)
+                if code == ErrorCode.HEARTBEAT_TIMEOUT and self.sound and not self._had_unanswered_ping(event):
                     problem = "HEARTBEAT_TIMEOUT without a preceding unanswered PING"
-                    raise Broken("H-3", told.by, problem, timed=True)
-                self._check_refusal(told)
+                    raise Broken("H-3", event.by, problem, timed=True)
+                self._check_refusal(event)
 
-    def _had_unanswered_ping(self, told: Observation) -> bool:
+    def _had_unanswered_ping(self, event: Observation) -> bool:
         """Return whether the sender of HEARTBEAT_TIMEOUT had an unanswered PING. A recent PONG counts as having crossed
         the ERROR: had it arrived, the timeout would have restarted."""
-        lately = told.at - PONG_GRACE_INTERVALS * self.interval
-        return bool(self.pings[told.by]) or any(answered > lately for _, answered in self.read[told.to][-1:])
+        grace_start = event.at - PONG_GRACE_INTERVALS * self.interval
+        return bool(self.pings[event.by]) or any(answered > grace_start for _, answered in self.read[event.to][-1:])
 
     def _check_heartbeat(self, at: float, by_dialer: bool) -> None:
         """Record received data, and check that the receiver sent PING if the link was silent before (clause H-1)."""
@@ -289,24 +289,24 @@ class Link:
                 problem = f"{party.name} receives nothing on {self.name}, and must close it"
                 yield Obligation("H-3", party, problem, (self, party, last), limit=2 * self.quiet + SLACK)
 
-    def _stale_link_violation(self, told: Observation) -> Broken | None:
+    def _stale_link_violation(self, event: Observation) -> Broken | None:
         """Return a violation if the sender is still active after dropping a restarted peer's link for a stale one."""
         for goodbye in self.referee.left:
-            if goodbye.by.run == told.by.run and told.at > goodbye.at + DUPLICATE_WINDOW_S * self.referee.slowness():
+            if goodbye.by.run == event.by.run and event.at > goodbye.at + DUPLICATE_WINDOW_S * self.referee.slowness():
                 self.referee.left.remove(goodbye)
-                problem = f"{told.by.name} dropped the link to a restarted node and kept the one to its old instance"
-                return Broken("C-14", told.by, problem, timed=True)
+                problem = f"{event.by.name} dropped the link to a restarted node and kept the one to its old instance"
+                return Broken("C-14", event.by, problem, timed=True)
         return None
 
-    def _on_goodbye(self, told: Observation) -> None:
+    def _on_goodbye(self, event: Observation) -> None:
         """Record a suspicious GOODBYE: a new link is a duplicate only between the same instances (clause C-14)."""
-        if not self.open or told.at > max(self.ready.values()) + DUPLICATE_WINDOW_S:
+        if not self.open or event.at > max(self.ready.values()) + DUPLICATE_WINDOW_S:
             return
         others = [link for link in self.referee.links if link.open and link is not self]
         nodes = {party.node for party in self.parties}
         same = [link for link in others if {party.node for party in link.parties} == nodes]
         if same and not any(link.runs == self.runs for link in same):
-            self.referee.left.append(told)
+            self.referee.left.append(event)
 
     @property
     def runs(self) -> set[tuple[bytes, bytes]]:

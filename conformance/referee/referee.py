@@ -25,9 +25,9 @@ class Referee:
     >>> referee = Referee()
     >>> link = referee.link("a-v", Party("v", judged=True), Party("a", judged=True))
     >>> link.feed(0.25, False, hello)  # for each chunk: time in seconds, whether the dialer sent it, the bytes
-    >>> referee.breaches, list(referee.owed())
+    >>> referee.breaches, list(referee.owed())  # violations so far, and pending obligations
 
-    Violations by a party that is not judged are no breaches (see ``mocks``), nor is what others do in response.
+    Violations by a party with ``judged=False`` are not reported (see ``mocks``), nor is what others do in response.
 
     :param slowness: returns the current multiplier for all time limits.
     """
@@ -56,9 +56,9 @@ class Referee:
 
         :param alone: also check encoding, order and channels. Otherwise the link's reader does that.
         """
-        made = Link(self, name, dialer, acceptor, alone=alone)
-        self.links.append(made)
-        return made
+        link = Link(self, name, dialer, acceptor, alone=alone)
+        self.links.append(link)
+        return link
 
     def suspect(self, told: Observation, broken: Broken, holds: Callable[[], bool]) -> None:
         """Record a tentative violation, which is reported if ``holds`` is still true a little later."""
@@ -67,8 +67,8 @@ class Referee:
 
     def weigh(self, now: float) -> None:
         """Report or discard the tentative violations whose grace period has expired."""
-        late = [each for each in self.suspicions if now > each.told.at + SLACK * self.slowness()]
-        for each in late:
+        expired = [each for each in self.suspicions if now > each.told.at + SLACK * self.slowness()]
+        for each in expired:
             self.suspicions.remove(each)
             if each.holds() and each.broken.party.judged:
                 self.breaches.append(each.broken.breach(each.told))
@@ -81,51 +81,52 @@ class Referee:
             case Open():
                 if self._reuses_session_id(message, told):
                     return
-                lead = self._lead(told, message.session, message.contract, 0, anew=True)
-                lead.stream.asked = message
-                lead.stream.max_drafters, lead.stream.followers = message.max_drafters, message.followers or 0
-                channel = ClientChannel(told, lead)
+                # OPEN always starts with new state.
+                leader_state = self._leader_session(told, message.session, message.contract, 0, anew=True)
+                leader_state.stream.asked = message
+                leader_state.stream.max_drafters, leader_state.stream.followers = message.max_drafters, message.followers or 0
+                channel = ClientChannel(told, leader_state)
             case Resume():
-                channel = ResumeChannel(told, self.streams.get(message.session), self._ballot(told.to, message.session))
+                channel = ResumeChannel(told, self.streams.get(message.session), self._voter_state(told.to, message.session))
             case Attach():
-                channel = DraftChannel(told, self._lead(told, message.session, message.contract))
+                channel = DraftChannel(told, self._leader_session(told, message.session, message.contract))
             case Assign():
-                channel = VerifyChannel(told, self._lead(told, message.session, message.contract))
+                channel = VerifyChannel(told, self._leader_session(told, message.session, message.contract))
             case Enlist():
-                lead = self._lead(told, message.session, message.contract, message.view)
-                ballots = self._ballot(told.to, message.session), self._ballot(told.by, message.session)
-                channel = CommitChannel(told, lead, *ballots)
+                leader_state = self._leader_session(told, message.session, message.contract, message.view)
+                ballots = self._voter_state(told.to, message.session), self._voter_state(told.by, message.session)
+                channel = CommitChannel(told, leader_state, *ballots)
             case _:
                 return  # The state plane has no rules that span channels.
         told.link.seats[told.channel] = channel
-        if channel.fair:
+        if channel.fair:  # No earlier violation has stopped the checks.
             channel.begin(told)
 
-    def _reuses_session_id(self, message: Open, told: Observation) -> bool:
+    def _reuses_session_id(self, message: Open, event: Observation) -> bool:
         """Return whether OPEN reuses a session id. Leaders must refuse that (S-1); clients must not do it (S-20)."""
         used = message.session in self.opened
         self.opened.add(message.session)
-        if used and told.by.judged:
-            raise Broken("S-20", told.by, "a client opens a session under an id that it has used before")
+        if used and event.by.judged:
+            raise Broken("S-20", event.by, "a client opens a session under an id that it has used before")
         return used
 
-    def _lead(
-        self, told: Observation, session: bytes, contract: Contract, view: int | None = None, *, anew: bool = False
+    def _leader_session(
+        self, event: Observation, session: bytes, contract: Contract, view: int | None = None, *, anew: bool = False
     ) -> LeaderSession:
         """Return the leader's state for a session. A higher view or a new takeover attempt starts a new state."""
         stream = self.streams.get(session)
         if stream is None or anew:
             stream = self.streams[session] = Stream(contract, prompt_of(contract))
-        leader = told.to if anew else told.by
+        leader = event.to if anew else event.by
         key = (*leader.run, session)
-        lead = self.leads.get(key)
-        if lead is None or anew or (view is not None and (view > lead.view or lead.stood_in_vain)):
-            if lead is not None:
-                lead.end(told.at, "the leader has moved to a later view")
-            lead = self.leads[key] = LeaderSession(leader, stream, self.slowness, view or 0)
+        leader_state = self.leads.get(key)
+        if leader_state is None or anew or (view is not None and (view > leader_state.view or leader_state.stood_in_vain)):
+            if leader_state is not None:
+                leader_state.end(event.at, "the leader has moved to a later view")
+            leader_state = self.leads[key] = LeaderSession(leader, stream, self.slowness, view or 0)
             # A link that is no longer checked may also carry messages about this session.
-            lead.void = any(link.spoiled and not link.ended and leader.run in link.runs for link in self.links)
-        return lead
+            leader_state.void = any(link.spoiled and not link.ended and leader.run in link.runs for link in self.links)
+        return leader_state
 
     def led_before(self, told: Observation) -> bool:
         """Return whether an earlier instance of this ENLIST's sender led the same view.
@@ -134,12 +135,12 @@ class Referee:
         """
         node, instance = told.by.run
         return any(
-            lead.view == told.message.view and bool(lead.count.blocks)
-            for (other, run, session), lead in self.leads.items()
+            leader_state.view == told.message.view and bool(leader_state.count.blocks)
+            for (other, run, session), leader_state in self.leads.items()
             if other == node and run != instance and session == told.message.session
         )
 
-    def _ballot(self, voter: Party, session: bytes) -> Ballot:
+    def _voter_state(self, voter: Party, session: bytes) -> Ballot:
         return self.ballots.setdefault((voter.node, session), Ballot())
 
     def owed(self, *, going_on: bool = False) -> Iterator[Obligation]:

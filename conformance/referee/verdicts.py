@@ -1,7 +1,4 @@
-"""Referee rules for the verify plane (SPEC.md, section 14), between a leader and a verifier.
-
-Tokens that the leader announces are checked against the verified prefix by `LeaderSession.say`.
-"""
+"""Referee rules for the verify plane (SPEC.md, section 14), between a leader and a verifier."""
 
 from __future__ import annotations
 
@@ -41,6 +38,7 @@ class VerifyChannel(ObservedChannel):
         self.waiting: Verify | None = None
         self.finished = False
         self.follows = message.follow == 1
+        """Whether the verifier is a standby (follower)."""
         self.behind = int(self.follows)
         """Number of unanswered ASSIGN and FOLLOW messages (clause V-15)."""
         self.told_at = told.at
@@ -50,39 +48,42 @@ class VerifyChannel(ObservedChannel):
         super().__init__(told, lead)
 
     def begin(self, told: Observation) -> None:
-        message, lead = self.opening, self.lead
-        assert lead is not None
+        """Check the observed ASSIGN that opens the channel. Raise Broken on a violation."""
+        message, session = self.opening, self.lead
+        assert session is not None
         if message.audit is not None or message.probe:
-            self.void = True  # Audits and probes are not part of a client's session (clauses V-25, PB-1).
+            self.void = True  # Skip all checks: audits and probes are not part of a session (clauses V-25, PB-1).
             return
-        lead.goes_to(told)
+        session.goes_to(told)  # Check that the leader may add a worker to this session now.
         contract = message.contract
         offers = self.answerer.hello.models if self.answerer.hello is not None else ()
-        fitting = [
+        matching_offers = [
             offer
             for offer in offers
             if (offer.role, offer.vocabulary_size, offer.vocabulary_digest)
             == (Role.VERIFIER, contract.vocabulary_size, contract.vocabulary_digest)
             and contract.model in ("", offer.name)
         ]
-        if not fitting:
+        if not matching_offers:
             problem = "a session is assigned to a verifier that does not offer the session's target model"
             raise Broken("L-1", told.by, problem, (contract.model, contract.vocabulary_size), [o.name for o in offers])
-        opened = lead.opened
+        opened = session.opened
         if (
             opened is not None
-            and told.at > lead.opened_at + SLACK * self.link.referee.slowness()
+            and told.at > session.opened_at + SLACK * self.link.referee.slowness()
             and message.model != opened.model
         ):
             problem = "ASSIGN does not name the model that OPENED named"
             raise Broken("S-5", told.by, problem, opened.model, message.model, timed=True)
-        self._check_options(lead, told)
-        lead.say(len(contract.prompt), message.committed, told, "L-4", "`committed` of ASSIGN")
-        if self.follows and self._too_many():
+        self._check_options(session, told)
+        # The announced tokens must match the verified prefix.
+        session.say(len(contract.prompt), message.committed, told, "L-4", "`committed` of ASSIGN")
+        if self.follows and self._exceeds_follower_limit():
             problem = "a session has more followers than its client allows, even counting one extra for a handover"
-            told.link.referee.suspect(told, Broken("ROLE-1", told.by, problem, lead.stream.followers), self._too_many)
+            told.link.referee.suspect(told, Broken("ROLE-1", told.by, problem, session.stream.followers), self._exceeds_follower_limit)
 
-    def _too_many(self) -> bool:
+    def _exceeds_follower_limit(self) -> bool:
+        """Count only the session's open channels that are on reliable links and have had no violation."""
         assert self.lead is not None
         channels = [
             channel
@@ -91,15 +92,15 @@ class VerifyChannel(ObservedChannel):
         ]
         return sum(channel.follows and channel.link.sound for channel in channels) > self.lead.stream.followers + 1
 
-    def _check_options(self, lead: LeaderSession, told: Observation) -> None:
+    def _check_options(self, session: LeaderSession, event: Observation) -> None:
         """Check that ASSIGN forwards the options requested in OPEN (clauses S-23, S-24)."""
-        request = lead.stream.asked
-        if request is None or lead.view > 0:
+        request = session.stream.asked  # the client's OPEN, if observed
+        if request is None or session.view > 0:
             return
         for clause, name in (("S-23", "logprobs"), ("S-24", "receipt")):
             wanted, got = getattr(request, name), getattr(self.opening, name)
             if (wanted or None) != (got or None) and (clause, wanted, got) != ("S-23", 0, 0):
-                raise Broken(clause, told.by, f"`{name}` of ASSIGN differs from that of OPEN", wanted, got)
+                raise Broken(clause, event.by, f"`{name}` of ASSIGN differs from that of OPEN", wanted, got)
 
     def take(self, told: Observation) -> None:
         if told.by is self.answerer:
@@ -121,40 +122,40 @@ class VerifyChannel(ObservedChannel):
 
     # ------------------------------------------------------------ the leader
 
-    def _verify(self, verify: Verify, told: Observation) -> None:
-        lead, assigned = self.lead, self.assigned
-        assert lead is not None
+    def _verify(self, verify: Verify, event: Observation) -> None:
+        session, assigned = self.lead, self.assigned
+        assert session is not None
         if self.waiting is not None:
-            raise Broken("V-3", told.by, f"VERIFY before the VERDICT of round {self.waiting.round}")
+            raise Broken("V-3", event.by, f"VERIFY before the VERDICT of round {self.waiting.round}")
         if self.finished:
-            raise Broken("V-3", told.by, "VERIFY after a VERDICT that ended the stream")
+            raise Broken("V-3", event.by, "VERIFY after a VERDICT that ended the stream")
         self.rounds += 1
         if verify.round != self.rounds:
-            raise Broken("V-2", told.by, "`round` did not increase by one", self.rounds, verify.round)
+            raise Broken("V-2", event.by, "`round` did not increase by one", self.rounds, verify.round)
         base = self.prefix.position, self.prefix.short
         if (verify.position, verify.base) != base:
             problem = "VERIFY's `position` or prefix hash (`base`) does not match the tokens that the verifier has"
-            raise Broken("V-4", told.by, problem, base, (verify.position, verify.base))
+            raise Broken("V-4", event.by, problem, base, (verify.position, verify.base))
         if assigned is None:
-            raise Broken("V-1", told.by, "VERIFY before ASSIGNED")
-        self._check_target(assigned, lead, told)
-        self._check_tree(verify, assigned, told)
-        if lead.is_over(told.at) and self.link.sound:
-            raise Broken(lead.over_by, told.by, f"{lead.over}, and VERIFY is still sent", timed=True)
+            raise Broken("V-1", event.by, "VERIFY before ASSIGNED")
+        self._check_target(assigned, session, event)
+        self._check_tree(verify, assigned, event)
+        if session.is_over(event.at) and self.link.sound:
+            raise Broken(session.over_by, event.by, f"{session.over}, and VERIFY is still sent", timed=True)
         self.waiting, self.follows, self.behind = verify, False, 0
-        lead.told = max(lead.told, verify.position)
+        session.told = max(session.told, verify.position)
 
-    def _check_target(self, assigned: Assigned, lead: LeaderSession, told: Observation) -> None:
+    def _check_target(self, assigned: Assigned, session: LeaderSession, event: Observation) -> None:
         """Check that the verifier has the target announced in OPENED or ENLIST (clause L-5)."""
-        if lead.target is None:
+        if session.target is None:
             return
-        model, profile = lead.target
+        model, profile = session.target
         same = profile == NO_PROFILE or assigned.profile == profile
         if assigned.model != model or not same:
             problem = "VERIFY was sent to a verifier whose model or numeric profile differs from the session's"
-            raise Broken("L-5", told.by, problem, lead.target, (assigned.model, assigned.profile))
+            raise Broken("L-5", event.by, problem, session.target, (assigned.model, assigned.profile))
 
-    def _check_tree(self, verify: Verify, assigned: Assigned, told: Observation) -> None:
+    def _check_tree(self, verify: Verify, assigned: Assigned, event: Observation) -> None:
         parents = tuple(range(len(verify.tokens))) if verify.parents is None else tuple(verify.parents)
         depths = [0]
         for parent in parents:
@@ -166,68 +167,68 @@ class VerifyChannel(ObservedChannel):
             ("a token outside the vocabulary", max(verify.tokens, default=0) < self.opening.contract.vocabulary_size),
         ):
             if not right:
-                raise Broken("V-5", told.by, f"VERIFY has {problem}")
+                raise Broken("V-5", event.by, f"VERIFY has {problem}")
 
-    def _follow(self, follow: Follow, told: Observation) -> None:
+    def _follow(self, follow: Follow, event: Observation) -> None:
         if (follow.position, follow.base) != (self.prefix.position, self.prefix.short):
             problem = "FOLLOW's `position` or prefix hash (`base`) does not match the tokens that the verifier has"
-            raise Broken("V-14", told.by, problem, self.prefix.position, follow.position)
+            raise Broken("V-14", event.by, problem, self.prefix.position, follow.position)
         self.behind += 1
         if self.behind > 2:
-            raise Broken("V-15", told.by, "FOLLOW while two responses are outstanding")
+            raise Broken("V-15", event.by, "FOLLOW while two responses are outstanding")
         assert self.lead is not None
-        self.lead.say(follow.position, follow.tokens, told, "L-16", "FOLLOW")
+        self.lead.say(follow.position, follow.tokens, event, "L-16", "FOLLOW")
         self.prefix.extend(follow.tokens)
         self.follows = True
 
     # ------------------------------------------------------------ the verifier
 
-    def _followed(self, followed: Followed, told: Observation) -> None:
+    def _followed(self, followed: Followed, event: Observation) -> None:
         if followed.position > self.prefix.position:
             problem = "a standby verifier acknowledges (FOLLOWED) more tokens than it was sent"
-            raise Broken("V-15", told.by, problem, self.prefix.position, followed.position)
+            raise Broken("V-15", event.by, problem, self.prefix.position, followed.position)
         self.behind = max(self.behind - 1, 0)
 
-    def _verdict(self, verdict: Verdict, told: Observation) -> None:
-        verify, lead = self.waiting, self.lead
-        assert lead is not None
+    def _verdict(self, verdict: Verdict, event: Observation) -> None:
+        verify, session = self.waiting, self.lead
+        assert session is not None
         if verify is None or verdict.round != verify.round:
-            raise Broken("V-2", told.by, "VERDICT without a matching VERIFY", verify and verify.round)
+            raise Broken("V-2", event.by, "VERDICT without a matching VERIFY", verify and verify.round)
         self.waiting = None
-        tokens = self._verdict_tokens(verify, verdict, told)
+        tokens = self._verdict_tokens(verify, verdict, event)
         base = self.prefix.position
         self.prefix.extend(tokens)
         if self.prefix.short != verdict.digest:
             problem = "VERDICT's `digest` is not the hash of the prefix plus the accepted and sampled tokens"
-            raise Broken("V-6", told.by, problem, self.prefix.short)
+            raise Broken("V-6", event.by, problem, self.prefix.short)
         max_context = self.assigned.max_context if self.assigned is not None else None
         for number, token in enumerate(tokens, 1):
             finish = finish_of(self.opening.contract, base + number, token, max_context)
             wanted = verdict.finish if number == len(tokens) else None
             if finish != wanted:
                 problem = f"`finish` of VERDICT does not match the token at position {base + number - 1}"
-                raise Broken("V-6", told.by, problem, finish, wanted)
+                raise Broken("V-6", event.by, problem, finish, wanted)
         for clause, wanted, got in (
             ("V-23", self.opening.logprobs, verdict.logprobs),
             ("V-24", self.opening.receipt or None, verdict.signature),
         ):
             if (wanted is None) != (got is None):
-                raise Broken(clause, told.by, "VERDICT must have exactly the fields that ASSIGN requested", wanted, got)
+                raise Broken(clause, event.by, "VERDICT must have exactly the fields that ASSIGN requested", wanted, got)
         self.finished = verdict.finish is not None
         digest = self.prefix.digest
         for guess in verdict.guesses or ():
             digest = extend_digest(digest, guess)
             self.guessed.add(short_digest(digest))
-        lead.verdict(base, tokens, verdict.finish)
+        session.verdict(base, tokens, verdict.finish)
 
     def proposed(self, prefix: PrefixChain, position: int) -> bool:
         """Return whether this verifier's draft head guessed the token at ``position`` of a prefix (clause GS-3)."""
         return position < prefix.position and prefix.short_at(position + 1) in self.guessed
 
-    def _verdict_tokens(self, verify: Verify, verdict: Verdict, told: Observation) -> Tokens:
+    def _verdict_tokens(self, verify: Verify, verdict: Verdict, event: Observation) -> Tokens:
         if verdict.accepted > len(verify.tokens):
             problem = "VERDICT's `accepted` is not an index into the draft tree of the VERIFY"
-            raise Broken("V-6", told.by, problem, len(verify.tokens), verdict.accepted)
+            raise Broken("V-6", event.by, problem, len(verify.tokens), verdict.accepted)
         path: list[int] = []
         node = verdict.accepted
         while node:
@@ -239,10 +240,11 @@ class VerifyChannel(ObservedChannel):
     # ------------------------------------------------------------ pending obligations
 
     def owed(self) -> Iterator[Obligation]:
-        lead = self.lead
-        assert lead is not None
-        if lead.over:
-            yield self.due(lead.over_by, self.opener, f"{lead.over}: the verifier has to be sent RELEASE")
+        """Yield what the leader and the verifier still have to do."""
+        session = self.lead
+        assert session is not None
+        if session.over:
+            yield self.due(session.over_by, self.opener, f"{session.over}: the verifier has to be sent RELEASE")
             return
         if not self.answered:
             yield self.due("CH-7", self.answerer, "ASSIGN has to be answered", self.told_at, limit=VERDICT_TIMEOUT_S)
@@ -252,7 +254,7 @@ class VerifyChannel(ObservedChannel):
             and channel.open
             and channel.waiting
             and channel.fair
-            for channel in lead.seats
+            for channel in session.seats
         ):
             yield self.due("L-10", self.opener, "two verifiers have a VERIFY in flight for one session", self.rounds)
         elif self.waiting is not None:
@@ -261,10 +263,10 @@ class VerifyChannel(ObservedChannel):
         elif self.behind:
             problem = "FOLLOW has to be answered with FOLLOWED"
             yield self.due("V-15", self.answerer, problem, self.prefix.position, limit=VERDICT_TIMEOUT_S)
-        elif not self.follows and lead.leader.whole and lead.voted:
-            if lead.count.blocks and lead.count.last < lead.verified.position:
-                problem = f"tokens are verified up to position {lead.verified.position}, and must be sent to the voters"
-                yield self.due("Q-36", self.opener, problem, lead.verified.position, limit=5.0)
-            elif lead.finish is None:
-                problem = f"all blocks up to position {lead.verified.position} have a majority, and VERIFY must be sent"
-                yield self.due("L-6", self.opener, problem, lead.verified.position, limit=5.0)
+        elif not self.follows and session.leader.whole and session.voted:
+            if session.count.blocks and session.count.last < session.verified.position:
+                problem = f"tokens are verified up to position {session.verified.position}, and must be sent to the voters"
+                yield self.due("Q-36", self.opener, problem, session.verified.position, limit=5.0)
+            elif session.finish is None:
+                problem = f"all blocks up to position {session.verified.position} have a majority, and VERIFY must be sent"
+                yield self.due("L-6", self.opener, problem, session.verified.position, limit=5.0)

@@ -26,11 +26,13 @@ class CommitChannel(ObservedChannel):
         self.sent: dict[int, bytes] = {}
         """Digests of the blocks sent in PREPARE, by height."""
         self.end = 0
+        """End position of the last PREPARE."""
         self.voted = self.told_committed = 0
+        """The highest heights in VOTE and in COMMIT on this channel."""
         self.voted_at = 0.0
         super().__init__(told, lead)
         leader.leads = True
-        voter.seats.append(self)
+        voter.seats.append(self)  # Register as one of the voter's channels.
 
     @property
     def count(self) -> Count:
@@ -38,9 +40,10 @@ class CommitChannel(ObservedChannel):
         return self.lead.count
 
     def begin(self, told: Observation) -> None:
-        message, lead = self.opening, self.lead
-        assert lead is not None
-        stream = lead.stream
+        """Check the observed ENLIST that opens the channel. Raise Broken on a violation."""
+        message, session = self.opening, self.lead
+        assert session is not None
+        stream = session.stream
         if self.members[message.view % len(self.members)] != told.by.node:
             problem = f"a node asked to lead election term (view) {message.view}, which is reserved for another voter"
             raise Broken("Q-2", told.by, problem)
@@ -58,7 +61,7 @@ class CommitChannel(ObservedChannel):
             problem = "ENLIST does not preserve the client's limits on drafters and standby verifiers"
             raise Broken("ROLE-1", told.by, problem, (stream.max_drafters, stream.followers), allowed)
         if told.by.judged:  # The suite's mock leaders do reuse their views, and a voter must accept that.
-            self._check_view_unused(told, lead)
+            self._check_view_unused(told, session)
         if self.own.ended(told.by, told.at):
             raise Broken("Q-40", told.by, "a node took over a session that it knows has ended", timed=True)
         if stream.model not in (None, message.model) or message.contract.profile not in (None, message.profile):
@@ -68,25 +71,25 @@ class CommitChannel(ObservedChannel):
             raise Broken("Q-45", told.by, problem, (stream.model, message.contract.profile))
         stream.model = message.model
         target = message.model, message.profile
-        if lead.target not in (None, target) and not self._may_be_a_new_try(lead):
+        if session.target not in (None, target) and not self._may_be_retry(session):
             problem = "the leader announced two different target models or numeric profiles in one election term (view)"
-            raise Broken("Q-45", told.by, problem, lead.target, target)
-        lead.target = target
+            raise Broken("Q-45", told.by, problem, session.target, target)
+        session.target = target
 
-    def _may_be_a_new_try(self, lead: LeaderSession) -> bool:
+    def _may_be_retry(self, session: LeaderSession) -> bool:
         """Return whether this may be a new attempt: a candidate without channels gives up silently (clause Q-30)."""
-        others = (channel for channel in lead.seats if isinstance(channel, ObservedChannel) and channel is not self)
-        return lead.view > 0 and not lead.count.blocks and not any(channel.open for channel in others)
+        others = (channel for channel in session.seats if isinstance(channel, ObservedChannel) and channel is not self)
+        return session.view > 0 and not session.count.blocks and not any(channel.open for channel in others)
 
-    def _check_view_unused(self, told: Observation, lead: LeaderSession) -> None:
+    def _check_view_unused(self, event: Observation, session: LeaderSession) -> None:
         """Check that no view is led twice (clause Q-15)."""
-        if lead.is_over(told.at):
-            raise Broken("Q-15", told.by, f"{lead.over}, but the leader reuses an election term", timed=True)
-        if told.link.referee.led_before(told):
+        if session.is_over(event.at):
+            raise Broken("Q-15", event.by, f"{session.over}, but the leader reuses an election term", timed=True)
+        if event.link.referee.led_before(event):
             problem = (
                 f"a restarted node tried to lead election term (view) {self.opening.view} again; reuse is forbidden"
             )
-            raise Broken("Q-15", told.by, problem)
+            raise Broken("Q-15", event.by, problem)
 
     def take(self, told: Observation) -> None:
         match told.message:
@@ -103,23 +106,23 @@ class CommitChannel(ObservedChannel):
 
     # ------------------------------------------------------------ the voter
 
-    def _enlisted(self, enlisted: Enlisted, told: Observation) -> None:
+    def _enlisted(self, enlisted: Enlisted, event: Observation) -> None:
         voter, view = self.voter, self.opening.view
         self.answered = True
-        if voter.below(view, told):
+        if voter.below(view, event):
             problem = f"a voter accepted a leader for election term (view) {view} after it had accepted a later term"
             raise Broken(
-                "Q-13", told.by, problem, f"none below {voter.promised}, which it has promised", view, timed=True
+                "Q-13", event.by, problem, f"none below {voter.promised}, which it has promised", view, timed=True
             )
         if (enlisted.view, enlisted.height) < voter.label:
             problem = "ENLISTED omits blocks that this voter has voted for"
-            raise Broken("Q-60", told.by, problem, voter.label, (enlisted.view, enlisted.height))
+            raise Broken("Q-60", event.by, problem, voter.label, (enlisted.view, enlisted.height))
         if enlisted.committed > enlisted.position:
-            raise Broken("Q-17", told.by, "a voter's ENLISTED claims more committed tokens than its log holds")
+            raise Broken("Q-17", event.by, "a voter's ENLISTED claims more committed tokens than its log holds")
         max_committed = max(voter.committed.values(), default=len(self.opening.contract.prompt))
-        if told.by.whole and voter.all_heard and enlisted.committed > max_committed:
+        if event.by.whole and voter.all_heard and enlisted.committed > max_committed:
             problem = "a voter claims a committed position beyond what any leader announced to it"
-            raise Broken("Q-17", told.by, problem, f"up to {max_committed}", enlisted.committed)
+            raise Broken("Q-17", event.by, problem, f"up to {max_committed}", enlisted.committed)
         assert self.lead is not None
         sent, base = self.lead.stream.sent, self.opening.committed
         # Beyond what the voter knows to be committed, its log may hold tokens that a later view has replaced.
@@ -128,63 +131,63 @@ class CommitChannel(ObservedChannel):
             for token in enlisted.tokens:
                 digest = extend_digest(digest, token)
             if digest != enlisted.digest:
-                raise Broken("Q-17", told.by, "the log in a voter's ENLISTED does not hash to its `digest`", digest)
-        voter.promise(view, told.at)
+                raise Broken("Q-17", event.by, "the log in a voter's ENLISTED does not hash to its `digest`", digest)
+        voter.promise(view, event.at)
         voter.target = self.opening.model, self.opening.profile
         self.report = enlisted
         assert self.lead is not None
-        self.lead.promises.add(told.by.node)
+        self.lead.promises.add(event.by.node)
 
-    def _vote(self, vote: Vote, told: Observation) -> None:
+    def _vote(self, vote: Vote, event: Observation) -> None:
         if vote.view != self.opening.view or self.sent.get(vote.height) != vote.digest:
-            raise Broken("Q-24", told.by, "VOTE for a block not proposed on this channel", sorted(self.sent))
-        self.voted, self.voted_at = max(self.voted, vote.height), told.at
+            raise Broken("Q-24", event.by, "VOTE for a block not proposed on this channel", sorted(self.sent))
+        self.voted, self.voted_at = max(self.voted, vote.height), event.at
         self.voter.label = max(self.voter.label, (vote.view, vote.height))
         votes = self.count.votes
-        votes[told.by.node] = max(votes.get(told.by.node, 0), vote.height)
+        votes[event.by.node] = max(votes.get(event.by.node, 0), vote.height)
 
     # ------------------------------------------------------------ the leader
 
-    def _prepare(self, prepare: Prepare, told: Observation) -> None:
-        report, lead = self.report, self.lead
-        assert lead is not None
-        if report is None or not lead.founded:
+    def _prepare(self, prepare: Prepare, event: Observation) -> None:
+        report, session = self.report, self.lead
+        assert session is not None
+        if report is None or not session.founded:
             problem = "PREPARE before ENLISTED" if report is None else "PREPARE before a majority has answered ENLIST"
-            raise Broken("Q-30", told.by, problem)
+            raise Broken("Q-30", event.by, problem)
         self.own.target = self.opening.model, self.opening.profile
-        if lead.is_over(told.at):
-            raise Broken(lead.over_by, told.by, f"{lead.over}, and PREPARE is still sent", timed=True)
+        if session.is_over(event.at):
+            raise Broken(session.over_by, event.by, f"{session.over}, and PREPARE is still sent", timed=True)
         if prepare.view != self.opening.view:
             problem = "PREPARE has a different election term (`view`) than the ENLIST that opened its channel"
-            raise Broken("Q-21", told.by, problem, self.opening.view, prepare.view)
+            raise Broken("Q-21", event.by, problem, self.opening.view, prepare.view)
         base = self.end if self.sent else report.committed
         if prepare.position != base:
             problem = "PREPARE does not start at the end of the previous one or, if first, of the voter's committed log"
-            raise Broken("Q-33", told.by, problem, base, prepare.position)
+            raise Broken("Q-33", event.by, problem, base, prepare.position)
         if self.sent and prepare.height <= max(self.sent):
             problem = "PREPARE's block number (`height`) did not increase"
-            raise Broken("Q-33", told.by, problem, max(self.sent), prepare.height)
+            raise Broken("Q-33", event.by, problem, max(self.sent), prepare.height)
         digest = prepare.base
         for token in prepare.tokens:
             digest = extend_digest(digest, token)
         if digest != prepare.digest:
             problem = "PREPARE's `digest` is not the hash of the prefix plus its tokens"
-            raise Broken("Q-25", told.by, problem, digest, prepare.digest)
-        self._check_first_height(prepare, lead, told)
-        lead.say(prepare.position, prepare.tokens, told, "Q-35", "PREPARE")
+            raise Broken("Q-25", event.by, problem, digest, prepare.digest)
+        self._check_first_height(prepare, session, event)
+        session.say(prepare.position, prepare.tokens, event, "Q-35", "PREPARE")  # Must match the verified prefix.
         self.end = prepare.position + len(prepare.tokens)
         self.sent[prepare.height] = prepare.digest
         block = Proposed(self.end, prepare.digest, prepare.finish)
         if self.count.blocks.setdefault(prepare.height, block) != block:
             problem = f"two voters were sent different blocks as block {prepare.height} of election term {prepare.view}"
-            raise Broken("Q-33", told.by, problem, self.count.blocks[prepare.height], block)
+            raise Broken("Q-33", event.by, problem, self.count.blocks[prepare.height], block)
 
-    def _check_first_height(self, prepare: Prepare, lead: LeaderSession, told: Observation) -> None:
+    def _check_first_height(self, prepare: Prepare, session: LeaderSession, event: Observation) -> None:
         """Check that a view's first height is above that of the best reported log (clause Q-32)."""
         if self.count.blocks:
             return
         channels = [
-            channel for channel in lead.seats if isinstance(channel, CommitChannel) and channel.report is not None
+            channel for channel in session.seats if isinstance(channel, CommitChannel) and channel.report is not None
         ]
         reports = sorted(
             (channel.report.view, channel.report.height) for channel in channels if channel.report is not None
@@ -194,46 +197,46 @@ class CommitChannel(ObservedChannel):
             return  # The log of the leader's own voter may be the best one, at a lower height.
         if prepare.height <= reports[needed - 1][1]:
             problem = "the block number (`height`) of a new leader's first PREPARE is not above the log that it adopted"
-            raise Broken("Q-32", told.by, problem, f"above {reports[needed - 1][1]}", prepare.height)
+            raise Broken("Q-32", event.by, problem, f"above {reports[needed - 1][1]}", prepare.height)
 
-    def _commit(self, commit: Commit, told: Observation) -> None:
+    def _commit(self, commit: Commit, event: Observation) -> None:
         block = self.count.blocks.get(commit.height)
         if commit.view != self.opening.view or block is None:
-            raise Broken("Q-39", told.by, "COMMIT names a block that was never proposed", sorted(self.count.blocks))
+            raise Broken("Q-39", event.by, "COMMIT names a block that was never proposed", sorted(self.count.blocks))
         if (block.end, block.digest) != (commit.position, commit.digest):
-            raise Broken("Q-39", told.by, "the prefix in COMMIT does not match the end of its block", block)
+            raise Broken("Q-39", event.by, "the prefix in COMMIT does not match the end of its block", block)
         reached = self.count.committed(len(self.members))
-        if told.by.whole and len(self.members) > 1 and commit.height > reached:
+        if event.by.whole and len(self.members) > 1 and commit.height > reached:
             problem = "COMMIT for a block that no majority has voted for"
-            raise Broken("Q-34", told.by, problem, f"up to height {reached}", commit.height)
+            raise Broken("Q-34", event.by, problem, f"up to height {reached}", commit.height)
         self.told_committed = max(self.told_committed, commit.height)
-        self.voter.learn(told, commit.position, block.finish is not None)
+        self.voter.learn(event, commit.position, block.finish is not None)
         if block.finish is not None:
-            self.own.leads_to_the_end(told)
+            self.own.leads_to_the_end(event)
 
-    def _dismiss(self, dismiss: Dismiss, told: Observation) -> None:
-        lead = self.lead
-        assert lead is not None
+    def _dismiss(self, dismiss: Dismiss, event: Observation) -> None:
+        session = self.lead
+        assert session is not None
         ends = [height for height, block in self.count.blocks.items() if block.finish is not None]
         voted = bool(ends) and self.voted >= min(ends)
-        established = lead.opened is not None or lead.view > 0
+        established = session.opened is not None or session.view > 0
         if dismiss.reason == DismissReason.SESSION_ENDED and established and not voted:
             problem = "a voter was dismissed with reason SESSION_ENDED without having voted for the end of the stream"
-            raise Broken("Q-40", told.by, problem, "reason RESIGNED")
-        known = voted and told.at > self.voted_at + SLACK * self.link.referee.slowness() and self.link.sound
+            raise Broken("Q-40", event.by, problem, "reason RESIGNED")
+        known = voted and event.at > self.voted_at + SLACK * self.link.referee.slowness() and self.link.sound
         if dismiss.reason == DismissReason.RESIGNED and known and self.count.ended(len(self.members)):
             problem = "the leader dismissed a voter with reason RESIGNED, though a majority voted for the stream's end"
-            raise Broken("Q-37", told.by, problem, "reason SESSION_ENDED", timed=True)
+            raise Broken("Q-37", event.by, problem, "reason SESSION_ENDED", timed=True)
 
     def ended(self, told: Observation | None) -> None:
-        lead = self.lead
-        assert lead is not None
+        session = self.lead
+        assert session is not None
         if told is None:
             return
         if isinstance(told.message, Dismiss):
-            lead.end(told.at, "the leader has dismissed a voter")
+            session.end(told.at, "the leader has dismissed a voter")
         elif isinstance(told.message, Error) and told.by is self.answerer and told.message.code == ErrorCode.VIEW_STALE:
-            lead.end(told.at, "a higher view was promised", "Q-43", told)
+            session.end(told.at, "a higher view was promised", "Q-43", told)
 
     @staticmethod
     def check_committed(lead: LeaderSession, position: int, told: Observation) -> None:
@@ -249,10 +252,11 @@ class CommitChannel(ObservedChannel):
     # ------------------------------------------------------------ pending obligations
 
     def owed(self) -> Iterator[Obligation]:
-        lead = self.lead
-        assert lead is not None
-        if lead.over:
-            yield self.due(lead.over_by, self.opener, f"{lead.over}: the voter has to be sent DISMISS")
+        """Yield the next message that the leader or the voter has to send."""
+        session = self.lead
+        assert session is not None
+        if session.over:
+            yield self.due(session.over_by, self.opener, f"{session.over}: the voter has to be sent DISMISS")
         elif not self.answered:
             yield self.due("Q-10", self.answerer, "ENLIST has to be answered")
         elif not self.sent and self.count.blocks:

@@ -31,11 +31,11 @@ SHOWN_GAPS = 3
 def cases_by_requirement() -> dict[str, tuple[str, ...]]:
     """Return the ids of the cases that test each covered requirement, directly or through an equivalent one."""
     found = requirements()
-    held = {
+    case_ids = {
         name: tuple(case for one in (name, *each.same) if one in found for case in found[one].cases)
         for name, each in found.items()
     }
-    return {name: cases for name, cases in held.items() if cases}
+    return {name: cases for name, cases in case_ids.items() if cases}
 
 
 def documents(
@@ -56,11 +56,12 @@ def documents(
     cases = {case.id: case for case in (*suite, *(result.case for result in results))}.values()
     covered = {case.document for case in cases}
     found = {result.case.id: result for result in results}
-    relevant = [case for case in cases if _concerns(case, roles, found.get(case.id))]
+    relevant = [case for case in cases if _is_relevant(case, roles, found.get(case.id))]
     return [_document(name, relevant, found, roles, case_ids, votes) for name in DOCUMENTS if name in covered]
 
 
-def _concerns(case: Case, roles: Collection[Role], result: Result | None) -> bool:
+def _is_relevant(case: Case, roles: Collection[Role], result: Result | None) -> bool:
+    """Return whether a case counts for these roles: a live case of theirs, or a vector that applies to them."""
     if case.rung >= Level.LIVE:
         return case.role is None or case.role in roles
     supports = case.needs if result is not None and result.outcome.verdict.ran else ()
@@ -79,14 +80,14 @@ def _document(
     selected = [found[case.id] for case in cases if case.id in found]
     verdicts = [result.outcome.verdict for result in selected]
     # A violated clause counts against its document, whichever case found the violation.
-    breaking = [result for result in found.values() if result.outcome.verdict is Verdict.FAIL and breaks(result, name)]
-    num_external = sum(result.case.document != name for result in breaking)
+    violations = [result for result in found.values() if result.outcome.verdict is Verdict.FAIL and breaks(result, name)]
+    num_external = sum(result.case.document != name for result in violations)
     gaps = _gaps(name, cases, selected, roles)
-    if not breaking and not any(result.case.document == name for result in found.values()):
+    if not violations and not any(result.case.document == name for result in found.values()):
         state = BadgeState.NOT_RUN
-    elif not breaking and not _offered(name, cases, found, votes):
+    elif not violations and not _offered(name, cases, found, votes):
         state = BadgeState.UNSUPPORTED
-    elif breaking or any(verdict in FAILED for verdict in verdicts):
+    elif violations or any(verdict in FAILED for verdict in verdicts):
         state = BadgeState.FAILED
     elif any(verdict in UNSURE for verdict in verdicts):
         state = BadgeState.INCOMPLETE
@@ -94,16 +95,16 @@ def _document(
         state = BadgeState.KNOWN_FAILURES
     else:
         state = BadgeState.PARTIAL if gaps else BadgeState.PASSED
-    held = _requirement_results(name, {case.id for case in relevant}, found, case_ids)
+    satisfied = _requirement_results(name, {case.id for case in relevant}, found, case_ids)
     parts = [f"{sum(verdict in GOOD for verdict in verdicts)} of {len(cases)} cases passed"]
-    parts += [f"{sum(held)} of {len(held)} requirements held"] * bool(held)
+    parts += [f"{sum(satisfied)} of {len(satisfied)} requirements held"] * bool(satisfied)
     parts += [f"violated in {num_external} of the other documents' cases"] * bool(num_external)
     if features := _untested_features(selected):
         parts.append(f"without {', '.join(features)}")
     parts += gaps[:SHOWN_GAPS] + [f"{len(gaps) - SHOWN_GAPS} more gaps"] * (len(gaps) > SHOWN_GAPS)
     if state in (BadgeState.UNSUPPORTED, BadgeState.NOT_RUN):
-        held, parts = [], ["not selected" if state is BadgeState.NOT_RUN else "not offered by the implementation"]
-    return Document(name, state, "; ".join(parts), counts(verdicts), len(selected), len(cases), len(held), sum(held))
+        satisfied, parts = [], ["not selected" if state is BadgeState.NOT_RUN else "not offered by the implementation"]
+    return Document(name, state, "; ".join(parts), counts(verdicts), len(selected), len(cases), len(satisfied), sum(satisfied))
 
 
 def breaks(result: Result, name: str) -> bool:
@@ -159,13 +160,13 @@ def _requirement_results(
     name: str, relevant: Collection[str], found: Mapping[str, Result], case_ids: Mapping[str, Sequence[str]]
 ) -> list[bool]:
     """Return, for each of a document's requirements with applicable cases, whether all of those cases passed."""
-    held = []
+    satisfied = []
     for requirement, ids in case_ids.items():
         if known()[requirement.rpartition(".")[0]].document == name:
             results = [found.get(case) for case in ids if case in relevant]
             apply = [each for each in results if each is None or _applies(each)]
-            held += [all(each is not None and each.outcome.verdict in GOOD for each in apply)] * bool(apply)
-    return held
+            satisfied += [all(each is not None and each.outcome.verdict in GOOD for each in apply)] * bool(apply)
+    return satisfied
 
 
 def _applies(result: Result) -> bool:

@@ -37,7 +37,7 @@ class Group:
 
 def alike(cases: Iterable[CaseReport]) -> list[Group]:
     """Group cases that failed in the same way, ignoring specific values, in order of first occurrence."""
-    return _grouped(cases, _fault)
+    return _grouped(cases, _failure_key)
 
 
 def unjudged(cases: Iterable[CaseReport]) -> list[Group]:
@@ -57,7 +57,7 @@ def _reason(case: CaseReport) -> str:
     return VALUES.sub("#", case.reason)
 
 
-def _fault(case: CaseReport) -> Any:
+def _failure_key(case: CaseReport) -> Any:
     """Return the grouping key of a failure. Text after a colon in ``got`` is case-specific and is ignored."""
     if not case.findings or case.verdict in (Verdict.XFAIL, Verdict.XPASS, Verdict.ERROR):
         return _reason(case)

@@ -1,4 +1,4 @@
-"""Loads and validates the TOML tables that map each requirement to its mutants or to an exemption (`excuse`)."""
+"""Loads and validates the TOML tables that map each requirement to its mutants or to an exemption from testing."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ class Situation:
     mutant: str = ""
     cases: tuple[str, ...] = ()
     excuse: str = ""
+    """The reason for the exemption, if any."""
 
 
 @dataclass(frozen=True)
@@ -58,8 +59,8 @@ def tables() -> Tables:
     found: dict[str, Any] = {}
     for path in sorted(resources.files("conformance.requirements").joinpath("tables").iterdir(), key=str):
         entries = tomllib.loads(path.read_text("utf-8"))
-        if twice := sorted(found.keys() & entries.keys()):
-            raise ValueError(f"{path.name} defines the requirement {twice[0]}, which another table has too")
+        if duplicates := sorted(found.keys() & entries.keys()):
+            raise ValueError(f"{path.name} defines the requirement {duplicates[0]}, which another table has too")
         found |= entries
     return found
 

@@ -11,6 +11,7 @@ from conformance.static.sample_messages import said as decoded_message
 from conformance.static.vectors import Vector, compute, vector
 from conformance.static.wirebytes import bstr, fields, frame
 
+# Sample keys of guests, by vector name. A guest's node id is a hash of its key.
 KEYS = {
     "shortest": "AAECAwQFBgcICQoLDA0ODw",
     "each-character": "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_",
@@ -25,6 +26,7 @@ def _node_id(key: str) -> bytes:
 
 
 def _open(guest: bytes) -> bytes:
+    """Encode a sample OPEN frame with this `guest` field."""
     return frame(code_of("OPEN"), channel_of("OPEN"), fields([*pairs("OPEN", sample("OPEN")), (GUEST, bstr(guest))]))
 
 

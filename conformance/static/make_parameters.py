@@ -9,8 +9,8 @@ from typing import Any
 
 from conformance import reference as ref
 from conformance.static.make_sampling import PLAIN, rows
-from conformance.static.sessions import Terms
-from conformance.static.vectors import Vector, compute, numbers, vector
+from conformance.static.sessions import Terms as SampleContract
+from conformance.static.vectors import Vector, compute, numbers as to_json, vector
 from conformance.static.wirebytes import array, bstr, fields, token_string, tstr, uint
 
 TABLE = bytes.fromhex("07000100001a000000021000000000")
@@ -22,6 +22,7 @@ EXAMPLE = {
     "presence": 262144,
     "min_p": 3277,
 }
+# Parameter names in the order of their map keys, which start at 1.
 KEYS = [
     *("engine", "kind", "grammar", "bias_tokens", "bias_values"),
     *("repetition", "window", "frequency", "presence", "min_p"),
@@ -48,15 +49,16 @@ def _value(name: str, value: Any) -> bytes:
 
 
 def contract(parameters: bytes, **changes: Any) -> dict[str, Any]:
-    return numbers({**Terms().values, **changes, "parameters": parameters})
+    return to_json({**SampleContract().values, **changes, "parameters": parameters})
 
 
 # ---------------------------------------------------------------- the map
 
 
 def maps() -> list[Vector]:
+    """Return vectors for parsing the parameter map: valid maps, unknown keys and invalid maps."""
     grammar = {"engine": "table/1", "kind": 0, "grammar": TABLE}
-    good: dict[str, ParameterMap] = {
+    valid: dict[str, ParameterMap] = {
         "empty": {},
         "grammar": grammar,
         "all": {**grammar, **EXAMPLE, "window": 64, "frequency": 0},
@@ -65,17 +67,17 @@ def maps() -> list[Vector]:
         "bias-at-its-bounds": {"bias_tokens": [0, 4095], "bias_values": [0, 13107200]},
     }
     out = []
-    for name, params in good.items():
+    for name, params in valid.items():
         request = compute("parameters", contract=contract(encoded(params)))
-        title, answer = f"the map: {name.replace('-', ' ')}", {"parameters": numbers(params)}
+        title, answer = f"the map: {name.replace('-', ' ')}", {"parameters": to_json(params)}
         out.append(vector(f"parameters/map-{name}", title, "S-PAR-1", request, ok=answer))
     unknown = {"odd": 11, "even": 12, "private-odd": 65}
     for name, key in unknown.items():
         data = fields([(10, uint(7)), (key, uint(1))])
         title = f"an unknown key ({name.replace('-', ' ')}) is refused by who applies the rest"
         error = ("session", "PARAMETERS_UNSUPPORTED")
-        out.append(vector(f"parameters/key-{name}", title, "S-PAR-1", _read(data), error=error))
-    wrong: dict[str, tuple[str, bytes]] = {
+        out.append(vector(f"parameters/key-{name}", title, "S-PAR-1", _parse_request(data), error=error))
+    invalid: dict[str, tuple[str, bytes]] = {
         "no-map": ("a number", uint(7)),
         "cut": ("a map that ends too early", encoded(grammar)[:-1]),
         "more-behind": ("bytes behind the map", encoded(grammar) + b"\x00"),
@@ -94,14 +96,14 @@ def maps() -> list[Vector]:
         "window-0": ("`window` 0", encoded({"window": 0})),
     }
     error = ("session", "CONTRACT_INVALID")
-    for name, (what, data) in wrong.items():
-        out.append(vector(f"parameters/refused-{name}", f"refused: {what}", "S-PAR-1", _read(data), error=error))
+    for name, (what, data) in invalid.items():
+        out.append(vector(f"parameters/refused-{name}", f"refused: {what}", "S-PAR-1", _parse_request(data), error=error))
     request = compute("parameters", contract=contract(encoded(grammar), stop_tokens=[]))
     out.append(vector("parameters/no-stop-token", "a grammar without a stop token", "S-PAR-4", request, error=error))
     return out
 
 
-def _read(data: bytes) -> dict[str, Any]:
+def _parse_request(data: bytes) -> dict[str, Any]:
     return compute("parameters", contract=contract(data))
 
 
@@ -146,11 +148,11 @@ def _pairs(bits: dict[int, int]) -> list[list[Any]]:
 def min_p_vectors() -> list[Vector]:
     """Return vectors for min-p combined with temperature, top-k and top-p."""
     temperatures = {"plain": PLAIN, "warm": {**PLAIN, "temperature": 52429}, "greedy": {**PLAIN, "temperature": 0}}
-    cuts = {**temperatures, "top-k": {**PLAIN, "top_k": 3}, "top-p": {**PLAIN, "top_p": 32768}}
+    samplings = {**temperatures, "top-k": {**PLAIN, "top_k": 3}, "top-p": {**PLAIN, "top_p": 32768}}
     out = []
     for row_name in ("example", "spread", "wide", "ties", "sparse", "huge"):
         bits = {token: int(b, 16) for token, b in rows()[row_name].items()}
-        for number, (name, sampling) in enumerate(cuts.items()):
+        for number, (name, sampling) in enumerate(samplings.items()):
             for min_p in (1, 3277, 32768, 65536):
                 seed, position = 7, 100 * min_p + number
                 result = ref.choose(bits, {**sampling, "min_p": min_p}, seed, position)
@@ -177,7 +179,7 @@ def masks() -> list[Vector]:
             title = f"what may follow a stream ({name}) by a table, {len(stops)} stop tokens"
             case = f"parameters/legal-{name}-{'-'.join(map(str, stops))}"
             out.append(vector(case, title, "S-PAR-7 S-PAR-4", compute("legal", **params), ok=answer))
-    wrong = {
+    invalid = {
         "empty": b"",
         "cut": TABLE[:-1],
         "too-many-states": b"\x01\x00\x00\x00\x00" * 52,
@@ -186,7 +188,7 @@ def masks() -> list[Vector]:
         "unknown-state": b"\x01\x01\x00\x00\x00",
         "unknown-state-unused": b"\x01\x00\x00\x00\x01",
     }
-    for name, table in wrong.items():
+    for name, table in invalid.items():
         request = compute("legal", table=table, vocabulary_size=64, stop_tokens=[0], stream=[])
         error = ("session", "GRAMMAR_INVALID")
         title = f"a table that is none: {name.replace('-', ' ')}"
@@ -204,11 +206,11 @@ def streams() -> list[Vector]:
         for temperature in (0, 98304):
             for seed in (42, 43):
                 size = 64
-                terms = {**Terms().values, "vocabulary_size": size, "model": f"tm-1:v={size},s=7", "max_tokens": 24}
-                terms["vocabulary_digest"] = bytes(range(32))
-                terms["sampling"] = {"method": 0, "temperature": temperature, "top_k": 0, "top_p": 65536, "seed": seed}
+                contract_fields = {**SampleContract().values, "vocabulary_size": size, "model": f"tm-1:v={size},s=7", "max_tokens": 24}
+                contract_fields["vocabulary_digest"] = bytes(range(32))
+                contract_fields["sampling"] = {"method": 0, "temperature": temperature, "top_k": 0, "top_p": 65536, "seed": seed}
                 tokens = decode_reference(size, [11, 22, 33], temperature, seed, params, 24)
-                request = compute("stream", contract=numbers({**terms, "parameters": encoded(params)}))
+                request = compute("stream", contract=to_json({**contract_fields, "parameters": encoded(params)}))
                 title = f"a stream with {name}, temperature {temperature}, seed {seed}"
                 case = f"parameters/stream-{name}-{temperature}-{seed}"
                 out.append(vector(case, title, "S-PAR-2 S-PAR-4", request, ok={"tokens": tokens}))
@@ -226,10 +228,10 @@ def bias_decides() -> Vector:
     tokens = decode_reference(size, prompt, 0, 42, params, 1, [end])
     if tokens != [biased]:
         raise ValueError("cannot build the test vector: the token with the logit bias was not the one sampled")
-    terms = {**Terms().values, "vocabulary_size": size, "model": f"tm-1:v={size},s=7", "max_tokens": 1}
-    terms |= {"vocabulary_digest": bytes(range(32)), "stop_tokens": [end]}
-    terms["sampling"] = {"method": 0, "temperature": 0, "top_k": 0, "top_p": 65536, "seed": 42}
-    request = compute("stream", contract=numbers({**terms, "parameters": encoded(params)}))
+    contract_fields = {**SampleContract().values, "vocabulary_size": size, "model": f"tm-1:v={size},s=7", "max_tokens": 1}
+    contract_fields |= {"vocabulary_digest": bytes(range(32)), "stop_tokens": [end]}
+    contract_fields["sampling"] = {"method": 0, "temperature": 0, "top_k": 0, "top_p": 65536, "seed": 42}
+    request = compute("stream", contract=to_json({**contract_fields, "parameters": encoded(params)}))
     title = "a grammar leaves none of the row's tokens: the legal ones get 0, then their bias"
     return vector("parameters/stream-bias-decides", title, "S-PAR-2 S-PAR-4", request, ok={"tokens": tokens})
 

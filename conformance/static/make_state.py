@@ -1,5 +1,5 @@
 """Generates the vectors for KV cache transfer (sections 14.4 to 14.6): block names, blocks of the test model TM-1, and
-the checks of the receiver (`taker`), which gets digests (`held`), then data (`part`) up to its credit (`until`)."""
+the checks of the receiver, which gets the blocks' digests and then their data, up to its credit in bytes."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from hashlib import sha256
 from typing import Any
 
 from conformance import reference as ref
-from conformance.static.vectors import Vector, compute, numbers, vector
+from conformance.static.vectors import Vector, compute, numbers as to_json, vector
 
+# KV cache layouts of the test model and of a transformer.
 TM1, KV1 = "layout=tm-1\n", "layout=kv-1\nelement=f32le\nlayers=30\nheads=3\ndim=64\nhidden=576\n"
 PROFILE = sha256(b"weights=none\ndtype=integers\nkernels=tm-1 tm-1:v=4096,s=7\nthreads=any\n").digest()
 SCOPE = bytes(range(32))
@@ -23,15 +24,15 @@ def make() -> list[Vector]:
 
 
 def names() -> list[Vector]:
-    text = [token * 7 % 4096 for token in range(400)]
+    token_ids = [token * 7 % 4096 for token in range(400)]
     given = {
         "example": (PROFILE, TM1, SCOPE, list(range(1, 129))),
-        "another-layout": (PROFILE, KV1, SCOPE, text[:64]),
-        "another-profile": (bytes(32), TM1, SCOPE, text[:64]),
-        "another-scope": (PROFILE, TM1, bytes(32), text[:64]),
-        "one-token-else": (PROFILE, TM1, SCOPE, [*text[:100], 1, *text[101:192]]),
+        "another-layout": (PROFILE, KV1, SCOPE, token_ids[:64]),
+        "another-profile": (bytes(32), TM1, SCOPE, token_ids[:64]),
+        "another-scope": (PROFILE, TM1, bytes(32), token_ids[:64]),
+        "one-token-else": (PROFILE, TM1, SCOPE, [*token_ids[:100], 1, *token_ids[101:192]]),
         "highest-tokens": (PROFILE, TM1, SCOPE, [2**24 - 1] * 64),
-        **{f"prefix-of-{n}": (PROFILE, TM1, SCOPE, text[:n]) for n in (0, 63, 64, 127, 128, 129, 400)},
+        **{f"prefix-of-{n}": (PROFILE, TM1, SCOPE, token_ids[:n]) for n in (0, 63, 64, 127, 128, 129, 400)},
     }
     out = []
     for tag, (profile, layout, scope, tokens) in given.items():
@@ -58,46 +59,47 @@ def blocks() -> list[Vector]:
     return out
 
 
-# ---------------------------------------------------------------- checks by the receiver (taker)
+# ---------------------------------------------------------------- checks by the receiver
 
 
 def held(*digests: bytes) -> Step:
-    return {"held": numbers({"digests": b"".join(digests)})}
+    return {"held": to_json({"digests": b"".join(digests)})}
 
 
 def part(offset: int, data: bytes) -> Step:
-    return {"part": numbers({"offset": offset, "data": data})}
+    return {"part": to_json({"offset": offset, "data": data})}
 
 
 def taker() -> list[Vector]:
     a, b, c = BLOCKS
-    all_held = held(*[sha256(block).digest() for block in BLOCKS])
+    all_digests = held(*[sha256(block).digest() for block in BLOCKS])
     without_b = held(sha256(a).digest(), bytes(32), sha256(c).digest())
-    cut = [part(0, a[:70]), part(70, a[70:] + b[:1]), part(101, b[1:] + c)]
+    unaligned_chunks = [part(0, a[:70]), part(70, a[70:] + b[:1]), part(101, b[1:] + c)]
+    # By vector name: clauses, steps, and the numbers of the blocks that each data step completes.
     good: dict[str, tuple[str, list[Step], list[list[int]]]] = {
-        "one-part-each": ("ST-7", [all_held, part(0, a), part(100, b), part(200, c)], [[1], [2], [3]]),
-        "cut-anywhere": ("ST-7", [all_held, *cut], [[], [1], [2, 3]]),
-        "all-at-once": ("ST-7", [all_held, part(0, a + b + c)], [[1, 2, 3]]),
+        "one-part-each": ("ST-7", [all_digests, part(0, a), part(100, b), part(200, c)], [[1], [2], [3]]),
+        "cut-anywhere": ("ST-7", [all_digests, *unaligned_chunks], [[], [1], [2, 3]]),
+        "all-at-once": ("ST-7", [all_digests, part(0, a + b + c)], [[1, 2, 3]]),
         "absent-ones-left-out": ("ST-7", [without_b, part(0, a), part(100, c)], [[1], [3]]),
         "nothing-held": ("ST-1 ST-7", [held(*[bytes(32)] * 3)], []),
-        "up-to-the-grant": ("ST-4", [all_held, part(0, a + b + c[:99])], [[1, 2]]),
-        "granted-later": ("ST-4", [all_held, part(0, a), {"grant": {"until": 300}}, part(100, b + c)], [[1], [2, 3]]),
+        "up-to-the-grant": ("ST-4", [all_digests, part(0, a + b + c[:99])], [[1, 2]]),
+        "granted-later": ("ST-4", [all_digests, part(0, a), {"grant": {"until": 300}}, part(100, b + c)], [[1], [2, 3]]),
     }
     bad: dict[str, tuple[str, list[Step]]] = {
-        "wrong-digest": ("ST-7", [all_held, part(0, a[:-1] + b"x")]),
-        "blocks-in-another-order": ("ST-7", [all_held, part(0, b)]),
+        "wrong-digest": ("ST-7", [all_digests, part(0, a[:-1] + b"x")]),
+        "blocks-in-another-order": ("ST-7", [all_digests, part(0, b)]),
         "absent-one-sent": ("ST-7", [without_b, part(0, a), part(100, b)]),
-        "gap": ("ST-7", [all_held, part(0, a[:50]), part(51, a[51:])]),
-        "bytes-twice": ("ST-7", [all_held, part(0, a[:50]), part(0, a)]),
+        "gap": ("ST-7", [all_digests, part(0, a[:50]), part(51, a[51:])]),
+        "bytes-twice": ("ST-7", [all_digests, part(0, a[:50]), part(0, a)]),
         "surplus": ("ST-7", [without_b, part(0, a), part(100, c), part(200, b"x")]),
         "too-few-digests": ("ST-7", [held(sha256(a).digest())]),
         "too-many-digests": ("ST-7", [held(*[sha256(a).digest()] * 4)]),
-        "beyond-the-grant": ("ST-4", [all_held, part(0, a + b), part(200, c)]),
+        "beyond-the-grant": ("ST-4", [all_digests, part(0, a + b), part(200, c)]),
     }
-    until = {"up-to-the-grant": 299, "granted-later": 100, "beyond-the-grant": 299}
+    initial_credit = {"up-to-the-grant": 299, "granted-later": 100, "beyond-the-grant": 299}
 
     def make_request(tag: str, steps: list[Step]) -> dict[str, Any]:
-        return compute("taker", size=SIZE, names=3, until=until.get(tag, 1000), steps=steps)
+        return compute("taker", size=SIZE, names=3, until=initial_credit.get(tag, 1000), steps=steps)
 
     out = []
     for tag, (clauses, steps, results) in good.items():

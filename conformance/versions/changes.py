@@ -13,6 +13,7 @@ from conformance.versions.frozen import Version
 
 SENTENCE = re.compile(r"(?<=[.:;]) +|\n+")
 SHOWN, SHOWN_SENTENCE = 160, 400
+"""Maximum characters printed of a new or withdrawn clause, and of a changed sentence."""
 
 
 @dataclass(frozen=True)
@@ -24,6 +25,7 @@ class Changed:
     is_now: int
     """``was`` and ``is_now`` are revision numbers, and are equal if only the wording changed."""
     level: str
+    """The requirement level, such as "MUST", or "SHOULD to MUST" if it changed."""
     removed: list[str]
     added: list[str]
 
@@ -37,13 +39,14 @@ class Changes:
     meaning: list[Changed]
     """Clauses whose revision or requirement level changed, so a node's behavior may have to change."""
     words: list[Changed]
+    """Clauses that were only reworded."""
     numbers: list[str] = field(default_factory=list)
     """Changed code points and fields, such as `+ message WAIT (0x2d)`."""
 
 
 def changes(old: Version, new: Version, only: Collection[str] | None = None) -> Changes:
     """Return the differences between two versions, limited to the clause ids in ``only`` if it is given."""
-    before, after = _wanted(old.clauses, only), _wanted(new.clauses, only)
+    before, after = _select_clauses(old.clauses, only), _select_clauses(new.clauses, only)
     differ = [_changed(before[name], clause) for name, clause in after.items() if name in before]
     changed = [each for each in differ if each is not None]
     return Changes(
@@ -53,28 +56,28 @@ def changes(old: Version, new: Version, only: Collection[str] | None = None) -> 
         withdrawn=[clause for name, clause in before.items() if name not in after],
         meaning=[each for each in changed if each.was != each.is_now or "to" in each.level],
         words=[each for each in changed if each.was == each.is_now and "to" not in each.level],
-        numbers=list(_numbers(old.registry, new.registry)) if old.registry and new.registry else [],
+        numbers=list(_code_point_changes(old.registry, new.registry)) if old.registry and new.registry else [],
     )
 
 
-def _wanted(clauses: Mapping[str, Clause], only: Collection[str] | None) -> dict[str, Clause]:
+def _select_clauses(clauses: Mapping[str, Clause], only: Collection[str] | None) -> dict[str, Clause]:
     return {name: clause for name, clause in clauses.items() if only is None or name in only}
 
 
 def _changed(old: Clause, new: Clause) -> Changed | None:
     if (old.text, old.level) == (new.text, new.level):
         return None  # Even if the revision differs: it was assigned late, and the text is the same.
-    one, other = ([part for part in SENTENCE.split(clause.text) if part] for clause in (old, new))
+    old_sentences, new_sentences = ([part for part in SENTENCE.split(clause.text) if part] for clause in (old, new))
     removed, added = [], []
-    for kind, a, b, c, d in SequenceMatcher(None, one, other, autojunk=False).get_opcodes():
+    for kind, a, b, c, d in SequenceMatcher(None, old_sentences, new_sentences, autojunk=False).get_opcodes():
         if kind != "equal":
-            removed += one[a:b]
-            added += other[c:d]
+            removed += old_sentences[a:b]
+            added += new_sentences[c:d]
     level = new.level.name if old.level is new.level else f"{old.level.name} to {new.level.name}"
     return Changed(new.id, old.revision, new.revision, level, removed, added)
 
 
-def _numbers(old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[str]:
+def _code_point_changes(old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[str]:
     """Yield a line per code point that was added (`+`), removed (`-`) or redefined (`!`)."""
     was, now = _flat(old), _flat(new)
     for name in dict.fromkeys([*was, *now]):

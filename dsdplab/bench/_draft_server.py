@@ -11,8 +11,8 @@ from typing import Any
 import trio
 
 from dsdplab.bench import _mix
-from dsdplab.bench.alone import decode_side_by_side
-from dsdplab.bench.cluster import contracts, open_bench, require_whole, stream
+from dsdplab.bench.alone import decode_side_by_side as decode_batch
+from dsdplab.bench.cluster import contracts as make_contracts, open_bench as open_cluster, require_whole as check_cluster_intact, stream
 from dsdplab.bench.llama_server import open_llama_server
 from dsdpmodels.compute import ONE_THREAD, Compute
 from dsdpmodels.loading import load_target
@@ -42,7 +42,7 @@ def bench_draft_server(
     if url is None and not draft.dense:
         raise UsageError(f"cannot start a server for {draft_model}; start one yourself and pass --url")
     vocabulary = Vocabulary(model)
-    requests = contracts(vocabulary, _mix.HELD_OUT.prompts()[:num_prompts], max_tokens, temperature, seed=1)
+    requests = make_contracts(vocabulary, _mix.HELD_OUT.prompts()[:num_prompts], max_tokens, temperature, seed=1)
     with ExitStack() as stack:
         say("starting the drafters")
         url = url or stack.enter_context(open_llama_server(draft, 1, SERVER_CONTEXT, threads=1))
@@ -51,7 +51,7 @@ def bench_draft_server(
             "server": load_drafter(url, model, say).executor,
         }
         progress = Progress()
-        responses = decode_side_by_side(load_target(target, compute=Compute(threads=threads)), requests, progress)
+        responses = decode_batch(load_target(target, compute=Compute(threads=threads)), requests, progress)
         progress.finish()
         rates = {name: _acceptance_rate(drafter, requests, responses) for name, drafter in drafters.items()}
         live = trio.run(_generate, model, url, requests, threads)
@@ -83,9 +83,9 @@ def _acceptance_rate(
 
 async def _generate(model: str, url: str, requests: Sequence[Contract], threads: int) -> list[Generation]:
     with tempfile.TemporaryDirectory(prefix="dsdp-logs-") as logs:
-        async with open_bench(model, [url], Path(logs), target_options=("--threads", str(threads))) as cluster:
+        async with open_cluster(model, [url], Path(logs), target_options=("--threads", str(threads))) as cluster:
             generations = [await stream(cluster, contract, drafters=1) for contract in requests]
-            require_whole(cluster)
+            check_cluster_intact(cluster)
     return generations
 
 

@@ -2,7 +2,7 @@
 
 Each user sends the next request as soon as the previous response ends. *Time per token* is the mean gap between a
 user's tokens, averaged over the users. Every stream is compared with the target's output without drafts. The target
-is the synthetic test model TM-1, and sessions share no cached prefixes (the domain `NOBODY`).
+is the synthetic test model TM-1, and sessions share no cached prefixes.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from typing import Any
 import trio
 
 from dsdplab.bench._elastic_fleet import LEADER, POLL_INTERVAL_S, SCALE_DOWN_DELAY_S, open_fleet
-from dsdplab.bench.alone import decode_alone
+from dsdplab.bench.alone import decode_alone as decode_without_drafts
 from dsdplab.bench.cluster import shortened
-from dsdplab.bench.failover import Run
+from dsdplab.bench.failover import Run as StreamRecord
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdpmodels.tm1 import tm1_target
-from dsdproto.roles.client import NOBODY, Committed
+from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING, Committed
 from dsdproto.sampling import SamplingParameters
 from dsdproto.wire.messages import Contract
 from reference_nodes.cli.asking import ask_status
@@ -33,8 +33,9 @@ from reference_nodes.cli.output import figures, say, table
 from reference_nodes.client import SessionFailed, end_session, make_contract, open_session
 from reference_nodes.node import Node
 
-TM1 = "v=4096,s=7"
-RISE = 4
+TEST_MODEL_OPTIONS = "v=4096,s=7"
+"""Vocabulary size and seed of the test model."""
+LOAD_FACTOR = 4
 """Factor by which the number of users grows during the high-load phase."""
 PROMPT_TOKENS = 8
 """Prompt length in tokens."""
@@ -50,7 +51,7 @@ class User:
 
     begin: float
     end: float
-    streams: list[tuple[Contract, Run]] = field(default_factory=list)
+    streams: list[tuple[Contract, StreamRecord]] = field(default_factory=list)
     """The user's responses, each with the contract whose complete output it must equal."""
 
     def gaps(self, since: float, until: float) -> list[float]:
@@ -61,9 +62,9 @@ class User:
 
 async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> dict[str, Any]:
     """Run the benchmark inside its namespaces and return the ``--json`` report. Raises ChildFailed."""
-    model = f"tm-1:{TM1}@{args.device}"
+    model = f"tm-1:{TEST_MODEL_OPTIONS}@{args.device}"
     rise, fall, end = itertools.accumulate((args.quiet, args.high, args.after))
-    users = [User(0.0, end) for _ in range(args.users)] + [User(rise, fall) for _ in range((RISE - 1) * args.users)]
+    users = [User(0.0, end) for _ in range(args.users)] + [User(rise, fall) for _ in range((LOAD_FACTOR - 1) * args.users)]
     series: list[dict[str, Any]] = []
     load = os.getloadavg()[0]
     say("starting a DNS server, a leader and its first verifier")
@@ -82,9 +83,9 @@ async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> d
         moved = (await ask_status(LEADER, client.identity))["leader"]["changeovers"]
     for row in series:
         row["ms_per_token"] = time_per_token(users, row["at_s"] - SAMPLE_INTERVAL_S, row["at_s"])
-    quiet = time_per_token(users, rise / 4, rise)
-    high = [(row["at_s"] - rise, row["ms_per_token"]) for row in series if rise < row["at_s"] <= fall]
-    recovery_s = None if quiet is None else recovery_time(high, RECOVERY_FACTOR * quiet)
+    low_load_ms = time_per_token(users, rise / 4, rise)
+    high_load_rows = [(row["at_s"] - rise, row["ms_per_token"]) for row in series if rise < row["at_s"] <= fall]
+    recovery_s = None if low_load_ms is None else recovery_time(high_load_rows, RECOVERY_FACTOR * low_load_ms)
     return {
         "model": model,
         "users": [args.users, len(users)],
@@ -95,8 +96,8 @@ async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> d
         "autoscaler": {"period_s": POLL_INTERVAL_S, "calm_s": SCALE_DOWN_DELAY_S},
         "load_average": [round(load, 2), round(os.getloadavg()[0], 2)],
         "ms_per_token": {
-            "quiet": quiet,
-            "at_the_rise": max((ms for _, ms in high if ms is not None), default=None),
+            "quiet": low_load_ms,
+            "at_the_rise": max((ms for _, ms in high_load_rows if ms is not None), default=None),
             "scaled": None if recovery_s is None else time_per_token(users, rise + recovery_s, fall),
             "after": time_per_token(users[: args.users], fall, end),
         },
@@ -117,7 +118,7 @@ async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> d
 
 async def _run_user(client: Node, user: User, start: float, max_tokens: int, rng: random.Random) -> None:
     """Send requests back to back. Stop the response that is still in progress at ``user.end``."""
-    vocabulary, sampling = vocabulary_of(locate(f"tm-1:{TM1}")), SamplingParameters.from_floats(0.8)
+    vocabulary, sampling = vocabulary_of(locate(f"tm-1:{TEST_MODEL_OPTIONS}")), SamplingParameters.from_floats(0.8)
     await trio.sleep_until(start + user.begin + rng.random())
     while trio.current_time() < start + user.end:
         prompt, length = (
@@ -125,9 +126,9 @@ async def _run_user(client: Node, user: User, start: float, max_tokens: int, rng
             rng.randint(-(-max_tokens // 2), max_tokens),
         )
         contract = make_contract(vocabulary, prompt, max_tokens=length, sampling=sampling, seed=rng.getrandbits(32))
-        run, stopped = Run("", 0), False
+        run, stopped = StreamRecord("", 0), False
         try:
-            async with open_session(client, contract, max_drafters=0, domain=NOBODY) as session:
+            async with open_session(client, contract, max_drafters=0, domain=NO_PREFIX_SHARING) as session:
                 async for item in session:
                     if isinstance(item, Committed):
                         run.blocks.append((item.position - PROMPT_TOKENS, item.tokens))
@@ -149,18 +150,18 @@ def time_per_token(users: list[User], since: float, until: float) -> float | Non
     return round(1000 * fmean(means), 1) if means else None
 
 
-def recovery_time(rows: list[tuple[float, float | None]], most: float) -> float | None:
-    """Return the time in seconds after which time per token stays at or below ``most``, or None if it never does.
+def recovery_time(rows: list[tuple[float, float | None]], limit_ms: float) -> float | None:
+    """Return the time in seconds after which time per token stays at or below ``limit_ms``, or None if it never does.
 
     :param rows: the end time and the time per token of each row.
     """
-    slow = [at for at, ms in rows if ms is None or ms > most]
+    slow = [at for at, ms in rows if ms is None or ms > limit_ms]
     return None if not rows or rows[-1][0] in slow else max(slow, default=0.0)
 
 
 def _compare_outputs(users: list[User]) -> dict[str, Any]:
-    target, streams = tm1_target(TM1), [each for user in users for each in user.streams]
-    found = [run.compare(decode_alone(target, contract).tokens) for contract, run in streams]
+    target, streams = tm1_target(TEST_MODEL_OPTIONS), [each for user in users for each in user.streams]
+    found = [run.compare(decode_without_drafts(target, contract).tokens) for contract, run in streams]
     return {
         "streams": len(streams),
         "tokens": sum(len(tokens) for _, run in streams for _, tokens in run.blocks),
@@ -172,9 +173,9 @@ def _compare_outputs(users: list[User]) -> dict[str, Any]:
 def elastic_text(found: dict[str, Any]) -> str:
     """Format the report as text."""
     rows = [(f"{row['at_s']:g}", row["needed"], row["verifiers"], row["ms_per_token"]) for row in found["series"]]
-    delay, pace = found["back_after_s"], found["ms_per_token"]
+    delay, ms_per_token = found["back_after_s"], found["ms_per_token"]
     summary = {
-        "ms a token": ", ".join(f"{ms} {when.replace('_', ' ')}" for when, ms in pace.items() if ms is not None),
+        "ms a token": ", ".join(f"{ms} {when.replace('_', ' ')}" for when, ms in ms_per_token.items() if ms is not None),
         f"back within {found['within']} of quiet": "never" if delay is None else f"{delay:g} s after the rise",
         "longest gap in a stream": f"{found['longest_gap_s']} s; {found['sessions_moved']} sessions moved",
         "tokens": "{tokens} in {streams} streams: {lost} lost, {repeated} repeated, {changed} changed".format(**found),

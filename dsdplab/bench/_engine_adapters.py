@@ -72,7 +72,7 @@ def _open(
         return _drafting(open_draft(gguf, name, Compute("llama.cpp", "cpu", threads), SLOTS, SLOTS), prefix)
     engine = "torch" if name == TORCH else "own"
     chosen = ModelFiles("llama", files.name, files.path, "q4" if name == OWN4 else "")
-    return _scoring(load_target(chosen, SLOTS, SLOTS, compute=Compute(engine, "cpu", threads)), prefix)
+    return _target_forward(load_target(chosen, SLOTS, SLOTS, compute=Compute(engine, "cpu", threads)), prefix)
 
 
 def ensure_gguf(files: ModelFiles, folder: Path, kind: str) -> Path:
@@ -84,7 +84,7 @@ def ensure_gguf(files: ModelFiles, folder: Path, kind: str) -> Path:
     return path
 
 
-def _scoring(target: TargetBackend, prefix: list[int]) -> Callable[[Sequence[int]], None]:
+def _target_forward(target: TargetBackend, prefix: list[int]) -> Callable[[Sequence[int]], None]:
     target.prefill("bench", prefix, len(prefix))
 
     def forward(ids: Sequence[int]) -> None:

@@ -15,8 +15,8 @@ import trio
 from dsdplab.bench import _mix, llamacpp
 from dsdplab.bench._random_qwen import Widths, write_qwen
 from dsdplab.bench._temporary_home import temporary_home
-from dsdplab.bench.cluster import contracts, open_bench, require_whole, shortened, stream
-from dsdplab.bench.spread import spread, spread_text
+from dsdplab.bench.cluster import contracts, open_bench as open_cluster, require_whole as check_cluster_intact, shortened, stream
+from dsdplab.bench.spread import spread as quartiles, spread_text
 from dsdplab.profile.measure import machine
 from dsdproto.wire.messages import Contract
 from reference_nodes._display.fetching import ensure_model
@@ -29,11 +29,11 @@ TARGET_WIDTHS = Widths(64, 1280, 6, 1, 4, 12, 4352, 248320 // 4)
 """Qwen3.8-27B with all layers but a quarter of each width, which preserves the cost ratio of draft to forward pass."""
 DRAFTER_WIDTHS = replace(TARGET_WIDTHS, layers=4, hidden=256, heads=1, key_heads=1, value_heads=1, inner=256)
 """A draft model so small that, like a remote drafter, it takes almost no CPU time from the target."""
-ALONE, HEAD, BOTH = "DSDP alone", "DSDP with the head", "DSDP with the head and a drafter"
+ALONE, HEAD, WITH_HEAD_AND_DRAFTER = "DSDP alone", "DSDP with the head", "DSDP with the head and a drafter"
 WARM_UP_TOKENS = 24
 """Warm-up length in tokens. During warm-up the leader also measures the benefit of the head."""
 
-Answer = Callable[[Contract], Awaitable[tuple[float, Sequence[int], int]]]
+RunRequest = Callable[[Contract], Awaitable[tuple[float, Sequence[int], int]]]
 """Runs one request. Returns tokens per second after the first token, the tokens, and the number of rounds (or 0)."""
 
 
@@ -56,34 +56,34 @@ async def bench_head(
         gguf = ensure_model(model).gguf
         if gguf is None:
             raise UsageError(f"{model} is not a GGUF file, which llama.cpp needs; use one such as ORG/NAME-GGUF:Q4_K_M")
-        vocabulary, modes, clusters = Vocabulary(model), dict[str, Answer](), []
+        vocabulary, modes, clusters = Vocabulary(model), dict[str, RunRequest](), []
         # Do the slow work before starting the nodes, which would otherwise miss this process's heartbeats.
-        requests = _questions(vocabulary, is_random, rounds + 1, tokens)
+        requests = _make_requests(vocabulary, is_random, rounds + 1, tokens)
         flash = llamacpp.flash_attention_is_faster(gguf, threads, requests[0].prompt)
         servers = [
             llamacpp.Engine(name, gguf, threads, vocabulary, flash_attention=flash)
             for name in (llamacpp.PLAIN, llamacpp.HEAD)
         ]
-        for name, drafters in {HEAD: [], **({BOTH: [drafter]} if drafter else {})}.items():
+        for name, drafters in {HEAD: [], **({WITH_HEAD_AND_DRAFTER: [drafter]} if drafter else {})}.items():
             (logs / name).mkdir()
-            opening = open_bench(model, drafters, logs / name, target_options=("--threads", str(threads)))
+            opening = open_cluster(model, drafters, logs / name, target_options=("--threads", str(threads)))
             clusters.append(await stack.enter_async_context(opening))
             modes[name] = partial(_run_dsdp, clusters[-1], 1)
-        theirs = {server.name: partial(_run_llamacpp, server) for server in servers}
-        found = await _run_interleaved({ALONE: partial(_run_dsdp, clusters[0], 0), **modes, **theirs}, requests)
+        llamacpp_modes = {server.name: partial(_run_llamacpp, server) for server in servers}
+        found = await _run_interleaved({ALONE: partial(_run_dsdp, clusters[0], 0), **modes, **llamacpp_modes}, requests)
         for cluster in clusters:
-            require_whole(cluster)
+            check_cluster_intact(cluster)
     rates = {name: [rate for rate, _, _ in answers] for name, answers in found.items()}
-    texts = {tuple(output for _, output, _ in found[name]) for name in (ALONE, HEAD, BOTH) if name in found}
+    texts = {tuple(output for _, output, _ in found[name]) for name in (ALONE, HEAD, WITH_HEAD_AND_DRAFTER) if name in found}
 
     def speedup(one: str, other: str) -> dict[str, float] | None:
-        return spread([a / b for a, b in zip(rates[one], rates[other])]) if one in rates else None
+        return quartiles([a / b for a, b in zip(rates[one], rates[other])]) if one in rates else None
 
     return {
         "machine": machine(threads),
         "model": vocabulary.name,
         "random": is_random,
-        "tokens_per_s": {name: spread(each) for name, each in rates.items()},
+        "tokens_per_s": {name: quartiles(each) for name, each in rates.items()},
         "tokens_a_round": {
             name: round(sum(len(output) for _, output, _ in answers) / count, 2)
             for name, answers in found.items()
@@ -93,21 +93,21 @@ async def bench_head(
         "over_llamacpp_with_head": speedup(HEAD, llamacpp.HEAD),
         "over_llamacpp_without": speedup(HEAD, llamacpp.PLAIN),
         "head_adds": speedup(HEAD, ALONE),
-        "drafter_adds": speedup(BOTH, HEAD),
+        "drafter_adds": speedup(WITH_HEAD_AND_DRAFTER, HEAD),
     }
 
 
-def _questions(vocabulary: Vocabulary, is_random: bool, count: int, tokens: int) -> list[Contract]:
+def _make_requests(vocabulary: Vocabulary, is_random: bool, count: int, tokens: int) -> list[Contract]:
     """Return short prompts from the mix, or for a random model, prompts that start at different points of its cycle."""
     if is_random:
-        (usual,) = contracts(vocabulary, [Prompt("t0", raw=True)], tokens, 0.0, 0)
-        return [replace(usual, prompt=(*usual.prompt, 300 + number)) for number in range(count)]
+        (template,) = contracts(vocabulary, [Prompt("t0", raw=True)], tokens, 0.0, 0)
+        return [replace(template, prompt=(*template.prompt, 300 + number)) for number in range(count)]
     requests = contracts(vocabulary, _mix.HELD_OUT.prompts(), tokens, 0.0, 0)
     return [each for each in requests if len(each.prompt) + 2 * tokens < llamacpp.CONTEXT // 2][:count]
 
 
 async def _run_interleaved(
-    modes: dict[str, Answer], requests: Sequence[Contract]
+    modes: dict[str, RunRequest], requests: Sequence[Contract]
 ) -> dict[str, list[tuple[float, Sequence[int], int]]]:
     progress, names = Progress(), list(modes)
     found: dict[str, list[tuple[float, Sequence[int], int]]] = {name: [] for name in names}

@@ -1,4 +1,4 @@
-"""``dsdp bench speed --live`` and ``--cluster``: wall-clock speed of real nodes, compared with the target alone.
+"""``dsdp bench speed --live`` and ``--cluster``: wall-clock speed of real nodes, with and without drafts.
 
 All setups run each prompt in turn, in rotating order and without a prefix cache. Ratios are computed per prompt,
 and reported as their geometric mean.
@@ -22,7 +22,7 @@ from dsdplab.bench._machine_load import sample_load
 from dsdplab.bench._up_cluster import DSDP, cores, open_up_cluster
 from dsdplab.profile.measure import machine
 from dsdproto._scheduler.tuning import IDLE_DELAY_S
-from dsdproto.roles.client import NOBODY
+from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING
 from dsdproto.wire.messages import Contract
 from reference_nodes._display.overview import Overview
 from reference_nodes._local.terminal_output import plain
@@ -62,6 +62,7 @@ async def bench_live(model: str, requests: Sequence[Contract], folder: Path, aga
     programs: dict[str, Sequence[str]] = {"": DSDP, **({", other version": [against]} if against else {})}
     for first, second in [(cpus, []), (cpus[:half], cpus[half : 2 * half])][: 1 + bool(half)]:
         layouts = {"one machine": [first], **({"two machines": [first, second]} if second else {})}
+        # Name, the CPUs of each machine, options and program. The first is the baseline without drafts.
         plans = [("target alone", [first], ["--roles", "leader,verifier"], programs[""])]
         plans += [(name + label, each, [], run) for label, run in programs.items() for name, each in layouts.items()]
         async with AsyncExitStack() as stack:
@@ -81,11 +82,11 @@ async def bench_live(model: str, requests: Sequence[Contract], folder: Path, aga
 async def bench_cluster(leader: Leader, requests: Sequence[Contract], all_questions: bool) -> dict[str, Any]:
     """Measure a running cluster with drafts and without. Its nodes may run here, so the load is sampled beforehand."""
     load = await sample_load()
-    where = leader.node, leader.link.peer_id
-    setups = [Setup("target alone", *where, drafters=0), Setup("with drafts", *where)]
+    client_and_leader = leader.node, leader.link.peer_id
+    setups = [Setup("target alone", *client_and_leader, drafters=0), Setup("with drafts", *client_and_leader)]
     await _run_interleaved(setups, requests, inf if all_questions else CLUSTER_LIMIT_S)
     overview = Overview([await leader_status(leader.link)])
-    notes = [*(f"{name}: {part}" for name, part in overview.parts().items()), *overview.speed()]
+    notes = [*(f"{name}: {assignment}" for name, assignment in overview.parts().items()), *overview.speed()]
     rows = [summarize(setup, setups[0]) for setup in setups]
     return _report(leader.vocabulary.name, rows, notes) | {"machine_load": load}
 
@@ -96,7 +97,7 @@ async def _run_interleaved(setups: list[Setup], requests: Sequence[Contract], li
         progress("asking", index, len(requests))
         start = index % len(setups)
         for each in setups[start:] + setups[:start]:
-            done = await generate(each.client, contract, max_drafters=each.drafters, leader=each.leader, domain=NOBODY)
+            done = await generate(each.client, contract, max_drafters=each.drafters, leader=each.leader, domain=NO_PREFIX_SHARING)
             each.answers.append(done)
             await until_idle()
         if trio.current_time() > deadline:

@@ -19,7 +19,7 @@ TOOLS = {
     "send_message": {"to": "string", "subject": "string", "text": "string"},
     "find_orders": {"customer": "string", "status": "open, shipped or returned", "limit": "integer"},
 }
-AGENT = (
+AGENT_SYSTEM_PROMPT = (
     "You work for an office and answer by calling its tools. Their names and arguments:\n"
     + "\n".join(json.dumps({"name": name, "arguments": arguments}) for name, arguments in TOOLS.items())
     + '\nWrite nothing but the call, like this:\n<tool_call>[{"name": "...", "arguments": {...}}]</tool_call>'
@@ -52,7 +52,7 @@ class PromptSet:
             [Prompt(text, kind="code") for text in self.code],
             [tool_request(text) for text in self.tools],
             [Prompt(text, kind="edits") for text in self.edits],
-            [_talk("turns", *zip(("user", "assistant", "user"), turn)) for turn in self.turns],
+            [_chat_prompt("turns", *zip(("user", "assistant", "user"), turn)) for turn in self.turns],
         ]
         found = [prompt for some in zip_longest(*classes) for prompt in some if prompt is not None]
         found.insert(2 * len(classes), Prompt(f"{_tickets(self.seed)}\n\n{self.long}", kind="long"))
@@ -61,10 +61,10 @@ class PromptSet:
 
 def tool_request(text: str) -> Prompt:
     """Return a prompt that gives an instruction to the tool-calling office agent."""
-    return _talk("tools", ("system", AGENT), ("user", text))
+    return _chat_prompt("tools", ("system", AGENT_SYSTEM_PROMPT), ("user", text))
 
 
-def _talk(kind: str, *messages: tuple[str, str]) -> Prompt:
+def _chat_prompt(kind: str, *messages: tuple[str, str]) -> Prompt:
     return Prompt(messages[-1][1], kind=kind, messages=messages)
 
 
@@ -85,13 +85,13 @@ def _tickets(seed: int) -> str:
     # Only `random()` is guaranteed to produce the same numbers in every Python version.
     draw = random.Random(seed).random
 
-    def one(some: tuple[str, ...]) -> str:
+    def pick(some: tuple[str, ...]) -> str:
         return some[int(draw() * len(some))]
 
     lines = [
-        f"Ticket {1000 + 7 * number}, from {one(towns)}, {1 + number // 3} March. The {one(things)} "
-        f"{one(troubles).format(2 + int(8 * draw()))}. The customer {one(wishes)}. "
-        f"Value: {20 + int(200 * draw())} euros. State: {one(states)}."
+        f"Ticket {1000 + 7 * number}, from {pick(towns)}, {1 + number // 3} March. The {pick(things)} "
+        f"{pick(troubles).format(2 + int(8 * draw()))}. The customer {pick(wishes)}. "
+        f"Value: {20 + int(200 * draw())} euros. State: {pick(states)}."
         for number in range(TICKETS)
     ]
     return "These are the support tickets of our shop for March.\n\n" + "\n".join(lines)

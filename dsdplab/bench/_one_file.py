@@ -29,17 +29,17 @@ class AppendOnlyEngine:
 
 def own(files: ModelFiles, threads: int) -> AppendOnlyEngine:
     """Load the model with the built-in engine. Raises UnsupportedModel, ModelError."""
-    target, text = load_target(files, SLOTS, SLOTS, compute=Compute("own", "cpu", threads)), list[int]()
+    target, sequence = load_target(files, SLOTS, SLOTS, compute=Compute("own", "cpu", threads)), list[int]()
 
     def forward(ids: Sequence[int]) -> None:
-        (rows,) = target.score([TreeRequest("bench", [*text, ids[0]], ids[1:], range(len(ids) - 1))])
-        text.extend(ids)
+        (rows,) = target.score([TreeRequest("bench", [*sequence, ids[0]], ids[1:], range(len(ids) - 1))])
+        sequence.extend(ids)
         for node in range(len(ids)):
             rows.row(node)
 
     def prefill(ids: Sequence[int]) -> None:
         target.release("bench")
-        text[:] = ids
+        sequence[:] = ids
         target.prefill("bench", ids, len(ids))
 
     return AppendOnlyEngine(OWN4, forward, prefill)
@@ -53,15 +53,15 @@ def llama_cpp(files: ModelFiles, threads: int) -> AppendOnlyEngine:
 
     assert files.gguf is not None
     context = Model(load_library(), files.gguf, PROCESSOR, fast=True).open(SLOTS, threads, 32, SLOTS // 2, 0)
-    text: list[int] = []
+    sequence: list[int] = []
 
-    def append(ids: Sequence[int], wanted: bool = True) -> None:
-        context.decode([Row(token, at, (0,), wanted) for at, token in enumerate(ids, len(text))])
-        text.extend(ids)
+    def append(ids: Sequence[int], with_logits: bool = True) -> None:
+        context.decode([Row(token, at, (0,), with_logits) for at, token in enumerate(ids, len(sequence))])
+        sequence.extend(ids)
 
     def prefill(ids: Sequence[int]) -> None:
         context.clear()
-        text.clear()
-        append(ids, wanted=False)
+        sequence.clear()
+        append(ids, with_logits=False)
 
     return AppendOnlyEngine(LLAMA4, append, prefill)

@@ -48,9 +48,9 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 VERIFIER, LEADER = "verifier", "leader"
 SIMULATED = "Forward passes are measured, one machine at a time. The links are simulated."
-DRIFT = 1.03
+MAX_DRIFT_RATIO = 1.03
 """Ratio of speedup to mean busy machines above which the report warns that the timings have drifted."""
-DRIFTED = (
+DRIFT_WARNING = (
     "\nnote: the same work took longer in the first run than in a later one, so 'times as soon' is too high there. "
     "It cannot exceed the mean number of machines at work."
 )
@@ -65,12 +65,13 @@ class _Timed(Target):
     """Total CPU seconds so far."""
 
     def took(self, work: Any) -> float:
+        """Run the work and return its CPU time in seconds."""
         begin, spent = time.perf_counter(), time.thread_time()
         self.results.append(self.loaded.executor.run(work))
         self.seconds += time.perf_counter() - begin
-        took = time.thread_time() - spent
-        self.spent += took
-        return took
+        cpu_s = time.thread_time() - spent
+        self.spent += cpu_s
+        return cpu_s
 
     def result(self, work: Any) -> Any:
         return self.results.pop()
@@ -185,5 +186,5 @@ def prefill_text(found: dict[str, Any]) -> str:
     head = ("machines", "first token, s", "times as soon", "machines at work", "positions together", "MB on links")
     same = "All have the same logits." if found["identical"] else "NOT THE SAME LOGITS."
     title = f"{found['model']}, {found['tokens']} tokens, one thread a machine, {found['gigabits']:g} Gbit/s"
-    drifted = any(run["times_as_soon"] > DRIFT * run["at_work"] for run in found["runs"])
-    return f"{title}\n\n{table(head, rows)}\n\n{same} {found['simulated']}{DRIFTED * drifted}"
+    drifted = any(run["times_as_soon"] > MAX_DRIFT_RATIO * run["at_work"] for run in found["runs"])
+    return f"{title}\n\n{table(head, rows)}\n\n{same} {found['simulated']}{DRIFT_WARNING * drifted}"

@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from dsdproto.roles.client import NOBODY, Committed
+from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING, Committed
 from dsdproto.wire.messages import Contract
 from reference_nodes.client import open_session
 from reference_nodes.node import Node
@@ -53,7 +53,7 @@ async def measure_stalls(node: Node, chats: list[Contract], long: Contract) -> S
     async def chat(contract: Contract) -> None:
         nonlocal warming_up
         last, tokens = time.perf_counter(), 0
-        async with open_session(node, contract, max_drafters=0, domain=NOBODY) as session:
+        async with open_session(node, contract, max_drafters=0, domain=NO_PREFIX_SHARING) as session:
             async for item in session:
                 if not isinstance(item, Committed):
                     continue
@@ -75,7 +75,7 @@ async def measure_stalls(node: Node, chats: list[Contract], long: Contract) -> S
             nursery.start_soon(chat, contract)
         await prefill_started.wait()
         begin = time.perf_counter()
-        async with open_session(node, long, max_drafters=0, domain=NOBODY) as session:
+        async with open_session(node, long, max_drafters=0, domain=NO_PREFIX_SHARING) as session:
             async for item in session:
                 if isinstance(item, Committed):
                     break

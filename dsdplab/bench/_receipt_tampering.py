@@ -25,8 +25,8 @@ def tamper(receipt: Receipt, what: str, rng: random.Random, notary: NodeNotary) 
     if what.startswith("token"):
         tokens, index = list(receipt.tokens), rng.randrange(len(receipt.tokens))
         size = receipt.contract.vocabulary_size
-        ends = receipt.contract.stop_tokens  # text after a stop token would be detected without running the model
-        tokens[index] = rng.choice([token for token in range(size) if token != tokens[index] and token not in ends])
+        stop_ids = receipt.contract.stop_tokens  # text after one would be detected without running the model
+        tokens[index] = rng.choice([token for token in range(size) if token != tokens[index] and token not in stop_ids])
         forged = replace(receipt, tokens=tuple(tokens))
         return forged if what == "token" else signed(forged, notary)
     document = copy.deepcopy(receipt.document())
@@ -46,10 +46,10 @@ def signed(receipt: Receipt, notary: NodeNotary) -> Receipt:
     start = len(receipt.contract.prompt)
     payload = stretch_payload(chain.digest_at(0), receipt.profile, start, chain.position, chain.digest)
     signed_at, signature = notary.sign(payload)
-    stretch = Stretch(certificate=notary.certificate, position=chain.position, signed_at=signed_at, signature=signature)
-    made = replace(receipt, stretches=(stretch,), authority=notary.identity.authority)
-    check_signatures(made)
-    return made
+    signed_range = Stretch(certificate=notary.certificate, position=chain.position, signed_at=signed_at, signature=signature)
+    result = replace(receipt, stretches=(signed_range,), authority=notary.identity.authority)
+    check_signatures(result)
+    return result
 
 
 def is_rejected(receipt: Receipt, target: LoadedTarget) -> bool:
@@ -65,6 +65,7 @@ def is_rejected(receipt: Receipt, target: LoadedTarget) -> bool:
 def broken_copy(folder: Path, room: Path, rng: random.Random) -> Iterator[Path]:
     """Yield a copy of a model directory with one weight's sign flipped.
 
+    The copy is made under the scratch directory ``room``.
     Changing a low-order bit instead could be lost in rounding, leaving the model unchanged.
     """
     copied = room / "changed"

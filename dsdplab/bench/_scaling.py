@@ -18,7 +18,7 @@ from dsdplab.bench._up_cluster import cores, open_up_cluster
 from dsdplab.profile.measure import machine
 from dsdpmodels.files.models_store import locate_text
 from dsdproto.registry import Role
-from dsdproto.roles.client import NOBODY, Waiting
+from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING, Waiting
 from dsdproto.wire.messages import Contract
 from dsdpsystem._processes import kill_all
 from reference_nodes._local.terminal_output import plain
@@ -47,7 +47,8 @@ class Cluster:
     leader: bytes
 
     async def ask(self, contract: Contract, news: News | None = None) -> Generation:
-        return await generate(self.client, contract, leader=self.leader, domain=NOBODY, followers=FOLLOWERS, news=news)
+        """Run one request. ``news`` is called with its progress while it waits for the first token."""
+        return await generate(self.client, contract, leader=self.leader, domain=NO_PREFIX_SHARING, followers=FOLLOWERS, news=news)
 
     async def status(self) -> dict[str, Any]:
         (link,) = (link for link in await self.client.wait_for(Role.LEADER) if link.peer_id == self.leader)
@@ -79,10 +80,10 @@ class Cluster:
 
 def halves() -> tuple[list[int], list[int]]:
     """Return the CPUs of the two machines. Raises UsageError."""
-    every = cores()
-    if not (half := len(every) // 2):
+    cpus = cores()
+    if not (half := len(cpus) // 2):
         raise UsageError("--scaling needs at least two cores, one for each machine")
-    return every[:half], every[half : 2 * half]
+    return cpus[:half], cpus[half : 2 * half]
 
 
 def describe(model: str) -> dict[str, Any]:
@@ -90,41 +91,41 @@ def describe(model: str) -> dict[str, Any]:
     return {"model": model, "version": agent(), "machine": machine(len(cores())), "cores": len(halves()[0])}
 
 
-async def bench_scaling(model: str, requests: Sequence[Contract], long: Contract, folder: Path) -> dict[str, Any]:
+async def bench_scaling(model: str, requests: Sequence[Contract], long_request: Contract, folder: Path) -> dict[str, Any]:
     """Compare two machines with one, each on half of the cores. Raises UsageError, ChildFailed."""
     first, second = halves()
     half = len(first)
-    joined: list[int] = []
+    second_pids: list[int] = []
     options = ["--model", model]
     # A simulated device (tm-1@...) is not part of the name that the cluster passes on to the second machine.
     join_options = options if locate_text(model).device else []
     say(f"starting a one-machine and a two-machine cluster to compare, with {half} core(s) per machine")
     async with (
-        open_up_cluster(folder / "one", [first], options) as alone,
-        open_up_cluster(folder / "two", [first, second], options, joined=joined, join_options=join_options) as pair,
+        open_up_cluster(folder / "one", [first], options) as single,
+        open_up_cluster(folder / "two", [first, second], options, joined=second_pids, join_options=join_options) as pair,
     ):
-        clusters = Cluster(*alone), (two := Cluster(*pair))
+        clusters = Cluster(*single), (two := Cluster(*pair))
         await _until_second_verifies(two)
         for cluster in clusters:
             for contract in requests[:WARM_UP_QUESTIONS]:
                 await cluster.ask(contract)
-        say(f"timing the prefill of a prompt of {len(long.prompt)} tokens")
-        prefills = [await cluster.first_token(long) for cluster in clusters]
+        say(f"timing the prefill of a prompt of {len(long_request.prompt)} tokens")
+        prefills = [await cluster.first_token(long_request) for cluster in clusters]
         say(f"measuring throughput with {USERS} concurrent users")
         runs = [[await cluster.throughput(requests) for cluster in clusters] for _ in range(REPEATS)]
         say("timing the long prompt again, with the second machine killed")
 
         def kill_halfway(waiting: Waiting | None) -> None:
-            if joined and waiting is not None and 2 * waiting.computed >= len(long.prompt):
-                kill_all(joined.pop())
+            if second_pids and waiting is not None and 2 * waiting.computed >= len(long_request.prompt):
+                kill_all(second_pids.pop())
 
-        prefills.append(await two.first_token(long, kill_halfway))
+        prefills.append(await two.first_token(long_request, kill_halfway))
     texts = [answers for pair in runs for _, answers in pair]
     return describe(model) | {
-        "prompt_tokens": len(long.prompt),
+        "prompt_tokens": len(long_request.prompt),
         "first_token_s": [round(answer.first, 3) for answer, _ in prefills],
         "positions_together": [positions for _, positions in prefills],
-        "killed": not joined,
+        "killed": not second_pids,
         "users": USERS,
         "tokens_per_s": [[round(rate, 2) for rate, _ in pair] for pair in runs],
         "identical": all(each == texts[0] for each in texts) and len({tuple(each.tokens) for each, _ in prefills}) == 1,

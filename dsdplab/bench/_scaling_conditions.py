@@ -36,9 +36,10 @@ LOAD_TIMEOUT_S = 120.0
 """For the second machine to load the target. If it does not, it is measured as a drafter."""
 PROBE_S = 8.0
 """For the machines to time each other after that. The baseline uses the same core, and each would slow the other."""
-WARM_UP = "Explain in a paragraph why leaves change color in autumn."
+WARM_UP_PROMPT = "Explain in a paragraph why leaves change color in autumn."
 FOLLOW_UP = "Which part of that text would you change first, and why?"
 FIRST, SHORT, DOCUMENT, CONCURRENT = "first request", "short questions", "document", "four users"
+"""Workload names, which are the columns of the report."""
 ETHERNET = LinkShape(1e9, 0.0005)
 
 
@@ -111,8 +112,8 @@ class _Cluster:
             fields["cache_salt"] = name
 
         async def user(number: int) -> None:
-            async with ChatConnection(URL) as line:
-                text = (await line.ask(messages=chats[number], **fields)).text
+            async with ChatConnection(URL) as connection:
+                text = (await connection.ask(messages=chats[number], **fields)).text
             results[number] = text, time.perf_counter() - begin
 
         begin = time.perf_counter()
@@ -147,10 +148,10 @@ async def bench_condition(name: str, work: Workload, folder: Path, against: str 
             cluster = _Cluster(folder / f"{name}-{number}", program, host)
             await cluster.start(stack, host, "--model", work.model)
             stack.enter_context(throttled(cluster.machines[0][0].pid, condition.first_share))
-            await cluster.ask("warm-up", [[{"role": "user", "content": WARM_UP}]], work.max_tokens)
+            await cluster.ask("warm-up", [[{"role": "user", "content": WARM_UP_PROMPT}]], work.max_tokens)
             clusters.append(cluster)
-        alone, *pairs = clusters
-        await _in_turns([alone], SHORT, work.questions[:1], work)
+        single, *pairs = clusters
+        await _run_on_each([single], SHORT, work.questions[:1], work)
         for pair in pairs:
             await _join(stack, pair, condition, work)
         with ExitStack() as load:
@@ -158,11 +159,11 @@ async def bench_condition(name: str, work: Workload, folder: Path, against: str 
             status = await pairs[0].status()
         return {
             "condition": name,
-            "speedups": _speedups(alone, pairs[0]),
-            "against": _speedups(alone, pairs[1]) if against else None,
+            "speedups": _speedups(single, pairs[0]),
+            "against": _speedups(single, pairs[1]) if against else None,
             "seconds": [cluster.seconds for cluster in clusters],
             "second_verifies": pairs[0].second_verifies(),
-            "identical": all(pair.texts == alone.texts for pair in pairs),
+            "identical": all(pair.texts == single.texts for pair in pairs),
             "status": status,
         }
 
@@ -182,39 +183,39 @@ async def _join(stack: AsyncExitStack, pair: _Cluster, condition: Condition, wor
 
 
 async def _measure(clusters: Sequence[_Cluster], condition: Condition, work: Workload, load: ExitStack) -> None:
-    alone = clusters[0]
+    single = clusters[0]
 
     async def slow_down(pair: _Cluster) -> None:
-        await trio.sleep(alone.seconds[SHORT][-1] / 3)
+        await trio.sleep(single.seconds[SHORT][-1] / 3)
         load.enter_context(throttled(pair.machines[1][0].pid, condition.second_share))
 
     for question in work.questions[1:2]:
         for cluster in clusters:
             await until_idle()
             async with trio.open_nursery() as nursery:
-                if cluster is not alone:
+                if cluster is not single:
                     nursery.start_soon(slow_down, cluster)
                 await cluster.ask(SHORT, [question], work.max_tokens)
     for question in work.questions[2:]:
-        await _in_turns(clusters, SHORT, [question], work)
+        await _run_on_each(clusters, SHORT, [question], work)
     if work.document:
-        await _in_turns(clusters, DOCUMENT, [work.document], work)
-        turn = [{"role": "assistant", "content": alone.texts[-1]}, {"role": "user", "content": FOLLOW_UP}]
-        await _in_turns(clusters, DOCUMENT, [work.document + turn], work)
+        await _run_on_each(clusters, DOCUMENT, [work.document], work)
+        turn = [{"role": "assistant", "content": single.texts[-1]}, {"role": "user", "content": FOLLOW_UP}]
+        await _run_on_each(clusters, DOCUMENT, [work.document + turn], work)
     for start in range(0, len(work.questions) - USERS + 1, USERS) if condition.concurrent else ():
-        await _in_turns(clusters, CONCURRENT, work.questions[start : start + USERS], work)
+        await _run_on_each(clusters, CONCURRENT, work.questions[start : start + USERS], work)
 
 
-async def _in_turns(clusters: Sequence[_Cluster], name: str, chats: Sequence[Chat], work: Workload) -> None:
+async def _run_on_each(clusters: Sequence[_Cluster], name: str, chats: Sequence[Chat], work: Workload) -> None:
     for cluster in clusters[:: -1 if len(clusters[0].seconds.get(name, ())) % 2 else 1]:
         await until_idle()
         await cluster.ask(name, chats, work.max_tokens)
 
 
-def _speedups(alone: _Cluster, pair: _Cluster) -> dict[str, dict[str, float | None]]:
-    names = [name for name in (SHORT, DOCUMENT, CONCURRENT) if name in alone.seconds]
-    found = {FIRST: speedup_of(alone.seconds[SHORT][:1], pair.seconds[SHORT][:1])}
-    return found | {name: speedup_of(alone.seconds[name], pair.seconds[name]) for name in names}
+def _speedups(single: _Cluster, pair: _Cluster) -> dict[str, dict[str, float | None]]:
+    names = [name for name in (SHORT, DOCUMENT, CONCURRENT) if name in single.seconds]
+    found = {FIRST: speedup_of(single.seconds[SHORT][:1], pair.seconds[SHORT][:1])}
+    return found | {name: speedup_of(single.seconds[name], pair.seconds[name]) for name in names}
 
 
 def speedup_of(alone: Sequence[float], pair: Sequence[float]) -> dict[str, float | None]:

@@ -1,7 +1,7 @@
 """``dsdp bench speed --apart``: simulate the target and drafters on separate machines, using only one.
 
 Real models run inside a simulated cluster, whose clock advances by their measured forward pass times. Each prompt
-runs without drafts (`alone`) and with them (`drafted`). The speedup is the ratio of the two times per token.
+runs without drafts and with them. The speedup is the ratio of the two times per token.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from dsdplab.bench._cached_prefill import CachedPrefillExecutor
 from dsdplab.bench._simulated_cluster import HistoryFleet, Machines, NodeOverhead, SimulatedCluster, TimedResponse
 from dsdplab.bench.alone import decode_side_by_side
 from dsdplab.bench.llamacpp import MODES, Chosen, context_for, missing, open_llamacpp
-from dsdplab.bench.spread import by_class, over, over_classes, spread
+from dsdplab.bench.spread import by_class, over, over_classes, spread as quartiles
 from dsdplab.simulator.plan.contracts import TextContracts
 from dsdplab.simulator.plan.live import Clock, LiveModels
-from dsdplab.simulator.plan.run import seldom_collected
+from dsdplab.simulator.plan.run import seldom_collected as reduced_gc
 from dsdplab.simulator.plan.scenario import Live
 from dsdplab.simulator.plan.workload import Request
 from dsdpmodels.base import shares_prefixes
@@ -31,7 +31,8 @@ from reference_nodes.text.vocabulary import Vocabulary
 WARM_UP_TOKENS = 16
 ALONE_TOKENS = 32
 """Tokens to time without drafts; half as many for slow targets (a third of a second per token). A short sample is
-enough, because time per token only increases with the context. The rest of the output comes from the plain target."""
+enough, because time per token only increases with the context. The rest of the output comes from the target at its
+original size."""
 LARGE = 500_000_000
 """Parameter count from which a target is slow enough that its layers are not multiplied by default."""
 NOTE = (
@@ -57,7 +58,7 @@ class Plan:
     model: str
     drafters: tuple[str, ...]
     layers_times: tuple[int, ...] = (1, 5, 20)
-    """Target sizes to emulate, as multiples of the model's layer count. 1 is the *plain* target."""
+    """Target sizes to emulate, as multiples of the model's layer count. 1 is the unmodified target."""
     rtts: tuple[float, ...] = (0.5,)
     """Round-trip times in milliseconds. Two machines on one switch have about 0.5."""
     max_tokens: int = 96
@@ -66,11 +67,11 @@ class Plan:
     nodes: NodeOverhead = field(default_factory=NodeOverhead)
     """Node overhead around each forward pass."""
     llamacpp: bool = True
-    """Whether to compare the plain target with llama.cpp, if that is installed."""
+    """Whether to compare the unmodified target with llama.cpp, if that is installed."""
     llamacpp_prompts: int = 12
     """Prompts to run in each llama.cpp mode."""
     temperature: float = 0.0
-    """If above 0, also sample the plain target at this temperature, at the first round-trip time."""
+    """If above 0, also sample the unmodified target at this temperature, at the first round-trip time."""
     earlier: tuple[Prompt, ...] | None = None
     """If set, prime a drafter that reuses past responses with these prompts. Then measure it on the tool-call prompts,
     or on all prompts if there are none."""
@@ -83,7 +84,11 @@ class Plan:
         return cls(model, drafters, layers_times=(1,), prompts=13, llamacpp_prompts=6)
 
     def prompts_for(self, times: int, there: int) -> int:
-        """Return how many of `there` prompts to run at this target size: few, if each takes most of a minute."""
+        """Return how many prompts to run: few, if each takes most of a minute.
+
+        :param times: the layer multiplier.
+        :param there: the number of available prompts.
+        """
         if self.prompts is None:
             return min(there, 24 if times < 5 else 12 if times < 20 else 6)
         return min(there, self.prompts or there)
@@ -98,8 +103,10 @@ class Cell:
     kinds: list[str]
     """The class of each prompt."""
     alone: list[TimedResponse] = field(default_factory=list)
+    """Responses generated without drafts."""
     drafted: list[TimedResponse] = field(default_factory=list)
     same: list[bool] = field(default_factory=list)
+    """Whether both responses matched the unmodified target's output."""
     temperature: float = 0.0
 
     @property
@@ -132,16 +139,16 @@ class Cell:
             "temperature": self.temperature,
             "prompts": len(self.drafted),
             "speedup_over_classes": over_classes(by_class(kinds, speedups)),
-            "speedup": spread(speedups) | {"least": round(min(speedups), 3)},
+            "speedup": quartiles(speedups) | {"least": round(min(speedups), 3)},
             "speedup_by_class": by_class(kinds, speedups),
             "speedup_by_prompt": [round(value, 3) for value in speedups],
-            "alone_ms_per_token": spread([1e3 * response.seconds_per_token for response in alone]),
-            "drafted_ms_per_token": spread([1e3 * response.seconds_per_token for response in drafted]),
+            "alone_ms_per_token": quartiles([1e3 * response.seconds_per_token for response in alone]),
+            "drafted_ms_per_token": quartiles([1e3 * response.seconds_per_token for response in drafted]),
             "ms_per_token_by_class": by_class(kinds, [1e3 * response.seconds_per_token for response in drafted]),
             **{name: mean(name) for name in ("tokens_per_round", "rows_per_forward", "acceptance", "bytes_per_token")},
-            "first_token_ms": spread(first),
+            "first_token_ms": quartiles(first),
             "first_token_ms_by_class": by_class(self.kinds, first),
-            "first_token_alone_ms": spread([1e3 * (response.figures["ttft_s"] or 0.0) for response in self.alone]),
+            "first_token_alone_ms": quartiles([1e3 * (response.figures["ttft_s"] or 0.0) for response in self.alone]),
             "same_text": sum(self.same),
         }
 
@@ -167,7 +174,7 @@ class Baseline:
             "prompts": len(self.pace[MODES[0]]),
             "modes": {
                 name: {
-                    "ms_per_token": spread([1e3 * each for each in pace]),
+                    "ms_per_token": quartiles([1e3 * each for each in pace]),
                     "tokens_per_s_by_class": by_class(kinds, [1 / each for each in pace]),
                 }
                 for name, pace in self.pace.items()
@@ -191,11 +198,11 @@ class Bench:
         self.remembering: dict[str, Any] | None = None
         self.baseline: Baseline | None = None
         self._texts: dict[tuple[int, float], tuple[int, ...]] = {}
-        """The plain target's output, by prompt and temperature."""
+        """The unmodified target's output, by prompt and temperature."""
 
     def _contracts(self, temperature: float) -> TextContracts:
-        words = self.vocabulary
-        return TextContracts((words.size, words.digest), words.stop_tokens, self.ids, temperature=temperature)
+        vocabulary = self.vocabulary
+        return TextContracts((vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, self.ids, temperature=temperature)
 
     def measure(self, times: int) -> None:
         """Measure one target size at all round-trip times, interleaved per prompt. Raises ScenarioError, StageError."""
@@ -252,7 +259,7 @@ class Bench:
         return models
 
     def _compare(self, cells: Sequence[Cell], models: LiveModels) -> None:
-        """Compare every response with the plain target's output, decoded without nodes."""
+        """Compare every response with the unmodified target's output, decoded without nodes."""
         wanted = {(prompt, cell.temperature): None for cell in cells for prompt in range(len(cell.drafted))}
         if missing := [key for key in wanted if key not in self._texts]:
             plain, max_tokens = models.target(Live(self.plan.model), "model"), self.plan.max_tokens
@@ -264,19 +271,19 @@ class Bench:
             self._texts |= zip(missing, decode_side_by_side(plain.backend, contracts, self.progress, *begin))
         for cell in cells:
             for prompt, (alone, response) in enumerate(zip(cell.alone, cell.drafted)):
-                begun = tuple(alone.tokens) == self._texts[prompt, 0.0][: len(alone.tokens)]
-                cell.same.append(begun and tuple(response.tokens) == self._texts[prompt, cell.temperature])
+                baseline_matches = tuple(alone.tokens) == self._texts[prompt, 0.0][: len(alone.tokens)]
+                cell.same.append(baseline_matches and tuple(response.tokens) == self._texts[prompt, cell.temperature])
 
     def over_llamacpp(self) -> dict[str, float]:
         """Return DSDP's tokens per second relative to llama.cpp's best mode, by prompt class and for "all"."""
         if self.baseline is None:
             return {}
         cell = next(cell for cell in self.cells if cell.layers_times == 1)
-        theirs = [[1 / each for each in pace] for pace in self.baseline.pace.values()]
-        num_prompts = len(theirs[0])
+        llamacpp_rates = [[1 / each for each in pace] for pace in self.baseline.pace.values()]
+        num_prompts = len(llamacpp_rates[0])
         timed = [at for at in cell.timed if at < num_prompts]
-        ours = [[1 / some[at].seconds_per_token for at in timed] for some in (cell.alone, cell.drafted)]
-        return over([cell.kinds[at] for at in timed], ours, [[rates[at] for at in timed] for rates in theirs])
+        dsdp_rates = [[1 / some[at].seconds_per_token for at in timed] for some in (cell.alone, cell.drafted)]
+        return over([cell.kinds[at] for at in timed], dsdp_rates, [[rates[at] for at in timed] for rates in llamacpp_rates])
 
 
 def bench_apart(
@@ -298,11 +305,11 @@ def bench_apart(
                 opened = open_llamacpp(bench.vocabulary, plan.drafters, (1,), bench.ids[0], context=context)
                 bench.baseline = Baseline(stack.enter_context(opened))
         for times in plan.layers_times:
-            with seldom_collected():
+            with reduced_gc():
                 bench.measure(times)
     share = (time.process_time() - spent) / (time.perf_counter() - begin)
     by_rtt = {
-        f"{rtt:g}": {str(cell.layers_times): spread(cell.speedups)["median"] for cell in bench.cells if cell.rtt == rtt}
+        f"{rtt:g}": {str(cell.layers_times): quartiles(cell.speedups)["median"] for cell in bench.cells if cell.rtt == rtt}
         for rtt in plan.rtts
     }
     first = [cell for cell in bench.cells if cell.rtt == plan.rtts[0]]

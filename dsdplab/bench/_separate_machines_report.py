@@ -1,14 +1,13 @@
 """Format the report of ``dsdp bench speed --apart`` as text.
 
-That benchmark simulates a target and its drafters on separate machines. `found` is its JSON report, in which a *cell*
-holds the results for one target size and one round-trip time.
+That benchmark simulates a target and its drafters on separate machines. The functions take its JSON report.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from dsdplab.bench.spread import spread_text
+from dsdplab.bench.spread import spread_text as format_quartiles
 from reference_nodes.cli.output import table
 
 BUSY = 0.9
@@ -17,26 +16,26 @@ BUSY = 0.9
 
 def apart_text(found: dict[str, Any]) -> str:
     """Return the tables, with notes on how to read them."""
-    head = ("target", "RTT", "speed-up (quartiles)", "least", "ms/token", "alone", "tokens/round", "rows", "accepted")
+    header = ("target", "RTT", "speed-up (quartiles)", "least", "ms/token", "alone", "tokens/round", "rows", "accepted")
     rows = [
         (
-            _target(cell),
-            f"{cell['rtt_ms']:g} ms",
-            spread_text(cell["speedup"]),
-            f"{cell['speedup']['least']:g}",
-            cell["drafted_ms_per_token"]["median"],
-            cell["alone_ms_per_token"]["median"],
-            cell["tokens_per_round"],
-            cell["rows_per_forward"],
-            cell["acceptance"],
+            _label(result),
+            f"{result['rtt_ms']:g} ms",
+            format_quartiles(result["speedup"]),
+            f"{result['speedup']['least']:g}",
+            result["drafted_ms_per_token"]["median"],
+            result["alone_ms_per_token"]["median"],
+            result["tokens_per_round"],
+            result["rows_per_forward"],
+            result["acceptance"],
         )
-        for cell in _cells(found)
+        for result in _all_results(found)
     ]
     lines = [
         f"{found['model']}, {', '.join(found['draft_models'])}: decoding, each on one thread of a machine of its own",
         headline(found),
         "",
-        table(head, rows),
+        table(header, rows),
         "",
         f"xN: {found['layers_times_note']}.",
         *classes_lines(found),
@@ -58,14 +57,16 @@ def headline(found: dict[str, Any]) -> str:
     return f"{line['speedup']:.2f} times the target alone over all classes{chat}; {first}. {line['simulated']}"
 
 
-def _cells(found: dict[str, Any]) -> list[dict[str, Any]]:
+def _all_results(found: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return one result per target size and round-trip time, then the sampled and history-drafter results."""
     return [*found["cells"], *found["cells_sampled"], *found["cells_remembering"]]
 
 
-def _target(cell: dict[str, Any]) -> str:
-    if "earlier_tokens" in cell:
-        return f"x1, remembering {cell['earlier_tokens']} tokens"
-    return f"x{cell['layers_times']}" + (f", T = {cell['temperature']:g}" if cell["temperature"] else "")
+def _label(result: dict[str, Any]) -> str:
+    """Return a result's label: the layer multiplier, and any temperature or size of the drafter's history."""
+    if "earlier_tokens" in result:
+        return f"x1, remembering {result['earlier_tokens']} tokens"
+    return f"x{result['layers_times']}" + (f", T = {result['temperature']:g}" if result["temperature"] else "")
 
 
 def classes_lines(found: dict[str, Any]) -> list[str]:
@@ -75,10 +76,10 @@ def classes_lines(found: dict[str, Any]) -> list[str]:
         return []
     rows = [
         (
-            f"{_target(cell)}, {cell['rtt_ms']:g} ms",
-            *(cell["speedup_by_class"].get(kind, "-") for kind in classes),
+            f"{_label(result)}, {result['rtt_ms']:g} ms",
+            *(result["speedup_by_class"].get(kind, "-") for kind in classes),
         )
-        for cell in _cells(found)
+        for result in _all_results(found)
     ]
     first = found["cells"][0]
     rows.append(("ms/token, first line", *(first["ms_per_token_by_class"][kind] for kind in classes)))
@@ -91,7 +92,7 @@ def llamacpp_lines(found: dict[str, Any]) -> list[str]:
     baseline = found["llamacpp"]
     if baseline is None:
         return [f"note: {found['missing']}"] if found["missing"] else []
-    rows = [(name, spread_text(mode["ms_per_token"])) for name, mode in baseline["modes"].items()]
+    rows = [(name, format_quartiles(mode["ms_per_token"])) for name, mode in baseline["modes"].items()]
     ratios = ", ".join(f"{kind} {value:g}" for kind, value in found["over_llamacpp"].items())
     return [
         "",
@@ -103,8 +104,8 @@ def llamacpp_lines(found: dict[str, Any]) -> list[str]:
 def differing(found: dict[str, Any]) -> str:
     """Return a warning if any stream differed from the target's output without drafts, or else ""."""
     where = ", ".join(
-        f"{_target(cell)} at {cell['rtt_ms']:g} ms: {cell['prompts'] - cell['same_text']} of {cell['prompts']}"
-        for cell in _cells(found)
-        if cell["same_text"] < cell["prompts"]
+        f"{_label(result)} at {result['rtt_ms']:g} ms: {result['prompts'] - result['same_text']} of {result['prompts']}"
+        for result in _all_results(found)
+        if result["same_text"] < result["prompts"]
     )
     return f"NOT THE SAME TEXT as the target alone ({where}); the speeds above mean nothing" if where else ""

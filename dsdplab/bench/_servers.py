@@ -86,8 +86,8 @@ class Runner:
         if self.system is not None:
             messages.insert(0, {"role": "system", "content": self.system})
         with trio.move_on_after(REQUEST_TIMEOUT_S):
-            async with ChatConnection(self.server.url) as line:
-                response = await line.ask(
+            async with ChatConnection(self.server.url) as connection:
+                response = await connection.ask(
                     messages=messages,
                     max_tokens=self.max_tokens,
                     temperature=temperature,

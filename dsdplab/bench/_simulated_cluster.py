@@ -38,7 +38,7 @@ class StageError(DsdpError):
 
 @dataclass(frozen=True, slots=True)
 class NodeOverhead:
-    """Node overhead around forward passes, in seconds, under the key names of a scenario's live devices."""
+    """Node overhead around forward passes, in seconds, keyed like the device settings of a simulator scenario."""
 
     verifier: Mapping[str, float] = field(
         default_factory=lambda: {"overhead": 0.00103, "per_session": 0.00033, "per_message": 0.00033}
@@ -81,6 +81,7 @@ class TimedResponse:
     times: list[float] = field(default_factory=list)
     """Arrival time of each token, in seconds."""
     figures: dict[str, float | None] = field(default_factory=dict)
+    """Metrics by name, such as `ttft_s` and `tokens_per_round`."""
 
     @property
     def seconds_per_token(self) -> float:

@@ -32,24 +32,24 @@ def measure_in_subprocess(model: str, part: range) -> dict[str, Any]:
 
 
 def measure_memory(model: str, part: range, layers: int) -> dict[str, Any]:
-    """Load the layers, run a short prompt through them, and report the memory used."""
+    """Load the range ``part`` of the model's layers, run a short prompt through them, and report the memory used."""
     files, compute = locate(model), Compute(threads=1, cache_tokens=SLOTS, max_context=CONTEXT)
     if len(part) == layers:
-        whole = load_target(files, compute=compute)
-        whole.prefill("s", PROMPT, len(PROMPT))
-    elif part.start:
+        target = load_target(files, compute=compute)
+        target.prefill("s", PROMPT, len(PROMPT))
+    elif part.start:  # a later stage, which takes activations
         stage = load_stage(files, part, compute)
-        hidden = _width(model)
+        hidden = _hidden_size(model)
         stage.compute(PROMPT, [PROMPT[0], *PROMPT[:-1]], bytes(4 * hidden * len(PROMPT)))
-    else:
+    else:  # the verifier, which holds the first layers
 
-        def ask(wanted: RowsWanted) -> RowsGiven:
+        def run_remaining_layers(wanted: RowsWanted) -> RowsGiven:
             return RowsGiven(wanted.work.rows)  # treat the remaining layers as the identity
 
         head = load_head(files, part.stop, compute)
-        others = [bytes(32)] * (layers - part.stop)
-        head.target(others, 1, SLOTS, CONTEXT, ask).prefill("s", PROMPT, len(PROMPT))
-    status, weights = _status(), _weights(model, part)
+        layer_digests = [bytes(32)] * (layers - part.stop)
+        head.target(layer_digests, 1, SLOTS, CONTEXT, run_remaining_layers).prefill("s", PROMPT, len(PROMPT))
+    status, weights = _status(), _weight_bytes(model, part)
     # Only VmHWM includes program code, which the system can share and page out.
     resident, peak = (int(status[name].split()[0]) << 10 for name in ("RssAnon", "VmHWM"))
     return {
@@ -67,7 +67,7 @@ def _status() -> dict[str, str]:
     return dict(line.split(":", 1) for line in lines)
 
 
-def _width(model: str) -> int:
+def _hidden_size(model: str) -> int:
     from dsdpmodels.files.hf_files import read_config
 
     path = locate(model).path
@@ -75,14 +75,14 @@ def _width(model: str) -> int:
     return read_config(path).hidden
 
 
-def _weights(model: str, part: range) -> int:
+def _weight_bytes(model: str, layer_range: range) -> int:
     """Return the size of these layers' tensors in the model files, in bytes."""
     from dsdpmodels.own._loader import open_model
 
-    opened = open_model(locate(model), part)
+    opened = open_model(locate(model), layer_range)
     total = 0
     for name, tensor in opened.weights.items():
-        if needs_tensor(name, part):
+        if needs_tensor(name, layer_range):
             total += (tensor if isinstance(tensor, np.ndarray) else tensor.stored).nbytes
     return total
 

@@ -49,7 +49,8 @@ class PrefixTimings:
 
         :param cipher: seconds to encrypt or decrypt one byte.
         """
-        there.fetches = False
+        there.fetches = False  # It may prefill while the transfer is under way.
+        # Enable prefix caching, for both finished and running sessions.
         cluster = VerifierCluster(self.gigabits, cipher, {"here": here, "there": there}, keeps=True, shares=True)
         first, second = questions
         self.read.append(time_next_token(cluster, "here", first, domain=DOMAIN))
@@ -57,11 +58,11 @@ class PrefixTimings:
         self.shared.append(time_next_token(cluster, "here", second, domain=DOMAIN))
         self.positions = cluster.verifiers["there"].exchange.counters.adopted
         self.bytes = cluster.world.state_bytes
-        (old, again), (new,) = [list(verifier.sessions) for verifier in cluster.verifiers.values()]
+        (prefilled_key, shared_key), (fetched_key,) = [list(verifier.sessions) for verifier in cluster.verifiers.values()]
         backends = here.loaded.backend, there.loaded.backend
-        self.equal += equal_rows(backends, (again, new), second.prompt)
+        self.equal += equal_rows(backends, (shared_key, fetched_key), second.prompt)
         self.rows += COMPARED
-        for backend, key in ((backends[0], old), (backends[0], again), (backends[1], new)):
+        for backend, key in ((backends[0], prefilled_key), (backends[0], shared_key), (backends[1], fetched_key)):
             backend.release(key)
 
     def document(self) -> dict[str, Any]:
@@ -79,10 +80,11 @@ class PrefixTimings:
 
 def questions_of(contract: Contract) -> tuple[Contract, Contract]:
     """Return two contracts with a shared prefix, each followed by :data:`QUESTION` tokens of its own."""
-    text, ends = contract.prompt, len(contract.prompt) - 2 * QUESTION
-    own = text[ends : ends + QUESTION], text[ends + QUESTION :]
-    own = own[0], ((own[0][0] + 1) % contract.vocabulary_size, *own[1][1:])  # they differ from their first token on
-    first, second = [replace(contract, prompt=(*text[:ends], *question)) for question in own]
+    text, prefix_length = contract.prompt, len(contract.prompt) - 2 * QUESTION
+    suffixes = text[prefix_length : prefix_length + QUESTION], text[prefix_length + QUESTION :]
+    # Make them differ from their first token on.
+    suffixes = suffixes[0], ((suffixes[0][0] + 1) % contract.vocabulary_size, *suffixes[1][1:])
+    first, second = [replace(contract, prompt=(*text[:prefix_length], *question)) for question in suffixes]
     return first, second
 
 

@@ -13,7 +13,7 @@ import trio
 
 from dsdplab.bench._structured_requests import Question
 from dsdplab.bench.llama_server import open_llama_server
-from dsdplab.bench.spread import spread
+from dsdplab.bench.spread import spread as quartiles
 from dsdpmodels.base import BackendError
 from dsdpmodels.files.models_store import ModelFiles
 from reference_nodes.text._session_stats import ratio
@@ -62,7 +62,7 @@ class LlamaBaseline:
             "valid_fraction": ratio(self._num_valid, len(self._seconds)),
             "tokens_per_second": round(self.rate, 1),
             "tokens": self._tokens,
-            "answer_s": spread(self._seconds),
+            "answer_s": quartiles(self._seconds),
         }
 
 

@@ -1,6 +1,6 @@
 """``dsdp bench engines``: forward pass latency of each engine on the same weights, measured interleaved.
 
-*Rows* are the new tokens in one forward pass. `OWN4` is the built-in engine and `LLAMA4` is llama.cpp, both in 4 bits.
+The reported ratios compare the built-in engine with llama.cpp, both with 4-bit weights.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from dsdplab.bench._random_families import FAMILY_SLICES, write_slice
 from dsdplab.bench._random_qwen import REAL_WIDTHS, write_qwen
 from dsdplab.bench._temporary_home import temporary_home
 from dsdplab.bench.random_llama import SIZES, write_random
-from dsdplab.bench.spread import spread, spread_text
+from dsdplab.bench.spread import spread as quartiles, spread_text
 from dsdplab.profile.measure import machine
 from dsdpmodels.cores import physical_cores
 from dsdpmodels.files.models_store import ModelFiles, locate
@@ -37,7 +37,9 @@ from reference_nodes.cli.options import UsageError
 from reference_nodes.cli.output import Progress, table
 
 ROWS = (1, 4, 8, 16)
+"""Numbers of new tokens (rows) per forward pass to time."""
 CONTEXT = 256
+"""Tokens that are already in the KV cache."""
 PROMPT, PROMPT_EVERY = 128, 3
 """When both engines run one GGUF file, every third round restarts the sequence with a prompt of this many tokens."""
 RATIOS = {"plain": 1, "rows4": 4, "rows8": 8, "prompt": PROMPT}
@@ -59,13 +61,13 @@ class Timings:
         if not {OWN4, LLAMA4} <= self.seconds.keys() or rows not in self.seconds[OWN4]:
             return None
         pairs = zip(self.seconds[LLAMA4][rows], self.seconds[OWN4][rows])
-        return spread([theirs / ours for theirs, ours in pairs])
+        return quartiles([llamacpp_s / builtin_s for llamacpp_s, builtin_s in pairs])
 
     def document(self) -> dict[str, Any]:
         """Return the times in milliseconds. ``least`` is the minimum, which other load affects least."""
         return {
             engine: {
-                str(rows): {**spread([1e3 * value for value in values], 2), "least": round(1e3 * min(values), 2)}
+                str(rows): {**quartiles([1e3 * value for value in values], 2), "least": round(1e3 * min(values), 2)}
                 for rows, values in by_rows.items()
             }
             for engine, by_rows in self.seconds.items()
@@ -86,16 +88,16 @@ def bench_engines(
 
     Raises ModelError, UnsupportedModel, UsageError.
     """
-    counts = tuple(threads) or tuple(dict.fromkeys((1, physical_cores())))
+    thread_counts = tuple(threads) or tuple(dict.fromkeys((1, physical_cores())))
     found = {}
     for name in models:
         with (
             tempfile.TemporaryDirectory(prefix="dsdp-engines-") as scratch,
             temporary_home(Path(scratch)) if name in REAL_WIDTHS or name in FAMILY_SLICES else nullcontext(),
         ):
-            found[Path(name).name] = _model(name, Path(scratch), rounds, counts, groups)
+            found[Path(name).name] = _bench_model(name, Path(scratch), rounds, thread_counts, groups)
     return {
-        "machine": machine(max(counts)),
+        "machine": machine(max(thread_counts)),
         "rounds": rounds,
         "context": CONTEXT,
         "models": found,
@@ -104,16 +106,16 @@ def bench_engines(
     }
 
 
-def _model(
-    name: str, scratch: Path, rounds: int, counts: Sequence[int], groups: Sequence[Sequence[str]]
+def _bench_model(
+    name: str, scratch: Path, rounds: int, thread_counts: Sequence[int], groups: Sequence[Sequence[str]]
 ) -> dict[str, Any]:
     if name in REAL_WIDTHS:
         files = locate(str(write_qwen(scratch / f"{name}.gguf", REAL_WIDTHS[name])))
     elif name in FAMILY_SLICES:
         files = locate(str(write_slice(scratch / f"{name}.gguf", FAMILY_SLICES[name])))
     else:
-        made = name in SIZES
-        files = ModelFiles("llama", name, write_random(scratch / name, SIZES[name])) if made else ensure_model(name)
+        is_random = name in SIZES
+        files = ModelFiles("llama", name, write_random(scratch / name, SIZES[name])) if is_random else ensure_model(name)
     if files.kind != "llama" or files.options:
         why = files.refusal or "it has no weights of that type"
         raise UsageError(f"{name}: engines are compared on Llama-type models, which all of them support; {why}")
@@ -124,7 +126,7 @@ def _model(
     assert files.path is not None
     weights = sum(file.stat().st_size for file in files.path.glob("*.safetensors"))
     left_out: dict[str, str] = {}
-    timed = [Timings(threads) for threads in counts]
+    timed = [Timings(threads) for threads in thread_counts]
     for timings in timed:
         if one_file:
             _measure_one_file(timings, files, size, rounds)

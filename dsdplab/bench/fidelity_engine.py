@@ -45,7 +45,7 @@ def predict_engine(setting: Setting, added_rtt: float, clients: int, seed: int) 
     scenario = scenario_of(setting, added_rtt, clients, seed)
     target, *others = scenario.group
     group = (replace(target, roles=("client", *target.roles)), *others)  # the plugin's node opens the sessions
-    shared = SharedMachine(setting.passing, setting.cores)
+    shared = SharedMachine(setting.passing, setting.cores)  # the benchmark's own CPU seconds per message, and cores
     fleet = EngineFleet(
         replace(scenario, group=group),
         seed,
@@ -105,10 +105,10 @@ class EngineFleet(SharingFleet):
 
     drafts: int = field(kw_only=True)
 
-    def _node(self, name: str, machine: NodeMachine, **what: Any) -> PlanNode:
+    def _node(self, name: str, machine: NodeMachine, **options: Any) -> PlanNode:
         if name != NODE:
-            return SharingFleet._node(self, name, machine, **what)
-        return EngineNode(name, machine, **what, home=self.shared, devices=self.devices)
+            return SharingFleet._node(self, name, machine, **options)
+        return EngineNode(name, machine, **options, home=self.shared, devices=self.devices)
 
     def _role(self, role: Role, machine: NodeMachine, group: Group, name: str) -> Any:
         if role is Role.VERIFIER:
@@ -132,7 +132,7 @@ class _Stream:
     number: int
     session: bytes
     contract: Contract
-    asked: float
+    submitted_at: float
     """Time of the request."""
     said: tuple[int, ...] = ()
     """Tokens generated so far."""
@@ -215,17 +215,17 @@ class Engine:
                 self._running.append(each)
             else:
                 self._finished.append(each.session)
-                times = each.first - each.asked, now - each.first
+                times = each.first - each.submitted_at, now - each.first
                 self._done.append(Request(each.number, len(each.said), *times, each.forwards))
                 self._submit(each.number + self._concurrency)
         self._forward()
 
     def _drafts(self, session: bytes, new_tokens: tuple[int, ...]) -> tuple[int, ...]:
         """Return the part of the best draft chain after ``new_tokens``, which drafters have not seen yet."""
-        led = self._leader.sessions.get(session)
-        if led is None:
+        leader_session = self._leader.sessions.get(session)
+        if leader_session is None:
             return ()
-        chain = drafts_after(led.trie, self._verifier.ahead(session), WIDTH)
+        chain = drafts_after(leader_session.trie, self._verifier.ahead(session), WIDTH)
         known = len(new_tokens)
         return chain[known : known + self._fleet.drafts] if chain[:known] == new_tokens else ()
 
@@ -235,7 +235,7 @@ class Engine:
         if stream.forwards == 1:
             self._verifier.expect(session)
             client = Client(session, stream.contract, 1, False)
-            channel = self._node.machine.channel(LOCAL_NEAR)
+            channel = self._node.machine.channel(LOCAL_NEAR)  # the in-process link between this node's roles
             self._perform(Role.CLIENT, self._clients.open(client, LOCAL_NEAR, channel))
         self._perform(Role.VERIFIER, self._verifier.said(session, new_tokens))
         if not stream.remaining:

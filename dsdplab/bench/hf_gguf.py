@@ -82,15 +82,15 @@ def write_gguf_of(
         add[type(value)](key, value)
     number = {name: arch for arch, name in MODEL_ARCH_NAMES.items()}[family.architecture]
     names = get_tensor_name_map(MODEL_ARCH(number), config.num_hidden_layers + 1)
-    matrices = GGMLQuantizationType[kind]
+    matrix_type = GGMLQuantizationType[kind]
     for name, value in _tensors(config, {**model.state_dict(), **(head or {})}, family):
-        known = name if name.startswith("blk.") else names.get_name(name, try_suffixes=(".weight", ".bias"))
-        if known is None:
+        gguf_name = name if name.startswith("blk.") else names.get_name(name, try_suffixes=(".weight", ".bias"))
+        if gguf_name is None:
             raise UnsupportedModel(f"tensor {name!r} has no GGUF equivalent in {family.architecture}")
         if value.ndim == 1 or name.endswith(EXACT) or kind == "F32":
-            writer.add_tensor(known, value)
+            writer.add_tensor(gguf_name, value)
         else:
-            writer.add_tensor(known, quantise(value, matrices), raw_dtype=matrices)
+            writer.add_tensor(gguf_name, quantise(value, matrix_type), raw_dtype=matrix_type)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()
@@ -104,9 +104,9 @@ def _tensors(config: Any, tensors: Mapping[str, Any], family: Family) -> Iterato
             yield _convert_delta(name, value, config)
             continue
         if name.startswith(DRAFT_HEAD):
-            part, behind = name.removeprefix(DRAFT_HEAD), config.num_hidden_layers
-            own = OF_HEAD.get(part.removesuffix(".weight"))
-            name = f"blk.{behind}.nextn.{own}.weight" if own else part.replace("layers.0.", f"model.layers.{behind}.")
+            part, head_layer = name.removeprefix(DRAFT_HEAD), config.num_hidden_layers
+            head_name = OF_HEAD.get(part.removesuffix(".weight"))
+            name = f"blk.{head_layer}.nextn.{head_name}.weight" if head_name else part.replace("layers.0.", f"model.layers.{head_layer}.")
         if name == "lm_head.weight" and config.tie_word_embeddings:
             continue
         if name.endswith("norm.weight"):

@@ -24,8 +24,8 @@ import trio
 from dsdplab.bench.http_client import ChatConnection, TimedResponse
 from dsdplab.bench.llama_server import open_llama_server
 from dsdplab.bench.llamacpp import missing
-from dsdplab.bench.spread import spread, spread_text
-from dsdproto.roles.client import NOBODY
+from dsdplab.bench.spread import spread as quartiles, spread_text
+from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING
 from reference_nodes.cli.local import LocalCluster, check_models, draft_names, members_for, open_local
 from reference_nodes.cli.options import Prompt
 from reference_nodes.cli.output import say, table
@@ -59,8 +59,8 @@ class Load:
             "chats": self.chats,
             "requests": len(self.answers),
             "requests_per_s": round(self.rate, 3),
-            "first_token_ms": spread([1000 * timed.first for timed in self.answers], 1),
-            "answer_s": spread([timed.seconds for timed in self.answers]),
+            "first_token_ms": quartiles([1000 * timed.first for timed in self.answers], 1),
+            "answer_s": quartiles([timed.seconds for timed in self.answers]),
         }
 
 
@@ -130,7 +130,7 @@ async def _measure_overhead(
         return await connection.ask(**_fields(prompt, args.max_tokens), cache_salt=str(next(salts)))
 
     first: dict[Any, list[float]] = {native: [], http: []}
-    whole: dict[Any, list[float]] = {native: [], http: []}
+    total_s: dict[Any, list[float]] = {native: [], http: []}
     for method in (native, http):
         await method(prompts[0])
     same = 0
@@ -142,11 +142,11 @@ async def _measure_overhead(
         same += len({timed.text for method in runs.values() for timed in method}) == 1
         for method, timed in runs.items():
             first[method].append(min(one.first for one in timed))
-            whole[method].append(min(one.seconds for one in timed))
+            total_s[method].append(min(one.seconds for one in timed))
     found = {
         "http_overhead_ms": round(1000 * statistics.median(b - a for a, b in zip(first[native], first[http])), 2),
-        "http_overhead_share": round(sum(whole[http]) / sum(whole[native]) - 1, 4),
-        "native_first_token_ms": spread([1000 * value for value in first[native]], 1),
+        "http_overhead_share": round(sum(total_s[http]) / sum(total_s[native]) - 1, 4),
+        "native_first_token_ms": quartiles([1000 * value for value in first[native]], 1),
         "prompts": len(prompts),
         "pairs": args.pairs,
         "same_text": same,
@@ -174,7 +174,7 @@ async def _native(cluster: LocalCluster, vocabulary: Vocabulary, prompt: Prompt,
             first = first or last
             parts.append(text)
 
-    await generate(cluster.node, contract, leader=cluster.leader, show=show, domain=NOBODY)
+    await generate(cluster.node, contract, leader=cluster.leader, show=show, domain=NO_PREFIX_SHARING)
     return TimedResponse("".join([*parts, stream.finish()]), first, last)
 
 

@@ -46,9 +46,9 @@ class Programs:
         """Find the executables in ``folder``. Raises UsageError if one is missing."""
         stage = next((folder / name for name in STAGES if (folder / name).is_file()), None)
         if stage is None or not (folder / SERVER).is_file():
-            lacking = STAGES[0] if stage is None else SERVER
+            missing = STAGES[0] if stage is None else SERVER
             raise UsageError(
-                f"there is no {lacking} in {folder}: build llama.cpp with -DGGML_RPC=ON, and pass the directory of its "
+                f"there is no {missing} in {folder}: build llama.cpp with -DGGML_RPC=ON, and pass the directory of its "
                 "executables"
             )
         return Programs(folder / SERVER, stage)
@@ -70,8 +70,8 @@ class RpcModel:
         for relay in self.relays:
             relay.rtt = rtt
         body = {"prompt": list(prompt), "n_predict": max_tokens, "temperature": 0.0, "cache_prompt": False}
-        kind = {"Content-Type": "application/json"}
-        request = Request(f"{self.address}/completion", json.dumps(body | {"ignore_eos": True}).encode(), kind)
+        headers = {"Content-Type": "application/json"}
+        request = Request(f"{self.address}/completion", json.dumps(body | {"ignore_eos": True}).encode(), headers)
         try:
             with urlopen(request, timeout=LOAD_TIMEOUT_S) as response:
                 timings = json.load(response)["timings"]
@@ -95,7 +95,7 @@ def open_rpc_models(programs: Programs, files: ModelFiles, cuts: Sequence[Sequen
         weights, model = read_weights(files.path), folder / "model.gguf"
         write_gguf(model, read_config(files.path), weights, files.path, kinds_of(weights)[-1])
         flash = max(("off", "on"), key=lambda setting: _trial_rate(programs, model, setting, folder))
-        yield [_start(programs, model, parts, flash, folder, stack) for parts in cuts]
+        yield [_start(programs, model, layer_ranges, flash, folder, stack) for layer_ranges in cuts]
 
 
 def _trial_rate(programs: Programs, model: Path, flash: str, folder: Path) -> float:
@@ -106,10 +106,10 @@ def _trial_rate(programs: Programs, model: Path, flash: str, folder: Path) -> fl
 
 
 def _start(
-    programs: Programs, model: Path, parts: Sequence[range], flash: str, folder: Path, stack: ExitStack
+    programs: Programs, model: Path, layer_ranges: Sequence[range], flash: str, folder: Path, stack: ExitStack
 ) -> RpcModel:
     relays: list[SlowRelay] = []
-    for _ in parts[1:]:
+    for _ in layer_ranges[1:]:
         port = _free_port()
         _run([programs.stage, "-H", LOOPBACK, "-p", port, "-t", 1], folder / f"stage-{port}.log", port, stack)
         relays.append(SlowRelay(port))
@@ -118,8 +118,8 @@ def _start(
     command = [programs.server, "-m", model, "--host", LOOPBACK, "--port", port, "-c", CONTEXT, "-np", 1]
     command += ["-t", 1, "-tb", 1, "--fit", "off", "--flash-attn", flash, "-ngl", 0]
     if relays:
-        remote_layers = sum(map(len, parts[1:])) + 1  # the output counts as a layer
-        shares = [len(part) for part in parts[1:-1]] + [len(parts[-1]) + 1]
+        remote_layers = sum(map(len, layer_ranges[1:])) + 1  # the output counts as a layer
+        shares = [len(part) for part in layer_ranges[1:-1]] + [len(layer_ranges[-1]) + 1]
         command[-1] = remote_layers
         command += ["--rpc", ",".join(f"{LOOPBACK}:{relay.port}" for relay in relays)]
         command += ["--tensor-split", ",".join(map(str, shares))]

@@ -3,8 +3,7 @@
 The real web UI is loaded from a stub server that streams canned text one word at a time, as a cluster would. Times are
 the browser's own measurements of its main thread's CPU time, so other load on the machine does not count.
 
-The stub reuses the real chat endpoint's streaming code: `ResponseBuffer` buffers a response as it is generated, and
-`tell` sends it to the browser as server-sent events.
+The stub reuses the real chat endpoint's streaming code.
 """
 
 from __future__ import annotations
@@ -86,11 +85,12 @@ class StubChat:
         buffer = ResponseBuffer()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._generate, buffer)
-            await tell(buffer, Sender(send))
+            await tell(buffer, Sender(send))  # Stream the buffer as server-sent events.
 
     async def _generate(self, buffer: ResponseBuffer) -> None:
         before = self.tokens // SECTION_TOKENS
         text = "".join(SECTION.format(number) for number in range(before))
+        # Append (text, drafter) spans, with the running counts of all tokens and of drafted ones.
         await buffer.say([(text or "Well.\n\n", None)], 1, 0)
         await self.go.wait()
         words = "".join(SECTION.format(before + number) for number in range(self.words)).split(" ")[: self.words]
@@ -165,16 +165,16 @@ def _prepare(browser: Browser, address: str, case: Case) -> dict[str, float]:
     browser.type("#question", "Go on.")
     browser.press("Enter")
     browser.until("document.querySelector('.answer.open .text').textContent")
-    return _clocks(browser)
+    return _read_metrics(browser)
 
 
 def _finish(browser: Browser) -> dict[str, float]:
     # Avoid a query over the whole DOM, which would be counted as the web UI's work.
     browser.until("!document.getElementById('now').lastChild.classList.contains('open')", 600)
-    return _clocks(browser)
+    return _read_metrics(browser)
 
 
-def _clocks(browser: Browser) -> dict[str, float]:
+def _read_metrics(browser: Browser) -> dict[str, float]:
     return {entry["name"]: entry["value"] for entry in browser.call("Performance.getMetrics")["metrics"]}
 
 

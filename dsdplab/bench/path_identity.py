@@ -26,26 +26,26 @@ class ReferenceStream:
 
 def decode(target: TargetBackend, prompt: Sequence[int], count: int) -> ReferenceStream:
     """Decode `count` tokens greedily, without drafts."""
-    plain = ReferenceStream(list(prompt), len(prompt))
-    while len(plain.logits) < count:
-        row = target.score([TreeRequest("plain", plain.stream)])[0].row(0)
-        plain.logits.append(row.tobytes())
-        plain.stream.append(int(row.argmax()))
+    reference = ReferenceStream(list(prompt), len(prompt))
+    while len(reference.logits) < count:
+        row = target.score([TreeRequest("plain", reference.stream)])[0].row(0)
+        reference.logits.append(row.tobytes())
+        reference.stream.append(int(row.argmax()))
     target.release("plain")
-    return plain
+    return reference
 
 
 def identical_positions(target: TargetBackend, alone: Sequence[ReferenceStream], seed: int = 3) -> int:
-    """Decode all streams together with drafts, and count the positions whose logits are bit-identical to `alone`.
+    """Decode all streams together with drafts, and count the positions whose logits are bit-identical to the originals.
 
     Prompts are prefilled in odd-sized chunks. Chains may be right or wrong, and precede or follow their wrong siblings.
     """
     rng = np.random.default_rng(seed)
-    ends = {key: plain.start for key, plain in enumerate(alone)}
-    for key, plain in enumerate(alone):
-        while target.prefill(key, plain.stream[: plain.start], CHUNK) < plain.start:
+    ends = {key: reference.start for key, reference in enumerate(alone)}
+    for key, reference in enumerate(alone):
+        while target.prefill(key, reference.stream[: reference.start], CHUNK) < reference.start:
             pass
-    same = rounds = 0
+    num_identical = rounds = 0
     while ends:
         requests = []
         for key, end in ends.items():
@@ -53,12 +53,12 @@ def identical_positions(target: TargetBackend, alone: Sequence[ReferenceStream],
             requests.append(TreeRequest(key, alone[key].stream[:end], *tree))
         rounds += 1
         for key, request, rows in zip(list(ends), requests, target.score(requests)):
-            plain, end, node = alone[key], ends[key], 0
-            while end < len(plain.stream):
-                same += rows.row(node).tobytes() == plain.logits[end - plain.start]
-                token, end = plain.stream[end], end + 1
-                below = zip(request.tokens, request.parents)
-                found = next((i for i, child in enumerate(below, 1) if child == (token, node)), None)
+            reference, end, node = alone[key], ends[key], 0
+            while end < len(reference.stream):
+                num_identical += rows.row(node).tobytes() == reference.logits[end - reference.start]
+                token, end = reference.stream[end], end + 1
+                nodes = zip(request.tokens, request.parents)
+                found = next((i for i, child in enumerate(nodes, 1) if child == (token, node)), None)
                 if found is None:
                     break
                 node = found
@@ -66,12 +66,12 @@ def identical_positions(target: TargetBackend, alone: Sequence[ReferenceStream],
         ends = {key: end for key, end in ends.items() if end < len(alone[key].stream)}
     for key in range(len(alone)):
         target.release(key)
-    return same
+    return num_identical
 
 
-def _tree(rng: np.random.Generator, vocabulary: int, coming: Sequence[int], number: int) -> tuple[list[int], list[int]]:
+def _tree(rng: np.random.Generator, vocabulary: int, upcoming: Sequence[int], number: int) -> tuple[list[int], list[int]]:
     """Return (tokens, parents) for a chain of the upcoming tokens, plus wrong siblings of its first token."""
-    chain = list(coming[:CHAIN])
+    chain = list(upcoming[:CHAIN])
     if number % 3 == 2 and len(chain) > 1:
         chain[1] = (chain[1] + 1) % vocabulary
     wrong = [token for token in rng.choice(vocabulary, NUM_SIBLINGS, replace=False).tolist() if token != chain[0]]

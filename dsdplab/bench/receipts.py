@@ -22,10 +22,10 @@ import trio
 
 from dsdplab.bench._receipt_tampering import CHANGES, broken_copy, is_rejected, signed, tamper
 from dsdplab.bench._structured_requests import questions as structured_questions
-from dsdplab.bench.cluster import contracts, open_bench
-from dsdplab.bench.spread import spread, spread_text
+from dsdplab.bench.cluster import contracts, open_bench as open_cluster
+from dsdplab.bench.spread import spread as quartiles, spread_text
 from dsdplab.bench.structured import CHAINS, KEY, KILL_AT, SECOND, decode_baseline
-from dsdproto.roles.client import NOBODY
+from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING
 from dsdproto.roles.work import VerifyWork
 from dsdproto.wire.messages import Contract
 from reference_nodes.cli.local import LocalCluster, Member, draft_names
@@ -72,32 +72,32 @@ async def bench_receipts(args: argparse.Namespace, logs: Path) -> dict[str, Any]
     """Run the benchmark and return the ``--json`` report."""
     vocabulary = Vocabulary(args.model)
     target = await trio.to_thread.run_sync(load_verifier, args.model)
-    each = max(1, args.answers // len(WAYS))
+    num_per_condition = max(1, args.answers // len(WAYS))
     with tempfile.TemporaryDirectory(prefix="dsdp-") as scratch:
-        notary = _notary(Path(scratch))
-        if args.alone:
+        signer = _make_signer(Path(scratch))
+        if args.alone:  # Generate in this process, without a cluster.
             answers = []
             for contract in make_requests(vocabulary, target, args.answers, args):
                 text = await trio.to_thread.run_sync(decode_baseline, target.executor, contract)
-                answers.append(Response("target alone", _local_receipt(contract, text.tokens, target, notary)))
+                answers.append(Response("target alone", _local_receipt(contract, text.tokens, target, signer)))
         else:
-            answers = await _collect_receipts(args, logs, make_requests(vocabulary, target, each, args))
+            answers = await _collect_receipts(args, logs, make_requests(vocabulary, target, num_per_condition, args))
         report = await trio.to_thread.run_sync(_time_checks, answers, target)
-        tries = await trio.to_thread.run_sync(_try_tampering, answers, target, notary, args, Path(scratch))
+        tries = await trio.to_thread.run_sync(_try_tampering, answers, target, signer, args, Path(scratch))
     return {"model": vocabulary.name, **report, "tries": tries}
 
 
-def _notary(scratch: Path) -> NodeNotary:
+def _make_signer(scratch: Path) -> NodeNotary:
     """Return a receipt signer with a fresh node identity, stored in the directory `scratch`."""
     authority = init_cluster(scratch / "cluster", "bench")
     return NodeNotary(create_identity(authority, scratch, "liar"))
 
 
-def _local_receipt(contract: Contract, tokens: tuple[int, ...], target: LoadedTarget, notary: NodeNotary) -> Receipt:
+def _local_receipt(contract: Contract, tokens: tuple[int, ...], target: LoadedTarget, signer: NodeNotary) -> Receipt:
     """Return the receipt that a verifier on this machine would have signed."""
-    offer, authority = target.offer, notary.identity.authority
+    offer, authority = target.offer, signer.identity.authority
     made = Receipt(contract, tokens, offer.name, offer.profile or b"", offer.profile_text or "", (), authority)
-    return signed(made, notary)
+    return signed(made, signer)
 
 
 async def _collect_receipts(args: argparse.Namespace, logs: Path, requests: Sequence[Contract]) -> list[Response]:
@@ -108,15 +108,15 @@ async def _collect_receipts(args: argparse.Namespace, logs: Path, requests: Sequ
         Member(SECOND, ("--roles", "leader,verifier", "--model", args.model)),
     ]
     found: list[Response] = []
-    async with open_bench(args.model, drafters, logs, leaders) as cluster:
+    async with open_cluster(args.model, drafters, logs, leaders) as cluster:
         chains = next(child for child in cluster.leaders if child.name == CHAINS)
         progress = Progress()
-        for way, leader in zip(WAYS, (cluster.id_of(chains), cluster.leader)):
+        for condition, leader in zip(WAYS, (cluster.id_of(chains), cluster.leader)):
             for number, contract in enumerate(requests):
-                progress(way, number, len(requests))
-                done = await generate(cluster.node, contract, leader=leader, domain=NOBODY, receipt=True)
+                progress(condition, number, len(requests))
+                done = await generate(cluster.node, contract, leader=leader, domain=NO_PREFIX_SHARING, receipt=True)
                 assert done.receipt is not None
-                found.append(Response(way, done.receipt))
+                found.append(Response(condition, done.receipt))
         progress.finish()
         found += await _run_with_failure(cluster, requests)
     return found
@@ -136,7 +136,7 @@ async def _run_with_failure(cluster: LocalCluster, requests: Sequence[Contract])
                 second.process.kill()
 
         leader = cluster.leader
-        done = await generate(cluster.node, contract, leader=leader, domain=NOBODY, receipt=True, show=count)
+        done = await generate(cluster.node, contract, leader=leader, domain=NO_PREFIX_SHARING, receipt=True, show=count)
         assert done.receipt is not None
         found.append(Response(WAYS[-1], done.receipt))
 
@@ -151,22 +151,22 @@ async def _run_with_failure(cluster: LocalCluster, requests: Sequence[Contract])
 
 def _time_checks(answers: Sequence[Response], target: LoadedTarget) -> dict[str, Any]:
     """Time decoding and checking for each response, alternately. `net_s` sums the two times without the prefill."""
-    progress, same, several = Progress(), Counter[str](), 0
+    progress, same, num_multi_signer = Progress(), Counter[str](), 0
     decoding, checking, net_s = list[float](), list[float](), [0.0, 0.0]
     for number, answer in enumerate(answers):
         progress("checking", number, len(answers))
         target.executor.run(VerifyWork((), None, (KEY,)))  # force a new prefill, as in the check
-        again = decode_baseline(target.executor, answer.receipt.contract)
+        decoded = decode_baseline(target.executor, answer.receipt.contract)
         begin = time.perf_counter()
         signers = check_signatures(answer.receipt)
-        same[answer.way] += replay(answer.receipt, target) is None and again.tokens == answer.receipt.tokens
+        same[answer.way] += replay(answer.receipt, target) is None and decoded.tokens == answer.receipt.tokens
         checking.append(time.perf_counter() - begin)
-        decoding.append(again.seconds)
+        decoding.append(decoded.seconds)
         begin = time.perf_counter()
         replay(replace(answer.receipt, tokens=answer.receipt.tokens[:1]), target)
-        net_s[0] += again.seconds - again.first
+        net_s[0] += decoded.seconds - decoded.first
         net_s[1] += checking[-1] - (time.perf_counter() - begin)
-        several += len(signers) > 1
+        num_multi_signer += len(signers) > 1
     progress.finish()
     return {
         "answers": len(answers),
@@ -174,17 +174,17 @@ def _time_checks(answers: Sequence[Response], target: LoadedTarget) -> dict[str,
         "prompt_tokens": sum(len(answer.receipt.contract.prompt) for answer in answers),
         "same_fraction": ratio(sum(same.values()), len(answers)),
         "same": dict(same),
-        "signed_by_several": several,
+        "signed_by_several": num_multi_signer,
         "decoding_s": round(sum(decoding), 3),
         "checking_s": round(sum(checking), 3),
         "check_over_decoding": round(sum(checking) / sum(decoding), 3),
         "check_over_decoding_behind_prompt": round(net_s[1] / net_s[0], 3) if net_s[0] else None,
-        "by_answer": spread([one / other for one, other in zip(checking, decoding)]),
+        "by_answer": quartiles([one / other for one, other in zip(checking, decoding)]),
     }
 
 
 def _try_tampering(
-    answers: Sequence[Response], target: LoadedTarget, notary: NodeNotary, args: argparse.Namespace, scratch: Path
+    answers: Sequence[Response], target: LoadedTarget, signer: NodeNotary, args: argparse.Namespace, scratch: Path
 ) -> dict[str, dict[str, int]]:
     """Tamper with receipts, and return the attempts and detections for each kind of change."""
     rng, progress, found = random.Random(args.seed), Progress(), dict[str, dict[str, int]]()
@@ -196,13 +196,13 @@ def _try_tampering(
         if has_weights and folder is not None and number % WEIGHTS_EVERY == WEIGHTS_EVERY - 1:
             what = "weight"
             with broken_copy(folder, scratch, rng) as copied:
-                noticed = is_rejected(receipt, load_verifier(str(copied)))
+                detected = is_rejected(receipt, load_verifier(str(copied)))
         else:
             what = CHANGES[number % len(CHANGES)]
-            noticed = is_rejected(tamper(receipt, what, rng, notary), target)
+            detected = is_rejected(tamper(receipt, what, rng, signer), target)
         counts = found.setdefault(what, {"tried": 0, "found": 0})
         counts["tried"] += 1
-        counts["found"] += noticed
+        counts["found"] += detected
     progress.finish()
     return found
 

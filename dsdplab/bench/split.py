@@ -1,8 +1,8 @@
 """``dsdp bench split``: simulate a target whose layers are split across machines, using only one.
 
 As in ``dsdp bench speed --apart``, real models take turns in this process, and each forward pass advances the clock by
-its duration. The target is loaded once, as *pieces*: layer ranges from which every split can be assembled. Activations
-pay a round trip wherever two pieces are on different machines. This lets all splits be interleaved on each prompt.
+its duration. The target is loaded once, as layer ranges from which every split can be assembled. Activations
+pay a round trip wherever two ranges are on different machines. This lets all splits be interleaved on each prompt.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from typing import Any
 
 from dsdplab.bench._simulated_cluster import Machines, NodeOverhead, SimulatedCluster, TimedResponse
 from dsdplab.bench._stage_memory import measure_in_subprocess
-from dsdplab.bench.alone import decode_alone
+from dsdplab.bench.alone import decode_alone as decode_without_drafts
 from dsdplab.bench.llama_rpc import Programs, RpcModel, open_rpc_models
-from dsdplab.bench.spread import spread
+from dsdplab.bench.spread import spread as quartiles
 from dsdplab.simulator.plan.contracts import TextContracts
 from dsdplab.simulator.plan.live import Clock, LiveModels
-from dsdplab.simulator.plan.run import seldom_collected
+from dsdplab.simulator.plan.run import seldom_collected as reduced_gc
 from dsdplab.simulator.plan.workload import Request
 from dsdpmodels.base import TargetBackend, TreeRequest
 from dsdpmodels.compute import Compute
@@ -61,6 +61,7 @@ class Plan:
     few: int = 16
     """Tokens to decode without drafts. A few are enough, since each takes the same time."""
     memory: bool = True
+    """Whether to also measure the memory that each machine needs."""
     lost: tuple[int, ...] = ()
     """Sequence lengths at which to time replacing the last machine."""
     llamacpp: Path | None = None
@@ -79,8 +80,9 @@ class NetworkClock:
     rate: float = 1.25e8
     """Link bandwidth in bytes per second."""
     waited: float = 0.0
+    """Simulated network time so far, in seconds."""
     lost: set[int] = field(default_factory=set)
-    """Pieces whose machine has failed. The replacement starts with an empty KV cache."""
+    """Indices of the stages whose machine has failed. The replacement starts with an empty KV cache."""
 
     def __call__(self) -> float:
         return self.clock() + self.waited
@@ -105,26 +107,26 @@ class Cell:
     """llama.cpp's tokens per second without drafts, in wall-clock time."""
 
     def document(self, whole: Cell) -> dict[str, Any]:
-        """Return this cell's entry in the report. ``whole`` is the corresponding cell for the unsplit target."""
+        """Return this result's entry in the report. ``whole`` is the corresponding result for the unsplit target."""
 
         def rates(answers: Sequence[TimedResponse]) -> list[float]:
             return [1 / response.seconds_per_token for response in answers]
 
-        alone, drafted = rates(self.alone), rates(self.drafted)
+        baseline, drafted = rates(self.alone), rates(self.drafted)
         comparison = {}
         if self.theirs:
             comparison = {
-                "llamacpp_tokens_per_s": spread(self.theirs),
-                "alone_over_llamacpp": spread([one / other for one, other in zip(alone, self.theirs)]),
-                "over_llamacpp": spread([one / other for one, other in zip(drafted, self.theirs)]),
+                "llamacpp_tokens_per_s": quartiles(self.theirs),
+                "alone_over_llamacpp": quartiles([one / other for one, other in zip(baseline, self.theirs)]),
+                "over_llamacpp": quartiles([one / other for one, other in zip(drafted, self.theirs)]),
             }
         return {
             "parts": self.parts,
             "rtt_ms": self.rtt,
-            "alone_tokens_per_s": spread(alone),
-            "drafted_tokens_per_s": spread(drafted),
-            "over_whole_drafted": spread([one / other for one, other in zip(drafted, rates(whole.drafted))]),
-            "over_whole_alone": spread([one / other for one, other in zip(drafted, rates(whole.alone))]),
+            "alone_tokens_per_s": quartiles(baseline),
+            "drafted_tokens_per_s": quartiles(drafted),
+            "over_whole_drafted": quartiles([one / other for one, other in zip(drafted, rates(whole.drafted))]),
+            "over_whole_alone": quartiles([one / other for one, other in zip(drafted, rates(whole.alone))]),
             "identical": sum(self.same),
             "answers": len(self.same),
             **comparison,
@@ -144,7 +146,7 @@ def pieces(layers: int, machines: Sequence[int]) -> list[range]:
 
 
 def in_pieces(files: ModelFiles, parts: Sequence[range], wires: NetworkClock) -> LoadedTarget:
-    """Load the target in this process as separate pieces, with simulated network time between them."""
+    """Load the target in this process as separate layer ranges, with simulated network time between them."""
     compute = Compute(threads=1, cache_tokens=SLOTS)
     head, stages = load_head(files, parts[0].stop, compute), [load_stage(files, part, compute) for part in parts[1:]]
     held = [head.held, *(stage.held for stage in stages)]
@@ -152,7 +154,7 @@ def in_pieces(files: ModelFiles, parts: Sequence[range], wires: NetworkClock) ->
     for stage in stages:
         stage.make_room(*capacity)
 
-    def ask(wanted: RowsWanted) -> RowsGiven:
+    def run_stage(wanted: RowsWanted) -> RowsGiven:
         work, stage = wanted.work, stages[wanted.part]
         if wanted.part in wires.lost:
             wires.lost.discard(wanted.part)
@@ -164,7 +166,7 @@ def in_pieces(files: ModelFiles, parts: Sequence[range], wires: NetworkClock) ->
         return RowsGiven(rows if work.wanted else b"")
 
     digests = [digest for each in held[1:] for digest in each.digests]
-    backend = head.target(digests, len(stages), *capacity, ask)
+    backend = head.target(digests, len(stages), *capacity, run_stage)
     executor = VerifyExecutor(backend)
     return LoadedTarget(files, backend, executor, offer_of(files, backend, executor.grammars))
 
@@ -180,7 +182,7 @@ class Bench:
         self.machines = sorted({1, *plan.parts})  # one machine is the baseline
         self._prompts = [vocabulary.encode(prompt) for prompt in prompts]
         self.asked = TextContracts((vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, self._prompts)
-        self._wires = NetworkClock(clock, rate=plan.gigabits * 1.25e8)
+        self._network = NetworkClock(clock, rate=plan.gigabits * 1.25e8)
 
     def texts(self) -> list[tuple[int, ...]]:
         """Return the unsplit target's output for each prompt, without drafts."""
@@ -189,7 +191,7 @@ class Bench:
         for number in range(len(self._prompts)):
             self.progress("the whole target alone", number, len(self._prompts))
             contract = self.asked.of(Request(number, 0.0, 0, 1, self.plan.max_tokens), False)
-            found.append(decode_alone(whole, contract).tokens)
+            found.append(decode_without_drafts(whole, contract).tokens)
         return found
 
     def measure(
@@ -199,10 +201,10 @@ class Bench:
 
         `others` holds the llama.cpp deployments by number of machines. Raises ScenarioError, StageError, BackendError.
         """
-        plan, wires = self.plan, self._wires
-        loaded = in_pieces(self.files, pieces(self.layers, self.machines), wires)
-        models = LiveModels(wires)
-        models.seat(plan.model, loaded)
+        plan, network = self.plan, self._network
+        loaded = in_pieces(self.files, pieces(self.layers, self.machines), network)
+        models = LiveModels(network)
+        models.seat(plan.model, loaded)  # Make the simulator use this instance.
         cells = [Cell(parts, rtt) for parts in self.machines for rtt in plan.rtts]
         clusters = []
         for cell in cells:
@@ -219,12 +221,12 @@ class Bench:
                 self._apply_layout(cell)
                 cell.alone.append(cluster.ask(prompt, min(plan.few, plan.max_tokens), 0))
                 cell.drafted.append(cluster.ask(prompt, plan.max_tokens, len(plan.drafters)))
-                alone, drafted = (tuple(responses[-1].tokens) for responses in (cell.alone, cell.drafted))
-                cell.same.append(drafted == text and alone == text[: len(alone)])
+                baseline, drafted = (tuple(responses[-1].tokens) for responses in (cell.alone, cell.drafted))
+                cell.same.append(drafted == text and baseline == text[: len(baseline)])
                 if other := others.get(cell.parts):
                     cell.theirs.append(other.pace(self._prompts[prompt], plan.few, cell.rtt / 1e3))
         last = max(self.machines)
-        return cells, [self._pause(loaded.backend, last, length) for length in plan.lost if last > 1]
+        return cells, [self._time_recovery(loaded.backend, last, length) for length in plan.lost if last > 1]
 
     @contextmanager
     def beside(self) -> Iterator[Mapping[int, RpcModel]]:
@@ -239,27 +241,27 @@ class Bench:
 
     def _apply_layout(self, cell: Cell) -> None:
         """Place the target on the cell's number of machines, at its round-trip time."""
-        self._wires.rtt = cell.rtt / 1e3
-        self._wires.machines = frozenset([part.start for part in cuts(self.layers, cell.parts)[1:]])
+        self._network.rtt = cell.rtt / 1e3
+        self._network.machines = frozenset([part.start for part in cuts(self.layers, cell.parts)[1:]])
 
-    def _pause(self, target: TargetBackend, parts: int, length: int) -> dict[str, Any]:
+    def _time_recovery(self, target: TargetBackend, parts: int, length: int) -> dict[str, Any]:
         """Time the token after `length` others, normally and right after the last machine was replaced."""
-        wires, text = self._wires, [token for prompt in self._prompts for token in prompt]
+        network, text = self._network, [token for prompt in self._prompts for token in prompt]
         self._apply_layout(Cell(parts, self.plan.rtts[0]))
         text = (text * (1 + length // len(text)))[:length]
         while target.prefill("lost", text, PIECE) < length:
             pass
         first = cuts(self.layers, parts)[-1].start
-        gone = [n for n, piece in enumerate(pieces(self.layers, self.machines)[1:]) if piece.start >= first]
-        took = []
-        for lost in ([], [], gone):  # the first one warms up
-            wires.lost.update(lost)
+        failed_stages = [n for n, piece in enumerate(pieces(self.layers, self.machines)[1:]) if piece.start >= first]
+        durations = []
+        for lost in ([], [], failed_stages):  # the first one warms up
+            network.lost.update(lost)
             text.append(text[-1])
-            begin = wires()
+            begin = network()
             target.score([TreeRequest("lost", text)])[0].row(0)
-            took.append(wires() - begin)
+            durations.append(network() - begin)
         target.release("lost")
-        return {"parts": parts, "tokens": length, "usual_s": round(took[1], 3), "pause_s": round(took[2], 3)}
+        return {"parts": parts, "tokens": length, "usual_s": round(durations[1], 3), "pause_s": round(durations[2], 3)}
 
 
 def bench_split(
@@ -271,7 +273,7 @@ def bench_split(
     """
     bench = Bench(plan, prompts, progress, clock)
     begin, spent = time.perf_counter(), time.process_time()
-    with seldom_collected(), bench.beside() as others:
+    with reduced_gc(), bench.beside() as others:
         cells, pauses = bench.measure(bench.texts(), others)
     share = (time.process_time() - spent) / (time.perf_counter() - begin)
     whole = {cell.rtt: cell for cell in cells if cell.parts == 1}

@@ -28,7 +28,7 @@ from dsdplab.bench.takeover import contract_of
 from dsdpmodels.files.models_store import ModelError
 from dsdproto.registry import STATE_BLOCK
 from dsdproto.wire.messages import Contract
-from reference_nodes.assembly import form_of
+from reference_nodes.assembly import form_of as kv_format_of
 from reference_nodes.cli.output import Progress, table
 from reference_nodes.runtime.offers import load_verifier
 from reference_nodes.text.vocabulary import Vocabulary
@@ -57,8 +57,8 @@ class Move:
 class Pair:
     """Two identical targets. The first keeps its KV cache between moves."""
 
-    here: Target
-    there: Target
+    here: Target  # source
+    there: Target  # destination
     cipher: float
     """Seconds to encrypt or decrypt one byte."""
     kept: set[Hashable] = field(default_factory=set)
@@ -66,7 +66,7 @@ class Pair:
 
     def run(self, move: Move, contract: Contract) -> None:
         """Move a session from the first target to the second, which must prefill or transfer all of it."""
-        self.there.fetches = move.how == "fetch"
+        self.there.fetches = move.how == "fetch"  # Wait for the transfer instead of prefilling meanwhile.
         cluster = VerifierCluster(move.gigabits or 1.0, self.cipher, {"here": self.here, "there": self.there})
         time_next_token(cluster, "here", contract)
         move.seconds.append(
@@ -90,11 +90,11 @@ def bench_state(args: argparse.Namespace) -> dict[str, Any]:
     """Run the benchmark and return the ``--json`` report. Raises ModelError, BackendError."""
     progress = Progress()
     progress("loading the model twice", 0, 1)
-    here, there = [Target(load_verifier(args.model)) for _ in range(2)]
-    form = form_of(here.loaded)
-    if form is None:
+    source, destination = [Target(load_verifier(args.model)) for _ in range(2)]
+    kv_format = kv_format_of(source.loaded)
+    if kv_format is None:
         raise ModelError(f"{args.model} cannot export its KV cache: use tm-1, or a model on the built-in engine")
-    pair, vocabulary = Pair(here, there, cipher_cost()), Vocabulary(args.model)
+    pair, vocabulary = Pair(source, destination, cipher_cost()), Vocabulary(args.model)
     moves = []
     for context in args.context:
         moves.append(Move(context, "read", None))
@@ -109,16 +109,16 @@ def bench_state(args: argparse.Namespace) -> dict[str, Any]:
     questions = {length: questions_of(contract_of(vocabulary, length + 2 * QUESTION)) for length in args.context}
     for number, case in enumerate(cases * args.runs):
         progress(f"system prompt of {case.context} tokens, {case.gigabits:g} Gbit/s", number, len(cases) * args.runs)
-        case.run(here, there, pair.cipher, questions[case.context])
+        case.run(source, destination, pair.cipher, questions[case.context])
     equal = sum([move.equal for move in moves]) + sum([case.equal for case in cases])
     compared = sum([move.rows for move in moves]) + sum([case.rows for case in cases])
     progress("llama.cpp", 0, 1)
-    others = [llamacpp_seconds(vocabulary, questions[context], args.runs) for context in args.context]
+    llamacpp_results = [llamacpp_seconds(vocabulary, questions[context], args.runs) for context in args.context]
     progress.finish()
     return {
         "model": args.model,
-        "layout": form.layout,
-        "bytes_per_token": round(form.block_bytes / STATE_BLOCK),
+        "layout": kv_format.layout,
+        "bytes_per_token": round(kv_format.block_bytes / STATE_BLOCK),
         "cipher_ns_per_byte": round(1e9 * pair.cipher, 3),
         "runs": args.runs,
         "logits_equal": equal / compared,
@@ -135,7 +135,7 @@ def bench_state(args: argparse.Namespace) -> dict[str, Any]:
             for move in moves
         ],
         "fronts": [case.document() for case in cases],
-        "llamacpp": [other for other in others if other is not None],
+        "llamacpp": [other for other in llamacpp_results if other is not None],
     }
 
 

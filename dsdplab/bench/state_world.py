@@ -29,7 +29,7 @@ from dsdproto.roles.work import VerifyDone, VerifyWork
 from dsdproto.session import chain_of
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Assign, Contract, Hello, Limits, ModelOffer, Verdict, Verify
-from reference_nodes.assembly import form_of
+from reference_nodes.assembly import form_of as kv_format_of
 from reference_nodes.runtime.offers import LoadedTarget
 
 GIGABIT = 1e9
@@ -40,7 +40,7 @@ RECORD, RECORDS = 1 << 14, 256
 POLL_INTERVAL_S = 0.001
 """Polling interval in seconds for a verifier that is waiting for a transfer."""
 COMPARED = 16
-"""Rows of logits that are compared after each move."""
+"""Rows of logits that are compared to check that a transferred KV cache is exact."""
 
 
 class Listener:
@@ -51,7 +51,7 @@ class Listener:
         self.verdicts: list[float] = []
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        if isinstance(event, LinkUp) and event.link not in (LOCAL_FAR, LOCAL_NEAR):
+        if isinstance(event, LinkUp) and event.link not in (LOCAL_FAR, LOCAL_NEAR):  # Skip the node's link to itself.
             self.links[event.peer.node_id] = event.link
         elif isinstance(event, Received) and isinstance(event.message, Verdict):
             self.verdicts.append(now)
@@ -73,15 +73,15 @@ class Target:
         """Run the work and return its duration in seconds."""
         item = work.prefill
         if self.fetches and item is not None and not item.blocks:
-            have = self.loaded.backend.cached(item.session, item.prefix)
-            if len(item.prefix) - have >= STATE_BLOCK:
-                self._done = VerifyDone((), have, 0, POLL_INTERVAL_S)
+            num_cached = self.loaded.backend.cached(item.session, item.prefix)
+            if len(item.prefix) - num_cached >= STATE_BLOCK:
+                self._done = VerifyDone((), num_cached, 0, POLL_INTERVAL_S)
                 return POLL_INTERVAL_S
         begin = time.perf_counter()
         self._done = self.loaded.executor.run(work)
-        took = time.perf_counter() - begin
-        self.seconds += took
-        return took
+        elapsed_s = time.perf_counter() - begin
+        self.seconds += elapsed_s
+        return elapsed_s
 
     def result(self, work: VerifyWork) -> VerifyDone:
         assert self._done is not None
@@ -89,7 +89,7 @@ class Target:
 
 
 class ShapedNetwork(World):
-    """A simulated network in which state connections have limited bandwidth, and receiving on them takes CPU time.
+    """A simulated network in which KV cache transfers have limited bandwidth, and receiving them takes CPU time.
 
     :param rate: bandwidth in bits per second.
     :param cipher: seconds to encrypt or decrypt one byte.
@@ -100,9 +100,9 @@ class ShapedNetwork(World):
         self.rate, self.cipher, self.targets = rate, cipher, targets
         self.state_delay = DELAY
         self.state_bytes = 0
-        self._leaves: dict[tuple[int, str], float] = {}
+        self._send_done_at: dict[tuple[int, str], float] = {}
         """The time when the last queued bit is sent, by link number and sender."""
-        self._busy: dict[str, float] = {}
+        self._busy_until: dict[str, float] = {}
         """The time until which each node is busy processing received messages."""
 
     def _carries_state(self, link: SimLink) -> bool:
@@ -116,25 +116,25 @@ class ShapedNetwork(World):
             return
         wire, key = encode_message(channel, message), (number, node.name)
         self.state_bytes += len(wire)
-        at = max(self.now, self._leaves.get(key, 0.0)) + len(wire) * max(8 / self.rate, self.cipher)
-        self._leaves[key] = at
+        at = max(self.now, self._send_done_at.get(key, 0.0)) + len(wire) * max(8 / self.rate, self.cipher)
+        self._send_done_at[key] = at
         self.at(at + link.delay, self._arrive, link, node.name, wire)
 
     def after_sent(self, node: SimNode, number: int, event: Event) -> None:
-        self.at(self._leaves.get((number, node.name), self.now), node.later, node.life, event)
+        self.at(self._send_done_at.get((number, node.name), self.now), node.later, node.life, event)
 
     def _arrive(self, link: SimLink, sender: str, wire: bytes) -> None:
         if not link.up or not self._carries_state(link):
             super()._arrive(link, sender, wire)
             return
         name = link.ends[1 - link.side(sender)][0]
-        if self._busy.get(name, 0.0) > self.now:
-            self.at(self._busy[name], self._arrive, link, sender, wire)
+        if self._busy_until.get(name, 0.0) > self.now:
+            self.at(self._busy_until[name], self._arrive, link, sender, wire)
             return
         begin, computed = time.perf_counter(), sum(target.seconds for target in self.targets)
         super()._arrive(link, sender, wire)
-        took = time.perf_counter() - begin - (sum(target.seconds for target in self.targets) - computed)
-        self._busy[name] = self.now + took + len(wire) * self.cipher
+        elapsed_s = time.perf_counter() - begin - (sum(target.seconds for target in self.targets) - computed)
+        self._busy_until[name] = self.now + elapsed_s + len(wire) * self.cipher
 
 
 def hello_of(name: str, role: Role, *models: ModelOffer) -> Hello:
@@ -156,7 +156,7 @@ class VerifierCluster:
         self.verifiers: dict[str, Verifier] = {}
         for name, target in targets.items():
             loaded = target.loaded
-            made = Verifier(VerifierConfig(loaded.offer, state=form_of(loaded), **verifier))
+            made = Verifier(VerifierConfig(loaded.offer, state=kv_format_of(loaded), **verifier))
             machine = NodeMachine(hello_of(name, Role.VERIFIER, loaded.offer), {Role.VERIFIER: made})
             self.world.add(SimNode(name, machine, run={Role.VERIFIER: (target.result, target.took)}))
             self.world.connect("leader", name, DELAY)

@@ -1,6 +1,6 @@
 """``dsdp bench structured``: structured output, with real processes and TLS.
 
-Every stream is compared with the target alone, decoding one token per forward pass without skipping ahead over forced
+Every stream is compared with a run without drafts: one token per forward pass without skipping ahead over forced
 tokens. That run is also the speed baseline. Both prefill the prompts' common prefix only once, as servers do.
 The same requests also go to llama.cpp's server.
 """
@@ -20,8 +20,8 @@ import trio
 
 from dsdplab.bench._structured_baseline import LlamaBaseline, open_baseline
 from dsdplab.bench._structured_requests import Question, questions
-from dsdplab.bench.cluster import open_bench, stream
-from dsdplab.bench.spread import spread, spread_text
+from dsdplab.bench.cluster import open_bench as open_cluster, stream
+from dsdplab.bench.spread import spread as quartiles, spread_text
 from dsdpmodels.base import BackendError
 from dsdpmodels.compute import Compute
 from dsdproto.roles.work import GrammarWork, ScoreItem, VerifyWork
@@ -58,13 +58,14 @@ class Way:
     speedups: list[float] = field(default_factory=list)
     """Speedup of each whole response, including prefill."""
     alone: float = 0.0
-    """Total seconds after the first token, for the target alone."""
+    """Total seconds after the first token, for the baseline."""
     seconds: float = 0.0
     """Total seconds after the first token, in this configuration."""
     whole: float = 0.0
     """Total seconds including prefill, in this configuration."""
 
     def add(self, wanted: BaselineResponse, done: Generation) -> None:
+        """Record the response ``done``, and compare it with the baseline ``wanted``."""
         self.streams += 1
         self.identical += tuple(done.tokens) == wanted.tokens
         self.tokens += len(done.tokens)
@@ -85,14 +86,14 @@ class Way:
             "identical_fraction": ratio(self.identical, self.streams),
             "tokens_per_forward": ratio(self.tokens, self.forwards),
             "speedup": round(self.alone / self.seconds, 3) if self.seconds else None,
-            "speedup_with_prompt": spread(self.speedups) if self.speedups else None,
+            "speedup_with_prompt": quartiles(self.speedups) if self.speedups else None,
             "tokens_per_second": round(self.tokens / self.whole, 1) if self.speedups else None,
         }
 
 
 @dataclass(frozen=True, slots=True)
 class BaselineResponse:
-    """A response from the target alone."""
+    """A response decoded in this process, without drafts."""
 
     tokens: tuple[int, ...]
     seconds: float
@@ -136,29 +137,29 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
         Member(CHAINS, ("--roles", "leader", "--width", "1")),
         Member(SECOND, ("--roles", "leader,verifier", "--model", args.model)),
     ]
-    ways = [Way("no drafter"), Way("chains", 8, CHAINS), Way("trees", 8), Way("verifier killed", 8)]
+    modes = [Way("no drafter"), Way("chains", 8, CHAINS), Way("trees", 8), Way("verifier killed", 8)]
     requests = {t: questions(vocabulary, engine, args.max_tokens, t, args.seed) for t in TEMPERATURES}
     requests = {t: some[:: max(1, len(some) // args.requests)] for t, some in requests.items()}
     valid: list[bool] = []
     with open_baseline(target.files, 0 if args.no_llamacpp else args.threads) as baseline:
-        async with open_bench(args.model, drafters, logs, leaders, ("--threads", str(threads))) as cluster:
+        async with open_cluster(args.model, drafters, logs, leaders, ("--threads", str(threads))) as cluster:
 
             async def ask(question: Question, temperature: float, counts: bool = True) -> None:
                 """Run each configuration and llama.cpp in turn, so that other load affects all of them equally."""
-                alone = await trio.to_thread.run_sync(decode_baseline, target.executor, question.contract)
+                reference = await trio.to_thread.run_sync(decode_baseline, target.executor, question.contract)
                 done = {}
-                for way in ways[:3]:
-                    domain = sha256(f"{way.name} {temperature if counts else 'warm'}".encode()).digest()
-                    leader = _leader(cluster, way)
-                    done[way.name] = await stream(cluster, question.contract, way.drafters, leader, domain=domain)
+                for mode in modes[:3]:
+                    domain = sha256(f"{mode.name} {temperature if counts else 'warm'}".encode()).digest()
+                    leader = _leader(cluster, mode)
+                    done[mode.name] = await stream(cluster, question.contract, mode.drafters, leader, domain=domain)
                 await baseline.ask(question, temperature, args.max_tokens, counts)
                 if counts:
-                    wanted.append((question, alone))
-                    valid.append(question.is_right(vocabulary.decode(alone.tokens)))
-                    for way in ways[:3]:
-                        way.add(alone, done[way.name])
+                    references.append((question, reference))
+                    valid.append(question.is_right(vocabulary.decode(reference.tokens)))
+                    for mode in modes[:3]:
+                        mode.add(reference, done[mode.name])
 
-            progress, wanted = Progress(), list[tuple[Question, BaselineResponse]]()
+            progress, references = Progress(), list[tuple[Question, BaselineResponse]]()
             await ask(requests[0.0][0], 0.0, counts=False)  # warm-up: an engine's first grammar takes a second
             for temperature, some in requests.items():
                 for number, question in enumerate(some):
@@ -166,9 +167,9 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
                     await ask(question, temperature)
                 progress(f"T = {temperature:g}", len(some), len(some))
             progress.finish()
-            await _run_with_failure(cluster, ways[3], wanted)
-    ways[3].speedups, ways[3].seconds = [], 0.0  # these ran concurrently, so their times are not comparable
-    none, _, trees = (way.document() for way in ways[:3])
+            await _run_with_failure(cluster, modes[3], references)
+    modes[3].speedups, modes[3].seconds = [], 0.0  # these ran concurrently, so their times are not comparable
+    none, _, trees = (mode.document() for mode in modes[:3])
     return {
         "model": vocabulary.name,
         "draft_models": [Path(name).name for name in drafters],
@@ -176,44 +177,44 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
         "threads": {"target": threads, "llama_server": args.threads},
         "requests": len(requests[0.0]),
         "valid_fraction": ratio(sum(valid), len(valid)),
-        "identical_fraction": ratio(sum(way.identical for way in ways), sum(way.streams for way in ways)),
+        "identical_fraction": ratio(sum(mode.identical for mode in modes), sum(mode.streams for mode in modes)),
         "tokens_per_forward": {"without_drafters": none["tokens_per_forward"], "with": trees["tokens_per_forward"]},
         "speedup": {"without_drafters": none["speedup"], "with": trees["speedup"]},
         "target_alone_tokens_per_second": round(
-            sum(len(alone.tokens) for _, alone in wanted) / sum(alone.seconds for _, alone in wanted), 1
+            sum(len(reference.tokens) for _, reference in references) / sum(reference.seconds for _, reference in references), 1
         ),
-        "ways": [way.document() for way in ways],
+        "ways": [mode.document() for mode in modes],
         "wrong": [number for number, ok in enumerate(valid) if not ok],
-        "cut_by_max_tokens": sum(len(alone.tokens) == args.max_tokens for _, alone in wanted),
+        "cut_by_max_tokens": sum(len(reference.tokens) == args.max_tokens for _, reference in references),
         "llama_server": baseline.document(),
-        "times_llama_server": {way.name: way.over(baseline) for way in ways[:3]},
+        "times_llama_server": {mode.name: mode.over(baseline) for mode in modes[:3]},
     }
 
 
-def _leader(cluster: LocalCluster, way: Way) -> Child | None:
-    return next((child for child in cluster.leaders if child.name == way.leader), None)
+def _leader(cluster: LocalCluster, mode: Way) -> Child | None:
+    return next((child for child in cluster.leaders if child.name == mode.leader), None)
 
 
 async def _run_with_failure(
-    cluster: LocalCluster, way: Way, requests: Sequence[tuple[Question, BaselineResponse]]
+    cluster: LocalCluster, mode: Way, requests: Sequence[tuple[Question, BaselineResponse]]
 ) -> None:
     """Run all requests concurrently on two verifiers, and kill one after a quarter of the tokens."""
     say("running all requests concurrently, and killing a verifier")
     second = next(child for child in cluster.leaders if child.name == SECOND)
-    total, received = sum(len(alone.tokens) for _, alone in requests), 0
+    total, received = sum(len(reference.tokens) for _, reference in requests), 0
 
-    async def one(question: Question, alone: BaselineResponse) -> None:
+    async def one(question: Question, reference: BaselineResponse) -> None:
         def count(tokens: tuple[int, ...], origins: bytes) -> None:
             nonlocal received
             received += len(tokens)
             if received >= KILL_AT * total and second.process.poll() is None:
                 second.process.kill()
 
-        way.add(alone, await stream(cluster, question.contract, way.drafters, _leader(cluster, way), count))
+        mode.add(reference, await stream(cluster, question.contract, mode.drafters, _leader(cluster, mode), count))
 
     async with trio.open_nursery() as nursery:
-        for question, alone in requests:
-            nursery.start_soon(one, question, alone)
+        for question, reference in requests:
+            nursery.start_soon(one, question, reference)
     await second.process.wait()
     cluster.children.forget(second)
 
@@ -222,14 +223,14 @@ def structured_text(found: dict[str, Any]) -> str:
     """Format the report as text."""
     rows = [
         (
-            way["way"],
-            f"{100 * way['identical_fraction']:g} %",
-            way["tokens_per_forward"],
-            way["speedup"] or "",
-            spread_text(way["speedup_with_prompt"]) if way["speedup_with_prompt"] else "",
-            way["tokens_per_second"] or "",
+            mode["way"],
+            f"{100 * mode['identical_fraction']:g} %",
+            mode["tokens_per_forward"],
+            mode["speedup"] or "",
+            spread_text(mode["speedup_with_prompt"]) if mode["speedup_with_prompt"] else "",
+            mode["tokens_per_second"] or "",
         )
-        for way in found["ways"]
+        for mode in found["ways"]
     ]
     head = ("", "identical", "tokens/forward", "speedup", "with the prompt", "tokens/s")
     fit = f"answers that fit: {100 * found['valid_fraction']:g} %"

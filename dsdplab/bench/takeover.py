@@ -3,9 +3,7 @@
 A leader without a model, two verifiers and two more voters run as separate processes, with the client in this one. Each
 run starts a session on the only verifier. Mid-stream, a second verifier joins with an empty KV cache. Then comes the
 fault: the first is killed or drained, or other sessions overload it until the leader moves the session. The *pause* is
-the longest time between two blocks from then on. The tokens are compared with those of the target alone.
-
-A `Run` records the blocks of one stream, their arrival times, and the time of the fault (`struck`).
+the longest time between two blocks from then on. The tokens are compared with the target's output without drafts.
 """
 
 from __future__ import annotations
@@ -26,12 +24,12 @@ import trio
 
 from dsdplab.bench._takeover_cluster import TakeoverCluster, open_takeover_cluster
 from dsdplab.bench.alone import decode_alone
-from dsdplab.bench.failover import Run, with_quorum
+from dsdplab.bench.failover import Run as StreamRecord, with_quorum
 from dsdpmodels._testmodel.latency import Device
 from dsdpmodels.files.models_store import ModelFiles, locate
 from dsdpmodels.loading import load_target
 from dsdproto.identity import parse_node_id
-from dsdproto.roles.client import NOBODY, Committed
+from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING, Committed
 from dsdproto.wire.messages import Contract
 from reference_nodes._lifecycle.draining import DRAIN
 from reference_nodes.cli.options import Prompt
@@ -66,6 +64,7 @@ class Cell:
     """Prompt length in tokens."""
     followers: int
     commit: str
+    """The commit profile: "solo" or "quorum"."""
 
 
 @dataclass(slots=True)
@@ -75,7 +74,8 @@ class Fault:
     how: str
     here: Child
     """The session's original verifier."""
-    run: Run
+    run: StreamRecord
+    """The stream's blocks, their arrival times, and the time of the fault (``struck``)."""
     begun: trio.Event = field(default_factory=trio.Event)
     """Set once the stream has produced enough tokens for the fault."""
     over: bool = False
@@ -100,13 +100,13 @@ def contract_of(vocabulary: Vocabulary, length: int) -> Contract:
     return make_contract((vocabulary.size, vocabulary.digest), prompt, max_tokens=MAX_TOKENS)
 
 
-async def one_run(stage: TakeoverCluster, contract: Contract, cell: Cell, long: Contract) -> Run:
+async def one_run(stage: TakeoverCluster, contract: Contract, cell: Cell, long: Contract) -> StreamRecord:
     """Run one session with one fault. The cluster has a single verifier before and after.
 
     :param long: the request that other sessions use to overload the verifier.
     """
     (original,) = stage.verifiers.values()
-    run = Run(cell.how, 0)
+    run = StreamRecord(cell.how, 0)
     fault = Fault(cell.how, original, run)
     request = with_quorum(contract) if cell.commit == "quorum" else contract
     leader_id = parse_node_id(stage.leader.node)
@@ -124,8 +124,8 @@ async def one_run(stage: TakeoverCluster, contract: Contract, cell: Cell, long: 
                     continue
                 run.times.append(time.perf_counter())
                 if fault.position(run.blocks[-1][0] + len(item.tokens)):
-                    await stage.part(original)
-                    await _keep_prompt(stage, contract)
+                    await stage.part(original)  # Remove it from the cluster.
+                    await _cache_prompt(stage, contract)
                     await end_session(stage.node, session)
             nursery.cancel_scope.cancel()
     except* SessionFailed as group:
@@ -139,47 +139,47 @@ async def one_run(stage: TakeoverCluster, contract: Contract, cell: Cell, long: 
     return run
 
 
-async def _inject_fault(stage: TakeoverCluster, cell: Cell, fault: Fault, session: Session, long: Contract) -> None:
+async def _inject_fault(cluster: TakeoverCluster, cell: Cell, fault: Fault, session: Session, long: Contract) -> None:
     """Start a second verifier, and inject the fault once the stream is running and its followers have caught up."""
     await fault.begun.wait()
-    async with trio.open_nursery() as neighbours:
+    async with trio.open_nursery() as background:
         if cell.how == "rebalance":
             for _ in range(NEIGHBOURS):
-                neighbours.start_soon(_neighbour, stage, long)
-            while len([each for each in (await stage.sessions()).values() if each["at"]]) <= NEIGHBOURS:
+                background.start_soon(_neighbour, cluster, long)
+            while len([each for each in (await cluster.sessions()).values() if each["at"]]) <= NEIGHBOURS:
                 await trio.sleep(POLL_INTERVAL_S)
-        await stage.join()
+        await cluster.join()
         while not fault.over:
             polled_at = time.perf_counter()
-            found = (await stage.sessions())[session.id.hex()]
-            warm = [each for each in found["followers"] if each["lacks"] <= MAX_FOLLOWER_LAG]
+            found = (await cluster.sessions())[session.id.hex()]
+            caught_up = [each for each in found["followers"] if each["lacks"] <= MAX_FOLLOWER_LAG]
             if cell.how == "rebalance":
                 fault.over = found["at"] not in (None, fault.here.name)
                 if not fault.over:
                     fault.run.struck = polled_at
-            elif len(warm) >= cell.followers:
+            elif len(caught_up) >= cell.followers:
                 fault.here.process.send_signal(signal.SIGKILL if cell.how == "kill" else DRAIN or signal.SIGTERM)
                 fault.run.struck, fault.over = time.perf_counter(), True
             if not fault.over:
                 await trio.sleep(POLL_INTERVAL_S)
-        neighbours.cancel_scope.cancel()
+        background.cancel_scope.cancel()
 
 
-async def _keep_prompt(stage: TakeoverCluster, contract: Contract) -> None:
+async def _cache_prompt(cluster: TakeoverCluster, contract: Contract) -> None:
     """Complete a session with this prompt, so that the next run finds it in the prefix cache.
 
     Verifiers do not cache the prefix of an aborted session.
     """
     short = dataclasses.replace(contract, max_tokens=1)
-    async with open_session(stage.node, short, leader=parse_node_id(stage.leader.node)) as session:
+    async with open_session(cluster.node, short, leader=parse_node_id(cluster.leader.node)) as session:
         async for _ in session:
             pass
 
 
-async def _neighbour(stage: TakeoverCluster, long: Contract) -> None:
+async def _neighbour(cluster: TakeoverCluster, long: Contract) -> None:
     """Run another user's session with a long prompt, as background load."""
     with suppress(SessionFailed):
-        async with open_session(stage.node, long, leader=parse_node_id(stage.leader.node), domain=NOBODY) as session:
+        async with open_session(cluster.node, long, leader=parse_node_id(cluster.leader.node), domain=NO_PREFIX_SHARING) as session:
             async for _ in session:
                 pass
 
@@ -191,8 +191,9 @@ class Work:
     left: Iterator[tuple[Cell, int]]
     total: int
     asked: dict[int, Contract]
+    """Requests by prompt length."""
     long: Contract
-    runs: dict[Cell, list[Run]]
+    runs: dict[Cell, list[StreamRecord]]
     progress: Progress
     done: int = 0
 
@@ -220,33 +221,33 @@ async def bench_takeover(args: argparse.Namespace, logs: Path) -> dict[str, Any]
     )
 
     async def perform(number: int) -> None:
-        (here := logs / f"stage-{number}").mkdir(parents=True)
-        async with open_takeover_cluster(args.model, here) as stage:
-            await work.take(stage)
+        (log_dir := logs / f"stage-{number}").mkdir(parents=True)
+        async with open_takeover_cluster(args.model, log_dir) as cluster:
+            await work.take(cluster)
 
     async with trio.open_nursery() as nursery:
         for number in range(1, min(args.jobs, len(order)) + 1):
             nursery.start_soon(perform, number)
     work.progress("comparing with the target alone", len(order), len(order))
-    alone = await trio.to_thread.run_sync(_reference_outputs, files, work)
+    reference = await trio.to_thread.run_sync(_reference_outputs, files, work)
     work.progress.finish()
     return {
         "model": args.model,
         "computing": _describe_compute(files),
         "jobs": args.jobs,
         "runs": args.runs,
-        "cells": [_row(cell, work.runs[cell], alone[cell.context]) for cell in cells],
+        "cells": [_row(cell, work.runs[cell], reference[cell.context]) for cell in cells],
     }
 
 
 def _reference_outputs(files: ModelFiles, work: Work) -> dict[int, tuple[int, ...]]:
     """Return the target's output without drafts for each context length, as long as the longest stream."""
     backend = load_target(dataclasses.replace(files, device=""))
-    alone: dict[int, tuple[int, ...]] = {}
+    reference: dict[int, tuple[int, ...]] = {}
     for length, contract in work.asked.items():
         longest = max(_length(run) for cell, runs in work.runs.items() if cell.context == length for run in runs)
-        alone[length] = decode_alone(backend, dataclasses.replace(contract, max_tokens=max(longest, 1))).tokens
-    return alone
+        reference[length] = decode_alone(backend, dataclasses.replace(contract, max_tokens=max(longest, 1))).tokens
+    return reference
 
 
 def _describe_compute(files: ModelFiles) -> dict[str, Any]:
@@ -262,23 +263,23 @@ def _describe_compute(files: ModelFiles) -> dict[str, Any]:
     }
 
 
-def _length(run: Run) -> int:
+def _length(run: StreamRecord) -> int:
     return max((position + len(tokens) for position, tokens in run.blocks), default=0)
 
 
-def _round(run: Run) -> float | None:
+def _median_round_s(run: StreamRecord) -> float | None:
     """Return the median seconds between the last blocks before the fault. Simultaneous blocks count as one."""
     times = [at for at in run.times if run.struck is not None and at <= run.struck][-BEFORE:]
     gaps = [late - early for early, late in itertools.pairwise(times) if late - early > SAME_ROUND_S]
     return statistics.median(gaps) if gaps else None
 
 
-def _row(cell: Cell, runs: list[Run], alone: tuple[int, ...]) -> dict[str, Any]:
+def _row(cell: Cell, runs: list[StreamRecord], reference: tuple[int, ...]) -> dict[str, Any]:
     """Summarize a cell in milliseconds. ``token_ms`` and ``round_ms`` are the pace before the fault."""
-    compared = [run.compare(alone[: _length(run)]) for run in runs]
+    compared = [run.compare(reference[: _length(run)]) for run in runs]
     pauses = [1000 * run.stall for run in runs]
     before = [1000 * (run.struck - run.times[0]) / run.at_token for run in runs if run.struck and run.at_token]
-    rounds = [1000 * took for run in runs if (took := _round(run)) is not None]
+    rounds = [1000 * took for run in runs if (took := _median_round_s(run)) is not None]
     return {
         **dataclasses.asdict(cell),
         "pause_median_ms": round(statistics.median(pauses), 1),

@@ -3,8 +3,7 @@
 Each configuration is an engine in a separate process, and they are interleaved per prompt. The draft nodes are also
 processes, linked over TLS.
 
-Sampled output is compared under the *coupled rule*: DSDP's seeded sampler, which picks the same tokens with or without
-drafts. The "rule" engine uses that sampler without drafts. `Engine.say` generates, and returns tokens and statistics.
+Sampled output is compared under DSDP's seeded sampler, which picks the same tokens with or without drafts.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from dsdplab.bench.spread import spread, spread_text
+from dsdplab.bench.spread import spread as quartiles, spread_text
 from dsdplab.bench.vllm_engine import Engine, dsdp_arguments, vllm_version
 from dsdplab.bench.vllm_steps import bench_steps
 from dsdpmodels.files.models_store import locate
@@ -104,7 +103,7 @@ class Way:
     accepted: int = 0
 
     def add(self, said: dict[str, Any]) -> list[int]:
-        """Record a response and return its tokens."""
+        """Record the engine's result for one prompt, and return its tokens."""
         answer: list[int] = said["tokens"][0]
         self.rates.append(len(answer) / said["seconds"])
         self.tokens += len(answer)
@@ -117,7 +116,7 @@ class Way:
         return {
             "way": self.name,
             "temperature": self.temperature,
-            "tokens_per_s": spread(self.rates, 2),
+            "tokens_per_s": quartiles(self.rates, 2),
             "steps_per_token": ratio(self.steps, self.tokens),
             "accepted_per_draft": ratio(self.accepted, self.drafted),
         }
@@ -137,7 +136,7 @@ def bench_vllm(args: argparse.Namespace, prompts: list[Prompt], logs: Path) -> d
         say("timing the plugin with simulated requests")
         steps = bench_steps(path, args.drafts, options, args.requests, args.seed)
     with draft_nodes(models, args.model) as (_, options):
-        ways, same = _compare(args, path, ids, options, logs)
+        results, same = _compare(args, path, ids, options, logs)
     return {
         "model": vocabulary.name,
         "draft_models": models,
@@ -147,7 +146,7 @@ def bench_vllm(args: argparse.Namespace, prompts: list[Prompt], logs: Path) -> d
         "max_tokens": args.max_tokens,
         "streams": len(same),
         "identical_fraction": ratio(sum(same), len(same)),
-        "ways": [way.document() for way in ways],
+        "ways": [result.document() for result in results],
         "step_overhead_ms": steps,
     }
 
@@ -157,12 +156,12 @@ def _compare(
 ) -> tuple[list[Way], list[bool]]:
     """Return each configuration's results, and whether each stream with DSDP drafts equals that of vLLM alone."""
     lookup = {"method": "ngram", "num_speculative_tokens": args.drafts, "prompt_lookup_max": 3, "prompt_lookup_min": 2}
-    rule = {**options, "coupled": True}
+    coupled_options = {**options, "coupled": True}
     arguments: dict[str, dict[str, Any]] = {
         "alone": {},
         "lookup": {"speculative_config": lookup},
-        "rule": dsdp_arguments(0, rule),
-        "dsdp": dsdp_arguments(args.drafts, rule),
+        "rule": dsdp_arguments(0, coupled_options),  # DSDP's sampler, without drafts
+        "dsdp": dsdp_arguments(args.drafts, coupled_options),
     }
     turns = {
         "alone": Way(ALONE, 0.0),
@@ -190,9 +189,9 @@ def _compare(
             order = list(turns)
             answers = {}
             for turn in order[number % len(order) :] + order[: number % len(order)]:
-                way = turns[turn]
-                terms = {"temperature": way.temperature, "seed": args.seed, "max_tokens": args.max_tokens}
-                answers[turn] = way.add(engines[turn.partition(",")[0]].say([prompt], **terms))
+                result = turns[turn]
+                sampling = {"temperature": result.temperature, "seed": args.seed, "max_tokens": args.max_tokens}
+                answers[turn] = result.add(engines[turn.partition(",")[0]].say([prompt], **sampling))
             same += [answers["dsdp"] == answers["alone"], answers["dsdp, sampled"] == answers["rule"]]
         progress("prompts", len(prompts), len(prompts))
     progress.finish()
@@ -203,13 +202,13 @@ def vllm_text(report: dict[str, Any]) -> str:
     """Format the report as text."""
     rows = [
         (
-            way["way"],
-            f"{way['temperature']:g}",
-            spread_text(way["tokens_per_s"]),
-            f"{way['steps_per_token']:.2f}",
-            "-" if way["accepted_per_draft"] is None else f"{way['accepted_per_draft']:.2f}",
+            result["way"],
+            f"{result['temperature']:g}",
+            spread_text(result["tokens_per_s"]),
+            f"{result['steps_per_token']:.2f}",
+            "-" if result["accepted_per_draft"] is None else f"{result['accepted_per_draft']:.2f}",
         )
-        for way in report["ways"]
+        for result in report["ways"]
     ]
     steps = [
         (requests, spread_text({key: each[key] for key in ("median", "q1", "q3")}), f"{each['accepted_per_step']:g}")

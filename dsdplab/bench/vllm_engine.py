@@ -127,11 +127,11 @@ class Engine:
         return self
 
     def say(
-        self, prompts: Sequence[Sequence[int]], hear: Callable[[int], None] = lambda said: None, **terms: Any
+        self, prompts: Sequence[Sequence[int]], hear: Callable[[int], None] = lambda said: None, **options: Any
     ) -> dict[str, Any]:
         """Generate and return the result line. ``hear`` gets the token count after each step. Raises EngineFailed."""
         assert self.process.stdin is not None
-        self.process.stdin.write(json.dumps({"prompts": [list(prompt) for prompt in prompts], **terms}) + "\n")
+        self.process.stdin.write(json.dumps({"prompts": [list(prompt) for prompt in prompts], **options}) + "\n")
         self.process.stdin.flush()
         while "tokens" not in (line := self._line()):
             hear(line["said"])

@@ -10,11 +10,12 @@ from typing import Any
 
 from dsdplab.bench.vllm_engine import Engine
 from dsdplab.profile.load import CONTEXT, ROWS
-from dsdplab.profile.steps import shares, tiled
+from dsdplab.profile.steps import shares as split_evenly, tiled as repeat_to_length
 
 STEPS = 6
 """Steps averaged into one sample. It is a mean because slow steps also count toward a response's time."""
 BUSY_TOKENS = 32
+"""Tokens per request while the engine runs as background load."""
 NO_DRAFTERS = {"dsdp_max_drafters": 0}
 """``extra_args`` that hide a request from draft nodes."""
 
@@ -33,7 +34,7 @@ class EngineStepper:
 
     def step(self, rows: int, sessions: int, context: int) -> float:
         """Return seconds per step for ``sessions`` requests with ``rows`` rows in total. Raises EngineFailed."""
-        drafts = shares(rows - sessions, sessions)
+        drafts = split_evenly(rows - sessions, sessions)
         return statistics.fmean(self.paces(STEPS + 1, [context] * sessions, drafts)[1:])
 
     def prefill(self, positions: int, context: int) -> float:
@@ -45,8 +46,9 @@ class EngineStepper:
     def paces(self, tokens: int, prompts: Sequence[int], drafts: Sequence[int]) -> list[float]:
         """Return the seconds of each step for prompts of these lengths. The first step is the prefill."""
         options: dict[str, Any] = {"max_tokens": tokens, "temperature": 0.0, "ignore_eos": True}
-        options["extra_args"] = {**NO_DRAFTERS, "made_up": list(drafts)}
-        found: list[float] = self.engine.say([tiled(self.text, length) for length in prompts], **options)["paces"]
+        options["extra_args"] = {**NO_DRAFTERS, "made_up": list(drafts)}  # number of synthetic drafts per request
+        # Generate, and keep only the step times.
+        found: list[float] = self.engine.say([repeat_to_length(self.text, length) for length in prompts], **options)["paces"]
         return found
 
 

@@ -19,6 +19,7 @@ import numpy as np
 from dsdplab.bench.spread import spread
 
 FORWARD = 0.03
+"""Seconds per simulated forward pass."""
 STEPS = 120
 WARM = 40
 """Warm-up steps, excluded from the result: drafters are still prefilling, and code is being loaded."""
@@ -33,12 +34,13 @@ class SimulatedRequests:
     """Simulated requests, in the form in which vLLM 0.32 passes them to the plugin."""
 
     def __init__(self, proposer: Any, requests: int, seed: int, max_context: int) -> None:
-        draw = random.Random(seed)
+        rng = random.Random(seed)
         self.proposer = proposer
         self.names = [f"{seed}-{number}" for number in range(requests)]
-        repeats = [draw.choices(range(1000, 9000), k=PERIOD) for _ in self.names]
+        repeats = [rng.choices(range(1000, 9000), k=PERIOD) for _ in self.names]
         self.truth = np.array([(each * (max_context // PERIOD + 1))[:max_context] for each in repeats], np.int32)
         self.ends = np.full(requests, PROMPT)
+        """The current length of each request, in tokens."""
         self.drafts: list[list[int]] = [[] for _ in self.names]
         self.accepted = self.steps = 0
         states = {name: _state(row[:PROMPT].tolist()) for name, row in zip(self.names, self.truth)}
@@ -49,11 +51,11 @@ class SimulatedRequests:
         sampled = []
         for row, drafts in enumerate(self.drafts):
             end = int(self.ends[row])
-            right = self.truth[row, end : end + len(drafts) + 1].tolist()
-            good = next((at for at, (one, other) in enumerate(zip(drafts, right)) if one != other), len(drafts))
-            sampled.append(right[: good + 1])
-            self.accepted += good
-            self.ends[row] += good + 1
+            expected = self.truth[row, end : end + len(drafts) + 1].tolist()
+            num_accepted = next((at for at, (one, other) in enumerate(zip(drafts, expected)) if one != other), len(drafts))
+            sampled.append(expected[: num_accepted + 1])
+            self.accepted += num_accepted
+            self.ends[row] += num_accepted + 1
         self.steps += len(sampled)
         begin = time.perf_counter()
         self.drafts = self.proposer.propose(sampled, self.ends, self.truth)

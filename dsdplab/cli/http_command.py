@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdplab.cli._report import print_report
-from dsdplab.cli.fidelity_command import several
+from dsdplab.cli.fidelity_command import several as parse_counts
 from reference_nodes.cli.options import add_command, add_json, count, read_prompts
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.errors import UsageError
@@ -55,7 +55,7 @@ def add(kinds: Any) -> None:
         "--pairs", type=count(1), default=25, metavar="N", help="native and HTTP runs per prompt (default: %(default)s)"
     )
     parser.add_argument(
-        "--chats", type=several, default=(1, 8, 32), metavar="N,N,...", help="concurrent chats (default: 1,8,32)"
+        "--chats", type=parse_counts, default=(1, 8, 32), metavar="N,N,...", help="concurrent chats (default: 1,8,32)"
     )
     parser.add_argument(
         "--questions", type=count(1), default=1, metavar="N", help="requests per chat (default: %(default)s)"

@@ -37,7 +37,8 @@ def _run(args: argparse.Namespace) -> int:
         body = {
             "goal": planned.wishes.goal,
             "choice": asdict(planned.choice),
-            planned.figure: planned.value,
+            planned.figure: planned.value,  # the metric that the goal optimizes
+            # The naive deployment, as a baseline.
             "obvious": asdict(planned.obvious) | {planned.figure: planned.obvious_value},
             "gain": planned.gain,
             "tried": planned.tried,

@@ -26,15 +26,19 @@ from reference_nodes.text._default_prompts import questions
 
 MODEL = "smollm2"
 PROMPTS = 10
+"""Default number of prompts for `dsdp bench identity`, which shares these options."""
 PROMPTS_TOGETHER = 12
+"""Default number of prompts, except on simulated machines."""
 TEMPERATURE = 0.7
 TOKENS = 64
 DRAFTERS = "2"
 TOKENS_APART = 96
+"""Default response length on simulated machines (``--apart``)."""
 LEADER_TIMEOUT_S = 10.0
 LONG_PROMPT_TOKENS, LONG_ANSWER_TOKENS = 2048, 16
 _CONDITIONS = ("loopback", "ethernet", "wifi", "narrow", "distant", "busy", "faster")
 APART_ONLY = ("rtt", "layers_times", "measure_nodes", "temperature", "remember")
+"""Options that require ``--apart``."""
 
 
 def add(kinds: Any) -> None:
@@ -126,16 +130,16 @@ def add_questions(parser: argparse.ArgumentParser, drafters: str, tokens: int | 
     """
     usual = TOKENS if tokens is None else tokens
     apart = f"; with --apart {TOKENS_APART}" if tokens is None else ""
-    few = f"{PROMPTS_TOGETHER}; with --apart 20, 13, 12 or 6, depending on target size" if tokens is None else PROMPTS
-    which = "a mix of everyday prompts" if tokens is None else "prompts from GSM8K and HumanEval"
+    default_count = f"{PROMPTS_TOGETHER}; with --apart 20, 13, 12 or 6, depending on target size" if tokens is None else PROMPTS
+    default_prompts = "a mix of everyday prompts" if tokens is None else "prompts from GSM8K and HumanEval"
     best = "; with --apart the best model for a dedicated machine" if tokens is None else ""
     parser.add_argument(
         "--prompts",
         type=Path,
         metavar="FILE.jsonl",
-        help=f'file with one {{"prompt": "..."}} per line; "class" is optional (default: {which})',
+        help=f'file with one {{"prompt": "..."}} per line; "class" is optional (default: {default_prompts})',
     )
-    parser.add_argument("--max-prompts", type=count(0), metavar="N", help=f"prompts to run, 0 for all (default: {few})")
+    parser.add_argument("--max-prompts", type=count(0), metavar="N", help=f"prompts to run, 0 for all (default: {default_count})")
     parser.add_argument(
         "--max-tokens",
         type=count(1),
@@ -212,7 +216,7 @@ def run(args: argparse.Namespace) -> int:
     prompts = given or mix(args, limit)
     if args.live:
         return _scaling(args, prompts) if args.scaling else _live(args, prompts)
-    return _apart(args, prompts) if args.apart else _together(args, prompts)
+    return _simulate_machines(args, prompts) if args.apart else _compare_engines(args, prompts)
 
 
 def _check_mode(args: argparse.Namespace) -> None:
@@ -301,7 +305,7 @@ async def _cluster(args: argparse.Namespace, given: list[Prompt], limit: int) ->
     return 0 if report["identical"] else 1
 
 
-def _together(args: argparse.Namespace, prompts: list[Prompt]) -> int:
+def _compare_engines(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     from dsdplab.bench.speed import bench_speed, speed_text
     from dsdpmodels.cores import usual_threads
     from reference_nodes.cli.demo_command import log_directory
@@ -315,7 +319,7 @@ def _together(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     return 0
 
 
-def _apart(args: argparse.Namespace, prompts: list[Prompt]) -> int:
+def _simulate_machines(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     from dsdplab.bench._mix import EARLIER_REQUESTS, tool_request
     from dsdplab.bench._separate_machines import Plan, bench_apart
     from dsdplab.bench._separate_machines_report import apart_text, differing

@@ -71,6 +71,7 @@ def run(args: argparse.Namespace) -> int:
     from reference_nodes.cli.local import check_models, draft_names
     from reference_nodes.draft_models import usual
 
+    # Default to the best draft model for a dedicated machine.
     drafters = usual(args.model, apart=True)[:1] if args.drafters is None else draft_names(args.drafters, args.model)
     check_models(args.model, drafters)
     plan = Plan(

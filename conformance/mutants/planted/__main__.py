@@ -1,6 +1,6 @@
 """Reports which injected bugs the suite finds: ``python -m conformance.mutants.planted [--aside | --drawn] [NAME]...``.
 
-Cases run until the first failure, in this order: those that cite the bug's clause, the randomized scenarios (`lives`)
+Cases run until the first failure, in this order: those that cite the bug's clause, the randomized scenarios
 of the affected role, other multi-message cases, and finally single refusals and vectors.
 """
 
@@ -19,7 +19,7 @@ from pathlib import Path
 from conformance._extra_scenarios import FAMILY
 from conformance.case import Case, load
 from conformance.case import Rung as Level
-from conformance.door.exec import TOGETHER, ExecDoor
+from conformance.door.exec import TOGETHER as COLOCATED_ROLES, ExecDoor as ExecAdapter
 from conformance.mutants.planted import DIMENSIONS, DRAWN, PLANTED, kept_aside
 from conformance.mutants.planted.errors import Planted
 from conformance.mutants.planted.nodes import planted
@@ -47,32 +47,33 @@ class Hunt:
 
 def batches(role: Role) -> Iterator[list[Case]]:
     """Yield batches of cases in execution order. Leader and voter count as one node."""
-    roles = TOGETHER.get(role, (role,))
+    roles = COLOCATED_ROLES.get(role, (role,))
     relevant = [case for case in load() if case.role in roles]
     scenarios = [case for case in relevant if FAMILY in (case.family, case.serial)]
     live = [case for case in relevant if case.rung is Level.LIVE and case not in scenarios]
-    single = [case for case in live if case.bracket and not case.waits]
+    # Negative cases that wait for no timer.
+    single_refusals = [case for case in live if case.bracket and not case.waits]
     yield [case for case in scenarios if case.role is role]
     yield [case for case in scenarios if case.role is not role]
-    yield [case for case in live if case not in single]
+    yield [case for case in live if case not in single_refusals]
     yield [case for case in relevant if case.rung is Level.CHAOS and case not in scenarios]
-    yield single
+    yield single_refusals
     yield [case for case in load() if case.rung < Level.LIVE]
 
 
 def likeliest_first(error: Planted) -> list[list[Case]]:
     """Return the batches for a bug, with the cases that cite its clause moved to the front."""
-    every = list(batches(Role[error.role.upper()]))
-    citing = [case for cases in every for case in cases if error.clause in case.clauses]
-    return [citing, *([case for case in cases if error.clause not in case.clauses] for cases in every)]
+    all_batches = list(batches(Role[error.role.upper()]))
+    citing = [case for cases in all_batches for case in cases if error.clause in case.clauses]
+    return [citing, *([case for case in cases if error.clause not in case.clauses] for cases in all_batches)]
 
 
 def hunt(error: Planted, seed: int, limit: float = inf, *, lives: bool = False) -> Hunt:
     """Test the buggy example until a case fails or ``limit`` seconds pass. ``lives``: only randomized scenarios."""
-    end, asked, left = time.monotonic() + limit, 0, 0
+    end, num_conclusive, num_inconclusive = time.monotonic() + limit, 0, 0
     with tempfile.TemporaryDirectory(prefix="dsdp-planted-") as directory:
         command = planted(error, error.example, Path(directory))
-        with ExecDoor(command) as adapter:
+        with ExecAdapter(command) as adapter:
             for cases in (
                 list(batches(Role[error.role.upper()]))[:SCENARIO_BATCHES] if lives else likeliest_first(error)
             ):
@@ -80,10 +81,10 @@ def hunt(error: Planted, seed: int, limit: float = inf, *, lives: bool = False) 
                 results = Runner(adapter, options).run(cases)
                 failures = [result for result in results if result.outcome.verdict is Verdict.FAIL]
                 inconclusive = sum(result.outcome.verdict in (Verdict.SKIP, Verdict.INCONCLUSIVE) for result in results)
-                asked, left = asked + len(cases) - inconclusive, left + inconclusive
+                num_conclusive, num_inconclusive = num_conclusive + len(cases) - inconclusive, num_inconclusive + inconclusive
                 if failures:
-                    return Hunt(failures[0], asked, left)
-    return Hunt(None, asked, left)
+                    return Hunt(failures[0], num_conclusive, num_inconclusive)
+    return Hunt(None, num_conclusive, num_inconclusive)
 
 
 def cpu_seconds() -> float:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from conformance.mutants.planted.errors import Edit, Planted
 
 
-def _bug(case_id: str, clause: str, does: str, *edits: Edit) -> tuple[str, Planted]:
+def _bug(case_id: str, clause: str, description: str, *edits: Edit) -> tuple[str, Planted]:
+    """Return (case id, bug) for a bug that violates ``clause``. Each edit gives file, old text and new text."""
     name = case_id.partition("/")[2]
-    return case_id, Planted(f"go-{name}", does, clause, name.partition("-")[0], edits)
+    return case_id, Planted(f"go-{name}", description, clause, name.partition("-")[0], edits)
 
 
 WRITTEN_WITH_CASES = dict([

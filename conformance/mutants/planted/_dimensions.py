@@ -5,6 +5,7 @@ from __future__ import annotations
 from conformance.mutants.planted._counters_and_states import HELD_OUT, WRITTEN_WITH_CASES
 from conformance.mutants.planted.errors import Edit, Planted
 
+# Each bug lists name, description, violated clause, role, and edits of the Go example: file, old text, new text.
 DIMENSIONS = {
     "leader/max-channels-1-drafter-verifier": Planted(
         "go-counts-channels-per-plane",

@@ -23,7 +23,7 @@ def planted(error: Planted | None, example: str, directory: Path) -> str:
 
     Raises NotPlanted.
     """
-    changed = _changed(error) if error is not None else {}
+    changed = _edited_sources(error) if error is not None else {}
     if example == "go":
         return shlex.quote(str(build_go(changed, directory)))
     copy = directory / example
@@ -33,15 +33,15 @@ def planted(error: Planted | None, example: str, directory: Path) -> str:
     return f"node {shlex.quote(str(copy / 'testee.mjs'))}"
 
 
-def _changed(error: Planted) -> dict[str, str]:
+def _edited_sources(error: Planted) -> dict[str, str]:
     """Return the edited sources by file name."""
     sources: dict[str, str] = {}
     for edit in error.edits:
         try:
             before = sources.get(edit.file) or (EXAMPLES / error.example / edit.file).read_text("utf-8")
             sources[edit.file] = edit.applied(before)
-        except ValueError as wrong:
-            raise NotPlanted(f"{error.name}: {wrong}") from wrong
+        except ValueError as cause:
+            raise NotPlanted(f"{error.name}: {cause}") from cause
     return sources
 
 

@@ -56,6 +56,7 @@ def bench_phone(plan: Plan, chromium: str, progress: Report) -> dict[str, Any]:
 
     :param chromium: the browser's path.
     """
+    # The image is the draft model, packaged for download by a browser.
     vocabulary, image = Vocabulary(plan.model), image_of(plan.draft_model, plan.model)
     requests = contracts(vocabulary, plan.prompts, plan.max_tokens, 0.0, 0)
     _check(plan, image, requests)
@@ -68,7 +69,7 @@ def bench_phone(plan: Plan, chromium: str, progress: Report) -> dict[str, Any]:
         times = time_steps(tab, native, [token for contract in requests for token in contract.prompt], progress)
         drafted, target = run_trio(draft_live, tab, plan.model, live, progress)
         progress("the target alone", 0, 1)
-        alone = [decode_alone(target.backend, contract).tokens for contract in live]
+        baseline_outputs = [decode_alone(target.backend, contract).tokens for contract in live]
         recording = record(target, requests, progress)
         # Replays request the same candidates many times.
         engines = Engine(cache(tab.guess), times[tab.kinds[0]]), Engine(cache(native.guess), times[NATIVE])
@@ -80,7 +81,7 @@ def bench_phone(plan: Plan, chromium: str, progress: Report) -> dict[str, Any]:
         "max_tokens": plan.max_tokens,
         **report.summarize_steps(times, tab.kinds[0], image),
         **report.summarize_replays(replays, plan.rtts, [prompt.kind for prompt in plan.prompts]),
-        **report.compare_outputs(replays, recording.answers, live, drafted, alone),
+        **report.compare_outputs(replays, recording.answers, live, drafted, baseline_outputs),
     }
 
 

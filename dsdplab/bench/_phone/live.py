@@ -36,21 +36,21 @@ async def draft_live(
 
     Raises StageError if the tab cannot connect. Errors from the node propagate.
     """
-    key, answers = secrets.token_hex(16), []
+    key, responses = secrets.token_hex(16), []
     progress("loading the target", 0, 1)
     with tempfile.TemporaryDirectory(prefix="dsdp-", ignore_cleanup_errors=True) as home:
         identity = create_identity(init_cluster(Path(home) / "cluster", "local"), Path(home), "target")
         roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
         async with open_node(NodeConfig(roles, identity, target=model, compute=ONE_THREAD, leader=LEADER)) as node:
             assert node.address is not None
-            node.guests.welcome(guest_id(key))
-            if fault := await trio.to_thread.run_sync(tab.join, node.address, key):
-                raise StageError(f"the browser tab could not connect to the node: {fault}")
+            node.guests.welcome(guest_id(key))  # Allow the tab to connect with this key.
+            if error := await trio.to_thread.run_sync(tab.join, node.address, key):
+                raise StageError(f"the browser tab could not connect to the node: {error}")
             for number, contract in enumerate(contracts):
                 progress("the real tab", number, len(contracts))
-                answers.append(Generation())
+                responses.append(Generation())
                 async with open_session(node, contract, guest=guest_id(key)) as session:
                     async for item in session:
-                        answers[-1].note(item, 0.0)
+                        responses[-1].note(item, 0.0)
             await trio.to_thread.run_sync(tab.leave)
-    return answers, node.loaded[Role.VERIFIER]
+    return responses, node.loaded[Role.VERIFIER]

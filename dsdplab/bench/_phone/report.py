@@ -1,8 +1,7 @@
 """Build the ``--json`` report of ``dsdp bench phone``, and format it as text.
 
-The benchmark measures how much a browser tab that drafts speeds up a server. A `TimedResponse` is one simulated
-response with its timing, and a `Setting` says which drafters took part. In the report, `apart` means that the tab is
-the only drafter, and `beside` that the server also has its own. `spread` gives a median with quartiles.
+The benchmark measures how much a browser tab that drafts speeds up a server. It does so with the tab as the only
+drafter, and in addition to the server's local drafter.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from typing import Any
 from dsdplab.bench._phone.replay import Setting
 from dsdplab.bench._phone.steps import NATIVE, POSITIONS, PROMPT, Times
 from dsdplab.bench._simulated_cluster import TimedResponse
-from dsdplab.bench.spread import by_class, spread, spread_text
+from dsdplab.bench.spread import by_class, spread as quartiles, spread_text
 from dsdpmodels.browser import Image
 from dsdproto.wire.messages import Contract
 from reference_nodes.cli.options import UsageError
@@ -35,12 +34,12 @@ def summarize_steps(times: Mapping[str, Times], kind: str, image: Image) -> dict
     """Summarize token times, with ratios per repetition. ``kind`` is the WebAssembly module that the web UI picks."""
     native = times[NATIVE]
     engines: dict[str, dict[str, Any]] = {}
-    for name, own in times.items():
-        engines[name] = {"draft_token_ms": _ms(own.draft_token), "prompt_token_ms": _ms(own.prompt_token)}
+    for name, engine_times in times.items():
+        engines[name] = {"draft_token_ms": _ms(engine_times.draft_token), "prompt_token_ms": _ms(engine_times.prompt_token)}
         if name != NATIVE:
             engines[name] |= {
-                "draft_token_over_native": spread(_ratios(own.draft_token, native.draft_token)),
-                "prompt_token_over_native": spread(_ratios(own.prompt_token, native.prompt_token)),
+                "draft_token_over_native": quartiles(_ratios(engine_times.draft_token, native.draft_token)),
+                "prompt_token_over_native": quartiles(_ratios(engine_times.prompt_token, native.prompt_token)),
                 "module_bytes": len(image.module(name)),
             }
     return {
@@ -54,40 +53,40 @@ def summarize_steps(times: Mapping[str, Times], kind: str, image: Image) -> dict
 
 def summarize_replays(replays: Replays, rtts: Sequence[float], kinds: Sequence[str]) -> dict[str, Any]:
     """Summarize the replays. ``kinds`` are the prompt classes. Raises UsageError if no response can be timed."""
-    alone, own = replays[Setting()], replays[Setting(native=True)]
-    apart = {f"{rtt:g}": _cell(replays[Setting(rtt)], alone, kinds) for rtt in rtts}
-    beside = {f"{rtt:g}": _cell(replays[Setting(rtt, native=True)], own, kinds) for rtt in rtts}
+    no_drafts, local_only = replays[Setting()], replays[Setting(native=True)]
+    tab_only = {f"{rtt:g}": _compare_speed(replays[Setting(rtt)], no_drafts, kinds) for rtt in rtts}
+    tab_and_local = {f"{rtt:g}": _compare_speed(replays[Setting(rtt, native=True)], local_only, kinds) for rtt in rtts}
     return {
-        "speedup_apart": {rtt: cell["speedup"]["median"] for rtt, cell in apart.items()},
-        "tokens_per_round": {rtt: cell["tokens_per_round"] for rtt, cell in apart.items()},
+        "speedup_apart": {rtt: cell["speedup"]["median"] for rtt, cell in tab_only.items()},
+        "tokens_per_round": {rtt: cell["tokens_per_round"] for rtt, cell in tab_only.items()},
         # A median would hide a slowdown that affects only some responses.
-        "speed_beside_own_drafter": {rtt: cell["speedup_overall"] for rtt, cell in beside.items()},
+        "speed_beside_own_drafter": {rtt: cell["speedup_overall"] for rtt, cell in tab_and_local.items()},
         "simulated": SIMULATED,
         "replays": {
-            "target_alone": _cell(alone, alone, kinds),
-            "tab": apart,
-            "own_drafter": _cell(own, alone, kinds),
-            "tab_beside_own_drafter": beside,
+            "target_alone": _compare_speed(no_drafts, no_drafts, kinds),
+            "tab": tab_only,
+            "own_drafter": _compare_speed(local_only, no_drafts, kinds),
+            "tab_beside_own_drafter": tab_and_local,
         },
     }
 
 
-def _cell(answers: Sequence[TimedResponse], without: Sequence[TimedResponse], kinds: Sequence[str]) -> dict[str, Any]:
-    """Return decoding speed relative to the baseline ``without``: the same responses with one drafter fewer."""
+def _compare_speed(answers: Sequence[TimedResponse], baseline: Sequence[TimedResponse], kinds: Sequence[str]) -> dict[str, Any]:
+    """Return decoding speed relative to ``baseline``: the same responses with one drafter fewer."""
     # A response that arrived in one block has no inter-token time.
-    timed = [at for at in range(len(kinds)) if answers[at].seconds_per_token and without[at].seconds_per_token]
+    timed = [index for index in range(len(kinds)) if answers[index].seconds_per_token and baseline[index].seconds_per_token]
     if not timed:
         raise UsageError(
             "every response arrived all at once, so decoding speed cannot be measured; request longer ones"
         )
-    mine, other = ([each[at].seconds_per_token for at in timed] for each in (answers, without))
-    ratios, lengths = _ratios(other, mine), [len(answers[at].tokens) for at in timed]
+    token_s, baseline_token_s = ([each[index].seconds_per_token for index in timed] for each in (answers, baseline))
+    ratios, lengths = _ratios(baseline_token_s, token_s), [len(answers[index].tokens) for index in timed]
     return {
         "prompts": len(timed),
-        "speedup": spread(ratios) | {"least": round(min(ratios), 3)},
-        "speedup_overall": round(statistics.fmean(other, lengths) / statistics.fmean(mine, lengths), 3),
-        "speedup_by_class": by_class([kinds[at] for at in timed], ratios),
-        "ms_per_token": _ms(mine),
+        "speedup": quartiles(ratios) | {"least": round(min(ratios), 3)},
+        "speedup_overall": round(statistics.fmean(baseline_token_s, lengths) / statistics.fmean(token_s, lengths), 3),
+        "speedup_by_class": by_class([kinds[index] for index in timed], ratios),
+        "ms_per_token": _ms(token_s),
         "first_token_ms": _ms([response.figures["ttft_s"] or 0.0 for response in answers]),
         "tokens_per_round": round(
             statistics.fmean(response.figures["tokens_per_round"] or 0.0 for response in answers), 3
@@ -130,7 +129,7 @@ def faults(texts: Mapping[str, Mapping[str, int]]) -> list[str]:
 
 
 def _ms(seconds: Sequence[float]) -> dict[str, float]:
-    return spread([1e3 * each for each in seconds])
+    return quartiles([1e3 * each for each in seconds])
 
 
 def _ratios(some: Sequence[float], others: Sequence[float]) -> list[float]:

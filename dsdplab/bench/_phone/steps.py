@@ -31,11 +31,12 @@ class Native:
     def __init__(self, backend: DraftBackend) -> None:
         self._backend = backend
 
-    def read(self, prompt: Sequence[int]) -> None:
+    def prefill(self, prompt: Sequence[int]) -> None:
         self._backend.release(NATIVE)
         self.guess(prompt)
 
     def draft(self, text: Sequence[int], first: int) -> None:
+        """Decode one token at a time from position ``first``."""
         for length in range(first + 1, len(text) + 1):
             self.guess(text[:length])
 
@@ -43,26 +44,26 @@ class Native:
         return self._backend.expand([ExpandRequest(NATIVE, tuple(text))])[0][0]
 
 
-def time_steps(tab: Tab, native: Native, words: Sequence[int], progress: Report) -> dict[str, Times]:
+def time_steps(tab: Tab, native: Native, token_ids: Sequence[int], progress: Report) -> dict[str, Times]:
     """Return the times for each kind of WebAssembly module, and for "native".
 
-    :param words: token ids to build the sequence from.
+    :param token_ids: the tokens to build the sequence from.
     """
     # No token occurs twice: in a repetitive sequence, the native engine would compute extra rows ahead.
-    text = list(dict.fromkeys([*words, *range(POSITIONS)]))[:POSITIONS]
-    ways: dict[str, tuple[Callable[[], float], Callable[..., None], Callable[..., None]]] = {
-        NATIVE: (time.thread_time, native.read, native.draft),
+    text = list(dict.fromkeys([*token_ids, *range(POSITIONS)]))[:POSITIONS]
+    engines: dict[str, tuple[Callable[[], float], Callable[..., None], Callable[..., None]]] = {
+        NATIVE: (time.thread_time, native.prefill, native.draft),
         **{kind: (tab.clock, partial(tab.read, kind), partial(tab.draft, kind)) for kind in tab.kinds},
     }
-    found = {name: Times() for name in ways}
-    for turn in range(REPETITIONS + 1):
-        progress("draft tokens", turn, REPETITIONS + 1)
-        for name, (clock, read, draft) in ways.items():
+    found = {name: Times() for name in engines}
+    for repetition in range(REPETITIONS + 1):
+        progress("draft tokens", repetition, REPETITIONS + 1)
+        for name, (clock, prefill, draft) in engines.items():
             begin = clock()
-            read(text[:PROMPT])
-            between = clock()
+            prefill(text[:PROMPT])
+            prefill_end = clock()
             draft(text, PROMPT)
-            if turn:  # The first repetition is warm-up, while the browser optimizes its modules.
-                found[name].draft_token.append((clock() - between) / (POSITIONS - PROMPT))
-                found[name].prompt_token.append((between - begin) / PROMPT)
+            if repetition:  # The first repetition is warm-up, while the browser optimizes its modules.
+                found[name].draft_token.append((clock() - prefill_end) / (POSITIONS - PROMPT))
+                found[name].prompt_token.append((prefill_end - begin) / PROMPT)
     return found

@@ -28,14 +28,14 @@ from dsdproto.registry import Role
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
 from reference_nodes.runtime.offers import LoadedDraft, LoadedTarget
 
-Text = tuple[int, ...]
+Tokens = tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Engine:
     """A draft model on one engine."""
 
-    guess: Callable[[Text], Candidates]
+    candidates: Callable[[Tokens], Candidates]
     """Returns the candidates for the token after a sequence."""
     times: Times
 
@@ -47,18 +47,18 @@ class StubModels(LiveModels):
     """
 
     def __init__(self, recording: Recording, engines: Mapping[str, Engine]) -> None:
-        watch = _Clock()
-        super().__init__(lambda: watch.now)
-        target = _Target(recording, watch)
+        clock = _Clock()
+        super().__init__(lambda: clock.now)
+        target = _Target(recording, clock)
         self._target = LoadedTarget(recording.files, target, VerifyExecutor(target), recording.offer)
-        self._engines, self._watch = engines, watch
+        self._engines, self._sim_clock = engines, clock
 
     def target(self, device: Live, where: str) -> LoadedTarget:
         return self._target
 
     def draft(self, device: Live, target: Live, where: str) -> LoadedDraft:
         offer = replace(self._target.offer, role=int(Role.DRAFTER), name=device.model, profile=None, profile_text=None)
-        draft = _Draft(device.model, self._engines[device.model], self._target.backend, self._watch)
+        draft = _Draft(device.model, self._engines[device.model], self._target.backend, self._sim_clock)
         return LoadedDraft(self._target.files, draft, DraftExecutor(draft), offer)
 
 
@@ -71,33 +71,32 @@ class _Cache:
     """Tracks which positions a KV cache would hold. A position is identified by the prefix that ends there."""
 
     def __init__(self) -> None:
-        self._held: dict[Hashable, set[Text]] = {}
+        self._prefixes: dict[Hashable, set[Tokens]] = {}
 
     def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
-        held = self._held.get(key, ())
-        return next((length for length in range(len(prefix), 0, -1) if tuple(prefix[:length]) in held), 0)
+        prefixes = self._prefixes.get(key, ())
+        return next((length for length in range(len(prefix), 0, -1) if tuple(prefix[:length]) in prefixes), 0)
 
-    def compute(self, key: Hashable, text: Text) -> int:
+    def compute(self, key: Hashable, text: Tokens) -> int:
         """Mark a sequence as cached and return the number of new positions."""
-        had = self.cached(key, text)
-        self._held.setdefault(key, set()).update(text[:length] for length in range(had + 1, len(text) + 1))
-        return len(text) - had
+        num_cached = self.cached(key, text)
+        self._prefixes.setdefault(key, set()).update(text[:length] for length in range(num_cached + 1, len(text) + 1))
+        return len(text) - num_cached
 
     def release(self, key: Hashable) -> None:
-        self._held.pop(key, None)
+        self._prefixes.pop(key, None)
 
 
 class _Target(_Cache):
     """A `TargetBackend` for greedy sessions that follow the recorded responses."""
 
-    def __init__(self, recording: Recording, watch: _Clock) -> None:
+    def __init__(self, recording: Recording, clock: _Clock) -> None:
         super().__init__()
         offer = recording.offer
         self.name, self.vocab_size, self.max_context = offer.name, offer.vocabulary_size, offer.max_context
         self.max_rows, self.counters, self.profile = offer.max_context, Counters(), NumericProfile("", "", "recorded")
-        # `_table` gives forward pass times, varied by the random numbers of `_random`. `_next_token` maps each recorded
-        # prefix to its next token.
-        self._table, self._watch, self._random = Table(recording.forwards), watch, random.Random(1).random
+        # The random numbers add noise to the forward pass times.
+        self._latency_table, self._sim_clock, self._random = Table(recording.forwards), clock, random.Random(1).random
         self._next_token = {
             (*contract.prompt, *answer[:length]): token
             for contract, answer in zip(recording.contracts, recording.answers)
@@ -106,7 +105,7 @@ class _Target(_Cache):
 
     def prefill(self, key: Hashable, prefix: Sequence[int], budget: int) -> int:
         text = tuple(prefix[: self.cached(key, prefix) + budget])
-        self._watch.now += self._table.seconds(0, 0, len(text), self.compute(key, text), self._random)
+        self._sim_clock.now += self._latency_table.seconds(0, 0, len(text), self.compute(key, text), self._random)
         return len(text)
 
     def score(self, requests: Sequence[TreeRequest]) -> list[Rows]:
@@ -115,23 +114,23 @@ class _Target(_Cache):
         for parent, token in zip(request.parents, request.tokens):
             texts.append((*texts[parent], token))
         # Uncached prefix positions, except the last, are computed in the same pass but need no logits.
-        beyond = max(self.compute(request.key, texts[0]) - 1, 0)
+        num_uncached = max(self.compute(request.key, texts[0]) - 1, 0)
         for text in texts[1:]:
             self.compute(request.key, text)
-        self._watch.now += self._table.seconds(beyond + len(texts), 1, len(texts[0]), 0, self._random, beyond)
+        self._sim_clock.now += self._latency_table.seconds(num_uncached + len(texts), 1, len(texts[0]), 0, self._random, num_uncached)
         return [_Rows([self._next_token.get(text) for text in texts], self.vocab_size)]
 
 
 @dataclass(frozen=True, slots=True)
 class _Rows:
-    follows: Sequence[int | None]
+    next_tokens: Sequence[int | None]
     size: int
 
     def __len__(self) -> int:
-        return len(self.follows)
+        return len(self.next_tokens)
 
     def row(self, node: int) -> np.ndarray:
-        if (token := self.follows[node]) is None:
+        if (token := self.next_tokens[node]) is None:
             raise BackendError("the session has diverged from the target's recorded output")
         row = np.zeros(self.size, np.float32)
         row[token] = 1.0
@@ -141,15 +140,15 @@ class _Rows:
 class _Draft(_Cache):
     """A `DraftBackend`. A forward pass costs one draft token, plus one prompt token for each additional row."""
 
-    def __init__(self, name: str, engine: Engine, target: TargetBackend, watch: _Clock) -> None:
+    def __init__(self, name: str, engine: Engine, target: TargetBackend, clock: _Clock) -> None:
         super().__init__()
         self.name, self.vocab_size, self.max_context = name, target.vocab_size, target.max_context
         self.counters = Counters()
-        self._engine, self._watch, self._draw = engine, watch, random.Random(1).choice
+        self._engine, self._sim_clock, self._draw = engine, clock, random.Random(1).choice
 
     def expand(self, requests: Sequence[ExpandRequest]) -> list[list[Candidates]]:
         (request,) = requests
         engine, texts = self._engine, [(*request.prefix, *path_to(request, node)) for node in request.nodes]
         rows = sum(max(self.compute(request.key, text), 1) for text in texts)
-        self._watch.now += self._draw(engine.times.draft_token) + (rows - 1) * self._draw(engine.times.prompt_token)
-        return [[engine.guess(text) for text in texts]]
+        self._sim_clock.now += self._draw(engine.times.draft_token) + (rows - 1) * self._draw(engine.times.prompt_token)
+        return [[engine.candidates(text) for text in texts]]

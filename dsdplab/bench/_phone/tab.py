@@ -23,6 +23,8 @@ from reference_nodes.http.static import page_files
 
 CANDIDATES = 8
 """The number of top candidates that a greedy drafter's scores depend on."""
+# Runs in the tab and loads one engine per WebAssembly build (`kind`). `after` returns the top candidates for the next
+# token, and `read` prefills from an empty KV cache.
 SCRIPT = """
 import { kinds, openEngine } from "/page/draft-engine.js";
 import { DraftNode } from "/page/draft-link.js";
