@@ -1,8 +1,6 @@
 """Serve several target models from one node's verifier role. Leaders see one verifier with several model offers.
 
-Each model has its own :class:`Verifier`, called a *member*. This module routes events and effects between them.
-A ``Key`` is (link, channel). A *seat* is a pipeline stage's assignment to some layers, which ``Vacate`` ends. The
-``Show`` effect announces the node's model offers to its peers.
+Each model has its own :class:`Verifier`. This module routes events and effects to and from these members.
 """
 
 from __future__ import annotations
@@ -62,7 +60,7 @@ class Verifiers:
     """verifiers by member number. Member 0's keys have no :class:`MemberTag`, so it may have run alone before"""
     offers: dict[int, tuple[ModelOffer, ...]] = field(default_factory=dict)
     _owners: dict[Key, int] = field(default_factory=dict)
-    """member number by channel"""
+    """member number by (link, channel)"""
     _count: int = 0
 
     def add(self, verifier: Verifier, offers: tuple[ModelOffer, ...], now: float) -> tuple[int, list[Effect]]:
@@ -84,6 +82,7 @@ class Verifiers:
         self._owners = {key: owner for key, owner in self._owners.items() if owner != number}
         error = _unloaded_error(member.config.offer.name)
         effects: list[Effect] = [Refuse(*key, error) for key in member.sessions]
+        # End every pipeline stage reservation that the member holds or has granted.
         effects += [Send(*key, Vacate()) for key in (member.group.seats if isinstance(member, Head) else ())]
         effects += [Send(*key, Vacate()) for key in (*member.pipeline.seats, *member.assistant.seats)]
         return [self._announce(), *effects, *(CloseLink(link, error.text) for link in state_links)]
@@ -110,7 +109,7 @@ class Verifiers:
         return [effect for number in self.members for effect in self._dispatch(number, event, now)]
 
     def leave(self, within: float, now: float) -> list[Effect]:
-        """See :meth:`Verifier.leave`."""
+        """Start draining all members, for a shutdown in ``within`` seconds."""
         return [
             effect for n, each in self.members.items() for effect in self._translate(n, each.leave(within, now), now)
         ]

@@ -1,7 +1,6 @@
 """The llama.cpp target model backend, which scores draft trees for a verifier.
 
-Some files include a draft head (multi-token prediction). A session's context is then a `HeadedContext`, whose `read`
-lets the head catch up with the target, so that it can propose draft tokens (*guesses*).
+If the GGUF file includes a draft head (multi-token prediction), the backend can also propose draft tokens.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ class LlamaCppTarget:
         """Compute at most `budget` more positions of `prefix`; returns how many are now computed."""
         computed = self._engine.prefill(key, prefix, budget)
         if isinstance(context := self._engine.context_of(key), HeadedContext):
-            context.read(prefix[:computed])
+            context.read(prefix[:computed])  # The model has a draft head, so prefill that too.
         return computed
 
     def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
@@ -82,7 +81,7 @@ class LlamaCppTarget:
         found = self._engine.logits(requests, [range(len(request.tokens) + 1) for request in requests])
         for request in requests:
             if isinstance(context := self._engine.context_of(request.key), HeadedContext) and context.behind:
-                context.read(request.prefix)
+                context.read(request.prefix)  # Let the draft head process its backlog of hidden states.
         return [TreeRows(logits, self.vocab_size) for logits in found]
 
     def rename(self, key: Hashable, new: Hashable) -> None:

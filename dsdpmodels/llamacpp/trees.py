@@ -41,27 +41,27 @@ def lay_out(parents: Sequence[int], nodes: Sequence[int]) -> Layout:
     The trunk follows the deepest branch (on a tie, the earliest child), because a drafter extends its likeliest branch.
     """
     height = dict.fromkeys(nodes, 0)
-    first: dict[int, int] = {}  # the child through which the deepest branch continues
+    deepest_child: dict[int, int] = {}  # the child through which the deepest branch continues
     for node in reversed(nodes[1:]):
-        above = parents[node - 1]
-        if height[node] + 1 >= height[above]:  # descending order, so the earliest child wins a tie
-            height[above], first[above] = height[node] + 1, node
+        parent = parents[node - 1]
+        if height[node] + 1 >= height[parent]:  # descending order, so the earliest child wins a tie
+            height[parent], deepest_child[parent] = height[node] + 1, node
     trunk = [0]
-    while trunk[-1] in first:
-        trunk.append(first[trunk[-1]])
-    place = {node: index for index, node in enumerate(trunk)}
-    twigs = [node for node in nodes if node not in place]
-    seen_by: dict[int, list[int]] = {node: [] for node in twigs}
+    while trunk[-1] in deepest_child:
+        trunk.append(deepest_child[trunk[-1]])
+    trunk_index = {node: index for index, node in enumerate(trunk)}
+    side_nodes = [node for node in nodes if node not in trunk_index]
+    leaves_below: dict[int, list[int]] = {node: [] for node in side_nodes}
     forks: list[int] = []
-    for leaf in twigs:
-        if leaf in first:
+    for leaf in side_nodes:
+        if leaf in deepest_child:
             continue
         node = leaf
-        while node not in place:
-            seen_by[node].append(len(forks))
+        while node not in trunk_index:
+            leaves_below[node].append(len(forks))
             node = parents[node - 1]
-        forks.append(place[node] + 1)
-    return Layout(trunk, twigs, forks, seen_by)
+        forks.append(trunk_index[node] + 1)
+    return Layout(trunk, side_nodes, forks, leaves_below)
 
 
 def split(parents: Sequence[int], wanted: Collection[int], most: int) -> Iterator[list[int]]:

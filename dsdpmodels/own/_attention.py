@@ -6,7 +6,6 @@ result is bit-identical either way, since only the order between rows changes.
 
 A row is one token of the batch, and its *path* lists the cache slots that it attends to. The functions here generate
 LLVM IR through an `Emitter`, `e`, on vectors of `LANES` (8) floats. `shape.together` query heads are processed at once.
-`wide` is the work buffer with each row's queries; `ldw`, `lds` and `ldp` are the row strides of it, scores and paths.
 Where the CPU has `lanes` = 16, a vector holds two such groups of eight, so the order of operations stays the same.
 
 A sliding window masks the scores before it. A bundle skips the positions before its earliest window in multiples of
@@ -74,27 +73,27 @@ class _KvReader:
 
         return load
 
-    def fetch(self, position: ir.Value, part: Sequence[int]) -> None:
+    def prefetch(self, position: ir.Value, part: Sequence[int]) -> None:
         """Prefetch the vectors `part` of the position that is `AHEAD` positions after this one."""
         e, b = self._e, self._e.b
         cell = self._at(smin(b, b.add(position, i64(AHEAD)), b.sub(self._length, i64(1))))
-        in_line = CACHE_LINE_BYTES // (2 if self._bf16 else 4)
-        for line in sorted({j * LANES // in_line for j in part}):
-            e.prefetch(e.at(cell, line * in_line))
+        elements_per_line = CACHE_LINE_BYTES // (2 if self._bf16 else 4)
+        for line in sorted({j * LANES // elements_per_line for j in part}):
+            e.prefetch(e.at(cell, line * elements_per_line))
 
-    def for_many(
-        self, firsts: Sequence[ir.Value], count: int, lanes: int = LANES
+    def shared_vectors(
+        self, starts: Sequence[ir.Value], count: int, lanes: int = LANES
     ) -> Callable[[ir.Value], Callable[[int], ir.Value]]:
-        """Like `vectors`, for `count` positions from each of `firsts`. They are converted once for all queries."""
+        """Like `vectors`, for `count` positions from each of `starts`. They are converted once for all queries."""
         e, b = self._e, self._e.b
 
         def vectors(i: ir.Value) -> Callable[[int], ir.Value]:
-            return self.vectors(*(b.add(first, i) for first in firsts), lanes=lanes)
+            return self.vectors(*(b.add(first, i) for first in starts), lanes=lanes)
 
-        if not self._bf16 and len(firsts) == 1:
+        if not self._bf16 and len(starts) == 1:
             return vectors
-        kind = ir.VectorType(f32, lanes * len(firsts))
-        stride = self._width * len(firsts)
+        kind = ir.VectorType(f32, lanes * len(starts))
+        stride = self._width * len(starts)
         converted = e.buffer(count * stride)
         with e.loop(i64(0), i64(count)) as i:
             vector = vectors(i)
@@ -102,13 +101,13 @@ class _KvReader:
                 e.store8(vector(j), e.at(converted, b.mul(i, i64(stride)), j * kind.count))
         return lambda i: lambda j: e.load8(e.at(converted, b.mul(i, i64(stride)), j * kind.count), kind)
 
-    def fetch_share(self, first: ir.Value, count: int, query: ir.Value, size: int, queries: ir.Value) -> None:
+    def prefetch_share(self, first: ir.Value, count: int, query: ir.Value, size: int, queries: ir.Value) -> None:
         """Prefetch the share of `count` positions that falls to `size` queries, to overlap it with computation."""
         e, b = self._e, self._e.b
         each = b.sdiv(b.add(queries, i64(count - 1)), queries)
         end = b.mul(b.add(query, i64(size)), each)
         with e.loop(b.mul(query, each), smin(b, end, i64(count))) as i:
-            self.fetch(b.add(first, i), range(self._width // LANES))
+            self.prefetch(b.add(first, i), range(self._width // LANES))
 
 
 def _dots(
@@ -170,12 +169,12 @@ def _weights(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.F
     accumulate the weighted sums. With a sliding window, a last argument counts the positions up to the row's own.
     """
     e = Emitter(module, "attention_weights", [f32p, i32p, i64, i64, cell, f32p, i64, f32p] + [i64] * bool(shape.window))
-    queries, path, first, length, all_keys, scores, lds, norms, *window_end = e.fn.args
+    queries, path, first, length, all_keys, scores, score_stride, norms, *window_end = e.fn.args
     b, heads, keys = e.b, range(shape.together), _KvReader(e, shape, all_keys, path, length)
-    score_row = [e.at(scores, b.mul(lds, i64(h))) for h in heads]
+    score_row = [e.at(scores, b.mul(score_stride, i64(h))) for h in heads]
 
     def dots_at(p: ir.Value) -> list[ir.Value]:
-        keys.fetch(p, range(shape.head_dim // LANES))
+        keys.prefetch(p, range(shape.head_dim // LANES))
         return _dots(e, shape, queries, shape.together, [keys.vectors(p)])
 
     eights = b.and_(length, i64(-LANES))
@@ -191,7 +190,7 @@ def _weights(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.F
         for h, dots in enumerate(dots_at(p)):
             b.store(e.sum8(dots), e.at(score_row[h], p))
     with e.loop(i64(0), i64(shape.together)) as h:
-        own = e.at(scores, b.mul(lds, h))
+        own = e.at(scores, b.mul(score_stride, h))
         if shape.window:
             with e.loop(i64(0), b.sub(window_end[0], i64(shape.window))) as p:
                 b.store(f32(-math.inf), e.at(own, p))
@@ -205,15 +204,15 @@ def _weights(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.F
 def _weighted(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.Function:
     """Emit a function that adds one row's weighted values from position `first` on, then divides by `norms`."""
     e = Emitter(module, "attention_sums", [f32p, i32p, i64, i64, cell, f32p, i64, f32p])
-    sums, path, first, length, all_values, scores, lds, norms = e.fn.args
+    sums, path, first, length, all_values, scores, score_stride, norms = e.fn.args
     b, heads, values = e.b, range(shape.together), _KvReader(e, shape, all_values, path, length)
     for part in _register_groups(e, shape, shape.together, lanes):
         places = {(h, j): e.at(sums, h * shape.head_dim + j * lanes) for h in heads for j in part}
         acc = {at: e.var(e.load8(place, ir.VectorType(f32, lanes))) for at, place in places.items()}
         with e.loop(first, length) as p:
-            values.fetch(p, [j * lanes // LANES for j in part])
+            values.prefetch(p, [j * lanes // LANES for j in part])
             value = values.vectors(p, lanes=lanes)
-            weights = [e.splat(b.load(e.at(scores, b.mul(lds, i64(h)), p)), lanes) for h in heads]
+            weights = [e.splat(b.load(e.at(scores, b.mul(score_stride, i64(h)), p)), lanes) for h in heads]
             for j in part:
                 v = value(j)
                 for h in heads:
@@ -226,32 +225,32 @@ def _weighted(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.
 def _shared_scores(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.Function:
     """Emit a function that scores a bundle's queries at the `shared` positions that they have in common."""
     e = Emitter(module, "attention_shared_scores", [f32p, i64, i32p, i64, cell, f32p, i64])
-    queries, count, path, shared, all_keys, scores, lds = e.fn.args
+    queries, count, path, shared, all_keys, scores, score_stride = e.fn.args
     b, keys = e.b, _KvReader(e, shape, all_keys, path, shared)
     with e.loop(i64(0), shared, lanes) as p:
-        key = keys.for_many([b.add(p, i64(at)) for at in range(0, lanes, LANES)], LANES)
+        key = keys.shared_vectors([b.add(p, i64(at)) for at in range(0, lanes, LANES)], LANES)
         eight = [key(i64(i)) for i in range(LANES)]
         # A query takes eight accumulators. CPUs with wider vectors also have twice the registers.
         for n, size in _tiles(e, count, lanes // LANES, 1):
-            keys.fetch_share(p, lanes, n, size, count)
+            keys.prefetch_share(p, lanes, n, size, count)
             dots = _dots(e, shape, e.at(queries, b.mul(n, i64(shape.head_dim))), size, eight)
             for h in range(size):
                 summed = e.sums8(dots[h * LANES : (h + 1) * LANES])
-                e.store8(summed, e.at(scores, b.mul(b.add(n, i64(h)), lds), p))
+                e.store8(summed, e.at(scores, b.mul(b.add(n, i64(h)), score_stride), p))
     return e.finish()
 
 
 def _shared_sums(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.Function:
     """Emit a function that adds the weighted values of the shared positions to each query's sums."""
     e = Emitter(module, "attention_shared_sums", [f32p, i64, i32p, i64, cell, f32p, i64])
-    sums, count, path, shared, all_values, scores, lds = e.fn.args
+    sums, count, path, shared, all_values, scores, score_stride = e.fn.args
     b, values = e.b, _KvReader(e, shape, all_values, path, shared)
     with e.loop(i64(0), shared, SPAN) as p:
-        span = values.for_many([p], SPAN, lanes)
+        span = values.shared_vectors([p], SPAN, lanes)
         for n, size in _tiles(e, count, 3 if lanes == LANES else 4, 1):
-            values.fetch_share(p, SPAN, n, size, count)
+            values.prefetch_share(p, SPAN, n, size, count)
             tile = e.at(sums, b.mul(n, i64(shape.head_dim)))
-            score_rows = [e.at(scores, b.mul(b.add(n, i64(h)), lds), p) for h in range(size)]
+            score_rows = [e.at(scores, b.mul(b.add(n, i64(h)), score_stride), p) for h in range(size)]
             for part in _register_groups(e, shape, size, lanes):
                 places = {(h, j): e.at(tile, h * shape.head_dim + j * lanes) for j in part for h in range(size)}
                 acc = {at: e.var(e.load8(place, ir.VectorType(f32, lanes))) for at, place in places.items()}
@@ -293,8 +292,8 @@ class Attention:
         self._first_rows, self._shared = (e.b.alloca(i64, e.b.add(rows[0], i64(1))) for _ in range(2))
         self._bundles = self._bundle()
 
-    def emit(self, wide: ir.Value, ldw: int, buffers: Sequence[ir.Value]) -> None:
-        """Emit one layer's attention. The output overwrites the queries in `wide`.
+    def emit(self, work: ir.Value, work_stride: int, buffers: Sequence[ir.Value]) -> None:
+        """Emit one layer's attention. The output overwrites the queries in `work`.
 
         `buffers` is (keys, values, slot stride between heads, score buffer, score buffer stride), then any sinks.
         """
@@ -302,8 +301,8 @@ class Attention:
             self._bundles,
             self._first_rows,
             self._shared,
-            wide,
-            i64(ldw),
+            work,
+            i64(work_stride),
             *self._rows[1:],
             *buffers,
             *self._anchors,
@@ -313,7 +312,7 @@ class Attention:
 
     def _bundle(self) -> ir.Value:
         """Record each bundle's first row and number of shared positions. Returns the number of bundles."""
-        e, b, (rows, positions, paths, ldp) = self._e, self._e.b, self._rows
+        e, b, (rows, positions, paths, path_stride) = self._e, self._e.b, self._rows
         # With few KV heads, smaller bundles leave about two units of work for each thread.
         work = b.mul(rows, i64(self._shape.heads // self._shape.together))
         max_rows = smin(b, i64(self._max_bundle_rows), ceil_div(b, b.sdiv(work, thread_count(e, self._team)), 2))
@@ -326,7 +325,7 @@ class Attention:
                 with b.if_then(b.icmp_signed(">", r, i64(0))):
                     first_row = b.load(e.at(self._first_rows, last))
                     limit = smin(b, b.load(e.at(self._shared, last)), _length(e, positions, r))
-                    e.set(same, self._common(e.at(paths, b.mul(first_row, ldp)), e.at(paths, b.mul(r, ldp)), limit))
+                    e.set(same, self._common(e.at(paths, b.mul(first_row, path_stride)), e.at(paths, b.mul(r, path_stride)), limit))
                     similar = b.icmp_signed(
                         ">=", b.add(e.get(same), i64(MAX_UNSHARED)), _length(e, positions, first_row)
                     )
@@ -369,13 +368,13 @@ class Attention:
         kinds = [i64, i64p, i64p, f32p, i64, i32p, i32p, i64, cell, cell, i64, f32p, i64]
         e = RangeEmitter(module, "attend", kinds + [f32p] * shape.sinks + [i32p] * len(self._anchors))
         compile_separately(e.fn)
-        bundles, first_rows, all_shared, wide, ldw, positions, all_paths, ldp, *buffers = e.given
+        bundles, first_rows, all_shared, work, work_stride, positions, all_paths, path_stride, *buffers = e.given
         anchors = buffers.pop() if shape.window else positions
-        keys, values, pool, all_scores, lds, *sinks = buffers
+        keys, values, pool, all_scores, score_stride, *sinks = buffers
         b = e.b
-        scores = e.at(all_scores, b.mul(b.mul(e.worker, i64(together * self._max_bundle_rows)), lds))
+        scores = e.at(all_scores, b.mul(b.mul(e.worker, i64(together * self._max_bundle_rows)), score_stride))
         norms = b.bitcast(e.entry.alloca(ir.ArrayType(f32, together * self._max_bundle_rows)), f32p)
-        # Rows of `wide` are often a multiple of 4 KiB apart, so in place they would evict each other from the L1 cache.
+        # Rows of `work` are often a multiple of 4 KiB apart, so in place they would evict each other from the L1 cache.
         width = together * shape.head_dim
         queries = e.buffer(self._max_bundle_rows * width)
         with e.loop(e.first, e.last) as unit:
@@ -383,10 +382,10 @@ class Attention:
             plane = b.mul(b.sdiv(head, i64(shape.heads // shape.kv_heads)), b.mul(pool, i64(shape.head_dim)))
             first_row = b.load(e.at(first_rows, bundle))
             rows = b.sub(b.load(e.at(first_rows, bundle, 1)), first_row)
-            source = e.at(wide, b.mul(first_row, ldw), b.mul(head, i64(shape.head_dim)))
+            source = e.at(work, b.mul(first_row, work_stride), b.mul(head, i64(shape.head_dim)))
             with e.loop(i64(0), rows) as r, e.loop(i64(0), i64(width), LANES) as i:
-                e.store8(e.load8(e.at(source, b.mul(r, ldw), i)), e.at(queries, b.mul(r, i64(width)), i))
-            paths, spans = e.at(all_paths, b.mul(first_row, ldp)), b.and_(b.load(e.at(all_shared, bundle)), i64(-SPAN))
+                e.store8(e.load8(e.at(source, b.mul(r, work_stride), i)), e.at(queries, b.mul(r, i64(width)), i))
+            paths, spans = e.at(all_paths, b.mul(first_row, path_stride)), b.and_(b.load(e.at(all_shared, bundle)), i64(-SPAN))
             skipped = self._before_windows(e, e.at(anchors, first_row), rows)
             paths = e.at(paths, skipped)
             shared = b.select(b.icmp_signed(">", rows, i64(1)), b.sub(spans, smin(b, spans, skipped)), i64(0))
@@ -395,16 +394,16 @@ class Attention:
                     b.store(b.load(e.at(sinks[0], head, b.srem(query, i64(together)))), e.at(norms, query))
             for cells, for_all, for_each in ((keys, _shared_scores, _weights), (values, _shared_sums, _weighted)):
                 if self._max_bundle_rows > 1:
-                    args = [queries, b.mul(rows, i64(together)), paths, shared, e.at(cells, plane), scores, lds]
+                    args = [queries, b.mul(rows, i64(together)), paths, shared, e.at(cells, plane), scores, score_stride]
                     b.call(for_all(module, shape, cell, self._lanes), args)
                 with e.loop(i64(0), rows) as r:
                     length = b.sub(_length(e, positions, b.add(first_row, r)), skipped)
                     query = b.mul(r, i64(together))
-                    args = [e.at(queries, b.mul(r, i64(width))), e.at(paths, b.mul(r, ldp)), shared, length]
-                    args += [e.at(cells, plane), e.at(scores, b.mul(query, lds)), lds, e.at(norms, query)]
+                    args = [e.at(queries, b.mul(r, i64(width))), e.at(paths, b.mul(r, path_stride)), shared, length]
+                    args += [e.at(cells, plane), e.at(scores, b.mul(query, score_stride)), score_stride, e.at(norms, query)]
                     if shape.window and for_each is _weights:
                         args.append(b.sub(_length(e, anchors, b.add(first_row, r)), skipped))
                     b.call(for_each(module, shape, cell, self._lanes), args)
             with e.loop(i64(0), rows) as r, e.loop(i64(0), i64(width), LANES) as i:
-                e.store8(e.load8(e.at(queries, b.mul(r, i64(width)), i)), e.at(source, b.mul(r, ldw), i))
+                e.store8(e.load8(e.at(queries, b.mul(r, i64(width)), i)), e.at(source, b.mul(r, work_stride), i))
         return e.finish()

@@ -1,7 +1,6 @@
 """Draft tokens with a target's built-in draft head: catch up its KV cache, then chain predictions.
 
-`key` identifies a session. A *path* lists the KV cache slots of a sequence by position, and the head uses the same slot
-numbers as the target. The engine flags a slot as `unread` from when the target computes it until the head has too.
+The head uses the same KV cache slot numbers as the target.
 """
 
 from __future__ import annotations
@@ -17,12 +16,12 @@ from .engine import Engine
 
 
 class ComputesDrafts(Protocol):
-    """A draft head with `MAX_GUESSES` more cache slots than its target."""
+    """A draft head. Its cache has the target's slots, plus `MAX_GUESSES` for draft tokens."""
 
     def forward(
-        self, tokens: np.ndarray, before: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
+        self, tokens: np.ndarray, previous_hidden: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
     ) -> np.ndarray:
-        """Like `ComputesRows.forward`. `before`, float32 [rows, hidden], is each row's preceding hidden state."""
+        """Like `ComputesRows.forward`, with each row's preceding hidden state, float32 [rows, hidden]."""
         ...
 
 
@@ -35,8 +34,8 @@ class DraftHeadRunner:
 
     def read(self, key: Hashable, prefix: Sequence[int]) -> None:
         """Prefill the head on the positions that the target has computed, so that its first draft is fast."""
-        path = self._engine.path(key, prefix)
-        self._compute(prefix, path, self._unread(path))
+        path = self._engine.path(key, prefix)  # The session's cache slots, by position.
+        self._compute(prefix, path, self._take_pending(path))
 
     def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
         """Return up to `count` draft tokens after `prefix`. `choose` picks each from its logits, or None to stop."""
@@ -46,7 +45,7 @@ class DraftHeadRunner:
             return []
         # The target has no slots yet for the last token and the drafts, so the head uses its extra slots.
         path = np.concatenate([computed, engine.capacity + np.arange(count, dtype=np.int32)])
-        hidden, drafts = self._compute(prefix, path, np.append(self._unread(computed), known)), list[int]()
+        hidden, drafts = self._compute(prefix, path, np.append(self._take_pending(computed), known)), list[int]()
         while (token := choose(self._logits(hidden)[0], drafts)) is not None:
             drafts.append(token)
             if len(drafts) == count:
@@ -55,7 +54,7 @@ class DraftHeadRunner:
             hidden = self._head.forward(np.array([token]), hidden, at, path[at], path[None])
         return drafts
 
-    def _unread(self, path: np.ndarray) -> np.ndarray:
+    def _take_pending(self, path: np.ndarray) -> np.ndarray:
         """Return the positions of a path that the head has not processed, and mark them as processed."""
         positions = np.flatnonzero(self._engine.unread[path])
         self._engine.unread[path[positions]] = False
@@ -63,10 +62,10 @@ class DraftHeadRunner:
 
     def _compute(self, text: Sequence[int], path: np.ndarray, positions: np.ndarray) -> np.ndarray:
         """Run the head at `positions` on the target's hidden states. Returns the last output, [1, hidden]."""
-        found = np.empty(0, np.float32)
+        hidden = np.empty(0, np.float32)
         for start in range(0, len(positions), self._engine.max_rows):
             at = positions[start : start + self._engine.max_rows].astype(np.int32)
-            before = self._engine.hidden_in(path[np.maximum(at - 1, 0)]) * (at > 0)[:, None]
+            previous_hidden = self._engine.hidden_in(path[np.maximum(at - 1, 0)]) * (at > 0)[:, None]
             tokens = np.array([text[position] for position in at.tolist()])
-            found = self._head.forward(tokens, before, at, path[at], np.tile(path[: at[-1] + 1], (len(at), 1)))
-        return found[-1:]
+            hidden = self._head.forward(tokens, previous_hidden, at, path[at], np.tile(path[: at[-1] + 1], (len(at), 1)))
+        return hidden[-1:]

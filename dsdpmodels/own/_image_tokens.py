@@ -1,4 +1,4 @@
-"""Validate and embed the image tokens of a prefix. The positions of one image are its *span*.
+"""Validate and embed the image tokens of a prefix. An image spans several positions, with an embedding row for each.
 
 Image tokens exceed 64 bits, so an array of tokens has the dtype `object` if it contains any.
 """

@@ -1,7 +1,6 @@
 """Load a model for the built-in engine: open its files, size the KV cache and pack the weights without extra copies.
 
-To *pack* weights is to convert them to the format that the matmul kernels read. Large results are cached on disk.
-`Compute` holds the user's settings, such as the threads.
+Packing converts weights to the format that the matmul kernels read. Large results are cached on disk.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ DIGESTS_FILE = "weights-layers.json"
 """File in the models folder that caches the digests of weights that were already read."""
 LEGACY_DIGESTS_FILE = "weights-files.json"
 """The equivalent file of older versions, which had one digest for a whole model."""
-DEFAULT = Compute()
+DEFAULT = Compute()  # Default user settings, such as the number of threads.
 MIN_CACHED_BYTES = 100_000_000
 """Minimum bytes of packed weights to cache on disk. Fewer are packed in about a second."""
 

@@ -56,6 +56,7 @@ def capped_candidates(model: Llama, head: CandidatesOf) -> CandidatesOf:
     cap = np.float32(_cap_of(model))
 
     def capped(hidden: np.ndarray, met: Sequence[np.ndarray]) -> list[Candidates]:
+        # `met` has the token ids that already occur in each row's session.
         return [Candidates(each.ids, cap * np.tanh(each.logits / cap)) for each in head(hidden, met)]
 
     return capped if cap else head

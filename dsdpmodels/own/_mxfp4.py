@@ -23,16 +23,16 @@ from .quantised import BLOCK
 KERNEL = "4mx"
 """Stands for the bit width in the names of this kernel, since four bits alone mean `quantised`."""
 SCALE_WORDS = LANES // 2
-WORDS = SCALE_WORDS + 4 * LANES
+BLOCK_WORDS = SCALE_WORDS + 4 * LANES
 MAGNITUDES = (0, 1, 2, 3, 4, 6, 8, 12)
-ZERO = max(MAGNITUDES)
-VALUES = [ZERO + sign * magnitude for sign in (1, -1) for magnitude in MAGNITUDES]
-"""Each code's doubled value plus `ZERO`, because the products take unsigned weights."""
+ZERO_POINT = max(MAGNITUDES)
+VALUES = [ZERO_POINT + sign * magnitude for sign in (1, -1) for magnitude in MAGNITUDES]
+"""Each code's doubled value plus `ZERO_POINT`, because the products take unsigned weights."""
 
 
 def mxfp4_bytes(n: int, k: int) -> int:
     """Return the size in bytes of a packed matrix [N, K]."""
-    return 4 * WORDS * padded(n) // LANES * k // BLOCK
+    return 4 * BLOCK_WORDS * padded(n) // LANES * k // BLOCK
 
 
 def pack_mxfp4(weights: Sequence[Matrix], allocate: Allocate) -> np.ndarray:
@@ -42,7 +42,7 @@ def pack_mxfp4(weights: Sequence[Matrix], allocate: Allocate) -> np.ndarray:
     """
     n = sum(weight.shape[0] for weight in weights)
     blocks = weights[0].shape[1] // BLOCK
-    packed = allocate((padded(n) // LANES, blocks, WORDS), np.uint32)
+    packed = allocate((padded(n) // LANES, blocks, BLOCK_WORDS), np.uint32)
     packed[n // LANES :] = 0
 
     def pack_rows(first: int, rows: Matrix) -> None:
@@ -67,8 +67,8 @@ class Mxfp4(Planes):
     def __init__(self, isa: InstructionSet) -> None:
         super().__init__(5, isa)  # `VALUES` have five bits.
         self.name = f"i{KERNEL}"
-        self._zero = ZERO
-        self._words = WORDS
+        self._zero = ZERO_POINT
+        self._words = BLOCK_WORDS
 
     def _scales(self, e: Emitter, blocks: Sequence[ir.Value]) -> list[ir.Value]:
         return [e.join([e.load8_bf16(block) for block in blocks])] * 2

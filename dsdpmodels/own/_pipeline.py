@@ -38,7 +38,7 @@ class LlamaHead:
     def __init__(self, name: str, model: Llama, head: Head, vocab_size: int, opened: Opened) -> None:
         """`head` covers at least `vocab_size` ids."""
         self._name, self._model, self._head, self._size, self._opened = name, model, head, vocab_size, opened
-        self.held = stage_info(name, model, opened)
+        self.held = stage_info(name, model, opened)  # Describes the local layers.
         self._draft_head = open_draft_head(name, model, opened.draft_head)
 
     def target(self, digests: Sequence[bytes], parts: int, slots: int, max_context: int, ask: Ask) -> TreeTarget:
@@ -51,7 +51,7 @@ class LlamaHead:
         others = {str(layer): digest.hex() for layer, digest in enumerate(digests, model.part.stop)}
         weights = function_digest(c, {}, combine_digests({**self._opened.digests, **others}, range(c.layers)))
         if (slots, max_context) != (model.slots, model.max_context):
-            model.make_room(slots, max_context)
+            model.make_room(slots, max_context)  # Reallocate the KV cache.
             if self._draft_head is not None:
                 self._draft_head.make_room()
         split, profile = SplitModel(model, parts, ask), profile_of(model, self._head, weights)

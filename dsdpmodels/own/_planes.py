@@ -73,13 +73,12 @@ def pack_planes(bits: int, weights: Sequence[Matrix], allocate: Allocate) -> np.
 class Planes(Kind):
     """The kernel for `bits`-bit weights and 8-bit activations, emitted as LLVM IR. See `panels.Kind`.
 
-    A *panel* is eight output columns of packed weights. `rounding` quantizes a row of activations, and `tile`
-    multiplies a few such rows by a few panels. `record` is the size in words of a row's block of 32 k. It has the
-    layout of the 4-bit kernel, `Nibbles`, plus two words: the zero-point correction for each 16 products.
+    Activations have the layout of the 4-bit kernel, plus two words per block: the zero-point correction for each 16
+    products.
     """
 
-    block, record = BLOCK, RECORD + 2
-    streams, strip = 1, 2048
+    block, record = BLOCK, RECORD + 2  # Activations per quantization block, and its size in words.
+    streams, strip = 1, 2048  # Panels that a small batch reads in parallel, and the cache blocking size along k.
 
     def __init__(self, bits: int, isa: InstructionSet) -> None:
         self.name, self.tallest, self.streams = f"i{bits}", isa.tallest(bits), isa.streams()
@@ -90,12 +89,15 @@ class Planes(Kind):
         self.long_streams = isa.long_streams()
 
     def place(self, b: ir.IRBuilder, k: ir.Value) -> ir.Value:
+        """Return the offset in words of input index `k` in a panel (eight columns of weights)."""
         return b.mul(b.sdiv(k, i64(BLOCK)), i64(self._words))
 
     def panel(self, b: ir.IRBuilder, depth: ir.Value) -> ir.Value:
+        """Return the size in words of a panel with input dimension `depth`."""
         return self.place(b, depth)
 
     def rounding(self, module: ir.Module) -> ir.Function:
+        """Emit a function that quantizes a row of activations."""
         to_bytes = Nibbles(isa=self._isa).rounding(module)
         e = Emitter(module, f"round_row_{self.name}", [f32p, i64, i32p, i64])
         _, depth, out, stride = e.fn.args

@@ -32,23 +32,23 @@ def map_chunks(matrices: Sequence[Matrix], work: Callable[[int, Matrix], T]) -> 
     All matrices but the last must have a multiple of 8 rows. Mapped file pages are released right after use.
     """
 
-    def do(part: tuple[int, Matrix]) -> T:
+    def run_chunk(chunk: tuple[int, Matrix]) -> T:
         try:
-            return work(*part)
+            return work(*chunk)
         finally:
-            release_matrix(part[1])
+            release_matrix(chunk[1])
 
-    starts, parts = 0, []
+    starts, chunks = 0, []
     for matrix in matrices:
         count, depth = matrix.shape
         rows = max(1, TOGETHER // depth // LANES) * LANES
-        parts += [(starts + first, matrix[first : first + rows]) for first in range(0, count, rows)]
+        chunks += [(starts + first, matrix[first : first + rows]) for first in range(0, count, rows)]
         starts += count
     try:
-        if len(parts) == 1:
-            return [do(parts[0])]
+        if len(chunks) == 1:
+            return [run_chunk(chunks[0])]
         with ThreadPoolExecutor(usual_threads(), "dsdp-packing") as pool:
-            return list(pool.map(do, parts))
+            return list(pool.map(run_chunk, chunks))
     finally:
         for matrix in matrices:
             release_matrix(matrix)  # including pages that the OS mapped by read-ahead

@@ -1,6 +1,6 @@
 """A cache for recurrent layer states that lets a row continue from any slot, as it can with a KV cache.
 
-A *slot* is the KV cache entry of one token position, and a row's *path* lists the slots from position 0 up to its own.
+Each row of a batch is one token, and comes with the path of KV cache slots from position 0 up to its own.
 Since every position applies the same step, a recurrent state is a function of a row's path, and nothing ever needs to
 be rolled back. The cached data only saves time, and any of it may be evicted:
 
@@ -22,6 +22,7 @@ import numpy as np
 START = -1
 """Pseudo-slot for the state before the first position."""
 BRANCH, LATEST, PREVIOUS, PERIODIC = "staying", "following", "passed", "spaced"
+"""Kinds of checkpoint: where sequences diverge, at the committed end, at the previous end, and at fixed intervals."""
 CHECKPOINT_LIMITS = {BRANCH: 2, LATEST: 2, PREVIOUS: 1, PERIODIC: 2}
 """Checkpoints per session, by kind (see `RecurrentCache`). The cache is not told when a session ends, so this includes
 spares.
@@ -46,9 +47,9 @@ class CheckpointHints(NamedTuple):
     """Whether other sequences are likely to diverge from this one at the row's position."""
 
     @staticmethod
-    def append_to(rows: np.ndarray, advice: CheckpointHints | None) -> np.ndarray:
+    def append_to(rows: np.ndarray, hints: CheckpointHints | None) -> np.ndarray:
         """Append the hints to rows for a pipeline stage as two more columns: float32 [rows, width + 2]."""
-        return np.column_stack([rows, *(advice or np.zeros((2, len(rows))))]).astype(np.float32)
+        return np.column_stack([rows, *(hints or np.zeros((2, len(rows))))]).astype(np.float32)
 
     @classmethod
     def from_columns(cls, columns: np.ndarray, slots: int) -> CheckpointHints:
@@ -61,8 +62,8 @@ class Checkpoint:
     """A checkpoint: the recurrent states, by layer, after the first `length` positions of a path."""
 
     length: int
-    made: int = 0
-    """Sequence number among all checkpoints created on the grid."""
+    serial: int = 0
+    """Sequence number among all periodic checkpoints."""
     states: dict[Hashable, Any] = field(default_factory=dict)
 
 
@@ -119,7 +120,7 @@ class RecurrentCache:
     - `BRANCH`: where sequences diverge, such as after a shared system prompt or shortly before the end of a prompt;
     - `LATEST`: at the committed end of a sequence;
     - `PREVIOUS`: the former `LATEST` checkpoint, for a short rollback;
-    - `PERIODIC`: on a regular grid, which bounds the recomputation for any other position.
+    - `PERIODIC`: at fixed intervals, which bounds the recomputation for any other position.
     """
 
     def __init__(self, sessions: int) -> None:
@@ -152,31 +153,31 @@ class RecurrentCache:
         return length
 
     def forward(
-        self, compute: Compute, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
+        self, compute: Compute, inputs: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
     ) -> np.ndarray:
         """Run `compute` on these rows, first restoring the states that precede them.
 
-        `given` is the model's input, a token or a hidden row for each. The rest is as in `ComputesRows.forward`.
+        `inputs` is the model's input, a token or a hidden row for each. The rest is as in `ComputesRows.forward`.
         """
-        advice, self.advice = self.advice, None
-        own = slots.tolist()
-        self._forget(own)  # these slots held positions of other sequences
-        self._inputs |= {slot: given[row : row + 1].copy() for row, slot in enumerate(own)}
+        hints, self.advice = self.advice, None
+        new_slots = slots.tolist()
+        self._forget(new_slots)  # these slots held positions of other sequences
+        self._inputs |= {slot: inputs[row : row + 1].copy() for row, slot in enumerate(new_slots)}
         row_paths = [path[: position + 1] for path, position in zip(paths, positions)]
-        latest, branches = ({}, {}) if advice is None else _wanted(row_paths, advice)
-        grid = {slot: row_path for slot, row_path in zip(own, row_paths) if len(row_path) % GRID == 0}
-        wanted = latest | branches | grid
-        before = _by_end([row_path[:-1] for row_path in row_paths]) | wanted
-        earlier = sorted((path for slot, path in before.items() if slot not in own), key=len)
+        latest, branches = ({}, {}) if hints is None else _paths_to_checkpoint(row_paths, hints)
+        periodic = {slot: row_path for slot, row_path in zip(new_slots, row_paths) if len(row_path) % GRID == 0}
+        wanted = latest | branches | periodic
+        before = _by_last_slot([row_path[:-1] for row_path in row_paths]) | wanted
+        earlier = sorted((path for slot, path in before.items() if slot not in new_slots), key=len)
         known = self.marks
         for path in earlier:
             self._catch_up(compute, path, known)
         route = self._route(row_paths, earlier, known)
         route.marks = {slot: Checkpoint(len(path)) for slot, path in wanted.items() if slot not in route.starts}
-        self._store_and_evict(route.starts | route.marks, {BRANCH: branches, LATEST: latest, PERIODIC: grid})
+        self._store_and_evict(route.starts | route.marks, {BRANCH: branches, LATEST: latest, PERIODIC: periodic})
         del known  # otherwise evicted checkpoints would stay in memory alongside the new ones
         try:
-            return self._run(compute, route, given, positions, slots, paths)
+            return self._run(compute, route, inputs, positions, slots, paths)
         finally:
             for slot in list(self.tape)[: max(0, len(self.tape) - LOG_ROWS * self.sessions)]:
                 del self.tape[slot]
@@ -193,8 +194,8 @@ class RecurrentCache:
             slots, positions = path[start:end], np.arange(start, end, dtype=np.int32)
             route = self._route([path[: at + 1] for at in positions], [path[:start]] if start else [], known)
             route.marks = {int(slots[-1]): Checkpoint(end)}
-            given = np.concatenate([self._inputs[slot] for slot in slots.tolist()])
-            self._run(compute, route, given, positions, slots, np.tile(path[:end], (len(slots), 1)))
+            inputs = np.concatenate([self._inputs[slot] for slot in slots.tolist()])
+            self._run(compute, route, inputs, positions, slots, np.tile(path[:end], (len(slots), 1)))
             self.recomputed += len(slots)
             if start > first:
                 del known[int(path[start - 1])]
@@ -233,7 +234,7 @@ class RecurrentCache:
         kinds = self._kinds
         for slot, checkpoint in marks.items():
             if slot in wanted[PERIODIC]:
-                checkpoint.made = self._num_periodic = self._num_periodic + 1
+                checkpoint.serial = self._num_periodic = self._num_periodic + 1
             found = [kind for kind in CHECKPOINT_LIMITS if kinds[kind].pop(slot, None) or slot in wanted.get(kind, ())]
             if found:
                 kinds[found[0]][slot] = checkpoint
@@ -255,7 +256,7 @@ class RecurrentCache:
     def _eviction_priority(self, checkpoint: Checkpoint) -> float:
         """Periodic checkpoint k lives in proportion to the largest power of two in k."""
         number = checkpoint.length // GRID
-        return (self._num_periodic - checkpoint.made) / (number & -number)
+        return (self._num_periodic - checkpoint.serial) / (number & -number)
 
     def _forget(self, slots: Sequence[int]) -> None:
         for slot in slots:
@@ -276,19 +277,19 @@ def session_bytes(checkpoint: int, step: int) -> int:
     return sum(CHECKPOINT_LIMITS.values()) * checkpoint + LOG_ROWS * step
 
 
-def _wanted(
-    row_paths: Sequence[np.ndarray], advice: CheckpointHints
+def _paths_to_checkpoint(
+    row_paths: Sequence[np.ndarray], hints: CheckpointHints
 ) -> tuple[dict[int, np.ndarray], dict[int, np.ndarray]]:
     """Return the paths that need a `LATEST` checkpoint and those that need a `BRANCH` one, by final slot."""
-    committed = _by_end([row_path[:length] for row_path, length in zip(row_paths, advice.committed)])
-    passed = _by_end(
-        [row_path[:-1] for row_path, length in zip(row_paths, advice.committed) if len(row_path) <= length]
+    committed = _by_last_slot([row_path[:length] for row_path, length in zip(row_paths, hints.committed)])
+    passed = _by_last_slot(
+        [row_path[:-1] for row_path, length in zip(row_paths, hints.committed) if len(row_path) <= length]
     )
     latest = {slot: path for slot, path in committed.items() if slot not in passed}
-    return latest, _by_end([row_path[:-1] for row_path, parts in zip(row_paths, advice.parts) if parts])
+    return latest, _by_last_slot([row_path[:-1] for row_path, diverges in zip(row_paths, hints.parts) if diverges])
 
 
-def _by_end(paths: Sequence[np.ndarray]) -> dict[int, np.ndarray]:
+def _by_last_slot(paths: Sequence[np.ndarray]) -> dict[int, np.ndarray]:
     return {int(path[-1]): path for path in paths if len(path)}
 
 

@@ -1,10 +1,10 @@
 """Choose each four-bit group's scale and offset by weighted least squares.
 
-A group is 32 consecutive weights of a row, stored as `step` * q + `low` with q from 0 to 15; those 16 values are its
-*grid*. The kernels that search for `step` and `low` are generated as LLVM IR.
+A group is 32 consecutive weights of a row, stored as `step` * q + `low` with q from 0 to 15.
+The kernels that search for `step` and `low` are generated as LLVM IR.
 
 A few input channels carry most of the energy of a model's activations, so the errors of their weights matter most. The
-search alternates between rounding and refitting, from several starting grids, one in each vector lane. The order of
+search alternates between rounding and refitting, from several initial ranges, one in each vector lane. The order of
 all operations is fixed: every processor finds the same weights, and so has the same numeric profile.
 """
 
@@ -22,10 +22,10 @@ from ._quantization import GROUP, map_chunks, pad_rows
 from .jit import LANES, Emitter, Library, f32, f32p, f32x8, i16p, i32, i64
 
 LEVELS = 15.0
-"""Steps between the ends of a grid."""
+"""Steps between the lowest and the highest quantized value."""
 STARTS = ((0, 0), (0.35, 0), (0, 0.35), (0.35, 0.35), (0.8, 0), (0, 0.8), (0.8, 0.8), (-0.3, -0.3))
-"""Per lane, how far the ends of its starting grid lie inside the group's range, in steps. More starts gain < 2%."""
-ROUNDS = 2
+"""Per lane, how much each end of the group's range is clipped initially, in steps. More starts gain < 2%."""
+ROUNDS = 2  # Iterations of rounding and refitting.
 REQUANTIZED_RMS = 1 / 16
 """RMS error, in steps, below which a group is assumed to be already quantized and is not searched."""
 MAX_IMPORTANCE = 256.0

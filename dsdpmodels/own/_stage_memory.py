@@ -1,7 +1,6 @@
 """Memory budgeting for a machine that holds some of a model's layers.
 
 Weights and KV cache compete for memory: more layers per machine need fewer machines, fewer layers allow more context.
-`part` is always the machine's range of layers.
 """
 
 from __future__ import annotations
@@ -55,15 +54,15 @@ def layers_within(room: int, sizes: Sequence[int], positions: int, each: int, be
 
 
 def cache_tokens(c: LlamaConfig, part: range, number: int, size: int, context: int) -> int:
-    """Return the cache size in positions for a range of layers: at least one full context, if memory allows.
+    """Return the cache size in positions for the layer range `part`: at least one full context, if memory allows.
 
-    :param number: as in :func:`bytes_per_position`.
+    :param number: bytes per key or value element.
     :param size: bytes of the weights.
     :param context: the context length in positions.
     """
     states = session_size(c, part)  # Recurrent states: one session's, plus one for each further context.
-    size, each = size + states, bytes_per_position(c, part) + -(-states // context)
-    default = memory.cache_tokens(each, context, max(0, memory.free_bytes() - size))
+    size, per_position = size + states, bytes_per_position(c, part) + -(-states // context)
+    default = memory.cache_tokens(per_position, context, max(0, memory.free_bytes() - size))
     return max(
         default,
         min(places(context + memory.DRAFT_POSITIONS, part), (budget() - size) // bytes_per_position(c, part, number)),
@@ -88,9 +87,9 @@ def bytes_per_position(c: LlamaConfig, part: range, number: int = 4) -> int:
     return cached + 4 * rows * c.hidden
 
 
-def session_size(c: LlamaConfig, part: range, number: int = 4) -> int:
-    """Return the maximum bytes of a session's recurrent states and windows. For `number`, see `bytes_per_position`."""
-    return state_bytes(c.stack, part, number) if c.stack else 0
+def session_size(c: LlamaConfig, part: range, element_bytes: int = 4) -> int:
+    """Return the maximum bytes of a session's recurrent states and sliding windows in the layer range `part`."""
+    return state_bytes(c.stack, part, element_bytes) if c.stack else 0
 
 
 def kv_element_bytes(matrices: Matrices) -> int:

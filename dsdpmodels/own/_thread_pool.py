@@ -26,11 +26,11 @@ SPINS_BEFORE_YIELD = 64  # spin iterations before yielding the processor to othe
 REMAINING_MASK = 0xFFFFFFFF  # mask of the ticket bits that count remaining parts; the higher bits identify the job
 
 TICKET, DONE, WORK, ARGUMENTS, COUNT, NUM_PARTS, THREADS, JOB_ID = (8 * line for line in range(8))
-"""Word offsets of the fields in a team's shared state, each in its own cache line."""
+"""Word offsets of the fields in the pool's shared state (the `team` pointer), each in its own cache line."""
 CLOSED = -1  # the ticket value that sends worker threads back to sleep
 _STOPPED = -2  # the ticket value that ends them
 
-_part = ir.FunctionType(ir.VoidType(), [i64p, i64, i64, i64])
+_RANGE_FUNCTION = ir.FunctionType(ir.VoidType(), [i64p, i64, i64, i64])
 
 
 class RangeEmitter(Emitter):
@@ -40,9 +40,9 @@ class RangeEmitter(Emitter):
     """
 
     def __init__(self, module: ir.Module, name: str, kinds: Sequence[ir.Type]) -> None:
-        super().__init__(module, name, _part.args)
-        given, self.first, self.last, self.worker = self.fn.args
-        values = [self.b.load(self.at(given, index)) for index in range(len(kinds))]
+        super().__init__(module, name, _RANGE_FUNCTION.args)
+        args, self.first, self.last, self.worker = self.fn.args
+        values = [self.b.load(self.at(args, index)) for index in range(len(kinds))]
         self.given = [
             value if kind == i64 else self.b.inttoptr(value, kind) for value, kind in zip(values, kinds, strict=True)
         ]
@@ -128,7 +128,7 @@ def _emit_run_parts(module: ir.Module) -> ir.Function:
     index = b.sub(num_parts, left)
     first = b.sdiv(b.mul(index, count), num_parts)
     last = b.sdiv(b.mul(b.add(index, i64(1)), count), num_parts)
-    work = b.inttoptr(b.load(e.at(team, WORK)), _part.as_pointer())
+    work = b.inttoptr(b.load(e.at(team, WORK)), _RANGE_FUNCTION.as_pointer())
     b.call(work, [b.inttoptr(b.load(e.at(team, ARGUMENTS)), i64p), first, last, worker])
     b.atomic_rmw("add", e.at(team, DONE), i64(1), "release")
     b.branch(poll)

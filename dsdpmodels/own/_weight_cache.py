@@ -95,7 +95,7 @@ class CacheEntry:
     def open(self, plan: Plan, say: Say = silent) -> CachedWeights | None:
         """Map the packed weights, packing them first if needed. Logs why and returns None if they cannot be cached.
 
-        Raises UnsupportedModel.
+        `say` receives progress messages. Raises UnsupportedModel.
         """
         try:
             if not self._is_intact():
@@ -108,7 +108,7 @@ class CacheEntry:
             return None
 
     @contextmanager
-    def _lock(self, say: Say) -> Iterator[None]:
+    def _lock(self, report: Say) -> Iterator[None]:
         """Hold a file lock, so that one process packs while the others wait."""
         from filelock import FileLock, Timeout
 
@@ -118,7 +118,7 @@ class CacheEntry:
         try:
             lock.acquire(timeout=0)
         except Timeout:
-            say(f"another process is packing {self.name}; waiting for it")
+            report(f"another process is packing {self.name}; waiting for it")
             lock.acquire()
         try:
             yield
@@ -153,12 +153,12 @@ class CacheEntry:
         data = map_file(self.folder / FILE)
         return CachedWeights(data[: meta["head"]], data[meta["head"] :])
 
-    def _make(self, plan: Plan, say: Say) -> None:
+    def _make(self, plan: Plan, report: Say) -> None:
         """Write the file, and remove cache entries for other weights that had the same name."""
         size, begin = sum(packing.size_of(parts) for packing, parts in plan), time.monotonic()
         if (free := shutil.disk_usage(self.models).free) < 2 * size:  # leave space for other files
             raise ModelError(f"the packed weights take {size_text(size)}, and {self.models} has {size_text(free)} left")
-        say(f"packing {self.name}, once: {size_text(size)} in {self.models}")
+        report(f"packing {self.name}, once: {size_text(size)} in {self.models}")
         shutil.rmtree(self.folder, ignore_errors=True)  # damaged, or of an older version
         sha256 = hashlib.sha256()
 
@@ -174,7 +174,7 @@ class CacheEntry:
                     now = time.monotonic()
                     if now - last >= PROGRESS_INTERVAL_S:
                         last, done = now, file.tell() / size
-                        say(f"{self.name}: {100 * done:.0f} % packed, {(now - begin) * (1 / done - 1):.0f} s left")
+                        report(f"{self.name}: {100 * done:.0f} % packed, {(now - begin) * (1 / done - 1):.0f} s left")
                 file.flush()
                 os.fsync(file.fileno())  # so that a crash cannot leave a folder that only looks complete
             return {
@@ -189,4 +189,4 @@ class CacheEntry:
             identity = meta.get("packed_of"), meta.get("layers", ALL), meta.get("packing", 1)
             if other != self.folder and identity == (self.name, self._layers, self.version):
                 shutil.rmtree(other, ignore_errors=True)
-        say(f"{self.name} is packed, in {time.monotonic() - begin:.0f} s")
+        report(f"{self.name} is packed, in {time.monotonic() - begin:.0f} s")

@@ -76,20 +76,20 @@ class Windows:
         for cache in sessions:
             yield cache.chain[-length:]
         for cache in sessions:
-            for position in reversed(cache.partings):
+            for position in reversed(cache.partings):  # Likely branch points.
                 end = position + MARGIN // 2
                 yield cache.chain[max(0, end - length) : max(0, end)]
 
     def _evict(self, limit: int, needed: Iterable[np.ndarray], wanted: Iterable[np.ndarray]) -> None:
         """Keep `needed` and as many whole groups of `wanted` as fit in `limit` rows, and free all other rows."""
-        doomed = ~self.evicted
+        to_evict = ~self.evicted
         for slots in needed:
-            limit -= int(np.count_nonzero(doomed[slots]))
-            doomed[slots] = False
+            limit -= int(np.count_nonzero(to_evict[slots]))
+            to_evict[slots] = False
         if limit < 0:
             raise CacheFull(f"this call needs {-limit} more rows of the sliding window cache; use a smaller draft tree")
         for slots in wanted:
-            if (count := int(np.count_nonzero(doomed[slots]))) <= limit:
+            if (count := int(np.count_nonzero(to_evict[slots]))) <= limit:
                 limit -= count
-                doomed[slots] = False
-        self.forget(np.flatnonzero(doomed))
+                to_evict[slots] = False
+        self.forget(np.flatnonzero(to_evict))

@@ -88,27 +88,28 @@ def _round_columns(weight: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 class Words(Kind):
     """The kernel for 16-bit integer weights and activations.
 
-    It emits the format-specific LLVM IR for the shared matmul loop in `panels`: `rounding` quantizes a row, and `tile`
-    multiplies a few rows by `together` panels. `place` and `panel` give an offset in a panel and its size, in words.
+    It emits the format-specific LLVM IR for the shared matmul loop in `panels`.
     """
 
     name = "i16"
     block, record = BLOCK, RECORD
-    streams, strip = 4, BLOCK
+    streams, strip = 4, BLOCK  # Panels that a small batch reads in parallel, and the cache blocking size along k.
 
     def __init__(
         self, avx2: bool = False, avx512: bool = False, one_stream: bool = False, isa: InstructionSet | None = None
     ) -> None:
         """If `isa` is None, x86 with the given extensions is used."""
         self._isa = isa or X86(avx2, avx512=avx512)
-        self.tallest = self._isa.tallest(16)
+        self.tallest = self._isa.tallest(16)  # Maximum rows per tile.
         if one_stream:
             self.streams = 1
 
     def place(self, b: ir.IRBuilder, k: ir.Value) -> ir.Value:
+        """Return the offset in words of input index `k` in a panel."""
         return b.mul(k, i64(LANES // 2))
 
     def panel(self, b: ir.IRBuilder, depth: ir.Value) -> ir.Value:
+        """Return the size in words of a panel with input dimension `depth`."""
         return b.add(self.place(b, depth), i64(LANES))
 
     def rounding(self, module: ir.Module) -> ir.Function:

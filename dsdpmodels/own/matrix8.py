@@ -72,25 +72,26 @@ def _fill(panels: np.ndarray, q: np.ndarray, step: np.ndarray) -> None:
 class Bytes(Kind):
     """The kernel for 8-bit weights and 16-bit activations.
 
-    It emits the format-specific LLVM IR for the shared matmul loop in `panels`: `rounding` quantizes a row, and `tile`
-    multiplies a few rows by `together` panels. `place` and `panel` give an offset in a panel and its size, in words.
+    It emits the format-specific LLVM IR for the shared matmul loop in `panels`.
     """
 
     name = "i8"
     block, record = BLOCK, RECORD
-    streams, strip = 4, 2048
+    streams, strip = 4, 2048  # Panels that a small batch reads in parallel, and the cache blocking size along k.
 
     def __init__(
         self, avx2: bool = False, f16c: bool = False, avx512: bool = False, isa: InstructionSet | None = None
     ) -> None:
         """If `isa` is None, x86 with the given extensions is used."""
         self._isa = isa or X86(avx2, f16c, avx512=avx512)
-        self.tallest = self._isa.tallest(8)
+        self.tallest = self._isa.tallest(8)  # Maximum rows per tile.
 
     def place(self, b: ir.IRBuilder, k: ir.Value) -> ir.Value:
+        """Return the offset in words of input index `k` in a panel."""
         return b.mul(b.sdiv(k, i64(BLOCK)), i64(WORDS))
 
     def panel(self, b: ir.IRBuilder, depth: ir.Value) -> ir.Value:
+        """Return the size in words of a panel with input dimension `depth`."""
         return b.mul(b.sdiv(depth, i64(BLOCK)), i64(WORDS + LANES // 2))
 
     def rounding(self, module: ir.Module) -> ir.Function:

@@ -32,7 +32,7 @@ class Products:
         if self._avx2:
             return self._e.call("llvm.x86.avx2.pmadd.ub.sw", i16x16, x, y)
         wide = ir.VectorType(i16, 32)
-        return self._neighbours(b.mul(b.zext(x, wide), b.sext(y, wide)))
+        return self._add_adjacent(b.mul(b.zext(x, wide), b.sext(y, wide)))
 
     def of_words(self, x: ir.Value, y: ir.Value) -> ir.Value:
         """Return i32x8 sums of adjacent pairs of x * y. Both are i32x8, with two signed 16-bit integers per lane."""
@@ -41,7 +41,7 @@ class Products:
         if self._avx2:
             return self._e.call("llvm.x86.avx2.pmadd.wd", i32x8, x, y)
         wide = ir.VectorType(i32, 16)
-        return self._neighbours(b.mul(b.sext(x, wide), b.sext(y, wide)))
+        return self._add_adjacent(b.mul(b.sext(x, wide), b.sext(y, wide)))
 
     def of_wide_words(self, x: ir.Value, y: ir.Value) -> ir.Value:
         """Like `of_words`, for i32x16. Requires AVX-512."""
@@ -66,7 +66,7 @@ class Products:
         value = b.fmul(b.bitcast(size, f32x8), self._e.const8(2.0**112))
         return b.bitcast(b.or_(b.bitcast(value, i32x8), sign), f32x8)
 
-    def _neighbours(self, x: ir.Value) -> ir.Value:
+    def _add_adjacent(self, x: ir.Value) -> ir.Value:
         return self._e.b.add(*(self._e.lanes(range(first, x.type.count, 2), x) for first in (0, 1)))
 
 
@@ -78,7 +78,7 @@ class WordSums:
 
     def __init__(self, e: Emitter, products: Products, rows: int, panels: int, avx512: bool) -> None:
         self._e, self._paired = e, avx512 and panels % 2 == 0
-        self._times = products.of_wide_words if self._paired else products.of_words
+        self._multiply = products.of_wide_words if self._paired else products.of_words
         kind, count = (i32x16, panels // 2) if self._paired else (i32x8, panels)
         self._sums = [[e.var(ir.Constant(kind, None)) for _ in range(count)] for _ in range(rows)]
 
@@ -88,10 +88,10 @@ class WordSums:
         if self._paired:
             weights = [b.bitcast(vector, i32x8) for vector in weights]
             weights = [e.join(pair) for pair in zip(weights[::2], weights[1::2], strict=True)]
-        for sums, place in zip(self._sums, values, strict=True):
-            value = e.splat(b.load(place), 2 * LANES if self._paired else LANES)
-            for cell, vector in zip(sums, weights, strict=True):
-                e.set(cell, b.add(e.get(cell), self._times(vector, value)))
+        for sums, address in zip(self._sums, values, strict=True):
+            value = e.splat(b.load(address), 2 * LANES if self._paired else LANES)
+            for accumulator, vector in zip(sums, weights, strict=True):
+                e.set(accumulator, b.add(e.get(accumulator), self._multiply(vector, value)))
 
     def floats(self, row: int, panel: int) -> ir.Value:
         """Return the accumulated sums as f32x8."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 PAGE = 64
 """Slots per page; a multiple of the prefill chunk size."""
-NOWHERE = -1
+NOWHERE = -1  # A locality hint for `Slots.take` that names no slot.
 
 
 class Slots:

@@ -1,8 +1,7 @@
 """A later pipeline stage: runs a range of a model's layers for a first stage on another machine.
 
-The first stage sends *rows* (hidden states), each with its KV cache slot and the slot of the preceding position, its
-*parent*. `SlotTable` records these links, from which the slots that a row attends to (its *path*) are rebuilt.
-`StageInfo` describes this stage's layers to other machines.
+The first stage sends a row of hidden states per token, with the KV cache slots of the token and of its parent.
+Following the parent links gives the path of slots that a token attends to.
 """
 
 from __future__ import annotations
@@ -56,6 +55,7 @@ class LlamaStage:
     """Runs rows through a `Llama` whose layer range starts after layer 0. Implements `ComputesPart`."""
 
     def __init__(self, model: Llama, held: StageInfo) -> None:
+        """`held` describes this stage's layers to other machines."""
         self._model, self.held = model, held
         self._slot_table = SlotTable(model.slots, model.max_context)
 
@@ -86,16 +86,16 @@ class LlamaStage:
 
     def state(self, slots: Sequence[int]) -> bytes:
         """Export the keys and values in `slots`, layer by layer."""
-        if why := self._model.why_no_transfer:
-            raise BadRequest(f"the model has {why}, whose state cannot be exported")
+        if reason := self._model.why_no_transfer:
+            raise BadRequest(f"the model has {reason}, whose state cannot be exported")
         pool = self._model.pool
         return pool.state(np.array(slots)).astype(pool.cell, copy=False).tobytes()
 
     def restore(self, slots: Sequence[int], parents: Sequence[int], state: bytes) -> None:
         """Import keys and values, the reverse of `state`. Raises BadRequest or ContextFull."""
         model = self._model
-        if why := model.why_no_transfer:
-            raise BadRequest(f"the model has {why}, whose state cannot be imported")
+        if reason := model.why_no_transfer:
+            raise BadRequest(f"the model has {reason}, whose state cannot be imported")
         shape = len(model.part), 2, model.config.kv_heads, len(slots), model.config.head_dim
         size = prod(shape) * model.pool.cell.itemsize
         if len(state) != size:

@@ -9,7 +9,7 @@ import numpy as np
 from dsdpmodels.base import BadRequest
 from dsdproto._images import ImageToken
 
-WIRE = np.dtype(">u4")
+WIRE_DTYPE = np.dtype(">u4")
 AHEAD = 3
 """The column after the three rotary axes (time, height, width): how many later positions a row attends to."""
 
@@ -23,16 +23,16 @@ class Coordinates:
 
     def __init__(self, slots: int, grid: bool, bidirectional: bool) -> None:
         self.bidirectional = bidirectional
-        self._grid = grid
+        self._mrope = grid
         # Axes are relative to the position, so text without images has only zeros.
         self._table = np.zeros((slots, 4), np.int32)
         self._next_offset = np.zeros(slots, np.int32)
-        self._used = False
+        self._has_images = False
 
     def assign(self, tokens: Sequence[int], slots: Iterable[int], parents: Iterable[int]) -> None:
         """Derive the coordinates of new rows. Parents come first, and the row at position 0 is its own parent."""
-        self._used = self._used or ImageToken in map(type, tokens)
-        if not self._used:
+        self._has_images = self._has_images or ImageToken in map(type, tokens)
+        if not self._has_images:
             return
         for token, slot, parent in zip(tokens, slots, parents):
             offset = 0 if parent == slot else int(self._next_offset[parent])
@@ -42,7 +42,7 @@ class Coordinates:
                 remaining = len(image.span) - 1 - token.index
                 if self.bidirectional:
                     self._table[slot, AHEAD] = remaining
-                if self._grid:
+                if self._mrope:
                     self._table[slot, 1:AHEAD] += divmod(token.index, image.width)
                     # Time stands still within an image, and then advances by its longer side.
                     offset += -1 if remaining else max(image.height, image.width) - 1
@@ -54,7 +54,7 @@ class Coordinates:
 
     def get(self, slots: np.ndarray, positions: np.ndarray) -> np.ndarray | None:
         """Return int32 [rows, 4], or None if all rows are causal and rotate by their position."""
-        if not self._used:
+        if not self._has_images:
             return None
         values: np.ndarray = self._table[slots]
         if not values.any():
@@ -65,26 +65,26 @@ class Coordinates:
     def put(self, slots: np.ndarray, positions: np.ndarray, values: np.ndarray | None) -> None:
         """Store what `get` returned on another machine."""
         if values is not None:
-            self._used = True
+            self._has_images = True
             self._table[slots] = values
             self._table[slots, :AHEAD] -= positions[:, None]
-        elif self._used:
+        elif self._has_images:
             self._table[slots] = 0
 
     def encode(self, slots: np.ndarray, positions: np.ndarray) -> bytes:
         """Return the rows' `LayersWork.coordinates`."""
         values = self.get(slots, positions)
-        return b"" if values is None else values.astype(WIRE).tobytes()
+        return b"" if values is None else values.astype(WIRE_DTYPE).tobytes()
 
     def decode(self, data: bytes, slots: Sequence[int], parents: Sequence[int], max_context: int) -> np.ndarray:
         """Validate a peer's `LayersWork.coordinates`, and return int32 [rows, 4]. Raises BadRequest."""
-        size = 4 * WIRE.itemsize * len(slots)
+        size = 4 * WIRE_DTYPE.itemsize * len(slots)
         if len(data) != size or len(parents) != len(slots):
             raise BadRequest(
                 f"got {len(data)} bytes of coordinates and {len(parents)} parents for {len(slots)} rows; "
                 f"expected {size} bytes and one parent per row"
             )
-        values = np.frombuffer(data, WIRE).reshape(-1, 4)
+        values = np.frombuffer(data, WIRE_DTYPE).reshape(-1, 4)
         if values.max() >= max_context:
             raise BadRequest(f"coordinate {values.max()} is beyond max_context {max_context}")
         ahead = values[:, AHEAD]

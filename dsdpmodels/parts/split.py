@@ -1,7 +1,6 @@
-"""The head's view of a split model: run the first layers locally, and send the rows through the remote stages.
+"""The first stage (head) of a pipeline-parallel model: run the first layers locally, then call the remote stages.
 
-The *head* is the first machine of the pipeline, and `part` is the index of a later stage. A *row* is the hidden state
-of one token position, a *slot* is its KV cache entry, and its *path* lists the slots from position 0 up to its own.
+Each token has a row of hidden states, a KV cache slot, and the path of slots from position 0 up to its own.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ class SplitModel:
     def __init__(self, ends: ComputesEnds, parts: int, ask: Ask) -> None:
         """`parts`: the number of remote stages. `ask`: runs rows through one stage, and may block for a long time."""
         self.slots, self.max_context = ends.slots, ends.max_context
-        self._ends, self._ask = ends, ask
+        self._local, self._ask = ends, ask
         self.image_hidden = image_hidden_of(ends)
         self.coordinates: Coordinates | None = getattr(ends, "coordinates", None)
         self.trail = getattr(ends, "trail", None)
@@ -70,20 +69,20 @@ class SplitModel:
 
     def forward(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Return the final hidden states; see `Llama.forward`. Raises PartMissing."""
-        rows = self._ends.begin(tokens, positions, slots, paths)
-        for part in range(len(self._sent)):
-            rows = self._run_stage(part, rows, positions, slots, paths)
-        return self._ends.end(rows)
+        rows = self._local.begin(tokens, positions, slots, paths)
+        for stage in range(len(self._sent)):
+            rows = self._run_stage(stage, rows, positions, slots, paths)
+        return self._local.end(rows)
 
     def take(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> None:
         """Like `forward`, but only fill the KV caches, so the last stage returns no rows. Raises PartMissing."""
-        rows = self._ends.begin(tokens, positions, slots, paths)
-        for part in range(len(self._sent)):
-            rows = self._run_stage(part, rows, positions, slots, paths, wanted=part < len(self._sent) - 1)
+        rows = self._local.begin(tokens, positions, slots, paths)
+        for stage in range(len(self._sent)):
+            rows = self._run_stage(stage, rows, positions, slots, paths, wanted=stage < len(self._sent) - 1)
 
     def _run_stage(
         self,
-        part: int,
+        stage: int,
         rows: np.ndarray,
         positions: np.ndarray,
         slots: np.ndarray,
@@ -91,24 +90,24 @@ class SplitModel:
         wanted: bool = True,
     ) -> np.ndarray:
         """Run rows through one stage, first replaying any that it lacks. If not `wanted`, return the input rows."""
-        sent = self._sent[part]
+        sent = self._sent[stage]
         if sent is None:
-            sent = self._sent[part] = np.empty((self.slots, rows.shape[1]), rows.dtype)
-        sent[slots], self._delivered[part, slots] = rows, True
+            sent = self._sent[stage] = np.empty((self.slots, rows.shape[1]), rows.dtype)
+        sent[slots], self._delivered[stage, slots] = rows, True
         request = self._work(positions, slots, paths, rows, wanted)
         while True:
-            replay = self._replay(part, sent, positions, paths) if self._replaced[part] else None
+            replay = self._replay(stage, sent, positions, paths) if self._replaced[stage] else None
             work = replay or request
-            reply = self._ask(RowsWanted(part, work, heard=self._last_replacement[part]))
+            reply = self._ask(RowsWanted(stage, work, heard=self._last_replacement[stage]))
             if reply.error:
                 raise PartMissing(reply.error)
             if reply.renewed:
-                if not reply.turn or reply.turn > self._last_replacement[part]:  # or another pass handled it
-                    self._last_replacement[part], self._delivered[part] = reply.turn, False
-                    self._replaced[part] = True
-                self._delivered[part, slots] = True
+                if not reply.turn or reply.turn > self._last_replacement[stage]:  # or another pass handled it
+                    self._last_replacement[stage], self._delivered[stage] = reply.turn, False
+                    self._replaced[stage] = True
+                self._delivered[stage, slots] = True
             elif work is not request:
-                self._delivered[part, list(work.slots)] = True
+                self._delivered[stage, list(work.slots)] = True
             elif not wanted:
                 return rows
             elif len(reply.rows) != len(request.rows):
@@ -119,10 +118,10 @@ class SplitModel:
             else:
                 return np.frombuffer(reply.rows, rows.dtype).reshape(rows.shape)
 
-    def _replay(self, part: int, sent: np.ndarray, positions: np.ndarray, paths: np.ndarray) -> LayersWork | None:
+    def _replay(self, stage: int, sent: np.ndarray, positions: np.ndarray, paths: np.ndarray) -> LayersWork | None:
         """Return the next rows on these paths that the stage lacks, or None if it has all."""
         on_path = np.arange(paths.shape[1]) <= positions[:, None]
-        row, position = np.nonzero(on_path & ~self._delivered[part][paths])
+        row, position = np.nonzero(on_path & ~self._delivered[stage][paths])
         found, first = np.unique(paths[row, position], return_index=True)
         if not len(found):
             return None

@@ -54,7 +54,7 @@ class RemoteLayer(torch.nn.Module):  # type: ignore[misc]  # torch's types are n
         return (rows,) if self.in_tuple else rows
 
 
-def _elsewhere(decoder: Any) -> RemoteLayer:
+def _placeholder_layer(decoder: Any) -> RemoteLayer:
     layer = RemoteLayer()
     layer.in_tuple = decoder.config.model_type == "falcon_h1"
     return layer
@@ -100,7 +100,7 @@ def partly(kind: type, part: range) -> type:
         _, layers = layers_in(self.get_decoder())
         for number in range(len(layers)):
             if number not in part:
-                layers[number] = _elsewhere(self.get_decoder())
+                layers[number] = _placeholder_layer(self.get_decoder())
         if part.start:
             self.set_input_embeddings(torch.nn.Identity())
             self.set_output_embeddings(torch.nn.Identity())
@@ -141,7 +141,7 @@ class PartModel(PathModel):
         super().__init__(whole, max_context, vocab_size)
         self._name, self._layers = layers_in(self._decoder)
         self._loaded = {number: self._layers[number] for number in part}
-        self._after = torch.nn.ModuleList([_elsewhere(self._decoder)])
+        self._after = torch.nn.ModuleList([_placeholder_layer(self._decoder)])
         self._hidden_size: int = self._decoder.config.get_text_config().hidden_size
         self.width = self._hidden_size + (0 if self.trail is None else len(CheckpointHints._fields))
         """Elements per row sent between machines."""
@@ -157,7 +157,7 @@ class PartModel(PathModel):
         """Run only the layers in `part` from now on. They must be among the loaded layers."""
         self.part = part
         for number in range(len(self._layers)):
-            self._layers[number] = self._loaded[number] if number in part else _elsewhere(self._decoder)
+            self._layers[number] = self._loaded[number] if number in part else _placeholder_layer(self._decoder)
         if self._hook is not None:
             self._hook.remove()
         self._hook = self._loaded[part.stop - 1].register_forward_hook(self._save_output)
@@ -168,10 +168,10 @@ class PartModel(PathModel):
 
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Run the embedding and the head's layers, and return the rows to send on: float32 [rows, width]."""
-        advice = None if self.trail is None else self.trail.advice
+        hints = None if self.trail is None else self.trail.advice
         self.forward(tokens, positions, slots, paths)
         output = self._numpy(self._output[0, : len(tokens)])
-        return output if self.trail is None else CheckpointHints.append_to(output, advice)
+        return output if self.trail is None else CheckpointHints.append_to(output, hints)
 
     def through(self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Run these layers on their input rows. Input and output are float32 [rows, width]."""

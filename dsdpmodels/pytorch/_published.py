@@ -18,27 +18,27 @@ DEQUANTIZERS = {"mxfp4": "mxfp4", "fp8": FP8, "mxfp8": FP8}
 """By `quant_method`: the quantizer that converts such weights to the model's precision while loading."""
 
 
-def text_part(kind: Any, config: Any) -> tuple[Any, Any]:
+def text_part(model_class: Any, config: Any) -> tuple[Any, Any]:
     """Return a model class and configuration without the vision and audio parts, whose weights are then not loaded."""
     text = config.get_text_config()
     if text is config:
-        return kind, config
-    if kind.config_class is type(text):
+        return model_class, config
+    if model_class.config_class is type(text):
         text.quantization_config = quantisation(config)
         if text.quantization_config is None:
             del text.quantization_config
-        return kind, text
+        return model_class, text
 
     def init(self: Any, *args: Any, **kwargs: Any) -> None:
-        kind.__init__(self, *args, **kwargs)
+        model_class.__init__(self, *args, **kwargs)
         decoder, base = self.get_decoder(), self.base_model
         others = [name for name, part in base.named_children() if decoder not in part.modules()]
         for name in others if base not in (self, decoder) else ():
             setattr(base, name, None)
-            unread = rf"^{self.base_model_prefix}\.{re.escape(name)}\."
-            self._keys_to_ignore_on_load_unexpected = {*(self._keys_to_ignore_on_load_unexpected or ()), unread}
+            skipped = rf"^{self.base_model_prefix}\.{re.escape(name)}\."
+            self._keys_to_ignore_on_load_unexpected = {*(self._keys_to_ignore_on_load_unexpected or ()), skipped}
 
-    return type(kind.__name__, (kind,), {"__init__": init, "__module__": kind.__module__}), config
+    return type(model_class.__name__, (model_class,), {"__init__": init, "__module__": model_class.__module__}), config
 
 
 def quantisation(config: Any) -> Any:

@@ -3,7 +3,7 @@
 transformers has one function for each, with the same name in all families. Each is replaced by a step per position: the
 chunked forms (64 positions at once) sum in a different order, so their bits depend on where a batch begins.
 
-Only the modules of one model (`whole`) are patched, so other users of transformers in this process are unaffected.
+Only the modules of one model are patched, so other users of transformers in this process are unaffected.
 A `Route` lists the steps of one forward pass, parents first, and the state checkpoints to start from and to save.
 """
 
@@ -37,16 +37,16 @@ class Recurrence:
     @property
     def sizes(self) -> tuple[int, int]:
         """Bytes of a state checkpoint, and of one row's recorded inputs. Known after the first forward pass."""
-        return sum(state for state, _ in self._sizes.values()), sum(taken for _, taken in self._sizes.values())
+        return sum(state for state, _ in self._sizes.values()), sum(step_inputs for _, step_inputs in self._sizes.values())
 
-    def adapt(self, whole: Any) -> None:
+    def adapt(self, hf_model: Any) -> None:
         """Patch a model's layers to call these functions."""
 
         def call(name: str, *args: Any, **kwargs: Any) -> Any:
             with torch._C.DisableTorchFunction():  # a step has one row, and is quicker without torch function modes
                 return getattr(self, FUNCTIONS[name])(*args, **kwargs)
 
-        _rebind(whole, lambda name, _: partial(call, name))
+        _rebind(hf_model, lambda name, _: partial(call, name))
 
     @contextmanager
     def along(self, route: Route) -> Iterator[None]:
@@ -64,13 +64,13 @@ class Recurrence:
         """
         call, self._calls = self._calls, self._calls + 1
 
-        def take(row: int) -> list[Tensor]:
+        def inputs_of(row: int) -> list[Tensor]:
             return [each[0, row].clone(memory_format=torch.contiguous_format) for each in inputs]
 
-        found = dict(self._route.scan(call, lambda state, taken: step(state, *taken), empty, take))
-        zeros = torch.zeros_like(next(iter(found.values())))
+        output = dict(self._route.scan(call, lambda state, step_inputs: step(state, *step_inputs), empty, inputs_of))
+        zeros = torch.zeros_like(next(iter(output.values())))
         self._sizes[call] = empty.nbytes, sum(each[0, 0].nbytes for each in inputs)
-        return torch.stack([found.get(row, zeros) for row in range(inputs[0].shape[1])])[None]
+        return torch.stack([output.get(row, zeros) for row in range(inputs[0].shape[1])])[None]
 
     def windows(self, function: Callable[..., Tensor], size: int, fill: int, rows: Tensor, *beside: Tensor) -> Tensor:
         """Apply `function(rows, *beside)` along paths; all tensors are [1, rows, ...]. A row's output may depend only
@@ -79,22 +79,22 @@ class Recurrence:
 
         def step(before: Tensor, row: Tensor, *others: Tensor) -> tuple[Tensor, Tensor]:
             window = torch.cat([before, row[None]])
-            found = function(window[None], *(other.expand(1, size, *other.shape) for other in others))
-            return window[1:].clone(), found[0, -1]
+            output = function(window[None], *(other.expand(1, size, *other.shape) for other in others))
+            return window[1:].clone(), output[0, -1]
 
         return self._scan(step, rows.new_full((size - 1, *rows.shape[2:]), fill), rows, *beside)
 
     def convolution(
         self, rows: Tensor, weight: Tensor, bias: Tensor | None = None, activation: str | None = None, **_: Any
     ) -> Tensor:
-        """Convolve `rows`, [1, channels, rows], with `weight`, [channels, taps]. The state is the last few inputs."""
-        taps, act = weight.T.float().contiguous(), ACT2FN[activation or "linear"]
+        """Convolve `rows`, [1, channels, rows], with `weight`, [channels, width]. The state is the last few inputs."""
+        filters, act = weight.T.float().contiguous(), ACT2FN[activation or "linear"]
 
         def last(window: Tensor) -> Tensor:
-            found = (window * taps).sum(1, keepdim=True)
-            return act(found if bias is None else found + bias)
+            output = (window * filters).sum(1, keepdim=True)
+            return act(output if bias is None else output + bias)
 
-        return self.windows(last, len(taps), 0, rows.mT).to(rows.dtype).mT
+        return self.windows(last, len(filters), 0, rows.mT).to(rows.dtype).mT
 
     def delta(
         self, query: Tensor, key: Tensor, value: Tensor, g: Tensor, beta: Tensor, **options: Any
@@ -131,26 +131,26 @@ class Recurrence:
             into, out = (each.repeat_interleave(heads // len(each), 0) for each in (into, out))
             state = state * (time * a).exp()[:, None, None]
             state.addcmul_((x * time[:, None])[..., None], into[:, None])
-            found = (state @ out[..., None])[..., 0]
-            return state, found if skip is None else found + skip[:, None] * x
+            output = (state @ out[..., None])[..., 0]
+            return state, output if skip is None else output + skip[:, None] * x
 
         empty = rows.new_zeros(*rows.shape[2:], b.shape[3], dtype=torch.float32)
         return self._scan(step, empty, rows, dt, b, c)
 
 
-def without_kernels(whole: Any) -> None:
+def without_kernels(hf_model: Any) -> None:
     """Patch a model to use transformers' pure PyTorch versions of these functions.
 
     Otherwise it would use GPU-only kernels from other packages if they are installed, and warn if they are not.
     """
-    _rebind(whole, lambda _, original: inspect.unwrap(original))
+    _rebind(hf_model, lambda _, original: inspect.unwrap(original))
 
 
-def _rebind(whole: Any, replacement: Callable[[str, Any], Any]) -> None:
+def _rebind(hf_model: Any, replacement: Callable[[str, Any], Any]) -> None:
     """Give each module that calls one of `FUNCTIONS` a copy of its `forward` in which that global name is bound to
     `replacement(name, function)`.
     """
-    for module in whole.modules():
+    for module in hf_model.modules():
         original = inspect.unwrap(type(module).forward)
         names: Mapping[str, Any] = original.__globals__
         if changed := {

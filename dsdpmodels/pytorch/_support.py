@@ -29,10 +29,10 @@ from .families import GGUF, config_of, model_class, set_experts, shallow
 from .model import PathModel
 from .quiet import quietly
 
-ANY = Compute()
+DEFAULT_COMPUTE = Compute()
 """Default compute settings: the device is chosen automatically."""
-COLUMNS = 32  # columns of a dummy matrix that a matmul reads
-DISTINCT = 1 << 18  # maximum distinct rows of a dummy matrix
+DUMMY_COLUMNS = 32  # columns of a dummy matrix that a matmul reads
+MAX_DISTINCT_ROWS = 1 << 18  # maximum distinct rows of a dummy matrix
 TEST_VOCAB_SIZE = 256  # vocabulary size of the test sequence
 
 
@@ -61,7 +61,7 @@ def refusal(config: Mapping[str, Any]) -> str:
     return found if isinstance(found, str) else ""
 
 
-def state_bytes(config: Mapping[str, Any], compute: Compute = ANY) -> tuple[int, int]:
+def state_bytes(config: Mapping[str, Any], compute: Compute = DEFAULT_COMPUTE) -> tuple[int, int]:
     """Return (KV cache bytes per position, maximum bytes per session) for the model with this config.json.
 
     The session bytes cover recurrent states, their checkpoints and recorded inputs; they are 0 without such layers.
@@ -71,7 +71,7 @@ def state_bytes(config: Mapping[str, Any], compute: Compute = ANY) -> tuple[int,
     return sizes.position - sizes.attention + sizes.attention * itemsize // 4, sizes.session
 
 
-def weight_bytes(config: Mapping[str, Any], compute: Compute = ANY) -> int:
+def weight_bytes(config: Mapping[str, Any], compute: Compute = DEFAULT_COMPUTE) -> int:
     """Return the bytes of the loaded weights: only the text model's, after dequantization. Raises as
     :func:`state_bytes` does.
     """
@@ -118,11 +118,11 @@ def _dummy_model(kind: Any, config: Any) -> Any:
     """Build a float32 model whose matrices are overlapping views of one small random buffer."""
     with torch.device("meta"):
         hf_model = kind._from_config(config, dtype=torch.float32)
-    numbers = torch.randn(4 * DISTINCT, generator=torch.Generator().manual_seed(1)) * COLUMNS**-0.5
+    numbers = torch.randn(4 * MAX_DISTINCT_ROWS, generator=torch.Generator().manual_seed(1)) * DUMMY_COLUMNS**-0.5
     for number, module in enumerate(hf_model.modules()):
         for name, weight in list(module.named_parameters(recurse=False)):
-            strides = weight.stride() if weight.numel() <= DISTINCT else [size <= DISTINCT for size in weight.shape]
-            view = numbers.as_strided(weight.shape, [*map(int, strides)], number % DISTINCT)
+            strides = weight.stride() if weight.numel() <= MAX_DISTINCT_ROWS else [size <= MAX_DISTINCT_ROWS for size in weight.shape]
+            view = numbers.as_strided(weight.shape, [*map(int, strides)], number % MAX_DISTINCT_ROWS)
             scales = weight.ndim == 1 and "bias" not in name
             dummy = torch.nn.Parameter(1 + view if scales else view, requires_grad=False)
             dummy._is_hf_initialized = True
@@ -142,7 +142,7 @@ class _FewColumns(TorchFunctionMode):  # type: ignore[misc]  # torch's types are
         if function is F.embedding:
             return args[1][args[0]]
         if function is F.linear:
-            args = (args[0][..., :COLUMNS], args[1][:, :COLUMNS], *args[2:])
+            args = (args[0][..., :DUMMY_COLUMNS], args[1][:, :DUMMY_COLUMNS], *args[2:])
         elif function is torch.bmm and args[1].nbytes > args[1].untyped_storage().nbytes():
-            args = (args[0][..., :COLUMNS], args[1][:, :COLUMNS])
+            args = (args[0][..., :DUMMY_COLUMNS], args[1][:, :DUMMY_COLUMNS])
         return function(*args, **kwargs or {})

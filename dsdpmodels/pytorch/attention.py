@@ -76,7 +76,7 @@ class Group:
     """Rows that attend to subsets of the same slots."""
 
     rows: torch.Tensor  # [n]
-    seen: torch.Tensor  # bool [n, 1, 1, width]
+    seen: torch.Tensor  # attention mask, bool [n, 1, 1, width]
     places: torch.Tensor  # all slots that they attend to, or only those that differ from the previous group's
     differ: torch.Tensor | None  # indices of the differing slots; None: `places` is complete
     begin: int = 0  # the position of the first slot

@@ -1,7 +1,6 @@
 """Load-time checks: that a model computes draft tree paths correctly, and from which batch size it is invariant.
 
-`whole` is the transformers model, and `PathModel` is our wrapper that runs it on draft trees. A *probe* compares a
-row's logits bit for bit across batches. It finds the *floor*: the smallest batch size from which they all agree.
+The second check compares a row's logits bit for bit across batches, to find the smallest size from which all agree.
 """
 
 from __future__ import annotations
@@ -36,14 +35,14 @@ class Reference:
     """Reference logits for a random sequence, computed with the family's own attention."""
 
     def __init__(self, whole: Any, vocab_size: int) -> None:
-        """Compute the reference. The model's exceptions propagate."""
+        """Run the transformers model `whole`. The model's exceptions propagate."""
         whole.set_attn_implementation("eager")
         without_kernels(whole)
         owners = [whole.config, whole.config.get_text_config(), *whole.modules()]
         self._windows = {id(owner): owner for owner in owners if _has_window(owner)}.values()
         self._name, self._tokens = type(whole).__name__, np.random.default_rng(1).integers(0, vocab_size, LENGTH)
         ids = torch.from_numpy(self._tokens[None]).to(whole.device)
-        with torch.inference_mode(), self._narrow():
+        with torch.inference_mode(), self._shrink_windows():
             self._logits = whole(input_ids=ids, use_cache=False).logits[0, :, :vocab_size].float().cpu().numpy()
         self._tolerance = TOLERANCE.get(whole.dtype, HALF_TOLERANCE)
 
@@ -55,11 +54,11 @@ class Reference:
         """
         rng, text = np.random.default_rng(2), np.arange(LENGTH, dtype=np.int32)
         orders = [rng.permutation(rows) for rows in np.split(text, [WINDOW])]
-        with self._narrow():
+        with self._shrink_windows():
             hidden = [model.forward(self._tokens[at], at, at, np.tile(text, (len(at), 1))) for at in orders]
-        found, wanted = model.logits(np.concatenate(hidden)), self._logits[np.concatenate(orders)]
+        actual, expected = model.logits(np.concatenate(hidden)), self._logits[np.concatenate(orders)]
         # Use the median, because a near tie may route a single row to another expert.
-        error = float(np.median(np.linalg.norm(found - wanted, axis=1) / np.linalg.norm(wanted, axis=1)))
+        error = float(np.median(np.linalg.norm(actual - expected, axis=1) / np.linalg.norm(expected, axis=1)))
         if not error <= self._tolerance:
             raise UnsupportedModel(
                 f"{self._name} gives different logits along a draft tree path than for a plain sequence (off by "
@@ -67,7 +66,7 @@ class Reference:
             )
 
     @contextmanager
-    def _narrow(self) -> Iterator[None]:
+    def _shrink_windows(self) -> Iterator[None]:
         """Shrink sliding windows temporarily. A window of thousands of positions has no effect on a short sequence."""
         before = [owner.sliding_window for owner in self._windows]
         try:
@@ -97,12 +96,12 @@ def _has_window(owner: Any) -> bool:
 
 def chains(model: PathModel, depth: int) -> ComputesChains:
     """Return a probe function that computes logits for chains of up to `depth` tokens after a fixed context."""
-    held = np.arange(CONTEXT_SLOTS, dtype=np.int32)
-    context = np.resize(held, max(1, min(CONTEXT, model.max_context - depth)))
+    context_slots = np.arange(CONTEXT_SLOTS, dtype=np.int32)
+    context = np.resize(context_slots, max(1, min(CONTEXT, model.max_context - depth)))
     # `trail` caches the states of recurrent layers. Have it save a checkpoint where the context ends.
     if model.trail is not None:
         model.trail.advice = CheckpointHints(np.full(CONTEXT_SLOTS, context[-1] + 1), np.zeros(CONTEXT_SLOTS, bool))
-    model.forward(held, held, held, np.tile(held, (CONTEXT_SLOTS, 1)))
+    model.forward(context_slots, context_slots, context_slots, np.tile(context_slots, (CONTEXT_SLOTS, 1)))
     if model.trail is not None:
         model.trail.marks[context[-1]].length = len(context)  # the state of a few positions stands in for all
     rng = np.random.default_rng(3)
@@ -135,15 +134,16 @@ def settle_chains(model: PathModel, most: int, cpu: bool) -> tuple[Probed, int]:
     with model.shallow(PROBED):
         compute = chains(model, most)
         floor, most = _affordable_floor(lambda rows: probe_chains(compute, model.vocab_size, rows), most, cpu)
-    # The floor is part of the numeric profile. Round it up to a size that earlier versions tried, so profiles match.
+    # The minimum is part of the numeric profile. Round it up to a size that earlier versions tried, so profiles match.
     floor = floor and min(size for size in sizes(most) if size >= floor)
     return Probed(floor, answers(continuations(model), model.vocab_size, most)), most
 
 
-def _affordable_floor(floor_of: Callable[[int], int | None], most: int, cpu: bool) -> tuple[int | None, int]:
-    floor = floor_of(most)
+def _affordable_floor(floor_of: Callable[[int], int | None], max_rows: int, cpu: bool) -> tuple[int | None, int]:
+    """Return (smallest batch-invariant size or None, maximum batch size). A CPU lowers the latter to limit padding."""
+    floor = floor_of(max_rows)
     return (
         (floor_of(MAX_CPU_PADDING), MAX_CPU_PADDING)
         if cpu and floor is not None and floor > MAX_CPU_PADDING
-        else (floor, most)
+        else (floor, max_rows)
     )

@@ -1,7 +1,7 @@
 """Adapt a causal language model in transformers to compute draft tree rows, and logits from hidden states.
 
-A *row* is one token position, a *slot* is its KV cache entry, and its *path* lists the slots that it attends to. For
-models with recurrent layers, a `RecurrentCache` caches state checkpoints and plans each pass's `Route` from them.
+Each row of a batch is one token, with its KV cache slot and the path of slots that it attends to. Recurrent layers
+continue from cached state checkpoints.
 """
 
 from __future__ import annotations
@@ -59,11 +59,11 @@ class StandIn(torch.nn.Module):  # type: ignore[misc]  # torch's types are not r
 class PathModel:
     """A transformers model that runs along draft tree paths (`ComputesRows`), with its output head (`ComputesLogits`).
 
-    The family's own code computes both. `whole` keeps everything after the decoder, such as logit scaling.
+    The family's own code computes both. The head includes everything after the decoder, such as logit scaling.
     """
 
     def __init__(self, whole: Any, max_context: int, vocab_size: int) -> None:
-        """Detach the decoder from `whole`, which cannot be used on its own afterwards.
+        """Detach the decoder from the transformers model `whole`, which cannot be used on its own afterwards.
 
         The model's vocabulary may be padded beyond `vocab_size`. Raises UnsupportedModel.
         """
@@ -75,12 +75,12 @@ class PathModel:
         self.floor = 1  # minimum batch size; smaller batches are padded
         self._decoder, self._head = whole.get_decoder(), whole
         self._stub_decoder = StandIn(self._decoder)
-        place = next((name for name, module in whole.named_modules() if module is self._decoder), "")
-        if not place:
+        decoder_path = next((name for name, module in whole.named_modules() if module is self._decoder), "")
+        if not decoder_path:
             raise UnsupportedModel(f"{type(whole).__name__} is not supported: it has no decoder apart from its head")
         if whole.config.get_text_config() is not whole.config:
-            place = place.partition(".")[0]  # also replace the module that would insert image embeddings
-        whole.set_submodule(place, self._stub_decoder)
+            decoder_path = decoder_path.partition(".")[0]  # also replace the module that would insert image embeddings
+        whole.set_submodule(decoder_path, self._stub_decoder)
         self._recurrence, self._is_recurrent = Recurrence(), is_recurrent(type(whole), whole.config)
         self._recurrence.adapt(self._decoder)
         patch_lookback_modules(self._decoder, self._recurrence)

@@ -11,7 +11,7 @@ from .draft import TranslatingDraft
 
 
 class LocalWriter:
-    """A `Writer` that decodes greedily with any draft backend."""
+    """A text generator that decodes greedily with any draft backend."""
 
     def __init__(self, backend: DraftBackend, text: Text) -> None:
         """``text``: the model's own tokenizer."""
@@ -19,7 +19,7 @@ class LocalWriter:
         self._backend, self._text = backend, text
 
     def write(self, key: Hashable, text: str, tokens: int) -> str:
-        """See `Writer`. Stops early at an end-of-sequence token or at the context limit."""
+        """Continue ``text`` by up to ``tokens`` tokens, stopping at an end-of-sequence token or the context limit."""
         prefix = self._text.encode(text)
         generated: list[int] = []
         while prefix and len(generated) < tokens:
@@ -53,7 +53,7 @@ class LocalTranslatingDraft(TranslatingDraft):
         self._backend, self.cache_layout = backend, cache_layout_of(backend)
 
     def rename(self, key: Hashable, new: Hashable) -> None:
-        """See `KeepsPrefixes`."""
+        """Transfer the KV cache of session `key` to session `new`, if the backend can."""
         if isinstance(self._backend, KeepsPrefixes):
             self._backend.rename(key, new)
         self.release(key)

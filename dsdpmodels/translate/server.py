@@ -1,4 +1,4 @@
-"""Use a running server as a `Writer`: llama-server, Ollama, or any server with OpenAI's completions API."""
+"""Generate draft text with a running server: llama-server, Ollama, or any server with OpenAI's completions API."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ KEY = API_KEY_VARIABLE
 
 
 class ServerWriter:
-    """A `Writer` that requests greedy completions with ``POST path``.
+    """A text generator that requests greedy completions with ``POST path``.
 
     :param body: the request fields other than the prompt and the length.
     :param length: the name of the field for the number of tokens to generate.
@@ -39,36 +39,36 @@ class ServerWriter:
         self._path = path
         self._length = length
         self._body = body
-        self._silent_until = 0.0
+        self._retry_at = 0.0
 
     def write(self, key: Hashable, text: str, tokens: int) -> str:
-        """See `Writer`. After a failure, log a warning and send no requests for a while."""
-        if time.monotonic() < self._silent_until:
+        """Continue ``text`` by up to ``tokens`` tokens. After a failure, log a warning and return "" for a while."""
+        if time.monotonic() < self._retry_at:
             return ""
         try:
-            found = self.ask({**self._body, "prompt": text, self._length: tokens})
+            response = self.ask({**self._body, "prompt": text, self._length: tokens})
         except REQUEST_ERRORS as error:
             log.warning("the draft request to %s failed: %s", self.name, error)
-            self._silent_until = time.monotonic() + PAUSE
+            self._retry_at = time.monotonic() + PAUSE
             return ""
-        match found:
+        match response:
             case {"choices": [{"text": str(answer)}, *_]} | {"content": str(answer)} | {"response": str(answer)}:
                 return answer
         return ""
 
     def ask(self, body: dict[str, Any]) -> dict[str, Any]:
         """Send one request. Raises OSError, HTTPException, or ValueError unless it gets JSON with status 200."""
-        found = self._client.request(self._path, body)
-        if not isinstance(found, dict):
+        response = self._client.request(self._path, body)
+        if not isinstance(response, dict):
             raise ValueError(f"{self._path} did not return a JSON object")
-        return found
+        return response
 
     def release(self, key: Hashable) -> None:
         """Do nothing: the server manages its own cache."""
 
 
 def connect(url: str) -> ServerWriter:
-    """Detect the server type at ``http://HOST:PORT[/v1][#MODEL]`` and return its writer. MODEL selects a model.
+    """Detect the server type at ``http://HOST:PORT[/v1][#MODEL]`` and return a client. MODEL selects a model.
 
     Raises :class:`ServerError`.
     """
@@ -76,7 +76,7 @@ def connect(url: str) -> ServerWriter:
 
 
 def writer_for(server: ServerInfo) -> ServerWriter:
-    """Return the writer for a detected server."""
+    """Return the completion client for a detected server."""
     body: dict[str, Any] = {**server.fields, "stream": False}
     if server.kind == "ollama":
         # The draft model's reasoning would not match the target's text.
@@ -88,7 +88,7 @@ def writer_for(server: ServerInfo) -> ServerWriter:
 
 
 class _Ollama(ServerWriter):
-    """A writer for Ollama, which takes sampling parameters in a nested ``options`` object."""
+    """A client for Ollama, which takes sampling parameters in a nested ``options`` object."""
 
     def ask(self, body: dict[str, Any]) -> dict[str, Any]:
         options = {"temperature": 0, self._length: body.pop(self._length)}

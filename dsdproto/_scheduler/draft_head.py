@@ -1,4 +1,4 @@
-"""Decide how many tokens (*guesses*) to request from a verifier's own draft head (spec/guesses.md).
+"""Decide how many draft tokens to request from a verifier's own draft head (spec/guesses.md).
 
 The cost model treats the draft head as a drafter that alternates with the target model.
 """
@@ -20,15 +20,15 @@ class DraftHeadStats:
     """Statistics of one target's draft head on one verifier, across all sessions."""
 
     acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
-    """acceptance rate by confidence score, used to choose which guesses are verified"""
+    """acceptance rate by confidence score, used to choose which drafts are verified"""
     step: Duration = field(default_factory=Duration)
-    """time of one guess"""
+    """time to draft one token"""
     _by_depth: list[HitRate] = field(default_factory=lambda: [HitRate() for _ in range(MAX_GUESSES)])
     _unique: HitRate = field(default_factory=HitRate)
-    """fraction of the correct guesses that no drafter also proposed"""
+    """fraction of the correct drafts that no drafter also proposed"""
 
     def observe(self, depth: int, score: int, accepted: bool, alone: bool) -> None:
-        """Record the outcome of the guess at ``depth``, from 0, whose predecessors were accepted.
+        """Record the outcome of the draft token at ``depth``, from 0, whose predecessors were accepted.
 
         ``score`` is the head's confidence in it, and ``alone`` is whether no drafter proposed the same token.
         """
@@ -38,11 +38,11 @@ class DraftHeadStats:
             self._unique.observe(alone, tuning.HEAD_DECAY)
 
     def declined(self) -> None:
-        """Record a request that yielded no guess, which is worth as little as a wrong one."""
+        """Record a request that yielded no draft, which is worth as little as a wrong one."""
         self._by_depth[0].observe(False, tuning.HEAD_DECAY)
 
     def count(self, rounds: Sequence[float], price: float, budget: ExplorationBudget) -> int:
-        """Return the number of guesses to request in this round.
+        """Return the number of draft tokens to request in this round.
 
         :param rounds: seconds of a round with 0, 1, 2, ... drafts; its length bounds the count.
         :param price: seconds that one row costs the verifier's other sessions.
@@ -51,7 +51,7 @@ class DraftHeadStats:
         for rate in self._by_depth:
             acceptance.append(rate.estimate(acceptance[-1], -tuning.HEAD_SIGMAS))
         step = self.step.estimate(tuning.PRIOR_STEP * rounds[0])
-        # Only the guesses that no drafter proposes can pay for the head's time.
+        # Only the tokens that no drafter proposes can pay for the head's time.
         depth = plan_sequential(rounds, acceptance[1:], step / self._unique.estimate(1.0) + price).depth
-        # A probe costs one step, and one row if its guess looks good enough to be verified.
+        # A probe costs one step, and one row if its draft looks good enough to be verified.
         return depth or int(budget.spend(max((step + rounds[1]) / rounds[0] - 1.0, tuning.PRIOR_STEP)))

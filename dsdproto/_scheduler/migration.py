@@ -15,6 +15,7 @@ class Move(NamedTuple):
 
     link: int
     stay: MigrationCosts
+    """time per token on the current verifier (``here``) and on the destination (``there``)"""
     prefill_s: float = 0.0
     """without a KV cache transfer"""
     idle: bool = False
@@ -37,7 +38,7 @@ def compare(here: Route, there: Route, response: Response) -> MigrationCosts:
 
 def plan_move(placement: Placement, link: int, costs: MigrationCosts, transfer: float, idle: bool) -> Move | None:
     """Return the move to ``link`` if it pays. ``transfer``: fraction of the prefill that a KV cache transfer leaves."""
-    net = replace(costs, reading=costs.reading * min(transfer, 1.0))
-    # On an idle machine the prefill delays nobody, so any saving is enough.
-    pays = placement.pays(net) or (idle and placement.uneven(net.here, net.there + net.reading / net.left))
-    return Move(link, net, costs.reading, idle) if pays else None
+    net = replace(costs, reading=costs.reading * min(transfer, 1.0))  # Shorten the prefill time.
+    # On an idle machine the prefill delays nobody, so a clearly lower time per token, with the prefill, is enough.
+    worthwhile = placement.pays(net) or (idle and placement.uneven(net.here, net.there + net.reading / net.left))
+    return Move(link, net, costs.reading, idle) if worthwhile else None

@@ -1,8 +1,7 @@
 """Plan a pipelined prefill: which machine computes which layers, in chunks of what size, and how long that takes.
 
-Chunks pass through the machines in sequence, so the slowest machine or link determines the throughput. *Helpers* are
-other machines that assist the session's verifier. A ``LayerRange`` is one machine's layer range, with its time per
-layer.
+Chunks pass through the session's verifier and its helper machines in sequence, so the slowest machine or link
+determines the throughput.
 """
 
 from __future__ import annotations
@@ -88,6 +87,7 @@ class PrefillCosts:
         """Return the time between two responses of a helper that is kept busy."""
         compute = costs.compute.estimate(1.0) * self.layer(rows)
         transfer = costs.transfer_seconds(rows * self.state_bytes)
+        # Limited by compute, by bandwidth, or by the number of chunks that may be in flight.
         return max(layers * compute, layers * transfer, self.latency(costs, rows, layers) / UNANSWERED_ROWS)
 
     def plan(self, helpers: Sequence[Helper], positions: int, cached: int) -> PrefillPlan | None:

@@ -27,12 +27,12 @@ def _trees(rounds: Sequence[float], acceptance: Sequence[float], second: float) 
         siblings.append(reach * (1.0 - accepted) * second)
         reach *= accepted
         tokens += reach
-        more, count = tokens, depth
+        with_siblings, count = tokens, depth
         for sibling in siblings[: len(rounds) - 1 - depth]:
-            if (more + sibling) * rounds[count] <= more * rounds[count + 1]:
+            if (with_siblings + sibling) * rounds[count] <= with_siblings * rounds[count + 1]:
                 break
-            more, count = more + sibling, count + 1
-        yield depth, more, rounds[count]
+            with_siblings, count = with_siblings + sibling, count + 1
+        yield depth, with_siblings, rounds[count]
         if reach < tuning.MIN_REACH:
             return
 
@@ -66,18 +66,18 @@ def plan_concurrent(
 
     :param prepared: probability that it has drafts for the outcome of a rejection too.
     """
-    best, alone = Plan(), rounds[0]
+    best, baseline_s = Plan(), rounds[0]
     for depth, tokens, seconds in _trees(rounds, [acceptance] * tuning.MAX_DEPTH, second):
         missed = (1.0 - acceptance ** (depth + 1)) * (1.0 - prepared)
         restart = rtt + depth * step
         steady = max(seconds, (depth + 1) * step)
         rate = tokens / ((1.0 - missed) * steady + missed * (restart + seconds))
-        if 0.01 < acceptance < 1.0 and restart < tuning.MAX_ROUNDS_BEHIND * (alone - step):
+        if 0.01 < acceptance < 1.0 and restart < tuning.MAX_ROUNDS_BEHIND * (baseline_s - step):
             # Expected rounds until the drafter has been right for as long as it needs to get ahead.
-            plain = missed * (acceptance ** -max(ceil(restart / (alone - step)), 1) - 1.0) / (1.0 - acceptance)
-            rate = max(rate, (tokens + plain) / (steady + plain * alone))
-        if rate * alone > best.speedup:
-            best = Plan(rate * alone, depth)
+            plain = missed * (acceptance ** -max(ceil(restart / (baseline_s - step)), 1) - 1.0) / (1.0 - acceptance)
+            rate = max(rate, (tokens + plain) / (steady + plain * baseline_s))
+        if rate * baseline_s > best.speedup:
+            best = Plan(rate * baseline_s, depth)
     return best
 
 

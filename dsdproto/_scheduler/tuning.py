@@ -62,7 +62,7 @@ MIN_LOOKUP_REACH = 0.1  # probability; the same for n-gram lookup
 # these.
 MIN_UNIQUE = 0.12  # unique tokens per round below which a drafter pauses
 RETRY_UNIQUE = 0.3  # unique tokens per round at which its aging estimate resumes it
-HEAD_DECAY = 0.99  # weight that a draft head's past keeps at each guess
+HEAD_DECAY = 0.99  # weight that a draft head's past keeps at each draft token
 HEAD_SIGMAS = 1.0  # standard deviations subtracted from its acceptance, so that luck does not keep a useless one on
 
 # Routing, migration, probes and shared prefill. On 500 simulated clusters, test_home_network.py requires 0.95 of the

@@ -89,8 +89,10 @@ class _CostView(CostModel):
     estimate: VerifierEstimate
 
     def reading(self, positions: int) -> float:
+        """Return the time to prefill ``positions`` positions."""
         return positions * self.estimate.position_s or CostModel.reading(self, positions)
 
     def curve(self, most: int) -> list[float]:
+        """Return the forward pass times for 0 to ``most`` rows."""
         forward = self.estimate.forward
         return [0.0, *forward.curve(most)] if forward.passes else CostModel.curve(self, most)

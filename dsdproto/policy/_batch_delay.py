@@ -19,6 +19,7 @@ class BatchDelay:
     """State of the batching delay: whether the next forward pass is held back, and for which sessions."""
 
     open: bool = False
+    """whether the batch is still waiting for sessions"""
     _expected: set[Hashable] = field(default_factory=set)
 
     def begin(self, returns: Mapping[Hashable, float] = NO_SESSIONS, present: int = 0, forward: float = 0.0) -> float:

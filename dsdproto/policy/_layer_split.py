@@ -27,19 +27,19 @@ def chain(first: int, last: int, holdings: Sequence[LayerRange]) -> list[LayerRa
     Prefer the fewest machines, then the shortest time, then the order of ``holdings``.
     """
     # Only the boundaries of the offered ranges can be optimal split points.
-    cuts = sorted({last, *[cut for each in holdings for cut in (each.first, each.last) if first < cut < last]})
+    boundaries = sorted({last, *[end for each in holdings for end in (each.first, each.last) if first < end < last]})
     best: dict[int, tuple[int, float, list[LayerRange]]] = {first: (0, 0.0, [])}
-    for at in (first, *cuts[:-1]):
+    for at in (first, *boundaries[:-1]):
         if at not in best:
             continue
         count, seconds, so_far = best[at]
         for each in holdings:
-            for cut in cuts:
-                if not each.first <= at < cut <= each.last:
+            for end in boundaries:
+                if not each.first <= at < end <= each.last:
                     continue
-                cost = (count + 1, seconds + each.seconds * (cut - at))
-                if cut not in best or cost < best[cut][:2]:
-                    best[cut] = (*cost, [*so_far, LayerRange(each.machine, at, cut, each.seconds)])
+                cost = (count + 1, seconds + each.seconds * (end - at))
+                if end not in best or cost < best[end][:2]:
+                    best[end] = (*cost, [*so_far, LayerRange(each.machine, at, end, each.seconds)])
     return best[last][2] if last in best else None
 
 

@@ -39,13 +39,13 @@ class ChunkSizer:
         """Record that a chunk of ``positions`` positions took ``seconds``."""
         if positions < (1 if self.known else MIN_CHUNK):
             return
-        self.size = self._fitted(self.size, positions, seconds / MAX_SECONDS)
-        self.alone = self._fitted(self.alone, positions, seconds / MAX_ALONE)
+        self.size = self._resize(self.size, positions, seconds / MAX_SECONDS)
+        self.alone = self._resize(self.alone, positions, seconds / MAX_ALONE)
         self.known = True
         if positions >= MIN_CHUNK:
             self.position_s = seconds / positions
 
-    def _fitted(self, size: int, positions: int, share: float) -> int:
+    def _resize(self, size: int, positions: int, share: float) -> int:
         """Return the new chunk size after a chunk that used the fraction ``share`` of its time budget."""
         # A small chunk takes longer per position than a large one, so this extrapolation is conservative.
         fitting = int(positions / share) if share > 0.0 else PREFILL_CHUNK

@@ -86,6 +86,7 @@ class Admission(Generic[T]):
     positions: int | None = None
     forecast: Forecast = field(default_factory=Forecast)
     inside: dict[Hashable, T] = field(default_factory=dict)
+    """admitted sessions, by key"""
     waiting: list[T] = field(default_factory=list)
     look_again: float = 0.0
     """time before which the first queued session cannot fit, unless another session leaves"""
@@ -204,6 +205,7 @@ class Turnover:
 
     least: float = 1.0
     most: float = 300.0
+    """minimum and maximum retry delay, in seconds"""
     took: float = 0.0
     """moving average of the session duration in seconds; 0 until a session has ended"""
     _next: float = 0.0

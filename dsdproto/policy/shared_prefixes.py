@@ -46,37 +46,37 @@ class SharedPrefixes:
 
         A full index drops expired blocks first, then the oldest blocks of the client that has the most.
         """
-        for name in reversed(
+        for digest in reversed(
             [*names_from(domain, tokens[:MAX_INDEXED_TOKENS])]
         ):  # so that the last blocks are evicted first
-            nodes = self._remove(name)
+            nodes = self._remove(digest)
             nodes[node] = max(nodes.get(node, now), now + seconds)
-            self._seen[name] = {other: until for other, until in nodes.items() if now < until}
-            self._clients[name] = client
-            self._shares.setdefault(client, {})[name] = None
+            self._seen[digest] = {other: until for other, until in nodes.items() if now < until}
+            self._clients[digest] = client
+            self._shares.setdefault(client, {})[digest] = None
         while len(self._seen) > MAX_BLOCKS and now >= max(self._seen[oldest := next(iter(self._seen))].values()):
             self._remove(oldest)
         while len(self._seen) > MAX_BLOCKS:
-            largest = largest_holder([(each, len(names)) for each, names in self._shares.items()])
-            for name in [*islice(self._shares[largest], len(self._seen) - MAX_BLOCKS)]:
-                self._remove(name)
+            largest = largest_holder([(each, len(digests)) for each, digests in self._shares.items()])
+            for digest in [*islice(self._shares[largest], len(self._seen) - MAX_BLOCKS)]:
+                self._remove(digest)
 
-    def _remove(self, name: bytes) -> dict[bytes, float]:
-        if (client := self._clients.pop(name, None)) is not None:
-            del self._shares[client][name]
+    def _remove(self, digest: bytes) -> dict[bytes, float]:
+        if (client := self._clients.pop(digest, None)) is not None:
+            del self._shares[client][digest]
             if not self._shares[client]:
                 del self._shares[client]
-        return self._seen.pop(name, {})
+        return self._seen.pop(digest, {})
 
     def held(self, domain: bytes, tokens: tuple[int, ...], now: float) -> dict[bytes, int]:
         """Return the number of leading positions of ``tokens`` that each node has cached, in whole blocks."""
-        held: dict[bytes, int] = {}
-        for number, name in enumerate(names_from(domain, tokens[:MAX_INDEXED_TOKENS]), 1):
-            nodes = [node for node, until in self._seen.get(name, {}).items() if now < until]
+        cached: dict[bytes, int] = {}
+        for number, digest in enumerate(names_from(domain, tokens[:MAX_INDEXED_TOKENS]), 1):
+            nodes = [node for node, until in self._seen.get(digest, {}).items() if now < until]
             if not nodes:
                 break
-            held.update(dict.fromkeys(nodes, STATE_BLOCK * number))
-        return held
+            cached.update(dict.fromkeys(nodes, STATE_BLOCK * number))
+        return cached
 
 
 Fronts = SharedPrefixes

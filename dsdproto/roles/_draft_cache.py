@@ -1,10 +1,9 @@
 """A drafter's prefix cache: the verifier's policy, applied to the draft model (clause RM-6).
 
-Only sessions in the same *cache domain* may reuse each other's prefixes. ``PrefixReuse`` indexes the cached prefixes,
-and queues the KV cache operations for the model's next job.
+Only sessions in the same cache domain may reuse each other's prefixes.
 
-A cached prefix is *behind* if the model has not computed all of it, for example because the drafter was paused, or if
-its context window is due to move. It catches up in place, so it expires and is evicted like any other.
+A cached prefix needs more prefill if the model has not computed all of it, for example because the drafter was paused,
+or if its context window is due to move. It catches up in place, so it expires and is evicted like any other.
 """
 
 from __future__ import annotations
@@ -36,6 +35,7 @@ class DraftCache:
     """Decides which KV caches the draft model keeps, forks and releases. The model applies this with its next job."""
 
     memory: PrefixReuse = field(default_factory=PrefixReuse)
+    """the index of cached prefixes, and the queued KV cache operations"""
     _ended: list[Key] = field(default_factory=list)
     """sessions whose KV cache was retained since the last job"""
     _windows: dict[Key, _Window] = field(default_factory=dict)
@@ -75,7 +75,7 @@ class DraftCache:
             self._windows = {prefix.key: self._windows[prefix.key] for prefix in cache.kept}
 
     def next_behind(self) -> CachedPrefix | None:
-        """Return the newest cached prefix that is behind, if any."""
+        """Return the newest cached prefix that needs more prefill, if any."""
         for prefix in reversed(self.memory.cache.kept):
             if not prefix.superseded and self._idle_window(prefix).cached < len(prefix.tokens):
                 return prefix

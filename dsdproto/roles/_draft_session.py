@@ -25,8 +25,11 @@ class DraftSession:
     """the verified prefix, prompt included"""
     tree: DraftTree
     credit: int
+    """maximum draft nodes outstanding"""
     window: int
+    """draft nodes to send at once"""
     width: int
+    """maximum children per draft node"""
     scores: bool
     flush: FlushPolicy
     since: float

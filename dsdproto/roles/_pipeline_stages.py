@@ -1,14 +1,14 @@
 """Manage the remote stages of a split model: assign layers to them and route activations (SPEC.md, LY-1 to 9).
 
-The *head* is the verifier that computes the first layers. A *part* is a range of later layers. The head's model sends
-*rows* (hidden states) to it and retains them for replay. A *seat* is a stage's assignment to some layers. One stage
-usually computes a whole part, but several may replace one that failed::
+The verifier at the head of the pipeline computes the first layers. It sends rows of hidden states through each later
+layer range, and retains them for replay. It reserves stages with the SEAT message. One stage usually computes a
+whole range, but several may replace one that failed::
 
-    part:   VACANT --offers cover it--> SEAT to each --SEATED--> READY --rows--> READY
+    range:  VACANT --offers cover it--> SEAT to each --SEATED--> READY --rows--> READY
                ^                                                   |
                +------ a stage disconnects, times out or fails ----+
 
-A forward pass waits while a part that it needs is not ready. The head's model is notified once of a replacement stage,
+A forward pass waits while a range that it needs is not ready. The head's model is notified once of a replacement stage,
 and then resends the rows that this stage lacks.
 """
 
@@ -79,6 +79,7 @@ class Group(Speaker):
     """the model's split; None until every layer has been offered by some machine"""
     parts: list[RemoteLayers] = field(default_factory=list)
     seats: dict[Key, tuple[RemoteLayers, StageClient]] = field(default_factory=dict)
+    """the reserved stages with their layer ranges, by (link, channel)"""
     given_up: bool = False
     """whether some layers have been unavailable for so long that sessions should stop waiting"""
     losses: int = 0
@@ -88,10 +89,10 @@ class Group(Speaker):
     """end of the cooldown, by node id"""
     _forwards: dict[Any, Forward] = field(default_factory=dict)
     """pending forward passes by job, in request order"""
-    _alarm: float | None = None
+    _timer_at: float | None = None
     """time for which the timeout timer is set"""
     _backoff_until: float = 0.0
-    """end of the backoff during which no seats are requested, because another head may want them"""
+    """end of the backoff during which no stages are reserved, because another head may want them"""
     _jitter: float = 0.0
     """backoff jitter from 0 to 1, derived from the node id"""
 
@@ -102,21 +103,21 @@ class Group(Speaker):
         """Human-readable description of the unavailable layers; empty if there are none."""
         if self.layout is not None:
             lost = [part.why for part in self.parts if part.vacant and part.why]
-            return "; ".join(lost and lost + self._other_files)
+            return "; ".join(lost and lost + self._revision_warnings)
         held = [(each.first, each.last) for each in self._offers(0.0)]
-        ranges = " and ".join([format_layers(*gap) for gap in gaps(*self._others, held)])
+        ranges = " and ".join([format_layers(*gap) for gap in gaps(*self._remote_range, held)])
         if not ranges:
             return ""
         others = [
             _peer_name(up) for up in self._links.values() if any(unlike(self.config.own, x) for x in up.peer.models)
         ]
         text = f"no connected machine has {ranges} of {self.config.own.name!r}"
-        if warnings := self._other_files:
+        if warnings := self._revision_warnings:
             return "; ".join([text, *warnings])
         return text + (f" for this machine's engine; {' and '.join(others)} uses a different one" if others else "")
 
     @property
-    def _other_files(self) -> list[str]:
+    def _revision_warnings(self) -> list[str]:
         """A warning about machines that have a different model of the same name, or an empty list."""
         own = self.config.own
         found = [_peer_name(up) for up in self._links.values() if any(of_other_files(own, x) for x in up.peer.models)]
@@ -149,7 +150,7 @@ class Group(Speaker):
         return [stage for part in self.parts for stage in part.seats]
 
     @property
-    def _others(self) -> tuple[int, int]:
+    def _remote_range(self) -> tuple[int, int]:
         """The range of layers that the head does not hold."""
         assert self.config.own.layers is not None
         return self.config.own.layers[1], self.config.layers
@@ -233,7 +234,7 @@ class Group(Speaker):
 
     def _form(self, offers: dict[LayerRange, ModelOffer]) -> None:
         """Fix the model's layout, if the offers cover every layer."""
-        found = chain(*self._others, list(offers))
+        found = chain(*self._remote_range, list(offers))
         if found is None:
             return
         whole = {span: next(each for each in offers if covers(each, span)) for span in found}
@@ -309,7 +310,7 @@ class Group(Speaker):
                 self._resume(forward, RowsGiven(b"", error=self.missing))
         elif forward.work.coordinates and (old := self._without_images(part)):
             self._resume(forward, RowsGiven(b"", error=f"the stage on {old} does not support images; upgrade it"))
-        elif forward.heard < part.renewed:
+        elif forward.heard < part.renewed:  # A stage was replaced since the model made this request.
             part.told = part.renewed
             self._resume(forward, RowsGiven(b"", renewed=True, turn=part.renewed))
         else:
@@ -369,7 +370,7 @@ class Group(Speaker):
             if key in self.seats:
                 self._next(*self.seats[key], now)
             return
-        self._alarm = None
+        self._timer_at = None
         self._assign_vacant(now)
         for _, stage in list(self.seats.values()):
             if stage.late is None or now < stage.late:
@@ -400,8 +401,8 @@ class Group(Speaker):
         if due <= now:  # A stage is overdue, but has no replacement.
             due = now + MIN_TIMEOUT_S
         due = max(due, now + MIN_TIMER_DELAY_S)
-        if self._alarm is None or due < self._alarm:
-            self._alarm = due
+        if self._timer_at is None or due < self._timer_at:
+            self._timer_at = due
             self.out.append(SetTimer((GROUP, None), due))
 
 

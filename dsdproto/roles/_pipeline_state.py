@@ -1,6 +1,6 @@
 """State of a split model's remote layer ranges and pending forward passes, for :mod:`dsdproto.roles._pipeline_stages`.
 
-A *stage* is another machine that computes some of the layers. It is sent *rows*, one hidden state per token.
+Each remote pipeline stage computes some of the layers, on one row of hidden states per token.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ class RemoteLayers:
     @property
     def vacant(self) -> list[tuple[int, int]]:
         """Layer ranges that are not assigned to any stage."""
-        return gaps(self.first, self.last, [(seat.first, seat.last) for seat in self.seats])
+        return gaps(self.first, self.last, [(stage.first, stage.last) for stage in self.seats])
 
 
 @dataclass(slots=True, eq=False)
 class Forward:
-    """A forward pass that is waiting for a part to compute its rows."""
+    """A forward pass that is waiting for the output of a remote layer range."""
 
     job: Any
     part: RemoteLayers
@@ -48,6 +48,6 @@ class Forward:
     number: int
     """id of the forward pass in the model's executor"""
     heard: int
-    """the part's generation as known to the model when it made the request"""
+    """the layer range's generation as known to the model when it made the request"""
     results: list[bytes | None] = field(default_factory=list)
     """result of each chunk; empty if nothing is in flight"""

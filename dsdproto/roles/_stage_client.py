@@ -1,7 +1,7 @@
 """Client-side state of one pipeline stage: its queue of rows and its response times (SPEC.md, LY-5, LY-7 and LY-8).
 
-The *head*, the verifier that owns the model, keeps one :class:`StageClient` for each stage that it has reserved. The
-stage confirms with SEATED. The head then sends hidden states, one *row* per token, in ROWS, and PASSED returns them.
+The verifier that owns the model keeps one :class:`StageClient` for each stage that it has reserved. The stage confirms
+with SEATED. The verifier then sends hidden states, one row per token, in ROWS, and PASSED returns the output.
 """
 
 from __future__ import annotations
@@ -56,12 +56,14 @@ class StageClient:
     most: int
     """maximum bytes of rows in a request or response"""
     since: float
+    """time at which the reservation was requested"""
     seated: bool = False
+    """whether the stage has confirmed it"""
     job: int = 0
     queue: deque[RowChunk] = field(default_factory=deque)
-    _unanswered: deque[tuple[RowChunk, bool, float]] = field(default_factory=deque)
+    _in_flight: deque[tuple[RowChunk, bool, float]] = field(default_factory=deque)
     """chunks in flight, each with whether output rows are expected, and its send time"""
-    _answered: float = 0.0
+    _responded_at: float = 0.0
     """time of the last response"""
     cost: CostModel = field(default_factory=CostModel)
     away: float = 0.0
@@ -78,13 +80,14 @@ class StageClient:
 
         :param back: always request the output rows, because a later stage needs them.
         """
-        complete = [piece for piece, _, _ in self._unanswered if not awaited(piece.work.coordinates)]
+        # A chunk that ends inside an image does not count toward the limit, since the stage waits for the rest.
+        complete = [chunk for chunk, _, _ in self._in_flight if not awaited(chunk.work.coordinates)]
         if not self.queue or len(complete) >= UNANSWERED_ROWS:
             return None
-        piece = self.queue.popleft()
+        chunk = self.queue.popleft()
         self.job += 1
-        work, back = piece.work, back or piece.work.wanted
-        self._unanswered.append((piece, back, now))
+        work, back = chunk.work, back or chunk.work.wanted
+        self._in_flight.append((chunk, back, now))
         quiet = None if back else 1
         restore = 1 if work.restore else None
         return Rows(
@@ -99,36 +102,36 @@ class StageClient:
 
     def passed(self, passed: Passed, now: float) -> RowChunk:
         """Return the chunk that a PASSED belongs to. Raises PeerError if it is out of order or has the wrong size."""
-        due = self.job - len(self._unanswered) + 1
-        if not self._unanswered or passed.job != due:
+        due = self.job - len(self._in_flight) + 1
+        if not self._in_flight or passed.job != due:
             text = f"a pipeline stage answered out of order: got a response to job {passed.job}, expected {due}"
             raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "LY-5", text, scope=Scope.SESSION)
-        piece, return_rows, sent = self._unanswered.popleft()
-        size = len(piece.work.rows) if return_rows else 0
+        chunk, return_rows, sent = self._in_flight.popleft()
+        size = len(chunk.work.rows) if return_rows else 0
         if len(passed.rows) != size:
             text = f"a pipeline stage returned {len(passed.rows)} bytes of hidden states, expected {size}"
             raise PeerError(ErrorCode.MESSAGE_INVALID, "LY-5", text, scope=Scope.SESSION)
         # Exclude the time spent waiting for the previous response.
-        seconds = now - max(sent, self._answered)
-        self._row_seconds = max(seconds / (len(piece.work.slots) + OVERHEAD_ROWS), 0.9 * self._row_seconds)
-        self._answered, self.last_s = now, seconds
+        seconds = now - max(sent, self._responded_at)
+        self._row_seconds = max(seconds / (len(chunk.work.slots) + OVERHEAD_ROWS), 0.9 * self._row_seconds)
+        self._responded_at, self.last_s = now, seconds
         self.latency_s = now - sent
-        took = seconds if passed.compute_us is None else min(passed.compute_us / 1e6, seconds)
-        self.cost.observe(len(piece.work.slots), took)
-        self.away += RTT_SMOOTHING * (seconds - took - self.away)
-        return piece
+        compute_s = seconds if passed.compute_us is None else min(passed.compute_us / 1e6, seconds)
+        self.cost.observe(len(chunk.work.slots), compute_s)
+        self.away += RTT_SMOOTHING * (seconds - compute_s - self.away)
+        return chunk
 
     @property
     def busy(self) -> bool:
         """Whether the stage's window of outstanding chunks is full."""
-        return len(self.queue) + len(self._unanswered) >= UNANSWERED_ROWS
+        return len(self.queue) + len(self._in_flight) >= UNANSWERED_ROWS
 
     @property
     def waiting_since(self) -> float | None:
         """The time since which the stage's next response is outstanding, or None if nothing is pending."""
         if not self.seated:
             return self.since
-        return max(self._unanswered[0][2], self._answered) if self._unanswered else None
+        return max(self._in_flight[0][2], self._responded_at) if self._in_flight else None
 
     def refuses(self, now: float) -> bool:
         """Return whether the wait for SEATED has timed out."""
@@ -139,25 +142,25 @@ class StageClient:
         """The deadline for the stage's next response, or None if nothing is pending."""
         if not self.seated:
             return self.since + INITIAL_TIMEOUT_S
-        if not self._unanswered:
+        if not self._in_flight:
             return None
-        piece, _, sent = self._unanswered[0]
+        chunk, _, sent = self._in_flight[0]
         usual = (
             TIMEOUT_FACTOR
             * self._row_seconds
-            * (len(piece.work.slots) + awaited(piece.work.coordinates) + OVERHEAD_ROWS)
+            * (len(chunk.work.slots) + awaited(chunk.work.coordinates) + OVERHEAD_ROWS)
         )
-        return max(sent, self._answered) + (max(MIN_TIMEOUT_S, usual) if usual else INITIAL_TIMEOUT_S)
+        return max(sent, self._responded_at) + (max(MIN_TIMEOUT_S, usual) if usual else INITIAL_TIMEOUT_S)
 
 
 def cut(work: LayersWork, most: int) -> list[LayersWork]:
     """Split ``work`` into chunks of at most ``most`` bytes, with at least one row each."""
     size = len(work.rows) // len(work.slots)
     step = min(max(1, most // size), MAX_ROWS)
-    pieces = []
+    chunks = []
     for at in range(0, len(work.slots), step):
         rows = work.rows[at * size : (at + step) * size]
         chunk = slice(at, at + step)
         coordinates = work.coordinates[at * ENTRY_BYTES : (at + step) * ENTRY_BYTES]
-        pieces.append(LayersWork(work.slots[chunk], work.parents[chunk], rows, work.wanted, coordinates=coordinates))
-    return pieces
+        chunks.append(LayersWork(work.slots[chunk], work.parents[chunk], rows, work.wanted, coordinates=coordinates))
+    return chunks

@@ -45,5 +45,7 @@ def judged(
         path = zip((0, *done.accepted), done.tokens)
         logprobs = tuple(logprob_of(row_of(node), token, item.logprobs) for node, token in path)
     elif by is not None and not (done.stopped or item.judges):
+        # Skipped when rechecking another verifier's output, which needs no forced tokens.
         forced = by.forced(done.tokens[-1], min(item.limit, MAX_VERDICT) - len(done.tokens))
+    # The first field is the last accepted node, or 0 if there is none.
     return Walked(done.accepted[-1] if done.accepted else 0, done.tokens, done.margin, forced, logprobs)

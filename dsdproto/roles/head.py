@@ -53,10 +53,10 @@ class Head(Verifier):
         if isinstance(event, Computed) and event.job in self.running:
             self._record_time(event, now)
         match event:
-            case Computed(result=RowsWanted() as wanted):
+            case Computed(result=RowsWanted() as wanted):  # The forward pass needs remote layers.
                 group.wanted(event.job, wanted, now)
-                begin(self, now)
-            case Received() if (event.link, event.channel) in group.seats:
+                begin(self, now)  # Start another job meanwhile, if possible.
+            case Received() if (event.link, event.channel) in group.seats:  # From a reserved stage.
                 group.received(event, now)
             case TimerFired(key=(kind, key)) if kind == GROUP:
                 group.fired(key, now)
@@ -66,12 +66,12 @@ class Head(Verifier):
                     group.up(event, now)
                 elif isinstance(event, LinkDown):
                     group.down(event.link, event.reason, now)
-        group.settle(now)
+        group.settle(now)  # Check and set the stages' timeouts.
         if group.layout is not None and not self._has_layout:
-            self._form(group.layout)
+            self._apply_layout(group.layout)
         if group.ready and not self._offered:
             self._offered = True
-            self.out.append(Show((self.config.offer,)))
+            self.out.append(Show((self.config.offer,)))  # Announce the model to peers.
         if self._offered and group.given_up != self._given_up:
             self._given_up = not self._given_up
             self.announcer.tell(self._load(), now, self.out, at_once=True)
@@ -81,13 +81,14 @@ class Head(Verifier):
         elif not group.waits and self._progress_sent_at > float("-inf"):
             self._progress_sent_at = float("-inf")
             self._send_progress()
-        effects += self.taken() + group.taken()
+        effects += self.taken() + group.taken()  # Drain both effect queues.
         for effect in effects:
             if isinstance(effect, Compute) and effect.job in self.running:
-                self.watch.asked(effect.job, now)
+                self.watch.asked(effect.job, now)  # Start timing the local step.
         return effects
 
     def _record_time(self, event: Computed, now: float) -> None:
+        """Stop timing a local step. If it completes a decode pass, add the pass to the cost estimate."""
         self.watch.answered(event.job, now)
         if not isinstance(event.result, RowsWanted):
             scores = isinstance(event.result, VerifyDone) and self.running[event.job].prefill is None
@@ -106,7 +107,7 @@ class Head(Verifier):
         machines = [cost.curve(total) for cost in (self.watch.cost, *[stage.cost for stage in stages])]
         return min(abreast(len(rows), total, machines, idle_s), self.config.forwards)
 
-    def _form(self, layout: Layout) -> None:
+    def _apply_layout(self, layout: Layout) -> None:
         """Apply the final configuration, now that every layer has a machine."""
         self._has_layout = True
         self.config, features = self.complete(layout), self.queue.features
@@ -124,8 +125,8 @@ class Head(Verifier):
                 self.out.append(Send(*session.key, Progress(place=place, computed=session.cached)))
 
     def _load(self) -> tuple[int, int]:
-        served, room = Verifier._load(self)
-        return served, room if self._offered and not self._given_up else 0
+        served, free = Verifier._load(self)
+        return served, free if self._offered and not self._given_up else 0
 
     def _assign(self, key: Key, assign: Assign, now: float) -> None:
         text = self.group.missing or f"the machines that hold layers of {self.config.offer.name!r} are not ready yet"

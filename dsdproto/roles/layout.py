@@ -1,7 +1,6 @@
 """Layout of a split model, and checks that a stage's layers belong to that model (SPEC.md, LY-1 and LY-9).
 
-The *head* is the verifier that holds the first layers. In this module, ``own`` is the offer that describes them.
-*Stages* are the machines that compute the later layers, and a ``LayerRange`` is the range assigned to one of them.
+The verifier at the head of the pipeline holds the first layers, and remote stages compute the rest.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ def digests_of(offer: ModelOffer) -> dict[int, bytes]:
 
 
 def fits(own: ModelOffer, offer: ModelOffer, layout: Layout | None) -> bool:
-    """Return whether the offered layers are compatible with the head's model, as far as can be checked."""
+    """Return whether the offered layers are compatible with the head's ``own`` offer, as far as can be checked."""
     if offer.role != Role.STAGE or offer.layers is None or of_other_files(own, offer):
         return False
     if (offer.name, offer.vocabulary_digest, offer.profile_text) != (
@@ -84,9 +83,9 @@ def cut(own: ModelOffer, found: Iterable[tuple[LayerRange, ModelOffer]]) -> Layo
     """Return the layout in which the machines in ``found``, in order, compute the layers after the head's."""
     digests, parts = digests_of(own), []
     slots, context = own.slots or MAX_VOCABULARY, own.max_context
-    for holding, offer in found:
+    for layers, offer in found:
         theirs = digests_of(offer)
-        digests |= {layer: theirs.get(layer, b"") for layer in range(holding.first, holding.last)}
+        digests |= {layer: theirs.get(layer, b"") for layer in range(layers.first, layers.last)}
         slots, context = min(slots, usable(offer.slots or MAX_VOCABULARY)), min(context, offer.max_context)
-        parts.append((holding.first, holding.last))
+        parts.append((layers.first, layers.last))
     return Layout(tuple(parts), tuple([digests[layer] for layer in sorted(digests)]), slots, context)

@@ -51,6 +51,7 @@ class _Reservation:
     positions: dict[int, int] = field(default_factory=dict)
     """sequence position stored in each KV cache slot"""
     seated: bool = False
+    """whether the reservation has been confirmed with SEATED"""
     job: int = 0
     waiting: deque[list[Rows]] = field(default_factory=deque)
     """ROWS messages to compute, grouped into jobs; the first job may be in progress"""
@@ -60,6 +61,7 @@ class _Reservation:
 
     @property
     def unanswered(self) -> int:
+        """Number of jobs whose PASSED has not been sent, except one that still waits for the rest of an image."""
         complete = sum([not awaited(batch[-1].coordinates) for batch in self.waiting])
         return complete + sum([isinstance(answer, Passed) for answer in self.answers])
 

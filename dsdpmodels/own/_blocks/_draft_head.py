@@ -38,6 +38,7 @@ class DraftHead:
         self._norms = [top_level.norm(f"pre_fc_norm_{name}.weight", c.hidden) for name in ("embedding", "hidden")]
         self._final = top_level.norm("norm.weight", c.hidden)
         self._merge = Head(model, top_level.matrix("fc.weight", c.hidden, 2 * c.hidden)[0])
+        # The head's layer is the model's first kind of attention, followed by its last feed-forward block.
         blocks = plan_layer(c.stack, (next(c.stack.blocks(Attention)), c.stack.layers[-1][1]), layer, model.q4)
         storage = InMemory(
             sum(packing.size_of(parts) for block in blocks for packing, parts in block.matrices.values())
@@ -48,22 +49,23 @@ class DraftHead:
     def make_room(self) -> None:
         """Allocate a KV cache that matches the model's current size. Raises ModelError."""
         model = self._model
+        # The extra slots hold draft tokens, for which the target has none yet.
         self._forward = Forward(self._blocks, Size(0, model.slots + MAX_GUESSES, model.max_context, model.threads))
 
     def forward(
-        self, tokens: np.ndarray, before: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
+        self, tokens: np.ndarray, previous_hidden: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
     ) -> np.ndarray:
         """Return the head's hidden state for each row. See `ComputesDrafts`.
 
-        `before` holds each row's preceding hidden state, `slots` its cache slot, and `paths` the slots it attends to.
+        `slots` holds each row's cache slot, and `paths` the slots it attends to.
         """
-        halves = map(self._normed, (self._model.embed(tokens), before), self._norms)
+        halves = map(self._normed, (self._model.embed(tokens), previous_hidden), self._norms)
         rows = self._merge.logits(np.concatenate([*halves], axis=1))
         return self._normed(self._forward(self._model.team, rows, Rows(Route(), positions, slots, paths)), self._final)
 
     def _normed(self, rows: np.ndarray, weight: np.ndarray) -> np.ndarray:
-        found: np.ndarray = rows / np.sqrt(np.square(rows).mean(1, keepdims=True) + self._model.config.eps) * weight
-        return found
+        normed: np.ndarray = rows / np.sqrt(np.square(rows).mean(1, keepdims=True) + self._model.config.eps) * weight
+        return normed
 
 
 def open_draft_head(name: str, model: Llama, weights: Mapping[str, Matrix]) -> DraftHead | None:

@@ -29,35 +29,37 @@ SUM_EPS = 1e-6
 
 
 class _WorkArrays(NamedTuple):
-    """A mixture's arrays within the work buffer `wide`.
+    """The arrays that a mixture keeps in the work buffer.
 
-    A *choice* is one expert selected for one row. Choices are numbered row by row; a choice's *place* is its index
-    after sorting by expert.
+    Most have an entry for each (token, selected expert) pair, either in token order or sorted by expert.
     """
 
     scores: ir.Value
     """By row: the router scores of the experts, then that of the shared expert."""
     weights: ir.Value
-    """By choice: the routing weight."""
+    """In token order: each pair's routing weight."""
     places: ir.Value
-    """By choice, i64: initially its expert, then its place."""
+    """In token order, i64: initially each pair's expert, then its index after sorting."""
     sources: ir.Value
-    """By place, i64: the source row."""
+    """Sorted by expert, i64: the source row."""
     gathered: ir.Value
-    """By place: the input row, later overwritten by the expert's output."""
-    between: ir.Value
-    shared_between: ir.Value
+    """Sorted by expert: the input row, later overwritten by the expert's output."""
+    intermediate: ir.Value
+    shared_intermediate: ir.Value
     shared: ir.Value
+    """By row: the output of the shared expert."""
 
 
 class Mixture(Kind[Experts]):
+    """The mixture-of-experts kernel, which routes each token to the top `block.chosen` of `block.count` experts."""
+
     @property
     def _widths(self) -> _WorkArrays:
         """Floats per row of each array."""
-        x, small = self.block, padded(2 * self.block.chosen)
+        x, per_choice = self.block, padded(2 * self.block.chosen)
         routed = x.chosen * x.hidden, x.chosen * intermediate_stride(x.inner)
         return _WorkArrays(
-            padded(x.count) + GROUP, small, small, small, *routed, intermediate_stride(x.shared), x.hidden
+            padded(x.count) + GROUP, per_choice, per_choice, per_choice, *routed, intermediate_stride(x.shared), x.hidden
         )
 
     @property
@@ -65,51 +67,52 @@ class Mixture(Kind[Experts]):
         return int(sum(self._widths))
 
     def emit(self, e: Kernel) -> None:
-        wide = self._arrays(e)
-        self._score(e, wide)
+        """Emit the router, the shared expert if there is one, the selected experts and their weighted sum."""
+        work = self._arrays(e)
+        self._score(e, work)
         if self.block.shared:
-            score = e.at(wide.scores, padded(self.block.count)), self._widths.scores
+            score = e.at(work.scores, padded(self.block.count)), self._widths.scores
             e.product(e.matrix("shared weight"), (1, self.block.hidden), e.normed, score)
-            self._shared_mlp(e, wide)
-        self._route(e, wide)
-        self._run_experts(e, wide)
-        e.for_rows(self._add_up(e.module, bool(self.block.shared)), self._summands(e.x[0], wide), MIN_PARALLEL_ROWS)
+            self._shared_mlp(e, work)
+        self._route(e, work)
+        self._run_experts(e, work)
+        e.for_rows(self._add_up(e.module, bool(self.block.shared)), self._summands(e.x[0], work), MIN_PARALLEL_ROWS)
 
     def _arrays(self, e: Kernel) -> _WorkArrays:
         b = e.b
-        wide = _WorkArrays(*(e.at(e.wide, b.mul(e.rows, i64(first))) for first in [0, *accumulate(self._widths[:-1])]))
-        return wide._replace(places=b.bitcast(wide.places, i64p), sources=b.bitcast(wide.sources, i64p))
+        work = _WorkArrays(*(e.at(e.wide, b.mul(e.rows, i64(first))) for first in [0, *accumulate(self._widths[:-1])]))
+        return work._replace(places=b.bitcast(work.places, i64p), sources=b.bitcast(work.sources, i64p))
 
-    def _score(self, e: Kernel, wide: _WorkArrays) -> None:
+    def _score(self, e: Kernel, work: _WorkArrays) -> None:
         e.product(
-            e.matrix("router"), (self.block.count, self.block.hidden), e.normed, (wide.scores, self._widths.scores)
+            e.matrix("router"), (self.block.count, self.block.hidden), e.normed, (work.scores, self._widths.scores)
         )
 
-    def _shared_mlp(self, e: Kernel, wide: _WorkArrays) -> None:
+    def _shared_mlp(self, e: Kernel, work: _WorkArrays) -> None:
         x = self.block
         matrices = e.matrix("shared gate"), e.matrix("shared up")
-        rows = emit_hidden_layer(e.product, matrices, (x.shared, x.hidden), gated(x), e.normed, wide.shared_between)
-        e.product(e.matrix("shared down"), (x.hidden, x.shared), rows, (wide.shared, x.hidden))
+        rows = emit_hidden_layer(e.product, matrices, (x.shared, x.hidden), gated(x), e.normed, work.shared_intermediate)
+        e.product(e.matrix("shared down"), (x.hidden, x.shared), rows, (work.shared, x.hidden))
 
-    def _route(self, e: Kernel, wide: _WorkArrays) -> None:
+    def _route(self, e: Kernel, work: _WorkArrays) -> None:
         x = self.block
         bias = e.own("router bias") if x.biases else e.own("selection bias") if x.selection_bias else i64(0)
         choose = self._choose_by_sigmoid if x.sigmoid else self._choose
-        e.for_rows(choose(e.module), [wide.scores, wide.weights, wide.places, bias], MIN_PARALLEL_ROWS)
+        e.for_rows(choose(e.module), [work.scores, work.weights, work.places, bias], MIN_PARALLEL_ROWS)
 
     @staticmethod
-    def _summands(out: ir.Value, wide: _WorkArrays) -> list[ir.Value]:
-        return [out, wide.scores, wide.weights, wide.places, wide.gathered, wide.shared]
+    def _summands(out: ir.Value, work: _WorkArrays) -> list[ir.Value]:
+        return [out, work.scores, work.weights, work.places, work.gathered, work.shared]
 
-    def _run_experts(self, e: Kernel, wide: _WorkArrays) -> None:
+    def _run_experts(self, e: Kernel, work: _WorkArrays) -> None:
         """Group the rows by expert, and run each expert on its rows of `e.normed`."""
         b = e.b
-        count, groups = self._group(e, wide)
+        count, groups = self._group(e, work)
         no_team, threads = ir.Constant(i64p, None), e.var(i64(1))
         with b.if_then(b.icmp_unsigned("!=", e.team, no_team)):
             e.set(threads, b.load(e.at(e.team, THREADS)))
         split_by_expert = b.icmp_signed(">=", count, b.mul(e.get(threads), i64(MIN_EXPERTS_PER_THREAD)))
-        given = [groups, wide.sources, e.normed[0], wide.gathered, wide.between, e.product.scratch]
+        given = [groups, work.sources, e.normed[0], work.gathered, work.intermediate, e.product.scratch]
         given += [
             e.common("scratch floats"),
             b.select(split_by_expert, no_team, e.team),
@@ -176,7 +179,7 @@ class Mixture(Kind[Experts]):
                 b.store(b.fmul(weight, f32(x.scale)), e.at(weights, rank))
         return e.finish()
 
-    def _group(self, e: Kernel, wide: _WorkArrays) -> tuple[ir.Value, ir.Value]:
+    def _group(self, e: Kernel, work: _WorkArrays) -> tuple[ir.Value, ir.Value]:
         """Sort the choices by expert.
 
         Returns the number of active experts, and a table with three words for each: index, first place and row count.
@@ -186,7 +189,7 @@ class Mixture(Kind[Experts]):
         choices, count, first = b.mul(e.rows, i64(x.chosen)), e.var(i64(0)), e.var(i64(0))
 
         def advance_cursor(choice: ir.Value) -> ir.Value:
-            counter = e.at(cursors, b.load(e.at(wide.places, choice)))
+            counter = e.at(cursors, b.load(e.at(work.places, choice)))
             b.store(b.add(before := b.load(counter), i64(1)), counter)
             return before
 
@@ -204,8 +207,8 @@ class Mixture(Kind[Experts]):
             e.set(first, b.add(e.get(first), rows))
         with e.loop(i64(0), choices) as choice:
             place = advance_cursor(choice)
-            b.store(place, e.at(wide.places, choice))
-            b.store(b.sdiv(choice, i64(x.chosen)), e.at(wide.sources, place))
+            b.store(place, e.at(work.places, choice))
+            b.store(b.sdiv(choice, i64(x.chosen)), e.at(work.sources, place))
         return e.get(count), groups
 
     def _compute(self, module: ir.Module) -> ir.Function:
@@ -265,20 +268,20 @@ class MixtureBesideMlp(Mixture):
 
     def emit(self, e: Kernel) -> None:
         hidden = self.block.hidden
-        wide = self._arrays(e)
-        shared = wide.shared, hidden
-        self._shared_mlp(e, wide)
+        work = self._arrays(e)
+        shared = work.shared, hidden
+        self._shared_mlp(e, work)
         e.norm(e.x, "router norm", e.normed)
-        self._score(e, wide)
-        self._route(e, wide)
+        self._score(e, work)
+        self._route(e, work)
         with e.loop(i64(0), e.b.mul(e.rows, i64(self.block.chosen))) as choice:
-            weight = e.at(wide.weights, choice)
-            scale = e.at(e.own("expert scales"), e.b.load(e.at(wide.places, choice)))
+            weight = e.at(work.weights, choice)
+            scale = e.at(e.own("expert scales"), e.b.load(e.at(work.places, choice)))
             e.b.store(e.b.fmul(e.b.load(weight), e.b.load(scale)), weight)
         e.norm(e.x, "experts norm", e.normed)
-        self._run_experts(e, wide)
+        self._run_experts(e, work)
         e.elementwise(hidden, lambda part, _: part.const8(0.0), e.normed)
-        e.for_rows(self._add_up(e.module, with_shared=False), self._summands(e.normed[0], wide), MIN_PARALLEL_ROWS)
+        e.for_rows(self._add_up(e.module, with_shared=False), self._summands(e.normed[0], work), MIN_PARALLEL_ROWS)
         e.norm(e.normed, "experts post norm", e.normed)
         e.norm(shared, "shared post norm", shared)
         e.elementwise(hidden, lambda part, x, y: part.b.fadd(x, y), e.normed, shared)

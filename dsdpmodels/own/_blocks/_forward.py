@@ -1,7 +1,7 @@
-"""Load blocks, and run a forward pass through a range of them.
+"""Load a model's blocks (attention, MLP and so on), and run a forward pass through a range of them.
 
-Equal blocks have the same `Kind`, and share one compiled kernel. A kernel gets its arguments as two records of named
-values (`Words`): the block's *own*, and one that is *common* to all blocks of its kind in a forward pass.
+Blocks with the same configuration share one compiled kernel. It takes two arrays of 64-bit arguments: one for the
+individual block, and one that all those blocks share in a forward pass.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ KINDS: Mapping[type[_families.Block], type[Kind[Any]]] = {
 class Loaded:
     """A block of layer number `layer`, with its weights in memory."""
 
-    def __init__(self, plan: Planned, layer: int, short: bool, place: Place) -> None:
-        """`short` means that the KV cache holds bfloat16. Raises UnsupportedModel."""
+    def __init__(self, plan: Planned, layer: int, bf16_cache: bool, place: Place) -> None:
+        """`bf16_cache` means that the KV cache holds bfloat16. Raises UnsupportedModel."""
         self.block = plan.block
         self.layer = layer
-        self.kind = KINDS[type(plan.block)](plan.block, short)
-        self.deepest = max(parts[0].shape[1] for _, parts in plan.matrices.values())
+        self.kind = KINDS[type(plan.block)](plan.block, bf16_cache)
+        self.max_input_dim = max(parts[0].shape[1] for _, parts in plan.matrices.values())
         words: dict[str, int | np.ndarray] = {**plan.block.vectors(plan.tensors)}
         for name, (packing, parts) in plan.matrices.items():
             found = _address(_product(packing.kernel)), place.matrix(packing, parts), packing.size_of(parts)
@@ -80,8 +80,8 @@ def _fused_groups(projections: Sequence[Projection], words: Mapping[str, int]) -
     return groups
 
 
-class _Common:
-    """A kind's common record, and the block states that contribute to it."""
+class _SharedArguments:
+    """The arguments that all blocks with one kernel share, and the block states that supply them."""
 
     def __init__(self, kind: Kind[Any], states: Sequence[BlockState]) -> None:
         self.compiled = compile_kind(kind)
@@ -90,13 +90,13 @@ class _Common:
         constants = {name: word for state in states for name, word in state.constants.items()}
         self.record = record(names, dict.fromkeys(names, 0) | constants)
         self._words = self.record.data  # A memoryview is faster to index than an array.
-        self._places = {name: place for place, name in enumerate(names)}
+        self._indices = {name: index for index, name in enumerate(names)}
 
     def update(self, words: Mapping[str, int]) -> None:
-        """Write those of the words that the kernel reads."""
+        """Set arguments by name, ignoring those that the kernel does not read."""
         for name, word in words.items():
-            if name in self._places:
-                self._words[self._places[name]] = word
+            if name in self._indices:
+                self._words[self._indices[name]] = word
 
 
 class Forward:
@@ -106,23 +106,23 @@ class Forward:
         """`size.blocks` is ignored. Raises ModelError if the cache does not fit."""
         self._blocks = blocks
         self._caches, cache_words = _kv_caches(blocks, size)
-        self._common: dict[Kind[Any], _Common] = {}
+        self._common: dict[Kind[Any], _SharedArguments] = {}
         for kind, count in Counter(each.kind for each in blocks).items():
             states = [kind.memory(size._replace(blocks=count))]
             if isinstance(kind.block, _families.Attention):
                 states.append(self._caches[kind.block.cache])
-            self._common[kind] = _Common(kind, states)
-        self._readers: dict[BlockState, list[_Common]] = {}
+            self._common[kind] = _SharedArguments(kind, states)
+        self._readers: dict[BlockState, list[_SharedArguments]] = {}
         for common in self._common.values():
             for state in common.states:
                 self._readers.setdefault(state, []).append(common)
-        self._own = []
+        self._block_records = []
         table = []
         before = Counter[Kind[Any]]()
         for each, cached in zip(blocks, cache_words):
             common = self._common[each.kind]
             own = record(common.compiled.own, {**each.words, **cached, **common.states[0].of_block(before[each.kind])})
-            self._own.append(own)
+            self._block_records.append(own)
             kernel = _address(common.compiled.library.function("block"))
             table.append([kernel, own.ctypes.data, common.record.ctypes.data])
             before[each.kind] += 1
@@ -130,7 +130,7 @@ class Forward:
         self._table_address = self._table.ctypes.data
         self._hidden = blocks[0].block.hidden
         self._width = max(kind.width for kind in self._common)
-        floats = padded(scratch_bytes(max(each.deepest for each in blocks)) // 4)
+        floats = padded(scratch_bytes(max(each.max_input_dim for each in blocks)) // 4)
         self._scratch = aligned((size.threads, floats), np.float32)
         self._allocate_rows(1)
 
@@ -182,8 +182,8 @@ def _kv_caches(blocks: Sequence[Loaded], size: Size) -> tuple[dict[_families.Cac
     for each, block in attending:
         if not block.shares_kv:
             writers.setdefault(block.cache, []).append(each.layer)
-    short = blocks[0].kind.short
-    caches = {shape: KvCache(shape, size._replace(blocks=len(layers)), short) for shape, layers in writers.items()}
+    bf16_cache = blocks[0].kind.short
+    caches = {shape: KvCache(shape, size._replace(blocks=len(layers)), bf16_cache) for shape, layers in writers.items()}
     words = {
         each: caches[block.cache].of_block(
             writers[block.cache].index(block.kv_layer if block.shares_kv else each.layer)

@@ -1,10 +1,10 @@
-"""The interface for a kind of block, and the framework in which its kernel is emitted.
+"""Base classes for generating the kernel of a model's block (attention, MLP and so on) as LLVM IR.
 
-A block's kernel is generated as LLVM IR. It normalizes the residual stream `x` into `normed`, computes in the work
-buffer `wide`, and adds the result to `x`. Each has one row per token.
+A kernel normalizes the residual stream, computes in a work buffer, and adds the result to the stream.
 
-A kernel takes two records of 64-bit words and a thread team. Its *own* record has the addresses of one block's weights
-and memory. The *common* record describes the forward pass. A kernel requests words by name, which defines the layout.
+It takes a thread pool and two records of 64-bit arguments. The per-block record has the addresses of one block's
+weights and memory, and the shared record describes the forward pass. The emitter requests arguments by name, which
+defines their layout.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from dsdpmodels.own.norms import rmsnorm
 from dsdpmodels.own.panels import GROUP, MIN_PARALLEL_ROWS, PRODUCT, padded
 
 Words = Mapping[str, int | np.ndarray]
-"""Named values for a record. An array is stored as its address."""
+"""Kernel arguments by name. An array is stored as its address."""
 MATRIX = ("product", "weights", "bytes")
-"""The record words of a matrix: the matmul function for its packing, its address and its size in bytes."""
+"""The kernel arguments of a matrix: the matmul function for its packing, its address and its size in bytes."""
 Array = tuple[ir.Value, int]
 """Rows of floats: the address of the first, and their stride."""
 B = TypeVar("B", bound=Block)
@@ -77,19 +77,19 @@ class BlockState:
     """State that all blocks of one kind keep between forward passes. This base class keeps none."""
 
     constants: Words = MappingProxyType({})
-    """The words of the common record that are the same in every forward pass."""
+    """The shared kernel arguments that are the same in every forward pass."""
 
     def of_block(self, number: int) -> Words:
-        """Return the words for the own record of this kind's block with index `number`."""
+        """Return the per-block kernel arguments of this kind's block with index `number`."""
         return {}
 
     def of_forward(self, rows: Rows) -> Words:
-        """Return the words for the common record of a forward pass."""
+        """Return the shared kernel arguments for a forward pass."""
         return {}
 
 
 class Projection(NamedTuple):
-    """A matrix that multiplies `normed`, and where its output lies in a row of `wide`."""
+    """A matrix that multiplies the normalized input, and where its output lies in a row of the work buffer."""
 
     name: str
     offset: int
@@ -107,11 +107,11 @@ class Kind(ABC, Generic[B]):
     @property
     @abstractmethod
     def width(self) -> int:
-        """Floats per row needed in the work buffer `Kernel.wide`; a multiple of 16."""
+        """Floats per row needed in the work buffer; a multiple of 16."""
 
     @property
     def projections(self) -> Sequence[Projection]:
-        """The input projections, from left to right. `Kernel.project` computes neighbors in one product."""
+        """The input projections, from left to right. Adjacent ones are fused into one matmul where possible."""
         return ()
 
     def memory(self, size: Size) -> BlockState:
@@ -150,10 +150,10 @@ class Product(NamedTuple):
         gemm, weights, size = (b.load(e.at(matrix, word)) for word in range(len(MATRIX)))
         if expert is not None:
             weights = b.add(weights, b.mul(expert[0], b.sdiv(size, i64(expert[1]))))
-        given = [source[0], i64(source[1]), self.rows, b.inttoptr(weights, i32p), i64(shape[1])]
+        args = [source[0], i64(source[1]), self.rows, b.inttoptr(weights, i32p), i64(shape[1])]
         groups = i64(padded(shape[0]) // GROUP) if groups is None else groups
-        given += [groups, out[0], i64(out[1]), i64(int(add)), self.scratch, self.team]
-        b.call(b.inttoptr(gemm, _GEMM.as_pointer()), given)
+        args += [groups, out[0], i64(out[1]), i64(int(add)), self.scratch, self.team]
+        b.call(b.inttoptr(gemm, _GEMM.as_pointer()), args)
 
 
 class Kernel(Emitter):
@@ -165,6 +165,7 @@ class Kernel(Emitter):
         self._own, self._common, self.team = self.fn.args
         self.own_names: list[str] = []
         self.common_names: list[str] = []
+        # The number of tokens and the work buffer; then the residual stream and its normalized copy.
         self.rows, self.wide = self.common("rows"), self.common("wide", f32p)
         self.x, self.normed = ((self.common(name, f32p), padded(block.hidden)) for name in ("x", "normed"))
         self.product = Product(self, self.rows, self.common("scratch", f32p), self.team)
@@ -173,7 +174,7 @@ class Kernel(Emitter):
             self.norm(self.x, "norm", self.normed)
 
     def norm(self, source: Array, weight: str, out: Array) -> None:
-        """Emit an RMSNorm of rows as wide as the residual stream, with the own word `weight`."""
+        """Emit an RMSNorm of rows as wide as the residual stream, with the per-block argument `weight`."""
         self.for_rows(self._norm, [source[0], i64(source[1]), self.own(weight), out[0], i64(out[1])], MIN_PARALLEL_ROWS)
 
     def project(self, kind: Kind[B]) -> None:
@@ -194,7 +195,7 @@ class Kernel(Emitter):
         self.for_rows(e.finish(), [first for first, _ in arrays], MIN_PARALLEL_ROWS)
 
     def output(self, matrix: str, depth: int, source: Array, bias: str = "") -> None:
-        """Emit the block's last product, and add it to the residual stream. `bias` names an own word."""
+        """Emit the block's last product, and add it to the residual stream. `bias` names a per-block argument."""
         block = self._block
         direct = not (bias or block.post_norm) and block.residual == 1
         self.product(self.matrix(matrix), (block.hidden, depth), source, self.x if direct else self.normed, add=direct)
@@ -211,20 +212,20 @@ class Kernel(Emitter):
         self.elementwise(block.hidden, lambda e, x, y: e.fma(y, e.const8(block.residual), x), self.x, self.normed)
 
     def own(self, name: str, kind: ir.Type = f32p) -> ir.Value:
-        """Load a word of the block's own record."""
+        """Load an argument from the per-block record."""
         return self._word(self._place(self._own, self.own_names, name), kind)
 
     def common(self, name: str, kind: ir.Type = i64) -> ir.Value:
-        """Load a word of the common record."""
+        """Load an argument from the shared record."""
         return self._word(self._place(self._common, self.common_names, name), kind)
 
     def matrix(self, name: str) -> ir.Value:
         """Return the address of a matrix's first record word."""
         return [self._place(self._own, self.own_names, f"{name} {word}") for word in MATRIX][0]  # noqa: RUF015
 
-    def for_rows(self, work: ir.Function, given: Sequence[ir.Value], least: int = 2) -> None:
-        """Run a `RangeEmitter` over all rows, in parallel if there are at least `least` rows."""
-        parallel_for(self, self.team, work, given, self.rows, least)
+    def for_rows(self, work: ir.Function, args: Sequence[ir.Value], min_rows: int = 2) -> None:
+        """Run a `RangeEmitter` over all rows, in parallel if there are at least `min_rows` rows."""
+        parallel_for(self, self.team, work, args, self.rows, min_rows)
 
     def _place(self, record: ir.Value, names: list[str], name: str) -> ir.Value:
         if name not in names:

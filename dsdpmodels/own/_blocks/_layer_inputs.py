@@ -24,15 +24,18 @@ class LayerInputKind(Kind[LayerInput]):
         return _LayerInputState()
 
     def emit(self, e: Kernel) -> None:
+        """Emit LLVM IR that adds out(gelu(gate(x)) * this layer's embedding) to the residual stream x."""
         inner = self.block.inner
-        wide = e.wide, self.width
-        e.product(e.matrix("gate"), (inner, self.block.hidden), e.x, wide)
-        given = e.at(e.common("layer inputs", f32p), e.b.mul(e.own("number", i64), e.b.mul(e.rows, i64(inner))))
-        e.elementwise(inner, lambda part, gate, value: part.b.fmul(gelu(part, gate), value), wide, (given, inner))
-        e.output("out", inner, wide)
+        work = e.wide, self.width
+        e.product(e.matrix("gate"), (inner, self.block.hidden), e.x, work)
+        layer_input = e.at(e.common("layer inputs", f32p), e.b.mul(e.own("number", i64), e.b.mul(e.rows, i64(inner))))
+        e.elementwise(inner, lambda emitter, gate, value: emitter.b.fmul(gelu(emitter, gate), value), work, (layer_input, inner))
+        e.output("out", inner, work)
 
 
 class _LayerInputState(BlockState):
+    """Passes the kernel its block's index, and the embeddings as [layers, tokens, inner]."""
+
     def of_block(self, number: int) -> Words:
         return {"number": number}
 
@@ -54,8 +57,8 @@ class LayerInputs:
         """Map token ids [rows] and their scaled embeddings [rows, hidden] to float32 [rows, layers, inner]."""
         inner = len(self._weight)
         shape = len(tokens), -1, inner
-        mixed = (self._projection.logits(embedded) / np.sqrt(np.float32(embedded.shape[1]))).reshape(shape)
-        self._norm(mixed.ctypes.data, inner, mixed.size // inner, self._weight.ctypes.data, mixed.ctypes.data, inner)
-        own = floats(self._table[tokens]).reshape(shape) * np.sqrt(np.float32(inner))
-        inputs: np.ndarray = (mixed + own) * np.sqrt(np.float32(0.5))
+        projected = (self._projection.logits(embedded) / np.sqrt(np.float32(embedded.shape[1]))).reshape(shape)
+        self._norm(projected.ctypes.data, inner, projected.size // inner, self._weight.ctypes.data, projected.ctypes.data, inner)
+        from_table = floats(self._table[tokens]).reshape(shape) * np.sqrt(np.float32(inner))
+        inputs: np.ndarray = (projected + from_table) * np.sqrt(np.float32(0.5))
         return inputs

@@ -46,35 +46,35 @@ def emit_hidden_layer(
     shape: tuple[int, int],
     activation: Gated,
     source: Array,
-    between: ir.Value,
+    intermediate: ir.Value,
     expert: tuple[ir.Value, int] | None = None,
     bias: ir.Value | None = None,
 ) -> Array:
-    """Emit activation(gate(source), up(source)) into the buffer `between`, and return the rows of the result.
+    """Emit activation(gate(source), up(source)) into the buffer `intermediate`, and return the rows of the result.
 
     `matrices` are gate and up, and `shape` is (inner, hidden). `bias` points to their biases, [gate | up].
     """
     inner = shape[0]
     stride = intermediate_stride(inner)
     for matrix, first in zip(matrices, (0, inner)):
-        product(matrix, shape, source, (product.e.at(between, first), stride), expert=expert)
-    return _emit_activation(product, inner, activation, between, bias)
+        product(matrix, shape, source, (product.e.at(intermediate, first), stride), expert=expert)
+    return _emit_activation(product, inner, activation, intermediate, bias)
 
 
 def _emit_activation(
-    product: Product, inner: int, activation: Gated, between: ir.Value, bias: ir.Value | None = None
+    product: Product, inner: int, activation: Gated, intermediate: ir.Value, bias: ir.Value | None = None
 ) -> Array:
     """Emit the activation of rows [gate | up], which replaces their gates."""
     stride = intermediate_stride(inner)
     e = RangeEmitter(product.e.module, product.e.module.get_unique_name("activate"), [f32p, f32p])
     with e.loop(e.first, e.last) as r, e.loop(i64(0), i64(inner), LANES) as i:
-        place = e.at(e.given[0], e.b.mul(r, i64(stride)), i)
-        values = [e.load8(e.at(place, first)) for first in (0, inner)]
+        address = e.at(e.given[0], e.b.mul(r, i64(stride)), i)
+        values = [e.load8(e.at(address, first)) for first in (0, inner)]
         if bias is not None:
             values = [e.b.fadd(value, e.load8(e.at(e.given[1], i, first))) for value, first in zip(values, (0, inner))]
-        e.store8(activation(e, *values), place)
-    parallel_for(product.e, product.team, e.finish(), [between, i64(0) if bias is None else bias], product.rows)
-    return between, stride
+        e.store8(activation(e, *values), address)
+    parallel_for(product.e, product.team, e.finish(), [intermediate, i64(0) if bias is None else bias], product.rows)
+    return intermediate, stride
 
 
 class MlpKind(Kind[Mlp]):
@@ -88,6 +88,7 @@ class MlpKind(Kind[Mlp]):
         return Projection("gate", 0, inner), Projection("up", inner, inner)
 
     def emit(self, e: Kernel) -> None:
+        """Emit the gate and up projections into the work buffer, then the activation and the down projection."""
         m = self.block
         e.project(self)
         e.output("down", m.inner, _emit_activation(e.product, m.inner, gated(m), e.wide))

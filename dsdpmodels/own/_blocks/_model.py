@@ -1,8 +1,7 @@
-"""A model of the block engine, with the interface of `Llama`.
+"""A model whose layers are composed of blocks, such as attention and an MLP, with the interface of `Llama`.
 
-Each layer is a few *blocks*, such as attention and an MLP. A machine may hold only some of the layers. A pipeline
-then calls `begin` on the first stage, `through` on the others, and `end` on the result; `forward` does it all at once.
-Each row is one token, with its position, its KV cache slot and its *path*, the slots that it attends to.
+With pipeline parallelism, a machine holds only some of the layers. The pipeline calls `begin` on the first stage,
+`through` on the others, and `end` on the result; `forward` does it all at once.
 """
 
 from __future__ import annotations
@@ -61,11 +60,12 @@ class StackModel(Llama):
         super().__init__(config, *arguments, **kwargs)
 
     def _load(self, weights: Mapping[str, Matrix], place: Place | None) -> None:
+        """Pack the weights of the layers that this machine holds, into `place` or else into memory."""
         stack = self._stack
         layers = planned(stack, weights, self.q4, self.version)
-        self.width += len(CheckpointHints._fields) * self.recurs
+        self.width += len(CheckpointHints._fields) * self.recurs  # Only with recurrent layers.
         self._gains = self._final
-        # The head is linear, so the last norm can apply the logits' scale.
+        # The head is linear, so the last norm can apply the logits' scale. Some files store norm weights minus 1.
         self._final = (self._final + np.float32(stack.centred)) * np.float32(stack.logit_scale)
         # Use the whole model's packings even for a part: they determine the cache dtype, and so the exact results.
         packings = {
@@ -73,29 +73,30 @@ class StackModel(Llama):
             if name not in plan.block.exact
         }  # fmt: skip
         self.packings = tuple(sorted(packings))
-        held = [(plan, layer) for layer in self._held for plan in layers[layer]]
-        matrices = [matrix for plan, _ in held for matrix in plan.matrices.values()]
+        local_blocks = [(plan, layer) for layer in self._held for plan in layers[layer]]
+        matrices = [matrix for plan, _ in local_blocks for matrix in plan.matrices.values()]
         place = place or InMemory(sum(packing.size_of(parts) for packing, parts in matrices))
-        self._blocks = [Loaded(plan, layer, self.short, place) for plan, layer in held]
+        self._blocks = [Loaded(plan, layer, self.short, place) for plan, layer in local_blocks]
         self.scratch = aligned((scratch_bytes(2 * self.config.hidden),), np.uint8)  # A draft head takes two rows.
         self._products = {}
         tensors = stack.layer_inputs(Tensors(weights, "", stack.centred), self.config.vocab_rows)
         self._layer_inputs = LayerInputs(self, *tensors) if tensors else None
 
     def make_room(self, slots: int, max_context: int, part: range | None = None) -> None:
-        """Allocate the cache; see `Llama`."""
+        """Allocate a cache of `slots` positions for the layers in `part` (None: all loaded ones)."""
         self.part, self.slots = part or self._held, slots
         self.max_context = min(max_context, self.config.max_positions)
         contexts = min(max(1, slots // self.max_context), MAX_CONTEXTS)
         self.trail = RecurrentCache(self._sessions or contexts) if self.recurs else None
-        grid = any(block.rope_sections for block in self._stack.blocks(Attention))
+        mrope = any(block.rope_sections for block in self._stack.blocks(Attention))
         bidirectional = any(block.bidirectional for block in self._stack.blocks(Attention))
-        self.coordinates = Coordinates(slots, grid, bidirectional) if grid or bidirectional else None
+        self.coordinates = Coordinates(slots, mrope, bidirectional) if mrope or bidirectional else None
         window = self._stack.window
         self.windows = Windows(window, slots, self._sessions) if window and self._sessions else None
         blocks = [each for each in self._blocks if each.layer in self.part]
         self._starts = np.searchsorted([each.layer for each in blocks], [*self.part, self.part.stop]).tolist()
         """The index of each layer's first block, and the number of blocks."""
+        # The blocks from this index on write to no cache.
         self._writers_end = max((n + 1 for n, each in enumerate(blocks) if each.block.cache_bytes(1)), default=0)
         self._blocks_forward = Forward(blocks, Size(0, slots, self.max_context, self.threads, self.windows))
         if (pool := self._blocks_forward.pool) is not None:
@@ -128,9 +129,9 @@ class StackModel(Llama):
 
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Embed the tokens and run this stage's layers. Each returned row has `width` floats."""
-        advice = None if self.trail is None else self.trail.advice
+        hints = None if self.trail is None else self.trail.advice
         rows = self._run_layers(tokens, positions, slots, paths)
-        return rows if self.trail is None else CheckpointHints.append_to(rows, advice)
+        return rows if self.trail is None else CheckpointHints.append_to(rows, hints)
 
     def through(
         self,

@@ -38,6 +38,7 @@ class Planned:
 
 def packing_for(stack: Architecture, parts: Parts, q4: bool, version: int, gains: Gains | None = None) -> Packing:
     """Return a matrix's packing. `q4` quantizes to four bits; otherwise precision is kept."""
+    # A pinned family keeps the weight formats that it had in release 0.6.0.
     if not stack.pinned and all(isinstance(part, Blocks) and part.kind == MXFP4 for part in parts):
         return MICROSCALED
     if not q4:
@@ -50,31 +51,31 @@ def _has_importance(stack: Architecture) -> bool:
     return stack.llama_like and not stack.pinned
 
 
-def _gains(blocks: Sequence[Block], t: Tensors) -> dict[str, Gains]:
+def _gains(blocks: Sequence[Block], tensors: Tensors) -> dict[str, Gains]:
     """Return the gains for the matrices of a Llama-like layer, by name, as `layers.plan_layers` estimates them."""
 
     def norm(number: int) -> np.ndarray:
-        return blocks[number].vectors(t)["norm"]
+        return blocks[number].vectors(tensors)["norm"]
 
     def neurons() -> np.ndarray:
-        gate, up = (row_norms(blocks[1].matrices(t)[name][0], norm(1)) for name in ("gate", "up"))
+        gate, up = (row_norms(blocks[1].matrices(tensors)[name][0], norm(1)) for name in ("gate", "up"))
         return np.multiply(gate, up)
 
     return dict.fromkeys("qkv", lambda: np.divide(norm(0), norm(1))) | {"down": neurons}
 
 
-def plan_layer(stack: Architecture, blocks: Sequence[Block], t: Tensors, q4: bool, version: int = 1) -> list[Planned]:
+def plan_layer(stack: Architecture, blocks: Sequence[Block], tensors: Tensors, q4: bool, version: int = 1) -> list[Planned]:
     """Plan a layer's blocks. Raises UnsupportedModel."""
-    gains = _gains(blocks, t)
-    found = []
+    gains = _gains(blocks, tensors)
+    plans = []
     for block in blocks:
         matrices = {}
-        for name, parts in block.matrices(t).items():
+        for name, parts in block.matrices(tensors).items():
             packing = packing_for(stack, parts, q4 and name not in block.exact, version, gains.get(name))
             check_widths(packing, {f"the width of {name} in {type(block).__name__}": parts[0].shape[1]})
             matrices[name] = packing, parts
-        found.append(Planned(block, t, matrices))
-    return found
+        plans.append(Planned(block, tensors, matrices))
+    return plans
 
 
 def planned(stack: Architecture, weights: Mapping[str, Matrix], q4: bool, version: int = 1) -> list[list[Planned]]:
@@ -85,22 +86,23 @@ def planned(stack: Architecture, weights: Mapping[str, Matrix], q4: bool, versio
     ]
 
 
-def position_bytes(stack: Architecture, part: range, element: int) -> int:
-    """Return the cache bytes per position in these layers, if a key or value element takes `element` bytes.
+def position_bytes(stack: Architecture, layer_range: range, element_bytes: int) -> int:
+    """Return the cache bytes per position in these layers, if a key or value element takes `element_bytes` bytes.
 
     A whole model's windows count per session instead. A pipeline stage keeps them for every position.
     """
-    whole = len(part) == len(stack.layers)
-    return sum(block.cache_bytes(element) for block in stack.all_blocks(part) if not (whole and block.span))
+    has_all_layers = len(layer_range) == len(stack.layers)
+    return sum(block.cache_bytes(element_bytes) for block in stack.all_blocks(layer_range) if not (has_all_layers and block.span))
 
 
-def state_bytes(stack: Architecture, part: range, element: int) -> int:
+def state_bytes(stack: Architecture, layer_range: range, element_bytes: int) -> int:
     """Return the maximum bytes of one session's recurrent states and windows in these layers."""
     total = 0
-    for block in stack.blocks(DeltaNet, part):
+    for block in stack.blocks(DeltaNet, layer_range):
         sizes = GatedDelta(block, False).sizes
+        # A checkpoint holds the state matrix and the convolution's earlier inputs, as float32.
         total += 4 * session_bytes(sizes.strips * sizes.strip + (sizes.taps - 1) * sizes.taped, sizes.taped)
-    if len(part) == len(stack.layers):
-        windowed = sum(block.cache_bytes(element) for block in stack.all_blocks() if block.span)
+    if len(layer_range) == len(stack.layers):
+        windowed = sum(block.cache_bytes(element_bytes) for block in stack.all_blocks() if block.span)
         total += windowed * rows_per_session(stack.window)
     return total

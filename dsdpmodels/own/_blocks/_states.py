@@ -1,7 +1,8 @@
-"""Assign memory to recurrent states for a forward pass: convert a `Route` to the kernel's table of steps.
+"""Assign memory to the recurrent states of a forward pass, and build the kernel's table of steps.
 
-A *step* advances the state by one token, from its parent's cache slot to its own; with a draft tree, steps branch. The
-route lists the steps, the checkpoints to start from, and those to fill in. All other states are temporary.
+Each step advances the state by one token, from its parent's cache slot to its own; with a draft tree, steps branch.
+A pass starts from checkpoints and saves new ones. All other states are temporary.
+
 An input log keeps the inputs of recent steps, for the convolution and for replaying steps from a checkpoint.
 """
 
@@ -18,8 +19,8 @@ from dsdpmodels.own.jit import aligned
 from ._kind import BlockState, Rows, Size, Words
 
 BEFORE, AFTER, ROW, WINDOW = 0, 3, 6, 7
-"""Word offsets in a step: two `Place`s, its row or -1, and from `WINDOW` on the addresses of its convolution window."""
-ALL = "all blocks"
+"""Columns of the step table: input state, output state, batch row or -1, and the convolution inputs' addresses."""
+ALL_BLOCKS = "all blocks"
 """The single key under which checkpoints and the log store all layers together, instead of one entry per layer."""
 
 
@@ -35,12 +36,12 @@ class Sizes(NamedTuple):
     """Rows in a step's convolution window, which ends with the step's own row."""
 
 
-class Place(NamedTuple):
+class StateAddress(NamedTuple):
     """A state's address and strides. A checkpoint has all strips; a temporary state has one at a time per thread."""
 
     address: int
-    by_strip: int
-    by_thread: int
+    strip_stride: int
+    thread_stride: int
 
 
 Window = tuple[np.ndarray, ...]
@@ -54,7 +55,7 @@ class States(BlockState):
     def __init__(self, sizes: Sizes, size: Size) -> None:
         self._sizes, self._blocks, self._threads = sizes, size.blocks, size.threads
         self._zeros = np.zeros(max(sizes.strip, size.blocks * sizes.taped), np.float32)
-        self._empty: tuple[Place, Window] = Place(self._zeros.ctypes.data, 0, 0), (self._zeros,) * (sizes.taps - 1)
+        self._empty: tuple[StateAddress, Window] = StateAddress(self._zeros.ctypes.data, 0, 0), (self._zeros,) * (sizes.taps - 1)
         # Each round drops one checkpoint and creates one. Reusing it saves the OS from zeroing new memory.
         self._spare: deque[np.ndarray] = deque(maxlen=1)
         self._temporary = self._prepared = np.empty(0, np.float32)
@@ -69,30 +70,30 @@ class States(BlockState):
             self._prepared = aligned((len(route.steps), sizes.taped), np.float32)
             self._temporary = aligned((len(route.steps), self._threads, sizes.strip), np.float32)
         first, each = self._temporary.ctypes.data, self._temporary.strides[0]
-        free = [Place(first + number * each, 0, sizes.strip) for number in reversed(range(len(route.steps)))]
+        free = [StateAddress(first + number * each, 0, sizes.strip) for number in reversed(range(len(route.steps)))]
         known = {
-            slot: (self._place(checkpoint.states[ALL][0]), checkpoint.states[ALL][1])
+            slot: (self._address_of(checkpoint.states[ALL_BLOCKS][0]), checkpoint.states[ALL_BLOCKS][1])
             for slot, checkpoint in route.starts.items()
         }
         last_child, table = {step.parent: step.slot for step in route.steps}, []
         # A step without a row is replayed, so its log entry is already filled.
         for slot, parent, row, log_entry in route.steps:
             if row is not None:
-                log_entry[ALL] = np.empty((self._blocks, sizes.taped), np.float32)
+                log_entry[ALL_BLOCKS] = np.empty((self._blocks, sizes.taped), np.float32)
             # A state is missing only if the first stage builds on slots that it overwrote. No row is valid then.
             before, window = known.get(parent, self._empty)
-            window = (*window, log_entry[ALL])
-            if last_child[parent] == slot and before.by_thread:
+            window = (*window, log_entry[ALL_BLOCKS])
+            if last_child[parent] == slot and before.thread_stride:
                 free.append(before)  # so that a chain reuses one buffer
             if slot in route.marks:
-                route.marks[slot].states[ALL] = (state := self._new_checkpoint()), window[1:]
-            after = self._place(state) if slot in route.marks else free.pop() if slot in last_child else free[-1]
+                route.marks[slot].states[ALL_BLOCKS] = (state := self._new_checkpoint()), window[1:]
+            after = self._address_of(state) if slot in route.marks else free.pop() if slot in last_child else free[-1]
             known[slot] = after, window[1:]
             table.append([*before, *after, -1 if row is None else row, *(each.ctypes.data for each in window)])
         return {"table": np.array(table, np.int64), "steps": len(table), "prepared": self._prepared}
 
-    def _place(self, state: np.ndarray) -> Place:
-        return Place(state.ctypes.data, self._sizes.strip, 0)
+    def _address_of(self, state: np.ndarray) -> StateAddress:
+        return StateAddress(state.ctypes.data, self._sizes.strip, 0)
 
     def _new_checkpoint(self) -> np.ndarray:
         shape = self._blocks, self._sizes.strips, self._sizes.strip

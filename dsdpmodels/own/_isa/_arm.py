@@ -1,10 +1,7 @@
 """ARM64 backends: baseline NEON, the dot product extension (Raspberry Pi 5, Apple M1), and i8mm.
 
-The methods emit LLVM IR for the integer dot products of a quantized matmul: `word_sums` for 16-bit weights, `byte_sums`
-for 8-bit, `nibble_sums` for 4-bit and `small_sums` for K-quants. Weights are stored in *panels* of eight output
-columns, a *row* holds one token's activations, and k indexes the input dimension.
-
-A register holds four 32-bit words, so an eight-column panel needs two registers, called its *sides*.
+They emit LLVM IR for the integer dot products of a quantized matmul. Weights are stored in panels of eight output
+columns, activations in one row per token, and k indexes the input dimension.
 """
 
 from __future__ import annotations
@@ -23,19 +20,20 @@ from ._portable import LINES, VECTORS, Accumulator, InstructionSet, Places, Sums
 
 i32x4, i8x8 = ir.VectorType(i32, 4), ir.VectorType(i8, 8)
 ZERO = ir.Constant(i32x4, None)
-SIDES = (0, 1)
+HALVES = (0, 1)  # A register holds four 32-bit words, so each side of an eight-column panel needs one.
 
 
 class Neon(InstructionSet):
     """Baseline NEON, using widening multiply-add by element."""
 
-    turn = 4
+    turn = 4  # Weight vectors per iteration of the 16-bit loop.
 
     def word_sums(self, e: Emitter, rows: int, panels: int) -> Accumulator:
+        """Return an accumulator for 16-bit weights and activations."""
         return _WordSums(e, rows, panels)
 
     def lookup(self, e: Emitter, table: Sequence[int], codes: ir.Value) -> ir.Value:
-        halves = (e.b.bitcast(e.lanes(range(4 * side, 4 * side + 4), codes), i8x16) for side in SIDES)
+        halves = (e.b.bitcast(e.lanes(range(4 * side, 4 * side + 4), codes), i8x16) for side in HALVES)
         found = [e.call("llvm.aarch64.neon.tbl1.v16i8", i8x16, i8x16([*table]), half) for half in halves]
         return e.b.bitcast(e.join(found), codes.type)
 
@@ -47,13 +45,13 @@ class _WordSums:
     """NEON accumulator. `add` must be called for four consecutive words in turn, since one register holds them."""
 
     def __init__(self, e: Emitter, rows: int, panels: int) -> None:
-        self._e, self._sums = e, [[[e.var(ZERO) for _ in SIDES] for _ in range(panels)] for _ in range(rows)]
+        self._e, self._sums = e, [[[e.var(ZERO) for _ in HALVES] for _ in range(panels)] for _ in range(rows)]
         self._words = cycle(range(4))
 
     def add(self, weights: Sequence[ir.Value], values: Sequence[ir.Value]) -> None:
         e, b = self._e, self._e.b
         word = next(self._words)
-        eights = [e.load8(e.at(place, -word), i16x8) for place in values]
+        eights = [e.load8(e.at(address, -word), i16x8) for address in values]
         for panel, vector in enumerate(weights):
             for k in (0, 1):
                 columns = e.lanes(range(k, 2 * LANES, 2), b.bitcast(vector, i16x16))  # compiles to `ld2`
@@ -79,12 +77,13 @@ class DotProduct(Neon):
         e.store8(b.xor(b.trunc(values, i8x8), i8x8([0 if self.unsigned else -128] * LANES)), e.at(row, 2 * number + 8))
 
     def byte_sums(self, e: Emitter, panels: Places, rows: Places, fetch: Callable[[], None]) -> Sums:
+        """Emit dot products of 8-bit weights with the high bytes, then the low bytes, of 16-bit activations."""
         b = e.b
         for _ in range(LINES):
             fetch()
 
         @cache
-        def side_of(panel: int, side: int) -> list[ir.Value]:
+        def half_sums(panel: int, side: int) -> list[ir.Value]:
             zipped = [lane + LANES * second for lane in range(4 * side, 4 * side + 4) for second in (0, 1)]
             pairs = [e.load8(e.at(panels[panel], 4 * step), i16x8) for step in range(4 * LINES)]
             fours = [e.lanes(zipped, *pairs[at : at + 2]) for at in range(0, len(pairs), 2)]
@@ -97,9 +96,10 @@ class DotProduct(Neon):
                 sums = [self._low(e, before, four, _word(e, row, step)) for before, row in zip(sums, rows)]
             return sums
 
-        return lambda row, panel: e.floats(e.join([side_of(panel, side)[row] for side in SIDES]))
+        return lambda row, panel: e.floats(e.join([half_sums(panel, side)[row] for side in HALVES]))
 
     def _low(self, e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value) -> ir.Value:
+        """Add the products with the activations' low bytes to `sums`."""
         return _dot(e, "usdot", sums, values, weights) if self.unsigned else _dot(e, "sdot", sums, weights, values)
 
     def nibble_sums(self, e: Emitter, panels: Places, rows: Places) -> Sums:
@@ -109,7 +109,7 @@ class DotProduct(Neon):
 
         def sums(row: int, panel: int) -> ir.Value:
             found = [ZERO, ZERO]
-            for side in SIDES:
+            for side in HALVES:
                 for step, four in enumerate(weights(panel, side)):
                     found[side] = _dot(e, "sdot", found[side], four, _word(e, rows[row], step))
             return e.floats(e.join(found))
@@ -118,7 +118,7 @@ class DotProduct(Neon):
 
     def small_sums(self, e: Emitter, weights: Sequence[ir.Value], row: ir.Value, largest: int) -> ir.Value:
         found = [ZERO, ZERO]
-        for side in SIDES:
+        for side in HALVES:
             for step, q in enumerate(weights):
                 columns = e.lanes(range(4 * side, 4 * side + 4), q)
                 found[side] = _dot(e, "sdot", found[side], columns, _word(e, row, step))

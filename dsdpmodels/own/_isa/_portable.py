@@ -73,14 +73,14 @@ class InstructionSet:
 
     def byte_sums(self, e: Emitter, panels: Places, rows: Places, fetch: Callable[[], None]) -> Sums:
         """Emit a block's sums for 8-bit weights and 16-bit activations. `fetch` must run once for each of `LINES`."""
-        b, whole = e.b, self.word_sums(e, len(rows), len(panels))
+        b, accumulator = e.b, self.word_sums(e, len(rows), len(panels))
         with e.loop(i64(0), i64(4 * LINES), 4) as j:
             fetch()
             line = [e.at(panel, b.mul(j, i64(LANES // 2))) for panel in panels]
             for step in range(4):
                 q = [b.sext(e.load8(e.at(at, step * LANES // 2), i8x16), i16x16) for at in line]
-                whole.add(q, [e.at(row, j, step) for row in rows])
-        return whole.floats
+                accumulator.add(q, [e.at(row, j, step) for row in rows])
+        return accumulator.floats
 
     def nibble_record(self, words: int) -> int:
         """Return the size in words, after `arrange`, of a quantized row's block of `words` words."""

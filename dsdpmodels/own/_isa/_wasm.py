@@ -3,7 +3,7 @@
 It emits LLVM IR for a matmul *tile*: a few rows of quantized activations times a few *panels*, each eight output
 columns of weights. k indexes the input dimension, and a *block* is 32 k that share their scales.
 
-A register holds four words, so a panel needs two, called its *sides*. A browser on x86 has fifteen registers and does
+A register holds four words, so each side of a panel needs one. A browser on x86 has fifteen registers and does
 not reorder instructions. So a tile processes one panel at a time, in an order that LLVM is not allowed to change.
 """
 
@@ -20,9 +20,9 @@ from dsdpmodels.own.jit import LANES, Emitter, f32, i16x8, i32, opaque
 
 from ._portable import LOW_HALVES, VECTORS, InstructionSet, Places, i8x16
 
-SIDE, SIDES = 4, (0, 1)
-i32x4, f32x4 = ir.VectorType(i32, SIDE), ir.VectorType(f32, SIDE)
-VALUES, FLOATS = 2 * VECTORS, 2
+REGISTER_WORDS, SIDES = 4, (0, 1)
+i32x4, f32x4 = ir.VectorType(i32, REGISTER_WORDS), ir.VectorType(f32, REGISTER_WORDS)
+VALUE_WORDS, FLOAT_WORDS = 2 * VECTORS, 2
 """Words in a quantized row's block: the activations, four k per word; then the block's scale and sum."""
 
 
@@ -33,7 +33,8 @@ class WebAssembly(InstructionSet):
     relaxed: bool
 
     def nibble_record(self, words: int) -> int:
-        return SIDE * (words if self.relaxed else words + VALUES)
+        """Return the size in words of a block of activations after `arrange`."""
+        return REGISTER_WORDS * (words if self.relaxed else words + VALUE_WORDS)
 
     def arrange(self, e: Emitter, record: ir.Value) -> None:
         """Broadcast each word to a whole vector, floats first, because a splat load costs V8 an extra instruction.
@@ -41,46 +42,48 @@ class WebAssembly(InstructionSet):
         When widened, a word of activations becomes two vectors: its even k, then its odd k.
         """
         b = e.b
-        *values, scale, total = (e.splat(b.load(e.at(record, word)), SIDE) for word in range(VALUES + FLOATS))
+        *values, scale, total = (e.splat(b.load(e.at(record, word)), REGISTER_WORDS) for word in range(VALUE_WORDS + FLOAT_WORDS))
         if not self.relaxed:
             pairs, eight = [b.bitcast(value, i16x8) for value in values], i16x8([8] * 8)
             values = [b.ashr(high, eight) for pair in pairs for high in (b.shl(pair, eight), pair)]
         for number, vector in enumerate([scale, total, *values]):
-            e.store8(vector, e.at(record, number * SIDE))
+            e.store8(vector, e.at(record, number * REGISTER_WORDS))
 
     def assembled(self, rows: int, panels: int) -> Callable[[Emitter, Places, Places, ir.Value], None]:
+        """Return the hand-scheduled emitter for a block of 4-bit weights, which suits every tile size."""
         return self._block
 
     def _block(self, e: Emitter, panels: Places, rows: Places, totals: ir.Value) -> None:
+        """Emit code that adds one block's scaled dot products to `totals`."""
         b = e.b
         # A browser optimizes a function once it is hot, and allocates registers best in a small one.
         e.fn.attributes.add("noinline")
         # Hide the addresses from LLVM, which would otherwise compute each separately and not use constant offsets.
-        first, record = opaque(b, rows[0]), self.nibble_record(VALUES + FLOATS)
+        first, record = opaque(b, rows[0]), self.nibble_record(VALUE_WORDS + FLOAT_WORDS)
         rows = [e.at(first, r * record) for r in range(len(rows))]
         for p, panel in enumerate(opaque(b, panel) for panel in panels):
             sums = self._sums(e, panel, rows)
-            scales = [e.load8(e.at(panel, side * SIDE), i32x4) for side in SIDES]  # see `with_short_scales`
+            scales = [e.load8(e.at(panel, side * REGISTER_WORDS), i32x4) for side in SIDES]  # see `with_short_scales`
             steps = [b.bitcast(word, f32x4) for word in scales]
-            lows = [b.bitcast(b.shl(word, i32x4([16] * SIDE)), f32x4) for word in scales]
+            lows = [b.bitcast(b.shl(word, i32x4([16] * REGISTER_WORDS)), f32x4) for word in scales]
             for r, row in enumerate(rows):
-                scale, sum_of_row = (e.load8(e.at(row, at * SIDE), f32x4) for at in range(FLOATS))
+                scale, sum_of_row = (e.load8(e.at(row, at * REGISTER_WORDS), f32x4) for at in range(FLOAT_WORDS))
                 for side in SIDES:
-                    cell = e.at(totals, (r * len(panels) + p) * LANES + side * SIDE)
+                    cell = e.at(totals, (r * len(panels) + p) * LANES + side * REGISTER_WORDS)
                     total = e.fma(lows[side], sum_of_row, e.load8(cell, f32x4))
                     e.store8(e.fma(sums[r, side], b.fmul(steps[side], scale), total), cell)
 
     def _sums(self, e: Emitter, panel: ir.Value, rows: Places) -> dict[tuple[int, int], ir.Value]:
         """Return a block's dot products by (row, side), as float32."""
-        b, vector = e.b, FLOATS
+        b, vector = e.b, FLOAT_WORDS
         sums: dict[tuple[int, int], ir.Value] = {}
         for j in range(1, VECTORS + 1):  # after the panel's scales
-            words = [e.load8(e.at(panel, j * LANES + side * SIDE), i32x4) for side in SIDES]
+            words = [e.load8(e.at(panel, j * LANES + side * REGISTER_WORDS), i32x4) for side in SIDES]
             for weights in zip(*(self._unpacked(e, word) for word in words)):
                 for r, row in enumerate(rows):
-                    values = e.load8(e.at(row, vector * SIDE), i16x8)
+                    values = e.load8(e.at(row, vector * REGISTER_WORDS), i16x8)
                     for side in SIDES:
-                        products = self._times(e, weights[side], values)
+                        products = self._multiply(e, weights[side], values)
                         sums[r, side] = _order_barrier(
                             b, b.add(sums[r, side], products) if (r, side) in sums else products
                         )
@@ -92,13 +95,13 @@ class WebAssembly(InstructionSet):
         """Unpack a side's weights for eight k, in the order of the vectors that `arrange` produces."""
         b = e.b
         if self.relaxed:
-            mask = opaque(e.entry, i32x4([LOW_HALVES] * SIDE))
-            return [b.and_(word, mask), b.and_(b.lshr(word, i32x4([4] * SIDE)), mask)]
+            mask = opaque(e.entry, i32x4([LOW_HALVES] * REGISTER_WORDS))
+            return [b.and_(word, mask), b.and_(b.lshr(word, i32x4([4] * REGISTER_WORDS)), mask)]
         mask, word = opaque(e.entry, i16x8([15] * 8)), b.bitcast(word, i16x8)
         *lower, highest = (b.lshr(word, i16x8([shift] * 8)) for shift in (0, 8, 4, 12))
         return [*(b.and_(shifted, mask) for shifted in lower), highest]
 
-    def _times(self, e: Emitter, weights: ir.Value, values: ir.Value) -> ir.Value:
+    def _multiply(self, e: Emitter, weights: ir.Value, values: ir.Value) -> ir.Value:
         """Return i16x8 products, with two adjacent lanes for each column."""
         if not self.relaxed:
             return e.b.mul(weights, values)

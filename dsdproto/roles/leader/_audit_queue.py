@@ -1,6 +1,6 @@
 """A leader's queue of pending audits and their results (SPEC.md, L-22).
 
-In an audit, a second verifier (the *judge*) recomputes the tokens that another verifier produced.
+In an audit, a second verifier recomputes the tokens that another verifier produced.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dsdproto.roles.leader.session import TargetInfo
 from dsdproto.wire.messages import Contract
 
 MAX_TOKENS = 1 << 18
-"""Maximum queued tokens, including prompts: about 10 MB. Beyond it, the parts with the highest ``draw`` are dropped."""
+"""Maximum queued tokens, including prompts: about 10 MB. Beyond it, the spans with the highest ``draw`` are dropped."""
 MAX_CONTRADICTIONS = 16
 """Number of recent contradictions that are reported individually."""
 
@@ -29,6 +29,7 @@ class Contradiction:
     said_by: bytes
     """node id of the verifier that produced the response"""
     said: int
+    """the token that it produced"""
     judged_by: bytes
     """node id of the verifier that audited it"""
     own: int
@@ -48,13 +49,15 @@ class AuditSpan:
     session: bytes
     contract: Contract
     answers: TargetInfo
+    """the target model that generated the response"""
     tokens: tuple[int, ...]
-    """response tokens up to the end of this part"""
+    """response tokens up to the end of this span"""
     start: int
     """first position to audit"""
     said_by: bytes
+    """node id of the verifier that produced the span"""
     draw: float
-    """random number from 0 to 1; when the queue is full, the parts with the smallest stay"""
+    """random number from 0 to 1; when the queue is full, the spans with the smallest stay"""
     without: frozenset[bytes] = frozenset()
     """node ids of verifiers that must not audit it"""
     doubt: Contradiction | None = None
@@ -62,7 +65,7 @@ class AuditSpan:
 
     @property
     def end(self) -> int:
-        """The position after the part's last token."""
+        """The position after the span's last token."""
         return len(self.contract.prompt) + len(self.tokens)
 
 
@@ -81,7 +84,7 @@ class Tally:
     """Audit results for one verifier."""
 
     checked: int = 0
-    """number of audited parts"""
+    """number of audited spans"""
     tokens: int = 0
     contradicted: int = 0
     """number of contradictions by another verifier in which it is unknown which one is wrong"""
@@ -98,7 +101,7 @@ class AuditQueue:
     drawn: int = 0
     """number of those that were randomly selected"""
     left_out: int = 0
-    """number of sampled parts that were dropped before a verifier had time for them"""
+    """number of sampled spans that were dropped before a verifier had time for them"""
     waiting: list[AuditSpan] = field(default_factory=list)
     running: dict[Key, RunningAudit] = field(default_factory=dict)
     """audits in progress, by channel"""
@@ -113,7 +116,7 @@ class AuditQueue:
     contradictions: deque[Contradiction] = field(default_factory=lambda: deque(maxlen=MAX_CONTRADICTIONS))
 
     def add(self, part: AuditSpan) -> None:
-        """Queue a part, and drop the lowest-priority parts if the queue is over its limit."""
+        """Queue a span, and drop the lowest-priority spans if the queue is over its limit."""
         self.waiting.append(part)
         self.waiting.sort(key=lambda each: each.draw)
         while len(self.waiting) > 1 and sum([each.end for each in self.waiting]) > MAX_TOKENS:

@@ -1,7 +1,6 @@
 """Collect verifier measurements and report how many workers the load needs (:mod:`dsdproto._scheduler.autoscaling`).
 
-``leader.needs`` holds a capacity model for each target model. A verifier handle's
-``place`` is the session's position in that verifier's queue, or 0. In a load report, ``room`` counts free sessions.
+Each target model has its own capacity estimate.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ def record_verdict(
     """Record the limits and the prefill that a verdict shows."""
     capacity, report = _capacity_model(leader, session), leader.links[verifier.key[0]].load
     if report is not None and report.room:
-        capacity.max_sessions = report.sessions + report.room
+        capacity.max_sessions = report.sessions + report.room  # Current sessions plus free capacity.
     if session.rounds == 1 and not session.view:  # After a takeover, the prompt is not new load.
         capacity.read(len(session.contract.prompt) - session.cached, now)
     capacity.max_rows = max(verifier.max_nodes + 1, verdict.rows or 0, capacity.max_rows)
@@ -50,6 +49,7 @@ def record_verdict(
 def record_queued(leader: LeaderState, session: Session, link: int) -> None:
     """Record the load of the verifier on ``link``, which is full and has queued the session."""
     assigned, report = leader.served_at(link), leader.links[link].load
+    # Sessions that are running there, and so have no place in its queue.
     admitted = [
         each for each in assigned if each.verifier is not None and each.verifier.ready and not each.verifier.place
     ]

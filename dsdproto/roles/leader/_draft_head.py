@@ -1,7 +1,6 @@
-"""Request tokens (*guesses*) from a verifier's draft head and add them to the draft trie (spec/guesses.md).
+"""Request draft tokens from a verifier's draft head and add them to the draft trie (spec/guesses.md).
 
-A draft head is a small predictor built into the target model. A ``Peer`` is the leader's record of a connected
-peer, and a ``VerifierHandle`` is that verifier's state in one session.
+A draft head is a small predictor built into the target model. Its tokens arrive in the ``guesses`` field of VERDICT.
 """
 
 from __future__ import annotations
@@ -21,19 +20,19 @@ DRAFT_HEAD_MODEL = "draft head"
 
 
 def offered(verifier: Peer, session: Session) -> int:
-    """Return the maximum number of guesses that the verifier offers for the session's target."""
+    """Return the maximum number of draft tokens that the verifier offers for the session's target."""
     if not verifier.has(Feature.GUESSES):
         return 0
     return next((offer.guesses or 0 for offer in verifier.offers(Role.VERIFIER) if offer.name == session.model), 0)
 
 
 def wanted(verifier: Peer, session: Session, seat: VerifierHandle, planner: DraftPlanner) -> int:
-    """Return the number of guesses to request in the next VERIFY."""
+    """Return the number of draft tokens to request in the next VERIFY."""
     limit = min(offered(verifier, session), seat.max_nodes)
     if not limit or not session.max_drafters or not _drafter_number(verifier, session):
         return 0
-    cost, policy = verifier.cost_of(session.model), verifier.heads.setdefault(session.model, DraftHeadStats())
-    return policy.count(planner.rounds(limit), cost.price, planner.budget)
+    cost, stats = verifier.cost_of(session.model), verifier.heads.setdefault(session.model, DraftHeadStats())
+    return stats.count(planner.rounds(limit), cost.price, planner.budget)
 
 
 def _drafter_number(verifier: Peer, session: Session) -> int:
@@ -66,27 +65,27 @@ def check(session: Session, asked: int, verdict: Verdict) -> None:
 
 
 def take(
-    verifier: Peer, session: Session, seat: VerifierHandle, tokens: tuple[int, ...], verdict: Verdict, requested: int
+    verifier: Peer, session: Session, handle: VerifierHandle, tokens: tuple[int, ...], verdict: Verdict, requested: int
 ) -> None:
-    """Score the previous guesses against a verdict's ``tokens``, and add its new guesses to the re-rooted trie."""
-    earlier, seat.guesses = seat.guesses, ()
-    policy = verifier.heads.get(session.model)
-    if policy is None:
+    """Score the previous drafts against a verdict's ``tokens``, and add its new drafts to the re-rooted trie."""
+    earlier, handle.guesses = handle.guesses, ()
+    stats = verifier.heads.get(session.model)
+    if stats is None:
         return
-    # The target's own token is as informative as a verified guess, so score the head even if no guess was verified.
-    for depth, (guess, token) in enumerate(zip(earlier, tokens)):
-        policy.observe(depth, guess.score, guess.token == token, alone=len(guess.sources) == 1)
-        if guess.token != token:
+    # The target's own token is as informative as a verified draft, so score the head even if no draft was verified.
+    for depth, (draft, token) in enumerate(zip(earlier, tokens)):
+        stats.observe(depth, draft.score, draft.token == token, alone=len(draft.sources) == 1)
+        if draft.token != token:
             break
     if not verdict.guesses:
         if requested and verdict.finish is None and not verdict.forced:
-            policy.declined()
+            stats.declined()
         return
     # Skip the first round's time, which includes the draft head's prefill.
-    if seat.round > 1 or verdict.guess_us is None:
-        policy.step.observe((verdict.guess_us or 0) / 1e6 / len(verdict.guesses))
+    if handle.round > 1 or verdict.guess_us is None:
+        stats.step.observe((verdict.guess_us or 0) / 1e6 / len(verdict.guesses))
     scores = verdict.guess_scores or bytes([UNSCORED]) * len(verdict.guesses)
-    costs, trie = [policy.acceptance.cost(score, True) for score in scores], session.trie
+    costs, trie = [stats.acceptance.cost(score, True) for score in scores], session.trie
     grafted = trie.graft(trie.position, trie.digest, verdict.guesses, None, session.heads[verifier.node_id], costs)
     nodes = [None if number is None else trie.node(number) for number in grafted.nodes]
-    seat.guesses = tuple(HeadDraft(node.token, score, node.sources) for node, score in zip(nodes, scores) if node)
+    handle.guesses = tuple(HeadDraft(node.token, score, node.sources) for node, score in zip(nodes, scores) if node)

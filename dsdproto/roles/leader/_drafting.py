@@ -1,9 +1,8 @@
 """Apply the draft planner to sessions: feed it measurements, and turn its decisions into credit (L-19, L-21).
 
-*Credit* is the number of draft tokens that a drafter may have outstanding; with none, it is paused (``rests``). A
-worker's ``key`` is (link, channel). ``LOCAL_NEAR`` is the link to the
-leader's own node. A *guest* is a user's device that drafts only for that user's sessions. A *trial* runs a drafting
-mode for a few rounds only to measure it. Targets faster than ``tuning.MIN_PASS_S`` are not planned for.
+Credit limits the draft tokens that a drafter may have outstanding, so a drafter without any is paused. The planner may
+run a drafting mode for a few trial rounds only to measure it. Targets faster than ``tuning.MIN_PASS_S`` are not
+planned for.
 """
 
 from __future__ import annotations
@@ -15,10 +14,10 @@ from dsdproto._scheduler import tuning
 from dsdproto._scheduler.drafter import by_model, update_redundancy
 from dsdproto._scheduler.forward_time import Contender
 from dsdproto._scheduler.planner import BASELINE, DraftPlanner, Mode, Option
-from dsdproto.effects import LOCAL_NEAR, Key
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK, Key
 from dsdproto.policy._draft_context import tokens_to_prefill
 from dsdproto.policy._drafter_backoff import MarginalGain
-from dsdproto.policy.lag import GIVE_UP
+from dsdproto.policy.lag import GIVE_UP as MAX_MISSED_ROUNDS
 from dsdproto.policy.windows import Adaptive
 from dsdproto.registry import Role
 from dsdproto.roles.leader._scheduling import may_assist, uncached
@@ -48,6 +47,7 @@ def restore_lag(leader: LeaderState, session: Session, drafter: DrafterHandle) -
     """Start a newly attached drafter from what was measured in earlier sessions."""
     _bind(planner_of(leader, session), session, drafter)
     drafter.lag = drafter.pairing.lag.for_next_session()
+    # Estimate the tokens that it has to prefill.
     # A drafter does not report its prefix cache, which follows the same policy as a verifier's.
     drafter.unread = session.chain.position - max([session.cached, *session.held.values()])
 
@@ -63,8 +63,8 @@ def pause_contending(leader: LeaderState, session: Session) -> None:
 
     A drafter that does not take turns drafts as if its cores were free. They are not while its node verifies for
     others, unless it was measured to leave that verifier's speed alone.
-    A guest pauses while it shares the verifier with a session that has no guest: each draft token adds a row to their
-    common forward pass. Where all have guests, all gain more than that costs.
+    A guest (a user's own device) pauses while it shares the verifier with a session that has no guest: each draft token
+    adds a row to their common forward pass. Where all have guests, all gain more than that costs.
     """
     for drafter in session.drafters.values():
         if leader.links[drafter.key[0]].does(Role.VERIFIER):
@@ -76,20 +76,23 @@ def pause_contending(leader: LeaderState, session: Session) -> None:
 
 
 def _competes(leader: LeaderState, session: Session, drafter: DrafterHandle) -> bool:
+    """Return whether a drafter would take compute from the verifier on its own node."""
     link = drafter.key[0]
     if _contender(session, drafter) is Contender.REMOTE:
         return bool(leader.links[link].served) or link in leader.probes
-    if link == LOCAL_NEAR or len(leader.links[link].served) < 2:
+    if link == LOCAL_LINK or len(leader.links[link].served) < 2:
         return False
     return planner_of(leader, session).forward.slowdown(Contender.COLOCATED) > tuning.MAX_SHARED_SLOWDOWN
 
 
 def _contender(session: Session, drafter: DrafterHandle) -> Contender:
+    """Return whether a drafter shares a node or cores with the session's verifier (COLOCATED), or not (REMOTE)."""
     colocated = session.verifier is not None and drafter.key[0] == session.verifier.key[0]
     return Contender.COLOCATED if colocated or drafter.shares_cores else Contender.REMOTE
 
 
 def _remote(session: Session) -> list[DrafterHandle]:
+    """Return the remote drafters, except those that are paused for the sake of other sessions."""
     drafters = session.drafters.values()
     return [each for each in drafters if not each.gives_way and _contender(session, each) is Contender.REMOTE]
 
@@ -102,6 +105,7 @@ def time_forward(
 ) -> None:
     """Record the duration of a forward pass whose rows were all computed. ``seconds``: since its VERIFY."""
     planner, state = planner_of(leader, session), session.drafting
+    # The drafters that ran during the pass: those that are neither paused nor limited to the gaps between passes.
     drafters = [each for each in session.drafters.values() if not each.rests and not each.takes_turns]
     running = tuple(sorted({_contender(session, each) for each in drafters}))
     # A paused drafter finishes its step first, and a verifier's first pass includes the end of the prefill.
@@ -122,17 +126,17 @@ def time_forward(
         planner.budget.earn(session.pace / planner.forward.single_row / state.sessions)
 
 
-def record_contributions(leader: LeaderState, session: Session, seat: VerifierHandle, added: Counter[int]) -> None:
+def record_contributions(leader: LeaderState, session: Session, verifier: VerifierHandle, added: Counter[int]) -> None:
     """Record what each drafter adds to the others (L-21). ``added``: tokens that it alone proposed, by its number."""
     remote = _remote(session) if planner_of(leader, session).forward.single_row >= tuning.MIN_PASS_S else []
-    active = [each for each in remote if not each.rests and each.rounds and each.lag.missed < GIVE_UP]
+    active = [each for each in remote if not each.rests and each.rounds and each.lag.missed < MAX_MISSED_ROUNDS]
     update_redundancy(
         [(each.pairing, added[each.entry.number]) for each in active if not each.pairing.redundant],
         [each.pairing for each in remote if each.pairing.redundant],
     )
     for drafter in session.drafters.values():
         drafter.costs.behind |= len(drafter.lag.unanswered) >= tuning.REPLAN_ROUNDS
-        if drafter.rests:  # Growing uncertainty is what earns it another trial.
+        if drafter.rests:  # Growing uncertainty is what earns a paused drafter another trial.
             drafter.costs.acceptance.age(0.999)
             if _contender(session, drafter) is Contender.REMOTE:
                 drafter.costs.step.age()
@@ -179,7 +183,7 @@ def plan(leader: LeaderState, session: Session) -> None:
         options = _options(session, planner)
         state.decision = planner.decide(options, left, state.sessions, explore)
         # The node's own drafter takes turns while the remote ones are prefilling, or silent.
-        waiting = state.mode is Mode.REMOTE and all(each.costs.behind for each in _working(session))
+        waiting = state.mode is Mode.REMOTE and all(each.costs.behind for each in _useful_remote(session))
         turns = [each for each in options if waiting and each.mode is Mode.TURNS]
         state.stands_in = any(planner.net_speedup(each, planner.rounds(), left) > 1.0 for each in turns)
 
@@ -187,21 +191,21 @@ def plan(leader: LeaderState, session: Session) -> None:
 def _options(session: Session, planner: DraftPlanner) -> list[Option]:
     known = planner.drafters
     # A redundant drafter stays paused in any mode, so what it might gain says nothing about the mode.
-    options = [Option(Mode.REMOTE, by_model(known, each.entry.model, each.costs)) for each in _working(session)]
+    options = [Option(Mode.REMOTE, by_model(known, each.entry.model, each.costs)) for each in _useful_remote(session)]
     for drafter in session.drafters.values():
         if _contender(session, drafter) is Contender.COLOCATED and not drafter.gives_way:
-            unread = drafter.unread if drafter.rests else 0
-            if drafter.key[0] == LOCAL_NEAR:
-                unread = tokens_to_prefill(unread)
+            uncached_tokens = drafter.unread if drafter.rests else 0
+            if drafter.key[0] == LOCAL_LINK:
+                uncached_tokens = tokens_to_prefill(uncached_tokens)
             costs = by_model(known, drafter.entry.model, drafter.costs)
             # Turns are scheduled inside a node. A fixed window is the user's own schedule.
-            if drafter.key[0] == LOCAL_NEAR and isinstance(session.window, Adaptive):
-                options.append(Option(Mode.TURNS, costs, unread))
-            options.append(Option(Mode.CONCURRENT, costs, unread))
+            if drafter.key[0] == LOCAL_LINK and isinstance(session.window, Adaptive):
+                options.append(Option(Mode.TURNS, costs, uncached_tokens))
+            options.append(Option(Mode.CONCURRENT, costs, uncached_tokens))
     return options
 
 
-def _working(session: Session) -> list[DrafterHandle]:
+def _useful_remote(session: Session) -> list[DrafterHandle]:
     return [each for each in _remote(session) if not each.pairing.redundant] or _remote(session)
 
 
@@ -212,7 +216,7 @@ def resting(leader: LeaderState, session: Session) -> bool:
 
 def takes_turns(session: Session, drafter: DrafterHandle) -> bool:
     """Return whether this drafter may run only when the leader gives it a turn, which a paused one never gets."""
-    own = drafter.key[0] == LOCAL_NEAR and _contender(session, drafter) is Contender.COLOCATED
+    own = drafter.key[0] == LOCAL_LINK and _contender(session, drafter) is Contender.COLOCATED
     return own and session.drafting.mode not in (None, Mode.CONCURRENT)
 
 

@@ -1,13 +1,11 @@
 """Switch a session to a follower, a hot standby verifier that keeps its KV cache (SPEC.md, clauses L-4, L-16, L-17).
 
-A follower is *abreast* when it is nearly caught up with the verified prefix. A *seat* is one verifier's state in one
-session: ``told`` counts the positions sent to it, ``computed`` those that it has computed, ``step`` the tokens in the
-last FOLLOW message, and ``owed`` its outstanding replies.
+A follower that has nearly caught up with the verified prefix can take over without a noticeable pause.
 """
 
 from __future__ import annotations
 
-from dsdproto.effects import LOCAL_NEAR, Send, SetTimer
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK, Send, SetTimer
 from dsdproto.prefix import short_digest
 from dsdproto.registry import Role
 from dsdproto.roles.leader.session import EVERYTHING, Session, VerifierHandle
@@ -32,12 +30,12 @@ def abreast(session: Session) -> VerifierHandle | None:
 
 
 def is_caught_up(session: Session, seat: VerifierHandle) -> bool:
-    """Return whether a follower lags so little that its first round would take hardly longer than usual."""
+    """Return whether follower ``seat`` lags so little that its first round would take hardly longer than usual."""
     return seat.ready and session.chain.position - seat.computed <= MAX_STANDBY_LAG
 
 
 def _best(session: Session) -> VerifierHandle | None:
-    return max(session.followers.values(), key=lambda seat: (seat.ready, seat.computed), default=None)
+    return max(session.followers.values(), key=lambda handle: (handle.ready, handle.computed), default=None)
 
 
 def is_close(session: Session, seat: VerifierHandle) -> bool:
@@ -45,12 +43,13 @@ def is_close(session: Session, seat: VerifierHandle) -> bool:
     lag must be tiny or no longer shrinking.
     """
     lag = session.chain.position - seat.computed
+    # No reply is outstanding. The lag has stopped shrinking if it is at least the size of the last FOLLOW.
     return not seat.owed and is_caught_up(session, seat) and (lag <= MAX_SWITCH_LAG or lag >= seat.step > 0)
 
 
 def is_draining(leader: LeaderState, link: int) -> bool:
     """Return whether the verifier on ``link`` is draining while this leader keeps running."""
-    return link != LOCAL_NEAR and leader.links[link].leaves
+    return link != LOCAL_LINK and leader.links[link].leaves
 
 
 def failover_timeout(leader: LeaderState, session: Session, link: int) -> float | None:
@@ -86,6 +85,7 @@ def promote_follower(leader: LeaderState, session: Session, now: float, seat: Ve
     forget(leader, session, seat)
     session.verifier, leader.seats[seat.key] = seat, ChannelOwner(Role.VERIFIER, session)
     leader.links[seat.key[0]].served[session.id] = session
+    # Mark it as newly promoted: no FOLLOWED is outstanding, and it is no longer a migration's destination.
     seat.since, seat.owed, seat.followed, seat.reads = now, 0, True, False
     session.verified_at = now
     leader.changeovers += 1
@@ -95,9 +95,9 @@ def promote_follower(leader: LeaderState, session: Session, now: float, seat: Ve
 
 def move(leader: LeaderState, session: Session, now: float) -> None:
     """Switch to a follower between two rounds, if the verifier is draining and a follower is ready (L-17)."""
-    seat, best = session.verifier, abreast(session)
-    if seat is not None and is_draining(leader, seat.key[0]) and best is not None and is_close(session, best):
-        leave(leader, session, seat, now)
+    handle, best = session.verifier, abreast(session)
+    if handle is not None and is_draining(leader, handle.key[0]) and best is not None and is_close(session, best):
+        leave(leader, session, handle, now)
 
 
 def leave(
@@ -149,11 +149,11 @@ def forget(leader: LeaderState, session: Session, seat: VerifierHandle) -> None:
 
 def make_way(leader: LeaderState, session: Session, link: int) -> None:
     """Release the session's follower on ``link``, because the session is about to be assigned to that verifier."""
-    for seat in [seat for key, seat in session.followers.items() if key[0] == link]:
-        dismiss(leader, session, seat)
+    for handle in [handle for key, handle in session.followers.items() if key[0] == link]:
+        dismiss(leader, session, handle)
 
 
 def release_all(leader: LeaderState, session: Session) -> None:
     """Release all followers of a session (clause L-13)."""
-    for seat in list(session.followers.values()):
-        dismiss(leader, session, seat)
+    for handle in list(session.followers.values()):
+        dismiss(leader, session, handle)

@@ -1,19 +1,16 @@
 """Followers: hot standby verifiers that keep a session's KV cache up to date (SPEC.md, clauses L-15 to L-18).
 
-This module selects followers, sends them verified tokens and handles their replies. *Abreast* means caught up::
+This module selects followers, sends them verified tokens and handles their replies::
 
-    ALONE --ASSIGN follow 1--> WARMING --FOLLOWED--> ABREAST <--FOLLOW, FOLLOWED--+
+    NONE ---ASSIGN follow 1--> WARMING --FOLLOWED--> IN SYNC <--FOLLOW, FOLLOWED--+
       ^                           |                     |  '----------------------+
       |  refused, lost            +---------------------+--- the verifier is lost, silent, full or draining:
       +---------------------------+                          FOLLOW with the rest, then VERIFY immediately
-
-A *seat* is one verifier's state in one session: ``told`` counts the positions sent to it, ``owed`` its outstanding
-FOLLOWED replies, and ``reads`` marks the destination of a migration while it prefills.
 """
 
 from __future__ import annotations
 
-from dsdproto.effects import LOCAL_NEAR, Send, SetTimer
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK, Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.policy._followers import FollowerCandidate
 from dsdproto.registry import ErrorCode, Feature, Role
@@ -56,9 +53,9 @@ RETRY_AFTER_S = 10.0
 
 def update_followers(leader: LeaderState, session: Session, now: float) -> None:
     """Send newly verified tokens to the followers, and add a follower if one is worthwhile."""
-    wanted = _wanted(leader, session)
-    for seat in list(session.followers.values()):
-        _send_follow(leader, session, seat, now)
+    wanted = _desired_count(leader, session)
+    for handle in list(session.followers.values()):
+        _send_follow(leader, session, handle, now)
     if len(session.followers) < wanted:
         link = find(leader, session, now)
         if link is not None:
@@ -69,6 +66,7 @@ def update_followers(leader: LeaderState, session: Session, now: float) -> None:
 
 def _hand_over(leader: LeaderState, session: Session, now: float) -> None:
     """Migrate a session off a draining verifier to a busy one, if no verifier has spare time to follow it."""
+    # Nothing to do if the session is already migrating, or a follower has caught up.
     if session.moves_to is not None or abreast(session) is not None:
         return
     max_busy = leader.config.following.most_busy
@@ -89,27 +87,29 @@ def begin(leader: LeaderState, session: Session, link: int, now: float, moving: 
     """
     key = (link, leader.open_channel(link))
     sources = sources_of(session, leader.links, link)
-    seat = VerifierHandle(key, now, told=session.chain.position, told_at=now, owed=int(not moving), reads=moving)
-    session.followers[key], leader.seats[key] = seat, ChannelOwner(Role.VERIFIER, session)
+    # ASSIGN carries the whole prefix. A follower owes one FOLLOWED for it; a migration's destination only prefills.
+    handle = VerifierHandle(key, now, told=session.chain.position, told_at=now, owed=int(not moving), reads=moving)
+    session.followers[key], leader.seats[key] = handle, ChannelOwner(Role.VERIFIER, session)
     assist = leader.links[link].has(Feature.ASSIST)
     retention_s = session.retention_for(leader.links[link].up.features)
     leader.out.append(Send(*key, build_assign(session, now, None if moving else 1, sources, assist, retention_s)))
 
 
-def _wanted(leader: LeaderState, session: Session) -> int:
+def _desired_count(leader: LeaderState, session: Session) -> int:
     """Return the number of followers that the session should have now."""
-    seat = session.verifier
-    if seat is None or not seat.ready or not session.opened or session.finish is not None:
+    handle = session.verifier
+    if handle is None or not handle.ready or not session.opened or session.finish is not None:
         return 0
-    if is_draining(leader, seat.key[0]):
+    if is_draining(leader, handle.key[0]):
         return max(session.max_followers, 1)
     if session.moves_to is not None:
         return len(session.followers)
-    cost = leader.links[seat.key[0]].cost
+    cost = leader.links[handle.key[0]].cost
     if not session.max_followers or cost is None:
         return 0
-    if seat.key[0] == LOCAL_NEAR and session.ballot is None:
+    if handle.key[0] == LOCAL_LINK and session.ballot is None:
         return 0  # A `solo` session fails with its leader's node, so a standby for the local verifier is useless.
+    # Followers are worthwhile only if prefilling the session again would take long.
     return session.max_followers if leader.config.following.pays(cost.reading(session.chain.position)) else 0
 
 
@@ -127,7 +127,7 @@ def find(leader: LeaderState, session: Session, now: float, moving: bool = False
             links = [link for link in links if not is_too_busy_to_follow(leader, session, link)]
     at = leader.links[session.verifier.key[0]].up.place
     others = [leader.links[link] for link in links]
-    places = [
+    candidates = [
         FollowerCandidate(_load_fraction(each.load, moving), together=each.up.place == at and not moving)
         for each in others
     ]
@@ -135,21 +135,21 @@ def find(leader: LeaderState, session: Session, now: float, moving: bool = False
     for link in links:
         if link in followers or (leader.links[link].node_id == next_leader and not moving):
             return link
-    chosen = leader.config.following.choose(places, int.from_bytes(session.id[6:14], "big"))
+    chosen = leader.config.following.choose(candidates, int.from_bytes(session.id[6:14], "big"))
     return None if chosen is None else links[chosen]
 
 
 def destinations(leader: LeaderState, session: Session, now: float) -> list[int]:
     """Return the links of the other verifiers that could continue the session."""
     assert session.verifier is not None and session.answers is not None
-    taken = {session.verifier.key[0]} | session.failed_verifiers | session.doubted_verifiers
-    taken |= {link for link, at in session.full_verifiers.items() if now < at + RETRY_AFTER_S}
+    excluded = {session.verifier.key[0]} | session.failed_verifiers | session.doubted_verifiers
+    excluded |= {link for link, at in session.full_verifiers.items() if now < at + RETRY_AFTER_S}
     here = session.verifier.max_context
     # Any verifier is better than one that is about to leave.
     needed = 0 if is_draining(leader, session.verifier.key[0]) else min(here, last_position(session))
     links = []
     for link, each in leader.verifiers.items():
-        if link in taken or not each.has(Feature.FOLLOWERS):
+        if link in excluded or not each.has(Feature.FOLLOWERS):
             continue
         if each.leaves or (each.load is not None and not each.load.room):
             continue
@@ -243,18 +243,18 @@ def from_follower(leader: LeaderState, session: Session, seat: VerifierHandle, m
             raise unexpected(message, "V-1", "a follower")
 
 
-def _contradicted(leader: LeaderState, session: Session, seat: VerifierHandle, at: int) -> None:
+def _contradicted(leader: LeaderState, session: Session, handle: VerifierHandle, at: int) -> None:
     """Warn that two verifiers with the same numeric profile disagree, and release the follower (clause L-18)."""
     assert session.answers is not None
-    seats = [each for each in (session.verifier, seat) if each is not None]
+    seats = [each for each in (session.verifier, handle) if each is not None]
     names = [leader.links[each.key[0]].node_id.hex()[:8] for each in seats]
     text = (
         f"{' and '.join(names)} compute different tokens at position {at}; both claim to run "
         f"{session.answers.model!r} with the same numeric profile, so one of them is faulty"
     )
     leader.note(text, session.id)
-    session.doubted_verifiers.add(seat.key[0])
-    dismiss(leader, session, seat)
+    session.doubted_verifiers.add(handle.key[0])
+    dismiss(leader, session, handle)
 
 
 def gone(leader: LeaderState, session: Session, seat: VerifierHandle, code: int | None, now: float) -> None:
@@ -285,7 +285,7 @@ def on_capacity(leader: LeaderState, link: int, load: Capacity, now: float) -> N
     peer.load = load
     own = len(peer.served) + arriving + (link in leader.probes and not peer.has(Feature.PROBES))
     peer.foreign_sessions = max(load.sessions - own, 0)
-    here = [(key, seat.session) for key, seat in leader.seats_at(link) if key in seat.session.followers]
+    here = [(key, handle.session) for key, handle in leader.seats_at(link) if key in handle.session.followers]
     if load.leaving_ms is None:  # A migrating session expects its destination to be busy.
         here = [(key, session) for key, session in here if session.moves_to != link]
     busy = (load.busy or 0) > FULL_UTILIZATION * leader.config.following.most_busy

@@ -21,27 +21,30 @@ def compare(
 ) -> None:
     """Update the speed that status reports with a round that yielded ``tokens`` tokens from ``drafts`` drafts.
 
+    :param seat: the session's verifier.
     :param waited: seconds that the request was queued, which do not count.
     """
+    # Skip rounds in which the user's own device was drafting.
     if session.guest_seat is not None and not session.guest_seat.gives_way:
         return
     verifier = leader.links[seat.key[0]]
     planner = session.drafting.planner
-    pace = verifier.pace = verifier.pace or Pace()
+    speed = verifier.pace = verifier.pace or Pace()
     shared = session.drafting.sessions > 1
     if planner is None or planner.forward.single_row < tuning.MIN_PASS_S or seat.round == 1 or shared:
         return
     token_s = planner.forward.single_row + planner.overhead
     gain = planner.gain
     if session.drafters:
-        seconds = max(session.pace - waited, 0.0)
+        seconds = max(session.pace - waited, 0.0)  # Time since the previous verdict.
         gain.observe(tokens, token_s, seconds)
-        pace.resting = session.drafting.mode is Mode.NONE
-        pace.drafted = Mean(gain.seconds / gain.rounds, gain.tokens / gain.rounds, round(gain.rounds))
+        speed.resting = session.drafting.mode is Mode.NONE  # All drafters are paused.
+        speed.drafted = Mean(gain.seconds / gain.rounds, gain.tokens / gain.rounds, round(gain.rounds))
         active = [each for each in session.drafters.values() if not each.rests]
         # While the verifier's own drafter stands in for a remote one, the round is its work.
         for drafter in [each for each in active if each.key[0] == seat.key[0] or each.takes_turns] or active:
             drafter.pairing.gain.observe(tokens, token_s, seconds)
+        # Decide whether each remote drafter improves on what the verifier achieves by itself.
         for drafter in [each for each in session.drafters.values() if each.key[0] != seat.key[0]]:
             pairing = drafter.pairing
             pairing.added = pairing.added.updated(
@@ -54,7 +57,7 @@ def compare(
                 if expected < gain.speedup - 2.0 * gain.error or gain.finding is Finding.NO_GAIN:
                     pairing.added = Finding.NO_GAIN
     # Both speeds cover the same rounds, so a change of load or context length does not look like a gain.
-    pace.alone = Mean(gain.alone_s / gain.tokens if gain.tokens else token_s, 1.0, planner.forward.passes)
+    speed.alone = Mean(gain.alone_s / gain.tokens if gain.tokens else token_s, 1.0, planner.forward.passes)
 
 
 def speedup_over_local_drafts(

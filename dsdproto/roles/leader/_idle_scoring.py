@@ -1,14 +1,13 @@
 """Measure the node's own paused drafter on the last response, while the leader is idle.
 
 The response is replayed to the drafter token by token, on a channel of the local link. That costs no forward pass of
-the target, and a new session cancels it. Each proposed token is one *trial* for the drafter's acceptance rate.
-``LOCAL_NEAR`` is the local link, and a drafter that ``rests`` is paused.
+the target, and a new session cancels it. Each proposed token is one sample of the drafter's acceptance rate.
 """
 
 from __future__ import annotations
 
 from dsdproto._scheduler import tuning
-from dsdproto.effects import LOCAL_NEAR, CancelTimer, Send, SetTimer
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK, CancelTimer, Send, SetTimer
 from dsdproto.registry import DetachReason, Role
 from dsdproto.roles.leader.session import Session
 from dsdproto.roles.leader.state import LeaderState, Replay
@@ -19,16 +18,16 @@ TIMER = ("replay", b"")
 
 def enqueue(leader: LeaderState, session: Session, now: float) -> None:
     """Schedule a replay of a finished response, if the node's own drafter was paused."""
-    own = next((each for each in session.drafters.values() if each.key[0] == LOCAL_NEAR), None)
-    if own is None or not own.rests or session.guest is not None or len(leader.sessions) > 1:
+    drafter = next((each for each in session.drafters.values() if each.key[0] == LOCAL_LINK), None)
+    if drafter is None or not drafter.rests or session.guest is not None or len(leader.sessions) > 1:
         return
-    if own.costs.replayed and own.costs.acceptance.trials >= tuning.REPLAY_TRIALS:
+    if drafter.costs.replayed and drafter.costs.acceptance.trials >= tuning.REPLAY_TRIALS:
         return
     tokens = session.committed[: tuning.MAX_REPLAY_TOKENS]
     if len(tokens) >= tuning.MIN_REPLAY_TOKENS and len(session.contract.prompt) <= tuning.MAX_REPLAY_PROMPT:
         cancel(leader)
         attach = Attach(session=session.id, contract=session.contract, committed=(), credit=1, window=1, width=1)
-        leader.replay = Replay(attach, tokens, own.entry.model, own.costs)
+        leader.replay = Replay(attach, tokens, drafter.entry.model, drafter.costs)
         leader.out.append(SetTimer(TIMER, now + tuning.IDLE_DELAY_S))
 
 
@@ -43,13 +42,13 @@ def cancel(leader: LeaderState) -> None:
 
 def timer_fired(leader: LeaderState, now: float) -> None:
     """Start the replay, or give up on a drafter that has stopped proposing."""
-    replay, node = leader.replay, leader.links[LOCAL_NEAR]
+    replay, node = leader.replay, leader.links[LOCAL_LINK]
     # The verifier's last report may still count the session that has just ended.
     busy = leader.sessions or (node.load is not None and node.load.sessions > 1)
     if replay is None or replay.key is not None or busy or not node.offers(Role.DRAFTER):
         cancel(leader)
         return
-    replay.key = LOCAL_NEAR, leader.open_channel(LOCAL_NEAR)
+    replay.key = LOCAL_LINK, leader.open_channel(LOCAL_LINK)
     leader.out += [Send(*replay.key, replay.attach), SetTimer(TIMER, now + tuning.REPLAY_TIMEOUT_S)]
 
 

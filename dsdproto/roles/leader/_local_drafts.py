@@ -1,8 +1,7 @@
 """Drafts from the leader's own node: its draft model, one step at a time between forward passes, or n-gram lookup.
 
-A drafter that shares cores with the target may take *turns*: the leader requests a draft step, and verifies only when
-another step would not pay. A drafter that ``rests`` is paused, and
-``unread`` counts the tokens that it has yet to prefill. ``LOCAL_NEAR`` is the link to the leader's own node.
+A drafter that shares cores with the target may take turns with it: the leader requests a draft step, and verifies only
+when another step would cost more time than it saves.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from dsdproto._scheduler import tuning
 from dsdproto._scheduler.lookup import Lookup
 from dsdproto._scheduler.planner import BASELINE, Mode
 from dsdproto._scheduler.speedup import round_value, value_after_drafting
-from dsdproto.effects import LOCAL_NEAR, Tell
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK, Tell
 from dsdproto.policy._draft_context import tokens_to_prefill
 from dsdproto.registry import Role
 from dsdproto.roles._turns import Turn
@@ -29,6 +28,7 @@ LOOKUP_MODEL = "ngram"
 def schedule(leader: LeaderState, session: Session, drafter: DrafterHandle) -> None:
     """Tell the node's own drafter whether it runs freely or waits for its turns, if that has changed."""
     if drafter.takes_turns != takes_turns(session, drafter):
+        # Unless it was paused, an earlier step may still be running.
         drafter.takes_turns, drafter.step, drafter.busy = not drafter.takes_turns, None, not drafter.rests
         leader.out.append(Tell(Role.DRAFTER, Turn(drafter.key[1], 0 if drafter.takes_turns else None)))
 
@@ -76,15 +76,15 @@ def _nodes_worth_expanding(session: Session, verifier: VerifierHandle, drafter: 
 
 def turn_done(leader: LeaderState, channel: int, now: float) -> None:
     """Time the step that has just ended, and let its session continue."""
-    owner = leader.seats.get((LOCAL_NEAR, channel))
-    drafter = None if owner is None else owner.session.drafters.get((LOCAL_NEAR, channel))
+    owner = leader.seats.get((LOCAL_LINK, channel))
+    drafter = None if owner is None else owner.session.drafters.get((LOCAL_LINK, channel))
     if owner is None or drafter is None or drafter.step is None:
         return
     costs, seconds = drafter.costs, now - drafter.step.started
     if drafter.sent == drafter.step.sent:
         drafter.exhausted_at = owner.session.chain.position
     if owner.session.drafting.sessions == 1 and not drafter.busy:
-        if drafter.unread > tuning.MIN_PREFILL_TOKENS:
+        if drafter.unread > tuning.MIN_PREFILL_TOKENS:  # The step included a prefill of that many tokens.
             costs.prefill.observe(max(seconds - costs.step.seconds, 0.0) / tokens_to_prefill(drafter.unread))
         elif seconds:
             costs.step.observe(seconds)
@@ -102,7 +102,7 @@ def look_up(leader: LeaderState, session: Session) -> None:
     if decision.speedup >= tuning.MIN_MODEL_SPEEDUP:
         return
     if state.lookup is None:
-        own = next((each for each in session.drafters.values() if each.key[0] == LOCAL_NEAR), None)
+        own = next((each for each in session.drafters.values() if each.key[0] == LOCAL_LINK), None)
         if own is None or len(session.entries) >= MAX_DRAFTER_NUMBER:
             return
         number = len(session.entries) + 1

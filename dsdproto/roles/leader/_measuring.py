@@ -1,14 +1,13 @@
 """Measure drafters from normal traffic. Drafts are scored against the output, even if they were never verified.
 
-``drafter.costs`` collects the acceptance rate and step time for the planner.
-ADVANCE tells a drafter the newly verified tokens, which the leader keeps in ``session.chain``.
+The draft planner uses the resulting acceptance rates and step times.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dsdproto.effects import LOCAL_NEAR
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
 from dsdproto.roles.leader.session import DrafterHandle, Session
 from dsdproto.wire.messages import Propose
 
@@ -21,13 +20,13 @@ def record_proposal(
         drafter.busy = False
     if session.rounds and message.position >= session.chain.position:
         drafter.costs.behind = False
-    if not session.chain.names(message.position, message.base):
+    if not session.chain.names(message.position, message.base):  # It does not extend a verified prefix.
         return
     if message.position < session.chain.position:
         drafter.costs.acceptance.observe(message.tokens[0] == session.chain.tokens_from(message.position)[0])
     # `sent_at` is when the ADVANCE was sent. The delay is not a step time if it includes a prefill (`reading`).
     sent_at = drafter.lag.unanswered.get(message.position)
-    timed_by_turns = drafter.takes_turns or (drafter.key[0] == LOCAL_NEAR and drafter.costs.step.samples)
+    timed_by_turns = drafter.takes_turns or (drafter.key[0] == LOCAL_LINK and drafter.costs.step.samples)
     if (
         sent_at is not None
         and not drafter.lag.reading
@@ -44,26 +43,26 @@ def score_drafts(session: Session, tokens: Sequence[int]) -> None:
     """Score each drafter's drafts against newly verified tokens. Call it before the trie moves its root."""
     # `drafter.known` maps the trie nodes that a drafter proposed to (its node number, score, whether first choice).
     for drafter in session.drafters.values():
-        children, unread = session.trie.children(None), len(tokens)
+        children, undrafted = session.trie.children(None), len(tokens)
         rejected = False
         for token in tokens:
-            own = [node for node in children.values() if node.id in drafter.known]
-            if not own:
+            proposed = [node for node in children.values() if node.id in drafter.known]
+            if not proposed:
                 break
-            unread -= 1
+            undrafted -= 1
             # Drafts that were not verified count too, or a score that once looked poor would never be corrected.
-            for node in own:
+            for node in proposed:
                 _, score, first = drafter.known[node.id]
                 drafter.acceptance.observe(score, node.token == token, first)
-            right = [node.token == token for node in sorted(own, key=lambda node: drafter.known[node.id][0])]
-            drafter.costs.acceptance.observe(right[0])
-            if not right[0]:
+            correct = [node.token == token for node in sorted(proposed, key=lambda node: drafter.known[node.id][0])]
+            drafter.costs.acceptance.observe(correct[0])
+            if not correct[0]:
                 rejected = True
-                drafter.costs.second.observe(any(right[1:2]))
+                drafter.costs.second.observe(any(correct[1:2]))
             children = children[token].children if token in children else {}
-        if unread < len(tokens) and not rejected:
+        if undrafted < len(tokens) and not rejected:
             drafter.continues_at = session.chain.position + len(tokens)
         if rejected and not drafter.rests and not drafter.takes_turns:
             drafter.costs.prepared.observe(any(node.id in drafter.known for node in children.values()))
         # A drafter that is paused or waits for its turn will have to prefill the tokens that it did not draft.
-        drafter.unread = drafter.unread + unread if drafter.rests or drafter.takes_turns else 0
+        drafter.unread = drafter.unread + undrafted if drafter.rests or drafter.takes_turns else 0

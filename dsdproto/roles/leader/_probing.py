@@ -15,7 +15,7 @@ from dsdproto._scheduler import tuning
 from dsdproto._scheduler.estimates import Duration
 from dsdproto._scheduler.planner import DraftPlanner
 from dsdproto._scheduler.verifier import probe_interval
-from dsdproto.effects import LOCAL_NEAR, Key, Send
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK, Key, Send
 from dsdproto.prefix import short_digest
 from dsdproto.registry import SESSION_ID_BYTES, Feature, Role
 from dsdproto.roles.leader.session import Session
@@ -46,9 +46,10 @@ def start_due(leader: LeaderState, links: Sequence[int], now: float) -> bool:
 
 
 def _is_due(leader: LeaderState, link: int, model: str, now: float) -> bool:
+    """Return whether a verifier is idle, and its measurements are missing or old enough for a probe."""
     peer = leader.links[link]
-    full = peer.leaves or (peer.load is not None and not peer.load.room)
-    if now < peer.probe_after or full or (link == LOCAL_NEAR and leader.replay is not None):
+    full = peer.leaves or (peer.load is not None and not peer.load.room)  # Draining, or without free capacity.
+    if now < peer.probe_after or full or (link == LOCAL_LINK and leader.replay is not None):
         return False
     planner = leader.planner_at(link, model)
     new = not planner.knows_prefill and peer.probed_s == inf
@@ -68,6 +69,7 @@ def _is_due(leader: LeaderState, link: int, model: str, now: float) -> bool:
 
 
 def _has_earned_probes(leader: LeaderState, model: str) -> bool:
+    """Return whether the model's forward passes have taken long enough in total to justify probing."""
     known = [each.forward for (_, target), each in leader.planners.items() if target == model]
     spent_s = sum([each.passes * each.single_row for each in known if each.single_row >= tuning.MIN_PASS_S])
     return spent_s > tuning.PROBE_INTERVAL_S
@@ -86,7 +88,7 @@ def _start(leader: LeaderState, link: int, offer: ModelOffer, now: float) -> Non
         (0,), sum(rows) + 1, (offer.vocabulary_size, offer.vocabulary_digest), model=offer.name
     )
     key = link, leader.open_channel(link)
-    seed = leader.config.secret + leader.links[LOCAL_NEAR].node_id + repr((key, now)).encode()
+    seed = leader.config.secret + leader.links[LOCAL_LINK].node_id + repr((key, now)).encode()
     leader.probes[link] = Probe(key, contract, chain_of(contract), planner, rows, now)
     marked = 1 if leader.links[link].has(Feature.PROBES) else None
     assign = Assign(session=sha256(seed).digest()[:SESSION_ID_BYTES], contract=contract, committed=(), probe=marked)
@@ -145,7 +147,7 @@ def _send_verify(leader: LeaderState, probe: Probe, now: float) -> None:
 def _finish(leader: LeaderState, link: int, probed: DraftPlanner) -> None:
     peer = leader.links[link]
     # If the machine is clearly faster now, its drafter's step time is out of date too, and a paused one has no steps.
-    if link != LOCAL_NEAR and tuning.RECOVERY_FACTOR * probed.forward.without_context < peer.probed_s:
+    if link != LOCAL_LINK and tuning.RECOVERY_FACTOR * probed.forward.without_context < peer.probed_s:
         for (node, _), costs in probed.drafters.items():
             if node == peer.node_id:
                 costs.step = Duration()

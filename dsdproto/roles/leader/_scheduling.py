@@ -1,7 +1,6 @@
 """Describe verifiers and sessions to the scheduler, and route sessions by its completion times.
 
 `dsdp up` names the verifiers to schedule (``leader.preferred``). Otherwise all are, unless a router is configured.
-``session.held`` gives the prompt positions that each verifier had cached when the session opened.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from dsdproto._scheduler.completion import Response, Route, choose_route
 from dsdproto._scheduler.drafter import DrafterEstimate, by_model
 from dsdproto._scheduler.estimates import Finding
 from dsdproto._scheduler.planner import DraftPlanner, Mode, Option
-from dsdproto.effects import LOCAL_NEAR
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
 from dsdproto.policy.batching import PREFILL_CHUNK
 from dsdproto.registry import Feature, Role
 from dsdproto.roles.leader.config import _Scheduled
@@ -84,21 +83,22 @@ def uncached(leader: LeaderState, session: Session, link: int) -> int:
     for handle in (session.verifier, *session.followers.values()):
         if handle is not None and handle.key[0] == link and handle.ready:
             return max(session.chain.position - handle.computed, 0)
+    # Subtract the prefix that the verifier had cached when the session opened.
     return session.chain.position - session.held.get(leader.links[link].node_id, 0)
 
 
 def _draft_options(leader: LeaderState, session: Session, verifier: int, planner: DraftPlanner) -> list[Option]:
     """Return the drafts that a session would have on a verifier."""
     options = []
-    for link, neighbour in leader.links.items() if session.max_drafters else ():
-        offers = neighbour.offers(Role.DRAFTER)
-        if not offers or neighbour.up.guest or offers[0].vocabulary_digest != session.contract.vocabulary_digest:
+    for link, peer in leader.links.items() if session.max_drafters else ():
+        offers = peer.offers(Role.DRAFTER)
+        if not offers or peer.up.guest or offers[0].vocabulary_digest != session.contract.vocabulary_digest:
             continue
-        name = neighbour.drafts_with or offers[0].name
-        costs = by_model(planner.drafters, name, planner.drafters.get((neighbour.node_id, name)) or DrafterEstimate())
+        name = peer.drafts_with or offers[0].name
+        costs = by_model(planner.drafters, name, planner.drafters.get((peer.node_id, name)) or DrafterEstimate())
         if link == verifier:
-            options.append(Option(Mode.TURNS if link == LOCAL_NEAR else Mode.CONCURRENT, costs))
-        elif neighbour.served.keys() <= {session.id} and (costs.step.samples or link == LOCAL_NEAR):
+            options.append(Option(Mode.TURNS if link == LOCAL_LINK else Mode.CONCURRENT, costs))
+        elif peer.served.keys() <= {session.id} and (costs.step.samples or link == LOCAL_LINK):
             options.append(Option(Mode.REMOTE, costs))
     return options
 

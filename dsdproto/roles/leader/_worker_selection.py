@@ -1,7 +1,6 @@
 """Select a session's verifier and drafters, and validate the verifier's ASSIGNED (SPEC.md, "Leader").
 
-A ``Peer`` is a connected peer. ``TargetInfo`` identifies a target: its model name and *numeric profile*, a digest of
-everything that determines its exact logits. ``session.answers`` is the target that the session began with.
+A target is identified by its model name and numeric profile, a digest of everything that determines its exact logits.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping, Set
 from typing import NamedTuple
 
 from dsdproto._images import check_images
-from dsdproto.effects import LOCAL_NEAR
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
 from dsdproto.errors import PeerError
 from dsdproto.policy.routing import Candidate, ShortestQueue
 from dsdproto.policy.transfer import TransferPolicy
@@ -38,6 +37,7 @@ class _Eligible(NamedTuple):
     """whether it has another profile, is too short for the prefix, and is draining or contradicted"""
     link: int
     answers: TargetInfo
+    """the offered target"""
     context: int
 
 
@@ -57,7 +57,7 @@ def choose_verifier(
     """
     contract = session.contract
     refusal = PeerError(ErrorCode.MODEL_UNAVAILABLE, "L-3", "no verifier is connected to this leader")
-    lacking: PeerError | None = None  # Error from a verifier that has the model, which is the most informative.
+    feature_error: PeerError | None = None  # Error from a verifier that has the model, which is the most informative.
     found: list[_Eligible] = []
     names: list[str] = []
     in_use = weights_in_use(leader)
@@ -80,8 +80,9 @@ def choose_verifier(
             try:
                 check_features(session, neighbour, offer)
             except PeerError as error:
-                lacking = error
+                feature_error = error
                 continue
+            # The offered target must be compatible with the one that the session began with.
             answers = target_info_of(offer)
             if (began := session.answers) is not None and not _may_follow(began, answers, any_profile):
                 continue
@@ -91,10 +92,10 @@ def choose_verifier(
             drawbacks = other_profile, offer.max_context <= session.chain.position, avoided
             found.append(_Eligible(drawbacks, link, answers, offer.max_context))
     if not (fit := _best_ranked(session, found, without)):
-        raise lacking or refusal
+        raise feature_error or refusal
     if preferred := [each for node in leader.preferred for each in fit if leader.links[each[0]].node_id == node]:
         # The leader's own verifier is the default: with it, other machines cannot make the response slower.
-        fit = sorted(preferred, key=lambda each: each[0] != LOCAL_NEAR)
+        fit = sorted(preferred, key=lambda each: each[0] != LOCAL_LINK)
     else:
         candidates = [_candidate(session, leader.links[link]) for link, _ in fit]
         # A takeover only checks availability here and chooses later. Leave the real router's round-robin state alone.
@@ -177,15 +178,15 @@ def supports_contract(contract: Contract, features: Collection[int]) -> bool:
     return contract.parameters is None or Feature.PARAMETERS in features
 
 
-def _candidate(session: Session, neighbour: Peer) -> Candidate:
-    cost, holds = neighbour.cost, _cached_positions(session, neighbour)
+def _candidate(session: Session, peer: Peer) -> Candidate:
+    cost, holds = peer.cost, _cached_positions(session, peer)
     if cost is None:
-        return Candidate(len(neighbour.served), holds=holds)
-    return Candidate(len(neighbour.served), cost.queue, cost.forward, holds=holds, reading=cost.reading(1))
+        return Candidate(len(peer.served), holds=holds)
+    return Candidate(len(peer.served), cost.queue, cost.forward, holds=holds, reading=cost.reading(1))
 
 
-def _cached_positions(session: Session, neighbour: Peer) -> int:
-    return session.held.get(neighbour.node_id, 0)
+def _cached_positions(session: Session, peer: Peer) -> int:
+    return session.held.get(peer.node_id, 0)
 
 
 def _draw(session: bytes) -> float:
@@ -228,7 +229,7 @@ def sources_of(session: Session, links: Mapping[int, Peer], link: int) -> bytes 
     handles += sorted(session.followers.values(), key=lambda handle: -handle.computed)
     candidates = [*[handle.key[0] for handle in handles], *session.full_verifiers, *sorted(session.failed_verifiers)]
     known = [links[each] for each in dict.fromkeys(candidates) if each != link and each in links]
-    nodes = [neighbour.node_id for neighbour in known if neighbour.has(Feature.STATE)]
+    nodes = [peer.node_id for peer in known if peer.has(Feature.STATE)]
     nodes += [node for node in _prefix_holders(session, links, link) if node not in nodes]
     return b"".join(nodes[:MAX_GROUP]) or None
 
@@ -243,9 +244,9 @@ def _prefix_holders(session: Session, links: Mapping[int, Peer], link: int) -> l
     return [each.node_id for each in sorted(known, key=lambda each: -_cached_positions(session, each))]
 
 
-def _profiles(neighbour: Peer) -> set[bytes]:
+def _profiles(peer: Peer) -> set[bytes]:
     """Return a verifier's numeric profiles. KV state is transferable only between equal ones (clause ST-14)."""
-    return {offer.profile for offer in neighbour.offers(Role.VERIFIER) if offer.profile is not None}
+    return {offer.profile for offer in peer.offers(Role.VERIFIER) if offer.profile is not None}
 
 
 def build_assign(

@@ -1,7 +1,6 @@
 """Audits: a second verifier recomputes a random sample of the responses (SPEC.md, clauses L-22, V-25).
 
-An audit covers the span of a response that one verifier produced (``said_by``). ``answers`` identifies the target model
-and its numeric profile. A span goes through::
+An audit covers the span of a response that one verifier produced. A span goes through::
 
     session ends --sampled--> WAITING --ASSIGN audit--> RUNNING --FOLLOWED: same tokens---> counted
                                  ^                         |  '---differs---> a third verifier checks that token
@@ -46,6 +45,7 @@ def record_span(leader: LeaderState, session: Session, seat: VerifierHandle, tok
         return
     node, end = leader.links[seat.key[0]].node_id, session.chain.position
     start = end - tokens
+    # Spans are (node id, start, end). Merge with the previous one if the same verifier continues it.
     if session.said and session.said[-1][0] == node and session.said[-1][2] == start:
         start = session.said.pop()[1]
     session.said.append((node, start, end))
@@ -68,7 +68,7 @@ def ended(leader: LeaderState, session: Session) -> None:
     for node, start, end in session.said:
         tokens = session.chain.tokens[prompt:end]
         queue.add(AuditSpan(session.id, session.contract, target, tokens, start, node, draw, frozenset((node,))))
-    queue.looks = 0.0
+    queue.looks = 0.0  # Search for an idle verifier without waiting for the next poll.
 
 
 # ---------------------------------------------------------------- scheduling
@@ -120,8 +120,8 @@ def _idle(leader: LeaderState, auditors: Sequence[int], now: float) -> list[int]
 
 def is_auditor(neighbour: Peer) -> bool:
     """Return whether a node is a verifier that supports audits and is not draining."""
-    knows = neighbour.has(Feature.AUDITS) and neighbour.has(Feature.FOLLOWERS)
-    return knows and neighbour.does(Role.VERIFIER) and not neighbour.leaves
+    supported = neighbour.has(Feature.AUDITS) and neighbour.has(Feature.FOLLOWERS)
+    return supported and neighbour.does(Role.VERIFIER) and not neighbour.leaves
 
 
 def can_audit(neighbour: Peer, part: AuditSpan) -> bool:
@@ -226,7 +226,7 @@ def _record_result(leader: LeaderState, span: AuditSpan, auditor: bytes, message
     if at is None or message.token is None:
         return
     here = at - len(span.contract.prompt)
-    doubt = Contradiction(
+    contradiction = Contradiction(
         span.session,
         span.answers.model,
         at,
@@ -237,14 +237,14 @@ def _record_result(leader: LeaderState, span: AuditSpan, auditor: bytes, message
         message.margin or 0,
     )
     tally.contradicted += 1
-    leader.audits.contradictions.append(doubt)
+    leader.audits.contradictions.append(contradiction)
     leader.note(
-        f"{_name(doubt.said_by)} produced token {doubt.said} at position {at},"
-        f" but {_name(auditor)} computes {doubt.own};"
-        f" both claim to run {doubt.model!r} with the same numeric profile, so one of them is faulty",
+        f"{_name(contradiction.said_by)} produced token {contradiction.said} at position {at},"
+        f" but {_name(auditor)} computes {contradiction.own};"
+        f" both claim to run {contradiction.model!r} with the same numeric profile, so one of them is faulty",
         span.session,
     )
-    tiebreak = replace(span, start=at, draw=-1.0, without=span.without | {auditor}, doubt=doubt)
+    tiebreak = replace(span, start=at, draw=-1.0, without=span.without | {auditor}, doubt=contradiction)
     leader.audits.add(tiebreak)
 
 

@@ -1,8 +1,7 @@
 """Load balancing: migrate running sessions to a less loaded verifier (SPEC.md, clause L-17).
 
-The destination (``session.moves_to``) first joins as a *follower*, a standby verifier that builds the session's KV
-cache, and takes over between two rounds. ``placement`` holds the
-thresholds, and ``balance.uneven`` the first and latest time at which each link's verifier was found too slow.
+The destination first joins as a follower, a standby verifier that builds the session's KV cache, and takes over
+between two rounds.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from dsdproto.roles.leader import _failover, _followers, _scheduling
 from dsdproto.roles.leader.session import Session, VerifierHandle
 from dsdproto.roles.leader.state import LeaderState
 
-# Released names.
+# Aliases from earlier releases.
 LOOK_EVERY = tuning.MIGRATION_INTERVAL_S
 MIGRATION_TIMEOUT_S = tuning.MIGRATION_TIMEOUT_S
 MIN_LEFT = tuning.EXPECTED_TOKENS // 2
@@ -35,7 +34,7 @@ def rebalance(leader: LeaderState, now: float, *, if_overdue: bool = False) -> N
     overdue = if_overdue and any(_is_overdue(each) for each in leader.sessions.values())
     if placement is None or (now < balance.looked + LOOK_EVERY and not overdue):
         return
-    if sum([neighbour.load is not None for neighbour in leader.verifiers.values()]) < 2:
+    if sum([peer.load is not None for peer in leader.verifiers.values()]) < 2:
         return
     balance.looked = now
     by_link: dict[int, list[Session]] = {}
@@ -52,17 +51,20 @@ def rebalance(leader: LeaderState, now: float, *, if_overdue: bool = False) -> N
             by_link.setdefault(session.verifier.key[0], []).append(session)
     # Tolerate gaps: a migration briefly makes the loads look equal, because its destination is busy with the prefill.
     gap_s = max(placement.patience, LOOK_EVERY)
+    # By link, the first and the latest time at which its verifier was found too slow.
     balance.uneven = {link: seen for link, seen in balance.uneven.items() if link in by_link and now <= seen[1] + gap_s}
     for link, sessions in by_link.items():
+        # Skip sessions that are in their cooldown after a migration.
         movable = [each for each in sessions if now >= each.moved_at + placement.rest]
         if not (found := (balance.propose or _propose)(leader, movable)):
             continue
+        # Choose the move that saves the most time per second of prefill.
         session, move = max(found, key=lambda each: each[1].stay.saves / max(each[1].stay.reading, 1e-9))
         since, _ = balance.uneven.get(link, (now, now))
         balance.uneven[link] = since, now
         # For an overdue prefill, the estimate is only a lower bound.
         urgent = move.is_urgent(now - since) if session.rounds else move.idle
-        # All leaders see the imbalance at the same time, so add jitter.
+        # The imbalance must persist for a while. All leaders see it at the same time, so add jitter.
         if now < since + placement.patience * (1.0 + session.id[-1] / 256) and not urgent:
             continue
         session.moves_to, balance.began = move.link, now
@@ -114,9 +116,9 @@ def _is_ready(session: Session, follower: VerifierHandle) -> bool:
 
 def _still_better(leader: LeaderState, session: Session, here: int, to: int) -> bool:
     """Return whether the destination is still the better choice."""
-    placement, there = leader.config.placement, leader.links[to].load
+    placement, destination = leader.config.placement, leader.links[to].load
     assert placement is not None
-    if there is not None and (not there.room or there.leaving_ms is not None):
+    if destination is not None and (not destination.room or destination.leaving_ms is not None):
         return False
     if _failover.is_draining(leader, here):
         return True
@@ -152,22 +154,22 @@ def _propose(leader: LeaderState, sessions: list[Session]) -> list[tuple[Session
 def _move(leader: LeaderState, session: Session, to: int) -> Move | None:
     if leader.config.placement is None or (estimate := _estimate(leader, session, to)) is None:
         return None
-    there = leader.links[to]
-    transfers = there.has(Feature.STATE) and TransferPolicy().pays(_scheduling.uncached(leader, session, to))
-    transfer = there.migration.estimate(tuning.PRIOR_TRANSFER) if transfers and session.rounds else 1.0
+    destination = leader.links[to]
+    transfers = destination.has(Feature.STATE) and TransferPolicy().pays(_scheduling.uncached(leader, session, to))
+    transfer = destination.migration.estimate(tuning.PRIOR_TRANSFER) if transfers and session.rounds else 1.0
     return plan_move(
-        leader.config.placement, to, estimate, transfer, idle=not there.served and not there.foreign_sessions
+        leader.config.placement, to, estimate, transfer, idle=not destination.served and not destination.foreign_sessions
     )
 
 
 def _estimate(leader: LeaderState, session: Session, to: int) -> MigrationCosts | None:
     """Compare the session's verifier with the one on link ``to``. Return None if that one is not eligible."""
     assert session.verifier is not None
-    here, there = [_scheduling.route_of(leader, session, link, session.model) for link in (session.verifier.key[0], to)]
-    if leader.preferred and not (there.measured and leader.links[to].node_id in leader.preferred):
+    source, destination = [_scheduling.route_of(leader, session, link, session.model) for link in (session.verifier.key[0], to)]
+    if leader.preferred and not (destination.measured and leader.links[to].node_id in leader.preferred):
         return None
-    if not here.measured:  # Only a custom placement moves a session without a known gain.
+    if not source.measured:  # Only a custom placement moves a session without a known gain.
         return MigrationCosts(here=0.0, there=0.0, tokens=1.0, left=1, reading=0.0)
-    if not there.measured:  # Outside `dsdp up`, a new verifier is usually a replica.
-        there = replace(there, planner=here.planner)
-    return compare(here, there, _scheduling.response_of(session, [here, there]))
+    if not destination.measured:  # Outside `dsdp up`, a new verifier is usually a replica.
+        destination = replace(destination, planner=source.planner)
+    return compare(source, destination, _scheduling.response_of(session, [source, destination]))

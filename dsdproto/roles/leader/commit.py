@@ -1,8 +1,8 @@
 """The leader's side of the `quorum` commit profile: form a voter group, take over, run votes (SPEC.md, section 16).
 
-A *view* is the period in which one voter leads a session. The *founder* is the leader of view 0. A ``Ballot`` is the
-voting state of one view. The leader first *enlists* the group's members, each of which promises the view and reports
-its log. With a majority it *adopts* the best log, and then proposes blocks of tokens for a vote.
+One voter leads a session in each view, which is like a Raft term. The leader first sends ENLIST to the group's members,
+each of which promises the view and reports its log. With a majority it adopts the best log, and then proposes blocks
+of tokens for a vote.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from dsdproto._images import transfer_timeout_s
 from dsdproto.commit.ballot import Ballot, Member, Proposal
 from dsdproto.commit.quorum import majority
-from dsdproto.effects import LOCAL_NEAR, CancelTimer, Refuse, Send, SetTimer
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK, CancelTimer, Refuse, Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role, Scope
 from dsdproto.roles.leader import ending, workers
@@ -46,7 +46,7 @@ def form_group(
 
     Raises PeerError(QUORUM_UNAVAILABLE) if there are too few voters, or this node is not a voter (clause Q-3).
     """
-    own = links[LOCAL_NEAR].up.peer
+    own = links[LOCAL_LINK].up.peer
     if Role.VOTER not in own.roles:
         text = (
             "this leader has no voter on its own node, so it cannot lead sessions whose tokens are "
@@ -77,7 +77,7 @@ def _leaders_first(hellos: Iterable[Hello]) -> list[Hello]:
 
 def begin(leader: LeaderState, session: Session, view: int, group: tuple[bytes, ...], now: float) -> None:
     """Ask the group to promise ``view``. ``session.chain`` must end at the last token known to be committed."""
-    own = leader.links[LOCAL_NEAR].node_id
+    own = leader.links[LOCAL_LINK].node_id
     session.view = view
     session.ballot = Ballot.open(view, own, group, session.chain.position, now)
     leader.out.append(SetTimer(("commit", session.id), now + leader.config.vote_patience))
@@ -114,7 +114,7 @@ def ask_members(leader: LeaderState, session: Session, ballot: Ballot, now: floa
 
 def _link_to(leader: LeaderState, node_id: bytes, own: bytes) -> int | None:
     if node_id == own:
-        return LOCAL_NEAR
+        return LOCAL_LINK
     fits = (link for link, each in leader.links.items() if each.node_id == node_id and each.does(Role.VOTER))
     return next(fits, None)
 
@@ -172,7 +172,7 @@ def _adopt(leader: LeaderState, session: Session, ballot: Ballot, now: float) ->
     for member in ballot.enlisted:
         _catch_up_member(leader, session, ballot, member, now)
     if rest or finish is not None:
-        ending.release_workers(leader, session)  # Release the founder's workers, which received only the prompt.
+        ending.release_workers(leader, session)  # Release the workers of view 0, which received only the prompt.
         session.trie = leader.new_trie(session.chain)
     if finish is None:  # Otherwise it only remains to commit the end of the stream.
         _start_workers(leader, session, now)

@@ -34,6 +34,7 @@ class LeaderConfig:
     router: Router = field(default_factory=_Scheduled)
     """policy that picks a verifier for a session; by default, the scheduler's estimate of the completion time"""
     trie_nodes: int = 256
+    """maximum nodes in a session's draft trie"""
     max_ahead: int = 64
     verifier_patience: float = 10.0
     """seconds that a session waits for a verifier before it fails (clause L-4)"""

@@ -1,7 +1,6 @@
 """End sessions and release their verifiers, drafters and voters (SPEC.md, clauses L-13 and Q-37).
 
-A `solo` session is committed by its leader alone. A `quorum` session is committed by a group of voters, and has a
-``ballot`` with their voting state. ``leader.seats`` maps each channel to its session and the peer's role in it.
+A `solo` session is committed by its leader alone. A `quorum` session is committed by a group of voters.
 """
 
 from __future__ import annotations
@@ -36,12 +35,13 @@ def drop(leader: LeaderState, session: Session, reason: DismissReason = DismissR
     """Remove a session and release its workers and voters."""
     leader.sessions.pop(session.id, None)
     if session.client is not None:
-        leader.seats.pop(session.client, None)
+        leader.seats.pop(session.client, None)  # Unregister the client's channel.
     leader.finished += 1
     if session.rounds and session.since is not None:
-        leader.turnover.ended(session.verified_at - session.since)
+        leader.turnover.ended(session.verified_at - session.since)  # Durations determine retry delays.
     if session.ballot is not None:
         dismiss(leader, session, reason)
+        # The timers for the vote timeout, for batching blocks, and for a delayed COMMIT.
         leader.out += [CancelTimer((kind, session.id)) for kind in ("commit", "gather", "tell")]
     release_workers(leader, session)
     audits.ended(leader, session)
@@ -114,7 +114,7 @@ def _forget_departed_peers(leader: LeaderState) -> None:
     queue = leader.audits
     if max(len(leader.totals.drafters), len(queue.verifiers), len(queue.full), len(queue.unable)) <= MAX_DEPARTED:
         return
-    linked = {neighbour.node_id for neighbour in leader.links.values()}
+    linked = {peer.node_id for peer in leader.links.values()}
     audited = {span.said_by for span in (*queue.waiting, *(each.part for each in queue.running.values()))}
     forget_departed(leader.totals.drafters, linked)
     forget_departed(queue.verifiers, linked | audited)

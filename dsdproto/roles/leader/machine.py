@@ -18,9 +18,6 @@ A running session proceeds in rounds. A round waits for a drafter only if that i
 
 The next round starts without waiting for the block to be stored; only delivery waits for that. Under the `quorum`
 profile storing is a vote of the session's group: see :mod:`dsdproto.roles.leader.commit`.
-
-A ``Key`` is (link, channel), and a *seat* is a peer's part in one session on such a channel. The leader's fields come
-from ``LeaderState``, by way of ``OldNames``, which adds the attribute names of earlier releases.
 """
 
 from __future__ import annotations
@@ -30,7 +27,7 @@ from dataclasses import dataclass
 from dsdproto._scheduler import tuning
 from dsdproto.effects import (
     LOCAL_FAR,
-    LOCAL_NEAR,
+    LOCAL_NEAR as LOCAL_LINK,
     CancelTimer,
     Effect,
     Event,
@@ -96,6 +93,8 @@ _SCHEDULE = ("schedule", b"")
 class Leader(OldNames):
     """``handle(event, now) -> effects`` for the leader role of one node.
 
+    Its fields come from ``LeaderState``, by way of ``OldNames``, which adds the attribute names of earlier releases.
+
     :param open_channel: returns a new channel number on a link (``NodeMachine.channel``).
     """
 
@@ -123,14 +122,14 @@ class Leader(OldNames):
             self._next_rounds(now)
         if self.audits.waiting or self.audits.running:
             audits.schedule_audits(self, now)
-        return self.taken()
+        return self.taken()  # Drain the queued effects.
 
     def leave(self, within: float, now: float) -> list[Effect]:
         """Start draining: refuse new sessions and notify clients. Running sessions continue (clause C-15)."""
         self.leaves = True
         count = len(self.sessions)
         report = Capacity(role=int(Role.LEADER), sessions=count, room=0, leaving_ms=round(1000 * within))
-        links = [link for link, each in self.links.items() if each.does(Role.CLIENT) and link != LOCAL_NEAR]
+        links = [link for link, each in self.links.items() if each.does(Role.CLIENT) and link != LOCAL_LINK]
         return [Send(link, 0, report) for link in links]
 
     def prefer(self, verifiers: tuple[bytes, ...], now: float) -> list[Effect]:
@@ -164,7 +163,7 @@ class Leader(OldNames):
                 if own.guest == event.peer.node_id and own.wants_workers:
                     workers.attach_drafters(self, own)
             return
-        if event.link not in (LOCAL_NEAR, LOCAL_FAR):
+        if event.link not in (LOCAL_LINK, LOCAL_FAR):
             commit.track_voter(self.met, event.peer)
         for session in list(self.sessions.values()):
             if session.ballot is not None:
@@ -388,8 +387,8 @@ class Leader(OldNames):
         if (deadline := _local_drafts.take_turn(self, session, seat, now)) is not None:
             self.out.append(SetTimer(("drafts", session.id), deadline))
             return
-        resting = _drafting.resting(self, session)
-        plan = plan_round(session, seat, cost, verifier.has(Feature.TREES), now, resting, shared)
+        paused = _drafting.resting(self, session)
+        plan = plan_round(session, seat, cost, verifier.has(Feature.TREES), now, paused, shared)
         if plan.wait_until is not None:
             self.out.append(SetTimer(("drafts", session.id), plan.wait_until))
             return

@@ -1,7 +1,6 @@
 """Start sessions, either on a client's OPEN or by taking over from a failed leader (SPEC.md, L-1 and Q-45).
 
-A session's *contract* fixes its prompt, sampling and commit profile. Its ``answers`` identify the target model that
-generates it. A channel is addressed by a ``key``, (link, channel number), and its *seat* records its role and session.
+The client's contract fixes a session's prompt, sampling parameters and commit profile.
 """
 
 from __future__ import annotations
@@ -56,12 +55,12 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
     if message.remember and session.domain is not None:
         # Send drafters a hash. With the domain itself, they could probe verifiers for its cached prompts.
         session.remembered = sha256(b"DSDP remember v1\0" + session.domain).digest()
-    shared_prefixes.find(leader, session, now)
+    shared_prefixes.find(leader, session, now)  # Look up which verifiers have cached its prefix.
     # Raises before the session is registered if no verifier can serve it.
     link, answers = _worker_selection.choose_verifier(leader, session)
     if contract.commit_profile == CommitProfile.QUORUM:
         group = commit.form_group(leader.links, leader.met, leader.config.group_size, contract)
-        session.answers = answers
+        session.answers = answers  # Fix the target model now, because the voters are sent its identity.
         _register(leader, session)
         commit.begin(leader, session, 0, group, now)
     else:
@@ -72,7 +71,7 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
 
 def sessions_of(leader: LeaderState, client: bytes) -> list[Session]:
     """Return the sessions that the node ``client`` has open, on any of its links."""
-    links = {link for link, neighbour in leader.links.items() if neighbour.node_id == client}
+    links = {link for link, peer in leader.links.items() if peer.node_id == client}
     return [each for each in leader.sessions.values() if each.client is not None and each.client[0] in links]
 
 

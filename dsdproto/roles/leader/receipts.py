@@ -1,6 +1,6 @@
 """Collect the verifiers' signatures of a session into a receipt for its client (SPEC.md, clause S-24).
 
-A receipt is a list of *stretches*: consecutive spans of the output, each signed by the verifier that produced it.
+A receipt is a list of consecutive spans of the output, each signed by the verifier that produced it.
 A verifier's signature covers its whole span so far, so it replaces that verifier's previous one.
 """
 
@@ -15,8 +15,10 @@ from dsdproto.wire.messages import Stretch, Verdict
 def collect(session: Session, seat: VerifierHandle, verdict: Verdict, position: int) -> None:
     """Store each verifier's latest signature. Raises PeerError(VERDICT_INVALID) if one is missing or unrequested.
 
+    :param seat: the verifier that sent the verdict.
     :param position: length of the verified prefix after the verdict.
     """
+    # All three fields must be present if a receipt was requested, and absent otherwise.
     there = (seat.certificate, verdict.signed_at, verdict.signature)
     if any((part is not None) != session.receipt for part in there):
         text = (

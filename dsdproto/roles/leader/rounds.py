@@ -3,8 +3,8 @@
 These functions update a :class:`~dsdproto.roles.leader.session.Session` and return the results. Sending messages is
 left to :mod:`dsdproto.roles.leader`.
 
-Drafters' proposals are merged into the session's trie, so a *node* here is a draft token. A *seat* is the state of one
-drafter or verifier in the session, and a drafter's *credit* is the number of nodes that it may have in the trie.
+Drafters' proposals are merged into the session's trie, with one node per draft token. A drafter's credit limits how
+many nodes it may have there.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dsdproto._scheduler.tuning import MAX_DEPTH, PRIOR_SECOND
 from dsdproto.errors import PeerError
 from dsdproto.policy.acceptance import UNSCORED, probability_of
 from dsdproto.policy.cost import CostModel
-from dsdproto.policy.lag import GIVE_UP
+from dsdproto.policy.lag import GIVE_UP as MAX_MISSED_ROUNDS
 from dsdproto.policy.windows import Arrival, Outlook, Round
 from dsdproto.prefix import short_digest
 from dsdproto.registry import MAX_NODES, ErrorCode, Finish, Scope
@@ -44,7 +44,7 @@ MAX_ADVANCE = MAX_NODES + 1
 
 
 def take_proposal(session: Session, seat: DrafterHandle, message: Propose, max_useless: int, now: float) -> None:
-    """Add a proposal to the trie and update the drafter's accounting.
+    """Add a proposal to the trie and update the accounting of its drafter, ``seat``.
 
     Raises PeerError: PROPOSAL_INVALID, CREDIT_EXCEEDED, or FLOODED after ``max_useless`` messages with no new node.
     """
@@ -53,10 +53,10 @@ def take_proposal(session: Session, seat: DrafterHandle, message: Propose, max_u
     check_siblings(message.tokens, parents, "PROPOSE", "D-3")
     scores = (UNSCORED,) * len(message.tokens) if message.scores is None else tuple(message.scores)
     # In a drafter's message the first child of a node is its first choice there.
-    firsts, above = [], set()
+    firsts, seen_parents = [], set()
     for parent in parents:
-        firsts.append(parent not in above)
-        above.add(parent)
+        firsts.append(parent not in seen_parents)
+        seen_parents.add(parent)
     costs = [seat.acceptance.cost(score, first) for score, first in zip(scores, firsts)]
     result = session.trie.graft(message.position, message.base, message.tokens, parents, seat.entry.number, costs)
     _measuring.record_proposal(session, seat, message, parents, now)
@@ -105,6 +105,7 @@ def plan_round(
 ) -> Plan:
     """Choose the nodes that give the most tokens per second, and whether waiting for drafts gives more.
 
+    :param seat: the session's verifier.
     :param trees: the verifier supports trees; otherwise one chain is chosen (clause V-5).
     :param resting: the drafters are paused, so none is waited for.
     :param shared: the verifier has other sessions. Waiting would delay their batch, so the session's guest drafter (a
@@ -125,7 +126,7 @@ def plan_round(
         price=cost.price,
         crowd=cost.crowd,
         arrivals=[] if resting else _arrivals(session, now, shared),
-        drafters=sum([drafter.lag.missed < GIVE_UP and not drafter.rests for drafter in session.drafters.values()]),
+        drafters=sum([drafter.lag.missed < MAX_MISSED_ROUNDS and not drafter.rests for drafter in session.drafters.values()]),
         room=room,
         elapsed=now - session.verified_at,
         rounds=session.rounds,
@@ -138,26 +139,26 @@ def plan_round(
 def _arrivals(session: Session, now: float, shared: bool) -> list[Arrival]:
     """Return the proposals still expected after the last ADVANCE that may improve on the available drafts."""
     arrivals = []
-    for seat in session.drafters.values():
-        remaining = None if seat.takes_turns else seat.lag.remaining(now)
-        if remaining is not None and not (shared and seat.guest) and not _outrun(session, seat):
-            arrivals.append(Arrival(remaining, seat.lag.patience(now), _net_tokens(session, seat)))
+    for drafter in session.drafters.values():
+        remaining = None if drafter.takes_turns else drafter.lag.remaining(now)
+        if remaining is not None and not (shared and drafter.guest) and not _is_outpaced(session, drafter):
+            arrivals.append(Arrival(remaining, drafter.lag.patience(now), _net_tokens(session, drafter)))
     return arrivals
 
 
-def _net_tokens(session: Session, seat: DrafterHandle) -> float:
+def _net_tokens(session: Session, drafter: DrafterHandle) -> float:
     """Return the tokens that a drafter's next proposal gains, after the time that its rows take."""
     planner = session.drafting.planner
     if planner is None or session.drafting.decision is None:
-        return seat.lag.tokens
-    acceptance, second = [seat.costs.acceptance.estimate()] * MAX_DEPTH, seat.costs.second.estimate(PRIOR_SECOND)
-    return min(seat.lag.tokens, plan_sequential(planner.rounds(), acceptance, 0.0, second).speedup - 1.0)
+        return drafter.lag.tokens
+    acceptance, second = [drafter.costs.acceptance.estimate()] * MAX_DEPTH, drafter.costs.second.estimate(PRIOR_SECOND)
+    return min(drafter.lag.tokens, plan_sequential(planner.rounds(), acceptance, 0.0, second).speedup - 1.0)
 
 
-def _outrun(session: Session, seat: DrafterHandle) -> bool:
+def _is_outpaced(session: Session, drafter: DrafterHandle) -> bool:
     """Return whether a faster, equally good drafter already has drafts. If it has few, the text is hard to predict."""
     return any(
-        other.known and other.lag.lag < AS_GOOD * seat.lag.lag and other.lag.tokens >= AS_GOOD * seat.lag.tokens
+        other.known and other.lag.lag < AS_GOOD * drafter.lag.lag and other.lag.tokens >= AS_GOOD * drafter.lag.tokens
         for other in session.drafters.values()
     )
 
@@ -166,8 +167,8 @@ def ask(session: Session, seat: VerifierHandle, subtree: Subtree, now: float, gu
     """Return the next round's VERIFY, and mark it as in flight."""
     seat.round += 1
     nodes = [session.trie.node(node_id) for node_id in subtree.nodes]
-    alone = tuple([int(node.sources[0]) if node is not None and len(node.sources) == 1 else 0 for node in nodes])
-    session.in_flight = InFlight(subtree, now, alone, guesses)
+    sole_sources = tuple([int(node.sources[0]) if node is not None and len(node.sources) == 1 else 0 for node in nodes])
+    session.in_flight = InFlight(subtree, now, sole_sources, guesses)
     session.trie.pinned = frozenset(subtree.nodes)
     session.verified += len(subtree.tokens)
     return Verify(
@@ -251,14 +252,14 @@ def take_verdict(
     session.tokens += len(tokens)
     session.drafts += bool(subtree.tokens)
     session.lengths[len(path)] += 1
-    own = 1 + len(subtree.tokens) + seat.forced
+    own_rows = 1 + len(subtree.tokens) + seat.forced
     seat.forced = len(verdict.forced or ())
-    computed = verdict.rows is None or verdict.rows >= own
+    computed = verdict.rows is None or verdict.rows >= own_rows
     if verdict.compute_us is not None and verdict.rows is not None:
         compute = verdict.compute_us / 1e6
         if computed:
             cost.observe(verdict.rows, compute)
-            cost.shared(own, verdict.rows, (verdict.queue_us or 0) / 1e6, compute)
+            cost.shared(own_rows, verdict.rows, (verdict.queue_us or 0) / 1e6, compute)
         # A verifier's first round includes the prefill. Counting that as overhead would make rows and waiting look free
         # for dozens of rounds.
         if seat.round > 1:
@@ -299,7 +300,7 @@ def _block(session: Session, tokens: tuple[int, ...], path: list[int], logprobs:
 
 def _observe_round(session: Session, subtree: Subtree, path: list[int], verdict: Verdict, now: float) -> None:
     session.pace, session.verified_at = now - session.verified_at, now
-    lags = [seat.lag.last for seat in session.drafters.values() if seat.lag.last is not None]
+    lags = [drafter.lag.last for drafter in session.drafters.values() if drafter.lag.last is not None]
     session.window.observe(
         Round(
             verified=len(subtree.tokens),
@@ -321,17 +322,17 @@ def observe_trials(session: Session, subtree: Subtree, path: list[int]) -> None:
     accepted: Counter[int] = Counter()
     took_part: set[int] = set()
     for number, node_id in enumerate(subtree.nodes, start=1):
-        for seat in session.drafters.values():
-            if node_id in seat.known:
-                took_part.add(seat.entry.number)
-                accepted[seat.entry.number] += number in hits
-    for seat in session.drafters.values():
-        tokens = accepted[seat.entry.number]
-        if seat.entry.number in took_part:
-            seat.lag.brought(tokens)
-        if seat.spoke or seat.entry.number in took_part:
-            seat.rounds += 1
-            seat.help += HELP_GAIN * (tokens - seat.help)
+        for drafter in session.drafters.values():
+            if node_id in drafter.known:
+                took_part.add(drafter.entry.number)
+                accepted[drafter.entry.number] += number in hits
+    for drafter in session.drafters.values():
+        tokens = accepted[drafter.entry.number]
+        if drafter.entry.number in took_part:
+            drafter.lag.brought(tokens)
+        if drafter.spoke or drafter.entry.number in took_part:
+            drafter.rounds += 1
+            drafter.help += HELP_GAIN * (tokens - drafter.help)
 
 
 def record_of(session: Session, outcome: Outcome) -> BlockRecord:

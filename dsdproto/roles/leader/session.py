@@ -1,7 +1,4 @@
-"""A leader's state for one session: the verified prefix, the draft trie, and its drafters and verifiers.
-
-A *seat* is the state of one worker in one session. A *guest* is a user's device that drafts only for its own sessions.
-"""
+"""A leader's state for one session: the verified prefix, the draft trie, and its drafters and verifiers."""
 
 from __future__ import annotations
 
@@ -160,6 +157,7 @@ class DrafterHandle:
     unsent: tuple[int, tuple[int, ...]] = (0, ())
     """``ref`` and ``tokens`` of the ADVANCE that is held back while it is paused (clause D-18)"""
     guest: bool = False
+    """whether it is a user's device, which drafts only for its own sessions"""
     gives_way: bool = False
     """whether it is paused because its drafts would currently slow down other sessions"""
     remembers: bool = False
@@ -390,7 +388,7 @@ class Session:
     @property
     def guest_seat(self) -> DrafterHandle | None:
         """The session's guest drafter, while it is attached."""
-        return None if self.guest is None else next((seat for seat in self.drafters.values() if seat.guest), None)
+        return None if self.guest is None else next((drafter for drafter in self.drafters.values() if drafter.guest), None)
 
     @property
     def may_commit(self) -> bool:

@@ -16,6 +16,7 @@ from dsdproto.roles.leader.state import LeaderState
 def domain_of(asked: bytes | None, client: bytes, secret: bytes) -> bytes | None:
     """Return the cache domain within which sessions may reuse prefixes (clause V-20), or None to disable reuse.
 
+    :param asked: the domain in OPEN. None selects the client's default, and all zeros disable reuse.
     :param secret: the leader's secret. Anyone who could guess a domain could probe verifiers for its cached prompts.
     """
     if asked is None:

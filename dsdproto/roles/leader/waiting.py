@@ -1,8 +1,4 @@
-"""Handle sessions that are queued at a verifier or waiting for their prefill (SPEC.md, clauses L-20 and S-21).
-
-A ``seat`` is the state of a session's verifier. Its ``place`` is the session's position in that verifier's queue, or 0
-if it is not queued.
-"""
+"""Handle sessions that are queued at a verifier or waiting for their prefill (SPEC.md, clauses L-20 and S-21)."""
 
 from __future__ import annotations
 
@@ -18,12 +14,16 @@ from dsdproto.wire.messages import Progress, Wait
 
 
 def progress(leader: LeaderState, session: Session, seat: VerifierHandle, message: Progress, now: float) -> None:
-    """Handle PROGRESS: move a queued session to a verifier with free capacity, or else send WAIT to its client."""
+    """Handle PROGRESS: move a queued session to a verifier with free capacity, or else send WAIT to its client.
+
+    :param seat: the session's verifier.
+    """
+    # Measure the prefill speed since the previous report, unless the session was queued then.
     if message.computed > seat.computed and not seat.place and seat.heard > seat.since:
         seat.position_s = (now - seat.heard) / (message.computed - seat.computed)
     seat.computed = message.computed
     seat.heard, seat.place = now, message.place
-    if message.place:
+    if message.place:  # Its position in the verifier's queue; 0 once admitted.
         _autoscaling.record_queued(leader, session, seat.key[0])
         session.full_verifiers[seat.key[0]] = now
         # A follower (hot standby) that has caught up can take over at once, so switch to it instead of waiting.
@@ -46,15 +46,15 @@ def spread(leader: LeaderState, now: float) -> None:
     if not waiting:
         return
     session = min(waiting, key=lambda each: each.since or 0.0)
-    link, seat = _free_verifier(leader, session, now), session.verifier
-    if link is not None and seat is not None:
-        workers.reassign(leader, session, seat, link, now)
+    link, verifier = _free_verifier(leader, session, now), session.verifier
+    if link is not None and verifier is not None:
+        workers.reassign(leader, session, verifier, link, now)
 
 
 def _free_verifier(leader: LeaderState, session: Session, now: float) -> int | None:
     """Return the link of a verifier where no session of this leader is queued or awaiting ASSIGNED, or None."""
-    seats = [other.verifier for other in leader.sessions.values() if other.verifier is not None]
-    crowded = {seat.key[0] for seat in seats if seat.place or not seat.ready}
+    verifiers = [other.verifier for other in leader.sessions.values() if other.verifier is not None]
+    crowded = {verifier.key[0] for verifier in verifiers if verifier.place or not verifier.ready}
     crowded |= {link for link, at in session.full_verifiers.items() if now < at + RETRY_AFTER_S}
     try:
         return choose_verifier(leader, session, without=crowded)[0]

@@ -1,7 +1,6 @@
 """Attach, time out, replace and release a session's workers: its verifier and drafters (SPEC.md, "Leader").
 
-A *seat* is the state of one worker in one session. A *guest* is a user's device that drafts only for its own sessions.
-A *follower* is a hot standby verifier; ``_failover`` switches a session to one when its verifier is lost.
+A lost verifier is replaced by a hot standby (follower) if there is one, and otherwise by a new assignment.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from dataclasses import replace
 
 from dsdproto._images import transfer_timeout_s
 from dsdproto._scheduler.tuning import SESSIONS_PER_DRAFTER
-from dsdproto.effects import LOCAL_NEAR, CancelTimer, Key, Refuse, Send, SetTimer
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK, CancelTimer, Key, Refuse, Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.registry import DetachReason, DismissReason, ErrorCode, Feature, Role, Scope
 from dsdproto.roles.leader import _failover, _local_drafts, ending, shared_prefixes
@@ -67,11 +66,13 @@ def assign(
                 Refuse(*session.client, refusal) if last is None else _forward_error(session.client, last)
             )
         return
+    # A verifier cannot also be the session's standby, so release any follower on that link.
     _failover.make_way(leader, session, link)
     key, sources = (link, leader.open_channel(link)), sources_of(session, leader.links, link)
     session.verifier = VerifierHandle(key, now)
     leader.seats[key] = ChannelOwner(Role.VERIFIER, session)
     leader.links[link].served[session.id] = session
+    # Start the response timeout.
     leader.out.append(SetTimer(("answer", session.id), now + patience(leader, session, link)))
     session.since = now if session.since is None else session.since
     assist = leader.links[link].has(Feature.ASSIST)
@@ -83,7 +84,7 @@ def assign(
 def assigned(leader: LeaderState, session: Session, seat: VerifierHandle, message: Assigned, now: float) -> None:
     """Handle ASSIGNED. Raises PeerError if the verifier's target is not allowed for this session."""
     check_assigned(session, message)
-    seat.take(message)
+    seat.take(message)  # Mark the verifier as ready, and store its limits.
     leader.latest_target = message.model
     session.verified_at = now
     session.orphan_since = None
@@ -96,8 +97,8 @@ def assigned(leader: LeaderState, session: Session, seat: VerifierHandle, messag
 
 def send_opened(leader: LeaderState, session: Session) -> None:
     """Send OPENED to the client, once a verifier is ready and, under `quorum`, a majority has promised (Q-30)."""
-    ballot, seat, answers = session.ballot, session.verifier, session.answers
-    if session.opened or session.client is None or seat is None or not seat.ready or not session.may_commit:
+    ballot, verifier, answers = session.ballot, session.verifier, session.answers
+    if session.opened or session.client is None or verifier is None or not verifier.ready or not session.may_commit:
         return
     assert answers is not None
     session.opened = True
@@ -127,27 +128,27 @@ def verifier_lost(leader: LeaderState, session: Session, text: str, now: float, 
     assign(leader, session, now, error)
 
 
-def move_to_longer_context(leader: LeaderState, session: Session, seat: VerifierHandle, now: float) -> bool:
+def move_to_longer_context(leader: LeaderState, session: Session, verifier: VerifierHandle, now: float) -> bool:
     """Between rounds, reassign a session that is about to fill its verifier's context. Return whether it did."""
-    if not is_outgrowing(session, seat.max_context):
+    if not is_outgrowing(session, verifier.max_context):
         return False
-    no_better = {seat.key[0]}
+    no_better = {verifier.key[0]}
     for link, each in leader.verifiers.items():
         contexts = [offer.max_context for offer in each.offers(Role.VERIFIER) if offer.name == session.model]
-        if each.leaves or max(contexts, default=0) <= seat.max_context:
+        if each.leaves or max(contexts, default=0) <= verifier.max_context:
             no_better.add(link)
     try:
         link, _ = choose_verifier(leader, session, without=no_better)
     except PeerError:
         return False
-    session.full_verifiers[seat.key[0]] = now  # This also names it as a source of the KV cache.
-    reassign(leader, session, seat, link, now)
+    session.full_verifiers[verifier.key[0]] = now  # This also names it as a source of the KV cache.
+    reassign(leader, session, verifier, link, now)
     return True
 
 
-def reassign(leader: LeaderState, session: Session, seat: VerifierHandle, link: int, now: float) -> None:
+def reassign(leader: LeaderState, session: Session, verifier: VerifierHandle, link: int, now: float) -> None:
     """Release the session's verifier, and assign the session to the one on ``link``."""
-    leader.out.append(Send(*seat.key, Release()))
+    leader.out.append(Send(*verifier.key, Release()))
     _failover.unseat_verifier(leader, session)
     assign(leader, session, now, link=link)
 
@@ -180,68 +181,68 @@ def out_of_time(leader: LeaderState, session: Session) -> PeerError:
 
 def answer_due(leader: LeaderState, session: Session, now: float) -> None:
     """Check the response timeout. A verifier that is connected but silent counts as lost (clause L-8)."""
-    seat = session.verifier
-    if seat is None:
+    verifier = session.verifier
+    if verifier is None:
         return
-    requested_at, limit = _asked_at(session, seat), patience(leader, session, seat.key[0])
-    since = now if requested_at is None else max(requested_at, seat.heard)
+    requested_at, limit = _requested_at(session, verifier), patience(leader, session, verifier.key[0])
+    since = now if requested_at is None else max(requested_at, verifier.heard)
     if requested_at is None or now < since + limit:
         leader.out.append(SetTimer(("answer", session.id), since + limit))
         return
     text = f"the verifier gave no answer within {limit:g} s"
-    leader.out.append(Refuse(*seat.key, PeerError(ErrorCode.COMPUTE_FAILED, "L-8", text)))
+    leader.out.append(Refuse(*verifier.key, PeerError(ErrorCode.COMPUTE_FAILED, "L-8", text)))
     if _failover.abreast(session) is None:
-        session.failed_verifiers.add(seat.key[0])
+        session.failed_verifiers.add(verifier.key[0])
     else:  # The timeout was the short one, so allow a retry later.
-        session.full_verifiers[seat.key[0]] = now
+        session.full_verifiers[verifier.key[0]] = now
     verifier_lost(leader, session, text, now)
 
 
-def _asked_at(session: Session, seat: VerifierHandle) -> float | None:
+def _requested_at(session: Session, verifier: VerifierHandle) -> float | None:
     """Return the time from which the verifier's pending request can time out, or None if there is none."""
     if session.in_flight is not None:
         return session.in_flight.since
-    return None if seat.ready else seat.since + transfer_timeout_s(session.contract)
+    return None if verifier.ready else verifier.since + transfer_timeout_s(session.contract)
 
 
 def attach_drafters(leader: LeaderState, session: Session) -> None:
     """Attach compatible connected drafters, up to the limits (clause L-12)."""
     # Register all drafters first, because each one's credit depends on the others.
-    seats = _seat_drafters(leader, session)
+    drafters = _register_drafters(leader, session)
     pause_contending(leader, session)
-    for seat in seats:
-        restore_lag(leader, session, seat)
-    if seats:
+    for drafter in drafters:
+        restore_lag(leader, session, drafter)
+    if drafters:
         plan(leader, session)
-    for seat in seats:
-        key, neighbour = seat.key, leader.links[seat.key[0]]
-        caches = not seat.guest and neighbour.has(Feature.REMEMBERING)
-        seat.remembers = session.remembered is not None and caches
-        credit, window = seat.last_sent = limits(leader, session, key)
-        seat.credit, seat.attached_at = credit, leader.now
+    for drafter in drafters:
+        key, peer = drafter.key, leader.links[drafter.key[0]]
+        caches = not drafter.guest and peer.has(Feature.REMEMBERING)
+        drafter.remembers = session.remembered is not None and caches
+        credit, window = drafter.last_sent = limits(leader, session, key)
+        drafter.credit, drafter.attached_at = credit, leader.now
         attach = Attach(
             session=session.id,
             contract=session.contract,
             committed=session.committed,
             credit=credit,
             window=window,
-            width=leader.config.width if neighbour.has(Feature.TREES) else 1,
-            domain=session.remembered if seat.remembers else None,
+            width=leader.config.width if peer.has(Feature.TREES) else 1,
+            domain=session.remembered if drafter.remembers else None,
             cache_domain=drafter_domain(session) if caches else None,
-            retention_s=session.retention_for(neighbour.up.features) if caches else None,
+            retention_s=session.retention_for(peer.up.features) if caches else None,
         )
         leader.out.append(Send(*key, attach))
         if credit:  # The drafter prefills the prompt while the target does.
-            seat.unread = 0
-        _local_drafts.schedule(leader, session, seat)
+            drafter.unread = 0
+        _local_drafts.schedule(leader, session, drafter)
 
 
-def _seat_drafters(leader: LeaderState, session: Session) -> list[DrafterHandle]:
-    """Select and register additional drafters, and return their new seats."""
-    seats: list[DrafterHandle] = []
-    seated = {seat.entry.node_id for seat in session.drafters.values()}
+def _register_drafters(leader: LeaderState, session: Session) -> list[DrafterHandle]:
+    """Select and register additional drafters, and return them. A guest (the user's own device) comes first."""
+    drafters: list[DrafterHandle] = []
+    registered = {seat.entry.node_id for seat in session.drafters.values()}
     if len(session.drafters) >= session.max_drafters and (session.guest is None or not session.max_drafters):
-        return seats
+        return drafters
     busy = {link: neighbour.drafts for link, neighbour in leader.links.items()}
     turns = order_drafters(session, leader.links, busy)
     for link in sorted(turns, key=lambda link: not leader.links[link].up.guest):
@@ -251,7 +252,7 @@ def _seat_drafters(leader: LeaderState, session: Session) -> list[DrafterHandle]
         if (full and not guest) or number > MAX_DRAFTER_NUMBER:
             break
         offer = drafter_offer(neighbour.up.peer, session.contract)
-        if offer is None or link in session.left_drafters or neighbour.node_id in seated:
+        if offer is None or link in session.left_drafters or neighbour.node_id in registered:
             continue
         if neighbour.up.guest and neighbour.node_id != session.guest:
             continue
@@ -262,25 +263,25 @@ def _seat_drafters(leader: LeaderState, session: Session) -> list[DrafterHandle]
             if full:
                 weakest = min(session.drafters.values(), key=lambda seat: (not seat.rests, seat.help))
                 release_drafter(leader, session, weakest, "is replaced by the session's guest")
-            # When the guest disconnects, refill its seat: with a cluster member, or with its own new link.
+            # When the guest disconnects, replace it: with a cluster member, or with its own new link.
             session.passed_over = True
         elif neighbour.drafts >= SESSIONS_PER_DRAFTER and _has_member_with(session, entry.model):
             # If every session used every replica, all would fill up together, and scaling out would add no capacity.
             session.passed_over = True
             continue
         key = (link, leader.open_channel(link))
-        seated.add(neighbour.node_id)  # One seat for each identity, however many links it has.
+        registered.add(neighbour.node_id)  # One drafter for each identity, however many links it has.
         session.entries[number] = entry
         session.drafters[key] = DrafterHandle(key, entry, credit=0, guest=guest)
-        session.drafters[key].shares_cores = leader.config.shared_cores and link == LOCAL_NEAR
+        session.drafters[key].shares_cores = leader.config.shared_cores and link == LOCAL_LINK
         leader.seats[key] = ChannelOwner(Role.DRAFTER, session)
         neighbour.drafts += 1
-        seats.append(session.drafters[key])
-    return seats
+        drafters.append(session.drafters[key])
+    return drafters
 
 
 def _has_member_with(session: Session, model: str) -> bool:
-    return any(seat.entry.model == model and not seat.guest for seat in session.drafters.values())
+    return any(drafter.entry.model == model and not drafter.guest for drafter in session.drafters.values())
 
 
 def replace_drafter(leader: LeaderState, session: Session) -> None:
@@ -308,10 +309,10 @@ def attached(leader: LeaderState, session: Session, seat: DrafterHandle, model: 
 
 def tell_the_end(leader: LeaderState, session: Session, outcome: Outcome, now: float) -> None:
     """Send the last block to drafters that may store the response, so that they learn how it ends (clause RM-4)."""
-    for seat in session.drafters.values():
-        if seat.remembers:
-            steps = advance_for(seat, session, outcome, (seat.last_sent[0] or 1, seat.last_sent[1]), now)
-            leader.out += [Send(*seat.key, advance) for advance in steps]
+    for drafter in session.drafters.values():
+        if drafter.remembers:
+            steps = advance_for(drafter, session, outcome, (drafter.last_sent[0] or 1, drafter.last_sent[1]), now)
+            leader.out += [Send(*drafter.key, advance) for advance in steps]
 
 
 def release_drafter(leader: LeaderState, session: Session, seat: DrafterHandle, why: str = "was of no help") -> None:

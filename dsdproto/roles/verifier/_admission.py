@@ -1,7 +1,7 @@
 """A verifier's admission queue, and PROGRESS reports for waiting sessions (SPEC.md, clauses V-9, V-17 and V-18).
 
-:class:`Admission` decides which sessions fit in the KV cache (``inside``) and which are queued (``waiting``). This
-module adds the limits on waiting, and keeps leaders informed. A ``guest`` here is any session that seeks admission.
+:class:`Admission` decides which sessions fit in the KV cache and which are queued. This module adds the limits on
+waiting, and keeps leaders informed.
 """
 
 from __future__ import annotations
@@ -74,14 +74,14 @@ class AdmissionQueue(Generic[S]):
     @property
     def free_places(self) -> int:
         """Number of additional sessions that would be admitted now, or from the queue within ``max_wait``."""
-        admission, inside, places = self.admission, len(self.admission.inside), self.max_waiting
-        if between := self.turnover.between(inside):
-            places = int(min(places, self.max_wait / between))
+        admission, running, places = self.admission, len(self.admission.inside), self.max_waiting
+        if interval_s := self.turnover.between(running):
+            places = int(min(places, self.max_wait / interval_s))
         # While sessions wait, none is admitted immediately: the KV cache may fill before the session limit is reached.
-        return places - len(admission.waiting) + (0 if admission.waiting else admission.sessions - inside)
+        return places - len(admission.waiting) + (0 if admission.waiting else admission.sessions - running)
 
     def enter(self, guest: S, now: float, effects: list[Effect]) -> bool:
-        """Admit or queue a new session, and return whether it was admitted.
+        """Admit or queue the new session ``guest``, and return whether it was admitted.
 
         Raises PeerError(OVERLOADED) if the queue is full or too slow, or if the leader does not support PROGRESS.
         """
@@ -89,6 +89,7 @@ class AdmissionQueue(Generic[S]):
             guest.entered = now
             return True
         waiting = len(self.admission.waiting)
+        # Expected wait: the time between two completions, times the position in the queue.
         wait = self.turnover.between(len(self.admission.inside)) * self.admission.place(guest)
         if waiting > self.max_waiting or wait > self.max_wait or not self._supports_progress(guest):
             self.admission.leave(guest)
@@ -99,17 +100,17 @@ class AdmissionQueue(Generic[S]):
     def late(self, now: float) -> list[tuple[S, PeerError]]:
         """Return the sessions that were never admitted and have exceeded ``max_wait``, each with its error."""
         found: list[tuple[S, PeerError]] = []
-        for guest in self.admission.waiting:
-            if now < guest.since + self.max_wait:
+        for session in self.admission.waiting:
+            if now < session.since + self.max_wait:
                 break  # The queue is in arrival order.
-            if not guest.assigned:
-                found.append((guest, self._full(now)))
+            if not session.assigned:
+                found.append((session, self._full(now)))
         return found
 
     def _full(self, now: float) -> PeerError:
-        inside, waiting = len(self.admission.inside), len(self.admission.waiting)
-        text = f"this verifier is full: {inside} sessions are running and {waiting} are queued"
-        return PeerError(ErrorCode.OVERLOADED, "V-9", text, retry=self.turnover.come_back(now, inside))
+        running, waiting = len(self.admission.inside), len(self.admission.waiting)
+        text = f"this verifier is full: {running} sessions are running and {waiting} are queued"
+        return PeerError(ErrorCode.OVERLOADED, "V-9", text, retry=self.turnover.come_back(now, running))
 
     def come_back(self, guest: S, now: float, effects: list[Effect]) -> None:
         """Readmit or queue an evicted session that has received a new request."""
@@ -123,30 +124,30 @@ class AdmissionQueue(Generic[S]):
 
     def settle(self, now: float, effects: list[Effect]) -> tuple[list[S], list[S]]:
         """Run admission between two jobs. Return the admitted sessions, and those whose KV state must be released."""
-        entered, gone = self.admission.settle(now)
-        self.displaced += len(gone)
-        for guest in entered:
-            if not guest.assigned:
-                guest.entered = now
+        entered, evicted = self.admission.settle(now)
+        self.displaced += len(evicted)
+        for session in entered:
+            if not session.assigned:
+                session.entered = now
         if self.admission.waiting and self.admission.look_again != self._evict_at:
             self._evict_at = self.admission.look_again
             effects.append(SetTimer(MAKE_ROOM, self._evict_at))
-        return entered, gone
+        return entered, evicted
 
     def tell(self, guests: Iterable[S], now: float, effects: list[Effect]) -> None:
         """Send rate-limited PROGRESS for sessions that are queued or await a verdict. Call it after each job."""
         if now < self._reported_at + MIN_PROGRESS_INTERVAL_S:
             return
         self._reported_at = now
-        for guest in guests:
-            if guest.pending is None and not self.admission.place(guest):
+        for session in guests:
+            if session.pending is None and not self.admission.place(session):
                 continue
-            at, *numbers = guest.told
-            changed = numbers != [self.admission.place(guest), guest.progress]
+            at, *numbers = session.told
+            changed = numbers != [self.admission.place(session), session.progress]
             if now >= at + (
                 MIN_PROGRESS_INTERVAL_S if changed else MAX_PROGRESS_INTERVAL_S
-            ) and self._supports_progress(guest):
-                self._send_progress(guest, now, effects)
+            ) and self._supports_progress(session):
+                self._send_progress(session, now, effects)
 
     def has_read(self, guest: S, now: float, effects: list[Effect]) -> None:
         """Send PROGRESS if the prefill is complete and no VERIFY has arrived for a while. The leader is then waiting

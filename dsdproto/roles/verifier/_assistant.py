@@ -1,6 +1,6 @@
 """An idle verifier acts as a pipeline stage for another verifier's prefill (clause PF-6).
 
-Its own sessions come first. It refuses a reservation (*seat*) while it has any, and cancels one when a session arrives.
+Its own sessions come first. It refuses a reservation (SEAT) while it has any, and cancels one when a session arrives.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from dsdproto.wire.messages import Seat, Vacate
 ASSISTANT = "assistant"
 """Tags the stage's jobs and timers, as ``(ASSISTANT, inner)``. Alone, it is the idle timer."""
 IDLE_TIMEOUT_S = 60.0
-"""Seconds without messages after which a seat is released, because it holds memory and pauses followed sessions."""
+"""Seconds without messages after which a reservation ends, because it holds memory and pauses followed sessions."""
 
 
 @dataclass(slots=True)
 class Assistant(Speaker):
-    """A stage inside a verifier. Its jobs run on the verifier's executor. Without offers it refuses every seat."""
+    """A stage inside a verifier. Its jobs run on the verifier's executor. Without offers it refuses every SEAT."""
 
     stage: Stage = field(default_factory=lambda: Stage(()))
 
@@ -67,7 +67,7 @@ class Assistant(Speaker):
                     self.out.append(SetTimer(ASSISTANT, now + IDLE_TIMEOUT_S))
 
     def vacate(self, now: float) -> None:
-        """Give up the seat, if one is taken. The other verifier computes the rest (clause PF-3)."""
+        """Cancel the reservation, if any. The other verifier computes the rest (clause PF-3)."""
         for key in self.seats:
             self.out.append(Send(*key, Vacate()))
             self._forward(Received(*key, Vacate()), now)

@@ -1,15 +1,15 @@
-"""KV cache transfers between verifiers, which the protocol calls the *state plane* (SPEC.md, 14.4 to 14.6).
+"""KV cache transfers between verifiers, over the protocol's state plane (SPEC.md, 14.4 to 14.6).
 
-The *taker* downloads blocks of a prefix, last block first, from a *holder* that has computed them::
+A verifier downloads blocks of a prefix, last block first, from one that holds them::
 
-    taker:   ASSIGN, sources --> DIALING --LinkUp--> ASKING --HELD--> TAKING --prefill reaches the blocks--> (none)
-                                    |                  |                 |
-                                    +------------------+-----------------+--- fails: the next source, or none
-    holder:  FETCH --> digests --> HELD --> PART ... --> DONE
+    receiver: ASSIGN, sources --> DIALING --LinkUp--> REQUESTING --HELD--> RECEIVING --prefill reaches them--> (none)
+                                     |                    |                    |
+                                     +--------------------+--------------------+--- fails: the next source, or none
+    sender:   FETCH --> digests --> HELD --> PART ... --> DONE
 
-Nothing blocks on a transfer. The taker prefills from the start of the prefix in the meantime, until it meets the
-downloaded blocks. It requests blocks by content-derived name, in batches (*portions*) with one channel each. HELD lists
-the digests of those that the holder has, PART carries their bytes, and GRANT extends the flow control window.
+Nothing blocks on a transfer. The receiver prefills from the start of the prefix in the meantime, until it meets the
+downloaded blocks. It requests blocks by content-derived name, in batches with one channel each. HELD lists the digests
+of those that the sender has, PART carries their bytes, and GRANT extends the flow control window.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from dsdproto.wire.messages import Done, Error, Fetch, Grant, Held, Part
 SENT = "state sent"
 """Timer: the data queued for a transfer has been sent."""
 LATE = "state late"
-"""Timer: check for uploads whose taker has timed out."""
+"""Timer: check for uploads whose receiver has timed out."""
 COOLDOWN_S = 600.0
 """Cooldown in seconds for a holder that sent invalid state (clauses ST-7 and ST-10)."""
 SHARE = 4
-"""While sessions are active, uploads get 1/SHARE of the verifier's time (clause ST-5)."""
+"""While sessions are active, uploads get the verifier's time divided by this (clause ST-5)."""
 MAX_BUDGET_S, MIN_BUDGET_S = 0.05, 0.001
 """Maximum time budget that uploads can accumulate, and the minimum worth waking up for, in seconds."""
 TURN = "state turn"
@@ -51,10 +51,10 @@ class TransferSession(Protocol):
     cached: int
 
     @property
-    def scope(self) -> bytes: ...
+    def scope(self) -> bytes: ...  # Its cache domain, or else its own digest.
 
     @property
-    def covered(self) -> int: ...
+    def covered(self) -> int: ...  # Leading positions that need no download.
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,19 +72,19 @@ class _Download:
     """A download of one session's KV state."""
 
     key: Key
-    taker: KvReceiver
+    receiver: KvReceiver
     sources: list[bytes]
     """node ids of the sources not tried yet"""
     node: bytes = b""
     """node id of the current source"""
     since: float | None = None
     """when the first blocks were announced"""
-    front: int = 0
+    prefilled: int = 0
     """positions prefilled locally at that time"""
     received: int = 0
     """bytes received since that time"""
     senders: set[bytes] = field(default_factory=set)
-    portions: dict[Key, FetchState] = field(default_factory=dict)
+    fetches: dict[Key, FetchState] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -123,7 +123,7 @@ class Exchange(Speaker):
     """time at which the budget was last updated"""
     _downloads: dict[Key, _Download] = field(default_factory=dict)
     """downloads by session"""
-    _portions: dict[Key, _Download] = field(default_factory=dict)
+    _by_channel: dict[Key, _Download] = field(default_factory=dict)
     """downloads by channel"""
     _next_channel: dict[int, int] = field(default_factory=dict)
     """next channel, by link that this side dialed"""
@@ -139,7 +139,7 @@ class Exchange(Speaker):
             self._dialing.discard(event.peer.node_id)
             self._next_channel[event.link] = 1
             for download in [each for each in self._downloads.values() if each.node == event.peer.node_id]:
-                if not download.portions:
+                if not download.fetches:
                     self._request_blocks(download, event.link)
             self._close_unused_links()  # The session that needed the connection may have ended.
 
@@ -150,19 +150,19 @@ class Exchange(Speaker):
         for key in [key for key in self.holder.transfers if key[0] == link]:
             self._forget(key)
         for download in list(self._downloads.values()):
-            if any(key[0] == link for key in download.portions):
+            if any(key[0] == link for key in download.fetches):
                 self._next_source(download, now)
 
     def unreached(self, node: bytes, now: float) -> None:
         """Handle a holder that has no known address or could not be reached."""
         self._dialing.discard(node)
-        for download in [each for each in self._downloads.values() if each.node == node and not each.portions]:
+        for download in [each for each in self._downloads.values() if each.node == node and not each.fetches]:
             self._next_source(download, now)
 
     def _check_share(self, link: int) -> None:
         """Raise PeerError if one peer would use all upload slots, leaving none for others (clause ST-5)."""
-        taker = self.links[link].peer.node_id
-        if sum([self.links[each].peer.node_id == taker for each, _ in self.holder.transfers]) >= MAX_TRANSFERS - 1:
+        requester = self.links[link].peer.node_id
+        if sum([self.links[each].peer.node_id == requester for each, _ in self.holder.transfers]) >= MAX_TRANSFERS - 1:
             raise PeerError(ErrorCode.OVERLOADED, "ST-5", "the requester has too many KV cache transfers in progress")
 
     def received(self, event: Received, prefixes: Iterable[Prefix], now: float) -> None:
@@ -178,7 +178,7 @@ class Exchange(Speaker):
                 case Grant() if key in self.holder.transfers:
                     self.holder.grant(key, message, now)
                     self._send(key)
-                case Held() | Part() if key in self._portions:
+                case Held() | Part() if key in self._by_channel:
                     self._receive_blocks(key, message, now)
                 case Done() | Error():
                     self._forget(key)
@@ -186,8 +186,8 @@ class Exchange(Speaker):
         except PeerError as error:
             self._forget(key)
             self.out.append(Refuse(*key, error))
-            if key in self._portions:
-                self._start_cooldown((self._portions[key].node,), now)
+            if key in self._by_channel:
+                self._start_cooldown((self._by_channel[key].node,), now)
                 self._lose(key, now)
 
     def fired(self, key: object, now: float) -> None:
@@ -303,12 +303,12 @@ class Exchange(Speaker):
 
     def wants(self, key: Key) -> int:
         """Return the number of blocks that a session's download holds or still expects."""
-        return self._downloads[key].taker.wants if key in self._downloads else 0
+        return self._downloads[key].receiver.wants if key in self._downloads else 0
 
     def _next_source(self, download: _Download, now: float) -> None:
         """Continue with the next source. If none is left, the blocks already received are still used."""
         self._close_channels(download)
-        download.taker.again()
+        download.receiver.again()
         download.node, download.since, download.received = b"", None, 0
         while download.sources:
             node = download.sources.pop(0)
@@ -322,51 +322,51 @@ class Exchange(Speaker):
                 self._dialing.add(node)
                 self.out.append(Reach(node))
             return
-        download.taker.no_more()
-        if not download.taker.blocks:
+        download.receiver.no_more()
+        if not download.receiver.blocks:
             self._downloads.pop(download.key, None)
         self._close_unused_links()
 
     def _lose(self, channel: Key, now: float) -> None:
         """Handle a download channel that ended before all of its blocks arrived."""
-        download = self._portions.pop(channel, None)
+        download = self._by_channel.pop(channel, None)
         if download is not None:
-            del download.portions[channel]
+            del download.fetches[channel]
             self._next_source(download, now)
 
     def _request_blocks(self, download: _Download, link: int) -> None:
         """Ask for the next portion, if anything is missing."""
-        portion = download.taker.next()
+        portion = download.receiver.next()
         if portion is None:
             return
         key = (link, self._next_channel[link])
         self._next_channel[link] += 2
-        download.portions[key], self._portions[key] = portion, download
+        download.fetches[key], self._by_channel[key] = portion, download
         self.out.append(Send(*key, portion.ask()))
 
     def _receive_blocks(self, key: Key, message: Held | Part, now: float) -> None:
-        download = self._portions[key]
-        portion = download.portions[key]
+        download = self._by_channel[key]
+        portion = download.fetches[key]
         if isinstance(message, Held):
             portion.held(message)
-            download.taker.lacks(portion)
+            download.receiver.lacks(portion)
             if portion.due:
                 download.since = download.since or now
         else:
             download.received += len(message.data)
             for number, block in portion.part(message):
-                download.taker.blocks[number] = block
+                download.receiver.blocks[number] = block
                 download.senders.add(download.node)
             grant = portion.grant()
             if grant is not None:
                 self.out.append(Send(*key, grant))
         assert portion.due is not None
-        if 2 * len(portion.due) <= len(portion.numbers) and len(download.portions) < 2:
+        if 2 * len(portion.due) <= len(portion.numbers) and len(download.fetches) < 2:
             self._request_blocks(download, key[0])
         if not portion.due:
-            del download.portions[key], self._portions[key]
+            del download.fetches[key], self._by_channel[key]
             self.out.append(Send(*key, Done()))
-            if not download.portions:
+            if not download.fetches:
                 self._next_source(download, now)
 
     def meet(self, session: TransferSession, now: float) -> tuple[int, Sequence[bytes]]:
@@ -377,10 +377,10 @@ class Exchange(Speaker):
         if download is None:
             return 0, ()
         number = session.cached // STATE_BLOCK
-        blocks = download.taker.meet(number)
-        computed, fetched = session.cached - download.front, STATE_BLOCK * download.received // download.taker.size
+        blocks = download.receiver.meet(number)
+        computed, fetched = session.cached - download.prefilled, STATE_BLOCK * download.received // download.receiver.size
         if download.since is None:
-            download.front = session.cached
+            download.prefilled = session.cached
         elif self.policy.too_slow(fetched, computed, now - download.since):
             download.sources.clear()
             self._next_source(download, now)
@@ -389,7 +389,7 @@ class Exchange(Speaker):
     def computed(self, session: TransferSession) -> None:
         """End the session's download if the computed prefix now covers all of its blocks."""
         download = self._downloads.get(session.key)
-        if download is not None and session.cached >= STATE_BLOCK * len(download.taker.names):
+        if download is not None and session.cached >= STATE_BLOCK * len(download.receiver.names):
             self.drop(session.key)
 
     def adopted(self, session: TransferSession, before: int, differs: bool, now: float) -> None:
@@ -397,7 +397,7 @@ class Exchange(Speaker):
         download = self._downloads.get(session.key)
         if differs and download is not None:
             self._start_cooldown(download.senders, now)
-            download.taker.blocks.clear()
+            download.receiver.blocks.clear()
             download.senders.clear()
             self._next_source(download, now)
         else:
@@ -418,10 +418,10 @@ class Exchange(Speaker):
             self.out.append(CloseLink(link, "no more state is needed"))
 
     def _close_channels(self, download: _Download) -> None:
-        for key in download.portions:
-            del self._portions[key]
+        for key in download.fetches:
+            del self._by_channel[key]
             self.out.append(Send(*key, Done()))
-        download.portions.clear()
+        download.fetches.clear()
 
     def _start_cooldown(self, nodes: Iterable[bytes], now: float) -> None:
         """Put nodes that sent invalid state on cooldown."""

@@ -1,6 +1,6 @@
 """Pipelined prefill: a verifier offloads the last layers of a prompt to stages (spec/prefill.md).
 
-An idle verifier of the same target can act as a stage. A *seat* is a reserved stage, and a *piece* is a chunk::
+An idle verifier of the same target can act as a stage::
 
     verifier: first layers --rows--> stage --rows--> stage
         ^                              |               |
@@ -37,7 +37,7 @@ BUSY_RETRY_S = 2.0
 """Cooldown in seconds for a stage that is busy with other work."""
 MEASUREMENT_TTL_S = 120.0
 """Seconds after which a stage that was too slow to use gets another chance."""
-MAX_LINK_PACE = 8.0
+MAX_TRANSFER_RATIO = 8.0
 """Transfer time over compute time at which a run stops, because it would only congest the link."""
 LATE_FACTOR, STALLED_FACTOR = 2.0, 8.0
 """Multiples of a chunk's expected time after which a stage is not waited for, and after which it gets a cooldown."""
@@ -81,12 +81,13 @@ class Pipeline(Speaker):
     """end of the cooldown, by link"""
     _helpers: dict[int, HelperCosts] = field(default_factory=dict)
     """measurements by link"""
-    _alone_s: float = 0.0
+    _unassisted_s: float = 0.0
     """seconds that the rows begun in this run would have taken alone"""
 
     @property
     def seats(self) -> dict[Key, StageClient]:
-        return {} if self.run is None or self.run.stopped else {seat.key: seat for seat in self.run.seats}
+        """The currently reserved stages, by (link, channel)."""
+        return {} if self.run is None or self.run.stopped else {stage.key: stage for stage in self.run.seats}
 
     @property
     def session(self) -> Session | None:
@@ -105,7 +106,7 @@ class Pipeline(Speaker):
         return {self._links[link].peer.node_id: 8 / each.transfer_seconds(1) for link, each in slow.items()}
 
     def _is_congested(self, helper: HelperCosts) -> bool:
-        return bool(helper.transfer.denominator) and self._costs.link_pace(helper) > MAX_LINK_PACE
+        return bool(helper.transfer.denominator) and self._costs.link_pace(helper) > MAX_TRANSFER_RATIO
 
     @property
     def _costs(self) -> PrefillCosts:
@@ -173,18 +174,18 @@ class Pipeline(Speaker):
         plan = self._plan(offers, positions - start, start, now)
         if plan is None:
             return False
-        seats = []
+        stages = []
         for each in plan.holdings:
             key = each.machine, self.config.open_channel(each.machine)
-            seats.append(StageClient(key, "", each.first, each.last, self._max_bytes(each.machine), now))
+            stages.append(StageClient(key, "", each.first, each.last, self._max_bytes(each.machine), now))
             name = offers[each.machine].name
             message = Seat(model=name, first=each.first, last=each.last, slots=positions - 1, max_context=positions - 1)
             self.out.append(Send(*key, message))
-        chunk = max(1, min(plan.chunk, *[seat.most // self.config.row_bytes for seat in seats]))
-        unmeasured = {seat.key for seat in seats if not self._helpers[seat.key[0]].transfer.denominator}
+        chunk = max(1, min(plan.chunk, *[stage.most // self.config.row_bytes for stage in stages]))
+        unmeasured = {stage.key for stage in stages if not self._helpers[stage.key[0]].transfer.denominator}
         sizes = self.config.row_bytes, self.config.state_bytes
-        self.run = Run(session, session.chain.tokens, seats, chunk, *sizes, start, unmeasured)
-        self._alone_s = 0.0
+        self.run = Run(session, session.chain.tokens, stages, chunk, *sizes, start, unmeasured)
+        self._unassisted_s = 0.0
         return True
 
     def _max_bytes(self, link: int) -> int:
@@ -239,7 +240,7 @@ class Pipeline(Speaker):
             run.computed(item, done.begun)
             if item.count and not item.rows and not item.export:
                 self.observe(item.count, seconds * self._costs.layers / item.layers)
-                self._alone_s += item.count * self._costs.alone(run.end - run.start) / (run.end - run.start)
+                self._unassisted_s += item.count * self._costs.alone(run.end - run.start) / (run.end - run.start)
             self._advance(run, now)
 
     def _end(self, run: Run, done: VerifyDone | None, now: float) -> None:
@@ -249,7 +250,7 @@ class Pipeline(Speaker):
             self._start_cooldown(run.seats, now + FAILURE_COOLDOWN_S)
         elif run.assisted:
             self.positions += run.assisted
-            self.speedup.observe(self._alone_s, now - run.seats[0].since, decay=0.98)
+            self.speedup.observe(self._unassisted_s, now - run.seats[0].since, decay=0.98)
         self._stop()
         self.run = None
 
@@ -264,66 +265,66 @@ class Pipeline(Speaker):
         """Handle a message on one of the channels in :attr:`seats`."""
         run = self.run
         assert run is not None
-        seat = self.seats[event.link, event.channel]
+        stage = self.seats[event.link, event.channel]
         try:
             match event.message:
                 case Seated():
-                    seat.seated = True
-                    self._helpers[event.link].observe_rtt(now - seat.since, now)
+                    stage.seated = True
+                    self._helpers[event.link].observe_rtt(now - stage.since, now)
                 case Kept(state=state):
-                    self._on_kept(run, seat, state)
+                    self._on_kept(run, stage, state)
                     return
                 case Passed() as passed:
-                    self._on_passed(run, seat, passed, now)
+                    self._on_passed(run, stage, passed, now)
                 case Vacate() | Error(code=ErrorCode.OVERLOADED):
-                    self._start_cooldown([seat], now + BUSY_RETRY_S, closed=True)
+                    self._start_cooldown([stage], now + BUSY_RETRY_S, closed=True)
                 case Error():
-                    self._start_cooldown([seat], now + FAILURE_COOLDOWN_S, closed=True)
+                    self._start_cooldown([stage], now + FAILURE_COOLDOWN_S, closed=True)
         except PeerError as error:
-            self.out.append(Refuse(*seat.key, error))
-            self._start_cooldown([seat], now + FAILURE_COOLDOWN_S, closed=True)
+            self.out.append(Refuse(*stage.key, error))
+            self._start_cooldown([stage], now + FAILURE_COOLDOWN_S, closed=True)
         self._advance(run, now)
 
-    def _on_kept(self, run: Run, seat: StageClient, state: bytes) -> None:
-        kept = run.kept.setdefault(seat.key, bytearray())
+    def _on_kept(self, run: Run, stage: StageClient, state: bytes) -> None:
+        kept = run.kept.setdefault(stage.key, bytearray())
         kept += state
-        if len(kept) > run.state_size(seat, 2 * run.chunk):
+        if len(kept) > run.state_size(stage, 2 * run.chunk):
             raise _invalid(
                 f"a pipeline stage sent {len(kept)} bytes of KV cache, more than one prefill chunk (ROWS) can produce"
             )
 
-    def _on_passed(self, run: Run, seat: StageClient, passed: Passed, now: float) -> None:
-        piece = seat.passed(passed, now)
-        work = piece.work
-        state = bytes(run.kept.pop(seat.key, b""))
-        due = 0 if work.restore else run.state_size(seat, len(work.slots))
+    def _on_passed(self, run: Run, stage: StageClient, passed: Passed, now: float) -> None:
+        chunk = stage.passed(passed, now)
+        work = chunk.work
+        state = bytes(run.kept.pop(stage.key, b""))
+        due = 0 if work.restore else run.state_size(stage, len(work.slots))
         if len(state) != due:
             raise _invalid(f"a pipeline stage sent {len(state)} bytes of KV cache for a prefill chunk, expected {due}")
         if not work.restore:
-            piece.of.append(state)
-            if seat is run.seats[-1]:
-                run.arrive(Arrived(work.slots[0], len(work.slots), b"".join(filter(None, piece.of)), passed.rows))
+            chunk.of.append(state)
+            if stage is run.seats[-1]:
+                run.arrive(Arrived(work.slots[0], len(work.slots), b"".join(filter(None, chunk.of)), passed.rows))
             else:
-                run.seats[run.seats.index(seat) + 1].queue.append(replace(piece, work=replace(work, rows=passed.rows)))
-        self._measure(run, seat, piece, seat.last_s if passed.compute_us is None else passed.compute_us / 1e6, now)
+                run.seats[run.seats.index(stage) + 1].queue.append(replace(chunk, work=replace(work, rows=passed.rows)))
+        self._measure(run, stage, chunk, stage.last_s if passed.compute_us is None else passed.compute_us / 1e6, now)
 
-    def _measure(self, run: Run, seat: StageClient, piece: RowChunk, compute_s: float, now: float) -> None:
+    def _measure(self, run: Run, stage: StageClient, chunk: RowChunk, compute_s: float, now: float) -> None:
         """Update the estimates of a stage and its link from a response."""
-        helper = self._helpers[seat.key[0]]
+        helper = self._helpers[stage.key[0]]
         helper.measured_at = now
-        rows = len(piece.work.slots)
-        if not piece.work.restore and seat.key not in run.unmeasured:
-            pace = max(compute_s, 1e-6) / (seat.last - seat.first) / self._costs.layer(rows)
+        rows = len(chunk.work.slots)
+        if not chunk.work.restore and stage.key not in run.unmeasured:
+            pace = max(compute_s, 1e-6) / (stage.last - stage.first) / self._costs.layer(rows)
             helper.compute.observe(pace * rows, rows, decay=0.97)
         # Both are upper bounds. The first includes waiting for earlier chunks, and the second computing.
-        transfer_s = min(seat.latency_s - compute_s - helper.rtt, seat.last_s)
-        size = run.state_size(seat, rows)
-        queued = seat.latency_s > seat.last_s
-        if not queued or seat.last_s > 1.25 * compute_s or transfer_s < helper.transfer_seconds(size):
+        transfer_s = min(stage.latency_s - compute_s - helper.rtt, stage.last_s)
+        size = run.state_size(stage, rows)
+        queued = stage.latency_s > stage.last_s
+        if not queued or stage.last_s > 1.25 * compute_s or transfer_s < helper.transfer_seconds(size):
             helper.transfer.observe(max(transfer_s, 0.0), size)
-        run.unmeasured.discard(seat.key)
+        run.unmeasured.discard(stage.key)
         if self._is_congested(helper):
-            self._start_cooldown([seat], now + BUSY_RETRY_S)
+            self._start_cooldown([stage], now + BUSY_RETRY_S)
 
     def _advance(self, run: Run, now: float) -> None:
         """Send what the stages have room for. Release them when they are done, or would finish later than this node."""
@@ -334,25 +335,26 @@ class Pipeline(Speaker):
         if run.stopped:
             return
         run.queue_rows()
-        for seat in run.seats:
-            while seat.seated and (rows := seat.next(now, back=False)) is not None:
-                self.out.append(Send(*seat.key, rows if rows.restore else replace(rows, state=1)))
+        for stage in run.seats:
+            while stage.seated and (rows := stage.next(now, back=False)) is not None:
+                self.out.append(Send(*stage.key, rows if rows.restore else replace(rows, state=1)))
 
     def _drain(self, run: Run, now: float) -> None:
+        """With the local layers done, wait for the stages only if they should finish sooner than this node would."""
         costs = self._costs
         left = run.end - run.complete
-        stages = [(self._helpers[seat.key[0]], run.chunk, seat.last - seat.first) for seat in run.seats]
+        stages = [(self._helpers[client.key[0]], run.chunk, client.last - client.first) for client in run.seats]
         own_s = costs.alone(left) * (1.0 - run.seats[0].first / costs.layers)
         # The oldest of several chunks is nearly done, but the last one has only just begun.
         chunks = left / run.chunk
         chunks = LAST_CHUNK_MARGIN * chunks if run.on_last_chunk else chunks - 1.0
         stages_s = chunks * max([costs.interval(*stage) for stage in stages])
         deadline = now + own_s
-        for seat, stage in zip(run.seats, stages):
-            if seat.waiting_since is not None:
-                deadline = min(deadline, seat.waiting_since + LATE_FACTOR * costs.latency(*stage))
+        for client, stage in zip(run.seats, stages):
+            if client.waiting_since is not None:
+                deadline = min(deadline, client.waiting_since + LATE_FACTOR * costs.latency(*stage))
         if run.unmeasured or run.restored < run.start or stages_s > own_s or deadline <= now:
-            self._take_back(run, now)
+            self._finish_locally(run, now)
         else:
             run.deadline = deadline
             self.out.append(SetTimer(PIPELINE, deadline))
@@ -361,21 +363,21 @@ class Pipeline(Speaker):
         """Handle the timer: stop waiting for late stages."""
         run = self.run
         if run is not None and run.draining and run.deadline is not None and now >= run.deadline - 1e-6:
-            self._take_back(run, now)
+            self._finish_locally(run, now)
 
-    def _take_back(self, run: Run, now: float) -> None:
+    def _finish_locally(self, run: Run, now: float) -> None:
         stalled = []
-        for seat in run.seats:
-            expected_s = self._costs.latency(self._helpers[seat.key[0]], run.chunk, seat.last - seat.first)
-            factor = LATE_FACTOR if seat.key in run.unmeasured or not run.assisted else STALLED_FACTOR
-            if seat.waiting_since is not None and now - seat.waiting_since > factor * expected_s:
-                stalled.append(seat)
+        for stage in run.seats:
+            expected_s = self._costs.latency(self._helpers[stage.key[0]], run.chunk, stage.last - stage.first)
+            factor = LATE_FACTOR if stage.key in run.unmeasured or not run.assisted else STALLED_FACTOR
+            if stage.waiting_since is not None and now - stage.waiting_since > factor * expected_s:
+                stalled.append(stage)
         self._start_cooldown(stalled, now + FAILURE_COOLDOWN_S)
 
-    def _start_cooldown(self, seats: list[StageClient], until: float, closed: bool = False) -> None:
+    def _start_cooldown(self, stages: list[StageClient], until: float, closed: bool = False) -> None:
         """Put stages on cooldown and stop the run. ``closed``: their channels are already closed."""
-        self._cooldowns |= {seat.key[0]: until for seat in seats if seat.key[0] in self._links}
-        self._stop(*[seat.key for seat in seats if closed])
+        self._cooldowns |= {stage.key[0]: until for stage in stages if stage.key[0] in self._links}
+        self._stop(*[stage.key for stage in stages if closed])
 
     def _stop(self, *closed: Key) -> None:
         """Release all stages, except on the channels that are already ``closed``. This verifier does the rest."""

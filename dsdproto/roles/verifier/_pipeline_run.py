@@ -32,6 +32,7 @@ class Run:
     session: Session
     tokens: tuple[int, ...]
     seats: list[StageClient]
+    """the reserved stages, in layer order"""
     chunk: int
     row_bytes: int
     state_bytes: int
@@ -119,7 +120,7 @@ class Run:
             return 0
         if self.unmeasured:
             return int(not self.restored)
-        if sum([len(piece.work.rows) for stage in self.seats for piece in stage.queue]) >= EXPORT_BYTES:
+        if sum([len(chunk.work.rows) for stage in self.seats for chunk in stage.queue]) >= EXPORT_BYTES:
             return 0
         size = sum([self.state_size(stage, 1) for stage in self.seats])
         return min(self.start - self.restored, max(EXPORT_BYTES // size, 1))

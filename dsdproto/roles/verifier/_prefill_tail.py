@@ -26,13 +26,17 @@ def next_piece(session: Session, piece: int, config: VerifierConfig) -> tuple[tu
     tokens = session.inputs
     if not config.remembers or session.missing > piece:
         return tokens[:-1], piece
+    # Before any output exists, append the tokens that the grammar forces at its start, as far as one VERIFY allows.
     max_forced = min(session.nodes - 1, piece, config.offer.max_context - len(tokens))
     forced = () if session.grown else session.begins[: max(0, max_forced)]
     return tokens + forced, session.missing + 1 + len(forced)
 
 
 def wait_for_grammars(sessions: Iterable[Session], piece: int, now: float) -> dict[Key, float]:
-    """Return the deadline of each session whose last chunk waits for the tokens that its grammar forces."""
+    """Return the deadline of each session whose last chunk waits for its grammar to compile and yield forced tokens.
+
+    :param piece: the chunk size in positions.
+    """
     return {
         session.key: session.entered + GRAMMAR_WAIT_S
         for session in sessions

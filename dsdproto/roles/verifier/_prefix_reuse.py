@@ -54,6 +54,7 @@ class PrefixReuse:
         `beside`: the running sessions, or None if the model cannot share prefixes between sessions.
         """
         domain, tokens = session.domain, session.inputs[:-1]
+        # First look for a prefix that was cached under this session's own digest.
         found = self.cache.take(session.chain.digest_at(0), tokens)
         if found:
             session.cached = self._take_over(found[0], session.key, found[1])
@@ -129,8 +130,8 @@ class PrefixReuse:
             self._evict(key)
         while self.cache.kept:
             too_many = layout.max_sequences is not None and running + len(self.cache.kept) > layout.max_sequences
-            room = None if free is None else free - self._surplus
-            if not too_many and (room is None or self.cache.positions <= room or self.used(layout) <= room):
+            available = None if free is None else free - self._surplus
+            if not too_many and (available is None or self.cache.positions <= available or self.used(layout) <= available):
                 break
             self._evict(self.cache.evict(too_many))
 
