@@ -13,7 +13,7 @@ from conformance.live._random_scenario import with_number
 from conformance.runner import Result
 from conformance.verdict import Verdict
 
-FAMILY = "lives"
+FAMILY = "lives"  # Case id prefix of the randomized scenarios.
 SHRINK_BUDGET_S = 90.0
 """Total time budget in seconds for shrinking the failing scenarios of a run."""
 RunCase = Callable[[Case], Result]
@@ -22,8 +22,8 @@ RunCase = Callable[[Case], Result]
 def extra_cases(cases: Sequence[Case], count: int) -> list[Case]:
     """Return ``count`` additional cases for each kind of randomized scenario among ``cases``."""
     first = [case for case in cases if case.family == FAMILY and case.id.endswith("-1")]
-    taken = sum(case.family == FAMILY for case in cases)
-    return [with_number(case, 1 + taken + number) for case in first for number in range(count)]
+    existing = sum(case.family == FAMILY for case in cases)
+    return [with_number(case, 1 + existing + number) for case in first for number in range(count)]
 
 
 def cases_by_id(cases: Iterable[Case], ids: Iterable[str]) -> list[Case]:
@@ -44,12 +44,13 @@ def shrink(result: Result, ask: RunCase, until: float) -> list[int] | None:
     :param ask: runs a case.
     :param until: the deadline, in monotonic seconds.
     """
+    # The case binds its scenario class to this keyword. `length` is the number of actions.
     length = result.case.check.keywords["life"].length  # type: ignore[attr-defined]
     clauses = {finding.clause for finding in result.outcome.findings}
 
     def fails(only: Sequence[int]) -> bool:
-        again = ask(replace(result.case, check=partial(cast(Any, result.case.check), only=tuple(only))))
-        return again.outcome.verdict is Verdict.FAIL and any(f.clause in clauses for f in again.outcome.findings)
+        rerun = ask(replace(result.case, check=partial(cast(Any, result.case.check), only=tuple(only))))
+        return rerun.outcome.verdict is Verdict.FAIL and any(f.clause in clauses for f in rerun.outcome.findings)
 
     remaining = list(range(1, length + 1))
     if not fails(remaining):
@@ -67,12 +68,12 @@ def shrink(result: Result, ask: RunCase, until: float) -> list[int] | None:
 
 
 def explain(results: Iterable[Result], ask: RunCase) -> None:
-    """Shrink each failed scenario, and add the remaining actions to its notes."""
-    until = time.monotonic() + SHRINK_BUDGET_S
+    """Shrink each failed scenario, and add the remaining actions to its notes. ``ask`` runs a case."""
+    deadline = time.monotonic() + SHRINK_BUDGET_S
     for result in results:
-        if result.case.family != FAMILY or result.outcome.verdict is not Verdict.FAIL or time.monotonic() > until:
+        if result.case.family != FAMILY or result.outcome.verdict is not Verdict.FAIL or time.monotonic() > deadline:
             continue
-        remaining = shrink(result, ask, until)
+        remaining = shrink(result, ask, deadline)
         action_log = next((note for note in result.outcome.notes if note.startswith("story of")), "")
         if remaining is None:
             result.outcome.notes.append("the same scenario did not fail a second time")

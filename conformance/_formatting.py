@@ -47,11 +47,11 @@ def _text(value: Any) -> str:
 def _message(message: Any) -> str:
     """Format a message's present fields: `VERIFY round 1, position 3, base 49fe..., tokens [723, 531]`."""
     present = [(field.name, getattr(message, field.name)) for field in fields(message)]
-    text = ", ".join(f"{name} {_inner(name, value)}" for name, value in present if value is not None)
+    text = ", ".join(f"{name} {_field_text(name, value)}" for name, value in present if value is not None)
     return f"{name_of(type(message))} {text}".rstrip()
 
 
-def _inner(name: str, value: Any) -> str:
+def _field_text(name: str, value: Any) -> str:
     if name == "code" and value in ErrorCode._value2member_map_:
         return f"{ErrorCode(value).name} ({value:#06x})"
     return f"{{{_text(value)}}}" if type(value) in SPECS else _text(value)

@@ -36,12 +36,17 @@ ROLES = (Role.DRAFTER, Role.VERIFIER, Role.CLIENT, Role.LEADER, Role.VOTER, Role
 
 
 def in_order(cases: Collection[Case], roles: Collection[Role] = ()) -> list[Case]:
-    """Sort cases into implementation order for a node with these roles. Empty ``roles`` means all."""
+    """Sort cases by level, then in implementation order for a node with these roles. Empty ``roles`` means all."""
     families = [*VECTORS[None], *(name for role in ROLES if role in roles or not roles for name in VECTORS[role])]
-    return sorted(cases, key=lambda case: (case.rung, *_place(case, families)))
+    return sorted(cases, key=lambda case: (case.rung, *_sort_key(case, families)))
 
 
-def _place(case: Case, families: list[str]) -> tuple[int, ...]:
+def _sort_key(case: Case, families: list[str]) -> tuple[int, ...]:
+    """Return the case's rank within its level.
+
+    Test vectors sort by family. Live cases sort by role, then by phase: link basics (0), the first session (1),
+    other sessions (2), session refusals (3), link refusals (4) and cases that wait for a timeout (5).
+    """
     if case.rung < Level.LIVE:
         return (families.index(case.family) if case.family in families else len(families),)
     if case.role is None:
@@ -49,10 +54,10 @@ def _place(case: Case, families: list[str]) -> tuple[int, ...]:
     role = ROLES.index(case.role)
     if case.id == FIRST[case.role]:
         return (role, 1)
-    links = case.family.endswith("-link")
+    is_link_case = case.family.endswith("-link")
     if case.waits or case.bracket:  # Refusal cases say little until the happy path works.
-        return (role, 5 if case.waits else 4 if links else 3, _chapter(case))
-    return (role, 0 if links else 2, _chapter(case))
+        return (role, 5 if case.waits else 4 if is_link_case else 3, _chapter(case))
+    return (role, 0 if is_link_case else 2, _chapter(case))
 
 
 def _chapter(case: Case) -> int:

@@ -13,7 +13,7 @@ from dsdproto.wire.frames import Frame
 from dsdproto.wire.schema import MESSAGES
 
 MAX_PEERS = 3
-MAX_CHARACTERS = 200
+MAX_CHARACTERS = 200  # Per message shown.
 _BACKGROUND = {MessageType.PING, MessageType.PONG, MessageType.CAPACITY, *GREASE_TYPES}
 
 
@@ -21,7 +21,7 @@ def last_messages(entries: Sequence[Entry]) -> list[str]:
     """Return the last message and its response for the mock peers that were active last, the latest at the end."""
     by_peer: dict[str, list[Entry]] = {}
     for entry in entries:
-        if entry.data and not entry.door and not _is_background(entry):
+        if entry.data and not entry.door and not _is_background(entry):  # Skip adapter calls and routine frames.
             by_peer[entry.peer] = [*by_peer.pop(entry.peer, []), entry]
     return [line for peer in list(by_peer)[-MAX_PEERS:] for line in _exchange(peer, by_peer[peer])]
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from conformance.stalls import NOTABLE
+from conformance.stalls import NOTABLE as MIN_STALL_S
 from conformance.trial import Trial
-from conformance.verdict import DOOR, Finding, Wrong, leaves
+from conformance.verdict import DOOR as ADAPTER_RULES, Finding, Wrong, leaves
 
 RETRY_TIMEOUT_FACTOR = 3.0
 """Multiplier for every timeout during a retry."""
@@ -20,7 +20,7 @@ MAX_FAILED_RETRIES = 5
 its remaining failures alone could take hours."""
 BUSY_SLOWDOWN = 2.0
 """Slowdown factor at or above which the machine counts as busy."""
-EXACT_CLAUSES = (DOOR, "S-10", "S-17", "K-4")
+EXACT_CLAUSES = (ADAPTER_RULES, "S-10", "S-17", "K-4")
 """Clauses on tokens and digests, and the rules of the `--exec` adapter. Delays never justify violating them."""
 
 
@@ -39,6 +39,7 @@ def timing_explanation(trial: Trial, error: BaseException | None, findings: Sequ
         return f"the suite itself stalled for {stall:.1f} s during the case"
     if not untimed:
         return "a time limit was missed"
-    if trial.delays and (trial.stood_still >= NOTABLE or trial.slowness >= BUSY_SLOWDOWN):  # NOTABLE is in seconds.
+    # A timer of the node expired while the suite was stalled or the machine was slow.
+    if trial.delays and (trial.stood_still >= MIN_STALL_S or trial.slowness >= BUSY_SLOWDOWN):
         return f"the machine was busy, and {trial.delays[0]}"
     return ""

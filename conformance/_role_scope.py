@@ -10,11 +10,12 @@ from conformance.clauses import CORE
 from dsdproto.registry import Role
 
 _DEFINING_EXTENSION = {Role.VOTER: "quorum", Role.STAGE: "layers"}
+# Names of the functions that an `--exec` adapter computes for test vectors (see IMPLEMENTERS.md), by topic.
 _SAMPLING = ("philox", "word", "tables", "fixed", "choose")
 _TEST_MODEL = ("tm1_name", "tm1_row", "tm1_stream", "tm1_offer")
 _PREFIXES = ("prefix", "contract")
 _PARAMETERS = ("parameters", "adjust", "choose_min_p", "legal", "stream", "logprob")
-_STATE = ("state_names", "tm1_state", "taker")
+_STATE = ("state_names", "tm1_state", "taker")  # KV cache transfer: block hashes, contents and download.
 _REQUIRED = {
     Role.CLIENT: {*_PREFIXES, "vocabulary"},
     Role.LEADER: {*_PREFIXES, "trie", "check_propose", "check_verdict", "turn", "committed", "adopt"},
@@ -42,7 +43,7 @@ def documents_of(role: Role) -> set[str]:
 
 def binds(case: Case, role: Role) -> bool:
     """Return whether a node with this role must pass the case if it implements the case's document."""
-    if case.rung >= Level.LIVE:
+    if case.rung >= Level.LIVE:  # From this level on, a case tests a running node in one role.
         return case.role is role
     return _has_role(case, role) and _NOT_COMMON.intersection(case.needs) <= _REQUIRED[role]
 

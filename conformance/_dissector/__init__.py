@@ -53,9 +53,9 @@ Nodes write their TLS secrets to the file named by SSLKEYLOGFILE. See docs/troub
 
 def add(verbs: Any) -> None:
     """Register the `dissector` subcommand."""
-    form = argparse.RawDescriptionHelpFormatter
+    formatter = argparse.RawDescriptionHelpFormatter
     parser = verbs.add_parser(
-        "dissector", help="print a Wireshark dissector", description=ABOUT, epilog=EXAMPLES, formatter_class=form
+        "dissector", help="print a Wireshark dissector", description=ABOUT, epilog=EXAMPLES, formatter_class=formatter
     )
     parser.set_defaults(act=_print)
 

@@ -30,7 +30,7 @@ STATUS = (
     "ids. Where the two differ, SPEC.md prevails. File names, such as spec/quorum.md, refer to that repository.",
     "Long lines in figures are folded as described in RFC 8792.",
 )
-FOLDING = (
+RFC8792_REFERENCE = (
     '[RFC8792] Watsen, K., Auerswald, E., Farrel, A., Wu, Q., "Handling Long Lines in Content of Internet-Drafts and '
     'RFCs", RFC 8792, June 2020. <https://www.rfc-editor.org/info/rfc8792>'
 )
@@ -64,14 +64,14 @@ def draft(spec: Path = SPEC) -> bytes:
     appendices = [each for each in top.sections if not each.number.isdigit()]
     if not chapters or chapters[-1].name != "References":
         raise ValueError("the last numbered section has to be References, as in every Internet-Draft")
-    _check_numbers(chapters, [str(place) for place in range(1, len(chapters) + 1)])
-    _check_numbers(appendices, [chr(ord("A") + place) for place in range(len(appendices))])
+    _check_numbers(chapters, [str(index) for index in range(1, len(chapters) + 1)])
+    _check_numbers(appendices, [chr(ord("A") + index) for index in range(len(appendices))])
 
     references = _references(chapters[-1])
     sections = top.walk()[1:]
     anchors = {name: each.anchor for each in sections for name in (each.number, f"#{anchor(each.title)}") if name}
-    works = [each.attrib["anchor"] for each in references.iter("reference")]
-    inline = Inline({found[1] for found in START.finditer(text)}, anchors, works)
+    reference_keys = [each.attrib["anchor"] for each in references.iter("reference")]
+    inline = Inline({found[1] for found in START.finditer(text)}, anchors, reference_keys)
 
     # With any other value of ipr, xml2rfc writes "This Internet-Draft is submitted" and a copyright of the IETF Trust.
     rfc = Element("rfc", version="3", docName=NAME, ipr="none", category="exp", submissionType="independent")
@@ -96,25 +96,25 @@ def _inline_file(spec: Path, pointer: re.Match[str]) -> str:
 
 def _outline(root: SyntaxTreeNode) -> Section:
     """Return the document as a tree of sections. The root's blocks are the preamble of SPEC.md."""
-    trail = [Section("")]
+    stack = [Section("")]
     for node in root.children:
         if node.type != "heading":
-            trail[-1].blocks.append(node)
+            stack[-1].blocks.append(node)
         elif depth := int(node.tag[1]) - 1:
-            del trail[depth:]
+            del stack[depth:]
             section = Section(plain(node))
-            trail[-1].sections.append(section)
-            trail.append(section)
-    return trail[0]
+            stack[-1].sections.append(section)
+            stack.append(section)
+    return stack[0]
 
 
-def _check_numbers(sections: list[Section], counted: list[str]) -> None:
+def _check_numbers(sections: list[Section], expected: list[str]) -> None:
     """Raise ValueError if the section numbers of SPEC.md have a gap, because xml2rfc numbers sections itself."""
-    for section, number in zip(sections, counted):
+    for section, number in zip(sections, expected):
         if section.number not in (number, ""):
             raise ValueError(f"the section {section.title!r} would be number {number} in the Internet-Draft")
-        below = [each for each in section.sections if not each.number.endswith(".0")]
-        _check_numbers(below, [f"{number}.{place}" for place in range(1, len(below) + 1)])
+        subsections = [each for each in section.sections if not each.number.endswith(".0")]
+        _check_numbers(subsections, [f"{number}.{index}" for index in range(1, len(subsections) + 1)])
 
 
 def _section(section: Section, inline: Inline) -> Element:
@@ -139,7 +139,7 @@ def _references(section: Section) -> Element:
         SubElement(group, "name").text = f"{kind.name} References"
         entries = [node.content for block in kind.blocks for node in block.walk() if node.type == "inline"]
         if kind.name == "Informative":
-            entries.append(FOLDING)
+            entries.append(RFC8792_REFERENCE)
         group.extend([reference(entry) for entry in entries])
     return element
 

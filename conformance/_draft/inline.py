@@ -19,26 +19,26 @@ class Inline:
 
     :param clauses: ids of the document's clauses. Ids of extension clauses stay plain text.
     :param sections: RFCXML anchors, keyed by section number and by `#` plus the Markdown anchor.
-    :param works: keys of the references. The text may name `RFC8446` as `RFC 8446` or `[RFC8446]`.
+    :param references: keys of the references. The text may name `RFC8446` as `RFC 8446` or `[RFC8446]`.
     """
 
-    def __init__(self, clauses: Collection[str], sections: Mapping[str, str], works: Collection[str]) -> None:
+    def __init__(self, clauses: Collection[str], sections: Mapping[str, str], references: Collection[str]) -> None:
         self.clauses, self.sections = clauses, sections
-        self.works = {key: re.compile(_mention(key)) for key in works}
+        self.references = {key: re.compile(_mention(key)) for key in references}
         self.cited: set[str] = set()
-        work = "|".join(pattern.pattern for pattern in self.works.values())
-        kinds = rf"(?P<work>{work})|(?P<word>{KEY_WORD})|(?P<sections>{SECTIONS})|{CLAUSE}"
+        citation = "|".join(pattern.pattern for pattern in self.references.values())
+        kinds = rf"(?P<work>{citation})|(?P<word>{KEY_WORD})|(?P<sections>{SECTIONS})|{CLAUSE}"
         self._special = re.compile(rf"(?<![\w-])(?:{kinds})(?![\w-])")
 
     def write(self, parent: Element, node: SyntaxTreeNode) -> None:
         """Append the children of ``node``. Raise ValueError for markup that an Internet-Draft cannot represent."""
-        run = ""  # a line may end within "MUST NOT" or "section 4"
+        pending = ""  # a line may end within "MUST NOT" or "section 4"
         for child in node.children:
             if child.type in ("text", "softbreak"):
-                run += plain(child)
+                pending += plain(child)
                 continue
-            self.text(parent, run)
-            run = ""
+            self.text(parent, pending)
+            pending = ""
             if child.type in ("strong", "em"):
                 self.write(SubElement(parent, child.type), child)
             elif child.type == "code_inline":
@@ -47,14 +47,14 @@ class Inline:
                 self._link(parent, child)
             else:
                 raise ValueError(f"an Internet-Draft cannot show {child.type} {child.content!r}; use backticks")
-        self.text(parent, run)
+        self.text(parent, pending)
 
     def text(self, parent: Element, text: str) -> None:
         """Append text without markup."""
-        done = 0
+        offset = 0
         for found in self._special.finditer(text):
-            append(parent, text[done : found.start()])
-            done = found.end()
+            append(parent, text[offset : found.start()])
+            offset = found.end()
             if found["word"]:
                 SubElement(parent, "bcp14").text = found[0]
             elif found["work"]:
@@ -65,10 +65,10 @@ class Inline:
                 self._sections(parent, found[0])
             else:
                 append(parent, found[0])
-        append(parent, text[done:])
+        append(parent, text[offset:])
 
     def _cite(self, parent: Element, words: str) -> None:
-        key = next(key for key, pattern in self.works.items() if pattern.fullmatch(words))
+        key = next(key for key, pattern in self.references.items() if pattern.fullmatch(words))
         if key.isalpha() and key in self.cited and words != f"[{key}]":
             append(parent, words)  # a name such as Philox is cited once, not wherever it is used
         else:

@@ -1,6 +1,6 @@
 """The interoperability scenario for each pairing of roles, such as leader and drafter.
 
-Each runs in a level 4 test cluster (`Town`) whose nodes come from two implementations. The suite mocks all other roles,
+Each runs in a level 4 test cluster whose nodes come from two implementations. The suite mocks all other roles,
 so any failure is between those two. Streams are compared with TM-1's exact output, and the referee checks every link.
 """
 
@@ -13,13 +13,13 @@ from typing import Any
 import trio
 
 from conformance.chaos import players
-from conformance.chaos.cases_client import asked_by, judged
+from conformance.chaos.cases_client import asked_by as client_config, judged
 from conformance.chaos.cases_quorum import agreed, changed_hands
-from conformance.chaos.pool import Stock
+from conformance.chaos.pool import Stock as NodeLauncher
 from conformance.chaos.reader import Reader
 from conformance.chaos.town import FORMING_SECONDS, Node
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.verdict import Inconclusive, Silence
 from dsdproto.registry import Role
 
@@ -48,8 +48,8 @@ class PairingRun:
     """One run of a scenario. Implementation ``first`` has the pairing's first role, and ``second`` the other."""
 
     t: ChaosCluster
-    first: Stock  # A `Stock` starts the node processes of one implementation.
-    second: Stock
+    first: NodeLauncher
+    second: NodeLauncher
     first_dials: bool
     quorum: bool
 
@@ -86,9 +86,10 @@ class PairingRun:
         ]
 
     async def read(self, at: Node, **changes: Any) -> Reader:
+        """Open a session at node ``at`` with a mock client, which reads the stream in the background."""
         return await self.t.read(self.t.session(quorum=self.quorum, **changes), at)
 
-    async def through_a_fault(self, leader: Node, other: Node) -> None:
+    async def check_fault_recovery(self, leader: Node, other: Node) -> None:
         """Check that a stream completes exactly when the link is cut or, under `quorum`, the leader is killed."""
         reader = await self.read(leader, max_tokens=TOKENS_WITH_DRAFTS)
         await reader.reached(TOKENS_BEFORE_FAULT)
@@ -98,7 +99,7 @@ class PairingRun:
         if self.quorum:
             await leader.crash()
         else:
-            for wire in other.around():
+            for wire in other.around():  # All of its links to other nodes.
                 wire.cut()
         await reader.finished()
 
@@ -113,7 +114,7 @@ class PairingRun:
 async def _client(run: PairingRun, *, loses_leader: bool) -> None:
     t = run.t
     session = t.session(quorum=run.quorum, max_tokens=TOKENS)
-    spec = NodeSpec("k", (Role.CLIENT,), config={"session": asked_by(session)})
+    spec = NodeSpec("k", (Role.CLIENT,), config={"session": client_config(session)})
     nodes = await run.nodes([spec], run.leaders(crashes=loses_leader))
     client = nodes.pop("k")
     verifiers = await run.verifiers(nodes.values())
@@ -148,16 +149,16 @@ async def leader_drafter(run: PairingRun) -> None:
             await (await run.read(nodes["a"], max_tokens=TOKENS // 2, temperature=0)).finished()
     if waited.cancelled_caught:
         raise Silence("D-16", "none of the drafter's tokens reached the verifier", "VERIFY with drafts", "none")
-    await run.through_a_fault(nodes["a"], nodes["d"])
+    await run.check_fault_recovery(nodes["a"], nodes["d"])
 
 
 async def leader_verifier(run: PairingRun) -> None:
     nodes = await run.nodes(run.leaders(crashes=True), [NodeSpec("v", (Role.VERIFIER,))])
     for wire in nodes["v"].around():
         wire.slow(VERDICT_DELAY_S / 2)
-    for style in (hands.honest, hands.lying):  # together they make trees
+    for style in (mocks.honest, mocks.lying):  # together they make trees
         await players.drafter(run.t, style.__name__, nodes["a"], style)
-    await run.through_a_fault(nodes["a"], nodes["v"])
+    await run.check_fault_recovery(nodes["a"], nodes["v"])
 
 
 async def leader_voter(run: PairingRun) -> None:

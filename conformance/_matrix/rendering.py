@@ -5,35 +5,35 @@ from __future__ import annotations
 from collections import Counter
 
 from conformance._matrix.table import Cell, Matrix
-from conformance.report.groups import alike
+from conformance.report.groups import alike as group_similar
 from conformance.report.html import rendered
 from conformance.report.model import BadgeState, CaseReport
-from conformance.report.terminal import BADGES, LOUD, SHOWN_FAULTS, detail, painted, safe
+from conformance.report.terminal import BADGES, LOUD as DETAILED_VERDICTS, SHOWN_FAULTS, detail, painted as colorize, safe
 
-WIDTH = 17
+COLUMN_WIDTH = 17
 Rows = dict[tuple[str, str], dict[str, Cell]]
 """Cells by the letters of the two implementations, then by pairing."""
 
 
 def text(matrix: Matrix, *, colour: bool) -> str:
-    groups = alike(_trouble(matrix))
+    groups = group_similar(_problem_cases(matrix))
     lines = [line for group in groups[:SHOWN_FAULTS] for line in (*detail(group, colour, {}), "")]
     if len(groups) > SHOWN_FAULTS:
         lines += [f"({len(groups) - SHOWN_FAULTS} more; see --html or --json for the full list)", ""]
     lines += [f"{letter}  {safe(each.name)} {safe(each.version)}" for letter, each in matrix.implementations.items()]
     for document, rows in _tables(matrix).items():
         pairings = next(iter(rows.values()))
-        lines += ["", f"{document:<8}{''.join(f'{name:<{WIDTH}}' for name in pairings)}".rstrip()]
+        lines += ["", f"{document:<8}{''.join(f'{name:<{COLUMN_WIDTH}}' for name in pairings)}".rstrip()]
         for (first, second), cells in rows.items():
             states = (
-                painted(cell.state.value, BADGES.get(cell.state, ""), colour) + " " * (WIDTH - len(cell.state.value))
+                colorize(cell.state.value, BADGES.get(cell.state, ""), colour) + " " * (COLUMN_WIDTH - len(cell.state.value))
                 for cell in cells.values()
             )
             lines.append(f"  {first}-{second}   {''.join(states)}".rstrip())
     lines += ["", *(f"unsupported: {reason}" for reason in _unsupported(matrix))]
     if retried := [case.id for cell in matrix.cells for case in cell.cases if case.again]:
         lines.append(f"retried, because timing may have caused the first result: {', '.join(retried)}")
-    lines.append(painted(_headline(matrix), "1;32" if matrix.passed else "1;31", colour))
+    lines.append(colorize(_headline(matrix), "1;32" if matrix.passed else "1;31", colour))
     return "\n".join(lines) + "\n"
 
 
@@ -43,7 +43,7 @@ def page(matrix: Matrix) -> str:
         "page.matrix.html.j2",
         matrix=matrix,
         tables=_tables(matrix),
-        trouble=_trouble(matrix),
+        trouble=_problem_cases(matrix),
         headline=_headline(matrix),
     )
 
@@ -55,15 +55,15 @@ def _tables(matrix: Matrix) -> dict[str, Rows]:
     return tables
 
 
-def _trouble(matrix: Matrix) -> list[CaseReport]:
+def _problem_cases(matrix: Matrix) -> list[CaseReport]:
     """Return the cases to show in detail: failures, errors, warnings, and inconclusive or unexpected results."""
-    return [case for cell in matrix.cells for case in cell.cases if case.verdict in LOUD]
+    return [case for cell in matrix.cells for case in cell.cases if case.verdict in DETAILED_VERDICTS]
 
 
 def _unsupported(matrix: Matrix) -> list[str]:
     cells = [cell for cell in matrix.cells if cell.state is BadgeState.UNSUPPORTED]
-    lacks = [lack for cell in cells if not cell.cases for lack in cell.text.split(", ")]
-    return list(dict.fromkeys([*lacks, *(safe(case.reason) for cell in cells for case in cell.cases)]))
+    reasons = [reason for cell in cells if not cell.cases for reason in cell.text.split(", ")]
+    return list(dict.fromkeys([*reasons, *(safe(case.reason) for cell in cells for case in cell.cases)]))
 
 
 def _headline(matrix: Matrix) -> str:

@@ -8,10 +8,10 @@ from dataclasses import replace
 
 from conformance._matrix.table import DOCUMENTS, FORMAT, LETTERS, Matrix, plan_cells
 from conformance.case import Case
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.door.mixed import MixedAdapter
 from conformance.report.make import machine, now, report
-from conformance.report.model import Testee
+from conformance.report.model import Testee as Implementation
 from conformance.runner import Options, Progress, Runner
 from conformance.selection import Selection
 from conformance.verdict import Conclusion
@@ -20,7 +20,7 @@ from dsdproto.errors import LocalError
 
 class _MatrixAdapter(MixedAdapter):
     def lacks(self, case: Case) -> Conclusion | None:
-        """Return None, because cases are only planned for implementations that support them."""
+        """Return no reason to skip, because cases are only planned for implementations that support them."""
         return None
 
 
@@ -42,8 +42,8 @@ def run(
     if len(commands) > len(LETTERS):
         raise LocalError(f"a matrix has at most {len(LETTERS)} implementations; pass fewer --exec options")
     started, begin = now(), time.monotonic()
-    with _MatrixAdapter([ExecDoor(command, patience=options.patience) for command in commands]) as adapter:
-        launchers = [each.stock() for each in adapter.doors]
+    with _MatrixAdapter([ExecAdapter(command, patience=options.patience) for command in commands]) as adapter:
+        launchers = [each.stock() for each in adapter.doors]  # One node launcher per implementation.
         cells = list(plan_cells(launchers, [name for name in DOCUMENTS if name in documents or not documents]))
         cases = [case for cell in cells for case in cell.cases]
         runner = Runner(adapter, options, progress)
@@ -63,7 +63,7 @@ def run(
         case.id: replace(case, reproduce=case.reproduce.replace(" run ", " matrix ", 1)) for case in full_report.cases
     }
     implementations = {
-        letter: Testee(each.name, each.version, each.door, list(each.roles), list(each.supports))
+        letter: Implementation(each.name, each.version, each.door, list(each.roles), list(each.supports))
         for letter, each in zip(LETTERS, (launcher.about for launcher in launchers))
     }
     filled = [cell.filled(reports) for cell in cells]

@@ -11,12 +11,12 @@ from string import ascii_uppercase
 from conformance._matrix.pairings import CORE, PAIRINGS, QUORUM, Pairing, PairingRun
 from conformance.case import Case
 from conformance.case import Rung as Level
-from conformance.chaos.pool import Stock
+from conformance.chaos.pool import Stock as NodeLauncher
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.report.model import BadgeState, CaseReport, Run, Spec, Suite, Testee, badge
+from conformance.report.model import BadgeState, CaseReport, Run, Spec, Suite, Testee as Implementation, badge
 from conformance.verdict import Verdict
 
-FORMAT = 1
+FORMAT = 1  # Version of the matrix's JSON format.
 DOCUMENTS = (CORE, QUORUM)
 LETTERS = ascii_uppercase
 """Labels of the implementations in tables, in the order of their commands."""
@@ -41,7 +41,7 @@ class Matrix:
     format: int
     suite: Suite
     spec: Spec
-    implementations: dict[str, Testee]
+    implementations: dict[str, Implementation]
     """Keyed by letter."""
     run: Run
     passed: bool
@@ -70,30 +70,30 @@ class Planned:
         return replace(self.cell, state=state, text=summary.text, cases=found)
 
 
-def plan_cells(launchers: Sequence[Stock], documents: Sequence[str] = DOCUMENTS) -> Iterator[Planned]:
+def plan_cells(launchers: Sequence[NodeLauncher], documents: Sequence[str] = DOCUMENTS) -> Iterator[Planned]:
     """Yield cells for every ordered pair of implementations. Self-pairs help to attribute a failure."""
     by_letter = dict(zip(LETTERS, launchers))
     for document, letters, pairing in product(documents, product(by_letter, repeat=2), PAIRINGS):
         if document not in pairing.documents:
             continue
         first, second = letters
-        lacks = [
-            f"{letter} {lack}"
+        reasons = [
+            f"{letter} {reason}"
             for letter, roles in zip(letters, pairing.roles(document))
-            for lack in _lacks(by_letter[letter], [role.name.lower() for role in roles])
+            for reason in _unsupported_reasons(by_letter[letter], [role.name.lower() for role in roles])
         ]
-        cell = Cell(document, pairing.name, first, second, BadgeState.UNSUPPORTED, ", ".join(dict.fromkeys(lacks)), [])
+        cell = Cell(document, pairing.name, first, second, BadgeState.UNSUPPORTED, ", ".join(dict.fromkeys(reasons)), [])
         cases = (_case(cell, pairing, by_letter, first_dials) for first_dials in (True, False))
-        yield Planned(cell, () if lacks else tuple(cases))
+        yield Planned(cell, () if reasons else tuple(cases))
 
 
-def _lacks(launcher: Stock, roles: Sequence[str]) -> list[str]:
+def _unsupported_reasons(launcher: NodeLauncher, roles: Sequence[str]) -> list[str]:
     if "start" not in launcher.about.supports:
         return ["does not support start"]
     return [f"has no {role} role" for role in roles if role not in launcher.about.roles]
 
 
-def _case(cell: Cell, pairing: Pairing, launchers: Mapping[str, Stock], first_dials: bool) -> Case:
+def _case(cell: Cell, pairing: Pairing, launchers: Mapping[str, NodeLauncher], first_dials: bool) -> Case:
     first, second = pairing.first.name.lower(), pairing.second.name.lower()
     sides = [f"{first} of {cell.first}", f"{second} of {cell.second}"]
     dialer, acceptor = sides if first_dials else sides[::-1]
@@ -106,6 +106,6 @@ def _case(cell: Cell, pairing: Pairing, launchers: Mapping[str, Stock], first_di
 
 
 async def _run_pairing(
-    pairing: Pairing, first: Stock, second: Stock, first_dials: bool, quorum: bool, t: ChaosCluster
+    pairing: Pairing, first: NodeLauncher, second: NodeLauncher, first_dials: bool, quorum: bool, t: ChaosCluster
 ) -> None:
     await pairing.play(PairingRun(t, first, second, first_dials, quorum))

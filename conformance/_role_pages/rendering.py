@@ -16,6 +16,7 @@ _TABLE_BODY = re.compile(r"(?<=---\|\n)(?:\|.*\n)+")
 _RATIONALE = re.compile(r"^> (?:Rationale|Grease).*\n(?:>.*\n)*", re.M)
 _MARKUP = re.compile(r"^<!--.*-->\n", re.M)
 _STATES = re.compile(r"^The (\w+)'s states.*:\n\n```\n(?s:.*?)```\n", re.M)
+# Sections of SPEC.md whose tables are filtered by role.
 _TERMS, _PLANES, _TYPES, _FEATURES, _ERRORS = "2.1", "9.2", "20.3", "20.5", "20.11"
 
 
@@ -57,6 +58,7 @@ def _split(markdown: str) -> dict[str, str]:
 
 
 def _select(everything: dict[str, str], role: Role) -> dict[str, str]:
+    """Return the texts on the role's page, without rationales, other roles' state diagrams and unused table rows."""
     name = role.name.lower()
     documents = (CORE, EXTENSIONS.get(role, CORE))
     texts = {}
@@ -73,10 +75,10 @@ def _select(everything: dict[str, str], role: Role) -> dict[str, str]:
                     texts[owner] = texts[owner].replace(cells + "\n", "")
 
     def keep_rows(section: str, keep: Callable[[list[str]], bool]) -> None:
-        def kept(body: re.Match[str]) -> str:
+        def filter_rows(body: re.Match[str]) -> str:
             return "".join(row for row in body[0].splitlines(keepends=True) if keep(_cells(row)))
 
-        texts[section] = _TABLE_BODY.sub(kept, texts[section])
+        texts[section] = _TABLE_BODY.sub(filter_rows, texts[section])
 
     # Other roles' core messages stay in these tables: they are refused as unexpected (C-9, CH-6), not as unknown.
     core = files()[0].read_text("utf-8")
@@ -98,8 +100,8 @@ def _cells(row: str) -> list[str]:
 
 def _drop_columns(text: str, *titles: str) -> str:
     rows = re.findall(r"^\|.*\n", text, re.M)
-    kept = [index + 1 for index, title in enumerate(_cells(rows[0])) if title not in titles]
-    narrow = ["|".join(["", *(row.split("|")[index] for index in kept), "\n"]) for row in rows]
+    filter_rows = [index + 1 for index, title in enumerate(_cells(rows[0])) if title not in titles]
+    narrow = ["|".join(["", *(row.split("|")[index] for index in filter_rows), "\n"]) for row in rows]
     return text.replace("".join(rows), "".join(narrow))
 
 

@@ -1,4 +1,7 @@
-"""The cases `counters/*` that need a long context, a client with a long stream, or a restart."""
+"""Integer overflow cases (`counters/*`) that need a long context, a client with a long stream, or a restart.
+
+Each drives a counter past ``boundary``, the lowest value that does not fit in a u8, u16 or i32.
+"""
 
 from __future__ import annotations
 
@@ -14,24 +17,25 @@ from conformance.live._cases_counters.quorum import LEDGER_COUNTERS, PROMPT, Sta
 from conformance.live._cases_counters.sessions import PREFIXES, WORKER_CLAUSES, worker_prefix
 from conformance.live._dimensions import BOUNDARIES, COUNTERS, counter, filler, register
 from conformance.live.cases_client import content as expect_accepted
-from conformance.live.serving import Serving, model_of, serve
+from conformance.live.serving import Serving as MockServer, model_of, serve
 from conformance.live.sessions import Session
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.reach._responses import outcomes_of
 from conformance.verdict import Skipped
 from dsdproto.registry import CommitProfile, ErrorCode, Finish, Role
 from dsdproto.wire import messages as m
 
-BLOCKS = 256
+BLOCKS = 256  # Enough BLOCK messages to overflow an 8-bit count.
 _counter = partial(counter, rung=Level.CHAOS, timeout=90.0)
 
 
 async def long_prefix(t: ChaosCluster, *, boundary: int, role: Role, kind: str) -> None:
+    """Start a verifier or drafter with a large context, and check that it works on a prefix around ``boundary``."""
     async with connected_to(await t.node("w", role, max_context=2 * boundary)) as live:
         await worker_prefix(live, boundary=boundary, kind=kind)
 
 
-async def _serve(t: LiveTestee, count: int, *, quorum: bool = False) -> Serving:
+async def _serve(t: LiveHarness, count: int, *, quorum: bool = False) -> MockServer:
     """Accept the client's session, and send ``count`` tokens in more than 256 blocks."""
     voter = await t.connect(Role.VOTER) if quorum else None
     peer = await t.connect(Role.LEADER, *((Role.VOTER,) if quorum else ()))
@@ -44,71 +48,79 @@ async def _serve(t: LiveTestee, count: int, *, quorum: bool = False) -> Serving:
         raise Skipped("the client's OPEN has another commit profile than the case needs")
     session = Session(message.session, contract, model_of(contract))
     finish = Finish.LENGTH if contract.max_tokens == count else Finish.CONTEXT_FULL
-    serving = Serving(t, peer, channel, message, session, stream, int(finish), voter=voter)
+    server = MockServer(t, peer, channel, message, session, stream, int(finish), voter=voter)
     if voter is not None:
-        serving.group = peer.identity.node_id + voter.identity.node_id + t.rng.randbytes(32)
-    await serving.start()
+        server.group = peer.identity.node_id + voter.identity.node_id + t.rng.randbytes(32)
+    await server.start()
     while remaining := count - len(session.committed):
-        await serving.send(min(count // BLOCKS, remaining))
-    await expect_accepted(serving)
-    return serving
+        await server.send(min(count // BLOCKS, remaining))
+    await expect_accepted(server)
+    return server
 
 
 async def client_stream(t: ChaosCluster, *, boundary: int, quorum: bool) -> None:
-    """For 32 bits, the stream is short, but the prompt's length plus `max_tokens` overflows."""
+    """Check that a client accepts and reports a stream longer than ``boundary`` tokens.
+
+    For 32 bits, the stream is short, but the prompt's length plus `max_tokens` overflows.
+    """
     overflows = boundary > 1 << 16
     count = BLOCKS if overflows else boundary + 2
     request = t.session(max_tokens=m.U32 if overflows else count)
     client = await t.node("k", Role.CLIENT, session=client_config(request))
     async with connected_to(client) as live:
-        serving = await _serve(live, count, quorum=quorum)
+        server = await _serve(live, count, quorum=quorum)
         if quorum:
-            await serving.interrupt()
-            resume = next(each.message for each in serving.peer.arrivals if isinstance(each.message, m.Resume))
-            wanted = replace(resume, position=serving.session.position, digest=serving.session.digest)
+            await server.interrupt()  # Drop the leader, so that the client resumes at a voter.
+            resume = next(each.message for each in server.peer.arrivals if isinstance(each.message, m.Resume))
+            wanted = replace(resume, position=server.session.position, digest=server.session.digest)
             t.trial.expect("Q-50", "RESUME does not name the prefix that the client received", wanted, resume)
-            await serving.start()
-        await serving.say(serving.end_of())
-        await expect_accepted(serving)
-        if serving.finish == Finish.LENGTH and not quorum:
+            await server.start()
+        await server.say(server.end_of())
+        await expect_accepted(server)
+        if server.finish == Finish.LENGTH and not quorum:
             overlong = await _serve(live, count)
+            # Deliberately invalid, so exempt from the suite's own checks.
             await overlong.say(overlong.block_of(1), remark="beyond max_tokens", wild=True)
             await overlong.peer.refused(overlong.channel, "S-8", ErrorCode.ADVANCE_INVALID)
     outcomes = {outcome.get("session"): outcome for outcome in outcomes_of(await client.stop(wait=5.0))}
-    outcome = outcomes.get(serving.session.id.hex(), {})
-    t.trial.expect("S-10", "the client does not report the stream as complete", serving.finish, outcome.get("finish"))
-    if outcome.get("tokens") != serving.session.committed:
+    outcome = outcomes.get(server.session.id.hex(), {})
+    t.trial.expect("S-10", "the client does not report the stream as complete", server.finish, outcome.get("finish"))
+    if outcome.get("tokens") != server.session.committed:
         t.trial.failed("S-8", "the client reports other tokens than it received")
 
 
-async def client_end_alias(t: ChaosCluster) -> None:
-    """END closes the channel, so only the adapter can report that the client refused it."""
+async def client_end_high_bits(t: ChaosCluster) -> None:
+    """Send END with a position that is correct only in its low bits.
+
+    END closes the channel, so only the adapter can report that the client refused it.
+    """
     client = await t.node("k", Role.CLIENT, session=client_config(t.session(max_tokens=1)))
     async with connected_to(client) as live:
         for bit in BOUNDARIES.values():
-            serving = await serve(live)
-            await serving.start()
-            while len(serving.session.committed) < len(serving.stream):
-                await serving.send(BLOCKS)
-            await serving.say(serving.end_of(position=serving.session.position ^ bit), wild=True)
-            await expect_accepted(serving)
+            server = await serve(live)  # A mock leader that has received the client's OPEN.
+            await server.start()
+            while len(server.session.committed) < len(server.stream):
+                await server.send(BLOCKS)
+            await server.say(server.end_of(position=server.session.position ^ bit), wild=True)
+            await expect_accepted(server)
     complete = sum("finish" in outcome for outcome in outcomes_of(await client.stop(wait=5.0)))
     t.trial.expect("S-10", "streams are reported as complete after an END with a wrong position", 0, complete)
 
 
 async def stored_ledger(t: ChaosCluster, *, boundary: int, field: str) -> None:
+    """Check that a voter's log survives a crash after the counter ``field`` has passed ``boundary``."""
     start = Start.below(boundary, field)
     voter, group = await start_single_voter(t)
     group.session = t.session(quorum=True, prompt=PROMPT, max_tokens=m.U32)
-    leading, log = await cross_boundary(group, start)
+    leader, log = await cross_boundary(group, start)
     await voter.crash()
-    await leading.peer.over("E-6")
+    await leader.peer.over("E-6")  # Wait for the connection to close.
     await voter.start()
     await expect_stale(group, start.view)
-    report = (await group.lead(leading.view, len(log))).answer
+    report = (await group.lead(leader.view, len(log))).answer
     # The last COMMIT need not have been stored (Q-60).
     committed = max(report.committed, len(log) - 1)
-    group.check_report(report, leading.view, leading.height, log, committed, len(log))
+    group.check_report(report, leader.view, leader.height, log, committed, len(log))
 
 
 for _role, _clauses in WORKER_CLAUSES.items():
@@ -120,4 +132,4 @@ for _field, _widths in LEDGER_COUNTERS.items():
     _check = partial(stored_ledger, field=_field)
     _counter(Role.VOTER, f"stored-{_field}", f"A restart with a {_field}", "Q-60 Q-61 Q-17", _check, _widths[-1:])
 _title = "`position` in END is refused if only its low bits are correct"
-register(COUNTERS, Role.CLIENT, "end-position-alias", _title, "S-10", client_end_alias, rung=Level.CHAOS)
+register(COUNTERS, Role.CLIENT, "end-position-alias", _title, "S-10", client_end_high_bits, rung=Level.CHAOS)

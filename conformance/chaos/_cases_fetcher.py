@@ -1,4 +1,4 @@
-"""Cases for a node that downloads a model from mock sources, on the verb `fetch` (WT-5, WT-6)."""
+"""Cases for a node that downloads a model from mock sources, on the adapter's `fetch` request (WT-5, WT-6)."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from dsdproto.wire.frames import FrameDecoder
 HOST = "127.0.0.1"
 MODEL = "sample"
 WEIGHTS = "model.safetensors"
-CHUNKS = 3
-BAD_NAMES = {
+CHUNKS = 3  # Size of the weight file, in transfer chunks.
+BAD_NAMES = {  # File names that a manifest must not contain, by case name.
     "parent": "../extra.safetensors",
     "inner-parent": "a/../extra.safetensors",
     "empty-segment": "a//extra.safetensors",
@@ -61,7 +61,7 @@ class _Source:
     """A mock source. A case may replace ``blobs``, which then no longer match the manifest."""
 
     files: Files
-    limited: bool = False
+    limited: bool = False  # Whether its certificate allows only the verifier role.
     blobs: dict[bytes, bytes] = field(default_factory=dict)
 
     def __post_init__(self) -> None:

@@ -7,7 +7,7 @@ from functools import partial
 from conformance.chaos.cases_voter import PeerConnector
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.live.every_role import EVERY
+from conformance.live.every_role import EVERY as TESTED_ROLES
 from conformance.verdict import Failed
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Open
@@ -27,7 +27,7 @@ async def restart(t: ChaosCluster, *, role: Role) -> None:
             await node.crash()
             await node.start()
         peer = await connector.connect(Role.LEADER, identity=identity, name=f"leader-{len(t.peers) + 1}")
-        hello = peer.their
+        hello = peer.their  # The node's HELLO.
         assert hello is not None
         random_fields = [("C-14", "HELLO's `instance`", hello.instance), ("C-6", "HELLO's `nonce`", hello.nonce)]
         if role is Role.CLIENT:
@@ -44,7 +44,7 @@ async def restart(t: ChaosCluster, *, role: Role) -> None:
             t.trial.expect(clause, f"a model's `{field}` changes after a {event}", before, after)
 
 
-for _role in EVERY:
+for _role in TESTED_ROLES:
     chaos_case(
         f"{_role.name.lower()}-identity-after-restart",
         "A restarted node keeps its node id and model digests, and draws new random ids",

@@ -48,7 +48,7 @@ async def stopped(t: ChaosCluster) -> None:
     last = (await peer.anything(0, "C-13", "GOODBYE")).message
     if not isinstance(last, Goodbye) and not (isinstance(last, Error) and last.code == ErrorCode.SHUTTING_DOWN):
         raise Failed("C-13", "a stopped node sent an unexpected last message", "GOODBYE", described(last))
-    await peer.over("C-13")
+    await peer.over("C-13")  # Wait for the connection to close.
 
 
 @case(
@@ -63,14 +63,14 @@ async def suspended_process(t: ChaosCluster) -> None:
     unpinged, pinged = [
         await _connect_leader(t, node, name, heartbeat_ms=round(1000 * interval)) for name in ("unasked", "asked")
     ]
-    pinged.manual = True
+    pinged.manual = True  # Stop answering PING automatically.
     pinged_active_at = t.trial.elapsed
     ping = await pinged.expect(Ping, 0, "H-1")
     unpinged_active_at = t.trial.elapsed
     await unpinged.alive("H-2")
     unpinged.manual = True
     with node.process.frozen():
-        t.tell(node.name, "frozen")
+        t.tell(node.name, "frozen")  # Log the event.
         if t.trial.elapsed > min(unpinged_active_at + 0.8 * interval, pinged_active_at + 2.5 * interval):
             raise Inconclusive("this machine was too slow to suspend the node between two heartbeats")
         await trio.sleep(interval)  # Let the suspension take effect.
@@ -86,7 +86,7 @@ async def suspended_process(t: ChaosCluster) -> None:
     if waited < 0.9 * interval:
         reason = "a node resumed from suspension timed out its peer before the PONG was due"
         raise Failed("H-3", reason, f"{interval:g} s", f"{waited:.2f} s", timed=True)
-    if pinged.judge.left:
+    if pinged.judge.left:  # The node has sent GOODBYE or a fatal ERROR.
         reason = "a resumed node timed out a peer whose PONG had arrived"
         raise Failed("H-3", reason, "nothing", described(pinged.arrivals[-1].message), timed=True)
 
@@ -95,19 +95,19 @@ async def suspended_process(t: ChaosCluster) -> None:
     "chaos/client-is-cut-short", "After ERROR, GOODBYE, a timeout or a lost link, a client reports no complete stream",
     clauses=("E-4",), rung=Level.CHAOS, role=Role.CLIENT,
 )  # fmt: skip
-async def cut_short(t: ChaosCluster) -> None:
+async def client_interrupted(t: ChaosCluster) -> None:
     session = t.session(max_tokens=12)
     client = await t.node("k", Role.CLIENT, session=client_config(session))
     served = []
     for how in ("error", "goodbye", "loss", "silence"):
         peer = await _connect_leader(t, client, how, heartbeat_ms=round(1000 * HEARTBEAT_S))
-        serving = await serve_over(cast(Any, t), peer)
-        served.append(serving.session)
-        await serving.start()
-        await serving.send(1)
+        server = await serve_over(cast(Any, t), peer)
+        served.append(server.session)
+        await server.start()
+        await server.send(1)
         await peer.alive("H-2")
         if how == "error":
-            await serving.say(Error(code=0x7FFE, clause="L-4", text="unknown code, sent by the suite"))
+            await server.say(Error(code=0x7FFE, clause="L-4", text="unknown code, sent by the suite"))
         elif how == "silence":
             peer.manual = True
             await peer.over("H-3")

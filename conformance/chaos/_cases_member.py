@@ -15,7 +15,7 @@ from conformance.chaos.town import Town as ChaosCluster
 from conformance.live._cases_common.weights import exchange, weight_file
 from conformance.live.peer import Peer
 from conformance.live.sessions import Model, make_session
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import Assignment, assign
 from conformance.verdict import Failed, Skipped, Unsupported
 from dsdproto.registry import CHUNK_BYTES, Feature, ModelState, Role
@@ -36,7 +36,7 @@ LIMITED_BYTES_PER_S = 25e6
 class _Member:
     """The member under test, as a linked leader and client sees it."""
 
-    def __init__(self, t: LiveTestee, peer: Peer, desired: Model, stored: list[Model]) -> None:
+    def __init__(self, t: LiveHarness, peer: Peer, desired: Model, stored: list[Model]) -> None:
         self.t = t
         self.peer = peer
         self.desired = desired
@@ -53,6 +53,7 @@ class _Member:
         return bool(self.states(model) & LOADED)
 
     async def until(self, condition: Callable[[], object], clause: str, said: str) -> None:
+        """Read messages until ``condition`` holds. On a timeout, fail ``clause`` with the message ``said``."""
         with trio.move_on_after(self.t.trial.seconds(CHANGE_TIMEOUT_S)):
             while not condition() and await self.peer.next(0):
                 pass
@@ -60,6 +61,7 @@ class _Member:
             raise Failed(clause, said, timed=True)
 
     async def report(self, *keep_alive: m.KeepAlive, wanted: Model | None = None) -> None:
+        """Send a placement report that asks for the model ``wanted``, and give the member time to act."""
         names = (m.ModelName(name=wanted.name),) if wanted else ()
         await self.peer.send(m.PeerReport(wanted=names, keep_alive=keep_alive))
         await trio.sleep(REPORT_INTERVAL_S)
@@ -73,7 +75,7 @@ class _Member:
         session = make_session(self.t.rng, model, max_tokens=100, max_context=await self.t.max_context())
         leader = await self.t.connect(features=(int(Feature.LAYERS),))
         assignment = await assign(leader, session)
-        await assignment.ask()
+        await assignment.ask()  # Run one VERIFY round and check its verdict.
         return assignment
 
     async def require(self, feature: Feature) -> None:
@@ -104,7 +106,7 @@ def member_case(name: str, title: str, *clauses: str) -> Callable[[MemberCheck],
     return register
 
 
-def _keep(model: Model, seconds: int, request: int = 1) -> m.KeepAlive:
+def _keep_alive(model: Model, seconds: int, request: int = 1) -> m.KeepAlive:
     return m.KeepAlive(name=model.name, request=request, seconds=seconds)
 
 
@@ -115,7 +117,7 @@ async def keep_alive(member: _Member) -> None:
     session = await member.start_session(model)
     began = trio.current_time()
     await session.release()
-    await member.report(_keep(model, KEEP_ALIVE_S))
+    await member.report(_keep_alive(model, KEEP_ALIVE_S))
     await member.report()
     await member.until(lambda: not member.has_loaded(model), "PL-12", "the model outlives its keep-alive")
     if (idle_s := trio.current_time() - began) < KEEP_ALIVE_S - REPORT_INTERVAL_S:
@@ -126,9 +128,9 @@ async def keep_alive(member: _Member) -> None:
 async def keep_alive_repeated(member: _Member) -> None:
     model = member.stored[0]
     await member.load(model)
-    old = _keep(model, 3600)
+    old = _keep_alive(model, 3600)
     await member.report(old)
-    await member.report(old, _keep(model, KEEP_ALIVE_S, request=2))
+    await member.report(old, _keep_alive(model, KEEP_ALIVE_S, request=2))
     await member.report(old)
     await member.until(lambda: not member.has_loaded(model), "PL-12", "a repeated entry is treated as new")
 
@@ -139,9 +141,9 @@ async def keep_alive_ignored(member: _Member) -> None:
     t = member.t
     model = member.stored[0]
     await member.load(model)
-    await member.report(_keep(model, 3600), _keep(member.desired, 0))
+    await member.report(_keep_alive(model, 3600), _keep_alive(member.desired, 0))
     drafter = await t.connect(Role.DRAFTER, identity=t.site.dial.authority.limited("drafter"), features=FEATURES)
-    await drafter.send(m.PeerReport(keep_alive=(_keep(model, 0),)))
+    await drafter.send(m.PeerReport(keep_alive=(_keep_alive(model, 0),)))
     await trio.sleep(KEEP_ALIVE_S)
     t.trial.expect("PL-12", "an entry unloaded the desired model", True, member.has_loaded(member.desired))
     t.trial.expect("PL-12", "a restricted sender's entry unloaded a model", True, member.has_loaded(model))

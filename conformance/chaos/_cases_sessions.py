@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, cast
 
-from conformance.chaos.cases_client import asked_by
+from conformance.chaos.cases_client import asked_by as client_config
 from conformance.chaos.cases_voter import PeerConnector
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
 from conformance.live._session_helpers import flip_last_bit
-from conformance.live.serving import Serving, serve_over
+from conformance.live.serving import Serving as MockServer, serve_over
 from conformance.live.sessions import Session
 from conformance.reach._responses import outcomes_of
 from conformance.verdict import Failed, Inconclusive, Skipped
@@ -45,7 +45,7 @@ def _final_message(session: Session, ending: str) -> End | Error:
 
 
 async def _client(t: ChaosCluster) -> Node:
-    request = asked_by(t.session(prompt=PROMPT, max_tokens=len(FULL))) | {"stop_tokens": list(STOPS)}
+    request = client_config(t.session(prompt=PROMPT, max_tokens=len(FULL))) | {"stop_tokens": list(STOPS)}
     return await t.node("k", Role.CLIENT, session=request)
 
 
@@ -55,22 +55,22 @@ def _need_stop_tokens(contract: Contract) -> None:
         raise Skipped("the client's OPEN lacks the stop tokens or the length that `start` configured")
 
 
-async def _start_stream(t: ChaosCluster, client: Node) -> Serving:
+async def _start_stream(t: ChaosCluster, client: Node) -> MockServer:
     """Connect a new mock leader, and respond to the client's OPEN."""
     name = f"leader{len(t.peers) + 1}"
     peer = await t.link(await t.wire(f"{name}->k", client), Role.LEADER, identity=t.pool.authority.identity(name))
     if peer is None:
         raise Inconclusive("could not connect to the client")
-    serving = await serve_over(cast(Any, t), peer)
-    await serving.start()
-    return serving
+    server = await serve_over(cast(Any, t), peer)
+    await server.start()
+    return server
 
 
-async def _deliver(serving: Serving, tokens: tuple[int, ...]) -> None:
+async def _deliver(server: MockServer, tokens: tuple[int, ...]) -> None:
     for start in range(0, len(tokens), 256):
-        block = serving.block_of(tokens=tokens[start : start + 256])
-        await serving.say(block)
-        serving.session.extend(block.tokens)
+        block = server.block_of(tokens=tokens[start : start + 256])
+        await server.say(block)
+        server.session.extend(block.tokens)
 
 
 @chaos_case(
@@ -82,13 +82,14 @@ async def client_enforces_stop_tokens(t: ChaosCluster) -> None:
     client = await _client(t)
     for stop in STOPS:
         for first, second in (((5,), (stop, 6)), ((5, stop), (6,))):
-            serving = await _start_stream(t, client)
-            _need_stop_tokens(serving.session.contract)
-            await _deliver(serving, first)
-            peer, channel = serving.peer, serving.channel
+            server = await _start_stream(t, client)
+            _need_stop_tokens(server.session.contract)
+            await _deliver(server, first)
+            peer, channel = server.peer, server.channel
             await peer.alive("S-8")
             t.trial.expect("S-8", "the client refused a valid BLOCK", [], peer.waiting(channel))
-            await peer.send(serving.block_of(tokens=second), channel, "wrong by S-8", wild=True)
+            # Deliberately invalid, so exempt from the suite's own checks.
+            await peer.send(server.block_of(tokens=second), channel, "wrong by S-8", wild=True)
             await peer.refused(channel, "S-8", ErrorCode.ADVANCE_INVALID)
 
 
@@ -104,15 +105,15 @@ async def stop_tokens_after_resume(t: ChaosCluster) -> None:
         voter, leader = (t.pool.authority.identity(f"{name}{number}") for name in ("voter", "leader"))
         group = leader.node_id + voter.node_id + t.rng.randbytes(32)
         peer = await connector.connect(Role.LEADER, Role.VOTER, identity=leader, name=leader.name)
-        serving = await serve_over(cast(Any, t), peer, quorum=True, group=group)
-        _need_stop_tokens(serving.session.contract)
-        serving.voter = await connector.connect(Role.VOTER, identity=voter, name=voter.name)
-        await serving.start()
-        await _deliver(serving, before)
-        await serving.interrupt()
-        await serving.start()
-        await serving.say(serving.block_of(tokens=after), remark="violates S-8", wild=True)
-        await serving.peer.refused(serving.channel, "S-8", ErrorCode.ADVANCE_INVALID)
+        server = await serve_over(cast(Any, t), peer, quorum=True, group=group)
+        _need_stop_tokens(server.session.contract)
+        server.voter = await connector.connect(Role.VOTER, identity=voter, name=voter.name)
+        await server.start()
+        await _deliver(server, before)
+        await server.interrupt()  # Drop the leader, so that the client resumes at a voter.
+        await server.start()
+        await server.say(server.block_of(tokens=after), remark="violates S-8", wild=True)
+        await server.peer.refused(server.channel, "S-8", ErrorCode.ADVANCE_INVALID)
 
 
 @chaos_case(
@@ -123,10 +124,10 @@ async def client_reports_completion(t: ChaosCluster) -> None:
     """Deliver all tokens of each stream, so that only the final message determines the outcome."""
     client, endings = await _client(t), {}
     for tokens, ending in ENDINGS:
-        serving = await _start_stream(t, client)
-        peer, channel, session = serving.peer, serving.channel, serving.session
+        server = await _start_stream(t, client)
+        peer, channel, session = server.peer, server.channel, server.session
         configured = tuple(session.contract.stop_tokens) == STOPS and session.contract.max_tokens == len(FULL)
-        await _deliver(serving, tokens if configured else serving.stream)
+        await _deliver(server, tokens if configured else server.stream)
         endings[session.id.hex()] = ending
         if ending != HANG_UP:
             await peer.send(_final_message(session, ending), channel, ending, wild=ending in WRONG_ENDS)

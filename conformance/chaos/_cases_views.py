@@ -6,8 +6,8 @@ from conformance.chaos.cases_voter import PeerConnector, prepare_two_blocks, sta
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Town as ChaosCluster
 from conformance.live._quorum_stepping import ANOTHER_PROFILE, QUIET_S
-from conformance.live.hands import VerifierHand
-from conformance.live.members import MemberHand
+from conformance.live.hands import VerifierHand as MockVerifier
+from conformance.live.members import MemberHand as MockVoter
 from conformance.live.peer import Peer
 from conformance.live.streams import Stream
 from conformance.live.voting import resume_at
@@ -26,7 +26,7 @@ async def _start_leader(t: ChaosCluster, *roles: Role, **config: int) -> PeerCon
     )
     if peer is None:
         raise Inconclusive("the verifier could not connect to the leader")
-    t.nursery.start_soon(VerifierHand(t, peer, t.model).serve)  # type: ignore[arg-type]
+    t.nursery.start_soon(MockVerifier(t, peer, t.model).serve)  # type: ignore[arg-type]
     await peer.alive("H-2")
     return connector
 
@@ -41,11 +41,12 @@ async def _connect(connector: PeerConnector, role: Role) -> Peer:
 async def _add_voters(connector: PeerConnector, count: int) -> None:
     for _ in range(count):
         connector.nursery.start_soon(
-            MemberHand(connector, await _connect(connector, Role.VOTER), connector.town.model).serve
+            MockVoter(connector, await _connect(connector, Role.VOTER), connector.town.model).serve
         )
 
 
 async def _open(connector: PeerConnector) -> Stream:
+    """Connect a mock client and send OPEN for a short `quorum` session."""
     client, session = await _connect(connector, Role.CLIENT), connector.town.session(quorum=True, max_tokens=2)
     message = Open(session=session.id, contract=session.contract, max_drafters=0, origins=0)
     return Stream(client, await client.open(message), session, origins=False)
@@ -80,11 +81,11 @@ async def four_of_five(t: ChaosCluster) -> None:
 )  # fmt: skip
 async def voter_alone_restarts(t: ChaosCluster) -> None:
     voter, group = await start_single_voter(t)  # A real voter, in a commit group with two mock leaders.
-    leading = await group.lead()
-    log = await prepare_two_blocks(leading)
-    await leading.dismiss(DismissReason.RESIGNED)
-    leading = await group.lead(3, peer=leading.peer, profile=ANOTHER_PROFILE, profile_text="text")
-    await leading.prepare(log, (), int(Finish.CLOSED))
+    leader = await group.lead()  # Enlist the voter as the leader of view 0.
+    log = await prepare_two_blocks(leader)
+    await leader.dismiss(DismissReason.RESIGNED)
+    leader = await group.lead(3, peer=leader.peer, profile=ANOTHER_PROFILE, profile_text="text")
+    await leader.prepare(log, (), int(Finish.CLOSED))
     await voter.crash()
     await voter.start()
     client = await group.t.connect(Role.CLIENT, identity=t.pool.authority.identity("client"), name="client")

@@ -1,7 +1,6 @@
 """Voter durability cases (section 16.10): state that must survive a kill, a corrupt last record, a full voter.
 
-Each case starts a real voter in a `Group` with two mock leaders. `Group.lead` enlists it for a view, and returns the
-leader's channel (`Leading`) on which the case sends blocks.
+Each case starts a real voter in a commit group with two mock leaders, which enlist it and send it blocks.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from conformance.chaos.cases_voter import start_single_voter
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.live.voting import Group, Leading, resume_at
+from conformance.live.voting import Group, Leading as LeaderChannel, resume_at
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Enlisted, Error
@@ -29,8 +28,8 @@ def _with_new_session(t: ChaosCluster, group: Group) -> Group:
     return replace(group, session=t.twin(group.session))
 
 
-async def _resign(leading: Leading) -> None:
-    await leading.dismiss(int(DismissReason.RESIGNED))
+async def _resign(leader: LeaderChannel) -> None:
+    await leader.dismiss(int(DismissReason.RESIGNED))
 
 
 async def _restart(voter: Node) -> None:
@@ -48,14 +47,14 @@ async def ledgers_survive(t: ChaosCluster) -> None:
     prompt, peer = truncated.session.prompt, await truncated.link(0)
     profile = t.rng.randbytes(32)
     await (await ended.lead(peer=peer)).dismiss(int(DismissReason.SESSION_ENDED))
-    leading = await truncated.lead(peer=peer)
-    await leading.prepare(prompt, (5, 6))
-    await leading.commit()
-    await leading.prepare((*prompt, 5, 6), (7, 8, 9))
-    await _resign(leading)
-    leading = await truncated.lead(3, peer=peer, profile=profile, profile_text="")
-    leading.height = 6
-    await leading.prepare((*prompt, 5, 6, 7), (4,), LENGTH)
+    leader = await truncated.lead(peer=peer)
+    await leader.prepare(prompt, (5, 6))
+    await leader.commit()
+    await leader.prepare((*prompt, 5, 6), (7, 8, 9))
+    await _resign(leader)
+    leader = await truncated.lead(3, peer=peer, profile=profile, profile_text="")
+    leader.height = 6
+    await leader.prepare((*prompt, 5, 6, 7), (4,), LENGTH)
     await empty.lead(3, peer=peer)
     await (await last.lead(peer=peer)).prepare(prompt, (5,))
     await _restart(voter)
@@ -84,16 +83,16 @@ def _sizes(store: Path) -> dict[Path, int]:
     return {path: path.stat().st_size for path in store.rglob("*") if path.is_file()}
 
 
-def _last_record(name: str, title: str, corrupt: Callable[[bytes], bytes], since: str = "") -> None:
+def _corrupt_record_case(name: str, title: str, corrupt: Callable[[bytes], bytes], since: str = "") -> None:
     """Register a store damage case. ``corrupt`` rewrites the bytes that the last block appended to a file."""
 
     async def check(t: ChaosCluster) -> None:
         voter, group = await start_single_voter(t)
         store, prompt = Path(voter.config["store"]), group.session.prompt
-        leading = await group.lead()
-        await leading.prepare(prompt, (5, 6))
+        leader = await group.lead()  # Enlist the voter as the leader of view 0.
+        await leader.prepare(prompt, (5, 6))
         before = _sizes(store)
-        await leading.prepare((*prompt, 5, 6), (7,) * 40)
+        await leader.prepare((*prompt, 5, 6), (7,) * 40)
         await voter.crash()
         grown = [(size - before.get(path, 0), path) for path, size in _sizes(store).items()]
         growth, path = max(grown, default=(0, store))
@@ -108,7 +107,7 @@ def _last_record(name: str, title: str, corrupt: Callable[[bytes], bytes], since
             return
         peer = await group.link(0)
         answer = (await peer.anything(await peer.open(group.enlist_of(0)), "Q-10", "ENLISTED or ERROR")).message
-        if isinstance(answer, Enlisted) and answer.digest != group.session.digest_of(leading.blocks[2]):
+        if isinstance(answer, Enlisted) and answer.digest != group.session.digest_of(leader.blocks[2]):
             reason = "the voter rejoined without the last block that it voted for"
             raise Failed("Q-61", reason, "height 2, or a refusal", answer)
 
@@ -120,9 +119,9 @@ def _flip_bit(record: bytes) -> bytes:
     return record[:middle] + bytes([record[middle] ^ 1]) + record[middle + 1 :]
 
 
-_last_record("damaged", "A voter whose last acknowledged record is corrupt does not vote without it", _flip_bit)
-_last_record("missing", "A voter whose last acknowledged record is missing does not vote without it", lambda _: b"")
-_last_record(
+_corrupt_record_case("damaged", "A voter whose last acknowledged record is corrupt does not vote without it", _flip_bit)
+_corrupt_record_case("missing", "A voter whose last acknowledged record is missing does not vote without it", lambda _: b"")
+_corrupt_record_case(
     "torn", "A voter whose last acknowledged record is torn does not vote without it", lambda data: data[:5], "draft-6"
 )
 
@@ -134,7 +133,7 @@ _last_record(
 async def voter_full(t: ChaosCluster) -> None:
     _, active = await start_single_voter(t)
     waiting, prompt, peer = _with_new_session(t, active), active.session.prompt, await active.link(0)
-    leading, resigning = await active.lead(peer=peer), await waiting.lead(peer=peer)
+    leader, resigning = await active.lead(peer=peer), await waiting.lead(peer=peer)
     await resigning.prepare(prompt, (5,))
     await _resign(resigning)
     refusals: list[Error] = []
@@ -145,10 +144,10 @@ async def voter_full(t: ChaosCluster) -> None:
             if isinstance(answer, Error):
                 refusals.append(answer)
             else:
-                await _resign(Leading(group, peer, channel, 0, answer))
+                await _resign(LeaderChannel(group, peer, channel, 0, answer))
         if refusals:
             reason = "a voter at its session limit refuses with the wrong ERROR code"
             t.trial.expect("Q-63", reason, int(ErrorCode.OVERLOADED), refusals[0].code)
             break
-    await leading.prepare(prompt, (5,))
+    await leader.prepare(prompt, (5,))
     waiting.check_report((await waiting.lead(3, peer=peer)).answer, 0, 1, (*prompt, 5), len(prompt), len(prompt))

@@ -20,7 +20,7 @@ RECOVERY_TIMEOUT_S = 20.0
 
 
 class ClusterScenario(RandomScenario):
-    """A test cluster (`Town`) of three leader-voter nodes, with up to two verifiers, two drafters and several clients.
+    """A test cluster of three leader-voter nodes, with up to two verifiers, two drafters and several clients.
 
     A run draws ``length`` of the `@act` methods at random, by weight. Each returns a log line, or None if skipped.
     """
@@ -38,7 +38,7 @@ class ClusterScenario(RandomScenario):
         """Clients that closed their session, or lost it with its leader (clause K-4)."""
 
     async def begin(self) -> None:
-        self.members = await self.t.voters(crashes="abc")
+        self.members = await self.t.voters(crashes="abc")  # Nodes a, b and c may all be killed.
         await self._add_verifier()
 
     async def _add_verifier(self) -> None:
@@ -56,6 +56,7 @@ class ClusterScenario(RandomScenario):
             return None
         quorum, count, tokens = self.rng.random() < 0.7, self.rng.choice((0, 1, 8)), self.rng.randint(20, 80)
         at = self.rng.choice(self.members)
+        # Greedy, or 0.8 in 16-bit fixed point.
         session = self.t.session(quorum=quorum, max_tokens=tokens, temperature=self.rng.choice((0, 52429)))
         self.readers.append(await self.t.read(session, at, max_drafters=count))
         profile = "quorum" if quorum else "solo"
@@ -77,9 +78,9 @@ class ClusterScenario(RandomScenario):
     async def leader_restarts(self) -> str:
         node = self.rng.choice(self.members)
         self.lost |= {reader for reader in self.readers if reader.at is node and not reader.quorum and not reader.over}
-        return await self._restarts(node, self.rng.uniform(0.1, 2.0))
+        return await self._restart(node, self.rng.uniform(0.1, 2.0))
 
-    async def _restarts(self, node: Node, seconds: float) -> str:
+    async def _restart(self, node: Node, seconds: float) -> str:
         await node.crash()
         await trio.sleep(seconds)
         await node.start()
@@ -87,7 +88,7 @@ class ClusterScenario(RandomScenario):
 
     @act(2)
     async def verifier_restarts(self) -> str:
-        return await self._restarts(self.rng.choice(self.verifiers), self.rng.uniform(0.1, 1.0))
+        return await self._restart(self.rng.choice(self.verifiers), self.rng.uniform(0.1, 1.0))
 
     @act(1)
     async def verifier_comes(self) -> str | None:

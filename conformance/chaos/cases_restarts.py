@@ -76,7 +76,7 @@ class RestartScenario(VotingScenario):
         if killed:
             await self.restart()
             await voter.link()
-        await self.all_read()
+        await self.all_read()  # Every client must get the whole stream and its END.
         await voter.peer.leave()
         await self.begin()
         how = f"{'told' if send_commit else 'not told'} that it is committed{', and killed' if killed else ''}"

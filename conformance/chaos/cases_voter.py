@@ -14,7 +14,7 @@ from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
 from conformance.live.peer import Peer
-from conformance.live.voting import Group, Leading
+from conformance.live.voting import Group, Leading as LeaderChannel
 from conformance.reach.pki import Identity
 from conformance.trial import Trial
 from conformance.verdict import Failed, Inconclusive
@@ -56,7 +56,7 @@ async def start_single_voter(t: ChaosCluster) -> tuple[Node, Group]:
     return voter, Group(connector, t.session(quorum=True), first, last, voter.node_id)
 
 
-async def prepare_two_blocks(leading: Leading) -> tuple[int, ...]:
+async def prepare_two_blocks(leading: LeaderChannel) -> tuple[int, ...]:
     """Prepare two blocks without committing them, and return the whole log."""
     log = leading.group.session.prompt
     for _ in range(2):
@@ -73,18 +73,18 @@ async def prepare_two_blocks(leading: Leading) -> tuple[int, ...]:
 )  # fmt: skip
 async def promises_survive(t: ChaosCluster) -> None:
     voter, group = await start_single_voter(t)
-    leading = await group.lead()
-    log = await prepare_two_blocks(leading)
-    await leading.peer.hang_up()
+    leader = await group.lead()  # Enlist the voter as the leader of view 0.
+    log = await prepare_two_blocks(leader)
+    await leader.peer.hang_up()
     later = await group.lead(2)
     await voter.crash()
-    await later.peer.over("E-6")
+    await later.peer.over("E-6")  # Wait for the connection to close.
     await voter.start()
     old = await group.link(0)
     await old.refused(await old.open(group.enlist_of(0)), "Q-13", ErrorCode.VIEW_STALE)
     again = await group.lead(2)
-    known = len(group.session.prompt)
-    group.check_report(again.answer, 0, 2, log, known, known)
+    committed = len(group.session.prompt)
+    group.check_report(again.answer, 0, 2, log, committed, committed)
 
 
 @chaos_case(
@@ -93,8 +93,8 @@ async def promises_survive(t: ChaosCluster) -> None:
 )  # fmt: skip
 async def names_survive(t: ChaosCluster) -> None:
     voter, group = await start_single_voter(t)
-    leading = await group.lead()
-    await leading.dismiss(DismissReason.SESSION_ENDED)  # The log is empty, so the voter forgets it at once.
+    leader = await group.lead()
+    await leader.dismiss(DismissReason.SESSION_ENDED)  # The log is empty, so the voter forgets it at once.
     for restart in (False, True):
         if restart:
             await voter.crash()
@@ -111,13 +111,13 @@ async def names_survive(t: ChaosCluster) -> None:
 async def damaged_store(t: ChaosCluster) -> None:
     """Corrupt the store. A voter that still has all its votes passes: the damage may hit a copy or unused space."""
     voter, group = await start_single_voter(t)
-    leading = await group.lead()
+    leader = await group.lead()
     log = group.session.prompt
     for _ in range(12):
-        await leading.prepare(log, (5, 6))
+        await leader.prepare(log, (5, 6))
         log += (5, 6)
     await voter.crash()
-    await leading.peer.over("E-6")
+    await leader.peer.over("E-6")
     t.trial.note(f"damaged: {', '.join(corrupt_files(Path(voter.config['store']))) or 'nothing was there'}")
     try:
         await voter.start()

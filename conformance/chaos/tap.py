@@ -62,9 +62,9 @@ class Tap:
     async def serve(self) -> None:
         assert self._listener is not None
         async with trio.open_nursery() as nursery:
-            await trio.serve_listeners(self._accepted, [self._listener], handler_nursery=nursery)
+            await trio.serve_listeners(self._handle_connection, [self._listener], handler_nursery=nursery)
 
-    async def _accepted(self, near: trio.SocketStream) -> None:
+    async def _handle_connection(self, near: trio.SocketStream) -> None:
         target = self.far.target()
         try:
             if target is None:
@@ -89,6 +89,7 @@ class Tap:
     async def _relay(self, dialer: Stream, acceptor: Stream, alpn: str) -> None:
         link = None
         if alpn == ALPN:
+            # Both nodes are under test, and the referee sees all of their links.
             ends = [Party(node.name, judged=True, whole=True) for node in (self.near, self.far)]
             link = self.town.trial.referee.link(f"{self.near.name}->{self.far.name}", *ends)
             link.doubts = self.town.doubts(self.wire)
@@ -99,7 +100,7 @@ class Tap:
             link.end(self.town.trial.elapsed)
 
     async def _forward(
-        self, link: Link | None, by_dialer: bool, source: Stream, sink: Stream, both: trio.CancelScope
+        self, link: Link | None, by_dialer: bool, source: Stream, sink: Stream, cancel_scope: trio.CancelScope
     ) -> None:
         """Forward one direction until it ends. A broken connection cancels both directions."""
         try:
@@ -118,7 +119,7 @@ class Tap:
                     return
         except (trio.ClosedResourceError, trio.BusyResourceError, OSError):
             pass
-        both.cancel()
+        cancel_scope.cancel()
 
 
 def _server_context(identity: Identity) -> ssl.SSLContext:

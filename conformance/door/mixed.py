@@ -11,7 +11,7 @@ from conformance.case import Rung as Level
 from conformance.chaos.pool import Pool
 from conformance.chaos.town import Town as ChaosCluster
 from conformance.chaos.town import chaos_trial
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.testee import About
 from conformance.trial import Trial
 from conformance.verdict import Conclusion, Skipped, Unsupported
@@ -20,8 +20,8 @@ from conformance.verdict import Conclusion, Skipped, Unsupported
 class MixedAdapter:
     """Adapter over several `--exec` implementations. It runs only level 4 cases, taking nodes from each in turn."""
 
-    def __init__(self, doors: Sequence[ExecDoor]) -> None:
-        self.doors = tuple(doors)
+    def __init__(self, doors: Sequence[ExecAdapter]) -> None:
+        self.doors = tuple(doors)  # One adapter per implementation.
         self._processes: Pool | None = None
 
     def about(self) -> About:
@@ -38,7 +38,7 @@ class MixedAdapter:
         )
 
     def lacks(self, case: Case) -> Conclusion | None:
-        """Return why this adapter cannot run the case, or None if it can. Level 4 (`Rung.CHAOS`) is cluster tests."""
+        """Return why this adapter cannot run the case, or None if it can. It runs only cluster tests."""
         if case.rung is not Level.CHAOS:
             return Skipped("several --exec form a mixed cluster, which needs --level 4")
         for need in ("start", *case.needs):
@@ -51,6 +51,7 @@ class MixedAdapter:
 
     @asynccontextmanager
     async def live_trial(self, trial: Trial) -> AsyncIterator[ChaosCluster]:
+        """Yield a test cluster for one case. All cases share one pool of node processes."""
         if self._processes is None:
             self._processes = Pool(tuple(adapter.stock() for adapter in self.doors), patience=self.doors[0].patience)
         async with chaos_trial(trial, self._processes) as cluster:

@@ -1,4 +1,4 @@
-"""Judge a verifier whose model the suite does not have, against its own output (clause S-SAMP-13).
+"""Check a verifier whose model the suite does not have, against its own output (clause S-SAMP-13).
 
 A numeric profile promises that logits depend on the prefix alone. So the verifier first decodes a session one token a
 round, and every later verdict must repeat those tokens and margins, whatever the drafts, the batch and the cache.
@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from conformance.live.sessions import NO_PROFILE, Model, Session
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import assign
 from conformance.verdict import Unsupported
 from dsdproto.registry import Role
@@ -29,14 +29,14 @@ class RecordedSession(Session):
         return True
 
     def choose(self, prefix: tuple[int, ...], model: Model | None = None) -> dict[str, Any]:
-        # No walk leaves the stream, so any token will do for drafts below other prefixes.
+        # Verification stops at the first wrong draft, so any token will do after other prefixes.
         return self.baseline.get(prefix, {"token": 4, "margin": 0})
 
 
-async def predictable_session(t: LiveTestee, **changes: Any) -> Session:
-    """Return a session whose whole stream is known, from TM-1 or by recording it. ``changes`` go to the contract.
+async def predictable_session(t: LiveHarness, **changes: Any) -> Session:
+    """Return a session whose whole stream is known, by computing or recording it. ``changes`` go to the contract.
 
-    Raises Unsupported for another model without a numeric profile, which promises no equal bits.
+    Raises Unsupported for a real model without a numeric profile, which promises no equal bits.
     """
     session = await t.session(**changes)
     if session.predictable:
@@ -47,7 +47,7 @@ async def predictable_session(t: LiveTestee, **changes: Any) -> Session:
     peer = await t.connect(Role.LEADER, name="baseline")
     work = await assign(peer, session)
     while session.finish_at(prefix := session.tokens) is None:
-        verdict = await work.ask()
+        verdict = await work.ask()  # Run one VERIFY round and check its verdict.
         recorded.baseline[prefix] = {"token": verdict.token, "margin": verdict.margin}
     await work.release()
     await peer.alive("H-2")

@@ -1,4 +1,7 @@
-"""Registration and shared steps of the cases `counters/*` and `transitions/*`."""
+"""Shared helpers of the cases for integer overflow (`counters/*`) and limits across state changes (`transitions/*`).
+
+Both families register one check many times, with different parameters.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any
 
-from conformance.case import ALONE, case
+from conformance.case import ALONE as EXCLUSIVE, case
 from conformance.case import Rung as Level
 from conformance.live.peer import Peer
 from conformance.verdict import Skipped
@@ -19,14 +22,14 @@ BOUNDARIES = {8: 1 << 8, 16: 1 << 16, 32: 1 << 31}
 """The lowest value that does not fit in a u8, u16 or i32."""
 WITH_VOTERS: dict[str, Any] = {"serial": "voters", "timeout": 180.0, "extension": "quorum"}
 """Options of a case that connects voters to a leader, which would also enlist them for other cases."""
-_OTHER_FIELDS_BYTES = 1024
+_OTHER_FIELDS_BYTES = 1024  # Allowance for everything in a message except its tokens.
 
 
 def register(family: str, role: Role, name: str, title: str, clauses: str, check: Check, **options: Any) -> None:
     """Register `FAMILY/ROLE-NAME`. ``clauses`` is separated by spaces, and ``options`` go to :func:`case`."""
     options.setdefault("rung", Level.LIVE)
     if role is Role.STAGE:
-        options["serial"] = ALONE  # A stage serves one head at a time.
+        options["serial"] = EXCLUSIVE  # A stage serves one head at a time.
     case_id = f"{family}/{role.name.lower()}-{name}"
     case(case_id, title, clauses=tuple(clauses.split()), role=role, **options)(check)
 
@@ -48,7 +51,7 @@ def filler(count: int) -> tuple[int, ...]:
 
 def max_payload(peer: Peer) -> int:
     """Return the node's frame size limit in bytes."""
-    assert peer.their is not None
+    assert peer.their is not None  # The node's HELLO.
     return peer.their.limits.max_payload
 
 

@@ -37,7 +37,7 @@ def prompt_of(type_: int, payload: bytes) -> bytes:
         item: Any = cbor.decode(payload)
     except PeerError:
         return b""
-    for key in (2, 1):
+    for key in (2, 1):  # The message's `contract`, then its `prompt`.
         item = item.get(key) if isinstance(item, dict) else None
     return item if isinstance(item, bytes) else b""
 
@@ -51,7 +51,7 @@ def faults(error: Error, prompts: Iterable[bytes], secrets: Iterable[bytes] = ()
     if any(_leaks_prompt(error.text, prompt) for prompt in prompts):
         yield Failed("E-1", f"the text of ERROR {name} contains the prompt", "only the invalid values", error.text)
     if any(
-        form.lower() in error.text.lower() for secret in secrets for form in (secret.hex(), b64encode(secret).decode())
+        encoded.lower() in error.text.lower() for secret in secrets for encoded in (secret.hex(), b64encode(secret).decode())
     ):
         yield Failed("E-1", f"the text of ERROR {name} contains a secret", "none", error.text)
 
@@ -70,9 +70,9 @@ def _leaks_prompt(text: str, prompt: bytes) -> bool:
     tokens = [int.from_bytes(prompt[at : at + TOKEN_BYTES], "big") for at in range(0, len(prompt), TOKEN_BYTES)]
     if len(tokens) < LEAK_TOKENS:
         return False
-    pieces = {prompt[at : at + LEAK_TOKENS * TOKEN_BYTES].hex() for at in range(0, len(prompt) - 6, TOKEN_BYTES)}
-    if any(piece in text.lower() for piece in pieces):
+    hex_ngrams = {prompt[at : at + LEAK_TOKENS * TOKEN_BYTES].hex() for at in range(0, len(prompt) - 6, TOKEN_BYTES)}
+    if any(ngram in text.lower() for ngram in hex_ngrams):
         return True
     numbers = [int(number) for number in re.findall(r"\d+", text)]
-    rows = {tuple(tokens[at : at + LEAK_TOKENS]) for at in range(len(tokens) - LEAK_TOKENS + 1)}
-    return any(tuple(numbers[at : at + LEAK_TOKENS]) in rows for at in range(len(numbers) - LEAK_TOKENS + 1))
+    ngrams = {tuple(tokens[at : at + LEAK_TOKENS]) for at in range(len(tokens) - LEAK_TOKENS + 1)}
+    return any(tuple(numbers[at : at + LEAK_TOKENS]) in ngrams for at in range(len(numbers) - LEAK_TOKENS + 1))

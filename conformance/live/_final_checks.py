@@ -1,5 +1,7 @@
-"""Finish a live case: wait for pending obligations, and record the findings of the referee, a passive checker
-of all traffic, in the `Trial`, which holds the state of the running case."""
+"""Finishes a live case: waits for the messages that the node still has to send, and records protocol violations.
+
+Both come from the referee, a passive checker of all traffic.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +18,17 @@ MAX_FINDINGS = 5
 async def wait_for_obligations(trial: Trial) -> None:
     """Wait until all obligations that are pending now are met. One that exceeds its time limit is a breach."""
     referee, start = trial.referee, trial.elapsed
-    first = {(obligation.clause, obligation.party, obligation.about) for obligation in referee.owed()}
-    while first:
+    initial = {(obligation.clause, obligation.party, obligation.about) for obligation in referee.owed()}
+    while initial:
         now = trial.elapsed
-        due = [
+        pending = [
             obligation
             for obligation in referee.owed()
-            if (obligation.clause, obligation.party, obligation.about) in first
+            if (obligation.clause, obligation.party, obligation.about) in initial
         ]
-        late = [obligation for obligation in due if now > start + trial.seconds(obligation.limit)]
+        late = [obligation for obligation in pending if now > start + trial.seconds(obligation.limit)]
         referee.breaches += [obligation.breach(now) for obligation in late]
-        if late or not due:
+        if late or not pending:
             return
         await trio.sleep(WAIT_POLL_S)
 

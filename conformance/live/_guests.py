@@ -15,16 +15,16 @@ from wsproto import ConnectionType, events
 
 from conformance.case import WELCOME
 from conformance.live._tunnel import PATH, Tunnel
-from conformance.live.hands import DrafterHand
+from conformance.live.hands import DrafterHand as MockDrafter
 from conformance.live.hello import hello_of
 from conformance.live.peer import Peer
-from conformance.live.testee import LiveTestee
-from conformance.verdict import DOOR, Failed, Silence
+from conformance.live.testee import LiveTestee as LiveHarness
+from conformance.verdict import DOOR as ADAPTER_RULES, Failed, Silence
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Attach
 
 SUBPROTOCOL = "dsdp.guest.1"
-SWITCHING, FORBIDDEN = 101, 403
+SWITCHING, FORBIDDEN = 101, 403  # HTTP status codes.
 
 
 class GuestPeer(Peer):
@@ -46,7 +46,7 @@ class GuestPeer(Peer):
 
 
 async def request(
-    t: LiveTestee, subprotocols: Sequence[str], target: str = PATH, headers: Sequence[tuple[bytes, bytes]] = ()
+    t: LiveHarness, subprotocols: Sequence[str], target: str = PATH, headers: Sequence[tuple[bytes, bytes]] = ()
 ) -> tuple[Tunnel, int]:
     """Request a guest WebSocket. Return the tunnel and the HTTP status, or 0 if the node sent no valid response."""
     transport = await t.site.dial.tcp(t.trial.seconds())
@@ -67,13 +67,13 @@ async def request(
 class Guest:
     """A guest key and its links. :meth:`welcome` registers the key with the node under test."""
 
-    t: LiveTestee
+    t: LiveHarness
     key: str
-    known: bool = False
+    known: bool = False  # Whether the key is currently registered.
     links: list[GuestPeer] = field(default_factory=list)
 
     @classmethod
-    def new(cls, t: LiveTestee) -> Guest:
+    def new(cls, t: LiveHarness) -> Guest:
         return cls(t, base64.urlsafe_b64encode(t.rng.randbytes(18)).decode())
 
     @property
@@ -126,23 +126,23 @@ class Guest:
             await peer.greet()
         return peer
 
-    async def drafts(self) -> DrafterHand:
+    async def drafts(self) -> MockDrafter:
         """Open a new link that accepts every session and mostly proposes the target's tokens."""
         model = self.t.own_model().drafter(60_000)
-        drafter = DrafterHand(self.t, await self.dial(models=(model.offer(),)), model)
+        drafter = MockDrafter(self.t, await self.dial(models=(model.offer(),)), model)
         self.t.nursery.start_soon(drafter.serve)
         await drafter.peer.alive("H-2")
         return drafter
 
 
 @asynccontextmanager
-async def registered_guests(t: LiveTestee, count: int) -> AsyncIterator[list[Guest]]:
+async def registered_guests(t: LiveHarness, count: int) -> AsyncIterator[list[Guest]]:
     """Register ``count`` guests. On exit, remove them and any that the case added to the list."""
     guests = [Guest.new(t) for _ in range(count)]
     try:
         for guest in guests:
             if not await guest.welcome():
-                raise Failed(DOOR, f"the node cannot register the {count} guests this case needs", "ok", "an error")
+                raise Failed(ADAPTER_RULES, f"the node cannot register the {count} guests this case needs", "ok", "an error")
         yield guests
     finally:
         with trio.CancelScope(shield=True):

@@ -12,11 +12,11 @@ from conformance.live._recovery import Recovery
 from conformance.live._session_helpers import VerdictGate, wait_for_verify
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
-from conformance.live.cases_takeover import Scene, other_member, read_all
+from conformance.live.cases_takeover import Scene as TakeoverState, other_member, read_all
 from conformance.live.cases_takeover import scene as prepare_takeover
 from conformance.live.sessions import Session
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Verdict
 
@@ -31,14 +31,14 @@ class Recovered:
     read_to_end: Callable[[], Awaitable[object]]
 
 
-async def _read_at_voter(t: LiveTestee, previous: Scene) -> None:
+async def _read_at_voter(t: LiveHarness, previous: TakeoverState) -> None:
     await read_all(t, previous)
     session = previous.group.session
     session.extend(session.stream()[0])
 
 
 async def recover(
-    t: LiveTestee,
+    t: LiveHarness,
     recovery: Recovery,
     twist: mocks.Twist | None = None,
     *,
@@ -51,7 +51,7 @@ async def recover(
 
     ``twist`` may replace the new verifier's verdicts. The keyword options apply only to a reassignment.
     """
-    gate = VerdictGate(0)
+    gate = VerdictGate(0)  # The verifier withholds its verdicts.
     add_verifier = partial(mocks.verifier, t, t.own_model(), connect=hello, grammars=grammars)
     read_to_end: Callable[[], Awaitable[object]]
 
@@ -64,18 +64,18 @@ async def recover(
         previous = await prepare_takeover(t, max_drafters=8)
         await other_member(t, previous)
         session = previous.group.session
-        lost = previous.leading.peer
+        to_disconnect = previous.leading.peer
         read_to_end = partial(_read_at_voter, t, previous)
     else:
-        first = await add_verifier(twist=VerdictGate(1))
+        first = await add_verifier(twist=VerdictGate(1))  # The verifier pauses after one verdict.
         session = solo_session(t, **(contract or {}))
         stream = await open_stream(t, session, logprobs=logprobs, **(hello or {}))
         await stream.start()
         await wait_for_verify(first, 2)
-        lost = first.peer
+        to_disconnect = first.peer
         read_to_end = stream.finish
     verifier = await add_verifier(twist=answer)
-    await lost.hang_up()
+    await to_disconnect.hang_up()
     clause = "Q-41" if recovery is Recovery.TAKEOVER else "L-4"
     await verifier.until(lambda: bool(verifier.requests), clause, f"no VERIFY after the {recovery}", TAKEOVER_TIMEOUT_S)
     return Recovered(session, verifier, gate, read_to_end)

@@ -16,11 +16,11 @@ from conformance.verdict import Failed, Unsupported
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Error, Hello, ModelOffer, Passed, Rows, Seat, Seated
 
-FEATURES = (1, 3, 5, int(Feature.LAYERS))
-SLOTS, CONTEXT = 48, 32
+FEATURES = (1, 3, 5, int(Feature.LAYERS))  # 1, 3 and 5 are TREES, SCORES and ORIGINS.
+SLOTS, CONTEXT = 48, 32  # KV cache slots and context length that SEAT reserves by default.
 BUSY_TIMEOUT_S = 3.0
 """Seconds for the stage to notice that the previous case's head is gone."""
-START = reference.context_of([])
+START = reference.context_of([])  # The test model's state before the first token.
 RowInput = tuple[int, int, int]
 """(KV cache slot, parent's slot, token)."""
 
@@ -58,20 +58,20 @@ class MockHead:
     """The expected rows of each unanswered job."""
 
     async def ask(self, places: Sequence[RowInput], **more: Any) -> None:
-        """Send positions to be computed."""
+        """Send ROWS for these positions, without waiting for the output."""
         await self.peer.send(self.rows_of(places, **more), self.channel)
 
-    def rows_of(self, places: Sequence[RowInput], **more: Any) -> Rows:
+    def rows_of(self, positions: Sequence[RowInput], **more: Any) -> Rows:
         """Return the next ROWS, and record the response that it needs."""
         inputs, outputs = [], []
-        for slot, parent, token in places:
+        for slot, parent, token in positions:
             context = START if slot == parent else self.contexts[parent]
             inputs.append(reference.tm1_layer(self.first, context, token))
             outputs.append(reference.tm1_layer(self.last, context, token))
             self.contexts[slot] = reference.context_after(context, token)
         self.job += 1
         self.due.append((self.job, [] if more.get("quiet") else outputs))
-        slots, parents = tuple([place[0] for place in places]), tuple([place[1] for place in places])
+        slots, parents = tuple([position[0] for position in positions]), tuple([position[1] for position in positions])
         rows = b"".join([row.to_bytes(8, "big") for row in inputs])
         message = {"job": self.job, "slots": slots, "parents": parents, "rows": rows, **more}
         return Rows(**message)
@@ -92,6 +92,7 @@ class MockHead:
 
 
 def seat_of(offer: ModelOffer, **changes: Any) -> Seat:
+    """Return a SEAT that reserves all offered layers. ``changes`` override its fields."""
     first, last = offer.layers or (0, 1)
     values: dict[str, Any] = {"first": first, "last": last, "slots": SLOTS, "max_context": CONTEXT, **changes}
     return Seat(model=offer.name, **values) if "model" not in values else Seat(**values)

@@ -1,4 +1,4 @@
-"""Support for models other than TM-1. A node may offer any model; no clause requires a particular one.
+"""Support for models other than the deterministic test model, TM-1. No clause requires a node to offer that one.
 
 To test a drafter, the suite needs only the size and digest of its vocabulary (clause D-2), not what the tokens mean. A
 :class:`PeriodicModel` stands in for the target. Cases that need the next token of the node's own model are

@@ -2,7 +2,7 @@
 
 A scenario names *factors* (protocol state, event, role combination, announced limit, link behaviour) and their values.
 The run's seed draws a covering array, and each of its rows is one case, `pairs/NAME-N`. The scenario only sets the
-conditions up and plays peers that check what they receive; the referee judges the history.
+conditions up and plays peers that check what they receive; the referee checks the recorded traffic.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from conformance.case import Rung as Level
 from conformance.case import case
 from conformance.live._final_checks import wait_for_obligations
 from conformance.live.peer import Peer
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Error
 
@@ -51,7 +51,7 @@ class Scenario:
     rows: ClassVar[int]
     """Cases per run: enough to cover all pairs with each seed that was tried. The report shows any gap."""
 
-    def __init__(self, t: LiveTestee, row: dict[str, str]) -> None:
+    def __init__(self, t: LiveHarness, row: dict[str, str]) -> None:
         self.t, self.trial, self.nursery, self.row = t, t.trial, t.nursery, row
         self.missed: set[str] = set()
         """Factors whose value was not reached, for example because the node lacks a feature."""
@@ -66,7 +66,7 @@ class Scenario:
         raise NotImplementedError
 
     async def connect(self, *roles: Role, **hello: Any) -> Peer:
-        """Like :meth:`LiveTestee.connect`, with the link behaviour of the row."""
+        """Like :meth:`LiveHarness.connect`, with the link behaviour of the row."""
         peer = await self.t.connect(*roles, **hello)
         peer.fragment = FRAGMENT_BYTES if self.row["frames"] == "fragmented" else 0
         return peer
@@ -80,16 +80,16 @@ class Scenario:
             await peer.send(Error(code=int(ErrorCode.INTERNAL), clause="E-1", text=FAILURE.text))
         await peer.hang_up()
 
-    async def reach(self, factor: str, holds: Callable[[], object], within: float = 1.0) -> None:
+    async def reach(self, factor: str, predicate: Callable[[], object], within: float = 1.0) -> None:
         """Wait for a state. A node may legally avoid it, so a timeout only costs coverage."""
         with trio.move_on_after(self.trial.seconds(within)):
-            while not holds():
+            while not predicate():
                 await trio.sleep(POLL_S)
             return
         self.missed.add(factor)
 
     async def settle(self) -> None:
-        """Hold the state until the node has read everything, and done what the referee says it owes."""
+        """Hold the state until the node has read everything, and sent every message that is due."""
         if not self._lost_a_link:  # The loss of an idle link must change nothing (clause L-7).
             await self.disconnect(await self.connect(Role.DRAFTER, name="bystander"))
         for peer in self.t.peers:
@@ -98,13 +98,13 @@ class Scenario:
         await wait_for_obligations(self.trial)
 
 
-_drawn: dict[tuple[str, int], list[dict[str, str]]] = {}
+_row_cache: dict[tuple[str, int], list[dict[str, str]]] = {}
 
 
 def covering_array(scenario: type[Scenario], seed: int) -> list[dict[str, str]]:
     """Draw the scenario's rows greedily, once. When all pairs are covered, the remaining rows start over."""
-    if (scenario.name, seed) in _drawn:
-        return _drawn[scenario.name, seed]
+    if (scenario.name, seed) in _row_cache:
+        return _row_cache[scenario.name, seed]
     rng, factors = random.Random(f"{seed}/{scenario.name}"), scenario.factors
     ordered = sorted(map(sorted, scenario.pairs()))
     rng.shuffle(ordered)
@@ -121,14 +121,14 @@ def covering_array(scenario: type[Scenario], seed: int) -> list[dict[str, str]]:
             row[name] = max(allowed, key=lambda value: (len(added[value] & uncovered), rng.random()))
         uncovered -= pairs_in(row.items())
         rows.append({name: row[name] for name in factors})
-    return _drawn.setdefault((scenario.name, seed), rows)
+    return _row_cache.setdefault((scenario.name, seed), rows)
 
 
-async def play_row(t: LiveTestee, *, scenario: type[Scenario], index: int) -> None:
+async def play_row(t: LiveHarness, *, scenario: type[Scenario], index: int) -> None:
     """Run row ``index`` of the scenario. This is the body of every pairwise case."""
     row = covering_array(scenario, t.trial.seed)[index]
     t.trial.note("; ".join(f"{name}: {value}" for name, value in row.items()))
-    t.trial.referee.lawful = True
+    t.trial.referee.lawful = True  # All mocks conform, so an ERROR that blames one is a failure.
     played = scenario(t, row)
     await played.play()
     t.trial.reached = tuple((name, value) for name, value in row.items() if name not in played.missed)

@@ -9,11 +9,11 @@ from typing import Any, TypeVar
 from conformance._formatting import name_of
 from conformance.case import CheckFunction, case
 from conformance.case import Rung as Level
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session
 from conformance.live.streams import Stream, open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.voting import Group
 from conformance.verdict import Failed, Inconclusive
 from dsdproto.registry import DismissReason, ErrorCode, Feature, Role
@@ -45,14 +45,14 @@ def error_of(code: int) -> Error:
 async def disconnect(peer: Peer) -> None:
     """Send GOODBYE, and wait until the node has closed the link."""
     await peer.send(Goodbye(reason=0), grease=False)
-    await peer.over("C-13")
+    await peer.over("C-13")  # Wait for the connection to close.
     await peer.hang_up()
 
 
 async def send_together(peer: Peer, *messages: tuple[int, Any]) -> None:
     """Send (channel, message) pairs in one write, so that they arrive together."""
     for channel, message in messages:
-        peer.judge.said(channel, message)
+        peer.judge.said(channel, message)  # Raw writes bypass channel tracking, so record the message.
     await peer.raw(b"".join(encode_message(*each) for each in messages), "in one write")
 
 
@@ -72,25 +72,25 @@ class SteppedVerifier:
     """A mock verifier that answers only as many rounds as the case allows."""
 
     allowed: int = 0
-    mock: hands.VerifierHand = field(init=False)
+    mock: mocks.VerifierHand = field(init=False)
 
     @classmethod
-    async def connect(cls, t: LiveTestee, **options: Any) -> SteppedVerifier:
+    async def connect(cls, t: LiveHarness, **options: Any) -> SteppedVerifier:
         verifier = cls()
-        verifier.mock = await hands.verifier(t, t.own_model(), twist=verifier._hold_verdict, **options)
+        verifier.mock = await mocks.verifier(t, t.own_model(), twist=verifier._hold_verdict, **options)
         return verifier
 
     async def _hold_verdict(
-        self, hand: hands.VerifierHand, channel: int, _: Session, request: Verify, verdict: Verdict
+        self, mock: mocks.VerifierHand, channel: int, _: Session, request: Verify, verdict: Verdict
     ) -> Verdict:
         while request.round > self.allowed:
-            await hand.change.wait()
+            await mock.change.wait()
         return verdict
 
     def allow(self, rounds: int) -> None:
         """Allow ``rounds`` verdicts in total."""
         self.allowed = rounds
-        self.mock.note()
+        self.mock.note()  # Wake the tasks that withhold a verdict.
 
     async def wait_for_verify(self, rounds: int, clause: str) -> None:
         """Wait for this round's VERIFY, which shows that the leader has processed all earlier verdicts."""
@@ -143,7 +143,7 @@ class SteppedVoter:
             await self.peer.send(message, self.channel)
             await self.peer.alive("H-2")
         elif self.waited > VOTER_TIMEOUT_S:
-            self._check_own_pace()
+            self._check_suite_delay()
             raise Inconclusive(f"the leader dropped {self.peer.name} after {self.waited:.1f} s, before it could answer")
 
     async def report(self, log: Log | None = None) -> None:
@@ -162,7 +162,7 @@ class SteppedVoter:
             # A leader that has had no majority for its resignation time may resign (clause Q-43).
             timed_out |= isinstance(message, Dismiss) and kind is not Dismiss and self.waited > VOTER_TIMEOUT_S
             if timed_out:
-                self._check_own_pace()
+                self._check_suite_delay()
             if isinstance(message, kind):
                 return message
             if not isinstance(message, Commit):
@@ -190,9 +190,9 @@ class SteppedVoter:
         """Seconds for which the leader may have waited for this voter."""
         return self.peer.trial.elapsed - self.since
 
-    def _check_own_pace(self) -> None:
-        if self.waited > VOTER_TIMEOUT_S and (lost := self._own_delay()) > MAX_SUITE_DELAY_S:
-            raise Inconclusive(f"the suite itself was delayed by {lost:.1f} s, and the leader dropped {self.peer.name}")
+    def _check_suite_delay(self) -> None:
+        if self.waited > VOTER_TIMEOUT_S and (delay_s := self._own_delay()) > MAX_SUITE_DELAY_S:
+            raise Inconclusive(f"the suite itself was delayed by {delay_s:.1f} s, and the leader dropped {self.peer.name}")
 
 
 async def wait_for_enlist(
@@ -205,20 +205,20 @@ async def wait_for_enlist(
     return SteppedVoter(peer, channel, enlist, session, peer.trial.elapsed)
 
 
-async def lock_voters(t: LiveTestee) -> None:
+async def lock_voters(t: LiveHarness) -> None:
     """Require the leader and voter roles, and keep other cases from connecting voters until this one ends."""
     for role in LEADER_AND_VOTER:
         await t.need_role(role)
-    await t.keep("voters")
+    await t.keep("voters")  # Keep other cases from connecting voters until this one ends.
 
 
-async def followers(t: LiveTestee, count: int) -> int | None:
+async def followers(t: LiveHarness, count: int) -> int | None:
     """Return ``count`` if the node has FOLLOWERS, else None: it may treat the field as unknown (clause R-1)."""
     return count if Feature.FOLLOWERS in (await t.hello()).features else None
 
 
 async def start_group(
-    t: LiveTestee, session: Session, *peers: Peer, **opening: Any
+    t: LiveHarness, session: Session, *peers: Peer, **opening: Any
 ) -> tuple[Stream, SteppedVoter, SteppedVoter]:
     """Send OPEN and wait until both other voters have ENLIST. Pass them as ``peers`` if they are already connected."""
     peers = peers or (await t.connect(Role.VOTER), await t.connect(Role.VOTER))
@@ -229,7 +229,7 @@ async def start_group(
 
 
 async def open_group(
-    t: LiveTestee, session: Session, *peers: Peer, **opening: Any
+    t: LiveHarness, session: Session, *peers: Peer, **opening: Any
 ) -> tuple[Stream, SteppedVoter, SteppedVoter]:
     """Like :func:`start_group`, but also answer ENLIST and wait for OPENED."""
     stream, one, other = await start_group(t, session, *peers, **opening)

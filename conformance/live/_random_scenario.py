@@ -27,19 +27,19 @@ L = TypeVar("L", bound="RandomScenario")
 T = TypeVar("T")
 RETRY_INTERVAL_S = 0.1
 FEATURES = ((), (1, 3, 5), (1, 3, 5, 7), (1, 3, 5, 7), (1, 7))
-"""Feature sets from which each mock peer picks one to announce."""
+"""Feature sets from which each mock peer picks one to announce: TREES (1), SCORES (3), ORIGINS (5), FOLLOWERS (7)."""
 Act = Callable[[L], Awaitable[str | None]]
 """Performs one event and returns a short description, or None if the event cannot happen now."""
 
 
 async def retry_if_overloaded(trial: Trial, begin: Callable[[], Awaitable[T]]) -> T:
     """Call ``begin`` to start a session, retrying on OVERLOADED: the node may not have seen other sessions end yet."""
-    until = trial.elapsed + trial.seconds()
+    deadline = trial.elapsed + trial.seconds()
     while True:
         try:
             return await begin()
         except Failed as failed:
-            if "OVERLOADED" not in failed.finding.got or trial.elapsed > until:
+            if "OVERLOADED" not in failed.finding.got or trial.elapsed > deadline:
                 raise
         await trio.sleep(RETRY_INTERVAL_S)
 
@@ -103,7 +103,7 @@ async def execute_scenario(
     steps = draw_steps(life, random.Random(f"{trial.source}/story"))
     scenario = kind(t)
     log: list[str] = []
-    trial.referee.lawful = True
+    trial.referee.lawful = True  # All mocks conform, so an ERROR that blames one is a failure.
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch_obligations, trial)

@@ -11,11 +11,11 @@ import trio
 from conformance.case import CheckFunction, case
 from conformance.case import Rung as Level
 from conformance.live import hands as mocks
-from conformance.live.hands import VerifierHand
+from conformance.live.hands import VerifierHand as MockVerifier
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session
 from conformance.live.streams import Stream, open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Assign, Assigned, Attach, Block, Detach, Error, Release, Verdict, Verify
@@ -38,26 +38,26 @@ def flip_last_bit(digest: bytes) -> bytes:
 
 @dataclass
 class VerdictGate:
-    """A mock verifier's ``twist`` (verdict hook) that answers ``rounds`` rounds per channel and withholds the next."""
+    """A mock verifier's verdict hook that answers ``rounds`` rounds per channel and withholds the next."""
 
     rounds: float
-    _moved: trio.Event = field(default_factory=trio.Event)
+    _changed: trio.Event = field(default_factory=trio.Event)
 
     async def __call__(
-        self, verifier: VerifierHand, channel: int, session: Session, request: Verify, verdict: Verdict
+        self, verifier: MockVerifier, channel: int, session: Session, request: Verify, verdict: Verdict
     ) -> Verdict:
         while request.round > self.rounds:
-            await self._moved.wait()
+            await self._changed.wait()
         return verdict
 
     def let(self, rounds: float = float("inf")) -> None:
         """Allow ``rounds`` more verdicts."""
         self.rounds += rounds
-        self._moved.set()
-        self._moved = trio.Event()
+        self._changed.set()
+        self._changed = trio.Event()
 
 
-async def wait_for_verify(verifier: VerifierHand, count: int, clause: str = "L-6") -> None:
+async def wait_for_verify(verifier: MockVerifier, count: int, clause: str = "L-6") -> None:
     """Wait until the verifier has received ``count`` VERIFY messages."""
     await verifier.until(
         lambda: len(verifier.requests) >= count, clause, f"{verifier.peer.name} gets no VERIFY number {count}"
@@ -65,8 +65,8 @@ async def wait_for_verify(verifier: VerifierHand, count: int, clause: str = "L-6
 
 
 async def run_until_paused(
-    t: LiveTestee, session: Session, gate: VerdictGate, **options: Any
-) -> tuple[VerifierHand, Stream]:
+    t: LiveHarness, session: Session, gate: VerdictGate, **options: Any
+) -> tuple[MockVerifier, Stream]:
     """Run a session up to the VERIFY at which ``gate`` pauses it. ``options`` go to the mock verifier."""
     verifier = await mocks.verifier(t, session.model, twist=gate, **options)
     stream = await open_stream(t, session)
@@ -75,7 +75,7 @@ async def run_until_paused(
     return verifier, stream
 
 
-async def verifier_with_response(t: LiveTestee, answer: Error | dict[str, Any], **options: Any) -> VerifierHand:
+async def verifier_with_response(t: LiveHarness, answer: Error | dict[str, Any], **options: Any) -> MockVerifier:
     """Connect a verifier for the case's own model that answers ASSIGN with an ERROR or with overridden fields."""
 
     async def on_assign(_: Assign) -> Error | Assigned:
@@ -85,7 +85,7 @@ async def verifier_with_response(t: LiveTestee, answer: Error | dict[str, Any], 
     return verifier
 
 
-async def expect_assigned_refused(verifier: VerifierHand, clause: str, *codes: ErrorCode) -> None:
+async def expect_assigned_refused(verifier: MockVerifier, clause: str, *codes: ErrorCode) -> None:
     """Check that the leader refuses the verifier's ASSIGNED with one of ``codes``."""
     await verifier.until(
         lambda: bool(verifier.errors or verifier.requests), clause, "ASSIGNED for a wrong target is not refused"
@@ -105,7 +105,7 @@ def has_open_session(peer: Peer) -> bool:
 
 
 def forbid_sessions(
-    t: LiveTestee, peer: Peer, clause: str, why: str, kinds: tuple[type, ...] = (Assign, Attach)
+    t: LiveHarness, peer: Peer, clause: str, why: str, kinds: tuple[type, ...] = (Assign, Attach)
 ) -> None:
     """Fail the case as soon as ``peer`` is given a session."""
 

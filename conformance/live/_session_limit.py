@@ -31,15 +31,15 @@ class SessionLimit:
     def __init__(self, peers: Iterable[Peer]) -> None:
         self._peers = peers
         self._announced: int | None = None
-        self._capacity_checked = self._scarce = False
+        self._capacity_checked = self._low_capacity = False
         self._peak_sessions = 1
         """The most sessions that a single case has held. A node must accept at least one."""
         self._refused_at: dict[Trial, int] = {}
         """Number of sessions that each case held when it was last refused."""
-        self._turn = trio.Semaphore(1)
+        self._exclusive = trio.Semaphore(1)
         self._owner: Trial | None = None
 
-    def _held(self, trial: Trial) -> int:
+    def _open_sessions(self, trial: Trial) -> int:
         peers = [peer for peer in self._peers if peer.trial is trial and not peer.ended]
         return sum(channel.mine and channel.answered for peer in peers for channel in peer.channels.open.values())
 
@@ -48,17 +48,17 @@ class SessionLimit:
         match message:
             case Capacity(leaving_ms=None):
                 self._announced = max(self._announced or 1, message.sessions + message.room)
-                self._scarce |= self._announced < PARALLEL_CAPACITY
+                self._low_capacity |= self._announced < PARALLEL_CAPACITY
             case Assigned() | Attached():
-                self._peak_sessions = max(self._peak_sessions, self._held(peer.trial))
+                self._peak_sessions = max(self._peak_sessions, self._open_sessions(peer.trial))
             case Error(code=ErrorCode.OVERLOADED):
-                self._refused_at[peer.trial] = self._held(peer.trial)
+                self._refused_at[peer.trial] = self._open_sessions(peer.trial)
 
     async def take_turn(self, trial: Trial) -> None:
         """If capacity is scarce, wait until no other case uses the node. :meth:`leave` ends the turn."""
-        if self._scarce and self._owner is not trial:
+        if self._low_capacity and self._owner is not trial:
             with trial.paused():
-                await self._turn.acquire()
+                await self._exclusive.acquire()
                 self._owner = trial
                 await trio.sleep(SETTLE_S)
 
@@ -68,23 +68,23 @@ class SessionLimit:
             await peer.alive("H-2")  # CAPACITY follows READY, so it arrives before this PONG.
             self._capacity_checked = True
         await self.take_turn(peer.trial)
-        assert peer.their is not None
+        assert peer.their is not None  # The node's HELLO.
         if peer.channels.opened_by(True) >= peer.their.limits.max_channels:
             raise Skipped(f"the case needs more than the {peer.their.limits.max_channels} channels HELLO allows (CH-5)")
-        if self._announced is not None and self._held(peer.trial) >= self._announced:
+        if self._announced is not None and self._open_sessions(peer.trial) >= self._announced:
             raise Skipped(f"the case needs more than the {self._announced} sessions that CAPACITY allows (C-15)")
 
     def excuse(self, trial: Trial, error: BaseException) -> Conclusion | None:
         """Return the verdict that replaces ``error``, if the case failed only because the node may be full."""
-        held = self._refused_at.get(trial)
-        if held is None or not all(isinstance(e, Failed) and "OVERLOADED" in e.finding.got for e in leaves(error)):
+        sessions = self._refused_at.get(trial)
+        if sessions is None or not all(isinstance(e, Failed) and "OVERLOADED" in e.finding.got for e in leaves(error)):
             return None
         if not trial.again:  # The second try runs alone.
-            self._scarce |= self._peak_sessions < PARALLEL_CAPACITY
+            self._low_capacity |= self._peak_sessions < PARALLEL_CAPACITY
             return Inconclusive("the node was at its session limit, perhaps because of other test cases")
         # A node that refuses below what it held before has leaked sessions, so that failure stands.
-        if held >= max(self._peak_sessions, self._announced or 0):
-            return Skipped(f"the case needs more than the {held} sessions that the node has room for (D-2, V-9)")
+        if sessions >= max(self._peak_sessions, self._announced or 0):
+            return Skipped(f"the case needs more than the {sessions} sessions that the node has room for (D-2, V-9)")
         return None
 
     def leave(self, trial: Trial) -> None:
@@ -92,4 +92,4 @@ class SessionLimit:
         self._refused_at.pop(trial, None)
         if self._owner is trial:
             self._owner = None
-            self._turn.release()
+            self._exclusive.release()

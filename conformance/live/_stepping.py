@@ -13,11 +13,11 @@ import trio
 
 from conformance.live import hands as mocks
 from conformance.live.cases_leader import solo as solo_session
-from conformance.live.hands import DraftSession, VerifierHand
+from conformance.live.hands import DraftSession, VerifierHand as MockVerifier
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session, of_contract
 from conformance.live.streams import Stream, open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Silence, Skipped
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Advance, Attach, Attached, Close, Detach, End, Error, Propose, Stats, Verdict, Verify
@@ -25,7 +25,7 @@ from dsdproto.wire.messages import Advance, Attach, Attached, Close, Detach, End
 Prefix = tuple[int, ...]
 WASTE_CAUSES = ("stale", "wrong", "late", "duplicate", "too_deep", "evicted", "orphan", "unverified")
 """Names of the registry "waste causes", in order."""
-SHORT_WAIT_S = 0.2
+SHORT_WAIT_S = 0.2  # Seconds to wait for ATTACH from a leader that did not attach a late drafter before.
 LIKELY_SCORE = 4
 """A score that makes a node worth verifying."""
 
@@ -49,7 +49,7 @@ class ScriptedDrafter:
         return self.max_credit - self.state.outstanding
 
     async def say(self, message: Any, *, wild: bool = False) -> None:
-        """Send a message and wait until the leader has processed it."""
+        """Send a message and wait until the leader has processed it. ``wild`` marks it as deliberately invalid."""
         await self.peer.send(message, self.state.channel, wild=wild)
         await self.receive_pending()
 
@@ -94,7 +94,7 @@ class ScriptedDrafter:
         while self.error is None and self.state.detached is None and self.state.session.position < position:
             await self._next()
 
-    async def over(self) -> None:
+    async def wait_closed(self) -> None:
         """Wait until the leader has closed the channel."""
         while self.error is None and self.state.detached is None:
             await self._next()
@@ -126,7 +126,7 @@ class ScriptedDrafter:
         """Check that the leader closes this channel with one of ``codes`` and keeps the link."""
         self.peer.trial.referee.mocks.expect_error(self.peer.history, self.state.channel)
         with trio.move_on_after(self.peer.trial.seconds()):
-            await self.over()
+            await self.wait_closed()
         if self.error is None or self.error.code not in codes:
             wanted = " or ".join(code.name for code in codes)
             got = "no ERROR" if self.error is None else described(self.error)
@@ -138,14 +138,14 @@ class ScriptedDrafter:
 class SteppedSession:
     """A session that the case advances one verdict at a time. ``verified`` holds the verified prefix."""
 
-    t: LiveTestee
+    t: LiveHarness
     verified: Session
-    verifier: VerifierHand = field(init=False)
+    verifier: MockVerifier = field(init=False)
     stream: Stream = field(init=False)
     drafters: list[ScriptedDrafter] = field(default_factory=list)
     accepted: int = 0
     """Number of draft nodes that verdicts have accepted."""
-    _go: trio.Semaphore = field(default_factory=lambda: trio.Semaphore(0))
+    _verdict_permits: trio.Semaphore = field(default_factory=lambda: trio.Semaphore(0))
 
     @property
     def root(self) -> Prefix:
@@ -158,9 +158,9 @@ class SteppedSession:
         await self.verifier.until(lambda: bool(self.verifier.requests), "L-6", "no VERIFY without drafters")
 
     async def _hold_verdict(
-        self, verifier: VerifierHand, channel: int, session: Session, request: Verify, verdict: Verdict
+        self, verifier: MockVerifier, channel: int, session: Session, request: Verify, verdict: Verdict
     ) -> Verdict:
-        await self._go.acquire()
+        await self._verdict_permits.acquire()
         return verdict
 
     async def drafter(self, *, answers: bool = True) -> ScriptedDrafter:
@@ -204,7 +204,7 @@ class SteppedSession:
         walked = self.verified.walk(request.tokens, None if request.parents is None else tuple(request.parents))
         self.verified.extend(walked.tokens)
         self.accepted += len(walked.tokens) - (walked.own is not None)
-        self._go.release()
+        self._verdict_permits.release()
         await self.verifier.until(lambda: requests[-1].position == len(self.root), "L-6", "no further VERIFY")
 
     async def close(self, clause: str = "D-9") -> End:
@@ -214,7 +214,7 @@ class SteppedSession:
         while not isinstance(message := (await stream.peer.anything(stream.channel, "S-15", "END")).message, End):
             stream.take(message)
         for drafter in self.drafters:
-            await drafter.over()
+            await drafter.wait_closed()
             if drafter.error is not None:
                 raise Failed(clause, "a conforming drafter is refused", "DETACH", described(drafter.error))
         return message
@@ -231,7 +231,7 @@ class SteppedSession:
         return stats
 
 
-async def start_stepped_session(t: LiveTestee, *, origins: bool = False) -> SteppedSession:
+async def start_stepped_session(t: LiveHarness, *, origins: bool = False) -> SteppedSession:
     """Start a session and wait for its first VERIFY."""
     t.trial.referee.mocks.allow("D-10")  # A leader must tolerate any base (clause D-9).
     session = SteppedSession(t, solo_session(t, max_tokens=400))

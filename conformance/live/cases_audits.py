@@ -8,20 +8,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from conformance.case import ALONE
+from conformance.case import ALONE as EXCLUSIVE
 from conformance.live.cases_verifier import verifier_case
 from conformance.live.cases_verifier_followers import next_follow
 from conformance.live.cases_verifier_refusals import assign_of
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import Assignment, assign
 from conformance.verdict import Failed, Unsupported
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Assigned, Error, Followed, Release
 
-FEATURES = (1, 3, 5, int(Feature.FOLLOWERS), int(Feature.AUDITS))
-NEEDS = ("FOLLOWERS", "AUDITS")
+FEATURES = (1, 3, 5, int(Feature.FOLLOWERS), int(Feature.AUDITS))  # 1, 3 and 5 are TREES, SCORES and ORIGINS.
+NEEDS = ("FOLLOWERS", "AUDITS")  # Features that the node must support.
 
 
 async def _start_audit(peer: Peer, session: Session, start: int) -> Assignment:
@@ -47,9 +47,9 @@ async def _expect_followed(audit: Assignment, **wanted: Any) -> None:
     "V-25",
     "V-10",
     needs=NEEDS,
-    serial=ALONE,
+    serial=EXCLUSIVE,
 )
-async def full_audit(t: LiveTestee) -> None:
+async def full_audit(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     for wrong in (None, 0, 21, 39):
         session = await t.session(max_tokens=40)
@@ -58,6 +58,7 @@ async def full_audit(t: LiveTestee) -> None:
         if wrong is not None:
             at = len(session.prompt) + wrong
             right = session.choose(session.tokens[:at])
+            # `other` picks a token that the target would not choose.
             (session.committed[wrong],) = session.other(session.tokens[:at])
             wanted = {"position": at, "differs": at, "token": right["token"], "margin": right["margin"]}
         audit = await _start_audit(peer, session, len(session.prompt))
@@ -70,9 +71,9 @@ async def full_audit(t: LiveTestee) -> None:
     "Only tokens from position `audit` on are checked; earlier ones are context",
     "V-25",
     needs=NEEDS,
-    serial=ALONE,
+    serial=EXCLUSIVE,
 )
-async def partial_audit(t: LiveTestee) -> None:
+async def partial_audit(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     session = await t.session(max_tokens=40)
     session.extend(session.other(session.tokens))
@@ -82,9 +83,9 @@ async def partial_audit(t: LiveTestee) -> None:
 
 
 @verifier_case(
-    "audit-and-verify", "VERIFY and FOLLOW are refused on an audit channel", "V-25", needs=NEEDS, serial=ALONE
+    "audit-and-verify", "VERIFY and FOLLOW are refused on an audit channel", "V-25", needs=NEEDS, serial=EXCLUSIVE
 )
-async def no_session(t: LiveTestee) -> None:
+async def no_session(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     for follow in (False, True):
         session = await t.session(max_tokens=40)
@@ -99,10 +100,11 @@ async def no_session(t: LiveTestee) -> None:
 
 
 def _refused(name: str, title: str, count: int, start: Callable[[Session], int], **more: Any) -> None:
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         peer = await t.connect(Role.LEADER, features=FEATURES)
         session = await t.session(max_tokens=8)
         session.extend(session.ahead(count))
+        # Deliberately invalid, so exempt from the suite's own checks.
         channel = await peer.open(assign_of(session, audit=start(session), **more), wild=True)
         await peer.refused(channel, "V-25", ErrorCode.CONTRACT_INVALID)
 

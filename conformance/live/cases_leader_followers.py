@@ -14,16 +14,16 @@ import trio
 from conformance.live import hands as mocks
 from conformance.live.cases_leader import leader_case
 from conformance.live.cases_leader import solo as solo_session
-from conformance.live.hands import VerifierHand
+from conformance.live.hands import VerifierHand as MockVerifier
 from conformance.live.sessions import Session
 from conformance.live.streams import Stream, open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Unsupported
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Assigned, Capacity, Error, Verdict, Verify
 
-FEATURES = (1, 3, 5, int(Feature.FOLLOWERS))
-NEEDS = ("FOLLOWERS",)
+FEATURES = (1, 3, 5, int(Feature.FOLLOWERS))  # 1, 3 and 5 are TREES, SCORES and ORIGINS.
+NEEDS = ("FOLLOWERS",)  # Features that the node must support.
 SLOW_FORWARD_US = 500_000
 """Forward pass duration that the mock verifiers report, in microseconds."""
 
@@ -32,26 +32,27 @@ SLOW_FORWARD_US = 500_000
 class FollowerSetup:
     """A stream at one of two verifiers; the other may follow it."""
 
-    first: VerifierHand
+    first: MockVerifier
     """The verifier that serves the session."""
-    other: VerifierHand
+    other: MockVerifier
     stream: Stream
-    busy: dict[bytes, str]
+    busy: dict[bytes, str]  # Name of the verifier that has a VERIFY outstanding, by session id.
 
 
 async def start_with_standby(
-    t: LiveTestee,
+    t: LiveHarness,
     *,
     followers: int | None = 1,
     features: tuple[int, ...] = FEATURES,
     take: Any = None,
     tokens: int = 120,
 ) -> FollowerSetup:
+    """Start a stream at one verifier, then connect a second with the given features and ASSIGN hook (``take``)."""
     busy: dict[bytes, str] = {}
     """The verifier that has a VERIFY outstanding, by session."""
 
     async def on_verify(
-        verifier: VerifierHand, channel: int, session: Session, request: Verify, verdict: Verdict
+        verifier: MockVerifier, channel: int, session: Session, request: Verify, verdict: Verdict
     ) -> Any:
         if session.id in busy:
             raise Failed(
@@ -64,7 +65,7 @@ async def start_with_standby(
 
     model = t.own_model()
     first = await mocks.verifier(t, model, twist=on_verify, connect={"name": "first", "features": FEATURES})
-    prompt = tuple(t.rng.randrange(4, model.v) for _ in range(60))
+    prompt = tuple(t.rng.randrange(4, model.v) for _ in range(60))  # `v` is the vocabulary size.
     stream = await open_stream(
         t, solo_session(t, prompt=prompt, max_tokens=tokens), max_drafters=0, followers=followers
     )
@@ -92,7 +93,7 @@ async def read_until(at: FollowerSetup, what: Any) -> None:
     "S-17",
     needs=NEEDS,
 )
-async def follower_takes_over(t: LiveTestee) -> None:
+async def follower_takes_over(t: LiveHarness) -> None:
     setup = await start_with_standby(t)
     await read_until(setup, lambda: len(setup.other.follows) > 1)
     followed_to = setup.other.follows[-1].position + len(setup.other.follows[-1].tokens)
@@ -115,7 +116,7 @@ async def follower_takes_over(t: LiveTestee) -> None:
     "S-17",
     needs=NEEDS,
 )
-async def followers_as_allowed(t: LiveTestee) -> None:
+async def followers_as_allowed(t: LiveHarness) -> None:
     for allowed in (None, 0):
         setup = await start_with_standby(t, followers=allowed, tokens=40)
         await setup.stream.finish()
@@ -134,7 +135,7 @@ async def followers_as_allowed(t: LiveTestee) -> None:
     "S-17",
     needs=NEEDS,
 )
-async def follower_of_an_earlier_version(t: LiveTestee) -> None:
+async def follower_of_an_earlier_version(t: LiveHarness) -> None:
     setup = await start_with_standby(t, features=FEATURES[:3], tokens=60)
     for _ in range(20):
         await setup.stream.step()
@@ -154,15 +155,15 @@ async def follower_of_an_earlier_version(t: LiveTestee) -> None:
     "S-17",
     needs=NEEDS,
 )
-async def follower_refuses(t: LiveTestee) -> None:
-    async def take(assign: Any) -> Error | None:
+async def follower_refuses(t: LiveHarness) -> None:
+    async def on_assign(assign: Any) -> Error | None:
         return (
             Error(code=int(ErrorCode.OVERLOADED), clause="V-9", text="simulated by the suite")
             if assign.follow
             else None
         )
 
-    setup = await start_with_standby(t, take=take)
+    setup = await start_with_standby(t, take=on_assign)
     await read_until(setup, lambda: bool(setup.other.assigns))
     await setup.first.peer.hang_up()
     setup.busy.clear()
@@ -177,7 +178,7 @@ async def follower_refuses(t: LiveTestee) -> None:
     "S-17",
     needs=NEEDS,
 )
-async def follower_differs(t: LiveTestee) -> None:
+async def follower_differs(t: LiveHarness) -> None:
     setup = await start_with_standby(t)
     await read_until(setup, lambda: bool(setup.other.follows))
     setup.other.differs = True
@@ -192,13 +193,13 @@ async def follower_differs(t: LiveTestee) -> None:
     "S-17",
     needs=NEEDS,
 )
-async def follower_of_another_profile(t: LiveTestee) -> None:
+async def follower_of_another_profile(t: LiveHarness) -> None:
     model = t.own_model()
 
-    async def take(_: Any) -> Assigned:
+    async def on_assign(_: Any) -> Assigned:
         return Assigned(model=model.name, profile=bytes(31) + b"\7", profile_text="", max_nodes=3, max_context=4096)
 
-    setup = await start_with_standby(t, take=take)
+    setup = await start_with_standby(t, take=on_assign)
     await read_until(setup, lambda: bool(setup.other.assigns))
     refused = "ASSIGNED with another numeric profile was not refused"
     await setup.other.until(lambda: bool(setup.other.errors), "L-5", refused)
@@ -218,7 +219,7 @@ async def follower_of_another_profile(t: LiveTestee) -> None:
     "C-15",
     needs=NEEDS,
 )
-async def verifier_is_to_leave(t: LiveTestee) -> None:
+async def verifier_is_to_leave(t: LiveHarness) -> None:
     setup = await start_with_standby(t, followers=None)
     leaving = Capacity(role=int(Role.VERIFIER), sessions=1, room=0, leaving_ms=30_000)
     await setup.first.peer.send(leaving)

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from conformance.live import hands as mocks
-from conformance.live.cases_leader import leader_case, pace
+from conformance.live.cases_leader import leader_case, pace as delayed_by
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
 from conformance.live.cases_leader_verifiers import lying_verifier
@@ -15,7 +15,7 @@ from conformance.live.cases_parameters import FEATURES, GRAMMAR, NEEDS, PENALTIE
 from conformance.live.cases_quorum import VOTING, check_group, group_of, quorum_session
 from conformance.live.sessions import Session
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire import cbor
 from dsdproto.wire.messages import Assign, Error, Open, Verdict, Verify
@@ -33,13 +33,13 @@ UNSUPPORTED = ErrorCode.PARAMETERS_UNSUPPORTED
     "S-17",
     needs=NEEDS,
 )
-async def parameters(t: LiveTestee) -> None:
+async def parameters(t: LiveHarness) -> None:
     model = t.own_model()
     old = await mocks.verifier(t, model, connect={"name": "old-verifier"}, grammars="table/1")
     other = await mocks.verifier(
         t, model, connect={**WITH_FEATURE, "name": "other-engine"}, grammars="table/2\ntable/10"
     )
-    right = await mocks.verifier(t, model, connect=WITH_FEATURE, grammars="table/2\ntable/1", twist=pace(0.02))
+    right = await mocks.verifier(t, model, connect=WITH_FEATURE, grammars="table/2\ntable/1", twist=delayed_by(0.02))
     old_drafter = await mocks.drafter(t, model.drafter(), connect={"name": "old-drafter"})
     drafter = await mocks.drafter(t, model.drafter(60_000, 2), connect=WITH_FEATURE)
     for requested in (GRAMMAR, replace(PENALTIES, engine="table/1", kind=0, grammar=GRAMMAR.grammar)):
@@ -48,12 +48,13 @@ async def parameters(t: LiveTestee) -> None:
         t.trial.expect("S-PAR-1", "a verifier without PARAMETERS is assigned such a session", [], old.assigns)
         t.trial.expect("S-PAR-3", "a verifier without the grammar's engine is assigned the session", [], other.assigns)
         mocks.same_contract(right.assigns[-1], session)
+    # `seats` lists the sessions attached to a mock drafter.
     t.trial.expect("S-PAR-1", "a drafter without PARAMETERS is attached to such a session", [], old_drafter.seats)
     t.trial.expect("L-12", "a PARAMETERS-capable drafter was not attached to every session", 2, len(drafter.seats))
 
 
 def _open_refused(name: str, title: str, *clauses: str, codes: tuple[ErrorCode, ...], **contract: Any) -> None:
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         verifier = await mocks.verifier(t, t.own_model(), connect=WITH_FEATURE, grammars="table/1")
         stream = await open_stream(t, solo_session(t, **contract), **WITH_FEATURE)
         await stream.peer.refused(stream.channel, clauses[0], *codes)
@@ -80,7 +81,7 @@ _open_refused(
     needs=NEEDS,
     bracket=True,
 )
-async def no_verifier(t: LiveTestee) -> None:
+async def no_verifier(t: LiveHarness) -> None:
     verifier = await mocks.verifier(t, t.own_model())
     stream = await open_stream(t, solo_session(t, **contract_with(PENALTIES)), **WITH_FEATURE)
     await stream.peer.refused(stream.channel, "S-PAR-1", UNSUPPORTED, ErrorCode.MODEL_UNAVAILABLE)
@@ -95,7 +96,7 @@ async def no_verifier(t: LiveTestee) -> None:
     "S-12",
     needs=NEEDS,
 )
-async def unknown(t: LiveTestee) -> None:
+async def unknown(t: LiveHarness) -> None:
     verifier = await mocks.verifier(t, t.own_model(), connect=WITH_FEATURE)
     session = solo_session(t, **contract_with(cbor.encode({13: 1, 14: 2}), max_tokens=5))
     await run_stream(t, session, **WITH_FEATURE)
@@ -110,11 +111,11 @@ async def unknown(t: LiveTestee) -> None:
     needs=NEEDS,
     bracket=True,
 )
-async def without_feature(t: LiveTestee) -> None:
+async def without_feature(t: LiveHarness) -> None:
     await mocks.verifier(t, t.own_model(), connect=WITH_FEATURE)
     session, peer = solo_session(t, **contract_with(PENALTIES)), await t.connect(Role.CLIENT)
     message = Open(session=session.id, contract=session.contract, max_drafters=0, origins=0)
-    channel = await peer.open(message, wild=True)
+    channel = await peer.open(message, wild=True)  # Deliberately invalid, so exempt from the suite's own checks.
     await peer.refused(channel, "S-PAR-1", ErrorCode.MESSAGE_INVALID)
 
 
@@ -126,7 +127,7 @@ async def without_feature(t: LiveTestee) -> None:
     needs=NEEDS,
     bracket=True,
 )
-async def grammar_invalid(t: LiveTestee) -> None:
+async def grammar_invalid(t: LiveHarness) -> None:
     async def on_assign(_: Assign) -> Error:
         return Error(code=int(ErrorCode.GRAMMAR_INVALID), clause="S-PAR-8", text="unknown keyword 'frobnicate'")
 
@@ -153,7 +154,7 @@ async def grammar_invalid(t: LiveTestee) -> None:
     needs=NEEDS,
     **VOTING,
 )
-async def quorum_parameters(t: LiveTestee) -> None:
+async def quorum_parameters(t: LiveHarness) -> None:
     new = {"connect": WITH_FEATURE}
     async with group_of(t, {}, new, new) as (old, *members):
         await mocks.verifier(t, t.own_model(), connect=WITH_FEATURE, grammars="table/1")
@@ -176,7 +177,7 @@ async def quorum_parameters(t: LiveTestee) -> None:
     "D-7",
     needs=NEEDS,
 )
-async def forced_text(t: LiveTestee) -> None:
+async def forced_text(t: LiveHarness) -> None:
     model = t.own_model()
     for forces, max_tokens in ((3, 30), (255, 400)):
         verifier = await mocks.verifier(
@@ -185,7 +186,7 @@ async def forced_text(t: LiveTestee) -> None:
             connect={**WITH_FEATURE, "name": f"says-{forces}"},
             grammars="table/1",
             forces=forces,
-            twist=pace(0.02),
+            twist=delayed_by(0.02),
         )
         await mocks.drafter(t, model.drafter(), connect={**WITH_FEATURE, "name": f"drafter-{forces}"})
         await run_stream(t, solo_session(t, **contract_with(ENDLESS, max_tokens=max_tokens)), **WITH_FEATURE)
@@ -228,6 +229,7 @@ _wrong_forced(
     lambda v, s, r: replace(v, forced=(4, 5)),
 )
 _wrong_forced(
+    # `v` is the vocabulary size.
     "outside", "Forced text outside the vocabulary is refused", lambda v, s, r: _with_forced(s, v, r, (4, s.model.v))
 )
 _wrong_forced(

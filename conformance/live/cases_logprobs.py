@@ -8,7 +8,7 @@ from typing import Any
 
 from conformance.live import hands as mocks
 from conformance.live.cases_client import client_case
-from conformance.live.cases_leader import leader_case, pace
+from conformance.live.cases_leader import leader_case, pace as delayed_by
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
 from conformance.live.cases_leader_verifiers import lying_verifier
@@ -19,14 +19,14 @@ from conformance.live.cases_verifier_refusals import assign_of
 from conformance.live.serving import serve
 from conformance.live.sessions import Session
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import assign
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Verdict, Verify
 
 FEATURES = (*PARAMETERS, int(Feature.LOGPROBS))
 WITH_FEATURE: dict[str, Any] = {"features": FEATURES}  # HELLO options of a mock peer that supports LOGPROBS.
-NEEDS = ("LOGPROBS",)
+NEEDS = ("LOGPROBS",)  # Features that the node must support.
 ONE_WORD = replace(GRAMMAR, grammar=b"\x0f\x01\x01\x01\x01\x10\x00\x00\x00\x00")
 """A grammar that allows any one token, and then only the end."""
 
@@ -40,10 +40,11 @@ ONE_WORD = replace(GRAMMAR, grammar=b"\x0f\x01\x01\x01\x01\x10\x00\x00\x00\x00")
     "S-17",
     needs=NEEDS,
 )
-async def verdicts_have_logprobs(t: LiveTestee) -> None:
+async def verdicts_have_logprobs(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, **WITH_FEATURE)
     for count in (0, 2, 20):
         work = await assign(peer, await t.session(max_tokens=20), logprobs=count)
+        # Run one VERIFY round and check its verdict.
         while (await work.ask((*work.session.ahead(2), *work.session.other(work.session.tokens)))).finish is None:
             continue
 
@@ -55,7 +56,7 @@ async def verdicts_have_logprobs(t: LiveTestee) -> None:
     "S-SAMP-15",
     needs=(*NEEDS, "PARAMETERS"),
 )
-async def uses_raw_logits(t: LiveTestee) -> None:
+async def uses_raw_logits(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, **WITH_FEATURE)
     for parameters, stops, drafted in ((GRAMMAR, STOPS, 2), (PENALTIES, STOPS, 2), (ONE_WORD, STOPS[:1], 0)):
         session = await t.session(**contract_with(parameters, max_tokens=20, stop_tokens=stops))
@@ -67,8 +68,9 @@ async def uses_raw_logits(t: LiveTestee) -> None:
 @verifier_case(
     "logprobs-without-feature", "Without LOGPROBS, ASSIGN with them is refused", "C-10", needs=NEEDS, bracket=True
 )
-async def without_feature(t: LiveTestee) -> None:
+async def without_feature(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=PARAMETERS)
+    # Deliberately invalid, so exempt from the suite's own checks.
     channel = await peer.open(assign_of(await t.session(), logprobs=0), wild=True)
     await peer.refused(channel, "C-10", ErrorCode.MESSAGE_INVALID)
 
@@ -83,10 +85,10 @@ async def without_feature(t: LiveTestee) -> None:
     "S-17",
     needs=NEEDS,
 )
-async def logprobs_are_forwarded(t: LiveTestee) -> None:
+async def logprobs_are_forwarded(t: LiveHarness) -> None:
     model = t.own_model()
     old = await mocks.verifier(t, model, connect={"name": "old-verifier"})
-    right = await mocks.verifier(t, model, connect=WITH_FEATURE, twist=pace(0.02))
+    right = await mocks.verifier(t, model, connect=WITH_FEATURE, twist=delayed_by(0.02))
     await mocks.drafter(t, model.drafter(), connect=WITH_FEATURE)
     for count in (0, 3):
         await run_stream(t, solo_session(t, max_tokens=20), logprobs=count, **WITH_FEATURE)
@@ -96,7 +98,7 @@ async def logprobs_are_forwarded(t: LiveTestee) -> None:
 
 
 def _open_refused(name: str, title: str, code: ErrorCode, verifier: dict[str, Any], **contract: Any) -> None:
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         mock = await mocks.verifier(t, t.own_model(), connect=verifier)
         stream = await open_stream(t, solo_session(t, **contract), logprobs=0, **WITH_FEATURE)
         await stream.peer.refused(stream.channel, "S-23", code)
@@ -144,8 +146,8 @@ _wrong("outside", "Logprobs of an invalid token id are refused", lambda data: da
 @client_case(
     "logprobs-unasked", "A client refuses logprobs that it did not request", "S-23", "E-3", needs=NEEDS, bracket=True
 )
-async def unasked(t: LiveTestee) -> None:
-    serving = await serve(t, **WITH_FEATURE)
-    await serving.start()
-    await serving.say(serving.block_of(1, logprobs=bytes(3)), wild=True)
-    await serving.peer.refused(serving.channel, "S-23", ErrorCode.ADVANCE_INVALID)
+async def unasked(t: LiveHarness) -> None:
+    server = await serve(t, **WITH_FEATURE)  # A mock leader that has received the client's OPEN.
+    await server.start()
+    await server.say(server.block_of(1, logprobs=bytes(3)), wild=True)
+    await server.peer.refused(server.channel, "S-23", ErrorCode.ADVANCE_INVALID)

@@ -16,15 +16,15 @@ from conformance.live.drafting import attach
 from conformance.live.peer import Peer
 from conformance.live.sessions import WARM as SAMPLED
 from conformance.live.sessions import Session
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import assign
 from conformance.live.voting import make_group
 from dsdproto.registry import ErrorCode, Feature, GrammarKind, Role
 from dsdproto.wire import cbor
 from dsdproto.wire.parameters import Parameters, encode_parameters
 
-FEATURES = (1, 3, 5, int(Feature.FOLLOWERS), int(Feature.PARAMETERS))
-NEEDS = ("PARAMETERS",)
+FEATURES = (1, 3, 5, int(Feature.FOLLOWERS), int(Feature.PARAMETERS))  # 1, 3 and 5 are TREES, SCORES and ORIGINS.
+NEEDS = ("PARAMETERS",)  # Features that the node must support.
 TABLE = bytes.fromhex("07000100001a000000021000000000")
 """The grammar table of the example in S-PAR-7."""
 GRAMMAR = Parameters(engine="table/1", kind=int(GrammarKind.TABLE), grammar=TABLE)
@@ -58,7 +58,7 @@ PROMPT_TOKENS = 200
 
 
 async def find_sensitive_session(
-    t: LiveTestee, parameters: Parameters, without: Parameters, temperature: int
+    t: LiveHarness, parameters: Parameters, without: Parameters, temperature: int
 ) -> Session:
     """Return a session whose stream would differ under ``without``, or the last one tried. With a grammar, one of the
     stop tokens is the token that the target would choose first without the grammar.
@@ -66,7 +66,7 @@ async def find_sensitive_session(
     for _ in range(TRIES):
         await trio.sleep(0)  # Let other tasks read their messages.
         model = await t.model()
-        prompt = tuple(t.rng.randrange(4, model.v) for _ in range(PROMPT_TOKENS))
+        prompt = tuple(t.rng.randrange(4, model.v) for _ in range(PROMPT_TOKENS))  # `v` is the vocabulary size.
         plain = await t.session(prompt=prompt, temperature=temperature, max_tokens=60, stop_tokens=STOPS)
         stops = STOPS if parameters.grammar is None else tuple(sorted({*STOPS[:1], plain.say(plain.prompt)}))
         contracts = [
@@ -79,37 +79,38 @@ async def find_sensitive_session(
     return session
 
 
-def _applied(
+def _applied_case(
     name: str, title: str, parameters: Parameters, *clauses: str, each: tuple[tuple[int, tuple[str, ...]], ...]
 ) -> None:
     """Register a case in which the stream must be the same without drafts and with right or wrong ones. ``each`` has
     pairs of a temperature and the fields whose absence must change the stream."""
 
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         peer = await t.connect(Role.LEADER, features=FEATURES)
         for temperature, names in each:
             left_out: dict[str, Any] = dict.fromkeys(names)
             without = replace(parameters, **left_out)
-            alone = await find_sensitive_session(t, parameters, without, temperature)
-            drafted = Session(t.rng.randbytes(16), alone.contract, alone.model, alone.max_context)
-            await decode(await assign(peer, alone))
+            undrafted = await find_sensitive_session(t, parameters, without, temperature)
+            drafted = Session(t.rng.randbytes(16), undrafted.contract, undrafted.model, undrafted.max_context)
+            await decode(await assign(peer, undrafted))
             work = await assign(peer, drafted)
+            # Run one VERIFY round and check its verdict.
             while (await work.ask((*drafted.ahead(3), *drafted.other(drafted.tokens)))).finish is None:
                 continue
 
     verifier_case(f"parameters-{name}", title, *clauses, "S-17", needs=NEEDS)(check)
 
 
-_applied(
+_applied_case(
     "grammar", "A grammar decides which tokens may come next, and where the text ends", GRAMMAR,
     "S-PAR-4", "S-PAR-7", "S-PAR-2", "V-22", each=((0, THE_GRAMMAR), (SAMPLED, THE_GRAMMAR)),
 )  # fmt: skip
-_applied(
+_applied_case(
     "penalties", "Penalties and min-p, with and without drafts", PENALTIES,
     "S-PAR-5", "S-PAR-6", "S-PAR-2", "S-PAR-1",
     each=((0, ("frequency", "presence")), (0, ("repetition",)), (SAMPLED, ("repetition",)), (SAMPLED, ("min_p",))),
 )  # fmt: skip
-_applied(
+_applied_case(
     "all", "All parameters together", replace(PENALTIES, engine="table/1", kind=0, grammar=TABLE),
     "S-PAR-2", "S-PAR-4", each=((0, ("repetition",)), (SAMPLED, THE_GRAMMAR)),
 )  # fmt: skip
@@ -123,7 +124,7 @@ _applied(
     "V-14",
     needs=(*NEEDS, "FOLLOWERS"),
 )
-async def taken_over(t: LiveTestee) -> None:
+async def taken_over(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     requested = replace(PENALTIES, engine="table/1", kind=0, grammar=TABLE)
     for follow in (None, 1):
@@ -136,12 +137,12 @@ async def taken_over(t: LiveTestee) -> None:
         await decode(work)
 
 
-def _refused(
+def _refusal_case(
     name: str, title: str, parameters: Parameters | bytes, code: ErrorCode, *clauses: str, **contract: Any
 ) -> None:
     """Register a case in which ASSIGN is refused, also with `follow`, and another session is unaffected."""
 
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         peer = await t.connect(Role.LEADER, features=FEATURES)
         bystander = await assign(peer, await t.session(max_tokens=30))
         for follow in (None, 1) if Feature.FOLLOWERS in peer.features else (None,):
@@ -153,14 +154,14 @@ def _refused(
     verifier_case(f"parameters-{name}", title, *clauses, "E-3", needs=NEEDS, bracket=True)(check)
 
 
-_refused(
+_refusal_case(
     "unknown-key",
     "A parameter that the verifier does not know is refused, never ignored",
     cbor.encode({6: 85197, 13: 1}),
     UNSUPPORTED,
     "S-PAR-1",
 )
-_refused(
+_refusal_case(
     "other-engine",
     "A grammar for an unknown engine is refused",
     replace(GRAMMAR, engine="table/1 of somebody else"),
@@ -168,7 +169,7 @@ _refused(
     "S-PAR-1",
     "S-PAR-3",
 )
-_refused(
+_refusal_case(
     "wrong-grammar",
     "A grammar that the engine rejects is refused before ASSIGNED",
     replace(GRAMMAR, grammar=TABLE[:-1]),
@@ -176,7 +177,7 @@ _refused(
     "S-PAR-8",
     "S-PAR-7",
 )
-_refused(
+_refusal_case(
     "other-kind",
     "A grammar of a kind that the engine does not have is refused",
     replace(GRAMMAR, kind=GrammarKind.REGEX),
@@ -184,16 +185,17 @@ _refused(
     "S-PAR-8",
     "S-PAR-7",
 )
-_refused("no-map", "`parameters` that are not a map are refused", b"\x07", INVALID, "S-PAR-1")
-_refused("no-stop-token", "A grammar without a stop token is refused", GRAMMAR, INVALID, "S-PAR-4", stop_tokens=())
+_refusal_case("no-map", "`parameters` that are not a map are refused", b"\x07", INVALID, "S-PAR-1")
+_refusal_case("no-stop-token", "A grammar without a stop token is refused", GRAMMAR, INVALID, "S-PAR-4", stop_tokens=())
 
 
 @verifier_case(
     "parameters-without-feature", "Without PARAMETERS, a contract with them is refused", "S-PAR-1", "C-10",
     needs=NEEDS, bracket=True,
 )  # fmt: skip
-async def without_feature(t: LiveTestee) -> None:
+async def without_feature(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES[:3])
+    # Deliberately invalid, so exempt from the suite's own checks.
     channel = await peer.open(assign_of(await t.session(**contract_with(PENALTIES))), wild=True)
     await peer.refused(channel, "S-PAR-1", ErrorCode.MESSAGE_INVALID)
 
@@ -202,19 +204,19 @@ async def without_feature(t: LiveTestee) -> None:
 
 
 @drafter_case("parameters", "A drafter accepts sessions with unknown parameters", "S-PAR-1", "D-14", needs=NEEDS)
-async def drafter_takes_them(t: LiveTestee) -> None:
+async def drafter_takes_them(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     for parameters in (replace(GRAMMAR, engine="somebody's/9"), PENALTIES, cbor.encode({13: 1, 14: 2})):
         work = await attach(peer, await t.session(**contract_with(parameters, max_tokens=40)), await t.model())
-        await work.works()
+        await work.works()  # The drafter must propose, or at least accept an ADVANCE.
         await work.detach()
 
 
 @voter_case(
     "parameters", "A voter stores a session whose parameters it does not know", "S-PAR-1", "Q-10", "Q-20", needs=NEEDS
 )
-async def voter_stores_them(t: LiveTestee) -> None:
+async def voter_stores_them(t: LiveHarness) -> None:
     group = await make_group(t, t.own_model(), **contract_with(cbor.encode({13: 1, 14: 2})))
     peer: Peer = await group.link(0, features=FEATURES)
-    leading = await group.lead(peer=peer)
-    await leading.prepare(group.session.prompt, (4, 5))
+    leader = await group.lead(peer=peer)
+    await leader.prepare(group.session.prompt, (4, 5))

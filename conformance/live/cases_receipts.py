@@ -17,11 +17,11 @@ from conformance.live.cases_leader import whole as run_stream
 from conformance.live.cases_leader_verifiers import lying_verifier
 from conformance.live.cases_verifier import verifier_case
 from conformance.live.cases_verifier_followers import next_follow
-from conformance.live.hands import VerifierHand
+from conformance.live.hands import VerifierHand as MockVerifier
 from conformance.live.serving import serve
 from conformance.live.sessions import Model, Session
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import Assignment, assign
 from conformance.verdict import Failed
 from dsdproto.identity import RECEIPT_CONTEXT, sign, verify
@@ -29,7 +29,7 @@ from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Assign, Assigned, Followed, Stretch, Verdict, Verify
 
 WITH_FEATURE: dict[str, Any] = {"features": (1, 3, 5, int(Feature.FOLLOWERS), int(Feature.RECEIPTS))}  # HELLO options.
-NEEDS = ("RECEIPTS",)
+NEEDS = ("RECEIPTS",)  # Features that the node must support.
 SIGNED_AT = 1_700_000_000
 
 
@@ -45,7 +45,7 @@ def payload(session: Session, start: int, tokens: tuple[int, ...], signed_at: in
 
 async def _signed_round(work: Assignment, start: int, drafts: tuple[int, ...] = ()) -> Verdict:
     """Run one round and check the verdict's signature."""
-    verdict, certificate = await work.ask(drafts), work.peer.certificate
+    verdict, certificate = await work.ask(drafts), work.peer.certificate  # Run one VERIFY round and check its verdict.
     if verdict.signed_at is None or verdict.signature is None:
         raise Failed("V-24", "VERDICT lacks the requested `signature` or `signed_at`", "both fields", verdict)
     wanted = payload(work.session, start, work.session.tokens, verdict.signed_at)
@@ -54,7 +54,7 @@ async def _signed_round(work: Assignment, start: int, drafts: tuple[int, ...] = 
     return verdict
 
 
-async def _signing(t: LiveTestee, **contract: Any) -> Assignment:
+async def _assign_with_receipt(t: LiveHarness, **contract: Any) -> Assignment:
     peer = await t.connect(Role.LEADER, **WITH_FEATURE)
     work = await assign(peer, await t.session(**contract), receipt=1)
     right = peer.certificate.public_bytes(Encoding.DER)
@@ -63,8 +63,8 @@ async def _signing(t: LiveTestee, **contract: Any) -> Assignment:
 
 
 @verifier_case("receipt", "Each verdict is signed, for all that was verified so far", "V-24", "N-6", needs=NEEDS)
-async def signed(t: LiveTestee) -> None:
-    work = await _signing(t, max_tokens=20)
+async def signed(t: LiveHarness) -> None:
+    work = await _assign_with_receipt(t, max_tokens=20)
     start = work.session.position
     while (await _signed_round(work, start, work.session.ahead(2))).finish is None:
         continue
@@ -80,8 +80,8 @@ async def signed(t: LiveTestee) -> None:
     "V-14",
     needs=(*NEEDS, "FOLLOWERS"),
 )
-async def after_others(t: LiveTestee) -> None:
-    work = await _signing(t, max_tokens=20)
+async def after_others(t: LiveHarness) -> None:
+    work = await _assign_with_receipt(t, max_tokens=20)
     session = work.session
     await _signed_round(work, session.position)
     await work.peer.send(next_follow(work, 3), work.channel)
@@ -97,7 +97,7 @@ async def after_others(t: LiveTestee) -> None:
 class Signer:
     """A mock verifier that signs its verdicts, and disconnects in round ``last``."""
 
-    def __init__(self, t: LiveTestee, model: Model, last: int = 1 << 30) -> None:
+    def __init__(self, t: LiveHarness, model: Model, last: int = 1 << 30) -> None:
         self.t, self.model, self.last = t, model, last
         self.identity = t.identity("signer")
         self.certificate = self.identity.certificate.public_bytes(Encoding.DER)
@@ -105,11 +105,13 @@ class Signer:
         self.said: Stretch | None = None
         """The last stretch that it signed: a receipt entry for a run of tokens from one verifier."""
 
-    async def come(self) -> VerifierHand:
+    async def come(self) -> MockVerifier:
+        """Connect to the leader, with hooks that answer ASSIGN and VERIFY."""
         connect = {"identity": self.identity, **WITH_FEATURE}
         return await mocks.verifier(self.t, self.model, twist=self.answer, take=self.take, connect=connect)
 
     async def take(self, assign: Assign) -> Assigned:
+        """Answer ASSIGN, with the certificate if a receipt is requested."""
         return Assigned(
             model=self.model.name,
             profile=self.model.profile,
@@ -120,8 +122,9 @@ class Signer:
         )
 
     async def answer(
-        self, hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict
+        self, hand: MockVerifier, channel: int, session: Session, request: Verify, right: Verdict
     ) -> Verdict | None:
+        """Sign the correct verdict, or disconnect if this is the last round."""
         await trio.sleep(0.01)
         if request.round == self.last:
             await hand.peer.hang_up()
@@ -144,14 +147,14 @@ class Signer:
     "L-4",
     needs=NEEDS,
 )
-async def signatures_are_forwarded(t: LiveTestee) -> None:
+async def signatures_are_forwarded(t: LiveHarness) -> None:
     model = t.own_model()
     first, second = Signer(t, model, last=4), Signer(t, model)
     old = await mocks.verifier(t, model, connect={"name": "old-verifier"})
     verifier = await first.come()
     stream = await open_stream(t, solo_session(t, max_tokens=20), receipt=1, **WITH_FEATURE)
     await stream.start()
-    await verifier.peer.over("L-4")
+    await verifier.peer.over("L-4")  # Wait for the connection to close.
     await second.come()
     end = await stream.finish()
     t.trial.expect("S-24", "END's `receipt` differs from what verifiers signed", (first.said, second.said), end.receipt)
@@ -161,7 +164,7 @@ async def signatures_are_forwarded(t: LiveTestee) -> None:
 @leader_case(
     "receipt-no-verifier", "Where no verifier signs, OPEN is refused", "S-24", "E-3", needs=NEEDS, bracket=True
 )
-async def nobody_signs(t: LiveTestee) -> None:
+async def nobody_signs(t: LiveHarness) -> None:
     await mocks.verifier(t, t.own_model())
     stream = await open_stream(t, solo_session(t), receipt=1, **WITH_FEATURE)
     await stream.peer.refused(stream.channel, "S-24", ErrorCode.PARAMETERS_UNSUPPORTED)
@@ -183,19 +186,21 @@ lying_verifier(
 
 
 @client_case("receipt-unasked", "An unrequested receipt affects no other session", "E-3", needs=NEEDS)
-async def unasked(t: LiveTestee) -> None:
+async def unasked(t: LiveHarness) -> None:
     """END closes its channel, so the client's reaction is not observable there."""
-    other, serving = await serve(t, **WITH_FEATURE), await serve(t, **WITH_FEATURE)
+    # A mock leader that has received the client's OPEN.
+    other, server = await serve(t, **WITH_FEATURE), await serve(t, **WITH_FEATURE)
     await other.start()
-    await serving.start()
-    await serving.send(len(serving.stream))
+    await server.start()
+    await server.send(len(server.stream))
     stretch = Stretch(
         certificate=t.identity("signer").certificate.public_bytes(Encoding.DER),
-        position=serving.session.position,
+        position=server.session.position,
         signed_at=SIGNED_AT,
         signature=b"\1",
     )
-    await serving.say(serving.end_of(receipt=(stretch,)), wild=True)
-    await serving.peer.alive("E-3")
+    # Deliberately invalid, so exempt from the suite's own checks.
+    await server.say(server.end_of(receipt=(stretch,)), wild=True)
+    await server.peer.alive("E-3")
     await other.send_all()
     await expect_accepted(other)

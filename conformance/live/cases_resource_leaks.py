@@ -12,7 +12,7 @@ from conformance.live._random_scenario import retry_if_overloaded
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
 from conformance.live.sessions import Model, make_session
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import assign
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Close, Detach, Error, Open, Opened, Release
@@ -22,11 +22,12 @@ NUM_LINKS, SESSIONS_PER_LINK = 60, 5
 ABORT = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="E-7", text="stopped by the suite")
 
 
-async def _churn_sessions(t: LiveTestee, begin: Callable[[Peer], Awaitable[int]], closing: object) -> None:
+async def _churn_sessions(t: LiveHarness, begin: Callable[[Peer], Awaitable[int]], closing: object) -> None:
     """Start and end many sessions. ``begin`` opens one on a link and returns its channel."""
     for number in range(NUM_LINKS):
         peer = await t.connect(name="crowd")
         channels = [await retry_if_overloaded(t.trial, partial(begin, peer)) for _ in range(SESSIONS_PER_LINK)]
+        # On every other link, end the sessions first, alternating between a normal close and an ERROR.
         for channel in channels if number % 2 else ():
             await peer.send(closing if channel % 4 == 1 else ABORT, channel)
         if number % 4 > 1:
@@ -40,7 +41,7 @@ async def _churn_sessions(t: LiveTestee, begin: Callable[[Peer], Awaitable[int]]
     "verifier/room-comes-back", "Hundreds of sessions are assigned, then released, failed or lost: capacity is freed",
     clauses=("V-9", "V-12", "CH-8"), rung=Level.LIVE, role=Role.VERIFIER, serial="lives",
 )  # fmt: skip
-async def verifier_capacity(t: LiveTestee) -> None:
+async def verifier_capacity(t: LiveHarness) -> None:
     session = await t.session(max_tokens=4)
 
     async def begin(peer: Peer) -> int:
@@ -54,7 +55,7 @@ async def verifier_capacity(t: LiveTestee) -> None:
     "drafter/room-comes-back", "Hundreds of sessions are attached, then detached, failed or lost: capacity is freed",
     clauses=("D-2", "D-13", "CH-8"), rung=Level.LIVE, role=Role.DRAFTER, serial="lives",
 )  # fmt: skip
-async def drafter_capacity(t: LiveTestee) -> None:
+async def drafter_capacity(t: LiveHarness) -> None:
     session, model = await t.session(max_tokens=4), await t.model()
 
     async def begin(peer: Peer) -> int:
@@ -68,7 +69,7 @@ async def drafter_capacity(t: LiveTestee) -> None:
     "leader/room-comes-back", "Hundreds of sessions are opened, then closed, aborted or lost: capacity is freed",
     clauses=("L-2", "L-13", "S-15"), rung=Level.LIVE, role=Role.LEADER, serial="lives",
 )  # fmt: skip
-async def leader_capacity(t: LiveTestee) -> None:
+async def leader_capacity(t: LiveHarness) -> None:
     model = Model(t.site.vocabulary())
 
     async def silent(*_: object) -> None:

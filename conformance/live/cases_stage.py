@@ -22,7 +22,7 @@ from conformance.live._mock_head import (
     seat_of,
 )
 from conformance.live._recovery import Recovery, repeat_after
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, MessageType, Role
 from dsdproto.wire import cbor
@@ -40,7 +40,7 @@ def stage_case(name: str, title: str, *clauses: str, **more: object):  # type: i
 
 
 @stage_case("chain", "A sequence is computed row by row and in batches", "LY-5", "LY-6", "S-TM1-6", "LY-4")
-async def a_chain(t: LiveTestee) -> None:
+async def a_chain(t: LiveHarness) -> None:
     head = await reserve_stage(t)
     await head.compute(chain([11, 22, 33]))
     await head.compute([(3, 2, 44)])
@@ -49,7 +49,7 @@ async def a_chain(t: LiveTestee) -> None:
 
 
 @stage_case("tree", "Branches of one sequence, and a second sequence alongside", "LY-4", "S-TM1-6")
-async def a_tree(t: LiveTestee) -> None:
+async def a_tree(t: LiveHarness) -> None:
     head = await reserve_stage(t)
     await head.compute([*chain([5, 6, 7]), *chain([8, 9], start=10)])
     await head.compute([(20, 2, 1), (21, 2, 4), (22, 20, 4), (23, 11, 4), (24, 22, 9), (25, 1, 7)])
@@ -57,7 +57,7 @@ async def a_tree(t: LiveTestee) -> None:
 
 
 @stage_case("overwritten", "A reused place holds the row that came last", "LY-4", "S-TM1-6")
-async def overwritten(t: LiveTestee) -> None:
+async def overwritten(t: LiveHarness) -> None:
     head = await reserve_stage(t)
     await head.compute(chain([5, 6, 7, 8]))
     await head.compute([(2, 1, 99), (3, 2, 8)])
@@ -66,26 +66,27 @@ async def overwritten(t: LiveTestee) -> None:
 
 
 @stage_case("quiet", "Rows sent with `quiet` are still computed", "LY-5", "S-TM1-6")
-async def quiet(t: LiveTestee) -> None:
+async def quiet(t: LiveHarness) -> None:
     head = await reserve_stage(t)
     await head.compute(chain([5, 6, 7]), quiet=1)
     await head.compute([(3, 2, 8)], quiet=0)
 
 
 @stage_case("in-advance", "Four ROWS may be in flight; the answers come in order", "LY-5")
-async def in_advance(t: LiveTestee) -> None:
+async def in_advance(t: LiveHarness) -> None:
     head = await reserve_stage(t)
     for number in range(4):
+        # Send ROWS without waiting for the output.
         await head.ask([(slot, max(slot - 1, 0), slot) for slot in range(8 * number, 8 * number + 8)])
     for _ in range(4):
-        await head.answered()
+        await head.answered()  # Check the output in the next PASSED.
 
 
 # ---------------------------------------------------------------- seats
 
 
 @stage_case("offer", "The offer lists the stage's layers", "LY-1")
-async def the_offer(t: LiveTestee) -> None:
+async def the_offer(t: LiveHarness) -> None:
     offer = await offer_of(t)
     if offer.layers is None:
         raise Failed("LY-1", "the pipeline stage's model offer lacks its range of `layers`", "two numbers", None)
@@ -96,7 +97,7 @@ async def the_offer(t: LiveTestee) -> None:
 
 
 @stage_case("some-layers", "A head may request a subset of the layers", "LY-2", "S-TM1-6")
-async def some_layers(t: LiveTestee) -> None:
+async def some_layers(t: LiveHarness) -> None:
     offer = await offer_of(t)
     first, last = offer.layers or (0, 1)
     head = await reserve_stage(t, first=last - 1)
@@ -106,7 +107,7 @@ async def some_layers(t: LiveTestee) -> None:
 
 
 @stage_case("not-offered", "SEAT beyond the offered layers, model or context is refused", "LY-2")
-async def not_offered(t: LiveTestee) -> None:
+async def not_offered(t: LiveHarness) -> None:
     offer, peer = await offer_of(t), await t.connect(Role.VERIFIER, features=FEATURES)
     last = (offer.layers or (0, 1))[1]
     unavailable, too_long = ErrorCode.MODEL_UNAVAILABLE, ErrorCode.CONTEXT_TOO_LONG
@@ -122,7 +123,7 @@ async def not_offered(t: LiveTestee) -> None:
 
 
 @stage_case("one-head", "Another head is refused, until the first one is gone", "LY-2", "LY-3")
-async def one_head(t: LiveTestee) -> None:
+async def one_head(t: LiveHarness) -> None:
     head = await reserve_stage(t)
     other = await t.connect(Role.VERIFIER, features=FEATURES)
     await other.refused(await other.open(seat_of(head.offer)), "LY-2", ErrorCode.OVERLOADED)
@@ -132,7 +133,7 @@ async def one_head(t: LiveTestee) -> None:
 
 
 @stage_case("second-seat", "A head's new seat replaces its old one, and starts empty", "LY-2", "LY-3")
-async def second_seat(t: LiveTestee) -> None:
+async def second_seat(t: LiveHarness) -> None:
     head = await reserve_stage(t)
     await head.compute(chain([5, 6]))
     again = await reserve_stage(t, head.peer)
@@ -145,8 +146,8 @@ async def second_seat(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- refused requests
 
 
-def _refused(name: str, title: str, rows: Sequence[RowInput], **changes: Any) -> None:
-    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
+def _refusal_case(name: str, title: str, rows: Sequence[RowInput], **changes: Any) -> None:
+    async def check(t: LiveHarness, after: Recovery | None = None) -> None:
         if after:
             lost = await reserve_stage(t)
             await lost.compute(chain(range(5, 17)))
@@ -162,15 +163,15 @@ def _refused(name: str, title: str, rows: Sequence[RowInput], **changes: Any) ->
     repeat_after(f"stage/{name}", Recovery.REASSIGNMENT)
 
 
-_refused("place-beyond", "A place out of range is refused", [(SLOTS, 1, 7)])
-_refused("no-parent", "A row whose parent place is empty is refused", [(2, 9, 7)])
-_refused("parent-after-child", "A row that precedes its parent in ROWS is refused", [(3, 2, 7), (2, 1, 7)])
-_refused("job-out-of-turn", "A job out of order is refused", [(2, 1, 7)], job=3)
-_refused("too-long", "A sequence beyond `max_context` is refused", [(n, n - 1, 7) for n in range(2, CONTEXT + 1)])
+_refusal_case("place-beyond", "A place out of range is refused", [(SLOTS, 1, 7)])
+_refusal_case("no-parent", "A row whose parent place is empty is refused", [(2, 9, 7)])
+_refusal_case("parent-after-child", "A row that precedes its parent in ROWS is refused", [(3, 2, 7), (2, 1, 7)])
+_refusal_case("job-out-of-turn", "A job out of order is refused", [(2, 1, 7)], job=3)
+_refusal_case("too-long", "A sequence beyond `max_context` is refused", [(n, n - 1, 7) for n in range(2, CONTEXT + 1)])
 
 
 @stage_case("uneven", "ROWS with mismatched list lengths is refused", "LY-4", "E-3")
-async def uneven(t: LiveTestee) -> None:
+async def uneven(t: LiveHarness) -> None:
     good = cbor.decode(encode_payload(Rows(job=1, slots=(0, 1), parents=(0, 0), rows=bytes(16))))
     peer = await t.connect(Role.VERIFIER, features=FEATURES)
     for key, value in ((3, bytes(9)), (4, bytes(17))):  # three parents; seventeen bytes for two rows

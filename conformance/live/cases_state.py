@@ -1,4 +1,4 @@
-"""Cases for KV cache transfer (sections 14.4 to 14.6): a taker fetches blocks by hash name from a holder."""
+"""Cases for KV cache transfer (sections 14.4 to 14.6): one verifier fetches blocks from another, by their hashes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from conformance import reference
 from conformance.live.cases_verifier import verifier_case
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import Assignment, assign, check_assigned
 from conformance.verdict import Failed, Unsupported
 from dsdproto.registry import ALPN_STATE, ErrorCode, Feature, MessageType, Role
@@ -22,8 +22,8 @@ from dsdproto.wire import cbor
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Assign, Assigned, Done, Error, Fetch, Grant, Held, Part, Release
 
-FEATURES = (1, 3, 5, int(Feature.STATE))
-NEEDS = ("STATE",)
+FEATURES = (1, 3, 5, int(Feature.STATE))  # 1, 3 and 5 are TREES, SCORES and ORIGINS.
+NEEDS = ("STATE",)  # Features that the node must support.
 LAYOUT = "layout=tm-1\n"  # The state of the test model TM-1 has one correct form.
 BLOCK, BYTES = 64, 4096  # Tokens and bytes per block.
 ABSENT = bytes(32)  # The digest with which HELD marks a block that the holder lacks.
@@ -51,23 +51,23 @@ def blocks_of(session: Session) -> list[bytes]:
 class CachedSession:
     """A session whose prefix the node has computed, and a connection on which to fetch its state."""
 
-    taker: Peer
+    taker: Peer  # The mock verifier that fetches blocks from the node.
     work: Assignment
     names: list[bytes]
     """Block names, last block first."""
     blocks: list[bytes]
 
 
-async def prefill_and_connect(t: LiveTestee, length: int, domain: bytes | None = None, **hello: Any) -> CachedSession:
-    """Have the node compute a prompt of ``length`` tokens, then connect to it as a taker."""
+async def prefill_and_connect(t: LiveHarness, length: int, domain: bytes | None = None, **hello: Any) -> CachedSession:
+    """Have the node compute a prompt of ``length`` tokens, then connect to fetch its KV cache."""
     model = await t.model()
-    prompt = tuple(t.rng.randrange(4, model.v) for _ in range(length))
+    prompt = tuple(t.rng.randrange(4, model.v) for _ in range(length))  # `v` is the vocabulary size.
     session = await t.session(prompt=prompt, max_tokens=200)
     work = await assign(await t.connect(Role.LEADER, features=FEATURES), session, domain=domain)
     names, blocks = names_of(session, scope=domain)[::-1], blocks_of(session)[::-1]
-    await work.ask()
-    taker = await t.connect(Role.VERIFIER, features=FEATURES, alpn=ALPN_STATE, **hello)
-    return CachedSession(taker, work, names, blocks)
+    await work.ask()  # Run one VERIFY round and check its verdict.
+    fetcher = await t.connect(Role.VERIFIER, features=FEATURES, alpn=ALPN_STATE, **hello)
+    return CachedSession(fetcher, work, names, blocks)
 
 
 async def send_fetch(taker: Peer, names: list[bytes], until: int, count: int | None = None) -> tuple[int, list[bytes]]:
@@ -100,7 +100,7 @@ async def read_parts(taker: Peer, channel: int, until: int, offset: int = 0) -> 
 
 @verifier_case("state-names", "Block names and contents follow ST-14 and ST-15; a partial block has no name",
                "ST-14", "ST-15", "ST-13", "ST-7", needs=NEEDS, serial="state")  # fmt: skip
-async def state_names(t: LiveTestee) -> None:
+async def state_names(t: LiveHarness) -> None:
     for length in (127, 128, 129, 300):
         cached = await prefill_and_connect(t, length)
         _, digests = await send_fetch(cached.taker, cached.names, 0)
@@ -116,7 +116,7 @@ async def state_names(t: LiveTestee) -> None:
 
 @verifier_case("state-of-others", "State is not served under another scope, layout or profile", "ST-9", "ST-14",
                needs=NEEDS, serial="state")  # fmt: skip
-async def state_of_others(t: LiveTestee) -> None:
+async def state_of_others(t: LiveHarness) -> None:
     cached = await prefill_and_connect(t, 200)
     session = cached.work.session
     must_hold((await send_fetch(cached.taker, cached.names, 0))[1])
@@ -130,7 +130,7 @@ async def state_of_others(t: LiveTestee) -> None:
 
 @verifier_case("state-domain", "The state of a session with a domain is named only by that domain",
                "ST-14", "ST-9", "V-20", needs=NEEDS, serial="state")  # fmt: skip
-async def state_domain(t: LiveTestee) -> None:
+async def state_domain(t: LiveHarness) -> None:
     domain, other = t.rng.randbytes(32), t.rng.randbytes(32)
     cached = await prefill_and_connect(t, 200, domain)
     session = cached.work.session
@@ -145,7 +145,7 @@ async def state_domain(t: LiveTestee) -> None:
 
 @verifier_case("state-credit", "A holder sends no more than was granted, in the order of the names",
                "ST-4", "ST-7", "ST-15", needs=NEEDS, serial="state")  # fmt: skip
-async def state_credit(t: LiveTestee) -> None:
+async def state_credit(t: LiveHarness) -> None:
     cached = await prefill_and_connect(t, 400)
     wanted = b"".join(cached.blocks)
     channel, digests = await send_fetch(cached.taker, cached.names, 1)
@@ -164,7 +164,7 @@ async def state_credit(t: LiveTestee) -> None:
 
 @verifier_case("state-absent-left-out", "An absent block has a zero digest and is skipped in the data",
                "ST-7", "ST-9", needs=NEEDS, serial="state")  # fmt: skip
-async def state_absent(t: LiveTestee) -> None:
+async def state_absent(t: LiveHarness) -> None:
     cached = await prefill_and_connect(t, 200)
     names = [cached.names[0], t.rng.randbytes(32), cached.names[2], t.rng.randbytes(32)]
     channel, digests = await send_fetch(cached.taker, names, 1 << 20)
@@ -178,7 +178,7 @@ async def state_absent(t: LiveTestee) -> None:
 
 @verifier_case("state-many-names", "1,024 names from a taker with the smallest max_payload", "ST-14", "F-2",
                needs=NEEDS, serial="state")  # fmt: skip
-async def state_many(t: LiveTestee) -> None:
+async def state_many(t: LiveHarness) -> None:
     cached = await prefill_and_connect(t, 200, max_payload=65536)
     names = [*cached.names, *(t.rng.randbytes(32) for _ in range(1024 - len(cached.names)))]
     channel, digests = await send_fetch(cached.taker, names, 1 << 20)
@@ -187,7 +187,7 @@ async def state_many(t: LiveTestee) -> None:
 
 
 def _refused(name: str, title: str, clause: str, code: ErrorCode, wrong: Callable[[CachedSession], Any]) -> None:
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         cached = await prefill_and_connect(t, 200)
         channel, digests = await send_fetch(cached.taker, cached.names, 100)
         must_hold(digests)
@@ -208,16 +208,16 @@ _refused("less-credit", "A lowered GRANT is refused", "ST-4", ErrorCode.STATE_IN
 
 @verifier_case("state-name-cut", "`names` that is not a multiple of 32 bytes is refused", "ST-14", "E-2",
                needs=NEEDS, bracket=True, serial="state")  # fmt: skip
-async def state_name_cut(t: LiveTestee) -> None:
-    taker = await t.connect(Role.VERIFIER, features=FEATURES, alpn=ALPN_STATE)
-    channel, payload = taker.channel(), cbor.encode({1: bytes(95), 2: 0})
-    await taker.frame(int(MessageType.FETCH), channel, payload, "its last name is too short")
-    await taker.refused(channel, "ST-14", ErrorCode.MESSAGE_INVALID)
+async def state_name_cut(t: LiveHarness) -> None:
+    fetcher = await t.connect(Role.VERIFIER, features=FEATURES, alpn=ALPN_STATE)
+    channel, payload = fetcher.channel(), cbor.encode({1: bytes(95), 2: 0})
+    await fetcher.frame(int(MessageType.FETCH), channel, payload, "its last name is too short")
+    await fetcher.refused(channel, "ST-14", ErrorCode.MESSAGE_INVALID)
 
 
 @verifier_case("state-elsewhere", "State messages are unknown on dsdp/1, and session messages on dsdp-state/1",
                "ST-13", "R-1", needs=NEEDS, bracket=True, serial="state")  # fmt: skip
-async def state_elsewhere(t: LiveTestee) -> None:
+async def state_elsewhere(t: LiveHarness) -> None:
     plain = await t.connect(Role.VERIFIER, features=FEATURES)
     await plain.send(Fetch(names=bytes(32), until=0), plain.channel(), "on dsdp/1")
     await plain.refused(0, "ST-13", ErrorCode.MESSAGE_UNKNOWN)
@@ -228,12 +228,12 @@ async def state_elsewhere(t: LiveTestee) -> None:
     await state.refused(0, "ST-13", ErrorCode.MESSAGE_UNKNOWN)
 
 
-# ---------------------------------------------------------------- taker
+# ---------------------------------------------------------------- fetcher
 
 PROMPT_TOKENS = 16_010
 """Prompt length in tokens for which the fastest test model's prefill takes longer than connection setup."""
 TRIES = 3
-"""Attempts per case: on a busy machine, a taker may finish its prefill before it sees the bad block."""
+"""Attempts per case: on a busy machine, the node may finish its prefill before it sees the bad block."""
 
 
 @dataclass
@@ -253,7 +253,7 @@ class Transfer:
     """The session's block names, first to last."""
     last: bytes
     """The last full block."""
-    asked: list[bytes]
+    asked: list[bytes]  # The block names in the first FETCH.
 
     async def goes_on(self) -> None:
         """Check that the session is verified normally, whatever became of the transfer (clause ST-1)."""
@@ -265,7 +265,7 @@ class Transfer:
         await self.leader.send(Release(), self.channel)
 
 
-async def start_transfer(t: LiveTestee) -> Transfer:
+async def start_transfer(t: LiveHarness) -> Transfer:
     """Name a mock verifier as a source and wait for the node's FETCH. Raise Unsupported if none comes."""
     model = await t.model()
     if await t.max_context() < PROMPT_TOKENS + 100:
@@ -296,7 +296,7 @@ async def start_transfer(t: LiveTestee) -> Transfer:
 
 @verifier_case("state-taken", "A taker fetches the last blocks first, by name, and continues from what it gets",
                "ST-3", "ST-8", "ST-13", "ST-14", "C-14", needs=(*NEEDS, "peers"), serial="state")  # fmt: skip
-async def state_taken(t: LiveTestee) -> None:
+async def state_taken(t: LiveHarness) -> None:
     transfer = await start_transfer(t)
     expected = transfer.names[::-1][: len(transfer.asked)]
     t.trial.expect("ST-3", "FETCH does not request the last KV blocks first", expected, transfer.asked)
@@ -306,7 +306,7 @@ async def state_taken(t: LiveTestee) -> None:
 
 
 async def _refuses(transfer: Transfer) -> bool:
-    """Return True if the block was refused, or False if the taker had finished its prefill and sent DONE."""
+    """Return True if the block was refused, or False if the node had finished its prefill and sent DONE."""
     arrival = await transfer.holder.anything(transfer.fetch, "ST-7", "ERROR")
     if isinstance(arrival.message, Error) and arrival.message.code == ErrorCode.STATE_INVALID:
         return True
@@ -319,7 +319,7 @@ async def _refuses(transfer: Transfer) -> bool:
 def _block_case(name: str, title: str, clause: str, corrupt: Callable[[bytes], tuple[bytes, bytes]]) -> None:
     """Register a case whose holder has only the last block. ``corrupt`` returns its digest and bytes."""
 
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         for _ in range(TRIES):
             transfer = await start_transfer(t)
             if transfer.asked[0] != transfer.names[-1]:

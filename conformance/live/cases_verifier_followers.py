@@ -1,6 +1,7 @@
-"""Cases for a follower (clauses V-14, V-15): a standby verifier that tracks a session and then takes it over. The suite
-plays the leader. `work` is a session assigned to the verifier, and `work.ask` runs and checks one VERIFY round.
-`session.ahead(n)` gives the target's next n tokens, and `bracket` rechecks the happy path after a refusal."""
+"""Cases for a follower (clauses V-14, V-15): a standby verifier that tracks a session and then takes it over.
+
+The suite plays the leader.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +12,15 @@ from conformance.live.cases_verifier import decode, verifier_case
 from conformance.live.cases_verifier_refusals import assign_of
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import Assignment, assign, check_assigned
 from conformance.verdict import Failed, Unsupported
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Assigned, Error, Follow, Followed, Verdict
 
-FEATURES = (1, 3, 5, int(Feature.FOLLOWERS))
-NEEDS = ("FOLLOWERS",)
+FEATURES = (1, 3, 5, int(Feature.FOLLOWERS))  # 1, 3 and 5 are TREES, SCORES and ORIGINS.
+NEEDS = ("FOLLOWERS",)  # Features that the node must support.
 
 
 async def follow(peer: Peer, session: Session) -> Assignment:
@@ -59,13 +60,13 @@ def next_follow(work: Assignment, count: int) -> Follow:
     "V-4",
     needs=NEEDS,
 )
-async def follows(t: LiveTestee) -> None:
+async def follows(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     work = await follow(peer, await t.session(max_tokens=30))
     for count in (1, 5, 9):
         await peer.send(next_follow(work, count), work.channel)
         await expect_followed(peer, work.channel, work.session.position)
-    await work.ask(work.session.ahead(2))
+    await work.ask(work.session.ahead(2))  # Run one VERIFY round and check its verdict.
     await decode(work)
 
 
@@ -77,7 +78,7 @@ async def follows(t: LiveTestee) -> None:
     "S-17",
     needs=NEEDS,
 )
-async def follow_and_verify(t: LiveTestee) -> None:
+async def follow_and_verify(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     for _ in range(4):
         work = await follow(peer, await t.session(max_tokens=40))
@@ -100,7 +101,7 @@ async def follow_and_verify(t: LiveTestee) -> None:
 @verifier_case(
     "follow-again", "Round numbers continue when a verifier follows and then verifies again", "V-14", "V-2", needs=NEEDS
 )
-async def follow_again(t: LiveTestee) -> None:
+async def follow_again(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     work = await assign(peer, await t.session(max_tokens=40))
     for count in (1, 6):
@@ -112,7 +113,7 @@ async def follow_again(t: LiveTestee) -> None:
 
 
 def _follow_refused(name: str, title: str, wrong: Callable[[Assignment], Follow], code: ErrorCode) -> None:
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         peer = await t.connect(Role.LEADER, features=FEATURES)
         bystander = await assign(peer, await t.session())
         work = await follow(peer, await t.session(max_tokens=8))
@@ -154,9 +155,10 @@ _follow_refused("to-the-end", "FOLLOW up to the end of the stream is refused", l
     needs=NEEDS,
     bracket=True,
 )
-async def follow_without_feature(t: LiveTestee) -> None:
+async def follow_without_feature(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES[:3])
     work = await assign(peer, await t.session(max_tokens=8))
+    # Deliberately invalid, so exempt from the suite's own checks.
     await peer.send(_valid_follow(work), work.channel, "without its feature", wild=True)
     await peer.refused(0, "C-17", ErrorCode.MESSAGE_UNKNOWN)
 
@@ -164,7 +166,7 @@ async def follow_without_feature(t: LiveTestee) -> None:
 @verifier_case(
     "assign-follow-without-feature", "Without FOLLOWERS, `follow` is refused", "C-10", needs=NEEDS, bracket=True
 )
-async def assign_follow_without_feature(t: LiveTestee) -> None:
+async def assign_follow_without_feature(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES[:3])
     channel = await peer.open(assign_of(await t.session(), follow=1), wild=True)
     await peer.refused(channel, "C-10", ErrorCode.MESSAGE_INVALID)
@@ -173,7 +175,7 @@ async def assign_follow_without_feature(t: LiveTestee) -> None:
 @verifier_case(
     "follow-after-finish", "FOLLOW after the last VERDICT is refused", "V-14", "V-1", needs=NEEDS, since="draft-6"
 )
-async def follow_after_finish(t: LiveTestee) -> None:
+async def follow_after_finish(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     work = await assign(peer, await t.session(max_tokens=1))
     await work.ask()

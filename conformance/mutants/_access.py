@@ -1,5 +1,5 @@
 """Mutants (nodes with one injected bug) for role limits in certificates, and WebSocket tunnels. An entry lists name,
-bug, violated clause, the case that must detect it (`killer`), and source patches."""
+bug, violated clause, the case that must detect it, and source patches."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
@@ -9,8 +9,9 @@ from conformance.mutants.kinds import Mutant
 from conformance.mutants.patching import Patch
 
 LIMITS, WEBSOCKET = "reference_nodes.trust._limits", "reference_nodes.network._websocket"
+# Source fragments that the mutants replace.
 UNCERTIFIED_ROLE = "role in KNOWN_ROLES and role not in (self._certified or ())"
-CLAIMED = "(*peer.roles, *(offer.role for offer in peer.models))"
+CLAIMED_ROLES = "(*peer.roles, *(offer.role for offer in peer.models))"
 
 
 def _skip_verification(condition: str) -> tuple[Patch, ...]:
@@ -34,7 +35,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("dialer-any-role", "accepts any role from a peer that it dials", "RC-2", "client-link/dials-a-role-beyond-certificate", unless(UNCERTIFIED_ROLE, DIALS)),
     mutant("acceptor-any-role", "accepts any role from a peer that dials it", "RC-2", "voter-link/role-beyond-certificate", unless(UNCERTIFIED_ROLE, ACCEPTS)),
     mutant("roles-limited-by-consent", "enforces certificate roles only for peers that offer ROLES", "RC-2", "drafter-link/role-beyond-certificate", before("        self._judge_certified((*peer", "if Feature.ROLES not in peer.features: self._certified = None")),
-    mutant("offer-of-any-role", "does not check the offers of HELLO", "RC-2", "offer-beyond-certificate", Patch(CONNECTION, CLAIMED, "peer.roles")),
+    mutant("offer-of-any-role", "does not check the offers of HELLO", "RC-2", "offer-beyond-certificate", Patch(CONNECTION, CLAIMED_ROLES, "peer.roles")),
     mutant("later-offer-of-any-role", "does not check OFFERS", "RC-2", "leader/offers-beyond-certificate", Patch(CONNECTION, "self._judge_certified(offer.role for offer in message.models)", "pass")),
     mutant("unknown-role-needs-a-certificate", "refuses a limited peer for a role that nobody knows", "RC-2", "roles-of-certificate", Patch(CONNECTION, UNCERTIFIED_ROLE, "role not in self._certified"), Patch(CONNECTION, "{Role(role).name.lower()} is not among", "{role} is not among")),
     mutant("first-role-of-certificate", "reads only the first role of a certificate", "RC-1", "roles-of-certificate", Patch(LIMITS, "named = _uri_values(ROLE_URI, certificate)", "named = _uri_values(ROLE_URI, certificate)[:1]")),

@@ -1,5 +1,5 @@
 """Mutants (nodes with one injected bug) for frames, CBOR, registries, identifiers and arithmetic. An entry lists name,
-bug, violated clause, the case that must detect it (`killer`), and a patch: module, old text, new text."""
+bug, violated clause, the case that must detect it, and a patch: module, old text, new text."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
@@ -26,9 +26,10 @@ EXECUTORS, OFFERS, NUMBERS = (
     "conformance.examples.python.numbers",
 )
 
-LIVE = ("verifier", "drafter", "leader", "voter", "client")
-SKIPPED = ('plain = re.sub(r"[-\\s]", "", text).lower()', 'plain = re.sub(r"[-\\s]", "", text)\n')
+LIVE_ROLES = ("verifier", "drafter", "leader", "voter", "client")
+SEPARATOR_LINES = ('plain = re.sub(r"[-\\s]", "", text).lower()', 'plain = re.sub(r"[-\\s]", "", text)\n')
 """The source lines where node id parsing skips hyphens and white space."""
+# Source fragments that several mutants replace.
 RAISE_LIMIT = "        self._decoder.max_payload = self._hello.limits.max_payload\n"
 SEND_GREASE = "        self._put(*grease_frame(self._entropy))\n"
 PONG = "self._emit(0, m.Pong(sequence=message.sequence))"
@@ -42,48 +43,50 @@ NO_SHORTCUT = Patch(CODEC, "read_flat(cls, frame.payload)", "None")
 
 def broken(
     name: str,
-    breaks: str,
+    bug: str,
     clause: str,
-    killer: str,
+    case_id: str,
     module: str,
     old: str | Unchecked,
     new: str = "",
     *more: Patch,
     hopeless: bool = False,
 ) -> Mutant:
-    """Return a mutant in the role of its ``killer`` case, or an `--exec` mutant if that case is a vector."""
-    role = killer.partition("/")[0].removesuffix("-link")
-    besides = ("leader",) if role == "voter" else ()
+    """Return a mutant in the role of its ``case_id`` case, or an `--exec` mutant if that case is a vector."""
+    role = case_id.partition("/")[0].removesuffix("-link")
+    other_roles = ("leader",) if role == "voter" else ()
     return Mutant(
         name,
-        breaks,
+        bug,
         clause,
-        role if role in LIVE else EXEC,
-        (killer,),
+        role if role in LIVE_ROLES else EXEC,
+        (case_id,),
         (Patch(module, old, new), *more),
-        besides,
+        other_roles,
         hopeless,
     )
 
 
 def _reader(
-    name: str, breaks: str, clause: str, killer: str, old: str | Unchecked, new: str = "", *more: Patch
+    name: str, bug: str, clause: str, case_id: str, old: str | Unchecked, new: str = "", *more: Patch
 ) -> Mutant:
-    return broken(name, breaks, clause, killer, CBOR, old, new, READER_DECIDES, *more)
+    """Return a CBOR decoder mutant, in which the patched validator has the last word on what is malformed."""
+    return broken(name, bug, clause, case_id, CBOR, old, new, READER_DECIDES, *more)
 
 
-def _skips(name: str, breaks: str, killer: str, pattern: str) -> Mutant:
-    first, second = (Patch(IDENTITY, old, old.replace("[-\\s]", pattern)) for old in SKIPPED)
-    return Mutant(name, breaks, "N-4", EXEC, (killer,), (first, second))
+def _skips(name: str, bug: str, case_id: str, pattern: str) -> Mutant:
+    """Return a mutant that ignores the characters in ``pattern`` when it parses a node id."""
+    first, second = (Patch(IDENTITY, old, old.replace("[-\\s]", pattern)) for old in SEPARATOR_LINES)
+    return Mutant(name, bug, "N-4", EXEC, (case_id,), (first, second))
 
 
-def _pong(name: str, breaks: str, clause: str, killer: str, payload: str) -> Mutant:
+def _pong(name: str, bug: str, clause: str, case_id: str, payload: str) -> Mutant:
     """Return a mutant that sends the expression ``payload`` in PONG. In it, `right` is the correct payload."""
     return broken(
         name,
-        breaks,
+        bug,
         clause,
-        killer,
+        case_id,
         CONNECTION,
         PONG,
         f"right = encode_payload(m.Pong(sequence=message.sequence)); self._put(8, 0, {payload})",
@@ -106,9 +109,9 @@ MUTANTS: tuple[Mutant, ...] = (
     _skips("reader-of-no-hyphens", "does not skip hyphens", "identity/text-grouped", "\\s"),
     _skips("reader-of-no-spaces", "does not skip spaces", "identity/text-spaces", "[-\\t-\\r]"),
     _skips("reader-of-no-form-feeds", "does not skip the bytes 0b and 0c", "identity/text-form-feeds", "[- \\t\\r\\n]"),
-    broken("reader-of-lower-case", "refuses upper case", "N-4", "identity/text-upper-case", IDENTITY, SKIPPED[0], SKIPPED[0].removesuffix(".lower()")),
+    broken("reader-of-lower-case", "refuses upper case", "N-4", "identity/text-upper-case", IDENTITY, SEPARATOR_LINES[0], SEPARATOR_LINES[0].removesuffix(".lower()")),
     # N-4.2
-    broken("reader-guesses-letters", "reads 0 as the letter o", "N-4", "identity/text-refused-zero-where-o-belongs", IDENTITY, SKIPPED[0], SKIPPED[0] + ".replace('0', 'o')"),
+    broken("reader-guesses-letters", "reads 0 as the letter o", "N-4", "identity/text-refused-zero-where-o-belongs", IDENTITY, SEPARATOR_LINES[0], SEPARATOR_LINES[0] + ".replace('0', 'o')"),
     broken("reader-of-any-length", "accepts a node id of another length", "N-4", "identity/text-refused-too-long", IDENTITY, Unchecked(within="parse_node_id")),
     broken("reader-of-any-check", "does not compare the check characters", "N-4", "identity/text-refused-last-check-character-wrong", IDENTITY, "    if _check_digits(body) != digits:", "    plain = body + _check_digits(body)\n    if False:"),
     # N-6.1

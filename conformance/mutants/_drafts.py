@@ -1,5 +1,5 @@
 """Mutants (nodes with one injected bug) for the draft plane and the trie. An entry lists name, bug, violated clause,
-the case that must detect it (`killer`), and source patches. Its builder picks the role under test."""
+the case that must detect it, and source patches. Its builder picks the role under test."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
@@ -20,7 +20,7 @@ CONNECTION = "dsdproto.connection"
 SESSION = "dsdproto.session"
 
 
-def _lets_through(kind: str) -> Patch:
+def _allows_message(kind: str) -> Patch:
     """Allow messages of this kind on any open channel."""
     return Patch(CHANNELS, "        if kind is m.Error:\n", f"        if kind in (m.Error, m.{kind}):\n")
 
@@ -44,6 +44,7 @@ def _refuses_advance(when: str) -> Patch:
 
 
 def _unnumbered(count: str) -> Patch:
+    """Make the leader leave ``count`` (an expression) tokens of a PROPOSE out of the drafter's numbering."""
     return before(ROUNDS, "    seat.spoke = True\n", f"    seat.sent -= {count}\n")
 
 
@@ -72,15 +73,15 @@ def _swaps_waste_causes(one: int, other: int) -> Patch:
 MUTANTS: tuple[Mutant, ...] = (
     # D-1.1
     drafter("drafter-bears-proposals", "a drafter ignores a PROPOSE of its leader", "D-1", "drafter-link/channel-other-plane",
-        _lets_through("Propose"),
+        _allows_message("Propose"),
         before(DRAFTER, "            case other:\n", "            case Propose():\n                pass\n")),
     leader("leader-bears-advances", "a leader ignores an ADVANCE of a drafter", "D-1", "leader/drafts-advance",
-        _lets_through("Advance"),
+        _allows_message("Advance"),
         Patch(MACHINE, 'raise unexpected(message, "D-1", "a drafter")', "return")),
     leader("leader-bears-second-attached", "a leader accepts a second ATTACHED", "D-1", "leader/drafter-attached-twice",
-        _lets_through("Attached")),
+        _allows_message("Attached")),
     leader("leader-bears-early-proposal", "a leader accepts a PROPOSE before ATTACHED", "D-1", "leader/drafter-before-attached",
-        _lets_through("Propose")),
+        _allows_message("Propose")),
     leader("leader-ends-link-for-advance", "a leader ends the connection for a message that is not legal on a draft channel", "D-1", "leader/drafts-advance",
         Patch(CHANNELS, "scope=Scope.SESSION, message_type", "scope=Scope.CONNECTION, message_type")),
     # D-1.2

@@ -39,16 +39,17 @@ class Child:
     def ended(self, seconds: float) -> bool:
         """Wait up to ``seconds`` for the process to exit, and return whether it has."""
         end = time.monotonic() + seconds
-        while not self._ask(0):
+        while not self._signal_and_poll(0):
             if time.monotonic() >= end:
                 return False
             time.sleep(POLL_S)
         return True
 
     def kill(self) -> None:
-        self._ask(signal.SIGKILL)
+        self._signal_and_poll(signal.SIGKILL)
 
-    def _ask(self, number: int) -> bool:
+    def _signal_and_poll(self, number: int) -> bool:
+        """Send the signal ``number`` (0 for none), and return whether the process has exited."""
         server = _server()
         server.send(json.dumps([self.number, number]).encode())
         return server.recv(16) == ENDED
@@ -61,7 +62,7 @@ class Subprocess(Child):
         super().__init__(process.pid)
         self._process = process
 
-    def _ask(self, number: int) -> bool:
+    def _signal_and_poll(self, number: int) -> bool:
         return self._process.poll() is not None
 
     def kill(self) -> None:

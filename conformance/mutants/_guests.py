@@ -1,5 +1,5 @@
 """Mutants (nodes with one injected bug) of a leader with guests: drafters that have a key instead of a certificate. An
-entry lists name, bug, violated clause, the case that must detect it (`killer`), and source patches. They run through
+entry lists name, bug, violated clause, the case that must detect it, and source patches. They run through
 `--exec`, the only way to authorize a guest's key."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
@@ -11,15 +11,16 @@ from conformance.mutants.patching import Patch
 
 GUESTS, WEBSOCKET = "reference_nodes.network._guests", "reference_nodes.network._websocket"
 WORKERS = "dsdproto.roles.leader.workers"
+# Source fragments that the mutants replace.
 NOT_INVITED = "neighbour.up.guest and neighbour.node_id != session.guest"
-CLAIMED = "{*event.peer.roles, *(offer.role for offer in event.peer.models)}"
+CLAIMED_ROLES = "{*event.peer.roles, *(offer.role for offer in event.peer.models)}"
 NO_DRAFTER = "{role for role in roles if role in KNOWN_ROLES} != {Role.DRAFTER}"
 KEYS = '[word.removeprefix("key.") for word in request.subprotocols if word.startswith("key.")]'
-OLDER = "(older := self.links.get(guest)) is not None"
+HAS_OLDER_LINK = "(older := self.links.get(guest)) is not None"
 
 
-def _mutant(name: str, breaks: str, clause: str, killer: str, *patches: Patch) -> Mutant:
-    return Mutant(name, breaks, clause, STARTED, (killer if "/" in killer else f"leader/guest-{killer}",), patches)
+def _mutant(name: str, bug: str, clause: str, case_id: str, *patches: Patch) -> Mutant:
+    return Mutant(name, bug, clause, STARTED, (case_id if "/" in case_id else f"leader/guest-{case_id}",), patches)
 
 
 def _leaks_session(condition: str) -> Patch:
@@ -61,9 +62,9 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant("guest-id-without-label", "uses the bare digest of a key as the node id", "G-2", "drafts", Patch("dsdproto.identity", 'b"DSDP guest v1\\0" + ', "")),
     _mutant("guest-of-any-id", "believes the node id in a guest's HELLO", "G-2", "of-another-id", unless("self._peer_id is not None and peer.node_id != self._peer_id", "peer.roles == (3,)", CONNECTION)),
     # ------------------------------------------------------------ drafter role only
-    _mutant("guest-may-verify", "treats a guest as a verifier", "G-3", "of-another-role", Patch(GUESTS, CLAIMED, f"{CLAIMED} - {{Role.VERIFIER}}")),
-    _mutant("guest-may-ask", "treats a guest as a client", "G-3", "asks", Patch(GUESTS, CLAIMED, f"{CLAIMED} - {{Role.CLIENT}}")),
-    _mutant("guest-offers-anything", "does not check the offers in a guest's HELLO", "G-3", "of-another-role", Patch(GUESTS, CLAIMED, "event.peer.roles")),
+    _mutant("guest-may-verify", "treats a guest as a verifier", "G-3", "of-another-role", Patch(GUESTS, CLAIMED_ROLES, f"{CLAIMED_ROLES} - {{Role.VERIFIER}}")),
+    _mutant("guest-may-ask", "treats a guest as a client", "G-3", "asks", Patch(GUESTS, CLAIMED_ROLES, f"{CLAIMED_ROLES} - {{Role.CLIENT}}")),
+    _mutant("guest-offers-anything", "does not check the offers in a guest's HELLO", "G-3", "of-another-role", Patch(GUESTS, CLAIMED_ROLES, "event.peer.roles")),
     _mutant("guest-offers-anything-later", "does not check a guest's OFFERS", "G-3", "offers-a-target", unless(NO_DRAFTER, "self.lived", GUESTS)),
     _mutant("guest-sees-roles", "tells a guest all its roles", "G-3", "is-told-nothing", Patch(GUESTS, "roles=(int(Role.LEADER),), ", "")),
     _mutant("guest-sees-models", "tells a guest its models", "G-3", "is-told-nothing", Patch(GUESTS, "models=(), ", "")),
@@ -72,7 +73,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant("guest-is-renewed", "answers a guest's RENEW", "G-3", "is-told-nothing", _sends("isinstance(getattr(event, 'message', None), m.Renew)", "m.Renewed()")),
     _mutant("guest-may-not-revoke", "disconnects on a guest's REVOKED", "G-3", "is-told-nothing", Patch(GUESTS, "            return  # What it says", "            return self.close('no')  # What it says")),
     # ------------------------------------------------------------ link limits
-    _mutant("guest-has-two-links", "keeps a guest's older link open", "G-5", "twice", unless(OLDER, "True", GUESTS)),
+    _mutant("guest-has-two-links", "keeps a guest's older link open", "G-5", "twice", unless(HAS_OLDER_LINK, "True", GUESTS)),
     _mutant("guest-keeps-the-older-link", "gives no link to a guest that has one", "G-5", "twice", before("        opened, options = ", "if older is not None: return", GUESTS), Patch(GUESTS, 'older.close("the guest has a newer link")', "pass")),
     _mutant("guests-crowd-nodes-out", "has one bound for guests and for nodes that dial it", "G-5", "crowd", Patch(GATE, "self._visits.remove(visit)  # Guests", "# Guests"),
             Patch(GATE, "if self._make_room(visit):", "if len(self._visits) < 32 and self._make_room(visit):")),

@@ -13,13 +13,13 @@ DIALS, ACCEPTS = "self.side is Side.DIALER", "self.side is Side.ACCEPTOR"
 """Source expressions that test which side of the connection the node is."""
 
 
-def mutant(name: str, breaks: str, clause: str, killer: str, *patches: Patch, hopeless: bool = False) -> Mutant:
-    """Return a mutant in the role of ``killer``, the case that must detect it (default family: `verifier-link/`).
+def mutant(name: str, breaks: str, clause: str, case_id: str, *patches: Patch, hopeless: bool = False) -> Mutant:
+    """Return a mutant in the role of ``case_id``, the case that must detect it (default family: `verifier-link/`).
     ``breaks`` describes the bug, and ``hopeless`` means that no case is expected to pass with it."""
-    killer = killer if "/" in killer else f"verifier-link/{killer}"
-    family = killer.partition("/")[0].removesuffix("-link")
+    case_id = case_id if "/" in case_id else f"verifier-link/{case_id}"
+    family = case_id.partition("/")[0].removesuffix("-link")
     role = {"breach": EXEC, "negotiate": EXEC, "chaos": CHAOS}.get(family, family)
-    return Mutant(name, breaks, clause, role, (killer,), patches, hopeless=hopeless)
+    return Mutant(name, breaks, clause, role, (case_id,), patches, hopeless=hopeless)
 
 
 def before(line: str, code: str, module: str = CONNECTION) -> Patch:

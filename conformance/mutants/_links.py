@@ -1,5 +1,5 @@
 """Mutants (nodes with one injected bug) for TLS and connection setup; see also `_links_open`. An entry lists name, bug,
-violated clause, the case that must detect it (`killer`), and source patches."""
+violated clause, the case that must detect it, and source patches."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
@@ -27,8 +27,9 @@ from conformance.mutants.kinds import Mutant
 from conformance.mutants.patching import Patch, Unchecked
 
 CERTIFICATES = "reference_nodes.trust.certificates"
+# Source fragments that the mutants replace or insert.
 PEER_ID, CLUSTER = "self._peer_id is not None and peer.node_id != self._peer_id", "peer.cluster != self._hello.cluster"
-DIGEST, LATE = "ready.negotiated != self._digest()", "now >= self._deadline"
+DIGEST, DEADLINE_PASSED = "ready.negotiated != self._digest()", "now >= self._deadline"
 LOSES_TIE_BREAK = "twin.dialer != link.dialer and (self.node_id < peer.node_id) != link.dialer"
 SEND_HANDSHAKE = "            self._send_hello()\n            self._send_ready()\n"
 SEND_READY = "        self._emit(0, ready)\n"
@@ -46,30 +47,31 @@ def _certificate(code: str) -> Patch:
     return before("    check_node_certificate(certificate)\n", code, TLS)
 
 
-def _dates(side: str, wrong: str) -> tuple[Patch, ...]:
+def _checks_validity(side: str, wrong: str) -> tuple[Patch, ...]:
     """Move the validity check from TLS into the node, where one ``side`` rejects only if ``wrong`` holds."""
     inside = "certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc"
-    look = f"now = {NOW}\nif ({wrong}) if {side} else not {inside}: raise WrongNode('not within its time')"
-    return _context("context.verify_flags |= 0x200000"), _certificate(look)
+    check = f"now = {NOW}\nif ({wrong}) if {side} else not {inside}: raise WrongNode('not within its time')"
+    return _context("context.verify_flags |= 0x200000"), _certificate(check)
 
 
-def _any_key(where: str) -> Patch:
+def _any_key(condition: str) -> Patch:
+    """Accept the peer's key without checking its certificate's profile if ``condition`` holds."""
     return _certificate(
-        f"if {where}: return __import__('hashlib').sha256(certificate.public_key().public_bytes(*FORM)).digest()"
+        f"if {condition}: return __import__('hashlib').sha256(certificate.public_key().public_bytes(*FORM)).digest()"
     )
 
 
-FORM = before(
+DEFINE_KEY_FORMAT = before(
     "CONNECT_SECONDS = ",
     "from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat\nFORM = Encoding.DER, PublicFormat.SubjectPublicKeyInfo",
     TLS,
 )
 IS_SERVER, IS_CLIENT = "stream.tls.server_side", "not stream.tls.server_side"
-EARLY, EXPIRED = "now < certificate.not_valid_before_utc", "now > certificate.not_valid_after_utc"
+NOT_YET_VALID, EXPIRED = "now < certificate.not_valid_before_utc", "now > certificate.not_valid_after_utc"
 P256 = "certificate.public_key().key_size == 256"
 
 
-def _without(message: str, field: str) -> Patch:
+def _accepts_unnegotiated(message: str, field: str) -> Patch:
     """Accept this field even if its feature was not negotiated."""
     return before("            if read(message) is not None:", f"if (kind, name) == (m.{message}, {field!r}): continue")
 
@@ -87,14 +89,14 @@ MUTANTS: tuple[Mutant, ...] = (
            before("        found = peer_node_id(stream)\n", "if peer_certificate(stream).issuer != identity.authority.subject: raise WrongNode('another issuer')", TLS)),
     mutant("cluster-id-of-the-last-bytes", "uses the last 16 bytes of the hash as the cluster id", "T-3", "own-certificate", Patch(CERTIFICATES, "(authority)[:16]", "(authority)[16:]"), hopeless=True),
     mutant("tls-no-p-256", "rejects an acceptor with a P-256 key", "T-4", "dials-as-a-node", _certificate(f"if {IS_CLIENT} and {P256}: raise WrongNode('P-256')")),
-    mutant("acceptor-any-curve", "admits a dialer with a key of P-384", "T-4", "certificate-of-another-curve", FORM, _any_key(f"{IS_SERVER} and not {P256}")),
-    mutant("dialer-any-curve", "accepts an acceptor with a key of P-384", "T-4", "dials-a-certificate-of-another-curve", FORM, _any_key(f"{IS_CLIENT} and not {P256}")),
-    mutant("acceptor-any-encoding", "admits a dialer whose key is a compressed point", "T-4", "certificate-compressed", FORM, _any_key(f"{IS_SERVER} and {P256}")),
-    mutant("dialer-any-encoding", "accepts an acceptor whose key is a compressed point", "T-4", "dials-a-certificate-compressed", FORM, _any_key(f"{IS_CLIENT} and {P256}")),
-    mutant("acceptor-takes-expired", "admits a dialer whose certificate has expired", "T-5", "certificate-expired", *_dates(IS_SERVER, EARLY)),
-    mutant("acceptor-takes-tomorrows", "admits a dialer whose certificate is not valid yet", "T-5", "certificate-not-yet-valid", *_dates(IS_SERVER, EXPIRED)),
-    mutant("dialer-takes-expired", "accepts an acceptor whose certificate has expired", "T-5", "dials-an-expired-certificate", *_dates(IS_CLIENT, EARLY)),
-    mutant("dialer-takes-tomorrows", "accepts an acceptor whose certificate is not valid yet", "T-5", "dials-a-certificate-not-yet-valid", *_dates(IS_CLIENT, EXPIRED)),
+    mutant("acceptor-any-curve", "admits a dialer with a key of P-384", "T-4", "certificate-of-another-curve", DEFINE_KEY_FORMAT, _any_key(f"{IS_SERVER} and not {P256}")),
+    mutant("dialer-any-curve", "accepts an acceptor with a key of P-384", "T-4", "dials-a-certificate-of-another-curve", DEFINE_KEY_FORMAT, _any_key(f"{IS_CLIENT} and not {P256}")),
+    mutant("acceptor-any-encoding", "admits a dialer whose key is a compressed point", "T-4", "certificate-compressed", DEFINE_KEY_FORMAT, _any_key(f"{IS_SERVER} and {P256}")),
+    mutant("dialer-any-encoding", "accepts an acceptor whose key is a compressed point", "T-4", "dials-a-certificate-compressed", DEFINE_KEY_FORMAT, _any_key(f"{IS_CLIENT} and {P256}")),
+    mutant("acceptor-takes-expired", "admits a dialer whose certificate has expired", "T-5", "certificate-expired", *_checks_validity(IS_SERVER, NOT_YET_VALID)),
+    mutant("acceptor-takes-tomorrows", "admits a dialer whose certificate is not valid yet", "T-5", "certificate-not-yet-valid", *_checks_validity(IS_SERVER, EXPIRED)),
+    mutant("dialer-takes-expired", "accepts an acceptor whose certificate has expired", "T-5", "dials-an-expired-certificate", *_checks_validity(IS_CLIENT, NOT_YET_VALID)),
+    mutant("dialer-takes-tomorrows", "accepts an acceptor whose certificate is not valid yet", "T-5", "dials-a-certificate-not-yet-valid", *_checks_validity(IS_CLIENT, EXPIRED)),
     mutant("acceptor-id-from-the-subject", "reads a dialer's node id off the subject of its certificate", "T-6", "names-say-nothing", _certificate(f"if {IS_SERVER}: return bytes.fromhex(list(certificate.subject)[-1].value)")),
     mutant("dialer-id-from-the-subject", "reads an acceptor's node id off the subject of its certificate", "T-6", "dials-other-names", _certificate(f"if {IS_CLIENT}: return bytes.fromhex(list(certificate.subject)[-1].value)")),
     mutant("acceptor-needs-a-host-name", "refuses a dialer that asks for no host name", "T-6", "names-say-nothing", _context(f"if not {DIALER_CONTEXT}: context.sni_callback = lambda _, host, __: None if host else 112")),
@@ -132,7 +134,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("dialer-greases-early", "sends grease after its READY, before it has received one", "C-4", "dials-and-waits-for-ready", Patch(CONNECTION, SEND_HANDSHAKE, SEND_HANDSHAKE + "            self._put(*grease_frame(self._entropy))\n")),
     mutant("pings-before-ready", "begins its heartbeats with the peer's HELLO", "C-4", "waits-for-ready",
            Patch(CONNECTION, "            return self._deadline\n", "            return self._heard + self._heartbeat() if self.peer and not self._pings else self._deadline\n"),
-           before(f"            if {LATE}:", "if self.peer and not self._pings and now >= self._heard + self._heartbeat(): self._pings = 1; self._emit(0, m.Ping(sequence=1))")),
+           before(f"            if {DEADLINE_PASSED}:", "if self.peer and not self._pings and now >= self._heard + self._heartbeat(): self._pings = 1; self._emit(0, m.Ping(sequence=1))")),
     mutant("dialer-takes-odd-types-early", "ignores unknown odd types once it has sent READY", "C-4", "dials-and-waits-for-ready", on_receive(f"{DIALS} and not self.open and kind is None")),
     mutant("pongs-before-ready", "answers PING between HELLO and READY", "C-4", "traffic-before-ready", on_receive("self.peer and not self.open and kind is m.Ping", "return self._emit(0, m.Pong(sequence=1))")),
     mutant("takes-goodbye-before-ready", "accepts GOODBYE before READY", "C-4", "traffic-before-ready", on_receive("not self.open and kind is m.Goodbye", "return events.extend(self._down('left'))")),
@@ -187,13 +189,13 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("wrong-role-ends-the-link", "ends the connection for an opening message of the wrong role", "C-9", "channel-undeclared-role", Patch(CONNECTION, '"C-9", text)', '"C-9", text, scope=Scope.CONNECTION)')),
     mutant("drafter-scores-always", "sends `scores` without SCORES", "C-10", "drafter/chains-only", on_send("kind is m.Propose", "message = replace(message, scores=bytes(len(message.tokens)))")),
     mutant("leader-origins-unagreed", "sends `origins` to a client that asked and lacks ORIGINS", "C-10", "leader/origins",
-           Patch("dsdproto.roles.leader.opening", " and leader.links[key[0]].has(Feature.ORIGINS)", ""), _without("Block", "origins"), Patch("dsdproto.phases", '("drafters", Feature.ORIGINS), ', "")),
+           Patch("dsdproto.roles.leader.opening", " and leader.links[key[0]].has(Feature.ORIGINS)", ""), _accepts_unnegotiated("Block", "origins"), Patch("dsdproto.phases", '("drafters", Feature.ORIGINS), ', "")),
     mutant("leader-drafters-always", "sends `drafters` to a client without ORIGINS", "C-10", "leader/origins",
            on_send("kind is m.Block and kind in self._barred and Feature.ORIGINS not in self.negotiated.features", "message = replace(message, drafters=(m.DrafterEntry(number=1, node_id=bytes(32), model='x'),))")),
     mutant("leader-takes-unagreed-parents", "accepts `parents` in PROPOSE without TREES", "C-10", "leader/drafter-trees-unagreed", on_receive("kind is m.Propose and decode_message(frame).parents and Feature.TREES not in self.negotiated.features")),
-    mutant("leader-takes-unagreed-scores", "accepts `scores` without SCORES", "C-10", "leader-link/scores-unagreed", _without("Propose", "scores")),
-    mutant("client-takes-unagreed-origins", "accepts `origins` without ORIGINS", "C-10", "client/origins-unagreed", _without("Block", "origins")),
-    mutant("client-takes-unagreed-drafters", "accepts `drafters` without ORIGINS", "C-10", "client-link/drafters-unagreed", _without("Block", "drafters")),
+    mutant("leader-takes-unagreed-scores", "accepts `scores` without SCORES", "C-10", "leader-link/scores-unagreed", _accepts_unnegotiated("Propose", "scores")),
+    mutant("client-takes-unagreed-origins", "accepts `origins` without ORIGINS", "C-10", "client/origins-unagreed", _accepts_unnegotiated("Block", "origins")),
+    mutant("client-takes-unagreed-drafters", "accepts `drafters` without ORIGINS", "C-10", "client-link/drafters-unagreed", _accepts_unnegotiated("Block", "drafters")),
     mutant("leader-unasked-wait", "sends WAIT to clients without PROGRESS", "C-17", "leader-link/news-before-the-answer",
            Patch("dsdproto.roles.leader.waiting", " and leader.links[client[0]].has(Feature.PROGRESS)", ""), Patch(CONNECTION, Unchecked(within="_check_kind", about="_negotiated"))),
     mutant("progress-needs-no-feature", "validates PROGRESS as a known type without its feature", "C-17", "news-unagreed", Patch("dsdproto.phases", "    m.Progress: Feature.PROGRESS,\n", "")),

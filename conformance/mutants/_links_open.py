@@ -1,5 +1,5 @@
 """Mutants (nodes with one injected bug) for the channels, heartbeats and errors of an open connection. An entry lists
-name, bug, violated clause, the case that must detect it (`killer`), and source patches."""
+name, bug, violated clause, the case that must detect it, and source patches."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
@@ -22,6 +22,7 @@ from conformance.mutants.patching import Patch
 
 NODE, ERRORS, CLIENT = "dsdproto.node", "dsdproto.errors", "dsdproto.roles.client"
 REPLAYING = "conformance.examples.python.replaying"
+# Source expressions for the patches, mostly conditions on a received frame.
 CHANNEL = "frame.channel"
 OPEN, CLOSED = f"{CHANNEL} in self.channels.open", f"self.channels.is_closed({CHANNEL})"
 NEVER_OPENED = f"{CHANNEL} and not {OPEN} and not {CLOSED} and kind not in OPENING"
@@ -30,7 +31,7 @@ UNANSWERED = f"{OPEN} and not self.channels.open[{CHANNEL}].answered"
 CODE = "decode_message(frame).code"
 UNKNOWN_CODE = f"kind is m.Error and {CODE} not in set(ErrorCode)"
 SOME_ERROR = "m.Error(code=0x011C, clause='E-7', text='no')"
-PINGS = "silence >= step"
+PING_DUE = "silence >= step"
 
 
 def _parity(dialer: bool) -> tuple[Patch, ...]:
@@ -53,7 +54,7 @@ def _numbered(number: str) -> tuple[Patch, ...]:
     )
 
 
-def _lost_unnoticed(reason: str) -> Patch:
+def _hides_link_loss(reason: str) -> Patch:
     """Do not notify the roles of a link that closed for this reason."""
     return before(
         "                if self.up:\n                    self.up = False",
@@ -62,7 +63,7 @@ def _lost_unnoticed(reason: str) -> Patch:
     )
 
 
-def _complete(condition: str) -> Patch:
+def _reports_complete(condition: str) -> Patch:
     """Make the client report a `failed` stream as complete if ``condition`` holds."""
     return before(
         "        return [Deliver(failed)]", f"if {condition}: return [Deliver(Completed(Finish.CLOSED, None))]", CLIENT
@@ -75,6 +76,7 @@ def _accepts_invalid_close(kind: str) -> Patch:
 
 
 def _stays_open(condition: str) -> Patch:
+    """Wait for the peer to close the connection, instead of closing it, if ``condition`` holds."""
     return before("        with trio.move_on_after(FAREWELL):\n", f"if {condition}: await self._hung_up.wait()", LINK)
 
 
@@ -141,15 +143,15 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("leader-releases-twice", "sends RELEASE twice", "CH-8", "leader-link/channels-in-turn", also_sends("kind is m.Release", "message"), hopeless=True),
     mutant("drafter-answers-detach", "answers DETACH with DETACH", "CH-8", "drafter-link/channel-closed-ones", on_receive(f"kind is m.Detach and {OPEN}", f"self._emit({CHANNEL}, m.Detach(reason=0))")),
     mutant("drafter-detaches-behind-errors", "sends DETACH after the leader's ERROR", "CH-8", "drafter-link/channel-closed-ones", on_receive(f"kind is m.Error and {OPEN}", f"self._emit({CHANNEL}, m.Detach(reason=0))")),
-    mutant("leader-keeps-lost-clients", "keeps the session of a client whose connection broke", "CH-8", "leader-link/ends-with-its-channels", _lost_unnoticed("connection lost")),
-    mutant("leader-keeps-failed-clients", "keeps the session of a client that ended the connection with ERROR", "CH-8", "leader-link/ends-with-its-channels", _lost_unnoticed("peer reports")),
-    mutant("leader-keeps-refused-clients", "keeps the session of a client whose connection it ended with ERROR", "CH-8", "leader-link/ends-with-its-channels", _lost_unnoticed("side refused")),
+    mutant("leader-keeps-lost-clients", "keeps the session of a client whose connection broke", "CH-8", "leader-link/ends-with-its-channels", _hides_link_loss("connection lost")),
+    mutant("leader-keeps-failed-clients", "keeps the session of a client that ended the connection with ERROR", "CH-8", "leader-link/ends-with-its-channels", _hides_link_loss("peer reports")),
+    mutant("leader-keeps-refused-clients", "keeps the session of a client whose connection it ended with ERROR", "CH-8", "leader-link/ends-with-its-channels", _hides_link_loss("side refused")),
     mutant("verifier-any-release", "closes the channel at a RELEASE with a fault", "CH-8", "channel-faulty-closing", _accepts_invalid_close("Release")),
     mutant("drafter-any-detach", "closes the channel at a DETACH with a fault", "CH-8", "drafter-link/channel-faulty-closing", _accepts_invalid_close("Detach")),
     mutant("leader-any-detach", "closes the channel at a drafter's DETACH with a fault", "CH-8", "leader-link/channel-faulty-closing", _accepts_invalid_close("Detach")),
     mutant("client-closes-at-a-faulty-end", "closes the channel at an END with a fault", "CH-8", "client-link/channel-faulty-closing", _accepts_invalid_close("End")),
     # ------------------------------------------------------------ heartbeats
-    mutant("pings-late", "sends PING after three intervals", "H-1", "ping-by-the-lower-interval", Patch(CONNECTION, PINGS, "silence >= 3 * step"), Patch(CONNECTION, "self._heard + step if", "self._heard + 3 * step if")),
+    mutant("pings-late", "sends PING after three intervals", "H-1", "ping-by-the-lower-interval", Patch(CONNECTION, PING_DUE, "silence >= 3 * step"), Patch(CONNECTION, "self._heard + step if", "self._heard + 3 * step if")),
     mutant("pings-only-once", "sends no PING after the first was answered", "H-1", "ping-after-interval", before("                self._emit(0, m.Ping(", "if self._pings > 1: return events")),
     mutant("dialer-never-pings", "sends no PING when dialing", "H-1", "dials-and-beats", before("                self._emit(0, m.Ping(", f"if {DIALS}: return events")),
     mutant("any-byte-answers-ping", "treats any frame as the answer to its PING, and sends the next", "H-1", "ping-left-open", on_receive("kind is m.Ping", "self._ping = None")),
@@ -188,10 +190,10 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("one-flood-ends-all-links", "ends all its connections when one floods it", "E-3", "flood-leaves-others", before("                await owner.went_down(self)", "if 'FLOODED' in event.reason: owner.drop_all('flooded')", LINK)),
     mutant("leader-one-fate-of-a-client", "fails all sessions of a client when it refuses one", "E-3", "leader/client-says-wrong",
            before("            events.append(Received(self.link, channel, error.reply))", "for other in list(self.channels.open): self._emit(other, error.reply); self.channels.close(other)")),
-    mutant("client-error-is-an-end", "reports a stream as complete that ended with ERROR", "E-4", "chaos/client-is-cut-short", _complete("failed.code == 0x7FFE")),
-    mutant("client-goodbye-is-an-end", "reports a stream as complete whose leader sent GOODBYE", "E-4", "chaos/client-is-cut-short", _complete("'peer left' in failed.text")),
-    mutant("client-loss-is-an-end", "reports a stream as complete whose connection was closed", "E-4", "chaos/client-is-cut-short", _complete("'connection lost' in failed.text")),
-    mutant("client-timeout-is-an-end", "reports a stream as complete whose leader fell silent", "E-4", "chaos/client-is-cut-short", _complete("'HEARTBEAT_TIMEOUT' in failed.text")),
+    mutant("client-error-is-an-end", "reports a stream as complete that ended with ERROR", "E-4", "chaos/client-is-cut-short", _reports_complete("failed.code == 0x7FFE")),
+    mutant("client-goodbye-is-an-end", "reports a stream as complete whose leader sent GOODBYE", "E-4", "chaos/client-is-cut-short", _reports_complete("'peer left' in failed.text")),
+    mutant("client-loss-is-an-end", "reports a stream as complete whose connection was closed", "E-4", "chaos/client-is-cut-short", _reports_complete("'connection lost' in failed.text")),
+    mutant("client-timeout-is-an-end", "reports a stream as complete whose leader fell silent", "E-4", "chaos/client-is-cut-short", _reports_complete("'HEARTBEAT_TIMEOUT' in failed.text")),
     mutant("unknown-codes-end-no-link", "ignores ERROR with an unknown code on channel 0", "E-5", "error-not-answered", on_receive(f"{UNKNOWN_CODE} and not {CHANNEL}")),
     mutant("unknown-codes-end-no-session", "ignores ERROR with an unknown code on a session's channel", "E-5", "leader/client-gives-up", on_receive(f"{UNKNOWN_CODE} and {CHANNEL}")),
     mutant("scope-by-the-code", "ends the connection for an unknown low code on a session's channel", "E-5", "channel-closed-ones", on_receive(f"{UNKNOWN_CODE} and {CODE} < 0x100", "frame = frame._replace(channel=0)")),

@@ -18,7 +18,7 @@ from dsdproto.old_paths import current_path
 OFF_BY_ONE = {ast.Lt: "<=", ast.LtE: "<", ast.Gt: ">=", ast.GtE: ">"}
 """The off-by-one replacement for each comparison operator."""
 CLAUSE = re.compile(r"\"([A-Z][A-Z0-9]*(?:-[A-Z][A-Z0-9]*)?-\d+)\"")
-MAX_LINES = 12
+MAX_LINES = 12  # Limit on the lines of context that make a patch's text unique.
 
 
 @dataclass(frozen=True)
@@ -65,32 +65,32 @@ class _Finder:
         self.lines = source.splitlines(keepends=True)
 
     def all(self) -> Iterator[MutationSite | None]:
-        yield from self._within(ast.parse(self.source), "")
+        yield from self._walk(ast.parse(self.source), "")
 
-    def _within(self, node: ast.AST, function: str) -> Iterator[MutationSite | None]:
+    def _walk(self, node: ast.AST, function: str) -> Iterator[MutationSite | None]:
         for child in ast.iter_child_nodes(node):
             inner = function
             if isinstance(child, ast.FunctionDef | ast.ClassDef):
                 inner = f"{function}.{child.name}".lstrip(".")
-            yield from self._here(child, inner)
-            yield from self._within(child, inner)
+            yield from self._sites_at(child, inner)
+            yield from self._walk(child, inner)
 
-    def _here(self, node: ast.AST, function: str) -> Iterator[MutationSite | None]:
+    def _sites_at(self, node: ast.AST, function: str) -> Iterator[MutationSite | None]:
         if isinstance(node, ast.If) and any(isinstance(inner, ast.Raise) for inner in node.body):
-            yield self._place("check", function, node.test, "False", node)
+            yield self._make_site("check", function, node.test, "False", node)
         elif isinstance(node, ast.Compare) and type(node.ops[0]) in OFF_BY_ONE and len(node.ops) == 1:
             left, right = (ast.get_source_segment(self.source, side) for side in (node.left, node.comparators[0]))
-            yield self._place("bound", function, node, f"{left} {OFF_BY_ONE[type(node.ops[0])]} {right}", node)
+            yield self._make_site("bound", function, node, f"{left} {OFF_BY_ONE[type(node.ops[0])]} {right}", node)
         elif isinstance(node, ast.Assign | ast.AugAssign) and function:
             targets = node.targets if isinstance(node, ast.Assign) else [node.target]
             if all(isinstance(target, ast.Attribute) for target in targets) and "__init__" not in function:
-                yield self._place("field", function, node, "pass", node)
+                yield self._make_site("field", function, node, "pass", node)
         elif isinstance(node, ast.Assign | ast.AnnAssign) and isinstance(node.value, ast.Constant):
             value = node.value.value
             if type(value) in (int, float) and value > 1:  # type: ignore[operator]
-                yield self._place("number", function, node.value, repr(value * 8), node)  # type: ignore[operator]
+                yield self._make_site("number", function, node.value, repr(value * 8), node)  # type: ignore[operator]
 
-    def _place(self, kind: str, function: str, node: ast.AST, new: str, around: ast.AST) -> MutationSite | None:
+    def _make_site(self, kind: str, function: str, node: ast.AST, new: str, around: ast.AST) -> MutationSite | None:
         """Return the site, or None if the preceding lines do not make its text unique."""
         first, last = node.lineno - 1, node.end_lineno - 1  # type: ignore[attr-defined]
         head = self.lines[first].encode()[: node.col_offset].decode()  # type: ignore[attr-defined]

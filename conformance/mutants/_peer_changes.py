@@ -1,5 +1,5 @@
 """Mutants (nodes with one injected bug) for peers that dial, join late, leave or fail. An entry lists role, name, bug,
-violated clause, the case that must detect it (`killer`), and a patch: module, old text, new text."""
+violated clause, the case that must detect it, and a patch: module, old text, new text."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
@@ -22,16 +22,16 @@ VERIFIER = "dsdproto.roles.verifier.machine"
 VOTER = "dsdproto.roles.voter"
 
 
-def _dialer(name: str, breaks: str, clause: str, killers: tuple[str, ...], *patches: Patch) -> Mutant:
+def _dialer(name: str, bug: str, clause: str, case_ids: tuple[str, ...], *patches: Patch) -> Mutant:
     """Return a verifier mutant that misbehaves on the connections that it dials."""
-    return Mutant(name, breaks, clause, "verifier", tuple(f"verifier-link/{each}" for each in killers), patches)
+    return Mutant(name, bug, clause, "verifier", tuple(f"verifier-link/{each}" for each in case_ids), patches)
 
 
 def _mutant(
-    role: str, name: str, breaks: str, clause: str, killer: str, module: str, old: str | Unchecked, new: str = ""
+    role: str, name: str, bug: str, clause: str, case_id: str, module: str, old: str | Unchecked, new: str = ""
 ) -> Mutant:
-    voter = ("voter",) if killer.startswith("leader/quorum") else ("leader",) if role == "voter" else ()
-    return Mutant(f"{role}-{name}", breaks, clause, role, (killer,), (Patch(module, old, new),), voter)
+    other_roles = ("voter",) if case_id.startswith("leader/quorum") else ("leader",) if role == "voter" else ()
+    return Mutant(f"{role}-{name}", bug, clause, role, (case_id,), (Patch(module, old, new),), other_roles)
 
 
 MUTANTS = (

@@ -1,4 +1,7 @@
-"""Mutants for longer cache retention."""
+"""Mutants (nodes with one injected bug) for longer cache retention.
+
+An entry lists name, bug, violated clause, the case that must detect it, and a patch: module, old text, new text.
+"""
 
 from __future__ import annotations
 
@@ -7,19 +10,19 @@ from conformance.mutants.kinds import Mutant
 from conformance.mutants.patching import Patch
 
 OPENING = "dsdproto.roles.leader.opening"
-CONSENT = "leader/retention-consent"
+CONSENT_CASE = "leader/retention-consent"
 
 MUTANTS: tuple[Mutant, ...] = (
     leader(
-        "retention-unrequested", "asks for longer retention although the client did not", "RT-1", CONSENT,
+        "retention-unrequested", "asks for longer retention although the client did not", "RT-1", CONSENT_CASE,
         Patch(OPENING, "message.retention_s", "(message.retention_s or 3600)"),
     ),
     leader(
-        "retention-extended", "asks for longer retention than the client did", "RT-1", CONSENT,
+        "retention-extended", "asks for longer retention than the client did", "RT-1", CONSENT_CASE,
         Patch(OPENING, "message.retention_s", "(message.retention_s and 86400)"),
     ),
     leader(
-        "retention-without-domain", "asks to retain a prefix that must not be cached", "RT-1", CONSENT,
+        "retention-without-domain", "asks to retain a prefix that must not be cached", "RT-1", CONSENT_CASE,
         Patch(OPENING, "message.retention_s if session.domain else None", "message.retention_s"),
     ),
     leader(

@@ -1,5 +1,5 @@
 """Mutants (nodes with one injected bug) for the verify plane, between leader and verifier. An entry lists name, bug,
-violated clause, the case that must detect it (`killer`), and a patch: module, old text, new text."""
+violated clause, the case that must detect it, and a patch: module, old text, new text."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
@@ -8,7 +8,7 @@ from conformance.mutants.kinds import Mutant
 from conformance.mutants.patching import Patch, Unchecked
 
 CHECKS, REQUESTS, RESULTS = (f"dsdproto.roles.verifier.{name}" for name in ("checks", "requests", "results"))
-VERIFIER, LEAVING, ITEM = (f"dsdproto.roles.verifier.{name}" for name in ("machine", "leaving", "session"))
+VERIFIER, LEAVING, VERIFIER_SESSION = (f"dsdproto.roles.verifier.{name}" for name in ("machine", "leaving", "session"))
 PREFIX_REUSE, CACHE, TASK_SELECTION = (
     f"dsdproto.roles.verifier.{name}" for name in ("_prefix_reuse", "cache", "_task_selection")
 )
@@ -17,30 +17,31 @@ SELECTION, DOMAINS = "dsdproto.roles.leader._worker_selection", "dsdproto.roles.
 VERDICT, SESSION, WALK = "dsdproto.roles.verdict_check", "dsdproto.session", "dsdproto.sampling.walk"
 CHANNELS, EXECUTORS = "dsdproto.channels", "reference_nodes.runtime._verify_executor"
 
+# Source fragments that the mutants replace.
 BASE = "(verify.position, verify.base) != (session.chain.position, session.chain.short)"
 DEPTH = "tree_depth(verify.tokens, verify.parents)"
 LIMIT = "limit=min(left, max_context - position)"
 FINISH = "if (None if finish is None else int(finish)) != verdict.finish:"
-SAME_END = "if spec.plane != plane.name or speaker not in spec.senders or"
+SENDER_CHECK = "if spec.plane != plane.name or speaker not in spec.senders or"
 ON_ERROR = "            case Error():\n                leaving.drop(self, key)\n"
-LOST = "                workers.verifier_lost(self, session, text, now, None if error is None else error.reply)\n"
+ON_VERIFIER_LOST = "                workers.verifier_lost(self, session, text, now, None if error is None else error.reply)\n"
 UNPACK_LOGPROBS = "    unpack_logprobs(verdict.logprobs"
 
 
 def broken(
-    name: str, breaks: str, clause: str, killer: str, module: str, old: str | Unchecked, new: str = "", *more: Patch
+    name: str, bug: str, clause: str, case_id: str, module: str, old: str | Unchecked, new: str = "", *more: Patch
 ) -> Mutant:
-    """Return a verifier or leader mutant, depending on the family of its ``killer`` case."""
-    role = killer.partition("/")[0]
-    return Mutant(f"{role}-{name}", breaks, clause, role, (killer,), (Patch(module, old, new), *more))
+    """Return a verifier or leader mutant, depending on the family of its ``case_id`` case."""
+    role = case_id.partition("/")[0]
+    return Mutant(f"{role}-{name}", bug, clause, role, (case_id,), (Patch(module, old, new), *more))
 
 
-def _keeps_the_first(bound: str) -> str:
+def _first_verifier_limit(bound: str) -> str:
     """Return an expression that keeps ``bound`` at the value of the session's first verifier."""
     return f"_FIRST.setdefault(session.id, {bound})"
 
 
-FIRST = Patch(ROUNDS, "HELP_GAIN = 0.1\n", "HELP_GAIN = 0.1\n_FIRST = {}\n")
+DEFINE_FIRST_LIMITS = Patch(ROUNDS, "HELP_GAIN = 0.1\n", "HELP_GAIN = 0.1\n_FIRST = {}\n")
 SLOW_MODEL = (
     Patch(EXECUTORS, "self.inline = inline\n        self.grammars", "self.inline = False\n        self.grammars"),
     Patch(
@@ -58,7 +59,7 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("hangs-up-on-assigned", "ends the connection for an ASSIGNED of its leader", "V-1", "verifier/leader-says-assigned", CHANNELS, "text, scope=Scope.SESSION,", "text,"),
     broken("ignores-a-verify", "ignores a VERIFY of its verifier", "V-1", "leader/verifier-verifies", "dsdproto.connection",
            "            self._judge(frame.channel, message, sender_is_me=False)\n", "            if kind is m.Verify:\n                return\n            self._judge(frame.channel, message, sender_is_me=False)\n"),
-    broken("takes-a-release", "lets its verifier close the channel with RELEASE", "V-1", "leader/verifier-releases", CHANNELS, SAME_END, "if spec.plane != plane.name or"),
+    broken("takes-a-release", "lets its verifier close the channel with RELEASE", "V-1", "leader/verifier-releases", CHANNELS, SENDER_CHECK, "if spec.plane != plane.name or"),
     broken("ignores-an-early-verdict", "ignores a VERDICT before ASSIGNED", "V-1", "leader/verdict-before-assigned", CHANNELS, Unchecked("CH-7"), "",
            Patch(LEADER, "            case Followed():\n", "            case Followed() | Verdict():\n")),
     broken("ignores-a-verdict-twice", "ignores a VERDICT that it has had already", "V-1", "leader/verdict-unasked", LEADER,
@@ -115,10 +116,10 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("gives-up-on-a-prefix", "ends the session when a verifier does not know its prefix", "V-4", "leader/prefix-unknown", LEADER, "Error(code=ErrorCode.GRAMMAR_INVALID)", "Error(code=ErrorCode.GRAMMAR_INVALID | ErrorCode.PREFIX_UNKNOWN)"),
     broken("never-there-again", "does not assign the session to the only verifier after PREFIX_UNKNOWN", "V-4", "leader/prefix-unknown-alone", "dsdproto.roles.leader._followers", Unchecked(within="failed", about="PREFIX_UNKNOWN")),
     # V-5.1
-    broken("first-max-nodes", "keeps max_nodes of the first verifier at a later one", "V-5", "leader/bounds-of-a-later-verifier", ROUNDS, "best_subtree(seat.max_nodes,", f"best_subtree({_keeps_the_first('seat.max_nodes')},", FIRST),
+    broken("first-max-nodes", "keeps max_nodes of the first verifier at a later one", "V-5", "leader/bounds-of-a-later-verifier", ROUNDS, "best_subtree(seat.max_nodes,", f"best_subtree({_first_verifier_limit('seat.max_nodes')},", DEFINE_FIRST_LIMITS),
     broken("nodes-where-none-are", "treats max_nodes 0 as unlimited", "V-5", "leader/max-nodes", ROUNDS, "best_subtree(seat.max_nodes,", "best_subtree(seat.max_nodes or 255,"),
     broken("asks-beyond-the-context", "asks about paths that reach beyond max_context", "V-5", "leader/bounds-of-the-verifier", ROUNDS, "seat.max_context) - position", "1 << 30) - position"),
-    broken("first-max-context", "keeps max_context of the first verifier at a later one", "V-5", "leader/bounds-of-a-later-verifier", ROUNDS, "seat.max_context) - position", f"{_keeps_the_first('seat.max_context')}) - position", FIRST),
+    broken("first-max-context", "keeps max_context of the first verifier at a later one", "V-5", "leader/bounds-of-a-later-verifier", ROUNDS, "seat.max_context) - position", f"{_first_verifier_limit('seat.max_context')}) - position", DEFINE_FIRST_LIMITS),
     broken("asks-a-token-twice", "asks twice about a token that two drafters proposed", "V-5", "leader/bounds-of-the-verifier", ROUNDS,
            "    seat.round += 1\n", "    seat.round += 1\n    if 0 < len(subtree.nodes) < seat.max_nodes and len(session.trie.node(subtree.nodes[0]).sources) > 1:\n"
            "        subtree = Subtree(subtree.position, subtree.digest, *((*part, part[0]) for part in (subtree.tokens, subtree.parents, subtree.nodes)))\n"),
@@ -133,7 +134,7 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("size-for-depth", "checks the size of a tree against max_context, not its depth", "V-5", "verifier/trees-at-the-context", CHECKS, DEPTH, "len(verify.tokens)"),
     broken("spares-the-last-position", "refuses a path that ends at max_context", "V-5", "verifier/trees-at-the-context", CHECKS, "depth > max_context", "depth >= max_context"),
     # V-5.3
-    broken("first-features", "sends trees to a later verifier without TREES, as the first one had them", "V-5", "leader/bounds-of-a-later-verifier", ROUNDS, "if not trees:", f"if not {_keeps_the_first('trees')}:", FIRST,
+    broken("first-features", "sends trees to a later verifier without TREES, as the first one had them", "V-5", "leader/bounds-of-a-later-verifier", ROUNDS, "if not trees:", f"if not {_first_verifier_limit('trees')}:", DEFINE_FIRST_LIMITS,
            Patch("dsdproto.connection", "if read(message) is not None:", "if read(message) is not None and kind is not m.Verify:")),
     broken("parents-of-a-chain", "sends `parents` with its chains to a verifier without TREES", "V-5", "leader/chains-for-the-old", ROUNDS, "parents_field(subtree.parents)", "bytes(subtree.parents) or None",
            Patch("dsdproto.connection", "if read(message) is not None:", "if read(message) is not None and kind is not m.Verify:")),
@@ -141,10 +142,10 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("noise-from-the-assign", "draws the noise of a session that it took over as if nothing were committed", "V-10", "verifier/ends-every-way", "dsdproto.roles._tree_verification",
            "sampler, len(item.prefix),", "sampler, len(item.prefix) - _LATE.setdefault(item.session, len(item.prefix) - item.prompt),", Patch("dsdproto.roles._tree_verification", "def judged(", "_LATE = {}\ndef judged(")),
     broken("walks-without-top-k", "ignores top_k of the session", "V-10", "verifier/one-prompt-twice", "reference_nodes.runtime._execution", "sampling.temperature, sampling.top_k,", "sampling.temperature, 0,"),
-    broken("walks-a-chain", "walks a tree as if it were a chain", "V-10", "verifier/tree", ITEM, "parents_of(request.tokens, request.parents)", "parents_of(request.tokens, None)"),
+    broken("walks-a-chain", "walks a tree as if it were a chain", "V-10", "verifier/tree", VERIFIER_SESSION, "parents_of(request.tokens, request.parents)", "parents_of(request.tokens, None)"),
     # V-10.2
-    broken("length-from-the-base", "lets each walk have max_tokens tokens", "V-10", "verifier/ends-every-way", ITEM, LIMIT, "limit=min(contract.max_tokens, max_context - position)"),
-    broken("walks-past-the-context", "adds a token of its own after max_context", "V-10", "verifier/context-full", ITEM, LIMIT, "limit=left"),
+    broken("length-from-the-base", "lets each walk have max_tokens tokens", "V-10", "verifier/ends-every-way", VERIFIER_SESSION, LIMIT, "limit=min(contract.max_tokens, max_context - position)"),
+    broken("walks-past-the-context", "adds a token of its own after max_context", "V-10", "verifier/context-full", VERIFIER_SESSION, LIMIT, "limit=left"),
     # V-10.3
     broken("names-the-depth", "reports how many nodes it accepted, not which", "V-10", "verifier/tree", RESULTS, "accepted=walk.accepted,", "accepted=depth,"),
     broken("last-node-as-its-own", "reports the drafted last token of a stream as its own", "V-10", "verifier/chain-to-the-end", WALK, "if child is not None:", "if child is not None and len(committed) < limit:"),
@@ -170,8 +171,8 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("trusts-a-later-verifier", "checks the digests of a session's first verifier alone", "V-6", "leader/verdict-of-a-later-verifier", VERDICT, "if short != verdict.digest:", "if short != verdict.digest and chain.position - len(contract.prompt) < number:"),
     broken("uses-before-it-checks", "extends its prefix before it compares the digest", "V-6", "leader/verdict-first-token", VERDICT, "    if short != verdict.digest:\n", "    if short != verdict.digest:\n        chain.extend(tokens)\n"),
     # V-6.3
-    broken("ends-with-a-liar", "ends the session with the verifier that lied", "V-6", "leader/verdict-digest", LEADER, LOST, f"                if error is not None:\n                    return self._stuck(session, text, now)\n{LOST}"),
-    broken("waits-for-a-liar", "refuses a verdict, and continues waiting for that verifier", "V-6", "leader/verdict-digest", LEADER, LOST, f"                if error is not None:\n                    return\n{LOST}"),
+    broken("ends-with-a-liar", "ends the session with the verifier that lied", "V-6", "leader/verdict-digest", LEADER, ON_VERIFIER_LOST, f"                if error is not None:\n                    return self._stuck(session, text, now)\n{ON_VERIFIER_LOST}"),
+    broken("waits-for-a-liar", "refuses a verdict, and continues waiting for that verifier", "V-6", "leader/verdict-digest", LEADER, ON_VERIFIER_LOST, f"                if error is not None:\n                    return\n{ON_VERIFIER_LOST}"),
     # V-7.1
     broken("drops-the-overflow", "forgets the requests that do not fit into a forward pass", "V-7", "verifier/batch-beyond-a-forward", "dsdproto.roles.verifier.jobs",
            "        session.in_job = True\n", "        session.in_job = True\n    if task.batch:\n        verifier.requests.clear()\n", *SLOW_MODEL),
@@ -179,7 +180,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # V-7.2
     broken("reads-one-piece", "stops prefilling a long prefix after its first chunks", "V-7", "verifier/long-prompt-beside-short", TASK_SELECTION, "(session.is_behind(piece) and", "(session.is_behind(piece) and not session.cached and"),
     # V-11.1
-    broken("mixes-one-prompt", "verifies sessions of one prompt with the parameters of the first", "V-11", "verifier/one-prompt-twice", ITEM, "sampling=contract.sampling,", "sampling=_FIRST.setdefault(contract.prompt, contract.sampling),", Patch(ITEM, "RETURN_GAIN = ", "_FIRST = {}\nRETURN_GAIN = ")),
+    broken("mixes-one-prompt", "verifies sessions of one prompt with the parameters of the first", "V-11", "verifier/one-prompt-twice", VERIFIER_SESSION, "sampling=contract.sampling,", "sampling=_FIRST.setdefault(contract.prompt, contract.sampling),", Patch(VERIFIER_SESSION, "RETURN_GAIN = ", "_FIRST = {}\nRETURN_GAIN = ")),
     broken("mixes-one-id", "treats sessions with the same id as one session", "V-11", "verifier/one-id-twice", REQUESTS, "    verifier.sessions[key] = session\n", "    verifier.sessions[key] = _BY_ID.setdefault(assign.session, session)\n", Patch(REQUESTS, "def take_assign(", "_BY_ID = {}\ndef take_assign(")),
     broken("mixes-a-batch", "gives the sessions of a batch each other's rows", "V-11", "verifier/batch-beyond-a-forward", EXECUTORS, "zip(work.score, scored)", "zip(work.score, scored[::-1])", *SLOW_MODEL),
     broken("sees-other-branches", "lets a node see the one before it, though that is on another branch", "V-11", "verifier/tree", "dsdpmodels.tm1", "advance(contexts[parent], int(token))", "advance(contexts[-1], int(token))"),

@@ -34,11 +34,12 @@ def parameters(given: Input) -> dict[str, Any]:
 
 
 def adjust(given: Input) -> dict[str, Any]:
+    """Return the logits after bias and penalties."""
     ids, text = [token for token, _ in given["row"]], [*given["prompt"], *given["stream"]]
     row = np.full(max([*ids, *text, *given["parameters"].get("bias_tokens", [])]) + 1, -np.inf, np.float32)
     row[ids] = [float_of(bits) for _, bits in given["row"]]
-    done = penalised(row, text, len(given["prompt"]), from_json(Parameters, given["parameters"]))
-    return {"row": row_json(done[ids], ids)}
+    adjusted = penalised(row, text, len(given["prompt"]), from_json(Parameters, given["parameters"]))
+    return {"row": row_json(adjusted[ids], ids)}
 
 
 def choose_min_p(given: Input) -> dict[str, Any]:
@@ -48,7 +49,7 @@ def choose_min_p(given: Input) -> dict[str, Any]:
     return {"token": choice.token, "margin": choice.margin}
 
 
-def _open(table: bytes, size: int, stops: list[int] | tuple[int, ...]) -> GrammarMatcher:
+def _open_matcher(table: bytes, size: int, stops: list[int] | tuple[int, ...]) -> GrammarMatcher:
     try:
         return TableEngine(size).open(0, table, stops)
     except GrammarError as error:
@@ -56,18 +57,20 @@ def _open(table: bytes, size: int, stops: list[int] | tuple[int, ...]) -> Gramma
 
 
 def legal(given: Input) -> dict[str, Any]:
-    matcher = _open(bytes.fromhex(given["table"]), given["vocabulary_size"], given["stop_tokens"])
+    """Return the tokens that the grammar allows after the given stream."""
+    matcher = _open_matcher(bytes.fromhex(given["table"]), given["vocabulary_size"], given["stop_tokens"])
     return {"tokens": np.flatnonzero(matcher.allowed(given["stream"])).tolist()}
 
 
 def stream(given: Input) -> dict[str, Any]:
+    """Return the tokens that the deterministic test model generates under the contract's parameters."""
     contract = from_json(Contract, given["contract"])
     requested, model, settings = (
         parameters_of(contract) or Parameters(),
         TestModel.parse(contract.model),
         contract.sampling,
     )
-    matcher = None if requested.grammar is None else _open(requested.grammar, model.vocabulary, contract.stop_tokens)
+    matcher = None if requested.grammar is None else _open_matcher(requested.grammar, model.vocabulary, contract.stop_tokens)
     adjuster = Adjuster(requested, len(contract.prompt), model.vocabulary, matcher)
     sampling = SamplingParameters(settings.temperature, settings.top_k, settings.top_p, requested.min_p or 0)
     sampler, text = CoupledSampler(sampling, settings.seed), list(contract.prompt)

@@ -8,7 +8,7 @@ from typing import Any
 from conformance.examples.python.answers import from_json
 from dsdproto.registry import STATE_BLOCK
 from dsdproto.state._receiver import FetchState
-from dsdproto.state.names import Form, block_names
+from dsdproto.state.names import Form as StateFormat, block_names
 from dsdproto.testmodel import CONTEXT_START, advance, state_row
 from dsdproto.wire.messages import Held, Part
 
@@ -17,8 +17,8 @@ Input = dict[str, Any]
 
 def state_names(given: Input) -> dict[str, Any]:
     """Return the hash-chained names of the KV cache blocks for a token sequence (clause ST-14)."""
-    form = Form(bytes.fromhex(given["profile"]), given["layout"], 0)
-    return {"names": [name.hex() for name in block_names(form, bytes.fromhex(given["scope"]), given["tokens"])]}
+    state_format = StateFormat(bytes.fromhex(given["profile"]), given["layout"], 0)
+    return {"names": [name.hex() for name in block_names(state_format, bytes.fromhex(given["scope"]), given["tokens"])]}
 
 
 def tm1_state(given: Input) -> dict[str, Any]:

@@ -8,10 +8,10 @@ from typing import Any
 
 import trio
 
-from conformance.live import hands
-from conformance.live.cases_channels import MISUSED, ORPHANS, UNEXPECTED, _open_channel, opener, opening
+from conformance.live import hands as mocks
+from conformance.live.cases_channels import MISUSED, ORPHANS as SESSION_MESSAGES, UNEXPECTED, _open_channel, opener as connect_opener, opening as opening_message
 from conformance.live.cases_client import content as expect_accepted
-from conformance.live.cases_leader import pace
+from conformance.live.cases_leader import pace as delayed_by
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
 from conformance.live.every_role import link_case
@@ -20,7 +20,7 @@ from conformance.live.peer import Peer
 from conformance.live.serving import serve
 from conformance.live.sessions import of_contract
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from dsdproto.registry import ErrorCode, Feature, Finish, Role
 from dsdproto.wire.codec import encode_message, encode_payload, type_of
 from dsdproto.wire.messages import (
@@ -57,7 +57,7 @@ leader_case = partial(link_case, roles=(Role.LEADER,))
 client_case = partial(link_case, roles=(Role.CLIENT,))
 
 
-def _closing(t: LiveTestee) -> Release | Detach:
+def _closing_message(t: LiveHarness) -> Release | Detach:
     return Release() if t.role is Role.VERIFIER else Detach(reason=0)
 
 
@@ -79,15 +79,15 @@ async def _expect_no_response(peer: Peer, channel: int, clause: str) -> None:
     "Messages, even ERROR, are dropped on a skipped channel number and on a channel closed in any way",
     *("CH-2", "CH-3", "CH-4", "CH-7", "CH-8", "E-3", "E-5", "E-6"),
 )
-async def closed_ones(t: LiveTestee) -> None:
-    peer = await opener(t)  # A mock peer whose role may open channels at the node.
+async def closed_channels_drop_messages(t: LiveHarness) -> None:
+    peer = await connect_opener(t)  # A mock peer whose role may open channels at the node.
     closed = [peer.channel()]
     # The channel determines the scope of an ERROR, even if its code is below 0x0100.
-    for closing in (_closing(t), FAILED, Error(code=0x00FE, clause="E-7", text="an unknown code")):
+    for closing in (_closing_message(t), FAILED, Error(code=0x00FE, clause="E-7", text="an unknown code")):
         closed.append(await _open_channel(t, peer))
         await peer.send(closing, closed[-1])
     for channel in closed:
-        for message in (*ORPHANS[t.role], FAILED):  # ORPHANS: messages that are valid only on an open channel.
+        for message in (*SESSION_MESSAGES[t.role], FAILED):  # These are valid only on an open channel.
             await peer.frame(type_of(message), channel, encode_payload(message), "on a closed channel")
     await _expect_no_response(peer, closed[0], "CH-4")
     for channel in closed:
@@ -95,11 +95,11 @@ async def closed_ones(t: LiveTestee) -> None:
 
 
 @link_case("channel-used-up", "The number of a closed or refused channel cannot be reused", "CH-2")
-async def used_up(t: LiveTestee) -> None:
-    message = (await opening(t))[1]
-    peer = await opener(t)
+async def number_not_reusable(t: LiveHarness) -> None:
+    message = (await opening_message(t))[1]
+    peer = await connect_opener(t)
     channel = await _open_channel(t, peer)
-    await peer.send(_closing(t), channel)
+    await peer.send(_closing_message(t), channel)
     used = [(peer, channel)]
     for role, code in ((Role.DRAFTER, ErrorCode.ROLE_UNSUPPORTED), (Role.LEADER, INVALID)):
         peer = await t.connect(role)
@@ -107,6 +107,7 @@ async def used_up(t: LiveTestee) -> None:
         await peer.refused(3, "R-1" if code is INVALID else "C-9", code)
         used.append((peer, 3))
     for peer, channel in used:
+        # Deliberately invalid, so exempt from the suite's own checks.
         await peer.send(message, channel, "the same number once more", wild=True)
         await peer.refused(0, "CH-2", MISUSED)
 
@@ -115,9 +116,9 @@ async def used_up(t: LiveTestee) -> None:
     "channel-next-never-opened", "A message just above the highest opened channel ends the connection", "CH-4", "E-2",
     since="draft-2",
 )  # fmt: skip
-async def next_never_opened(t: LiveTestee) -> None:
-    for message in (ORPHANS[t.role][0], _closing(t), FAILED):
-        peer = await opener(t)
+async def next_never_opened(t: LiveHarness) -> None:
+    for message in (SESSION_MESSAGES[t.role][0], _closing_message(t), FAILED):
+        peer = await connect_opener(t)
         await peer.send(message, await _open_channel(t, peer) + 2, "never opened", wild=True)
         await peer.refused(0, "CH-4", UNEXPECTED)
 
@@ -125,13 +126,13 @@ async def next_never_opened(t: LiveTestee) -> None:
 @link_case(
     "channel-wrong-plane", "Session messages on channel 0 are refused, as are connection messages elsewhere", "CH-3"
 )
-async def wrong_plane(t: LiveTestee) -> None:
-    for message in ORPHANS[t.role]:
-        peer = await opener(t)
+async def wrong_plane(t: LiveHarness) -> None:
+    for message in SESSION_MESSAGES[t.role]:
+        peer = await connect_opener(t)
         await peer.send(message, 0, "on channel 0", wild=True)
         await peer.refused(0, "CH-3", UNEXPECTED)
     for message in (Ping(sequence=1), StatusRequest(), Goodbye(reason=0)):
-        peer = await opener(t)
+        peer = await connect_opener(t)
         channel = await _open_channel(t, peer)
         await peer.send(message, channel, "on the channel of a session", wild=True)
         await peer.send(Ping(sequence=2))
@@ -142,10 +143,10 @@ async def wrong_plane(t: LiveTestee) -> None:
 
 
 @link_case("channel-of-an-error", "PREFIX_UNKNOWN ends the session, MESSAGE_UNKNOWN the connection", "E-2")
-async def channel_of_an_error(t: LiveTestee) -> None:
-    peer = await opener(t)
+async def channel_of_an_error(t: LiveHarness) -> None:
+    peer = await connect_opener(t)
     channel = await _open_channel(t, peer)
-    await peer.send(ORPHANS[t.role][0], channel, "names another prefix")
+    await peer.send(SESSION_MESSAGES[t.role][0], channel, "names another prefix")
     await peer.refused(channel, "V-4", ErrorCode.PREFIX_UNKNOWN)
     await peer.frame(UNKNOWN_EVEN_TYPE, await _open_channel(t, peer), b"\xa0", "an unknown even type")
     await peer.refused(0, "E-2", ErrorCode.MESSAGE_UNKNOWN)
@@ -155,16 +156,16 @@ async def channel_of_an_error(t: LiveTestee) -> None:
     "channel-faulty-closing", "An invalid closing message is answered with ERROR", "CH-8",
     roles=(*WORKERS, Role.CLIENT, Role.LEADER), since="draft-2",
 )  # fmt: skip
-async def faulty_closing(t: LiveTestee) -> None:
-    closing: Any = _closing(t)
+async def faulty_closing(t: LiveHarness) -> None:
+    closing: Any = _closing_message(t)
     if t.role is Role.CLIENT:
-        serving = await serve(t)
-        await serving.start()
-        peer, channel, closing = serving.peer, serving.channel, serving.end_of()
+        server = await serve(t)  # A mock leader that has received the client's OPEN.
+        await server.start()
+        peer, channel, closing = server.peer, server.channel, server.end_of()
     elif t.role is Role.LEADER:
         peer, channel, _ = await _wait_for_attach(t)
     else:
-        peer = await opener(t)
+        peer = await connect_opener(t)
         channel = await _open_channel(t, peer)
     await _send_invalid(peer, closing, channel)
     await _refuses(peer, channel, "CH-8", INVALID)
@@ -174,19 +175,19 @@ async def faulty_closing(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- leader
 
 
-async def _wait_for_attach(t: LiveTestee, **hello: Any) -> tuple[Peer, int, Attach]:
+async def _wait_for_attach(t: LiveHarness, **hello: Any) -> tuple[Peer, int, Attach]:
     """Connect a drafter and wait for its ATTACH. The session stays in its first round."""
 
     async def never(*_: object) -> None:
         await trio.sleep_forever()
 
-    await hands.verifier(t, t.own_model(), twist=never)
+    await mocks.verifier(t, t.own_model(), twist=never)
     peer = await t.connect(Role.DRAFTER, models=(t.own_model().drafter().offer(),), **hello)
     await open_stream(t, solo_session(t))
     return peer, *await peer.opening(Attach, "L-1")
 
 
-async def _wait_for_assign(t: LiveTestee, **hello: Any) -> tuple[Peer, int, Peer]:
+async def _wait_for_assign(t: LiveHarness, **hello: Any) -> tuple[Peer, int, Peer]:
     """Connect a verifier and wait for its ASSIGN. Return the verifier, its channel and the client."""
     peer = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),), **hello)
     await peer.alive("H-2")
@@ -207,8 +208,8 @@ async def _refuses(peer: Peer, channel: int, clause: str, code: ErrorCode) -> No
     "A verifier with max_channels 1 gets sessions one at a time; its messages after RELEASE are dropped",
     *("CH-1", "CH-2", "CH-3", "CH-4", "CH-5", "CH-6", "CH-7", "CH-8"),
 )
-async def in_turn(t: LiveTestee) -> None:
-    verifier = await hands.verifier(t, t.own_model(), connect={"max_channels": 1})
+async def one_channel_at_a_time(t: LiveHarness) -> None:
+    verifier = await mocks.verifier(t, t.own_model(), connect={"max_channels": 1})
     for count in (1, 2, 3):
         stream = await run_stream(t, solo_session(t, max_tokens=2))
         await verifier.until(partial(lambda n: len(verifier.released) == n, count), "L-13", "no RELEASE after END")
@@ -221,8 +222,8 @@ async def in_turn(t: LiveTestee) -> None:
 
 
 @leader_case("ends-with-its-channels", "A session ends when its client's link ends in any way", "CH-8", "C-13", "E-6")
-async def ends_with_its_channels(t: LiveTestee) -> None:
-    verifier = await hands.verifier(t, t.own_model(), twist=pace(0.05))
+async def ends_with_its_channels(t: LiveHarness) -> None:
+    verifier = await mocks.verifier(t, t.own_model(), twist=delayed_by(0.05))
     internal = Error(code=int(ErrorCode.INTERNAL), clause="E-7", text="made up by the suite")
     ends: dict[str, Callable[[Peer], Awaitable[None]]] = {
         "hung up": Peer.hang_up,
@@ -239,7 +240,7 @@ async def ends_with_its_channels(t: LiveTestee) -> None:
 
 
 @leader_case("detach-for-an-answer", "DETACH in place of ATTACHED is accepted", "CH-7")
-async def detach_for_an_answer(t: LiveTestee) -> None:
+async def detach_for_an_answer(t: LiveHarness) -> None:
     peer, channel, _ = await _wait_for_attach(t)
     await peer.send(Detach(reason=0), channel)
     await peer.alive("CH-7")
@@ -247,7 +248,7 @@ async def detach_for_an_answer(t: LiveTestee) -> None:
 
 
 @leader_case("verdict-for-an-answer", "VERDICT in place of ASSIGNED is refused", "CH-7")
-async def verdict_for_an_answer(t: LiveTestee) -> None:
+async def verdict_for_an_answer(t: LiveHarness) -> None:
     peer, channel, _ = await _wait_for_assign(t)
     await peer.send(SOME_VERDICT, channel, wild=True)
     await peer.refused(channel, "CH-7", UNEXPECTED)
@@ -257,10 +258,10 @@ async def verdict_for_an_answer(t: LiveTestee) -> None:
     "news-before-the-answer", "PROGRESS before ASSIGNED is accepted; a client without the feature gets no WAIT",
     "CH-7", "C-17", needs=("PROGRESS",), since="draft-2",
 )  # fmt: skip
-async def progress_first(t: LiveTestee) -> None:
+async def progress_first(t: LiveHarness) -> None:
     peer, channel, client = await _wait_for_assign(t, features=WITH_PROGRESS)
     await peer.send(Progress(place=0, computed=1), channel)
-    await peer.send(hands.VerifierHand(t, peer, t.own_model()).assigned(), channel)
+    await peer.send(mocks.VerifierHand(t, peer, t.own_model()).assigned(), channel)
     await peer.expect(Verify, channel, "CH-7")
     await peer.send(Progress(place=0, computed=2), channel)
     await peer.alive("CH-7")
@@ -268,7 +269,7 @@ async def progress_first(t: LiveTestee) -> None:
 
 
 @leader_case("scores-unagreed", "`scores` without the feature SCORES are refused", "C-10")
-async def scores_unagreed(t: LiveTestee) -> None:
+async def scores_not_negotiated(t: LiveHarness) -> None:
     peer, channel, attach = await _wait_for_attach(t, features=(int(Feature.TREES), int(Feature.ORIGINS)))
     session = of_contract(attach.session, attach.contract, t.own_model())
     await peer.send(Attached(model=t.own_model().drafter().name), channel)
@@ -281,32 +282,32 @@ async def scores_unagreed(t: LiveTestee) -> None:
 
 
 @client_case("opens-at-leaders", "A client opens sessions only at leaders, with its own channel parity", "C-9", "CH-1")
-async def opens_at_leaders(t: LiveTestee) -> None:
+async def opens_at_leaders(t: LiveHarness) -> None:
     others = await t.connect(Role.DRAFTER, Role.VERIFIER, Role.VOTER)
     await serve(t)
     await others.alive("C-9")
 
 
 @client_case("end-for-an-answer", "END in place of OPENED is accepted", "CH-7")
-async def end_for_an_answer(t: LiveTestee) -> None:
+async def end_for_an_answer(t: LiveHarness) -> None:
     t.trial.referee.mocks.allow("S-9")  # The suite cannot make the client send CLOSE first.
-    serving = await serve(t)
-    await serving.say(serving.end_of(finish=int(Finish.CLOSED)))
-    await _expect_no_response(serving.peer, serving.channel, "CH-7")
+    server = await serve(t)
+    await server.say(server.end_of(finish=int(Finish.CLOSED)))
+    await _expect_no_response(server.peer, server.channel, "CH-7")
 
 
 @client_case("news-before-the-answer", "WAIT before OPENED is legal", "CH-7", needs=("PROGRESS",), since="draft-2")
-async def wait_first(t: LiveTestee) -> None:
-    serving = await serve(t, features=WITH_PROGRESS)
-    await serving.say(Wait(place=1, computed=0))
-    await serving.start()
-    await serving.send_all()
-    await expect_accepted(serving)
+async def wait_first(t: LiveHarness) -> None:
+    server = await serve(t, features=WITH_PROGRESS)
+    await server.say(Wait(place=1, computed=0))
+    await server.start()
+    await server.send_all()
+    await expect_accepted(server)
 
 
 @client_case("drafters-unagreed", "`drafters` without the feature ORIGINS are refused", "C-10")
-async def drafters_unagreed(t: LiveTestee) -> None:
-    serving = await serve(t, features=(int(Feature.TREES), int(Feature.SCORES)))
-    await serving.start()
-    await serving.say(serving.block_of(drafters=(DrafterEntry(number=1, node_id=bytes(32), model="x"),)), wild=True)
-    await serving.peer.refused(serving.channel, "C-10", INVALID)
+async def origins_not_negotiated(t: LiveHarness) -> None:
+    server = await serve(t, features=(int(Feature.TREES), int(Feature.SCORES)))
+    await server.start()
+    await server.say(server.block_of(drafters=(DrafterEntry(number=1, node_id=bytes(32), model="x"),)), wild=True)
+    await server.peer.refused(server.channel, "C-10", INVALID)

@@ -15,12 +15,12 @@ from conformance.live._cases_leader.verdicts import run_with_verifiers
 from conformance.live._session_helpers import live_case
 from conformance.live.cases_bytes import HANDSHAKE_MAX
 from conformance.live.cases_handshake import refused_hello
-from conformance.live.cases_leader import pace
+from conformance.live.cases_leader import pace as delayed_by
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.every_role import link_case
-from conformance.live.hands import VerifierHand
+from conformance.live.hands import VerifierHand as MockVerifier
 from conformance.live.sessions import Model, NotTestModel, Session
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import assign
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import GREASE_FEATURES, GREASE_KEYS, GREASE_TYPES, PRIVATE_TYPES, ErrorCode, MessageType, Role
@@ -29,7 +29,7 @@ from dsdproto.wire.codec import encode_message, encode_payload
 from dsdproto.wire.frames import encode_frame
 from dsdproto.wire.messages import Ping, Pong, Verdict, Verify
 
-DRAWS = 16
+GREASE_SAMPLES = 16
 """Connections to sample. The chance that all of them draw the same one of four grease keys is one in 10^9."""
 
 
@@ -47,9 +47,9 @@ def _padded(message: object, size: int) -> bytes:
 
 
 @link_case("handshake-frame-longest", "A HELLO of 65536 bytes is accepted", "F-2")
-async def handshake_frame_longest(t: LiveTestee) -> None:
+async def handshake_frame_longest(t: LiveHarness) -> None:
     peer = await t.connect(greet=False)
-    await peer.meet()
+    await peer.meet()  # Receive the node's HELLO.
     await peer.say_hello(_padded(peer.hello, HANDSHAKE_MAX))
     await peer.say_ready()
     await peer.anything(0, "F-2", "READY")
@@ -57,7 +57,7 @@ async def handshake_frame_longest(t: LiveTestee) -> None:
 
 
 @link_case("ready-too-long", "The handshake's payload limit applies until READY is received", "F-2", "F-3")
-async def ready_too_long(t: LiveTestee) -> None:
+async def ready_too_long(t: LiveHarness) -> None:
     peer = await t.connect(greet=False)
     await peer.meet()
     await peer.say_hello()
@@ -66,7 +66,7 @@ async def ready_too_long(t: LiveTestee) -> None:
 
 
 @link_case("limit-of-the-receiver", "The receiver's max_payload applies, not the sender's", "F-2", "F-3")
-async def limit_of_the_receiver(t: LiveTestee) -> None:
+async def limit_of_the_receiver(t: LiveHarness) -> None:
     limit = (await t.hello()).limits.max_payload
     small = await t.connect(max_payload=HANDSHAKE_MAX)
     await small.frame(MessageType.PING, 0, _padded(Ping(sequence=1), min(limit, HANDSHAKE_MAX + 1)))
@@ -79,25 +79,25 @@ async def limit_of_the_receiver(t: LiveTestee) -> None:
 
 
 @live_case("leader/max-payload-of-a-drafter", "An ATTACH too long for a drafter ends no session or link", "F-2", "S-17")
-async def max_payload_of_a_drafter(t: LiveTestee) -> None:
+async def max_payload_of_a_drafter(t: LiveHarness) -> None:
     if (await t.hello()).limits.max_payload < 2 * HANDSHAKE_MAX:
         raise Skipped("the leader accepts no prompt long enough to exceed a drafter's max_payload")
     model = t.own_model()
     offers = (model.drafter().offer(1 << 20),)
     drafter = await t.connect(Role.DRAFTER, models=offers, max_payload=HANDSHAKE_MAX)
     await drafter.alive("H-2")
-    prompt = tuple(t.rng.randrange(4, model.v) for _ in range(HANDSHAKE_MAX // 3))
+    prompt = tuple(t.rng.randrange(4, model.v) for _ in range(HANDSHAKE_MAX // 3))  # `v` is the vocabulary size.
     session = solo_session(t, prompt=prompt, max_tokens=1, max_context=1 << 20)
-    await run_with_verifiers(t, session, [{"twist": pace(0.05), "max_context": 1 << 20}])
+    await run_with_verifiers(t, session, [{"twist": delayed_by(0.05), "max_context": 1 << 20}])
     await drafter.alive("F-2")
 
 
 @live_case("leader/verdict-cut-off", "A VERDICT frame one byte short is not used; the verifier is lost", "F-5", "S-17")
-async def verdict_cut_off(t: LiveTestee) -> None:
+async def verdict_cut_off(t: LiveHarness) -> None:
     async def on_verify(
-        verifier: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict
+        verifier: MockVerifier, channel: int, session: Session, request: Verify, correct: Verdict
     ) -> None:
-        (token,) = session.other(session.tokens)
+        (token,) = session.other(session.tokens)  # `other` picks a token that the target would not choose.
         other = replace(correct, token=token, digest=session.digest_of((*session.tokens, token))[:16])
         payload = encode_payload(other)
         verifier.peer.manual = True  # or a PONG would fill the gap
@@ -112,26 +112,26 @@ async def verdict_cut_off(t: LiveTestee) -> None:
 
 
 @link_case("types-in-a-session", "In a session an unknown odd type is ignored, an even one ends the connection", "R-1")
-async def types_in_a_session(t: LiveTestee) -> None:
+async def types_in_a_session(t: LiveHarness) -> None:
     work = await assign(await t.connect(), await t.session())
     for type_ in (0x4D, PRIVATE_TYPES[1]):
         await work.peer.raw(encode_frame(type_, work.channel, cbor.encode({2: 0})), "an unknown odd type")
-        await work.ask()
+        await work.ask()  # Run one VERIFY round and check its verdict.
     await work.peer.frame(0x4A, work.channel, cbor.encode({}), "an unknown even type")
     await work.peer.refused(0, "R-1", ErrorCode.MESSAGE_UNKNOWN)
 
 
 @link_case("keys-in-a-session", "In VERIFY an unknown odd key is ignored, an even one ends the session", "R-1", "E-2")
-async def keys_in_a_session(t: LiveTestee) -> None:
+async def keys_in_a_session(t: LiveHarness) -> None:
     work = await assign(await t.connect(), await t.session())
     await work.peer.frame(MessageType.VERIFY, work.channel, encode_payload(work.request(), {5: {2: 0}}), "an odd key")
-    await work.judge()
+    await work.judge()  # Wait for the verdict and check it.
     await work.peer.frame(MessageType.VERIFY, work.channel, encode_payload(work.request(), {8: 0}), "an even key")
     await work.peer.refused(work.channel, "R-1", ErrorCode.MESSAGE_INVALID)
 
 
 @link_case("cbor-on-a-closed-channel", "Malformed CBOR is refused even on a closed channel", "B-1", "CH-4")
-async def cbor_on_a_closed_channel(t: LiveTestee) -> None:
+async def cbor_on_a_closed_channel(t: LiveHarness) -> None:
     work = await assign(await t.connect(), await t.session())
     await work.release()
     await work.peer.alive("H-2")
@@ -143,7 +143,7 @@ async def cbor_on_a_closed_channel(t: LiveTestee) -> None:
 
 
 @link_case("private-code-points", "In the private ranges odd code points are ignored and even ones refused", "R-2")
-async def private_code_points(t: LiveTestee) -> None:
+async def private_code_points(t: LiveHarness) -> None:
     peer = await t.connect(features=(1, 0xC001, 0xFFFF), roles=(int(Role.LEADER), 0xC001))
     for type_ in (PRIVATE_TYPES[1], PRIVATE_TYPES[-1]):
         await peer.frame(type_, 0, cbor.encode({}))
@@ -159,14 +159,14 @@ async def private_code_points(t: LiveTestee) -> None:
 
 
 @link_case("grease-drawn-anew", "Grease features, keys and types vary, and the frame is sent unprompted", "R-10")
-async def grease_varies(t: LiveTestee) -> None:
+async def grease_varies(t: LiveHarness) -> None:
     drawn: dict[str, set[int]] = {"feature": set(), "key": set(), "type": set()}
-    for _ in range(DRAWS):
+    for _ in range(GREASE_SAMPLES):
         peer = await t.connect()
         hello = cbor.decode(peer.arrivals[0].frame.payload)
         if not (types := await peer.their_grease()):
             raise Failed("R-10", "the node sends no grease (reserved-type) frame after READY", "one", "none")
-        assert peer.their is not None
+        assert peer.their is not None  # The node's HELLO.
         drawn["feature"].update(set(peer.their.features) & set(GREASE_FEATURES))
         drawn["key"].update(hello.keys() & set(GREASE_KEYS))
         drawn["type"].update(types)
@@ -174,11 +174,11 @@ async def grease_varies(t: LiveTestee) -> None:
         if all(len(values) > 1 for values in drawn.values()):
             return
     same = {what: sorted(values) for what, values in drawn.items() if len(values) < 2}
-    raise Failed("R-10", f"{DRAWS} connections had the same grease, which must vary", "random values", same)
+    raise Failed("R-10", f"{GREASE_SAMPLES} connections had the same grease, which must vary", "random values", same)
 
 
 @link_case("grease-of-every-kind", "No grease feature, key or type has an effect", "R-10", "C-8")
-async def grease_of_every_kind(t: LiveTestee) -> None:
+async def grease_of_every_kind(t: LiveHarness) -> None:
     peer = await t.connect(greet=False, features=(1, 3, 5, *GREASE_FEATURES))
     await peer.meet()
     await peer.say_hello(encode_payload(peer.hello, {key: peer.noise() for key in GREASE_KEYS}))
@@ -189,7 +189,7 @@ async def grease_of_every_kind(t: LiveTestee) -> None:
     t.trial.expect("R-10", "wrong PONG after grease frames", 1, (await peer.expect(Pong, 0, "R-10")).sequence)
 
 
-async def _canonical_names(t: LiveTestee) -> None:
+async def _canonical_names(t: LiveHarness) -> None:
     for offer in (await t.hello()).models:
         try:
             Model.parse(offer.name)

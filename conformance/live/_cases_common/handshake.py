@@ -1,4 +1,4 @@
-"""Edge cases of section 9.1: handshake timeouts, closing a connection, and twins (duplicate links) in either order."""
+"""Edge cases of section 9.1: handshake timeouts, closing a connection, and duplicate links in either order."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from functools import partial
 import trio
 
 from conformance.live._session_helpers import flip_last_bit
-from conformance.live.cases_dialer import PEERS
+from conformance.live.cases_dialer import PEERS as NODE_DIALS
 from conformance.live.cases_handshake import refused_hello
 from conformance.live.every_role import link_case
 from conformance.live.peer import CHUNK, Peer, described
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.reach.pki import Identity
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import ErrorCode, MessageType, Role
@@ -21,13 +21,13 @@ from dsdproto.wire.codec import encode_message
 from dsdproto.wire.frames import encode_frame
 from dsdproto.wire.messages import Error, Goodbye, Ping, Pong, Ready, StatusRequest
 
-OPEN_SECONDS, GRACE_S = 10.0, 3.0
+OPEN_TIMEOUT_S, GRACE_S = 10.0, 3.0
 """The handshake timeout of clause C-5, which the suite's timeout factor does not scale, and the allowed lateness."""
 DRIP_INTERVAL_S = 0.5
 """Seconds between the bytes of a peer that never finishes its message."""
 LONG_RECORD = bytes.fromhex("1603033000")
 """Header of a TLS handshake record of 12288 bytes."""
-BEAT_MS, UNREADY_WAIT_S = 200, 0.35
+HEARTBEAT_MS, UNREADY_WAIT_S = 200, 0.35
 """A heartbeat interval in milliseconds, and a wait in seconds that is long enough for a PING to be due."""
 REDIAL_WAIT_S = 1.5
 """Seconds within which a node that considers its link lost is likely to redial."""
@@ -36,9 +36,9 @@ REDIAL_WAIT_S = 1.5
 # ---------------------------------------------------------------- never open
 
 
-async def _expect_close(t: LiveTestee, stream: trio.SocketStream, drips: bool) -> None:
+async def _expect_close(t: LiveHarness, stream: trio.SocketStream, drips: bool) -> None:
     """Check that the node closes a connection whose TLS handshake never completes. No ERROR can be sent on it."""
-    seconds = OPEN_SECONDS + t.trial.seconds(GRACE_S)
+    seconds = OPEN_TIMEOUT_S + t.trial.seconds(GRACE_S)
     async with stream:
         with trio.move_on_after(seconds) as waiting, suppress(trio.BrokenResourceError):
             await stream.send_all(LONG_RECORD if drips else b"")
@@ -54,15 +54,15 @@ async def _expect_close(t: LiveTestee, stream: trio.SocketStream, drips: bool) -
         raise Failed("C-5", f"a connection {what} stays open", "closed after 10 s", got, timed=True)
 
 
-async def _times_out(peer: Peer) -> None:
-    within = GRACE_S + OPEN_SECONDS / peer.trial.seconds(1.0)  # Only the grace period is scaled.
+async def _expect_timeout(peer: Peer) -> None:
+    within = GRACE_S + OPEN_TIMEOUT_S / peer.trial.seconds(1.0)  # Only the grace period is scaled.
     await peer.refused(0, "C-5", ErrorCode.HANDSHAKE_TIMEOUT, within=within)
 
 
 async def _drip(peer: Peer) -> None:
     for byte in encode_frame(int(MessageType.HELLO), 0, peer.greased(peer.hello)):
         await trio.sleep(DRIP_INTERVAL_S)
-        if peer.judge.left:
+        if peer.judge.left:  # The node has sent GOODBYE or a fatal ERROR.
             return
         await peer.raw(bytes((byte,)), "one byte of HELLO")
 
@@ -71,14 +71,14 @@ async def _drip(peer: Peer) -> None:
     "never-open",
     "A connection is closed after 10 s if the peer is silent before or after TLS, omits READY or trickles bytes",
     "C-5",
-    waits=OPEN_SECONDS,
+    waits=OPEN_TIMEOUT_S,
 )
-async def never_open(t: LiveTestee) -> None:
+async def never_open(t: LiveHarness) -> None:
     silent, unready, slow = [await t.connect(greet=False, name=name) for name in ("silent", "unready", "slow")]
     async with trio.open_nursery() as nursery:
         for peer in (silent, unready, slow):
-            await peer.meet()
-            nursery.start_soon(_times_out, peer)
+            await peer.meet()  # Receive the node's HELLO.
+            nursery.start_soon(_expect_timeout, peer)
         await unready.say_hello()
         t.nursery.start_soon(_drip, slow)
         for drips in (False, True):
@@ -86,21 +86,21 @@ async def never_open(t: LiveTestee) -> None:
 
 
 @link_case(
-    "dials-and-gets-no-tls", "A dialer times out a stalled TLS handshake", "C-5", needs=PEERS, waits=OPEN_SECONDS
+    "dials-and-gets-no-tls", "A dialer times out a stalled TLS handshake", "C-5", needs=NODE_DIALS, waits=OPEN_TIMEOUT_S
 )
-async def dials_and_gets_no_tls(t: LiveTestee) -> None:
-    await _expect_close(t, await t.knock(), drips=True)
+async def dials_and_gets_no_tls(t: LiveHarness) -> None:
+    await _expect_close(t, await t.knock(), drips=True)  # Accepts the TCP connection that the node dials.
 
 
-@link_case("dials-and-gets-no-ready", "A dialer times out if no READY arrives", "C-5", needs=PEERS, waits=OPEN_SECONDS)
-async def dials_and_gets_no_ready(t: LiveTestee) -> None:
-    await _times_out(await _all_but_ready(t, dials=True))
+@link_case("dials-and-gets-no-ready", "A dialer times out if no READY arrives", "C-5", needs=NODE_DIALS, waits=OPEN_TIMEOUT_S)
+async def dials_and_gets_no_ready(t: LiveHarness) -> None:
+    await _expect_timeout(await _all_but_ready(t, dials=True))
 
 
 # ---------------------------------------------------------------- before READY
 
 
-async def _all_but_ready(t: LiveTestee, dials: bool, heartbeat_ms: int = 600_000) -> Peer:
+async def _all_but_ready(t: LiveHarness, dials: bool, heartbeat_ms: int = 600_000) -> Peer:
     """Complete the handshake except for the suite's READY. If ``dials``, the node under test is the dialer."""
     peer = await (t.accept if dials else t.connect)(greet=False, heartbeat_ms=heartbeat_ms)
     if dials:
@@ -113,8 +113,8 @@ async def _all_but_ready(t: LiveTestee, dials: bool, heartbeat_ms: int = 600_000
     return peer
 
 
-async def _waits_for_ready(t: LiveTestee, dials: bool) -> None:
-    peer = await _all_but_ready(t, dials, BEAT_MS)
+async def _waits_for_ready(t: LiveHarness, dials: bool) -> None:
+    peer = await _all_but_ready(t, dials, HEARTBEAT_MS)
     num_handshake_frames = 2 if dials else 1
     await trio.sleep(UNREADY_WAIT_S)
     for arrival in peer.arrivals[num_handshake_frames:]:
@@ -125,31 +125,31 @@ async def _waits_for_ready(t: LiveTestee, dials: bool) -> None:
     await peer.refused(0, "C-4", ErrorCode.MESSAGE_UNEXPECTED, ErrorCode.HEARTBEAT_TIMEOUT)
 
 
-async def _takes_error_for_ready(t: LiveTestee, dials: bool) -> None:
+async def _takes_error_for_ready(t: LiveHarness, dials: bool) -> None:
     peer = await _all_but_ready(t, dials)
     await peer.send(Error(code=int(ErrorCode.INTERNAL), clause="E-7", text="made up by the suite"))
-    await peer.over("E-6", within=GRACE_S)
+    await peer.over("E-6", within=GRACE_S)  # Wait for the connection to close.
     t.trial.expect("E-6", "the node must not reply to an ERROR sent in place of READY", [], peer.waiting(0))
 
 
-def _either_side(
+def _register_both_sides(
     name: str, title: str, clause: str, check: Callable[..., Awaitable[None]], dialers: tuple[Role, ...]
 ) -> None:
     link_case(name, f"An acceptor {title}", clause)(partial(check, dials=False))
-    link_case(f"dials-and-{name}", f"A dialer {title}", clause, roles=dialers, needs=PEERS)(partial(check, dials=True))
+    link_case(f"dials-and-{name}", f"A dialer {title}", clause, roles=dialers, needs=NODE_DIALS)(partial(check, dials=True))
 
 
 # A client is included because it sends as soon as it considers a link open.
-_either_side(
+_register_both_sides(
     "waits-for-ready", "allows no other traffic before READY", "C-4", _waits_for_ready, (Role.VERIFIER, Role.CLIENT)
 )
-_either_side("is-refused", "closes silently after an early ERROR", "E-6", _takes_error_for_ready, (Role.VERIFIER,))
+_register_both_sides("is-refused", "closes silently after an early ERROR", "E-6", _takes_error_for_ready, (Role.VERIFIER,))
 
 
 @link_case(
     "nearly-right", "Node id, cluster, version and digest are refused if they are off by one", "C-5", "C-6", "C-7"
 )
-async def nearly_right(t: LiveTestee) -> None:
+async def nearly_right(t: LiveHarness) -> None:
     me, beyond = t.identity(), (await t.hello()).version_max + 1
     await refused_hello(t, "C-5", ErrorCode.IDENTITY_MISMATCH, identity=me, node_id=flip_last_bit(me.node_id))
     await refused_hello(t, "C-5", ErrorCode.CLUSTER_MISMATCH, cluster=flip_last_bit(me.cluster))
@@ -165,7 +165,7 @@ async def nearly_right(t: LiveTestee) -> None:
 @link_case(
     "last-words", "After its ERROR or GOODBYE a node sends nothing and closes", "C-1", "C-2", "C-13", "C-14", "E-6"
 )
-async def silent_after_close(t: LiveTestee) -> None:
+async def silent_after_close(t: LiveHarness) -> None:
     """Both links end with requests unanswered. The peer's read loop detects anything sent after the end."""
     requests = encode_message(0, StatusRequest()) + encode_message(0, Ping(sequence=1))
     identity, instance = t.identity("twin"), t.rng.randbytes(8)
@@ -183,7 +183,7 @@ async def silent_after_close(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- twins
 
 
-async def _twin(t: LiveTestee, lower: bool) -> tuple[Identity, bytes]:
+async def _duplicate_identity(t: LiveHarness, lower: bool) -> tuple[Identity, bytes]:
     """Return an identity whose node id is lower (or higher) than that of the node under test, and an instance id."""
     node_id = (await t.hello()).node_id
     if node_id[0] == (0 if lower else 255):
@@ -192,7 +192,7 @@ async def _twin(t: LiveTestee, lower: bool) -> tuple[Identity, bytes]:
 
 
 @link_case("twins-by-ready", "The twin with the later READY is newer; a link with another key is not a twin", "C-14")
-async def twins_by_ready(t: LiveTestee) -> None:
+async def twins_by_ready(t: LiveHarness) -> None:
     identity, instance = t.identity("twin"), t.rng.randbytes(8)
     other = await t.connect(instance=instance, name="same-instance")
     late = await t.connect(identity=identity, instance=instance, name="ready-late", greet=False)
@@ -209,9 +209,9 @@ async def twins_by_ready(t: LiveTestee) -> None:
     await other.alive("C-14")
 
 
-async def _overtaken(t: LiveTestee, lower: bool) -> None:
+async def _overtaken(t: LiveHarness, lower: bool) -> None:
     """The link that the node under test dialed completes its handshake last."""
-    identity, instance = await _twin(t, lower)
+    identity, instance = await _duplicate_identity(t, lower)
     dialed = await t.accept(identity=identity, instance=instance, name="dialed-by-node", greet=False)
     mine = await t.connect(identity=identity, instance=instance, name="dialed-by-suite")
     await mine.alive("T-8")
@@ -221,9 +221,9 @@ async def _overtaken(t: LiveTestee, lower: bool) -> None:
         if dialed.ended:  # The node may abandon a connection that is not yet a link.
             return await mine.alive("C-14")
         raise
-    stays, goes = (mine, dialed) if lower else (dialed, mine)
-    await goes.expect(Goodbye, 0, "C-14")
-    await stays.alive("C-14")
+    survivor, closed = (mine, dialed) if lower else (dialed, mine)
+    await closed.expect(Goodbye, 0, "C-14")
+    await survivor.alive("C-14")
 
 
 for _whose, _lower in (("higher", False), ("lower", True)):
@@ -232,7 +232,7 @@ for _whose, _lower in (("higher", False), ("lower", True)):
         f"Twins are resolved after HELLO, keeping the link that the lower node id dialed (the peer's is {_whose})",
         "C-14",
         "T-8",
-        needs=PEERS,
+        needs=NODE_DIALS,
     )(partial(_overtaken, lower=_lower))
 
 
@@ -240,11 +240,11 @@ for _whose, _lower in (("higher", False), ("lower", True)):
     "dials-no-twin-again",
     "An address is not redialed while there is a link to its node, whichever side dialed",
     "C-14",
-    needs=PEERS,
+    needs=NODE_DIALS,
     since="draft-4",
 )
-async def dials_no_twin_again(t: LiveTestee) -> None:
-    identity, instance = await _twin(t, lower=True)
+async def dials_no_twin_again(t: LiveHarness) -> None:
+    identity, instance = await _duplicate_identity(t, lower=True)
     dialed = await t.accept(identity=identity, instance=instance, name="dialed-by-node")
     await dialed.alive("H-2")
     mine = await t.connect(identity=identity, instance=instance, name="dialed-by-suite")

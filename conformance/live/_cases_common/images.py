@@ -1,4 +1,7 @@
-"""Cases for images (section 11.10). Digests and TM-1's rule are computed here, independently of any node."""
+"""Cases for image inputs (section 11.10), whose embedding rows a node fetches by digest.
+
+Digests and the output of the deterministic test model (TM-1) are computed here, independently of any node.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from typing import Any
 
 import trio
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._mock_head import chain, reserve_stage
 from conformance.live._session_helpers import flip_last_bit, forbid_sessions, live_case
 from conformance.live.cases_leader import solo as solo_session
@@ -19,7 +22,7 @@ from conformance.live.drafting import attach
 from conformance.live.peer import Peer
 from conformance.live.sessions import Model, Session
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import Assignment
 from conformance.live.voting import make_group
 from conformance.verdict import Failed, Unsupported
@@ -28,7 +31,7 @@ from dsdproto.wire.codec import encode_payload
 from dsdproto.wire.messages import Assign, Assigned, Enlisted, Image, ImageData, ImageRequest, Progress, Wait
 from dsdproto.wire.schema import to_item
 
-FEATURES = (1, 3, 5, int(Feature.LAYERS), int(Feature.IMAGES))
+FEATURES = (1, 3, 5, int(Feature.LAYERS), int(Feature.IMAGES))  # 1, 3 and 5 are TREES, SCORES and ORIGINS.
 PROMPT = (5,) * 80
 image_case = partial(live_case, needs=("IMAGES",), since="draft-7")
 
@@ -43,7 +46,8 @@ class ImageSession(Session):
         return super().choose(tuple(inputs), model)
 
 
-def _image(t: LiveTestee, position: int = 1, hidden: int = 4, first: int = 0) -> Image:
+def _image(t: LiveHarness, position: int = 1, hidden: int = 4, first: int = 0) -> Image:
+    """Return random embeddings for 5 by 7 positions, each with ``hidden`` 16-bit values. The first is ``first``."""
     data = pack("<H", first) + bytes(t.rng.randrange(0x40) for _ in range(2 * 5 * 7 * hidden - 2))
     digest = sha256(b"dsdp-image-1" + pack(">III", 5, 7, hidden) + data).digest()
     return Image(position=position, height=5, width=7, hidden=hidden, digest=digest, data=data)
@@ -70,13 +74,14 @@ async def _serve(peer: Peer, channel: int, session: Session, damage: Callable[[b
         if len(data) != request.length:
             raise Failed("IM-3", "IMAGE_REQUEST goes beyond the contract's rows", len(data), request.length)
         total += len(data)
+        # The data may be damaged, so it is exempt from the suite's own checks.
         await peer.send(ImageData(data=damage(data)), channel, wild=True)
 
 
 # ---------------------------------------------------------------- verifiers
 
 
-async def _verifier_session(t: LiveTestee, *images: Image) -> Session:
+async def _verifier_session(t: LiveHarness, *images: Image) -> Session:
     session = await t.session(max_tokens=6)
     offers = [each for each in (await t.hello()).models if each.name == session.model.name]
     if not session.model.known or not any(each.image_hidden for each in offers):
@@ -88,20 +93,20 @@ def _assign(session: Session, domain: bytes | None = None) -> Assign:
     return Assign(session=session.id, contract=session.contract, committed=(), domain=domain)
 
 
-async def _verify(t: LiveTestee, peer: Peer, domain: bytes | None, *images: Image) -> int:
+async def _verify(t: LiveHarness, peer: Peer, domain: bytes | None, *images: Image) -> int:
     """Run a session to its end, and return the number of bytes that the verifier fetched."""
     session = await _verifier_session(t, *images)
     channel = await peer.open(_assign(session, domain))
     fetched = await _serve(peer, channel, session)
     work = Assignment(peer, channel, session, await peer.expect(Assigned, channel, "IM-3"))
-    while (await work.ask(session.ahead(2))).finish is None:
+    while (await work.ask(session.ahead(2))).finish is None:  # Run one VERIFY round and check its verdict.
         continue
     await work.release()
     return fetched
 
 
 @image_case("verifier/images", "Verdicts depend on the rows, also after an equal prompt", "IM-9", "IM-6", "IM-3")
-async def reads_rows(t: LiveTestee) -> None:
+async def reads_rows(t: LiveHarness) -> None:
     peer = await t.connect(features=FEATURES)
     domain = t.rng.randbytes(32)
     first = _image(t)
@@ -110,7 +115,7 @@ async def reads_rows(t: LiveTestee) -> None:
 
 
 @image_case("verifier/images-domain", "Rows are not reused outside their domain", "IM-5")
-async def domains(t: LiveTestee) -> None:
+async def domains(t: LiveHarness) -> None:
     peer = await t.connect(features=FEATURES)
     image = _image(t)
     for domain in (t.rng.randbytes(32), t.rng.randbytes(32), None, None):
@@ -119,7 +124,7 @@ async def domains(t: LiveTestee) -> None:
 
 
 @image_case("verifier/images-bad-rows", "Rows that are damaged or do not fit are refused", "IM-4", "IM-3", "IM-2")
-async def bad_rows(t: LiveTestee) -> None:
+async def bad_rows(t: LiveHarness) -> None:
     peer = await t.connect(features=FEATURES)
     faults: tuple[tuple[Image, Callable[[bytes], bytes], str, ErrorCode], ...] = (
         (_image(t), flip_last_bit, "IM-4", ErrorCode.CONTRACT_INVALID),
@@ -137,7 +142,7 @@ async def bad_rows(t: LiveTestee) -> None:
 
 
 @image_case("verifier/images-bad-spans", "Images that overlap or leave the prompt are refused", "IM-1")
-async def bad_spans(t: LiveTestee) -> None:
+async def bad_spans(t: LiveHarness) -> None:
     peer = await t.connect(features=FEATURES)
     session = _with_images(await t.session(), _image(t))
     for positions in ((), (45,), (1, 35), (40, 1)):
@@ -150,7 +155,7 @@ async def bad_spans(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- other roles
 
 
-async def _connect_verifier(t: LiveTestee, name: str) -> Peer:
+async def _connect_verifier(t: LiveHarness, name: str) -> Peer:
     offer = replace(t.own_model().offer(), image_hidden=4)
     peer = await t.connect(Role.VERIFIER, features=FEATURES, models=(offer,), name=name)
     await peer.alive("H-2")
@@ -158,8 +163,8 @@ async def _connect_verifier(t: LiveTestee, name: str) -> Peer:
 
 
 @image_case("leader/images", "Every verifier gets the rows, and older peers are not used", "IM-7", "IM-3", "IM-2")
-async def forwards_rows(t: LiveTestee) -> None:
-    old = await hands.verifier(t, t.own_model(), connect={"name": "old-verifier"})
+async def forwards_rows(t: LiveHarness) -> None:
+    old = await mocks.verifier(t, t.own_model(), connect={"name": "old-verifier"})
     drafter = await t.connect(Role.DRAFTER, models=(old.model.drafter().offer(),), name="old-drafter")
     forbid_sessions(t, drafter, "IM-2", "it lacks IMAGES")
     image = _image(t)
@@ -191,7 +196,7 @@ async def forwards_rows(t: LiveTestee) -> None:
 
 
 @image_case("voter/images", "A voter fetches the rows before ENLISTED", "IM-7", "IM-3")
-async def voter_fetches(t: LiveTestee) -> None:
+async def voter_fetches(t: LiveHarness) -> None:
     group = await make_group(t)
     image = _image(t)
     group.session = _with_images(group.session, image)
@@ -202,20 +207,21 @@ async def voter_fetches(t: LiveTestee) -> None:
 
 
 @image_case("drafter/images", "A drafter attaches without the rows", "IM-2")
-async def drafter_needs_no_rows(t: LiveTestee) -> None:
+async def drafter_needs_no_rows(t: LiveHarness) -> None:
     peer = await t.connect(features=FEATURES)
     work = await attach(peer, _with_images(await t.session(), _image(t)), await t.model())
     await work.detach()
 
 
 @image_case("stage/images", "A run is answered once it is complete, however many ROWS it takes", "IM-8")
-async def stage_waits(t: LiveTestee) -> None:
+async def stage_waits(t: LiveHarness) -> None:
     head = await reserve_stage(t, await t.connect(Role.VERIFIER, features=FEATURES))
     rows = chain(range(4, 10))
     for index, row in enumerate(rows):
         ahead = len(rows) - 1 - index
         if not ahead:
             await head.peer.silent(head.channel, "IM-8")
+        # Send ROWS without waiting for the output.
         await head.ask([row], coordinates=pack(">IIII", index, index, index, ahead))
     for _ in rows:
-        await head.answered()
+        await head.answered()  # Check the output in the next PASSED.

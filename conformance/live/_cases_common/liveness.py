@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import trio
 
-from conformance.live.cases_channels import opener, opening
-from conformance.live.cases_dialer import PEERS
+from conformance.live.cases_channels import opener as connect_opener, opening
+from conformance.live.cases_dialer import PEERS as NODE_DIALS
 from conformance.live.cases_liveness import BEAT_MS, TRIES
 from conformance.live.cases_liveness import MOST_SLOW as MAX_SLOWDOWN
 from conformance.live.cases_liveness import quiet as connect_silent_peer
 from conformance.live.every_role import link_case
 from conformance.live.peer import described
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Inconclusive
 from dsdproto.registry import ErrorCode, MessageType, Role
 from dsdproto.wire.codec import encode_message, encode_payload, type_of
@@ -35,7 +35,7 @@ def _pings(count: int) -> bytes:
 @link_case(
     "flood-steady", "A burst of 64 frames, then a steady 8 per second, is accepted", "C-11", "H-3", waits=STEADY_S
 )
-async def flood_steady(t: LiveTestee) -> None:
+async def flood_steady(t: LiveHarness) -> None:
     peer = await t.connect()  # Its grease frame is the first of the burst.
     await peer.raw(_pings(BURST_FRAMES - 1), f"{BURST_FRAMES - 1} PINGs")
     for _ in range(BURST_FRAMES - 1):
@@ -46,7 +46,7 @@ async def flood_steady(t: LiveTestee) -> None:
 
 
 @link_case("flood-of-a-thousand", "A burst of 1000 frames is refused with FLOODED", "C-11", "E-2", since="draft-2")
-async def flood_of_a_thousand(t: LiveTestee) -> None:
+async def flood_of_a_thousand(t: LiveHarness) -> None:
     peer = await t.connect()
     await peer.raw(_pings(FLOOD_FRAMES), f"{FLOOD_FRAMES} PINGs at once")
     for _ in range(FLOOD_FRAMES):
@@ -57,7 +57,7 @@ async def flood_of_a_thousand(t: LiveTestee) -> None:
 
 
 @link_case("status-at-once", "Pipelined STATUS_REQUEST messages get one STATUS each", "C-12")
-async def status_at_once(t: LiveTestee) -> None:
+async def status_at_once(t: LiveHarness) -> None:
     peer = await t.connect()
     await peer.raw(encode_message(0, StatusRequest()) * 3, "three STATUS_REQUEST messages")
     for _ in range(3):
@@ -67,7 +67,7 @@ async def status_at_once(t: LiveTestee) -> None:
 @link_case(
     "news-unagreed", "PROGRESS and WAIT without their feature are ignored on any channel", "C-17", since="draft-2"
 )
-async def progress_not_negotiated(t: LiveTestee) -> None:
+async def progress_not_negotiated(t: LiveHarness) -> None:
     peer = await t.connect()
     for message in (Progress(place=1, computed=0), Wait(place=1, computed=0)):
         for channel in (0, 4001):
@@ -76,7 +76,7 @@ async def progress_not_negotiated(t: LiveTestee) -> None:
 
 
 @link_case("news-unagreed-unread", "Unnegotiated PROGRESS and WAIT are not validated", "C-17", since="draft-4")
-async def progress_not_validated(t: LiveTestee) -> None:
+async def progress_not_validated(t: LiveHarness) -> None:
     peer = await t.connect()
     for kind in (MessageType.PROGRESS, MessageType.WAIT):
         await peer.frame(int(kind), 0, b"\xa0", "without its feature, and without its fields")
@@ -84,7 +84,7 @@ async def progress_not_validated(t: LiveTestee) -> None:
 
 
 @link_case("extension-types-unknown", "Messages of extensions that are not in use are unknown", "C-17", since="draft-6")
-async def extension_types_unknown(t: LiveTestee) -> None:
+async def extension_types_unknown(t: LiveHarness) -> None:
     state = ("FETCH", "HELD", "PART", "GRANT", "DONE")
     weights = ("MANIFEST_REQUEST", "MANIFEST", "RANGE_REQUEST", "RANGE")
     for name in (*state, *weights, "RENEW", "RENEWED"):
@@ -99,7 +99,7 @@ async def extension_types_unknown(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- heartbeats
 
 
-async def _check_wrong_pong(t: LiveTestee) -> None:
+async def _check_wrong_pong(t: LiveHarness) -> None:
     peer, interval_s = await connect_silent_peer(t)  # This peer does not answer PING by itself.
     ping = await peer.expect(Ping, 0, "H-1", within=8 * interval_s)
     await peer.send(Pong(sequence=ping.sequence ^ 1 << 31), remark="with the wrong sequence")
@@ -111,7 +111,7 @@ async def _check_wrong_pong(t: LiveTestee) -> None:
     "While a PING is unanswered, any bytes keep the link alive and no second PING is sent; one PONG must match it",
     *("H-1", "H-2", "H-3"),
 )
-async def ping_left_open(t: LiveTestee) -> None:
+async def ping_left_open(t: LiveHarness) -> None:
     peer, interval_s = await connect_silent_peer(t)
     first = await peer.expect(Ping, 0, "H-1", within=8 * interval_s)
     async with trio.open_nursery() as nursery:
@@ -129,7 +129,7 @@ async def ping_left_open(t: LiveTestee) -> None:
 
 
 @link_case("silence-no-longer", "A silent peer is timed out soon after four heartbeat intervals", "H-3")
-async def timeout_is_prompt(t: LiveTestee) -> None:
+async def timeout_is_prompt(t: LiveHarness) -> None:
     delays = []
     for _ in range(TRIES):
         peer, interval_s = await connect_silent_peer(t)
@@ -145,10 +145,10 @@ async def timeout_is_prompt(t: LiveTestee) -> None:
     raise Failed("H-3", reason, "after 4 intervals", f"{min(delays):.1f} at best", timed=True)
 
 
-@link_case("dials-and-beats", "A dialer also pings a silent peer and times it out", "H-1", "H-3", needs=PEERS)
-async def dialer_heartbeat(t: LiveTestee) -> None:
+@link_case("dials-and-beats", "A dialer also pings a silent peer and times it out", "H-1", "H-3", needs=NODE_DIALS)
+async def dialer_heartbeat(t: LiveHarness) -> None:
     peer = await t.accept(heartbeat_ms=round(BEAT_MS * min(t.trial.slowness, MAX_SLOWDOWN)), greet=False)
-    peer.manual = True
+    peer.manual = True  # Stop answering PING automatically.
     await peer.greet()
     await peer.expect(Ping, 0, "H-1")
     await peer.refused(0, "H-3", ErrorCode.HEARTBEAT_TIMEOUT)
@@ -158,14 +158,14 @@ async def dialer_heartbeat(t: LiveTestee) -> None:
 
 
 @link_case("errors-tell", "ERROR names the violated clause, has a text, and points into the frame", "E-1")
-async def error_contents(t: LiveTestee) -> None:
+async def error_contents(t: LiveHarness) -> None:
     message = (await opening(t))[1]
     for kind, channel, payload, code, clauses in (
         (MessageType.PONG, 0, encode_payload(Pong(sequence=77)), ErrorCode.MESSAGE_UNEXPECTED, ("H-2", "C-1")),
         (type_of(message), 2, encode_payload(message), ErrorCode.CHANNEL_MISUSED, ("CH-1", "C-1")),
         (MessageType.PING, 0, bytes.fromhex("a1011801"), ErrorCode.CBOR_NOT_DETERMINISTIC, ("B-4", "B-3", "B-1")),
     ):
-        peer = await opener(t)
+        peer = await connect_opener(t)
         await peer.frame(int(kind), channel, payload, f"violates {clauses[0]}")
         error = await peer.refused(0, clauses[0], code)
         for ok, reason, wanted in (

@@ -9,16 +9,16 @@ import trio
 
 from conformance.live.every_role import every_role, link_case
 from conformance.live.peer import Peer
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.voting import make_group
 from conformance.verdict import Failed
 from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_NEIGHBOURS, MAX_REASON, Feature, ModelState, Role
 from dsdproto.wire import messages as m
 
-NEEDS = ("PLACEMENT",)
+NEEDS = ("PLACEMENT",)  # Features that the node must support.
 FEATURES = (int(Feature.PLACEMENT),)
-QUIET_S = 1.5
-DOCUMENTS = (
+QUIET_S = 1.5  # Seconds to watch for a report that must not come.
+STATUS_DOCUMENTS = (
     "[]",
     "null",
     "",
@@ -27,14 +27,15 @@ DOCUMENTS = (
     "[" * 100_000,
 )
 """Legal values of the `document` field of STATUS."""
-MEMBER = m.NodeReport(follows=1, pinned=0, busy=0, layers=1, ready=1, keeps=0, drafts=0, stored=0)  # A valid baseline.
+# A valid report of an idle node that adopts the cluster's model and may unload its own. Cases vary its fields.
+BASE_REPORT = m.NodeReport(follows=1, pinned=0, busy=0, layers=1, ready=1, keeps=0, drafts=0, stored=0)
 
 
 def _reports(peer: Peer) -> list[m.PeerReport]:
     return [arrival.message for arrival in peer.arrivals if isinstance(arrival.message, m.PeerReport)]
 
 
-async def _connect(t: LiveTestee, *, limited: bool = False) -> Peer:
+async def _connect(t: LiveHarness, *, limited: bool = False) -> Peer:
     """Link with the feature, exchange the first reports, and leave later ones to :func:`_reports`."""
     identity = t.site.dial.authority.limited(t.usual_role.name.lower()) if limited else None
     peer = await t.connect(features=FEATURES, identity=identity)
@@ -53,14 +54,14 @@ async def _alive(peer: Peer, clause: str) -> None:
 
 
 @every_role("first-report", "A report follows the handshake, and only with the feature", "PL-1", needs=NEEDS)
-async def first_report(t: LiveTestee) -> None:
+async def first_report(t: LiveHarness) -> None:
     without = await t.connect()
     await _connect(t)
     await without.alive("PL-1")
 
 
 @link_case("largest-report", "A report with every field at its bound is accepted", "PL-1", needs=NEEDS)
-async def largest_report(t: LiveTestee) -> None:
+async def largest_report(t: LiveHarness) -> None:
     name = "\x1b[8m".ljust(128, "x")
     failed = m.LocalModel(name=name, state=int(ModelState.FAILED), reason="\n" * MAX_REASON)
     neighbour = m.Neighbour(node_id=bytes(32), address="x" * 64)
@@ -71,7 +72,7 @@ async def largest_report(t: LiveTestee) -> None:
             wanted=(m.ModelName(name=name),) * m.MAX_MODELS,
             head=m.HeadReport(model=name, layers=1, own=MAX_LAYERS, complete=1, others=(MAX_LAYERS,) * 127),
             node=replace(
-                MEMBER,
+                BASE_REPORT,
                 desired=m.DesiredModel(stamp=0, name=name, weights=bytes(32)),
                 holds=(MAX_LAYERS, 1),
                 room=m.MemoryFit(whole=1, head=MAX_LAYERS, stage=MAX_LAYERS),
@@ -84,14 +85,14 @@ async def largest_report(t: LiveTestee) -> None:
     )
     # The fields of draft 6, which older nodes skip. Higher stamps would change the model of a real cluster.
     version = m.DesiredModel(stamp=0, name=name, weights=bytes(32))
-    member = replace(MEMBER, desired=version, previous=version, abandoned=0, models=(replace(failed, expires=m.U64),))
+    member = replace(BASE_REPORT, desired=version, previous=version, abandoned=0, models=(replace(failed, expires=m.U64),))
     keep_alive = (m.KeepAlive(name=name, request=m.U32, seconds=m.U32),) * m.MAX_MODELS
     await peer.send(m.PeerReport(node=member, voter_stopped=1, keep_alive=keep_alive))
     await _alive(peer, "PL-1")
 
 
 @link_case("no-repeated-report", "An unchanged report is not sent again", "PL-2", needs=NEEDS, waits=QUIET_S)
-async def no_repeats(t: LiveTestee) -> None:
+async def no_repeats(t: LiveHarness) -> None:
     peer = await _connect(t)
     await trio.sleep(QUIET_S)
     reports = _reports(peer)
@@ -108,10 +109,10 @@ async def no_repeats(t: LiveTestee) -> None:
     needs=(*NEEDS, "ROLES"),
     waits=QUIET_S,
 )
-async def beyond_certificate(t: LiveTestee) -> None:
+async def beyond_certificate(t: LiveHarness) -> None:
     desired = m.DesiredModel(stamp=1 << 40, name="chosen-by-a-limited-node")
     peer = await _connect(t, limited=True)
-    await peer.send(m.PeerReport(node=replace(MEMBER, desired=desired)))
+    await peer.send(m.PeerReport(node=replace(BASE_REPORT, desired=desired)))
     await trio.sleep(QUIET_S)
     await _alive(peer, "PL-3")
     if any(report.node and report.node.desired == desired for report in _reports(peer)):
@@ -119,20 +120,20 @@ async def beyond_certificate(t: LiveTestee) -> None:
 
 
 @link_case("voter-not-stopped", "A working voter is not reported as stopped", "PL-13", roles=(Role.VOTER,), needs=NEEDS)
-async def voter_not_stopped(t: LiveTestee) -> None:
+async def voter_not_stopped(t: LiveHarness) -> None:
     peer = await _connect(t)
     await peer.send(m.PeerReport(voter_stopped=1))  # This describes only the sender.
     await _alive(peer, "PL-13")
     group = await make_group(t)
-    leading = await group.lead()
+    leader = await group.lead()  # Enlist the voter as the leader of view 0.
     await _alive(peer, "PL-13")
     if _reports(peer)[-1].voter_stopped:
         raise Failed("PL-13", "the node accepts ENLIST but reports `voter_stopped`", "absent or 0", 1)
-    await leading.dismiss(0)
+    await leader.dismiss(0)
 
 
 @every_role("any-status", "The node keeps running whatever a peer's STATUS contains", "C-12", waits=QUIET_S)
-async def any_status(t: LiveTestee) -> None:
+async def any_status(t: LiveHarness) -> None:
     async def answer(peer: Peer, document: str) -> None:
         deadline = trio.current_time() + QUIET_S
         # Answer what arrives at the deadline too, and never cancel a send: either would break the link.
@@ -148,9 +149,9 @@ async def any_status(t: LiveTestee) -> None:
 
     peers = []
     async with trio.open_nursery() as nursery:
-        for document in DOCUMENTS:
+        for document in STATUS_DOCUMENTS:
             peers.append(peer := await t.connect(greet=False))
-            peer.manual = True
+            peer.manual = True  # Stop answering PING automatically.
             await peer.greet()
             nursery.start_soon(answer, peer, document)
     for peer in peers:

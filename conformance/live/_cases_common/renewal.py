@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from cryptography import x509
 
-from conformance.live.cases_join_authority import GOOD, authority_case
-from conformance.live.newcomer import AuthorityTestee, new_key, request
+from conformance.live.cases_join_authority import GOOD as NOT_ADMITTED, authority_case
+from conformance.live.newcomer import AuthorityTestee as AuthorityHarness, new_key, request
 from dsdproto.identity import JoinToken
 from dsdproto.registry import ErrorCode
 from dsdproto.wire.messages import Join, Joined
@@ -15,17 +15,18 @@ from dsdproto.wire.messages import Join, Joined
 NO_SECRET = {"secret_id": bytes(8), "secret": bytes(16)}
 
 
-async def _join(t: AuthorityTestee) -> tuple[JoinToken, Joined, Join]:
+async def _join(t: AuthorityHarness) -> tuple[JoinToken, Joined, Join]:
     """Join, and return a token whose service still runs, the response, and a valid renewal request."""
     token = await t.token()
     key = new_key()
-    joined = await t.admitted(await t.visit(token), request(token, key), "J-3", GOOD)
+    # Connects to the join port.
+    joined = await t.admitted(await t.visit(token), request(token, key), "J-3", NOT_ADMITTED)
     renewal = request(token, key, certificate=joined.certificate, name="renamed", **NO_SECRET)
     return await t.token(), joined, renewal
 
 
 @authority_case("tokenless-renewal", "A renewed certificate has the same key, name and restrictions", "J-16")
-async def renewal(t: AuthorityTestee) -> None:
+async def renewal(t: AuthorityHarness) -> None:
     token, joined, message = await _join(t)
     connection = await t.visit(token)
     await connection.send(message)
@@ -44,7 +45,7 @@ async def renewal(t: AuthorityTestee) -> None:
 
 
 @authority_case("tokenless-refused", "A certificate is not renewed for another key, or without a proof", "J-16")
-async def renewal_refused(t: AuthorityTestee) -> None:
+async def renewal_refused(t: AuthorityHarness) -> None:
     token, joined, message = await _join(t)
     other_key = request(token, new_key(), certificate=joined.certificate, **NO_SECRET)
     forged = joined.certificate[:-1] + bytes([joined.certificate[-1] ^ 1])

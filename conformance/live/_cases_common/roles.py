@@ -2,33 +2,34 @@
 
 from __future__ import annotations
 
-from conformance.live import hands
-from conformance.live.cases_dialer import PEERS
+from conformance.live import hands as mocks
+from conformance.live.cases_dialer import PEERS as NODE_DIALS
 from conformance.live.cases_leader import leader_case
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
 from conformance.live.every_role import every_role, link_case
 from conformance.live.peer import Peer
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.reach.pki import Identity
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Offers
 
-NEEDS = ("ROLES",)
-OTHERS = tuple(role for role in Role if role is not Role.DRAFTER)
-UNKNOWN = 0xC001
+NEEDS = ("ROLES",)  # Features that the node must support.
+NON_DRAFTER_ROLES = tuple(role for role in Role if role is not Role.DRAFTER)
+UNKNOWN_ROLE = 0xC001
 """An odd private role, which a node that does not know it ignores (clause R-1)."""
 
 
-def _limited(t: LiveTestee, *names: str) -> Identity:
+def _limited(t: LiveHarness, *names: str) -> Identity:
+    """Return an identity whose certificate allows only the named roles."""
     return t.site.dial.authority.limited(*names)
 
 
-async def _refused(peer: Peer) -> None:
+async def _expect_refused(peer: Peer) -> None:
     """Check that the peer's HELLO gets ERROR instead of READY, so that no channel ever opens (clause C-4)."""
     if peer.dialer:
-        await peer.meet()
+        await peer.meet()  # Receive the node's HELLO.
         await peer.say_hello()
         await peer.say_ready()
     else:
@@ -43,27 +44,27 @@ async def _refused(peer: Peer) -> None:
     needs=NEEDS,
     bracket=True,
 )
-async def beyond(t: LiveTestee) -> None:
-    for role in OTHERS:
+async def uncertified_role(t: LiveHarness) -> None:
+    for role in NON_DRAFTER_ROLES:
         for roles in ((role,), (Role.DRAFTER, role)):
-            await _refused(await t.connect(*roles, identity=_limited(t, "drafter"), greet=False))
+            await _expect_refused(await t.connect(*roles, identity=_limited(t, "drafter"), greet=False))
 
 
 @every_role(
     "dials-a-role-beyond-certificate",
     "A dialer also refuses a drafter's certificate with another role",
     "RC-2",
-    needs=(*NEEDS, *PEERS),
+    needs=(*NEEDS, *NODE_DIALS),
     bracket=True,
 )
-async def dials_beyond(t: LiveTestee) -> None:
-    await _refused(await t.accept(t.usual_role, identity=_limited(t, "drafter"), greet=False))
+async def dials_uncertified_role(t: LiveHarness) -> None:
+    await _expect_refused(await t.accept(t.usual_role, identity=_limited(t, "drafter"), greet=False))
 
 
 @link_case("offer-beyond-certificate", "A drafter's certificate cannot offer a target in HELLO", "RC-2", needs=NEEDS)
-async def offer(t: LiveTestee) -> None:
+async def offer(t: LiveHarness) -> None:
     models = (t.own_model().drafter().offer(), t.own_model().offer())
-    await _refused(await t.connect(Role.DRAFTER, models=models, identity=_limited(t, "drafter"), greet=False))
+    await _expect_refused(await t.connect(Role.DRAFTER, models=models, identity=_limited(t, "drafter"), greet=False))
 
 
 @leader_case(
@@ -74,10 +75,11 @@ async def offer(t: LiveTestee) -> None:
     extension="roles",
     bracket=True,
 )
-async def offers(t: LiveTestee) -> None:
+async def offers(t: LiveHarness) -> None:
     peer = await t.connect(Role.DRAFTER, identity=_limited(t, "drafter"), features=(int(Feature.LAYERS),))
     await peer.send(Offers(models=(t.own_model().drafter().offer(),)))
     await peer.alive("RC-2")
+    # Deliberately invalid, so exempt from the suite's own checks.
     await peer.send(Offers(models=(t.own_model().offer(),)), wild=True)
     await peer.refused(0, "RC-2", ErrorCode.ROLE_UNSUPPORTED)
 
@@ -89,14 +91,14 @@ async def offers(t: LiveTestee) -> None:
     "ROLE-1",
     needs=NEEDS,
 )
-async def poses(t: LiveTestee) -> None:
+async def drafter_poses_as_verifier(t: LiveHarness) -> None:
     model = t.own_model()
-    await _refused(
+    await _expect_refused(
         await t.connect(Role.VERIFIER, models=(model.offer(),), identity=_limited(t, "drafter"), greet=False)
     )
     stream = await open_stream(t, solo_session(t))
     await stream.peer.refused(stream.channel, "L-3", ErrorCode.MODEL_UNAVAILABLE, ErrorCode.VOCABULARY_MISMATCH)
-    await hands.verifier(t, model, connect={"identity": _limited(t, "verifier")})
+    await mocks.verifier(t, model, connect={"identity": _limited(t, "verifier")})
     await run_stream(t, solo_session(t), peer=await t.connect(Role.CLIENT, identity=_limited(t, "client")))
 
 
@@ -107,9 +109,9 @@ async def poses(t: LiveTestee) -> None:
     "RC-2",
     needs=NEEDS,
 )
-async def given(t: LiveTestee) -> None:
+async def granted_roles(t: LiveHarness) -> None:
     draft = t.own_model().drafter().offer()
-    drafter = await t.connect(Role.DRAFTER, models=(draft,), identity=_limited(t, "drafter"), roles=(3, UNKNOWN))
+    drafter = await t.connect(Role.DRAFTER, models=(draft,), identity=_limited(t, "drafter"), roles=(3, UNKNOWN_ROLE))
     await drafter.alive("RC-2")
     both = await t.connect(Role.LEADER, Role.DRAFTER, identity=_limited(t, "drafter", "painter", "leader"))
     await both.alive("RC-1")
@@ -117,6 +119,6 @@ async def given(t: LiveTestee) -> None:
 
 
 @link_case("unknown-role-of-certificate", "A certificate with only an unknown role grants none", "RC-1", needs=NEEDS)
-async def unknown(t: LiveTestee) -> None:
+async def unknown(t: LiveHarness) -> None:
     for name in ("painter", "LEADER"):
-        await _refused(await t.connect(Role.LEADER, identity=_limited(t, name), greet=False))
+        await _expect_refused(await t.connect(Role.LEADER, identity=_limited(t, name), greet=False))

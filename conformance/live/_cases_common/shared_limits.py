@@ -10,7 +10,7 @@ from typing import Any
 
 import trio
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._session_helpers import VerdictGate, live_case
 from conformance.live.cases_channels import _open_channel
 from conformance.live.cases_client_quorum import Circle as MockGroup
@@ -21,7 +21,7 @@ from conformance.live.every_role import every_role
 from conformance.live.members import Member
 from conformance.live.serving import serve
 from conformance.live.streams import Stream, open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.voting import make_group, resume_at
 from dsdproto.registry import DismissReason, Role
 from dsdproto.wire.messages import Opened
@@ -43,14 +43,14 @@ async def _is_admitted(stream: Stream) -> bool:
     return False
 
 
-async def leader_shares_limit(t: LiveTestee, *, roles: tuple[Role, ...], limit: int) -> None:
+async def leader_shares_limit(t: LiveHarness, *, roles: tuple[Role, ...], limit: int) -> None:
     """Run two concurrent sessions, each of which could use one channel per role of the same peer."""
     model = t.own_model()
-    gate = VerdictGate(0)
+    gate = VerdictGate(0)  # The verifier withholds its verdicts.
     offers = tuple(offer for offer in (model.drafter().offer(), model.offer()) if offer.role in roles)
     if Role.VOTER in roles:
         await t.need_role(Role.VOTER)
-        await t.keep("voters")
+        await t.keep("voters")  # Keep other cases from connecting voters until this one ends.
         await Member(t, model, t.identity("member")).link()
         shared = Member(t, model, t.identity("shared"))
         await shared.link(*roles, models=offers, max_channels=limit)
@@ -58,10 +58,10 @@ async def leader_shares_limit(t: LiveTestee, *, roles: tuple[Role, ...], limit: 
     else:
         peer = await t.connect(*roles, models=offers, max_channels=limit)
     if Role.VERIFIER in roles:
-        t.nursery.start_soon(hands.VerifierHand(t, peer, model, twist=gate).serve)
+        t.nursery.start_soon(mocks.VerifierHand(t, peer, model, twist=gate).serve)
     else:
-        await hands.verifier(t, model, twist=gate)
-    t.nursery.start_soon(hands.DrafterHand(t, peer, model.drafter()).serve)
+        await mocks.verifier(t, model, twist=gate)
+    t.nursery.start_soon(mocks.DrafterHand(t, peer, model.drafter()).serve)
     await peer.alive("H-2")
 
     admitted = []
@@ -72,7 +72,7 @@ async def leader_shares_limit(t: LiveTestee, *, roles: tuple[Role, ...], limit: 
         elif not await _is_admitted(stream):
             continue
         admitted.append(stream)
-    gate.let()
+    gate.let()  # Release all remaining verdicts.
     for stream in admitted:
         await stream.finish()
     await peer.alive("CH-5")
@@ -96,19 +96,20 @@ _register_leader_cases()
 
 
 @live_case("client/max-channels-shared", "OPEN and RESUME share a peer's max_channels", "CH-5", "Q-53", since="draft-6")
-async def client_shares_limit(t: LiveTestee) -> None:
+async def client_shares_limit(t: LiveHarness) -> None:
     if Role.LEADER in (await t.hello()).roles:
         await t.keep("voters")
     full = await serve(t, quorum=True, max_channels=1)
     free = await t.connect(Role.VOTER)
     leader = t.identity("leader")
     group = leader.node_id + full.peer.identity.node_id + free.identity.node_id
-    serving = await serve(t, quorum=True, identity=leader, group=group)
-    await serving.start()
-    await serving.peer.alive("H-2")
-    await serving.peer.hang_up()
-    mock_group = MockGroup(serving, [full.peer, free])
-    await mock_group.go_on(await mock_group.anywhere())
+    # A mock leader that has received the client's OPEN.
+    server = await serve(t, quorum=True, identity=leader, group=group)
+    await server.start()
+    await server.peer.alive("H-2")
+    await server.peer.hang_up()
+    mock_group = MockGroup(server, [full.peer, free])
+    await mock_group.go_on(await mock_group.anywhere())  # Waits for the client's RESUME at any voter.
     await full.peer.alive("CH-5")
 
 
@@ -119,18 +120,18 @@ async def client_shares_limit(t: LiveTestee) -> None:
     but=(Role.CLIENT,),
     since="draft-6",
 )
-async def one_direction(t: LiveTestee) -> None:
+async def one_direction(t: LiveHarness) -> None:
     if t.role is Role.LEADER:
         peer = await t.connect(Role.CLIENT, Role.VERIFIER, models=(t.own_model().offer(),), max_channels=1)
-        t.nursery.start_soon(hands.VerifierHand(t, peer, t.own_model()).serve)
+        t.nursery.start_soon(mocks.VerifierHand(t, peer, t.own_model()).serve)
         await run_stream(t, solo_session(t), peer=peer)
     elif t.role is Role.VOTER:
         group = await make_group(t)
         peer = await group.link(0, Role.CLIENT, Role.LEADER, max_channels=1)
-        leading = await group.lead(peer=peer)
+        leader = await group.lead(peer=peer)
         reader = await resume_at(peer, group, group.session.prompt)
         await reader.started()
-        await leading.dismiss(int(DismissReason.SESSION_ENDED))
+        await leader.dismiss(int(DismissReason.SESSION_ENDED))
     else:
         peer = await t.connect(max_channels=1)
         for _ in range(2):

@@ -6,12 +6,12 @@ import ssl
 
 import trio
 
-from conformance.live.cases_dialer import PEERS, not_trusted
-from conformance.live.cases_tls import turned_away
+from conformance.live.cases_dialer import PEERS as NODE_DIALS, not_trusted as expect_dial_aborted
+from conformance.live.cases_tls import turned_away as expect_tls_refused
 from conformance.live.every_role import link_case
 from conformance.live.hello import hello_of
 from conformance.live.peer import Peer, described
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.reach.dial import why
 from conformance.reach.pki import Flaw
 from conformance.verdict import Failed
@@ -25,42 +25,42 @@ OTHER_HOST = "elsewhere.invalid"
     "dials-as-a-node",
     "A dialer uses TLS with its certificate and ALPN, and negotiates with an acceptor that has later versions",
     *("T-1", "T-2", "T-4", "T-6", "T-9", "C-1", "C-2", "C-3", "C-6", "C-7"),
-    needs=PEERS,
+    needs=NODE_DIALS,
 )
-async def dials_as_a_node(t: LiveTestee) -> None:
+async def dials_as_a_node(t: LiveHarness) -> None:
     peer = await t.accept(version_max=t.rng.randrange(2, 1 << 16))
     await peer.alive("C-3")
 
 
-@link_case("dials-tls-1-2", "A dialer refuses an acceptor that only has TLS 1.2", "T-1", needs=PEERS)
-async def dials_tls_1_2(t: LiveTestee) -> None:
-    await not_trusted(t, t.identity("stranger"), "T-1", "TLS 1.2", version=ssl.TLSVersion.TLSv1_2)
+@link_case("dials-tls-1-2", "A dialer refuses an acceptor that only has TLS 1.2", "T-1", needs=NODE_DIALS)
+async def dials_tls_1_2(t: LiveHarness) -> None:
+    await expect_dial_aborted(t, t.identity("stranger"), "T-1", "TLS 1.2", version=ssl.TLSVersion.TLSv1_2)
 
 
-@link_case("dials-a-certificate-not-yet-valid", "A dialer refuses a not yet valid certificate", "T-5", needs=PEERS)
-async def dials_not_yet_valid(t: LiveTestee) -> None:
+@link_case("dials-a-certificate-not-yet-valid", "A dialer refuses a not yet valid certificate", "T-5", needs=NODE_DIALS)
+async def dials_not_yet_valid(t: LiveHarness) -> None:
     flaw = Flaw.NOT_YET_VALID
-    await not_trusted(t, t.site.dial.authority.identity("stranger", flaw), "T-5", flaw.value)
+    await expect_dial_aborted(t, t.site.dial.authority.identity("stranger", flaw), "T-5", flaw.value)
 
 
 @link_case("certificate-compressed", "A dialer whose key is not in canonical form is refused", "T-4", since="draft-4")
-async def compressed(t: LiveTestee) -> None:
-    await turned_away(t, t.site.dial.authority.identity("stranger", Flaw.COMPRESSED), "T-4", Flaw.COMPRESSED.value)
+async def compressed(t: LiveHarness) -> None:
+    await expect_tls_refused(t, t.site.dial.authority.identity("stranger", Flaw.COMPRESSED), "T-4", Flaw.COMPRESSED.value)
 
 
 @link_case(
     "dials-a-certificate-compressed",
     "A dialer refuses a key that is not in canonical form",
     "T-4",
-    needs=PEERS,
+    needs=NODE_DIALS,
     since="draft-4",
 )
-async def dials_compressed(t: LiveTestee) -> None:
-    await not_trusted(t, t.site.dial.authority.identity("stranger", Flaw.COMPRESSED), "T-4", Flaw.COMPRESSED.value)
+async def dials_compressed(t: LiveHarness) -> None:
+    await expect_dial_aborted(t, t.site.dial.authority.identity("stranger", Flaw.COMPRESSED), "T-4", Flaw.COMPRESSED.value)
 
 
 @link_case("refusal-is-said", "An unsupported key type gets a TLS alert or IDENTITY_MISMATCH", "T-8", since="draft-2")
-async def refusal_is_explicit(t: LiveTestee) -> None:
+async def refusal_is_explicit(t: LiveHarness) -> None:
     peer = await t.connect(identity=t.site.dial.authority.identity("stranger", Flaw.OTHER_CURVE), greet=False)
     got = "nothing"
     with trio.move_on_after(t.trial.seconds()):
@@ -74,7 +74,7 @@ async def refusal_is_explicit(t: LiveTestee) -> None:
 
 
 @link_case("names-say-nothing", "A dialer is identified by its key, not by certificate names or SNI", "T-6")
-async def names_are_ignored(t: LiveTestee) -> None:
+async def names_are_ignored(t: LiveHarness) -> None:
     for host in (None, OTHER_HOST):
         identity = t.site.dial.authority.misnamed()
         tcp = await t.site.dial.tcp(t.trial.seconds())
@@ -91,7 +91,7 @@ async def names_are_ignored(t: LiveTestee) -> None:
             await peer.hang_up()
 
 
-@link_case("dials-other-names", "An acceptor is identified by its key, not by certificate names", "T-6", needs=PEERS)
-async def dials_other_names(t: LiveTestee) -> None:
+@link_case("dials-other-names", "An acceptor is identified by its key, not by certificate names", "T-6", needs=NODE_DIALS)
+async def dials_other_names(t: LiveHarness) -> None:
     peer = await t.accept(identity=t.site.dial.authority.misnamed())
     await peer.alive("T-6")

@@ -10,12 +10,12 @@ import trio
 from wsproto import ConnectionType, events
 
 from conformance.live._tunnel import PATH, SUBPROTOCOL, Tunnel
-from conformance.live.authority import Guest, NewcomerTestee
+from conformance.live.authority import Guest, NewcomerTestee as JoinerHarness
 from conformance.live.cases_join_newcomer import newcomer_case
 from conformance.live.every_role import link_case
 from conformance.live.hello import hello_of
 from conformance.live.peer import CHUNK, Peer
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import assign
 from conformance.reach.command import START_SECONDS
 from conformance.reach.dial import why
@@ -27,7 +27,7 @@ FORWARDED = b"x-forwarded-for"
 
 
 async def _request_upgrade(
-    t: LiveTestee, subprotocols: Sequence[str], headers: Sequence[tuple[bytes, bytes]] = ()
+    t: LiveHarness, subprotocols: Sequence[str], headers: Sequence[tuple[bytes, bytes]] = ()
 ) -> tuple[Tunnel, events.AcceptConnection | None]:
     transport = await t.site.dial.tcp(t.trial.seconds())
     tunnel = Tunnel(transport, ConnectionType.CLIENT, t.trial.dice(f"{t.trial.source}/cuts"))
@@ -37,7 +37,7 @@ async def _request_upgrade(
     return tunnel, None
 
 
-async def _tunnel(t: LiveTestee) -> Tunnel:
+async def _tunnel(t: LiveHarness) -> Tunnel:
     """Open a WebSocket. Raise Unsupported if the node accepts none."""
     tunnel, answer = await _request_upgrade(t, [OTHER_SUBPROTOCOL, SUBPROTOCOL])
     if answer is None:
@@ -47,13 +47,13 @@ async def _tunnel(t: LiveTestee) -> Tunnel:
     return tunnel
 
 
-def _inner(tunnel: Tunnel, identity: Identity) -> trio.SSLStream[Tunnel]:
+def _inner_tls(tunnel: Tunnel, identity: Identity) -> trio.SSLStream[Tunnel]:
     return trio.SSLStream(tunnel, identity.context(False), server_hostname=TLS_NAME, https_compatible=True)
 
 
-async def _link(t: LiveTestee, tunnel: Tunnel, clause: str) -> Peer:
+async def _link(t: LiveHarness, tunnel: Tunnel, clause: str) -> Peer:
     identity = t.identity()
-    stream = _inner(tunnel, identity)
+    stream = _inner_tls(tunnel, identity)
     try:
         with trio.fail_after(t.trial.seconds()):
             await stream.do_handshake()
@@ -68,23 +68,23 @@ async def _link(t: LiveTestee, tunnel: Tunnel, clause: str) -> Peer:
 
 
 @link_case("websocket", "A session runs over a WebSocket with arbitrary message boundaries", "W-1", "W-2")
-async def works(t: LiveTestee) -> None:
+async def session_over_websocket(t: LiveHarness) -> None:
     work = await assign(await _link(t, await _tunnel(t), "W-1"), await t.session())
-    await work.ask()
+    await work.ask()  # Run one VERIFY round and check its verdict.
     await work.ask(work.session.drafts(2))
 
 
 @link_case("websocket-text", "A text message ends the connection", "W-1", bracket=True)
-async def text(t: LiveTestee) -> None:
+async def text_message(t: LiveHarness) -> None:
     tunnel = await _tunnel(t)
     peer = await _link(t, tunnel, "W-1")
     await peer.alive("H-2")
     await tunnel.send_events(events.TextMessage("text"))
-    await peer.over("W-1")
+    await peer.over("W-1")  # Wait for the connection to close.
 
 
 @link_case("websocket-of-another-kind", "A WebSocket without the subprotocol is refused", "W-2", bracket=True)
-async def another_kind(t: LiveTestee) -> None:
+async def wrong_subprotocol(t: LiveHarness) -> None:
     await _link(t, await _tunnel(t), "W-1")
     for offered in ([], [OTHER_SUBPROTOCOL]):
         # A client library would reject a subprotocol that it did not offer, so read the HTTP status directly.
@@ -107,18 +107,18 @@ async def another_kind(t: LiveTestee) -> None:
     "W-4",
     bracket=True,
 )
-async def stranger(t: LiveTestee) -> None:
+async def foreign_certificate(t: LiveHarness) -> None:
     await _link(t, await _tunnel(t), "W-1")
     identity = t.site.dial.authority.identity("stranger", Flaw.FOREIGN)
     for clause, headers in (("W-3", []), ("W-4", [(FORWARDED, b"127.0.0.1")])):
         tunnel, answer = await _request_upgrade(t, [SUBPROTOCOL], headers)
         with suppress(trio.BrokenResourceError), trio.move_on_after(t.trial.seconds()):
-            if answer is not None and (data := await _inner(tunnel, identity).receive_some(CHUNK)):
+            if answer is not None and (data := await _inner_tls(tunnel, identity).receive_some(CHUNK)):
                 raise Failed(clause, "the node sends data to a node of another cluster", "nothing", data[:32])
 
 
 @link_case("websocket-hint", "A node gets its link even if X-Forwarded-For is not an address", "W-4")
-async def invalid_forwarded_for(t: LiveTestee) -> None:
+async def invalid_forwarded_for(t: LiveHarness) -> None:
     await _link(t, await _tunnel(t), "W-1")
     tunnel, answer = await _request_upgrade(t, [SUBPROTOCOL], [(FORWARDED, b"unknown")])
     if answer is None:
@@ -129,7 +129,7 @@ async def invalid_forwarded_for(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- joining nodes
 
 
-async def _read_upgrade(t: NewcomerTestee, joiner: Guest, transport: trio.SocketStream) -> Tunnel:
+async def _read_upgrade(t: JoinerHarness, joiner: Guest, transport: trio.SocketStream) -> Tunnel:
     """Read the joining node's WebSocket request. If it skips that address, it must join at the next one."""
     tunnel = Tunnel(transport, ConnectionType.SERVER, t.rng)
     request = None
@@ -145,7 +145,7 @@ async def _read_upgrade(t: NewcomerTestee, joiner: Guest, transport: trio.Socket
     return tunnel
 
 
-async def _admit(t: NewcomerTestee, joiner: Guest, transport: trio.abc.Stream) -> None:
+async def _admit(t: JoinerHarness, joiner: Guest, transport: trio.abc.Stream) -> None:
     connection, join = await joiner.asks(transport)
     await connection.send(t.answer(join))
     await connection.close()
@@ -155,7 +155,7 @@ async def _admit(t: NewcomerTestee, joiner: Guest, transport: trio.abc.Stream) -
 @newcomer_case(
     "websocket", "A node joins through the WebSocket address in its token", "W-5", "W-1", "W-2", extension="websocket"
 )
-async def joins(t: NewcomerTestee) -> None:
+async def joins(t: JoinerHarness) -> None:
     async with t.invited("ws/", "") as joiner, await joiner.dials() as transport:
         tunnel = await _read_upgrade(t, joiner, transport)
         await tunnel.send_events(events.AcceptConnection(SUBPROTOCOL))
@@ -169,7 +169,7 @@ async def joins(t: NewcomerTestee) -> None:
     "W-2",
     extension="websocket",
 )
-async def tries_next_address(t: NewcomerTestee) -> None:
+async def tries_next_address(t: JoinerHarness) -> None:
     async with t.invited("ws/", "") as joiner:
         async with await joiner.dials() as transport:
             tunnel = await _read_upgrade(t, joiner, transport)

@@ -11,7 +11,7 @@ from typing import Any
 import trio
 
 from conformance.live.every_role import link_case
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Inconclusive, Silence, Unsupported
 from dsdproto._weights import is_weight_file
 from dsdproto.errors import PeerError
@@ -23,7 +23,7 @@ from dsdproto.wire.frames import FrameDecoder, encode_frame
 weights_case = partial(link_case, needs=("WEIGHTS",), since="draft-6")
 
 
-async def exchange(t: LiveTestee, *requests: object, role: str = "", channel: int = 0) -> list[Any]:
+async def exchange(t: LiveHarness, *requests: object, role: str = "", channel: int = 0) -> list[Any]:
     """Send all requests on a new connection, and return the responses. ``role`` limits the suite's certificate."""
     identity = t.site.dial.authority.limited(role) if role else t.identity("fetcher")
     stream = await t.site.dial.tls(identity, seconds=t.trial.seconds(), alpn=ALPN_WEIGHTS)
@@ -54,14 +54,14 @@ def _is_error(response: object, code: ErrorCode) -> bool:
 
 
 async def _refused(
-    t: LiveTestee, clause: str, request: object, code: ErrorCode = ErrorCode.MODEL_UNAVAILABLE, **how: Any
+    t: LiveHarness, clause: str, request: object, code: ErrorCode = ErrorCode.MODEL_UNAVAILABLE, **how: Any
 ) -> None:
     (response,) = await exchange(t, request, **how)
     if not _is_error(response, code):
         raise Failed(clause, f"the node does not refuse {request}", code.name, repr(response)[:200])
 
 
-async def weight_file(t: LiveTestee) -> tuple[m.ManifestEntry, m.RangeRequest]:
+async def weight_file(t: LiveHarness) -> tuple[m.ManifestEntry, m.RangeRequest]:
     """Return a weight file of the node's target, and a request for its first byte."""
     for offer in (await t.hello()).models:
         if offer.role == Role.VERIFIER:
@@ -73,7 +73,7 @@ async def weight_file(t: LiveTestee) -> tuple[m.ManifestEntry, m.RangeRequest]:
 
 
 @weights_case("weights-connection", "Weights messages have a connection of their own", "WT-1")
-async def connection(t: LiveTestee) -> None:
+async def connection(t: LiveHarness) -> None:
     request = m.ManifestRequest(model="unknown", weights=1)
     await _refused(t, "WT-1", m.StatusRequest(), ErrorCode.MESSAGE_UNEXPECTED)
     await _refused(t, "WT-1", request, ErrorCode.MESSAGE_UNEXPECTED, channel=1)
@@ -83,13 +83,13 @@ async def connection(t: LiveTestee) -> None:
 
 
 @weights_case("weights-unshared", "Models that are not served, and paths, are refused", "WT-2")
-async def unshared(t: LiveTestee) -> None:
+async def unshared(t: LiveHarness) -> None:
     for name in ("unknown", "", ".", "../model.gguf"):
         await _refused(t, "WT-2", m.ManifestRequest(model=name, weights=1))
 
 
 @weights_case("weights-roles", "Only verifiers and stages get a target's weights", "WT-3", "WT-4")
-async def roles(t: LiveTestee) -> None:
+async def roles(t: LiveHarness) -> None:
     file, first_byte = await weight_file(t)
     for role, weights in (("verifier", 0), ("client", 1), ("leader", 1), ("drafter", 1), ("voter", 1)):
         (response,) = await exchange(t, m.ManifestRequest(model=first_byte.model, weights=weights), role=role)
@@ -100,7 +100,7 @@ async def roles(t: LiveTestee) -> None:
 
 
 @weights_case("weights-ranges", "Pipelined ranges match the chunk list, and stay within their blob", "WT-4", "WT-1")
-async def ranges(t: LiveTestee) -> None:
+async def ranges(t: LiveHarness) -> None:
     file, request = await weight_file(t)
     last = (file.size - 1) // CHUNK_BYTES
     chunk, digest = await exchange(

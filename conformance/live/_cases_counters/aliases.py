@@ -1,4 +1,7 @@
-"""A counter that is correct only in its low 8, 16, 31 or 32 bits is refused."""
+"""Cases that detect integer truncation: a counter that is correct only in its low 8, 16, 31 or 32 bits is refused.
+
+Each setup function brings the node to a state in which it expects one message, and returns that message unsent.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._dimensions import BOUNDARIES, COUNTERS, WITH_VOTERS, register
 from conformance.live._mock_head import reserve_stage
 from conformance.live._quorum_stepping import SteppedVerifier, disconnect, lock_voters, open_group
@@ -14,11 +17,11 @@ from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_liveness import quiet as connect_silent_peer
 from conformance.live.cases_quorum import quorum_session
 from conformance.live.drafting import attach
-from conformance.live.every_role import EVERY
+from conformance.live.every_role import EVERY as TESTED_ROLES
 from conformance.live.peer import Peer
 from conformance.live.serving import serve
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import assign
 from conformance.live.voting import make_group
 from dsdproto.registry import ErrorCode, Role
@@ -29,57 +32,57 @@ from dsdproto.wire.schema import SPECS
 
 Pending = tuple[Peer, int, Any]
 """A link, a channel, and a message that would be valid on it now."""
-Setup = Callable[[LiveTestee], Awaitable[Pending]]
-BITS = (*BOUNDARIES.values(), 1 << 32)
+Setup = Callable[[LiveHarness], Awaitable[Pending]]
+HIGH_BITS = (*BOUNDARIES.values(), 1 << 32)
 
 
-async def _pong(t: LiveTestee) -> Pending:
+async def _pong(t: LiveHarness) -> Pending:
     peer, _ = await connect_silent_peer(t)
     ping = await peer.expect(m.Ping, 0, "H-1")
     return peer, 0, m.Pong(sequence=ping.sequence)
 
 
-async def _opened(t: LiveTestee) -> Pending:
-    serving = await serve(t)
-    return serving.peer, serving.channel, serving.opened_of()
+async def _opened(t: LiveHarness) -> Pending:
+    server = await serve(t)  # A mock leader that has received the client's OPEN.
+    return server.peer, server.channel, server.opened_of()
 
 
-async def _block(t: LiveTestee) -> Pending:
-    serving = await serve(t)
-    await serving.start()
-    return serving.peer, serving.channel, serving.block_of()
+async def _block(t: LiveHarness) -> Pending:
+    server = await serve(t)
+    await server.start()
+    return server.peer, server.channel, server.block_of()
 
 
-async def _advance(t: LiveTestee) -> Pending:
+async def _advance(t: LiveHarness) -> Pending:
     session = await t.session()
     work = await attach(await t.connect(), session, await t.model(), credit=0)
     return work.peer, work.channel, m.Advance(position=session.position + 1, ref=0, tokens=(5,))
 
 
-async def _advance_by(t: LiveTestee) -> Pending:
+async def _advance_with_ref(t: LiveHarness) -> Pending:
     session = await t.session(max_tokens=60)
     work = await attach(await t.connect(), session, await t.model(), credit=1)
-    await work.gather(1)
+    await work.gather(1)  # Wait for one draft token.
     return work.peer, work.channel, m.Advance(position=session.position + 1, ref=len(work.nodes), tokens=())
 
 
-async def _verify(t: LiveTestee) -> Pending:
+async def _verify(t: LiveHarness) -> Pending:
     work = await assign(await t.connect(), await t.session())
     return work.peer, work.channel, work.request()
 
 
-async def _verdict(t: LiveTestee) -> Pending:
+async def _verdict(t: LiveHarness) -> Pending:
     session = solo_session(t)
     peer = await t.connect(Role.VERIFIER, models=(session.model.offer(),))
     await open_stream(t, session)
     channel, _ = await peer.opening(m.Assign, "L-1", lambda message: message.session == session.id)
-    await peer.send(hands.VerifierHand(t, peer, session.model).assigned(), channel)
+    await peer.send(mocks.VerifierHand(t, peer, session.model).assigned(), channel)
     await peer.expect(m.Verify, channel, "L-6")
     walk = session.walk(())
     return peer, channel, m.Verdict(round=1, accepted=0, token=walk.own, digest=walk.digest[:16], margin=walk.margin)
 
 
-async def _vote(t: LiveTestee) -> Pending:
+async def _vote(t: LiveHarness) -> Pending:
     verifier = await SteppedVerifier.connect(t)
     _, voter, _ = await open_group(t, quorum_session(t))
     verifier.allow(1)
@@ -87,29 +90,30 @@ async def _vote(t: LiveTestee) -> Pending:
     return voter.peer, voter.channel, m.Vote(view=prepare.view, height=prepare.height, digest=prepare.digest)
 
 
-async def _prepare(t: LiveTestee) -> Pending:
+async def _prepare(t: LiveHarness) -> Pending:
     group = await make_group(t)
-    leading = await group.lead()
-    return leading.peer, leading.channel, leading.prepare_of(group.session.prompt, (5,))
+    leader = await group.lead()  # Enlist the voter as the leader of view 0.
+    return leader.peer, leader.channel, leader.prepare_of(group.session.prompt, (5,))
 
 
-async def _commit(t: LiveTestee) -> Pending:
+async def _commit(t: LiveHarness) -> Pending:
     group = await make_group(t)
-    leading = await group.lead()
-    await leading.prepare(group.session.prompt, (5,))
-    return leading.peer, leading.channel, leading.commit_of()
+    leader = await group.lead()
+    await leader.prepare(group.session.prompt, (5,))
+    return leader.peer, leader.channel, leader.commit_of()
 
 
-async def _rows(t: LiveTestee) -> Pending:
+async def _rows(t: LiveHarness) -> Pending:
     head = await reserve_stage(t)
     return head.peer, head.channel, head.rows_of([(0, 0, 5)])
 
 
-async def refuses_aliases(t: LiveTestee, *, setup: Setup, field: str, clause: str, code: ErrorCode) -> None:
+async def refuses_wrong_high_bit(t: LiveHarness, *, setup: Setup, field: str, clause: str, code: ErrorCode) -> None:
+    """Flip each high bit of ``field`` in an otherwise valid message, and expect the error ``code``."""
     if setup is _vote:
         await lock_voters(t)
     await t.hello()
-    for bit in BITS:
+    for bit in HIGH_BITS:
         earlier = len(t.peers)
         t.forget_own_model()
         peer, channel, message = await setup(t)
@@ -124,12 +128,13 @@ async def refuses_aliases(t: LiveTestee, *, setup: Setup, field: str, clause: st
                 await disconnect(used)
 
 
+# Columns: role under test, setup, message field, violated clause, expected error.
 FIELDS: tuple[tuple[Role, Setup, str, str, ErrorCode], ...] = (
-    *((role, _pong, "PONG.sequence", "H-2", ErrorCode.MESSAGE_UNEXPECTED) for role in EVERY),
+    *((role, _pong, "PONG.sequence", "H-2", ErrorCode.MESSAGE_UNEXPECTED) for role in TESTED_ROLES),
     (Role.CLIENT, _opened, "OPENED.position", "S-7", ErrorCode.PREFIX_UNKNOWN),
     (Role.CLIENT, _block, "BLOCK.position", "S-8", ErrorCode.ADVANCE_INVALID),
     (Role.DRAFTER, _advance, "ADVANCE.position", "D-7", ErrorCode.ADVANCE_INVALID),
-    (Role.DRAFTER, _advance_by, "ADVANCE.ref", "D-7", ErrorCode.ADVANCE_INVALID),
+    (Role.DRAFTER, _advance_with_ref, "ADVANCE.ref", "D-7", ErrorCode.ADVANCE_INVALID),
     (Role.VERIFIER, _verify, "VERIFY.round", "V-2", ErrorCode.MESSAGE_INVALID),
     (Role.VERIFIER, _verify, "VERIFY.position", "V-4", ErrorCode.PREFIX_UNKNOWN),
     (Role.LEADER, _verdict, "VERDICT.round", "V-2", ErrorCode.VERDICT_INVALID),
@@ -151,7 +156,7 @@ for _role, _setup, _path, _clause, _code in FIELDS:
         f"{_message.lower()}-{_field}-alias",
         f"`{_field}` in {_message} is refused if only its low bits are correct",
         f"{_clause} R-5",
-        partial(refuses_aliases, setup=_setup, field=_field, clause=_clause, code=_code),
+        partial(refuses_wrong_high_bit, setup=_setup, field=_field, clause=_clause, code=_code),
         bracket=True,
         **(WITH_VOTERS if _setup is _vote else {}),
     )

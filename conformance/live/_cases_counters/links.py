@@ -1,4 +1,7 @@
-"""Counters of a connection: channel numbers, the number of sessions, PING sequences and the limits in HELLO."""
+"""Integer overflow cases for a connection: channel numbers, session count, PING sequences and the limits in HELLO.
+
+Each drives a counter past ``boundary``, the lowest value that does not fit in a u8, u16 or i32.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +10,15 @@ from typing import Any
 
 import trio
 
-from conformance.live import _mock_head, hands
+from conformance.live import _mock_head, hands as mocks
 from conformance.live._dimensions import counter
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
 from conformance.live.drafting import attach
-from conformance.live.every_role import EVERY
+from conformance.live.every_role import EVERY as TESTED_ROLES
 from conformance.live.peer import Peer
 from conformance.live.serving import serve
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import assign
 from conformance.live.voting import make_group, resume_at
 from conformance.verdict import Inconclusive, Skipped
@@ -24,29 +27,29 @@ from dsdproto.wire import messages as m
 
 PING_INTERVAL_MS = 125
 """The shortest interval at which PINGs stay within the allowance of C-11."""
-LAST_PING_ATTEMPT_S = 40.0
-MIN_INTERVAL_MS = 50
-QUIET_S = 0.3
+LAST_PING_ATTEMPT_S = 40.0  # Seconds into the case after which the PING count is not retried.
+MIN_INTERVAL_MS = 50  # The heartbeat interval that remains if the node truncates the announced one.
+QUIET_S = 0.3  # Seconds within which that truncated interval would cause a timeout.
 RESPONDERS: tuple[Role, ...] = tuple(role for role in Role if role is not Role.CLIENT)
 
 
 class _Sessions:
     """Runs short sessions on one link, one after another."""
 
-    def __init__(self, t: LiveTestee) -> None:
+    def __init__(self, t: LiveHarness) -> None:
         self._t = t
 
     async def connect(self) -> Peer:
         t = self._t
         if t.role is Role.LEADER:
-            await hands.verifier(t, t.own_model())
+            await mocks.verifier(t, t.own_model())
         if t.role is Role.STAGE:
             return await t.connect(features=_mock_head.FEATURES)
         if t.role is Role.VOTER:
             self._group = await make_group(t, max_tokens=1)
-            leading = await self._group.lead()
-            await leading.prepare(self._group.session.prompt, (5,), int(Finish.LENGTH))
-            await leading.commit()
+            leader = await self._group.lead()  # Enlist the voter as the leader of view 0.
+            await leader.prepare(self._group.session.prompt, (5,), int(Finish.LENGTH))
+            await leader.commit()
             return await t.connect(Role.CLIENT)
         return await t.connect()
 
@@ -55,7 +58,7 @@ class _Sessions:
         match t.role:
             case Role.VERIFIER:
                 assignment = await assign(peer, await t.session())
-                await assignment.ask()
+                await assignment.ask()  # Run one VERIFY round and check its verdict.
                 await assignment.release()
             case Role.DRAFTER:
                 attachment = await attach(peer, await t.session(), await t.model(), credit=0)
@@ -69,40 +72,42 @@ class _Sessions:
                 await reader.read_to((*prompt, 5))
                 await reader.ends(int(Finish.LENGTH))
             case Role.STAGE:
-                seat = await _mock_head.reserve_stage(t, peer)
-                await seat.compute(_mock_head.chain([5]))
-                await peer.send(m.Vacate(), seat.channel)
+                head = await _mock_head.reserve_stage(t, peer)
+                await head.compute(_mock_head.chain([5]))
+                await peer.send(m.Vacate(), head.channel)
 
 
-async def channel_numbers(t: LiveTestee, *, boundary: int) -> None:
+async def channel_numbers(t: LiveHarness, *, boundary: int) -> None:
+    """Use channels on both sides of ``boundary``. The node must still tell closed ones from those never opened."""
     sessions = _Sessions(t)
     peer = await sessions.connect()
     for lowest in (1, boundary - 15, boundary + 1):
         peer.skip_channels(lowest)
         await sessions.run(peer)
     error = m.Error(code=int(ErrorCode.COMPUTE_FAILED), clause="E-7", text="simulated by the suite")
+    # Deliberately invalid, so exempt from the suite's own checks.
     await peer.send(error, boundary - 1, "on a closed channel", wild=True)
     await peer.alive("CH-4")
     await peer.send(error, 2 * boundary - 1, "on a channel that was never opened", wild=True)
     await peer.refused(0, "CH-4", ErrorCode.MESSAGE_UNEXPECTED)
 
 
-async def session_count(t: LiveTestee, *, boundary: int) -> None:
-    """A leader also opens this many channels to its verifier."""
+async def session_count(t: LiveHarness, *, boundary: int) -> None:
+    """Run more than ``boundary`` sessions on one link. A leader also opens this many channels to its verifier."""
     sessions = _Sessions(t)
     peer = await sessions.connect()
     for _ in range(boundary + 2):
         await sessions.run(peer)
 
 
-async def _connect_manually(t: LiveTestee, **hello: Any) -> Peer:
+async def _connect_manually(t: LiveHarness, **hello: Any) -> Peer:
     peer = await t.connect(Role.DRAFTER, greet=False, **hello)
-    peer.manual = True
+    peer.manual = True  # Stop answering PING automatically.
     await peer.greet()
     return peer
 
 
-async def ping_sequence(t: LiveTestee, *, boundary: int) -> None:
+async def ping_sequence(t: LiveHarness, *, boundary: int) -> None:
     """If the suite stalls for four intervals, the node rightly closes the link, and the count starts over."""
     while t.trial.elapsed < LAST_PING_ATTEMPT_S:
         with suppress(Inconclusive):
@@ -110,7 +115,7 @@ async def ping_sequence(t: LiveTestee, *, boundary: int) -> None:
     raise Skipped(f"this machine is too busy to keep a link with heartbeats of {PING_INTERVAL_MS} ms alive")
 
 
-async def _count_pings(t: LiveTestee, boundary: int) -> None:
+async def _count_pings(t: LiveHarness, boundary: int) -> None:
     peer = await _connect_manually(t, heartbeat_ms=PING_INTERVAL_MS)
     ping = await peer.expect(m.Ping, 0, "H-1")
     for _ in range(boundary):
@@ -120,7 +125,7 @@ async def _count_pings(t: LiveTestee, boundary: int) -> None:
         t.trial.expect("H-1", "`sequence` in PING does not increase by one", wanted, ping.sequence)
 
 
-async def heartbeat_interval(t: LiveTestee, *, boundary: int) -> None:
+async def heartbeat_interval(t: LiveHarness, *, boundary: int) -> None:
     own_s = (await t.hello()).limits.heartbeat_ms / 1000
     if own_s <= QUIET_S:
         raise Skipped("the node's own heartbeat interval is too short to tell it from a truncated one (C-8)")
@@ -133,18 +138,18 @@ async def heartbeat_interval(t: LiveTestee, *, boundary: int) -> None:
             t.trial.failed("H-3", "the node closes the link within four intervals", "no ERROR", arrival.message)
 
 
-async def channel_limit(t: LiveTestee, *, boundary: int) -> None:
+async def channel_limit(t: LiveHarness, *, boundary: int) -> None:
     if t.role is Role.CLIENT:
         await serve(t, max_channels=boundary)
     else:
-        await hands.verifier(t, t.own_model(), connect={"max_channels": boundary})
+        await mocks.verifier(t, t.own_model(), connect={"max_channels": boundary})
         await run_stream(t, solo_session(t, max_tokens=1))
 
 
 for _role in RESPONDERS:
     counter(_role, "channel", "Channel numbers", "CH-2 CH-4", channel_numbers, (8, 16, 32))
     counter(_role, "sessions", "Sessions on one link", "CH-2 CH-5 CH-8", session_count, (8,), timeout=180.0)
-for _role in EVERY:
+for _role in TESTED_ROLES:
     counter(_role, "ping", "PING sequences", "H-1", ping_sequence, (8,), waits=40.0, timeout=180.0)
     counter(_role, "heartbeat", "A peer's `heartbeat_ms`", "C-8 H-3", heartbeat_interval, (16,))
 for _role in (Role.CLIENT, Role.LEADER):

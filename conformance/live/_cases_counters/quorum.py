@@ -1,24 +1,27 @@
-"""Counters of a ledger: views, heights and positions, at a voter, in a takeover and at a client."""
+"""Integer overflow cases for a ledger's views, heights and positions: at a voter, in a takeover and at a client.
+
+Each drives a counter past ``boundary``, the lowest value that does not fit in a u8, u16 or i32.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._dimensions import BOUNDARIES, WITH_VOTERS, counter, filler
 from conformance.live._quorum_stepping import Log, disconnect, lock_voters, wait_for_enlist
 from conformance.live.cases_client_quorum import circle as mock_group
 from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
-from conformance.live.testee import LiveTestee
-from conformance.live.voting import Group, Leading, make_group, resume
+from conformance.live.testee import LiveTestee as LiveHarness
+from conformance.live.voting import Group, Leading as LeaderChannel, make_group, resume
 from dsdproto.registry import ErrorCode, Finish, Role
 from dsdproto.wire import messages as m
 
 GROUP_SIZE = 3
 MAX_BLOCK_TOKENS = 20_000
 """Fits in the smallest `max_payload`."""
-LEDGER_COUNTERS = {"view": (8, 16, 32), "height": (8, 16, 32), "position": (8, 16)}
+LEDGER_COUNTERS = {"view": (8, 16, 32), "height": (8, 16, 32), "position": (8, 16)}  # Widths to test, in bits.
 PROMPT = (5,)
 
 
@@ -39,22 +42,22 @@ class Start:
         return cls(**{field: value})
 
 
-async def write_log(group: Group, start: Start) -> tuple[Leading, tuple[int, ...]]:
+async def write_log(group: Group, start: Start) -> tuple[LeaderChannel, tuple[int, ...]]:
     """Enlist the voter and commit a log, as if the other members had run the earlier views and blocks."""
-    leading = await group.lead(start.view)
+    leader = await group.lead(start.view)
     log = group.session.prompt
     tokens = filler(start.position - len(log))
     offsets = range(0, len(tokens), MAX_BLOCK_TOKENS)
-    leading.height = start.height - len(offsets)
+    leader.height = start.height - len(offsets)
     for offset in offsets:
         block = tokens[offset : offset + MAX_BLOCK_TOKENS]
-        await leading.prepare(log, block)
+        await leader.prepare(log, block)
         log += block
-    await leading.commit()
-    return leading, log
+    await leader.commit()
+    return leader, log
 
 
-async def cross_boundary(group: Group, start: Start) -> tuple[Leading, tuple[int, ...]]:
+async def cross_boundary(group: Group, start: Start) -> tuple[LeaderChannel, tuple[int, ...]]:
     """Take every counter beyond its start: a later view commits two more blocks."""
     first, log = await write_log(group, start)
     await disconnect(first.peer)
@@ -73,7 +76,8 @@ async def expect_stale(group: Group, view: int) -> None:
     await disconnect(peer)
 
 
-async def voter_ledger(t: LiveTestee, *, boundary: int, field: str) -> None:
+async def voter_ledger(t: LiveHarness, *, boundary: int, field: str) -> None:
+    """Check that a voter still orders views, reports its log and serves clients once ``field`` is past the boundary."""
     start = Start.below(boundary, field)
     group = await make_group(t, prompt=PROMPT, max_tokens=start.position + 2)
     second, log = await cross_boundary(group, start)
@@ -83,14 +87,14 @@ async def voter_ledger(t: LiveTestee, *, boundary: int, field: str) -> None:
     group.check_report(last.answer, second.view, second.height, log, len(log), len(log) - 1)
     await last.prepare(log, (5,), int(Finish.LENGTH))
     await last.commit()
-    for held in (PROMPT, log):
-        reader = await resume(t, group, held)
+    for prefix in (PROMPT, log):
+        reader = await resume(t, group, prefix)
         await reader.started(m.U32)
         await reader.read_to((*log, 5))
         await reader.ends(int(Finish.LENGTH))
 
 
-async def takeover(t: LiveTestee, *, boundary: int, field: str) -> None:
+async def takeover(t: LiveHarness, *, boundary: int, field: str) -> None:
     """The node's own log ends below the boundary, and another voter reports a better one beyond it."""
     await lock_voters(t)
     start = Start.below(boundary, field)
@@ -99,7 +103,7 @@ async def takeover(t: LiveTestee, *, boundary: int, field: str) -> None:
     first, log = await write_log(group, start)
     await disconnect(first.peer)
     second = await group.lead(start.view + GROUP_SIZE, len(log))
-    await hands.verifier(t, t.own_model(), max_context=context)
+    await mocks.verifier(t, t.own_model(), max_context=context)
     peer = await t.connect(Role.VOTER, identity=group.last)
     await disconnect(second.peer)
     voter = await wait_for_enlist(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
@@ -119,16 +123,16 @@ async def takeover(t: LiveTestee, *, boundary: int, field: str) -> None:
     await voter.wait_for_commit(prepare.height, "Q-39")
 
 
-async def client_view(t: LiveTestee, *, boundary: int) -> None:
+async def client_view(t: LiveHarness, *, boundary: int) -> None:
     group = await mock_group(t, blocks=0)
-    serving = group.serving
-    await serving.peer.hang_up()
+    server = group.serving
+    await server.peer.hang_up()
     for view in (boundary - 1, boundary):
-        resumed = await group.anywhere()
-        serving.peer = resumed.peer
-        serving.channel = resumed.channel
-        await serving.say(serving.opened_of(view=view))
-        await serving.say(m.Error(code=int(ErrorCode.VIEW_STALE), clause="Q-54", text="simulated by the suite"))
+        resumed = await group.anywhere()  # Waits for the client's RESUME at any voter.
+        server.peer = resumed.peer
+        server.channel = resumed.channel
+        await server.say(server.opened_of(view=view))
+        await server.say(m.Error(code=int(ErrorCode.VIEW_STALE), clause="Q-54", text="simulated by the suite"))
     await group.go_on(await group.anywhere(), m.U32)
 
 

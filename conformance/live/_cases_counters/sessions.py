@@ -1,4 +1,7 @@
-"""Counters of a session: positions, lengths, rounds, draft token numbers, credit, jobs and slots."""
+"""Integer overflow cases for a session: positions, lengths, rounds, draft token numbers, credit, jobs and slots.
+
+Each drives a counter past ``boundary``, the lowest value that does not fit in a u8, u16 or i32.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live._dimensions import BOUNDARIES, counter, filler, require_payload
 from conformance.live._mock_head import chain, offer_of, reserve_stage
 from conformance.live._session_helpers import VerdictGate, run_until_paused, wait_for_verify
@@ -18,7 +21,7 @@ from conformance.live.drafting import attach
 from conformance.live.serving import serve
 from conformance.live.sessions import Session
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import assign
 from conformance.verdict import Skipped
 from dsdproto.registry import MAX_NODES, Role
@@ -26,6 +29,7 @@ from dsdproto.wire import messages as m
 
 MARGIN = 16
 """Positions that a case needs beyond its boundary."""
+# Budget of a case that counts draft token numbers up to the boundary.
 MAX_DRAFT_ROUNDS = 600
 MAX_PROPOSALS = 5000
 SAMPLE_ROUNDS = 16
@@ -43,12 +47,12 @@ def wide_limits(boundary: int) -> tuple[int, ...]:
     return boundary + 1, 2 * boundary - 1
 
 
-async def _require_context(t: LiveTestee, positions: int) -> None:
+async def _require_context(t: LiveHarness, positions: int) -> None:
     if await t.max_context() < positions + MARGIN:
         raise Skipped(f"the case needs a max_context of {positions + MARGIN} (S-7, D-2)")
 
 
-async def _work(t: LiveTestee, session: Session) -> None:
+async def _advance_worker(t: LiveHarness, session: Session) -> None:
     """Take a verifier or drafter four tokens further."""
     peer = await t.connect()
     require_payload(peer, session.position)
@@ -56,52 +60,53 @@ async def _work(t: LiveTestee, session: Session) -> None:
         assignment = await assign(peer, session)
         end = session.position + 4
         while session.position < end:
-            await assignment.ask(session.drafts(1))
+            await assignment.ask(session.drafts(1))  # Run one VERIFY round and check its verdict.
         return
     attachment = await attach(peer, session, await t.model(), credit=2, window=2)
     for _ in range(2):
-        await attachment.works()
+        await attachment.works()  # The drafter must propose, or at least accept an ADVANCE.
+        # `other` picks a token that the target would not choose.
         await attachment.advance(session.other(session.tokens))
-    await attachment.follows()
+    await attachment.follows()  # A valid ADVANCE must be accepted, and a misplaced one refused.
 
 
-async def worker_prefix(t: LiveTestee, *, boundary: int, kind: str) -> None:
+async def worker_prefix(t: LiveHarness, *, boundary: int, kind: str) -> None:
     await _require_context(t, boundary)
     prompt, committed = PREFIXES[kind][1](boundary)
-    size = (await t.model()).v
+    size = (await t.model()).v  # `v` is the vocabulary size.
     tokens = tuple(token % size for token in filler(prompt + committed))
     remaining = 4 if t.role is Role.VERIFIER else 8
     session = await t.session(prompt=tokens[:prompt], max_tokens=committed + remaining)
     session.extend(tokens[prompt:])
-    await _work(t, session)
+    await _advance_worker(t, session)
 
 
-async def worker_max_tokens(t: LiveTestee, *, boundary: int) -> None:
+async def worker_max_tokens(t: LiveHarness, *, boundary: int) -> None:
     for limit in wide_limits(boundary):
-        await _work(t, await t.session(max_tokens=limit))
+        await _advance_worker(t, await t.session(max_tokens=limit))
         await t.peers[-1].leave()
 
 
-async def verifier_rounds(t: LiveTestee, *, boundary: int) -> None:
+async def verifier_rounds(t: LiveHarness, *, boundary: int) -> None:
     await _require_context(t, boundary)
     assignment = await assign(await t.connect(), await t.session(max_tokens=boundary + 2))
     for _ in range(boundary + 2):
         await assignment.ask()
 
 
-async def drafter_credit(t: LiveTestee, *, boundary: int) -> None:
+async def drafter_credit(t: LiveHarness, *, boundary: int) -> None:
     peer = await t.connect()
     for initial in (boundary, 0):
         attachment = await attach(peer, await t.session(), await t.model(), credit=initial)
         if not initial:
             await attachment.advance((), credit=boundary)
-        await attachment.gather(1)
+        await attachment.gather(1)  # Wait for one draft token.
         await attachment.detach()
 
 
-async def drafter_numbers(t: LiveTestee, *, boundary: int) -> None:
+async def drafter_numbers(t: LiveHarness, *, boundary: int) -> None:
     """Accept one draft token per round and reject the rest. The referee checks the base of each proposal."""
-    if not (await t.model()).known:
+    if not (await t.model()).known:  # Only the test model's output is predictable.
         raise Skipped("only a TM-1 drafter is sure to propose in every round (D-11)")
     await _require_context(t, 2 * min(boundary, MAX_DRAFT_ROUNDS))
     peer = await t.connect()
@@ -127,44 +132,45 @@ async def drafter_numbers(t: LiveTestee, *, boundary: int) -> None:
             proposal = await peer.expect(m.Propose, attachment.channel, "D-7")
 
 
-async def leader_prefix(t: LiveTestee, *, boundary: int, offset: int) -> None:
+async def leader_prefix(t: LiveHarness, *, boundary: int, offset: int) -> None:
     """Pass the boundary with a drafter attached, and then fail over."""
     require_payload(await t.connect(), boundary)
     context = boundary + MARGIN
     model = t.own_model()
     session = solo_session(t, prompt=filler(boundary + offset), max_tokens=4, max_context=context)
     drafter = await t.connect(Role.DRAFTER, models=(model.drafter().offer(context),))
-    t.nursery.start_soon(hands.DrafterHand(t, drafter, model.drafter()).serve)
+    t.nursery.start_soon(mocks.DrafterHand(t, drafter, model.drafter()).serve)
+    # The verifier pauses after one verdict.
     first, stream = await run_until_paused(t, session, VerdictGate(1), max_context=context, max_nodes=1)
-    await hands.verifier(t, model, max_context=context)
+    await mocks.verifier(t, model, max_context=context)
     await first.peer.hang_up()
     await stream.finish()
 
 
-async def leader_rounds(t: LiveTestee, *, boundary: int) -> None:
+async def leader_rounds(t: LiveHarness, *, boundary: int) -> None:
     gate = VerdictGate(boundary + 1)
-    first = await hands.verifier(t, t.own_model(), twist=gate)
+    first = await mocks.verifier(t, t.own_model(), twist=gate)
     stream = await open_stream(t, solo_session(t, max_tokens=boundary + 3))
     await stream.start()
     for count in range(boundary + 2):
         await wait_for_verify(first, count + 1, "V-2")
-    await hands.verifier(t, t.own_model())
+    await mocks.verifier(t, t.own_model())
     await first.peer.hang_up()
     if stats := (await stream.finish()).stats:
         t.trial.expect("S-19", "`rounds` in END is not the number of verdicts", boundary + 3, stats.rounds)
 
 
-async def leader_limits(t: LiveTestee, *, boundary: int) -> None:
+async def leader_limits(t: LiveHarness, *, boundary: int) -> None:
     """A stop token ends each stream, long before `max_tokens` or `max_context`."""
     for limit in wide_limits(boundary):
-        verifier = await hands.verifier(t, t.own_model(), max_context=limit)
+        verifier = await mocks.verifier(t, t.own_model(), max_context=limit)
         session = solo_session(t, max_tokens=limit, max_context=limit)
         contract = replace(session.contract, stop_tokens=session.ahead(4)[-1:])
         await run_stream(t, replace(session, contract=contract))
         await verifier.peer.leave()
 
 
-async def leader_draft_numbers(t: LiveTestee, *, boundary: int) -> None:
+async def leader_draft_numbers(t: LiveHarness, *, boundary: int) -> None:
     """Use up numbers with proposals that are off the verified path, and so take no credit (D-6).
 
     Each round also has a correct draft token, so that the drafter stays useful and `ref` names recent numbers.
@@ -193,30 +199,30 @@ async def leader_draft_numbers(t: LiveTestee, *, boundary: int) -> None:
         t.trial.expect("TRIE-9", "`stats` does not count each draft token once", (len(drafts.nodes),) * 2, counts)
 
 
-async def client_stats(t: LiveTestee, *, boundary: int) -> None:
-    serving = await serve(t)
-    await serving.start()
-    while len(serving.session.committed) < len(serving.stream):
-        await serving.send(MAX_NODES)
+async def client_stats(t: LiveHarness, *, boundary: int) -> None:
+    server = await serve(t)  # A mock leader that has received the client's OPEN.
+    await server.start()
+    while len(server.session.committed) < len(server.stream):
+        await server.send(MAX_NODES)
     count = 2 * boundary
-    stats = m.Stats(rounds=len(serving.stream), drafted=count, verified=count, accepted=0, waste=(0, count))
-    await serving.say(serving.end_of(stats=stats))
-    await expect_accepted(serving)
+    stats = m.Stats(rounds=len(server.stream), drafted=count, verified=count, accepted=0, waste=(0, count))
+    await server.say(server.end_of(stats=stats))
+    await expect_accepted(server)
 
 
-async def stage_jobs(t: LiveTestee, *, boundary: int) -> None:
+async def stage_jobs(t: LiveHarness, *, boundary: int) -> None:
     head = await reserve_stage(t)
     for token in filler(boundary + 2):
         await head.compute(chain([token]))
 
 
-async def _require_slots(t: LiveTestee, slots: int, context: int) -> None:
+async def _require_slots(t: LiveHarness, slots: int, context: int) -> None:
     offer = await offer_of(t)
     if (offer.slots or slots) < slots or offer.max_context < context:
         raise Skipped(f"the case needs {slots} slots and a max_context of {context} (LY-2)")
 
 
-async def stage_slots(t: LiveTestee, *, boundary: int) -> None:
+async def stage_slots(t: LiveHarness, *, boundary: int) -> None:
     """Two sequences use slots that differ only in the boundary's bit."""
     await _require_slots(t, boundary + 3, 3)
     head = await reserve_stage(t, slots=boundary + 3, max_context=3)
@@ -225,7 +231,7 @@ async def stage_slots(t: LiveTestee, *, boundary: int) -> None:
     await head.compute([(2, 1, 5), (boundary + 2, boundary + 1, 5)])
 
 
-async def stage_positions(t: LiveTestee, *, boundary: int) -> None:
+async def stage_positions(t: LiveHarness, *, boundary: int) -> None:
     count = boundary + 2
     await _require_slots(t, count, count)
     head = await reserve_stage(t, slots=count, max_context=count)

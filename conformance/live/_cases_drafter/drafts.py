@@ -1,6 +1,6 @@
 """Drafter cases for section 12: boundary values, and state that an ADVANCE must leave unchanged.
 
-``leader.ahead`` holds the draft nodes that extend the mock leader's prefix. Credit limits the outstanding nodes.
+The suite plays the leader, and records each draft node as its whole token sequence.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from conformance.live.cases_drafter import _goes_on as expect_progress
 from conformance.live.cases_drafter import settle as read_until_idle
 from conformance.live.cases_drafter_refusals import attach_of
 from conformance.live.drafting import attach
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Skipped
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Advance, Attached, Error
@@ -27,7 +27,7 @@ ROUND_S = 1.0
 @drafter_case(
     "context-at-its-end", "A prefix that leaves context for one token is accepted; a longer one is refused", "D-2"
 )
-async def context_at_its_end(t: LiveTestee) -> None:
+async def context_at_its_end(t: LiveHarness) -> None:
     limit, peer = await t.max_context(), await t.connect(Role.LEADER)
     if limit > MAX_FILLED_CONTEXT:
         raise Skipped(f"max_context is {limit}; the suite fills contexts of at most {MAX_FILLED_CONTEXT} tokens")
@@ -45,16 +45,16 @@ async def context_at_its_end(t: LiveTestee) -> None:
 
 
 @drafter_case("advance-any-id", "ADVANCE may carry the lowest and highest id, and 256 tokens after `ref`", "D-7")
-async def advance_any_id(t: LiveTestee) -> None:
+async def advance_any_id(t: LiveHarness) -> None:
     leader = await attach_with_drafts(t, chain=1, max_tokens=400)
-    node = leader.ahead[0][leader.session.position :]
+    node = leader.ahead[0][leader.session.position :]  # The first draft that extends the current prefix.
     ref = leader.nodes.index(leader.ahead[0]) + 1
-    await leader.advance((*node, 0, *(leader.model.v - 1,) * 255), ref=ref)
-    await leader.follows()
+    await leader.advance((*node, 0, *(leader.model.v - 1,) * 255), ref=ref)  # `v` is the vocabulary size.
+    await leader.follows()  # A valid ADVANCE must be accepted, and a misplaced one refused.
 
 
 @drafter_case("advance-empty", "An empty path changes no draft node, node number or outstanding count", "D-7", "D-6")
-async def advance_empty(t: LiveTestee) -> None:
+async def advance_empty(t: LiveHarness) -> None:
     leader = await attach_with_drafts(t, credit=3)
     deepest = max(leader.ahead, key=len)
     await leader.advance((), window=1)
@@ -65,7 +65,7 @@ async def advance_empty(t: LiveTestee) -> None:
 
 
 @drafter_case("advance-node-off-path", "A `ref` that an earlier ADVANCE left off the path is refused", "D-7")
-async def advance_node_off_path(t: LiveTestee) -> None:
+async def advance_node_off_path(t: LiveHarness) -> None:
     leader = await attach_with_drafts(t)
     deepest, firsts = max(leader.ahead, key=len), {node[leader.session.position] for node in leader.ahead}
     await leader.advance((next(token for token in range(leader.model.v) if token not in firsts),))
@@ -78,7 +78,7 @@ async def advance_node_off_path(t: LiveTestee) -> None:
     "advance-wrong-in-part", "ADVANCE is refused for an unknown `ref`, a wrong position or one invalid token",
     "D-7",
 )  # fmt: skip
-async def advance_wrong_in_part(t: LiveTestee) -> None:
+async def advance_wrong_in_part(t: LiveHarness) -> None:
     peer, model = await t.connect(Role.LEADER), await t.model()
     for steps, ref, tokens in ((0, 1, ()), (1, 1, ()), (1, 0, ()), (-1, 0, ()), (3, 0, (4, model.v, 5))):
         session = await t.session(max_tokens=40)
@@ -89,10 +89,11 @@ async def advance_wrong_in_part(t: LiveTestee) -> None:
 
 
 @drafter_case("credit-with-a-step", "Credit set by an ADVANCE that moves the prefix stays in force", "D-6", "D-7")
-async def credit_with_a_step(t: LiveTestee) -> None:
+async def credit_persists_after_advance(t: LiveHarness) -> None:
     leader = await _attached(t)
     before = len(leader.nodes)
     for credit in (0, None):
+        # `other` picks a token that the target would not choose.
         await leader.advance(leader.session.other(leader.session.tokens), credit=credit)
     await leader.peer.alive("H-2")
     await read_until_idle(leader)
@@ -101,7 +102,7 @@ async def credit_with_a_step(t: LiveTestee) -> None:
 
 
 @drafter_case("credit-lowered-for-long", "No PROPOSE while the count is at a lowered credit", "D-6", since="draft-4")
-async def credit_lowered_for_long(t: LiveTestee) -> None:
+async def credit_lowered_for_long(t: LiveHarness) -> None:
     leader = await attach_with_drafts(t)
     position, before = leader.session.position, len(leader.nodes)
     await leader.advance(max(leader.ahead, key=len)[position : position + 1], credit=1)
@@ -114,7 +115,7 @@ async def credit_lowered_for_long(t: LiveTestee) -> None:
     "credit-lowered-in-a-round", "A drafter does not send buffered nodes once its credit drops to 0", "D-6",
     since="draft-4", waits=2 * ROUND_S,
 )  # fmt: skip
-async def credit_lowered_in_a_round(t: LiveTestee) -> None:
+async def credit_lowered_in_a_round(t: LiveHarness) -> None:
     """The referee does the check, because it knows when the drafter has read the ADVANCE."""
     peer, model = await t.connect(Role.LEADER), await t.model()
     leaders = [
@@ -125,8 +126,8 @@ async def credit_lowered_in_a_round(t: LiveTestee) -> None:
     for pause in (0.0, round_):
         await trio.sleep(pause)
         for leader in leaders:
-            await leader.chance()
-            await leader.take_waiting()
+            await leader.chance()  # Wait for a first draft, if the drafter sends any.
+            await leader.take_waiting()  # Check the proposals received so far.
             await leader.advance(max(leader.ahead, key=len, default=())[leader.session.position :])
     await trio.sleep(round_ / 8)
     for leader in leaders:

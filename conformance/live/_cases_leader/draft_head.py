@@ -1,4 +1,7 @@
-"""Cases for guesses: drafts from a target's own draft head (section 14.12). The suite's head is a TM-1 drafter."""
+"""Cases for tokens that a verifier drafts with the target's own draft head and returns in `guesses` (section 14.12).
+
+The suite simulates the head with a drafter of the deterministic test model.
+"""
 
 from __future__ import annotations
 
@@ -7,59 +10,59 @@ from dataclasses import replace
 
 from conformance.case import Rung as Level
 from conformance.case import case
-from conformance.live import hands
+from conformance.live import hands as mocks
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
-from conformance.live.hands import VerifierHand
+from conformance.live.hands import VerifierHand as MockVerifier
 from conformance.live.sessions import Session
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import assign
 from conformance.verdict import Failed
 from dsdproto.registry import MAX_GUESSES, ErrorCode, Feature, Role
 from dsdproto.wire.messages import Verdict, Verify
 
-NEEDS = ("GUESSES",)
-FEATURES = (1, 3, 5, int(Feature.GUESSES))
-OFFERED = 1
+NEEDS = ("GUESSES",)  # Features that the node must support.
+FEATURES = (1, 3, 5, int(Feature.GUESSES))  # 1, 3 and 5 are TREES, SCORES and ORIGINS.
+MAX_DRAFTS = 1
 
 
-async def _connect_verifier(t: LiveTestee, change: Callable[[Verdict, Session], Verdict] | None = None) -> VerifierHand:
+async def _connect_verifier(t: LiveHarness, change: Callable[[Verdict, Session], Verdict] | None = None) -> MockVerifier:
     """Connect a mock verifier that returns guesses on request. ``change`` may then corrupt each verdict."""
     head = t.own_model().drafter()
 
     async def on_verify(
-        verifier: VerifierHand, channel: int, session: Session, request: Verify, verdict: Verdict
+        verifier: MockVerifier, channel: int, session: Session, request: Verify, verdict: Verdict
     ) -> Verdict:
         if request.guesses and verdict.finish is None:
             parents = None if request.parents is None else tuple(request.parents)
             prefix = session.tokens + session.walk(request.tokens, parents).tokens
-            guess = session.choose(prefix, head)["token"]
-            verdict = replace(verdict, guesses=(guess,))
+            token = session.choose(prefix, head)["token"]
+            verdict = replace(verdict, guesses=(token,))
             if request.round % 2:
                 verdict = replace(verdict, guess_scores=b"\4", guess_us=1)
         return verdict if change is None else change(verdict, session)
 
-    return await hands.verifier(t, t.own_model(), guesses=OFFERED, twist=on_verify, connect={"features": FEATURES})
+    return await mocks.verifier(t, t.own_model(), guesses=MAX_DRAFTS, twist=on_verify, connect={"features": FEATURES})
 
 
 @case("leader/guesses", "The leader requests no more guesses than offered, and commits only verified ones",
       clauses=("GS-1", "GS-3"), rung=Level.LIVE, role=Role.LEADER, needs=NEEDS)  # fmt: skip
-async def guesses(t: LiveTestee) -> None:
+async def guesses(t: LiveHarness) -> None:
     verifier = await _connect_verifier(t)
     await run_stream(t, solo_session(t), max_drafters=0)
     if requested := [request.guesses for request in verifier.requests if request.guesses]:
         raise Failed("GS-1", "the leader requests draft-head tokens although `max_drafters` is 0", "none", requested)
     stream = await run_stream(t, solo_session(t, max_tokens=48), origins=True)
-    if (maximum := max(request.guesses or 0 for request in verifier.requests)) > OFFERED:
-        raise Failed("GS-1", "the leader requests more draft-head tokens than the verifier offers", OFFERED, maximum)
+    if (maximum := max(request.guesses or 0 for request in verifier.requests)) > MAX_DRAFTS:
+        raise Failed("GS-1", "the leader requests more draft-head tokens than the verifier offers", MAX_DRAFTS, maximum)
     for node in stream.known.values():
         t.trial.expect("GS-3", "wrong node id for the draft head in `drafters`", verifier.peer.identity.node_id, node)
 
 
 def _refusal_case(name: str, title: str, change: Callable[[Verdict, Session], Verdict]) -> None:
     @case(f"leader/guesses-{name}", title, clauses=("GS-2",), rung=Level.LIVE, role=Role.LEADER, needs=NEEDS)
-    async def refused(t: LiveTestee) -> None:
+    async def refused(t: LiveHarness) -> None:
         verifier = await _connect_verifier(t, change)
         await open_stream(t, solo_session(t, max_tokens=4))
         await verifier.until(lambda: bool(verifier.errors or verifier.released), "GS-2", "the verdict is not refused")
@@ -70,7 +73,7 @@ def _refusal_case(name: str, title: str, change: Callable[[Verdict, Session], Ve
 _refusal_case(
     "too-many",
     "More guesses than were requested are refused",
-    lambda verdict, _: verdict if verdict.finish else replace(verdict, guesses=(4,) * (OFFERED + 1), guess_scores=None),
+    lambda verdict, _: verdict if verdict.finish else replace(verdict, guesses=(4,) * (MAX_DRAFTS + 1), guess_scores=None),
 )
 _refusal_case(
     "behind-the-end",
@@ -80,32 +83,32 @@ _refusal_case(
 _refusal_case(
     "outside",
     "A guess outside the vocabulary is refused",
-    lambda verdict, session: replace(verdict, guesses=(session.model.v,)),
+    lambda verdict, session: replace(verdict, guesses=(session.model.v,)),  # `v` is the vocabulary size.
 )
 _refusal_case(
     "scores",
     "Scores that do not match the guesses are refused",
-    lambda verdict, _: replace(verdict, guess_scores=bytes(OFFERED + 1)),
+    lambda verdict, _: replace(verdict, guess_scores=bytes(MAX_DRAFTS + 1)),
 )
 
 
 @case("verifier/guesses", "A verifier returns no more guesses than requested, and its verdicts do not change",
       clauses=("GS-2", "GS-3"), rung=Level.LIVE, role=Role.VERIFIER, needs=NEEDS)  # fmt: skip
-async def verdicts(t: LiveTestee) -> None:
+async def verdicts(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     work = await assign(peer, await t.session(max_tokens=24))
-    assert peer.their is not None
+    assert peer.their is not None  # The node's HELLO.
     offers = [offer for offer in peer.their.models if (offer.role, offer.name) == (Role.VERIFIER, work.answer.model)]
-    offered, guessed = max([offer.guesses or 0 for offer in offers], default=0), tuple[int, ...]()
+    offered, drafts = max([offer.guesses or 0 for offer in offers], default=0), tuple[int, ...]()
     while True:
         requested = min(offered, (MAX_GUESSES, 0, 1, 3)[work.round % 4])
-        await peer.send(replace(work.request(guessed), guesses=requested or None), work.channel)
-        verdict = await work.judge(guessed)
-        guessed, maximum = verdict.guesses or (), requested if verdict.finish is None else 0
-        if len(guessed) > maximum or max(guessed, default=0) >= work.session.model.v:
-            raise Failed("GS-2", "VERDICT has too many or invalid draft-head tokens", f"at most {maximum}", guessed)
+        await peer.send(replace(work.request(drafts), guesses=requested or None), work.channel)
+        verdict = await work.judge(drafts)  # Wait for the verdict and check it.
+        drafts, maximum = verdict.guesses or (), requested if verdict.finish is None else 0
+        if len(drafts) > maximum or max(drafts, default=0) >= work.session.model.v:
+            raise Failed("GS-2", "VERDICT has too many or invalid draft-head tokens", f"at most {maximum}", drafts)
         if verdict.guess_scores is not None:
-            t.trial.expect("GS-2", "`guess_scores` has the wrong length", len(guessed), len(verdict.guess_scores))
+            t.trial.expect("GS-2", "`guess_scores` has the wrong length", len(drafts), len(verdict.guess_scores))
         if verdict.finish is not None:
             return
-        guessed = guessed[: min(work.answer.max_nodes, work.session.max_context - work.session.position)]
+        drafts = drafts[: min(work.answer.max_nodes, work.session.max_context - work.session.position)]

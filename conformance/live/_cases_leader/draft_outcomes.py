@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from conformance.live._stepping import WASTE_CAUSES, SteppedSession, start_stepped_session
 from conformance.live.cases_leader import leader_case
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import DetachReason
 from dsdproto.wire.messages import Detach
 
-FAR_POSITION = (1 << 32) - 9
+FAR_POSITION = (1 << 32) - 9  # Near the u32 limit, far beyond any trie.
 DETACH_LEAVING = Detach(reason=int(DetachReason.LEAVING))
 DRAFTER_COUNT, MAX_NODES_EACH = 7, 64
 """Number of drafters that fill a trie, and maximum draft nodes from each."""
@@ -34,7 +34,7 @@ async def _expect_stats(session: SteppedSession, clause: str, *allowed: dict[str
     "books-same-node", "The same token below the same node is one node, whoever proposes it",
     "TRIE-1", "TRIE-12", "TRIE-9", "TRIE-10", "D-9",
 )  # fmt: skip
-async def same_node(t: LiveTestee) -> None:
+async def same_node(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
     other.require_credit(5)
@@ -49,7 +49,7 @@ async def same_node(t: LiveTestee) -> None:
     "books-ahead", "A proposal is grafted on its base node: the same path from the root is a duplicate",
     "TRIE-2", "D-10", "D-9",
 )  # fmt: skip
-async def ahead(t: LiveTestee) -> None:
+async def base_ahead_of_root(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
     drafter.require_credit(6)
@@ -66,7 +66,7 @@ async def ahead(t: LiveTestee) -> None:
     "books-unknown-base", "A proposal below an unknown base is not grafted on another node of that position",
     "TRIE-2", "TRIE-9", "D-9",
 )  # fmt: skip
-async def unknown_base(t: LiveTestee) -> None:
+async def unknown_base(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     drafter.require_credit(4)
@@ -79,7 +79,7 @@ async def unknown_base(t: LiveTestee) -> None:
     "books-other-position", "A known digest with any wrong position makes the whole proposal WRONG",
     "TRIE-2", "TRIE-10", "D-9", since="draft-2",
 )  # fmt: skip
-async def other_position(t: LiveTestee) -> None:
+async def other_position(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     drafter.require_credit(1)
@@ -94,12 +94,13 @@ async def other_position(t: LiveTestee) -> None:
     "books-behind", "A late proposal is matched against the verified tokens, and the rest is grafted",
     "TRIE-3", "TRIE-10", "D-9",
 )  # fmt: skip
-async def behind(t: LiveTestee) -> None:
+async def base_behind_root(t: LiveHarness) -> None:
     """All bases but the last are at the same position, which a leader may have evicted."""
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     await session.step()
     base, (a, b, c) = session.root, session.verified.ahead(3)
+    # `other` picks a token that the target would not choose.
     (x,), (y,) = session.verified.other(session.root[:-1]), session.verified.other((*base, a))
     await session.step(2)
     drafter.require_credit(2)
@@ -115,7 +116,7 @@ async def behind(t: LiveTestee) -> None:
     "books-root-moves", "When the root moves, nodes on the path are ACCEPTED or LATE, others WRONG; descendants stay",
     "TRIE-8", "TRIE-9", "TRIE-10",
 )  # fmt: skip
-async def root_moves(t: LiveTestee) -> None:
+async def root_moves(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     drafter.require_credit(6)
@@ -135,7 +136,7 @@ async def root_moves(t: LiveTestee) -> None:
 
 
 @leader_case("books-next-draft", "Descendants of the new root stay in the trie", "TRIE-8", "TRIE-9")
-async def next_draft(t: LiveTestee) -> None:
+async def next_draft(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     drafter.require_credit(5)
@@ -146,7 +147,7 @@ async def next_draft(t: LiveTestee) -> None:
 
 
 @leader_case("books-drafter-left", "The nodes of a drafter that left stay in the trie", "D-13", "TRIE-9")
-async def drafter_left(t: LiveTestee) -> None:
+async def drafter_left(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
     drafter.require_credit(3)
@@ -160,7 +161,7 @@ async def drafter_left(t: LiveTestee) -> None:
     "books-far-ahead", "A proposal whose unknown base is beyond any bound is TOO_DEEP at once",
     "TRIE-5", "TRIE-10", "D-9", since="draft-2",
 )  # fmt: skip
-async def far_ahead(t: LiveTestee) -> None:
+async def far_ahead(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     drafter.require_credit(2)
@@ -171,12 +172,13 @@ async def far_ahead(t: LiveTestee) -> None:
 @leader_case(
     "books-full-trie", "Likelier nodes from many drafters evict no node that is being verified", "TRIE-7", "TRIE-9"
 )
-async def full_trie(t: LiveTestee) -> None:
+async def full_trie(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     drafter.require_credit(4)
     await drafter.propose(session.root, session.verified.ahead(4), score=8)
     await session.step()
+    # `v` is the vocabulary size.
     tokens = iter(token for token in range(4, session.verified.model.v) if token != session.verified.say(session.root))
     for _ in range(DRAFTER_COUNT):
         other = await session.drafter()
@@ -193,7 +195,7 @@ async def full_trie(t: LiveTestee) -> None:
     "origin-stays", "The origin is the first drafter to propose, regardless of attach order, score or leaving",
     "TRIE-12", "S-18", needs=("ORIGINS",),
 )  # fmt: skip
-async def origin_stays(t: LiveTestee) -> None:
+async def origin_stays(t: LiveHarness) -> None:
     session = await start_stepped_session(t, origins=True)
     later, first = await session.drafter(), await session.drafter()
     first.require_credit(4)

@@ -16,13 +16,13 @@ from conformance.live._session_helpers import (
     run_until_paused,
     wait_for_verify,
 )
-from conformance.live.cases_leader import pace
+from conformance.live.cases_leader import pace as delayed_by
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
-from conformance.live.hands import DrafterHand, DraftSession
+from conformance.live.hands import DrafterHand as MockDrafter, DraftSession
 from conformance.live.peer import Peer
 from conformance.live.streams import Stream, open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import DetachReason, Role
 from dsdproto.wire.messages import Attach, Attached, Block, Close, Detach, Propose
@@ -35,36 +35,36 @@ MAX_ROUNDS = 40
 
 
 @live_case("leader/drafters-nearly-fit", "Vocabulary size and full digest must match, also for late drafters", "S-3")
-async def drafters_nearly_fit(t: LiveTestee) -> None:
-    model, gate = t.own_model(), VerdictGate(1)
+async def vocabulary_must_match(t: LiveHarness) -> None:
+    model, gate = t.own_model(), VerdictGate(1)  # The verifier pauses after one verdict.
     offer = model.drafter().offer()
 
-    async def decoys() -> None:
+    async def connect_mismatched_drafters() -> None:
         for each in (
-            replace(offer, vocabulary_size=model.v + 1),
+            replace(offer, vocabulary_size=model.v + 1),  # `v` is the vocabulary size.
             replace(offer, vocabulary_digest=flip_last_bit(model.digest)),
         ):
             peer = await t.connect(Role.DRAFTER, models=(each,))
             forbid_sessions(t, peer, "S-3", "it has another vocabulary")
             await peer.alive("H-2")
 
-    await decoys()
+    await connect_mismatched_drafters()
     _, stream = await run_until_paused(t, solo_session(t, max_tokens=4), gate)
-    await decoys()
-    gate.let()
+    await connect_mismatched_drafters()
+    gate.let()  # Release all remaining verdicts.
     await stream.finish()
 
 
 @live_case("leader/drafters-at-most-later", "`max_drafters` holds when drafters join late or leave", "ROLE-1", "S-12")
-async def drafters_at_most_later(t: LiveTestee) -> None:
+async def max_drafters_with_late_joins(t: LiveHarness) -> None:
     model, gate = t.own_model(), VerdictGate(1)
     verifier = await mocks.verifier(t, model, twist=gate)
     stream = await open_stream(t, solo_session(t, profile=model.profile, max_tokens=4), max_drafters=1)
     await stream.start()
     await wait_for_verify(verifier, 2)
-    drafters: list[DrafterHand] = []
+    drafters: list[MockDrafter] = []
 
-    async def attached_drafters() -> list[DrafterHand]:
+    async def attached_drafters() -> list[MockDrafter]:
         """Return the attached drafters. A PING on each link first flushes any DETACH that preceded a later ATTACH."""
         await trio.sleep(WATCH_S)
         found = [each for each in drafters if each.peer.channels.open and not each.peer.ended]
@@ -78,6 +78,7 @@ async def drafters_at_most_later(t: LiveTestee) -> None:
     for number in (1, 2, 3):
         drafters.append(await mocks.drafter(t, model.drafter(60_000, number), mocks.silent))
     for each in await attached_drafters():
+        # `seats` lists the sessions attached to a mock drafter.
         mocks.same_contract(each.seats[0].attach, stream.session)
         await each.peer.send(LEAVING, each.seats[-1].channel)
     drafters.append(await mocks.drafter(t, model.drafter(60_000, 4), mocks.silent))
@@ -87,31 +88,31 @@ async def drafters_at_most_later(t: LiveTestee) -> None:
 
 
 @live_case("leader/drafters-keep-silent", "The leader never waits for a drafter's ATTACHED or PROPOSE", "L-6")
-async def drafters_keep_silent(t: LiveTestee) -> None:
-    async def once(drafter: DrafterHand, drafts: DraftSession) -> None:
+async def drafters_keep_silent(t: LiveHarness) -> None:
+    async def propose_once(drafter: MockDrafter, drafts: DraftSession) -> None:
         if not drafts.nodes and drafts.credit:
             await drafts.propose(drafts.session.ahead(2)[: drafts.credit])
 
     model = t.own_model()
-    await mocks.verifier(t, model, twist=pace(0.01))
+    await mocks.verifier(t, model, twist=delayed_by(0.01))
     await (await t.connect(Role.DRAFTER, models=(model.drafter().offer(),), name="mute")).alive("H-2")
     await mocks.drafter(t, model.drafter(60_000, 2), mocks.silent)
-    await mocks.drafter(t, model.drafter(60_000, 3), once)
+    await mocks.drafter(t, model.drafter(60_000, 3), propose_once)
     await run_stream(t, solo_session(t, max_tokens=6))
 
 
 @live_case("leader/origins-alone", "Every BLOCK has `origins`, even without drafters", "S-18", needs=("ORIGINS",))
-async def origins_alone(t: LiveTestee) -> None:
+async def origins_without_drafters(t: LiveHarness) -> None:
     await mocks.verifier(t, t.own_model())
     for allowed in (0, 8):
         await run_stream(t, solo_session(t, max_tokens=3), origins=True, max_drafters=allowed)
 
 
-async def _run_until_accepted(stream: Stream, gate: VerdictGate, drafter: DrafterHand) -> None:
+async def _run_until_accepted(stream: Stream, gate: VerdictGate, drafter: MockDrafter) -> None:
     """Run rounds until a token comes from this drafter. The stream and the referee check its drafter number."""
     for _ in range(MAX_ROUNDS):
         await drafter.peer.alive("H-2")
-        gate.let(1)
+        gate.let(1)  # Release one verdict.
         block = await stream.step()
         if not isinstance(block, Block):
             break
@@ -125,14 +126,14 @@ async def _run_until_accepted(stream: Stream, gate: VerdictGate, drafter: Drafte
     "leader/drafters-in-turn", "A drafter keeps its number, and none gets the number of one that left", "S-18",
     needs=("ORIGINS",),
 )  # fmt: skip
-async def drafters_in_turn(t: LiveTestee) -> None:
+async def drafters_in_turn(t: LiveHarness) -> None:
     """One drafts at a time. The first sends DETACH while the second is attached; the second drops its link."""
-    model, gate = t.own_model(), VerdictGate(0)
+    model, gate = t.own_model(), VerdictGate(0)  # The verifier withholds its verdicts.
     await mocks.verifier(t, model, twist=gate)
     stream = await open_stream(t, solo_session(t, max_tokens=1000), origins=True)
     await stream.start()
 
-    async def add_drafter(number: int) -> DrafterHand:
+    async def add_drafter(number: int) -> MockDrafter:
         drafter = await mocks.drafter(t, model.drafter(65_535, number))
         await _run_until_accepted(stream, gate, drafter)
         drafter.style = mocks.silent
@@ -161,7 +162,7 @@ async def _poll_attach(peer: Peer) -> int | None:
     "leader/drafters-without-number", "After 255 drafters are numbered in a session, no other is attached", "S-18",
     needs=("ORIGINS",), since="draft-2", timeout=180.0, waits=10.0,
 )  # fmt: skip
-async def drafters_without_number(t: LiveTestee) -> None:
+async def drafters_without_number(t: LiveHarness) -> None:
     """Each drafter joins while a VERDICT is withheld, proposes that round's tokens plus one, and leaves afterward."""
     model, gate = t.own_model(), VerdictGate(0)
     verifier = await mocks.verifier(t, model, twist=gate)

@@ -18,10 +18,10 @@ from conformance.live._session_helpers import (
 )
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
-from conformance.live.hands import DrafterHand, VerifierHand
+from conformance.live.hands import DrafterHand as MockDrafter, VerifierHand as MockVerifier
 from conformance.live.sessions import Model, Session, make_session
 from conformance.live.streams import Stream, open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, Finish, Role
 from dsdproto.wire.messages import Assign, Block, Close, Detach, Error, Release, Verdict, Verify
@@ -29,7 +29,7 @@ from dsdproto.wire.messages import Assign, Block, Close, Detach, Error, Release,
 PROMPT = (9, 5, 9)
 
 
-def _with_new_last(t: LiveTestee, model: Model, length: int) -> tuple[Session, int]:
+def _session_with_unique_last_token(t: LiveHarness, model: Model, length: int) -> tuple[Session, int]:
     """Return a session and the token number ``length`` of its stream, which does not occur earlier."""
     while True:
         session = make_session(t.rng, model, prompt=PROMPT, max_tokens=length)
@@ -39,28 +39,28 @@ def _with_new_last(t: LiveTestee, model: Model, length: int) -> tuple[Session, i
 
 
 @live_case("leader/finish-first-reason", "END has the first finish reason that applies; the prompt causes none", "S-9")
-async def finish_first_reason(t: LiveTestee) -> None:
+async def finish_first_reason(t: LiveHarness) -> None:
     """The context is full with the third token. The prompt ends with a stop token."""
     model, max_context = t.own_model(), len(PROMPT) + 3
     await mocks.verifier(t, model, max_context=max_context)
     peer = await t.connect(Role.CLIENT)
     for max_tokens, stops in ((3, True), (4, True), (3, False), (4, False), (1, False)):
-        plain, last = _with_new_last(t, model, 3)
+        plain, last = _session_with_unique_last_token(t, model, 3)
         stop_tokens = tuple(sorted({*PROMPT, last} if stops else {*PROMPT}))
         contract = replace(plain.contract, max_tokens=max_tokens, stop_tokens=stop_tokens)
         await run_stream(t, Session(plain.id, contract, model, max_context), peer=peer)
 
 
 @live_case("leader/no-stop-token", "An end-of-text token that is not in `stop_tokens` does not end the stream", "S-9")
-async def no_stop_token(t: LiveTestee) -> None:
-    model = replace(t.own_model(), e=40_000)
+async def no_stop_token(t: LiveHarness) -> None:
+    model = replace(t.own_model(), e=40_000)  # Makes the end-of-text token (id 0) likely.
     await mocks.verifier(t, model)
     while 0 not in (session := make_session(t.rng, model, max_tokens=6)).stream()[0][:-1]:
         continue
     await run_stream(t, session)
 
 
-async def _closed(stream: Stream) -> None:
+async def _close_and_expect_end(stream: Stream) -> None:
     await stream.peer.send(Close(), stream.channel)
     end = await stream.finish()
     stream.peer.trial.expect("S-15", "END after CLOSE has the wrong finish reason", int(Finish.CLOSED), end.finish)
@@ -69,22 +69,22 @@ async def _closed(stream: Stream) -> None:
 @live_case(
     "leader/close-in-flight", "CLOSE is answered with a VERIFY pending; silent peers are released", "S-15", "L-13"
 )
-async def close_in_flight(t: LiveTestee) -> None:
+async def close_in_flight(t: LiveHarness) -> None:
     """The referee checks RELEASE, and DETACH for the drafter that never sent ATTACHED."""
     await (await t.connect(Role.DRAFTER, models=(t.own_model().drafter().offer(),), name="mute")).alive("H-2")
     _, stream = await run_until_paused(t, solo_session(t), VerdictGate(2))
-    await _closed(stream)
+    await _close_and_expect_end(stream)
 
 
 @live_case("leader/close-without-verifier", "CLOSE is answered while the session waits for a verifier", "S-15")
-async def close_without_verifier(t: LiveTestee) -> None:
+async def close_without_verifier(t: LiveHarness) -> None:
     mock, stream = await run_until_paused(t, solo_session(t), VerdictGate(2))
     await mock.peer.leave()
-    await mock.peer.over("C-13")
-    await _closed(stream)
+    await mock.peer.over("C-13")  # Wait for the connection to close.
+    await _close_and_expect_end(stream)
 
 
-async def _await_release(mock: VerifierHand | DrafterHand, kind: type) -> None:
+async def _await_release(mock: MockVerifier | MockDrafter, kind: type) -> None:
     """Wait until the leader has closed all channels that it opened to this peer."""
     with trio.move_on_after(mock.t.trial.seconds()):
         while has_open_session(mock.peer):
@@ -96,7 +96,7 @@ async def _await_release(mock: VerifierHand | DrafterHand, kind: type) -> None:
 
 
 @live_case("leader/refused-lets-go", "Drafters are detached if no verifier accepts the session", "L-13", bracket=True)
-async def refused_lets_go(t: LiveTestee) -> None:
+async def refusal_detaches_drafters(t: LiveHarness) -> None:
     async def on_assign(_: Assign) -> Error:
         await drafter.peer.alive("H-2")
         return OVERLOADED_ERROR
@@ -113,13 +113,14 @@ async def refused_lets_go(t: LiveTestee) -> None:
     "leader/fault-lets-go", "A client's violation ends its session; peers that joined late are also released",
     "L-13", "L-7", bracket=True,
 )  # fmt: skip
-async def fault_lets_go(t: LiveTestee) -> None:
+async def violation_releases_peers(t: LiveHarness) -> None:
     model = t.own_model()
-    first, stream = await run_until_paused(t, solo_session(t), VerdictGate(1))
+    first, stream = await run_until_paused(t, solo_session(t), VerdictGate(1))  # The verifier pauses after one verdict.
     await first.peer.hang_up()
     second = await mocks.verifier(t, model, twist=VerdictGate(1))
     await wait_for_verify(second, 2, "L-4")
     drafters = [await mocks.drafter(t, model.drafter(60_000, number), mocks.silent) for number in (1, 2)]
+    # Deliberately invalid, so exempt from the suite's own checks.
     await stream.peer.send(Block(position=3, tokens=(4,)), stream.channel, "not allowed from a client", wild=True)
     await expect_session_error(stream, "S-1", ErrorCode.MESSAGE_UNEXPECTED)
     await _await_release(second, Release)
@@ -130,14 +131,14 @@ async def fault_lets_go(t: LiveTestee) -> None:
 @live_case(
     "leader/others-go-on", "Faults in other sessions on the same links do not affect a session", "L-7", bracket=True
 )
-async def others_go_on(t: LiveTestee) -> None:
+async def other_sessions_continue(t: LiveHarness) -> None:
     """One node verifies and drafts for all sessions, and there is no other. Each fault gets a session of its own."""
-    t.trial.referee.mocks.allow("D-4")
+    t.trial.referee.mocks.allow("D-4")  # The mocks violate this clause on purpose.
     model, gate = t.own_model(), VerdictGate(1)
     healthy, bad_verdict, failed, bad_draft, client_lost = (solo_session(t, max_tokens=4) for _ in range(5))
 
     async def on_verify(
-        mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict
+        mock: MockVerifier, channel: int, session: Session, request: Verify, correct: Verdict
     ) -> Verdict | None:
         if session.id == bad_verdict.id:
             return replace(correct, digest=bytes(16))
@@ -146,14 +147,14 @@ async def others_go_on(t: LiveTestee) -> None:
             return None
         return await gate(mock, channel, session, request, correct)
 
-    async def propose(mock: DrafterHand, drafts: mocks.DraftSession) -> None:
+    async def propose(mock: MockDrafter, drafts: mocks.DraftSession) -> None:
         if drafts.session.id == bad_draft.id and not drafts.nodes:
-            await drafts.propose((model.v,))
+            await drafts.propose((model.v,))  # `v` is the vocabulary size.
 
     worker = await t.connect(Role.DRAFTER, Role.VERIFIER, models=(model.drafter().offer(), model.offer()))
     verifier, drafter = (
-        VerifierHand(t, worker, model, twist=on_verify),
-        DrafterHand(t, worker, model.drafter(), propose),
+        MockVerifier(t, worker, model, twist=on_verify),
+        MockDrafter(t, worker, model.drafter(), propose),
     )
     t.nursery.start_soon(verifier.serve)
     t.nursery.start_soon(drafter.serve)
@@ -171,7 +172,7 @@ async def others_go_on(t: LiveTestee) -> None:
     streams.insert(1, await open_stream(t, bad_draft, peer=client))
     await streams[1].start()
     await worker.alive("L-7")
-    gate.let()
+    gate.let()  # Release all remaining verdicts.
     for stream in streams[:2]:
         try:
             await stream.finish()

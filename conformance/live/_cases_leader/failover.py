@@ -23,10 +23,10 @@ from conformance.live._session_helpers import (
     wait_for_verify,
 )
 from conformance.live.cases_leader import solo as solo_session
-from conformance.live.hands import VerifierHand
+from conformance.live.hands import VerifierHand as MockVerifier
 from conformance.live.sessions import NO_PROFILE, Model, make_session
 from conformance.live.streams import Stream, open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Assign
@@ -39,7 +39,7 @@ VERIFIER_WAIT_S = 10.0
     "leader/verifiers-in-turn", "Each replacement verifier gets the contract, the model name and all verified tokens",
     "L-4", "S-5", "S-12", "K-4",
 )  # fmt: skip
-async def verifiers_in_turn(t: LiveTestee) -> None:
+async def verifiers_in_turn(t: LiveHarness) -> None:
     """One verifier is lost before its first verdict, the others after a few. The contract names no model."""
     session = solo_session(t, model="", profile=t.own_model().profile, max_tokens=8)
     verifier, stream = await run_until_paused(t, session, VerdictGate(0))  # It stalls after this many verdicts.
@@ -57,7 +57,7 @@ async def verifiers_in_turn(t: LiveTestee) -> None:
 
 
 @live_case("leader/next-verifiers-fail", "A session survives verifiers that refuse ASSIGN or never answer", "L-4")
-async def next_verifiers_fail(t: LiveTestee) -> None:
+async def next_verifiers_fail(t: LiveHarness) -> None:
     model = t.own_model()
     first, stream = await run_until_paused(t, solo_session(t, max_tokens=5), VerdictGate(2))
     full = await verifier_with_response(t, OVERLOADED_ERROR)
@@ -74,13 +74,13 @@ async def next_verifiers_fail(t: LiveTestee) -> None:
     "leader/verifier-lost-again", "The wait after a second verifier loss times out, even as full verifiers join",
     "L-4", bracket=True, waits=VERIFIER_WAIT_S,
 )  # fmt: skip
-async def verifier_lost_again(t: LiveTestee) -> None:
+async def verifier_lost_again(t: LiveHarness) -> None:
     async def add_full_verifiers() -> None:
         while True:
             await trio.sleep(1.5)
             await verifier_with_response(t, OVERLOADED_ERROR)
 
-    first, stream = await run_until_paused(t, solo_session(t), VerdictGate(1))
+    first, stream = await run_until_paused(t, solo_session(t), VerdictGate(1))  # The verifier pauses after one verdict.
     await first.peer.hang_up()
     second = await mocks.verifier(t, t.own_model(), twist=VerdictGate(1))
     await wait_for_verify(second, 2, "L-4")
@@ -93,7 +93,7 @@ async def verifier_lost_again(t: LiveTestee) -> None:
     "leader/verifier-found-in-time", "Finding a replacement verifier cancels the session's timeout",
     "L-4", waits=VERIFIER_WAIT_S + 1,
 )  # fmt: skip
-async def verifier_found_in_time(t: LiveTestee) -> None:
+async def verifier_found_in_time(t: LiveHarness) -> None:
     steps = int(VERIFIER_WAIT_S) + 1
     first, stream = await run_until_paused(t, solo_session(t, max_tokens=steps + 3), VerdictGate(1))
     await first.peer.hang_up()
@@ -103,15 +103,15 @@ async def verifier_found_in_time(t: LiveTestee) -> None:
     for _ in range(steps):
         await stream.step()
         await trio.sleep(1.0)
-        gate.let(1)
-    gate.let()
+        gate.let(1)  # Release one verdict.
+    gate.let()  # Release all remaining verdicts.
     await stream.finish()
 
 
 @live_case(
     "leader/one-verifier-at-a-time", "No second VERIFY while one is outstanding, even if new peers join", "L-1", "L-10"
 )
-async def one_verifier_at_a_time(t: LiveTestee) -> None:
+async def one_verifier_at_a_time(t: LiveHarness) -> None:
     """A leader may move the session, but must then close the first verifier's channel."""
     model, gate = t.own_model(), VerdictGate(1)
     first, stream = await run_until_paused(t, solo_session(t, max_tokens=6), gate)
@@ -129,7 +129,7 @@ async def one_verifier_at_a_time(t: LiveTestee) -> None:
 def _successor_refused(name: str, title: str, answer: Callable[[Model], dict[str, Any]], *codes: ErrorCode) -> None:
     """The second verifier offers the first one's target, but its ASSIGNED differs. The contract names no target."""
 
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         first, stream = await run_until_paused(t, solo_session(t, model="", max_tokens=5), VerdictGate(2))
         other = await verifier_with_response(t, answer(t.own_model()))
         await first.peer.hang_up()
@@ -156,7 +156,7 @@ _successor_refused(
 )
 
 
-async def _connect_without_profile(t: LiveTestee, model: Model, **options: Any) -> VerifierHand:
+async def _connect_without_profile(t: LiveHarness, model: Model, **options: Any) -> MockVerifier:
     """Connect a verifier that sends the `profile_text` of the case's own target but claims no profile."""
     text = t.own_model().profile_text
     peer = await t.connect(Role.VERIFIER, models=(replace(model.offer(), profile=None, profile_text=text),))
@@ -164,13 +164,13 @@ async def _connect_without_profile(t: LiveTestee, model: Model, **options: Any) 
     async def on_assign(_: Assign) -> object:
         return replace(verifier.assigned(), profile=NO_PROFILE, profile_text=text)
 
-    verifier = VerifierHand(t, peer, model, take=on_assign, **options)
+    verifier = MockVerifier(t, peer, model, take=on_assign, **options)
     t.nursery.start_soon(verifier.serve)
     await peer.alive("H-2")
     return verifier
 
 
-async def _orphaned_without_profile(t: LiveTestee) -> Stream:
+async def _orphaned_without_profile(t: LiveHarness) -> Stream:
     first = await _connect_without_profile(t, t.own_model(), twist=VerdictGate(2))
     stream = await open_stream(t, solo_session(t, model="", max_tokens=5))
     await stream.start()
@@ -180,7 +180,7 @@ async def _orphaned_without_profile(t: LiveTestee) -> Stream:
 
 
 @live_case("leader/no-profile-same-name", "Without a profile, a stream fails over only to the same model name", "L-5")
-async def no_profile_same_name(t: LiveTestee) -> None:
+async def no_profile_same_name(t: LiveHarness) -> None:
     stream = await _orphaned_without_profile(t)
     other = await _connect_without_profile(t, replace(t.own_model(), s=8))
     await trio.sleep(WATCH_S)
@@ -194,14 +194,14 @@ async def no_profile_same_name(t: LiveTestee) -> None:
     "leader/no-profile-then-one", "A stream without a profile may move to a verifier with one of the same text",
     "L-5", since="draft-4",
 )  # fmt: skip
-async def no_profile_then_one(t: LiveTestee) -> None:
+async def no_profile_then_one(t: LiveHarness) -> None:
     stream = await _orphaned_without_profile(t)
     await wait_for_verify(await mocks.verifier(t, t.own_model()), 1, "L-5")
     await stream.finish()
 
 
 @live_case("leader/context-of-the-successor", "CONTEXT_FULL depends on the current verifier's max_context", "S-9")
-async def context_of_the_successor(t: LiveTestee) -> None:
+async def context_of_the_successor(t: LiveHarness) -> None:
     """A smaller context ends the stream earlier; a larger one lets it pass the first verifier's limit."""
     for before, after in ((40, 5), (4, 40)):
         session = make_session(t.rng, Model(t.site.vocabulary()), max_tokens=8)

@@ -12,7 +12,7 @@ from conformance.case import Rung as Level
 from conformance.live import hands as mocks
 from conformance.live._guests import FORBIDDEN, SUBPROTOCOL, SWITCHING, Guest, GuestPeer, registered_guests, request
 from conformance.live._tunnel import PATH
-from conformance.live.cases_leader import pace
+from conformance.live.cases_leader import pace as delayed_by
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
 from conformance.live.cases_takeover import TURN, other_member, read_all
@@ -20,7 +20,7 @@ from conformance.live.cases_takeover import scene as prepare_takeover
 from conformance.live.peer import CHUNK, described
 from conformance.live.sessions import Session
 from conformance.live.streams import Stream, open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Silence
 from dsdproto.identity import spki_of
 from dsdproto.registry import ErrorCode, Feature, Role
@@ -62,10 +62,10 @@ async def _expect_only_sessions(guest: Guest, *own: Stream) -> None:
 
 
 @guest_case("drafts", "A guest is attached to the session that names it, and its drafts are used", "G-4", "G-1", "G-2")
-async def drafts(t: LiveTestee) -> None:
+async def drafts(t: LiveHarness) -> None:
     async with registered_guests(t, 1) as (guest,):
-        await mocks.verifier(t, t.own_model(), twist=pace(0.03))
-        await guest.drafts()
+        await mocks.verifier(t, t.own_model(), twist=delayed_by(0.03))
+        await guest.drafts()  # Connect the guest and let it propose.
         stream = await run_stream(t, solo_session(t, max_tokens=40), guest=guest.node_id, origins=True)
         if not guest.sessions:
             raise Failed("L-12", "a guest drafter gets no ATTACH for the session that invited it", "ATTACH", "none")
@@ -75,7 +75,7 @@ async def drafts(t: LiveTestee) -> None:
 
 
 @guest_case("and-others", "A guest gets no session that names no guest, or another guest", "G-4", "ROLE-1")
-async def and_others(t: LiveTestee) -> None:
+async def gets_no_other_sessions(t: LiveHarness) -> None:
     async with registered_guests(t, 3) as (guest, other, absent):
         await mocks.verifier(t, t.own_model())
         await guest.drafts()
@@ -91,7 +91,7 @@ async def and_others(t: LiveTestee) -> None:
 
 
 @guest_case("late", "A guest that connects late, reconnects or sends OFFERS gets no other user's session", "G-4")
-async def late(t: LiveTestee) -> None:
+async def late_guest(t: LiveHarness) -> None:
     released = trio.Event()
 
     async def hold_verdict(
@@ -125,10 +125,10 @@ async def late(t: LiveTestee) -> None:
 
 
 @guest_case("after-takeover", "A guest gets no session that was taken over", "G-4", "Q-41", role=Role.VOTER)
-async def after_takeover(t: LiveTestee) -> None:
+async def after_takeover(t: LiveHarness) -> None:
     async with registered_guests(t, 2) as (early, later):
         takeover = await prepare_takeover(t, max_drafters=8, max_tokens=30)
-        await mocks.verifier(t, takeover.group.session.model, twist=pace(0.02))
+        await mocks.verifier(t, takeover.group.session.model, twist=delayed_by(0.02))
         await early.drafts()
         last = await other_member(t, takeover)
         await takeover.leading.peer.hang_up()
@@ -140,7 +140,7 @@ async def after_takeover(t: LiveTestee) -> None:
 
 
 @guest_case("counts", "A guest counts towards `max_drafters`", "G-4", "ROLE-1")
-async def counts(t: LiveTestee) -> None:
+async def counts(t: LiveHarness) -> None:
     async with registered_guests(t, 1) as (guest,):
         await mocks.verifier(t, t.own_model())
         drafters = [await guest.drafts(), await mocks.drafter(t, t.own_model().drafter())]
@@ -149,6 +149,7 @@ async def counts(t: LiveTestee) -> None:
             await run_stream(t, session, guest=guest.node_id, max_drafters=allowed)
             for drafter in drafters:
                 await drafter.peer.alive("H-2")
+            # `seats` lists the sessions attached to a mock drafter.
             got = sum(attachment.attach.session == session.id for drafter in drafters for attachment in drafter.seats)
             if got > allowed:
                 raise Failed("G-4", "more drafters get the prompt than the client allowed", f"{allowed} at most", got)
@@ -157,13 +158,13 @@ async def counts(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- key and node id
 
 
-async def _forbidden(t: LiveTestee, what: str, subprotocols: list[str], **how: Any) -> None:
+async def _forbidden(t: LiveHarness, what: str, subprotocols: list[str], **how: Any) -> None:
     _, status = await request(t, subprotocols, **how)
     t.trial.expect("G-1", f"wrong HTTP status for a request with {what}", FORBIDDEN, status)
 
 
 @guest_case("without-a-key", "Without a known key among the subprotocols there is no link", "G-1", bracket=True)
-async def without_a_key(t: LiveTestee) -> None:
+async def without_a_key(t: LiveHarness) -> None:
     async with registered_guests(t, 1) as (guest,):
         await _forbidden(t, "an unknown key", Guest.new(t).subprotocols)
         await _forbidden(t, "no key", [SUBPROTOCOL])
@@ -175,7 +176,7 @@ async def without_a_key(t: LiveTestee) -> None:
 
 
 @guest_case("put-out", "A removed guest loses its link and cannot reconnect", "G-1", bracket=True)
-async def removed_guest(t: LiveTestee) -> None:
+async def removed_guest(t: LiveHarness) -> None:
     async with registered_guests(t, 2) as (guest, other):
         link, stays = await guest.dial(), await other.dial()
         await guest.remove()
@@ -185,7 +186,7 @@ async def removed_guest(t: LiveTestee) -> None:
 
 
 @guest_case("of-another-id", "A guest cannot claim the node id of another guest or node", "G-2", bracket=True)
-async def another_id(t: LiveTestee) -> None:
+async def another_id(t: LiveHarness) -> None:
     async with registered_guests(t, 2) as (guest, other):
         for node_id in (other.node_id, t.identity().node_id):
             peer = await guest.dial(greet=False, node_id=node_id)
@@ -198,11 +199,11 @@ async def another_id(t: LiveTestee) -> None:
 
 async def _refused(peer: GuestPeer, clause: str, code: ErrorCode, behind: bytes = b"") -> None:
     """Expect a refused handshake, possibly after READY. ``behind`` is sent in one WebSocket message with READY."""
-    await peer.meet()
+    await peer.meet()  # Receive the node's HELLO.
     await peer.say_hello()
     peer.tunnel.sizes = (CHUNK,)
     ready = Ready(negotiated=peer.negotiated())
-    peer.judge.said(0, ready)
+    peer.judge.said(0, ready)  # Raw writes bypass channel tracking, so record the message.
     await peer.raw(encode_message(0, ready) + behind)
     answer = await peer.anything(0, clause, "ERROR")
     if not isinstance(answer.message, Ready):
@@ -211,7 +212,7 @@ async def _refused(peer: GuestPeer, clause: str, code: ErrorCode, behind: bytes 
 
 
 @guest_case("of-another-role", "A guest gets no link with another role, or with an offer of one", "G-3", bracket=True)
-async def another_role(t: LiveTestee) -> None:
+async def another_role(t: LiveHarness) -> None:
     async with registered_guests(t, 1) as (guest,):
         claims: list[dict[str, Any]] = [{"models": (t.own_model().drafter().offer(), t.own_model().offer())}]
         for role in (role for role in Role if role is not Role.DRAFTER):
@@ -221,7 +222,7 @@ async def another_role(t: LiveTestee) -> None:
 
 
 @guest_case("asks", "A guest that claims the client role cannot pipeline OPEN after READY", "G-3", bracket=True)
-async def pipelined_open(t: LiveTestee) -> None:
+async def pipelined_open(t: LiveHarness) -> None:
     async with registered_guests(t, 1) as (guest,):
         verifier = await mocks.verifier(t, t.own_model())
         peer, session = await guest.dial(greet=False, roles=(Role.CLIENT, Role.DRAFTER)), solo_session(t)
@@ -233,22 +234,23 @@ async def pipelined_open(t: LiveTestee) -> None:
 
 
 @guest_case("offers-a-target", "A guest cannot offer a target later", "G-3", needs=("LAYERS",), bracket=True)
-async def offers_a_target(t: LiveTestee) -> None:
+async def offers_a_target(t: LiveHarness) -> None:
     async with registered_guests(t, 1) as (guest,):
         peer = await guest.dial(features=(int(Feature.LAYERS),))
         if Feature.LAYERS not in peer.features:
             return  # Without the feature, OFFERS is ignored (clause C-17).
         await peer.send(Offers(models=peer.hello.models))
         await peer.alive("G-3")
+        # Deliberately invalid, so exempt from the suite's own checks.
         await peer.send(Offers(models=(t.own_model().offer(),)), wild=True)
         await peer.refused(0, "G-3", ErrorCode.ROLE_UNSUPPORTED)
 
 
 @guest_case("is-told-nothing", "A guest learns of no role, model, status, load or certificate", "G-3")
-async def no_cluster_data(t: LiveTestee) -> None:
+async def no_cluster_data(t: LiveHarness) -> None:
     async with registered_guests(t, 1) as (guest,):
         peer = await guest.dial(features=(int(Feature.RENEWAL), int(Feature.LAYERS)))
-        assert peer.their is not None
+        assert peer.their is not None  # The node's HELLO.
         t.trial.expect("G-3", "HELLO to a guest drafter must list only LEADER", (int(Role.LEADER),), peer.their.roles)
         t.trial.expect("G-3", "HELLO leaks the model list to an untrusted guest drafter", (), peer.their.models)
         await peer.send(Capacity(role=int(Role.VERIFIER), sessions=0, room=8))
@@ -269,7 +271,7 @@ async def no_cluster_data(t: LiveTestee) -> None:
 
 
 @guest_case("twice", "A guest's newer link ends its older one, whatever their instances", "G-5")
-async def twice(t: LiveTestee) -> None:
+async def twice(t: LiveHarness) -> None:
     async with registered_guests(t, 1) as (guest,):
         older = await guest.dial()
         for instance in (older.hello.instance, t.rng.randbytes(8)):
@@ -280,7 +282,7 @@ async def twice(t: LiveTestee) -> None:
 
 
 @guest_case("crowd", "Nodes can still connect when the leader's guest limit is reached", "G-5")
-async def guest_limit(t: LiveTestee) -> None:
+async def guest_limit(t: LiveHarness) -> None:
     async with registered_guests(t, 1) as guests:
         verifier = await mocks.verifier(t, t.own_model())
         await guests[0].dial()

@@ -23,7 +23,7 @@ from conformance.live.cases_leader import whole as run_stream
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import NO_PROFILE, Session
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import ErrorCode, Finish, Role
 from dsdproto.wire.frames import encode_frame
@@ -35,7 +35,7 @@ RESERVED = range(0x5C, 0x70)
 
 
 @live_case("leader/open-twice-early", "A duplicate OPEN before ASSIGNED is refused; the first session continues", "S-1")
-async def open_twice_early(t: LiveTestee) -> None:
+async def open_twice_early(t: LiveHarness) -> None:
     """The second OPEN has a different contract, because only the session id counts."""
     answer = trio.Event()
 
@@ -56,7 +56,7 @@ async def open_twice_early(t: LiveTestee) -> None:
     "leader/client-says-wrong-early", "Leader-only messages from a client are refused before OPENED too", "S-1", "L-13",
     bracket=True,
 )  # fmt: skip
-async def unexpected_before_opened(t: LiveTestee) -> None:
+async def unexpected_before_opened(t: LiveHarness) -> None:
     """The verifier never answers, but must still get RELEASE."""
     verifier = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),))
     await verifier.alive("H-2")
@@ -64,6 +64,7 @@ async def unexpected_before_opened(t: LiveTestee) -> None:
     for message in (Block(position=3, tokens=(4,)), End(finish=int(Finish.CLOSED), position=3, digest=bytes(32))):
         stream = await open_stream(t, solo_session(t), peer=peer)
         channel, _ = await verifier.opening(Assign, "L-1")
+        # Deliberately invalid, so exempt from the suite's own checks.
         await peer.send(message, stream.channel, "not allowed from a client", wild=True)
         await expect_session_error(stream, "S-1", ErrorCode.MESSAGE_UNEXPECTED)
         await verifier.expect(Release, channel, "L-13")
@@ -73,13 +74,14 @@ async def unexpected_before_opened(t: LiveTestee) -> None:
     "leader/open-nearly-right", "OPEN is refused if a digest bit, the vocabulary size or a code's high byte is wrong",
     "S-3", "S-4", "K-1", bracket=True,
 )  # fmt: skip
-async def open_nearly_right(t: LiveTestee) -> None:
+async def open_nearly_right(t: LiveHarness) -> None:
     model = t.own_model()
     verifier = await t.connect(Role.VERIFIER, models=(model.offer(),))
     await verifier.alive("H-2")
     forbid_sessions(t, verifier, "L-1", "the contract must be refused")
     peer = await t.connect(Role.CLIENT)
     contracts: tuple[tuple[str, ErrorCode, dict[str, Any]], ...] = (
+        # `v` is the vocabulary size.
         ("S-3", ErrorCode.VOCABULARY_MISMATCH, {"model": "", "vocabulary_size": model.v + 1}),
         ("S-3", ErrorCode.VOCABULARY_MISMATCH, {"model": "", "vocabulary_digest": flip_last_bit(model.digest)}),
         ("S-4", ErrorCode.METHOD_UNSUPPORTED, {"method": 0x100}),
@@ -91,7 +93,7 @@ async def open_nearly_right(t: LiveTestee) -> None:
 
 
 @live_case("leader/open-says-what-there-is", "The refusal of an unknown model names an available one", "L-3")
-async def refusal_names_a_model(t: LiveTestee) -> None:
+async def refusal_names_a_model(t: LiveHarness) -> None:
     """Other cases' verifiers are connected too, so any TM-1 model will do."""
     await mocks.verifier(t, t.own_model())
     stream = await open_stream(t, solo_session(t, model="no-such-model"))
@@ -101,7 +103,7 @@ async def refusal_names_a_model(t: LiveTestee) -> None:
 
 
 def _refusal_passed_on(name: str, title: str, codes: tuple[int, int], **more: Any) -> None:
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         errors = [
             Error(code=code, clause=clause, text=f"refusal {clause}, made up by the suite")
             for code, clause in zip(codes, ("V-9", "S-7"))
@@ -139,7 +141,7 @@ _refusal_passed_on(
 def _assigned_refused(name: str, title: str, clause: str, code: ErrorCode, **answer: Any) -> None:
     """Register a case. ``answer`` overrides fields of ASSIGNED; a callable value is called with the offered model."""
 
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         model = t.own_model()
         verifier = await verifier_with_response(
             t, {key: value(model) if callable(value) else value for key, value in answer.items()}
@@ -166,7 +168,7 @@ _assigned_refused(
 
 
 @live_case("leader/opened-names-who-answered", "OPENED names the target that answers, not one that refused", "S-14")
-async def opened_names_who_answered(t: LiveTestee) -> None:
+async def opened_names_who_answered(t: LiveHarness) -> None:
     async def on_assign(_: Assign) -> Error | None:
         return OVERLOADED_ERROR if sum(len(verifier.assigns) for verifier in both) == 1 else None
 
@@ -191,7 +193,7 @@ async def opened_names_who_answered(t: LiveTestee) -> None:
 @live_case(
     "leader/offers-that-do-not-fit", "No verifier with a mismatched offer is assigned, at first or on failover", "L-1"
 )
-async def offers_that_do_not_fit(t: LiveTestee) -> None:
+async def offers_that_do_not_fit(t: LiveHarness) -> None:
     """The matching verifiers list the matching offer second."""
     model = t.own_model()
     offer = model.offer()
@@ -225,7 +227,7 @@ async def offers_that_do_not_fit(t: LiveTestee) -> None:
 
 
 @live_case("leader/max-payload-by-a-little", "Peers whose max_payload is below ATTACH or ASSIGN are skipped", "L-11")
-async def max_payload_by_a_little(t: LiveTestee) -> None:
+async def max_payload_by_a_little(t: LiveHarness) -> None:
     """The prompt alone would fit. The first verifier is lost; another with a large enough limit connects later."""
     model, max_context = t.own_model(), 1 << 15
     if (await t.hello()).limits.max_payload < 2 * SMALLEST_MAX_PAYLOAD:
@@ -254,7 +256,7 @@ async def max_payload_by_a_little(t: LiveTestee) -> None:
 
 
 @live_case("leader/latecomers-get-nothing", "A peer that connects after a session has ended is not sent it", "ROLE-1")
-async def latecomers_get_nothing(t: LiveTestee) -> None:
+async def latecomers_get_nothing(t: LiveHarness) -> None:
     """One session is complete, one closed, and one was refused."""
     model = t.own_model()
     refused = await open_stream(t, solo_session(t))
@@ -272,7 +274,7 @@ async def latecomers_get_nothing(t: LiveTestee) -> None:
 
 
 @live_case("leader/reserved-types", "Each message type of later commit profiles is unknown", "K-5", bracket=True)
-async def reserved_types(t: LiveTestee) -> None:
+async def reserved_types(t: LiveHarness) -> None:
     for even in RESERVED[::2]:
         peer = await t.connect()
         await peer.raw(encode_frame(even + 1, 0, b"\xa0"), "a reserved odd type")

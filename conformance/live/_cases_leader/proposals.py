@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from conformance.live._stepping import WASTE_CAUSES, Prefix, ScriptedDrafter, SteppedSession, start_stepped_session
 from conformance.live.cases_leader import leader_case
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import DetachReason, ErrorCode, Feature, MessageType
 from dsdproto.wire import cbor
@@ -34,11 +34,11 @@ def _require_trees(drafter: ScriptedDrafter) -> None:
     "drafts-at-the-bounds", "The lowest and highest token id, and one token below different parents, are accepted",
     "D-9", "D-4", "D-3",
 )  # fmt: skip
-async def at_the_bounds(t: LiveTestee) -> None:
+async def at_the_bounds(t: LiveHarness) -> None:
     session = await start_stepped_session(t)  # Advances one verdict per `step`. `root` is its verified prefix.
     drafter = await session.drafter()
     drafter.require_credit(6)  # Skip the case unless the leader grants credit for this many draft nodes.
-    last = session.verified.model.v - 1
+    last = session.verified.model.v - 1  # `v` is the vocabulary size.
     await drafter.propose(session.root, (last, last, 0))
     if Feature.TREES in drafter.peer.features and drafter.state.attach.width > 1:
         await drafter.propose(session.root, (4, 5, 5), (0, 0, 1))
@@ -46,7 +46,7 @@ async def at_the_bounds(t: LiveTestee) -> None:
 
 
 @leader_case("drafts-wider", "A draft node with more than `width` children is not an error", "D-15", needs=("TREES",))
-async def wider(t: LiveTestee) -> None:
+async def wider(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     count = drafter.state.attach.width + 1
@@ -57,12 +57,13 @@ async def wider(t: LiveTestee) -> None:
 
 
 @leader_case("drafts-sure-and-wrong", "Scores do not decide: best on a wrong token, worst on the right", "D-5", "S-17")
-async def sure_and_wrong(t: LiveTestee) -> None:
+async def sure_and_wrong(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     for _ in range(3):
         drafter.require_credit(4)
         (right,) = session.verified.ahead(1)
+        # `other` picks a token that the target would not choose.
         await drafter.propose(session.root, session.verified.other(session.root), score=0)
         await drafter.propose(session.root, (right,), score=255)
         await drafter.propose((*session.root, right), session.verified.other((*session.root, right)), score=0)
@@ -74,7 +75,7 @@ async def sure_and_wrong(t: LiveTestee) -> None:
     "drafts-all-numbered", "Stale, wrong, duplicate and orphaned nodes are numbered too, so later `ref`s match",
     "D-4", "D-7", "D-9",
 )  # fmt: skip
-async def all_numbered(t: LiveTestee) -> None:
+async def all_numbered(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     await session.step()
@@ -92,7 +93,7 @@ async def all_numbered(t: LiveTestee) -> None:
 
 
 @leader_case("drafts-own-numbers", "`ref` to a shared draft node uses each drafter's own numbering", "D-7", "D-4")
-async def own_numbers(t: LiveTestee) -> None:
+async def own_numbers(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
     other.require_credit(3)
@@ -107,7 +108,7 @@ async def own_numbers(t: LiveTestee) -> None:
     "drafts-all-told", "Every drafter gets ADVANCE, even a silent, slow or late one",
     "D-18", "D-7",
 )  # fmt: skip
-async def all_get_advance(t: LiveTestee) -> None:
+async def all_get_advance(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     await session.drafter()
     slow = await session.drafter(answers=False)
@@ -142,7 +143,7 @@ async def _exhaust_credit(drafter: ScriptedDrafter, base: Prefix, first: Prefix)
 @leader_case(
     "credit-in-full", "Each drafter may use the greatest credit announced, and reuse what ADVANCE frees", "D-6"
 )
-async def credit_in_full(t: LiveTestee) -> None:
+async def credit_in_full(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
     for _ in range(2):
@@ -158,7 +159,7 @@ async def credit_in_full(t: LiveTestee) -> None:
 
 
 @leader_case("credit-over-rounds", "One node over the credit is refused, counting earlier messages and rounds", "D-6")
-async def credit_over_rounds(t: LiveTestee) -> None:
+async def credit_over_rounds(t: LiveHarness) -> None:
     """A leader need not count dropped nodes. If it does not refuse, `stats` of END shows whether it kept them all."""
     session = await start_stepped_session(t)
     drafter = await session.drafter()
@@ -185,7 +186,7 @@ Act = Callable[[SteppedSession, ScriptedDrafter], Awaitable[None]]
 
 
 def _refusal_case(name: str, title: str, clause: str, act: Act, *codes: ErrorCode) -> None:
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         session = await start_stepped_session(t)
         drafter = await session.drafter()
         await session.step()
@@ -224,6 +225,7 @@ async def _outside_behind(session: SteppedSession, drafter: ScriptedDrafter) -> 
 
 
 async def _advances(session: SteppedSession, drafter: ScriptedDrafter) -> None:
+    # Deliberately invalid, so exempt from the suite's own checks.
     await drafter.say(Advance(position=len(session.root), ref=0, tokens=()), wild=True)
 
 
@@ -286,7 +288,7 @@ async def _expect_no_reattach(session: SteppedSession) -> None:
     "drafters-stay-out", "Drafters that failed, were refused or left before ATTACHED are not attached again",
     "D-13", "D-1",
 )  # fmt: skip
-async def stay_out(t: LiveTestee) -> None:
+async def stay_out(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     failed, wrong, early = await session.drafter(), await session.drafter(), await session.drafter(answers=False)
     await failed.leave(Error(code=int(ErrorCode.COMPUTE_FAILED), clause="D-8", text="failure simulated by the suite"))
@@ -297,7 +299,7 @@ async def stay_out(t: LiveTestee) -> None:
 
 
 @leader_case("drafter-released-stays-out", "A drafter that was released is not attached again", "D-13")
-async def released_stays_out(t: LiveTestee) -> None:
+async def released_stays_out(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     for _ in range(MAX_WAIT_ROUNDS):

@@ -16,7 +16,7 @@ from conformance.live._quorum_stepping import (
 )
 from conformance.live.cases_quorum import quorum_session
 from conformance.live.streams import Stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed
 from dsdproto.registry import DismissReason, Finish, Role
 from dsdproto.wire.messages import Assign, Close, End, Prepare, Wait
@@ -36,7 +36,7 @@ async def _expect_only_tokens(stream: Stream, tokens: int, clause: str) -> None:
     LEADER, "quorum-block-by-block", "A vote commits its block and earlier ones, and every voter gets COMMIT",
     "Q-32", "Q-33", "Q-34", "Q-35", "Q-36", "Q-39",
 )  # fmt: skip
-async def block_by_block(t: LiveTestee) -> None:
+async def block_by_block(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)  # Answers only the rounds that `allow` permits.
     stream, one, other = await open_group(t, quorum_session(t))  # The client and two mock voters.
@@ -59,7 +59,7 @@ async def block_by_block(t: LiveTestee) -> None:
     LEADER, "quorum-last-block", "END waits for votes on the last block; then every voter gets COMMIT and DISMISS",
     "Q-36", "Q-37", "Q-40",
 )  # fmt: skip
-async def last_block(t: LiveTestee) -> None:
+async def last_block(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
     stream, one, other = await open_group(t, quorum_session(t, max_tokens=2))
@@ -81,7 +81,7 @@ async def last_block(t: LiveTestee) -> None:
     LEADER, "quorum-voter-returns", "A voter that reconnects is caught up from its committed prefix, and votes again",
     "Q-33", "Q-34", "Q-39", "Q-1",
 )  # fmt: skip
-async def voter_returns(t: LiveTestee) -> None:
+async def voter_returns(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier, session = await SteppedVerifier.connect(t), quorum_session(t)
     stream, one, other = await open_group(t, session)
@@ -115,7 +115,7 @@ async def voter_returns(t: LiveTestee) -> None:
     LEADER, "quorum-enlists-between-rounds", "Pending tokens get a height before a late voter is caught up",
     "Q-36", "Q-33",
 )  # fmt: skip
-async def enlists_between_rounds(t: LiveTestee) -> None:
+async def enlists_between_rounds(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
     stream, one, late = await start_group(t, quorum_session(t))
@@ -137,7 +137,7 @@ async def enlists_between_rounds(t: LiveTestee) -> None:
     LEADER, "quorum-close-behind-blocks", "CLOSE becomes an empty block after those that await votes",
     "Q-38", "Q-36", "Q-37",
 )  # fmt: skip
-async def close_behind_blocks(t: LiveTestee) -> None:
+async def close_behind_blocks(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
     stream, one, _ = await open_group(t, quorum_session(t))
@@ -162,7 +162,7 @@ async def close_behind_blocks(t: LiveTestee) -> None:
 @group_case(
     LEADER, "quorum-close-behind-the-end", "CLOSE after a block that ends the stream changes nothing", "Q-38", "Q-36",
 )  # fmt: skip
-async def close_behind_the_end(t: LiveTestee) -> None:
+async def close_behind_the_end(t: LiveHarness) -> None:
     await lock_voters(t)
     (await SteppedVerifier.connect(t)).allow(1)
     stream, one, _ = await open_group(t, quorum_session(t, max_tokens=1))
@@ -178,7 +178,7 @@ async def close_behind_the_end(t: LiveTestee) -> None:
     LEADER, "quorum-close-before-opened", "CLOSE before OPENED ends a session at once, even with answers outstanding",
     "Q-38",
 )  # fmt: skip
-async def close_before_opened(t: LiveTestee) -> None:
+async def close_before_opened(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),))
     await verifier.alive("H-2")

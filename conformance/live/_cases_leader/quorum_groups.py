@@ -25,7 +25,7 @@ from conformance.live.members import member
 from conformance.live.peer import Peer
 from conformance.live.sessions import NO_PROFILE
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.voting import resume_at
 from conformance.referee._vote_tally import members_of
 from conformance.verdict import Failed
@@ -35,7 +35,7 @@ from dsdproto.wire.messages import Assign, Assigned
 LEADER = Role.LEADER
 
 
-async def _add_lost_peer(t: LiveTestee, *roles: Role) -> Peer:
+async def _add_lost_peer(t: LiveHarness, *roles: Role) -> Peer:
     """Connect a node and disconnect it again, so that the leader knows it as lost."""
     peer = await t.connect(*roles)
     await peer.alive("H-2")
@@ -47,7 +47,7 @@ async def _add_lost_peer(t: LiveTestee, *roles: Role) -> Peer:
     LEADER, "quorum-many-voters", "A leader picks its group from connected voters, preferring those that can lead",
     "Q-1", "Q-4",
 )  # fmt: skip
-async def many_voters(t: LiveTestee) -> None:
+async def many_voters(t: LiveHarness) -> None:
     await lock_voters(t)
     model = t.own_model()
     await t.connect(LEADER)
@@ -72,7 +72,7 @@ async def many_voters(t: LiveTestee) -> None:
     LEADER, "quorum-lost-last", "Among lost voters, the most recently lost one that can lead is named, and enlisted "
     "when it reconnects", "Q-4", "Q-1", "Q-33",
 )  # fmt: skip
-async def lost_last(t: LiveTestee) -> None:
+async def lost_last(t: LiveHarness) -> None:
     await lock_voters(t)
     early, wanted, late = [await t.connect(*LEADER_AND_VOTER) for _ in range(3)]
     for peer in (early, late, wanted):
@@ -98,7 +98,7 @@ async def lost_last(t: LiveTestee) -> None:
 
 
 @group_case(LEADER, "quorum-member-before-lost", "A connected voter is preferred to a lost one that can lead", "Q-4")
-async def member_before_lost(t: LiveTestee) -> None:
+async def member_before_lost(t: LiveHarness) -> None:
     await lock_voters(t)
     await _add_lost_peer(t, *LEADER_AND_VOTER)
     await SteppedVerifier.connect(t)
@@ -111,7 +111,7 @@ async def member_before_lost(t: LiveTestee) -> None:
 @group_case(
     LEADER, "quorum-majority-away", "A leader that knows enough voters but is linked to none refuses at once", "Q-4",
 )  # fmt: skip
-async def majority_away(t: LiveTestee) -> None:
+async def majority_away(t: LiveHarness) -> None:
     """A leader that wrongly accepted the session would start it with the voters that reconnect."""
     await lock_voters(t)
     gone = [await _add_lost_peer(t, *LEADER_AND_VOTER) for _ in range(2)]
@@ -124,7 +124,7 @@ async def majority_away(t: LiveTestee) -> None:
 
 
 @group_case(LEADER, "quorum-own-voter", "The voter on the leader's own node behaves like any other", "Q-3", "Q-14")
-async def own_voter(t: LiveTestee) -> None:
+async def own_voter(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier, session = await SteppedVerifier.connect(t), quorum_session(t, max_tokens=2)
     peers = [await t.connect(*LEADER_AND_VOTER) for _ in range(2)]
@@ -149,7 +149,7 @@ async def own_voter(t: LiveTestee) -> None:
 
 
 @group_case(LEADER, "quorum-enlist-target", "ENLIST and OPENED name the target as the verifier's HELLO does", "Q-45")
-async def enlist_target(t: LiveTestee) -> None:
+async def enlist_target(t: LiveHarness) -> None:
     await lock_voters(t)
     model, peers = t.own_model(), [await t.connect(Role.VOTER) for _ in range(2)]
     for claimed, wanted in ((None, (model.profile, model.profile_text)), (NO_PROFILE, (NO_PROFILE, ""))):
@@ -166,7 +166,7 @@ async def enlist_target(t: LiveTestee) -> None:
     LEADER, "quorum-enlist-allowances", "ENLIST passes on the limits of OPEN, even if the leader would use less",
     "Q-45", since="draft-4",
 )  # fmt: skip
-async def enlist_allowances(t: LiveTestee) -> None:
+async def enlist_allowances(t: LiveHarness) -> None:
     await lock_voters(t)
     await SteppedVerifier.connect(t)
     peers = [await t.connect(Role.VOTER) for _ in range(2)]
@@ -179,7 +179,7 @@ async def enlist_allowances(t: LiveTestee) -> None:
 @group_case(
     LEADER, "quorum-assigned-otherwise", "Before OPENED too, a leader keeps to the profile that ENLIST named", "Q-45",
 )  # fmt: skip
-async def assigned_otherwise(t: LiveTestee) -> None:
+async def assigned_otherwise(t: LiveHarness) -> None:
     async def other_profile(assign: Assign) -> Assigned:
         await voters[0].until(lambda: bool(voters[0].enlists), "Q-30", "no ENLIST")  # type: ignore[misc]
         return replace(mock.assigned(), profile=ANOTHER_PROFILE, profile_text="")
@@ -196,7 +196,7 @@ async def assigned_otherwise(t: LiveTestee) -> None:
 
 
 @group_case(LEADER, "quorum-voter-refuses", "A voter's refusal costs only its vote, except for VIEW_STALE", "Q-43")
-async def voter_refuses(t: LiveTestee) -> None:
+async def voter_refuses(t: LiveHarness) -> None:
     await lock_voters(t)
     await mocks.verifier(t, t.own_model())
     peers = [await t.connect(Role.VOTER) for _ in range(2)]
@@ -217,7 +217,7 @@ async def voter_refuses(t: LiveTestee) -> None:
     LEADER, "quorum-voter-given-up", "A voter that times out costs only its vote", "Q-43",
     waits=2.0,
 )  # fmt: skip
-async def voter_given_up(t: LiveTestee) -> None:
+async def voter_given_up(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
     stream, one, silent = await start_group(t, quorum_session(t, max_tokens=1))
@@ -234,7 +234,7 @@ async def voter_given_up(t: LiveTestee) -> None:
     LEADER, "quorum-resigns", "A leader that resigns notifies client, voters, verifier and drafter",
     "Q-43", "Q-40", "L-13",
 )  # fmt: skip
-async def resigns(t: LiveTestee) -> None:
+async def resigns(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
     drafter = await mocks.drafter(t, t.own_model().drafter(), mocks.silent)
@@ -244,14 +244,14 @@ async def resigns(t: LiveTestee) -> None:
     await other.expect_dismiss(DismissReason.RESIGNED, "Q-43")
     verifier.allow(1)
     await verifier.mock.until(lambda: bool(verifier.mock.released), "Q-43", "no RELEASE from a leader that resigns")
-    if drafter.seats:
+    if drafter.seats:  # `seats` lists the sessions attached to a mock drafter.
         await drafter.until(lambda: drafter.seats[0].detached is not None, "Q-43", "no DETACH")  # type: ignore[misc]
 
 
 @group_case(
     LEADER, "quorum-stale-at-once", "VIEW_STALE for the first ENLIST ends the session, with no takeover", "Q-43",
 )  # fmt: skip
-async def stale_at_once(t: LiveTestee) -> None:
+async def stale_at_once(t: LiveHarness) -> None:
     await lock_voters(t)
     await SteppedVerifier.connect(t)
     stream, one, other = await start_group(t, quorum_session(t))

@@ -6,16 +6,16 @@ from collections.abc import Awaitable, Callable
 
 from conformance.case import Level, Rung, case
 from conformance.live import hands as mocks
-from conformance.live.cases_drafter import settle
+from conformance.live.cases_drafter import settle as read_until_idle
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed
 from dsdproto.registry import Feature, Role
 
-NEEDS = ("REMEMBERING",)
+NEEDS = ("REMEMBERING",)  # Features that the node must support.
 FEATURES = (int(Feature.SCORES), int(Feature.REMEMBERING))
 SECRET_TOKENS, HINT_TOKENS, LEAK_TOKENS = 24, 16, 4
 """Token counts: a random answer, the prefix that a probe supplies, and the continuation that proves a leak."""
@@ -26,7 +26,7 @@ _until: Callable[..., Awaitable[None]] = mocks.DrafterHand.until
 
 @case("drafter/remembers-apart", "Remembered answers do not leak to another domain or leader", clauses=("RM-2",),
       rung=Rung.LIVE, role=Role.DRAFTER, needs=NEEDS)  # fmt: skip
-async def history_is_isolated(t: LiveTestee) -> None:
+async def history_is_isolated(t: LiveHarness) -> None:
     leader, other = [await t.connect(Role.LEADER, features=FEATURES) for _ in range(2)]
     model, domain, another = await t.model(), t.rng.randbytes(32), t.rng.randbytes(32)
     size = (await t.session()).contract.vocabulary_size
@@ -37,15 +37,15 @@ async def history_is_isolated(t: LiveTestee) -> None:
         await work.detach()
     await leader.alive("H-2")
 
-    async def probe(who: str, peer: Peer, named: bytes | None, secret: tuple[int, ...]) -> None:
+    async def probe(description: str, peer: Peer, sent_domain: bytes | None, secret: tuple[int, ...]) -> None:
         session = await t.session(max_tokens=2 * SECRET_TOKENS, temperature=0)  # Sampling noise could hide a leak.
-        work = await attach(peer, session, model, credit=0, domain=named, cache_domain=another)
+        work = await attach(peer, session, model, credit=0, domain=sent_domain, cache_domain=another)
         await work.advance(secret[:HINT_TOKENS], credit=16)
-        await work.chance()
-        await settle(work)
+        await work.chance()  # Wait for a first draft, if the drafter sends any.
+        await read_until_idle(work)
         if any(node[-HINT_TOKENS - LEAK_TOKENS :] == secret[: HINT_TOKENS + LEAK_TOKENS] for node in work.nodes):
             raise Failed(
-                "RM-2", f"the drafter leaks {who}", "unrelated drafts", secret[HINT_TOKENS : HINT_TOKENS + LEAK_TOKENS]
+                "RM-2", f"the drafter leaks {description}", "unrelated drafts", secret[HINT_TOKENS : HINT_TOKENS + LEAK_TOKENS]
             )
         await work.detach()
 
@@ -57,7 +57,7 @@ async def history_is_isolated(t: LiveTestee) -> None:
 
 @case("leader/remember-asked-for", "ATTACH has a domain only if the client opts in, distinct per client domain",
       clauses=("RM-1",), rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS)  # fmt: skip
-async def history_needs_opt_in(t: LiveTestee) -> None:
+async def history_needs_opt_in(t: LiveHarness) -> None:
     await mocks.verifier(t, t.own_model())
     drafter = await mocks.drafter(t, t.own_model().drafter(), connect={"features": FEATURES})
 
@@ -65,6 +65,7 @@ async def history_needs_opt_in(t: LiveTestee) -> None:
         session = solo_session(t)
         await run_stream(t, session, domain=domain, remember=remember)
         await drafter.peer.alive("H-2")
+        # `seats` lists the sessions attached to a mock drafter.
         return next((each.attach.domain for each in drafter.seats if each.attach.session == session.id), None)
 
     one, other = t.rng.randbytes(32), t.rng.randbytes(32)
@@ -81,7 +82,7 @@ async def history_needs_opt_in(t: LiveTestee) -> None:
 
 @case("leader/cache-domains", "ATTACH has a cache domain only for sessions with a domain, and one for each",
       clauses=("RM-5",), rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS)  # fmt: skip
-async def cache_domains(t: LiveTestee) -> None:
+async def cache_domains(t: LiveHarness) -> None:
     await mocks.verifier(t, t.own_model())
     drafter = await mocks.drafter(t, t.own_model().drafter(), connect={"features": FEATURES})
     domains = [bytes(32), t.rng.randbytes(32), t.rng.randbytes(32)]
@@ -102,7 +103,7 @@ async def cache_domains(t: LiveTestee) -> None:
 
 @case("leader/remember-the-end", "A drafter that may remember an answer receives all of it", clauses=("RM-4",),
       rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS, level=Level.SHOULD)  # fmt: skip
-async def final_tokens_are_sent(t: LiveTestee) -> None:
+async def final_tokens_are_sent(t: LiveHarness) -> None:
     await mocks.verifier(t, t.own_model())
     drafter = await mocks.drafter(t, t.own_model().drafter(), connect={"features": FEATURES})
     stream = await run_stream(t, solo_session(t), domain=t.rng.randbytes(32), remember=1)

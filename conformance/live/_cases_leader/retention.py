@@ -9,21 +9,21 @@ from conformance.live._session_helpers import live_case
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
 from conformance.live.drafting import attach
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import assign
 from conformance.verdict import Failed
 from dsdproto.registry import DEFAULT_RETENTION_S, MAX_RETENTION_S, Feature
 
-OLD_FEATURES = (1, 3, 5, int(Feature.REMEMBERING))
+OLD_FEATURES = (1, 3, 5, int(Feature.REMEMBERING))  # 1, 3 and 5 are TREES, SCORES and ORIGINS.
 FEATURES = (*OLD_FEATURES, int(Feature.RETENTION))
-BOUNDS = (DEFAULT_RETENTION_S + 1, MAX_RETENTION_S)
+BOUNDS = (DEFAULT_RETENTION_S + 1, MAX_RETENTION_S)  # Shortest and longest extended retention, in seconds.
 PROMPT_TOKENS = 100
 """Long enough to be worth caching."""
 retention_case = partial(live_case, needs=("RETENTION",), since="draft-6")
 
 
 @retention_case("leader/retention-consent", "Workers get no longer retention than the client asked for", "RT-1")
-async def consent(t: LiveTestee) -> None:
+async def consent(t: LiveHarness) -> None:
     verifier = await mocks.verifier(t, t.own_model(), connect={"features": FEATURES})
     drafter = await mocks.drafter(t, t.own_model().drafter(), connect={"features": FEATURES})
     ours = t.rng.randbytes(32)
@@ -31,7 +31,7 @@ async def consent(t: LiveTestee) -> None:
         session = solo_session(t, max_tokens=4)
         await run_stream(t, session, domain=domain, retention_s=requested, features=FEATURES)
         await drafter.peer.alive("H-2")
-        attaches = [seat.attach for seat in drafter.seats]
+        attaches = [each.attach for each in drafter.seats]  # `seats` lists the sessions attached to a mock drafter.
         sent = [("ASSIGN", each.domain, each.retention_s) for each in verifier.assigns if each.session == session.id]
         sent += [("ATTACH", each.cache_domain, each.retention_s) for each in attaches if each.session == session.id]
         for name, sent_domain, seconds in sent:
@@ -44,7 +44,7 @@ async def consent(t: LiveTestee) -> None:
 
 
 @retention_case("leader/retention-old-workers", "Workers without the feature serve the session", "RT-3", "C-10")
-async def old_workers(t: LiveTestee) -> None:
+async def old_workers(t: LiveHarness) -> None:
     await mocks.verifier(t, t.own_model(), connect={"features": OLD_FEATURES})
     drafter = await mocks.drafter(t, t.own_model().drafter(), connect={"features": OLD_FEATURES})
     await run_stream(t, solo_session(t, max_tokens=4), retention_s=MAX_RETENTION_S, features=FEATURES)
@@ -52,21 +52,21 @@ async def old_workers(t: LiveTestee) -> None:
 
 
 @retention_case("verifier/retention", "Any retention is accepted, and keeps domains apart", "RT-2", "RT-3")
-async def retained_per_domain(t: LiveTestee) -> None:
+async def retained_per_domain(t: LiveHarness) -> None:
     peer = await t.connect(features=FEATURES)
     model = await t.model()
     length = min(PROMPT_TOKENS, await t.max_context() // 2)
-    prompt = tuple(t.rng.randrange(model.v) for _ in range(length))
+    prompt = tuple(t.rng.randrange(model.v) for _ in range(length))  # `v` is the vocabulary size.
     for seconds in BOUNDS:
         session = await t.session(prompt=prompt)
         work = await assign(peer, session, domain=t.rng.randbytes(32), retention_s=seconds)
-        verdict = await work.ask()
+        verdict = await work.ask()  # Run one VERIFY round and check its verdict.
         t.trial.expect("RT-2", "the verifier reuses a retained prefix of another domain", 0, verdict.cached or 0)
         await work.release()
 
 
 @retention_case("drafter/retention", "Any retention is accepted", "RT-3")
-async def drafter_accepts(t: LiveTestee) -> None:
+async def drafter_accepts(t: LiveHarness) -> None:
     peer = await t.connect(features=FEATURES)
     model = await t.model()
     for seconds in BOUNDS:

@@ -12,13 +12,13 @@ import trio
 from conformance.live import hands as mocks
 from conformance.live._cases_verifier.verdicts import ROUNDS, with_stop_tokens
 from conformance.live._session_helpers import flip_last_bit, live_case
-from conformance.live.cases_leader import pace
+from conformance.live.cases_leader import pace as delayed_by
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
-from conformance.live.hands import DrafterHand, DraftSession, VerifierHand
+from conformance.live.hands import DrafterHand as MockDrafter, DraftSession, VerifierHand as MockVerifier
 from conformance.live.sessions import Session, make_session
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import ErrorCode, Feature, Finish, MessageType
 from dsdproto.wire import cbor
@@ -28,13 +28,13 @@ from dsdproto.wire.messages import Error, Progress, Release, Verdict, Verify
 INVALID, UNEXPECTED = ErrorCode.VERDICT_INVALID, ErrorCode.MESSAGE_UNEXPECTED
 PREFIX_UNKNOWN_ERROR = Error(code=int(ErrorCode.PREFIX_UNKNOWN), clause="V-4", text="simulated by the suite")
 
-Lie = Callable[[Verdict, Session, Verify], Any]
+VerdictOverride = Callable[[Verdict, Session, Verify], Any]
 """Maps (correct verdict, session, request) to the message to send instead, or to None or False to stay honest."""
 
 
 async def run_with_verifiers(
-    t: LiveTestee, session: Session, verifiers: Sequence[dict[str, Any]], **options: Any
-) -> list[VerifierHand]:
+    t: LiveHarness, session: Session, verifiers: Sequence[dict[str, Any]], **options: Any
+) -> list[MockVerifier]:
     """Run a whole stream, starting at the first verifier. Each later one connects once the previous has ASSIGN.
 
     :param verifiers: options for :func:`mocks.verifier`, one dict per verifier.
@@ -51,7 +51,7 @@ async def run_with_verifiers(
 
 
 async def disconnect_in_round_3(
-    mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict
+    mock: MockVerifier, channel: int, session: Session, request: Verify, correct: Verdict
 ) -> Verdict | None:
     """Verdict hook for a mock verifier: send the correct verdict for two rounds, then disconnect."""
     await trio.sleep(0.02)
@@ -65,12 +65,12 @@ async def disconnect_in_round_3(
 
 
 @live_case("leader/rounds-many", "Rounds and positions keep counting beyond 255", "V-2", "V-4", "S-PFX-2", "S-PFX-4")
-async def rounds_many(t: LiveTestee) -> None:
+async def rounds_many(t: LiveHarness) -> None:
     await mocks.verifier(t, t.own_model())
     await run_stream(t, solo_session(t, max_tokens=ROUNDS, temperature=0), max_drafters=0)
 
 
-async def _propose_branches(mock: DrafterHand, drafts: DraftSession) -> None:
+async def _propose_branches(mock: MockDrafter, drafts: DraftSession) -> None:
     """Propose the right token, and next to it a wrong chain as deep as the window allows."""
     depth = min(drafts.attach.window, drafts.credit - drafts.outstanding - 1)
     if depth > 0:
@@ -78,7 +78,7 @@ async def _propose_branches(mock: DrafterHand, drafts: DraftSession) -> None:
         await drafts.propose((1,) * depth)
 
 
-async def _propose_chains(mock: DrafterHand, drafts: DraftSession) -> None:
+async def _propose_chains(mock: MockDrafter, drafts: DraftSession) -> None:
     """Propose right chains, from the third round on."""
     if len(drafts.session.committed) >= 2:
         await mocks.honest(mock, drafts)
@@ -87,7 +87,7 @@ async def _propose_chains(mock: DrafterHand, drafts: DraftSession) -> None:
 def _limits_case(name: str, title: str, *before: dict[str, Any]) -> None:
     """Register a case in which the last verifier has tight limits. ``before`` has the options of earlier verifiers."""
 
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         for bound in ("max_nodes", "max_context", "connect"):
             model = replace(t.own_model(), v=t.site.vocabulary())
             session = make_session(t.rng, model, max_tokens=18)
@@ -98,7 +98,7 @@ def _limits_case(name: str, title: str, *before: dict[str, Any]) -> None:
                 await mocks.drafter(
                     t, model.drafter(65535, number), _propose_chains if bound == "max_context" else _propose_branches
                 )
-            await run_with_verifiers(t, session, [*before, {"twist": pace(0.02), bound: value}])
+            await run_with_verifiers(t, session, [*before, {"twist": delayed_by(0.02), bound: value}])
 
     live_case(f"leader/{name}", title, "V-5", "V-2", "V-4", "S-17")(check)
 
@@ -114,21 +114,21 @@ _limits_case(
 @live_case(
     "leader/drafts-outside-stay-out", "A drafted token outside the vocabulary reaches no verifier", "V-5", "S-17"
 )
-async def drafts_outside(t: LiveTestee) -> None:
-    t.trial.referee.mocks.allow("D-4")
+async def drafts_outside(t: LiveHarness) -> None:
+    t.trial.referee.mocks.allow("D-4")  # The mocks violate this clause on purpose.
 
-    async def outside(mock: DrafterHand, drafts: DraftSession) -> None:
+    async def outside(mock: MockDrafter, drafts: DraftSession) -> None:
         if drafts.credit - drafts.outstanding >= 2:
-            await drafts.propose((*drafts.session.ahead(1), drafts.session.model.v))
+            await drafts.propose((*drafts.session.ahead(1), drafts.session.model.v))  # `v` is the vocabulary size.
 
     await mocks.drafter(t, t.own_model().drafter(), outside)
-    await run_with_verifiers(t, solo_session(t), [{"twist": pace(0.02)}])
+    await run_with_verifiers(t, solo_session(t), [{"twist": delayed_by(0.02)}])
 
 
 @live_case("leader/verifier-takes-its-time", "Drafts, PROGRESS and delay do not trigger a second VERIFY", "V-3", "V-1")
-async def takes_its_time(t: LiveTestee) -> None:
+async def takes_its_time(t: LiveHarness) -> None:
     async def on_verify(
-        mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict
+        mock: MockVerifier, channel: int, session: Session, request: Verify, correct: Verdict
     ) -> Verdict:
         if request.round == 2:
             if Feature.PROGRESS in mock.peer.features:
@@ -136,20 +136,21 @@ async def takes_its_time(t: LiveTestee) -> None:
             await trio.sleep(1.2)
         return correct
 
-    async def late(mock: DrafterHand, drafts: DraftSession) -> None:
+    async def late(mock: MockDrafter, drafts: DraftSession) -> None:
         await trio.sleep(0.1)
         await mocks.honest(mock, drafts)
 
     await mocks.drafter(t, t.own_model().drafter(), late)
+    # 1, 3 and 5 are TREES, SCORES and ORIGINS.
     verifier = {"twist": on_verify, "connect": {"features": (1, 3, 5, int(Feature.PROGRESS))}}
     (mock,) = await run_with_verifiers(t, solo_session(t), [verifier])
     t.trial.expect("V-1", "the leader wrongly sends ERROR to a slow but live verifier", [], mock.errors)
 
 
 def _prefix_unknown_case(name: str, title: str, *others: dict[str, Any], since: str = "") -> None:
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         async def on_verify(
-            mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict
+            mock: MockVerifier, channel: int, session: Session, request: Verify, correct: Verdict
         ) -> Any:
             await trio.sleep(0.02)
             if request.round < 3 or len(mock.assigns) > 1:
@@ -170,7 +171,7 @@ _prefix_unknown_case(
 # ---------------------------------------------------------------- domains
 
 
-async def _domains(t: LiveTestee, **options: Any) -> set[bytes | None]:
+async def _domains(t: LiveHarness, **options: Any) -> set[bytes | None]:
     """Return the domains in ASSIGN at the first and at a replacement verifier of one session."""
     model = replace(t.own_model(), v=t.site.vocabulary())
     verifiers = await run_with_verifiers(
@@ -180,7 +181,7 @@ async def _domains(t: LiveTestee, **options: Any) -> set[bytes | None]:
 
 
 @live_case("leader/domain-of-open", "`domain` of ASSIGN is that of OPEN, at each verifier", "V-20")
-async def domain_of_open(t: LiveTestee) -> None:
+async def domain_of_open(t: LiveHarness) -> None:
     peer = await t.connect()
     for domain in (t.rng.randbytes(32), bytes(31) + b"\1"):
         sent = await _domains(t, domain=domain, peer=peer) - {None}
@@ -188,7 +189,7 @@ async def domain_of_open(t: LiveTestee) -> None:
 
 
 @live_case("leader/domain-of-zeros", "With an all-zero domain in OPEN, ASSIGN has none", "V-20")
-async def domain_of_zeros(t: LiveTestee) -> None:
+async def domain_of_zeros(t: LiveHarness) -> None:
     t.trial.expect("V-20", "ASSIGN has a domain", {None}, await _domains(t, domain=bytes(32)))
 
 
@@ -196,7 +197,7 @@ async def domain_of_zeros(t: LiveTestee) -> None:
     "leader/domain-of-the-client", "If OPEN has no domain, each client gets one that others cannot guess", "V-20",
     since="draft-3",
 )  # fmt: skip
-async def domain_of_the_client(t: LiveTestee) -> None:
+async def domain_of_the_client(t: LiveHarness) -> None:
     one, other = t.identity("one"), t.identity("other")
     peer = await t.connect(identity=one)
     ours = await _domains(t, peer=peer)
@@ -214,7 +215,7 @@ async def domain_of_the_client(t: LiveTestee) -> None:
 
 
 @live_case("leader/token-zero", "Token 0 is valid, and ends a stream only as a stop token", "S-TM1-5", "V-6", "S-9")
-async def token_zero(t: LiveTestee) -> None:
+async def token_zero(t: LiveHarness) -> None:
     model = replace(t.own_model(), e=65536)
     mock = await mocks.verifier(t, model)
     for stop_tokens in ((), (0,)):
@@ -223,9 +224,9 @@ async def token_zero(t: LiveTestee) -> None:
 
 
 @live_case("leader/margins-decide-nothing", "The smallest and the largest margin change no stream", "S-SAMP-9", "S-17")
-async def margins(t: LiveTestee) -> None:
+async def margins(t: LiveHarness) -> None:
     async def on_verify(
-        mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict
+        mock: MockVerifier, channel: int, session: Session, request: Verify, correct: Verdict
     ) -> Verdict:
         return replace(correct, margin=(0, (1 << 32) - 1)[request.round % 2])
 
@@ -240,7 +241,7 @@ def _bad_verdict_case(
     name: str,
     title: str,
     clauses: tuple[str, ...],
-    lie: Lie,
+    lie: VerdictOverride,
     *codes: ErrorCode,
     end: Finish = Finish.LENGTH,
     later: bool = False,
@@ -254,11 +255,11 @@ def _bad_verdict_case(
     :param style: the behavior of a mock drafter, if one is needed.
     """
 
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         sent: list[object] = []
 
         async def on_verify(
-            mock: VerifierHand, channel: int, session: Session, request: Verify, correct: Verdict
+            mock: MockVerifier, channel: int, session: Session, request: Verify, correct: Verdict
         ) -> Any:
             await trio.sleep(0.02)
             if sent or not (message := lie(correct, session, request)):
@@ -267,6 +268,7 @@ def _bad_verdict_case(
             if isinstance(message, dict):
                 await mock.peer.frame(int(MessageType.VERDICT), channel, cbor.encode(message), f"violates {clauses[0]}")
             else:
+                # Deliberately invalid, so exempt from the suite's own checks.
                 await mock.peer.send(message, channel, f"violates {clauses[0]}", wild=True)
             error = await mock.peer.refused(channel, clauses[0], *codes)
             mock.errors.append(error)
@@ -293,6 +295,7 @@ def _bad_verdict_case(
 
 
 def _another_token(correct: Verdict, session: Session, request: Verify) -> Verdict:
+    # `other` picks a token that the target would not choose.
     return replace(correct, accepted=0, token=session.other(session.tokens)[0])
 
 
@@ -306,7 +309,7 @@ def _past_stop_token(correct: Verdict, session: Session, request: Verify) -> Ver
     return replace(correct, accepted=1, token=4, finish=None, digest=session.digest_of((*session.tokens, 1, 4))[:16])
 
 
-async def _propose_stop_tokens(mock: DrafterHand, drafts: DraftSession) -> None:
+async def _propose_stop_tokens(mock: MockDrafter, drafts: DraftSession) -> None:
     """Propose the stop token 1 at the next position and at the one after it."""
     if drafts.credit - drafts.outstanding >= 3:
         await drafts.propose((1,))
@@ -422,7 +425,7 @@ _bad_verdict_case(
 
 
 @live_case("leader/verdict-before-assigned", "A VERDICT in place of ASSIGNED is refused", "V-1", "CH-7")
-async def verdict_before_assigned(t: LiveTestee) -> None:
+async def verdict_before_assigned(t: LiveHarness) -> None:
     t.trial.referee.mocks.allow("V-2")
 
     async def on_assign(_: object) -> Verdict:

@@ -7,14 +7,15 @@ from conformance.live._session_helpers import VerdictGate, live_case, run_until_
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.hello import FEATURES
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from dsdproto.registry import Feature, Role
 from dsdproto.wire.messages import Capacity, Progress, Wait
 
 
 @live_case("leader/progress-forwarded", "PROGRESS is forwarded as WAIT", "S-21", needs=("PROGRESS",), since="draft-6")
-async def progress_forwarded(t: LiveTestee) -> None:
+async def progress_forwarded(t: LiveHarness) -> None:
     features = (*FEATURES, int(Feature.PROGRESS))
+    # The verifier withholds its verdicts.
     verifier = await mocks.verifier(t, t.own_model(), twist=VerdictGate(0), connect={"features": features})
     stream = await open_stream(t, solo_session(t), features=features)
     await wait_for_verify(verifier, 1)
@@ -30,10 +31,10 @@ async def progress_forwarded(t: LiveTestee) -> None:
     "C-15",
     since="draft-6",
 )
-async def verifier_drains(t: LiveTestee) -> None:
+async def verifier_drains(t: LiveHarness) -> None:
     gate = VerdictGate(2)
     draining, stream = await run_until_paused(t, solo_session(t), gate)
     await mocks.verifier(t, t.own_model())
     await draining.peer.send(Capacity(role=int(Role.VERIFIER), sessions=1, room=0, leaving_ms=30_000))
-    gate.let()
+    gate.let()  # Release all remaining verdicts.
     await stream.finish()

@@ -1,5 +1,5 @@
 """Leader cases for sections 16.6 and 16.10: how it handles votes and a voter's refusals.
-`group_of` connects mock voters. Their `on_enlist` and `on_prepare` hooks can delay or replace the correct answer.
+The mock voters' `on_enlist` and `on_prepare` hooks can delay or replace the correct answer.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ import trio
 from conformance.live import hands as mocks
 from conformance.live._recovery import Recovery, repeat_after
 from conformance.live._session_helpers import VerdictGate, flip_last_bit
-from conformance.live.cases_leader import leader_case, pace
-from conformance.live.cases_quorum import VOTING, group_of, quorum_session
+from conformance.live.cases_leader import leader_case, pace as delayed_by
+from conformance.live.cases_quorum import VOTING, group_of as mock_voters, quorum_session
 from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
 from conformance.live.cases_takeover import other_member
 from conformance.live.cases_takeover import scene as prepare_takeover
-from conformance.live.members import MemberHand
+from conformance.live.members import MemberHand as MockVoter
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Enlist, Enlisted, Error, Prepare, Vote, Wait
@@ -29,26 +29,26 @@ REENLIST_TIMEOUT_S = 8.0
 NEXT_PREPARE_WAIT_S = 0.3
 """Seconds that a voter waits for a further PREPARE, to vote on both at once."""
 UNKNOWN = Error(code=int(ErrorCode.SESSION_UNKNOWN), clause="Q-63", text="simulated by the suite")
-_until: Callable[..., Awaitable[None]] = MemberHand.until
+_until: Callable[..., Awaitable[None]] = MockVoter.until
 
 
-async def _never(mock: MemberHand, channel: int, prepare: Prepare, correct: Vote) -> None:
+async def _never_vote(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> None:
     """Never vote."""
 
 
 @leader_case("quorum-one-vote-for-all", "A VOTE for a later block counts for those before it", "Q-24", **VOTING)
-async def one_vote_for_all(t: LiveTestee) -> None:
-    async def last_only(mock: MemberHand, channel: int, prepare: Prepare, correct: Vote) -> Vote | None:
+async def one_vote_for_all(t: LiveHarness) -> None:
+    async def last_only(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> Vote | None:
         with trio.move_on_after(0.0 if prepare.finish is not None else NEXT_PREPARE_WAIT_S):
             while not any(isinstance(message, Prepare) for message in mock.peer.waiting(channel)):
                 await trio.sleep(NEXT_PREPARE_WAIT_S / 30)
             return None
         return correct
 
-    async def once(mock: MemberHand, enlist: Enlist, correct: Enlisted) -> Enlisted | None:
+    async def once(mock: MockVoter, enlist: Enlist, correct: Enlisted) -> Enlisted | None:
         return correct if len(mock.enlists) == 1 else None
 
-    async with group_of(t, {"on_prepare": last_only, "on_enlist": once}, {"on_prepare": _never}) as (voter, _):
+    async with mock_voters(t, {"on_prepare": last_only, "on_enlist": once}, {"on_prepare": _never_vote}) as (voter, _):
         await mocks.verifier(t, t.own_model())
         stream = await open_stream(t, quorum_session(t, max_tokens=4))
         await stream.start()
@@ -57,21 +57,21 @@ async def one_vote_for_all(t: LiveTestee) -> None:
         await stream.finish()
 
 
-def _wrong_vote(name: str, title: str, corrupt: Callable[[Vote], Vote]) -> None:
+def _wrong_vote_case(name: str, title: str, corrupt: Callable[[Vote], Vote]) -> None:
     """Register a case with one corrupted VOTE. The other voter waits, so that nothing is committed meanwhile."""
 
-    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
+    async def check(t: LiveHarness, after: Recovery | None = None) -> None:
         if after:
             return await _wrong_first_vote(t, corrupt)
 
-        async def wrong(mock: MemberHand, channel: int, prepare: Prepare, correct: Vote) -> Vote | None:
+        async def wrong(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> Vote | None:
             return None if prepare.finish is None else corrupt(correct)
 
-        async def later(mock: MemberHand, channel: int, prepare: Prepare, correct: Vote) -> Vote:
+        async def later(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> Vote:
             await _expect_mismatch(members[0])
             return correct
 
-        async with group_of(t, {"on_prepare": wrong}, {"on_prepare": later}) as members:
+        async with mock_voters(t, {"on_prepare": wrong}, {"on_prepare": later}) as members:
             await mocks.verifier(t, t.own_model())
             stream = await open_stream(t, quorum_session(t, max_tokens=1))
             await stream.start()
@@ -82,31 +82,31 @@ def _wrong_vote(name: str, title: str, corrupt: Callable[[Vote], Vote]) -> None:
     repeat_after(f"leader/quorum-vote-{name}", Recovery.TAKEOVER)
 
 
-async def _wrong_first_vote(t: LiveTestee, corrupt: Callable[[Vote], Vote]) -> None:
+async def _wrong_first_vote(t: LiveHarness, corrupt: Callable[[Vote], Vote]) -> None:
     """Corrupt the first VOTE after a takeover. The verifier is paused, so that no later block exists."""
 
-    async def wrong(mock: MemberHand, channel: int, prepare: Prepare, correct: Vote) -> Vote:
+    async def wrong(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> Vote:
         return corrupt(correct)
 
     await t.need_role(Role.VOTER)
     previous = await prepare_takeover(t)
-    await mocks.verifier(t, t.own_model(), twist=VerdictGate(0))
+    await mocks.verifier(t, t.own_model(), twist=VerdictGate(0))  # The verifier withholds its verdicts.
     voter = await other_member(t, previous, on_prepare=wrong)
     await previous.leading.peer.hang_up()
     await _until(voter, lambda: bool(voter.prepares), "Q-41", "no PREPARE after the takeover", TAKEOVER_TIMEOUT_S)
     await _expect_mismatch(voter)
 
 
-async def _expect_mismatch(voter: MemberHand) -> None:
+async def _expect_mismatch(voter: MockVoter) -> None:
     reason = "a VOTE for a block that was not sent on its channel is not refused"
     await _until(voter, lambda: bool(voter.errors), "Q-24", reason)
     if voter.errors[0].code != ErrorCode.LEDGER_MISMATCH:
         raise Failed("Q-24", reason, "LEDGER_MISMATCH", voter.errors[0])
 
 
-_wrong_vote("other-view", "A VOTE of another view is refused", lambda vote: replace(vote, view=vote.view + 3))
-_wrong_vote("next-height", "A VOTE for the next height is refused", lambda vote: replace(vote, height=vote.height + 1))
-_wrong_vote(
+_wrong_vote_case("other-view", "A VOTE of another view is refused", lambda vote: replace(vote, view=vote.view + 3))
+_wrong_vote_case("next-height", "A VOTE for the next height is refused", lambda vote: replace(vote, height=vote.height + 1))
+_wrong_vote_case(
     "end-of-digest", "A VOTE whose digest differs in its last byte is refused",
     lambda vote: replace(vote, digest=flip_last_bit(vote.digest)),
 )  # fmt: skip
@@ -116,22 +116,22 @@ _wrong_vote(
     "quorum-vote-of-another-channel", "A VOTE for a block that only another voter was sent is refused", "Q-24",
     since="draft-4", **VOTING,
 )  # fmt: skip
-async def vote_of_another_channel(t: LiveTestee) -> None:
+async def vote_of_another_channel(t: LiveHarness) -> None:
     """A late voter is sent all blocks as one (clause Q-33), but votes for the first of them."""
 
-    async def late(mock: MemberHand, enlist: Enlist, correct: Enlisted) -> Enlisted:
+    async def late(mock: MockVoter, enlist: Enlist, correct: Enlisted) -> Enlisted:
         await _until(early, lambda: early.finish is not None, "Q-37", "the end of the stream is not proposed")
         return correct
 
-    async def first_only(mock: MemberHand, channel: int, prepare: Prepare, correct: Vote) -> Vote | None:
+    async def first_only(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> Vote | None:
         return correct if prepare.finish is None else None
 
-    async def vote_for_first(mock: MemberHand, channel: int, prepare: Prepare, correct: Vote) -> Vote:
+    async def vote_for_first(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> Vote:
         if early.prepares[0].height == prepare.height:
             raise Skipped("this case needs several blocks, but the leader proposed the whole stream as one block")
         return replace(correct, height=early.prepares[0].height, digest=early.prepares[0].digest)
 
-    async with group_of(t, {"on_prepare": first_only}, {"on_enlist": late, "on_prepare": vote_for_first}) as (
+    async with mock_voters(t, {"on_prepare": first_only}, {"on_enlist": late, "on_prepare": vote_for_first}) as (
         early,
         voter,
     ):
@@ -143,14 +143,14 @@ async def vote_of_another_channel(t: LiveTestee) -> None:
 @leader_case(
     "quorum-voter-mismatch", "A voter that refused a block is enlisted and caught up again", "Q-22", waits=2.0, **VOTING
 )
-async def voter_mismatch(t: LiveTestee) -> None:
-    async def once(mock: MemberHand, channel: int, prepare: Prepare, correct: Vote) -> Vote | Error:
+async def voter_mismatch(t: LiveHarness) -> None:
+    async def once(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> Vote | Error:
         if len(mock.enlists) > 1:
             return correct
         return Error(code=int(ErrorCode.LEDGER_MISMATCH), clause="Q-22", text="simulated by the suite")
 
-    async with group_of(t, {"on_prepare": once}, {}) as (voter, _):
-        await mocks.verifier(t, t.own_model(), twist=pace(0.2))
+    async with mock_voters(t, {"on_prepare": once}, {}) as (voter, _):
+        await mocks.verifier(t, t.own_model(), twist=delayed_by(0.2))
         await (await open_stream(t, quorum_session(t, max_tokens=500))).start()
         await _until(
             voter,
@@ -167,17 +167,17 @@ async def voter_mismatch(t: LiveTestee) -> None:
     "quorum-voter-forgot", "A member that has forgotten the session counts as lost; the session continues",
     "Q-63", **VOTING,
 )  # fmt: skip
-async def voter_forgot(t: LiveTestee) -> None:
+async def voter_forgot(t: LiveHarness) -> None:
     gate = trio.Event()
 
-    async def forgot(mock: MemberHand, enlist: Enlist, correct: Enlisted) -> Error:
+    async def forgot(mock: MockVoter, enlist: Enlist, correct: Enlisted) -> Error:
         return UNKNOWN
 
-    async def later(mock: MemberHand, enlist: Enlist, correct: Enlisted) -> Enlisted:
+    async def later(mock: MockVoter, enlist: Enlist, correct: Enlisted) -> Enlisted:
         await gate.wait()
         return correct
 
-    async with group_of(t, {"on_enlist": forgot}, {"on_enlist": later}) as (lost, _):
+    async with mock_voters(t, {"on_enlist": forgot}, {"on_enlist": later}) as (lost, _):
         await mocks.verifier(t, t.own_model())
         stream = await open_stream(t, quorum_session(t, max_tokens=4))
         await _until(lost, lambda: bool(lost.enlists), "Q-30", "a member is not enlisted")

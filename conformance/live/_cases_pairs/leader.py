@@ -10,11 +10,11 @@ import trio
 
 from conformance.live import hands as mocks
 from conformance.live._pairwise import FAILURE, LINK_FACTORS, POLL_S, Scenario, excluded, register
-from conformance.live.members import Member, MemberHand
+from conformance.live.members import Member, MemberHand as MockVoter
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import MAX_CONTEXT, Session, make_session
 from conformance.live.streams import Stream, open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Silence
 from dsdproto.registry import CommitProfile, Feature, Role
 from dsdproto.wire.messages import Assign, Close, Error, Opened, Prepare, Verdict, Verify, Vote
@@ -23,17 +23,19 @@ PROMPT_TOKENS, MAX_TOKENS, SMALL_CONTEXT = 4, 32, 28
 ROUNDS = 2
 """Rounds that a verifier answers before it holds back. At five tokens each, two verifiers stay below SMALL_CONTEXT."""
 STREAM_TIMEOUT_S = 20.0
+# States of the verifier when the event occurs, mostly named after the response that it is withholding.
 OPENING, RUNNING, LOST = "owes the first ASSIGNED", "owes a VERDICT", "lost"
 REASSIGNING, REPLACED = "replacement owes ASSIGNED", "replacement owes a VERDICT"
 FAILOVERS = ("only verifier is lost", "verifier is lost beside a standby", "verifier fails beside a standby")
 EVENTS = ("CLOSE", "client sends ERROR", "client is lost", *FAILOVERS, "drafter joins", "drafter is lost")
 
 
-async def _branching(mock: mocks.DrafterHand, drafts: mocks.DraftSession) -> None:
+async def _propose_tree(mock: mocks.DrafterHand, drafts: mocks.DraftSession) -> None:
     """Propose four right tokens, and a wrong branch below the first if the leader accepts trees."""
     if not drafts.outstanding and drafts.credit:
         chain = drafts.session.ahead(min(drafts.credit, 4))
         if drafts.attach.width > 1 and drafts.credit > 4:
+            # `other` picks a token that the target would not choose.
             await drafts.propose((*chain, *drafts.session.other(drafts.session.tokens + chain[:1])), (0, 1, 2, 3, 1))
         else:
             await drafts.propose(chain)
@@ -45,7 +47,7 @@ class Solo(Scenario):
     Limits and features are those of the last verifier. Earlier ones have none, so a failover lowers them.
     """
 
-    name, rows, profile = "leader", 41, CommitProfile.SOLO
+    name, rows, profile = "leader", 41, CommitProfile.SOLO  # `rows` is the number of cases per run.
     factors: ClassVar = {
         "verifier": (OPENING, RUNNING, LOST, REASSIGNING, REPLACED),
         "drafters": ("none", "one", "more than max_drafters"),  # nodes that do nothing else
@@ -65,7 +67,7 @@ class Solo(Scenario):
         | excluded("max_channels", ["1"], "roles", ["verifier also drafts"])
     )
 
-    def __init__(self, t: LiveTestee, row: dict[str, str]) -> None:
+    def __init__(self, t: LiveHarness, row: dict[str, str]) -> None:
         super().__init__(t, row)
         self.model = t.own_model()
         self.streams: dict[bytes, Stream] = {}
@@ -94,6 +96,7 @@ class Solo(Scenario):
         state = self.row["verifier"]
         await self.reach("verifier", lambda: self.waiting == self.running)
         if self.drafters:
+            # `seats` lists the sessions attached to a mock drafter.
             await self.reach("drafters", lambda: any(mock.seats for mock in self.drafters), within=0.3)
         if state in (LOST, REASSIGNING, REPLACED):
             await self.fail_over(FAILOVERS[0])
@@ -168,14 +171,14 @@ class Solo(Scenario):
                     raise Failed("L-7", reason, "END", described(message), timed=True)
                 break
             elif stream.take(message):
-                stream.whole()
+                stream.whole()  # Check the tokens against the target's output.
                 break
         if stream.session.id in self.running and arrival is None:
             raise Failed("L-7", "the leader closes the link of a conforming client", "END", stream.peer.ended)
         self.running.discard(stream.session.id)
 
     def draft(self, peer: Peer) -> None:
-        self.drafters.append(mocks.DrafterHand(self.t, peer, self.model.drafter(), _branching))
+        self.drafters.append(mocks.DrafterHand(self.t, peer, self.model.drafter(), _propose_tree))
         self.nursery.start_soon(self.drafters[-1].serve)
 
     async def add_verifiers(self, *, answer_assign: bool = True) -> None:
@@ -194,23 +197,23 @@ class Solo(Scenario):
                 await self.released.wait()
 
         async def on_verify(
-            hand: mocks.VerifierHand, channel: int, session: Session, _: Verify, verdict: Verdict
+            mock: mocks.VerifierHand, channel: int, session: Session, _: Verify, verdict: Verdict
         ) -> Verdict | None:
             rounds[session.id] += 1
             if rounds[session.id] > ROUNDS:
                 waiting.add(session.id)
                 await self.released.wait()
             await trio.sleep(POLL_S)  # Drafts arrive meanwhile.
-            if hand.peer.history.ended or channel not in hand.peer.channels.open:
+            if mock.peer.history.ended or channel not in mock.peer.channels.open:
                 return None
             self.streams[session.id].session.max_context = max_context
             return verdict
 
         for _ in range(2 if max_channels == 1 and self.row["other session"] != "none" else 1):
             peer = await self.connect(Role.VERIFIER, *[Role.DRAFTER] * drafts, **hello)
-            hand = mocks.VerifierHand(self.t, peer, self.model, max_nodes, max_context, twist=on_verify, take=on_assign)
-            self.verifiers.append(hand)
-            self.nursery.start_soon(hand.serve)
+            mock = mocks.VerifierHand(self.t, peer, self.model, max_nodes, max_context, twist=on_verify, take=on_assign)
+            self.verifiers.append(mock)
+            self.nursery.start_soon(mock.serve)
             if drafts:
                 self.draft(peer)
             await peer.alive("H-2")
@@ -225,7 +228,7 @@ class SlowMember(Member):
     holding: bool = False
     held: list[tuple[Peer, int, Vote]] = field(default_factory=list)
 
-    async def _voted(self, mock: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote | None:
+    async def _voted(self, mock: MockVoter, channel: int, prepare: Prepare, right: Vote) -> Vote | None:
         if self.holding:
             self.held.append((mock.peer, channel, right))
         return None if self.holding else right
@@ -255,7 +258,7 @@ class Quorum(Solo):
 
     async def play(self) -> None:
         await self.t.need_role(Role.VOTER)
-        await self.t.keep("voters")
+        await self.t.keep("voters")  # Keep other cases from connecting voters until this one ends.
         holding = self.row["voters"] == "owe votes"
         self.members = [SlowMember(self, self.model, self.t.identity("member"), holding=holding) for _ in range(2)]
         for member in self.members:

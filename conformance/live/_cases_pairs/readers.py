@@ -8,7 +8,7 @@ from conformance.live._pairwise import FAILURE, FRAGMENT_BYTES, LINK_FACTORS, Sc
 from conformance.live.cases_client_quorum import circle as mock_group
 from conformance.live.cases_lives.voter import VotingScenario
 from conformance.live.peer import Peer
-from conformance.live.serving import Serving, serve
+from conformance.live.serving import Serving as MockServer, serve
 from conformance.live.voting import Group, make_group, resume_at
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Close
@@ -33,7 +33,7 @@ class _Ledger(VotingScenario):
 class Voter(Scenario):
     """A client has resumed at the voter, and an event comes from that client or from a leader."""
 
-    name, rows = "voter", 24
+    name, rows = "voter", 24  # Cases per run. Each picks one value of every factor, available as `self.row`.
     factors: ClassVar = {
         "log": ("empty", "uncommitted", "committed", "partly committed"),
         "leader": ("connected", "lost", "resigned"),
@@ -41,7 +41,7 @@ class Voter(Scenario):
         "event": ("CLOSE", "reader sends ERROR", "reader is lost", "leader returns", "next view"),
         "roles": ("alone", "with others"),
         "limits": ("ample", "smallest"),
-        "block": ("3", "300"),
+        "block": ("3", "300"),  # Tokens per block.
         **LINK_FACTORS,
     }
     impossible = excluded("log", ["empty"], "reader", ["at the end of the log"])
@@ -55,24 +55,24 @@ class Voter(Scenario):
     async def play(self) -> None:
         row, ledger = self.row, _Ledger(self)
         await ledger.begin()
-        leading, prompt = ledger.leading, ledger.log
-        assert leading is not None
+        leader, prompt = ledger.leading, ledger.log
+        assert leader is not None
         for _ in range({"empty": 0, "partly committed": 2}.get(row["log"], 1)):
             await ledger.propose(tuple(self.t.rng.choices(range(4, 1024), k=int(row["block"]))))
         if row["log"] in ("committed", "partly committed"):
-            await leading.commit(1)
+            await leader.commit(1)
         start = prompt if row["reader"] == "at the prompt" else ledger.log
-        await leading.peer.alive("H-2")
+        await leader.peer.alive("H-2")
         reader = await resume_at(await ledger.client(), ledger.group, start)
-        changes = row["event"] in ("leader returns", "next view")
+        leader_changes = row["event"] in ("leader returns", "next view")
         if row["leader"] == "resigned":
-            await leading.dismiss(int(DismissReason.RESIGNED))
-            await leading.peer.alive("H-2")
-        if row["leader"] != "connected" or changes:
-            await self.disconnect(leading.peer)
+            await leader.dismiss(int(DismissReason.RESIGNED))
+            await leader.peer.alive("H-2")
+        if row["leader"] != "connected" or leader_changes:
+            await self.disconnect(leader.peer)
             ledger.leading = None
         await self.settle()
-        if changes:
+        if leader_changes:
             await ledger.next_leader(back=row["event"] == "leader returns")
         elif row["event"] == "reader is lost":
             await self.disconnect(reader.peer)
@@ -80,10 +80,10 @@ class Voter(Scenario):
             await reader.peer.send(Close() if row["event"] == "CLOSE" else FAILURE, reader.channel)
         await self.settle()
         await ledger.finish()
-        if changes:
+        if leader_changes:
             await reader.started()
             ledger.readers.append(reader)
-        await ledger.all_read()
+        await ledger.all_read()  # Every client must get the whole stream and its END.
         assert ledger.leading is not None
         await ledger.leading.dismiss(int(DismissReason.SESSION_ENDED))
 
@@ -103,41 +103,42 @@ class Client(Scenario):
 
     async def play(self) -> None:
         if self.row["event"].startswith("END"):
-            self.trial.referee.mocks.allow("S-9", "S-10")
+            self.trial.referee.mocks.allow("S-9", "S-10")  # The mocks violate this clause on purpose.
         state = self.row["state"]
         group = await mock_group(self.t, blocks=0) if state in ("streaming under quorum", "resumed") else None
-        serving = group.serving if group else await serve(self.t)
+        server = group.serving if group else await serve(self.t)
         for peer in self.t.peers:
             peer.fragment = FRAGMENT_BYTES if self.row["frames"] == "fragmented" else 0
         if group:
-            group.voters.append(serving.peer)
+            group.voters.append(server.peer)
         if group and state == "resumed":
-            await serving.say(FAILURE)
+            await server.say(FAILURE)
             resumed = await group.anywhere()  # Wait for the client's RESUME at any mock voter of the commit group.
-            serving.peer, serving.channel = resumed.peer, resumed.channel
+            server.peer, server.channel = resumed.peer, resumed.channel
         if state in ("streaming under solo", "resumed"):
-            await serving.start()
+            await server.start()
         for _ in range(int(self.row["blocks"])):
-            await serving.send(1)
+            await server.send(1)
         await self.settle()
-        await self.event(self.row["event"], serving)
+        await self.event(self.row["event"], server)
         await (group.go_on(await group.anywhere()) if group else self.t.happy_path())  # Serve the rest, or a new one.
 
-    async def event(self, event: str, serving: Serving) -> None:
-        beyond = serving.session.position + 1
+    async def event(self, event: str, server: MockServer) -> None:
+        beyond = server.session.position + 1
         if event == "link is lost":
-            await self.disconnect(serving.peer)
+            await self.disconnect(server.peer)
         elif event == "ERROR":
-            await serving.say(FAILURE)
+            await server.say(FAILURE)
         elif event == "BLOCK after a gap":
-            await serving.say(serving.block_of(position=beyond), wild=True)
+            # Deliberately invalid, so exempt from the suite's own checks.
+            await server.say(server.block_of(position=beyond), wild=True)
             early = self.row["state"] == "before OPENED"
             clause, code = ("CH-7", ErrorCode.MESSAGE_UNEXPECTED) if early else ("S-8", ErrorCode.ADVANCE_INVALID)
-            await serving.peer.refused(serving.channel, clause, code)
+            await server.peer.refused(server.channel, clause, code)
         elif event in self.endings:
-            await serving.say(serving.end_of(finish=int(self.endings[event]), digest=bytes(32)))
+            await server.say(server.end_of(finish=int(self.endings[event]), digest=bytes(32)))
         else:
-            await serving.say(serving.end_of(position=beyond))
+            await server.say(server.end_of(position=beyond))
 
 
 TITLE = "Combinations of event, state and link behavior: "

@@ -29,7 +29,7 @@ SAMPLING: dict[str, dict[str, int]] = {
 }
 FACTORS = {
     "event": ("channel is closed", "ERROR", "link is lost"),
-    "roles": ("alone", "with others"),
+    "roles": ("alone", "with others"),  # Whether the mock peer announces additional roles.
     "limits": ("ample", "smallest"),
     **LINK_FACTORS,
 }
@@ -57,13 +57,14 @@ class Worker(Scenario):
         await self.settle()
 
     def twin(self, session: Session) -> Session:
+        """Return a copy of the session with a new id."""
         return replace(session, id=self.t.rng.randbytes(16), committed=list(session.committed))
 
 
 class Verifier(Worker):
     """The first session is interrupted and assigned again. Then both are verified in the same batches."""
 
-    name, rows = "verifier", 24
+    name, rows = "verifier", 24  # `rows` is the number of cases per run.
     factors: ClassVar = {
         "state": ("just assigned", "after a verdict", "VERIFY in flight"),
         "drafts": ("none", "right chain", "wrong chain", "tree"),
@@ -80,7 +81,7 @@ class Verifier(Worker):
         other = await self.link(TREES) if row["other session"] == "another link" else peer
         jobs = [await self.assign(peer, first), await self.assign(other, second)]
         if row["state"] == "after a verdict":
-            await jobs[0].ask(first.ahead(1))
+            await jobs[0].ask(first.ahead(1))  # Run one VERIFY round and check its verdict.
         elif row["state"] == "VERIFY in flight":
             await peer.send(jobs[0].request(*self.drafts(jobs[0])), jobs[0].channel)
         await self.event(peer, jobs[0].channel, Release())
@@ -93,7 +94,7 @@ class Verifier(Worker):
             for job, drafts in batch:
                 await job.peer.send(job.request(*drafts), job.channel)
             for job, drafts in batch:
-                await job.judge(*drafts)
+                await job.judge(*drafts)  # Wait for the verdict and check it.
 
     async def session(self) -> Session:
         sampling = SAMPLING[self.row["sampling"]]
@@ -153,9 +154,9 @@ class Drafter(Worker):
         job = await attach(peer, session, model, credit=int(row["credit of ATTACH"]), window=window, width=width)
         interrupted = await attach(other, second, model, credit=4)
         if job.credit:
-            await job.chance()
+            await job.chance()  # Wait for a first draft, if the drafter sends any.
         await self.event(other, interrupted.channel, Detach(reason=0))
-        await job.take_waiting()
+        await job.take_waiting()  # Check the proposals received so far.
         path = {"empty": (), "the target's": session.ahead(2)}.get(row["path"], session.other(session.tokens))
         credit = None if row["credit of ADVANCE"] == "absent" else int(row["credit of ADVANCE"])
         await job.advance(path, credit=credit, window=window if job.credit else None)
@@ -166,7 +167,7 @@ class Drafter(Worker):
         await job.advance(session.other(session.tokens))
         if job.credit:
             await job.chance()
-        await job.follows()
+        await job.follows()  # A valid ADVANCE must be accepted, and a misplaced one refused.
 
 
 class Stage(Worker):
@@ -179,18 +180,18 @@ class Stage(Worker):
         **FACTORS,
     }
 
-    def places(self) -> list[_mock_head.RowInput]:
+    def random_rows(self) -> list[_mock_head.RowInput]:
         tokens, tree = self.t.rng.sample(range(4, 64), 6), self.row["rows"] == "tree"
         return [(n, max(n - 1, 0) // (2 if tree else 1), token) for n, token in enumerate(tokens)]
 
     async def play(self) -> None:
         peer = await self.link(_mock_head.FEATURES)
-        seat = await _mock_head.reserve_stage(self.t, peer)  # Reserve the stage's layers as a mock head.
+        head = await _mock_head.reserve_stage(self.t, peer)  # Reserve the stage's layers as a mock head.
         if self.row["state"] != "just seated":
-            await (seat.compute if self.row["state"] == "after PASSED" else seat.ask)(self.places())
-        await self.event(peer, seat.channel, Vacate())
+            await (head.compute if self.row["state"] == "after PASSED" else head.ask)(self.random_rows())
+        await self.event(peer, head.channel, Vacate())
         peer = await self.link(_mock_head.FEATURES) if peer.history.ended else peer
-        await (await _mock_head.reserve_stage(self.t, peer)).compute(self.places())
+        await (await _mock_head.reserve_stage(self.t, peer)).compute(self.random_rows())
 
 
 TITLE = "Combinations of event, state, limits and roles: "

@@ -22,7 +22,7 @@ from conformance.live.cases_takeover import scene as prepare_takeover
 from conformance.live.peer import described
 from conformance.live.sessions import of_contract
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import MAX_NODES, DetachReason, ErrorCode, Role
 from dsdproto.wire import messages as m
@@ -31,15 +31,15 @@ STATES = ("assigning", "running", "failing-over", "reassigning", "reassigned")
 MIN_PAYLOAD = 1 << 16
 
 
-class _Walk:
+class _SessionDriver:
     """Takes a session through STATES. No verdict is sent, so the verified prefix stays the prompt."""
 
-    def __init__(self, t: LiveTestee) -> None:
+    def __init__(self, t: LiveHarness) -> None:
         self._t = t
         self._entered = 0
         self.session = solo_session(t, max_tokens=400)
 
-    async def to(self, state: str) -> None:
+    async def advance_to(self, state: str) -> None:
         t = self._t
         model = self.session.model
         for step in STATES[self._entered : STATES.index(state) + 1]:
@@ -56,75 +56,76 @@ class _Walk:
                 await self._verifier.expect(m.Verify, self._channel, "L-6")
 
 
-async def max_drafters(t: LiveTestee, *, state: str) -> None:
+async def max_drafters(t: LiveHarness, *, state: str) -> None:
     add_drafter = partial(mocks.drafter, t, t.own_model().drafter(), mocks.silent)
     drafters = [await add_drafter(), await add_drafter()]
-    await _Walk(t).to(state)
+    await _SessionDriver(t).advance_to(state)
     drafters.append(await add_drafter())
     await trio.sleep(WATCH_S)
     if (count := sum(has_open_session(drafter.peer) for drafter in drafters)) > 1:
         raise Failed("ROLE-1", "more drafters are attached than the client allows", 1, count, timed=True)
 
 
-async def unique_id(t: LiveTestee, *, state: str) -> None:
-    walk = _Walk(t)
-    await walk.to(state)
-    duplicate = await open_stream(t, walk.session)
+async def unique_id(t: LiveHarness, *, state: str) -> None:
+    driver = _SessionDriver(t)
+    await driver.advance_to(state)
+    duplicate = await open_stream(t, driver.session)
     # Without a verifier, the OPEN also violates L-3 or S-3 (E-9).
     others = (ErrorCode.MODEL_UNAVAILABLE, ErrorCode.VOCABULARY_MISMATCH) if state == "failing-over" else ()
     await duplicate.peer.refused(duplicate.channel, "S-1", ErrorCode.SESSION_EXISTS, *others)
 
 
-async def credit(t: LiveTestee, *, state: str) -> None:
+async def credit(t: LiveHarness, *, state: str) -> None:
     """One draft token is outstanding before the change of state, and still counts after it."""
-    walk = _Walk(t)
+    driver = _SessionDriver(t)
     model = t.own_model()
     peer = await t.connect(Role.DRAFTER, models=(model.drafter().offer(),))
-    await walk.to("running")
+    await driver.advance_to("running")
     channel, attach = await peer.opening(m.Attach, "L-12")
     session = of_contract(attach.session, attach.contract, model)
     drafter = ScriptedDrafter(mocks.DraftSession(peer, channel, attach, session, attach.credit), attach.credit)
     await drafter.answer()
     drafter.require_credit(1)
     await drafter.propose(session.prompt, (1,))
-    await walk.to(state)
+    await driver.advance_to(state)
     await drafter.receive_pending()
     if drafter.state.detached is not None or drafter.credit_left >= MAX_NODES:
         raise Skipped("the leader released the drafter, or gave more credit than one PROPOSE can use (D-6, D-19)")
+    # Deliberately invalid, so exempt from the suite's own checks.
     await drafter.say(drafter.proposal(session.prompt, filler(drafter.credit_left + 1)), wild=True)
     await drafter.refused("D-6", ErrorCode.CREDIT_EXCEEDED)
 
 
-async def detached_drafter(t: LiveTestee, *, state: str) -> None:
+async def detached_drafter(t: LiveHarness, *, state: str) -> None:
     """The referee reports a second ATTACH. A new peer makes the leader look for drafters."""
-    walk = _Walk(t)
+    driver = _SessionDriver(t)
     model = t.own_model().drafter()
     peer = await t.connect(Role.DRAFTER, models=(model.offer(),))
-    await walk.to("running")
+    await driver.advance_to("running")
     channel, _ = await peer.opening(m.Attach, "L-12")
     await peer.send(m.Attached(model=model.name), channel)
     await peer.send(m.Detach(reason=int(DetachReason.LEAVING)), channel)
     await peer.alive("H-2")
-    await walk.to(state)
+    await driver.advance_to(state)
     await t.connect(Role.DRAFTER)
     await trio.sleep(WATCH_S)
 
 
-async def full_channels(t: LiveTestee) -> None:
+async def full_channels(t: LiveHarness) -> None:
     """A leader may queue the second session. If it refuses, the reason is capacity, so that the client can retry."""
-    gate = VerdictGate(0)
+    gate = VerdictGate(0)  # The verifier withholds its verdicts.
     _, first = await run_until_paused(t, solo_session(t, max_tokens=2), gate, connect={"max_channels": 1})
     second = await open_stream(t, solo_session(t, max_tokens=2))
     await second.peer.alive("H-2")
     await trio.sleep(WATCH_S)
-    gate.let()
+    gate.let()  # Release all remaining verdicts.
     await first.finish()
     response = (await second.peer.anything(second.channel, "L-2", "OPENED or ERROR")).message
     if isinstance(response, m.Error) and response.code != ErrorCode.OVERLOADED:
         raise Failed("L-2", "wrong error for a verifier without a free channel", "OVERLOADED", described(response))
 
 
-async def channel_freed(t: LiveTestee, *, how: str) -> None:
+async def channel_freed(t: LiveHarness, *, how: str) -> None:
     model = t.own_model()
     peer = await t.connect(Role.VERIFIER, models=(model.offer(),), max_channels=1)
     verifier = mocks.VerifierHand(t, peer, model)
@@ -143,7 +144,7 @@ async def channel_freed(t: LiveTestee, *, how: str) -> None:
     await run_stream(t, solo_session(t, max_tokens=2))
 
 
-async def successor_channels(t: LiveTestee) -> None:
+async def successor_channels(t: LiveHarness) -> None:
     """Two sessions fail over to a verifier with one channel. The referee reports a second ASSIGN."""
     first, _ = await run_until_paused(t, solo_session(t), VerdictGate(0))
     await (await open_stream(t, solo_session(t))).start()
@@ -153,7 +154,7 @@ async def successor_channels(t: LiveTestee) -> None:
     await trio.sleep(WATCH_S)
 
 
-async def successor_payload(t: LiveTestee) -> None:
+async def successor_payload(t: LiveHarness) -> None:
     """The verifier returns with a `max_payload` that ASSIGN would exceed."""
     length = MIN_PAYLOAD // 3
     require_payload(await t.connect(), length)
@@ -166,7 +167,7 @@ async def successor_payload(t: LiveTestee) -> None:
     t.trial.expect("L-11", "ASSIGN exceeds the max_payload of the new connection", 0, len(successor.assigns))
 
 
-async def pipeline(t: LiveTestee, *, after: Recovery) -> None:
+async def pipeline(t: LiveHarness, *, after: Recovery) -> None:
     """Verdicts arrive at once and votes never, until the leader pauses or gives up on its voter."""
     await t.need_role(Role.VOTER)
     max_tokens = 4 * MAX_UNCOMMITTED
@@ -178,7 +179,7 @@ async def pipeline(t: LiveTestee, *, after: Recovery) -> None:
         voter = await quorum.wait_for_enlist(peer, before.group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
         await voter.report()
     else:
-        await t.keep("voters")
+        await t.keep("voters")  # Keep other cases from connecting voters until this one ends.
         first = await mocks.verifier(t, t.own_model(), twist=VerdictGate(0))
         _, voter, _ = await quorum.open_group(t, quorum_session(t, max_tokens=max_tokens))
         await mocks.verifier(t, t.own_model())
@@ -190,7 +191,7 @@ async def pipeline(t: LiveTestee, *, after: Recovery) -> None:
                 raise Failed("Q-36", f"the leader proposes more than {MAX_UNCOMMITTED} blocks without a vote")
 
 
-CHECKS = (
+CHECKS = (  # Columns: case name, title, clauses, check, states in which to run it.
     ("max-drafters", "`max_drafters` applies", "ROLE-1", max_drafters, STATES),
     ("unique-id", "The session's id stays in use", "S-1", unique_id, STATES),
     ("credit", "Outstanding draft tokens still count", "D-6", credit, STATES[1:]),

@@ -17,11 +17,11 @@ from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_liveness import BEAT_MS
 from conformance.live.cases_liveness import MOST_SLOW as MAX_SLOWDOWN
 from conformance.live.drafting import attach
-from conformance.live.every_role import EVERY
+from conformance.live.every_role import EVERY as TESTED_ROLES
 from conformance.live.peer import Peer
 from conformance.live.serving import serve, serve_resumable
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import assign
 from conformance.live.voting import make_group, resume_at
 from conformance.verdict import Failed
@@ -31,38 +31,38 @@ from dsdproto.wire import messages as m
 from dsdproto.wire.frames import MAX_LENGTH, encode_frame
 
 States = AsyncGenerator[tuple[str, Peer], None]
-"""A walk through a role's states, which yields each one's name and the link to test in it."""
+"""A generator that drives the node through its role's states, and yields each one's name and the link to test in it."""
 GREASE_TYPE = GREASE_TYPES[0]
 GREASE_FRAME = encode_frame(GREASE_TYPE, 0, cbor.encode({}))
-BURST = 56
-"""The 64 frames of C-11, less those that a walk may have sent."""
-FLOOD = 1000
-REFILL_S = 8.0
+BURST_FRAMES = 56
+"""The burst of 64 frames that clause C-11 allows, less those that may be sent to reach a state."""
+FLOOD_FRAMES = 1000
+REFILL_S = 8.0  # Seconds in which the burst allowance refills completely.
 HANDSHAKE_TIMEOUT_S = 10.0
 HANDSHAKE_PAYLOAD = 1 << 16
-LATE_HELLO_S = 7.0
+LATE_HELLO_S = 7.0  # Delay of a HELLO that is late but within the handshake timeout.
 
 
-async def _client(t: LiveTestee, **hello: Any) -> States:
-    serving = await serve(t, **hello)
-    yield "opening", serving.peer
-    await serving.start()
-    await serving.send(1)
-    yield "streaming", serving.peer
-    await serving.send_all()
-    yield "ended", serving.peer
+async def _client(t: LiveHarness, **hello: Any) -> States:
+    server = await serve(t, **hello)  # A mock leader that has received the client's OPEN.
+    yield "opening", server.peer
+    await server.start()
+    await server.send(1)
+    yield "streaming", server.peer
+    await server.send_all()
+    yield "ended", server.peer
 
 
-async def _resuming_client(t: LiveTestee, **hello: Any) -> States:
-    serving = await serve_resumable(t, **hello)
-    await serving.start()
-    await serving.interrupt()
-    yield "resuming", serving.peer
-    await serving.start()
-    yield "resumed", serving.peer
+async def _resuming_client(t: LiveHarness, **hello: Any) -> States:
+    server = await serve_resumable(t, **hello)
+    await server.start()
+    await server.interrupt()  # Drop the leader, so that the client resumes at a voter.
+    yield "resuming", server.peer
+    await server.start()
+    yield "resumed", server.peer
 
 
-async def _leader(t: LiveTestee, **hello: Any) -> States:
+async def _leader(t: LiveHarness, **hello: Any) -> States:
     model = t.own_model()
     verifier = await t.connect(Role.VERIFIER, models=(model.offer(),), **hello)
     stream = await open_stream(t, solo_session(t), **hello)
@@ -84,7 +84,7 @@ async def _leader(t: LiveTestee, **hello: Any) -> States:
     yield "released", successor.peer
 
 
-async def _drafter(t: LiveTestee, **hello: Any) -> States:
+async def _drafter(t: LiveHarness, **hello: Any) -> States:
     session = await t.session()
     work = await attach(await t.connect(**hello), session, await t.model(), credit=0)
     yield "paused", work.peer
@@ -93,15 +93,15 @@ async def _drafter(t: LiveTestee, **hello: Any) -> States:
     await work.detach()
     yield "detached", work.peer
     work = await attach(work.peer, await t.session(), await t.model(), credit=0)
-    await work.follows()
+    await work.follows()  # A valid ADVANCE must be accepted, and a misplaced one refused.
     yield "refused", work.peer
 
 
-async def _verifier(t: LiveTestee, **hello: Any) -> States:
+async def _verifier(t: LiveHarness, **hello: Any) -> States:
     session = await t.session(max_tokens=2)
     work = await assign(await t.connect(**hello), session)
     yield "assigned", work.peer
-    await work.ask()
+    await work.ask()  # Run one VERIFY round and check its verdict.
     yield "idle", work.peer
     await work.ask()
     yield "ended", work.peer
@@ -112,36 +112,36 @@ async def _verifier(t: LiveTestee, **hello: Any) -> States:
     yield "failed", work.peer
 
 
-async def _voter(t: LiveTestee, **hello: Any) -> States:
+async def _voter(t: LiveHarness, **hello: Any) -> States:
     group = await make_group(t, max_tokens=1)
     prompt = group.session.prompt
     peer = await group.link(0, **hello)
-    leading = await group.lead(peer=peer)
+    leader = await group.lead(peer=peer)
     yield "following", peer
     reader = await resume_at(await t.connect(Role.CLIENT, **hello), group, prompt)
     await reader.started()
     yield "serving", reader.peer
-    await leading.dismiss(int(DismissReason.RESIGNED))
+    await leader.dismiss(int(DismissReason.RESIGNED))
     yield "suspecting", peer
-    leading = await group.lead(3, peer=peer)
-    await leading.prepare(prompt, (5,), int(Finish.LENGTH))
-    await leading.commit()
+    leader = await group.lead(3, peer=peer)
+    await leader.prepare(prompt, (5,), int(Finish.LENGTH))
+    await leader.commit()
     yield "ended", peer
 
 
-async def _stage(t: LiveTestee, **hello: Any) -> States:
+async def _stage(t: LiveHarness, **hello: Any) -> States:
     peer = await t.connect(features=_mock_head.FEATURES, **hello)
-    seat = await _mock_head.reserve_stage(t, peer)
-    await seat.compute(_mock_head.chain([5]))
+    head = await _mock_head.reserve_stage(t, peer)
+    await head.compute(_mock_head.chain([5]))
     yield "seated", peer
-    await peer.send(m.Vacate(), seat.channel)
+    await peer.send(m.Vacate(), head.channel)
     yield "vacated", peer
 
 
-async def _reconnect(t: LiveTestee, **hello: Any) -> States:
+async def _reconnect(t: LiveHarness, **hello: Any) -> States:
     """The first link has other limits, and uses up its allowance."""
     first = await t.connect(max_payload=HANDSHAKE_PAYLOAD)
-    await first.raw(GREASE_FRAME * BURST, "a burst")
+    await first.raw(GREASE_FRAME * BURST_FRAMES, "a burst")
     await disconnect(first)
     yield "reconnected", await t.connect(identity=first.identity, instance=first.hello.instance, **hello)
 
@@ -150,7 +150,7 @@ Enter = Callable[..., Awaitable[Peer]]
 """Takes fields of HELLO, and returns a link in the state under test."""
 
 
-async def _enter(t: LiveTestee, walk: Callable[..., States], state: str, **hello: Any) -> Peer:
+async def _enter(t: LiveHarness, walk: Callable[..., States], state: str, **hello: Any) -> Peer:
     async with aclosing(walk(t, **hello)) as states:
         async for name, peer in states:
             if name == state:
@@ -159,12 +159,12 @@ async def _enter(t: LiveTestee, walk: Callable[..., States], state: str, **hello
     raise LookupError(f"{walk.__name__} has no state {state}")
 
 
-async def heartbeat(t: LiveTestee, enter: Enter) -> None:
+async def heartbeat(t: LiveHarness, enter: Enter) -> None:
     """Respond late to one PING, which restarts the timeout, and not at all to the next."""
     offered_ms = round(BEAT_MS * min(t.trial.slowness, MAX_SLOWDOWN))
     interval_s = min(offered_ms, (await t.hello()).limits.heartbeat_ms) / 1000
     peer = await enter(heartbeat_ms=offered_ms)
-    peer.manual = True
+    peer.manual = True  # Stop answering PING automatically.
     ping = await peer.expect(m.Ping, 0, "H-1", within=8 * interval_s)
     await trio.sleep(interval_s)
     began = trio.current_time()
@@ -178,7 +178,7 @@ async def heartbeat(t: LiveTestee, enter: Enter) -> None:
         raise Failed("H-3", reason, f"{4 * interval_s:g} s", f"{silence_s:.2f} s", timed=True)
 
 
-async def frame_limit(t: LiveTestee, enter: Enter) -> None:
+async def frame_limit(t: LiveHarness, enter: Enter) -> None:
     peer = await enter()
     limit = max_payload(peer)
     padding = min(limit - 8, HANDSHAKE_PAYLOAD)
@@ -189,29 +189,29 @@ async def frame_limit(t: LiveTestee, enter: Enter) -> None:
         await peer.refused(0, "F-2", ErrorCode.FRAME_TOO_LONG)
 
 
-async def flood_limit(t: LiveTestee, enter: Enter) -> None:
+async def flood_limit(t: LiveHarness, enter: Enter) -> None:
     peer = await enter()
-    await peer.raw(GREASE_FRAME * BURST, "a burst")
+    await peer.raw(GREASE_FRAME * BURST_FRAMES, "a burst")
     await peer.alive("C-11")
-    await peer.raw(GREASE_FRAME * FLOOD, "a flood")
+    await peer.raw(GREASE_FRAME * FLOOD_FRAMES, "a flood")
     await peer.refused(0, "C-11", ErrorCode.FLOODED)
 
 
-async def _in_state(t: LiveTestee, *, check: Callable[..., Any], walk: Callable[..., States], state: str) -> None:
+async def _in_state(t: LiveHarness, *, check: Callable[..., Any], walk: Callable[..., States], state: str) -> None:
     await check(t, partial(_enter, t, walk, state))
 
 
-async def allowance_refills(t: LiveTestee) -> None:
+async def allowance_refills(t: LiveHarness) -> None:
     peer = await t.connect(Role.DRAFTER)
     for pause_s in (0, REFILL_S, REFILL_S):
         await trio.sleep(pause_s)
-        await peer.raw(GREASE_FRAME * BURST, "a burst")
+        await peer.raw(GREASE_FRAME * BURST_FRAMES, "a burst")
         await peer.alive("C-11")
 
 
-async def handshake_timer(t: LiveTestee) -> None:
+async def handshake_timer(t: LiveHarness) -> None:
     peer = await t.connect(greet=False)
-    await peer.meet()
+    await peer.meet()  # Receive the node's HELLO.
     await trio.sleep(LATE_HELLO_S)
     began = trio.current_time()
     await peer.say_hello()
@@ -222,7 +222,7 @@ async def handshake_timer(t: LiveTestee) -> None:
         raise Failed("C-5", "HELLO restarted the handshake timeout", wanted, f"{waited_s:.1f} s", timed=True)
 
 
-WALKS = (
+WALKS = (  # Columns: role under test, state generator, the states that it yields.
     (Role.CLIENT, _client, "opening streaming ended"),
     (Role.CLIENT, _resuming_client, "resuming resumed"),
     (Role.LEADER, _leader, "assigning opening verifying streaming attached failing-over ended released"),
@@ -232,7 +232,7 @@ WALKS = (
     (Role.STAGE, _stage, "seated vacated"),
     *((role, _reconnect, "reconnected") for role in Role),
 )
-CHECKS = (
+CHECKS = (  # Columns: case name, title, clauses, check.
     ("heartbeat", "The heartbeat timeout restarts and expires", "H-3 H-1", heartbeat),
     ("frame-limit", "`max_payload` applies", "F-2 F-3", frame_limit),
     ("flood-limit", "A burst is accepted and a flood is refused", "C-11", flood_limit),
@@ -250,7 +250,7 @@ for _role, _walk, _states in WALKS:
                 partial(_in_state, check=_check, walk=_walk, state=_state),
                 extension="quorum" if _walk is _resuming_client else "",
             )
-for _role in EVERY:
+for _role in TESTED_ROLES:
     _title = "The flood allowance refills, and the handshake timeout ends with the handshake"
     register(TRANSITIONS, _role, "allowance-refills", _title, "C-11 C-5", allowance_refills, waits=2 * REFILL_S)
     _title = "HELLO does not restart the handshake timeout"

@@ -30,39 +30,43 @@ from conformance.live.cases_takeover import scene as prepare_takeover
 from conformance.live.members import member
 from conformance.live.serving import serve_resumable
 from conformance.live.streams import open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.voting import resume_at
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import DismissReason, ErrorCode, Role
 from dsdproto.wire import messages as m
 
 MAX_TIMEOUT_S = 30.0
-OUTAGE = 0.5
+OUTAGE_FRACTION = 0.5
 """The length of the first outage, as a fraction of the timeout."""
 MIN_RATIO = 0.7
-"""A timeout that does not restart has at most 1 - OUTAGE of its length left."""
-Outage = Callable[[LiveTestee, float | None], Awaitable[float]]
+"""Lowest passing ratio of the second timeout to the first. A timer that does not restart gives 1 - OUTAGE_FRACTION."""
+Outage = Callable[[LiveHarness, float | None], Awaitable[float]]
 """Recovers from an outage of so many seconds, if any, and returns how long the node then tolerates the next one."""
 
 
-async def _seconds(expiry: Awaitable[object]) -> float:
+async def _measure_seconds(expiry: Awaitable[object]) -> float:
     began = trio.current_time()
     await expiry
     return trio.current_time() - began
 
 
-async def _without_verifier(t: LiveTestee, outage_s: float | None) -> float:
+async def _without_verifier(t: LiveHarness, outage_s: float | None) -> float:
+    """Return the seconds until the leader fails a session that has lost its verifier."""
+    # The verifier withholds its verdicts.
     verifier, stream = await run_until_paused(t, solo_session(t), VerdictGate(0))
     if outage_s is not None:
         await verifier.peer.hang_up()
         await trio.sleep(outage_s)
+        # The verifier pauses after one verdict.
         verifier = await mocks.verifier(t, t.own_model(), twist=VerdictGate(1))
         await stream.step()
     await verifier.peer.hang_up()
-    return await _seconds(expect_session_error(stream, "L-4", ErrorCode.VERIFIER_LOST, MAX_TIMEOUT_S))
+    return await _measure_seconds(expect_session_error(stream, "L-4", ErrorCode.VERIFIER_LOST, MAX_TIMEOUT_S))
 
 
-async def _without_majority(t: LiveTestee, outage_s: float | None) -> float:
+async def _without_majority(t: LiveHarness, outage_s: float | None) -> float:
+    """Return the seconds until the leader fails a session that has lost its majority of voters."""
     if outage_s is None:
         await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
@@ -79,11 +83,11 @@ async def _without_majority(t: LiveTestee, outage_s: float | None) -> float:
         await stream.step()
         await trio.sleep(outage_s / 2)  # A leader may check for a majority only periodically.
     await voter.peer.hang_up()
-    return await _seconds(expect_session_error(stream, "Q-43", ErrorCode.QUORUM_LOST, MAX_TIMEOUT_S))
+    return await _measure_seconds(expect_session_error(stream, "Q-43", ErrorCode.QUORUM_LOST, MAX_TIMEOUT_S))
 
 
-async def _without_vote(t: LiveTestee, outage_s: float | None) -> float:
-    """The other voter keeps the majority."""
+async def _without_vote(t: LiveHarness, outage_s: float | None) -> float:
+    """Return the seconds until the leader times out a voter that does not vote. The other one keeps the majority."""
     if outage_s is None:
         await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
@@ -100,35 +104,36 @@ async def _without_vote(t: LiveTestee, outage_s: float | None) -> float:
         await voter.vote(prepare)
         verifier.allow(2)
         await voter.expect(m.Prepare, "Q-33")
-    seconds = await _seconds(voter.expect(m.Error, "Q-44"))
+    seconds = await _measure_seconds(voter.expect(m.Error, "Q-44"))
     await peer.hang_up()
     await other.peer.hang_up()
     return seconds
 
 
-async def _silent_voter(t: LiveTestee, outage_s: float | None) -> float:
+async def _silent_voter(t: LiveHarness, outage_s: float | None) -> float:
+    """Return the seconds until a resumed client gives up on a voter that sends nothing."""
     if Role.LEADER in (await t.hello()).roles:
         raise Skipped("the node is also a leader, and would enlist this case's voters")
-    serving = await serve_resumable(t)
-    await serving.start()
-    await serving.interrupt()
-    await serving.start()
+    server = await serve_resumable(t)  # A mock leader that has received the client's OPEN.
+    await server.start()
+    await server.interrupt()  # Drop the leader, so that the client resumes at a voter.
+    await server.start()
     if outage_s is not None:
         await trio.sleep(outage_s)
-        await serving.send(1)
-    return await _seconds(serving.peer.refused(serving.channel, "Q-53", ErrorCode.COMPUTE_FAILED, within=MAX_TIMEOUT_S))
+        await server.send(1)
+    return await _measure_seconds(server.peer.refused(server.channel, "Q-53", ErrorCode.COMPUTE_FAILED, within=MAX_TIMEOUT_S))
 
 
-async def restarts(t: LiveTestee, *, outage: Outage, clause: str) -> None:
+async def timeout_restarts(t: LiveHarness, *, outage: Outage, clause: str) -> None:
     first_s = await outage(t, None)
     t.forget_own_model()
-    second_s = await outage(t, OUTAGE * first_s)
+    second_s = await outage(t, OUTAGE_FRACTION * first_s)
     if second_s < MIN_RATIO * first_s:
         reason = "the timeout does not restart after a recovery"
         raise Failed(clause, reason, f"about {first_s:.1f} s, as without one", f"{second_s:.1f} s", timed=True)
 
 
-async def enlist_timeout(t: LiveTestee) -> None:
+async def enlist_timeout(t: LiveHarness) -> None:
     await lock_voters(t)
     await SteppedVerifier.connect(t)
     session = quorum_session(t)
@@ -139,7 +144,7 @@ async def enlist_timeout(t: LiveTestee) -> None:
     await again.expect(m.Error, "Q-44")
 
 
-async def resigns_after_takeover(t: LiveTestee, *, lost: Role) -> None:
+async def resigns_after_takeover(t: LiveHarness, *, lost: Role) -> None:
     await t.need_role(Role.VOTER)
     setup = await prepare_takeover(t)
     verifier = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),))
@@ -161,7 +166,7 @@ async def resigns_after_takeover(t: LiveTestee, *, lost: Role) -> None:
         await peer.expect(m.Dismiss, voter.channel, "Q-43", within=MAX_TIMEOUT_S)
 
 
-async def suspects_again(t: LiveTestee, *, how: str) -> None:
+async def suspects_again(t: LiveHarness, *, how: str) -> None:
     """After a failed takeover, a later leader stores a block and is lost too."""
     setup = await prepare_takeover(t)
     group = setup.group
@@ -171,19 +176,19 @@ async def suspects_again(t: LiveTestee, *, how: str) -> None:
     attempt = await wait_for_enlist(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
     await attempt.say(error_of(ErrorCode.VIEW_STALE))
     view = 30
-    leading = await group.lead(view)
-    await leading.prepare(setup.log, (group.session.say(setup.log),))
+    leader = await group.lead(view)
+    await leader.prepare(setup.log, (group.session.say(setup.log),))
     if how == "resignation":
-        await leading.dismiss(int(DismissReason.RESIGNED))
+        await leader.dismiss(int(DismissReason.RESIGNED))
     elif how == "error":
-        await leading.peer.send(error_of(ErrorCode.COMPUTE_FAILED), leading.channel)
+        await leader.peer.send(error_of(ErrorCode.COMPUTE_FAILED), leader.channel)
     else:
-        await leading.peer.hang_up()
+        await leader.peer.hang_up()
     # Any later view will do: the node skips one if its leader is still busy with the failed attempt.
     await wait_for_enlist(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S, skip=range(view))
 
 
-async def keeps_suspecting(t: LiveTestee, *, message: str) -> None:
+async def keeps_suspecting(t: LiveHarness, *, message: str) -> None:
     """Only an accepted ENLIST ends the suspicion (Q-40). The verifier comes last, so no takeover precedes it."""
     setup = await prepare_takeover(t)
     group = setup.group
@@ -198,7 +203,7 @@ async def keeps_suspecting(t: LiveTestee, *, message: str) -> None:
     await wait_for_enlist(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
 
 
-TIMERS = (
+TIMERS = (  # Columns: role under test, timer name, clause, measuring function, case options.
     (Role.LEADER, "verifier", "L-4", _without_verifier, {"waits": 25.0, "timeout": 120.0}),
     (Role.LEADER, "resignation", "Q-43", _without_majority, WITH_VOTERS),
     (Role.LEADER, "vote", "Q-44", _without_vote, WITH_VOTERS),
@@ -212,7 +217,7 @@ def _with_voters(role: Role, name: str, title: str, clauses: str, check: Check) 
 
 for _role, _name, _clause, _outage, _options in TIMERS:
     _title = f"The {_name} timeout restarts after a recovery, and expires again"
-    _check = partial(restarts, outage=_outage, clause=_clause)
+    _check = partial(timeout_restarts, outage=_outage, clause=_clause)
     register(TRANSITIONS, _role, f"{_name}-timer-restarts", _title, _clause, _check, **_options)
 _with_voters(Role.LEADER, "enlist-timer-restarts", "A repeated ENLIST also times out", "Q-44", enlist_timeout)
 for _lost, _name in ((Role.VOTER, "resignation"), (Role.VERIFIER, "verifier")):

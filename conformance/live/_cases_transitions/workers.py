@@ -15,15 +15,15 @@ from conformance.live._quorum_stepping import disconnect, error_of
 from conformance.live._session_helpers import WATCH_S
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import assign
 from conformance.verdict import Skipped
 from dsdproto.registry import DetachReason, ErrorCode, Role
 from dsdproto.wire import messages as m
 
-Interrupt = Callable[[LiveTestee, Peer, int], Awaitable[Peer]]
+Interrupt = Callable[[LiveHarness, Peer, int], Awaitable[Peer]]
 """Closes a channel, and returns the link on which to continue."""
-MAX_FILLED_CONTEXT = 1 << 17
+MAX_FILLED_CONTEXT = 1 << 17  # Longest context that the suite fills, in tokens.
 CLOSING = {
     Role.DRAFTER: m.Detach(reason=int(DetachReason.LEAVING)),
     Role.VERIFIER: m.Release(),
@@ -31,22 +31,23 @@ CLOSING = {
 }
 
 
-async def _close(t: LiveTestee, peer: Peer, channel: int) -> Peer:
+async def _close(t: LiveHarness, peer: Peer, channel: int) -> Peer:
     await peer.send(CLOSING[t.role], channel)
     return peer
 
 
-async def _error(t: LiveTestee, peer: Peer, channel: int) -> Peer:
+async def _error(t: LiveHarness, peer: Peer, channel: int) -> Peer:
     await peer.send(error_of(ErrorCode.COMPUTE_FAILED), channel)
     return peer
 
 
-async def _reconnect(t: LiveTestee, peer: Peer, channel: int) -> Peer:
+async def _reconnect(t: LiveHarness, peer: Peer, channel: int) -> Peer:
     await disconnect(peer)
     return await t.connect(identity=peer.identity, instance=peer.hello.instance, features=peer.hello.features)
 
 
-async def verifier_length(t: LiveTestee, *, interrupt: Interrupt, fills_context: bool = False) -> None:
+async def verifier_length(t: LiveHarness, *, interrupt: Interrupt, fills_context: bool = False) -> None:
+    """Check that a stream ends at `max_tokens` or `max_context` although it was reassigned twice."""
     peer = await t.connect()
     if fills_context:
         context = await t.max_context()
@@ -58,31 +59,33 @@ async def verifier_length(t: LiveTestee, *, interrupt: Interrupt, fills_context:
         session = await t.session(max_tokens=4)
     work = await assign(peer, session)
     for _ in range(2):
-        await work.ask()
+        await work.ask()  # Run one VERIFY round and check its verdict.
         work = await assign(await interrupt(t, work.peer, work.channel), session)
     while session.finish_at(session.tokens) is None:
         await work.ask(session.drafts(min(4, session.max_context - session.position)))
+    # Deliberately invalid, so exempt from the suite's own checks.
     await work.peer.send(work.request(), work.channel, "after the end of the stream", wild=True)
     await work.peer.refused(work.channel, "V-3", ErrorCode.MESSAGE_UNEXPECTED)
 
 
-async def drafter_credit(t: LiveTestee, *, interrupt: Interrupt) -> None:
+async def drafter_credit(t: LiveHarness, *, interrupt: Interrupt) -> None:
     """The first channel ends with its credit in use, and the second has less."""
     session = await t.session(max_tokens=60)
     model = await t.model()
     first = await attach(await t.connect(), session, model, credit=8)
-    await first.chance()
+    await first.chance()  # Wait for a first draft, if the drafter sends any.
     peer = await interrupt(t, first.peer, first.channel)
     if peer is first.peer:  # D-13 forbids attaching the same session again on this link.
         session = replace(session, id=t.rng.randbytes(16))
     second = await attach(peer, session, model, credit=2)
-    await second.works()
+    await second.works()  # The drafter must propose, or at least accept an ADVANCE.
     await trio.sleep(WATCH_S)
-    await second.take_waiting()
-    await second.follows()
+    await second.take_waiting()  # Check the proposals received so far.
+    await second.follows()  # A valid ADVANCE must be accepted, and a misplaced one refused.
 
 
-async def stage_limit(t: LiveTestee, *, interrupt: Interrupt, limit: str) -> None:
+async def stage_limit(t: LiveHarness, *, interrupt: Interrupt, limit: str) -> None:
+    """Reserve a stage again with a lower ``limit`` (a field of SEAT), and check that the new value applies."""
     first = await reserve_stage(t)
     await first.compute(chain([5, 6, 7, 4]))
     smaller: dict[str, Any] = {limit: 2}
@@ -93,13 +96,13 @@ async def stage_limit(t: LiveTestee, *, interrupt: Interrupt, limit: str) -> Non
     await second.peer.refused(second.channel, "LY-4", ErrorCode.MESSAGE_INVALID)
 
 
-async def pause_holds(t: LiveTestee, *, tokens: int, window: int | None) -> None:
+async def pause_holds(t: LiveHarness, *, tokens: int, window: int | None) -> None:
     """The credit is lowered to 0, and a later ADVANCE omits it."""
     session = await t.session(max_tokens=60)
     work = await attach(await t.connect(), session, await t.model(), credit=1)
-    await work.gather(1)
+    await work.gather(1)  # Wait for one draft token.
     await work.advance((), credit=0)
-    await work.advance(session.other(session.tokens))
+    await work.advance(session.other(session.tokens))  # `other` picks a token that the target would not choose.
     await work.advance(session.ahead(tokens), window=window)
     await work.peer.alive("H-2")
     await work.peer.silent(work.channel, "D-6", WATCH_S)
@@ -108,6 +111,7 @@ async def pause_holds(t: LiveTestee, *, tokens: int, window: int | None) -> None
 
 
 INTERRUPTIONS = {"close": _close, "error": _error, "reconnect": _reconnect}
+# Columns: role under test, case name, title, clauses, check.
 CHECKS: tuple[tuple[Role, str, str, str, Callable[..., Awaitable[None]]], ...] = (
     (Role.VERIFIER, "length", "Rounds restart, but `max_tokens` does not", "S-9 V-2 V-3", verifier_length),
     (Role.VERIFIER, "context", "`max_context` still applies", "S-9", partial(verifier_length, fills_context=True)),
@@ -115,7 +119,7 @@ CHECKS: tuple[tuple[Role, str, str, str, Callable[..., Awaitable[None]]], ...] =
     (Role.STAGE, "slots", "The new seat's `slots` applies", "LY-3 LY-4", partial(stage_limit, limit="slots")),
     (Role.STAGE, "context", "The new seat's context applies", "LY-3 LY-4", partial(stage_limit, limit="max_context")),
 )
-ADVANCES = {"tokens": (2, None), "window": (0, 8), "tokens-and-window": (2, 8)}
+ADVANCES = {"tokens": (2, None), "window": (0, 8), "tokens-and-window": (2, 8)}  # (token count, window)
 
 for _role, _name, _title, _clauses, _check in CHECKS:
     for _how, _interrupt in INTERRUPTIONS.items():

@@ -15,16 +15,16 @@ from conformance.live._mock_head import FEATURES, MockHead, RowInput, chain, off
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
 from conformance.live.peer import described
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Unsupported
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Error, Kept, Passed, Seat, Seated, Vacate
 
-ASSISTING = (*FEATURES, int(Feature.PREFILL), int(Feature.ASSIST))
+ASSIST_FEATURES = (*FEATURES, int(Feature.PREFILL), int(Feature.ASSIST))
 REFUSALS = (ErrorCode.MODEL_UNAVAILABLE, ErrorCode.CONTEXT_TOO_LONG, ErrorCode.OVERLOADED, ErrorCode.COMPUTE_FAILED)
 
 
-async def _expect_state(t: LiveTestee, head: MockHead, positions: Sequence[RowInput]) -> None:
+async def _expect_state(t: LiveHarness, head: MockHead, positions: Sequence[RowInput]) -> None:
     """Check that KEPT messages carry the KV state of ``positions``, and that a correct PASSED follows."""
     got = b""
     while not isinstance((arrival := await head.peer.anything(head.channel, "PF-1", "KEPT")).message, Passed):
@@ -33,7 +33,7 @@ async def _expect_state(t: LiveTestee, head: MockHead, positions: Sequence[RowIn
             raise Failed("PF-1", reason, "KEPT", described(arrival.message))
         got += arrival.message.state
     head.peer.put_back(arrival)
-    await head.answered()
+    await head.answered()  # Check the output in the next PASSED.
     # Each layer of the test model TM-1 stores the same state: one 64-bit context value per position (PF-2).
     expected = b"".join([head.contexts[slot].to_bytes(8, "big") for slot, _, _ in positions]) * (head.last - head.first)
     t.trial.expect("PF-1", "the KV state sent before PASSED has the wrong size in bytes", len(expected), len(got))
@@ -43,14 +43,14 @@ async def _expect_state(t: LiveTestee, head: MockHead, positions: Sequence[RowIn
 @case("stage/hands-over-state", "KEPT precedes PASSED exactly for those ROWS that request state",
       clauses=("PF-1", "PF-2"), rung=Level.LIVE, role=Role.STAGE, serial="seat",
       needs=("PREFILL", "LAYERS"))  # fmt: skip
-async def hands_over(t: LiveTestee) -> None:
+async def returns_kv_state(t: LiveHarness) -> None:
     first, last = (await offer_of(t)).layers or (0, 1)
     peer = await t.connect(Role.VERIFIER, features=(*FEATURES, int(Feature.PREFILL)))
     head = await reserve_stage(t, peer, first=min(first + 1, last - 1))
     # Four ROWS of (KV slot, parent's slot, token). The third requests no state, so it must get no KEPT.
     batches = chain([11, 22, 33]), [(9, 2, 44), (4, 9, 55)], [(5, 4, 66)], [(6, 5, 77)]
     for positions, state in zip(batches, (1, 1, None, 1)):
-        await head.ask(positions, state=state)
+        await head.ask(positions, state=state)  # Send ROWS without waiting for the output.
     for positions in (batches[0], batches[1], [], batches[3]):
         await _expect_state(t, head, positions)
 
@@ -58,7 +58,7 @@ async def hands_over(t: LiveTestee) -> None:
 @case("stage/restores-state", "A stage continues from KV state that it was sent",
       clauses=("PF-7",), rung=Level.LIVE, role=Role.STAGE, serial="seat", since="draft-6",
       needs=("RESTORE", "PREFILL", "LAYERS"))  # fmt: skip
-async def restores(t: LiveTestee) -> None:
+async def restores_kv_state(t: LiveHarness) -> None:
     peer = await t.connect(Role.VERIFIER, features=(*FEATURES, int(Feature.PREFILL), int(Feature.RESTORE)))
     head = await reserve_stage(t, peer)
     await head.compute(chain([11, 22, 33]))
@@ -83,7 +83,7 @@ async def restores(t: LiveTestee) -> None:
 
 @case("leader/assist", "No other machine may help with the prefill of a session that allows no followers",
       clauses=("PF-5",), rung=Level.LIVE, role=Role.LEADER, needs=("ASSIST",))  # fmt: skip
-async def consent(t: LiveTestee) -> None:
+async def consent(t: LiveHarness) -> None:
     # A mock verifier records the leader's ASSIGN messages for a session that allows no followers (standby verifiers).
     verifier = await mocks.verifier(t, t.own_model(), connect={"features": (1, 3, 5, int(Feature.ASSIST))})
     await run_stream(t, solo_session(t, max_tokens=4))
@@ -93,12 +93,12 @@ async def consent(t: LiveTestee) -> None:
 
 @case("verifier/assists", "A verifier serves or refuses SEAT in the same way as a stage",
       clauses=("PF-6",), rung=Level.LIVE, role=Role.VERIFIER, needs=("ASSIST", "PREFILL", "LAYERS"))  # fmt: skip
-async def assists(t: LiveTestee) -> None:
+async def assists(t: LiveHarness) -> None:
     model = await t.model()
     if not model.known:
         raise Unsupported("the suite can only check the layers of its test model TM-1 (S-TM1-6)")
     offer, positions = model.offer(4096), chain([11, 22, 33])
-    peer = await t.connect(Role.VERIFIER, features=ASSISTING, models=(offer,))
+    peer = await t.connect(Role.VERIFIER, features=ASSIST_FEATURES, models=(offer,))
     channel = await peer.open(Seat(model=model.name, first=8, last=16, slots=8, max_context=8))
     answer = (await peer.anything(channel, "PF-6", "SEATED")).message
     # PF-6 allows a verifier to refuse, or to withdraw with VACATE at any time.

@@ -8,13 +8,13 @@ from functools import partial
 
 import trio
 
-from conformance.case import ALONE
+from conformance.case import ALONE as EXCLUSIVE
 from conformance.live._cases_verifier.verdicts import verifier_case
 from conformance.live._random_scenario import retry_if_overloaded
 from conformance.live._session_helpers import flip_last_bit
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import Assignment, assign
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import ErrorCode
@@ -35,7 +35,7 @@ PREFIX_RETENTION_S = 10.0
 def _capacity_case(name: str, title: str, end: Callable[[Assignment], Awaitable[None]]) -> None:
     """Register a case that ends many sessions with ``end``. Links stay open, as closing them also frees capacity."""
 
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         session = await t.session(max_tokens=1)
         # Hundreds of prompts would take a real model minutes.
         links, sessions = (LINKS, SESSIONS) if session.model.known else (1, 8)
@@ -55,34 +55,34 @@ def _capacity_case(name: str, title: str, end: Callable[[Assignment], Awaitable[
     verifier_case(f"room-after-{name}", title, "V-12", "V-9", serial="lives")(check)
 
 
-async def _finished(assignment: Assignment) -> None:
-    await assignment.ask()
+async def _end_by_release(assignment: Assignment) -> None:
+    await assignment.ask()  # Run one VERIFY round and check its verdict.
     await assignment.release()
 
 
-async def _failed(assignment: Assignment) -> None:
+async def _end_by_error(assignment: Assignment) -> None:
     await assignment.peer.send(LEADER_ERROR, assignment.channel)
 
 
-async def _refused(assignment: Assignment) -> None:
+async def _end_by_refusal(assignment: Assignment) -> None:
     await assignment.peer.send(replace(assignment.request(), base=bytes(16)), assignment.channel, "violates V-4")
     await assignment.peer.refused(assignment.channel, "V-4", ErrorCode.PREFIX_UNKNOWN)
 
 
-_capacity_case("finish", "Hundreds of streams finish and are released: each frees its capacity", _finished)
-_capacity_case("error", "Hundreds of sessions end with the leader's ERROR: each frees its capacity", _failed)
-_capacity_case("refusal", "Hundreds of sessions end with the verifier's ERROR: each frees its capacity", _refused)
+_capacity_case("finish", "Hundreds of streams finish and are released: each frees its capacity", _end_by_release)
+_capacity_case("error", "Hundreds of sessions end with the leader's ERROR: each frees its capacity", _end_by_error)
+_capacity_case("refusal", "Hundreds of sessions end with the verifier's ERROR: each frees its capacity", _end_by_refusal)
 
 
 # ---------------------------------------------------------------- computed prefixes
 
 
-async def _sessions_sharing_prefix(t: LiveTestee, count: int) -> list[Session]:
+async def _sessions_sharing_prefix(t: LiveHarness, count: int) -> list[Session]:
     """Return sessions whose prompts share a prefix that no other case uses."""
     model = await t.model()
     if await t.max_context() < 2 * SHARED_PREFIX_TOKENS:
         raise Skipped(f"the verifier's max_context is below {2 * SHARED_PREFIX_TOKENS}, too small for this case")
-    prefix = tuple(t.rng.randrange(model.v) for _ in range(SHARED_PREFIX_TOKENS))
+    prefix = tuple(t.rng.randrange(model.v) for _ in range(SHARED_PREFIX_TOKENS))  # `v` is the vocabulary size.
     return [await t.session(prompt=(*prefix, *model.prompt(t.rng))) for _ in range(count)]
 
 
@@ -100,7 +100,7 @@ async def _expect_cache_miss(peer: Peer, session: Session, domain: bytes | None,
 
 
 @verifier_case("domains-apart", "No cache is shared across domains, or without a domain", "V-20", "V-12")
-async def domains_apart(t: LiveTestee) -> None:
+async def domains_are_isolated(t: LiveHarness) -> None:
     peer, ours = await t.connect(), t.rng.randbytes(32)
     for running in (True, False):
         for session, domain in zip(await _sessions_sharing_prefix(t, 4), (ours, flip_last_bit(ours), None, None)):
@@ -111,9 +111,9 @@ async def domains_apart(t: LiveTestee) -> None:
 
 
 @verifier_case("forgotten", "Nothing stays cached after ERROR, or after RELEASE without a domain", "V-12", "V-20")
-async def forgotten(t: LiveTestee) -> None:
+async def cache_is_discarded(t: LiveHarness) -> None:
     peer = await t.connect()
-    for domain, end in ((None, Assignment.release), (t.rng.randbytes(32), _failed)):
+    for domain, end in ((None, Assignment.release), (t.rng.randbytes(32), _end_by_error)):
         (session,) = await _sessions_sharing_prefix(t, 1)
         await end((await _prefill(peer, session, domain))[0])
         await peer.alive("H-2")
@@ -124,7 +124,7 @@ async def forgotten(t: LiveTestee) -> None:
     "forgotten-with-the-link", "After a link is lost, a prefix is cached only for its contract and at most 10 s",
     "V-12", "V-20", waits=PREFIX_RETENTION_S + 3,
 )  # fmt: skip
-async def forgotten_with_the_link(t: LiveTestee) -> None:
+async def cache_expires_after_link_loss(t: LiveHarness) -> None:
     lost, peer = await t.connect(), await t.connect()
     (soon, other), (late,) = await _sessions_sharing_prefix(t, 2), await _sessions_sharing_prefix(t, 1)
     for session in (soon, late):
@@ -142,9 +142,9 @@ async def forgotten_with_the_link(t: LiveTestee) -> None:
 
 @verifier_case(
     "rows-that-are-known", "`rows` does not count what was computed for another session", "V-20",
-    serial=ALONE, since="draft-3",
+    serial=EXCLUSIVE, since="draft-3",
 )  # fmt: skip
-async def cached_rows_not_counted(t: LiveTestee) -> None:
+async def cached_rows_not_counted(t: LiveHarness) -> None:
     peer, domain, (first, second) = await t.connect(), t.rng.randbytes(32), await _sessions_sharing_prefix(t, 2)
     await (await _prefill(peer, first, domain))[0].release()
     verdict = await (await assign(peer, second, domain=domain)).ask()

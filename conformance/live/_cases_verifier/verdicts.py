@@ -6,14 +6,14 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from conformance.case import ALONE, CheckFunction, case
+from conformance.case import ALONE as EXCLUSIVE, CheckFunction, case
 from conformance.case import Rung as Level
 from conformance.live._session_helpers import flip_last_bit
 from conformance.live.cases_verifier import decode, require_short
 from conformance.live.cases_verifier_refusals import assign_of, with_bystander
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import Assignment, assign
 from conformance.verdict import Skipped
 from dsdproto.registry import ErrorCode, Feature, Role
@@ -34,7 +34,7 @@ def verifier_case(name: str, title: str, *clauses: str, **more: Any) -> Callable
 def with_stop_tokens(session: Session, after: int) -> Session:
     """Return the session with stop tokens: the target's token after ``after`` tokens, and two that it never chooses."""
     stop = session.ahead(after + 1)[-1]
-    highest = session.model.v - 1
+    highest = session.model.v - 1  # `v` is the vocabulary size.
     return replace(session, contract=replace(session.contract, stop_tokens=tuple(sorted({1, stop, highest}))))
 
 
@@ -42,7 +42,7 @@ def with_stop_tokens(session: Session, after: int) -> Session:
 
 
 @verifier_case("rounds-many", "Rounds and positions keep counting beyond 255", "V-2", "V-4", "S-PFX-2", "S-PFX-4")
-async def rounds_many(t: LiveTestee) -> None:
+async def rounds_many(t: LiveHarness) -> None:
     await decode(await assign(await t.connect(), await t.session(max_tokens=ROUNDS, temperature=0)))
 
 
@@ -51,13 +51,14 @@ async def rounds_many(t: LiveTestee) -> None:
     "A stream ends by length and by a stop token, on a draft and on the target's own token, also after a takeover",
     "V-10", "V-6", "V-4", "V-9", "S-SAMP-14", "S-TM1-5",
 )  # fmt: skip
-async def ends_every_way(t: LiveTestee) -> None:
+async def ends_every_way(t: LiveHarness) -> None:
     peer = await t.connect()
     for committed in (0, 3, 4):
         for drafted in (4 - committed, 5 - committed, 8):
             for session in (await t.session(max_tokens=5), with_stop_tokens(await t.session(), 4)):
                 session.committed = list(session.stream()[0][:-1][:committed])
                 work = await assign(peer, session)
+                # Run one VERIFY round and check its verdict.
                 while (await work.ask(session.ahead(drafted))).finish is None:
                     continue
                 await work.release()
@@ -65,20 +66,20 @@ async def ends_every_way(t: LiveTestee) -> None:
 
 
 @verifier_case("runner-up", "A draft of the target's second choice is not accepted", "S-SAMP-12", "S-SAMP-9", "V-10")
-async def runner_up(t: LiveTestee) -> None:
+async def runner_up(t: LiveHarness) -> None:
     peer = await t.connect()
     for temperature in (0, 1 << 20):
         work = await assign(peer, await t.session(max_tokens=40, temperature=temperature))
         session = work.session
         for _ in range(16):
-            row, own = session.model.row(session.tokens), session.say(session.tokens)
-            others = tuple(sorted(row.keys() - {own}, key=row.__getitem__, reverse=True))
+            row, chosen = session.model.row(session.tokens), session.say(session.tokens)
+            others = tuple(sorted(row.keys() - {chosen}, key=row.__getitem__, reverse=True))
             await (work.ask(others, (0,) * len(others)) if Feature.TREES in peer.features else work.ask(others[:1]))
         await work.release()
 
 
 @verifier_case("drafts-of-any-id", "Drafts may have the lowest and the highest id, also twice in a row", "V-5")
-async def drafts_of_any_id(t: LiveTestee) -> None:
+async def drafts_of_any_id(t: LiveHarness) -> None:
     work = await assign(await t.connect(), await t.session())
     for token in (0, work.session.model.v - 1):
         await work.ask((token, token))
@@ -87,43 +88,43 @@ async def drafts_of_any_id(t: LiveTestee) -> None:
 @verifier_case(
     "one-prompt-twice", "Sessions with one prompt but different contracts do not mix", "V-11", "V-10", "S-PFX-1"
 )
-async def one_prompt_twice(t: LiveTestee) -> None:
+async def one_prompt_twice(t: LiveHarness) -> None:
     peer, first = await t.connect(), await t.session(max_tokens=6, temperature=1 << 20)
     contract, sampling = first.contract, first.contract.sampling
     others = (replace(sampling, seed=sampling.seed ^ 1), replace(sampling, temperature=0), replace(sampling, top_k=1))
     contracts = [contract, replace(contract, max_tokens=2), *(replace(contract, sampling=each) for each in others)]
-    works = [await assign(peer, replace(first, id=t.rng.randbytes(16), contract=c, committed=[])) for c in contracts]
-    for work in works:
+    assignments = [await assign(peer, replace(first, id=t.rng.randbytes(16), contract=c, committed=[])) for c in contracts]
+    for work in assignments:
         await work.ask(work.session.ahead(3))
 
 
 @verifier_case(
     "batch-beyond-a-forward", "VERIFY messages that exceed one forward pass are all answered", "V-7", "V-11",
-    serial=ALONE,
+    serial=EXCLUSIVE,
 )  # fmt: skip
-async def batch_beyond_a_forward(t: LiveTestee) -> None:
+async def batch_beyond_a_forward(t: LiveHarness) -> None:
     peer = await t.connect()
-    works = [await assign(peer, await t.session())]
-    while len(works) < CONCURRENT_SESSIONS:
+    assignments = [await assign(peer, await t.session())]
+    while len(assignments) < CONCURRENT_SESSIONS:
         session = await t.session()
         channel = await peer.open(assign_of(session))
         answer = (await peer.anything(channel, "V-9", "ASSIGNED or OVERLOADED")).message
         if not isinstance(answer, Assigned):
             break
-        works.append(Assignment(peer, channel, session, answer))
-    max_drafts = min(works[0].answer.max_nodes, works[0].answer.max_context // 2)
-    drafts = [(1,) * (min(max_drafts, 1) if number % 4 else max_drafts) for number in range(len(works))]
-    requests = b"".join(encode_message(work.channel, work.request(draft)) for work, draft in zip(works, drafts))
+        assignments.append(Assignment(peer, channel, session, answer))
+    max_drafts = min(assignments[0].answer.max_nodes, assignments[0].answer.max_context // 2)
+    drafts = [(1,) * (min(max_drafts, 1) if number % 4 else max_drafts) for number in range(len(assignments))]
+    requests = b"".join(encode_message(work.channel, work.request(draft)) for work, draft in zip(assignments, drafts))
     await peer.raw(requests, "VERIFY of all sessions at once")
-    for work, draft in zip(works, drafts):
-        await work.judge(draft, within=10.0)
+    for work, draft in zip(assignments, drafts):
+        await work.judge(draft, within=10.0)  # Wait for the verdict and check it.
 
 
 @verifier_case(
     "trees-at-the-context", "A tree must fit the context by its longest path, not its size", "V-5", "V-10", "V-6",
     needs=("TREES",),
 )  # fmt: skip
-async def trees_at_the_context(t: LiveTestee) -> None:
+async def trees_at_the_context(t: LiveHarness) -> None:
     limit, model, peer = await t.max_context(), await t.model(), await t.connect()
     require_short(limit)
     session = await t.session(prompt=tuple(t.rng.randrange(4, model.v) for _ in range(limit - 2)), max_tokens=50)
@@ -152,13 +153,14 @@ def _refusal_case(
 ) -> None:
     """Register a case that sends ``make``'s message after ``rounds`` rounds. ASSIGN carries ``committed`` tokens."""
 
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         async def act(peer: Peer) -> None:
             session = await t.session(max_tokens=30)
             session.extend(session.drafts(committed))
             work = await assign(peer, session)
             for _ in range(rounds):
                 await work.ask()
+            # Deliberately invalid, so exempt from the suite's own checks.
             await peer.send(make(work), work.channel, f"violates {clauses[0]}", wild=True)
             await peer.refused(work.channel, clauses[0], code)
 
@@ -249,7 +251,7 @@ _refusal_case(
 
 
 @verifier_case("verify-after-stop-token", "VERIFY after a VERDICT with `finish` 0 is refused", "V-3", "V-1", "E-3")
-async def after_stop_token(t: LiveTestee) -> None:
+async def after_stop_token(t: LiveHarness) -> None:
     async def act(peer: Peer) -> None:
         work = await assign(peer, with_stop_tokens(await t.session(), 1))
         await decode(work)
@@ -260,7 +262,7 @@ async def after_stop_token(t: LiveTestee) -> None:
 
 
 def _ended_prefix_case(name: str, title: str, since: str = "", **contract: Any) -> None:
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         session, peer = await t.session(**contract), await t.connect()
         session.extend((4, 5, 6))
         await peer.refused(await peer.open(assign_of(session)), "V-9", ErrorCode.CONTRACT_INVALID)

@@ -12,10 +12,10 @@ from conformance.live._session_helpers import flip_last_bit
 from conformance.live.cases_client import content as expect_accepted
 from conformance.live.cases_client_quorum import circle as mock_group
 from conformance.live.cases_voter import founded as enlist_voter
-from conformance.live.cases_voter import with_log
-from conformance.live.serving import Serving
-from conformance.live.testee import LiveTestee
-from conformance.live.voting import Leading, resume, resume_at
+from conformance.live.cases_voter import with_log as enlist_with_log
+from conformance.live.serving import Serving as MockServer
+from conformance.live.testee import LiveTestee as LiveHarness
+from conformance.live.voting import Leading as LeaderChannel, resume, resume_at
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Close, Dismiss, Opened
 
@@ -27,7 +27,7 @@ def _case(role: Role, name: str, title: str, *clauses: str, **more: Any) -> Call
     return case(f"{role.name.lower()}/{name}", title, clauses=clauses, rung=Level.LIVE, role=role, timeout=90.0, **more)
 
 
-async def _lead_next_view(leader: Leading, **target: Any) -> Leading:
+async def _lead_next_view(leader: LeaderChannel, **target: Any) -> LeaderChannel:
     """Resign, and lead the same node's next view."""
     await leader.dismiss(DismissReason.RESIGNED)
     return await leader.group.lead(leader.view + 3, peer=leader.peer, **target)
@@ -37,7 +37,7 @@ async def _lead_next_view(leader: Leading, **target: Any) -> Leading:
 
 
 @_case(VOTER, "commit-behind-prepare", "A COMMIT pipelined with its PREPARE (and DISMISS) takes effect", "Q-39")
-async def commit_behind_prepare(t: LiveTestee) -> None:
+async def commit_behind_prepare(t: LiveHarness) -> None:
     client = await t.connect(CLIENT)
     for reason in (None, DismissReason.RESIGNED):
         group, leader, prompt = await enlist_voter(t)  # `leader` is the mock leader's channel.
@@ -53,9 +53,9 @@ async def commit_behind_prepare(t: LiveTestee) -> None:
 
 
 @_case(VOTER, "commit-of-an-older-label", "COMMIT of a block that an earlier view proposed is refused", "Q-39")
-async def commit_of_an_older_label(t: LiveTestee) -> None:
-    t.trial.referee.mocks.allow("Q-39")
-    _, leader, _ = await with_log(t)
+async def commit_of_an_older_label(t: LiveHarness) -> None:
+    t.trial.referee.mocks.allow("Q-39")  # The mocks violate this clause on purpose.
+    _, leader, _ = await enlist_with_log(t)
     later = await _lead_next_view(leader)
     await later.peer.send(leader.commit_of(3, view=later.view), later.channel)
     await later.peer.refused(later.channel, "Q-39", ErrorCode.LEDGER_MISMATCH)
@@ -68,8 +68,8 @@ async def commit_of_an_older_label(t: LiveTestee) -> None:
     VOTER, "resume-any-digest", "A wrong digest is refused at the prompt's end, at the last commit, and after the end",
     "Q-52", "E-3",
 )  # fmt: skip
-async def any_digest(t: LiveTestee) -> None:
-    group, leader, log = await with_log(t, blocks=2, committed=1)
+async def any_digest(t: LiveHarness) -> None:
+    group, leader, log = await enlist_with_log(t, blocks=2, committed=1)
     client, prompt = await t.connect(CLIENT), group.session.prompt
 
     async def refused(tokens: tuple[int, ...]) -> None:
@@ -94,8 +94,8 @@ async def any_digest(t: LiveTestee) -> None:
     VOTER, "resume-far-ahead", "A client's RESUME waits until its prefix is committed, whatever the log holds",
     "Q-51", "Q-50",
 )  # fmt: skip
-async def far_ahead(t: LiveTestee) -> None:
-    group, leader, log = await with_log(t, blocks=3, committed=1)
+async def far_ahead(t: LiveHarness) -> None:
+    group, leader, log = await enlist_with_log(t, blocks=3, committed=1)
     client, prefix = await t.connect(CLIENT), leader.blocks[2]
     other = (*prefix, 4 if log[len(prefix)] != 4 else 5)
     readers = [await resume_at(client, group, tokens) for tokens in (other, (*other, 5, 6, 7))]
@@ -114,8 +114,8 @@ async def far_ahead(t: LiveTestee) -> None:
 
 
 @_case(VOTER, "resume-end-alone", "An end without tokens is served when it is committed, not before", "Q-51", "Q-50")
-async def end_alone(t: LiveTestee) -> None:
-    group, leader, log = await with_log(t, blocks=1, committed=0)
+async def end_alone(t: LiveHarness) -> None:
+    group, leader, log = await enlist_with_log(t, blocks=1, committed=0)
     await leader.prepare(log, (), CLOSED)
     await leader.commit(1)
     reader = await resume(t, group, log)
@@ -126,7 +126,7 @@ async def end_alone(t: LiveTestee) -> None:
 
 
 @_case(VOTER, "resume-long", "A resumed stream longer than one BLOCK is served completely", "Q-50")
-async def resume_long(t: LiveTestee) -> None:
+async def resume_long(t: LiveHarness) -> None:
     group, leader, prompt = await enlist_voter(t, max_tokens=2000)
     tokens = tuple(4 + number % 500 for number in range(1100))
     await leader.prepare(prompt, tokens)
@@ -138,8 +138,8 @@ async def resume_long(t: LiveTestee) -> None:
 
 
 @_case(VOTER, "resume-close-one", "CLOSE from one resumed client affects no other, nor the session", "Q-54")
-async def close_one(t: LiveTestee) -> None:
-    group, leader, log = await with_log(t, blocks=2, committed=1)
+async def close_one(t: LiveHarness) -> None:
+    group, leader, log = await enlist_with_log(t, blocks=2, committed=1)
     client = await t.connect(CLIENT)
     leaves, stays = [await resume_at(client, group, leader.blocks[1]) for _ in range(2)]
     for reader in (leaves, stays):
@@ -154,8 +154,8 @@ async def close_one(t: LiveTestee) -> None:
     VOTER, "resume-across-views", "Resumed clients stay across views of one target; OPENED announces a new target",
     "Q-54", "Q-45", "Q-50",
 )  # fmt: skip
-async def across_views(t: LiveTestee) -> None:
-    group, leader, log = await with_log(t, blocks=1, committed=1)
+async def across_views(t: LiveHarness) -> None:
+    group, leader, log = await enlist_with_log(t, blocks=1, committed=1)
     client, model = await t.connect(CLIENT), group.session.model
     readers = [await resume_at(client, group, log) for _ in range(2)]
     for reader in readers:
@@ -182,8 +182,8 @@ async def across_views(t: LiveTestee) -> None:
     VOTER, "resume-behind-other-profile", "A client still waiting for OPENED keeps waiting if the profile changes",
     "Q-51", since="draft-4",
 )  # fmt: skip
-async def behind_other_profile(t: LiveTestee) -> None:
-    group, leader, log = await with_log(t)
+async def behind_other_profile(t: LiveHarness) -> None:
+    group, leader, log = await enlist_with_log(t)
     reader = await resume(t, group, log)
     await reader.peer.alive("H-2")
     later = await _lead_next_view(leader, profile=ANOTHER_PROFILE, profile_text="")
@@ -195,9 +195,9 @@ async def behind_other_profile(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- a client
 
 
-def _interruption_case(name: str, title: str, how: Callable[[Serving], Awaitable[None]], blocks: int = 2) -> None:
+def _interruption_case(name: str, title: str, how: Callable[[MockServer], Awaitable[None]], blocks: int = 2) -> None:
     @_case(CLIENT, f"resume-after-{name}", title, "Q-53", "Q-50")
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         group = await mock_group(t, blocks=blocks)  # A leader and two voters, in mid-stream with the client.
         await how(group.serving)
         await group.go_on(await group.anywhere())  # Wait for RESUME at any voter, and serve the rest there.
@@ -220,28 +220,29 @@ _interruption_case(
     CLIENT, "resume-other-profile", "After VIEW_STALE from the only remaining voter, the client retries it and accepts "
     "the profile that it names", "Q-53", "Q-54", "Q-50",
 )  # fmt: skip
-async def other_profile(t: LiveTestee) -> None:
+async def other_profile(t: LiveHarness) -> None:
     group = await mock_group(t)
-    serving = group.serving
+    server = group.serving
     await group.voters.pop().hang_up()
-    await serving.peer.hang_up()
+    await server.peer.hang_up()
     first = await group.anywhere()
-    serving.peer, serving.channel = first.peer, first.channel
-    await serving.say(serving.opened_of(view=1))
-    await serving.send()
-    await serving.say(error_of(ErrorCode.VIEW_STALE))
-    serving.channel = (await group.anywhere()).channel
-    profile = serving.session.contract.profile or ANOTHER_PROFILE
-    await serving.say(serving.opened_of(view=2, profile=profile, profile_text=""))
-    await serving.send_all()
-    await expect_accepted(serving)
+    server.peer, server.channel = first.peer, first.channel
+    await server.say(server.opened_of(view=1))
+    await server.send()
+    await server.say(error_of(ErrorCode.VIEW_STALE))
+    server.channel = (await group.anywhere()).channel
+    profile = server.session.contract.profile or ANOTHER_PROFILE
+    await server.say(server.opened_of(view=2, profile=profile, profile_text=""))
+    await server.send_all()
+    await expect_accepted(server)
 
 
 @_case(CLIENT, "resume-answered-ahead", "OPENED at a later position than RESUME named is refused", "Q-50", "S-7")
-async def answered_ahead(t: LiveTestee) -> None:
+async def answered_ahead(t: LiveHarness) -> None:
     group = await mock_group(t)
     await group.serving.peer.hang_up()
     first = await group.anywhere()
     wrong = group.serving.opened_of(position=group.serving.session.position + 1, view=1)
+    # Deliberately invalid, so exempt from the suite's own checks.
     await first.peer.send(wrong, first.channel, wild=True)
     await first.peer.refused(first.channel, "Q-50", ErrorCode.PREFIX_UNKNOWN)

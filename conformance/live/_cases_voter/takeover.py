@@ -31,8 +31,8 @@ from conformance.live.cases_quorum import quorum_session
 from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
-from conformance.live.testee import LiveTestee
-from conformance.live.voting import Group, Leading, Reading, make_group, resume
+from conformance.live.testee import LiveTestee as LiveHarness
+from conformance.live.voting import Group, Leading as LeaderChannel, Reading as ResumedClient, make_group, resume
 from conformance.verdict import Failed, Inconclusive
 from dsdproto.prefix import PrefixChain
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
@@ -43,6 +43,7 @@ RESIGNED, CLOSED = DismissReason.RESIGNED, int(Finish.CLOSED)
 COMMITTED_TOKENS = (5, 6)
 """The first block, which is committed. Like the others here, it differs from the target's tokens. That exposes a leader
 that recomputes tokens instead of adopting them."""
+# Voter logs as (view, height, tokens): only the committed block, and that plus an uncommitted one.
 FIRST = Log(0, 1, COMMITTED_TOKENS, committed=2)
 LONGER = Log(0, 2, (*COMMITTED_TOKENS, 7, 8), committed=2)
 SMALLEST_MAX_PAYLOAD = 1 << 16
@@ -53,10 +54,10 @@ TAKEOVER_ATTEMPTS = 3
 class TakeoverSetup:
     """A session whose leader is about to resign. The node under test is member 1, and ``peers`` are the others."""
 
-    t: LiveTestee
+    t: LiveHarness
     group: Group
     peers: list[Peer]
-    leading: Leading
+    leading: LeaderChannel
 
     async def resign(self) -> list[SteppedVoter]:
         """Resign, and wait until the node under test has sent ENLIST for its view to all other members."""
@@ -68,7 +69,7 @@ class TakeoverSetup:
         last = await wait_for_enlist(self.peers[-1], session, "Q-41", within=TAKEOVER_TIMEOUT_S, skip=stale)
         return [*[await wait_for_enlist(peer, session, "Q-30", skip=stale) for peer in self.peers[:-1]], last]
 
-    async def reader(self) -> Reading:
+    async def reader(self) -> ResumedClient:
         """Return a resumed client that has read the first block."""
         reader = await resume(self.t, self.group, self.group.session.prompt + COMMITTED_TOKENS)
         await reader.started()
@@ -76,32 +77,32 @@ class TakeoverSetup:
 
 
 async def prepare_takeover(
-    t: LiveTestee, own: Log = LONGER, *, promised: int = 0, size: int = 3, **contract: Any
+    t: LiveHarness, own: Log = LONGER, *, promised: int = 0, size: int = 3, **contract: Any
 ) -> TakeoverSetup:
-    """Give the node's voter the log ``own`` and a promise for view ``promised``. ``allowed`` adds fields to ENLIST."""
+    """Give the node's voter the log ``own`` and a promise for view ``promised``. `allowed=` adds fields to ENLIST."""
     await lock_voters(t)
-    allowed = contract.pop("allowed", {})
-    three = replace(await make_group(t), session=quorum_session(t, max_tokens=4000, **contract))
-    others = [three.first, three.last, *(t.identity("member") for _ in range(size - 3))]
-    members = three.ids + b"".join(each.node_id for each in others[2:])
-    group = AnyGroup(t, three.session, three.first, three.last, three.testee, members)
+    enlist_fields = contract.pop("allowed", {})
+    base = replace(await make_group(t), session=quorum_session(t, max_tokens=4000, **contract))
+    others = [base.first, base.last, *(t.identity("member") for _ in range(size - 3))]
+    members = base.ids + b"".join(each.node_id for each in others[2:])
+    group = AnyGroup(t, base.session, base.first, base.last, base.testee, members)
     peers = [await t.connect(*LEADER_AND_VOTER, identity=each, name="member") for each in others]
     for peer in peers:
         await peer.alive("H-2")
-    leading = await group.lead(peer=peers[0], **allowed)
-    await leading.prepare(group.session.prompt, COMMITTED_TOKENS)
-    await leading.commit()
+    leader = await group.lead(peer=peers[0], **enlist_fields)
+    await leader.prepare(group.session.prompt, COMMITTED_TOKENS)
+    await leader.commit()
     for view in (0, promised) if promised else (0,):
         if view:
-            await leading.dismiss(RESIGNED)
-            await leading.peer.alive("H-2")
-            leading = await group.lead(view, peer=peers[view % 3 // 2], **allowed)
+            await leader.dismiss(RESIGNED)
+            await leader.peer.alive("H-2")
+            leader = await group.lead(view, peer=peers[view % 3 // 2], **enlist_fields)
         if view == own.view and own.height > 1:
-            leading.height = own.height - 1
-            await leading.prepare(
+            leader.height = own.height - 1
+            await leader.prepare(
                 group.session.prompt + COMMITTED_TOKENS, own.tokens[len(COMMITTED_TOKENS) :], own.finish
             )
-    return TakeoverSetup(t, group, peers, leading)
+    return TakeoverSetup(t, group, peers, leader)
 
 
 # ---------------------------------------------------------------- the best log
@@ -112,7 +113,7 @@ def _adoption_case(name: str, title: str, own: Log, other: Log, promised: int = 
     best = max(own, other, key=lambda log: (log.view, log.height))
 
     @group_case(VOTER, f"takeover-{name}", title, "Q-31", "Q-32", "Q-33", "Q-34", "Q-2", "Q-30", "Q-1")
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         setup = await prepare_takeover(t, own, promised=promised)
         session, verifier, reader = setup.group.session, await SteppedVerifier.connect(t), await setup.reader()
         voter = next(each for each in await setup.resign() if each.peer is not setup.leading.peer)
@@ -155,7 +156,7 @@ _adoption_case("nothing-new", "With nothing to adopt, a lagging voter waits for 
 
 def _resignation_case(name: str, title: str, clause: str, answer: Callable[[SteppedVoter], Enlisted | Error]) -> None:
     @group_case(VOTER, f"takeover-{name}", title, *dict.fromkeys((clause, "Q-43")))
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         setup = await prepare_takeover(t)
         await SteppedVerifier.connect(t)
         honest, other = await setup.resign()
@@ -189,7 +190,7 @@ _resignation_case(
 
 def _discarded_report_case(name: str, title: str, *, late: bool) -> None:
     @group_case(VOTER, f"takeover-{name}", title, "Q-31")
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveHarness) -> None:
         setup = await prepare_takeover(t)
         await SteppedVerifier.connect(t)
         reader = await setup.reader()
@@ -217,8 +218,8 @@ _discarded_report_case(
 
 
 @group_case(VOTER, "takeover-old-vote", "A VOTE from the previous view commits nothing", "Q-34")
-async def old_vote(t: LiveTestee) -> None:
-    t.trial.referee.mocks.allow("Q-24")
+async def old_vote(t: LiveHarness) -> None:
+    t.trial.referee.mocks.allow("Q-24")  # The mocks violate this clause on purpose.
     setup = await prepare_takeover(t)
     await SteppedVerifier.connect(t)
     reader = await setup.reader()
@@ -233,7 +234,7 @@ async def old_vote(t: LiveTestee) -> None:
     VOTER, "takeover-of-five", "Of five voters three have to promise, and three to vote; a vote outlives its channel",
     "Q-30", "Q-34",
 )  # fmt: skip
-async def of_five(t: LiveTestee) -> None:
+async def of_five(t: LiveHarness) -> None:
     setup = await prepare_takeover(t, size=5)
     await SteppedVerifier.connect(t)
     reader = await setup.reader()
@@ -260,7 +261,7 @@ async def of_five(t: LiveTestee) -> None:
     VOTER, "takeover-unsupported", "A node without a majority accepts its old leader again and gives up its own view",
     "Q-30", "Q-43",
 )  # fmt: skip
-async def unsupported(t: LiveTestee) -> None:
+async def unsupported(t: LiveHarness) -> None:
     setup = await prepare_takeover(t, size=5)
     await SteppedVerifier.connect(t)
     _, one, *others = await setup.resign()
@@ -273,7 +274,7 @@ async def unsupported(t: LiveTestee) -> None:
 
 
 @group_case(VOTER, "takeover-after-resigning", "A leader that resigned discards the session", "Q-43")
-async def after_resigning(t: LiveTestee) -> None:
+async def after_resigning(t: LiveHarness) -> None:
     """A node that took over once does so again, unless its leader role still holds the session."""
     setup = await prepare_takeover(t)
     await SteppedVerifier.connect(t)
@@ -290,7 +291,7 @@ async def after_resigning(t: LiveTestee) -> None:
     VOTER, "takeover-workers-wait", "Verifier and drafters get a session only after a log is adopted", "Q-30",
     since="draft-2",
 )  # fmt: skip
-async def workers_wait(t: LiveTestee) -> None:
+async def workers_wait(t: LiveHarness) -> None:
     setup = await prepare_takeover(t, allowed={"max_drafters": 2})
     model = t.own_model()
     verifier = await SteppedVerifier.connect(t)
@@ -306,34 +307,34 @@ async def workers_wait(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- data that does not fit in a message
 
 
-async def _write_finished_log(t: LiveTestee, lengths: tuple[int, ...], **contract: Any) -> tuple[Group, Leading]:
+async def _write_finished_log(t: LiveHarness, lengths: tuple[int, ...], **contract: Any) -> tuple[Group, LeaderChannel]:
     """Give the node a finished log with blocks of these lengths. All but the last are committed."""
     await lock_voters(t)
     group = await make_group(t, max_tokens=sum(lengths), **contract)
-    leading = await group.lead(peer=await group.link(0, *LEADER_AND_VOTER))
+    leader = await group.lead(peer=await group.link(0, *LEADER_AND_VOTER))
     position, digest = group.session.position, group.session.digest
     for height, count in enumerate(lengths, 1):  # Extend the digest incrementally, because blocks may be long.
         tokens, finish = (5,) * count, int(Finish.LENGTH) if height == len(lengths) else None
         end = PrefixChain(digest, tokens).digest
         block = Prepare(view=0, height=height, position=position, base=digest, tokens=tokens, digest=end, finish=finish)
-        await leading.peer.send(block, leading.channel)
-        await leading.voted(block)
+        await leader.peer.send(block, leader.channel)
+        await leader.voted(block)
         position, digest = position + count, end
         if finish is None:
-            await leading.peer.send(Commit(view=0, height=height, position=position, digest=digest), leading.channel)
-    return group, leading
+            await leader.peer.send(Commit(view=0, height=height, position=position, digest=digest), leader.channel)
+    return group, leader
 
 
 @group_case(
     VOTER, "takeover-long-prompt", "A member whose max_payload is too small for ENLIST is left out", "Q-33", "F-2",
 )  # fmt: skip
-async def long_prompt(t: LiveTestee) -> None:
+async def long_prompt(t: LiveHarness) -> None:
     prompt = (5,) * (SMALLEST_MAX_PAYLOAD // 3)
-    group, leading = await _write_finished_log(t, (1,), prompt=prompt)
+    group, leader = await _write_finished_log(t, (1,), prompt=prompt)
     small = await t.connect(VOTER, identity=group.last, max_payload=SMALLEST_MAX_PAYLOAD)
     await small.alive("H-2")
-    await leading.dismiss(RESIGNED)
-    voter = await wait_for_enlist(leading.peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
+    await leader.dismiss(RESIGNED)
+    voter = await wait_for_enlist(leader.peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
     await voter.report()
     await voter.vote(await voter.expect(Prepare, "Q-33"))
     await voter.expect_dismiss(DismissReason.SESSION_ENDED, "Q-33")
@@ -341,7 +342,7 @@ async def long_prompt(t: LiveTestee) -> None:
     t.trial.expect("Q-33", "the leader opens a channel for an ENLIST over the voter's max_payload", False, small.unread)
 
 
-async def _enlisted_in_time(t: LiveTestee, peer: Peer, session: Session) -> SteppedVoter:
+async def _enlisted_in_time(t: LiveHarness, peer: Peer, session: Session) -> SteppedVoter:
     """Answer ENLIST until a takeover outlasts the leader's own timers, and return that voter.
 
     A leader may start its timers before it reads a long log. On a busy machine they then expire right after ENLIST,
@@ -364,10 +365,10 @@ async def _enlisted_in_time(t: LiveTestee, peer: Peer, session: Session) -> Step
     VOTER, "takeover-long-log", "A member that lacks more tokens than fit in a PREPARE gets CONTEXT_TOO_LONG", "Q-33",
     since="draft-4",
 )  # fmt: skip
-async def long_log(t: LiveTestee) -> None:
-    group, leading = await _write_finished_log(t, (*[MAX_PROMPT // 16] * 16, 1))
-    await leading.dismiss(RESIGNED)
-    voter = await _enlisted_in_time(t, leading.peer, group.session)
+async def long_log(t: LiveHarness) -> None:
+    group, leader = await _write_finished_log(t, (*[MAX_PROMPT // 16] * 16, 1))
+    await leader.dismiss(RESIGNED)
+    voter = await _enlisted_in_time(t, leader.peer, group.session)
     error = await voter.expect(Error, "Q-33")
     t.trial.expect("Q-33", "wrong ERROR code for a token log too long to send", ErrorCode.CONTEXT_TOO_LONG, error.code)
 
@@ -376,7 +377,7 @@ async def long_log(t: LiveTestee) -> None:
 
 
 @group_case(VOTER, "takeover-same-model", "A later view keeps the model, and announces its own profile", "Q-45")
-async def same_model(t: LiveTestee) -> None:
+async def same_model(t: LiveHarness) -> None:
     """The contract names no model, and a verifier of another model claims the previous view's profile."""
     setup, model = await prepare_takeover(t, model=""), t.own_model()
     await mocks.verifier(t, replace(model, s=model.s + 1), profile=model.profile)
@@ -394,7 +395,7 @@ async def same_model(t: LiveTestee) -> None:
 @group_case(
     VOTER, "takeover-keeps-profile", "A later view prefers the previous view's profile, and then keeps to it", "Q-45",
 )  # fmt: skip
-async def keeps_profile(t: LiveTestee) -> None:
+async def keeps_profile(t: LiveHarness) -> None:
     setup, model = await prepare_takeover(t), t.own_model()
     before, same, after = [
         await SteppedVerifier.connect(t, profile=each) for each in (ANOTHER_PROFILE, None, ANOTHER_PROFILE)
@@ -414,7 +415,7 @@ async def keeps_profile(t: LiveTestee) -> None:
     VOTER, "takeover-carries-on", "ENLIST of a later view allows as many drafters and followers as the first", "Q-45",
     since="draft-4",
 )  # fmt: skip
-async def limits_carry_over(t: LiveTestee) -> None:
+async def limits_carry_over(t: LiveHarness) -> None:
     max_followers = await followers(t, 8)
     setup = await prepare_takeover(t, allowed={"max_drafters": 65535, "followers": max_followers})
     await SteppedVerifier.connect(t)
@@ -427,7 +428,7 @@ async def limits_carry_over(t: LiveTestee) -> None:
     VOTER, "takeover-without-followers", "The client allowed no follower: the next leader has none either", "Q-45",
     "L-16", needs=NEEDS, since="draft-3",
 )  # fmt: skip
-async def without_followers(t: LiveTestee) -> None:
+async def without_followers(t: LiveHarness) -> None:
     async def slow(mock: mocks.VerifierHand, channel: int, _: Session, request: Verify, verdict: Verdict) -> Verdict:
         return replace(verdict, compute_us=SLOW_FORWARD_US)  # so that followers would be worth having
 
@@ -446,7 +447,7 @@ async def without_followers(t: LiveTestee) -> None:
 
 
 @group_case(VOTER, "suspects", "A voter suspects whenever it loses its leader, and only then", "Q-40")
-async def suspects(t: LiveTestee) -> None:
+async def suspects(t: LiveHarness) -> None:
     """Suspicion is visible only as a takeover, which is a SHOULD, so the sessions are compared with each other."""
     t.trial.referee.mocks.allow("Q-39")
     await lock_voters(t)
@@ -457,26 +458,26 @@ async def suspects(t: LiveTestee) -> None:
 
     async def lead_session(
         kind: dict[bytes, str], how: str, blocks: int = 1, finish: int | None = None, peer: Peer = first, view: int = 0
-    ) -> Leading:
+    ) -> LeaderChannel:
         group = replace(await make_group(t), first=peer.identity, last=last.identity)
         kind[group.session.id] = how
-        leading = await group.lead(view, peer=peer)
+        leader = await group.lead(view, peer=peer)
         if blocks:
-            await leading.prepare(group.session.prompt, COMMITTED_TOKENS, finish)
-        return leading
+            await leader.prepare(group.session.prompt, COMMITTED_TOKENS, finish)
+        return leader
 
     # Start the sessions that must cause no suspicion first, so that their timers expire before the others'.
     await lead_session(healthy, "while its leader is connected")
-    leading = await lead_session(healthy, "when the end is committed", finish=CLOSED)
-    await leading.commit()
-    await leading.dismiss(RESIGNED)
-    leading = await lead_session(healthy, "after it has accepted an ENLIST")
+    leader = await lead_session(healthy, "when the end is committed", finish=CLOSED)
+    await leader.commit()
+    await leader.dismiss(RESIGNED)
+    leader = await lead_session(healthy, "after it has accepted an ENLIST")
     channel = first.channel()
-    await send_together(first, (leading.channel, Dismiss(reason=RESIGNED)), (channel, leading.group.enlist_of(3)))
-    leading = await lead_session(healthy, "when a newer channel has replaced its leader's")
-    await leading.group.lead(peer=first)
-    leading = await lead_session(healthy, "when it has refused a rival of its leader")
-    await last.refused(await last.open(leading.group.enlist_of(2)), "Q-14", ErrorCode.LEADER_ALIVE)
+    await send_together(first, (leader.channel, Dismiss(reason=RESIGNED)), (channel, leader.group.enlist_of(3)))
+    leader = await lead_session(healthy, "when a newer channel has replaced its leader's")
+    await leader.group.lead(peer=first)
+    leader = await lead_session(healthy, "when it has refused a rival of its leader")
+    await last.refused(await last.open(leader.group.enlist_of(2)), "Q-14", ErrorCode.LEADER_ALIVE)
     await (await lead_session(healthy, "in a session that was never founded", blocks=0)).dismiss(
         DismissReason.SESSION_ENDED
     )
@@ -489,11 +490,11 @@ async def suspects(t: LiveTestee) -> None:
     await first.send(
         error_of(ErrorCode.COMPUTE_FAILED), (await lead_session(lost, "after an ERROR from its leader")).channel
     )
-    leading = await lead_session(lost, "after an ERROR of its own")
-    await first.send(leading.commit_of(digest=bytes(32)), leading.channel)
-    leading = await lead_session(lost, "after an ENLIST that it has refused", view=3)
-    await leading.dismiss(RESIGNED)
-    await first.open(leading.group.enlist_of(0))
+    leader = await lead_session(lost, "after an ERROR of its own")
+    await first.send(leader.commit_of(digest=bytes(32)), leader.channel)
+    leader = await lead_session(lost, "after an ENLIST that it has refused", view=3)
+    await leader.dismiss(RESIGNED)
+    await first.open(leader.group.enlist_of(0))
 
     _, enlist = await last.opening(
         Enlist, "Q-41", lambda each: each.session in healthy | lost, within=TAKEOVER_TIMEOUT_S

@@ -1,6 +1,6 @@
 """Voter cases for sections 16.5 and 16.6: later views, boundary values, and that a refusal changes no state.
 
-Views rotate through a `Group` of three: mocks lead views 0 and 2 (mod 3). `Leading` is a mock's channel to the voter.
+Views rotate through a group of three. The voter under test is member 1, and mocks lead views 0 and 2 (mod 3).
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from dataclasses import replace
 from typing import Any
 
 from conformance.live._session_helpers import flip_last_bit
-from conformance.live.cases_voter import ALIVE, MISMATCH, STALE, voter_case, with_log
+from conformance.live.cases_voter import ALIVE, MISMATCH, STALE, voter_case, with_log as enlist_with_log
 from conformance.live.cases_voter import founded as enlist_voter
 from conformance.live.peer import Peer
-from conformance.live.testee import LiveTestee
-from conformance.live.voting import Group, Leading, make_group
+from conformance.live.testee import LiveTestee as LiveHarness
+from conformance.live.voting import Group, Leading as LeaderChannel, make_group
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.codec import encode_message, encode_payload
 from dsdproto.wire.messages import Enlist, Enlisted, Error, Prepare
@@ -28,18 +28,18 @@ async def _refuses(peer: Peer, message: Enlist, clause: str, code: ErrorCode) ->
     await peer.refused(await peer.open(message), clause, code)
 
 
-async def _resign(leader: Leading) -> None:
+async def _resign(leader: LeaderChannel) -> None:
     await leader.dismiss(int(DismissReason.RESIGNED))
     await leader.peer.alive("H-2")
 
 
-async def _reenlist(leader: Leading, view: int | None = None, committed: int | None = None) -> Leading:
+async def _reenlist(leader: LeaderChannel, view: int | None = None, committed: int | None = None) -> LeaderChannel:
     """Resign, then enlist the voter again over the same link, by default for this leader's next view."""
     await _resign(leader)
     return await leader.group.lead(leader.view + 3 if view is None else view, committed, leader.peer)
 
 
-async def _expect_log(leader: Leading, label: tuple[int, int], log: Prefix, finish: int | None = None) -> Leading:
+async def _expect_log(leader: LeaderChannel, label: tuple[int, int], log: Prefix, finish: int | None = None) -> LeaderChannel:
     """Check that the voter reports this log to the same leader on a new channel, and return that channel."""
     again = await _reenlist(leader, leader.view)
     answer, prompt = again.answer, len(leader.group.session.prompt)
@@ -48,7 +48,7 @@ async def _expect_log(leader: Leading, label: tuple[int, int], log: Prefix, fini
     return again
 
 
-async def _expect_mismatch(leader: Leading, message: Any, clause: str) -> Leading:
+async def _expect_mismatch(leader: LeaderChannel, message: Any, clause: str) -> LeaderChannel:
     """Check that ``message`` is refused and changes nothing. Return a new channel of the same view."""
     before = await _reenlist(leader, leader.view)
     await before.peer.send(message, before.channel, f"violates {clause}")
@@ -58,7 +58,7 @@ async def _expect_mismatch(leader: Leading, message: Any, clause: str) -> Leadin
     return after
 
 
-async def _prepare_and_vote(leader: Leading, message: Prepare) -> None:
+async def _prepare_and_vote(leader: LeaderChannel, message: Prepare) -> None:
     await leader.peer.send(message, leader.channel)
     await leader.voted(message)
 
@@ -67,12 +67,12 @@ async def _prepare_and_vote(leader: Leading, message: Prepare) -> None:
 
 
 @voter_case("enlist-by-others", "ENLIST is refused from a node that does not lead its view, new session or not", "Q-11")
-async def enlist_by_others(t: LiveTestee) -> None:
+async def enlist_by_others(t: LiveHarness) -> None:
     group = await make_group(t)
     last, stranger = await group.link(2), await t.connect(Role.LEADER, name="stranger")
     for peer in (last, stranger):
         await _refuses(peer, group.enlist_of(0), "Q-11", MISMATCH)
-    leader = await group.lead()
+    leader = await group.lead()  # Enlist the voter as the leader of view 0.
     await _resign(leader)
     for peer, view in ((last, 3), (last, 4), (stranger, 2), (leader.peer, 5)):
         await _refuses(peer, group.enlist_of(view), "Q-11", MISMATCH)
@@ -80,7 +80,7 @@ async def enlist_by_others(t: LiveTestee) -> None:
 
 
 @voter_case("enlist-in-five", "In a group of five, views rotate through all five; the voter may be last", "Q-11")
-async def enlist_in_five(t: LiveTestee) -> None:
+async def enlist_in_five(t: LiveHarness) -> None:
     group = await make_group(t)
     ids = group.first.node_id + t.rng.randbytes(64) + group.last.node_id + group.testee
     first, last = await group.link(0), await group.link(2)
@@ -90,7 +90,7 @@ async def enlist_in_five(t: LiveTestee) -> None:
 
 
 @voter_case("enlist-other-terms", "ENLIST with a changed contract field or member is refused in any view", "Q-12")
-async def enlist_other_terms(t: LiveTestee) -> None:
+async def enlist_changed_contract(t: LiveHarness) -> None:
     group, leader, prompt = await enlist_voter(t)
     await _resign(leader)
     contract = group.session.contract
@@ -113,16 +113,16 @@ async def enlist_other_terms(t: LiveTestee) -> None:
     "older-views", "Older views are stale from the promise on: at once, while its channel is open, and later",
     "Q-10", "Q-13",
 )  # fmt: skip
-async def older_views(t: LiveTestee) -> None:
-    group, leader, _ = await with_log(t)
+async def older_views(t: LiveHarness) -> None:
+    group, leader, _ = await enlist_with_log(t)
     await _resign(leader)
     peer, channels, data = leader.peer, [], b""
     for message in (group.enlist_of(3), group.enlist_of(0)):
         channels.append(peer.channel())
-        peer.judge.said(channels[-1], message)
+        peer.judge.said(channels[-1], message)  # Raw writes bypass channel tracking, so record the message.
         data += encode_message(channels[-1], message)
     await peer.raw(data, "ENLIST of view 3 and of view 0 in one write")
-    later = Leading(group, peer, channels[0], 3, await peer.expect(Enlisted, channels[0], "Q-10"))
+    later = LeaderChannel(group, peer, channels[0], 3, await peer.expect(Enlisted, channels[0], "Q-10"))
     await peer.refused(channels[1], "Q-10", STALE)
     last = await group.link(2)
     await _refuses(last, group.enlist_of(2), "Q-13", STALE)
@@ -132,7 +132,7 @@ async def older_views(t: LiveTestee) -> None:
 
 
 @voter_case("leader-alive-always", "LEADER_ALIVE before any block, in a later view, and to the leader itself", "Q-14")
-async def leader_alive_always(t: LiveTestee) -> None:
+async def leader_alive_always(t: LiveHarness) -> None:
     group, leader, prompt = await enlist_voter(t)
     last = await group.link(2)
     for view in (0, 3):
@@ -143,7 +143,7 @@ async def leader_alive_always(t: LiveTestee) -> None:
 
 
 @voter_case("leader-gone-by-error", "After an ERROR from either side, a voter promises a higher view", "Q-14")
-async def leader_gone_by_error(t: LiveTestee) -> None:
+async def leader_gone_by_error(t: LiveHarness) -> None:
     group, leader, prompt = await enlist_voter(t)
     peer = leader.peer
     await peer.send(Error(code=int(ErrorCode.COMPUTE_FAILED), clause="Q-44", text="simulated"), leader.channel)
@@ -157,7 +157,7 @@ async def leader_gone_by_error(t: LiveTestee) -> None:
     "one-channel-always", "A newer channel ends the older one, even on the same link, and survives the old link",
     "Q-16", "Q-14", "Q-13",
 )  # fmt: skip
-async def one_channel_always(t: LiveTestee) -> None:
+async def one_channel_always(t: LiveHarness) -> None:
     group, leader, prompt = await enlist_voter(t)
     newer = await _reenlist(leader)
     for peer in (leader.peer, await group.link(3)):
@@ -169,8 +169,8 @@ async def one_channel_always(t: LiveTestee) -> None:
 
 
 @voter_case("report-from-anywhere", "ENLISTED has the log's view and height, and the requested tokens", "Q-17")
-async def report_from_anywhere(t: LiveTestee) -> None:
-    group, leader, log = await with_log(t, committed=2)
+async def report_from_anywhere(t: LiveHarness) -> None:
+    group, leader, log = await enlist_with_log(t, committed=2)
     known, prompt = len(leader.blocks[2]), len(group.session.prompt)
     for requested in (prompt + 1, known + 1, len(log) + 3):
         leader = await _reenlist(leader, committed=requested)
@@ -182,8 +182,8 @@ async def report_from_anywhere(t: LiveTestee) -> None:
 
 
 @voter_case("report-while-storing", "A block still being stored when ENLIST arrives is included in ENLISTED", "Q-17")
-async def report_while_storing(t: LiveTestee) -> None:
-    group, leader, log = await with_log(t, committed=0)
+async def report_while_storing(t: LiveHarness) -> None:
+    group, leader, log = await enlist_with_log(t, committed=0)
     peer, prompt = leader.peer, len(group.session.prompt)
     channel, enlist = peer.channel(), group.enlist_of(0)
     peer.judge.said(channel, enlist)
@@ -193,7 +193,7 @@ async def report_while_storing(t: LiveTestee) -> None:
 
 
 @voter_case("report-just-fits", "`max_payload` applies to the encoded ENLISTED, not to the whole log", "Q-17")
-async def report_just_fits(t: LiveTestee) -> None:
+async def report_just_fits(t: LiveHarness) -> None:
     group, leader, prompt = await enlist_voter(t, max_tokens=100_000)
     tokens = (4,) * (SMALLEST_MAX_PAYLOAD // 3)
     half = len(tokens) // 2  # A single PREPARE could exceed the node's own `max_payload` (F-2).
@@ -211,14 +211,14 @@ async def report_just_fits(t: LiveTestee) -> None:
 
 
 @voter_case("blocks-of-older-views", "PREPARE and COMMIT of an older view are refused on a newer one's channel", "Q-21")
-async def blocks_of_older_views(t: LiveTestee) -> None:
-    _, old, log = await with_log(t)
+async def blocks_of_older_views(t: LiveHarness) -> None:
+    _, old, log = await enlist_with_log(t)
     leader = await _expect_mismatch(await _reenlist(old), old.prepare_of(log, (5,)), "Q-21")
     await _expect_mismatch(leader, old.commit_of(3), "Q-21")
 
 
 @voter_case("bases-nearly-right", "A base is refused if its last digest bit, position or one token is off", "Q-22")
-async def bases_nearly_right(t: LiveTestee) -> None:
+async def bases_nearly_right(t: LiveHarness) -> None:
     group, leader, prompt = await enlist_voter(t)
     leader = await _expect_mismatch(leader, leader.prepare_of(prompt[:-1], (prompt[-1], 5)), "Q-22")
     await leader.prepare(prompt, (5, 6, 7))
@@ -232,8 +232,8 @@ async def bases_nearly_right(t: LiveTestee) -> None:
     "committed-in-later-views", "A later view may repeat committed tokens, but not remove or change the last one",
     "Q-22", "Q-25",
 )  # fmt: skip
-async def committed_in_later_views(t: LiveTestee) -> None:
-    group, leader, _ = await with_log(t, committed=2)
+async def committed_in_later_views(t: LiveHarness) -> None:
+    group, leader, _ = await enlist_with_log(t, committed=2)
     prompt, committed_log = group.session.prompt, leader.blocks[2]
     leader = await _reenlist(leader)
     for base, tokens in (
@@ -250,20 +250,20 @@ async def committed_in_later_views(t: LiveTestee) -> None:
     "cuts-and-labels", "A block truncates the log at its base, and sets the log's view and height to its own",
     "Q-23", "Q-24",
 )  # fmt: skip
-async def cuts_and_labels(t: LiveTestee) -> None:
-    group, leader, log = await with_log(t, committed=0)
+async def cuts_and_labels(t: LiveHarness) -> None:
+    group, leader, log = await enlist_with_log(t, committed=0)
     prompt = group.session.prompt
     leader = await _reenlist(leader)
     leader.height = 1  # the best log was another voter's, with fewer blocks
     await leader.prepare(prompt, log[len(prompt) : -1])
     leader = await _expect_log(leader, (3, 2), log[:-1])
     leader.height = 8  # The voter has missed some blocks.
-    await leader.prepare(prompt, (*log[len(prompt) : -1], 0, group.session.model.v - 1))
+    await leader.prepare(prompt, (*log[len(prompt) : -1], 0, group.session.model.v - 1))  # `v` is the vocabulary size.
     await _expect_log(leader, (3, 9), (*log[:-1], 0, group.session.model.v - 1))
 
 
 @voter_case("finish-is-cut-off", "A block based at or before an uncommitted `finish` removes it", "Q-23")
-async def finish_is_cut_off(t: LiveTestee) -> None:
+async def finish_is_cut_off(t: LiveHarness) -> None:
     _, leader, prompt = await enlist_voter(t)
     log = (*prompt, 5, 6)
     for base, tokens in ((log, (7,)), (log, ()), (log[:-1], (8,))):
@@ -277,7 +277,7 @@ async def finish_is_cut_off(t: LiveTestee) -> None:
     "duplicates", "Duplicate blocks in a later view get a vote and change nothing; conflicting ones are refused",
     "Q-23", "Q-24", "Q-25",
 )  # fmt: skip
-async def duplicates(t: LiveTestee) -> None:
+async def duplicates(t: LiveHarness) -> None:
     _, leader, prompt = await enlist_voter(t)
     leader = await _reenlist(leader)
     first = leader.prepare_of(prompt, (5, 6))
@@ -296,8 +296,8 @@ async def duplicates(t: LiveTestee) -> None:
     "blocks-nearly-right", "A block is refused for a slightly wrong digest, even if empty, or one invalid token",
     "Q-25",
 )  # fmt: skip
-async def blocks_nearly_right(t: LiveTestee) -> None:
-    group, leader, log = await with_log(t)
+async def blocks_nearly_right(t: LiveHarness) -> None:
+    group, leader, log = await enlist_with_log(t)
     digest = group.session.digest_of((*log, 5))
     for message in (
         leader.prepare_of(log, (5,), digest=flip_last_bit(digest)),
@@ -307,7 +307,7 @@ async def blocks_nearly_right(t: LiveTestee) -> None:
         leader = await _expect_mismatch(leader, message, "Q-25")
 
 
-async def _ended(group: Group) -> tuple[Leading, Prefix]:
+async def _ended(group: Group) -> tuple[LeaderChannel, Prefix]:
     """Commit a stream to its end. Return the leader's channel and the log."""
     leader, prompt = await group.lead(), group.session.prompt
     await leader.prepare(prompt, (5, 6), LENGTH)
@@ -319,7 +319,7 @@ async def _ended(group: Group) -> tuple[Leading, Prefix]:
     "end-once-more", "Later views may repeat a committed end, with or without its tokens, and nothing follows it",
     "Q-25",
 )  # fmt: skip
-async def end_once_more(t: LiveTestee) -> None:
+async def end_once_more(t: LiveHarness) -> None:
     leader, log = await _ended(await make_group(t))
     for base, tokens in ((log[:-2], (5, 6)), (log, ())):
         leader = await _reenlist(leader)
@@ -333,7 +333,7 @@ async def end_once_more(t: LiveTestee) -> None:
 
 
 @voter_case("names-are-kept", "The oldest of many forgotten sessions cannot be restarted in any view", "Q-63")
-async def ended_ids_are_remembered(t: LiveTestee) -> None:
+async def ended_ids_are_remembered(t: LiveHarness) -> None:
     one = await make_group(t)
     peer = await one.link(0)
     groups = [replace(one, session=replace(one.session, id=t.rng.randbytes(16))) for _ in range(20)]

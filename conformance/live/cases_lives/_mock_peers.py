@@ -8,7 +8,7 @@ from conformance.live import hands as mocks
 from conformance.live._random_scenario import FEATURES, RandomScenario, act
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.reach.pki import Identity
 from dsdproto.registry import DetachReason, ErrorCode
 from dsdproto.wire.messages import Detach, Error, Verdict, Verify
@@ -25,7 +25,7 @@ class MockPeerScenario(RandomScenario):
     Verifiers are slow until the last action, so that events happen mid-stream.
     """
 
-    def __init__(self, t: LiveTestee) -> None:
+    def __init__(self, t: LiveHarness) -> None:
         super().__init__(t.trial)
         self.t = t
         self.model = t.own_model()
@@ -39,7 +39,7 @@ class MockPeerScenario(RandomScenario):
         """While an action holds this lock, no verdict is sent."""
 
     async def begin(self) -> None:
-        await self.t.bystander()
+        await self.t.bystander()  # An idle peer, which the node must keep pinging.
         await self.verifier()
 
     async def end(self) -> None:
@@ -50,7 +50,7 @@ class MockPeerScenario(RandomScenario):
     async def verifier(self, profile: bytes | None = None, **hello: object) -> mocks.VerifierHand:
         delay_s = self.rng.choice((0.01, 0.02, 0.04))
 
-        async def slowly(
+        async def delay_verdict(
             mock: mocks.VerifierHand, channel: int, _: Session, __: Verify, verdict: Verdict
         ) -> Verdict | None:
             if mock.peer.manual:
@@ -62,7 +62,7 @@ class MockPeerScenario(RandomScenario):
             return verdict if channel in mock.peer.channels.open else None
 
         connect = {"features": self.rng.choice(FEATURES), **hello}
-        mock = await mocks.verifier(self.t, self.model, connect=connect, twist=slowly, profile=profile)
+        mock = await mocks.verifier(self.t, self.model, connect=connect, twist=delay_verdict, profile=profile)
         self.verifiers.append(mock)
         return mock
 
@@ -83,6 +83,7 @@ class MockPeerScenario(RandomScenario):
         return f"a verifier {how}, another one comes{' later' if late else ' before'}"
 
     async def gone(self, peer: Peer) -> str:
+        """Disconnect the peer, abruptly or with GOODBYE. Return a verb for the action log."""
         if self.rng.random() < 0.5:
             await peer.hang_up()
             return "dies"
@@ -111,7 +112,7 @@ class MockPeerScenario(RandomScenario):
             await other.peer.leave()
         await trio.sleep(0.1)
         self.verifiers.remove(hanging)
-        hanging.peer.manual = True
+        hanging.peer.manual = True  # Stop answering PING automatically.
         await self.verifier()
         return "the verifier falls silent, and another one comes"
 
@@ -142,11 +143,11 @@ class MockPeerScenario(RandomScenario):
         style = self.rng.choice(
             (mocks.honest, mocks.honest, mocks.lying, mocks.silent, self._falls_silent(), self._leaves())
         )
-        back = self.away.pop() if self.away and self.rng.random() < 0.6 else None
-        connect = {"features": self.rng.choice(FEATURES), **({"identity": back} if back is not None else {})}
+        returning = self.away.pop() if self.away and self.rng.random() < 0.6 else None
+        connect = {"features": self.rng.choice(FEATURES), **({"identity": returning} if returning is not None else {})}
         model = self.model.drafter(52429, self.rng.randrange(1, 9))
         self.drafters.append(await mocks.drafter(self.t, model, style, connect=connect))
-        return f"a drafter comes{' back' if back else ''} ({style.__name__.strip('_')})"
+        return f"a drafter comes{' back' if returning else ''} ({style.__name__.strip('_')})"
 
     def _falls_silent(self) -> mocks.Style:
         last = self.rng.randint(1, 4)

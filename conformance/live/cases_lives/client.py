@@ -7,7 +7,7 @@ from conformance.live.cases_client import content as expect_accepted
 from conformance.live.cases_client_quorum import Circle as MockGroup
 from conformance.live.cases_client_quorum import circle as mock_group
 from conformance.live.serving import Resumed
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Error
 
@@ -17,42 +17,42 @@ class ClientScenario(RandomScenario):
 
     length = 6
 
-    def __init__(self, t: LiveTestee) -> None:
+    def __init__(self, t: LiveHarness) -> None:
         super().__init__(t.trial)
         self.t = t
-        self.circle: MockGroup  # `circle.serving` is the channel that currently serves the client.
+        self.circle: MockGroup  # The mock voters, and the channel that currently serves the client.
         self.view = 0
 
     async def begin(self) -> None:
-        await self.t.bystander()
+        await self.t.bystander()  # An idle peer, which the node must keep pinging.
         self.circle = await mock_group(self.t, blocks=1)
-        # The founder is a member too. If it never answered, the client would wait longer each time it tried there.
+        # The first leader is a member too. If it never answered, the client would wait longer each time it tried there.
         self.circle.voters.append(self.circle.serving.peer)
 
     async def _wait_for_resume(self) -> Resumed:
         """Wait for the client's RESUME at any voter, and serve from there in the next view."""
-        resumed = await self.circle.anywhere()
-        serving = self.circle.serving
-        serving.peer, serving.channel = resumed.peer, resumed.channel
+        resumed = await self.circle.anywhere()  # Waits for the client's RESUME at any voter.
+        server = self.circle.serving
+        server.peer, server.channel = resumed.peer, resumed.channel
         self.view += 1
         return resumed
 
     async def _accept_resume(self) -> None:
         """Answer RESUME correctly and send a few more tokens. The view may have another numeric profile, unless the
         client asked for one (clauses Q-45, Q-50)."""
-        serving = self.circle.serving
-        other = serving.session.contract.profile is None and self.rng.random() < 0.5
+        server = self.circle.serving
+        other = server.session.contract.profile is None and self.rng.random() < 0.5
         changes = {"profile": self.rng.randbytes(32), "profile_text": ""} if other else {}
-        await serving.say(serving.opened_of(view=self.view, **changes))
-        if len(serving.session.committed) + 2 < len(serving.stream):
-            await serving.send(self.rng.randint(1, 2))
-        await serving.peer.alive("H-2")
+        await server.say(server.opened_of(view=self.view, **changes))
+        if len(server.session.committed) + 2 < len(server.stream):
+            await server.send(self.rng.randint(1, 2))
+        await server.peer.alive("H-2")
 
     @act(3)
     async def voter_gives_up(self) -> str:
-        serving = self.circle.serving
+        server = self.circle.serving
         code = self.rng.choice((ErrorCode.VIEW_STALE, ErrorCode.OVERLOADED, ErrorCode.QUORUM_LOST))
-        await serving.say(Error(code=int(code), clause="Q-54", text="says the suite"))
+        await server.say(Error(code=int(code), clause="Q-54", text="says the suite"))
         await self._wait_for_resume()
         await self._accept_resume()
         return f"the serving node sends {code.name}"
@@ -70,8 +70,8 @@ class ClientScenario(RandomScenario):
     @act(2)
     async def nobody_serves_it(self) -> str:
         """Refuse RESUME at every voter for a while. The client must keep trying."""
-        serving, count = self.circle.serving, self.rng.randint(2, 4)
-        await serving.say(Error(code=int(ErrorCode.QUORUM_LOST), clause="Q-54", text="says the suite"))
+        server, count = self.circle.serving, self.rng.randint(2, 4)
+        await server.say(Error(code=int(ErrorCode.QUORUM_LOST), clause="Q-54", text="says the suite"))
         for _ in range(count):
             resumed = await self._wait_for_resume()
             code = self.rng.choice((ErrorCode.SESSION_UNKNOWN, ErrorCode.OVERLOADED))
@@ -85,12 +85,12 @@ class ClientScenario(RandomScenario):
     @act(3)
     async def voter_of_another_target(self) -> str:
         """Answer with another model. The client must refuse its tokens (clause S-14) and resume elsewhere."""
-        serving = self.circle.serving
-        await serving.say(Error(code=int(ErrorCode.VIEW_STALE), clause="Q-54", text="says the suite"))
+        server = self.circle.serving
+        await server.say(Error(code=int(ErrorCode.VIEW_STALE), clause="Q-54", text="says the suite"))
         await self._wait_for_resume()
-        wrong = serving.opened_of(view=self.view, model=f"{serving.session.model.name},d=9")
-        await serving.say(wrong, wild=True)
-        await serving.peer.refused(serving.channel, "S-14", ErrorCode.MODEL_UNAVAILABLE)
+        wrong = server.opened_of(view=self.view, model=f"{server.session.model.name},d=9")
+        await server.say(wrong, wild=True)  # Deliberately invalid, so exempt from the suite's own checks.
+        await server.peer.refused(server.channel, "S-14", ErrorCode.MODEL_UNAVAILABLE)
         await self._wait_for_resume()
         await self._accept_resume()
         return "a voter sends OPENED with another model"

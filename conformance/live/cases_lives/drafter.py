@@ -9,7 +9,7 @@ import trio
 from conformance.live._random_scenario import FEATURES, RandomScenario, act, register_scenario, retry_if_overloaded
 from conformance.live.drafting import Attachment, attach
 from conformance.live.peer import Peer
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from dsdproto.registry import Feature, Role
 
 SESSIONS = 4  # Maximum number of long-lived sessions at once.
@@ -21,17 +21,17 @@ SETTLE_S = 0.3
 class DrafterScenario(RandomScenario):
     length = 24  # Number of `@act` methods that a run draws at random, by weight.
 
-    def __init__(self, t: LiveTestee) -> None:
+    def __init__(self, t: LiveHarness) -> None:
         super().__init__(t.trial)
         self.t = t
         self.leaders: list[Peer] = []
         self.works: list[Attachment] = []  # The mock leaders' open sessions at the drafter.
 
     async def begin(self) -> None:
-        await self.t.bystander()
-        await self._leader()
+        await self.t.bystander()  # An idle peer, which the node must keep pinging.
+        await self._connect_leader()
 
-    async def _leader(self) -> None:
+    async def _connect_leader(self) -> None:
         self.leaders.append(await self.t.connect(features=self.rng.choice(FEATURES)))
 
     def _random_session(self) -> Attachment | None:
@@ -45,6 +45,7 @@ class DrafterScenario(RandomScenario):
         """Attach the drafter to a new session, often in mid-stream."""
         if len(self.works) >= SESSIONS:
             return None
+        # Greedy, or 0.8 in 16-bit fixed point.
         session = await self.t.session(max_tokens=self.rng.randint(20, 80), temperature=self.rng.choice((0, 52429)))
         session.extend(session.ahead(self.rng.choice((0, 0, 3, 9))) if session.model.known else ())
         credit, window = self.rng.choice((0, 4, 16, 48)), self.rng.choice((1, 4, 8))
@@ -59,10 +60,11 @@ class DrafterScenario(RandomScenario):
         attachment = self._random_session()
         if attachment is None:
             return None
-        await attachment.take_waiting()
+        await attachment.take_waiting()  # Check the proposals received so far.
         session = attachment.session
         remaining = attachment.end - session.position - 1
         right = session.ahead(min(self.rng.randint(0, 4), max(remaining, 0))) if session.model.known else ()
+        # `other` picks a token that the target would not choose.
         wrong = session.other(session.tokens + right)[:remaining] if self.rng.random() < 0.5 else ()
         credit = self.rng.choice((None, None, None, 0, 2, 8, 32))
         if not right and not wrong and credit is None:
@@ -94,7 +96,7 @@ class DrafterScenario(RandomScenario):
     @act(2)
     async def leader_changes(self) -> str:
         old = self.rng.choice(self.leaders)
-        await self._leader()
+        await self._connect_leader()
         self.leaders.remove(old)
         self.works = [attachment for attachment in self.works if attachment.peer is not old]
         await old.hang_up()
@@ -121,8 +123,8 @@ class DrafterScenario(RandomScenario):
         attachment = await retry_if_overloaded(
             self.trial, partial(attach, self.leaders[-1], session, await self.t.model())
         )
-        await attachment.works()
-        await attachment.follows()
+        await attachment.works()  # The drafter must propose, or at least accept an ADVANCE.
+        await attachment.follows()  # A valid ADVANCE must be accepted, and a misplaced one refused.
 
 
 register_scenario(

@@ -11,7 +11,7 @@ from conformance.live.cases_lives._mock_peers import MockPeerScenario
 from conformance.live.members import Member, Prefix
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session, make_session
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.voting import Group
 from conformance.verdict import Failed
 from dsdproto.registry import CommitProfile, DismissReason, ErrorCode, Finish, Role
@@ -32,15 +32,15 @@ QUIET_S = 1.6
 class Client:
     """A mock client that reads to the end, and resumes at the node under test when interrupted."""
 
-    t: LiveTestee
+    t: LiveHarness
     session: Session
     peer: Peer
     channel: int
     tokens: Prefix
-    closes: bool = False
-    over: bool = False
-    failed: str = ""
-    change: trio.Event = field(default_factory=trio.Event)
+    closes: bool = False  # Whether it chose to close the session early.
+    over: bool = False  # Whether it has finished reading.
+    failed: str = ""  # The ERROR that ended the stream, if any.
+    change: trio.Event = field(default_factory=trio.Event)  # Set when reading finishes.
 
     async def read(self) -> None:
         while not self.over:
@@ -65,8 +65,8 @@ class Client:
         self.change.set()
 
     async def resume(self) -> None:
-        name = self.session.digest_of(self.tokens)
-        self.channel = await self.peer.open(Resume(session=self.session.id, position=len(self.tokens), digest=name))
+        digest = self.session.digest_of(self.tokens)
+        self.channel = await self.peer.open(Resume(session=self.session.id, position=len(self.tokens), digest=digest))
 
     def _check_stream(self, end: End) -> None:
         stream, finish = self.session.stream()
@@ -78,18 +78,18 @@ class Client:
 
 
 class GroupScenario(MockPeerScenario):
-    """The node under test founds sessions or takes them over in view 1. The suite plays the other members."""
+    """The node under test opens sessions or takes them over in view 1. The suite plays the other members."""
 
     length = 14  # Number of `@act` methods drawn per run. `MockPeerScenario` adds those for verifiers and drafters.
 
-    def __init__(self, t: LiveTestee) -> None:
+    def __init__(self, t: LiveHarness) -> None:
         super().__init__(t)
         self.members: list[Member] = []
         self.clients: list[Client] = []
 
     async def begin(self) -> None:
         await self.t.need_role(Role.VOTER)
-        await self.t.keep("voters")
+        await self.t.keep("voters")  # Keep other cases from connecting voters until this one ends.
         await super().begin()
         for name in ("first", "last"):
             member = Member(self.t, self.model, self.t.identity(name))
@@ -97,6 +97,7 @@ class GroupScenario(MockPeerScenario):
             self.members.append(member)
 
     def _session(self) -> Session:
+        # Greedy, or 0.8 in 16-bit fixed point.
         tokens, temperature = self.rng.randint(40, 150), self.rng.choice((0, 52429))
         profile = int(CommitProfile.QUORUM)
         return make_session(self.rng, self.model, max_tokens=tokens, temperature=temperature, commit_profile=profile)
@@ -138,18 +139,18 @@ class GroupScenario(MockPeerScenario):
         session, count, (first, last) = self._session(), self.rng.choice((0, 1, 2)), self.members
         node_id = (await self.t.hello()).node_id
         group = Group(self.t, session, first.identity, last.identity, node_id)
-        leading = await group.lead(peer=first.peer, max_drafters=count)
+        leader = await group.lead(peer=first.peer, max_drafters=count)
         log, (stream, finish) = session.prompt, session.stream()
         blocks = self.rng.randint(1, 4)
         size = -(-len(stream) // blocks) if self.rng.random() < 0.2 else 3
         for number in range(blocks):
             tokens = stream[number * size : (number + 1) * size]
             whole = len(log) + len(tokens) == len(session.prompt) + len(stream)
-            await leading.prepare(log, tokens, int(finish) if whole else None)
+            await leader.prepare(log, tokens, int(finish) if whole else None)
             log += tokens
         height = self.rng.randint(1, blocks)
-        await leading.commit(height)
-        known = len(leading.blocks[height])
+        await leader.commit(height)
+        known = len(leader.blocks[height])
         for member in (first, last) if self.rng.random() < 0.5 else (first,):
             ledger = member.seat(session.id)  # The mock voter's record of this session.
             ledger.log, ledger.label, ledger.known = log, (0, blocks), known
@@ -158,7 +159,7 @@ class GroupScenario(MockPeerScenario):
         client = Client(self.t, session, peer, 0, log[: self.rng.randint(len(session.prompt), known)])
         await client.resume()
         self._start_reading(client)
-        await leading.dismiss(int(DismissReason.RESIGNED))
+        await leader.dismiss(int(DismissReason.RESIGNED))
         return f"the node takes over a session after {blocks} blocks, {count} drafters at most"
 
     @act(2)

@@ -11,7 +11,7 @@ from conformance.live.cases_lives._mock_peers import MockPeerScenario
 from conformance.live.peer import described
 from conformance.live.sessions import make_session
 from conformance.live.streams import Stream, open_stream
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Close, Error, Opened
@@ -23,13 +23,13 @@ SESSIONS = 4
 
 @dataclass(eq=False)
 class Client:
-    """A mock client and what it has read. ``over`` is set once nothing more is expected."""
+    """A mock client and what it has read."""
 
     stream: Stream
-    closes: bool = False
-    over: bool = False
-    failed: str = ""
-    change: trio.Event = field(default_factory=trio.Event)
+    closes: bool = False  # Whether it has sent CLOSE.
+    over: bool = False  # Whether no further message is expected.
+    failed: str = ""  # The ERROR that ended the stream, if any.
+    change: trio.Event = field(default_factory=trio.Event)  # Set when reading finishes.
 
     @property
     def left(self) -> int:
@@ -43,7 +43,7 @@ class Client:
                 self.failed = described(arrival.message)
                 break
             if self.stream.take(arrival.message):
-                self.stream.whole()
+                self.stream.whole()  # Check the tokens against the target's output.
                 break
         self.over = True
         self.change.set()
@@ -52,7 +52,7 @@ class Client:
 class LeaderScenario(MockPeerScenario):
     """Adds client actions to those of the mock verifiers and drafters. A run draws `@act` methods by weight."""
 
-    def __init__(self, t: LiveTestee) -> None:
+    def __init__(self, t: LiveHarness) -> None:
         super().__init__(t)
         self.clients: list[Client] = []
 
@@ -61,7 +61,7 @@ class LeaderScenario(MockPeerScenario):
         if sum(not client.over for client in self.clients) >= SESSIONS:
             return None
         count, tokens = self.rng.choice((0, 1, 2, 8)), self.rng.randint(40, 160)
-        temperature = self.rng.choice((0, 52429))
+        temperature = self.rng.choice((0, 52429))  # Greedy, or 0.8 in 16-bit fixed point.
         session = make_session(self.rng, self.model, max_tokens=tokens, temperature=temperature)
         origins, followers = self.rng.random() < 0.5, self.rng.choice((None, None, 1, 2))
         stream = await open_stream(self.t, session, max_drafters=count, origins=origins, followers=followers)

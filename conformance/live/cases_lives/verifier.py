@@ -8,7 +8,7 @@ from functools import partial
 from conformance.live._random_scenario import FEATURES, RandomScenario, act, register_scenario, retry_if_overloaded
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import Assignment, assign
 from dsdproto.registry import Feature, Role
 from dsdproto.wire.messages import Follow, Followed
@@ -19,7 +19,7 @@ BURST_SESSIONS = 5  # Number of short-lived sessions in a burst.
 
 @dataclass(eq=False)
 class Work:
-    """A session at the verifier. ``follows`` is set while the verifier is only its follower."""
+    """A session at the verifier. ``follows`` is set while the verifier is only a standby for it."""
 
     assignment: Assignment
     follows: bool = False
@@ -33,17 +33,17 @@ class Work:
 class VerifierScenario(RandomScenario):
     length = 24  # Number of `@act` methods that a run draws at random, by weight.
 
-    def __init__(self, t: LiveTestee) -> None:
+    def __init__(self, t: LiveHarness) -> None:
         super().__init__(t.trial)
         self.t = t
         self.leaders: list[Peer] = []
-        self.works: list[Work] = []
+        self.works: list[Work] = []  # The sessions currently open at the verifier.
 
     async def begin(self) -> None:
-        await self.t.bystander()
-        await self._leader()
+        await self.t.bystander()  # An idle peer, which the node must keep pinging.
+        await self._connect_leader()
 
-    async def _leader(self) -> None:
+    async def _connect_leader(self) -> None:
         self.leaders.append(await self.t.connect(features=self.rng.choice(FEATURES)))
 
     async def _assign(self, peer: Peer, session: Session) -> None:
@@ -58,6 +58,7 @@ class VerifierScenario(RandomScenario):
     async def session_begins(self) -> str | None:
         if len(self.works) >= SESSIONS:
             return None
+        # Greedy, or 0.8 in 16-bit fixed point.
         session = await self.t.session(max_tokens=self.rng.randint(8, 40), temperature=self.rng.choice((0, 52429)))
         await self._assign(self.rng.choice(self.leaders), session)
         return "a session is assigned"
@@ -74,8 +75,9 @@ class VerifierScenario(RandomScenario):
                 session = work.assignment.session
                 drafts = session.drafts(self.rng.randint(0, 5))
                 if drafts and session.model.known and self.rng.random() < 0.4:
+                    # `other` picks a token that the target would not choose.
                     drafts = (*drafts[:-1], *session.other(session.tokens + drafts[:-1]))
-                await work.assignment.ask(drafts)
+                await work.assignment.ask(drafts)  # Run one VERIFY round and check its verdict.
         return f"{count} rounds"
 
     @act(4)
@@ -85,7 +87,7 @@ class VerifierScenario(RandomScenario):
         if work is None:
             return None
         session, peer, channel = work.assignment.session, work.assignment.peer, work.assignment.channel
-        if not session.model.known:
+        if not session.model.known:  # Only the test model's output is predictable.
             return None
         tokens = session.ahead(self.rng.randint(1, 6))
         while tokens and any(session.finish_at(session.tokens + tokens[: n + 1]) for n in range(len(tokens))):
@@ -124,7 +126,7 @@ class VerifierScenario(RandomScenario):
     async def leader_changes(self) -> str:
         """Kill a leader. Another one continues some of its sessions."""
         old = self.rng.choice(self.leaders)
-        await self._leader()
+        await self._connect_leader()
         self.leaders.remove(old)
         await old.hang_up()
         orphans = [work for work in self.works if work.assignment.peer is old]
@@ -138,12 +140,12 @@ class VerifierScenario(RandomScenario):
     async def crowd_comes_and_goes(self) -> str:
         """Assign many sessions, then release them or drop their link."""
         peer = await self.t.connect(name="crowd")
-        works = []
+        assignments = []
         for _ in range(BURST_SESSIONS):
             session = await self.t.session(max_tokens=4)
-            works.append(await retry_if_overloaded(self.trial, partial(assign, peer, session)))
+            assignments.append(await retry_if_overloaded(self.trial, partial(assign, peer, session)))
         if self.rng.random() < 0.5:
-            for work in works:
+            for work in assignments:
                 await work.release()
             await peer.alive("H-2")
             await peer.leave()

@@ -7,8 +7,8 @@ import trio
 from conformance.live._random_scenario import RandomScenario, act, register_scenario
 from conformance.live.peer import Peer
 from conformance.live.sessions import Model
-from conformance.live.testee import LiveTestee
-from conformance.live.voting import Group, Leading, Reading, make_group, resume_at
+from conformance.live.testee import LiveTestee as LiveHarness
+from conformance.live.voting import Group, Leading as LeaderChannel, Reading as ResumedClient, make_group, resume_at
 from conformance.trial import Trial
 from dsdproto.registry import DismissReason, Finish, Role
 
@@ -16,7 +16,7 @@ LONG_BLOCK_TOKENS = 300
 """More tokens than fit in one BLOCK."""
 END_TIMEOUT_S = 6.0
 """Seconds for a node to learn that a stream has ended."""
-SETTLE_S = 0.3
+SETTLE_S = 0.3  # Seconds for the node to act on what it has read.
 QUIET_S = 1.2
 """Seconds to watch after a stream ends, during which no new view should be requested."""
 LEADER_AND_VOTER = (Role.LEADER, Role.VOTER)
@@ -30,7 +30,7 @@ class VotingScenario(RandomScenario):
     def __init__(self, trial: Trial) -> None:
         super().__init__(trial)
         self.group: Group
-        self.leading: Leading | None = None  # The current mock leader's channel to the voter.
+        self.leading: LeaderChannel | None = None  # The current mock leader's channel to the voter.
         self.view = 0
         self.log: tuple[int, ...] = ()
         """All proposed tokens, including the prompt."""
@@ -39,7 +39,7 @@ class VotingScenario(RandomScenario):
         self.committed = 0
         self.known = 0
         """Position up to which the node knows the log to be committed, since it was last started."""
-        self.readers: list[Reading] = []
+        self.readers: list[ResumedClient] = []
 
     async def new_group(self) -> Group:
         """Return the group of a new session."""
@@ -74,6 +74,7 @@ class VotingScenario(RandomScenario):
         if self.leading is None:
             return None
         count = self.rng.choice((1, 2, 5, LONG_BLOCK_TOKENS))
+        # `v` is the vocabulary size.
         await self.propose(tuple(self.rng.randrange(4, self.group.session.model.v) for _ in range(count)))
         return f"a block of {count} tokens is stored"
 
@@ -126,7 +127,7 @@ class VotingScenario(RandomScenario):
         await reading.read_to(self.log[: self.committed])
         return f"a client resumes from position {start}"
 
-    async def read(self, tokens: tuple[int, ...]) -> Reading:
+    async def read(self, tokens: tuple[int, ...]) -> ResumedClient:
         reading = await resume_at(await self.client(), self.group, tokens)
         await reading.started()
         self.readers.append(reading)
@@ -151,7 +152,7 @@ class VotingScenario(RandomScenario):
 
 
 class VoterScenario(VotingScenario):
-    def __init__(self, t: LiveTestee) -> None:
+    def __init__(self, t: LiveHarness) -> None:
         super().__init__(t.trial)
         self.t = t
 
@@ -162,8 +163,8 @@ class VoterScenario(VotingScenario):
         return await self.t.connect(Role.CLIENT)
 
     async def begin(self) -> None:
-        await self.t.keep("voters")
-        await self.t.bystander()
+        await self.t.keep("voters")  # Keep other cases from connecting voters until this one ends.
+        await self.t.bystander()  # An idle peer, which the node must keep pinging.
         await super().begin()
 
     async def end(self) -> None:
