@@ -79,7 +79,7 @@ class Node:
         """the loaded model of each role"""
         self.notary: Notary | None = None
         """signs receipts for its verifiers"""
-        self.upkeep: Upkeep | None = None
+        self.upkeep: Upkeep | None = None  # set only under `dsdp up`
         self.asks: list[str] = []
         """models that a local client is waiting for, and that some machine of the cluster should load"""
         self.api: str | None = None
@@ -168,7 +168,7 @@ class Node:
         own = self.host.machine.roles.get(Role.LEADER)
         stays = leader is not None or not (isinstance(own, Leader) and own.leaves)
         if roles <= self.host.machine.roles.keys() and leader in (None, self.node_id) and stays:
-            return LOCAL_NEAR
+            return LOCAL_NEAR  # the in-process link to this node's own leader
         with trio.move_on_after(wait):
             while True:
                 for link in self.nearest(*roles):

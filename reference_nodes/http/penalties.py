@@ -29,7 +29,7 @@ def read_parameters(fields: Fields) -> Parameters:
     repetition, window, client_names = 1.0, None, {"repetition_penalty": "repetition_penalty"}
     penalties = {name: fields.take(name, float) for name in REPETITION}
     windows = {name: fields.take(name, int) for name in WINDOW}
-    # Clients send the names that they do not use with a neutral value.
+    # Clients send the names that they do not use with a neutral value. Other values that conflict raise an error.
     agreed({name: value for name, value in penalties.items() if value != 1})
     agreed({name: value for name, value in windows.items() if value != 0})
     for name, default_window in REPETITION.items():

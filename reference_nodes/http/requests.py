@@ -54,7 +54,7 @@ def read_chat(document: object, logprobs: bool = False) -> Request:
     :param logprobs: whether the caller can return logprobs; if not, requests for them are rejected.
     """
     fields = Fields(document)
-    count = read_logprobs(fields, chat=True) if logprobs else None
+    num_logprobs = read_logprobs(fields, chat=True) if logprobs else None
     messages, prefix = read_conversation(fields)
     limit = fields.take("max_completion_tokens", int)
     tools, calls = read_tools(fields)
@@ -63,23 +63,23 @@ def read_chat(document: object, logprobs: bool = False) -> Request:
     truncate = fields.choose("truncation", ("auto", "disabled"), "disabled") == "auto"
     known = fields.left.get("reasoning_format") in (*INLINE, *APART)  # Any other value is reported as ignored.
     inline = known and fields.raw("reasoning_format") in INLINE
-    found = replace(_request(fields, messages, "", limit, None, count), thoughts="inline" if inline else "auto")
-    if found.ignore_eos and calls.binds:
+    request = replace(_request(fields, messages, "", limit, None, num_logprobs), thoughts="inline" if inline else "auto")
+    if request.ignore_eos and calls.binds:  # A grammar constrains the tool calls.
         raise invalid("ignore_eos", "cannot be combined with a required tool call, which ends the response.")
-    found = replace(found, tools=tools, calls=calls, one_call=one_call, truncate=truncate, prefix=prefix)
-    return replace(found, variables=variables, reasoning_budget=budget)
+    request = replace(request, tools=tools, calls=calls, one_call=one_call, truncate=truncate, prefix=prefix)
+    return replace(request, variables=variables, reasoning_budget=budget)
 
 
 def read_completion(document: object, logprobs: bool = False) -> Request:
     """Parse the body of ``/v1/completions``, like :func:`read_chat`. Raises :class:`ApiError`."""
     fields = Fields(document)
-    count = read_logprobs(fields, chat=False) if logprobs else None
+    num_logprobs = read_logprobs(fields, chat=False) if logprobs else None
     for name in ("think", "thinking", "enable_thinking"):  # There is no chat template that could start reasoning.
         fields.accept(name, False)
     prompt, suffix = _prompt(fields.raw("prompt")), fields.take("suffix", str)
     if suffix and not isinstance(prompt, str):
         raise invalid("suffix", "needs a `prompt` that is text.", "unsupported_value")
-    return replace(_request(fields, (), prompt, None, PLAIN_TOKENS, count), infill=Infill(suffix) if suffix else None)
+    return replace(_request(fields, (), prompt, None, PLAIN_TOKENS, num_logprobs), infill=Infill(suffix) if suffix else None)
 
 
 def _request(
@@ -95,7 +95,7 @@ def _request(
     :param limit: the value of ``max_completion_tokens``, if given.
     :param default: the default token limit.
     """
-    found = Request(
+    request = Request(
         model=fields.take("model", str),
         messages=messages,
         prompt=prompt,
@@ -115,18 +115,18 @@ def _request(
         count=_count(fields),
         logprobs=logprobs,
     )
-    if found.quorum and logprobs is not None:
+    if request.quorum and logprobs is not None:
         raise invalid(
             "logprobs", 'cannot be combined with `commit`: "quorum", which replicates tokens but not logprobs.'
         )
-    if found.ignore_eos and found.shape is not None:
-        raise invalid("ignore_eos", f"cannot be combined with `{found.shape.param}`, which ends the response.")
+    if request.ignore_eos and request.shape is not None:
+        raise invalid("ignore_eos", f"cannot be combined with `{request.shape.param}`, which ends the response.")
     for name in ("prompt_cache_retention", "keep_alive"):
-        found = with_retention(found, name, unwrap(fields.raw(name)))
+        request = with_retention(request, name, unwrap(fields.raw(name)))
     ttl = unwrap(fields.options("prompt_cache_options").raw("ttl"))
-    found = with_retention(found, "prompt_cache_options.ttl", ttl)
+    request = with_retention(request, "prompt_cache_options.ttl", ttl)
     _check_foreign(fields)
-    return replace(found, ignored=(*found.ignored, *ignored_fields(fields)))
+    return replace(request, ignored=(*request.ignored, *ignored_fields(fields)))
 
 
 def _check_foreign(fields: Fields) -> None:

@@ -32,6 +32,7 @@ async def serve(node: Node, options: HttpOptions, ready: Callable[[str], None]) 
         raise ConfigError("a node that serves HTTP needs the client role.", "Add Role.CLIENT to its roles.")
     catalogue = Catalogue(node)
     config = node.config
+    # Load the tokenizers of the locally configured models.
     await catalogue.name(dict.fromkeys(name for name in (config.target, config.draft_for) if name is not None))
     access = Access(options.api_key, options.page_key, options.allowed_origins)
     service = Service(node, options, access, catalogue, Metrics(node))

@@ -33,7 +33,7 @@ def read_shape(fields: Fields) -> OutputGrammar | None:
         found.append(_schema(fields.raw(name), fields.name(name)))
     found.append(_choice(fields.raw("guided_choice"), "guided_choice"))
     found += [_text(fields.raw(name), name, kind) for name, kind in TEXTS.items()]
-    constraints = [shape for shape in found if shape is not None]
+    constraints = [grammar for grammar in found if grammar is not None]
     for other in constraints[1:]:
         if replace(other, param=constraints[0].param) != constraints[0]:
             raise invalid(other.param, f"and `{constraints[0].param}` both constrain the output; omit one of them.")
@@ -43,38 +43,38 @@ def read_shape(fields: Fields) -> OutputGrammar | None:
 def _format(fields: Fields) -> OutputGrammar | None:
     if not fields.has("response_format"):
         return None
-    form = Fields(fields.raw("response_format"), "response_format")
-    kind = form.choose("type", FORMATS, "text")
+    options = Fields(fields.raw("response_format"), "response_format")
+    kind = options.choose("type", FORMATS, "text")
     if kind == "text":
         return None
     if kind == "json_object":
-        given = next((name for name in ("schema", "value") if form.has(name)), "")
-        return _schema(form.raw(given), form.name(given)) or json_shape({"type": "object"}, "response_format")
+        given = next((name for name in ("schema", "value") if options.has(name)), "")
+        return _schema(options.raw(given), options.name(given)) or json_shape({"type": "object"}, "response_format")
     if kind != "json_schema":
-        name = next((name for name in (kind, "value", "pattern") if form.has(name)), kind)
-        return _text(form.need(name, str), form.name(name), kind)
-    named = Fields(form.need("json_schema", dict), form.name("json_schema"))
-    strict = named.take("strict", bool)
-    named.discard("name")
-    schema = unwrap(named.need("schema", dict))
-    return json_shape(schema, named.name("schema"), lenient=strict is False)
+        name = next((name for name in (kind, "value", "pattern") if options.has(name)), kind)
+        return _text(options.need(name, str), options.name(name), kind)
+    schema_fields = Fields(options.need("json_schema", dict), options.name("json_schema"))
+    strict = schema_fields.take("strict", bool)
+    schema_fields.discard("name")
+    schema = unwrap(schema_fields.need("schema", dict))
+    return json_shape(schema, schema_fields.name("schema"), lenient=strict is False)
 
 
 def _structured(fields: Fields) -> OutputGrammar | None:
     """Parse vLLM's ``structured_outputs`` field."""
     if not fields.has("structured_outputs"):
         return None
-    form = Fields(fields.raw("structured_outputs"), "structured_outputs")
+    options = Fields(fields.raw("structured_outputs"), "structured_outputs")
     for name in STYLE:
-        form.ignore(name)
+        options.ignore(name)
     found = [
-        json_shape({"type": "object"}, form.name("json_object")) if form.take("json_object", bool) else None,
-        _schema(form.raw("json"), form.name("json")),
-        _choice(form.raw("choice"), form.name("choice")),
-        *(_text(form.raw(name), form.name(name), name) for name in ("regex", "grammar")),
+        json_shape({"type": "object"}, options.name("json_object")) if options.take("json_object", bool) else None,
+        _schema(options.raw("json"), options.name("json")),
+        _choice(options.raw("choice"), options.name("choice")),
+        *(_text(options.raw(name), options.name(name), name) for name in ("regex", "grammar")),
     ]
-    form.end()
-    constraints = [shape for shape in found if shape is not None]
+    options.end()
+    constraints = [grammar for grammar in found if grammar is not None]
     if len(constraints) > 1:
         raise invalid("structured_outputs", "may contain only one constraint.")
     return constraints[0] if constraints else None
@@ -92,8 +92,8 @@ def _schema(value: object, name: str) -> OutputGrammar | None:
 
 
 def _choice(value: object, name: str) -> OutputGrammar | None:
-    words = [checked(word, str, name) for word in checked(value, list, name)] if value else []
-    return choice_shape(words, name) if words else None
+    choices = [checked(word, str, name) for word in checked(value, list, name)] if value else []
+    return choice_shape(choices, name) if choices else None
 
 
 def _text(value: object, name: str, kind: str) -> OutputGrammar | None:

@@ -23,7 +23,7 @@ def cluster_view(status: Mapping[str, Any], here: str) -> dict[str, Any]:
     nodes: dict[str, dict[str, Any]] = {}
     for entry in filter(_id, (document, *document["links"])):
         nodes.setdefault(_id(entry), _node(entry))
-    wrong = {_id(item): _count(item["wrong"]) for item in leader["audits"]["verifiers"]}
+    failed_audits = {_id(item): _count(item["wrong"]) for item in leader["audits"]["verifiers"]}
     targets = [node for node in nodes.values() if "verifier" in node["roles"]]
     for node in nodes.values():
         drafter = drafters.get(node["node"], StatusView(None))
@@ -34,19 +34,19 @@ def cluster_view(status: Mapping[str, Any], here: str) -> dict[str, Any]:
             # With several verifiers, the leader does not count which one generated the undrafted tokens.
             "share": round(generated / tokens, 3) if tokens and (len(targets) < 2 or node not in targets) else None,
             "acceptance": round(_count(drafter["accepted"]) / drafted, 3) if drafted else None,
-            "wrong": wrong.get(node["node"], 0),
+            "wrong": failed_audits.get(node["node"], 0),
         }
-    # A pace is the speed with one verifier, with drafts and without (alone). It is resting while drafting is paused.
-    pace = next((pace for pace in leader["paces"] if pace["tokens_per_s"].number), StatusView(None))
+    # The leader reports one speed per verifier. Show the first that has been measured.
+    speed = next((speed for speed in leader["paces"] if speed["tokens_per_s"].number), StatusView(None))
     return {
         "leader": _id(document),
         "nodes": list(nodes.values()),
         "sessions": len(list(leader["sessions"])) + _count(leader["sessions_left_out"]),
         "tokens": tokens,
         "takeovers": _count(totals["takeovers"]),
-        "tokens_per_s": pace["tokens_per_s"].number or None,
-        "alone_tokens_per_s": pace["alone_tokens_per_s"].number or None,
-        "resting": any(pace["resting"] for pace in leader["paces"]),
+        "tokens_per_s": speed["tokens_per_s"].number or None,
+        "alone_tokens_per_s": speed["alone_tokens_per_s"].number or None,  # without drafts
+        "resting": any(speed["resting"] for speed in leader["paces"]),  # Drafting is paused.
     }
 
 

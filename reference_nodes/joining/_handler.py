@@ -55,7 +55,8 @@ class JoinHandler:
             ) from None
 
     def _count_wrong(self, token: StoredToken) -> None:
-        if token.terms.machines is None:
+        """Count a wrong secret, and invalidate a single-use token after too many."""
+        if token.terms.machines is None:  # a single-use token
             self._wrong[token.directory] = self._wrong.get(token.directory, 0) + 1
             if self._wrong[token.directory] >= MAX_WRONG:
                 token.void()

@@ -104,8 +104,8 @@ class Gate:
         self._log_state: dict[int, tuple[float, int]] = {}
         """by log level: when the next line may be written, and how many were suppressed"""
 
-    async def receive(self, transport: trio.SocketStream, meet: Callable[[Arrival], Awaitable[T]]) -> T | None:
-        """Return the result of the handshake ``meet``. Return None and close the connection if there is none."""
+    async def receive(self, transport: trio.SocketStream, handshake: Callable[[Arrival], Awaitable[T]]) -> T | None:
+        """Return the result of the handshake ``handshake``. Return None and close the connection if there is none."""
         where = peer_name(transport)
         visit, met, arrival = _PendingHandshake(source_of(where)), None, None
         try:
@@ -113,7 +113,7 @@ class Gate:
                 with visit.scope:
                     if isinstance(arrival := await _classify(transport, where, self._guests), Arrival):
                         visit.source = source_of(arrival.address)
-                        met = await self._handshake(visit.source, arrival, meet)
+                        met = await self._handshake(visit.source, arrival, handshake)
             if callable(arrival) and not visit.scope.cancel_called:
                 self._visits.remove(visit)  # Guests have bounds of their own, and take no member's place.
                 await arrival()
@@ -146,13 +146,13 @@ class Gate:
         self._visits.append(pending)
         return True
 
-    async def _handshake(self, source: str, arrival: Arrival, meet: Callable[[Arrival], Awaitable[T]]) -> T:
+    async def _handshake(self, source: str, arrival: Arrival, handshake: Callable[[Arrival], Awaitable[T]]) -> T:
         own = _lru_insert(self._budgets, source, self._budgets.get(source) or _TokenBucket(*FAILURE_LIMIT))
         budgets = [own] if source in self._authenticated else [own, self._global_budget]
         if any(budget.spent for budget in budgets):
             raise NodeError("rejecting an incoming connection (rate limit): too many handshakes have failed recently.")
         try:
-            result = await meet(arrival)
+            result = await handshake(arrival)
         except BaseException:
             for budget in budgets:
                 budget.spend()

@@ -30,7 +30,7 @@ MAX_CONNECTIONS_PER_GUEST = 4
 """Maximum connections per guest: its current link, plus older ones that are closing."""
 LIMITS = Limits(max_payload=1 << 16, max_channels=1, heartbeat_ms=5000)
 """A drafter opens no channels and sends little. The heartbeat is longer than a member's, as phone radios sleep."""
-_FOR_LINK = re.compile(rb"GET %b[ ?]" % TUNNEL_PATH.encode())
+_LINK_REQUEST = re.compile(rb"GET %b[ ?]" % TUNNEL_PATH.encode())
 
 Page = Callable[[trio.SocketStream, bytes], Awaitable[None]]
 """Serves an HTTP request, given the connection and the bytes already read from it."""
@@ -82,7 +82,7 @@ class GuestLinks:
 
         Raises NoGuest if the guest's key is refused. Transport errors propagate.
         """
-        if not _FOR_LINK.match(head):
+        if not _LINK_REQUEST.match(head):
             return None if self.page is None else partial(self.page, transport, head)
         if GUEST_PROTOCOL.encode() not in head or TUNNEL_PROTOCOL.encode() in head:
             return None

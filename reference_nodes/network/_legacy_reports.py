@@ -35,7 +35,7 @@ CLIENT_CHECK_S = 0.25
 ACTIVE_S = 10.0
 """Seconds after its last use for which a model is reported as ACTIVE."""
 
-Take = Callable[[Link, m.PeerReport], None]
+OnReport = Callable[[Link, m.PeerReport], None]
 
 
 def is_legacy_peer(link: Link) -> bool:
@@ -44,16 +44,16 @@ def is_legacy_peer(link: Link) -> bool:
     return peer is not None and Feature.PLACEMENT not in peer.features and peer.agent.startswith("dsdp-reference/")
 
 
-async def ask(link: Link, take: Take) -> int:
+async def ask(link: Link, on_report: OnReport) -> int:
     """Request STATUS once, pass on its report, and return the length of the document."""
     text, document = "", None
     with suppress(trio.EndOfChannel, ValueError):
         document = from_json(text := await link.ask_status())
-    take(link, authorized(from_status(document), link.certified))
+    on_report(link, authorized(from_status(document), link.certified))
     return len(text)
 
 
-async def poll(link: Link, take: Take) -> None:
+async def poll(link: Link, on_report: OnReport) -> None:
     """Keep a peer's report current for as long as its link is up."""
     client, answered = link.peer is not None and set(link.peer.roles) <= {Role.CLIENT}, 0
     while link.up:
@@ -62,9 +62,9 @@ async def poll(link: Link, take: Take) -> None:
             await trio.sleep(CLIENT_CHECK_S)
             continue
         answered = link.status_requests
-        await trio.sleep(max(POLL_INTERVAL_S, await ask(link, take) / MAX_BYTES_PER_S))
+        await trio.sleep(max(POLL_INTERVAL_S, await ask(link, on_report) / MAX_BYTES_PER_S))
         if client and link.status_requests < answered + 2:
-            take(link, m.PeerReport())
+            on_report(link, m.PeerReport())
 
 
 def from_status(document: object) -> m.PeerReport:
@@ -90,12 +90,12 @@ def from_status(document: object) -> m.PeerReport:
 
 def _head(group: StatusView) -> m.HeadReport | None:
     """Convert the report of a split model's head, the node with its first layers. None if the peer is not one."""
-    if len(here := _numbers(group["here"])) != 2:
+    if len(own_range := _numbers(group["here"])) != 2:
         return None
     return m.HeadReport(
         model=group["model"].string,
         layers=int(group["layers"].number) or MAX_LAYERS,
-        own=here[1],
+        own=own_range[1],
         complete=int(bool(group["whole"])),
         others=tuple(number for span in group["elsewhere"] for number in _numbers(span)),
     )

@@ -43,25 +43,27 @@ def head_report(verifiers: Iterable[RoleMachine]) -> m.HeadReport | None:
     if group is None or (own := group.config.own).layers is None:
         return None
     layers = group.config.layers
+    # The layer ranges on other machines, flattened into pairs of bounds.
     others = tuple(min(layer, layers) for span in group.elsewhere[:MAX_NEIGHBOURS] for layer in span)
     return m.HeadReport(model=own.name, layers=layers, own=own.layers[1], complete=int(group.ready), others=others)
 
 
 def _load(leader: Leader, links: Sequence[Link]) -> m.LeaderLoad:
+    """Summarize the linked draft models, the highest contention and the best-measured verifier's pass times."""
     offers = [offer for link in links if link.peer for offer in link.peer.models if offer.role == Role.DRAFTER]
     costs = [each.cost for each in leader.links.values() if each.pace is not None and each.cost is not None]
-    seen = max((cost.seen for cost in costs), key=len, default={})
-    seconds = {rows: total / weight for rows, (weight, total) in seen.items() if weight}
+    timings = max((cost.seen for cost in costs), key=len, default={})
+    seconds = {rows: total / weight for rows, (weight, total) in timings.items() if weight}
     return leader_load([offer.name for offer in offers], max((cost.crowd for cost in costs), default=0.0), seconds)
 
 
-def leader_load(drafters: Iterable[str], crowd: float, seconds: dict[int, float]) -> m.LeaderLoad:
+def leader_load(drafters: Iterable[str], contention: float, seconds: dict[int, float]) -> m.LeaderLoad:
     """Build a LeaderLoad from draft model names, the verifier's contention and forward pass seconds by row count.
 
-    ``crowd`` is the fraction of the verifier, 0 to 1, that other sessions use.
+    ``contention`` is the fraction of the verifier, 0 to 1, that other sessions use.
     """
     return m.LeaderLoad(
         drafters=tuple(m.ModelName(name=name) for name in dict.fromkeys(drafters))[: m.MAX_MODELS],
-        crowd=round(100 * min(crowd, 1.0)),
+        crowd=round(100 * min(contention, 1.0)),
         forward_us=tuple(min(round(1e6 * seconds.get(rows, 0.0)), m.U32) for rows in range(1, 17)),
     )

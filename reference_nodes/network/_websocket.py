@@ -30,7 +30,7 @@ ADVICE = f"The proxy must forward WebSockets at {TUNNEL_PATH} to the port of a r
 HTTP_ERRORS = (RemoteProtocolError, h11.RemoteProtocolError, UnicodeError)
 """Errors that mean the peer sent invalid HTTP. wsproto leaks UnicodeError for a header that is not ASCII."""
 
-Reach = Callable[[str, int], Awaitable[trio.SocketStream]]
+Connect = Callable[[str, int], Awaitable[trio.SocketStream]]
 
 
 class WebSocketStream(trio.abc.Stream):
@@ -92,13 +92,13 @@ class WebSocketStream(trio.abc.Stream):
             await self._transport.aclose()
 
 
-async def accept(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[WebSocketStream, str]:
-    """Accept a tunnel's WebSocket handshake. ``begun`` holds the bytes of the HTTP request that were already read.
+async def accept(transport: trio.abc.Stream, initial_bytes: bytes, where: str) -> tuple[WebSocketStream, str]:
+    """Accept a tunnel's WebSocket handshake. ``initial_bytes`` is the part of the HTTP request already read.
 
     Return the stream and the last X-Forwarded-For entry, which is not validated. Raises :class:`NoTunnel`; transport
     errors propagate.
     """
-    stream, request = await _read_request(transport, begun, where)
+    stream, request = await _read_request(transport, initial_bytes, where)
     if request.target != TUNNEL_PATH or TUNNEL_PROTOCOL not in request.subprotocols:
         await transport.send_all(_refusal("400 Bad Request" if request.target == TUNNEL_PATH else "404 Not Found"))
         raise NoTunnel(f"{where} was refused: a WebSocket must use the subprotocol {TUNNEL_PROTOCOL} at {TUNNEL_PATH}.")
@@ -109,10 +109,10 @@ async def accept(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[
 
 
 async def accept_guest(
-    transport: trio.abc.Stream, begun: bytes, where: str, takes: Callable[[str], bool]
+    transport: trio.abc.Stream, initial_bytes: bytes, where: str, takes: Callable[[str], bool]
 ) -> tuple[WebSocketStream, str]:
     """Accept a guest's WebSocket if ``takes`` approves its key. Return the stream and the key (clause G-1)."""
-    stream, request = await _read_request(transport, begun, where)
+    stream, request = await _read_request(transport, initial_bytes, where)
     # The subprotocol list is the only header that a browser can set here, so it carries the key.
     keys = [word.removeprefix("key.") for word in request.subprotocols if word.startswith("key.")]
     if request.target != TUNNEL_PATH or GUEST_PROTOCOL not in request.subprotocols or not (keys and takes(keys[0])):
@@ -122,11 +122,11 @@ async def accept_guest(
     return stream, keys[0]
 
 
-async def _read_request(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[WebSocketStream, events.Request]:
+async def _read_request(transport: trio.abc.Stream, initial_bytes: bytes, where: str) -> tuple[WebSocketStream, events.Request]:
     socket = WSConnection(ConnectionType.SERVER)
     stream = WebSocketStream(transport, socket)
     try:
-        socket.receive_data(begun)
+        socket.receive_data(initial_bytes)
         request = await stream.next_event()
     except HTTP_ERRORS as error:
         await transport.send_all(_refusal("400 Bad Request"))
@@ -140,7 +140,7 @@ def _refusal(status: str) -> bytes:
     return f"HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n".encode()
 
 
-async def dial(host: str, port: int, reach: Reach) -> WebSocketStream:
+async def dial(host: str, port: int, reach: Connect) -> WebSocketStream:
     """Open a WebSocket to ``ws://NAME`` or ``wss://NAME``, through the proxy set in the environment, if any.
 
     :param reach: opens a TCP connection.
@@ -201,7 +201,7 @@ def _in_networks(host: str, no_proxy: str) -> bool:
     return False
 
 
-async def _reach_proxy(proxy: SplitResult, reach: Reach) -> trio.SocketStream:
+async def _reach_proxy(proxy: SplitResult, reach: Connect) -> trio.SocketStream:
     address = str(proxy.hostname), proxy.port or (443 if proxy.scheme == "https" else 80)
     try:
         return await reach(*address)

@@ -58,7 +58,7 @@ class ListenAddresses:
 class DiscoveredNodes:
     """Merges the multicast DNS browsers of several interfaces. A node found on two networks has both addresses."""
 
-    tell: Callable[[Event], None]
+    tell: Callable[[Event], None]  # receives the merged events
     _by_service: dict[str, dict[str, PeerAddress]] = field(default_factory=dict)
 
     def take(self, interface: str, event: Event) -> None:

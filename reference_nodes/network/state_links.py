@@ -46,7 +46,7 @@ class StateLinks:
         if winner := await first_success(addresses, partial(dial_node, self._dial, node_id), report, Opened.discard):
             (host, port), opened = winner
             link = await self._peers.run_link(opened, True, f"{host}:{port}", node_id)
-            if link.lived:
+            if link.lived:  # The handshake succeeded.
                 return  # the link has already reported its own end
         if not addresses:
             log.info("cannot get the KV cache from %s: its address is not known here", node_id_text(node_id))

@@ -71,8 +71,8 @@ def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], Non
     check_profile(receipt)
     contract, offer = receipt.contract, target.offer
     if offer.profile != receipt.profile:
-        here = (offer.profile_text or "").splitlines()
-        other = [line for line in receipt.profile_text.splitlines() if line not in here]
+        local_lines = (offer.profile_text or "").splitlines()
+        other = [line for line in receipt.profile_text.splitlines() if line not in local_lines]
         raise CannotCheck(
             f"cannot replay the response: {offer.name} has another numeric profile (weights, precision or engine) "
             f"on this machine, so its output may legitimately differ. The receipt's profile has {', '.join(other)}.",

@@ -1,7 +1,7 @@
 """Verify a receipt's certificates against the cluster's certificate authority, and its signatures over the tokens.
 
-A receipt is a signed record of a request (its ``contract``) and the response. Each of its ``stretches`` is one
-verifier's signature over a range of tokens, and covers the digest of the hash chain at the end of that range.
+A receipt is a signed record of a request and its response. Each verifier signs the range of tokens that it produced,
+including the digest of the hash chain at the end of that range.
 """
 
 from __future__ import annotations
@@ -47,31 +47,31 @@ def check_signatures(receipt: Receipt) -> list[Signer]:
     authority = receipt.authority
     _check_issued(authority, authority, "the CA certificate")
     chain, start, signers = chain_of(contract, receipt.tokens), prompt, []
-    for stretch in receipt.stretches:
-        if not start < stretch.position <= chain.position:
+    for signed_range in receipt.stretches:
+        if not start < signed_range.position <= chain.position:
             raise BadReceipt(
-                f"a signature in the receipt covers positions {start} to {stretch.position}, "
+                f"a signature in the receipt covers positions {start} to {signed_range.position}, "
                 f"a range that is empty or exceeds the {chain.position} tokens of prompt and response."
             )
-        certificate = x509.load_der_x509_certificate(stretch.certificate)
-        covered = f"tokens {start - prompt + 1} to {stretch.position - prompt}"
+        certificate = x509.load_der_x509_certificate(signed_range.certificate)
+        covered = f"tokens {start - prompt + 1} to {signed_range.position - prompt}"
         _check_issued(certificate, authority, f"the certificate for {covered}")
         check_node_certificate(certificate)
         if (roles := certified_roles(certificate)) is not None and Role.VERIFIER not in roles:
             raise BadReceipt(f"{covered} were signed by a node that is not certified as a verifier.")
-        signed_at = _time(stretch.signed_at)
+        signed_at = _time(signed_range.signed_at)
         if not certificate.not_valid_before_utc <= signed_at <= certificate.not_valid_after_utc:
             raise BadReceipt(f"{covered} were signed on {signed_at:%Y-%m-%d}, when the certificate was not valid.")
-        digests = chain.digest_at(0), receipt.profile, start, stretch.position, chain.digest_at(stretch.position)
-        payload = stretch_payload(*digests) + stretch.signed_at.to_bytes(8, "big")
+        digests = chain.digest_at(0), receipt.profile, start, signed_range.position, chain.digest_at(signed_range.position)
+        payload = stretch_payload(*digests) + signed_range.signed_at.to_bytes(8, "big")
         try:
             key = load_spki(spki_of(certificate.public_key()))  # type: ignore[arg-type]  # rejects other key types
         except DsdpError as fault:
             raise BadReceipt(f"the certificate for {covered}: {fault}.") from fault
-        if not verify(key, RECEIPT_CONTEXT, payload, stretch.signature):
+        if not verify(key, RECEIPT_CONTEXT, payload, signed_range.signature):
             raise BadReceipt(f"the signature of {covered} does not match the receipt's prompt, parameters and tokens.")
-        signers.append(Signer(node_id_of(key), start - prompt + 1, stretch.position - prompt, signed_at))
-        start = stretch.position
+        signers.append(Signer(node_id_of(key), start - prompt + 1, signed_range.position - prompt, signed_at))
+        start = signed_range.position
     if start != chain.position:
         raise BadReceipt(f"the receipt is incomplete: the tokens from number {start - prompt + 1} on are not signed.")
     return signers

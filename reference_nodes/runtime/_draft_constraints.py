@@ -57,65 +57,65 @@ class DraftConstraints:
         """
         if item.parameters is None:
             return found
-        known = self._sessions.get(item.session)
-        if known is None or known.parameters is not item.parameters:
-            known = self._sessions[item.session] = self._begin(item, item.parameters)
+        state = self._sessions.get(item.session)
+        if state is None or state.parameters is not item.parameters:
+            state = self._sessions[item.session] = self._begin(item, item.parameters)
         text = (*item.prefix, *path)
-        if known.matcher is not None:
+        if state.matcher is not None:
             try:
-                found = _legal(known.matcher.allowed(text[item.prompt :]), found)
+                found = _legal(state.matcher.allowed(text[item.prompt :]), found)
             except GrammarError:
-                found = self._on_violation(known, item, found)
-        return _penalised(known.adjuster, text, found, known.vocabulary_size)
+                found = self._on_violation(state, item, found)
+        return _penalised(state.adjuster, text, found, state.vocabulary_size)
 
-    def _on_violation(self, known: _SessionConstraints, item: ExpandItem, found: Candidates) -> Candidates:
+    def _on_violation(self, state: _SessionConstraints, item: ExpandItem, candidates: Candidates) -> Candidates:
         """Handle a grammar violation by a draft made before the grammar compiled, or by the committed prefix."""
-        assert known.matcher is not None
+        assert state.matcher is not None
         try:
-            known.matcher.allowed(item.prefix[item.prompt :])
+            state.matcher.allowed(item.prefix[item.prompt :])
         except GrammarError:  # the target interprets the grammar differently, so stop applying it
-            known.matcher = None
-            return found
+            state.matcher = None
+            return candidates
         return NOTHING
 
     def _begin(self, item: ExpandItem, parameters: Parameters) -> _SessionConstraints:
         # The grammar is applied here rather than by the Adjuster, to take the drafter's candidates into account.
         others = replace(parameters, engine=None, kind=None, grammar=None)
         size = min(self.vocabulary_size, item.vocabulary_size or self.vocabulary_size)
-        known = _SessionConstraints(parameters, Adjuster(others, item.prompt, size), size)
+        state = _SessionConstraints(parameters, Adjuster(others, item.prompt, size), size)
         if parameters.kind == GrammarKind.TABLE:
-            self._compile(known, TableEngine(size), item.stop_tokens)
+            self._compile(state, TableEngine(size), item.stop_tokens)
         elif parameters.grammar is not None and self.engine is not None:
             # Compiling can take half a second, which must not delay other sessions' drafts.
-            args = (known, self.engine, item.stop_tokens)
+            args = (state, self.engine, item.stop_tokens)
             threading.Thread(target=self._compile, args=args, name="grammar of a draft", daemon=True).start()
-        return known
+        return state
 
-    def _compile(self, known: _SessionConstraints, engine: GrammarEngine, stop_tokens: Sequence[int]) -> None:
-        """Compile the session's grammar and store its matcher in ``known``."""
-        assert known.parameters.kind is not None and known.parameters.grammar is not None
+    def _compile(self, state: _SessionConstraints, engine: GrammarEngine, stop_tokens: Sequence[int]) -> None:
+        """Compile the session's grammar and store its matcher in ``state``."""
+        assert state.parameters.kind is not None and state.parameters.grammar is not None
         with contextlib.suppress(GrammarError):  # the target reports grammar errors; drafting continues unconstrained
-            known.matcher = engine.open(known.parameters.kind, known.parameters.grammar, stop_tokens)
+            state.matcher = engine.open(state.parameters.kind, state.parameters.grammar, stop_tokens)
 
 
-def _legal(allowed: np.ndarray, found: Candidates) -> Candidates:
+def _legal(allowed: np.ndarray, candidates: Candidates) -> Candidates:
     """Return the candidates that the grammar allows. If there are none, return all allowed tokens if they are few."""
-    ids = np.arange(len(found.logits), dtype=np.int32) if found.ids is None else found.ids
-    keep = allowed[ids] & (found.logits > MASKED)
+    ids = np.arange(len(candidates.logits), dtype=np.int32) if candidates.ids is None else candidates.ids
+    keep = allowed[ids] & (candidates.logits > MASKED)
     if keep.any():
-        return Candidates(ids[keep], found.logits[keep])
+        return Candidates(ids[keep], candidates.logits[keep])
     ids = np.flatnonzero(allowed).astype(np.int32)
     return Candidates(ids, np.zeros(len(ids), np.float32)) if len(ids) <= MAX_FALLBACK_TOKENS else NOTHING
 
 
-def _penalised(adjuster: Adjuster, text: Sequence[int], found: Candidates, size: int) -> Candidates:
+def _penalised(adjuster: Adjuster, text: Sequence[int], candidates: Candidates, size: int) -> Candidates:
     """Apply logit bias and penalties to the candidates."""
-    if not adjuster.penalises or not len(found.logits):
-        return found
-    ids = slice(None) if found.ids is None else found.ids
+    if not adjuster.penalises or not len(candidates.logits):
+        return candidates
+    ids = slice(None) if candidates.ids is None else candidates.ids
     row = np.full(size, MASKED, np.float32)
-    row[ids] = found.logits
+    row[ids] = candidates.logits
     adjuster.begin(text)
     with contextlib.suppress(RowError):  # the ranking step reports invalid rows
-        return Candidates(found.ids, adjuster.row(row)[ids])
-    return found
+        return Candidates(candidates.ids, adjuster.row(row)[ids])
+    return candidates

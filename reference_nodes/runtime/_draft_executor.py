@@ -28,7 +28,7 @@ from reference_nodes.runtime._history_bias import MAX_MATCH_TOKENS, ContextLooku
 
 
 class DraftExecutor:
-    """:class:`DraftWork` on a draft model: one forward for all, then the session's noise ranks the candidates.
+    """Expands all draft trees in one forward pass, and ranks the candidates with each session's sampler.
 
     :param grammars: an engine for the vocabulary that it drafts in, if there is one.
     :param skips_context: leave ``ExpandItem.skipped`` out of the model's input, and look up n-grams there instead.
@@ -64,8 +64,8 @@ class DraftExecutor:
         begin = time.perf_counter()
         expanded = run_batch(work.expand, self._expand)
         children = tuple(
-            answer if isinstance(answer, str) else self._rank(item, answer)
-            for item, answer in zip(work.expand, expanded)
+            result if isinstance(result, str) else self._rank(item, result)
+            for item, result in zip(work.expand, expanded)
         )
         return DraftDone(children, time.perf_counter() - begin)
 
@@ -82,25 +82,25 @@ class DraftExecutor:
         paths: list[tuple[int, ...]] = [()]
         for parent, token in zip(item.parents, item.tokens):
             paths.append((*paths[parent], token))
-        answer: list[tuple[Child, ...]] = []
+        result: list[tuple[Child, ...]] = []
         for node, found in zip(item.nodes, candidates, strict=True):
             position = len(item.prefix) + len(paths[node])
             if self._skips_context and item.skipped:
                 found = self._lookup(item).mixed(item.prefix[-MAX_MATCH_TOKENS:] + paths[node], found)
-            if item.remembered:
+            if item.remembered:  # Earlier responses are available to draft from.
                 bias = self._history_bias(item)
                 mix = bias.looked_up if isinstance(self.backend, NgramDraft) else bias.mixed
                 found = mix(item.prefix[item.prompt :] + paths[node], found)
             found = self._constraints.choosable(item, paths[node], found)
             if not len(found.logits):
-                answer.append(())
+                result.append(())
                 continue
             try:
                 ranked = sampler.ranked(found.logits, position, item.width, found.ids)
             except LocalError as error:
                 return f"ranking at position {position}: {error}"
-            answer.append(tuple(Child(choice.token, choice.cost) for choice in ranked))
-        return tuple(answer)
+            result.append(tuple(Child(choice.token, choice.cost) for choice in ranked))
+        return tuple(result)
 
     def _lookup(self, item: ExpandItem) -> ContextLookup:
         lookup = self._lookups.get(item.session)

@@ -30,61 +30,61 @@ class HistoryBias:
     """The cached responses for one session. ``answers`` holds their tokens; ``size`` is the vocabulary size."""
 
     def __init__(self, answers: Sequence[Sequence[int]], size: int) -> None:
-        self._text = np.array([token for answer in answers for token in (BEGIN, *answer)], np.int32)
-        self._follows = (self._text[1:] != BEGIN) & (self._text[1:] < size)
+        self._text = np.array([token for response in answers for token in (BEGIN, *response)], np.int32)
+        self._has_next = (self._text[1:] != BEGIN) & (self._text[1:] < size)
         """For each position, whether a token of the same response follows it and is within the vocabulary."""
 
-    def mixed(self, answer: Sequence[int], found: Candidates) -> Candidates:
-        """Return the candidates ``found`` for the token after the partial response ``answer``, boosted by votes."""
+    def mixed(self, response: Sequence[int], found: Candidates) -> Candidates:
+        """Return the candidates ``found`` for the token after the partial response ``response``, boosted by votes."""
         if not len(found.logits) or not np.isfinite(top := found.logits.max()):
-            return self.looked_up(answer, Candidates(np.empty(0, np.int32), np.empty(0, np.float32)))
-        followers, lengths = self._matches(answer)
-        if not len(followers):
+            return self.looked_up(response, Candidates(np.empty(0, np.int32), np.empty(0, np.float32)))
+        next_tokens, lengths = self._matches(response)
+        if not len(next_tokens):
             return found
-        followers, weights = self._votes(followers, lengths)
-        tokens, which = np.unique(followers, return_inverse=True)
+        next_tokens, weights = self._votes(next_tokens, lengths)
+        tokens, which = np.unique(next_tokens, return_inverse=True)
         votes = np.bincount(which, weights)
         if found.ids is None:
-            ids, logits, places = None, found.logits.copy(), tokens
+            ids, logits, indices = None, found.logits.copy(), tokens
         else:
             ids = np.union1d(found.ids, tokens).astype(np.int32)
-            logits, places = np.full(len(ids), -np.inf, np.float32), np.searchsorted(ids, tokens)
+            logits, indices = np.full(len(ids), -np.inf, np.float32), np.searchsorted(ids, tokens)
             logits[np.searchsorted(ids, found.ids)] = found.logits
-        certain = top + np.log(np.exp(found.logits - top).sum())  # log-sum-exp: the logit that means probability 1
-        chance = np.exp(logits[places] - certain) + PROBABILITY_FLOOR
-        logits[places] = certain + np.log(chance + votes / VOTE_SCALE * chance ** (1 - BOOST_EXPONENT))
+        log_total = top + np.log(np.exp(found.logits - top).sum())  # log-sum-exp: the logit that means probability 1
+        chance = np.exp(logits[indices] - log_total) + PROBABILITY_FLOOR
+        logits[indices] = log_total + np.log(chance + votes / VOTE_SCALE * chance ** (1 - BOOST_EXPONENT))
         return Candidates(ids, logits)
 
-    def looked_up(self, answer: Sequence[int], found: Candidates) -> Candidates:
+    def looked_up(self, response: Sequence[int], found: Candidates) -> Candidates:
         """Return the candidates of a prompt lookup, extended by a lookup in the cached responses.
 
         Lookup scores are not probabilities, so votes do not apply: the longest match wins, wherever it was found.
         """
         assert found.ids is not None
-        followers, lengths = self._matches(answer)
-        followers, lengths = followers[lengths >= SHORTEST], lengths[lengths >= SHORTEST]
-        ids = np.union1d(found.ids, followers).astype(np.int32)
+        next_tokens, lengths = self._matches(response)
+        next_tokens, lengths = next_tokens[lengths >= SHORTEST], lengths[lengths >= SHORTEST]
+        ids = np.union1d(found.ids, next_tokens).astype(np.int32)
         logits = np.full(len(ids), -np.inf, np.float32)
-        np.logaddexp.at(logits, np.searchsorted(ids, followers), MATCH_SCORE * lengths)
+        np.logaddexp.at(logits, np.searchsorted(ids, next_tokens), MATCH_SCORE * lengths)
         np.logaddexp.at(logits, np.searchsorted(ids, found.ids), found.logits)
         return Candidates(ids, logits)
 
-    def _votes(self, followers: np.ndarray, lengths: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    def _votes(self, next_tokens: np.ndarray, lengths: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return the next token and the weight of each match that votes."""
-        return followers, lengths**2
+        return next_tokens, lengths**2
 
-    def _matches(self, answer: Sequence[int]) -> tuple[np.ndarray, np.ndarray]:
-        """Return the next token and the match length for each position that matches the end of ``answer``."""
-        last = (BEGIN, *answer[-MAX_MATCH_TOKENS:])[-MAX_MATCH_TOKENS:]
-        places = np.flatnonzero((self._text[:-1] == last[-1]) & self._follows)
-        lengths, agree = np.ones(len(places)), np.ones(len(places), bool)
+    def _matches(self, response: Sequence[int]) -> tuple[np.ndarray, np.ndarray]:
+        """Return the next token and the match length for each position that matches the end of ``response``."""
+        last = (BEGIN, *response[-MAX_MATCH_TOKENS:])[-MAX_MATCH_TOKENS:]
+        indices = np.flatnonzero((self._text[:-1] == last[-1]) & self._has_next)
+        lengths, agree = np.ones(len(indices)), np.ones(len(indices), bool)
         for back, token in enumerate(reversed(last[:-1]), start=1):
             # No match extends past a BEGIN, so clamping negative indices does not affect the result.
-            agree &= self._text[np.maximum(places - back, 0)] == token
+            agree &= self._text[np.maximum(indices - back, 0)] == token
             if not agree.any():
                 break
             lengths += agree
-        return self._text[places + 1], lengths
+        return self._text[indices + 1], lengths
 
 
 class ContextLookup(HistoryBias):
@@ -95,8 +95,8 @@ class ContextLookup(HistoryBias):
         super().__init__([prefix[: skipped.stop + MAX_MATCH_TOKENS]], size)
         self.skipped = skipped
 
-    def _votes(self, followers: np.ndarray, lengths: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    def _votes(self, next_tokens: np.ndarray, lengths: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         # A long text has many short matches by chance, so only the longest count, and they share one vote. It must be
         # able to overrule the model, which cannot know that the response is quoting.
         longest = lengths == lengths.max()
-        return followers[longest], lengths[longest] ** 3 / longest.sum()
+        return next_tokens[longest], lengths[longest] ** 3 / longest.sum()

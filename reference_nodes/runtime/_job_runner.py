@@ -17,36 +17,36 @@ from reference_nodes.runtime.executors import Executor
 
 log = logging.getLogger("dsdp.host")
 
-_Lane = tuple[Role, bool]
-"""A role and `Compute.beside`. The jobs of one lane run in order."""
+_QueueKey = tuple[Role, bool]
+"""(role, whether the job may run concurrently with the role's main work). The jobs of one queue run in order."""
 
 
 class JobRunner:
-    """A queue of jobs for each lane. Worker threads run only executors; everything else runs on the event loop."""
+    """Keeps job queues per role. Worker threads run only executors; everything else runs on the event loop."""
 
     def __init__(self, done: Callable[[Computed], None]) -> None:
         """`done` receives each result on the event loop, outside of any task."""
         self._done = done
-        self._queues: dict[_Lane, deque[tuple[Executor, Compute]]] = {}
+        self._queues: dict[_QueueKey, deque[tuple[Executor, Compute]]] = {}
         """The first job of each queue is running."""
 
     def is_busy(self, role: Role) -> bool:
         """Return whether a job of this role is running or queued."""
-        return any(jobs for lane, jobs in self._queues.items() if lane[0] == role)
+        return any(jobs for key, jobs in self._queues.items() if key[0] == role)
 
     def submit(self, executor: Executor, effect: Compute) -> None:
-        lane = effect.job[0], effect.beside
-        jobs = self._queues.setdefault(lane, deque())
+        key = effect.job[0], effect.beside
+        jobs = self._queues.setdefault(key, deque())
         jobs.append((executor, effect))
         if len(jobs) == 1:
-            self._start(lane)
+            self._start(key)
 
     def abandon(self) -> None:
         """Drop the queued jobs, and the results of running ones."""
         self._queues.clear()
 
-    def _start(self, lane: _Lane) -> None:
-        executor, effect = self._queues[lane][0]
+    def _start(self, key: _QueueKey) -> None:
+        executor, effect = self._queues[key][0]
         token = trio.lowlevel.current_trio_token()
 
         def job() -> Computed:
@@ -57,18 +57,18 @@ class JobRunner:
 
         def deliver(outcome: Any) -> None:
             with contextlib.suppress(trio.RunFinishedError):
-                token.run_sync_soon(self._ended, lane, outcome.unwrap())
+                token.run_sync_soon(self._ended, key, outcome.unwrap())
 
         # `trio.to_thread` adds two tasks, a limiter and a cancel scope to every round, and jobs need none of them.
         trio.lowlevel.start_thread_soon(job, deliver)
 
-    def _ended(self, lane: _Lane, computed: Computed) -> None:
-        jobs = self._queues.get(lane)
+    def _ended(self, key: _QueueKey, computed: Computed) -> None:
+        jobs = self._queues.get(key)
         if jobs is None:
             return
         jobs.popleft()
         if jobs:
-            self._start(lane)
+            self._start(key)
         self._done(computed)
 
 

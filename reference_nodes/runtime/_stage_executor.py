@@ -1,7 +1,6 @@
-"""Runs the work of a pipeline stage, for the stage role and for a verifier that assists with a prefill.
+"""Run the work of a pipeline stage, for the stage role and for a verifier that assists with a prefill.
 
-`SeatWork` assigns the stage to a pipeline and allocates its KV cache, and `VacateWork` releases it. In between, each
-`LayersWork` runs *rows* (one hidden state per token) through the stage's layers. A *slot* is a KV cache position.
+A stage joins a pipeline, runs hidden states (one row per token) through its layers, and later leaves.
 """
 
 from __future__ import annotations
@@ -30,10 +29,10 @@ class StageExecutor:
     def run(self, work: SeatWork | VacateWork) -> str | None: ...
     def run(self, work: SeatWork | LayersWork | VacateWork) -> LayersDone | str | None:
         try:
-            if isinstance(work, SeatWork):
+            if isinstance(work, SeatWork):  # Join a pipeline, and allocate its KV cache.
                 self.backend.make_room(work.slots, work.max_context, range(work.first, work.last))
                 return None
-            if isinstance(work, VacateWork):
+            if isinstance(work, VacateWork):  # Leave it, and shrink the cache.
                 self.backend.make_room(IDLE_CACHE_SLOTS, IDLE_CACHE_SLOTS)
                 return None
             begin = time.perf_counter()
@@ -46,7 +45,7 @@ class StageExecutor:
             extra = {"coordinates": work.coordinates} if work.coordinates else {}
             rows = self.backend.compute(work.slots, work.parents, work.rows, **extra)
             state = b""
-            if work.state:
+            if work.state:  # Also return the KV cache entries of these positions.
                 if not isinstance(self.backend, GivesState):
                     return "its engine cannot export its KV cache"
                 state = self.backend.state(work.slots)

@@ -39,14 +39,14 @@ def part_of(files: ModelFiles, text: str) -> range:
     total, found = layers_of(files), _RANGE.fullmatch(text)
     if found is None:
         raise ModelError(f"{text!r} is not a layer range; 0:{total // 2} means the first {total // 2} of {files.name}")
-    part = range(int(found[1] or 0), int(found[2] or total))
-    if not part or part.stop > total:
+    layer_range = range(int(found[1] or 0), int(found[2] or total))
+    if not layer_range or layer_range.stop > total:
         raise ModelError(
             f"invalid layer range {text}: it must be a non-empty part of 0:{total}, the layers of {files.name}"
         )
-    if len(part) == total:
+    if len(layer_range) == total:
         raise ModelError(f"{text} covers all layers of {files.name}: omit --layers")
-    return part
+    return layer_range
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,13 +83,13 @@ def load_some(name: str, layers: str, say: Say, compute: Compute) -> LoadedHead 
     Raises ModelError or BackendError, with advice in the message.
     """
     files = locate_some(name)
-    part, inline = part_of(files, layers), files.kind in INLINE
-    say(f"loading {format_layers(part.start, part.stop)} of {files.name}")
+    layer_range, inline = part_of(files, layers), files.kind in INLINE
+    say(f"loading {format_layers(layer_range.start, layer_range.stop)} of {files.name}")
     guard = WeightsGuard(files)
-    if part.start:
-        stage = load_stage(files, part, compute, say)
+    if layer_range.start:
+        stage = load_stage(files, layer_range, compute, say)
         return LoadedStage(files, GuardedStage(guard, stage, inline=inline), _stage_offer(files, stage.held))
-    head = load_head(files, part.stop, compute, say)
+    head = load_head(files, layer_range.stop, compute, say)
     own = _stage_offer(files, head.held)
     executor = GuardedHead(guard, head, inline=inline, grammars=engines_of(files))
     plan = replace(own, role=int(Role.VERIFIER), profile=None, profile_text=None, layers=None, digests=None, slots=None)
@@ -102,7 +102,7 @@ def pipeline_of(target: LoadedTarget, open_channel: Callable[[int], int]) -> Pip
     if found is None:
         return Pipeline()
     # All layer digests are known here, so skip the weights ID: computing it may read the files for a minute.
-    own = _stage_offer(target.files, found[0], named=False)
+    own = _stage_offer(target.files, found[0], with_weights_id=False)
     profile = target.offer.profile if promises_bits(target.offer.profile_text or "") else None
     return Pipeline(PipelineConfig(own, *found[1:], open_channel, profile))
 
@@ -111,22 +111,22 @@ def assistant_of(target: LoadedTarget) -> Assistant:
     """Return the component with which a verifier assists others' prefill, if its engine supports that."""
     if (stage := target.executor.stage) is None:
         return Assistant()
-    offer = _stage_offer(target.files, stage.backend.held, named=False)
+    offer = _stage_offer(target.files, stage.backend.held, with_weights_id=False)
     return Assistant(Stage((replace(offer, name=target.offer.name),)))
 
 
-def _stage_offer(files: ModelFiles, held: StageInfo, named: bool = True) -> ModelOffer:
+def _stage_offer(files: ModelFiles, info: StageInfo, with_weights_id: bool = True) -> ModelOffer:
     size, digest = vocabulary_of(files)
     return ModelOffer(
         role=int(Role.STAGE),
-        name=short(held.name),
+        name=short(info.name),
         vocabulary_size=size,
         vocabulary_digest=digest,
-        max_context=held.max_context,
+        max_context=info.max_context,
         # The weights ID is not in profile_text, because a version 0.3.0 head compares that string as a whole.
-        profile=weights_id(files) if named else None,
-        profile_text=held.text,
-        layers=(held.part.start, held.part.stop),
-        digests=b"".join(held.digests),
-        slots=held.slots,
+        profile=weights_id(files) if with_weights_id else None,
+        profile_text=info.text,
+        layers=(info.part.start, info.part.stop),
+        digests=b"".join(info.digests),
+        slots=info.slots,
     )

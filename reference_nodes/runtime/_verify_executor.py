@@ -84,22 +84,22 @@ class VerifyExecutor:
     ) -> VerifyDone | GrammarDone | LayersDone | str | None:
         """Never raises for what one item asks for; see :class:`VerifyDone`."""
         if isinstance(work, GrammarWork):
-            return self._open(work)
+            return self._compile_grammar(work)
         if isinstance(work, SeatWork | LayersWork | VacateWork):
-            return self._assist(work)
+            return self._run_as_stage(work)
         update_cache(self.backend, work)
         for key in (*work.release, *(old for old, _ in work.adopt)):
             self._forget(key)
         cached: dict[Hashable, int] = {}
-        prefilled, differs, stage_rows = None, False, b""
+        prefilled, kv_mismatch, stage_rows = None, False, b""
         if (done := self._run_batched(work)) is not None:
             return done
         if (prefill := work.prefill) is not None:
             cached[prefill.session] = self.backend.cached(prefill.session, prefill.prefix)
             if prefill.pipeline is None:
-                prefilled, differs = self._prefill(prefill)
+                prefilled, kv_mismatch = self._prefill(prefill)
             else:
-                stage_rows, differs = self._prefill_pipelined(
+                stage_rows, kv_mismatch = self._prefill_pipelined(
                     prefill.session, prefill.pipeline, cached[prefill.session]
                 )
                 prefilled = self.backend.cached(prefill.session, prefill.prefix)
@@ -108,12 +108,12 @@ class VerifyExecutor:
         begin = time.perf_counter()
         scored = run_batch(work.score, self._score)
         walks = tuple(
-            answer if isinstance(answer, str) else self._walk(item, answer) for item, answer in zip(work.score, scored)
+            result if isinstance(result, str) else self._walk(item, result) for item, result in zip(work.score, scored)
         )
-        took = time.perf_counter() - begin
+        elapsed_s = time.perf_counter() - begin
         walks = tuple(map(self._with_head_drafts, work.score, walks))
         exported = None if work.export is None else self._export(work.export)
-        return VerifyDone(walks, prefilled, rows, took, differs, exported, cached, stage_rows)
+        return VerifyDone(walks, prefilled, rows, elapsed_s, kv_mismatch, exported, cached, stage_rows)
 
     def _run_batched(self, work: VerifyWork) -> VerifyDone | None:
         """Compute the prefill chunk and the trees in one forward pass, which streams the weights once, not twice.
@@ -143,10 +143,10 @@ class VerifyExecutor:
         except BackendError:
             return None
         walks = tuple(map(self._walk, work.score, scored))
-        took = time.perf_counter() - begin
-        return VerifyDone(walks, end, chunk + _rows(work.score, cached), took, had=cached, batched_prefill=chunk)
+        elapsed_s = time.perf_counter() - begin
+        return VerifyDone(walks, end, chunk + _rows(work.score, cached), elapsed_s, had=cached, batched_prefill=chunk)
 
-    def _assist(self, work: SeatWork | LayersWork | VacateWork) -> LayersDone | str | None:
+    def _run_as_stage(self, work: SeatWork | LayersWork | VacateWork) -> LayersDone | str | None:
         assert self.stage is not None, "a verifier without a stage accepts no seat"
         if isinstance(work, SeatWork) and isinstance(self.backend, TakesHelp) and (sizes := self.backend.all_layers()):
             # This KV cache comes on top of the target's, for which memory was set aside.
@@ -159,27 +159,27 @@ class VerifyExecutor:
         self._samplers.forget(key)
         self._adjusters.pop(key, None)
 
-    def _open(self, work: GrammarWork) -> GrammarDone:
+    def _compile_grammar(self, work: GrammarWork) -> GrammarDone:
         begin = time.perf_counter()
         try:
             matcher = self.grammars[work.engine].open(work.kind, work.grammar, work.stop_tokens)
         except GrammarError as error:
             return GrammarDone(None, str(error))
-        begins: tuple[int, ...] = ()
+        forced_prefix: tuple[int, ...] = ()
         with contextlib.suppress(GrammarError):  # reported if a walk reaches that position
-            begins = tuple(matcher.forced(()))
-        return GrammarDone(matcher, seconds=time.perf_counter() - begin, begins=begins)
+            forced_prefix = tuple(matcher.forced(()))
+        return GrammarDone(matcher, seconds=time.perf_counter() - begin, begins=forced_prefix)
 
     def _prefill(self, item: PrefillItem) -> tuple[int | str, bool]:
         """Return the cached length or an error message, and whether imported blocks were wrong."""
         try:
             if item.blocks:
-                return self._adopt(item)
+                return self._import_blocks(item)
             return self.backend.prefill(item.session, item.prefix, item.budget), False
         except BackendError as error:
             return f"prefill of {len(item.prefix)} positions: {error}", False
 
-    def _prefill_pipelined(self, session: Hashable, item: PipelineItem, had: int) -> tuple[bytes, bool]:
+    def _prefill_pipelined(self, session: Hashable, item: PipelineItem, num_cached: int) -> tuple[bytes, bool]:
         """Return the rows for the stages, and whether their state was wrong. An error never fails the session."""
         backend = self.backend
         assert isinstance(backend, TakesHelp)
@@ -188,7 +188,7 @@ class VerifyExecutor:
                 backend.complete(item.key, each.start, each.state, each.rows)
             if item.handed is None:
                 return _pipeline_step(backend, session, item), False
-            if item.handed > had:
+            if item.handed > num_cached:
                 tail = item.tokens[item.handed : item.handed + item.count]
                 backend.hand_over(item.key, session, item.handed, item.seam, tail)
         except BackendError as error:
@@ -198,7 +198,7 @@ class VerifyExecutor:
         self.backend.release(item.key)
         return b"", False
 
-    def _adopt(self, item: PrefillItem) -> tuple[int, bool]:
+    def _import_blocks(self, item: PrefillItem) -> tuple[int, bool]:
         """Import KV blocks. On any backend error they are discarded, and computed later (clause ST-1)."""
         assert isinstance(self.backend, StateBackend)
         try:

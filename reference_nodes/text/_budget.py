@@ -24,7 +24,7 @@ class ReasoningBudget:
         self._request = request
         self._vocabulary = vocabulary
         self._reader = reader
-        self._pieces = OutputDecoder(vocabulary.stream(begin=False), (), reader, vocabulary.specials)
+        self._decoder = OutputDecoder(vocabulary.stream(begin=False), (), reader, vocabulary.specials)
         self._num_used = 0
         self.tokens: list[int] = []
         """The response so far."""
@@ -32,7 +32,7 @@ class ReasoningBudget:
     @property
     def exhausted(self) -> bool:
         """Whether the reasoning must be closed now. A character that spans several tokens is completed first."""
-        return self._reader.in_reasoning and self._num_used >= self._limit and not self._pieces.in_character
+        return self._reader.in_reasoning and self._num_used >= self._limit and not self._decoder.in_character
 
     def take(self, tokens: Sequence[int]) -> int:
         """Add generated tokens until the budget is exhausted, and return how many were added."""
@@ -42,7 +42,7 @@ class ReasoningBudget:
             self._num_used += self._reader.in_reasoning
             self._add([token])
             # The token that completes the opening tag may already contain reasoning.
-            self._num_used = max(self._num_used, self._pieces.thought_tokens)
+            self._num_used = max(self._num_used, self._decoder.thought_tokens)
         return len(tokens)
 
     def close(self, max_tokens: int, again: bool) -> tuple[int, ...]:
@@ -51,15 +51,15 @@ class ReasoningBudget:
         :param again: the model reopened its reasoning after it was closed.
         """
         request, vocabulary = self._request, self._vocabulary
-        form = vocabulary.dialect.thought
-        assert form is not None
-        text = form.closing
+        reasoning_format = vocabulary.dialect.thought
+        assert reasoning_format is not None
+        text = reasoning_format.closing
         # The header of a text message rules out more reasoning, but also a tool call.
         if not binds_calls(request) and (again or request.shape is not None or not request.tools):
-            text += form.text_header
+            text += reasoning_format.text_header
         # The model may have started the end tag, unless that is a single token.
-        tag = form.end.strip()
-        longest = len(form.end) - 1 if vocabulary.id_of(tag) is None else form.end.index(tag)
+        tag = reasoning_format.end.strip()
+        longest = len(reasoning_format.end) - 1 if vocabulary.id_of(tag) is None else reasoning_format.end.index(tag)
         tail = vocabulary.whole(self.tokens[-TAIL_TOKENS:])
         written = max(size for size in range(longest + 1) if tail.endswith(text[:size]))
         tokens = vocabulary.encode_more(text[written:])[: max_tokens - len(self.tokens)]
@@ -68,4 +68,4 @@ class ReasoningBudget:
 
     def _add(self, tokens: Sequence[int]) -> None:
         self.tokens += tokens
-        self._pieces.sort(tokens)
+        self._decoder.sort(tokens)  # Advance the parser. Its output is not needed.

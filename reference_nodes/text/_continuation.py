@@ -17,51 +17,51 @@ def with_typed_output(vocabulary: Vocabulary, message: Message) -> Message:
     content = message.get("content")
     if message.get("role") != "assistant" or not isinstance(content, str):
         return message
-    form = vocabulary.dialect.thought
-    if form is None or (block := _match_block(form, content)) is None or not block["end"]:
+    reasoning_format = vocabulary.dialect.thought
+    if reasoning_format is None or (block := _match_block(reasoning_format, content)) is None or not block["end"]:
         return message
     return {**message, "content": Output(_segments(block))}
 
 
 def continue_prompt(vocabulary: Vocabulary, prompt: Sequence[int], prefix: ResponsePrefix, most: int) -> list[int]:
     """Append a partial response to a prompt. May raise TooLong if it has over ``most`` tokens."""
-    form = vocabulary.dialect.thought
-    if form is None:
+    reasoning_format = vocabulary.dialect.thought
+    if reasoning_format is None:
         return vocabulary.extend(prompt, [Content(prefix.text)], most)
     reasoning, text = prefix.reasoning, prefix.text or None
-    if not reasoning and (block := _match_block(form, prefix.text)):
-        return vocabulary.extend(_without_block(vocabulary, form, prompt), _segments(block), most)
-    if block := _inline_block(form, prefix):
+    if not reasoning and (block := _match_block(reasoning_format, prefix.text)):
+        return vocabulary.extend(_without_block(vocabulary, reasoning_format, prompt), _segments(block), most)
+    if block := _inline_block(reasoning_format, prefix):
         reasoning = block["reasoning"].lstrip("\n")
         text = block["text"].lstrip("\n") if block["end"] else None
     segments: list[Segment] = []
     opened = is_thinking(vocabulary, prompt)
     if not opened and (reasoning or text is None):
-        prompt = _without_block(vocabulary, form, prompt)
-        segments.append(Markup(form.begin))
+        prompt = _without_block(vocabulary, reasoning_format, prompt)
+        segments.append(Markup(reasoning_format.begin))
         opened = True
     segments.append(Content(reasoning))
     if text is not None:
-        segments += [Markup(form.closing if opened else ""), Markup(form.text_header), Content(text)]
+        segments += [Markup(reasoning_format.closing if opened else ""), Markup(reasoning_format.text_header), Content(text)]
     return vocabulary.extend(prompt, segments, most)
 
 
-def ends_in_reasoning(form: ReasoningFormat | None, prefix: ResponsePrefix) -> bool:
+def ends_in_reasoning(reasoning_format: ReasoningFormat | None, prefix: ResponsePrefix) -> bool:
     """Return whether the model continues the reasoning of a partial response, and not its text."""
-    if form is None:
+    if reasoning_format is None:
         return False
-    block = _inline_block(form, prefix)
+    block = _inline_block(reasoning_format, prefix)
     return not (block["end"] if block else prefix.text)
 
 
-def _inline_block(form: ReasoningFormat, prefix: ResponsePrefix) -> re.Match[str] | None:
+def _inline_block(reasoning_format: ReasoningFormat, prefix: ResponsePrefix) -> re.Match[str] | None:
     """Clients get inline reasoning in ``<think>`` tags, whatever the model's own are."""
-    return None if prefix.reasoning else _match_block(form, prefix.text) or _match_block(THINK, prefix.text)
+    return None if prefix.reasoning else _match_block(reasoning_format, prefix.text) or _match_block(THINK, prefix.text)
 
 
-def _match_block(form: ReasoningFormat, text: str) -> re.Match[str] | None:
-    begin = re.escape(form.begin.rstrip())
-    end = re.escape(form.end.strip() + form.opener + form.text_header)
+def _match_block(reasoning_format: ReasoningFormat, text: str) -> re.Match[str] | None:
+    begin = re.escape(reasoning_format.begin.rstrip())
+    end = re.escape(reasoning_format.end.strip() + reasoning_format.opener + reasoning_format.text_header)
     return re.match(rf"(?P<begin>\s*{begin})(?P<reasoning>.*?)(?P<end>{end}|\Z)(?P<text>.*)", text, re.DOTALL)
 
 
@@ -69,12 +69,12 @@ def _segments(block: re.Match[str]) -> tuple[Segment, ...]:
     return Markup(block["begin"]), Content(block["reasoning"]), Markup(block["end"]), Content(block["text"])
 
 
-def _without_block(vocabulary: Vocabulary, form: ReasoningFormat, prompt: Sequence[int]) -> Sequence[int]:
+def _without_block(vocabulary: Vocabulary, reasoning_format: ReasoningFormat, prompt: Sequence[int]) -> Sequence[int]:
     """Remove the open or empty reasoning block with which a template ends the prompt."""
     if is_thinking(vocabulary, prompt) is False:
         return prompt
     tail = before = vocabulary.decode_more(prompt[-TAIL_TOKENS:])
-    for tag in (form.end.strip(), form.begin.strip()):
+    for tag in (reasoning_format.end.strip(), reasoning_format.begin.strip()):
         if before.rstrip().endswith(tag):
             before = before.rstrip().removesuffix(tag)
     size = len(tail) - len(before)

@@ -16,9 +16,9 @@ MAX_REPEATS = 100_000
 MAX_CODE_POINT = 0x10FFFF
 BLANKS = re.compile(r"(?:[ \t\r\n]|#[^\r\n]*+)*+")
 NAME = re.compile(r"[A-Za-z0-9_-]++")
-HEAD = re.compile(r"([A-Za-z0-9_-]++)[ \t]*+::=")
-COUNT = re.compile(r"\{\s*+([0-9]{1,18})\s*+(?:(,)\s*+([0-9]{1,18})?\s*+)?\}")
-LETTER = re.compile(r"\\x([0-9a-fA-F]{2})|\\u([0-9a-fA-F]{4})|\\U([0-9a-fA-F]{8})|\\([tnr]|[^a-zA-Z0-9])|([^\\])")
+RULE_HEAD = re.compile(r"([A-Za-z0-9_-]++)[ \t]*+::=")
+REPEAT_COUNT = re.compile(r"\{\s*+([0-9]{1,18})\s*+(?:(,)\s*+([0-9]{1,18})?\s*+)?\}")
+CHAR_OR_ESCAPE = re.compile(r"\\x([0-9a-fA-F]{2})|\\u([0-9a-fA-F]{4})|\\U([0-9a-fA-F]{8})|\\([tnr]|[^a-zA-Z0-9])|([^\\])")
 ESCAPES = {"t": "\t", "n": "\n", "r": "\r"}
 QUANTIFIERS: dict[str, tuple[int, int | None]] = {"*": (0, None), "+": (1, None), "?": (0, 1)}
 
@@ -81,7 +81,7 @@ class _Reader:
     def rules(self) -> dict[str, Expression]:
         found = {}
         while self._next():
-            if not (head := self._take(HEAD)):
+            if not (head := self._take(RULE_HEAD)):
                 raise self._fault("a rule, `name ::= ...`, is expected")
             found[head[1]], _ = self._choice(0)
         return found
@@ -89,7 +89,7 @@ class _Reader:
     def _choice(self, depth: int) -> tuple[Expression, int]:
         options: list[list[Expression]] = [[]]
         highest = 0
-        while (char := self._next()) not in ("", ")") and not HEAD.match(self._text, self._at):
+        while (char := self._next()) not in ("", ")") and not RULE_HEAD.match(self._text, self._at):
             if char == "|":
                 self._at += 1
                 options.append([])
@@ -146,7 +146,7 @@ class _Reader:
         return CharClass(kept, negated)
 
     def _letter(self, end: str) -> int:
-        if not (found := self._take(LETTER)):
+        if not (found := self._take(CHAR_OR_ESCAPE)):
             raise self._fault(
                 f"the closing {end} is missing" if self._at == len(self._text) else "unknown escape sequence"
             )
@@ -159,7 +159,7 @@ class _Reader:
             return QUANTIFIERS[char]
         if char != "{":
             return None
-        if not (count := self._take(COUNT)):
+        if not (count := self._take(REPEAT_COUNT)):
             raise self._fault("a count such as `{2}`, `{2,}` or `{2,5}` is expected")
         least = int(count[1])
         most = int(count[3]) if count[3] else None if count[2] else least

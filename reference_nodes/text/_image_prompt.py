@@ -16,17 +16,17 @@ from reference_nodes.text.request import Message, Tool
 
 
 def image_prompt(
-    tokenizer: Text, messages: Sequence[Message], tools: Sequence[Tool], variables: Mapping[str, Any], most: int
+    tokenizer: Text, messages: Sequence[Message], tools: Sequence[Tool], variables: Mapping[str, Any], max_tokens: int
 ) -> tuple[list[int], tuple[Image, ...]]:
     """Return the prompt's tokens and the contract's images. Raises as :meth:`Text.encode_chat` does."""
     images = images_in(messages)
     spans = [slice(image.tiles[0].position, image.tiles[-1].span.stop) for image in images]
-    frames = [(image.tokens[: span.start], image.tokens[span.stop :]) for image, span in zip(images, spans)]
+    delimiters = [(image.tokens[: span.start], image.tokens[span.stop :]) for image, span in zip(images, spans)]
     marker = images[0].marker
-    runs, order = tokenizer.encode_around_images(_with_slots(messages), tools, variables, most, marker, frames)
-    tokens = runs[0]
+    text_segments, order = tokenizer.encode_around_images(_with_slots(messages), tools, variables, max_tokens, marker, delimiters)
+    tokens = text_segments[0]
     tiles: list[Image] = []
-    for index, following in zip(order, runs[1:]):
+    for index, following in zip(order, text_segments[1:]):
         offset = len(tokens) - spans[index].start
         tiles += [replace(tile, position=tile.position + offset) for tile in images[index].tiles]
         tokens += images[index].tokens[spans[index]]
@@ -35,6 +35,7 @@ def image_prompt(
 
 
 def _with_slots(messages: Sequence[Message]) -> list[Message]:
+    """Replace each image in the messages by a numbered placeholder."""
     numbers = count()
     result = []
     for message in messages:

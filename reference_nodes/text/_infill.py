@@ -41,36 +41,36 @@ FAMILIES = (
 
 def fim_tokens_of(vocabulary: Vocabulary) -> FimTokens | None:
     """Return the vocabulary's fill-in-the-middle tokens, or None if it has none."""
-    return next((marks for marks in FAMILIES if None not in map(vocabulary.id_of, filter(None, marks[:3]))), None)
+    return next((fim for fim in FAMILIES if None not in map(vocabulary.id_of, filter(None, fim[:3]))), None)
 
 
 def infill_ends(vocabulary: Vocabulary) -> tuple[int, ...]:
     """Return the IDs of the tokens that end a fill-in-the-middle completion."""
-    marks = fim_tokens_of(vocabulary)
-    tokens = () if marks is None else (*marks[:4], *marks.ends)
+    fim = fim_tokens_of(vocabulary)
+    tokens = () if fim is None else (*fim[:4], *fim.ends)
     return tuple(number for number in map(vocabulary.id_of, tokens) if number is not None)
 
 
-def infill_prompt(vocabulary: Vocabulary, prefix: str, infill: Infill, most: int) -> list[int]:
+def infill_prompt(vocabulary: Vocabulary, prefix: str, infill: Infill, max_tokens: int) -> list[int]:
     """Return the prompt's token IDs. Special tokens in the user's code are encoded as plain text.
 
-    ``most`` is the maximum useful number of tokens. Raises RequestError, TooLong.
+    ``max_tokens`` is the maximum useful number of tokens. Raises RequestError, TooLong.
     """
-    if (marks := fim_tokens_of(vocabulary)) is None:
+    if (fim := fim_tokens_of(vocabulary)) is None:
         text = f"{vocabulary.name} has no tokens for fill-in-the-middle: use a code model, such as Qwen2.5-Coder."
         raise RequestError(text, param="suffix", code="unsupported_parameter")
-    if len(infill.files) > most:
-        raise TooLong(most)
-    parts = list(_parts(vocabulary, marks, prefix, infill))
-    return vocabulary.encode_parts(parts, (*marks[:4], *marks.ends), most, marks.suffix)
+    if len(infill.files) > max_tokens:
+        raise TooLong(max_tokens)
+    parts = list(_parts(vocabulary, fim, prefix, infill))
+    return vocabulary.encode_parts(parts, (*fim[:4], *fim.ends), max_tokens, fim.suffix)
 
 
-def _parts(vocabulary: Vocabulary, marks: FimTokens, prefix: str, infill: Infill) -> Iterator[tuple[str, str]]:
+def _parts(vocabulary: Vocabulary, fim: FimTokens, prefix: str, infill: Infill) -> Iterator[tuple[str, str]]:
     """Yield pairs of a special token, which may be empty, and the text after it."""
-    named = vocabulary.id_of(marks.file) is not None
+    has_file_token = vocabulary.id_of(fim.file) is not None
     for name, text in infill.files:
-        yield (marks.file, f"{name}\n{text}") if named else ("", f"{text}\n\n")
-    if named and infill.files:
-        yield marks.file, "\n"
-    around = [(marks.prefix, prefix), (marks.suffix, infill.suffix)]
-    yield from [*around, (marks.middle, "")] if marks.middle else reversed(around)
+        yield (fim.file, f"{name}\n{text}") if has_file_token else ("", f"{text}\n\n")
+    if has_file_token and infill.files:
+        yield fim.file, "\n"
+    around = [(fim.prefix, prefix), (fim.suffix, infill.suffix)]
+    yield from [*around, (fim.middle, "")] if fim.middle else reversed(around)

@@ -9,7 +9,7 @@ import trio
 from dsdpmodels.embedding import is_in_use
 from dsdpmodels.files._hub.cache import parse_name
 from dsdpmodels.files._names import spellings
-from dsdpmodels.files.models_store import Q4, meant
+from dsdpmodels.files.models_store import Q4, meant as match_model_name
 from dsdpmodels.files.ollama_models import PREFIX
 from dsdproto.registry import ModelState, Role
 from dsdproto.wire.messages import LocalModel
@@ -71,8 +71,8 @@ async def full_name(node: Node, text: str, offered: Collection[str]) -> str:
         return text
     stored = _distinct(await model_states(node), "loadable", "loading", "refused", "served")
     known = sorted({offered_spelling(name, offered) for name in (*offered, *stored)})
-    name = meant(text, known)
-    if name is None and (matches := [each for each in known if meant(text, [each])]):
+    name = match_model_name(text, known)
+    if name is None and (matches := [each for each in known if match_model_name(text, [each])]):
         why = f"{text!r} matches several models. Choose one of {', '.join(map(repr, matches))}."
         raise RequestError(why, param="model", code="model_not_found")
     return name or text
@@ -116,7 +116,7 @@ async def load_on_demand(
     Raises :class:`RequestError` if the model cannot be loaded, or on timeout.
     """
     sections = await model_states(node)
-    name = meant(text, names(sections, "loadable", "loading", "refused", "served"))
+    name = match_model_name(text, names(sections, "loadable", "loading", "refused", "served"))
     if name is None:
         return None
     if name in names(sections, "loadable", "loading"):

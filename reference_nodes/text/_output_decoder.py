@@ -201,7 +201,7 @@ class StopCutter:
     def __init__(self, stops: Sequence[str]) -> None:
         """:param stops: non-empty stop strings."""
         self._stops = tuple(stops)
-        self._reach = max(map(len, self._stops), default=1) - 1
+        self._max_held = max(map(len, self._stops), default=1) - 1
         self._held = ""
         self.found: str | None = None
         """The stop string that ended the text. No more text is returned after it."""
@@ -216,7 +216,7 @@ class StopCutter:
             _, at, self.found = min(ends)
             self._held = ""
             return text[:at]
-        held = next((n for n in range(min(self._reach, len(text)), 0, -1) if self._may_begin(text[-n:])), 0)
+        held = next((n for n in range(min(self._max_held, len(text)), 0, -1) if self._may_begin(text[-n:])), 0)
         self._held = text[len(text) - held :]
         return text[: len(text) - held]
 

@@ -29,16 +29,16 @@ class Unenforceable(ValueError):
 
 def translate_pattern(pattern: str) -> list[str]:
     """Return engine patterns whose common matches all match ``pattern``. Raises :class:`Unenforceable`."""
-    pieces, found = list(_pieces(pattern)), []
-    dots = any(piece.startswith("(?") and "s" in piece and "<" not in piece for piece in pieces)
+    pieces, found = list(_tokenize(pattern)), []
+    dotall = any(piece.startswith("(?") and "s" in piece and "<" not in piece for piece in pieces)
     at = 1
     # A look-ahead at the very start becomes a second pattern for the same string.
     if pieces[:1] == ["^"] and _end(pieces, 0, "|") == len(pieces):
         while at < len(pieces) and pieces[at] in ("(?=", "(?!") and (end := _end(pieces, at + 1, ")")) < len(pieces):
             inner = pieces[at + 1 : end]
-            found.append(f"^({_translate_pieces(inner, dots)})" if pieces[at] == "(?=" else _negative_lookahead(inner))
+            found.append(f"^({_translate_pieces(inner, dotall)})" if pieces[at] == "(?=" else _negative_lookahead(inner))
             at = end + 1
-    return [_translate_pieces([*pieces[:1], *pieces[at:]], dots), *found]
+    return [_translate_pieces([*pieces[:1], *pieces[at:]], dotall), *found]
 
 
 def whole_text(pattern: str) -> str:
@@ -46,11 +46,11 @@ def whole_text(pattern: str) -> str:
 
     Raises :class:`Unenforceable`.
     """
-    return _unanchored(list(_pieces(pattern)), False, False)
+    return _unanchored(list(_tokenize(pattern)), False, False)
 
 
-def _unanchored(pieces: list[str], begun: bool, ended: bool) -> str:
-    """Remove anchors. ``begun`` and ``ended`` say whether an anchor precedes or follows the pieces."""
+def _unanchored(pieces: list[str], anchored_start: bool, anchored_end: bool) -> str:
+    """Remove anchors. ``anchored_start`` and ``anchored_end`` say whether an anchor precedes or follows the pieces."""
     options, at = [], 0
     while at <= len(pieces):
         end = _end(pieces, at, "|")
@@ -58,11 +58,11 @@ def _unanchored(pieces: list[str], begun: bool, ended: bool) -> str:
         begins, ends = inner[:1] in (["^"], [r"\A"]), inner[-1:] in (["$"], [r"\z"])
         inner = inner[begins : len(inner) - ends]
         if inner[:1] == ["("] and _end(inner, 1, ")") == len(inner) - 1:
-            options.append(_unanchored(inner[1:-1], begun or begins, ended or ends))
+            options.append(_unanchored(inner[1:-1], anchored_start or begins, anchored_end or ends))
         elif {"^", "$"} & set(inner):
             raise Unenforceable("an unsupported anchor (^ or $) in the middle of the regex")
         else:
-            options.append(f"{ANY}*" * (not (begun or begins)) + "".join(inner) + f"{ANY}*" * (not (ended or ends)))
+            options.append(f"{ANY}*" * (not (anchored_start or begins)) + "".join(inner) + f"{ANY}*" * (not (anchored_end or ends)))
     return f"({'|'.join(options)})"
 
 
@@ -71,7 +71,7 @@ def literal(text: str) -> str:
     return "".join(map(_escape_char, text))
 
 
-def _pieces(pattern: str) -> Iterator[str]:
+def _tokenize(pattern: str) -> Iterator[str]:
     """Split a pattern into characters, escapes, whole classes and syntax elements."""
     at = 0
     while at < len(pattern):
@@ -106,13 +106,13 @@ def _end(pieces: Sequence[str], begin: int, wanted: str) -> int:
     return len(pieces)
 
 
-def _translate_pieces(pieces: Sequence[str], dots: bool) -> str:
-    """Translate pieces to the engine's syntax. ``dots``: the ``s`` flag is set, so a dot matches any character."""
+def _translate_pieces(pieces: Sequence[str], dotall: bool) -> str:
+    """Translate pieces to the engine's syntax. ``dotall``: the ``s`` flag is set, so a dot matches any character."""
     for piece in pieces:
         if UNSUPPORTED_SYNTAX.fullmatch(piece):
             kind = "look-around" if piece[0] == "(" else "a word boundary" if piece[1] in "bB" else "a back-reference"
             raise Unenforceable(f"{kind}, `{piece}` (unsupported regex syntax)")
-    return "".join(piece if SYNTAX.fullmatch(piece) or (dots and piece == ".") else _set(piece) for piece in pieces)
+    return "".join(piece if SYNTAX.fullmatch(piece) or (dotall and piece == ".") else _set(piece) for piece in pieces)
 
 
 def _negative_lookahead(pieces: Sequence[str]) -> str:

@@ -49,7 +49,7 @@ def build_prompt(target: Target, request: Request) -> Fitted:
     prompt = _fit(target, request)
     if request.prefix is None:
         return prompt
-    if request.shape is not None or request.calls.binds:
+    if request.shape is not None or request.calls.binds:  # A grammar constrains the response.
         param = "tools" if request.shape is None else request.shape.param
         text = f"`{param}` constrains a whole response, so it cannot be used to continue one. Regenerate it instead."
         raise RequestError(text, param=param, code="unsupported_value")
@@ -67,7 +67,8 @@ def build_prompt(target: Target, request: Request) -> Fitted:
 
 def _fit(target: Target, request: Request, appended: int = 0) -> Fitted:
     """Build the prompt without the response prefix, leaving room for its ``appended`` tokens."""
-    grid_limit = target.max_context - target.max_context // ANSWER_SHARE
+    # This limit is the same for all requests of a chat, so they truncate alike and hit the prefix cache.
+    stable_limit = target.max_context - target.max_context // ANSWER_SHARE
     shortened = replace(target, max_context=target.max_context - appended)
     reserved = shortened.max_context // ANSWER_SHARE
     limit = shortened.max_context - min(request.max_tokens or reserved, reserved)
@@ -85,7 +86,7 @@ def _fit(target: Target, request: Request, appended: int = 0) -> Fitted:
         except RequestError:
             return inf
 
-    kept = tuple(truncate(request.messages, count_tokens, limit, grid_limit, shortened.max_context))
+    kept = tuple(truncate(request.messages, count_tokens, limit, stable_limit, shortened.max_context))
     return _encode(shortened, replace(request, messages=kept))._replace(left_out=len(request.messages) - len(kept))
 
 

@@ -1,4 +1,4 @@
-"""Reasoning models: detect whether a prompt ends inside a reasoning block (*thought*), and parse ``<think>`` blocks."""
+"""Reasoning models: detect whether a prompt ends inside a reasoning block, and parse ``<think>`` blocks."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ TAIL_TOKENS = 48
 
 def is_thinking(vocabulary: Vocabulary, prompt: Sequence[int]) -> bool | None:
     """Return whether the prompt ends inside reasoning; None if the model does not reason or has finished reasoning."""
-    if (form := vocabulary.dialect.thought) is None:
+    if (reasoning_format := vocabulary.dialect.thought) is None:
         return None
     end = vocabulary.whole(prompt[-TAIL_TOKENS:]).rstrip()
-    return None if end.endswith(form.end.strip()) and not form.opener else end.endswith(form.begin.strip())
+    return None if end.endswith(reasoning_format.end.strip()) and not reasoning_format.opener else end.endswith(reasoning_format.begin.strip())
 
 
 def stream_of(vocabulary: Vocabulary, prompt: Sequence[int], bound: bool, goes_on: bool = False) -> Stream:
@@ -35,8 +35,8 @@ def stream_of(vocabulary: Vocabulary, prompt: Sequence[int], bound: bool, goes_o
 def thought_and_text(spans: Iterable[Span]) -> tuple[str, str]:
     """Return (reasoning, text), each joined from the spans of that kind."""
     found = list(spans)
-    thought, text = ("".join(span.text for span in found if span.kind is kind) for kind in (Kind.THOUGHT, Kind.TEXT))
-    return thought, text
+    reasoning, text = ("".join(span.text for span in found if span.kind is kind) for kind in (Kind.THOUGHT, Kind.TEXT))
+    return reasoning, text
 
 
 class ReasoningParser:

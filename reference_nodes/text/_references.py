@@ -13,8 +13,8 @@ from reference_nodes.text.keywords import escaped, resolve, schemas_in
 STANDARD_REF = re.compile(r"#(/(\$defs|definitions)/[^/]*)?")
 
 
-def hoist_references(schema: Mapping[str, Any], most: int) -> dict[str, Any] | None:
-    """Return a copy with all such references' targets in ``$defs``, or None if they exceed ``most`` characters.
+def hoist_references(schema: Mapping[str, Any], max_chars: int) -> dict[str, Any] | None:
+    """Return a copy with all such references' targets in ``$defs``, or None if they exceed ``max_chars`` characters.
 
     Otherwise a schema under an unknown keyword would never be checked, and one inside another could be rewritten.
     """
@@ -33,7 +33,7 @@ def hoist_references(schema: Mapping[str, Any], most: int) -> dict[str, Any] | N
             name = unquote(reference)
             if name not in hoisted:
                 text = json.dumps(target)
-                if (most := most - len(text)) < 0:
+                if (max_chars := max_chars - len(text)) < 0:
                     return None
                 hoisted[name] = json.loads(text)
                 stack.append(hoisted[name])

@@ -69,7 +69,7 @@ class ResponseStream(SessionStream):
         request: Request,
         begin: float,
         left_out: int = 0,
-        spare: float | None = STATS_TIMEOUT_S,
+        spare: float | None = STATS_TIMEOUT_S,  # seconds to wait for statistics after a stop string
         unenforced: Sequence[str] = (),
     ) -> None:
         vocabulary, constrained = target.vocabulary, request.shape is not None or request.calls.binds

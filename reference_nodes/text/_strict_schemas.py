@@ -1,7 +1,6 @@
 """Rewrite or reject JSON Schema keywords that the grammar engine enforces only approximately. No I/O.
 
 The result may be stricter than the original schema: it may exclude some valid responses, but allows no invalid one.
-Throughout, ``given`` is the user's original schema, and ``asked`` is the copy that will be passed to the engine.
 """
 
 from __future__ import annotations
@@ -48,6 +47,8 @@ def make_enforceable(
 ) -> str:
     """Modify ``asked`` so that all output the engine allows is valid under ``given``. Return an error message or "".
 
+    :param asked: the copy of the schema that will be passed to the engine.
+    :param given: the user's original schema.
     :param lenient: ignore what cannot be enforced instead of rejecting it, except numbers that would be altered.
     :param unenforced: receives the keywords that a lenient schema loses.
     """
@@ -56,28 +57,28 @@ def make_enforceable(
         if not lenient:
             return fault
         unenforced.add(keyword)
-    for place, schema in schemas_in(asked):
+    for path, schema in schemas_in(asked):
         if fault := _tighten_numbers(schema):
-            return f"{fault} (at {place})"
+            return f"{fault} (at {path})"
         if lenient:
             unenforced.update(_skipped_by_engine(schema))
             _bound_unique_items(schema)
     return ""
 
 
-def _rewrite(asked: dict[str, Any], given: Mapping[str, Any]) -> Faults:
-    schemas = list(schemas_in(asked))
-    malformed = [(key, f"{fault} (at {place})") for place, schema in schemas for key, fault in _check_types(schema)]
+def _rewrite(prepared: dict[str, Any], original: Mapping[str, Any]) -> Faults:
+    schemas = list(schemas_in(prepared))
+    malformed = [(key, f"{fault} (at {path})") for path, schema in schemas for key, fault in _check_types(schema)]
     yield from malformed
     if malformed:  # The analysis of `oneOf` relies on valid types.
         yield from (("oneOf", "the schema is malformed") for _, schema in schemas if "oneOf" in schema)
-    elif fault := make_exclusive(asked, given):
+    elif fault := make_exclusive(prepared, original):
         yield "oneOf", fault
     for _, schema in schemas:
-        _rewrite_property_names(schema, asked)
-    for place, schema in schemas:
+        _rewrite_property_names(schema, prepared)
+    for path, schema in schemas:
         for keyword, fault in chain(_translate_strings(schema), _check_min_properties(schema)):
-            yield keyword, f"{fault} (at {place})"
+            yield keyword, f"{fault} (at {path})"
 
 
 def _skipped_by_engine(schema: Mapping[str, Any]) -> Iterator[str]:
@@ -149,7 +150,7 @@ def _translate_strings(schema: dict[str, Any]) -> Faults:
             patterns = translate_pattern(own)
     except Unenforceable as error:
         yield "pattern", f"`pattern` has {error}"
-    if pattern := _format(schema, described=own is not None):
+    if pattern := _format(schema, has_pattern=own is not None):
         patterns.append(f"^({pattern})$")
     if patterns:
         schema["pattern"], *more = patterns
@@ -178,7 +179,7 @@ def _keys(patterns: Mapping[str, Any]) -> dict[str, Any]:
     return found
 
 
-def _format(schema: dict[str, Any], described: bool) -> str:
+def _format(schema: dict[str, Any], has_pattern: bool) -> str:
     """Remove a format that the engine must not see, and return the pattern that replaces it, or an empty string.
 
     :param described: the schema has its own pattern, which is how zod defines its custom formats.
@@ -190,7 +191,7 @@ def _format(schema: dict[str, Any], described: bool) -> str:
         return FORMATS[schema.pop("format")]
     if name is None or name in STANDARD:
         return ""
-    if described or "allOf" in schema:
+    if has_pattern or "allOf" in schema:
         del schema["format"]
     elif name in PYDANTIC:
         return PYDANTIC[schema.pop("format")]
@@ -204,10 +205,10 @@ def _rewrite_property_names(schema: dict[str, Any], document: Mapping[str, Any])
         names = resolve(names["$ref"], document)
     if not (names is True or isinstance(names, dict)):
         return
-    asked = {} if names is True else {key: value for key, value in names.items() if (key, value) != ("type", "string")}
-    if not asked:
+    constraints = {} if names is True else {key: value for key, value in names.items() if (key, value) != ("type", "string")}
+    if not constraints:
         del schema["propertyNames"]
-    elif not schema.keys() & {"properties", "patternProperties"} and (pattern := _pattern_of(asked)):
+    elif not schema.keys() & {"properties", "patternProperties"} and (pattern := _pattern_of(constraints)):
         del schema["propertyNames"]
         schema["patternProperties"] = {pattern: schema.get("additionalProperties", True)}
         schema["additionalProperties"] = False

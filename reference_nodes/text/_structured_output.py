@@ -1,4 +1,4 @@
-"""Grammars for structured output (*shapes*): a JSON schema, a regex, or a choice of strings.
+"""Grammars for structured output: a JSON schema, a regex, or a choice of strings.
 
 JSON is spaced as by ``json.dumps``, so most of its syntax is forced and a model cannot loop on whitespace.
 """

@@ -1,7 +1,7 @@
 """Thread pools for preparing requests, such as tokenizing prompts and compiling grammars.
 
-Trio shares 40 threads between all tasks and cannot interrupt one. Each kind of work therefore has its own pool, or
-*lane*, so that expensive requests delay only each other. Work that is cancelled while queued never starts.
+Trio shares 40 threads between all tasks and cannot interrupt one. Each kind of work therefore has its own pool,
+so that expensive requests delay only each other. Work that is cancelled while queued never starts.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ Result = TypeVar("Result")
 LONG_BYTES = 1 << 18
 """Minimum input size for :attr:`Lane.LONG`."""
 THREADS = 2
-"""Threads per lane. They share the interpreter with the node, so more would only slow the node down."""
+"""Threads per pool. They share the interpreter with the node, so more would only slow the node down."""
 
 
 class Lane(enum.Enum):
@@ -27,21 +27,21 @@ class Lane(enum.Enum):
     GRAMMAR = enum.auto()
 
 
-_pools = {lane: FairThreads(THREADS) for lane in Lane}
+_pools = {pool: FairThreads(THREADS) for pool in Lane}
 
 
 def lane_for(size: int, grammar: bool = False) -> Lane:
-    """Choose a lane for ``size`` bytes or characters of input. ``grammar``: the work builds or checks a grammar."""
+    """Choose a pool for ``size`` bytes or characters of input. ``grammar``: the work builds or checks a grammar."""
     return Lane.LONG if size >= LONG_BYTES else Lane.GRAMMAR if grammar else Lane.USUAL
 
 
 def size_of_request(request: Request) -> int:
     """Estimate the characters that the chat template would process. Counting stops at :data:`LONG_BYTES`."""
-    around = request.infill and (request.infill.suffix, request.infill.files)
+    infill = request.infill and (request.infill.suffix, request.infill.files)
     prefix = request.prefix and (request.prefix.text, request.prefix.reasoning)
-    return size_of((request.messages, request.prompt, around, prefix, request.tools, request.variables), LONG_BYTES)
+    return size_of((request.messages, request.prompt, infill, prefix, request.tools, request.variables), LONG_BYTES)
 
 
-async def in_lane(lane: Lane, work: Callable[[], Result]) -> Result:
-    """Run ``work`` in one of the lane's threads, and return its result."""
-    return await _pools[lane].run(work)
+async def in_lane(pool: Lane, work: Callable[[], Result]) -> Result:
+    """Run ``work`` in one of the pool's threads, and return its result."""
+    return await _pools[pool].run(work)

@@ -66,13 +66,13 @@ def argument_grammars(tools: Sequence[Mapping[str, Any]], wanted: ToolSettings) 
     for number, tool in enumerate(tools):
         if wanted.only in (None, _name(tool)):
             lenient = _name(tool) not in wanted.strict
-            shape = json_shape(_enforced_schema(tool, wanted), f"tools[{number}].function.parameters", lenient)
-            if (size := size + len(shape.text)) > MAX_GRAMMAR:
+            grammar = json_shape(_enforced_schema(tool, wanted), f"tools[{number}].function.parameters", lenient)
+            if (size := size + len(grammar.text)) > MAX_GRAMMAR:
                 text = (
                     f"`tools` was rejected: the grammar for the first {number + 1} tools exceeds {MAX_GRAMMAR} bytes."
                 )
                 raise RequestError(text, param="tools", code="invalid_value")
-            yield shape
+            yield grammar
 
 
 def tool_call_grammar(
@@ -91,21 +91,21 @@ def tool_call_grammar(
     """
     dialect = manner if isinstance(manner, Dialect) else Dialect(calls=manner.form)
     names = [name for name in map(_name, tools) if wanted.only in (None, name)]
-    shapes = list(argument_grammars(tools, wanted))
-    among = [(name, shape.text, shape.param) for name, shape in zip(names, shapes)]
-    unenforced = {keyword for shape in (*shapes, answer) if shape for keyword in shape.unenforced}
+    grammars = list(argument_grammars(tools, wanted))
+    tool_schemas = [(name, grammar.text, grammar.param) for name, grammar in zip(names, grammars)]
+    unenforced = {keyword for grammar in (*grammars, answer) if grammar for keyword in grammar.unenforced}
     if answer is not None and dialect.calls.name == BARE.name and not wanted.demanded:
-        unenforced.update("$ref" for shape in shapes if "$ref" in shape.text)
-        either = _either(answer, among, "arguments" if dialect.calls == BARE else "parameters")
+        unenforced.update("$ref" for grammar in grammars if "$ref" in grammar.text)
+        either = _json_or_call_grammar(answer, tool_schemas, "arguments" if dialect.calls == BARE else "parameters")
         return replace(either, unenforced=frozenset(unenforced))
     schema = None if answer is None else answer.text
     text = calls_grammar(
-        dialect, among, several=several, demanded=wanted.demanded, answer=schema, unenforced=unenforced
+        dialect, tool_schemas, several=several, demanded=wanted.demanded, answer=schema, unenforced=unenforced
     )
     return OutputGrammar(GrammarKind.LARK, text, "tools", frozenset(unenforced))
 
 
-def _either(answer: OutputGrammar, tools: Sequence[tuple[str, str, str]], arguments: str) -> OutputGrammar:
+def _json_or_call_grammar(answer: OutputGrammar, tools: Sequence[tuple[str, str, str]], arguments: str) -> OutputGrammar:
     """Return a grammar for a JSON response or a bare JSON call. Both start alike, so they must share one schema."""
     schema = json.loads(answer.text)
     shared = {keyword: schema.pop(keyword) for keyword in ("$defs", "definitions", "x-guidance") if keyword in schema}
@@ -118,10 +118,10 @@ def _either(answer: OutputGrammar, tools: Sequence[tuple[str, str, str]], argume
     return OutputGrammar(GrammarKind.JSON_SCHEMA, json.dumps({"anyOf": [schema, *calls], **shared}), answer.param)
 
 
-def _enforced_schema(tool: Mapping[str, Any], wanted: ToolSettings) -> Mapping[str, Any]:
+def _enforced_schema(tool: Mapping[str, Any], settings: ToolSettings) -> Mapping[str, Any]:
     """Return the schema to enforce on a tool's arguments: its own, or one that allows any object."""
     parameters: Mapping[str, Any] = tool["function"]["parameters"]
-    return parameters if wanted.demanded or _name(tool) in wanted.strict else ANY
+    return parameters if settings.demanded or _name(tool) in settings.strict else ANY
 
 
 def _name(tool: Mapping[str, Any]) -> str:

@@ -1,7 +1,7 @@
-"""Choose where to cut a chat that exceeds the context, so that later turns hit the prefix cache. No I/O.
+"""Choose where to truncate a chat that exceeds the context, so that later turns hit the prefix cache. No I/O.
 
-Moving the cut invalidates the cached history. The cut is therefore rounded up to a grid, whose origin and spacing
-depend only on the start of the chat. Each request finds the same grid without stored state, on any node.
+Moving the truncation point invalidates the cached history, so its offset is rounded up to a multiple of a step size.
+That size depends only on the start of the chat, so each request finds the same one without stored state, on any node.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from math import ceil, inf
 from reference_nodes.text._images import images_in, num_image_tokens, without_images
 from reference_nodes.text.request import Message
 
-GRID_SHARE = 2 / 3
-"""Spacing of the grid, as a share of the history that fits."""
+STEP_SHARE = 2 / 3
+"""The step size, as a share of the history that fits."""
 MIN_KEPT_SHARE = 1 / 6
-"""Share of the history that fits which always stays. The grid is refined where uneven turns would leave less."""
+"""Share of the history that fits which always stays. The step is halved where uneven turns would leave less."""
 MESSAGE_OVERHEAD = 16
 """Characters that stand for the template's tokens around a message."""
 CHARACTERS_PER_IMAGE_TOKEN = 4
@@ -27,7 +27,7 @@ def truncate(
     messages: Sequence[Message],
     count_tokens: Callable[[Sequence[Message]], float],
     limit: int,
-    grid_limit: int,
+    stable_limit: int,
     context: float = inf,
 ) -> Sequence[Message]:
     """Drop old turns of a chat that has over ``limit`` tokens. System messages stay, and the current turn if it fits.
@@ -38,10 +38,10 @@ def truncate(
     """
     non_system = [index for index, message in enumerate(messages) if message["role"] != "system"]
     # Cutting before a user message never separates a tool call from its result.
-    cuts = [index for index in non_system[1:] if messages[index]["role"] == "user"]
-    if not cuts:
+    cut_points = [index for index in non_system[1:] if messages[index]["role"] == "user"]
+    if not cut_points:
         return messages
-    cut = _cut_on_grid(messages, cuts, count_tokens, limit, grid_limit)
+    cut = _aligned_cut_point(messages, cut_points, count_tokens, limit, stable_limit)
     turns = [index for before, index in pairwise(non_system) if _starts_turn(messages[before], messages[index])]
     current = turns[-1] if turns else 0
     if current < cut and count_tokens(_cut_at(messages, current)) < context:
@@ -54,43 +54,43 @@ def _starts_turn(previous: Message, message: Message) -> bool:
     return message["role"] == "user" and previous["role"] == "assistant" and not previous.get("tool_calls")
 
 
-def _cut_on_grid(
+def _aligned_cut_point(
     messages: Sequence[Message],
-    cuts: Sequence[int],
+    cut_points: Sequence[int],
     count_tokens: Callable[[Sequence[Message]], float],
     limit: int,
-    grid_limit: int,
+    stable_limit: int,
 ) -> int:
-    """Return the one of ``cuts`` from which on the messages stay; the last if none is enough."""
-    num_recent = _count_leading(cuts[::-1], lambda cut: count_tokens(_cut_at(messages, cut)) <= limit)
+    """Return the one of ``cut_points`` from which on the messages stay; the last if none is enough."""
+    num_recent = _count_leading(cut_points[::-1], lambda cut: count_tokens(_cut_at(messages, cut)) <= limit)
     if num_recent <= 1:
-        return cuts[-1]
-    # The grid is in characters, so that dropped turns need no tokenizing. The chat's first overflow calibrates it.
+        return cut_points[-1]
+    # The step is in characters, so that dropped turns need no tokenizing. The chat's first overflow calibrates it.
     offsets = [0, *accumulate(map(_size, messages))]
-    num_early = _count_leading(cuts[:-1], lambda cut: count_tokens(messages[: cut + 1]) <= grid_limit)
-    spacing = GRID_SHARE * offsets[cuts[num_early]]
-    positions = [0, *(offsets[cut] for cut in cuts)]
-    chosen = _round_up(positions, len(positions) - num_recent, spacing)
-    return cuts[chosen - 1]
+    num_early = _count_leading(cut_points[:-1], lambda cut: count_tokens(messages[: cut + 1]) <= stable_limit)
+    step = STEP_SHARE * offsets[cut_points[num_early]]
+    positions = [0, *(offsets[cut] for cut in cut_points)]
+    chosen = _round_up(positions, len(positions) - num_recent, step)
+    return cut_points[chosen - 1]
 
 
-def _round_up(positions: Sequence[int], first: int, spacing: float) -> int:
-    """Return the lowest index from ``first`` whose position is the first at or after a grid line."""
+def _round_up(positions: Sequence[int], first: int, step: float) -> int:
+    """Return the lowest index from ``first`` whose position is the first at or after a multiple of the step."""
     latest = positions[-1] - MIN_KEPT_SHARE * (positions[-1] - positions[first])
     while True:
-        line = ceil((positions[first - 1] + 1) / spacing) * spacing
-        index = bisect_left(positions, line)
+        multiple = ceil((positions[first - 1] + 1) / step) * step
+        index = bisect_left(positions, multiple)
         if index < len(positions) and positions[index] <= latest:
             return index
-        spacing /= 2
+        step /= 2
 
 
-def _count_leading(cuts: Sequence[int], fits: Callable[[int], bool]) -> int:
-    """Return how many leading ``cuts`` fit. The search is exponential, so its cost is bounded by the context."""
+def _count_leading(cut_points: Sequence[int], fits: Callable[[int], bool]) -> int:
+    """Return how many leading ``cut_points`` fit. The search is exponential, so its cost is bounded by the context."""
     end = 1
-    while end <= len(cuts) and fits(cuts[end - 1]):
+    while end <= len(cut_points) and fits(cut_points[end - 1]):
         end *= 2
-    return bisect_left(cuts, True, end // 2, min(end - 1, len(cuts)), key=lambda cut: not fits(cut))
+    return bisect_left(cut_points, True, end // 2, min(end - 1, len(cut_points)), key=lambda cut: not fits(cut))
 
 
 def _cut_at(messages: Sequence[Message], cut: int) -> list[Message]:

@@ -1,7 +1,6 @@
-"""The target models that can be requested through a node, and their tokenizers.
+"""The target models that can be requested through a node, and their tokenizers and chat templates.
 
-Verifiers announce each of their models in an *offer*. A `Vocabulary` is a model's tokenizer and chat template.
-``node.upkeep`` is set only under ``dsdp up``, and ``meant`` resolves a name that a user typed to a known model name.
+A model is either announced by a connected verifier or configured locally.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ import trio
 
 from dsdpmodels.base import BackendError
 from dsdpmodels.files._served_names import alias
-from dsdpmodels.files.models_store import Q4, ModelError, meant
+from dsdpmodels.files.models_store import Q4, ModelError, meant as match_model_name
 from dsdproto.policy._bounds import forget_departed
 from dsdproto.registry import Role
 from dsdproto.sampling.grammar import TableEngine
@@ -82,7 +81,7 @@ class Catalogue:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._named: dict[str, Vocabulary] = {}
+        self._configured: dict[str, Vocabulary] = {}
         """Tokenizers of the locally configured models, by name."""
         self._known: dict[tuple[str, bytes], Vocabulary] = {}
         """Tokenizers by name and digest, because models with one vocabulary may have different chat templates."""
@@ -103,7 +102,7 @@ class Catalogue:
         """
         for model in models:
             vocabulary = await trio.to_thread.run_sync(Vocabulary, model)
-            self._named[vocabulary.name] = vocabulary
+            self._configured[vocabulary.name] = vocabulary
 
     def offers(self) -> dict[str, ModelOffer]:
         """Return the announced targets by name. If several share a name, the one with the longest context wins.
@@ -131,7 +130,7 @@ class Catalogue:
         """Return the error for a target that is not served. ``known`` lists the available targets."""
         if not known:
             return RequestError("No verifier is connected now.", code="model_unavailable", retry=RETRY_AFTER_S)
-        if name and meant(name, self._seen):
+        if name and match_model_name(name, self._seen):
             text = f"The model {name!r} is not available right now. Available models: {known}."
             return RequestError(text, param="model", code="model_unavailable", retry=RETRY_AFTER_S)
         what = f"The model {name!r} is not served here" if name else "`model` is missing"
@@ -147,8 +146,8 @@ class Catalogue:
                 engine = engine_of(announced_targets(self._node), offer.name)
                 targets.append(Target(offer.name, vocabulary, offer.max_context, True, engine))
         served = {target.vocabulary.digest for target in targets}
-        own = None if self._node.upkeep is None else await cluster_model(self._node)
-        for name, vocabulary in self._named.items():
+        own = None if self._node.upkeep is None else await cluster_model(self._node)  # only under `dsdp up`
+        for name, vocabulary in self._configured.items():
             if vocabulary.digest not in served and own in (None, name):
                 targets.append(Target(name, vocabulary, UNKNOWN_CONTEXT, False))
         return targets
@@ -158,7 +157,7 @@ class Catalogue:
         report = self._node.placement
         if report and report.holds and report.ready and (desired := report.desired) and desired.weights != self._files:
             self._files = desired.weights
-            self._named.pop(desired.name, None)
+            self._configured.pop(desired.name, None)
             self._known = {key: each for key, each in self._known.items() if key[0] != desired.name}
 
     async def loadable(self) -> list[str]:
@@ -170,7 +169,7 @@ class Catalogue:
     def chosen(self) -> str | None:
         """Return the locally configured model that is being served, or None unless there is exactly one."""
         offers = self.offers()
-        found = {served for name in self._named if (served := meant(name, offers))}
+        found = {served for name in self._configured if (served := match_model_name(name, offers))}
         return found.pop() if len(found) == 1 else None
 
     async def served_name(self, name: str | None) -> str | None:
@@ -180,7 +179,7 @@ class Catalogue:
         """
         if name and (untagged := name.removesuffix(":latest")) != name:
             known = [*self.offers(), *self._seen, *await self.loadable()]
-            if name not in known and meant(untagged, known):
+            if name not in known and match_model_name(untagged, known):
                 name = untagged
         try:
             name = await trio.to_thread.run_sync(alias, name) if name and os.path.isabs(name) else name
@@ -200,7 +199,7 @@ class Catalogue:
         name = wanted  # No other model may answer for the default, even if it is the only one that is served.
         targets = {target.name: target for target in await self.all()}
         if name and name not in targets and name not in await self.loadable():
-            name = meant(name, targets) or name
+            name = match_model_name(name, targets) or name
         if name is None and len(targets) == 1:
             return next(iter(targets.values()))
         if name in targets:
@@ -212,9 +211,9 @@ class Catalogue:
             why, _ = self._missing.get(_key(offers[name]), ("give the path to its files with --model", 0.0))
             text = f"{name!r} is served, but this node has no tokenizer for it: {why}. {tokenizer_advice(name)}"
             raise RequestError(text, code="no_tokenizer")
-        if name and self._node.config.host is None and (named := meant(name, self._named)):
+        if name and self._node.config.host is None and (named := match_model_name(name, self._configured)):
             # A client-only node cannot see a leader's verifiers. The leader rejects a name that none of them serves.
-            return Target(named, self._named[named], UNKNOWN_CONTEXT, True)
+            return Target(named, self._configured[named], UNKNOWN_CONTEXT, True)
         if default := await self._cluster_model():  # It is unavailable, not unknown, even if it was never announced.
             self._seen[default] = None
         available = dict.fromkeys([*(targets or offers), *await self.loadable()]) if targets or offers else {}
@@ -232,7 +231,7 @@ class Catalogue:
         if it was configured for no other purpose, which is never the case under ``dsdp up``.
         """
         key, offered = _key(offer), self.offers()
-        for name, vocabulary in self._named.items():
+        for name, vocabulary in self._configured.items():
             same = name.removesuffix(Q4) == offer.name.removesuffix(Q4)
             spare = name not in offered and self._node.upkeep is None
             if vocabulary.digest == offer.vocabulary_digest and (same or spare):

@@ -49,27 +49,27 @@ def parameters_of(
         raise RequestError(
             f"{unknown[0]} is not a token of {target.name}.", param="stop_token_ids", code="invalid_value"
         )
-    vocabulary, shape = target.vocabulary, request.shape
+    vocabulary, grammar = target.vocabulary, request.shape
     if calls := binds_calls(request):
-        shape = tool_call_grammar(request.tools, request.calls, vocabulary.dialect, not request.one_call, shape)
-    if shape is None:
+        grammar = tool_call_grammar(request.tools, request.calls, vocabulary.dialect, not request.one_call, grammar)
+    if grammar is None:
         return parameters
     if unenforced is not None:
-        unenforced |= shape.unenforced
+        unenforced |= grammar.unenforced
     try:
         return replace(
-            parameters, **grammar_fields(shape, vocabulary, prompt, _engine(target, shape.param), words=not calls)
+            parameters, **grammar_fields(grammar, vocabulary, prompt, _engine(target, grammar.param), words=not calls)
         )
     except GrammarError as error:
-        raise _refusal(request, shape, error) from error
+        raise _refusal(request, grammar, error) from error
 
 
 def binds_calls(request: Request) -> bool:
     """Return whether a grammar constrains the response's tool calls."""
-    wanted, answer = request.calls, request.shape
-    if answer is not None and answer.kind != GrammarKind.JSON_SCHEMA and not wanted.demanded:
+    tool_settings, output_grammar = request.calls, request.shape
+    if output_grammar is not None and output_grammar.kind != GrammarKind.JSON_SCHEMA and not tool_settings.demanded:
         return False  # A regex, choice or custom grammar asks for specific text, not for a tool call.
-    return bool(request.tools) and (wanted.binds or answer is not None)
+    return bool(request.tools) and (tool_settings.binds or output_grammar is not None)
 
 
 def grammar_fields(
@@ -82,8 +82,8 @@ def grammar_fields(
     thinking = None if prompt is None else is_thinking(vocabulary, prompt)
     whole = shape if thinking is None else with_reasoning_prefix(shape, thinking, vocabulary.dialect, words)
     # The grammar is validated without the tokenizer, so a byte stands in for each special token.
-    tried = TOKEN.sub(lambda found: "<[1]>" if int(found[1]) in vocabulary.specials else found[0], whole.text)
-    _check(whole.kind, (whole.text if whole is shape and words else tried).encode())
+    without_specials = TOKEN.sub(lambda found: "<[1]>" if int(found[1]) in vocabulary.specials else found[0], whole.text)
+    _check(whole.kind, (whole.text if whole is shape and words else without_specials).encode())
     return {"engine": engine, "kind": int(whole.kind), "grammar": whole.text.encode()}
 
 
@@ -105,29 +105,29 @@ _check = lru_cache(maxsize=64)(check_grammar)
 """Caches successful checks."""
 
 
-def _refusal(request: Request, shape: OutputGrammar, error: GrammarError) -> RequestError:
+def _refusal(request: Request, grammar: OutputGrammar, error: GrammarError) -> RequestError:
     """Return an error that names the invalid field: among several tools, the one whose schema fails on its own."""
-    for part in _until_deadline(argument_grammars(request.tools, request.calls)) if shape.param == "tools" else ():
+    for part in _until_deadline(argument_grammars(request.tools, request.calls)) if grammar.param == "tools" else ():
         try:
             _check(part.kind, part.text.encode())
         except GrammarError as found:
-            shape, error = part, found
+            grammar, error = part, found
             break
-    place = "" if isinstance(error, OverBudget) else _locate_error(shape, str(error))
-    ignorable = not isinstance(error, OverBudget) and _compiles_if_lenient(shape)
+    place = "" if isinstance(error, OverBudget) else _locate_error(grammar, str(error))
+    ignorable = not isinstance(error, OverBudget) and _compiles_if_lenient(grammar)
     advice = f' Set `"{STRICT}": false` at the top of the schema to ignore it.' if ignorable else ""
-    text = f"`{shape.param}` was rejected: {error}{place}.{advice}"
-    return RequestError(text, param=shape.param, code="invalid_value")
+    text = f"`{grammar.param}` was rejected: {error}{place}.{advice}"
+    return RequestError(text, param=grammar.param, code="invalid_value")
 
 
-def _compiles_if_lenient(shape: OutputGrammar) -> bool:
+def _compiles_if_lenient(grammar: OutputGrammar) -> bool:
     """Return whether a schema fails only because of keywords that the engine could ignore."""
-    schema = json.loads(shape.text) if shape.kind == GrammarKind.JSON_SCHEMA else None
+    schema = json.loads(grammar.text) if grammar.kind == GrammarKind.JSON_SCHEMA else None
     if not isinstance(schema, dict):
         return False
     schema["x-guidance"] = {**schema.get("x-guidance", {}), "lenient": True}
     try:
-        check_grammar(shape.kind, json.dumps(schema).encode())
+        check_grammar(grammar.kind, json.dumps(schema).encode())
     except GrammarError:
         return False
     return True
@@ -138,15 +138,15 @@ def _until_deadline(parts: Iterable[Part]) -> Iterator[Part]:
     return takewhile(lambda _: time.monotonic() < end, parts)
 
 
-def _locate_error(shape: OutputGrammar, fault: str) -> str:
+def _locate_error(grammar: OutputGrammar, fault: str) -> str:
     """Locate an error in a schema: the innermost subschema that fails on its own with the same message."""
-    whole = json.loads(shape.text) if shape.kind == GrammarKind.JSON_SCHEMA else None
+    whole = json.loads(grammar.text) if grammar.kind == GrammarKind.JSON_SCHEMA else None
     if not isinstance(whole, dict) or why_expensive(whole):
         return ""
     shared = {keyword: whole[keyword] for keyword in SHARED if keyword in whole}
     for place, schema in _until_deadline(islice(schemas_in(whole), MAX_TRIED)):
         try:
-            check_grammar(shape.kind, json.dumps({**shared, **schema}).encode())
+            check_grammar(grammar.kind, json.dumps({**shared, **schema}).encode())
         except GrammarError as error:
             if str(error) == fault:
                 named = ", ".join(f"`{keyword}`" for keyword in schema if keyword not in SHARED)

@@ -1,6 +1,6 @@
 """Check ``oneOf``: grammar engines treat it as ``anyOf``, so it is rejected unless the two are equivalent. No I/O.
 
-They are equivalent if no output can match two options. That holds if a discriminator property (a *tag*) tells the
+They are equivalent if no output can match two options. That holds if a discriminator property tells the
 options apart, or if `Exclusion` can prove it within its budget of steps.
 """
 
@@ -20,24 +20,24 @@ def make_exclusive(asked: dict[str, Any], given: Mapping[str, Any]) -> str:
         with a discriminator property become objects that require it, since output could otherwise match any of them.
     """
     exclusion = Exclusion()
-    for place, schema in list(schemas_in(asked)):
+    for path, schema in list(schemas_in(asked)):
         options = schema.get("oneOf")
         if not isinstance(options, list):
             continue
         resolved = [_dereference(option, asked) for option in options]
-        tag = tag_of(resolved) if exclusion.spend(sum(map(_size, resolved))) else None
-        if tag is not None:
+        discriminator = tag_of(resolved) if exclusion.spend(sum(map(_size, resolved))) else None
+        if discriminator is not None:
             for option in resolved:
                 option["type"] = "object"
-                if tag not in option.setdefault("required", []):
-                    option["required"] = [*option["required"], tag]
+                if discriminator not in option.setdefault("required", []):
+                    option["required"] = [*option["required"], discriminator]
             continue
-        original = resolve(place, given)["oneOf"]
-        both = exclusion.overlap([(option, asked) for option in options], [(option, given) for option in original])
-        if both is not None:
+        original = resolve(path, given)["oneOf"]
+        overlapping = exclusion.overlap([(option, asked) for option in options], [(option, given) for option in original])
+        if overlapping is not None:
             return (
-                f"a response might match schemas {both[0]} and {both[1]} of `oneOf` at once "
-                f"(at {place}). Write `anyOf`, or give each a required property with a `const` of its own"
+                f"a response might match schemas {overlapping[0]} and {overlapping[1]} of `oneOf` at once "
+                f"(at {path}). Write `anyOf`, or give each a required property with a `const` of its own"
             )
     return ""
 
@@ -49,6 +49,6 @@ def _dereference(option: Any, document: Any) -> Any:
 
 def _size(option: Any) -> int:
     """Return the steps that it takes to search an option for a discriminator."""
-    named = option.get("properties", {}) if isinstance(option, dict) else {}
-    num_values = sum(len(inner.get("enum", ())) for inner in named.values() if isinstance(inner, dict))
-    return 1 + (len(named) + num_values) // VALUES_PER_STEP
+    properties = option.get("properties", {}) if isinstance(option, dict) else {}
+    num_values = sum(len(inner.get("enum", ())) for inner in properties.values() if isinstance(inner, dict))
+    return 1 + (len(properties) + num_values) // VALUES_PER_STEP

@@ -20,6 +20,7 @@ from reference_nodes.text.prompt_files import Prompt
 
 def dialect_in(text: Text) -> Dialect:
     """Detect the reasoning and tool-call formats of a tokenizer's chat template. Raises UnsupportedModel."""
+    # The arguments are the template's renderer, its literal text, and the special token IDs.
     return dialect_of(text.as_it_is, text.written, {mark: number for number, mark in text.specials.items()})
 
 

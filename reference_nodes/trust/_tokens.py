@@ -32,7 +32,7 @@ from reference_nodes.trust.certificates import TrustError, certificate_file, cer
 
 USED = "the token was used already and admits only one node; ask for a new one"
 FOLDER = "tokens"
-TERMS, HELD = "terms.json", "held"
+POLICY_FILE, LOCK_FILE = "terms.json", "held"
 """Files in a token's folder: its policy, and the file that a single-use token's issuing command keeps locked."""
 FLEET_LIFETIME = timedelta(minutes=15)
 RETENTION_S = 30 * 86400
@@ -73,7 +73,7 @@ class Enrollment:
 class StoredToken:
     """A stored token. Times are Unix timestamps. Methods that access files raise OSError and :class:`TrustError`.
 
-    Each enrolled machine takes a *seat*: a ``.seat`` file that counts against the limit until its certificate expires.
+    Each enrolled machine has a ``.seat`` file that counts against the limit until its certificate expires.
     """
 
     cluster: Cluster
@@ -101,35 +101,35 @@ class StoredToken:
 
     def certify(self, public_key: bytes, name: str, now: float) -> x509.Certificate:
         """Issue a certificate under the token's policy, if a slot is free. Raises like :meth:`seat`."""
-        terms = self.terms
-        if terms.machines is None and self.seats(now):
+        policy = self.terms
+        if policy.machines is None and self.seats(now):
             raise TokenExhausted(USED)
-        if terms.machines is not None and not self._has_capacity(public_key, terms.machines, now):
+        if policy.machines is not None and not self._has_capacity(public_key, policy.machines, now):
             raise TokenExhausted(
-                f"the join token has reached its limit of {terms.machines} machine(s); "
-                f"slots of departed machines are freed within {terms.lifetime.total_seconds():.0f} s"
+                f"the join token has reached its limit of {policy.machines} machine(s); "
+                f"slots of departed machines are freed within {policy.lifetime.total_seconds():.0f} s"
             )
         return issue(
             self.cluster,
             public_key,
             name,
             now=datetime.fromtimestamp(now, UTC),
-            lifetime=terms.lifetime,
-            roles=terms.roles,
-            fleet=None if terms.machines is None else bytes.fromhex(self.id),
+            lifetime=policy.lifetime,
+            roles=policy.roles,
+            fleet=None if policy.machines is None else bytes.fromhex(self.id),
         )
 
-    def record(self, seat: Enrollment) -> None:
+    def record(self, enrollment: Enrollment) -> None:
         """Count a machine against the token. Raises :class:`TokenExhausted` if the token was deleted meanwhile."""
-        pem = certificate_file(seat.certificate)[0].decode()
-        document = {"name": seat.name, "address": seat.address, "certificate": pem}
-        if not (self.directory / TERMS).exists():
+        pem = certificate_file(enrollment.certificate)[0].decode()
+        document = {"name": enrollment.name, "address": enrollment.address, "certificate": pem}
+        if not (self.directory / POLICY_FILE).exists():
             raise TokenExhausted("the token was revoked; ask for a new one")
-        replace_file(self._seat_path(seat.node_id), json.dumps(document).encode(), 0o600)
+        replace_file(self._seat_path(enrollment.node_id), json.dumps(document).encode(), 0o600)
 
     def void(self) -> None:
         """Delete the token, so that it admits no machines and renews no certificates."""
-        (self.directory / TERMS).unlink(missing_ok=True)
+        (self.directory / POLICY_FILE).unlink(missing_ok=True)
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def _seat_path(self, node_id: bytes) -> Path:
@@ -156,7 +156,7 @@ class StoredToken:
         """Whether this is a single-use token whose issuing command has exited, which invalidates it."""
         if self.terms.machines is not None:
             return False
-        with suppress(locks.NoLocks, FileNotFoundError), open(self.directory / HELD, "rb") as file:
+        with suppress(locks.NoLocks, FileNotFoundError), open(self.directory / LOCK_FILE, "rb") as file:
             return locks.take(file, shared=True)
         return False
 
@@ -164,11 +164,11 @@ class StoredToken:
     def held(self) -> Iterator[None]:
         """Keep a single-use token valid during the block. It is invalid afterward, even if the process is killed."""
         try:
-            with open(self.directory / f".{HELD}", "wb") as file:
-                inherit_owner(self.directory / f".{HELD}")
+            with open(self.directory / f".{LOCK_FILE}", "wb") as file:
+                inherit_owner(self.directory / f".{LOCK_FILE}")
                 with suppress(locks.NoLocks, PermissionError):  # Windows cannot rename open files: rely on expiry.
                     locks.take(file)
-                    (self.directory / f".{HELD}").rename(self.directory / HELD)
+                    (self.directory / f".{LOCK_FILE}").rename(self.directory / LOCK_FILE)
                 yield
         finally:
             shutil.rmtree(self.directory, ignore_errors=True)
@@ -189,42 +189,42 @@ def token_id(secret_id: bytes) -> str:
     return hashlib.sha256(secret_id).hexdigest()[:16]
 
 
-def store_token(cluster: Cluster, token: JoinToken, terms: TokenPolicy, now: float) -> StoredToken:
+def store_token(cluster: Cluster, token: JoinToken, policy: TokenPolicy, now: float) -> StoredToken:
     """Store a token, and delete expired and abandoned ones. Raises OSError, :class:`TrustError`."""
     for old in load_tokens(cluster):
         retention = 0 if old.terms.machines is None else RETENTION_S
         if old.abandoned or (now >= old.expires + retention and not old.seats(now)):
             old.void()
     stored = StoredToken(
-        cluster, token_id(token.secret_id), hashlib.sha256(token.secret).digest(), token.expires, terms
+        cluster, token_id(token.secret_id), hashlib.sha256(token.secret).digest(), token.expires, policy
     )
     document = {
         "digest": stored.digest.hex(),
         "expires": stored.expires,
-        "roles": None if terms.roles is None else [role.name.lower() for role in sorted(terms.roles)],
-        "machines": terms.machines,
-        "lifetime": int(terms.lifetime.total_seconds()),
+        "roles": None if policy.roles is None else [role.name.lower() for role in sorted(policy.roles)],
+        "machines": policy.machines,
+        "lifetime": int(policy.lifetime.total_seconds()),
     }
-    publish_directory(stored.directory, {TERMS: (json.dumps(document, indent=1).encode() + b"\n", 0o600)})
+    publish_directory(stored.directory, {POLICY_FILE: (json.dumps(document, indent=1).encode() + b"\n", 0o600)})
     return stored
 
 
 def load_token(cluster: Cluster, name: str) -> StoredToken | None:
     """Load the token with the untrusted ID ``name``, or None. Raises OSError, or :class:`TrustError` if damaged."""
-    path = cluster.directory / FOLDER / name / TERMS
+    path = cluster.directory / FOLDER / name / POLICY_FILE
     if not (name.isascii() and name.isalnum() and len(name) == 16 and path.exists()):
         return None
     with _reading(path):
         document = json.loads(path.read_bytes())
         roles = None if document["roles"] is None else frozenset(Role[each.upper()] for each in document["roles"])
         machines = None if document["machines"] is None else int(document["machines"])
-        terms = TokenPolicy(roles, machines, timedelta(seconds=document["lifetime"]))
-        return StoredToken(cluster, name, bytes.fromhex(document["digest"]), int(document["expires"]), terms)
+        policy = TokenPolicy(roles, machines, timedelta(seconds=document["lifetime"]))
+        return StoredToken(cluster, name, bytes.fromhex(document["digest"]), int(document["expires"]), policy)
 
 
 def load_tokens(cluster: Cluster) -> list[StoredToken]:
     """Return all stored tokens, sorted by ID."""
-    paths = sorted((cluster.directory / FOLDER).glob(f"*/{TERMS}"))
+    paths = sorted((cluster.directory / FOLDER).glob(f"*/{POLICY_FILE}"))
     return [stored for path in paths if (stored := load_token(cluster, path.parent.name))]
 
 

@@ -1,8 +1,6 @@
-"""The certificate authority's side of revocation: sign each new edition of the list (clauses J-13, J-14, FL-5).
+"""The certificate authority's (CA's) side of revocation: sign each new version of the list (clauses J-13, J-14, FL-5).
 
-An *edition* is one numbered, signed version of the list, and `Cluster` is the certificate authority (CA). A *fleet* is
-the set of machines that joined with one multi-use token, and its *seats* are their enrollment records. Restoring the CA
-from a backup starts a new *epoch*.
+An entry revokes one node, or the whole fleet of machines that joined with one multi-use token.
 """
 
 from __future__ import annotations
@@ -87,7 +85,7 @@ def revoke_fleet(cluster: Cluster, fleet: str, now: float) -> bool:
         changed = fleet_entry(fleet) not in entries
         expiry = None if token is None else _Expiry(_last_expiry(token, now), fleet)
         entries.setdefault(fleet_entry(fleet), expiry)
-        for machine in () if token is None else token.seats(now):
+        for machine in () if token is None else token.seats(now):  # the machines that enrolled with it
             if len(entries) < MAX_WITH_FLEET_MACHINES:
                 entries.setdefault(machine.node_id, expiry)
     if token is not None:

@@ -40,15 +40,15 @@ class Choice:
         rows = [slice(at, at + step) for at in range(0, len(logits), step)]
         return torch.cat([self._choose(logits[chunk], terms[chunk], positions[chunk], cut) for chunk in rows])
 
-    def _choose(self, logits: torch.Tensor, terms: torch.Tensor, positions: torch.Tensor, cut: bool) -> torch.Tensor:
-        temperature, top_k, top_p, seed, *min_p = terms.unbind(1)
-        drops = self._drops(logits, temperature)
+    def _choose(self, logits: torch.Tensor, params: torch.Tensor, positions: torch.Tensor, has_top_k_or_p: bool) -> torch.Tensor:
+        temperature, top_k, top_p, seed, *min_p = params.unbind(1)
+        logit_gaps = self._logit_gaps(logits, temperature)
         excluded = logits == -torch.inf
         if min_p:
-            excluded |= drops > self._min_p_cutoff(min_p[0])[:, None]
-        if cut:
-            excluded = excluded | self._cut(logits, drops, excluded, top_k[:, None], top_p[:, None])
-        score = (self._noise(self._words(seed, positions)) - drops).masked_fill(excluded, OUT)
+            excluded |= logit_gaps > self._min_p_cutoff(min_p[0])[:, None]
+        if has_top_k_or_p:
+            excluded = excluded | self._top_k_top_p_mask(logits, logit_gaps, excluded, top_k[:, None], top_p[:, None])
+        score = (self._noise(self._words(seed, positions)) - logit_gaps).masked_fill(excluded, OUT)
         best = score.amax(1, keepdim=True)
         return torch.where(score == best, self._ids, len(self._ids)).amin(1)  # ties go to the lowest id
 
@@ -83,7 +83,7 @@ class Choice:
         low = self._log2[j]
         return (exponent << 24) + low + (((self._log2[j + 1] - low) * r) >> 24)
 
-    def _drops(self, logits: torch.Tensor, temperature: torch.Tensor) -> torch.Tensor:
+    def _logit_gaps(self, logits: torch.Tensor, temperature: torch.Tensor) -> torch.Tensor:
         """Return how far each token's scaled logit is below the best one, in Q24 bits, [R, V]."""
         units = torch.floor(logits.double().clamp(-fixed.LOGIT_MAX, fixed.LOGIT_MAX) * fixed.ONE).long()
         below = units.amax(1, keepdim=True) - units
@@ -97,28 +97,28 @@ class Choice:
         """Return the min-p cutoff of each row, in bits below the best token, [R] (S-PAR-6)."""
         return torch.where(min_p > 0, (16 << 24) - self._log(min_p.clamp(min=1)), fixed.DROP_MAX)
 
-    def _cut(
+    def _top_k_top_p_mask(
         self,
         logits: torch.Tensor,
-        drops: torch.Tensor,
+        logit_gaps: torch.Tensor,
         excluded: torch.Tensor,
         top_k: torch.Tensor,
         top_p: torch.Tensor,
     ) -> torch.Tensor:
         """Return the mask of tokens that top-k or top-p excludes, [R, V] (S-SAMP-7)."""
         order = torch.sort(logits, dim=1, descending=True, stable=True).indices
-        gone = (top_k > 0) & (self._ids >= top_k)
-        weights = self._weights(drops.gather(1, order)).masked_fill(gone | excluded.gather(1, order), 0)
+        filtered = (top_k > 0) & (self._ids >= top_k)
+        weights = self._weights(logit_gaps.gather(1, order)).masked_fill(filtered | excluded.gather(1, order), 0)
         total = weights.sum(1, keepdim=True)
         need = ((total >> 16) * top_p + (((total & 0xFFFF) * top_p) >> 16)).clamp(min=1)
-        gone |= (top_p < Q16) & (weights.cumsum(1) - weights >= need)
-        return torch.zeros_like(excluded).scatter(1, order, gone)
+        filtered |= (top_p < Q16) & (weights.cumsum(1) - weights >= need)
+        return torch.zeros_like(excluded).scatter(1, order, filtered)
 
-    def _weights(self, drops: torch.Tensor) -> torch.Tensor:
+    def _weights(self, logit_gaps: torch.Tensor) -> torch.Tensor:
         """Vectorized :func:`dsdproto.sampling.fixed.weight_q40`."""
-        j, r = (drops >> 12) & 0xFFF, drops & 0xFFF
+        j, r = (logit_gaps >> 12) & 0xFFF, logit_gaps & 0xFFF
         high = self._exp2[j]
-        return ((high - (((high - self._exp2[j + 1]) * r) >> 12)) << fixed.WEIGHT_SHIFT) >> (drops >> 24).clamp(max=63)
+        return ((high - (((high - self._exp2[j + 1]) * r) >> 12)) << fixed.WEIGHT_SHIFT) >> (logit_gaps >> 24).clamp(max=63)
 
 
 def _product(a: int, b: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:

@@ -1,7 +1,7 @@
 """Coupled sampling as a logits processor for vLLM >= 0.35, so the output for a seed does not depend on the drafts.
 
-The *coupled rule* is DSDP's deterministic sampler, whose random numbers drafters share. In each row of logits, this
-processor masks all tokens but the one that the rule chooses. vLLM's sampler must then pick that token, and accepts
+DSDP's sampler is deterministic, and drafters share its random numbers. In each row of logits, this
+processor masks all tokens but the one that it samples. vLLM's sampler must then pick that token, and accepts
 exactly the drafts that match it. This module is loaded in every vLLM process, so torch is imported only when a
 processor is created.
 """
@@ -29,13 +29,13 @@ class CoupledRule(LogitsProcessor):  # type: ignore[misc]
 
         from reference_nodes.vllm._sampling import Choice
 
-        self._choice: Choice = Choice(req_states.vocab_size, req_states.device)
-        self._host = torch.zeros((req_states.max_num_reqs, 5), dtype=torch.int64)
-        self._terms = self._host.to(req_states.device)
-        """Per request slot: temperature, top-k, top-p, seed and min-p. This is the device's copy of ``_host``."""
+        self._sampler: Choice = Choice(req_states.vocab_size, req_states.device)
+        self._host_params = torch.zeros((req_states.max_num_reqs, 5), dtype=torch.int64)
+        self._device_params = self._host_params.to(req_states.device)
+        """Per request slot: temperature, top-k, top-p, seed and min-p. The device's copy of ``_host_params``."""
         self._coupled = np.zeros(req_states.max_num_reqs, bool)
         """Per request slot: whether this processor samples for it."""
-        self._cuts = np.zeros(req_states.max_num_reqs, bool)
+        self._has_top_k_or_p = np.zeros(req_states.max_num_reqs, bool)
         """Per request slot: whether it uses top-k or top-p."""
 
     @classmethod
@@ -48,26 +48,26 @@ class CoupledRule(LogitsProcessor):  # type: ignore[misc]
         from reference_nodes.vllm.requests import rule_of, seed_at, uses_coupled_sampling
 
         self._coupled[req_idx] = coupled = uses_coupled_sampling(sampling_params)
-        terms = (0, 0, 0, 0, 0)
+        params = (0, 0, 0, 0, 0)
         if coupled:
             rule = rule_of(sampling_params)
-            self._cuts[req_idx] = rule.top_k > 0 or rule.top_p < 1
+            self._has_top_k_or_p[req_idx] = rule.top_k > 0 or rule.top_p < 1
             seed = seed_at(req_idx, sampling_params)
-            terms = (rule.temperature_q16, rule.top_k, rule.top_p_q16, seed - (seed >> 63 << 64), rule.min_p_q16)
-        self._host[req_idx] = self._host.new_tensor(terms)
+            params = (rule.temperature_q16, rule.top_k, rule.top_p_q16, seed - (seed >> 63 << 64), rule.min_p_q16)
+        self._host_params[req_idx] = self._host_params.new_tensor(params)
         return coupled
 
     def apply_staged_writes(self) -> None:
         """Copy the parameters to the device. Called before the forward pass of a step with new requests."""
-        self._terms.copy_(self._host)
+        self._device_params.copy_(self._host_params)
 
     def apply(self, logits: torch.Tensor, ctx: Any) -> torch.Tensor:
         """``logits``: float32 [R, V], changed in place. A row at input position p chooses the token at p + 1."""
         if not self._coupled[ctx.idx_mapping_np].any():
             return logits
-        terms = self._terms[ctx.expanded_idx_mapping.long()]
-        cut = bool(self._cuts[ctx.idx_mapping_np].any())
-        tokens = self._choice.choose(logits, terms, ctx.pos.long() + 1, cut)[:, None]
-        coupled = terms[:, :1] > 0
+        params = self._device_params[ctx.expanded_idx_mapping.long()]
+        has_top_k_or_p = bool(self._has_top_k_or_p[ctx.idx_mapping_np].any())
+        tokens = self._sampler.choose(logits, params, ctx.pos.long() + 1, has_top_k_or_p)[:, None]
+        coupled = params[:, :1] > 0
         chosen = logits.gather(1, tokens)
         return logits.masked_fill_(coupled, float("-inf")).scatter_(1, tokens, chosen)

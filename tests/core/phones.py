@@ -56,9 +56,9 @@ TAB, SLOW_TAB, NATIVE = Device(0.016, 0.006, 0.006), Device(0.070, 0.030, 0.030)
 class Model:
     """A mock model that returns the output of the planner's oracles, with a simulated duration."""
 
-    def __init__(self, device: Device, luck: int) -> None:
+    def __init__(self, device: Device, luck: int) -> None:  # `luck` is the random seed.
         self.device, self.oracle = device, DraftOracle(IidProcess(device.rates, luck), 0)
-        self.held: dict[Hashable, int] = {}
+        self.cached_tokens: dict[Hashable, int] = {}
         self.rng = random.Random(luck)
 
     def seconds(self, rows: int, prefill_tokens: int) -> float:
@@ -70,12 +70,12 @@ class Model:
         rows = prefill_tokens = 0
         for item in work.expand:
             # The last token of an ADVANCE counts as the root's row.
-            prefill_tokens += max(len(item.prefix) - 1 - self.held.get(item.session, 0), 0)
+            prefill_tokens += max(len(item.prefix) - 1 - self.cached_tokens.get(item.session, 0), 0)
             rows += len(item.nodes)
             depths = [len(item.prefix)]
             for parent, token in zip(item.parents, item.tokens):
                 depths.append(depths[parent] + 1 if token % 2 == 0 else 0)
-            self.held[item.session] = max(self.held.get(item.session, 0), depths[0], *[depths[n] for n in item.nodes])
+            self.cached_tokens[item.session] = max(self.cached_tokens.get(item.session, 0), depths[0], *[depths[n] for n in item.nodes])
         return DraftDone(tuple(map(self.oracle.expand, work.expand)), self.seconds(rows, prefill_tokens))
 
     def verify(self, work: VerifyWork) -> VerifyDone:
@@ -83,16 +83,16 @@ class Model:
         for item in work.score:
             walked, path = walk(item)
             walks.append(walked)
-            rows += max(len(item.prefix) - self.held.get(item.session, 0), 1) + len(item.tokens)
-            self.held[item.session] = len(item.prefix) + path
+            rows += max(len(item.prefix) - self.cached_tokens.get(item.session, 0), 1) + len(item.tokens)
+            self.cached_tokens[item.session] = len(item.prefix) + path
         if work.prefill is not None:
-            before = self.held.get(work.prefill.session, 0)
-            prefilled = self.held[work.prefill.session] = min(len(work.prefill.prefix), before + work.prefill.budget)
+            before = self.cached_tokens.get(work.prefill.session, 0)
+            prefilled = self.cached_tokens[work.prefill.session] = min(len(work.prefill.prefix), before + work.prefill.budget)
             prefill_tokens = prefilled - before
         return VerifyDone(tuple(walks), prefilled, rows, self.seconds(rows, prefill_tokens))
 
 
-class Machines(World):
+class TimedWorld(World):
     """Jobs last as long as their results report. Two jobs that share the server's core run at half speed."""
 
     def __init__(self, one_core: bool) -> None:
@@ -137,7 +137,7 @@ class Machines(World):
                 self.nodes[SERVER].handle(Computed(job, replace(result, seconds=self.now - began)))
 
 
-class Timed:
+class TimedExecutor:
     """An executor that records its last job's duration, because nodes overwrite the duration in the result."""
 
     def __init__(self, run: Any) -> None:
@@ -168,7 +168,7 @@ class Home:
     def __init__(
         self, target: Device, own: Device | None = None, *, one_core: bool = False, luck: int = 1, **config: Any
     ) -> None:
-        self.world, self.luck = Machines(one_core), luck
+        self.world, self.luck = TimedWorld(one_core), luck
         self.clients = Clients()
         self.blocks: dict[bytes, list[tuple[float, int]]] = {}
         """arrival times and token counts, by session"""
@@ -178,7 +178,7 @@ class Home:
         machine = NodeMachine(_testing.hello(SERVER, [Role.LEADER, *[Role(each.role) for each in offers]], offers))
         self.leader = machine.roles[Role.LEADER] = Leader(LeaderConfig(**config), machine.channel)
         machine.roles[Role.VERIFIER] = Verifier(VerifierConfig(offers[0]))
-        node = SimNode(SERVER, machine, {Role.VERIFIER: (Timed(Model(target, luck).verify), lambda work: 0.0)})
+        node = SimNode(SERVER, machine, {Role.VERIFIER: (TimedExecutor(Model(target, luck).verify), lambda work: 0.0)})
         if own is not None:
             self._add_drafter(node, own)
         self.world.add(node)
@@ -188,7 +188,7 @@ class Home:
 
     def _add_drafter(self, node: SimNode, device: Device, **config: Any) -> None:
         node.machine.roles[Role.DRAFTER] = Drafter(DrafterConfig(_offer(Role.DRAFTER, "draft"), **config))
-        node.run[Role.DRAFTER] = Timed(Model(device, self.luck).draft), lambda work: 0.0
+        node.run[Role.DRAFTER] = TimedExecutor(Model(device, self.luck).draft), lambda work: 0.0
 
     def join(self, name: str, device: Device, rtt: float = 0.005, guest: bool = True, **config: Any) -> Home:
         """Add a drafter. A browser drafter expands one node per step."""
@@ -240,8 +240,8 @@ def mean(values: Iterable[float]) -> float:
 
 def first_response_speedup(target: Device, phone: Device, rtt: float, homes: int = 8) -> float:
     """Return the speedup of a new leader's first short response, over ``homes`` clusters."""
-    made = [Home(target, luck=1 + 7919 * number).join("phone", phone, rtt) for number in range(homes)]
-    return target.step / mean(home.ask(64, "phone") for home in made)
+    clusters = [Home(target, luck=1 + 7919 * number).join("phone", phone, rtt) for number in range(homes)]
+    return target.step / mean(home.ask(64, "phone") for home in clusters)
 
 
 if __name__ == "__main__":

@@ -25,11 +25,11 @@ class Setup:
 
     def speedup(self, **config):
         """Return the speedup over no drafting for the first response of a leader without measurements."""
-        own = None if self.place == "remote" else self.drafter
-        home = Home(self.target, own, one_core=self.place == "shared", luck=self.seed, **config)
-        if own is None:
-            home.join("drafter", self.drafter, self.rtt, guest=False, expansions=2)
-        return self.target.step / home.ask(TOKENS)
+        local_drafter = None if self.place == "remote" else self.drafter
+        cluster = Home(self.target, local_drafter, one_core=self.place == "shared", luck=self.seed, **config)
+        if local_drafter is None:
+            cluster.join("drafter", self.drafter, self.rtt, guest=False, expansions=2)
+        return self.target.step / cluster.ask(TOKENS)
 
     def best_fixed(self):
         """The best of no drafts and of all fixed windows, as chains or trees, with and without drafting ahead."""
@@ -46,10 +46,10 @@ class Setup:
         """Replay the same answer with the `size` likeliest drafts in each round. Role machines would take too long."""
         tree, leaves = set(), [(-1.0, ())]
         while len(tree) <= size:
-            reach, path = heappop(leaves)
+            negative_probability, path = heappop(leaves)
             tree.add(path)
             for rank in range(width):
-                heappush(leaves, (reach * self.drafter.rates[rank], (*path, rank)))
+                heappush(leaves, (negative_probability * self.drafter.rates[rank], (*path, rank)))
         depth, inner = max(map(len, tree)), len({path[:-1] for path in tree})
         drafting = depth * self.drafter.step + (inner - depth) * self.drafter.row
         verifying = self.target.step + size * self.target.row
@@ -62,8 +62,8 @@ class Setup:
             if ahead and not any(path):
                 wait = max(drafting + self.drafter.step - verifying, 0.0)
             else:
-                unread = not ahead and len(path) > depth
-                wait = drafting + unread * self.drafter.reading + self.rtt * (self.place == "remote")
+                needs_prefill = not ahead and len(path) > depth
+                wait = drafting + needs_prefill * self.drafter.reading + self.rtt * (self.place == "remote")
         return (position - 1) * self.target.step / seconds
 
 

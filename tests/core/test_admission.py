@@ -10,35 +10,38 @@ from hypothesis import strategies as st
 
 from dsdproto.policy.admission import IDLE_AFTER, Admission, Forecast, Turnover
 
-TREE = 8
+DRAFT_TREE_TOKENS = 8
 
 
 @dataclass
-class Stream:
+class FakeSession:
+    """A session as the admission policy sees it. Lengths are in tokens."""
+
     key: int
-    since: float
+    since: float  # arrival time
     prompt: int
     length: int
     """final length, unknown to the policy"""
     most: int
     """requested maximum"""
-    grown: int = 0
+    grown: int = 0  # tokens generated so far
     idle_since: float | None = None
-    displaced: int = 0
+    displaced: int = 0  # times preempted
 
     @property
     def size(self) -> int:
-        return self.prompt + self.grown + TREE
+        return self.prompt + self.grown + DRAFT_TREE_TOKENS
 
     @property
     def left(self) -> int:
         return self.most - self.grown
 
 
-def stream(key: int, since: float = 0.0, prompt: int = 10, length: int = 5, most: int = 5, grown: int = 0) -> Stream:
-    return Stream(key, since, prompt, length, most, grown)
+def stream(key: int, since: float = 0.0, prompt: int = 10, length: int = 5, most: int = 5, grown: int = 0) -> FakeSession:
+    return FakeSession(key, since, prompt, length, most, grown)
 
 
+# (arrival time, prompt length, output length, requested tokens beyond that)
 streams = st.lists(
     st.tuples(st.floats(0, 50), st.integers(1, 60), st.integers(1, 120), st.integers(0, 400)), min_size=1, max_size=30
 )
@@ -50,23 +53,23 @@ def test_all_sessions_finish_within_capacity(
     given: list[tuple[float, int, int, int]], positions: int, sessions: int
 ) -> None:
     """Every admitted session grows by one token per step."""
-    admission: Admission[Stream] = Admission(sessions, positions)
+    admission: Admission[FakeSession] = Admission(sessions, positions)
     arrivals = sorted(
-        (Stream(i, since, prompt, length, length + more) for i, (since, prompt, length, more) in enumerate(given)),
+        (FakeSession(i, since, prompt, length, length + more) for i, (since, prompt, length, more) in enumerate(given)),
         key=lambda each: each.since,
     )
-    done: list[Stream] = []
+    done: list[FakeSession] = []
     now, turns = 0.0, 0
     while len(done) < len(given):
         now, turns = now + 1.0, turns + 1
         assert turns < 10_000, "a session is starved"
         while arrivals and arrivals[0].since <= now:
             admission.arrive(arrivals.pop(0))
-        entered, evicted = admission.settle(now)
+        entered, evicted = admission.settle(now)  # Admit and preempt.
         for each in evicted:
             each.displaced += 1
             assert each not in entered or each in admission.waiting or each.key in admission.inside
-        assert len(admission.inside) <= sessions
+        assert len(admission.inside) <= sessions  # the admitted sessions
         assert len(admission.inside) == 1 or sum(each.size for each in admission.inside.values()) <= positions
         if admission.waiting:
             assert admission.inside, "capacity is free, but no session is admitted"
@@ -83,7 +86,7 @@ def test_all_sessions_finish_within_capacity(
 
 
 def test_reservations_prevent_eviction() -> None:
-    admission: Admission[Stream] = Admission(64, 1000)
+    admission: Admission[FakeSession] = Admission(64, 1000)
     each = [stream(i, i, prompt=100, length=100, most=100) for i in range(8)]
     assert [admission.arrive(one) for one in each] == [True] * 4 + [False] * 4
     for _ in range(100):
@@ -93,7 +96,7 @@ def test_reservations_prevent_eviction() -> None:
 
 
 def test_idle_sessions_are_evicted_only_for_waiting_ones() -> None:
-    admission: Admission[Stream] = Admission(2)
+    admission: Admission[FakeSession] = Admission(2)
     one, two, three = (stream(i, i) for i in range(3))
     assert admission.arrive(one) and admission.arrive(two)
     one.idle_since = 5.0

@@ -29,7 +29,7 @@ def with_wrong_tokens(run: Callable[[Any], Any], seeds: Collection[int], shift: 
         done = run(work)
         walks = list(done.walks)
         for index, item in enumerate(work.score):
-            if item.sampling.seed in seeds and not item.judges:
+            if item.sampling.seed in seeds and not item.judges:  # It still audits others honestly.
                 tokens = walks[index].tokens
                 other = (tokens[-1] + shift) % 512
                 walks[index] = replace(walks[index], tokens=(*tokens[:-1], other))
@@ -50,11 +50,11 @@ def finish_audits(testbed: FollowerCluster) -> None:
 
 
 def test_honest_response_passes_its_audit() -> None:
-    testbed = FollowerCluster(leader=AUDIT_ALL, checks=True)
-    terms = contract(prompt(30), max_tokens=70)
-    session = testbed.open(terms, leader="leader", followers=1, drafters=0)
+    testbed = FollowerCluster(leader=AUDIT_ALL, checks=True)  # Only bit-exact verifiers can audit.
+    request = contract(prompt(30), max_tokens=70)
+    session = testbed.open(request, leader="leader", followers=1, drafters=0)
     testbed.finish(session)
-    testbed.check(session, terms)
+    testbed.check(session, request)
     finish_audits(testbed)
     (generator,) = {name for _, name, _, message in testbed.world.log if isinstance(message, Verdict)}
     (auditor,) = {name for _, name, _, message in testbed.world.log if isinstance(message, Followed)}
@@ -79,6 +79,7 @@ def test_third_verifier_resolves_a_disagreement() -> None:
     testbed.join("two")
     testbed.finish(until=lambda: bool(testbed.leader.audits.contradictions))
     (found,) = testbed.leader.audits.contradictions
+    # "one" generated the token, and the auditor "two" computed another. Neither is blamed until a third decides.
     assert (found.said_by.rstrip(b"\0"), found.judged_by.rstrip(b"\0")) == (b"one", b"two")
     assert found.position == 30 and found.said == (found.own + 1) % 512 and found.margin > 0
     assert (found.wrong, failed_audits(testbed)) == (None, {})
@@ -131,26 +132,26 @@ def test_each_verifier_is_audited_for_its_own_span(liar: str) -> None:
         testbed.join(name)
     finish_audits(testbed)
     assert failed_audits(testbed) == {liar: 1}
-    parts = {node.rstrip(b"\0"): tally for node, tally in testbed.leader.audits.verifiers.items()}
-    assert [parts[name].checked for name in (b"one", b"two")] == [1, 1]
+    tallies = {node.rstrip(b"\0"): tally for node, tally in testbed.leader.audits.verifiers.items()}
+    assert [tallies[name].checked for name in (b"one", b"two")] == [1, 1]
     (found,) = testbed.leader.audits.contradictions
     assert (found.position < 30 + 40) == (liar == "one")
 
 
 def test_audits_apply_seeds_parameters_and_grammars() -> None:
     testbed = FollowerCluster(leader=AUDIT_ALL, checks=True)
-    many = [
+    requests = [
         contract(prompt(30), max_tokens=40, temperature=1.0, seed=5, top_k=40),
         contract(prompt(30), max_tokens=400, temperature=1.0, seed=6, stop=tuple(range(0, 512, 9))),
         contract_with(constrained(LINES), max_tokens=70, temperature=0.8, seed=7),
         contract_with(parameters_from_floats(presence=1.0, bias={9: 5}, min_p=0.05), max_tokens=70, temperature=0.8),
     ]
-    for terms in many:
-        session = testbed.open(terms, leader="leader", followers=1, drafters=0)
+    for request in requests:
+        session = testbed.open(request, leader="leader", followers=1, drafters=0)
         testbed.finish(session)
-        testbed.check(session, terms)
+        testbed.check(session, request)
         testbed.finish(until=lambda: not (testbed.leader.audits.waiting or testbed.leader.audits.running))
-    assert sum(tally.checked for tally in testbed.leader.audits.verifiers.values()) == len(many)
+    assert sum(tally.checked for tally in testbed.leader.audits.verifiers.values()) == len(requests)
     assert not testbed.leader.audits.contradictions
 
 
@@ -257,10 +258,10 @@ def test_audit_queue_is_bounded_and_drops_at_random() -> None:
     audits, long = testbed.leader.audits, contract(prompt(3000), max_tokens=2)
     session = testbed.open(long, leader="leader", followers=1, drafters=0)
     testbed.finish(session)
-    (part,) = audits.waiting
+    (span,) = audits.waiting
     rng = random.Random(1)
     for _ in range(300):
-        audits.add(replace(part, draw=rng.random()))
+        audits.add(replace(span, draw=rng.random()))
     assert sum(each.end for each in audits.waiting) <= MAX_TOKENS
     assert len(audits.waiting) + audits.left_out == 301
     assert [each.draw for each in audits.waiting] == sorted(each.draw for each in audits.waiting)

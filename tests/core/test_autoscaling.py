@@ -16,16 +16,16 @@ from dsdproto.roles.leader._autoscaling import drafters_needed, verifiers_needed
 from dsdproto.roles.verifier import Verifier
 from tests.support.simulated_cluster import Cluster, contract
 
-FORWARD, ROW = 0.54, 0.06
+FORWARD_S, ROW_S = 0.54, 0.06
 """Seconds per forward pass and per row, long enough that a minute has few rounds. A round of 3.5 sessions takes
 MAX_ROUND_SLOWDOWN times as long as a round of one."""
-ENDLESS = contract((3,), max_tokens=4000)
+LONG_REQUEST = contract((3,), max_tokens=4000)
 
 
 class Fleet(Cluster):
     """A leader without a model, and identical verifiers."""
 
-    def __init__(self, verifiers: int, row: float = ROW, **config: Any) -> None:
+    def __init__(self, verifiers: int, row: float = ROW_S, **config: Any) -> None:
         super().__init__()
         self.row = row
         self.world.observe = None
@@ -39,7 +39,7 @@ class Fleet(Cluster):
 
         def duration(work: Any) -> float:
             rows = sum(1 + len(item.tokens) for item in work.score)
-            return FORWARD + self.row * rows if rows else 0.0
+            return FORWARD_S + self.row * rows if rows else 0.0
 
         self.world.nodes[name].run[Role.VERIFIER] = lambda work: replace(run(work), seconds=duration(work)), duration
         self.world.connect("leader", name, 0.001)
@@ -48,7 +48,7 @@ class Fleet(Cluster):
         """Open sessions one after another, as real users would."""
         opened = []
         for _ in range(sessions):
-            opened.append(self.open(ENDLESS, leader="leader", drafters=drafters))
+            opened.append(self.open(LONG_REQUEST, leader="leader", drafters=drafters))
             self.wait(1.0)
         return opened
 
@@ -62,7 +62,7 @@ class Fleet(Cluster):
         return verifiers_needed(self.leader, self.world.now)
 
 
-def forward_times(forward: float = FORWARD, row: float = ROW) -> list[ForwardTime]:
+def forward_times(forward: float = FORWARD_S, row: float = ROW_S) -> list[ForwardTime]:
     times = ForwardTime()
     for rows in (1, 2, 3, 4, 6, 8, 16, 64) * 40:
         times.observe(rows, forward + row * rows)
@@ -80,10 +80,11 @@ def test_demand_is_independent_of_verifier_count(verifiers: int) -> None:
 
 def test_estimate_is_the_fewest_verifiers_that_meet_the_latency_goal() -> None:
     def slowdown(verifiers: int) -> float:
+        # The longest time between two verdicts, relative to that of a single session.
         fleet = Fleet(verifiers)
         fleet.open_sessions(12)
         fleet.wait(5.0)
-        return max(session.pace for session in fleet.leader.sessions.values()) / (FORWARD + ROW)
+        return max(session.pace for session in fleet.leader.sessions.values()) / (FORWARD_S + ROW_S)
 
     needed = ceil(CapacityModel().verifiers(Load(12, 60), 0.0, forward_times()))
     assert slowdown(needed) <= MAX_ROUND_SLOWDOWN < slowdown(needed - 1)
@@ -102,9 +103,9 @@ def test_estimates_outlive_verifiers() -> None:
     assert fleet.needed == before > 2
 
 
-@pytest.mark.parametrize("room", [{"max_sessions": 2}, {"positions": 250}], ids=["places", "cache"])
-def test_queued_and_admitted_sessions_count_as_load(room: dict[str, int]) -> None:
-    fleet = Fleet(1, max_waiting=16, max_wait=1e6, **room)
+@pytest.mark.parametrize("limits", [{"max_sessions": 2}, {"positions": 250}], ids=["places", "cache"])
+def test_queued_and_admitted_sessions_count_as_load(limits: dict[str, int]) -> None:
+    fleet = Fleet(1, max_waiting=16, max_wait=1e6, **limits)
     for _ in range(6):
         fleet.open(contract(tuple(range(30)), max_tokens=30), leader="leader", drafters=0)
     fleet.wait(6.0)
@@ -112,7 +113,7 @@ def test_queued_and_admitted_sessions_count_as_load(room: dict[str, int]) -> Non
     assert sum(session.rounds > 0 for session in fleet.leader.sessions.values()) == 2
     assert 2.5 < fleet.needed <= 3
     for name in ("v1", "v2"):
-        fleet.verifier(name, max_waiting=16, max_wait=1e6, **room)
+        fleet.verifier(name, max_waiting=16, max_wait=1e6, **limits)
     fleet.wait(6.0)
     fleet.leader.planners.clear()
     assert all(session.rounds for session in fleet.leader.sessions.values()) and 2.5 < fleet.needed <= 3
@@ -130,7 +131,7 @@ def test_drafts_count_as_rows_and_drafter_demand_is_opt_in() -> None:
 def test_the_needs_of_two_leaders_add_up() -> None:
     whole, one, other = CapacityModel(), CapacityModel(), CapacityModel()
     for model, positions in ((whole, 90), (one, 30), (other, 60)):
-        model.read(positions, 0.0)
+        model.read(positions, 0.0)  # Record a prefill.
     parts = one.verifiers(Load(4, 40), 1.0, forward_times()) + other.verifiers(Load(8, 80), 1.0, forward_times())
     assert parts == pytest.approx(whole.verifiers(Load(12, 120), 1.0, forward_times()))
 
@@ -152,7 +153,7 @@ def test_batch_width_decides_when_rows_are_free() -> None:
 def test_warmup_pass_does_not_skew_the_cost_fit() -> None:
     times = ForwardTime()
     for rows, more in ((1, 20.0), *[(1, 0.0)] * 20, (2, 0.0), (4, 0.0)):
-        times.observe(rows, FORWARD + ROW * rows + more)
+        times.observe(rows, FORWARD_S + ROW_S * rows + more)
     assert CapacityModel().verifiers(Load(7, 70), 0.0, [times]) == pytest.approx(2, rel=0.01)
 
 
@@ -162,10 +163,10 @@ def test_the_cost_of_a_row_is_learned_and_survives_a_steady_load(row: float) -> 
     fleet = Fleet(1, row)
     for count in (1, 1, 8):
         for _ in range(count):
-            fleet.open(ENDLESS, leader="leader", drafters=0)
+            fleet.open(LONG_REQUEST, leader="leader", drafters=0)
         fleet.wait(10.0)
     fleet.wait(200.0)
-    per_verifier = (MAX_ROUND_SLOWDOWN * (FORWARD + row) - FORWARD) / row
+    per_verifier = (MAX_ROUND_SLOWDOWN * (FORWARD_S + row) - FORWARD_S) / row
     assert fleet.needed == pytest.approx(10 / per_verifier, rel=0.1)
 
 
@@ -173,8 +174,8 @@ def test_the_cost_of_a_row_is_learned_and_survives_a_steady_load(row: float) -> 
 def test_surplus_verifier_migrates_sessions_to_busy_ones(followers: int) -> None:
     """One session saturates a verifier, so a low-priority follower there would never catch up."""
     fleet = Fleet(2)
-    terms = contract(tuple(range(100)), max_tokens=80)
-    sessions = [fleet.open(terms, leader="leader", drafters=0, followers=followers) for _ in range(4)]
+    request = contract(tuple(range(100)), max_tokens=80)
+    sessions = [fleet.open(request, leader="leader", drafters=0, followers=followers) for _ in range(4)]
     fleet.wait(8.0)
     node = fleet.world.nodes["v1"]
     leaving = node.machine.roles[Role.VERIFIER]
@@ -184,7 +185,7 @@ def test_surplus_verifier_migrates_sessions_to_busy_ones(followers: int) -> None
     assert (leaving.served, fleet.leader.changeovers, fleet.ends) == (0, 2, {})
     fleet.finish(*sessions)
     for session in sessions:
-        fleet.check(session, terms)
+        fleet.check(session, request)
 
 
 def test_equal_drafters_share_sessions() -> None:
@@ -193,7 +194,7 @@ def test_equal_drafters_share_sessions() -> None:
         fleet.drafter(name, 0.8, leader="leader", max_sessions=2 * SESSIONS_PER_DRAFTER) for name in ("a", "b", "c")
     ]
     for _ in range(3 * SESSIONS_PER_DRAFTER):
-        fleet.open(ENDLESS, leader="leader")
+        fleet.open(LONG_REQUEST, leader="leader")
     fleet.wait(0.1)
     assert drafters_needed(fleet.leader) == len(drafters)
     assert all(session.drafters for session in fleet.leader.sessions.values())

@@ -17,7 +17,7 @@ from tests.support.simulated_cluster import contract, hello, offer
 
 
 @pytest.mark.parametrize(
-    ("returns", "present", "forward", "wait", "count"),
+    ("turnarounds_s", "num_waiting", "forward_s", "wait", "count"),
     [
         ((), 3, 0.02, 0.0, 0),
         ((0.001,) * 6, 0, 0.02, 0.001, 6),
@@ -30,18 +30,18 @@ from tests.support.simulated_cluster import contract, hello, offer
     ],
 )
 def test_batch_delay_duration(
-    returns: tuple[float, ...], present: int, forward: float, wait: float, count: int
+    turnarounds_s: tuple[float, ...], num_waiting: int, forward_s: float, wait: float, count: int
 ) -> None:
-    assert plan_wait(returns, present, forward) == (pytest.approx(SLACK * wait), count)
+    assert plan_wait(turnarounds_s, num_waiting, forward_s) == (pytest.approx(SLACK * wait), count)
 
 
 def test_sessions_of_a_remote_leader_are_batched() -> None:
     """Without the delay they split into two alternating batches: twice as many passes, each half full."""
     testbed = FollowerCluster("one")
-    terms = [contract(prompt(40 + i), max_tokens=200) for i in range(8)]
-    sessions = [testbed.open(each, leader="leader", drafters=0) for each in terms]
+    requests = [contract(prompt(40 + i), max_tokens=200) for i in range(8)]
+    sessions = [testbed.open(each, leader="leader", drafters=0) for each in requests]
     testbed.finish(*sessions)
-    for session, each in zip(sessions, terms):
+    for session, each in zip(sessions, requests):
         testbed.check(session, each)
     counters = testbed.verifier("one").counters
     assert counters.verdicts / counters.forwards > 7
@@ -55,10 +55,10 @@ def test_queue_time_includes_prefill_of_other_sessions() -> None:
     verifier.handle(Received(1, 1, Assign(session=bytes(16), contract=short, committed=())), 0.0)
     effects = verifier.handle(Received(1, 3, Assign(session=b"2" * 16, contract=long, committed=())), 0.0)
     (job,) = [effect for effect in effects if isinstance(effect, Compute)]
-    ask = Verify(round=1, position=1, base=chain_of(short).short, tokens=())
-    verifier.handle(Received(1, 1, ask), 0.25)
+    verify = Verify(round=1, position=1, base=chain_of(short).short, tokens=())
+    verifier.handle(Received(1, 1, verify), 0.25)
     effects = verifier.handle(Computed(job.job, VerifyDone((), 64, 0, 0.0)), 0.5)
-    effects += verifier.handle(_begin(effects), 0.5)
+    effects += verifier.handle(_fire_batch_timer(effects), 0.5)
     (job,) = [effect for effect in effects if isinstance(effect, Compute)]
     assert job.work.score and job.work.prefill
     effects = verifier.handle(Computed(job.job, VerifyDone((Walked(0, (5,), 0),), 128, 1, 0.125)), 1.5)
@@ -66,6 +66,6 @@ def test_queue_time_includes_prefill_of_other_sessions() -> None:
     assert (verdict.queue_us, verdict.compute_us) == (1_125_000, 125_000)
 
 
-def _begin(effects: list[Effect]) -> TimerFired:
+def _fire_batch_timer(effects: list[Effect]) -> TimerFired:
     (timer,) = [effect for effect in effects if isinstance(effect, SetTimer) and effect.key == BEGIN]
     return TimerFired(timer.key)

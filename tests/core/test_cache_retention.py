@@ -23,7 +23,7 @@ PROMPT = tuple(range(2 * STATE_BLOCK))
 )
 def test_prefix_expires_after_the_capped_retention(role, requested, cap, expected):
     cluster = Cluster()
-    cluster.target(keeps=True, shares=True, max_retention_s=cap)
+    cluster.target(keeps=True, shares=True, max_retention_s=cap)  # with prefix caching
     drafter = cluster.drafter("drafter", 0.9, prefix_cache=CacheLayout(), max_retention_s=cap)
     verifier = cluster.world.nodes["target"].machine.roles[Role.VERIFIER]
     memory = verifier.memory if role is Role.VERIFIER else drafter.cache.memory
@@ -53,12 +53,12 @@ def test_shared_system_prompt_does_not_shorten_an_index_entry():
     index = SharedPrefixes()
     index.note(b"node", b"d", PROMPT, 0.0, seconds=3600)
     index.note(b"node", b"d", PROMPT[:STATE_BLOCK], 1.0)
-    assert index.held(b"d", PROMPT, 3000.0) == {b"node": len(PROMPT)}
+    assert index.held(b"d", PROMPT, 3000.0) == {b"node": len(PROMPT)}  # cached tokens by node
 
 
 def test_followers_may_displace_a_prefix_after_ten_minutes():
     memory = PrefixReuse()
-    memory.cache.keep("chat", b"d", PROMPT, 0.0, 3600)
+    memory.cache.keep("chat", b"d", PROMPT, 0.0, 3600)  # key, cache domain, tokens, time, retention in seconds
     assert memory.reserved(CacheLayout()) == len(PROMPT)
     memory.trim(None, 0, CacheLayout(), memory.new_expiry())
     assert memory.reserved(CacheLayout()) == 0

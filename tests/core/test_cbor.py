@@ -40,6 +40,7 @@ def test_round_trip(item) -> None:
     assert cbor.explain(payload) is None
 
 
+# (payload in hex, violated clause, byte offset of the error, part of its message)
 BAD = [
     ("", "B-1", 0, "ends where an item is expected"),
     ("82", "B-1", 1, "ends where an item is expected"),
@@ -93,9 +94,9 @@ BAD = [
 ]
 
 
-@pytest.mark.parametrize(("data", "clause", "offset", "says"), BAD)
-def test_invalid_cbor_is_rejected(data: str, clause: str, offset: int, says: str) -> None:
-    with pytest.raises(PeerError, match=says) as caught:
+@pytest.mark.parametrize(("data", "clause", "offset", "expected_message"), BAD)
+def test_invalid_cbor_is_rejected(data: str, clause: str, offset: int, expected_message: str) -> None:
+    with pytest.raises(PeerError, match=expected_message) as caught:
         cbor.decode(bytes.fromhex(data))
     error = caught.value
     assert (error.clause, error.offset) == (clause, offset)

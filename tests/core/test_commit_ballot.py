@@ -90,6 +90,7 @@ def test_a_lost_member_is_asked_again_and_its_votes_stay():
 
 # ---------------------------------------------------------------- adopting
 
+# (case, two voters' reports, tokens that the leader adopts)
 LOGS = [
     ("higher view wins, though shorter", report((5, 6, 7), 0, 9), report((5,), 1, 2), (5,)),
     ("higher height wins in one view", report((5, 6, 7), 1, 3), report((5, 6), 1, 2), (5, 6, 7)),

@@ -45,21 +45,21 @@ from dsdproto.wire.messages import (
 from tests.support.exhaustive import channels_to_try, deliver_all
 from tests.support.simulated_cluster import Cluster, contract
 
-TERMS = contract(max_tokens=12, commit=CommitProfile.QUORUM)
+CONTRACT = contract(max_tokens=12, commit=CommitProfile.QUORUM)
 NODES = ("ada", "bob", "cid")
 GROUP = b"".join(name.encode().ljust(32, b"\0") for name in NODES)
-FIRST = len(TERMS.prompt)
-START = chain_of(TERMS).digest
-NEXT = chain_of(TERMS, (7,)).digest
+PROMPT_LENGTH = len(CONTRACT.prompt)
+PROMPT_DIGEST = chain_of(CONTRACT).digest
+NEXT_DIGEST = chain_of(CONTRACT, (7,)).digest
 
 
-def enlist(view: int, terms: Contract = TERMS, group: bytes = GROUP, **more: Any) -> Enlist:
+def enlist(view: int, request: Contract = CONTRACT, group: bytes = GROUP, **more: Any) -> Enlist:
     fields: dict[str, Any] = {
         "session": bytes(16),
-        "contract": terms,
+        "contract": request,
         "group": group,
         "view": view,
-        "committed": FIRST,
+        "committed": PROMPT_LENGTH,
         "model": "m",
         "profile": bytes(32),
     }
@@ -77,38 +77,38 @@ SAMPLES: list[Any] = [
     enlist(1, group=GROUP[32:] + GROUP[:32]),
     enlist(0, group=GROUP[:32]),
     enlist(0, session=b"\x09" * 16),
-    Enlisted(view=0, height=0, committed=FIRST, position=FIRST, digest=START, tokens=()),
-    Enlisted(view=9, height=9, committed=FIRST, position=FIRST + 1, digest=NEXT, tokens=(7,)),
-    Enlisted(view=0, height=1, committed=FIRST + 9, position=FIRST, digest=bytes(32), tokens=(7, 600), finish=77),
+    Enlisted(view=0, height=0, committed=PROMPT_LENGTH, position=PROMPT_LENGTH, digest=PROMPT_DIGEST, tokens=()),
+    Enlisted(view=9, height=9, committed=PROMPT_LENGTH, position=PROMPT_LENGTH + 1, digest=NEXT_DIGEST, tokens=(7,)),
+    Enlisted(view=0, height=1, committed=PROMPT_LENGTH + 9, position=PROMPT_LENGTH, digest=bytes(32), tokens=(7, 600), finish=77),
     Enlisted(view=2**32 - 1, height=2**32 - 1, committed=0, position=0, digest=bytes(32), tokens=()),
-    Prepare(view=0, height=1, position=FIRST, base=START, tokens=(7,), digest=NEXT),
-    Prepare(view=1, height=99, position=FIRST, base=START, tokens=(7,), digest=NEXT),
-    Prepare(view=1, height=99, position=FIRST, base=START, tokens=(), digest=START, finish=6),
+    Prepare(view=0, height=1, position=PROMPT_LENGTH, base=PROMPT_DIGEST, tokens=(7,), digest=NEXT_DIGEST),
+    Prepare(view=1, height=99, position=PROMPT_LENGTH, base=PROMPT_DIGEST, tokens=(7,), digest=NEXT_DIGEST),
+    Prepare(view=1, height=99, position=PROMPT_LENGTH, base=PROMPT_DIGEST, tokens=(), digest=PROMPT_DIGEST, finish=6),
     Prepare(view=0, height=2**32 - 1, position=2**32 - 1, base=bytes(32), tokens=(600,), digest=bytes(32), finish=99),
     Prepare(view=0, height=1, position=0, base=bytes(32), tokens=(), digest=bytes(32)),
-    Vote(view=0, height=1, digest=NEXT),
+    Vote(view=0, height=1, digest=NEXT_DIGEST),
     Vote(view=0, height=2, digest=bytes(32)),
     Vote(view=1, height=2**32 - 1, digest=bytes(32)),
-    Commit(view=0, height=1, position=FIRST, digest=START),
+    Commit(view=0, height=1, position=PROMPT_LENGTH, digest=PROMPT_DIGEST),
     Commit(view=1, height=2**32 - 1, position=2**32 - 1, digest=bytes(32)),
     Dismiss(reason=int(DismissReason.SESSION_ENDED)),
     Dismiss(reason=int(DismissReason.RESIGNED)),
     Dismiss(reason=4711),
-    Resume(session=bytes(16), position=FIRST, digest=START),
+    Resume(session=bytes(16), position=PROMPT_LENGTH, digest=PROMPT_DIGEST),
     Resume(session=bytes(16), position=0, digest=bytes(32)),
     Resume(session=bytes(16), position=2**32 - 1, digest=bytes(32)),
-    Resume(session=b"\x09" * 16, position=FIRST, digest=START),
-    Open(session=bytes(16), contract=TERMS, max_drafters=0, origins=0),
-    Open(session=b"\x07" * 16, contract=TERMS, max_drafters=2, origins=1),
-    Opened(position=FIRST, model="m", profile=bytes(32), profile_text="", group=GROUP, view=1),
-    Block(position=FIRST, tokens=(1, 2)),
-    End(finish=0, position=FIRST, digest=bytes(32)),
+    Resume(session=b"\x09" * 16, position=PROMPT_LENGTH, digest=PROMPT_DIGEST),
+    Open(session=bytes(16), contract=CONTRACT, max_drafters=0, origins=0),
+    Open(session=b"\x07" * 16, contract=CONTRACT, max_drafters=2, origins=1),
+    Opened(position=PROMPT_LENGTH, model="m", profile=bytes(32), profile_text="", group=GROUP, view=1),
+    Block(position=PROMPT_LENGTH, tokens=(1, 2)),
+    End(finish=0, position=PROMPT_LENGTH, digest=bytes(32)),
     Close(),
     Attached(model="m"),
-    Propose(position=FIRST, base=bytes(16), tokens=(1, 2)),
+    Propose(position=PROMPT_LENGTH, base=bytes(16), tokens=(1, 2)),
     Detach(reason=0),
     Assigned(model="m", profile=bytes(32), profile_text="", max_nodes=3, max_context=64),
-    Verify(round=1, position=FIRST, base=bytes(16), tokens=()),
+    Verify(round=1, position=PROMPT_LENGTH, base=bytes(16), tokens=()),
     Verdict(round=1, accepted=0, token=3, digest=bytes(16), margin=0),
     Release(),
     Error(code=int(ErrorCode.VIEW_STALE), clause="Q-13", text="stale"),
@@ -153,12 +153,12 @@ def collect_states() -> list[tuple[str, NodeMachine, float]]:
                 states.append((node.name, copy.deepcopy(node.machine), cluster.world.now))
 
     cluster.world.observe = keep
-    session = cluster.open(TERMS, leader="ada")
+    session = cluster.open(CONTRACT, leader="ada")
     cluster.finish(until=lambda: len(cluster.streams[session]) >= 4)
     cluster.world.crash("ada")
     cluster.resume(session, "cid")
     cluster.finish(session)
-    cluster.check(session, TERMS)
+    cluster.check(session, CONTRACT)
     return states
 
 

@@ -32,10 +32,10 @@ from dsdproto.wire.messages import (
 from tests.support.commit_cases import CONTRACT, GROUP, HELLOS, PROMPT_LENGTH, SESSION, digest
 from tests.support.simulated_cluster import contract, hello, offer
 
-OWN = hello("ada", [Role.LEADER, Role.VOTER, Role.VERIFIER], [offer(Role.VERIFIER, "m")])
+LEADER_HELLO = hello("ada", [Role.LEADER, Role.VOTER, Role.VERIFIER], [offer(Role.VERIFIER, "m")])
 BOB, CID, DAN, CLIENT = 2, 3, 4, 9
 """links of the leader ``ada`` to others"""
-Key = tuple[int, int]
+Key = tuple[int, int]  # (link, channel)
 
 
 def report(tokens: tuple[int, ...] = (), view: int = 0, height: int = 0, **more: Any) -> Enlisted:
@@ -59,8 +59,9 @@ class LeaderHarness:
         self.sent: list[tuple[Key, Any]] = []
         self.refused: list[tuple[Key, PeerError]] = []
         self.leader = Leader(LeaderConfig(**config), self._channel)
-        self.do(LinkUp(LOCAL_NEAR, OWN, frozenset(), True))
-        self.do(LinkUp(LOCAL_FAR, OWN, frozenset(), False))
+        # Both ends of the in-process link between the leader and its own node's voter and verifier.
+        self.do(LinkUp(LOCAL_NEAR, LEADER_HELLO, frozenset(), True))
+        self.do(LinkUp(LOCAL_FAR, LEADER_HELLO, frozenset(), False))
 
     def _channel(self, link: int) -> int:
         self.channels += 1
@@ -131,20 +132,20 @@ def test_q31_inconsistent_voter_alone_is_rejected():
     assert {link for link, _ in ada.all(Prepare)} == {CID, LOCAL_NEAR}
 
 
-CLAIM = report((5, 6, 7, 8), 0, 4, committed=PROMPT_LENGTH + 4)
-BEST = report((5,), 1, 2)
-LIES = {
-    "more committed than the best log holds": (CLAIM, BEST),
-    "a log with a wrong digest": (report((5, 6), 2, 9, digest=digest((5, 7))), BEST),
-    "a log with a gap": (report((5, 6), 2, 9, position=PROMPT_LENGTH + 3), BEST),
+OVERCOMMITTED_REPORT = report((5, 6, 7, 8), 0, 4, committed=PROMPT_LENGTH + 4)
+BEST_REPORT = report((5,), 1, 2)
+INCONSISTENT_REPORTS = {
+    "more committed than the best log holds": (OVERCOMMITTED_REPORT, BEST_REPORT),
+    "a log with a wrong digest": (report((5, 6), 2, 9, digest=digest((5, 7))), BEST_REPORT),
+    "a log with a gap": (report((5, 6), 2, 9, position=PROMPT_LENGTH + 3), BEST_REPORT),
 }
 
 
-@pytest.mark.parametrize(("lie", "own"), LIES.values(), ids=LIES)
-def test_q31_inconsistent_report_makes_the_leader_resign(lie, own):
+@pytest.mark.parametrize(("bad_report", "own"), INCONSISTENT_REPORTS.values(), ids=INCONSISTENT_REPORTS)
+def test_q31_inconsistent_report_makes_the_leader_resign(bad_report, own):
     ada = LeaderHarness()
     ada.take_over()
-    ada.answer(BOB, lie)
+    ada.answer(BOB, bad_report)
     ada.answer(LOCAL_NEAR, own)
     ((key, error),) = ada.refused
     assert key == ada.enlist_channel(BOB), "the error goes to the inconsistent voter"
@@ -152,7 +153,7 @@ def test_q31_inconsistent_report_makes_the_leader_resign(lie, own):
     assert not ada.all(Prepare) and not ada.leader.sessions
     resigned = Dismiss(reason=int(DismissReason.RESIGNED))
     assert sorted(ada.all(Dismiss)) == sorted([(LOCAL_NEAR, resigned), (CID, resigned)], key=lambda pair: pair[0])
-    assert not ada.leader.seats
+    assert not ada.leader.seats  # No channel is left open.
 
 
 def test_q31_late_inconsistent_voter_loses_only_its_channel():
@@ -160,7 +161,7 @@ def test_q31_late_inconsistent_voter_loses_only_its_channel():
     ada.take_over()
     ada.answer(CID, report((5, 6), 0, 2))
     ada.answer(LOCAL_NEAR, report())
-    ada.answer(BOB, CLAIM)
+    ada.answer(BOB, OVERCOMMITTED_REPORT)
     ((key, error),) = ada.refused
     assert key == ada.enlist_channel(BOB) and error.clause == "Q-31"
     assert {link for link, _ in ada.all(Prepare)} == {CID, LOCAL_NEAR}
@@ -238,19 +239,19 @@ def test_q43_local_voter_error_reaches_the_client():
     assert ada.refused[-1][1].text == "the voter of the leader's own node refused: no room"
 
 
-@pytest.mark.parametrize(("size", "here", "founds"), [(3, 0, False), (3, 1, True), (5, 1, False), (5, 2, True)])
-def test_q4_majority_is_required(size, here, founds):
+@pytest.mark.parametrize(("size", "num_connected", "creates_group"), [(3, 0, False), (3, 1, True), (5, 1, False), (5, 2, True)])
+def test_q4_majority_is_required(size, num_connected, creates_group):
     ada = LeaderHarness(group_size=size)
     for number in range(size - 1):
         ada.link(BOB + number, f"node{number}")
-    for number in range(here, size - 1):
+    for number in range(num_connected, size - 1):
         ada.do(LinkDown(BOB + number, "gone"))
     group = open_session(ada)
-    if founds:
+    if creates_group:
         assert len(group) == size  # type: ignore[arg-type]
     else:
         assert isinstance(group, PeerError) and group.code == ErrorCode.QUORUM_UNAVAILABLE
-        assert f"{1 + here} voters are connected" in group.text and f"{size - 1 - here} more" in group.text
+        assert f"{1 + num_connected} voters are connected" in group.text and f"{size - 1 - num_connected} more" in group.text
 
 
 def test_q4_unknown_nodes_are_not_selected():
@@ -328,7 +329,7 @@ def test_q30_founder_passes_the_adopted_log_to_workers():
     assert not ada.all(Verify)
 
 
-def test_q30_a_founder_without_a_verifier_lets_its_voters_go():
+def test_q30_voters_are_dismissed_if_no_verifier_accepts_a_new_session():
     ada = LeaderHarness()
     start_group(ada)
     text = "out of memory"
@@ -340,11 +341,11 @@ def test_q30_a_founder_without_a_verifier_lets_its_voters_go():
     assert {link for link, _ in ada.all(Dismiss)} == {BOB, CID} and not ada.leader.sessions
 
 
-@pytest.mark.parametrize("founds", [True, False])
-def test_q30_late_worker_attaches_only_to_a_founding_session(founds):
+@pytest.mark.parametrize("creates_group", [True, False])
+def test_q30_late_worker_attaches_only_to_a_founding_session(creates_group):
     """A leader that takes over does not know yet where the stream ends."""
     ada = LeaderHarness()
-    if founds:
+    if creates_group:
         ada.link(BOB, "bob")
         ada.link(CID, "cid")
         ada.link(CLIENT, "client", Role.CLIENT)
@@ -352,7 +353,7 @@ def test_q30_late_worker_attaches_only_to_a_founding_session(founds):
     else:
         ada.take_over()
     ada.do(LinkUp(DAN, hello("dan", [Role.DRAFTER], [offer(Role.DRAFTER, "d")]), frozenset(), True))
-    assert [link for link, _ in ada.all(Attach)] == ([DAN] if founds else [])
+    assert [link for link, _ in ada.all(Attach)] == ([DAN] if creates_group else [])
 
 
 # ---------------------------------------------------------------- roles that were not declared (clause C-9)

@@ -30,7 +30,7 @@ def test_a_majority_survives_any_minority(n):
 
 @settings(deadline=None)
 @given(st.sampled_from(SIZES), st.data())
-def test_reached_is_the_largest_height_that_enough_voters_have(n, data):
+def test_majority_height_is_the_largest_that_a_majority_has_reached(n, data):
     heights = data.draw(st.lists(st.integers(0, 9), max_size=n))
     reached = reached_by_majority(heights, n)
     full = heights + [0] * (n - len(heights))
@@ -48,7 +48,7 @@ def test_the_next_view_of_a_node_is_the_first_above_that_it_leads(n, promised, d
 
 
 @pytest.mark.parametrize("n", SIZES)
-def test_turns_are_all_different_and_the_old_leader_comes_last(n):
+def test_takeover_order_is_unique_and_the_old_leader_comes_last(n):
     for promised in range(2 * n):
         turns = [distance(promised, number, n) for number in range(n)]
         assert sorted(turns) == list(range(1, n + 1))
@@ -57,13 +57,13 @@ def test_turns_are_all_different_and_the_old_leader_comes_last(n):
 
 @settings(deadline=None)
 @given(st.sampled_from(SIZES), st.data())
-def test_a_group_survives_the_wire(n, data):
+def test_group_encoding_round_trips(n, data):
     ids = data.draw(st.lists(st.binary(min_size=32, max_size=32), min_size=n, max_size=n, unique=True))
     assert split_group(join_group(ids)) == tuple(ids)
 
 
 @pytest.mark.parametrize(
-    ("group", "says"),
+    ("group", "expected_message"),
     [
         (b"", "0 bytes"),
         (bytes(31), "31 bytes"),
@@ -73,6 +73,6 @@ def test_a_group_survives_the_wire(n, data):
         (bytes(96), "twice"),
     ],
 )
-def test_invalid_group_is_rejected(group, says):
-    with pytest.raises(ValueError, match=says):
+def test_invalid_group_is_rejected(group, expected_message):
+    with pytest.raises(ValueError, match=expected_message):
         split_group(group)

@@ -27,7 +27,7 @@ from tests.support.commit_cases import (
 )
 
 LINK = {0: ADA, 1: LOCAL_FAR, 2: CID}
-"""Link from bob's voter to the leader of each view, keyed by view mod 3."""
+"""Link from bob's voter to the leader of each view, keyed by view mod 3. Bob's own leader uses the in-process link."""
 STEP = st.one_of(
     st.tuples(st.just("enlist"), st.integers(0, 6), st.booleans()),  # view; whether its own leader sends it
     st.tuples(
@@ -35,18 +35,18 @@ STEP = st.one_of(
         st.integers(0, 4),  # length of the base
         st.lists(st.integers(0, 1), max_size=2).map(tuple),
         st.integers(-1, 2),  # height, relative to the log's
-        st.sampled_from([None, None, None, 2]),
+        st.sampled_from([None, None, None, 2]),  # finish reason
     ),
     st.tuples(st.just("repeat")),
-    st.tuples(st.just("commit"), st.integers(0, 4), st.integers(-1, 1)),
+    st.tuples(st.just("commit"), st.integers(0, 4), st.integers(-1, 1)),  # length; relative height
     st.tuples(st.just("dismiss"), st.sampled_from(list(DismissReason))),
     st.tuples(st.just("error")),
-    st.tuples(st.just("resume"), st.integers(-1, 3)),
+    st.tuples(st.just("resume"), st.integers(-1, 3)),  # client's position, relative to the commit position
     st.tuples(st.just("close")),
     st.tuples(st.just("timer"), st.sampled_from(["suspect", "forget"])),
     st.tuples(st.just("link"), st.sampled_from([ADA, CID, EVE])),
     st.tuples(st.just("sync")),
-    st.tuples(st.just("restart"), st.integers(0, 3)),
+    st.tuples(st.just("restart"), st.integers(0, 3)),  # pending records that reach the disk
 )
 
 
@@ -70,11 +70,12 @@ class DurabilityChecker(VoterHarness):
             for effect in persist.then:
                 assert isinstance(effect, Send)
                 self.released.append(effect.message)
-                durable = restored(self.disk).seats[SESSION].ledger
+                durable = restore_voter(self.disk).seats[SESSION].ledger  # the session's log after a restart
                 match effect.message:
-                    case Vote(view=view, height=height, digest=name):
+                    case Vote(view=view, height=height, digest=vote_digest):
                         assert durable.promised >= view and (durable.view, durable.height) >= (view, height)
-                        assert any(durable.chain.names(at, name) for at in range(durable.chain.position + 1))
+                        # The digest must be that of some prefix of the durable log.
+                        assert any(durable.chain.names(at, vote_digest) for at in range(durable.chain.position + 1))
                     case Enlisted():
                         assert (durable.view, durable.height) == (effect.message.view, effect.message.height)
                         assert (durable.chain.position, durable.chain.digest) == (
@@ -85,77 +86,77 @@ class DurabilityChecker(VoterHarness):
         return []
 
 
-def restored(records: list[Any]) -> Voter:
+def restore_voter(records: list[Any]) -> Voter:
     voter = Voter(VoterConfig(retention=0.5), HELLOS["bob"].node_id)
     voter.restore(records)
     return voter
 
 
-def session_ledger(bench: VoterHarness) -> Ledger | None:
-    seat = bench.voter.seats.get(SESSION)
-    return None if seat is None else seat.ledger
+def session_ledger(harness: VoterHarness) -> Ledger | None:
+    state = harness.voter.seats.get(SESSION)
+    return None if state is None else state.ledger
 
 
 @settings(max_examples=120, deadline=None)
 @given(st.lists(STEP, max_size=30))
 def test_state_is_stored_before_sending_and_commits_are_stable(steps):
-    bench, channel, fixed, promised = DurabilityChecker(), 1, (), 0
+    harness, channel, committed, promised = DurabilityChecker(), 1, (), 0
     last: Any = None
     for step in steps:
-        bench.now += 0.2
-        ledger = session_ledger(bench)
-        seat = bench.voter.seats.get(SESSION)
-        at = seat.leader if seat is not None and seat.leader is not None else (ADA, 1)
+        harness.now += 0.2
+        ledger = session_ledger(harness)
+        state = harness.voter.seats.get(SESSION)
+        at = state.leader if state is not None and state.leader is not None else (ADA, 1)
         stream = () if ledger is None else ledger.chain.tokens_from(PROMPT_LENGTH)
         view, height = (0, 0) if ledger is None else (ledger.promised, ledger.height)
         match step:
-            case ("enlist", wanted, right):
+            case ("enlist", wanted, from_leader):
                 channel += 2
-                bench.get(LINK[wanted % 3] if right else EVE, channel, enlist(wanted))
-            case ("prepare", cut, tokens, more, finish):
-                last = prepare(view, max(1, height + more), stream[:cut], tokens, finish=finish)
-                bench.get(*at, last)
+                harness.get(LINK[wanted % 3] if from_leader else EVE, channel, enlist(wanted))
+            case ("prepare", length, tokens, height_delta, finish):
+                last = prepare(view, max(1, height + height_delta), stream[:length], tokens, finish=finish)
+                harness.get(*at, last)
             case ("repeat",) if last is not None:
-                bench.get(*at, last)
-            case ("commit", cut, more):
-                bench.get(*at, commit(view, max(1, height + more), stream[:cut]))
+                harness.get(*at, last)
+            case ("commit", length, height_delta):
+                harness.get(*at, commit(view, max(1, height + height_delta), stream[:length]))
             case ("dismiss", reason):
-                bench.get(*at, Dismiss(reason=int(reason)))
+                harness.get(*at, Dismiss(reason=int(reason)))
             case ("error",):
-                bench.get(*at, Error(code=0x011C, clause="Q-44", text="no"))
+                harness.get(*at, Error(code=0x011C, clause="Q-44", text="no"))
             case ("resume", ahead):
-                held = (*stream, 0, 1, 0)[: max(0, len(fixed) + ahead)]
-                position = PROMPT_LENGTH + len(held)
+                client_tokens = (*stream, 0, 1, 0)[: max(0, len(committed) + ahead)]
+                position = PROMPT_LENGTH + len(client_tokens)
                 channel += 2
-                bench.get(EVE, channel, Resume(session=SESSION, position=position, digest=digest(held)))
+                harness.get(EVE, channel, Resume(session=SESSION, position=position, digest=digest(client_tokens)))
             case ("close",):
-                bench.get(EVE, channel, Close())
+                harness.get(EVE, channel, Close())
             case ("timer", name):
-                bench.do(TimerFired((name, SESSION)))
+                harness.do(TimerFired((name, SESSION)))
             case ("link", link):
-                bench.do(LinkDown(link, "lost"))
+                harness.do(LinkDown(link, "lost"))
                 name = {ADA: "ada", CID: "cid", EVE: "eve"}[link]
-                bench.do(LinkUp(link, HELLOS[name], frozenset(), True))
+                harness.do(LinkUp(link, HELLOS[name], frozenset(), True))
             case ("sync",):
-                bench.sync()
-            case ("restart", kept):
-                disk = bench.disk + [persist.record for persist in bench.pending[:kept]]
-                before = restored(bench.disk).seats.get(SESSION)
-                fixed, promised = (), 0
+                harness.sync()
+            case ("restart", num_persisted):
+                disk = harness.disk + [persist.record for persist in harness.pending[:num_persisted]]
+                before = restore_voter(harness.disk).seats.get(SESSION)
+                committed, promised = (), 0
                 if before is not None:
-                    fixed = before.ledger.chain.tokens_from(PROMPT_LENGTH)[: before.ledger.committed - PROMPT_LENGTH]
+                    committed = before.ledger.chain.tokens_from(PROMPT_LENGTH)[: before.ledger.committed - PROMPT_LENGTH]
                     promised = before.ledger.promised
-                bench = DurabilityChecker(restored(disk))
-                bench.disk = disk
-                for effect in bench.voter.wake(bench.now):
+                harness = DurabilityChecker(restore_voter(disk))
+                harness.disk = disk
+                for effect in harness.voter.wake(harness.now):
                     assert not isinstance(effect, (Send, Persist, Refuse))
-        ledger = session_ledger(bench)
+        ledger = session_ledger(harness)
         if ledger is None:
-            fixed, promised = (), 0
+            committed, promised = (), 0
             continue
         now = ledger.chain.tokens_from(PROMPT_LENGTH)
-        assert now[: len(fixed)] == fixed, "committed tokens never change"
-        assert ledger.committed - PROMPT_LENGTH >= len(fixed), "the commit position never decreases"
+        assert now[: len(committed)] == committed, "committed tokens never change"
+        assert ledger.committed - PROMPT_LENGTH >= len(committed), "the commit position never decreases"
         assert ledger.promised >= promised, "the promised view never decreases"
-        fixed, promised = now[: ledger.committed - PROMPT_LENGTH], ledger.promised
+        committed, promised = now[: ledger.committed - PROMPT_LENGTH], ledger.promised
         assert ledger.chain.digest == digest(now)

@@ -48,11 +48,11 @@ ENDED = Dismiss(reason=int(DismissReason.SESSION_ENDED))
 
 def enlisted_voter(view: int = 0, name: str = "bob", tokens: tuple[int, ...] = ()) -> VoterHarness:
     """A voter that follows the leader of a view, on channel 1, with one block if there are tokens."""
-    bench = VoterHarness(name)
-    assert isinstance(bench.deliver((ADA, 2, CID)[view % 3], 1, enlist(view))[-1], Enlisted)
+    harness = VoterHarness(name)
+    assert isinstance(harness.deliver((ADA, 2, CID)[view % 3], 1, enlist(view))[-1], Enlisted)
     if tokens:
-        assert isinstance(bench.deliver((ADA, 2, CID)[view % 3], 1, prepare(view, 1, (), tokens))[-1], Vote)
-    return bench
+        assert isinstance(harness.deliver((ADA, 2, CID)[view % 3], 1, prepare(view, 1, (), tokens))[-1], Vote)
+    return harness
 
 
 def resume(tokens: tuple[int, ...] = (), **more: Any) -> Resume:
@@ -63,22 +63,22 @@ def resume(tokens: tuple[int, ...] = (), **more: Any) -> Resume:
 
 
 def test_q10_founding_and_promise_are_stored_before_enlisted_is_sent():
-    bench = VoterHarness()
-    effects = bench.get(ADA, 1, enlist(0, max_drafters=3))
+    harness = VoterHarness()
+    effects = harness.get(ADA, 1, enlist(0, max_drafters=3))  # Deliver it, but leave the writes pending.
     assert not [effect for effect in effects if isinstance(effect, (Send, Refuse))]
-    (sent,) = bench.sync()
+    (sent,) = harness.sync()
     assert isinstance(sent, Send) and isinstance(sent.message, Enlisted) and (sent.link, sent.channel) == (ADA, 1)
-    founded, promised = bench.disk
+    founded, promised = harness.disk
     assert founded == Founded(session=SESSION, contract=CONTRACT, group=join_group(GROUP))
     assert isinstance(promised, Promised) and (promised.view, promised.model, promised.max_drafters) == (0, "m", 3)
 
 
-def test_q11_only_the_views_leader_may_ask_and_only_members():
+def test_q11_enlist_must_go_from_the_views_leader_to_a_member():
     assert refusal(VoterHarness().deliver(CID, 1, enlist(0))) == (ErrorCode.LEDGER_MISMATCH, "Q-11")
     assert refusal(VoterHarness().deliver(EVE, 1, enlist(0))) == (ErrorCode.LEDGER_MISMATCH, "Q-11")
     assert refusal(VoterHarness().deliver(ADA, 1, enlist(2))) == (ErrorCode.LEDGER_MISMATCH, "Q-11")
     assert refusal(VoterHarness("eve").deliver(ADA, 1, enlist(0))) == (ErrorCode.LEDGER_MISMATCH, "Q-11")
-    assert not VoterHarness().voter.seats
+    assert not VoterHarness().voter.seats  # It has no sessions.
 
 
 def test_q1_invalid_group_is_rejected():
@@ -86,62 +86,63 @@ def test_q1_invalid_group_is_rejected():
         assert refusal(VoterHarness().deliver(ADA, 1, enlist(0, group=group))) == (ErrorCode.LEDGER_MISMATCH, "Q-1")
 
 
-def test_q12_contract_and_group_stay():
+def test_q12_contract_and_group_are_immutable():
     other = replace(CONTRACT, max_tokens=41)
-    again = {"contract": other}, {"group": join_group((GROUP[0], GROUP[2], GROUP[1]))}
-    for more in again:
+    changes = {"contract": other}, {"group": join_group((GROUP[0], GROUP[2], GROUP[1]))}
+    for more in changes:
         assert refusal(enlisted_voter().deliver(ADA, 3, enlist(0, **more))) == (ErrorCode.LEDGER_MISMATCH, "Q-12")
 
 
 def test_q13_an_older_view_is_stale_and_the_promised_one_reconnects():
-    bench = enlisted_voter(2)
-    assert refusal(bench.deliver(ADA, 1, enlist(0))) == (ErrorCode.VIEW_STALE, "Q-13")
-    bench.do(LinkDown(CID, "lost"))
-    bench.do(LinkUp(CID, HELLOS["cid"], frozenset(), True))
-    assert isinstance(bench.deliver(CID, 1, enlist(2))[-1], Enlisted)
+    harness = enlisted_voter(2)
+    assert refusal(harness.deliver(ADA, 1, enlist(0))) == (ErrorCode.VIEW_STALE, "Q-13")
+    harness.do(LinkDown(CID, "lost"))
+    harness.do(LinkUp(CID, HELLOS["cid"], frozenset(), True))
+    assert isinstance(harness.deliver(CID, 1, enlist(2))[-1], Enlisted)
 
 
 def test_q14_a_leader_that_is_connected_is_not_deposed():
-    bench = enlisted_voter(0)
-    assert refusal(bench.deliver(CID, 1, enlist(2))) == (ErrorCode.LEADER_ALIVE, "Q-14")
-    assert isinstance(bench.deliver(ADA, 1, prepare(0, 1, (), (5,)))[-1], Vote), "the voter keeps voting"
-    bench.deliver(ADA, 1, RESIGNED)
-    assert isinstance(bench.deliver(CID, 3, enlist(2))[-1], Enlisted)
+    harness = enlisted_voter(0)
+    assert refusal(harness.deliver(CID, 1, enlist(2))) == (ErrorCode.LEADER_ALIVE, "Q-14")
+    assert isinstance(harness.deliver(ADA, 1, prepare(0, 1, (), (5,)))[-1], Vote), "the voter keeps voting"
+    harness.deliver(ADA, 1, RESIGNED)
+    assert isinstance(harness.deliver(CID, 3, enlist(2))[-1], Enlisted)
 
 
-def test_q15_no_view_twice_from_the_own_node():
-    bench = VoterHarness()
-    assert isinstance(bench.deliver(LOCAL_FAR, 1, enlist(1))[-1], Enlisted), "the ledger is new"
-    bench.deliver(LOCAL_FAR, 1, RESIGNED)
-    assert refusal(bench.deliver(LOCAL_FAR, 3, enlist(1))) == (ErrorCode.VIEW_STALE, "Q-15")
-    assert isinstance(bench.deliver(LOCAL_FAR, 5, enlist(4))[-1], Enlisted)
+def test_q15_local_leader_cannot_reuse_a_view():
+    """The leader on the voter's own node sends over the in-process link, LOCAL_FAR."""
+    harness = VoterHarness()
+    assert isinstance(harness.deliver(LOCAL_FAR, 1, enlist(1))[-1], Enlisted), "the ledger is new"
+    harness.deliver(LOCAL_FAR, 1, RESIGNED)
+    assert refusal(harness.deliver(LOCAL_FAR, 3, enlist(1))) == (ErrorCode.VIEW_STALE, "Q-15")
+    assert isinstance(harness.deliver(LOCAL_FAR, 5, enlist(4))[-1], Enlisted)
 
 
 def test_q15_holds_after_a_restart_too():
-    bench = VoterHarness()
-    bench.deliver(LOCAL_FAR, 1, enlist(1))
-    again = Voter(VoterConfig(), HELLOS["bob"].node_id)
-    again.restore(bench.disk)
-    assert refusal(VoterHarness(voter=again).deliver(LOCAL_FAR, 1, enlist(1))) == (ErrorCode.VIEW_STALE, "Q-15")
+    harness = VoterHarness()
+    harness.deliver(LOCAL_FAR, 1, enlist(1))
+    restarted = Voter(VoterConfig(), HELLOS["bob"].node_id)
+    restarted.restore(harness.disk)
+    assert refusal(VoterHarness(voter=restarted).deliver(LOCAL_FAR, 1, enlist(1))) == (ErrorCode.VIEW_STALE, "Q-15")
 
 
 def test_q16_a_second_channel_of_the_view_ends_the_first():
-    bench = enlisted_voter(0)
-    refused, answer = bench.deliver(ADA, 3, enlist(0))
+    harness = enlisted_voter(0)
+    refused, answer = harness.deliver(ADA, 3, enlist(0))
     assert (refused.code, refused.clause) == (ErrorCode.SESSION_EXISTS, "Q-16") and isinstance(answer, Enlisted)
-    code, _ = refusal(bench.deliver(ADA, 1, prepare(0, 1, (), (5,))))
+    code, _ = refusal(harness.deliver(ADA, 1, prepare(0, 1, (), (5,))))
     assert code is ErrorCode.MESSAGE_UNEXPECTED
-    assert isinstance(bench.deliver(ADA, 3, prepare(0, 1, (), (5,)))[-1], Vote)
+    assert isinstance(harness.deliver(ADA, 3, prepare(0, 1, (), (5,)))[-1], Vote)
 
 
 def test_q17_report_includes_pending_writes_and_follows_them():
-    bench = enlisted_voter(0)
-    bench.get(ADA, 1, prepare(0, 1, (), (5, 6)))
-    bench.do(LinkDown(ADA, "lost"))
-    bench.get(CID, 1, enlist(2))
-    last = bench.sync()[-1]
+    harness = enlisted_voter(0)
+    harness.get(ADA, 1, prepare(0, 1, (), (5, 6)))
+    harness.do(LinkDown(ADA, "lost"))
+    harness.get(CID, 1, enlist(2))
+    last = harness.sync()[-1]
     assert isinstance(last, Send) and last.message.tokens == (5, 6) and last.message.height == 1
-    assert [type(record) for record in bench.disk[-2:]] == [Accepted, Promised]
+    assert [type(record) for record in harness.disk[-2:]] == [Accepted, Promised]
 
 
 def test_q17_commit_position_inside_the_prompt_is_rejected():
@@ -155,19 +156,19 @@ def test_q17_commit_position_inside_the_prompt_is_rejected():
 
 
 def test_q20_a_block_is_stored_before_the_vote_and_votes_are_cumulative():
-    bench = enlisted_voter(0)
-    assert all(isinstance(effect, Persist) for effect in bench.get(ADA, 1, prepare(0, 1, (), (5,))))
-    assert all(isinstance(effect, Persist) for effect in bench.get(ADA, 1, prepare(0, 2, (5,), (6,))))
-    votes = [effect.message for effect in bench.sync()]
+    harness = enlisted_voter(0)
+    assert all(isinstance(effect, Persist) for effect in harness.get(ADA, 1, prepare(0, 1, (), (5,))))
+    assert all(isinstance(effect, Persist) for effect in harness.get(ADA, 1, prepare(0, 2, (5,), (6,))))
+    votes = [effect.message for effect in harness.sync()]
     assert votes == [Vote(view=0, height=h, digest=digest(s)) for h, s in ((1, (5,)), (2, (5, 6)))]
 
 
 def test_q20_the_vote_for_a_duplicate_waits_for_the_first_to_be_stored():
-    bench = enlisted_voter(0)
-    bench.get(ADA, 1, prepare(0, 1, (), (5,)))
-    effects = bench.get(ADA, 1, prepare(0, 1, (), (5,)))
+    harness = enlisted_voter(0)
+    harness.get(ADA, 1, prepare(0, 1, (), (5,)))
+    effects = harness.get(ADA, 1, prepare(0, 1, (), (5,)))
     assert [type(effect) for effect in effects] == [Persist]
-    assert [type(effect.message) for effect in bench.sync()] == [Vote, Vote]
+    assert [type(effect.message) for effect in harness.sync()] == [Vote, Vote]
 
 
 @pytest.mark.parametrize(
@@ -181,38 +182,38 @@ def test_q20_the_vote_for_a_duplicate_waits_for_the_first_to_be_stored():
     ],
 )
 def test_a_leader_that_contradicts_the_ledger_loses_its_channel_and_the_voter_suspects(message, clause):
-    bench = enlisted_voter(0)
-    effects = bench.get(ADA, 1, message)
+    harness = enlisted_voter(0)
+    effects = harness.get(ADA, 1, message)
     (refused,) = [effect for effect in effects if isinstance(effect, Refuse)]
     assert (refused.error.code, refused.error.clause) == (ErrorCode.LEDGER_MISMATCH, clause)
     assert SetTimer(("suspect", SESSION), 0.3) in effects
-    assert bench.voter.seats[SESSION].leader is None
+    assert harness.voter.seats[SESSION].leader is None
 
 
 def test_unexpected_messages_are_rejected_with_a_reason():
-    bench = enlisted_voter(0)
-    assert refusal(bench.deliver(ADA, 1, Vote(view=0, height=1, digest=bytes(32))))[0] is ErrorCode.MESSAGE_UNEXPECTED
+    harness = enlisted_voter(0)
+    assert refusal(harness.deliver(ADA, 1, Vote(view=0, height=1, digest=bytes(32))))[0] is ErrorCode.MESSAGE_UNEXPECTED
     assert refusal(VoterHarness().deliver(ADA, 1, prepare(0, 1, (), (5,))))[0] is ErrorCode.MESSAGE_UNEXPECTED
 
 
 def test_q39_the_end_is_stored_once_it_is_committed():
-    bench = enlisted_voter(0)
-    bench.deliver(ADA, 1, prepare(0, 1, (), (5,), finish=int(Finish.STOP_TOKEN)))
-    bench.deliver(ADA, 1, commit(0, 1, (5,)))
-    assert bench.disk[-1] == Committed(session=SESSION, height=1, position=PROMPT_LENGTH + 1)
-    effects = bench.get(ADA, 1, ENDED)
+    harness = enlisted_voter(0)
+    harness.deliver(ADA, 1, prepare(0, 1, (), (5,), finish=int(Finish.STOP_TOKEN)))
+    harness.deliver(ADA, 1, commit(0, 1, (5,)))
+    assert harness.disk[-1] == Committed(session=SESSION, height=1, position=PROMPT_LENGTH + 1)
+    effects = harness.get(ADA, 1, ENDED)
     assert not [effect for effect in effects if isinstance(effect, SetTimer)], "failure detection has stopped"
 
 
 def test_q39_commit_and_dismiss_may_come_while_the_block_is_being_stored():
-    bench = enlisted_voter(0)
-    bench.get(ADA, 1, prepare(0, 1, (), (5,), finish=int(Finish.STOP_TOKEN)))
-    bench.get(ADA, 1, commit(0, 1, (5,)))
-    bench.get(ADA, 1, ENDED)
-    bench.sync()
-    again = Voter(VoterConfig(), HELLOS["bob"].node_id)
-    again.restore(bench.disk)
-    assert again.seats[SESSION].ledger.finished
+    harness = enlisted_voter(0)
+    harness.get(ADA, 1, prepare(0, 1, (), (5,), finish=int(Finish.STOP_TOKEN)))
+    harness.get(ADA, 1, commit(0, 1, (5,)))
+    harness.get(ADA, 1, ENDED)
+    harness.sync()
+    restarted = Voter(VoterConfig(), HELLOS["bob"].node_id)
+    restarted.restore(harness.disk)
+    assert restarted.seats[SESSION].ledger.finished
 
 
 # ---------------------------------------------------------------- failure detection
@@ -221,26 +222,26 @@ def test_q39_commit_and_dismiss_may_come_while_the_block_is_being_stored():
 @pytest.mark.parametrize(("name", "turn"), [("bob", 1), ("cid", 2)])
 @pytest.mark.parametrize("lost", ["link", "resigned", "error"])
 def test_q40_q41_a_voter_suspects_and_waits_for_its_turn(name, turn, lost):
-    bench = enlisted_voter(0, name, (5,))
-    bench.now = 10.0
+    harness = enlisted_voter(0, name, (5,))
+    harness.now = 10.0
     match lost:
         case "link":
-            effects = bench.do(LinkDown(ADA, "lost"))
+            effects = harness.do(LinkDown(ADA, "lost"))
         case "resigned":
-            effects = bench.get(ADA, 1, RESIGNED)
+            effects = harness.get(ADA, 1, RESIGNED)
         case _:
-            effects = bench.get(ADA, 1, Error(code=int(ErrorCode.COMPUTE_FAILED), clause="Q-44", text="too slow"))
+            effects = harness.get(ADA, 1, Error(code=int(ErrorCode.COMPUTE_FAILED), clause="Q-44", text="too slow"))
     (timer,) = [effect for effect in effects if isinstance(effect, SetTimer)]
     assert timer.key == ("suspect", SESSION) and timer.at == pytest.approx(10.0 + 0.3 * turn)
 
 
 def test_q41_local_leader_takes_over_with_known_state():
-    bench = enlisted_voter(0, "cid")
-    bench.deliver(ADA, 1, prepare(0, 1, (), (5, 6)))
-    bench.deliver(ADA, 1, commit(0, 1, (5, 6)))
-    bench.deliver(ADA, 1, prepare(0, 2, (5, 6), (7,), finish=int(Finish.LENGTH)))
-    bench.deliver(ADA, 1, RESIGNED)
-    (takeover,) = [effect.event for effect in bench.do(TimerFired(("suspect", SESSION))) if isinstance(effect, Tell)]
+    harness = enlisted_voter(0, "cid")
+    harness.deliver(ADA, 1, prepare(0, 1, (), (5, 6)))
+    harness.deliver(ADA, 1, commit(0, 1, (5, 6)))
+    harness.deliver(ADA, 1, prepare(0, 2, (5, 6), (7,), finish=int(Finish.LENGTH)))
+    harness.deliver(ADA, 1, RESIGNED)
+    (takeover,) = [effect.event for effect in harness.do(TimerFired(("suspect", SESSION))) if isinstance(effect, Tell)]
     assert isinstance(takeover, TakeOver)
     assert (takeover.view, takeover.committed, takeover.finished) == (2, (5, 6), True)
     assert (takeover.session, takeover.contract, takeover.group, takeover.answers.model) == (
@@ -250,59 +251,59 @@ def test_q41_local_leader_takes_over_with_known_state():
         "m",
     )
     assert (takeover.chain.tokens, takeover.chain.digest) == ((*CONTRACT.prompt, 5, 6), commit(0, 1, (5, 6)).digest)
-    assert bench.voter.seats[SESSION].ledger.chain.last == 7, "the voter's own log is not cut"
+    assert harness.voter.seats[SESSION].ledger.chain.last == 7, "the voter's own log is not cut"
 
 
 def test_q42_each_try_waits_longer_and_asks_for_a_later_view():
-    bench = enlisted_voter(0)
-    bench.deliver(ADA, 1, RESIGNED)
+    harness = enlisted_voter(0)
+    harness.deliver(ADA, 1, RESIGNED)
     waits, views = [], []
     for _ in range(7):
-        effects = bench.do(TimerFired(("suspect", SESSION)))
+        effects = harness.do(TimerFired(("suspect", SESSION)))
         waits += [effect.at for effect in effects if isinstance(effect, SetTimer)]
         views += [effect.event.view for effect in effects if isinstance(effect, Tell)]
     assert waits == pytest.approx([0.6, 1.2, 2.4, 4.8, 5.0, 5.0, 5.0])
     assert views == [1, 4, 7, 10, 13, 16, 19]
-    assert isinstance(bench.deliver(CID, 1, enlist(20))[-1], Enlisted)
-    assert bench.voter.seats[SESSION].tries == 7, "a promise alone does not reset the backoff"
-    bench.deliver(CID, 1, prepare(20, 1, (), (5,)))
-    assert (bench.voter.seats[SESSION].tries, bench.voter.seats[SESSION].tried) == (0, 0)
+    assert isinstance(harness.deliver(CID, 1, enlist(20))[-1], Enlisted)
+    assert harness.voter.seats[SESSION].tries == 7, "a promise alone does not reset the backoff"
+    harness.deliver(CID, 1, prepare(20, 1, (), (5,)))
+    assert (harness.voter.seats[SESSION].tries, harness.voter.seats[SESSION].tried) == (0, 0)
 
 
 def test_q40_a_promise_ends_the_suspicion():
-    bench = enlisted_voter(0)
-    bench.deliver(ADA, 1, RESIGNED)
-    assert CancelTimer(("suspect", SESSION)) in bench.get(CID, 1, enlist(2))
-    assert bench.do(TimerFired(("suspect", SESSION))) == [], "a late firing is harmless"
+    harness = enlisted_voter(0)
+    harness.deliver(ADA, 1, RESIGNED)
+    assert CancelTimer(("suspect", SESSION)) in harness.get(CID, 1, enlist(2))
+    assert harness.do(TimerFired(("suspect", SESSION))) == [], "a late firing is harmless"
 
 
 def test_q40_after_a_restart_a_voter_suspects():
-    bench = enlisted_voter(0, tokens=(5,))
-    again = Voter(VoterConfig(), HELLOS["bob"].node_id)
-    again.restore(bench.disk)
-    assert SetTimer(("suspect", SESSION), 100.3) in again.wake(100.0)
+    harness = enlisted_voter(0, tokens=(5,))
+    restarted = Voter(VoterConfig(), HELLOS["bob"].node_id)
+    restarted.restore(harness.disk)
+    assert SetTimer(("suspect", SESSION), 100.3) in restarted.wake(100.0)
 
 
 def test_q40_unstarted_session_is_forgotten_on_dismiss():
-    bench = enlisted_voter(0)
-    bench.deliver(ADA, 1, ENDED)
-    assert bench.disk[-1] == Forgotten(session=SESSION) and not bench.voter.seats
-    assert refusal(bench.deliver(ADA, 3, enlist(0))) == (ErrorCode.SESSION_UNKNOWN, "Q-63")
+    harness = enlisted_voter(0)
+    harness.deliver(ADA, 1, ENDED)
+    assert harness.disk[-1] == Forgotten(session=SESSION) and not harness.voter.seats
+    assert refusal(harness.deliver(ADA, 3, enlist(0))) == (ErrorCode.SESSION_UNKNOWN, "Q-63")
 
 
 # ---------------------------------------------------------------- clients
 
 
 def test_q50_client_gets_past_and_future_commits():
-    bench = enlisted_voter(0)
-    bench.deliver(ADA, 1, prepare(0, 1, (), (5, 6, 7)))
-    bench.deliver(ADA, 1, prepare(0, 2, (5, 6, 7), (8,), finish=int(Finish.STOP_TOKEN)))
-    bench.deliver(ADA, 1, commit(0, 1, (5, 6, 7)))
-    opened, block = bench.deliver(EVE, 1, resume((5,)))
+    harness = enlisted_voter(0)
+    harness.deliver(ADA, 1, prepare(0, 1, (), (5, 6, 7)))
+    harness.deliver(ADA, 1, prepare(0, 2, (5, 6, 7), (8,), finish=int(Finish.STOP_TOKEN)))
+    harness.deliver(ADA, 1, commit(0, 1, (5, 6, 7)))
+    opened, block = harness.deliver(EVE, 1, resume((5,)))
     assert isinstance(opened, Opened)
     assert (opened.position, opened.group, opened.view) == (PROMPT_LENGTH + 1, join_group(GROUP), 0)
     assert block == Block(position=PROMPT_LENGTH + 1, tokens=(6, 7))
-    later, end = bench.deliver(ADA, 1, commit(0, 2, (5, 6, 7, 8)))
+    later, end = harness.deliver(ADA, 1, commit(0, 2, (5, 6, 7, 8)))
     assert later == Block(position=PROMPT_LENGTH + 3, tokens=(8,))
     assert end == End(finish=int(Finish.STOP_TOKEN), position=PROMPT_LENGTH + 4, digest=digest((5, 6, 7, 8)))
 
@@ -312,60 +313,60 @@ def test_q50_an_unknown_session():
 
 
 def test_q51_a_voter_that_is_behind_waits():
-    bench = enlisted_voter(0, tokens=(5, 6))
-    assert bench.deliver(EVE, 1, resume((5, 6))) == [], "accepted tokens are not committed yet"
-    (opened,) = bench.deliver(ADA, 1, commit(0, 1, (5, 6)))
+    harness = enlisted_voter(0, tokens=(5, 6))
+    assert harness.deliver(EVE, 1, resume((5, 6))) == [], "accepted tokens are not committed yet"
+    (opened,) = harness.deliver(ADA, 1, commit(0, 1, (5, 6)))
     assert isinstance(opened, Opened) and opened.position == PROMPT_LENGTH + 2
 
 
 def test_q52_unknown_prefix_is_rejected():
-    bench = enlisted_voter(0, tokens=(5, 6))
-    bench.deliver(ADA, 1, commit(0, 1, (5, 6)))
+    harness = enlisted_voter(0, tokens=(5, 6))
+    harness.deliver(ADA, 1, commit(0, 1, (5, 6)))
     for message in (resume((7,)), resume(position=PROMPT_LENGTH - 1), resume((5,), digest=bytes(32))):
-        assert refusal(bench.deliver(EVE, 1, message)) == (ErrorCode.PREFIX_UNKNOWN, "Q-52")
+        assert refusal(harness.deliver(EVE, 1, message)) == (ErrorCode.PREFIX_UNKNOWN, "Q-52")
 
 
 def test_q52_mismatch_is_detected_after_catch_up():
-    bench = enlisted_voter(0, tokens=(5, 6))
-    assert bench.deliver(EVE, 1, resume((5, 7))) == []
-    assert refusal(bench.deliver(ADA, 1, commit(0, 1, (5, 6)))) == (ErrorCode.PREFIX_UNKNOWN, "Q-52")
+    harness = enlisted_voter(0, tokens=(5, 6))
+    assert harness.deliver(EVE, 1, resume((5, 7))) == []
+    assert refusal(harness.deliver(ADA, 1, commit(0, 1, (5, 6)))) == (ErrorCode.PREFIX_UNKNOWN, "Q-52")
 
 
 def test_q54_close_ends_the_channel_and_not_the_session():
-    bench = enlisted_voter(0, tokens=(5, 6))
-    bench.deliver(ADA, 1, commit(0, 1, (5, 6)))
-    bench.deliver(EVE, 1, resume((5,)))
-    (end,) = bench.deliver(EVE, 1, Close())
+    harness = enlisted_voter(0, tokens=(5, 6))
+    harness.deliver(ADA, 1, commit(0, 1, (5, 6)))
+    harness.deliver(EVE, 1, resume((5,)))
+    (end,) = harness.deliver(EVE, 1, Close())
     assert end == End(finish=int(Finish.CLOSED), position=PROMPT_LENGTH + 2, digest=digest((5, 6)))
-    assert not bench.voter.readers.at and SESSION in bench.voter.seats
+    assert not harness.voter.readers.at and SESSION in harness.voter.seats
 
 
 def test_q54_profile_change_disconnects_readers():
-    bench = enlisted_voter(0, tokens=(5,))
-    bench.deliver(EVE, 1, resume())
-    bench.deliver(ADA, 1, RESIGNED)
-    answers = bench.deliver(CID, 1, enlist(2, profile=b"\x02" * 32))
+    harness = enlisted_voter(0, tokens=(5,))
+    harness.deliver(EVE, 1, resume())
+    harness.deliver(ADA, 1, RESIGNED)
+    answers = harness.deliver(CID, 1, enlist(2, profile=b"\x02" * 32))
     assert refusal(answers)[0] is ErrorCode.VIEW_STALE
-    assert not bench.voter.readers.at
+    assert not harness.voter.readers.at
 
 
 # ---------------------------------------------------------------- retention
 
 
-def test_q61_a_restart_takes_up_where_the_records_end():
-    bench = enlisted_voter(0)
-    bench.deliver(ADA, 1, prepare(0, 1, (), (5, 6)))
-    bench.deliver(ADA, 1, commit(0, 1, (5, 6)))
-    bench.deliver(ADA, 1, prepare(0, 2, (5, 6), (7,)))
-    bench.deliver(ADA, 1, RESIGNED)
-    bench.deliver(CID, 1, enlist(2))
-    again = Voter(VoterConfig(), HELLOS["bob"].node_id)
-    again.restore(bench.disk)
-    seat = again.seats[SESSION]
-    assert (seat.ledger.promised, seat.ledger.view, seat.ledger.height) == (2, 0, 2)
-    assert seat.ledger.chain.tokens_from(PROMPT_LENGTH) == (5, 6, 7)
-    assert seat.ledger.committed == PROMPT_LENGTH + 2, "the commit position comes from the last block"
-    assert seat.leader is None and seat.number == 1
+def test_q61_restart_restores_the_stored_state():
+    harness = enlisted_voter(0)
+    harness.deliver(ADA, 1, prepare(0, 1, (), (5, 6)))
+    harness.deliver(ADA, 1, commit(0, 1, (5, 6)))
+    harness.deliver(ADA, 1, prepare(0, 2, (5, 6), (7,)))
+    harness.deliver(ADA, 1, RESIGNED)
+    harness.deliver(CID, 1, enlist(2))
+    restarted = Voter(VoterConfig(), HELLOS["bob"].node_id)
+    restarted.restore(harness.disk)
+    state = restarted.seats[SESSION]
+    assert (state.ledger.promised, state.ledger.view, state.ledger.height) == (2, 0, 2)
+    assert state.ledger.chain.tokens_from(PROMPT_LENGTH) == (5, 6, 7)
+    assert state.ledger.committed == PROMPT_LENGTH + 2, "the commit position comes from the last block"
+    assert state.leader is None and state.number == 1
 
 
 def test_q61_invalid_records_are_a_local_error():
@@ -377,70 +378,70 @@ def test_q61_invalid_records_are_a_local_error():
 
 
 def test_q63_expired_session_keeps_only_its_id():
-    bench = VoterHarness(config=VoterConfig(retention=8.0))
-    bench.deliver(ADA, 1, enlist(0))
-    bench.now = 100.0
-    (timer,) = bench.do(TimerFired(("forget", SESSION)))
+    harness = VoterHarness(config=VoterConfig(retention=8.0))
+    harness.deliver(ADA, 1, enlist(0))
+    harness.now = 100.0
+    (timer,) = harness.do(TimerFired(("forget", SESSION)))
     assert timer == SetTimer(("forget", SESSION), 101.0), "it has a leader"
-    bench.deliver(ADA, 1, RESIGNED)
-    effects = bench.do(TimerFired(("forget", SESSION)))
+    harness.deliver(ADA, 1, RESIGNED)
+    effects = harness.do(TimerFired(("forget", SESSION)))
     assert Persist(Forgotten(session=SESSION), ()) in effects and CancelTimer(("suspect", SESSION)) in effects
-    assert refusal(bench.deliver(CID, 1, enlist(2))) == (ErrorCode.SESSION_UNKNOWN, "Q-63")
-    assert refusal(bench.deliver(EVE, 1, resume())) == (ErrorCode.SESSION_UNKNOWN, "Q-50")
+    assert refusal(harness.deliver(CID, 1, enlist(2))) == (ErrorCode.SESSION_UNKNOWN, "Q-63")
+    assert refusal(harness.deliver(EVE, 1, resume())) == (ErrorCode.SESSION_UNKNOWN, "Q-50")
 
 
 def test_q63_session_limit():
-    bench = VoterHarness(config=VoterConfig(max_sessions=1))
-    bench.deliver(ADA, 1, enlist(0))
-    assert refusal(bench.deliver(ADA, 3, enlist(0, session=b"\x08" * 16))) == (ErrorCode.OVERLOADED, "Q-63")
+    harness = VoterHarness(config=VoterConfig(max_sessions=1))
+    harness.deliver(ADA, 1, enlist(0))
+    assert refusal(harness.deliver(ADA, 3, enlist(0, session=b"\x08" * 16))) == (ErrorCode.OVERLOADED, "Q-63")
 
 
 def test_q63_capacity_is_reserved_for_other_leaders():
-    bench = VoterHarness(config=VoterConfig(max_sessions=17))
-    replies = [bench.deliver(ADA, number, enlist(0, session=bytes([number]) * 16)) for number in range(20, 37)]
-    assert len(bench.voter.seats) == 16 and refusal(replies[-1]) == (ErrorCode.OVERLOADED, "Q-63")
-    assert isinstance(bench.deliver(CID, 1, enlist(2))[-1], Enlisted)
+    harness = VoterHarness(config=VoterConfig(max_sessions=17))
+    replies = [harness.deliver(ADA, number, enlist(0, session=bytes([number]) * 16)) for number in range(20, 37)]
+    assert len(harness.voter.seats) == 16 and refusal(replies[-1]) == (ErrorCode.OVERLOADED, "Q-63")
+    assert isinstance(harness.deliver(CID, 1, enlist(2))[-1], Enlisted)
 
 
 def test_q63_ended_sessions_are_evicted_oldest_first():
-    bench = VoterHarness(config=VoterConfig(max_sessions=2))
+    harness = VoterHarness(config=VoterConfig(max_sessions=2))
     for number in (1, 2):
-        bench.now = float(number)
+        harness.now = float(number)
         session = bytes([number]) * 16
-        bench.deliver(ADA, number, enlist(0, session=session))
-        bench.deliver(ADA, number, prepare(0, 1, (), (5,), finish=int(Finish.STOP_TOKEN)))
-        bench.deliver(ADA, number, commit(0, 1, (5,)))
-    assert refusal(bench.deliver(ADA, 3, enlist(0))) == (ErrorCode.OVERLOADED, "Q-63"), (
+        harness.deliver(ADA, number, enlist(0, session=session))
+        harness.deliver(ADA, number, prepare(0, 1, (), (5,), finish=int(Finish.STOP_TOKEN)))
+        harness.deliver(ADA, number, commit(0, 1, (5,)))
+    assert refusal(harness.deliver(ADA, 3, enlist(0))) == (ErrorCode.OVERLOADED, "Q-63"), (
         "their leader has not released the sessions"
     )
     for number in (1, 2):
-        bench.deliver(ADA, number, ENDED)
-    assert isinstance(bench.deliver(ADA, 3, enlist(0))[-1], Enlisted)
-    assert list(bench.voter.seats) == [b"\x02" * 16, SESSION] and list(bench.voter.forgotten) == [b"\x01" * 16]
-    assert Forgotten(session=b"\x01" * 16) in bench.disk
-    assert isinstance(bench.deliver(ADA, 4, enlist(0, session=b"\x04" * 16))[-1], Enlisted)
-    assert refusal(bench.deliver(ADA, 5, enlist(0, session=b"\x05" * 16))) == (ErrorCode.OVERLOADED, "Q-63"), (
+        harness.deliver(ADA, number, ENDED)
+    assert isinstance(harness.deliver(ADA, 3, enlist(0))[-1], Enlisted)
+    assert list(harness.voter.seats) == [b"\x02" * 16, SESSION] and list(harness.voter.forgotten) == [b"\x01" * 16]
+    assert Forgotten(session=b"\x01" * 16) in harness.disk
+    assert isinstance(harness.deliver(ADA, 4, enlist(0, session=b"\x04" * 16))[-1], Enlisted)
+    assert refusal(harness.deliver(ADA, 5, enlist(0, session=b"\x05" * 16))) == (ErrorCode.OVERLOADED, "Q-63"), (
         "both sessions are still active"
     )
 
 
-def test_q63_names_are_bounded_oldest_first():
-    bench = VoterHarness(config=VoterConfig(max_forgotten=2))
+def test_q63_expired_session_ids_are_evicted_oldest_first():
+    harness = VoterHarness(config=VoterConfig(max_forgotten=2))
     for number in range(3):
         session = bytes([number]) * 16
-        bench.deliver(ADA, 2 * number + 1, enlist(0, session=session))
-        bench.deliver(ADA, 2 * number + 1, ENDED)
-    assert list(bench.voter.forgotten) == [b"\x01" * 16, b"\x02" * 16]
+        harness.deliver(ADA, 2 * number + 1, enlist(0, session=session))
+        harness.deliver(ADA, 2 * number + 1, ENDED)
+    assert list(harness.voter.forgotten) == [b"\x01" * 16, b"\x02" * 16]
 
 
 def test_q42_voter_timeouts_always_differ():
     """With equal maximum timeouts, two candidates would fence each other on every attempt."""
     waits = []
     for name in ("bob", "cid"):
-        bench = enlisted_voter(0, name, (5,))
-        bench.deliver(ADA, 1, RESIGNED)
-        bench.voter.seats[SESSION].tries = 40
-        bench.now = 0.0
-        timers = [e for e in bench.do(TimerFired(("suspect", SESSION))) if isinstance(e, SetTimer)]
+        harness = enlisted_voter(0, name, (5,))
+        harness.deliver(ADA, 1, RESIGNED)
+        harness.voter.seats[SESSION].tries = 40
+        harness.now = 0.0
+        timers = [e for e in harness.do(TimerFired(("suspect", SESSION))) if isinstance(e, SetTimer)]
         waits.append(timers[0].at)
     assert waits == pytest.approx([5.0, 10.0])

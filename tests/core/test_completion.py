@@ -19,6 +19,7 @@ SEED = 7
 
 
 def pass_s(rows):
+    """Return the simulated seconds of a forward pass with this many rows."""
     return max(0.1, 0.025 * rows)
 
 
@@ -30,6 +31,7 @@ def trained_planner(slowdown=1.0, rtt=0.0, planner=None, rows=(1, 2, 3, 4, 8, 16
 
 
 def route(slowdown=1.0, rtt=0.0, uncached=50, **load):
+    """Return a candidate verifier with ``uncached`` tokens to prefill. It is unmeasured if ``slowdown`` is None."""
     return Route(trained_planner(slowdown, rtt) if slowdown else DraftPlanner(), uncached, **load)
 
 
@@ -55,7 +57,7 @@ def test_growth_with_the_context_is_learned(growth):
     assert planner.forward.without_context == pytest.approx(0.1, rel=0.1)
 
 
-SHARED = {"uncached": 4000, "shares_prefill": True}
+DISTRIBUTED_PREFILL = {"uncached": 4000, "shares_prefill": True}
 # (default route, other route, index of the expected choice)
 ROUTES = {
     "equal": ({}, {}, 0),
@@ -63,7 +65,7 @@ ROUTES = {
     "faster": ({}, {"slowdown": 0.7}, 1),
     "a little faster": ({}, {"slowdown": 0.76}, 1),
     "a little faster, but the measurement is stale": ({}, {"slowdown": 0.76, "age": 60}, 0),
-    "faster, but helps with the prefill anyway": (SHARED, SHARED | {"slowdown": 0.7}, 0),
+    "faster, but helps with the prefill anyway": (DISTRIBUTED_PREFILL, DISTRIBUTED_PREFILL | {"slowdown": 0.7}, 0),
     "faster but distant": ({}, {"slowdown": 0.7, "rtt": 0.25}, 0),
     "distant, for a long prefill": ({"uncached": 4000}, {"slowdown": 0.5, "rtt": 0.25, "uncached": 4000}, 1),
     "faster without the cached prefix": ({}, {"slowdown": 0.5, "uncached": 2000}, 0),
@@ -105,10 +107,10 @@ def test_completion_time_adds_prefill_rounds_and_link():
     assert seconds == pytest.approx(40 * 0.025 + 100 * 0.15, rel=0.1)
 
 
-@pytest.mark.parametrize(("rtt", "least", "most"), [(0.001, 1.8, 3.0), (0.3, 1.0, 1.25)])
-def test_latency_lowers_the_speedup_of_a_remote_drafter(rtt, least, most):
+@pytest.mark.parametrize(("rtt", "min_speedup", "max_speedup"), [(0.001, 1.8, 3.0), (0.3, 1.0, 1.25)])
+def test_latency_lowers_the_speedup_of_a_remote_drafter(rtt, min_speedup, max_speedup):
     planner = trained_planner()
-    assert least <= planner.speedup(Option(Mode.REMOTE, DrafterEstimate(rtt=rtt)), planner.rounds()) <= most
+    assert min_speedup <= planner.speedup(Option(Mode.REMOTE, DrafterEstimate(rtt=rtt)), planner.rounds()) <= max_speedup
 
 
 @given(st.lists(st.tuples(st.integers(1, 300), st.floats(1e-6, 4000), st.integers(0, 1 << 18)), min_size=1, max_size=9))
@@ -136,6 +138,7 @@ def test_chunk_times_are_bound_by_weights_or_by_rows(weights_s, rows):
 
 
 def helper(machine=1, slowdown=1.0, mbit=1000, rtt=0.001):
+    """Return a machine that can take over some of the 24 layers of a prefill."""
     return Helper(machine, 0, 24, HelperCosts(Ratio(slowdown, 1.0), Ratio(8.0, mbit * 1e6), rtt))
 
 

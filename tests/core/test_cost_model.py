@@ -29,11 +29,11 @@ def test_the_replay_of_a_fixed_window_agrees_with_the_role_machines(seed):
 
 
 def test_a_paused_drafter_is_scored_while_the_node_is_idle():
-    home = Home(LARGE, replace(NATIVE, step=LARGE.step), one_core=True)
-    home.ask(60)
-    (costs,) = [costs for planner in home.leader.planners.values() for costs in planner.drafters.values()]
+    cluster = Home(LARGE, replace(NATIVE, step=LARGE.step), one_core=True)
+    cluster.ask(60)
+    (costs,) = [costs for planner in cluster.leader.planners.values() for costs in planner.drafters.values()]
     before = costs.acceptance.trials
-    assert home.world.run(lambda: home.leader.replay is None)
+    assert cluster.world.run(lambda: cluster.leader.replay is None)
     assert costs.acceptance.trials > before + 30
 
 

@@ -8,16 +8,16 @@ from dsdproto.roles.draft_tree import DraftNode, DraftTree
 
 PROMPT = (1, 2, 3)
 STOP = 9
-END = len(PROMPT) + 3
+MAX_POSITION = len(PROMPT) + 3
 TOKENS = st.sampled_from([4, 5, 6, STOP])
 
 
-class Pair:
+class TreeChecker:
     """A tree and its expected contents."""
 
     def __init__(self):
         self.chain = PrefixChain.for_contract(b"contract", PROMPT)
-        self.tree = DraftTree.below(self.chain, END, (STOP,))
+        self.tree = DraftTree.below(self.chain, MAX_POSITION, (STOP,))
         self.root = ()
         self.live = {(): self.tree.root}
         self.scores = {(): 0}
@@ -25,36 +25,38 @@ class Pair:
         self.unsent = []
         self.numbers = {}
 
-    def grow(self, place, token, score):
-        path = sorted(self.live)[place % len(self.live)]
+    def grow(self, node_index, token, score):
+        """Add a child to one of the live nodes. A lower score means a likelier token."""
+        path = sorted(self.live)[node_index % len(self.live)]
         if (*path, token) in self.live:
             return
-        above = self.live[path]
-        node = DraftNode(token, above, None, above.position + 1, score)
-        above.children[token] = node
+        parent = self.live[path]
+        node = DraftNode(token, parent, None, parent.position + 1, score)
+        parent.children[token] = node
         self.tree.add(node)
         self.live[(*path, token)] = node
         self.scores[(*path, token)] = self.scores[path] + score
         self.unsent.append((*path, token))
 
-    def expand(self, count, floor):
+    def expand(self, count, max_cost):
         base = self.scores[self.root]
-        may = [
+        expandable = [
             path
             for path, node in self.live.items()
             if path not in self.expanded
-            and node.position < END
-            and (path == self.root or (path[-1] != STOP and self.scores[path] <= base + floor))
+            and node.position < MAX_POSITION
+            and (path == self.root or (path[-1] != STOP and self.scores[path] <= base + max_cost))
         ]
         # Root first, then by likelihood. Ties keep insertion order.
-        may.sort(key=lambda path: (path != self.root, self.scores[path]))
-        found = self.tree.frontier(count, floor)
-        assert found == [self.live[path] for path in may[:count]]
-        for path, node in zip(may, found):
+        expandable.sort(key=lambda path: (path != self.root, self.scores[path]))
+        found = self.tree.frontier(count, max_cost)
+        assert found == [self.live[path] for path in expandable[:count]]
+        for path, node in zip(expandable, found):
             self.tree.expand(node)
             self.expanded.add(path)
 
     def send(self):
+        """Number the unsent nodes, and check that parents are sent before their children."""
         groups = self.tree.groups()
         members = [node for _, group in groups for node in group]
         assert sorted(map(id, members)) == sorted(id(self.live[path]) for path in self.unsent)
@@ -69,8 +71,9 @@ class Pair:
                 self.numbers[self.tree.sent] = node
         self.tree.unsent, self.unsent = [], []
 
-    def move(self, place, tokens):
-        path = (*sorted(self.live)[place % len(self.live)], *tokens)
+    def move(self, node_index, tokens):
+        """Move the root to a live node and then down ``tokens``, which prunes all other branches."""
+        path = (*sorted(self.live)[node_index % len(self.live)], *tokens)
         node = self.live[path[: len(path) - len(tokens)]]
         for token in tokens:
             node = node.child(token)
@@ -78,8 +81,8 @@ class Pair:
         if path == self.root:
             return
         self.tree.reroot(node)
-        gone = [below for known, below in self.live.items() if known[: len(path)] != path]
-        assert not any(below.live for below in gone)
+        pruned = [below for known, below in self.live.items() if known[: len(path)] != path]
+        assert not any(below.live for below in pruned)
         self.root = path
         self.live = {known: below for known, below in self.live.items() if known[: len(path)] == path} | {path: node}
         self.scores.setdefault(path, 0)
@@ -115,9 +118,9 @@ STEPS = st.one_of(
 
 @given(st.lists(STEPS, max_size=40))
 def test_tree_matches_a_set_of_paths(steps):
-    pair = Pair()
+    checker = TreeChecker()
     for name, *details in steps:
-        getattr(pair, name)(*details)
-        pair.check()
-    pair.tree.forget()
-    assert not any(node.live for node in pair.live.values())
+        getattr(checker, name)(*details)
+        checker.check()
+    checker.tree.forget()
+    assert not any(node.live for node in checker.live.values())

@@ -12,15 +12,15 @@ from dsdproto.roles.leader import Leader
 from dsdproto.wire.messages import Advance, Propose
 from tests.support.simulated_cluster import Cluster, contract
 
-LONG = contract(max_tokens=400)
+LONG_REQUEST = contract(max_tokens=400)
 
 
 def run_session(cluster: Cluster) -> float:
     """Run a session, check its stream, and return its duration in seconds."""
     began = cluster.world.now
-    session = cluster.open(LONG)
+    session = cluster.open(LONG_REQUEST)
     cluster.finish(session)
-    cluster.check(session, LONG)
+    cluster.check(session, LONG_REQUEST)
     return cluster.world.now - began
 
 
@@ -30,6 +30,7 @@ def count_sent(cluster: Cluster, name: str, kind: type) -> int:
 
 
 def of(cluster: Cluster, name: str, role: Role) -> Any:
+    """Return a node's state machine for one role."""
     return cluster.world.nodes[name].machine.roles[role]
 
 
@@ -55,15 +56,15 @@ def test_redundant_drafter_is_paused() -> None:
         cluster,
         *map(twin_drafter_cluster, (2, 3)),
     ):  # In a single session, the timing of the second trial is random.
-        few, many = sorted(count_sent(each, name, Propose) for name in ("one", "two"))
-        shares.append(few / many)
+        min_proposals, max_proposals = sorted(count_sent(each, name, Propose) for name in ("one", "two"))
+        shares.append(min_proposals / max_proposals)
     assert max(shares) < 0.7 and sum(shares) / len(shares) < 0.6
     # The first pause lasts beyond position 250. Another trial follows it.
     early = [
         node for _, node, _, message in cluster.world.log if isinstance(message, Propose) and message.position < 250
     ]
-    few, many = sorted(early.count(name) for name in ("one", "two"))
-    assert few < many / 2
+    min_proposals, max_proposals = sorted(early.count(name) for name in ("one", "two"))
+    assert min_proposals < max_proposals / 2
     # Every multi-step ADVANCE matched the drafter's state.
     assert [drafter.counters.refused for drafter in drafters] == [0, 0]
     assert count_sent(cluster, "target", Advance) < 1.5 * count_sent(single, "target", Advance)
@@ -78,6 +79,7 @@ def test_paused_drafter_resumes_when_the_other_leaves() -> None:
         cluster.drafter(name, 0.9)
     for _ in range(2):  # The first session may end during a trial.
         run_session(cluster)
+    # Exactly one drafter is in backoff because of its low marginal gain.
     (paused,) = [link for link, each in leader.links.items() if each.worth and each.worth.resting]
     names = {link: up.peer.node_id.rstrip(b"\0").decode() for link, up in leader_links(cluster).items()}
     working = next(name for link, name in names.items() if name in ("one", "two") and link != paused)

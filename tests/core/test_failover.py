@@ -14,12 +14,12 @@ from reference_nodes.runtime.executors import VerifyExecutor
 from tests.core.test_followers import NAMES, FollowerCluster, prompt
 from tests.support.simulated_cluster import TARGET, contract
 
-ROUND = 0.014 + 0.002
+ROUND_S = 0.014 + 0.002
 """Seconds per normal round: a forward pass and a round trip."""
-TERMS = contract(prompt(400), max_tokens=1000)
+CONTRACT = contract(prompt(400), max_tokens=1000)
 
 
-class Slow:
+class SlowExecutor:
     """A simulated executor that takes 14 ms per pass, 2 ms per row and 2.5 ms per prompt token."""
 
     def __init__(self) -> None:
@@ -32,7 +32,7 @@ class Slow:
     def _sleep(self, seconds: float) -> None:
         self.now += seconds
 
-    def took(self, work: Any) -> float:
+    def run_timed(self, work: Any) -> float:
         before = self.now
         self._done = self._executor.run(work)
         return self.now - before
@@ -45,9 +45,9 @@ def start_session() -> tuple[FollowerCluster, bytes]:
     """Return a cluster and its running session."""
     testbed = FollowerCluster(leader=LeaderConfig())
     for name in NAMES[:2]:
-        slow = Slow()
-        testbed.world.nodes[name].run[Role.VERIFIER] = (slow.result, slow.took)
-    session = testbed.open(TERMS, leader="leader", followers=1)
+        slow = SlowExecutor()
+        testbed.world.nodes[name].run[Role.VERIFIER] = (slow.result, slow.run_timed)
+    session = testbed.open(CONTRACT, leader="leader", followers=1)
     testbed.finish(until=lambda: len(testbed.streams[session]) > 10)
     return testbed, session
 
@@ -68,7 +68,7 @@ def test_draining_costs_no_more_than_two_rounds(after: float) -> None:
     testbed.finish(until=lambda: testbed.leader.changeovers == 1)
     wait(testbed, 0.5)
     assert testbed.serving() != first and session not in testbed.ends
-    assert testbed.longest_pause(now) <= 2 * ROUND
+    assert testbed.longest_pause(now) <= 2 * ROUND_S
 
 
 @pytest.mark.parametrize("after", [0.0, 0.12, 0.255])

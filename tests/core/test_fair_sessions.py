@@ -20,7 +20,7 @@ from tests.support.simulated_cluster import contract, hello, offer
 
 HOG, HOG_AGAIN, OTHER = 1, 2, 3
 """Link ids. The first two share an identity."""
-NAMES = {HOG: "hog", HOG_AGAIN: "hog", OTHER: "other", 4: "fourth", LOCAL_FAR: "own"}
+NAMES = {HOG: "hog", HOG_AGAIN: "hog", OTHER: "other", 4: "fourth", LOCAL_FAR: "own"}  # "own" is the in-process leader.
 
 
 class Worker:
@@ -32,7 +32,7 @@ class Worker:
             peer = hello(name, [Role.LEADER], [])
             machine.handle(LinkUp(number, peer, frozenset({Feature.PROGRESS}), False, **link), 0.0)
 
-    def take(self, link, message, times):
+    def send_many(self, link, message, times):
         """Send the message on ``times`` new channels, and return how many were accepted."""
         effects = []
         for _ in range(times):
@@ -43,7 +43,7 @@ class Worker:
         assert set(refusals) <= {ErrorCode.OVERLOADED}
         return times - len(refusals)
 
-    def held(self):
+    def sessions_by_leader(self):
         return Counter(NAMES[link] for link, _ in self.machine.sessions)
 
 
@@ -56,8 +56,8 @@ def drafter(**limits):
 
 
 def attach(tokens=5):
-    terms = contract((1,) * tokens, max_tokens=1)
-    return Attach(session=bytes(16), contract=terms, committed=(), credit=0, window=1, width=1)
+    request = contract((1,) * tokens, max_tokens=1)
+    return Attach(session=bytes(16), contract=request, committed=(), credit=0, window=1, width=1)
 
 
 ASSIGN = Assign(session=bytes(16), contract=contract(), committed=())
@@ -74,11 +74,12 @@ ASSIGN = Assign(session=bytes(16), contract=contract(), committed=())
     ids=["sessions", "no queue", "KV cache", "waiting time"],
 )
 def test_one_leader_cannot_take_all_verifier_slots(limits, session_seconds, share, total):
-    worker, alone = verifier(**limits), verifier(**limits)
-    worker.machine.queue.turnover.took = alone.machine.queue.turnover.took = session_seconds
-    assert [worker.take(link, ASSIGN, total) for link in (HOG, HOG_AGAIN)] == [share, 0]
-    assert worker.take(OTHER, ASSIGN, 1) == 1
-    assert alone.take(LOCAL_FAR, ASSIGN, total + 1) == total
+    worker, local_only = verifier(**limits), verifier(**limits)
+    # Set the measured duration of a session, from which the queue estimates waiting times.
+    worker.machine.queue.turnover.took = local_only.machine.queue.turnover.took = session_seconds
+    assert [worker.send_many(link, ASSIGN, total) for link in (HOG, HOG_AGAIN)] == [share, 0]
+    assert worker.send_many(OTHER, ASSIGN, 1) == 1
+    assert local_only.send_many(LOCAL_FAR, ASSIGN, total + 1) == total
     for link in NAMES:
         worker.machine.handle(LinkDown(link, "gone"), 0.0)
     assert not worker.machine.node_ids
@@ -87,40 +88,40 @@ def test_one_leader_cannot_take_all_verifier_slots(limits, session_seconds, shar
 def test_evicted_idle_sessions_count_against_their_leader():
     worker = verifier(max_sessions=8, max_waiting=26)
     for _ in range(8):
-        worker.take(HOG, ASSIGN, 8)
+        worker.send_many(HOG, ASSIGN, 8)
         worker.now += IDLE_AFTER
         worker.machine.queue.settle(worker.now, [])
-    assert worker.machine.queue.displaced and worker.held() == {"hog": 32}
-    assert worker.take(OTHER, ASSIGN, 1) == 1
+    assert worker.machine.queue.displaced and worker.sessions_by_leader() == {"hog": 32}
+    assert worker.send_many(OTHER, ASSIGN, 1) == 1
 
 
 def test_followed_sessions_have_a_share_but_yield_to_served_ones():
     worker = verifier(max_waiting=0)
-    assert worker.take(HOG, replace(ASSIGN, follow=1), 64) == 61
-    assert worker.take(HOG, ASSIGN, 1) == 1
+    assert worker.send_many(HOG, replace(ASSIGN, follow=1), 64) == 61
+    assert worker.send_many(HOG, ASSIGN, 1) == 1
 
 
 def test_a_verifier_leaves_a_state_transfer_for_others():
     worker = Worker(verifier().machine, state=True)
     fetch = Fetch(names=bytes(32), until=0)
-    assert [worker.take(link, fetch, 9) for link in (HOG, HOG_AGAIN, OTHER)] == [7, 0, 1]
+    assert [worker.send_many(link, fetch, 9) for link in (HOG, HOG_AGAIN, OTHER)] == [7, 0, 1]
 
 
 @pytest.mark.parametrize("limits", [{"max_sessions": 12}, {"positions": 12 * 101}], ids=["sessions", "KV cache"])
 def test_full_drafter_evicts_from_the_largest_leader(limits):
     worker = drafter(**limits)
-    assert [worker.take(link, attach(100), 6) for link in (HOG, HOG_AGAIN, HOG)] == [6, 6, 0]
-    assert worker.take(OTHER, attach(100), 12) == 4 and worker.held() == {"hog": 8, "other": 4}
+    assert [worker.send_many(link, attach(100), 6) for link in (HOG, HOG_AGAIN, HOG)] == [6, 6, 0]
+    assert worker.send_many(OTHER, attach(100), 12) == 4 and worker.sessions_by_leader() == {"hog": 8, "other": 4}
     latest = [Send(HOG_AGAIN, channel, Detach(reason=int(DetachReason.OVERLOADED))) for channel in (24, 22, 20, 18)]
     assert worker.detached == latest
-    assert worker.take(HOG, attach(100), 1) == 0
+    assert worker.send_many(HOG, attach(100), 1) == 0
 
 
 def test_a_drafter_displaces_neither_its_own_sessions_nor_many_small_ones_for_a_large_one():
     for link, tokens in ((LOCAL_FAR, 100), (HOG, 1000)):
         worker = drafter(positions=12 * 101)
-        worker.take(link, attach(100), 12)
-        assert worker.take(OTHER, attach(tokens), 1) == 0 and not worker.detached
+        worker.send_many(link, attach(100), 12)
+        assert worker.send_many(OTHER, attach(tokens), 1) == 0 and not worker.detached
 
 
 @settings(max_examples=40, deadline=None)
@@ -128,10 +129,10 @@ def test_a_drafter_displaces_neither_its_own_sessions_nor_many_small_ones_for_a_
 def test_a_drafter_displaces_only_for_a_session_that_then_fits(arrivals):
     worker = drafter(max_sessions=6, positions=700)
     for link, tokens in arrivals:
-        before = worker.held()
-        taken, sessions = worker.take(link, attach(tokens), 1), worker.machine.sessions.values()
-        assert taken or worker.held() == before
-        assert before.keys() <= worker.held().keys() and worker.held()[NAMES[link]] == before[NAMES[link]] + taken
+        before = worker.sessions_by_leader()
+        taken, sessions = worker.send_many(link, attach(tokens), 1), worker.machine.sessions.values()
+        assert taken or worker.sessions_by_leader() == before
+        assert before.keys() <= worker.sessions_by_leader().keys() and worker.sessions_by_leader()[NAMES[link]] == before[NAMES[link]] + taken
         assert len(sessions) <= 6 and sum(each.size for each in sessions) <= 700
 
 

@@ -17,12 +17,12 @@ from dsdproto.wire.flat import read_flat, write_flat
 from dsdproto.wire.schema import MESSAGES, SPECS, to_item
 from tests.support.wire_samples import instances, sample
 
-HOT = (m.Propose, m.Advance, m.Verify, m.Verdict, m.Block)
+HOT_PATH_MESSAGES = (m.Propose, m.Advance, m.Verify, m.Verdict, m.Block)
 PROPOSE = encode_payload(m.Propose(position=300, base=bytes(16), tokens=(1, 2)))
 
 
 @pytest.mark.usual("Propose", "Verdict")
-@pytest.mark.parametrize("cls", HOT, ids=lambda cls: cls.__name__)
+@pytest.mark.parametrize("cls", HOT_PATH_MESSAGES, ids=lambda cls: cls.__name__)
 @settings(deadline=None, derandomize=True)
 @given(data=st.data())
 def test_fast_codec_handles_hot_path_messages(cls: type, data: st.DataObject) -> None:
@@ -38,10 +38,10 @@ def test_output_matches_strict_writer(cls: type) -> None:
     numbers = [step + off for step in (0, 24, 1 << 8, 1 << 16, 1 << 32, 1 << 64) for off in (-1, 0)]
     strings = [bytes(length) for length in (0, 16, 23, 24, 32, 255, 256)]
     tokens = [(), (5,), (-1,), (1 << 24,), (1.0,), (5,) * 8, (5,) * 257, [5]]
-    right = sample(cls)
+    valid = sample(cls)
     for field in SPECS[cls].fields:
         for value in (*numbers, *strings, *tokens, None, True, 1.0, "5", bytearray(16)):
-            message = replace(right, **{field.name: value})
+            message = replace(valid, **{field.name: value})
             try:
                 strict = cbor.encode(to_item(message))
             except LocalError:
@@ -62,10 +62,10 @@ def test_keys_and_sizes_of_maps_fit_into_their_heads() -> None:
     st.integers(0, 2),
     st.binary(max_size=3),
 )
-def test_input_matches_strict_reader(value: Any, at: int, cut: int, put: bytes) -> None:
+def test_input_matches_strict_reader(value: Any, at: int, num_deleted: int, inserted: bytes) -> None:
     payload = encode_payload(value)
-    payload = payload[:at] + put + payload[at + cut :]
-    _agree(type(value), payload)
+    payload = payload[:at] + inserted + payload[at + num_deleted :]
+    _assert_decoders_agree(type(value), payload)
 
 
 @given(st.binary(max_size=40))
@@ -78,15 +78,15 @@ def test_input_matches_strict_reader(value: Any, at: int, cut: int, put: bytes) 
 @example(b"\xa4" + PROPOSE[1:] + b"\x08\x00")
 @example(b"\xb8\x03" + PROPOSE[1:])
 def test_arbitrary_bytes(payload: bytes) -> None:
-    for cls in HOT:
-        _agree(cls, payload)
+    for cls in HOT_PATH_MESSAGES:
+        _assert_decoders_agree(cls, payload)
 
 
 def test_nested_messages_are_left_to_the_strict_reader() -> None:
     assert read_flat(m.Attach, encode_payload(sample(m.Attach))) is None
 
 
-def _agree(cls: type, payload: bytes) -> None:
+def _assert_decoders_agree(cls: type, payload: bytes) -> None:
     found = read_flat(cls, payload)
     try:
         strict: Any = decode_payload(cls, payload)

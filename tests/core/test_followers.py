@@ -38,14 +38,14 @@ class FollowerCluster(Cluster):
     def __init__(self, *names: str, leader: LeaderConfig = ALWAYS_FOLLOW, **verifier: Any) -> None:
         super().__init__(leader=leader)
         self.leader = self.leader_node()
-        self.lines: dict[str, SimLink] = {}
+        self.links_by_name: dict[str, SimLink] = {}
         for name in names or NAMES[:2]:
             self.target(name, leads=False, **verifier)
             self.world.nodes[name].run[Role.VERIFIER] = _timed(self.world.nodes[name].run[Role.VERIFIER][0])
             self.join(name)
 
     def join(self, name: str, features: frozenset[int] = ALL_FEATURES) -> None:
-        self.lines[name] = self.world.connect("leader", name, 0.001, features=features)
+        self.links_by_name[name] = self.world.connect("leader", name, 0.001, features=features)
 
     def verifier(self, name: str) -> Verifier:
         machine = self.world.nodes[name].machine.roles[Role.VERIFIER]
@@ -59,6 +59,7 @@ class FollowerCluster(Cluster):
         return self.at(session.verifier.key[0])
 
     def at(self, link: int) -> str:
+        """Return the name of the node at the other end of one of the leader's links."""
         return self.leader.links[link].node_id.rstrip(b"\0").decode()
 
     def wait_for_follower(self) -> str:
@@ -78,7 +79,7 @@ class FollowerCluster(Cluster):
 
 
 def _timed(run: Any) -> tuple[Any, Any]:
-    """12 ms for a forward, and 2 ms for each row."""
+    """Return an executor's (run, duration) pair: 12 ms per forward pass, plus 2 ms per row."""
     latest: list[Any] = [None, None]
 
     def timed(work: Any) -> Any:
@@ -97,24 +98,24 @@ def prompt(length: int) -> tuple[int, ...]:
     return tuple((i * 7) % 500 for i in range(length))
 
 
-LONG = contract(prompt(1000), max_tokens=400)
+LONG_REQUEST = contract(prompt(1000), max_tokens=400)
 
 
 @pytest.mark.parametrize("followers", [0, 1])
 def test_follower_avoids_a_full_prefill_on_failover(followers: int) -> None:
     testbed = FollowerCluster(leader=LeaderConfig())
-    session = testbed.open(LONG, leader="leader", followers=followers)
+    session = testbed.open(LONG_REQUEST, leader="leader", followers=followers)
     if followers:
         testbed.finish(until=lambda: bool(testbed.leader.sessions))
-        spare = testbed.wait_for_follower()
+        standby = testbed.wait_for_follower()
     else:
         testbed.finish(until=lambda: len(testbed.streams[session]) > 40)
-        spare = next(name for name in NAMES[:2] if name != testbed.serving())
+        standby = next(name for name in NAMES[:2] if name != testbed.serving())
     first, now = testbed.serving(), testbed.world.now
-    assert first != spare
+    assert first != standby
     testbed.world.crash(first)
     testbed.finish(session)
-    testbed.check(session, LONG)
+    testbed.check(session, LONG_REQUEST)
     pause = testbed.longest_pause(now)
     assert pause < 0.1 if followers else pause > 2.0
     assert testbed.leader.changeovers == followers
@@ -122,11 +123,11 @@ def test_follower_avoids_a_full_prefill_on_failover(followers: int) -> None:
 
 
 def test_no_follower_unless_allowed_and_useful() -> None:
-    for terms, followers in ((LONG, 0), (contract(prompt(20), max_tokens=60), 1)):
+    for request, followers in ((LONG_REQUEST, 0), (contract(prompt(20), max_tokens=60), 1)):
         testbed = FollowerCluster(leader=LeaderConfig())
-        session = testbed.open(terms, leader="leader", followers=followers)
+        session = testbed.open(request, leader="leader", followers=followers)
         testbed.finish(session)
-        testbed.check(session, terms)
+        testbed.check(session, request)
         assert len(testbed.sent("leader", Assign)) == 1 and not testbed.sent("leader", Follow)
 
 
@@ -134,32 +135,32 @@ def test_old_verifier_takes_over_without_following() -> None:
     testbed = FollowerCluster("one")
     testbed.target("old", leads=False)
     testbed.join("old", OLD_FEATURES)
-    terms = contract(prompt(100), max_tokens=60)
-    session = testbed.open(terms, leader="leader", followers=1)
+    request = contract(prompt(100), max_tokens=60)
+    session = testbed.open(request, leader="leader", followers=1)
     testbed.finish(until=lambda: len(testbed.streams[session]) > 20)
     assert testbed.serving() == "one" and not testbed.sent("leader", Follow)
     testbed.world.crash("one")
     testbed.finish(session)
-    testbed.check(session, terms)
+    testbed.check(session, request)
 
 
 def test_failover_to_a_current_follower_within_a_second() -> None:
     testbed = FollowerCluster()
-    session = testbed.open(LONG, leader="leader", followers=1)
+    session = testbed.open(LONG_REQUEST, leader="leader", followers=1)
     testbed.finish(until=lambda: bool(testbed.leader.sessions))
-    spare, first, now = testbed.wait_for_follower(), testbed.serving(), testbed.world.now
+    standby, first, now = testbed.wait_for_follower(), testbed.serving(), testbed.world.now
     run, _ = testbed.world.nodes[first].run[Role.VERIFIER]
     testbed.world.nodes[first].run[Role.VERIFIER] = (run, lambda work: 1e6)
     testbed.finish(session)
-    testbed.check(session, LONG)
+    testbed.check(session, LONG_REQUEST)
     assert testbed.longest_pause(now) < 2.2
-    assert spare != first
+    assert standby != first
 
 
 def test_follower_updates_are_batched() -> None:
     testbed = FollowerCluster()
-    terms = contract(prompt(64), max_tokens=120)
-    session = testbed.open(terms, leader="leader", followers=1)
+    request = contract(prompt(64), max_tokens=120)
+    session = testbed.open(request, leader="leader", followers=1)
     testbed.finish(session)
     updates = testbed.sent("leader", Follow)
     assert updates and all(len(follow.tokens) >= 16 for follow in updates)
@@ -170,7 +171,7 @@ def test_follower_updates_are_batched() -> None:
 
 def test_draining_migrates_sessions_without_a_pause() -> None:
     testbed = FollowerCluster(leader=LeaderConfig())
-    session = testbed.open(LONG, leader="leader")
+    session = testbed.open(LONG_REQUEST, leader="leader")
     testbed.finish(until=lambda: len(testbed.streams[session]) > 10)
     first, now = testbed.serving(), testbed.world.now
     node = testbed.world.nodes[first]
@@ -178,47 +179,47 @@ def test_draining_migrates_sessions_without_a_pause() -> None:
     testbed.finish(until=lambda: not testbed.verifier(first).sessions)
     assert testbed.serving() != first and session not in testbed.ends
     assert testbed.longest_pause(now) < 0.04, "at most 2.5 normal rounds"
-    other = testbed.open(LONG, leader="leader")
+    other = testbed.open(LONG_REQUEST, leader="leader")
     testbed.finish(session, other)
-    testbed.check(session, LONG)
-    testbed.check(other, LONG)
+    testbed.check(session, LONG_REQUEST)
+    testbed.check(other, LONG_REQUEST)
     assert not testbed.verifier(first).sessions and testbed.verifier(first).counters.refused == 0
 
 
 def test_the_last_verifier_serves_on_until_it_is_gone() -> None:
     testbed = FollowerCluster("one")
-    session = testbed.open(LONG, leader="leader")
+    session = testbed.open(LONG_REQUEST, leader="leader")
     testbed.finish(until=lambda: len(testbed.streams[session]) > 10)
     node = testbed.world.nodes["one"]
     node.perform(node.machine.perform(Role.VERIFIER, testbed.verifier("one").leave(30.0, node.now), node.now))
     testbed.finish(session)
-    testbed.check(session, LONG)
+    testbed.check(session, LONG_REQUEST)
 
 
 def test_followers_are_evicted_for_sessions_without_error() -> None:
     """Two verifiers with room for 3,000 positions each; one session has a follower, then three more come."""
     testbed = FollowerCluster(positions=3000)
-    terms = [contract(prompt(900), max_tokens=300), *(contract(prompt(950 + i), max_tokens=40) for i in (1, 2, 3))]
-    sessions = [testbed.open(terms[0], leader="leader", followers=1)]
+    requests = [contract(prompt(900), max_tokens=300), *(contract(prompt(950 + i), max_tokens=40) for i in (1, 2, 3))]
+    sessions = [testbed.open(requests[0], leader="leader", followers=1)]
     testbed.finish(until=lambda: bool(testbed.leader.sessions))
-    spare = testbed.wait_for_follower()
-    sessions += [testbed.open(each, leader="leader") for each in terms[1:]]
+    standby = testbed.wait_for_follower()
+    sessions += [testbed.open(each, leader="leader") for each in requests[1:]]
     testbed.finish(*sessions)
-    for session, each in zip(sessions, terms):
+    for session, each in zip(sessions, requests):
         testbed.check(session, each)
-    assert [error.code for error in testbed.sent(spare, Error)] == [ErrorCode.OVERLOADED]
+    assert [error.code for error in testbed.sent(standby, Error)] == [ErrorCode.OVERLOADED]
     assert not testbed.leader.refused
 
 
 def test_session_reuses_its_cache_after_reconnecting() -> None:
     testbed = FollowerCluster("one", keeps=True)
-    session = testbed.open(LONG, leader="leader")
+    session = testbed.open(LONG_REQUEST, leader="leader")
     testbed.finish(until=lambda: len(testbed.streams[session]) > 10)
-    testbed.world.cut(testbed.lines["one"])
+    testbed.world.cut(testbed.links_by_name["one"])
     testbed.world.at(testbed.world.now + 2.0, testbed.join, "one")
     now = testbed.world.now
     testbed.finish(session)
-    testbed.check(session, LONG)
+    testbed.check(session, LONG_REQUEST)
     assert testbed.longest_pause(now) < 2.2
     assert (testbed.sent("one", Assigned)[-1].computed or 0) >= 1000
 
@@ -236,10 +237,10 @@ def test_diverging_follower_is_detected() -> None:
         **{f: getattr(config, f) for f in config.__dataclass_fields__} | {"offer": offers[0]}
     )
     testbed.join("liar")
-    terms = contract(prompt(64), max_tokens=120)
-    session = testbed.open(terms, leader="leader", followers=1)
+    request = contract(prompt(64), max_tokens=120)
+    session = testbed.open(request, leader="leader", followers=1)
     testbed.finish(session)
-    testbed.check(session, terms)
+    testbed.check(session, request)
     notes = [
         item.text
         for item in testbed.world.nodes["leader"].delivered
@@ -270,15 +271,15 @@ EVENTS = st.sampled_from(["crash", "cut", "leave", "stall", "run", "run"])
 def test_verifier_faults_do_not_change_the_stream(events: list[tuple[str, int, int]], keeps: bool) -> None:
     """Verifiers crash, disconnect, drain and stall in any order. One of them eventually returns."""
     testbed = FollowerCluster(*NAMES, keeps=keeps)
-    terms = contract(prompt(30), max_tokens=80)
-    session = testbed.open(terms, leader="leader", followers=2)
+    request = contract(prompt(30), max_tokens=80)
+    session = testbed.open(request, leader="leader", followers=2)
     world = testbed.world
     for what, who, steps in events:
         name, node = NAMES[who], world.nodes[NAMES[who]]
         if what == "crash" and node.alive:
             world.crash(name)
-        elif what == "cut" and testbed.lines[name].up:
-            world.cut(testbed.lines[name])
+        elif what == "cut" and testbed.links_by_name[name].up:
+            world.cut(testbed.links_by_name[name])
             testbed.join(name)
         elif what == "leave" and node.alive:
             node.perform(node.machine.perform(Role.VERIFIER, testbed.verifier(name).leave(5.0, node.now), node.now))
@@ -291,23 +292,23 @@ def test_verifier_faults_do_not_change_the_stream(events: list[tuple[str, int, i
     testbed.target("last", leads=False)
     testbed.join("last")
     testbed.finish(session)
-    testbed.check(session, terms)
+    testbed.check(session, request)
 
 
 @given(st.lists(st.builds(FollowerCandidate, st.floats(0, 1), st.booleans()), max_size=6), st.integers(0, 1 << 64))
-def test_follower_has_spare_capacity_and_prefers_another_machine(places: list[FollowerCandidate], draw: int) -> None:
+def test_follower_has_spare_capacity_and_prefers_another_machine(candidates: list[FollowerCandidate], draw: int) -> None:
     policy = FollowerPolicy()
-    chosen = policy.choose(places, draw)
-    fit = [place for place in places if place.busy <= policy.most_busy]
+    chosen = policy.choose(candidates, draw)
+    fit = [candidate for candidate in candidates if candidate.busy <= policy.most_busy]
     assert (chosen is None) == (not fit)
     if chosen is not None:
-        assert places[chosen] in fit
-        assert not places[chosen].together or all(place.together for place in fit)
+        assert candidates[chosen] in fit
+        assert not candidates[chosen].together or all(candidate.together for candidate in fit)
 
 
 def test_follower_is_the_better_of_two_random_choices() -> None:
-    places = [FollowerCandidate(busy=0.1 * i) for i in range(7)]
-    found = [FollowerPolicy().choose(places, draw) for draw in range(200)]
+    candidates = [FollowerCandidate(busy=0.1 * i) for i in range(7)]
+    found = [FollowerPolicy().choose(candidates, draw) for draw in range(200)]
     assert set(found) == set(range(6)), "any verifier but the busiest can be chosen"
     assert found.count(0) > found.count(5)
 
@@ -330,14 +331,14 @@ class Full(Followers[Any]):
 def test_a_follower_that_had_not_answered_yet_is_assigned_like_any_other() -> None:
     """The follower is full, but the verifier is lost before that rejection arrives."""
     testbed = FollowerCluster(leader=LeaderConfig())
-    session = testbed.open(LONG, leader="leader", followers=1)
+    session = testbed.open(LONG_REQUEST, leader="leader", followers=1)
     testbed.finish(until=lambda: any(message.follow for message in testbed.sent("leader", Assign)))
     first = testbed.serving()
-    (spare,) = {*NAMES[:2]} - {first}
-    testbed.verifier(spare).followers = Full()
+    (standby,) = {*NAMES[:2]} - {first}
+    testbed.verifier(standby).followers = Full()
     testbed.world.crash(first)
     testbed.finish(session)
-    testbed.check(session, LONG)
+    testbed.check(session, LONG_REQUEST)
 
 
 def session_counts(testbed: FollowerCluster) -> Counter[str]:
@@ -349,8 +350,8 @@ def session_counts(testbed: FollowerCluster) -> Counter[str]:
 @pytest.mark.slow
 def test_running_sessions_move_to_a_verifier_that_joins_and_then_stay() -> None:
     testbed = FollowerCluster("one", leader=LeaderConfig())
-    terms = [contract(prompt(40 + i), max_tokens=4000) for i in range(8)]
-    sessions = [testbed.open(each, leader="leader") for each in terms]
+    requests = [contract(prompt(40 + i), max_tokens=4000) for i in range(8)]
+    sessions = [testbed.open(each, leader="leader") for each in requests]
     testbed.finish(until=lambda: testbed.world.now > 3.0)
     testbed.target("two", leads=False)
     testbed.world.nodes["two"].run[Role.VERIFIER] = _timed(testbed.world.nodes["two"].run[Role.VERIFIER][0])
@@ -360,7 +361,7 @@ def test_running_sessions_move_to_a_verifier_that_joins_and_then_stay() -> None:
     assert (settled["one"], settled["two"], moves) == (5, 3, 3)
     testbed.finish(until=lambda: testbed.world.now > 32.0)
     assert session_counts(testbed) == settled and testbed.leader.changeovers == moves, "sessions do not migrate back"
-    for session, each in zip(sessions, terms):
+    for session, each in zip(sessions, requests):
         stream = tuple(testbed.streams[session])
         assert stream == target_only(replace(each, max_tokens=len(stream)))
 
@@ -369,8 +370,8 @@ def test_running_sessions_move_to_a_verifier_that_joins_and_then_stay() -> None:
 def test_long_sessions_migrate_to_a_busy_verifier() -> None:
     """The first migrated session saturates the new verifier, so a mere follower would never catch up (clause V-16)."""
     testbed = FollowerCluster("one", leader=LeaderConfig())
-    terms = [contract(prompt(500 + i), max_tokens=4000) for i in range(6)]
-    sessions = [testbed.open(each, leader="leader", drafters=0) for each in terms]
+    requests = [contract(prompt(500 + i), max_tokens=4000) for i in range(6)]
+    sessions = [testbed.open(each, leader="leader", drafters=0) for each in requests]
     testbed.finish(until=lambda: all(len(testbed.streams[session]) > 5 for session in sessions))
     testbed.target("two", leads=False)
     testbed.world.nodes["two"].run[Role.VERIFIER] = _timed(testbed.world.nodes["two"].run[Role.VERIFIER][0])
@@ -378,7 +379,7 @@ def test_long_sessions_migrate_to_a_busy_verifier() -> None:
     joined = testbed.world.now
     testbed.finish(until=lambda: testbed.world.now > joined + 40.0)
     assert session_counts(testbed) == {"one": 4, "two": 2} and testbed.leader.changeovers == 2
-    for session, each in zip(sessions, terms):
+    for session, each in zip(sessions, requests):
         stream = tuple(testbed.streams[session])
         assert stream == target_only(replace(each, max_tokens=len(stream)))
 
@@ -386,8 +387,8 @@ def test_long_sessions_migrate_to_a_busy_verifier() -> None:
 @pytest.mark.slow
 def test_sessions_alone_at_their_verifier_stay_there() -> None:
     testbed = FollowerCluster(leader=LeaderConfig())
-    terms = [contract(prompt(40 + i), max_tokens=1000) for i in range(2)]
-    sessions = [testbed.open(each, leader="leader") for each in terms]
+    requests = [contract(prompt(40 + i), max_tokens=1000) for i in range(2)]
+    sessions = [testbed.open(each, leader="leader") for each in requests]
     testbed.finish(*sessions)
     assert testbed.leader.changeovers == 0 and not testbed.sent("leader", Follow)
 
@@ -401,8 +402,8 @@ def test_new_leader_reuses_the_cache_of_its_follower(followers: int) -> None:
         cluster.world.nodes[name].run[Role.VERIFIER] = _timed(cluster.world.nodes[name].run[Role.VERIFIER][0])
     for one, other in (("ada", "bob"), ("ada", "cid"), ("bob", "cid")):
         cluster.world.connect(one, other, 0.001)
-    terms = contract(prompt(1000), max_tokens=300, commit=CommitProfile.QUORUM)
-    session = cluster.open(terms, leader="ada", followers=followers)
+    request = contract(prompt(1000), max_tokens=300, commit=CommitProfile.QUORUM)
+    session = cluster.open(request, leader="ada", followers=followers)
     cluster.finish(until=lambda: len(cluster.streams[session]) > 250)
     cluster.world.crash("ada")
     times = [cluster.world.now]
@@ -414,15 +415,15 @@ def test_new_leader_reuses_the_cache_of_its_follower(followers: int) -> None:
     pause = max(after - before for before, after in pairwise(times))
     assert pause < 0.8 if followers else pause > 2.0
     cluster.finish(session)
-    cluster.check(session, terms)
+    cluster.check(session, request)
 
 
 @pytest.mark.slow
 def test_busy_verifier_does_not_starve_followers() -> None:
     """Clause V-16: with three alternating sessions, the verifier's queue is never empty."""
     testbed = FollowerCluster()
-    terms = [contract(prompt(20 + n), max_tokens=900, seed=n) for n in range(6)]
-    served = [testbed.open(each, leader="leader", drafters=0) for each in terms]
+    requests = [contract(prompt(20 + n), max_tokens=900, seed=n) for n in range(6)]
+    served = [testbed.open(each, leader="leader", drafters=0) for each in requests]
     testbed.finish(until=lambda: all(len(testbed.streams[session]) > 5 for session in served))
     followed = testbed.open(contract(prompt(300), max_tokens=900, seed=9), leader="leader", drafters=0, followers=1)
     testbed.finish(until=lambda: any(session.followers for session in testbed.leader.sessions.values()))

@@ -98,7 +98,7 @@ def test_fragmented_frame_decodes_in_linear_time(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize(
-    ("type_", "channel", "size", "says"),
+    ("type_", "channel", "size", "expected_message"),
     [
         (256, 0, 0, "type"),
         (-1, 0, 0, "type"),
@@ -107,6 +107,6 @@ def test_fragmented_frame_decodes_in_linear_time(monkeypatch: pytest.MonkeyPatch
         (0, 0, 1 << 24, "at most"),
     ],
 )
-def test_out_of_range_frames_are_rejected(type_: int, channel: int, size: int, says: str) -> None:
-    with pytest.raises(LocalError, match=says):
+def test_out_of_range_frames_are_rejected(type_: int, channel: int, size: int, expected_message: str) -> None:
+    with pytest.raises(LocalError, match=expected_message):
         encode_frame(type_, channel, bytes(size))

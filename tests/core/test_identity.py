@@ -82,7 +82,7 @@ def test_every_single_error_and_every_swap_of_one_id() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "expected_message"),
     [
         ("", "0 characters"),
         ("abc", "3 characters"),
@@ -92,8 +92,8 @@ def test_every_single_error_and_every_swap_of_one_id() -> None:
         ("a" * 54 + "-a", "55 characters"),
     ],
 )
-def test_errors_name_the_problem(text: str, says: str) -> None:
-    with pytest.raises(IdentityError, match=says):
+def test_errors_name_the_problem(text: str, expected_message: str) -> None:
+    with pytest.raises(IdentityError, match=expected_message):
         parse_node_id(text)
 
 
@@ -166,7 +166,7 @@ def test_token_from_any_bytes_gives_typed_errors(data: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "says"),
+    ("change", "expected_message"),
     [
         ({"cluster": b""}, "cluster must have 16 bytes"),
         ({"expires": -1}, "expiry"),
@@ -176,19 +176,19 @@ def test_token_from_any_bytes_gives_typed_errors(data: bytes) -> None:
         ({"addresses": tuple(f"host-with-a-long-name-{i}.example:7878" for i in range(30))}, "too long"),
     ],
 )
-def test_token_fields_are_checked(change: dict, says: str) -> None:
+def test_token_fields_are_checked(change: dict, expected_message: str) -> None:
     from dataclasses import replace
 
-    with pytest.raises(IdentityError, match=says):
+    with pytest.raises(IdentityError, match=expected_message):
         replace(TOKEN, **change).encode()
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "expected_message"),
     [("hello", "begins with"), ("dsdp-join-2-aaaa", "another protocol version"), ("dsdp-join-1-aaaaaaa", "too few")],
 )
-def test_token_errors(text: str, says: str) -> None:
-    with pytest.raises(IdentityError, match=says):
+def test_token_errors(text: str, expected_message: str) -> None:
+    with pytest.raises(IdentityError, match=expected_message):
         JoinToken.parse(text)
 
 

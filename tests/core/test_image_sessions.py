@@ -46,22 +46,22 @@ def two_verifiers(**link):
     return cluster
 
 
-def run(cluster, terms, **options):
-    session = cluster.open(terms, **options)
+def run(cluster, image_contract, **options):
+    session = cluster.open(image_contract, **options)
     cluster.finish(session)
-    return cluster.check(session, terms)
+    return cluster.check(session, image_contract)
 
 
 @pytest.mark.parametrize("followers", [0, 1])
 def test_stream_survives_verifier_crash(followers):
     cluster = two_verifiers()
     cluster.drafter("drafter", 0.8, leader="leader")
-    terms = with_pictures(image(1), image(2, 120), temperature=0.8)
-    session = cluster.open(terms, leader="leader", followers=followers)
+    image_contract = with_pictures(image(1), image(2, 120), temperature=0.8)
+    session = cluster.open(image_contract, leader="leader", followers=followers)
     cluster.finish(until=lambda: len(cluster.streams[session]) > 20)
     cluster.world.crash(sent_messages(cluster, Verdict)[-1][0])
     cluster.finish(session)
-    cluster.check(session, terms)
+    cluster.check(session, image_contract)
     assert {each[0] for each in sent_messages(cluster, ImageRequest)} == {"leader", "one", "two"}
 
 
@@ -71,22 +71,22 @@ def test_stream_survives_leader_crash():
         cluster.target(name, votes=True)
     for pair in ("ab", "ac", "bc"):
         cluster.world.connect(*pair, cluster.delay)
-    terms = with_pictures(image(1), commit=CommitProfile.QUORUM)
-    session = cluster.open(terms, leader="a")
+    image_contract = with_pictures(image(1), commit=CommitProfile.QUORUM)
+    session = cluster.open(image_contract, leader="a")
     cluster.finish(until=lambda: len(cluster.streams[session]) > 20)
     cluster.world.crash("a")
     cluster.resume(session, "c")
     cluster.finish(session)
-    cluster.check(session, terms)
+    cluster.check(session, image_contract)
 
 
 def test_voter_record_restores_rows():
-    terms = with_pictures(image(1), image(2, 120))
-    record = Founded(session=bytes(16), contract=terms, group=bytes(32), image_rows=rows_of(terms))
+    image_contract = with_pictures(image(1), image(2, 120))
+    record = Founded(session=bytes(16), contract=image_contract, group=bytes(32), image_rows=rows_of(image_contract))
     ledger = Ledger.founded(decode_payload(Founded, encode_payload(record)), (bytes(32),))
-    assert [each.data for each in ledger.contract.images] == [each.data for each in terms.images]
+    assert [each.data for each in ledger.contract.images] == [each.data for each in image_contract.images]
     with pytest.raises(LocalError):
-        with_rows(terms, rows_of(terms)[::-1])
+        with_rows(image_contract, rows_of(image_contract)[::-1])
 
 
 def test_prefix_cache_matches_only_the_same_picture():
@@ -140,16 +140,16 @@ def test_without_spans(spans):
     assert without_spans(tuple(range(20)), spans) == expected
 
 
-def request(receiver, terms, channel=1, now=0.0):
-    assign = Assign(session=bytes(16), contract=without_rows(terms), committed=(), domain=b"d" * 32)
+def request(receiver, image_contract, channel=1, now=0.0):
+    assign = Assign(session=bytes(16), contract=without_rows(image_contract), committed=(), domain=b"d" * 32)
     receiver.receive(Received(0, channel, assign), now)
 
 
-def transfer(receiver, terms, channel=1, now=0.0):
+def transfer(receiver, image_contract, channel=1, now=0.0):
     """Return the contract that the receiver's role gets, and the bytes that were sent."""
     sender = ImageTransfer()
-    sender.offer((0, channel), terms.images)
-    request(receiver, terms, channel, now)
+    sender.offer((0, channel), image_contract.images)
+    request(receiver, image_contract, channel, now)
     sent = 0
     while not (ready := receiver.advance(now)):
         requests = [each.message for each in receiver.taken() if isinstance(each, Send)]
@@ -164,19 +164,19 @@ def transfer(receiver, terms, channel=1, now=0.0):
 
 @given(st.lists(st.tuples(st.integers(0, 2), st.sampled_from([1, 256, 257, 2500])), min_size=1, max_size=3))
 def test_each_distinct_image_is_sent_once(shapes):
-    terms = with_pictures(*[image(seed, 64 * at, 8, hidden) for at, (seed, hidden) in enumerate(shapes)])
-    received, sent = transfer(ImageTransfer(), terms)
-    assert rows_of(received) == rows_of(terms)
+    image_contract = with_pictures(*[image(seed, 64 * at, 8, hidden) for at, (seed, hidden) in enumerate(shapes)])
+    received, sent = transfer(ImageTransfer(), image_contract)
+    assert rows_of(received) == rows_of(image_contract)
     assert sent == sum(128 * hidden for _, hidden in set(shapes))
 
 
 @pytest.mark.parametrize(("limit_s", "expiry_s"), [(0, 0), (60, 60), (86_400, DEFAULT_RETENTION_S)])
 def test_cached_rows_expire(limit_s, expiry_s):
     receiver = ImageTransfer(max_retention_s=limit_s)
-    terms = with_pictures(image(1))
-    assert [transfer(receiver, terms, channel)[1] for channel in (1, 3)] == [800, 0 if limit_s else 800]
+    image_contract = with_pictures(image(1))
+    assert [transfer(receiver, image_contract, channel)[1] for channel in (1, 3)] == [800, 0 if limit_s else 800]
     receiver.timer_fired(expiry_s)
-    assert transfer(receiver, terms, 5, expiry_s)[1] == 800
+    assert transfer(receiver, image_contract, 5, expiry_s)[1] == 800
 
 
 def test_cached_digest_does_not_match_another_shape():
@@ -199,14 +199,14 @@ def test_stalled_download_yields_to_the_next():
 
 def test_link_memory_is_bounded():
     receiver = ImageTransfer()
-    terms = with_pictures(replace(image(1), height=64, width=64, hidden=8192))
+    image_contract = with_pictures(replace(image(1), height=64, width=64, hidden=8192))
     for channel in range(8):
-        request(receiver, terms, channel)
+        request(receiver, image_contract, channel)
     with pytest.raises(PeerError) as caught:
-        request(receiver, terms, 8)
+        request(receiver, image_contract, 8)
     assert caught.value.code == ErrorCode.OVERLOADED
     receiver.close((0, 0))
-    request(receiver, terms, 9)
+    request(receiver, image_contract, 9)
 
 
 def test_stage_computes_whole_runs_and_answers_abandoned_ones():

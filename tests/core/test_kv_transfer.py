@@ -1,4 +1,4 @@
-"""Sessions that fetch KV state from another verifier (the "holder"). No transfer fault changes a token."""
+"""Sessions that fetch KV state from another verifier. No transfer fault changes a token."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from dsdproto.wire.messages import Assign, Done, Error, Fetch, Grant, Held, Part
 from tests.core.test_followers import ALWAYS_FOLLOW, FollowerCluster, prompt
 from tests.support.simulated_cluster import contract, hello, offer
 
-FORM = Form(b"\x01" * 32, TM1_LAYOUT, 4096)
-STATE_PLANE = (Fetch, Held, Part, Grant, Done)
-LENGTH = 1500
+FORM = Form(b"\x01" * 32, TM1_LAYOUT, 4096)  # numeric profile, the test model's KV layout, bytes per block
+TRANSFER_MESSAGES = (Fetch, Held, Part, Grant, Done)
+PROMPT_LENGTH = 1500
 OLD_FEATURES = frozenset(ALL_FEATURES - {Feature.STATE})
 
 
@@ -71,9 +71,9 @@ class TransferCluster(FollowerCluster):
     def adopted(self, name: str) -> int:
         return self.verifier(name).exchange.counters.adopted
 
-    def migrate(self, terms: Any, features: frozenset[int] = ALL_FEATURES) -> float:
+    def migrate(self, request: Any, features: frozenset[int] = ALL_FEATURES) -> float:
         """Migrate a session from its only verifier to a new one. Return the seconds until the new one serves it."""
-        session = self.open(terms, leader="leader", drafters=0)
+        session = self.open(request, leader="leader", drafters=0)
         self.finish(until=lambda: len(self.streams[session]) >= 3)
         self.join("two", features)
         begin, machine = self.world.now, self.world.nodes["one"].machine
@@ -81,7 +81,7 @@ class TransferCluster(FollowerCluster):
         self.finish(until=lambda: not self.leader.sessions or self.serving() == "two")
         took = self.world.now - begin
         self.finish(session)
-        self.check(session, terms)
+        self.check(session, request)
         return took
 
 
@@ -94,16 +94,16 @@ def make_cluster(**options: Any) -> TransferCluster:
 
 
 def test_kv_transfer_speeds_up_migration() -> None:
-    terms = contract(prompt(LENGTH), max_tokens=400)
+    request = contract(prompt(PROMPT_LENGTH), max_tokens=400)
     cluster = make_cluster()
-    fetched = cluster.migrate(terms)
+    with_transfer_s = cluster.migrate(request)
     (assign,) = [each for each in cluster.sent("leader", Assign) if each.sources is not None]
     assert assign.sources == b"one".ljust(32, b"\0")
-    assert cluster.adopted("two") > LENGTH / 2 and cluster.verifier("two").exchange.counters.refused == 0
+    assert cluster.adopted("two") > PROMPT_LENGTH / 2 and cluster.verifier("two").exchange.counters.refused == 0
     baseline = make_cluster()
-    computed = baseline.migrate(terms, OLD_FEATURES)
-    assert not baseline.sent("leader", *STATE_PLANE) and baseline.adopted("two") == 0
-    assert fetched < computed / 4, (fetched, computed)
+    without_transfer_s = baseline.migrate(request, OLD_FEATURES)
+    assert not baseline.sent("leader", *TRANSFER_MESSAGES) and baseline.adopted("two") == 0
+    assert with_transfer_s < without_transfer_s / 4, (with_transfer_s, without_transfer_s)
     assert not any(link.up for link in cluster.state_links), "an unused connection is still open"
     assert not cluster.verifier("one").exchange.holder.transfers
 
@@ -115,8 +115,8 @@ def test_source_is_dialed_once_and_closed_when_unused() -> None:
     other = hello("holder", [Role.VERIFIER], [])
     effects = []
     for channel in (1, 3):
-        terms = contract(prompt(LENGTH), seed=channel)
-        assign = Assign(session=bytes(16), contract=terms, committed=(), sources=other.node_id)
+        request = contract(prompt(PROMPT_LENGTH), seed=channel)
+        assign = Assign(session=bytes(16), contract=request, committed=(), sources=other.node_id)
         effects += verifier.handle(Received(1, channel, assign), 0.0)
     assert effects.count(Reach(other.node_id)) == 1
     for channel in (1, 3):
@@ -125,7 +125,7 @@ def test_source_is_dialed_once_and_closed_when_unused() -> None:
     assert [effect.link for effect in effects if isinstance(effect, CloseLink)] == [2]
 
 
-def test_short_texts_are_computed() -> None:
+def test_short_prompts_are_prefilled_without_a_transfer() -> None:
     cluster = make_cluster()
     cluster.migrate(contract(prompt(200), max_tokens=100))
     assert not cluster.sent("two", Fetch)
@@ -134,23 +134,23 @@ def test_short_texts_are_computed() -> None:
 def test_transfer_waits_for_admission() -> None:
     verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m"), state=FORM, max_sessions=1, max_waiting=1))
     verifier.handle(LinkUp(1, hello("leader", [Role.LEADER], []), ALL_FEATURES, False), 0.0)
-    holder, effects = b"h" * 32, []
-    for channel, sources in ((1, None), (3, holder)):
-        terms = contract(prompt(LENGTH), seed=channel)
-        assign = Assign(session=bytes(16), contract=terms, committed=(), sources=sources)
+    source, effects = b"h" * 32, []
+    for channel, sources in ((1, None), (3, source)):
+        request = contract(prompt(PROMPT_LENGTH), seed=channel)
+        assign = Assign(session=bytes(16), contract=request, committed=(), sources=sources)
         effects += verifier.handle(Received(1, channel, assign), 0.0)
     (number,) = [effect.job for effect in effects if isinstance(effect, Compute)]
-    assert Reach(holder) not in effects
+    assert Reach(source) not in effects
     effects = verifier.handle(Received(1, 1, Release()), 1.0)
     effects += verifier.handle(Computed(number, VerifyDone((), 128, 0, 0.1)), 1.0)
-    assert Reach(holder) in effects
+    assert Reach(source) in effects
 
 
 def test_verifier_reports_that_it_exports_no_state() -> None:
     cluster = TransferCluster("one")
     cluster.target("two", leads=False, state=FORM)
     cluster.verifier("one").exchange.form = None
-    cluster.migrate(contract(prompt(LENGTH), max_tokens=200))
+    cluster.migrate(contract(prompt(PROMPT_LENGTH), max_tokens=200))
     (held, *_) = cluster.sent("one", Held)
     assert not any(held.digests) and cluster.adopted("two") == 0
 
@@ -168,7 +168,7 @@ def test_source_of_corrupt_state_is_not_retried() -> None:
         return replace(done, exported=(block, _receiver.hashlib.sha256(block).digest()))
 
     cluster.world.nodes["one"].run[Role.VERIFIER] = (export_zeros, cluster.world.nodes["one"].run[Role.VERIFIER][1])
-    cluster.migrate(contract(prompt(LENGTH), max_tokens=300))
+    cluster.migrate(contract(prompt(PROMPT_LENGTH), max_tokens=300))
     exchange = cluster.verifier("two").exchange
     assert exchange.counters.refused == 1 and cluster.adopted("two") == 0
     assert exchange.shunned.keys() == {b"one".ljust(32, b"\0")}
@@ -213,8 +213,8 @@ def test_buffered_state_is_bounded_across_sessions() -> None:
     cluster = TransferCluster("one", transferring=policy)
     exchange = cluster.verifier("one").exchange
     for number, taken in enumerate((6, 4, 0)):
-        terms = contract(prompt(64 * 6 + 1), seed=number)
-        session = SimpleNamespace(key=(1, number), chain=chain_of(terms), cached=0, covered=0, scope=bytes(32))
+        request = contract(prompt(64 * 6 + 1), seed=number)
+        session = SimpleNamespace(key=(1, number), chain=chain_of(request), cached=0, covered=0, scope=bytes(32))
         exchange.begin(session, b"n" * 32, 0.0)
         assert exchange.wants((1, number)) == taken
     exchange.drop((1, 0))
@@ -225,12 +225,12 @@ def test_buffered_state_is_bounded_across_sessions() -> None:
 def test_a_holder_that_stops_in_the_middle_is_replaced_by_the_next_source() -> None:
     """Blocks from the first sender are kept, and only the rest is requested from the second."""
     exchange = Exchange(FORM)
-    terms = contract(prompt(64 * 6 + 1))
-    session = SimpleNamespace(key=(1, 1), chain=chain_of(terms), cached=0, covered=0, scope=b"s" * 32)
+    request = contract(prompt(64 * 6 + 1))
+    session = SimpleNamespace(key=(1, 1), chain=chain_of(request), cached=0, covered=0, scope=b"s" * 32)
     nodes = [bytes([number]) * 32 for number in (1, 2)]
     exchange.begin(session, b"".join(nodes), 0.0)
     assert exchange.out == [Reach(nodes[0])]
-    names = block_names(FORM, session.scope, chain_of(terms).tokens)
+    names = block_names(FORM, session.scope, chain_of(request).tokens)
     blocks = {name: bytes([number]) * 4096 for number, name in enumerate(names)}
     for link, (node, count) in enumerate(zip(nodes, (2, 4)), start=10):
         peer = replace(hello("holder", [Role.VERIFIER], []), node_id=node)

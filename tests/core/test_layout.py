@@ -10,27 +10,27 @@ import pytest
 from dsdproto.roles.layout import about_other_files, fits, of_other_files
 from tests.support.simulated_cluster import holds
 
-ONE, OTHER = bytes([1] * 32), bytes([2] * 32)
-TEXT = "config=a\nkernels=b\n"
+WEIGHTS_ID, OTHER_WEIGHTS_ID = bytes([1] * 32), bytes([2] * 32)
+PROFILE_TEXT = "config=a\nkernels=b\n"
 
 
 @pytest.mark.parametrize(
-    ("own", "theirs", "fitting", "other_files"),
+    ("head_weights", "stage_changes", "compatible", "other_files"),
     [
-        (ONE, {"profile": ONE}, True, False),
-        (ONE, {"profile": OTHER}, False, True),
-        (ONE, {}, True, False),
-        (None, {"profile": OTHER}, True, False),
-        (ONE, {"profile": ONE, "vocabulary_digest": OTHER}, False, True),
-        (ONE, {"profile": ONE, "profile_text": "config=c\nkernels=b\n"}, False, True),
-        (ONE, {"profile": ONE, "profile_text": "engine=torch\nconfig=c\n"}, False, False),
-        (ONE, {"profile": OTHER, "name": "another"}, False, False),
+        (WEIGHTS_ID, {"profile": WEIGHTS_ID}, True, False),
+        (WEIGHTS_ID, {"profile": OTHER_WEIGHTS_ID}, False, True),
+        (WEIGHTS_ID, {}, True, False),
+        (None, {"profile": OTHER_WEIGHTS_ID}, True, False),
+        (WEIGHTS_ID, {"profile": WEIGHTS_ID, "vocabulary_digest": OTHER_WEIGHTS_ID}, False, True),
+        (WEIGHTS_ID, {"profile": WEIGHTS_ID, "profile_text": "config=c\nkernels=b\n"}, False, True),
+        (WEIGHTS_ID, {"profile": WEIGHTS_ID, "profile_text": "engine=torch\nconfig=c\n"}, False, False),
+        (WEIGHTS_ID, {"profile": OTHER_WEIGHTS_ID, "name": "another"}, False, False),
     ],
 )
-def test_layers_of_other_files(own: bytes | None, theirs: dict[str, Any], fitting: bool, other_files: bool) -> None:
-    """Nodes of version 0.3.0 do not identify their weights."""
-    head, stage = replace(holds(0, 4, text=TEXT), profile=own), replace(holds(4, 16, text=TEXT), **theirs)
-    assert (fits(head, stage, None), of_other_files(head, stage)) == (fitting, other_files)
+def test_layers_of_other_files(head_weights: bytes | None, stage_changes: dict[str, Any], compatible: bool, other_files: bool) -> None:
+    """A head with layers 0:4 checks a stage's offer of 4:16. Nodes of version 0.3.0 do not identify their weights."""
+    head, stage = replace(holds(0, 4, text=PROFILE_TEXT), profile=head_weights), replace(holds(4, 16, text=PROFILE_TEXT), **stage_changes)
+    assert (fits(head, stage, None), of_other_files(head, stage)) == (compatible, other_files)
 
 
 def test_file_mismatch_suggests_a_command() -> None:

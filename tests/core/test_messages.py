@@ -196,7 +196,7 @@ def test_nested_faults_name_the_whole_path() -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "says"),
+    ("value", "expected_message"),
     [
         (replace(sample(m.Ping), sequence=True), "unsigned integer"),
         (replace(sample(m.Ping), sequence="1"), "unsigned integer"),
@@ -212,8 +212,8 @@ def test_nested_faults_name_the_whole_path() -> None:
         ("no message", "not a record"),
     ],
 )
-def test_wrong_python_types_are_local_errors(value: Any, says: str) -> None:
-    with pytest.raises(LocalError, match=says):
+def test_wrong_python_types_are_local_errors(value: Any, expected_message: str) -> None:
+    with pytest.raises(LocalError, match=expected_message):
         encode_payload(value)
 
 

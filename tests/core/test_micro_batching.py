@@ -25,6 +25,7 @@ FEW_SLOTS = 300
 
 
 def step(work: Any) -> float:
+    """Return the simulated seconds that one machine takes for a job."""
     return FORWARD_S + ROW_S * rows_in(work) if isinstance(work, VerifyWork | LayersWork) else 0.0
 
 
@@ -67,20 +68,20 @@ class Pipeline:
 @pytest.mark.parametrize("drafters", [0, 2])
 def test_output_matches_the_unsplit_target(machines: int, drafters: int) -> None:
     """Chains and trees, greedy and sampled. Two sessions share a prefix, and one reuses a finished session's cache."""
-    pipeline = Pipeline(machines, keeps=True, shares=True)
+    pipeline = Pipeline(machines, keeps=True, shares=True)  # with prefix caching
     testbed = pipeline.testbed
     for number in range(drafters):
         testbed.drafter(f"drafter{number}", 0.7, number=number + 1)
     shared = tuple(range(100))
-    terms = [contract((*shared, number), max_tokens=30, temperature=0.4 * number, seed=number) for number in range(3)]
-    terms += [contract((number,), max_tokens=40 + number) for number in range(4)]
-    sessions = [testbed.open(each, domain=CACHE_DOMAIN) for each in terms]
+    requests = [contract((*shared, number), max_tokens=30, temperature=0.4 * number, seed=number) for number in range(3)]
+    requests += [contract((number,), max_tokens=40 + number) for number in range(4)]
+    sessions = [testbed.open(each, domain=CACHE_DOMAIN) for each in requests]
     pipeline.until(lambda: pipeline.in_flight == machines)
     testbed.finish(*sessions)
-    terms.append(contract((*shared, 0, 7), max_tokens=20))
-    sessions.append(testbed.open(terms[-1], domain=CACHE_DOMAIN))
+    requests.append(contract((*shared, 0, 7), max_tokens=20))
+    sessions.append(testbed.open(requests[-1], domain=CACHE_DOMAIN))
     testbed.finish(sessions[-1])
-    for session, each in zip(sessions, terms):
+    for session, each in zip(sessions, requests):
         testbed.check(session, each)
     assert pipeline.head.memory.reused > 2 * 64
 
@@ -118,14 +119,14 @@ def test_a_machine_dies_with_two_forwards_under_way(after: int, victim: str) -> 
     testbed, head = pipeline.testbed, pipeline.head
     testbed.stage("spare", 2, 16, step=step)
     shared = tuple(range(70))
-    terms = [contract((*shared, number), max_tokens=12, temperature=0.3 * number) for number in range(4)]
-    sessions = [testbed.open(each, domain=CACHE_DOMAIN) for each in terms]
+    requests = [contract((*shared, number), max_tokens=12, temperature=0.3 * number) for number in range(4)]
+    sessions = [testbed.open(each, domain=CACHE_DOMAIN) for each in requests]
     pipeline.until(lambda: head.counters.verdicts >= 6)
     events = pipeline.world.events
     pipeline.until(lambda: pipeline.world.events >= events + 3 * after and pipeline.in_flight >= 2)
     testbed.world.crash(victim)
     testbed.finish(*sessions)
-    for session, each in zip(sessions, terms):
+    for session, each in zip(sessions, requests):
         testbed.check(session, each)
     assert head.group.losses == 1
 
@@ -142,11 +143,11 @@ def test_micro_batches_survive_random_faults(seed: int) -> None:
     for number in range(2):
         testbed.drafter(f"drafter{number}", 0.7, leader=("leader", "target")[number], number=number + 1)
     shared = tuple(range(70))
-    terms = []
+    requests = []
     for number in range(6):
         begin = shared[: rng.choice((0, 70, 70))]
-        terms.append(contract((*begin, number), max_tokens=rng.randrange(5, 25), temperature=0.5 * (number % 2)))
-    sessions = [testbed.open(each, leader=rng.choice(("leader", "target")), domain=CACHE_DOMAIN) for each in terms]
+        requests.append(contract((*begin, number), max_tokens=rng.randrange(5, 25), temperature=0.5 * (number % 2)))
+    sessions = [testbed.open(each, leader=rng.choice(("leader", "target")), domain=CACHE_DOMAIN) for each in requests]
     for _ in range(4):
         events = world.events + rng.randrange(40, 250)
         world.run(lambda: world.events >= events or len(testbed.ends) == len(sessions))  # noqa: B023
@@ -158,7 +159,7 @@ def test_micro_batches_survive_random_faults(seed: int) -> None:
             world.crash(f"stage{lost}")
             testbed.stage(f"stage{lost}", *STAGE_LAYERS[3][lost], step=step)
     testbed.finish(*sessions)
-    for session, each in zip(sessions, terms):
+    for session, each in zip(sessions, requests):
         testbed.check(session, each)
     assert not pipeline.head.running or not pipeline.in_flight
 

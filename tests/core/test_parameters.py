@@ -25,17 +25,18 @@ from dsdproto.wire.messages import Assign, Assigned, Contract, Followed, Hello, 
 from dsdproto.wire.parameters import Parameters, decode_parameters, encode_parameters
 from tests.support.wire_samples import sample
 
-ENDLESS = Parameters(engine="table/1", kind=GrammarKind.TABLE, grammar=b"\x0f\x00\x00\x00\x00")
-V = 64
+# A one-state grammar that allows every ordinary token, but never the end of the stream.
+NO_STOP_GRAMMAR = Parameters(engine="table/1", kind=GrammarKind.TABLE, grammar=b"\x0f\x00\x00\x00\x00")
+VOCAB_SIZE = 64
 
 
-def contract(parameters: Parameters | None = ENDLESS, **changes: Any) -> Contract:
+def contract(parameters: Parameters | None = NO_STOP_GRAMMAR, **changes: Any) -> Contract:
     values: dict[str, Any] = {
         "prompt": (5, 6, 7),
         "sampling": Sampling(method=int(Method.COUPLED), temperature=0, top_k=0, top_p=65536, seed=1),
         "max_tokens": 900,
         "stop_tokens": (0,),
-        "vocabulary_size": V,
+        "vocabulary_size": VOCAB_SIZE,
         "vocabulary_digest": bytes(32),
         "model": "",
         "commit_profile": 0,
@@ -51,19 +52,19 @@ def contract(parameters: Parameters | None = ENDLESS, **changes: Any) -> Contrac
 @pytest.mark.parametrize("window", [None, 1, 5, 40])
 def test_token_counts_are_path_independent(window: int | None) -> None:
     rng = random.Random(4)
-    counts = Counts(16, 3, window)
+    counts = Counts(16, 3, window)  # vocabulary size, prompt length, window
     text: list[int] = []
     for _ in range(200):
         if rng.random() < 0.2:  # a verdict was never sent
             del text[rng.randrange(len(text) + 1) :]
         text += [rng.randrange(16) for _ in range(rng.choice((0, 1, 2, 30)))]
-        counts.go(text)
+        counts.go(text)  # Update the counts to match this sequence.
         if rng.random() < 0.5:
             text.append(rng.randrange(16))
-            counts.take(text[-1])
+            counts.take(text[-1])  # Append one token.
         latest = text if window is None else text[-window:]
-        assert counts.said.tolist() == [text[3:].count(token) for token in range(16)]
-        assert counts.seen.tolist() == [latest.count(token) for token in range(16)]
+        assert counts.said.tolist() == [text[3:].count(token) for token in range(16)]  # in the output
+        assert counts.seen.tolist() == [latest.count(token) for token in range(16)]  # in the window
 
 
 def test_neutral_parameters_leave_the_row_alone() -> None:
@@ -81,7 +82,7 @@ def test_neutral_parameters_leave_the_row_alone() -> None:
 def test_failed_row_is_rejected_despite_masking(grammar: bool) -> None:
     matcher = TableEngine(4).open(0, b"\x01\x00\x00\x00\x00", (3,)) if grammar else None
     for row in ([1.0, np.nan, 0.0, 0.0], [-np.inf] * 4):
-        adjuster = Adjuster(ENDLESS if grammar else parameters_from_floats(bias={1: 5}), 1, 4, matcher)
+        adjuster = Adjuster(NO_STOP_GRAMMAR if grammar else parameters_from_floats(bias={1: 5}), 1, 4, matcher)
         adjuster.begin((1,))
         with pytest.raises(RowError):
             adjuster.row(np.array(row, np.float32))
@@ -121,9 +122,9 @@ def test_half_a_grammar_is_refused_on_both_sides() -> None:
 # ---------------------------------------------------------------- the leader
 
 
-def verdict_of(terms: Contract, drafted: tuple[int, ...], forced: tuple[int, ...] | None) -> tuple[Subtree, Verdict]:
+def verdict_of(request: Contract, drafted: tuple[int, ...], forced: tuple[int, ...] | None) -> tuple[Subtree, Verdict]:
     """All drafts are accepted, then 9, then ``forced``."""
-    chain = chain_of(terms)
+    chain = chain_of(request)
     digest = chain.digest
     for token in (*drafted, 9, *(forced or ())):
         digest = extend_digest(digest, token)
@@ -134,20 +135,20 @@ def verdict_of(terms: Contract, drafted: tuple[int, ...], forced: tuple[int, ...
 
 
 def test_verdict_is_capped_at_256_tokens() -> None:
-    terms = contract()
+    request = contract()
     for drafts, forced in ((0, 255), (5, 250), (255, 0)):
-        tree, verdict = verdict_of(terms, (8,) * drafts, (4,) * forced or None)
-        _, tokens = check_verdict(terms, chain_of(terms), 4096, 1, tree, verdict)
+        tree, verdict = verdict_of(request, (8,) * drafts, (4,) * forced or None)
+        _, tokens = check_verdict(request, chain_of(request), 4096, 1, tree, verdict)
         assert len(tokens) == 256
-    tree, verdict = verdict_of(terms, (8,) * 5, (4,) * 251)
+    tree, verdict = verdict_of(request, (8,) * 5, (4,) * 251)
     with pytest.raises(PeerError, match="257 tokens in one verdict"):
-        check_verdict(terms, chain_of(terms), 4096, 1, tree, verdict)
+        check_verdict(request, chain_of(request), 4096, 1, tree, verdict)
 
 
 # ---------------------------------------------------------------- the verifier
 
 OFFER = ModelOffer(
-    role=int(Role.VERIFIER), name="m", vocabulary_size=V, vocabulary_digest=bytes(32), max_context=4096,
+    role=int(Role.VERIFIER), name="m", vocabulary_size=VOCAB_SIZE, vocabulary_digest=bytes(32), max_context=4096,
     profile=bytes(32), profile_text="", grammars="table/1",
 )  # fmt: skip
 
@@ -177,7 +178,7 @@ class VerifierHarness:
         return [type(effect.message) for effect in self.effects if isinstance(effect, Send) and effect.channel]
 
 
-OPENED = GrammarDone(TableEngine(V).open(0, b"\x0f\x00\x00\x00\x00", (0,)))
+OPENED = GrammarDone(TableEngine(VOCAB_SIZE).open(0, b"\x0f\x00\x00\x00\x00", (0,)))
 
 
 def finish_prefill(harness: VerifierHarness) -> None:

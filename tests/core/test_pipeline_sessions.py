@@ -37,10 +37,10 @@ def test_output_matches_the_unsplit_target(machines: int, drafters: int) -> None
     testbed, head = start_pipeline(machines)
     for number in range(drafters):
         testbed.drafter(f"drafter{number}", 0.7, number=number + 1)
-    terms = [contract(), contract(temperature=0.8, seed=4), contract((3, 1, 4, 2), max_tokens=30), contract((9,) * 80)]
-    sessions = [testbed.open(each) for each in terms]
+    requests = [contract(), contract(temperature=0.8, seed=4), contract((3, 1, 4, 2), max_tokens=30), contract((9,) * 80)]
+    sessions = [testbed.open(each) for each in requests]
     testbed.finish(*sessions)
-    for session, each in zip(sessions, terms):
+    for session, each in zip(sessions, requests):
         testbed.check(session, each)
     assert head.group.losses == 0 and not head.group.missing
     assert head.counters.forwards > 0
@@ -52,8 +52,8 @@ def test_cache_slots_are_reused() -> None:
     """A head with little memory evicts sessions, and reuses their slots on the stages."""
     testbed, _ = start_pipeline(3, slots=60)
     for _ in range(3):
-        terms = [contract((number, 5, 9), max_tokens=25, seed=number) for number in range(4)]
-        for each in terms:
+        requests = [contract((number, 5, 9), max_tokens=25, seed=number) for number in range(4)]
+        for each in requests:
             session = testbed.open(each)
             testbed.finish(session)
             testbed.check(session, each)
@@ -63,10 +63,10 @@ def test_cache_slots_are_reused() -> None:
 def test_rows_go_in_messages_that_fit() -> None:
     """Rows that exceed one message are split into chunks, which are sent without waiting for replies."""
     testbed, _ = start_pipeline(3, payload=256)
-    terms = contract(tuple(range(100)), max_tokens=3)
-    session = testbed.open(terms)
+    request = contract(tuple(range(100)), max_tokens=3)
+    session = testbed.open(request)
     testbed.finish(session)
-    testbed.check(session, terms)
+    testbed.check(session, request)
     kinds = [(kind, len(message.slots) if kind == "Rows" else 0) for _, name, kind, message in testbed.world.log]
     rows = [count for kind, count in kinds if kind == "Rows"]
     assert max(rows) == 16 and sum(rows) >= 2 * 100
@@ -81,11 +81,11 @@ def test_long_prefill_is_pipelined(monkeypatch: pytest.MonkeyPatch) -> None:
         if not quick:
             monkeypatch.setattr(Group, "_go_ahead", lambda self: None)
         testbed, _ = start_pipeline(2)
-        terms = contract(tuple(range(400)), max_tokens=2)
+        request = contract(tuple(range(400)), max_tokens=2)
         begin = testbed.world.now
-        session = testbed.open(terms)
+        session = testbed.open(request)
         testbed.finish(session)
-        testbed.check(session, terms)
+        testbed.check(session, request)
         took.append(testbed.world.now - begin)
     assert took[0] < 0.8 * took[1]
 
@@ -106,12 +106,12 @@ def test_a_spare_takes_the_place_of_a_stage_that_dies(after: int) -> None:
     testbed, head = start_pipeline(3)
     testbed.drafter("drafter", 0.8)
     testbed.stage("spare", 2, 16)
-    terms = [contract(max_tokens=12), contract((3, 1, 7), max_tokens=12, temperature=0.9)]
-    sessions = [testbed.open(each) for each in terms]
+    requests = [contract(max_tokens=12), contract((3, 1, 7), max_tokens=12, temperature=0.9)]
+    sessions = [testbed.open(each) for each in requests]
     run_messages(testbed, 4 + after)
     testbed.world.crash("stage0" if after % 2 else "stage1")
     testbed.finish(*sessions)
-    for session, each in zip(sessions, terms):
+    for session, each in zip(sessions, requests):
         testbed.check(session, each)
     assert not head.group.missing
 
@@ -136,8 +136,8 @@ def test_a_stage_dies_while_the_group_forms(after: int) -> None:
 def test_returning_stage_resumes(after: int) -> None:
     """The restarted stage has lost its state, so its rows are replayed."""
     testbed, head = start_pipeline(3)
-    terms = contract(max_tokens=20, temperature=0.7)
-    session = testbed.open(terms)
+    request = contract(max_tokens=20, temperature=0.7)
+    session = testbed.open(request)
     run_messages(testbed, after)
     testbed.world.crash("stage1")
     testbed.world.at(testbed.world.now + 4.0, testbed.stage, "stage1", *STAGE_LAYERS[3][1])
@@ -147,21 +147,21 @@ def test_returning_stage_resumes(after: int) -> None:
         (running,) = leader.sessions.values()
         assert bool(running.verifier.place) == waits, "the leader knows that the session is queued"
     testbed.finish(session)
-    testbed.check(session, terms)
+    testbed.check(session, request)
     assert head.group.losses == 1 and testbed.world.now > 4.0
     assert any(kind == "Rows" and message.quiet for _, _, kind, message in testbed.world.log)
 
 
 def test_two_small_machines_take_the_place_of_one() -> None:
     testbed, head = start_pipeline(2)
-    terms = contract(max_tokens=20)
-    session = testbed.open(terms)
+    request = contract(max_tokens=20)
+    session = testbed.open(request)
     run_messages(testbed, 14)
     testbed.stage("left", 4, 11)
     testbed.stage("right", 8, 16)
     testbed.world.crash("stage0")
     testbed.finish(session)
-    testbed.check(session, terms)
+    testbed.check(session, request)
     assert [(seat.first, seat.last) for seat in head.group.parts[0].seats] in ([(4, 8), (8, 16)], [(4, 11), (11, 16)])
 
 
@@ -169,8 +169,8 @@ def test_two_small_machines_take_the_place_of_one() -> None:
 def test_one_of_two_replacement_stages_is_lost(after: int) -> None:
     """The surviving stage's stale results for the resent rows must be ignored."""
     testbed, head = start_pipeline(2, payload=128)
-    terms = contract(tuple(range(60)), max_tokens=8)
-    session = testbed.open(terms)
+    request = contract(tuple(range(60)), max_tokens=8)
+    session = testbed.open(request)
     run_messages(testbed, 14)
     testbed.stage("left", 4, 10)
     testbed.stage("right", 10, 16)
@@ -180,7 +180,7 @@ def test_one_of_two_replacement_stages_is_lost(after: int) -> None:
     run_messages(testbed, 30 + after)
     testbed.world.crash("right")
     testbed.finish(session)
-    testbed.check(session, terms)
+    testbed.check(session, request)
     assert head.group.losses == 2
 
 
@@ -239,13 +239,13 @@ def test_unsplit_verifier_takes_over(commit: CommitProfile, after: int) -> None:
         testbed.target(name, votes=votes, max_sessions=4)
         testbed.world.connect("target", name, testbed.delay)
     testbed.world.connect("whole", "third", testbed.delay)
-    terms = contract(max_tokens=30, commit=commit)
-    session = testbed.open(terms)
+    request = contract(max_tokens=30, commit=commit)
+    session = testbed.open(request)
     run_messages(testbed, after)
     lost = testbed.world.now
     testbed.world.crash("stage0")
     testbed.finish(session)
-    testbed.check(session, terms)
+    testbed.check(session, request)
     assert testbed.world.now < lost + 3.0
 
 
@@ -253,8 +253,8 @@ def test_silent_stage_is_replaced_by_a_spare() -> None:
     """The stage stays connected but stops replying. Without a spare, the head keeps waiting for it."""
     for spare in (False, True):
         testbed, head = start_pipeline(3)
-        terms = contract(max_tokens=20)
-        session = testbed.open(terms)
+        request = contract(max_tokens=20)
+        session = testbed.open(request)
         run_messages(testbed, 20)
         silent = testbed.world.now
         testbed.world.nodes["stage1"].paused = True
@@ -263,7 +263,7 @@ def test_silent_stage_is_replaced_by_a_spare() -> None:
         else:
             testbed.world.at(silent + 7.0, testbed.world.nodes["stage1"].resume)
         testbed.finish(session)
-        testbed.check(session, terms)
+        testbed.check(session, request)
         assert head.group.losses == spare
         assert testbed.world.now < silent + 3.0 if spare else testbed.world.now > silent + 7.0
 
@@ -289,10 +289,10 @@ def test_slow_links_do_not_time_out_stages() -> None:
         testbed.stage(f"stage{number}", *layers)
         testbed.stage(f"spare{number}", *layers)
     testbed.world.run(lambda: head.group.ready)
-    terms = contract(max_tokens=10)
-    session = testbed.open(terms)
+    request = contract(max_tokens=10)
+    session = testbed.open(request)
     testbed.finish(session)
-    testbed.check(session, terms)
+    testbed.check(session, request)
     assert head.group.losses == 0
 
 

@@ -20,7 +20,7 @@ from dsdproto.policy.window import best_count, worth_waiting
 @pytest.mark.parametrize(("kappa", "window"), [(5, 4), (10, 6), (20, 8), (50, 11), (100, 14)])
 def test_best_chain_is_the_closed_form(kappa, window):
     """a = 0.8; kappa = fixed cost of a round over the cost of one more token (Leviathan et al.; W is Lambert's)."""
-    reach = [0.8**i for i in range(1, 40)]
+    reach = [0.8**i for i in range(1, 40)]  # the probability that each draft token is accepted
     seconds = [kappa + n for n in range(-1, 41)]  # rows: the prefix end and n nodes, of which n + kappa is the cost
     assert abs(best_count(reach, seconds) - window) <= 1
 
@@ -30,7 +30,7 @@ def test_best_chain_is_the_closed_form(kappa, window):
     steps=st.lists(st.floats(0.0, 1.0), min_size=14, max_size=14),
     overhead=st.floats(0, 2),
 )
-def test_best_count_is_the_best(reach, steps, overhead):
+def test_best_count_maximizes_the_token_rate(reach, steps, overhead):
     seconds = [0.5 + sum(steps[:rows]) for rows in range(14)]
     rates = [(1 + sum(reach[:n])) / (seconds[1 + n] + overhead) for n in range(len(reach) + 1)]
     assert rates[best_count(reach, seconds, overhead)] == pytest.approx(max(rates))
@@ -42,21 +42,21 @@ def test_waiting_helps_when_many_drafts_are_imminent():
     assert not worth_waiting(gain_now=2.0, gain_later=2.0, wait=0.001, round_time=0.03)
 
 
-@pytest.mark.parametrize("bend", [False, True])
-def test_cost_model_learns_the_machine(bend):
-    def truth(rows: int) -> float:
-        return 0.018 + 0.003 * max(rows - (4 if bend else 0), 0)
+@pytest.mark.parametrize("first_rows_free", [False, True])
+def test_cost_model_learns_the_machine(first_rows_free):
+    def true_seconds(rows: int) -> float:
+        return 0.018 + 0.003 * max(rows - (4 if first_rows_free else 0), 0)
 
     model = CostModel()
     for i in range(300):
         rows = 1 + i % 9
-        model.observe(rows, truth(rows) * (1 + 0.05 * math.sin(i)))
+        model.observe(rows, true_seconds(rows) * (1 + 0.05 * math.sin(i)))
     curve = model.curve(16)
     for rows in range(1, 10):
-        assert curve[rows] == pytest.approx(truth(rows), rel=0.08)
+        assert curve[rows] == pytest.approx(true_seconds(rows), rel=0.08)
     assert curve[1:] == sorted(curve[1:])
     # In the flat part nodes are free, so even unlikely ones are worth taking there.
-    assert best_count([0.3, 0.12, 0.09, 0.01, 0.01], model.curve(6)) == (3 if bend else 1)
+    assert best_count([0.3, 0.12, 0.09, 0.01, 0.01], model.curve(6)) == (3 if first_rows_free else 1)
 
 
 def test_cost_model_is_defined_from_the_start_and_follows_a_change():
@@ -69,12 +69,13 @@ def test_cost_model_is_defined_from_the_start_and_follows_a_change():
     assert model.curve(8)[4] == pytest.approx(0.08, rel=0.1)
 
 
-def test_rows_get_a_price_while_requests_queue_and_lose_it_when_none_does():
+def test_contention_cost_rises_with_queueing_and_decays_without():
     model = CostModel()
     for _ in range(400):
-        model.shared(4, 16, 0.02, 0.02)
-    price = model.price
+        model.shared(4, 16, 0.02, 0.02)  # own rows, batch rows, queue seconds, compute seconds
+    price = model.price  # seconds by which each row delays other sessions
     assert 0.02 < price <= 2 * 0.02
+    # The share of the verifier that other sessions use.
     assert model.crowd == pytest.approx(7 / 8, abs=0.01), "own load is 1/4 of the rows for 1/2 of the time"
     for _ in range(8000):
         model.shared(4, 4, 0.0, 0.02)
@@ -108,7 +109,7 @@ def test_calibration_generalizes_across_scores(power):
     assert estimator.probability(32, first=True) == pytest.approx(probability_of(32 * power), abs=0.12)
 
 
-def test_a_lagging_drafter_is_not_waited_for_after_three_vain_waits():
+def test_lagging_drafter_is_not_awaited_after_repeated_timeouts():
     lag = LagEstimator()
     for _ in range(GIVE_UP):
         lag.asked(10.0)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from dsdproto.policy.batching import Fair, Fifo, LengthAware
 from dsdproto.policy.routing import Candidate, Goodput, RandomRouter, RoundRobin, ShortestQueue
 
-DRAWS = [index / 100 for index in range(100)]
+DRAWS = [index / 100 for index in range(100)]  # stand-ins for uniform random numbers
 
 
 @dataclass(frozen=True)
@@ -22,7 +22,7 @@ class Item:
     context: int = 100
 
 
-def test_any_router_draws_evenly():
+def test_random_router_is_uniform():
     chosen = Counter(RandomRouter().choose([Candidate()] * 4, draw) for draw in DRAWS)
     assert chosen == dict.fromkeys(range(4), 25)
     assert RandomRouter().choose([Candidate()], 0.999) == 0
@@ -52,7 +52,7 @@ def test_routing_prefers_a_cached_prefix_unless_the_wait_is_longer():
     """Prefilling 2,000 positions at 2 ms costs as much as 32 rounds that each take 125 ms longer."""
     uncached = Candidate(forward=0.03)
     for queue, chosen in ((0.1, 1), (0.15, 0)):
-        cached = Candidate(sessions=3, queue=queue, forward=0.03, holds=2000, reading=0.002)
+        cached = Candidate(sessions=3, queue=queue, forward=0.03, holds=2000, reading=0.002)  # cached; prefill s/token
         assert Goodput().choose([uncached, cached], 0.0) == chosen
     assert Goodput().choose([Candidate(1), Candidate(1, holds=64)], 0.0) == 1
     assert ShortestQueue().choose([Candidate(1), Candidate(1, holds=64), Candidate(0)], 0.0) == 2

@@ -15,45 +15,45 @@ DRAFTERS = frozenset({3})
 
 
 @dataclass
-class Machine:
-    """A verifier whose rounds with drafts take `slowed` times as long as those without, and yield `brings` tokens."""
+class FakeVerifier:
+    """A verifier whose rounds with drafts take `slowdown` times as long as those without, but may yield more tokens."""
 
-    slowed: float
-    brings: int
-    alone: float = 0.02
+    slowdown: float
+    tokens_per_round: int
+    alone: float = 0.02  # seconds per round without drafts
 
-    def run(self, pace: Pace, rounds: int, crowd: float = 0.0) -> tuple[float, int]:
-        """Return seconds and tokens."""
+    def run(self, pace: Pace, rounds: int, contention: float = 0.0) -> tuple[float, int]:
+        """Report ``rounds`` rounds to the policy, without drafts while it pauses drafting. Return (seconds, tokens)."""
         seconds, tokens = 0.0, 0
         for _ in range(rounds):
             # A drafter that was just paused is still at its last forward pass.
-            slowed = 1.0 if pace.resting and pace.still else self.slowed
-            took, got = self.alone * slowed, 1 if pace.resting else self.brings
-            pace.observe(got, 0 if pace.resting else max(self.brings, 4), took, DRAFTERS, self.alone * slowed, crowd)
-            seconds, tokens = seconds + took, tokens + got
+            slowdown = 1.0 if pace.resting and pace.still else self.slowdown
+            round_s, num_tokens = self.alone * slowdown, 1 if pace.resting else self.tokens_per_round
+            pace.observe(num_tokens, 0 if pace.resting else max(self.tokens_per_round, 4), round_s, DRAFTERS, self.alone * slowdown, contention)
+            seconds, tokens = seconds + round_s, tokens + num_tokens
         return seconds, tokens
 
 
 @pytest.mark.slow
 @given(st.floats(0.9, 4.0), st.integers(1, 8))
-def test_speed_converges_to_the_faster_mode(slowed: float, brings: int) -> None:
-    machine, pace = Machine(slowed, brings), Pace()
+def test_speed_converges_to_the_faster_mode(slowdown: float, tokens_per_round: int) -> None:
+    machine, pace = FakeVerifier(slowdown, tokens_per_round), Pace()
     machine.run(pace, 100)
     seconds, tokens = machine.run(pace, 400)
-    drafted, alone = slowed * machine.alone / brings, machine.alone
+    drafted, alone = slowdown * machine.alone / tokens_per_round, machine.alone
     assert seconds / tokens <= min(drafted, alone) * 1.05
 
 
-def test_the_first_trial_of_a_drafter_that_harms_is_short() -> None:
-    machine, pace = Machine(slowed=2.0, brings=1), Pace()
+def test_harmful_drafter_is_paused_quickly() -> None:
+    machine, pace = FakeVerifier(slowdown=2.0, tokens_per_round=1), Pace()
     machine.run(pace, 40)
-    assert pace.resting and pace.judged
+    assert pace.resting and pace.judged  # Paused for being slower, and not just to time the target.
     seconds, tokens = machine.run(pace, 400)
     assert seconds / tokens < 1.03 * machine.alone
 
 
 def test_a_drafter_that_helps_beyond_doubt_pauses_only_to_time_the_target() -> None:
-    machine, pace = Machine(slowed=1.2, brings=6), Pace()
+    machine, pace = FakeVerifier(slowdown=1.2, tokens_per_round=6), Pace()
     paused = 0
     for _ in range(500):
         machine.run(pace, 1)
@@ -62,7 +62,7 @@ def test_a_drafter_that_helps_beyond_doubt_pauses_only_to_time_the_target() -> N
 
 
 def test_drafter_prefill_is_excluded_from_the_speedup() -> None:
-    machine, pace = Machine(slowed=1.5, brings=3), Pace()
+    machine, pace = FakeVerifier(slowdown=1.5, tokens_per_round=3), Pace()
     machine.run(pace, 100)
     for _ in range(20):
         pace.begin()
@@ -74,14 +74,14 @@ def test_drafter_prefill_is_excluded_from_the_speedup() -> None:
 
 
 def test_speedup_is_the_ratio_of_token_rates() -> None:
-    machine, pace = Machine(slowed=1.5, brings=2), Pace()
+    machine, pace = FakeVerifier(slowdown=1.5, tokens_per_round=2), Pace()
     assert pace.speedup is None
     machine.run(pace, 60)
     assert pace.speedup == pytest.approx(2 / 1.5, rel=0.01)
 
 
 def test_new_drafter_is_tried_during_backoff() -> None:
-    machine, pace = Machine(slowed=3.0, brings=1), Pace()
+    machine, pace = FakeVerifier(slowdown=3.0, tokens_per_round=1), Pace()
     machine.run(pace, 60)
     assert pace.resting and pace.speedup == pytest.approx(1 / 3, rel=0.01)
     for _ in range(12):
@@ -90,11 +90,11 @@ def test_new_drafter_is_tried_during_backoff() -> None:
     assert pace.speedup == pytest.approx(4, rel=0.01)
 
 
-@pytest.mark.parametrize(("crowd", "alone"), [(0.5, 0.02), (0.0, 0.0005)])
-def test_shared_or_instant_passes_are_not_measured(crowd: float, alone: float) -> None:
-    machine, pace = Machine(slowed=3.0, brings=1, alone=alone), Pace()
+@pytest.mark.parametrize(("contention", "alone"), [(0.5, 0.02), (0.0, 0.0005)])
+def test_shared_or_instant_passes_are_not_measured(contention: float, alone: float) -> None:
+    machine, pace = FakeVerifier(slowdown=3.0, tokens_per_round=1, alone=alone), Pace()
     for _ in range(100):
-        machine.run(pace, 1, crowd)
+        machine.run(pace, 1, contention)
         assert not pace.resting
 
 

@@ -29,18 +29,19 @@ from dsdproto.policy.windows import (
 
 
 def outlook(nodes: int = 0, **changed: object) -> Outlook:
+    """Return a policy's input: what the leader knows before a round, with ``nodes`` draft tokens available."""
     fields: dict[str, object] = {
-        "reach": [0.8**n for n in range(1, nodes + 1)],
-        "seconds": [0.02 + 0.001 * rows for rows in range(nodes + 2)],
+        "reach": [0.8**n for n in range(1, nodes + 1)],  # acceptance probability of each draft
+        "seconds": [0.02 + 0.001 * rows for rows in range(nodes + 2)],  # forward pass time by row count
         "overhead": 0.0,
-        "price": 0.0,
-        "crowd": 0.0,
+        "price": 0.0,  # seconds by which each row delays other sessions
+        "crowd": 0.0,  # other sessions' share of the verifier
         "arrivals": (),
         "drafters": 1,
-        "room": 100,
+        "room": 100,  # tokens left to generate
         "elapsed": 0.0,
         "rounds": 3,
-        "waited": False,
+        "waited": False,  # whether a wait has timed out in this round
     }
     return Outlook(**fields | changed)  # type: ignore[arg-type]
 
@@ -49,17 +50,17 @@ def round_of(verified: int, accepted: int, **changed: object) -> Round:
     return Round(**{"verified": verified, "accepted": accepted, "compute": 0.03, "queue": 0.0, "took": 0.05} | changed)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize(("kappa", "size"), [(5, 4), (10, 6), (20, 8), (50, 11), (100, 14)])
-def test_the_closed_form_gives_the_known_sizes(kappa, size):
-    assert optimal_window(0.8, kappa, 100) == size
+@pytest.mark.parametrize(("round_to_token_cost", "size"), [(5, 4), (10, 6), (20, 8), (50, 11), (100, 14)])
+def test_the_closed_form_gives_the_known_sizes(round_to_token_cost, size):
+    assert optimal_window(0.8, round_to_token_cost, 100) == size
 
 
 @given(st.floats(0.05, 0.98), st.floats(0.1, 200.0))
-def test_the_closed_form_is_the_best_of_all_sizes(acceptance, kappa):
+def test_the_closed_form_is_the_best_of_all_sizes(acceptance, round_to_token_cost):
     def rate(size: int) -> float:
-        return tokens_per_round(acceptance, size) / (kappa + size)
+        return tokens_per_round(acceptance, size) / (round_to_token_cost + size)
 
-    assert rate(optimal_window(acceptance, kappa, 400)) == pytest.approx(max(map(rate, range(400))), rel=1e-12)
+    assert rate(optimal_window(acceptance, round_to_token_cost, 400)) == pytest.approx(max(map(rate, range(400))), rel=1e-12)
 
 
 @pytest.mark.parametrize("acceptance", [-0.1, 0.0, 1.0, 1.1])
@@ -80,8 +81,8 @@ def test_break_even_point():
 
 
 def test_fixed_window_waits_until_full_or_timeout():
-    policy = Sized(4, patience=2.0)
-    assert policy.choose(outlook(2, elapsed=0.5)) == Choice(2, 1.5)
+    policy = Sized(4, patience=2.0)  # a fixed window of 4, with a timeout of 2 s
+    assert policy.choose(outlook(2, elapsed=0.5)) == Choice(2, 1.5)  # drafts to verify, seconds to wait
     assert policy.choose(outlook(4)) == policy.choose(outlook(9)) == Choice(4)
     for reason in ({"elapsed": 2.0}, {"waited": True}, {"drafters": 0}):
         assert policy.choose(outlook(2, **reason)) == Choice(2), reason

@@ -12,13 +12,13 @@ from dsdproto.policy.batching import PREFILL_CHUNK
 
 def prefill(sizer: ChunkSizer, positions: int, forward: float, row: float, others: bool = True) -> list[float]:
     """Return the seconds of each prefill chunk, if a pass takes ``forward`` plus ``row`` per row."""
-    took = []
+    durations = []
     while positions > 0:
-        count = min(sizer.most(others), positions)
-        took.append(forward + row * count)
-        sizer.observe(count, took[-1])
+        count = min(sizer.most(others), positions)  # The chunk limit is lower while other sessions run.
+        durations.append(forward + row * count)
+        sizer.observe(count, durations[-1])
         positions -= count
-    return took
+    return durations
 
 
 @pytest.mark.parametrize(
@@ -42,8 +42,8 @@ def test_lone_session_gets_large_chunks(forward: float, row: float, min_size: in
 
 @given(st.floats(0.0, 0.1), st.floats(1e-4, 0.05), st.integers(200, 3000))
 def test_chunks_respect_the_time_limit(forward: float, row: float, positions: int) -> None:
-    took = prefill(ChunkSizer(), positions, forward, row)
-    assert max(took) <= 1.001 * max(MAX_SECONDS, forward + MIN_CHUNK * row)
+    durations = prefill(ChunkSizer(), positions, forward, row)
+    assert max(durations) <= 1.001 * max(MAX_SECONDS, forward + MIN_CHUNK * row)
 
 
 def test_chunk_size_ignores_a_short_tail_and_recovers_from_a_stall() -> None:

@@ -10,7 +10,7 @@ from tests.core.test_parameters import OPENED, VerifierHarness
 
 PROMPT = (5, 6, 7)
 """the prompt of the `VerifierHarness` harness's contract"""
-FORCED_START = GrammarDone(OPENED.matcher, begins=(1, 2, 3))
+FORCED_START = GrammarDone(OPENED.matcher, begins=(1, 2, 3))  # a grammar that forces these first tokens
 
 
 def started_prefill(harness: VerifierHarness) -> tuple[object, PrefillItem] | None:
@@ -20,6 +20,7 @@ def started_prefill(harness: VerifierHarness) -> tuple[object, PrefillItem] | No
 
 
 def test_prompt_tail_and_forced_tokens_share_a_pass() -> None:
+    """With ``remembers``, the model can score prefilled positions without another forward pass."""
     harness = VerifierHarness(remembers=True)
     harness.assign()
     assert started_prefill(harness) is None

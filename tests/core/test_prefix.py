@@ -28,6 +28,7 @@ def test_every_prefix_has_the_digest_of_the_definition(contract, tokens):
     for n in range(len(tokens) + 1):
         assert chain.digest_at(n) == naive(contract, tokens[:n])
         assert chain.short_at(n) == naive(contract, tokens[:n])[:16]
+        # Both the short and the full digest identify the prefix of length n.
         assert chain.names(n, chain.short_at(n)) and chain.names(n, chain.digest_at(n))
         assert not chain.names(n, bytes(16))
     assert chain.digest == chain.digest_at(len(tokens)) and chain.short == short_digest(chain.digest)
@@ -46,7 +47,7 @@ def test_truncate_then_extend_discards_the_tail(tokens, more, data):
     assert chain.tokens_from(n) == tuple(more)
 
 
-def test_names_refuses_positions_outside_and_digests_of_other_positions():
+def test_digest_check_rejects_wrong_positions_and_sizes():
     chain = PrefixChain.for_contract(b"c", [1, 2])
     assert not chain.names(3, chain.short) and not chain.names(-1, chain.short)
     assert not chain.names(1, chain.short)

@@ -11,10 +11,11 @@ from dsdproto.roles.work import CacheLayout
 from tests.support.simulated_cluster import Cluster, contract
 
 SYSTEM = tuple(range(100))
-A, B = SYSTEM + (1,) * 200, SYSTEM + (2,) * 200
+CHAT_A, CHAT_B = SYSTEM + (1,) * 200, SYSTEM + (2,) * 200
 
 
 def memory_with(**texts):
+    """Return a prefix cache that has these token sequences by key, oldest first."""
     memory = PrefixReuse()
     for now, (key, text) in enumerate(texts.items()):
         memory.cache.keep(key, b"d", text, now, prompt=200)
@@ -24,31 +25,32 @@ def memory_with(**texts):
 @pytest.mark.parametrize(
     ("text", "free", "adopt", "share"),
     [
-        pytest.param((*A, 5), None, [("a", "new")], [], id="next turn"),
-        pytest.param(A[:199], None, [("a", "new")], [], id="same prompt again"),
-        pytest.param(B, 300, [], [("a", "new", 100)], id="another chat"),
-        pytest.param(B, 299, [("a", "new")], [], id="another chat, no room for both"),
+        pytest.param((*CHAT_A, 5), None, [("a", "new")], [], id="next turn"),
+        pytest.param(CHAT_A[:199], None, [("a", "new")], [], id="same prompt again"),
+        pytest.param(CHAT_B, 300, [], [("a", "new", 100)], id="another chat"),
+        pytest.param(CHAT_B, 299, [("a", "new")], [], id="another chat, no room for both"),
     ],
 )
 def test_fork_or_take_over(text, free, adopt, share):
-    memory = memory_with(a=A)
+    """A new session either renames a cached prefix, (old, new), or forks it, (source, new, length)."""
+    memory = memory_with(a=CHAT_A)
     memory.reuse("new", b"d", text, shares=True)
     memory.trim(free, 1, CacheLayout(), 1.0)
     assert (memory.release, memory.adopt, memory.share) == ([], adopt, share)
 
 
 def test_dropped_reasoning_is_evicted_before_an_older_chat():
-    memory = memory_with(a=A, b=B)
-    memory.reuse("new", b"d", (*B[:196], 9), shares=True)
+    memory = memory_with(a=CHAT_A, b=CHAT_B)
+    memory.reuse("new", b"d", (*CHAT_B[:196], 9), shares=True)
     memory.trim(None, 1, CacheLayout(max_sequences=2), 2.0)
-    assert memory.errands() == ((), (("b", "new"),), ())
+    assert memory.errands() == ((), (("b", "new"),), ())  # pending releases, renames and forks
 
 
 def test_an_idle_verifier_releases_every_prefix_after_ten_minutes():
     cluster = Cluster()
-    cluster.target(keeps=True, shares=True)
+    cluster.target(keeps=True, shares=True)  # with prefix caching
     cache = cluster.world.nodes["target"].machine.roles[Role.VERIFIER].memory.cache
-    for prompt in (A, B):
+    for prompt in (CHAT_A, CHAT_B):
         cluster.finish(cluster.open(contract(prompt, max_tokens=5)))
     assert len(cache.kept) == 2
     deadline = cluster.world.now + RETENTION_S + 1
@@ -59,7 +61,7 @@ def test_an_idle_verifier_releases_every_prefix_after_ten_minutes():
 @pytest.mark.parametrize("seed", range(10))
 def test_accounting_equals_the_slots_that_the_model_holds(seed):
     """Sessions also end before the model has seen them, so several operations can be pending on one prefix."""
-    rng, memory, layout, held = random.Random(seed), PrefixReuse(), CacheLayout(zero_copy=True), {}
+    rng, memory, layout, model_slots = random.Random(seed), PrefixReuse(), CacheLayout(zero_copy=True), {}
     for key in range(150):
         text = sum(((rng.randrange(2),) * 40 for _ in range(rng.randint(2, 6))), ())
         cached, limit = memory.reuse(key, b"d", text, shares=True), rng.choice([300, 2000, 2000])
@@ -67,16 +69,16 @@ def test_accounting_equals_the_slots_that_the_model_holds(seed):
             memory.trim(limit - len(text), 1, layout, 0.0)
             release, adopt, share = memory.errands()
             for each in release:
-                held.pop(each, None)
+                model_slots.pop(each, None)
             for old, new in adopt:
-                held[new] = held.pop(old)
+                model_slots[new] = model_slots.pop(old)
             for source, new, length in share:
-                held[new] = held[source][:length]
-            texts = {left.key: left.tokens for left in memory.cache.kept} | {key: text}
-            held[key] = held.get(key, [])[:cached] + [(key, at, text[at]) for at in range(cached, len(text))]
-            held = {each: slots[: len(texts[each])] for each, slots in held.items()}
-            assert {each: tuple(slot[2] for slot in slots) for each, slots in held.items()} == texts
-            assert len({slot for slots in held.values() for slot in slots}) == memory.used(layout) + len(text) <= limit
+                model_slots[new] = model_slots[source][:length]
+            texts = {entry.key: entry.tokens for entry in memory.cache.kept} | {key: text}
+            model_slots[key] = model_slots.get(key, [])[:cached] + [(key, at, text[at]) for at in range(cached, len(text))]
+            model_slots = {each: slots[: len(texts[each])] for each, slots in model_slots.items()}
+            assert {each: tuple(slot[2] for slot in slots) for each, slots in model_slots.items()} == texts
+            assert len({slot for slots in model_slots.values() for slot in slots}) == memory.used(layout) + len(text) <= limit
             cached = len(text)
         if rng.random() < 0.1 or not memory.cache.keep(key, b"d", text[:cached], 0.0):
             memory.forget(key, {})

@@ -37,6 +37,7 @@ class Mesh(Cluster):
         self.verifiers = [each.machine.roles[Role.VERIFIER] for each in self.machines]
 
     def schedule(self, node):
+        """Let the node's leader use all verifiers, which starts its probes. Return the leader."""
         ids = tuple(each.machine.hello.node_id for each in self.machines)
         leader = node.machine.roles[Role.LEADER]
         node.perform(node.machine.perform(Role.LEADER, leader.prefer(ids, node.now), node.now))
@@ -67,12 +68,12 @@ def test_one_probe_serves_all_leaders(count, features, probes):
 def test_a_probe_is_not_load_and_does_not_shorten_the_forecast():
     mesh = Mesh(2)
     verifier = mesh.verifiers[1]
-    usual = verifier.queue.admission.forecast.usual
+    expected_length = verifier.queue.admission.forecast.usual
     mesh.schedule(mesh.machines[0])
     mesh.finish(until=lambda: verifier.counters.verdicts == 2)
     assert len(verifier.sessions) == 1 and verifier.served == 0
     mesh.wait(5.0)
-    assert not verifier.sessions and verifier.queue.admission.forecast.usual == usual
+    assert not verifier.sessions and verifier.queue.admission.forecast.usual == expected_length
 
 
 def test_a_session_takes_the_slot_of_a_probe():
@@ -80,17 +81,18 @@ def test_a_session_takes_the_slot_of_a_probe():
     verifier = mesh.verifiers[1]
     mesh.schedule(mesh.machines[0])
     mesh.finish(until=lambda: verifier.counters.verdicts == 1)
-    terms = contract((3,), max_tokens=8)
-    session = mesh.open(terms, leader="1")
+    request = contract((3,), max_tokens=8)
+    session = mesh.open(request, leader="1")
     mesh.finish(until=lambda: verifier.served == 1)
     assert verifier.probe.key is None and not verifier.queue.admission.waiting
     mesh.finish(session)
-    mesh.check(session, terms)
+    mesh.check(session, request)
 
 
 @pytest.mark.parametrize(
     ("key", "passes", "now", "timings"),
     [
+        # (running probe's channel, [(rows, seconds)], time, expected rows and microseconds)
         (None, [(1, 9.0), (4, 0.1)], 1.0, (4, 100_000)),
         (None, [(1, 9.0), (4, 0.1)], 9.0, None),
         (None, [(1, 9.0)], 1.0, None),

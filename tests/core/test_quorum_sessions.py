@@ -1,4 +1,4 @@
-"""Simulated sessions under the `quorum` profile: group creation, takeover, resumption and errors."""
+"""Simulated sessions under the `quorum_contract` profile: group creation, takeover, resumption and errors."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def three_nodes(**options: object) -> Cluster:
     return cluster
 
 
-def quorum(**more: object):  # type: ignore[no-untyped-def]
+def quorum_contract(**more: object):  # type: ignore[no-untyped-def]
     return contract(commit=CommitProfile.QUORUM, **more)  # type: ignore[arg-type]
 
 
@@ -34,46 +34,46 @@ def voter(cluster: Cluster, name: str) -> Voter:
 
 
 def test_a_session_is_voted_on_and_every_voter_holds_all_of_it() -> None:
-    cluster, terms = three_nodes(), quorum()
-    session = cluster.open(terms, leader="ada")
+    cluster, request = three_nodes(), quorum_contract()
+    session = cluster.open(request, leader="ada")
     cluster.finish(session)
-    cluster.check(session, terms)
+    cluster.check(session, request)
     for name in NODES:
-        ledger = voter(cluster, name).seats[session].ledger
-        assert ledger.chain.tokens_from(5) == target_only(terms) and ledger.finished, name
+        ledger = voter(cluster, name).seats[session].ledger  # this voter's log of the session
+        assert ledger.chain.tokens_from(5) == target_only(request) and ledger.finished, name
 
 
 @pytest.mark.parametrize("after", [0, 1, 7, 30, 59])
 def test_stream_survives_leader_failure(after: int) -> None:
-    cluster, terms = three_nodes(), quorum()
+    cluster, request = three_nodes(), quorum_contract()
     cluster.drafter("dot", 0.8, leader="ada")
     cluster.world.connect("dot", "bob", cluster.delay)
-    session = cluster.open(terms, leader="ada")
+    session = cluster.open(request, leader="ada")
     client = cluster.clients.sessions[session]
     cluster.finish(until=lambda: bool(client.group) and len(cluster.streams[session]) >= after)
     cluster.world.crash("ada")
     assert isinstance(cluster.breaks[session][-1], Interrupted)
     cluster.resume(session, "cid")
     cluster.finish(session)
-    cluster.check(session, terms)
+    cluster.check(session, request)
     resumed = cluster.breaks[session][-1]
     assert isinstance(resumed, Resumed)
     assert voter(cluster, "bob").seats[session].ledger.promised == 1, "bob leads the next view"
 
 
 def test_a_dead_follower_is_not_noticed_by_the_client() -> None:
-    cluster, terms = three_nodes(), quorum()
-    session = cluster.open(terms, leader="ada")
+    cluster, request = three_nodes(), quorum_contract()
+    session = cluster.open(request, leader="ada")
     cluster.finish(until=lambda: len(cluster.streams[session]) >= 10)
     cluster.world.crash("cid")
     cluster.finish(session)
-    cluster.check(session, terms)
+    cluster.check(session, request)
     assert session not in cluster.breaks
 
 
 def test_without_a_majority_nothing_commits_and_the_leader_resigns() -> None:
-    cluster, terms = three_nodes(), quorum()
-    session = cluster.open(terms, leader="ada")
+    cluster, request = three_nodes(), quorum_contract()
+    session = cluster.open(request, leader="ada")
     cluster.finish(until=lambda: len(cluster.streams[session]) >= 10)
     cluster.world.crash("bob")
     cluster.world.crash("cid")
@@ -84,9 +84,9 @@ def test_without_a_majority_nothing_commits_and_the_leader_resigns() -> None:
 
 
 def test_too_few_voters_are_refused_at_once() -> None:
-    cluster, terms = Cluster(), quorum()
+    cluster, request = Cluster(), quorum_contract()
     cluster.target("ada", votes=True)
-    session = cluster.open(terms, leader="ada")
+    session = cluster.open(request, leader="ada")
     cluster.finish(session)
     end = cluster.ends[session]
     assert isinstance(end, Failed) and end.code == ErrorCode.QUORUM_UNAVAILABLE, end
@@ -94,16 +94,16 @@ def test_too_few_voters_are_refused_at_once() -> None:
 
 @pytest.mark.parametrize("comes_back", ["never", "while it runs", "after its leader died"])
 def test_majority_creates_a_group_that_includes_the_absent_voter(comes_back: str) -> None:
-    cluster, terms = three_nodes(), quorum()
+    cluster, request = three_nodes(), quorum_contract()
     cluster.finish(until=lambda: len(cluster.world.nodes["ada"].machine.links) >= 3)
     cluster.world.crash("cid")
-    session = cluster.open(terms, leader="ada")
+    session = cluster.open(request, leader="ada")
     cluster.finish(until=lambda: len(cluster.streams[session]) >= 10)
     ada, bob, cid = (cluster.world.nodes[name].machine.hello.node_id for name in NODES)
     assert cluster.clients.sessions[session].group == (ada, bob, cid)
     if comes_back == "never":
         cluster.finish(session)
-        cluster.check(session, terms)
+        cluster.check(session, request)
         return
     cluster.target("cid", votes=True)
     cluster.world.connect("bob", "cid", cluster.delay)
@@ -113,21 +113,21 @@ def test_majority_creates_a_group_that_includes_the_absent_voter(comes_back: str
         cluster.world.crash("ada")
         cluster.resume(session, "bob")
     cluster.finish(session)
-    cluster.check(session, terms)
-    assert voter(cluster, "cid").seats[session].ledger.chain.tokens_from(5) == target_only(terms)
+    cluster.check(session, request)
+    assert voter(cluster, "cid").seats[session].ledger.chain.tokens_from(5) == target_only(request)
 
 
 def test_a_group_of_one_commits_alone() -> None:
-    cluster, terms = Cluster(leader=LeaderConfig(group_size=1)), quorum()
+    cluster, request = Cluster(leader=LeaderConfig(group_size=1)), quorum_contract()
     cluster.target("ada", votes=True)
-    session = cluster.open(terms, leader="ada")
+    session = cluster.open(request, leader="ada")
     cluster.finish(session)
-    cluster.check(session, terms)
+    cluster.check(session, request)
 
 
 def test_close_is_voted_on_like_any_other_end() -> None:
-    cluster, terms = three_nodes(), quorum()
-    session = cluster.open(terms, leader="ada")
+    cluster, request = three_nodes(), quorum_contract()
+    session = cluster.open(request, leader="ada")
     cluster.finish(until=lambda: len(cluster.streams[session]) >= 10)
     node = cluster.world.nodes["client"]
     effects = node.machine.perform(Role.CLIENT, cluster.clients.close(session), cluster.world.now)

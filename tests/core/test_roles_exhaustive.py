@@ -45,10 +45,10 @@ from dsdproto.wire.messages import (
 from tests.support.exhaustive import deliver_all
 from tests.support.simulated_cluster import Cluster, contract, offer
 
-TERMS = contract(max_tokens=12)
+CONTRACT = contract(max_tokens=12)
 SAMPLES: list[Any] = [
-    Open(session=b"\x07" * 16, contract=TERMS, max_drafters=2, origins=1),
-    Open(session=bytes(16), contract=TERMS, max_drafters=2, origins=1),
+    Open(session=b"\x07" * 16, contract=CONTRACT, max_drafters=2, origins=1),
+    Open(session=bytes(16), contract=CONTRACT, max_drafters=2, origins=1),
     Opened(position=5, model="m", profile=bytes(32), profile_text=""),
     Opened(position=4, model="m", profile=bytes(32), profile_text=""),
     Block(position=5, tokens=(1, 2)),
@@ -56,7 +56,7 @@ SAMPLES: list[Any] = [
     Block(position=9, tokens=(600,)),
     End(finish=0, position=5, digest=bytes(32)),
     Close(),
-    Attach(session=bytes(16), contract=TERMS, committed=(1,), credit=4, window=2, width=2),
+    Attach(session=bytes(16), contract=CONTRACT, committed=(1,), credit=4, window=2, width=2),
     Attach(session=bytes(16), contract=contract(digest=bytes(32)), committed=(), credit=0, window=1, width=1),
     Attached(model="m"),
     Propose(position=5, base=bytes(16), tokens=(1, 2, 3)),
@@ -68,7 +68,7 @@ SAMPLES: list[Any] = [
     Advance(position=5, ref=99, tokens=(), credit=0, window=1),
     Advance(position=0, ref=0, tokens=(9999,)),
     Detach(reason=4),
-    Assign(session=bytes(16), contract=TERMS, committed=(1, 2)),
+    Assign(session=bytes(16), contract=CONTRACT, committed=(1, 2)),
     Assign(session=bytes(16), contract=contract(profile=bytes(32)), committed=()),
     Assigned(model="m", profile=bytes(32), profile_text="", max_nodes=3, max_context=64),
     Verify(round=1, position=5, base=bytes(16), tokens=()),
@@ -76,7 +76,7 @@ SAMPLES: list[Any] = [
     Verdict(round=1, accepted=0, token=3, digest=bytes(16), margin=0),
     Verdict(round=2, accepted=255, digest=bytes(16), margin=0, finish=0, compute_us=1, rows=1, queue_us=0),
     Release(),
-    Assign(session=b"\x08" * 16, contract=TERMS, committed=(1,), follow=1),
+    Assign(session=b"\x08" * 16, contract=CONTRACT, committed=(1,), follow=1),
     Assigned(model="m", profile=bytes(32), profile_text="", max_nodes=3, max_context=64, computed=2),
     Follow(position=5, base=bytes(16), tokens=(1, 2)),
     Follow(position=6, base=b"\x01" * 16, tokens=(9999,)),
@@ -131,9 +131,9 @@ def collect_states() -> list[tuple[str, NodeMachine, float]]:
             states.append((node.name, copy.deepcopy(node.machine), cluster.world.now))
 
     cluster.world.observe = keep
-    session = cluster.open(TERMS, leader="leader", followers=1)
+    session = cluster.open(CONTRACT, leader="leader", followers=1)
     cluster.finish(session)
-    cluster.check(session, TERMS)
+    cluster.check(session, CONTRACT)
     return states
 
 

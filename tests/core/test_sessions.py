@@ -33,10 +33,10 @@ def test_stream_equals_target_alone(sampling, agreements, width):
     cluster.target()
     for number, agreement in enumerate(agreements, start=1):
         cluster.drafter(f"drafter{number}", agreement, number=number)
-    terms = contract(max_tokens=50, **sampling)
-    session = cluster.open(terms)
+    request = contract(max_tokens=50, **sampling)
+    session = cluster.open(request)
     cluster.finish(session)
-    end = cluster.check(session, terms)
+    end = cluster.check(session, request)
     assert end.finish is Finish.LENGTH
     stats = end.stats
     assert stats.drafted == stats.accepted + sum(stats.waste)
@@ -65,26 +65,26 @@ def test_good_drafts_save_forwards():
         cluster = Cluster()
         cluster.target()
         cluster.drafter("drafter", agreement)
-        terms = contract(max_tokens=200)
-        session = cluster.open(terms)
+        request = contract(max_tokens=200)
+        session = cluster.open(request)
         cluster.finish(session)
-        forwards[agreement] = cluster.check(session, terms).stats.rounds
+        forwards[agreement] = cluster.check(session, request).stats.rounds
     assert 200 >= forwards[0.0] > forwards[0.5] > forwards[0.9] > forwards[1.0]
     assert forwards[1.0] < 50
 
 
 def test_stop_token_inside_a_draft_ends_the_stream_there():
-    terms = contract(max_tokens=200)
-    stream = target_only(terms)
+    request = contract(max_tokens=200)
+    stream = target_only(request)
     stop = stream[37]
     first = stream.index(stop)
-    terms = contract(max_tokens=200, stop=(stop,))
+    request = contract(max_tokens=200, stop=(stop,))
     cluster = Cluster()
     cluster.target()
     cluster.drafter("drafter", 1.0)
-    session = cluster.open(terms)
+    session = cluster.open(request)
     cluster.finish(session)
-    end = cluster.check(session, terms)
+    end = cluster.check(session, request)
     assert end.finish is Finish.STOP_TOKEN
     assert len(cluster.streams[session]) == first + 1
 
@@ -92,8 +92,8 @@ def test_stop_token_inside_a_draft_ends_the_stream_there():
 def test_context_full_ends_the_stream():
     cluster = Cluster()
     cluster.target()
-    terms = contract(prompt=(7,) * 4000, max_tokens=5000)
-    session = cluster.open(terms)
+    request = contract(prompt=(7,) * 4000, max_tokens=5000)
+    session = cluster.open(request)
     cluster.finish(session)
     end = cluster.ends[session]
     assert isinstance(end, Completed) and end.finish is Finish.CONTEXT_FULL
@@ -107,10 +107,10 @@ def test_a_drafter_with_a_shorter_context_ends_no_session(context, drafts):
     cluster.target()
     cluster.drafter("drafter", 1.0, context=context)
     for prompt, drafted in ((tuple(range(1, 11)), drafts), ((1,), True)):
-        terms = contract(prompt=prompt, max_tokens=80)
-        session = cluster.open(terms)
+        request = contract(prompt=prompt, max_tokens=80)
+        session = cluster.open(request)
         cluster.finish(session)
-        end = cluster.check(session, terms)
+        end = cluster.check(session, request)
         assert end.finish is Finish.LENGTH and bool(end.stats.accepted) == drafted and end.stats.accepted < context
 
 
@@ -118,10 +118,10 @@ def test_four_sessions_share_forwards():
     cluster = Cluster()
     cluster.target()
     cluster.drafter("drafter", 0.8)
-    terms = [contract((seed, 2, 3), max_tokens=60, temperature=0.8, seed=seed) for seed in range(1, 5)]
-    sessions = [cluster.open(t) for t in terms]
+    requests = [contract((seed, 2, 3), max_tokens=60, temperature=0.8, seed=seed) for seed in range(1, 5)]
+    sessions = [cluster.open(t) for t in requests]
     cluster.finish(*sessions)
-    rounds = sum(cluster.check(s, t).stats.rounds for s, t in zip(sessions, terms))
+    rounds = sum(cluster.check(s, t).stats.rounds for s, t in zip(sessions, requests))
     verifier = next(m for m in cluster.world.nodes["target"].machine.roles.values() if hasattr(m, "counters"))
     assert verifier.counters.verdicts == rounds
     assert verifier.counters.forwards < 0.6 * rounds
@@ -130,8 +130,8 @@ def test_four_sessions_share_forwards():
 def test_sessions_of_a_local_leader_are_always_batched():
     cluster = Cluster()
     cluster.target()
-    terms = [contract((seed, 2, 3), max_tokens=40, seed=seed) for seed in range(1, 5)]
-    sessions = [cluster.open(t, drafters=0) for t in terms]
+    requests = [contract((seed, 2, 3), max_tokens=40, seed=seed) for seed in range(1, 5)]
+    sessions = [cluster.open(t, drafters=0) for t in requests]
     cluster.finish(*sessions)
     verifier = cluster.world.nodes["target"].machine.roles[Role.VERIFIER]
     assert isinstance(verifier, Verifier)
@@ -146,25 +146,25 @@ def test_leader_at_the_edge_with_a_far_verifier():
     cluster.leader_node()
     cluster.drafter("drafter", 0.9, leader="leader")
     cluster.world.connect("leader", "target", delay=0.04)
-    terms = contract(max_tokens=80, temperature=0.8)
-    session = cluster.open(terms, leader="leader")
+    request = contract(max_tokens=80, temperature=0.8)
+    session = cluster.open(request, leader="leader")
     cluster.finish(session)
-    assert cluster.check(session, terms).stats.rounds < 40
+    assert cluster.check(session, request).stats.rounds < 40
 
 
 def test_drafters_come_and_go():
     cluster = Cluster()
     cluster.target()
     cluster.drafter("first", 0.9, number=1)
-    terms = contract(max_tokens=120)
-    session = cluster.open(terms)
+    request = contract(max_tokens=120)
+    session = cluster.open(request)
     cluster.finish(until=lambda: len(cluster.streams[session]) > 30)
     cluster.drafter("second", 0.9, number=2)
     cluster.world.crash("first")
     cluster.finish(until=lambda: len(cluster.streams[session]) > 70)
     cluster.world.crash("second")
     cluster.finish(session)
-    cluster.check(session, terms)
+    cluster.check(session, request)
     assert set(cluster.origins[session]) == {0, 1, 2}
 
 
@@ -175,12 +175,12 @@ def test_another_verifier_takes_over():
         cluster.target(name, leads=False)
         cluster.world.connect("leader", name, 0.001)
     cluster.drafter("drafter", 0.8, leader="leader")
-    terms = contract(max_tokens=100, temperature=0.8)
-    session = cluster.open(terms, leader="leader")
+    request = contract(max_tokens=100, temperature=0.8)
+    session = cluster.open(request, leader="leader")
     cluster.finish(until=lambda: len(cluster.streams[session]) > 20)
     cluster.world.crash("one")
     cluster.finish(session)
-    cluster.check(session, terms)
+    cluster.check(session, request)
 
 
 def test_unresponsive_verifier_is_dropped():
@@ -193,10 +193,10 @@ def test_unresponsive_verifier_is_dropped():
     cluster.world.links[0].intercept = lambda sender, channel, message: (
         [] if isinstance(message, Verdict) and message.round > 5 else [(0.0, message)]
     )
-    terms = contract(max_tokens=30)
-    session = cluster.open(terms, leader="leader")
+    request = contract(max_tokens=30)
+    session = cluster.open(request, leader="leader")
     cluster.finish(session)
-    cluster.check(session, terms)
+    cluster.check(session, request)
     assert 5.0 < cluster.world.now < 8.0
 
 
@@ -222,10 +222,10 @@ def test_a_verifier_without_trees_gets_chains():
     cluster.target("one", leads=False)
     cluster.world.connect("leader", "one", 0.001, features=frozenset({3, 5}))
     cluster.drafter("drafter", 0.8, leader="leader")
-    terms = contract(max_tokens=60)
-    session = cluster.open(terms, leader="leader")
+    request = contract(max_tokens=60)
+    session = cluster.open(request, leader="leader")
     cluster.finish(session)
-    assert cluster.check(session, terms).stats.rounds < 45
+    assert cluster.check(session, request).stats.rounds < 45
     requests = [message for _, _, kind, message in cluster.world.log if kind == "Verify"]
     assert all(message.parents is None for message in requests) and any(len(message.tokens) > 1 for message in requests)
 
@@ -238,10 +238,10 @@ def test_only_the_flooding_drafter_is_dropped():
     cluster.world.links[-1].intercept = lambda sender, channel, message: (
         [(0.0, message)] * (20 if isinstance(message, Propose) else 1)
     )
-    terms = contract(max_tokens=60)
-    session = cluster.open(terms)
+    request = contract(max_tokens=60)
+    session = cluster.open(request)
     cluster.finish(session)
-    assert cluster.check(session, terms).stats.rounds < 40
+    assert cluster.check(session, request).stats.rounds < 40
     assert not flooder.sessions
     errors = [message for _, name, kind, message in cluster.world.log if kind == "Error"]
     assert [message.clause for message in errors] == ["D-19"]
@@ -252,15 +252,15 @@ def test_without_any_verifier_left_the_client_gets_an_error_not_an_end():
     cluster.leader_node()
     cluster.target("one", leads=False)
     cluster.world.connect("leader", "one", 0.001)
-    terms = contract(max_tokens=100)
-    session = cluster.open(terms, leader="leader")
+    request = contract(max_tokens=100)
+    session = cluster.open(request, leader="leader")
     cluster.finish(until=lambda: len(cluster.streams[session]) > 20)
     cluster.world.crash("one")
     cluster.finish(session)
     failed = cluster.ends[session]
     assert isinstance(failed, Failed) and failed.code == ErrorCode.VERIFIER_LOST
     seen = cluster.streams[session]
-    assert tuple(seen) == target_only(terms)[: len(seen)]
+    assert tuple(seen) == target_only(request)[: len(seen)]
 
 
 def test_vocabulary_mismatch_is_refused_with_both_names():
@@ -277,10 +277,10 @@ def test_a_drafter_with_another_vocabulary_is_left_out():
     cluster = Cluster()
     cluster.target()
     drafter = cluster.drafter("other", 1.0, digest=b"\xee" * 32)
-    terms = contract()
-    session = cluster.open(terms)
+    request = contract()
+    session = cluster.open(request)
     cluster.finish(session)
-    assert cluster.check(session, terms).stats.drafted == 0
+    assert cluster.check(session, request).stats.drafted == 0
     assert not drafter.sessions
 
 
@@ -288,10 +288,10 @@ def test_max_drafters_zero_decodes_on_the_target_alone():
     cluster = Cluster()
     cluster.target()
     cluster.drafter("drafter", 1.0)
-    terms = contract(max_tokens=20)
-    session = cluster.open(terms, drafters=0)
+    request = contract(max_tokens=20)
+    session = cluster.open(request, drafters=0)
     cluster.finish(session)
-    stats = cluster.check(session, terms).stats
+    stats = cluster.check(session, request).stats
     assert (stats.rounds, stats.drafted) == (20, 0)
 
 
@@ -299,12 +299,12 @@ def test_a_hopeless_drafter_is_released():
     cluster = Cluster(leader=LeaderConfig(hopeless_after=20))
     cluster.target()
     drafter = cluster.drafter("noise", 0.0)
-    terms = contract(max_tokens=120)
-    session = cluster.open(terms)
+    request = contract(max_tokens=120)
+    session = cluster.open(request)
     cluster.finish(until=lambda: any(kind == "Detach" for _, _, kind, _ in cluster.world.log))
     assert len(cluster.streams[session]) < 120
     cluster.finish(session)
-    cluster.check(session, terms)
+    cluster.check(session, request)
     assert not drafter.sessions
 
 
@@ -316,10 +316,10 @@ def test_a_drafter_whose_proposals_never_fit_is_released():
     cluster.world.links[-1].intercept = lambda sender, channel, message: [
         (0.0, _replace(message, base=b"\xaa" * 16) if isinstance(message, Propose) else message)
     ]
-    terms = contract(max_tokens=120)
-    session = cluster.open(terms)
+    request = contract(max_tokens=120)
+    session = cluster.open(request)
     cluster.finish(session)
-    assert cluster.check(session, terms).stats.accepted == 0
+    assert cluster.check(session, request).stats.accepted == 0
     assert not drafter.sessions
     assert any(kind == "Detach" and len(cluster.streams[session]) == 120 for _, _, kind, _ in cluster.world.log)
 
@@ -341,10 +341,10 @@ def test_a_slow_drafter_is_not_waited_for():
     cluster = Cluster()
     cluster.target()
     cluster.drafter("slow", 1.0, step=2.0)
-    terms = contract(max_tokens=40)
-    session = cluster.open(terms)
+    request = contract(max_tokens=40)
+    session = cluster.open(request)
     cluster.finish(session)
-    cluster.check(session, terms)
+    cluster.check(session, request)
     alone_time = 40 * 0.027
     assert cluster.world.now < 1.5 * alone_time + 2.0
 
@@ -376,8 +376,8 @@ def test_a_client_that_leaves_frees_everything():
 def test_close_ends_the_stream_gracefully():
     cluster = Cluster()
     cluster.target()
-    terms = contract(max_tokens=2000)
-    session = cluster.open(terms)
+    request = contract(max_tokens=2000)
+    session = cluster.open(request)
     cluster.finish(until=lambda: len(cluster.streams[session]) > 20)
     node = cluster.world.nodes["client"].machine
     cluster.world.perform("client", node.perform(Role.CLIENT, cluster.clients.close(session), cluster.world.now))
@@ -385,7 +385,7 @@ def test_close_ends_the_stream_gracefully():
     end = cluster.ends[session]
     assert isinstance(end, Completed) and end.finish is Finish.CLOSED
     seen = cluster.streams[session]
-    assert tuple(seen) == target_only(terms)[: len(seen)]
+    assert tuple(seen) == target_only(request)[: len(seen)]
 
 
 def test_an_advance_does_not_repeat_what_the_drafter_proposed():
@@ -464,10 +464,10 @@ def test_output_does_not_depend_on_what_becomes_of_proposals(data, sampling, agr
     for link in cluster.world.links:
         if link.ends[0][0].startswith("drafter"):
             link.intercept = intercept
-    terms = contract(max_tokens=30, **sampling)
-    session = cluster.open(terms)
+    request = contract(max_tokens=30, **sampling)
+    session = cluster.open(request)
     cluster.finish(session)
-    cluster.check(session, terms)
+    cluster.check(session, request)
 
 
 def _replace(message: Propose, **changes: object) -> Propose:

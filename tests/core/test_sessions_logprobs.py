@@ -22,17 +22,18 @@ from tests.support.simulated_cluster import TARGET, Cluster, contract, target_on
 OLD_FEATURES = frozenset(int(feature) for feature in Feature) - {Feature.LOGPROBS}
 
 
-def reference_logprobs(terms: Contract, count: int) -> list[Logprob]:
+def reference_logprobs(request: Contract, count: int) -> list[Logprob]:
     """Return the logprobs of target-only decoding, one row at a time."""
-    model, text = TestModel.parse(f"tm-1:{TARGET}"), list(terms.prompt)
+    model, text = TestModel.parse(f"tm-1:{TARGET}"), list(request.prompt)
     found = []
-    for token in target_only(terms):
+    for token in target_only(request):
         found.append(logprob_of(model.row(context_of(text)), token, count))
         text.append(token)
     return found
 
 
 def test_costs_are_those_of_a_log_softmax() -> None:
+    """Logprobs are sent as costs: negative log2 probabilities in units of 1/4096 bit."""
     rng = np.random.default_rng(5)
     for scale in (0.1, 1, 8):
         row = rng.normal(0, scale, 50_000).astype(np.float32)
@@ -60,24 +61,24 @@ def test_every_token_has_logprobs_with_any_drafter(agreements: tuple[float, ...]
     for number, agreement in enumerate(agreements, start=1):
         cluster.drafter(f"drafter{number}", agreement, number=number)
     penalties = parameters_from_floats(presence=2.0, bias={9: 5}, min_p=0.05)
-    for terms in (contract(max_tokens=40, temperature=1.2), contract_with(penalties, max_tokens=40, temperature=0.7)):
-        session = cluster.open(terms, logprobs=count)
+    for request in (contract(max_tokens=40, temperature=1.2), contract_with(penalties, max_tokens=40, temperature=0.7)):
+        session = cluster.open(request, logprobs=count)
         cluster.finish(session)
-        cluster.check(session, terms)
-        assert cluster.logprobs[session] == reference_logprobs(terms, count)
+        cluster.check(session, request)
+        assert cluster.logprobs[session] == reference_logprobs(request, count)
 
 
 def test_logprobs_survive_failover() -> None:
     cluster = Cluster()
     add_remote_verifiers(cluster, "one", "two")
-    terms = contract(max_tokens=60, temperature=1.0)
-    session = cluster.open(terms, leader="leader", logprobs=2, followers=1)
+    request = contract(max_tokens=60, temperature=1.0)
+    session = cluster.open(request, leader="leader", logprobs=2, followers=1)
     cluster.finish(until=lambda: len(cluster.streams[session]) > 20)
     cluster.world.crash(sent_messages(cluster, Verdict)[-1][0])
     cluster.finish(session)
-    cluster.check(session, terms)
+    cluster.check(session, request)
     assert len({name for name, _ in sent_messages(cluster, Verdict)}) == 2
-    assert cluster.logprobs[session] == reference_logprobs(terms, 2)
+    assert cluster.logprobs[session] == reference_logprobs(request, 2)
 
 
 def test_no_text_is_forced_where_each_token_needs_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,10 +88,10 @@ def test_no_text_is_forced_where_each_token_needs_a_row(monkeypatch: pytest.Monk
     monkeypatch.setattr(made, "TARGET", eight)
     cluster = Cluster()
     add_remote_verifiers(cluster, "target", options=eight)
-    terms = contract_with(constrained(LINES), stop=(0, 1, 2, 3), max_tokens=20, temperature=1.0, prompt=(4, 5))
-    session = cluster.open(terms, leader="leader", logprobs=20)
+    request = contract_with(constrained(LINES), stop=(0, 1, 2, 3), max_tokens=20, temperature=1.0, prompt=(4, 5))
+    session = cluster.open(request, leader="leader", logprobs=20)
     cluster.finish(session)
-    assert tuple(cluster.streams[session]) == target_only(terms, eight)
+    assert tuple(cluster.streams[session]) == target_only(request, eight)
     assert {verdict.forced for _, verdict in sent_messages(cluster, Verdict)} == {None}
     found = cluster.logprobs[session]
     assert [len(each.likeliest) for each in found] == [8] * 20, "the count is capped at the vocabulary size"
@@ -98,21 +99,21 @@ def test_no_text_is_forced_where_each_token_needs_a_row(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize(
-    "features, terms, code, words",
+    "features, overrides, code, expected_message",
     [
         (OLD_FEATURES, {}, ErrorCode.PARAMETERS_UNSUPPORTED, "does not support"),
         (OLD_FEATURES | {19}, {"commit": CommitProfile.QUORUM}, ErrorCode.COMMIT_PROFILE_UNSUPPORTED, "solo"),
     ],
 )
 def test_unavailable_logprobs_are_reported(
-    features: frozenset[int], terms: dict[str, Any], code: ErrorCode, words: str
+    features: frozenset[int], overrides: dict[str, Any], code: ErrorCode, expected_message: str
 ) -> None:
     cluster = Cluster()
     cluster.leader_node()
     cluster.target("old", leads=False)
     cluster.world.connect("leader", "old", 0.001, features)
-    session = cluster.open(contract(**terms), leader="leader", logprobs=0)
+    session = cluster.open(contract(**overrides), leader="leader", logprobs=0)
     cluster.finish(session)
     end = cluster.ends[session]
-    assert isinstance(end, Failed) and end.code == code and words in end.text
+    assert isinstance(end, Failed) and end.code == code and expected_message in end.text
     assert not sent_messages(cluster, Assign)

@@ -19,7 +19,7 @@ from dsdproto.wire.parameters import Parameters, encode_parameters
 from tests.support import simulated_cluster as made
 from tests.support.simulated_cluster import Cluster, contract, target_only
 
-WORDS = bytes([0b00111, 0, 1, 0, 0, 0b11010, 0, 0, 0, 2, 0b10000, 0, 0, 0, 0])
+LOOSE_GRAMMAR = bytes([0b00111, 0, 1, 0, 0, 0b11010, 0, 0, 0, 2, 0b10000, 0, 0, 0, 0])
 """A table grammar over token ids mod 4: 0s and 2s until a 1; then another 1, or a 3, or the end."""
 LINES = bytes([0b00011, 1, 1, 0, 0, 0b00100, 0, 0, 2, 0, 0b01000, 0, 0, 0, 3, 0b10001, 0, 0, 0, 0])
 """A table grammar over token ids mod 4: 0 or 1, then 2, then 3; then 0 and the same again, or the end."""
@@ -30,7 +30,7 @@ def contract_with(parameters: Parameters, stop: tuple[int, ...] = (0,), **more: 
     return contract(parameters=encode_parameters(parameters), stop=stop, **more)
 
 
-def constrained(table: bytes = WORDS, engine: str = "table/1") -> Parameters:
+def constrained(table: bytes = LOOSE_GRAMMAR, engine: str = "table/1") -> Parameters:
     return Parameters(engine=engine, kind=GrammarKind.TABLE, grammar=table)
 
 
@@ -48,10 +48,10 @@ def test_a_grammar_gives_the_stream_of_the_target_alone(
     cluster.target()
     for number, agreement in enumerate(agreements, start=1):
         cluster.drafter(f"drafter{number}", agreement, number=number)
-    terms = contract_with(constrained(), temperature=temperature, seed=seed, max_tokens=40, prompt=(3, 1, seed + 4))
-    session = cluster.open(terms)
+    request = contract_with(constrained(), temperature=temperature, seed=seed, max_tokens=40, prompt=(3, 1, seed + 4))
+    session = cluster.open(request)
     cluster.finish(session)
-    end = cluster.check(session, terms)
+    end = cluster.check(session, request)
     assert end.finish in (Finish.STOP_TOKEN, Finish.LENGTH)
     cluster.world.run()
     verifier = cluster.world.nodes["target"].machine.roles[Role.VERIFIER]
@@ -64,11 +64,11 @@ def test_penalties() -> None:
     cluster.drafter("drafter", 0.9)
     parameters = parameters_from_floats(frequency=0.5, presence=2.0, repetition=1.3, bias={8: -50, 9: 3.5}, min_p=0.05)
     for temperature in (0.0, 1.0):
-        terms = contract_with(parameters, temperature=temperature, max_tokens=80)
-        session = cluster.open(terms)
+        request = contract_with(parameters, temperature=temperature, max_tokens=80)
+        session = cluster.open(request)
         cluster.finish(session)
-        cluster.check(session, terms)
-        assert target_only(terms) != target_only(contract(temperature=temperature, max_tokens=80, stop=(0,)))
+        cluster.check(session, request)
+        assert target_only(request) != target_only(contract(temperature=temperature, max_tokens=80, stop=(0,)))
 
 
 PENALTIES = parameters_from_floats(frequency=0.5, presence=2.0, repetition=1.3, bias={8: -50, 9: 3.5}, min_p=0.05)
@@ -81,10 +81,10 @@ def test_drafters_apply_target_constraints(parameters: Parameters, temperature: 
     cluster = Cluster()
     cluster.target()
     cluster.drafter("drafter", 1.0, width=1)
-    terms = contract_with(parameters, temperature=temperature, max_tokens=60, prompt=(4, 5), stop=(511,))
-    session = cluster.open(terms)
+    request = contract_with(parameters, temperature=temperature, max_tokens=60, prompt=(4, 5), stop=(511,))
+    session = cluster.open(request)
     cluster.finish(session)
-    end = cluster.check(session, terms)
+    end = cluster.check(session, request)
     assert end.stats is not None
     waste = dict(zip(Waste, end.stats.waste))
     assert end.stats.accepted > 30 and not waste[Waste.WRONG], waste
@@ -112,11 +112,11 @@ def test_verifier_emits_grammar_forced_tokens(drafted: bool, tiny_target: str) -
     add_remote_verifiers(cluster, "target", options=tiny_target)
     if drafted:
         cluster.drafter("drafter", 0.9, leader="leader")
-    terms = contract_with(constrained(LINES), stop=(0, 1, 2, 3), max_tokens=50, temperature=1.0, prompt=(4, 5))
-    session = cluster.open(terms, leader="leader")
+    request = contract_with(constrained(LINES), stop=(0, 1, 2, 3), max_tokens=50, temperature=1.0, prompt=(4, 5))
+    session = cluster.open(request, leader="leader")
     cluster.finish(session)
     end = cluster.ends[session]
-    assert isinstance(end, Completed) and tuple(cluster.streams[session]) == target_only(terms, tiny_target)
+    assert isinstance(end, Completed) and tuple(cluster.streams[session]) == target_only(request, tiny_target)
     verdicts = [verdict for _, verdict in sent_messages(cluster, Verdict)]
     assert len(cluster.streams[session]) == 50 and (6, 7) in [verdict.forced for verdict in verdicts]
     assert end.stats is not None and end.stats.rounds <= 26
@@ -128,8 +128,8 @@ def test_long_forced_text_ends_where_the_verdict_is_full(tiny_target: str) -> No
     """A grammar that allows one token for ever."""
     cluster = Cluster()
     add_remote_verifiers(cluster, "target", options=tiny_target)
-    terms = contract_with(constrained(bytes([0b00001, 0, 0, 0, 0])), max_tokens=600, prompt=(4, 5))
-    session = cluster.open(terms, leader="leader")
+    request = contract_with(constrained(bytes([0b00001, 0, 0, 0, 0])), max_tokens=600, prompt=(4, 5))
+    session = cluster.open(request, leader="leader")
     cluster.finish(session)
     assert cluster.streams[session] == [4] * 600
     assert [len(verdict.forced) for _, verdict in sent_messages(cluster, Verdict)] == [255, 255, 87]
@@ -191,12 +191,12 @@ def test_opening_a_grammar_delays_that_session_alone() -> None:
     run, took = node.run[Role.VERIFIER]
     node.run[Role.VERIFIER] = run, lambda work: 5.0 if isinstance(work, GrammarWork) else took(work)
     plain, slow = contract(max_tokens=60), contract_with(constrained(), max_tokens=20, prompt=tuple(range(4, 200)))
-    sessions = [cluster.open(terms, leader="leader", drafters=0) for terms in (plain, slow)]
+    sessions = [cluster.open(request, leader="leader", drafters=0) for request in (plain, slow)]
     cluster.finish(sessions[0])
     assert cluster.world.now < 60 * 2 * made.FORWARD_S and not cluster.streams[sessions[1]]
     cluster.finish(sessions[1])
-    for session, terms in zip(sessions, (plain, slow)):
-        cluster.check(session, terms)
+    for session, request in zip(sessions, (plain, slow)):
+        cluster.check(session, request)
     # The prefill ran in the meantime.
     assert cluster.world.now < 5.1 + 20 * 1.2 * made.FORWARD_S
     assert [message.computed for _, message in sent_messages(cluster, Assigned) if message.computed] == [195]

@@ -68,10 +68,10 @@ def test_queued_sessions_get_their_position() -> None:
     testbed = ProgressCluster()
     testbed.target(positions=1000, max_waiting=16, max_nodes=15)
     held = testbed.slow_down("target", 0.001)
-    terms = [contract(prompt(200, i), max_tokens=100) for i in range(8)]
-    sessions = [testbed.open(each) for each in terms]
+    requests = [contract(prompt(200, i), max_tokens=100) for i in range(8)]
+    sessions = [testbed.open(each) for each in requests]
     testbed.finish(*sessions)
-    for session, each in zip(sessions, terms):
+    for session, each in zip(sessions, requests):
         testbed.check(session, each)
     assert max(held) <= 1000
     assert [session in testbed.progress and testbed.progress[session][0].place for session in sessions[3:]] == [
@@ -96,8 +96,8 @@ def test_queued_session_moves_to_a_free_verifier() -> None:
         testbed.target(name, leads=False, max_sessions=2, max_waiting=8)
         testbed.slow_down(name, 0.01)
     testbed.world.connect("leader", "one", 0.001)
-    terms = [contract(prompt(5, i), max_tokens=60) for i in range(4)]
-    sessions = [testbed.open(each, leader="leader") for each in terms]
+    requests = [contract(prompt(5, i), max_tokens=60) for i in range(4)]
+    sessions = [testbed.open(each, leader="leader") for each in requests]
     testbed.finish(until=lambda: len(testbed.streams[sessions[0]]) > 10)
     assert not testbed.streams[sessions[2]] and not testbed.streams[sessions[3]]
     ages: list[int | None] = []
@@ -109,7 +109,7 @@ def test_queued_session_moves_to_a_free_verifier() -> None:
     assert len(testbed.streams[sessions[0]]) < 60, "it moved while the first verifier was full"
     assert len(ages) == 1 and ages[0] and ages[0] > 100, "they keep their place in line"
     testbed.finish(*sessions)
-    for session, each in zip(sessions, terms):
+    for session, each in zip(sessions, requests):
         testbed.check(session, each)
 
 
@@ -120,11 +120,11 @@ def test_growing_streams_requeue_and_stay_correct() -> None:
     held = testbed.slow_down("target", 0.001)
     short = [testbed.open(contract(prompt(20, i), max_tokens=5)) for i in range(4)]
     testbed.finish(*short)
-    terms = [contract(prompt(80, i), max_tokens=250) for i in range(6)]
-    sessions = [testbed.open(each) for each in terms]
+    requests = [contract(prompt(80, i), max_tokens=250) for i in range(6)]
+    sessions = [testbed.open(each) for each in requests]
     testbed.finish(until=lambda: all(len(testbed.streams[session]) > 5 for session in sessions))
     testbed.finish(*sessions)
-    for session, each in zip(sessions, terms):
+    for session, each in zip(sessions, requests):
         testbed.check(session, each)
     assert max(held) <= 1000
     ends = [testbed.progress.get(session, []) for session in sessions]
@@ -139,10 +139,10 @@ def test_a_prompt_that_fills_the_context_is_answered_on_a_machine_ten_times_slow
     testbed.target("one", leads=False)
     testbed.slow_down("one", 0.1)
     testbed.world.connect("leader", "one", 0.001, features=features)
-    terms = contract(prompt(4000), max_tokens=5)
-    session = testbed.open(terms, leader="leader")
+    request = contract(prompt(4000), max_tokens=5)
+    session = testbed.open(request, leader="leader")
     testbed.finish(session)
-    testbed.check(session, terms)
+    testbed.check(session, request)
     assert testbed.world.now > 390
     if features is ALL_FEATURES:
         read = [item.computed for item in testbed.progress[session]]
@@ -154,10 +154,10 @@ def test_a_leader_of_an_earlier_version_is_refused_rather_than_left_in_silence()
     testbed.leader_node()
     testbed.target("one", leads=False, max_sessions=1, max_waiting=8)
     testbed.world.connect("leader", "one", 0.001, features=OLD_FEATURES)
-    terms = contract(max_tokens=60)
-    first, second = testbed.open(terms, leader="leader"), testbed.open(terms, leader="leader")
+    request = contract(max_tokens=60)
+    first, second = testbed.open(request, leader="leader"), testbed.open(request, leader="leader")
     testbed.finish(first, second)
-    testbed.check(first, terms)
+    testbed.check(first, request)
     refused = testbed.ends[second]
     assert isinstance(refused, Failed) and refused.code == ErrorCode.OVERLOADED
 
@@ -181,8 +181,8 @@ def test_an_error_names_the_true_cause() -> None:
     testbed.leader_node()
     testbed.target("one", leads=False)
     testbed.world.connect("leader", "one", 0.001)
-    terms = contract(max_tokens=60)
-    session = testbed.open(terms, leader="leader")
+    request = contract(max_tokens=60)
+    session = testbed.open(request, leader="leader")
     testbed.finish(until=lambda: len(testbed.streams[session]) > 10)
     compute, _ = testbed.world.nodes["one"].run[Role.VERIFIER]
     testbed.world.nodes["one"].run[Role.VERIFIER] = (compute, lambda work: 1e6)
@@ -194,11 +194,11 @@ def test_an_error_names_the_true_cause() -> None:
 def test_overload_is_rejected_with_staggered_retry_times() -> None:
     testbed = ProgressCluster()
     testbed.target(max_sessions=4, max_waiting=8)
-    terms = contract(max_tokens=40)
-    first = [testbed.open(terms) for _ in range(4)]
+    request = contract(max_tokens=40)
+    first = [testbed.open(request) for _ in range(4)]
     testbed.finish(*first)
     before = testbed.world.now
-    crowd = [testbed.open(terms) for _ in range(200)]
+    crowd = [testbed.open(request) for _ in range(200)]
     testbed.finish(until=lambda: len(testbed.ends) >= 4 + 188)
     assert testbed.world.now < before + 0.1
     times = [end.retry for end in testbed.ends.values() if isinstance(end, Failed)]
@@ -221,8 +221,8 @@ def test_queue_timeout_rejects_the_session() -> None:
 def test_full_leader_sends_a_retry_time() -> None:
     testbed = ProgressCluster(leader=LeaderConfig(max_sessions=2))
     testbed.target()
-    terms = contract(max_tokens=20)
-    sessions = [testbed.open(dataclasses.replace(terms)) for _ in range(4)]
+    request = contract(max_tokens=20)
+    sessions = [testbed.open(dataclasses.replace(request)) for _ in range(4)]
     testbed.finish(*sessions)
     failures = [testbed.ends[session] for session in sessions[2:]]
     assert all(isinstance(failed, Failed) and failed.retry is not None and failed.retry > 0 for failed in failures)
@@ -234,14 +234,14 @@ def test_full_drafter_evicts_the_newest_session() -> None:
     drafter = testbed.drafter("drafter", 0.9, positions=600)
     short = [testbed.open(contract(prompt(20, i), max_tokens=8)) for i in range(4)]
     testbed.finish(*short)
-    terms = [contract(prompt(60, i), max_tokens=300) for i in range(4)]
-    sessions = [testbed.open(each) for each in terms]
+    requests = [contract(prompt(60, i), max_tokens=300) for i in range(4)]
+    sessions = [testbed.open(each) for each in requests]
     seen: list[tuple[int, int]] = []
     testbed.world.observe = lambda node, event: seen.append(
         (len(drafter.sessions), sum(each.size for each in drafter.sessions.values()))
     )
     testbed.finish(*sessions)
-    for session, each in zip(sessions, terms):
+    for session, each in zip(sessions, requests):
         testbed.check(session, each)
     numbers, sizes = zip(*seen)
     assert max(numbers) >= 2 and 500 < max(sizes) <= 600 + 64, "the limit may be exceeded by one ADVANCE"
@@ -256,8 +256,8 @@ def test_next_turn_reuses_the_cache() -> None:
     testbed.slow_down("target", 0.01)
     verifier = testbed.world.nodes["target"].machine.roles[Role.VERIFIER]
     assert isinstance(verifier, Verifier)
-    terms = contract(prompt(600), max_tokens=50)
-    first = testbed.open(terms)
+    request = contract(prompt(600), max_tokens=50)
+    first = testbed.open(request)
     testbed.finish(first)
     history = prompt(600) + tuple(testbed.streams[first])
     begun = testbed.world.now
@@ -318,10 +318,10 @@ def test_shared_prefix_is_prefilled_once() -> None:
     testbed.slow_down("target", 0.01)
     verifier = testbed.world.nodes["target"].machine.roles[Role.VERIFIER]
     assert isinstance(verifier, Verifier)
-    terms = [contract((*prompt(600), *prompt(20 + i, 3 * i + 1)), max_tokens=10) for i in range(8)]
-    sessions = [testbed.open(each) for each in terms]
+    requests = [contract((*prompt(600), *prompt(20 + i, 3 * i + 1)), max_tokens=10) for i in range(8)]
+    sessions = [testbed.open(each) for each in requests]
     testbed.finish(*sessions)
-    for session, each in zip(sessions, terms):
+    for session, each in zip(sessions, requests):
         testbed.check(session, each)
     assert verifier.memory.reused == 7 * 600 and verifier.counters.prefills < 2 * 600 // 64
 
@@ -336,10 +336,10 @@ def test_short_prefix_is_shared_without_evicting_its_chat() -> None:
 
     def ask(text: tuple[int, ...], known: int) -> tuple[int, ...]:
         nonlocal reused
-        terms = contract(text, max_tokens=9)
-        session = testbed.open(terms)
+        request = contract(text, max_tokens=9)
+        session = testbed.open(request)
         testbed.finish(session)
-        testbed.check(session, terms)
+        testbed.check(session, request)
         reused += known
         assert verifier.memory.reused == reused
         return (*text, *testbed.streams[session])

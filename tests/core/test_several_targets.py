@@ -12,12 +12,12 @@ from dsdproto.roles.leader.links import Peer
 from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.wire.messages import Assign, Capacity, ModelOffer
 
-TERMS = contract((1, 2, 3), 8, (512, bytes(32)))
+CONTRACT = contract((1, 2, 3), 8, (512, bytes(32)))
 ONE = ModelOffer(
     role=int(Role.VERIFIER),
     name="one",
-    vocabulary_size=TERMS.vocabulary_size,
-    vocabulary_digest=TERMS.vocabulary_digest,
+    vocabulary_size=CONTRACT.vocabulary_size,
+    vocabulary_digest=CONTRACT.vocabulary_digest,
     max_context=4096,
 )
 TWO = replace(ONE, name="two")
@@ -30,7 +30,7 @@ def two_targets() -> tuple[Verifiers, list[Effect]]:
 
 
 def assign(role: Verifiers, channel: int, model: str) -> list[Effect]:
-    message = Assign(session=bytes([channel]) * 16, contract=replace(TERMS, model=model), committed=())
+    message = Assign(session=bytes([channel]) * 16, contract=replace(CONTRACT, model=model), committed=())
     return role.handle(Received(LINK.link, channel, message), 0.0)
 
 

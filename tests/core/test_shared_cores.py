@@ -26,14 +26,15 @@ def response_seconds(shared_cores):
 
     def forward_seconds(work):
         drafters = [drafter for session in leader.sessions.values() for drafter in session.drafters.values()]
+        # The verifier has the cores to itself if each drafter alternates with it or is paused.
         return FORWARD_S if all(drafter.takes_turns or drafter.rests for drafter in drafters) else 3 * FORWARD_S
 
     target = cluster.world.nodes["target"]
     target.run[Role.VERIFIER] = (target.run[Role.VERIFIER][0], forward_seconds)
-    terms = contract(max_tokens=200)
-    session = cluster.open(terms, leader="drafter")
+    request = contract(max_tokens=200)
+    session = cluster.open(request, leader="drafter")
     cluster.finish(session)
-    cluster.check(session, terms)
+    cluster.check(session, request)
     return cluster.world.now
 
 

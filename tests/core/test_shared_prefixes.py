@@ -29,64 +29,64 @@ from tests.core.test_followers import prompt
 from tests.core.test_kv_transfer import FORM, TransferCluster
 from tests.support.simulated_cluster import contract, hello, offer
 
-SYSTEM = prompt(1536)
+SYSTEM_PROMPT = prompt(1536)
 """The shared prefix: 24 blocks."""
-CACHING = {"keeps": True, "shares": True}
+CACHING = {"keeps": True, "shares": True}  # Reuse the prefixes of both finished and running sessions.
 
 
 def question(number: int) -> tuple[int, ...]:
-    return (*SYSTEM, *[(11 * i + 97 * number + 3) % 500 for i in range(70)])
+    return (*SYSTEM_PROMPT, *[(11 * i + 97 * number + 3) % 500 for i in range(70)])
 
 
 # ---------------------------------------------------------------- sessions
 
 
 @pytest.mark.slow
-def test_eight_sessions_of_two_verifiers_read_their_system_prompt_once() -> None:
+def test_system_prompt_is_prefilled_once_across_two_verifiers() -> None:
     cluster = TransferCluster("one", "two", **CACHING)
     contracts = [contract(question(number), max_tokens=400) for number in range(8)]
     sessions = []
-    for terms in contracts:
-        sessions.append(cluster.open(terms, leader="leader", drafters=0))
+    for request in contracts:
+        sessions.append(cluster.open(request, leader="leader", drafters=0))
         cluster.finish(until=lambda: len(cluster.streams[sessions[-1]]) > 3)
     cluster.finish(*sessions)
-    for session, terms in zip(sessions, contracts):
-        cluster.check(session, terms)
+    for session, request in zip(sessions, contracts):
+        cluster.check(session, request)
     one, two = cluster.verifier("one"), cluster.verifier("two")
     assert one.counters.verdicts > 100 < two.counters.verdicts, "one verifier was underused"
-    assert cluster.adopted("one") == 0 and cluster.adopted("two") > 0.9 * len(SYSTEM)
-    assert one.memory.reused + two.memory.reused >= 6 * len(SYSTEM)
+    assert cluster.adopted("one") == 0 and cluster.adopted("two") > 0.9 * len(SYSTEM_PROMPT)
+    assert one.memory.reused + two.memory.reused >= 6 * len(SYSTEM_PROMPT)
 
 
-def cached_tokens(cluster: TransferCluster, session: bytes, terms: Contract) -> int:
-    stats = cluster.check(session, terms).stats
+def cached_tokens(cluster: TransferCluster, session: bytes, request: Contract) -> int:
+    stats = cluster.check(session, request).stats
     assert stats is not None
     return stats.cached or 0
 
 
-def test_clients_learn_how_much_of_their_prompts_was_kept_shared_or_fetched() -> None:
+def test_clients_learn_their_cached_token_counts() -> None:
     cluster = TransferCluster("one", "two", **CACHING)
     contracts = [contract(question(number), max_tokens=100) for number in range(4)]
     sessions = [cluster.open(contracts[0], leader="leader", drafters=0)]
     cluster.finish(until=lambda: len(cluster.streams[sessions[0]]) > 3)
-    sessions += [cluster.open(terms, leader="leader", drafters=0) for terms in contracts[1:]]
+    sessions += [cluster.open(request, leader="leader", drafters=0) for request in contracts[1:]]
     cluster.finish(*sessions)
-    first, *others = (cached_tokens(cluster, session, terms) for session, terms in zip(sessions, contracts))
-    assert first == 0 and cluster.adopted("two") > 0 and min(others) > 0.8 * len(SYSTEM) and max(others) == len(SYSTEM)
+    first, *others = (cached_tokens(cluster, session, request) for session, request in zip(sessions, contracts))
+    assert first == 0 and cluster.adopted("two") > 0 and min(others) > 0.8 * len(SYSTEM_PROMPT) and max(others) == len(SYSTEM_PROMPT)
     assert sum(others) == cluster.adopted("two") + sum(cluster.verifier(name).memory.reused for name in ("one", "two"))
 
 
 @pytest.mark.parametrize("checkpoint", [1024, 1530])
 def test_recomputed_tokens_do_not_count_as_cached(checkpoint: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """A recurrent model resumes from its last checkpoint, which may precede the point where two prompts diverge."""
-    share = Tm1Target.share
+    share = Tm1Target.share  # the test model's method that forks a KV cache
     monkeypatch.setattr(Tm1Target, "share", lambda target, key, source, length: share(target, key, source, checkpoint))
     cluster, found = TransferCluster("one", **CACHING), []
-    for terms in (contract(question(1), max_tokens=4), contract((*SYSTEM, 500), max_tokens=4)):
-        session = cluster.open(terms, leader="leader", drafters=0)
+    for request in (contract(question(1), max_tokens=4), contract((*SYSTEM_PROMPT, 500), max_tokens=4)):
+        session = cluster.open(request, leader="leader", drafters=0)
         cluster.finish(session)
-        found.append(cached_tokens(cluster, session, terms))
-    assert found == [0, checkpoint] and cluster.verifier("one").memory.reused == len(SYSTEM)
+        found.append(cached_tokens(cluster, session, request))
+    assert found == [0, checkpoint] and cluster.verifier("one").memory.reused == len(SYSTEM_PROMPT)
 
 
 @pytest.mark.parametrize("domains", [(b"a" * 32, b"b" * 32), (bytes(32), bytes(32)), (bytes(32), None)])
@@ -117,13 +117,13 @@ def test_next_turn_is_routed_to_the_cached_chat() -> None:
 def test_short_local_prefix_does_not_block_a_transfer() -> None:
     """A session that waits for another to prefill 128 shared tokens still fetches the other 1,408."""
     cluster, sessions = TransferCluster("one", "two", **CACHING), []
-    greeting = (*SYSTEM[:128], *[499 - token for token in SYSTEM])
+    greeting = (*SYSTEM_PROMPT[:128], *[499 - token for token in SYSTEM_PROMPT])
     for text in (question(1), greeting, question(2), question(3)):
         sessions.append(cluster.open(contract(text, max_tokens=300), leader="leader", drafters=0))
         if text is not greeting:  # its prefill is still running when the last session arrives
             cluster.finish(until=lambda: len(cluster.streams[sessions[-1]]) > 3)
     cluster.finish(*sessions)
-    assert cluster.adopted("two") > 0.8 * len(SYSTEM)
+    assert cluster.adopted("two") > 0.8 * len(SYSTEM_PROMPT)
 
 
 # ---------------------------------------------------------------- the leader's prefix index
@@ -150,14 +150,14 @@ def test_index_reports_common_prefix_lengths(
 
 def test_index_expires_entries_and_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     index = SharedPrefixes()
-    index.note(b"n", b"d", SYSTEM, 0.0)
-    index.note(b"m", b"d", SYSTEM[:640], 300.0)
-    assert index.held(b"d", SYSTEM, RETENTION_S - 1) == {b"n": len(SYSTEM), b"m": 640}
-    assert index.held(b"d", SYSTEM, RETENTION_S + 1) == {b"m": 640}
+    index.note(b"n", b"d", SYSTEM_PROMPT, 0.0)
+    index.note(b"m", b"d", SYSTEM_PROMPT[:640], 300.0)
+    assert index.held(b"d", SYSTEM_PROMPT, RETENTION_S - 1) == {b"n": len(SYSTEM_PROMPT), b"m": 640}
+    assert index.held(b"d", SYSTEM_PROMPT, RETENTION_S + 1) == {b"m": 640}
     monkeypatch.setattr(shared_prefixes, "MAX_BLOCKS", 15)
-    index.note(b"n", b"e", SYSTEM[:640], 301.0)
-    assert index.held(b"e", SYSTEM, 302.0) == {b"n": 640}
-    assert index.held(b"d", SYSTEM, 302.0) == {b"n": 320, b"m": 320}, "the tail of a prefix expires first"
+    index.note(b"n", b"e", SYSTEM_PROMPT[:640], 301.0)
+    assert index.held(b"e", SYSTEM_PROMPT, 302.0) == {b"n": 640}
+    assert index.held(b"d", SYSTEM_PROMPT, 302.0) == {b"n": 320, b"m": 320}, "the tail of a prefix expires first"
 
 
 def test_prefixes_count_against_their_client_and_their_leader() -> None:
@@ -205,13 +205,13 @@ def test_verifier_exports_only_blocks_of_the_domain(
     """Naming a private suffix requires its tokens, and a session without a domain shares nothing."""
     verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m"), state=FORM))
     verifier.handle(LinkUp(1, hello("leader", [Role.LEADER], []), ALL_FEATURES, False), 0.0)
-    terms = contract((*theirs, 1))
+    request = contract((*theirs, 1))
     effects = verifier.handle(
-        Received(1, 1, Assign(session=bytes(16), contract=terms, committed=(), domain=domain)), 0.0
+        Received(1, 1, Assign(session=bytes(16), contract=request, committed=(), domain=domain)), 0.0
     )
     (job,) = [effect.job for effect in effects if isinstance(effect, Compute)]
     verifier.handle(Computed(job, VerifyDone((), len(theirs), 0, 0.1)), 0.5)
-    scope = chain_of(terms).digest_at(0)
+    scope = chain_of(request).digest_at(0)
     if names := block_names(FORM, other, text):
         shared = common(theirs, text) // STATE_BLOCK if domain == other else 0
         assert _has_blocks(verifier, names, 2) == [number < shared for number in range(len(names))]
@@ -226,8 +226,8 @@ def test_shared_prefix_is_fetched_despite_a_long_unshared_suffix(
     """The last blocks are requested first and the sender has none. That must not exhaust memory or end the fetch."""
     monkeypatch.setattr(_receiver, "PORTION", 4 * FORM.block_bytes)
     exchange = Exchange(FORM, TransferPolicy(most_bytes=max_blocks * FORM.block_bytes))
-    terms, holder = contract((*SYSTEM, *prompt(200 * STATE_BLOCK))), hello("holder", [Role.VERIFIER], [])
-    session = SimpleNamespace(key=(1, 1), chain=chain_of(terms), cached=0, covered=0, scope=b"s" * 32)
+    request, holder = contract((*SYSTEM_PROMPT, *prompt(200 * STATE_BLOCK))), hello("holder", [Role.VERIFIER], [])
+    session = SimpleNamespace(key=(1, 1), chain=chain_of(request), cached=0, covered=0, scope=b"s" * 32)
     names = block_names(FORM, session.scope, session.chain.tokens)
     available = {name: bytes([number]) * FORM.block_bytes for number, name in enumerate(names[:6])}
     exchange.begin(session, holder.node_id, 0.0)

@@ -30,7 +30,7 @@ from tests.core.phones import (
     first_response_speedup,
 )
 
-USELESS = replace(TAB, rates=(0.0,))
+USELESS_DRAFTER = replace(TAB, rates=(0.0,))
 
 
 def sent(home: Home, to: str, kind: type = object) -> Iterator[Any]:
@@ -42,7 +42,7 @@ def drafters_of(home: Home, session: bytes) -> set[str]:
     return {drafter.entry.node_id.rstrip(b"\0").decode() for drafter in drafters}
 
 
-def begin(home: Home, guest: str | None, **more: int) -> bytes:
+def start_session(home: Home, guest: str | None, **more: int) -> bytes:
     """Open a session, and run until it is generating."""
     session = home.open(200, guest, **more)
     home.world.run(lambda: len(home.blocks[session]) > 2)
@@ -78,12 +78,13 @@ def test_distant_drafter_does_not_pause_the_local_one(one_core: bool, guest: boo
 def test_redundant_local_drafter_is_paused_unless_faster(remote: Device) -> None:
     home = Home(LARGE_QUICK, NATIVE, one_core=True).join("near", remote, guest=False)
     home.ask(130)
+    # The drafters that are in backoff because of their low marginal gain.
     paused = [link for link, each in home.leader.links.items() if each.worth and each.worth.resting]
-    assert paused == [LOCAL_NEAR if remote is NATIVE else home.links["near"].ends[1][1]]
+    assert paused == [LOCAL_NEAR if remote is NATIVE else home.links["near"].ends[1][1]]  # local or remote link
 
 
 def test_local_drafter_covers_for_a_phone_during_prefill() -> None:
-    slow_prefill = replace(TAB, reading=0.05)
+    slow_prefill = replace(TAB, reading=0.05)  # seconds per prompt token
     home = Home(LARGE_QUICK, NATIVE, one_core=True).join("phone", slow_prefill)
     home.ask(100, "phone", prompt=8)
     assert LARGE_QUICK.step / home.ask(60, "phone", prompt=400) > 1.3
@@ -92,7 +93,7 @@ def test_local_drafter_covers_for_a_phone_during_prefill() -> None:
 @pytest.mark.parametrize("guest", [True, False])
 def test_only_the_useless_drafter_is_paused(guest: bool) -> None:
     """Its backoff does not affect the next user's drafter, which was connected throughout."""
-    home = Home(LARGE).join("good", TAB, guest=guest).join("bad", USELESS)
+    home = Home(LARGE).join("good", TAB, guest=guest).join("bad", USELESS_DRAFTER)
     home.ask(30, "good", drafters=1)
     home.ask(40, "bad", drafters=1)
     assert [advance.credit for advance in sent(home, "bad", Advance) if advance.credit is not None][-1] == 0
@@ -115,7 +116,7 @@ def test_short_later_response_with_a_phone_is_no_slower_than_0_4_0() -> None:
 
 
 def test_unlocking_a_phone_begins_no_new_trial() -> None:
-    home = Home(LARGE).join("phone", USELESS)
+    home = Home(LARGE).join("phone", USELESS_DRAFTER)
     home.ask(40, "phone")
     home.world.cut(home.links["phone"])
     home.connect("phone")
@@ -146,7 +147,7 @@ def test_guest_attaches_to_its_own_full_session(late: bool) -> None:
     home = Home(LARGE).join("one", NATIVE, guest=False).join("two", NATIVE, guest=False)
     if not late:
         home.join("phone", TAB)
-    own, other = begin(home, "phone", drafters=2), begin(home, None, drafters=3)
+    own, other = start_session(home, "phone", drafters=2), start_session(home, None, drafters=3)
     if late:
         home.join("phone", TAB)
     assert "phone" in drafters_of(home, own) and len(drafters_of(home, own)) == 2
@@ -158,12 +159,12 @@ def test_guest_attaches_to_its_own_full_session(late: bool) -> None:
 def test_a_busy_member_with_the_guests_model_drafts_beside_it() -> None:
     home = Home(LARGE).join("member", NATIVE, guest=False).join("phone", TAB)
     home.leader.links[home.links["member"].ends[1][1]].drafts = SESSIONS_PER_DRAFTER
-    assert drafters_of(home, begin(home, "phone")) == {"member", "phone"}
+    assert drafters_of(home, start_session(home, "phone")) == {"member", "phone"}
 
 
 def test_a_guests_new_link_takes_over_from_the_old_one() -> None:
     home = Home(LARGE).join("phone", TAB)
-    session, old = begin(home, "phone"), home.links["phone"]
+    session, old = start_session(home, "phone"), home.links["phone"]
     home.connect("phone")
     home.world.cut(old)
     assert [key[0] for key in home.leader.sessions[session].drafters] == [home.links["phone"].ends[1][1]]

@@ -21,7 +21,7 @@ from dsdproto.state.names import TM1_LAYOUT, Form, block_names, kv_layout, root_
 from dsdproto.testmodel import CONTEXT_START, advance, state_row
 from dsdproto.wire.messages import Fetch, Grant, Held, Part
 
-KEY = (1, 1)
+KEY = (1, 1)  # (link, channel)
 PROFILE = hashlib.sha256(b"weights=none\ndtype=integers\nkernels=tm-1 tm-1:v=4096,s=7\nthreads=any\n").digest()
 
 
@@ -31,11 +31,11 @@ def content(name: bytes, size: int) -> bytes:
 
 
 def test_names_and_digest_of_the_example() -> None:
-    """Section 14.4."""
-    form, tokens = Form(PROFILE, TM1_LAYOUT, 4096), tuple(range(1, 129))
+    """Check the chained hashes that name KV blocks against the example in section 14.4, on the test model."""
+    kv_format, tokens = Form(PROFILE, TM1_LAYOUT, 4096), tuple(range(1, 129))
     scope = bytes(range(32))
-    names = block_names(form, scope, tokens)
-    assert root_name(form, scope).hex().startswith("35e0b307") and root_name(form, scope).hex().endswith("6e15fb")
+    names = block_names(kv_format, scope, tokens)
+    assert root_name(kv_format, scope).hex().startswith("35e0b307") and root_name(kv_format, scope).hex().endswith("6e15fb")
     assert names[0].hex() == "d688a773f0b0fc8b42b5d59d05e149dab53f3f410921242d19863ab25c2a7bad"
     context, rows = CONTEXT_START, []
     for token in tokens[:64]:
@@ -46,17 +46,17 @@ def test_names_and_digest_of_the_example() -> None:
 
 
 def test_block_names_cover_all_state_inputs() -> None:
-    form, tokens, scope = Form(PROFILE, TM1_LAYOUT, 4096), tuple(range(200)), bytes(32)
-    first, second, third = block_names(form, scope, tokens)
+    kv_format, tokens, scope = Form(PROFILE, TM1_LAYOUT, 4096), tuple(range(200)), bytes(32)
+    first, second, third = block_names(kv_format, scope, tokens)
     others = {
-        block_names(replace(form, profile=bytes(32)), scope, tokens)[0],
-        block_names(replace(form, layout=kv_layout(1, 1, 2, 4)[0]), scope, tokens)[0],
-        block_names(form, b"\x01" * 32, tokens)[0],
-        block_names(form, scope, (1, *tokens[1:]))[0],
+        block_names(replace(kv_format, profile=bytes(32)), scope, tokens)[0],
+        block_names(replace(kv_format, layout=kv_layout(1, 1, 2, 4)[0]), scope, tokens)[0],
+        block_names(kv_format, b"\x01" * 32, tokens)[0],
+        block_names(kv_format, scope, (1, *tokens[1:]))[0],
     }
     assert len(others | {first, second, third}) == 7
-    assert block_names(form, scope, (*tokens[:130], 7, *tokens[131:]))[:2] == (first, second)
-    assert [len(block_names(form, scope, tokens[:n])) for n in (0, 63, 64, 127, 128, 191, 192)] == [0, 0, 1, 1, 2, 2, 3]
+    assert block_names(kv_format, scope, (*tokens[:130], 7, *tokens[131:]))[:2] == (first, second)
+    assert [len(block_names(kv_format, scope, tokens[:n])) for n in (0, 63, 64, 127, 128, 191, 192)] == [0, 0, 1, 1, 2, 2, 3]
 
 
 def test_the_layout_of_a_model_with_30_layers() -> None:
@@ -67,7 +67,7 @@ def test_the_layout_of_a_model_with_30_layers() -> None:
 # ---------------------------------------------------------------- sender and receiver together
 
 
-class Pair:
+class TransferHarness:
     """A directly connected receiver and sender, with fault injection."""
 
     def __init__(self, blocks: int, size: int, held: set[int]) -> None:
@@ -76,57 +76,57 @@ class Pair:
         self.receiver, self.sender = KvReceiver(self.names, size, blocks), KvSender()
         self.got: dict[int, bytes] = {}
         self.order: list[int] = []
-        self.keeps = False
+        self.buffers_blocks = False
         """whether the sender retains blocks after computing their digests"""
         self.max_overrun = 0
         """peak bytes in flight beyond the receiver's credit; must stay 0"""
 
-    def run(self, gone: int = 1 << 30, damage: int | None = None, cut: int | None = None) -> PeerError | None:
-        """Run until idle. The sender loses its blocks after ``gone`` PART messages."""
+    def run(self, stop_after: int = 1 << 30, corrupt_at: int | None = None, drop_at: int | None = None) -> PeerError | None:
+        """Run until idle. The sender loses its blocks after ``stop_after`` PART messages."""
         parts = 0
-        while (portion := self.receiver.next()) is not None:
-            self.sender.fetch(KEY, portion.ask(), 0.0)
+        while (fetch_state := self.receiver.next()) is not None:
+            self.sender.fetch(KEY, fetch_state.ask(), 0.0)
             transfer = self.sender.transfers[KEY]
             moved = True
             while moved:
                 wanted = self.sender.next()
                 moved = wanted is not None
                 if wanted is not None:
-                    self._answer(wanted[1], portion)
+                    self._answer(wanted[1], fetch_state)
                 for part in transfer.parts():
                     moved, parts = True, parts + 1
-                    if parts > gone:
+                    if parts > stop_after:
                         return None
-                    if parts == damage:
+                    if parts == corrupt_at:
                         part = replace(part, data=bytes([part.data[0] ^ 1]) + part.data[1:])
-                    if parts == cut:
+                    if parts == drop_at:
                         continue
-                    self.max_overrun = max(self.max_overrun, part.offset + len(part.data) - portion.until)
+                    self.max_overrun = max(self.max_overrun, part.offset + len(part.data) - fetch_state.until)
                     try:
-                        for done, data in portion.part(part):
+                        for done, data in fetch_state.part(part):
                             self.receiver.blocks[done] = self.got[done] = data
                             self.order.append(done)
                     except PeerError as error:
                         return error
-                    grant = portion.grant()
+                    grant = fetch_state.grant()
                     if grant is not None:
                         self.sender.grant(KEY, grant, 0.0)
-            assert not portion.due or cut is not None, "the sender stopped with credit left"
+            assert not fetch_state.due or drop_at is not None, "the sender stopped with credit left"
             del self.sender.transfers[KEY]
         return None
 
-    def _answer(self, name: bytes, portion: FetchState) -> None:
+    def _answer(self, name: bytes, fetch_state: FetchState) -> None:
         """Supply the model's result."""
         transfer, number = self.sender.transfers[KEY], self.names.index(name)
         if transfer.announced:
             transfer.block(content(name, self.size))
             return
         data = content(name, self.size) if number in self.held else None
-        kept = data if self.keeps else None
+        kept = data if self.buffers_blocks else None
         held = transfer.digest(data and hashlib.sha256(data).digest(), kept or b"")
         if held is not None:
-            portion.held(held)
-            self.receiver.lacks(portion)
+            fetch_state.held(held)
+            self.receiver.lacks(fetch_state)
 
 
 @given(st.data())
@@ -135,24 +135,24 @@ def test_receiver_gets_correct_blocks_or_none(data: st.DataObject) -> None:
     blocks = data.draw(st.integers(1, 12))
     held = data.draw(st.sets(st.integers(0, blocks - 1)))
     size = data.draw(st.sampled_from([100, 4096, 32768, 100_000]))
-    gone = data.draw(st.sampled_from([1 << 30, 1, 3, 9]))
-    damage, cut = data.draw(st.none() | st.integers(1, 9)), data.draw(st.none() | st.integers(1, 9))
+    stop_after = data.draw(st.sampled_from([1 << 30, 1, 3, 9]))
+    corrupt_at, drop_at = data.draw(st.none() | st.integers(1, 9)), data.draw(st.none() | st.integers(1, 9))
     with pytest.MonkeyPatch.context() as patch:  # so that there are several portions, and grants
         patch.setattr(_receiver, "PORTION", data.draw(st.sampled_from([1, 300_000, 1 << 24])))
         patch.setattr(_receiver, "WINDOW", data.draw(st.sampled_from([2, 40_000, 1 << 22])) if size == 100 else 1 << 22)
         patch.setattr(_sender, "MAX_BUFFERED_BYTES", data.draw(st.sampled_from([0, 200_000, 1 << 24])))
-        pair = Pair(blocks, size, held)
-        pair.keeps = True
-        error = pair.run(gone, damage, cut)
-    assert pair.max_overrun <= 0
-    assert all(found == content(pair.names[number], size) for number, found in pair.got.items())
-    assert pair.got.keys() <= held and pair.order == sorted(pair.order, reverse=True)
+        harness = TransferHarness(blocks, size, held)
+        harness.buffers_blocks = True
+        error = harness.run(stop_after, corrupt_at, drop_at)
+    assert harness.max_overrun <= 0
+    assert all(found == content(harness.names[number], size) for number, found in harness.got.items())
+    assert harness.got.keys() <= held and harness.order == sorted(harness.order, reverse=True)
     if error is not None:
-        assert error.code is ErrorCode.STATE_INVALID and (damage or cut)
-    elif gone == 1 << 30 and cut is None and damage is None:
-        assert pair.got.keys() == held
-    run = pair.receiver.meet(0)
-    assert run == tuple(content(pair.names[number], size) for number in range(len(run)))
+        assert error.code is ErrorCode.STATE_INVALID and (corrupt_at or drop_at)
+    elif stop_after == 1 << 30 and drop_at is None and corrupt_at is None:
+        assert harness.got.keys() == held
+    run = harness.receiver.meet(0)  # the consecutive received blocks from block 0 on
+    assert run == tuple(content(harness.names[number], size) for number in range(len(run)))
 
 
 def test_blocks_are_appended_after_computed_positions() -> None:

@@ -1,8 +1,4 @@
-"""Translate a ``/v1/responses`` request body into a chat completion request. No I/O.
-
-The request is built in a ``Translation``: ``put`` sets a field, ``speak`` adds a message, ``give`` a tool result and
-``offer`` a tool. ``call`` only records the client's name for a field, so that error messages can use it.
-"""
+"""Translate a ``/v1/responses`` request body into a chat completion request. No I/O."""
 
 from __future__ import annotations
 
@@ -45,7 +41,7 @@ def translate(body: Translation) -> dict[str, tuple[str, str]]:
     body.move("max_output_tokens", "max_completion_tokens")
     _format(body, Fields(fields.take("text", dict) or {}, "text"))
     if (instructions := fields.raw("instructions")) is not None:
-        body.speak("system", parts_of(instructions, "instructions"), (), "instructions")
+        body.speak("system", parts_of(instructions, "instructions"), (), "instructions")  # Append a system message.
     added: list[Fields] = []
     _input(body, fields.raw("input"), added)
     return _tools(body, [*fields.objects("tools"), *added])
@@ -53,12 +49,12 @@ def translate(body: Translation) -> dict[str, tuple[str, str]]:
 
 def _format(body: Translation, text: Fields) -> None:
     """Translate ``text.format``, which has the schema fields inline rather than nested under ``json_schema``."""
-    body.call("response_format.json_schema", "text.format")
-    form = text.raw("format")
-    if isinstance(form, dict) and form.get("type") == "json_schema":
-        schema = Fields(form).rest()
-        form = {"type": schema.pop("type"), "json_schema": schema}
-    body.put("response_format", form, "text.format")
+    body.call("response_format.json_schema", "text.format")  # Errors must use the client's name for the field.
+    format_spec = text.raw("format")
+    if isinstance(format_spec, dict) and format_spec.get("type") == "json_schema":
+        schema = Fields(format_spec).rest()
+        format_spec = {"type": schema.pop("type"), "json_schema": schema}
+    body.put("response_format", format_spec, "text.format")
 
 
 # ---------------------------------------------------------------- the conversation
@@ -93,9 +89,9 @@ def _item(body: Translation, item: object, where: str, tools: list[Fields]) -> N
         )
     elif kind in CALLS:
         arguments = unwrap(fields.raw(CALLS[kind]))
-        _call(body, fields, _named(fields), arguments if kind == "function_call" else {"input": arguments})
+        _call(body, fields, _tool_name(fields), arguments if kind == "function_call" else {"input": arguments})
     elif kind in RESULTS:
-        body.give(fields.take("call_id", str), fields.raw("output"), where)
+        body.give(fields.take("call_id", str), fields.raw("output"), where)  # Append the tool's result.
         body.call(f"messages[{len(body.messages) - 1}].content", f"{where}.output")
     elif kind == "item_reference":
         raise invalid(
@@ -162,10 +158,10 @@ def full_name(namespace: object, name: object) -> Any:
 
 
 def _tools(body: Translation, tools: list[Fields]) -> dict[str, tuple[str, str]]:
-    spaces: dict[str, tuple[str, str]] = {}
+    namespaced: dict[str, tuple[str, str]] = {}
     allowed = _choice(body, body.fields.raw("tool_choice"))
 
-    def offer(tool: Fields, space: str | None = None) -> None:
+    def add_tool(tool: Fields, namespace: str | None = None) -> None:
         kind = tool.take("type", str) or "function"
         if kind == "tool_search" and tool.raw("execution") == "client":
             short_name = kind
@@ -174,36 +170,36 @@ def _tools(body: Translation, tools: list[Fields]) -> dict[str, tuple[str, str]]
         else:
             skip_tool(tool, kind)
             return
-        name = full_name(space, short_name)
+        name = full_name(namespace, short_name)
         if allowed is not None and name not in allowed:
             unwrap(tool.tracked)
             return
-        if space:
-            spaces[name] = (space, short_name)
+        if namespace:
+            namespaced[name] = (namespace, short_name)
         body.tool_types[name] = kind
         body.offer({**(_custom_tool(tool) if kind == "custom" else tool.rest()), "name": name}, tool.where)
 
     for tool in tools:
         if tool.left.get("type") != "namespace":
-            offer(tool)
+            add_tool(tool)
             continue
         tool.discard("type")
-        space = tool.need("name", str)
-        if not NAME.fullmatch(space):  # It becomes a prefix of each function's name.
-            raise invalid(tool.name("name"), f"is {space!r}; use 1 to 128 letters, digits and _ . : / - only.")
+        namespace = tool.need("name", str)
+        if not NAME.fullmatch(namespace):  # It becomes a prefix of each function's name.
+            raise invalid(tool.name("name"), f"is {namespace!r}; use 1 to 128 letters, digits and _ . : / - only.")
         for member in tool.objects("tools"):
-            offer(member, space)
-    return spaces
+            add_tool(member, namespace)
+    return namespaced
 
 
 def _custom_tool(tool: Fields) -> dict[str, Any]:
     """Describe a custom tool as a function. The model sees its grammar, which is reported as it is not enforced."""
     description = tool.take("description", str) or ""
-    form = tool.options("format")
-    form.accept("type", "text")
-    if grammar := form.take("definition", str):
+    format_spec = tool.options("format")
+    format_spec.accept("type", "text")
+    if grammar := format_spec.take("definition", str):
         description += f"\nThe input must match this grammar:\n{grammar}"
-        form.skip("grammar")
+        format_spec.skip("grammar")
     return {"description": description, "parameters": TEXT_INPUT}
 
 
@@ -213,15 +209,15 @@ def _choice(body: Translation, choice: object) -> set[str] | None:
     fields = Fields(choice if isinstance(choice, dict) else {}, "tool_choice")
     kind = fields.raw("type")
     if kind in ("function", "custom"):  # the name is not nested here
-        choice = {"type": "function", "function": {"name": _named(fields)}}
+        choice = {"type": "function", "function": {"name": _tool_name(fields)}}
     elif kind == "allowed_tools":
-        allowed = {_named(tool) or tool.take("type", str) or "" for tool in fields.objects("tools")}
+        allowed = {_tool_name(tool) or tool.take("type", str) or "" for tool in fields.objects("tools")}
         choice = fields.raw("mode")
     body.call("tool_choice.function", "tool_choice")
     body.put("tool_choice", choice, "tool_choice")
     return allowed
 
 
-def _named(tool: Fields) -> Any:
+def _tool_name(tool: Fields) -> Any:
     tool.accept("type", "function", "custom")
     return full_name(tool.take_if("namespace", str), tool.take_if("name", str))

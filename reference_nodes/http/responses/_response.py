@@ -37,7 +37,7 @@ class ResponseWriter(Writer):
     :param tool_types: the type of each tool, by that name; ``function`` by default.
     """
 
-    thinks = True
+    thinks = True  # This API returns reasoning separately from the text.
 
     def __init__(
         self,
@@ -66,6 +66,7 @@ class ResponseWriter(Writer):
         """Number of events sent; number of tool calls started."""
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
+        """Return the non-streaming response, with the reasoning (``thought``) as its first item."""
         if thought:
             self._items.append(_text_item("reasoning", thought, self._status))
         if text or (not self._items and not calls):
@@ -78,6 +79,7 @@ class ResponseWriter(Writer):
         yield self._event("response.in_progress", response=self._response("in_progress"))
 
     def waiting(self) -> bytes:
+        """Return a keep-alive event."""
         # Codex ignores SSE comments. Instructions and tools can be tens of kilobytes, and were already sent twice.
         brief = {name: value for name, value in self._response("in_progress").items() if name not in LARGE_FIELDS}
         return self._event("response.in_progress", response={**brief, "tools": []})
@@ -86,6 +88,7 @@ class ResponseWriter(Writer):
         yield from self._text_delta("reasoning", text)
 
     def more(self, text: str) -> Iterator[bytes]:
+        """Yield the events that append ``text`` to the message."""
         yield from self._text_delta("message", text)
 
     def call(self, name: str) -> Iterator[bytes]:
@@ -124,6 +127,7 @@ class ResponseWriter(Writer):
 
     @property
     def _at(self) -> dict[str, Any]:
+        """The event field that locates the open output item."""
         return {"output_index": len(self._items)}
 
     def _text_delta(self, kind: str, text: str) -> Iterator[bytes]:
@@ -169,10 +173,10 @@ class ResponseWriter(Writer):
         return self._event("response.output_item.done", item=item, **place)
 
     def _call(self, call: Call) -> dict[str, Any]:
-        space, name = self._namespaces.get(call.name, (None, call.name))
+        namespace, name = self._namespaces.get(call.name, (None, call.name))
         kind = CALL_TYPES[self._tool_types.get(call.name, "function")]
         found = {"type": kind, "id": _id("fc"), "call_id": _id("call"), "name": name}
-        found |= {"namespace": space} if space else {}
+        found |= {"namespace": namespace} if namespace else {}
         return {**found, **_payload(kind, call), "status": "incomplete" if call.cut else "completed"}
 
     def _response(self, status: str) -> dict[str, Any]:

@@ -34,6 +34,7 @@ class Responses(Translated):
         self._tool_types = body.tool_types
 
     def in_stream(self, error: ApiError) -> bool:
+        """Return whether to report the error as a stream event instead of an HTTP status."""
         # Codex recognizes a context overflow, and compacts the conversation, only if it arrives in the stream.
         return error.code == "context_length_exceeded" and self._request_fields.get("stream") is True
 
@@ -42,6 +43,7 @@ class Responses(Translated):
         await send_response(answer, request, sender, self._writer)
 
     def broken_off(self, error: ApiError) -> bytes:
+        """Return the events that end a failed stream, after its opening events if none were sent yet."""
         if self._writer is None:
             self._writer = ResponseWriter(None, self._request_fields, self._namespaces)
             return b"".join([*self._writer.begin(), *self._writer.fail(error)])

@@ -1,7 +1,6 @@
 """Parse model output into reasoning, text and tool calls, in each model family's own format. No I/O.
 
-In names here, a *thought* is a reasoning block, a *form* is an output format, and a *mark* is a fixed delimiter such as
-``<tool_call>``. Each format is an entry in ``_formats``, which drives both :class:`Reader` and the grammars.
+Each format is an entry in ``_formats``, which drives both :class:`Reader` and the grammars.
 :func:`dialect_of` detects a model's formats by rendering a sample tool call with its chat template.
 """
 

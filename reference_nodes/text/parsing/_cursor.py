@@ -1,8 +1,7 @@
 """A cursor for parsing text that is still streaming in.
 
 Methods that inspect the text are generators, which yield until enough text has arrived to decide. A parser built on
-them reads like one for complete text, and its result cannot depend on how the text was chunked. A *mark* is a fixed
-delimiter such as ``<tool_call>``.
+them reads like one for complete text, and its result cannot depend on how the text was chunked.
 """
 
 from __future__ import annotations
@@ -25,9 +24,9 @@ MAX_REPEATS = 4
 
 
 @cache
-def words_of(mark: str) -> tuple[str, ...]:
-    """Split a mark at the places where models may add or omit whitespace."""
-    return tuple(filter(None, re.split(r"\s+|(?<=[>\]])(?=[<\[])", mark)))
+def words_of(delimiter: str) -> tuple[str, ...]:
+    """Split a delimiter at the places where models may add or omit whitespace."""
+    return tuple(filter(None, re.split(r"\s+|(?<=[>\]])(?=[<\[])", delimiter)))
 
 
 @cache
@@ -86,10 +85,10 @@ class Cursor:
             yield
 
     def mark(self, *choices: str, repeats: bool = True) -> Waits[bool]:
-        """Consume the first of the marks that is next. Trailing whitespace is consumed only if the mark has it."""
+        """Consume the first delimiter that is next. Trailing whitespace is consumed only if the delimiter has it."""
         begin = self.at
-        for mark in choices:
-            for word in words_of(mark):
+        for delimiter in choices:
+            for word in words_of(delimiter):
                 yield from self.run(SPACE)
                 if not (yield from self.take(word)):
                     self.at = begin
@@ -97,7 +96,7 @@ class Cursor:
                 if repeats and self.lenient and TAG.fullmatch(word):
                     yield from self.skip_repeats(word)
             else:
-                yield from self.take(mark[len(mark.rstrip()) :])
+                yield from self.take(delimiter[len(delimiter.rstrip()) :])
                 return True
         return False
 
@@ -131,12 +130,12 @@ class Cursor:
         self.at = start
         return False
 
-    def damaged(self, mark: str) -> Waits[bool]:
-        """Consume a mark whose tags may be missing, repeated or truncated. Its other words must all be present.
+    def damaged(self, delimiter: str) -> Waits[bool]:
+        """Consume a delimiter whose tags may be missing, repeated or truncated. Its other words must all be present.
 
         Less than half of its last tag is not consumed, since ordinary text may begin that way.
         """
-        start, words = self.at, TAG.sub(r" \1 ", mark).split()
+        start, words = self.at, TAG.sub(r" \1 ", delimiter).split()
         for number, word in enumerate(words, 1):
             if (yield from self.mark(word)):
                 continue
@@ -170,12 +169,12 @@ class Cursor:
                 return False
             yield
 
-    def through(self, mark: str, sink: Sink, ends: Callable[[], Waits[bool]] | None = None) -> Waits[bool]:
-        """Consume up to and including a mark. ``ends`` looks ahead to tell a real delimiter from literal text."""
-        word = words_of(mark)[0]
-        while (yield from self.until((mark[: mark.index(word)] + word, word), sink)):
+    def through(self, delimiter: str, sink: Sink, ends: Callable[[], Waits[bool]] | None = None) -> Waits[bool]:
+        """Consume up to and including a delimiter. ``ends`` looks ahead to tell a real one from literal text."""
+        word = words_of(delimiter)[0]
+        while (yield from self.until((delimiter[: delimiter.index(word)] + word, word), sink)):
             at = self.at
-            if (yield from self.mark(mark)) and (ends is None or (yield from ends())):
+            if (yield from self.mark(delimiter)) and (ends is None or (yield from ends())):
                 return True
             self.at = at
             self._pass(at + 1, sink)

@@ -11,7 +11,7 @@ from ._cursor import words_of
 from ._formats import BARE, CALLS, HERMES, THOUGHTS, CallFormat, ReasoningFormat
 from ._reader import Calls, Reader
 
-Write = Callable[[Sequence[Mapping[str, Any]], Sequence[Mapping[str, Any]]], str]
+Render = Callable[[Sequence[Mapping[str, Any]], Sequence[Mapping[str, Any]]], str]
 """Renders messages and tools, unmodified, with the chat template. Returns "" if the template rejects them."""
 
 ARGUMENTS = {"city": "Tromsø", "days": 2}
@@ -42,35 +42,35 @@ class Dialect:
     def forms(self) -> list[CallFormat]:
         """Return the formats to parse without a grammar: the model's own, Hermes and bare JSON, or all if unknown."""
         names = (self.calls.name, HERMES.name, BARE.name)
-        others = [form for form in CALLS if form != self.calls and (form.name in names or not self.known)]
+        others = [fmt for fmt in CALLS if fmt != self.calls and (fmt.name in names or not self.known)]
         return [self.calls, *others] if self.known else sorted([self.calls, *others], key=CALLS.index)
 
 
-def dialect_of(write: Write, literals: str, tokens: Mapping[str, int]) -> Dialect:
+def dialect_of(write: Render, literals: str, tokens: Mapping[str, int]) -> Dialect:
     """Detect a model's formats. ``literals`` is the template's literal text; ``tokens`` has special IDs by text."""
-    thought = next((form for form in THOUGHTS if _thinks(form, literals)), None)
+    reasoning = next((fmt for fmt in THOUGHTS if _uses_reasoning_format(fmt, literals)), None)
     without_call = write([QUESTION], TOOLS)
     with_call = write([QUESTION, {"role": "assistant", "content": "", "tool_calls": [CALL]}, RESULT], TOOLS)
     turn = with_call.rpartition(QUESTION["content"])[2].partition(str(RESULT["content"]))[0]
     prompt = without_call.rpartition(QUESTION["content"])[2]
     reply = turn[next((at for at, (one, other) in enumerate(zip(turn, prompt)) if one != other), len(prompt)) :]
-    if fitting := [form for form in CALLS if _parses_sample(form, thought, reply if form.anchored else turn)]:
-        return Dialect(thought, max(fitting, key=lambda form: _similarity(form, turn)), True, tokens=tokens)
+    if fitting := [fmt for fmt in CALLS if _parses_sample(fmt, reasoning, reply if fmt.anchored else turn)]:
+        return Dialect(reasoning, max(fitting, key=lambda fmt: _similarity(fmt, turn)), True, tokens=tokens)
     # Some templates only instruct the model how to call tools, and leave earlier calls to the client.
-    named = [form for form in CALLS if not form.anchored and _is_named(form, literals, tokens)]
+    named = [fmt for fmt in CALLS if not fmt.anchored and _is_named(fmt, literals, tokens)]
     unsupported = "Troms" in turn or bool(without_call and not with_call and not named)
-    named = named or [form for form in CALLS if form.name == BARE.name]
-    nearest = max(named, key=lambda form: (form.name == HERMES.name, _similarity(form, literals)))
-    return Dialect(thought, nearest, False, unsupported, tokens)
+    named = named or [fmt for fmt in CALLS if fmt.name == BARE.name]
+    nearest = max(named, key=lambda fmt: (fmt.name == HERMES.name, _similarity(fmt, literals)))
+    return Dialect(reasoning, nearest, False, unsupported, tokens)
 
 
-def _thinks(form: ReasoningFormat, literals: str) -> bool:
-    return form.begin.strip() in literals or (not form.opener and form.end.strip() in literals)
+def _uses_reasoning_format(fmt: ReasoningFormat, literals: str) -> bool:
+    return fmt.begin.strip() in literals or (not fmt.opener and fmt.end.strip() in literals)
 
 
-def _parses_sample(form: CallFormat, thought: ReasoningFormat | None, text: str) -> bool:
+def _parses_sample(fmt: CallFormat, reasoning: ReasoningFormat | None, text: str) -> bool:
     reader, calls = (
-        Reader([thought] if thought and thought.opener else [], False, [form], TOOLS, lenient=False),
+        Reader([reasoning] if reasoning and reasoning.opener else [], False, [fmt], TOOLS, lenient=False),
         Calls(),
     )
     for span in (*reader.push(text), *reader.finish()):
@@ -81,11 +81,11 @@ def _parses_sample(form: CallFormat, thought: ReasoningFormat | None, text: str)
         return False
 
 
-def _similarity(form: CallFormat, text: str) -> int:
-    """Score a variant of a format by how many of its marks appear verbatim in the text."""
-    return sum(len(mark) if mark in text else -len(mark) for mark in form.marks() if mark != form.between)
+def _similarity(fmt: CallFormat, text: str) -> int:
+    """Score a variant of a format by how many of its delimiters appear verbatim in the text."""
+    return sum(len(delimiter) if delimiter in text else -len(delimiter) for delimiter in fmt.marks() if delimiter != fmt.between)
 
 
-def _is_named(form: CallFormat, literals: str, tokens: Mapping[str, int]) -> bool:
-    first = words_of(form.lead)[0]
+def _is_named(fmt: CallFormat, literals: str, tokens: Mapping[str, int]) -> bool:
+    first = words_of(fmt.lead)[0]
     return first in literals or first in tokens

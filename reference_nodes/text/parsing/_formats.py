@@ -1,7 +1,7 @@
-"""The reasoning and tool-call formats (*forms*) of the model families, as data.
+"""The reasoning and tool-call formats of the model families, as data.
 
-A *mark* is a fixed delimiter of a format. Grammars enforce it exactly as written here, while the parser accepts any
-whitespace between its words. To add a family, add an entry here, and a chat template that uses it to the tests.
+Grammars enforce each delimiter exactly as written here, while the parser accepts any whitespace between its words.
+To add a family, add an entry here, and a chat template that uses it to the tests.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ class ReasoningFormat:
     begin: str
     end: str
     opener: str = ""
-    """For responses made of messages: the mark that opens the next message, after ``end`` has closed one."""
+    """For responses made of messages: the delimiter that opens the next message, after ``end`` has closed one."""
     words: tuple[str, ...] = ()
     """Headers of a message for the user. The first is the usual one."""
     strays: tuple[str, ...] = ()
@@ -86,11 +86,11 @@ NAME, ID, ARGUMENTS = Slot
 class Envelope:
     """A JSON object with the tool's name and arguments. The parser accepts its members in any order."""
 
-    usual: tuple[str | Slot, ...]
+    usual: tuple[str | Slot, ...]  # its literal text and placeholders, in the usual order
 
 
 Element = str | tuple[str, ...] | Slot | Envelope
-"""An element of a tool call: a mark, a choice of marks, a placeholder or a JSON envelope."""
+"""An element of a tool call: a delimiter, a choice of delimiters, a placeholder or a JSON envelope."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,23 +105,23 @@ class CallFormat:
     """None if a response has at most one call."""
     closing: str = ""
     pair: tuple[str, str, str] | None = None
-    """Marks before an argument's key, between key and value, and after the value; None if arguments are one object."""
+    """Delimiters before a key, between key and value, and after a value; None if arguments are one object."""
     notation: Notation = JSON
     anchored: bool = False
     """Whether a call must start a message, and so never follows text."""
 
     @property
     def lead(self) -> str:
-        """The mark that calls begin with; empty if there is none."""
+        """The delimiter that calls begin with; empty if there is none."""
         return self.opening or (self.call[0] if isinstance(self.call[0], str) else "")
 
     @property
     def tail(self) -> str:
-        """The mark that follows the arguments."""
+        """The delimiter that follows the arguments."""
         return self.call[-1] if isinstance(self.call[-1], str) else ""
 
     def without_lead(self) -> CallFormat | None:
-        """Return the form without its outer opening tag, if an inner tag still identifies a call."""
+        """Return the format without its outer opening tag, if an inner tag still identifies a call."""
         first = self.call[0]
         if self.anchored or not isinstance(first, str):
             return None
@@ -134,13 +134,13 @@ class CallFormat:
             yield from element.usual if isinstance(element, Envelope) else (element,)
 
     def marks(self) -> Iterator[str]:
-        """Yield every mark of the format."""
+        """Yield every delimiter of the format."""
         for element in (self.opening, *self.elements(), self.between, self.closing, self.pair):
             yield from choices_of(element) if isinstance(element, str | tuple) else ()
 
 
-def choices_of(mark: str | tuple[str, ...]) -> tuple[str, ...]:
-    return (mark,) if isinstance(mark, str) else mark
+def choices_of(delimiter: str | tuple[str, ...]) -> tuple[str, ...]:
+    return (delimiter,) if isinstance(delimiter, str) else delimiter
 
 
 def _envelope(arguments: str = "arguments") -> Envelope:

@@ -1,8 +1,6 @@
 """Lark grammars for reasoning and tool calls in a model's own format. The parser accepts all that they allow.
 
-A `Dialect` holds one model's two formats (*forms*): ``thought`` for reasoning, and ``calls`` for tool calls. A *mark*
-is a fixed delimiter such as ``<tool_call>``, and its *atoms* are the literals and special token IDs that spell it in
-Lark. `Rules` collects the helper rules that the ``start`` rule refers to.
+Delimiters such as ``<tool_call>`` are spelled as Lark atoms: string literals and special token IDs.
 """
 
 from __future__ import annotations
@@ -15,25 +13,26 @@ from ._rules import ANY, Rules, either
 from ._schemas import Arguments
 from ._values import quoted
 
-GAP = r"/\n{0,2}/"
-IDS = "/[A-Za-z0-9]{1,9}/"
+OPTIONAL_NEWLINES = r"/\n{0,2}/"
+CALL_ID = "/[A-Za-z0-9]{1,9}/"
 
 
-def thought_grammar(dialect: Dialect, begun: bool, answer: str, prefix: str, words: bool) -> str:
+def thought_grammar(dialect: Dialect, in_reasoning: bool, answer: str, prefix: str, is_text: bool) -> str:
     """Return the ``start`` rule and its helpers, for a reasoning block followed by the rule named ``answer``.
 
     :param begun: the prompt ends inside the reasoning block; otherwise the block is optional.
     :param prefix: prefix for the names of the added rules.
     :param words: the response is text for the user, which some formats start with a header.
     """
-    form, rules = dialect.thought, Rules(dialect.tokens, prefix)
-    assert form is not None
-    thought = rules.closed(rules.without(ANY, form.end), rules.atoms(form.end + form.opener))
-    thought += "" if form.opener else f" {GAP}"
-    if not begun:
+    fmt, rules = dialect.thought, Rules(dialect.tokens, prefix)
+    assert fmt is not None
+    # Any text without the end delimiter, followed by that delimiter.
+    reasoning = rules.closed(rules.without(ANY, fmt.end), rules.atoms(fmt.end + fmt.opener))
+    reasoning += "" if fmt.opener else f" {OPTIONAL_NEWLINES}"
+    if not in_reasoning:
         # Some templates leave it to the model to open its first message.
-        thought = f"{f'({rules.mark(form.opener)})?' if form.opener else ''} ({rules.mark(form.begin)} {thought})?"
-    return f"start: {thought} {rules.mark(form.words[0]) if words and form.words else ''} {answer}\n{rules.text()}"
+        reasoning = f"{f'({rules.mark(fmt.opener)})?' if fmt.opener else ''} ({rules.mark(fmt.begin)} {reasoning})?"
+    return f"start: {reasoning} {rules.mark(fmt.words[0]) if is_text and fmt.words else ''} {answer}\n{rules.text()}"
 
 
 def calls_grammar(
@@ -55,26 +54,26 @@ def calls_grammar(
 
     Raises RequestError for a schema that cannot be enforced in this format.
     """
-    form, thought, rules = dialect.calls, dialect.thought, Rules(dialect.tokens)
-    one = _call(rules, form, tools)
+    fmt, reasoning, rules = dialect.calls, dialect.thought, Rules(dialect.tokens)
+    one = _call(rules, fmt, tools)
     if unenforced is not None:
         unenforced |= rules.unenforced
     more = []
-    if several and form.between is not None:
-        loose = form.between == "\n"  # Templates of one format differ in the newlines between and after calls.
-        more = [f"({GAP if loose else rules.mark(form.between)} {' '.join(one)})*", *([GAP] if loose else [])]
-    atoms = [*rules.atoms(form.opening), *one, *more, *rules.atoms(form.closing)]
-    calls = " ".join([GAP, *atoms] if thought and not thought.opener and not form.anchored else atoms)
-    preface = rules.mark(thought.words[0]) if thought and thought.words else ""
+    if several and fmt.between is not None:
+        loose = fmt.between == "\n"  # Templates of one format differ in the newlines between and after calls.
+        more = [f"({OPTIONAL_NEWLINES if loose else rules.mark(fmt.between)} {' '.join(one)})*", *([OPTIONAL_NEWLINES] if loose else [])]
+    atoms = [*rules.atoms(fmt.opening), *one, *more, *rules.atoms(fmt.closing)]
+    calls = " ".join([OPTIONAL_NEWLINES, *atoms] if reasoning and not reasoning.opener and not fmt.anchored else atoms)
+    preface = rules.mark(reasoning.words[0]) if reasoning and reasoning.words else ""
     if demanded:
         start = calls
     elif answer is not None:
         start = f"{preface} %json {answer} | {calls}"
-    elif form.anchored:
+    elif fmt.anchored:
         text = ANY if preface else r"/([^{\[\s][\s\S]*)?/"  # which does not begin as JSON does
         start = f"{preface} {rules.lexeme(_without_reasoning(dialect, text))} | {calls}"
     else:
-        text = rules.without(_without_reasoning(dialect, ANY), form.lead)
+        text = rules.without(_without_reasoning(dialect, ANY), fmt.lead)
         start = f"({rules.closed(text, atoms)}){'*' if several else '?'} {rules.lexeme(text)}"
     return f"start: {start}\n{rules.text()}"
 
@@ -86,16 +85,16 @@ def _without_reasoning(dialect: Dialect, text: str) -> str:
     return f"({text} & ~(/\\s*/ {quoted(dialect.thought.begin.strip())} {ANY}))"
 
 
-def _call(rules: Rules, form: CallFormat, tools: Sequence[tuple[str, str, str]]) -> list[str]:
+def _call(rules: Rules, fmt: CallFormat, tools: Sequence[tuple[str, str, str]]) -> list[str]:
     """Return the grammar atoms of one call: the parts common to all tools, around a choice between the tools."""
-    elements = list(form.elements())
+    elements = list(fmt.elements())
     first, last = elements.index(NAME), elements.index(ARGUMENTS)
 
     def atoms(part: Sequence[str | tuple[str, ...] | Slot], name: str = "") -> list[str]:
         found: list[str] = []
         for element in part:
             if isinstance(element, Slot):
-                found.append(IDS if element is ID else quoted(name))
+                found.append(CALL_ID if element is ID else quoted(name))
             elif isinstance(element, str):
                 found += rules.atoms(element)
             else:
@@ -103,7 +102,7 @@ def _call(rules: Rules, form: CallFormat, tools: Sequence[tuple[str, str, str]])
         return found
 
     options = (
-        " ".join([*atoms(elements[first:last], name), Arguments(rules, form, schema, param).grammar()])
+        " ".join([*atoms(elements[first:last], name), Arguments(rules, fmt, schema, param).grammar()])
         for name, schema, param in tools
     )
     return [*atoms(elements[:first]), rules.rule(either(options)), *atoms(elements[last + 1 :])]

@@ -4,8 +4,7 @@ Unquoted strings have no escapes, so one missing tag could merge two values, or 
 from that where the schema and the following text leave no doubt. Otherwise the object stays unclosed, so that no client
 mistakes it for valid.
 
-Methods that return `Waits` are generators, which yield until enough streamed text has arrived. The cursor is *starved*
-when a match failed because the input ended, and *cut* when the token limit ended it.
+Methods that return `Waits` are generators, which yield until enough streamed text has arrived.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ class PairReader:
 
     def __init__(self, cursor: Cursor, form: CallFormat, name: str, schemas: Mapping[str, Any]) -> None:
         assert form.pair is not None
-        self._cursor, self._form, self._schemas, self._schema = cursor, form, schemas, schemas[name]
+        self._cursor, self._format, self._schemas, self._schema = cursor, form, schemas, schemas[name]
         self._open, self._separator, self._close = form.pair
         """The format's delimiters before a key, between key and value, and after a value."""
         self._tail = words_of(form.tail)
@@ -72,8 +71,8 @@ class PairReader:
         if not duplicate:
             out(f"{', ' if self._values else ''}{quoted(key)}: ")
         self._values[key] = pieces
-        if self._form.notation.quote:
-            complete = yield from copy_value(self._cursor, write, self._form.notation, self._value_ends)
+        if self._format.notation.quote:
+            complete = yield from copy_value(self._cursor, write, self._format.notation, self._value_ends)
         else:
             complete = yield from copy_unquoted(self._cursor, write, types_of(self._schema, key), self._raw_value)
         return complete and (not duplicate or "".join(pieces) == "".join(earlier or ()))
@@ -81,7 +80,7 @@ class PairReader:
     def _key(self) -> Waits[str]:
         """Consume up to an argument's value and return its key. If there is none, return "" without moving."""
         cursor, start = self._cursor, self._cursor.at
-        if (yield from cursor.mark(self._open or (self._form.notation.comma if self._values else ""))):
+        if (yield from cursor.mark(self._open or (self._format.notation.comma if self._values else ""))):
             yield from cursor.run(SPACE)
             key = yield from cursor.run(KEY_LETTERS if self._open else IDENTIFIER)
             if key and (yield from cursor.mark(self._separator)):
@@ -98,16 +97,16 @@ class PairReader:
 
     def _end_of_call(self) -> Waits[bool]:
         """Return whether the arguments end here. Consumes only the remains of a truncated end tag."""
-        cursor, form = self._cursor, self._form
+        cursor, call_format = self._cursor, self._format
         start, starved, cursor.starved = cursor.at, cursor.starved, False
         found = yield from cursor.mark(self._tail[0])
-        if found and form.between and form.closing:
-            found = yield from cursor.mark(form.between, form.closing)
+        if found and call_format.between and call_format.closing:
+            found = yield from cursor.mark(call_format.between, call_format.closing)
         found = found or (cursor.starved and not cursor.cut and self._required <= self._values.keys())
         cursor.at, cursor.starved = start, cursor.starved or starved
-        if found or not cursor.lenient or form.notation.quote:
+        if found or not cursor.lenient or call_format.notation.quote:
             return found
-        successors = [mark for mark in (*self._tail[1:], form.closing, form.call[0]) if mark and isinstance(mark, str)]
+        successors = [mark for mark in (*self._tail[1:], call_format.closing, call_format.call[0]) if mark and isinstance(mark, str)]
         yield from cursor.run(SPACE)
         if (yield from cursor.truncated(self._tail[0], lambda: cursor.mark(*successors))):
             return True
@@ -171,7 +170,7 @@ class PairReader:
         if cursor.at < self._literal_until or not (yield from cursor.mark(*self._tail)):
             return False
         # The tag is text if the value is closed later, before another call begins.
-        head = [mark for mark, slot in zip(self._form.call, self._form.call[1:]) if slot is NAME][-1]
+        head = [mark for mark, slot in zip(self._format.call, self._format.call[1:]) if slot is NAME][-1]
         calls = (str(head).rpartition("\n")[2] + name for name in self._schemas)
         starved, tag = cursor.starved, self._close.strip()
         found = yield from cursor.until((tag, *calls), lambda text: None)

@@ -1,8 +1,6 @@
 """The streaming parser that splits model output, with its special tokens, into reasoning, text and tool calls.
 
-A *form* is a model family's output format, and a *mark* is one of its fixed delimiters, such as ``<tool_call>``.
-Methods that return `Waits` are generators, which yield until enough text has arrived. The cursor is *starved* when a
-match failed because the input ended, and *cut* when the token limit ended it.
+The parsing methods are generators, which yield until enough text has arrived.
 """
 
 from __future__ import annotations
@@ -84,8 +82,8 @@ class Calls:
 class Reader:
     """Parses a response in chunks of any size, in linear time, and emits each span as soon as it is unambiguous.
 
-    Only calls to declared tools are recognized; anything else that looks like a call is text. Inside a reasoning block
-    (*thought*), calls count only if they end the response and the block was never closed.
+    Only calls to declared tools are recognized; anything else that looks like a call is text. Inside a reasoning block,
+    calls count only if they end the response and the block was never closed.
 
     :param thoughts: the reasoning formats to recognize.
     :param begun: the text starts inside a reasoning block of the first format.
@@ -120,24 +118,24 @@ class Reader:
         self._tools = list(tools)
         self._schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in self._tools}
         if lenient:
-            forms = list(dict.fromkeys([*forms, *filter(None, (form.without_lead() for form in forms))]))
-        self._reasoning_formats, self._forms = thoughts, forms if self._schemas else ()
+            forms = list(dict.fromkeys([*forms, *filter(None, (fmt.without_lead() for fmt in forms))]))
+        self._reasoning_formats, self._call_formats = thoughts, forms if self._schemas else ()
         self._one, self._allows_text, self._expect_thought = one, words, expect_thought and bool(thoughts)
         self._streamed = self._schemas if streamed is None else streamed
-        self._frames = tuple(mark for form in thoughts if form.opener for mark in (form.end, form.opener))
-        """For formats that split a response into messages: the marks that end one message and open the next."""
-        self._prefaces = tuple(mark for form in thoughts for mark in form.words)
+        self._boundaries = tuple(delimiter for fmt in thoughts if fmt.opener for delimiter in (fmt.end, fmt.opener))
+        """For formats that split a response into messages: the delimiters that end one message and open the next."""
+        self._text_headers = tuple(delimiter for fmt in thoughts for delimiter in fmt.words)
         """Headers that introduce text for the user."""
-        self._leads = tuple(dict.fromkeys(words_of(form.lead)[0] for form in self._forms if not form.anchored))
+        self._leads = tuple(dict.fromkeys(words_of(fmt.lead)[0] for fmt in self._call_formats if not fmt.anchored))
         """The first tag of each call format that may follow text."""
-        headers = (*(form.begin for form in thoughts), *self._prefaces)
+        headers = (*(fmt.begin for fmt in thoughts), *self._text_headers)
         self._header_tokens = [tag[0] for header in headers if (tag := TAG.match(header)) and tag[0] in specials]
         self._header_offsets: set[int] = set()
         """Where the input has one of those tokens. The same characters in ordinary tokens only mention it."""
-        self._triggers = (*(words_of(mark)[0] for mark in self._frames), *self._leads, *self._header_tokens)
+        self._triggers = (*(words_of(delimiter)[0] for delimiter in self._boundaries), *self._leads, *self._header_tokens)
         """Tags at which plain text may end."""
-        marks = [*(mark for form in self._forms for mark in form.marks()), *(f.notation.quote for f in self._forms)]
-        self._marks = "\0".join([*marks, *(f.begin + f.end for f in thoughts), *self._frames, *self._prefaces])
+        delimiters = [*(delimiter for fmt in self._call_formats for delimiter in fmt.marks()), *(f.notation.quote for f in self._call_formats)]
+        self._delimiters = "\0".join([*delimiters, *(f.begin + f.end for f in thoughts), *self._boundaries, *self._text_headers])
         self._cursor, self._out = Cursor(lenient=lenient), list[Span]()
         self._calling = False
         """Whether text that may belong to a call is being read, so that every special token is needed."""
@@ -150,11 +148,11 @@ class Reader:
         """Whether the JSON being parsed has named a tool."""
         self.in_reasoning = begun
         """Whether the input so far ends inside a reasoning block."""
-        self._steps = self._answer(begun, fresh=not in_text)
+        self._steps = self._parse_response(begun, fresh=not in_text)
 
     def wants(self, token: str) -> bool:
         """Return whether the parser needs the text of this special token, which comes next."""
-        return self._calling or token in self._marks
+        return self._calling or token in self._delimiters
 
     def push(self, text: str, special: bool = False) -> list[Span]:
         """Add text, and return the spans that are now unambiguous. ``special``: the text is one special token."""
@@ -172,29 +170,29 @@ class Reader:
 
     # ---------------------------------------------------------------- reasoning and text
 
-    def _answer(self, begun: bool, fresh: bool) -> Waits[None]:
+    def _parse_response(self, begun: bool, fresh: bool) -> Waits[None]:
         """Parse the whole response. ``fresh`` is true at the start of a message, and after reasoning or a call."""
         cursor = self._cursor
         if begun:
-            yield from self._thought(self._reasoning_formats[0])
+            yield from self._parse_reasoning(self._reasoning_formats[0])
         while (yield from cursor.peek()):
             fresh |= cursor.at in self._header_offsets
             if fresh and cursor.lenient:
                 yield from self._stray_headers()
             self._read = start = cursor.at
-            if not (fresh and (yield from cursor.mark(*self._prefaces))):
-                if (yield from self._marked(fresh)):
+            if not (fresh and (yield from cursor.mark(*self._text_headers))):
+                if (yield from self._parse_markup(fresh)):
                     fresh = True
                     continue
                 # Resuming after the failed attempt, and not after its first character, keeps the time linear.
                 reached, cursor.at = max(cursor.at, self._read + 1), self._read
                 recover = fresh and cursor.lenient and self._read == start and not self._rejected
-                if recover and (thought := (yield from self._damaged_header())):
+                if recover and (reasoning := (yield from self._damaged_header())):
                     yield from cursor.run(NEWLINES)
-                    yield from self._thought(thought)
+                    yield from self._parse_reasoning(reasoning)
                     continue
-                if recover and cursor.at == 0 and self._expect_thought and (yield from self._is_unopened_thought()):
-                    yield from self._thought(self._reasoning_formats[0])
+                if recover and cursor.at == 0 and self._expect_thought and (yield from self._is_unopened_reasoning()):
+                    yield from self._parse_reasoning(self._reasoning_formats[0])
                     continue
                 if cursor.at == self._read:
                     cursor.skip(reached - cursor.at, partial(self._emit_text, Kind.TEXT))
@@ -209,26 +207,26 @@ class Reader:
                 at, text = last.at, self._out.pop().text + text
             self._out.append(Span(kind, text, at))
 
-    def _marked(self, fresh: bool) -> Waits[bool]:
+    def _parse_markup(self, fresh: bool) -> Waits[bool]:
         """Consume reasoning, a message boundary or calls. On False, the cursor is at the end of the failed attempt."""
         cursor = self._cursor
-        for thought in self._reasoning_formats if fresh else ():
+        for reasoning in self._reasoning_formats if fresh else ():
             # Looking for repeats of the tag takes the first token of the reasoning, which a budget must count.
-            self.in_reasoning = yield from cursor.ahead(cursor.mark(thought.begin, repeats=False))
-            if (yield from cursor.mark(thought.begin)):
+            self.in_reasoning = yield from cursor.ahead(cursor.mark(reasoning.begin, repeats=False))
+            if (yield from cursor.mark(reasoning.begin)):
                 yield from cursor.run(NEWLINES)
-                yield from self._thought(thought)
+                yield from self._parse_reasoning(reasoning)
                 return True
-        if (yield from cursor.mark(*self._frames)):
+        if (yield from cursor.mark(*self._boundaries)):
             yield from self._opener()
             return True
         begin = reached = cursor.at
         self._rejected = False
-        for form in self._forms:
-            if (fresh or not form.anchored) and not self._rejected:
+        for fmt in self._call_formats:
+            if (fresh or not fmt.anchored) and not self._rejected:
                 cursor.at, cursor.starved, self._named = begin, False, False
-                found = yield from self._calls(form)
-                if cursor.starved and (found or (cursor.cut and self._is_call_start(form, begin))):
+                found = yield from self._calls(fmt)
+                if cursor.starved and (found or (cursor.cut and self._is_call_start(fmt, begin))):
                     cursor.at, found = len(cursor.text), True
                 if found:
                     yield from cursor.run(SPACE)
@@ -238,18 +236,18 @@ class Reader:
         cursor.at = reached
         return False
 
-    def _is_call_start(self, form: CallFormat, begin: int) -> bool:
+    def _is_call_start(self, fmt: CallFormat, begin: int) -> bool:
         """Return whether truncated text is certainly the start of a call."""
-        if form.anchored:  # In a response made of messages, text would have its own header.
-            return self._named or bool(self._frames)
-        return self._cursor.text[begin:].lstrip().startswith(words_of(form.lead)[0])
+        if fmt.anchored:  # In a response made of messages, text would have its own header.
+            return self._named or bool(self._boundaries)
+        return self._cursor.text[begin:].lstrip().startswith(words_of(fmt.lead)[0])
 
-    def _thought(self, form: ReasoningFormat) -> Waits[None]:
+    def _parse_reasoning(self, fmt: ReasoningFormat) -> Waits[None]:
         cursor, think = self._cursor, partial(self._emit_text, Kind.THOUGHT)
         self.in_reasoning = True
-        ends: tuple[str, ...] = (form.end, form.end.strip())
-        if cursor.lenient and form.opener:  # The next message ends it too.
-            ends += (form.opener, form.words[0])
+        ends: tuple[str, ...] = (fmt.end, fmt.end.strip())
+        if cursor.lenient and fmt.opener:  # The next message ends it too.
+            ends += (fmt.opener, fmt.words[0])
         yield from cursor.until((*ends, *self._leads) if cursor.lenient else ends, think)
         # From the first tag of a call on, text is held back until it is known whether the reasoning block is closed.
         held: list[str] = []
@@ -261,16 +259,16 @@ class Reader:
             think("".join(held))
         else:
             self._trailing_calls("".join(held))
-        yield from cursor.mark(form.end)
+        yield from cursor.mark(fmt.end)
         yield from cursor.run(NEWLINES)
-        if form.opener:
+        if fmt.opener:
             yield from self._opener()
 
     # ---------------------------------------------------------------- recovery
 
     def _trailing_calls(self, text: str) -> None:
         """Emit the calls at the end of an unclosed reasoning block. ``text`` is its already consumed remainder."""
-        reader = Reader((), False, self._forms, self._tools, streamed=())
+        reader = Reader((), False, self._call_formats, self._tools, streamed=())
         spans = [*reader.push(text), *reader.finish()]
         count = max((n for n, span in enumerate(spans, 1) if span.kind is Kind.TEXT), default=0)
         if count:
@@ -279,33 +277,33 @@ class Reader:
         for span in spans[count:]:
             self._emit_call(span.kind, span.text)
 
-    def _is_unopened_thought(self) -> Waits[bool]:
+    def _is_unopened_reasoning(self) -> Waits[bool]:
         """Return whether an end tag shows that the response began with reasoning. The cursor stays at the start."""
-        cursor, form, held = self._cursor, self._reasoning_formats[0], list[str]()
-        end = form.end.strip()
+        cursor, fmt, held = self._cursor, self._reasoning_formats[0], list[str]()
+        end = fmt.end.strip()
         yield from cursor.until((end, *self._leads), held.append)
         self._calling = True
         closed = yield from cursor.until((end,), held.append)
         self._calling = False
-        closed = closed and (yield from cursor.mark(f"{end} {form.opener}"))
+        closed = closed and (yield from cursor.mark(f"{end} {fmt.opener}"))
         cursor.at, text = 0, "".join(held)
         # The tag is only mentioned if it has its opening tag, or stands in Markdown code or in a call's arguments.
-        if not closed or form.begin.strip() in text or text.count("`") % 2:
+        if not closed or fmt.begin.strip() in text or text.count("`") % 2:
             return False
-        reader = Reader((), False, self._forms, self._tools)
+        reader = Reader((), False, self._call_formats, self._tools)
         return all(span.kind is not Kind.CUT for span in (*reader.push(text), *reader.finish(cut=True)))
 
     def _opener(self) -> Waits[None]:
         """Consume the opener of the next message, even a damaged one."""
-        for form in self._reasoning_formats if self._cursor.lenient else ():
-            yield from self._cursor.damaged(form.opener)
+        for fmt in self._reasoning_formats if self._cursor.lenient else ():
+            yield from self._cursor.damaged(fmt.opener)
 
     def _stray_headers(self) -> Waits[None]:
         cursor = self._cursor
-        for form in self._reasoning_formats:
+        for fmt in self._reasoning_formats:
             end = cursor.at
-            while (yield from cursor.mark(*form.strays)):
-                if not (yield from cursor.ahead(cursor.mark(TAG.findall(form.begin)[0]))):
+            while (yield from cursor.mark(*fmt.strays)):
+                if not (yield from cursor.ahead(cursor.mark(TAG.findall(fmt.begin)[0]))):
                     break
                 end = cursor.at
             cursor.at = end
@@ -313,45 +311,45 @@ class Reader:
     def _damaged_header(self) -> Waits[ReasoningFormat | None]:
         """Consume a damaged header of reasoning or text, if one is next. Return the format if it opens reasoning."""
         cursor, start, matches = self._cursor, self._cursor.at, []
-        for form in self._reasoning_formats:
-            for mark in (form.begin, *form.words) if form.opener or start == 0 else ():
+        for fmt in self._reasoning_formats:
+            for delimiter in (fmt.begin, *fmt.words) if fmt.opener or start == 0 else ():
                 # A bare word, such as "final", is text.
-                if (yield from cursor.damaged(mark)) and not cursor.text[start : cursor.at].strip().isalpha():
-                    matches.append((cursor.at, mark == form.begin, form))
+                if (yield from cursor.damaged(delimiter)) and not cursor.text[start : cursor.at].strip().isalpha():
+                    matches.append((cursor.at, delimiter == fmt.begin, fmt))
                 cursor.at = start
         if not matches:
             return None
-        end, is_thought, form = max(matches, key=lambda match: match[:2])
-        is_thought |= form.begin.startswith(cursor.text[start:end])  # Truncated, both headers may look alike.
+        end, is_reasoning, fmt = max(matches, key=lambda match: match[:2])
+        is_reasoning |= fmt.begin.startswith(cursor.text[start:end])  # Truncated, both headers may look alike.
         # Where text has no header, only an end tag proves that this was reasoning.
-        if form.opener or (yield from cursor.ahead(cursor.until((form.end.strip(),), lambda text: None))):
+        if fmt.opener or (yield from cursor.ahead(cursor.until((fmt.end.strip(),), lambda text: None))):
             cursor.at = end
-            return form if is_thought else None
+            return fmt if is_reasoning else None
         return None
 
     # ---------------------------------------------------------------- calls
 
-    def _calls(self, form: CallFormat) -> Waits[bool]:
+    def _calls(self, fmt: CallFormat) -> Waits[bool]:
         """Parse calls in one format. On False, the text between :attr:`_read` and the cursor is not a call."""
         cursor = self._cursor
-        if not (yield from cursor.mark(form.opening)):
+        if not (yield from cursor.mark(fmt.opening)):
             return False
-        if not (yield from self._call(form)):
+        if not (yield from self._call(fmt)):
             return False
-        while form.closing and not ((yield from cursor.mark(form.closing)) or cursor.starved):
-            if not (yield from cursor.mark(form.between or "")) or not (yield from self._call(form)):
+        while fmt.closing and not ((yield from cursor.mark(fmt.closing)) or cursor.starved):
+            if not (yield from cursor.mark(fmt.between or "")) or not (yield from self._call(fmt)):
                 return False
         return True
 
-    def _call(self, form: CallFormat) -> Waits[bool]:
+    def _call(self, fmt: CallFormat) -> Waits[bool]:
         cursor, name = self._cursor, ""
-        for element in form.call:
+        for element in fmt.call:
             if isinstance(element, Envelope) or element is ARGUMENTS:
-                reading = self._arguments(form, name) if element is ARGUMENTS else self._envelopes()
+                reading = self._arguments(fmt, name) if element is ARGUMENTS else self._envelopes()
                 if not (yield from reading):
                     return False
                 cursor.starved = False
-                for word in words_of(form.tail):  # Some models leave out the end of their last call.
+                for word in words_of(fmt.tail):  # Some models leave out the end of their last call.
                     yield from cursor.mark(word)
                 self._read = cursor.at
                 return True
@@ -362,13 +360,13 @@ class Reader:
                 yield from cursor.run(NAME_CHARS)
             elif isinstance(element, str | tuple) and not (yield from cursor.mark(*choices_of(element))):
                 return False
-        raise AssertionError(f"bug: the definition of the tool call format {form.name} has no place for arguments")
+        raise AssertionError(f"bug: the definition of the tool call format {fmt.name} has no place for arguments")
 
     def _name(self) -> Waits[str]:
         """Consume and return the name of a declared tool, or return an empty string."""
         yield from self._cursor.run(SPACE)
         letters = yield from self._cursor.run(NAME_CHARS)
-        # A colon may belong to the name, or to the form.
+        # A colon may belong to the name, or to the format.
         name = next((name for name in (letters, letters.rpartition(":")[0]) if name in self._schemas), "")
         self._cursor.at -= len(letters) - len(name) if name else 0
         return name
@@ -405,15 +403,15 @@ class Reader:
                 text = self._out.pop().text + text
             self._out.append(Span(kind, text))
 
-    def _arguments(self, form: CallFormat, name: str) -> Waits[bool]:
+    def _arguments(self, fmt: CallFormat, name: str) -> Waits[bool]:
         cursor = self._cursor
-        if form.pair is not None:
-            pairs = PairReader(cursor, form, name, self._schemas)
+        if fmt.pair is not None:
+            pairs = PairReader(cursor, fmt, name, self._schemas)
             return (yield from pairs.begins()) and (yield from self._deliver(name, pairs.copy))
         yield from cursor.run(SPACE)
         if (yield from cursor.peek()) != "{":
             return False
-        return (yield from self._deliver(name, partial(copy_value, cursor, notation=form.notation)))
+        return (yield from self._deliver(name, partial(copy_value, cursor, notation=fmt.notation)))
 
     # ---------------------------------------------------------------- calls that are JSON
 

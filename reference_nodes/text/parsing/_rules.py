@@ -1,4 +1,4 @@
-"""A builder of Lark grammars for llguidance, with support for delimiters (*marks*) that contain special tokens."""
+"""A builder of Lark grammars for llguidance, with support for delimiters that contain special tokens."""
 
 from __future__ import annotations
 
@@ -56,24 +56,24 @@ class Rules:
             self._names[key] = self.define(self.name().upper(), body)
         return self._names[key]
 
-    def atoms(self, mark: str) -> list[str]:
-        """Split a mark into lexemes. They are short because the lexer is greedy and never backtracks."""
+    def atoms(self, delimiter: str) -> list[str]:
+        """Split a delimiter into lexemes. They are short because the lexer is greedy and never backtracks."""
         found: list[str] = []
-        for piece in filter(None, re.split(r"(\s|(?<=[>\]])(?=[<\[]))", mark)):
+        for piece in filter(None, re.split(r"(\s|(?<=[>\]])(?=[<\[]))", delimiter)):
             special = [token for token in self._tokens if token in piece]
             parts = re.split(f"({'|'.join(map(re.escape, sorted(special, key=len)[::-1])) or '(?!)'})", piece)
             found += [f"<[{self._tokens[part]}]>" if part in special else quoted(part) for part in parts if part]
         return found
 
-    def mark(self, mark: str) -> str:
-        return " ".join(self.atoms(mark))
+    def mark(self, delimiter: str) -> str:
+        return " ".join(self.atoms(delimiter))
 
-    def without(self, text: str, mark: str) -> str:
-        """Restrict the terminal ``text`` to strings that do not contain the mark's first word."""
-        return f"({text} & ~({ANY} {quoted(words_of(mark)[0])} {ANY}))"
+    def without(self, text: str, delimiter: str) -> str:
+        """Restrict the terminal ``text`` to strings that do not contain the delimiter's first word."""
+        return f"({text} & ~({ANY} {quoted(words_of(delimiter)[0])} {ANY}))"
 
     def closed(self, text: str, atoms: list[str]) -> str:
-        """Append a mark's atoms to a terminal. The mark's start joins the lexeme, or the text would swallow it."""
+        """Append a delimiter's atoms to a terminal. Its start joins the lexeme, or the text would swallow it."""
         count = next(n for n, atom in enumerate(atoms) if atom not in ('"\\n"', '" "'))
         count += atoms[count].startswith('"')
         return " ".join([self.lexeme(" ".join([text, *atoms[:count]])), *atoms[count:]])

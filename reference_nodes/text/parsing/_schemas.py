@@ -44,7 +44,7 @@ class Arguments:
     """Compiles one tool's arguments. ``schema`` is prepared for the engine; ``param`` is its name in errors."""
 
     def __init__(self, rules: Rules, form: CallFormat, schema: str, param: str) -> None:
-        self._rules, self._form, self._notation, self._param = rules, form, form.notation, param
+        self._rules, self._format, self._notation, self._param = rules, form, form.notation, param
         self._text = schema
         self._root = json.loads(schema)
         self._lenient = isinstance(self._root, dict) and bool(self._root["x-guidance"].get("lenient"))
@@ -57,7 +57,7 @@ class Arguments:
             for place, part in schemas_in(self._root):
                 if "properties" in part and (place == "#" or self._notation == GEMMA):
                     part["properties"] = dict(sorted(part["properties"].items(), key=lambda item: item[0].lower()))
-        if self._form.pair is None and self._notation != GEMMA:
+        if self._format.pair is None and self._notation != GEMMA:
             return self._json(self._root, whole=True)
         try:
             objects = [option for option in self._options(self._root) if option["type"] == "object"]
@@ -67,7 +67,7 @@ class Arguments:
         except (Unenforceable, RecursionError) as error:
             what = error if isinstance(error, Unenforceable) else "circular schema references"
             advice = "" if self._lenient else " Omit `strict` to ignore it."
-            text = f"`{self._param}` was rejected: it has {what}, which {self._form.name} tool calls cannot enforce."
+            text = f"`{self._param}` was rejected: it has {what}, which {self._format.name} tool calls cannot enforce."
             raise RequestError(text + advice, param=self._param, code="invalid_value") from error
 
     def _unenforceable(self, what: str, *keywords: str) -> None:
@@ -150,7 +150,7 @@ class Arguments:
     def _object(self, schema: Schema, top: bool = False) -> str:
         """Return the expression for an object. ``top``: the object is the call's arguments, not a nested value."""
         self._check(schema)
-        pair, rules = self._form.pair if top else None, self._rules
+        pair, rules = self._format.pair if top else None, self._rules
         needed, other = schema.get("required", []), schema.get("additionalProperties", True)
         named = schema.get("properties", {}) | {
             name: other for name in needed if name not in schema.get("properties", ())
@@ -264,7 +264,7 @@ class Arguments:
         return f"({' & '.join(parts)})" if parts else ANY
 
     def _unquoted(self, schema: Any, mark: str) -> str:
-        """Return the expression for a value and its closing mark, in a notation with unquoted strings."""
+        """Return the expression for a value and its closing delimiter, in a notation with unquoted strings."""
         rules, atoms = self._rules, self._rules.atoms(mark)
         if schema in (True, {}):
             return rules.closed(rules.without(ANY, mark), atoms)
